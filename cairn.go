@@ -12,7 +12,8 @@
 //	}
 //	defer node.Stop(context.Background())
 //
-// Package shard has the contract for your storage, package client the API for everything else. examples/shardkv is a complete database.
+// Package shard has the contract for your storage, package client the API for everything else. examples/shardkv is a
+// complete database.
 package cairn
 
 import (
@@ -48,23 +49,25 @@ type Config struct {
 	Store string
 	// Name is the node's name, unique in the cluster. Default: derived from the host name.
 	Name string
-	// Listen is the address for other nodes and for clients of Cairn. Default: 127.0.0.1:7400. Advertise is the address at which others reach it, if it differs.
+	// Listen is the address for other nodes and for clients of Cairn. Default: 127.0.0.1:7400. Advertise is the address
+	// at which others reach it, if it differs.
 	Listen, Advertise string
-	// Join lists the addresses of the cluster's first nodes, this one included. They create the cluster once all of them run. Nodes that come later name any of
-	// them.
+	// Join lists the addresses of the cluster's first nodes, this one included. They create the cluster once all of
+	// them run. Nodes that come later name any of them.
 	Join []string
-	// BootstrapExpect is the number of nodes that create the cluster. Default: the length of Join if it contains this node's advertised address. Otherwise the
-	// node only joins.
+	// BootstrapExpect is the number of nodes that create the cluster. Default: the length of Join if it contains this
+	// node's advertised address. Otherwise the node only joins.
 	BootstrapExpect int
-	// Token lets the node join or create a secure cluster. The first nodes share one from cairn token create --bootstrap; later ones get theirs from cairn
-	// token create. A new node that other machines can reach is secure, and needs a token unless it is alone. See docs/how-to/security.md.
+	// Token lets the node join or create a secure cluster. The first nodes share one from cairn token create
+	// --bootstrap; later ones get theirs from cairn token create. A new node that other machines can reach is secure,
+	// and needs a token unless it is alone. See docs/how-to/security.md.
 	Token string
 	// Insecure accepts connections without TLS: anyone who can reach the node can do everything.
 	Insecure bool
 	// Hosts are further names and IP addresses at which clients reach a secure node.
 	Hosts []string
-	// CertFile and KeyFile replace the certificate that clients see, and ClientCAFile has further CAs of client certificates. All are in PEM, and are
-	// reloaded when they change.
+	// CertFile and KeyFile replace the certificate that clients see, and ClientCAFile has further CAs of client
+	// certificates. All are in PEM, and are reloaded when they change.
 	CertFile, KeyFile, ClientCAFile string
 	// Locality is where the node is, outermost tier first: "region=eu,zone=a". Copies of a shard are spread over it.
 	Locality string
@@ -72,16 +75,18 @@ type Config struct {
 	Attributes []string
 	// Shards lists the shard groups for which this process has storage.
 	Shards []ShardGroup
-	// Documents maps the names of configuration documents to their receivers. The storage of a shard group needs no entry: see ShardGroup.Document.
+	// Documents maps the names of configuration documents to their receivers. The storage of a shard group needs no
+	// entry: see ShardGroup.Document.
 	Documents map[string]shard.Configurable
-	// Restart is called when a rolling restart reaches this node. It must not block: arrange for Stop to be called, and for the process to start again. Without it,
-	// the operation that cairn restart starts fails before it changes anything.
+	// Restart is called when a rolling restart reaches this node. It must not block: arrange for Stop to be called, and
+	// for the process to start again. Without it, the operation that cairn restart starts fails before it changes
+	// anything.
 	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	ReplaceLost bool
 	// SupportInterval is how often the node renews the support on which its leases rest, and SupportDuration how long
-	// that lasts. The defaults, 80 and 240 ms, adapt to slow links and busy machines. To avoid failovers, set the policy
-	// failover_after instead.
+	// that lasts. The defaults, 80 and 240 ms, adapt to slow links and busy machines. To avoid failovers, set the
+	// policy failover_after instead.
 	SupportInterval, SupportDuration time.Duration
 	// QuotaBytes is the size of the node's store at which the cluster stops accepting keys. Default: unlimited.
 	QuotaBytes int64
@@ -96,7 +101,8 @@ type Config struct {
 	WatchProgressInterval time.Duration
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
 	UnsafeTesting bool
-	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/how-to/monitoring.md.
+	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces.
+	// See docs/how-to/monitoring.md.
 	OTLPEndpoint string
 	// Logger receives the node's log, including why Start is waiting. Default: none. The node never waits for it: it
 	// queues the records, and drops the oldest if the logger does not keep up. Stop, and an error on Fatal, wait up to
@@ -104,12 +110,14 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// ShardGroup is the storage of this process for a shard group. The group itself is created once, with cairn shard-group create or client.CreateShardGroup.
+// ShardGroup is the storage of this process for a shard group. The group itself is created once, with cairn shard-group
+// create or client.CreateShardGroup.
 type ShardGroup struct {
 	Name     string
 	Endpoint string // HOST:PORT at which the database's clients and its other nodes reach this process
 	Storage  shard.Storage
-	// Socket replaces Storage if the database runs in another process: it is the Unix socket of that agent (package shard/agent).
+	// Socket replaces Storage if the database runs in another process: it is the Unix socket of that agent (package
+	// shard/agent).
 	Socket string
 	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
 	Document string
@@ -118,8 +126,9 @@ type ShardGroup struct {
 // Node is a running node.
 type Node struct{ n *node.Node }
 
-// Start starts a node, and returns when it is a member of its cluster and serves. If ctx ends earlier, the error says what the node was waiting for. Cairn may
-// call the storage before Start returns, so the database must already accept connections of its other nodes.
+// Start starts a node, and returns when it is a member of its cluster and serves. If ctx ends earlier, the error says
+// what the node was waiting for. Cairn may call the storage before Start returns, so the database must already accept
+// connections of its other nodes.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	n, err := start(ctx, cfg)
 	if err != nil {
@@ -139,12 +148,34 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	listen := cmp.Or(cfg.Listen, "127.0.0.1:7400")
 	c := node.Config{
-		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
-		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: base.Release,
-		SupportInterval: cfg.SupportInterval, SupportDuration: cfg.SupportDuration, QuotaBytes: cfg.QuotaBytes,
-		Retention: keep, SplitBytes: cfg.SplitBytes, SplitQPS: cfg.SplitQPS, WatchProgressInterval: cfg.WatchProgressInterval,
-		Tracing:  tracing.Options{Endpoint: cfg.OTLPEndpoint},
-		Security: authn.Options{Token: cfg.Token, Insecure: cfg.Insecure, Hosts: cfg.Hosts, CertFile: cfg.CertFile, KeyFile: cfg.KeyFile, ClientCAFile: cfg.ClientCAFile},
+		StoreDir:              cfg.Store,
+		Name:                  cfg.Name,
+		Listen:                listen,
+		Advertise:             cfg.Advertise,
+		Join:                  cfg.Join,
+		BootstrapExpect:       cfg.BootstrapExpect,
+		Locality:              locality,
+		Attributes:            cfg.Attributes,
+		ReplaceLost:           cfg.ReplaceLost,
+		UnsafeTesting:         cfg.UnsafeTesting,
+		Logger:                cfg.Logger,
+		Version:               base.Release,
+		SupportInterval:       cfg.SupportInterval,
+		SupportDuration:       cfg.SupportDuration,
+		QuotaBytes:            cfg.QuotaBytes,
+		Retention:             keep,
+		SplitBytes:            cfg.SplitBytes,
+		SplitQPS:              cfg.SplitQPS,
+		WatchProgressInterval: cfg.WatchProgressInterval,
+		Tracing:               tracing.Options{Endpoint: cfg.OTLPEndpoint},
+		Security: authn.Options{
+			Token:        cfg.Token,
+			Insecure:     cfg.Insecure,
+			Hosts:        cfg.Hosts,
+			CertFile:     cfg.CertFile,
+			KeyFile:      cfg.KeyFile,
+			ClientCAFile: cfg.ClientCAFile,
+		},
 	}
 	self := cmp.Or(cfg.Advertise, listen)
 	if len(c.Join) == 0 {
@@ -185,18 +216,21 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	return nil, err
 }
 
-// Credentials returns the value of client.Config.Credentials with which this process connects to the cluster as its node, with all rights.
+// Credentials returns the value of client.Config.Credentials with which this process connects to the cluster as its
+// node, with all rights.
 func (n *Node) Credentials() credentials.TransportCredentials { return n.n.Credentials() }
 
-// Fatal returns a channel that receives at most one error. After it the node serves nothing, none of its copies leads, and it should be stopped.
+// Fatal returns a channel that receives at most one error. After it the node serves nothing, none of its copies leads,
+// and it should be stopped.
 func (n *Node) Fatal() <-chan error { return n.n.Fatal() }
 
-// Stop hands the leadership of all shards over, then stops the node. It takes at most until ctx ends, and a few seconds after that. With a context
-// that has already ended, it hands nothing over.
+// Stop hands the leadership of all shards over, then stops the node. It takes at most until ctx ends, and a few seconds
+// after that. With a context that has already ended, it hands nothing over.
 func (n *Node) Stop(ctx context.Context) error { return n.n.Stop(ctx) }
 
-// WatchConfig yields the settings that this node has for a document, and then each change, until ctx ends or the node stops. It may skip versions, and does not
-// resolve secrets. To refuse settings, or to confirm them to a rollout, use Config.Documents instead.
+// WatchConfig yields the settings that this node has for a document, and then each change, until ctx ends or the node
+// stops. It may skip versions, and does not resolve secrets. To refuse settings, or to confirm them to a rollout, use
+// Config.Documents instead.
 func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.Config] {
 	return func(yield func(shard.Config) bool) {
 		_ = n.n.Delivery().Watch(ctx, document, "", func(c *clusterpb.WatchConfigResponse) error {
@@ -214,11 +248,27 @@ type startError struct{ cause error }
 var (
 	flagPattern = regexp.MustCompile(`--[a-z-]+|CAIRN_TOKEN`)
 	fieldOfFlag = map[string]string{
-		"--store": "Store", "--name": "Name", "--listen": "Listen", "--advertise": "Advertise", "--join": "Join", "--bootstrap-expect": "BootstrapExpect",
-		"CAIRN_TOKEN": "Token", "--insecure": "Insecure", "--san": "Hosts", "--cert": "CertFile", "--key": "KeyFile", "--client-ca": "ClientCAFile",
-		"--locality": "Locality", "--attribute": "Attributes", "--replace-lost": "ReplaceLost", "--otlp-endpoint": "OTLPEndpoint",
-		"--support-interval": "SupportInterval", "--support-duration": "SupportDuration", "--split-qps": "SplitQPS",
-		"--quota-backend-bytes": "QuotaBytes", "--split-bytes": "SplitBytes",
+		"--store":                          "Store",
+		"--name":                           "Name",
+		"--listen":                         "Listen",
+		"--advertise":                      "Advertise",
+		"--join":                           "Join",
+		"--bootstrap-expect":               "BootstrapExpect",
+		"CAIRN_TOKEN":                      "Token",
+		"--insecure":                       "Insecure",
+		"--san":                            "Hosts",
+		"--cert":                           "CertFile",
+		"--key":                            "KeyFile",
+		"--client-ca":                      "ClientCAFile",
+		"--locality":                       "Locality",
+		"--attribute":                      "Attributes",
+		"--replace-lost":                   "ReplaceLost",
+		"--otlp-endpoint":                  "OTLPEndpoint",
+		"--support-interval":               "SupportInterval",
+		"--support-duration":               "SupportDuration",
+		"--split-qps":                      "SplitQPS",
+		"--quota-backend-bytes":            "QuotaBytes",
+		"--split-bytes":                    "SplitBytes",
 		"--watch-progress-notify-interval": "WatchProgressInterval",
 	}
 )
@@ -234,7 +284,8 @@ func (e startError) Error() string {
 	})
 }
 
-// restarter implements configsync.Process. Cairn is upgraded together with the program that embeds it, so there are no other binaries.
+// restarter implements configsync.Process. Cairn is upgraded together with the program that embeds it, so there are no
+// other binaries.
 type restarter func()
 
 func (r restarter) Restart(*metapb.RestartTarget) error { r(); return nil }

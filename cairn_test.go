@@ -17,7 +17,11 @@ import (
 func TestLaterNodeCreatesNoCluster(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
-	n, err := cairn.Start(ctx, cairn.Config{Store: t.TempDir(), Listen: freeport.Address(t), Join: []string{"127.0.0.1:1"}})
+	n, err := cairn.Start(ctx, cairn.Config{
+		Store:  t.TempDir(),
+		Listen: freeport.Address(t),
+		Join:   []string{"127.0.0.1:1"},
+	})
 	if err == nil {
 		_ = n.Stop(t.Context())
 	}

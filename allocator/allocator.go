@@ -1,8 +1,10 @@
-// Package allocator decides where replicas and leaders should be. It is one pure planner. Snapshot holds the facts about nodes and
-// ranges. Decide returns decisions, each with its reason, the nodes that were compared, and the range generation that it is valid for.
+// Package allocator decides where replicas and leaders should be. It is one pure planner. Snapshot holds the facts
+// about nodes and ranges. Decide returns decisions, each with its reason, the nodes that were compared, and the range
+// generation that it is valid for.
 //
-// The package imports only internal/base and the standard library. The same planner serves a live cluster (meta/scheduler), what-if
-// questions, and simulated clusters (allocator/simulate). Start reading at doc.go, which has the algorithm and a map of the files.
+// The package imports only internal/base and the standard library. The same planner serves a live cluster
+// (meta/scheduler), what-if questions, and simulated clusters (allocator/simulate). Start reading at doc.go, which has
+// the algorithm and a map of the files.
 package allocator
 
 import (
@@ -37,21 +39,24 @@ type Node struct {
 	Draining   bool // leads nothing and receives nothing new, but keeps its replicas
 	// Suspected is how long the node has been suspect. 0 if it is not.
 	Suspected time.Duration
-	// Slow is the reason why the node is far slower than the other nodes (meta/liveness), or empty. Its leaders move away, and later its replicas.
+	// Slow is the reason why the node is far slower than the other nodes (meta/liveness), or empty. Its leaders move
+	// away, and later its replicas.
 	Slow string
 	// SlowFor is how long it has been slow.
 	SlowFor time.Duration
-	// Overloaded is the reason why moves avoid the node now, such as writes that take longer than usual, or empty. Nothing moves away
-	// because of it. Urgent repairs (isUrgent) use the node if they find no other of equal cost (topology.go).
+	// Overloaded is the reason why moves avoid the node now, such as writes that take longer than usual, or empty.
+	// Nothing moves away because of it. Urgent repairs (isUrgent) use the node if they find no other of equal cost
+	// (topology.go).
 	Overloaded string
-	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no other can take, one at a time.
+	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no
+	// other can take, one at a time.
 	OverloadLasts bool
 	// Unsteady reports that the node has lost its leaders recently. It gets one only if the present leader must go.
 	Unsteady bool `json:",omitzero"`
 	// Distances has the round trips to other nodes. Those that are missing count as near. The Snapshot keeps the map.
 	Distances map[base.NodeID]time.Duration `json:",omitzero"`
-	// Weight is the node's share of replicas and bytes, relative to other nodes. 0 means 1. LeadWeight is its share of leaders and
-	// of their load. 0 means Weight. The first depends on the disk, the second on the CPU.
+	// Weight is the node's share of replicas and bytes, relative to other nodes. 0 means 1. LeadWeight is its share of
+	// leaders and of their load. 0 means Weight. The first depends on the disk, the second on the CPU.
 	Weight, LeadWeight float64
 	// DiskBytes is the size of the disk, DiskUsed the part in use. 0 if unknown.
 	DiskBytes, DiskUsed int64
@@ -95,7 +100,8 @@ type Range struct {
 	Unfit []base.NodeID
 	// Busy is the reason why the range must not change now, such as a merge. Empty if it may.
 	Busy string
-	// Wanted lists the nodes that an operation requested. nil leaves the choice to the planner. The same holds for WantedLeader.
+	// Wanted lists the nodes that an operation requested. nil leaves the choice to the planner. The same holds for
+	// WantedLeader.
 	Wanted       []base.NodeID
 	WantedLeader base.NodeID
 }
@@ -110,8 +116,8 @@ const (
 	Preferred                       // ~
 )
 
-// Constraint restricts the nodes of replicas or leaders. Key is a locality tier; if it is empty, Value is an attribute. Replicas is the
-// number of replicas that it applies to. 0 means all.
+// Constraint restricts the nodes of replicas or leaders. Key is a locality tier; if it is empty, Value is an attribute.
+// Replicas is the number of replicas that it applies to. 0 means all.
 type Constraint struct {
 	Kind       ConstraintKind
 	Key, Value string
@@ -141,13 +147,14 @@ type Policy struct {
 	NoBalance    bool
 	// ScatterWidth is the number of nodes with which a node should share ranges at most (goal_scatter.go). 0: any.
 	ScatterWidth int `json:",omitzero"`
-	// FailedShare is the share of nodes that may be suspect or failed at once. Above it nothing is replaced, and above half of it
-	// replacements are slow. Within one value of the locality tier FailedTier, both limits only slow replacements (guard.go): a zone that
-	// disappears as a whole usually means a network fault. A tier that no node has turns this off.
+	// FailedShare is the share of nodes that may be suspect or failed at once. Above it nothing is replaced, and above
+	// half of it replacements are slow. Within one value of the locality tier FailedTier, both limits only slow
+	// replacements (guard.go): a zone that disappears as a whole usually means a network fault. A tier that no node has
+	// turns this off.
 	FailedShare float64
 	FailedTier  string
-	// SlowAfter is how long a node may be slow before its replicas leave. If more than SlowShare of the nodes are slow, the cause is
-	// not the nodes, and they stay.
+	// SlowAfter is how long a node may be slow before its replicas leave. If more than SlowShare of the nodes are slow,
+	// the cause is not the nodes, and they stay.
 	SlowAfter time.Duration
 	SlowShare float64
 }
@@ -171,7 +178,8 @@ const (
 	GoalSplit           // lead a hot range from the least loaded voter, until meta/load splits it
 )
 
-// Score shows operators how a node compares as a place for a replica. Lower is better. It only explains the choice, which place.go makes.
+// Score shows operators how a node compares as a place for a replica. Lower is better. It only explains the choice,
+// which place.go makes.
 type Score struct {
 	Node base.NodeID
 	// Against is the reason why the node is not eligible. Empty if it is.

@@ -32,10 +32,13 @@ func ParseConstraint(text string) (Constraint, error) {
 	if counted {
 		n, err := strconv.Atoi(count)
 		if err != nil || n < 1 || n > maxConstrained || strconv.Itoa(n) != count {
-			return c, fmt.Errorf("constraint %q: invalid number of replicas %q: use 1 to %d, or omit it for all", text, count, maxConstrained)
+			return c, fmt.Errorf("constraint %q: invalid number of replicas %q: use 1 to %d, or omit it for all",
+				text, count, maxConstrained)
 		}
 		if c.Kind == Forbidden {
-			return c, fmt.Errorf("constraint %q: cannot forbid a number of replicas: forbid all (%s), or require some elsewhere", text, "-"+about)
+			return c, fmt.Errorf(
+				"constraint %q: cannot forbid a number of replicas: forbid all (%s), or require some elsewhere",
+				text, "-"+about)
 		}
 		c.Replicas = n
 	}
@@ -72,7 +75,8 @@ func ParseConstraints(text string) ([]Constraint, error) {
 
 // word reports whether s may be a name in a constraint: printable, without separators.
 func word(s string) bool {
-	return s != "" && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r == 0x7f || strings.ContainsRune("=,:", r) })
+	return s != "" &&
+		!strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r == 0x7f || strings.ContainsRune("=,:", r) })
 }
 
 // FormatConstraints returns a comma-separated list.

@@ -6,11 +6,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Dirty ranges. A range that changed, or lies on a node that changed, is classified: it goes into the bucket of the first goal that needs
-// something for it. A failed zone changes a third of a million ranges at once, so one pass classifies at most PlanSorts of them, and
-// later passes take the rest (Unprocessed). Goals work on what is classified already; balancing waits (nodesDirty). Marking a node costs
-// nothing: its list of ranges is walked from the first to the last while it continues to change. Only a new policy classifies everything
-// at once.
+// Dirty ranges. A range that changed, or lies on a node that changed, is classified: it goes into the bucket of the
+// first goal that needs something for it. A failed zone changes a third of a million ranges at once, so one pass
+// classifies at most PlanSorts of them, and later passes take the rest (Unprocessed). Goals work on what is classified
+// already; balancing waits (nodesDirty). Marking a node costs nothing: its list of ranges is walked from the first to
+// the last while it continues to change. Only a new policy classifies everything at once.
 
 // visitSort is the cost of classifying a range, in compared nodes.
 const visitSort = 15
@@ -41,8 +41,8 @@ func (s *Snapshot) markNodeDirty(at slot) {
 	}
 }
 
-// unlist removes an element from the node's list by moving the last one into its place. If classifyNodes is between the two, it would
-// miss the moved range, so that range is marked.
+// unlist removes an element from the node's list by moving the last one into its place. If classifyNodes is between the
+// two, it would miss the moved range, so that range is marked.
 func (s *Snapshot) unlist(from slot, hole int32) {
 	n := &s.nodes[from]
 	last := int32(len(n.held) - 1)

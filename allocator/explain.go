@@ -9,22 +9,23 @@ import (
 // Explanation is what Decide would do with a range now, and why.
 type Explanation struct {
 	Range Range
-	// InFlight is the decision that is being carried out. Its goal is GoalNone if there is none. Until it ends, nothing else is decided,
-	// and the other fields say what would be.
+	// InFlight is the decision that is being carried out. Its goal is GoalNone if there is none. Until it ends, nothing
+	// else is decided, and the other fields say what would be.
 	InFlight Decision
 	// Decision is what would be decided. Its goal is GoalNone if that is nothing, and Why has the reason.
 	Decision Decision
 	Why      string
 	Withheld []Withheld // goals that are blocked
-	// Candidates rates all nodes, eligible ones first and the best of them first: for the first goal that needs a place, or for balance.
+	// Candidates rates all nodes, eligible ones first and the best of them first: for the first goal that needs a
+	// place, or for balance.
 	Candidates []Score
 	Advice     []string // what an operator could do
 	Sieve      Sieve
 	Stuck      bool // the range needs a change that waiting will not make possible
 }
 
-// Explain returns what Decide would do with the range. It asks the same goals in the same order. The sieve is that of the voter on
-// node from, or, if there is none, of the replica that would be placed first.
+// Explain returns what Decide would do with the range. It asks the same goals in the same order. The sieve is that of
+// the voter on node from, or, if there is none, of the replica that would be placed first.
 func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	at, ok := s.byRange[id]
 	if !ok {
@@ -46,7 +47,10 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	}
 	p.explain(&v, &x)
 	if violated := s.violated(&v, v.voters); violated != "" && x.Decision.Goal == GoalNone {
-		x.Advice = append(x.Advice, fmt.Sprintf("the range violates %s: add matching nodes, or change the placement of its keyspace (cairn policy set)", violated))
+		x.Advice = append(x.Advice,
+			fmt.Sprintf(
+				"the range violates %s: add matching nodes, or change the placement of its keyspace (cairn policy set)",
+				violated))
 	}
 	if x.Candidates == nil {
 		q := p.example(&v)
@@ -83,7 +87,12 @@ func (p *pass) explain(v *view, x *Explanation) {
 			w = p.delay
 		}
 		x.Stuck = x.Stuck || w.lasts() && g.goal != GoalDiversity && g.goal < GoalLeader
-		x.Withheld = append(x.Withheld, Withheld{Range: v.e.id, Goal: g.goal, Reason: p.reasonText(g.goal, w), Count: 1})
+		x.Withheld = append(x.Withheld, Withheld{
+			Range:  v.e.id,
+			Goal:   g.goal,
+			Reason: p.reasonText(g.goal, w),
+			Count:  1,
+		})
 		x.Advice = append(x.Advice, p.advice(v, w)...)
 	}
 	if x.Why == "" && len(x.Withheld) > 0 {
@@ -108,15 +117,18 @@ func (p *pass) atRest(v *view) string {
 	for _, n := range v.voters.slice() {
 		if to, _ := p.bestTarget(t, n, v); to != none && p.s.nodes[n].inBalancePool() {
 			a, b := &p.s.nodes[n], &p.s.nodes[to]
-			return fmt.Sprintf("well placed; moving it from %s (%+.1f %% from its share) to %s (%+.1f %%) would improve the balance, which "+
-				"starts when a node is more than %.0f %% from its share", a.ID, 100*p.targetLoad.pressure(a, 0), b.ID, 100*p.targetLoad.pressure(b, 0),
+			return fmt.Sprintf(
+				"well placed; moving it from %s (%+.1f %% from its share) to %s (%+.1f %%) would improve the balance, which "+
+					"starts when a node is more than %.0f %% from its share", a.ID,
+				100*p.targetLoad.pressure(a, 0), b.ID, 100*p.targetLoad.pressure(b, 0),
 				100*p.s.policy.Imbalance)
 		}
 	}
 	return "well placed; no move would improve the balance"
 }
 
-// example returns the search by which nodes are compared if no goal needs a place: one for the voter on the most loaded node.
+// example returns the search by which nodes are compared if no goal needs a place: one for the voter on the most loaded
+// node.
 func (p *pass) example(v *view) *search {
 	out, most := none, 0.0
 	for _, n := range v.voters.slice() {

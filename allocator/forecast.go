@@ -14,8 +14,9 @@ type Outcome struct {
 	Blocked       string // why it does not get a change that it needs
 }
 
-// Forecast changes the snapshot as if every decision were carried out at once, until none is left or more returns false. It returns the ranges that
-// changed, are blocked or have no quorum, ordered by id, and reports whether the planner has finished.
+// Forecast changes the snapshot as if every decision were carried out at once, until none is left or more returns
+// false. It returns the ranges that changed, are blocked or have no quorum, ordered by id, and reports whether the
+// planner has finished.
 func Forecast(s *Snapshot, more func() bool) (outcomes []Outcome, finished bool) {
 	before := map[base.RangeID]Range{}
 	for seed := uint64(0); !finished && more(); seed++ {

@@ -9,11 +9,13 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Balance. The node furthest above its share gives away a range: of a sample whose moves reduce the imbalance, the one with the best offer. Only
-// ranges that no other goal concerns are moved, and never to a place that violates more constraints or reduces diversity.
+// Balance. The node furthest above its share gives away a range: of a sample whose moves reduce the imbalance, the one
+// with the best offer. Only ranges that no other goal concerns are moved, and never to a place that violates more
+// constraints or reduces diversity.
 
 const (
-	// sampleRanges is the number of a node's ranges that are compared. With this many, bytes even out in as many moves as counts do.
+	// sampleRanges is the number of a node's ranges that are compared. With this many, bytes even out in as many moves
+	// as counts do.
 	sampleRanges = 16
 	// balanceVisits limits the ranges that one pass looks at for balance.
 	balanceVisits = 30_000
@@ -27,13 +29,17 @@ type destinations struct {
 	tops    [][targetsPerClass]slot
 	key     []float64
 	order   []int32
-	// waiting is set if an underloaded node is left out because it is busy. Then nothing goes to a node above its share: it would have to
-	// move again.
+	// waiting is set if an underloaded node is left out because it is busy. Then nothing goes to a node above its
+	// share: it would have to move again.
 	waiting bool
 }
 
 func (p *pass) newDestinations(leading bool) *destinations {
-	t := &destinations{leading: leading, tops: make([][targetsPerClass]slot, len(p.s.classes)), key: make([]float64, len(p.s.classes))}
+	t := &destinations{
+		leading: leading,
+		tops:    make([][targetsPerClass]slot, len(p.s.classes)),
+		key:     make([]float64, len(p.s.classes)),
+	}
 	for _, at := range p.targetLoad.pool {
 		n := &p.s.nodes[at]
 		t.waiting = t.waiting || n.able && p.busyNode(n) && p.targetLoad.pressure(n, 0) < 0
@@ -97,8 +103,8 @@ func (p *pass) refreshClass(t *destinations, c int32) {
 	t.order = slices.Insert(t.order, i, c)
 }
 
-// balance moves replicas until they are balanced, a limit is reached, or nothing helps. If nothing is left to do or in flight, a new round begins, in
-// which replicas that arrived in the last one may move again.
+// balance moves replicas until they are balanced, a limit is reached, or nothing helps. If nothing is left to do or in
+// flight, a new round begins, in which replicas that arrived in the last one may move again.
 func (p *pass) balance() {
 	if p.s.policy.NoBalance || len(p.targetLoad.pool) < 2 {
 		return
@@ -194,7 +200,11 @@ func (p *pass) pickReplicaToMove(t *destinations, from slot, v *view, visits *in
 		if to == none {
 			continue
 		}
-		o := offer{p.targetLoad.pressure(&s.nodes[to], 0), p.targetLoad.fit(levelReplicas, &s.nodes[from], &s.nodes[to], v.e.bytes), bits.Len32(v.e.copySeconds / 60)}
+		o := offer{
+			p.targetLoad.pressure(&s.nodes[to], 0),
+			p.targetLoad.fit(levelReplicas, &s.nodes[from], &s.nodes[to], v.e.bytes),
+			bits.Len32(v.e.copySeconds / 60),
+		}
 		if bestTo == none || o.before(best) {
 			best, bestDelta, bestRow, bestTo = o, delta, at, to
 		}
@@ -210,20 +220,23 @@ func (p *pass) pickReplicaToMove(t *destinations, from slot, v *view, visits *in
 		x.leader = p.bestLeader(v, x.voters, x.adds, none)
 	}
 	a, b := &s.nodes[from], &s.nodes[bestTo]
-	x.reason = fmt.Sprintf("%s is %+.1f %% from its share, %s %+.1f %%", a.ID, 100*p.targetLoad.pressure(a, 0), b.ID, 100*p.targetLoad.pressure(b, 0))
+	x.reason = fmt.Sprintf("%s is %+.1f %% from its share, %s %+.1f %%",
+		a.ID, 100*p.targetLoad.pressure(a, 0), b.ID, 100*p.targetLoad.pressure(b, 0))
 	x.scores = append(x.scores, p.score(bestTo, s.costOf(v, x.voters), bestDelta))
 	return x
 }
 
-// offer rates a range as one to give away. The destination's load counts before how well the range fits the node. A range that fits well but cannot go
-// to the least loaded node, usually because it has replicas there, would have to move again. Shards that take minutes to copy come last.
+// offer rates a range as one to give away. The destination's load counts before how well the range fits the node. A
+// range that fits well but cannot go to the least loaded node, usually because it has replicas there, would have to
+// move again. Shards that take minutes to copy come last.
 type offer struct {
 	pressure, fit float64
 	copyTime      int // logarithm of the minutes, so that similar times are equal
 }
 
 func (a offer) before(b offer) bool {
-	return cmp.Or(cmp.Compare(a.pressure, b.pressure), cmp.Compare(a.copyTime, b.copyTime), cmp.Compare(a.fit, b.fit)) < 0
+	return cmp.Or(cmp.Compare(a.pressure, b.pressure), cmp.Compare(a.copyTime, b.copyTime),
+		cmp.Compare(a.fit, b.fit)) < 0
 }
 
 // movable reports whether the range may move for balance: no other goal concerns it, and it has not moved lately.
@@ -235,7 +248,8 @@ func (p *pass) movable(at row, v *view) bool {
 	if e.keyspace == base.KeyspaceSys {
 		return false
 	}
-	if e.flags&(isInFlight|hasExtra|isDirty) != 0 || p.s.recent(e) || e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true) {
+	if e.flags&(isInFlight|hasExtra|isDirty) != 0 || p.s.recent(e) ||
+		e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true) {
 		return false
 	}
 	p.s.fillView(at, v)
@@ -293,18 +307,20 @@ func (p *pass) bestTarget(t *destinations, from slot, v *view) (slot, float64) {
 
 // moveDelta returns how moving the replica changes the imbalance, and the decrease that makes a move worthwhile.
 func (p *pass) moveDelta(from, to *node, v *view) (delta, need float64) {
-	return p.targetLoad.deltaAdd(to, v.e.bytes) + p.targetLoad.deltaRemove(from, v.e.bytes), p.targetLoad.minGain(dimReplicas, 1, float64(v.e.bytes))
+	return p.targetLoad.deltaAdd(to, v.e.bytes) +
+		p.targetLoad.deltaRemove(from, v.e.bytes), p.targetLoad.minGain(dimReplicas, 1, float64(v.e.bytes))
 }
 
-// needlessReturn reports whether balance has last moved the range away from this node, which lacks less than one replica. Such a gap is left by rounding,
-// and is not worth copying the same data back.
+// needlessReturn reports whether balance has last moved the range away from this node, which lacks less than one
+// replica. Such a gap is left by rounding, and is not worth copying the same data back.
 func (p *pass) needlessReturn(e *entry, to slot) bool {
 	n := &p.s.nodes[to]
-	return e.balanced != 0 && e.left == to && p.targetLoad.excess(n, dimReplicas) >= 0 && p.targetLoad.excess(n, dimBytes) >= 0
+	return e.balanced != 0 && e.left == to && p.targetLoad.excess(n, dimReplicas) >= 0 &&
+		p.targetLoad.excess(n, dimBytes) >= 0
 }
 
-// leaderShift returns how much moving the leader's replica changes the imbalance of leaders. A move for the balance of replicas must not undo one for
-// the balance of load.
+// leaderShift returns how much moving the leader's replica changes the imbalance of leaders. A move for the balance of
+// replicas must not undo one for the balance of load.
 func (p *pass) leaderShift(v *view, from, to slot) float64 {
 	shift := p.targetLoad.deltaRemoveLeader(&p.s.nodes[from], v.e.load)
 	if l := p.bestLeader(v, v.voters.without(from).with(to), set{}.with(to), none); l != none {

@@ -2,8 +2,8 @@ package allocator
 
 import "fmt"
 
-// Balance of leaders and their load. A transfer of leadership is cheap, so this comes after replicas. Load that no transfer can balance, because the
-// other voters' nodes are as busy, moves with its replica.
+// Balance of leaders and their load. A transfer of leadership is cheap, so this comes after replicas. Load that no
+// transfer can balance, because the other voters' nodes are as busy, moves with its replica.
 
 func (p *pass) balanceLeaders() {
 	s := p.s
@@ -39,15 +39,15 @@ func (p *pass) balanceLeaders() {
 	}
 }
 
-// moveForLoad is the deviation from its share, as a multiple of the policy's imbalance, above which replicas leave a node because of load. Load
-// fluctuates, and a replica is far more expensive than a transfer.
+// moveForLoad is the deviation from its share, as a multiple of the policy's imbalance, above which replicas leave a
+// node because of load. Load fluctuates, and a replica is far more expensive than a transfer.
 const moveForLoad = 2
 
 // movesAtLeast is the same in requests per second. Fewer are negligible for any node.
 const movesAtLeast = 20
 
-// balanceLoad moves replicas off nodes with far too much load. It waits until no transfer helps, all nodes and replicas are healthy, and no replica
-// moves, because each of these changes the load.
+// balanceLoad moves replicas off nodes with far too much load. It waits until no transfer helps, all nodes and replicas
+// are healthy, and no replica moves, because each of these changes the load.
 func (p *pass) balanceLoad() {
 	s := p.s
 	if p.guard.stop || s.moves > 0 || s.lagging > 0 || len(p.out) > 0 {
@@ -65,7 +65,8 @@ func (p *pass) balanceLoad() {
 	p.updateLowest(levelLoad)
 	t, visits := p.newDestinations(true), 0
 	for _, from := range over {
-		if len(p.out) >= p.limit || visits >= balanceVisits || p.movesLeft(false) < 1 || p.isExhausted(levelLoad, from) {
+		if len(p.out) >= p.limit || visits >= balanceVisits || p.movesLeft(false) < 1 ||
+			p.isExhausted(levelLoad, from) {
 			continue
 		}
 		var v view
@@ -123,7 +124,8 @@ func (p *pass) pickReplicaForLoad(t *destinations, from slot, v *view, visits *i
 	x := &proposal{goal: GoalBalance, voters: v.voters.without(from).with(bestTo), leader: bestTo}
 	x.adds.add(bestTo)
 	x.removes.add(from)
-	x.reason = fmt.Sprintf("load: %s is %+.1f %% from its share, %s %+.1f %%, and no transfer of leadership helps", a.ID,
+	x.reason = fmt.Sprintf("load: %s is %+.1f %% from its share, %s %+.1f %%, and no transfer of leadership helps",
+		a.ID,
 		100*p.targetLoad.excess(a, dimLoad), b.ID, 100*p.targetLoad.excess(b, dimLoad))
 	x.scores = append(x.scores, p.score(bestTo, s.costOf(v, x.voters), bestDelta))
 	return x
@@ -160,19 +162,21 @@ func (p *pass) pickLeaderToMove(from slot, v *view, visits *int) *proposal {
 	s.fillView(bestRow, v)
 	a, b := &s.nodes[from], &s.nodes[bestTo]
 	x := &proposal{goal: GoalLeader, leader: bestTo}
-	x.reason = fmt.Sprintf("leaders: %s is %+.1f %% from its share, %s %+.1f %%", a.ID, 100*p.targetLoad.pressure(a, dimLeaders), b.ID, 100*p.targetLoad.pressure(b, dimLeaders))
+	x.reason = fmt.Sprintf("leaders: %s is %+.1f %% from its share, %s %+.1f %%",
+		a.ID, 100*p.targetLoad.pressure(a, dimLeaders), b.ID, 100*p.targetLoad.pressure(b, dimLeaders))
 	return x
 }
 
-// bestNewLeader returns the voter that should lead the range for balance, and how well the range fits its node. Nodes below their share come first: what
-// exceeds a share would move on.
+// bestNewLeader returns the voter that should lead the range for balance, and how well the range fits its node. Nodes
+// below their share come first: what exceeds a share would move on.
 func (p *pass) bestNewLeader(from slot, v *view) (best slot, fit float64) {
 	s := p.s
 	best = none
 	enough, room := -p.targetLoad.minGain(dimLeaders, 1, float64(v.e.load)), false
 	for _, to := range v.voters.slice() {
 		a, b := &s.nodes[from], &s.nodes[to]
-		if to == from || !p.mayTakeLeader(v, from, to) || p.targetLoad.deltaAddLeader(b, v.e.load)+p.targetLoad.deltaRemoveLeader(a, v.e.load) >= enough {
+		if to == from || !p.mayTakeLeader(v, from, to) ||
+			p.targetLoad.deltaAddLeader(b, v.e.load)+p.targetLoad.deltaRemoveLeader(a, v.e.load) >= enough {
 			continue
 		}
 		if v.e.keyspace.Managed() && !p.worthHandOver(a, b, v.e.load) {

@@ -2,8 +2,9 @@ package allocator
 
 import "fmt"
 
-// The leaders of a database's shards are balanced together with those of Cairn's own ranges. With few shards, such as PostgreSQL's primaries, the latter would
-// dominate. So a shard is handed over only to balance shards, and also if the sum of both kinds is even.
+// The leaders of a database's shards are balanced together with those of Cairn's own ranges. With few shards, such as
+// PostgreSQL's primaries, the latter would dominate. So a shard is handed over only to balance shards, and also if the
+// sum of both kinds is even.
 
 // fewShards is the number of shards per node up to which Cairn's own ranges can hide an imbalance.
 const fewShards = 32
@@ -26,8 +27,8 @@ func (p *pass) minLoadGain(load int64) float64 {
 	return p.targetLoad.minGain(dimLeaders, 0, float64(load))
 }
 
-// balanceShardLeaders proposes one hand-over that evens the number of shards, and reports whether it did. The hand-over must not unbalance the load, or
-// worthHandOver would take it back.
+// balanceShardLeaders proposes one hand-over that evens the number of shards, and reports whether it did. The hand-over
+// must not unbalance the load, or worthHandOver would take it back.
 func (p *pass) balanceShardLeaders() bool {
 	s, least := p.s, &p.s.nodes[p.targetLoad.pool[0]]
 	for _, at := range p.targetLoad.pool {
@@ -50,8 +51,13 @@ func (p *pass) balanceShardLeaders() bool {
 				continue
 			}
 			for _, to := range v.voters.slice() {
-				if b := &s.nodes[to]; p.mayTakeLeader(&v, from, to) && evensShards(a, b) && p.loadGain(a, b, v.e.load) >= -p.minLoadGain(v.e.load) {
-					p.accept(&v, &proposal{goal: GoalLeader, leader: to, reason: fmt.Sprintf("shards: %s leads %d, %s %d", a.ID, a.shardsLed, b.ID, b.shardsLed)})
+				if b := &s.nodes[to]; p.mayTakeLeader(&v, from, to) && evensShards(a, b) &&
+					p.loadGain(a, b, v.e.load) >= -p.minLoadGain(v.e.load) {
+					p.accept(&v, &proposal{
+						goal:   GoalLeader,
+						leader: to,
+						reason: fmt.Sprintf("shards: %s leads %d, %s %d", a.ID, a.shardsLed, b.ID, b.shardsLed),
+					})
 					return true
 				}
 			}

@@ -2,8 +2,8 @@ package allocator
 
 import "fmt"
 
-// Drain: replicas leave nodes that are leaving or have been slow for long, and leaders leave nodes that drain or leave. If no node can take a leaving
-// replica, it is removed, provided that enough voters remain.
+// Drain: replicas leave nodes that are leaving or have been slow for long, and leaders leave nodes that drain or leave.
+// If no node can take a leaving replica, it is removed, provided that enough voters remain.
 
 func wantsDrain(s *Snapshot, v *view) bool {
 	for _, n := range v.voters.slice() {
@@ -42,7 +42,9 @@ func planDrain(p *pass, v *view) (x *proposal, because reason) {
 			return nil, reasonNoLeader
 		}
 		return &proposal{
-			goal: GoalDrain, leader: to, reason: fmt.Sprintf("%s must not lead: transferring to %s", p.s.idOf(l), p.s.idOf(to)),
+			goal:   GoalDrain,
+			leader: to,
+			reason: fmt.Sprintf("%s must not lead: transferring to %s", p.s.idOf(l), p.s.idOf(to)),
 		}, reasonNone
 	}
 	return nil, because
@@ -51,13 +53,15 @@ func planDrain(p *pass, v *view) (x *proposal, because reason) {
 func (p *pass) vacate(v *view, out slot) (*proposal, reason) {
 	id := p.s.idOf(out)
 	if v.voters.n > v.r.Replicas {
-		if x, _ := p.drop(v, GoalDrain, out, fmt.Sprintf("%s is leaving, and there are more voters than wanted", id)); x != nil {
+		if x, _ := p.drop(v, GoalDrain, out,
+			fmt.Sprintf("%s is leaving, and there are more voters than wanted", id)); x != nil {
 			return x, reasonNone
 		}
 	}
 	x, w := p.swap(v, GoalDrain, out, fmt.Sprintf("%s is leaving", id))
 	if x == nil && w == reasonNoNode && v.voters.n > v.r.atLeast() {
-		return p.drop(v, GoalDrain, out, fmt.Sprintf("%s is leaving, no node can take its replica, and %d voters suffice", id, v.voters.n-1))
+		return p.drop(v, GoalDrain, out,
+			fmt.Sprintf("%s is leaving, no node can take its replica, and %d voters suffice", id, v.voters.n-1))
 	}
 	return x, w
 }

@@ -2,14 +2,16 @@ package allocator
 
 import "fmt"
 
-// Replication factor. If there are too few nodes for the wanted number of voters, the planner stops at an odd number: a fourth voter would tolerate no
-// further failure and slow down writes. It does not remove a voter to reach an odd number.
+// Replication factor. If there are too few nodes for the wanted number of voters, the planner stops at an odd number: a
+// fourth voter would tolerate no further failure and slow down writes. It does not remove a voter to reach an odd
+// number.
 
 // targetVoters returns how many voters the range should have, given the available nodes.
 func (s *Snapshot) targetVoters(v *view) int {
 	could := v.voters.n + s.ableNodes
 	for _, n := range v.voters.slice() {
-		if x := &s.nodes[n]; x.able || !x.alive() || x.State == Leaving { // counted already, or about to need a replacement
+		// counted already, or about to need a replacement
+		if x := &s.nodes[n]; x.able || !x.alive() || x.State == Leaving {
 			could--
 		}
 	}
@@ -69,8 +71,8 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 	return x, reasonNone
 }
 
-// removeExtraVoter removes the voter that contributes least: a lost one, then the one whose removal leaves the best diversity, then the one on the
-// most loaded node.
+// removeExtraVoter removes the voter that contributes least: a lost one, then the one whose removal leaves the best
+// diversity, then the one on the most loaded node.
 func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	best, bestWorth, bestDelta, because := none, worstCost(), 0.0, reasonUnsafe
 	for _, n := range v.voters.slice() {
@@ -90,6 +92,7 @@ func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	if best == none {
 		return nil, because
 	}
-	return p.drop(v, GoalFactor, best, fmt.Sprintf("%d voters instead of %d: removing %s, which adds the least diversity or has the most loaded node",
-		v.voters.n, v.r.Replicas, p.s.idOf(best)))
+	return p.drop(v, GoalFactor, best,
+		fmt.Sprintf("%d voters instead of %d: removing %s, which adds the least diversity or has the most loaded node",
+			v.voters.n, v.r.Replicas, p.s.idOf(best)))
 }

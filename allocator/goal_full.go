@@ -2,9 +2,9 @@ package allocator
 
 import "fmt"
 
-// A node whose disk is almost full sheds replicas before anything else is balanced, whatever its share. It receives nothing above DiskFull and sheds
-// above diskShedding, so that replicas do not return at once. Its disk usage is the last report, corrected by what has arrived and left since: disks
-// report freed space late.
+// A node whose disk is almost full sheds replicas before anything else is balanced, whatever its share. It receives
+// nothing above DiskFull and sheds above diskShedding, so that replicas do not return at once. Its disk usage is the
+// last report, corrected by what has arrived and left since: disks report freed space late.
 
 // diskShedding is the share of a disk above which its node sheds replicas.
 const diskShedding = 0.97
@@ -37,7 +37,8 @@ func planRoom(p *pass, v *view) (*proposal, reason) {
 			continue
 		}
 		q := search{v: v, goal: GoalBalance, keep: v.voters.without(out), violations: now.violations}
-		x, w := p.swapFor(&q, out, fmt.Sprintf("the disk of %s is almost full (%d of %d bytes)", n.ID, n.used(), n.DiskBytes))
+		x, w := p.swapFor(&q, out, fmt.Sprintf("the disk of %s is almost full (%d of %d bytes)",
+			n.ID, n.used(), n.DiskBytes))
 		if x != nil && p.s.costOf(v, x.voters).compare(now) <= 0 {
 			return x, reasonNone
 		}

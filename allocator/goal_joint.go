@@ -2,8 +2,8 @@ package allocator
 
 import "fmt"
 
-// Leftovers of interrupted changes. A joint configuration is completed. A learner that would be chosen now anyway becomes a voter, because it already
-// has the data. Any other learner is removed.
+// Leftovers of interrupted changes. A joint configuration is completed. A learner that would be chosen now anyway
+// becomes a voter, because it already has the data. Any other learner is removed.
 
 func wantsJoint(_ *Snapshot, v *view) bool { return v.joint || v.learners.n > 0 }
 
@@ -35,7 +35,8 @@ func planJoint(p *pass, v *view) (*proposal, reason) {
 	}
 	return &proposal{
 		goal: GoalJoint, voters: v.voters, removes: set{}.with(l), leader: none,
-		reason: fmt.Sprintf("removing a leftover learner on %s: it is not needed, or its node is unsuitable", p.s.idOf(l)),
+		reason: fmt.Sprintf("removing a leftover learner on %s: it is not needed, or its node is unsuitable",
+			p.s.idOf(l)),
 	}, reasonNone
 }
 
@@ -69,7 +70,8 @@ func (v *view) incoming(n slot) bool {
 // promoteLearner proposes to make the learner a voter, or returns nil if it is not wanted or its node is not healthy.
 func (p *pass) promoteLearner(v *view, l slot) *proposal {
 	n := &p.s.nodes[l]
-	if !n.known || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" || v.voters.has(l) || v.x.refused[n.ID] != "" {
+	if !n.known || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" ||
+		v.voters.has(l) || v.x.refused[n.ID] != "" {
 		return nil
 	}
 	x := &proposal{goal: GoalJoint, leader: none, adds: set{}.with(l)}
@@ -93,7 +95,8 @@ func (p *pass) promoteLearner(v *view, l slot) *proposal {
 	return x
 }
 
-// voterToReplace returns the voter that the learner replaces: one that is lost, leaving, or not requested while the learner is.
+// voterToReplace returns the voter that the learner replaces: one that is lost, leaving, or not requested while the
+// learner is.
 func (p *pass) voterToReplace(v *view, l slot) slot {
 	if v.x.hasRequest {
 		for _, n := range v.voters.slice() {

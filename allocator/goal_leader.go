@@ -72,8 +72,8 @@ func (p *pass) mayLead(at slot) bool {
 	return n.known && n.State == Active && !n.Draining && !n.Cordoned && n.Slow == "" && n.Overloaded == ""
 }
 
-// bestLeader returns the best leader among up-to-date and fresh voters, except for but: a preferred one, then the one whose node leads least. It
-// returns none if none is eligible.
+// bestLeader returns the best leader among up-to-date and fresh voters, except for but: a preferred one, then the one
+// whose node leads least. It returns none if none is eligible.
 func (p *pass) bestLeader(v *view, among, fresh set, but slot) slot {
 	best, bestRank, bestDelta := none, 0, 0.0
 	for _, n := range among.slice() {
@@ -108,7 +108,8 @@ func wantsLeader(s *Snapshot, v *view) bool {
 		if slices.Contains(v.x.unfit, n) || s.nodes[n].Unsteady {
 			continue
 		}
-		if x := &s.nodes[n]; s.leaderRank(v, n) < rank && x.State == Active && !x.Draining && !x.Cordoned && x.Slow == "" {
+		if x := &s.nodes[n]; s.leaderRank(v, n) < rank && x.State == Active &&
+			!x.Draining && !x.Cordoned && x.Slow == "" {
 			return true
 		}
 	}

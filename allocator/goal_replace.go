@@ -2,9 +2,10 @@ package allocator
 
 import "fmt"
 
-// Replacement of voters on nodes that failed, left, have no record, or have been suspect for the placement's FailedAfter. The guards (guard.go) slow or
-// stop it. If no node can take a replica, lost voters are removed only if that makes the range safer: of five voters with two lost, three remain, and one
-// more may fail. A single lost voter is removed only if its node has left. Both need Placement.AtLeast, which by default only Cairn's own keyspaces set.
+// Replacement of voters on nodes that failed, left, have no record, or have been suspect for the placement's
+// FailedAfter. The guards (guard.go) slow or stop it. If no node can take a replica, lost voters are removed only if
+// that makes the range safer: of five voters with two lost, three remain, and one more may fail. A single lost voter is
+// removed only if its node has left. Both need Placement.AtLeast, which by default only Cairn's own keyspaces set.
 
 func (s *Snapshot) lostVoter(v *view) slot {
 	for _, n := range v.voters.slice() {
@@ -52,7 +53,8 @@ func planReplace(p *pass, v *view) (x *proposal, because reason) {
 		_, _, against := p.replacementPace(out)
 		guarded = guarded || against != reasonNone
 		if against == reasonNone && v.voters.n > v.r.Replicas {
-			x, because = p.drop(v, GoalReplace, out, p.s.lostReason(out)+", and there are more voters than wanted: removing it")
+			x, because = p.drop(v, GoalReplace, out,
+				p.s.lostReason(out)+", and there are more voters than wanted: removing it")
 		} else {
 			x, because = p.swap(v, GoalReplace, out, p.s.lostReason(out))
 		}
@@ -63,8 +65,10 @@ func planReplace(p *pass, v *view) (x *proposal, because reason) {
 	if because == reasonNoNode && lost.n >= 2 && !guarded {
 		return p.shrink(v, lost)
 	}
-	if out := lost.at[0]; because == reasonNoNode && lost.n == 1 && p.s.nodes[out].State == Left && v.voters.n > v.r.atLeast() {
-		return p.drop(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice", p.s.lostReason(out), v.voters.n-1))
+	if out := lost.at[0]; because == reasonNoNode && lost.n == 1 &&
+		p.s.nodes[out].State == Left && v.voters.n > v.r.atLeast() {
+		return p.drop(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice",
+			p.s.lostReason(out), v.voters.n-1))
 	}
 	return nil, because
 }
@@ -80,6 +84,7 @@ func (p *pass) shrink(v *view, lost set) (*proposal, reason) {
 		return nil, reasonNoNode
 	}
 	x := &proposal{goal: GoalReplace, voters: rest, removes: lost, leader: none}
-	x.reason = fmt.Sprintf("%d voters are lost, and no node can replace them: the remaining %d are safer alone", lost.n, rest.n)
+	x.reason = fmt.Sprintf("%d voters are lost, and no node can replace them: the remaining %d are safer alone",
+		lost.n, rest.n)
 	return p.withinLimits(x)
 }

@@ -5,8 +5,9 @@ import (
 	"slices"
 )
 
-// Requests by operations: voters on exactly these nodes, or a certain leader. A request is met as asked or not at all: it waits while one of the nodes can
-// take no replica or more constraints would be violated. Afterwards, lower goals do not move the range, except off failed and leaving nodes.
+// Requests by operations: voters on exactly these nodes, or a certain leader. A request is met as asked or not at all:
+// it waits while one of the nodes can take no replica or more constraints would be violated. Afterwards, lower goals do
+// not move the range, except off failed and leaving nodes.
 
 func (v *view) isRequested(n slot) bool { return slices.Contains(v.x.requested, n) }
 

@@ -91,7 +91,8 @@ func (p *pass) narrowNode(counts *peerCounts, wide slot) {
 		at := held[(uint64(i)+p.seed*7919)%uint64(len(held))]
 		counts.visits++
 		// The counts do not include the moves of this pass, so those must have no node in common with this one.
-		if !p.movable(at, &v) || slices.ContainsFunc(v.voters.slice(), func(n slot) bool { return s.nodes[n].moves > 0 }) {
+		if !p.movable(at, &v) ||
+			slices.ContainsFunc(v.voters.slice(), func(n slot) bool { return s.nodes[n].moves > 0 }) {
 			continue
 		}
 		for _, from := range v.voters.slice() {

@@ -7,16 +7,19 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Constraints and diversity. Both goals exchange one voter, and only if the set improves: fewer violated constraints, or equally many and more diversity,
-// where an outer tier counts before inner ones. Each exchange strictly improves that order, so they end.
+// Constraints and diversity. Both goals exchange one voter, and only if the set improves: fewer violated constraints,
+// or equally many and more diversity, where an outer tier counts before inner ones. Each exchange strictly improves
+// that order, so they end.
 
-// spreadKey is what the result of improvable depends on: the rules, and for each voter its class and whether its node could take a replica.
+// spreadKey is what the result of improvable depends on: the rules, and for each voter its class and whether its node
+// could take a replica.
 type spreadKey struct {
 	rules   int32
 	classes [base.MaxReplicas]int32
 }
 
-// improvable reports whether an exchange would improve the voters. Many ranges share few keys, so results are cached until the topology changes.
+// improvable reports whether an exchange would improve the voters. Many ranges share few keys, so results are cached
+// until the topology changes.
 func (s *Snapshot) improvable(v *view) bool {
 	k := spreadKey{rules: v.e.rules}
 	for i, n := range v.voters.slice() {
@@ -112,9 +115,10 @@ func planDiversity(p *pass, v *view) (*proposal, reason) {
 	return p.exchange(v, GoalDiversity, p.s.costOf(v, v.voters), "voters could be more diverse")
 }
 
-// exchange finds the best pair of a voter to remove and a node to add. Among equally good voters, the one on the most loaded node goes, because
-// balancing would move it later anyway. If that node is busy, the range waits: balancing would bring back the replica that went instead.
-// A shard's leader goes last if its node leads no other: it is a database's primary, and a hand-over ends its sessions.
+// exchange finds the best pair of a voter to remove and a node to add. Among equally good voters, the one on the most
+// loaded node goes, because balancing would move it later anyway. If that node is busy, the range waits: balancing
+// would bring back the replica that went instead. A shard's leader goes last if its node leads no other: it is a
+// database's primary, and a hand-over ends its sessions.
 func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal, reason) {
 	var best *proposal
 	bestWorth, bestLess, held, found := worstCost(), 0.0, reasonNoNode, false
@@ -143,7 +147,8 @@ func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal,
 		if out == v.e.leader && v.e.keyspace.Managed() && p.s.nodes[out].shardsLed == 1 {
 			less = math.Inf(1)
 		}
-		if c := now.compare(bestWorth); !found || c < 0 || c == 0 && (less < bestLess || less == bestLess && best == nil) {
+		if c := now.compare(bestWorth); !found || c < 0 ||
+			c == 0 && (less < bestLess || less == bestLess && best == nil) {
 			best, bestWorth, bestLess, found = x, now, less, true
 		}
 	}
@@ -153,6 +158,7 @@ func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal,
 	if best == nil {
 		return nil, held
 	}
-	best.reason = fmt.Sprintf("%s: %s is replaced by %s", because, p.s.idOf(best.removes.at[0]), p.s.idOf(best.adds.at[0]))
+	best.reason = fmt.Sprintf("%s: %s is replaced by %s",
+		because, p.s.idOf(best.removes.at[0]), p.s.idOf(best.adds.at[0]))
 	return best, reasonNone
 }

@@ -7,15 +7,17 @@ import (
 	"strings"
 )
 
-// Guards. A few failed nodes are replaced. If many fail together, the cause is probably the network, the power supply or the failure detector,
-// and replacing would make it worse: copies load the remaining nodes, and are discarded when the others return. So replacements are slow (a
-// quarter of the concurrent moves) above half of the policy's FailedShare, and stop above it, until nodes return or are removed. The replicas of
-// removed nodes are always replaced. A single failed node is never too many.
+// Guards. A few failed nodes are replaced. If many fail together, the cause is probably the network, the power supply
+// or the failure detector, and replacing would make it worse: copies load the remaining nodes, and are discarded when
+// the others return. So replacements are slow (a quarter of the concurrent moves) above half of the policy's
+// FailedShare, and stop above it, until nodes return or are removed. The replicas of removed nodes are always replaced.
+// A single failed node is never too many.
 //
-// Within each value of the tier FailedTier, such as a zone, both limits only slow replacements. If a zone fails, its replicas are still replaced, slowly, if
-// other zones can take them without two replicas sharing a zone that did not before. With five zones and three replicas they can. With three
-// zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either, would use a third more disk, and
-// would move back later. So nothing is copied then, and Withheld has the reason.
+// Within each value of the tier FailedTier, such as a zone, both limits only slow replacements. If a zone fails, its
+// replicas are still replaced, slowly, if other zones can take them without two replicas sharing a zone that did not
+// before. With five zones and three replicas they can. With three zones they cannot: a second copy in one of the other
+// two zones would not survive another zone's loss either, would use a third more disk, and would move back later. So
+// nothing is copied then, and Withheld has the reason.
 
 // guard limits replacements in a pass.
 type guard struct {
@@ -141,7 +143,8 @@ func (g *guard) zonesText() string {
 	return strings.Join(names, ", ")
 }
 
-// replacementPace returns whether the node's replicas may be replaced, whether slowly, and the failing zone that it belongs to.
+// replacementPace returns whether the node's replicas may be replaced, whether slowly, and the failing zone that it
+// belongs to.
 func (p *pass) replacementPace(at slot) (z *zone, slow bool, against reason) {
 	n := &p.s.nodes[at]
 	if !n.guarded() {

@@ -2,9 +2,9 @@ package allocator
 
 import "math"
 
-// A level is balanced as a unit: what nodes hold, or what they lead. Balancing starts when a node deviates from its share by more than the policy's
-// imbalance, and continues until all are within a quarter of it or nothing helps. So small fluctuations move nothing, and what moves, moves
-// once.
+// A level is balanced as a unit: what nodes hold, or what they lead. Balancing starts when a node deviates from its
+// share by more than the policy's imbalance, and continues until all are within a quarter of it or nothing helps. So
+// small fluctuations move nothing, and what moves, moves once.
 const (
 	levelReplicas = iota
 	levelLeaders
@@ -38,7 +38,15 @@ type imbalance struct {
 func (p *pass) measureImbalance(level int) *imbalance {
 	s := p.s
 	l := &s.leveling[level]
-	t := &imbalance{s: s, coming: level == levelReplicas && s.repairs(), m: &p.targetLoad, from: countOf(level), band: s.policy.Imbalance, pressure: make([]float64, len(s.nodes)), outside: make([]bool, len(s.nodes))}
+	t := &imbalance{
+		s:        s,
+		coming:   level == levelReplicas && s.repairs(),
+		m:        &p.targetLoad,
+		from:     countOf(level),
+		band:     s.policy.Imbalance,
+		pressure: make([]float64, len(s.nodes)),
+		outside:  make([]bool, len(s.nodes)),
+	}
 	if l.On {
 		t.band *= stopShare
 	}
@@ -65,13 +73,15 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	return t
 }
 
-// repairs reports whether a goal from GoalQuorum to GoalFactor has ranges to serve, other than those that are blocked for a lasting reason.
+// repairs reports whether a goal from GoalQuorum to GoalFactor has ranges to serve, other than those that are blocked
+// for a lasting reason.
 func (s *Snapshot) repairs() bool {
 	waiting := 0
 	for g := GoalQuorum; g <= GoalFactor; g++ {
 		waiting += len(s.pending[bucketOf(g, true)]) + len(s.pending[bucketOf(g, false)])
 		for w, t := range s.blocked[g] {
-			if w := reason(w); w != reasonMoveLimit && w != reasonTargetsBusy && w != reasonSourceBusy && w != reasonOverloaded {
+			if w := reason(w); w != reasonMoveLimit && w != reasonTargetsBusy &&
+				w != reasonSourceBusy && w != reasonOverloaded {
 				waiting -= t.count
 			}
 		}
@@ -114,9 +124,9 @@ func (t *imbalance) mostLoaded() slot {
 // exclude records that the node can give nothing in this pass.
 func (t *imbalance) exclude(at slot) { t.pressure[at] = -1 }
 
-// leveling is the state of a level between passes. A node that could give nothing useful is exhausted. It is tried again after its load, or
-// that of the least loaded node, has changed noticeably, or when other nodes became available. So an imbalance that cannot be reduced costs
-// nothing in each pass. It is part of State.
+// leveling is the state of a level between passes. A node that could give nothing useful is exhausted. It is tried
+// again after its load, or that of the least loaded node, has changed noticeably, or when other nodes became available.
+// So an imbalance that cannot be reduced costs nothing in each pass. It is part of State.
 type leveling struct {
 	On        bool
 	Exhausted []exhausted // by slot
@@ -146,7 +156,8 @@ func (s *Snapshot) retryNodesOf(v *view) {
 	}
 }
 
-// updateLowest records the relative load of the least loaded eligible node. If it fell, exhausted nodes are tried again.
+// updateLowest records the relative load of the least loaded eligible node. If it fell, exhausted nodes are tried
+// again.
 func (p *pass) updateLowest(level int) {
 	l := &p.s.leveling[level]
 	low := [2]float64{math.MaxFloat64, math.MaxFloat64} // JSON has no infinity
@@ -168,7 +179,8 @@ func (p *pass) updateLowest(level int) {
 	}
 }
 
-// isExhausted reports whether trying the node is useless: it is too close to the least loaded one, or was tried without success.
+// isExhausted reports whether trying the node is useless: it is too close to the least loaded one, or was tried without
+// success.
 func (p *pass) isExhausted(level int, at slot) bool {
 	l, n := &p.s.leveling[level], &p.s.nodes[at]
 	minGap := math.Inf(-1)
@@ -181,7 +193,8 @@ func (p *pass) isExhausted(level int, at slot) bool {
 	b := &l.Exhausted[at]
 	for d, was := range b.Held {
 		change := float64(n.sum[countOf(level)+d] - was)
-		if math.Abs(change) > stirShare*p.s.policy.Imbalance*p.targetLoad.mean(n, countOf(level)+d)*n.weight(countOf(level)+d) {
+		if math.Abs(change) > stirShare*p.s.policy.Imbalance*p.targetLoad.mean(n,
+			countOf(level)+d)*n.weight(countOf(level)+d) {
 			b.Is = false
 		}
 	}

@@ -8,7 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Questions about planned changes: may these nodes be stopped or removed, can a placement be met? No findings means yes.
+// Questions about planned changes: may these nodes be stopped or removed, can a placement be met? No findings means
+// yes.
 
 // Finding is an objection to a planned change.
 type Finding struct {
@@ -18,7 +19,8 @@ type Finding struct {
 	Quorum bool
 	What   string
 	Next   string // what would be possible instead
-	// MaxReplicas is set if there are too few nodes for the ranges of Keyspace: it is the number of replicas that the others can hold.
+	// MaxReplicas is set if there are too few nodes for the ranges of Keyspace: it is the number of replicas that the
+	// others can hold.
 	Keyspace    base.KeyspaceID
 	MaxReplicas int
 }
@@ -77,8 +79,8 @@ func (a *impact) ranges(f func(v *view)) {
 	}
 }
 
-// SafeToStop returns the objections to stopping all of these nodes at once for a while: ranges that would lose their quorum, constraints that the
-// remaining nodes could not meet, and too little disk space should the nodes not return.
+// SafeToStop returns the objections to stopping all of these nodes at once for a while: ranges that would lose their
+// quorum, constraints that the remaining nodes could not meet, and too little disk space should the nodes not return.
 func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	a := s.impactOf(nodes)
 	spare := a.spare()
@@ -128,7 +130,8 @@ func (a *impact) votersElsewhere(v *view) (n int) {
 	return n
 }
 
-// canRelocate reports whether another node could take a replica. If none can, as in a cluster of three, nothing would be copied.
+// canRelocate reports whether another node could take a replica. If none can, as in a cluster of three, nothing would
+// be copied.
 func (a *impact) canRelocate(v *view) bool {
 	for i := range a.s.nodes {
 		if n := &a.s.nodes[i]; n.able && !a.nodes[slot(i)] && !v.holds(slot(i)) {
@@ -138,7 +141,8 @@ func (a *impact) canRelocate(v *view) bool {
 	return false
 }
 
-// votersLeft returns how many up-to-date voters would remain, and the quorum. Of a joint configuration, it looks at the weaker half.
+// votersLeft returns how many up-to-date voters would remain, and the quorum. Of a joint configuration, it looks at the
+// weaker half.
 func (a *impact) votersLeft(v *view) (caughtUp, need int) {
 	for _, n := range v.caughtUp.slice() {
 		if !a.nodes[n] {
@@ -208,7 +212,8 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 			need = min(v.r.atLeast(), v.voters.n)
 		}
 		if matching < need {
-			a.out.add(v.e.id, fmt.Sprintf("constraint %s of keyspace %s needs %d nodes, and %d would remain", k, v.e.keyspace, need, matching),
+			a.out.add(v.e.id, fmt.Sprintf("constraint %s of keyspace %s needs %d nodes, and %d would remain",
+				k, v.e.keyspace, need, matching),
 				"add matching nodes, or change the placement first")
 			return
 		}
@@ -228,7 +233,8 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 		}
 	}
 	if a.s.leastViolations(v.r, room, stay, v.voters.n) > a.s.costOf(v, v.voters).violations {
-		a.out.add(v.e.id, fmt.Sprintf("the remaining nodes could not meet all constraints of keyspace %s together", v.e.keyspace),
+		a.out.add(v.e.id,
+			fmt.Sprintf("the remaining nodes could not meet all constraints of keyspace %s together", v.e.keyspace),
 			"add matching nodes, or change the placement first")
 	}
 }
@@ -247,12 +253,13 @@ func (a *impact) checkSpace(next string) {
 		free += max(0, int64(DiskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
 	}
 	if a.bytes > free {
-		a.out.add(0, fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free), next)
+		a.out.add(0, fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free),
+			next)
 	}
 }
 
-// CanDecommission returns the objections to moving everything off the nodes: too few other nodes or too little space, constraints that could not
-// be met, and ranges without a quorum, which cannot change their voters.
+// CanDecommission returns the objections to moving everything off the nodes: too few other nodes or too little space,
+// constraints that could not be met, and ranges without a quorum, which cannot change their voters.
 func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 	a := s.impactOf(nodes)
 	spare := a.spare()
@@ -262,7 +269,8 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 	}
 	a.ranges(func(v *view) {
 		if v.caughtUp.n < quorum(v.voters.n) {
-			a.out.add(v.e.id, "a range has no quorum of live, up-to-date voters, so it cannot move", "restart its nodes first")
+			a.out.add(v.e.id, "a range has no quorum of live, up-to-date voters, so it cannot move",
+				"restart its nodes first")
 			return
 		}
 		stay, could := set{}, free
@@ -289,7 +297,8 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 	return a.out.list
 }
 
-// CheckPlacement returns the parts of a placement that the present nodes cannot meet. Replicas defaults to the policy's.
+// CheckPlacement returns the parts of a placement that the present nodes cannot meet. Replicas defaults to the
+// policy's.
 func CheckPlacement(s *Snapshot, pl Placement) []string {
 	var out []string
 	orElse(&pl.Replicas, s.policy.Default.Replicas)
@@ -313,7 +322,8 @@ func CheckPlacement(s *Snapshot, pl Placement) []string {
 			need = r.atLeast()
 		}
 		if matching < need {
-			out = append(out, fmt.Sprintf("constraint %s: %d available nodes match, and %d are needed", k, matching, need))
+			out = append(out, fmt.Sprintf("constraint %s: %d available nodes match, and %d are needed",
+				k, matching, need))
 		}
 	}
 	for b, k := range pl.Leaders {
@@ -322,13 +332,15 @@ func CheckPlacement(s *Snapshot, pl Placement) []string {
 		}
 	}
 	if missed := s.leastViolations(&r, s.impactOf(nil).spare(), nil, r.Replicas); len(out) == 0 && missed > 0 {
-		out = append(out, fmt.Sprintf("the constraints contradict each other: at least %d voters would violate one", missed))
+		out = append(out,
+			fmt.Sprintf("the constraints contradict each other: at least %d voters would violate one", missed))
 	}
 	return out
 }
 
-// leastViolations returns the smallest number of violated constraints that it finds for a set of voters that includes those in stay. It chooses
-// the others one by one, then improves by exchanges. room is the number of available nodes per class.
+// leastViolations returns the smallest number of violated constraints that it finds for a set of voters that includes
+// those in stay. It chooses the others one by one, then improves by exchanges. room is the number of available nodes
+// per class.
 func (s *Snapshot) leastViolations(r *rules, room []int, stay []int32, replicas int) int {
 	chosen := slices.Clone(stay)
 	total := len(stay)

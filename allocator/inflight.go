@@ -2,8 +2,8 @@ package allocator
 
 import "github.com/cairndb/cairn/internal/base"
 
-// Decisions in flight count as done. All loads include the range at its new place, and the nodes involved have one more move. So the next
-// decision does not choose the same empty node again. End makes the stored descriptor count again.
+// Decisions in flight count as done. All loads include the range at its new place, and the nodes involved have one more
+// move. So the next decision does not choose the same empty node again. End makes the stored descriptor count again.
 
 // Begin records that a decision is being carried out. It does nothing if the range is unknown or has one already.
 func (s *Snapshot) Begin(d Decision) {
@@ -45,7 +45,8 @@ func (s *Snapshot) recent(e *entry) bool {
 	return e.balanced != 0 && s.balanced-e.balanced < uint32(len(s.byRange)/8)
 }
 
-// End records that a decision is done, refused or abandoned. From now on the descriptor counts, so call Put first if it has changed.
+// End records that a decision is done, refused or abandoned. From now on the descriptor counts, so call Put first if it
+// has changed.
 func (s *Snapshot) End(id base.RangeID) {
 	if at, ok := s.byRange[id]; ok && s.entries[at].flags&isInFlight != 0 {
 		s.end(at)
@@ -53,8 +54,8 @@ func (s *Snapshot) End(id base.RangeID) {
 	}
 }
 
-// MarkUncertain records that a decision was abandoned but may still take effect. Until End, nothing is decided for the range, and nothing
-// is balanced anywhere: balancing depends on what each node will hold.
+// MarkUncertain records that a decision was abandoned but may still take effect. Until End, nothing is decided for the
+// range, and nothing is balanced anywhere: balancing depends on what each node will hold.
 func (s *Snapshot) MarkUncertain(id base.RangeID) {
 	if at, ok := s.byRange[id]; ok && s.entries[at].flags&isInFlight != 0 && !s.inFlight[at].uncertain {
 		u := s.inFlight[at]
@@ -100,8 +101,8 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	}
 }
 
-// bucketOf returns the goal's bucket. Each goal has one for urgent ranges: those at risk, and Cairn's own, which everything depends on.
-// This only orders the ranges within a goal, and is unrelated to isUrgent.
+// bucketOf returns the goal's bucket. Each goal has one for urgent ranges: those at risk, and Cairn's own, which
+// everything depends on. This only orders the ranges within a goal, and is unrelated to isUrgent.
 func bucketOf(g Goal, urgent bool) uint8 {
 	if urgent {
 		return uint8(2 * g)

@@ -29,11 +29,15 @@ type world struct {
 
 func newWorld(t *rapid.T) *world {
 	w := &world{
-		t: t, snap: [2]*allocator.Snapshot{allocator.NewSnapshot(), allocator.NewSnapshot()},
-		nodes: map[base.NodeID]allocator.Node{}, ranges: map[base.RangeID]allocator.Range{}, under: map[base.RangeID]allocator.Decision{},
+		t:      t,
+		snap:   [2]*allocator.Snapshot{allocator.NewSnapshot(), allocator.NewSnapshot()},
+		nodes:  map[base.NodeID]allocator.Node{},
+		ranges: map[base.RangeID]allocator.Range{},
+		under:  map[base.RangeID]allocator.Decision{},
 	}
 	w.idle = 1
-	if rapid.IntRange(0, 2).Draw(t, "much to do") == 0 { // for one pass: each looks at a few ranges, as at a large cluster's
+	// For one pass: each looks at a few ranges, as at a large cluster's.
+	if rapid.IntRange(0, 2).Draw(t, "much to do") == 0 {
 		sorts := rapid.IntRange(1, 8).Draw(t, "sorts")
 		w.each(func(s *allocator.Snapshot) { s.Limit(sorts, 50) })
 		w.idle = 40 // a range of each list each time
@@ -75,7 +79,9 @@ func (w *world) rangeIDs() []base.RangeID {
 func (w *world) setPolicy() {
 	kinds := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) allocator.Constraint {
 		c := allocator.Constraint{
-			Kind:     rapid.SampledFrom([]allocator.ConstraintKind{allocator.Required, allocator.Forbidden, allocator.Preferred}).Draw(t, "kind"),
+			Kind: rapid.SampledFrom([]allocator.ConstraintKind{
+				allocator.Required, allocator.Forbidden, allocator.Preferred,
+			}).Draw(t, "kind"),
 			Replicas: rapid.IntRange(0, 2).Draw(t, "of"),
 		}
 		if rapid.Bool().Draw(t, "attribute") {
@@ -125,12 +131,21 @@ func (w *world) setNode(n allocator.Node) {
 
 func (w *world) addNode() {
 	w.nextID++
-	n := allocator.Node{ID: w.nextID, State: allocator.Active, Weight: rapid.SampledFrom([]float64{0, 1, 2}).Draw(w.t, "weight"),
-		LeadWeight: rapid.SampledFrom([]float64{0, 1, 2}).Draw(w.t, "lead weight")}
+	n := allocator.Node{
+		ID:         w.nextID,
+		State:      allocator.Active,
+		Weight:     rapid.SampledFrom([]float64{0, 1, 2}).Draw(w.t, "weight"),
+		LeadWeight: rapid.SampledFrom([]float64{0, 1, 2}).Draw(w.t, "lead weight"),
+	}
 	if rapid.IntRange(0, 5).Draw(w.t, "placed") > 0 {
-		n.Locality = []allocator.Tier{{Key: "zone", Value: rapid.SampledFrom([]string{"a", "b", "c"}).Draw(w.t, "zone")}}
+		n.Locality = []allocator.Tier{
+			{Key: "zone", Value: rapid.SampledFrom([]string{"a", "b", "c"}).Draw(w.t, "zone")},
+		}
 		if rapid.Bool().Draw(w.t, "rack") {
-			n.Locality = append(n.Locality, allocator.Tier{Key: "rack", Value: rapid.SampledFrom([]string{"1", "2"}).Draw(w.t, "rack")})
+			n.Locality = append(n.Locality, allocator.Tier{
+				Key:   "rack",
+				Value: rapid.SampledFrom([]string{"1", "2"}).Draw(w.t, "rack"),
+			})
 		}
 	}
 	if rapid.Bool().Draw(w.t, "ssd") {
@@ -142,7 +157,8 @@ func (w *world) addNode() {
 func (w *world) changeNode() {
 	n := w.nodes[rapid.SampledFrom(w.ids()).Draw(w.t, "node")]
 	n.State = rapid.SampledFrom([]allocator.NodeState{
-		allocator.Active, allocator.Active, allocator.Active, allocator.Suspect, allocator.Failed, allocator.Leaving, allocator.Left, allocator.Joining,
+		allocator.Active, allocator.Active, allocator.Active, allocator.Suspect, allocator.Failed,
+		allocator.Leaving, allocator.Left, allocator.Joining,
 	}).Draw(w.t, "state")
 	n.Suspected, n.Slow, n.SlowFor, n.Overloaded = 0, "", 0, ""
 	if n.State == allocator.Suspect {
@@ -180,14 +196,20 @@ func (w *world) put(r allocator.Range) {
 func (w *world) addRange(id base.RangeID) {
 	t := w.t
 	r := allocator.Range{
-		ID: id, Generation: 1, Keyspace: rapid.SampledFrom([]base.KeyspaceID{1, 3, 4, 100, 100, 101, 102}).Draw(t, "keyspace"),
-		Bytes: int64(rapid.IntRange(0, 100).Draw(t, "bytes")), Load: float64(rapid.IntRange(0, 50).Draw(t, "load")),
+		ID:         id,
+		Generation: 1,
+		Keyspace:   rapid.SampledFrom([]base.KeyspaceID{1, 3, 4, 100, 100, 101, 102}).Draw(t, "keyspace"),
+		Bytes:      int64(rapid.IntRange(0, 100).Draw(t, "bytes")),
+		Load:       float64(rapid.IntRange(0, 50).Draw(t, "load")),
 	}
 	perm := rapid.Permutation(w.ids()).Draw(t, "on")
 	for i, n := range perm[:min(len(perm), rapid.IntRange(1, 5).Draw(t, "voters"))] {
 		role := allocator.Voter
 		if i > 1 {
-			role = rapid.SampledFrom([]allocator.Role{allocator.Voter, allocator.Voter, allocator.Voter, allocator.Learner, allocator.Incoming, allocator.Outgoing}).Draw(t, "role")
+			role = rapid.SampledFrom([]allocator.Role{
+				allocator.Voter, allocator.Voter, allocator.Voter, allocator.Learner,
+				allocator.Incoming, allocator.Outgoing,
+			}).Draw(t, "role")
 		}
 		r.Replicas = append(r.Replicas, allocator.Replica{Node: n, Role: role})
 	}
@@ -271,7 +293,8 @@ func (w *world) check(d allocator.Decision) {
 		learner := i >= 0 && r.Replicas[i].Role == allocator.Learner && d.Goal == allocator.GoalJoint
 		full := n.DiskBytes > 0 && float64(n.DiskUsed+r.Bytes) > 0.9*float64(n.DiskBytes)
 		overloaded := n.Overloaded != "" && (d.Goal == allocator.GoalDrain || d.Goal > allocator.GoalFactor)
-		if n.State != allocator.Active || n.Cordoned || n.Draining || !learner && (full || overloaded) || i >= 0 && !learner {
+		if n.State != allocator.Active || n.Cordoned || n.Draining ||
+			!learner && (full || overloaded) || i >= 0 && !learner {
 			w.t.Fatalf("%+v: adds a replica on a node that must not get one: %+v", d, n)
 		}
 	}
@@ -282,7 +305,8 @@ func (w *world) check(d allocator.Decision) {
 	if voters == nil {
 		voters = votersOf(r)
 	}
-	if n := w.nodes[d.Leader]; d.Leader != 0 && (!slices.Contains(voters, d.Leader) || n.State != allocator.Active || n.Draining || n.Cordoned) {
+	if n := w.nodes[d.Leader]; d.Leader != 0 &&
+		(!slices.Contains(voters, d.Leader) || n.State != allocator.Active || n.Draining || n.Cordoned) {
 		w.t.Fatalf("%+v: leader on a node that must not lead: %+v", d, n)
 	}
 }
@@ -315,7 +339,9 @@ func (w *world) checkGuard(d allocator.Decision) {
 // checkWay simulates the decision as a sequence of single replica swaps in random order. It checks the quorum of each
 // configuration, and the constraints of the result.
 func (w *world) checkWay(r allocator.Range, d allocator.Decision) {
-	if slices.ContainsFunc(r.Replicas, func(x allocator.Replica) bool { return x.Role == allocator.Incoming || x.Role == allocator.Outgoing }) {
+	if slices.ContainsFunc(r.Replicas, func(x allocator.Replica) bool {
+		return x.Role == allocator.Incoming || x.Role == allocator.Outgoing
+	}) {
 		if d.Goal != allocator.GoalJoint {
 			w.t.Fatalf("%+v: the range is still in a joint configuration", d)
 		}
@@ -349,7 +375,8 @@ func (w *world) checkWay(r allocator.Range, d allocator.Decision) {
 		well := 0
 		for _, n := range now {
 			x, known := w.nodes[n]
-			alive := known && (x.State == allocator.Active || x.State == allocator.Leaving || x.State == allocator.Joining)
+			alive := known &&
+				(x.State == allocator.Active || x.State == allocator.Leaving || x.State == allocator.Joining)
 			if fresh[n] || alive && !slices.Contains(r.Behind, n) {
 				well++
 			}
@@ -425,9 +452,11 @@ func (w *world) checkLimits(got []allocator.Decision) {
 		}
 		for _, n := range append(slices.Clone(d.Adds), d.Removes...) {
 			x, known := w.nodes[n]
-			alive := known && (x.State == allocator.Active || x.State == allocator.Leaving || x.State == allocator.Joining)
+			alive := known &&
+				(x.State == allocator.Active || x.State == allocator.Leaving || x.State == allocator.Joining)
 			if alive && per[n] > w.policy.MovesPerNode {
-				w.t.Fatalf("%d moves in progress on %s, want at most %d: %+v", per[n], n, w.policy.MovesPerNode, w.under)
+				w.t.Fatalf("%d moves in progress on %s, want at most %d: %+v",
+					per[n], n, w.policy.MovesPerNode, w.under)
 			}
 		}
 	}
@@ -512,14 +541,17 @@ func (w *world) checkBest(r allocator.Range) {
 		}
 		for _, id := range w.ids() {
 			n := w.nodes[id]
-			if n.State != allocator.Active || n.Cordoned || n.Draining || n.Slow != "" || n.Overloaded != "" || slices.Contains(voters, id) ||
+			if n.State != allocator.Active || n.Cordoned || n.Draining || n.Slow != "" ||
+				n.Overloaded != "" || slices.Contains(voters, id) ||
 				n.DiskBytes > 0 { // its free space depends on later arrivals
 				continue
 			}
 			other := slices.Clone(voters)
 			other[i] = id
 			if after := w.worth(r.Keyspace, other); slices.Compare(after[:], now[:]) < 0 {
-				w.t.Fatalf("without decisions left: replacing %[2]s by %[1]s would improve the placement to %[3]v from %[4]v: %+[5]v", id, v, after, now, r)
+				w.t.Fatalf(
+					"without decisions left: replacing %[2]s by %[1]s would improve the placement to %[3]v from %[4]v: %+[5]v",
+					id, v, after, now, r)
 			}
 		}
 	}
@@ -586,8 +618,8 @@ func (w *world) checkSums() {
 	}
 }
 
-// TestDecisionInvariants applies random changes to nodes, ranges and policies. No decision may violate an invariant, and once the
-// changes stop, the decisions must end.
+// TestDecisionInvariants applies random changes to nodes, ranges and policies. No decision may violate an invariant,
+// and once the changes stop, the decisions must end.
 func TestDecisionInvariants(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
@@ -602,7 +634,10 @@ func TestDecisionInvariants(t *testing.T) {
 			"given up":    func() { w.finishOne(false) },
 			"rest":        w.rest,
 		}
-		names := []string{"add node", "node", "node", "node", "node", "remove node", "range", "range", "policy", "decide", "decide", "decide", "done", "done", "given up", "rest"}
+		names := []string{
+			"add node", "node", "node", "node", "node", "remove node", "range", "range", "policy",
+			"decide", "decide", "decide", "done", "done", "given up", "rest",
+		}
 		for range rapid.IntRange(1, 30).Draw(t, "steps") {
 			steps[rapid.SampledFrom(names).Draw(t, "step")]()
 		}

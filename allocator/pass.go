@@ -2,11 +2,11 @@ package allocator
 
 import "slices"
 
-// A pass classifies what changed (dirty.go), then serves the goals in order. A decision counts for all later ones of the same pass, and is
-// rolled back at its end, until Begin records it.
+// A pass classifies what changed (dirty.go), then serves the goals in order. A decision counts for all later ones of
+// the same pass, and is rolled back at its end, until Begin records it.
 
-// goal is a reason to change a range. wants reports whether the goal needs anything; it runs for every range, so it must be cheap. plan
-// returns a proposal, or the reason why there is none.
+// goal is a reason to change a range. wants reports whether the goal needs anything; it runs for every range, so it
+// must be cheap. plan returns a proposal, or the reason why there is none.
 type goal struct {
 	goal  Goal
 	wants func(s *Snapshot, v *view) bool
@@ -40,8 +40,8 @@ type proposal struct {
 	scores        []Score
 }
 
-// The work of a pass is counted in compared nodes, for ranges that get no decision (planVisits). visitRange is the cost of looking at
-// a range. Each bucket gets at least 1/visitsLeast of the budget.
+// The work of a pass is counted in compared nodes, for ranges that get no decision (planVisits). visitRange is the cost
+// of looking at a range. Each bucket gets at least 1/visitsLeast of the budget.
 const (
 	visitRange  = 50
 	visitsLeast = 50
@@ -67,16 +67,18 @@ type pass struct {
 	classes    []candidate
 }
 
-// Decide returns at most limit decisions in goal order, and the reasons why other goals are blocked. It decides nothing for ranges that
-// are busy or have a decision in flight. Call Begin for each accepted decision before the next Decide.
+// Decide returns at most limit decisions in goal order, and the reasons why other goals are blocked. It decides nothing
+// for ranges that are busy or have a decision in flight. Call Begin for each accepted decision before the next Decide.
 //
-// The snapshot is at rest if Decide returns nothing and Unprocessed is 0. If one pass cannot look at everything, the next one resumes where
-// it stopped. The same history and seed give the same decisions. The seed breaks ties, so that several schedulers choose different nodes.
+// The snapshot is at rest if Decide returns nothing and Unprocessed is 0. If one pass cannot look at everything, the
+// next one resumes where it stopped. The same history and seed give the same decisions. The seed breaks ties, so that
+// several schedulers choose different nodes.
 func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []Withheld) {
 	p := newPass(s, seed, limit)
 	p.classifyDirty()
 	for b := range s.pending {
-		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of GoalLeader, leaders after the last bucket.
+		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of
+		// GoalLeader, leaders after the last bucket.
 		if b == int(bucketOf(GoalLeader, true)) && !s.nodesDirty() {
 			p.balance()
 		}
@@ -106,8 +108,9 @@ func newPass(s *Snapshot, seed uint64, limit int) *pass {
 	return p
 }
 
-// serve works through one bucket. If a pass cannot finish it, the next one resumes there. Half of the remaining work is left for the
-// buckets that follow, so that ranges that wait for long, such as those of a suspect zone, block no others.
+// serve works through one bucket. If a pass cannot finish it, the next one resumes there. Half of the remaining work is
+// left for the buckets that follow, so that ranges that wait for long, such as those of a suspect zone, block no
+// others.
 func (p *pass) serve(bucket int) {
 	s := p.s
 	list := s.pending[bucket]
@@ -148,8 +151,9 @@ func (p *pass) serve(bucket int) {
 	}
 }
 
-// decide returns the first proposal of any goal. Without one, it returns the first reason. If a goal only waits for its turn, later goals do
-// not move the range's replicas meanwhile: they might move another voter, or take the place that the waiting goal needs.
+// decide returns the first proposal of any goal. Without one, it returns the first reason. If a goal only waits for its
+// turn, later goals do not move the range's replicas meanwhile: they might move another voter, or take the place that
+// the waiting goal needs.
 func (p *pass) decide(v *view) (x *proposal, held Goal, because reason) {
 	waiting := false
 	for i := range p.goals {
@@ -201,7 +205,12 @@ func (p *pass) accept(v *view, x *proposal) {
 
 func (s *Snapshot) decision(v *view, x *proposal) Decision {
 	d := Decision{
-		Range: v.e.id, Generation: v.e.generation, Goal: x.goal, Leader: s.idOf(x.leader), Reason: x.reason, Scores: x.scores,
+		Range:      v.e.id,
+		Generation: v.e.generation,
+		Goal:       x.goal,
+		Leader:     s.idOf(x.leader),
+		Reason:     x.reason,
+		Scores:     x.scores,
 	}
 	if x.voters.n > 0 {
 		d.Voters = s.ids(x.voters.slice())
@@ -273,9 +282,10 @@ func (v *view) holders() (r set) {
 
 func quorum(n int) int { return n/2 + 1 }
 
-// safe reports whether a majority of the voters is alive and up to date at every step of the change, in any order. It tries each intermediate
-// state, counting added voters (a), removed up-to-date ones (w) and other removed ones (b). Replicas are swapped one at a time through a
-// joint configuration, so the number of voters stays between the first and the last. A new replica is up to date before it votes.
+// safe reports whether a majority of the voters is alive and up to date at every step of the change, in any order. It
+// tries each intermediate state, counting added voters (a), removed up-to-date ones (w) and other removed ones (b).
+// Replicas are swapped one at a time through a joint configuration, so the number of voters stays between the first and
+// the last. A new replica is up to date before it votes.
 func (v *view) safe(adds, removes set) bool {
 	removed := 0
 	for _, n := range removes.slice() {
@@ -320,7 +330,12 @@ func (p *pass) withheld() []Withheld {
 			if t.count == 0 {
 				continue
 			}
-			h := Withheld{Goal: Goal(g), Reason: p.reasonText(Goal(g), reason(w)), Count: t.count, Guard: reason(w) == reasonManyFailures}
+			h := Withheld{
+				Goal:   Goal(g),
+				Reason: p.reasonText(Goal(g), reason(w)),
+				Count:  t.count,
+				Guard:  reason(w) == reasonManyFailures,
+			}
 			if t.count == 1 {
 				h.Range = t.ids
 			}

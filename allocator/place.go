@@ -7,8 +7,9 @@ import (
 	"strings"
 )
 
-// Choosing a node. The planner compares whole sets of voters, each with one candidate: first by violated constraints, then by diversity, then
-// by load. If a suitable node is only busy now, the planner waits for it. The next best place would have to be left again later.
+// Choosing a node. The planner compares whole sets of voters, each with one candidate: first by violated constraints,
+// then by diversity, then by load. If a suitable node is only busy now, the planner waits for it. The next best place
+// would have to be left again later.
 
 // search describes the place that a replica needs.
 type search struct {
@@ -223,8 +224,8 @@ func (p *pass) rankClasses(q *search) (ruled bool) {
 // tierShift is the number of bits to drop from a proximity, to ignore the tiers inside the guard's.
 func (p *pass) tierShift() int { return tierBits * (maxTiers - 1 - max(0, p.guard.tier)) }
 
-// findIn returns the node of these classes that balances the load best. If none can take the replica now but waiting helps, waiting is the
-// reason.
+// findIn returns the node of these classes that balances the load best. If none can take the replica now but waiting
+// helps, waiting is the reason.
 func (p *pass) findIn(q *search, group []candidate) (best place, waiting reason) {
 	best = place{node: none, cost: group[0].cost}
 	var top [scoresKept]ranked
@@ -292,7 +293,8 @@ func (p *pass) score(at slot, w cost, delta float64) Score {
 	return Score{
 		Node:  p.s.nodes[at].ID,
 		Score: float64(w.violations)*1e6 + float64(w.missedPreferences)*1e4 + tiers*100 + delta,
-		Parts: fmt.Sprintf("violated constraints %d, missed preferences %d, shared localities %s, balance %+.4f", w.violations, w.missedPreferences, formatProximity(w.proximity), delta),
+		Parts: fmt.Sprintf("violated constraints %d, missed preferences %d, shared localities %s, balance %+.4f",
+			w.violations, w.missedPreferences, formatProximity(w.proximity), delta),
 	}
 }
 
@@ -342,7 +344,8 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		all = append(all, c)
 	}
 	slices.SortStableFunc(all, func(a, b Score) int {
-		return cmp.Or(cmp.Compare(min(1, len(a.Against)), min(1, len(b.Against))), cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
+		return cmp.Or(cmp.Compare(min(1, len(a.Against)), min(1, len(b.Against))),
+			cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
 	})
 	return all
 }

@@ -25,16 +25,16 @@ const (
 	defaultSlowShare   = 0.1
 )
 
-// DefaultPolicy returns the default policy: three voters, or five for Cairn's own keyspaces once there are five nodes. Lost replicas of those
-// are also replaced sooner.
+// DefaultPolicy returns the default policy: three voters, or five for Cairn's own keyspaces once there are five nodes.
+// Lost replicas of those are also replaced sooner.
 func DefaultPolicy() Policy {
 	var p Policy
 	p.EnsureDefaults()
 	return p
 }
 
-// EnsureDefaults fills in fields that are not set. A keyspace's placement inherits Replicas and FailedAfter from Default. In a cluster
-// it inherits the constraints too: meta/scheduler.Policies copies them.
+// EnsureDefaults fills in fields that are not set. A keyspace's placement inherits Replicas and FailedAfter from
+// Default. In a cluster it inherits the constraints too: meta/scheduler.Policies copies them.
 func (p *Policy) EnsureDefaults() {
 	orElse(&p.Default.Replicas, defaultReplicas)
 	orElse(&p.Default.FailedAfter, defaultFailedAfter)

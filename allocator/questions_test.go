@@ -32,7 +32,8 @@ func TestSafeToStopKeepsQuorums(t *testing.T) {
 		lost := 0
 		for _, id := range w.rangeIDs() {
 			r := w.ranges[id]
-			var before, after [2]int // number of voters in the old and in the new configuration, and of those that would be available
+			// number of voters in the old and in the new configuration, and of those that would be available
+			var before, after [2]int
 			touched := false
 			for _, x := range r.Replicas {
 				s := w.nodes[x.Node].State
@@ -63,12 +64,14 @@ func TestSafeToStopKeepsQuorums(t *testing.T) {
 			}
 		}
 		if told != lost {
-			t.Fatalf("SafeToStop(%v): got findings for %d ranges, want %d that would lose their quorum", away, told, lost)
+			t.Fatalf("SafeToStop(%v): got findings for %d ranges, want %d that would lose their quorum",
+				away, told, lost)
 		}
 	})
 }
 
-// TestAllowedDecommissionEmptiesNodes: nodes that CanDecommission allows are empty after all decisions were carried out.
+// TestAllowedDecommissionEmptiesNodes: nodes that CanDecommission allows are empty after all decisions were carried
+// out.
 func TestAllowedDecommissionEmptiesNodes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
@@ -87,7 +90,8 @@ func TestAllowedDecommissionEmptiesNodes(t *testing.T) {
 			if h := w.snap[0].Holding(id); h.Replicas > 0 {
 				for _, r := range w.ranges {
 					if x := allocator.Explain(w.snap[0], r.ID, 0); slices.Contains(votersOf(r), id) {
-						t.Fatalf("CanDecommission(%v) had no findings, but %s still has %+v: %s: %v", away, id, h, x.Why, x.Candidates)
+						t.Fatalf("CanDecommission(%v) had no findings, but %s still has %+v: %s: %v",
+							away, id, h, x.Why, x.Candidates)
 					}
 				}
 				t.Fatalf("CanDecommission had no findings, but %s still has %+v", id, h)
@@ -96,7 +100,8 @@ func TestAllowedDecommissionEmptiesNodes(t *testing.T) {
 	})
 }
 
-// checkReplay checks that a pass can be repeated from its stored input, and that a quiet snapshot, whose input is not stored, decides nothing.
+// checkReplay checks that a pass can be repeated from its stored input, and that a quiet snapshot, whose input is not
+// stored, decides nothing.
 func (w *world) checkReplay(p *allocator.Pass, quiet bool) {
 	if quiet && len(p.Decisions) > 0 {
 		w.t.Fatalf("a quiet snapshot decides %+v", p.Decisions)
@@ -137,7 +142,8 @@ func TestSieveAgreesWithThePlanner(t *testing.T) {
 			x := allocator.Explain(w.snap[0], id, 0)
 			left := map[base.NodeID]bool{}
 			for _, c := range x.Candidates {
-				if n, ok := w.nodes[c.Node]; ok && n.State != allocator.Left || slices.ContainsFunc(x.Range.Replicas, func(r allocator.Replica) bool { return r.Node == c.Node }) {
+				if n, ok := w.nodes[c.Node]; ok && n.State != allocator.Left ||
+					slices.ContainsFunc(x.Range.Replicas, func(r allocator.Replica) bool { return r.Node == c.Node }) {
 					left[c.Node] = true
 				}
 			}
@@ -149,12 +155,15 @@ func TestSieveAgreesWithThePlanner(t *testing.T) {
 					delete(left, n)
 				}
 			}
-			searched := x.Decision.Goal != allocator.GoalJoint && x.Decision.Goal != allocator.GoalRequested // their nodes are given
+			// their nodes are given
+			searched := x.Decision.Goal != allocator.GoalJoint && x.Decision.Goal != allocator.GoalRequested
 			if d := x.Decision; len(d.Adds) == 1 && searched && !left[d.Adds[0]] {
 				t.Fatalf("the sieve excludes the choice %+v: %+v", d, x.Sieve)
 			}
-			surplus := len(x.Range.Replicas) > w.placement(x.Range.Keyspace).Replicas // the planner seeks no place then, but a voter to drop
-			if x.Decision.Goal == allocator.GoalNone && !surplus && strings.Contains(x.Why, "constraints exclude every node") && (len(left) > 0 || !x.Stuck) {
+			// The planner seeks no place then, but a voter to drop.
+			surplus := len(x.Range.Replicas) > w.placement(x.Range.Keyspace).Replicas
+			if x.Decision.Goal == allocator.GoalNone && !surplus &&
+				strings.Contains(x.Why, "constraints exclude every node") && (len(left) > 0 || !x.Stuck) {
 				t.Fatalf("%s, but %v pass the sieve, and stuck is %v: %+v", x.Why, left, x.Stuck, x.Sieve)
 			}
 		}
@@ -164,7 +173,12 @@ func TestSieveAgreesWithThePlanner(t *testing.T) {
 // A range that violates a constraint, and only waits for the one suitable node, is not stuck.
 func TestWaitingForABusyNodeIsNotStuck(t *testing.T) {
 	s := allocator.NewSnapshot()
-	s.SetPolicy(allocator.Policy{MovesPerNode: 1, Default: allocator.Placement{Constraints: []allocator.Constraint{{Kind: allocator.Forbidden, Value: "old"}}}})
+	s.SetPolicy(allocator.Policy{
+		MovesPerNode: 1,
+		Default: allocator.Placement{
+			Constraints: []allocator.Constraint{{Kind: allocator.Forbidden, Value: "old"}},
+		},
+	})
 	for id, attribute := range []string{"new", "new", "old", "old", "new", "old"} {
 		s.SetNode(allocator.Node{ID: base.NodeID(id + 1), State: allocator.Active, Attributes: []string{attribute}})
 	}
@@ -172,7 +186,8 @@ func TestWaitingForABusyNodeIsNotStuck(t *testing.T) {
 	s.Put(allocator.Range{ID: 2, Keyspace: 100, Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 4}}})
 	s.Begin(allocator.Explain(s, 1, 0).Decision)
 	x := allocator.Explain(s, 2, 0)
-	if last := x.Sieve.Rules[len(x.Sieve.Rules)-1]; x.Stuck || x.Sieve.From != 4 || last.Name != "turn" || !strings.Contains(x.Withheld[0].Reason, "at once") {
+	if last := x.Sieve.Rules[len(x.Sieve.Rules)-1]; x.Stuck || x.Sieve.From != 4 || last.Name != "turn" ||
+		!strings.Contains(x.Withheld[0].Reason, "at once") {
 		t.Errorf("got %+v, want a replica on n4 that waits for its turn", x)
 	}
 }
@@ -182,12 +197,18 @@ func TestVoterSharesNoLocalityWithItself(t *testing.T) {
 	r := allocator.Range{ID: 1, Generation: 1, Leader: 1}
 	for i, zone := range []string{"a", "b", "c"} {
 		id := base.NodeID(i + 1)
-		s.SetNode(allocator.Node{ID: id, State: allocator.Active, Locality: []allocator.Tier{{Key: "zone", Value: zone}}})
+		s.SetNode(allocator.Node{
+			ID:       id,
+			State:    allocator.Active,
+			Locality: []allocator.Tier{{Key: "zone", Value: zone}},
+		})
 		r.Replicas = append(r.Replicas, allocator.Replica{Node: id})
 	}
 	s.Put(r)
 	candidates := allocator.Explain(s, 1, 0).Candidates
-	if len(candidates) != 3 || slices.ContainsFunc(candidates, func(c allocator.Score) bool { return !strings.Contains(c.Parts, "shared localities 0") }) {
+	if len(candidates) != 3 || slices.ContainsFunc(candidates, func(c allocator.Score) bool {
+		return !strings.Contains(c.Parts, "shared localities 0")
+	}) {
 		t.Errorf("got %+v, want three nodes that share no locality", candidates)
 	}
 }

@@ -115,7 +115,8 @@ func (s *Snapshot) gainsNode(e *entry, now []Replica) bool {
 	})
 }
 
-// startBalanceRound begins a new balance round if replicas arrived in the present one and none is moving. It reports whether it did.
+// startBalanceRound begins a new balance round if replicas arrived in the present one and none is moving. It reports
+// whether it did.
 func (s *Snapshot) startBalanceRound() bool {
 	if !s.replicaArrived || s.moves > 0 {
 		return false
@@ -126,9 +127,9 @@ func (s *Snapshot) startBalanceRound() bool {
 	return true
 }
 
-// movedThisRound reports whether a replica of the range arrived somewhere in this balance round. Balance leaves such a range alone.
-// Its next replica would often go back to where the last one came from, because other nodes are full or hold one already, while moves
-// of other ranges still make room elsewhere.
+// movedThisRound reports whether a replica of the range arrived somewhere in this balance round. Balance leaves such a
+// range alone. Its next replica would often go back to where the last one came from, because other nodes are full or
+// hold one already, while moves of other ranges still make room elsewhere.
 func (s *Snapshot) movedThisRound(e *entry) bool { return e.arrivedRound == s.balanceRound }
 
 // removeReplicas removes the range from its nodes' lists.
@@ -165,7 +166,14 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		return Range{}, false
 	}
 	e := &s.entries[at]
-	r := Range{ID: e.id, Keyspace: e.keyspace, Converted: e.converted, Generation: e.generation, Bytes: e.bytes, Load: float64(e.load) / loadUnit}
+	r := Range{
+		ID:         e.id,
+		Keyspace:   e.keyspace,
+		Converted:  e.converted,
+		Generation: e.generation,
+		Bytes:      e.bytes,
+		Load:       float64(e.load) / loadUnit,
+	}
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.n {
 		r.Replicas = append(r.Replicas, Replica{Node: s.nodes[e.replicas[i].node].ID, Role: e.replicas[i].role})

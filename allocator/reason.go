@@ -91,7 +91,8 @@ func (w reason) passes() bool { return w == reasonNodeBusy || w == reasonNodeOve
 // lasts reports whether only an operator or a change of the nodes can remove the reason.
 func (w reason) lasts() bool {
 	switch w {
-	case reasonNoNode, reasonConstraints, reasonUnmet, reasonNoSpace, reasonNoLeader, reasonRequestedUnavailable, reasonRequestedConstraints:
+	case reasonNoNode, reasonConstraints, reasonUnmet, reasonNoSpace, reasonNoLeader,
+		reasonRequestedUnavailable, reasonRequestedConstraints:
 		return true
 	}
 	return false

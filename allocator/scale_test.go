@@ -38,7 +38,9 @@ func newCluster(nodes, ranges, perNode int) *cluster {
 		r := allocator.Range{ID: base.RangeID(base.FirstFreeID + i), Keyspace: base.FirstFreeID, Generation: 1,
 			Bytes: 32<<20 + rand.Int63n(32<<20), Load: float64(rand.Int63n(1000))}
 		for z := range 3 {
-			r.Replicas = append(r.Replicas, allocator.Replica{Node: base.NodeID(z + 3*((i+z*7*(i/perZone))%perZone) + 1)})
+			r.Replicas = append(r.Replicas, allocator.Replica{
+				Node: base.NodeID(z + 3*((i+z*7*(i/perZone))%perZone) + 1),
+			})
 		}
 		r.Leader = r.Replicas[i%3].Node
 		c.snap.Put(r)
@@ -73,8 +75,8 @@ func (c *cluster) settle(limit int) (passes int) {
 	}
 }
 
-// TestMovesAreMinimal: lost replicas are replaced and new nodes filled evenly, with a minimum of moves, and no replica moves
-// twice. The zones are equal, so nothing else prevents an even distribution. Runs with two and with unlimited
+// TestMovesAreMinimal: lost replicas are replaced and new nodes filled evenly, with a minimum of moves, and no replica
+// moves twice. The zones are equal, so nothing else prevents an even distribution. Runs with two and with unlimited
 // concurrent moves.
 func TestMovesAreMinimal(t *testing.T) {
 	for _, perNode := range []int{2, 1000} {
@@ -161,10 +163,11 @@ func BenchmarkDecide(b *testing.B) {
 	})
 }
 
-// TestPassesAreBoundedAfterZoneLoss: after many nodes of a zone start to leave, each pass examines a limited number of ranges, balancing
-// waits until all are examined, and equal histories give equal decisions.
+// TestPassesAreBoundedAfterZoneLoss: after many nodes of a zone start to leave, each pass examines a limited number of
+// ranges, balancing waits until all are examined, and equal histories give equal decisions.
 func TestPassesAreBoundedAfterZoneLoss(t *testing.T) {
-	const nodes, ranges, leave = 90, allocator.PlanSorts * 3 / 2, 26 // of the 30 nodes in a zone, which all have the same number of replicas
+	// of the 30 nodes in a zone, which all have the same number of replicas
+	const nodes, ranges, leave = 90, allocator.PlanSorts * 3 / 2, 26
 	var snaps [2]*allocator.Snapshot
 	for i := range snaps {
 		c := newCluster(nodes, ranges, 2)

@@ -16,7 +16,13 @@ func TestBalancePrefersShardsThatCopyQuickly(t *testing.T) {
 			s.SetNode(allocator.Node{ID: n + 1, State: allocator.Active})
 		}
 		for id := base.RangeID(100); id < 112; id++ {
-			r := allocator.Range{ID: id, Keyspace: 100, Generation: 1, Leader: base.NodeID(id%3 + 1), Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}}}
+			r := allocator.Range{
+				ID:         id,
+				Keyspace:   100,
+				Generation: 1,
+				Leader:     base.NodeID(id%3 + 1),
+				Replicas:   []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}},
+			}
 			if id != quick {
 				r.CopyTime = time.Hour
 			}
@@ -38,16 +44,29 @@ func TestBalanceHandsShardsOverOnlyForOtherShards(t *testing.T) {
 		"even shards":            {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 3}}, 1, 0},
 		"uneven shards":          {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}}, 1, 1},
 		"hidden by other ranges": {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 2}}, 3, 1},
-		"two hot shards meet":    {[]allocator.Range{{Leader: 1, Load: 500}, {Leader: 1, Load: 500}, {Leader: 2, Load: 500}, {Leader: 3}}, 1, 1},
+		"two hot shards meet": {[]allocator.Range{
+			{Leader: 1, Load: 500},
+			{Leader: 1, Load: 500},
+			{Leader: 2, Load: 500},
+			{Leader: 3},
+		}, 1, 1},
 	} {
 		s := allocator.NewSnapshot()
 		replicas := []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}}
 		for n := range base.NodeID(3) {
 			s.SetNode(allocator.Node{ID: n + 1, State: allocator.Active})
-			s.Put(allocator.Range{ID: base.RangeID(n + 1), Keyspace: 100, Generation: 1, Leader: c.others, Replicas: replicas, Busy: "its leader cannot move"})
+			s.Put(allocator.Range{
+				ID:         base.RangeID(n + 1),
+				Keyspace:   100,
+				Generation: 1,
+				Leader:     c.others,
+				Replicas:   replicas,
+				Busy:       "its leader cannot move",
+			})
 		}
 		for i, r := range c.shards {
-			r.ID, r.Keyspace, r.Generation, r.Replicas = base.RangeID(100+i), base.KeyspaceID(101).AsManaged(), 1, replicas
+			r.ID, r.Keyspace, r.Generation, r.Replicas = base.RangeID(100+i),
+				base.KeyspaceID(101).AsManaged(), 1, replicas
 			s.Put(r)
 		}
 		if got, _ := allocator.Decide(s, 1, 10); len(got) != c.want {
@@ -60,12 +79,26 @@ func TestDiversityKeepsThePrimary(t *testing.T) {
 	for leader, want := range map[base.NodeID]base.NodeID{1: 4, 4: 1} {
 		s := allocator.NewSnapshot()
 		for i, zone := range []string{"a", "b", "c", "a"} {
-			s.SetNode(allocator.Node{ID: base.NodeID(i + 1), State: allocator.Active, Locality: []allocator.Tier{{Key: "zone", Value: zone}}})
+			s.SetNode(allocator.Node{
+				ID:       base.NodeID(i + 1),
+				State:    allocator.Active,
+				Locality: []allocator.Tier{{Key: "zone", Value: zone}},
+			})
 		}
 		// Another range makes the primary's node the fuller one of its zone.
-		s.Put(allocator.Range{ID: 1, Keyspace: 100, Generation: 1, Leader: 2, Replicas: []allocator.Replica{{Node: leader}, {Node: 2}, {Node: 3}}})
 		s.Put(allocator.Range{
-			ID: 100, Keyspace: base.KeyspaceID(101).AsManaged(), Generation: 1, Leader: leader, Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 4}},
+			ID:         1,
+			Keyspace:   100,
+			Generation: 1,
+			Leader:     2,
+			Replicas:   []allocator.Replica{{Node: leader}, {Node: 2}, {Node: 3}},
+		})
+		s.Put(allocator.Range{
+			ID:         100,
+			Keyspace:   base.KeyspaceID(101).AsManaged(),
+			Generation: 1,
+			Leader:     leader,
+			Replicas:   []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 4}},
 		})
 		if got, _ := allocator.Decide(s, 1, 1); len(got) != 1 || !slices.Equal(got[0].Removes, []base.NodeID{want}) {
 			t.Errorf("leader %s: got %+v, want the removal of the copy on %s", leader, got, want)

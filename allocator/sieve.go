@@ -6,8 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Sieve is the search for a replica's place as a list of rules. All nodes enter at the top. Those that no rule excludes can take the replica, and the rule
-// that leaves none is why it stays.
+// Sieve is the search for a replica's place as a list of rules. All nodes enter at the top. Those that no rule excludes
+// can take the replica, and the rule that leaves none is why it stays.
 type Sieve struct {
 	From  base.NodeID // the voter that would be replaced; 0 if the replica is an additional one
 	Rules []Rule
@@ -29,8 +29,8 @@ type sifter struct {
 	rules []Rule
 }
 
-// sieve lists the rules for the voter on node from, or for the replica that the planner would place first if from is none. Lasting reasons come
-// before those that pass.
+// sieve lists the rules for the voter on node from, or for the replica that the planner would place first if from is
+// none. Lasting reasons come before those that pass.
 func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	q, balancing := p.searchFor(v, decided, from)
 	f := &sifter{pass: p, q: q}
@@ -58,7 +58,8 @@ func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	return Sieve{From: p.s.idOf(from), Rules: f.rules}
 }
 
-// searchFor returns the search that a goal made for the voter. If none did, it returns the one that a replacement or balancing would make.
+// searchFor returns the search that a goal made for the voter. If none did, it returns the one that a replacement or
+// balancing would make.
 func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, balancing bool) {
 	moves := from == none && len(decided.Adds) > 0
 	for i := range p.searches {
@@ -66,7 +67,8 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 		switch out := c.from(); {
 		case from != none && out != from:
 		case moves && (c.goal != decided.Goal || out != none && !slices.Contains(decided.Removes, p.s.idOf(out))):
-		case q == nil, c.goal == q.goal && c.keep.n == q.keep.n && p.s.costOf(v, c.keep).compare(p.s.costOf(v, q.keep)) < 0:
+		case q == nil, c.goal == q.goal && c.keep.n == q.keep.n &&
+			p.s.costOf(v, c.keep).compare(p.s.costOf(v, q.keep)) < 0:
 			q = c // of several voters, the one that is most in the way
 		}
 	}
@@ -116,19 +118,21 @@ func (f *sifter) cost(n slot) cost { return f.s.costOf(f.q.v, f.q.keep.with(n)) 
 func (f *sifter) byClass() {
 	for b, k := range f.q.v.r.Constraints {
 		if k.Kind != Preferred {
-			f.apply(true, Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k}, func(n slot) bool { return f.excludingConstraint(n) == b })
+			f.apply(true, Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k},
+				func(n slot) bool { return f.excludingConstraint(n) == b })
 		}
 	}
-	f.apply(f.q.zone != nil, Rule{Name: "zone", Text: "is neither in a failing zone nor in that of another voter"}, func(n slot) bool {
-		return f.checkNode(f.q, n) == reasonInFailingZone || f.checkCost(f.q, f.cost(n)) == reasonSharesZone
-	})
+	f.apply(f.q.zone != nil,
+		Rule{Name: "zone", Text: "is neither in a failing zone nor in that of another voter"}, func(n slot) bool {
+			return f.checkNode(f.q, n) == reasonInFailingZone || f.checkCost(f.q, f.cost(n)) == reasonSharesZone
+		})
 	f.apply(f.q.below != nil, Rule{Name: "better", Text: "is a better place than the present one"}, func(n slot) bool {
 		return f.checkCost(f.q, f.cost(n)) != reasonNone
 	})
 }
 
-// excludingConstraint returns the index of the constraint because of which the node is rejected, or -1: the first that it would violate more than the
-// present voters do, or else the first violated one that it does not meet itself.
+// excludingConstraint returns the index of the constraint because of which the node is rejected, or -1: the first that
+// it would violate more than the present voters do, or else the first violated one that it does not meet itself.
 func (f *sifter) excludingConstraint(n slot) int {
 	v, first := f.q.v, -1
 	if w := f.checkCost(f.q, f.cost(n)); w != reasonConstraints && (w != reasonNoBetter || f.q.goal != GoalConstraint) {
@@ -146,7 +150,8 @@ func (f *sifter) excludingConstraint(n slot) int {
 }
 
 func (f *sifter) byDiversity(limit cost) {
-	f.apply(true, Rule{Name: "diversity", Text: "keeps the voters as far apart, and as preferred, as possible"}, func(n slot) bool { return f.cost(n).compare(limit) > 0 })
+	f.apply(true, Rule{Name: "diversity", Text: "keeps the voters as far apart, and as preferred, as possible"},
+		func(n slot) bool { return f.cost(n).compare(limit) > 0 })
 }
 
 func (f *sifter) byBalance(from slot) {

@@ -10,9 +10,10 @@ import (
 	"github.com/cairndb/cairn/internal/invariants"
 )
 
-// Snapshot holds the facts that Decide works on: nodes, ranges, the policy, and decisions in flight. One scheduler may hold a million
-// ranges, so it is dense: a range is an element of a flat array, a node is a small index (slot), and each node lists the ranges that it
-// holds. It is also incremental: Decide looks only at ranges that changed, or that lie on a node that changed.
+// Snapshot holds the facts that Decide works on: nodes, ranges, the policy, and decisions in flight. One scheduler may
+// hold a million ranges, so it is dense: a range is an element of a flat array, a node is a small index (slot), and
+// each node lists the ranges that it holds. It is also incremental: Decide looks only at ranges that changed, or that
+// lie on a node that changed.
 //
 // It is not safe for concurrent use.
 type Snapshot struct {
@@ -29,11 +30,12 @@ type Snapshot struct {
 	ruleOf      map[base.KeyspaceID]int32
 	ruleOfRange map[base.RangeID]int32
 	dirtySet
-	effort           effort
-	resumeAt         [buckets]int                  // where the next pass resumes in each bucket
-	pending          [buckets][]row                // ranges that need something, by the first goal that does
-	blocked          [goals][reasons]blockedRanges // how many of them are blocked, by goal and reason
-	topoKey          []int32                       // per class, as of the last pass: 2 * eligible nodes, + 1 if it has any node
+	effort   effort
+	resumeAt [buckets]int                  // where the next pass resumes in each bucket
+	pending  [buckets][]row                // ranges that need something, by the first goal that does
+	blocked  [goals][reasons]blockedRanges // how many of them are blocked, by goal and reason
+	// per class, as of the last pass: 2 * eligible nodes, + 1 if it has any node
+	topoKey          []int32
 	leastProximities [base.MaxReplicas + 1]int64
 	spread           map[spreadKey]bool // whether voters on these classes could be placed better
 	ableNodes        int                // nodes that could take a replica, ignoring short-lived limits
@@ -198,7 +200,8 @@ func NewSnapshot() *Snapshot {
 	return s
 }
 
-// SetPolicy replaces the policy. Fields that are not set get the values of DefaultPolicy. The next pass looks at all ranges again.
+// SetPolicy replaces the policy. Fields that are not set get the values of DefaultPolicy. The next pass looks at all
+// ranges again.
 func (s *Snapshot) SetPolicy(p Policy) {
 	p.EnsureDefaults()
 	s.policy = p
@@ -268,7 +271,8 @@ func (s *Snapshot) SetNode(n Node) {
 		s.markNodeDirty(at)
 		s.version++
 	}
-	if moved || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight || !inBalancePool && held.inBalancePool() ||
+	if moved || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight ||
+		!inBalancePool && held.inBalancePool() ||
 		before.ranksDiffer(&n) {
 		s.retryExhausted() // a node became available that was not before
 	}
@@ -276,7 +280,8 @@ func (s *Snapshot) SetNode(n Node) {
 
 // differs reports whether a goal may decide differently because of the change. refresh covers the remaining fields.
 func (n *Node) differs(now *Node) bool {
-	return n.State != now.State || n.Cordoned != now.Cordoned || n.Draining != now.Draining || (n.Slow == "") != (now.Slow == "") ||
+	return n.State != now.State || n.Cordoned != now.Cordoned || n.Draining != now.Draining ||
+		(n.Slow == "") != (now.Slow == "") ||
 		n.Weight != now.Weight || n.LeadWeight != now.LeadWeight || n.ranksDiffer(now)
 }
 
@@ -366,7 +371,8 @@ func (s *Snapshot) slotOf(id base.NodeID) slot {
 		return at
 	}
 	at := slot(len(s.nodes))
-	s.nodes = append(s.nodes, node{Node: Node{ID: id, Weight: 1, LeadWeight: 1}, class: s.nowhere()}) // without locality
+	// Without locality.
+	s.nodes = append(s.nodes, node{Node: Node{ID: id, Weight: 1, LeadWeight: 1}, class: s.nowhere()})
 	s.byID[id] = at
 	s.refresh(at)
 	return at
@@ -386,7 +392,8 @@ func (s *Snapshot) refresh(at slot) bool {
 	able := n.known && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.toldFull()
 	steady := n.known && n.State == Active && !n.Draining && n.Slow == ""
 	long := n.Slow != "" && n.SlowFor >= s.policy.SlowAfter
-	changed := overdue != n.overdue || able != n.able || steady != n.steady || long != n.slowLong || n.isShedding() != n.shedding
+	changed := overdue != n.overdue || able != n.able || steady != n.steady ||
+		long != n.slowLong || n.isShedding() != n.shedding
 	if able != n.able {
 		by := 1
 		if !able {
@@ -399,8 +406,9 @@ func (s *Snapshot) refresh(at slot) bool {
 	return changed
 }
 
-// DiskFull is the share of a disk above which its node receives no replica. Compactions and snapshots need the rest. The node applies the
-// same limit to reservations: with a lower one, the planner would keep choosing a node that refuses.
+// DiskFull is the share of a disk above which its node receives no replica. Compactions and snapshots need the rest.
+// The node applies the same limit to reservations: with a lower one, the planner would keep choosing a node that
+// refuses.
 const DiskFull = 0.9
 
 // full reports whether the disk would be full after receiving more bytes.
@@ -446,8 +454,8 @@ func (s *Snapshot) refreshTopology() {
 	if slices.Equal(key, s.topoKey) {
 		return
 	}
-	// One more node of a class matters only to ranges with a replica on all other nodes of the class. If there are enough classes to
-	// put each replica into one of its own, no range has that, unless a constraint forces it.
+	// One more node of a class matters only to ranges with a replica on all other nodes of the class. If there are
+	// enough classes to put each replica into one of its own, no range has that, unless a constraint forces it.
 	matters := int32(1)
 	if constrained || classes < most || s.ableNodes <= smallCluster {
 		matters = int32(most)

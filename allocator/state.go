@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// State is a copy of everything in a Snapshot that a decision depends on: the facts, and what the planner remembers between passes. It survives
-// encoding/json. Flight recorders store it, so fields are not renamed.
+// State is a copy of everything in a Snapshot that a decision depends on: the facts, and what the planner remembers
+// between passes. It survives encoding/json. Flight recorders store it, so fields are not renamed.
 type State struct {
 	Policy Policy
 	Nodes  []nodeState  // by slot
@@ -85,9 +85,19 @@ func (s *Snapshot) Quiet() bool { return s.quietAt == s.version+1 && s.Unprocess
 // State returns a copy of the snapshot. It takes time in proportion to the number of ranges.
 func (s *Snapshot) State() *State {
 	st := &State{Policy: s.policy, Ranges: make([]rangeState, len(s.entries)), Memory: memory{
-		AllDirty: s.allDirty, ReplicaArrived: s.replicaArrived, Dirty: slices.Clone(s.dirty), DirtyNodes: slices.Clone(s.dirtyNodes),
-		Recheck: [2]row{s.recheck.next, s.recheck.end}, Sorts: s.effort.sorts, Visits: s.effort.visits, ResumeAt: s.resumeAt, TopoKey: s.topoKey,
-		LeastProximities: s.leastProximities, Balanced: s.balanced, BalanceRound: s.balanceRound, Leveling: cloneLeveling(s.leveling),
+		AllDirty:         s.allDirty,
+		ReplicaArrived:   s.replicaArrived,
+		Dirty:            slices.Clone(s.dirty),
+		DirtyNodes:       slices.Clone(s.dirtyNodes),
+		Recheck:          [2]row{s.recheck.next, s.recheck.end},
+		Sorts:            s.effort.sorts,
+		Visits:           s.effort.visits,
+		ResumeAt:         s.resumeAt,
+		TopoKey:          s.topoKey,
+		LeastProximities: s.leastProximities,
+		Balanced:         s.balanced,
+		BalanceRound:     s.balanceRound,
+		Leveling:         cloneLeveling(s.leveling),
 	}}
 	for _, c := range s.classes {
 		st.Memory.Classes = append(st.Memory.Classes, Node{Locality: c.locality, Attributes: c.attributes})
@@ -97,7 +107,9 @@ func (s *Snapshot) State() *State {
 	}
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		st.Nodes = append(st.Nodes, nodeState{n.Node, n.known, n.dirty, n.shedding, slices.Clone(n.held), n.sorted, n.bytesAtReport})
+		st.Nodes = append(st.Nodes, nodeState{
+			n.Node, n.known, n.dirty, n.shedding, slices.Clone(n.held), n.sorted, n.bytesAtReport,
+		})
 	}
 	for i := range s.entries {
 		e, r := &s.entries[i], &st.Ranges[i]
@@ -105,17 +117,21 @@ func (s *Snapshot) State() *State {
 			continue
 		}
 		r.Range, _ = s.Range(e.id)
-		r.ExactLoad, r.Goal, r.Reason, r.Balanced, r.Left, r.ArrivedRound = e.load, e.goal, e.reason, e.balanced, e.left, e.arrivedRound
+		r.ExactLoad, r.Goal, r.Reason, r.Balanced, r.Left, r.ArrivedRound = e.load,
+			e.goal, e.reason, e.balanced, e.left, e.arrivedRound
 	}
 	for at, u := range s.inFlight {
 		x := u.effect
-		st.Ranges[at].InFlight = &inFlightState{u.decision, x.voters.slice(), x.adds.slice(), x.removes.slice(), x.leader, u.uncertain}
+		st.Ranges[at].InFlight = &inFlightState{
+			u.decision, x.voters.slice(), x.adds.slice(), x.removes.slice(), x.leader, u.uncertain,
+		}
 	}
 	return st
 }
 
-// restore enters the facts as any caller would, which computes all that derives from them. Then it overwrites what depends on their history. The
-// result is fit only for Decide: its replicas do not know their places in the nodes' lists.
+// restore enters the facts as any caller would, which computes all that derives from them. Then it overwrites what
+// depends on their history. The result is fit only for Decide: its replicas do not know their places in the nodes'
+// lists.
 func (st *State) restore() *Snapshot {
 	s, m := NewSnapshot(), &st.Memory
 	for _, c := range m.Classes {
@@ -132,7 +148,8 @@ func (st *State) restore() *Snapshot {
 	}
 	for i, from := range st.Nodes {
 		n := &s.nodes[i]
-		n.dirty, n.shedding, n.held, n.sorted, n.bytesAtReport = from.Dirty, from.Shedding, from.Held, from.Sorted, from.BytesAtReport
+		n.dirty, n.shedding, n.held, n.sorted, n.bytesAtReport = from.Dirty,
+			from.Shedding, from.Held, from.Sorted, from.BytesAtReport
 	}
 	for b, rows := range m.Pending {
 		for _, at := range rows {
@@ -141,8 +158,10 @@ func (st *State) restore() *Snapshot {
 	}
 	s.dirtySet = dirtySet{allDirty: m.AllDirty, dirty: slices.Clone(m.Dirty), dirtyNodes: slices.Clone(m.DirtyNodes)}
 	s.recheck.next, s.recheck.end = m.Recheck[0], m.Recheck[1]
-	s.effort, s.resumeAt, s.topoKey, s.leastProximities = effort{m.Sorts, m.Visits}, m.ResumeAt, m.TopoKey, m.LeastProximities
-	s.balanced, s.balanceRound, s.replicaArrived, s.leveling = m.Balanced, m.BalanceRound, m.ReplicaArrived, cloneLeveling(m.Leveling)
+	s.effort, s.resumeAt, s.topoKey, s.leastProximities = effort{m.Sorts, m.Visits},
+		m.ResumeAt, m.TopoKey, m.LeastProximities
+	s.balanced, s.balanceRound, s.replicaArrived, s.leveling = m.Balanced,
+		m.BalanceRound, m.ReplicaArrived, cloneLeveling(m.Leveling)
 	return s
 }
 
@@ -154,11 +173,15 @@ func (r *rangeState) restore(s *Snapshot, at row) {
 	s.Put(r.Range)
 	s.count(at, -1)
 	e := &s.entries[at]
-	e.load, e.flags, e.balanced, e.left, e.arrivedRound = r.ExactLoad, r.Flags&^isInFlight, r.Balanced, r.Left, r.ArrivedRound
+	e.load, e.flags, e.balanced, e.left, e.arrivedRound = r.ExactLoad,
+		r.Flags&^isInFlight, r.Balanced, r.Left, r.ArrivedRound
 	s.count(at, 1)
 	s.setReason(at, r.Goal, r.Reason)
 	if u := r.InFlight; u != nil {
-		s.begin(at, inFlight{decision: u.Decision, effect: effect{setOf(u.Voters), setOf(u.Adds), setOf(u.Removes), u.Leader}})
+		s.begin(at, inFlight{
+			decision: u.Decision,
+			effect:   effect{setOf(u.Voters), setOf(u.Adds), setOf(u.Removes), u.Leader},
+		})
 		if u.Uncertain {
 			s.MarkUncertain(r.ID)
 		}

@@ -85,7 +85,8 @@ func (s *story) run(t *testing.T, c *datadriven.TestData) string {
 	default:
 		t.Fatalf("unknown command %s", c.Cmd)
 	}
-	if s.out.Len() == 0 && c.Cmd != "put" && c.Cmd != "rm" && c.Cmd != "policy" && c.Cmd != "done" && c.Cmd != "give-up" {
+	if s.out.Len() == 0 && c.Cmd != "put" && c.Cmd != "rm" && c.Cmd != "policy" &&
+		c.Cmd != "done" && c.Cmd != "give-up" {
 		return "nothing\n"
 	}
 	return s.out.String()
@@ -188,7 +189,8 @@ func node(t *testing.T, id base.NodeID, words []string) allocator.Node {
 		k, v, _ := strings.Cut(w, "=")
 		switch k {
 		case "state":
-			n.State = allocator.NodeState(slices.Index([]string{"joining", "active", "suspect", "failed", "leaving", "left"}, v))
+			n.State = allocator.NodeState(
+				slices.Index([]string{"joining", "active", "suspect", "failed", "leaving", "left"}, v))
 		case "for", "slow-for":
 			d, err := time.ParseDuration(v)
 			if err != nil {
@@ -271,7 +273,10 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 }
 
 func goalName(g allocator.Goal) string {
-	return [...]string{"none", "joint", "quorum", "wanted", "replace", "drain", "factor", "constraint", "diversity", "balance", "leader", "split"}[g]
+	return [...]string{
+		"none", "joint", "quorum", "wanted", "replace", "drain", "factor",
+		"constraint", "diversity", "balance", "leader", "split",
+	}[g]
 }
 
 func (s *story) decide(t *testing.T, c *datadriven.TestData) {
@@ -374,7 +379,8 @@ func (s *story) rest(t *testing.T) {
 	s.withheld(held)
 	for _, n := range s.snap.Nodes() {
 		h := s.snap.Holding(n.ID)
-		fmt.Fprintf(&s.out, "%s: %d replicas, %d led, %d bytes, load %.0f\n", n.ID, h.Replicas, h.Leaders, h.Bytes, h.Load)
+		fmt.Fprintf(&s.out, "%s: %d replicas, %d led, %d bytes, load %.0f\n",
+			n.ID, h.Replicas, h.Leaders, h.Bytes, h.Load)
 	}
 }
 

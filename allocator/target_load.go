@@ -2,8 +2,9 @@ package allocator
 
 import "slices"
 
-// Each node has a fair share of the load, by weight. The imbalance of the cluster is the sum of squared deviations from it, over all nodes and
-// dimensions. Every move for balance must lower that sum by a minimum, so balancing ends and nothing moves back and forth.
+// Each node has a fair share of the load, by weight. The imbalance of the cluster is the sum of squared deviations from
+// it, over all nodes and dimensions. Every move for balance must lower that sum by a minimum, so balancing ends and
+// nothing moves back and forth.
 
 // targetLoad is the fair share of a node of weight one, and the average size of an item.
 type targetLoad struct {
@@ -72,9 +73,9 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 	return m
 }
 
-// adjustForLocality corrects the share by locality. Diversity comes before balance: with three voters in three zones, each zone holds a replica
-// of every range, whatever its size. So a zone's share is limited by the numbers of voters that it must and may have. What one zone cannot take
-// goes to the others.
+// adjustForLocality corrects the share by locality. Diversity comes before balance: with three voters in three zones,
+// each zone holds a replica of every range, whatever its size. So a zone's share is limited by the numbers of voters
+// that it must and may have. What one zone cannot take goes to the others.
 func (s *Snapshot) adjustForLocality(m *targetLoad, total float64) {
 	weights := s.weights(m)
 	g := len(weights.at)
@@ -194,9 +195,9 @@ func (m *targetLoad) deltaRemoveLeader(n *node, load int64) float64 {
 	return m.delta(n, dimLeaders, -1) + m.delta(n, dimLoad, -float64(load))
 }
 
-// minGain returns by how much a move must reduce the imbalance. In one dimension, two nodes of weight one must differ by more than 1.25 times the
-// item, and by more than the item plus minGap. So nodes that are equally overloaded, because the underloaded ones are busy, do not
-// exchange replicas. from is a dimension, as in pressure.
+// minGain returns by how much a move must reduce the imbalance. In one dimension, two nodes of weight one must differ
+// by more than 1.25 times the item, and by more than the item plus minGap. So nodes that are equally overloaded,
+// because the underloaded ones are busy, do not exchange replicas. from is a dimension, as in pressure.
 func (m *targetLoad) minGain(from int, count, amount float64) float64 {
 	t, u := 0.0, 0.0
 	for i, a := range [2]float64{count, amount} {
@@ -208,7 +209,8 @@ func (m *targetLoad) minGain(from int, count, amount float64) float64 {
 	return max(t/2, 2*m.minGap*u)
 }
 
-// excess returns the node's deviation from its share in dimension d, relative to the share. It is 0 below the size of one item.
+// excess returns the node's deviation from its share in dimension d, relative to the share. It is 0 below the size of
+// one item.
 func (m *targetLoad) excess(n *node, d int) float64 {
 	share := m.mean(n, d) * n.weight(d)
 	over := float64(n.sum[d]) - share
@@ -226,25 +228,27 @@ func (m *targetLoad) relative(n *node, d int) float64 {
 	return 1
 }
 
-// pressure returns how far the node is above its share (0.1 is 10 %; negative is below), in the fuller of two dimensions. from is the first of
-// them: dimReplicas (0) for replicas and bytes, dimLeaders for leaders and load.
+// pressure returns how far the node is above its share (0.1 is 10 %; negative is below), in the fuller of two
+// dimensions. from is the first of them: dimReplicas (0) for replicas and bytes, dimLeaders for leaders and load.
 func (m *targetLoad) pressure(n *node, from int) float64 {
 	return max(m.relative(n, from), m.relative(n, from+1)) - 1
 }
 
-// fit rates how well an item of this size suits the two nodes. Lower is better. Afterwards, sizes should deviate from the share as much as
-// numbers do, so that the same moves balance both.
+// fit rates how well an item of this size suits the two nodes. Lower is better. Afterwards, sizes should deviate from
+// the share as much as numbers do, so that the same moves balance both.
 func (m *targetLoad) fit(level int, from, to *node, amount int64) float64 {
 	a := m.skew(level, from, -1, -float64(amount))
 	b := m.skew(level, to, 1, float64(amount))
 	return a*a + b*b
 }
 
-// skew returns the difference between the node's relative size and relative number, after adding count items of that amount.
+// skew returns the difference between the node's relative size and relative number, after adding count items of that
+// amount.
 func (m *targetLoad) skew(level int, n *node, count, amount float64) float64 {
 	number, sum := m.mean(n, countOf(level)), m.mean(n, sumOf(level))
 	if sum <= 0 {
 		return 0
 	}
-	return ((float64(n.sum[sumOf(level)])+amount)/sum - (float64(n.sum[countOf(level)])+count)/number) / n.weight(sumOf(level))
+	return ((float64(n.sum[sumOf(level)])+amount)/sum - (float64(n.sum[countOf(level)])+count)/number) / n.weight(
+		sumOf(level))
 }

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Nodes with the same locality and attributes form a class: constraints and diversity treat them alike. So the planner compares
-// classes, and then only the nodes of the best classes.
+// Nodes with the same locality and attributes form a class: constraints and diversity treat them alike. So the planner
+// compares classes, and then only the nodes of the best classes.
 
 const (
 	// maxTiers is the number of locality tiers that count: region, zone, room, row, rack, host, and two spare.
@@ -78,7 +78,8 @@ func (t *topology) classOf(locality []Tier, attributes []string) (id int32, fres
 	return id, true
 }
 
-// proximity returns how close nodes of the two classes are. Lower is better. A shared outer tier outweighs any number of inner ones.
+// proximity returns how close nodes of the two classes are. Lower is better. A shared outer tier outweighs any number
+// of inner ones.
 func (t *topology) proximity(a, b int32) (n int64) {
 	x, y := t.classes[a].prefixes, t.classes[b].prefixes
 	for i := range min(len(x), len(y)) {
@@ -90,8 +91,9 @@ func (t *topology) proximity(a, b int32) (n int64) {
 	return n
 }
 
-// leastProximity returns a lower bound for the proximity of n replicas, summed over all pairs. It assumes that they are spread evenly
-// over the values of each tier. Values without an eligible node count too, because voters may be there already.
+// leastProximity returns a lower bound for the proximity of n replicas, summed over all pairs. It assumes that they are
+// spread evenly over the values of each tier. Values without an eligible node count too, because voters may be there
+// already.
 func (t *topology) leastProximity(n int) (sum int64) {
 	for tier := range maxTiers {
 		values := map[int32]struct{}{}
@@ -168,8 +170,8 @@ func missed(k Constraint, matching, n int) int {
 	return max(0, k.Replicas-matching)
 }
 
-// rank returns the index of the first leader preference that the class meets. Lower is better. A class that is forbidden ranks behind
-// one that meets none.
+// rank returns the index of the first leader preference that the class meets. Lower is better. A class that is
+// forbidden ranks behind one that meets none.
 func (r *rules) rank(c int32) int {
 	for i, k := range r.Leaders {
 		if met := r.leading[c]&(1<<i) != 0; met {

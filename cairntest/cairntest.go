@@ -8,12 +8,13 @@
 //		cluster.Kill(cluster.Leader("default", "my/key"))
 //	}
 //
-// The nodes run in the test's process, so they need no binary and can be debugged. Their stores are in the test's temporary directory, and they
-// listen on free ports of the loopback interface. Start returns when every range is fully replicated, so the test can kill a node immediately. When
-// the test ends, the nodes stop without leaving goroutines behind. If the test has failed, the end of each node's log is printed.
+// The nodes run in the test's process, so they need no binary and can be debugged. Their stores are in the test's
+// temporary directory, and they listen on free ports of the loopback interface. Start returns when every range is fully
+// replicated, so the test can kill a node immediately. When the test ends, the nodes stop without leaving goroutines
+// behind. If the test has failed, the end of each node's log is printed.
 //
-// Kill stops a node without notifying clients or other nodes. Data that was written but not synced survives, as after a crash of the process, but not
-// of the machine. A test cannot pause a single node.
+// Kill stops a node without notifying clients or other nodes. Data that was written but not synced survives, as after a
+// crash of the process, but not of the machine. A test cannot pause a single node.
 //
 // To check a shard.Storage, use package shard/shardtest.
 package cairntest
@@ -56,7 +57,8 @@ const (
 type Config struct {
 	// Nodes is the number of nodes, 1 to 9. With three or more, each range has three replicas.
 	Nodes int
-	// Secure makes the nodes use TLS, and refuse plain connections. Client and EtcdConfig then have all rights; TLS returns the credentials of a user.
+	// Secure makes the nodes use TLS, and refuse plain connections. Client and EtcdConfig then have all rights; TLS
+	// returns the credentials of a user.
 	Secure bool
 	// Log is the minimum level of the nodes' logs. Default: slog.LevelInfo.
 	Log slog.Leveler
@@ -77,8 +79,8 @@ func (c *Config) Validate() error {
 	return nil
 }
 
-// Cluster is a set of nodes, named db1, db2 and so on, that run until the test ends. Its methods fail the test on errors. Like testing.TB.FailNow, they must
-// be called from the test's goroutine.
+// Cluster is a set of nodes, named db1, db2 and so on, that run until the test ends. Its methods fail the test on
+// errors. Like testing.TB.FailNow, they must be called from the test's goroutine.
 type Cluster struct {
 	t     testing.TB
 	nodes []*member

@@ -22,15 +22,25 @@ func TestCampaignSucceedsExactlyIfSessionLeads(t *testing.T) {
 		countdown int // requests until the fault
 		fault     func() error
 	)
-	c, err := client.New(client.Config{Endpoints: cluster.Endpoints(), DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(
-		func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if countdown--; countdown == 0 {
-				if err := fault(); err != nil {
-					return err
+	c, err := client.New(client.Config{
+		Endpoints: cluster.Endpoints(),
+		DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(
+			func(
+				ctx context.Context,
+				method string,
+				req, reply any,
+				cc *grpc.ClientConn,
+				next grpc.UnaryInvoker,
+				opts ...grpc.CallOption,
+			) error {
+				if countdown--; countdown == 0 {
+					if err := fault(); err != nil {
+						return err
+					}
 				}
-			}
-			return next(ctx, method, req, reply, cc, opts...)
-		})}})
+				return next(ctx, method, req, reply, cc, opts...)
+			})},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,7 +53,8 @@ func TestCampaignSucceedsExactlyIfSessionLeads(t *testing.T) {
 		for n, injected := 1, true; injected; n++ {
 			name := fmt.Sprintf("%s-at-request-%d", kind, n)
 			key := fmt.Sprintf("%s/%x", name, s.Lease().ID)
-			if _, err := direct.PutLeased(ctx, key, []byte("old"), s.Lease().ID); err != nil { // so that Campaign must change the value
+			// So that Campaign must change the value.
+			if _, err := direct.PutLeased(ctx, key, []byte("old"), s.Lease().ID); err != nil {
 				t.Fatal(err)
 			}
 			countdown, fault = n, func() error { return inject(key) }

@@ -26,12 +26,16 @@ type delayer struct {
 	deliver   func(context.Context) error
 }
 
-// errGiveUp is a failure that the client does not repeat. It stands for a RequestTimeout without a response, for which a test would have to wait.
+// errGiveUp is a failure that the client does not repeat. It stands for a RequestTimeout without a response, for which
+// a test would have to wait.
 var errGiveUp = status.Error(codes.FailedPrecondition, "injected")
 
 func startWithDelayer(t *testing.T) (*client.Client, *delayer) {
 	d := &delayer{failure: status.Error(codes.Unavailable, "connection lost")}
-	c, err := client.New(client.Config{Endpoints: cairntest.Start(t, 1).Endpoints(), DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(d.intercept)}})
+	c, err := client.New(client.Config{
+		Endpoints:   cairntest.Start(t, 1).Endpoints(),
+		DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(d.intercept)},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -41,7 +45,14 @@ func startWithDelayer(t *testing.T) (*client.Client, *delayer) {
 
 func (d *delayer) captureNext(then func()) { d.onCapture.Store(&then) }
 
-func (d *delayer) intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (d *delayer) intercept(
+	ctx context.Context,
+	method string,
+	req, reply any,
+	cc *grpc.ClientConn,
+	invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	if method != pb.KV_Txn_FullMethodName && method != pb.KV_DeleteRange_FullMethodName {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
@@ -55,7 +66,8 @@ func (d *delayer) intercept(ctx context.Context, method string, req, reply any, 
 	late := proto.Clone(reply.(proto.Message))
 	d.deliver = func(ctx context.Context) error { return invoke(ctx, method, req, late, cc) }
 	// A read takes the place of the write, so that the client sees that its call has reached a node.
-	if err := invoke(ctx, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k")}, new(pb.RangeResponse), cc, opts...); err != nil {
+	if err := invoke(ctx, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k")},
+		new(pb.RangeResponse), cc, opts...); err != nil {
 		return err
 	}
 	(*then)()

@@ -60,8 +60,8 @@ func (m *member) ready(ctx context.Context) error {
 	}
 }
 
-// stop stops the node if it runs. If graceful is set, the node transfers its leaderships and completes pending requests. stop also returns a fatal
-// error that the node reported earlier.
+// stop stops the node if it runs. If graceful is set, the node transfers its leaderships and completes pending
+// requests. stop also returns a fatal error that the node reported earlier.
 func (m *member) stop(graceful bool) error {
 	if m.node == nil {
 		if m.listener != nil { // the node was never created

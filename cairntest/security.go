@@ -18,7 +18,8 @@ import (
 // credentials returns those of the first node. They stay valid while it is stopped, but not after its removal.
 func (c *Cluster) credentials() credentials.TransportCredentials { return c.nodes[0].credentials }
 
-// Admin returns a connection to the admin socket of node i (from 0) of a secure cluster. It is closed when the test ends.
+// Admin returns a connection to the admin socket of node i (from 0) of a secure cluster. It is closed when the test
+// ends.
 func (c *Cluster) Admin(i int) *grpc.ClientConn {
 	c.t.Helper()
 	conn, err := node.DialAdmin(c.nodes[i].cfg.StoreDir)
@@ -27,8 +28,8 @@ func (c *Cluster) Admin(i int) *grpc.ClientConn {
 	return conn
 }
 
-// TLS returns the configuration of a client of a secure cluster, with a new certificate for the user. It grants no role. For an empty name, the
-// configuration has no certificate.
+// TLS returns the configuration of a client of a secure cluster, with a new certificate for the user. It grants no
+// role. For an empty name, the configuration has no certificate.
 func (c *Cluster) TLS(user string) *tls.Config {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), stepTimeout)
@@ -44,7 +45,10 @@ func (c *Cluster) TLS(user string) *tls.Config {
 	issuer := trustpb.NewTrustClient(c.Admin(i))
 	var resp *trustpb.IssueCertificateResponse
 	c.check("issue a certificate on", i, await(ctx, func(ctx context.Context) (err error) {
-		resp, err = issuer.IssueCertificate(ctx, &trustpb.IssueCertificateRequest{User: cmp.Or(user, "unused"), PublicKey: public})
+		resp, err = issuer.IssueCertificate(ctx, &trustpb.IssueCertificateRequest{
+			User:      cmp.Or(user, "unused"),
+			PublicKey: public,
+		})
 		return err
 	}))
 	cfg := &tls.Config{RootCAs: x509.NewCertPool()}

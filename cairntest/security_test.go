@@ -35,12 +35,16 @@ func TestSecureCluster(t *testing.T) {
 
 func TestShardMapNamesMissingRole(t *testing.T) {
 	cluster := cairntest.StartConfig(t, cairntest.Config{Nodes: 1, Secure: true})
-	c, err := client.New(client.Config{Endpoints: cluster.Endpoints(), Credentials: credentials.NewTLS(cluster.TLS("app"))})
+	c, err := client.New(client.Config{
+		Endpoints:   cluster.Endpoints(),
+		Credentials: credentials.NewTLS(cluster.TLS("app")),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	if _, err := c.ShardMap(testContext(t), "orders", ""); !errors.Is(err, rpctypes.ErrPermissionDenied) || !strings.Contains(err.Error(), "--role viewer") {
+	if _, err := c.ShardMap(testContext(t), "orders", ""); !errors.Is(err, rpctypes.ErrPermissionDenied) ||
+		!strings.Contains(err.Error(), "--role viewer") {
 		t.Errorf("got %v, want a refusal that names the role", err)
 	}
 }

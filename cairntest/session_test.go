@@ -94,7 +94,8 @@ func TestTryLockFailsWhileLockIsHeld(t *testing.T) {
 	}
 }
 
-// A Lock that fails gives up only its own claim: the session keeps the lock if another Mutex of it holds the lock or waits for it.
+// A Lock that fails gives up only its own claim: the session keeps the lock if another Mutex of it holds the lock or
+// waits for it.
 func TestFailedLockKeepsLockOfSession(t *testing.T) {
 	ctx := testContext(t)
 	c := cairntest.Start(t, 1).Client()

@@ -53,7 +53,8 @@ func (c *Cluster) replicated(ctx context.Context) error {
 			}
 		}
 		if want := min(len(c.nodes), 3); voters < want || r.LeaderNode == 0 {
-			return fmt.Errorf("range r%d of keyspace %s: %d of %d voters, leader n%d (0: none)", r.Descriptor_.GetRangeId(), r.Keyspace, voters, want, r.LeaderNode)
+			return fmt.Errorf("range r%d of keyspace %s: %d of %d voters, leader n%d (0: none)",
+				r.Descriptor_.GetRangeId(), r.Keyspace, voters, want, r.LeaderNode)
 		}
 	}
 	return nil
@@ -71,7 +72,8 @@ func (c *Cluster) findLeader(ctx context.Context, keyspace, key string) (int, er
 	}
 	for _, r := range s.Ranges {
 		d := r.Descriptor_
-		if r.Keyspace != keyspace || bytes.Compare([]byte(key), d.GetStart()) < 0 || len(d.GetEnd()) > 0 && bytes.Compare([]byte(key), d.GetEnd()) >= 0 {
+		if r.Keyspace != keyspace || bytes.Compare([]byte(key), d.GetStart()) < 0 ||
+			len(d.GetEnd()) > 0 && bytes.Compare([]byte(key), d.GetEnd()) >= 0 {
 			continue
 		}
 		for _, m := range c.nodes {
@@ -79,7 +81,8 @@ func (c *Cluster) findLeader(ctx context.Context, keyspace, key string) (int, er
 				return m.i, nil
 			}
 		}
-		return 0, fmt.Errorf("range r%d: leader n%d (%s) is not a running node", d.GetRangeId(), r.LeaderNode, addrs[r.LeaderNode])
+		return 0, fmt.Errorf("range r%d: leader n%d (%s) is not a running node",
+			d.GetRangeId(), r.LeaderNode, addrs[r.LeaderNode])
 	}
 	return 0, errors.New("no range contains the key")
 }

@@ -45,7 +45,8 @@ func TestWatchReturnsEachRevisionOnceDespiteRestarts(t *testing.T) {
 				}
 				for _, e := range u.Events {
 					if o.PrevKV && (e.Prev == nil) != (e.Version == 1) || !o.PrevKV && e.Prev != nil {
-						t.Errorf("%s at revision %d, version %d, PrevKV %v: got previous version %v", e.Key, e.ModRevision, e.Version, o.PrevKV, e.Prev)
+						t.Errorf("%s at revision %d, version %d, PrevKV %v: got previous version %v",
+							e.Key, e.ModRevision, e.Version, o.PrevKV, e.Prev)
 					}
 				}
 				if seen[i] = append(seen[i], u.Revision); len(seen[i]) == writes {
@@ -56,7 +57,8 @@ func TestWatchReturnsEachRevisionOnceDespiteRestarts(t *testing.T) {
 	}
 	for i := range writes {
 		r, err := c.Txn(ctx, client.Txn{Then: client.Do(
-			client.PutOp(fmt.Sprintf("w/%d", i%7), fmt.Append(nil, i)), client.PutOp(fmt.Sprintf("w/%d", 10+i%5), nil))})
+			client.PutOp(fmt.Sprintf("w/%d", i%7), fmt.Append(nil, i)),
+			client.PutOp(fmt.Sprintf("w/%d", 10+i%5), nil))})
 		if err != nil { // no write is ambiguous, because nodes stop and start only between writes
 			t.Fatal(err)
 		}
@@ -160,7 +162,8 @@ func TestWatchKeepsOrderAcrossSplits(t *testing.T) {
 	}
 }
 
-// TestLockTokensIncrease also checks that a lock is released when the lease of its owner expires, and that a cancelled Lock leaves the queue.
+// TestLockTokensIncrease also checks that a lock is released when the lease of its owner expires, and that a cancelled
+// Lock leaves the queue.
 func TestLockTokensIncrease(t *testing.T) {
 	cluster := cairntest.Start(t, 3)
 	ctx, c := testContext(t), cluster.Client()

@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Any node can execute the administrative calls below. They take several steps. If the response is lost or the node fails halfway, the result is
-// Ambiguous; a repeated call then continues where the first one stopped.
+// Any node can execute the administrative calls below. They take several steps. If the response is lost or the node
+// fails halfway, the result is Ambiguous; a repeated call then continues where the first one stopped.
 
 // KeyspaceInfo describes a keyspace or a shard group.
 type KeyspaceInfo struct {
@@ -21,7 +21,8 @@ type KeyspaceInfo struct {
 	ID   uint64 // differs if it is created again under the same name
 }
 
-// ShardGroupOptions configures a new shard group. Only Shards is required. For placement constraints, use cairn shard-group create or cairn policy set.
+// ShardGroupOptions configures a new shard group. Only Shards is required. For placement constraints, use cairn
+// shard-group create or cairn policy set.
 type ShardGroupOptions struct {
 	Shards   uint32 // cannot be changed later
 	Replicas uint32 // copies of each shard; 0: the cluster's default
@@ -31,7 +32,8 @@ type ShardGroupOptions struct {
 	DatabaseElects bool
 }
 
-// CreateKeyspace creates a keyspace, and returns when it is usable. A single keyspace always has one range, with revisions as in etcd.
+// CreateKeyspace creates a keyspace, and returns when it is usable. A single keyspace always has one range, with
+// revisions as in etcd.
 func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (KeyspaceInfo, error) {
 	return c.create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, Single: single})
 }
@@ -58,10 +60,11 @@ func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroup
 
 func (c *Client) create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (KeyspaceInfo, error) {
 	var resp *clusterpb.CreateKeyspaceResponse
-	err := c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.CreateKeyspace(ctx, req, opts...)
-		return err
-	})
+	err := c.callAnyNode(ctx,
+		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+			resp, err = s.CreateKeyspace(ctx, req, opts...)
+			return err
+		})
 	return KeyspaceInfo{Name: resp.GetKeyspace().GetName(), ID: resp.GetKeyspace().GetKeyspaceId()}, err
 }
 
@@ -70,34 +73,37 @@ func (c *Client) DropKeyspace(ctx context.Context, name string) (ranges uint64, 
 	return c.DropShardGroup(ctx, name, false)
 }
 
-// DropShardGroup deletes a shard group with all its data, and returns the number of its shards. Without force, it refuses a group that has recently served
-// clients.
+// DropShardGroup deletes a shard group with all its data, and returns the number of its shards. Without force, it
+// refuses a group that has recently served clients.
 func (c *Client) DropShardGroup(ctx context.Context, name string, force bool) (shards uint64, err error) {
 	var resp *clusterpb.DropKeyspaceResponse
-	err = c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: name, Force: force}, opts...)
-		return err
-	})
+	err = c.callAnyNode(ctx,
+		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+			resp, err = s.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: name, Force: force}, opts...)
+			return err
+		})
 	return resp.GetRanges(), err
 }
 
 // SplitRange splits the range that contains key. The right part starts at key.
 func (c *Client) SplitRange(ctx context.Context, keyspace, key string) (left, right Span, err error) {
 	var resp *clusterpb.SplitRangeResponse
-	err = c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
-		return err
-	})
+	err = c.callAnyNode(ctx,
+		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+			resp, err = s.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
+			return err
+		})
 	return spanOf(resp.GetLeft()), spanOf(resp.GetRight()), err
 }
 
 // MergeRange merges the range that contains key with its right neighbour.
 func (c *Client) MergeRange(ctx context.Context, keyspace, key string) (merged Span, err error) {
 	var resp *clusterpb.MergeRangeResponse
-	err = c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
-		return err
-	})
+	err = c.callAnyNode(ctx,
+		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+			resp, err = s.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
+			return err
+		})
 	return spanOf(resp.GetMerged()), err
 }
 
@@ -106,7 +112,9 @@ func spanOf(d *metapb.RangeDescriptor) Span {
 }
 
 // callAnyNode calls f for any reachable node, with retries.
-func (c *Client) callAnyNode(ctx context.Context, e effect, f func(context.Context, clusterpb.ClusterClient, ...grpc.CallOption) error) error {
+func (c *Client) callAnyNode(
+	ctx context.Context, e effect, f func(context.Context, clusterpb.ClusterClient, ...grpc.CallOption) error,
+) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	return c.retry(ctx, func(t *tries) error {
@@ -117,7 +125,8 @@ func (c *Client) callAnyNode(ctx context.Context, e effect, f func(context.Conte
 		defer c.conns.release(n)
 		t.last = n.addr
 		var from peer.Peer
-		err = f(metadata.AppendToOutgoingContext(ctx, base.RouteHeader, location{}.hint()), clusterpb.NewClusterClient(n.cc), grpc.Peer(&from))
+		err = f(metadata.AppendToOutgoingContext(ctx, base.RouteHeader, location{}.hint()),
+			clusterpb.NewClusterClient(n.cc), grpc.Peer(&from))
 		if err == nil {
 			return nil
 		}

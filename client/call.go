@@ -30,8 +30,8 @@ type call struct {
 	invoke func(context.Context, *grpc.ClientConn, ...grpc.CallOption) error
 }
 
-// do sends a request to the presumed leader of the key's range, and then to other nodes, until it succeeds, fails permanently, may have taken effect,
-// or ctx ends. See outcome and route.Retry.
+// do sends a request to the presumed leader of the key's range, and then to other nodes, until it succeeds, fails
+// permanently, may have taken effect, or ctx ends. See outcome and route.Retry.
 func (c *Client) do(ctx context.Context, r *call) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
@@ -106,7 +106,8 @@ func (c *Client) attempt(ctx context.Context, r *call, t *tries) error {
 	defer c.conns.release(n)
 	t.last = n.addr
 	if r.effect == reads {
-		// A stalled node delays a read only this long. The limit grows with each attempt, so that slow reads can complete.
+		// A stalled node delays a read only this long. The limit grows with each attempt, so that slow reads can
+		// complete.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, firstReadTimeout<<min(t.n, readDoublings))
 		defer cancel()
@@ -115,7 +116,8 @@ func (c *Client) attempt(ctx context.Context, r *call, t *tries) error {
 		trailer metadata.MD
 		from    peer.Peer // set once the request has a stream on a connection, and may take effect
 	)
-	err = r.invoke(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, r.keyspace, base.RouteHeader, loc.hint()), n.cc,
+	err = r.invoke(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, r.keyspace, base.RouteHeader, loc.hint()),
+		n.cc,
 		grpc.Trailer(&trailer), grpc.Peer(&from))
 	reported := c.learn(r.keyspace, loc, trailer)
 	if from.Addr != nil {
@@ -167,7 +169,8 @@ func (c *Client) invalidate(keyspace string, loc location, n *conn, err error) {
 	}
 }
 
-// pickConn returns a usable connection: to the leader if it is known and reachable, else to another replica of the range, else to any node.
+// pickConn returns a usable connection: to the leader if it is known and reachable, else to another replica of the
+// range, else to any node.
 func (c *Client) pickConn(ctx context.Context, loc location, last string) (*conn, error) {
 	if loc.Addr != "" && loc.Addr != last {
 		n, err := c.conns.acquire(loc.Addr)
@@ -196,10 +199,13 @@ func (c *Client) pickConn(ctx context.Context, loc location, last string) (*conn
 			}
 		}
 	}
-	return nil, &Unavailable{Cause: fmt.Errorf("none of %d nodes is reachable%s", len(addrs), c.whyUnreachable(ctx, addrs[0]))}
+	return nil, &Unavailable{
+		Cause: fmt.Errorf("none of %d nodes is reachable%s", len(addrs), c.whyUnreachable(ctx, addrs[0])),
+	}
 }
 
-// whyUnreachable returns why the last attempt to connect to a node failed, after a colon, or "". gRPC reveals that only in the error of a call.
+// whyUnreachable returns why the last attempt to connect to a node failed, after a colon, or "". gRPC reveals that only
+// in the error of a call.
 func (c *Client) whyUnreachable(ctx context.Context, addr string) string {
 	n, err := c.conns.acquire(addr)
 	if err != nil {
@@ -216,7 +222,8 @@ func (c *Client) whyUnreachable(ctx context.Context, addr string) string {
 		return ""
 	}
 	why := fmt.Sprintf(": %s: %s", addr, status.Convert(err).Message())
-	if c.cfg.Credentials.Info().SecurityProtocol == "insecure" && !strings.Contains(why, "while dialing") { // the node accepted the connection, and closed it
+	// The node accepted the connection, and closed it.
+	if c.cfg.Credentials.Info().SecurityProtocol == "insecure" && !strings.Contains(why, "while dialing") {
 		why += ": if the cluster is secure, set Config.Credentials"
 	}
 	return why
@@ -229,8 +236,8 @@ func (c *Client) reach(ctx context.Context, n *conn) bool {
 	return n.wait(ctx)
 }
 
-// candidates returns the addresses to try if the leader is unknown or unreachable: the range's other replicas, starting after the one that failed
-// last; the endpoints in turn; some other nodes; and finally the node that failed last.
+// candidates returns the addresses to try if the leader is unknown or unreachable: the range's other replicas, starting
+// after the one that failed last; the endpoints in turn; some other nodes; and finally the node that failed last.
 func (c *Client) candidates(loc location, last string) (out []string) {
 	seen := map[string]bool{last: true}
 	add := func(addrs ...string) {

@@ -75,7 +75,8 @@ func testContext(t *testing.T) context.Context {
 	return ctx
 }
 
-// TestConnectionBreaksDuringRequest checks that a pending write becomes Ambiguous and is not resent, and that a pending read moves to another node.
+// TestConnectionBreaksDuringRequest checks that a pending write becomes Ambiguous and is not resent, and that a pending
+// read moves to another node.
 func TestConnectionBreaksDuringRequest(t *testing.T) {
 	for _, write := range []bool{true, false} {
 		var dying *node
@@ -96,7 +97,8 @@ func TestConnectionBreaksDuringRequest(t *testing.T) {
 			c.cfg.Endpoints = append(c.cfg.Endpoints, healthy.addr)
 			c.nextEndpoint.Store(1)
 			if _, _, err = c.Get(testContext(t), "a"); err != nil || healthy.requests.Load() != 1 {
-				t.Errorf("read: got %v after %d requests to the healthy node, want success after 1", err, healthy.requests.Load())
+				t.Errorf("read: got %v after %d requests to the healthy node, want success after 1",
+					err, healthy.requests.Load())
 			}
 		}
 		if n := dying.requests.Load(); n != 1 {
@@ -105,7 +107,8 @@ func TestConnectionBreaksDuringRequest(t *testing.T) {
 	}
 }
 
-// TestUnreachableEndpoint checks that requests go to a reachable endpoint, and that a write fails as Unavailable, not Ambiguous, if there is none.
+// TestUnreachableEndpoint checks that requests go to a reachable endpoint, and that a write fails as Unavailable, not
+// Ambiguous, if there is none.
 func TestUnreachableEndpoint(t *testing.T) {
 	n := startNode(t, succeed)
 	c := newClient(t, freeport.Address(t), n.addr)
@@ -117,7 +120,8 @@ func TestUnreachableEndpoint(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
 	defer cancel()
 	_, err := newClient(t, freeport.Address(t)).Put(ctx, "a", nil)
-	if !errors.As(err, new(*Unavailable)) || errors.As(err, new(*Ambiguous)) || !errors.Is(err, context.DeadlineExceeded) {
+	if !errors.As(err, new(*Unavailable)) || errors.As(err, new(*Ambiguous)) ||
+		!errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("without a reachable endpoint: got %v, want Unavailable with context.DeadlineExceeded", err)
 	}
 }
@@ -126,7 +130,9 @@ func TestWriteWithoutEffectIsResent(t *testing.T) {
 	var n *node
 	n = startNode(t, func(context.Context) error {
 		if n.requests.Load() == 1 {
-			return nodeFailure(codes.Unavailable, "etcdserver: leader changed", &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_NOT_DONE})
+			return nodeFailure(codes.Unavailable, "etcdserver: leader changed", &clusterpb.Failure{
+				Kind: clusterpb.FailureKind_FAILURE_KIND_NOT_DONE,
+			})
 		}
 		return nil
 	})
@@ -145,11 +151,13 @@ func TestTimedOutWriteIsAmbiguous(t *testing.T) {
 	defer cancel()
 	_, err := newClient(t, stuck.addr).Put(ctx, "a", nil)
 	if !errors.As(err, new(*Ambiguous)) || !errors.Is(err, context.DeadlineExceeded) || stuck.requests.Load() != 1 {
-		t.Errorf("got %v after %d requests, want Ambiguous with context.DeadlineExceeded after 1", err, stuck.requests.Load())
+		t.Errorf("got %v after %d requests, want Ambiguous with context.DeadlineExceeded after 1",
+			err, stuck.requests.Load())
 	}
 }
 
-// TestRequestsGoToLeader checks that the client learns the leader from the first response, and forgets it when the connection breaks.
+// TestRequestsGoToLeader checks that the client learns the leader from the first response, and forgets it when the
+// connection breaks.
 func TestRequestsGoToLeader(t *testing.T) {
 	leader := startNode(t, succeed)
 	reported := &clusterpb.Route{
@@ -170,7 +178,8 @@ func TestRequestsGoToLeader(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if o, l, s := other.requests.Load(), leader.requests.Load(), c.Stats(); o != 1 || l != 4 || s.Direct != 4 || s.Sent != 5 {
+	if o, l, s := other.requests.Load(), leader.requests.Load(), c.Stats(); o != 1 ||
+		l != 4 || s.Direct != 4 || s.Sent != 5 {
 		t.Errorf("got %d requests to the other node, %d to the leader, %+v; want 1, 4, and 4 of 5 direct", o, l, s)
 	}
 	leader.server.Stop() // breaks an idle connection, so at most one more request goes there
@@ -178,7 +187,8 @@ func TestRequestsGoToLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := c.Put(testContext(t), "a", nil); err != nil || other.requests.Load() < 2 {
-		t.Errorf("after the leader stopped: got %v, and %d requests to the other node; want success, at least 2", err, other.requests.Load())
+		t.Errorf("after the leader stopped: got %v, and %d requests to the other node; want success, at least 2",
+			err, other.requests.Load())
 	}
 	if err := c.Close(); err != nil {
 		t.Fatal(err)

@@ -56,6 +56,9 @@ type Stats struct {
 // Stats returns the current counters.
 func (c *Client) Stats() Stats {
 	return Stats{
-		Sent: c.stats.sent.Load(), Direct: c.stats.direct.Load(), Retried: c.stats.retried.Load(), Ambiguous: c.stats.ambiguous.Load(),
+		Sent:      c.stats.sent.Load(),
+		Direct:    c.stats.direct.Load(),
+		Retried:   c.stats.retried.Load(),
+		Ambiguous: c.stats.ambiguous.Load(),
 	}
 }

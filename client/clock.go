@@ -7,8 +7,8 @@ type instant struct{ t time.Time }
 
 func now() instant { return instant{time.Now()} }
 
-// since returns the time elapsed since i, by the monotonic or the wall clock, whichever advanced further. The monotonic clock may stop while the
-// machine sleeps, and the wall clock may be set back.
+// since returns the time elapsed since i, by the monotonic or the wall clock, whichever advanced further. The monotonic
+// clock may stop while the machine sleeps, and the wall clock may be set back.
 func since(i instant) time.Duration {
 	n := time.Now()
 	return max(n.Sub(i.t), n.Round(0).Sub(i.t.Round(0)))

@@ -24,7 +24,8 @@ type Config struct {
 	DialTimeout time.Duration
 	// RequestTimeout limits calls whose context has no deadline. Default: 7 s, as on the nodes.
 	RequestTimeout time.Duration
-	// Credentials secure the connections. LoadCredentials returns those of a user. Default: none, for an insecure cluster.
+	// Credentials secure the connections. LoadCredentials returns those of a user. Default: none, for an insecure
+	// cluster.
 	Credentials credentials.TransportCredentials
 	// DialOptions are added to the client's own options, for example interceptors. The client's own take precedence.
 	DialOptions []grpc.DialOption
@@ -55,7 +56,8 @@ func (c *Config) Validate() error {
 		}
 	}
 	if c.DialTimeout < 0 || c.RequestTimeout < 0 {
-		errs = append(errs, fmt.Errorf("negative timeout: DialTimeout %s, RequestTimeout %s", c.DialTimeout, c.RequestTimeout))
+		errs = append(errs, fmt.Errorf("negative timeout: DialTimeout %s, RequestTimeout %s",
+			c.DialTimeout, c.RequestTimeout))
 	}
 	if c.CachedRanges < 0 {
 		errs = append(errs, fmt.Errorf("negative CachedRanges %d", c.CachedRanges))

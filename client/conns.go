@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// conns holds one connection per node address, opened on first use. gRPC idles unused connections. If there are too many, the least recently used one
-// without pending requests is closed.
+// conns holds one connection per node address, opened on first use. gRPC idles unused connections. If there are too
+// many, the least recently used one without pending requests is closed.
 type conns struct {
 	cfg *Config
 
@@ -82,8 +82,8 @@ func (c *conns) evict() {
 	}
 }
 
-// options returns the dial options of all connections. They disable gRPC's retries, except the transparent ones for requests that never reached a
-// node: outcome.go alone decides what may be resent.
+// options returns the dial options of all connections. They disable gRPC's retries, except the transparent ones for
+// requests that never reached a node: outcome.go alone decides what may be resent.
 func (c *conns) options() []grpc.DialOption {
 	return append(slices.Clone(c.cfg.DialOptions),
 		grpc.WithTransportCredentials(c.cfg.Credentials),
@@ -91,11 +91,20 @@ func (c *conns) options() []grpc.DialOption {
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: base.ReconnectMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.ReconnectMax},
+			Backoff: backoff.Config{
+				BaseDelay:  base.ReconnectMin,
+				Multiplier: 2,
+				Jitter:     0.2,
+				MaxDelay:   base.ReconnectMax,
+			},
 			MinConnectTimeout: c.cfg.DialTimeout,
 		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: base.PeerKeepAlive, Timeout: base.PeerKeepAliveTimeout}),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes), grpc.MaxCallSendMsgSize(base.MaxFrameBytes)),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time:    base.PeerKeepAlive,
+			Timeout: base.PeerKeepAliveTimeout,
+		}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes),
+			grpc.MaxCallSendMsgSize(base.MaxFrameBytes)),
 		grpc.WithInitialWindowSize(base.ServerWindowBytes),
 		grpc.WithInitialConnWindowSize(base.ServerWindowBytes),
 	)
@@ -127,7 +136,8 @@ func (n *conn) up() bool {
 func (n *conn) wait(ctx context.Context) bool {
 	for !n.up() {
 		s := n.cc.GetState()
-		if s == connectivity.TransientFailure || s == connectivity.Shutdown || s != connectivity.Ready && !n.cc.WaitForStateChange(ctx, s) {
+		if s == connectivity.TransientFailure || s == connectivity.Shutdown ||
+			s != connectivity.Ready && !n.cc.WaitForStateChange(ctx, s) {
 			n.down.Store(true)
 			return false
 		}

@@ -6,8 +6,8 @@ import (
 	"iter"
 )
 
-// Election elects one leader among the sessions of all clients. It interoperates with the elections of etcd's concurrency package and with `etcdctl
-// elect`. An Election must not be used by several goroutines at a time.
+// Election elects one leader among the sessions of all clients. It interoperates with the elections of etcd's
+// concurrency package and with `etcdctl elect`. An Election must not be used by several goroutines at a time.
 type Election struct{ contender }
 
 // Election returns the election with the given name.
@@ -18,8 +18,8 @@ func (s *Session) Election(name string) *Election {
 // ErrNotLeader reports that the session is not the leader, or no longer.
 var ErrNotLeader = errors.New("session is not the leader")
 
-// Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is larger than that of any
-// previous leader; Session explains how to use it. It fails like Mutex.Lock.
+// Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is
+// larger than that of any previous leader; Session explains how to use it. It fails like Mutex.Lock.
 func (e *Election) Campaign(ctx context.Context, value []byte) (token int64, err error) {
 	return e.acquire(ctx, value, true, e.Proclaim)
 }
@@ -38,7 +38,8 @@ func (e *Election) Proclaim(ctx context.Context, value []byte) error {
 // Resign ends the leadership or candidacy. It is safe to repeat, and fails like Mutex.Unlock.
 func (e *Election) Resign(ctx context.Context) error { return e.leave(ctx) }
 
-// Leader returns the key of the current leader. Its value is the one from Campaign or Proclaim, its CreateRevision is the token.
+// Leader returns the key of the current leader. Its value is the one from Campaign or Proclaim, its CreateRevision is
+// the token.
 func (k KV) Leader(ctx context.Context, election string) (kv KeyValue, found bool, err error) {
 	resp, err := k.get(ctx, (&contender{prefix: election + "/"}).oldest())
 	if err != nil || len(resp.Kvs) == 0 {
@@ -47,8 +48,8 @@ func (k KV) Leader(ctx context.Context, election string) (kv KeyValue, found boo
 	return keyValue(resp.Kvs[0]), true, nil
 }
 
-// Leaders iterates over the current leader and all later changes of the leader or its value. It may skip intermediate states, but never the latest.
-// It ends like Watch.
+// Leaders iterates over the current leader and all later changes of the leader or its value. It may skip intermediate
+// states, but never the latest. It ends like Watch.
 func (k KV) Leaders(ctx context.Context, election string) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		var shown int64 // revision of the last key yielded
@@ -69,7 +70,8 @@ func (k KV) Leaders(ctx context.Context, election string) iter.Seq2[KeyValue, er
 					yield(KeyValue{}, err)
 					return
 				}
-				if found && kv.ModRevision != shown { // a new leader may have queued before the last write of its predecessor
+				// A new leader may have queued before the last write of its predecessor.
+				if found && kv.ModRevision != shown {
 					shown = kv.ModRevision
 					if !yield(kv, nil) {
 						return

@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Ambiguous reports that a write may or may not have taken effect, and may still do so. Cause is the reason why the response was lost.
+// Ambiguous reports that a write may or may not have taken effect, and may still do so. Cause is the reason why the
+// response was lost.
 type Ambiguous = base.Ambiguous
 
 // Throttled reports that a node was overloaded and did not execute the request. Retry after RetryAfter.
@@ -18,7 +19,8 @@ type Throttled = base.Throttled
 // NoKeyspace reports that the keyspace does not exist. The request had no effect.
 type NoKeyspace = base.NoKeyspace
 
-// Unavailable reports that no node could execute the request in time, and that it had no effect. Cause is the failure of the last attempt.
+// Unavailable reports that no node could execute the request in time, and that it had no effect. Cause is the failure
+// of the last attempt.
 type Unavailable struct{ Cause error }
 
 func (e *Unavailable) Error() string { return fmt.Sprintf("not executed: %v", e.Cause) }

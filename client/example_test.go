@@ -50,10 +50,12 @@ func Example() {
 	}
 }
 
-// send stands for a request to your database. A copy that does not lead refuses it, and returns the leader that it knows, if any.
+// send stands for a request to your database. A copy that does not lead refuses it, and returns the leader that it
+// knows, if any.
 var send func(ctx context.Context, to client.ShardRoute, key string) (moved client.ShardRoute, err error)
 
-// This loop finds the leader of a key's shard, also during a failover. Repeat a write only if it was refused, or if a repetition is harmless.
+// This loop finds the leader of a key's shard, also during a failover. Repeat a write only if it was refused, or if a
+// repetition is harmless.
 func ExampleShardMap() {
 	creds, err := client.LoadCredentials("app") // from cairn user add app --role viewer --out app
 	if err != nil {

@@ -17,9 +17,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// keeper keeps the leases of a keyspace's sessions alive over one stream. It renews each lease after a third of its TTL, and batches renewals that
-// are nearly due. At most one keep-alive per lease is pending, so that responses can be matched. If one is not answered within a third of the TTL,
-// the keeper switches to another node.
+// keeper keeps the leases of a keyspace's sessions alive over one stream. It renews each lease after a third of its
+// TTL, and batches renewals that are nearly due. At most one keep-alive per lease is pending, so that responses can be
+// matched. If one is not answered within a third of the TTL, the keeper switches to another node.
 type keeper struct {
 	kv       KV
 	answered atomic.Bool // the current stream has renewed a lease
@@ -109,7 +109,8 @@ func (k *keeper) untilNewSession() (ctx context.Context) {
 	return ctx
 }
 
-// expire ends the sessions whose lease may have expired. It returns the time until the next one may; some is false if no session is left.
+// expire ends the sessions whose lease may have expired. It returns the time until the next one may; some is false if
+// no session is left.
 func (k *keeper) expire() (first time.Duration, some bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -159,7 +160,8 @@ func (k *keeper) stream(ctx context.Context, last string) (addr string, err erro
 	}
 	defer k.kv.c.conns.release(n)
 	sctx, cancel := context.WithCancel(context.Background())
-	in, err := pb.NewLeaseClient(n.cc).LeaseKeepAlive(metadata.AppendToOutgoingContext(sctx, base.KeyspaceHeader, k.kv.keyspace))
+	in, err := pb.NewLeaseClient(n.cc).
+		LeaseKeepAlive(metadata.AppendToOutgoingContext(sctx, base.KeyspaceHeader, k.kv.keyspace))
 	if err != nil {
 		cancel()
 		return n.addr, outcome(err, false, reads)
@@ -201,8 +203,8 @@ func (k *keeper) stream(ctx context.Context, last string) (addr string, err erro
 	}
 }
 
-// due returns the leases to renew now, and the time until the next deadline, or 0 if no sessions are left. stuck is set if a keep-alive was not
-// answered in time.
+// due returns the leases to renew now, and the time until the next deadline, or 0 if no sessions are left. stuck is set
+// if a keep-alive was not answered in time.
 func (k *keeper) due() (ids []int64, next time.Duration, stuck bool) {
 	if _, some := k.expire(); !some {
 		return nil, 0, false

@@ -28,7 +28,13 @@ type KeyValue struct {
 }
 
 func keyValue(kv *mvccpb.KeyValue) KeyValue {
-	return KeyValue{Key: string(kv.Key), Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version}
+	return KeyValue{
+		Key:            string(kv.Key),
+		Value:          kv.Value,
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+	}
 }
 
 // Get reads a key, and reports whether it exists.
@@ -67,7 +73,12 @@ func (k KV) GetRange(ctx context.Context, q Query) (*Page, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &Page{More: resp.More, Count: resp.Count, Revision: resp.Header.GetRevision(), KVs: make([]KeyValue, len(resp.Kvs))}
+	p := &Page{
+		More:     resp.More,
+		Count:    resp.Count,
+		Revision: resp.Header.GetRevision(),
+		KVs:      make([]KeyValue, len(resp.Kvs)),
+	}
 	for i, kv := range resp.Kvs {
 		p.KVs[i] = keyValue(kv)
 	}
@@ -88,10 +99,11 @@ func (k KV) Count(ctx context.Context, s Span) (n, revision int64, err error) {
 func (k KV) Put(ctx context.Context, key string, value []byte) (revision int64, err error) {
 	var resp *pb.PutResponse
 	req := &pb.PutRequest{Key: []byte(key), Value: value}
-	err = k.c.do(ctx, k.call(req.Key, writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewKVClient(cc).Put(ctx, req, opts...)
-		return err
-	}))
+	err = k.c.do(ctx, k.call(req.Key,
+		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewKVClient(cc).Put(ctx, req, opts...)
+			return err
+		}))
 	return resp.GetHeader().GetRevision(), err
 }
 
@@ -107,29 +119,33 @@ func (k KV) DeleteRange(ctx context.Context, s Span) (deleted int64, err error) 
 	return k.delete(ctx, &pb.DeleteRangeRequest{Key: key, RangeEnd: end})
 }
 
-// Compact discards all versions that reads at this or later revisions do not need. Reads at earlier revisions then fail. Compact is safe to repeat.
+// Compact discards all versions that reads at this or later revisions do not need. Reads at earlier revisions then
+// fail. Compact is safe to repeat.
 func (k KV) Compact(ctx context.Context, revision int64) error {
 	req := &pb.CompactionRequest{Revision: revision}
-	return k.c.do(ctx, k.call(nil, writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
-		_, err := pb.NewKVClient(cc).Compact(ctx, req, opts...)
-		return err
-	}))
+	return k.c.do(ctx, k.call(nil,
+		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
+			_, err := pb.NewKVClient(cc).Compact(ctx, req, opts...)
+			return err
+		}))
 }
 
 func (k KV) get(ctx context.Context, req *pb.RangeRequest) (resp *pb.RangeResponse, err error) {
-	err = k.c.do(ctx, k.call(req.Key, reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewKVClient(cc).Range(ctx, req, opts...)
-		return err
-	}))
+	err = k.c.do(ctx, k.call(req.Key,
+		reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewKVClient(cc).Range(ctx, req, opts...)
+			return err
+		}))
 	return resp, err
 }
 
 func (k KV) delete(ctx context.Context, req *pb.DeleteRangeRequest) (int64, error) {
 	var resp *pb.DeleteRangeResponse
-	err := k.c.do(ctx, k.call(req.Key, writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewKVClient(cc).DeleteRange(ctx, req, opts...)
-		return err
-	}))
+	err := k.c.do(ctx, k.call(req.Key,
+		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewKVClient(cc).DeleteRange(ctx, req, opts...)
+			return err
+		}))
 	return resp.GetDeleted(), err
 }
 

@@ -26,46 +26,53 @@ type LeaseState struct {
 	Keys []string
 }
 
-// Grant creates a lease in the keyspace. The TTL is rounded up to whole seconds, and is at least two. If the grant is Ambiguous, a lease that was
-// created expires after its TTL.
+// Grant creates a lease in the keyspace. The TTL is rounded up to whole seconds, and is at least two. If the grant is
+// Ambiguous, a lease that was created expires after its TTL.
 func (k KV) Grant(ctx context.Context, ttl time.Duration) (Lease, error) {
 	var resp *pb.LeaseGrantResponse
 	req := &pb.LeaseGrantRequest{TTL: int64((ttl + time.Second - 1) / time.Second)}
-	err := k.c.do(ctx, k.call(nil, writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewLeaseClient(cc).LeaseGrant(ctx, req, opts...)
-		return err
-	}))
+	err := k.c.do(ctx, k.call(nil,
+		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewLeaseClient(cc).LeaseGrant(ctx, req, opts...)
+			return err
+		}))
 	if err != nil {
 		return Lease{}, err
 	}
 	return Lease{ID: resp.ID, TTL: time.Duration(resp.TTL) * time.Second}, nil
 }
 
-// Revoke ends a lease and deletes its keys. It returns ErrLeaseNotFound if the lease does not exist, or no longer. An Ambiguous Revoke is safe to
-// repeat.
+// Revoke ends a lease and deletes its keys. It returns ErrLeaseNotFound if the lease does not exist, or no longer. An
+// Ambiguous Revoke is safe to repeat.
 func (k KV) Revoke(ctx context.Context, id int64) error {
 	req := &pb.LeaseRevokeRequest{ID: id}
-	return k.c.do(ctx, k.call(leaseAnchor(id), writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
-		_, err := pb.NewLeaseClient(cc).LeaseRevoke(ctx, req, opts...)
-		return err
-	}))
+	return k.c.do(ctx, k.call(leaseAnchor(id),
+		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
+			_, err := pb.NewLeaseClient(cc).LeaseRevoke(ctx, req, opts...)
+			return err
+		}))
 }
 
-// TimeToLive returns the state of a lease, with its keys if requested. It returns ErrLeaseNotFound if the lease does not exist.
+// TimeToLive returns the state of a lease, with its keys if requested. It returns ErrLeaseNotFound if the lease does
+// not exist.
 func (k KV) TimeToLive(ctx context.Context, id int64, keys bool) (*LeaseState, error) {
 	var resp *pb.LeaseTimeToLiveResponse
 	req := &pb.LeaseTimeToLiveRequest{ID: id, Keys: keys}
-	err := k.c.do(ctx, k.call(leaseAnchor(id), reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewLeaseClient(cc).LeaseTimeToLive(ctx, req, opts...)
-		return err
-	}))
+	err := k.c.do(ctx, k.call(leaseAnchor(id),
+		reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewLeaseClient(cc).LeaseTimeToLive(ctx, req, opts...)
+			return err
+		}))
 	if err != nil {
 		return nil, err
 	}
 	if resp.TTL < 0 { // etcd's encoding of a missing lease
 		return nil, ErrLeaseNotFound
 	}
-	s := &LeaseState{Lease: Lease{ID: id, TTL: time.Duration(resp.GrantedTTL) * time.Second}, Left: time.Duration(resp.TTL) * time.Second}
+	s := &LeaseState{
+		Lease: Lease{ID: id, TTL: time.Duration(resp.GrantedTTL) * time.Second},
+		Left:  time.Duration(resp.TTL) * time.Second,
+	}
 	for _, key := range resp.Keys {
 		s.Keys = append(s.Keys, string(key))
 	}
@@ -75,17 +82,19 @@ func (k KV) TimeToLive(ctx context.Context, id int64, keys bool) (*LeaseState, e
 // Leases returns the IDs of all leases in the keyspace.
 func (k KV) Leases(ctx context.Context) (ids []int64, err error) {
 	var resp *pb.LeaseLeasesResponse
-	err = k.c.do(ctx, k.call(nil, reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewLeaseClient(cc).LeaseLeases(ctx, &pb.LeaseLeasesRequest{}, opts...)
-		return err
-	}))
+	err = k.c.do(ctx, k.call(nil,
+		reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewLeaseClient(cc).LeaseLeases(ctx, &pb.LeaseLeasesRequest{}, opts...)
+			return err
+		}))
 	for _, l := range resp.GetLeases() {
 		ids = append(ids, l.ID)
 	}
 	return ids, err
 }
 
-// PutLeased writes a key attached to a lease. It returns ErrLeaseNotFound if the lease has ended; then nothing was written.
+// PutLeased writes a key attached to a lease. It returns ErrLeaseNotFound if the lease has ended; then nothing was
+// written.
 func (k KV) PutLeased(ctx context.Context, key string, value []byte, lease int64) (revision int64, err error) {
 	r, err := k.Txn(ctx, Txn{Then: Do(PutLeasedOp(key, value, lease))})
 	if err != nil {
@@ -96,13 +105,16 @@ func (k KV) PutLeased(ctx context.Context, key string, value []byte, lease int64
 
 // PutLeasedOp returns an operation that writes a key attached to a lease.
 func PutLeasedOp(key string, value []byte, lease int64) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: value, Lease: lease}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: value, Lease: lease}},
+	}
 }
 
 // leaseAnchor returns the key that determines the anchor range of a lease.
 func leaseAnchor(id int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(id)) }
 
-// repeat calls f, which must be idempotent, until its outcome is known or ctx ends. Without a deadline, ctx ends after Config.RequestTimeout.
+// repeat calls f, which must be idempotent, until its outcome is known or ctx ends. Without a deadline, ctx ends after
+// Config.RequestTimeout.
 func (c *Client) repeat(ctx context.Context, f func(context.Context) error) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()

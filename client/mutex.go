@@ -9,9 +9,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Mutex is a distributed lock. It interoperates with the mutexes of etcd's concurrency package and with `etcdctl lock`. Waiting sessions get
-// the lock in the order in which they queued. The lock belongs to the session: if two Mutexes of one session have the same name, both can hold
-// it at once, and it is released when both have unlocked. A Mutex must not be used by several goroutines at a time.
+// Mutex is a distributed lock. It interoperates with the mutexes of etcd's concurrency package and with `etcdctl lock`.
+// Waiting sessions get the lock in the order in which they queued. The lock belongs to the session: if two Mutexes of
+// one session have the same name, both can hold it at once, and it is released when both have unlocked. A Mutex must
+// not be used by several goroutines at a time.
 type Mutex struct{ contender }
 
 // Mutex returns the lock with the given name.
@@ -40,8 +41,9 @@ func (m *Mutex) Unlock(ctx context.Context) error { return m.leave(ctx) }
 
 var errHeld = errors.New("lock held by another session")
 
-// contender queues a session for a lock or for leadership. The queue consists of the keys under a prefix, one for each session and attached to
-// its lease. The session whose key has the lowest create revision is the owner, and that revision is its token.
+// contender queues a session for a lock or for leadership. The queue consists of the keys under a prefix, one for each
+// session and attached to its lease. The session whose key has the lowest create revision is the owner, and that
+// revision is its token.
 type contender struct {
 	s      *Session
 	prefix string
@@ -52,19 +54,27 @@ type contender struct {
 
 func (c *contender) key() string { return fmt.Sprintf("%s%x", c.prefix, c.s.lease.ID) }
 
-// Held returns a comparison that succeeds while the session's key still has the create revision that is its token. A transaction guarded by it
-// writes nothing once the session has lost the lock.
+// Held returns a comparison that succeeds while the session's key still has the create revision that is its token. A
+// transaction guarded by it writes nothing once the session has lost the lock.
 func (c *contender) Held() *pb.Compare {
 	token := c.token
 	if token == 0 {
 		token = -1 // 0 would match a missing key
 	}
-	return &pb.Compare{Key: []byte(c.key()), Target: pb.Compare_CREATE, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_CreateRevision{CreateRevision: token}}
+	return &pb.Compare{
+		Key:         []byte(c.key()),
+		Target:      pb.Compare_CREATE,
+		Result:      pb.Compare_EQUAL,
+		TargetUnion: &pb.Compare_CreateRevision{CreateRevision: token},
+	}
 }
 
-// acquire enters the queue and, if wait is set, waits until the session is the owner. If it fails, it leaves the queue, unless this contender
-// was the owner before. If the session was queued already with another value, acquire calls update, unless that is nil.
-func (c *contender) acquire(ctx context.Context, value []byte, wait bool, update func(context.Context, []byte) error) (int64, error) {
+// acquire enters the queue and, if wait is set, waits until the session is the owner. If it fails, it leaves the queue,
+// unless this contender was the owner before. If the session was queued already with another value, acquire calls
+// update, unless that is nil.
+func (c *contender) acquire(
+	ctx context.Context, value []byte, wait bool, update func(context.Context, []byte) error,
+) (int64, error) {
 	within, done := c.s.withSession(ctx)
 	defer done()
 	qk, held := c.s.claim(c)
@@ -100,7 +110,8 @@ func (c *contender) acquire(ctx context.Context, value []byte, wait bool, update
 	return 0, c.s.wrapErr(err)
 }
 
-// enter creates the session's key unless it exists, and reports whether it is the oldest of the queue. It is safe to repeat.
+// enter creates the session's key unless it exists, and reports whether it is the oldest of the queue. It is safe to
+// repeat.
 func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (first bool, err error) {
 	key := c.key()
 	oldest := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: c.oldest()}}
@@ -139,16 +150,29 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 // oldest returns a request for the owner's key.
 func (c *contender) oldest() *pb.RangeRequest {
 	key, end := Prefix(c.prefix).wire()
-	return &pb.RangeRequest{Key: key, RangeEnd: end, SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND, Limit: 1}
+	return &pb.RangeRequest{
+		Key:        key,
+		RangeEnd:   end,
+		SortTarget: pb.RangeRequest_CREATE,
+		SortOrder:  pb.RangeRequest_ASCEND,
+		Limit:      1,
+	}
 }
 
-// wait returns when no key in the queue is older than the session's. It watches only the next older key, so that one release wakes one session.
+// wait returns when no key in the queue is older than the session's. It watches only the next older key, so that one
+// release wakes one session.
 func (c *contender) wait(ctx context.Context) error {
 	kv := c.s.kv
 	for {
 		key, end := Prefix(c.prefix).wire()
 		resp, err := kv.get(ctx, &pb.RangeRequest{
-			Key: key, RangeEnd: end, MaxCreateRevision: c.token - 1, SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_DESCEND, Limit: 1, KeysOnly: true,
+			Key:               key,
+			RangeEnd:          end,
+			MaxCreateRevision: c.token - 1,
+			SortTarget:        pb.RangeRequest_CREATE,
+			SortOrder:         pb.RangeRequest_DESCEND,
+			Limit:             1,
+			KeysOnly:          true,
 		})
 		if err != nil || len(resp.Kvs) == 0 {
 			return err
@@ -159,8 +183,8 @@ func (c *contender) wait(ctx context.Context) error {
 	}
 }
 
-// awaitDelete waits until a key that existed at revision is deleted. It also returns nil if the history since then was compacted: the caller
-// must read the key again.
+// awaitDelete waits until a key that existed at revision is deleted. It also returns nil if the history since then was
+// compacted: the caller must read the key again.
 func (k KV) awaitDelete(ctx context.Context, key string, revision int64) error {
 	for u, err := range k.Watch(ctx, WatchOptions{Span: Key(key), From: revision + 1, NoPut: true}) {
 		if errors.Is(err, ErrCompacted) || err == nil && len(u.Events) > 0 {
@@ -173,7 +197,8 @@ func (k KV) awaitDelete(ctx context.Context, key string, revision int64) error {
 	return ctx.Err()
 }
 
-// confirm checks that the session's key still exists: the lease may have expired while the session waited. It returns the key's value.
+// confirm checks that the session's key still exists: the lease may have expired while the session waited. It returns
+// the key's value.
 func (c *contender) confirm(ctx context.Context) ([]byte, error) {
 	kv, found, err := c.s.kv.Get(ctx, c.key())
 	switch {
@@ -212,7 +237,8 @@ func (c *contender) remove(ctx context.Context, qk *queueKey) error {
 	return err
 }
 
-// deleteKey deletes the session's key. Each request names a create revision, so that it cannot delete the key of a later acquire if it arrives late.
+// deleteKey deletes the session's key. Each request names a create revision, so that it cannot delete the key of a
+// later acquire if it arrives late.
 func (c *contender) deleteKey(ctx context.Context) error {
 	key, created := c.key(), c.Held()
 	for {

@@ -56,7 +56,10 @@ func TestOutcomeDecidesRetries(t *testing.T) {
 		{"reported as ambiguous", kind(clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS), true, ambiguous, again},
 		{"failure without a kind", kind(0), true, ambiguous, again},
 		{"failure kind of a newer version", kind(99), true, ambiguous, again},
-		{"throttled", nodeFailure(codes.ResourceExhausted, "x", &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_THROTTLED}), true, again, again},
+		{"throttled",
+			nodeFailure(codes.ResourceExhausted, "x", &clusterpb.Failure{
+				Kind: clusterpb.FailureKind_FAILURE_KIND_THROTTLED,
+			}), true, again, again},
 		{"refused", kind(clusterpb.FailureKind_FAILURE_KIND_REFUSED), true, final, final},
 		{"several ranges", kind(clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES), true, final, final},
 		{"no keyspace", kind(clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE), true, final, final},
@@ -80,13 +83,19 @@ func TestOutcomeDecidesRetries(t *testing.T) {
 }
 
 func TestOutcomeKeepsDetails(t *testing.T) {
-	err := outcome(nodeFailure(codes.ResourceExhausted, "x", &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_THROTTLED, RetryAfterMicros: 1500}), true, writes)
+	err := outcome(nodeFailure(codes.ResourceExhausted, "x", &clusterpb.Failure{
+		Kind:             clusterpb.FailureKind_FAILURE_KIND_THROTTLED,
+		RetryAfterMicros: 1500,
+	}), true, writes)
 	var throttled *Throttled
 	if !errors.As(err, &throttled) || throttled.RetryAfter != 1500*time.Microsecond {
 		t.Errorf("throttled: got %v, want RetryAfter 1.5ms", err)
 	}
 	ds := []*metapb.RangeDescriptor{{RangeId: 7, End: []byte("k")}, {RangeId: 8, Start: []byte("k")}}
-	err = outcome(nodeFailure(codes.FailedPrecondition, "x", &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES, Ranges: ds}), true, writes)
+	err = outcome(nodeFailure(codes.FailedPrecondition, "x", &clusterpb.Failure{
+		Kind:   clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES,
+		Ranges: ds,
+	}), true, writes)
 	var several *base.SeveralRanges
 	if !errors.As(err, &several) || len(several.Descriptors) != 2 || several.Descriptors[1].RangeId != 8 {
 		t.Errorf("several ranges: got %v, want both descriptors", err)

@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// queueKey is the key of a session in one queue. All contenders of the session with the same prefix claim the same key, so only the last of them
-// may delete it.
+// queueKey is the key of a session in one queue. All contenders of the session with the same prefix claim the same key,
+// so only the last of them may delete it.
 type queueKey struct {
 	claims map[*contender]struct{} // contenders that wait for or hold ownership; guarded by Session.mu
 	busy   chan struct{}           // capacity 1: full while a contender creates or deletes the key

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// routes caches keyspace IDs, range descriptors, leaders and node addresses. Entries may be stale. The cache is bounded, and responses restore what
-// was evicted.
+// routes caches keyspace IDs, range descriptors, leaders and node addresses. Entries may be stale. The cache is
+// bounded, and responses restore what was evicted.
 type routes struct {
 	mu      sync.Mutex
 	limit   int
@@ -36,8 +36,8 @@ type location struct {
 	Addr   string                  // of the leader; empty if unknown
 }
 
-// hint returns the value of base.RouteHeader. Without a leader's address, it claims generation 0. Otherwise a leader that received the request by
-// chance would assume that the client knows everything, and omit its own address.
+// hint returns the value of base.RouteHeader. Without a leader's address, it claims generation 0. Otherwise a leader
+// that received the request by chance would assume that the client knows everything, and omit its own address.
 func (loc location) hint() string {
 	generation := loc.Range.GetGeneration()
 	if loc.Addr == "" {
@@ -100,7 +100,8 @@ func (r *routes) learn(keyspace string, assumed location, reported *clusterpb.Ro
 		return
 	}
 	if reported.Leads && assumed.Range != nil && reported.Range.RangeId != assumed.Range.RangeId {
-		r.ranges.Moved(assumed.Range, []*metapb.RangeDescriptor{reported.Range}) // the assumed range no longer contains the key
+		// The assumed range no longer contains the key.
+		r.ranges.Moved(assumed.Range, []*metapb.RangeDescriptor{reported.Range})
 	} else {
 		r.ranges.Put(reported.Range)
 	}
@@ -130,8 +131,9 @@ func (r *routes) forgetLeader(loc location) {
 	}
 }
 
-// markSuspect records that a range could not be reached by its cached descriptor. If that persists for longer than an election takes, the descriptor
-// is dropped: the nodes may be partitioned, or no longer have replicas, and any other node may know better.
+// markSuspect records that a range could not be reached by its cached descriptor. If that persists for longer than an
+// election takes, the descriptor is dropped: the nodes may be partitioned, or no longer have replicas, and any other
+// node may know better.
 func (r *routes) markSuspect(d *metapb.RangeDescriptor) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

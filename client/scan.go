@@ -17,8 +17,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Scan iterates over the keys of a span in order, as of one revision. The span may cover several ranges, which may split, merge or move during the
-// scan. Scan reads each range as a stream from its leader, and buffers about 1 MiB. If a stream breaks, Scan resumes after the last key.
+// Scan iterates over the keys of a span in order, as of one revision. The span may cover several ranges, which may
+// split, merge or move during the scan. Scan reads each range as a stream from its leader, and buffers about 1 MiB. If
+// a stream breaks, Scan resumes after the last key.
 //
 //	for kv, err := range c.Scan(ctx, client.ScanOptions{Span: client.Prefix("shards/")}) {
 //		if err != nil {
@@ -76,10 +77,17 @@ func (s *scan) run(ctx context.Context) error {
 	}
 }
 
-// chooseRevision chooses the revision to read at. An empty transaction with a comparison over the span returns one cheaply, because the first key
-// decides the comparison. If the span has too many ranges for a transaction, only a read of all of them finds a common revision.
+// chooseRevision chooses the revision to read at. An empty transaction with a comparison over the span returns one
+// cheaply, because the first key decides the comparison. If the span has too many ranges for a transaction, only a read
+// of all of them finds a common revision.
 func (s *scan) chooseRevision(ctx context.Context) error {
-	all := &pb.Compare{Key: s.next, RangeEnd: s.end, Target: pb.Compare_CREATE, Result: pb.Compare_LESS, TargetUnion: &pb.Compare_CreateRevision{}}
+	all := &pb.Compare{
+		Key:         s.next,
+		RangeEnd:    s.end,
+		Target:      pb.Compare_CREATE,
+		Result:      pb.Compare_LESS,
+		TargetUnion: &pb.Compare_CreateRevision{},
+	}
 	r, err := s.kv.Txn(ctx, Txn{If: []*pb.Compare{all}})
 	var several *base.SeveralRanges
 	switch {
@@ -91,8 +99,8 @@ func (s *scan) chooseRevision(ctx context.Context) error {
 	return err
 }
 
-// streamEnd returns the end of the next stream: the end of the first remaining range, according to the cache. A node would continue with the next
-// range, but would have to forward the data that other nodes lead.
+// streamEnd returns the end of the next stream: the end of the first remaining range, according to the cache. A node
+// would continue with the next range, but would have to forward the data that other nodes lead.
 func (s *scan) streamEnd(ctx context.Context) ([]byte, error) {
 	d := s.kv.c.routes.find(s.kv.keyspace, s.next).Range
 	if d == nil { // a read updates the cache
@@ -125,15 +133,17 @@ func (s *scan) stream(ctx context.Context, stop []byte, t *tries) error {
 	ctx, cancel := context.WithCancel(ctx) // closes the stream if the caller stops early
 	defer cancel()
 	req := &pb.RangeRequest{Key: s.next, RangeEnd: stop, Revision: s.o.Revision, KeysOnly: s.o.KeysOnly}
-	in, err := pb.NewKVClient(n.cc).RangeStream(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, s.kv.keyspace,
-		base.RouteHeader, loc.hint()), req)
+	in, err := pb.NewKVClient(n.cc).
+		RangeStream(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, s.kv.keyspace,
+			base.RouteHeader, loc.hint()), req)
 	if err == nil {
 		c.stats.sent.Add(1)
 		err = s.receive(in)
 	}
 	if err == nil || errors.Is(err, errStopped) {
 		if err == nil {
-			if reported := c.learn(s.kv.keyspace, loc, in.Trailer()); n.addr == loc.Addr && (reported == nil || reported.Leads) {
+			if reported := c.learn(s.kv.keyspace, loc, in.Trailer()); n.addr == loc.Addr &&
+				(reported == nil || reported.Leads) {
 				c.stats.direct.Add(1)
 			}
 		}

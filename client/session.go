@@ -14,15 +14,18 @@ var ErrSessionLost = errors.New("session lost: its lease was not renewed in time
 // errSessionClosed ends pending calls of a session that was closed.
 var errSessionClosed = errors.New("session closed")
 
-// Session is a lease that the client keeps alive, and the owner of locks and leaderships. One stream serves all sessions of a keyspace.
+// Session is a lease that the client keeps alive, and the owner of locks and leaderships. One stream serves all
+// sessions of a keyspace.
 //
-// A session is *lost* if it cannot renew its lease, because no node is reachable or this program was paused. Then Done is closed and Err returns the
-// cause, at least a tenth of the TTL before any node may end the lease. The client counts from the time when it sent the last answered keep-alive, a
-// node from when it received it. A lost session never recovers.
+// A session is *lost* if it cannot renew its lease, because no node is reachable or this program was paused. Then Done
+// is closed and Err returns the cause, at least a tenth of the TTL before any node may end the lease. The client counts
+// from the time when it sent the last answered keep-alive, a node from when it received it. A lost session never
+// recovers.
 //
-// A session alone does not protect against a program that is paused between checking the session and acting on it. So pass the *token* of the lock or
-// leadership (Mutex.Lock) along with each action. Where the action takes effect, store the largest token seen, durably, and reject smaller ones. For
-// writes to the keyspace itself, use a comparison (Mutex.Held).
+// A session alone does not protect against a program that is paused between checking the session and acting on it. So
+// pass the *token* of the lock or leadership (Mutex.Lock) along with each action. Where the action takes effect, store
+// the largest token seen, durably, and reject smaller ones. For writes to the keyspace itself, use a comparison
+// (Mutex.Held).
 type Session struct {
 	kv     KV
 	lease  Lease
@@ -40,8 +43,8 @@ type Session struct {
 	sweepers map[string]context.CancelFunc // by prefix; see startSweeper
 }
 
-// NewSession grants a lease and keeps it alive. Others may have to wait up to ttl for the locks of a session that fails. 0 means
-// defaultSessionTTL, a minute as in etcd.
+// NewSession grants a lease and keeps it alive. Others may have to wait up to ttl for the locks of a session that
+// fails. 0 means defaultSessionTTL, a minute as in etcd.
 func (k KV) NewSession(ctx context.Context, ttl time.Duration) (*Session, error) {
 	if ttl == 0 {
 		ttl = defaultSessionTTL
@@ -64,7 +67,8 @@ func (s *Session) Lease() Lease { return s.lease }
 // Done returns a channel that is closed when the session is lost or closed.
 func (s *Session) Done() <-chan struct{} { return s.ctx.Done() }
 
-// Err returns nil while the lease is certain to live. It checks the clock, so it notices a pause of this program before Done is closed.
+// Err returns nil while the lease is certain to live. It checks the clock, so it notices a pause of this program before
+// Done is closed.
 func (s *Session) Err() error {
 	if s.ctx.Err() == nil && s.keeper.left(s) <= 0 {
 		s.keeper.drop(s, ErrSessionLost)
@@ -72,7 +76,8 @@ func (s *Session) Err() error {
 	return context.Cause(s.ctx)
 }
 
-// Close ends the session and its lease, which releases its locks. After an error, the lease may live on for up to its TTL.
+// Close ends the session and its lease, which releases its locks. After an error, the lease may live on for up to its
+// TTL.
 func (s *Session) Close(ctx context.Context) error {
 	s.Orphan()
 	err := s.kv.c.repeat(ctx, func(ctx context.Context) error { return s.kv.Revoke(ctx, s.lease.ID) })

@@ -121,7 +121,8 @@ func waitDone(t *testing.T, s *Session, limit time.Duration) {
 	}
 }
 
-// TestSessionsShareStream also checks that closed and lost sessions do not affect the others, and that the stream ends with the last session.
+// TestSessionsShareStream also checks that closed and lost sessions do not affect the others, and that the stream ends
+// with the last session.
 func TestSessionsShareStream(t *testing.T) {
 	l := &lessor{leases: map[int64]int64{}, ttl: 2}
 	n := startLeaseNode(t, l)
@@ -187,20 +188,25 @@ func TestNewSessionInterruptsReconnectPause(t *testing.T) {
 		l, in := &lessor{leases: map[int64]int64{}, ttl: 600}, bufconn.Listen(1<<16)
 		n := serveLeases(t, l, in)
 		n.broken.Store(failures + 1) // the pause after the next failure must be short too
-		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return in.DialContext(ctx) })
+		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return in.DialContext(ctx)
+		})
 		c, err := New(Config{Endpoints: []string{"127.0.0.1:1"}, DialOptions: []grpc.DialOption{dial}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		old := newSessions(t, c, 1)[0]
-		defer func() { _ = c.Close(); <-old.Done() }() // the clock stops when the test returns, so the keeper must end before
+		// The clock stops when the test returns, so the keeper must end before.
+		defer func() { _ = c.Close(); <-old.Done() }()
 		eventually(t, "the longest pause", func() bool { return n.streams.Load() >= failures })
 		synctest.Wait()
 		l.mu.Lock()
 		l.ttl = 2
 		l.mu.Unlock()
 		s := newSessions(t, c, 1)[0]
-		eventually(t, "the new session is renewed or lost", func() bool { return n.kept.Load() > 0 || s.ctx.Err() != nil })
+		eventually(t, "the new session is renewed or lost", func() bool {
+			return n.kept.Load() > 0 || s.ctx.Err() != nil
+		})
 		if err := s.Err(); err != nil {
 			t.Errorf("got Err %v, want a renewed session", err)
 		}
@@ -223,7 +229,8 @@ func TestSessionLostBeforeLeaseExpires(t *testing.T) {
 		ttl := s.Lease().TTL
 		took := time.Since(began)
 		if took < ttl-ttl/leaseMargin-100*time.Millisecond || took >= ttl || !errors.Is(s.Err(), ErrSessionLost) {
-			t.Errorf("node stopped %v: got Err %v after %s, want ErrSessionLost shortly before the TTL of %s", stopped, s.Err(), took, ttl)
+			t.Errorf("node stopped %v: got Err %v after %s, want ErrSessionLost shortly before the TTL of %s",
+				stopped, s.Err(), took, ttl)
 		}
 	}
 	c := newClient(t, startLeaseNode(t, &lessor{leases: map[int64]int64{}, ttl: 2}).addr)

@@ -15,10 +15,12 @@ import (
 // ErrNoShardGroup reports that a shard group does not exist, or was dropped.
 var ErrNoShardGroup = errors.New("no such shard group: list the groups with cairn shard-group ls")
 
-// ShardMap is the routing map of a shard group. It answers from memory, and watches the cluster's index for changes. A route is a hint: a copy that does not
-// lead must refuse the request, and should return the leader that it knows (see Heal).
+// ShardMap is the routing map of a shard group. It answers from memory, and watches the cluster's index for changes. A
+// route is a hint: a copy that does not lead must refuse the request, and should return the leader that it knows (see
+// Heal).
 //
-// After the group is dropped, no route has a leader. If a group with the same name is created, the map switches to it. A ShardMap is safe for concurrent use.
+// After the group is dropped, no route has a leader. If a group with the same name is created, the map switches to it.
+// A ShardMap is safe for concurrent use.
 type ShardMap struct {
 	c     *Client
 	group string
@@ -43,20 +45,27 @@ type ShardRoute struct {
 	Generation uint64 // increases with each change that the index reports
 }
 
-// ShardOf returns the shard of a key in a group of n shards: the key's 32-bit FNV-1a hash modulo n. This function will never change. A database that
-// partitions its keys differently uses ShardMap.Route instead of ShardMap.Find.
+// ShardOf returns the shard of a key in a group of n shards: the key's 32-bit FNV-1a hash modulo n. This function will
+// never change. A database that partitions its keys differently uses ShardMap.Route instead of ShardMap.Find.
 func ShardOf(key string, n int) shard.ID {
 	h := fnv.New32a()
 	_, _ = h.Write([]byte(key)) // never fails
 	return shard.ID(h.Sum32() % uint32(n))
 }
 
-// ShardMap returns the map of a shard group. The caller must close it. In a secure cluster, the user needs the role viewer.
+// ShardMap returns the map of a shard group. The caller must close it. In a secure cluster, the user needs the role
+// viewer.
 //
-// If cache is not empty, the map is saved in that file, which processes may share. If the file has a map of the group, ShardMap returns it without
-// contacting the cluster, and fetches the changes in the background.
+// If cache is not empty, the map is saved in that file, which processes may share. If the file has a map of the group,
+// ShardMap returns it without contacting the cluster, and fetches the changes in the background.
 func (c *Client) ShardMap(ctx context.Context, group, cache string) (*ShardMap, error) {
-	m := &ShardMap{c: c, group: group, cache: cache, waiters: make(map[shard.ID]chan struct{}), unsaved: make(chan struct{}, 1)}
+	m := &ShardMap{
+		c:       c,
+		group:   group,
+		cache:   cache,
+		waiters: make(map[shard.ID]chan struct{}),
+		unsaved: make(chan struct{}, 1),
+	}
 	if m.table = readShardCache(cache, group); m.table == nil {
 		m.table = &shardTable{}
 		err := m.load(ctx)
@@ -64,7 +73,8 @@ func (c *Client) ShardMap(ctx context.Context, group, cache string) (*ShardMap, 
 			_, err = m.loadEndpoints(ctx)
 		}
 		if errors.Is(err, rpctypes.ErrPermissionDenied) {
-			err = fmt.Errorf("%w: the map needs the role viewer: an admin grants it with cairn user grant USER --role viewer", err)
+			err = fmt.Errorf(
+				"%w: the map needs the role viewer: an admin grants it with cairn user grant USER --role viewer", err)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("shard group %s: %w", group, err)
@@ -106,7 +116,8 @@ func (m *ShardMap) Route(id shard.ID) ShardRoute {
 	return m.table.route(id)
 }
 
-// Heal records the leader that a copy has named in a refusal, if its epoch is newer. Only ID, Epoch and Leader.Endpoint are required.
+// Heal records the leader that a copy has named in a refusal, if its epoch is newer. Only ID, Epoch and Leader.Endpoint
+// are required.
 func (m *ShardMap) Heal(moved ShardRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -124,7 +135,8 @@ func (m *ShardMap) Heal(moved ShardRoute) {
 	m.wake(r.ID)
 }
 
-// Await returns the route of a shard once its epoch is above after. It returns ErrNoShardGroup if the group is dropped or replaced during the wait.
+// Await returns the route of a shard once its epoch is above after. It returns ErrNoShardGroup if the group is dropped
+// or replaced during the wait.
 func (m *ShardMap) Await(ctx context.Context, id shard.ID, after shard.Epoch) (ShardRoute, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardCache is the content of a cache file, which is followed by its CRC-32. The file is only a hint, so it is not synced, and errors are ignored.
+// shardCache is the content of a cache file, which is followed by its CRC-32. The file is only a hint, so it is not
+// synced, and errors are ignored.
 type shardCache struct {
 	Name        string
 	Group       groupID
@@ -50,8 +51,16 @@ func (m *ShardMap) keepSaving(ctx context.Context) {
 }
 
 func writeShardCache(path, name string, t *shardTable) error {
-	c := shardCache{Name: name, Group: t.group, Revision: t.revision, Endpoints: t.endpoints, Layouts: []layout{{}},
-		Epochs: make([]uint64, len(t.entries)), Generations: make([]uint64, len(t.entries)), Indexes: make([]uint32, len(t.entries))}
+	c := shardCache{
+		Name:        name,
+		Group:       t.group,
+		Revision:    t.revision,
+		Endpoints:   t.endpoints,
+		Layouts:     []layout{{}},
+		Epochs:      make([]uint64, len(t.entries)),
+		Generations: make([]uint64, len(t.entries)),
+		Indexes:     make([]uint32, len(t.entries)),
+	}
 	indexes := map[*layout]uint32{nil: 0}
 	for id, e := range t.entries {
 		i, ok := indexes[e.layout]
@@ -86,10 +95,16 @@ func readShardCache(path, name string) *shardTable {
 	}
 	var c shardCache
 	if gob.NewDecoder(bytes.NewReader(data[:end])).Decode(&c) != nil || c.Name != name || c.Group == (groupID{}) ||
-		len(c.Epochs) == 0 || len(c.Epochs) != len(c.Generations) || len(c.Epochs) != len(c.Indexes) || int(slices.Max(c.Indexes)) >= len(c.Layouts) {
+		len(c.Epochs) == 0 || len(c.Epochs) != len(c.Generations) || len(c.Epochs) != len(c.Indexes) ||
+		int(slices.Max(c.Indexes)) >= len(c.Layouts) {
 		return nil
 	}
-	t := &shardTable{group: c.Group, revision: c.Revision, endpoints: c.Endpoints, entries: make([]shardEntry, len(c.Epochs))}
+	t := &shardTable{
+		group:     c.Group,
+		revision:  c.Revision,
+		endpoints: c.Endpoints,
+		entries:   make([]shardEntry, len(c.Epochs)),
+	}
 	for id, i := range c.Indexes {
 		t.entries[id] = shardEntry{shard.Epoch(c.Epochs[id]), c.Generations[id], &c.Layouts[i]}
 	}

@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardTable holds the routes of a group. Shards with the same members share a layout, so that a shard in a small cluster takes 24 bytes.
+// shardTable holds the routes of a group. Shards with the same members share a layout, so that a shard in a small
+// cluster takes 24 bytes.
 type shardTable struct {
 	group     groupID // zero: dropped
 	revision  int64   // of the index; 0: the table must be loaded again
@@ -43,7 +44,13 @@ func (t *shardTable) route(id shard.ID) ShardRoute {
 		return ShardRoute{ID: id}
 	}
 	e := t.entries[id]
-	return ShardRoute{ID: id, Epoch: e.epoch, Generation: e.generation, Leader: e.layout.Leader, Copies: slices.Clip(e.layout.Copies)}
+	return ShardRoute{
+		ID:         id,
+		Epoch:      e.epoch,
+		Generation: e.generation,
+		Leader:     e.layout.Leader,
+		Copies:     slices.Clip(e.layout.Copies),
+	}
 }
 
 // set stores a route, and takes ownership of its copies.
@@ -73,7 +80,12 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 	r := ShardRoute{ID: shard.ID(base.ShardNumber(d.Start)), Epoch: shard.Epoch(l.GetEpoch()), Generation: d.Generation,
 		Copies: make([]shard.Member, len(d.Replicas))}
 	for i, c := range d.Replicas {
-		r.Copies[i] = shard.Member{Replica: c.ReplicaId, Node: c.NodeId, Endpoint: t.endpoints[c.NodeId], Voter: c.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER}
+		r.Copies[i] = shard.Member{
+			Replica:  c.ReplicaId,
+			Node:     c.NodeId,
+			Endpoint: t.endpoints[c.NodeId],
+			Voter:    c.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+		}
 		if c.ReplicaId == l.GetReplicaId() {
 			r.Leader = r.Copies[i]
 			r.Leader.Endpoint = l.GetEndpoint()
@@ -88,7 +100,8 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 	return r.ID, nil
 }
 
-// setEndpoints updates all copies. A leader keeps the endpoint that it published: it begins a new epoch when it restarts.
+// setEndpoints updates all copies. A leader keeps the endpoint that it published: it begins a new epoch when it
+// restarts.
 func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
 	t.endpoints, t.layouts = endpoints, nil
 	updated := map[*layout]*layout{nil: nil}

@@ -17,7 +17,10 @@ import (
 
 // indexUpdate returns the update for a shard on the given nodes, of which the first leads.
 func indexUpdate(t testing.TB, id uint32, epoch uint64, nodes ...uint64) Update {
-	d := &metapb.RangeDescriptor{Start: binary.BigEndian.AppendUint32(nil, id), ShardLeader: &metapb.ShardLeader{Epoch: epoch, ReplicaId: nodes[0], Endpoint: "leader"}}
+	d := &metapb.RangeDescriptor{
+		Start:       binary.BigEndian.AppendUint32(nil, id),
+		ShardLeader: &metapb.ShardLeader{Epoch: epoch, ReplicaId: nodes[0], Endpoint: "leader"},
+	}
 	for _, n := range nodes {
 		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n})
 	}
@@ -30,7 +33,11 @@ func indexUpdate(t testing.TB, id uint32, epoch uint64, nodes ...uint64) Update 
 
 func testMap(t testing.TB, shards uint32) *ShardMap {
 	m := &ShardMap{waiters: map[shard.ID]chan struct{}{},
-		table: &shardTable{group: groupID{100, 1}, entries: make([]shardEntry, shards), endpoints: map[uint64]string{1: "a", 2: "b"}}}
+		table: &shardTable{
+			group:     groupID{100, 1},
+			entries:   make([]shardEntry, shards),
+			endpoints: map[uint64]string{1: "a", 2: "b"},
+		}}
 	for id := range shards {
 		m.update(indexUpdate(t, id, 5, 1, 2))
 	}
@@ -38,7 +45,8 @@ func testMap(t testing.TB, shards uint32) *ShardMap {
 }
 
 func TestFindUsesFNV1a(t *testing.T) {
-	if got, want := testMap(t, 1000).Find("foobar").ID, shard.ID(0xbf9cf968%1000); got != want { // a test vector of FNV's specification
+	// A test vector of FNV's specification.
+	if got, want := testMap(t, 1000).Find("foobar").ID, shard.ID(0xbf9cf968%1000); got != want {
 		t.Errorf("got shard %d, want %d", got, want)
 	}
 }

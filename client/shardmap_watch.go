@@ -12,10 +12,12 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// A ShardMap has two watches: on the group's entries in the index, and on the node records, which have the endpoints. Only the goroutine of the first one
-// replaces the table or changes its group and revision, so it reads these without the lock.
+// A ShardMap has two watches: on the group's entries in the index, and on the node records, which have the endpoints.
+// Only the goroutine of the first one replaces the table or changes its group and revision, so it reads these without
+// the lock.
 
-// keepWatching restarts a watch until ctx ends. That is rare, because KV.Watch survives failures of nodes. Meanwhile the map serves the routes that it has.
+// keepWatching restarts a watch until ctx ends. That is rare, because KV.Watch survives failures of nodes. Meanwhile
+// the map serves the routes that it has.
 func keepWatching(ctx context.Context, watch func(context.Context)) {
 	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
 		watch(ctx)
@@ -58,7 +60,10 @@ func (m *ShardMap) load(ctx context.Context) error {
 	if id == m.table.group && m.table.revision != 0 {
 		return nil
 	}
-	t, index := &shardTable{group: id, entries: make([]shardEntry, rec.ShardGroup.Shards)}, m.c.Keyspace(base.KeyspaceMeta.String())
+	t, index := &shardTable{
+		group:   id,
+		entries: make([]shardEntry, rec.ShardGroup.Shards),
+	}, m.c.Keyspace(base.KeyspaceMeta.String())
 	if _, t.revision, err = index.Count(ctx, indexSpan(id)); err != nil {
 		return err
 	}
@@ -90,7 +95,8 @@ func (m *ShardMap) replace(t *shardTable) {
 	m.markUnsaved()
 }
 
-// update applies one revision of the index. It returns false if the table must be loaded again: entries are deleted only when their group is dropped.
+// update applies one revision of the index. It returns false if the table must be loaded again: entries are deleted
+// only when their group is dropped.
 func (m *ShardMap) update(u Update) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -114,7 +120,10 @@ func (m *ShardMap) watchEndpoints(ctx context.Context) {
 	if err != nil {
 		return
 	}
-	for u := range m.c.Keyspace(base.KeyspaceSys.String()).Watch(ctx, WatchOptions{Span: Prefix(base.NodeRecordPrefix), From: revision + 1}) {
+	for u := range m.c.Keyspace(base.KeyspaceSys.String()).Watch(ctx, WatchOptions{
+		Span: Prefix(base.NodeRecordPrefix),
+		From: revision + 1,
+	}) {
 		for i := range u.Events {
 			if m.updateEndpoints(u.Events[i].KeyValue) != nil {
 				return

@@ -24,7 +24,8 @@ func Prefix(p string) Span {
 	return Span{Start: p}
 }
 
-// wire returns the span as encoded in etcd's requests, where a zero byte stands for the start or the end of the keyspace.
+// wire returns the span as encoded in etcd's requests, where a zero byte stands for the start or the end of the
+// keyspace.
 func (s Span) wire() (key, end []byte) {
 	if s.End == "\x00" { // no key sorts before it, but on the wire it would be the end of the keyspace
 		return []byte{1}, []byte{1}

@@ -23,7 +23,8 @@ const (
 	KeyFile  = "client.key"
 )
 
-// LoadTLS reads the files in a directory, for example for etcd's client. Without CertFile the client has no certificate.
+// LoadTLS reads the files in a directory, for example for etcd's client. Without CertFile the client has no
+// certificate.
 //
 // A renewal replaces CertFile and KeyFile one after the other. So if they are not a valid pair, LoadTLS reads them
 // again for up to a second.
@@ -56,13 +57,14 @@ func readTLS(dir string) (*tls.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w in %s: %w", errKeyPair, dir, err)
 	}
-	// Unlike Certificates, this also shows a certificate of the wrong CA, so the node can log why it refuses the client.
+	// Unlike Certificates, this also shows a certificate of the wrong CA, so the node can log why it refuses the
+	// client.
 	cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	return cfg, nil
 }
 
-// LoadCredentials is like LoadTLS, for Config.Credentials. Each new connection reads the files again, so they can be replaced while the client runs. While
-// they are invalid, the previous ones are used.
+// LoadCredentials is like LoadTLS, for Config.Credentials. Each new connection reads the files again, so they can be
+// replaced while the client runs. While they are invalid, the previous ones are used.
 func LoadCredentials(dir string) (credentials.TransportCredentials, error) {
 	cfg, err := LoadTLS(dir)
 	if err != nil {
@@ -80,7 +82,9 @@ type reloading struct {
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
-func (r *reloading) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (r *reloading) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	if cfg, err := readTLS(r.dir); err == nil {
 		r.latest.Store(cfg)
 	}

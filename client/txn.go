@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Txn evaluates comparisons, and atomically executes one of two lists of operations. The keys may lie in any ranges. The comparisons and operations
-// are etcd's; the functions below construct the common ones.
+// Txn evaluates comparisons, and atomically executes one of two lists of operations. The keys may lie in any ranges.
+// The comparisons and operations are etcd's; the functions below construct the common ones.
 type Txn struct {
 	If   []*pb.Compare // Then is executed if all succeed, or if there are none
 	Then []*pb.RequestOp
@@ -31,10 +31,11 @@ func (k KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 		e = writes
 	}
 	var resp *pb.TxnResponse
-	err := k.c.do(ctx, k.call(txnKey(req), e, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-		resp, err = pb.NewKVClient(cc).Txn(ctx, req, opts...)
-		return err
-	}))
+	err := k.c.do(ctx, k.call(txnKey(req),
+		e, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+			resp, err = pb.NewKVClient(cc).Txn(ctx, req, opts...)
+			return err
+		}))
 	if err != nil {
 		return nil, err
 	}
@@ -49,23 +50,43 @@ func Do(ops ...*pb.RequestOp) []*pb.RequestOp { return ops }
 
 // Absent returns a comparison that succeeds if the key does not exist.
 func Absent(key string) *pb.Compare {
-	return &pb.Compare{Key: []byte(key), Target: pb.Compare_CREATE, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_CreateRevision{}}
+	return &pb.Compare{
+		Key:         []byte(key),
+		Target:      pb.Compare_CREATE,
+		Result:      pb.Compare_EQUAL,
+		TargetUnion: &pb.Compare_CreateRevision{},
+	}
 }
 
 // Present returns a comparison that succeeds if the key exists.
 func Present(key string) *pb.Compare {
-	return &pb.Compare{Key: []byte(key), Target: pb.Compare_CREATE, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_CreateRevision{}}
+	return &pb.Compare{
+		Key:         []byte(key),
+		Target:      pb.Compare_CREATE,
+		Result:      pb.Compare_GREATER,
+		TargetUnion: &pb.Compare_CreateRevision{},
+	}
 }
 
-// Unchanged returns a comparison that succeeds if the key was last modified at this revision (KeyValue.ModRevision). With 0, it succeeds if the key
-// does not exist.
+// Unchanged returns a comparison that succeeds if the key was last modified at this revision (KeyValue.ModRevision).
+// With 0, it succeeds if the key does not exist.
 func Unchanged(key string, modRevision int64) *pb.Compare {
-	return &pb.Compare{Key: []byte(key), Target: pb.Compare_MOD, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_ModRevision{ModRevision: modRevision}}
+	return &pb.Compare{
+		Key:         []byte(key),
+		Target:      pb.Compare_MOD,
+		Result:      pb.Compare_EQUAL,
+		TargetUnion: &pb.Compare_ModRevision{ModRevision: modRevision},
+	}
 }
 
 // ValueIs returns a comparison that succeeds if the key exists and has this value.
 func ValueIs(key string, value []byte) *pb.Compare {
-	return &pb.Compare{Key: []byte(key), Target: pb.Compare_VALUE, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_Value{Value: value}}
+	return &pb.Compare{
+		Key:         []byte(key),
+		Target:      pb.Compare_VALUE,
+		Result:      pb.Compare_EQUAL,
+		TargetUnion: &pb.Compare_Value{Value: value},
+	}
 }
 
 // PutOp returns an operation that writes a key.
@@ -75,7 +96,9 @@ func PutOp(key string, value []byte) *pb.RequestOp {
 
 // DeleteOp returns an operation that deletes a key.
 func DeleteOp(key string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}},
+	}
 }
 
 // GetOp returns an operation that reads a key.

@@ -20,7 +20,10 @@ func TestUnreachableNodeHasCause(t *testing.T) {
 			_ = conn.Close()
 		}
 	}()
-	for addr, want := range map[string]string{l.Addr().String(): "set Config.Credentials", freeport.Address(t): `connection refused"`} {
+	for addr, want := range map[string]string{
+		l.Addr().String():   "set Config.Credentials",
+		freeport.Address(t): `connection refused"`,
+	} {
 		c, err := New(Config{Endpoints: []string{addr}, DialTimeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)

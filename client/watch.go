@@ -27,8 +27,8 @@ type WatchOptions struct {
 	Progress bool
 }
 
-// Update contains all changes of one revision in the watched span, so transactions are never split. An update without events reports that the watch
-// has returned everything up to Revision.
+// Update contains all changes of one revision in the watched span, so transactions are never split. An update without
+// events reports that the watch has returned everything up to Revision.
 type Update struct {
 	Revision int64
 	Events   []Event // in the order of the writes
@@ -38,11 +38,12 @@ type Update struct {
 type Event struct {
 	KeyValue
 	Deleted bool
-	Prev    *KeyValue // previous version, if requested by WatchOptions.PrevKV; nil if there was none or it was compacted
+	// previous version, if requested by WatchOptions.PrevKV; nil if there was none or it was compacted
+	Prev *KeyValue
 }
 
-// Compacted reports that a watch needs revisions that were compacted. Revision is the earliest available one. Read the span again, and watch from the
-// revision of that read. errors.Is finds ErrCompacted in it.
+// Compacted reports that a watch needs revisions that were compacted. Revision is the earliest available one. Read the
+// span again, and watch from the revision of that read. errors.Is finds ErrCompacted in it.
 type Compacted struct{ Revision int64 }
 
 func (e *Compacted) Error() string {
@@ -50,8 +51,8 @@ func (e *Compacted) Error() string {
 }
 func (e *Compacted) Unwrap() error { return ErrCompacted }
 
-// Watch iterates over the changes of a span. It returns each revision that changes the span exactly once and in order, across node failures, splits,
-// merges and moves. It ends when the caller stops or ctx ends, or with an error.
+// Watch iterates over the changes of a span. It returns each revision that changes the span exactly once and in order,
+// across node failures, splits, merges and moves. It ends when the caller stops or ctx ends, or with an error.
 //
 //	for u, err := range c.Watch(ctx, client.WatchOptions{Span: client.Prefix("shards/"), From: page.Revision + 1}) {
 //		if err != nil {
@@ -62,11 +63,12 @@ func (e *Compacted) Unwrap() error { return ErrCompacted }
 //		}
 //	}
 //
-// A watch without From begins with an update without events. The watch returns all changes after the Revision of that update.
+// A watch without From begins with an update without events. The watch returns all changes after the Revision of that
+// update.
 //
-// If its node fails, a watch resumes on another one, after the last revision received. The watches of a client share one stream per node. If a slow
-// caller lets more than watchQueueBytes accumulate, the watch moves to a dedicated stream with flow control: its events remain on the node, and
-// other watches are not delayed.
+// If its node fails, a watch resumes on another one, after the last revision received. The watches of a client share
+// one stream per node. If a slow caller lets more than watchQueueBytes accumulate, the watch moves to a dedicated
+// stream with flow control: its events remain on the node, and other watches are not delayed.
 func (k KV) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Update, error] {
 	return func(yield func(Update, error) bool) {
 		w := &watcher{kv: k, o: o, next: o.From, ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
@@ -107,7 +109,8 @@ func (w *watcher) run(ctx context.Context, yield func(Update, error) bool) error
 	}
 }
 
-// transient reports whether the watch can resume after err. Watches have no effect on the cluster, so any error other than a rejection is transient.
+// transient reports whether the watch can resume after err. Watches have no effect on the cluster, so any error other
+// than a rejection is transient.
 func transient(err error) bool {
 	var (
 		unavailable *Unavailable
@@ -143,7 +146,8 @@ func (w *watcher) request(id int64) *pb.WatchRequest {
 	}
 	r := &pb.WatchCreateRequest{
 		Key: key, RangeEnd: end, StartRevision: w.next, PrevKv: w.o.PrevKV, WatchId: id, Fragment: true,
-		ProgressNotify: true, // even if the caller did not ask for it, so that the watch can resume from a recent revision
+		// even if the caller did not ask for it, so that the watch can resume from a recent revision
+		ProgressNotify: true,
 	}
 	if w.o.NoPut {
 		r.Filters = append(r.Filters, pb.WatchCreateRequest_NOPUT)

@@ -38,7 +38,9 @@ func (h *history) write(value string, keys ...string) (revision int64) {
 	revision = int64(len(h.revisions)) + 1
 	var events []*mvccpb.Event
 	for _, k := range keys {
-		events = append(events, &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte(k), Value: []byte(value), ModRevision: revision}})
+		events = append(events, &mvccpb.Event{
+			Kv: &mvccpb.KeyValue{Key: []byte(k), Value: []byte(value), ModRevision: revision},
+		})
 	}
 	h.revisions = append(h.revisions, events)
 	close(h.grown)
@@ -76,7 +78,13 @@ func startWatchNode(t *testing.T, h *history, change ...func(*watchNode)) *watch
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := &watchNode{t: t, history: h, addr: l.Addr().String(), server: grpc.NewServer(), creates: make(chan *pb.WatchCreateRequest, 1000)}
+	n := &watchNode{
+		t:       t,
+		history: h,
+		addr:    l.Addr().String(),
+		server:  grpc.NewServer(),
+		creates: make(chan *pb.WatchCreateRequest, 1000),
+	}
 	for _, f := range change {
 		f(n)
 	}
@@ -153,12 +161,18 @@ func (n *watchNode) serve(ctx context.Context, c *pb.WatchCreateRequest, next in
 		next++
 		var found []*mvccpb.Event
 		for _, e := range events {
-			if bytes.Equal(e.Kv.Key, c.Key) || len(c.RangeEnd) > 0 && bytes.Compare(e.Kv.Key, c.Key) >= 0 && (isKeyspaceEnd(c.RangeEnd) || bytes.Compare(e.Kv.Key, c.RangeEnd) < 0) {
+			if bytes.Equal(e.Kv.Key, c.Key) || len(c.RangeEnd) > 0 && bytes.Compare(e.Kv.Key, c.Key) >= 0 &&
+				(isKeyspaceEnd(c.RangeEnd) || bytes.Compare(e.Kv.Key, c.RangeEnd) < 0) {
 				found = append(found, e)
 			}
 		}
 		for len(found) > 1 && n.fragment {
-			send(&pb.WatchResponse{Header: &pb.ResponseHeader{Revision: last}, WatchId: c.WatchId, Events: found[:1], Fragment: true})
+			send(&pb.WatchResponse{
+				Header:   &pb.ResponseHeader{Revision: last},
+				WatchId:  c.WatchId,
+				Events:   found[:1],
+				Fragment: true,
+			})
 			found = found[1:]
 		}
 		if len(found) > 0 {
@@ -235,7 +249,8 @@ func TestWatchResumesOnAnotherNode(t *testing.T) {
 	c, ctx := newClient(t, nodes[0].addr, nodes[1].addr), testContext(t)
 	watchCtx, stopWatches := context.WithCancel(ctx)
 	defer stopWatches()
-	a, b := watchLines(watchCtx, c.KV, WatchOptions{}), watchLines(watchCtx, c.KV, WatchOptions{From: 1, Span: Prefix("b")})
+	a, b := watchLines(watchCtx, c.KV, WatchOptions{}), watchLines(watchCtx,
+		c.KV, WatchOptions{From: 1, Span: Prefix("b")})
 	expectLines(t, a, "0")
 	h.write("1", "a", "b/1")
 	expectLines(t, a, "1 a=1 b/1=1")
@@ -286,7 +301,8 @@ func TestWatchEndsWithPermanentError(t *testing.T) {
 		errs = append(errs, err)
 	}
 	var compacted *Compacted
-	if len(errs) != 1 || !errors.As(errs[0], &compacted) || compacted.Revision != 7 || !errors.Is(errs[0], ErrCompacted) {
+	if len(errs) != 1 || !errors.As(errs[0], &compacted) || compacted.Revision != 7 ||
+		!errors.Is(errs[0], ErrCompacted) {
 		t.Errorf("compacted revision: got errors %v, want one *Compacted with revision 7", errs)
 	}
 	rejecting := newClient(t, startWatchNode(t, h, func(n *watchNode) { n.reject = true }).addr)
@@ -308,7 +324,8 @@ func TestWatchEndsWithPermanentError(t *testing.T) {
 	expectLines(t, out, ErrClosed.Error())
 }
 
-// TestSlowWatchDoesNotDelayOthers also checks that the slow watch moves to its own stream, stops buffering, and misses no event.
+// TestSlowWatchDoesNotDelayOthers also checks that the slow watch moves to its own stream, stops buffering, and misses
+// no event.
 func TestSlowWatchDoesNotDelayOthers(t *testing.T) {
 	h := newHistory()
 	n := startWatchNode(t, h)
@@ -416,7 +433,9 @@ func queuedUpdates(c *Client) (n int) {
 func TestWatchQueueIsBounded(t *testing.T) {
 	w := &watcher{ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
 	w.onCreated(0)
-	r := &pb.WatchResponse{Events: []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("k"), Value: make([]byte, 10_000)}}}}
+	r := &pb.WatchResponse{
+		Events: []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("k"), Value: make([]byte, 10_000)}}},
+	}
 	n := 0
 	for w.receive(r) <= watchQueueBytes {
 		n++

@@ -12,8 +12,9 @@ import (
 // errSlow detaches a watch from a shared stream because its caller is too slow.
 var errSlow = errors.New("watch consumer too slow")
 
-// watcher is the state of one watch: the received updates that the caller has not taken, and the next revision to request. Everything before that
-// revision is in the queue or was returned to the caller. Only this state survives a change of streams.
+// watcher is the state of one watch: the received updates that the caller has not taken, and the next revision to
+// request. Everything before that revision is in the queue or was returned to the caller. Only this state survives a
+// change of streams.
 type watcher struct {
 	kv        KV
 	o         WatchOptions
@@ -46,8 +47,8 @@ func (w *watcher) wasCreated() bool {
 	return w.created
 }
 
-// take waits for the next update. It returns the queued updates first, and then the error that ended the stream. Once ctx has ended, it
-// returns no more updates: the queue of a slow caller may never be empty.
+// take waits for the next update. It returns the queued updates first, and then the error that ended the stream. Once
+// ctx has ended, it returns no more updates: the queue of a slow caller may never be empty.
 func (w *watcher) take(ctx context.Context) (Update, error) {
 	for {
 		if err := ctx.Err(); err != nil {
@@ -125,7 +126,8 @@ func (w *watcher) progress(revision int64) {
 	wake(w.ready)
 }
 
-// receive queues the events of a response, and returns the size of the queue. Only the last fragment of a response ends at a revision boundary.
+// receive queues the events of a response, and returns the size of the queue. Only the last fragment of a response ends
+// at a revision boundary.
 func (w *watcher) receive(r *pb.WatchResponse) (waiting int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// watches holds the watch streams of a client: a shared one for each node and keyspace, and a dedicated one for each slow watch. The first watch
-// opens a stream, and the last one closes it.
+// watches holds the watch streams of a client: a shared one for each node and keyspace, and a dedicated one for each
+// slow watch. The first watch opens a stream, and the last one closes it.
 type watches struct {
 	c *Client
 
@@ -92,11 +92,19 @@ func (ws *watches) joinAny(w *watcher, last string) *watchStream {
 	return nil
 }
 
-// open opens a stream over an existing connection. It asks the node to end the stream if it knows no leader, because another node may know one.
+// open opens a stream over an existing connection. It asks the node to end the stream if it knows no leader, because
+// another node may know one.
 func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	s := &watchStream{
-		of: ws, key: k, n: n, dedicated: dedicated, ctx: ctx, cancel: cancel, watches: make(map[int64]*watcher), outReady: make(chan struct{}, 1),
+		of:        ws,
+		key:       k,
+		n:         n,
+		dedicated: dedicated,
+		ctx:       ctx,
+		cancel:    cancel,
+		watches:   make(map[int64]*watcher),
+		outReady:  make(chan struct{}, 1),
 	}
 	var err error
 	s.in, err = pb.NewWatchClient(n.cc).Watch(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, k.keyspace,
@@ -113,8 +121,8 @@ func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, err
 	return s, nil
 }
 
-// add sends the create request of a watch. The client assigns the IDs and never reuses one on the same stream, so late responses to detached watches
-// are recognized and dropped.
+// add sends the create request of a watch. The client assigns the IDs and never reuses one on the same stream, so late
+// responses to detached watches are recognized and dropped.
 func (s *watchStream) add(w *watcher) {
 	s.lastID++
 	w.id = s.lastID
@@ -137,7 +145,9 @@ func (ws *watches) leave(s *watchStream, w *watcher) {
 	}
 	if s.watches[w.id] == w {
 		delete(s.watches, w.id)
-		s.queue(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: w.id}}})
+		s.queue(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: w.id}},
+		})
 	}
 	if len(s.watches) == 0 {
 		s.end()

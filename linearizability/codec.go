@@ -19,9 +19,10 @@ import (
 	"github.com/cairndb/cairn/api/followpb"
 )
 
-// A history file consists of a header and one record per event, in the order of events. So it can be written during a run, and the history
-// of a run that died can be read. The header is fileMagic and one byte, the version. A record is its length (a varint), its bytes, and
-// their checksum (CRC-32C, four bytes, little endian). An empty record ends the file; without it the file is truncated.
+// A history file consists of a header and one record per event, in the order of events. So it can be written during a
+// run, and the history of a run that died can be read. The header is fileMagic and one byte, the version. A record is
+// its length (a varint), its bytes, and their checksum (CRC-32C, four bytes, little endian). An empty record ends the
+// file; without it the file is truncated.
 
 // FileVersion is the version of history files. Files of other versions are rejected.
 const FileVersion = 1
@@ -121,7 +122,8 @@ func newMessages(kind uint64) (req, resp proto.Message, err error) {
 	return nil, nil, fmt.Errorf("unknown kind of request: %d", kind)
 }
 
-// Writer writes a history file event by event. It is not safe for concurrent use. After an error the file contains the events before it.
+// Writer writes a history file event by event. It is not safe for concurrent use. After an error the file contains the
+// events before it.
 type Writer struct {
 	to     io.Writer
 	record []byte // reused
@@ -241,8 +243,8 @@ func (e *CorruptError) Error() string {
 }
 func (e *CorruptError) Unwrap() error { return e.Cause }
 
-// ReadHistory reads a file. With a TruncatedError or CorruptError it also returns the history up to that point, in which pending operations
-// are Unknown. With any other error it returns nil.
+// ReadHistory reads a file. With a TruncatedError or CorruptError it also returns the history up to that point, in
+// which pending operations are Unknown. With any other error it returns nil.
 func ReadHistory(from io.Reader) (*History, error) {
 	in := bufio.NewReaderSize(from, 1<<20)
 	header := make([]byte, len(fileMagic)+1)

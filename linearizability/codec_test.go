@@ -91,7 +91,8 @@ func sameOps(a, b []*Op) bool {
 	for i, x := range a {
 		y := b[i]
 		if x.Client != y.Client || x.Keyspace != y.Keyspace || x.Invoked != y.Invoked || x.Returned != y.Returned ||
-			x.Outcome != y.Outcome || x.Err != y.Err || x.Final != y.Final || x.Began != y.Began || x.Ended != y.Ended || !proto.Equal(x.Request, y.Request) ||
+			x.Outcome != y.Outcome || x.Err != y.Err || x.Final != y.Final || x.Began != y.Began ||
+			x.Ended != y.Ended || !proto.Equal(x.Request, y.Request) ||
 			(x.Response == nil) != (y.Response == nil) || x.Response != nil && !proto.Equal(x.Response, y.Response) {
 			return false
 		}
@@ -138,20 +139,26 @@ func TestReadHistoryDetectsChangedBytes(t *testing.T) {
 		file[at] ^= byte(rapid.IntRange(1, 255).Draw(t, "flip"))
 		got, err := ReadHistory(bytes.NewReader(file))
 		if err == nil {
-			t.Fatalf("change of byte %d of %d not detected: read %d operations of %d", at, len(file), len(got.Ops), len(h.Ops))
+			t.Fatalf("change of byte %d of %d not detected: read %d operations of %d",
+				at, len(file), len(got.Ops), len(h.Ops))
 		}
 	})
 }
 
 func TestReadHistoryRejectsOtherFiles(t *testing.T) {
-	for name, file := range map[string]string{"empty": "", "another": "#!/bin/sh\necho hello world", "short": fileMagic[:5]} {
+	for name, file := range map[string]string{
+		"empty":   "",
+		"another": "#!/bin/sh\necho hello world",
+		"short":   fileMagic[:5],
+	} {
 		var wrong *FormatError
 		if _, err := ReadHistory(bytes.NewReader([]byte(file))); !errors.As(err, &wrong) || wrong.Version != -1 {
 			t.Errorf("%s: got %v, want a FormatError", name, err)
 		}
 	}
 	var wrong *FormatError
-	if _, err := ReadHistory(bytes.NewReader(append([]byte(fileMagic), 9))); !errors.As(err, &wrong) || wrong.Version != 9 {
+	if _, err := ReadHistory(bytes.NewReader(append([]byte(fileMagic), 9))); !errors.As(err, &wrong) ||
+		wrong.Version != 9 {
 		t.Errorf("version 9: got %v, want a FormatError", err)
 	}
 }
@@ -185,7 +192,10 @@ func BenchmarkHistoryFile(b *testing.B) {
 		b.Fatal(err)
 	}
 	h := &History{}
-	req, resp := &pb.PutRequest{Key: []byte("s001/register/r/1.2"), Value: []byte("c12-345")}, &pb.PutResponse{Header: &pb.ResponseHeader{Revision: 12345}}
+	req, resp := &pb.PutRequest{
+		Key:   []byte("s001/register/r/1.2"),
+		Value: []byte("c12-345"),
+	}, &pb.PutResponse{Header: &pb.ResponseHeader{Revision: 12345}}
 	for b.Loop() {
 		op := h.Invoke(7, 4, req)
 		if err := w.Invoke(op); err != nil {

@@ -11,19 +11,20 @@ import (
 	"github.com/cairndb/cairn/api/followpb"
 )
 
-// A history records a watch as one operation: a followpb.FollowRequest, and a response with everything that the watch received. A run
-// receives millions of events, so they are encoded compactly: revisions as differences, keys as indexes into a table. An event takes about
-// twenty bytes, most of them for its value.
+// A history records a watch as one operation: a followpb.FollowRequest, and a response with everything that the watch
+// received. A run receives millions of events, so they are encoded compactly: revisions as differences, keys as indexes
+// into a table. An event takes about twenty bytes, most of them for its value.
 
 // FollowKind is the kind of a response to a watch.
 type FollowKind uint8
 
 // Kinds of responses.
 const (
-	Created   FollowKind = iota + 1 // Revision is that of the header
-	Events                          // Revision is that of the header; if Fragment is set, the last revision continues in the next response
-	Progress                        // all events up to Revision were sent
-	Compacted                       // the watch was canceled by a compaction; Revision is the lowest available one
+	Created FollowKind = iota + 1 // Revision is that of the header
+	// Revision is that of the header; if Fragment is set, the last revision continues in the next response
+	Events
+	Progress  // all events up to Revision were sent
+	Compacted // the watch was canceled by a compaction; Revision is the lowest available one
 )
 
 // FollowMessage is one response to a watch.
@@ -49,8 +50,8 @@ type FollowVersion struct {
 	Value                            string
 }
 
-// WatchRecorder records what one watch receives. A driver creates one for each FollowRequest, reports every response in order, and finally
-// calls Response. It is not safe for concurrent use.
+// WatchRecorder records what one watch receives. A driver creates one for each FollowRequest, reports every response in
+// order, and finally calls Response. It is not safe for concurrent use.
 type WatchRecorder struct {
 	from    int64
 	log     []byte
@@ -119,10 +120,11 @@ func (f *WatchRecorder) Received() int64 { return f.resp.Events }
 // Next returns the lowest revision of which events may still be missing; 0 if the watch was not created.
 func (f *WatchRecorder) Next() int64 { return f.resp.Next }
 
-// Reached reports whether the watch has reached an end condition of the request other than the time limit. A watch never ends in the middle
-// of a revision.
+// Reached reports whether the watch has reached an end condition of the request other than the time limit. A watch
+// never ends in the middle of a revision.
 func (f *WatchRecorder) Reached(req *followpb.FollowRequest) bool {
-	return f.partial == 0 && (req.UntilEvents > 0 && f.resp.Events >= req.UntilEvents || req.UntilRevision > 0 && f.resp.Next > req.UntilRevision)
+	return f.partial == 0 && (req.UntilEvents > 0 && f.resp.Events >= req.UntilEvents ||
+		req.UntilRevision > 0 && f.resp.Next > req.UntilRevision)
 }
 
 // Response returns the response of the operation. The recorder must not be used afterwards.
@@ -308,7 +310,8 @@ func (r *followReader) version(rev int64, lease bool) FollowVersion {
 }
 
 func (m FollowMessage) String() string {
-	s := fmt.Sprintf("%s at %s, revision %d", []string{"nothing", "created", "events", "progress", "compacted"}[min(int(m.Kind), 4)], m.At, m.Revision)
+	s := fmt.Sprintf("%s at %s, revision %d",
+		[]string{"nothing", "created", "events", "progress", "compacted"}[min(int(m.Kind), 4)], m.At, m.Revision)
 	if m.Fragment {
 		s += ", a fragment"
 	}

@@ -15,13 +15,23 @@ import (
 
 func drawVersion(t *rapid.T, key string) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{
-		Key: []byte(key), Value: drawBytes(t), ModRevision: rapid.Int64Range(1, 1<<62).Draw(t, "mod"), CreateRevision: rapid.Int64Range(0, 1<<62).Draw(t, "create"),
-		Version: rapid.Int64().Draw(t, "version"), Lease: rapid.SampledFrom([]int64{0, 0, 7, -1 << 63}).Draw(t, "lease"),
+		Key:            []byte(key),
+		Value:          drawBytes(t),
+		ModRevision:    rapid.Int64Range(1, 1<<62).Draw(t, "mod"),
+		CreateRevision: rapid.Int64Range(0, 1<<62).Draw(t, "create"),
+		Version:        rapid.Int64().Draw(t, "version"),
+		Lease:          rapid.SampledFrom([]int64{0, 0, 7, -1 << 63}).Draw(t, "lease"),
 	}
 }
 
 func versionOf(kv *mvccpb.KeyValue) FollowVersion {
-	return FollowVersion{Revision: kv.ModRevision, Create: kv.CreateRevision, Version: kv.Version, Lease: kv.Lease, Value: string(kv.Value)}
+	return FollowVersion{
+		Revision: kv.ModRevision,
+		Create:   kv.CreateRevision,
+		Version:  kv.Version,
+		Lease:    kv.Lease,
+		Value:    string(kv.Value),
+	}
 }
 
 // FollowMessages returns the messages that were recorded.
@@ -31,7 +41,8 @@ func TestWatchRecorderRoundTrip(t *testing.T) {
 		var want []FollowMessage
 		for range rapid.IntRange(0, 12).Draw(t, "messages") {
 			m := FollowMessage{
-				Kind: FollowKind(rapid.IntRange(int(Created), int(Compacted)).Draw(t, "kind")), At: time.Duration(rapid.Int64Range(0, 1<<40).Draw(t, "at")) * time.Microsecond,
+				Kind:     FollowKind(rapid.IntRange(int(Created), int(Compacted)).Draw(t, "kind")),
+				At:       time.Duration(rapid.Int64Range(0, 1<<40).Draw(t, "at")) * time.Microsecond,
 				Revision: rapid.Int64Range(0, 1<<62).Draw(t, "revision"),
 			}
 			switch m.Kind {
@@ -74,7 +85,8 @@ func TestWatchRecorderRoundTrip(t *testing.T) {
 			t.Fatalf("got %d messages, want %d: %v", len(got), len(want), err)
 		}
 		for i := range got {
-			if got[i].String() != want[i].String() || fmt.Sprintf("%#v", flat(got[i])) != fmt.Sprintf("%#v", flat(want[i])) {
+			if got[i].String() != want[i].String() ||
+				fmt.Sprintf("%#v", flat(got[i])) != fmt.Sprintf("%#v", flat(want[i])) {
 				t.Fatalf("message %d: %v, want %v", i, got[i], want[i])
 			}
 		}
@@ -124,7 +136,12 @@ func TestWatchRecorderNextAndReached(t *testing.T) {
 func FuzzFollowMessages(f *testing.F) {
 	w := NewWatchRecorder(3)
 	w.Created(5, 3)
-	w.Events(9, 4, []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 4}, PrevKv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 2}}}, false)
+	w.Events(9, 4, []*mvccpb.Event{
+		{
+			Kv:     &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 4},
+			PrevKv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 2},
+		},
+	}, false)
 	f.Add(w.Response().Log)
 	f.Fuzz(func(t *testing.T, log []byte) {
 		msgs, err := FollowMessages(&followpb.FollowResponse{Keys: [][]byte{[]byte("a")}, Log: log})
@@ -139,8 +156,20 @@ func BenchmarkFollowLog(b *testing.B) {
 	f := NewWatchRecorder(1)
 	events := []*mvccpb.Event{{}}
 	for i := 0; b.Loop(); i++ {
-		events[0].Kv = &mvccpb.KeyValue{Key: []byte("w/3/1"), Value: []byte("c12-345678"), ModRevision: int64(i), CreateRevision: int64(i - 40), Version: 9}
-		events[0].PrevKv = &mvccpb.KeyValue{Key: []byte("w/3/1"), Value: []byte("c12-345671"), ModRevision: int64(i - 7), CreateRevision: int64(i - 40), Version: 8}
+		events[0].Kv = &mvccpb.KeyValue{
+			Key:            []byte("w/3/1"),
+			Value:          []byte("c12-345678"),
+			ModRevision:    int64(i),
+			CreateRevision: int64(i - 40),
+			Version:        9,
+		}
+		events[0].PrevKv = &mvccpb.KeyValue{
+			Key:            []byte("w/3/1"),
+			Value:          []byte("c12-345671"),
+			ModRevision:    int64(i - 7),
+			CreateRevision: int64(i - 40),
+			Version:        8,
+		}
 		f.Events(time.Duration(i)*10*time.Microsecond, int64(i), events, false)
 	}
 	b.ReportMetric(float64(len(f.log))/float64(f.resp.Events), "B/event")

@@ -27,30 +27,31 @@ func (o Outcome) String() string {
 	}
 }
 
-// Op is a request of a client and its outcome. Request and Response are messages of etcd's KV and Lease services, of followpb for a watch or,
-// for workloads that observe the cluster, ListNodes, ListRanges and Ask. They must not be modified after they were added to a history.
+// Op is a request of a client and its outcome. Request and Response are messages of etcd's KV and Lease services, of
+// followpb for a watch or, for workloads that observe the cluster, ListNodes, ListRanges and Ask. They must not be
+// modified after they were added to a history.
 type Op struct {
 	Client   int    // a client has one request at a time; after an unknown outcome, models treat it as a new process
 	Keyspace uint64 // keys and revisions of different keyspaces are unrelated
 	Request  proto.Message
-	// Invoked and Returned order all events of the run. They are counters, not times. Returned is 0 if there was no response. The request may
-	// then take effect at any time after Invoked.
+	// Invoked and Returned order all events of the run. They are counters, not times. Returned is 0 if there was no
+	// response. The request may then take effect at any time after Invoked.
 	Invoked, Returned int64
-	// Began and Ended are the times of invocation and return since the start of the run, by the driver's clock. They are 0 if the history has
-	// no clock. Lease checks need them.
+	// Began and Ended are the times of invocation and return since the start of the run, by the driver's clock. They
+	// are 0 if the history has no clock. Lease checks need them.
 	Began, Ended time.Duration
 	Outcome      Outcome
 	Response     proto.Message // nil unless the outcome is OK
 	Err          string        // error received by the client
-	// Position is the position of a write among all writes of its keyspace, if the driver knows it; -1 if the write had no effect, 0 if
-	// unknown. It only speeds up the search for a valid order.
+	// Position is the position of a write among all writes of its keyspace, if the driver knows it; -1 if the write had
+	// no effect, 0 if unknown. It only speeds up the search for a valid order.
 	Position int64
 	// Final marks a request of the final phase. Faults are healed then, and every request must succeed.
 	Final bool
 }
 
-// History lists the operations of all clients of a run, in order of invocation. The zero value is an empty history. It is not safe for
-// concurrent use.
+// History lists the operations of all clients of a run, in order of invocation. The zero value is an empty history. It
+// is not safe for concurrent use.
 type History struct {
 	Ops []*Op
 	// Clock returns the time since the start of the run. It may be nil.

@@ -6,9 +6,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Workload generates the requests of all clients of a run in one keyspace. It is a stepped state machine: a driver asks for a client's next
-// request, executes it and reports the outcome. It starts no goroutines, does not block, and draws random numbers only from the given
-// source, so a run can be replayed. It is not safe for concurrent use.
+// Workload generates the requests of all clients of a run in one keyspace. It is a stepped state machine: a driver asks
+// for a client's next request, executes it and reports the outcome. It starts no goroutines, does not block, and draws
+// random numbers only from the given source, so a run can be replayed. It is not safe for concurrent use.
 type Workload interface {
 	// Setup returns requests that are executed in order before the clients start. Each must succeed.
 	Setup() []proto.Message
@@ -22,20 +22,22 @@ type Workload interface {
 	Checkers() []Checker
 }
 
-// Kind describes a workload. New creates an instance for a run. All of its keys start with prefix, so that several instances can share a
-// keyspace. size suggests the number of keys; 0 means the default.
+// Kind describes a workload. New creates an instance for a run. All of its keys start with prefix, so that several
+// instances can share a keyspace. size suggests the number of keys; 0 means the default.
 type Kind struct {
 	Name string
 	// About describes the workload, and the violations that it can find, in one line.
 	About string
 	New   func(prefix string, size int) Workload
-	// SplitKey returns the split key nearest to key that the workload's checkers allow. It is nil if the workload needs a keyspace with a single
-	// range.
+	// SplitKey returns the split key nearest to key that the workload's checkers allow. It is nil if the workload needs
+	// a keyspace with a single range.
 	SplitKey func(key []byte) []byte
 	// CrossesRanges marks a workload with transactions over several ranges.
 	CrossesRanges bool
-	// ObservesCluster marks a workload that only reads the state of nodes and ranges, with ListNodes, ListRanges and Ask.
+	// ObservesCluster marks a workload that only reads the state of nodes and ranges, with ListNodes, ListRanges and
+	// Ask.
 	ObservesCluster bool
-	// UsesWatches marks a workload with watches (followpb), UsesLeases one with client leases. Leases require a history with a clock.
+	// UsesWatches marks a workload with watches (followpb), UsesLeases one with client leases. Leases require a history
+	// with a clock.
 	UsesWatches, UsesLeases bool
 }

@@ -11,11 +11,13 @@ import (
 	"github.com/cairndb/cairn/node/server"
 )
 
-// bundleFiles implements server.Parts.Bundle. Secrets stay out because files and fields are listed one by one, not because they are recognized.
+// bundleFiles implements server.Parts.Bundle. Secrets stay out because files and fields are listed one by one, not
+// because they are recognized.
 func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, data []byte) error) error {
 	return func(since int64, add func(string, []byte) error) error {
 		var goroutines bytes.Buffer
-		_ = pprof.Lookup("goroutine").WriteTo(&goroutines, 1) // this format has no arguments of calls, and hardly pauses the process
+		// This format has no arguments of calls, and hardly pauses the process.
+		_ = pprof.Lookup("goroutine").WriteTo(&goroutines, 1)
 		config, err := json.MarshalIndent(n.cfg.public(), "", "  ")
 		if err != nil {
 			return err
@@ -53,12 +55,33 @@ func (c *Config) public() map[string]any {
 		groups[g.Name] = g.Endpoint
 	}
 	return map[string]any{
-		"store": c.StoreDir, "name": c.Name, "listen": c.Listen, "advertise": c.Advertise, "join": c.Join, "bootstrap_expect": c.BootstrapExpect,
-		"replace_lost": c.ReplaceLost, "locality": c.Locality, "attributes": c.Attributes, "shard_groups": groups, "version": c.Version,
-		"insecure": c.Security.Insecure, "secure": c.Security.Secure, "has_token": c.Security.Token != "", "cert": c.Security.CertFile,
-		"max_request_bytes": c.MaxRequestBytes, "max_txn_ops": c.MaxTxnOps, "loops": c.Loops, "split_bytes": c.SplitBytes, "split_qps": fmt.Sprint(c.SplitQPS),
-		"listen_keyspace": c.ListenKeyspace, "quota_bytes": c.QuotaBytes, "retention": c.Retention, "unsafe_testing": c.UnsafeTesting,
-		"support_interval": c.SupportInterval.String(), "support_duration": c.SupportDuration.String(), "stop_timeout": c.StopTimeout.String(),
+		"store":             c.StoreDir,
+		"name":              c.Name,
+		"listen":            c.Listen,
+		"advertise":         c.Advertise,
+		"join":              c.Join,
+		"bootstrap_expect":  c.BootstrapExpect,
+		"replace_lost":      c.ReplaceLost,
+		"locality":          c.Locality,
+		"attributes":        c.Attributes,
+		"shard_groups":      groups,
+		"version":           c.Version,
+		"insecure":          c.Security.Insecure,
+		"secure":            c.Security.Secure,
+		"has_token":         c.Security.Token != "",
+		"cert":              c.Security.CertFile,
+		"max_request_bytes": c.MaxRequestBytes,
+		"max_txn_ops":       c.MaxTxnOps,
+		"loops":             c.Loops,
+		"split_bytes":       c.SplitBytes,
+		"split_qps":         fmt.Sprint(c.SplitQPS),
+		"listen_keyspace":   c.ListenKeyspace,
+		"quota_bytes":       c.QuotaBytes,
+		"retention":         c.Retention,
+		"unsafe_testing":    c.UnsafeTesting,
+		"support_interval":  c.SupportInterval.String(),
+		"support_duration":  c.SupportDuration.String(),
+		"stop_timeout":      c.StopTimeout.String(),
 	}
 }
 

@@ -18,7 +18,8 @@ type testCluster struct {
 	nodes []*Node // nil if stopped
 }
 
-// newTestCluster returns a cluster with the given number of nodes. cfg is the common part of their configurations. No node is started.
+// newTestCluster returns a cluster with the given number of nodes. cfg is the common part of their configurations. No
+// node is started.
 func newTestCluster(t *testing.T, nodes int, cfg Config) *testCluster {
 	t.Helper()
 	c := &testCluster{t: t, nodes: make([]*Node, nodes)}

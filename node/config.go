@@ -1,5 +1,5 @@
-// Package node runs a Cairn node: it opens the store, joins a cluster, and creates, connects and stops the parts of the node.
-// Start reading at node.go.
+// Package node runs a Cairn node: it opens the store, joins a cluster, and creates, connects and stops the parts of the
+// node. Start reading at node.go.
 package node
 
 import (
@@ -29,15 +29,19 @@ import (
 type Config struct {
 	// StoreDir is the store's directory, created if missing. Only one process can use it.
 	StoreDir string
-	// Name is the node's display name, unique in its cluster. Default: its present name in the cluster, or else one derived from the host name.
+	// Name is the node's display name, unique in its cluster. Default: its present name in the cluster, or else one
+	// derived from the host name.
 	Name string
-	// Listen is the address that serves all APIs. Advertise is the address at which others reach the node (default: Listen).
+	// Listen is the address that serves all APIs. Advertise is the address at which others reach the node (default:
+	// Listen).
 	Listen, Advertise string
 	// Listener, if set, is already open on Listen, so that tests can use a free port. The node closes it.
 	Listener net.Listener
-	// Join lists addresses of nodes in the cluster: HOST:PORT, or DNS names as dns:NAME:PORT and srv:NAME. One node is enough; this node may be listed.
+	// Join lists addresses of nodes in the cluster: HOST:PORT, or DNS names as dns:NAME:PORT and srv:NAME. One node is
+	// enough; this node may be listed.
 	Join []string
-	// BootstrapExpect is the number of nodes of Join that create a cluster once they all wait for one. 0: an operator has to call Init.
+	// BootstrapExpect is the number of nodes of Join that create a cluster once they all wait for one. 0: an operator
+	// has to call Init.
 	BootstrapExpect int
 	// ReplaceLost joins as a new node, and retires the node that had this address before, whose store is lost.
 	ReplaceLost bool
@@ -67,7 +71,8 @@ type Config struct {
 	SplitBytes int64
 	// SplitQPS is the number of requests per second at which a range of a sharded keyspace is split. 0: never.
 	SplitQPS float64
-	// ListenKeyspace maps keyspaces to further listen addresses. It applies to clients that connect there and name no keyspace.
+	// ListenKeyspace maps keyspaces to further listen addresses. It applies to clients that connect there and name no
+	// keyspace.
 	ListenKeyspace map[string]string
 	// QuotaBytes is the size of the node's store on disk at which the cluster stops accepting data. 0: unlimited.
 	QuotaBytes int64
@@ -77,10 +82,11 @@ type Config struct {
 	OwnHistory time.Duration
 	// UnsafeTesting lets any client inject disk and clock faults. Only for tests, on data of their own.
 	UnsafeTesting bool
-	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration how long a promise lasts. 0: the defaults
-	// of package support. Failover takes about SupportDuration.
+	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration how long a
+	// promise lasts. 0: the defaults of package support. Failover takes about SupportDuration.
 	SupportInterval, SupportDuration time.Duration
-	// WatchProgressInterval is how often idle watches receive the progress notifications they asked for. 0: etcd's default.
+	// WatchProgressInterval is how often idle watches receive the progress notifications they asked for. 0: etcd's
+	// default.
 	WatchProgressInterval time.Duration
 	// StopTimeout bounds a graceful stop: transferring leadership and draining requests.
 	StopTimeout time.Duration
@@ -115,7 +121,9 @@ func (c *Config) Validate() error {
 		errs = append(errs, fmt.Errorf("invalid listen address %q: %w: set --listen HOST:PORT", c.Listen, err))
 	}
 	if err := membership.CheckAddress(c.Advertise); err != nil {
-		errs = append(errs, fmt.Errorf("invalid advertised address: %w: set --advertise to a HOST:PORT that other nodes can reach", err))
+		errs = append(errs,
+			fmt.Errorf("invalid advertised address: %w: set --advertise to a HOST:PORT that other nodes can reach",
+				err))
 	}
 	if err := membership.CheckAdvertised(c.Advertise, c.Join); err != nil {
 		errs = append(errs, err)
@@ -143,20 +151,25 @@ func (c *Config) Validate() error {
 	}
 	errs = append(errs, shards.CheckGroups(c.Shards)...)
 	if c.QuotaBytes < 0 || c.QuotaBytes > 0 && c.QuotaBytes < quotaMin {
-		errs = append(errs, fmt.Errorf("--quota-backend-bytes %d: want at least %d, because the logs alone take about as much, or 0 for no quota",
+		errs = append(errs, fmt.Errorf(
+			"--quota-backend-bytes %d: want at least %d, because the logs alone take about as much, or 0 for no quota",
 			c.QuotaBytes, quotaMin))
 	}
 	if c.SplitBytes < 0 {
 		errs = append(errs, fmt.Errorf("--split-bytes %d: must not be negative", c.SplitBytes))
 	}
 	if !(c.SplitQPS >= 0) {
-		errs = append(errs, fmt.Errorf("--split-qps %v: want a number of requests per second, or 0 to disable splits by load", c.SplitQPS))
+		errs = append(errs,
+			fmt.Errorf("--split-qps %v: want a number of requests per second, or 0 to disable splits by load",
+				c.SplitQPS))
 	}
 	if c.WatchProgressInterval < 0 {
-		errs = append(errs, fmt.Errorf("--watch-progress-notify-interval %s: must not be negative", c.WatchProgressInterval))
+		errs = append(errs,
+			fmt.Errorf("--watch-progress-notify-interval %s: must not be negative", c.WatchProgressInterval))
 	}
 	if c.OwnHistory < retention.RetentionMin {
-		errs = append(errs, fmt.Errorf("history of Cairn's own keyspaces of %s: want at least %s", c.OwnHistory, retention.RetentionMin))
+		errs = append(errs, fmt.Errorf("history of Cairn's own keyspaces of %s: want at least %s",
+			c.OwnHistory, retention.RetentionMin))
 	}
 	if c.MaxRequestBytes < 0 || c.MaxTxnOps < 0 {
 		errs = append(errs, errors.New("limits cannot be negative"))
@@ -164,7 +177,8 @@ func (c *Config) Validate() error {
 	pace := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}
 	pace.EnsureDefaults()
 	if err := pace.Validate(); err != nil {
-		errs = append(errs, fmt.Errorf("--support-interval %s and --support-duration %s: %w", c.SupportInterval, c.SupportDuration, err))
+		errs = append(errs, fmt.Errorf("--support-interval %s and --support-duration %s: %w",
+			c.SupportInterval, c.SupportDuration, err))
 	}
 	if err := platform.CheckNode(); err != nil {
 		errs = append(errs, err)

@@ -9,8 +9,15 @@ import (
 // newConsole connects the console to the parts that it reads. It must start after the server has them.
 func (n *Node) newConsole(m *member) *console.Console {
 	return console.New(console.Config{
-		Node: n.disk.Node(), Path: filepath.Join(n.cfg.StoreDir, "console"), Router: m.router, Store: m.store, Members: n.server.Members,
-		Targets: m.delivery.Targets, AskAll: n.server.AskAll, Explain: m.ops.Explain,
-		UnixMicros: n.clock.UnixMicros, Logger: n.cfg.Logger,
+		Node:       n.disk.Node(),
+		Path:       filepath.Join(n.cfg.StoreDir, "console"),
+		Router:     m.router,
+		Store:      m.store,
+		Members:    n.server.Members,
+		Targets:    m.delivery.Targets,
+		AskAll:     n.server.AskAll,
+		Explain:    m.ops.Explain,
+		UnixMicros: n.clock.UnixMicros,
+		Logger:     n.cfg.Logger,
 	})
 }

@@ -25,7 +25,10 @@ func TestDroppedRangeDoesNotReturn(t *testing.T) {
 	c.awaitVoters()
 	keyspaces := c.nodes[0].member.Load().ranges.Keyspaces()
 	c.eventually("the keyspace", func() error {
-		_, err := keyspaces.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "jobs", Placement: &metapb.PlacementPolicy{Replicas: 1}})
+		_, err := keyspaces.Create(ctx, &clusterpb.CreateKeyspaceRequest{
+			Name:      "jobs",
+			Placement: &metapb.PlacementPolicy{Replicas: 1},
+		})
 		if status.Code(err) == codes.AlreadyExists { // by an attempt with an ambiguous result
 			return nil
 		}

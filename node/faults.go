@@ -18,11 +18,13 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// faults injects disk and clock faults on request, for tests of real processes: libraries that fake a clock do not reach Go programs. Without
-// Config.UnsafeTesting it refuses all requests, and the node uses the disk and the clock of the machine directly.
+// faults injects disk and clock faults on request, for tests of real processes: libraries that fake a clock do not
+// reach Go programs. Without Config.UnsafeTesting it refuses all requests, and the node uses the disk and the clock of
+// the machine directly.
 //
-// Clock drift affects all that reads the store's clock: support, leases, elections, heartbeats and request deadlines. Clock steps affect the wall
-// clock. Runtime timers are accurate: they wake a loop on time, which then reads the faulty clock.
+// Clock drift affects all that reads the store's clock: support, leases, elections, heartbeats and request deadlines.
+// Clock steps affect the wall clock. Runtime timers are accurate: they wake a loop on time, which then reads the faulty
+// clock.
 type faults struct {
 	faultpb.UnimplementedFaultsServer
 	logger *slog.Logger
@@ -49,12 +51,17 @@ func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*f
 	}
 	d, c := req.GetDisk(), req.GetClock()
 	if m := c.GetDriftMillionths(); max(m, -m) > support.MaxDrift*1000 {
-		return nil, status.Errorf(codes.InvalidArgument, "clock drift of %d ppm exceeds the %d ppm that leases allow for", m, support.MaxDrift*1000)
+		return nil, status.Errorf(codes.InvalidArgument,
+			"clock drift of %d ppm exceeds the %d ppm that leases allow for", m, support.MaxDrift*1000)
 	}
 	f.logger.Warn("faults", "disk", d, "clock", c)
 	f.disk.Set(engine.DiskState{
-		StallSyncs: d.GetStallSyncs(), Slow: time.Duration(d.GetSlowMicros()) * time.Microsecond, FailReads: d.GetFailReads(),
-		FailWrites: d.GetFailWrites(), FailSyncs: d.GetFailSyncs(), Full: d.GetFull(),
+		StallSyncs: d.GetStallSyncs(),
+		Slow:       time.Duration(d.GetSlowMicros()) * time.Microsecond,
+		FailReads:  d.GetFailReads(),
+		FailWrites: d.GetFailWrites(),
+		FailSyncs:  d.GetFailSyncs(),
+		Full:       d.GetFull(),
 	})
 	f.skew.set(0, c.GetDriftMillionths(), false)
 	f.wall.set(time.Duration(c.GetStepNanos()), c.GetDriftMillionths(), c.GetFrozen())
@@ -65,12 +72,16 @@ func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*f
 const maxNewRanges = 1000
 
 // CreateRanges implements faultpb.FaultsServer.
-func (f *faults) CreateRanges(_ context.Context, req *faultpb.CreateRangesRequest) (*faultpb.CreateRangesResponse, error) {
+func (f *faults) CreateRanges(
+	_ context.Context, req *faultpb.CreateRangesRequest,
+) (*faultpb.CreateRangesResponse, error) {
 	if f.disk == nil {
-		return nil, status.Error(codes.FailedPrecondition, "ranges without a keyspace are for tests: start the node with --unsafe-testing")
+		return nil, status.Error(codes.FailedPrecondition,
+			"ranges without a keyspace are for tests: start the node with --unsafe-testing")
 	}
 	if req.First <= uint64(base.RangeDefault) || req.Count > maxNewRanges || len(req.Nodes) == 0 {
-		return nil, status.Errorf(codes.InvalidArgument, "want range ids above %d, at most %d ranges, and at least one node", base.RangeDefault, maxNewRanges)
+		return nil, status.Errorf(codes.InvalidArgument,
+			"want range ids above %d, at most %d ranges, and at least one node", base.RangeDefault, maxNewRanges)
 	}
 	st := f.store.Load()
 	if st == nil {
@@ -78,10 +89,19 @@ func (f *faults) CreateRanges(_ context.Context, req *faultpb.CreateRangesReques
 	}
 	var ds []*metapb.RangeDescriptor
 	for id := req.First; id < req.First+req.Count; id++ {
-		d := &metapb.RangeDescriptor{RangeId: id, KeyspaceId: id, Generation: 1, NextReplicaId: uint64(len(req.Nodes) + 1)}
+		d := &metapb.RangeDescriptor{
+			RangeId:       id,
+			KeyspaceId:    id,
+			Generation:    1,
+			NextReplicaId: uint64(len(req.Nodes) + 1),
+		}
 		for i := range req.Nodes {
 			n := req.Nodes[(id+uint64(i))%uint64(len(req.Nodes))] // in turn, because the first replica leads
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: uint64(i + 1),
+				NodeId:    n,
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 		}
 		ds = append(ds, d)
 	}

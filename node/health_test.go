@@ -37,9 +37,10 @@ func (c *testCluster) record(id uint64) (*metapb.NodeRecord, error) {
 func (c *testCluster) apply(id uint64, events ...liveness.Event) {
 	c.t.Helper()
 	for _, e := range events {
-		_, err := membership.Change(c.t.Context(), c.nodes[0].member.Load().router, base.NodeID(id), func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
-			return liveness.Apply(r, e, "by a test", 1)
-		})
+		_, err := membership.Change(c.t.Context(), c.nodes[0].member.Load().router,
+			base.NodeID(id), func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
+				return liveness.Apply(r, e, "by a test", 1)
+			})
 		if err != nil {
 			c.t.Fatalf("event %v: %v", e, err)
 		}
@@ -69,8 +70,8 @@ func (c *testCluster) awaitVoters() {
 	})
 }
 
-// TestFailedNodeServesUnderNewEpoch: a node that was declared failed serves again under the raised epoch, whether it was down meanwhile or not, and stores
-// the epoch. A removed node never serves again.
+// TestFailedNodeServesUnderNewEpoch: a node that was declared failed serves again under the raised epoch, whether it
+// was down meanwhile or not, and stores the epoch. A removed node never serves again.
 func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits until a node is declared failed")
@@ -79,14 +80,17 @@ func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
 	c.startAll()
 	c.awaitVoters()
 	var policy sysrecords.Txn
-	policy.PutMessage(sysrecords.PolicyKey(0), &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 1000}})
+	policy.PutMessage(sysrecords.PolicyKey(0), &metapb.PolicyRecord{
+		Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 1000},
+	})
 	if _, err := policy.Commit(t.Context(), c.nodes[0].member.Load().router); err != nil {
 		t.Fatal(err)
 	}
 	const failing = 2
 	id := c.nodes[failing].disk.Identity().NodeId
 	before, err := c.record(id)
-	if err != nil || before.State != metapb.NodeState_NODE_STATE_ACTIVE || before.Epoch != 0 || before.Cpus == 0 || before.DiskBytes == 0 {
+	if err != nil || before.State != metapb.NodeState_NODE_STATE_ACTIVE ||
+		before.Epoch != 0 || before.Cpus == 0 || before.DiskBytes == 0 {
 		t.Fatalf("record after the start: got %v, %v; want active at epoch 0, with CPUs and disk size", before, err)
 	}
 
@@ -102,8 +106,10 @@ func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
 	c.awaitReady(failing)
 	n := c.nodes[failing]
 	r, err := c.record(id)
-	if err != nil || r.State != metapb.NodeState_NODE_STATE_ACTIVE || r.Epoch != 1 || r.Generation != before.Generation+3 {
-		t.Errorf("record after the restart: got %v, %v; want active at epoch 1, generation %d", r, err, before.Generation+3)
+	if err != nil || r.State != metapb.NodeState_NODE_STATE_ACTIVE ||
+		r.Epoch != 1 || r.Generation != before.Generation+3 {
+		t.Errorf("record after the restart: got %v, %v; want active at epoch 1, generation %d",
+			r, err, before.Generation+3)
 	}
 	if got := n.disk.Identity().Epoch; got != 1 {
 		t.Errorf("stored epoch after the restart: got %d, want 1", got)

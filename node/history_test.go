@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// TestSystemKeyspacesAreCompacted: old versions in root, meta and sys are deleted without any configuration. The current versions stay, so the cluster still
-// works.
+// TestSystemKeyspacesAreCompacted: old versions in root, meta and sys are deleted without any configuration. The
+// current versions stay, so the cluster still works.
 func TestSystemKeyspacesAreCompacted(t *testing.T) {
 	c := newTestCluster(t, 1, Config{OwnHistory: time.Second})
 	c.startAll()

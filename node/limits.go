@@ -4,7 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// passesBytes limits the files with the planner's inputs. A quarter of it holds the largest input that a scheduler keeps.
+	// passesBytes limits the files with the planner's inputs. A quarter of it holds the largest input that a scheduler
+	// keeps.
 	passesBytes = 32 << 20
 	// endTokensTimeout limits the end of all login tokens, which waits for a failed node until it is suspect.
 	endTokensTimeout = time.Minute
@@ -14,8 +15,8 @@ const (
 	WatchProgressLeast = 100 * time.Millisecond
 	// socketPathBytes is the longest path of a Unix socket on all supported systems.
 	socketPathBytes = 103
-	// quotaMin is the minimum quota of a store. An empty store that was in use has up to four WAL files of 8 MiB and LogKeepBytes of a range: some 50
-	// MB that no deletion releases.
+	// quotaMin is the minimum quota of a store. An empty store that was in use has up to four WAL files of 8 MiB and
+	// LogKeepBytes of a range: some 50 MB that no deletion releases.
 	quotaMin = 64 << 20
 	// checkFilesInterval separates the checks that the store's files exist. Each costs a system call for each table.
 	checkFilesInterval = 5 * time.Second

@@ -20,7 +20,9 @@ func (n *Node) listen(ctx context.Context) (err error) {
 	for _, name := range slices.Sorted(maps.Keys(n.cfg.ListenKeyspace)) {
 		l, err := lc.Listen(ctx, "tcp", n.cfg.ListenKeyspace[name])
 		if err != nil {
-			return fmt.Errorf("cannot listen on %s for the keyspace %s: %w: give another address with --listen-keyspace", n.cfg.ListenKeyspace[name], name, err)
+			return fmt.Errorf(
+				"cannot listen on %s for the keyspace %s: %w: give another address with --listen-keyspace",
+				n.cfg.ListenKeyspace[name], name, err)
 		}
 		n.keyspaceListeners = append(n.keyspaceListeners, l)
 		n.keyspaceByPort[l.Addr().(*net.TCPAddr).Port] = name
@@ -30,7 +32,8 @@ func (n *Node) listen(ctx context.Context) (err error) {
 
 // listeners returns the open listeners.
 func (n *Node) listeners() []net.Listener {
-	return slices.DeleteFunc(append([]net.Listener{n.listener, n.adminListener}, n.keyspaceListeners...), func(l net.Listener) bool { return l == nil })
+	return slices.DeleteFunc(append([]net.Listener{n.listener, n.adminListener}, n.keyspaceListeners...),
+		func(l net.Listener) bool { return l == nil })
 }
 
 func (n *Node) closeListeners() {

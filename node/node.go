@@ -48,8 +48,9 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Node is a node of a cluster. New validates the configuration, and Start opens the store and serves. Ready is closed when the node has joined its
-// cluster and serves clients. Stop shuts it down. Fatal reports an error after which the node serves nothing.
+// Node is a node of a cluster. New validates the configuration, and Start opens the store and serves. Ready is closed
+// when the node has joined its cluster and serves clients. Stop shuts it down. Fatal reports an error after which the
+// node serves nothing.
 type Node struct {
 	cfg               Config
 	log               *logqueue.Handler // of cfg.Logger
@@ -85,8 +86,8 @@ type Node struct {
 	running sync.WaitGroup
 }
 
-// member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each is built from earlier ones;
-// startMember registers the callbacks in the other direction.
+// member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each is built
+// from earlier ones; startMember registers the callbacks in the other direction.
 type member struct {
 	events      *events.Log
 	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
@@ -125,8 +126,8 @@ func New(cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// Start opens the store, and returns when the listener accepts connections. The node then joins its cluster in the background. Until it has, it answers only
-// health checks, Identity, Init and Consent, and Ready stays open.
+// Start opens the store, and returns when the listener accepts connections. The node then joins its cluster in the
+// background. Until it has, it answers only health checks, Identity, Init and Consent, and Ready stays open.
 func (n *Node) Start(ctx context.Context) error {
 	// Listen first: a second process with the same address must not touch the store.
 	if err := n.listen(ctx); err != nil {
@@ -138,9 +139,11 @@ func (n *Node) Start(ctx context.Context) error {
 		n.log.Flush()
 		return err
 	}
-	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support for MaxLoan. Without support the node
-	// would lose any leadership that it got, so it stays unreachable for that time.
-	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, func(g shards.Group) bool { return g.Socket != "" }) {
+	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support
+	// for MaxLoan. Without support the node would lose any leadership that it got, so it stays unreachable for that
+	// time.
+	if n.disk.Incarnation() > 1 &&
+		slices.ContainsFunc(n.cfg.Shards, func(g shards.Group) bool { return g.Socket != "" }) {
 		<-time.After(n.lockedAt.Add(lending.MaxLoan).Sub(n.faults.clock()))
 	}
 	n.running.Go(func() { n.creds.Run(n.ctx) })
@@ -170,7 +173,11 @@ func (n *Node) open() (err error) {
 		return fmt.Errorf("cannot open the store in %s: %w", n.cfg.StoreDir, err)
 	}
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
-		Dir: n.cfg.StoreDir, CacheBytes: engine.BlockCacheBytes, Logger: n.cfg.Logger, OnFatal: n.fail, Faults: n.faults.disk,
+		Dir:        n.cfg.StoreDir,
+		CacheBytes: engine.BlockCacheBytes,
+		Logger:     n.cfg.Logger,
+		OnFatal:    n.fail,
+		Faults:     n.faults.disk,
 	})
 	if err != nil {
 		return fmt.Errorf("cannot open the store in %s: %w", n.cfg.StoreDir, err)
@@ -196,9 +203,16 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	n.joiner, err = membership.NewJoiner(membership.JoinConfig{
-		Store: n.disk, Self: n.record(), Lineage: n.disk.Lineage(), Addresses: n.cfg.Join, Expect: n.cfg.BootstrapExpect,
-		ReplaceLost: n.cfg.ReplaceLost, Found: n.onNodeFound, Dial: n.dialMembers(), Logger: n.cfg.Logger,
-		UnixMicros: n.faults.unixMicros,
+		Store:       n.disk,
+		Self:        n.record(),
+		Lineage:     n.disk.Lineage(),
+		Addresses:   n.cfg.Join,
+		Expect:      n.cfg.BootstrapExpect,
+		ReplaceLost: n.cfg.ReplaceLost,
+		Found:       n.onNodeFound,
+		Dial:        n.dialMembers(),
+		Logger:      n.cfg.Logger,
+		UnixMicros:  n.faults.unixMicros,
 	})
 	if err != nil {
 		return err
@@ -207,24 +221,35 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	n.server, err = server.NewServer(server.Config{
-		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
-		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer,
-		UnixMicros: n.faults.unixMicros, Leaving: n.leaving,
+		Bootstrap:       bootstrap{n.joiner, n},
+		Logger:          n.cfg.Logger,
+		MaxRequestBytes: n.cfg.MaxRequestBytes,
+		MaxTxnOps:       n.cfg.MaxTxnOps,
+		Bound:           n.keyspaceByPort,
+		Acceptor:        n.creds,
+		Guard:           n.guard,
+		Dial:            n.dialMembers(),
+		ConnectionAge:   n.connectionAge(),
+		Tracer:          n.tracer,
+		UnixMicros:      n.faults.unixMicros,
+		Leaving:         n.leaving,
 	})
 	if err != nil {
 		return err
 	}
 	n.registry.OnChange(n.server.UpdateHealth)
-	n.server.Reserve(&transportpb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc, &nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
-		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc, &nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
+	n.server.Reserve(&transportpb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc,
+		&nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
+		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc,
+		&nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
 		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
 	faultpb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.AlsoServeHTTP(n.live, server.MetricsHandler(n.reading, n.cfg.Logger))
 	return err
 }
 
-// run waits until the node is in a cluster, then runs it as a member. Clients are served once the cluster has recorded this start; the node's replicas run
-// before that.
+// run waits until the node is in a cluster, then runs it as a member. Clients are served once the cluster has recorded
+// this start; the node's replicas run before that.
 func (n *Node) run() error {
 	joined, err := n.joiner.Run(n.ctx) // at once if the store already belongs to a cluster
 	if err != nil {
@@ -257,20 +282,37 @@ func (n *Node) run() error {
 func (n *Node) newMember() (*member, error) {
 	m, id, log, micros := &member{}, n.disk.Identity(), n.cfg.Logger, n.clock.UnixMicros
 	self := n.disk.Node()
-	outdated := func(err error) { m.store.Fatal(err) } // this store is an old copy: stop it before it sends anything else
+	// This store is an old copy: stop it before it sends anything else.
+	outdated := func(err error) { m.store.Fatal(err) }
 	var err error
 	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
-		ClusterID: id.ClusterId, Node: self, Incarnation: n.disk.Incarnation(), Address: n.cfg.Advertise, Lineage: n.disk.Lineage(),
-		Witness: membership.NewWitness(n.disk, n.registry, outdated, log), Resolver: n.registry, Credentials: n.creds.ToMembers(), Logger: log,
-		OnRefused: func(peer base.NodeID) { m.store.OnRefused(peer) },
+		ClusterID:   id.ClusterId,
+		Node:        self,
+		Incarnation: n.disk.Incarnation(),
+		Address:     n.cfg.Advertise,
+		Lineage:     n.disk.Lineage(),
+		Witness:     membership.NewWitness(n.disk, n.registry, outdated, log),
+		Resolver:    n.registry,
+		Credentials: n.creds.ToMembers(),
+		Logger:      log,
+		OnRefused:   func(peer base.NodeID) { m.store.OnRefused(peer) },
 	})
 	if err != nil {
 		return nil, err
 	}
 	m.store, err = store.New(store.Config{
-		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock, Locked: n.lockedAt,
-		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, ClusterVersion: base.ClusterVersion(id.ClusterVersion),
-		OnFatal: n.fail, Logger: log,
+		Engine:          n.disk.Engine,
+		Node:            self,
+		Incarnation:     n.disk.Incarnation(),
+		Seed:            n.disk.Start().Id,
+		Loops:           n.cfg.Loops,
+		Clock:           n.faults.clock,
+		Locked:          n.lockedAt,
+		SupportInterval: n.cfg.SupportInterval,
+		SupportDuration: n.cfg.SupportDuration,
+		ClusterVersion:  base.ClusterVersion(id.ClusterVersion),
+		OnFatal:         n.fail,
+		Logger:          log,
 	})
 	if err != nil {
 		return nil, err
@@ -279,28 +321,57 @@ func (n *Node) newMember() (*member, error) {
 		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
 		Tracer: n.tracer, Logger: log,
 	}, m.store, m.transport, n.registry)
-	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
-	m.passes = recorder.Open(recorder.Config{Path: filepath.Join(n.cfg.StoreDir, "passes"), MaxBytes: passesBytes, Logger: log})
-	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
+	m.events = events.Open(events.Config{
+		Path:        filepath.Join(n.cfg.StoreDir, "events"),
+		Node:        self,
+		Incarnation: n.disk.Incarnation(),
+		UnixMicros:  micros,
+		Logger:      log,
+	})
+	m.passes = recorder.Open(recorder.Config{
+		Path:     filepath.Join(n.cfg.StoreDir, "passes"),
+		MaxBytes: passesBytes,
+		Logger:   log,
+	})
+	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log},
+		m.store, m.router, n.registry); err != nil {
 		return nil, err
 	}
 	m.members, err = membership.New(membership.Config{
-		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, Clock: n.clock,
-		OnServing: n.recordServing(m.events), OnFinal: n.fail,
-		Drain:    n.drainClients,
-		Database: m.shards, Events: m.events, Dial: n.dialMembers(), DialJoiner: membership.DialerWith(n.creds.ToJoiners()), Logger: log,
+		Address:    n.cfg.Advertise,
+		Version:    n.cfg.Version,
+		StoreDir:   n.cfg.StoreDir,
+		Clock:      n.clock,
+		OnServing:  n.recordServing(m.events),
+		OnFinal:    n.fail,
+		Drain:      n.drainClients,
+		Database:   m.shards,
+		Events:     m.events,
+		Dial:       n.dialMembers(),
+		DialJoiner: membership.DialerWith(n.creds.ToJoiners()),
+		Logger:     log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
 	if err != nil {
 		return nil, err
 	}
 	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
 	m.users = auth.NewStore(auth.StoreConfig{
-		Node:  self,
-		Guard: n.guard, Sys: m.router, Conn: m.transport.Conn, Down: m.members.Down, RolesFile: filepath.Join(n.cfg.StoreDir, "roles"), Logger: log,
+		Node:      self,
+		Guard:     n.guard,
+		Sys:       m.router,
+		Conn:      m.transport.Conn,
+		Down:      m.members.Down,
+		RolesFile: filepath.Join(n.cfg.StoreDir, "roles"),
+		Logger:    log,
 	})
 	m.leases = lease.New(m.store, m.router, log)
 	m.watches, err = watch.New(watch.Config{
-		Ranges: m.router, Subscribe: m.store.Subscribe, Now: m.store.Now, Seed: n.disk.Start().Id, ProgressInterval: n.cfg.WatchProgressInterval, Logger: log,
+		Ranges:           m.router,
+		Subscribe:        m.store.Subscribe,
+		Now:              m.store.Now,
+		Seed:             n.disk.Start().Id,
+		ProgressInterval: n.cfg.WatchProgressInterval,
+		Logger:           log,
 	})
 	if err != nil {
 		return nil, err
@@ -308,17 +379,36 @@ func (n *Node) newMember() (*member, error) {
 	m.ranges = ranges.New(ranges.Config{
 		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
-	m.placement = placement.New(placement.Config{Node: self, Events: m.events, Passes: m.passes, UnixMicros: micros, Logger: log}, m.store, m.router, m.members, m.shards)
+	m.placement = placement.New(placement.Config{
+		Node:       self,
+		Events:     m.events,
+		Passes:     m.passes,
+		UnixMicros: micros,
+		Logger:     log,
+	}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
 	m.ops = operations.New(operations.Config{
-		Node: self, Cluster: operations.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards, m.transport.Peers}, Status: n.server.Status,
-		Targets: m.delivery.Targets, Tracer: n.tracer, Events: m.events, UnixMicros: micros, Logger: log,
-		Founders: n.cfg.BootstrapExpect,
+		Node:       self,
+		Cluster:    operations.NewCluster(m.router, nodeStatus{m.members, m, self}),
+		Store:      opsStore{m.store, m.shards, m.transport.Peers},
+		Status:     n.server.Status,
+		Targets:    m.delivery.Targets,
+		Tracer:     n.tracer,
+		Events:     m.events,
+		UnixMicros: micros,
+		Logger:     log,
+		Founders:   n.cfg.BootstrapExpect,
 	})
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{
-		Identity: id, Engine: n.disk.Engine, Quota: n.cfg.QuotaBytes, Retention: n.cfg.Retention, OwnHistory: n.cfg.OwnHistory, Version: n.cfg.Version,
-		UnixMicros: micros, Logger: log,
+		Identity:   id,
+		Engine:     n.disk.Engine,
+		Quota:      n.cfg.QuotaBytes,
+		Retention:  n.cfg.Retention,
+		OwnHistory: n.cfg.OwnHistory,
+		Version:    n.cfg.Version,
+		UnixMicros: micros,
+		Logger:     log,
 	}, m.store, m.router, m.members)
 	return m, err
 }
@@ -329,13 +419,20 @@ func (n *Node) startMember(m *member) error {
 	observer := newEventObserver(m.events)
 	// Callbacks from lower layers to higher ones. They are registered here, because all parts must exist first.
 	m.transport.Handle(&transport.Handlers{
-		Raft: m.store.HandleRaft, Support: m.store.HandleSupport, Snapshots: m.store.HandleSnapshot, Requests: m.router.ServeRequests,
-		Address: n.registry.LearnAddress, Peers: []transport.PeerObserver{m.store, m.ranges, observer}, Logger: n.cfg.Logger,
+		Raft:      m.store.HandleRaft,
+		Support:   m.store.HandleSupport,
+		Snapshots: m.store.HandleSnapshot,
+		Requests:  m.router.ServeRequests,
+		Address:   n.registry.LearnAddress,
+		Peers:     []transport.PeerObserver{m.store, m.ranges, observer},
+		Logger:    n.cfg.Logger,
 	})
 	m.store.Observe(store.Observers{
-		Replicas: []store.ReplicaObserver{m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer},
-		Applies:  []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
-		Events:   m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router,
+		Replicas: []store.ReplicaObserver{
+			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer,
+		},
+		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
+		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)
@@ -357,24 +454,38 @@ func (n *Node) startMember(m *member) error {
 	for _, view := range m.store.Views() {
 		m.router.Learn(view.Descriptor)
 	}
-	for _, part := range []interface{ Start() }{m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.users, m.maintenance, m.placement, m.delivery} {
+	for _, part := range []interface{ Start() }{
+		m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members,
+		m.authority, m.users, m.maintenance, m.placement, m.delivery,
+	} {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // after the store has started; until then it would report its replicas as absent
 	trustpb.RegisterTrustServer(n.server.Late(), trustService{m.authority, m.users})
 	n.server.Provide(server.Parts{
-		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
-		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Users: m.users, Delivery: m.delivery,
-		Console:   m.console,
-		RoundTrip: m.store.RoundTrip,
-		Bundle:    n.bundleFiles(m),
+		Router:      m.router,
+		Leases:      m.leases,
+		Watches:     m.watches,
+		Keyspaces:   m.ranges.Keyspaces(),
+		Members:     tokenMembers{m.members, m.authority},
+		Maintenance: m.maintenance,
+		Operations:  m.ops,
+		Store:       nodeStore{m.store, m, n.disk},
+		Shards:      m.shards,
+		Events:      m.events,
+		Users:       m.users,
+		Delivery:    m.delivery,
+		Console:     m.console,
+		RoundTrip:   m.store.RoundTrip,
+		Bundle:      n.bundleFiles(m),
 	})
 	m.ops.Start() // it asks the server for the status of the cluster
 	m.console.Start()
 	return nil
 }
 
-// setServing starts or stops serving clients. The first start closes n.serving. A node that is stopping does not start again.
+// setServing starts or stops serving clients. The first start closes n.serving. A node that is stopping does not start
+// again.
 func (n *Node) setServing(ok bool) {
 	if ok && n.stopping.Load() {
 		return
@@ -438,8 +549,8 @@ func (n *Node) fail(err error) {
 	})
 }
 
-// Stop transfers leadership, drains requests, and closes the store. Draining takes at most Config.StopTimeout, or until ctx ends; the remaining
-// requests are then cancelled, which is safe. Stopping the parts may take another StopTimeout.
+// Stop transfers leadership, drains requests, and closes the store. Draining takes at most Config.StopTimeout, or until
+// ctx ends; the remaining requests are then cancelled, which is safe. Stopping the parts may take another StopTimeout.
 func (n *Node) Stop(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
 	defer cancel()
@@ -461,7 +572,10 @@ func (n *Node) Stop(ctx context.Context) error {
 		defer close(ended)
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
-			for _, part := range []interface{ Stop() }{m.console, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
+			for _, part := range []interface{ Stop() }{
+				m.console, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops,
+				m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events,
+			} {
 				part.Stop()
 			}
 			m.passes.Close()
@@ -511,7 +625,8 @@ func (n *Node) live() error {
 	return nil
 }
 
-// onNodeFound records the address of a node of this cluster, which the registry may lack or have wrong, and starts gossip with the node.
+// onNodeFound records the address of a node of this cluster, which the registry may lack or have wrong, and starts
+// gossip with the node.
 func (n *Node) onNodeFound(id *clusterpb.IdentityResponse) {
 	node := base.NodeID(id.NodeId)
 	if node == 0 || node == n.disk.Node() {

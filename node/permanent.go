@@ -13,8 +13,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// IsPermanent reports whether a node that failed with err would fail again if it were restarted unchanged. An operator must act first: make room
-// on the disk, replace a corrupt store, or correct how the node is started. The message of err says what to do.
+// IsPermanent reports whether a node that failed with err would fail again if it were restarted unchanged. An operator
+// must act first: make room on the disk, replace a corrupt store, or correct how the node is started. The message of
+// err says what to do.
 func IsPermanent(err error) bool {
 	var (
 		refused       *membership.Refused // by the cluster: removed, replaced, or of another cluster
@@ -22,7 +23,8 @@ func IsPermanent(err error) bool {
 		outdated      *store.OutdatedError
 		contradiction *raftgroup.Contradiction
 	)
-	if errors.As(err, &refused) || errors.As(err, &corrupt) || errors.As(err, &outdated) || errors.As(err, &contradiction) {
+	if errors.As(err, &refused) || errors.As(err, &corrupt) ||
+		errors.As(err, &outdated) || errors.As(err, &contradiction) {
 		return true
 	}
 	for _, cause := range []error{

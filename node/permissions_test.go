@@ -57,7 +57,10 @@ func TestNoCallMissesItsCheck(t *testing.T) {
 	t.Parallel()
 	c := newSecureNode(t, Config{})
 	admin := c.admin(0)
-	retry(c, clusterpb.NewClusterClient(admin).CreateKeyspace, &clusterpb.CreateKeyspaceRequest{Name: "other", Single: true})
+	retry(c, clusterpb.NewClusterClient(admin).CreateKeyspace, &clusterpb.CreateKeyspaceRequest{
+		Name:   "other",
+		Single: true,
+	})
 	c.addPassword(t.Context(), admin, "boss", "root")
 	c.addPassword(inKeyspace(t.Context(), "other"), admin, "boss", "root")
 	c.grant(admin, "boss", "admin", "") // belongs to certificates of this name, and not to its passwords
@@ -91,9 +94,12 @@ func TestNoCallMissesItsCheck(t *testing.T) {
 		{"admin", withRole("admin"), "", "USER KEYS ROOT VIEWER OPERATOR ADMIN"},
 		{"local admin", admin, "", "USER KEYS ROOT VIEWER OPERATOR ADMIN"},
 	} {
-		ctx := metadata.AppendToOutgoingContext(t.Context(), "cairn-caller-bin", forgedAdmin, rpctypes.TokenFieldNameGRPC, who.token)
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "cairn-caller-bin",
+			forgedAdmin, rpctypes.TokenFieldNameGRPC, who.token)
 		for method, needs := range methods {
-			if slices.ContainsFunc(needs, func(p string) bool { return p == "PUBLIC" || slices.Contains(strings.Fields(who.has), p) }) {
+			if slices.ContainsFunc(needs, func(p string) bool {
+				return p == "PUBLIC" || slices.Contains(strings.Fields(who.has), p)
+			}) {
 				continue
 			}
 			if err := c.settled(func() error { return callEmpty(ctx, who.conn, method) }); !isRefusal(err) {
@@ -103,9 +109,13 @@ func TestNoCallMissesItsCheck(t *testing.T) {
 	}
 
 	foreign := c.tls(admin, "", 0)
-	foreign.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return foreignCertificate("boss") }
+	foreign.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		return foreignCertificate("boss")
+	}
 	for name, creds := range map[string]credentials.TransportCredentials{
-		"no TLS": insecure.NewCredentials(), "expired certificate": credentials.NewTLS(c.tls(admin, "boss", time.Microsecond)), "foreign CA": credentials.NewTLS(foreign),
+		"no TLS":              insecure.NewCredentials(),
+		"expired certificate": credentials.NewTLS(c.tls(admin, "boss", time.Microsecond)),
+		"foreign CA":          credentials.NewTLS(foreign),
 	} {
 		conn := c.dial(0, creds)
 		for method := range methods {
@@ -117,14 +127,16 @@ func TestNoCallMissesItsCheck(t *testing.T) {
 	c.checkRoutes(admin, token)
 }
 
-// TestAnonymousCallsAreLimited: a host without credentials cannot keep any number of requests open. Its users are not affected.
+// TestAnonymousCallsAreLimited: a host without credentials cannot keep any number of requests open. Its users are not
+// affected.
 func TestAnonymousCallsAreLimited(t *testing.T) {
 	t.Parallel()
 	c := newSecureNode(t, Config{})
 	admin := c.admin(0)
 	c.addPassword(t.Context(), admin, "app", "root")
 	conn := c.dial(0, credentials.NewTLS(c.tls(admin, "", 0)))
-	withToken := metadata.AppendToOutgoingContext(t.Context(), rpctypes.TokenFieldNameGRPC, c.login(t.Context(), conn, "app"))
+	withToken := metadata.AppendToOutgoingContext(t.Context(),
+		rpctypes.TokenFieldNameGRPC, c.login(t.Context(), conn, "app"))
 	const healthCheck = "/grpc.health.v1.Health/Check"
 	flood, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
@@ -197,7 +209,8 @@ func callEmpty(ctx context.Context, conn *grpc.ClientConn, method string) error 
 }
 
 func isRefusal(err error) bool {
-	return status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated || errors.Is(err, rpctypes.ErrGRPCUserEmpty)
+	return status.Code(err) == codes.PermissionDenied || status.Code(err) == codes.Unauthenticated ||
+		errors.Is(err, rpctypes.ErrGRPCUserEmpty)
 }
 
 // checkRoutes requests every HTTP route, and every path of the JSON gateway.
@@ -211,7 +224,8 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			if strings.HasPrefix(path, rest.Prefix) {
 				message = "{}"
 			}
-			req, err := http.NewRequestWithContext(t.Context(), method, "https://"+c.cfgs[0].Listen+path, strings.NewReader(message))
+			req, err := http.NewRequestWithContext(t.Context(), method,
+				"https://"+c.cfgs[0].Listen+path, strings.NewReader(message))
 			check(t, err)
 			req.Header.Set("Grpc-Metadata-Cairn-Caller-Bin", base64.StdEncoding.EncodeToString([]byte(forgedAdmin)))
 			req.Header.Set("Authorization", token)
@@ -234,7 +248,11 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			continue // the gateway and the REST API follow below
 		}
 		path := strings.NewReplacer("GET ", "", "{name}", "x").Replace(route)
-		for cfg, refusal := range map[*tls.Config]int{anonymous: http.StatusUnauthorized, stranger: http.StatusForbidden, viewer: http.StatusOK} {
+		for cfg, refusal := range map[*tls.Config]int{
+			anonymous: http.StatusUnauthorized,
+			stranger:  http.StatusForbidden,
+			viewer:    http.StatusOK,
+		} {
 			if needs == auth.Public {
 				refusal = http.StatusOK
 			}
@@ -261,12 +279,16 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			refusals[operator] = http.StatusForbidden
 		}
 		for cfg, refusal := range refusals {
-			if code, body := request(cfg, "", r.Method, regexp.MustCompile(`\{\w+}`).ReplaceAllString(r.Path, "1")); code != refusal || !strings.Contains(body, `"next":`) {
+			if code, body := request(cfg, "", r.Method, regexp.MustCompile(`\{\w+}`).ReplaceAllString(r.Path,
+				"1")); code != refusal || !strings.Contains(body, `"next":`) {
 				t.Errorf("%s %s: got %d %.200s, want %d", r.Method, r.Path, code, body, refusal)
 			}
 		}
 	}
-	for _, path := range []string{"/api/v1/docs/../status", "/api/v1/docs/..%2fstatus", "//metrics", "/v3/../metrics", "/v3beta/../metrics", "/v3/%2e%2e/metrics", "/health/..%2fmetrics", "/%6detrics", "/debug/pprof/"} {
+	for _, path := range []string{
+		"/api/v1/docs/../status", "/api/v1/docs/..%2fstatus", "//metrics", "/v3/../metrics", "/v3beta/../metrics",
+		"/v3/%2e%2e/metrics", "/health/..%2fmetrics", "/%6detrics", "/debug/pprof/",
+	} {
 		if code, _ := request(anonymous, "", http.MethodGet, path); code == http.StatusOK {
 			t.Errorf("GET %s is answered", path)
 		}
@@ -288,7 +310,8 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 	}
 }
 
-// gatewayPaths returns the paths of the JSON gateway, except that for logging in: from etcd's descriptors, and from the file for locks and elections.
+// gatewayPaths returns the paths of the JSON gateway, except that for logging in: from etcd's descriptors, and from the
+// file for locks and elections.
 func gatewayPaths(t *testing.T) (paths []string) {
 	rules, err := os.ReadFile("../api/gateway.yaml")
 	check(t, err)
@@ -311,7 +334,12 @@ func gatewayPaths(t *testing.T) (paths []string) {
 func (c *testCluster) expiredToken(user string) (token string) {
 	ctx, log := c.t.Context(), slog.New(slog.DiscardHandler)
 	g := auth.NewGuard(log, func() int64 { return time.Now().Add(-auth.TokenLifetime).UnixMicro() })
-	users := auth.NewStore(auth.StoreConfig{Guard: g, Sys: c.nodes[0].member.Load().router, RolesFile: filepath.Join(c.t.TempDir(), "roles"), Logger: log})
+	users := auth.NewStore(auth.StoreConfig{
+		Guard:     g,
+		Sys:       c.nodes[0].member.Load().router,
+		RolesFile: filepath.Join(c.t.TempDir(), "roles"),
+		Logger:    log,
+	})
 	defer users.Stop()
 	method, err := auth.Declared(pb.Auth_Authenticate_FullMethodName)
 	check(c.t, err)
@@ -329,11 +357,19 @@ func (c *testCluster) joiner(admin *grpc.ClientConn) credentials.TransportCreden
 	log := slog.New(slog.DiscardHandler)
 	registry, err := membership.OpenRegistry(engine.NewMem(), log)
 	check(c.t, err)
-	options := authn.Options{Token: retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{}).Token}
+	options := authn.Options{
+		Token: retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{}).Token,
+	}
 	options.EnsureDefaults()
 	creds, err := authn.Open(authn.Config{
-		Options: options, StoreDir: c.t.TempDir(), Host: "127.0.0.1", New: true, Identity: func() *metapb.StoreIdentity { return &metapb.StoreIdentity{} },
-		Registry: registry, Now: time.Now, Logger: log,
+		Options:  options,
+		StoreDir: c.t.TempDir(),
+		Host:     "127.0.0.1",
+		New:      true,
+		Identity: func() *metapb.StoreIdentity { return &metapb.StoreIdentity{} },
+		Registry: registry,
+		Now:      time.Now,
+		Logger:   log,
 	})
 	check(c.t, err)
 	return creds.ToMembers()

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// eventObserver records the events of the store and the transport, which are below the event log. It is safe for concurrent use.
+// eventObserver records the events of the store and the transport, which are below the event log. It is safe for
+// concurrent use.
 type eventObserver struct {
 	events *events.Log
 
@@ -62,7 +63,11 @@ func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
 	defer o.mu.Unlock()
 	if o.down[node] != down {
 		o.down[node] = down
-		o.events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, PeerNodeId: uint64(node), Message: node.String() + " " + what})
+		o.events.Record(&eventpb.Event{
+			Kind:       eventpb.Kind_KIND_HEALTH,
+			PeerNodeId: uint64(node),
+			Message:    node.String() + " " + what,
+		})
 	}
 }
 

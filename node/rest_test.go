@@ -23,7 +23,8 @@ func (c *testCluster) openREST(request, body string, header ...string) *http.Res
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Minute)
 	c.t.Cleanup(cancel)
 	method, path, _ := strings.Cut(request, " ")
-	req, err := http.NewRequestWithContext(ctx, method, "http://"+c.cfgs[0].Listen+rest.Prefix+path, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method,
+		"http://"+c.cfgs[0].Listen+rest.Prefix+path, strings.NewReader(body))
 	check(c.t, err)
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
@@ -40,7 +41,8 @@ func (c *testCluster) wantREST(request, body string, code int, part string, head
 	c.eventually(fmt.Sprintf("%s %s %q", request, body, header), func() (err error) {
 		resp := c.openREST(request, body, header...)
 		defer resp.Body.Close()
-		if got, err = io.ReadAll(resp.Body); err != nil || resp.StatusCode != code || !strings.Contains(string(got), part) {
+		if got, err = io.ReadAll(resp.Body); err != nil || resp.StatusCode != code ||
+			!strings.Contains(string(got), part) {
 			return fmt.Errorf("got %d %.500s, %v, want %d with %s", resp.StatusCode, got, err, code, part)
 		}
 		return nil
@@ -54,10 +56,13 @@ func TestREST(t *testing.T) {
 	c.startAll()
 	const cordon = `{"change":"NODE_CHANGE_CORDON"}`
 	c.wantREST("POST nodes/1/change?dry_run=true", cordon, 200, `"cordoned":true`)
-	c.wantREST("POST nodes/1/change?dryrun=true", cordon, 400, `"next":"see the fields at /api/v1/docs#Cluster_ChangeNode"`)
+	c.wantREST("POST nodes/1/change?dryrun=true", cordon, 400,
+		`"next":"see the fields at /api/v1/docs#Cluster_ChangeNode"`)
 	c.wantREST("POST nodes/1/change", cordon, 403, "PERMISSION_DENIED", "Origin", "http://elsewhere.example")
-	c.wantREST("POST nodes/1/change", cordon, 403, "PERMISSION_DENIED", "Sec-Fetch-Site", "same-site") // another port of localhost
-	c.wantREST("POST nodes/1/change", cordon, 403, "host name", "Host", "rebound.example", "Origin", "http://rebound.example", "Sec-Fetch-Site", "same-origin")
+	// Another port of localhost.
+	c.wantREST("POST nodes/1/change", cordon, 403, "PERMISSION_DENIED", "Sec-Fetch-Site", "same-site")
+	c.wantREST("POST nodes/1/change", cordon, 403, "host name", "Host", "rebound.example",
+		"Origin", "http://rebound.example", "Sec-Fetch-Site", "same-origin")
 	c.wantREST("GET nodes", "", 403, "host name", "Host", "rebound.example")
 	c.wantREST("GET nodes/1/change", cordon, 405, `"next":"use POST"`)
 	c.wantREST("GET nodes", "", 200, `"cordoned":false`, "Host", "localhost:7400")
@@ -66,7 +71,8 @@ func TestREST(t *testing.T) {
 
 	c.wantREST("GET nothing", "", 404, `"next":"see /api/v1/docs"`)
 	c.wantREST("GET docs", "", 200, "<h1>Cairn REST API</h1>")
-	c.wantREST("GET ranges/999/explain", "", 404, `"message":"range r999 does not exist","next":"list ranges with cairn range ls"`)
+	c.wantREST("GET ranges/999/explain", "", 404,
+		`"message":"range r999 does not exist","next":"list ranges with cairn range ls"`)
 	c.wantREST("GET operations/999/watch", "", 404, `"code":"NOT_FOUND"`)
 	c.wantREST("POST check", "", 200, "}\n\nevent: end\n")
 
@@ -85,7 +91,9 @@ func TestRESTFollowsEvents(t *testing.T) {
 	c := newTestCluster(t, 1, Config{StopTimeout: time.Minute})
 	c.startAll()
 	follow := func(lastID string) *bufio.Reader {
-		resp := c.openREST("GET events?filter.kinds=KIND_CALLED", "", "Accept", "text/event-stream", "Last-Event-ID", lastID) // needs no quorum
+		// needs no quorum
+		resp := c.openREST("GET events?filter.kinds=KIND_CALLED", "", "Accept",
+			"text/event-stream", "Last-Event-ID", lastID)
 		t.Cleanup(func() { _ = resp.Body.Close() })
 		return bufio.NewReader(resp.Body)
 	}

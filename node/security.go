@@ -45,32 +45,48 @@ func (n *Node) openCredentials() (err error) {
 	cfg, known := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
 	isNew := n.disk.Node() == 0 || len(n.registry.Nodes()) == 0
 	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) && cfg.Security.Token == "" && cfg.others() > 0 {
-		return &membership.Refused{Reason: "--join needs a join token: set CAIRN_TOKEN to the output of cairn token create (for a new cluster, of " +
-			"cairn token create --bootstrap), or use --insecure for a cluster without TLS"}
+		return &membership.Refused{
+			Reason: "--join needs a join token: set CAIRN_TOKEN to the output of cairn token create (for a new cluster, of " +
+				"cairn token create --bootstrap), or use --insecure for a cluster without TLS",
+		}
 	}
 	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
 	n.creds, err = authn.Open(authn.Config{
-		Options: cfg.Security, StoreDir: cfg.StoreDir, Host: host, Exposed: cfg.exposed(), New: isNew, Identity: n.disk.Identity, Registry: n.registry,
-		OnRemoved: n.onRemoved, Now: func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
-		Earliest: func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) }, Logger: cfg.Logger,
+		Options:   cfg.Security,
+		StoreDir:  cfg.StoreDir,
+		Host:      host,
+		Exposed:   cfg.exposed(),
+		New:       isNew,
+		Identity:  n.disk.Identity,
+		Registry:  n.registry,
+		OnRemoved: n.onRemoved,
+		Now:       func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
+		Earliest:  func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) },
+		Logger:    cfg.Logger,
 	})
 	if err != nil {
 		return err
 	}
 	n.registry.OnChange(n.creds.OnNodesChanged)
 	if o := cfg.Security; (o.CertFile != "" || o.ClientCAFile != "") && !o.Insecure && !n.creds.Secure() {
-		return &membership.Refused{Reason: "--cert, --key and --client-ca have no effect, because this store belongs to an insecure cluster: " +
-			"start the node with --insecure, and run cairn ca init"}
+		return &membership.Refused{
+			Reason: "--cert, --key and --client-ca have no effect, because this store belongs to an insecure cluster: " +
+				"start the node with --insecure, and run cairn ca init",
+		}
 	}
 	if n.creds.Security() == clusterpb.Security_SECURITY_INSECURE {
 		const remedy = "secure the cluster with cairn ca init, then restart each node without --insecure"
 		wasPrivate := known != nil && membership.IsLoopback(known.Address) && !membership.IsLoopback(cfg.Advertise)
 		if !cfg.Security.Insecure && (wasPrivate || cfg.Security.Secure) {
-			return &membership.Refused{Reason: "this store belongs to an insecure cluster: start the node with --insecure; then " + remedy}
+			return &membership.Refused{
+				Reason: "this store belongs to an insecure cluster: start the node with --insecure; then " + remedy,
+			}
 		}
 		cfg.Logger.Warn("insecure: anyone who can reach this node can read and change everything", "remedy", remedy)
 	} else if cfg.Security.Secure && !n.creds.Secure() {
-		return &membership.Refused{Reason: "--secure: this store belongs to an insecure cluster: start the node without it, and run cairn ca init"}
+		return &membership.Refused{
+			Reason: "--secure: this store belongs to an insecure cluster: start the node without it, and run cairn ca init",
+		}
 	}
 	if !n.creds.Secure() {
 		return nil
@@ -100,11 +116,12 @@ func (n *Node) onRemoved(own *metapb.NodeRecord) {
 	}
 }
 
-// Credentials returns gRPC credentials with which this process connects to the cluster as this node, with all rights. They are plain in an insecure
-// cluster. Start must have succeeded.
+// Credentials returns gRPC credentials with which this process connects to the cluster as this node, with all rights.
+// They are plain in an insecure cluster. Start must have succeeded.
 func (n *Node) Credentials() credentials.TransportCredentials { return n.creds.ToMembers() }
 
-// AdminSocket is the Unix socket in the store directory of a secure node. Its callers are admins; only the node's user and root can connect.
+// AdminSocket is the Unix socket in the store directory of a secure node. Its callers are admins; only the node's user
+// and root can connect.
 const AdminSocket = "admin.sock"
 
 // listenAdmin opens the admin socket. The caller has locked the store, so an existing socket is left over from a crash.
@@ -127,11 +144,13 @@ func listenAdmin(storeDir string) (l net.Listener, err error) {
 	return l, nil
 }
 
-// DialAdmin returns a connection to the admin socket of the node that runs on a store directory. It connects with the first call.
+// DialAdmin returns a connection to the admin socket of the node that runs on a store directory. It connects with the
+// first call.
 func DialAdmin(storeDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	return membership.DialWith("passthrough:///localhost", append(opts, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-		return DialAdminSocket(ctx, storeDir)
-	}))...)
+	return membership.DialWith("passthrough:///localhost",
+		append(opts, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return DialAdminSocket(ctx, storeDir)
+		}))...)
 }
 
 // DialAdminSocket connects to the admin socket of a store. It serves gRPC and HTTP.
@@ -168,19 +187,23 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 	return m.Members.Join(ctx, req)
 }
 
-// trustService implements trustpb.TrustServer. An emergency rotation also ends the tokens of logins, whose keys are on the same disks as the CA's.
+// trustService implements trustpb.TrustServer. An emergency rotation also ends the tokens of logins, whose keys are on
+// the same disks as the CA's.
 type trustService struct {
 	*authn.Authority
 	users *auth.Store
 }
 
 // RotateAuthority implements trustpb.TrustServer.
-func (s trustService) RotateAuthority(ctx context.Context, req *trustpb.RotateAuthorityRequest) (*trustpb.RotateAuthorityResponse, error) {
+func (s trustService) RotateAuthority(
+	ctx context.Context, req *trustpb.RotateAuthorityRequest,
+) (*trustpb.RotateAuthorityResponse, error) {
 	resp, err := s.Authority.RotateAuthority(ctx, req)
 	if !req.Now {
 		return resp, err
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTokensTimeout) // the rotation may have closed the caller's connection
+	// The rotation may have closed the caller's connection.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTokensTimeout)
 	defer cancel()
 	return resp, cmp.Or(err, s.users.EndTokens(ctx))
 }

@@ -51,7 +51,9 @@ func wantError(t *testing.T, err error, text string) {
 }
 
 // retry returns the result of a call, which it repeats while that fails, as it may during an election.
-func retry[Req, Resp any](c *testCluster, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req) (resp Resp) {
+func retry[Req, Resp any](
+	c *testCluster, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
+) (resp Resp) {
 	c.t.Helper()
 	c.eventually(fmt.Sprintf("a response to %T", req), func() (err error) {
 		resp, err = call(c.t.Context(), req)
@@ -77,7 +79,9 @@ func (c *testCluster) admin(i int) *grpc.ClientConn {
 }
 
 // user issues a certificate to a user who may read and write.
-func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
+func (c *testCluster) user(
+	admin *grpc.ClientConn, name string, ttl time.Duration,
+) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
 	c.t.Helper()
 	c.grant(admin, name, "readwrite", "")
 	cfg, record := c.certificate(admin, name, ttl)
@@ -85,14 +89,23 @@ func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duratio
 }
 
 // certificate issues a certificate. A ttl of 0 is the default.
-func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.Duration) (*tls.Config, *trustpb.CertificateRecord) {
+func (c *testCluster) certificate(
+	admin *grpc.ClientConn, name string, ttl time.Duration,
+) (*tls.Config, *trustpb.CertificateRecord) {
 	c.t.Helper()
 	key, err := pki.NewKey()
 	check(c.t, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
 	check(c.t, err)
-	resp := retry(c, trustpb.NewTrustClient(admin).IssueCertificate, &trustpb.IssueCertificateRequest{User: name, PublicKey: public, TtlMicros: ttl.Microseconds()})
-	cfg := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{{Certificate: resp.Chain, PrivateKey: key}}}
+	resp := retry(c, trustpb.NewTrustClient(admin).IssueCertificate, &trustpb.IssueCertificateRequest{
+		User:      name,
+		PublicKey: public,
+		TtlMicros: ttl.Microseconds(),
+	})
+	cfg := &tls.Config{
+		RootCAs:      x509.NewCertPool(),
+		Certificates: []tls.Certificate{{Certificate: resp.Chain, PrivateKey: key}},
+	}
 	cfg.RootCAs.AppendCertsFromPEM(pki.EncodeCertificates(resp.Authorities...))
 	return cfg, resp.Record
 }
@@ -100,7 +113,8 @@ func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.
 // put writes a key, and returns the certificate of the node if the connection has TLS.
 func put(ctx context.Context, conn *grpc.ClientConn, opts ...grpc.CallOption) (*x509.Certificate, error) {
 	var p peer.Peer
-	_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("v")}, append(opts, grpc.Peer(&p))...)
+	_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("v")},
+		append(opts, grpc.Peer(&p))...)
 	if info, ok := p.AuthInfo.(credentials.TLSInfo); ok {
 		return info.State.PeerCertificates[0], err
 	}
@@ -123,9 +137,12 @@ func (c *testCluster) awaitRefusal(conn *grpc.ClientConn) {
 	})
 }
 
-// load writes through every node until stop is called. A broken connection or a refusal fails the test. A node's answer that it is unavailable is only
-// counted, because a slow machine can cause an election at any time. seen holds the certificate that each node has shown last.
-func (c *testCluster) load(creds credentials.TransportCredentials) (seen []atomic.Pointer[x509.Certificate], stop func()) {
+// load writes through every node until stop is called. A broken connection or a refusal fails the test. A node's answer
+// that it is unavailable is only counted, because a slow machine can cause an election at any time. seen holds the
+// certificate that each node has shown last.
+func (c *testCluster) load(
+	creds credentials.TransportCredentials,
+) (seen []atomic.Pointer[x509.Certificate], stop func()) {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var wg sync.WaitGroup
 	var done, unavailable atomic.Int64
@@ -136,14 +153,17 @@ func (c *testCluster) load(creds credentials.TransportCredentials) (seen []atomi
 		wg.Go(func() {
 			for {
 				var answer metadata.MD
-				certificate, err := put(ctx, conn, grpc.Trailer(&answer), grpc.WaitForReady(true)) // as etcd's client does
+				// As etcd's client does.
+				certificate, err := put(ctx, conn, grpc.Trailer(&answer), grpc.WaitForReady(true))
 				switch {
 				case ctx.Err() != nil:
 					return
 				case err == nil:
 					done.Add(1)
 					seen[i].Store(certificate)
-				case len(answer) > 0 && slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted}, status.Code(err)):
+				case len(answer) > 0 &&
+					slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted},
+						status.Code(err)):
 					unavailable.Add(1)
 				default:
 					c.t.Errorf("put through node %d: %v", i, err)
@@ -186,18 +206,26 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	expiring := c.dial(1, short)
 	expiring.Connect()
 	firstExpired := time.Now().Add(c.cfgs[0].Security.Lifetime)
-	awaitCertificates("certificates after the first have expired", func(*x509.Certificate) bool { return time.Now().After(firstExpired) })
-	awaitCertificates("renewed certificates", func(got *x509.Certificate) bool { return got.NotAfter.After(firstExpired) })
+	awaitCertificates("certificates after the first have expired", func(*x509.Certificate) bool {
+		return time.Now().After(firstExpired)
+	})
+	awaitCertificates("renewed certificates", func(got *x509.Certificate) bool {
+		return got.NotAfter.After(firstExpired)
+	})
 	c.awaitRefusal(expiring)
 
 	other, record := c.certificate(admin, "app", 0)
 	revoked := c.dial(2, credentials.NewTLS(other))
 	c.awaitPut(revoked)
 	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{})
-	awaitCertificates("certificates of the new CA", func(got *x509.Certificate) bool { return !strings.HasSuffix(got.Issuer.CommonName, "CA 1") })
+	awaitCertificates("certificates of the new CA", func(got *x509.Certificate) bool {
+		return !strings.HasSuffix(got.Issuer.CommonName, "CA 1")
+	})
 	c.awaitPut(revoked)
 	c.eventually("a revocation", func() error {
-		_, err := ca.RevokeCertificates(t.Context(), &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: record.Serial}})
+		_, err := ca.RevokeCertificates(t.Context(), &trustpb.RevokeCertificatesRequest{
+			Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: record.Serial},
+		})
 		if status.Code(err) == codes.NotFound { // an earlier attempt has worked
 			return nil
 		}
@@ -225,7 +253,12 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 // add starts a node that joins through node 0, and returns its index.
 func (c *testCluster) add(change func(*Config)) int {
 	c.t.Helper()
-	cfg := Config{StoreDir: c.t.TempDir(), Listen: freeport.Address(c.t), Join: []string{c.cfgs[0].Listen}, Version: base.Release}
+	cfg := Config{
+		StoreDir: c.t.TempDir(),
+		Listen:   freeport.Address(c.t),
+		Join:     []string{c.cfgs[0].Listen},
+		Version:  base.Release,
+	}
 	change(&cfg)
 	c.cfgs, c.nodes = append(c.cfgs, cfg), append(c.nodes, nil)
 	c.start(len(c.nodes) - 1)
@@ -262,9 +295,16 @@ func (c *testCluster) wantWaiting(i int, text string) {
 func TestJoinByToken(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, 1, Config{Security: authn.Options{Secure: true}})
-	c.cfgs[0].StoreDir = filepath.Join(c.cfgs[0].StoreDir, strings.Repeat("long", 30)) // too long for the address of a socket
+	// too long for the address of a socket
+	c.cfgs[0].StoreDir = filepath.Join(c.cfgs[0].StoreDir, strings.Repeat("long", 30))
 	c.startAll()
-	for name, want := range map[string]fs.FileMode{".": 0o700, "tls": 0o700, "tls/state": 0o600, AdminSocket: 0o600, authn.TokenFile: 0o600} {
+	for name, want := range map[string]fs.FileMode{
+		".":             0o700,
+		"tls":           0o700,
+		"tls/state":     0o600,
+		AdminSocket:     0o600,
+		authn.TokenFile: 0o600,
+	} {
 		if info, err := os.Stat(filepath.Join(c.cfgs[0].StoreDir, name)); err != nil || info.Mode().Perm() != want {
 			t.Errorf("%s: got %v, %v; want mode %o", name, info, err, want)
 		}
@@ -279,7 +319,8 @@ func TestJoinByToken(t *testing.T) {
 	c.awaitReady(c.add(withToken(once.Token)))
 	c.awaitVoters()
 	c.wantFatal(c.add(withToken(once.Token)), "has no uses left")
-	c.wantWaiting(c.add(withToken(pki.Token{ID: once.Record.Id, Secret: pki.NewToken().Secret}.Text())), "the join token is wrong")
+	c.wantWaiting(c.add(withToken(pki.Token{ID: once.Record.Id, Secret: pki.NewToken().Secret}.Text())),
+		"the join token is wrong")
 	expired := retry(c, ca.CreateToken, &trustpb.CreateTokenRequest{TtlMicros: 1})
 	c.wantWaiting(c.add(withToken(expired.Token)), "the join token is wrong")
 	for _, listed := range retry(c, ca.ListTokens, &trustpb.ListTokensRequest{}).Tokens {
@@ -313,7 +354,9 @@ func TestSecureRunningCluster(t *testing.T) {
 		t.Helper()
 		c.eventually("the status "+want.String(), func() error {
 			nodes := retry(c, clusterpb.NewClusterClient(conn).Status, &clusterpb.StatusRequest{}).Nodes
-			if slices.ContainsFunc(nodes, func(n *clusterpb.NodeEntry) bool { return n.Security != want && !liveness.IsFinal(n.Node.State) }) {
+			if slices.ContainsFunc(nodes, func(n *clusterpb.NodeEntry) bool {
+				return n.Security != want && !liveness.IsFinal(n.Node.State)
+			}) {
 				return fmt.Errorf("got %v", nodes)
 			}
 			return nil
@@ -406,7 +449,9 @@ func TestIssuedFilesVerifyOwnCertificate(t *testing.T) {
 		return file
 	}
 	c := newSecureNode(t, Config{Security: authn.Options{
-		CertFile: write(pki.EncodeCertificates(leaf)), KeyFile: write(private), ClientCAFile: write(pki.EncodeCertificates(ca.Certificate.Raw)),
+		CertFile:     write(pki.EncodeCertificates(leaf)),
+		KeyFile:      write(private),
+		ClientCAFile: write(pki.EncodeCertificates(ca.Certificate.Raw)),
 	}})
 	cfg, _ := c.certificate(c.admin(0), "app", 0)
 	cfg.ServerName = "db"

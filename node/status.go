@@ -67,11 +67,21 @@ func (n *Node) record() *metapb.NodeRecord {
 	}
 	key, sealKey := n.creds.PublicKeys()
 	return &metapb.NodeRecord{
-		PublicKey: key, SealKey: sealKey,
-		Agents: agents, NodeId: id.NodeId, StoreUuid: id.StoreUuid, Start: n.disk.Start(), Address: n.cfg.Advertise, Locality: n.cfg.Locality,
-		Name: cmp.Or(n.cfg.Name, membership.DefaultName(host, n.cfg.Advertise)), NameChosen: n.cfg.Name != "",
-		Version: n.cfg.Version, Incarnation: uint64(n.disk.Incarnation()), Attributes: n.cfg.Attributes,
-		DiskBytes: n.diskBytes, Cpus: uint32(runtime.NumCPU()),
+		PublicKey:   key,
+		SealKey:     sealKey,
+		Agents:      agents,
+		NodeId:      id.NodeId,
+		StoreUuid:   id.StoreUuid,
+		Start:       n.disk.Start(),
+		Address:     n.cfg.Advertise,
+		Locality:    n.cfg.Locality,
+		Name:        cmp.Or(n.cfg.Name, membership.DefaultName(host, n.cfg.Advertise)),
+		NameChosen:  n.cfg.Name != "",
+		Version:     n.cfg.Version,
+		Incarnation: uint64(n.disk.Incarnation()),
+		Attributes:  n.cfg.Attributes,
+		DiskBytes:   n.diskBytes,
+		Cpus:        uint32(runtime.NumCPU()),
 	}
 }
 
@@ -82,8 +92,9 @@ type opsStore struct {
 	peers  func() []transport.PeerStatus
 }
 
-// Transfer implements operations.Store. It does nothing while the replica's node is unreachable, because clients would wait until the transfer times out.
-// The same holds for a copy of a shard that lags, unless its storage waits for it before the leader stops.
+// Transfer implements operations.Store. It does nothing while the replica's node is unreachable, because clients would
+// wait until the transfer times out. The same holds for a copy of a shard that lags, unless its storage waits for it
+// before the leader stops.
 func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool) {
 	st, _ := s.State(id)
 	node := base.NodeID(desc.Replica(st.Descriptor, to).GetNodeId())
@@ -131,7 +142,8 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 		obstacles := s.m.shards.Obstacles(r.Descriptor_)
 		for _, p := range r.Progress {
 			p.Unfit = obstacles[base.ReplicaID(p.ReplicaId)] != ""
-			p.Copying = p.ReplicaId != r.ReplicaId && (err != nil || slices.Contains(lagging, base.ReplicaID(p.ReplicaId)))
+			p.Copying = p.ReplicaId != r.ReplicaId &&
+				(err != nil || slices.Contains(lagging, base.ReplicaID(p.ReplicaId)))
 		}
 	}
 	return out, err
@@ -149,11 +161,24 @@ func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 	}
 	bySize, byLoad, requested := m.ranges.Splits()
 	return &clusterpb.StoreMetrics{
-		Syncs: e.Syncs, BytesWritten: e.BytesWritten, DiskBytes: e.DiskBytes, MemtableBytes: e.MemtableBytes,
-		BlockCacheBytes: e.BlockCacheBytes, Compactions: e.Compactions, Passes: m.store.Passes(),
-		Leaders: uint64(leaders), LeadersResting: uint64(resting), FramesSent: frames, LeasesLost: m.store.SupportsLost(),
-		SnapshotsSent: sn.Sent, SnapshotsFailed: sn.SendFailed, SnapshotsInstalled: sn.Installed, SnapshotsResumed: sn.Resumed,
-		SplitsSize: bySize, SplitsLoad: byLoad, SplitsHand: requested,
+		Syncs:              e.Syncs,
+		BytesWritten:       e.BytesWritten,
+		DiskBytes:          e.DiskBytes,
+		MemtableBytes:      e.MemtableBytes,
+		BlockCacheBytes:    e.BlockCacheBytes,
+		Compactions:        e.Compactions,
+		Passes:             m.store.Passes(),
+		Leaders:            uint64(leaders),
+		LeadersResting:     uint64(resting),
+		FramesSent:         frames,
+		LeasesLost:         m.store.SupportsLost(),
+		SnapshotsSent:      sn.Sent,
+		SnapshotsFailed:    sn.SendFailed,
+		SnapshotsInstalled: sn.Installed,
+		SnapshotsResumed:   sn.Resumed,
+		SplitsSize:         bySize,
+		SplitsLoad:         byLoad,
+		SplitsHand:         requested,
 	}
 }
 
@@ -165,12 +190,17 @@ type nodeStatus struct {
 }
 
 // NodeStatus implements operations.Members.
-func (s nodeStatus) NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error) {
+func (s nodeStatus) NodeStatus(
+	ctx context.Context, node base.NodeID, ranges bool,
+) (*clusterpb.NodeStatusResponse, error) {
 	if node != s.self {
 		return s.Members.NodeStatus(ctx, node, ranges)
 	}
 	leaders, _ := s.m.store.Leaders()
-	out := &clusterpb.NodeStatusResponse{Store: &clusterpb.StoreMetrics{Leaders: uint64(leaders)}, Copying: s.m.shards.Copying()}
+	out := &clusterpb.NodeStatusResponse{
+		Store:   &clusterpb.StoreMetrics{Leaders: uint64(leaders)},
+		Copying: s.m.shards.Copying(),
+	}
 	var err error
 	if ranges {
 		out.Replicas, err = s.m.store.LocalReplicas(ctx, 0)
@@ -180,7 +210,12 @@ func (s nodeStatus) NodeStatus(ctx context.Context, node base.NodeID, ranges boo
 
 // reading returns the values for a metrics scrape. It calls no other node, and waits for no loop.
 func (n *Node) reading() *server.Reading {
-	r := &server.Reading{Version: n.cfg.Version, EtcdVersion: server.EtcdVersion, Calls: n.server.CallCounts(), Keyspaces: n.server.KeyspaceCounts()}
+	r := &server.Reading{
+		Version:     n.cfg.Version,
+		EtcdVersion: server.EtcdVersion,
+		Calls:       n.server.CallCounts(),
+		Keyspaces:   n.server.KeyspaceCounts(),
+	}
 	r.LogLinesDropped, r.ClockOffset = n.log.Dropped(), n.clock.Offset()
 	r.Healthy, r.Unhealthy = n.http.HealthChecks()
 	r.Received, r.Sent = n.server.Traffic()
@@ -195,15 +230,24 @@ func (n *Node) reading() *server.Reading {
 	}
 	st, known := m.store.State(base.RangeDefault)
 	out := &server.Member{
-		Node: n.disk.Node(), Store: m.storeMetrics(n.disk), Load: m.members.Load(), Nodes: m.members.Nodes(),
-		Leader: !known || st.LeaderNode != 0, Leads: known && st.Role == raftgroup.Leader, LeaderChanges: n.http.LeaderChanges(),
-		Syncs: m.store.Syncs().Totals(), Puts: m.store.Writes().Totals(), Commits: m.store.Commits().Totals(), Quota: n.cfg.QuotaBytes,
+		Node:          n.disk.Node(),
+		Store:         m.storeMetrics(n.disk),
+		Load:          m.members.Load(),
+		Nodes:         m.members.Nodes(),
+		Leader:        !known || st.LeaderNode != 0,
+		Leads:         known && st.Role == raftgroup.Leader,
+		LeaderChanges: n.http.LeaderChanges(),
+		Syncs:         m.store.Syncs().Totals(),
+		Puts:          m.store.Writes().Totals(),
+		Commits:       m.store.Commits().Totals(),
+		Quota:         n.cfg.QuotaBytes,
 	}
 	_, out.LiveBytes = m.store.DiskUsage()
 	out.VersionCacheBytes, out.EntryCacheBytes = m.store.CacheBytes()
 	out.EventBytes = m.events.Bytes()
 	proposals := m.store.Proposals()
-	out.Committed, out.Applied, out.Failed, out.Pending = proposals.Committed, proposals.Applied, proposals.Failed, proposals.Pending
+	out.Committed, out.Applied, out.Failed, out.Pending = proposals.Committed,
+		proposals.Applied, proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()
 	out.ClientLeases, out.LeasesExpired, out.LeasesKept = leases.Leases, leases.Expired, leases.Kept
 	out.Answered, out.Missed = m.members.Beats()
@@ -216,15 +260,26 @@ func (n *Node) reading() *server.Reading {
 		}
 	}
 	for _, p := range m.transport.Peers() {
-		out.Peers = append(out.Peers, server.Peer{Node: p.Node, Up: p.Up, Queued: p.Queued, Sent: p.Sent, SentBytes: p.SentBytes, Dropped: p.Dropped,
-			ReceivedBytes: p.ReceivedBytes, Trips: m.store.RoundTrips(p.Node)})
+		out.Peers = append(out.Peers, server.Peer{
+			Node:          p.Node,
+			Up:            p.Up,
+			Queued:        p.Queued,
+			Sent:          p.Sent,
+			SentBytes:     p.SentBytes,
+			Dropped:       p.Dropped,
+			ReceivedBytes: p.ReceivedBytes,
+			Trips:         m.store.RoundTrips(p.Node),
+		})
 	}
 	d := m.placement.Counts()
-	out.Decided, out.Done, out.GivenUp, out.Held, out.UnderWay, out.Withheld = d.Decided, d.Done, d.GivenUp, d.Held, d.UnderWay, d.Withheld
+	out.Decided, out.Done, out.GivenUp, out.Held, out.UnderWay, out.Withheld = d.Decided,
+		d.Done, d.GivenUp, d.Held, d.UnderWay, d.Withheld
 	op := m.ops.Counts()
-	out.OperationsRunning, out.OperationsPaused, out.OperationsDone, out.OperationsFailed = op.Running, op.Paused, op.Done, op.Failed
+	out.OperationsRunning, out.OperationsPaused, out.OperationsDone, out.OperationsFailed = op.Running,
+		op.Paused, op.Done, op.Failed
 	ws := m.watches.Counts()
-	out.WatchStreams, out.Watches, out.WatchesBehind, out.WatchEvents, out.WatchResponses = ws.Streams, ws.Watches, ws.Behind, ws.Events, ws.Responses
+	out.WatchStreams, out.Watches, out.WatchesBehind, out.WatchEvents, out.WatchResponses = ws.Streams,
+		ws.Watches, ws.Behind, ws.Events, ws.Responses
 	out.WatchPulls, out.WatchCloses, out.WatchFailed = ws.Pulls, ws.Closes, ws.Failed
 	for _, g := range m.shards.Counts() {
 		out.Groups = append(out.Groups, server.Group(g))
@@ -241,7 +296,8 @@ func (m *member) groupShards(ctx context.Context) map[string]uint32 {
 	}
 	ctx, cancel := context.WithTimeout(ctx, operations.StatusTimeout) // in case the replica is removed just now
 	defer cancel()
-	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.router)) // on failure, this scrape lacks the series
+	// On failure, this scrape lacks the series.
+	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.router))
 	out := make(map[string]uint32)
 	for _, r := range records {
 		if r.ShardGroup != nil && r.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
@@ -256,12 +312,21 @@ func (n *Node) newDelivery(m *member) *configsync.Delivery {
 	receivers := slices.Clone(n.cfg.Receivers)
 	for _, g := range m.shards.Configurable() {
 		receivers = append(receivers, configsync.Receiver{
-			Document: cmp.Or(g.Document, g.Name), Group: g.Name, Configurable: g.Storage.(shard.Configurable), HandOver: m.shards.HandOverForRestart,
+			Document:     cmp.Or(g.Document, g.Name),
+			Group:        g.Name,
+			Configurable: g.Storage.(shard.Configurable),
+			HandOver:     m.shards.HandOverForRestart,
 		})
 	}
 	return configsync.New(configsync.Config{
-		Incarnation: n.disk.Incarnation(), StoreDir: n.cfg.StoreDir, Receivers: receivers, Process: n.cfg.Process, Host: deliveryHost{m.shards, n, m.store},
-		Sys: m.router, Events: m.events, Logger: n.cfg.Logger,
+		Incarnation: n.disk.Incarnation(),
+		StoreDir:    n.cfg.StoreDir,
+		Receivers:   receivers,
+		Process:     n.cfg.Process,
+		Host:        deliveryHost{m.shards, n, m.store},
+		Sys:         m.router,
+		Events:      m.events,
+		Logger:      n.cfg.Logger,
 	})
 }
 
@@ -272,7 +337,8 @@ type deliveryHost struct {
 	store *store.Store
 }
 
-// OwnRecord implements configsync.Host. The configuration is newer than the stored record, but the cluster has the last word on a default name.
+// OwnRecord implements configsync.Host. The configuration is newer than the stored record, but the cluster has the last
+// word on a default name.
 func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 	r := h.n.record()
 	if !r.NameChosen {

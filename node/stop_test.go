@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// TestStopDuringStart stops a node before it has joined its cluster, and while its parts are being started. The race detector finds parts that are started
-// and stopped at the same time.
+// TestStopDuringStart stops a node before it has joined its cluster, and while its parts are being started. The race
+// detector finds parts that are started and stopped at the same time.
 func TestStopDuringStart(t *testing.T) {
 	for name, reached := range map[string]func(*Node) bool{
 		"joining":        func(*Node) bool { return true },

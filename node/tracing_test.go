@@ -49,7 +49,8 @@ func (c *traceCollector) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// find returns an error unless some span of a trace has this path: the names of its ancestors, and its own. An empty traceID matches all.
+// find returns an error unless some span of a trace has this path: the names of its ancestors, and its own. An empty
+// traceID matches all.
 func (c *traceCollector) find(traceID, path string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -108,7 +109,8 @@ func TestTraces(t *testing.T) {
 	admin := clusterpb.NewClusterClient(c.dial(0, insecure.NewCredentials()))
 	drain := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DRAIN, Nodes: []uint64{1}}
 	c.eventually("the spans of an operation", func() error {
-		_, _ = admin.StartOperation(t.Context(), &clusterpb.StartOperationRequest{Operation: drain}) // refused until the ranges have their replicas
+		// refused until the ranges have their replicas
+		_, _ = admin.StartOperation(t.Context(), &clusterpb.StartOperationRequest{Operation: drain})
 		return spans.find("", "operation drain > running")
 	})
 	spans.mu.Lock()

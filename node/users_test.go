@@ -50,7 +50,8 @@ func inKeyspace(ctx context.Context, name string) context.Context {
 
 func passwordOf(user string) string { return "secret of " + user }
 
-// settled returns the first result of f that is not a temporary failure, as a slow machine can cause at any time. etcd's errors have the form of its client.
+// settled returns the first result of f that is not a temporary failure, as a slow machine can cause at any time.
+// etcd's errors have the form of its client.
 func (c *testCluster) settled(f func() error) (err error) {
 	c.t.Helper()
 	c.eventually("an answer", func() error {
@@ -68,7 +69,9 @@ func (c *testCluster) settled(f func() error) (err error) {
 }
 
 // errorOf makes a call until it has settled, and returns its error in the form of etcd's client.
-func errorOf[Req, Resp any](ctx context.Context, c *testCluster, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req) error {
+func errorOf[Req, Resp any](
+	ctx context.Context, c *testCluster, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
+) error {
 	c.t.Helper()
 	return rpctypes.Error(c.settled(func() error { _, err := call(ctx, req); return err }))
 }
@@ -76,14 +79,22 @@ func errorOf[Req, Resp any](ctx context.Context, c *testCluster, call func(conte
 // ensure fails the test unless a change has succeeded, now or in an attempt whose outcome was unknown.
 func (c *testCluster) ensure(err error) {
 	c.t.Helper()
-	if err != nil && !slices.Contains([]error{rpctypes.ErrUserAlreadyExist, rpctypes.ErrRoleAlreadyExist, rpctypes.ErrPermissionNotGranted, rpctypes.ErrLeaseExist}, err) {
+	if err != nil &&
+		!slices.Contains([]error{
+			rpctypes.ErrUserAlreadyExist, rpctypes.ErrRoleAlreadyExist,
+			rpctypes.ErrPermissionNotGranted, rpctypes.ErrLeaseExist,
+		}, err) {
 		c.t.Fatal(err)
 	}
 }
 
 func (c *testCluster) grant(admin *grpc.ClientConn, user, role, keyspace string) {
 	c.t.Helper()
-	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{User: user, Role: role, Keyspace: keyspace})
+	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{
+		User:     user,
+		Role:     role,
+		Keyspace: keyspace,
+	})
 }
 
 func (c *testCluster) addPassword(ctx context.Context, root *grpc.ClientConn, user, role string) {
@@ -98,14 +109,21 @@ func (c *testCluster) permit(root *grpc.ClientConn, role string, kind authpb.Per
 	c.t.Helper()
 	a, ctx := pb.NewAuthClient(root), c.t.Context()
 	c.ensure(errorOf(ctx, c, a.RoleAdd, &pb.AuthRoleAddRequest{Name: role}))
-	perm := &authpb.Permission{PermType: kind, Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix))}
+	perm := &authpb.Permission{
+		PermType: kind,
+		Key:      []byte(prefix),
+		RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)),
+	}
 	c.ensure(errorOf(ctx, c, a.RoleGrantPermission, &pb.AuthRoleGrantPermissionRequest{Name: role, Perm: perm}))
 }
 
 func (c *testCluster) login(ctx context.Context, conn *grpc.ClientConn, user string) (token string) {
 	c.t.Helper()
 	check(c.t, c.settled(func() error {
-		resp, err := pb.NewAuthClient(conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: user, Password: passwordOf(user)})
+		resp, err := pb.NewAuthClient(conn).Authenticate(ctx, &pb.AuthenticateRequest{
+			Name:     user,
+			Password: passwordOf(user),
+		})
 		token = resp.GetToken()
 		return err
 	}))
@@ -153,12 +171,17 @@ func (c *testCluster) wantWatch(w clientv3.WatchChan, refusal string) {
 	}
 }
 
-// TestMeaningOfPermissions runs etcd's client with a password and with a certificate. The user may read r/, write w/, and do both with rw/ and rw0.
+// TestMeaningOfPermissions runs etcd's client with a password and with a certificate. The user may read r/, write w/,
+// and do both with rw/ and rw0.
 func TestMeaningOfPermissions(t *testing.T) {
 	t.Parallel()
 	c := newSecureNode(t, Config{})
 	admin, ctx := c.admin(0), t.Context()
-	for prefix, kind := range map[string]authpb.Permission_Type{"r/": authpb.Permission_READ, "w/": authpb.Permission_WRITE, "rw/": authpb.Permission_READWRITE} {
+	for prefix, kind := range map[string]authpb.Permission_Type{
+		"r/":  authpb.Permission_READ,
+		"w/":  authpb.Permission_WRITE,
+		"rw/": authpb.Permission_READWRITE,
+	} {
 		c.permit(admin, "app", kind, prefix)
 	}
 	c.permit(admin, "more", authpb.Permission_READWRITE, "rw0")
@@ -168,7 +191,10 @@ func TestMeaningOfPermissions(t *testing.T) {
 		c.ensure(errorOf(ctx, c, pb.NewLeaseClient(admin).LeaseGrant, &pb.LeaseGrantRequest{ID: id, TTL: 3600}))
 		retry(c, pb.NewKVClient(admin).Put, &pb.PutRequest{Key: []byte(key), Lease: id})
 	}
-	for _, cfg := range []clientv3.Config{{TLS: c.tls(admin, "", 0), Username: "app", Password: passwordOf("app")}, {TLS: c.tls(admin, "app", 0)}} {
+	for _, cfg := range []clientv3.Config{
+		{TLS: c.tls(admin, "", 0), Username: "app", Password: passwordOf("app")},
+		{TLS: c.tls(admin, "app", 0)},
+	} {
 		cl := c.etcd(cfg)
 		c.checkKeys(cl)
 		c.checkLeases(cl)
@@ -179,7 +205,8 @@ func TestMeaningOfPermissions(t *testing.T) {
 		c.wantWatch(cl.Watch(ctx, "w/k"), "permission denied")
 		c.wantWatch(cl.Watch(ctx, "r/", clientv3.WithPrefix(), clientv3.WithRev(1)), "") // on the same stream
 		wantError(t, c.settled(func() error {
-			stream, err := pb.NewKVClient(cl.ActiveConnection()).RangeStream(ctx, &pb.RangeRequest{Key: []byte("hidden")})
+			stream, err := pb.NewKVClient(cl.ActiveConnection()).RangeStream(ctx,
+				&pb.RangeRequest{Key: []byte("hidden")})
 			if err == nil {
 				_, err = stream.Recv()
 			}
@@ -192,11 +219,16 @@ func TestMeaningOfPermissions(t *testing.T) {
 	}
 
 	// An alarm does not switch the checks off.
-	raise, app := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE}, c.dialAs(0, admin, "app")
+	raise, app := &pb.AlarmRequest{
+		Action:   pb.AlarmRequest_ACTIVATE,
+		MemberID: 1,
+		Alarm:    pb.AlarmType_NOSPACE,
+	}, c.dialAs(0, admin, "app")
 	wantError(t, errorOf(ctx, c, pb.NewMaintenanceClient(app).Alarm, raise), "permission denied")
 	retry(c, pb.NewMaintenanceClient(admin).Alarm, raise)
 	check(t, errorOf(ctx, c, pb.NewMaintenanceClient(app).Alarm, &pb.AlarmRequest{}))
-	wantError(t, errorOf(ctx, c, pb.NewKVClient(app).DeleteRange, &pb.DeleteRangeRequest{Key: []byte("hidden")}), "permission denied")
+	wantError(t, errorOf(ctx, c, pb.NewKVClient(app).DeleteRange, &pb.DeleteRangeRequest{Key: []byte("hidden")}),
+		"permission denied")
 }
 
 const ownLease, readableLease, hiddenLease = 1, 2, 3
@@ -208,13 +240,18 @@ func (c *testCluster) checkKeys(cl *clientv3.Client) {
 	exists := func(key string) clientv3.Cmp { return clientv3.Compare(clientv3.Version(key), ">", 0) }
 	for want, ops := range map[error][]clientv3.Op{
 		nil: {
-			get("r/k"), get("r/", prefix), get("rw/", clientv3.WithRange("rw1")), put("w/k", ""), put("rw/k", "", prev), del("w/", prefix), del("rw/k", prev),
-			put("w/k", "", clientv3.WithLease(ownLease)), del("w/k"), compare(exists("r/k")), compare(exists("r/").WithPrefix()),
+			get("r/k"), get("r/", prefix), get("rw/", clientv3.WithRange("rw1")), put("w/k", ""),
+			put("rw/k", "", prev), del("w/", prefix), del("rw/k", prev),
+			put("w/k", "", clientv3.WithLease(ownLease)), del("w/k"),
+			compare(exists("r/k")), compare(exists("r/").WithPrefix()),
 		},
 		rpctypes.ErrPermissionDenied: {
-			get("hidden"), get("w/k"), get("r"), get("r0"), get("r/", clientv3.WithRange("r0\x00")), get("rw/", clientv3.WithFromKey()), get("", prefix),
-			get("hidden", clientv3.WithCountOnly()), get("hidden", clientv3.WithSerializable()), put("r/k", ""), put("w/k", "", prev),
-			del("r/k"), del("w/k", prev), del("w/", clientv3.WithFromKey()), put("rw/k", "", clientv3.WithLease(readableLease)),
+			get("hidden"), get("w/k"), get("r"), get("r0"), get("r/", clientv3.WithRange("r0\x00")),
+			get("rw/", clientv3.WithFromKey()), get("", prefix),
+			get("hidden", clientv3.WithCountOnly()), get("hidden", clientv3.WithSerializable()),
+			put("r/k", ""), put("w/k", "", prev),
+			del("r/k"), del("w/k", prev), del("w/", clientv3.WithFromKey()),
+			put("rw/k", "", clientv3.WithLease(readableLease)),
 			compare(exists("w/k")), compare(exists("rw/").WithRange("\x00")),
 		},
 	} {
@@ -247,7 +284,8 @@ func (c *testCluster) checkLeases(cl *clientv3.Client) {
 	wantError(t, errorOf(ctx, c, leases.LeaseRevoke, &pb.LeaseRevokeRequest{ID: readableLease}), "permission denied")
 	check(t, errorOf(ctx, c, leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: readableLease, Keys: true}))
 	check(t, errorOf(ctx, c, leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: hiddenLease}))
-	wantError(t, errorOf(ctx, c, leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: hiddenLease, Keys: true}), "permission denied")
+	wantError(t, errorOf(ctx, c, leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: hiddenLease, Keys: true}),
+		"permission denied")
 	var listed []int64
 	for _, l := range retry(c, leases.LeaseLeases, &pb.LeaseLeasesRequest{}).Leases {
 		listed = append(listed, l.ID)
@@ -260,7 +298,10 @@ func (c *testCluster) checkLeases(cl *clientv3.Client) {
 func (c *testCluster) checkRecipes(conn *grpc.ClientConn) {
 	t, ctx, locks, elections := c.t, c.t.Context(), lockpb.NewLockClient(conn), electionpb.NewElectionClient(conn)
 	check(t, errorOf(ctx, c, locks.Lock, &lockpb.LockRequest{Name: []byte("rw/lock"), Lease: ownLease}))
-	check(t, errorOf(ctx, c, elections.Campaign, &electionpb.CampaignRequest{Name: []byte("rw/election"), Lease: ownLease}))
+	check(t, errorOf(ctx, c, elections.Campaign, &electionpb.CampaignRequest{
+		Name:  []byte("rw/election"),
+		Lease: ownLease,
+	}))
 	check(t, errorOf(ctx, c, elections.Leader, &electionpb.LeaderRequest{Name: []byte("r")}))
 	forged := &electionpb.LeaderKey{Name: []byte("rw/election"), Key: []byte("hidden"), Lease: ownLease}
 	for i, err := range []error{
@@ -298,16 +339,22 @@ func TestAuthEnableOnPlainConnections(t *testing.T) {
 	}
 	open, kept, lost := watch(nameless, "a"), watch(app, "a"), watch(app, "b")
 
-	if err := errorOf(ctx, c, a.AuthEnable, &pb.AuthEnableRequest{}); err != rpctypes.ErrUserEmpty { // after an attempt that timed out
+	// After an attempt that timed out.
+	if err := errorOf(ctx, c, a.AuthEnable, &pb.AuthEnableRequest{}); err != rpctypes.ErrUserEmpty {
 		check(t, err)
 	}
 	c.wantWatch(open, "user name is empty")
 	wantError(t, c.do(nameless, clientv3.OpGet("a")), "user name is empty")
-	wantError(t, errorOf(ctx, c, a.Authenticate, &pb.AuthenticateRequest{Name: "root", Password: "guess"}), "authentication failed")
+	wantError(t, errorOf(ctx, c, a.Authenticate, &pb.AuthenticateRequest{Name: "root", Password: "guess"}),
+		"authentication failed")
 	root := c.etcd(clientv3.Config{Username: "root", Password: passwordOf("root")})
 	asRoot := pb.NewAuthClient(root.ActiveConnection())
 	wantError(t, errorOf(ctx, c, asRoot.UserDelete, &pb.AuthUserDeleteRequest{Name: "root"}), "invalid auth management")
-	c.ensure(errorOf(ctx, c, asRoot.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{Role: "app", Key: []byte("b"), RangeEnd: []byte("c")}))
+	c.ensure(errorOf(ctx, c, asRoot.RoleRevokePermission, &pb.AuthRoleRevokePermissionRequest{
+		Role:     "app",
+		Key:      []byte("b"),
+		RangeEnd: []byte("c"),
+	}))
 	check(t, c.do(root, clientv3.OpPut("b", "hidden")))
 	check(t, c.do(app, clientv3.OpPut("a", "visible")))
 	c.wantWatch(lost, "permission denied")
@@ -345,7 +392,8 @@ func TestResponseToStolenCredentials(t *testing.T) {
 	wantError(t, errorOf(before, c, kv.Range, get), "invalid auth token")
 	check(t, errorOf(loggedIn(), c, kv.Range, get))
 
-	wantError(t, errorOf(ctx, c, a.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "root", Role: "root"}), "invalid auth management")
+	wantError(t, errorOf(ctx, c, a.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "root", Role: "root"}),
+		"invalid auth management")
 	check(t, errorOf(ctx, c, accesspb.NewUsersClient(admin).RemoveUser, &accesspb.RemoveUserRequest{User: "root"}))
 	wantError(t, errorOf(ctx, c, a.UserGet, &pb.AuthUserGetRequest{Name: "root"}), "user name not found")
 }
@@ -359,7 +407,8 @@ func TestRolesInACluster(t *testing.T) {
 	c.addPassword(ctx, admin, "app", "root")
 	c.grant(admin, "ops", "operator", "")
 	anonymous := credentials.NewTLS(c.tls(admin, "", 0))
-	withToken := metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, c.login(ctx, c.dial(0, anonymous), "app"))
+	withToken := metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC,
+		c.login(ctx, c.dial(0, anonymous), "app"))
 	ops, stranger := c.dialAs(2, admin, "ops"), c.dialAs(2, admin, "stranger")
 	var conns []*grpc.ClientConn
 	for i := range c.nodes {
@@ -367,8 +416,15 @@ func TestRolesInACluster(t *testing.T) {
 		c.eventually("a put with the token", func() error { _, err := put(withToken, conns[i]); return err })
 	}
 	cluster := clusterpb.NewClusterClient(ops)
-	retry(c, cluster.ChangeNode, &clusterpb.ChangeNodeRequest{NodeId: 1, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true})
-	wantError(t, errorOf(ctx, c, cluster.ChangeNode, &clusterpb.ChangeNodeRequest{NodeId: 1, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE}), "role admin")
+	retry(c, cluster.ChangeNode, &clusterpb.ChangeNodeRequest{
+		NodeId: 1,
+		Change: clusterpb.NodeChange_NODE_CHANGE_CORDON,
+		DryRun: true,
+	})
+	wantError(t, errorOf(ctx, c, cluster.ChangeNode, &clusterpb.ChangeNodeRequest{
+		NodeId: 1,
+		Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
+	}), "role admin")
 
 	for i := range c.nodes {
 		c.stop(i)
@@ -384,7 +440,8 @@ func TestRolesInACluster(t *testing.T) {
 		return err
 	})
 	retry(c, cluster.NodeStatus, &clusterpb.NodeStatusRequest{})
-	wantError(t, errorOf(ctx, c, clusterpb.NewClusterClient(stranger).NodeStatus, &clusterpb.NodeStatusRequest{}), "role viewer")
+	wantError(t, errorOf(ctx, c, clusterpb.NewClusterClient(stranger).NodeStatus, &clusterpb.NodeStatusRequest{}),
+		"role viewer")
 }
 
 func TestSecretsOfSysAreHidden(t *testing.T) {
@@ -393,9 +450,13 @@ func TestSecretsOfSysAreHidden(t *testing.T) {
 	admin, sys := c.admin(0), inKeyspace(t.Context(), "sys")
 	c.grant(admin, "viewer", "viewer", "")
 	c.addPassword(t.Context(), admin, "app", "root")
-	wantError(t, errorOf(sys, c, pb.NewKVClient(c.dialAs(0, admin, "app")).Range, &pb.RangeRequest{Key: []byte("node/")}), "permission denied")
-	wantError(t, errorOf(sys, c, clusterpb.NewClusterClient(c.dialAs(0, admin, "viewer")).SafeToStop, &clusterpb.SafeToStopRequest{HoldMicros: 1}), "role operator")
-	cl, secret := c.etcd(clientv3.Config{TLS: c.tls(admin, "viewer", 0)}), string(sysrecords.RealmKey(base.KeyspaceDefault))
+	wantError(t, errorOf(sys, c, pb.NewKVClient(c.dialAs(0, admin, "app")).Range,
+		&pb.RangeRequest{Key: []byte("node/")}), "permission denied")
+	wantError(t, errorOf(sys, c, clusterpb.NewClusterClient(c.dialAs(0, admin, "viewer")).SafeToStop,
+		&clusterpb.SafeToStopRequest{HoldMicros: 1}), "role operator")
+	cl, secret := c.etcd(clientv3.Config{
+		TLS: c.tls(admin, "viewer", 0),
+	}), string(sysrecords.RealmKey(base.KeyspaceDefault))
 	kv := pb.NewKVClient(cl.ActiveConnection())
 	wantError(t, errorOf(sys, c, kv.Range, &pb.RangeRequest{Key: []byte(secret)}), "permission denied")
 	wantError(t, errorOf(sys, c, kv.Txn, &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(secret)}}}), "internal")
@@ -420,7 +481,10 @@ func TestSecretsOfSysAreHidden(t *testing.T) {
 		}))
 	}
 	w := cl.Watch(sys, "\x00", clientv3.WithFromKey(), clientv3.WithRev(1))
-	retry(c, clusterpb.NewClusterClient(admin).CreateKeyspace, &clusterpb.CreateKeyspaceRequest{Name: "last", Single: true})
+	retry(c, clusterpb.NewClusterClient(admin).CreateKeyspace, &clusterpb.CreateKeyspaceRequest{
+		Name:   "last",
+		Single: true,
+	})
 	for !slices.Contains(keys, "keyspace/last") {
 		resp := c.next(w)
 		check(t, resp.Err())
@@ -448,7 +512,9 @@ func (l *lockedLog) Write(p []byte) (int, error) {
 func TestLimitsAndAudit(t *testing.T) {
 	t.Parallel()
 	var log lockedLog
-	c := newSecureNode(t, Config{Logger: slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))})
+	c := newSecureNode(t, Config{
+		Logger: slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})),
+	})
 	admin, ctx := c.admin(0), t.Context()
 	c.grant(admin, "alice", "admin", "")
 	alice := c.dialAs(0, admin, "alice")
@@ -467,17 +533,24 @@ func TestLimitsAndAudit(t *testing.T) {
 	c.wantWatch(app.Watch(ctx, "b", clientv3.WithCreatedNotify()), "too many requests")
 	c.wantWatch(app.Watch(ctx, long, clientv3.WithCreatedNotify()), "too many requests")
 	cancel()
-	c.eventually("room for another watch", func() error { resp := c.next(app.Watch(ctx, long, clientv3.WithCreatedNotify())); return resp.Err() })
+	c.eventually("room for another watch", func() error {
+		resp := c.next(app.Watch(ctx, long, clientv3.WithCreatedNotify()))
+		return resp.Err()
+	})
 
 	limit(&accesspb.Limits{BytesPerSecond: proto.Uint64(1)})
-	_ = c.do(app, clientv3.OpPut("k", strings.Repeat("secret value", 1000))) // takes the bytes of three hours, whether or not it is repeated
+	// takes the bytes of three hours, whether or not it is repeated
+	_ = c.do(app, clientv3.OpPut("k", strings.Repeat("secret value", 1000)))
 	wantError(t, c.do(app, clientv3.OpGet("k")), "too many requests")
 	c.awaitPut(alice)
 	limit(&accesspb.Limits{BytesPerSecond: proto.Uint64(0)})
 	check(t, c.do(app, clientv3.OpGet("k")))
 
 	anonymous := pb.NewAuthClient(c.dial(0, credentials.NewTLS(c.tls(admin, "", 0))))
-	wantError(t, errorOf(ctx, c, anonymous.Authenticate, &pb.AuthenticateRequest{Name: "app", Password: "secret guess"}), "authentication failed")
+	wantError(t, errorOf(ctx, c, anonymous.Authenticate, &pb.AuthenticateRequest{
+		Name:     "app",
+		Password: "secret guess",
+	}), "authentication failed")
 	var trail strings.Builder
 	audit := &eventpb.Filter{Kinds: []eventpb.Kind{eventpb.Kind_KIND_CALLED, eventpb.Kind_KIND_DENIED}}
 	events, _ := c.nodes[0].member.Load().events.Read(audit, 0)
@@ -498,7 +571,8 @@ func TestLimitsAndAudit(t *testing.T) {
 	}
 	log.Lock()
 	defer log.Unlock()
-	if all := log.text.String() + trail.String(); strings.Contains(all, "secret ") || !strings.Contains(all, `msg=audit caller="user alice"`) {
+	if all := log.text.String() + trail.String(); strings.Contains(all, "secret ") ||
+		!strings.Contains(all, `msg=audit caller="user alice"`) {
 		t.Errorf("want the audit trail without secrets in the log and the events, got:\n%s", all)
 	}
 }

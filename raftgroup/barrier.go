@@ -93,7 +93,12 @@ func (l *Loop) addHolder(g *group, x *Barrier) {
 	if g.barriers == nil {
 		g.barriers = &writeBarriers{}
 	}
-	g.barriers.holders = append(g.barriers.holders, barrierHolder{id: x.ID, waiter: x.Waiter, term: g.term, until: l.now.Add(BarrierDuration)})
+	g.barriers.holders = append(g.barriers.holders, barrierHolder{
+		id:     x.ID,
+		waiter: x.Waiter,
+		term:   g.term,
+		until:  l.now.Add(BarrierDuration),
+	})
 	l.updateBarrierExpiry(g)
 	l.markReady(g)
 }
@@ -120,7 +125,10 @@ func (l *Loop) grantBarriers(g *group) {
 func (l *Loop) deferProposal(g *group, p *Proposal) {
 	s := g.barriers
 	if len(s.deferred) >= blockedProposals || s.deferredBytes+len(p.Data) > blockedBytes {
-		l.fail(p.ID, &base.Throttled{What: "proposals to " + g.id.String() + ", which a multi-range read blocks", RetryAfter: base.ThrottleRetry})
+		l.fail(p.ID, &base.Throttled{
+			What:       "proposals to " + g.id.String() + ", which a multi-range read blocks",
+			RetryAfter: base.ThrottleRetry,
+		})
 		return
 	}
 	if len(s.deferred) == 0 {
@@ -178,7 +186,10 @@ func (l *Loop) expireBarriers(g *group) {
 }
 
 func errBarrierReleased(g *group) error {
-	return &base.Throttled{What: "the write barrier of " + g.id.String() + ", which was released", RetryAfter: base.ThrottleRetry}
+	return &base.Throttled{
+		What:       "the write barrier of " + g.id.String() + ", which was released",
+		RetryAfter: base.ThrottleRetry,
+	}
 }
 
 // removeHolders removes the matching barriers. After the last one, it proposes the deferred proposals and then puts the

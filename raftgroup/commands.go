@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// The data of an entry contains one command, or several. Raft, the log and the network then handle them at the cost of one.
+// The data of an entry contains one command, or several. Raft, the log and the network then handle them at the cost of
+// one.
 //
 //	one       node (8 bytes), sequence number (8 bytes), command
 //	several   batchMark, and for each: node (varint), sequence number (varint), length (varint), command
@@ -45,7 +46,8 @@ func decodeProposal(data []byte) (id ProposalID, command []byte, ok bool) {
 	return id, data[proposalHeader:], true
 }
 
-// encodeCommands encodes the first proposals, as many as fit into limit bytes and at least one. It returns their number.
+// encodeCommands encodes the first proposals, as many as fit into limit bytes and at least one. It returns their
+// number.
 func encodeCommands(ps []Proposal, limit int) (data []byte, n int) {
 	const overhead = 3 * binary.MaxVarintLen64
 	size := len(batchMark)
@@ -63,8 +65,8 @@ func encodeCommands(ps []Proposal, limit int) (data []byte, n int) {
 	return data, n
 }
 
-// DecodeCommands appends the commands in the data of an entry, or in the context of a conf change, to dst. They alias data. If data is empty or
-// invalid, it appends nothing.
+// DecodeCommands appends the commands in the data of an entry, or in the context of a conf change, to dst. They alias
+// data. If data is empty or invalid, it appends nothing.
 func DecodeCommands(dst []Command, data []byte) []Command {
 	rest, several := bytes.CutPrefix(data, batchMark)
 	if !several {

@@ -17,8 +17,8 @@ type Config struct {
 	Seed        uint64 // seed of the election timers
 
 	// Supports, if not nil, is the store-level support for this node, and leaders hold leases. SupportDuration is the
-	// length of a support promise; it paces elections. For SilenceLimit after NewLoop, replicas neither vote nor campaign,
-	// because an earlier process of the node may have promised support.
+	// length of a support promise; it paces elections. For SilenceLimit after NewLoop, replicas neither vote nor
+	// campaign, because an earlier process of the node may have promised support.
 	Supports                      Supports
 	SupportDuration, SilenceLimit time.Duration
 	// HibernateAfter is the idle time after which a replica hibernates; 0 disables hibernation.
@@ -65,10 +65,12 @@ func (c *Config) Validate() error {
 		errs = append(errs, fmt.Errorf("invalid tick interval %s", c.TickInterval))
 	}
 	if c.ElectionTicks < 2 {
-		errs = append(errs, fmt.Errorf("election timeout of %d ticks is too short: must be at least 2", c.ElectionTicks))
+		errs = append(errs,
+			fmt.Errorf("election timeout of %d ticks is too short: must be at least 2", c.ElectionTicks))
 	}
 	if c.MaxInflightMessages < 1 || c.MaxMessageBytes == 0 || c.MaxInflightBytes < c.MaxMessageBytes {
-		errs = append(errs, errors.New("limits of messages in flight are too small for one message of the maximum size"))
+		errs = append(errs,
+			errors.New("limits of messages in flight are too small for one message of the maximum size"))
 	}
 	return errors.Join(errs...)
 }

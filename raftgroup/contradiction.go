@@ -18,9 +18,10 @@ type Contradiction struct {
 }
 
 func (e *Contradiction) Error() string {
-	return fmt.Sprintf("%s: the committed log here contradicts that of the leader, %s: %s. One of the two nodes runs on an older copy of "+
-		"its store, or its disk has lost writes. This node has stopped to keep what it holds: do not delete its store before you know "+
-		"which one is older (docs/how-to/troubleshoot/store-restored.md)", e.Range, e.Leader, e.What)
+	return fmt.Sprintf(
+		"%s: the committed log here contradicts that of the leader, %s: %s. One of the two nodes runs on an older copy of "+
+			"its store, or its disk has lost writes. This node has stopped to keep what it holds: do not delete its store before you know "+
+			"which one is older (docs/how-to/troubleshoot/store-restored.md)", e.Range, e.Leader, e.What)
 }
 
 // raftPanic is the value of a panic by Raft's logger, which means that Raft found its state corrupt.
@@ -66,7 +67,8 @@ func (g *group) contradicted(m *raftpb.Message) string {
 		return ""
 	}
 	if own, err := g.log.Term(index); err == nil && own != term {
-		return fmt.Sprintf("entry %d is of term %d here and of term %d there, and entries up to %d are committed here", index, own, term, committed)
+		return fmt.Sprintf("entry %d is of term %d here and of term %d there, and entries up to %d are committed here",
+			index, own, term, committed)
 	}
 	return ""
 }

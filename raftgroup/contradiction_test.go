@@ -71,7 +71,8 @@ func TestFollowerThatLostEntriesStops(t *testing.T) {
 	}
 }
 
-// TestReplicaStopsWhenTheLeaderDeniesCommittedEntries: nodes 2 and 3 elect a leader without committed entries. Then node 1, which has them, returns.
+// TestReplicaStopsWhenTheLeaderDeniesCommittedEntries: nodes 2 and 3 elect a leader without committed entries. Then
+// node 1, which has them, returns.
 func TestReplicaStopsWhenTheLeaderDeniesCommittedEntries(t *testing.T) {
 	w := restored(t)
 	acknowledged := len(w.nodes[1].disk.synced[1].commands)

@@ -41,14 +41,15 @@ type Events struct {
 	Unreachable []base.NodeID
 }
 
-// Message is a message between two replicas of a range. It carries a Raft message unless Fortify or StaleReplica is set.
+// Message is a message between two replicas of a range. It carries a Raft message unless Fortify or StaleReplica is
+// set.
 type Message struct {
 	Range                  base.RangeID
 	FromNode, ToNode       base.NodeID
 	FromReplica, ToReplica base.ReplicaID
 	Raft                   *raftpb.Message
-	// StaleReplica, if not 0, replaces Raft. The receiving replica was removed from its range, as were all IDs below this
-	// number. The receiver destroys itself and keeps the number as its tombstone.
+	// StaleReplica, if not 0, replaces Raft. The receiving replica was removed from its range, as were all IDs below
+	// this number. The receiver destroys itself and keeps the number as its tombstone.
 	StaleReplica base.ReplicaID
 	// Fortify, if not nil, replaces Raft. It is a message about the leader's lease.
 	Fortify *FortifyMessage
@@ -61,16 +62,16 @@ type Proposal struct {
 	Data  []byte // encoded command; the Loop prepends the ProposalID
 	// Change, if set, makes this a membership change: a Raft conf change with Data as its context.
 	Change *raftpb.ConfChangeV2
-	// Barrier, if set, is the write barrier that this proposal passes and releases. The proposal fails if the barrier no
-	// longer holds.
+	// Barrier, if set, is the write barrier that this proposal passes and releases. The proposal fails if the barrier
+	// no longer holds.
 	Barrier *BarrierID
 	// Term, if not 0, is the only term in which the proposal may be appended. It protects decisions that rest on a
 	// leader's private state from being carried out by another leader, or by the same leader in a later term.
 	Term uint64
 }
 
-// BarrierID identifies a write barrier in the whole cluster. If two readers block each other, the one that began earlier
-// has priority. Correctness does not depend on the time. Try distinguishes several barriers of one reader.
+// BarrierID identifies a write barrier in the whole cluster. If two readers block each other, the one that began
+// earlier has priority. Correctness does not depend on the time. Try distinguishes several barriers of one reader.
 type BarrierID struct {
 	Began int64 // microseconds since the epoch, on the reader's wall clock
 	Node  base.NodeID
@@ -114,9 +115,9 @@ type Admin struct {
 	Range base.RangeID
 	// Start loads a replica from the LogStore: when the node starts, and after bootstrap.
 	Start bool
-	// Initialized loads a replica that a split of another local range has just created. It replaces an uninitialized replica
-	// that a message of the leader created earlier. With Campaign, which is set if this node leads the other range, it
-	// campaigns at once.
+	// Initialized loads a replica that a split of another local range has just created. It replaces an uninitialized
+	// replica that a message of the leader created earlier. With Campaign, which is set if this node leads the other
+	// range, it campaigns at once.
 	Initialized bool
 	// Subsumed destroys a replica whose range was subsumed by a merge.
 	Subsumed *Subsumed
@@ -125,15 +126,16 @@ type Admin struct {
 	Received *ReceivedSnapshot
 	// Sent reports the result of a SendSnapshot effect.
 	Sent *SnapshotSent
-	// Transfer transfers leadership to the replica with this ID. If that is the leader itself, it steps down, so that a new term begins.
-	// The request is dropped while the lease is lent (lent.go).
+	// Transfer transfers leadership to the replica with this ID. If that is the leader itself, it steps down, so that a
+	// new term begins. The request is dropped while the lease is lent (lent.go).
 	Transfer base.ReplicaID
 	// Campaign starts an election without waiting for the timer. Bootstrap uses it for the only replica of a range.
 	Campaign bool
-	// KeepAwake delays hibernation as if the replica had been used, without waking a quiescent leader. It wakes a hibernated
-	// replica, so that state which only a leader has, such as its lease, can be queried.
+	// KeepAwake delays hibernation as if the replica had been used, without waking a quiescent leader. It wakes a
+	// hibernated replica, so that state which only a leader has, such as its lease, can be queried.
 	KeepAwake bool
-	// Truncate truncates the log up to this index, as far as it is applied and, on a leader, as far as all followers have it. It wakes nothing.
+	// Truncate truncates the log up to this index, as far as it is applied and, on a leader, as far as all followers
+	// have it. It wakes nothing.
 	Truncate uint64
 }
 
@@ -196,8 +198,8 @@ type LeaseChange struct {
 	Lease *LeaseView
 }
 
-// Commit publishes the commit index of a range with a published lease. A follower may apply up to this index and serve it
-// to its readers as soon as it receives this step's messages. So a read may use the lease only after the leader has
+// Commit publishes the commit index of a range with a published lease. A follower may apply up to this index and serve
+// it to its readers as soon as it receives this step's messages. So a read may use the lease only after the leader has
 // applied the index too.
 type Commit struct {
 	Range base.RangeID
@@ -217,7 +219,8 @@ type Append struct {
 	// Entries are appended. Existing entries from Entries[0].Index to OldLast are deleted.
 	Entries []*raftpb.Entry
 	OldLast uint64
-	// Truncate, if not nil, deletes the log up to and including Index, and stores the truncated state. The log began at OldFirst.
+	// Truncate, if not nil, deletes the log up to and including Index, and stores the truncated state. The log began at
+	// OldFirst.
 	Truncate *TruncatedState
 	OldFirst uint64
 	// Destroy, if not 0, deletes all data of the replica and stores this tombstone: this node never again accepts a
@@ -241,8 +244,8 @@ type ReadReady struct {
 	Err error
 }
 
-// BarrierReady answers a request for a write barrier. Unless Err is set, the barrier holds, and the range is in the state
-// that the replica now shows to readers.
+// BarrierReady answers a request for a write barrier. Unless Err is set, the barrier holds, and the range is in the
+// state that the replica now shows to readers.
 type BarrierReady struct {
 	Range  base.RangeID
 	ID     BarrierID
@@ -302,8 +305,8 @@ type Status struct {
 	First, Last uint64
 	Progress    []Progress // on the leader only; sorted by replica
 	Quiescent   bool       // a quiescent leader: not ticked, sends nothing
-	// LeaseLeft is the remaining time of the leader's lease, or 0 if it has none. LeasePermanent is set if the leader is
-	// the only voter. Supporters are the nodes whose replicas currently fortify the leader.
+	// LeaseLeft is the remaining time of the leader's lease, or 0 if it has none. LeasePermanent is set if the leader
+	// is the only voter. Supporters are the nodes whose replicas currently fortify the leader.
 	LeaseLeft      time.Duration
 	LeasePermanent bool
 	Supporters     []base.NodeID

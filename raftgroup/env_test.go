@@ -127,7 +127,12 @@ func (w *world) start(n *testNode) {
 	n.incarnation++
 	n.stopped, n.ev, n.applies, n.unsynced, n.snapshots = false, Events{}, nil, nil, nil
 	n.staged, n.lastChange = map[string]*diskReplica{}, map[base.RangeID]StateChange{}
-	cfg := Config{Node: n.id, Incarnation: n.incarnation, Store: n.disk, Seed: w.seed*31 + uint64(n.id)*7 + uint64(n.incarnation)}
+	cfg := Config{
+		Node:        n.id,
+		Incarnation: n.incarnation,
+		Store:       n.disk,
+		Seed:        w.seed*31 + uint64(n.id)*7 + uint64(n.incarnation),
+	}
 	if w.config != nil {
 		w.config(&cfg)
 	}
@@ -241,7 +246,8 @@ func (w *world) step(n *testNode) {
 		w.logf("n%d proposal %d failed: %v", n.id, f.ID.Seq, f.Err)
 	}
 	for _, s := range eff.SendSnapshot {
-		w.logf("n%d → n%d %s: snapshot of index %d", n.id, s.Message.ToNode, s.Message.Range, s.Message.Raft.GetSnapshot().GetMetadata().GetIndex())
+		w.logf("n%d → n%d %s: snapshot of index %d",
+			n.id, s.Message.ToNode, s.Message.Range, s.Message.Raft.GetSnapshot().GetMetadata().GetIndex())
 		n.snapshots = append(n.snapshots, s)
 	}
 	for _, token := range eff.DropStaged {
@@ -287,8 +293,15 @@ func (w *world) write(n *testNode, a *Append) {
 		w.apply(n) // pending entries come before the snapshot
 		st := n.staged[a.Token]
 		delete(n.staged, a.Token)
-		*r = diskReplica{id: a.ReplicaID, hard: a.HardState, applied: st.applied, term: st.term, desc: st.desc, commands: st.commands,
-			truncated: TruncatedState{a.Snapshot.GetIndex(), a.Snapshot.GetTerm()}}
+		*r = diskReplica{
+			id:        a.ReplicaID,
+			hard:      a.HardState,
+			applied:   st.applied,
+			term:      st.term,
+			desc:      st.desc,
+			commands:  st.commands,
+			truncated: TruncatedState{a.Snapshot.GetIndex(), a.Snapshot.GetTerm()},
+		}
 		n.disk.synced[id] = r.clone()
 		w.logf("n%d %s: installs a snapshot of index %d", n.id, id, a.Snapshot.GetIndex())
 		n.ev.Applied = append(n.ev.Applied, Applied{Range: id, Index: r.applied, Descriptor: r.desc})
@@ -343,7 +356,9 @@ func (w *world) apply(n *testNode) {
 		out.Index = r.applied
 		if len(out.Changes) > 0 {
 			out.Descriptor = r.desc
-			out.Removed = !slices.ContainsFunc(r.desc.Replicas, func(x *metapb.Replica) bool { return base.ReplicaID(x.ReplicaId) == r.id })
+			out.Removed = !slices.ContainsFunc(r.desc.Replicas, func(x *metapb.Replica) bool {
+				return base.ReplicaID(x.ReplicaId) == r.id
+			})
 		}
 		n.ev.Applied = append(n.ev.Applied, out)
 	}
@@ -384,13 +399,23 @@ func (w *world) sendSnapshots(n *testNode) {
 		if ok {
 			m := s.Message
 			m.Raft = proto.CloneOf(m.Raft)
-			m.Raft.Snapshot.Metadata = &raftpb.SnapshotMetadata{Index: new(r.applied), Term: new(r.term), ConfState: ConfState(r.desc)}
+			m.Raft.Snapshot.Metadata = &raftpb.SnapshotMetadata{
+				Index:     new(r.applied),
+				Term:      new(r.term),
+				ConfState: ConfState(r.desc),
+			}
 			w.seq++
 			token := fmt.Sprintf("s%d", w.seq)
 			to.staged[token] = r.clone()
-			to.ev.Admin = append(to.ev.Admin, Admin{Range: m.Range, Received: &ReceivedSnapshot{Message: m, Token: token}})
+			to.ev.Admin = append(to.ev.Admin, Admin{
+				Range:    m.Range,
+				Received: &ReceivedSnapshot{Message: m, Token: token},
+			})
 		}
-		n.ev.Admin = append(n.ev.Admin, Admin{Range: s.Message.Range, Sent: &SnapshotSent{To: s.Message.ToReplica, OK: ok}})
+		n.ev.Admin = append(n.ev.Admin, Admin{
+			Range: s.Message.Range,
+			Sent:  &SnapshotSent{To: s.Message.ToReplica, OK: ok},
+		})
 	}
 	n.snapshots = nil
 }
@@ -469,7 +494,8 @@ func copyMessage(m Message) Message {
 }
 
 func empty(ev *Events) bool {
-	return len(ev.Messages)+len(ev.Proposals)+len(ev.Barriers)+len(ev.Reads)+len(ev.Durable)+len(ev.Applied)+len(ev.Admin)+
+	return len(ev.Messages)+len(ev.Proposals)+len(ev.Barriers)+len(ev.Reads)+
+		len(ev.Durable)+len(ev.Applied)+len(ev.Admin)+
 		len(ev.Promised)+len(ev.Supported)+len(ev.SupportLost) == 0
 }
 
@@ -491,7 +517,14 @@ func describe(m *Message) string {
 		return fmt.Sprintf("removed: ids below %d are dead", m.StaleReplica)
 	}
 	if f := m.Fortify; f != nil {
-		return fmt.Sprintf("%s at term %d", [...]string{FortifyRequest: "fortify", FortifyGrant: "fortified", FortifyRelease: "released", FortifyQuery: "query", FortifyReleaseAck: "release acknowledged"}[f.Kind], f.Term)
+		return fmt.Sprintf("%s at term %d",
+			[...]string{
+				FortifyRequest:    "fortify",
+				FortifyGrant:      "fortified",
+				FortifyRelease:    "released",
+				FortifyQuery:      "query",
+				FortifyReleaseAck: "release acknowledged",
+			}[f.Kind], f.Term)
 	}
 	s := raft.DescribeMessage(m.Raft, func(b []byte) string {
 		var commands []string

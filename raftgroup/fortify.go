@@ -101,8 +101,8 @@ func (l *Loop) bind(g *group, node base.NodeID, leader base.ReplicaID) {
 	l.updateDeadline(g)
 }
 
-// onFortifyRelease handles a leader's message that it no longer leads. It is sent when the leader steps down, and in response
-// to FortifyQuery.
+// onFortifyRelease handles a leader's message that it no longer leads. It is sent when the leader steps down, and in
+// response to FortifyQuery.
 func (l *Loop) onFortifyRelease(g *group, m *Message) {
 	if g.fortification.live && g.fortification.node == m.FromNode && g.fortification.term <= m.Fortify.Term {
 		var why Failover
@@ -179,7 +179,10 @@ func (l *Loop) withholdsVote(g *group, m *Message) bool {
 	if m.Raft.GetType() == raftpb.MsgPreVote {
 		g.deferredVote, g.deferredVoteAt = m.Raft, l.now
 	}
-	l.emitFortifyMessage(g, g.fortification.replica, g.fortification.node, FortifyMessage{Kind: FortifyQuery, Term: g.fortification.term})
+	l.emitFortifyMessage(g, g.fortification.replica, g.fortification.node, FortifyMessage{
+		Kind: FortifyQuery,
+		Term: g.fortification.term,
+	})
 	return true
 }
 
@@ -248,7 +251,8 @@ func (l *Loop) replaceLeader(g *group, why Failover, wait, backlog time.Duration
 func (g *group) takeoverOrder() int {
 	var voters []base.ReplicaID
 	for _, r := range g.log.desc.GetReplicas() {
-		if id := base.ReplicaID(r.ReplicaId); r.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER && id != g.fortification.replica {
+		if id := base.ReplicaID(r.ReplicaId); r.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER &&
+			id != g.fortification.replica {
 			voters = append(voters, id)
 		}
 	}

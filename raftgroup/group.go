@@ -91,11 +91,26 @@ type pendingApply struct {
 // newGroup creates a group from the stored state. For a new replica, nothing is written yet.
 func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *group {
 	g := &group{
-		id: id, replica: replica, instance: l.instances, logger: &raftLogger{}, applied: ld.Applied, emitted: ld.Applied,
-		idUnwritten: ld.ReplicaID == 0, idNotDurable: ld.ReplicaID == 0, noPriorPromises: ld.ReplicaID == 0,
-		nodes: make(map[base.ReplicaID]base.NodeID), lastContact: make(map[base.ReplicaID]base.Instant),
-		heapIndex: -1, nextTick: base.Never, readsExpireAt: base.Never, barrierExpiresAt: base.Never, hibernateAt: base.Never,
-		lastHeard: l.now, lastVote: l.now.Add(-l.cfg.electionTimeout()), lastActivity: l.now, lastUsed: l.now,
+		id:               id,
+		replica:          replica,
+		instance:         l.instances,
+		logger:           &raftLogger{},
+		applied:          ld.Applied,
+		emitted:          ld.Applied,
+		idUnwritten:      ld.ReplicaID == 0,
+		idNotDurable:     ld.ReplicaID == 0,
+		noPriorPromises:  ld.ReplicaID == 0,
+		nodes:            make(map[base.ReplicaID]base.NodeID),
+		lastContact:      make(map[base.ReplicaID]base.Instant),
+		heapIndex:        -1,
+		nextTick:         base.Never,
+		readsExpireAt:    base.Never,
+		barrierExpiresAt: base.Never,
+		hibernateAt:      base.Never,
+		lastHeard:        l.now,
+		lastVote:         l.now.Add(-l.cfg.electionTimeout()),
+		lastActivity:     l.now,
+		lastUsed:         l.now,
 	}
 	l.instances++
 	hard := ld.HardState
@@ -107,7 +122,8 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *gr
 		// The stored commit index may be old. Applied entries are committed.
 		hard = &raftpb.HardState{Term: new(hard.GetTerm()), Vote: new(hard.GetVote()), Commit: new(ld.Applied)}
 	}
-	invariants.Check(ld.Applied >= ld.Truncated.Index, "%s: the log is truncated at %d, but only %d is applied", id, ld.Truncated.Index, ld.Applied)
+	invariants.Check(ld.Applied >= ld.Truncated.Index, "%s: the log is truncated at %d, but only %d is applied",
+		id, ld.Truncated.Index, ld.Applied)
 	var terms Terms
 	if ld.terms != nil {
 		terms = *ld.terms
@@ -181,7 +197,8 @@ func (g *group) notLeader() error {
 // election timeout. Raft's RecentActive is less precise, because each CheckQuorum resets it.
 func (l *Loop) inTouch(g *group, id base.ReplicaID) bool {
 	at, ok := g.lastContact[id]
-	return id == g.replica || ok && l.now.Sub(at) < l.cfg.electionTimeout() || g.quiescent() && l.fortificationHolds(g, id)
+	return id == g.replica || ok && l.now.Sub(at) < l.cfg.electionTimeout() ||
+		g.quiescent() && l.fortificationHolds(g, id)
 }
 
 // soleVoter reports whether this replica is the only voter.
@@ -299,7 +316,8 @@ func (l *Loop) deferResponses(g *group, ms []*raftpb.Message) {
 func (l *Loop) emitApply(g *group, m *raftpb.Message) {
 	entries := m.GetEntries()
 	first, last := entries[0], entries[len(entries)-1]
-	invariants.Check(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d", g.id, first.GetIndex(), g.emitted)
+	invariants.Check(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d",
+		g.id, first.GetIndex(), g.emitted)
 	g.emitted = last.GetIndex()
 	g.applying = append(g.applying, pendingApply{index: last.GetIndex(), resp: m.GetResponses()})
 	l.eff.Applies = append(l.eff.Applies, Apply{Range: g.id, Entries: entries})

@@ -80,21 +80,32 @@ func (l *Loop) hibernateIfIdle(g *group) {
 
 // canHibernate reports whether the store and a hibernatedReplica can hold the complete state of the group.
 func (l *Loop) canHibernate(g *group) bool {
-	if g.leading != g.quiescent() || !g.leading && (!g.fortification.live || g.role != raft.StateFollower || g.lead != g.fortification.replica) {
+	if g.leading != g.quiescent() ||
+		!g.leading && (!g.fortification.live || g.role != raft.StateFollower || g.lead != g.fortification.replica) {
 		return false
 	}
-	if g.leading && g.lease.relinquished || g.ready || g.idNotDurable || g.idUnwritten || g.staged != nil || g.log.desc == nil || g.barriers != nil {
+	if g.leading && g.lease.relinquished || g.ready || g.idNotDurable || g.idUnwritten ||
+		g.staged != nil || g.log.desc == nil || g.barriers != nil {
 		return false
 	}
-	idle := len(g.reads.waiting)+len(g.reads.rounds)+len(g.proposals.appended)+len(g.proposals.unappended)+len(g.sending)+len(g.applying) == 0
+	idle := len(g.reads.waiting)+len(g.reads.rounds)+len(g.proposals.appended)+
+		len(g.proposals.unappended)+len(g.sending)+len(g.applying) == 0
 	return idle && g.applied == g.log.last && g.log.hard.GetCommit() == g.log.last && l.unsyncedBatch(g) == nil
 }
 
 func (l *Loop) hibernate(g *group) {
 	r := &hibernatedReplica{
-		replica: g.replica, term: g.term, lead: g.lead, leading: g.leading, noPriorPromises: g.noPriorPromises, fortification: g.fortification,
-		vote: g.log.hard.GetVote(), last: g.log.last, truncated: g.log.truncated, terms: g.log.terms.clip(),
-		keyspace: g.keyspace(),
+		replica:         g.replica,
+		term:            g.term,
+		lead:            g.lead,
+		leading:         g.leading,
+		noPriorPromises: g.noPriorPromises,
+		fortification:   g.fortification,
+		vote:            g.log.hard.GetVote(),
+		last:            g.log.last,
+		truncated:       g.log.truncated,
+		terms:           g.log.terms.clip(),
+		keyspace:        g.keyspace(),
 	}
 	for _, id := range slices.Sorted(maps.Keys(g.lease.fortifications)) {
 		r.fortifications = append(r.fortifications, replicaFortification{id, g.lease.fortifications[id]})
@@ -229,8 +240,16 @@ func (r *hibernatedReplica) hasReplicaOn(nodes []base.NodeID) bool {
 func (l *Loop) hibernatedStatus(id base.RangeID, r *hibernatedReplica) Status {
 	ld := l.loadReplica(id)
 	s := Status{
-		Range: id, Replica: r.replica, Descriptor: ld.Descriptor, Term: r.term, Leader: r.lead,
-		Commit: ld.LastIndex, Applied: ld.Applied, First: ld.Truncated.Index + 1, Last: ld.LastIndex, Quiescent: r.leading,
+		Range:      id,
+		Replica:    r.replica,
+		Descriptor: ld.Descriptor,
+		Term:       r.term,
+		Leader:     r.lead,
+		Commit:     ld.LastIndex,
+		Applied:    ld.Applied,
+		First:      ld.Truncated.Index + 1,
+		Last:       ld.LastIndex,
+		Quiescent:  r.leading,
 	}
 	if !r.leading {
 		s.Role, s.Fortified = Follower, r.fortification.node

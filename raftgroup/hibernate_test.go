@@ -25,7 +25,8 @@ func TestShardKeepsItsLeaseWhileHibernated(t *testing.T) {
 	l.ev.Admin = append(l.ev.Admin, Admin{Range: id, Transfer: base.ReplicaID(to.id)})
 	w.run(time.Second)
 	if w.leader(id) != to || l.gates[id] != nil {
-		t.Errorf("after a transfer to n%d: n%d leads, and the former leader has lease %v", to.id, w.leader(id).id, l.gates[id])
+		t.Errorf("after a transfer to n%d: n%d leads, and the former leader has lease %v",
+			to.id, w.leader(id).id, l.gates[id])
 	}
 }
 

@@ -21,11 +21,14 @@ type FortifyKind uint8
 
 // Kinds of FortifyMessage.
 const (
-	FortifyRequest    FortifyKind = iota + 1 // leader to follower: fortify me, that is, vote for no other replica while your node supports mine
-	FortifyGrant                             // follower to leader: fortified, under this token
-	FortifyRelease                           // former leader to follower: I do not lead in that term, and never will again
-	FortifyQuery                             // follower to leader: I withhold a vote for you; do you still lead in that term?
-	FortifyReleaseAck                        // follower to former leader: acknowledges FortifyRelease
+	// leader to follower: fortify me, that is, vote for no other replica while your node supports mine
+	FortifyRequest FortifyKind = iota + 1
+	FortifyGrant               // follower to leader: fortified, under this token
+	// former leader to follower: I do not lead in that term, and never will again
+	FortifyRelease
+	// follower to leader: I withhold a vote for you; do you still lead in that term?
+	FortifyQuery
+	FortifyReleaseAck // follower to former leader: acknowledges FortifyRelease
 )
 
 // FortifyMessage is a message between a leader and a follower about the lease of their range.
@@ -38,16 +41,19 @@ type FortifyMessage struct {
 
 // lease is the leader's state of its own lease.
 type lease struct {
-	fortifications  map[base.ReplicaID]Fortification // nil unless the replica is the leader
-	asked           map[base.ReplicaID]base.NodeID   // followers that were asked to fortify; they may have done so even if no response arrived
-	relinquished    bool                             // no more lease reads in this term
-	everValid       bool                             // the lease was valid since `since`
-	published       bool                             // the current view is published; requires an applied entry of this term
-	visible         bool                             // readers have a view, current or older
-	stale           bool                             // view is outdated
-	needFortify     bool                             // send fortify requests at the end of the step
-	since           base.Instant                     // start of this leadership, or of the configuration that ended the lease
-	relinquishedAt  base.Instant                     // when the lease was relinquished
+	fortifications map[base.ReplicaID]Fortification // nil unless the replica is the leader
+	// followers that were asked to fortify; they may have done so even if no response arrived
+	asked        map[base.ReplicaID]base.NodeID
+	relinquished bool // no more lease reads in this term
+	everValid    bool // the lease was valid since `since`
+	// The current view is published; requires an applied entry of this term.
+	published   bool
+	visible     bool // readers have a view, current or older
+	stale       bool // view is outdated
+	needFortify bool // send fortify requests at the end of the step
+	// start of this leadership, or of the configuration that ended the lease
+	since           base.Instant
+	relinquishedAt  base.Instant // when the lease was relinquished
 	view            *LeaseView
 	publishedCommit uint64 // the last commit index that was published to readers
 
@@ -59,7 +65,13 @@ type lease struct {
 
 // startLease initializes the lease of a new leader.
 func (l *Loop) startLease(g *group) {
-	g.lease = lease{fortifications: make(map[base.ReplicaID]Fortification), asked: make(map[base.ReplicaID]base.NodeID), stale: true, needFortify: true, since: l.now}
+	g.lease = lease{
+		fortifications: make(map[base.ReplicaID]Fortification),
+		asked:          make(map[base.ReplicaID]base.NodeID),
+		stale:          true,
+		needFortify:    true,
+		since:          l.now,
+	}
 	l.defortify(g, false)
 }
 
@@ -119,7 +131,11 @@ func (l *Loop) fortifyFollowers(g *group) {
 		}
 		if token, ok := l.support(node); ok && g.lease.fortifications[id].Token != token {
 			g.lease.asked[id] = node
-			l.emitFortifyMessage(g, id, node, FortifyMessage{Kind: FortifyRequest, Term: g.term, Incarnation: l.cfg.Incarnation})
+			l.emitFortifyMessage(g, id, node, FortifyMessage{
+				Kind:        FortifyRequest,
+				Term:        g.term,
+				Incarnation: l.cfg.Incarnation,
+			})
 		}
 	}
 }
@@ -140,8 +156,8 @@ func (l *Loop) recordFortification(g *group, m *Message) {
 	l.markReady(g)
 }
 
-// leaseUntil returns the end of the leader's lease, or 0 if it has none. It rebuilds a stale view, which publishLeaseView
-// then publishes.
+// leaseUntil returns the end of the leader's lease, or 0 if it has none. It rebuilds a stale view, which
+// publishLeaseView then publishes.
 func (l *Loop) leaseUntil(g *group) base.Instant {
 	if g.role != raft.StateLeader || g.lease.relinquished || l.cfg.Supports == nil {
 		return 0
@@ -209,7 +225,8 @@ func (l *Loop) checkLease(g *group) (steppedDown bool) {
 		return false
 	}
 	if g.soleVoter() {
-		if g.lease.relinquished { // the transfer target is no voter any more, and no replica can be elected without this replica's vote
+		// The transfer target is no voter any more, and no replica can be elected without this replica's vote.
+		if g.lease.relinquished {
 			g.lease.relinquished, g.lease.stale = false, true
 			l.markReady(g)
 		}

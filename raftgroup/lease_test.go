@@ -66,7 +66,13 @@ func newLeaseWorld(t *testing.T, set func(*Config)) *leaseWorld {
 
 func newLeaseWorldWith(t *testing.T, set func(*Config), d *metapb.RangeDescriptor) *leaseWorld {
 	t.Helper()
-	w := &leaseWorld{world: newWorld(11), epoch: map[[2]base.NodeID]uint64{}, live: map[[2]base.NodeID]bool{}, mute: map[base.NodeID]bool{}, lent: map[base.NodeID]base.Instant{}}
+	w := &leaseWorld{
+		world: newWorld(11),
+		epoch: map[[2]base.NodeID]uint64{},
+		live:  map[[2]base.NodeID]bool{},
+		mute:  map[base.NodeID]bool{},
+		lent:  map[base.NodeID]base.Instant{},
+	}
 	w.cut = map[[2]base.NodeID]bool{}
 	w.config = func(c *Config) {
 		c.Supports, c.SupportDuration = supports{w, c.Node}, 300*time.Millisecond
@@ -101,7 +107,12 @@ func (w *leaseWorld) support(from, of base.NodeID) {
 	w.epoch[k]++
 	w.live[k] = true
 	token := support.Token{Incarnation: w.nodes[from].incarnation, Epoch: w.epoch[k]}
-	w.nodes[from].ev.Promised = append(w.nodes[from].ev.Promised, Promised{Node: of, Incarnation: w.nodes[of].incarnation, Token: token, Live: true})
+	w.nodes[from].ev.Promised = append(w.nodes[from].ev.Promised, Promised{
+		Node:        of,
+		Incarnation: w.nodes[of].incarnation,
+		Token:       token,
+		Live:        true,
+	})
 	w.nodes[of].ev.Supported = append(w.nodes[of].ev.Supported, from)
 }
 
@@ -174,7 +185,8 @@ func TestLeaderWithoutSupportReleasesFollowers(t *testing.T) {
 	w := newLeaseWorld(t, nil)
 	l := w.leader(leaseRange)
 	w.trace.Reset()
-	for _, n := range w.others(l) { // as with a stalled disk: the node requests no support, while the others' promises still last
+	// As with a stalled disk: the node requests no support, while the others' promises still last.
+	for _, n := range w.others(l) {
 		w.live[[2]base.NodeID{n.id, l.id}] = false
 		l.ev.SupportLost = append(l.ev.SupportLost, n.id)
 	}
@@ -253,7 +265,8 @@ func TestRestartedNodeDoesNotVoteAtOnce(t *testing.T) {
 	began := w.now
 	w.run(990 * time.Millisecond)
 	if now := w.leader(leaseRange); now != l {
-		t.Fatalf("n%d was elected after %s, while the old lease may be valid:\n%s", now.id, w.now.Sub(began), w.trace.String())
+		t.Fatalf("n%d was elected after %s, while the old lease may be valid:\n%s",
+			now.id, w.now.Sub(began), w.trace.String())
 	}
 	w.run(4 * time.Second)
 	if now := w.leader(leaseRange); now == l {
@@ -261,8 +274,8 @@ func TestRestartedNodeDoesNotVoteAtOnce(t *testing.T) {
 	}
 }
 
-// TestNodeWithStalledDiskDoesNotLead: a node with a stalled disk does not campaign. If it becomes leader because of earlier
-// votes, it steps down, because no node has supported its process, and it would commit but never apply.
+// TestNodeWithStalledDiskDoesNotLead: a node with a stalled disk does not campaign. If it becomes leader because of
+// earlier votes, it steps down, because no node has supported its process, and it would commit but never apply.
 func TestNodeWithStalledDiskDoesNotLead(t *testing.T) {
 	w := newLeaseWorld(t, nil)
 	l := w.leader(leaseRange)
@@ -312,7 +325,8 @@ func TestHibernatedRangeWakes(t *testing.T) {
 		}
 	}
 	st, ok := l.loop.Status(leaseRange)
-	if !ok || st.Role != Leader || !st.Quiescent || st.LeaseLeft <= 0 || len(st.Supporters) != 2 || st.Leader != st.Replica {
+	if !ok || st.Role != Leader || !st.Quiescent || st.LeaseLeft <= 0 ||
+		len(st.Supporters) != 2 || st.Leader != st.Replica {
 		t.Errorf("hibernated leader: got status %+v", st)
 	}
 	l.ev.Reads = append(l.ev.Reads, Read{leaseRange, 99})
@@ -374,8 +388,10 @@ func TestHibernatedRangeWithOneVoterWakes(t *testing.T) {
 		w.run(50 * time.Millisecond)
 		seq := w.propose(n, id, "after hibernation", nil)
 		w.run(5 * time.Second)
-		if !outcome(n, "read "+itoa(uint64(90+i))+": ready") || !outcome(n, "proposal "+itoa(seq)+": applied") || n.cold == cold {
-			t.Errorf("the range does not serve after hibernation, or does not hibernate again: %v\n%s", n.outcomes, w.trace.String())
+		if !outcome(n, "read "+itoa(uint64(90+i))+": ready") ||
+			!outcome(n, "proposal "+itoa(seq)+": applied") || n.cold == cold {
+			t.Errorf("the range does not serve after hibernation, or does not hibernate again: %v\n%s",
+				n.outcomes, w.trace.String())
 		}
 	}
 }
@@ -411,7 +427,12 @@ func TestLateGrantIsReleased(t *testing.T) {
 	l := w.leader(leaseRange)
 	was, f := w.others(l)[0], w.others(l)[1] // was led in an earlier term, in which f granted its fortification
 	g := f.loop.group(leaseRange)
-	g.fortification = fortification{live: true, term: g.term - 1, node: was.id, replica: was.loop.group(leaseRange).replica}
+	g.fortification = fortification{
+		live:    true,
+		term:    g.term - 1,
+		node:    was.id,
+		replica: was.loop.group(leaseRange).replica,
+	}
 	g.electionAt = base.Never
 	token, _ := supports{w, was.id}.Support(f.id)
 	w.cut[[2]base.NodeID{was.id, f.id}] = true // the first releases are lost
@@ -525,8 +546,8 @@ func outcome(n *testNode, what string) bool {
 
 func itoa(n uint64) string { return strings.TrimPrefix(base.RangeID(n).String(), "r") }
 
-// TestReplicaWithPendingVoteDoesNotCampaign: a replica that has decided to vote waits for the candidate from then on, not
-// only once the vote is durable, because the former leader's release may arrive in between.
+// TestReplicaWithPendingVoteDoesNotCampaign: a replica that has decided to vote waits for the candidate from then on,
+// not only once the vote is durable, because the former leader's release may arrive in between.
 func TestReplicaWithPendingVoteDoesNotCampaign(t *testing.T) {
 	for i := range 2 {
 		w := newLeaseWorld(t, nil)

@@ -29,9 +29,9 @@ type Supports interface {
 	Detached(group string) bool
 }
 
-// LeaseView is a leader's lease as readers see it: the configuration and the followers' promises. Until the time returned by
-// Until, no other replica of the range can be elected, and the leader's applied state contains every acknowledged
-// write. A LeaseView is immutable.
+// LeaseView is a leader's lease as readers see it: the configuration and the followers' promises. Until the time
+// returned by Until, no other replica of the range can be elected, and the leader's applied state contains every
+// acknowledged write. A LeaseView is immutable.
 type LeaseView struct {
 	Replica        base.ReplicaID
 	Term           uint64
@@ -51,7 +51,8 @@ func (v *LeaseView) Until(s Supports) base.Instant {
 	return base.Instant(v.voters.CommittedIndex(supportTimes{v, s}))
 }
 
-// Basis identifies the promises on which the lease rests. Leases of one node with the same basis always have the same Until.
+// Basis identifies the promises on which the lease rests. Leases of one node with the same basis always have the same
+// Until.
 func (v *LeaseView) Basis() string {
 	var halves [2][]string
 	for i, voters := range v.voters {
@@ -89,7 +90,11 @@ func (t supportTimes) AckedIndex(id uint64) (quorum.Index, bool) {
 // leaseView returns the lease of a leader under its applied configuration.
 func (g *group) leaseView() *LeaseView {
 	cs := ConfState(g.log.desc)
-	v := &LeaseView{Replica: g.replica, Term: g.term, fortifications: make(map[uint64]Fortification, len(g.lease.fortifications))}
+	v := &LeaseView{
+		Replica:        g.replica,
+		Term:           g.term,
+		fortifications: make(map[uint64]Fortification, len(g.lease.fortifications)),
+	}
 	for i, ids := range [][]uint64{cs.Voters, cs.VotersOutgoing} {
 		if len(ids) == 0 {
 			continue

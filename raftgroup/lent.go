@@ -2,8 +2,8 @@ package raftgroup
 
 import "github.com/cairndb/cairn/internal/base"
 
-// The lease of a shard's range may be lent to a storage agent in another process (meta/lending). The loop cannot revoke such a lease at once, as it does for
-// readers. So it keeps the promises behind the lease until the loan has ended.
+// The lease of a shard's range may be lent to a storage agent in another process (meta/lending). The loop cannot revoke
+// such a lease at once, as it does for readers. So it keeps the promises behind the lease until the loan has ended.
 
 func (g *group) managed() bool { return g.keyspace().Managed() }
 
@@ -14,8 +14,8 @@ func (l *Loop) endLending(g *group) {
 	}
 }
 
-// lent reports whether an agent may still act on a lease that this replica has or had. If so, the replica neither votes nor campaigns, releases no follower,
-// and does not transfer its leadership.
+// lent reports whether an agent may still act on a lease that this replica has or had. If so, the replica neither votes
+// nor campaigns, releases no follower, and does not transfer its leadership.
 func (l *Loop) lent(id base.RangeID) bool {
 	return l.cfg.Supports != nil && l.cfg.Supports.Lent(id) > l.now
 }
@@ -23,8 +23,9 @@ func (l *Loop) lent(id base.RangeID) bool {
 // lendable reports whether a loan may start at any moment, even during this step.
 func (g *group) lendable() bool { return g.lease.visible && g.managed() }
 
-// lentBeyondLease reports whether a loan may rest on an earlier configuration. The leader must not propose the next one then: only the quorums of
-// consecutive configurations intersect. Until the current view is published, loans are still renewed from the previous one.
+// lentBeyondLease reports whether a loan may rest on an earlier configuration. The leader must not propose the next one
+// then: only the quorums of consecutive configurations intersect. Until the current view is published, loans are still
+// renewed from the previous one.
 func (l *Loop) lentBeyondLease(g *group) bool {
 	if !g.managed() || !l.lent(g.id) {
 		return false
@@ -32,9 +33,11 @@ func (l *Loop) lentBeyondLease(g *group) bool {
 	return l.cfg.Supports.Lent(g.id) > l.leaseUntil(g) || !g.lease.published
 }
 
-// deferCampaign gives the other voters an election timeout to win, if this node's agent is detached. It reports whether it did.
+// deferCampaign gives the other voters an election timeout to win, if this node's agent is detached. It reports whether
+// it did.
 func (l *Loop) deferCampaign(g *group) bool {
-	if g.failedElections > 0 || !g.managed() || g.soleVoter() || l.cfg.Supports == nil || !l.cfg.Supports.Detached(g.log.desc.GetShard().GetGroup()) {
+	if g.failedElections > 0 || !g.managed() || g.soleVoter() || l.cfg.Supports == nil ||
+		!l.cfg.Supports.Detached(g.log.desc.GetShard().GetGroup()) {
 		return false
 	}
 	g.failedElections++

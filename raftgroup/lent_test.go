@@ -30,7 +30,8 @@ func TestLentLeaseIsNotTransferred(t *testing.T) {
 	}
 }
 
-// The leader steps down. One follower is free to campaign, and needs either the former leader's vote or the release of the other follower.
+// The leader steps down. One follower is free to campaign, and needs either the former leader's vote or the release of
+// the other follower.
 func TestLentLeaseDelaysElection(t *testing.T) {
 	w, l := newShardWorld(t)
 	w.lent[l.id] = w.now.Add(3 * time.Second)
@@ -50,7 +51,8 @@ func TestLentLeaseDelaysElection(t *testing.T) {
 func TestLoanBeyondLeaseDelaysChangeOfVoters(t *testing.T) {
 	w, l := newShardWorld(t)
 	gone := uint64(w.others(l)[0].id)
-	c := newChange(l.loop.groups[leaseRange].log.desc).add(raftpb.ConfChangeRemoveNode, gone).drop(func(r *metapb.Replica) bool { return r.ReplicaId == gone })
+	c := newChange(l.loop.groups[leaseRange].log.desc).add(raftpb.ConfChangeRemoveNode,
+		gone).drop(func(r *metapb.Replica) bool { return r.ReplicaId == gone })
 	data, err := proto.Marshal(c.next)
 	if err != nil {
 		t.Fatal(err)

@@ -127,7 +127,8 @@ func (l *Loop) receive(m *Message) {
 // leader sends one such message per put to each follower, and the response would contain nothing new. A MsgApp without
 // a new commit index is a probe and needs its response.
 func (g *group) withoutResponse(m *raftpb.Message) *raftpb.Message {
-	if m.GetType() != raftpb.MsgApp || len(m.GetEntries()) > 0 || m.GetTerm() != g.term || g.role != raft.StateFollower || g.lead != base.ReplicaID(m.GetFrom()) {
+	if m.GetType() != raftpb.MsgApp || len(m.GetEntries()) > 0 || m.GetTerm() != g.term ||
+		g.role != raft.StateFollower || g.lead != base.ReplicaID(m.GetFrom()) {
 		return m
 	}
 	to := min(m.GetCommit(), m.GetIndex())

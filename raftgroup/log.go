@@ -119,7 +119,8 @@ const entryOverhead = 40
 // truncate drops the log up to and including index.
 func (l *logView) truncate(index uint64) TruncatedState {
 	term, err := l.Term(index)
-	invariants.Check(err == nil && index <= l.applied, "%s: truncation at %d, applied %d: %v", l.id, index, l.applied, err)
+	invariants.Check(err == nil && index <= l.applied, "%s: truncation at %d, applied %d: %v",
+		l.id, index, l.applied, err)
 	l.truncated = TruncatedState{index, term}
 	l.terms.truncate(index)
 	i := 0

@@ -72,9 +72,13 @@ func (l *lone) lead() {
 // elect makes the replica the leader in term 6. Nothing is committed in that term yet.
 func (l *lone) elect() {
 	l.step(Events{Admin: []Admin{{Range: testRange, Campaign: true}}})
-	l.step(Events{Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgPreVoteResp.Enum(), Term: new(uint64(6))})}})
+	l.step(Events{
+		Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgPreVoteResp.Enum(), Term: new(uint64(6))})},
+	})
 	l.step(l.durable())
-	l.step(Events{Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgVoteResp.Enum(), Term: new(uint64(6))})}})
+	l.step(Events{
+		Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgVoteResp.Enum(), Term: new(uint64(6))})},
+	})
 	l.step(l.durable())
 }
 
@@ -119,7 +123,12 @@ func (l *lone) snapshot(term, index uint64) Admin {
 func message(from uint64, m *raftpb.Message) Message {
 	m.From, m.To = new(from), new(uint64(1))
 	return Message{
-		Range: testRange, FromNode: base.NodeID(from), ToNode: 1, FromReplica: base.ReplicaID(from), ToReplica: 1, Raft: m,
+		Range:       testRange,
+		FromNode:    base.NodeID(from),
+		ToNode:      1,
+		FromReplica: base.ReplicaID(from),
+		ToReplica:   1,
+		Raft:        m,
 	}
 }
 
@@ -167,8 +176,8 @@ func said(eff *Effects) (out []string) {
 	return out
 }
 
-// TestHeartbeatResponseFromBeforeHibernationIsIgnored: a heartbeat response from before the leader's hibernation must not count
-// afterwards. It would confirm reads that were requested later, or make Raft panic (simulator, seed 102059).
+// TestHeartbeatResponseFromBeforeHibernationIsIgnored: a heartbeat response from before the leader's hibernation must
+// not count afterwards. It would confirm reads that were requested later, or make Raft panic (simulator, seed 102059).
 func TestHeartbeatResponseFromBeforeHibernationIsIgnored(t *testing.T) {
 	before, now := &group{instance: 1}, &group{instance: 2}
 	heartbeat := func(g *group) *raftpb.Message {

@@ -245,7 +245,8 @@ func (l *Loop) applyConfChanges(g *group, a *Applied) {
 	g.log.desc = a.Descriptor
 	g.lease.stale, g.lease.needFortify = g.leading, g.leading
 	if hadLease && l.leaseUntil(g) <= l.now {
-		g.lease.everValid, g.lease.since = false, l.now // it needs the support of a new voter, and has as long to get it as a new leader
+		// It needs the support of a new voter, and has as long to get it as a new leader.
+		g.lease.everValid, g.lease.since = false, l.now
 	}
 	clear(g.nodes)
 	maps.DeleteFunc(g.lastContact, func(id base.ReplicaID, _ base.Instant) bool { return removed(a.Descriptor, id) })
@@ -305,7 +306,8 @@ func (l *Loop) admin(a *Admin) {
 func (e *Effects) reset() {
 	e.Seq, e.LeaseReturned = 0, false
 	e.Appends, e.Messages, e.Applies = base.Emptied(e.Appends), base.Emptied(e.Messages), base.Emptied(e.Applies)
-	e.ReadsReady, e.Failed, e.SendSnapshot = base.Emptied(e.ReadsReady), base.Emptied(e.Failed), base.Emptied(e.SendSnapshot)
+	e.ReadsReady, e.Failed, e.SendSnapshot = base.Emptied(e.ReadsReady),
+		base.Emptied(e.Failed), base.Emptied(e.SendSnapshot)
 	e.DropStaged, e.Changes, e.Leases = base.Emptied(e.DropStaged), base.Emptied(e.Changes), base.Emptied(e.Leases)
 	e.Commits, e.Hibernated, e.Blocked = base.Emptied(e.Commits), base.Emptied(e.Hibernated), base.Emptied(e.Blocked)
 }
@@ -359,7 +361,10 @@ func (l *Loop) Status(id base.RangeID) (s Status, ok bool) {
 	l.leaseStatus(g, &s)
 	for rid, p := range st.Progress {
 		s.Progress = append(s.Progress, Progress{
-			Replica: base.ReplicaID(rid), Match: p.Match, State: stateName(p.State), Recent: l.inTouch(g, base.ReplicaID(rid)),
+			Replica: base.ReplicaID(rid),
+			Match:   p.Match,
+			State:   stateName(p.State),
+			Recent:  l.inTouch(g, base.ReplicaID(rid)),
 		})
 	}
 	slices.SortFunc(s.Progress, func(a, b Progress) int { return int(int64(a.Replica) - int64(b.Replica)) })
@@ -368,5 +373,9 @@ func (l *Loop) Status(id base.RangeID) (s Status, ok bool) {
 
 // stateName returns the name of the progress state in Status.
 func stateName(s tracker.StateType) string {
-	return [...]string{tracker.StateProbe: "probe", tracker.StateReplicate: "replicate", tracker.StateSnapshot: "snapshot"}[s]
+	return [...]string{
+		tracker.StateProbe:     "probe",
+		tracker.StateReplicate: "replicate",
+		tracker.StateSnapshot:  "snapshot",
+	}[s]
 }

@@ -26,7 +26,8 @@ func (n *testNode) checkSent(m *Message) {
 		panic(fmt.Sprintf("%s sent %s, but the disk has %+v", n.id, describe(m), r))
 	}
 	votes := kind == raftpb.MsgVoteResp && r.hard.GetTerm() == m.Raft.GetTerm()
-	if last := r.truncated.Index + uint64(len(r.entries)); votes && r.hard.GetVote() != m.Raft.GetTo() || last < m.Raft.GetIndex() {
+	if last := r.truncated.Index + uint64(len(r.entries)); votes && r.hard.GetVote() != m.Raft.GetTo() ||
+		last < m.Raft.GetIndex() {
 		panic(fmt.Sprintf("%s sent %s, but the disk has %v and a log up to %d", n.id, describe(m), r.hard, last))
 	}
 }
@@ -94,12 +95,17 @@ func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
 	switch x := r.Int63n(10); {
 	case x < 4 && len(free) > 0:
 		c := newChange(d).add(raftpb.ConfChangeAddLearnerNode, d.NextReplicaId)
-		c.next.Replicas = append(c.next.Replicas, &metapb.Replica{ReplicaId: d.NextReplicaId, NodeId: pick(free), Role: learner})
+		c.next.Replicas = append(c.next.Replicas, &metapb.Replica{
+			ReplicaId: d.NextReplicaId,
+			NodeId:    pick(free),
+			Role:      learner,
+		})
 		c.next.NextReplicaId++
 		return c
 	case x < 7 && len(learners) > 0:
 		in, out := pick(learners), pick(voters)
-		c := newChange(d).role(in, metapb.ReplicaRole_REPLICA_ROLE_INCOMING).role(out, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING)
+		c := newChange(d).role(in, metapb.ReplicaRole_REPLICA_ROLE_INCOMING).role(out,
+			metapb.ReplicaRole_REPLICA_ROLE_OUTGOING)
 		c.cc.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
 		return c.add(raftpb.ConfChangeAddNode, in).add(raftpb.ConfChangeRemoveNode, out)
 	case x < 8 && len(learners) > 0 && len(voters) < 4:
@@ -107,10 +113,14 @@ func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
 		return newChange(d).role(in, voter).add(raftpb.ConfChangeAddNode, in)
 	case x < 9 && len(learners) > 0:
 		out := pick(learners)
-		return newChange(d).drop(func(x *metapb.Replica) bool { return x.ReplicaId == out }).add(raftpb.ConfChangeRemoveNode, out)
+		return newChange(d).drop(func(x *metapb.Replica) bool {
+			return x.ReplicaId == out
+		}).add(raftpb.ConfChangeRemoveNode, out)
 	case x < 10 && len(voters) > 3:
 		out := pick(voters)
-		return newChange(d).drop(func(x *metapb.Replica) bool { return x.ReplicaId == out }).add(raftpb.ConfChangeRemoveNode, out)
+		return newChange(d).drop(func(x *metapb.Replica) bool {
+			return x.ReplicaId == out
+		}).add(raftpb.ConfChangeRemoveNode, out)
 	}
 	return nil
 }
@@ -250,7 +260,9 @@ func (w *world) judge(t *testing.T, seed uint64, sent map[uint64]string) {
 	l := w.leader(testRange)
 	truth := l.disk.written[testRange]
 	for _, n := range w.sorted() {
-		rep, member := n.disk.written[testRange], slices.IndexFunc(truth.desc.Replicas, func(x *metapb.Replica) bool { return x.NodeId == uint64(n.id) })
+		rep, member := n.disk.written[testRange], slices.IndexFunc(truth.desc.Replicas, func(x *metapb.Replica) bool {
+			return x.NodeId == uint64(n.id)
+		})
 		switch {
 		case member < 0 && rep != nil && rep.desc != nil: // an uninitialized replica is only an id, and campaigns never
 			t.Errorf("seed %d: %s is not a member, but has replica %d\n%s", seed, n.id, rep.id, w.states())
@@ -289,7 +301,14 @@ func TestMembershipChangesUnderFaults(t *testing.T) {
 	if testing.Short() {
 		seeds = 30
 	}
-	happened := map[string]int{"installs a snapshot": 0, "writes tombstone": 0, "removed: ids": 0, "newer replica": 0, "removed from the range": 0, "according to": 0}
+	happened := map[string]int{
+		"installs a snapshot":    0,
+		"writes tombstone":       0,
+		"removed: ids":           0,
+		"newer replica":          0,
+		"removed from the range": 0,
+		"according to":           0,
+	}
 	for seed := range seeds {
 		trace := move(t, seed+1)
 		for what := range happened {
@@ -307,8 +326,8 @@ func TestMembershipChangesUnderFaults(t *testing.T) {
 	t.Log(happened)
 }
 
-// A leader that was the only voter has never needed support. When it gets a second voter whose node does not support it yet, it must keep leading: no other
-// replica can be elected without its vote.
+// A leader that was the only voter has never needed support. When it gets a second voter whose node does not support it
+// yet, it must keep leading: no other replica can be elected without its vote.
 func TestLeaderKeepsLeadingWhenItGetsSecondVoter(t *testing.T) {
 	const id = base.RangeID(8)
 	w := newLeaseWorld(t, nil)
@@ -321,7 +340,11 @@ func TestLeaderKeepsLeadingWhenItGetsSecondVoter(t *testing.T) {
 	before, _ := l.loop.Status(id)
 
 	learner := newChange(d).add(raftpb.ConfChangeAddLearnerNode, 2)
-	learner.next.Replicas = append(learner.next.Replicas, &metapb.Replica{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER})
+	learner.next.Replicas = append(learner.next.Replicas, &metapb.Replica{
+		ReplicaId: 2,
+		NodeId:    2,
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+	})
 	learner.next.NextReplicaId++
 	voter := newChange(learner.next).role(2, metapb.ReplicaRole_REPLICA_ROLE_VOTER).add(raftpb.ConfChangeAddNode, 2)
 	for _, c := range []*change{learner, voter} {
@@ -336,12 +359,15 @@ func TestLeaderKeepsLeadingWhenItGetsSecondVoter(t *testing.T) {
 	w.support(2, 1)
 	w.run(5 * TickInterval)
 	after, _ := l.loop.Status(id)
-	if before.Role != Leader || after.Role != Leader || after.Term != before.Term || len(after.Progress) != 2 || after.LeaseLeft == 0 {
-		t.Errorf("got %+v, want the leader of term %d with a lease and two voters:\n%s", after, before.Term, w.trace.String())
+	if before.Role != Leader || after.Role != Leader || after.Term != before.Term ||
+		len(after.Progress) != 2 || after.LeaseLeft == 0 {
+		t.Errorf("got %+v, want the leader of term %d with a lease and two voters:\n%s",
+			after, before.Term, w.trace.String())
 	}
 }
 
-// With two voters, a swap makes the lease depend on the new voter at once. If its node does not support the leader yet, the leader must keep leading too.
+// With two voters, a swap makes the lease depend on the new voter at once. If its node does not support the leader yet,
+// the leader must keep leading too.
 func TestLeaderKeepsLeadingWhenOneOfTwoVotersIsReplaced(t *testing.T) {
 	const id = base.RangeID(8)
 	w := newLeaseWorld(t, nil)
@@ -357,10 +383,16 @@ func TestLeaderKeepsLeadingWhenOneOfTwoVotersIsReplaced(t *testing.T) {
 	before, _ := l.loop.Status(id)
 
 	learner := newChange(d).add(raftpb.ConfChangeAddLearnerNode, 3)
-	learner.next.Replicas = append(learner.next.Replicas, &metapb.Replica{ReplicaId: 3, NodeId: 3, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER})
+	learner.next.Replicas = append(learner.next.Replicas, &metapb.Replica{
+		ReplicaId: 3,
+		NodeId:    3,
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+	})
 	learner.next.NextReplicaId++
-	swap := newChange(learner.next).role(2, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING).role(3, metapb.ReplicaRole_REPLICA_ROLE_INCOMING)
-	swap.add(raftpb.ConfChangeAddNode, 3).add(raftpb.ConfChangeRemoveNode, 2).cc.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
+	swap := newChange(learner.next).role(2, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING).role(3,
+		metapb.ReplicaRole_REPLICA_ROLE_INCOMING)
+	swap.add(raftpb.ConfChangeAddNode, 3).add(raftpb.ConfChangeRemoveNode,
+		2).cc.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
 	for _, c := range []*change{learner, swap} {
 		data, err := proto.Marshal(c.next)
 		if err != nil {
@@ -373,7 +405,9 @@ func TestLeaderKeepsLeadingWhenOneOfTwoVotersIsReplaced(t *testing.T) {
 	w.support(3, 1)
 	w.run(5 * TickInterval)
 	after, _ := l.loop.Status(id)
-	if before.LeaseLeft == 0 || after.Role != Leader || after.Term != before.Term || after.LeaseLeft == 0 || after.Descriptor.Generation != swap.next.Generation {
-		t.Errorf("got %+v, want the leader of term %d with a lease in the joint configuration:\n%s", after, before.Term, w.trace.String())
+	if before.LeaseLeft == 0 || after.Role != Leader || after.Term != before.Term || after.LeaseLeft == 0 ||
+		after.Descriptor.Generation != swap.next.Generation {
+		t.Errorf("got %+v, want the leader of term %d with a lease in the joint configuration:\n%s",
+			after, before.Term, w.trace.String())
 	}
 }

@@ -86,7 +86,9 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 	})
 	t.Run("the replica is removed", func(t *testing.T) {
 		l := led(t)
-		eff := l.step(Events{Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}}})
+		eff := l.step(Events{
+			Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}},
+		})
 		if got := ends(eff.Failed); !slices.Equal(got, []string{"12 ambiguous", "13 ambiguous", "14 ambiguous"}) {
 			t.Fatal(got)
 		}
@@ -115,7 +117,9 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 	})
 	t.Run("no replica, or not the leader", func(t *testing.T) {
 		l := newLone(t, nil)
-		eff := l.step(Events{Proposals: []Proposal{{Range: 99, ID: ProposalID{1, 1}}, {Range: testRange, ID: ProposalID{1, 2}}}})
+		eff := l.step(Events{
+			Proposals: []Proposal{{Range: 99, ID: ProposalID{1, 1}}, {Range: testRange, ID: ProposalID{1, 2}}},
+		})
 		if got := ends(eff.Failed); !slices.Equal(got, []string{"1 moved", "2 not leader"}) {
 			t.Fatal(got)
 		}
@@ -124,7 +128,9 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 		l := led(t)
 		leave := &raftpb.ConfChangeV2{} // without a joint configuration
 		eff := l.step(Events{Proposals: []Proposal{
-			{Range: testRange, ID: ProposalID{1, 20}}, {Range: testRange, ID: ProposalID{1, 21}, Change: leave}, {Range: testRange, ID: ProposalID{1, 22}},
+			{Range: testRange, ID: ProposalID{1, 20}},
+			{Range: testRange, ID: ProposalID{1, 21}, Change: leave},
+			{Range: testRange, ID: ProposalID{1, 22}},
 		}})
 		if got := ends(eff.Failed); !slices.Equal(got, []string{"21 throttled"}) {
 			t.Fatal(got)
@@ -132,10 +138,16 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 	})
 }
 
-// TestProposalsSurviveLossOfLeadership: the table of proposals keeps undecided ones in log order, also over two leaderships.
+// TestProposalsSurviveLossOfLeadership: the table of proposals keeps undecided ones in log order, also over two
+// leaderships.
 func TestProposalsSurviveLossOfLeadership(t *testing.T) {
 	var p proposals
-	for _, x := range []appendedProposal{{10, 5, ProposalID{1, 1}}, {11, 5, ProposalID{1, 2}}, {12, 5, ProposalID{1, 3}}, {11, 7, ProposalID{1, 4}}} {
+	for _, x := range []appendedProposal{
+		{10, 5, ProposalID{1, 1}},
+		{11, 5, ProposalID{1, 2}},
+		{12, 5, ProposalID{1, 3}},
+		{11, 7, ProposalID{1, 4}},
+	} {
 		p.insert(x)
 	}
 	refused := func() error { return &base.NotLeader{} }
@@ -144,7 +156,8 @@ func TestProposalsSurviveLossOfLeadership(t *testing.T) {
 	if got := ends(p.onCommitted(11, at, refused, nil)); !slices.Equal(got, []string{"2 not leader", "4 not leader"}) {
 		t.Errorf("committed up to 11: got outcomes %v", got)
 	}
-	if got := ends(p.onCommitted(12, at, refused, nil)); !slices.Equal(got, []string{"3 not leader"}) || len(p.appended) > 0 {
+	if got := ends(p.onCommitted(12, at, refused, nil)); !slices.Equal(got, []string{"3 not leader"}) ||
+		len(p.appended) > 0 {
 		t.Errorf("committed up to 12: got outcomes %v; left: %v", got, p.appended)
 	}
 }
@@ -249,20 +262,25 @@ func TestNewLeaderReadsAfterItsFirstEntry(t *testing.T) {
 	l.restart()
 	l.step(Events{Admin: []Admin{{Range: testRange, Campaign: true}}})
 	l.step(l.durable())
-	ask := message(4, &raftpb.Message{Type: raftpb.MsgReadIndex.Enum(), Entries: []*raftpb.Entry{{Data: []byte("of a learner")}}})
+	ask := message(4, &raftpb.Message{
+		Type:    raftpb.MsgReadIndex.Enum(),
+		Entries: []*raftpb.Entry{{Data: []byte("of a learner")}},
+	})
 	ev := read(1)
 	ev.Messages = []Message{ask}
 	if eff = l.step(ev); len(eff.ReadsReady)+len(eff.Messages) > 0 {
 		t.Fatalf("before the first entry is applied: got responses %v, messages %v", l.answers(eff), said(eff))
 	}
 	l.step(l.durable())
-	if eff = l.step(Events{Applied: []Applied{{Range: testRange, Index: 11}}}); !slices.Equal(l.answers(eff), []string{"1 ready"}) {
+	if eff = l.step(Events{
+		Applied: []Applied{{Range: testRange, Index: 11}},
+	}); !slices.Equal(l.answers(eff), []string{"1 ready"}) {
 		t.Fatal(l.answers(eff))
 	}
 }
 
-// TestReadsShareConfirmations: the number of pending confirmations is limited, and reads that arrive in the meantime share
-// the next one.
+// TestReadsShareConfirmations: the number of pending confirmations is limited, and reads that arrive in the meantime
+// share the next one.
 func TestReadsShareConfirmations(t *testing.T) {
 	l := newLone(t, nil)
 	l.lead()
@@ -285,8 +303,8 @@ func TestReadsShareConfirmations(t *testing.T) {
 	}
 }
 
-// TestEveryReadEnds: every read ends: when the term or the leader changes, when there is no response, when its index is not
-// applied in time, and when its replica is removed.
+// TestEveryReadEnds: every read ends: when the term or the leader changes, when there is no response, when its index is
+// not applied in time, and when its replica is removed.
 func TestEveryReadEnds(t *testing.T) {
 	follower := func(t *testing.T) *lone {
 		l := newLone(t, nil)
@@ -317,7 +335,10 @@ func TestEveryReadEnds(t *testing.T) {
 		"not applied": func(l *lone) *Effects {
 			eff := l.step(read(1))
 			l.step(Events{Messages: []Message{message(2, &raftpb.Message{
-				Type: raftpb.MsgReadIndexResp.Enum(), Term: new(uint64(6)), Index: new(uint64(11)), Entries: eff.Messages[0].Raft.Entries,
+				Type:    raftpb.MsgReadIndexResp.Enum(),
+				Term:    new(uint64(6)),
+				Index:   new(uint64(11)),
+				Entries: eff.Messages[0].Raft.Entries,
 			})}})
 			l.w.now = l.w.now.Add(base.RequestTimeout - TickInterval)
 			if eff = l.step(Events{Messages: []Message{message(2, msgHeartbeat(6))}}); len(eff.ReadsReady) > 0 {
@@ -328,7 +349,9 @@ func TestEveryReadEnds(t *testing.T) {
 		},
 		"replica is removed": func(l *lone) *Effects {
 			l.step(read(1))
-			return l.step(Events{Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}}})
+			return l.step(Events{
+				Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}},
+			})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -343,8 +366,8 @@ func TestEveryReadEnds(t *testing.T) {
 	}
 }
 
-// TestFollowerVotesOnlyWithoutLeader: a follower refuses its vote while it hears a leader, and grants it at once after an
-// election timeout without one.
+// TestFollowerVotesOnlyWithoutLeader: a follower refuses its vote while it hears a leader, and grants it at once after
+// an election timeout without one.
 func TestFollowerVotesOnlyWithoutLeader(t *testing.T) {
 	l := newLone(t, nil)
 	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))}})
@@ -355,7 +378,8 @@ func TestFollowerVotesOnlyWithoutLeader(t *testing.T) {
 		t.Fatalf("got messages %v shortly after a heartbeat", said(eff))
 	}
 	l.w.now++
-	if eff := l.step(ask); !slices.Equal(said(eff), []string{"MsgPreVoteResp to 3"}) || eff.Messages[0].Raft.GetReject() {
+	if eff := l.step(ask); !slices.Equal(said(eff), []string{"MsgPreVoteResp to 3"}) ||
+		eff.Messages[0].Raft.GetReject() {
 		t.Fatalf("got messages %v a second after the last heartbeat", said(eff))
 	}
 }

@@ -125,7 +125,9 @@ func TestVoteTakesEffectWithinItsStep(t *testing.T) {
 		late.Fortify = &FortifyMessage{Kind: kind, Term: g.term, Incarnation: l.incarnation}
 		voter.ev.Messages = append(voter.ev.Messages, vote, late)
 		w.step(voter)
-		if slices.ContainsFunc(w.wire, func(m Message) bool { return m.Fortify != nil && m.Fortify.Kind == FortifyGrant }) {
+		if slices.ContainsFunc(w.wire, func(m Message) bool {
+			return m.Fortify != nil && m.Fortify.Kind == FortifyGrant
+		}) {
 			t.Error("the replica has voted in the next term, and then fortified the old leader")
 		}
 		if g.failover.Node != 0 {

@@ -65,7 +65,9 @@ func (p *proposals) insert(x appendedProposal) {
 
 // onCommitted resolves the proposals up to the commit index last. A proposal definitely failed if the entry at its
 // index has another term. The others are answered when they are applied.
-func (p *proposals) onCommitted(last uint64, termAt func(uint64) (uint64, error), refusal func() error, failed []Failed) []Failed {
+func (p *proposals) onCommitted(
+	last uint64, termAt func(uint64) (uint64, error), refusal func() error, failed []Failed,
+) []Failed {
 	n := 0
 	for ; n < len(p.appended) && p.appended[n].index <= last; n++ {
 		x := p.appended[n]

@@ -53,7 +53,8 @@ func (l *Loop) tick(g *group) {
 // canQuiesce reports whether the range is idle, and every reachable follower answered a heartbeat since the last
 // activity. The answer proves that the follower knows the commit index.
 func (l *Loop) canQuiesce(g *group) bool {
-	return l.now.Sub(g.lastActivity) >= quiesceAfterTicks*l.cfg.TickInterval && g.lastTick > g.lastActivity && l.followersCaughtUp(g, g.lastTick)
+	return l.now.Sub(g.lastActivity) >= quiesceAfterTicks*l.cfg.TickInterval &&
+		g.lastTick > g.lastActivity && l.followersCaughtUp(g, g.lastTick)
 }
 
 // canSkipHeartbeat reports whether a tick of an active range needs no heartbeat, because every reachable follower has
@@ -62,7 +63,8 @@ func (l *Loop) canQuiesce(g *group) bool {
 // Reads through one follower keep the range active for as long as they last, without a message to the others. So every
 // follower must have been heard from lately, or it would no longer count as in touch.
 func (l *Loop) canSkipHeartbeat(g *group) bool {
-	return l.now.Sub(g.lastActivity) < (quiesceAfterTicks-1)*l.cfg.TickInterval && l.followersCaughtUp(g, l.now.Add(-l.cfg.electionTimeout()/2))
+	return l.now.Sub(g.lastActivity) < (quiesceAfterTicks-1)*l.cfg.TickInterval &&
+		l.followersCaughtUp(g, l.now.Add(-l.cfg.electionTimeout()/2))
 }
 
 // followersCaughtUp reports whether no work is pending, and every reachable follower has the whole log, fortifies this
@@ -79,7 +81,8 @@ func (l *Loop) followersCaughtUp(g *group, since base.Instant) bool {
 		if _, up := l.support(g.nodeOf(id)); id == g.replica || !up {
 			return
 		}
-		caughtUp = caughtUp && p.Match == g.log.last && p.State == tracker.StateReplicate && g.lastContact[id] >= since && l.fortificationHolds(g, id)
+		caughtUp = caughtUp && p.Match == g.log.last && p.State == tracker.StateReplicate &&
+			g.lastContact[id] >= since && l.fortificationHolds(g, id)
 	})
 	return caughtUp
 }
@@ -156,7 +159,8 @@ func (l *Loop) releaseRemoved(g *group, d *metapb.RangeDescriptor) {
 
 // campaignInstead makes this replica campaign soon if it rejected a candidate whose log is behind its own.
 func (l *Loop) campaignInstead(g *group, m *raftpb.Message) {
-	if l.cfg.Supports == nil || g.lead != 0 || g.fortification.live || g.role != raft.StateFollower || !g.voter() || !g.hasNewerLogThan(m) {
+	if l.cfg.Supports == nil || g.lead != 0 || g.fortification.live ||
+		g.role != raft.StateFollower || !g.voter() || !g.hasNewerLogThan(m) {
 		return
 	}
 	g.electionAt = min(g.electionAt, l.now.Add(l.cfg.SupportDuration/16))

@@ -46,9 +46,11 @@ func TestLostMessagesAreRepeated(t *testing.T) {
 		lost   func(*raftpb.Message) bool
 		within time.Duration
 	}{
-		{"entry", func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgApp && len(m.GetEntries()) > 0 }, 2 * TickInterval},
+		{"entry", func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgApp && len(m.GetEntries()) > 0 },
+			2 * TickInterval},
 		{"answer", func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgAppResp }, 2 * TickInterval},
-		{"commit", func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgApp && len(m.GetEntries()) == 0 }, quiesceAfterTicks * TickInterval},
+		{"commit", func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgApp && len(m.GetEntries()) == 0 },
+			quiesceAfterTicks * TickInterval},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w := newLeaseWorld(t, nil)
@@ -71,7 +73,8 @@ func TestLostMessagesAreRepeated(t *testing.T) {
 			at, _ := f.loop.Status(leaseRange)
 			of, _ := l.loop.Status(leaseRange)
 			if lost == 0 || of.Applied != of.Last || at.Applied != of.Last {
-				t.Errorf("message %d lost: n%d has applied %d, the leader has %d:\n%s", lost, f.id, at.Applied, of.Last, w.trace.String())
+				t.Errorf("message %d lost: n%d has applied %d, the leader has %d:\n%s",
+					lost, f.id, at.Applied, of.Last, w.trace.String())
 			}
 			for _, p := range of.Progress {
 				if p.Match != of.Last {
@@ -128,7 +131,8 @@ func TestCommitIndexAloneIsNotWritten(t *testing.T) {
 	}
 	last := status(t, l).Last
 	for _, n := range w.sorted() {
-		if hard := n.disk.written[leaseRange].hard; hard.String() != before[n.id] || hard.GetTerm() != status(t, l).Term || hard.GetCommit() >= last {
+		if hard := n.disk.written[leaseRange].hard; hard.String() != before[n.id] ||
+			hard.GetTerm() != status(t, l).Term || hard.GetCommit() >= last {
 			t.Errorf("n%d: got %v on disk, want %s; its log is committed up to %d", n.id, hard, before[n.id], last)
 		}
 	}
@@ -146,8 +150,8 @@ func TestCommitIndexAloneIsNotWritten(t *testing.T) {
 	}
 }
 
-// Reads through one follower keep a range active, but the leader has nothing to send to the others. It must still count them as in touch: a learner that is
-// not in touch never becomes a voter, and a voter never the leader.
+// Reads through one follower keep a range active, but the leader has nothing to send to the others. It must still count
+// them as in touch: a learner that is not in touch never becomes a voter, and a voter never the leader.
 func TestReadsThroughOneFollowerKeepOthersInTouch(t *testing.T) {
 	w := newLeaseWorld(t, nil)
 	l := w.leader(leaseRange)
@@ -156,13 +160,15 @@ func TestReadsThroughOneFollowerKeepOthersInTouch(t *testing.T) {
 		w.readThrough(w.others(l)[0], i)
 		for _, p := range status(t, l).Progress {
 			if !p.Recent {
-				t.Fatalf("after %d reads, n%d is not in touch with replica %d:\n%s", i+1, l.id, p.Replica, w.trace.String())
+				t.Fatalf("after %d reads, n%d is not in touch with replica %d:\n%s",
+					i+1, l.id, p.Replica, w.trace.String())
 			}
 		}
 	}
 }
 
-// The same reads must not keep a follower from learning a commit index whose message was lost. Its own reads would wait for it.
+// The same reads must not keep a follower from learning a commit index whose message was lost. Its own reads would wait
+// for it.
 func TestReadsThroughOneFollowerDoNotHideCommit(t *testing.T) {
 	w := newLeaseWorld(t, nil)
 	l := w.leader(leaseRange)
@@ -171,7 +177,8 @@ func TestReadsThroughOneFollowerDoNotHideCommit(t *testing.T) {
 	lost := 0
 	for w.settle() {
 		w.wire = slices.DeleteFunc(w.wire, func(m Message) bool {
-			commit := m.ToNode == f.id && m.Raft != nil && m.Raft.GetType() == raftpb.MsgApp && len(m.Raft.GetEntries()) == 0
+			commit := m.ToNode == f.id && m.Raft != nil && m.Raft.GetType() == raftpb.MsgApp &&
+				len(m.Raft.GetEntries()) == 0
 			if commit {
 				lost++
 			}
@@ -182,7 +189,8 @@ func TestReadsThroughOneFollowerDoNotHideCommit(t *testing.T) {
 		w.readThrough(reader, i)
 	}
 	if got, want := status(t, f).Applied, status(t, l).Last; lost == 0 || got != want {
-		t.Errorf("after %d lost messages and 3 s, n%d has applied %d, want %d:\n%s", lost, f.id, got, want, w.trace.String())
+		t.Errorf("after %d lost messages and 3 s, n%d has applied %d, want %d:\n%s",
+			lost, f.id, got, want, w.trace.String())
 	}
 }
 

@@ -10,9 +10,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// This file contains the code that relies on behavior of go.etcd.io/raft/v3 which its documentation does not promise. It was
-// written for version 3.7.0. Each assumption is stated at the code that needs it, and has a test in raftinternals_test.go
-// that runs against the library. So if an upgrade breaks one, the test names it.
+// This file contains the code that relies on behavior of go.etcd.io/raft/v3 which its documentation does not promise.
+// It was written for version 3.7.0. Each assumption is stated at the code that needs it, and has a test in
+// raftinternals_test.go that runs against the library. So if an upgrade breaks one, the test names it.
 //
 // Some assumptions have no code of their own:
 //
@@ -30,8 +30,8 @@ func requestedByLeader(m *raftpb.Message) bool { return string(m.GetContext()) =
 
 // abdicate makes a leader a follower in the same term.
 //
-// Assumption: MsgCheckQuorum, sent from the append thread, makes a leader step down if it heard from no quorum since the previous
-// MsgCheckQuorum. So the second of two in a row always succeeds.
+// Assumption: MsgCheckQuorum, sent from the append thread, makes a leader step down if it heard from no quorum since
+// the previous MsgCheckQuorum. So the second of two in a row always succeeds.
 func abdicate(rn *raft.RawNode) {
 	for range 2 {
 		_ = rn.Step(&raftpb.Message{Type: raftpb.MsgCheckQuorum.Enum(), From: new(raft.LocalAppendThread)})
@@ -45,32 +45,51 @@ func sendHeartbeats(rn *raft.RawNode) {
 	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgBeat.Enum(), From: new(raft.LocalAppendThread)})
 }
 
-// leaveTerm makes a leader a follower in the next term. Unlike abdicate, it also works for the only voter, which always has a quorum.
+// leaveTerm makes a leader a follower in the next term. Unlike abdicate, it also works for the only voter, which always
+// has a quorum.
 //
 // Assumption: a MsgAppResp of a later term, sent from the append thread, changes only the role and the term.
 func leaveTerm(rn *raft.RawNode) {
-	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgAppResp.Enum(), From: new(raft.LocalAppendThread), Term: new(rn.BasicStatus().GetTerm() + 1)})
+	_ = rn.Step(&raftpb.Message{
+		Type: raftpb.MsgAppResp.Enum(),
+		From: new(raft.LocalAppendThread),
+		Term: new(rn.BasicStatus().GetTerm() + 1),
+	})
 }
 
 // follow makes a new RawNode follow the leader of a term.
 //
 // Assumption: a heartbeat without a commit index changes only the leader and the term.
 func follow(rn *raft.RawNode, self, leader base.ReplicaID, term uint64) {
-	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(leader)), To: new(uint64(self)), Term: new(term)})
+	_ = rn.Step(&raftpb.Message{
+		Type: raftpb.MsgHeartbeat.Enum(),
+		From: new(uint64(leader)),
+		To:   new(uint64(self)),
+		Term: new(term),
+	})
 }
 
 // repeatCampaign makes a new RawNode in the previous term a candidate in term. Then repeatVote makes it the leader.
 //
 // Assumption: MsgTimeoutNow from the append thread starts an election in the next term, without a PreVote.
 func repeatCampaign(rn *raft.RawNode, term uint64) {
-	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgTimeoutNow.Enum(), From: new(raft.LocalAppendThread), Term: new(term - 1)})
+	_ = rn.Step(&raftpb.Message{
+		Type: raftpb.MsgTimeoutNow.Enum(),
+		From: new(raft.LocalAppendThread),
+		Term: new(term - 1),
+	})
 }
 
 // repeatVote repeats the vote of another replica for self, which it may have sent before this process started.
 //
 // Assumption: a candidate counts a MsgVoteResp of its term even if it has not sent the request yet.
 func repeatVote(rn *raft.RawNode, self, voter base.ReplicaID, term uint64) {
-	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgVoteResp.Enum(), From: new(uint64(voter)), To: new(uint64(self)), Term: new(term)})
+	_ = rn.Step(&raftpb.Message{
+		Type: raftpb.MsgVoteResp.Enum(),
+		From: new(uint64(voter)),
+		To:   new(uint64(self)),
+		Term: new(term),
+	})
 }
 
 // noResponse is the context of heartbeats whose response is dropped. Contexts of Raft's own heartbeats are longer.
@@ -90,13 +109,13 @@ func wantsNoResponse(m *raftpb.Message) bool {
 	return m.GetType() == raftpb.MsgHeartbeatResp && bytes.Equal(m.GetContext(), noResponse)
 }
 
-// A leader numbers its ReadIndex requests from one in each leadership, and heartbeat responses confirm all requests up to a
-// number. A leader that wakes from hibernation keeps its term but starts again from one. A late response from before could
-// confirm a request that was never sent, or make Raft panic on an unknown number. So heartbeats are tagged with the group
-// instance.
+// A leader numbers its ReadIndex requests from one in each leadership, and heartbeat responses confirm all requests up
+// to a number. A leader that wakes from hibernation keeps its term but starts again from one. A late response from
+// before could confirm a request that was never sent, or make Raft panic on an unknown number. So heartbeats are tagged
+// with the group instance.
 //
-// Assumption: the context of a heartbeat and of its response is only used to confirm ReadIndex requests. A response without
-// a context confirms none.
+// Assumption: the context of a heartbeat and of its response is only used to confirm ReadIndex requests. A response
+// without a context confirms none.
 
 // tagHeartbeat prefixes the ReadIndex context of a heartbeat with the group instance.
 func (g *group) tagHeartbeat(m *raftpb.Message) {
@@ -120,23 +139,29 @@ func (g *group) untagHeartbeatResponse(m *raftpb.Message) {
 
 // readIndexResponse returns the leader's response to a MsgReadIndex of another replica.
 //
-// Assumption: the response repeats the entry of the request, and the other replica reports its data as ReadState.RequestCtx.
+// Assumption: the response repeats the entry of the request, and the other replica reports its data as
+// ReadState.RequestCtx.
 func readIndexResponse(request *raftpb.Message, from, to base.ReplicaID, term, index uint64) *raftpb.Message {
 	return &raftpb.Message{
-		Type: raftpb.MsgReadIndexResp.Enum(), From: new(uint64(from)), To: new(uint64(to)), Term: &term, Index: &index, Entries: request.GetEntries(),
+		Type:    raftpb.MsgReadIndexResp.Enum(),
+		From:    new(uint64(from)),
+		To:      new(uint64(to)),
+		Term:    &term,
+		Index:   &index,
+		Entries: request.GetEntries(),
 	}
 }
 
-// answersReadIndexTooEarly reports whether Raft would answer a ReadIndex request with a commit index that may be too low: a
-// leader does not know the commit index of earlier terms until it has committed an entry of its own.
+// answersReadIndexTooEarly reports whether Raft would answer a ReadIndex request with a commit index that may be too
+// low: a leader does not know the commit index of earlier terms until it has committed an entry of its own.
 //
 // Assumption: Raft defers requests until then, except on a leader that is the only voter.
 func (g *group) answersReadIndexTooEarly() bool { return g.soleVoter() && !g.ownTermApplied() }
 
 // membershipProbe returns a message that does no harm, whatever the sender and the receiver are.
 //
-// Assumption: to a leader, an unexpected heartbeat response is only a sign of life. Other replicas ignore it. Its term must be at
-// least 1, because term 0 marks local messages.
+// Assumption: to a leader, an unexpected heartbeat response is only a sign of life. Other replicas ignore it. Its term
+// must be at least 1, because term 0 marks local messages.
 func membershipProbe(from, to base.ReplicaID, term uint64) *raftpb.Message {
 	return &raftpb.Message{
 		Type: raftpb.MsgHeartbeatResp.Enum(), From: new(uint64(from)), To: new(uint64(to)), Term: new(max(1, term)),

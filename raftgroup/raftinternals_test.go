@@ -23,11 +23,13 @@ func assume(t *testing.T, holds bool, assumption, format string, args ...any) {
 	if holds {
 		return
 	}
-	library, err := exec.Command("go", "list", "-m", "go.etcd.io/raft/v3").Output() // the build info of a test lists no modules
+	// The build info of a test lists no modules.
+	library, err := exec.Command("go", "list", "-m", "go.etcd.io/raft/v3").Output()
 	if err != nil {
 		t.Errorf("go list: %v", err)
 	}
-	t.Fatalf("%s breaks an assumption of raftgroup/raftinternals.go: %s. Got %s", bytes.TrimSpace(library), assumption, fmt.Sprintf(format, args...))
+	t.Fatalf("%s breaks an assumption of raftgroup/raftinternals.go: %s. Got %s",
+		bytes.TrimSpace(library), assumption, fmt.Sprintf(format, args...))
 }
 
 // rawReplica is a RawNode with the options of a group, and a disk that is always fast.
@@ -39,7 +41,8 @@ type rawReplica struct {
 	reads []raft.ReadState
 }
 
-// newRawReplica creates replica 1, which has applied a log of three entries in term 5. Its vote in that term is for replica 2.
+// newRawReplica creates replica 1, which has applied a log of three entries in term 5. Its vote in that term is for
+// replica 2.
 func newRawReplica(t *testing.T, voters ...uint64) *rawReplica {
 	t.Helper()
 	r := &rawReplica{t: t, id: 1, store: raft.NewMemoryStorage()}
@@ -55,14 +58,26 @@ func newRawReplica(t *testing.T, voters ...uint64) *rawReplica {
 	must(r.store.SetHardState(&raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64(2)), Commit: new(uint64(3))}))
 	var err error
 	r.RawNode, err = raft.NewRawNode(&raft.Config{
-		ID: r.id, ElectionTick: 10, HeartbeatTick: 1, Storage: r.store, Applied: 3, AsyncStorageWrites: true, MaxSizePerMsg: 1 << 20, MaxInflightMsgs: 16,
-		CheckQuorum: true, PreVote: true, StepDownOnRemoval: true, DisableProposalForwarding: true, Logger: &raftLogger{},
+		ID:                        r.id,
+		ElectionTick:              10,
+		HeartbeatTick:             1,
+		Storage:                   r.store,
+		Applied:                   3,
+		AsyncStorageWrites:        true,
+		MaxSizePerMsg:             1 << 20,
+		MaxInflightMsgs:           16,
+		CheckQuorum:               true,
+		PreVote:                   true,
+		StepDownOnRemoval:         true,
+		DisableProposalForwarding: true,
+		Logger:                    &raftLogger{},
 	})
 	must(err)
 	return r
 }
 
-// newRawLeader creates replica 1 as the leader of term 6. If committed, replica 2 has acknowledged the first entry of the term.
+// newRawLeader creates replica 1 as the leader of term 6. If committed, replica 2 has acknowledged the first entry of
+// the term.
 func newRawLeader(t *testing.T, committed bool, voters ...uint64) *rawReplica {
 	t.Helper()
 	r := newRawReplica(t, voters...)
@@ -73,7 +88,12 @@ func newRawLeader(t *testing.T, committed bool, voters ...uint64) *rawReplica {
 	}
 	r.run()
 	if committed {
-		r.step(&raftpb.Message{Type: raftpb.MsgAppResp.Enum(), From: new(uint64(2)), Term: new(uint64(6)), Index: new(uint64(4))})
+		r.step(&raftpb.Message{
+			Type:  raftpb.MsgAppResp.Enum(),
+			From:  new(uint64(2)),
+			Term:  new(uint64(6)),
+			Index: new(uint64(4)),
+		})
 		r.run()
 	}
 	return r
@@ -115,7 +135,8 @@ func (r *rawReplica) run() (out []*raftpb.Message) {
 
 func (r *rawReplica) String() string {
 	st := r.BasicStatus()
-	return fmt.Sprintf("%s in term %d, vote %d, leader %d, commit %d", st.RaftState, st.HardState.GetTerm(), st.HardState.GetVote(), st.Lead, st.HardState.GetCommit())
+	return fmt.Sprintf("%s in term %d, vote %d, leader %d, commit %d",
+		st.RaftState, st.HardState.GetTerm(), st.HardState.GetVote(), st.Lead, st.HardState.GetCommit())
 }
 
 // ofType returns the messages of one type.
@@ -158,7 +179,8 @@ func TestRaftFollowsTheSenderOfAHeartbeat(t *testing.T) {
 	r := newRawReplica(t, 1, 2, 3)
 	follow(r.RawNode, 1, 3, 5)
 	st := r.BasicStatus()
-	assume(t, st.RaftState == raft.StateFollower && st.Lead == 3 && st.HardState.GetTerm() == 5 && st.HardState.GetVote() == 2 && st.HardState.GetCommit() == 3,
+	assume(t, st.RaftState == raft.StateFollower && st.Lead == 3 && st.HardState.GetTerm() == 5 &&
+		st.HardState.GetVote() == 2 && st.HardState.GetCommit() == 3,
 		"a heartbeat without a commit index changes only the leader and the term", "a %s", r)
 }
 
@@ -182,19 +204,26 @@ func TestRaftCandidateCountsRepeatedVotes(t *testing.T) {
 	}
 	r.run()
 	after, err := r.store.LastIndex()
-	assume(t, err == nil && after == last+1, "a new leader appends one entry", "entries %d to %d, %v", last+1, after, err)
+	assume(t, err == nil && after == last+1, "a new leader appends one entry", "entries %d to %d, %v",
+		last+1, after, err)
 }
 
 func TestRaftFollowerCommitsByHeartbeat(t *testing.T) {
 	r := newRawReplica(t, 1, 2, 3)
 	r.step(&raftpb.Message{
-		Type: raftpb.MsgApp.Enum(), From: new(uint64(2)), Term: new(uint64(5)), Index: new(uint64(3)), LogTerm: new(uint64(5)), Commit: new(uint64(3)),
+		Type:    raftpb.MsgApp.Enum(),
+		From:    new(uint64(2)),
+		Term:    new(uint64(5)),
+		Index:   new(uint64(3)),
+		LogTerm: new(uint64(5)),
+		Commit:  new(uint64(3)),
 		Entries: []*raftpb.Entry{{Index: new(uint64(4)), Term: new(uint64(5))}},
 	})
 	r.run()
 	r.step(commitHeartbeat(&raftpb.Message{From: new(uint64(2)), Term: new(uint64(5))}, 4))
 	out := r.run()
-	assume(t, r.BasicStatus().HardState.GetCommit() == 4, "a follower commits up to the commit index of a heartbeat", "a %s", r)
+	assume(t, r.BasicStatus().HardState.GetCommit() == 4,
+		"a follower commits up to the commit index of a heartbeat", "a %s", r)
 	assume(t, len(out) == 1 && wantsNoResponse(out[0]), "the response to a heartbeat has the same context", "%v", out)
 }
 
@@ -203,9 +232,15 @@ func TestRaftHeartbeatContextConfirmsReads(t *testing.T) {
 	g := &group{instance: 7}
 	r.ReadIndex([]byte("read"))
 	beats := ofType(r.run(), raftpb.MsgHeartbeat)
-	assume(t, len(beats) == 2 && len(beats[0].GetContext()) > len(noResponse), "a ReadIndex request sends heartbeats with a context", "%v", beats)
+	assume(t, len(beats) == 2 && len(beats[0].GetContext()) > len(noResponse),
+		"a ReadIndex request sends heartbeats with a context", "%v", beats)
 	respond := func(context []byte) {
-		r.step(&raftpb.Message{Type: raftpb.MsgHeartbeatResp.Enum(), From: new(uint64(2)), Term: new(uint64(6)), Context: context})
+		r.step(&raftpb.Message{
+			Type:    raftpb.MsgHeartbeatResp.Enum(),
+			From:    new(uint64(2)),
+			Term:    new(uint64(6)),
+			Context: context,
+		})
 		r.run()
 	}
 	respond(nil)
@@ -214,7 +249,8 @@ func TestRaftHeartbeatContextConfirmsReads(t *testing.T) {
 	resp := &raftpb.Message{Context: beats[0].Context}
 	g.untagHeartbeatResponse(resp)
 	respond(resp.Context)
-	assume(t, len(r.reads) == 1 && string(r.reads[0].RequestCtx) == "read", "a heartbeat response with the context of the request confirms the read", "%v", r.reads)
+	assume(t, len(r.reads) == 1 && string(r.reads[0].RequestCtx) == "read",
+		"a heartbeat response with the context of the request confirms the read", "%v", r.reads)
 }
 
 func TestRaftReportsReadIndexResponse(t *testing.T) {
@@ -222,7 +258,8 @@ func TestRaftReportsReadIndexResponse(t *testing.T) {
 	follow(r.RawNode, 1, 2, 5)
 	r.ReadIndex([]byte("read"))
 	requests := ofType(r.run(), raftpb.MsgReadIndex)
-	assume(t, len(requests) == 1 && requests[0].GetTo() == 2, "a follower sends a ReadIndex request to its leader", "%v", requests)
+	assume(t, len(requests) == 1 && requests[0].GetTo() == 2,
+		"a follower sends a ReadIndex request to its leader", "%v", requests)
 	r.step(readIndexResponse(requests[0], 2, 1, 5, 9))
 	r.run()
 	assume(t, len(r.reads) == 1 && r.reads[0].Index == 9 && string(r.reads[0].RequestCtx) == "read",
@@ -231,12 +268,18 @@ func TestRaftReportsReadIndexResponse(t *testing.T) {
 
 func TestRaftSoleVoterAnswersReadIndexTooEarly(t *testing.T) {
 	request := func() *raftpb.Message {
-		return &raftpb.Message{Type: raftpb.MsgReadIndex.Enum(), From: new(uint64(2)), Term: new(uint64(6)), Entries: []*raftpb.Entry{{Data: []byte("read")}}}
+		return &raftpb.Message{
+			Type:    raftpb.MsgReadIndex.Enum(),
+			From:    new(uint64(2)),
+			Term:    new(uint64(6)),
+			Entries: []*raftpb.Entry{{Data: []byte("read")}},
+		}
 	}
 	r := newRawLeader(t, false, 1, 2, 3)
 	r.step(request())
 	out := ofType(r.run(), raftpb.MsgReadIndexResp)
-	assume(t, len(out) == 0, "a leader defers ReadIndex requests until it has committed an entry of its term", "%v", out)
+	assume(t, len(out) == 0, "a leader defers ReadIndex requests until it has committed an entry of its term", "%v",
+		out)
 
 	r = newRawReplica(t, 1)
 	repeatCampaign(r.RawNode, 6)
@@ -249,7 +292,10 @@ func TestRaftSoleVoterAnswersReadIndexTooEarly(t *testing.T) {
 	}
 	r.step(request())
 	out = ofType(r.Ready().Messages, raftpb.MsgReadIndexResp)
-	assume(t, len(out) == 1, "the only voter answers ReadIndex requests at once (if it no longer does, remove group.answersReadIndexTooEarly)", "%v", out)
+	assume(t, len(out) == 1,
+		"the only voter answers ReadIndex requests at once (if it no longer does, remove group.answersReadIndexTooEarly)",
+		"%v",
+		out)
 }
 
 func TestRaftIgnoresUnexpectedHeartbeatResponses(t *testing.T) {
@@ -258,7 +304,8 @@ func TestRaftIgnoresUnexpectedHeartbeatResponses(t *testing.T) {
 		before := r.String()
 		r.step(membershipProbe(2, 1, r.BasicStatus().HardState.GetTerm()))
 		out := r.run()
-		assume(t, r.String() == before && len(out) == 0, "an unexpected heartbeat response has no effect", "a %s instead of a %s, and %v", r, before, out)
+		assume(t, r.String() == before && len(out) == 0, "an unexpected heartbeat response has no effect",
+			"a %s instead of a %s, and %v", r, before, out)
 	}
 }
 
@@ -272,16 +319,23 @@ func TestRaftStorageAppendHasTermOnlyWithHardState(t *testing.T) {
 
 func TestRaftReplacesRefusedConfChanges(t *testing.T) {
 	r := newRawLeader(t, true, 1, 2, 3)
-	change, err := proto.Marshal(&raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(4))}}})
+	change, err := proto.Marshal(&raftpb.ConfChangeV2{
+		Changes: []*raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(4))}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 2 {
-		r.step(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: &r.id, Entries: []*raftpb.Entry{{Type: raftpb.EntryConfChangeV2.Enum(), Data: change}}})
+		r.step(&raftpb.Message{
+			Type:    raftpb.MsgProp.Enum(),
+			From:    &r.id,
+			Entries: []*raftpb.Entry{{Type: raftpb.EntryConfChangeV2.Enum(), Data: change}},
+		})
 	}
 	r.run()
 	entries, err := r.store.Entries(5, 7, 1<<20)
-	assume(t, err == nil && len(entries) == 2 && entries[0].GetType() == raftpb.EntryConfChangeV2 && entries[1].GetType() == raftpb.EntryNormal && len(entries[1].GetData()) == 0,
+	assume(t, err == nil && len(entries) == 2 && entries[0].GetType() == raftpb.EntryConfChangeV2 &&
+		entries[1].GetType() == raftpb.EntryNormal && len(entries[1].GetData()) == 0,
 		"a conf change that is proposed while another one is pending becomes an empty entry", "%v, %v", entries, err)
 }
 
@@ -289,9 +343,15 @@ func TestRaftPanicsOnCommitBeyondTheLog(t *testing.T) {
 	r := newRawReplica(t, 1, 2, 3)
 	defer func() {
 		what, ok := recover().(raftPanic)
-		assume(t, ok && strings.Contains(string(what), "out of range"), "a commit index beyond the log makes Raft call Logger.Panicf", "%q", what)
+		assume(t, ok && strings.Contains(string(what), "out of range"),
+			"a commit index beyond the log makes Raft call Logger.Panicf", "%q", what)
 	}()
-	r.step(&raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), Term: new(uint64(5)), Commit: new(uint64(9))})
+	r.step(&raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		From:   new(uint64(2)),
+		Term:   new(uint64(5)),
+		Commit: new(uint64(9)),
+	})
 }
 
 func TestRaftFollowerWithoutTicksWithholdsVotes(t *testing.T) {
@@ -299,7 +359,13 @@ func TestRaftFollowerWithoutTicksWithholdsVotes(t *testing.T) {
 	follow(r.RawNode, 1, 2, 5)
 	r.run()
 	request := func() []*raftpb.Message {
-		r.step(&raftpb.Message{Type: raftpb.MsgPreVote.Enum(), From: new(uint64(3)), Term: new(uint64(6)), Index: new(uint64(3)), LogTerm: new(uint64(5))})
+		r.step(&raftpb.Message{
+			Type:    raftpb.MsgPreVote.Enum(),
+			From:    new(uint64(3)),
+			Term:    new(uint64(6)),
+			Index:   new(uint64(3)),
+			LogTerm: new(uint64(5)),
+		})
 		return r.run()
 	}
 	out := request()
@@ -308,5 +374,6 @@ func TestRaftFollowerWithoutTicksWithholdsVotes(t *testing.T) {
 		t.Fatal(err)
 	}
 	out = request()
-	assume(t, len(out) == 1 && out[0].GetType() == raftpb.MsgPreVoteResp && !out[0].GetReject(), "it votes after ForgetLeader", "%v", out)
+	assume(t, len(out) == 1 && out[0].GetType() == raftpb.MsgPreVoteResp &&
+		!out[0].GetReject(), "it votes after ForgetLeader", "%v", out)
 }

@@ -56,7 +56,12 @@ func (l *Loop) startRounds(g *group) {
 	rs := &g.reads
 	if len(rs.waiting) > 0 && l.hasLease(g) {
 		l.lastRound++
-		rs.rounds = append(rs.rounds, round{seq: l.lastRound, ids: rs.waiting, at: rs.since, index: g.log.hard.GetCommit()})
+		rs.rounds = append(rs.rounds, round{
+			seq:   l.lastRound,
+			ids:   rs.waiting,
+			at:    rs.since,
+			index: g.log.hard.GetCommit(),
+		})
 		rs.waiting = nil
 		l.finishReads(g)
 		l.updateReadExpiry(g)

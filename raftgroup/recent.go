@@ -53,7 +53,8 @@ func (r *recent) shrink(applied uint64) {
 
 // slice returns the entries [lo, hi), limited like LogStore.Entries, or nil if some are not cached.
 func (r *recent) slice(lo, hi, maxBytes uint64) []*raftpb.Entry {
-	if len(r.entries) == 0 || lo < r.entries[0].GetIndex() || hi > r.entries[0].GetIndex()+uint64(len(r.entries)) || lo >= hi {
+	if len(r.entries) == 0 || lo < r.entries[0].GetIndex() ||
+		hi > r.entries[0].GetIndex()+uint64(len(r.entries)) || lo >= hi {
 		return nil
 	}
 	from := lo - r.entries[0].GetIndex()

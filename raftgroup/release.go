@@ -35,7 +35,9 @@ const (
 )
 
 // enqueueRelease schedules a message that releases a follower from its promise.
-func (l *Loop) enqueueRelease(id base.RangeID, from, to base.ReplicaID, f Fortification, term uint64, tooOld base.ReplicaID) {
+func (l *Loop) enqueueRelease(
+	id base.RangeID, from, to base.ReplicaID, f Fortification, term uint64, tooOld base.ReplicaID,
+) {
 	if f.Node == 0 || f.Token == (support.Token{}) {
 		return
 	}
@@ -68,8 +70,13 @@ func (l *Loop) sendReleases() {
 		o := l.releases[k]
 		if o.nextSend <= l.now {
 			l.eff.Messages = append(l.eff.Messages, Message{
-				Range: k.id, FromNode: l.cfg.Node, ToNode: k.node, FromReplica: o.from, ToReplica: k.to, StaleReplica: o.tooOld,
-				Fortify: &FortifyMessage{Kind: FortifyRelease, Term: o.term},
+				Range:        k.id,
+				FromNode:     l.cfg.Node,
+				ToNode:       k.node,
+				FromReplica:  o.from,
+				ToReplica:    k.to,
+				StaleReplica: o.tooOld,
+				Fortify:      &FortifyMessage{Kind: FortifyRelease, Term: o.term},
 			})
 			o.nextSend, o.backoff = l.now.Add(o.backoff), min(2*o.backoff, maxReleaseRetry)
 		}

@@ -42,7 +42,8 @@ func TestMessagesWaitForDurability(t *testing.T) {
 	}
 	// A durable batch implies that earlier ones are durable.
 	eff = l.step(Events{Durable: []Durable{{second}}})
-	if got := said(eff); !slices.Equal(got, []string{"MsgAppResp to 2", "MsgAppResp to 2"}) || eff.Messages[1].Raft.GetIndex() != 13 {
+	if got := said(eff); !slices.Equal(got, []string{"MsgAppResp to 2", "MsgAppResp to 2"}) ||
+		eff.Messages[1].Raft.GetIndex() != 13 {
 		t.Fatalf("after the entries are durable: got messages %v", got)
 	}
 }
@@ -61,13 +62,15 @@ func TestResponsesWaitForPendingWrites(t *testing.T) {
 		t.Fatalf("after both are durable: got messages %v", said(eff))
 	}
 	// Without pending writes, the response follows at once.
-	if eff = l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 12, 10))}}); len(eff.Appends) > 0 || len(eff.Messages) != 1 {
+	if eff = l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 12, 10))}}); len(eff.Appends) > 0 ||
+		len(eff.Messages) != 1 {
 		t.Fatalf("third append: got writes %v, messages %v", eff.Appends, said(eff))
 	}
 }
 
-// TestRelatedWritesAreOneAppend: HardState, entries, the removal of overwritten ones and the replica id are one Append in one
-// batch. Otherwise, a crash leaves entries without their term, or a log that ends with entries of another leader.
+// TestRelatedWritesAreOneAppend: HardState, entries, the removal of overwritten ones and the replica id are one Append
+// in one batch. Otherwise, a crash leaves entries without their term, or a log that ends with entries of another
+// leader.
 func TestRelatedWritesAreOneAppend(t *testing.T) {
 	l := newLone(t, nil)
 	m := message(2, msgApp(6, 0, 0, 2, 0))
@@ -78,14 +81,15 @@ func TestRelatedWritesAreOneAppend(t *testing.T) {
 	}
 	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 15, 10))}})
 	eff = l.step(Events{Messages: []Message{message(3, msgApp(7, 6, 12, 13, 12))}})
-	if a := eff.Appends; len(a) != 1 || a[0].HardState.GetTerm() != 7 || a[0].OldLast != 15 || a[0].Entries[0].GetIndex() != 13 || a[0].ReplicaID != 0 {
+	if a := eff.Appends; len(a) != 1 || a[0].HardState.GetTerm() != 7 || a[0].OldLast != 15 ||
+		a[0].Entries[0].GetIndex() != 13 || a[0].ReplicaID != 0 {
 		t.Fatalf("overwriting entries of another leader: got %+v", a)
 	}
 }
 
-// TestTombstonePreventsRecreation: messages to replicas below the tombstone create none, not even in the step that writes the
-// tombstone, when the store does not show it yet. Otherwise, a late message recreates a removed replica with an empty
-// log and the right to vote.
+// TestTombstonePreventsRecreation: messages to replicas below the tombstone create none, not even in the step that
+// writes the tombstone, when the store does not show it yet. Otherwise, a late message recreates a removed replica with
+// an empty log and the right to vote.
 func TestTombstonePreventsRecreation(t *testing.T) {
 	l := newLone(t, nil)
 	heartbeat := func(to uint64) Message {
@@ -94,12 +98,17 @@ func TestTombstonePreventsRecreation(t *testing.T) {
 		return m
 	}
 	eff := l.step(Events{Messages: []Message{
-		{Range: testRange, FromNode: 2, FromReplica: 2, ToNode: 1, ToReplica: 1, StaleReplica: 5}, heartbeat(1), heartbeat(4),
+		{Range: testRange, FromNode: 2, FromReplica: 2, ToNode: 1, ToReplica: 1, StaleReplica: 5},
+		heartbeat(1),
+		heartbeat(4),
 	}})
 	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 5 {
 		t.Fatalf("got appends %+v", a)
 	}
-	eff = l.step(Events{Messages: []Message{heartbeat(1), heartbeat(4)}, Admin: []Admin{{Range: testRange, Start: true}}})
+	eff = l.step(Events{
+		Messages: []Message{heartbeat(1), heartbeat(4)},
+		Admin:    []Admin{{Range: testRange, Start: true}},
+	})
 	if len(eff.Appends) > 0 || len(l.n.loop.Ranges()) > 0 {
 		t.Fatalf("message to a replica below the tombstone: got appends %+v, ranges %v", eff.Appends, l.n.loop.Ranges())
 	}
@@ -136,11 +145,13 @@ func TestOnlyRemovedReplicasAreNotified(t *testing.T) {
 	l.n.disk.written[testRange].desc = d
 	l.restart()
 	eff := l.step(Events{Messages: []Message{message(3, msgVote(6, 9, 99))}})
-	if len(eff.Messages) != 1 || eff.Messages[0].StaleReplica != 4 || eff.Messages[0].ToReplica != 3 || len(eff.Appends) > 0 {
+	if len(eff.Messages) != 1 || eff.Messages[0].StaleReplica != 4 ||
+		eff.Messages[0].ToReplica != 3 || len(eff.Appends) > 0 {
 		t.Fatalf("vote request of a removed replica: got messages %+v, appends %+v", eff.Messages, eff.Appends)
 	}
 	// Replica 5 is newer than the descriptor applied here.
-	if eff = l.step(Events{Messages: []Message{message(5, msgVote(6, 9, 99))}}); len(eff.Messages) > 0 || len(eff.Appends) != 1 {
+	if eff = l.step(Events{Messages: []Message{message(5, msgVote(6, 9, 99))}}); len(eff.Messages) > 0 ||
+		len(eff.Appends) != 1 {
 		t.Fatalf("vote request of a future replica: got messages %+v, appends %+v", eff.Messages, eff.Appends)
 	}
 	old := message(2, msgApp(6, 5, 10, 11, 10))
@@ -154,7 +165,8 @@ func TestOnlyRemovedReplicasAreNotified(t *testing.T) {
 // node. Otherwise, the new replica could never be created, although the descriptor lists it.
 func TestTombstoneExcludesSuccessor(t *testing.T) {
 	d := descriptor(testRange, 1, 2, 3)
-	d.Replicas[2].ReplicaId, d.NextReplicaId = 5, 7 // replica 3 was on node 3, which now has replica 5; replica 6 was added and removed
+	// replica 3 was on node 3, which now has replica 5; replica 6 was added and removed
+	d.Replicas[2].ReplicaId, d.NextReplicaId = 5, 7
 	l := newLone(t, nil)
 	l.n.disk.written[testRange].desc = d
 	l.restart()
@@ -179,8 +191,8 @@ func TestTombstoneExcludesSuccessor(t *testing.T) {
 	}
 }
 
-// TestSuccessorNotifiesRemovedReplica: replica 3 was removed while it was away, like all replicas that it knows. It sends to one
-// that was on this node, and the successor of that one notifies it.
+// TestSuccessorNotifiesRemovedReplica: replica 3 was removed while it was away, like all replicas that it knows. It
+// sends to one that was on this node, and the successor of that one notifies it.
 func TestSuccessorNotifiesRemovedReplica(t *testing.T) {
 	d := descriptor(testRange, 1, 2, 4)
 	d.Replicas[0].ReplicaId, d.Replicas[1].ReplicaId, d.Replicas[2].ReplicaId, d.NextReplicaId = 5, 6, 7, 8
@@ -199,9 +211,9 @@ func TestSuccessorNotifiesRemovedReplica(t *testing.T) {
 	}
 }
 
-// TestReadIndexRequestIsNotForwarded: replica 3 asks this follower for a read index, because it takes it for the leader.
-// Raft would forward the request in the sender's name. Receivers reject such a message, with everything else in its
-// frame.
+// TestReadIndexRequestIsNotForwarded: replica 3 asks this follower for a read index, because it takes it for the
+// leader. Raft would forward the request in the sender's name. Receivers reject such a message, with everything else in
+// its frame.
 func TestReadIndexRequestIsNotForwarded(t *testing.T) {
 	l := newLone(t, nil)
 	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 11, 11))}}) // replica 2 leads
@@ -216,11 +228,15 @@ func TestReadIndexRequestIsNotForwarded(t *testing.T) {
 	}
 }
 
-// TestNewReplicaIsSilentUntilIDIsDurable: a new replica sends nothing before its id is durable. Otherwise, another replica
-// could get the same place after a crash.
+// TestNewReplicaIsSilentUntilIDIsDurable: a new replica sends nothing before its id is durable. Otherwise, another
+// replica could get the same place after a crash.
 func TestNewReplicaIsSilentUntilIDIsDurable(t *testing.T) {
 	l := newLone(t, nil)
-	heartbeat := message(2, &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(6)), Commit: new(uint64(0))})
+	heartbeat := message(2, &raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		Term:   new(uint64(6)),
+		Commit: new(uint64(0)),
+	})
 	heartbeat.Range = 99
 	heartbeat.ToReplica, heartbeat.Raft.To = 4, new(uint64(4))
 	for range 2 {
@@ -234,8 +250,8 @@ func TestNewReplicaIsSilentUntilIDIsDurable(t *testing.T) {
 	}
 }
 
-// TestRemovalNotificationIsForOneReplica: a replica destroys itself only if the notification that it was removed is for this
-// replica, not for a previous one on the node.
+// TestRemovalNotificationIsForOneReplica: a replica destroys itself only if the notification that it was removed is for
+// this replica, not for a previous one on the node.
 func TestRemovalNotificationIsForOneReplica(t *testing.T) {
 	l := newLone(t, nil)
 	for _, m := range []Message{
@@ -247,14 +263,17 @@ func TestRemovalNotificationIsForOneReplica(t *testing.T) {
 			t.Fatalf("notification %+v: got appends %+v", m, eff.Appends)
 		}
 	}
-	eff := l.step(Events{Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}}})
-	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 5 || len(eff.Changes) != 1 || !eff.Changes[0].Destroyed || eff.Wake != base.Never {
+	eff := l.step(Events{
+		Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}},
+	})
+	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 5 || len(eff.Changes) != 1 ||
+		!eff.Changes[0].Destroyed || eff.Wake != base.Never {
 		t.Fatalf("got appends %+v, changes %+v, next step at %d", a, eff.Changes, eff.Wake)
 	}
 }
 
-// TestMembershipChangeTakesEffectWhenApplied: a membership change takes effect when it is applied, not when it is appended or
-// committed. Otherwise, two majorities without a common voter can exist at once.
+// TestMembershipChangeTakesEffectWhenApplied: a membership change takes effect when it is applied, not when it is
+// appended or committed. Otherwise, two majorities without a common voter can exist at once.
 func TestMembershipChangeTakesEffectWhenApplied(t *testing.T) {
 	l := newLone(t, nil)
 	l.lead()
@@ -295,11 +314,13 @@ func TestConfigurationMustMatchDescriptor(t *testing.T) {
 			t.Error("the loop accepts a learner that the descriptor lists as a voter")
 		}
 	}()
-	l.step(Events{Applied: []Applied{{Range: testRange, Index: 12, Descriptor: next, Changes: []*raftpb.ConfChangeV2{cc}}}})
+	l.step(Events{
+		Applied: []Applied{{Range: testRange, Index: 12, Descriptor: next, Changes: []*raftpb.ConfChangeV2{cc}}},
+	})
 }
 
-// TestMembershipChangesAreSequential: a membership change is rejected while another one is pending, because its descriptor is
-// about to be replaced.
+// TestMembershipChangesAreSequential: a membership change is rejected while another one is pending, because its
+// descriptor is about to be replaced.
 func TestMembershipChangesAreSequential(t *testing.T) {
 	l := newLone(t, nil)
 	l.lead()
@@ -319,7 +340,9 @@ func TestMembershipChangesAreSequential(t *testing.T) {
 	if f := propose(3); len(f) != 1 {
 		t.Fatalf("with the first change committed, but not applied: got outcomes %v", f)
 	}
-	l.step(Events{Applied: []Applied{{Range: testRange, Index: 12, Descriptor: next, Changes: []*raftpb.ConfChangeV2{cc}}}})
+	l.step(Events{
+		Applied: []Applied{{Range: testRange, Index: 12, Descriptor: next, Changes: []*raftpb.ConfChangeV2{cc}}},
+	})
 	if f := propose(4); len(f) > 0 {
 		t.Fatalf("with the first change applied: got outcomes %v", f)
 	}
@@ -366,7 +389,8 @@ func TestRemovedLearnerAsksOthers(t *testing.T) {
 		}
 	}
 	eff := &Effects{}
-	for end := l.w.now.Add(3 * time.Second); len(eff.Messages) == 0 && l.w.now < end; l.w.now = l.w.now.Add(TickInterval) {
+	for end := l.w.now.Add(3 * time.Second); len(eff.Messages) == 0 &&
+		l.w.now < end; l.w.now = l.w.now.Add(TickInterval) {
 		eff = l.step(Events{})
 	}
 	if got := said(eff); !slices.Equal(got, []string{"MsgHeartbeatResp to 2", "MsgHeartbeatResp to 3"}) {
@@ -374,11 +398,15 @@ func TestRemovedLearnerAsksOthers(t *testing.T) {
 	}
 }
 
-// TestRemovedUninitializedReplicaAsksLeader: a replica was removed before it got its first snapshot, and no leader sends to it
-// any more. It forgets the last known leader, and contacts it.
+// TestRemovedUninitializedReplicaAsksLeader: a replica was removed before it got its first snapshot, and no leader
+// sends to it any more. It forgets the last known leader, and contacts it.
 func TestRemovedUninitializedReplicaAsksLeader(t *testing.T) {
 	l := newLone(t, nil)
-	heartbeat := message(2, &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(6)), Commit: new(uint64(0))})
+	heartbeat := message(2, &raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		Term:   new(uint64(6)),
+		Commit: new(uint64(0)),
+	})
 	heartbeat.Range = 99
 	heartbeat.ToReplica, heartbeat.Raft.To = 4, new(uint64(4))
 	l.step(Events{Messages: []Message{heartbeat}})
@@ -397,15 +425,17 @@ func TestRemovedUninitializedReplicaAsksLeader(t *testing.T) {
 	if st, _ := l.n.loop.Status(99); st.Leader != 0 {
 		t.Errorf("the replica still has the leader %d", st.Leader)
 	}
-	eff := l.step(Events{Messages: []Message{{Range: 99, FromNode: 2, FromReplica: 2, ToNode: 1, ToReplica: 4, StaleReplica: 5}}})
+	eff := l.step(Events{
+		Messages: []Message{{Range: 99, FromNode: 2, FromReplica: 2, ToNode: 1, ToReplica: 4, StaleReplica: 5}},
+	})
 	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 5 {
 		t.Errorf("after the notification: got appends %+v", a)
 	}
 }
 
-// TestRemovedReplicaIsDestroyedAfterRestart: a node stops after a replica has applied its own removal, but before it was destroyed.
-// It is destroyed after the restart. Otherwise it would stay forever, because it may not campaign, so no other replica
-// notifies it.
+// TestRemovedReplicaIsDestroyedAfterRestart: a node stops after a replica has applied its own removal, but before it
+// was destroyed. It is destroyed after the restart. Otherwise it would stay forever, because it may not campaign, so no
+// other replica notifies it.
 func TestRemovedReplicaIsDestroyedAfterRestart(t *testing.T) {
 	l := newLone(t, nil)
 	d := descriptor(testRange, 1, 2, 3)
@@ -416,7 +446,9 @@ func TestRemovedReplicaIsDestroyedAfterRestart(t *testing.T) {
 	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 4 || len(eff.Messages) > 0 {
 		t.Fatalf("got appends %+v, messages %v", a, said(eff))
 	}
-	if eff = l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))}}); len(eff.Appends)+len(eff.Messages) > 0 {
+	if eff = l.step(Events{
+		Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))},
+	}); len(eff.Appends)+len(eff.Messages) > 0 {
 		t.Fatalf("the replica was recreated: %+v, %v", eff.Appends, said(eff))
 	}
 }

@@ -117,7 +117,8 @@ func chaos(t *testing.T, seed uint64) string {
 	final := w.propose(l, testRange, "final", nil)
 	w.run(5 * time.Second)
 	if !slices.Contains(l.outcomes, fmt.Sprintf("proposal %d: applied", final)) {
-		t.Fatalf("seed %d: a proposal is not applied after the faults: %v", seed, l.outcomes[max(0, len(l.outcomes)-3):])
+		t.Fatalf("seed %d: a proposal is not applied after the faults: %v",
+			seed, l.outcomes[max(0, len(l.outcomes)-3):])
 	}
 	for _, n := range w.sorted() {
 		for seq, cmd := range sent {
@@ -174,7 +175,13 @@ func TestConsensusUnderFaults(t *testing.T) {
 	if testing.Short() {
 		seeds = 30
 	}
-	happened := map[string]int{"installs a snapshot": 0, "truncates its log up to": 0, "crashes": 0, "failed:": 0, "is leader": 0}
+	happened := map[string]int{
+		"installs a snapshot":     0,
+		"truncates its log up to": 0,
+		"crashes":                 0,
+		"failed:":                 0,
+		"is leader":               0,
+	}
 	for seed := range seeds {
 		trace := chaos(t, seed+1)
 		for what := range happened {
@@ -189,8 +196,8 @@ func TestConsensusUnderFaults(t *testing.T) {
 	t.Log(happened)
 }
 
-// TestRunsAreReproducible: equal seeds give byte-identical traces, independent of Raft's own random numbers. This detects
-// upgrades of Raft that break it.
+// TestRunsAreReproducible: equal seeds give byte-identical traces, independent of Raft's own random numbers. This
+// detects upgrades of Raft that break it.
 func TestRunsAreReproducible(t *testing.T) {
 	for seed := range uint64(5) {
 		if a, b := chaos(t, seed+1), chaos(t, seed+1); a != b {

@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// TestSnapshotInstallationIsOneAppend: installing a snapshot is one Append with the HardState and the replica id, because it
-// replaces the whole replica. Otherwise, a crash leaves a log that does not match the state.
+// TestSnapshotInstallationIsOneAppend: installing a snapshot is one Append with the HardState and the replica id,
+// because it replaces the whole replica. Otherwise, a crash leaves a log that does not match the state.
 func TestSnapshotInstallationIsOneAppend(t *testing.T) {
 	l := newLone(t, nil)
 	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 15, 10))}})
@@ -18,7 +18,8 @@ func TestSnapshotInstallationIsOneAppend(t *testing.T) {
 		t.Fatalf("got appends %+v, dropped snapshots %v, messages %v", eff.Appends, eff.DropStaged, said(eff))
 	}
 	a := eff.Appends[0]
-	if a.Token != "s" || a.Snapshot.GetIndex() != 100 || a.ReplicaID != 1 || a.HardState.GetTerm() != 7 || a.HardState.GetCommit() != 100 || a.Entries != nil {
+	if a.Token != "s" || a.Snapshot.GetIndex() != 100 || a.ReplicaID != 1 || a.HardState.GetTerm() != 7 ||
+		a.HardState.GetCommit() != 100 || a.Entries != nil {
 		t.Fatalf("got append %+v", a)
 	}
 	if st, _ := l.n.loop.Status(testRange); st.First != 101 || st.Last != 100 {
@@ -35,7 +36,8 @@ func TestEntriesAfterSnapshotAreWritten(t *testing.T) {
 		Admin:    []Admin{l.snapshot(6, 100)},
 		Messages: []Message{message(2, msgApp(6, 6, 100, 103, 102))},
 	})
-	if len(eff.Appends) != 2 || eff.Appends[0].Snapshot == nil || len(eff.Appends[0].Entries) != 0 || len(eff.Appends[1].Entries) != 3 {
+	if len(eff.Appends) != 2 || eff.Appends[0].Snapshot == nil || len(eff.Appends[0].Entries) != 0 ||
+		len(eff.Appends[1].Entries) != 3 {
 		t.Fatalf("got appends %+v", eff.Appends)
 	}
 	if c := eff.Appends[0].HardState.GetCommit(); c != 100 {
@@ -80,7 +82,8 @@ func TestChangesBeforeSnapshotAreNotAppliedAgain(t *testing.T) {
 	}})
 	l.step(l.durable())
 	st, _ := l.n.loop.Status(testRange)
-	if cs := l.n.loop.groups[testRange].rawNode.Status().Config; st.Applied != 100 || st.Descriptor != over || len(cs.Learners) > 0 {
+	if cs := l.n.loop.groups[testRange].rawNode.Status().Config; st.Applied != 100 ||
+		st.Descriptor != over || len(cs.Learners) > 0 {
 		t.Fatalf("got status %+v, configuration %s", st, cs)
 	}
 }
@@ -141,19 +144,25 @@ func TestUnwantedSnapshotsAreDropped(t *testing.T) {
 // behind makes replica 2 reject the entries after prev. Its log ends before this one's start, so it needs a snapshot.
 func (l *lone) behind(term, prev uint64) *Effects {
 	return l.step(Events{Messages: []Message{message(2, &raftpb.Message{
-		Type: raftpb.MsgAppResp.Enum(), Term: new(term), Index: new(prev), Reject: new(true), RejectHint: new(uint64(10)), LogTerm: new(uint64(4)),
+		Type:       raftpb.MsgAppResp.Enum(),
+		Term:       new(term),
+		Index:      new(prev),
+		Reject:     new(true),
+		RejectHint: new(uint64(10)),
+		LogTerm:    new(uint64(4)),
 	})}})
 }
 
-// TestOneSnapshotAtATimePerReplica: a replica gets only one snapshot at a time. The next one can start after the first has
-// ended.
+// TestOneSnapshotAtATimePerReplica: a replica gets only one snapshot at a time. The next one can start after the first
+// has ended.
 func TestOneSnapshotAtATimePerReplica(t *testing.T) {
 	l := newLone(t, nil)
 	l.elect()
 	l.step(Events{Messages: []Message{message(3, msgAppResp(6, 11))}})
 	l.step(Events{Applied: []Applied{{Range: testRange, Index: 11}}})
 	eff := l.behind(6, 10)
-	if len(eff.SendSnapshot) != 1 || len(eff.Messages) > 0 || eff.SendSnapshot[0].Message.Raft.GetSnapshot().GetMetadata().GetIndex() != 11 {
+	if len(eff.SendSnapshot) != 1 || len(eff.Messages) > 0 ||
+		eff.SendSnapshot[0].Message.Raft.GetSnapshot().GetMetadata().GetIndex() != 11 {
 		t.Fatalf("got snapshots to send %+v, messages %v", eff.SendSnapshot, said(eff))
 	}
 	if eff = l.behind(6, 10); len(eff.SendSnapshot) > 0 {
@@ -163,15 +172,21 @@ func TestOneSnapshotAtATimePerReplica(t *testing.T) {
 	l.step(Events{Messages: []Message{message(3, msgHeartbeat(7))}})
 	l.step(l.durable())
 	l.step(Events{Admin: []Admin{{Range: testRange, Campaign: true}}})
-	l.step(Events{Messages: []Message{message(3, &raftpb.Message{Type: raftpb.MsgPreVoteResp.Enum(), Term: new(uint64(8))})}})
+	l.step(Events{
+		Messages: []Message{message(3, &raftpb.Message{Type: raftpb.MsgPreVoteResp.Enum(), Term: new(uint64(8))})},
+	})
 	l.step(l.durable())
-	l.step(Events{Messages: []Message{message(3, &raftpb.Message{Type: raftpb.MsgVoteResp.Enum(), Term: new(uint64(8))})}})
+	l.step(Events{
+		Messages: []Message{message(3, &raftpb.Message{Type: raftpb.MsgVoteResp.Enum(), Term: new(uint64(8))})},
+	})
 	l.step(l.durable())
 	if eff = l.behind(8, 11); len(eff.SendSnapshot) > 0 {
 		t.Fatalf("leader again while the first snapshot is being sent: got snapshots to send %+v", eff.SendSnapshot)
 	}
 	l.step(Events{Admin: []Admin{{Range: testRange, Sent: &SnapshotSent{To: 2}}}})
-	eff = l.step(Events{Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgHeartbeatResp.Enum(), Term: new(uint64(8))})}})
+	eff = l.step(Events{
+		Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgHeartbeatResp.Enum(), Term: new(uint64(8))})},
+	})
 	if len(eff.SendSnapshot) != 1 {
 		t.Fatalf("after the first one has ended: got snapshots to send %+v, messages %v", eff.SendSnapshot, said(eff))
 	}
@@ -245,7 +260,9 @@ func TestTruncationWaitsForFollowers(t *testing.T) {
 	for range 2 * ElectionTicks {
 		l.w.now = l.w.now.Add(TickInterval)
 		resp := &raftpb.Message{Type: raftpb.MsgHeartbeatResp.Enum(), Term: new(uint64(6))}
-		l.step(Events{Messages: []Message{message(3, resp), message(2, &raftpb.Message{Type: resp.Type, Term: resp.Term})}})
+		l.step(Events{
+			Messages: []Message{message(3, resp), message(2, &raftpb.Message{Type: resp.Type, Term: resp.Term})},
+		})
 		st, _ := l.n.loop.Status(testRange)
 		if len(st.Progress) != 3 || !st.Progress[2].Recent {
 			t.Fatalf("a responding replica is not reachable: %+v", st.Progress)

@@ -79,7 +79,12 @@ func TestSplitRangeIsLedIfOthersSkippedSplit(t *testing.T) {
 func TestEarlyVoteRequestsAreLimited(t *testing.T) {
 	l := newLone(t, nil)
 	ask := func(id base.RangeID) {
-		m := message(2, &raftpb.Message{Type: raftpb.MsgPreVote.Enum(), Term: new(uint64(6)), LogTerm: new(uint64(5)), Index: new(uint64(10))})
+		m := message(2, &raftpb.Message{
+			Type:    raftpb.MsgPreVote.Enum(),
+			Term:    new(uint64(6)),
+			LogTerm: new(uint64(5)),
+			Index:   new(uint64(10)),
+		})
 		m.Range = id
 		l.step(Events{Messages: []Message{m}})
 	}
@@ -96,8 +101,8 @@ func TestEarlyVoteRequestsAreLimited(t *testing.T) {
 	}
 }
 
-// TestSplitReplacesUninitializedReplica: a leader's message has created an empty replica before the split was applied here.
-// The replica that the split creates replaces it, and keeps its term and vote. Responses that depend on writes in
+// TestSplitReplacesUninitializedReplica: a leader's message has created an empty replica before the split was applied
+// here. The replica that the split creates replaces it, and keeps its term and vote. Responses that depend on writes in
 // progress still wait for these. Otherwise, the replica votes twice in a term, or stays empty until it gets an
 // unnecessary snapshot.
 func TestSplitReplacesUninitializedReplica(t *testing.T) {
@@ -107,7 +112,11 @@ func TestSplitReplacesUninitializedReplica(t *testing.T) {
 	n := w.addNode(1)
 	w.start(n)
 	l := &lone{t: t, w: w, n: n}
-	heartbeat := message(2, &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(7)), Commit: new(uint64(0))})
+	heartbeat := message(2, &raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		Term:   new(uint64(7)),
+		Commit: new(uint64(0)),
+	})
 	heartbeat.Range = bornRange
 	l.step(Events{Messages: []Message{heartbeat}}) // its term is being written
 	old := n.loop.groups[bornRange]
@@ -118,7 +127,8 @@ func TestSplitReplacesUninitializedReplica(t *testing.T) {
 	eff := l.step(n.ev)
 	n.ev = Events{}
 	g := n.loop.groups[bornRange]
-	if g == old || g.log.desc == nil || g.term != 7 || g.applied != 10 || g.nodes[2] != 2 || !old.destroyed || len(eff.Failed) > 0 {
+	if g == old || g.log.desc == nil || g.term != 7 || g.applied != 10 ||
+		g.nodes[2] != 2 || !old.destroyed || len(eff.Failed) > 0 {
 		t.Fatalf("the replica was not replaced: %+v", g)
 	}
 	vote := message(3, msgVote(7, 6, 20))
@@ -143,7 +153,11 @@ func TestSplitKeepsNewerReplica(t *testing.T) {
 	n := w.addNode(1)
 	w.start(n)
 	l := &lone{t: t, w: w, n: n}
-	heartbeat := message(2, &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(7)), Commit: new(uint64(0))})
+	heartbeat := message(2, &raftpb.Message{
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		Term:   new(uint64(7)),
+		Commit: new(uint64(0)),
+	})
 	heartbeat.Range, heartbeat.ToReplica, heartbeat.Raft.To = bornRange, 4, new(uint64(4))
 	l.step(Events{Messages: []Message{heartbeat}})
 	g := n.loop.groups[bornRange]

@@ -64,7 +64,11 @@ func TestStepReturnsStoreError(t *testing.T) {
 		l.step(l.durable())
 		l.restart()
 		store.err = errDisk
-		heartbeat := message(2, &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(7)), Commit: new(uint64(12))})
+		heartbeat := message(2, &raftpb.Message{
+			Type:   raftpb.MsgHeartbeat.Enum(),
+			Term:   new(uint64(7)),
+			Commit: new(uint64(12)),
+		})
 		wantFailed(t, l.n.loop, l.w.now, Events{Messages: []Message{heartbeat}})
 	})
 	for name, wake := range map[string]func(*Loop) Events{

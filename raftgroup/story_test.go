@@ -218,8 +218,18 @@ func (s *story) campaign(t *testing.T, d *datadriven.TestData) {
 func (s *story) say(t *testing.T, d *datadriven.TestData) {
 	n, from, to := s.node(t, d), arg(t, d, "from", uint64(0)), arg(t, d, "to", uint64(0))
 	n.ev.Messages = append(n.ev.Messages, Message{
-		Range: testRange, FromNode: base.NodeID(from), ToNode: n.id, FromReplica: base.ReplicaID(from), ToReplica: base.ReplicaID(to),
-		Raft: &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(from), To: new(to), Term: new(uint64(6)), Commit: new(uint64(0))},
+		Range:       testRange,
+		FromNode:    base.NodeID(from),
+		ToNode:      n.id,
+		FromReplica: base.ReplicaID(from),
+		ToReplica:   base.ReplicaID(to),
+		Raft: &raftpb.Message{
+			Type:   raftpb.MsgHeartbeat.Enum(),
+			From:   new(from),
+			To:     new(to),
+			Term:   new(uint64(6)),
+			Commit: new(uint64(0)),
+		},
 	})
 }
 
@@ -243,7 +253,9 @@ func (s *story) change(t *testing.T, d *datadriven.TestData) {
 	switch a := d.CmdArgs[1]; a.Key {
 	case "learner":
 		next.Replicas = append(next.Replicas, &metapb.Replica{
-			ReplicaId: next.NextReplicaId, NodeId: arg(t, d, a.Key, uint64(0)), Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+			ReplicaId: next.NextReplicaId,
+			NodeId:    arg(t, d, a.Key, uint64(0)),
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
 		})
 		add(raftpb.ConfChangeAddLearnerNode, next.NextReplicaId)
 		next.NextReplicaId++
@@ -260,7 +272,9 @@ func (s *story) change(t *testing.T, d *datadriven.TestData) {
 		add(raftpb.ConfChangeAddNode, in)
 		add(raftpb.ConfChangeRemoveNode, out)
 	case "leave":
-		next.Replicas = slices.DeleteFunc(next.Replicas, func(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_OUTGOING })
+		next.Replicas = slices.DeleteFunc(next.Replicas, func(r *metapb.Replica) bool {
+			return r.Role == metapb.ReplicaRole_REPLICA_ROLE_OUTGOING
+		})
 		for _, r := range next.Replicas {
 			if r.Role == metapb.ReplicaRole_REPLICA_ROLE_INCOMING {
 				r.Role = metapb.ReplicaRole_REPLICA_ROLE_VOTER
@@ -292,8 +306,10 @@ func (s *story) state() string {
 		case !ok:
 			fmt.Fprintf(&b, "n%d: no replica\n", n.id)
 		default:
-			fmt.Fprintf(&b, "n%d: replica %d %s, term %d, log %d..%d, committed %d, applied %d: %s\n", n.id, st.Replica, st.Role,
-				st.Term, st.First, st.Last, st.Commit, st.Applied, strings.Join(n.disk.written[testRange].commands, " "))
+			fmt.Fprintf(&b, "n%d: replica %d %s, term %d, log %d..%d, committed %d, applied %d: %s\n",
+				n.id, st.Replica, st.Role,
+				st.Term, st.First, st.Last, st.Commit, st.Applied,
+				strings.Join(n.disk.written[testRange].commands, " "))
 		}
 	}
 	return b.String()

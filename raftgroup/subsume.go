@@ -21,7 +21,12 @@ func (l *Loop) notifyMerged(m *Message, tombstone base.ReplicaID) {
 		return
 	}
 	l.eff.Messages = append(l.eff.Messages, Message{
-		Range: m.Range, FromNode: l.cfg.Node, ToNode: m.FromNode, FromReplica: m.ToReplica, ToReplica: m.FromReplica, StaleReplica: tombstone,
+		Range:        m.Range,
+		FromNode:     l.cfg.Node,
+		ToNode:       m.FromNode,
+		FromReplica:  m.ToReplica,
+		ToReplica:    m.FromReplica,
+		StaleReplica: tombstone,
 	})
 }
 
@@ -45,7 +50,15 @@ func (l *Loop) subsume(id base.RangeID, d *metapb.RangeDescriptor, tombstone bas
 	}
 	l.writeTombstone(id, tombstone)
 	// Observers do not know the descriptor of a hibernated replica.
-	known := StateChange{Range: id, Replica: r.replica, Term: r.term, Leader: r.lead, LeaderNode: r.fortification.node, Descriptor: d, Woken: true}
+	known := StateChange{
+		Range:      id,
+		Replica:    r.replica,
+		Term:       r.term,
+		Leader:     r.lead,
+		LeaderNode: r.fortification.node,
+		Descriptor: d,
+		Woken:      true,
+	}
 	gone := StateChange{Range: id, Replica: r.replica, Destroyed: true, Descriptor: d, Reason: why}
 	l.eff.Changes = append(l.eff.Changes, known, gone)
 }

@@ -29,7 +29,11 @@ func takeOver(n *testNode, id base.RangeID) Admin {
 func (l *lone) knock() {
 	l.t.Helper()
 	for _, m := range []*raftpb.Message{
-		msgHeartbeat(9), msgApp(9, 6, 11, 12, 11), msgVote(9, 9, 20), msgPreVote(9, 9, 20), {Type: raftpb.MsgTimeoutNow.Enum(), Term: new(uint64(9))},
+		msgHeartbeat(9),
+		msgApp(9, 6, 11, 12, 11),
+		msgVote(9, 9, 20),
+		msgPreVote(9, 9, 20),
+		{Type: raftpb.MsgTimeoutNow.Enum(), Term: new(uint64(9))},
 	} {
 		eff := l.step(Events{Messages: []Message{message(3, m)}})
 		if l.n.loop.groups[testRange] != nil || len(eff.Appends) > 0 {
@@ -41,13 +45,21 @@ func (l *lone) knock() {
 			}
 		}
 	}
-	ask := Message{Range: testRange, FromNode: 3, ToNode: 1, FromReplica: 3, ToReplica: 1, Fortify: &FortifyMessage{Kind: FortifyRequest, Term: 9}}
+	ask := Message{
+		Range:       testRange,
+		FromNode:    3,
+		ToNode:      1,
+		FromReplica: 3,
+		ToReplica:   1,
+		Fortify:     &FortifyMessage{Kind: FortifyRequest, Term: 9},
+	}
 	eff := l.step(Events{
 		Messages:  []Message{ask},
 		Proposals: []Proposal{{Range: testRange, ID: ProposalID{1, 99}, Data: []byte("x")}},
 		Reads:     []Read{{Range: testRange, ID: 99}},
 	})
-	if l.n.loop.groups[testRange] != nil || len(eff.Failed) != 1 || len(eff.ReadsReady) != 1 || eff.ReadsReady[0].Err == nil {
+	if l.n.loop.groups[testRange] != nil || len(eff.Failed) != 1 ||
+		len(eff.ReadsReady) != 1 || eff.ReadsReady[0].Err == nil {
 		l.t.Fatalf("the loop accepts requests for a subsumed replica: failed %v, read %v", eff.Failed, eff.ReadsReady)
 	}
 	if ids := l.n.loop.Ranges(); len(ids) > 0 {
@@ -89,7 +101,14 @@ func TestSubsumedReplicaIsDestroyed(t *testing.T) {
 			t.Errorf("leading %v: got outcomes of reads %+v", leading, eff.ReadsReady)
 		}
 		l.knock()
-		if eff := l.step(Events{Admin: []Admin{{Range: testRange, Subsumed: &Subsumed{Descriptor: descriptor(testRange, 1, 2, 3), Tombstone: takenTombstone}}}}); len(eff.Appends)+len(eff.Changes) > 0 {
+		if eff := l.step(Events{
+			Admin: []Admin{
+				{
+					Range:    testRange,
+					Subsumed: &Subsumed{Descriptor: descriptor(testRange, 1, 2, 3), Tombstone: takenTombstone},
+				},
+			},
+		}); len(eff.Appends)+len(eff.Changes) > 0 {
 			t.Errorf("got further changes %+v after the end", eff.Changes)
 		}
 	}
@@ -120,7 +139,8 @@ func TestSubsumedReplicaIsDeletedAtStart(t *testing.T) {
 	l.w.start(l.n)
 	l.n.ev = Events{}
 	eff := l.step(Events{Admin: []Admin{{Range: testRange, Start: true}}})
-	if len(eff.Appends) != 1 || eff.Appends[0].Destroy != takenTombstone || len(l.n.loop.Ranges()) > 0 || len(eff.Messages) > 0 {
+	if len(eff.Appends) != 1 || eff.Appends[0].Destroy != takenTombstone ||
+		len(l.n.loop.Ranges()) > 0 || len(eff.Messages) > 0 {
 		t.Fatalf("got appends %+v and ranges %v in the loop", eff.Appends, l.n.loop.Ranges())
 	}
 	if l.n.disk.written[testRange] != nil {
@@ -143,9 +163,9 @@ func TestSubsumedReplicaIsDeletedByMessage(t *testing.T) {
 	l.knock()
 }
 
-// TestSubsumedHibernatedReplicaIsDestroyed: hibernated replicas are destroyed as well, on the leader's node and on others. A
-// message that arrives after the merge was applied, but before the loop is notified, does not wake a replica whose
-// state is deleted.
+// TestSubsumedHibernatedReplicaIsDestroyed: hibernated replicas are destroyed as well, on the leader's node and on
+// others. A message that arrives after the merge was applied, but before the loop is notified, does not wake a replica
+// whose state is deleted.
 func TestSubsumedHibernatedReplicaIsDestroyed(t *testing.T) {
 	w := newLeaseWorld(t, func(c *Config) { c.HibernateAfter = 3 * time.Second })
 	w.run(20 * time.Second)
@@ -156,7 +176,13 @@ func TestSubsumedHibernatedReplicaIsDestroyed(t *testing.T) {
 			t.Fatalf("n%d: the replica did not hibernate", n.id)
 		}
 		end := takeOver(n, leaseRange)
-		m := Message{Range: leaseRange, FromNode: 9, FromReplica: 9, ToNode: n.id, ToReplica: n.loop.hibernated[leaseRange].replica}
+		m := Message{
+			Range:       leaseRange,
+			FromNode:    9,
+			FromReplica: 9,
+			ToNode:      n.id,
+			ToReplica:   n.loop.hibernated[leaseRange].replica,
+		}
 		for _, raft := range []*raftpb.Message{msgHeartbeat(99), msgVote(99, 99, 99)} {
 			m.Raft = raft
 			m.Raft.From, m.Raft.To = new(uint64(9)), new(uint64(m.ToReplica))

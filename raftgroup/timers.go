@@ -173,8 +173,8 @@ func (l *Loop) onElectionTimeout(g *group) {
 }
 
 // probeMembership detects that this replica was removed but missed the message that says so. Such a replica hears from
-// nobody, and a learner may not campaign. So it sends a harmless message to all known replicas. Those that have applied the
-// removal answer with StaleReplica. Without a snapshot, the replica only knows the replicas that contacted it.
+// nobody, and a learner may not campaign. So it sends a harmless message to all known replicas. Those that have applied
+// the removal answer with StaleReplica. Without a snapshot, the replica only knows the replicas that contacted it.
 func (l *Loop) probeMembership(g *group) {
 	_ = g.rawNode.ForgetLeader()
 	others := slices.Sorted(maps.Keys(g.nodes))
@@ -193,7 +193,8 @@ func (l *Loop) probeMembership(g *group) {
 // with a stalled disk does not: the others' votes and logs suffice to elect it and to commit entries, but it would
 // apply nothing and have no support. The replica first forgets its leader, so that it can grant and receive votes.
 func (l *Loop) campaign(g *group) (started bool) {
-	if g.role == raft.StateLeader || !g.voter() || g.fortification.live || l.maybePromised(g) || !l.requestsSupport(g) || l.lent(g.id) {
+	if g.role == raft.StateLeader || !g.voter() || g.fortification.live ||
+		l.maybePromised(g) || !l.requestsSupport(g) || l.lent(g.id) {
 		return false
 	}
 	_ = g.rawNode.ForgetLeader() // no-op without a leader

@@ -9,40 +9,47 @@ import (
 // Config is a version of a configuration document, as it applies to one database on one node.
 type Config struct {
 	Version uint64 // 0: no version was rolled out, or the first one was rolled back
-	// Settings is a JSON object, with overlays applied and secrets resolved. A setting that is missing returns to its default.
+	// Settings is a JSON object, with overlays applied and secrets resolved. A setting that is missing returns to its
+	// default.
 	Settings json.RawMessage
-	// Features are switched on for good: every node supports them, so the database may use formats and messages that its older versions do not know.
+	// Features are switched on for good: every node supports them, so the database may use formats and messages that
+	// its older versions do not know.
 	Features []string
 }
 
 // Verification is what a database reads back from its running state.
 type Verification struct {
-	// Differences has the present value of each setting that is not as configured: changed by hand, or waiting for a restart.
+	// Differences has the present value of each setting that is not as configured: changed by hand, or waiting for a
+	// restart.
 	Differences map[string]string
-	// HandOver lists the shards whose leader gets the settings only by a restart. While a rollout changes this node, Cairn hands each of them over as soon as all
-	// other voters have caught up, unless it is paused. At other times the operator chooses the moment.
+	// HandOver lists the shards whose leader gets the settings only by a restart. While a rollout changes this node,
+	// Cairn hands each of them over as soon as all other voters have caught up, unless it is paused. At other times the
+	// operator chooses the moment.
 	HandOver []ID
-	// Refusal says why settings that Configure has accepted will never be in force, for example because a server does not start with them. It fails the rollout
-	// without waiting for its deadline.
+	// Refusal says why settings that Configure has accepted will never be in force, for example because a server does
+	// not start with them. It fails the rollout without waiting for its deadline.
 	Refusal string
 	// Features are those that this version of the database supports.
 	Features []string
 	// Problem says why the database is not healthy. It fails a rollout that has changed this node.
 	Problem string
-	// Requests and Errors count the requests of clients, and those that the database failed, since any fixed time. Optional.
+	// Requests and Errors count the requests of clients, and those that the database failed, since any fixed time.
+	// Optional.
 	Requests, Errors uint64
 }
 
-// ErrBusy is returned by Configure, possibly wrapped, if the database cannot take settings now. Cairn tries again, and does not count it as a refusal.
+// ErrBusy is returned by Configure, possibly wrapped, if the database cannot take settings now. Cairn tries again, and
+// does not count it as a refusal.
 var ErrBusy = errors.New("the database cannot be configured now")
 
-// Configurable is an optional interface of a Storage that takes its settings from Cairn. Cairn makes one call at a time.
+// Configurable is an optional interface of a Storage that takes its settings from Cairn. Cairn makes one call at a
+// time.
 type Configurable interface {
-	// Configure puts all settings in force, or none of them and returns the reason, which fails the rollout. It must also fail for a feature that it does not know.
-	// Cairn calls it after each start, so the database need not store the settings, unless its agent may start or lead without them (docs/how-to/agents.md).
-	// It may take 30 seconds.
+	// Configure puts all settings in force, or none of them and returns the reason, which fails the rollout. It must
+	// also fail for a feature that it does not know. Cairn calls it after each start, so the database need not store
+	// the settings, unless its agent may start or lead without them (docs/how-to/agents.md). It may take 30 seconds.
 	Configure(ctx context.Context, c Config) error
-	// Verify compares the running database with c, and changes nothing. Cairn calls it every 10 seconds, and every second during a rollout. A version is in force
-	// only when there are no differences.
+	// Verify compares the running database with c, and changes nothing. Cairn calls it every 10 seconds, and every
+	// second during a rollout. A version is in force only when there are no differences.
 	Verify(ctx context.Context, c Config) (Verification, error)
 }

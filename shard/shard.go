@@ -1,8 +1,8 @@
 // Package shard is the contract between Cairn and a database whose shards it manages.
 //
-// Cairn decides where the copies of a shard are and which of them leads. The database keeps the data: it implements Storage, which Cairn calls on every node
-// that holds copies. The guarantee is that at most one copy of a shard may serve at any time, and that a new leader has every write that a majority of the
-// copies had acknowledged.
+// Cairn decides where the copies of a shard are and which of them leads. The database keeps the data: it implements
+// Storage, which Cairn calls on every node that holds copies. The guarantee is that at most one copy of a shard may
+// serve at any time, and that a new leader has every write that a majority of the copies had acknowledged.
 //
 //	node, err := cairn.Start(ctx, cairn.Config{
 //		Store:  "data/cairn",
@@ -13,11 +13,13 @@
 //
 // # Databases that elect their own leaders
 //
-// In a group that was created with --election database, Cairn places the members and publishes the leader that the database reports in Status.Leader. It never
-// calls Fence or Lead. It calls Follow on every member whenever the shard changes: at Epoch 0 the members form a new shard, and later they join the existing
-// one. It calls Confirm on the leader to change the database's configuration, and Yield to transfer the leadership. Drop may reach a removed member
-// before Confirm reaches the leader, and must fail for as long as the other members have no quorum without it. If the group is dropped, all members get Drop
-// without a Confirm, so the last ones must not wait for a quorum. agents/etcd shows how.
+// In a group that was created with --election database, Cairn places the members and publishes the leader that the
+// database reports in Status.Leader. It never calls Fence or Lead. It calls Follow on every member whenever the shard
+// changes: at Epoch 0 the members form a new shard, and later they join the existing one. It calls Confirm on the
+// leader to change the database's configuration, and Yield to transfer the leadership. Drop may reach a removed member
+// before Confirm reaches the leader, and must fail for as long as the other members have no quorum without it. If the
+// group is dropped, all members get Drop without a Confirm, so the last ones must not wait for a quorum. agents/etcd
+// shows how.
 package shard
 
 import (
@@ -33,8 +35,9 @@ type ID uint32
 // Epoch numbers the leaders of a shard. Each epoch has one leader, and a later leader has a higher epoch.
 type Epoch uint64
 
-// Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies that have a record at the same position
-// have the same record there. The zero Position is the start of the log. A database that needs small numbers may use Copy.History instead of the epoch.
+// Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies
+// that have a record at the same position have the same record there. The zero Position is the start of the log. A
+// database that needs small numbers may use Copy.History instead of the epoch.
 type Position struct {
 	Epoch  Epoch
 	Offset uint64
@@ -46,47 +49,55 @@ type Member struct {
 	Node     uint64
 	Endpoint string // where the database listens on that node
 	Voter    bool   // its acknowledgement counts
-	// Joining and Leaving voters count in one half of a change: writes then need a majority of the voters that do not leave, and one of those that do not join.
+	// Joining and Leaving voters count in one half of a change: writes then need a majority of the voters that do not
+	// leave, and one of those that do not join.
 	Joining, Leaving bool
 }
 
 // Copy tells the local copy of a shard what to do. The database may keep it, and replace it by that of a later call.
 type Copy struct {
 	Group string
-	// GroupID differs if the group is created again under the same name. Nodes that missed the drop still run its old copies for a while, possibly with the same
-	// shard, epoch and replica numbers. So send GroupID with the messages between copies, and ignore those of another group: else an old copy can acknowledge a write.
+	// GroupID differs if the group is created again under the same name. Nodes that missed the drop still run its old
+	// copies for a while, possibly with the same shard, epoch and replica numbers. So send GroupID with the messages
+	// between copies, and ignore those of another group: else an old copy can acknowledge a write.
 	GroupID uint64
 	ID      ID
 	Replica uint64 // of the local copy
 	Epoch   Epoch
 	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
 	Leader  Member
-	Members []Member // all copies, including this one. An Endpoint is empty until this node has learned it; that of Leader is always known
+	// All copies, including this one. An Endpoint is empty until this node has learned it; that of Leader is always
+	// known.
+	Members []Member
 	// Generation grows with every change of Members.
 	Generation uint64
-	// Lost reports that the node had a copy, which has disappeared, so the new one lacks writes that it has acknowledged. Only the Follow that creates the new
-	// copy has it set: store it durably. Fence must then fail until the copy has learned a leader's position, and return that position with Whole unset until
-	// the copy has reached it. A Fence that fails for this reason may accept its epoch, but does not have to: Cairn does not count the copy as fenced.
+	// Lost reports that the node had a copy, which has disappeared, so the new one lacks writes that it has
+	// acknowledged. Only the Follow that creates the new copy has it set: store it durably. Fence must then fail until
+	// the copy has learned a leader's position, and return that position with Whole unset until the copy has reached
+	// it. A Fence that fails for this reason may accept its epoch, but does not have to: Cairn does not count the copy
+	// as fenced.
 	Lost bool
-	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it before each write, and before and after
-	// each read: Cairn balances the load by the number of checks. It is false until Lead has returned, and on a follower.
+	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it
+	// before each write, and before and after each read: Cairn balances the load by the number of checks. It is false
+	// until Lead has returned, and on a follower.
 	Leads func() bool
 	// HasLease is like Leads, but does not count as a request. Use it for watchdogs and health checks.
 	HasLease func() bool
 	// FailoverAfter returns how long the other nodes wait for a silent leader. So if Leads becomes false, it may become
-	// true again within about that time: delay clients instead of failing them, and add it to every time-out after which
-	// the storage reports a Failure. An operator can change it at any time.
+	// true again within about that time: delay clients instead of failing them, and add it to every time-out after
+	// which the storage reports a Failure. An operator can change it at any time.
 	FailoverAfter func() time.Duration
-	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and Confirm still wait for a majority. A follower
-	// sets aside the records that a new leader lacks, and reports them in Status.SetAside.
+	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and
+	// Confirm still wait for a majority. A follower sets aside the records that a new leader lacks, and reports them in
+	// Status.SetAside.
 	Async bool
 	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
 	// changes, and when a follower catches up or falls behind. It does not block.
 	Notify func()
 }
 
-// Committed returns the highest offset that enough members have acknowledged. has returns the offset up to which a voter, which may be the leader itself, has
-// synced the leader's log.
+// Committed returns the highest offset that enough members have acknowledged. has returns the offset up to which a
+// voter, which may be the leader itself, has synced the leader's log.
 func (c *Copy) Committed(has func(Member) uint64) uint64 {
 	var voters quorum.JointConfig
 	voters[0], voters[1] = quorum.MajorityConfig{}, quorum.MajorityConfig{}
@@ -121,19 +132,23 @@ func (a acked) AckedIndex(replica uint64) (quorum.Index, bool) {
 
 // Held is what a copy holds.
 type Held struct {
-	// Position is the last synced record, and Whole reports that the copy has everything up to it. A new copy that replays the log from its start is whole all
-	// the time, unless it is lost (see Copy.Lost). One that receives a snapshot returns the position that its source had when copying started, without Whole.
-	// Cairn compares positions by epoch, then by offset.
+	// Position is the last synced record, and Whole reports that the copy has everything up to it. A new copy that
+	// replays the log from its start is whole all the time, unless it is lost (see Copy.Lost). One that receives a
+	// snapshot returns the position that its source had when copying started, without Whole. Cairn compares positions
+	// by epoch, then by offset.
 	Position Position
 	Whole    bool
 	// Missing reports that the node has no copy, but at most an accepted epoch. Cairn knows whether it ever had one.
 	Missing bool
-	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its first leader.
+	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its
+	// first leader.
 	CannotCreate bool
-	// Heard is the last position of its leader that the copy knows. It only serves to report losses in a group that does not wait for a majority.
+	// Heard is the last position of its leader that the copy knows. It only serves to report losses in a group that
+	// does not wait for a majority.
 	Heard Position
-	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was running before its group was created
-	// reports one less than its own, so that it keeps that number as the first leader.
+	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was
+	// running before its group was created reports one less than its own, so that it keeps that number as the first
+	// leader.
 	History uint64
 	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Optional,
 	// and only read in the answer to Fence. Among the copies that have every acknowledged write, the quickest leads.
@@ -145,19 +160,24 @@ type Status struct {
 	ID    ID
 	Held  Held
 	Bytes int64
-	// Requests counts the requests that the copy has served without a call of Copy.Leads, since any fixed time. Optional.
+	// Requests counts the requests that the copy has served without a call of Copy.Leads, since any fixed time.
+	// Optional.
 	Requests uint64
-	// CopyTime estimates how long it takes to build another copy. Optional. Cairn balances with the shards that are quick to copy, and waits
-	// longer for the others.
+	// CopyTime estimates how long it takes to build another copy. Optional. Cairn balances with the shards that are
+	// quick to copy, and waits longer for the others.
 	CopyTime time.Duration
-	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to members that have caught up.
+	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to
+	// members that have caught up.
 	Followers []Follower
-	// Failure is the reason why the copy has stopped leading or following, such as "disk full". The next successful Fence, Follow or Lead clears it. Cairn ends
-	// the epoch of a failed leader, and calls Follow again on a failed follower.
+	// Failure is the reason why the copy has stopped leading or following, such as "disk full". The next successful
+	// Fence, Follow or Lead clears it. Cairn ends the epoch of a failed leader, and calls Follow again on a failed
+	// follower.
 	Failure string
-	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn records each new text as an event.
+	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn
+	// records each new text as an event.
 	SetAside string
-	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn shard show prints them.
+	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn
+	// shard show prints them.
 	Warnings []string
 	// Obstacle is the reason why the copy could not take over now, or not follow a new leader, although it may have
 	// caught up: for example, its server would not start again. Cairn hands over only to a copy without an obstacle,
@@ -166,7 +186,8 @@ type Status struct {
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
 	// alert, but it prevents nothing. Optional.
 	AtRisk bool
-	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects its own leaders sets them.
+	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects
+	// its own leaders sets them.
 	Leader uint64
 	Term   Epoch
 }
@@ -182,54 +203,66 @@ type Follower struct {
 
 // Storage is implemented by the database, on every node that holds copies.
 //
-// Cairn may call the methods concurrently, for one shard too, and may repeat any call. A context ends when the call has become pointless, so background work
-// must not use it. A call with a lower epoch than the copy has accepted must fail and change nothing. Only Lead, Confirm and Yield may take long. After a
-// restart, a copy neither leads nor follows until Cairn calls it again.
+// Cairn may call the methods concurrently, for one shard too, and may repeat any call. A context ends when the call has
+// become pointless, so background work must not use it. A call with a lower epoch than the copy has accepted must fail
+// and change nothing. Only Lead, Confirm and Yield may take long. After a restart, a copy neither leads nor follows
+// until Cairn calls it again.
 //
-// A new shard gets Fence, then Lead on one node and Follow on the others. So does a failover, at a higher epoch. A planned hand-over starts with Yield. To move
-// a copy, Cairn adds a member without a vote (Follow there, Confirm on the leader), waits until the leader's Status reports it as caught up, changes the voters
-// (Confirm, twice), and drops the old copy.
+// A new shard gets Fence, then Lead on one node and Follow on the others. So does a failover, at a higher epoch. A
+// planned hand-over starts with Yield. To move a copy, Cairn adds a member without a vote (Follow there, Confirm on the
+// leader), waits until the leader's Status reports it as caught up, changes the voters (Confirm, twice), and drops the
+// old copy.
 type Storage interface {
-	// Fence makes the copy refuse all epochs below e, also after a restart, and returns what it holds then. It stops leading or following at those epochs, and
-	// acknowledges none of their records any more. If there is no copy, Fence stores only the epoch, and reports Missing.
+	// Fence makes the copy refuse all epochs below e, also after a restart, and returns what it holds then. It stops
+	// leading or following at those epochs, and acknowledges none of their records any more. If there is no copy, Fence
+	// stores only the epoch, and reports Missing.
 	Fence(ctx context.Context, id ID, e Epoch) (Held, error)
-	// Follow makes the copy follow c.Leader at c.Epoch, which implies Fence. It creates the copy if there is none. The copy discards records that the leader does
-	// not have, or copies the data again. Follow returns when the epoch is accepted; the rest happens in the background. It may precede the leader's Lead.
+	// Follow makes the copy follow c.Leader at c.Epoch, which implies Fence. It creates the copy if there is none. The
+	// copy discards records that the leader does not have, or copies the data again. Follow returns when the epoch is
+	// accepted; the rest happens in the background. It may precede the leader's Lead.
 	//
-	// To refuse a copy, return an error with the reason. If a new copy fails repeatedly, Cairn chooses another node, and cairn shard why shows the reason.
+	// To refuse a copy, return an error with the reason. If a new copy fails repeatedly, Cairn chooses another node,
+	// and cairn shard why shows the reason.
 	Follow(ctx context.Context, c Copy) error
-	// Lead opens the copy for clients at c.Epoch, which implies Fence. The first leader of a shard creates its copy. Lead writes a record of that epoch, and waits
-	// until c.Committed covers it, and with it everything before. The leader replicates to all members, also those without a vote. Lead is repeated at the same
-	// epoch if Yield fails.
+	// Lead opens the copy for clients at c.Epoch, which implies Fence. The first leader of a shard creates its copy.
+	// Lead writes a record of that epoch, and waits until c.Committed covers it, and with it everything before. The
+	// leader replicates to all members, also those without a vote. Lead is repeated at the same epoch if Yield fails.
 	Lead(ctx context.Context, c Copy) error
-	// Confirm makes the leader replicate to c.Members, and count their acknowledgements, from now on. It returns when enough of them hold everything that was
-	// acknowledged before. A cancelled call may arrive late: ignore members with a lower Generation than the present ones.
+	// Confirm makes the leader replicate to c.Members, and count their acknowledgements, from now on. It returns when
+	// enough of them hold everything that was acknowledged before. A cancelled call may arrive late: ignore members
+	// with a lower Generation than the present ones.
 	Confirm(ctx context.Context, c Copy) error
-	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position of both. If the wait fails, the copy must stay stopped.
-	// A cancelled call may arrive after the next Lead: if ctx has already ended, change nothing.
+	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position of both. If
+	// the wait fails, the copy must stay stopped. A cancelled call may arrive after the next Lead: if ctx has already
+	// ended, change nothing.
 	Yield(ctx context.Context, id ID, e Epoch, to Member) (Position, error)
-	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low epochs. Cairn calls it only when the shard's
-	// members do not include the copy any more. It also does so if the copy has only been fenced: a storage that wants to keep data that is older than the group,
-	// and was never adopted, must recognize that data itself.
+	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low
+	// epochs. Cairn calls it only when the shard's members do not include the copy any more. It also does so if the
+	// copy has only been fenced: a storage that wants to keep data that is older than the group, and was never adopted,
+	// must recognize that data itself.
 	Drop(ctx context.Context, id ID) error
-	// Status returns the state of the given copies, or of all. It leaves out a copy that does not exist, or reports it as Missing.
+	// Status returns the state of the given copies, or of all. It leaves out a copy that does not exist, or reports it
+	// as Missing.
 	Status(ctx context.Context, ids ...ID) ([]Status, error)
 }
 
-// Throttler is an optional interface of a Storage. It lets Cairn limit the rate of copying, and pause copying while it slows down the database's clients.
+// Throttler is an optional interface of a Storage. It lets Cairn limit the rate of copying, and pause copying while it
+// slows down the database's clients.
 type Throttler interface {
-	// Latency returns a high percentile of the duration of client requests on this node since the previous call, or 0 if there were none. Cairn calls it about
-	// once a second while shards are in use.
+	// Latency returns a high percentile of the duration of client requests on this node since the previous call, or 0
+	// if there were none. Cairn calls it about once a second while shards are in use.
 	Latency(ctx context.Context) (time.Duration, error)
-	// LimitCopying limits the total rate at which this node sends and receives the existing data of new copies. 0 pauses copying. The limit does not apply to the
-	// replication of new writes.
+	// LimitCopying limits the total rate at which this node sends and receives the existing data of new copies. 0
+	// pauses copying. The limit does not apply to the replication of new writes.
 	LimitCopying(ctx context.Context, bytesPerSecond int64) error
 }
 
 // Supervisor is an optional interface of a Storage that starts and stops a database server for each copy.
 type Supervisor interface {
-	// PrepareYield does the slow part of a hand-over, such as a checkpoint, while the copy still serves. It may take a minute. If it fails, Yield is not called.
+	// PrepareYield does the slow part of a hand-over, such as a checkpoint, while the copy still serves. It may take a
+	// minute. If it fails, Yield is not called.
 	PrepareYield(ctx context.Context, id ID, e Epoch, to Member) error
-	// SetPaused tells the storage whether an operator has paused the shard. If so, the storage must not start or repair the copy's server. Fencing still applies.
+	// SetPaused tells the storage whether an operator has paused the shard. If so, the storage must not start or repair
+	// the copy's server. Fencing still applies.
 	SetPaused(ctx context.Context, id ID, paused bool) error
 }

@@ -15,10 +15,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Nodes call each other with unary gRPC. All of these calls are idempotent. A header identifies both nodes, like the first message of a stream, and
-// errors keep their types (errors.go).
+// Nodes call each other with unary gRPC. All of these calls are idempotent. A header identifies both nodes, like the
+// first message of a stream, and errors keep their types (errors.go).
 
-// Services is a set of gRPC services with unary methods. Invoke calls their implementations directly. The zero value is empty.
+// Services is a set of gRPC services with unary methods. Invoke calls their implementations directly. The zero value is
+// empty.
 type Services struct {
 	services []service
 	methods  map[string]method
@@ -89,28 +90,34 @@ func (t *GRPC) Serve(r grpc.ServiceRegistrar) {
 	}
 }
 
-// checked returns a method that only nodes of this cluster can call. It replaces the server's interceptors, which are for clients.
+// checked returns a method that only nodes of this cluster can call. It replaces the server's interceptors, which are
+// for clients.
 func (t *GRPC) checked(m grpc.MethodDesc) grpc.MethodDesc {
-	return grpc.MethodDesc{MethodName: m.MethodName, Handler: func(impl any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-		h := &transportpb.Hello{}
-		for _, raw := range metadata.ValueFromIncomingContext(ctx, helloHeader) {
-			if err := proto.Unmarshal([]byte(raw), h); err != nil {
-				return nil, status.Error(codes.InvalidArgument, err.Error())
+	return grpc.MethodDesc{
+		MethodName: m.MethodName,
+		Handler: func(
+			impl any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor,
+		) (any, error) {
+			h := &transportpb.Hello{}
+			for _, raw := range metadata.ValueFromIncomingContext(ctx, helloHeader) {
+				if err := proto.Unmarshal([]byte(raw), h); err != nil {
+					return nil, status.Error(codes.InvalidArgument, err.Error())
+				}
 			}
-		}
-		if err := t.admit(base.NodeID(h.FromNode), base.Incarnation(h.FromIncarnation), h); err != nil {
-			return nil, err
-		}
-		resp, err := m.Handler(impl, ctx, decode, nil)
-		if err != nil {
-			return nil, toStatus(err)
-		}
-		return resp, nil
-	}}
+			if err := t.admit(base.NodeID(h.FromNode), base.Incarnation(h.FromIncarnation), h); err != nil {
+				return nil, err
+			}
+			resp, err := m.Handler(impl, ctx, decode, nil)
+			if err != nil {
+				return nil, toStatus(err)
+			}
+			return resp, nil
+		},
+	}
 }
 
-// Conn returns a connection for unary calls to a node. Calls to this node need no network, and work while its server is stopping. Errors have the
-// types of package base, or wrap ErrUnreachable.
+// Conn returns a connection for unary calls to a node. Calls to this node need no network, and work while its server is
+// stopping. Errors have the types of package base, or wrap ErrUnreachable.
 func (t *GRPC) Conn(to base.NodeID) grpc.ClientConnInterface {
 	if to == t.cfg.Node {
 		return &t.calls

@@ -66,7 +66,11 @@ func DecodeError(e *rangepb.Error) error {
 	id := base.RangeID(e.RangeId)
 	switch e.Code {
 	case rangepb.ErrorCode_ERROR_CODE_NOT_LEADER:
-		return &base.NotLeader{Range: id, HintNode: base.NodeID(e.LeaderNode), HintReplica: base.ReplicaID(e.LeaderReplica)}
+		return &base.NotLeader{
+			Range:       id,
+			HintNode:    base.NodeID(e.LeaderNode),
+			HintReplica: base.ReplicaID(e.LeaderReplica),
+		}
 	case rangepb.ErrorCode_ERROR_CODE_RANGE_MOVED:
 		return &base.RangeMoved{Range: id, Descriptors: e.Descriptors, Absent: e.Absent}
 	case rangepb.ErrorCode_ERROR_CODE_STALE_GENERATION:

@@ -53,16 +53,22 @@ func TestErrorsKeepTheirTypes(t *testing.T) {
 		}
 	}
 	var moved *base.RangeMoved
-	if err := travel(t, &base.RangeMoved{Range: 4, Descriptors: []*metapb.RangeDescriptor{d, d}}); !errors.As(err, &moved) ||
+	if err := travel(t, &base.RangeMoved{
+		Range:       4,
+		Descriptors: []*metapb.RangeDescriptor{d, d},
+	}); !errors.As(err, &moved) ||
 		len(moved.Descriptors) != 2 || !proto.Equal(moved.Descriptors[1], d) || moved.Range != 4 {
 		t.Errorf("got %v, want RangeMoved of r4 with 2 descriptors", err)
 	}
 	var stale *base.StaleGeneration
-	if err := travel(t, &base.StaleGeneration{Range: 4, Current: d}); !errors.As(err, &stale) || !proto.Equal(stale.Current, d) {
+	if err := travel(t, &base.StaleGeneration{Range: 4, Current: d}); !errors.As(err, &stale) ||
+		!proto.Equal(stale.Current, d) {
 		t.Errorf("got %v, want StaleGeneration with the current descriptor", err)
 	}
 	// An ambiguous error must not turn into its cause, which may be a definite failure.
-	for _, cause := range []error{errors.New("x"), base.ErrStopped, &base.NotLeader{Range: 4}, context.DeadlineExceeded} {
+	for _, cause := range []error{
+		errors.New("x"), base.ErrStopped, &base.NotLeader{Range: 4}, context.DeadlineExceeded,
+	} {
 		err := travel(t, &base.Ambiguous{Cause: cause})
 		if !errors.As(err, new(*base.Ambiguous)) || errors.As(err, new(*base.NotLeader)) {
 			t.Errorf("Ambiguous with cause %v: got %v", cause, err)
@@ -72,8 +78,10 @@ func TestErrorsKeepTheirTypes(t *testing.T) {
 
 func TestFinalErrorsKeepTheirStatus(t *testing.T) {
 	for _, err := range []error{
-		rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCEmptyKey, rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCValueProvided,
-		rpctypes.ErrGRPCDuplicateKey, rpctypes.ErrGRPCTooManyOps, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCRequestTooLarge, rpctypes.ErrGRPCNoSpace,
+		rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCEmptyKey,
+		rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCValueProvided,
+		rpctypes.ErrGRPCDuplicateKey, rpctypes.ErrGRPCTooManyOps, rpctypes.ErrGRPCLeaseNotFound,
+		rpctypes.ErrGRPCRequestTooLarge, rpctypes.ErrGRPCNoSpace,
 		status.Error(codes.InvalidArgument, "why"),
 	} {
 		got := travel(t, err)

@@ -14,8 +14,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// GRPC is the transport over gRPC. For each peer and class, there is one stream in each direction. Each stream has its own connection, so flow
-// control of one class does not delay the others. Unary calls between nodes go through Conn (calls.go).
+// GRPC is the transport over gRPC. For each peer and class, there is one stream in each direction. Each stream has its
+// own connection, so flow control of one class does not delay the others. Unary calls between nodes go through Conn
+// (calls.go).
 type GRPC struct {
 	transportpb.UnimplementedTransportServer
 	cfg     GRPCConfig
@@ -49,7 +50,11 @@ func NewGRPC(cfg GRPCConfig) (*GRPC, error) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	return &GRPC{
-		cfg: cfg, peers: make(map[base.NodeID]*peer), inbound: make(map[base.NodeID]*incoming), ctx: ctx, cancel: cancel,
+		cfg:     cfg,
+		peers:   make(map[base.NodeID]*peer),
+		inbound: make(map[base.NodeID]*incoming),
+		ctx:     ctx,
+		cancel:  cancel,
 	}, nil
 }
 
@@ -164,8 +169,8 @@ func (t *GRPC) Frames(s grpc.ClientStreamingServer[transportpb.Frame, transportp
 		return err
 	}
 	defer leave()
-	// End the stream at once if it is replaced or this node stops, even if no frame arrives. Returning ends the stream, and thereby the receiving
-	// goroutine.
+	// End the stream at once if it is replaced or this node stops, even if no frame arrives. Returning ends the stream,
+	// and thereby the receiving goroutine.
 	ended := make(chan error, 1)
 	t.wg.Go(func() { ended <- t.receive(s, from, class, first.Payload) })
 	select {
@@ -177,7 +182,12 @@ func (t *GRPC) Frames(s grpc.ClientStreamingServer[transportpb.Frame, transportp
 }
 
 // receive passes frames to the handler until the stream ends.
-func (t *GRPC) receive(s grpc.ClientStreamingServer[transportpb.Frame, transportpb.FramesDone], from base.NodeID, class Class, payload []byte) error {
+func (t *GRPC) receive(
+	s grpc.ClientStreamingServer[transportpb.Frame, transportpb.FramesDone],
+	from base.NodeID,
+	class Class,
+	payload []byte,
+) error {
 	p, err := t.peer(from)
 	if err != nil {
 		return err
@@ -209,7 +219,8 @@ func (t *GRPC) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, tran
 	return t.handler.HandleStream(ctx, from, StreamKind(first.GetHello().GetClass()), serverStream{s})
 }
 
-// enter registers an incoming stream. A newer start of the sender ends the streams of the older one. Streams of older starts are rejected.
+// enter registers an incoming stream. A newer start of the sender ends the streams of the older one. Streams of older
+// starts are rejected.
 func (t *GRPC) enter(ctx context.Context, h *transportpb.Hello) (context.Context, base.NodeID, func(), error) {
 	from, inc := base.NodeID(h.GetFromNode()), base.Incarnation(h.GetFromIncarnation())
 	if err := t.admit(from, inc, h); err != nil {
@@ -219,12 +230,15 @@ func (t *GRPC) enter(ctx context.Context, h *transportpb.Hello) (context.Context
 	if err != nil {
 		return nil, 0, nil, err
 	}
-	t.handler.PeerAddress(from, inc, h.FromAddress) // without the lock, because it may write to the disk, and every Send takes the lock
+	// Without the lock, because it may write to the disk, and every Send takes the lock.
+	t.handler.PeerAddress(from, inc, h.FromAddress)
 	return ctx, from, leave, nil
 }
 
 // register adds a stream to those of its sender. The caller calls leave when the stream ends.
-func (t *GRPC) register(ctx context.Context, from base.NodeID, inc base.Incarnation) (within context.Context, leave func(), err error) {
+func (t *GRPC) register(
+	ctx context.Context, from base.NodeID, inc base.Incarnation,
+) (within context.Context, leave func(), err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
@@ -237,7 +251,8 @@ func (t *GRPC) register(ctx context.Context, from base.NodeID, inc base.Incarnat
 	}
 	switch {
 	case inc < in.incarnation:
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "start %d of %s was replaced by start %d", inc, from, in.incarnation)
+		return nil, nil, status.Errorf(codes.FailedPrecondition, "start %d of %s was replaced by start %d",
+			inc, from, in.incarnation)
 	case inc > in.incarnation:
 		for _, cancel := range in.cancels {
 			cancel()
@@ -262,8 +277,8 @@ func (t *GRPC) register(ctx context.Context, from base.NodeID, inc base.Incarnat
 	}, nil
 }
 
-// admit checks that a stream is for this node, and that neither end runs on a stale copy of its store. The error for a stale copy contains the start
-// that the copy lacks.
+// admit checks that a stream is for this node, and that neither end runs on a stale copy of its store. The error for a
+// stale copy contains the start that the copy lacks.
 func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hello) error {
 	switch {
 	case h == nil || from == 0 || inc == 0:
@@ -272,8 +287,9 @@ func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hell
 		return status.Errorf(codes.FailedPrecondition, "%s belongs to cluster %x, this node to cluster %x",
 			from, h.ClusterId, t.cfg.ClusterID)
 	case h.Protocol < minProtocol || h.MinProtocol > protocol:
-		return status.Errorf(codes.FailedPrecondition, "incompatible protocol versions: %s uses %d, %s uses %d: stop all nodes, upgrade all of them, and "+
-			"start them again", from, h.Protocol, t.cfg.Node, protocol)
+		return status.Errorf(codes.FailedPrecondition,
+			"incompatible protocol versions: %s uses %d, %s uses %d: stop all nodes, upgrade all of them, and "+
+				"start them again", from, h.Protocol, t.cfg.Node, protocol)
 	case base.NodeID(h.ToNode) != t.cfg.Node:
 		return status.Errorf(codes.FailedPrecondition, "%s expected node %d at this address, but this is %s",
 			from, h.ToNode, t.cfg.Node)
@@ -291,7 +307,8 @@ func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hell
 		}
 		return s.Err()
 	}
-	// Judge only after Admit: the records of a stale copy prove nothing, since it may belong to a clone of the whole cluster.
+	// Judge only after Admit: the records of a stale copy prove nothing, since it may belong to a clone of the whole
+	// cluster.
 	if err := w.Judge(from, h.Known); err != nil {
 		return status.Errorf(codes.Unavailable, "%s is stopping: %v", t.cfg.Node, err)
 	}

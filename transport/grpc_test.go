@@ -74,7 +74,10 @@ func startWith(t *testing.T, book *addresses, cfg transport.GRPCConfig, h transp
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := &member{t: tr, server: grpc.NewServer(grpc.MaxRecvMsgSize(base.MaxFrameBytes + transport.RequestOverheadBytes))}
+	m := &member{
+		t:      tr,
+		server: grpc.NewServer(grpc.MaxRecvMsgSize(base.MaxFrameBytes + transport.RequestOverheadBytes)),
+	}
 	tr.Handle(h)
 	nodepb.RegisterMembershipServer(tr, echo{})
 	tr.Serve(m.server)
@@ -121,16 +124,19 @@ func TestUnaryCalls(t *testing.T) {
 			t.Errorf("call to %s: got %v, %v, want node 5", to, resp, err)
 		}
 		var notLeader *base.NotLeader
-		if _, err := client.Heartbeat(ctx, &metapb.HeartbeatRequest{}); !errors.As(err, &notLeader) || notLeader.HintNode != 7 || notLeader.Range != 3 {
+		if _, err := client.Heartbeat(ctx, &metapb.HeartbeatRequest{}); !errors.As(err, &notLeader) ||
+			notLeader.HintNode != 7 || notLeader.Range != 3 {
 			t.Errorf("refused call to %s: got %v, want a *base.NotLeader with a hint", to, err)
 		}
 	}
 	book.set(3, book.m[2]) // another node has this address now
-	if _, err := nodepb.NewMembershipClient(a.t.Conn(3)).Heartbeat(ctx, &metapb.HeartbeatRequest{NodeId: 5}); status.Code(err) != codes.FailedPrecondition {
+	if _, err := nodepb.NewMembershipClient(a.t.Conn(3)).Heartbeat(ctx,
+		&metapb.HeartbeatRequest{NodeId: 5}); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("call to another node: got %v, want FailedPrecondition", err)
 	}
 	b.stop()
-	if _, err := nodepb.NewMembershipClient(a.t.Conn(2)).Heartbeat(ctx, &metapb.HeartbeatRequest{NodeId: 5}); !errors.Is(err, transport.ErrUnreachable) {
+	if _, err := nodepb.NewMembershipClient(a.t.Conn(2)).Heartbeat(ctx,
+		&metapb.HeartbeatRequest{NodeId: 5}); !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("call to a stopped node: got %v, want ErrUnreachable", err)
 	}
 }
@@ -180,7 +186,15 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	good := func() *transportpb.Hello {
-		return &transportpb.Hello{ClusterId: 7, FromNode: 1, FromIncarnation: 5, ToNode: 2, Class: uint32(transport.Raft), MinProtocol: 2, Protocol: 3}
+		return &transportpb.Hello{
+			ClusterId:       7,
+			FromNode:        1,
+			FromIncarnation: 5,
+			ToNode:          2,
+			Class:           uint32(transport.Raft),
+			MinProtocol:     2,
+			Protocol:        3,
+		}
 	}
 	newest, err := transportpb.NewTransportClient(conn).Frames(ctx)
 	if err != nil {
@@ -199,10 +213,12 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 		{"another cluster", func(h *transportpb.Hello) { h.ClusterId = 8 }, codes.FailedPrecondition, "cluster"},
 		{"another node", func(h *transportpb.Hello) { h.ToNode = 3 }, codes.FailedPrecondition, "n2"},
 		{"missing node id", func(h *transportpb.Hello) { h.FromNode = 0 }, codes.InvalidArgument, "hello"},
-		{"older version", func(h *transportpb.Hello) { h.MinProtocol, h.Protocol = 0, 0 }, codes.FailedPrecondition, "stop all nodes"},
+		{"older version", func(h *transportpb.Hello) { h.MinProtocol, h.Protocol = 0, 0 },
+			codes.FailedPrecondition, "stop all nodes"},
 		{"newer version", func(h *transportpb.Hello) { h.MinProtocol = 3 }, codes.FailedPrecondition, "stop all nodes"},
 		{"unknown class", func(h *transportpb.Hello) { h.Class = 77 }, codes.InvalidArgument, "class"},
-		{"older start", func(h *transportpb.Hello) { h.FromIncarnation = 4 }, codes.FailedPrecondition, "replaced by start"},
+		{"older start", func(h *transportpb.Hello) { h.FromIncarnation = 4 },
+			codes.FailedPrecondition, "replaced by start"},
 	} {
 		s, err := transportpb.NewTransportClient(conn).Frames(ctx)
 		if err != nil {
@@ -292,7 +308,12 @@ func TestSendDoesNotWaitForPeerAddress(t *testing.T) {
 	book := &addresses{m: map[base.NodeID]string{}}
 	called, release := make(chan struct{}), make(chan struct{})
 	ignore := func(base.NodeID, []byte) error { return nil }
-	h := &transport.Handlers{Raft: ignore, Support: ignore, Address: func(base.NodeID, base.Incarnation, string) {}, Logger: slog.New(slog.DiscardHandler)}
+	h := &transport.Handlers{
+		Raft:    ignore,
+		Support: ignore,
+		Address: func(base.NodeID, base.Incarnation, string) {},
+		Logger:  slog.New(slog.DiscardHandler),
+	}
 	blocked := *h
 	blocked.Address = func(base.NodeID, base.Incarnation, string) {
 		close(called)
@@ -324,10 +345,13 @@ type arrivals struct {
 
 func (a arrivals) HandleFrame(base.NodeID, transport.Class, []byte) { a.arrived <- struct{}{} }
 
-// By default, gRPC keeps 256 KiB of a stream's messages for a retry until it gets a response. With small frames, that is several MiB for each stream.
+// By default, gRPC keeps 256 KiB of a stream's messages for a retry until it gets a response. With small frames, that
+// is several MiB for each stream.
 func TestSentFramesAreNotKept(t *testing.T) {
 	const batches, perBatch = 50, 100
-	book, h := &addresses{m: map[base.NodeID]string{}}, arrivals{transporttest.NewRecorder(), make(chan struct{}, perBatch)}
+	book, h := &addresses{m: map[base.NodeID]string{}}, arrivals{
+		transporttest.NewRecorder(), make(chan struct{}, perBatch),
+	}
 	sender := start(t, book, 1, 1, transporttest.NewRecorder())
 	start(t, book, 2, 1, h)
 	objectsAfter := func(batches int) int {

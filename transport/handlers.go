@@ -27,7 +27,8 @@ type PeerObserver interface {
 
 var _ Handler = (*Handlers)(nil)
 
-// HandleFrame implements Handler. It logs and drops malformed frames. Their sender has another version, or is not a node.
+// HandleFrame implements Handler. It logs and drops malformed frames. Their sender has another version, or is not a
+// node.
 func (h *Handlers) HandleFrame(from base.NodeID, class Class, frame []byte) {
 	handle := h.Raft
 	if class == Support {

@@ -9,10 +9,11 @@ import (
 const (
 	// RequestOverheadBytes is the margin of gRPC's receive limit above MaxRequestBytes, as in etcd.
 	RequestOverheadBytes = 512 * 1024
-	// maxResponseBytes limits what a node accepts from another one on a stream of requests: as much as etcd's client accepts. A lower limit would break the
-	// stream, with all requests on it, when a client reads many keys at once.
+	// maxResponseBytes limits what a node accepts from another one on a stream of requests: as much as etcd's client
+	// accepts. A lower limit would break the stream, with all requests on it, when a client reads many keys at once.
 	maxResponseBytes = math.MaxInt32
-	// FrameQueueBytes limits the queue for one peer and class. Above that, Raft frames are dropped and control frames rejected.
+	// FrameQueueBytes limits the queue for one peer and class. Above that, Raft frames are dropped and control frames
+	// rejected.
 	FrameQueueBytes = 32 << 20
 	// FrameQueueLen limits the number of frames in that queue.
 	FrameQueueLen = 4096

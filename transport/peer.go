@@ -22,9 +22,10 @@ import (
 
 var errNoAddress = errors.New("unknown address")
 
-// peer sends frames to one node. It has a queue and a sender goroutine for each class, and a common circuit breaker. The breaker is open while there
-// is no stream. Then Send fails at once, and the senders reconnect with exponential backoff. A sender exits if the node has no address, for example
-// after its removal, or if the node has got no frame of any class for idleAfter. The next Send starts a new sender.
+// peer sends frames to one node. It has a queue and a sender goroutine for each class, and a common circuit breaker.
+// The breaker is open while there is no stream. Then Send fails at once, and the senders reconnect with exponential
+// backoff. A sender exits if the node has no address, for example after its removal, or if the node has got no frame of
+// any class for idleAfter. The next Send starts a new sender.
 type peer struct {
 	t  *GRPC
 	id base.NodeID
@@ -107,7 +108,8 @@ func (p *peer) run(q *queue) {
 	}
 }
 
-// checkRejection handles a peer that considers this store a stale copy. It passes the start in the peer's error to the witness.
+// checkRejection handles a peer that considers this store a stale copy. It passes the start in the peer's error to the
+// witness.
 func (p *peer) checkRejection(refusal error) {
 	if p.t.cfg.Witness == nil {
 		return
@@ -165,7 +167,8 @@ func (p *peer) connectAndSend(q *queue) error {
 	defer conn.Close()
 	ctx, cancel := context.WithCancel(p.t.ctx)
 	defer cancel()
-	s, err := transportpb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0)) // otherwise gRPC keeps sent frames until a response arrives
+	// Otherwise gRPC keeps sent frames until a response arrives.
+	s, err := transportpb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0))
 	if err != nil {
 		return err
 	}
@@ -211,7 +214,8 @@ func (p *peer) connectAndSend(q *queue) error {
 	}
 }
 
-// dial returns a connection that connects with its first stream. gRPC's reconnect backoff is short, because the breaker adds its own.
+// dial returns a connection that connects with its first stream. gRPC's reconnect backoff is short, because the breaker
+// adds its own.
 func (t *GRPC) dial(address string, overrides ...grpc.DialOption) (*grpc.ClientConn, error) {
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(t.cfg.Credentials),
@@ -219,7 +223,10 @@ func (t *GRPC) dial(address string, overrides ...grpc.DialOption) (*grpc.ClientC
 			Backoff:           backoff.Config{BaseDelay: base.ReconnectMin, Multiplier: 2, MaxDelay: base.ReconnectMax},
 			MinConnectTimeout: base.ConnectTimeout,
 		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: base.PeerKeepAlive, Timeout: base.PeerKeepAliveTimeout}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time:    base.PeerKeepAlive,
+			Timeout: base.PeerKeepAliveTimeout,
+		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(base.MaxFrameBytes+RequestOverheadBytes),
 			grpc.MaxCallSendMsgSize(base.MaxFrameBytes+RequestOverheadBytes)),
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
@@ -294,7 +301,14 @@ func (p *peer) connection(kind StreamKind) (*grpc.ClientConn, error) {
 func (p *peer) status() (s PeerStatus, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	s = PeerStatus{Node: p.id, Up: p.up || !p.tried, Sent: p.sent, SentBytes: p.bytes, ReceivedBytes: p.received.Load(), Dropped: p.dropped}
+	s = PeerStatus{
+		Node:          p.id,
+		Up:            p.up || !p.tried,
+		Sent:          p.sent,
+		SentBytes:     p.bytes,
+		ReceivedBytes: p.received.Load(),
+		Dropped:       p.dropped,
+	}
 	_, ok = p.t.cfg.Resolver.Address(p.id)
 	for _, q := range p.queues {
 		if q != nil {

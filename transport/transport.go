@@ -1,6 +1,7 @@
 // Package transport sends frames of bytes between nodes, in separate classes. It does not interpret the frames.
 //
-// There are two implementations: gRPC streams, and an in-memory network for tests (memnet). Both pass the same conformance suite (transporttest).
+// There are two implementations: gRPC streams, and an in-memory network for tests (memnet). Both pass the same
+// conformance suite (transporttest).
 package transport
 
 import (
@@ -13,7 +14,8 @@ import (
 // Class separates kinds of traffic. A class is never delayed by another.
 type Class uint8
 
-// Classes of frames. A frame may be dropped if the queue is full: Raft resends its messages, and support is renewed regularly.
+// Classes of frames. A frame may be dropped if the queue is full: Raft resends its messages, and support is renewed
+// regularly.
 const (
 	Raft    Class = iota + 1
 	Support       // store-level support: a few bytes, several times per second
@@ -21,9 +23,9 @@ const (
 
 // Transport sends data to other nodes. All methods are safe for concurrent use.
 type Transport interface {
-	// Send queues a frame without blocking, and takes ownership of it. It returns *base.Throttled if the queue is full, and ErrUnreachable (wrapped
-	// with the reason) while the peer's breaker is open or its address is unknown. After an error, nothing was sent. Without an error, the frame may
-	// still be lost.
+	// Send queues a frame without blocking, and takes ownership of it. It returns *base.Throttled if the queue is full,
+	// and ErrUnreachable (wrapped with the reason) while the peer's breaker is open or its address is unknown. After an
+	// error, nothing was sent. Without an error, the frame may still be lost.
 	Send(to base.NodeID, class Class, frame []byte) error
 	// OpenStream opens a stream with flow control. The stream ends with ctx. Each kind has its own connection.
 	OpenStream(ctx context.Context, to base.NodeID, kind StreamKind) (Stream, error)
@@ -44,15 +46,16 @@ const (
 // Stream is one end of a stream. One goroutine may send while another one receives.
 type Stream interface {
 	Send(message []byte) error
-	// Recv returns io.EOF after the other end has called CloseSend. On the opening end, it returns io.EOF after the handler has returned nil.
+	// Recv returns io.EOF after the other end has called CloseSend. On the opening end, it returns io.EOF after the
+	// handler has returned nil.
 	Recv() ([]byte, error)
 	CloseSend() error
 }
 
 // Handler handles incoming data and changes of connectivity.
 type Handler interface {
-	// HandleFrame is called in order for each sender and class. The handler may retain the frame. While it blocks, it delays the frames of that
-	// sender and class.
+	// HandleFrame is called in order for each sender and class. The handler may retain the frame. While it blocks, it
+	// delays the frames of that sender and class.
 	HandleFrame(from base.NodeID, class Class, frame []byte)
 	// HandleStream serves a stream, which ends when HandleStream returns.
 	HandleStream(ctx context.Context, from base.NodeID, kind StreamKind, s Stream) error
@@ -63,14 +66,15 @@ type Handler interface {
 	PeerUp(node base.NodeID)
 }
 
-// Witness excludes stale copies of a node's store from the cluster (meta/lineage). When a stream opens, each end compares the other's starts with the
-// starts that it has recorded. All methods are safe for concurrent use.
+// Witness excludes stale copies of a node's store from the cluster (meta/lineage). When a stream opens, each end
+// compares the other's starts with the starts that it has recorded. All methods are safe for concurrent use.
 type Witness interface {
 	// Newest returns the latest recorded start of a node, or nil.
 	Newest(base.NodeID) *metapb.Start
 	// Admit records the latest start of a peer. An error rejects the peer's stream.
 	Admit(base.NodeID, *metapb.Lineage) error
-	// Judge compares this node's own lineage with its latest start as recorded by a peer. An error rejects the peer's stream.
+	// Judge compares this node's own lineage with its latest start as recorded by a peer. An error rejects the peer's
+	// stream.
 	Judge(by base.NodeID, recorded *metapb.Start) error
 }
 

@@ -48,8 +48,8 @@ func until(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// A node on a stale copy must learn the start that it lacks from the peer's stream, and from the rejection of its own stream. None of its frames may
-// be handled.
+// A node on a stale copy must learn the start that it lacks from the peer's stream, and from the rejection of its own
+// stream. None of its frames may be handled.
 func TestStaleCopyLearnsMissingStart(t *testing.T) {
 	book := &addresses{m: make(map[base.NodeID]string)}
 	received := transporttest.NewRecorder()
@@ -81,7 +81,8 @@ func TestStaleCopyLearnsMissingStart(t *testing.T) {
 	}
 }
 
-// A clone of the whole cluster has recorded starts that happened only there. A node that rejects the clone must not consider itself a stale copy.
+// A clone of the whole cluster has recorded starts that happened only there. A node that rejects the clone must not
+// consider itself a stale copy.
 func TestRecordsOfStaleCopyAreIgnored(t *testing.T) {
 	book := &addresses{m: make(map[base.NodeID]string)}
 	clone, original := oneStart{88, make(chan uint64, 100)}, oneStart{77, make(chan uint64, 100)}

@@ -25,7 +25,8 @@ type view struct {
 
 var errGroupDropped = errors.New("the group was dropped: a newer one uses the addresses of its members")
 
-// survey asks all replicas for their status, and the leader for the members. It skips leaders of dropped groups, which may still run at the same addresses.
+// survey asks all replicas for their status, and the leader for the members. It skips leaders of dropped groups, which
+// may still run at the same addresses.
 func survey(ctx context.Context, p placement) (*view, error) {
 	all := make([]*clientv3.StatusResponse, len(p.Replicas))
 	var wg sync.WaitGroup
@@ -43,10 +44,14 @@ func survey(ctx context.Context, p placement) (*view, error) {
 			leaders = append(leaders, p.Replicas[i])
 		}
 	}
-	slices.SortFunc(leaders, func(a, b replica) int { return cmp.Compare(v.status[b.PeerURL].RaftTerm, v.status[a.PeerURL].RaftTerm) })
+	slices.SortFunc(leaders, func(a, b replica) int {
+		return cmp.Compare(v.status[b.PeerURL].RaftTerm, v.status[a.PeerURL].RaftTerm)
+	})
 	err := errors.New("etcd has no leader")
 	for _, v.leader = range leaders {
-		_, err = call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) { return c.Get(c.Ctx(), "/", clientv3.WithCountOnly()) })
+		_, err = call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) {
+			return c.Get(c.Ctx(), "/", clientv3.WithCountOnly())
+		})
 		if err == nil { // the read makes the list linearizable, which etcd 3.4 does not offer
 			v.members, err = membersOf(ctx, v.leader)
 		}
@@ -64,7 +69,8 @@ func survey(ctx context.Context, p placement) (*view, error) {
 	return nil, err
 }
 
-// reconcile makes one change towards p, and reports whether there was one. Promotions come first, so that a swap does not lower the number of live voters.
+// reconcile makes one change towards p, and reports whether there was one. Promotions come first, so that a swap does
+// not lower the number of live voters.
 func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err error) {
 	if v.leader.ID != p.Self.ID || shard.Epoch(v.status[p.Self.PeerURL].RaftTerm) != p.Epoch {
 		return false, fmt.Errorf("this member does not lead in term %d", p.Epoch)
@@ -79,7 +85,8 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 		}
 	}
 	for _, m := range v.members {
-		if r := p.at(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID { // Cairn never undoes a swap, and moves a leader that leaves
+		// Cairn never undoes a swap, and moves a leader that leaves
+		if r := p.at(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID {
 			return true, v.remove(ctx, m)
 		}
 	}
@@ -87,8 +94,11 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 		switch m := v.member(r); {
 		case m != nil || r.Leaving:
 		case learner == nil:
-			return true, v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberAddAsLearner(c.Ctx(), []string{r.PeerURL}) })
-		case !v.follows(learner) && p.at(learner.PeerURLs[0]).ID < r.ID: // a dead learner must not block its replacement
+			return true, v.change(ctx, func(c *clientv3.Client) (any, error) {
+				return c.MemberAddAsLearner(c.Ctx(), []string{r.PeerURL})
+			})
+		case !v.follows(learner) && p.at(learner.PeerURLs[0]).ID < r.ID:
+			// A dead learner must not block its replacement.
 			return true, v.remove(ctx, learner)
 		}
 	}
@@ -99,7 +109,9 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 func (v *view) remove(ctx context.Context, m *pb.Member) error {
 	others := slices.DeleteFunc(voters(v.members), func(o *pb.Member) bool { return o == m })
 	n := len(others)
-	if up := len(slices.DeleteFunc(others, func(o *pb.Member) bool { return !v.follows(o) })); !m.IsLearner && 2*up <= n {
+	if up := len(slices.DeleteFunc(others, func(o *pb.Member) bool {
+		return !v.follows(o)
+	})); !m.IsLearner && 2*up <= n {
 		return fmt.Errorf("without %s only %d of %d voters would be up", m.PeerURLs[0], up, n)
 	}
 	return v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberRemove(c.Ctx(), m.ID) })
@@ -121,10 +133,12 @@ func (v *view) member(r replica) *pb.Member {
 // follows reports whether a member is up, knows the leader, and has caught up.
 func (v *view) follows(m *pb.Member) bool {
 	st, leader := v.status[m.PeerURLs[0]], v.status[v.leader.PeerURL]
-	return st != nil && st.Header.MemberId == m.ID && st.Leader == leader.Leader && st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
+	return st != nil && st.Header.MemberId == m.ID && st.Leader == leader.Leader &&
+		st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
 }
 
-// followers returns the progress of the other replicas. A voter that joins again has caught up only after its promotion.
+// followers returns the progress of the other replicas. A voter that joins again has caught up only after its
+// promotion.
 func (v *view) followers(p placement) (out []shard.Follower) {
 	for _, r := range p.Replicas {
 		if m := v.member(r); m != nil && r.ID != p.Self.ID {
@@ -147,12 +161,16 @@ func moveLeader(ctx context.Context, from replica, term shard.Epoch, to replica)
 	if shard.Epoch(st.RaftTerm) != term {
 		return fmt.Errorf("the successor is in term %d, not %d", st.RaftTerm, term)
 	}
-	_, err = call(ctx, from, requestTimeout, func(c *clientv3.Client) (any, error) { return c.MoveLeader(c.Ctx(), st.Header.MemberId) })
+	_, err = call(ctx, from, requestTimeout, func(c *clientv3.Client) (any, error) {
+		return c.MoveLeader(c.Ctx(), st.Header.MemberId)
+	})
 	return err
 }
 
 func statusOf(ctx context.Context, r replica) (*clientv3.StatusResponse, error) {
-	return call(ctx, r, statusTimeout, func(c *clientv3.Client) (*clientv3.StatusResponse, error) { return c.Status(c.Ctx(), r.ClientURL) })
+	return call(ctx, r, statusTimeout, func(c *clientv3.Client) (*clientv3.StatusResponse, error) {
+		return c.Status(c.Ctx(), r.ClientURL)
+	})
 }
 
 // membersOf returns the members as one voter knows them.
@@ -163,8 +181,11 @@ func membersOf(ctx context.Context, r replica) ([]*pb.Member, error) {
 	return (*pb.MemberListResponse)(resp).GetMembers(), err
 }
 
-// call sends a request to one server. It uses a new connection, which does not wait for the backoff of earlier failures.
-func call[T any](ctx context.Context, r replica, timeout time.Duration, f func(*clientv3.Client) (T, error)) (resp T, err error) {
+// call sends a request to one server. It uses a new connection, which does not wait for the backoff of earlier
+// failures.
+func call[T any](
+	ctx context.Context, r replica, timeout time.Duration, f func(*clientv3.Client) (T, error),
+) (resp T, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{r.ClientURL}, Context: ctx, Logger: zap.NewNop()})

@@ -1,10 +1,13 @@
-// Package etcd is a storage agent that lets Cairn place the members of etcd clusters. Each shard is one cluster, in a group with --election database,
-// which --storage etcd implies. etcd fences its own leaders, so this agent uses no lease.
+// Package etcd is a storage agent that lets Cairn place the members of etcd clusters. Each shard is one cluster, in a
+// group with --election database, which --storage etcd implies. etcd fences its own leaders, so this agent uses no
+// lease.
 //
 // Three rules keep a cluster safe:
 //
-//   - Only the leader's agent adds and promotes members, and only those that Cairn has confirmed in the leader's term. Other agents may have outdated members.
-//   - A server without data never uses a member id that may have voted. Its agent removes that member, and the leader adds a new learner.
+//   - Only the leader's agent adds and promotes members, and only those that Cairn has confirmed in the leader's term.
+//     Other agents may have outdated members.
+//   - A server without data never uses a member id that may have voted. Its agent removes that member, and the leader
+//     adds a new learner.
 //   - A voter is removed only if a majority of the remaining ones follows the leader.
 package etcd
 
@@ -117,7 +120,8 @@ func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
 	return nil
 }
 
-// Confirm implements shard.Storage. It does not wait for members that are down, because Cairn could not replace them otherwise.
+// Confirm implements shard.Storage. It does not wait for members that are down, because Cairn could not replace them
+// otherwise.
 func (s *Storage) Confirm(ctx context.Context, c shard.Copy) error {
 	srv, err := s.server(c.ID)
 	if err != nil {
@@ -161,7 +165,9 @@ func (s *Storage) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shar
 func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 	if srv, err := s.server(id); err == nil {
 		if err := srv.leave(ctx); err != nil {
-			return fmt.Errorf("the cluster may still need this member: %w (if the whole group was dropped, stop the agent and delete %s)", err, srv.dir)
+			return fmt.Errorf(
+				"the cluster may still need this member: %w (if the whole group was dropped, stop the agent and delete %s)",
+				err, srv.dir)
 		}
 		srv.stop()
 	}
@@ -189,7 +195,13 @@ func (s *Storage) Status(_ context.Context, ids ...shard.ID) (out []shard.Status
 }
 
 func (s *Storage) newServer(id shard.ID) *server {
-	return &server{dir: s.dir(id), command: s.cfg.Command, log: s.cfg.Logger.With("shard", id), status: shard.Status{ID: id}, notify: func() {}}
+	return &server{
+		dir:     s.dir(id),
+		command: s.cfg.Command,
+		log:     s.cfg.Logger.With("shard", id),
+		status:  shard.Status{ID: id},
+		notify:  func() {},
+	}
 }
 
 func (s *Storage) server(id shard.ID) (*server, error) {

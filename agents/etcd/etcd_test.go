@@ -133,7 +133,14 @@ func TestNewMemberIgnoresLeaderOfDroppedGroup(t *testing.T) {
 	members := h.members(3)
 	h.check(h.bootstrap(1, members, members)[0].Drop(h.ctx, 0))
 	s := h.open(t.TempDir())
-	h.check(s.Follow(h.ctx, shard.Copy{GroupID: 2, Replica: 1, Epoch: 2, Members: members, Generation: 1, Notify: func() {}}))
+	h.check(s.Follow(h.ctx, shard.Copy{
+		GroupID:    2,
+		Replica:    1,
+		Epoch:      2,
+		Members:    members,
+		Generation: 1,
+		Notify:     func() {},
+	}))
 	h.await("the new member has found the old leader", func() error {
 		return unless(s.logged("belongs to another group") || s.logged("was removed"), "it has not")
 	})
@@ -157,11 +164,18 @@ func TestMemberThatMissedDropOfGroup(t *testing.T) {
 		}
 	}
 	late := h.open(all[4].dir)
-	if err, want := late.Drop(h.ctx, 0), "stop the agent and delete "+late.dir+"/0"; err == nil || !strings.Contains(err.Error(), want) {
+	if err, want := late.Drop(h.ctx, 0), "stop the agent and delete "+late.dir+"/0"; err == nil ||
+		!strings.Contains(err.Error(), want) {
 		t.Errorf("Drop returned %v, want an error with %q", err, want)
 	}
 
-	if late.Follow(h.ctx, shard.Copy{GroupID: 2, Replica: 5, Members: members, Generation: 1, Notify: func() {}}) == nil {
+	if late.Follow(h.ctx, shard.Copy{
+		GroupID:    2,
+		Replica:    5,
+		Members:    members,
+		Generation: 1,
+		Notify:     func() {},
+	}) == nil {
 		t.Fatal("the member of the dropped group became a member of the new one")
 	}
 	h.bootstrap(2, members, members[:3]) // proves that the first group was dropped
@@ -182,7 +196,9 @@ func TestBootstrapIsRepeatedOnlyIfEtcdNeverStarted(t *testing.T) {
 			h.check(os.RemoveAll(filepath.Join(s.dir, deleted)))
 		}
 		s = h.open(s.dir)
-		h.await("the agent has decided", func() error { return unless(s.logged("starting etcd") || s.logged("waiting to join"), "it has not") })
+		h.await("the agent has decided", func() error {
+			return unless(s.logged("starting etcd") || s.logged("waiting to join"), "it has not")
+		})
 		return s.logged("starting etcd")
 	}
 	if !restart("") {
@@ -229,7 +245,13 @@ func (h harness) members(n uint64) (all []shard.Member) {
 func (h harness) bootstrap(group uint64, members, started []shard.Member) (all []storage) {
 	for _, m := range started {
 		s := h.open(h.t.TempDir())
-		h.check(s.Follow(h.ctx, shard.Copy{GroupID: group, Replica: m.Replica, Members: members, Generation: 1, Notify: func() {}}))
+		h.check(s.Follow(h.ctx, shard.Copy{
+			GroupID:    group,
+			Replica:    m.Replica,
+			Members:    members,
+			Generation: 1,
+			Notify:     func() {},
+		}))
 		all = append(all, s)
 	}
 	for _, m := range started {
@@ -241,7 +263,10 @@ func (h harness) bootstrap(group uint64, members, started []shard.Member) (all [
 func (h harness) put(endpoint string) {
 	h.t.Helper()
 	h.await(endpoint+" accepts a write", func() error {
-		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) error { _, err := c.Put(ctx, "key", ""); return err })
+		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.Put(ctx, "key", "")
+			return err
+		})
 	})
 }
 

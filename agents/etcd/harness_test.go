@@ -111,7 +111,8 @@ func newCluster(t *testing.T) *cluster {
 		}
 		_ = os.RemoveAll(dir)
 	})
-	if out, err := exec.Command("go", "build", "-o", dir, "../../cmd/cairn", "../../cmd/cairn-etcd").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-o", dir, "../../cmd/cairn",
+		"../../cmd/cairn-etcd").CombinedOutput(); err != nil {
 		t.Fatalf("go build: %v\n%s", err, out)
 	}
 	return &cluster{harness: newHarness(t), dir: dir}
@@ -128,8 +129,9 @@ func (c *cluster) add() *node {
 	if c.added > 3 {
 		join = []string{"--join=" + c.nodes[0].address}
 	}
-	n.cairn = c.start(n, "cairn", append([]string{"start", "--name", n.name, "--store", n.dir + "/cairn", "--listen", n.address,
-		"--agent", "group=kv,socket=" + n.dir + "/socket,endpoint=" + n.endpoint}, join...)...)
+	n.cairn = c.start(n,
+		"cairn", append([]string{"start", "--name", n.name, "--store", n.dir + "/cairn", "--listen", n.address,
+			"--agent", "group=kv,socket=" + n.dir + "/socket,endpoint=" + n.endpoint}, join...)...)
 	conn, err := grpc.NewClient(n.address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	c.check(err)
 	c.t.Cleanup(func() { _ = conn.Close() })
@@ -171,7 +173,8 @@ func (c *cluster) forget(n *node) {
 func (c *cluster) cairn(command string) {
 	c.t.Helper()
 	c.await("cairn "+command, func() error {
-		if out, err := exec.CommandContext(c.ctx, c.dir+"/cairn", append(strings.Fields(command), "--host", c.nodes[0].address)...).CombinedOutput(); err != nil {
+		if out, err := exec.CommandContext(c.ctx, c.dir+"/cairn",
+			append(strings.Fields(command), "--host", c.nodes[0].address)...).CombinedOutput(); err != nil {
 			return fmt.Errorf("%w: %s", err, out)
 		}
 		return nil
@@ -187,7 +190,8 @@ func (c *cluster) published() (*metapb.RangeDescriptor, error) {
 	return resp.Ranges[0].Descriptor_, nil
 }
 
-// settle waits until Cairn and etcd agree that the three running nodes are the voters, and on their leader. Then it waits for more writes.
+// settle waits until Cairn and etcd agree that the three running nodes are the voters, and on their leader. Then it
+// waits for more writes.
 func (c *cluster) settle(condition string) (leader *node, followers []*node) {
 	c.t.Helper()
 	c.await(condition, func() error {
@@ -230,22 +234,27 @@ func (c *cluster) agrees(n *node, d *metapb.RangeDescriptor) error {
 		}
 		var got, want []string
 		for _, m := range list.Members {
-			got = append(got, fmt.Sprintf("%s voter=%t leader=%t term=%d", m.Name, !m.IsLearner, m.ID == st.Leader, st.RaftTerm))
+			got = append(got, fmt.Sprintf("%s voter=%t leader=%t term=%d",
+				m.Name, !m.IsLearner, m.ID == st.Leader, st.RaftTerm))
 		}
 		for _, r := range d.Replicas {
 			voter, leader := r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER, r.ReplicaId == d.ShardLeader.ReplicaId
-			want = append(want, fmt.Sprintf("replica-%d-group-%d voter=%t leader=%t term=%d", r.ReplicaId, d.KeyspaceId, voter, leader, d.ShardLeader.Epoch))
+			want = append(want, fmt.Sprintf("replica-%d-group-%d voter=%t leader=%t term=%d",
+				r.ReplicaId, d.KeyspaceId, voter, leader, d.ShardLeader.Epoch))
 		}
 		slices.Sort(got)
 		slices.Sort(want)
 		n.member = st.Header.MemberId
-		return unless(slices.Equal(got, want) && len(got) == len(c.nodes) && !st.IsLearner, "etcd has %q, Cairn has %q", got, want)
+		return unless(slices.Equal(got, want) && len(got) == len(c.nodes) && !st.IsLearner, "etcd has %q, Cairn has %q",
+			got, want)
 	})
 }
 
 // write writes to the leader that Cairn publishes, until stop is called.
 func (c *cluster) write() (stop func()) {
-	cl, err := client.New(client.Config{Endpoints: []string{c.nodes[0].address, c.nodes[1].address, c.nodes[2].address}})
+	cl, err := client.New(client.Config{
+		Endpoints: []string{c.nodes[0].address, c.nodes[1].address, c.nodes[2].address},
+	})
 	c.check(err)
 	c.t.Cleanup(func() { _ = cl.Close() })
 	var routes *client.ShardMap
@@ -257,7 +266,10 @@ func (c *cluster) write() (stop func()) {
 		for i, tick := 0, time.Tick(20*time.Millisecond); ctx.Err() == nil; i++ {
 			<-tick
 			key := fmt.Sprint("key", i)
-			put := func(ctx context.Context, etcd *clientv3.Client) error { _, err := etcd.Put(ctx, key, ""); return err }
+			put := func(ctx context.Context, etcd *clientv3.Client) error {
+				_, err := etcd.Put(ctx, key, "")
+				return err
+			}
 			if leader := routes.Route(0).Leader.Endpoint; leader != "" && c.etcd(leader, put) == nil {
 				c.mu.Lock()
 				c.acked = append(c.acked, key)

@@ -4,7 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// pollInterval is the interval at which the agent reads a server's status. It is short compared with an election, which takes a second.
+	// pollInterval is the interval at which the agent reads a server's status. It is short compared with an election,
+	// which takes a second.
 	pollInterval = 250 * time.Millisecond
 	// retryInterval is the pause before a server is started again, or tries again to join.
 	retryInterval = 500 * time.Millisecond
@@ -13,7 +14,8 @@ const (
 	stableAfter = 10 * time.Second
 	// statusTimeout is the time after which a server counts as down. It answers from memory.
 	statusTimeout = time.Second
-	// requestTimeout limits a request that needs a quorum. etcd drops proposals silently during an election, or during another change of members.
+	// requestTimeout limits a request that needs a quorum. etcd drops proposals silently during an election, or during
+	// another change of members.
 	requestTimeout = 3 * time.Second
 	// stopTimeout is how long a server may take to stop before it is killed. A leader first transfers its leadership.
 	stopTimeout = 3 * time.Second

@@ -51,7 +51,8 @@ func replicaOf(id shard.ID, m shard.Member) (replica, error) {
 	endpoint, err := netip.ParseAddrPort(m.Endpoint)
 	port := int(endpoint.Port()) + 2*int(id)
 	if err != nil || port >= math.MaxUint16 {
-		return replica{}, fmt.Errorf("endpoint %q: want IP:PORT, with two ports for each shard from there on", m.Endpoint)
+		return replica{}, fmt.Errorf("endpoint %q: want IP:PORT, with two ports for each shard from there on",
+			m.Endpoint)
 	}
 	url := func(port int) string { return "http://" + netip.AddrPortFrom(endpoint.Addr(), uint16(port)).String() }
 	return replica{ID: m.Replica, ClientURL: url(port), PeerURL: url(port + 1), Voter: m.Voter, Leaving: m.Leaving}, nil

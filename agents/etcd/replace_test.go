@@ -20,7 +20,8 @@ import (
 	"google.golang.org/grpc/backoff"
 )
 
-// TestClientsContinueFromEtcdToCairnAndBack follows docs/how-to/replace-etcd.md under one client, with a writer, a watch, the owner of a lock and a waiter.
+// TestClientsContinueFromEtcdToCairnAndBack follows docs/how-to/replace-etcd.md under one client, with a writer, a
+// watch, the owner of a lock and a waiter.
 func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	t.Parallel()
 	restoreTool, err := exec.LookPath("etcdutl")
@@ -37,11 +38,13 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	member := []string{"--name=one", "--initial-cluster=one=" + peers, "--initial-advertise-peer-urls=" + peers}
 	startEtcd := func(dir string) *exec.Cmd {
 		url := "http://" + n.endpoint
-		return c.start(n, "etcd", append([]string{"--data-dir", dir, "--listen-peer-urls", peers, "--listen-client-urls", url,
-			"--advertise-client-urls", url, "--heartbeat-interval=10", "--election-timeout=100"}, member...)...)
+		return c.start(n,
+			"etcd", append([]string{"--data-dir", dir, "--listen-peer-urls", peers, "--listen-client-urls", url,
+				"--advertise-client-urls", url, "--heartbeat-interval=10", "--election-timeout=100"}, member...)...)
 	}
 	startCairn := func(args ...string) *exec.Cmd {
-		return c.start(n, "cairn", append([]string{"start", "--store", n.dir + "/cairn", "--listen", n.address}, args...)...)
+		return c.start(n, "cairn",
+			append([]string{"start", "--store", n.dir + "/cairn", "--listen", n.address}, args...)...)
 	}
 	server := startEtcd(n.dir + "/old")
 	app := startApplication(c.harness, n.endpoint)
@@ -72,7 +75,8 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	c.cairn("snapshot save " + n.dir + "/back.snap")
 	kill(server)
 	c.run(c.dir+"/cairn", "snapshot", "convert", n.dir+"/back.snap", n.dir+"/back.db")
-	c.run(restoreTool, append([]string{"snapshot", "restore", n.dir + "/back.db", "--data-dir", n.dir + "/new"}, member...)...)
+	c.run(restoreTool,
+		append([]string{"snapshot", "restore", n.dir + "/back.db", "--data-dir", n.dir + "/new"}, member...)...)
 	startEtcd(n.dir + "/new")
 	if revision := app.continues("on etcd again"); revision <= seen {
 		t.Errorf("etcd wrote at revision %d, want more than %d, which a client of Cairn has seen", revision, seen)
@@ -113,15 +117,24 @@ type write struct {
 }
 
 func startApplication(h harness, endpoint string) *application {
-	reconnect := grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1, MaxDelay: time.Second}, MinConnectTimeout: time.Minute}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop(), DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect)}})
+	reconnect := grpc.ConnectParams{
+		Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1, MaxDelay: time.Second},
+		MinConnectTimeout: time.Minute,
+	}
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints:   []string{endpoint},
+		Logger:      zap.NewNop(),
+		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect)},
+	})
 	h.check(err)
 	a := &application{harness: h, client: client, waiter: make(chan error, 1)}
 	var wg sync.WaitGroup
 	ctx, cancel := context.WithCancel(h.ctx)
 	h.t.Cleanup(func() { cancel(); _ = client.Close(); wg.Wait() })
 
-	for _, op := range []clientv3.Op{clientv3.OpPut("a", "1"), clientv3.OpPut("b", "1"), clientv3.OpPut("a", "2"), clientv3.OpDelete("b")} {
+	for _, op := range []clientv3.Op{
+		clientv3.OpPut("a", "1"), clientv3.OpPut("b", "1"), clientv3.OpPut("a", "2"), clientv3.OpDelete("b"),
+	} {
 		h.await("etcd accepts a write", func() error { _, err := client.Do(ctx, op); return err })
 	}
 	_, err = client.Compact(ctx, 3)
@@ -178,25 +191,31 @@ func (a *application) history() (acked, watched []write) {
 	return a.acked, a.watched
 }
 
-// continues waits for more writes, and checks that the client has lost nothing. It returns the revision of the latest write.
+// continues waits for more writes, and checks that the client has lost nothing. It returns the revision of the latest
+// write.
 func (a *application) continues(where string) int64 {
 	a.t.Helper()
 	earlier, _ := a.history()
 	var acked, watched []write
-	a.await("writes succeed "+where, func() error { acked, _ = a.history(); return unless(len(acked) > len(earlier)+5, "too few writes") })
+	a.await("writes succeed "+where, func() error {
+		acked, _ = a.history()
+		return unless(len(acked) > len(earlier)+5, "too few writes")
+	})
 	last := acked[len(acked)-1]
 	a.await("the watch continues "+where, func() error {
 		_, watched = a.history()
 		return unless(slices.Contains(watched, last), "no event for %v", last)
 	})
 	watched = watched[:slices.Index(watched, last)+1]
-	resp, err := a.client.Get(a.ctx, "write/", clientv3.WithPrefix(), clientv3.WithRev(last.revision), clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortAscend))
+	resp, err := a.client.Get(a.ctx, "write/", clientv3.WithPrefix(), clientv3.WithRev(last.revision),
+		clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortAscend))
 	a.check(err)
 	var stored []write
 	for _, kv := range resp.Kvs {
 		stored = append(stored, write{string(kv.Key), kv.ModRevision})
 	}
-	if !slices.Equal(watched, stored) || slices.ContainsFunc(acked, func(w write) bool { return !slices.Contains(stored, w) }) {
+	if !slices.Equal(watched, stored) ||
+		slices.ContainsFunc(acked, func(w write) bool { return !slices.Contains(stored, w) }) {
 		a.t.Fatalf("%s: writes differ:\nacknowledged %v\nwatched %v\nstored %v", where, acked, watched, stored)
 	}
 
@@ -211,7 +230,8 @@ func (a *application) continues(where string) int64 {
 	lease, err := a.client.TimeToLive(a.ctx, a.owner.Lease(), clientv3.WithAttachedKeys())
 	a.check(err)
 	if lease.GrantedTTL != 600 || len(lease.Keys) != 1 || len(a.waiter) > 0 {
-		a.t.Fatalf("%s: the owner's lease is %+v, and %d waiters have returned; want the lock's key, and none", where, lease, len(a.waiter))
+		a.t.Fatalf("%s: the owner's lease is %+v, and %d waiters have returned; want the lock's key, and none",
+			where, lease, len(a.waiter))
 	}
 	return last.revision
 }

@@ -21,13 +21,16 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// server keeps the local member of one cluster running. Its directory has etcd's data and log, and the latest placement.
+// server keeps the local member of one cluster running. Its directory has etcd's data and log, and the latest
+// placement.
 type server struct {
 	dir     string
 	command []string
 	log     *slog.Logger
 	stop    func()
-	unused  bool // no process can have used the member id at this address: etcd has not run since the address had no member; owned by start's goroutine
+	// No process can have used the member id at this address: etcd has not run since the address had no member; owned
+	// by start's goroutine.
+	unused bool
 
 	changing  sync.Mutex // held while the leader changes members
 	confirmed placement  // of the last Confirm; the leader changes members only towards this one
@@ -42,8 +45,9 @@ type server struct {
 
 var errDataLost = errors.New("the data directory has disappeared")
 
-// bootstrapMarker exists while a member may bootstrap. etcd prepares its first WAL in wal.tmp, which it empties first and then renames. So etcd itself deletes
-// the marker before the member can vote, and no loss of data can bring it back.
+// bootstrapMarker exists while a member may bootstrap. etcd prepares its first WAL in wal.tmp, which it empties first
+// and then renames. So etcd itself deletes the marker before the member can vote, and no loss of data can bring it
+// back.
 const bootstrapMarker = "data/member/wal.tmp/bootstrap"
 
 // start runs etcd until stop is called.
@@ -82,10 +86,12 @@ func (s *server) rest(ctx context.Context, d time.Duration) {
 	}
 }
 
-// prepare returns the flags with which etcd may start: none if it restarts from its data. An error is the reason to wait.
+// prepare returns the flags with which etcd may start: none if it restarts from its data. An error is the reason to
+// wait.
 func (s *server) prepare(ctx context.Context) ([]string, error) {
 	p := s.current()
-	if _, err := os.Stat(s.path(bootstrapMarker)); err == nil && p.Epoch == 0 { // Cairn changes no members before it knows a leader, so all get the same list
+	// Cairn changes no members before it knows a leader, so all get the same list
+	if _, err := os.Stat(s.path(bootstrapMarker)); err == nil && p.Epoch == 0 {
 		return append(p.initialCluster("new", p.peerURLs()), fmt.Sprint("--initial-cluster-token=", p.GroupID)), nil
 	}
 	v, err := survey(ctx, p)
@@ -111,8 +117,11 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 	var peerURLs []string
 	for _, o := range v.members {
 		peerURLs = append(peerURLs, o.PeerURLs[0])
-		if r := p.at(o.PeerURLs[0]); r != nil && v.status[r.PeerURL] != nil { // etcd takes its id from any member, so none may still list the previous one
-			if known, _ := membersOf(ctx, *r); !slices.ContainsFunc(known, func(k *pb.Member) bool { return k.ID == m.ID }) {
+		// etcd takes its id from any member, so none may still list the previous one
+		if r := p.at(o.PeerURLs[0]); r != nil && v.status[r.PeerURL] != nil {
+			if known, _ := membersOf(ctx, *r); !slices.ContainsFunc(known, func(k *pb.Member) bool {
+				return k.ID == m.ID
+			}) {
 				return nil, fmt.Errorf("%s does not know the new member", r.ClientURL)
 			}
 		}
@@ -163,8 +172,10 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 		"--name=" + name, "--data-dir=" + s.path("data"), "--pre-vote",
 		"--listen-client-urls=" + self.ClientURL, "--advertise-client-urls=" + self.ClientURL,
 		"--listen-peer-urls=" + self.PeerURL, "--initial-advertise-peer-urls=" + self.PeerURL,
-		"--initial-cluster-state=existing", // unless flags override it: etcd must not create a cluster if its data has just disappeared
-		"--strict-reconfig-check=false",    // it refuses a learner while a voter is down; view.remove checks the quorum instead
+		// unless flags override it: etcd must not create a cluster if its data has just disappeared
+		"--initial-cluster-state=existing",
+		// It refuses a learner while a voter is down; view.remove checks the quorum instead.
+		"--strict-reconfig-check=false",
 	}, flags)...)
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, stopTimeout
@@ -174,7 +185,8 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 	return cmd.Run()
 }
 
-// poll reads the status of etcd. On the leader it also continues the change of members. It returns an error if etcd must stop.
+// poll reads the status of etcd. On the leader it also continues the change of members. It returns an error if etcd
+// must stop.
 func (s *server) poll(ctx context.Context) error {
 	p := s.current()
 	own, err := statusOf(ctx, p.Self)
@@ -195,7 +207,8 @@ func (s *server) poll(ctx context.Context) error {
 		st.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
 		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
-			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to the earlier one.
+			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to
+			// the earlier one.
 			if r := p.at(m.PeerURLs[0]); r != nil && m.ID == own.Leader && own.Header.RaftTerm == own.RaftTerm {
 				st.Leader = r.ID
 			}
@@ -227,8 +240,9 @@ func (s *server) lead(ctx context.Context, p placement) {
 	}
 }
 
-// leave removes the local member before Drop stops it, so that no dead voter counts in etcd's quorum. That is needed only if Cairn lowers the number of voters:
-// in a swap, Confirm has removed the member already. With minVoters or fewer the whole group is being dropped, and no quorum will remain to remove the last members.
+// leave removes the local member before Drop stops it, so that no dead voter counts in etcd's quorum. That is needed
+// only if Cairn lowers the number of voters: in a swap, Confirm has removed the member already. With minVoters or fewer
+// the whole group is being dropped, and no quorum will remain to remove the last members.
 func (s *server) leave(ctx context.Context) error {
 	s.mu.Lock()
 	p, n := s.placement, s.voters
@@ -254,7 +268,8 @@ func (s *server) follow(p placement, notify func()) error {
 	defer s.mu.Unlock()
 	switch old := s.placement; {
 	case old.Self.ID != 0 && old.Self.ID != p.Self.ID:
-		return fmt.Errorf("%s belongs to replica %d, not %d: stop the agent and delete it", s.dir, old.Self.ID, p.Self.ID)
+		return fmt.Errorf("%s belongs to replica %d, not %d: stop the agent and delete it",
+			s.dir, old.Self.ID, p.Self.ID)
 	case old.GroupID != 0 && old.GroupID != p.GroupID:
 		return fmt.Errorf("%s belongs to an earlier group with this name: stop the agent and delete it", s.dir)
 	case p.Generation < old.Generation:
@@ -275,7 +290,8 @@ func (s *server) update(f func(*shard.Status)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	old, st := s.status, &s.status
-	if f(st); st.Leader != old.Leader || st.Term != old.Term || st.Failure != old.Failure || !slices.Equal(st.Followers, old.Followers) {
+	if f(st); st.Leader != old.Leader || st.Term != old.Term || st.Failure != old.Failure ||
+		!slices.Equal(st.Followers, old.Followers) {
 		s.notify()
 	}
 }

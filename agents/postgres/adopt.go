@@ -15,8 +15,9 @@ import (
 
 // Adoption
 //
-// A running primary becomes the first leader without a restart, and keeps its timeline. No other copy is whole, so no other can be chosen. The primary keeps its
-// own rule for acknowledgements until a majority streams from it. Only after it has Cairn's rule do the standbys become whole.
+// A running primary becomes the first leader without a restart, and keeps its timeline. No other copy is whole, so no
+// other can be chosen. The primary keeps its own rule for acknowledgements until a majority streams from it. Only after
+// it has Cairn's rule do the standbys become whole.
 
 var errReleased = errors.New("the server was released: drop its shard group")
 
@@ -30,7 +31,8 @@ type foreignServer struct {
 	Addresses, Sockets             string // see state
 }
 
-// inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage that server.
+// inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage
+// that server.
 func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignServer, err error) {
 	if err := in.checkVersion(); err != nil {
 		return nil, f, err
@@ -42,7 +44,8 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	if err != nil {
 		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.agent.superuser)
 	}
-	// The next start has another command line, and the agent removes what an earlier one has written to postgresql.auto.conf, as in a backup.
+	// The next start has another command line, and the agent removes what an earlier one has written to
+	// postgresql.auto.conf, as in a backup.
 	f, err = queryOne[foreignServer](ctx, conn, `
 		with transient as (select name, setting from pg_settings where source = 'command line' or sourcefile like '%/postgresql.auto.conf')
 		select pg_is_in_recovery(), system_identifier, current_setting('port')::int, current_setting('config_file'), current_setting('hba_file'),
@@ -55,15 +58,22 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	switch {
 	case err != nil:
 	case f.Port != in.port:
-		err = refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen", in.server.data, f.Port, in.id, in.port)
+		err = refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
+			in.server.data, f.Port, in.id, in.port)
 	case in.checkPort() == nil:
-		err = refuse("adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it", in.server.data, in.host)
+		err = refuse("adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it",
+			in.server.data, in.host)
 	case f.RecoveryTarget != "":
-		err = refuse("adopt: the server in %s has a %s, at which a standby would stop: remove it, and restart the server", in.server.data, f.RecoveryTarget)
+		err = refuse(
+			"adopt: the server in %s has a %s, at which a standby would stop: remove it, and restart the server",
+			in.server.data, f.RecoveryTarget)
 	case f.Libraries != "" && !listed && !strings.Contains(f.Libraries, "cairn"):
-		err = refuse("adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters", in.server.data, f.Libraries)
+		err = refuse("adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters",
+			in.server.data, f.Libraries)
 	case !f.Standby && exists(in.server.path("standby.signal")):
-		err = refuse("adopt: the primary in %s is managed by another agent, or %s was deleted: stop the server, and start it again", in.server.data, in.dir)
+		err = refuse(
+			"adopt: the primary in %s is managed by another agent, or %s was deleted: stop the server, and start it again",
+			in.server.data, in.dir)
 	}
 	if err != nil {
 		return nil, f, errors.Join(err, conn.Close(ctx))
@@ -83,7 +93,8 @@ func (in *instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	defer conn.Close(ctx)
 	if f.Standby {
 		return held, false, nil
-	} else if in.state.Load().Phase == empty { // it was told to follow, so its position must not be compared with the shard's
+	} else if in.state.Load().Phase == empty {
+		// It was told to follow, so its position must not be compared with the shard's.
 		return held, false, refuse("%s is not a standby of the shard's leader: it was left alone", in.server.data)
 	}
 	err = conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&held.Position.Epoch, &held.Position.Offset)
@@ -136,7 +147,8 @@ func (s *standby) adoptStandby(ctx context.Context) error {
 	}
 	defer conn.Close(ctx)
 	if !f.Standby {
-		return refuse("%s is not a standby of the leader at %s: it was left alone", s.server.data, s.copy.Leader.Endpoint)
+		return refuse("%s is not a standby of the leader at %s: it was left alone",
+			s.server.data, s.copy.Leader.Endpoint)
 	} else if f.SystemID != s.source.SystemID {
 		return s.otherCluster(f.SystemID)
 	}
@@ -154,11 +166,12 @@ func (f *foreignServer) record(s *state, p phase, e shard.Epoch) {
 }
 
 func (s *standby) otherCluster(id uint64) error {
-	return refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone", s.server.data, id, s.source.SystemID)
+	return refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone",
+		s.server.data, id, s.source.SystemID)
 }
 
-// Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but nothing fences or fails over any more, and
-// dropping the group deletes no data. All shards must be paused.
+// Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but
+// nothing fences or fails over any more, and dropping the group deletes no data. All shards must be paused.
 func (a *Agent) Release(ctx context.Context) error {
 	for _, in := range a.all() {
 		if st := in.state.Load(); st.Phase != absent && !st.Paused {

@@ -1,10 +1,12 @@
-// Package postgres lets Cairn manage PostgreSQL 15 and later. Each shard is one PostgreSQL cluster, and each of its copies is a server on another node.
+// Package postgres lets Cairn manage PostgreSQL 15 and later. Each shard is one PostgreSQL cluster, and each of its
+// copies is a server on another node.
 //
-// Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous standbys, promotion, pg_rewind and
-// pg_basebackup. docs/tutorials/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
+// Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous
+// standbys, promotion, pg_rewind and pg_basebackup. docs/tutorials/postgres.md is the tutorial, and
+// docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
 //
-// In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an LSN. Do not compare it with
-// shard.Copy.Epoch, which is Cairn's epoch.
+// In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an
+// LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.
 //
 //	agent.go      the calls of Cairn; start here
 //	instance.go   one copy, and its background task
@@ -82,11 +84,13 @@ type Agent struct {
 	instances map[shard.ID]*instance
 }
 
-// oldestMinor lists the first releases in which commits wait for standbys immediately after a start. All releases of later versions do.
+// oldestMinor lists the first releases in which commits wait for standbys immediately after a start. All releases of
+// later versions do.
 var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 
-// Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not have libpq's variables. Open kills the
-// primaries of a previous agent, because their epochs have ended. Its standbys have not restarted, so they stream until a later epoch fences them.
+// Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not
+// have libpq's variables. Open kills the primaries of a previous agent, because their epochs have ended. Its standbys
+// have not restarted, so they stream until a later epoch fences them.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
 	a.copyRate.Store(1 << 30)
@@ -165,8 +169,8 @@ func (a *Agent) Close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Fence implements shard.Storage. To find its position, a copy may have to start its server and replay WAL. If the call times out, the server continues, and a
-// later call gets the answer.
+// Fence implements shard.Storage. To find its position, a copy may have to start its server and replay WAL. If the call
+// times out, the server continues, and a later call gets the answer.
 func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held shard.Held, err error) {
 	err = a.call(ctx, id, e, func(in *instance) error {
 		held, err = in.fence(ctx, e)
@@ -198,7 +202,8 @@ func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 	return a.callPrimary(ctx, id, e, func(p *primary) error { return p.prepareYield(ctx, to) })
 }
 
-// Yield implements shard.Storage. It shuts the server down, so it cannot be taken back: if it fails, the next Lead fails too, and the epoch ends.
+// Yield implements shard.Storage. It shuts the server down, so it cannot be taken back: if it fails, the next Lead
+// fails too, and the epoch ends.
 func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, err error) {
 	err = a.callPrimary(ctx, id, e, func(p *primary) error {
 		at, err = p.yield(ctx, to)
@@ -225,10 +230,12 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	return in.do(ctx, func() error { return in.drop(ctx) })
 }
 
-// Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers of a primary that is being adopted.
+// Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers
+// of a primary that is being adopted.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, in := range a.all() {
-		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) && (!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
+		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) &&
+			(!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
 			all = append(all, st)
 		}
 	}

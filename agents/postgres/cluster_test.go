@@ -103,7 +103,12 @@ type machine struct {
 // newCluster returns n machines that have not started.
 func newCluster(t *testing.T, n int) *cluster {
 	dir, err := publicTempDir()
-	c := &cluster{T: t, dir: dir, founders: n, subnet: fmt.Sprintf("127.%d.%d.", 100+os.Getpid()%100, clusters.Add(1)%250)}
+	c := &cluster{
+		T:        t,
+		dir:      dir,
+		founders: n,
+		subnet:   fmt.Sprintf("127.%d.%d.", 100+os.Getpid()%100, clusters.Add(1)%250),
+	}
 	c.must(err)
 	t.Cleanup(func() {
 		for _, m := range c.machines {
@@ -153,10 +158,22 @@ func startCluster(t *testing.T, configure func(*machine), createFlags ...string)
 
 func (c *cluster) add() *machine {
 	n := fmt.Sprint(len(c.machines) + 1)
-	m := &machine{c: c, name: "db" + n, ip: c.subnet + n, dir: filepath.Join(c.dir, "db"+n), parameters: map[string]any{"shared_buffers": "16MB"}}
+	m := &machine{
+		c:          c,
+		name:       "db" + n,
+		ip:         c.subnet + n,
+		dir:        filepath.Join(c.dir, "db"+n),
+		parameters: map[string]any{"shared_buffers": "16MB"},
+	}
 	m.config = map[string]any{
-		"directory": "pg", "listen": m.ip + ":6432", "bin_dir": *binDir, "module": filepath.Join(tools, "cairn.so"), "password_file": "password",
-		"parameters": m.parameters, "pg_hba": []string{"host all all 127.0.0.0/8 trust"}, "unresponsive_after": "30s",
+		"directory":          "pg",
+		"listen":             m.ip + ":6432",
+		"bin_dir":            *binDir,
+		"module":             filepath.Join(tools, "cairn.so"),
+		"password_file":      "password",
+		"parameters":         m.parameters,
+		"pg_hba":             []string{"host all all 127.0.0.0/8 trust"},
+		"unresponsive_after": "30s",
 	}
 	c.must(os.Mkdir(m.dir, 0o755))
 	m.write("password", password+"\n")
@@ -332,8 +349,10 @@ func (m *machine) start() {
 	for _, o := range m.c.machines[:m.c.founders] {
 		join = append(join, o.ip+":7400")
 	}
-	m.cairn = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name, "--store", m.path("cairn"), "--listen", m.ip+":7400",
-		"--join", strings.Join(join, ","), "--postgres", m.path("postgres.yaml"), "--support-interval", "200ms", "--support-duration", "1s")
+	m.cairn = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name,
+		"--store", m.path("cairn"), "--listen", m.ip+":7400",
+		"--join", strings.Join(join, ","), "--postgres", m.path("postgres.yaml"),
+		"--support-interval", "200ms", "--support-duration", "1s")
 	if slices.Index(m.c.machines, m) < m.c.founders {
 		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.c.founders))
 	}
@@ -343,7 +362,8 @@ func (m *machine) start() {
 		args := []string{"--mount", "sh", "-ec", script, m.ownDir("volume"), m.mount}
 		m.cairn = exec.Command("unshare", append(args, m.cairn.Args...)...)
 	}
-	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write") // as in an operator's shell
+	// As in an operator's shell.
+	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write")
 	m.c.must(m.cairn.Start())
 }
 
@@ -363,14 +383,16 @@ func (m *machine) kill() {
 	}
 }
 
-// signal signals the agent and the processes of the servers, if their command line contains a word. It returns their number.
+// signal signals the agent and the processes of the servers, if their command line contains a word. It returns their
+// number.
 func (m *machine) signal(word string, sig syscall.Signal) (n int) {
 	entries, _ := os.ReadDir("/proc")
 	for _, e := range entries {
 		pid, _ := strconv.Atoi(e.Name())
 		cwd, _ := os.Readlink("/proc/" + e.Name() + "/cwd")
 		line, _ := os.ReadFile("/proc/" + e.Name() + "/cmdline")
-		ours := strings.HasPrefix(cwd, m.dir+"/") || strings.Contains(string(line), m.dir+"/") && !strings.Contains(string(line), "--store")
+		ours := strings.HasPrefix(cwd, m.dir+"/") ||
+			strings.Contains(string(line), m.dir+"/") && !strings.Contains(string(line), "--store")
 		if pid > 0 && ours && strings.Contains(string(line), word) && syscall.Kill(pid, sig) == nil {
 			n++
 		}
@@ -443,7 +465,9 @@ func superuser() string {
 }
 
 func (m *machine) dial(shard int) (*pgx.Conn, error) {
-	return pgx.Connect(m.c.Context(), fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable connect_timeout=10", m.ip, 6432+shard, superuser()))
+	return pgx.Connect(m.c.Context(),
+		fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable connect_timeout=10",
+			m.ip, 6432+shard, superuser()))
 }
 
 // session returns a session on shard 0 that lasts until the end of the test.

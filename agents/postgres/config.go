@@ -24,22 +24,25 @@ import (
 type Config struct {
 	Group     string `yaml:"group"`     // default: pg
 	Directory string `yaml:"directory"` // for the agent's files, and the servers' data
-	Listen    string `yaml:"listen"`    // HOST:PORT of shard 0, as clients and other nodes reach it; shard n uses PORT+n
-	HTTP      string `yaml:"http"`      // address of health checks and metrics; default: HOST:8008
-	BinDir    string `yaml:"bin_dir"`   // default: the newest version that is installed
-	Module    string `yaml:"module"`    // path of the fencing module, or "none"; default: the installed one, if any
-	User      string `yaml:"user"`      // runs the servers if the agent is started as root; default: postgres
+	// HOST:PORT of shard 0, as clients and other nodes reach it; shard n uses PORT+n
+	Listen string `yaml:"listen"`
+	HTTP   string `yaml:"http"`    // address of health checks and metrics; default: HOST:8008
+	BinDir string `yaml:"bin_dir"` // default: the newest version that is installed
+	Module string `yaml:"module"`  // path of the fencing module, or "none"; default: the installed one, if any
+	User   string `yaml:"user"`    // runs the servers if the agent is started as root; default: postgres
 
 	PasswordFile          string `yaml:"password_file"`           // of the role with which agents and standbys connect
 	SuperuserPasswordFile string `yaml:"superuser_password_file"` // set when a database is created; optional
 
-	// Peers is the network from which agents and standbys may connect, as an address of pg_hba.conf. Default: all. With RequireTLS they must use TLS.
+	// Peers is the network from which agents and standbys may connect, as an address of pg_hba.conf. Default: all. With
+	// RequireTLS they must use TLS.
 	Peers      string `yaml:"peers"`
 	RequireTLS bool   `yaml:"require_tls"`
 
 	// UnresponsiveAfter is how long a primary may fail to answer before it is replaced.
 	UnresponsiveAfter time.Duration `yaml:"unresponsive_after"`
-	// Adopt names the data directories of shards that exist already. The agent never creates a database for these shards.
+	// Adopt names the data directories of shards that exist already. The agent never creates a database for these
+	// shards.
 	Adopt map[shard.ID]string `yaml:"adopt"`
 
 	Settings `yaml:",inline"`
@@ -72,7 +75,8 @@ func parseConfig(data []byte, dir string) (c Config, err error) {
 	d := yaml.NewDecoder(bytes.NewReader(data))
 	d.KnownFields(true)
 	if err := d.Decode(&c); err != nil && !errors.Is(err, io.EOF) {
-		return c, errors.New(strings.NewReplacer("field ", "key ", "not found in type postgres.Config", "is unknown").Replace(err.Error()))
+		return c, errors.New(strings.NewReplacer("field ", "key ",
+			"not found in type postgres.Config", "is unknown").Replace(err.Error()))
 	}
 	resolve := func(path string) string {
 		if path == "" || path == "none" {
@@ -95,7 +99,8 @@ func parseConfig(data []byte, dir string) (c Config, err error) {
 // EnsureDefaults sets the fields that are empty and have a default.
 func (c *Config) EnsureDefaults() {
 	host, _, _ := net.SplitHostPort(c.Listen)
-	c.Group, c.User, c.HTTP = cmp.Or(c.Group, "pg"), cmp.Or(c.User, "postgres"), cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
+	c.Group, c.User, c.HTTP = cmp.Or(c.Group, "pg"), cmp.Or(c.User,
+		"postgres"), cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
 	c.Peers, c.UnresponsiveAfter = cmp.Or(c.Peers, "all"), cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
 	if installed := BinDirs(); c.BinDir == "" && len(installed) > 0 {
 		c.BinDir = installed[len(installed)-1]
@@ -116,10 +121,13 @@ func (c *Config) Validate() error {
 	_, _, err = net.SplitHostPort(c.HTTP)
 	require(err == nil, "http: %q is not HOST:PORT", c.HTTP)
 	_, _, err = net.ParseCIDR(c.Peers)
-	require(err == nil || c.Peers == "all" || c.Peers == "samenet", "peers: %q is not a network such as 10.0.0.0/8, samenet or all", c.Peers)
+	require(err == nil || c.Peers == "all" || c.Peers == "samenet",
+		"peers: %q is not a network such as 10.0.0.0/8, samenet or all", c.Peers)
 	require(c.Directory != "", "directory: required, such as /var/lib/cairn-postgres")
-	require(len(c.Directory)+len("/.s.PGSQL.65535") <= maxSocketPath, "directory: %s is too long for the Unix sockets in it", c.Directory)
-	require(c.PasswordFile != "", "password_file: required; create it with `openssl rand -hex 16`, and copy it to all nodes")
+	require(len(c.Directory)+len("/.s.PGSQL.65535") <= maxSocketPath,
+		"directory: %s is too long for the Unix sockets in it", c.Directory)
+	require(c.PasswordFile != "",
+		"password_file: required; create it with `openssl rand -hex 16`, and copy it to all nodes")
 	require(c.BinDir != "", "bin_dir: PostgreSQL was not found: install it, or name the directory of its programs")
 	require(c.UnresponsiveAfter >= time.Second, "unresponsive_after: %s is less than 1s", c.UnresponsiveAfter)
 	for id, dir := range c.Adopt {
@@ -131,7 +139,8 @@ func (c *Config) Validate() error {
 // Socket returns the socket on which the agent serves its Cairn node.
 func (c *Config) Socket() string { return filepath.Join(c.Directory, "agent.sock") }
 
-// BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first. Without Debian's layout, it looks in PATH.
+// BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first. Without
+// Debian's layout, it looks in PATH.
 func BinDirs() (dirs []string) {
 	found, _ := filepath.Glob("/usr/lib/postgresql/[1-9][0-9]/bin/postgres") // the pattern is valid
 	if path, err := exec.LookPath("postgres"); len(found) == 0 && err == nil {

@@ -17,8 +17,9 @@ import (
 
 // Connections
 //
-// The agent reaches its own servers through their Unix sockets, as the superuser with the name of its operating system user. Other nodes use agentRole and a
-// password, which only appears in files. The module exempts both kinds of session.
+// The agent reaches its own servers through their Unix sockets, as the superuser with the name of its operating system
+// user. Other nodes use agentRole and a password, which only appears in files. The module exempts both kinds of
+// session.
 
 const (
 	agentRole       = "cairn"
@@ -85,7 +86,8 @@ func (in *instance) awaitSession(ctx context.Context) (conn *pgx.Conn, err error
 	return conn, err
 }
 
-// connectReloaded reloads the local server, and returns a session that started after the postmaster had signalled all its children.
+// connectReloaded reloads the local server, and returns a session that started after the postmaster had signalled all
+// its children.
 func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err error) {
 	since := time.Now()
 	in.server.signal(syscall.SIGHUP)
@@ -116,7 +118,9 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 				return conn, nil
 			}
 		}
-		return nil, fmt.Errorf("%s rejects the password of role %s: password_file must have the same content on all nodes", endpoint, agentRole)
+		return nil, fmt.Errorf(
+			"%s rejects the password of role %s: password_file must have the same content on all nodes",
+			endpoint, agentRole)
 	}
 	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" { // pgx lists every attempt
 		return nil, e
@@ -157,8 +161,8 @@ func (in *instance) toolPassfile() string { return filepath.Join(in.dir, "pgpass
 // passfile is for the server's WAL receiver.
 func (in *instance) passfile() string { return filepath.Join(in.dir, "pgpass") }
 
-// writePassfile lets the WAL receiver log in to one primary, or to none. A server applies a reload when it gets to it, but each new connection reads this file.
-// So after it returns, only existing connections can reach a former primary.
+// writePassfile lets the WAL receiver log in to one primary, or to none. A server applies a reload when it gets to it,
+// but each new connection reads this file. So after it returns, only existing connections can reach a former primary.
 func (in *instance) writePassfile(primary string) error {
 	content := ""
 	if primary != "" {
@@ -177,15 +181,18 @@ func passfileLine(host, port, password string) string {
 	return fmt.Sprintf("%s:%s:*:%s:%s\n", escape(host), port, agentRole, escape(password))
 }
 
-// ensureAgentRole creates the role of the agents. It keeps an existing password, so that one node with a wrong file does not lock out the others.
+// ensureAgentRole creates the role of the agents. It keeps an existing password, so that one node with a wrong file
+// does not lock out the others.
 func (in *instance) ensureAgentRole(ctx context.Context, conn *pgx.Conn) error {
 	var found bool
-	if err := conn.QueryRow(ctx, "select exists (select from pg_roles where rolname = $1)", agentRole).Scan(&found); err != nil || found {
+	if err := conn.QueryRow(ctx, "select exists (select from pg_roles where rolname = $1)",
+		agentRole).Scan(&found); err != nil || found {
 		return err
 	}
 	verifier, err := scramVerifier(in.password()) // the server may log the statement
 	if err == nil {
-		_, err = conn.Exec(ctx, fmt.Sprintf("create role %s login superuser replication password '%s'", agentRole, verifier))
+		_, err = conn.Exec(ctx,
+			fmt.Sprintf("create role %s login superuser replication password '%s'", agentRole, verifier))
 	}
 	return err
 }

@@ -23,8 +23,9 @@ import (
 
 // Documents
 //
-// Cairn rolls out a document with the keys of Settings, which is layered over the configuration file. Its author may administer the cluster, but may have no
-// account on its machines or in the database. So a document cannot run a program, name a file, or admit a client without credentials.
+// Cairn rolls out a document with the keys of Settings, which is layered over the configuration file. Its author may
+// administer the cluster, but may have no account on its machines or in the database. So a document cannot run a
+// program, name a file, or admit a client without credentials.
 
 var (
 	// machineParameter matches the parameters that name programs, files or addresses, or set the permissions of files.
@@ -32,8 +33,10 @@ var (
 		`(command|library|file|filename|file_mode|[_.]dir|directory|_path)$|^(unix_socket_.*|listen_addresses|jit_provider|oauth_validator_libraries)$`)
 	// installedLibraries matches a list of libraries without directories.
 	installedLibraries = regexp.MustCompile(`^[\w, -]*$`)
-	// documentRule matches a rule of pg_hba.conf that asks for a password or a certificate, or rejects, and that includes no file.
-	documentRule = regexp.MustCompile(`^(local|host\w*)([ \t]+[^\s\x00@#"\\=]+){2,4}[ \t]+(scram-sha-256|md5|cert|reject)([ \t]+(clientcert|clientname|map)=[\w-]+)*$`)
+	// documentRule matches a rule of pg_hba.conf that asks for a password or a certificate, or rejects, and that
+	// includes no file.
+	documentRule = regexp.MustCompile(
+		`^(local|host\w*)([ \t]+[^\s\x00@#"\\=]+){2,4}[ \t]+(scram-sha-256|md5|cert|reject)([ \t]+(clientcert|clientname|map)=[\w-]+)*$`)
 )
 
 // parseDocument returns the settings of a document. Its errors quote no values, which may be secrets.
@@ -58,19 +61,26 @@ func parseDocument(text []byte) (s Settings, err error) {
 		default:
 			errs = append(errs, fmt.Errorf("parameters: %s needs a string, a number or a boolean", name))
 		}
-		if machineParameter.MatchString(name) && name != "search_path" || strings.HasSuffix(name, "_libraries") && !installedLibraries.MatchString(s.Parameters[name]) {
-			errs = append(errs, fmt.Errorf("parameters: %s gives access to the machine: set it in the agent's configuration file", name))
+		if machineParameter.MatchString(name) && name != "search_path" ||
+			strings.HasSuffix(name, "_libraries") && !installedLibraries.MatchString(s.Parameters[name]) {
+			errs = append(errs,
+				fmt.Errorf("parameters: %s gives access to the machine: set it in the agent's configuration file",
+					name))
 		}
 	}
 	for i, rule := range s.HBA {
 		if !documentRule.MatchString(rule) {
-			errs = append(errs, fmt.Errorf("pg_hba: rule %d is not a plain rule with scram-sha-256, md5, cert or reject: put it in the agent's configuration file", i+1))
+			errs = append(errs,
+				fmt.Errorf(
+					"pg_hba: rule %d is not a plain rule with scram-sha-256, md5, cert or reject: put it in the agent's configuration file",
+					i+1))
 		}
 	}
 	return s, cmp.Or(s.validate(), errors.Join(errs...))
 }
 
-// with returns s with a document layered over it: its parameters replace those of the same name, and its rules come first. All names are in lower case.
+// with returns s with a document layered over it: its parameters replace those of the same name, and its rules come
+// first. All names are in lower case.
 func (s *Settings) with(document Settings) *Settings {
 	out := &Settings{Parameters: map[string]string{}, HBA: slices.Concat(document.HBA, s.HBA)}
 	for _, layer := range []map[string]string{s.Parameters, document.Parameters} {
@@ -81,7 +91,8 @@ func (s *Settings) with(document Settings) *Settings {
 	return out
 }
 
-// documentFile keeps the document for the next agent, which may write the files of its servers before Cairn has sent the document again.
+// documentFile keeps the document for the next agent, which may write the files of its servers before Cairn has sent
+// the document again.
 func (a *Agent) documentFile() string { return filepath.Join(a.cfg.Directory, "document.json") }
 
 func (a *Agent) readDocument() error {
@@ -127,7 +138,8 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	return err
 }
 
-// Verify implements shard.Configurable. It fails while a server is between two roles, and reports a problem if that lasts.
+// Verify implements shard.Configurable. It fails while a server is between two roles, and reports a problem if that
+// lasts.
 func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
 	v := shard.Verification{Differences: map[string]string{}}
 	document, err := parseDocument(c.Settings)
@@ -203,10 +215,13 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	return in.verifyRules(ctx, conn, want, v)
 }
 
-// verifyRules checks that pg_hba.conf starts with the wanted rules. If any line is invalid, the server keeps its previous ones.
+// verifyRules checks that pg_hba.conf starts with the wanted rules. If any line is invalid, the server keeps its
+// previous ones.
 func (in *instance) verifyRules(ctx context.Context, conn *pgx.Conn, want *Settings, v *shard.Verification) error {
 	var rules, problem string
-	err := conn.QueryRow(ctx, "select pg_read_file(current_setting('hba_file')), coalesce(min(error), '') from pg_hba_file_rules").Scan(&rules, &problem)
+	err := conn.QueryRow(ctx,
+		"select pg_read_file(current_setting('hba_file')), coalesce(min(error), '') from pg_hba_file_rules").
+		Scan(&rules, &problem)
 	if err == nil && (problem != "" || !strings.HasPrefix(rules, in.agent.hbaRules(want))) {
 		v.Differences["pg_hba"] = "(" + cmp.Or(problem, "other rules") + ")"
 	}
@@ -221,15 +236,17 @@ type difference struct {
 
 // queryDifferences returns the parameters that differ from those wanted, and all that wait for a restart.
 //
-// It compares the text that the server reads from its files, so that units, the server's spelling of a value and the options of this session do not matter.
-// The server has loaded that text, because each change is followed by a reload, unless it reports that the running value differs: pending_restart.
+// It compares the text that the server reads from its files, so that units, the server's spelling of a value and the
+// options of this session do not matter. The server has loaded that text, because each change is followed by a reload,
+// unless it reports that the running value differs: pending_restart.
 func queryDifferences(ctx context.Context, conn *pgx.Conn, want map[string]string, leads bool) ([]difference, error) {
 	needsRestart := sqlStandbyNeedsRestart
 	if leads {
 		needsRestart = sqlPrimaryNeedsRestart
 	}
 	return queryAll[difference](ctx, conn, `
-		with running as (select lower(name) name, current_setting(name) shown, `+needsRestart+` restart from pg_settings s),
+		with running as (select lower(name) name, current_setting(name) shown, `+
+		needsRestart+` restart from pg_settings s),
 		     file as (select distinct on (lower(name)) lower(name) name, setting from pg_file_settings order by lower(name), seqno desc)
 		select name, coalesce(case when restart then shown end, setting, shown, '(not set)'), restart is true
 		from jsonb_each_text($1) wanted(name, value) left join file using (name) full join running using (name)

@@ -35,18 +35,26 @@ func TestParseDocument(t *testing.T) {
 		`{"pg_hba": ["host all @s3cret all md5"]}`:                 rule,
 	} {
 		_, err := parseDocument([]byte(document))
-		if got := fmt.Sprint(err); (err == nil) != (want == "") || !strings.Contains(got, want) || strings.Contains(got, "s3cret") {
+		if got := fmt.Sprint(err); (err == nil) != (want == "") || !strings.Contains(got, want) ||
+			strings.Contains(got, "s3cret") {
 			t.Errorf("%s: got error %v, want %q without the value", document, err, want)
 		}
 	}
 }
 
 func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
-	document, err := parseDocument([]byte(`{"parameters": {"WORK_MEM": 10000000, "jit": false}, "pg_hba": ["local all all reject"]}`))
+	document, err := parseDocument(
+		[]byte(`{"parameters": {"WORK_MEM": 10000000, "jit": false}, "pg_hba": ["local all all reject"]}`))
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg := Config{Directory: t.TempDir(), Settings: Settings{Parameters: map[string]string{"Work_Mem": "1MB", "lock_timeout": "3s"}, HBA: []string{"local all all peer"}}}
+	cfg := Config{
+		Directory: t.TempDir(),
+		Settings: Settings{
+			Parameters: map[string]string{"Work_Mem": "1MB", "lock_timeout": "3s"},
+			HBA:        []string{"local all all peer"},
+		},
+	}
 	if err := (&Agent{cfg: cfg}).writeDocument(document); err != nil {
 		t.Fatal(err)
 	}
@@ -54,14 +62,20 @@ func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
 	if err := next.readDocument(); err != nil {
 		t.Fatal(err)
 	}
-	want := &Settings{Parameters: map[string]string{"work_mem": "10000000", "jit": "false", "lock_timeout": "3s"}, HBA: []string{"local all all reject", "local all all peer"}}
+	want := &Settings{
+		Parameters: map[string]string{"work_mem": "10000000", "jit": "false", "lock_timeout": "3s"},
+		HBA:        []string{"local all all reject", "local all all peer"},
+	}
 	if got := cfg.with(next.document); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
 func TestCopyAfterADropHasTimeToBecomeHealthy(t *testing.T) {
-	in, err := newInstance(&Agent{cfg: Config{Directory: t.TempDir(), Listen: "db1:5432"}, log: slog.New(slog.DiscardHandler)}, 0)
+	in, err := newInstance(&Agent{
+		cfg: Config{Directory: t.TempDir(), Listen: "db1:5432"},
+		log: slog.New(slog.DiscardHandler),
+	}, 0)
 	if err == nil {
 		err = in.drop(t.Context())
 	}

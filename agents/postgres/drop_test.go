@@ -31,7 +31,11 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	}
 	c, ctx := newCluster(t, 3), t.Context()
 	leader, stale, fresh := c.machines[0].openAgent(), c.machines[1].openAgent(), c.machines[2].openAgent()
-	members := []shard.Member{{Replica: 1, Voter: true, Endpoint: c.machines[0].config["listen"].(string)}, {Replica: 2, Voter: true}, {Replica: 3, Voter: true}}
+	members := []shard.Member{
+		{Replica: 1, Voter: true, Endpoint: c.machines[0].config["listen"].(string)},
+		{Replica: 2, Voter: true},
+		{Replica: 3, Voter: true},
+	}
 	copyOf := func(group, replica uint64) shard.Copy {
 		return shard.Copy{
 			GroupID: group, Replica: replica, Epoch: 1, History: 1, Leader: members[0], Members: members,
@@ -44,7 +48,8 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	follow := func(a *postgres.Agent, group uint64) {
 		t.Helper()
 		c.await("an acknowledgement", func() error {
-			if err := a.Follow(ctx, copyOf(group, 3)); err != nil || len(led) == 0 { // like Cairn, repeat it in case the task has failed
+			// like Cairn, repeat it in case the task has failed
+			if err := a.Follow(ctx, copyOf(group, 3)); err != nil || len(led) == 0 {
 				return errors.Join(err, errors.New("Lead has not returned"))
 			}
 			return nil
@@ -101,7 +106,8 @@ func (m *machine) openAgent() *postgres.Agent {
 
 // writeWAL commits a record on the server of openAgent, if it is up. It connects like the agent, which needs no lease.
 func (m *machine) writeWAL() {
-	conn, err := pgx.Connect(m.c.Context(), "port=6532 dbname=postgres application_name=cairn-postgres synchronous_commit=local host="+m.path("pg"))
+	conn, err := pgx.Connect(m.c.Context(),
+		"port=6532 dbname=postgres application_name=cairn-postgres synchronous_commit=local host="+m.path("pg"))
 	if err == nil {
 		defer conn.Close(context.Background())
 		_, _ = query(conn, "select pg_logical_emit_message(true, 'test', '')") // the caller repeats it

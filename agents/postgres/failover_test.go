@@ -31,14 +31,17 @@ func TestHandOverAndFailover(t *testing.T) {
 	c := startCluster(t, nil)
 	libpq := func(sql string) {
 		t.Helper()
-		hosts := fmt.Sprintf("host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres target_session_attrs=read-write", c.subnet, superuser())
+		hosts := fmt.Sprintf(
+			"host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres target_session_attrs=read-write",
+			c.subnet, superuser())
 		_, err := run(exec.Command(filepath.Join(*binDir, "psql"), "-X", hosts, "-c", sql))
 		c.must(err)
 	}
 	first := c.primary()
 	second := c.others(first)[0]
 	libpq("insert into t values ('a')")
-	if err := errors.Join(first.check("/health"), second.check("/health"), second.check("/replica?lag=1GB")); err != nil {
+	if err := errors.Join(first.check("/health"), second.check("/health"),
+		second.check("/replica?lag=1GB")); err != nil {
 		t.Error(err)
 	}
 	if first.check("/replica") == nil || second.check("/primary") == nil || first.check("/primary?shard=1") == nil {
@@ -72,7 +75,8 @@ func TestHandOverAndFailover(t *testing.T) {
 
 	lines, _ := exec.Command("ps", "axeww").Output()
 	for _, m := range c.machines {
-		if text := m.read("cairn.log") + m.read("pg/agent.log") + m.read("pg/0/server.log") + m.read("pg/0/data/postgresql.auto.conf") + string(lines); strings.Contains(text, "s3cr") {
+		if text := m.read("cairn.log") + m.read("pg/agent.log") + m.read("pg/0/server.log") +
+			m.read("pg/0/data/postgresql.auto.conf") + string(lines); strings.Contains(text, "s3cr") {
 			t.Errorf("the password appears in the logs, settings or processes of %s", m.name)
 		}
 	}
@@ -111,7 +115,8 @@ func TestNewStandbyStaysHealthy(t *testing.T) {
 func TestRewindBeforeFirstCheckpointDiscardsTail(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["checkpoint_timeout"] = "1h" })
 	old := c.primary()
-	old.exec("create table dirty as select generate_series(1, 200000)") // the checkpoint after the promotion spreads these pages over the hour
+	// The checkpoint after the promotion spreads these pages over the hour.
+	old.exec("create table dirty as select generate_series(1, 200000)")
 	old.diverge()
 	old.killPostmaster()
 	c.successor(old).exec("insert into t values ('new')")
@@ -198,7 +203,9 @@ func TestDeadlineWinsOverSessions(t *testing.T) {
 			if _, err := query(writer, "commit"); err == nil {
 				t.Error("the former primary has committed")
 			}
-			c.await("the end of the former primary", func() error { return contains(old.read("pg/agent.log"), "stopped because it had no lease") })
+			c.await("the end of the former primary", func() error {
+				return contains(old.read("pg/agent.log"), "stopped because it had no lease")
+			})
 			old.start()
 			c.awaitRows("new")
 		})
@@ -207,7 +214,8 @@ func TestDeadlineWinsOverSessions(t *testing.T) {
 
 // hangLogicalConsumer connects a consumer that never confirms anything.
 func (m *machine) hangLogicalConsumer() {
-	conn, err := pgconn.Connect(m.c.Context(), fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres replication=database", m.ip, superuser()))
+	conn, err := pgconn.Connect(m.c.Context(),
+		fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres replication=database", m.ip, superuser()))
 	m.c.must(err)
 	m.c.Cleanup(func() { conn.Conn().Close() })
 	_, err = conn.Exec(m.c.Context(), "CREATE_REPLICATION_SLOT hung TEMPORARY LOGICAL test_decoding").ReadAll()
@@ -294,7 +302,8 @@ func TestCancelledCommitStaysInvisible(t *testing.T) {
 		t.Errorf("a waiting commit was terminated: got %q, want f", got)
 	}
 	if got := p.exec("select count(*) from t"); got != "0" || len(done) > 0 {
-		t.Errorf("before any standby has the commits: %s rows are visible, and %d clients have an answer", got, len(done))
+		t.Errorf("before any standby has the commits: %s rows are visible, and %d clients have an answer",
+			got, len(done))
 	}
 	p.signal("walsender", syscall.SIGCONT)
 	<-done
@@ -367,7 +376,8 @@ func TestLogicalSlotSurvivesFailover(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
 	old := c.primary()
 	const changes = "select string_agg(substring(data from '''(.*)'''), ',') from pg_logical_slot_get_changes('consumer', null, null)"
-	old.exec("select pg_create_logical_replication_slot('consumer', 'test_decoding')", "insert into t values ('consumed')", changes)
+	old.exec("select pg_create_logical_replication_slot('consumer', 'test_decoding')",
+		"insert into t values ('consumed')", changes)
 	confirmed := old.exec("select confirmed_flush_lsn from pg_replication_slots where slot_name = 'consumer'")
 	for _, m := range c.others(old) {
 		m.awaitValue("select confirmed_flush_lsn from pg_replication_slots where slot_name = 'consumer'", confirmed)
@@ -425,7 +435,9 @@ func TestTimelinesWithGaps(t *testing.T) {
 }
 
 func TestRewindWithoutLeadersWALClones(t *testing.T) {
-	c := startCluster(t, func(m *machine) { m.parameters["max_slot_wal_keep_size"], m.parameters["wal_keep_size"] = "48MB", "0" })
+	c := startCluster(t, func(m *machine) {
+		m.parameters["max_slot_wal_keep_size"], m.parameters["wal_keep_size"] = "48MB", "0"
+	})
 	old := c.primary()
 	old.diverge()
 	old.kill()
@@ -458,7 +470,9 @@ func TestDataThatReturnsIsUsed(t *testing.T) {
 		m.start()
 	}
 	for _, m := range c.machines {
-		c.await("the loss", func() error { return contains(m.read("pg/agent.log"), "the data directory has disappeared") })
+		c.await("the loss", func() error {
+			return contains(m.read("pg/agent.log"), "the data directory has disappeared")
+		})
 	}
 	for _, m := range c.machines {
 		c.must(os.Rename(m.path("pg/unmounted"), m.path("pg/0/data")))
@@ -468,7 +482,8 @@ func TestDataThatReturnsIsUsed(t *testing.T) {
 
 func TestHandOverLeavesNoGapInArchive(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
-		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "sleep 0.5; cp %p "+m.ownDir("archive")+"/%f"
+		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "sleep 0.5; cp %p "+
+			m.ownDir("archive")+"/%f"
 	})
 	old := c.primary()
 	segment := old.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")

@@ -45,8 +45,8 @@ func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
 	return in.update(func(s *state) { s.Epoch = e })
 }
 
-// disconnect returns when a standby receives no WAL, and cannot connect again. The empty role empties the receiver's password file, which takes effect
-// without a reload (see writePassfile).
+// disconnect returns when a standby receives no WAL, and cannot connect again. The empty role empties the receiver's
+// password file, which takes effect without a reload (see writePassfile).
 func (in *instance) disconnect(ctx context.Context) error {
 	if err := in.configure(role{}); err != nil {
 		return err
@@ -96,7 +96,8 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	switch st := in.state.Load(); {
 	case !st.Primary:
 		return nil
-	case st.Paused && !exists(in.server.path("postmaster.pid")) && exists(in.server.path("standby.signal")): // an operator has stopped it, and may be starting it
+	case st.Paused && !exists(in.server.path("postmaster.pid")) && exists(in.server.path("standby.signal")):
+		// An operator has stopped it, and may be starting it.
 		return in.update(func(s *state) { s.Primary = false })
 	}
 	if in.server.running() {
@@ -115,8 +116,8 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	return in.update(func(s *state) { s.Primary = false })
 }
 
-// markStandby makes the next start of the server that of a standby. PostgreSQL reads the file only at a start, so lead also marks a running primary:
-// after a crash or a restart by hand, that server does not accept writes.
+// markStandby makes the next start of the server that of a standby. PostgreSQL reads the file only at a start, so lead
+// also marks a running primary: after a crash or a restart by hand, that server does not accept writes.
 func (s server) markStandby() error {
 	_, err := writeFile(s.path("standby.signal"), "")
 	return err
@@ -129,8 +130,13 @@ func (in *instance) held(ctx context.Context) (shard.Held, error) {
 		if held, ok, err := in.foreignPrimary(ctx); ok || err != nil {
 			return held, err
 		}
-		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb, unless there is data to adopt.
-		return shard.Held{Missing: st.Phase == absent, CannotCreate: in.adopts, Whole: st.Phase == empty && !in.adopts}, nil
+		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb,
+		// unless there is data to adopt.
+		return shard.Held{
+			Missing:      st.Phase == absent,
+			CannotCreate: in.adopts,
+			Whole:        st.Phase == empty && !in.adopts,
+		}, nil
 	case lost:
 		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")
 	case partial, recovering:

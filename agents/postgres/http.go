@@ -51,8 +51,15 @@ func (in *instance) report() Report {
 	st, o := in.state.Load(), in.observe(func(*observation) {})
 	at := o.Held.Position
 	r := Report{
-		Shard: in.id, Port: in.port, State: o.activity, Epoch: uint64(st.Epoch), Timeline: uint64(at.Epoch), LSN: formatLSN(at.Offset), Paused: st.Paused,
-		Warnings: in.status().Warnings, lsn: at.Offset,
+		Shard:    in.id,
+		Port:     in.port,
+		State:    o.activity,
+		Epoch:    uint64(st.Epoch),
+		Timeline: uint64(at.Epoch),
+		LSN:      formatLSN(at.Offset),
+		Paused:   st.Paused,
+		Warnings: in.status().Warnings,
+		lsn:      at.Offset,
 	}
 	switch p := in.primary.Load(); {
 	case st.Released:
@@ -74,20 +81,29 @@ func (in *instance) report() Report {
 	return r
 }
 
-// Handler returns the read-only HTTP API: health checks with Patroni's paths, /status and /metrics. A check is about shard 0, or that of ?shard=N.
+// Handler returns the read-only HTTP API: health checks with Patroni's paths, /status and /metrics. A check is about
+// shard 0, or that of ?shard=N.
 func (a *Agent) Handler() http.Handler {
 	mux := http.NewServeMux()
 	primary := func(r Report, _ int64) bool { return r.State == "primary" }
 	standby := func(r Report, maxLag int64) bool { return r.State == "standby" && r.LagBytes <= maxLag }
 	either := func(r Report, maxLag int64) bool { return primary(r, maxLag) || standby(r, maxLag) }
 	for path, passes := range map[string]func(Report, int64) bool{
-		"/{$}": primary, "/primary": primary, "/leader": primary, "/read-write": primary, "/replica": standby, "/read-only": either, "/readiness": either,
-		"/health": either,
+		"/{$}":        primary,
+		"/primary":    primary,
+		"/leader":     primary,
+		"/read-write": primary,
+		"/replica":    standby,
+		"/read-only":  either,
+		"/readiness":  either,
+		"/health":     either,
 	} {
 		mux.HandleFunc(path, func(w http.ResponseWriter, req *http.Request) { a.check(w, req, passes) })
 	}
 	mux.HandleFunc("/liveness", func(http.ResponseWriter, *http.Request) {})
-	mux.HandleFunc("GET /status", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, http.StatusOK, a.Reports()) })
+	mux.HandleFunc("GET /status", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, a.Reports())
+	})
 	metrics := prometheus.NewRegistry()
 	metrics.MustRegister(prometheus.CollectorFunc(a.collect))
 	mux.Handle("GET /metrics", promhttp.HandlerFor(metrics, promhttp.HandlerOpts{}))
@@ -131,15 +147,18 @@ func (a *Agent) collect(metrics chan<- prometheus.Metric) {
 	for _, r := range a.Reports() {
 		gauge := func(name, help string, value float64, labels prometheus.Labels) {
 			labels["group"], labels["shard"] = a.cfg.Group, fmt.Sprint(r.Shard)
-			metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc("cairn_postgres_"+name, help, nil, labels), prometheus.GaugeValue, value)
+			metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc("cairn_postgres_"+name, help, nil, labels),
+				prometheus.GaugeValue, value)
 		}
 		for _, s := range states {
-			gauge("state", "1 for the present state of the server.", map[bool]float64{true: 1}[s == r.State], prometheus.Labels{"state": s})
+			gauge("state", "1 for the present state of the server.",
+				map[bool]float64{true: 1}[s == r.State], prometheus.Labels{"state": s})
 		}
 		gauge("epoch", "Latest epoch that the copy has accepted.", float64(r.Epoch), prometheus.Labels{})
 		gauge("timeline", "Timeline of the server.", float64(r.Timeline), prometheus.Labels{})
 		gauge("lsn_bytes", "End of the WAL that the server has flushed.", float64(r.lsn), prometheus.Labels{})
-		gauge("lag_bytes", "WAL of the leader that a streaming standby has not replayed.", float64(r.LagBytes), prometheus.Labels{})
+		gauge("lag_bytes", "WAL of the leader that a streaming standby has not replayed.",
+			float64(r.LagBytes), prometheus.Labels{})
 		gauge("warnings", "Number of warnings in /status.", float64(len(r.Warnings)), prometheus.Labels{})
 	}
 }

@@ -22,7 +22,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// instance is the copy of one shard. Calls of Cairn run one at a time. Between them, one background task watches the primary or keeps the standby streaming.
+// instance is the copy of one shard. Calls of Cairn run one at a time. Between them, one background task watches the
+// primary or keeps the standby streaming.
 type instance struct {
 	agent  *Agent
 	id     shard.ID
@@ -105,7 +106,8 @@ const (
 	aboutStopped
 )
 
-// refusal is an error that ends a standby's task, which retries all other errors. Cairn records it, and calls Follow again or places the copy elsewhere.
+// refusal is an error that ends a standby's task, which retries all other errors. Cairn records it, and calls Follow
+// again or places the copy elsewhere.
 type refusal struct{ error }
 
 func refuse(format string, args ...any) error { return refusal{fmt.Errorf(format, args...)} }
@@ -124,8 +126,12 @@ func newInstance(a *Agent, id shard.ID) (*instance, error) {
 	}
 	in := &instance{
 		agent: a, id: id, dir: dir, host: host, port: port, adopts: a.cfg.Adopt[id] != "", log: a.log.With("shard", id),
-		server: server{bin: a.cfg.BinDir, data: cmp.Or(a.cfg.Adopt[id], filepath.Join(dir, "data")), log: filepath.Join(dir, "server.log")},
-		calls:  semaphore.NewWeighted(1), warnings: map[topic]string{}, observed: observation{healthyAt: time.Now()},
+		server: server{
+			bin:  a.cfg.BinDir,
+			data: cmp.Or(a.cfg.Adopt[id], filepath.Join(dir, "data")),
+			log:  filepath.Join(dir, "server.log"),
+		},
+		calls: semaphore.NewWeighted(1), warnings: map[topic]string{}, observed: observation{healthyAt: time.Now()},
 	}
 	in.state.Store(st)
 	return in, nil
@@ -189,11 +195,13 @@ func (in *instance) stopTask() {
 	}
 }
 
-// checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is lost.
+// checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is
+// lost.
 func (in *instance) checkData(ctx context.Context) error {
 	switch st := in.state.Load(); {
 	case st.Phase == absent && !in.adopts && !isEmpty(in.server.data):
-		return refuse("%s contains data that this agent has not created: move it away, or list it under adopt", in.server.data)
+		return refuse("%s contains data that this agent has not created: move it away, or list it under adopt",
+			in.server.data)
 	case st.Phase == lost && st.WasWhole && in.server.systemID() == st.SystemID && exists(in.server.path("PG_VERSION")):
 		in.log.Info("the data directory has returned", "path", in.server.data)
 		return errors.Join(in.update(func(s *state) { s.Phase, s.WasWhole = whole, false }), in.disconnect(ctx))
@@ -208,10 +216,13 @@ func (in *instance) checkData(ctx context.Context) error {
 		}
 		return in.update(func(s *state) { s.Phase, s.WasWhole, s.Attached, s.Rewinds = lost, s.Phase == whole, 0, 0 })
 	case in.server.systemID() != st.SystemID:
-		return refuse("%s belongs to another cluster (system identifier %d, not %d): move it away", in.server.data, in.server.systemID(), st.SystemID)
+		return refuse("%s belongs to another cluster (system identifier %d, not %d): move it away",
+			in.server.data, in.server.systemID(), st.SystemID)
 	case in.promotedByHand():
 		// Its timeline may collide with one that Cairn assigns, so it must not take part in anything.
-		return errors.Join(refuse("%s was promoted by hand, and was stopped: save what you need, then delete the directory to have it copied again", in.server.data),
+		return errors.Join(refuse(
+			"%s was promoted by hand, and was stopped: save what you need, then delete the directory to have it copied again",
+			in.server.data),
 			in.server.stop(ctx))
 	}
 	return nil
@@ -265,7 +276,8 @@ func (in *instance) prepareStart(ctx context.Context) (control map[string]string
 func (in *instance) checkVersion() error {
 	version, err := os.ReadFile(in.server.path("PG_VERSION"))
 	if v := strings.TrimSpace(string(version)); err == nil && v != fmt.Sprint(in.agent.major) {
-		return refuse("%s has data of PostgreSQL %s, but %s has version %d: set bin_dir", in.server.data, v, in.server.bin, in.agent.major)
+		return refuse("%s has data of PostgreSQL %s, but %s has version %d: set bin_dir",
+			in.server.data, v, in.server.bin, in.agent.major)
 	}
 	return err
 }
@@ -278,7 +290,8 @@ func (in *instance) checkPort() error {
 	return l.Close()
 }
 
-// standbyLimits are the parameters that must not be lower on a standby than on its primary, with their defaults and their names in the control data.
+// standbyLimits are the parameters that must not be lower on a standby than on its primary, with their defaults and
+// their names in the control data.
 var standbyLimits = []struct {
 	name, control string
 	byDefault     int
@@ -290,14 +303,16 @@ var standbyLimits = []struct {
 	{"max_worker_processes", "max_worker_processes setting", 8},
 }
 
-// standbyOptions returns the options that raise standbyLimits to the primary's values. So a lower value takes effect on the primary first.
+// standbyOptions returns the options that raise standbyLimits to the primary's values. So a lower value takes effect on
+// the primary first.
 func (in *instance) standbyOptions(ctx context.Context, control map[string]string) (options []string, err error) {
 	for _, limit := range standbyLimits {
 		needed, _ := strconv.Atoi(control[limit.control])
 		if _, set := in.agent.settings.Load().Parameters[limit.name]; !set && needed <= limit.byDefault {
 			continue
 		}
-		out, err := in.server.run(ctx, "postgres", append([]string{"-C", limit.name, "-D", in.server.data}, in.configOption()...)...)
+		out, err := in.server.run(ctx, "postgres",
+			append([]string{"-C", limit.name, "-D", in.server.data}, in.configOption()...)...)
 		if err != nil {
 			return nil, refusal{err}
 		}
@@ -370,8 +385,8 @@ func (in *instance) drop(ctx context.Context) error {
 	return nil
 }
 
-// deleteData stops the server, and deletes its directory. It renames it instead if it has another database, was promoted by hand, or is that of a former
-// asynchronous primary: those may have commits that no other copy has.
+// deleteData stops the server, and deletes its directory. It renames it instead if it has another database, was
+// promoted by hand, or is that of a former asynchronous primary: those may have commits that no other copy has.
 func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.server.stop(ctx); err != nil {
 		return err

@@ -15,12 +15,14 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// lead makes the server the primary, and returns when a majority has a record of its timeline. Until the lease arrives, the module keeps clients waiting.
+// lead makes the server the primary, and returns when a majority has a record of its timeline. Until the lease arrives,
+// the module keeps clients waiting.
 func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
 		return p.confirm(ctx, c)
 	}
-	if in.state.Load().Attached == c.Epoch { // it was promoted at this epoch before, and each epoch has only one timeline
+	// It was promoted at this epoch before, and each epoch has only one timeline.
+	if in.state.Load().Attached == c.Epoch {
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
 	start := time.Now()
@@ -40,7 +42,8 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 		return err
 	}
 	defer conn.Close(ctx)
-	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn), ensureSlots(ctx, conn, c)); err != nil {
+	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn),
+		ensureSlots(ctx, conn, c)); err != nil {
 		return err
 	}
 	if in.checkRule(ctx, conn, c) != nil { // the session may not have reloaded yet
@@ -55,7 +58,8 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 		return err
 	}
 	p.open.Store(true)
-	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c), "took", time.Since(start).Round(time.Millisecond))
+	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c),
+		"took", time.Since(start).Round(time.Millisecond))
 	return nil
 }
 
@@ -89,7 +93,9 @@ func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn,
 
 // markPrimary records that the server is about to lead, and gives it the rule for acknowledgements.
 func (in *instance) markPrimary(c shard.Copy) error {
-	if err := in.update(func(s *state) { s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch }); err != nil {
+	if err := in.update(func(s *state) {
+		s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch
+	}); err != nil {
 		return err
 	}
 	return in.configure(role{group: c.GroupID, epoch: c.Epoch, rule: quorumRule(c)})
@@ -138,7 +144,8 @@ func majorityStreams(c shard.Copy, senders []sender, name func(replica uint64) s
 // barrier commits a record, waits until a majority of c's members has it, and returns its LSN. The commit itself
 // waits for no standby: see sessionSettings.
 func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err error) {
-	if err := conn.QueryRow(ctx, "select (pg_logical_emit_message(true, 'cairn', $1::text) - '0/0')::int8", fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
+	if err := conn.QueryRow(ctx, "select (pg_logical_emit_message(true, 'cairn', $1::text) - '0/0')::int8",
+		fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
 		return 0, err
 	}
 	err = poll(ctx, func() (bool, error) {
@@ -175,10 +182,14 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	// Each WAL sender releases commits by its own copy of the rule. One that has sent the barrier has reloaded.
-	patience, named := time.Now().Add(confirmPatience), strings.FieldsFunc(p.rule, func(r rune) bool { return strings.ContainsRune("(, )", r) })
+	patience, named := time.Now().Add(confirmPatience), strings.FieldsFunc(p.rule, func(r rune) bool {
+		return strings.ContainsRune("(, )", r)
+	})
 	err = poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
-		behind := slices.DeleteFunc(senders, func(s sender) bool { return s.Flushed >= lsn || !slices.Contains(named, s.Name) })
+		behind := slices.DeleteFunc(senders, func(s sender) bool {
+			return s.Flushed >= lsn || !slices.Contains(named, s.Name)
+		})
 		for _, s := range behind {
 			if time.Now().After(patience) {
 				_ = syscall.Kill(s.PID, syscall.SIGTERM) // it may have exited
@@ -197,8 +208,8 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// setRule returns a session that started after the server had loaded the rule for c. previous is the rule that it replaces; if that is empty, commits
-// did not wait for standbys so far.
+// setRule returns a session that started after the server had loaded the rule for c. previous is the rule that it
+// replaces; if that is empty, commits did not wait for standbys so far.
 func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) (*pgx.Conn, error) {
 	if err := in.markPrimary(c); err != nil {
 		return nil, err
@@ -207,7 +218,8 @@ func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) 
 	if err != nil {
 		return nil, err
 	}
-	if err = in.checkRule(ctx, conn, c); err == nil && previous == "" && quorumRule(c) != "" { // commits wait only after the checkpointer has reloaded
+	// commits wait only after the checkpointer has reloaded
+	if err = in.checkRule(ctx, conn, c); err == nil && previous == "" && quorumRule(c) != "" {
 		_, err = conn.Exec(ctx, "checkpoint")
 	}
 	if err != nil {
@@ -219,7 +231,8 @@ func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) 
 // checkRule fails if the session has not loaded the rule for c.
 func (in *instance) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 	var loaded string
-	if err := conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&loaded); err != nil || loaded == quorumRule(c) {
+	if err := conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&loaded); err != nil ||
+		loaded == quorumRule(c) {
 		return err
 	}
 	return fmt.Errorf("the server has not loaded its settings: see %s", in.server.log)

@@ -10,7 +10,8 @@ const (
 	upkeepInterval = time.Second
 	// measureInterval is the interval at which the agent walks a data directory for its size.
 	measureInterval = 10 * time.Second
-	// pollMin is the shortest interval of a wait for a server, which has no notifications. The interval grows to a tenth of the time waited, and at most to tick.
+	// pollMin is the shortest interval of a wait for a server, which has no notifications. The interval grows to a
+	// tenth of the time waited, and at most to tick.
 	pollMin = 2 * time.Millisecond
 	// watchdogInterval is how long a primary without the module may serve after its lease has ended, if its agent runs.
 	watchdogInterval = 20 * time.Millisecond
@@ -51,35 +52,44 @@ const (
 	cannotLeadDelay = time.Hour
 	// reloadTimeout ends the wait for a reload that has failed, which the server only logs.
 	reloadTimeout = 2 * time.Second
-	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the cause.
+	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the
+	// cause.
 	stuckAfter = 2 * time.Second
 	// restartAfter is how long it may fail without a known cause before it is restarted.
 	restartAfter = 15 * time.Second
 	// startInterval separates the starts of a server that fails at once.
 	startInterval = time.Second
-	// maxStarts is the number of starts in a row after which a stopped server counts as unable to start. It allows for a restart that raises standbyLimits.
+	// maxStarts is the number of starts in a row after which a stopped server counts as unable to start. It allows for
+	// a restart that raises standbyLimits.
 	maxStarts = 3
-	// unhealthyAfter is how long a server may neither lead nor stream before that fails a rollout: longer than a failover or a restart.
+	// unhealthyAfter is how long a server may neither lead nor stream before that fails a rollout: longer than a
+	// failover or a restart.
 	unhealthyAfter = 15 * time.Second
 	// stopTimeout limits a fast shutdown, which writes all dirty buffers. After that the server is killed.
 	stopTimeout = 30 * time.Second
-	// shutdownPatience is how long a hand-over waits for the shutdown before it ends the connections of standbys other than the successor.
+	// shutdownPatience is how long a hand-over waits for the shutdown before it ends the connections of standbys other
+	// than the successor.
 	shutdownPatience = 100 * time.Millisecond
-	// confirmPatience is how long Confirm waits for a standby that the quorum does not need, before it ends that standby's connection.
+	// confirmPatience is how long Confirm waits for a standby that the quorum does not need, before it ends that
+	// standby's connection.
 	confirmPatience = time.Second
-	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the first found nothing to do.
+	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
+	// first found nothing to do.
 	maxRewinds = 2
 	// maxSlotAdvance is the WAL that a standby decodes for a slot at one upkeep. It takes much less than queryTimeout.
 	maxSlotAdvance = 128 << 20
-	// archivePatience is how long a hand-over waits for the archiver before the shutdown. A broken archive must not prevent it.
+	// archivePatience is how long a hand-over waits for the archiver before the shutdown. A broken archive must not
+	// prevent it.
 	archivePatience = 10 * time.Second
 	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
 	maxLogBytes = 32 << 20
-	// logTailBytes is the end of a log that is searched for the cause of an exit. Each session may have logged a line since.
+	// logTailBytes is the end of a log that is searched for the cause of an exit. Each session may have logged a line
+	// since.
 	logTailBytes = 16 << 10
 	// slotDiskShare is the part of the file system that slots may fill with WAL: one in this many bytes.
 	slotDiskShare = 4
-	// A disk is almost full if less than lowDiskBytes, which is the default of max_wal_size, and less than one in lowDiskShare bytes are free.
+	// A disk is almost full if less than lowDiskBytes, which is the default of max_wal_size, and less than one in
+	// lowDiskShare bytes are free.
 	lowDiskBytes = 1 << 30
 	lowDiskShare = 10
 	// fullDiskBytes keeps a copy from taking over: four segments of WAL, of which a promotion needs two at once.

@@ -13,13 +13,15 @@ import (
 	"testing"
 )
 
-// The steps are those of docs/how-to/postgres/back-up-and-restore.md. The restored server must keep its address when the agent restarts it.
+// The steps are those of docs/how-to/postgres/back-up-and-restore.md. The restored server must keep its address when
+// the agent restarts it.
 func TestRestoreFromBackup(t *testing.T) {
 	c := startCluster(t, nil)
 	source := c.primary()
 	source.exec("insert into t values ('saved')")
 	backup := source.ownDir("backup") + "/data"
-	source.byHand("pg_basebackup", "-h", source.path("pg"), "-p", "6432", "-D", backup, "--checkpoint=fast", "--no-sync")
+	source.byHand("pg_basebackup", "-h", source.path("pg"), "-p", "6432",
+		"-D", backup, "--checkpoint=fast", "--no-sync")
 	for _, m := range c.machines {
 		m.kill()
 	}
@@ -32,7 +34,8 @@ func TestRestoreFromBackup(t *testing.T) {
 	data := p.path("old/data")
 	p.byHand("mv", backup, data)
 	p.byHand("rm", "-f", data+"/standby.signal", data+"/postgresql.auto.conf")
-	p.byHand("pg_ctl", "start", "-D", data, "-l", p.path("old/log"), "-t", "90", "-o", fmt.Sprintf("-h %s -p 6432 -k %s", p.ip, p.path("old")))
+	p.byHand("pg_ctl", "start", "-D", data, "-l", p.path("old/log"), "-t", "90",
+		"-o", fmt.Sprintf("-h %s -p 6432 -k %s", p.ip, p.path("old")))
 	for _, m := range c.machines {
 		m.start()
 	}
@@ -100,7 +103,8 @@ func TestRestartedStandbyReportsItsPosition(t *testing.T) {
 	before := m.postmaster()
 	m.killPostmaster()
 	c.await("another server", func() error {
-		if out, err := m.query("select count(*) from pg_stat_wal_receiver where status = 'streaming'"); out != "1" || m.postmaster() == before {
+		if out, err := m.query("select count(*) from pg_stat_wal_receiver where status = 'streaming'"); out != "1" ||
+			m.postmaster() == before {
 			return errors.Join(err, errors.New("no new server streams"))
 		}
 		return nil
@@ -110,15 +114,21 @@ func TestRestartedStandbyReportsItsPosition(t *testing.T) {
 
 func TestRestartCommandReplacesAgent(t *testing.T) {
 	c := startCluster(t, func(m *machine) { // the command fails if the stopped node starts another agent
-		m.flags = []string{"--restart-command", fmt.Sprintf("%[1]s stop %[2]s && sleep 2 && ! %[1]s status %[2]s", filepath.Join(tools, "cairn-postgres"), m.path("postgres.yaml"))}
+		m.flags = []string{
+			"--restart-command",
+			fmt.Sprintf("%[1]s stop %[2]s && sleep 2 && ! %[1]s status %[2]s",
+				filepath.Join(tools, "cairn-postgres"), m.path("postgres.yaml")),
+		}
 	})
 	m := c.others(c.primary())[0]
 	m.stopCairn(syscall.SIGTERM) // the next node finds an agent that it has not started
 	m.start()
 	c.healthy()
 	c.await("the restart", func() error { // skips a node that still counts as down
-		out, err := c.try("restart", "--nodes", m.name, "--wait", "--settle", "1s", "--bake", "3s", "--deadline", "90s", "--max-slowdown", "0")
-		return errors.Join(err, contains(out, "1 of 1 nodes changed"), contains(m.read("pg/agent.log"), "stopping the servers"))
+		out, err := c.try("restart", "--nodes", m.name, "--wait", "--settle", "1s",
+			"--bake", "3s", "--deadline", "90s", "--max-slowdown", "0")
+		return errors.Join(err, contains(out, "1 of 1 nodes changed"),
+			contains(m.read("pg/agent.log"), "stopping the servers"))
 	})
 }
 
@@ -135,7 +145,9 @@ func TestServerThatDoesNotListenDoesNotLead(t *testing.T) {
 	p.exec("insert into t values ('a')")
 	p.kill()
 	other.start()
-	c.await("the refusal", func() error { return contains(deaf.read("cairn.log"), "cannot lead: the server does not listen") })
+	c.await("the refusal", func() error {
+		return contains(deaf.read("cairn.log"), "cannot lead: the server does not listen")
+	})
 }
 
 // Like a full disk, a lack of slots keeps a new copy from starting.

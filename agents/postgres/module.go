@@ -14,10 +14,12 @@ import (
 //go:embed module/cairn.c
 var moduleSource []byte
 
-// InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns its path: output, or by default the server's library
-// directory. It needs a C compiler and the server's headers. Running servers keep the module that they have loaded.
+// InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns its path:
+// output, or by default the server's library directory. It needs a C compiler and the server's headers. Running servers
+// keep the module that they have loaded.
 func InstallModule(ctx context.Context, binDir, output string) (string, error) {
-	out, err := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"), "--includedir-server", "--includedir", "--pkglibdir").Output()
+	out, err := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"),
+		"--includedir-server", "--includedir", "--pkglibdir").Output()
 	dirs := strings.Split(strings.TrimSpace(string(out)), "\n")
 	if err != nil || len(dirs) != 3 {
 		return "", fmt.Errorf("pg_config in %s does not name the server's directories: %w", binDir, err)
@@ -25,10 +27,13 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	if output == "" {
 		output = filepath.Join(dirs[2], "cairn.so")
 	}
-	cc := exec.CommandContext(ctx, "cc", "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared", "-I", dirs[0], "-I", dirs[1], "-o", output+".new", "-x", "c", "-")
+	cc := exec.CommandContext(ctx, "cc", "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared",
+		"-I", dirs[0], "-I", dirs[1], "-o", output+".new", "-x", "c", "-")
 	cc.Stdin = bytes.NewReader(moduleSource)
 	if out, err := cc.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("compile %s: %w\n%s\nOn Debian: apt-get install gcc libkrb5-dev postgresql-server-dev-all", output, err, bytes.TrimSpace(out))
+		return "", fmt.Errorf(
+			"compile %s: %w\n%s\nOn Debian: apt-get install gcc libkrb5-dev postgresql-server-dev-all",
+			output, err, bytes.TrimSpace(out))
 	}
 	return output, os.Rename(output+".new", output)
 }
@@ -39,7 +44,8 @@ func (c *Config) modulePath(ctx context.Context) (string, error) {
 	case "none":
 		return "", nil
 	case "":
-		out, _ := exec.CommandContext(ctx, filepath.Join(c.BinDir, "pg_config"), "--pkglibdir").Output() // InstallModule needs it too
+		// InstallModule needs it too
+		out, _ := exec.CommandContext(ctx, filepath.Join(c.BinDir, "pg_config"), "--pkglibdir").Output()
 		if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && exists(path) {
 			return path, nil
 		}

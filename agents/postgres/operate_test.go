@@ -65,7 +65,9 @@ func TestSettings(t *testing.T) {
 	p.awaitValue("select current_setting('max_connections') || current_setting('lock_timeout')", "12077s")
 
 	reload("max_connections", 60) // standbys must not go below the primary
-	c.await("the restart of a standby", func() error { return contains(p.read("pg/agent.log"), "--max_connections=120") })
+	c.await("the restart of a standby", func() error {
+		return contains(p.read("pg/agent.log"), "--max_connections=120")
+	})
 	c.await("the restart of the other", func() error {
 		third := slices.DeleteFunc(c.others(p), func(m *machine) bool { return m == next })[0]
 		return contains(third.read("pg/agent.log"), "--max_connections=120")
@@ -80,8 +82,10 @@ func TestSettings(t *testing.T) {
 func (c *cluster) wantRestartsApart(standbys []*machine) {
 	c.Helper()
 	c.healthy()
-	restart := regexp.MustCompile(`(?s)(\S+ \S+) \S+ \S+ LOG:  received fast shutdown request.*?\n(\S+ \S+) \S+ \S+ LOG:  started streaming`)
-	a, b := restart.FindStringSubmatch(standbys[0].read("pg/0/server.log")), restart.FindStringSubmatch(standbys[1].read("pg/0/server.log"))
+	restart := regexp.MustCompile(
+		`(?s)(\S+ \S+) \S+ \S+ LOG:  received fast shutdown request.*?\n(\S+ \S+) \S+ \S+ LOG:  started streaming`)
+	a, b := restart.FindStringSubmatch(standbys[0].read("pg/0/server.log")),
+		restart.FindStringSubmatch(standbys[1].read("pg/0/server.log"))
 	if a == nil || b == nil {
 		c.Fatal("a standby has not restarted")
 	} else if a[1] < b[2] && b[1] < a[2] {
@@ -132,7 +136,8 @@ func (c *cluster) pause() {
 	}
 }
 
-// The primary has its configuration outside the data directory, as on Debian. One other machine has a standby, and the third nothing.
+// The primary has its configuration outside the data directory, as on Debian. One other machine has a standby, and the
+// third nothing.
 func TestAdoptAndRelease(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
@@ -141,15 +146,19 @@ func TestAdoptAndRelease(t *testing.T) {
 		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
 	}
 	p.byHand("initdb", "-D", p.path("old/main"), "--auth=trust", "--no-sync")
-	p.byHand("mv", p.path("old/main/postgresql.conf"), p.path("old/main/pg_hba.conf"), p.path("old/main/pg_ident.conf"), p.path("old"))
+	p.byHand("mv", p.path("old/main/postgresql.conf"), p.path("old/main/pg_hba.conf"),
+		p.path("old/main/pg_ident.conf"), p.path("old"))
 	startByHand := func(m *machine) {
-		m.write("old/postgresql.conf", fmt.Sprintf("data_directory = '%[1]s/main'\nhba_file = '%[1]s/pg_hba.conf'\nunix_socket_directories = '%[1]s'\n"+
-			"listen_addresses = '%[2]s'\nport = 6432\nwork_mem = 9MB\n", m.path("old"), m.ip))
+		m.write("old/postgresql.conf", fmt.Sprintf(
+			"data_directory = '%[1]s/main'\nhba_file = '%[1]s/pg_hba.conf'\nunix_socket_directories = '%[1]s'\n"+
+				"listen_addresses = '%[2]s'\nport = 6432\nwork_mem = 9MB\n", m.path("old"), m.ip))
 		m.write("old/pg_hba.conf", "local all all peer\nhost all,replication all 127.0.0.0/8 trust\n")
-		m.byHand("pg_ctl", "start", "-D", m.path("old/main"), "-l", m.path("old/log"), "-o", "--config-file="+m.path("old/postgresql.conf"))
+		m.byHand("pg_ctl", "start", "-D", m.path("old/main"), "-l", m.path("old/log"),
+			"-o", "--config-file="+m.path("old/postgresql.conf"))
 	}
 	startByHand(p)
-	standby.byHand("pg_basebackup", "-D", standby.path("old/main"), "-h", p.ip, "-p", "6432", "--write-recovery-conf", "--checkpoint=fast")
+	standby.byHand("pg_basebackup", "-D", standby.path("old/main"), "-h", p.ip,
+		"-p", "6432", "--write-recovery-conf", "--checkpoint=fast")
 	startByHand(standby)
 	writer, reader := p.session(), standby.session()
 	_, err := query(writer, "create table t (v text)", "insert into t values ('before')")
@@ -162,7 +171,8 @@ func TestAdoptAndRelease(t *testing.T) {
 	if got := c.healthy(); got != p {
 		t.Fatalf("%s leads, want the running primary on %s", got.name, p.name)
 	}
-	c.awaitOutput("shard show pg/0", p.name+": without the module", "applied when the server restarts after the first hand-over")
+	c.awaitOutput("shard show pg/0", p.name+": without the module",
+		"applied when the server restarts after the first hand-over")
 	_, err = query(writer, "insert into t values ('adopted')")
 	c.must(err)
 	_, err = query(reader, "select 1")
@@ -223,9 +233,13 @@ func TestBadInputIsNamedAndLeftAlone(t *testing.T) {
 		l, err = net.Listen("tcp", m.ip+":6432")
 		c.must(err)
 	}, func() { l.Close() })
-	mistake("password_file must have the same content on all nodes", func() { m.write("password", "wrong") }, func() { m.write("password", password) })
+	mistake("password_file must have the same content on all nodes", func() { m.write("password", "wrong") }, func() {
+		m.write("password", password)
+	})
 	version := m.read("pg/0/data/PG_VERSION")
-	mistake("has data of PostgreSQL 14", func() { m.write("pg/0/data/PG_VERSION", "14\n") }, func() { m.write("pg/0/data/PG_VERSION", version) })
+	mistake("has data of PostgreSQL 14", func() { m.write("pg/0/data/PG_VERSION", "14\n") }, func() {
+		m.write("pg/0/data/PG_VERSION", version)
+	})
 	var control string
 	mistake("belongs to another cluster", func() {
 		c.must(os.Rename(data, saved))
@@ -318,7 +332,8 @@ func TestInstancesStayBalanced(t *testing.T) {
 	}
 }
 
-// checkBalance requires all copies to be healthy, each machine to be within two of its share of copies, and that no hand-over would even the primaries.
+// checkBalance requires all copies to be healthy, each machine to be within two of its share of copies, and that no
+// hand-over would even the primaries.
 func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
 	primaries, copies, all, led := map[string]int{}, map[string]int{}, 0, 0
 	leader, standbys := map[shard.ID]string{}, map[shard.ID][]string{}
@@ -342,7 +357,8 @@ func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
 	}
 	even := led == *instances && all == 3**instances
 	for id, names := range standbys {
-		even = even && !slices.ContainsFunc(names, func(name string) bool { return primaries[leader[id]] > primaries[name]+1 })
+		even = even &&
+			!slices.ContainsFunc(names, func(name string) bool { return primaries[leader[id]] > primaries[name]+1 })
 	}
 	for _, n := range copies {
 		even = even && math.Abs(float64(n)-float64(all)/float64(len(holding))) <= 2
@@ -363,7 +379,8 @@ func (c *cluster) writeAndCount(shard, n int) {
 		for _, m := range c.machines {
 			conn, err := m.dial(shard)
 			if err == nil {
-				got, err = query(conn, "create table if not exists t (n int primary key)", fmt.Sprintf("insert into t values (%d) on conflict do nothing", n), "select count(*) from t")
+				got, err = query(conn, "create table if not exists t (n int primary key)",
+					fmt.Sprintf("insert into t values (%d) on conflict do nothing", n), "select count(*) from t")
 				_ = conn.Close(c.Context())
 			}
 			if errs = append(errs, err); err == nil {

@@ -223,7 +223,8 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	for _, m := range c.Members {
 		f := shard.Follower{Replica: m.Replica}
 		if s := findSender(senders, voterName(m.Replica, c.Epoch)); s.PID != 0 {
-			f.CaughtUp, f.BytesLeft = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset), max(0, int64(at.Offset-s.Flushed))
+			f.CaughtUp, f.BytesLeft = s.Streaming &&
+				s.Flushed >= min(before.Held.Position.Offset, at.Offset), max(0, int64(at.Offset-s.Flushed))
 			if replay := in.replays[s.PID]; s.Replayed > 0 {
 				stuck := replay.isStuck(s.Replayed, s.Flushed)
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
@@ -242,7 +243,9 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	in.observe(func(o *observation) {
 		o.Held.Position, o.Followers, o.healthyAt, o.starts = at, followers, time.Now(), 0
 	})
-	if !slices.EqualFunc(before.Followers, followers, func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }) {
+	if !slices.EqualFunc(before.Followers, followers, func(a, b shard.Follower) bool {
+		return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp
+	}) {
 		c.Notify()
 	}
 	return nil
@@ -273,7 +276,8 @@ func (p *primary) upkeep(task context.Context, conn *pgx.Conn, answers bool) {
 	}
 }
 
-// inspectSettings updates the warnings about the module and about what needs a restart. restarts tells the operator when that will happen.
+// inspectSettings updates the warnings about the module and about what needs a restart. restarts tells the operator
+// when that will happen.
 func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
 	var requests uint64
 	var weakened string
@@ -312,13 +316,14 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 	return module, err
 }
 
-// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. Of the command-line options, only
-// standbyLimits count.
+// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. Of
+// the command-line options, only standbyLimits count.
 const sqlPrimaryNeedsRestart = `case when source = 'command line' then name like 'max\_%' else pending_restart end`
 
 // pendingRestart returns the names of those parameters.
 func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {
-	err = conn.QueryRow(ctx, "select array_agg(name order by name) from pg_settings where "+sqlPrimaryNeedsRestart).Scan(&names)
+	err = conn.QueryRow(ctx,
+		"select array_agg(name order by name) from pg_settings where "+sqlPrimaryNeedsRestart).Scan(&names)
 	return names, err
 }
 
@@ -333,10 +338,12 @@ func checkConfigFiles(ctx context.Context, conn *pgx.Conn) error {
 	return fmt.Errorf("no reload has an effect: %s", *problem)
 }
 
-// checkListening returns an error if the server refuses connections at the address of its node. As a primary, it would wait for its standbys in vain.
+// checkListening returns an error if the server refuses connections at the address of its node. As a primary, it would
+// wait for its standbys in vain.
 func (in *instance) checkListening(ctx context.Context, conn *pgx.Conn) error {
 	var addresses string
-	if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&addresses); err != nil || addresses == in.host || addresses == "*" {
+	if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&addresses); err != nil ||
+		addresses == in.host || addresses == "*" {
 		return err
 	}
 	probe, err := (&net.Dialer{Timeout: tick}).DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))

@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// voterName is the application_name with which a whole copy streams. It contains the epoch, so only a copy that has accepted the epoch can acknowledge.
+// voterName is the application_name with which a whole copy streams. It contains the epoch, so only a copy that has
+// accepted the epoch can acknowledge.
 func voterName(replica uint64, e shard.Epoch) string {
 	return fmt.Sprintf("%s_e%d", slotName(replica), e)
 }
@@ -18,8 +19,9 @@ func copyName(replica uint64) string { return slotName(replica) + "_copy" }
 // slotName is the primary's slot for a copy. A slot admits one connection, so no copy is counted twice.
 func slotName(replica uint64) string { return fmt.Sprintf("cairn_r%d", replica) }
 
-// quorumRule returns synchronous_standby_names for the leader c. PostgreSQL has only one list. So during a change of members, the rule asks for so many standbys
-// that any choice of them includes a majority of the old voters and one of the new voters.
+// quorumRule returns synchronous_standby_names for the leader c. PostgreSQL has only one list. So during a change of
+// members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and one of
+// the new voters.
 func quorumRule(c shard.Copy) string {
 	var names []string
 	for _, m := range c.Members {

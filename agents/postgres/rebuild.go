@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Suffixes of the directories beside the data directory: new data while it is written, and the previous data until the new copy is whole.
+// Suffixes of the directories beside the data directory: new data while it is written, and the previous data until the
+// new copy is whole.
 const (
 	newSuffix = ".cairn-new"
 	oldSuffix = ".cairn-old"
@@ -28,7 +29,9 @@ const (
 func keptSuffix() string { return fmt.Sprint(".cairn-kept-", time.Now().Unix()) }
 
 // localFiles belong to a node, but clones and rewinds replace them with those of the primary.
-var localFiles = []string{"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key"}
+var localFiles = []string{
+	"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key",
+}
 
 // initdb creates the shard's first copy.
 func (in *instance) initdb(ctx context.Context) error {
@@ -92,7 +95,8 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	return progress("starting the clone")
 }
 
-// floor returns a position that covers everything that the copy has acknowledged. It also stops a whole copy from acknowledging more.
+// floor returns a position that covers everything that the copy has acknowledged. It also stops a whole copy from
+// acknowledging more.
 func (s *standby) floor(ctx context.Context) (shard.Position, error) {
 	switch st := s.state.Load(); st.Phase {
 	case lost:
@@ -108,7 +112,8 @@ func (s *standby) floor(ctx context.Context) (shard.Position, error) {
 	}
 }
 
-// checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other shards.
+// checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other
+// shards.
 func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) error {
 	dir := s.server.realPath()
 	var inside, outside syscall.Stat_t
@@ -275,11 +280,13 @@ func writeFiles(s server, files map[string]string) error {
 	return nil
 }
 
-// rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the copy stays partial and is cloned.
+// rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
+// copy stays partial and is cloned.
 func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	switch {
 	case at.Epoch > s.source.Timeline:
-		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d", at.Epoch, s.source.Timeline)
+		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d",
+			at.Epoch, s.source.Timeline)
 	case s.state.Load().Paused:
 		return errPaused
 	}
@@ -320,7 +327,8 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 			"--source-server", s.toolConninfo()+" "+s.agent.sessionOptions(), "--no-ensure-shutdown")
 	}
 	s.forgetWritten()
-	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server), s.server.markStandby()); err != nil {
+	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server),
+		s.server.markStandby()); err != nil {
 		s.warn(aboutProblem, "the rewind failed, so the copy is cloned: %v", err)
 		return progress("cloning")
 	}
@@ -338,18 +346,21 @@ func (s *standby) forkPoint(timeline shard.Epoch) uint64 {
 	return 0
 }
 
-// checkpointAfterPromotion makes the primary's control file name its timeline. Before that, pg_rewind would find nothing to do.
+// checkpointAfterPromotion makes the primary's control file name its timeline. Before that, pg_rewind would find
+// nothing to do.
 func checkpointAfterPromotion(ctx context.Context, conn *pgx.Conn) error {
 	var current bool
-	if err := conn.QueryRow(ctx, "select timeline_id = "+sqlTimeline+" from pg_control_checkpoint()").Scan(&current); err != nil || current {
+	if err := conn.QueryRow(ctx, "select timeline_id = "+sqlTimeline+" from pg_control_checkpoint()").
+		Scan(&current); err != nil || current {
 		return err
 	}
 	_, err := conn.Exec(ctx, "checkpoint")
 	return err
 }
 
-// checkpointOwnTimeline makes the control file of a stopped standby name the timeline that it has replayed. If the primary of that timeline died before its
-// first checkpoint, pg_rewind would look for the fork on an earlier one, and fail. A standby cannot write a checkpoint, but a crash recovery does.
+// checkpointOwnTimeline makes the control file of a stopped standby name the timeline that it has replayed. If the
+// primary of that timeline died before its first checkpoint, pg_rewind would look for the fork on an earlier one, and
+// fail. A standby cannot write a checkpoint, but a crash recovery does.
 func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
 	control, err := in.server.controlData(ctx)
 	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
@@ -359,11 +370,14 @@ func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 		return err
 	}
 	// The checkpoint must keep the WAL since the fork.
-	_, err = in.server.run(ctx, "postgres", slices.Concat([]string{"--single", "-D", in.server.data, "--wal_keep_size=1TB"}, in.configOption(), []string{"template1"})...)
+	_, err = in.server.run(ctx, "postgres", slices.Concat([]string{
+		"--single", "-D", in.server.data, "--wal_keep_size=1TB",
+	}, in.configOption(), []string{"template1"})...)
 	return err
 }
 
-// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. The fork may be on an earlier timeline than at.
+// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. The fork may be on an earlier
+// timeline than at.
 func (s *standby) setAside(from uint64, at shard.Position) error {
 	if !s.copy.Async {
 		return nil
@@ -389,7 +403,8 @@ func (s *standby) setAside(from uint64, at shard.Position) error {
 		}
 	}
 	s.observe(func(o *observation) {
-		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump", formatLSN(from), formatLSN(at.Offset), at.Epoch, dir)
+		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
+			formatLSN(from), formatLSN(at.Offset), at.Epoch, dir)
 	})
 	s.copy.Notify()
 	return nil

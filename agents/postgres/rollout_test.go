@@ -13,7 +13,10 @@ func TestRollouts(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["work_mem"] = "5MB" })
 	wantRollout := func(command string, texts ...string) {
 		t.Helper()
-		c.must(contains(fmt.Sprint(c.try(strings.Fields(command+" --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0")...)), texts...))
+		c.must(
+			contains(
+				fmt.Sprint(c.try(strings.Fields(command+
+					" --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0")...)), texts...))
 	}
 	wantDocument := func(document string, texts ...string) {
 		t.Helper()
@@ -25,14 +28,16 @@ func TestRollouts(t *testing.T) {
 		t.Helper()
 		c.healthy().awaitValue("show max_connections", "60") // a standby may keep more
 		for _, m := range c.machines {
-			m.awaitValue(`select concat_ws(' ', current_setting('shared_buffers'), current_setting('max_worker_processes'), current_setting('work_mem'),
+			m.awaitValue(
+				`select concat_ws(' ', current_setting('shared_buffers'), current_setting('max_worker_processes'), current_setting('work_mem'),
 				(select count(*) from pg_hba_file_rules where 'guest' = any(user_name)))`, "24MB 9 7MB 1")
 		}
 		c.awaitOutput("config status pg") // fails if a node differs
 	}
 
 	// Three of these need a restart. One of the limits that standbys need shrinks, and one grows.
-	wantDocument("parameters: {shared_buffers: 24576kB, max_connections: 60, max_worker_processes: 9, work_mem: 7168}\npg_hba: [host all guest all reject]",
+	wantDocument(
+		"parameters: {shared_buffers: 24576kB, max_connections: 60, max_worker_processes: 9, work_mem: 7168}\npg_hba: [host all guest all reject]",
 		"3 of 3 nodes changed")
 	for _, m := range c.machines {
 		if n := strings.Count(m.read("pg/agent.log"), "handing over"); n > 1 {
@@ -62,5 +67,7 @@ func TestRollouts(t *testing.T) {
 
 	c.pause() // otherwise the agent reverts the change
 	m.write("pg/0/data/postgresql.auto.conf", m.read("pg/0/data/postgresql.auto.conf")+"work_mem = '9MB'\n")
-	c.await("the drift", func() error { return contains(fmt.Sprint(c.try("config", "status", "pg")), "parameters.work_mem=9MB") })
+	c.await("the drift", func() error {
+		return contains(fmt.Sprint(c.try("config", "status", "pg")), "parameters.work_mem=9MB")
+	})
 }

@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/internal/platform"
 )
 
-// server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the agent, and an operator may start them too.
+// server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the
+// agent, and an operator may start them too.
 type server struct {
 	bin  string // directory of the programs
 	data string
@@ -68,14 +69,15 @@ func (s server) processes() (pids []int) {
 // owns reports whether a process is part of the server. All of them work in the data directory.
 func (s server) owns(pid int, dir string) bool {
 	link := func(name string) string {
-		target, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", pid, name)) // fails for other users' processes, and for zombies
+		// fails for other users' processes, and for zombies
+		target, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", pid, name))
 		return strings.TrimSuffix(target, " (deleted)")
 	}
 	return link("cwd") == dir && filepath.Base(link("exe")) == "postgres" && sharesDir(pid, dir)
 }
 
-// sharesDir reports whether a path names the same directory for a process as for the agent, which it may not in a container. If both lack the directory, its
-// parent decides.
+// sharesDir reports whether a path names the same directory for a process as for the agent, which it may not in a
+// container. If both lack the directory, its parent decides.
 func sharesDir(pid int, dir string) bool {
 	ours, err := os.Stat(dir)
 	theirs, theirErr := os.Stat(fmt.Sprintf("/proc/%d/root%s", pid, dir))
@@ -110,7 +112,8 @@ func (s server) signal(sig syscall.Signal) {
 // signalAll signals the processes whose title contains a word, except the given ones, and returns their number.
 func (s server) signalAll(word string, sig syscall.Signal, except ...int) (n int) {
 	for _, pid := range slices.DeleteFunc(s.processes(), func(pid int) bool { return slices.Contains(except, pid) }) {
-		if title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)); bytes.Contains(title, []byte(word)) && syscall.Kill(pid, sig) == nil {
+		if title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)); bytes.Contains(title, []byte(word)) &&
+			syscall.Kill(pid, sig) == nil {
 			n++
 		}
 	}
@@ -157,11 +160,13 @@ func (s server) start(ctx context.Context, options []string) error {
 	}
 	defer log.Close()
 	cmd := exec.Command(filepath.Join(s.bin, "postgres"), append([]string{"-D", s.data}, options...)...)
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = s.data, environment(), log, log, &syscall.SysProcAttr{Setsid: true}
+	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = s.data,
+		environment(), log, log, &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	ctx, exited := context.WithCancelCause(context.WithoutCancel(ctx)) // a half-started server would escape the next call
+	// A half-started server would escape the next call.
+	ctx, exited := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer exited(nil)
 	go func() { exited(cmd.Wait()) }()
 	if poll(ctx, func() (bool, error) { return s.readPIDFile().pid == cmd.Process.Pid, nil }) != nil {
@@ -172,8 +177,10 @@ func (s server) start(ctx context.Context, options []string) error {
 
 // Lines of the log that explain an exit. While a server runs, FATAL only ends a session.
 var (
-	startFailure = regexp.MustCompile(`(?m)\b(?:FATAL|PANIC): +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
-	crash        = regexp.MustCompile(`(?m)\bPANIC: +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
+	startFailure = regexp.MustCompile(
+		`(?m)\b(?:FATAL|PANIC): +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
+	crash = regexp.MustCompile(
+		`(?m)\bPANIC: +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
 )
 
 // exitError describes why the server is not running, according to the last line of its log that matches.
@@ -191,7 +198,8 @@ func (s server) exitError(lines *regexp.Regexp) error {
 		case strings.HasPrefix(line, "database system is ready"):
 			reason, panicked = "", false
 		case panicked && strings.Contains(line, "terminated by signal 6:"): // that is how a PANIC ends
-		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"): // those are consequences
+		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"):
+			// those are consequences
 			reason, panicked = "; its last error: "+line, bytes.HasPrefix(m[0], []byte("PANIC"))
 		}
 	}
@@ -232,7 +240,8 @@ func (s server) controlData(ctx context.Context) (map[string]string, error) {
 	return fields, err
 }
 
-// systemID returns the identifier of the database cluster, or 0 if it cannot be read. It is the first field of pg_control in every version.
+// systemID returns the identifier of the database cluster, or 0 if it cannot be read. It is the first field of
+// pg_control in every version.
 func (s server) systemID() uint64 {
 	data, _ := os.ReadFile(s.path("global", "pg_control"))
 	return binary.NativeEndian.Uint64(append(data, make([]byte, 8)...))

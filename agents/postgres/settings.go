@@ -19,8 +19,9 @@ import (
 
 // Settings
 //
-// The agent writes its parameters to postgresql.auto.conf. The server reads that file last, wherever its other files are, and however it was started. So the same
-// code manages a server that it has created, adopted, or that an operator has restarted. Other entries of the file are kept.
+// The agent writes its parameters to postgresql.auto.conf. The server reads that file last, wherever its other files
+// are, and however it was started. So the same code manages a server that it has created, adopted, or that an operator
+// has restarted. Other entries of the file are kept.
 
 // role is the part of a server's settings that depends on its place in the shard.
 type role struct {
@@ -34,10 +35,12 @@ type role struct {
 	name, slot string // of that connection
 }
 
-// noStandby is the rule of a standby. No connection has this name, so nothing is acknowledged before the agent has set the rule of the promoted server.
+// noStandby is the rule of a standby. No connection has this name, so nothing is acknowledged before the agent has set
+// the rule of the promoted server.
 const noStandby = "cairn_fenced"
 
-// groupParameter shows role.group to standbys. It cannot start with "cairn.": the module reserves that prefix, and a running server may have an older module.
+// groupParameter shows role.group to standbys. It cannot start with "cairn.": the module reserves that prefix, and a
+// running server may have an older module.
 const groupParameter = "cairn_agent.group_id"
 
 // fixedParameters are needed for safety or for a fast failover.
@@ -69,18 +72,21 @@ func (s *Settings) validate() error {
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
 		lower := strings.ToLower(name)
-		if _, fixed := fixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) || strings.HasPrefix(lower, "cairn.") ||
+		if _, fixed := fixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) ||
+			strings.HasPrefix(lower, "cairn.") ||
 			strings.HasPrefix(lower, "recovery_target") {
 			errs = append(errs, fmt.Errorf("parameters: %s is set by the agent: remove it", name))
-		} else if !parameterName.MatchString(name) || strings.HasPrefix(lower, "include") || strings.ContainsAny(s.Parameters[name], "\r\n\x00") {
+		} else if !parameterName.MatchString(name) || strings.HasPrefix(lower, "include") ||
+			strings.ContainsAny(s.Parameters[name], "\r\n\x00") {
 			errs = append(errs, fmt.Errorf("parameters: %q is not a name with a value on one line", name))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL rejects the result, nothing changes. For
-// parameters that need it, standbys restart later, one at a time, and a primary at its next hand-over.
+// Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL
+// rejects the result, nothing changes. For parameters that need it, standbys restart later, one at a time, and a
+// primary at its next hand-over.
 func (a *Agent) Reload(ctx context.Context, local Settings) error {
 	if err := local.validate(); err != nil {
 		return err
@@ -97,7 +103,10 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 		return err
 	}
 	previous := a.settings.Swap(s)
-	servers := slices.DeleteFunc(a.all(), func(in *instance) bool { st := in.state.Load(); return !st.hasData() || st.Paused || st.Released })
+	servers := slices.DeleteFunc(a.all(), func(in *instance) bool {
+		st := in.state.Load()
+		return !st.hasData() || st.Paused || st.Released
+	})
 	defer func() {
 		if err != nil {
 			a.settings.Store(previous)
@@ -131,7 +140,10 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	for name, content := range map[string]string{"postgresql.conf": formatParameters(s.Parameters), "postgresql.auto.conf": ""} {
+	for name, content := range map[string]string{
+		"postgresql.conf":      formatParameters(s.Parameters),
+		"postgresql.auto.conf": "",
+	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
 			return err
 		}
@@ -149,8 +161,8 @@ func (in *instance) isHealthy() bool {
 	return in.primary.Load() != nil || in.observe(func(*observation) {}).streaming
 }
 
-// checkReload reloads the server, and returns what it rejects: a rule, or a parameter that only a library knows. If it does not answer, the error is
-// shard.ErrBusy.
+// checkReload reloads the server, and returns what it rejects: a rule, or a parameter that only a library knows. If it
+// does not answer, the error is shard.ErrBusy.
 func (in *instance) checkReload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
@@ -181,7 +193,8 @@ func (in *instance) configure(r role) error {
 	return in.reconfigure()
 }
 
-// reconfigure writes the files for the present role, settings and state. It reverts changes of others to managed parameters.
+// reconfigure writes the files for the present role, settings and state. It reverts changes of others to managed
+// parameters.
 func (in *instance) reconfigure() error {
 	in.files.Lock()
 	defer in.files.Unlock()
@@ -209,9 +222,10 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p := map[string]string{ // defaults
 		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
 		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", a.diskBytes/slotDiskShare>>20),
-		"wal_keep_size":          fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskShare/2>>20)), // a standby has no slots for the others until it is promoted
-		"wal_receiver_timeout":   "10s",
-		"wal_sender_timeout":     "10s",
+		// A standby has no slots for the others until it is promoted.
+		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskShare/2>>20)),
+		"wal_receiver_timeout": "10s",
+		"wal_sender_timeout":   "10s",
 	}
 	p["update_process_title"] = "on" // shows that a login waits for a lock
 	p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
@@ -224,23 +238,27 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	if r.keepsWAL {
 		p["wal_keep_size"], p["max_slot_wal_keep_size"] = "1TB", "-1"
 	}
-	p["port"], p["primary_conninfo"], p["primary_slot_name"], p["synchronous_standby_names"] = fmt.Sprint(in.port), "", r.slot, noStandby
+	p["port"], p["primary_conninfo"], p["primary_slot_name"], p["synchronous_standby_names"] = fmt.Sprint(in.port),
+		"", r.slot, noStandby
 	if r.primary != "" {
 		p["primary_conninfo"] = in.conninfo(r.primary, r.name, in.passfile())
 	}
 	if p[groupParameter], p["cairn.epoch"] = "", ""; r.epoch != 0 {
-		p[groupParameter], p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.group), fmt.Sprint(r.epoch), r.rule
+		p[groupParameter], p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.group),
+			fmt.Sprint(r.epoch), r.rule
 	}
 	if st.Released {
 		maps.DeleteFunc(p, func(name, value string) bool {
-			return name == groupParameter || name == "cairn.epoch" || name == "restart_after_crash" || name == "restore_command" || value == noStandby
+			return name == groupParameter || name == "cairn.epoch" || name == "restart_after_crash" ||
+				name == "restore_command" || value == noStandby
 		})
 		return p
 	}
 	if a.module != "" {
 		p["shared_preload_libraries"] = a.withModule(p["shared_preload_libraries"])
 	}
-	p["cairn.lease_file"], p["cairn.shard"], p["cairn.unverified"] = a.cfg.Socket()+".lease", fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
+	p["cairn.lease_file"], p["cairn.shard"], p["cairn.unverified"] = a.cfg.Socket()+
+		".lease", fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
 	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
@@ -273,12 +291,15 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	}
 	if in.written = p; len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.warn(aboutDrift, "reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead", strings.Join(tampered, ", "))
+		in.warn(aboutDrift,
+			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
+			strings.Join(tampered, ", "))
 	}
 	return changed, nil
 }
 
-// mergeParameters returns postgresql.auto.conf with the parameters p, and without those that the agent managed before. It also returns the values that it found.
+// mergeParameters returns postgresql.auto.conf with the parameters p, and without those that the agent managed before.
+// It also returns the values that it found.
 func mergeParameters(file string, p map[string]string) (next string, found map[string]string) {
 	found = map[string]string{}
 	for line := range strings.Lines(file) {
@@ -308,8 +329,8 @@ func quote(value string) string {
 	return "'" + strings.NewReplacer(`'`, `''`, `\`, `\\`).Replace(value) + "'"
 }
 
-// writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. The default path is in the data directory.
-// in.files is held.
+// writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. The default path is in the data
+// directory. in.files is held.
 func (in *instance) writeHBA(path string) (changed bool, err error) {
 	path = cmp.Or(path, in.server.path("pg_hba.conf"))
 	old, err := os.ReadFile(path)
@@ -337,7 +358,8 @@ func (a *Agent) hbaRules(s *Settings) string {
 	return strings.Join(slices.Concat([]string{
 		"# BEGIN cairn-postgres: change these rules in its configuration file",
 		fmt.Sprintf("local all,replication %q peer", a.superuser),
-		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, a.cfg.Peers), // fencing relies on the password: see writePassfile
+		// fencing relies on the password: see writePassfile
+		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, a.cfg.Peers),
 		fmt.Sprintf("host all,replication %s all reject", agentRole),
 	}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")
 }

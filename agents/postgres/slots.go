@@ -16,8 +16,9 @@ import (
 
 // Slots
 //
-// The primary has a physical slot for each other member. Logical slots belong to users. A consumer that finds its slot gone after a failover creates a new one,
-// and silently skips the changes in between. So each standby keeps a copy of every logical slot, and advances it with the original.
+// The primary has a physical slot for each other member. Logical slots belong to users. A consumer that finds its slot
+// gone after a failover creates a new one, and silently skips the changes in between. So each standby keeps a copy of
+// every logical slot, and advances it with the original.
 
 const (
 	slotPattern           = `^cairn_r\d+$`
@@ -42,12 +43,13 @@ func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 		return err
 	}
 	_, err := conn.Exec(ctx, `
-		select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name where name not in (select slot_name from pg_replication_slots)`, names)
+		select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name where name not in (select slot_name from pg_replication_slots)`,
+		names)
 	return err
 }
 
-// ensureSlots only warns if the server lacks the resources for a slot, such as disk space. That delays a new copy. An error of Confirm would also prevent
-// the hand-over to a healthy node.
+// ensureSlots only warns if the server lacks the resources for a slot, such as disk space. That delays a new copy. An
+// error of Confirm would also prevent the hand-over to a healthy node.
 func (p *primary) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 	err := ensureSlots(ctx, conn, *p.members.Load())
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
@@ -71,7 +73,8 @@ func dropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...an
 	})
 }
 
-// repairSlots creates missing slots, and replaces those that have exceeded max_slot_wal_keep_size. Their standbys are cloned when they return.
+// repairSlots creates missing slots, and replaces those that have exceeded max_slot_wal_keep_size. Their standbys are
+// cloned when they return.
 func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 	var lost, missing []string
 	if err := conn.QueryRow(ctx, `
@@ -83,7 +86,8 @@ func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	if len(lost) > 0 {
-		p.in.warn(aboutSlots, "the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
+		p.in.warn(aboutSlots,
+			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
 			strings.Join(lost, ", "))
 	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
@@ -113,7 +117,8 @@ func queryLogicalSlots(ctx context.Context, conn *pgx.Conn) ([]logicalSlot, erro
 		from pg_replication_slots where not temporary and confirmed_flush_lsn is not null and (pg_is_in_recovery() or wal_status <> 'lost')`)
 }
 
-// syncSlots makes the standby's slots follow the primary's. It returns the files of the slots that it lacks, by name: a server loads them only when it starts.
+// syncSlots makes the standby's slots follow the primary's. It returns the files of the slots that it lacks, by name: a
+// server loads them only when it starts.
 func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files map[string][]byte, err error) {
 	if err := dropSlots(ctx, local, "true"); err != nil { // left from its time as the primary
 		return nil, err
@@ -127,7 +132,9 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 		return nil, err
 	}
 	for _, c := range copies {
-		i := slices.IndexFunc(originals, func(o logicalSlot) bool { return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database })
+		i := slices.IndexFunc(originals, func(o logicalSlot) bool {
+			return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database
+		})
 		if i < 0 || c.Lost {
 			s.log.Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
 				"slot", c.Name)
@@ -149,11 +156,13 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 	files, s.missingSlots = map[string][]byte{}, nil
 	for _, o := range originals {
 		s.missingSlots = append(s.missingSlots, o.Name)
-		if !fits || len(s.server.walFiles("????????"+o.Segment)) == 0 { // without that WAL, the consumer has to catch up first
+		// Without that WAL, the consumer has to catch up first.
+		if !fits || len(s.server.walFiles("????????"+o.Segment)) == 0 {
 			continue
 		}
 		var file []byte
-		if err := leader.QueryRow(ctx, "select pg_read_binary_file('pg_replslot/' || $1 || '/state')", o.Name).Scan(&file); err != nil {
+		if err := leader.QueryRow(ctx, "select pg_read_binary_file('pg_replslot/' || $1 || '/state')",
+			o.Name).Scan(&file); err != nil {
 			return nil, err
 		}
 		files[o.Name] = file
@@ -161,7 +170,8 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 	if len(s.missingSlots) == 0 {
 		s.warn(aboutSlots, "")
 	} else {
-		s.warn(aboutSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it", strings.Join(s.missingSlots, ", "))
+		s.warn(aboutSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it",
+			strings.Join(s.missingSlots, ", "))
 	}
 	return files, nil
 }
@@ -175,7 +185,8 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 		return err
 	}
 	defer conn.Close(ctx)
-	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)", slot.Name, formatLSN(min(to, slot.Confirmed+maxSlotAdvance)))
+	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)",
+		slot.Name, formatLSN(min(to, slot.Confirmed+maxSlotAdvance)))
 	return err
 }
 
@@ -204,7 +215,8 @@ func followPhysicalSlots(ctx context.Context, local, leader *pgx.Conn) (missing 
 	return missing, err
 }
 
-// installSlots writes slots into a stopped server. A crash leaves at most a directory with the suffix .tmp, which the server deletes when it starts.
+// installSlots writes slots into a stopped server. A crash leaves at most a directory with the suffix .tmp, which the
+// server deletes when it starts.
 func (s *standby) installSlots(files map[string][]byte) error {
 	for name, content := range files {
 		dir := s.server.path("pg_replslot", name)
@@ -227,6 +239,8 @@ func (in *instance) reportLostSlots() {
 		in.warn(aboutSlots, "")
 		return
 	}
-	in.warn(aboutSlots, "logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer", strings.Join(in.missingSlots, ", "))
+	in.warn(aboutSlots,
+		"logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer",
+		strings.Join(in.missingSlots, ", "))
 	in.missingSlots = nil
 }

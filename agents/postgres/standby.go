@@ -43,7 +43,8 @@ type source struct {
 	Group    string // shard.Copy.GroupID; empty unless Managed, and under an agent of 0.2.0
 }
 
-// progress is the result of a step that has changed something, or waits for an event that takes milliseconds. It is only reported if it persists.
+// progress is the result of a step that has changed something, or waits for an event that takes milliseconds. It is
+// only reported if it persists.
 type progress string
 
 func (p progress) Error() string { return string(p) }
@@ -198,7 +199,8 @@ func (s *standby) sample(ctx context.Context) bool {
 		s.replayed, s.replayedAt = r.Replayed, time.Now()
 	}
 	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.source.Timeline
-	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. It must have got a message, or have lasted.
+	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. It must have
+	// got a message, or have lasted.
 	accepted := r.Heard > 0 || r.Receiver == s.receiver
 	s.receiver = r.Receiver
 	// A copy that has just become whole is about to reconnect under its voterName. Its health check waits for that, or
@@ -212,7 +214,10 @@ func (s *standby) sample(ctx context.Context) bool {
 				o.stuckAt = r.Replayed
 			}
 			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
-			o.Held.Position, o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: max(r.Flushed, r.Replayed)}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
+			o.Held.Position, o.Held.Heard = shard.Position{
+				Epoch:  r.Timeline,
+				Offset: max(r.Flushed, r.Replayed),
+			}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
 		}
 	})
 	return streaming
@@ -233,13 +238,15 @@ func (s *standby) inspectSource(ctx context.Context) error {
 		       coalesce(current_setting('`+groupParameter+`', true), '')
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
-		where epoch in ($1, '') and exists (select from pg_replication_slots where slot_name = $2)`, fmt.Sprint(s.copy.Epoch), slotName(s.copy.Replica))
+		where epoch in ($1, '') and exists (select from pg_replication_slots where slot_name = $2)`,
+		fmt.Sprint(s.copy.Epoch), slotName(s.copy.Replica))
 	if errors.Is(err, pgx.ErrNoRows) {
 		return progress("the leader is not ready")
 	}
 	if s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
 		s.source = source{}
-		return errors.New("the group of this copy was dropped, and that server belongs to a new one: start this machine's Cairn node, which deletes the copy")
+		return errors.New(
+			"the group of this copy was dropped, and that server belongs to a new one: start this machine's Cairn node, which deletes the copy")
 	}
 	return err
 }
@@ -252,8 +259,9 @@ func (s *standby) create(ctx context.Context) error {
 	return s.clone(ctx, "the copy is "+string(s.state.Load().Phase))
 }
 
-// attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect: it would report its own LSNs as flushed.
-// A recovering copy is not checked: it may need the stream before it accepts sessions, and no rule counts its copyName. diagnose finds out if it has diverged.
+// attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect:
+// it would report its own LSNs as flushed. A recovering copy is not checked: it may need the stream before it accepts
+// sessions, and no rule counts its copyName. diagnose finds out if it has diverged.
 func (s *standby) attach(ctx context.Context) error {
 	if !s.state.Load().Paused {
 		s.server.signalAll("", syscall.SIGCONT) // the new leader may need this standby for its first commit
@@ -264,8 +272,10 @@ func (s *standby) attach(ctx context.Context) error {
 			return err
 		}
 		at := end.Position
-		// WAL beyond the fork that was not replayed may be only part of a record. One restart may save the rewind: then only complete records count.
-		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) && s.lastStart.Before(s.started) {
+		// WAL beyond the fork that was not replayed may be only part of a record. One restart may save the rewind: then
+		// only complete records count.
+		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
+			s.lastStart.Before(s.started) {
 			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record"))
 		} else if s.diverged(at) {
 			return s.rewind(ctx, at)
@@ -303,7 +313,8 @@ func (s *standby) diverged(at shard.Position) bool {
 	return at.Offset > fork(s.source.History, s.source.Timeline, at.Epoch)
 }
 
-// diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry indefinitely.
+// diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry
+// indefinitely.
 func (s *standby) diagnose(ctx context.Context) error {
 	if s.stuckSince.IsZero() {
 		s.stuckSince = time.Now()
@@ -325,9 +336,10 @@ func (s *standby) diagnose(ctx context.Context) error {
 		return fmt.Errorf("the agent cannot query the server: %w", end.noSession)
 	case time.Since(s.replayedAt) < stuckAfter:
 		return progress("replaying its local WAL")
-	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter || s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
-		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. That target is likely if there is a
-		// timeline between the standby's own and the newest.
+	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter ||
+		s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
+		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. That target
+		// is likely if there is a timeline between the standby's own and the newest.
 		s.stuckSince = time.Time{}
 		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
 	}
@@ -335,7 +347,8 @@ func (s *standby) diagnose(ctx context.Context) error {
 	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)
 }
 
-// cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may have been rewound to an earlier leader.
+// cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may
+// have been rewound to an earlier leader.
 func (s *standby) cannotCompleteRewind(ctx context.Context) bool {
 	control, err := s.server.controlData(ctx)
 	needed := shard.Position{Offset: parseLSN(control["Minimum recovery ending location"])}
@@ -349,7 +362,8 @@ func (s *standby) leaderLacks(ctx context.Context, lsn uint64) (gone bool) {
 	defer cancel()
 	err := s.leader.conn.QueryRow(ctx, `
 		select $1::pg_lsn < pg_current_wal_flush_lsn() and
-		       not exists (select from pg_ls_waldir() where substr(name, 9) = substr(pg_walfile_name($1::pg_lsn + 1), 9))`, formatLSN(lsn)).Scan(&gone)
+		       not exists (select from pg_ls_waldir() where substr(name, 9) = substr(pg_walfile_name($1::pg_lsn + 1), 9))`,
+		formatLSN(lsn)).Scan(&gone)
 	return err == nil && gone
 }
 
@@ -364,14 +378,18 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		// The offset of a Floor on an earlier timeline does not matter: a copy on the leader's timeline has all of the leader's earlier WAL.
-		if !s.source.Managed || at.Epoch != s.source.Timeline || at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
+		// The offset of a Floor on an earlier timeline does not matter: a copy on the leader's timeline has all of the
+		// leader's earlier WAL.
+		if !s.source.Managed || at.Epoch != s.source.Timeline ||
+			at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
 			return progress("catching up")
 		}
 		s.log.Info("the copy is complete")
 		s.clones = cloneAttempts{}
 		defer s.copy.Notify()
-		return errors.Join(progress("connecting"), s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0 }), s.removeOldData())
+		return errors.Join(progress("connecting"), s.update(func(s *state) {
+			s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0
+		}), s.removeOldData())
 	}
 	s.warn(aboutProblem, "")
 	if s.state.Load().Unverified {
@@ -388,8 +406,8 @@ func (s *standby) onStreaming(ctx context.Context) error {
 	return nil
 }
 
-// sqlStandbyNeedsRestart is true for a row s of pg_settings that would change if a standby restarted. A parameter that standbyOptions has raised counts
-// only if its configured value is higher still.
+// sqlStandbyNeedsRestart is true for a row s of pg_settings that would change if a standby restarted. A parameter that
+// standbyOptions has raised counts only if its configured value is higher still.
 const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or exists (
 	select from pg_file_settings f
 	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf' and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
@@ -458,8 +476,9 @@ func (s *standby) canRestart(ctx context.Context) bool {
 	return obstacle == "" && err == nil
 }
 
-// lockRestart reports whether this standby may restart now, if it wants to. An advisory lock on the primary lets one standby restart at a time, and only while
-// all of them stream. The standby releases it at its next upkeep, when it streams again.
+// lockRestart reports whether this standby may restart now, if it wants to. An advisory lock on the primary lets one
+// standby restart at a time, and only while all of them stream. The standby releases it at its next upkeep, when it
+// streams again.
 func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool) (ok bool, err error) {
 	if s.restarting {
 		s.restarting = false
@@ -469,7 +488,8 @@ func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool
 	if !wanted {
 		return false, nil
 	}
-	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").Scan(&s.restarting); err != nil || !s.restarting {
+	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").
+		Scan(&s.restarting); err != nil || !s.restarting {
 		return false, err
 	}
 	err = leader.QueryRow(ctx, `

@@ -31,15 +31,19 @@ const (
 	whole      phase = "whole"
 )
 
-// state is what the agent remembers about a copy across restarts. It is stored outside the data directory, which clones and rewinds overwrite.
+// state is what the agent remembers about a copy across restarts. It is stored outside the data directory, which clones
+// and rewinds overwrite.
 type state struct {
-	Phase    phase
-	Epoch    shard.Epoch    // lower epochs are refused
-	Attached shard.Epoch    // at this epoch, the copy became the primary, or was allowed to stream from it (see standby.attach)
-	Floor    shard.Position // what Fence reports while the copy is partial or recovering; after a rewind, it may be on the discarded branch
-	SystemID uint64         // of the data directory
-	WasWhole bool           // a lost copy is whole again if its directory returns, for example with a volume that is mounted late
-	Rewinds  int            // since the copy was cloned or whole
+	Phase phase
+	Epoch shard.Epoch // lower epochs are refused
+	// At this epoch, the copy became the primary, or was allowed to stream from it (see standby.attach).
+	Attached shard.Epoch
+	// what Fence reports while the copy is partial or recovering; after a rewind, it may be on the discarded branch
+	Floor    shard.Position
+	SystemID uint64 // of the data directory
+	// A lost copy is whole again if its directory returns, for example with a volume that is mounted late.
+	WasWhole bool
+	Rewinds  int // since the copy was cloned or whole
 
 	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see ownedDirs
 

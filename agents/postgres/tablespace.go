@@ -241,5 +241,6 @@ func (l tablespaceLink) move(version, location string) error {
 	if err := os.Rename(filepath.Join(l.location, version), to); err != nil {
 		return err
 	}
-	return errors.Join(platform.SyncDir(location), renameio.Symlink(location, l.path), platform.SyncDir(filepath.Dir(l.path)))
+	return errors.Join(platform.SyncDir(location), renameio.Symlink(location, l.path),
+		platform.SyncDir(filepath.Dir(l.path)))
 }

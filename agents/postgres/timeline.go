@@ -13,15 +13,17 @@ import (
 
 // Timelines
 //
-// A position is a timeline and an LSN. PostgreSQL does not keep timelines unique: two standbys that are promoted apart choose the same number, and neither
-// replication nor pg_rewind notices. So each leader uses the History that Cairn has assigned to it. A promotion takes the first number without a history file, and
-// the agent fills the numbers below with placeholders.
+// A position is a timeline and an LSN. PostgreSQL does not keep timelines unique: two standbys that are promoted apart
+// choose the same number, and neither replication nor pg_rewind notices. So each leader uses the History that Cairn has
+// assigned to it. A promotion takes the first number without a history file, and the agent fills the numbers below with
+// placeholders.
 
-// placeholder is the history of a timeline that was never used. No server can follow it, because it forks before the first record.
+// placeholder is the history of a timeline that was never used. No server can follow it, because it forks before the
+// first record.
 const placeholder = "1\t0/1\tunused timeline\n"
 
-// fork returns the LSN up to which a server on timeline `current`, with the given history file, has the WAL of another timeline. It returns 0 if that timeline
-// is not an ancestor.
+// fork returns the LSN up to which a server on timeline `current`, with the given history file, has the WAL of another
+// timeline. It returns 0 if that timeline is not an ancestor.
 func fork(history string, current, timeline shard.Epoch) uint64 {
 	if timeline == current {
 		return ^uint64(0)
@@ -62,8 +64,8 @@ func (s server) reserveTimelines(current, next shard.Epoch) error {
 	return nil
 }
 
-// trimHistories deletes the newest history files, as long as the stopped server has no WAL of their timelines. A server refuses to start if it cannot follow the
-// newest one. It gets them again from its primary.
+// trimHistories deletes the newest history files, as long as the stopped server has no WAL of their timelines. A server
+// refuses to start if it cannot follow the newest one. It gets them again from its primary.
 func (s server) trimHistories() error {
 	for _, path := range slices.Backward(s.walFiles("*.history")) {
 		content, err := os.ReadFile(path)

@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Any standbys that satisfy the rule are, with the leader, a majority of both halves. With one standby fewer, some are not.
+// Any standbys that satisfy the rule are, with the leader, a majority of both halves. With one standby fewer, some are
+// not.
 func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := shard.Copy{Replica: 0, Epoch: 7}
@@ -86,7 +87,9 @@ func TestTrimHistoriesKeepsThoseBelowTheNewestWAL(t *testing.T) {
 }
 
 func TestMergeParametersKeepsOnlyForeignEntries(t *testing.T) {
-	got, _ := mergeParameters("# comment\nWork_Mem = '1MB'\nlock_timeout = '3s'\nport = '1'\ncairn.managed = 'cairn.managed,work_mem'\n", map[string]string{"port": `it's`})
+	got, _ := mergeParameters(
+		"# comment\nWork_Mem = '1MB'\nlock_timeout = '3s'\nport = '1'\ncairn.managed = 'cairn.managed,work_mem'\n",
+		map[string]string{"port": `it's`})
 	if _, got, _ = strings.Cut(got, "\n"); got != "lock_timeout = '3s'\nport = 'it''s'\n" {
 		t.Errorf("got %q", got)
 	}
@@ -120,7 +123,8 @@ func TestOnlySmallShareAndAmountOfDiskWarn(t *testing.T) {
 	}
 }
 
-// countProcesses runs a script in a new mount namespace, with dir as $1. The script then becomes a process named postgres, and s counts its processes.
+// countProcesses runs a script in a new mount namespace, with dir as $1. The script then becomes a process named
+// postgres, and s counts its processes.
 func countProcesses(t *testing.T, s server, script, dir string) int {
 	script = "cp /bin/sh $0; " + script + `exec $0 -c 'echo ready; read line'`
 	cmd := exec.Command("unshare", "--mount", "sh", "-ec", script, filepath.Join(t.TempDir(), "postgres"), dir)
@@ -185,7 +189,8 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 		"parameters: {include: x}":   "is not a name",
 		"parameters: {a: \"1\\n2\"}": "on one line",
 	} {
-		if _, err := parseConfig([]byte(config), "/etc"); (err == nil) != (want == "") || !strings.Contains(fmt.Sprint(err), want) {
+		if _, err := parseConfig([]byte(config), "/etc"); (err == nil) != (want == "") ||
+			!strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: got error %v, want %q", config, err, want)
 		}
 	}
@@ -200,7 +205,8 @@ func FuzzConfig(f *testing.F) {
 			return
 		}
 		for name, value := range c.Parameters {
-			if _, found := mergeParameters(formatParameters(map[string]string{name: value}), nil); len(found) != 1 || found[strings.ToLower(name)] != quote(value) {
+			if _, found := mergeParameters(formatParameters(map[string]string{name: value}), nil); len(found) != 1 ||
+				found[strings.ToLower(name)] != quote(value) {
 				t.Errorf("%s = %q: got %v", name, value, found)
 			}
 		}
@@ -211,14 +217,21 @@ func TestLateConfirmKeepsTheMembers(t *testing.T) {
 	p := &primary{}
 	p.members.Store(&shard.Copy{Generation: 5})
 	if err := p.confirm(t.Context(), shard.Copy{Generation: 4}); err == nil || p.members.Load().Generation != 5 {
-		t.Errorf("got the members of generation %d and the error %v, want generation 5 and an error", p.members.Load().Generation, err)
+		t.Errorf("got the members of generation %d and the error %v, want generation 5 and an error",
+			p.members.Load().Generation, err)
 	}
 }
 
 func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 	const size = 0x100 // of a segment
-	s := &standby{instance: &instance{dir: t.TempDir(), server: server{data: t.TempDir()}}, copy: shard.Copy{Async: true, Notify: func() {}}}
-	discarded := []string{"000000020000000000000002", "000000020000000000000003", "00000003.history", "000000030000000000000003", "000000030000000000000004"}
+	s := &standby{
+		instance: &instance{dir: t.TempDir(), server: server{data: t.TempDir()}},
+		copy:     shard.Copy{Async: true, Notify: func() {}},
+	}
+	discarded := []string{
+		"000000020000000000000002", "000000020000000000000003", "00000003.history",
+		"000000030000000000000003", "000000030000000000000004",
+	}
 	err := os.Mkdir(s.server.path("pg_wal"), 0o700)
 	for _, name := range append([]string{"000000020000000000000001", "000000030000000000000005"}, discarded...) {
 		err = errors.Join(err, os.WriteFile(s.server.path("pg_wal", name), make([]byte, size), 0o600))

@@ -74,14 +74,16 @@ func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn,
 	return nil
 }
 
-// yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow without a rewind.
+// yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow
+// without a rewind.
 func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, error) {
 	in := p.in
 	in.stopTask()
 	in.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
 	if err == nil && in.server.running() && in.server.archiving() {
-		// Let the archiver finish, for at most stopTimeout: no other server would archive these segments. The server writes no WAL any more.
+		// Let the archiver finish, for at most stopTimeout: no other server would archive these segments. The server
+		// writes no WAL any more.
 		pid := in.server.readPIDFile().pid
 		time.AfterFunc(stopTimeout, func() {
 			if in.server.readPIDFile().pid == pid {
@@ -118,7 +120,8 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 		if done = control["Database cluster state"] == "shut down"; exited && !done {
 			return at, server.exitError(crash)
 		}
-		server.signalAll("walsender", syscall.SIGTERM, p.successor) // all but the successor's: a receiver that does not read holds up the shutdown
+		// All but the successor's: a receiver that does not read holds up the shutdown.
+		server.signalAll("walsender", syscall.SIGTERM, p.successor)
 	}
 	at.Epoch = p.in.status().Held.Position.Epoch
 	err = poll(ctx, func() (bool, error) {

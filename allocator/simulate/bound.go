@@ -5,17 +5,17 @@ import (
 	"slices"
 )
 
-// The lower bound of moves. Given the initial placement, the current nodes and policies, and the balance that was reached, no planner could have
-// reached an equally good state with fewer moves:
+// The lower bound of moves. Given the initial placement, the current nodes and policies, and the balance that was
+// reached, no planner could have reached an equally good state with fewer moves:
 //
 //   - a range needs one new replica for each that it has gained on nodes where replicas may stay;
 //   - a range that lacked replicas required by a constraint needs these moved;
-//   - a node that held more replicas or bytes than the fullest one does now had to give replicas away, at least as many as its largest ones make
-//     up the difference; each is a new replica elsewhere, unless its range has fewer now;
+//   - a node that held more replicas or bytes than the fullest one does now had to give replicas away, at least as many
+//     as its largest ones make up the difference; each is a new replica elsewhere, unless its range has fewer now;
 //   - a node that held fewer than the emptiest one does now had to receive the difference.
 //
-// The bound uses the balance that was reached, not the one that was requested. So it does not include work that the planner left undone; that
-// shows as imbalance or as under-replicated ranges.
+// The bound uses the balance that was reached, not the one that was requested. So it does not include work that the
+// planner left undone; that shows as imbalance or as under-replicated ranges.
 
 // boundState is shared by the parts of the bound.
 type boundState struct {
@@ -27,7 +27,12 @@ type boundState struct {
 }
 
 func (c *cluster) bound(before [][]int32) int {
-	b := &boundState{before: before, had: make([]int, len(c.nodes)), count: make([]int, len(c.nodes)), bytes: make([]int64, len(c.nodes))}
+	b := &boundState{
+		before: before,
+		had:    make([]int, len(c.nodes)),
+		count:  make([]int, len(c.nodes)),
+		bytes:  make([]int64, len(c.nodes)),
+	}
 	for k := range c.keyspaces {
 		stay := make([]bool, len(c.nodes))
 		for i := range c.nodes {
@@ -95,7 +100,8 @@ func (c *cluster) boundOf(b *boundState, i int32, was []int32) (missing, misplac
 	return missing, max(0, misplaced), spare
 }
 
-// extremes returns the current maximum and minimum replica count, and the maximum bytes, of a node, divided by its weight.
+// extremes returns the current maximum and minimum replica count, and the maximum bytes, of a node, divided by its
+// weight.
 func (c *cluster) extremes() (most, least, mostBytes float64) {
 	least = math.Inf(1)
 	for i := range c.nodes {

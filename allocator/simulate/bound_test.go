@@ -15,8 +15,12 @@ func TestBoundIsNotAboveMoves(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		nodes := rapid.IntRange(3, 7).Draw(t, "nodes")
 		ranges := rapid.IntRange(1, 12).Draw(t, "ranges")
-		constraints := rapid.SampledFrom([]string{"", ` constraints="+zone=a:1"`, ` constraints="-zone=b"`, ` constraints="+zone=a:2 -zone=c:1"`}).Draw(t, "constraints")
-		s, err := Parse("bound", fmt.Sprintf("nodes %d zone=a,b,c weight=1,2\nkeyspace k ranges=%d size=uniform(1MB,9MB)%s", nodes, ranges, constraints))
+		constraints := rapid.SampledFrom([]string{
+			"", ` constraints="+zone=a:1"`, ` constraints="-zone=b"`, ` constraints="+zone=a:2 -zone=c:1"`,
+		}).Draw(t, "constraints")
+		s, err := Parse("bound",
+			fmt.Sprintf("nodes %d zone=a,b,c weight=1,2\nkeyspace k ranges=%d size=uniform(1MB,9MB)%s",
+				nodes, ranges, constraints))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -42,7 +46,9 @@ func TestBoundIsNotAboveMoves(t *testing.T) {
 			after = placement("after")
 		}
 		for i := range nodes {
-			c.nodes[i].State = rapid.SampledFrom([]allocator.NodeState{allocator.Active, allocator.Active, allocator.Failed, allocator.Leaving}).Draw(t, "state")
+			c.nodes[i].State = rapid.SampledFrom([]allocator.NodeState{
+				allocator.Active, allocator.Active, allocator.Failed, allocator.Leaving,
+			}).Draw(t, "state")
 			c.nodes[i].alive = c.nodes[i].State != allocator.Failed
 		}
 		for i := range c.groups {

@@ -40,7 +40,8 @@ func (n *node) weight() float64 {
 	return 1
 }
 
-// group is the state of a range. Its replicas are indexes of nodes. The slice is immutable and only ever replaced, so older copies of it stay valid.
+// group is the state of a range. Its replicas are indexes of nodes. The slice is immutable and only ever replaced, so
+// older copies of it stay valid.
 type group struct {
 	id         base.RangeID
 	generation base.Generation
@@ -114,8 +115,17 @@ type counters struct {
 
 // newCluster creates the initial state of a scenario: nodes, placed ranges, and planners that know them.
 func newCluster(s *Scenario, planner Planner) (*cluster, error) {
-	c := &cluster{s: s, planner: planner, rand: base.NewRand(s.Seed), policy: s.Policy, nodeIndex: map[base.NodeID]int32{},
-		index: map[base.RangeID]int32{}, removed: map[replicaPlace]time.Duration{}, keyspaces: slices.Clone(s.Keyspaces), result: &Result{}}
+	c := &cluster{
+		s:         s,
+		planner:   planner,
+		rand:      base.NewRand(s.Seed),
+		policy:    s.Policy,
+		nodeIndex: map[base.NodeID]int32{},
+		index:     map[base.RangeID]int32{},
+		removed:   map[replicaPlace]time.Duration{},
+		keyspaces: slices.Clone(s.Keyspaces),
+		result:    &Result{},
+	}
 	c.policy.Keyspaces = map[base.KeyspaceID]allocator.Placement{}
 	for id, p := range s.Policy.Keyspaces {
 		c.policy.Keyspaces[id] = p
@@ -158,7 +168,8 @@ func (c *cluster) addNode(n *Node) int32 {
 	return i
 }
 
-// loadRange adds a range of a live cluster. It ignores learners and unfinished changes, because only the placement of voters is simulated.
+// loadRange adds a range of a live cluster. It ignores learners and unfinished changes, because only the placement of
+// voters is simulated.
 func (c *cluster) loadRange(r *allocator.Range) error {
 	if _, known := c.index[r.ID]; known {
 		return fmt.Errorf("duplicate range r%d", r.ID)
@@ -167,7 +178,15 @@ func (c *cluster) loadRange(r *allocator.Range) error {
 	if k < 0 {
 		return fmt.Errorf("r%d belongs to the unknown keyspace %s", r.ID, r.Keyspace)
 	}
-	g := group{id: r.ID, generation: r.Generation, keyspace: int32(k), leader: -1, bytes: r.Bytes, base: r.Load, load: r.Load}
+	g := group{
+		id:         r.ID,
+		generation: r.Generation,
+		keyspace:   int32(k),
+		leader:     -1,
+		bytes:      r.Bytes,
+		base:       r.Load,
+		load:       r.Load,
+	}
 	for _, p := range r.Replicas {
 		i, known := c.nodeIndex[p.Node]
 		if !known {
@@ -222,8 +241,15 @@ func (c *cluster) change(i int32, f func(g *group)) {
 // reportRange reports a range to its planner, like the leader of a live range.
 func (c *cluster) reportRange(i int32) {
 	g, r := &c.groups[i], &c.scratch
-	*r = allocator.Range{ID: g.id, Keyspace: c.keyspaces[g.keyspace].ID, Generation: g.generation, Bytes: g.bytes, Load: g.load,
-		Replicas: r.Replicas[:0], Behind: r.Behind[:0]}
+	*r = allocator.Range{
+		ID:         g.id,
+		Keyspace:   c.keyspaces[g.keyspace].ID,
+		Generation: g.generation,
+		Bytes:      g.bytes,
+		Load:       g.load,
+		Replicas:   r.Replicas[:0],
+		Behind:     r.Behind[:0],
+	}
 	for _, n := range g.replicas {
 		r.Replicas = append(r.Replicas, allocator.Replica{Node: c.nodes[n].ID, Role: allocator.Voter})
 		if !c.nodes[n].alive || c.nodes[n].back > c.now {
@@ -238,8 +264,17 @@ func (c *cluster) reportRange(i int32) {
 
 func (c *cluster) reportNode(i int32) {
 	n := &c.nodes[i]
-	told := allocator.Node{ID: n.ID, Locality: n.Locality, Attributes: n.Attributes, State: n.State, Cordoned: n.Cordoned,
-		Draining: n.Draining, Slow: n.slow, Weight: n.weight(), DiskBytes: n.Disk}
+	told := allocator.Node{
+		ID:         n.ID,
+		Locality:   n.Locality,
+		Attributes: n.Attributes,
+		State:      n.State,
+		Cordoned:   n.Cordoned,
+		Draining:   n.Draining,
+		Slow:       n.slow,
+		Weight:     n.weight(),
+		DiskBytes:  n.Disk,
+	}
 	if n.Disk > 0 {
 		told.DiskUsed = n.bytes
 	}

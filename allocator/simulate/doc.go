@@ -1,9 +1,10 @@
-// Package simulate runs the allocator on simulated clusters. A scenario is a short text with nodes, keyspaces, timed events and expectations.
-// The planner is the one of a live cluster (package allocator). The execution of its decisions is modeled: copying replicas takes time, targets
-// refuse replicas above a limit, nodes die and are declared dead after a delay.
+// Package simulate runs the allocator on simulated clusters. A scenario is a short text with nodes, keyspaces, timed
+// events and expectations. The planner is the one of a live cluster (package allocator). The execution of its decisions
+// is modeled: copying replicas takes time, targets refuse replicas above a limit, nodes die and are declared dead after
+// a delay.
 //
-// A run is deterministic: the same scenario and seed give the same result. The result compares the number of moved replicas with the minimum
-// that any planner would have needed (bound.go), and checks the expectations of the scenario.
+// A run is deterministic: the same scenario and seed give the same result. The result compares the number of moved
+// replicas with the minimum that any planner would have needed (bound.go), and checks the expectations of the scenario.
 //
 // # Scenario syntax
 //
@@ -23,10 +24,11 @@
 //	keyspace k ranges=1000 replicas=3 size=lognormal(64MB,0.8) load=zipf(5000,1.1) noise=0.1 on=n1,n2,n3
 //	         constraints="+region=eu:2 -zone=a ~ssd" leaders="+region=eu"
 //
-// (Each statement is on one line.) Comma-separated values of nodes are assigned round-robin; a..c stands for a,b,c and z1..z3 for z1,z2,z3.
-// All keys except disk, weight and attributes are tiers of the locality, in the order in which they are written. The attributes of one node are
-// joined with +; - means none. Sizes and loads of ranges are a number, uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA), or zipf(TOTAL,EXPONENT).
-// Ranges start where the planner would leave them, or on all nodes of on=, with the first as leader.
+// (Each statement is on one line.) Comma-separated values of nodes are assigned round-robin; a..c stands for a,b,c and
+// z1..z3 for z1,z2,z3. All keys except disk, weight and attributes are tiers of the locality, in the order in which
+// they are written. The attributes of one node are joined with +; - means none. Sizes and loads of ranges are a number,
+// uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA), or zipf(TOTAL,EXPONENT). Ranges start where the planner would leave them,
+// or on all nodes of on=, with the first as leader.
 //
 // Events, where nodes are given as n4, a list, or zone=b:
 //

@@ -21,7 +21,14 @@ func (c *cluster) applyEvent(e *Event) {
 	case EventRolling:
 		c.running = append(c.running, &rolling{nodes: c.selectNodes(e.Who), down: e.Down})
 	case EventHot:
-		h := &hotSpot{keyspace: c.keyspace(e.Keyspace), every: e.Every, share: e.Share, next: c.now, group: -1, until: -1}
+		h := &hotSpot{
+			keyspace: c.keyspace(e.Keyspace),
+			every:    e.Every,
+			share:    e.Share,
+			next:     c.now,
+			group:    -1,
+			until:    -1,
+		}
 		if e.For > 0 {
 			h.until = c.now + e.For
 		}
@@ -51,11 +58,13 @@ func (c *cluster) keyspace(name string) int32 {
 	return int32(slices.IndexFunc(c.keyspaces, func(k Keyspace) bool { return k.Name == name }))
 }
 
-// selectNodes returns the nodes that match any selector. Without selectors, it returns all nodes that take part in balancing.
+// selectNodes returns the nodes that match any selector. Without selectors, it returns all nodes that take part in
+// balancing.
 func (c *cluster) selectNodes(who []Selector) (out []int32) {
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		if len(who) == 0 && n.inBalance() || slices.ContainsFunc(who, func(w Selector) bool { return w.selects(&n.Node) }) {
+		if len(who) == 0 && n.inBalance() ||
+			slices.ContainsFunc(who, func(w Selector) bool { return w.selects(&n.Node) }) {
 			out = append(out, int32(i))
 		}
 	}

@@ -4,7 +4,8 @@ import (
 	"github.com/cairndb/cairn/allocator"
 )
 
-// Constraint checks are implemented here again, independently of the planner, so that a mistake in the planner's evaluation of a constraint shows.
+// Constraint checks are implemented here again, independently of the planner, so that a mistake in the planner's
+// evaluation of a constraint shows.
 
 // meets reports whether the node matches the constraint.
 func meets(n *Node, q allocator.Constraint) bool {

@@ -17,11 +17,12 @@ type Live struct {
 	Policy *allocator.Policy // nil: the default
 }
 
-// Load makes a scenario start from a live cluster. The scenario contributes events, expectations and policy settings, which override those of the
-// cluster. It must have no nodes or keyspaces.
+// Load makes a scenario start from a live cluster. The scenario contributes events, expectations and policy settings,
+// which override those of the cluster. It must have no nodes or keyspaces.
 func (s *Scenario) Load(l Live) error {
 	if len(s.Nodes) > 0 || len(s.Keyspaces) > 0 {
-		return errors.New("initial nodes and keyspaces come from the live cluster: remove them from the scenario, or add nodes at a time, as in: at 1m add 3 nodes zone=d")
+		return errors.New(
+			"initial nodes and keyspaces come from the live cluster: remove them from the scenario, or add nodes at a time, as in: at 1m add 3 nodes zone=d")
 	}
 	if l.Policy != nil {
 		s.Policy = *l.Policy

@@ -15,7 +15,11 @@ type phase struct {
 // beginPhase ends the current phase and starts the next one.
 func (c *cluster) beginPhase(event string) {
 	c.endPhase()
-	p := &phase{Phase: Phase{Event: event, Seconds: c.now.Seconds()}, began: c.counters, placed: map[replicaPlace]bool{}}
+	p := &phase{
+		Phase:  Phase{Event: event, Seconds: c.now.Seconds()},
+		began:  c.counters,
+		placed: map[replicaPlace]bool{},
+	}
 	p.before = make([][]int32, len(c.groups))
 	for i := range c.groups {
 		p.before[i] = c.groups[i].replicas
@@ -35,7 +39,8 @@ func (c *cluster) endPhase() {
 
 // measure updates a phase to the current time.
 func (c *cluster) measure(p *phase) {
-	p.Moves, p.Transfers, p.Bytes = c.moved-p.began.moved, c.transfers-p.began.transfers, c.bytesMoved-p.began.bytesMoved
+	p.Moves, p.Transfers, p.Bytes = c.moved-p.began.moved,
+		c.transfers-p.began.transfers, c.bytesMoved-p.began.bytesMoved
 	p.Twice, p.Refused = c.twice-p.began.twice, c.refused-p.began.refused
 	p.Rest = max(0, c.lastActive.Seconds()-p.Seconds)
 	p.Resting = len(c.moves) == 0 && len(c.running) == 0 && c.idleTime() >= 3*c.s.Ask
@@ -70,12 +75,27 @@ func (c *cluster) imbalance() Imbalance {
 
 // currentSample returns a sample of the current state.
 func (c *cluster) currentSample() Sample {
-	s := Sample{Seconds: c.now.Seconds(), Moves: c.moved, UnderWay: len(c.moves), Bytes: c.bytesMoved, Violations: c.violations,
-		Unavailable: c.unavailable, Under: c.under, Imbalance: c.imbalance(), Fullness: c.fullness()}
+	s := Sample{
+		Seconds:     c.now.Seconds(),
+		Moves:       c.moved,
+		UnderWay:    len(c.moves),
+		Bytes:       c.bytesMoved,
+		Violations:  c.violations,
+		Unavailable: c.unavailable,
+		Under:       c.under,
+		Imbalance:   c.imbalance(),
+		Fullness:    c.fullness(),
+	}
 	s.PerNode = make([]NodeSample, len(c.nodes))
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		s.PerNode[i] = NodeSample{Count: n.count, Leaders: n.leaders, Bytes: n.bytes, Load: n.load, Counts: n.inBalance()}
+		s.PerNode[i] = NodeSample{
+			Count:   n.count,
+			Leaders: n.leaders,
+			Bytes:   n.bytes,
+			Load:    n.load,
+			Counts:  n.inBalance(),
+		}
 	}
 	return s
 }
@@ -111,7 +131,8 @@ func (c *cluster) sample() {
 // recordWorst updates the worst values of the run.
 func (c *cluster) recordWorst() {
 	w := &c.worst
-	w.Violations, w.Unavailable, w.Under = max(w.Violations, c.violations), max(w.Unavailable, c.unavailable), max(w.Under, c.under)
+	w.Violations, w.Unavailable, w.Under = max(w.Violations, c.violations), max(w.Unavailable,
+		c.unavailable), max(w.Under, c.under)
 	i := c.imbalance()
 	w.Imbalance.Count, w.Imbalance.Bytes = max(w.Imbalance.Count, i.Count), max(w.Imbalance.Bytes, i.Bytes)
 	w.Imbalance.Load, w.Imbalance.Leaders = max(w.Imbalance.Load, i.Load), max(w.Imbalance.Leaders, i.Leaders)

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// move is a membership change of a range in progress. The range's leader copies the new replicas. When all are complete, the voters change in one
-// step.
+// move is a membership change of a range in progress. The range's leader copies the new replicas. When all are
+// complete, the voters change in one step.
 type move struct {
 	group     int32
 	leader    int32 // the leader afterwards; -1: any voter
@@ -20,7 +20,8 @@ type move struct {
 	remaining []float64 // bytes left to copy, for each of adds
 }
 
-// startDecision starts the execution of a decision. A target that already receives too many replicas refuses, and the planner will decide again.
+// startDecision starts the execution of a decision. A target that already receives too many replicas refuses, and the
+// planner will decide again.
 func (c *cluster) startDecision(d int32, x *allocator.Decision) error {
 	i, known := c.index[x.Range]
 	if !known {
@@ -96,8 +97,13 @@ func (c *cluster) validateDecision(i int32, x *allocator.Decision) (*move, error
 }
 
 func stateName(n *node) string {
-	names := map[allocator.NodeState]string{allocator.Joining: "joining", allocator.Suspect: "suspect", allocator.Failed: "failed",
-		allocator.Leaving: "leaving", allocator.Left: "gone"}
+	names := map[allocator.NodeState]string{
+		allocator.Joining: "joining",
+		allocator.Suspect: "suspect",
+		allocator.Failed:  "failed",
+		allocator.Leaving: "leaving",
+		allocator.Left:    "gone",
+	}
 	if n.Cordoned && n.State == allocator.Active {
 		return "cordoned"
 	}

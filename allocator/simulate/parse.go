@@ -14,17 +14,27 @@ import (
 // defaults returns the scenario before its first line is parsed.
 func defaults(name string) *Scenario {
 	return &Scenario{
-		Name: name, Seed: 1, Step: time.Second, Ask: time.Second, Sample: 10 * time.Second, Suspect: 3 * time.Second,
-		CatchUp: 5 * time.Second, Window: 30 * time.Minute, Schedulers: 1, Rate: base.SnapshotBytesPerSecond, Slots: 4, Limit: 1000,
-		Policy: allocator.DefaultPolicy(),
+		Name:       name,
+		Seed:       1,
+		Step:       time.Second,
+		Ask:        time.Second,
+		Sample:     10 * time.Second,
+		Suspect:    3 * time.Second,
+		CatchUp:    5 * time.Second,
+		Window:     30 * time.Minute,
+		Schedulers: 1,
+		Rate:       base.SnapshotBytesPerSecond,
+		Slots:      4,
+		Limit:      1000,
+		Policy:     allocator.DefaultPolicy(),
 	}
 }
 
 // parseErrors is the maximum number of reported errors.
 const parseErrors = 20
 
-// Parse parses a scenario. It reports every invalid line with its number. Errors that concern several lines, such as an event for an unknown node,
-// are found by Validate.
+// Parse parses a scenario. It reports every invalid line with its number. Errors that concern several lines, such as an
+// event for an unknown node, are found by Validate.
 func Parse(name, text string) (*Scenario, error) {
 	s := defaults(name)
 	var wrong []error
@@ -88,8 +98,15 @@ func fields(line string) (out []string, err error) {
 
 // durations returns the statements that set a duration.
 func (s *Scenario) durations() map[string]*time.Duration {
-	return map[string]*time.Duration{"for": &s.For, "step": &s.Step, "ask": &s.Ask, "sample": &s.Sample, "suspect": &s.Suspect,
-		"catchup": &s.CatchUp, "window": &s.Window}
+	return map[string]*time.Duration{
+		"for":     &s.For,
+		"step":    &s.Step,
+		"ask":     &s.Ask,
+		"sample":  &s.Sample,
+		"suspect": &s.Suspect,
+		"catchup": &s.CatchUp,
+		"window":  &s.Window,
+	}
 }
 
 func (s *Scenario) numbers() map[string]*int {
@@ -136,8 +153,9 @@ func (s *Scenario) statement(words []string, line int) error {
 	case "expect":
 		return s.expect(rest, Expect{At: -1, line: line})
 	}
-	return fmt.Errorf("unknown statement %q (valid ones: nodes, keyspace, policy, at, then, expect, seed, for, schedulers, rate, slots, limit, "+
-		"suspect, catchup, ask, step, sample, window)", word)
+	return fmt.Errorf(
+		"unknown statement %q (valid ones: nodes, keyspace, policy, at, then, expect, seed, for, schedulers, rate, slots, limit, "+
+			"suspect, catchup, ask, step, sample, window)", word)
 }
 
 func one(rest []string, set func(string) error) error {
@@ -220,8 +238,15 @@ func (s *Scenario) keyspace(words []string, line int) error {
 			return fmt.Errorf("keyspace %s is already defined in line %d", k.Name, k.line)
 		}
 	}
-	k := Keyspace{Name: words[0], ID: base.KeyspaceID(base.FirstFreeID + len(s.Keyspaces)), Ranges: 1, Placement: s.Policy.Default, line: line,
-		Size: Distribution{A: 64 << 20}, Load: Distribution{A: 10}}
+	k := Keyspace{
+		Name:      words[0],
+		ID:        base.KeyspaceID(base.FirstFreeID + len(s.Keyspaces)),
+		Ranges:    1,
+		Placement: s.Policy.Default,
+		line:      line,
+		Size:      Distribution{A: 64 << 20},
+		Load:      Distribution{A: 10},
+	}
 	set, err := settings(words[1:])
 	if err != nil {
 		return err
@@ -247,7 +272,10 @@ func (k *Keyspace) set(kv setting) (err error) {
 	case "ranges":
 		k.Ranges, err = count(kv.value, simRanges)
 	case "size":
-		k.Size, err = distribution(kv.value, func(v string) (float64, error) { n, err := size(v); return float64(n), err })
+		k.Size, err = distribution(kv.value, func(v string) (float64, error) {
+			n, err := size(v)
+			return float64(n), err
+		})
 	case "load":
 		k.Load, err = distribution(kv.value, number)
 	case "noise":
@@ -280,7 +308,9 @@ func applyPlacement(p *allocator.Placement, kv setting) (err error) {
 	case "failed-after":
 		p.FailedAfter, err = positive(kv.value)
 	default:
-		err = fmt.Errorf("unknown keyspace setting %q (valid ones: ranges, replicas, size, load, noise, on, constraints, leaders, failed-after)", kv.key)
+		err = fmt.Errorf(
+			"unknown keyspace setting %q (valid ones: ranges, replicas, size, load, noise, on, constraints, leaders, failed-after)",
+			kv.key)
 	}
 	return err
 }
@@ -307,8 +337,9 @@ func applyPolicy(p *allocator.Policy, set []setting) (err error) {
 		case "replicas", "constraints", "leaders", "failed-after":
 			err = applyPlacement(&p.Default, kv)
 		default:
-			err = fmt.Errorf("unknown policy setting %q (valid ones: moves-per-node, moves, imbalance, balance, failed-share, failed-tier, "+
-				"failed-after, replicas, constraints, leaders)", kv.key)
+			err = fmt.Errorf(
+				"unknown policy setting %q (valid ones: moves-per-node, moves, imbalance, balance, failed-share, failed-tier, "+
+					"failed-after, replicas, constraints, leaders)", kv.key)
 		}
 		if err != nil {
 			return err

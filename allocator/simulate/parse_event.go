@@ -47,8 +47,10 @@ func (s *Scenario) then(words []string, line int) error {
 	return nil
 }
 
-var nodeVerbs = []NodeVerb{VerbFail, VerbRecover, VerbDrain, VerbUndrain, VerbCordon, VerbUncordon, VerbDecommission, VerbRecommission,
-	VerbSlow, VerbWell}
+var nodeVerbs = []NodeVerb{
+	VerbFail, VerbRecover, VerbDrain, VerbUndrain, VerbCordon, VerbUncordon, VerbDecommission, VerbRecommission,
+	VerbSlow, VerbWell,
+}
 
 func (e *Event) parse(word string, rest []string) (err error) {
 	switch {
@@ -86,8 +88,10 @@ func (e *Event) parse(word string, rest []string) (err error) {
 		}
 		return applyPolicy(&allocator.Policy{}, e.Set)
 	}
-	return fmt.Errorf("unknown event %q (valid ones: add, fail, recover, drain, undrain, cordon, uncordon, decommission, recommission, slow, well, "+
-		"restart rolling, hot spot wanders, load, keyspace, policy, expect)", strings.Join(append([]string{word}, rest...), " "))
+	return fmt.Errorf(
+		"unknown event %q (valid ones: add, fail, recover, drain, undrain, cordon, uncordon, decommission, recommission, slow, well, "+
+			"restart rolling, hot spot wanders, load, keyspace, policy, expect)",
+		strings.Join(append([]string{word}, rest...), " "))
 }
 
 func (e *Event) rolling(rest []string) (err error) {
@@ -131,7 +135,8 @@ func (e *Event) hot(rest []string) (err error) {
 				err = fmt.Errorf("%s: must be above 0 and at most 100, as a share of the keyspace's load", w)
 			}
 		default:
-			err = fmt.Errorf("unexpected %q; the form is: hot spot wanders every 1m over keyspace k share=0.3 for 20m", w)
+			err = fmt.Errorf("unexpected %q; the form is: hot spot wanders every 1m over keyspace k share=0.3 for 20m",
+				w)
 		}
 	}
 	if err == nil && (e.Every == 0 || e.Keyspace == "") {
@@ -179,9 +184,22 @@ func selectors(words []string) (out []Selector, err error) {
 
 // metrics maps each metric to the description of its argument, empty if it has none.
 var metrics = map[string]string{
-	"imbalance": "count, bytes, load or leaders", "violations": "", "unavailable": "", "under-replicated": "", "undiverse": "a tier",
-	"moves": "", "transfers": "", "bytes": "", "rest": "", "twice": "", "pingpong": "", "refused": "", "fullness": "",
-	"replicas": "a node", "leaders": "a node", "withheld": "a goal",
+	"imbalance":        "count, bytes, load or leaders",
+	"violations":       "",
+	"unavailable":      "",
+	"under-replicated": "",
+	"undiverse":        "a tier",
+	"moves":            "",
+	"transfers":        "",
+	"bytes":            "",
+	"rest":             "",
+	"twice":            "",
+	"pingpong":         "",
+	"refused":          "",
+	"fullness":         "",
+	"replicas":         "a node",
+	"leaders":          "a node",
+	"withheld":         "a goal",
 }
 
 var dimensions = []string{"count", "bytes", "load", "leaders"}
@@ -197,8 +215,9 @@ func (s *Scenario) expect(words []string, x Expect) error {
 	}
 	arg, known := metrics[words[0]]
 	if !known {
-		return fmt.Errorf("unknown metric %q (valid ones: imbalance, violations, unavailable, under-replicated, undiverse, moves, transfers, bytes, "+
-			"rest, twice, pingpong, refused, fullness, replicas, leaders, withheld)", words[0])
+		return fmt.Errorf(
+			"unknown metric %q (valid ones: imbalance, violations, unavailable, under-replicated, undiverse, moves, transfers, bytes, "+
+				"rest, twice, pingpong, refused, fullness, replicas, leaders, withheld)", words[0])
 	}
 	x.Metric, words = words[0], words[1:]
 	if arg != "" {
@@ -245,8 +264,11 @@ func (s *Scenario) addExpect(x Expect, value string) (err error) {
 	default:
 		x.Value, err = number(value)
 	}
-	if x.Scope == "worst" && !slices.Contains([]string{"imbalance", "violations", "unavailable", "under-replicated"}, x.Metric) {
-		return fmt.Errorf("worst %s is not available: worst applies to imbalance, violations, unavailable and under-replicated", x.Metric)
+	if x.Scope == "worst" &&
+		!slices.Contains([]string{"imbalance", "violations", "unavailable", "under-replicated"}, x.Metric) {
+		return fmt.Errorf(
+			"worst %s is not available: worst applies to imbalance, violations, unavailable and under-replicated",
+			x.Metric)
 	}
 	if x.Scope == "total" && !slices.Contains([]string{"moves", "transfers", "bytes", "twice"}, x.Metric) {
 		return fmt.Errorf("total %s is not available: total applies to moves, transfers, bytes and twice", x.Metric)
@@ -258,9 +280,17 @@ func (s *Scenario) addExpect(x Expect, value string) (err error) {
 }
 
 var goalNames = map[string]allocator.Goal{
-	"joint": allocator.GoalJoint, "quorum": allocator.GoalQuorum, "wanted": allocator.GoalRequested, "replace": allocator.GoalReplace,
-	"drain": allocator.GoalDrain, "factor": allocator.GoalFactor, "constraint": allocator.GoalConstraint,
-	"diversity": allocator.GoalDiversity, "balance": allocator.GoalBalance, "leader": allocator.GoalLeader, "split": allocator.GoalSplit,
+	"joint":      allocator.GoalJoint,
+	"quorum":     allocator.GoalQuorum,
+	"wanted":     allocator.GoalRequested,
+	"replace":    allocator.GoalReplace,
+	"drain":      allocator.GoalDrain,
+	"factor":     allocator.GoalFactor,
+	"constraint": allocator.GoalConstraint,
+	"diversity":  allocator.GoalDiversity,
+	"balance":    allocator.GoalBalance,
+	"leader":     allocator.GoalLeader,
+	"split":      allocator.GoalSplit,
 }
 
 func prefixed(prefix, s string) string {
@@ -305,7 +335,8 @@ func (s *Scenario) Validate() error {
 				bad(e.line, "%s: no such node at that time", e.Text)
 			}
 		}
-		if e.Keyspace != "" && !slices.ContainsFunc(s.Keyspaces, func(k Keyspace) bool { return k.Name == e.Keyspace }) {
+		if e.Keyspace != "" &&
+			!slices.ContainsFunc(s.Keyspaces, func(k Keyspace) bool { return k.Name == e.Keyspace }) {
 			bad(e.line, "unknown keyspace %s", e.Keyspace)
 		}
 	}

@@ -134,7 +134,8 @@ func constraints(v string) (out []allocator.Constraint, err error) {
 		case '~':
 			c.Kind = allocator.Preferred
 		default:
-			return nil, fmt.Errorf("invalid constraint %q: must begin with + (required), - (forbidden) or ~ (preferred)", w)
+			return nil, fmt.Errorf(
+				"invalid constraint %q: must begin with + (required), - (forbidden) or ~ (preferred)", w)
 		}
 		what, replicas, counted := strings.Cut(w[1:], ":")
 		if counted {
@@ -183,7 +184,9 @@ func distribution(v string, value func(string) (float64, error)) (d Distribution
 	first, second, both := strings.Cut(args, ",")
 	kinds := map[string]distributionKind{"uniform": uniform, "lognormal": lognormal, "zipf": zipf}
 	if d.Kind = kinds[name]; d.Kind == fixed || !both || !strings.HasSuffix(v, ")") {
-		return d, fmt.Errorf("invalid distribution %q: use a number, uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA) or zipf(TOTAL,EXPONENT)", v)
+		return d, fmt.Errorf(
+			"invalid distribution %q: use a number, uniform(LOW,HIGH), lognormal(MEDIAN,SIGMA) or zipf(TOTAL,EXPONENT)",
+			v)
 	}
 	if d.A, err = value(first); err != nil {
 		return d, err

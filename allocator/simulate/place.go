@@ -7,10 +7,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// The initial placement does not use the planner: each replica goes to the least loaded node among those that satisfy the constraints and are far
-// from the other replicas. The planner fixes the rest before the run starts (converge).
+// The initial placement does not use the planner: each replica goes to the least loaded node among those that satisfy
+// the constraints and are far from the other replicas. The planner fixes the rest before the run starts (converge).
 
-// placementCandidates is the maximum number of nodes compared for one replica. In a large cluster, a random subset works as well.
+// placementCandidates is the maximum number of nodes compared for one replica. In a large cluster, a random subset
+// works as well.
 const placementCandidates = 48
 
 // createRanges creates the ranges of a keyspace.
@@ -22,8 +23,15 @@ func (c *cluster) createRanges(k int32) {
 	size, load := ks.Size.draw(ks.Ranges, c.rand), ks.Load.draw(ks.Ranges, c.rand)
 	open := c.eligible(ks.Placement, func(n *node) bool { return n.inBalance() && !n.Cordoned })
 	for i := range ks.Ranges {
-		g := group{id: base.RangeID(base.FirstFreeID + len(c.groups)), generation: 1, keyspace: k, leader: -1, bytes: int64(size[i]),
-			base: load[i], load: load[i]}
+		g := group{
+			id:         base.RangeID(base.FirstFreeID + len(c.groups)),
+			generation: 1,
+			keyspace:   k,
+			leader:     -1,
+			bytes:      int64(size[i]),
+			base:       load[i],
+			load:       load[i],
+		}
 		if len(ks.On) > 0 {
 			for _, id := range ks.On {
 				g.replicas = append(g.replicas, c.nodeIndex[id])
@@ -78,7 +86,8 @@ func (c *cluster) choosePlacement(open []int32, p *allocator.Placement) (out []i
 	return out
 }
 
-// placementCost is the cost of placing one more replica on a node. Unsatisfied constraints weigh most, then shared locality tiers, then the node's usage.
+// placementCost is the cost of placing one more replica on a node. Unsatisfied constraints weigh most, then shared
+// locality tiers, then the node's usage.
 func (c *cluster) placementCost(have []int32, i int32, p *allocator.Placement) float64 {
 	n := &c.nodes[i]
 	score := float64(n.count) / n.weight() / float64(len(c.groups)+1)
@@ -106,7 +115,8 @@ func (c *cluster) placementCost(have []int32, i int32, p *allocator.Placement) f
 	return score
 }
 
-// chooseLeader returns the leader: a replica that matches a leader preference, and of those the one with the least load.
+// chooseLeader returns the leader: a replica that matches a leader preference, and of those the one with the least
+// load.
 func (c *cluster) chooseLeader(replicas []int32, p *allocator.Placement) int32 {
 	for _, q := range p.Leaders {
 		var good []int32

@@ -179,19 +179,23 @@ func (r *Result) Print(w io.Writer) error {
 	fmt.Fprintf(w, "%s: %d nodes, %d ranges, %s, seed %d, %s\n\n", r.Scenario, r.Nodes, r.Ranges,
 		numbered(r.Schedulers, "scheduler"), r.Seed, seconds(r.Seconds))
 	tw := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(tw, "AT\tEVENT\tMOVES\tBOUND\tRATIO\tBYTES\tLEADERS\tIDLE AFTER\tIMBALANCE count\tbytes\tload\tleaders")
+	fmt.Fprintln(tw,
+		"AT\tEVENT\tMOVES\tBOUND\tRATIO\tBYTES\tLEADERS\tIDLE AFTER\tIMBALANCE count\tbytes\tload\tleaders")
 	for _, p := range r.Events {
 		rest := seconds(p.Rest)
 		if !p.Resting {
 			rest = "never"
 		}
-		fmt.Fprintf(tw, "%s\t%s\t%d\t%d\t%s\t%s\t%d\t%s\t%.3f\t%.3f\t%.3f\t%.3f\n", seconds(p.Seconds), p.Event, p.Moves, p.Bound,
-			ratio(p.Moves, p.Bound), Bytes(p.Bytes), p.Transfers, rest, p.Imbalance.Count, p.Imbalance.Bytes, p.Imbalance.Load, p.Imbalance.Leaders)
+		fmt.Fprintf(tw, "%s\t%s\t%d\t%d\t%s\t%s\t%d\t%s\t%.3f\t%.3f\t%.3f\t%.3f\n",
+			seconds(p.Seconds), p.Event, p.Moves, p.Bound,
+			ratio(p.Moves, p.Bound), Bytes(p.Bytes), p.Transfers, rest, p.Imbalance.Count,
+			p.Imbalance.Bytes, p.Imbalance.Load, p.Imbalance.Leaders)
 	}
 	if err := tw.Flush(); err != nil {
 		return err
 	}
-	fmt.Fprintf(w, "\nRanges that violate a constraint: %d (worst %d); without a quorum: %d (%d); with too few live replicas: %d (%d).\n",
+	fmt.Fprintf(w,
+		"\nRanges that violate a constraint: %d (worst %d); without a quorum: %d (%d); with too few live replicas: %d (%d).\n",
 		r.Last.Violations, r.Worst.Violations, r.Last.Unavailable, r.Worst.Unavailable, r.Last.Under, r.Worst.Under)
 	fmt.Fprintf(w, "%s moved back, %d moved twice, %s refused.\n", numbered(r.Total.PingPong, "replica"), r.Total.Twice,
 		numbered(r.Total.Refused, "reservation"))

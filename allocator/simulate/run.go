@@ -6,15 +6,16 @@ import (
 	"github.com/cairndb/cairn/allocator"
 )
 
-// convergeRounds is the maximum number of planner runs before the simulation starts; their decisions take effect at once. Because a planner examines
-// only part of a large cluster per run, it has converged after convergeIdleRuns runs without a decision.
+// convergeRounds is the maximum number of planner runs before the simulation starts; their decisions take effect at
+// once. Because a planner examines only part of a large cluster per run, it has converged after convergeIdleRuns runs
+// without a decision.
 const (
 	convergeRounds   = 2000
 	convergeIdleRuns = 60
 )
 
-// Run simulates a scenario. If planner is nil, it uses allocator.Decide. It returns an error if the scenario is invalid, or if the planner makes an
-// invalid decision.
+// Run simulates a scenario. If planner is nil, it uses allocator.Decide. It returns an error if the scenario is
+// invalid, or if the planner makes an invalid decision.
 func Run(s *Scenario, planner Planner) (*Result, error) {
 	s.number()
 	if err := s.Validate(); err != nil {
@@ -61,7 +62,8 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 	return c.finish(), nil
 }
 
-// eventDue reports whether an event is due. An event that waits for an idle cluster is due after simAfter at the latest.
+// eventDue reports whether an event is due. An event that waits for an idle cluster is due after simAfter at the
+// latest.
 func (c *cluster) eventDue(e *Event) bool {
 	if e.Then {
 		return c.idle() || c.now >= c.lastEvent+simAfter
@@ -81,8 +83,8 @@ func (c *cluster) finished(events bool) bool {
 	return events && c.now >= last && (c.idle() || c.now >= last+simAfter)
 }
 
-// idle reports whether no work is in progress, and planners have been idle for a while. It is false while a node is dead but not yet failed,
-// because the planners will act on that.
+// idle reports whether no work is in progress, and planners have been idle for a while. It is false while a node is
+// dead but not yet failed, because the planners will act on that.
 func (c *cluster) idle() bool {
 	for i := range c.nodes {
 		if n := &c.nodes[i]; !n.alive && n.State != allocator.Failed && n.State != allocator.Left {
@@ -92,7 +94,8 @@ func (c *cluster) idle() bool {
 	return len(c.moves) == 0 && len(c.running) == 0 && c.now-max(c.lastActive, c.lastChange) >= simQuiet
 }
 
-// converge runs the planners until they converge, before the simulation starts. It does nothing if the scenario defines the placement.
+// converge runs the planners until they converge, before the simulation starts. It does nothing if the scenario defines
+// the placement.
 func (c *cluster) converge() error {
 	if len(c.s.Ranges) > 0 {
 		return nil
@@ -143,7 +146,8 @@ func (c *cluster) runPlanners() error {
 		}
 		for i := range decisions {
 			if err := c.startDecision(int32(d), &decisions[i]); err != nil {
-				return fmt.Errorf("at %s: invalid decision for r%d: %w (%s)", c.now, decisions[i].Range, err, decisions[i].Reason)
+				return fmt.Errorf("at %s: invalid decision for r%d: %w (%s)",
+					c.now, decisions[i].Range, err, decisions[i].Reason)
 			}
 		}
 	}

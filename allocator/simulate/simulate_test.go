@@ -161,11 +161,13 @@ func TestCountersMatchFullCount(t *testing.T) {
 		}
 		for i := range c.nodes {
 			if n := &c.nodes[i]; n.count != count[i] || n.leaders != leaders[i] || n.in < 0 {
-				t.Fatalf("at %s, n%d: got %d replicas and %d leaders, want %d and %d", c.now, n.ID, n.count, n.leaders, count[i], leaders[i])
+				t.Fatalf("at %s, n%d: got %d replicas and %d leaders, want %d and %d",
+					c.now, n.ID, n.count, n.leaders, count[i], leaders[i])
 			}
 		}
 		if noQuorum != c.unavailable || lacking != c.under {
-			t.Fatalf("at %s: got %d ranges without a quorum and %d with too few replicas, want %d and %d", c.now, c.unavailable, c.under, noQuorum, lacking)
+			t.Fatalf("at %s: got %d ranges without a quorum and %d with too few replicas, want %d and %d",
+				c.now, c.unavailable, c.under, noQuorum, lacking)
 		}
 	}
 }
@@ -195,7 +197,9 @@ func TestInvalidDecisionsAreRejected(t *testing.T) {
 func TestExpectationsFail(t *testing.T) {
 	text := "nodes 4\nkeyspace k ranges=1 on=n1,n2,n3\nfor 2m\nexpect imbalance count <= 1.2\nexpect pingpong = 0\nexpect twice = 0\n" +
 		"expect moves <= 1.05 x bound\nexpect moves = 0\nexpect rest <= 1m"
-	r, err := Run(parsed(t, text), func(*allocator.Snapshot, uint64, int) ([]allocator.Decision, []allocator.Withheld) { return nil, nil })
+	r, err := Run(parsed(t, text), func(*allocator.Snapshot, uint64, int) ([]allocator.Decision, []allocator.Withheld) {
+		return nil, nil
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -203,22 +207,30 @@ func TestExpectationsFail(t *testing.T) {
 		t.Errorf("idle planner: got failed expectations %q, want one about balance", failed)
 	}
 	there, generation := true, uint64(1)
-	r, err = Run(parsed(t, text), func(s *allocator.Snapshot, _ uint64, _ int) ([]allocator.Decision, []allocator.Withheld) {
-		rg, _ := s.Range(100)
-		if uint64(rg.Generation) < generation {
-			return nil, nil // on its way
-		}
-		d := allocator.Decision{Range: 100, Generation: rg.Generation, Voters: ids(2, 3, 4), Adds: ids(4), Removes: ids(1)}
-		if !there {
-			d.Voters, d.Adds, d.Removes = ids(1, 2, 3), ids(1), ids(4)
-		}
-		there, generation = !there, uint64(rg.Generation)+1
-		return []allocator.Decision{d}, nil
-	})
+	r, err = Run(parsed(t, text),
+		func(s *allocator.Snapshot, _ uint64, _ int) ([]allocator.Decision, []allocator.Withheld) {
+			rg, _ := s.Range(100)
+			if uint64(rg.Generation) < generation {
+				return nil, nil // on its way
+			}
+			d := allocator.Decision{
+				Range:      100,
+				Generation: rg.Generation,
+				Voters:     ids(2, 3, 4),
+				Adds:       ids(4),
+				Removes:    ids(1),
+			}
+			if !there {
+				d.Voters, d.Adds, d.Removes = ids(1, 2, 3), ids(1), ids(4)
+			}
+			there, generation = !there, uint64(rg.Generation)+1
+			return []allocator.Decision{d}, nil
+		})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if failed := failures(r); failed != "imbalance count <= 1.2, pingpong = 0, twice = 0, moves <= 1.05 x bound, moves = 0, rest <= 1m" {
+	if failed := failures(r); failed !=
+		"imbalance count <= 1.2, pingpong = 0, twice = 0, moves <= 1.05 x bound, moves = 0, rest <= 1m" {
 		t.Errorf("planner that moves a replica back and forth: got failed expectations %q", failed)
 	}
 }

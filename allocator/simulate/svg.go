@@ -73,16 +73,23 @@ type svgTick struct {
 	Label string
 }
 
-// SVG draws the run: a panel for each balanced dimension with the maximum, mean and minimum node; the moves; the violations; and a heat map of the
-// nodes relative to the mean.
+// SVG draws the run: a panel for each balanced dimension with the maximum, mean and minimum node; the moves; the
+// violations; and a heat map of the nodes relative to the mean.
 func (r *Result) SVG() ([]byte, error) {
 	d := drawing{r: r, end: max(1, r.Seconds), y: 48}
 	d.p = picture{Width: svgWidth, Left: svgLeft, Wide: svgRight - svgLeft, Scale: svgLeft - 6, Beside: svgRight,
-		Title: fmt.Sprintf("%s: %s, %s, seed %d", r.Scenario, numbered(r.Nodes, "node"), numbered(r.Ranges, "range"), r.Seed)}
+		Title: fmt.Sprintf("%s: %s, %s, seed %d",
+			r.Scenario, numbered(r.Nodes, "node"), numbered(r.Ranges, "range"), r.Seed)}
 	d.events()
-	d.spread("replicas", func(n *NodeSample) float64 { return float64(n.Count) }, func(v float64) string { return fmt.Sprintf("%.0f", v) })
-	d.spread("bytes", func(n *NodeSample) float64 { return float64(n.Bytes) }, func(v float64) string { return Bytes(int64(v)) })
-	d.spread("load of leaders, requests/s", func(n *NodeSample) float64 { return n.Load }, func(v float64) string { return fmt.Sprintf("%.0f", v) })
+	d.spread("replicas", func(n *NodeSample) float64 { return float64(n.Count) }, func(v float64) string {
+		return fmt.Sprintf("%.0f", v)
+	})
+	d.spread("bytes", func(n *NodeSample) float64 { return float64(n.Bytes) }, func(v float64) string {
+		return Bytes(int64(v))
+	})
+	d.spread("load of leaders, requests/s", func(n *NodeSample) float64 { return n.Load }, func(v float64) string {
+		return fmt.Sprintf("%.0f", v)
+	})
 	d.areas("moves: in progress, and completed (scaled to the maximum)", []series{
 		{"completed", "#6a9a3b", scaled(r.Samples, func(s *Sample) float64 { return float64(s.Moves) })},
 		{"in progress", "#b4690e", scaled(r.Samples, func(s *Sample) float64 { return float64(s.UnderWay) })},
@@ -154,8 +161,16 @@ func (d *drawing) events() {
 
 func (d *drawing) panel(name, most, last string) *svgPanelOf {
 	top := d.y + svgGap
-	d.p.Panels = append(d.p.Panels, svgPanelOf{Name: name, Most: most, Last: last, Top: top, Tall: svgPanel, Bottom: top + svgPanel,
-		Label: top - 5, ScaleTop: top + 9})
+	d.p.Panels = append(d.p.Panels, svgPanelOf{
+		Name:     name,
+		Most:     most,
+		Last:     last,
+		Top:      top,
+		Tall:     svgPanel,
+		Bottom:   top + svgPanel,
+		Label:    top - 5,
+		ScaleTop: top + 9,
+	})
 	d.y = top + svgPanel
 	return &d.p.Panels[len(d.p.Panels)-1]
 }
@@ -187,12 +202,17 @@ func (d *drawing) spread(name string, of func(*NodeSample) float64, text func(fl
 	top = max(top, 1e-9)
 	last := ""
 	if n := len(samples) - 1; n >= 0 && mean[n] > 0 {
-		last = fmt.Sprintf("at the end %s, %s, %s: maximum / mean = %.3f", text(largest[n]), text(mean[n]), text(least[n]), largest[n]/mean[n])
+		last = fmt.Sprintf("at the end %s, %s, %s: maximum / mean = %.3f",
+			text(largest[n]), text(mean[n]), text(least[n]), largest[n]/mean[n])
 	}
 	p := d.panel(name, text(top), last)
 	line := func(v []float64) string { return d.points(p, func(i int) float64 { return v[i] / top }) }
 	p.Band = line(largest) + " " + d.backwards(p, func(i int) float64 { return least[i] / top })
-	p.Lines = []svgShape{{"largest", line(largest), "#b3261e"}, {"least", line(least), "#14518c"}, {"mean", line(mean), "#222"}}
+	p.Lines = []svgShape{
+		{"largest", line(largest), "#b3261e"},
+		{"least", line(least), "#14518c"},
+		{"mean", line(mean), "#222"},
+	}
 }
 
 func (d *drawing) areas(name string, of []series, last string) {
@@ -255,7 +275,12 @@ func (d *drawing) heat() {
 			case n >= 0 && d.p.Cells[n].Y == y && d.p.Cells[n].Colour == colour: // extend the previous cell
 				d.p.Cells[n].Width = round1(d.x(until) - d.p.Cells[n].X)
 			default:
-				d.p.Cells = append(d.p.Cells, svgCell{X: x, Y: y, Width: max(0.5, round1(d.x(until)-x)), Colour: colour})
+				d.p.Cells = append(d.p.Cells, svgCell{
+					X:      x,
+					Y:      y,
+					Width:  max(0.5, round1(d.x(until)-x)),
+					Colour: colour,
+				})
 			}
 		}
 	}
@@ -303,8 +328,10 @@ func (d *drawing) ticks() {
 
 // tickStep returns a step that gives at most twelve ticks.
 func (d *drawing) tickStep() time.Duration {
-	for _, step := range []time.Duration{10 * time.Second, 30 * time.Second, time.Minute, 2 * time.Minute, 5 * time.Minute, 10 * time.Minute,
-		30 * time.Minute, time.Hour, 2 * time.Hour, 6 * time.Hour} {
+	for _, step := range []time.Duration{
+		10 * time.Second, 30 * time.Second, time.Minute, 2 * time.Minute, 5 * time.Minute, 10 * time.Minute,
+		30 * time.Minute, time.Hour, 2 * time.Hour, 6 * time.Hour,
+	} {
 		if d.end/step.Seconds() <= 12 {
 			return step
 		}

@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres"
 )
 
-// This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only its user and root can open.
+// This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only its user and root
+// can open.
 
 var errNoAgent = errors.New("no agent is running")
 
@@ -81,7 +82,9 @@ func control(ctx context.Context, cfg postgres.Config, path string, request, res
 func newStatus() *cobra.Command {
 	c := &cobra.Command{Use: "status FILE", Short: "Show the servers of this node"}
 	format := c.Flags().StringP("output", "o", "table", "`FORMAT`: table or json")
-	_ = c.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"table", "json"}, cobra.ShellCompDirectiveNoFileComp)) // the flag exists
+	// The flag exists.
+	_ = c.RegisterFlagCompletionFunc("output",
+		cobra.FixedCompletions([]string{"table", "json"}, cobra.ShellCompDirectiveNoFileComp))
 	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
 		if *format != "table" && *format != "json" {
 			return fmt.Errorf("--output: unknown format %q (valid: table, json)", *format)
@@ -95,10 +98,14 @@ func newStatus() *cobra.Command {
 		}
 		running := "an earlier version"
 		if _ = control(ctx, cfg, "/version", nil, &running); running != version { // the first agents do not report it
-			fmt.Fprintf(os.Stderr, "warning: the agent runs %s, and this program is %s: see cairn-postgres stop --help\n", running, version)
+			fmt.Fprintf(os.Stderr,
+				"warning: the agent runs %s, and this program is %s: see cairn-postgres stop --help\n",
+				running, version)
 		}
 		if len(all) == 0 {
-			fmt.Printf("this node has no copies: if the group does not exist, run cairn shard-group create %s --storage postgres\n", cfg.Group)
+			fmt.Printf(
+				"this node has no copies: if the group does not exist, run cairn shard-group create %s --storage postgres\n",
+				cfg.Group)
 			return nil
 		}
 		w, warnings := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0), ""
@@ -107,7 +114,8 @@ func newStatus() *cobra.Command {
 			if r.Paused {
 				r.State += ", paused"
 			}
-			fmt.Fprintf(w, "%s/%d\t%d\t%s\t%d\t%d\t%s\t%d\n", cfg.Group, r.Shard, r.Port, r.State, r.Epoch, r.Timeline, r.LSN, r.LagBytes)
+			fmt.Fprintf(w, "%s/%d\t%d\t%s\t%d\t%d\t%s\t%d\n",
+				cfg.Group, r.Shard, r.Port, r.State, r.Epoch, r.Timeline, r.LSN, r.LagBytes)
 			for _, text := range r.Warnings {
 				warnings += fmt.Sprintf("warning: %s/%d: %s\n", cfg.Group, r.Shard, text)
 			}

@@ -1,4 +1,5 @@
-// Command cairn-postgres is the agent with which Cairn manages the PostgreSQL servers of a node, and the tool to control that agent.
+// Command cairn-postgres is the agent with which Cairn manages the PostgreSQL servers of a node, and the tool to
+// control that agent.
 package main
 
 import (
@@ -67,14 +68,21 @@ func withConfig(c *cobra.Command, run func(context.Context, postgres.Config) err
 
 // newDescribe returns the command with which cairn start reads the configuration.
 func newDescribe() *cobra.Command {
-	return withConfig(&cobra.Command{Use: "describe FILE", Hidden: true}, func(ctx context.Context, cfg postgres.Config) error {
+	return withConfig(&cobra.Command{
+		Use:    "describe FILE",
+		Hidden: true,
+	}, func(ctx context.Context, cfg postgres.Config) error {
 		if err := becomeUser(cfg); err != nil {
 			return err
 		}
 		if err := postgres.Check(ctx, cfg); err != nil {
 			return err
 		}
-		return json.NewEncoder(os.Stdout).Encode(map[string]string{"Name": cfg.Group, "Socket": cfg.Socket(), "Endpoint": cfg.Listen})
+		return json.NewEncoder(os.Stdout).Encode(map[string]string{
+			"Name":     cfg.Group,
+			"Socket":   cfg.Socket(),
+			"Endpoint": cfg.Listen,
+		})
 	})
 }
 
@@ -89,7 +97,8 @@ the server's headers. Agents that start afterwards use it.`,
   cairn-postgres install-module --bin-dir /opt/pg18/bin --output ./cairn.so`,
 		Args: cobra.NoArgs,
 	}
-	dirs := c.Flags().StringSlice("bin-dir", postgres.BinDirs(), "build for the PostgreSQL whose programs are in `DIR` (default: all installed versions)")
+	dirs := c.Flags().StringSlice("bin-dir", postgres.BinDirs(),
+		"build for the PostgreSQL whose programs are in `DIR` (default: all installed versions)")
 	c.Flags().Lookup("bin-dir").DefValue = "[]" // the help becomes a man page, which must not depend on this machine
 	output := c.Flags().String("output", "", "write the module for the last version to `FILE` instead")
 	c.RunE = func(c *cobra.Command, _ []string) error {

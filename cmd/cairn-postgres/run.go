@@ -72,7 +72,8 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 		go func() { _ = s.Serve(openfiles.Listener(l, log)) }() // returns when the server is closed
 		defer s.Close()
 	}
-	log.Info("agent started", "version", version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)
+	log.Info("agent started",
+		"version", version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)
 	if err := agent.Serve(ctx, cfg.Socket(), a); err != nil {
 		return err
 	}
@@ -80,7 +81,8 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 	return a.Close(context.WithoutCancel(ctx))
 }
 
-// becomeUser creates the agent's directory. As root, it then switches to the user of the servers, because PostgreSQL refuses to run as root.
+// becomeUser creates the agent's directory. As root, it then switches to the user of the servers, because PostgreSQL
+// refuses to run as root.
 func becomeUser(cfg postgres.Config) error {
 	if err := os.MkdirAll(cfg.Directory, 0o755); err != nil {
 		return fmt.Errorf("directory: %w", err)
@@ -100,7 +102,8 @@ func becomeUser(cfg postgres.Config) error {
 			groups = append(groups, number(id))
 		}
 		uid, gid := number(u.Uid), number(u.Gid)
-		if err := errors.Join(os.Chown(cfg.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid), syscall.Setuid(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
+		if err := errors.Join(os.Chown(cfg.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid),
+			syscall.Setuid(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
 			return fmt.Errorf("switch to user %s: %w", cfg.User, err)
 		}
 	}

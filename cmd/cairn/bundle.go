@@ -25,14 +25,16 @@ import (
 )
 
 const (
-	// bundleNodeTimeout limits the wait for one node, which may have a stalled disk. bundleFanout is the number of nodes whose files are in memory at once.
+	// bundleNodeTimeout limits the wait for one node, which may have a stalled disk. bundleFanout is the number of
+	// nodes whose files are in memory at once.
 	bundleNodeTimeout = time.Minute
 	bundleFanout      = 4
 	manifestFile      = "manifest.json"
 	eventsFile        = "events.jsonl" // in the directory of a node
 )
 
-// manifest describes a bundle, and is the output of cairn debug bundle. Scripts and cairn replay rely on its JSON: fields may only be added.
+// manifest describes a bundle, and is the output of cairn debug bundle. Scripts and cairn replay rely on its JSON:
+// fields may only be added.
 type manifest struct {
 	File    string         `json:"file"`
 	Created time.Time      `json:"created"`
@@ -62,29 +64,31 @@ tokens, private keys or configuration documents. It does have names and addresse
 		Args: cobra.MaximumNArgs(1),
 	}
 	since := c.Flags().Duration("since", 6*time.Hour, "only records of the last `DURATION`")
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		m := &manifest{Created: time.Now().UTC()}
-		if m.File = "cairn-" + m.Created.Format("20060102-150405") + ".zip"; len(args) > 0 {
-			m.File = args[0]
-		}
-		f, err := os.OpenFile(m.File, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-		if err != nil {
-			return &usageError{[]error{fmt.Errorf("%w: name another file", err)}}
-		}
-		b := &bundleWriter{zip: zip.NewWriter(f), created: m.Created}
-		if err := errors.Join(b.collect(ctx, cl, m, m.Created.Add(-since.Abs())), b.zip.Close(), f.Close()); err != nil {
-			_ = os.Remove(m.File) // it is incomplete
-			return err
-		}
-		rows := [][]string{{"NODE", "VERSION", "FILES", "PROBLEM"}}
-		for _, n := range m.Nodes {
-			rows = append(rows, []string{n.Name, n.Version, fmt.Sprint(n.Files), orDash(oneLine(n.Problem))})
-		}
-		if err := out.rows(m, rows); err != nil || out.json {
-			return err
-		}
-		return out.value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
-	})
+	runWithClient(c, e,
+		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			m := &manifest{Created: time.Now().UTC()}
+			if m.File = "cairn-" + m.Created.Format("20060102-150405") + ".zip"; len(args) > 0 {
+				m.File = args[0]
+			}
+			f, err := os.OpenFile(m.File, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+			if err != nil {
+				return &usageError{[]error{fmt.Errorf("%w: name another file", err)}}
+			}
+			b := &bundleWriter{zip: zip.NewWriter(f), created: m.Created}
+			if err := errors.Join(b.collect(ctx, cl, m, m.Created.Add(-since.Abs())),
+				b.zip.Close(), f.Close()); err != nil {
+				_ = os.Remove(m.File) // it is incomplete
+				return err
+			}
+			rows := [][]string{{"NODE", "VERSION", "FILES", "PROBLEM"}}
+			for _, n := range m.Nodes {
+				rows = append(rows, []string{n.Name, n.Version, fmt.Sprint(n.Files), orDash(oneLine(n.Problem))})
+			}
+			if err := out.rows(m, rows); err != nil || out.json {
+				return err
+			}
+			return out.value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
+		})
 	return c
 }
 
@@ -109,7 +113,12 @@ func (b *bundleWriter) collect(ctx context.Context, cl clusterpb.ClusterClient, 
 	}
 	for _, n := range st.Nodes {
 		if r := n.Node; !liveness.IsFinal(r.State) {
-			m.Nodes = append(m.Nodes, manifestNode{ID: r.NodeId, Name: cmp.Or(r.Name, fmt.Sprintf("n%d", r.NodeId)), Version: r.Version, Problem: n.Error})
+			m.Nodes = append(m.Nodes, manifestNode{
+				ID:      r.NodeId,
+				Name:    cmp.Or(r.Name, fmt.Sprintf("n%d", r.NodeId)),
+				Version: r.Version,
+				Problem: n.Error,
+			})
 		}
 	}
 	var g errgroup.Group
@@ -128,7 +137,9 @@ func (b *bundleWriter) collect(ctx context.Context, cl clusterpb.ClusterClient, 
 }
 
 // addNode writes the files that a node sends before it ends or fails.
-func (b *bundleWriter) addNode(ctx context.Context, cl clusterpb.ClusterClient, n *manifestNode, since time.Time) error {
+func (b *bundleWriter) addNode(
+	ctx context.Context, cl clusterpb.ClusterClient, n *manifestNode, since time.Time,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, bundleNodeTimeout)
 	defer cancel()
 	var files []*clusterpb.BundleResponse

@@ -52,7 +52,12 @@ func toCAView(resp *trustpb.GetAuthorityResponse) (v caView) {
 		v.Authorities = append(v.Authorities, av)
 	}
 	for _, n := range resp.Nodes {
-		nv := nodeCertificateView{Node: n.NodeId, Authority: n.Authority, HoldsKey: slices.Contains(resp.KeyHolders, n.NodeId), Problem: n.Error}
+		nv := nodeCertificateView{
+			Node:      n.NodeId,
+			Authority: n.Authority,
+			HoldsKey:  slices.Contains(resp.KeyHolders, n.NodeId),
+			Problem:   n.Error,
+		}
 		if n.Error == "" {
 			nv.Expires = expiry(n.ExpiresUnixMicros)
 		}
@@ -174,7 +179,8 @@ and run it on a node's machine: your own certificate ends, too.`,
 		if !*now {
 			next += ", before " + previousTrustedUntil(ctx, cl)
 		}
-		return out.value(map[string]any{"authority": resp.Authority, "nodes_behind": behind}, "CA %d signs from now on\n%s%s\n", resp.Authority, note, next)
+		return out.value(map[string]any{"authority": resp.Authority, "nodes_behind": behind},
+			"CA %d signs from now on\n%s%s\n", resp.Authority, note, next)
 	})
 	return c
 }
@@ -193,7 +199,8 @@ func (p printer) nodesBehind(nodes []*trustpb.NodeCertificate) (ids []uint64, no
 	ids = []uint64{}
 	for _, n := range nodes {
 		if n.Error != "" {
-			ids, note = append(ids, n.NodeId), note+fmt.Sprintf("%s applies this when it reaches the cluster again: %s\n", p.nodes.name(n.NodeId), n.Error)
+			ids, note = append(ids, n.NodeId), note+
+				fmt.Sprintf("%s applies this when it reaches the cluster again: %s\n", p.nodes.name(n.NodeId), n.Error)
 		}
 	}
 	return ids, note

@@ -51,24 +51,28 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 	dir := addOut(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
-	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
-		if err != nil {
-			return err
-		}
-		hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
-		if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
-			fmt.Fprintf(e.err, "warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n", args[0])
-		}
-		if *dir == toStdout {
-			return nil
-		}
-		return out.certificates([]*trustpb.CertificateRecord{record})
-	})
+	runWithConn(c, e,
+		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+			record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+			if err != nil {
+				return err
+			}
+			hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
+			if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
+				fmt.Fprintf(e.err,
+					"warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n",
+					args[0])
+			}
+			if *dir == toStdout {
+				return nil
+			}
+			return out.certificates([]*trustpb.CertificateRecord{record})
+		})
 	return c
 }
 
-// toStdout is the value of --out that writes a tar archive to standard output. A container without a shell has no other way to hand out files.
+// toStdout is the value of --out that writes a tar archive to standard output. A container without a shell has no other
+// way to hand out files.
 const toStdout = "-"
 
 func addOut(c *cobra.Command) *string {
@@ -77,8 +81,11 @@ func addOut(c *cobra.Command) *string {
 	return dir
 }
 
-// issueCertificate creates a key, has the cluster sign it for a user, and writes a client's files to dir or stdout. A ttl of 0 is the default.
-func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir string, stdout io.Writer, ttl time.Duration) (*trustpb.CertificateRecord, error) {
+// issueCertificate creates a key, has the cluster sign it for a user, and writes a client's files to dir or stdout. A
+// ttl of 0 is the default.
+func issueCertificate(
+	ctx context.Context, conn *grpc.ClientConn, user, dir string, stdout io.Writer, ttl time.Duration,
+) (*trustpb.CertificateRecord, error) {
 	key, err := pki.NewKey()
 	if err != nil {
 		return nil, err
@@ -100,13 +107,19 @@ func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir stri
 			return nil, err
 		}
 	}
-	resp, err := trustpb.NewTrustClient(conn).IssueCertificate(ctx, &trustpb.IssueCertificateRequest{User: user, PublicKey: public, TtlMicros: ttl.Microseconds()})
+	resp, err := trustpb.NewTrustClient(conn).IssueCertificate(ctx, &trustpb.IssueCertificateRequest{
+		User:      user,
+		PublicKey: public,
+		TtlMicros: ttl.Microseconds(),
+	})
 	if err != nil {
 		return nil, err
 	}
 	files := map[string][]byte{
-		client.CAFile: pki.EncodeCertificates(resp.Authorities...), client.CertFile: pki.EncodeCertificates(resp.Chain...), client.KeyFile: private,
-		"env": envFile(home, resp.Addresses),
+		client.CAFile:   pki.EncodeCertificates(resp.Authorities...),
+		client.CertFile: pki.EncodeCertificates(resp.Chain...),
+		client.KeyFile:  private,
+		"env":           envFile(home, resp.Addresses),
 	}
 	if dir == toStdout {
 		return resp.Record, writeTar(stdout, files)
@@ -123,7 +136,12 @@ func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir stri
 func writeTar(out io.Writer, files map[string][]byte) error {
 	w := tar.NewWriter(out)
 	for name, data := range files {
-		if err := w.WriteHeader(&tar.Header{Name: name, Size: int64(len(data)), Mode: 0o600, ModTime: time.Now().Truncate(time.Second)}); err != nil {
+		if err := w.WriteHeader(&tar.Header{
+			Name:    name,
+			Size:    int64(len(data)),
+			Mode:    0o600,
+			ModTime: time.Now().Truncate(time.Second),
+		}); err != nil {
 			return err
 		}
 		if _, err := w.Write(data); err != nil {
@@ -133,7 +151,8 @@ func writeTar(out io.Writer, files map[string][]byte) error {
 	return w.Close()
 }
 
-// envFile returns a script that sets the variables of cairn and etcdctl. In bash and zsh it finds its own directory; other shells use dir.
+// envFile returns a script that sets the variables of cairn and etcdctl. In bash and zsh it finds its own directory;
+// other shells use dir.
 func envFile(dir string, addresses []string) []byte {
 	quote := func(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 	first, _, _ := strings.Cut(strings.Join(addresses, ","), ",")
@@ -142,7 +161,8 @@ if [ -n "${BASH_VERSION-}${ZSH_VERSION-}" ]; then %[1]s=$(CDPATH= cd -- "$(dirna
 export %[3]s=%[4]s
 export ETCDCTL_ENDPOINTS=%[5]s
 export ETCDCTL_CACERT="$%[1]s/%[6]s" ETCDCTL_CERT="$%[1]s/%[7]s" ETCDCTL_KEY="$%[1]s/%[8]s"
-`, certsEnv, quote(dir), hostEnv, quote(first), quote("https://"+strings.Join(addresses, ",https://")), client.CAFile, client.CertFile, client.KeyFile)
+`, certsEnv, quote(dir), hostEnv, quote(first), quote("https://"+strings.Join(addresses, ",https://")),
+		client.CAFile, client.CertFile, client.KeyFile)
 }
 
 func newCertLs(e env) *cobra.Command {
@@ -172,15 +192,21 @@ func newCertRevoke(e env) *cobra.Command {
 		Example: `  cairn cert revoke 3c9e0d4f5b1a27e86d0c4b7a91f2e3d5c6b7a890`,
 		Args:    cobra.ExactArgs(1),
 	}
-	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.Serial + "\t" + c.User })
+	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string {
+		return c.Serial + "\t" + c.User
+	})
 	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error {
-		serial := strings.TrimLeft(strings.ToLower(strings.ReplaceAll(args[0], ":", "")), "0") // also as OpenSSL prints it
-		resp, err := cl.RevokeCertificates(ctx, &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: serial}})
+		// Also as OpenSSL prints it.
+		serial := strings.TrimLeft(strings.ToLower(strings.ReplaceAll(args[0], ":", "")), "0")
+		resp, err := cl.RevokeCertificates(ctx, &trustpb.RevokeCertificatesRequest{
+			Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: serial},
+		})
 		if err != nil {
 			return err
 		}
 		behind, note := out.nodesBehind(resp.Nodes)
-		return out.value(map[string]any{"revoked": serial, "nodes_behind": behind}, "revoked certificate %s of user %s\n%s", serial, resp.Revoked[0].User, note)
+		return out.value(map[string]any{"revoked": serial, "nodes_behind": behind},
+			"revoked certificate %s of user %s\n%s", serial, resp.Revoked[0].User, note)
 	})
 	return c
 }
@@ -207,7 +233,9 @@ func (p printer) certificates(records []*trustpb.CertificateRecord) error {
 	views, rows := []certificateView{}, [][]string{{"USER", "SERIAL", "CA", "EXPIRES"}}
 	for _, r := range records {
 		v := certificateView{r.User, r.Serial, r.Authority, expiry(r.ExpiresUnixMicros)}
-		views, rows = append(views, v), append(rows, []string{v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires})
+		views, rows = append(views, v), append(rows, []string{
+			v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires,
+		})
 	}
 	return p.rows(views, rows)
 }

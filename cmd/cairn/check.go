@@ -48,32 +48,33 @@ checked, because a node did not respond or a range has no quorum.`,
 	ks := c.Flags().String("keyspace", "", "check only the keyspace `NAME`")
 	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
 	quick := c.Flags().Bool("no-checksums", false, "do not compare the data of replicas")
-	runWithClient(c, e, checkTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		stream, err := cl.Check(ctx, &clusterpb.CheckRequest{Keyspace: *ks, NoChecksums: *quick})
-		if err != nil {
-			return err
-		}
-		v := &checkView{Findings: []findingView{}, Unseen: []unseenView{}}
-		last := time.Now()
-		for v.Summary == nil {
-			ev, err := stream.Recv()
-			switch {
-			case errors.Is(err, io.EOF):
-				return errors.New("the check ended without a summary: run it again")
-			case err != nil:
+	runWithClient(c, e,
+		checkTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			stream, err := cl.Check(ctx, &clusterpb.CheckRequest{Keyspace: *ks, NoChecksums: *quick})
+			if err != nil {
 				return err
 			}
-			if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgress {
-				last = time.Now()
-				fmt.Fprintf(e.err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
+			v := &checkView{Findings: []findingView{}, Unseen: []unseenView{}}
+			last := time.Now()
+			for v.Summary == nil {
+				ev, err := stream.Recv()
+				switch {
+				case errors.Is(err, io.EOF):
+					return errors.New("the check ended without a summary: run it again")
+				case err != nil:
+					return err
+				}
+				if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgress {
+					last = time.Now()
+					fmt.Fprintf(e.err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
+				}
+				v.add(ev)
 			}
-			v.add(ev)
-		}
-		if err := out.check(v); err != nil {
-			return err
-		}
-		return v.verdict()
-	})
+			if err := out.check(v); err != nil {
+				return err
+			}
+			return v.verdict()
+		})
 	return c
 }
 
@@ -119,15 +120,38 @@ func (v *checkView) add(ev *clusterpb.CheckResponse) {
 	switch b := ev.Body.(type) {
 	case *clusterpb.CheckResponse_Finding:
 		f := b.Finding
-		v.Findings = append(v.Findings, findingView{Part: enumString("CHECK_PART_", f.Part.String()), Keyspace: f.Keyspace,
-			Range: f.RangeId, Node: f.NodeId, What: f.What, Here: f.Here, There: f.There, Next: f.Next})
+		v.Findings = append(v.Findings, findingView{
+			Part:     enumString("CHECK_PART_", f.Part.String()),
+			Keyspace: f.Keyspace,
+			Range:    f.RangeId,
+			Node:     f.NodeId,
+			What:     f.What,
+			Here:     f.Here,
+			There:    f.There,
+			Next:     f.Next,
+		})
 	case *clusterpb.CheckResponse_Unseen:
 		u := b.Unseen
-		v.Unseen = append(v.Unseen, unseenView{Keyspace: u.Keyspace, Range: u.RangeId, Node: u.NodeId, Replicas: u.Replicas, Reason: u.Reason})
+		v.Unseen = append(v.Unseen, unseenView{
+			Keyspace: u.Keyspace,
+			Range:    u.RangeId,
+			Node:     u.NodeId,
+			Replicas: u.Replicas,
+			Reason:   u.Reason,
+		})
 	case *clusterpb.CheckResponse_Summary:
 		s := b.Summary
-		v.Summary = &summaryView{Keyspaces: s.Keyspaces, IndexEntries: s.IndexEntries, Ranges: s.Ranges, Replicas: s.Replicas, Versions: s.Versions,
-			Bytes: s.Bytes, Settled: s.Settled, Redone: s.Redone, Micros: s.Micros}
+		v.Summary = &summaryView{
+			Keyspaces:    s.Keyspaces,
+			IndexEntries: s.IndexEntries,
+			Ranges:       s.Ranges,
+			Replicas:     s.Replicas,
+			Versions:     s.Versions,
+			Bytes:        s.Bytes,
+			Settled:      s.Settled,
+			Redone:       s.Redone,
+			Micros:       s.Micros,
+		}
 	}
 }
 
@@ -167,16 +191,20 @@ func (p printer) check(v *checkView) error {
 		b.WriteString(": " + u.Reason + "\n")
 	}
 	s := v.Summary
-	fmt.Fprintf(&b, "checked %s, %s and %s in %s\n", plural(int(s.Keyspaces), "keyspace", "keyspaces"), plural(int(s.Ranges), "range", "ranges"),
-		plural(int(s.IndexEntries), "index entry", "index entries"), (time.Duration(s.Micros) * time.Microsecond).Round(10*time.Millisecond))
+	fmt.Fprintf(&b, "checked %s, %s and %s in %s\n",
+		plural(int(s.Keyspaces), "keyspace", "keyspaces"), plural(int(s.Ranges), "range", "ranges"),
+		plural(int(s.IndexEntries), "index entry", "index entries"),
+		(time.Duration(s.Micros) * time.Microsecond).Round(10*time.Millisecond))
 	if s.Replicas > 0 {
-		fmt.Fprintf(&b, "compared the data of %s: %s, %s\n", plural(int(s.Replicas), "replica", "replicas"), plural(int(s.Versions), "key version", "key versions"), byteCount(s.Bytes))
+		fmt.Fprintf(&b, "compared the data of %s: %s, %s\n", plural(int(s.Replicas), "replica", "replicas"),
+			plural(int(s.Versions), "key version", "key versions"), byteCount(s.Bytes))
 	}
 	if s.Settled > 0 {
 		fmt.Fprintf(&b, "ignored %s that did not persist\n", plural(int(s.Settled), "difference", "differences"))
 	}
 	if s.Redone > 0 {
-		fmt.Fprintf(&b, "repeated %s because the range had changed\n", plural(int(s.Redone), "comparison", "comparisons"))
+		fmt.Fprintf(&b, "repeated %s because the range had changed\n",
+			plural(int(s.Redone), "comparison", "comparisons"))
 	}
 	if v.verdict() == nil {
 		b.WriteString("no inconsistencies found\n")

@@ -65,8 +65,10 @@ func TestUsageErrors(t *testing.T) {
 		{"start --bootstrap-expect x", []string{"invalid argument"}},
 		{"start", []string{"--store DIR"}},
 		{"start --listen x --advertise 0.0.0.0:1 --locality a,b=c,b=d --log-level loud --log-format xml --pprof y --join z",
-			[]string{"9 errors", "--log-level", "--log-format", `"a" is not KEY=VALUE`, `duplicate tier "b"`, "--store DIR",
-				"set --listen HOST:PORT", "set --advertise", "--pprof", "--join"}},
+			[]string{
+				"9 errors", "--log-level", "--log-format", `"a" is not KEY=VALUE`, `duplicate tier "b"`, "--store DIR",
+				"set --listen HOST:PORT", "set --advertise", "--pprof", "--join",
+			}},
 		{"start --store d --bootstrap-expect 3", []string{"--join has only 0 addresses"}},
 		{"start --store d --listen :7400", []string{"--advertise"}},
 		{"status -o yaml", []string{`unknown output format "yaml" (valid: table, json)`}},
@@ -79,7 +81,8 @@ func TestUsageErrors(t *testing.T) {
 		t.Run(c.args, func(t *testing.T) {
 			stdout, stderr, code := cairn(t, nil, strings.Fields(c.args)...)
 			if code != exitUsage || stdout != "" || !strings.HasPrefix(stderr, "cairn: ") {
-				t.Errorf("got exit code %d, stdout %q, stderr %q; want exit code %d, and only an error", code, stdout, stderr, exitUsage)
+				t.Errorf("got exit code %d, stdout %q, stderr %q; want exit code %d, and only an error",
+					code, stdout, stderr, exitUsage)
 			}
 			for _, want := range c.want {
 				if !strings.Contains(stderr, want) {
@@ -91,12 +94,17 @@ func TestUsageErrors(t *testing.T) {
 }
 
 func TestHelpHasExamples(t *testing.T) {
-	for _, args := range []string{"--help", "start --help", "init --help", "status --help", "demo --help", "version --help", "keyspace create --help", "keyspace ls --help",
+	for _, args := range []string{
+		"--help", "start --help", "init --help", "status --help", "demo --help",
+		"version --help", "keyspace create --help", "keyspace ls --help",
 		"keyspace drop --help", "range ls --help", "range show --help", "range split --help", "debug check --help",
-		"node ls --help", "node matrix --help"} {
+		"node ls --help", "node matrix --help",
+	} {
 		stdout, stderr, code := cairn(t, nil, strings.Fields(args)...)
-		if code != exitOK || stderr != "" || !strings.Contains(stdout, "Examples:") || strings.Contains(stdout, "pprof") {
-			t.Errorf("%s: got exit code %d, stderr %q, stdout %q; want examples, and no hidden flag", args, code, stderr, stdout)
+		if code != exitOK || stderr != "" || !strings.Contains(stdout, "Examples:") ||
+			strings.Contains(stdout, "pprof") {
+			t.Errorf("%s: got exit code %d, stderr %q, stdout %q; want examples, and no hidden flag",
+				args, code, stderr, stdout)
 		}
 	}
 }
@@ -181,7 +189,12 @@ func serve(t *testing.T, f clusterpb.ClusterServer, more ...func(*grpc.Server)) 
 func sampleStatus() *clusterpb.StatusResponse {
 	voter, learner := metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	record := func(id uint64, state metapb.NodeState) *metapb.NodeRecord {
-		return &metapb.NodeRecord{NodeId: id, Address: "10.0.0." + string(rune('0'+id)) + ":7400", Version: "0.1.0", State: state}
+		return &metapb.NodeRecord{
+			NodeId:  id,
+			Address: "10.0.0." + string(rune('0'+id)) + ":7400",
+			Version: "0.1.0",
+			State:   state,
+		}
 	}
 	first := record(1, metapb.NodeState_NODE_STATE_ACTIVE)
 	first.Name = "db1" // the others have no name, like nodes of old versions
@@ -197,13 +210,21 @@ func sampleStatus() *clusterpb.StatusResponse {
 				{Node: 1, LeftMicros: 251_400, Promised: true, RoundTripMicros: 1310},
 				{Node: 3, LeftMicros: -7, Promised: true},
 			}},
-			{Node: record(3, metapb.NodeState_NODE_STATE_ACTIVE), Error: "connection refused: no process listens at the address"},
+			{
+				Node:  record(3, metapb.NodeState_NODE_STATE_ACTIVE),
+				Error: "connection refused: no process listens at the address",
+			},
 			{Node: record(4, metapb.NodeState_NODE_STATE_REPLACED), Error: "gone"},
 		},
 		Ranges: []*clusterpb.RangeEntry{
 			{
-				Descriptor_: &metapb.RangeDescriptor{RangeId: 4, KeyspaceId: 4, Generation: 7}, Keyspace: "default",
-				LeaderNode: 1, LeaderReplica: 1, Term: 9, Lease: &clusterpb.Lease{LeftMicros: 243_100, Supporters: []uint64{2}, Resting: true}, Rate: 1234.56,
+				Descriptor_:   &metapb.RangeDescriptor{RangeId: 4, KeyspaceId: 4, Generation: 7},
+				Keyspace:      "default",
+				LeaderNode:    1,
+				LeaderReplica: 1,
+				Term:          9,
+				Lease:         &clusterpb.Lease{LeftMicros: 243_100, Supporters: []uint64{2}, Resting: true},
+				Rate:          1234.56,
 				Replicas: []*clusterpb.ReplicaEntry{
 					{Node: 1, Replica: 1, Role: voter, Match: 120, Applied: 119, Reachable: true},
 					{Node: 2, Replica: 2, Role: learner, Match: 118, Applied: 100, Reachable: true},
@@ -211,8 +232,14 @@ func sampleStatus() *clusterpb.StatusResponse {
 				},
 			},
 			{
-				Descriptor_: &metapb.RangeDescriptor{RangeId: 12, KeyspaceId: 9, Generation: 1, Start: []byte("a\x00<"), End: []byte("\xff")},
-				Keyspace:    "ks9", Term: 3,
+				Descriptor_: &metapb.RangeDescriptor{
+					RangeId:    12,
+					KeyspaceId: 9,
+					Generation: 1,
+					Start:      []byte("a\x00<"),
+					End:        []byte("\xff"),
+				},
+				Keyspace: "ks9", Term: 3,
 			},
 		},
 	}
@@ -257,7 +284,8 @@ func TestNodeErrorsIncludeNextStep(t *testing.T) {
 		want string
 	}{
 		{status.Error(codes.Unavailable, membership.ErrNotInitialised.Error()), "run cairn init --host " + address},
-		{status.Error(codes.Unavailable, "etcdserver: no leader"), "cannot serve the request now: etcdserver: no leader: try again"},
+		{status.Error(codes.Unavailable, "etcdserver: no leader"),
+			"cannot serve the request now: etcdserver: no leader: try again"},
 		{status.Error(codes.DeadlineExceeded, "x"), "timed out: try again"},
 		{status.Error(codes.Unimplemented, "x"), "check that --host is a Cairn node"},
 		{status.Error(codes.FailedPrecondition, "cause: next step"), "status: cause: next step"},
@@ -286,7 +314,8 @@ func TestUnreachableNodeError(t *testing.T) {
 	}()
 	for _, server := range []string{"closes connections", "does not listen"} {
 		_, stderr, code := cairn(t, nil, "status", "--host", l.Addr().String())
-		if code != exitFailed || !strings.Contains(stderr, "cannot reach the node") || !strings.Contains(stderr, "check --host") {
+		if code != exitFailed || !strings.Contains(stderr, "cannot reach the node") ||
+			!strings.Contains(stderr, "check --host") {
 			t.Errorf("server %s: got exit code %d, %q; want %d, cause and next step", server, code, stderr, exitFailed)
 		}
 		_ = l.Close()
@@ -322,7 +351,8 @@ func TestCommandsWaitForStartingNode(t *testing.T) {
 	}
 	defer func() { _ = conn.Close() }()
 	(&hostFlag{connectWait: time.Minute}).awaitConnection(conn)
-	if _, err := clusterpb.NewClusterClient(conn).Status(t.Context(), &clusterpb.StatusRequest{}); err != nil || tries.Load() != 4 {
+	if _, err := clusterpb.NewClusterClient(conn).Status(t.Context(), &clusterpb.StatusRequest{}); err != nil ||
+		tries.Load() != 4 {
 		t.Errorf("got %v after %d connection attempts, want success after 4", err, tries.Load())
 	}
 }

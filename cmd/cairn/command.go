@@ -17,14 +17,24 @@ import (
 )
 
 // runWithClient makes a command run f with a client of the node at --host. It adds the flags --host and -o.
-func runWithClient(c *cobra.Command, e env, timeout time.Duration, f func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error) {
+func runWithClient(
+	c *cobra.Command,
+	e env,
+	timeout time.Duration,
+	f func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error,
+) {
 	runWithConn(c, e, timeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		return f(ctx, clusterpb.NewClusterClient(conn), args, out)
 	})
 }
 
 // runWithConn is like runWithClient, for commands that use another gRPC service than Cairn's own.
-func runWithConn(c *cobra.Command, e env, timeout time.Duration, f func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error) {
+func runWithConn(
+	c *cobra.Command,
+	e env,
+	timeout time.Duration,
+	f func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error,
+) {
 	host := addHost(c, e)
 	output := addOutput(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
@@ -66,7 +76,9 @@ func addOutput(c *cobra.Command) *outputFlag {
 
 func (o *outputFlag) printer(e env) (printer, error) {
 	if o.format != "table" && o.format != "json" {
-		return printer{}, &usageError{[]error{fmt.Errorf("-o: unknown output format %q (valid: table, json)", o.format)}}
+		return printer{}, &usageError{
+			[]error{fmt.Errorf("-o: unknown output format %q (valid: table, json)", o.format)},
+		}
 	}
 	return printer{w: e.out, json: o.format == "json"}, nil
 }

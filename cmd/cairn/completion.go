@@ -21,7 +21,8 @@ import (
 // completeTimeout limits how long a shell waits for completions.
 const completeTimeout = time.Second
 
-// lister returns the possible values of an argument or flag, as known to the node at --host. Text after a tab describes the value.
+// lister returns the possible values of an argument or flag, as known to the node at --host. Text after a tab describes
+// the value.
 type lister func(context.Context, clusterpb.ClusterClient) ([]string, error)
 
 // completeArgs sets the completion of the command's arguments.
@@ -93,7 +94,8 @@ func disableFileCompletion(c *cobra.Command) {
 		c.ValidArgsFunction = cobra.NoFileCompletions
 	}
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
-		if _, has := c.GetFlagCompletionFunc(f.Name); has || len(f.Annotations[cobra.BashCompSubdirsInDir]) > 0 || strings.Contains(f.Usage, "`FILE`") {
+		if _, has := c.GetFlagCompletionFunc(f.Name); has || len(f.Annotations[cobra.BashCompSubdirsInDir]) > 0 ||
+			strings.Contains(f.Usage, "`FILE`") {
 			return
 		}
 		if strings.Contains(f.Usage, "`DIR`") {
@@ -131,7 +133,8 @@ func listAddresses(ctx context.Context, cl clusterpb.ClusterClient) (out []strin
 func listRanges(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
 	resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 	for _, r := range resp.GetRanges() {
-		out = append(out, fmt.Sprintf("r%d\tkeyspace %s, start key %q", r.Descriptor_.GetRangeId(), r.Keyspace, r.Descriptor_.GetStart()))
+		out = append(out, fmt.Sprintf("r%d\tkeyspace %s, start key %q",
+			r.Descriptor_.GetRangeId(), r.Keyspace, r.Descriptor_.GetStart()))
 	}
 	return out, err
 }

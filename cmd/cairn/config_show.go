@@ -19,7 +19,8 @@ import (
 // exitDrift is the exit code of config status if a node does not have the stable version in force.
 const exitDrift = 3
 
-// documentView is the output for a document. Scripts rely on the JSON of all views in this file: fields may only be added.
+// documentView is the output for a document. Scripts rely on the JSON of all views in this file: fields may only be
+// added.
 type documentView struct {
 	Name     string   `json:"name"`
 	Stable   uint64   `json:"stable"` // 0: none
@@ -30,31 +31,43 @@ type documentView struct {
 }
 
 func toDocumentView(d *metapb.Document) documentView {
-	return documentView{d.Name, d.Stable, d.Latest, d.Previous, float64(d.TtlMillis) / 1000, append([]string{}, d.Features...)}
+	return documentView{
+		d.Name, d.Stable, d.Latest, d.Previous, float64(d.TtlMillis) / 1000, append([]string{}, d.Features...),
+	}
 }
 
 // stable describes the stable version.
 func (v documentView) stable() string {
 	if v.TTL > 0 {
-		return fmt.Sprintf("v%d for %s, then %s", v.Stable, time.Duration(v.TTL*float64(time.Second)), versionName(v.Previous))
+		return fmt.Sprintf("v%d for %s, then %s",
+			v.Stable, time.Duration(v.TTL*float64(time.Second)), versionName(v.Previous))
 	}
 	return versionName(v.Stable)
 }
 
 func newConfigLs(e env) *cobra.Command {
-	c := &cobra.Command{Use: "ls", Aliases: []string{"list"}, Short: "List the documents", Example: "  cairn config ls", Args: cobra.NoArgs}
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{})
-		if err != nil {
-			return err
-		}
-		views, rows := []documentView{}, [][]string{{"DOCUMENT", "STABLE", "LATEST", "FEATURES"}}
-		for _, d := range resp.Documents {
-			v := toDocumentView(d)
-			views, rows = append(views, v), append(rows, []string{v.Name, v.stable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", "))})
-		}
-		return out.rows(views, rows)
-	})
+	c := &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the documents",
+		Example: "  cairn config ls",
+		Args:    cobra.NoArgs,
+	}
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{})
+			if err != nil {
+				return err
+			}
+			views, rows := []documentView{}, [][]string{{"DOCUMENT", "STABLE", "LATEST", "FEATURES"}}
+			for _, d := range resp.Documents {
+				v := toDocumentView(d)
+				views, rows = append(views, v), append(rows, []string{
+					v.Name, v.stable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", ")),
+				})
+			}
+			return out.rows(views, rows)
+		})
 	return c
 }
 
@@ -69,27 +82,36 @@ type documentVersionView struct {
 }
 
 func toDocumentVersionView(d *metapb.Document, v *metapb.DocumentVersion) documentVersionView {
-	return documentVersionView{v.Version, v.Version == d.Stable, timeString(v.CreatedUnixMicros), v.Author, v.Comment, v.Text, v.Schema}
+	return documentVersionView{
+		v.Version, v.Version == d.Stable, timeString(v.CreatedUnixMicros), v.Author, v.Comment, v.Text, v.Schema,
+	}
 }
 
 func newConfigHistory(e env) *cobra.Command {
 	c := documentCommand(e, "history", "List the versions of a document",
-		"List the last 100 versions of a document. cairn op ls --all shows how their rollouts ended.", "  cairn config history orders")
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: cmp.Or(args[0], " ")})
-		if err != nil {
-			return err
-		}
-		views, rows := []documentVersionView{}, [][]string{{"VERSION", "CREATED", "AUTHOR", "COMMENT"}}
-		for _, version := range resp.Versions {
-			v, name := toDocumentVersionView(resp.Documents[0], version), versionName(version.Version)
-			if v.Stable {
-				name += " (stable)"
+		"List the last 100 versions of a document. cairn op ls --all shows how their rollouts ended.",
+		"  cairn config history orders")
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: cmp.Or(args[0], " ")})
+			if err != nil {
+				return err
 			}
-			views, rows = append(views, v), append(rows, []string{name, v.Created, orDash(v.Author), orDash(strings.Join(strings.Fields(v.Comment), " "))})
-		}
-		return out.rows(views, rows)
-	})
+			views, rows := []documentVersionView{}, [][]string{{"VERSION", "CREATED", "AUTHOR", "COMMENT"}}
+			for _, version := range resp.Versions {
+				v, name := toDocumentVersionView(resp.Documents[0], version), versionName(version.Version)
+				if v.Stable {
+					name += " (stable)"
+				}
+				views, rows = append(views, v), append(rows, []string{
+					name,
+					v.Created,
+					orDash(v.Author),
+					orDash(strings.Join(strings.Fields(v.Comment), " ")),
+				})
+			}
+			return out.rows(views, rows)
+		})
 	return c
 }
 
@@ -103,26 +125,28 @@ func newConfigGet(e env) *cobra.Command {
 	group := c.Flags().String("group", "", "with --node, apply the overlay of the shard group `NAME` too")
 	completeFlag(c, "node", completer(e, listNodes))
 	completeFlag(c, "group", completer(e, listShardGroups))
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := getConfig(ctx, cl, args[0], uint64(*version))
-		if err != nil {
-			return err
-		}
-		if *node == "" {
-			return out.value(toDocumentVersionView(resp.Document, resp.Version), "%s\n", strings.TrimSuffix(resp.Version.Text, "\n"))
-		}
-		id, err := out.nodes.parse(*node)
-		if err != nil {
-			return err
-		}
-		records, _ := out.nodes.records()
-		i := slices.IndexFunc(records, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
-		d, err := config.Parse(resp.Version.Text)
-		if err != nil || i < 0 {
-			return cmp.Or(err, fmt.Errorf("unknown node %s: see cairn node ls", *node))
-		}
-		return out.encode(json.RawMessage(d.Resolve(records[i], *group).JSON()))
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			resp, err := getConfig(ctx, cl, args[0], uint64(*version))
+			if err != nil {
+				return err
+			}
+			if *node == "" {
+				return out.value(toDocumentVersionView(resp.Document, resp.Version), "%s\n",
+					strings.TrimSuffix(resp.Version.Text, "\n"))
+			}
+			id, err := out.nodes.parse(*node)
+			if err != nil {
+				return err
+			}
+			records, _ := out.nodes.records()
+			i := slices.IndexFunc(records, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
+			d, err := config.Parse(resp.Version.Text)
+			if err != nil || i < 0 {
+				return cmp.Or(err, fmt.Errorf("unknown node %s: see cairn node ls", *node))
+			}
+			return out.encode(json.RawMessage(d.Resolve(records[i], *group).JSON()))
+		})
 	return c
 }
 
@@ -132,32 +156,36 @@ func newConfigDiff(e env) *cobra.Command {
 		"  cairn config diff orders\n  cairn config diff orders --from v3 --to v9")
 	from := addVersion(c, e, "from", "the old `VERSION` (default: the stable one)")
 	to := addVersion(c, e, "to", "the new `VERSION` (default: the latest)")
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		newer, err := getConfig(ctx, cl, args[0], uint64(*to))
-		if err != nil {
-			return err
-		}
-		var older *clusterpb.GetConfigResponse
-		if v := cmp.Or(uint64(*from), newer.Document.Stable); v != 0 {
-			if older, err = getConfig(ctx, cl, args[0], v); err != nil {
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			newer, err := getConfig(ctx, cl, args[0], uint64(*to))
+			if err != nil {
 				return err
 			}
-		}
-		a, errA := config.Parse(older.GetVersion().GetText())
-		b, errB := config.Parse(newer.Version.Text)
-		if err := cmp.Or(errA, errB); err != nil {
-			return err
-		}
-		changes := append([]config.Change{}, config.Diff(a, b)...)
-		rows := [][]string{{"SETTING", strings.ToUpper(versionName(older.GetVersion().GetVersion())), strings.ToUpper(versionName(newer.Version.Version))}}
-		for _, c := range changes {
-			rows = append(rows, []string{c.Path, orDash(c.Old), orDash(c.New)})
-		}
-		if len(changes) == 0 {
-			return out.value(changes, "no differences\n")
-		}
-		return out.rows(changes, rows)
-	})
+			var older *clusterpb.GetConfigResponse
+			if v := cmp.Or(uint64(*from), newer.Document.Stable); v != 0 {
+				if older, err = getConfig(ctx, cl, args[0], v); err != nil {
+					return err
+				}
+			}
+			a, errA := config.Parse(older.GetVersion().GetText())
+			b, errB := config.Parse(newer.Version.Text)
+			if err := cmp.Or(errA, errB); err != nil {
+				return err
+			}
+			changes := append([]config.Change{}, config.Diff(a, b)...)
+			rows := [][]string{
+				{"SETTING", strings.ToUpper(versionName(older.GetVersion().GetVersion())),
+					strings.ToUpper(versionName(newer.Version.Version))},
+			}
+			for _, c := range changes {
+				rows = append(rows, []string{c.Path, orDash(c.Old), orDash(c.New)})
+			}
+			if len(changes) == 0 {
+				return out.value(changes, "no differences\n")
+			}
+			return out.rows(changes, rows)
+		})
 	return c
 }
 
@@ -171,7 +199,9 @@ type nodeConfigView struct {
 
 func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigView {
 	var s *metapb.DocumentStatus
-	if i := slices.IndexFunc(n.Report.GetDocuments(), func(s *metapb.DocumentStatus) bool { return s.Name == document }); i >= 0 {
+	if i := slices.IndexFunc(n.Report.GetDocuments(), func(s *metapb.DocumentStatus) bool {
+		return s.Name == document
+	}); i >= 0 {
 		s = n.Report.Documents[i]
 	}
 	v := nodeConfigView{ID: n.Node.NodeId, Name: name, Version: s.GetVersion()}
@@ -197,7 +227,9 @@ func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigV
 }
 
 func newConfigStatus(e env) *cobra.Command {
-	c := documentCommand(e, "status", "Show which version each node has in force", `Show which version of a document each node has, and where the settings differ from it. Nodes read their settings back every 10 seconds. Cairn
+	c := documentCommand(e, "status",
+		"Show which version each node has in force",
+		`Show which version of a document each node has, and where the settings differ from it. Nodes read their settings back every 10 seconds. Cairn
 reports changes by hand, but undoes them only with the next version or restart.
 
   in force     the database has confirmed the settings
@@ -207,39 +239,45 @@ reports changes by hand, but undoes them only with the next version or restart.
 
 The exit code is 3 if any node is unreachable, differs, or does not have the stable version.`,
 		"  cairn config status orders\n  cairn config status orders -o json | jq '.nodes[] | select(.state == \"differs\")'")
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := getConfig(ctx, cl, args[0], 0)
-		if err != nil {
-			return err
-		}
-		nodes, errNodes := members(ctx, cl)
-		op, errOp := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Document == args[0] })
-		if err := cmp.Or(errNodes, errOp); err != nil {
-			return err
-		}
-		view := struct {
-			documentView
-			Operation uint64           `json:"operation,omitempty"`
-			Nodes     []nodeConfigView `json:"nodes"`
-		}{documentView: toDocumentView(resp.Document), Operation: op.GetOpId()}
-		rows, others := [][]string{{"NODE", "VERSION", "STATE", "DETAIL"}}, 0
-		for _, n := range nodes {
-			v := toNodeConfigView(n, args[0], out.nodes.name(n.Node.NodeId))
-			view.Nodes, rows = append(view.Nodes, v), append(rows, []string{v.Name, versionName(v.Version), v.State, orDash(v.Detail)})
-			if v.Version != view.Stable || v.Detail != "" {
-				others++
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			resp, err := getConfig(ctx, cl, args[0], 0)
+			if err != nil {
+				return err
 			}
-		}
-		if !out.json {
-			fmt.Fprintf(out.w, "%s: stable %s, latest v%d\n", view.Name, view.stable(), view.Latest)
-			if op != nil {
-				fmt.Fprintln(out.w, out.rolloutLine(op))
+			nodes, errNodes := members(ctx, cl)
+			op, errOp := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Document == args[0] })
+			if err := cmp.Or(errNodes, errOp); err != nil {
+				return err
 			}
-		}
-		if err := out.rows(view, rows); err != nil || others == 0 {
-			return err
-		}
-		return &exitError{exitDrift, fmt.Sprintf("%d of %d nodes do not have the stable version in force", others, len(nodes))}
-	})
+			view := struct {
+				documentView
+				Operation uint64           `json:"operation,omitempty"`
+				Nodes     []nodeConfigView `json:"nodes"`
+			}{documentView: toDocumentView(resp.Document), Operation: op.GetOpId()}
+			rows, others := [][]string{{"NODE", "VERSION", "STATE", "DETAIL"}}, 0
+			for _, n := range nodes {
+				v := toNodeConfigView(n, args[0], out.nodes.name(n.Node.NodeId))
+				view.Nodes, rows = append(view.Nodes, v), append(rows, []string{
+					v.Name, versionName(v.Version), v.State, orDash(v.Detail),
+				})
+				if v.Version != view.Stable || v.Detail != "" {
+					others++
+				}
+			}
+			if !out.json {
+				fmt.Fprintf(out.w, "%s: stable %s, latest v%d\n", view.Name, view.stable(), view.Latest)
+				if op != nil {
+					fmt.Fprintln(out.w, out.rolloutLine(op))
+				}
+			}
+			if err := out.rows(view, rows); err != nil || others == 0 {
+				return err
+			}
+			return &exitError{
+				exitDrift,
+				fmt.Sprintf("%d of %d nodes do not have the stable version in force", others, len(nodes)),
+			}
+		})
 	return c
 }

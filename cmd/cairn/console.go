@@ -30,7 +30,8 @@ Every node also serves the console at its own address. On a secure cluster, the 
 		Args: cobra.NoArgs,
 	}
 	host := addHost(c, e)
-	port := c.Flags().Uint16("port", 0, "listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: any free one)")
+	port := c.Flags().Uint16("port", 0,
+		"listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: any free one)")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if err := host.checkViewer(c.Context()); err != nil {
 			return err
@@ -47,7 +48,8 @@ Every node also serves the console at its own address. On a secure cluster, the 
 		secret := rand.Text()
 		server := &http.Server{Handler: console.NewProxy(target, transport, secret), ReadHeaderTimeout: statusTimeout}
 		defer context.AfterFunc(c.Context(), func() { _ = server.Close() })() // Serve returns the error
-		if _, err := fmt.Fprintf(e.out, "The console of %s is at\n  http://%s/%s/\nPress Ctrl-C to close it.\n", host.address, l.Addr(), secret); err != nil {
+		if _, err := fmt.Fprintf(e.out, "The console of %s is at\n  http://%s/%s/\nPress Ctrl-C to close it.\n",
+			host.address, l.Addr(), secret); err != nil {
 			return errors.Join(err, l.Close())
 		}
 		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
@@ -77,9 +79,11 @@ func (h *hostFlag) checkViewer(ctx context.Context) error {
 func (h *hostFlag) httpTransport() (*url.URL, *http.Transport, error) {
 	switch {
 	case h.isStore():
-		return &url.URL{Scheme: "http", Host: "localhost"}, &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return node.DialAdminSocket(ctx, h.address)
-		}}, nil
+		return &url.URL{Scheme: "http", Host: "localhost"}, &http.Transport{
+			DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+				return node.DialAdminSocket(ctx, h.address)
+			},
+		}, nil
 	case h.certs != "":
 		cfg, err := client.LoadTLS(h.certs)
 		return &url.URL{Scheme: "https", Host: h.address}, &http.Transport{TLSClientConfig: cfg}, err

@@ -38,8 +38,10 @@ func newDemo(e env) *cobra.Command {
 		Args: cobra.NoArgs,
 	}
 	nodes := c.Flags().Int("nodes", 3, fmt.Sprintf("run `N` nodes, 1 to %d", maxDemoNodes))
-	bound := c.Flags().String("listen-keyspace", "", "open an additional port on each node for clients of the keyspace `NAME`")
-	database := c.Flags().String("database", "", "run the `PROGRAM` of a database with Cairn nodes in its processes, such as bin/shardkv")
+	bound := c.Flags().String("listen-keyspace",
+		"", "open an additional port on each node for clients of the keyspace `NAME`")
+	database := c.Flags().String("database", "",
+		"run the `PROGRAM` of a database with Cairn nodes in its processes, such as bin/shardkv")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if *nodes < 1 || *nodes > maxDemoNodes {
@@ -48,7 +50,8 @@ func newDemo(e env) *cobra.Command {
 		if err := platform.CheckNode(); err != nil {
 			return err
 		}
-		signal.Ignore(syscall.SIGPIPE)                                 // keep running when the reader of the output exits
+		// keep running when the reader of the output exits
+		signal.Ignore(syscall.SIGPIPE)
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
 		if *database != "" {
@@ -90,8 +93,15 @@ func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int,
 	defer cancel()
 	for i, a := range addresses {
 		cfg := node.Config{
-			StoreDir: filepath.Join(dir, "n"+strconv.Itoa(i+1)), Name: "demo" + strconv.Itoa(i+1), Listener: listeners[i], Listen: a, Advertise: a, Join: addresses,
-			BootstrapExpect: count, Version: version, Logger: logger.With("node", "demo"+strconv.Itoa(i+1)),
+			StoreDir:        filepath.Join(dir, "n"+strconv.Itoa(i+1)),
+			Name:            "demo" + strconv.Itoa(i+1),
+			Listener:        listeners[i],
+			Listen:          a,
+			Advertise:       a,
+			Join:            addresses,
+			BootstrapExpect: count,
+			Version:         version,
+			Logger:          logger.With("node", "demo"+strconv.Itoa(i+1)),
 		}
 		if keyspace != "" {
 			cfg.ListenKeyspace = map[string]string{keyspace: bound[i]}
@@ -157,8 +167,9 @@ func (d *demo) stop() error {
 	return errors.Join(errs...)
 }
 
-// demoListeners listens on n consecutive ports from the default port, so that the tools find the demo without --host. If one of them is in use, it
-// listens on arbitrary ports. A node closes its listener; listeners of nodes that were not started are closed when the process ends.
+// demoListeners listens on n consecutive ports from the default port, so that the tools find the demo without --host.
+// If one of them is in use, it listens on arbitrary ports. A node closes its listener; listeners of nodes that were not
+// started are closed when the process ends.
 func demoListeners(n int) ([]net.Listener, error) {
 	first, _ := strconv.Atoi(membership.DefaultPort)
 	var addresses []string
@@ -190,8 +201,8 @@ func listenAll(addresses []string) (listeners []net.Listener, err error) {
 	return listeners, nil
 }
 
-// commandPaths returns the commands that run this binary and etcdctl in the user's shell. For this binary, it is the path that it was started with.
-// etcdctl is in the same directory if make built it, and otherwise expected in the PATH.
+// commandPaths returns the commands that run this binary and etcdctl in the user's shell. For this binary, it is the
+// path that it was started with. etcdctl is in the same directory if make built it, and otherwise expected in the PATH.
 func commandPaths(started string) (cairn, etcdctl string) {
 	dir, _ := filepath.Split(started) // keeps a leading "./"
 	if _, err := os.Stat(dir + "etcdctl"); dir == "" || err != nil {
@@ -208,9 +219,11 @@ func printUsage(w io.Writer, addresses []string, keyspace string, bound []string
 		host = ""
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "A cluster of %s is running at:\n  %s\n", plural(len(addresses), "node", "nodes"), strings.Join(addresses, "\n  "))
+	fmt.Fprintf(&b, "A cluster of %s is running at:\n  %s\n",
+		plural(len(addresses), "node", "nodes"), strings.Join(addresses, "\n  "))
 	if len(bound) > 0 {
-		fmt.Fprintf(&b, "Addresses for clients of the keyspace %s, which you have to create first:\n  %s\n", keyspace, strings.Join(bound, "\n  "))
+		fmt.Fprintf(&b, "Addresses for clients of the keyspace %s, which you have to create first:\n  %s\n",
+			keyspace, strings.Join(bound, "\n  "))
 	}
 	fmt.Fprintf(&b, `Press Ctrl-C to stop it and delete its stores.
 

@@ -41,7 +41,8 @@ type demoDatabase struct {
 	processes []demoProcess
 }
 
-// runDatabaseDemo runs a database program with the flags of shardkv until ctx ends, or until one of its processes fails.
+// runDatabaseDemo runs a database program with the flags of shardkv until ctx ends, or until one of its processes
+// fails.
 func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count int) (err error) {
 	d, err := newDemoDatabase(program, count)
 	if err != nil {
@@ -77,7 +78,8 @@ func newDemoDatabase(program string, count int) (*demoDatabase, error) {
 	d := &demoDatabase{program: program}
 	endpoints, err := freeport.Reserve(count)
 	for _, l := range listeners {
-		d.addresses, err = append(d.addresses, l.Addr().String()), errors.Join(err, l.Close()) // the process listens there
+		// The process listens there.
+		d.addresses, err = append(d.addresses, l.Addr().String()), errors.Join(err, l.Close())
 	}
 	if err != nil {
 		return nil, err
@@ -85,7 +87,12 @@ func newDemoDatabase(program string, count int) (*demoDatabase, error) {
 	d.dir, err = os.MkdirTemp("", "cairn-demo-")
 	for i, address := range d.addresses {
 		name := "demo" + strconv.Itoa(i+1)
-		d.processes = append(d.processes, demoProcess{Name: name, Dir: filepath.Join(d.dir, name), Address: address, Endpoint: endpoints[i]})
+		d.processes = append(d.processes, demoProcess{
+			Name:     name,
+			Dir:      filepath.Join(d.dir, name),
+			Address:  address,
+			Endpoint: endpoints[i],
+		})
 	}
 	return d, err
 }
@@ -151,7 +158,9 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 		copies = 1
 	}
 	req := &clusterpb.CreateKeyspaceRequest{
-		Name: demoGroup, ShardGroup: &metapb.ShardGroup{Shards: demoShards}, Placement: &metapb.PlacementPolicy{Replicas: copies},
+		Name:       demoGroup,
+		ShardGroup: &metapb.ShardGroup{Shards: demoShards},
+		Placement:  &metapb.PlacementPolicy{Replicas: copies},
 	}
 	if err := retryDemo(ctx, d.addresses[0], func(cl clusterpb.ClusterClient) error {
 		if _, err := cl.CreateKeyspace(ctx, req); err != nil && status.Code(err) != codes.AlreadyExists {
@@ -159,7 +168,9 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 		}
 		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
 		for _, r := range resp.GetRanges() { // Cairn's own ranges start on one node, and must survive a kill too
-			voters := slices.DeleteFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool { return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER })
+			voters := slices.DeleteFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool {
+				return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
+			})
 			if len(voters) < int(copies) {
 				return fmt.Errorf("%s is not replicated yet", rangeName(r.Descriptor_))
 			}
@@ -195,6 +206,7 @@ Cairn also serves etcd's API:
   export ETCDCTL_ENDPOINTS=%[10]s
   %[11]s put greeting hello
   %[11]s member list -w table
-`, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program, at, demoRestart, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
+`, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program,
+		at, demoRestart, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
 	return err
 }

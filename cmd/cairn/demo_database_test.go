@@ -26,13 +26,15 @@ func TestDatabaseDemo(t *testing.T) {
 	out, in := io.Pipe()
 	exit := make(chan int, 1)
 	go func() {
-		exit <- run(ctx, env{out: in, err: os.Stderr, getenv: func(string) string { return "" }}, []string{"demo", "--database", program})
+		exit <- run(ctx, env{out: in, err: os.Stderr, getenv: func(string) string { return "" }},
+			[]string{"demo", "--database", program})
 		_ = in.Close()
 	}()
 	addresses := demoAddresses(t, out)
 	shardkv := func(args ...string) string {
 		t.Helper()
-		out, err := exec.CommandContext(ctx, program, append(args[:1:1], append([]string{"--cairn", strings.Join(addresses, ",")}, args[1:]...)...)...).CombinedOutput()
+		out, err := exec.CommandContext(ctx, program, append(args[:1:1],
+			append([]string{"--cairn", strings.Join(addresses, ",")}, args[1:]...)...)...).CombinedOutput()
 		if err != nil {
 			t.Fatalf("shardkv %s: %v\n%s", strings.Join(args, " "), err, out)
 		}
@@ -40,7 +42,8 @@ func TestDatabaseDemo(t *testing.T) {
 	}
 	shardkv("put", "greeting", "hello")
 	stdout, stderr, code := cairn(t, nil, "demo", "kill", "demo1")
-	if code != exitOK || !strings.Contains(stdout, "all shards have a leader again") || !strings.Contains(stdout, "--host "+addresses[1]) {
+	if code != exitOK || !strings.Contains(stdout, "all shards have a leader again") ||
+		!strings.Contains(stdout, "--host "+addresses[1]) {
 		t.Fatalf("demo kill demo1: exit code %d, %q, %q", code, stdout, stderr)
 	}
 	for i := range 20 { // keys of many shards
@@ -53,7 +56,8 @@ func TestDatabaseDemo(t *testing.T) {
 	if got := shardkv("get", "greeting"); got != "hello" {
 		t.Errorf("get greeting: got %q, want hello", got)
 	}
-	if stdout, stderr, code := cairn(t, nil, "demo", "kill", "--busiest"); code != exitOK || !strings.Contains(stdout, "killed demo") {
+	if stdout, stderr, code := cairn(t, nil, "demo", "kill", "--busiest"); code != exitOK ||
+		!strings.Contains(stdout, "killed demo") {
 		t.Errorf("demo kill --busiest: exit code %d, %q, %q", code, stdout, stderr)
 	}
 	if err := syscall.Kill(os.Getpid(), syscall.SIGHUP); err != nil { // the terminal is closed
@@ -74,7 +78,8 @@ func TestDemoIgnoresReusedProcessID(t *testing.T) {
 
 func TestDemoReportsFailedDatabase(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
-	if _, stderr, code := cairn(t, nil, "demo", "--database", "false"); code != exitFailed || !strings.Contains(stderr, "failed: exit status 1") {
+	if _, stderr, code := cairn(t, nil, "demo", "--database", "false"); code != exitFailed ||
+		!strings.Contains(stderr, "failed: exit status 1") {
 		t.Errorf("got exit code %d, %q; want the failure of a process", code, stderr)
 	}
 }

@@ -71,7 +71,8 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	}
 	at := slices.Index(demoNames(running), name)
 	for i, p := range running {
-		if name == "" && (at < 0 || leads[p.Endpoint] >= leads[running[at].Endpoint]) { // a tie spares the first node, which commands use by default
+		// A tie spares the first node, which commands use by default.
+		if name == "" && (at < 0 || leads[p.Endpoint] >= leads[running[at].Endpoint]) {
 			at = i
 		}
 	}
@@ -82,21 +83,27 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 	if err := platform.Kill(victim.PID); err != nil {
 		return fmt.Errorf("kill %s (process %d): %w", victim.Name, victim.PID, err)
 	}
-	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n", victim.Name, victim.PID, leads[victim.Endpoint], demoShards)
+	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n",
+		victim.Name, victim.PID, leads[victim.Endpoint], demoShards)
 	if running = slices.Delete(running, at, at+1); len(running) < 2 {
-		_, err := fmt.Fprintf(e.out, "no majority is left: the shards are unavailable until the processes restart, within %s\n", demoRestart)
+		_, err := fmt.Fprintf(e.out,
+			"no majority is left: the shards are unavailable until the processes restart, within %s\n", demoRestart)
 		return err
 	}
-	if err := awaitDemoGroup(ctx, running[0].Address, func(g groupStatusView) bool { return g.Leaderless == 0 }); err != nil {
+	if err := awaitDemoGroup(ctx, running[0].Address, func(g groupStatusView) bool {
+		return g.Leaderless == 0
+	}); err != nil {
 		return err
 	}
 	cairn, _ := commandPaths(os.Args[0])
-	_, err := fmt.Fprintf(e.out, "all shards have a leader again after %s; %s restarts in %s\nsee what happened: %s events --since 1m --host %s\n",
+	_, err := fmt.Fprintf(e.out,
+		"all shards have a leader again after %s; %s restarts in %s\nsee what happened: %s events --since 1m --host %s\n",
 		time.Since(killed).Round(10*time.Millisecond), victim.Name, demoRestart, cairn, running[0].Address)
 	return err
 }
 
-// runningDemo returns the demo's live processes. It checks their command lines, because a demo that was killed leaves its file, and process ids are reused.
+// runningDemo returns the demo's live processes. It checks their command lines, because a demo that was killed leaves
+// its file, and process ids are reused.
 func runningDemo() (all []demoProcess) {
 	if raw, err := os.ReadFile(demoFile()); err != nil || json.Unmarshal(raw, &all) != nil {
 		return nil

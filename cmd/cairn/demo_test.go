@@ -33,7 +33,8 @@ func TestDemoCommandPaths(t *testing.T) {
 	}
 }
 
-// TestDemo runs a whole cluster in this process: it bootstraps, serves etcd clients and cairn status, and deletes its stores at the end.
+// TestDemo runs a whole cluster in this process: it bootstraps, serves etcd clients and cairn status, and deletes its
+// stores at the end.
 func TestDemo(t *testing.T) {
 	tmp := t.TempDir()
 	t.Setenv("TMPDIR", tmp)
@@ -77,10 +78,12 @@ func TestDemo(t *testing.T) {
 	if err := json.Unmarshal([]byte(stdout), &v); err != nil || code != exitOK {
 		t.Fatalf("cairn status: got exit code %d, %q, JSON error %v; want 0", code, stderr, err)
 	}
-	if len(v.Nodes) != 3 || len(v.Ranges) != 4 || v.Ranges[3].Keyspace != "default" || v.Ranges[3].Leader.Address == "" {
+	if len(v.Nodes) != 3 || len(v.Ranges) != 4 || v.Ranges[3].Keyspace != "default" ||
+		v.Ranges[3].Leader.Address == "" {
 		t.Errorf("cairn status: got %s, want 3 nodes, and 4 ranges with a leader for default", stdout)
 	}
-	if _, stderr, code := cairn(t, nil, "init", "--host", addresses[0]); code != exitFailed || !strings.Contains(stderr, "already n") {
+	if _, stderr, code := cairn(t, nil, "init", "--host", addresses[0]); code != exitFailed ||
+		!strings.Contains(stderr, "already n") {
 		t.Errorf("cairn init on a member: got exit code %d, %q; want %d", code, stderr, exitFailed)
 	}
 

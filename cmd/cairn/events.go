@@ -61,13 +61,14 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 	completeFlag(c, "shard", completer(e, listShards))
 	completeFlag(c, "node", completer(e, listNodes))
 	completeFlag(c, "range", completer(e, listRanges))
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		filter, err := f.filter(out.nodes, time.Now())
-		if err != nil {
-			return err
-		}
-		return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
-	})
+	runWithClient(c, e,
+		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			filter, err := f.filter(out.nodes, time.Now())
+			if err != nil {
+				return err
+			}
+			return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
+		})
 	return c
 }
 
@@ -119,8 +120,11 @@ func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*eventpb.Filte
 	return out, joinUsageErrors(shardErr, nodeErr, rangeErr, kindErr)
 }
 
-// printEvents prints the requested events. With follow it polls for more until ctx ends, also across a restart of the node.
-func printEvents(ctx context.Context, e env, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest, follow bool, out printer) error {
+// printEvents prints the requested events. With follow it polls for more until ctx ends, also across a restart of the
+// node.
+func printEvents(
+	ctx context.Context, e env, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest, follow bool, out printer,
+) error {
 	var unreachable []uint64
 	for failures := 0; ; {
 		reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
@@ -131,7 +135,8 @@ func printEvents(ctx context.Context, e env, cl clusterpb.ClusterClient, req *cl
 				fmt.Fprintf(e.err, "events of unreachable nodes are missing: %s\n", out.nodes.list(resp.Unreachable))
 			}
 			if resp.Omitted > 0 {
-				fmt.Fprintf(e.err, "omitted %s: raise --limit, or add a filter\n", plural(int(resp.Omitted), "older event", "older events"))
+				fmt.Fprintf(e.err, "omitted %s: raise --limit, or add a filter\n",
+					plural(int(resp.Omitted), "older event", "older events"))
 			}
 			if err := out.events(resp.Events); err != nil || !follow {
 				return err
@@ -154,9 +159,20 @@ func eventTime(unixMicros int64) string {
 }
 
 func (p printer) eventView(e *eventpb.Event) eventView {
-	return eventView{Time: eventTime(e.UnixMicros), Node: e.NodeId, NodeName: p.nodes.name(e.NodeId),
-		Kind: kindString(e.Kind), Group: e.Group, Shard: e.Shard, Range: e.RangeId, Epoch: e.Epoch, Peer: e.PeerNodeId, Message: p.nodes.withNames(e.Message),
-		Caller: e.Caller, Address: e.CallerAddress}
+	return eventView{
+		Time:     eventTime(e.UnixMicros),
+		Node:     e.NodeId,
+		NodeName: p.nodes.name(e.NodeId),
+		Kind:     kindString(e.Kind),
+		Group:    e.Group,
+		Shard:    e.Shard,
+		Range:    e.RangeId,
+		Epoch:    e.Epoch,
+		Peer:     e.PeerNodeId,
+		Message:  p.nodes.withNames(e.Message),
+		Caller:   e.Caller,
+		Address:  e.CallerAddress,
+	}
 }
 
 func (p printer) events(events []*eventpb.Event) error {

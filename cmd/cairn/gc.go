@@ -6,8 +6,9 @@ import (
 	"runtime/metrics"
 )
 
-// The garbage collector runs when the heap has grown by gcPercent, because a node runs next to a database and should be small: with a million keys
-// and under load, Go's default of 100 % took 30 MB more. It does not run below heapFloor, because it would do so dozens of times a second.
+// The garbage collector runs when the heap has grown by gcPercent, because a node runs next to a database and should be
+// small: with a million keys and under load, Go's default of 100 % took 30 MB more. It does not run below heapFloor,
+// because it would do so dozens of times a second.
 const (
 	gcPercent = 50
 	heapFloor = 64 << 20
@@ -39,7 +40,8 @@ func readMetric(name string) uint64 {
 	return sample[0].Value.Uint64()
 }
 
-// gcPercentFor returns the GOGC for a live heap and its roots. Go's target is live + (live+roots) * GOGC/100, and at least 4 MiB * GOGC/100.
+// gcPercentFor returns the GOGC for a live heap and its roots. Go's target is live + (live+roots) * GOGC/100, and at
+// least 4 MiB * GOGC/100.
 func gcPercentFor(live, roots uint64) int {
 	room := heapFloor - min(live, heapFloor)
 	return max(gcPercent, int(100*room/max(live+roots, 4<<20)))

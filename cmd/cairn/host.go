@@ -28,7 +28,8 @@ import (
 )
 
 const (
-	// defaultAddress is the default of --listen and --host. It is reachable only from this machine, so a node of a real cluster needs --listen.
+	// defaultAddress is the default of --listen and --host. It is reachable only from this machine, so a node of a real
+	// cluster needs --listen.
 	defaultAddress = "127.0.0.1:" + membership.DefaultPort
 	hostEnv        = "CAIRN_HOST"
 	certsEnv       = "CAIRN_CERTS"
@@ -50,8 +51,11 @@ const defaultConnectWait = 2 * time.Second
 func addHost(c *cobra.Command, e env) *hostFlag {
 	h := defaultHost(e)
 	h.connectWait, h.notice = defaultConnectWait, &waitNotice{w: e.err}
-	c.Flags().StringVar(&h.address, "host", h.address, "connect to the node at `HOST:PORT`, or as admin to the secure node whose store is at this path; $"+hostEnv+" sets the default")
-	c.Flags().StringVar(&h.certs, "certs", h.certs, "connect with TLS and the files in `DIR`, from cairn user add; $"+certsEnv+" sets the default")
+	c.Flags().StringVar(&h.address, "host", h.address,
+		"connect to the node at `HOST:PORT`, or as admin to the secure node whose store is at this path; $"+
+			hostEnv+" sets the default")
+	c.Flags().StringVar(&h.certs, "certs", h.certs,
+		"connect with TLS and the files in `DIR`, from cairn user add; $"+certsEnv+" sets the default")
 	completeFlag(c, "host", completer(e, listAddresses))
 	return h
 }
@@ -83,7 +87,8 @@ func (h *hostFlag) orLocalAdmin() string {
 // at returns the flag for another node, with the same certificates.
 func (h *hostFlag) at(address string) *hostFlag { return &hostFlag{address: address, certs: h.certs} }
 
-// isStore reports whether --host is the path of a store directory. A single word may be a host without its port, so it is a store only if it has an admin socket.
+// isStore reports whether --host is the path of a store directory. A single word may be a host without its port, so it
+// is a store only if it has an admin socket.
 func (h *hostFlag) isStore() bool {
 	switch {
 	case strings.HasPrefix(h.address, "/") || strings.HasPrefix(h.address, "."):
@@ -97,12 +102,19 @@ func (h *hostFlag) isStore() bool {
 // dial connects to the node. If the node is unreachable, the first call reports it.
 func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 	if err := membership.CheckAddress(h.address); err != nil && !h.isStore() {
-		return nil, &usageError{[]error{fmt.Errorf("--host: %w: give the HOST:PORT of a node, or the path of its store, such as ./store", err)}}
+		return nil, &usageError{
+			[]error{
+				fmt.Errorf("--host: %w: give the HOST:PORT of a node, or the path of its store, such as ./store", err),
+			},
+		}
 	}
 	opts := []grpc.DialOption{grpc.WithUnaryInterceptor(markNoResponse)}
 	if h.notice != nil {
 		h.notice.address = h.address
-		opts = []grpc.DialOption{grpc.WithChainUnaryInterceptor(h.notice.unary, markNoResponse), grpc.WithStreamInterceptor(h.notice.stream)}
+		opts = []grpc.DialOption{
+			grpc.WithChainUnaryInterceptor(h.notice.unary, markNoResponse),
+			grpc.WithStreamInterceptor(h.notice.stream),
+		}
 	}
 	connect := membership.DialWith
 	if h.isStore() {
@@ -123,11 +135,17 @@ func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 
 // connectParams permits several connection attempts within defaultConnectWait.
 func connectParams() grpc.ConnectParams {
-	retry := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond}
+	retry := backoff.Config{
+		BaseDelay:  50 * time.Millisecond,
+		Multiplier: 1.6,
+		Jitter:     0.2,
+		MaxDelay:   500 * time.Millisecond,
+	}
 	return grpc.ConnectParams{Backoff: retry, MinConnectTimeout: defaultConnectWait}
 }
 
-// awaitConnection waits for up to h.connectWait until the node accepts connections. If it does not, the next call reports the cause.
+// awaitConnection waits for up to h.connectWait until the node accepts connections. If it does not, the next call
+// reports the cause.
 func (h *hostFlag) awaitConnection(conn *grpc.ClientConn) {
 	ctx, cancel := context.WithTimeout(context.Background(), h.connectWait)
 	defer cancel()
@@ -145,9 +163,17 @@ type noResponse struct{ error }
 // GRPCStatus lets package status extract the gRPC status.
 func (u *noResponse) GRPCStatus() *status.Status { return status.Convert(u.error) }
 
-// markNoResponse wraps the errors of calls without a response in noResponse. Their codes alone do not tell them from errors that a node returns, for
-// example because a range has no leader. A response always has metadata, in the header or in the trailer.
-func markNoResponse(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+// markNoResponse wraps the errors of calls without a response in noResponse. Their codes alone do not tell them from
+// errors that a node returns, for example because a range has no leader. A response always has metadata, in the header
+// or in the trailer.
+func markNoResponse(
+	ctx context.Context,
+	method string,
+	req, reply any,
+	cc *grpc.ClientConn,
+	invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	var header, trailer metadata.MD
 	err := invoke(ctx, method, req, reply, cc, append(opts, grpc.Header(&header), grpc.Trailer(&trailer))...)
 	if err != nil && len(header)+len(trailer) == 0 {
@@ -171,7 +197,8 @@ func streamError(s grpc.ClientStream, err error) error {
 func (h *hostFlag) explain(what string, err error) error {
 	s := status.Convert(err)
 	if s.Message() == membership.ErrNotInitialised.Error() {
-		return fmt.Errorf("%s: the node at %s does not belong to a cluster yet: run cairn init --host %[2]s, or restart it with --join",
+		return fmt.Errorf(
+			"%s: the node at %s does not belong to a cluster yet: run cairn init --host %[2]s, or restart it with --join",
 			what, h.address)
 	}
 	var unreachable *noResponse
@@ -182,29 +209,37 @@ func (h *hostFlag) explain(what string, err error) error {
 	switch s.Code() {
 	case codes.Unavailable:
 		if responded {
-			return fmt.Errorf("%s: the node at %s cannot serve the request now: %s: try again, or try another node with --host", what, h.address, s.Message())
+			return fmt.Errorf(
+				"%s: the node at %s cannot serve the request now: %s: try again, or try another node with --host",
+				what, h.address, s.Message())
 		}
 		if h.isStore() {
-			return fmt.Errorf("%s: cannot connect to %s: check that a secure node runs on this store, and run the command as its user or as root",
+			return fmt.Errorf(
+				"%s: cannot connect to %s: check that a secure node runs on this store, and run the command as its user or as root",
 				what, filepath.Join(h.address, node.AdminSocket))
 		}
 		if problem := h.handshakeProblem(); problem != "" {
 			return fmt.Errorf("%s: the node at %s %s", what, h.address, problem)
 		}
-		return fmt.Errorf("%s: cannot reach the node at %s: %s: check --host, and that the node is running, or ask another node",
-			what, h.address, status.Convert(membership.Unreachable(context.Background(), h.address, unreachable.error)).Message())
+		return fmt.Errorf(
+			"%s: cannot reach the node at %s: %s: check --host, and that the node is running, or ask another node",
+			what, h.address,
+			status.Convert(membership.Unreachable(context.Background(), h.address, unreachable.error)).Message())
 	case codes.DeadlineExceeded:
-		return fmt.Errorf("%s: the request to the node at %s timed out: try again, or try another node with --host", what, h.address)
+		return fmt.Errorf("%s: the request to the node at %s timed out: try again, or try another node with --host",
+			what, h.address)
 	case codes.PermissionDenied:
 		return fmt.Errorf("%s: %s%s", what, s.Message(), h.orLocalAdmin())
 	case codes.Unimplemented:
-		return fmt.Errorf("%s: the server at %s does not support this request: check that --host is a Cairn node, and its version", what, h.address)
+		return fmt.Errorf(
+			"%s: the server at %s does not support this request: check that --host is a Cairn node, and its version",
+			what, h.address)
 	}
 	return fmt.Errorf("%s: %s", what, s.Message())
 }
 
-// handshakeProblem returns why the node accepts a connection but completes no handshake, or "". gRPC only reports a closed connection, so it connects
-// once more.
+// handshakeProblem returns why the node accepts a connection but completes no handshake, or "". gRPC only reports a
+// closed connection, so it connects once more.
 func (h *hostFlag) handshakeProblem() string {
 	cfg := &tls.Config{InsecureSkipVerify: true} // nothing is sent
 	if h.certs != "" {
@@ -218,7 +253,8 @@ func (h *hostFlag) handshakeProblem() string {
 	if err == nil {
 		defer conn.Close()
 		_ = conn.SetDeadline(time.Now().Add(defaultConnectWait)) // fails only if conn is closed
-		_, err = conn.Read(make([]byte, 1))                      // with TLS 1.3, the refusal of a client's certificate arrives after the handshake
+		// With TLS 1.3, the refusal of a client's certificate arrives after the handshake.
+		_, err = conn.Read(make([]byte, 1))
 	}
 	var unverified *tls.CertificateVerificationError
 	var op *net.OpError
@@ -229,10 +265,12 @@ func (h *hostFlag) handshakeProblem() string {
 		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, and run as root or the node's user"
 	case h.certs == "":
 	case errors.As(err, &unverified):
-		return fmt.Sprintf("cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster, or of your own CA if the node has --cert",
+		return fmt.Sprintf(
+			"cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster, or of your own CA if the node has --cert",
 			h.certs, unverified.Err, client.CAFile)
 	case errors.As(err, &op) && op.Op == "remote error":
-		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create%s", h.certs, op.Err, h.orLocalAdmin())
+		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create%s",
+			h.certs, op.Err, h.orLocalAdmin())
 	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
 		return "does not accept TLS: omit --certs, and unset $" + certsEnv
 	}

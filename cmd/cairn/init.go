@@ -40,9 +40,11 @@ Nodes started with --bootstrap-expect create their cluster themselves.`,
 			return host.explain("init", err)
 		}
 		if err := waitServing(ctx, conn); err != nil {
-			return host.explain(fmt.Sprintf("init: created cluster %x, but the node is not ready yet", resp.ClusterId), err)
+			return host.explain(fmt.Sprintf("init: created cluster %x, but the node is not ready yet", resp.ClusterId),
+				err)
 		}
-		_, err = fmt.Fprintf(e.out, "created cluster %x; its first node is n%d at %s\n", resp.ClusterId, resp.NodeId, host.address)
+		_, err = fmt.Fprintf(e.out, "created cluster %x; its first node is n%d at %s\n",
+			resp.ClusterId, resp.NodeId, host.address)
 		return err
 	}
 	return c

@@ -45,28 +45,35 @@ func newKeyspaceConvert(e env) *cobra.Command {
 	}
 	start := c.Flags().Bool("sharded", false, "start the conversion: revisions get gaps")
 	finish := c.Flags().Bool("finish", false, "finish the conversion: the keyspace may split")
-	c.Flags().Bool("single", false, "revert a conversion that is not finished") // not read: exactly one of the three flags is set
+	// Not read: exactly one of the three flags is set.
+	c.Flags().Bool("single", false, "revert a conversion that is not finished")
 	confirmed := c.Flags().Bool("yes", false, "confirm what changes for clients")
 	c.MarkFlagsMutuallyExclusive("sharded", "finish", "single")
 	c.MarkFlagsOneRequired("sharded", "finish", "single")
 	completeArgs(c, e, listKeyspaces)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		req, next := &clusterpb.ConvertKeyspaceRequest{Name: args[0]}, ""
-		switch {
-		case *start:
-			req.To = metapb.Conversion_CONVERSION_STARTED
-			next = fmt.Sprintf("If your clients work, run cairn keyspace convert %s --finish. To go back, use --single.\n", req.Name)
-		case *finish:
-			req.To = metapb.Conversion_CONVERSION_FINISHED
-		}
-		if effects := conversionEffects[req.To]; effects != "" && !*confirmed {
-			return &usageError{[]error{errors.New("this changes the keyspace for its clients; confirm with --yes:\n" + effects)}}
-		}
-		if _, err := cl.ConvertKeyspace(ctx, req); err != nil {
-			return err
-		}
-		kind := convertedKinds[req.To]
-		return out.value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s", req.Name, kind, next)
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			req, next := &clusterpb.ConvertKeyspaceRequest{Name: args[0]}, ""
+			switch {
+			case *start:
+				req.To = metapb.Conversion_CONVERSION_STARTED
+				next = fmt.Sprintf(
+					"If your clients work, run cairn keyspace convert %s --finish. To go back, use --single.\n",
+					req.Name)
+			case *finish:
+				req.To = metapb.Conversion_CONVERSION_FINISHED
+			}
+			if effects := conversionEffects[req.To]; effects != "" && !*confirmed {
+				return &usageError{
+					[]error{errors.New("this changes the keyspace for its clients; confirm with --yes:\n" + effects)},
+				}
+			}
+			if _, err := cl.ConvertKeyspace(ctx, req); err != nil {
+				return err
+			}
+			kind := convertedKinds[req.To]
+			return out.value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s",
+				req.Name, kind, next)
+		})
 	return c
 }

@@ -24,40 +24,65 @@ func sampleRanges() (left, right *metapb.RangeDescriptor) {
 	voter, learner := metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	left = &metapb.RangeDescriptor{RangeId: 100, KeyspaceId: 100, End: []byte("m\x00"), Generation: 2, NextReplicaId: 3,
 		Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: voter}, {ReplicaId: 2, NodeId: 3, Role: learner}}}
-	right = &metapb.RangeDescriptor{RangeId: 101, KeyspaceId: 100, Start: []byte("m\x00"), Generation: 2, NextReplicaId: 2,
-		Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: voter}}}
+	right = &metapb.RangeDescriptor{
+		RangeId:       101,
+		KeyspaceId:    100,
+		Start:         []byte("m\x00"),
+		Generation:    2,
+		NextReplicaId: 2,
+		Replicas:      []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: voter}},
+	}
 	return left, right
 }
 
-func (f *keyspaceNode) CreateKeyspace(_ context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+func (f *keyspaceNode) CreateKeyspace(
+	_ context.Context, req *clusterpb.CreateKeyspaceRequest,
+) (*clusterpb.CreateKeyspaceResponse, error) {
 	f.requests = append(f.requests, req)
-	return &clusterpb.CreateKeyspaceResponse{Keyspace: &metapb.KeyspaceRecord{KeyspaceId: 100, Name: req.Name, Single: req.Single,
-		State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE}}, f.err
+	return &clusterpb.CreateKeyspaceResponse{
+		Keyspace: &metapb.KeyspaceRecord{KeyspaceId: 100, Name: req.Name, Single: req.Single,
+			State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE},
+	}, f.err
 }
 
-func (f *keyspaceNode) DropKeyspace(_ context.Context, req *clusterpb.DropKeyspaceRequest) (*clusterpb.DropKeyspaceResponse, error) {
+func (f *keyspaceNode) DropKeyspace(
+	_ context.Context, req *clusterpb.DropKeyspaceRequest,
+) (*clusterpb.DropKeyspaceResponse, error) {
 	f.requests = append(f.requests, req)
 	return &clusterpb.DropKeyspaceResponse{Ranges: 2}, f.err
 }
 
-func (f *keyspaceNode) ConvertKeyspace(_ context.Context, req *clusterpb.ConvertKeyspaceRequest) (*clusterpb.ConvertKeyspaceResponse, error) {
+func (f *keyspaceNode) ConvertKeyspace(
+	_ context.Context, req *clusterpb.ConvertKeyspaceRequest,
+) (*clusterpb.ConvertKeyspaceResponse, error) {
 	f.requests = append(f.requests, req)
 	return &clusterpb.ConvertKeyspaceResponse{}, f.err
 }
 
-func (f *keyspaceNode) ListKeyspaces(context.Context, *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
+func (f *keyspaceNode) ListKeyspaces(
+	context.Context, *clusterpb.ListKeyspacesRequest,
+) (*clusterpb.ListKeyspacesResponse, error) {
 	return &clusterpb.ListKeyspacesResponse{Keyspaces: []*metapb.KeyspaceRecord{
 		{KeyspaceId: 100, Name: "shards", State: metapb.KeyspaceState_KEYSPACE_STATE_DROPPING},
 	}}, f.err
 }
 
-func (f *keyspaceNode) ListRanges(_ context.Context, req *clusterpb.ListRangesRequest) (*clusterpb.ListRangesResponse, error) {
+func (f *keyspaceNode) ListRanges(
+	_ context.Context, req *clusterpb.ListRangesRequest,
+) (*clusterpb.ListRangesResponse, error) {
 	f.requests = append(f.requests, req)
 	left, right := sampleRanges()
-	return &clusterpb.ListRangesResponse{Ranges: []*clusterpb.IndexedRange{{Keyspace: "shards", Descriptor_: left}, {Keyspace: "shards", Descriptor_: right}}}, f.err
+	return &clusterpb.ListRangesResponse{
+		Ranges: []*clusterpb.IndexedRange{
+			{Keyspace: "shards", Descriptor_: left},
+			{Keyspace: "shards", Descriptor_: right},
+		},
+	}, f.err
 }
 
-func (f *keyspaceNode) SplitRange(_ context.Context, req *clusterpb.SplitRangeRequest) (*clusterpb.SplitRangeResponse, error) {
+func (f *keyspaceNode) SplitRange(
+	_ context.Context, req *clusterpb.SplitRangeRequest,
+) (*clusterpb.SplitRangeResponse, error) {
 	f.requests = append(f.requests, req)
 	left, right := sampleRanges()
 	if req.DryRun {
@@ -66,7 +91,9 @@ func (f *keyspaceNode) SplitRange(_ context.Context, req *clusterpb.SplitRangeRe
 	return &clusterpb.SplitRangeResponse{Left: left, Right: right}, f.err
 }
 
-func (f *keyspaceNode) Check(req *clusterpb.CheckRequest, out grpc.ServerStreamingServer[clusterpb.CheckResponse]) error {
+func (f *keyspaceNode) Check(
+	req *clusterpb.CheckRequest, out grpc.ServerStreamingServer[clusterpb.CheckResponse],
+) error {
 	f.requests = append(f.requests, req)
 	for _, resp := range f.check {
 		if err := out.Send(resp); err != nil {
@@ -84,10 +111,20 @@ func TestKeyspaceGolden(t *testing.T) {
 	at := serveKeyspaceNode(t, &keyspaceNode{})
 	var b strings.Builder
 	for _, args := range []string{
-		"keyspace create shards --sharded", "keyspace create config --single -o json",
-		"keyspace ls", "keyspace ls -o json", "keyspace drop shards --yes-delete-all-of shards", "keyspace drop shards --yes-delete-all-of shards -o json",
-		"keyspace convert default --sharded --yes", "keyspace convert default --single", "keyspace convert default --finish --yes -o json",
-		"range ls", "range ls --keyspace shards -o json", "range show r101", "range split --keyspace shards --key m", "range split --keyspace shards --key m --dry-run",
+		"keyspace create shards --sharded",
+		"keyspace create config --single -o json",
+		"keyspace ls",
+		"keyspace ls -o json",
+		"keyspace drop shards --yes-delete-all-of shards",
+		"keyspace drop shards --yes-delete-all-of shards -o json",
+		"keyspace convert default --sharded --yes",
+		"keyspace convert default --single",
+		"keyspace convert default --finish --yes -o json",
+		"range ls",
+		"range ls --keyspace shards -o json",
+		"range show r101",
+		"range split --keyspace shards --key m",
+		"range split --keyspace shards --key m --dry-run",
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(args)...)
 		if code != exitOK || stderr != "" {
@@ -117,7 +154,8 @@ func TestRejectedKeyspaceCommands(t *testing.T) {
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(c.args)...)
 		if code != c.code || stdout != "" || !strings.Contains(stderr, c.want) {
-			t.Errorf("%s: got exit code %d, stdout %q, stderr %q; want %d, none, %q", c.args, code, stdout, stderr, c.code, c.want)
+			t.Errorf("%s: got exit code %d, stdout %q, stderr %q; want %d, none, %q",
+				c.args, code, stdout, stderr, c.code, c.want)
 		}
 	}
 	for _, r := range f.requests {
@@ -129,10 +167,30 @@ func TestRejectedKeyspaceCommands(t *testing.T) {
 
 func TestCheckGolden(t *testing.T) {
 	finding := &clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Finding{Finding: &clusterpb.CheckFinding{
-		Part: clusterpb.CheckPart_CHECK_PART_REPLICAS, Keyspace: "shards", RangeId: 101, NodeId: 2, What: "different data", Here: "n2: one", There: "n1: two", Next: "rebuild n2"}}}
-	unseen := &clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Unseen{Unseen: &clusterpb.CheckUnseen{NodeId: 3, Replicas: 4, Reason: "connection refused"}}}
+		Part:     clusterpb.CheckPart_CHECK_PART_REPLICAS,
+		Keyspace: "shards",
+		RangeId:  101,
+		NodeId:   2,
+		What:     "different data",
+		Here:     "n2: one",
+		There:    "n1: two",
+		Next:     "rebuild n2",
+	}}}
+	unseen := &clusterpb.CheckResponse{
+		Body: &clusterpb.CheckResponse_Unseen{
+			Unseen: &clusterpb.CheckUnseen{NodeId: 3, Replicas: 4, Reason: "connection refused"},
+		},
+	}
 	summary := &clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Summary{Summary: &clusterpb.CheckSummary{
-		Keyspaces: 5, IndexEntries: 1, Ranges: 7, Replicas: 21, Versions: 42, Bytes: 20 << 20, Settled: 1, Micros: 1_234_000}}}
+		Keyspaces:    5,
+		IndexEntries: 1,
+		Ranges:       7,
+		Replicas:     21,
+		Versions:     42,
+		Bytes:        20 << 20,
+		Settled:      1,
+		Micros:       1_234_000,
+	}}}
 	for _, c := range []struct {
 		file      string
 		responses []*clusterpb.CheckResponse
@@ -153,7 +211,9 @@ func TestCheckGolden(t *testing.T) {
 }
 
 func TestCheckWithoutSummaryFails(t *testing.T) {
-	finding := &clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Finding{Finding: &clusterpb.CheckFinding{What: "different data"}}}
+	finding := &clusterpb.CheckResponse{
+		Body: &clusterpb.CheckResponse_Finding{Finding: &clusterpb.CheckFinding{What: "different data"}},
+	}
 	f := &keyspaceNode{check: []*clusterpb.CheckResponse{finding}}
 	at := serveKeyspaceNode(t, f)
 	stdout, stderr, code := cairn(t, at, "debug", "check", "--keyspace", "shards", "--no-checksums")
@@ -164,7 +224,8 @@ func TestCheckWithoutSummaryFails(t *testing.T) {
 		t.Errorf("got request %v, want keyspace shards without checksums", req)
 	}
 	f.check, f.err = nil, status.Error(codes.NotFound, "unknown keyspace x")
-	if _, stderr, code := cairn(t, at, "debug", "check"); code != exitFailed || !strings.Contains(stderr, "unknown keyspace x") {
+	if _, stderr, code := cairn(t, at, "debug", "check"); code != exitFailed ||
+		!strings.Contains(stderr, "unknown keyspace x") {
 		t.Errorf("unknown keyspace: got exit code %d, %q; want %d and the node's error", code, stderr, exitFailed)
 	}
 }

@@ -1,5 +1,5 @@
-// Command cairn is Cairn's single binary: the node, and the tools to inspect and manage a cluster. Files are named after the commands, and define
-// the flags and the output; the functionality is in the packages.
+// Command cairn is Cairn's single binary: the node, and the tools to inspect and manage a cluster. Files are named
+// after the commands, and define the flags and the output; the functionality is in the packages.
 package main
 
 import (
@@ -121,9 +121,11 @@ failed, and stores the cluster's metadata in a replicated store. Clients of etcd
 		return &usageError{[]error{fmt.Errorf("%w: see %s --help", err, c.CommandPath())}}
 	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
-	root.AddCommand(newStart(e), newInit(e), newStatus(e), newConsole(e), newKeyspace(e), newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
+	root.AddCommand(newStart(e), newInit(e), newStatus(e), newConsole(e), newKeyspace(e),
+		newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
 		newWhatIf(e), newReplay(e),
-		newConfig(e), newRestart(e), newUpgrade(e), newPolicy(e), newSnapshot(e), newRecover(e), newSim(e), newDebug(e), newDemo(e), newVersion(e))
+		newConfig(e), newRestart(e), newUpgrade(e), newPolicy(e), newSnapshot(e),
+		newRecover(e), newSim(e), newDebug(e), newDemo(e), newVersion(e))
 	root.AddCommand(newUser(e), newToken(e), newCA(e), newCert(e))
 	disableFileCompletion(root)
 	return root

@@ -46,28 +46,32 @@ FLAGS:
   cairn node ls -o json | jq '.nodes[] | select(.state != "active") | .why'`,
 		Args: cobra.NoArgs,
 	}
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{})
-		if err != nil {
-			return err
-		}
-		v := toNodesView(resp)
-		if !out.json {
-			out.nodes = directoryOf(recordsOf(resp))
-		}
-		if err := out.rows(v, v.table(out.nodes)); err != nil {
-			return err
-		}
-		if v.Remembered {
-			if _, err := fmt.Fprintln(e.err, "warning: the keyspace sys is unavailable: showing the records cached by the node at --host"); err != nil {
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{})
+			if err != nil {
 				return err
 			}
-		}
-		if v.ToldBy == 0 {
-			_, err = fmt.Fprintln(e.err, "warning: the node at --host has no recent health data from the leader of sys: try another node with --host")
-		}
-		return err
-	})
+			v := toNodesView(resp)
+			if !out.json {
+				out.nodes = directoryOf(recordsOf(resp))
+			}
+			if err := out.rows(v, v.table(out.nodes)); err != nil {
+				return err
+			}
+			if v.Remembered {
+				if _, err := fmt.Fprintln(e.err,
+					"warning: the keyspace sys is unavailable: showing the records cached by the node at --host"); err !=
+					nil {
+					return err
+				}
+			}
+			if v.ToldBy == 0 {
+				_, err = fmt.Fprintln(e.err,
+					"warning: the node at --host has no recent health data from the leader of sys: try another node with --host")
+			}
+			return err
+		})
 	return c
 }
 
@@ -81,8 +85,9 @@ func recordsOf(resp *clusterpb.ListNodesResponse) []*metapb.NodeRecord {
 
 // nodesView is the output of cairn node ls. Scripts rely on its JSON: fields may only be added.
 type nodesView struct {
-	Nodes  []nodeInfoView `json:"nodes"`
-	ToldBy uint64         `json:"told_by"` // the leader of sys; 0 if it did not respond, so that heard_micros, why and load are missing
+	Nodes []nodeInfoView `json:"nodes"`
+	// The leader of sys; 0 if it did not respond, so that heard_micros, why and load are missing.
+	ToldBy uint64 `json:"told_by"`
 	// Remembered is set if sys was unavailable: the records are then those cached by the node at --host.
 	Remembered bool `json:"remembered"`
 }
@@ -133,11 +138,25 @@ func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
 	for _, n := range resp.Nodes {
 		r, h := n.Record, n.Health
 		i := nodeInfoView{
-			ID: r.NodeId, Name: r.Name, Address: r.Address, Locality: localityString(r.Locality), Attributes: append([]string{}, r.Attributes...),
-			State: enumString("NODE_STATE_", r.State.String()), Flags: []string{}, Version: r.Version, Generation: r.Generation, Epoch: r.Epoch,
-			Incarnation: r.Incarnation, Since: r.SinceUnixMicros, Cpus: r.Cpus,
-			HeardMicros: -1, Reporters: append([]uint64{}, h.GetReporters()...), Supporters: append([]uint64{}, h.GetSupporters()...),
-			SuspectedMicros: h.GetSuspectedMicros(), Why: h.GetWhy(), Slow: h.GetSlow(),
+			ID:              r.NodeId,
+			Name:            r.Name,
+			Address:         r.Address,
+			Locality:        localityString(r.Locality),
+			Attributes:      append([]string{}, r.Attributes...),
+			State:           enumString("NODE_STATE_", r.State.String()),
+			Flags:           []string{},
+			Version:         r.Version,
+			Generation:      r.Generation,
+			Epoch:           r.Epoch,
+			Incarnation:     r.Incarnation,
+			Since:           r.SinceUnixMicros,
+			Cpus:            r.Cpus,
+			HeardMicros:     -1,
+			Reporters:       append([]uint64{}, h.GetReporters()...),
+			Supporters:      append([]uint64{}, h.GetSupporters()...),
+			SuspectedMicros: h.GetSuspectedMicros(),
+			Why:             h.GetWhy(),
+			Slow:            h.GetSlow(),
 		}
 		if h != nil {
 			i.HeardMicros = max(-1, h.HeardMicros)
@@ -154,7 +173,8 @@ func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
 		}
 		if l := h.GetLoad(); l != nil {
 			i.Load = &loadView{
-				l.Replicas, l.Leaders, l.Bytes, l.DiskUsed, l.DiskBytes, l.RequestsPerSecond, l.CpuPermille, l.SyncMicros, l.PutMicros,
+				l.Replicas, l.Leaders, l.Bytes, l.DiskUsed, l.DiskBytes, l.RequestsPerSecond,
+				l.CpuPermille, l.SyncMicros, l.PutMicros,
 				l.PutNormalMicros, l.LateMicros, l.SnapshotsSending, l.SnapshotsReceiving, l.SnapshotBytesPerSecond,
 			}
 		}
@@ -165,7 +185,10 @@ func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
 
 // table returns the nodes as rows of a table.
 func (v *nodesView) table(names *nodeDirectory) [][]string {
-	rows := [][]string{{"NODE", "ID", "ADDRESS", "LOCALITY", "STATE", "FLAGS", "VERSION", "REPLICAS", "LEADERS", "DISK", "HEARTBEAT", "REASON"}}
+	rows := [][]string{
+		{"NODE", "ID", "ADDRESS", "LOCALITY", "STATE", "FLAGS", "VERSION",
+			"REPLICAS", "LEADERS", "DISK", "HEARTBEAT", "REASON"},
+	}
 	for _, n := range v.Nodes {
 		replicas, leaders, disk, heartbeat := "-", "-", "-", "-"
 		if l := n.Load; l != nil && n.State != "left" && n.State != "replaced" {
@@ -185,7 +208,8 @@ func (v *nodesView) table(names *nodeDirectory) [][]string {
 			reason = "slow: " + n.Slow + "; " + reason
 		}
 		rows = append(rows, []string{
-			names.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State, orDash(strings.Join(n.Flags, ",")), orDash(n.Version), replicas,
+			names.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State,
+			orDash(strings.Join(n.Flags, ",")), orDash(n.Version), replicas,
 			leaders, disk, heartbeat, orDash(names.withNames(reason)),
 		})
 	}

@@ -22,17 +22,54 @@ func (f *nodesNode) ListNodes(context.Context, *clusterpb.ListNodesRequest) (*cl
 func TestNodeLs(t *testing.T) {
 	f := &nodesNode{resp: &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: []*clusterpb.NodeInfo{
 		{
-			Record: &metapb.NodeRecord{NodeId: 1, Name: "db1", Address: "10.0.0.1:7400", Version: "0.1.0", State: metapb.NodeState_NODE_STATE_ACTIVE, Generation: 4,
-				Locality: []*metapb.LocalityTier{{Key: "zone", Value: "a"}}, Attributes: []string{"ssd"}, Cpus: 8, Draining: true, Cordoned: true},
-			Health: &metapb.NodeHealth{NodeId: 1, HeardMicros: 412_000, Reporters: []uint64{2, 3}, Supporters: []uint64{2},
-				Why: "supported by 1 of 2 nodes that share ranges with it, not by n3; heartbeats arrive", Slow: "disk syncs take 210ms",
-				Load: &metapb.NodeLoad{Replicas: 12, Leaders: 4, DiskUsed: 30 << 30, DiskBytes: 120 << 30, SyncMicros: 210_000}},
+			Record: &metapb.NodeRecord{
+				NodeId:     1,
+				Name:       "db1",
+				Address:    "10.0.0.1:7400",
+				Version:    "0.1.0",
+				State:      metapb.NodeState_NODE_STATE_ACTIVE,
+				Generation: 4,
+				Locality:   []*metapb.LocalityTier{{Key: "zone", Value: "a"}},
+				Attributes: []string{"ssd"},
+				Cpus:       8,
+				Draining:   true,
+				Cordoned:   true,
+			},
+			Health: &metapb.NodeHealth{
+				NodeId:      1,
+				HeardMicros: 412_000,
+				Reporters:   []uint64{2, 3},
+				Supporters:  []uint64{2},
+				Why:         "supported by 1 of 2 nodes that share ranges with it, not by n3; heartbeats arrive",
+				Slow:        "disk syncs take 210ms",
+				Load: &metapb.NodeLoad{
+					Replicas:   12,
+					Leaders:    4,
+					DiskUsed:   30 << 30,
+					DiskBytes:  120 << 30,
+					SyncMicros: 210_000,
+				},
+			},
 		},
 		{
-			Record: &metapb.NodeRecord{NodeId: 2, Address: "10.0.0.2:7400", Version: "0.1.0", State: metapb.NodeState_NODE_STATE_FAILED, Epoch: 1},
+			Record: &metapb.NodeRecord{
+				NodeId:  2,
+				Address: "10.0.0.2:7400",
+				Version: "0.1.0",
+				State:   metapb.NodeState_NODE_STATE_FAILED,
+				Epoch:   1,
+			},
 			Health: &metapb.NodeHealth{NodeId: 2, HeardMicros: -1, SuspectedMicros: 0, Why: "suspect for 5m0s"},
 		},
-		{Record: &metapb.NodeRecord{NodeId: 3, Name: "db3", Address: "10.0.0.3:7400", State: metapb.NodeState_NODE_STATE_LEFT, Reason: "decommissioned"}},
+		{
+			Record: &metapb.NodeRecord{
+				NodeId:  3,
+				Name:    "db3",
+				Address: "10.0.0.3:7400",
+				State:   metapb.NodeState_NODE_STATE_LEFT,
+				Reason:  "decommissioned",
+			},
+		},
 	}}}
 	address := serve(t, f)
 	for _, c := range []struct{ args, file string }{{"node ls", "nodes.txt"}, {"node ls -o json", "nodes.json"}} {
@@ -46,6 +83,7 @@ func TestNodeLs(t *testing.T) {
 	stdout, stderr, code := cairn(t, nil, "node", "ls", "-o", "json", "--host", address)
 	const want = "{\n  \"nodes\": [],\n  \"told_by\": 0,\n  \"remembered\": false\n}\n"
 	if code != exitOK || stdout != want || !strings.Contains(stderr, "no recent health data") {
-		t.Errorf("without health data: got exit code %d, stdout %q, stderr %q; want 0, %q, a warning", code, stdout, stderr, want)
+		t.Errorf("without health data: got exit code %d, stdout %q, stderr %q; want 0, %q, a warning",
+			code, stdout, stderr, want)
 	}
 }

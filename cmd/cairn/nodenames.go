@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// nodeDirectory translates between node ids, which the cluster uses, and node names, which people use. It fetches the names on first use.
+// nodeDirectory translates between node ids, which the cluster uses, and node names, which people use. It fetches the
+// names on first use.
 type nodeDirectory struct {
 	records func() ([]*metapb.NodeRecord, error)
 	groups  func() []*metapb.KeyspaceRecord // to name shards; may be nil

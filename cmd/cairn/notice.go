@@ -20,9 +20,9 @@ import (
 	"github.com/cairndb/cairn/node/server"
 )
 
-// If a node does not answer within noticeAfter, every command prints to stderr what it is waiting for: the ranges without a leader, and which of their
-// nodes are unreachable. It prints the same before the error of a call that the node rejects as unavailable. hostFlag.dial installs this on every
-// connection.
+// If a node does not answer within noticeAfter, every command prints to stderr what it is waiting for: the ranges
+// without a leader, and which of their nodes are unreachable. It prints the same before the error of a call that the
+// node rejects as unavailable. hostFlag.dial installs this on every connection.
 
 const (
 	noticeAfter = 2 * time.Second // longer than a healthy cluster takes, including a change of leader
@@ -42,7 +42,14 @@ type waitNotice struct {
 // noNotice marks the context of the status request that a notice sends itself.
 type noNotice struct{}
 
-func (n *waitNotice) unary(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (n *waitNotice) unary(
+	ctx context.Context,
+	method string,
+	req, reply any,
+	cc *grpc.ClientConn,
+	invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	if ctx.Value(noNotice{}) == nil {
 		defer n.watch(ctx, cc)()
 	}
@@ -74,7 +81,14 @@ func (n *waitNotice) orStale(ctx context.Context, ask func(context.Context) erro
 	return nil
 }
 
-func (n *waitNotice) stream(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+func (n *waitNotice) stream(
+	ctx context.Context,
+	desc *grpc.StreamDesc,
+	cc *grpc.ClientConn,
+	method string,
+	open grpc.Streamer,
+	opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	s, err := open(ctx, desc, cc, method, opts...)
 	if err != nil {
 		return nil, err
@@ -169,7 +183,8 @@ func leaderless(s *clusterpb.StatusResponse) string {
 				down = append(down, rep.NodeId)
 			}
 		}
-		problem := fmt.Sprintf("no leader; reachable %s, unreachable %s", orNone(names.list(up)), orNone(names.list(down)))
+		problem := fmt.Sprintf("no leader; reachable %s, unreachable %s",
+			orNone(names.list(up)), orNone(names.list(down)))
 		if ranges[problem] == nil {
 			order = append(order, problem)
 		}

@@ -20,7 +20,9 @@ type stuckNode struct {
 	printed chan struct{}
 }
 
-func (n *stuckNode) ListKeyspaces(ctx context.Context, _ *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
+func (n *stuckNode) ListKeyspaces(
+	ctx context.Context, _ *clusterpb.ListKeyspacesRequest,
+) (*clusterpb.ListKeyspacesResponse, error) {
 	select {
 	case <-n.printed:
 		return &clusterpb.ListKeyspacesResponse{}, nil
@@ -29,7 +31,9 @@ func (n *stuckNode) ListKeyspaces(ctx context.Context, _ *clusterpb.ListKeyspace
 	}
 }
 
-func (n *stuckNode) CreateKeyspace(context.Context, *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+func (n *stuckNode) CreateKeyspace(
+	context.Context, *clusterpb.CreateKeyspaceRequest,
+) (*clusterpb.CreateKeyspaceResponse, error) {
 	return nil, status.Error(codes.Unavailable, "no leader")
 }
 
@@ -56,7 +60,10 @@ func leaderlessStatus() *clusterpb.StatusResponse {
 	for id, name := range []string{"root", "meta", "sys"} {
 		s.Ranges = append(s.Ranges, &clusterpb.RangeEntry{
 			Keyspace: name, LeaderNode: uint64(id), // meta's leader is the node itself
-			Descriptor_: &metapb.RangeDescriptor{RangeId: uint64(id + 1), Replicas: []*metapb.Replica{{NodeId: 1}, {NodeId: 2}, {NodeId: 3}}},
+			Descriptor_: &metapb.RangeDescriptor{
+				RangeId:  uint64(id + 1),
+				Replicas: []*metapb.Replica{{NodeId: 1}, {NodeId: 2}, {NodeId: 3}},
+			},
 		})
 	}
 	return s
@@ -68,7 +75,9 @@ func TestSlowCallPrintsLeaderlessRanges(t *testing.T) {
 	w := &signalWriter{printed: make(chan struct{})}
 	address := serveFake(t, &stuckNode{fakeNode{status: leaderlessStatus()}, w.printed}, nil)
 	var out bytes.Buffer
-	code := run(t.Context(), env{out: &out, err: w, getenv: func(string) string { return "" }}, []string{"keyspace", "ls", "--host", address})
+	code := run(t.Context(), env{out: &out, err: w, getenv: func(string) string { return "" }}, []string{
+		"keyspace", "ls", "--host", address,
+	})
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if got := w.buf.String(); code != exitOK || got != leaderlessNotice {
@@ -79,7 +88,8 @@ func TestSlowCallPrintsLeaderlessRanges(t *testing.T) {
 func TestUnavailableCallPrintsLeaderlessRanges(t *testing.T) {
 	address := serveFake(t, &stuckNode{fakeNode: fakeNode{status: leaderlessStatus()}}, nil)
 	_, stderr, code := cairn(t, nil, "keyspace", "create", "x", "--single", "--host", address)
-	if code != exitFailed || !strings.HasPrefix(stderr, leaderlessNotice) || !strings.Contains(stderr, "cairn: keyspace create") {
+	if code != exitFailed || !strings.HasPrefix(stderr, leaderlessNotice) ||
+		!strings.Contains(stderr, "cairn: keyspace create") {
 		t.Errorf("got exit code %d, %q; want %d, %q and the error", code, stderr, exitFailed, leaderlessNotice)
 	}
 }

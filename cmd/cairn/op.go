@@ -44,13 +44,14 @@ the estimated time left. DETAIL is the result, or the reason why there is no pro
 		Args: cobra.NoArgs,
 	}
 	all := c.Flags().Bool("all", false, "include finished operations")
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: *all})
-		if err != nil {
-			return err
-		}
-		return out.operations(resp.Operations)
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: *all})
+			if err != nil {
+				return err
+			}
+			return out.operations(resp.Operations)
+		})
 	return c
 }
 
@@ -62,17 +63,18 @@ func newOpShow(e env) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listOperations)
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := parseOnlyArg(args, parseOperation)
-		if err != nil {
-			return err
-		}
-		resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{OpId: id})
-		if err != nil {
-			return err
-		}
-		return out.operation(resp.Operations[0])
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			id, err := parseOnlyArg(args, parseOperation)
+			if err != nil {
+				return err
+			}
+			resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{OpId: id})
+			if err != nil {
+				return err
+			}
+			return out.operation(resp.Operations[0])
+		})
 	return c
 }
 
@@ -84,17 +86,22 @@ func newOpChange(e env, verb string, change clusterpb.OperationChange, short, lo
 	}
 	completeArgs(c, e, listOperations)
 	dry := dryRunFlag(c)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := parseOnlyArg(args, parseOperation)
-		if err != nil {
-			return err
-		}
-		resp, err := cl.ChangeOperation(ctx, &clusterpb.ChangeOperationRequest{OpId: id, Change: change, DryRun: *dry})
-		if err != nil {
-			return err
-		}
-		return out.operation(resp.Operation)
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			id, err := parseOnlyArg(args, parseOperation)
+			if err != nil {
+				return err
+			}
+			resp, err := cl.ChangeOperation(ctx, &clusterpb.ChangeOperationRequest{
+				OpId:   id,
+				Change: change,
+				DryRun: *dry,
+			})
+			if err != nil {
+				return err
+			}
+			return out.operation(resp.Operation)
+		})
 	return c
 }
 
@@ -112,13 +119,14 @@ At the end, ` + waitCodes,
 	}
 	completeArgs(c, e, listOperations)
 	limit := c.Flags().Duration("timeout", 0, "stop watching after this `DURATION`; 0: never")
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := parseOnlyArg(args, parseOperation)
-		if err != nil {
-			return err
-		}
-		return waitFor(ctx, e, cl, id, *limit, out)
-	})
+	runWithClient(c, e,
+		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			id, err := parseOnlyArg(args, parseOperation)
+			if err != nil {
+				return err
+			}
+			return waitFor(ctx, e, cl, id, *limit, out)
+		})
 	return c
 }
 
@@ -151,11 +159,28 @@ type opView struct {
 }
 
 func toOpView(op *metapb.Operation) opView {
-	return opView{ID: op.OpId, Kind: operation.Kind(op.Kind), State: operation.State(op.State), Nodes: append([]uint64{}, op.Nodes...), Range: op.RangeId,
-		Voters: op.Voters, Leader: op.Leader, Total: op.Total, Left: op.Left, BytesTotal: op.BytesTotal, BytesLeft: op.BytesLeft,
-		Estimate: float64(op.EstimateMicros) / 1e6, Waiting: op.Waiting, Outcome: op.Outcome,
-		Created: timeString(op.CreatedUnixMicros), Changed: timeString(op.ChangedUnixMicros), Until: timeString(op.UntilUnixMicros),
-		Stage: op.Rollout.GetStage(), Verdict: op.Rollout.GetVerdict(), Failure: op.Rollout.GetFailure()}
+	return opView{
+		ID:         op.OpId,
+		Kind:       operation.Kind(op.Kind),
+		State:      operation.State(op.State),
+		Nodes:      append([]uint64{}, op.Nodes...),
+		Range:      op.RangeId,
+		Voters:     op.Voters,
+		Leader:     op.Leader,
+		Total:      op.Total,
+		Left:       op.Left,
+		BytesTotal: op.BytesTotal,
+		BytesLeft:  op.BytesLeft,
+		Estimate:   float64(op.EstimateMicros) / 1e6,
+		Waiting:    op.Waiting,
+		Outcome:    op.Outcome,
+		Created:    timeString(op.CreatedUnixMicros),
+		Changed:    timeString(op.ChangedUnixMicros),
+		Until:      timeString(op.UntilUnixMicros),
+		Stage:      op.Rollout.GetStage(),
+		Verdict:    op.Rollout.GetVerdict(),
+		Failure:    op.Rollout.GetFailure(),
+	}
 }
 
 // detail returns the most relevant text about an operation: its result, its expiry, or why there is no progress.
@@ -197,7 +222,10 @@ func (p printer) operations(ops []*metapb.Operation) error {
 	for _, op := range ops {
 		v := toOpView(op)
 		views = append(views, v)
-		rows = append(rows, []string{opID(op), p.nodes.withNames(operation.Describe(op)), v.State, v.progress(), v.eta(), p.nodes.withNames(v.detail())})
+		rows = append(rows, []string{
+			opID(op), p.nodes.withNames(operation.Describe(op)), v.State,
+			v.progress(), v.eta(), p.nodes.withNames(v.detail()),
+		})
 	}
 	return p.rows(views, rows)
 }
@@ -218,7 +246,8 @@ func (p printer) operation(op *metapb.Operation) error {
 	add("eta", v.eta())
 	add("reason", op.Rollout.GetReason())
 	if v.Outcome == "" {
-		add("stage", strings.Replace(v.Stage, "rollback", fmt.Sprintf("rolling back; follow it with cairn op watch %d", op.OpId), 1))
+		add("stage", strings.Replace(v.Stage, "rollback",
+			fmt.Sprintf("rolling back; follow it with cairn op watch %d", op.OpId), 1))
 		add("failure", p.nodes.withNames(v.Failure))
 	}
 	add("last verdict", p.nodes.withNames(v.Verdict))

@@ -32,8 +32,20 @@ type operateNode struct {
 const sampleTime = 1_700_000_000_000_000 // 2023-11-14T22:13:20Z
 
 func sampleOperation(kind metapb.OperationKind, state metapb.OperationState) *metapb.Operation {
-	return &metapb.Operation{OpId: 7, Generation: 3, Kind: kind, State: state, Nodes: []uint64{3, 4}, CreatedUnixMicros: sampleTime,
-		ChangedUnixMicros: sampleTime + 61_000_000, Total: 40, Left: 10, BytesTotal: 4 << 30, BytesLeft: 1 << 30, EstimateMicros: 92_000_000}
+	return &metapb.Operation{
+		OpId:              7,
+		Generation:        3,
+		Kind:              kind,
+		State:             state,
+		Nodes:             []uint64{3, 4},
+		CreatedUnixMicros: sampleTime,
+		ChangedUnixMicros: sampleTime + 61_000_000,
+		Total:             40,
+		Left:              10,
+		BytesTotal:        4 << 30,
+		BytesLeft:         1 << 30,
+		EstimateMicros:    92_000_000,
+	}
 }
 
 const (
@@ -46,12 +58,16 @@ const (
 func (f *operateNode) ListNodes(context.Context, *clusterpb.ListNodesRequest) (*clusterpb.ListNodesResponse, error) {
 	resp := &clusterpb.ListNodesResponse{}
 	for id, name := range []string{"", "", "db3", "db4", "db5"} {
-		resp.Nodes = append(resp.Nodes, &clusterpb.NodeInfo{Record: &metapb.NodeRecord{NodeId: uint64(id) + 1, Name: name, State: metapb.NodeState_NODE_STATE_ACTIVE}})
+		resp.Nodes = append(resp.Nodes, &clusterpb.NodeInfo{
+			Record: &metapb.NodeRecord{NodeId: uint64(id) + 1, Name: name, State: metapb.NodeState_NODE_STATE_ACTIVE},
+		})
 	}
 	return resp, nil
 }
 
-func (f *operateNode) StartOperation(_ context.Context, req *clusterpb.StartOperationRequest) (*clusterpb.StartOperationResponse, error) {
+func (f *operateNode) StartOperation(
+	_ context.Context, req *clusterpb.StartOperationRequest,
+) (*clusterpb.StartOperationResponse, error) {
 	f.requests = append(f.requests, req)
 	op := proto.CloneOf(req.Operation)
 	if op.OpId = 7; req.DryRun {
@@ -61,27 +77,42 @@ func (f *operateNode) StartOperation(_ context.Context, req *clusterpb.StartOper
 	return &clusterpb.StartOperationResponse{Operation: op, Steps: []string{"first this", "then that"}}, f.err
 }
 
-func (f *operateNode) ListOperations(_ context.Context, req *clusterpb.ListOperationsRequest) (*clusterpb.ListOperationsResponse, error) {
+func (f *operateNode) ListOperations(
+	_ context.Context, req *clusterpb.ListOperationsRequest,
+) (*clusterpb.ListOperationsResponse, error) {
 	f.requests = append(f.requests, req)
 	op := sampleOperation(metapb.OperationKind_OPERATION_KIND_DECOMMISSION, opRunning)
-	hold := &metapb.Operation{OpId: 8, Kind: metapb.OperationKind_OPERATION_KIND_HOLD, State: opRunning, Nodes: []uint64{1}, UntilUnixMicros: sampleTime + 3_600_000_000, CreatedUnixMicros: sampleTime, ChangedUnixMicros: sampleTime}
+	hold := &metapb.Operation{
+		OpId:              8,
+		Kind:              metapb.OperationKind_OPERATION_KIND_HOLD,
+		State:             opRunning,
+		Nodes:             []uint64{1},
+		UntilUnixMicros:   sampleTime + 3_600_000_000,
+		CreatedUnixMicros: sampleTime,
+		ChangedUnixMicros: sampleTime,
+	}
 	stalled := sampleOperation(metapb.OperationKind_OPERATION_KIND_RELOCATE, opRunning)
 	stalled.OpId, stalled.Nodes, stalled.RangeId, stalled.Voters, stalled.Leader = 9, nil, 104, []uint64{1, 2, 5}, 5
-	stalled.Total, stalled.Left, stalled.BytesTotal, stalled.EstimateMicros, stalled.Waiting = 3, 3, 0, 0, "waiting because 3 replicas are left, first r104: n5 is full"
+	stalled.Total, stalled.Left, stalled.BytesTotal, stalled.EstimateMicros, stalled.Waiting = 3,
+		3, 0, 0, "waiting because 3 replicas are left, first r104: n5 is full"
 	if req.OpId != 0 {
 		return &clusterpb.ListOperationsResponse{Operations: []*metapb.Operation{op}}, f.err
 	}
 	return &clusterpb.ListOperationsResponse{Operations: []*metapb.Operation{op, hold, stalled}}, f.err
 }
 
-func (f *operateNode) ChangeOperation(_ context.Context, req *clusterpb.ChangeOperationRequest) (*clusterpb.ChangeOperationResponse, error) {
+func (f *operateNode) ChangeOperation(
+	_ context.Context, req *clusterpb.ChangeOperationRequest,
+) (*clusterpb.ChangeOperationResponse, error) {
 	f.requests = append(f.requests, req)
 	op := sampleOperation(metapb.OperationKind_OPERATION_KIND_DRAIN, opCancelled)
 	op.Outcome = "cancelled with 10 of 40 left"
 	return &clusterpb.ChangeOperationResponse{Operation: op}, f.err
 }
 
-func (f *operateNode) WatchOperation(_ *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse]) error {
+func (f *operateNode) WatchOperation(
+	_ *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse],
+) error {
 	if f.err != nil {
 		return f.err
 	}
@@ -96,16 +127,26 @@ func (f *operateNode) WatchOperation(_ *clusterpb.WatchOperationRequest, out grp
 	return nil
 }
 
-func (f *operateNode) ChangeNode(_ context.Context, req *clusterpb.ChangeNodeRequest) (*clusterpb.ChangeNodeResponse, error) {
+func (f *operateNode) ChangeNode(
+	_ context.Context, req *clusterpb.ChangeNodeRequest,
+) (*clusterpb.ChangeNodeResponse, error) {
 	f.requests = append(f.requests, req)
 	if req.NodeId == 9 {
 		return nil, status.Error(codes.NotFound, "unknown node n9 (nodes: n1, n2, n3)")
 	}
-	rec := &metapb.NodeRecord{NodeId: req.NodeId, State: metapb.NodeState_NODE_STATE_ACTIVE, Epoch: 2, Cordoned: req.Change == clusterpb.NodeChange_NODE_CHANGE_CORDON, Reason: "started"}
+	rec := &metapb.NodeRecord{
+		NodeId:   req.NodeId,
+		State:    metapb.NodeState_NODE_STATE_ACTIVE,
+		Epoch:    2,
+		Cordoned: req.Change == clusterpb.NodeChange_NODE_CHANGE_CORDON,
+		Reason:   "started",
+	}
 	return &clusterpb.ChangeNodeResponse{Record: rec}, f.err
 }
 
-func (f *operateNode) SafeToStop(_ context.Context, req *clusterpb.SafeToStopRequest) (*clusterpb.SafeToStopResponse, error) {
+func (f *operateNode) SafeToStop(
+	_ context.Context, req *clusterpb.SafeToStopRequest,
+) (*clusterpb.SafeToStopResponse, error) {
 	f.requests = append(f.requests, req)
 	if !f.unsafe {
 		resp := &clusterpb.SafeToStopResponse{Safe: true, Ranges: 12}
@@ -115,10 +156,14 @@ func (f *operateNode) SafeToStop(_ context.Context, req *clusterpb.SafeToStopReq
 		return resp, f.err
 	}
 	return &clusterpb.SafeToStopResponse{Ranges: 12, Findings: []*clusterpb.StopFinding{
-		{RangeId: 104, Keyspace: "shards", What: "would keep 1 of 3 voters", Next: "stop one node at a time"}, {What: "not enough space", Next: "add a node"}}}, f.err
+		{RangeId: 104, Keyspace: "shards", What: "would keep 1 of 3 voters", Next: "stop one node at a time"},
+		{What: "not enough space", Next: "add a node"},
+	}}, f.err
 }
 
-func (f *operateNode) GetPolicy(_ context.Context, req *clusterpb.GetPolicyRequest) (*clusterpb.GetPolicyResponse, error) {
+func (f *operateNode) GetPolicy(
+	_ context.Context, req *clusterpb.GetPolicyRequest,
+) (*clusterpb.GetPolicyResponse, error) {
 	f.requests = append(f.requests, req)
 	if req.Keyspace == "" {
 		return &clusterpb.GetPolicyResponse{Stored: f.policy, Effective: policy.Cluster(f.policy)}, f.err
@@ -127,7 +172,9 @@ func (f *operateNode) GetPolicy(_ context.Context, req *clusterpb.GetPolicyReque
 	return &clusterpb.GetPolicyResponse{Stored: own, Effective: policy.Keyspace(100, own, f.policy)}, f.err
 }
 
-func (f *operateNode) SetPolicy(_ context.Context, req *clusterpb.SetPolicyRequest) (*clusterpb.SetPolicyResponse, error) {
+func (f *operateNode) SetPolicy(
+	_ context.Context, req *clusterpb.SetPolicyRequest,
+) (*clusterpb.SetPolicyResponse, error) {
 	f.requests = append(f.requests, req)
 	p := proto.CloneOf(req.Policy)
 	p.Generation++
@@ -138,22 +185,43 @@ func (f *operateNode) SetPolicy(_ context.Context, req *clusterpb.SetPolicyReque
 	return resp, f.err
 }
 
-func (f *operateNode) TransferRange(_ context.Context, req *clusterpb.TransferRangeRequest) (*clusterpb.TransferRangeResponse, error) {
+func (f *operateNode) TransferRange(
+	_ context.Context, req *clusterpb.TransferRangeRequest,
+) (*clusterpb.TransferRangeResponse, error) {
 	f.requests = append(f.requests, req)
 	return &clusterpb.TransferRangeResponse{FromNode: 1, ToNode: req.ToNode}, f.err
 }
 
-func (f *operateNode) ExplainRange(_ context.Context, req *clusterpb.ExplainRangeRequest) (*clusterpb.ExplainRangeResponse, error) {
+func (f *operateNode) ExplainRange(
+	_ context.Context, req *clusterpb.ExplainRangeRequest,
+) (*clusterpb.ExplainRangeResponse, error) {
 	f.requests = append(f.requests, req)
 	d, err := desctest.Parse("r104 ks100 [-∞, k) gen 5: 1@n1 2@n2 3@n3 next 4")
 	if err != nil {
 		return nil, err
 	}
-	return &clusterpb.ExplainRangeResponse{Scheduler: 2, Explanation: &metapb.Explanation{Range: d, Decision: "n3 → n5", Reason: "n3 has failed", Goal: "replace",
-		FromNode: 3, Sieve: []*metapb.SieveRule{{Name: "free", Text: "holds no replica of it yet", Excluded: []uint64{1, 2, 3}}, {Name: "active", Text: "is active"}},
-		UnderWay: "adding a learner on n5", Advice: []string{"add a node", "restart n3"}, Candidates: []*metapb.Candidate{
-			{NodeId: 4, Against: []string{"cordoned", "disk full"}, Score: 2}, {NodeId: 5, Allowed: true, InFavour: []string{"new zone b"}, Score: 0.25},
-			{NodeId: 1, Holds: true, Allowed: true, Score: 0.5}, {NodeId: 6, Allowed: true, Score: 0.125}}}}, f.err
+	return &clusterpb.ExplainRangeResponse{
+		Scheduler: 2,
+		Explanation: &metapb.Explanation{
+			Range:    d,
+			Decision: "n3 → n5",
+			Reason:   "n3 has failed",
+			Goal:     "replace",
+			FromNode: 3,
+			Sieve: []*metapb.SieveRule{
+				{Name: "free", Text: "holds no replica of it yet", Excluded: []uint64{1, 2, 3}},
+				{Name: "active", Text: "is active"},
+			},
+			UnderWay: "adding a learner on n5",
+			Advice:   []string{"add a node", "restart n3"},
+			Candidates: []*metapb.Candidate{
+				{NodeId: 4, Against: []string{"cordoned", "disk full"}, Score: 2},
+				{NodeId: 5, Allowed: true, InFavour: []string{"new zone b"}, Score: 0.25},
+				{NodeId: 1, Holds: true, Allowed: true, Score: 0.5},
+				{NodeId: 6, Allowed: true, Score: 0.125},
+			},
+		},
+	}, f.err
 }
 
 func serveOperateNode(t *testing.T, f *operateNode) map[string]string {
@@ -167,13 +235,39 @@ func TestOperateGolden(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{})
 	var b strings.Builder
 	for _, args := range []string{
-		"node cordon db3", "node cordon n3 db4 -o json", "node uncordon 3 --dry-run", "node recommission n3", "node rm n3 --yes-it-is-dead n3", "node rm n3 --dry-run",
-		"node drain n3", "node decommission n3 n4 --dry-run", "node decommission n3 -o json", "node safe-to-stop n1", "node safe-to-stop n1 --hold 1h", "node safe-to-stop n1 n2 --hold 1h -o json",
-		"op ls", "op ls --all -o json", "op show 7", "op show op7 -o json", "op cancel 7", "op pause 7", "op resume 7 --dry-run",
-		"policy show", "policy show --keyspace shards", "policy show --keyspace shards -o json", "policy set failed_after=5m balance=off", "policy set failed_after=10m",
-		"policy set snapshot_rate=32MiB --dry-run", "policy set replicas=5 -o json",
-		"range move --range r104 --to n1,n2,n5", "range move --range r104 --to n1,n2,n5 --leader n5 --dry-run", "range transfer --range r104 --to n2", "range transfer --range r104 --to n1",
-		"range transfer --range r104 --to n2 --dry-run -o json", "range why r104", "range why r104 -o json",
+		"node cordon db3",
+		"node cordon n3 db4 -o json",
+		"node uncordon 3 --dry-run",
+		"node recommission n3",
+		"node rm n3 --yes-it-is-dead n3",
+		"node rm n3 --dry-run",
+		"node drain n3",
+		"node decommission n3 n4 --dry-run",
+		"node decommission n3 -o json",
+		"node safe-to-stop n1",
+		"node safe-to-stop n1 --hold 1h",
+		"node safe-to-stop n1 n2 --hold 1h -o json",
+		"op ls",
+		"op ls --all -o json",
+		"op show 7",
+		"op show op7 -o json",
+		"op cancel 7",
+		"op pause 7",
+		"op resume 7 --dry-run",
+		"policy show",
+		"policy show --keyspace shards",
+		"policy show --keyspace shards -o json",
+		"policy set failed_after=5m balance=off",
+		"policy set failed_after=10m",
+		"policy set snapshot_rate=32MiB --dry-run",
+		"policy set replicas=5 -o json",
+		"range move --range r104 --to n1,n2,n5",
+		"range move --range r104 --to n1,n2,n5 --leader n5 --dry-run",
+		"range transfer --range r104 --to n2",
+		"range transfer --range r104 --to n1",
+		"range transfer --range r104 --to n2 --dry-run -o json",
+		"range why r104",
+		"range why r104 -o json",
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(args)...)
 		if code != exitOK || stderr != "" {
@@ -206,19 +300,24 @@ func TestRejectedCommands(t *testing.T) {
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(c.args)...)
 		if code != c.code || stdout != "" || !strings.Contains(stderr, c.want) {
-			t.Errorf("%s: got exit code %d, stdout %q, stderr %q; want %d, none, %q", c.args, code, stdout, stderr, c.code, c.want)
+			t.Errorf("%s: got exit code %d, stdout %q, stderr %q; want %d, none, %q",
+				c.args, code, stdout, stderr, c.code, c.want)
 		}
 	}
 	if len(f.requests) != 0 {
 		t.Errorf("got requests %v for invalid command lines, want none", f.requests)
 	}
-	if stdout, stderr, code := cairn(t, at, "policy", "set", "moves=0", "x=1"); code != exitUsage || stdout != "" || !strings.Contains(stderr, "2 errors") {
-		t.Errorf("policy set with two invalid keys: got exit code %d, stdout %q, stderr %q; want %d and both errors", code, stdout, stderr, exitUsage)
+	if stdout, stderr, code := cairn(t, at, "policy", "set", "moves=0", "x=1"); code != exitUsage ||
+		stdout != "" || !strings.Contains(stderr, "2 errors") {
+		t.Errorf("policy set with two invalid keys: got exit code %d, stdout %q, stderr %q; want %d and both errors",
+			code, stdout, stderr, exitUsage)
 	}
 	f.err = status.Error(codes.FailedPrecondition, "operation 7 is active")
 	const want = "cairn: node drain: operation 7 is active\n"
-	if stdout, stderr, code := cairn(t, at, "node", "drain", "n3", "--wait"); code != exitFailed || stdout != "" || stderr != want {
-		t.Errorf("node drain: got exit code %d, stdout %q, stderr %q; want %d, none, %q", code, stdout, stderr, exitFailed, want)
+	if stdout, stderr, code := cairn(t, at, "node", "drain", "n3", "--wait"); code != exitFailed ||
+		stdout != "" || stderr != want {
+		t.Errorf("node drain: got exit code %d, stdout %q, stderr %q; want %d, none, %q",
+			code, stdout, stderr, exitFailed, want)
 	}
 }
 
@@ -226,7 +325,8 @@ func TestNodesChangedBeforeErrorArePrinted(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{})
 	stdout, stderr, code := cairn(t, at, "node", "cordon", "n3", "n9")
 	if code != exitFailed || !strings.Contains(stdout, "db3") || !strings.Contains(stderr, "nodes: n1, n2, db3") {
-		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, db3, and the error for n9", code, stdout, stderr, exitFailed)
+		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, db3, and the error for n9",
+			code, stdout, stderr, exitFailed)
 	}
 }
 
@@ -243,14 +343,16 @@ func TestNotSafeToStop(t *testing.T) {
 	stdout, stderr, code := cairn(t, at, "node", "safe-to-stop", "n1", "n2")
 	wantOut := "r104 of shards: would keep 1 of 3 voters\n  hint: stop one node at a time\nnot enough space\n  hint: add a node\nchecked 12 ranges\n"
 	if wantErr := "cairn: not safe to stop n1,n2 now\n"; code != exitUnsafe || stdout != wantOut || stderr != wantErr {
-		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, %q, %q", code, stdout, stderr, exitUnsafe, wantOut, wantErr)
+		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, %q, %q",
+			code, stdout, stderr, exitUnsafe, wantOut, wantErr)
 	}
 }
 
 // TestWaitForOperation checks the progress lines, which replace the bar without a terminal, and the exit codes.
 func TestWaitForOperation(t *testing.T) {
 	kind := metapb.OperationKind_OPERATION_KIND_DECOMMISSION
-	running, done, cancelled := sampleOperation(kind, opRunning), sampleOperation(kind, opDone), sampleOperation(kind, opCancelled)
+	running, done, cancelled := sampleOperation(kind, opRunning), sampleOperation(kind,
+		opDone), sampleOperation(kind, opCancelled)
 	running.Waiting = "waiting because n5 is full"
 	done.Left, done.BytesLeft, done.EstimateMicros, done.Outcome = 0, 0, 0, "n3, n4 left the cluster"
 	cancelled.Outcome = "cancelled with 10 of 40 left"
@@ -262,21 +364,30 @@ func TestWaitForOperation(t *testing.T) {
 		stderr string
 		code   int
 	}{
-		{"op watch 7", []*metapb.Operation{running, running, done}, "db3, db4 left the cluster", progress + "operation 7: 40 of 40\n", exitOK},
+		{"op watch 7", []*metapb.Operation{running, running, done}, "db3, db4 left the cluster",
+			progress + "operation 7: 40 of 40\n", exitOK},
 		{"node decommission n3 n4 --wait", []*metapb.Operation{done}, "done", "operation 7: 40 of 40\n", exitOK},
 		{"op watch 7", []*metapb.Operation{running, cancelled}, "cancelled",
-			progress + "operation 7: 30 of 40, 1024 MiB left, ETA 1m32s\ncairn: operation 7 did not succeed: cancelled with 10 of 40 left\n", exitUnsuccessful},
+			progress +
+				"operation 7: 30 of 40, 1024 MiB left, ETA 1m32s\ncairn: operation 7 did not succeed: cancelled with 10 of 40 left\n",
+			exitUnsuccessful},
 		{"op watch 7 --timeout 300ms", []*metapb.Operation{running}, "",
-			progress + "cairn: stopped waiting (--timeout 300ms exceeded), but operation 7 is still running: see cairn op show 7\n", exitStillRunning},
+			progress +
+				"cairn: stopped waiting (--timeout 300ms exceeded), but operation 7 is still running: see cairn op show 7\n",
+			exitStillRunning},
 	} {
 		at := serveOperateNode(t, &operateNode{watch: c.watch})
 		stdout, stderr, code := cairn(t, at, strings.Fields(c.args)...)
 		if code != c.code || !strings.Contains(stdout, c.stdout) || stderr != c.stderr {
-			t.Errorf("%s: got exit code %d, stdout %q, stderr %q; want %d, %q, %q", c.args, code, stdout, stderr, c.code, c.stdout, c.stderr)
+			t.Errorf("%s: got exit code %d, stdout %q, stderr %q; want %d, %q, %q",
+				c.args, code, stdout, stderr, c.code, c.stdout, c.stderr)
 		}
 	}
-	at := serveOperateNode(t, &operateNode{fakeNode: fakeNode{err: status.Error(codes.NotFound, "unknown operation 7")}})
-	if _, stderr, code := cairn(t, at, "op", "watch", "7"); code != exitFailed || !strings.Contains(stderr, "unknown operation 7") {
+	at := serveOperateNode(t, &operateNode{
+		fakeNode: fakeNode{err: status.Error(codes.NotFound, "unknown operation 7")},
+	})
+	if _, stderr, code := cairn(t, at, "op", "watch", "7"); code != exitFailed ||
+		!strings.Contains(stderr, "unknown operation 7") {
 		t.Errorf("unknown operation: got exit code %d, %q; want %d and the node's error", code, stderr, exitFailed)
 	}
 }
@@ -290,7 +401,8 @@ func TestProgressBar(t *testing.T) {
 	op.Left, op.BytesLeft = 0, 0
 	p.show(op)
 	p.end()
-	want := "\r\x1b[K[" + strings.Repeat("#", 22) + strings.Repeat(" ", 8) + "] 30 of 40, 1024 MiB left, ETA 1m32s\r\x1b[K[" + strings.Repeat("#", 30) + "] 40 of 40, ETA 1m32s\n"
+	want := "\r\x1b[K[" + strings.Repeat("#", 22) + strings.Repeat(" ", 8) +
+		"] 30 of 40, 1024 MiB left, ETA 1m32s\r\x1b[K[" + strings.Repeat("#", 30) + "] 40 of 40, ETA 1m32s\n"
 	if b.String() != want {
 		t.Errorf("got %q, want %q", b.String(), want)
 	}
@@ -339,10 +451,12 @@ func TestCompletions(t *testing.T) {
 	}
 }
 
-// TestAllArgumentsAndFlagsHaveCompletions checks that the shell never completes file names, except where a file is expected.
+// TestAllArgumentsAndFlagsHaveCompletions checks that the shell never completes file names, except where a file is
+// expected.
 func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 	parsed := false
-	dynamic := map[string]bool{"NODE": true, "NODES": true, "ID": true, "KEYSPACE": true} // completed with data from a node
+	// completed with data from a node
+	dynamic := map[string]bool{"NODE": true, "NODES": true, "ID": true, "KEYSPACE": true}
 	noFiles := reflect.ValueOf(cobra.NoFileCompletions).Pointer()
 	var walk func(c *cobra.Command)
 	walk = func(c *cobra.Command) {
@@ -351,7 +465,8 @@ func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 		}
 		for _, word := range strings.Fields(c.Use)[1:] {
 			word = strings.Trim(word, "[]…")
-			if c.ValidArgsFunction == nil && word != "FILE" || dynamic[word] && reflect.ValueOf(c.ValidArgsFunction).Pointer() == noFiles {
+			if c.ValidArgsFunction == nil && word != "FILE" ||
+				dynamic[word] && reflect.ValueOf(c.ValidArgsFunction).Pointer() == noFiles {
 				t.Errorf("%s does not complete %s", c.CommandPath(), word)
 			}
 		}

@@ -43,7 +43,9 @@ func addPolicyScope(c *cobra.Command, e env, action string) *policyScope {
 
 func (s *policyScope) name() string { return cmp.Or(s.shard, s.keyspace) }
 
-func (s *policyScope) get(ctx context.Context, cl clusterpb.ClusterClient) (*clusterpb.GetPolicyRequest, *clusterpb.GetPolicyResponse, error) {
+func (s *policyScope) get(
+	ctx context.Context, cl clusterpb.ClusterClient,
+) (*clusterpb.GetPolicyRequest, *clusterpb.GetPolicyResponse, error) {
 	req := &clusterpb.GetPolicyRequest{Keyspace: s.keyspace}
 	if s.shard != "" {
 		group, n, err := parseShard(s.shard)
@@ -57,7 +59,9 @@ func (s *policyScope) get(ctx context.Context, cl clusterpb.ClusterClient) (*clu
 }
 
 // change returns the stored policy, and the request that applies assignments of the form KEY=VALUE to it.
-func (s *policyScope) change(ctx context.Context, cl clusterpb.ClusterClient, assignments []string) (*metapb.PolicyRecord, *clusterpb.SetPolicyRequest, error) {
+func (s *policyScope) change(
+	ctx context.Context, cl clusterpb.ClusterClient, assignments []string,
+) (*metapb.PolicyRecord, *clusterpb.SetPolicyRequest, error) {
 	asked, now, err := s.get(ctx, cl)
 	if err != nil {
 		return nil, nil, err
@@ -81,13 +85,14 @@ func newPolicyShow(e env) *cobra.Command {
 		Args: cobra.NoArgs,
 	}
 	scope := addPolicyScope(c, e, "show the policy of")
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		_, resp, err := scope.get(ctx, cl)
-		if err != nil {
-			return err
-		}
-		return out.policy(scope.name(), resp.Stored, resp.Effective)
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			_, resp, err := scope.get(ctx, cl)
+			if err != nil {
+				return err
+			}
+			return out.policy(scope.name(), resp.Stored, resp.Effective)
+		})
 	return c
 }
 
@@ -119,21 +124,22 @@ only in part, the command prints a warning.`,
 	scope := addPolicyScope(c, e, "change the policy of")
 	c.ValidArgsFunction = policyKeys
 	dry := dryRunFlag(c)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		before, req, err := scope.change(ctx, cl, args)
-		if err != nil {
-			return err
-		}
-		req.DryRun = *dry
-		resp, err := cl.SetPolicy(ctx, req)
-		if err != nil {
-			return err
-		}
-		for _, w := range resp.Warnings {
-			fmt.Fprintf(e.err, "warning: %s\n", w)
-		}
-		return out.policyChange(scope.name(), before, resp.Policy, resp.Warnings, *dry)
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			before, req, err := scope.change(ctx, cl, args)
+			if err != nil {
+				return err
+			}
+			req.DryRun = *dry
+			resp, err := cl.SetPolicy(ctx, req)
+			if err != nil {
+				return err
+			}
+			for _, w := range resp.Warnings {
+				fmt.Fprintf(e.err, "warning: %s\n", w)
+			}
+			return out.policyChange(scope.name(), before, resp.Policy, resp.Warnings, *dry)
+		})
 	return c
 }
 
@@ -171,7 +177,8 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	if err := p.rows(v, rows); err != nil || p.json || len(v.Shards) == 0 {
 		return err
 	}
-	return p.value(nil, "\nshards with their own policy: %s (cairn policy show --shard %s)\n", strings.Trim(fmt.Sprint(v.Shards), "[]"), shardName(ks, v.Shards[0]))
+	return p.value(nil, "\nshards with their own policy: %s (cairn policy show --shard %s)\n",
+		strings.Trim(fmt.Sprint(v.Shards), "[]"), shardName(ks, v.Shards[0]))
 }
 
 // policyChangeView is the output of a policy change. Scripts rely on its JSON: fields may only be added.
@@ -184,7 +191,13 @@ type policyChangeView struct {
 }
 
 func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, warnings []string, dry bool) error {
-	v := policyChangeView{Keyspace: ks, Generation: after.GetGeneration(), Changed: map[string][]string{}, Warnings: append([]string{}, warnings...), DryRun: dry}
+	v := policyChangeView{
+		Keyspace:   ks,
+		Generation: after.GetGeneration(),
+		Changed:    map[string][]string{},
+		Warnings:   append([]string{}, warnings...),
+		DryRun:     dry,
+	}
 	var b strings.Builder
 	for _, k := range policy.Keys() {
 		if old, now := k.Get(before), k.Get(after); old != now {

@@ -16,7 +16,8 @@ import (
 // newRange returns the commands for ranges.
 func newRange(e env) *cobra.Command {
 	c := &cobra.Command{Use: "range", Short: "List, show, split, merge and move ranges"}
-	c.AddCommand(newRangeLs(e), newRangeShow(e), newWhy(e, rangeSubject), newRangeSplit(e), newRangeMerge(e), newMove(e, rangeSubject), newTransfer(e, rangeSubject))
+	c.AddCommand(newRangeLs(e), newRangeShow(e), newWhy(e, rangeSubject), newRangeSplit(e),
+		newRangeMerge(e), newMove(e, rangeSubject), newTransfer(e, rangeSubject))
 	return c
 }
 
@@ -36,13 +37,14 @@ STATE shows the progress of a merge:
 	}
 	ks := c.Flags().String("keyspace", "", "list only the ranges of the keyspace `NAME`")
 	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: *ks})
-		if err != nil {
-			return err
-		}
-		return out.ranges(resp.Ranges)
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: *ks})
+			if err != nil {
+				return err
+			}
+			return out.ranges(resp.Ranges)
+		})
 	return c
 }
 
@@ -54,22 +56,23 @@ func newRangeShow(e env) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listRanges)
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := parseOnlyArg(args, func(text string) (uint64, error) { return resolveRange(ctx, cl, text) })
-		if err != nil {
-			return err
-		}
-		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
-		if err != nil {
-			return err
-		}
-		for _, r := range resp.Ranges {
-			if r.Descriptor_.GetRangeId() == id {
-				return out.ranges([]*clusterpb.IndexedRange{r})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			id, err := parseOnlyArg(args, func(text string) (uint64, error) { return resolveRange(ctx, cl, text) })
+			if err != nil {
+				return err
 			}
-		}
-		return fmt.Errorf("no range r%d in the index: list all ranges with cairn range ls", id)
-	})
+			resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
+			if err != nil {
+				return err
+			}
+			for _, r := range resp.Ranges {
+				if r.Descriptor_.GetRangeId() == id {
+					return out.ranges([]*clusterpb.IndexedRange{r})
+				}
+			}
+			return fmt.Errorf("no range r%d in the index: list all ranges with cairn range ls", id)
+		})
 	return c
 }
 
@@ -84,13 +87,21 @@ ranges are split automatically; split a range manually before you expect a high 
 		Args: cobra.NoArgs,
 	}
 	ks, key, dry := keyFlags(c, e, "start `KEY` of the right range (required)")
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: *ks, Key: []byte(*key), DryRun: *dry})
-		if err != nil {
-			return err
-		}
-		return out.ranges([]*clusterpb.IndexedRange{{Keyspace: *ks, Descriptor_: resp.Left}, {Keyspace: *ks, Descriptor_: resp.Right}})
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{
+				Keyspace: *ks,
+				Key:      []byte(*key),
+				DryRun:   *dry,
+			})
+			if err != nil {
+				return err
+			}
+			return out.ranges([]*clusterpb.IndexedRange{
+				{Keyspace: *ks, Descriptor_: resp.Left},
+				{Keyspace: *ks, Descriptor_: resp.Right},
+			})
+		})
 	return c
 }
 
@@ -106,13 +117,18 @@ split manually.`,
 		Args: cobra.NoArgs,
 	}
 	ks, key, dry := keyFlags(c, e, "any `KEY` in the left range (required)")
-	runWithClient(c, e, mergeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: *ks, Key: []byte(*key), DryRun: *dry})
-		if err != nil {
-			return err
-		}
-		return out.ranges([]*clusterpb.IndexedRange{{Keyspace: *ks, Descriptor_: resp.Merged}})
-	})
+	runWithClient(c, e,
+		mergeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{
+				Keyspace: *ks,
+				Key:      []byte(*key),
+				DryRun:   *dry,
+			})
+			if err != nil {
+				return err
+			}
+			return out.ranges([]*clusterpb.IndexedRange{{Keyspace: *ks, Descriptor_: resp.Merged}})
+		})
 	return c
 }
 
@@ -132,14 +148,16 @@ func keyFlags(c *cobra.Command, e env, aboutKey string) (ks, key *string, dry *b
 
 // indexedView is the output for a range of the index. Scripts rely on its JSON: fields may only be added.
 type indexedView struct {
-	ID         uint64         `json:"id"` // 0: the range would be created
-	Keyspace   string         `json:"keyspace"`
-	Start      string         `json:"start"` // non-printable bytes are escaped as in Go: \x00
-	End        string         `json:"end"`   // empty: the end of the keyspace
-	Generation uint64         `json:"generation"`
-	FrozenFor  uint64         `json:"frozen_for,omitempty"` // the range that is about to subsume this one, which serves no requests meanwhile
-	Subsuming  uint64         `json:"absorbing,omitempty"`  // the range that this one has subsumed, while it still has replicas
-	Replicas   []replicaPlace `json:"replicas"`
+	ID         uint64 `json:"id"` // 0: the range would be created
+	Keyspace   string `json:"keyspace"`
+	Start      string `json:"start"` // non-printable bytes are escaped as in Go: \x00
+	End        string `json:"end"`   // empty: the end of the keyspace
+	Generation uint64 `json:"generation"`
+	// The range that is about to subsume this one, which serves no requests meanwhile.
+	FrozenFor uint64 `json:"frozen_for,omitempty"`
+	// The range that this one has subsumed, while it still has replicas.
+	Subsuming uint64         `json:"absorbing,omitempty"`
+	Replicas  []replicaPlace `json:"replicas"`
 }
 
 // state describes the merge that the range takes part in, if any.
@@ -164,8 +182,16 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 	rows := [][]string{{"RANGE", "KEYSPACE", "START", "END", "GENERATION", "STATE", "REPLICAS"}}
 	for _, r := range rs {
 		d := r.Descriptor_
-		v := indexedView{ID: d.GetRangeId(), Keyspace: r.Keyspace, Start: keyString(d.GetStart()), End: keyString(d.GetEnd()),
-			Generation: d.GetGeneration(), FrozenFor: d.GetFrozen().GetIntoRangeId(), Subsuming: d.GetAbsorbing(), Replicas: []replicaPlace{}}
+		v := indexedView{
+			ID:         d.GetRangeId(),
+			Keyspace:   r.Keyspace,
+			Start:      keyString(d.GetStart()),
+			End:        keyString(d.GetEnd()),
+			Generation: d.GetGeneration(),
+			FrozenFor:  d.GetFrozen().GetIntoRangeId(),
+			Subsuming:  d.GetAbsorbing(),
+			Replicas:   []replicaPlace{},
+		}
 		name := rangeName(r.Descriptor_)
 		if base.RangeID(v.ID) == ^base.RangeID(0) {
 			v.ID, name = 0, "(new)"
@@ -181,7 +207,10 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 			places = append(places, place)
 		}
 		views = append(views, v)
-		rows = append(rows, []string{name, v.Keyspace, orDash(v.Start), orDash(v.End), fmt.Sprint(v.Generation), v.state(), strings.Join(places, " ")})
+		rows = append(rows, []string{
+			name, v.Keyspace, orDash(v.Start), orDash(v.End), fmt.Sprint(v.Generation),
+			v.state(), strings.Join(places, " "),
+		})
 	}
 	return p.rows(views, rows)
 }

@@ -16,19 +16,26 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// subject is what move, transfer and why act on. The commands are written for ranges, and adapt turns them into those for shards.
+// subject is what move, transfer and why act on. The commands are written for ranges, and adapt turns them into those
+// for shards.
 type subject bool
 
 const rangeSubject, shardSubject subject = false, true
 
-// adapt sets the help and the arguments of a command, and returns the function that resolves its range. A range command without arguments gets --range.
-func (s subject) adapt(c *cobra.Command, e env) func(context.Context, clusterpb.ClusterClient, []string) (uint64, error) {
+// adapt sets the help and the arguments of a command, and returns the function that resolves its range. A range command
+// without arguments gets --range.
+func (s subject) adapt(
+	c *cobra.Command, e env,
+) func(context.Context, clusterpb.ClusterClient, []string) (uint64, error) {
 	resolve, flag := resolveRange, new(string)
 	switch {
 	case s == shardSubject:
-		words := strings.NewReplacer("--range r104", "orders/112", "r104", "orders/112", "range", "shard", "keyspace", "group", "replicas", "copies", "replica", "copy",
-			"n1", "db1", "n2", "db2", "n4", "db4", "Requests are not interrupted.", "Requests pause while the leader changes, and a database may end its sessions.")
-		c.Use, c.Short, c.Long, c.Example = c.Name()+" SHARD", words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
+		words := strings.NewReplacer("--range r104", "orders/112", "r104", "orders/112", "range",
+			"shard", "keyspace", "group", "replicas", "copies", "replica", "copy",
+			"n1", "db1", "n2", "db2", "n4", "db4", "Requests are not interrupted.",
+			"Requests pause while the leader changes, and a database may end its sessions.")
+		c.Use, c.Short, c.Long, c.Example = c.Name()+
+			" SHARD", words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
 		c.Args, resolve = cobra.ExactArgs(1), resolveShard
 		completeArgs(c, e, listShards)
 	case c.Use == c.Name():
@@ -60,23 +67,25 @@ With --wait, ` + waitCodes,
   cairn range move --range r104 --to n1,n2,n4 --leader n4 --wait`,
 		Args: cobra.NoArgs,
 	}
-	resolve, to, w := s.adapt(c, e), c.Flags().StringSlice("to", nil, "target `NODES`, such as n1,n2,n4 (required)"), addWait(c)
+	resolve, to, w := s.adapt(c, e), c.Flags().StringSlice("to", nil,
+		"target `NODES`, such as n1,n2,n4 (required)"), addWait(c)
 	leader := c.Flags().String("leader", "", "the target `NODE` that becomes the leader (default: any)")
 	requireNodes(c, e, "to")
 	completeFlag(c, "leader", completer(e, listNodes))
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE}
-		var rangeErr, nodesErr, leaderErr error
-		op.RangeId, rangeErr = resolve(ctx, cl, args)
-		op.Voters, nodesErr = out.nodes.parseAll(*to)
-		if *leader != "" {
-			op.Leader, leaderErr = out.nodes.parse(*leader)
-		}
-		if err := joinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
-			return err
-		}
-		return w.start(ctx, e, cl, op, out)
-	})
+	runWithClient(c, e,
+		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE}
+			var rangeErr, nodesErr, leaderErr error
+			op.RangeId, rangeErr = resolve(ctx, cl, args)
+			op.Voters, nodesErr = out.nodes.parseAll(*to)
+			if *leader != "" {
+				op.Leader, leaderErr = out.nodes.parse(*leader)
+			}
+			if err := joinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
+				return err
+			}
+			return w.start(ctx, e, cl, op, out)
+		})
 	return c
 }
 
@@ -96,33 +105,35 @@ transfer it again later, to balance leaders or because of a leader preference (c
 	if s == shardSubject {
 		c.Flags().BoolVar(&force, "force", false, "hand over although a copy reports an obstacle, or lags")
 	}
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		r, rangeErr := resolve(ctx, cl, args)
-		n, nodeErr := out.nodes.parse(*to)
-		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
-			return err
-		}
-		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
-		var resp *clusterpb.TransferRangeResponse
-		var err error
-		if s == shardSubject && !*dry {
-			resp, err = newShardWait(e, cl, out).transfer(ctx, args[0], req)
-		} else {
-			resp, err = cl.TransferRange(ctx, req)
-		}
-		if err != nil {
-			return err
-		}
-		verb := "transferred"
-		if *dry {
-			verb = "would transfer"
-		}
-		view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
-		if resp.FromNode == resp.ToNode {
-			return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.location(r, "", 0))
-		}
-		return out.value(view, "%s the leadership of %s from %s to %s\n", verb, out.location(r, "", 0), out.nodes.name(resp.FromNode), out.nodes.name(n))
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			r, rangeErr := resolve(ctx, cl, args)
+			n, nodeErr := out.nodes.parse(*to)
+			if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+				return err
+			}
+			req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
+			var resp *clusterpb.TransferRangeResponse
+			var err error
+			if s == shardSubject && !*dry {
+				resp, err = newShardWait(e, cl, out).transfer(ctx, args[0], req)
+			} else {
+				resp, err = cl.TransferRange(ctx, req)
+			}
+			if err != nil {
+				return err
+			}
+			verb := "transferred"
+			if *dry {
+				verb = "would transfer"
+			}
+			view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
+			if resp.FromNode == resp.ToNode {
+				return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.location(r, "", 0))
+			}
+			return out.value(view, "%s the leadership of %s from %s to %s\n",
+				verb, out.location(r, "", 0), out.nodes.name(resp.FromNode), out.nodes.name(n))
+		})
 	return c
 }
 
@@ -144,23 +155,25 @@ reason why the replica stays.`,
   cairn range why r104 -o json | jq '.candidates[] | select(.allowed)'`,
 		Args: cobra.ExactArgs(1),
 	}
-	resolve, from := s.adapt(c, e), c.Flags().String("from", "", "list the rules for leaving this `NODE` (default: the one that would be left first)")
+	resolve, from := s.adapt(c, e), c.Flags().String("from", "",
+		"list the rules for leaving this `NODE` (default: the one that would be left first)")
 	completeFlag(c, "from", completer(e, listNodes))
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		req := new(clusterpb.ExplainRangeRequest)
-		var rangeErr, nodeErr error
-		if req.RangeId, rangeErr = resolve(ctx, cl, args); *from != "" {
-			req.FromNode, nodeErr = out.nodes.parse(*from)
-		}
-		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
-			return err
-		}
-		resp, err := cl.ExplainRange(ctx, req)
-		if err != nil {
-			return err
-		}
-		return out.explanation(req.RangeId, resp, outage(ctx, cl, resp.Explanation.GetRange()))
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			req := new(clusterpb.ExplainRangeRequest)
+			var rangeErr, nodeErr error
+			if req.RangeId, rangeErr = resolve(ctx, cl, args); *from != "" {
+				req.FromNode, nodeErr = out.nodes.parse(*from)
+			}
+			if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+				return err
+			}
+			resp, err := cl.ExplainRange(ctx, req)
+			if err != nil {
+				return err
+			}
+			return out.explanation(req.RangeId, resp, outage(ctx, cl, resp.Explanation.GetRange()))
+		})
 	return c
 }
 
@@ -197,8 +210,9 @@ type whyView struct {
 	Candidates []candidateView `json:"candidates"`
 	Advice     []string        `json:"advice"`
 	Stuck      bool            `json:"stuck"` // it needs a change that waiting will not make possible
-	From       uint64          `json:"from"`  // the node whose replica the sieve seeks a place for; 0: for an additional one
-	Sieve      []ruleView      `json:"sieve"`
+	// The node whose replica the sieve seeks a place for; 0: for an additional one.
+	From  uint64     `json:"from"`
+	Sieve []ruleView `json:"sieve"`
 }
 
 type ruleView struct {
@@ -218,15 +232,33 @@ type candidateView struct {
 
 func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) error {
 	x := resp.Explanation
-	v := whyView{Range: id, Generation: x.GetRange().GetGeneration(), Scheduler: resp.Scheduler, Decision: x.GetDecision(), Reason: x.GetReason(), Goal: x.GetGoal(),
-		InProgress: x.GetUnderWay(), Candidates: []candidateView{}, Advice: append([]string{}, x.GetAdvice()...), Stuck: x.GetStuck(), From: x.GetFromNode(), Sieve: []ruleView{}}
+	v := whyView{
+		Range:      id,
+		Generation: x.GetRange().GetGeneration(),
+		Scheduler:  resp.Scheduler,
+		Decision:   x.GetDecision(),
+		Reason:     x.GetReason(),
+		Goal:       x.GetGoal(),
+		InProgress: x.GetUnderWay(),
+		Candidates: []candidateView{},
+		Advice:     append([]string{}, x.GetAdvice()...),
+		Stuck:      x.GetStuck(),
+		From:       x.GetFromNode(),
+		Sieve:      []ruleView{},
+	}
 	v.Outage = outage
 	for _, r := range x.GetSieve() {
 		v.Sieve = append(v.Sieve, ruleView{r.Name, r.Text, append([]uint64{}, r.Excluded...)})
 	}
 	for _, c := range x.GetCandidates() {
-		v.Candidates = append(v.Candidates, candidateView{Node: c.NodeId, Holds: c.Holds, Allowed: c.Allowed, Score: c.Score,
-			InFavour: append([]string{}, c.InFavour...), Against: append([]string{}, c.Against...)})
+		v.Candidates = append(v.Candidates, candidateView{
+			Node:     c.NodeId,
+			Holds:    c.Holds,
+			Allowed:  c.Allowed,
+			Score:    c.Score,
+			InFavour: append([]string{}, c.InFavour...),
+			Against:  append([]string{}, c.Against...),
+		})
 	}
 	slices.SortStableFunc(v.Candidates, func(a, b candidateView) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
@@ -246,9 +278,14 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 	if v.Scheduler != 0 {
 		scheduler = p.nodes.name(v.Scheduler)
 	}
-	head := [][]string{{noun, fmt.Sprintf("%s, generation %d, on %s", p.location(id, "", 0), v.Generation, p.nodes.list(replicaNodes(x.GetRange())))},
-		{"scheduler", scheduler}, {"decision", decision}, {"reason", orDash(p.nodes.withNames(v.Reason))},
-		{"in progress", cmp.Or(p.nodes.withNames(v.InProgress), "none")}}
+	head := [][]string{
+		{noun, fmt.Sprintf("%s, generation %d, on %s",
+			p.location(id, "", 0), v.Generation, p.nodes.list(replicaNodes(x.GetRange())))},
+		{"scheduler", scheduler},
+		{"decision", decision},
+		{"reason", orDash(p.nodes.withNames(v.Reason))},
+		{"in progress", cmp.Or(p.nodes.withNames(v.InProgress), "none")},
+	}
 	if v.Outage != "" {
 		head = slices.Insert(head, 1, []string{"outage", p.nodes.withNames(v.Outage)})
 	}
@@ -257,8 +294,14 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 	}
 	rows := [][]string{{"NODE", "REPLICA", "ELIGIBLE", "SCORE", "FOR", "AGAINST"}}
 	for _, c := range v.Candidates {
-		rows = append(rows, []string{p.nodes.name(c.Node), yesNo(c.Holds), yesNo(c.Allowed), strconv.FormatFloat(c.Score, 'f', 3, 64),
-			orDash(p.nodes.withNames(strings.Join(c.InFavour, "; "))), orDash(p.nodes.withNames(strings.Join(c.Against, "; ")))})
+		rows = append(rows, []string{
+			p.nodes.name(c.Node),
+			yesNo(c.Holds),
+			yesNo(c.Allowed),
+			strconv.FormatFloat(c.Score, 'f', 3, 64),
+			orDash(p.nodes.withNames(strings.Join(c.InFavour, "; "))),
+			orDash(p.nodes.withNames(strings.Join(c.Against, "; "))),
+		})
 	}
 	if len(v.Candidates) > 0 {
 		if _, err := io.WriteString(p.w, "\n"); err != nil {

@@ -27,7 +27,9 @@ func (f *rangeNode) ListRanges(context.Context, *clusterpb.ListRangesRequest) (*
 	return &clusterpb.ListRangesResponse{Ranges: f.ranges}, f.err
 }
 
-func (f *rangeNode) MergeRange(_ context.Context, req *clusterpb.MergeRangeRequest) (*clusterpb.MergeRangeResponse, error) {
+func (f *rangeNode) MergeRange(
+	_ context.Context, req *clusterpb.MergeRangeRequest,
+) (*clusterpb.MergeRangeResponse, error) {
 	f.mergeRequest = req
 	merged := desc.Clone(f.ranges[0].Descriptor_)
 	merged.End, merged.Absorbing = nil, f.ranges[1].Descriptor_.RangeId
@@ -69,22 +71,29 @@ func TestRangeGolden(t *testing.T) {
 	if r := f.mergeRequest; r.Keyspace != "shards" || string(r.Key) != "a" || r.DryRun {
 		t.Errorf("merge: got request %v, want keyspace shards, key a, no dry run", r)
 	}
-	if _, _, code := cairn(t, nil, "range", "merge", "--keyspace", "shards", "--key", "a", "--dry-run", "--host", address); code != exitOK || !f.mergeRequest.DryRun {
+	if _, _, code := cairn(t, nil, "range", "merge", "--keyspace", "shards", "--key", "a",
+		"--dry-run", "--host", address); code != exitOK || !f.mergeRequest.DryRun {
 		t.Errorf("merge --dry-run: got exit code %d, request %v; want 0 and a dry run", code, f.mergeRequest)
 	}
-	if _, stderr, code := cairn(t, nil, "range", "show", "r5", "--host", address); code != exitFailed || !strings.Contains(stderr, "cairn range ls") {
+	if _, stderr, code := cairn(t, nil, "range", "show", "r5", "--host", address); code != exitFailed ||
+		!strings.Contains(stderr, "cairn range ls") {
 		t.Errorf("show an unknown range: got exit code %d, %q; want %d and a hint", code, stderr, exitFailed)
 	}
 	f.err = status.Error(codes.FailedPrecondition, "r100 has no right neighbour")
 	const want = "cairn: range merge: r100 has no right neighbour\n"
-	if _, stderr, code := cairn(t, nil, "range", "merge", "--keyspace", "shards", "--key", "a", "--host", address); code != exitFailed || stderr != want {
+	if _, stderr, code := cairn(t, nil, "range", "merge", "--keyspace", "shards", "--key", "a",
+		"--host", address); code != exitFailed || stderr != want {
 		t.Errorf("rejected merge: got exit code %d, %q; want %d, %q", code, stderr, exitFailed, want)
 	}
 }
 
 func TestShardGolden(t *testing.T) {
-	group := &metapb.KeyspaceRecord{Name: "orders", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE, First: &metapb.RangeDescriptor{RangeId: 100},
-		ShardGroup: &metapb.ShardGroup{Shards: 3, Acks: metapb.ShardAcks_SHARD_ACKS_MAJORITY}}
+	group := &metapb.KeyspaceRecord{
+		Name:       "orders",
+		State:      metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
+		First:      &metapb.RangeDescriptor{RangeId: 100},
+		ShardGroup: &metapb.ShardGroup{Shards: 3, Acks: metapb.ShardAcks_SHARD_ACKS_MAJORITY},
+	}
 	f := &shardNode{rangeNode: rangeNode{ranges: indexed(t,
 		"r100 ks100m [-∞, a) gen 5: 1@n1 2@n2 3@n3 next 4",
 		"r101 ks100m [a, b) gen 5: 1@n1 2@n2 3@n3 next 4",
@@ -94,8 +103,19 @@ func TestShardGolden(t *testing.T) {
 		r.Keyspace, r.Descriptor_.Shard = "orders", &metapb.ShardSettings{Group: "orders"}
 		r.Descriptor_.Start = []byte{0, 0, 0, byte(i)}
 	}
-	f.ranges[0].Descriptor_.ShardLeader = &metapb.ShardLeader{Epoch: 7, ReplicaId: 2, NodeId: 2, Endpoint: "10.0.0.2:7500"}
-	f.ranges[1].Descriptor_.ShardLeader = &metapb.ShardLeader{Epoch: 8, ReplicaId: 3, NodeId: 3, Endpoint: "10.0.0.3:7500", Closed: true}
+	f.ranges[0].Descriptor_.ShardLeader = &metapb.ShardLeader{
+		Epoch:     7,
+		ReplicaId: 2,
+		NodeId:    2,
+		Endpoint:  "10.0.0.2:7500",
+	}
+	f.ranges[1].Descriptor_.ShardLeader = &metapb.ShardLeader{
+		Epoch:     8,
+		ReplicaId: 3,
+		NodeId:    3,
+		Endpoint:  "10.0.0.3:7500",
+		Closed:    true,
+	}
 	f.ranges[2].Descriptor_.ShardLeader = &metapb.ShardLeader{Epoch: 9, ReplicaId: 1, NodeId: 1} // its node is dead
 	address := serve(t, f)
 	for _, c := range []struct{ args, file string }{
@@ -113,10 +133,12 @@ func TestShardGolden(t *testing.T) {
 		}
 		golden(t, c.file, stdout)
 	}
-	if stdout, _, _ := cairn(t, nil, "shard", "show", "orders/2", "--host", address); !strings.Contains(stdout, "last known leader") {
+	if stdout, _, _ := cairn(t, nil, "shard", "show", "orders/2",
+		"--host", address); !strings.Contains(stdout, "last known leader") {
 		t.Errorf("shard with an unreachable leader: got\n%s\nwant the last known leader", stdout)
 	}
-	if r := f.request; r.GetShardGroup().GetAcks() != metapb.ShardAcks_SHARD_ACKS_ASYNC || r.Placement.GetReplicas() != 3 || len(r.Placement.GetConstraints()) != 1 {
+	if r := f.request; r.GetShardGroup().GetAcks() != metapb.ShardAcks_SHARD_ACKS_ASYNC ||
+		r.Placement.GetReplicas() != 3 || len(r.Placement.GetConstraints()) != 1 {
 		t.Errorf("shard-group create: got request %v", r)
 	}
 	for _, c := range []struct {
@@ -130,7 +152,8 @@ func TestShardGolden(t *testing.T) {
 		{"shard-group create orders --shards 3 --acks some", "valid: majority, async", exitUsage},
 		{"shard-group drop orders", "--yes-delete-all-of orders", exitUsage},
 	} {
-		if _, stderr, code := cairn(t, map[string]string{hostEnv: address}, strings.Fields(c.args)...); code != c.code || !strings.Contains(stderr, c.want) {
+		if _, stderr, code := cairn(t, map[string]string{hostEnv: address},
+			strings.Fields(c.args)...); code != c.code || !strings.Contains(stderr, c.want) {
 			t.Errorf("%s: got exit code %d, %q; want %d, %q", c.args, code, stderr, c.code, c.want)
 		}
 	}
@@ -143,29 +166,62 @@ type shardNode struct {
 	request *clusterpb.CreateKeyspaceRequest
 }
 
-func (f *shardNode) ListKeyspaces(context.Context, *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
+func (f *shardNode) ListKeyspaces(
+	context.Context, *clusterpb.ListKeyspacesRequest,
+) (*clusterpb.ListKeyspacesResponse, error) {
 	return &clusterpb.ListKeyspacesResponse{Keyspaces: []*metapb.KeyspaceRecord{f.group}}, nil
 }
 
-func (f *shardNode) CreateKeyspace(_ context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+func (f *shardNode) CreateKeyspace(
+	_ context.Context, req *clusterpb.CreateKeyspaceRequest,
+) (*clusterpb.CreateKeyspaceResponse, error) {
 	f.request = req
 	return &clusterpb.CreateKeyspaceResponse{Keyspace: f.group}, nil
 }
 
 // ListShards returns one shard per call. Node 1 does not answer.
-func (f *shardNode) ListShards(_ context.Context, req *clusterpb.ListShardsRequest) (*clusterpb.ListShardsResponse, error) {
-	return &clusterpb.ListShardsResponse{Group: &clusterpb.ShardGroupStatus{Record: f.group}, Shards: []*clusterpb.ShardStatus{{
-		Shard: req.First, Descriptor_: f.ranges[req.First].Descriptor_, Copies: []*clusterpb.CopyStatus{
-			{NodeId: 2, Serves: req.First == 0, Whole: true, Position: &metapb.ShardPosition{Epoch: 7, Offset: 120}, Bytes: 5 << 20, Rate: 12,
-				Followers: []*clusterpb.FollowerStatus{{ReplicaId: 3, BytesLeft: 2 << 20, BytesUnapplied: 1 << 20}}},
-			{NodeId: 3, Whole: true, Position: &metapb.ShardPosition{Epoch: 6, Offset: 80}, Bytes: 3 << 20, Waiting: "disk full"},
-		},
-	}}}, nil
+func (f *shardNode) ListShards(
+	_ context.Context, req *clusterpb.ListShardsRequest,
+) (*clusterpb.ListShardsResponse, error) {
+	return &clusterpb.ListShardsResponse{
+		Group: &clusterpb.ShardGroupStatus{Record: f.group},
+		Shards: []*clusterpb.ShardStatus{{
+			Shard: req.First, Descriptor_: f.ranges[req.First].Descriptor_, Copies: []*clusterpb.CopyStatus{
+				{
+					NodeId:    2,
+					Serves:    req.First == 0,
+					Whole:     true,
+					Position:  &metapb.ShardPosition{Epoch: 7, Offset: 120},
+					Bytes:     5 << 20,
+					Rate:      12,
+					Followers: []*clusterpb.FollowerStatus{{ReplicaId: 3, BytesLeft: 2 << 20, BytesUnapplied: 1 << 20}},
+				},
+				{
+					NodeId:   3,
+					Whole:    true,
+					Position: &metapb.ShardPosition{Epoch: 6, Offset: 80},
+					Bytes:    3 << 20,
+					Waiting:  "disk full",
+				},
+			},
+		}},
+	}, nil
 }
 
-func (f *shardNode) ListEvents(_ context.Context, req *clusterpb.ListEventsRequest) (*clusterpb.ListEventsResponse, error) {
+func (f *shardNode) ListEvents(
+	_ context.Context, req *clusterpb.ListEventsRequest,
+) (*clusterpb.ListEventsResponse, error) {
 	resp := &clusterpb.ListEventsResponse{Events: []*eventpb.Event{
-		{NodeId: 2, UnixMicros: 18e14, Kind: eventpb.Kind_KIND_LEADER_CHANGED, Group: req.Filter.Group, Shard: new(uint32), Epoch: 7, PeerNodeId: 1, Message: "failover"},
+		{
+			NodeId:     2,
+			UnixMicros: 18e14,
+			Kind:       eventpb.Kind_KIND_LEADER_CHANGED,
+			Group:      req.Filter.Group,
+			Shard:      new(uint32),
+			Epoch:      7,
+			PeerNodeId: 1,
+			Message:    "failover",
+		},
 	}}
 	if req.Filter.Shard != nil {
 		resp.Unreachable = []uint64{1}
@@ -176,7 +232,9 @@ func (f *shardNode) ListEvents(_ context.Context, req *clusterpb.ListEventsReque
 func TestShardsAreNamedInTexts(t *testing.T) {
 	names := directoryOf([]*metapb.NodeRecord{{NodeId: 2, Name: "db2"}})
 	names.groups = func() []*metapb.KeyspaceRecord {
-		return []*metapb.KeyspaceRecord{{Name: "orders", First: &metapb.RangeDescriptor{RangeId: 101}, ShardGroup: &metapb.ShardGroup{Shards: 3}}}
+		return []*metapb.KeyspaceRecord{
+			{Name: "orders", First: &metapb.RangeDescriptor{RangeId: 101}, ShardGroup: &metapb.ShardGroup{Shards: 3}},
+		}
 	}
 	got := names.withNames("r100, r101 of orders and r104 of users on n2: see /var/n2/log, or cairn range why r103")
 	if want := "r100, orders/0 and r104 of users on db2: see /var/n2/log, or cairn shard why orders/2"; got != want {

@@ -41,18 +41,22 @@ metadata cairn-keyspace: sys, but cannot write it.`,
   cairn debug records policy -o json | jq '.[].value'`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	c.ValidArgsFunction = cobra.FixedCompletions([]string{"node", "keyspace", "policy", "op", "alarm", "dropped", "counter"}, cobra.ShellCompDirectiveNoFileComp)
-	runWithConn(c, e, statusTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
-		if len(args) == 1 {
-			req.Key, req.RangeEnd = []byte(args[0]+"/"), []byte(args[0]+"0") // 0 follows / in ASCII
-		}
-		resp, err := pb.NewKVClient(conn).Range(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, base.KeyspaceSys.String()), req)
-		if err != nil {
-			return err
-		}
-		return out.records(resp.Kvs)
-	})
+	c.ValidArgsFunction = cobra.FixedCompletions([]string{
+		"node", "keyspace", "policy", "op", "alarm", "dropped", "counter",
+	}, cobra.ShellCompDirectiveNoFileComp)
+	runWithConn(c, e,
+		statusTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+			req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+			if len(args) == 1 {
+				req.Key, req.RangeEnd = []byte(args[0]+"/"), []byte(args[0]+"0") // 0 follows / in ASCII
+			}
+			resp, err := pb.NewKVClient(conn).Range(metadata.AppendToOutgoingContext(ctx,
+				base.KeyspaceHeader, base.KeyspaceSys.String()), req)
+			if err != nil {
+				return err
+			}
+			return out.records(resp.Kvs)
+		})
 	return c
 }
 

@@ -156,7 +156,8 @@ func (s *surveyor) has(node uint64) bool {
 func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 	for i := 0; i < len(s.surveys); i++ {
 		for _, n := range s.surveys[i].Nodes {
-			if _, tried := s.failed[n.NodeId]; tried || liveness.IsFinal(n.State) || s.has(n.NodeId) || slices.Contains(s.lost, n.NodeId) {
+			if _, tried := s.failed[n.NodeId]; tried || liveness.IsFinal(n.State) ||
+				s.has(n.NodeId) || slices.Contains(s.lost, n.NodeId) {
 				continue
 			}
 			if err := s.surveyOther(ctx, host, n.Address); err != nil {
@@ -190,7 +191,11 @@ func (s *surveyor) plan() (*recoverypb.Plan, error) {
 	plan, err := recovery.Plan(s.surveys, lost)
 	var missing *recovery.Unsurveyed
 	if errors.As(err, &missing) {
-		problems := []error{fmt.Errorf("%w: start these nodes, give their stores with --store, or add them to --lost if their stores are permanently lost", err)}
+		problems := []error{
+			fmt.Errorf(
+				"%w: start these nodes, give their stores with --store, or add them to --lost if their stores are permanently lost",
+				err),
+		}
 		for _, n := range missing.Nodes {
 			if cause := s.failed[uint64(n)]; cause != nil {
 				problems = append(problems, cause)
@@ -222,8 +227,16 @@ func (p printer) plan(plan *recoverypb.Plan) error {
 	rows := [][]string{{"RANGE", "KEYSPACE", "START", "END", "RECOVER ON", "SURVIVORS", "INDEX", "LAST WRITE"}}
 	for _, s := range plan.Steps {
 		d := s.Descriptor_
-		v := stepView{Range: d.RangeId, Keyspace: s.Keyspace, Start: keyString(d.Start), End: keyString(d.End),
-			Node: s.NodeId, Survivors: s.Survivors, Index: s.Source.GetLastIndex(), LastWrite: timeString(s.Source.GetLastWriteUnixMicros())}
+		v := stepView{
+			Range:     d.RangeId,
+			Keyspace:  s.Keyspace,
+			Start:     keyString(d.Start),
+			End:       keyString(d.End),
+			Node:      s.NodeId,
+			Survivors: s.Survivors,
+			Index:     s.Source.GetLastIndex(),
+			LastWrite: timeString(s.Source.GetLastWriteUnixMicros()),
+		}
 		views = append(views, v)
 		write := cmp.Or(v.LastWrite, "unknown")
 		if s.Source == nil {
@@ -266,12 +279,14 @@ func writePlan(notices io.Writer, path string, plan *recoverypb.Plan, names *nod
 		return err
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "\nWrites after LAST WRITE may be lost. To apply the plan, do this on each of %s:\n", names.list(planNodes(plan)))
+	fmt.Fprintf(&b, "\nWrites after LAST WRITE may be lost. To apply the plan, do this on each of %s:\n",
+		names.list(planNodes(plan)))
 	fmt.Fprintf(&b, "  1. stop the node\n  2. cairn recover apply %s --store DIR\n  3. start the node\n", path)
 	if slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool {
 		return s.Source == nil && s.Descriptor_.KeyspaceId == uint64(base.KeyspaceMeta)
 	}) {
-		b.WriteString("Then restart all other nodes: the index restarts empty, and nodes add their ranges to it when they start.\n")
+		b.WriteString(
+			"Then restart all other nodes: the index restarts empty, and nodes add their ranges to it when they start.\n")
 	}
 	_, err = io.WriteString(notices, b.String())
 	return err
@@ -314,7 +329,12 @@ If the command is interrupted, run it again.`,
 		if *dry {
 			verb = "would recover"
 		}
-		return out.value(map[string]any{"node": uint64(done.Node), "recovered": done.Done, "before": done.Already, "dry_run": *dry},
+		return out.value(map[string]any{
+			"node":      uint64(done.Node),
+			"recovered": done.Done,
+			"before":    done.Already,
+			"dry_run":   *dry,
+		},
 			"%s: %s %s, %d already recovered\n", done.Node, verb, plural(done.Done, "range", "ranges"), done.Already)
 	}
 	return c

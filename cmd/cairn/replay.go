@@ -73,9 +73,14 @@ The exit code is 3 if the planner decides differently.`,
 	var f eventFlags
 	f.add(c)
 	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "show this `DURATION` before --until")
-	until := c.Flags().String("until", "", "end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
-	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string { return nodes.name(e.NodeId) }))
-	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *eventpb.Event) string { return fmt.Sprintf("r%d", e.RangeId) }))
+	until := c.Flags().String("until",
+		"", "end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
+	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string {
+		return nodes.name(e.NodeId)
+	}))
+	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *eventpb.Event) string {
+		return fmt.Sprintf("r%d", e.RangeId)
+	}))
 	output := addOutput(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
@@ -88,11 +93,18 @@ The exit code is 3 if the planner decides differently.`,
 		}
 		defer func() { _ = bundle.Close() }()
 		out.nodes = m.directory()
-		r := &replay{bundle: bundle, until: math.MaxInt64, out: out, view: replayView{Problems: []string{}, Events: []eventView{}, Passes: []passView{}}}
+		r := &replay{
+			bundle: bundle,
+			until:  math.MaxInt64,
+			out:    out,
+			view:   replayView{Problems: []string{}, Events: []eventView{}, Passes: []passView{}},
+		}
 		end := m.Created
 		if *until != "" {
 			if end, err = time.Parse(time.RFC3339, *until); err != nil {
-				return &usageError{[]error{fmt.Errorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)}}
+				return &usageError{
+					[]error{fmt.Errorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)},
+				}
 			}
 			r.until = end.UnixMicro()
 		}
@@ -209,7 +221,8 @@ func (r *replay) replayPass(node uint64, file string) error {
 func (r *replay) describe(decisions []allocator.Decision) []string {
 	lines := []string{}
 	for _, d := range decisions {
-		lines = append(lines, r.out.nodes.withNames(fmt.Sprintf("%s: %s (%s)", d.Range, scheduler.Describe(&d), scheduler.GoalName(d.Goal))))
+		lines = append(lines, r.out.nodes.withNames(fmt.Sprintf("%s: %s (%s)",
+			d.Range, scheduler.Describe(&d), scheduler.GoalName(d.Goal))))
 	}
 	slices.Sort(lines)
 	return lines
@@ -244,7 +257,8 @@ func (r *replay) print() error {
 	if len(r.view.Passes) == 0 {
 		text.WriteString("no input of the planner was recorded in this time\n")
 	} else if differing == 0 {
-		fmt.Fprintf(&text, "the planner decides the same again: %s in %s\n", plural(decisions, "decision", "decisions"), passes)
+		fmt.Fprintf(&text, "the planner decides the same again: %s in %s\n",
+			plural(decisions, "decision", "decisions"), passes)
 	}
 	if err := r.out.value(r.view, "%s", &text); err != nil || differing == 0 {
 		return err

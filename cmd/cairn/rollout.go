@@ -34,39 +34,57 @@ type rolloutFlags struct {
 func addRollout(c *cobra.Command) *rolloutFlags {
 	f, def := &rolloutFlags{waitFlags: addWait(c)}, rollout.WithDefaults(nil)
 	fs := c.Flags()
-	fs.StringSliceVar(&f.stages, "stages", def.Stages, "nodes that have the change after each stage before the last: a `LIST` of numbers, percentages, and zone")
-	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond, "`DURATION` for which each batch must stay healthy; at least 3s")
-	fs.Float64Var(&f.slowdown, "max-slowdown", def.MaxSlowdown, "fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0: never")
-	fs.StringArrayVar(&f.checks, "check", nil, "run this `CHECK` on each changed node: a URL, or the name of a program in STORE/checks; can be repeated")
-	fs.DurationVar(&f.deadline, "deadline", time.Duration(def.DeadlineMillis)*time.Millisecond, "fail if a node does not have the change in force after this `DURATION`")
-	fs.StringVar(&f.onFailure, "on-failure", "rollback", "`ACTION` after a failure: rollback, or pause until you resume or cancel")
-	fs.DurationVar(&f.settle, "settle", time.Duration(def.SettleMillis)*time.Millisecond, "`DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
-	fs.BoolVar(&f.force, "force", false, "do not wait until every range and shard can spare the node, and accept that some may become unavailable")
+	fs.StringSliceVar(&f.stages, "stages", def.Stages,
+		"nodes that have the change after each stage before the last: a `LIST` of numbers, percentages, and zone")
+	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond,
+		"`DURATION` for which each batch must stay healthy; at least 3s")
+	fs.Float64Var(&f.slowdown, "max-slowdown", def.MaxSlowdown,
+		"fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0: never")
+	fs.StringArrayVar(&f.checks, "check", nil,
+		"run this `CHECK` on each changed node: a URL, or the name of a program in STORE/checks; can be repeated")
+	fs.DurationVar(&f.deadline, "deadline", time.Duration(def.DeadlineMillis)*time.Millisecond,
+		"fail if a node does not have the change in force after this `DURATION`")
+	fs.StringVar(&f.onFailure, "on-failure", "rollback",
+		"`ACTION` after a failure: rollback, or pause until you resume or cancel")
+	fs.DurationVar(&f.settle, "settle", time.Duration(def.SettleMillis)*time.Millisecond,
+		"`DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
+	fs.BoolVar(&f.force, "force", false,
+		"do not wait until every range and shard can spare the node, and accept that some may become unavailable")
 	completeValues(c, "on-failure", "rollback", "pause")
 	completeValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
 	return f
 }
 
 // start starts a rollout with the policy of the flags.
-func (f *rolloutFlags) start(ctx context.Context, e env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer) error {
+func (f *rolloutFlags) start(
+	ctx context.Context, e env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer,
+) error {
 	var problems []error
 	if f.onFailure != "rollback" && f.onFailure != "pause" {
 		problems = append(problems, fmt.Errorf("--on-failure: unknown action %q (valid: rollback, pause)", f.onFailure))
 	}
 	if min(f.settle, f.bake, f.deadline) < time.Millisecond || f.slowdown < 0 {
-		problems = append(problems, errors.New("--settle, --bake and --deadline must be positive, and --max-slowdown must not be negative"))
+		problems = append(problems,
+			errors.New("--settle, --bake and --deadline must be positive, and --max-slowdown must not be negative"))
 	}
 	if err := joinUsageErrors(problems...); err != nil {
 		return err
 	}
 	r.Policy = &metapb.RolloutPolicy{
-		Stages: f.stages, Checks: f.checks, SettleMillis: uint64(f.settle.Milliseconds()), BakeMillis: uint64(f.bake.Milliseconds()),
-		DeadlineMillis: uint64(f.deadline.Milliseconds()), MaxSlowdown: f.slowdown, PauseOnFailure: f.onFailure == "pause", Force: f.force,
+		Stages:         f.stages,
+		Checks:         f.checks,
+		SettleMillis:   uint64(f.settle.Milliseconds()),
+		BakeMillis:     uint64(f.bake.Milliseconds()),
+		DeadlineMillis: uint64(f.deadline.Milliseconds()),
+		MaxSlowdown:    f.slowdown,
+		PauseOnFailure: f.onFailure == "pause",
+		Force:          f.force,
 	}
 	if f.slowdown == 0 {
 		r.Policy.MaxSlowdown = -1
 	}
-	return f.waitFlags.start(ctx, e, cl, &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
+	return f.waitFlags.start(ctx, e, cl,
+		&metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
 }
 
 func newRestart(e env) *cobra.Command {
@@ -90,19 +108,22 @@ skipped. See --restart-command and --supervised of cairn start for how a node re
 	completeFlag(c, "nodes", completer(e, listNodes))
 	completeFlag(c, "zone", completer(e, listLocalities))
 	f := addRollout(c)
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		scope, err := out.nodes.parseAll(*nodes)
-		if *zone != "" {
-			scope, err = out.nodes.inLocality(*zone)
-		}
-		if all, _ := c.Flags().GetBool("all"); err == nil && !all && len(scope) == 0 { // an empty variable in a script must not mean all
-			err = &usageError{[]error{errors.New("no nodes given: name some, or use --all")}}
-		}
-		if err != nil {
-			return err
-		}
-		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_RESTART, Scope: scope}, out)
-	})
+	runWithClient(c, e,
+		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			scope, err := out.nodes.parseAll(*nodes)
+			if *zone != "" {
+				scope, err = out.nodes.inLocality(*zone)
+			}
+			// An empty variable in a script must not mean all.
+			if all, _ := c.Flags().GetBool("all"); err == nil && !all && len(scope) == 0 {
+				err = &usageError{[]error{errors.New("no nodes given: name some, or use --all")}}
+			}
+			if err != nil {
+				return err
+			}
+			return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_RESTART, Scope: scope},
+				out)
+		})
 	return c
 }
 
@@ -137,11 +158,15 @@ func listLocalities(ctx context.Context, cl clusterpb.ClusterClient) (out []stri
 // members returns the status of the nodes that have not left for good.
 func members(ctx context.Context, cl clusterpb.ClusterClient) ([]*clusterpb.NodeEntry, error) {
 	resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
-	return slices.DeleteFunc(resp.GetNodes(), func(n *clusterpb.NodeEntry) bool { return liveness.IsFinal(n.Node.State) }), err
+	return slices.DeleteFunc(resp.GetNodes(), func(n *clusterpb.NodeEntry) bool {
+		return liveness.IsFinal(n.Node.State)
+	}), err
 }
 
 // activeRollout returns the first active rollout that matches, or nil.
-func activeRollout(ctx context.Context, cl clusterpb.ClusterClient, matches func(*metapb.Rollout) bool) (*metapb.Operation, error) {
+func activeRollout(
+	ctx context.Context, cl clusterpb.ClusterClient, matches func(*metapb.Rollout) bool,
+) (*metapb.Operation, error) {
 	resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{})
 	for _, op := range resp.GetOperations() {
 		if op.Rollout != nil && matches(op.Rollout) {
@@ -154,5 +179,6 @@ func activeRollout(ctx context.Context, cl clusterpb.ClusterClient, matches func
 // rolloutLine describes an active rollout in one line.
 func (p printer) rolloutLine(op *metapb.Operation) string {
 	v := toOpView(op)
-	return p.nodes.withNames(fmt.Sprintf("operation %d (%s) is %s: %s", op.OpId, operation.Describe(op), v.State, v.detail()))
+	return p.nodes.withNames(fmt.Sprintf("operation %d (%s) is %s: %s",
+		op.OpId, operation.Describe(op), v.State, v.detail()))
 }

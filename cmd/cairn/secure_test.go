@@ -45,7 +45,8 @@ func TestSecureCommandsNameNextStep(t *testing.T) {
 	cluster := startSecure(t, 1)
 	certs := t.TempDir()
 	awaitOutput(t, "user app has no role", "cert", "create", "app", "--out", certs, "--host", cluster.Store(0))
-	awaitOutput(t, "needs the role admin", "snapshot", "save", filepath.Join(t.TempDir(), "snap"), "--host", cluster.Endpoints()[0], "--certs", certs)
+	awaitOutput(t, "needs the role admin", "snapshot", "save", filepath.Join(t.TempDir(), "snap"),
+		"--host", cluster.Endpoints()[0], "--certs", certs)
 	awaitOutput(t, "cairn cert create, before 2", "ca", "rotate", "--host", cluster.Store(0))
 }
 
@@ -80,7 +81,13 @@ func awaitLog(t *testing.T, cfg node.Config, texts ...string) string {
 func TestNodeWarnsOfAnotherCluster(t *testing.T) {
 	right, wrong := startSecure(t, 1), startSecure(t, 1)
 	wrong.Kill(0)
-	cfg := node.Config{Name: "db1", Version: base.Release, StoreDir: wrong.Store(0), Join: right.Endpoints(), ReplaceLost: true}
+	cfg := node.Config{
+		Name:        "db1",
+		Version:     base.Release,
+		StoreDir:    wrong.Store(0),
+		Join:        right.Endpoints(),
+		ReplaceLost: true,
+	}
 	awaitLog(t, cfg, "--replace-lost is ignored", "are not in this store's cluster")
 
 	cfg.StoreDir, cfg.Security.Token = t.TempDir(), pki.NewToken().Text()

@@ -43,64 +43,78 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		Args: cobra.ExactArgs(1),
 	}
 	shards := c.Flags().Uint32("shards", 0, "number of shards, 1 to 100000 (required without --storage)")
-	storage := c.Flags().String("storage", "", "use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; each shard is one cluster of it")
+	storage := c.Flags().String("storage", "",
+		"use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; each shard is one cluster of it")
 	completeValues(c, "storage", "postgres", "etcd")
 	replicas := c.Flags().Uint32("replicas", 3, "copies of each shard")
-	acks := c.Flags().String("acks", "majority", "copies that must have a write before the client is told: majority, or async: the leader alone")
-	election := c.Flags().String("election", "cairn", "who elects the leader of a shard: cairn, or database if it has a consensus protocol such as Raft")
+	acks := c.Flags().String("acks", "majority",
+		"copies that must have a write before the client is told: majority, or async: the leader alone")
+	election := c.Flags().String("election", "cairn",
+		"who elects the leader of a shard: cairn, or database if it has a consensus protocol such as Raft")
 	completeValues(c, "election", "cairn", "database")
-	constraints := c.Flags().StringSlice("constraint", nil, "`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
+	constraints := c.Flags().StringSlice("constraint", nil,
+		"`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
 	leaders := c.Flags().StringSlice("leaders", nil, "`PREFERENCE` for the nodes of the leaders, such as +zone=a")
-	wait := c.Flags().Bool("wait", false, "return only when every shard serves clients, and all its copies have caught up")
+	wait := c.Flags().Bool("wait", false,
+		"return only when every shard serves clients, and all its copies have caught up")
 	dry := dryRunFlag(c)
 	c.MarkFlagsOneRequired("shards", "storage")
 	c.MarkFlagsMutuallyExclusive("election", "storage")
 	completeValues(c, "acks", "majority", "async")
-	runWithClient(c, e, groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		p := &metapb.PolicyRecord{}
-		problems := []error{policy.Set(p, fmt.Sprintf("replicas=%d", *replicas))}
-		if len(*constraints) > 0 {
-			problems = append(problems, policy.Set(p, "constraints="+strings.Join(*constraints, ",")))
-		}
-		if len(*leaders) > 0 {
-			problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
-		}
-		if *storage != "" {
-			problems = append(problems, storageDefaults(*storage, shards, election))
-		}
-		group := &metapb.ShardGroup{Shards: *shards}
-		if group.Election = metapb.ShardElection(metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)]); group.Election == 0 {
-			problems = append(problems, fmt.Errorf("--election: unknown value %q (valid: cairn, database)", *election))
-		}
-		switch *acks {
-		case "majority":
-			group.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY
-		case "async":
-			group.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
-		default:
-			problems = append(problems, fmt.Errorf("--acks: unknown value %q (valid: majority, async)", *acks))
-		}
-		if err := joinUsageErrors(problems...); err != nil {
-			return err
-		}
-		if *shards > manyShards && !*dry {
-			fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
-			ctx = context.WithValue(ctx, noNotice{}, true) // it would report the new shards as leaderless
-		}
-		resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: args[0], ShardGroup: group, Placement: p.Placement, DryRun: *dry})
-		if err != nil {
-			return err
-		}
-		if *dry {
-			return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true}, "would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
-		}
-		if *wait {
-			if err := newShardWait(e, cl, out).complete(ctx, args[0]); err != nil {
+	runWithClient(c, e,
+		groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			p := &metapb.PolicyRecord{}
+			problems := []error{policy.Set(p, fmt.Sprintf("replicas=%d", *replicas))}
+			if len(*constraints) > 0 {
+				problems = append(problems, policy.Set(p, "constraints="+strings.Join(*constraints, ",")))
+			}
+			if len(*leaders) > 0 {
+				problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
+			}
+			if *storage != "" {
+				problems = append(problems, storageDefaults(*storage, shards, election))
+			}
+			group := &metapb.ShardGroup{Shards: *shards}
+			if group.Election = metapb.ShardElection(
+				metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)]); group.Election == 0 {
+				problems = append(problems,
+					fmt.Errorf("--election: unknown value %q (valid: cairn, database)", *election))
+			}
+			switch *acks {
+			case "majority":
+				group.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY
+			case "async":
+				group.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
+			default:
+				problems = append(problems, fmt.Errorf("--acks: unknown value %q (valid: majority, async)", *acks))
+			}
+			if err := joinUsageErrors(problems...); err != nil {
 				return err
 			}
-		}
-		return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
-	})
+			if *shards > manyShards && !*dry {
+				fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
+				ctx = context.WithValue(ctx, noNotice{}, true) // it would report the new shards as leaderless
+			}
+			resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{
+				Name:       args[0],
+				ShardGroup: group,
+				Placement:  p.Placement,
+				DryRun:     *dry,
+			})
+			if err != nil {
+				return err
+			}
+			if *dry {
+				return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true},
+					"would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
+			}
+			if *wait {
+				if err := newShardWait(e, cl, out).complete(ctx, args[0]); err != nil {
+					return err
+				}
+			}
+			return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
+		})
 	return c
 }
 
@@ -124,13 +138,14 @@ func newShardGroupLs(e env) *cobra.Command {
 		Example: `  cairn shard-group ls`,
 		Args:    cobra.NoArgs,
 	}
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		groups, err := fetchShardGroups(ctx, cl)
-		if err != nil {
-			return err
-		}
-		return out.shardGroups(groups)
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			groups, err := fetchShardGroups(ctx, cl)
+			if err != nil {
+				return err
+			}
+			return out.shardGroups(groups)
+		})
 	return c
 }
 
@@ -147,19 +162,28 @@ command is interrupted, run it again. Nodes that are down delete their copies wh
 	force := c.Flags().Bool("force", false, "drop the group even if it has recently served clients")
 	completeArgs(c, e, listShardGroups)
 	completeFlag(c, "yes-delete-all-of", completer(e, listShardGroups))
-	runWithClient(c, e, groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		if *confirmed != args[0] {
-			return &usageError{[]error{fmt.Errorf("this permanently deletes all data of the shards of %s: confirm with --yes-delete-all-of %[1]s", args[0])}}
-		}
-		if _, err := findShardGroup(ctx, cl, args[0]); err != nil {
-			return err
-		}
-		resp, err := cl.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: args[0], Force: *force})
-		if err != nil {
-			return err
-		}
-		return out.value(map[string]any{"dropped": args[0], "shards": resp.Ranges}, "dropped shard group %s with %s\n", args[0], plural(int(resp.Ranges), "shard", "shards"))
-	})
+	runWithClient(c, e,
+		groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			if *confirmed != args[0] {
+				return &usageError{
+					[]error{
+						fmt.Errorf(
+							"this permanently deletes all data of the shards of %s: confirm with --yes-delete-all-of %[1]s",
+							args[0]),
+					},
+				}
+			}
+			if _, err := findShardGroup(ctx, cl, args[0]); err != nil {
+				return err
+			}
+			resp, err := cl.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: args[0], Force: *force})
+			if err != nil {
+				return err
+			}
+			return out.value(map[string]any{"dropped": args[0], "shards": resp.Ranges},
+				"dropped shard group %s with %s\n",
+				args[0], plural(int(resp.Ranges), "shard", "shards"))
+		})
 	return c
 }
 
@@ -175,8 +199,12 @@ func (p printer) shardGroups(recs []*metapb.KeyspaceRecord) error {
 	views := []shardGroupView{}
 	rows := [][]string{{"GROUP", "SHARDS", "ACKS", "STATE"}}
 	for _, r := range recs {
-		v := shardGroupView{Name: r.Name, Shards: r.ShardGroup.GetShards(), Acks: enumString("SHARD_ACKS_", r.ShardGroup.GetAcks().String()),
-			State: enumString("KEYSPACE_STATE_", r.State.String())}
+		v := shardGroupView{
+			Name:   r.Name,
+			Shards: r.ShardGroup.GetShards(),
+			Acks:   enumString("SHARD_ACKS_", r.ShardGroup.GetAcks().String()),
+			State:  enumString("KEYSPACE_STATE_", r.State.String()),
+		}
 		views = append(views, v)
 		rows = append(rows, []string{v.Name, fmt.Sprint(v.Shards), v.Acks, v.State})
 	}
@@ -186,7 +214,8 @@ func (p printer) shardGroups(recs []*metapb.KeyspaceRecord) error {
 // newShard returns the commands for shards.
 func newShard(e env) *cobra.Command {
 	c := &cobra.Command{Use: "shard", Short: "List, inspect and move the shards of a database"}
-	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject), newMove(e, shardSubject), newTransfer(e, shardSubject),
+	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
+		newMove(e, shardSubject), newTransfer(e, shardSubject),
 		newShardPause(e), newShardResume(e), newShardRecover(e))
 	return c
 }

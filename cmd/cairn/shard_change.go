@@ -27,19 +27,22 @@ func newShardResume(e env) *cobra.Command {
 }
 
 func newShardRecover(e env) *cobra.Command {
-	c := changeShard(e, "allowed to continue with its remaining copies", &clusterpb.ChangeShardRequest{AcceptLoss: new(true)}, &cobra.Command{
-		Use:   "recover SHARD",
-		Short: "Let a shard continue after most of its copies have lost their data",
-		Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy that answers becomes the leader. It may lack
+	c := changeShard(e, "allowed to continue with its remaining copies",
+		&clusterpb.ChangeShardRequest{AcceptLoss: new(true)}, &cobra.Command{
+			Use:   "recover SHARD",
+			Short: "Let a shard continue after most of its copies have lost their data",
+			Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy that answers becomes the leader. It may lack
 acknowledged writes, so first start every node that still has the data, and check the copies with cairn shard show.
 
 If the Cairn nodes of most copies are lost too, use cairn recover.`,
-		Example: `  cairn shard recover orders/112 --accept-data-loss`,
-	})
+			Example: `  cairn shard recover orders/112 --accept-data-loss`,
+		})
 	accepted := c.Flags().Bool("accept-data-loss", false, "confirm that acknowledged writes may be lost")
 	c.PreRunE = func(*cobra.Command, []string) error {
 		if !*accepted {
-			return &usageError{[]error{errors.New("this may lose acknowledged writes: confirm with --accept-data-loss")}}
+			return &usageError{
+				[]error{errors.New("this may lose acknowledged writes: confirm with --accept-data-loss")},
+			}
 		}
 		return nil
 	}
@@ -50,16 +53,21 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 func changeShard(e env, result string, req *clusterpb.ChangeShardRequest, c *cobra.Command) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
 	completeArgs(c, e, listShards)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
-		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
-			return err
-		}
-		resp, err := cl.ChangeShard(ctx, req)
-		if err != nil {
-			return err
-		}
-		now := resp.Descriptor_.GetShard()
-		return out.value(map[string]any{"shard": args[0], "paused": now.GetPaused(), "accept_loss": now.GetAcceptLoss()}, "%s is %s\n", args[0], result)
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
+			if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+				return err
+			}
+			resp, err := cl.ChangeShard(ctx, req)
+			if err != nil {
+				return err
+			}
+			now := resp.Descriptor_.GetShard()
+			return out.value(map[string]any{
+				"shard":       args[0],
+				"paused":      now.GetPaused(),
+				"accept_loss": now.GetAcceptLoss(),
+			}, "%s is %s\n", args[0], result)
+		})
 	return c
 }

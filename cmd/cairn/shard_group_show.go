@@ -39,37 +39,46 @@ func newShardGroupShow(e env) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listShardGroups)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0]})
-		if err != nil {
-			return err
-		}
-		v, rec := toGroupStatusView(resp.Group), resp.Group.GetRecord()
-		v.Settings = map[string]string{}
-		rows := [][]string{{"group", v.Name}, {"shards", fmt.Sprintf("%d, %d without a leader", v.Shards, v.Leaderless)}}
-		add := func(name, value string) { v.Settings[name], rows = value, append(rows, []string{name, orDash(value)}) }
-		add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
-		add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
-		add("acks", enumString("SHARD_ACKS_", rec.GetShardGroup().GetAcks().String()))
-		policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
-		defer cancel()
-		p, err := cl.GetPolicy(policyCtx, &clusterpb.GetPolicyRequest{Keyspace: v.Name})
-		for _, k := range policy.Keys() {
-			switch {
-			case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
-			case err != nil: // only the policy needs a quorum
-				add(k.Name, "unknown")
-			default:
-				add(k.Name, k.Get(p.Effective))
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0]})
+			if err != nil {
+				return err
 			}
-		}
-		rows = append(rows, nil, []string{"NODE", "ENDPOINT", "COPIES", "LEADERS", "SIZE", "QPS", "AGENT"})
-		for _, a := range v.Agents {
-			rows = append(rows, []string{out.nodes.name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders), byteCount(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
-				cmp.Or(a.Problem, "attached")})
-		}
-		return out.rows(v, rows)
-	})
+			v, rec := toGroupStatusView(resp.Group), resp.Group.GetRecord()
+			v.Settings = map[string]string{}
+			rows := [][]string{
+				{"group", v.Name},
+				{"shards", fmt.Sprintf("%d, %d without a leader", v.Shards, v.Leaderless)},
+			}
+			add := func(name, value string) {
+				v.Settings[name], rows = value, append(rows, []string{name, orDash(value)})
+			}
+			add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
+			add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
+			add("acks", enumString("SHARD_ACKS_", rec.GetShardGroup().GetAcks().String()))
+			policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
+			defer cancel()
+			p, err := cl.GetPolicy(policyCtx, &clusterpb.GetPolicyRequest{Keyspace: v.Name})
+			for _, k := range policy.Keys() {
+				switch {
+				case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
+				case err != nil: // only the policy needs a quorum
+					add(k.Name, "unknown")
+				default:
+					add(k.Name, k.Get(p.Effective))
+				}
+			}
+			rows = append(rows, nil, []string{"NODE", "ENDPOINT", "COPIES", "LEADERS", "SIZE", "QPS", "AGENT"})
+			for _, a := range v.Agents {
+				rows = append(rows, []string{
+					out.nodes.name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders),
+					byteCount(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
+					cmp.Or(a.Problem, "attached"),
+				})
+			}
+			return out.rows(v, rows)
+		})
 	return c
 }
 
@@ -77,8 +86,17 @@ func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
 	shards := g.GetRecord().GetShardGroup().GetShards()
 	v := groupStatusView{Name: g.GetRecord().GetName(), Shards: shards, Leaderless: shards, Agents: []agentView{}}
 	for _, a := range g.GetAgents() {
-		v.Leaderless -= min(v.Leaderless, a.Leaders) // the nodes answer at different times, so two may report the same shard
-		v.Agents = append(v.Agents, agentView{Node: a.NodeId, Endpoint: a.Endpoint, Problem: a.Problem, Copies: a.Copies, Leaders: a.Leaders, Bytes: a.Bytes, QPS: a.Rate})
+		// The nodes answer at different times, so two may report the same shard.
+		v.Leaderless -= min(v.Leaderless, a.Leaders)
+		v.Agents = append(v.Agents, agentView{
+			Node:     a.NodeId,
+			Endpoint: a.Endpoint,
+			Problem:  a.Problem,
+			Copies:   a.Copies,
+			Leaders:  a.Leaders,
+			Bytes:    a.Bytes,
+			QPS:      a.Rate,
+		})
 	}
 	return v
 }
@@ -96,7 +114,10 @@ func (p printer) groupRows(groups []groupStatusView) [][]string {
 				detached = append(detached, a.Node)
 			}
 		}
-		rows = append(rows, []string{g.Name, fmt.Sprint(g.Shards), fmt.Sprint(g.Leaderless), fmt.Sprint(len(g.Agents)), orDash(p.nodes.list(detached))})
+		rows = append(rows, []string{
+			g.Name, fmt.Sprint(g.Shards), fmt.Sprint(g.Leaderless),
+			fmt.Sprint(len(g.Agents)), orDash(p.nodes.list(detached)),
+		})
 	}
 	return rows
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The cluster identifies a shard by its range, and users by group and number. The ranges of a group have consecutive ids, so its record translates both ways.
+// The cluster identifies a shard by its range, and users by group and number. The ranges of a group have consecutive
+// ids, so its record translates both ways.
 
 func shardName(group string, n uint32) string { return fmt.Sprintf("%s/%d", group, n) }
 
@@ -49,7 +50,8 @@ func (n *nodeDirectory) withShardNames(text string) string {
 		id, _ := strconv.ParseUint(m[2], 10, 64) // after an overflow it matches no group
 		for _, g := range n.groups() {
 			if number := id - g.First.GetRangeId(); number < uint64(g.ShardGroup.Shards) {
-				return strings.Replace(m[1], "range", "shard", 1) + shardName(g.Name, uint32(number)) + strings.TrimSuffix(m[3], " of "+g.Name)
+				return strings.Replace(m[1], "range", "shard", 1) + shardName(g.Name, uint32(number)) +
+					strings.TrimSuffix(m[3], " of "+g.Name)
 			}
 		}
 		return s
@@ -75,7 +77,8 @@ func resolveShard(ctx context.Context, cl clusterpb.ClusterClient, text string) 
 		return 0, err
 	}
 	if n >= g.ShardGroup.Shards {
-		return 0, status.Errorf(codes.NotFound, "no shard %s: the last one is %s", text, shardName(name, g.ShardGroup.Shards-1))
+		return 0, status.Errorf(codes.NotFound, "no shard %s: the last one is %s",
+			text, shardName(name, g.ShardGroup.Shards-1))
 	}
 	return g.First.GetRangeId() + uint64(n), nil
 }

@@ -61,21 +61,26 @@ STATE:
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listShardGroups)
-	runWithClient(c, e, groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		var views []shardView
-		for more := true; more; {
-			reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
-			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{Group: args[0], First: uint32(len(views)), Limit: ^uint32(0)})
-			if cancel(); err != nil {
-				return err
+	runWithClient(c, e,
+		groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			var views []shardView
+			for more := true; more; {
+				reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
+				resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
+					Group: args[0],
+					First: uint32(len(views)),
+					Limit: ^uint32(0),
+				})
+				if cancel(); err != nil {
+					return err
+				}
+				for _, st := range resp.Shards {
+					views = append(views, toShardView(st))
+				}
+				more = len(views) < int(resp.Group.GetRecord().GetShardGroup().GetShards())
 			}
-			for _, st := range resp.Shards {
-				views = append(views, toShardView(st))
-			}
-			more = len(views) < int(resp.Group.GetRecord().GetShardGroup().GetShards())
-		}
-		return out.rows(views, out.shardRows(args[0], views...))
-	})
+			return out.rows(views, out.shardRows(args[0], views...))
+		})
 	return c
 }
 
@@ -95,33 +100,46 @@ func newShardShow(e env) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listShards)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		group, n, err := parseShard(args[0])
-		if err != nil {
-			return err
-		}
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1})
-		if err != nil {
-			return err
-		}
-		filter := &eventpb.Filter{Group: group, Shard: &n, SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros()}
-		for k := range eventpb.Kind_name {
-			if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT { // each move has several, which would displace the others
-				filter.Kinds = append(filter.Kinds, kind)
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			group, n, err := parseShard(args[0])
+			if err != nil {
+				return err
 			}
-		}
-		events, err := cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter, Limit: shownEvents})
-		if err != nil {
-			return err
-		}
-		return out.shard(group, resp.Shards[0], events)
-	})
+			resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1})
+			if err != nil {
+				return err
+			}
+			filter := &eventpb.Filter{
+				Group:           group,
+				Shard:           &n,
+				SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros(),
+			}
+			for k := range eventpb.Kind_name {
+				// Each move has several, which would displace the others.
+				if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT {
+					filter.Kinds = append(filter.Kinds, kind)
+				}
+			}
+			events, err := cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter, Limit: shownEvents})
+			if err != nil {
+				return err
+			}
+			return out.shard(group, resp.Shards[0], events)
+		})
 	return c
 }
 
 func toShardView(st *clusterpb.ShardStatus) shardView {
 	d, l := st.Descriptor_, st.Descriptor_.GetShardLeader()
-	v := shardView{Shard: st.Shard, Range: d.GetRangeId(), State: "no leader", Paused: d.GetShard().GetPaused(), Epoch: l.GetEpoch(), Copies: replicaNodes(d)}
+	v := shardView{
+		Shard:  st.Shard,
+		Range:  d.GetRangeId(),
+		State:  "no leader",
+		Paused: d.GetShard().GetPaused(),
+		Epoch:  l.GetEpoch(),
+		Copies: replicaNodes(d),
+	}
 	for _, c := range st.Copies {
 		v.Bytes = max(v.Bytes, c.Bytes)
 	}
@@ -143,7 +161,14 @@ func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
 }
 
 func toCopyView(r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
-	v := copyView{Node: r.NodeId, Role: enumString("REPLICA_ROLE_", r.Role.String()), State: "complete", Bytes: c.GetBytes(), Waiting: c.GetWaiting(), Warnings: c.GetWarnings()}
+	v := copyView{
+		Node:     r.NodeId,
+		Role:     enumString("REPLICA_ROLE_", r.Role.String()),
+		State:    "complete",
+		Bytes:    c.GetBytes(),
+		Waiting:  c.GetWaiting(),
+		Warnings: c.GetWarnings(),
+	}
 	for _, f := range leader.GetFollowers() {
 		if f.ReplicaId == r.ReplicaId {
 			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
@@ -175,7 +200,10 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 		if v.Paused {
 			v.State += ", paused"
 		}
-		rows = append(rows, []string{shardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes), fmt.Sprintf("%.0f", v.QPS), orDash(p.nodes.list(v.Copies))})
+		rows = append(rows, []string{
+			shardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes),
+			fmt.Sprintf("%.0f", v.QPS), orDash(p.nodes.list(v.Copies)),
+		})
 	}
 	return rows
 }
@@ -192,7 +220,8 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 				c.Waiting = "last known leader: if only a link is broken, it still serves. Ask another node with --host"
 			}
 		} else if v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies) {
-			c.Waiting = cmp.Or(c.Waiting, fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
+			c.Waiting = cmp.Or(c.Waiting, fmt.Sprintf("no majority: %d of %d copies are reachable",
+				len(st.Copies), len(v.Copies)))
 		}
 		if c.Position != "" {
 			size = byteCount(c.Bytes)

@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of a database server.
+	// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of
+	// a database server.
 	shardPoll = 50 * time.Millisecond
 	// progressInterval separates the lines that report a wait.
 	progressInterval = 2 * time.Second

@@ -76,7 +76,12 @@ func (f *simFlags) run(ctx context.Context, e env, stdin io.Reader, args []strin
 		_, err = io.WriteString(e.out, text)
 		return err
 	case len(args) == 0 && !f.fromCluster:
-		return &usageError{[]error{errors.New("no scenario: give a FILE, or - for standard input; cairn sim --examples lists built-in ones")}}
+		return &usageError{
+			[]error{
+				errors.New(
+					"no scenario: give a FILE, or - for standard input; cairn sim --examples lists built-in ones"),
+			},
+		}
 	}
 	s, err := f.scenario(stdin, args)
 	if err != nil {
@@ -116,7 +121,9 @@ func (f *simFlags) scenario(stdin io.Reader, args []string) (*simulate.Scenario,
 		return nil, fmt.Errorf("sim: %s: %w", name, err)
 	}
 	if len(text) > maxScenarioBytes {
-		return nil, &usageError{[]error{fmt.Errorf("%s is too large for a scenario (limit: %s)", name, simulate.Bytes(maxScenarioBytes))}}
+		return nil, &usageError{
+			[]error{fmt.Errorf("%s is too large for a scenario (limit: %s)", name, simulate.Bytes(maxScenarioBytes))},
+		}
 	}
 	if name == "-" {
 		name = "standard input"

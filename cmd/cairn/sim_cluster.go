@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// loadCluster loads the cluster at --host into a scenario. It needs only the requests that every version of a node supports, and uses the
-// others, for loads and policies, if they are available.
+// loadCluster loads the cluster at --host into a scenario. It needs only the requests that every version of a node
+// supports, and uses the others, for loads and policies, if they are available.
 func loadCluster(ctx context.Context, host *hostFlag, s *simulate.Scenario) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -72,8 +72,14 @@ func (l *liveCluster) nodes(infos *clusterpb.ListNodesResponse) {
 			continue
 		}
 		l.loads[r.NodeId] = info.Health.GetLoad()
-		n := simulate.Node{ID: base.NodeID(r.NodeId), Attributes: scheduler.Attributes(r), Disk: int64(r.DiskBytes), State: nodeStates[r.State],
-			Cordoned: r.Cordoned, Draining: r.Draining}
+		n := simulate.Node{
+			ID:         base.NodeID(r.NodeId),
+			Attributes: scheduler.Attributes(r),
+			Disk:       int64(r.DiskBytes),
+			State:      nodeStates[r.State],
+			Cordoned:   r.Cordoned,
+			Draining:   r.Draining,
+		}
 		for _, t := range r.Locality {
 			n.Locality = append(n.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
 		}
@@ -87,23 +93,36 @@ var nodeStates = map[metapb.NodeState]allocator.NodeState{
 	metapb.NodeState_NODE_STATE_LEAVING: allocator.Leaving,
 }
 
-// ranges adds the ranges of the index, and the range "root", which the index does not list. Leaders and rates come from the status of the nodes.
+// ranges adds the ranges of the index, and the range "root", which the index does not list. Leaders and rates come from
+// the status of the nodes.
 func (l *liveCluster) ranges(state *clusterpb.StatusResponse, listed *clusterpb.ListRangesResponse) {
 	seen := map[uint64]*clusterpb.RangeEntry{}
 	descriptors := map[uint64]*clusterpb.IndexedRange{}
 	for _, r := range state.Ranges {
 		seen[r.Descriptor_.GetRangeId()] = r
-		descriptors[r.Descriptor_.GetRangeId()] = &clusterpb.IndexedRange{Descriptor_: r.Descriptor_, Keyspace: r.Keyspace}
+		descriptors[r.Descriptor_.GetRangeId()] = &clusterpb.IndexedRange{
+			Descriptor_: r.Descriptor_,
+			Keyspace:    r.Keyspace,
+		}
 	}
 	for _, r := range listed.Ranges {
 		descriptors[r.Descriptor_.GetRangeId()] = r
 	}
 	for id, r := range descriptors {
 		d, entry := r.Descriptor_, seen[id]
-		out := allocator.Range{ID: base.RangeID(id), Keyspace: base.KeyspaceID(d.KeyspaceId), Generation: base.Generation(d.Generation),
-			Leader: base.NodeID(entry.GetLeaderNode()), Load: entry.GetRate(), Bytes: l.bytes(d)}
+		out := allocator.Range{
+			ID:         base.RangeID(id),
+			Keyspace:   base.KeyspaceID(d.KeyspaceId),
+			Generation: base.Generation(d.Generation),
+			Leader:     base.NodeID(entry.GetLeaderNode()),
+			Load:       entry.GetRate(),
+			Bytes:      l.bytes(d),
+		}
 		for _, p := range d.Replicas {
-			out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(p.NodeId), Role: replicaRoles[p.Role]})
+			out.Replicas = append(out.Replicas, allocator.Replica{
+				Node: base.NodeID(p.NodeId),
+				Role: replicaRoles[p.Role],
+			})
 		}
 		l.live.Ranges = append(l.live.Ranges, out)
 		l.live.Names[out.Keyspace] = r.Keyspace
@@ -112,8 +131,10 @@ func (l *liveCluster) ranges(state *clusterpb.StatusResponse, listed *clusterpb.
 }
 
 var replicaRoles = map[metapb.ReplicaRole]allocator.Role{
-	metapb.ReplicaRole_REPLICA_ROLE_VOTER: allocator.Voter, metapb.ReplicaRole_REPLICA_ROLE_LEARNER: allocator.Learner,
-	metapb.ReplicaRole_REPLICA_ROLE_INCOMING: allocator.Incoming, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING: allocator.Outgoing,
+	metapb.ReplicaRole_REPLICA_ROLE_VOTER:    allocator.Voter,
+	metapb.ReplicaRole_REPLICA_ROLE_LEARNER:  allocator.Learner,
+	metapb.ReplicaRole_REPLICA_ROLE_INCOMING: allocator.Incoming,
+	metapb.ReplicaRole_REPLICA_ROLE_OUTGOING: allocator.Outgoing,
 }
 
 // bytes estimates the size of a range, as the average replica size on its nodes.

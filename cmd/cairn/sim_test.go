@@ -59,7 +59,8 @@ func TestSimExamples(t *testing.T) {
 	path, diagram := scenarioFile(t, text), filepath.Join(t.TempDir(), "pause.svg")
 	table, stderr, code := cairn(t, nil, "sim", path, "--svg", diagram)
 	if code != exitOK || !strings.Contains(table, "recover n4") {
-		t.Errorf("got exit code %d, stdout %q, stderr %q; want 0 and a row for the event recover n4", code, table, stderr)
+		t.Errorf("got exit code %d, stdout %q, stderr %q; want 0 and a row for the event recover n4",
+			code, table, stderr)
 	}
 	if svg, err := os.ReadFile(diagram); err != nil || !strings.HasPrefix(string(svg), "<svg ") {
 		t.Errorf("read diagram: got %.40q, %v; want an SVG file", svg, err)
@@ -68,8 +69,10 @@ func TestSimExamples(t *testing.T) {
 	for _, seed := range []string{"5", "5", "6"} {
 		stdout, stderr, code = cairn(t, nil, "sim", path, "-o", "json", "--seed", seed)
 		var r simulate.Result
-		if err := json.Unmarshal([]byte(stdout), &r); err != nil || code != exitOK || fmt.Sprint(r.Seed) != seed || len(r.Samples) == 0 {
-			t.Fatalf("seed %s: got exit code %d, %q, result of seed %d with %d samples, JSON error %v", seed, code, stderr, r.Seed, len(r.Samples), err)
+		if err := json.Unmarshal([]byte(stdout), &r); err != nil || code != exitOK ||
+			fmt.Sprint(r.Seed) != seed || len(r.Samples) == 0 {
+			t.Fatalf("seed %s: got exit code %d, %q, result of seed %d with %d samples, JSON error %v",
+				seed, code, stderr, r.Seed, len(r.Samples), err)
 		}
 		results[stdout] = true
 	}
@@ -78,7 +81,8 @@ func TestSimExamples(t *testing.T) {
 	}
 }
 
-// simNode is a cluster of five nodes in three zones with forty ranges, whose version does not support ListNodes and GetPolicy.
+// simNode is a cluster of five nodes in three zones with forty ranges, whose version does not support ListNodes and
+// GetPolicy.
 type simNode struct {
 	clusterpb.UnimplementedClusterServer
 }
@@ -94,7 +98,12 @@ func (simNode) Status(context.Context, *clusterpb.StatusRequest) (*clusterpb.Sta
 		resp.Nodes = append(resp.Nodes, &clusterpb.NodeEntry{Node: simRecord(id + 1), Reachable: true})
 	}
 	for _, r := range simRanges() {
-		resp.Ranges = append(resp.Ranges, &clusterpb.RangeEntry{Descriptor_: r, Keyspace: "shards", LeaderNode: r.Replicas[0].NodeId, Rate: 10})
+		resp.Ranges = append(resp.Ranges, &clusterpb.RangeEntry{
+			Descriptor_: r,
+			Keyspace:    "shards",
+			LeaderNode:  r.Replicas[0].NodeId,
+			Rate:        10,
+		})
 	}
 	return resp, nil
 }
@@ -111,7 +120,11 @@ func simRanges() (out []*metapb.RangeDescriptor) {
 	for i := range uint64(40) {
 		d := &metapb.RangeDescriptor{RangeId: 100 + i, KeyspaceId: 100, Generation: 3}
 		for k := range uint64(3) {
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: k + 1, NodeId: (i+k)%5 + 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: k + 1,
+				NodeId:    (i+k)%5 + 1,
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 		}
 		out = append(out, d)
 	}
@@ -139,27 +152,34 @@ func (simNewNode) GetPolicy(_ context.Context, req *clusterpb.GetPolicyRequest) 
 	return &clusterpb.GetPolicyResponse{Stored: p}, nil
 }
 
-// TestSimFromCluster checks that a simulation uses the policies of the cluster, or the defaults if the cluster does not report any.
+// TestSimFromCluster checks that a simulation uses the policies of the cluster, or the defaults if the cluster does not
+// report any.
 func TestSimFromCluster(t *testing.T) {
-	events := scenarioFile(t, "policy failed-share=1 moves-per-node=8\nat 1m fail n5\nat 3m expect replicas n5 = 0\nexpect violations = 0\n"+
-		"at 9m keyspace shards replicas=1")
+	events := scenarioFile(t,
+		"policy failed-share=1 moves-per-node=8\nat 1m fail n5\nat 3m expect replicas n5 = 0\nexpect violations = 0\n"+
+			"at 9m keyspace shards replicas=1")
 	older, newer := serve(t, simNode{}), serve(t, simNewNode{})
 	stdout, stderr, code := cairn(t, nil, "sim", "--from-cluster", "--host", newer, events)
-	if code != exitOK || !strings.Contains(stdout, "5 nodes, 40 ranges") || !strings.Contains(stdout, "as expected: at 3m: replicas n5 = 0: 0") {
-		t.Errorf("policy failed_after=1m: got exit code %d, %q, %s; want 0, and no replicas on n5 after 3m", code, stderr, stdout)
+	if code != exitOK || !strings.Contains(stdout, "5 nodes, 40 ranges") ||
+		!strings.Contains(stdout, "as expected: at 3m: replicas n5 = 0: 0") {
+		t.Errorf("policy failed_after=1m: got exit code %d, %q, %s; want 0, and no replicas on n5 after 3m",
+			code, stderr, stdout)
 	}
 	stdout, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older, events)
 	if code != exitFailed || !strings.Contains(stdout, "NOT AS EXPECTED: at 3m: replicas n5 = 0: 20") {
-		t.Errorf("default policy, failed_after=5m: got exit code %d, %q, %s; want %d, and 20 replicas on n5 after 3m", code, stderr, stdout, exitFailed)
+		t.Errorf("default policy, failed_after=5m: got exit code %d, %q, %s; want %d, and 20 replicas on n5 after 3m",
+			code, stderr, stdout, exitFailed)
 	}
-	if stdout, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older); code != exitOK || !strings.Contains(stdout, "current cluster") {
+	if stdout, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older); code != exitOK ||
+		!strings.Contains(stdout, "current cluster") {
 		t.Errorf("without events: got exit code %d, %q, %s; want 0", code, stderr, stdout)
 	}
 	for text, want := range map[string]string{
 		"nodes 3\nkeyspace k": "come from the live cluster",
 		"at 1m fail n9":       "no such node",
 	} {
-		if _, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older, scenarioFile(t, text)); code == exitOK || !strings.Contains(stderr, want) {
+		if _, stderr, code = cairn(t, nil, "sim", "--from-cluster", "--host", older,
+			scenarioFile(t, text)); code == exitOK || !strings.Contains(stderr, want) {
 			t.Errorf("%s: got exit code %d, %q; want a failure with %q", text, code, stderr, want)
 		}
 	}

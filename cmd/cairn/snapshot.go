@@ -50,8 +50,10 @@ stopped node. Such a snapshot may lack the newest writes. It records how current
 		Args: cobra.ExactArgs(1),
 	}
 	host := addHost(c, e)
-	local := c.Flags().Bool("local", false, "save only the replicas of the node at --host, without a quorum; they may be stale")
-	dir := c.Flags().String("store", "", "save only the replicas of the stopped node whose store is in `DIR`; they may be stale")
+	local := c.Flags().Bool("local", false,
+		"save only the replicas of the node at --host, without a quorum; they may be stale")
+	dir := c.Flags().String("store", "",
+		"save only the replicas of the stopped node whose store is in `DIR`; they may be stale")
 	c.MarkFlagsMutuallyExclusive("local", "store")
 	c.MarkFlagsMutuallyExclusive("host", "store")
 	output := addOutput(c)
@@ -65,7 +67,9 @@ stopped node. Such a snapshot may lack the newest writes. It records how current
 		case *local:
 			write = host.localSnapshot
 		case *dir != "":
-			write = func(ctx context.Context, w io.Writer) error { return maintenance.SaveStopped(ctx, *dir, version, w) }
+			write = func(ctx context.Context, w io.Writer) error {
+				return maintenance.SaveStopped(ctx, *dir, version, w)
+			}
 		}
 		contents, err := saveSnapshot(c.Context(), args[0], write)
 		if err != nil {
@@ -88,13 +92,17 @@ func (h *hostFlag) warnOfShardGroups(ctx context.Context, w io.Writer) {
 	defer func() { _ = conn.Close() }()
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	if names, _ := listShardGroups(ctx, clusterpb.NewClusterClient(conn)); len(names) > 0 { // the snapshot is valid without the warning
-		fmt.Fprintf(w, "the snapshot does not contain the shard groups %s: back up your database with its own tools\n", strings.Join(names, ", "))
+	// The snapshot is valid without the warning.
+	if names, _ := listShardGroups(ctx, clusterpb.NewClusterClient(conn)); len(names) > 0 {
+		fmt.Fprintf(w, "the snapshot does not contain the shard groups %s: back up your database with its own tools\n",
+			strings.Join(names, ", "))
 	}
 }
 
 // saveSnapshot writes a snapshot to path, if it passes the verification.
-func saveSnapshot(ctx context.Context, path string, write func(context.Context, io.Writer) error) (contents *maintenance.Contents, err error) {
+func saveSnapshot(
+	ctx context.Context, path string, write func(context.Context, io.Writer) error,
+) (contents *maintenance.Contents, err error) {
 	err = writeSnapshot(path, func(f *os.File) error {
 		if err := write(ctx, f); err != nil {
 			return err
@@ -130,8 +138,8 @@ func writeSnapshot(path string, write func(*os.File) error) error {
 	return maintenance.PlaceSnapshot(part, path)
 }
 
-// lockPart keeps other commands from writing the temporary file part. It locks a separate file, because bbolt locks the file that it writes, and SMB
-// refuses to read a locked one. A file system without locks gives no protection.
+// lockPart keeps other commands from writing the temporary file part. It locks a separate file, because bbolt locks the
+// file that it writes, and SMB refuses to read a locked one. A file system without locks gives no protection.
 func lockPart(part string) (unlock func(), err error) {
 	name := part + ".lock"
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
@@ -245,7 +253,8 @@ configuration documents: create them again.`,
 	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0,
 		"increase the revisions by `N` (in sharded and converted keyspaces: at least to the current time), "+
 			"to exceed all that clients of the old cluster have seen; requires --mark-compacted")
-	c.Flags().BoolVar(&cfg.MarkCompacted, "mark-compacted", false, "mark all history as compacted, so that watches from older revisions fail instead of missing changes")
+	c.Flags().BoolVar(&cfg.MarkCompacted, "mark-compacted", false,
+		"mark all history as compacted, so that watches from older revisions fail instead of missing changes")
 	_ = c.MarkFlagRequired("store") // the flag was defined above
 	output := addOutput(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
@@ -263,7 +272,11 @@ configuration documents: create them again.`,
 		}
 		warnOfRestore(e.err, args[0], restored)
 		keyspaces := len(restored.File.Keyspaces)
-		return out.value(map[string]any{"store": cfg.Dir, "cluster_id": fmt.Sprintf("%x", restored.ClusterID), "keyspaces": keyspaces},
+		return out.value(map[string]any{
+			"store":      cfg.Dir,
+			"cluster_id": fmt.Sprintf("%x", restored.ClusterID),
+			"keyspaces":  keyspaces,
+		},
 			"restored %s into new cluster %x: start its first node with cairn start --store %s --advertise HOST:PORT\n",
 			plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
 	}
@@ -273,10 +286,14 @@ configuration documents: create them again.`,
 // warnOfRestore prints what the new cluster lacks.
 func warnOfRestore(w io.Writer, file string, r *maintenance.Restored) {
 	if n := r.File.Beginning.OnlyNode; n != 0 {
-		fmt.Fprintf(w, "warning: %s was read only from n%d, without a quorum: the newest writes may be missing (see cairn snapshot status %[1]s)\n", file, n)
+		fmt.Fprintf(w,
+			"warning: %s was read only from n%d, without a quorum: the newest writes may be missing (see cairn snapshot status %[1]s)\n",
+			file, n)
 	}
 	if names := r.File.Incomplete(); len(names) > 0 {
-		fmt.Fprintf(w, "warning: spans of keys are missing in %s: the node had no replica of them, so they are restored empty\n", strings.Join(names, ", "))
+		fmt.Fprintf(w,
+			"warning: spans of keys are missing in %s: the node had no replica of them, so they are restored empty\n",
+			strings.Join(names, ", "))
 	}
 	if len(r.Ahead) > 0 {
 		fmt.Fprintf(w, "warning: the revision of %s is ahead of this machine's clock, so it was raised only by "+
@@ -287,12 +304,13 @@ func warnOfRestore(w io.Writer, file string, r *maintenance.Restored) {
 
 // snapshotView is the output for a snapshot file. Scripts rely on its JSON: fields may only be added.
 type snapshotView struct {
-	File      string         `json:"file"`
-	Bytes     int64          `json:"bytes"`
-	SHA256    string         `json:"sha256"`
-	Taken     string         `json:"taken"`
-	ClusterID string         `json:"cluster_id"`
-	OnlyNode  uint64         `json:"only_node,omitempty"` // set if the snapshot was read from this node only, without a quorum, and may be stale
+	File      string `json:"file"`
+	Bytes     int64  `json:"bytes"`
+	SHA256    string `json:"sha256"`
+	Taken     string `json:"taken"`
+	ClusterID string `json:"cluster_id"`
+	// set if the snapshot was read from this node only, without a quorum, and may be stale
+	OnlyNode  uint64         `json:"only_node,omitempty"`
 	Keyspaces []snapshotPart `json:"keyspaces"`
 }
 
@@ -319,8 +337,12 @@ type replicaCopyView struct {
 
 func (p printer) contents(file string, c *maintenance.Contents) error {
 	v := snapshotView{
-		File: file, Bytes: c.Bytes, SHA256: hex.EncodeToString(c.SHA256[:]), ClusterID: fmt.Sprintf("%x", c.Beginning.ClusterId),
-		Taken: timeString(c.Beginning.TakenUnixMicros), OnlyNode: c.Beginning.OnlyNode,
+		File:      file,
+		Bytes:     c.Bytes,
+		SHA256:    hex.EncodeToString(c.SHA256[:]),
+		ClusterID: fmt.Sprintf("%x", c.Beginning.ClusterId),
+		Taken:     timeString(c.Beginning.TakenUnixMicros),
+		OnlyNode:  c.Beginning.OnlyNode,
 	}
 	rows := [][]string{{"KEYSPACE", "KIND", "REVISION", "COMPACTED", "KEYS", "VERSIONS", "LEASES"}}
 	for _, k := range c.Keyspaces {
@@ -328,15 +350,30 @@ func (p printer) contents(file string, c *maintenance.Contents) error {
 		if k.Single {
 			kind = convertedKinds[k.Conversion]
 		}
-		part := snapshotPart{Name: k.Name, Kind: kind, Revision: k.Revision, Compacted: k.Compacted, Keys: k.Keys, Versions: k.Versions, Leases: k.Leases, MoreReplicas: k.MoreReplicas}
+		part := snapshotPart{
+			Name:         k.Name,
+			Kind:         kind,
+			Revision:     k.Revision,
+			Compacted:    k.Compacted,
+			Keys:         k.Keys,
+			Versions:     k.Versions,
+			Leases:       k.Leases,
+			MoreReplicas: k.MoreReplicas,
+		}
 		for _, r := range k.Replicas {
-			part.Replicas = append(part.Replicas, replicaCopyView{r.RangeId, keyString(r.Start), keyString(r.End), r.AppliedIndex, timeString(r.LastWriteUnixMicros)})
+			part.Replicas = append(part.Replicas, replicaCopyView{
+				r.RangeId, keyString(r.Start), keyString(r.End), r.AppliedIndex, timeString(r.LastWriteUnixMicros),
+			})
 		}
 		v.Keyspaces = append(v.Keyspaces, part)
-		rows = append(rows, []string{k.Name, kind, fmt.Sprint(k.Revision), fmt.Sprint(k.Compacted), fmt.Sprint(k.Keys), fmt.Sprint(k.Versions), fmt.Sprint(k.Leases)})
+		rows = append(rows, []string{
+			k.Name, kind, fmt.Sprint(k.Revision), fmt.Sprint(k.Compacted), fmt.Sprint(k.Keys),
+			fmt.Sprint(k.Versions), fmt.Sprint(k.Leases),
+		})
 	}
 	if !p.json {
-		if _, err := fmt.Fprintf(p.w, "%s: %d bytes, taken %s from cluster %s, sha256 %s\n", file, v.Bytes, v.Taken, v.ClusterID, v.SHA256); err != nil {
+		if _, err := fmt.Fprintf(p.w, "%s: %d bytes, taken %s from cluster %s, sha256 %s\n",
+			file, v.Bytes, v.Taken, v.ClusterID, v.SHA256); err != nil {
 			return err
 		}
 	}
@@ -348,7 +385,8 @@ func (p printer) contents(file string, c *maintenance.Contents) error {
 
 // copies prints the applied index of each replica in a snapshot without a quorum, and the missing spans of keys.
 func (p printer) copies(v *snapshotView) error {
-	if _, err := fmt.Fprintf(p.w, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n", v.OnlyNode); err != nil {
+	if _, err := fmt.Fprintf(p.w, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n",
+		v.OnlyNode); err != nil {
 		return err
 	}
 	rows := [][]string{{"KEYSPACE", "RANGE", "START", "END", "APPLIED", "LAST WRITE"}}
@@ -358,7 +396,10 @@ func (p printer) copies(v *snapshotView) error {
 			if r.Start != next {
 				rows = append(rows, []string{k.Name, "missing", orDash(next), orDash(r.Start), "-", "-"})
 			}
-			rows = append(rows, []string{k.Name, fmt.Sprintf("r%d", r.Range), orDash(r.Start), orDash(r.End), fmt.Sprint(r.Applied), orDash(r.LastWrite)})
+			rows = append(rows, []string{
+				k.Name, fmt.Sprintf("r%d", r.Range), orDash(r.Start), orDash(r.End),
+				fmt.Sprint(r.Applied), orDash(r.LastWrite),
+			})
 			next, complete = r.End, r.End == ""
 		}
 		if k.MoreReplicas > 0 {

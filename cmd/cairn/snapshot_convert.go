@@ -28,7 +28,8 @@ data in memory. docs/how-to/replace-etcd.md has the whole procedure.`,
 		Args:              cobra.ExactArgs(2),
 		ValidArgsFunction: cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault), // file names
 	}
-	keyspace := c.Flags().String("keyspace", base.KeyspaceDefault.String(), "from a Cairn snapshot, convert the keyspace `NAME`")
+	keyspace := c.Flags().String("keyspace", base.KeyspaceDefault.String(),
+		"from a Cairn snapshot, convert the keyspace `NAME`")
 	output := addOutput(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)

@@ -13,7 +13,8 @@ func TestConvertOverwritesNothing(t *testing.T) {
 	if err := os.WriteFile(db, []byte("data"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, stderr, code := cairn(t, nil, "snapshot", "convert", "from-etcd.snap", db); code != 1 || !strings.Contains(stderr, "already exists") {
+	if _, stderr, code := cairn(t, nil, "snapshot", "convert", "from-etcd.snap", db); code != 1 ||
+		!strings.Contains(stderr, "already exists") {
 		t.Errorf("got exit code %d and %q, want 1 and a refusal", code, stderr)
 	}
 }

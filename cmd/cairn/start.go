@@ -31,8 +31,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// exitPermanent is the exit code of a node that would fail again if it were restarted unchanged, so that a supervisor can leave it stopped.
-// Codes up to 7 have other meanings for systemd or in other commands.
+// exitPermanent is the exit code of a node that would fail again if it were restarted unchanged, so that a supervisor
+// can leave it stopped. Codes up to 7 have other meanings for systemd or in other commands.
 const exitPermanent = 10
 
 // startFlags are the flags of cairn start, unparsed.
@@ -146,8 +146,17 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	if e.getenv("GOGC") == "" {
 		paceGC(debug.SetMemoryLimit(-1))
 	}
-	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
-		systemd: systemd, log: cfg.Logger, onStopped: stopped, requested: make(chan *metapb.RestartTarget, 1)}
+	p := &process{
+		store:      f.store,
+		binaries:   f.binaries,
+		launcher:   launcher,
+		command:    f.restartCommand,
+		supervised: f.supervised || f.binaries != "",
+		systemd:    systemd,
+		log:        cfg.Logger,
+		onStopped:  stopped,
+		requested:  make(chan *metapb.RestartTarget, 1),
+	}
 	cfg.Process = p
 	return withExitCode(runNode(ctx, e, cfg, p, f.pprof))
 }
@@ -156,43 +165,74 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 func (f *startFlags) register(c *cobra.Command) {
 	fs := c.Flags()
 	fs.SortFlags = false
-	fs.StringVar(&f.store, "store", "", "store the node's data in `DIR`, which is created if it does not exist (required)")
-	fs.StringVar(&f.name, "name", "", "`NAME` of the node, unique in the cluster (default: the host name, with the port unless it is "+membership.DefaultPort+")")
-	fs.StringVar(&f.listen, "listen", defaultAddress, "listen on `HOST:PORT`; with --advertise, the default is its port on all addresses")
-	fs.StringVar(&f.advertise, "advertise", "", "let other nodes and clients connect to this node at `HOST:PORT` (default: --listen)")
-	fs.StringSliceVar(&f.join, "join", nil, "join the cluster of the nodes at `HOST:PORT,...`, dns:NAME:PORT or srv:NAME; the list may include this node")
-	fs.BoolVar(&f.security.Insecure, "insecure", false, "accept connections without TLS and authentication; anyone who can reach the node can do everything")
+	fs.StringVar(&f.store, "store", "",
+		"store the node's data in `DIR`, which is created if it does not exist (required)")
+	fs.StringVar(&f.name, "name", "",
+		"`NAME` of the node, unique in the cluster (default: the host name, with the port unless it is "+
+			membership.DefaultPort+")")
+	fs.StringVar(&f.listen, "listen", defaultAddress,
+		"listen on `HOST:PORT`; with --advertise, the default is its port on all addresses")
+	fs.StringVar(&f.advertise, "advertise", "",
+		"let other nodes and clients connect to this node at `HOST:PORT` (default: --listen)")
+	fs.StringSliceVar(&f.join, "join", nil,
+		"join the cluster of the nodes at `HOST:PORT,...`, dns:NAME:PORT or srv:NAME; the list may include this node")
+	fs.BoolVar(&f.security.Insecure, "insecure", false,
+		"accept connections without TLS and authentication; anyone who can reach the node can do everything")
 	fs.BoolVar(&f.security.Secure, "secure", false, "use TLS and authentication on loopback, too")
-	fs.StringSliceVar(&f.security.Hosts, "san", nil, "also put these names or IP addresses `HOST,...` into the node's certificate")
-	fs.StringVar(&f.security.CertFile, "cert", "", "show clients the certificate chain in `FILE` instead of the node's; it is reloaded when it changes")
+	fs.StringSliceVar(&f.security.Hosts, "san", nil,
+		"also put these names or IP addresses `HOST,...` into the node's certificate")
+	fs.StringVar(&f.security.CertFile, "cert", "",
+		"show clients the certificate chain in `FILE` instead of the node's; it is reloaded when it changes")
 	fs.StringVar(&f.security.KeyFile, "key", "", "`FILE` with the private key of --cert")
-	fs.StringVar(&f.security.ClientCAFile, "client-ca", "", "also accept client certificates of the CAs in `FILE`; their common name is the user")
-	fs.StringVar(&f.locality, "locality", "", "location of the node as `KEY=VALUE,...`, outermost tier first, such as region=eu,zone=a")
-	fs.StringArrayVar(&f.attributes, "attribute", nil, "give the node the attribute `WORD`, such as ssd, for placement constraints; can be repeated")
-	fs.IntVar(&f.expect, "bootstrap-expect", 0, "create a cluster as soon as `N` nodes, including this one, have found each other")
-	fs.BoolVar(&f.replaceLost, "replace-lost", false, "join as a new node, and retire the previous node at this address, whose store is lost")
-	fs.StringArrayVar(&f.agents, "agent", nil, "manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; add document=NAME if its settings are not named like the group; can be repeated")
-	fs.StringVar(&f.postgres, "postgres", "", "manage PostgreSQL as configured in `FILE`, with the agent cairn-postgres (see its --help)")
-	fs.StringArrayVar(&f.configFiles, "config-file", nil, "keep a file current with a document of cairn config: `document=NAME,path=FILE`, optionally followed by ,reload=COMMAND; can be repeated")
-	fs.StringVar(&f.binaries, "binaries", "", "let cairn upgrade start choose the node's binary among `DIR`/VERSION/cairn; this process then only launches it")
-	fs.StringVar(&f.restartCommand, "restart-command", "", "in a rolling restart, run the shell `COMMAND` while the node is stopped, such as one that restarts the database")
-	fs.BoolVar(&f.supervised, "supervised", false, "in a rolling restart, exit with code 75 for systemd or Kubernetes, instead of executing the binary again")
-	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil, "for etcd clients of the keyspace NAME, also listen on `NAME=HOST:PORT,...`; use the same port on every machine")
+	fs.StringVar(&f.security.ClientCAFile, "client-ca", "",
+		"also accept client certificates of the CAs in `FILE`; their common name is the user")
+	fs.StringVar(&f.locality, "locality", "",
+		"location of the node as `KEY=VALUE,...`, outermost tier first, such as region=eu,zone=a")
+	fs.StringArrayVar(&f.attributes, "attribute", nil,
+		"give the node the attribute `WORD`, such as ssd, for placement constraints; can be repeated")
+	fs.IntVar(&f.expect, "bootstrap-expect", 0,
+		"create a cluster as soon as `N` nodes, including this one, have found each other")
+	fs.BoolVar(&f.replaceLost, "replace-lost", false,
+		"join as a new node, and retire the previous node at this address, whose store is lost")
+	fs.StringArrayVar(&f.agents, "agent", nil,
+		"manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; add document=NAME if its settings are not named like the group; can be repeated")
+	fs.StringVar(&f.postgres, "postgres", "",
+		"manage PostgreSQL as configured in `FILE`, with the agent cairn-postgres (see its --help)")
+	fs.StringArrayVar(&f.configFiles, "config-file", nil,
+		"keep a file current with a document of cairn config: `document=NAME,path=FILE`, optionally followed by ,reload=COMMAND; can be repeated")
+	fs.StringVar(&f.binaries, "binaries", "",
+		"let cairn upgrade start choose the node's binary among `DIR`/VERSION/cairn; this process then only launches it")
+	fs.StringVar(&f.restartCommand, "restart-command", "",
+		"in a rolling restart, run the shell `COMMAND` while the node is stopped, such as one that restarts the database")
+	fs.BoolVar(&f.supervised, "supervised", false,
+		"in a rolling restart, exit with code 75 for systemd or Kubernetes, instead of executing the binary again")
+	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil,
+		"for etcd clients of the keyspace NAME, also listen on `NAME=HOST:PORT,...`; use the same port on every machine")
 	fs.Lookup("listen-keyspace").DefValue = "" // the help would show []
-	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes, "split a range of a sharded keyspace when it exceeds `BYTES`")
-	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS, "split a range of a sharded keyspace when it exceeds `N` requests per second; 0: never")
-	fs.Int64Var(&f.quota, "quota-backend-bytes", 0, "raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES`; 0: never")
-	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic", "`MODE` of automatic compaction: periodic or revision")
-	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0", "history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
-	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false, "for tests only: allow anyone who can reach this node to inject disk and clock faults")
-	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval, "interval at which this node renews its support from other nodes, on which its leases depend")
+	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes,
+		"split a range of a sharded keyspace when it exceeds `BYTES`")
+	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS,
+		"split a range of a sharded keyspace when it exceeds `N` requests per second; 0: never")
+	fs.Int64Var(&f.quota, "quota-backend-bytes",
+		0, "raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES`; 0: never")
+	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic",
+		"`MODE` of automatic compaction: periodic or revision")
+	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0",
+		"history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
+	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false,
+		"for tests only: allow anyone who can reach this node to inject disk and clock faults")
+	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval,
+		"interval at which this node renews its support from other nodes, on which its leases depend")
 	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration,
 		"how long that support lasts, and about how long a failover takes after a crash; "+
 			"at least twice the interval, at most "+support.SupportMaxDuration.String())
-	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval, "interval of progress notifications on idle watches that requested them; at least "+node.WatchProgressLeast.String())
+	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval,
+		"interval of progress notifications on idle watches that requested them; at least "+
+			node.WatchProgressLeast.String())
 	fs.StringVar(&f.logLevel, "log-level", "info", "log `LEVEL`: debug, info, warn or error")
 	fs.StringVar(&f.logFormat, "log-format", "text", "log `FORMAT`: text or json")
-	fs.StringVar(&f.otlpEndpoint, "otlp-endpoint", "", "send traces to the OpenTelemetry collector at `URL` (default: $OTEL_EXPORTER_OTLP_ENDPOINT)")
+	fs.StringVar(&f.otlpEndpoint, "otlp-endpoint", "",
+		"send traces to the OpenTelemetry collector at `URL` (default: $OTEL_EXPORTER_OTLP_ENDPOINT)")
 	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`")
 	completeValues(c, "log-level", "debug", "info", "warn", "error")
 	completeValues(c, "log-format", "text", "json")
@@ -230,14 +270,32 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	problems = append(problems, flatten(err)...)
 	keep, err := retention.Parse(f.compactMode, f.compactKeep)
 	if err != nil {
-		problems = append(problems, fmt.Errorf("--auto-compaction-mode %s --auto-compaction-retention %s: %w", f.compactMode, f.compactKeep, err))
+		problems = append(problems, fmt.Errorf("--auto-compaction-mode %s --auto-compaction-retention %s: %w",
+			f.compactMode, f.compactKeep, err))
 	}
 	cfg := node.Config{
-		StoreDir: f.store, Name: f.name, Listen: f.listen, Advertise: f.advertise, Join: f.join, BootstrapExpect: f.expect,
-		ReplaceLost: f.replaceLost, ListenKeyspace: f.listenKeyspace, SplitBytes: f.splitBytes, SplitQPS: f.splitQPS, QuotaBytes: max(f.quota, 0),
-		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
-		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files,
-		UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
+		StoreDir:              f.store,
+		Name:                  f.name,
+		Listen:                f.listen,
+		Advertise:             f.advertise,
+		Join:                  f.join,
+		BootstrapExpect:       f.expect,
+		ReplaceLost:           f.replaceLost,
+		ListenKeyspace:        f.listenKeyspace,
+		SplitBytes:            f.splitBytes,
+		SplitQPS:              f.splitQPS,
+		QuotaBytes:            max(f.quota, 0),
+		WatchProgressInterval: f.watchProgress,
+		SupportInterval:       f.supportInterval,
+		SupportDuration:       f.supportDuration,
+		Retention:             keep,
+		Locality:              locality,
+		Attributes:            f.attributes,
+		Shards:                agents,
+		Receivers:             files,
+		UnsafeTesting:         f.unsafeTesting,
+		Version:               version,
+		Logger:                logger,
 	}
 	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security
@@ -268,7 +326,12 @@ func flatten(err error) []error {
 
 func newLogger(e env, level, format string) (*slog.Logger, error) {
 	var errs []error
-	l, ok := map[string]slog.Level{"debug": slog.LevelDebug, "info": slog.LevelInfo, "warn": slog.LevelWarn, "error": slog.LevelError}[level]
+	l, ok := map[string]slog.Level{
+		"debug": slog.LevelDebug,
+		"info":  slog.LevelInfo,
+		"warn":  slog.LevelWarn,
+		"error": slog.LevelError,
+	}[level]
 	if !ok {
 		errs = append(errs, fmt.Errorf("--log-level: unknown level %q (valid: debug, info, warn, error)", level))
 	}
@@ -295,9 +358,15 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 		g := shards.Group{}
 		for part := range strings.SplitSeq(s, ",") {
 			key, value, _ := strings.Cut(part, "=")
-			to, ok := map[string]*string{"group": &g.Name, "socket": &g.Socket, "endpoint": &g.Endpoint, "document": &g.Document}[key]
+			to, ok := map[string]*string{
+				"group":    &g.Name,
+				"socket":   &g.Socket,
+				"endpoint": &g.Endpoint,
+				"document": &g.Document,
+			}[key]
 			if !ok || value == "" {
-				errs = append(errs, fmt.Errorf("--agent %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
+				errs = append(errs,
+					fmt.Errorf("--agent %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
 				continue
 			}
 			*to = value
@@ -323,7 +392,8 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 			}
 		}
 		if !known || f.Path == "" || config.CheckName(r.Document) != nil {
-			errs = append(errs, fmt.Errorf("--config-file %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND", s))
+			errs = append(errs,
+				fmt.Errorf("--config-file %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND", s))
 		}
 		out = append(out, r)
 	}
@@ -333,8 +403,8 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 // stopTimeout limits a graceful stop, in addition to the node's own limit.
 const stopTimeout = time.Minute
 
-// runNode runs a node until ctx ends or the node fails. It does not stop a failed node, because its store may block forever; ending the process is
-// always safe.
+// runNode runs a node until ctx ends or the node fails. It does not stop a failed node, because its store may block
+// forever; ending the process is always safe.
 func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddress string) error {
 	if pprofAddress != "" {
 		stop, err := servePprof(pprofAddress)

@@ -28,7 +28,8 @@ func TestLauncherPointsToTheNodesError(t *testing.T) {
 func TestPermanentFailureDoesNotSelectFailedBinary(t *testing.T) {
 	store, binaries := t.TempDir(), t.TempDir()
 	for _, v := range []string{"8.0.0", "8.1.0"} {
-		if err := errors.Join(os.Mkdir(filepath.Join(binaries, v), 0o700), os.WriteFile(filepath.Join(binaries, v, "cairn"), []byte("#!/bin/sh\nexit 10\n"), 0o700)); err != nil {
+		if err := errors.Join(os.Mkdir(filepath.Join(binaries, v), 0o700),
+			os.WriteFile(filepath.Join(binaries, v, "cairn"), []byte("#!/bin/sh\nexit 10\n"), 0o700)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -46,7 +47,11 @@ func TestPermanentFailureDoesNotSelectFailedBinary(t *testing.T) {
 
 func TestTrialTimeoutSparesChildThatRollsBack(t *testing.T) {
 	started := launch{Binary: "0.3.0", Former: "0.2.0"}
-	for now, want := range map[launch]bool{started: true, {Binary: "0.3.0"}: false, {Binary: "0.2.0", Former: "0.3.0"}: false} {
+	for now, want := range map[launch]bool{
+		started:                            true,
+		{Binary: "0.3.0"}:                  false,
+		{Binary: "0.2.0", Former: "0.3.0"}: false,
+	} {
 		if got := stillOnTrial(started, now); got != want {
 			t.Errorf("%+v: got on trial %t, want %t", now, got, want)
 		}

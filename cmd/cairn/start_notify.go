@@ -10,8 +10,8 @@ import (
 // notifyEnv names the socket at which systemd waits for the state of a service with Type=notify (man sd_notify).
 const notifyEnv = "NOTIFY_SOCKET"
 
-// startWait is how long systemctl start waits for a running node to serve. After that the node probably needs other nodes or cairn init, and must block
-// neither the boot nor the operator who is about to start them.
+// startWait is how long systemctl start waits for a running node to serve. After that the node probably needs other
+// nodes or cairn init, and must block neither the boot nor the operator who is about to start them.
 const startWait = 10 * time.Second
 
 // notifyTimeout keeps a supervisor that does not read its socket from blocking the node.
@@ -23,7 +23,8 @@ type notifier struct {
 	log    *slog.Logger
 }
 
-// takeNotifier removes the socket from the environment. Otherwise the node's children, such as PostgreSQL, would report their own state as that of the node.
+// takeNotifier removes the socket from the environment. Otherwise the node's children, such as PostgreSQL, would report
+// their own state as that of the node.
 func takeNotifier(e env, log *slog.Logger) notifier {
 	n := notifier{e.getenv(notifyEnv), log}
 	_ = os.Unsetenv(notifyEnv) // the name is valid

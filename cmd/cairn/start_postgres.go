@@ -32,7 +32,8 @@ func findPostgresAgent(file string) (a *postgresAgent, err error) {
 	self, _ := os.Executable() // otherwise PATH is searched
 	if a.program, err = exec.LookPath(filepath.Join(filepath.Dir(self), "cairn-postgres")); err != nil {
 		if a.program, err = exec.LookPath("cairn-postgres"); err != nil {
-			return nil, fmt.Errorf("--postgres: cairn-postgres is neither in %s nor in PATH: build it with make build", filepath.Dir(self))
+			return nil, fmt.Errorf("--postgres: cairn-postgres is neither in %s nor in PATH: build it with make build",
+				filepath.Dir(self))
 		}
 	}
 	if a.file, err = filepath.Abs(file); err != nil {
@@ -43,12 +44,14 @@ func findPostgresAgent(file string) (a *postgresAgent, err error) {
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return nil, fmt.Errorf("--postgres: %s", strings.TrimSpace(strings.TrimPrefix(stderr.String(), "cairn-postgres: ")))
+		return nil, fmt.Errorf("--postgres: %s",
+			strings.TrimSpace(strings.TrimPrefix(stderr.String(), "cairn-postgres: ")))
 	}
 	return a, json.Unmarshal(out, &a.group)
 }
 
-// supervise starts the agent whenever none is running, until ctx ends. The agent outlives this process, so that its standbys continue while Cairn restarts.
+// supervise starts the agent whenever none is running, until ctx ends. The agent outlives this process, so that its
+// standbys continue while Cairn restarts.
 func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
 	logFile := filepath.Join(filepath.Dir(a.group.Socket), "agent.log")
 	for ctx.Err() == nil {

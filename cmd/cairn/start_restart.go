@@ -101,7 +101,8 @@ func (p *process) Restart(t *metapb.RestartTarget) error {
 	return nil
 }
 
-// checkBinary returns an error unless an installed binary runs on this machine, and is the version that its directory says.
+// checkBinary returns an error unless an installed binary runs on this machine, and is the version that its directory
+// says.
 func checkBinary(dir, want string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), versionTimeout)
 	defer cancel()

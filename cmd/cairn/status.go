@@ -45,22 +45,23 @@ The last lines name each problem that it finds, and the next step. The exit code
 		Args: cobra.NoArgs,
 	}
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		d, err := collectStatus(ctx, cl, *ranges)
-		if err != nil {
-			return err
-		}
-		v := toStatusView(d.status)
-		v.Problems = d.diagnose()
-		if out.json {
-			return out.encode(v)
-		}
-		out.nodes = statusNames(d.status)
-		if err := out.status(v, *ranges); err != nil {
-			return err
-		}
-		return out.problems(v.Problems)
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			d, err := collectStatus(ctx, cl, *ranges)
+			if err != nil {
+				return err
+			}
+			v := toStatusView(d.status)
+			v.Problems = d.diagnose()
+			if out.json {
+				return out.encode(v)
+			}
+			out.nodes = statusNames(d.status)
+			if err := out.status(v, *ranges); err != nil {
+				return err
+			}
+			return out.problems(v.Problems)
+		})
 	return c
 }
 
@@ -86,9 +87,11 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 	return d, err
 }
 
-// listSmallGroups returns the shards of as many groups as inspectedShards allows. It returns none while a member is unreachable, because each request would
-// wait for that node.
-func listSmallGroups(ctx context.Context, cl clusterpb.ClusterClient, status *clusterpb.StatusResponse) (lists []*clusterpb.ListShardsResponse) {
+// listSmallGroups returns the shards of as many groups as inspectedShards allows. It returns none while a member is
+// unreachable, because each request would wait for that node.
+func listSmallGroups(
+	ctx context.Context, cl clusterpb.ClusterClient, status *clusterpb.StatusResponse,
+) (lists []*clusterpb.ListShardsResponse) {
 	for _, n := range status.GetNodes() {
 		if !n.Reachable && !liveness.IsFinal(n.Node.GetState()) {
 			return nil
@@ -98,7 +101,10 @@ func listSmallGroups(ctx context.Context, cl clusterpb.ClusterClient, status *cl
 	for _, g := range status.GetShardGroups() {
 		if n := g.Record.GetShardGroup().GetShards(); n <= left {
 			left -= n
-			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: n}); err == nil {
+			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), &clusterpb.ListShardsRequest{
+				Group: g.Record.GetName(),
+				Limit: n,
+			}); err == nil {
 				lists = append(lists, list)
 			}
 		}
@@ -166,9 +172,10 @@ type leaderView struct {
 }
 
 type leaseView struct {
-	LeftMicros int64    `json:"left_micros"` // 0: the leader has no lease, or did not respond; -1: the lease never expires, because the leader is the only voter
-	Supporters []uint64 `json:"supporters"`  // nodes whose replicas do not vote against the leader
-	Quiescent  bool     `json:"resting"`     // the range is idle, so its leader sends no messages
+	// 0: the leader has no lease, or did not respond; -1: the lease never expires, because the leader is the only voter
+	LeftMicros int64    `json:"left_micros"`
+	Supporters []uint64 `json:"supporters"` // nodes whose replicas do not vote against the leader
+	Quiescent  bool     `json:"resting"`    // the range is idle, so its leader sends no messages
 }
 
 type replicaView struct {
@@ -184,20 +191,39 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 	address := make(map[uint64]string)
 	for _, n := range s.Nodes {
 		address[n.Node.NodeId] = n.Node.Address
-		v.Nodes = append(v.Nodes, nodeView{ID: n.Node.NodeId, Name: n.Node.Name, Address: n.Node.Address,
-			Locality: localityString(n.Node.Locality), State: enumString("NODE_STATE_", n.Node.State.String()), Reachable: n.Reachable, Problem: n.Error,
-			Version: n.Node.Version, Insecure: isInsecure(n)})
+		v.Nodes = append(v.Nodes, nodeView{
+			ID:        n.Node.NodeId,
+			Name:      n.Node.Name,
+			Address:   n.Node.Address,
+			Locality:  localityString(n.Node.Locality),
+			State:     enumString("NODE_STATE_", n.Node.State.String()),
+			Reachable: n.Reachable,
+			Problem:   n.Error,
+			Version:   n.Node.Version,
+			Insecure:  isInsecure(n),
+		})
 	}
 	for _, g := range s.ShardGroups {
 		v.ShardGroups = append(v.ShardGroups, toGroupStatusView(g))
 	}
 	for _, r := range s.Ranges {
 		d := r.Descriptor_
-		rv := rangeView{name: rangeName(d), ID: d.GetRangeId(), Keyspace: r.Keyspace, Start: keyString(d.GetStart()), End: keyString(d.GetEnd()),
-			Generation: d.GetGeneration(), Replicas: []replicaView{},
-			Leader: leaderView{Node: r.LeaderNode, Address: address[r.LeaderNode], Term: r.Term},
-			Lease:  leaseView{LeftMicros: r.Lease.GetLeftMicros(), Supporters: append([]uint64{}, r.Lease.GetSupporters()...), Quiescent: r.Lease.GetResting()},
-			QPS:    math.Round(r.Rate*10) / 10}
+		rv := rangeView{
+			name:       rangeName(d),
+			ID:         d.GetRangeId(),
+			Keyspace:   r.Keyspace,
+			Start:      keyString(d.GetStart()),
+			End:        keyString(d.GetEnd()),
+			Generation: d.GetGeneration(),
+			Replicas:   []replicaView{},
+			Leader:     leaderView{Node: r.LeaderNode, Address: address[r.LeaderNode], Term: r.Term},
+			Lease: leaseView{
+				LeftMicros: r.Lease.GetLeftMicros(),
+				Supporters: append([]uint64{}, r.Lease.GetSupporters()...),
+				Quiescent:  r.Lease.GetResting(),
+			},
+			QPS: math.Round(r.Rate*10) / 10,
+		}
 		for _, p := range r.Replicas {
 			rv.Replicas = append(rv.Replicas, replicaView{Node: p.Node, Replica: p.Replica,
 				Role: enumString("REPLICA_ROLE_", p.Role.String()), Match: p.Match, Applied: p.Applied})
@@ -222,7 +248,9 @@ func (p printer) insecureNodes(v *statusView) (err error) {
 		}
 	}
 	if len(ids) > 0 {
-		_, err = fmt.Fprintf(p.w, "\nINSECURE: anyone who can reach %s can read and change everything: see cairn ca init --help\n", p.nodes.list(ids))
+		_, err = fmt.Fprintf(p.w,
+			"\nINSECURE: anyone who can reach %s can read and change everything: see cairn ca init --help\n",
+			p.nodes.list(ids))
 	}
 	return err
 }
@@ -252,7 +280,10 @@ func (p printer) status(v *statusView, ranges bool) error {
 		case !n.Reachable:
 			reachable = "no: " + p.nodes.withNames(n.Problem)
 		}
-		rows = append(rows, []string{p.nodes.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State, orDash(n.Version), reachable})
+		rows = append(rows, []string{
+			p.nodes.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality),
+			n.State, orDash(n.Version), reachable,
+		})
 	}
 	if err := p.rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil {
 		return err
@@ -272,8 +303,10 @@ func (p printer) status(v *statusView, ranges bool) error {
 		if strings.Contains(r.name, "/") { // the keys of a shard only encode its number
 			r.Start, r.End = "", ""
 		}
-		rows = append(rows, []string{r.name, r.Keyspace, orDash(r.Start), orDash(r.End), fmt.Sprint(r.Generation), leader,
-			fmt.Sprint(r.Leader.Term), p.lease(r.Lease), qpsString(r), orDash(p.replicas(r.Replicas))})
+		rows = append(rows, []string{
+			r.name, r.Keyspace, orDash(r.Start), orDash(r.End), fmt.Sprint(r.Generation), leader,
+			fmt.Sprint(r.Leader.Term), p.lease(r.Lease), qpsString(r), orDash(p.replicas(r.Replicas)),
+		})
 	}
 	return p.rows(nil, rows)
 }

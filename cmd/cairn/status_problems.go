@@ -14,11 +14,13 @@ import (
 )
 
 const (
-	// fullDiskPercent is the use of a disk from which it is a problem. The last heartbeat of a node that ran out of space may show much less than 100.
+	// fullDiskPercent is the use of a disk from which it is a problem. The last heartbeat of a node that ran out of
+	// space may show much less than 100.
 	fullDiskPercent = 80
 	// shownProblems limits the problems in the table. JSON has all.
 	shownProblems = 10
-	// inspectedShards limits the shards whose copies are asked for warnings. Groups that exceed it are left to cairn shard show.
+	// inspectedShards limits the shards whose copies are asked for warnings. Groups that exceed it are left to cairn
+	// shard show.
 	inspectedShards = 32
 )
 
@@ -47,7 +49,10 @@ func (d diagnosis) diagnose() []problemView {
 	for _, n := range d.status.Nodes {
 		d.reachable[n.Node.NodeId] = n.Reachable
 	}
-	for _, check := range []func(){d.checkQuorum, d.checkAlarms, d.checkNodes, d.checkDatabases, d.checkHealth, d.checkLinks, d.checkClocks, d.checkCopies} {
+	for _, check := range []func(){
+		d.checkQuorum, d.checkAlarms, d.checkNodes, d.checkDatabases, d.checkHealth,
+		d.checkLinks, d.checkClocks, d.checkCopies,
+	} {
 		check()
 	}
 	return d.problems
@@ -77,22 +82,28 @@ func (d *diagnosis) checkQuorum() {
 	}
 	if lost > 0 {
 		d.add("start these nodes or repair the network. Only if their disks are gone for good: cairn recover --help",
-			"no quorum for %d of %d ranges and shards without %s", lost, len(d.ranges), d.names.list(slices.Sorted(maps.Keys(missing))))
+			"no quorum for %d of %d ranges and shards without %s",
+			lost, len(d.ranges), d.names.list(slices.Sorted(maps.Keys(missing))))
 	} else if d.members != nil && d.members.ToldBy == 0 {
-		d.add("if it has just started, ask again; otherwise ask another node with --host", "the node at --host has no recent health data, so STATE may be out of date")
+		d.add("if it has just started, ask again; otherwise ask another node with --host",
+			"the node at --host has no recent health data, so STATE may be out of date")
 	}
 }
 
 func (d *diagnosis) checkAlarms() {
 	raised := func(alarm string) bool {
-		return slices.ContainsFunc(d.status.Nodes, func(n *clusterpb.NodeEntry) bool { return slices.Contains(n.Alarms, alarm) })
+		return slices.ContainsFunc(d.status.Nodes, func(n *clusterpb.NodeEntry) bool {
+			return slices.Contains(n.Alarms, alarm)
+		})
 	}
 	if raised("CORRUPT") {
-		d.add("cairn debug check, then etcdctl alarm disarm", "writes are refused: a client has raised the alarm CORRUPT")
+		d.add("cairn debug check, then etcdctl alarm disarm",
+			"writes are refused: a client has raised the alarm CORRUPT")
 	}
 	if raised("NOSPACE") {
-		d.add("etcdctl alarm list names the node. Raise its --quota-backend-bytes, or delete keys and run etcdctl compact REVISION and etcdctl defrag --cluster. "+
-			"Then etcdctl alarm disarm", "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
+		d.add(
+			"etcdctl alarm list names the node. Raise its --quota-backend-bytes, or delete keys and run etcdctl compact REVISION and etcdctl defrag --cluster. "+
+				"Then etcdctl alarm disarm", "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
 	}
 }
 
@@ -104,7 +115,8 @@ func (d *diagnosis) checkNodes() {
 		switch id := n.Node.NodeId; {
 		case n.Reachable || liveness.IsFinal(n.Node.State):
 		case len(heardBy[id]) > 0:
-			d.add("check the network between the two: cairn node matrix", "the node at --host cannot reach %s, which is heard by %s", d.names.name(id), d.names.list(heardBy[id]))
+			d.add("check the network between the two: cairn node matrix",
+				"the node at --host cannot reach %s, which is heard by %s", d.names.name(id), d.names.list(heardBy[id]))
 		default:
 			byReason[n.Error] = append(byReason[n.Error], id)
 		}
@@ -126,7 +138,8 @@ func (d *diagnosis) checkDatabases() {
 			next := "cairn shard ls " + v.Name + ", then cairn shard show for one of them"
 			for _, a := range v.Agents {
 				if others := heardBy[a.Node]; !d.reachable[a.Node] && len(others) > 0 {
-					next = fmt.Sprintf("%s may lead them: ask %s with --host", d.names.name(a.Node), d.names.name(others[0]))
+					next = fmt.Sprintf("%s may lead them: ask %s with --host",
+						d.names.name(a.Node), d.names.name(others[0]))
 				}
 			}
 			d.add(next, "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
@@ -138,20 +151,24 @@ func (d *diagnosis) checkDatabases() {
 			}
 		}
 		if len(detached) > 0 {
-			d.add("start the database there. If it runs, check that it listens on the socket in --agent, and whether it refuses the node: cairn events --kind refused,agent-detached",
+			d.add(
+				"start the database there. If it runs, check that it listens on the socket in --agent, and whether it refuses the node: cairn events --kind refused,agent-detached",
 				"the database of %s is not attached on %s, although Cairn runs there", v.Name, d.names.list(detached))
 		}
 	}
 	for _, n := range d.status.Nodes {
 		if problem := n.Report.GetProblem(); problem != "" && !d.isDetached(n.Node.NodeId) {
-			d.add("read the warnings of its copies (cairn shard show), or the log of the database", "the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
+			d.add("read the warnings of its copies (cairn shard show), or the log of the database",
+				"the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
 		}
 	}
 }
 
 func (d *diagnosis) isDetached(node uint64) bool {
 	return slices.ContainsFunc(d.status.ShardGroups, func(g *clusterpb.ShardGroupStatus) bool {
-		return slices.ContainsFunc(g.Agents, func(a *clusterpb.AgentStatus) bool { return a.NodeId == node && a.Problem != "" })
+		return slices.ContainsFunc(g.Agents, func(a *clusterpb.AgentStatus) bool {
+			return a.NodeId == node && a.Problem != ""
+		})
 	})
 }
 
@@ -162,7 +179,8 @@ func (d *diagnosis) checkHealth() {
 		}
 		name := d.names.name(n.Record.NodeId)
 		if l := n.Health.GetLoad(); l.GetDiskBytes() > 0 && l.DiskUsed*100/l.DiskBytes >= fullDiskPercent {
-			d.add("free space on it: a node with a full disk exits", "the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes)
+			d.add("free space on it: a node with a full disk exits",
+				"the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes)
 		}
 		if problem, remedy := liveness.FrequentFailovers(n.Health); problem != "" {
 			d.add(remedy, "%s %s", name, d.names.withNames(problem))
@@ -178,7 +196,8 @@ func (d *diagnosis) checkLinks() {
 	deaf := d.reporters(false)
 	for _, id := range slices.Sorted(maps.Keys(deaf)) {
 		if name := d.names.name(id); d.reachable[id] {
-			d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix", "%s is not heard by %s", name, d.names.list(deaf[id]))
+			d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix",
+				"%s is not heard by %s", name, d.names.list(deaf[id]))
 		}
 	}
 }
@@ -241,6 +260,7 @@ func (p printer) problems(problems []problemView) error {
 	if more := len(problems) - shownProblems; more > 0 {
 		fmt.Fprintf(&b, "%d more with -o json\n", more)
 	}
-	_, err := fmt.Fprint(p.w, "\n", cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))
+	_, err := fmt.Fprint(p.w, "\n",
+		cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))
 	return err
 }

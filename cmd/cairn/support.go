@@ -27,17 +27,19 @@ Each row is a supporting node, and each column a supported one:
   cairn node matrix -o json | jq '.[] | select(.promised == false)'`,
 		Args: cobra.NoArgs,
 	}
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
-		if err != nil {
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
+			if err != nil {
+				return err
+			}
+			if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
+				return err
+			}
+			_, err = fmt.Fprintln(out.w,
+				"\nA row hears and supports a column. A time is their round trip; no: not heard. More in --help.")
 			return err
-		}
-		if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
-			return err
-		}
-		_, err = fmt.Fprintln(out.w, "\nA row hears and supports a column. A time is their round trip; no: not heard. More in --help.")
-		return err
-	})
+		})
 	return c
 }
 
@@ -76,14 +78,16 @@ func supportPairs(s *clusterpb.StatusResponse) []supportPair {
 	return out
 }
 
-// supportMatrix returns the pairs as a table, with supporters in rows and supported nodes in columns. It omits removed nodes, whose names
-// their successors may have.
+// supportMatrix returns the pairs as a table, with supporters in rows and supported nodes in columns. It omits removed
+// nodes, whose names their successors may have.
 func supportMatrix(s *clusterpb.StatusResponse, names *nodeDirectory) [][]string {
 	pairs := map[[2]uint64]supportPair{}
 	for _, p := range supportPairs(s) {
 		pairs[[2]uint64{p.Supporter, p.Requester}] = p
 	}
-	nodes := slices.DeleteFunc(slices.Clone(s.Nodes), func(n *clusterpb.NodeEntry) bool { return liveness.IsFinal(n.Node.State) })
+	nodes := slices.DeleteFunc(slices.Clone(s.Nodes), func(n *clusterpb.NodeEntry) bool {
+		return liveness.IsFinal(n.Node.State)
+	})
 	rows := [][]string{{"SUPPORTER"}}
 	for _, n := range nodes {
 		rows[0] = append(rows[0], names.name(n.Node.NodeId))

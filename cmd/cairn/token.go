@@ -32,10 +32,13 @@ tokens secret. A token ends when it expires, when it is revoked, and when any no
 }
 
 // runWithTrust is like runWithClient, for the service Trust.
-func runWithTrust(c *cobra.Command, e env, f func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error) {
-	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		return f(ctx, trustpb.NewTrustClient(conn), args, out)
-	})
+func runWithTrust(
+	c *cobra.Command, e env, f func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error,
+) {
+	runWithConn(c, e,
+		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+			return f(ctx, trustpb.NewTrustClient(conn), args, out)
+		})
 }
 
 func newTokenCreate(e env) *cobra.Command {
@@ -83,7 +86,13 @@ With --bootstrap, the command needs no cluster: start all nodes of a new one wit
 }
 
 func newTokenLs(e env) *cobra.Command {
-	c := &cobra.Command{Use: "ls", Aliases: []string{"list"}, Short: "List the open join tokens", Example: `  cairn token ls`, Args: cobra.NoArgs}
+	c := &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the open join tokens",
+		Example: `  cairn token ls`,
+		Args:    cobra.NoArgs,
+	}
 	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
 		resp, err := cl.ListTokens(ctx, &trustpb.ListTokensRequest{})
 		if err != nil {
@@ -92,7 +101,9 @@ func newTokenLs(e env) *cobra.Command {
 		views, rows := []tokenView{}, [][]string{{"ID", "USED", "EXPIRES"}}
 		for _, t := range resp.Tokens {
 			v := toTokenView(t)
-			views, rows = append(views, v), append(rows, []string{v.ID, fmt.Sprintf("%d of %d", v.Used, v.Uses), v.Expires})
+			views, rows = append(views, v), append(rows, []string{
+				v.ID, fmt.Sprintf("%d of %d", v.Used, v.Uses), v.Expires,
+			})
 		}
 		return out.rows(views, rows)
 	})
@@ -101,8 +112,11 @@ func newTokenLs(e env) *cobra.Command {
 
 func newTokenRevoke(e env) *cobra.Command {
 	c := &cobra.Command{
-		Use: "revoke ID", Short: "Revoke a join token", Long: "Revoke a join token. Nodes that have joined with it stay members.",
-		Example: `  cairn token revoke 5f0c19ab`, Args: cobra.ExactArgs(1),
+		Use:     "revoke ID",
+		Short:   "Revoke a join token",
+		Long:    "Revoke a join token. Nodes that have joined with it stay members.",
+		Example: `  cairn token revoke 5f0c19ab`,
+		Args:    cobra.ExactArgs(1),
 	}
 	c.ValidArgsFunction = connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (ids []string, err error) {
 		resp, err := trustpb.NewTrustClient(conn).ListTokens(ctx, &trustpb.ListTokensRequest{})
@@ -139,16 +153,19 @@ func toTokenView(t *trustpb.TokenRecord) tokenView {
 
 func expiry(unixMicros int64) string { return time.UnixMicro(unixMicros).UTC().Format(time.RFC3339) }
 
-// showFirstToken tells the operator of a node that has just created a secure cluster how to add nodes. Only a terminal gets the token itself.
+// showFirstToken tells the operator of a node that has just created a secure cluster how to add nodes. Only a terminal
+// gets the token itself.
 func showFirstToken(e env, cfg *node.Config) {
 	path := filepath.Join(cfg.StoreDir, authn.TokenFile)
 	info, err := os.Stat(path)
 	if err != nil || time.Since(info.ModTime()) > authn.TokenLifetime {
 		return
 	}
-	cfg.Logger.Info("other nodes can join with the token in this file", "file", path, "until", info.ModTime().Add(authn.TokenLifetime))
+	cfg.Logger.Info("other nodes can join with the token in this file",
+		"file", path, "until", info.ModTime().Add(authn.TokenLifetime))
 	if token, err := os.ReadFile(path); err == nil && isTerminal(e.out) {
-		fmt.Fprintf(e.out, "\nTo add a node, run on its machine:\n\n  %s=%s \\\n    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
+		fmt.Fprintf(e.out,
+			"\nTo add a node, run on its machine:\n\n  %s=%s \\\n    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
 			tokenEnv, strings.TrimSpace(string(token)), cfg.StoreDir, cfg.Advertise)
 	}
 }

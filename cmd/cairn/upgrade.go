@@ -49,47 +49,57 @@ func newUpgradeStatus(e env) *cobra.Command {
 		Example: "  cairn upgrade status",
 		Args:    cobra.NoArgs,
 	}
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		cluster, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
-		if err != nil {
-			return err
-		}
-		nodes, err := members(ctx, cl)
-		if err != nil {
-			return err
-		}
-		v, rows := upgradeView{ClusterVersion: cluster.Version}, [][]string{{"NODE", "RUNS", "INSTALLED", "REACHABLE"}}
-		for _, n := range nodes {
-			node := versionView{n.Node.NodeId, out.nodes.name(n.Node.NodeId), n.Node.Version, n.Reachable, append([]string{}, n.Report.GetBinaries()...)}
-			v.Nodes, rows = append(v.Nodes, node), append(rows, []string{node.Name, node.Version, orDash(strings.Join(node.Binaries, ", ")), yesNo(n.Reachable)})
-		}
-		next := "going back is possible; not ready to finalize: "
-		switch final, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: true}); {
-		case status.Code(err) == codes.Unavailable:
-			next = "without a quorum, it is unknown whether an upgrade can be finalized"
-		case err != nil:
-			next += out.nodes.withNames(status.Convert(err).Message())
-		case final.Version == cluster.Version:
-			next = "all nodes run it" + mixedPatchesHint(v.Nodes)
-		default:
-			v.CanFinalize, next = final.Version, fmt.Sprintf("all nodes run %s; going back is possible until cairn upgrade finalize", final.Version)
-		}
-		op, err := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Binary != "" })
-		if op != nil {
-			v.Operation, next = op.OpId, out.rolloutLine(op)
-		}
-		if err != nil {
-			return err
-		}
-		if err := out.rows(v, rows); err != nil || out.json {
-			return err
-		}
-		return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
-	})
+	runWithClient(c, e,
+		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			cluster, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
+			if err != nil {
+				return err
+			}
+			nodes, err := members(ctx, cl)
+			if err != nil {
+				return err
+			}
+			v, rows := upgradeView{ClusterVersion: cluster.Version}, [][]string{
+				{"NODE", "RUNS", "INSTALLED", "REACHABLE"},
+			}
+			for _, n := range nodes {
+				node := versionView{
+					n.Node.NodeId, out.nodes.name(n.Node.NodeId), n.Node.Version, n.Reachable,
+					append([]string{}, n.Report.GetBinaries()...),
+				}
+				v.Nodes, rows = append(v.Nodes, node), append(rows, []string{
+					node.Name, node.Version, orDash(strings.Join(node.Binaries, ", ")), yesNo(n.Reachable),
+				})
+			}
+			next := "going back is possible; not ready to finalize: "
+			switch final, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: true}); {
+			case status.Code(err) == codes.Unavailable:
+				next = "without a quorum, it is unknown whether an upgrade can be finalized"
+			case err != nil:
+				next += out.nodes.withNames(status.Convert(err).Message())
+			case final.Version == cluster.Version:
+				next = "all nodes run it" + mixedPatchesHint(v.Nodes)
+			default:
+				v.CanFinalize, next = final.Version,
+					fmt.Sprintf("all nodes run %s; going back is possible until cairn upgrade finalize", final.Version)
+			}
+			op, err := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Binary != "" })
+			if op != nil {
+				v.Operation, next = op.OpId, out.rolloutLine(op)
+			}
+			if err != nil {
+				return err
+			}
+			if err := out.rows(v, rows); err != nil || out.json {
+				return err
+			}
+			return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
+		})
 	return c
 }
 
-// mixedPatchesHint returns a remark if the nodes run different binaries of the cluster's version, as after a machine was replaced from an old image.
+// mixedPatchesHint returns a remark if the nodes run different binaries of the cluster's version, as after a machine
+// was replaced from an old image.
 func mixedPatchesHint(nodes []versionView) string {
 	for _, n := range nodes {
 		if n.Version != nodes[0].Version {
@@ -120,20 +130,24 @@ the binary does not come up, the node starts the former one again. To go back be
 		return slices.Compact(versions), err
 	})
 	f := addRollout(c)
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		binary := strings.TrimPrefix(args[0], "v")
-		err := f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: binary}, out)
-		if err != nil || !*f.dryRun {
-			return err
-		}
-		nodes, err := members(ctx, cl) // a real rollout finds this out in its first step
-		for _, n := range nodes {
-			if n.Reachable && n.Node.Version != binary && !slices.Contains(n.Report.GetBinaries(), binary) {
-				return fmt.Errorf("n%d has no binary %s: install it as DIR/%[2]s/cairn, and run the node with --binaries DIR", n.Node.NodeId, binary)
+	runWithClient(c, e,
+		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			binary := strings.TrimPrefix(args[0], "v")
+			err := f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: binary},
+				out)
+			if err != nil || !*f.dryRun {
+				return err
 			}
-		}
-		return err
-	})
+			nodes, err := members(ctx, cl) // a real rollout finds this out in its first step
+			for _, n := range nodes {
+				if n.Reachable && n.Node.Version != binary && !slices.Contains(n.Report.GetBinaries(), binary) {
+					return fmt.Errorf(
+						"n%d has no binary %s: install it as DIR/%[2]s/cairn, and run the node with --binaries DIR",
+						n.Node.NodeId, binary)
+				}
+			}
+			return err
+		})
 	return c
 }
 
@@ -147,19 +161,20 @@ that are down count with the version that they ran last. The policy finalize_aft
 		Args:    cobra.NoArgs,
 	}
 	dry := dryRunFlag(c)
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: *dry})
-		if err != nil {
-			return err
-		}
-		view := map[string]any{"previous": resp.Previous, "cluster_version": resp.Version, "dry_run": *dry}
-		switch {
-		case resp.Previous == resp.Version:
-			return out.value(view, "cluster version %s is already finalized\n", resp.Version)
-		case *dry:
-			return out.value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
-		}
-		return out.value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
-	})
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+			resp, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: *dry})
+			if err != nil {
+				return err
+			}
+			view := map[string]any{"previous": resp.Previous, "cluster_version": resp.Version, "dry_run": *dry}
+			switch {
+			case resp.Previous == resp.Version:
+				return out.value(view, "cluster version %s is already finalized\n", resp.Version)
+			case *dry:
+				return out.value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
+			}
+			return out.value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
+		})
 	return c
 }

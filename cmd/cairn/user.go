@@ -45,10 +45,12 @@ For roles with some of the keys, and for passwords, use etcdctl role and etcdctl
 
 // addRoleFlags adds the flags that select a role.
 func addRoleFlags(c *cobra.Command, e env) (role, keyspace *string) {
-	role = c.Flags().String("role", "", "viewer, operator, admin, or a `ROLE` of the keyspace, such as readwrite or root (required)")
+	role = c.Flags().String("role", "",
+		"viewer, operator, admin, or a `ROLE` of the keyspace, such as readwrite or root (required)")
 	_ = c.MarkFlagRequired("role") // the flag was just defined
 	completeValues(c, "role", "readwrite", "root", "viewer", "operator", "admin")
-	return role, addKeyspaceFlag(c, e, "the role belongs to the keyspace `NAME` (default: the cluster for its roles, otherwise default)")
+	return role, addKeyspaceFlag(c, e,
+		"the role belongs to the keyspace `NAME` (default: the cluster for its roles, otherwise default)")
 }
 
 func addKeyspaceFlag(c *cobra.Command, e env, usage string) *string {
@@ -74,21 +76,27 @@ role and another certificate. For a user whose certificate comes from your own C
 	role, keyspace := addRoleFlags(c, e)
 	dir := addOut(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
-	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		if err := pki.CheckUser(args[0]); err != nil {
-			return &usageError{[]error{err}}
-		}
-		if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, &accesspb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}); err != nil {
-			return err
-		}
-		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
-		if err != nil || *dir == toStdout {
-			return err
-		}
-		until := expiry(record.ExpiresUnixMicros)
-		return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
-			"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n", args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
-	})
+	runWithConn(c, e,
+		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+			if err := pki.CheckUser(args[0]); err != nil {
+				return &usageError{[]error{err}}
+			}
+			if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, &accesspb.GrantRoleRequest{
+				User:     args[0],
+				Role:     *role,
+				Keyspace: *keyspace,
+			}); err != nil {
+				return err
+			}
+			record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+			if err != nil || *dir == toStdout {
+				return err
+			}
+			until := expiry(record.ExpiresUnixMicros)
+			return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
+				"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n",
+				args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
+		})
 	return c
 }
 
@@ -106,7 +114,8 @@ func newUserGrant(e env) *cobra.Command {
 		isNew := noUser(ctx, cl, func(u *accesspb.UserInfo) bool { return u.Name == user })
 		_, err := cl.GrantRole(ctx, &accesspb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
 		if err == nil && isNew {
-			fmt.Fprintf(e.err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n", user)
+			fmt.Fprintf(e.err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n",
+				user)
 		}
 		return err
 	})
@@ -139,7 +148,8 @@ func newUserLimit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "limit [USER]",
 		Short: "Limit what a user, or all users together, take from a keyspace",
-		Long: fmt.Sprintf(`Limit what a user takes from a keyspace, on each node. Without USER, limit all its users together. Admins have no limits.
+		Long: fmt.Sprintf(
+			`Limit what a user takes from a keyspace, on each node. Without USER, limit all its users together. Admins have no limits.
 
 A request over a limit fails with "too many requests"; a stream over a rate is slowed down. Limits that are not given stay as they are, and 0 restores the
 default: %d streams and %d watches for a user, and otherwise none.`, auth.DefaultStreams, auth.DefaultWatches),
@@ -160,7 +170,12 @@ default: %d streams and %d watches for a user, and otherwise none.`, auth.Defaul
 		return nil
 	}
 	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
-		limits := &accesspb.Limits{RequestsPerSecond: given("requests"), BytesPerSecond: given("bytes"), Streams: given("streams"), Watches: given("watches")}
+		limits := &accesspb.Limits{
+			RequestsPerSecond: given("requests"),
+			BytesPerSecond:    given("bytes"),
+			Streams:           given("streams"),
+			Watches:           given("watches"),
+		}
 		_, err := cl.SetLimits(ctx, &accesspb.SetLimitsRequest{User: user, Keyspace: *keyspace, Limits: limits})
 		return err
 	})
@@ -168,20 +183,23 @@ default: %d streams and %d watches for a user, and otherwise none.`, auth.Defaul
 }
 
 // runWithUsers makes a command change the user that its argument names, if any, and print the result.
-func runWithUsers(c *cobra.Command, e env, change func(ctx context.Context, cl accesspb.UsersClient, user string) error) {
-	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		cl, user := accesspb.NewUsersClient(conn), strings.Join(args, "")
-		if err := change(ctx, cl, user); err != nil {
-			return err
-		}
-		resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
-		if status.Code(err) == codes.PermissionDenied {
-			return out.value([]userView{}, "done: you are no longer an admin\n")
-		} else if err != nil {
-			return err
-		}
-		return out.users(slices.DeleteFunc(resp.Users, func(u *accesspb.UserInfo) bool { return u.Name != user }))
-	})
+func runWithUsers(
+	c *cobra.Command, e env, change func(ctx context.Context, cl accesspb.UsersClient, user string) error,
+) {
+	runWithConn(c, e,
+		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+			cl, user := accesspb.NewUsersClient(conn), strings.Join(args, "")
+			if err := change(ctx, cl, user); err != nil {
+				return err
+			}
+			resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
+			if status.Code(err) == codes.PermissionDenied {
+				return out.value([]userView{}, "done: you are no longer an admin\n")
+			} else if err != nil {
+				return err
+			}
+			return out.users(slices.DeleteFunc(resp.Users, func(u *accesspb.UserInfo) bool { return u.Name != user }))
+		})
 }
 
 func newUserRm(e env) *cobra.Command {
@@ -192,23 +210,29 @@ func newUserRm(e env) *cobra.Command {
 		Example: `  cairn user rm app`,
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
-	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
-		revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
-		if err != nil {
-			return err
-		}
-		removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
-		if err != nil {
-			return err
-		}
-		if !removed.Existed && len(revoked.Revoked) == 0 {
-			return fmt.Errorf("there is no user %q: see cairn user ls", args[0])
-		}
-		behind, note := out.nodesBehind(revoked.Nodes)
-		return out.value(map[string]any{"removed": args[0], "certificates": len(revoked.Revoked), "nodes_behind": behind},
-			"removed user %s, and revoked %s\n%s", args[0], plural(len(revoked.Revoked), "certificate", "certificates"), note)
-	})
+	runWithConn(c, e,
+		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+			all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
+			revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
+			if err != nil {
+				return err
+			}
+			removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
+			if err != nil {
+				return err
+			}
+			if !removed.Existed && len(revoked.Revoked) == 0 {
+				return fmt.Errorf("there is no user %q: see cairn user ls", args[0])
+			}
+			behind, note := out.nodesBehind(revoked.Nodes)
+			return out.value(map[string]any{
+				"removed":      args[0],
+				"certificates": len(revoked.Revoked),
+				"nodes_behind": behind,
+			},
+				"removed user %s, and revoked %s\n%s",
+				args[0], plural(len(revoked.Revoked), "certificate", "certificates"), note)
+		})
 	return c
 }
 
@@ -242,7 +266,8 @@ func completeUsers(e env) cobra.CompletionFunc {
 	})
 }
 
-// userView is the output for a user in the cluster or in one keyspace. Scripts rely on its JSON: fields may only be added.
+// userView is the output for a user in the cluster or in one keyspace. Scripts rely on its JSON: fields may only be
+// added.
 type userView struct {
 	User     string            `json:"user"`     // empty: all users together
 	Keyspace string            `json:"keyspace"` // empty: the cluster
@@ -256,7 +281,10 @@ func (p printer) users(users []*accesspb.UserInfo) error {
 	for _, u := range users {
 		l := u.Limits
 		v := userView{u.Name, u.Keyspace, append([]string{}, u.Roles...), u.HasPassword, map[string]uint64{
-			"requests": l.GetRequestsPerSecond(), "bytes": l.GetBytesPerSecond(), "streams": l.GetStreams(), "watches": l.GetWatches(),
+			"requests": l.GetRequestsPerSecond(),
+			"bytes":    l.GetBytesPerSecond(),
+			"streams":  l.GetStreams(),
+			"watches":  l.GetWatches(),
 		}}
 		maps.DeleteFunc(v.Limits, func(_ string, n uint64) bool { return n == 0 })
 		var limits []string
@@ -268,7 +296,10 @@ func (p printer) users(users []*accesspb.UserInfo) error {
 			password = "yes"
 		}
 		views = append(views, v)
-		rows = append(rows, []string{cmp.Or(v.User, "(all)"), cmp.Or(v.Keyspace, "(cluster)"), orDash(strings.Join(v.Roles, ",")), password, orDash(strings.Join(limits, " "))})
+		rows = append(rows, []string{
+			cmp.Or(v.User, "(all)"), cmp.Or(v.Keyspace, "(cluster)"), orDash(strings.Join(v.Roles, ",")),
+			password, orDash(strings.Join(limits, " ")),
+		})
 	}
 	return p.rows(views, rows)
 }

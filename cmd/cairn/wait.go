@@ -53,7 +53,9 @@ func addWait(c *cobra.Command) waitFlags {
 }
 
 // start starts an operation, prints it, and with --wait waits until it has finished.
-func (w waitFlags) start(ctx context.Context, e env, cl clusterpb.ClusterClient, op *metapb.Operation, out printer) error {
+func (w waitFlags) start(
+	ctx context.Context, e env, cl clusterpb.ClusterClient, op *metapb.Operation, out printer,
+) error {
 	reqCtx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 	resp, err := cl.StartOperation(reqCtx, &clusterpb.StartOperationRequest{Operation: op, DryRun: *w.dryRun})
@@ -73,9 +75,11 @@ func (w waitFlags) start(ctx context.Context, e env, cl clusterpb.ClusterClient,
 	if *w.dryRun {
 		fmt.Fprintf(&b, "would start: %s\n", out.nodes.withNames(operation.Describe(resp.Operation)))
 	} else if resp.Operation.Generation > 1 && resp.Operation.Rollout != nil {
-		fmt.Fprintf(&b, "operation %d: %s\n", resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
+		fmt.Fprintf(&b, "operation %d: %s\n",
+			resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
 	} else {
-		fmt.Fprintf(&b, "started operation %d: %s\n", resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
+		fmt.Fprintf(&b, "started operation %d: %s\n",
+			resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
 	}
 	for _, s := range resp.Steps {
 		fmt.Fprintf(&b, "  %s\n", out.nodes.withNames(s))
@@ -88,9 +92,12 @@ func (w waitFlags) start(ctx context.Context, e env, cl clusterpb.ClusterClient,
 }
 
 // waitFor watches an operation until it has finished, then prints it.
-func waitFor(ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer) error {
+func waitFor(
+	ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
+) error {
 	if limit > 0 {
-		// With a deadline in the context, the node would know it too, and could end the stream just before it expires here.
+		// With a deadline in the context, the node would know it too, and could end the stream just before it expires
+		// here.
 		limited, cancel := context.WithCancelCause(ctx)
 		defer time.AfterFunc(limit, func() { cancel(fmt.Errorf("--timeout %s exceeded", limit)) }).Stop()
 		defer cancel(nil)
@@ -107,19 +114,28 @@ func waitFor(ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, 
 		if ctx.Err() != nil { // gRPC may report another error
 			cause = context.Cause(ctx).Error()
 		}
-		return &exitError{exitStillRunning, fmt.Sprintf("stopped waiting (%s), but operation %d is still running: see cairn op show %[2]d", cause, id)}
+		return &exitError{
+			exitStillRunning,
+			fmt.Sprintf("stopped waiting (%s), but operation %d is still running: see cairn op show %[2]d", cause, id),
+		}
 	}
 	if err := out.operation(last); err != nil {
 		return err
 	}
 	if last.State != metapb.OperationState_OPERATION_STATE_DONE {
-		return &exitError{exitUnsuccessful, fmt.Sprintf("operation %d did not succeed: %s", id, out.nodes.withNames(last.Outcome))}
+		return &exitError{
+			exitUnsuccessful,
+			fmt.Sprintf("operation %d did not succeed: %s", id, out.nodes.withNames(last.Outcome)),
+		}
 	}
 	return nil
 }
 
-// watch calls show for each change of an operation, and returns its last state. It restarts the watch when the stream breaks.
-func watch(ctx context.Context, cl clusterpb.ClusterClient, id uint64, show func(*metapb.Operation)) (last *metapb.Operation, err error) {
+// watch calls show for each change of an operation, and returns its last state. It restarts the watch when the stream
+// breaks.
+func watch(
+	ctx context.Context, cl clusterpb.ClusterClient, id uint64, show func(*metapb.Operation),
+) (last *metapb.Operation, err error) {
 	for tries := 0; tries < waitTries; tries++ {
 		var stream clusterpb.Cluster_WatchOperationClient
 		stream, err = cl.WatchOperation(ctx, &clusterpb.WatchOperationRequest{OpId: id})
@@ -207,7 +223,8 @@ func (p *progress) show(op *metapb.Operation) {
 	fmt.Fprintf(p.w, "\r\x1b[K[%s%s] %s", strings.Repeat("#", full), strings.Repeat(" ", barWidth-full), line)
 }
 
-// rollout returns the line for a rollout, or "" if there is no news. A verdict or a failure is shown once, and stays on the screen.
+// rollout returns the line for a rollout, or "" if there is no news. A verdict or a failure is shown once, and stays on
+// the screen.
 func (p *progress) rollout(v *opView) string {
 	for _, news := range []string{v.Verdict, v.Failure} {
 		if news != "" && !slices.Contains(p.shown, news) {

@@ -64,49 +64,75 @@ The keys are replicas, constraints and leaders, as in cairn policy set. To see h
 	for _, flag := range []string{"stop", "drain", "decommission"} {
 		completeFlag(c, flag, completer(e, listNodes))
 	}
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		req := new(clusterpb.WhatIfRequest)
-		var problems [3]error
-		req.Stopped, problems[0] = out.nodes.parseAll(*stop)
-		req.Drained, problems[1] = out.nodes.parseAll(*drain)
-		req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
-		if err := joinUsageErrors(problems[:]...); err != nil {
-			return err
-		}
-		if len(args) > 0 {
-			before, change, err := scope.change(ctx, cl, args)
+	runWithClient(c, e,
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+			req := new(clusterpb.WhatIfRequest)
+			var problems [3]error
+			req.Stopped, problems[0] = out.nodes.parseAll(*stop)
+			req.Drained, problems[1] = out.nodes.parseAll(*drain)
+			req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
+			if err := joinUsageErrors(problems[:]...); err != nil {
+				return err
+			}
+			if len(args) > 0 {
+				before, change, err := scope.change(ctx, cl, args)
+				if err != nil {
+					return err
+				}
+				if !proto.Equal(cmp.Or(before.Cluster, &metapb.ClusterPolicy{}),
+					cmp.Or(change.Policy.Cluster, &metapb.ClusterPolicy{})) {
+					return &usageError{
+						[]error{
+							errors.New(
+								"only replicas, constraints and leaders can be assumed: for other keys use cairn sim --from-cluster"),
+						},
+					}
+				}
+				req.Keyspace, req.Shard, req.Placement = change.Keyspace, change.Shard, cmp.Or(change.Policy.Placement,
+					&metapb.PlacementPolicy{})
+			}
+			resp, err := cl.WhatIf(ctx, req)
 			if err != nil {
 				return err
 			}
-			if !proto.Equal(cmp.Or(before.Cluster, &metapb.ClusterPolicy{}), cmp.Or(change.Policy.Cluster, &metapb.ClusterPolicy{})) {
-				return &usageError{[]error{errors.New("only replicas, constraints and leaders can be assumed: for other keys use cairn sim --from-cluster")}}
-			}
-			req.Keyspace, req.Shard, req.Placement = change.Keyspace, change.Shard, cmp.Or(change.Policy.Placement, &metapb.PlacementPolicy{})
-		}
-		resp, err := cl.WhatIf(ctx, req)
-		if err != nil {
-			return err
-		}
-		return out.forecast(resp)
-	})
+			return out.forecast(resp)
+		})
 	return c
 }
 
 func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
-	v := whatIfView{Unavailable: resp.Unavailable, Blocked: resp.Blocked, Moves: resp.Moves, Bytes: resp.Bytes, Incomplete: resp.Incomplete, Ranges: []rangeForecastView{}}
+	v := whatIfView{
+		Unavailable: resp.Unavailable,
+		Blocked:     resp.Blocked,
+		Moves:       resp.Moves,
+		Bytes:       resp.Bytes,
+		Incomplete:  resp.Incomplete,
+		Ranges:      []rangeForecastView{},
+	}
 	rows := [][]string{{"NODE", "REPLICAS", "LEADERS"}}
 	for _, n := range resp.Nodes {
-		v.Nodes = append(v.Nodes, nodeForecastView{n.NodeId, [2]uint64{n.ReplicasBefore, n.ReplicasAfter}, [2]uint64{n.LeadersBefore, n.LeadersAfter}})
-		rows = append(rows, []string{p.nodes.name(n.NodeId), fmt.Sprint(n.ReplicasBefore, " -> ", n.ReplicasAfter), fmt.Sprint(n.LeadersBefore, " -> ", n.LeadersAfter)})
+		v.Nodes = append(v.Nodes, nodeForecastView{
+			n.NodeId,
+			[2]uint64{n.ReplicasBefore, n.ReplicasAfter},
+			[2]uint64{n.LeadersBefore, n.LeadersAfter},
+		})
+		rows = append(rows, []string{
+			p.nodes.name(n.NodeId),
+			fmt.Sprint(n.ReplicasBefore, " -> ", n.ReplicasAfter),
+			fmt.Sprint(n.LeadersBefore, " -> ", n.LeadersAfter),
+		})
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would have no quorum, and %d would be blocked\n", plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
+	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would have no quorum, and %d would be blocked\n",
+		plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
 		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
 	fmt.Fprintf(&b, "Two random failures would take some quorum in %.0f%% of the cases (now: %.0f%%)\n",
 		100*resp.RiskAfter, 100*resp.RiskBefore)
 	for i, r := range resp.Ranges { // those with a problem come first
-		v.Ranges = append(v.Ranges, rangeForecastView{r.RangeId, r.Keyspace, r.Shard, r.Adds, r.Removes, r.Leader, r.Unavailable, r.Blocked})
+		v.Ranges = append(v.Ranges, rangeForecastView{
+			r.RangeId, r.Keyspace, r.Shard, r.Adds, r.Removes, r.Leader, r.Unavailable, r.Blocked,
+		})
 		name, problem := fmt.Sprintf("r%d of %s", r.RangeId, r.Keyspace), r.Blocked
 		if r.Shard != nil {
 			name = shardName(r.Keyspace, *r.Shard)

@@ -1,5 +1,5 @@
-// Command jepsen runs clusters of real processes under faults, and checks the histories of their clients. It is a test tool, and not part of
-// releases.
+// Command jepsen runs clusters of real processes under faults, and checks the histories of their clients. It is a test
+// tool, and not part of releases.
 package main
 
 import (
@@ -23,7 +23,8 @@ const (
 )
 
 func main() {
-	// The first signal ends the run early: faults are healed, and the report is written. The second signal kills the process.
+	// The first signal ends the run early: faults are healed, and the report is written. The second signal kills the
+	// process.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop)
 	code := run(ctx, os.Stdout, os.Stderr, os.Args[1:])

@@ -84,7 +84,12 @@ func TestCheck(t *testing.T) {
 		file string
 		code int
 		want string
-	}{{right, exitOK, "passed"}, {wrong, exitFailed, "FAILED"}, {short, exitBroken, "truncated"}, {other, exitBroken, "not a history file"}} {
+	}{
+		{right, exitOK, "passed"},
+		{wrong, exitFailed, "FAILED"},
+		{short, exitBroken, "truncated"},
+		{other, exitBroken, "not a history file"},
+	} {
 		out, said, code := jepsenRun(t, "check", c.file)
 		if code != c.code || !strings.Contains(out+said, c.want) {
 			t.Errorf("%s: got exit code %d, output %s%s", c.file, code, out, said)
@@ -92,7 +97,8 @@ func TestCheck(t *testing.T) {
 	}
 	out, _, code := jepsenRun(t, "check", "-o", "json", wrong, right)
 	var all []jepsen.CheckResult
-	if err := json.Unmarshal([]byte(out), &all); err != nil || code != exitFailed || len(all) != 2 || len(all[0].Violations) == 0 {
+	if err := json.Unmarshal([]byte(out), &all); err != nil || code != exitFailed ||
+		len(all) != 2 || len(all[0].Violations) == 0 {
 		t.Errorf("-o json: got exit code %d, error %v, output %s", code, err, out)
 	}
 }
@@ -120,7 +126,8 @@ func writeHistory(t *testing.T, path, shows string) string {
 	get := h.Invoke(1, 4, &etcdserverpb.RangeRequest{Key: key})
 	note(w.Invoke(get))
 	kv := &mvccpb.KeyValue{Key: key, Value: []byte(shows), CreateRevision: 2, ModRevision: 2, Version: 1}
-	h.Return(get, linearizability.OK, &etcdserverpb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{kv}, Count: 1}, "")
+	h.Return(get, linearizability.OK,
+		&etcdserverpb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{kv}, Count: 1}, "")
 	note(w.Return(get))
 	note(w.End())
 	if err := os.WriteFile(path, file.Bytes(), 0o644); err != nil {

@@ -71,21 +71,27 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.IntVar(&f.clients, "clients", 30, "number of clients, divided among the workloads")
 	fs.DurationVar(&f.length, "for", 10*time.Minute, "`LENGTH` of the run, excluding checks and slow recoveries")
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
-	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"}, "`NAMES` or classes (F01) of nemeses, all, or none; with PostgreSQL, all is the same as postgres: the nemeses pg-*")
-	fs.StringVar(&f.database, "database", "", "run the spread workloads on the shards of a database; `MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
+	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"},
+		"`NAMES` or classes (F01) of nemeses, all, or none; with PostgreSQL, all is the same as postgres: the nemeses pg-*")
+	fs.StringVar(&f.database, "database", "",
+		"run the spread workloads on the shards of a database; `MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
 		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes beside the faults")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
-	fs.BoolVar(&f.endurance, "endurance", false, "measure memory, files and latency after each stage, and fail if one keeps growing; uses the nemeses that can spare two nodes")
+	fs.BoolVar(&f.endurance, "endurance", false,
+		"measure memory, files and latency after each stage, and fail if one keeps growing; uses the nemeses that can spare two nodes")
 	fs.DurationVar(&f.pause, "pause", 0, "pause of each client after each request, which limits the load")
-	fs.Uint64Var(&f.seed, "seed", 0, "`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
+	fs.Uint64Var(&f.seed, "seed", 0,
+		"`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
 	fs.StringVar(&f.report, "report", "", "`DIR` of the report (default: out/jepsen/ and the time)")
 	fs.StringVar(&f.binary, "binary", "", "`FILE` of the cairn binary to run (default: built from this module)")
-	fs.BoolVar(&f.loopback, "loopback", false, "run nodes on the loopback interface: needs no root, but skips nemeses that need namespaces")
+	fs.BoolVar(&f.loopback, "loopback", false,
+		"run nodes on the loopback interface: needs no root, but skips nemeses that need namespaces")
 	fs.Float64Var(&f.rate, "min-rate", limits.Rate, "minimum operations per second without faults")
 	fs.Float64Var(&f.quiet, "min-quiet-rate", limits.QuietRate, "minimum operations per second between faults")
-	fs.IntVar(&f.minOK, "min-operations", 0, "minimum number of successful operations; the stages are repeated up to twice to reach it")
+	fs.IntVar(&f.minOK, "min-operations", 0,
+		"minimum number of successful operations; the stages are repeated up to twice to reach it")
 	fs.DurationVar(&f.recovery, "max-recovery", limits.Recovery, "maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
 	return c
@@ -122,17 +128,22 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 		problems = append(problems, fmt.Errorf("--nodes %d is out of range: use %d to %d", f.nodes, minNodes, maxNodes))
 	}
 	if f.length <= 0 || f.length > maxLength {
-		problems = append(problems, fmt.Errorf("--for %s is out of range: use a positive duration up to %s", f.length, maxLength))
+		problems = append(problems,
+			fmt.Errorf("--for %s is out of range: use a positive duration up to %s", f.length, maxLength))
 	}
 	if f.rate <= 0 || f.quiet <= 0 || f.recovery <= 0 {
-		problems = append(problems, errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
+		problems = append(problems,
+			errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
 	}
 	database := jepsen.Database(f.database)
 	if !slices.Contains([]jepsen.Database{"", jepsen.Embedded, jepsen.Agent, jepsen.Mixed, jepsen.Postgres}, database) {
-		problems = append(problems, fmt.Errorf("unknown --database %s: use embedded, agent, mixed or postgres", f.database))
+		problems = append(problems,
+			fmt.Errorf("unknown --database %s: use embedded, agent, mixed or postgres", f.database))
 	}
-	if f.flaw != "" && (database != jepsen.Postgres || !slices.Contains([]jepsen.Flaw{jepsen.NoModule, jepsen.LocalCommit}, jepsen.Flaw(f.flaw))) {
-		problems = append(problems, fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
+	if f.flaw != "" && (database != jepsen.Postgres ||
+		!slices.Contains([]jepsen.Flaw{jepsen.NoModule, jepsen.LocalCommit}, jepsen.Flaw(f.flaw))) {
+		problems = append(problems,
+			fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
 	}
 	if f.busyAdmin && database != jepsen.Postgres {
 		problems = append(problems, errors.New("--busy-admin needs --database postgres"))
@@ -140,8 +151,11 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	if database == jepsen.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
 		f.nemeses = []string{string(jepsen.Servers)}
 	}
-	if f.endurance && (f.mix || f.minOK > 0 || database != "" && database != jepsen.Agent || !slices.Contains(f.workloads, "all")) {
-		problems = append(problems, errors.New("--endurance runs all workloads, without --mix and --min-operations, and with no --database other than agent"))
+	if f.endurance &&
+		(f.mix || f.minOK > 0 || database != "" && database != jepsen.Agent || !slices.Contains(f.workloads, "all")) {
+		problems = append(problems,
+			errors.New(
+				"--endurance runs all workloads, without --mix and --min-operations, and with no --database other than agent"))
 	}
 	onlyShards := f.database != "" && !f.endurance
 	if onlyShards && slices.Contains(f.workloads, "all") {
@@ -150,13 +164,15 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	ks, err := kinds(f.workloads)
 	for _, k := range ks {
 		if onlyShards && !slices.Contains(database.Workloads(), k.Name) {
-			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s", k.Name, strings.Join(database.Workloads(), ", ")))
+			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s",
+				k.Name, strings.Join(database.Workloads(), ", ")))
 		}
 	}
 	if err != nil {
 		problems = append(problems, err)
 	} else if f.clients < len(ks) || f.clients > maxClients {
-		problems = append(problems, fmt.Errorf("--clients %d is out of range: use %d (one per workload) to %d", f.clients, len(ks), maxClients))
+		problems = append(problems,
+			fmt.Errorf("--clients %d is out of range: use %d (one per workload) to %d", f.clients, len(ks), maxClients))
 	}
 	if err := checkOutput(f.output); err != nil {
 		problems = append(problems, err)
@@ -203,7 +219,8 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return usagef("--nemesis: %w", err)
 	}
-	if why := cmp.Or(missing[jepsen.Namespaces], missing[jepsen.Servers]); why != "" && jepsen.Database(f.database) == jepsen.Postgres {
+	if why := cmp.Or(missing[jepsen.Namespaces], missing[jepsen.Servers]); why != "" &&
+		jepsen.Database(f.database) == jepsen.Postgres {
 		fmt.Fprintf(out, "SKIPPED --database postgres: %s\n", why)
 		return nil
 	}
@@ -217,9 +234,19 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 		dir = filepath.Join(f.reportRoot, f.started)
 	}
 	rep, err := f.start(ctx, dir, jepsen.Options{
-		Name: filepath.Base(dir), Dir: dir, Workloads: ks, Nemeses: nemeses, Skipped: skipped, Mix: f.mix, Clients: f.clients,
-		Length: f.length, Pause: f.pause, Seed: f.seed, MinOK: f.minOK, Logger: f.logger,
-		Limits: jepsen.Limits{Rate: f.rate, QuietRate: f.quiet, Recovery: f.recovery},
+		Name:      filepath.Base(dir),
+		Dir:       dir,
+		Workloads: ks,
+		Nemeses:   nemeses,
+		Skipped:   skipped,
+		Mix:       f.mix,
+		Clients:   f.clients,
+		Length:    f.length,
+		Pause:     f.pause,
+		Seed:      f.seed,
+		MinOK:     f.minOK,
+		Logger:    f.logger,
+		Limits:    jepsen.Limits{Rate: f.rate, QuietRate: f.quiet, Recovery: f.recovery},
 	})
 	if err != nil {
 		return err
@@ -242,8 +269,15 @@ func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep
 	}
 	stores := filepath.Join(dir, "cluster")
 	c, err := jepsen.Start(ctx, jepsen.Config{
-		Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Flaw: jepsen.Flaw(f.flaw),
-		Endurance: f.endurance, BusyAdmin: f.busyAdmin, Logger: f.logger,
+		Nodes:     f.nodes,
+		Dir:       stores,
+		Binary:    f.binary,
+		Loopback:  f.loopback,
+		Database:  jepsen.Database(f.database),
+		Flaw:      jepsen.Flaw(f.flaw),
+		Endurance: f.endurance,
+		BusyAdmin: f.busyAdmin,
+		Logger:    f.logger,
 	})
 	if err != nil {
 		return nil, err
@@ -264,15 +298,18 @@ func summary(out io.Writer, dir string, r *jepsen.Report) error {
 		result = "FAILED"
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s: seed %d: %d operations (%d ok, %d failed, %d unknown) in %d stages, %d checked in %.0f s, %d nemeses skipped\n",
+	fmt.Fprintf(&b,
+		"%s: seed %d: %d operations (%d ok, %d failed, %d unknown) in %d stages, %d checked in %.0f s, %d nemeses skipped\n",
 		result, r.Seed, r.Operations.Total(), r.Operations.OK, r.Operations.Failed, r.Operations.Unknown, len(r.Stages),
 		r.Checked, r.CheckSeconds, len(r.Skipped))
 	if r.Events > 0 {
 		fmt.Fprintf(&b, "  %d watch events checked\n", r.Events)
 	}
 	if r.Ranges > 0 {
-		fmt.Fprintf(&b, "  %d ranges at the end, %d splits, %d merges, %d moves, %d transfers, %d refused, %d without a response\n",
-			r.Ranges, r.Changes.Splits, r.Changes.Merges, r.Changes.Moves, r.Changes.Transfers, r.Changes.Refused, r.Changes.Unanswered)
+		fmt.Fprintf(&b,
+			"  %d ranges at the end, %d splits, %d merges, %d moves, %d transfers, %d refused, %d without a response\n",
+			r.Ranges, r.Changes.Splits, r.Changes.Merges, r.Changes.Moves, r.Changes.Transfers,
+			r.Changes.Refused, r.Changes.Unanswered)
 	}
 	if a := r.Admin; a != nil {
 		fmt.Fprintf(&b, "  chores of the administrator: %v\n", strings.TrimPrefix(fmt.Sprint(a.Chores), "map"))

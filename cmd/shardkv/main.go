@@ -63,9 +63,12 @@ func run(ctx context.Context, args []string) error {
 	locality := f.String("locality", "", "serve: location of the node, such as zone=a")
 	replaceLost := f.Bool("replace-lost", false, "serve: retire the previous node at this address, whose store is lost")
 	unsafe := f.Bool("unsafe-testing", false, "serve: let tests inject disk and clock faults into the node")
-	insecure := f.Bool("insecure", false, "serve: run the node without TLS; otherwise, outside loopback, it needs $CAIRN_TOKEN")
-	certs := f.String("certs", os.Getenv("CAIRN_CERTS"), "directory with the certificates for a secure cluster, from cairn user add")
-	socket := f.String("socket", "", "serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn, --join and --group are unused")
+	insecure := f.Bool("insecure", false,
+		"serve: run the node without TLS; otherwise, outside loopback, it needs $CAIRN_TOKEN")
+	certs := f.String("certs", os.Getenv("CAIRN_CERTS"),
+		"directory with the certificates for a secure cluster, from cairn user add")
+	socket := f.String("socket", "",
+		"serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn, --join and --group are unused")
 	group := f.String("group", "demo", "name of the shard group")
 	if err := f.Parse(args[1:]); err != nil {
 		return err
@@ -74,9 +77,16 @@ func run(ctx context.Context, args []string) error {
 		log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil)) // the database uses the default logger
 		defer stopLog()
 		manage := withNode(cairn.Config{
-			Store: filepath.Join(*dir, "cairn"), Name: *name, Listen: *at, Join: strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
-			Token: os.Getenv("CAIRN_TOKEN"), Insecure: *insecure,
-			Locality: *locality, ReplaceLost: *replaceLost, UnsafeTesting: *unsafe, Logger: log,
+			Store:         filepath.Join(*dir, "cairn"),
+			Name:          *name,
+			Listen:        *at,
+			Join:          strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
+			Token:         os.Getenv("CAIRN_TOKEN"),
+			Insecure:      *insecure,
+			Locality:      *locality,
+			ReplaceLost:   *replaceLost,
+			UnsafeTesting: *unsafe,
+			Logger:        log,
 		}, *group)
 		if *socket != "" {
 			manage = func(ctx context.Context, db *shardkv.DB, _ string) error { return agent.Serve(ctx, *socket, db) }
@@ -127,7 +137,9 @@ func connect(addresses, certs string) (_ *client.Client, err error) {
 }
 
 // serve runs the database, while manage lets Cairn manage its shards.
-func serve(ctx context.Context, listen, dir string, manage func(ctx context.Context, db *shardkv.DB, endpoint string) error) error {
+func serve(
+	ctx context.Context, listen, dir string, manage func(ctx context.Context, db *shardkv.DB, endpoint string) error,
+) error {
 	db, err := shardkv.Open(dir)
 	if err != nil {
 		return err
@@ -208,7 +220,8 @@ func load(ctx context.Context, kv *shardkv.Client) error {
 		select {
 		case <-tick.C:
 			mu.Lock()
-			fmt.Printf("%s  %6d writes/s  longest wait %6s  unknown outcome %d\n", time.Now().Format(time.TimeOnly), writes, longest.Round(time.Millisecond), failed)
+			fmt.Printf("%s  %6d writes/s  longest wait %6s  unknown outcome %d\n",
+				time.Now().Format(time.TimeOnly), writes, longest.Round(time.Millisecond), failed)
 			writes, failed, longest = 0, 0, 0
 			mu.Unlock()
 		case <-ctx.Done():

@@ -1,4 +1,5 @@
-// Command sim runs the cluster simulator: one seed with a trace, many seeds in parallel, shrinking of a failing seed, and planted bugs.
+// Command sim runs the cluster simulator: one seed with a trace, many seeds in parallel, shrinking of a failing seed,
+// and planted bugs.
 package main
 
 import (

@@ -60,7 +60,8 @@ func newMany() *cobra.Command {
 	f.StringVar(&keep, "keep", "out/sim", "directory for shrunk failing seeds")
 	f.IntVar(&shrink, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
 	f.StringVar(&summary, "summary", "", "write statistics to this file, for sim merge")
-	f.BoolVar(&requireAll, "require-all", false, "fail if a kind of fault never had an effect, or if a required situation never occurred")
+	f.BoolVar(&requireAll, "require-all", false,
+		"fail if a kind of fault never had an effect, or if a required situation never occurred")
 	f.StringVarP(&output, "output", "o", "table", "table or json")
 	return c
 }
@@ -70,17 +71,21 @@ func progress(to io.Writer) func(*sim.Summary) {
 	last, printed := time.Now(), 0
 	return func(s *sim.Summary) {
 		for ; printed < len(s.Failures); printed++ {
-			fmt.Fprintf(to, "seed %d failed: %s: %.300s\n", s.Failures[printed].Seed, s.Failures[printed].Checker, s.Failures[printed].What)
+			fmt.Fprintf(to, "seed %d failed: %s: %.300s\n",
+				s.Failures[printed].Seed, s.Failures[printed].Checker, s.Failures[printed].What)
 		}
 		if time.Since(last) < 5*time.Second {
 			return
 		}
 		last = time.Now()
-		fmt.Fprintf(to, "%s: %d seeds, %.1f simulated hours, %d operations, %d failed\n", s.Wall.Round(time.Second), s.Seeds, s.Simulated.Hours(), s.OK+s.Failed+s.Unknown, len(s.Failures))
+		fmt.Fprintf(to, "%s: %d seeds, %.1f simulated hours, %d operations, %d failed\n",
+			s.Wall.Round(time.Second), s.Seeds, s.Simulated.Hours(), s.OK+s.Failed+s.Unknown, len(s.Failures))
 	}
 }
 
-func report(cmd *cobra.Command, m *sim.Many, sum *sim.Summary, keep, summary, output string, shrink int, requireAll bool) error {
+func report(
+	cmd *cobra.Command, m *sim.Many, sum *sim.Summary, keep, summary, output string, shrink int, requireAll bool,
+) error {
 	out := cmd.OutOrStdout()
 	if output == "json" {
 		if err := json.NewEncoder(out).Encode(sum); err != nil {

@@ -27,7 +27,8 @@ func newMutants() *cobra.Command {
 	)
 	c := &cobra.Command{
 		Use: "mutants", Short: "Plant known bugs and report how many seeds find them", Args: cobra.NoArgs,
-		Long: "Plant known bugs, one at a time, and report how many seeds find them. Each one is a patch in " + mutants.Dir + ".\n" +
+		Long: "Plant known bugs, one at a time, and report how many seeds find them. Each one is a patch in " +
+			mutants.Dir + ".\n" +
 			"Run it in the source tree: it builds the simulator, or tests, with each patch.",
 		Example: "  sim mutants\n  sim mutants --name blind-retry --hunts 5\n  sim mutants --tests",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -105,7 +106,8 @@ func (h *hunt) run(ctx context.Context, out io.Writer, root string, all []*mutan
 		}
 		slices.Sort(took)
 		last, _, _ = strings.Cut(last, "\n")
-		fmt.Fprintf(out, "%-28s found in %d of %d hunts, median %d seeds: %.160s\n", m.Name, len(took), h.hunts, took[len(took)/2], last)
+		fmt.Fprintf(out, "%-28s found in %d of %d hunts, median %d seeds: %.160s\n",
+			m.Name, len(took), h.hunts, took[len(took)/2], last)
 	}
 	return conclude(out, len(all), survived)
 }

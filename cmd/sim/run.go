@@ -64,7 +64,8 @@ func runOne(out io.Writer, p *sim.Plan, trace string, twice bool) error {
 		to = b
 	}
 	r := sim.Run(p, to)
-	fmt.Fprintf(out, "seed %d, hash %016x: %.1f simulated seconds, %d events, %d operations ok, %d failed, %d unknown\n",
+	fmt.Fprintf(out,
+		"seed %d, hash %016x: %.1f simulated seconds, %d events, %d operations ok, %d failed, %d unknown\n",
 		p.Seed, r.Hash, r.Simulated.Seconds(), r.Events, r.OK, r.Failed, r.Unknown)
 	for _, f := range sim.Faults() {
 		if n := r.Fired[f.Kind]; n > 0 {

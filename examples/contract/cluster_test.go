@@ -1,4 +1,5 @@
-// Package contract_test checks Cairn's side of the contract in package shard: real nodes manage real databases that refuse, lie, hang and lose data.
+// Package contract_test checks Cairn's side of the contract in package shard: real nodes manage real databases that
+// refuse, lie, hang and lose data.
 package contract_test
 
 import (
@@ -50,7 +51,8 @@ func newCluster(t *testing.T, size int, open func(*node) (shard.Storage, func())
 	c := &cluster{t: t, ctx: ctx, open: open}
 	for range size {
 		n := &node{dir: t.TempDir(), address: freeport.Address(t), endpoint: freeport.Address(t)}
-		conn, err := grpc.NewClient(n.address, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+		conn, err := grpc.NewClient(n.address, grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 		c.check(err)
 		t.Cleanup(func() { _ = conn.Close() })
 		n.admin = clusterpb.NewClusterClient(conn)
@@ -67,7 +69,9 @@ func newCluster(t *testing.T, size int, open func(*node) (shard.Storage, func())
 	c.client, err = client.New(client.Config{Endpoints: c.addresses(), RequestTimeout: time.Minute})
 	c.check(err)
 	t.Cleanup(func() { _ = c.client.Close() })
-	_, err = c.admin().SetPolicy(ctx, &clusterpb.SetPolicyRequest{Policy: &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{NoBalance: true}}})
+	_, err = c.admin().SetPolicy(ctx, &clusterpb.SetPolicyRequest{
+		Policy: &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{NoBalance: true}},
+	})
 	c.check(err)
 	c.awaitReplicated()
 	return c
@@ -95,7 +99,10 @@ func (c *cluster) start(nodes ...*node) {
 		storage, n.stopStorage = c.open(n)
 		all.Go(func() (err error) {
 			n.cairn, err = cairn.Start(c.ctx, cairn.Config{
-				Store: filepath.Join(n.dir, "cairn"), Listen: n.address, Join: c.addresses(), Logger: slog.New(slog.NewTextHandler(c.t.Output(), nil)).With("at", n.address),
+				Store:  filepath.Join(n.dir, "cairn"),
+				Listen: n.address,
+				Join:   c.addresses(),
+				Logger: slog.New(slog.NewTextHandler(c.t.Output(), nil)).With("at", n.address),
 				Shards: []cairn.ShardGroup{{Name: group, Endpoint: n.endpoint, Storage: storage}},
 			})
 			return err
@@ -140,8 +147,12 @@ func (c *cluster) awaitReplicated() {
 		st, err := c.admin().Status(c.ctx, &clusterpb.StatusRequest{Ranges: true})
 		return err == nil && !slices.ContainsFunc(st.Ranges, func(r *clusterpb.RangeEntry) bool {
 			return r.LeaderNode == 0 || len(r.Replicas) < 3 ||
-				slices.ContainsFunc(r.Descriptor_.Replicas, func(p *metapb.Replica) bool { return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER }) ||
-				slices.ContainsFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool { return !p.Reachable || p.Copying })
+				slices.ContainsFunc(r.Descriptor_.Replicas, func(p *metapb.Replica) bool {
+					return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
+				}) ||
+				slices.ContainsFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool {
+					return !p.Reachable || p.Copying
+				})
 		})
 	})
 }
@@ -186,7 +197,11 @@ func (c *cluster) roles() (leader *node, followers, spares []*node) {
 // move requests copies on exactly these nodes. The first one leads.
 func (c *cluster) move(nodes ...*node) {
 	c.t.Helper()
-	op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: c.shard().RangeId, Leader: nodes[0].id}
+	op := &metapb.Operation{
+		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
+		RangeId: c.shard().RangeId,
+		Leader:  nodes[0].id,
+	}
 	for _, n := range nodes {
 		op.Voters = append(op.Voters, n.id)
 	}
@@ -198,7 +213,8 @@ func (c *cluster) awaitSpares(want ...*node) {
 	c.t.Helper()
 	c.await("the copies have moved", func() bool {
 		_, _, spares := c.roles()
-		return len(spares) == len(want) && !slices.ContainsFunc(want, func(n *node) bool { return !slices.Contains(spares, n) })
+		return len(spares) == len(want) &&
+			!slices.ContainsFunc(want, func(n *node) bool { return !slices.Contains(spares, n) })
 	})
 }
 
@@ -216,6 +232,8 @@ func (c *cluster) awaitEvent(kind eventpb.Kind, text string) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("there is an event %s with %q", kind, text), func() bool {
 		resp, _ := c.admin().ListEvents(c.ctx, &clusterpb.ListEventsRequest{})
-		return slices.ContainsFunc(resp.GetEvents(), func(e *eventpb.Event) bool { return e.Kind == kind && strings.Contains(e.Message, text) })
+		return slices.ContainsFunc(resp.GetEvents(), func(e *eventpb.Event) bool {
+			return e.Kind == kind && strings.Contains(e.Message, text)
+		})
 	})
 }

@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// raftDB is a database that elects its own leaders: one Raft group in memory, whose members have the ids of Cairn's replicas.
+// raftDB is a database that elects its own leaders: one Raft group in memory, whose members have the ids of Cairn's
+// replicas.
 type raftDB struct {
 	mu      sync.Mutex
 	members map[uint64]*raftMember
@@ -51,7 +52,8 @@ func (db *raftDB) tick() {
 		rd := m.raft.Ready()
 		_ = m.log.Append(rd.Entries)
 		for _, e := range rd.CommittedEntries {
-			if cc := (&raftpb.ConfChange{}); e.GetType() == raftpb.EntryConfChange && proto.Unmarshal(e.GetData(), cc) == nil {
+			if cc := (&raftpb.ConfChange{}); e.GetType() == raftpb.EntryConfChange &&
+				proto.Unmarshal(e.GetData(), cc) == nil {
 				m.raft.ApplyConfChange(cc)
 			}
 		}
@@ -82,8 +84,14 @@ func (m *raftMember) Follow(_ context.Context, c shard.Copy) error {
 		}
 		m.group, m.id, m.log, m.notify = c.GroupID, c.Replica, raft.NewMemoryStorage(), c.Notify
 		m.raft, err = raft.NewRawNode(&raft.Config{
-			ID: m.id, ElectionTick: 20, HeartbeatTick: 2, Storage: m.log, MaxInflightMsgs: 16, MaxSizePerMsg: 1 << 20, PreVote: true,
-			Logger: &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)},
+			ID:              m.id,
+			ElectionTick:    20,
+			HeartbeatTick:   2,
+			Storage:         m.log,
+			MaxInflightMsgs: 16,
+			MaxSizePerMsg:   1 << 20,
+			PreVote:         true,
+			Logger:          &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)},
 		})
 		if m.db.members[m.id] = m; err != nil || c.Epoch > 0 {
 			return err
@@ -100,7 +108,8 @@ func (m *raftMember) Follow(_ context.Context, c shard.Copy) error {
 func (m *raftMember) Confirm(_ context.Context, c shard.Copy) error {
 	return m.locked(func() error {
 		propose := func(kind raftpb.ConfChangeType, id uint64) error {
-			return errors.Join(errors.New("the members are changing"), m.raft.ProposeConfChange(&raftpb.ConfChange{Type: &kind, NodeId: &id}))
+			return errors.Join(errors.New("the members are changing"),
+				m.raft.ProposeConfChange(&raftpb.ConfChange{Type: &kind, NodeId: &id}))
 		}
 		have := m.raft.Status().Progress
 		for _, want := range c.Members {
@@ -135,7 +144,10 @@ func (m *raftMember) Status(context.Context, ...shard.ID) (out []shard.Status, e
 		st := m.raft.Status()
 		out = []shard.Status{{Held: shard.Held{Whole: true}, Leader: st.Lead, Term: shard.Epoch(st.GetTerm())}}
 		for id, p := range st.Progress {
-			out[0].Followers = append(out[0].Followers, shard.Follower{Replica: id, CaughtUp: p.Match >= st.GetCommit()})
+			out[0].Followers = append(out[0].Followers, shard.Follower{
+				Replica:  id,
+				CaughtUp: p.Match >= st.GetCommit(),
+			})
 		}
 		return nil
 	})
@@ -152,7 +164,8 @@ func (db *raftDB) matches(d *metapb.RangeDescriptor) bool {
 	}
 	st := leader.raft.Status()
 	return st.Lead == leader.id && st.GetTerm() == d.ShardLeader.Epoch &&
-		slices.EqualFunc(slices.Sorted(maps.Keys(st.Config.Voters[0])), d.Replicas, func(id uint64, r *metapb.Replica) bool { return id == r.ReplicaId })
+		slices.EqualFunc(slices.Sorted(maps.Keys(st.Config.Voters[0])), d.Replicas,
+			func(id uint64, r *metapb.Replica) bool { return id == r.ReplicaId })
 }
 
 func TestCairnFollowsElectionsOfTheDatabase(t *testing.T) {
@@ -175,7 +188,9 @@ func TestCairnFollowsElectionsOfTheDatabase(t *testing.T) {
 	second := spares[0]
 	c.move(second, followers[0], followers[1])
 	c.awaitSpares(first)
-	c.await("the database has replaced its leader", func() bool { return agree() && c.shard().ShardLeader.NodeId == second.id })
+	c.await("the database has replaced its leader", func() bool {
+		return agree() && c.shard().ShardLeader.NodeId == second.id
+	})
 
 	m := on[second] // its Cairn node continues to lead the range
 	c.check(m.locked(func() error { delete(db.members, m.id); m.crashed = true; return nil }))

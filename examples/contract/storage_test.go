@@ -32,7 +32,9 @@ func TestBrokenSuccessorDoesNotLead(t *testing.T) {
 				f.before = func(ctx context.Context, _ string) error { <-ctx.Done(); return ctx.Err() }
 			})
 		},
-		"lies": func(f *faulty) { f.with(func(f *faults) { f.lie = func(h *shard.Held) { h.Position.Epoch += 1000 } }) },
+		"lies": func(f *faulty) {
+			f.with(func(f *faults) { f.lie = func(h *shard.Held) { h.Position.Epoch += 1000 } })
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := newDatabase(t, 3, client.ShardGroupOptions{})
@@ -82,7 +84,9 @@ func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
 func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	leader, _, _ := d.roles()
-	led := d.on[leader].with(func(f *faults) { f.report = func(s *shard.Status) { s.Failure = "server crashed" } }).latest
+	led := d.on[leader].with(func(f *faults) {
+		f.report = func(s *shard.Status) { s.Failure = "server crashed" }
+	}).latest
 	led.Notify()
 	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "server crashed")
 	d.await("another copy leads", func() bool { return d.shard().ShardLeader.NodeId != leader.id })
@@ -111,7 +115,8 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 	})
 	d.check(err)
 	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "tablespace is missing")
-	d.awaitWhy("refused the copy: tablespace is missing") // at once, because a scheduler that takes over does not know it
+	// At once, because a scheduler that takes over does not know it.
+	d.awaitWhy("refused the copy: tablespace is missing")
 	d.awaitSpares(refuser.Load())
 	d.expect("first")
 }

@@ -1,5 +1,5 @@
-// Command embedded runs three nodes of a sharded database in one process, each with a Cairn node in it. It writes a key, stops the node that leads the key's
-// shard, and reads the key from the next leader.
+// Command embedded runs three nodes of a sharded database in one process, each with a Cairn node in it. It writes a
+// key, stops the node that leads the key's shard, and reads the key from the next leader.
 //
 //	go run ./examples/embedded
 package main

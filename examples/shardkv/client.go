@@ -53,7 +53,10 @@ func (c *Client) Close() {
 
 // Get reads a key, and reports whether it exists.
 func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool, err error) {
-	result, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{ReadFrom: []byte(key), ReadTo: []byte(key + "\x00")})
+	result, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{
+		ReadFrom: []byte(key),
+		ReadTo:   []byte(key + "\x00"),
+	})
 	if len(result.GetItems()) == 0 {
 		return nil, false, err
 	}
@@ -62,11 +65,14 @@ func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool,
 
 // Put writes a key.
 func (c *Client) Put(ctx context.Context, key string, value []byte) error {
-	_, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
+	_, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{
+		Puts: []*kvpb.Item{{Key: []byte(key), Value: value}},
+	})
 	return err
 }
 
-// Do runs a transaction on a shard. It looks for the leader until ctx ends, but never repeats a write that may have taken effect.
+// Do runs a transaction on a shard. It looks for the leader until ctx ends, but never repeats a write that may have
+// taken effect.
 func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	var route client.ShardRoute
 	to, wait, last := "", true, errors.New("no copy serves")
@@ -109,7 +115,9 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resu
 	return nil, fmt.Errorf("shard %d: %w: %w", id, last, ctx.Err())
 }
 
-func (c *Client) send(ctx context.Context, endpoint string, req *kvpb.DoRequest, sent *peer.Peer) (_ *kvpb.DoResponse, err error) {
+func (c *Client) send(
+	ctx context.Context, endpoint string, req *kvpb.DoRequest, sent *peer.Peer,
+) (_ *kvpb.DoResponse, err error) {
 	c.mu.Lock()
 	conn := c.conns[endpoint]
 	if conn == nil && endpoint != "" {
@@ -132,7 +140,8 @@ func (c *Client) send(ctx context.Context, endpoint string, req *kvpb.DoRequest,
 
 func dial(endpoint string) (*grpc.ClientConn, error) {
 	retry := backoff.Config{BaseDelay: retryPause / 10, Multiplier: 1.6, Jitter: 0.2, MaxDelay: retryPause}
-	return grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
+	return grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: time.Second}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout}),
 		grpc.WithInitialWindowSize(windowBytes), grpc.WithInitialConnWindowSize(windowBytes))

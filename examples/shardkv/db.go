@@ -1,8 +1,10 @@
-// Package shardkv is a small key-value database whose shards Cairn manages. It shows what a database has to do itself, and no more.
+// Package shardkv is a small key-value database whose shards Cairn manages. It shows what a database has to do itself,
+// and no more.
 //
-// Each copy of a shard has a log and a map of items, both in Pebble. The leader appends a write to its log, and the followers fetch it. Once a majority has
-// synced the write, the leader applies and acknowledges it. Start reading at storage.go, which has the methods that Cairn calls; then txn.go for clients, and
-// leader.go and follower.go for replication.
+// Each copy of a shard has a log and a map of items, both in Pebble. The leader appends a write to its log, and the
+// followers fetch it. Once a majority has synced the write, the leader applies and acknowledges it. Start reading at
+// storage.go, which has the methods that Cairn calls; then txn.go for clients, and leader.go and follower.go for
+// replication.
 package shardkv
 
 import (
@@ -46,14 +48,26 @@ type DB struct {
 
 // Open opens a database, and creates it if necessary.
 func Open(dir string) (*DB, error) {
-	p, err := pebble.Open(dir, &pebble.Options{FormatMajorVersion: pebble.FormatNewest, Logger: quiet{pebble.DefaultLogger}})
+	p, err := pebble.Open(dir, &pebble.Options{
+		FormatMajorVersion: pebble.FormatNewest,
+		Logger:             quiet{pebble.DefaultLogger},
+	})
 	if err != nil {
 		return nil, err
 	}
-	d := &DB{dir: dir, pebble: p, copies: map[shard.ID]*replica{}, leaders: map[string]*queue{}, throttle: throttle{rate: math.MaxInt64}}
+	d := &DB{
+		dir:      dir,
+		pebble:   p,
+		copies:   map[shard.ID]*replica{},
+		leaders:  map[string]*queue{},
+		throttle: throttle{rate: math.MaxInt64},
+	}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
-	d.server = grpc.NewServer(grpc.WaitForHandlers(true), grpc.NumStreamWorkers(streamWorkers), grpc.InitialWindowSize(windowBytes),
-		grpc.InitialConnWindowSize(windowBytes), grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingInterval / 2}))
+	d.server = grpc.NewServer(grpc.WaitForHandlers(true), grpc.NumStreamWorkers(streamWorkers),
+		grpc.InitialWindowSize(windowBytes),
+		grpc.InitialConnWindowSize(windowBytes), grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: pingInterval / 2,
+		}))
 	kvpb.RegisterShardKVServer(d.server, d)
 	for k, v := range scan(p, []byte{kindMeta}, []byte{kindMeta + 1}) {
 		r := d.lock(shard.ID(binary.BigEndian.Uint32(k[1:])), true)
@@ -75,7 +89,8 @@ func (d *DB) Close() error {
 	return d.pebble.Close()
 }
 
-// lock returns the locked copy of a shard. If there is none, it returns an empty one, which the database keeps only if create is set.
+// lock returns the locked copy of a shard. If there is none, it returns an empty one, which the database keeps only if
+// create is set.
 func (d *DB) lock(id shard.ID, create bool) *replica {
 	d.mu.Lock()
 	r := d.copies[id]

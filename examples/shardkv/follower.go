@@ -82,7 +82,14 @@ func (d *DB) fetchFrom(endpoint string, q *queue) error {
 }
 
 func (r *replica) fetch() *kvpb.Fetch {
-	return &kvpb.Fetch{GroupId: r.goal.GroupID, Shard: uint32(r.id), Epoch: r.meta.Epoch, Replica: r.goal.Replica, Last: r.meta.Last, Lost: r.meta.Lost}
+	return &kvpb.Fetch{
+		GroupId: r.goal.GroupID,
+		Shard:   uint32(r.id),
+		Epoch:   r.meta.Epoch,
+		Replica: r.goal.Replica,
+		Last:    r.meta.Last,
+		Lost:    r.meta.Lost,
+	}
 }
 
 func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
@@ -120,7 +127,8 @@ func (r *replica) appendFetched(b *kvpb.Batch) {
 		}
 	}
 	r.append(b.Records...)
-	if last, floor := r.meta.Last, r.meta.Floor; r.meta.Lost && (last.Epoch > floor.Epoch || last.Epoch == floor.Epoch && last.Offset >= floor.Offset) {
+	if last, floor := r.meta.Last, r.meta.Floor; r.meta.Lost &&
+		(last.Epoch > floor.Epoch || last.Epoch == floor.Epoch && last.Offset >= floor.Offset) {
 		r.meta.Lost, r.meta.Floor = false, nil
 		r.persist()
 	}
@@ -143,7 +151,8 @@ func (r *replica) setTailAside(offset uint64) {
 	if !r.goal.Async || offset >= r.meta.Last.Offset {
 		return
 	}
-	f, err := os.Create(filepath.Join(r.db.dir, fmt.Sprintf("set-aside-%d-%d-%d.json", r.id, r.meta.Last.Epoch, r.meta.Last.Offset)))
+	f, err := os.Create(filepath.Join(r.db.dir, fmt.Sprintf("set-aside-%d-%d-%d.json",
+		r.id, r.meta.Last.Epoch, r.meta.Last.Offset)))
 	must(err)
 	for at, txn := offset+1, (&kvpb.Txn{}); at <= r.meta.Last.Offset; at++ {
 		must(proto.Unmarshal(r.record(at).Txn, txn))

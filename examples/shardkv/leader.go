@@ -18,11 +18,12 @@ type leader struct {
 	writes map[uint64]chan *kvpb.Result // by offset; closed if the outcome is unknown
 }
 
-// copyID identifies a copy of a shard. A node that has missed the drop of a group still runs its copies, whose epochs and replicas may equal those of a new
-// group with the same name.
+// copyID identifies a copy of a shard. A node that has missed the drop of a group still runs its copies, whose epochs
+// and replicas may equal those of a new group with the same name.
 type copyID struct{ group, replica uint64 }
 
-// follower is what a leader knows of another copy. It ends with the stream, because the copy may return without its disk.
+// follower is what a leader knows of another copy. It ends with the stream, because the copy may return without its
+// disk.
 type follower struct {
 	stream   *stream
 	fetch    *kvpb.Fetch // the latest one
@@ -95,7 +96,8 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 	r.followers[id] = f
 	if r.serves(fetch) && r.has(fetch.Last) {
 		f.synced = fetch.Last.Offset
-		f.caughtUp = !fetch.Lost && (f.synced == r.meta.Last.Offset || old != nil && !old.sent.IsZero() && f.synced >= old.sentEnd)
+		f.caughtUp = !fetch.Lost &&
+			(f.synced == r.meta.Last.Offset || old != nil && !old.sent.IsZero() && f.synced >= old.sentEnd)
 		r.advance()
 	}
 	if f.caughtUp != (old != nil && old.caughtUp) {
@@ -173,7 +175,8 @@ func (r *replica) majority() uint64 { return r.goal.Committed(r.synced) }
 
 // advance applies and acknowledges the writes that enough members have.
 func (r *replica) advance() {
-	// A record of an earlier epoch commits only together with one of this epoch: until then another leader could replace it.
+	// A record of an earlier epoch commits only together with one of this epoch: until then another leader could
+	// replace it.
 	if m := r.majority(); m >= r.leader.first {
 		r.meta.Committed = max(r.meta.Committed, m)
 	}

@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// replica is the copy of a shard on this node. An idle one has no goroutine and no timer. Its methods require mu, unless they say otherwise.
+// replica is the copy of a shard on this node. An idle one has no goroutine and no timer. Its methods require mu,
+// unless they say otherwise.
 type replica struct {
 	db *DB
 	id shard.ID

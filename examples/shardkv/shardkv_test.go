@@ -112,7 +112,9 @@ func startDatabase(t *testing.T, n int, shards uint32) ([]*process, *shardkv.Cli
 		t.Fatal(err)
 	}
 	t.Cleanup(m.Close)
-	await(t, ctx, "every range to have all replicas and a leader", func() bool { return replicated(ctx, join[0], min(n, 3)) })
+	await(t, ctx, "every range to have all replicas and a leader", func() bool {
+		return replicated(ctx, join[0], min(n, 3))
+	})
 	kv := shardkv.NewClient(m)
 	t.Cleanup(kv.Close)
 	return ps, kv, m
@@ -178,7 +180,9 @@ func replicated(ctx context.Context, address string, voters int) bool {
 	}
 	for _, r := range st.Ranges {
 		n := 0
-		if slices.ContainsFunc(r.Replicas, func(rep *clusterpb.ReplicaEntry) bool { return !rep.Reachable || rep.Copying }) {
+		if slices.ContainsFunc(r.Replicas, func(rep *clusterpb.ReplicaEntry) bool {
+			return !rep.Reachable || rep.Copying
+		}) {
 			return false
 		}
 		for _, rep := range r.Descriptor_.Replicas {
@@ -235,8 +239,8 @@ func TestDatabaseSurvivesStop(t *testing.T) {
 	read(t, ctx, kv, len(ps))
 }
 
-// TestDatabaseReplacesLostCopies deletes the data of one process while it is down, but not its Cairn store. Without the rule that a lost copy does not count, it
-// could then outvote the only copy with the last writes.
+// TestDatabaseReplacesLostCopies deletes the data of one process while it is down, but not its Cairn store. Without the
+// rule that a lost copy does not count, it could then outvote the only copy with the last writes.
 func TestDatabaseReplacesLostCopies(t *testing.T) {
 	ps, kv, _ := startDatabase(t, 3, 4)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -252,7 +256,8 @@ func TestDatabaseReplacesLostCopies(t *testing.T) {
 	}
 	await(t, ctx, "the lost copies to be complete again", func() bool {
 		all, err := ps[0].db.Status(ctx)
-		return err == nil && len(all) == 4 && !slices.ContainsFunc(all, func(s shard.Status) bool { return !s.Held.Whole || s.Held.Position.Offset == 0 })
+		return err == nil && len(all) == 4 &&
+			!slices.ContainsFunc(all, func(s shard.Status) bool { return !s.Held.Whole || s.Held.Position.Offset == 0 })
 	})
 	ps[1].stop(t) // the new copies are needed now
 	read(t, ctx, kv, 1)
@@ -260,7 +265,8 @@ func TestDatabaseReplacesLostCopies(t *testing.T) {
 	read(t, ctx, kv, 2)
 }
 
-// TestShardsFollowNodes adds a node, which gets its share of the copies, then decommissions another, which ends without any.
+// TestShardsFollowNodes adds a node, which gets its share of the copies, then decommissions another, which ends without
+// any.
 func TestShardsFollowNodes(t *testing.T) {
 	ps, kv, m := startDatabase(t, 3, 12)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -273,7 +279,9 @@ func TestShardsFollowNodes(t *testing.T) {
 	defer added.stop(t)
 	copies := func(p *process) (n int) {
 		for id := range m.Len() {
-			if slices.ContainsFunc(m.Route(shard.ID(id)).Copies, func(c shard.Member) bool { return c.Endpoint == p.endpoint }) {
+			if slices.ContainsFunc(m.Route(shard.ID(id)).Copies, func(c shard.Member) bool {
+				return c.Endpoint == p.endpoint
+			}) {
 				n++
 			}
 		}
@@ -292,7 +300,10 @@ func TestShardsFollowNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = cluster.StartOperation(ctx, &clusterpb.StartOperationRequest{
-		Operation: &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DECOMMISSION, Nodes: []uint64{id.NodeId}},
+		Operation: &metapb.Operation{
+			Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
+			Nodes: []uint64{id.NodeId},
+		},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -306,8 +317,9 @@ func TestShardsFollowNodes(t *testing.T) {
 	})
 }
 
-// TestShardsOutliveIndex stops three of five nodes: the two without a copy of the shard, and its leader. Cairn's own ranges lose their majority, but the
-// shard serves. The nemesis lose-index of the process harness does this with kills, and for a minute.
+// TestShardsOutliveIndex stops three of five nodes: the two without a copy of the shard, and its leader. Cairn's own
+// ranges lose their majority, but the shard serves. The nemesis lose-index of the process harness does this with kills,
+// and for a minute.
 func TestShardsOutliveIndex(t *testing.T) {
 	ps, kv, m := startDatabase(t, 5, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -321,7 +333,9 @@ func TestShardsOutliveIndex(t *testing.T) {
 	cluster := clusterpb.NewClusterClient(conn)
 	await(t, ctx, "the index to have five voters", func() bool {
 		all, err := cluster.ListRanges(ctx, &clusterpb.ListRangesRequest{})
-		return err == nil && slices.ContainsFunc(all.Ranges, func(r *clusterpb.IndexedRange) bool { return r.Keyspace == "meta" && hasVoters(r.Descriptor_, 5) })
+		return err == nil && slices.ContainsFunc(all.Ranges, func(r *clusterpb.IndexedRange) bool {
+			return r.Keyspace == "meta" && hasVoters(r.Descriptor_, 5)
+		})
 	})
 	await(t, ctx, "the map to show all copies", func() bool {
 		copies := m.Route(0).Copies
@@ -337,5 +351,8 @@ func TestShardsOutliveIndex(t *testing.T) {
 
 // hasVoters reports whether a range has n voters, and no other replicas.
 func hasVoters(d *metapb.RangeDescriptor, n int) bool {
-	return len(d.GetReplicas()) == n && !slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool { return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER })
+	return len(d.GetReplicas()) == n &&
+		!slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool {
+			return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
+		})
 }

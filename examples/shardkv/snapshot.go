@@ -23,7 +23,9 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 	snap, kind := d.pebble.NewSnapshot(), kindItems+r.meta.Slot
 	defer snap.Close()
 	meta := &kvpb.Meta{Last: r.positionAt(r.meta.Applied), Committed: r.meta.Committed, Bytes: r.meta.Bytes}
-	votes := slices.ContainsFunc(r.goal.Members, func(m shard.Member) bool { return m.Voter && m.Replica == req.Fetch.Replica })
+	votes := slices.ContainsFunc(r.goal.Members, func(m shard.Member) bool {
+		return m.Voter && m.Replica == req.Fetch.Replica
+	})
 	r.mu.Unlock()
 	part, size := &kvpb.SnapshotResponse{Throttled: !votes}, 0
 	for _, v := range scan(snap, key(kind, r.id), key(kind, r.id+1)) {
@@ -77,7 +79,8 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 	})
 }
 
-// install locks the copy, and writes a part of a snapshot beside the present items. The last part replaces them. sum is the checksum of the earlier parts.
+// install locks the copy, and writes a part of a snapshot beside the present items. The last part replaces them. sum is
+// the checksum of the earlier parts.
 func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum uint32) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -98,7 +101,8 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 	}
 	if end := part.Meta; end != nil {
 		r.erase(b, kindItems+m.Slot, kindLog)
-		m.Slot, m.Start, m.Last, m.Applied, m.Committed, m.Bytes = 1-m.Slot, end.Last, end.Last, end.Last.Offset, end.Committed, end.Bytes
+		m.Slot, m.Start, m.Last, m.Applied, m.Committed, m.Bytes = 1-m.Slot, end.Last,
+			end.Last, end.Last.Offset, end.Committed, end.Bytes
 	}
 	r.write(b)
 	return nil

@@ -43,7 +43,10 @@ func (d *DB) Follow(_ context.Context, c shard.Copy) error {
 	}
 	r.meta.Exists, r.meta.Lost = true, r.meta.Lost || c.Lost
 	r.persist()
-	r.goal, r.source, r.route = c, d.queueFor(c.Leader.Endpoint), &kvpb.Route{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
+	r.goal, r.source, r.route = c, d.queueFor(c.Leader.Endpoint), &kvpb.Route{
+		Epoch:    uint64(c.Epoch),
+		Endpoint: c.Leader.Endpoint,
+	}
 	r.source.add(r.id)
 	r.wake()
 	return nil
@@ -60,7 +63,11 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	if r.leader == nil {
 		r.append(&kvpb.Record{Epoch: r.meta.Epoch})
 		r.persist()
-		r.leader = &leader{first: r.meta.Last.Offset, synced: r.meta.Last.Offset, writes: map[uint64]chan *kvpb.Result{}}
+		r.leader = &leader{
+			first:  r.meta.Last.Offset,
+			synced: r.meta.Last.Offset,
+			writes: map[uint64]chan *kvpb.Result{},
+		}
 	}
 	l := r.leader
 	r.advance()
@@ -122,7 +129,11 @@ func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ e
 			if r.leader != nil && m.Replica != r.goal.Replica {
 				f, lacks := r.follower(m), 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
 				caughtUp := f != nil && f.caughtUp && (f.sent.IsZero() || time.Since(f.sent) < maxLag)
-				s.Followers = append(s.Followers, shard.Follower{Replica: m.Replica, CaughtUp: caughtUp, BytesLeft: int64(lacks * float64(s.Bytes))})
+				s.Followers = append(s.Followers, shard.Follower{
+					Replica:   m.Replica,
+					CaughtUp:  caughtUp,
+					BytesLeft: int64(lacks * float64(s.Bytes)),
+				})
 			}
 		}
 		if r.meta.Exists {
@@ -136,7 +147,12 @@ func (r *replica) held() shard.Held {
 	if r.meta.Lost {
 		return shard.Held{Position: position(r.meta.Floor)}
 	}
-	return shard.Held{Position: position(r.meta.Last), Whole: r.meta.Exists, Missing: !r.meta.Exists, Heard: position(r.heard)}
+	return shard.Held{
+		Position: position(r.meta.Last),
+		Whole:    r.meta.Exists,
+		Missing:  !r.meta.Exists,
+		Heard:    position(r.heard),
+	}
 }
 
 // await waits until done returns true. It fails if the copy stops leading.

@@ -128,7 +128,9 @@ func (c *copies) status(db *shardkv.DB) shard.Status {
 func (c *copies) awaitCaughtUp(i int, want bool) {
 	c.Helper()
 	await(c.T, c.ctx, fmt.Sprintf("CaughtUp of copy %d to be %t", i, want), func() bool {
-		return slices.ContainsFunc(c.status(c.leader).Followers, func(f shard.Follower) bool { return f.Replica == uint64(i+1) && f.CaughtUp == want })
+		return slices.ContainsFunc(c.status(c.leader).Followers, func(f shard.Follower) bool {
+			return f.Replica == uint64(i+1) && f.CaughtUp == want
+		})
 	})
 }
 
@@ -152,7 +154,8 @@ func TestRestartKeepsFenceAndAcknowledgesAgain(t *testing.T) {
 	}
 }
 
-// A node that missed the drop of a group still runs its copy, with the same shard, epoch and replica as a copy of the new group.
+// A node that missed the drop of a group still runs its copy, with the same shard, epoch and replica as a copy of the
+// new group.
 func TestCopyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	c := newCopies(t)
 	c.goal.GroupID, c.goal.Epoch, c.goal.Leader = 1, 1, c.goal.Members[0]
@@ -193,7 +196,9 @@ func TestLostCopyCountsOnlyWhenComplete(t *testing.T) {
 	c.follow(2)
 	c.awaitCaughtUp(2, true)
 	partial := shard.Held{Position: c.status(c.leader).Held.Position}
-	await(t, c.ctx, "the paused copy to report the leader's position", func() bool { return c.status(c.dbs[1]).Held == partial })
+	await(t, c.ctx, "the paused copy to report the leader's position", func() bool {
+		return c.status(c.dbs[1]).Held == partial
+	})
 	c.awaitCaughtUp(1, false)
 	c.check(c.dbs[1].LimitCopying(c.ctx, 1<<30))
 	c.awaitCaughtUp(1, true)
@@ -261,7 +266,8 @@ func TestDivergingTail(t *testing.T) {
 			c.elect(0, 1)
 			c.wantKeys("a", "b")
 			_, file, _ := strings.Cut(c.status(c.leader).SetAside, "records 3 to 3 are in ")
-			if saved, _ := os.ReadFile(file); strings.Contains(string(saved), "dGFpbA==") != async { // "tail" in base 64
+			// "tail" in base 64
+			if saved, _ := os.ReadFile(file); strings.Contains(string(saved), "dGFpbA==") != async {
 				t.Errorf("set aside %q in file %q, want the tail only in an async group", saved, file)
 			}
 		})

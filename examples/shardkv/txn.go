@@ -48,8 +48,8 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 
 func writes(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }
 
-// awaitServing reports whether the copy may serve. If not, it waits briefly until it may, or has news for a client that knows the given epoch. So clients
-// need not poll during a change of leaders.
+// awaitServing reports whether the copy may serve. If not, it waits briefly until it may, or has news for a client that
+// knows the given epoch. So clients need not poll during a change of leaders.
 func (r *replica) awaitServing(ctx context.Context, epoch uint64) bool {
 	for start := time.Now(); ; {
 		waited := time.Since(start)

@@ -1,5 +1,5 @@
-// Package agentwire contains what both ends of the agent protocol share: its constants, the encoding of the types of package shard, and the table of rights.
-// docs/how-to/agents.md describes the protocol.
+// Package agentwire contains what both ends of the agent protocol share: its constants, the encoding of the types of
+// package shard, and the table of rights. docs/how-to/agents.md describes the protocol.
 package agentwire
 
 import (
@@ -32,7 +32,12 @@ func DecodePosition(p *metapb.ShardPosition) shard.Position {
 // EncodeHeld encodes the answer to Fence.
 func EncodeHeld(h shard.Held) *agentpb.Held {
 	return &agentpb.Held{
-		Position: EncodePosition(h.Position), Whole: h.Whole, Missing: h.Missing, CannotCreate: h.CannotCreate, Heard: EncodePosition(h.Heard), History: h.History,
+		Position:        EncodePosition(h.Position),
+		Whole:           h.Whole,
+		Missing:         h.Missing,
+		CannotCreate:    h.CannotCreate,
+		Heard:           EncodePosition(h.Heard),
+		History:         h.History,
 		LeadDelayMicros: h.LeadDelay.Microseconds(),
 	}
 }
@@ -40,44 +45,89 @@ func EncodeHeld(h shard.Held) *agentpb.Held {
 // DecodeHeld reverses EncodeHeld.
 func DecodeHeld(h *agentpb.Held) shard.Held {
 	return shard.Held{
-		Position: DecodePosition(h.GetPosition()), Whole: h.GetWhole(), Missing: h.GetMissing(), CannotCreate: h.GetCannotCreate(),
-		Heard: DecodePosition(h.GetHeard()), History: h.GetHistory(),
-		LeadDelay: time.Duration(h.GetLeadDelayMicros()) * time.Microsecond,
+		Position:     DecodePosition(h.GetPosition()),
+		Whole:        h.GetWhole(),
+		Missing:      h.GetMissing(),
+		CannotCreate: h.GetCannotCreate(),
+		Heard:        DecodePosition(h.GetHeard()),
+		History:      h.GetHistory(),
+		LeadDelay:    time.Duration(h.GetLeadDelayMicros()) * time.Microsecond,
 	}
 }
 
 // EncodeMember encodes a member.
 func EncodeMember(m shard.Member) *agentpb.Member {
-	return &agentpb.Member{Replica: m.Replica, Node: m.Node, Endpoint: m.Endpoint, Voter: m.Voter, Joining: m.Joining, Leaving: m.Leaving}
+	return &agentpb.Member{
+		Replica:  m.Replica,
+		Node:     m.Node,
+		Endpoint: m.Endpoint,
+		Voter:    m.Voter,
+		Joining:  m.Joining,
+		Leaving:  m.Leaving,
+	}
 }
 
 // DecodeMember reverses EncodeMember.
 func DecodeMember(m *agentpb.Member) shard.Member {
-	return shard.Member{Replica: m.GetReplica(), Node: m.GetNode(), Endpoint: m.GetEndpoint(), Voter: m.GetVoter(), Joining: m.GetJoining(), Leaving: m.GetLeaving()}
+	return shard.Member{
+		Replica:  m.GetReplica(),
+		Node:     m.GetNode(),
+		Endpoint: m.GetEndpoint(),
+		Voter:    m.GetVoter(),
+		Joining:  m.GetJoining(),
+		Leaving:  m.GetLeaving(),
+	}
 }
 
 // EncodeCopy encodes a copy without its functions.
 func EncodeCopy(c shard.Copy) *agentpb.Copy {
 	return &agentpb.Copy{
-		Group: c.Group, Shard: uint32(c.ID), Replica: c.Replica, Epoch: uint64(c.Epoch), History: c.History, Leader: EncodeMember(c.Leader),
-		Members: Each(c.Members, EncodeMember), Generation: c.Generation, Lost: c.Lost, Async: c.Async, GroupId: c.GroupID,
+		Group:      c.Group,
+		Shard:      uint32(c.ID),
+		Replica:    c.Replica,
+		Epoch:      uint64(c.Epoch),
+		History:    c.History,
+		Leader:     EncodeMember(c.Leader),
+		Members:    Each(c.Members, EncodeMember),
+		Generation: c.Generation,
+		Lost:       c.Lost,
+		Async:      c.Async,
+		GroupId:    c.GroupID,
 	}
 }
 
 // DecodeCopy reverses EncodeCopy.
 func DecodeCopy(c *agentpb.Copy) shard.Copy {
 	return shard.Copy{
-		Group: c.GetGroup(), ID: shard.ID(c.GetShard()), Replica: c.GetReplica(), Epoch: shard.Epoch(c.GetEpoch()), History: c.GetHistory(), Leader: DecodeMember(c.GetLeader()),
-		Members: Each(c.GetMembers(), DecodeMember), Generation: c.GetGeneration(), Lost: c.GetLost(), Async: c.GetAsync(), GroupID: c.GetGroupId(),
+		Group:      c.GetGroup(),
+		ID:         shard.ID(c.GetShard()),
+		Replica:    c.GetReplica(),
+		Epoch:      shard.Epoch(c.GetEpoch()),
+		History:    c.GetHistory(),
+		Leader:     DecodeMember(c.GetLeader()),
+		Members:    Each(c.GetMembers(), DecodeMember),
+		Generation: c.GetGeneration(),
+		Lost:       c.GetLost(),
+		Async:      c.GetAsync(),
+		GroupID:    c.GetGroupId(),
 	}
 }
 
 // EncodeStatus encodes the status of a copy.
 func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 	return &agentpb.CopyStatus{
-		Shard: uint32(s.ID), Held: EncodeHeld(s.Held), Bytes: s.Bytes, Requests: s.Requests, CopyMicros: s.CopyTime.Microseconds(),
-		Failure: s.Failure, SetAside: s.SetAside, Warnings: s.Warnings, Leader: s.Leader, Term: uint64(s.Term),
-		Obstacle: s.Obstacle, AtRisk: s.AtRisk,
+		Shard:      uint32(s.ID),
+		Held:       EncodeHeld(s.Held),
+		Bytes:      s.Bytes,
+		Requests:   s.Requests,
+		CopyMicros: s.CopyTime.Microseconds(),
+		Failure:    s.Failure,
+		SetAside:   s.SetAside,
+		Warnings:   s.Warnings,
+		Leader:     s.Leader,
+		Term:       uint64(s.Term),
+		Obstacle:   s.Obstacle,
+		AtRisk:     s.AtRisk,
 		Followers: Each(s.Followers, func(f shard.Follower) *agentpb.Follower {
 			return &agentpb.Follower{
 				Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft, BytesUnapplied: f.BytesUnapplied,
@@ -89,9 +139,18 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 // DecodeStatus reverses EncodeStatus.
 func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 	return shard.Status{
-		ID: shard.ID(s.GetShard()), Held: DecodeHeld(s.GetHeld()), Bytes: s.GetBytes(), Requests: s.GetRequests(), CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
-		Failure: s.GetFailure(), SetAside: s.GetSetAside(), Warnings: s.GetWarnings(), Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm()),
-		Obstacle: s.GetObstacle(), AtRisk: s.GetAtRisk(),
+		ID:       shard.ID(s.GetShard()),
+		Held:     DecodeHeld(s.GetHeld()),
+		Bytes:    s.GetBytes(),
+		Requests: s.GetRequests(),
+		CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
+		Failure:  s.GetFailure(),
+		SetAside: s.GetSetAside(),
+		Warnings: s.GetWarnings(),
+		Leader:   s.GetLeader(),
+		Term:     shard.Epoch(s.GetTerm()),
+		Obstacle: s.GetObstacle(),
+		AtRisk:   s.GetAtRisk(),
 		Followers: Each(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
 			return shard.Follower{
 				Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft(),
@@ -121,7 +180,14 @@ func DecodeConfig(c *agentpb.Config) shard.Config {
 
 // EncodeVerification returns the message for v.
 func EncodeVerification(v shard.Verification) *agentpb.VerifyResponse {
-	m := &agentpb.VerifyResponse{Differences: v.Differences, Refusal: v.Refusal, Features: v.Features, Problem: v.Problem, Requests: v.Requests, Errors: v.Errors}
+	m := &agentpb.VerifyResponse{
+		Differences: v.Differences,
+		Refusal:     v.Refusal,
+		Features:    v.Features,
+		Problem:     v.Problem,
+		Requests:    v.Requests,
+		Errors:      v.Errors,
+	}
 	for _, id := range v.HandOver {
 		m.HandOver = append(m.HandOver, uint32(id))
 	}
@@ -130,7 +196,14 @@ func EncodeVerification(v shard.Verification) *agentpb.VerifyResponse {
 
 // DecodeVerification is the inverse of EncodeVerification.
 func DecodeVerification(m *agentpb.VerifyResponse) shard.Verification {
-	v := shard.Verification{Differences: m.Differences, Refusal: m.Refusal, Features: m.Features, Problem: m.Problem, Requests: m.Requests, Errors: m.Errors}
+	v := shard.Verification{
+		Differences: m.Differences,
+		Refusal:     m.Refusal,
+		Features:    m.Features,
+		Problem:     m.Problem,
+		Requests:    m.Requests,
+		Errors:      m.Errors,
+	}
 	for _, id := range m.HandOver {
 		v.HandOver = append(v.HandOver, shard.ID(id))
 	}

@@ -36,7 +36,9 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 	}
 	var want values
 	fill(reflect.ValueOf(&want).Elem(), new(int))
-	if got := (values{DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status))}); !reflect.DeepEqual(got, want) {
+	if got := (values{
+		DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status)),
+	}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }

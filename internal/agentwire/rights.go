@@ -6,11 +6,12 @@ import (
 	"github.com/cairndb/cairn/api/agentpb"
 )
 
-// Rights is an agent's table of the copies that may serve: the deadline, followed by one epoch per shard. It has one writer. Readers take no lock, and may be
-// in other processes.
+// Rights is an agent's table of the copies that may serve: the deadline, followed by one epoch per shard. It has one
+// writer. Readers take no lock, and may be in other processes.
 type Rights []atomic.Uint64
 
-// Apply applies a request, whose shards must be within the table. The order ensures that no right is ever paired with the deadline of another set of rights.
+// Apply applies a request, whose shards must be within the table. The order ensures that no right is ever paired with
+// the deadline of another set of rights.
 func (r Rights) Apply(req *agentpb.LendRequest) {
 	for _, c := range req.Changes {
 		r[1+c.Shard].Store(0)

@@ -8,7 +8,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Errors of a request that reached a node. Each contains what the caller needs to continue. node/server maps them to gRPC status codes.
+// Errors of a request that reached a node. Each contains what the caller needs to continue. node/server maps them to
+// gRPC status codes.
 
 // NotLeader reports that this replica cannot serve the request, which had no effect. Retry on HintNode if it is known.
 type NotLeader struct {
@@ -24,8 +25,8 @@ func (e *NotLeader) Error() string {
 	return fmt.Sprintf("%s: not the leader; try %s", e.Range, e.HintNode)
 }
 
-// RangeMoved reports that the range does not contain the requested keys, or that the node has no replica of it (Absent). The request had no effect.
-// Descriptors are those known to the node.
+// RangeMoved reports that the range does not contain the requested keys, or that the node has no replica of it
+// (Absent). The request had no effect. Descriptors are those known to the node.
 type RangeMoved struct {
 	Range       RangeID
 	Descriptors []*metapb.RangeDescriptor
@@ -40,8 +41,8 @@ func (e *RangeMoved) Error() string {
 	return fmt.Sprintf("%s: %s; %d known descriptors attached", e.Range, why, len(e.Descriptors))
 }
 
-// SeveralRanges reports that the keys of a request are in several ranges, although it must be in one. The request had no effect. Descriptors are
-// those of the first key's range and of known ranges after it.
+// SeveralRanges reports that the keys of a request are in several ranges, although it must be in one. The request had
+// no effect. Descriptors are those of the first key's range and of known ranges after it.
 type SeveralRanges struct{ Descriptors []*metapb.RangeDescriptor }
 
 func (e *SeveralRanges) Error() string {
@@ -60,10 +61,13 @@ func (e *SeveralRanges) Error() string {
 type NoKeyspace struct{ Name string }
 
 func (e *NoKeyspace) Error() string {
-	return fmt.Sprintf("keyspace %s does not exist: list keyspaces with cairn keyspace ls, or create it with cairn keyspace create %[1]s", e.Name)
+	return fmt.Sprintf(
+		"keyspace %s does not exist: list keyspaces with cairn keyspace ls, or create it with cairn keyspace create %[1]s",
+		e.Name)
 }
 
-// KeyspaceDropped reports that the keyspace was dropped after the caller resolved its name. The request had no effect. The ID is never reused.
+// KeyspaceDropped reports that the keyspace was dropped after the caller resolved its name. The request had no effect.
+// The ID is never reused.
 type KeyspaceDropped struct{ Keyspace KeyspaceID }
 
 func (e *KeyspaceDropped) Error() string {
@@ -77,7 +81,8 @@ type StaleGeneration struct {
 }
 
 func (e *StaleGeneration) Error() string {
-	return fmt.Sprintf("%s: the descriptor has changed, and is now at generation %d", e.Range, e.Current.GetGeneration())
+	return fmt.Sprintf("%s: the descriptor has changed, and is now at generation %d",
+		e.Range, e.Current.GetGeneration())
 }
 
 // Ambiguous reports that a request may or may not have taken effect, and may still do so.
@@ -86,7 +91,8 @@ type Ambiguous struct{ Cause error }
 func (e *Ambiguous) Error() string { return fmt.Sprintf("outcome unknown: %v", e.Cause) }
 func (e *Ambiguous) Unwrap() error { return e.Cause }
 
-// Fenced reports that this node must not serve, because the cluster has removed it or has not registered its start yet. The request had no effect.
+// Fenced reports that this node must not serve, because the cluster has removed it or has not registered its start yet.
+// The request had no effect.
 type Fenced struct{ Reason string }
 
 func (e *Fenced) Error() string { return e.Reason }

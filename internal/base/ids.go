@@ -1,5 +1,5 @@
-// Package base defines the identifiers, errors, limits and the random source that all other packages use. It imports only the standard library and
-// the generated messages of api.
+// Package base defines the identifiers, errors, limits and the random source that all other packages use. It imports
+// only the standard library and the generated messages of api.
 package base
 
 import (
@@ -91,8 +91,9 @@ func ParseKeyspaceID(name string) (KeyspaceID, bool) {
 	return ks, ok && err == nil && ks.String() == name // only the canonical name is accepted
 }
 
-// These bits are set in the IDs of single and managed keyspaces created by users. The kind of a keyspace must be known wherever a command is applied, and
-// never changes. If a single keyspace is converted, its descriptors say so (meta/desc/convert.go).
+// These bits are set in the IDs of single and managed keyspaces created by users. The kind of a keyspace must be known
+// wherever a command is applied, and never changes. If a single keyspace is converted, its descriptors say so
+// (meta/desc/convert.go).
 const (
 	singleKeyspace  KeyspaceID = 1 << 62
 	managedKeyspace KeyspaceID = 1 << 61
@@ -113,8 +114,8 @@ func (k KeyspaceID) Managed() bool { return k&managedKeyspace != 0 }
 // Single reports whether the keyspace was created with a single range, whose revisions count 1, 2, 3, … as in etcd.
 func (k KeyspaceID) Single() bool { return k == KeyspaceDefault || k&singleKeyspace != 0 }
 
-// Splits reports whether the ranges of the keyspace may split from its creation on. `sys` may not: a node's record and the counter of node IDs change in one transaction,
-// which must be in one range.
+// Splits reports whether the ranges of the keyspace may split from its creation on. `sys` may not: a node's record and
+// the counter of node IDs change in one transaction, which must be in one range.
 func (k KeyspaceID) Splits() bool {
 	return k != KeyspaceRoot && k != KeyspaceSys && !k.Single() && !k.Managed()
 }
@@ -123,8 +124,8 @@ func (n NodeID) String() string    { return fmt.Sprintf("n%d", uint64(n)) }
 func (r RangeID) String() string   { return fmt.Sprintf("r%d", uint64(r)) }
 func (r ReplicaID) String() string { return fmt.Sprintf("%d", uint64(r)) }
 
-// Instant is a point on a node's monotonic clock, in nanoseconds since an arbitrary start. Callers pass it to the deterministic core, which never
-// reads a clock. Instants of different nodes are not comparable.
+// Instant is a point on a node's monotonic clock, in nanoseconds since an arbitrary start. Callers pass it to the
+// deterministic core, which never reads a clock. Instants of different nodes are not comparable.
 type Instant int64
 
 // Add returns i moved by d.

@@ -2,7 +2,8 @@ package base
 
 import "time"
 
-// Limits, sizes and intervals that several packages share, each with its reason. All others are in limits.go of the package that they limit.
+// Limits, sizes and intervals that several packages share, each with its reason. All others are in limits.go of the
+// package that they limit.
 const (
 	// RequestTimeout limits requests without a deadline: 5 s plus twice the election timeout, as in etcd.
 	RequestTimeout = 7 * time.Second
@@ -10,30 +11,30 @@ const (
 	// KeyspaceNames limits the cached keyspace names of a node.
 	KeyspaceNames = 10_000
 
-	// SplitBytes is the size on disk above which a range splits: small enough to be sent to another node within seconds, large enough that a node has
-	// thousands of ranges and not millions.
+	// SplitBytes is the size on disk above which a range splits: small enough to be sent to another node within
+	// seconds, large enough that a node has thousands of ranges and not millions.
 	SplitBytes = 64 << 20
-	// SplitQPS is the request rate above which a range splits: a quarter of the puts that one range achieved on two cores (docs/explanation/performance.md).
-	// Below that, a second log gains nothing.
+	// SplitQPS is the request rate above which a range splits: a quarter of the puts that one range achieved on two
+	// cores (docs/explanation/performance.md). Below that, a second log gains nothing.
 	SplitQPS = 2500
 
 	// ThrottleRetry is the suggested pause after a throttled request: a few passes of a loaded loop.
 	ThrottleRetry = 10 * time.Millisecond
-	// RetryMin and RetryMax limit the pause before a request that had no effect is retried, unless an event ends it earlier. They are below the
-	// duration of an election, so that a new leader is found soon.
+	// RetryMin and RetryMax limit the pause before a request that had no effect is retried, unless an event ends it
+	// earlier. They are below the duration of an election, so that a new leader is found soon.
 	RetryMin = 20 * time.Millisecond
 	RetryMax = 500 * time.Millisecond
 
-	// ReconcileInterval is the interval at which a node checks the ranges that it leads without an event. Followers do not report that they have
-	// caught up.
+	// ReconcileInterval is the interval at which a node checks the ranges that it leads without an event. Followers do
+	// not report that they have caught up.
 	ReconcileInterval = 250 * time.Millisecond
 	// NodesInterval is the interval at which a node without a replica of `sys` reads the node records.
 	NodesInterval = 5 * time.Second
 	// DescriptorCache limits the cached descriptors of a node, about 200 bytes each.
 	DescriptorCache = 100_000
 
-	// ReconnectMin and ReconnectMax limit the pause before a broken stream is reopened: at first shorter than an election, later long enough to be
-	// cheap during an outage.
+	// ReconnectMin and ReconnectMax limit the pause before a broken stream is reopened: at first shorter than an
+	// election, later long enough to be cheap during an outage.
 	ReconnectMin = 50 * time.Millisecond
 	ReconnectMax = 2 * time.Second
 	// ConnectTimeout limits one connection attempt. A lost SYN is retransmitted after 1 s.
@@ -46,7 +47,8 @@ const (
 	// other nodes keep its connections for that: a heartbeat to learn that it has left, and RequestTimeout.
 	DepartureTimeout = 10 * time.Second
 
-	// ServerWindowBytes is the flow control window: large enough for a snapshot chunk or a large response without a window update.
+	// ServerWindowBytes is the flow control window: large enough for a snapshot chunk or a large response without a
+	// window update.
 	ServerWindowBytes = 1 << 20
 
 	// MaxFrameBytes limits a frame between nodes. A loop splits the messages of a pass into smaller frames.
@@ -61,14 +63,16 @@ const (
 	// MaxReplicas limits the replicas of a range: five voters, and room for learners that replace them.
 	MaxReplicas = 9
 
-	// MaxVoters limits the voters of a range. With five, two may fail at once. Each further one costs another message per write.
+	// MaxVoters limits the voters of a range. With five, two may fail at once. Each further one costs another message
+	// per write.
 	MaxVoters = 5
 
-	// HeartbeatTimeout limits a heartbeat including its retries. After that the next one is due, with newer information. The leader uses a heartbeat
-	// even if its response comes too late.
+	// HeartbeatTimeout limits a heartbeat including its retries. After that the next one is due, with newer
+	// information. The leader uses a heartbeat even if its response comes too late.
 	HeartbeatTimeout = time.Second
 
-	// LeaseMinTTL and LeaseMaxTTL limit clients' leases, in seconds, as in etcd. The minimum is one and a half election timeouts, rounded up.
+	// LeaseMinTTL and LeaseMaxTTL limit clients' leases, in seconds, as in etcd. The minimum is one and a half election
+	// timeouts, rounded up.
 	LeaseMinTTL = 2
 	LeaseMaxTTL = 9_000_000_000
 )

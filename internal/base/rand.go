@@ -1,7 +1,7 @@
 package base
 
-// Rand is a small seeded random number generator (splitmix64, Steele, Lea and Flood 2014). The deterministic core uses no other source, so a run can
-// be replayed from its seed. It is not safe for concurrent use.
+// Rand is a small seeded random number generator (splitmix64, Steele, Lea and Flood 2014). The deterministic core uses
+// no other source, so a run can be replayed from its seed. It is not safe for concurrent use.
 type Rand struct{ state uint64 }
 
 // NewRand returns a generator with the given seed.

@@ -10,14 +10,15 @@ import (
 // Release is the version of this source tree.
 const Release = "0.3.0-dev"
 
-// Version is the part of a release that decides about compatibility: formats, messages and features change only with it.
+// Version is the part of a release that decides about compatibility: formats, messages and features change only with
+// it.
 type Version struct{ Major, Minor uint32 }
 
 // VersionOldest is the oldest cluster version in which this release runs. Its formats need no gate.
 var VersionOldest = Version{0, 2}
 
-// Version gates. Code that writes something that older binaries would misread first checks that the cluster version has reached its gate
-// (docs/rfc/0012-rollouts.md).
+// Version gates. Code that writes something that older binaries would misread first checks that the cluster version has
+// reached its gate (docs/rfc/0012-rollouts.md).
 var (
 	// VersionPurges lets nodes stop polling the tombstones of keyspaces. An older leader of `sys` would not tell them
 	// of one.
@@ -34,7 +35,8 @@ var (
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)
 
-// ParseRelease returns the version of a release, which has the form MAJOR.MINOR.PATCH with an optional pre-release or build suffix.
+// ParseRelease returns the version of a release, which has the form MAJOR.MINOR.PATCH with an optional pre-release or
+// build suffix.
 func ParseRelease(s string) (Version, error) {
 	m := releaseFormat.FindStringSubmatch(s)
 	if m == nil {
@@ -78,9 +80,11 @@ func (v Version) Admit(release string) error {
 	case err != nil:
 		return err
 	case w.Less(v):
-		return fmt.Errorf("version %s is older than the cluster, which was finalized at %s: use a release of %[2]s", release, v)
+		return fmt.Errorf("version %s is older than the cluster, which was finalized at %s: use a release of %[2]s",
+			release, v)
 	case next.Less(w):
-		return fmt.Errorf("version %s is too new for a cluster of version %s: upgrade to %s first, and finalize that", release, v, next)
+		return fmt.Errorf("version %s is too new for a cluster of version %s: upgrade to %s first, and finalize that",
+			release, v, next)
 	}
 	return nil
 }

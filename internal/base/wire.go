@@ -4,8 +4,9 @@ package base
 const (
 	// KeyspaceHeader selects the keyspace of a request. Any etcd client may send it.
 	KeyspaceHeader = "cairn-keyspace"
-	// RouteHeader is the range that Cairn's client assumes for the request's first key: RANGE.GENERATION in decimal, 0.0 if unknown. In return, the
-	// response contains newer routing information in RouteTrailer, and errors contain the outcome of the request (clusterpb.Failure).
+	// RouteHeader is the range that Cairn's client assumes for the request's first key: RANGE.GENERATION in decimal,
+	// 0.0 if unknown. In return, the response contains newer routing information in RouteTrailer, and errors contain
+	// the outcome of the request (clusterpb.Failure).
 	RouteHeader = "cairn-route"
 	// RouteTrailer contains a clusterpb.Route.
 	RouteTrailer = "cairn-route-bin"

@@ -1,5 +1,5 @@
-// Package caller identifies the caller at the other end of a connection. The code that accepts connections verifies that and puts it into the
-// context of each request; package node/auth decides what the caller may do.
+// Package caller identifies the caller at the other end of a connection. The code that accepts connections verifies
+// that and puts it into the context of each request; package node/auth decides what the caller may do.
 package caller
 
 import (
@@ -14,10 +14,11 @@ import (
 type Kind uint8
 
 const (
-	// Anonymous has proved nothing: a TLS connection without a client certificate. It may still log in with a password. It is the zero value, so
-	// a request whose caller was never set is refused.
+	// Anonymous has proved nothing: a TLS connection without a client certificate. It may still log in with a password.
+	// It is the zero value, so a request whose caller was never set is refused.
 	Anonymous Kind = iota
-	// Insecure came over a plain connection to a node that accepts those. It has every right that `auth enable` has not taken away.
+	// Insecure came over a plain connection to a node that accepts those. It has every right that `auth enable` has not
+	// taken away.
 	Insecure
 	// User has shown a client certificate.
 	User
@@ -74,8 +75,8 @@ func (c Caller) String() string {
 	return "anonymous"
 }
 
-// Network returns what limits count as one machine, for an address of the form host:port. With IPv6 that is its network, in which it can choose any
-// address. All local sockets have the zero value.
+// Network returns what limits count as one machine, for an address of the form host:port. With IPv6 that is its
+// network, in which it can choose any address. All local sockets have the zero value.
 func Network(address string) netip.Addr {
 	at, _ := netip.ParseAddrPort(address)
 	addr := at.Addr().Unmap()

@@ -1,6 +1,7 @@
 // Package freeport reserves TCP ports of 127.0.0.1 for servers that start later, or restart.
 //
-// A port that was found by listening on port 0 does not serve that purpose: as soon as it is closed, the kernel may give it to any other socket.
+// A port that was found by listening on port 0 does not serve that purpose: as soon as it is closed, the kernel may
+// give it to any other socket.
 package freeport
 
 import (
@@ -18,8 +19,8 @@ var (
 	held  sync.Map     // keeps the garbage collector from closing the locks
 )
 
-// Reserve returns n addresses at which nothing listens. Until this process ends, no call in any process returns them again, and the kernel does not
-// assign their ports. It is safe for concurrent use.
+// Reserve returns n addresses at which nothing listens. Until this process ends, no call in any process returns them
+// again, and the kernel does not assign their ports. It is safe for concurrent use.
 func Reserve(n int) ([]string, error) {
 	var addresses []string
 	var err error

@@ -1,5 +1,5 @@
-// Package histogram records how long operations take, and returns the 99th percentile of the recent past. Recording takes two atomic additions; all
-// other work is done when the values are read.
+// Package histogram records how long operations take, and returns the 99th percentile of the recent past. Recording
+// takes two atomic additions; all other work is done when the values are read.
 package histogram
 
 import (
@@ -127,8 +127,8 @@ func (w *Window) Look() {
 	}
 }
 
-// P99 returns the 99th percentile of the window, and the number of durations in it; 0 if it is empty. The single slowest duration does not count if
-// there are others, because one hiccup does not show the present state.
+// P99 returns the 99th percentile of the window, and the number of durations in it; 0 if it is empty. The single
+// slowest duration does not count if there are others, because one hiccup does not show the present state.
 func (w *Window) P99() (at time.Duration, of uint64) { return p99(w.ring[:]...) }
 
 // LatestP99 is like P99 for the durations that the last look added.

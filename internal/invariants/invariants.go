@@ -1,5 +1,5 @@
-// Package invariants checks conditions that must always hold. Cheap ones are checked with Check in every build. Expensive ones are guarded by
-// `if invariants.Enabled`, a constant that is true with the build tag "invariants".
+// Package invariants checks conditions that must always hold. Cheap ones are checked with Check in every build.
+// Expensive ones are guarded by `if invariants.Enabled`, a constant that is true with the build tag "invariants".
 package invariants
 
 import "fmt"

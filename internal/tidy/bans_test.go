@@ -30,7 +30,8 @@ var coreImports = map[string]string{
 // clock lists the functions of package time that read a clock or wait for one.
 var clock = []string{"Now", "Since", "Until", "After", "AfterFunc", "NewTimer", "NewTicker", "Tick", "Sleep"}
 
-// clockAllowed lists the files below L4 that may read a clock, wait, or draw random numbers, with the reason. A replay does not run them.
+// clockAllowed lists the files below L4 that may read a clock, wait, or draw random numbers, with the reason. A replay
+// does not run them.
 var clockAllowed = map[string]string{
 	"kv/engine/diskfaults.go":   "injects delays of a slow disk in tests of real processes",
 	"client/clock.go":           "a session renews its lease, and tracks how long it is valid",
@@ -55,9 +56,11 @@ func ruleCore(t *tree) (found []finding) {
 		ast.Inspect(s.ast, func(n ast.Node) bool {
 			switch n := n.(type) {
 			case *ast.GoStmt:
-				found = append(found, t.at(n.Pos(), "goroutine in the core: return an effect, which the node layer executes"))
+				found = append(found,
+					t.at(n.Pos(), "goroutine in the core: return an effect, which the node layer executes"))
 			case *ast.ChanType:
-				found = append(found, t.at(n.Pos(), "channel in the core: take events as arguments, and return effects"))
+				found = append(found,
+					t.at(n.Pos(), "channel in the core: take events as arguments, and return effects"))
 			}
 			return true
 		})
@@ -82,9 +85,11 @@ func ruleClock(t *tree) (found []finding) {
 		if layer >= 4 || clockAllowed[s.path] != "" || strings.HasSuffix(s.dir, "test") {
 			return
 		}
-		found = append(found, t.calls(s, "time", clock, "below L4, take the time as an argument (base.Instant), and return an effect to wait")...)
+		found = append(found, t.calls(s, "time", clock,
+			"below L4, take the time as an argument (base.Instant), and return an effect to wait")...)
 		for _, random := range []string{"math/rand", "math/rand/v2"} {
-			found = append(found, t.calls(s, random, nil, "the global source is not reproducible: use a seeded base.Rand")...)
+			found = append(found,
+				t.calls(s, random, nil, "the global source is not reproducible: use a seeded base.Rand")...)
 		}
 		found = append(found, t.calls(s, "crypto/rand", nil, "create random ids in node, and pass them down")...)
 	})
@@ -97,15 +102,16 @@ func ruleSleep(t *tree) (found []finding) {
 	for _, s := range t.source {
 		for _, d := range s.ast.Decls {
 			if len(t.callsIn(s, d, "testing/synctest", nil, "")) == 0 && s.dir != "linearizability/virtual" {
-				found = append(found, t.callsIn(s, d, "time", []string{"Sleep"}, "wait for the event instead: a channel, a condition variable, or a timer in a select")...)
+				found = append(found, t.callsIn(s, d, "time", []string{"Sleep"},
+					"wait for the event instead: a channel, a condition variable, or a timer in a select")...)
 			}
 		}
 	}
 	return found
 }
 
-// calls finds uses of the named functions of a package, or of all functions if names is nil. It ignores the constructors of math/rand's seeded
-// sources.
+// calls finds uses of the named functions of a package, or of all functions if names is nil. It ignores the
+// constructors of math/rand's seeded sources.
 func (t *tree) calls(s *source, pkg string, names []string, instead string) []finding {
 	return t.callsIn(s, s.ast, pkg, names, instead)
 }
@@ -122,7 +128,8 @@ func (t *tree) callsIn(s *source, part ast.Node, pkg string, names []string, ins
 		if !ok || imported[id.Name] != pkg {
 			return true
 		}
-		if names != nil && !contains(names, sel.Sel.Name) || strings.HasPrefix(pkg, "math/rand") && seeded.MatchString(sel.Sel.Name) {
+		if names != nil && !contains(names, sel.Sel.Name) ||
+			strings.HasPrefix(pkg, "math/rand") && seeded.MatchString(sel.Sel.Name) {
 			return true
 		}
 		found = append(found, t.at(sel.Pos(), "%s.%s: %s", pkg, sel.Sel.Name, instead))
@@ -145,7 +152,8 @@ func ruleInit(t *tree) (found []finding) {
 	return found
 }
 
-// unfinished matches markers of unfinished work and of unresolved merge conflicts. The pattern is concatenated so that the rule does not match itself.
+// unfinished matches markers of unfinished work and of unresolved merge conflicts. The pattern is concatenated so that
+// the rule does not match itself.
 var unfinished = regexp.MustCompile(`\b(TO` + `DO|FIX` + `ME|XX` + `X|HA` + `CK)\b|^[<>]{7} `)
 
 // ruleUnfinished: unfinished work is tracked in issues, not in the code.
@@ -153,7 +161,10 @@ func ruleUnfinished(t *tree) (found []finding) {
 	for p, text := range t.text {
 		for i, line := range strings.Split(text, "\n") {
 			if m := unfinished.FindString(line); m != "" {
-				found = append(found, finding{where(p, i), m + ": finish the work, or open an issue and delete the marker"})
+				found = append(found, finding{
+					where(p, i),
+					m + ": finish the work, or open an issue and delete the marker",
+				})
 			}
 		}
 	}
@@ -171,7 +182,10 @@ const (
 func ruleSize(t *tree) (found []finding) {
 	t.written(func(s *source) {
 		if s.lines > maxFileLines {
-			found = append(found, finding{s.path, plural(s.lines, "line") + ", more than " + plural(maxFileLines, "line") + ": split it by topic"})
+			found = append(found, finding{
+				s.path,
+				plural(s.lines, "line") + ", more than " + plural(maxFileLines, "line") + ": split it by topic",
+			})
 		}
 		for _, d := range s.ast.Decls {
 			f, ok := d.(*ast.FuncDecl)
@@ -179,7 +193,8 @@ func ruleSize(t *tree) (found []finding) {
 				continue
 			}
 			if n := t.line(f.Body.Rbrace) - t.line(f.Body.Lbrace) - 1; n > maxFunctionLines {
-				found = append(found, t.at(f.Pos(), "%s has %d lines, more than %d: move its steps to functions", f.Name.Name, n, maxFunctionLines))
+				found = append(found, t.at(f.Pos(), "%s has %d lines, more than %d: move its steps to functions",
+					f.Name.Name, n, maxFunctionLines))
 			}
 		}
 	})

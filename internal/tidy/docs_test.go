@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// topFolders are the top-level directories. A path in backticks that starts with one of them must exist. Documents name planned files without
-// backticks.
+// topFolders are the top-level directories. A path in backticks that starts with one of them must exist. Documents name
+// planned files without backticks.
 var topFolders = []string{
 	"allocator", "api", "bench", "client", "cmd", "docs", "internal", "kv", "linearizability", "meta", "node",
 	"raftgroup", "tools", "transport", ".ci",
@@ -109,7 +109,8 @@ func brokenPath(files fs.FS, symbols map[string]bool, span string) string {
 		if symbols[m[1]+"."+m[2]] {
 			return ""
 		}
-		return fmt.Sprintf("`%s`: no such symbol: use the current name, or omit the backticks if it is only planned", span)
+		return fmt.Sprintf("`%s`: no such symbol: use the current name, or omit the backticks if it is only planned",
+			span)
 	}
 	if rest == "" || !contains(topFolders, first) || !pathLike.MatchString(span) {
 		return ""

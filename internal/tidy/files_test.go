@@ -37,10 +37,16 @@ func ruleDependencies(t *tree) (found []finding) {
 		}
 		needed[m[1]] = true
 		if _, ok := documented[m[1]]; !ok {
-			found = append(found, finding{where("go.mod", i), m[1] + " has no row in " + dependencies + ": add its purpose, maintenance and licence"})
+			found = append(found, finding{
+				where("go.mod", i),
+				m[1] + " has no row in " + dependencies + ": add its purpose, maintenance and licence",
+			})
 		}
 		if !t.uses(m[1]) {
-			found = append(found, finding{where("go.mod", i), m[1] + " is not imported: run go mod tidy, and delete its row in " + dependencies})
+			found = append(found, finding{
+				where("go.mod", i),
+				m[1] + " is not imported: run go mod tidy, and delete its row in " + dependencies,
+			})
 		}
 	}
 	for p, text := range t.text {
@@ -80,7 +86,10 @@ func ruleGenerated(t *tree) (found []finding) {
 			base, pb = strings.CutSuffix(s.path, ".pb.gw.go")
 		}
 		if pb && !s.generated {
-			found = append(found, finding{s.path, "header `Code generated … DO NOT EDIT.` is missing: run make generate"})
+			found = append(found, finding{
+				s.path,
+				"header `Code generated … DO NOT EDIT.` is missing: run make generate",
+			})
 		}
 		if under(s.dir, "api") && !pb {
 			found = append(found, finding{s.path, "handwritten code in api: move it to another directory"})
@@ -119,7 +128,8 @@ func ruleLimits(t *tree) (found []finding) {
 				}
 				for _, n := range v.Names {
 					if !strings.Contains(doc, n.Name) || len(strings.Fields(doc)) < minWords {
-						found = append(found, t.at(n.Pos(), "%s needs a comment with its name, its unit, and the reason for the value", n.Name))
+						found = append(found, t.at(n.Pos(),
+							"%s needs a comment with its name, its unit, and the reason for the value", n.Name))
 					}
 				}
 			}
@@ -131,7 +141,12 @@ func ruleLimits(t *tree) (found []finding) {
 // ruleLicence: the licence text is complete.
 func ruleLicence(t *tree) (found []finding) {
 	text := t.text["LICENSE"]
-	for _, part := range []string{"Apache License", "Version 2.0, January 2004", "9. Accepting Warranty or Additional Liability", "END OF TERMS AND CONDITIONS"} {
+	for _, part := range []string{
+		"Apache License",
+		"Version 2.0, January 2004",
+		"9. Accepting Warranty or Additional Liability",
+		"END OF TERMS AND CONDITIONS",
+	} {
 		if !strings.Contains(text, part) {
 			return []finding{{"LICENSE", "text of the Apache License 2.0 is incomplete: restore it"}}
 		}

@@ -9,7 +9,8 @@ import (
 	"strings"
 )
 
-// phrases are wordings that hide who does what, and what to write instead. Groups keep the patterns from matching themselves.
+// phrases are wordings that hide who does what, and what to write instead. Groups keep the patterns from matching
+// themselves.
 var phrases = []struct {
 	pattern string // a space matches any white space, so that a phrase may continue on the next line
 	instead string
@@ -29,7 +30,8 @@ var phrases = []struct {
 	{`(be)(fall|falls|fell)`, `write "affects"`},
 }
 
-// anyPhrase matches all phrases in lower-case text. It has one named group for each, because a single pass is much faster.
+// anyPhrase matches all phrases in lower-case text. It has one named group for each, because a single pass is much
+// faster.
 var anyPhrase = func() *regexp.Regexp {
 	var all []string
 	for i, ph := range phrases {
@@ -38,8 +40,8 @@ var anyPhrase = func() *regexp.Regexp {
 	return regexp.MustCompile(`\b(?:` + strings.Join(all, "|") + `)\b`)
 }()
 
-// phrasesAllowed is the number of phrases that remain in some directories and files; the longest matching entry applies. Only lower these numbers,
-// and delete entries that reach zero.
+// phrasesAllowed is the number of phrases that remain in some directories and files; the longest matching entry
+// applies. Only lower these numbers, and delete entries that reach zero.
 var phrasesAllowed = map[string]int{
 	"node": 30, "raftgroup": 3,
 }
@@ -49,7 +51,12 @@ func ruleLanguage(t *tree) (found []finding) {
 	for entry, all := range phrasesByEntry(t) {
 		if allowed := phrasesAllowed[entry]; len(all) > allowed {
 			if allowed > 0 {
-				found = append(found, finding{entry, fmt.Sprintf("%d phrases, more than the %d allowed by phrasesAllowed in internal/tidy: rewrite the new ones", len(all), allowed)})
+				found = append(found, finding{
+					entry,
+					fmt.Sprintf(
+						"%d phrases, more than the %d allowed by phrasesAllowed in internal/tidy: rewrite the new ones",
+						len(all), allowed),
+				})
 			}
 			found = append(found, all...)
 		}
@@ -90,14 +97,17 @@ func phrasesIn(p, text string) (found []finding) {
 		what := strings.Join(strings.Fields(text[at[0]:at[1]]), " ")
 		for i, ph := range phrases {
 			if at[2*anyPhrase.SubexpIndex(fmt.Sprintf("p%d", i))] >= 0 {
-				found = append(found, finding{where(p, strings.Count(text[:at[0]], "\n")), fmt.Sprintf("%q: %s", what, ph.instead)})
+				found = append(found, finding{
+					where(p, strings.Count(text[:at[0]], "\n")), fmt.Sprintf("%q: %s", what, ph.instead),
+				})
 			}
 		}
 	}
 	return found
 }
 
-// commentsAndStrings returns a Go source of the same length, in which code is replaced by semicolons and comment markers by spaces.
+// commentsAndStrings returns a Go source of the same length, in which code is replaced by semicolons and comment
+// markers by spaces.
 func commentsAndStrings(text string) string {
 	file := token.NewFileSet().AddFile("", -1, len(text))
 	var s scanner.Scanner

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// layers is the table of layers in docs/explanation/architecture.md, lowest layer first. A package imports only packages of lower layers. All packages below one
-// entry count as one unit; the longest matching entry applies.
+// layers is the table of layers in docs/explanation/architecture.md, lowest layer first. A package imports only
+// packages of lower layers. All packages below one entry count as one unit; the longest matching entry applies.
 var layers = []struct {
 	layer    int
 	packages []string
@@ -73,10 +73,12 @@ var sameLayer = map[string][]string{
 
 // raftValues are the packages of Raft that contain only values and pure functions.
 var raftValues = []string{
-	"go.etcd.io/raft/v3/raftpb", "go.etcd.io/raft/v3/confchange", "go.etcd.io/raft/v3/quorum", "go.etcd.io/raft/v3/tracker",
+	"go.etcd.io/raft/v3/raftpb", "go.etcd.io/raft/v3/confchange",
+	"go.etcd.io/raft/v3/quorum", "go.etcd.io/raft/v3/tracker",
 }
 
-// foreign restricts the import of third-party modules to some packages, including their tests. The reason is part of the message.
+// foreign restricts the import of third-party modules to some packages, including their tests. The reason is part of
+// the message.
 var foreign = []struct {
 	imports string   // this import path and everything below it
 	except  []string // exceptions
@@ -121,7 +123,8 @@ func ruleLayers(t *tree) (found []finding) {
 	for _, s := range t.source {
 		layer, entry, sees := layerOf(s.dir)
 		if layer < 0 {
-			found = append(found, t.at(s.ast.Package, "%s has no layer: add it to internal/tidy/layers_test.go and docs/explanation/architecture.md", s.dir))
+			found = append(found, t.at(s.ast.Package,
+				"%s has no layer: add it to internal/tidy/layers_test.go and docs/explanation/architecture.md", s.dir))
 			continue
 		}
 		s.imports(func(p string, spec *ast.ImportSpec) {
@@ -134,11 +137,18 @@ func ruleLayers(t *tree) (found []finding) {
 			case toEntry == entry:
 			case s.test && dir == "internal/freeport": // any test may reserve ports
 			case to == layer && !underAny(dir, sameLayer[entry]):
-				found = append(found, t.at(spec.Pos(), "%s imports %s of the same layer L%d: declare an interface for it, and connect both in node", s.dir, dir, layer))
+				found = append(found,
+					t.at(spec.Pos(),
+						"%s imports %s of the same layer L%d: declare an interface for it, and connect both in node",
+						s.dir, dir, layer))
 			case to > layer:
-				found = append(found, t.at(spec.Pos(), "%s (L%d) imports %s of a higher layer (L%d): move the shared part down, or declare an interface here", s.dir, layer, dir, to))
+				found = append(found,
+					t.at(spec.Pos(),
+						"%s (L%d) imports %s of a higher layer (L%d): move the shared part down, or declare an interface here",
+						s.dir, layer, dir, to))
 			case to < layer && sees != nil && !underAny(dir, sees):
-				found = append(found, t.at(spec.Pos(), "%s imports %s: of the lower layers, it may import only %s", s.dir, dir, strings.Join(sees, ", ")))
+				found = append(found, t.at(spec.Pos(), "%s imports %s: of the lower layers, it may import only %s",
+					s.dir, dir, strings.Join(sees, ", ")))
 			}
 		})
 	}
@@ -161,13 +171,21 @@ func ruleLayerTable(t *tree) (found []finding) {
 	for _, f := range layers {
 		for _, p := range f.packages {
 			if layer := strconv.Itoa(f.layer); written[p] != layer {
-				found = append(found, finding{architecture, "the table of layers does not list " + p + " in L" + layer + ": update it, or internal/tidy/layers_test.go"})
+				found = append(found, finding{
+					architecture,
+					"the table of layers does not list " + p + " in L" + layer +
+						": update it, or internal/tidy/layers_test.go",
+				})
 			}
 			delete(written, p)
 		}
 	}
 	for p, layer := range written {
-		found = append(found, finding{architecture, "the table of layers lists " + p + " in L" + layer + ", but internal/tidy/layers_test.go does not: update one of them"})
+		found = append(found, finding{
+			architecture,
+			"the table of layers lists " + p + " in L" + layer +
+				", but internal/tidy/layers_test.go does not: update one of them",
+		})
 	}
 	return found
 }
@@ -178,13 +196,16 @@ func ruleForeign(t *tree) (found []finding) {
 		s.imports(func(p string, spec *ast.ImportSpec) {
 			for _, f := range foreign {
 				if under(p, f.imports) && !underAny(p, f.except) && !underAny(s.dir, f.only) {
-					found = append(found, t.at(spec.Pos(), "only %s may import %s: %s", strings.Join(f.only, ", "), p, f.why))
+					found = append(found, t.at(spec.Pos(), "only %s may import %s: %s",
+						strings.Join(f.only, ", "), p, f.why))
 				}
 			}
 			for dir, allowed := range closed {
 				thirdParty := strings.Contains(strings.SplitN(p, "/", 2)[0], ".")
-				if under(s.dir, dir) && !s.test && thirdParty && !under(p, modulePath+"/"+dir) && !underAny(p, allowed) {
-					found = append(found, t.at(spec.Pos(), "%s imports %s: it may use the standard library and %v only", dir, p, allowed))
+				if under(s.dir, dir) && !s.test && thirdParty && !under(p, modulePath+"/"+dir) &&
+					!underAny(p, allowed) {
+					found = append(found,
+						t.at(spec.Pos(), "%s imports %s: it may use the standard library and %v only", dir, p, allowed))
 				}
 			}
 		})
@@ -205,7 +226,10 @@ func rulePackages(t *tree) (found []finding) {
 		}
 		files[s.dir] = s
 		if strings.HasSuffix(s.path, "/doc.go") && len(s.ast.Decls) > 0 {
-			found = append(found, finding{s.path, "doc.go holds only the package comment: name the file after its declarations"})
+			found = append(found, finding{
+				s.path,
+				"doc.go holds only the package comment: name the file after its declarations",
+			})
 		}
 		if s.ast.Doc != nil && goodPackageDoc(s) {
 			documented[s.dir] = true
@@ -215,15 +239,24 @@ func rulePackages(t *tree) (found []finding) {
 		name := s.ast.Name.Name
 		for _, banned := range bannedNames {
 			if name == banned || strings.Contains("/"+dir+"/", "/"+banned+"/") {
-				found = append(found, finding{dir, "package name " + banned + " does not describe the content: rename the package"})
+				found = append(found, finding{
+					dir,
+					"package name " + banned + " does not describe the content: rename the package",
+				})
 			}
 		}
 		// The conformance suite of an interface is one level below it: kv/engine/enginetest.
 		if depth := strings.Count(dir, "/") + 1; depth > 2 && !(depth == 3 && strings.HasSuffix(dir, "test")) {
-			found = append(found, finding{dir, "package directories are at most two levels deep: move the package up, or merge it"})
+			found = append(found, finding{
+				dir,
+				"package directories are at most two levels deep: move the package up, or merge it",
+			})
 		}
 		if !documented[dir] {
-			found = append(found, finding{dir, "package comment is missing: start one with `// Package " + name + " ` (or `// Command `)"})
+			found = append(found, finding{
+				dir,
+				"package comment is missing: start one with `// Package " + name + " ` (or `// Command `)",
+			})
 		}
 	}
 	sort.Slice(found, func(i, j int) bool { return found[i].where < found[j].where })

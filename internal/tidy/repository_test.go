@@ -53,7 +53,8 @@ func TestRepository(t *testing.T) {
 	}
 }
 
-// TestExceptions checks that every exception in clockAllowed has a reason and is still needed. It logs which numbers in phrasesAllowed can be lowered.
+// TestExceptions checks that every exception in clockAllowed has a reason and is still needed. It logs which numbers in
+// phrasesAllowed can be lowered.
 func TestExceptions(t *testing.T) {
 	root := os.DirFS("../..")
 	tree, err := load(root)
@@ -66,7 +67,8 @@ func TestExceptions(t *testing.T) {
 		}
 		used := false
 		for _, s := range tree.source {
-			used = used || s.path == file && len(tree.calls(s, "time", clock, ""))+len(tree.calls(s, "math/rand/v2", nil, "")) > 0
+			used = used ||
+				s.path == file && len(tree.calls(s, "time", clock, ""))+len(tree.calls(s, "math/rand/v2", nil, "")) > 0
 		}
 		if !used {
 			t.Errorf("clockAllowed[%q] is not needed: delete it", file)

@@ -37,7 +37,8 @@ type source struct {
 }
 
 // textName matches the names of files that are loaded as text.
-var textName = regexp.MustCompile(`(\.(go|md|proto|sh|ya?ml|conf|mod)|(^|/)(Makefile|LICENSE|run|session|\.gitignore|\.editorconfig))$`)
+var textName = regexp.MustCompile(
+	`(\.(go|md|proto|sh|ya?ml|conf|mod)|(^|/)(Makefile|LICENSE|run|session|\.gitignore|\.editorconfig))$`)
 
 // load reads a tree. It skips test data and build output.
 func load(files fs.FS) (*tree, error) {
@@ -110,8 +111,8 @@ func (s *source) imports(f func(path string, spec *ast.ImportSpec)) {
 	}
 }
 
-// imported maps the local names of the file's imports to their paths. Without an alias, the name is assumed to be the last path element, ignoring a
-// major version; that holds for all packages that the rules check.
+// imported maps the local names of the file's imports to their paths. Without an alias, the name is assumed to be the
+// last path element, ignoring a major version; that holds for all packages that the rules check.
 func (s *source) imported() map[string]string {
 	names := map[string]string{}
 	s.imports(func(p string, spec *ast.ImportSpec) {

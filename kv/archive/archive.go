@@ -1,5 +1,5 @@
-// Package archive implements the file format of a snapshot of client data. Files are written and read as streams of blocks, each with its own
-// checksum.
+// Package archive implements the file format of a snapshot of client data. Files are written and read as streams of
+// blocks, each with its own checksum.
 //
 //	magic                    16 bytes
 //	blocks                   Beginning; for each keyspace: Keyspace, Leases…, Versions…, KeyspaceEnd; Ending
@@ -13,8 +13,8 @@
 //	checksum  8 bytes, xxhash64 of the block's offset in the file, its kind, its length and its payload
 //	payload
 //
-// Because the checksum covers the offset, a missing, duplicate or misplaced block is detected at once. The file's length and final hash are
-// those of an etcd snapshot: etcd's client checks the length to detect an incomplete file.
+// Because the checksum covers the offset, a missing, duplicate or misplaced block is detected at once. The file's
+// length and final hash are those of an etcd snapshot: etcd's client checks the length to detect an incomplete file.
 //
 // The package only knows versions of client keys, not ranges or stores.
 package archive

@@ -59,7 +59,9 @@ func sample(t testing.TB) []byte {
 	must(t, w.Keyspace(&archivepb.Keyspace{Name: "default", Single: true, Revision: 9}))
 	must(t, w.Leases([]*kvpb.LeaseRecord{{Id: 3, Ttl: 10, GrantedRevision: 1}, {Id: -1, Ttl: 60, GrantedRevision: 2}}))
 	var e Encoder
-	for _, v := range []*Version{version("a", 9, "new"), version("a", 3, "old"), version("ab", 5, ""), version("b", 2, "x")} {
+	for _, v := range []*Version{
+		version("a", 9, "new"), version("a", 3, "old"), version("ab", 5, ""), version("b", 2, "x"),
+	} {
 		e.Add(v)
 	}
 	n := e.Count()
@@ -88,12 +90,24 @@ func TestReadWhatWasWritten(t *testing.T) {
 	var got script
 	s, err := Read(bytes.NewReader(file), got.visitor())
 	want := script{
-		"cluster 7", "keyspace default at 9", "lease 3 of 10 s", "lease ffffffffffffffff of 60 s",
-		`"a" 9 1 "new" false`, `"a" 3 1 "old" false`, `"ab" 5 0 "" true`, `"b" 2 1 "x" false`, `"ba" 8 1 "` + strings.Repeat("long", 50) + `" false`,
-		"compacted 3", "keyspace empty at 1", "compacted -1", "2 keyspaces",
+		"cluster 7",
+		"keyspace default at 9",
+		"lease 3 of 10 s",
+		"lease ffffffffffffffff of 60 s",
+		`"a" 9 1 "new" false`,
+		`"a" 3 1 "old" false`,
+		`"ab" 5 0 "" true`,
+		`"b" 2 1 "x" false`,
+		`"ba" 8 1 "` + strings.Repeat("long", 50) + `" false`,
+		"compacted 3",
+		"keyspace empty at 1",
+		"compacted -1",
+		"2 keyspaces",
 	}
-	if err != nil || s.Bytes != int64(len(file)) || !bytes.HasSuffix(file, s.SHA256[:]) || strings.Join(got, "\n") != strings.Join(want, "\n") {
-		t.Errorf("Read: error %v, %d of %d bytes, got\n%s\nwant\n%s", err, s.Bytes, len(file), strings.Join(got, "\n"), strings.Join(want, "\n"))
+	if err != nil || s.Bytes != int64(len(file)) || !bytes.HasSuffix(file, s.SHA256[:]) ||
+		strings.Join(got, "\n") != strings.Join(want, "\n") {
+		t.Errorf("Read: error %v, %d of %d bytes, got\n%s\nwant\n%s",
+			err, s.Bytes, len(file), strings.Join(got, "\n"), strings.Join(want, "\n"))
 	}
 }
 
@@ -124,11 +138,13 @@ func TestTruncationIsDetected(t *testing.T) {
 		_, err := Read(bytes.NewReader(file[:n]), &Visitor{})
 		var damaged *Damaged
 		var foreign *Foreign
-		if n < len(magic) && !errors.As(err, &foreign) || n >= len(magic) && (!errors.As(err, &damaged) || damaged.At > int64(n)) {
+		if n < len(magic) && !errors.As(err, &foreign) ||
+			n >= len(magic) && (!errors.As(err, &damaged) || damaged.At > int64(n)) {
 			t.Fatalf("truncated to %d bytes: got error %v", n, err)
 		}
 	}
-	if _, err := Read(bytes.NewReader(append(file, 0)), &Visitor{}); err == nil || !strings.Contains(err.Error(), fmt.Sprint("at byte ", len(file))) {
+	if _, err := Read(bytes.NewReader(append(file, 0)), &Visitor{}); err == nil ||
+		!strings.Contains(err.Error(), fmt.Sprint("at byte ", len(file))) {
 		t.Fatalf("with an additional byte: got error %v, want one at the end of the file", err)
 	}
 }
@@ -157,9 +173,14 @@ func TestMissingAndDuplicateBlocksAreDetected(t *testing.T) {
 func TestOtherFilesAreForeign(t *testing.T) {
 	bolt := make([]byte, 4096)
 	copy(bolt[16:], []byte{0xED, 0xDA, 0x0C, 0xED}) // little-endian
-	for want, b := range map[string][]byte{"the file is empty": nil, "unknown file format": []byte("hello, world; hello, world"), "an etcd snapshot": bolt} {
+	for want, b := range map[string][]byte{
+		"the file is empty":   nil,
+		"unknown file format": []byte("hello, world; hello, world"),
+		"an etcd snapshot":    bolt,
+	} {
 		var foreign *Foreign
-		if _, err := Read(bytes.NewReader(b), &Visitor{}); !errors.As(err, &foreign) || !strings.Contains(err.Error(), want) {
+		if _, err := Read(bytes.NewReader(b), &Visitor{}); !errors.As(err, &foreign) ||
+			!strings.Contains(err.Error(), want) {
 			t.Errorf("got error %v, want one with %q", err, want)
 		}
 	}
@@ -171,7 +192,8 @@ func TestVersionsRoundTrip(t *testing.T) {
 		var e Encoder
 		var want []string
 		for range rapid.IntRange(0, 50).Draw(t, "versions") {
-			v := version(rapid.StringMatching(`[ab]{0,6}`).Draw(t, "key"), rapid.Int64Range(2, 1<<62).Draw(t, "rev"), rapid.StringN(0, 9, 9).Draw(t, "value"))
+			v := version(rapid.StringMatching(`[ab]{0,6}`).Draw(t, "key"),
+				rapid.Int64Range(2, 1<<62).Draw(t, "rev"), rapid.StringN(0, 9, 9).Draw(t, "value"))
 			e.Add(v)
 			want = append(want, fmt.Sprintf("%q %d %x", v.Key, v.Revision, v.Record))
 		}
@@ -223,7 +245,8 @@ func FuzzVersions(f *testing.F) {
 		}
 		var again Encoder
 		first := e.Payload()
-		if err := EachVersion(first, func(v *Version) error { again.Add(v); return nil }); err != nil || !bytes.Equal(first, again.Payload()) {
+		if err := EachVersion(first, func(v *Version) error { again.Add(v); return nil }); err != nil ||
+			!bytes.Equal(first, again.Payload()) {
 			t.Fatalf("payload %x was encoded as %x, which does not round-trip: error %v", b, first, err)
 		}
 	})

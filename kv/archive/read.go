@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// Visitor receives the contents of a file, in order. Nil functions are skipped. An error aborts the reading. Arguments are only valid during the
-// call.
+// Visitor receives the contents of a file, in order. Nil functions are skipped. An error aborts the reading. Arguments
+// are only valid during the call.
 type Visitor struct {
 	Beginning   func(*archivepb.Beginning) error
 	Keyspace    func(*archivepb.Keyspace) error
@@ -32,8 +32,9 @@ type Summary struct {
 	SHA256 [sha256.Size]byte // the file's final hash
 }
 
-// Read reads and verifies a whole file, and nothing after it. It returns a *Damaged or a *Foreign for a corrupt file. The visitor has received
-// the contents before the corruption by then, so a caller that acts on them should verify the file with a first pass.
+// Read reads and verifies a whole file, and nothing after it. It returns a *Damaged or a *Foreign for a corrupt file.
+// The visitor has received the contents before the corruption by then, so a caller that acts on them should verify the
+// file with a first pass.
 func Read(r io.Reader, v *Visitor) (Summary, error) {
 	f := &reader{r: r, sum: sha256.New(), v: v}
 	if err := f.readMagic(); err != nil {

@@ -10,7 +10,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// The payload of a Versions block, which nodes also send to each other. It has the versions of keys in key order, the latest of each first:
+// The payload of a Versions block, which nodes also send to each other. It has the versions of keys in key order, the
+// latest of each first:
 //
 //	shared    uvarint, length of the prefix shared with the previous key
 //	unshared  uvarint, length of the rest of the key
@@ -52,7 +53,8 @@ func (e *Encoder) Payload() []byte {
 
 var errVersions = errors.New("invalid block of versions")
 
-// EachVersion decodes a payload, checks the records, and calls do for each version. The argument is only valid during the call.
+// EachVersion decodes a payload, checks the records, and calls do for each version. The argument is only valid during
+// the call.
 func EachVersion(payload []byte, do func(*Version) error) error {
 	var v Version
 	for at, b := 0, payload; len(b) > 0; at++ {
@@ -65,7 +67,8 @@ func EachVersion(payload []byte, do func(*Version) error) error {
 			n[i], b = x, b[used:]
 		}
 		shared, unshared, revision, length := n[0], n[1], n[2], n[3]
-		if shared > uint64(len(v.Key)) || unshared > uint64(len(b)) || length > uint64(len(b))-unshared || revision < 1 || revision > 1<<63-1 {
+		if shared > uint64(len(v.Key)) || unshared > uint64(len(b)) || length > uint64(len(b))-unshared ||
+			revision < 1 || revision > 1<<63-1 {
 			return fmt.Errorf("%w: version %d has a number out of range", errVersions, at)
 		}
 		v.Key = append(v.Key[:shared], b[:unshared]...)

@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Writer writes a file to a stream. The caller must write the blocks in the order of the format, and must stop after an error.
+// Writer writes a file to a stream. The caller must write the blocks in the order of the format, and must stop after an
+// error.
 type Writer struct {
 	w   io.Writer
 	sum hash.Hash

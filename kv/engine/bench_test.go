@@ -20,7 +20,8 @@ func loaded(b *testing.B, n int) engine.Engine {
 	b.Cleanup(func() { e.Close() })
 	batch := e.NewBatch()
 	for i := range n {
-		if err := batch.Set(keys.Data(nil, base.KeyspaceDefault, numberedKey(nil, i), 5), make([]byte, 128)); err != nil {
+		if err := batch.Set(keys.Data(nil, base.KeyspaceDefault, numberedKey(nil, i), 5),
+			make([]byte, 128)); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -35,7 +36,8 @@ func numberedKey(dst []byte, i int) []byte {
 	return binary.BigEndian.AppendUint64(append(dst[:0], "key:key:"...), uint64(i))
 }
 
-// BenchmarkNewestVersion reads the newest version of a key, with a new iterator for each read, and with one that is reused.
+// BenchmarkNewestVersion reads the newest version of a key, with a new iterator for each read, and with one that is
+// reused.
 func BenchmarkNewestVersion(b *testing.B) {
 	const n = 100_000
 	e := loaded(b, n)

@@ -65,7 +65,10 @@ func TestCompactReclaimsSpace(t *testing.T) {
 // TestDiskErrorStopsCompaction: a disk error ends the compaction and stops the store.
 func TestDiskErrorStopsCompaction(t *testing.T) {
 	p, fatal := fills(t, errorfs.OpCreate, ".sst")
-	if err := p.Compact(t.Context(), engine.Span{Start: []byte("a"), End: []byte("b")}); !errors.Is(err, syscall.ENOSPC) {
+	if err := p.Compact(t.Context(), engine.Span{
+		Start: []byte("a"),
+		End:   []byte("b"),
+	}); !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("Compact: got error %v, want ENOSPC", err)
 	}
 	if err := <-fatal; !errors.Is(err, syscall.ENOSPC) {

@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// comparer orders keys bytewise, as kv/keys requires, and splits off the revision of replicated data. Its name is stored in every table, so
-// the order must never change under this name.
+// comparer orders keys bytewise, as kv/keys requires, and splits off the revision of replicated data. Its name is
+// stored in every table, so the order must never change under this name.
 var comparer = func() *pebble.Comparer {
 	c := *pebble.DefaultComparer
 	c.Name = "cairn.keys.v1"
@@ -23,8 +23,8 @@ var comparer = func() *pebble.Comparer {
 	return &c
 }()
 
-// immediateSuccessor appends the smallest prefix that is greater than the prefix a. No other prefix starts with a terminated prefix, so its last
-// byte is incremented. For other prefixes the successor has an additional zero byte.
+// immediateSuccessor appends the smallest prefix that is greater than the prefix a. No other prefix starts with a
+// terminated prefix, so its last byte is incremented. For other prefixes the successor has an additional zero byte.
 func immediateSuccessor(dst, a []byte) []byte {
 	dst = append(dst, a...)
 	if keys.EndsAtPrefix(a) {
@@ -42,8 +42,8 @@ func (k prettyKey) Format(s fmt.State, _ rune) { _, _ = fmt.Fprint(s, keys.Prett
 // revisionProperty is the name of the block property with the interval of revisions in a block.
 const revisionProperty = "cairn.revision"
 
-// revisionMapper maps versions of replicated data to their revision. All other keys map to the interval of all revisions, so that filters never
-// skip them.
+// revisionMapper maps versions of replicated data to their revision. All other keys map to the interval of all
+// revisions, so that filters never skip them.
 type revisionMapper struct{}
 
 // MapPointKey implements sstable.IntervalMapper.
@@ -63,8 +63,8 @@ func newRevisionCollector() pebble.BlockPropertyCollector {
 	return sstable.NewBlockIntervalCollector(revisionProperty, revisionMapper{}, nil)
 }
 
-// revisionFilter accepts blocks with revisions in [least, *below). It belongs to one iterator and is called on the goroutine that moves it.
-// Lowering *below is safe, because blocks accepted earlier only contain surplus keys.
+// revisionFilter accepts blocks with revisions in [least, *below). It belongs to one iterator and is called on the
+// goroutine that moves it. Lowering *below is safe, because blocks accepted earlier only contain surplus keys.
 type revisionFilter struct {
 	sstable.BlockIntervalFilter
 	least uint64

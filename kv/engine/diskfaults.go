@@ -9,8 +9,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 )
 
-// DiskFaults injects disk faults below Pebble while the engine runs, for tests with real processes. Engines opened without it have no
-// overhead. Its methods are safe for concurrent use.
+// DiskFaults injects disk faults below Pebble while the engine runs, for tests with real processes. Engines opened
+// without it have no overhead. Its methods are safe for concurrent use.
 type DiskFaults struct {
 	mu    sync.Mutex
 	cond  sync.Cond
@@ -69,7 +69,8 @@ func classify(k errorfs.OpKind) (sync, write, read bool) {
 	switch k {
 	case errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo:
 		return true, false, false
-	case errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpCreate, errorfs.OpReuseForWrite, errorfs.OpFilePreallocate:
+	case errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpCreate,
+		errorfs.OpReuseForWrite, errorfs.OpFilePreallocate:
 		return false, true, false
 	case errorfs.OpFileRead, errorfs.OpFileReadAt:
 		return false, false, true

@@ -15,7 +15,13 @@ import (
 func openFaulty(t *testing.T) (*Pebble, *DiskFaults, chan error) {
 	t.Helper()
 	faults, fatal := NewDiskFaults(), make(chan error, 1)
-	p, err := OpenPebble(PebbleConfig{Dir: "store", FS: vfs.NewMem(), CacheBytes: 1 << 20, Faults: faults, OnFatal: func(err error) { fatal <- err }})
+	p, err := OpenPebble(PebbleConfig{
+		Dir:        "store",
+		FS:         vfs.NewMem(),
+		CacheBytes: 1 << 20,
+		Faults:     faults,
+		OnFatal:    func(err error) { fatal <- err },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -72,7 +78,11 @@ func TestSlowDiskDelaysSyncs(t *testing.T) {
 
 // TestDiskErrorsAreReported: a failing sync or write is reported.
 func TestDiskErrorsAreReported(t *testing.T) {
-	for name, s := range map[string]DiskState{"sync": {FailSyncs: true}, "write": {FailWrites: true}, "full": {Full: true}} {
+	for name, s := range map[string]DiskState{
+		"sync":  {FailSyncs: true},
+		"write": {FailWrites: true},
+		"full":  {Full: true},
+	} {
 		t.Run(name, func(t *testing.T) {
 			p, faults, fatal := openFaulty(t)
 			faults.Set(s)
@@ -82,15 +92,16 @@ func TestDiskErrorsAreReported(t *testing.T) {
 			case err = <-fatal:
 			case err = <-ended:
 			}
-			if !errors.Is(err, syscall.EIO) && !errors.Is(err, syscall.ENOSPC) && !strings.Contains(err.Error(), "error") {
+			if !errors.Is(err, syscall.EIO) && !errors.Is(err, syscall.ENOSPC) &&
+				!strings.Contains(err.Error(), "error") {
 				t.Errorf("got error %v, want an I/O error", err)
 			}
 		})
 	}
 }
 
-// TestCancelledCompactionIsNoError: a compaction that was cancelled by an ingestion does not stop the store, because Pebble
-// repeats it. Otherwise, a node that receives snapshots under load would stop.
+// TestCancelledCompactionIsNoError: a compaction that was cancelled by an ingestion does not stop the store, because
+// Pebble repeats it. Otherwise, a node that receives snapshots under load would stop.
 func TestCancelledCompactionIsNoError(t *testing.T) {
 	p, _, fatal := openFaulty(t)
 	defer p.Close()

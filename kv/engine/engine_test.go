@@ -24,8 +24,8 @@ func TestMem(t *testing.T) {
 	enginetest.Run(t, func(*testing.T) engine.Engine { return engine.NewMem() })
 }
 
-// TestPebbleKeepsSyncedDataAfterCrash crashes Pebble before each write to the disk. The result must contain everything that was synced, and any part
-// of the rest.
+// TestPebbleKeepsSyncedDataAfterCrash crashes Pebble before each write to the disk. The result must contain everything
+// that was synced, and any part of the rest.
 func TestPebbleKeepsSyncedDataAfterCrash(t *testing.T) {
 	for _, percent := range []int{0, 50} {
 		t.Run(fmt.Sprintf("unsynced=%d%%", percent), func(t *testing.T) {

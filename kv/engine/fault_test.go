@@ -45,7 +45,8 @@ func wantEnded(t *testing.T, p *engine.Pebble) {
 	}
 }
 
-// fills opens a store with data in its memtable. Operations of this kind then fail with ENOSPC for files with this suffix.
+// fills opens a store with data in its memtable. Operations of this kind then fail with ENOSPC for files with this
+// suffix.
 func fills(t *testing.T, kind errorfs.OpKind, suffix string) (*engine.Pebble, chan error) {
 	t.Helper()
 	full := errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
@@ -75,8 +76,8 @@ func TestFullDiskStopsStore(t *testing.T) {
 	wantEnded(t, p)
 }
 
-// TestFailedWALRotationStopsStore: the store stops if the next WAL file cannot be created, or the previous one cannot be closed. Pebble alone
-// would panic.
+// TestFailedWALRotationStopsStore: the store stops if the next WAL file cannot be created, or the previous one cannot
+// be closed. Pebble alone would panic.
 func TestFailedWALRotationStopsStore(t *testing.T) {
 	for name, kind := range map[string]errorfs.OpKind{"begin": errorfs.OpCreate, "write": errorfs.OpFileWrite} {
 		t.Run(name, func(t *testing.T) {
@@ -106,8 +107,8 @@ func TestFailedWALWriteStopsStore(t *testing.T) {
 	}
 }
 
-// TestFirstErrorIsReported: OnFatal is called before other callers see that the engine has stopped, and their errors wrap the
-// cause. So the operator always gets the first error.
+// TestFirstErrorIsReported: OnFatal is called before other callers see that the engine has stopped, and their errors
+// wrap the cause. So the operator always gets the first error.
 func TestFirstErrorIsReported(t *testing.T) {
 	full := errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpCreate {
@@ -117,10 +118,14 @@ func TestFirstErrorIsReported(t *testing.T) {
 	})}
 	var p *engine.Pebble
 	during := make(chan error, 1)
-	p, err := engine.OpenPebble(engine.PebbleConfig{Dir: "store", FS: errorfs.Wrap(vfs.NewMem(), &full), OnFatal: func(error) {
-		_, err := p.Get([]byte("a"))
-		during <- err
-	}})
+	p, err := engine.OpenPebble(engine.PebbleConfig{
+		Dir: "store",
+		FS:  errorfs.Wrap(vfs.NewMem(), &full),
+		OnFatal: func(error) {
+			_, err := p.Get([]byte("a"))
+			during <- err
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -169,7 +174,12 @@ func TestFailedSyncStopsStore(t *testing.T) {
 
 // TestOpenReturnsDiskErrors: a disk error while the store is opened makes OpenPebble fail, and does not block it.
 func TestOpenReturnsDiskErrors(t *testing.T) {
-	for name, kind := range map[string]errorfs.OpKind{"create": errorfs.OpCreate, "sync": errorfs.OpFileSync, "rename": errorfs.OpRename, "write": errorfs.OpFileWrite} {
+	for name, kind := range map[string]errorfs.OpKind{
+		"create": errorfs.OpCreate,
+		"sync":   errorfs.OpFileSync,
+		"rename": errorfs.OpRename,
+		"write":  errorfs.OpFileWrite,
+	} {
 		t.Run(name, func(t *testing.T) {
 			_, _, err := openOn(errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
 				if op.Kind == kind && !strings.HasSuffix(op.Path, "LOCK") {
@@ -231,7 +241,8 @@ func TestFailedOpenKeepsForeignFiles(t *testing.T) {
 	}
 }
 
-// TestCorruptTableStopsStore: a corrupt table causes a base.Corruption error for the reader and for OnFatal, and stops the store.
+// TestCorruptTableStopsStore: a corrupt table causes a base.Corruption error for the reader and for OnFatal, and stops
+// the store.
 func TestCorruptTableStopsStore(t *testing.T) {
 	mem := vfs.NewMem()
 	p, _, err := openOn(mem)
@@ -392,7 +403,8 @@ func TestReadOnlyStoreRejectsWrites(t *testing.T) {
 	}
 }
 
-// TestCloseFailsWithOpenIterators: a store is not closed while iterators or snapshots are open, because Pebble frees its memory on closing.
+// TestCloseFailsWithOpenIterators: a store is not closed while iterators or snapshots are open, because Pebble frees
+// its memory on closing.
 func TestCloseFailsWithOpenIterators(t *testing.T) {
 	p, _, err := openOn(vfs.NewMem())
 	if err != nil {

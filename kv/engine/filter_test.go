@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// TestRevisionFilter: with a minimum revision, Pebble skips blocks and tables that only have older revisions, and never newer data.
+// TestRevisionFilter: with a minimum revision, Pebble skips blocks and tables that only have older revisions, and never
+// newer data.
 //
 //	write from=R keys=N [stride=S]   writes N keys of 100 bytes, from key 0 on, with revisions R, R+S, …, to one table
 //	local keys=N                     writes local keys of ranges, which have no revision, to one table

@@ -8,10 +8,11 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 )
 
-// storeFormat is the Pebble format of every store. Older binaries cannot open a store once its format is raised, and Pebble never lowers it.
-// It is therefore a constant and not pebble.FormatNewest, so that a Pebble upgrade does not raise it. It is the newest format of Pebble v2.1.7,
-// because stores were written in it before it was pinned. To use a newer one, keep opening stores in this format, and ratchet them in
-// store.Disk.SetClusterVersion, which is called when no node can return to an older binary. make e2e SUITE=rollouts fails otherwise.
+// storeFormat is the Pebble format of every store. Older binaries cannot open a store once its format is raised, and
+// Pebble never lowers it. It is therefore a constant and not pebble.FormatNewest, so that a Pebble upgrade does not
+// raise it. It is the newest format of Pebble v2.1.7, because stores were written in it before it was pinned. To use a
+// newer one, keep opening stores in this format, and ratchet them in store.Disk.SetClusterVersion, which is called when
+// no node can return to an older binary. make e2e SUITE=rollouts fails otherwise.
 const storeFormat = pebble.FormatValueSeparation
 
 // TableFormat is a version of the format of table files. A store reads all formats up to its own; 0 means unknown.
@@ -53,7 +54,8 @@ func (p *Pebble) CheckTable(path string) error {
 		return fmt.Errorf("read table: %w", err)
 	}
 	if own := p.db.TableFormat(); format > own {
-		return fmt.Errorf("table format %d is not supported; the newest supported one is %d", format-tableFormatOffset, own-tableFormatOffset)
+		return fmt.Errorf("table format %d is not supported; the newest supported one is %d",
+			format-tableFormatOffset, own-tableFormatOffset)
 	}
 	return nil
 }

@@ -38,8 +38,8 @@ func (c *logCounter) count(name string) {
 	}
 }
 
-// TestIngestAfterFlushCreatesNoWAL: ingesting over keys in the memtable creates new WAL files, and delays all commits. If the keys are
-// flushed before, it does not. So node/store flushes before it ingests a snapshot.
+// TestIngestAfterFlushCreatesNoWAL: ingesting over keys in the memtable creates new WAL files, and delays all commits.
+// If the keys are flushed before, it does not. So node/store flushes before it ingests a snapshot.
 func TestIngestAfterFlushCreatesNoWAL(t *testing.T) {
 	disk := &logCounter{FS: vfs.NewMem()}
 	p, _, err := openOn(disk)
@@ -64,7 +64,8 @@ func TestIngestAfterFlushCreatesNoWAL(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(tw.DeleteRange([]byte("a"), []byte("c")), tw.Set([]byte("a"), []byte("new")), tw.Close()); err != nil {
+		if err := errors.Join(tw.DeleteRange([]byte("a"), []byte("c")),
+			tw.Set([]byte("a"), []byte("new")), tw.Close()); err != nil {
 			t.Fatal(err)
 		}
 		before := disk.begun.Load()

@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// lifecycle counts the calls inside Pebble. Pebble frees its memory manually, so it may be closed only when there are none. lifecycle also
-// stores the first fatal error, after which calls are refused.
+// lifecycle counts the calls inside Pebble. Pebble frees its memory manually, so it may be closed only when there are
+// none. lifecycle also stores the first fatal error, after which calls are refused.
 type lifecycle struct {
 	calls atomic.Int64 // active calls
 	views atomic.Int64 // open iterators and snapshots
@@ -53,8 +53,8 @@ func (l *lifecycle) closedError() error {
 	return ErrClosed
 }
 
-// end stops new calls and waits for those that have entered. It reports whether the caller must close Pebble: once, only if no iterator or
-// snapshot is open, and never after a fatal error.
+// end stops new calls and waits for those that have entered. It reports whether the caller must close Pebble: once,
+// only if no iterator or snapshot is open, and never after a fatal error.
 func (l *lifecycle) end() (closes bool, err error) {
 	l.ended.Store(true)
 	if l.calls.Load() == 0 {
@@ -85,8 +85,8 @@ func (l *lifecycle) opened(onFatal func(error)) error {
 // running reports whether the engine is open and is not being closed.
 func (l *lifecycle) running() bool { return l.up.Load() && !l.closed.Load() }
 
-// fail stops the engine for good. Only the first error counts: it is reported to onFatal before any caller can see that the engine has
-// stopped, so no consequence of it is reported earlier.
+// fail stops the engine for good. Only the first error counts: it is reported to onFatal before any caller can see that
+// the engine has stopped, so no consequence of it is reported earlier.
 func (l *lifecycle) fail(err error) {
 	l.failure.Do(func() {
 		l.mu.Lock()

@@ -9,8 +9,9 @@ import (
 	"github.com/tidwall/btree"
 )
 
-// Mem is the in-memory counterpart of Pebble. It is deterministic and has an explicit journal of unsynced batches: a crash keeps all synced data
-// and any prefix of the journal. Its methods are safe for concurrent use. It starts no goroutine.
+// Mem is the in-memory counterpart of Pebble. It is deterministic and has an explicit journal of unsynced batches: a
+// crash keeps all synced data and any prefix of the journal. Its methods are safe for concurrent use. It starts no
+// goroutine.
 type Mem struct {
 	mu       sync.Mutex
 	visible  *btree.BTreeG[item] // state that readers see
@@ -46,16 +47,22 @@ type op struct {
 }
 
 func newTree() *btree.BTreeG[item] {
-	return btree.NewBTreeGOptions(func(a, b item) bool { return bytes.Compare(a.key, b.key) < 0 }, btree.Options{NoLocks: true})
+	return btree.NewBTreeGOptions(func(a, b item) bool { return bytes.Compare(a.key, b.key) < 0 },
+		btree.Options{NoLocks: true})
 }
 
 // NewMem returns an empty engine.
 func NewMem() *Mem {
-	return &Mem{visible: newTree(), durable: newTree(), files: make(map[string]*memFile), segments: make(map[uint64]*memSegment)}
+	return &Mem{
+		visible:  newTree(),
+		durable:  newTree(),
+		files:    make(map[string]*memFile),
+		segments: make(map[uint64]*memSegment),
+	}
 }
 
-// Crash returns an engine with the state after a crash that kept the first keep unsynced batches. keep also determines how unsynced writes to
-// log segments are torn; with 0 they are lost. m is unchanged.
+// Crash returns an engine with the state after a crash that kept the first keep unsynced batches. keep also determines
+// how unsynced writes to log segments are torn; with 0 they are lost. m is unchanged.
 func (m *Mem) Crash(keep int) *Mem {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -167,8 +174,8 @@ func (m *Mem) view() (*btree.BTreeG[item], error) {
 	return m.shared, nil
 }
 
-// writableCopy returns a copy of the visible state that the caller may modify, and its version. If old, a copy of version at, is still current, it
-// returns old, including the caller's modifications.
+// writableCopy returns a copy of the visible state that the caller may modify, and its version. If old, a copy of
+// version at, is still current, it returns old, including the caller's modifications.
 func (m *Mem) writableCopy(old *btree.BTreeG[item], at uint64) (*btree.BTreeG[item], uint64, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

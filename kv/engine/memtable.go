@@ -164,7 +164,8 @@ func (m *Mem) Ingest(paths []string, excise Span) error {
 // StagingDir implements Engine.
 func (m *Mem) StagingDir() string { return "staging" }
 
-// checkStaged returns an error unless path is below the staging directory and the engine is open. The caller must hold mu.
+// checkStaged returns an error unless path is below the staging directory and the engine is open. The caller must hold
+// mu.
 func (m *Mem) checkStaged(path string) error {
 	if m.closed {
 		return ErrClosed

@@ -31,8 +31,8 @@ type PebbleConfig struct {
 	// MustExist fails if there is no store in Dir, instead of creating one. ReadOnly implies it.
 	MustExist bool
 	Logger    *slog.Logger
-	// OnFatal is called once for a disk error or corruption after which the engine refuses all calls. A write or background goroutine that hits the
-	// error never returns, so OnFatal must not wait for users of the engine.
+	// OnFatal is called once for a disk error or corruption after which the engine refuses all calls. A write or
+	// background goroutine that hits the error never returns, so OnFatal must not wait for users of the engine.
 	OnFatal func(error)
 }
 
@@ -83,26 +83,26 @@ type Pebble struct {
 
 	syncs, segmentBytes atomic.Uint64
 
-	// excising blocks new snapshots during an ingestion. Pebble determines the snapshots affected by an excision when it starts, and panics
-	// if one was made later.
+	// excising blocks new snapshots during an ingestion. Pebble determines the snapshots affected by an excision when
+	// it starts, and panics if one was made later.
 	excising sync.RWMutex
 }
 
 var _ Engine = (*Pebble)(nil)
 
-// The engine's share of the node's 120 MB is limited by the block cache, because Pebble subtracts its memtables from it. Smaller memtables
-// would produce tables that are too small for the levels below.
+// The engine's share of the node's 120 MB is limited by the block cache, because Pebble subtracts its memtables from
+// it. Smaller memtables would produce tables that are too small for the levels below.
 //
-// memtables is the number of full memtables at which commits block until a flush: one being filled, one being flushed, and one for each snapshot
-// being ingested (SnapshotsInFlight), because an ingestion starts a new memtable even if the current one is almost empty. Only the written
-// part of a memtable takes memory.
+// memtables is the number of full memtables at which commits block until a flush: one being filled, one being flushed,
+// and one for each snapshot being ingested (SnapshotsInFlight), because an ingestion starts a new memtable even if the
+// current one is almost empty. Only the written part of a memtable takes memory.
 const (
 	memtableBytes = 8 << 20
 	memtables     = 2 + SnapshotsInFlight
 )
 
-// Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large, so that the index of a
-// table has a single level up to about 125 MB.
+// Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large,
+// so that the index of a table has a single level up to about 125 MB.
 const (
 	blockBytes      = 4 << 10
 	indexBlockBytes = 256 << 10
@@ -196,8 +196,8 @@ func (p *Pebble) unlock() error {
 	return p.lock.Close()
 }
 
-// freeStagedSpace deletes the staged files of an existing store, because opening it needs disk space. The WAL never refers to them: Pebble links a
-// table into the store, durably, before it logs the ingestion.
+// freeStagedSpace deletes the staged files of an existing store, because opening it needs disk space. The WAL never
+// refers to them: Pebble links a table into the store, durably, before it logs the ingestion.
 func (p *Pebble) freeStagedSpace() {
 	if store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS); err == nil && store.Exists {
 		_ = p.cfg.FS.RemoveAll(p.StagingDir()) // OpenPebble repeats it, and returns the error
@@ -238,11 +238,12 @@ func (p *Pebble) options() *pebble.Options {
 		EventListener:           p.listener(),
 
 		MemTableStopWritesThreshold: memtables,
-		// The WAL is rarely synced. Without this, the sync at its end would block commits while a whole memtable is written.
+		// The WAL is rarely synced. Without this, the sync at its end would block commits while a whole memtable is
+		// written.
 		WALBytesPerSync: StagedWriteOut,
 	}
-	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here it is constant, and the
-	// polling would be a third of an idle node's wake-ups.
+	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here
+	// it is constant, and the polling would be a third of an idle node's wake-ups.
 	opts.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
 	for i := range opts.Levels {
 		opts.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
@@ -314,11 +315,14 @@ func (p *Pebble) Metrics() Metrics {
 	m := p.db.Metrics()
 	total := m.Total()
 	disk := m.DiskSpaceUsage()
-	garbage := m.WAL.ObsoletePhysicalSize + m.Table.Local.ObsoleteSize + m.Table.Local.ZombieSize + m.BlobFiles.Local.ObsoleteSize +
-		m.BlobFiles.Local.ZombieSize + m.Table.Garbage.PointDeletionsBytesEstimate + m.Table.Garbage.RangeDeletionsBytesEstimate
+	garbage := m.WAL.ObsoletePhysicalSize + m.Table.Local.ObsoleteSize +
+		m.Table.Local.ZombieSize + m.BlobFiles.Local.ObsoleteSize +
+		m.BlobFiles.Local.ZombieSize + m.Table.Garbage.PointDeletionsBytesEstimate +
+		m.Table.Garbage.RangeDeletionsBytesEstimate
 	return Metrics{
-		Syncs:           p.syncs.Load(),
-		BytesWritten:    p.segmentBytes.Load() + m.WAL.BytesWritten + total.TableBytesFlushed + total.TableBytesCompacted + total.TableBytesIngested,
+		Syncs: p.syncs.Load(),
+		BytesWritten: p.segmentBytes.Load() + m.WAL.BytesWritten + total.TableBytesFlushed +
+			total.TableBytesCompacted + total.TableBytesIngested,
 		DiskBytes:       disk,
 		LiveBytes:       disk - min(disk, garbage),
 		MemtableBytes:   m.MemTable.Size + m.MemTable.ZombieSize, // a flushed one is kept for reuse
@@ -327,9 +331,9 @@ func (p *Pebble) Metrics() Metrics {
 	}
 }
 
-// Close implements Engine. It waits for active calls. Pebble frees its memory manually, so Close fails without closing anything while iterators or
-// snapshots are open, and may be called again. After a fatal error it closes nothing either, because background work may be blocked; the
-// process is expected to exit.
+// Close implements Engine. It waits for active calls. Pebble frees its memory manually, so Close fails without closing
+// anything while iterators or snapshots are open, and may be called again. After a fatal error it closes nothing
+// either, because background work may be blocked; the process is expected to exit.
 func (p *Pebble) Close() error {
 	closes, err := p.life.end()
 	if !closes {

@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ErrClosed is returned by every call to a closed engine. If a fatal error stopped the engine, the returned error wraps that one, too.
+// ErrClosed is returned by every call to a closed engine. If a fatal error stopped the engine, the returned error wraps
+// that one, too.
 var ErrClosed = errors.New("the store is closed")
 
 // ErrNewerFormat is returned on opening a store that was written by a newer version of Cairn.
@@ -42,7 +43,8 @@ func markDamage(dir string, err error) error {
 	return &base.Corruption{Where: dir, Cause: err}
 }
 
-// wrap converts an error of Pebble: corruption to a *base.Corruption, and a full disk to an error with the next step. It is cheap if err is nil.
+// wrap converts an error of Pebble: corruption to a *base.Corruption, and a full disk to an error with the next step.
+// It is cheap if err is nil.
 func wrap(where string, err error) error {
 	switch {
 	case err == nil:
@@ -66,8 +68,9 @@ func translate(where string, err error) error {
 	return err
 }
 
-// listener handles errors of background work. Pebble would retry a failed flush immediately and endlessly, for instance on a full disk. Instead the
-// engine stops, and the goroutine that hit the error blocks. Corruption found by a read is also returned to the reader.
+// listener handles errors of background work. Pebble would retry a failed flush immediately and endlessly, for instance
+// on a full disk. Instead the engine stops, and the goroutine that hit the error blocks. Corruption found by a read is
+// also returned to the reader.
 func (p *Pebble) listener() *pebble.EventListener {
 	return &pebble.EventListener{
 		BackgroundError: p.onBackgroundError,
@@ -77,8 +80,8 @@ func (p *Pebble) listener() *pebble.EventListener {
 	}
 }
 
-// onBackgroundError handles an error of Pebble's background work. Pebble retries compactions that were cancelled by an ingestion, so these are
-// not failures.
+// onBackgroundError handles an error of Pebble's background work. Pebble retries compactions that were cancelled by an
+// ingestion, so these are not failures.
 func (p *Pebble) onBackgroundError(err error) {
 	if !errors.Is(err, pebble.ErrCancelledCompaction) {
 		p.stop(fmt.Errorf("background work in the store: %w", err))
@@ -120,7 +123,8 @@ func (l pebbleLogger) Fatalf(format string, args ...any) {
 	l.p.stop(err)
 }
 
-// fatalError is a message of Pebble with the error among its arguments, if any, because Pebble's formats do not wrap errors.
+// fatalError is a message of Pebble with the error among its arguments, if any, because Pebble's formats do not wrap
+// errors.
 type fatalError struct {
 	message string
 	cause   error

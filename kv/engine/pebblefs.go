@@ -8,9 +8,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// logFS wraps the files of the write-ahead log. It counts their syncs, which are the unit for the disk cost of a put. Pebble panics if it cannot
-// create the next WAL file or close the previous one, for instance on a full disk. logFS stops the engine first, as for any other disk error, and
-// blocks the goroutine that hit the error. It also records the syncs of the WAL and of the manifest (synced.go).
+// logFS wraps the files of the write-ahead log. It counts their syncs, which are the unit for the disk cost of a put.
+// Pebble panics if it cannot create the next WAL file or close the previous one, for instance on a full disk. logFS
+// stops the engine first, as for any other disk error, and blocks the goroutine that hit the error. It also records the
+// syncs of the WAL and of the manifest (synced.go).
 type logFS struct {
 	vfs.FS
 	p *Pebble

@@ -44,7 +44,8 @@ func (p *Pebble) newIter(r pebble.Reader, o IterOptions) (Iterator, error) {
 	return it, nil
 }
 
-// pebbleIter holds an iterator and its options in one allocation. It is not pooled, unlike Pebble's iterator, so that a second Close is harmless.
+// pebbleIter holds an iterator and its options in one allocation. It is not pooled, unlike Pebble's iterator, so that a
+// second Close is harmless.
 type pebbleIter struct {
 	*pebble.Iterator // nil once closed
 	p                *Pebble
@@ -71,8 +72,8 @@ func (it *pebbleIter) Close() error {
 	return wrap("store", err)
 }
 
-// NewSnapshot implements Engine. Plain Pebble snapshots lose excised keys. An EventuallyFileOnlySnapshot keeps them: before an excision in its
-// protected span, which is everything here, it starts to reference the existing tables.
+// NewSnapshot implements Engine. Plain Pebble snapshots lose excised keys. An EventuallyFileOnlySnapshot keeps them:
+// before an excision in its protected span, which is everything here, it starts to reference the existing tables.
 func (p *Pebble) NewSnapshot() Snapshot {
 	if p.life.enter() != nil {
 		return &pebbleSnapshot{p: p}
@@ -81,7 +82,10 @@ func (p *Pebble) NewSnapshot() Snapshot {
 	p.excising.RLock()
 	defer p.excising.RUnlock()
 	p.life.views.Add(1)
-	return &pebbleSnapshot{p: p, s: p.db.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: []byte{0}, End: []byte{0xFF}}})}
+	return &pebbleSnapshot{
+		p: p,
+		s: p.db.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: []byte{0}, End: []byte{0xFF}}}),
+	}
 }
 
 type pebbleSnapshot struct {
@@ -171,7 +175,8 @@ func (b *pebbleBatch) CommitSync() (func() error, error) {
 	return b.wait, nil
 }
 
-// wait blocks until the batch is durable. A failed sync stops the engine, because it is unknown which part of the log is on disk.
+// wait blocks until the batch is durable. A failed sync stops the engine, because it is unknown which part of the log
+// is on disk.
 func (b *pebbleBatch) wait() error {
 	err := b.b.SyncWait()
 	if err != nil {

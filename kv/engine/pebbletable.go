@@ -39,8 +39,8 @@ func (t *pebbleTable) Set(key, value []byte) error         { return t.w.Set(key,
 func (t *pebbleTable) Size() uint64                        { return t.w.Raw().EstimatedSize() }
 func (t *pebbleTable) Close() error                        { return t.w.Close() }
 
-// Ingest implements Engine. It syncs the log first. Pebble does not do so for tables that overlap no memtable, so a crash could keep the tables
-// and lose earlier batches.
+// Ingest implements Engine. It syncs the log first. Pebble does not do so for tables that overlap no memtable, so a
+// crash could keep the tables and lose earlier batches.
 func (p *Pebble) Ingest(paths []string, excise Span) error {
 	if err := p.life.enter(); err != nil {
 		return err
@@ -55,19 +55,23 @@ func (p *Pebble) Ingest(paths []string, excise Span) error {
 	if err := p.db.Delete(excisionMark, pebble.Sync); err != nil {
 		return wrap("store", err)
 	}
-	_, err := p.db.IngestAndExcise(context.Background(), paths, nil, nil, pebble.KeyRange{Start: excise.Start, End: excise.End})
+	_, err := p.db.IngestAndExcise(context.Background(), paths, nil, nil, pebble.KeyRange{
+		Start: excise.Start,
+		End:   excise.End,
+	})
 	return wrap("ingested table", err)
 }
 
-// excisionMark is a key that is never set. When Pebble flushes a memtable with keys in a snapshot's protected span, the snapshot starts to reference
-// tables. Pebble does that before an excision, but if no memtable has such keys, it does not flush, and panics. Deleting this key ensures that
-// there is one.
+// excisionMark is a key that is never set. When Pebble flushes a memtable with keys in a snapshot's protected span, the
+// snapshot starts to reference tables. Pebble does that before an excision, but if no memtable has such keys, it does
+// not flush, and panics. Deleting this key ensures that there is one.
 var excisionMark = []byte{0x01, 0x00}
 
 // StagingDir implements Engine.
 func (p *Pebble) StagingDir() string { return filepath.Join(p.cfg.Dir, "staging") }
 
-// stagedFile writes data back to disk continuously instead of in one sync at the end, which would delay the WAL syncs of concurrent writes.
+// stagedFile writes data back to disk continuously instead of in one sync at the end, which would delay the WAL syncs
+// of concurrent writes.
 type stagedFile struct {
 	vfs.File
 	end, out int64 // end offset of the last write, and of the last write-back

@@ -38,8 +38,8 @@ func (f *stagedDiskFile) SyncTo(n int64) (bool, error) {
 	return f.File.SyncTo(n)
 }
 
-// TestScratchFilesAreNotSynced: a scratch file is never synced, and can be read again. A file for an ingestion is synced while it is
-// written.
+// TestScratchFilesAreNotSynced: a scratch file is never synced, and can be read again. A file for an ingestion is
+// synced while it is written.
 func TestScratchFilesAreNotSynced(t *testing.T) {
 	disk := &stagedDisk{FS: vfs.NewMem()}
 	p, _, err := openOn(disk)

@@ -11,7 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// SegmentDir is the directory of a store's log segments (kv/segments), which are named by number. It is safe for concurrent use.
+// SegmentDir is the directory of a store's log segments (kv/segments), which are named by number. It is safe for
+// concurrent use.
 type SegmentDir interface {
 	// List returns the numbers of all files, in ascending order.
 	List() ([]uint64, error)
@@ -216,7 +217,8 @@ func (f *memSegment) Sync() error {
 	return nil
 }
 
-// crash returns a copy for the engine m. Of each unsynced write it has the first half if bit 0 of halves is set, and the second if bit 1 is.
+// crash returns a copy for the engine m. Of each unsynced write it has the first half if bit 0 of halves is set, and
+// the second if bit 1 is.
 func (f *memSegment) crash(m *Mem, halves int) *memSegment {
 	c := &memSegment{m: m}
 	c.data = slices.Clone(f.content())

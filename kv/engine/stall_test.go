@@ -32,8 +32,8 @@ func (s *stuckTables) Create(name string, cat vfs.DiskWriteCategory) (vfs.File, 
 	return s.FS.Create(name, cat)
 }
 
-// TestCommitsDoNotWaitForFlushes: commits do not wait while a memtable is being flushed and two further ones are created, as for
-// snapshots that are received at the same time.
+// TestCommitsDoNotWaitForFlushes: commits do not wait while a memtable is being flushed and two further ones are
+// created, as for snapshots that are received at the same time.
 func TestCommitsDoNotWaitForFlushes(t *testing.T) {
 	disk := &stuckTables{FS: vfs.NewMem(), met: make(chan struct{}, 1), free: make(chan struct{})}
 	logs := &logCounter{FS: disk}

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// twins applies the same operations to both engines. All reads must return the same, and a crash of Pebble must leave the same
-// data as a crash of Mem with some number of its unsynced batches.
+// twins applies the same operations to both engines. All reads must return the same, and a crash of Pebble must leave
+// the same data as a crash of Mem with some number of its unsynced batches.
 type twins struct {
 	disk   *vfs.MemFS
 	p      *engine.Pebble
@@ -198,7 +198,8 @@ func (w *twins) walk(t *rapid.T) {
 		x, erra := a.Value()
 		y, errb := b.Value()
 		if err := errors.Join(erra, errb); err != nil || !bytes.Equal(a.Key(), b.Key()) || !bytes.Equal(x, y) {
-			t.Fatalf("%s: got %s=%q from Pebble, %s=%q from Mem, error %v", trace, keys.Pretty(a.Key()), x, keys.Pretty(b.Key()), y, err)
+			t.Fatalf("%s: got %s=%q from Pebble, %s=%q from Mem, error %v",
+				trace, keys.Pretty(a.Key()), x, keys.Pretty(b.Key()), y, err)
 		}
 	}
 	if err := errors.Join(a.Close(), b.Close()); err != nil && !failed { // Close returns Pebble's error again
@@ -275,7 +276,8 @@ func (w *twins) ingest(t *rapid.T) {
 		var dels []engine.Span
 		if rapid.Bool().Draw(t, "delete") {
 			d := drawSpan(t, drawKey)
-			d.Start, d.End = slices.MaxFunc([][]byte{d.Start, in.Start}, bytes.Compare), slices.MinFunc([][]byte{d.End, in.End}, bytes.Compare)
+			d.Start, d.End = slices.MaxFunc([][]byte{d.Start, in.Start},
+				bytes.Compare), slices.MinFunc([][]byte{d.End, in.End}, bytes.Compare)
 			if bytes.Compare(d.Start, d.End) < 0 {
 				dels = append(dels, d)
 			}
@@ -289,7 +291,8 @@ func (w *twins) ingest(t *rapid.T) {
 		slices.SortFunc(sets, bytes.Compare)
 		sets = slices.CompactFunc(sets, bytes.Equal)
 		w.tables++
-		pp, mp = append(pp, writeTable(t, w.p, w.tables, dels, sets)), append(mp, writeTable(t, w.m, w.tables, dels, sets))
+		pp, mp = append(pp, writeTable(t, w.p, w.tables, dels, sets)), append(mp,
+			writeTable(t, w.m, w.tables, dels, sets))
 	}
 	excise := drawSpan(t, drawPrefix)
 	excise.End = excise.End[:keys.Split(excise.End)]
@@ -365,7 +368,8 @@ func (w *twins) crash(t *rapid.T) {
 			return
 		}
 	}
-	t.Fatalf("after a crash, Pebble has\n%swhich is not a prefix of the commits; synced data:\n%s", got, content(t, w.m.Crash(0)))
+	t.Fatalf("after a crash, Pebble has\n%swhich is not a prefix of the commits; synced data:\n%s",
+		got, content(t, w.m.Crash(0)))
 }
 
 func (w *twins) check(t *rapid.T) {
@@ -387,9 +391,18 @@ func TestPebbleAndMemAreEquivalent(t *testing.T) {
 			_ = w.p.Close()
 		}()
 		rt.Repeat(map[string]func(*rapid.T){
-			"batch": w.batch, "more batches": w.batch, "indexed": w.indexed, "walk": w.walk, "newer": w.newer,
-			"snapshot": w.snapshot, "ingest": w.ingest, "flush": w.flush, "wait": w.wait, "reopen": w.reopen, "crash": w.crash,
-			"": w.check,
+			"batch":        w.batch,
+			"more batches": w.batch,
+			"indexed":      w.indexed,
+			"walk":         w.walk,
+			"newer":        w.newer,
+			"snapshot":     w.snapshot,
+			"ingest":       w.ingest,
+			"flush":        w.flush,
+			"wait":         w.wait,
+			"reopen":       w.reopen,
+			"crash":        w.crash,
+			"":             w.check,
 		})
 	})
 }

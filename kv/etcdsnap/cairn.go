@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/archive if the file is damaged, or is no such snapshot.
+// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/archive if the file is damaged, or is no
+// such snapshot.
 func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 	var (
 		d      Data
@@ -30,7 +31,8 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 		Keyspace: func(k *archivepb.Keyspace) error {
 			if names, wanted = append(names, k.Name), k.Name == keyspace; wanted {
 				if node != 0 && len(k.Replicas) == 0 {
-					return fmt.Errorf("the snapshot was read only from n%d, which had no replica of the keyspace %s", node, keyspace)
+					return fmt.Errorf("the snapshot was read only from n%d, which had no replica of the keyspace %s",
+						node, keyspace)
 				}
 				d.Revision = base.Revision(k.Revision)
 			}
@@ -49,7 +51,8 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 				return nil
 			}
 			newest := len(d.versions) == 0 || !bytes.Equal(v.Key, d.versions[len(d.versions)-1].key)
-			if newest && rec.Lease != 0 && !leases[rec.Lease] { // revoked during the snapshot; etcd would never delete the key of an unknown lease
+			// revoked during the snapshot; etcd would never delete the key of an unknown lease
+			if newest && rec.Lease != 0 && !leases[rec.Lease] {
 				d.leases, leases[rec.Lease] = append(d.leases, &kvpb.LeaseRecord{Id: rec.Lease, Ttl: 1}), true
 			}
 			own := version{bytes.Clone(v.Key), *rec}
@@ -72,13 +75,23 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 
 // WriteCairn writes a Cairn snapshot with the single keyspace `default`. writer is the version of this binary.
 func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
-	// The revisions of a sharded keyspace are the microseconds since the cluster was created. With this origin, they are not ahead of the clock.
+	// The revisions of a sharded keyspace are the microseconds since the cluster was created. With this origin, they
+	// are not ahead of the clock.
 	created := now.UnixMicro() - int64(d.Revision)
-	f, err := archive.NewWriter(w, &archivepb.Beginning{Writer: writer, ClusterCreatedUnixMicros: created, TakenUnixMicros: now.UnixMicro()})
+	f, err := archive.NewWriter(w, &archivepb.Beginning{
+		Writer:                   writer,
+		ClusterCreatedUnixMicros: created,
+		TakenUnixMicros:          now.UnixMicro(),
+	})
 	if err != nil {
 		return err
 	}
-	space := &archivepb.Keyspace{Name: base.KeyspaceDefault.String(), KeyspaceId: uint64(base.KeyspaceDefault), Single: true, Revision: int64(d.Revision)}
+	space := &archivepb.Keyspace{
+		Name:       base.KeyspaceDefault.String(),
+		KeyspaceId: uint64(base.KeyspaceDefault),
+		Single:     true,
+		Revision:   int64(d.Revision),
+	}
 	if err := f.Keyspace(space); err != nil {
 		return err
 	}
@@ -102,18 +115,23 @@ func (d *Data) writeVersions(f *archive.Writer) error {
 	slices.SortFunc(d.versions, func(a, b version) int {
 		return cmp.Or(bytes.Compare(a.key, b.key), cmp.Compare(b.Mod, a.Mod), cmp.Compare(b.Sub, a.Sub))
 	})
-	d.versions = slices.CompactFunc(d.versions, func(a, b version) bool { return a.Mod == b.Mod && bytes.Equal(a.key, b.key) })
+	d.versions = slices.CompactFunc(d.versions, func(a, b version) bool {
+		return a.Mod == b.Mod && bytes.Equal(a.key, b.key)
+	})
 	var (
 		block archive.Encoder
 		size  int
 	)
 	for i, v := range d.versions {
 		if n := len(v.key) + len(v.Value); n > eval.MaxRequestBytes {
-			return fmt.Errorf("key %q has %d bytes with its value at revision %d, and the limit is %d: delete it, and compact etcd", v.key, n, v.Mod, eval.MaxRequestBytes)
+			return fmt.Errorf(
+				"key %q has %d bytes with its value at revision %d, and the limit is %d: delete it, and compact etcd",
+				v.key, n, v.Mod, eval.MaxRequestBytes)
 		}
 		record := eval.AppendRecord(nil, &v.Record)
 		block.Add(&archive.Version{Key: v.key, Revision: v.Mod, Record: record})
-		if size += len(v.key) + len(record) + versionOverheadBytes; size < archive.ArchivePageBytes && i < len(d.versions)-1 {
+		if size += len(v.key) + len(record) + versionOverheadBytes; size < archive.ArchivePageBytes &&
+			i < len(d.versions)-1 {
 			continue
 		}
 		count := uint64(block.Count())

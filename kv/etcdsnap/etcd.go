@@ -22,7 +22,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// ReadEtcd reads a file of etcdctl snapshot save, or member/snap/db of a stopped member. Only the former has a checksum.
+// ReadEtcd reads a file of etcdctl snapshot save, or member/snap/db of a stopped member. Only the former has a
+// checksum.
 func ReadEtcd(path string) (*Data, error) {
 	size, err := verify(path)
 	if err != nil {
@@ -40,7 +41,8 @@ func ReadEtcd(path string) (*Data, error) {
 		if tx.Size() > size {
 			return fmt.Errorf("the etcd snapshot is truncated: it has %d of %d bytes", size, tx.Size())
 		}
-		keys, leases, meta := tx.Bucket([]byte(keyBucket)), tx.Bucket([]byte(leaseBucket)), tx.Bucket([]byte(metaBucket))
+		keys, leases, meta := tx.Bucket([]byte(keyBucket)),
+			tx.Bucket([]byte(leaseBucket)), tx.Bucket([]byte(metaBucket))
 		if keys == nil || leases == nil || meta == nil {
 			return errors.New("the file is a bbolt database, but not one of etcd")
 		}
@@ -85,8 +87,13 @@ func (d *Data) addVersion(at, value []byte) error {
 		return fmt.Errorf("the etcd snapshot is corrupt: invalid version at position %x", at)
 	}
 	rec := eval.Record{
-		Create: base.Revision(kv.CreateRevision), Mod: revisionOf(at), Version: kv.Version, Lease: kv.Lease, Value: kv.Value,
-		Sub: uint32(binary.BigEndian.Uint64(at[9:])), Tombstone: len(at) > positionLen,
+		Create:    base.Revision(kv.CreateRevision),
+		Mod:       revisionOf(at),
+		Version:   kv.Version,
+		Lease:     kv.Lease,
+		Value:     kv.Value,
+		Sub:       uint32(binary.BigEndian.Uint64(at[9:])),
+		Tombstone: len(at) > positionLen,
 	}
 	d.Revision = max(d.Revision, rec.Mod)
 	if len(kv.Key) > 0 { // the empty key only raises the revision: see putVersions
@@ -100,18 +107,27 @@ func (d *Data) addLease(id, value []byte) error {
 	if err := proto.Unmarshal(value, &l); err != nil {
 		return fmt.Errorf("the etcd snapshot is corrupt: invalid lease %x: %w", id, err)
 	}
-	d.leases = append(d.leases, &kvpb.LeaseRecord{Id: l.ID, Ttl: max(l.Remaining_TTL, 1), GrantedRevision: int64(len(d.leases) + 1)})
+	d.leases = append(d.leases, &kvpb.LeaseRecord{
+		Id:              l.ID,
+		Ttl:             max(l.Remaining_TTL, 1),
+		GrantedRevision: int64(len(d.leases) + 1),
+	})
 	return nil
 }
 
-// WriteEtcd writes a snapshot for etcdutl snapshot restore to f, which must be empty and open for reading and writing. It does not sync f.
+// WriteEtcd writes a snapshot for etcdutl snapshot restore to f, which must be empty and open for reading and writing.
+// It does not sync f.
 func (d *Data) WriteEtcd(f *os.File) error {
 	db, err := bbolt.Open(f.Name(), 0o600, &bbolt.Options{NoSync: true, NoGrowSync: true, InitialMmapSize: mappedBytes})
 	if err != nil {
 		return err
 	}
 	err = db.Update(func(tx *bbolt.Tx) error {
-		for name, put := range map[string]func(*bbolt.Bucket) error{keyBucket: d.putVersions, leaseBucket: d.putLeases, metaBucket: d.putCompaction} {
+		for name, put := range map[string]func(*bbolt.Bucket) error{
+			keyBucket:   d.putVersions,
+			leaseBucket: d.putLeases,
+			metaBucket:  d.putCompaction,
+		} {
 			b, err := tx.CreateBucket([]byte(name))
 			if err != nil {
 				return err
@@ -134,7 +150,8 @@ func (d *Data) WriteEtcd(f *os.File) error {
 	return err
 }
 
-// putVersions renumbers the writes of each revision: in Cairn, those of one deletion or of different ranges may share a number.
+// putVersions renumbers the writes of each revision: in Cairn, those of one deletion or of different ranges may share a
+// number.
 func (d *Data) putVersions(b *bbolt.Bucket) error {
 	slices.SortFunc(d.versions, func(a, b version) int {
 		return cmp.Or(cmp.Compare(a.Mod, b.Mod), cmp.Compare(a.Sub, b.Sub), bytes.Compare(a.key, b.key))
@@ -148,7 +165,8 @@ func (d *Data) putVersions(b *bbolt.Bucket) error {
 		if v.Tombstone {
 			at = append(at, tombstoneMark)
 		} else {
-			kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease, kv.Value = int64(v.Create), int64(v.Mod), v.Version, v.Lease, v.Value
+			kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease, kv.Value = int64(v.Create),
+				int64(v.Mod), v.Version, v.Lease, v.Value
 		}
 		if err := put(b, at, kv); err != nil {
 			return err
@@ -157,14 +175,15 @@ func (d *Data) putVersions(b *bbolt.Bucket) error {
 	if last == d.Revision {
 		return nil
 	}
-	// etcd continues after its last version, but clients of a sharded keyspace have seen later revisions, and their watches would miss the writes
-	// until then. No client can read or watch the empty key.
+	// etcd continues after its last version, but clients of a sharded keyspace have seen later revisions, and their
+	// watches would miss the writes until then. No client can read or watch the empty key.
 	return put(b, append(position(d.Revision, 0), tombstoneMark), &mvccpb.KeyValue{})
 }
 
 func (d *Data) putLeases(b *bbolt.Bucket) error {
 	for _, l := range d.leases {
-		if err := put(b, binary.BigEndian.AppendUint64(nil, uint64(l.Id)), &etcdLease{ID: l.Id, Remaining_TTL: l.Ttl}); err != nil {
+		if err := put(b, binary.BigEndian.AppendUint64(nil, uint64(l.Id)),
+			&etcdLease{ID: l.Id, Remaining_TTL: l.Ttl}); err != nil {
 			return err
 		}
 	}

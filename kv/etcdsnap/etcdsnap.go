@@ -1,5 +1,5 @@
-// Package etcdsnap converts between the snapshots of etcd and of Cairn. Keys keep their history, revisions and leases, so watches and sessions
-// continue on the other system. Users, roles, members and alarms are left out.
+// Package etcdsnap converts between the snapshots of etcd and of Cairn. Keys keep their history, revisions and leases,
+// so watches and sessions continue on the other system. Users, roles, members and alarms are left out.
 //
 // An etcd snapshot is a member's database (bbolt), followed by its SHA-256. Three of its buckets matter here:
 //
@@ -33,7 +33,8 @@ type version struct {
 	eval.Record
 }
 
-// etcdLease has the field numbers of etcd's stored lease, whose type is in the module of its server. Remaining_TTL is the granted TTL.
+// etcdLease has the field numbers of etcd's stored lease, whose type is in the module of its server. Remaining_TTL is
+// the granted TTL.
 type etcdLease = pb.LeaseCheckpoint
 
 // Names in etcd's database.
@@ -45,7 +46,8 @@ const (
 	finishedCompaction  = "finishedCompactRev"
 )
 
-// A position is a revision, '_', and the number of a write within the revision. Both numbers have eight bytes, big-endian.
+// A position is a revision, '_', and the number of a write within the revision. Both numbers have eight bytes,
+// big-endian.
 const (
 	positionLen   = 8 + 1 + 8
 	tombstoneMark = 't'

@@ -48,7 +48,10 @@ func TestRoundTripKeepsData(t *testing.T) {
 
 func TestLastWriteOfTransactionWins(t *testing.T) {
 	deleted := version{[]byte("k"), eval.Record{Mod: 2, Sub: 1, Tombstone: true}}
-	got := throughCairn(t, &Data{Revision: 2, versions: []version{{[]byte("k"), eval.Record{Create: 2, Mod: 2, Version: 1}}, deleted}})
+	got := throughCairn(t, &Data{
+		Revision: 2,
+		versions: []version{{[]byte("k"), eval.Record{Create: 2, Mod: 2, Version: 1}}, deleted},
+	})
 	if got, want := describe(got), describe(&Data{Revision: 2, versions: []version{deleted}}); got != want {
 		t.Errorf("got\n%swant\n%s", got, want)
 	}
@@ -59,7 +62,11 @@ func TestUnusableFilesAreRefused(t *testing.T) {
 	check(t, err)
 	flipped := bytes.Clone(intact)
 	flipped[len(flipped)/2]++
-	for want, content := range map[string][]byte{"checksum mismatch": flipped, "truncated": intact[:1<<20], "etcd still uses the file": intact} {
+	for want, content := range map[string][]byte{
+		"checksum mismatch":        flipped,
+		"truncated":                intact[:1<<20],
+		"etcd still uses the file": intact,
+	} {
 		path := filepath.Join(t.TempDir(), "db")
 		check(t, os.WriteFile(path, content, 0o600))
 		if want == "etcd still uses the file" {

@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Applier applies a series of commands to an indexed batch and reuses an iterator for key lookups. While it is open, all data written to the
-// batch must go through it. Close it before the batch is committed or closed. It is not safe for concurrent use.
+// Applier applies a series of commands to an indexed batch and reuses an iterator for key lookups. While it is open,
+// all data written to the batch must go through it. Close it before the batch is committed or closed. It is not safe
+// for concurrent use.
 type Applier struct {
 	b        engine.Batch
 	find     finder
@@ -30,8 +31,8 @@ func NewApplier(b engine.Batch) *Applier { return &Applier{b: b, find: finder{r:
 // Batch returns the batch to which the Applier writes.
 func (p *Applier) Batch() engine.Batch { return p.b }
 
-// Remember makes the Applier consult heads before the batch, and keep heads up to date. If the batch is not committed, the caller must discard
-// heads.
+// Remember makes the Applier consult heads before the batch, and keep heads up to date. If the batch is not committed,
+// the caller must discard heads.
 func (p *Applier) Remember(heads *LatestVersions) { p.heads = heads }
 
 // Close releases the iterator. It does not close the batch.
@@ -47,8 +48,8 @@ func Apply(b engine.Batch, env *Env, cmd *kvpb.Command) (proto.Message, error) {
 	return resp, err
 }
 
-// Apply evaluates an etcd command and writes its effects. The response is nil if env does not want one. If Refused holds for the error,
-// nothing was written and env is unchanged.
+// Apply evaluates an etcd command and writes its effects. The response is nil if env does not want one. If Refused
+// holds for the error, nothing was written and env is unchanged.
 func (p *Applier) Apply(env *Env, cmd *kvpb.Command) (proto.Message, error) {
 	env.NowMicros = cmd.GetNowMicros()
 	switch body := cmd.GetBody().(type) {
@@ -77,7 +78,10 @@ func (p *Applier) Apply(env *Env, cmd *kvpb.Command) (proto.Message, error) {
 		}
 		return untypedNil(applyCompaction(env, req))
 	}
-	return nil, &base.Corruption{Where: "command", Cause: fmt.Errorf("a body of type %T is not evaluated here", cmd.GetBody())}
+	return nil, &base.Corruption{
+		Where: "command",
+		Cause: fmt.Errorf("a body of type %T is not evaluated here", cmd.GetBody()),
+	}
 }
 
 func decode(b []byte, req proto.Message) error {
@@ -157,7 +161,8 @@ func (p *Applier) execute(env *Env, run func(*execution) (*pb.TxnResponse, error
 	return resp, err
 }
 
-// applyCompaction raises the compacted revision. Older versions become unreadable at once, and CompactStep removes them later.
+// applyCompaction raises the compacted revision. Older versions become unreadable at once, and CompactStep removes them
+// later.
 func applyCompaction(env *Env, req *pb.CompactionRequest) (*pb.CompactionResponse, error) {
 	rev := base.Revision(req.GetRevision())
 	switch {

@@ -86,7 +86,13 @@ func BenchmarkTxn(b *testing.B) {
 				key := benchKey((n + i) * 7919)
 				cmds[i] = command(&pb.TxnRequest{
 					Compare: []*pb.Compare{{Key: key, Target: pb.Compare_MOD, Result: pb.Compare_GREATER}},
-					Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: make([]byte, 128)}}}},
+					Success: []*pb.RequestOp{
+						{
+							Request: &pb.RequestOp_RequestPut{
+								RequestPut: &pb.PutRequest{Key: key, Value: make([]byte, 128)},
+							},
+						},
+					},
 					Failure: []*pb.RequestOp{read(string(key))},
 				}, 0)
 			}
@@ -164,7 +170,11 @@ func BenchmarkLeased(b *testing.B) {
 				cmds := make([]*kvpb.Command, 16)
 				for n := 0; n < b.N; n += len(cmds) {
 					for i := range cmds {
-						cmds[i] = command(&pb.PutRequest{Key: benchKey((n + i) * 7919), Value: make([]byte, 128), Lease: lease}, 0)
+						cmds[i] = command(&pb.PutRequest{
+							Key:   benchKey((n + i) * 7919),
+							Value: make([]byte, 128),
+							Lease: lease,
+						}, 0)
 					}
 					applyAll(b, e, env, cmds)
 				}

@@ -14,9 +14,10 @@ import (
 
 // Bulk deletions
 //
-// A deletion that exceeds Env.DeleteBytes writes the first of its tombstones and a kvpb.BulkDelete for the rest (RFC 8). The whole
-// deletion has taken effect then: every read of the range's data goes through a versionIterator, which adds the missing tombstones. Later log
-// entries write them, a bounded number each (Applier.ContinueDelete). This changes nothing that a read, a hash or a watch can observe.
+// A deletion that exceeds Env.DeleteBytes writes the first of its tombstones and a kvpb.BulkDelete for the rest (RFC
+// 8). The whole deletion has taken effect then: every read of the range's data goes through a versionIterator, which
+// adds the missing tombstones. Later log entries write them, a bounded number each (Applier.ContinueDelete). This
+// changes nothing that a read, a hash or a watch can observe.
 //
 // All tombstones of one deletion have the same Record.Sub, so that a synthesized tombstone equals the written one.
 
@@ -72,7 +73,8 @@ func (b *BulkDeletes) Oldest() *kvpb.BulkDelete {
 	return b.list[0].BulkDelete
 }
 
-// Below reports whether a deletion at or below a revision is unfinished: a compaction at that revision has to wait before it removes versions.
+// Below reports whether a deletion at or below a revision is unfinished: a compaction at that revision has to wait
+// before it removes versions.
 func (b *BulkDeletes) Below(rev base.Revision) bool {
 	return b != nil && base.Revision(b.list[0].Revision) <= rev
 }
@@ -112,14 +114,15 @@ type VersionIterator interface {
 	Close() error
 }
 
-// Versions returns an iterator over the versions of a range's keys. The reader and bulk must show the range at one instant, or the
-// reader a later one.
+// Versions returns an iterator over the versions of a range's keys. The reader and bulk must show the range at one
+// instant, or the reader a later one.
 func Versions(r engine.Reader, bulk *BulkDeletes, span engine.Span) (VersionIterator, error) {
 	return bulk.newIter(r, engine.IterOptions{Lower: span.Start, Upper: span.End})
 }
 
-// versionIterator adds the missing tombstones to the versions of an engine.Iterator. A deletion at revision R deletes a key if the key's newest
-// version below R is a value. The tombstone comes right before that version, unless the iterator is already past R.
+// versionIterator adds the missing tombstones to the versions of an engine.Iterator. A deletion at revision R deletes a
+// key if the key's newest version below R is a value. The tombstone comes right before that version, unless the
+// iterator is already past R.
 type versionIterator struct {
 	it        engine.Iterator
 	bulk      *BulkDeletes
@@ -163,8 +166,8 @@ func (v *versionIterator) Next() bool {
 
 func (v *versionIterator) NextPrefix() bool { return v.synthesize(v.it.NextPrefix(), math.MaxInt64) }
 
-// synthesize moves to the missing tombstone that precedes the engine iterator's current version, if there is one with a revision of at most
-// most.
+// synthesize moves to the missing tombstone that precedes the engine iterator's current version, if there is one with a
+// revision of at most most.
 func (v *versionIterator) synthesize(ok bool, most base.Revision) bool {
 	v.synthetic = nil
 	if !ok {
@@ -254,7 +257,12 @@ func deleteCost(key, value []byte) int { return len(key) + len(value) + pairOver
 // deferRest turns the rest of a deletion, from the key start on, into a bulk deletion.
 func (w *write) deferRest(start, end []byte, lease, deleted int64) {
 	d := &kvpb.BulkDelete{
-		Revision: int64(w.next), Sub: w.subs, Start: bytes.Clone(start), End: bytes.Clone(end), Lease: lease, Deleted: deleted,
+		Revision: int64(w.next),
+		Sub:      w.subs,
+		Start:    bytes.Clone(start),
+		End:      bytes.Clone(end),
+		Lease:    lease,
+		Deleted:  deleted,
 	}
 	w.env.Bulk = NewBulkDeletes(w.ks, append(w.env.Bulk.All(), d))
 	w.env.EventsOmitted = true
@@ -266,8 +274,8 @@ func (w *write) deferRest(start, end []byte, lease, deleted int64) {
 	w.find.setBulk(w.env.Bulk)
 }
 
-// ContinueDelete writes the next missing tombstones of the oldest bulk deletion, as many as Env.DeleteBytes allows. It updates Env.Bulk, and
-// returns the deletion as it is now: Env.Bulk no longer has it if it is finished.
+// ContinueDelete writes the next missing tombstones of the oldest bulk deletion, as many as Env.DeleteBytes allows. It
+// updates Env.Bulk, and returns the deletion as it is now: Env.Bulk no longer has it if it is finished.
 func (p *Applier) ContinueDelete(env *Env) (*kvpb.BulkDelete, error) {
 	old := env.Bulk.list[0]
 	d := &kvpb.BulkDelete{
@@ -289,11 +297,13 @@ func (p *Applier) ContinueDelete(env *Env) (*kvpb.BulkDelete, error) {
 		rest = append([]*kvpb.BulkDelete{d}, rest...)
 	}
 	env.Bulk = NewBulkDeletes(env.Keyspace, rest)
-	p.find.bulk, p.find.stale = env.Bulk, true // the iterator does not see the new tombstones, whichever range it was opened for
+	// The iterator does not see the new tombstones, whichever range it was opened for.
+	p.find.bulk, p.find.stale = env.Bulk, true
 	return d, nil
 }
 
-// continuation writes tombstones of a bulk deletion. It reads what is stored: older deletions are finished, and later ones do not matter.
+// continuation writes tombstones of a bulk deletion. It reads what is stored: older deletions are finished, and later
+// ones do not matter.
 type continuation struct {
 	p         *Applier
 	env       *Env

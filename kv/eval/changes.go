@@ -20,8 +20,8 @@ type ChangesRequest struct {
 	// FromSub and FromKey continue within the revision From. ChangesPage.Continue sets them.
 	FromSub uint32
 	FromKey []byte
-	// MostBytes is the approximate size of a page (EventBytes). A page has at least one change. It ends between revisions, however large one is,
-	// unless Cut allows it to end within one.
+	// MostBytes is the approximate size of a page (EventBytes). A page has at least one change. It ends between
+	// revisions, however large one is, unless Cut allows it to end within one.
 	MostBytes int
 	Cut       bool
 	// Prev requests the previous versions, where a read at the preceding revision could show them.
@@ -32,7 +32,8 @@ type ChangesRequest struct {
 type ChangesPage struct {
 	Events []Event // ordered by revision, and within a revision by time
 	Next   base.Revision
-	// NextSub or NextKey is set if the page ends within the revision Next, before the change with this Record.Sub and key.
+	// NextSub or NextKey is set if the page ends within the revision Next, before the change with this Record.Sub and
+	// key.
 	NextSub uint32
 	NextKey []byte
 }
@@ -59,15 +60,17 @@ func EventBytes(ev *Event) int {
 	return n
 }
 
-// Changes returns a page of changes. At the end, its Next is the revision after the range's last. It refuses a From below the compacted
-// revision, because versions may be missing there. See Range for the requirements on the reader.
+// Changes returns a page of changes. At the end, its Next is the revision after the range's last. It refuses a From
+// below the compacted revision, because versions may be missing there. See Range for the requirements on the reader.
 //
-// Versions are stored by key and not by revision, so a page takes an iteration over the whole span. The engine skips blocks without any
-// version that is new enough and, once the page is full, without any that is old enough. For other versions that are too new only the key is
-// read. If keys ascend with time, the cost is proportional to the page. For other keys, larger pages are worthwhile.
+// Versions are stored by key and not by revision, so a page takes an iteration over the whole span. The engine skips
+// blocks without any version that is new enough and, once the page is full, without any that is old enough. For other
+// versions that are too new only the key is read. If keys ascend with time, the cost is proportional to the page. For
+// other keys, larger pages are worthwhile.
 func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error) {
 	switch {
-	case bytes.Compare(req.Start, env.Start) < 0, len(env.End) > 0 && (len(req.End) == 0 || bytes.Compare(req.End, env.End) > 0):
+	case bytes.Compare(req.Start, env.Start) < 0, len(env.End) > 0 &&
+		(len(req.End) == 0 || bytes.Compare(req.End, env.End) > 0):
 		return ChangesPage{}, ErrOutOfSpan
 	case req.From < env.Counters.Compacted:
 		return ChangesPage{}, rpctypes.ErrGRPCCompacted
@@ -75,11 +78,15 @@ func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error)
 		return ChangesPage{Next: max(req.From, env.Counters.Revision+1)}, nil
 	}
 	g := collector{
-		from: position{max(req.From, 1), req.FromSub, req.FromKey}, most: max(1, req.MostBytes), cutAt: 2 * max(1, req.MostBytes), within: req.Cut,
-		next: position{rev: env.Counters.Revision + 1},
+		from:   position{max(req.From, 1), req.FromSub, req.FromKey},
+		most:   max(1, req.MostBytes),
+		cutAt:  2 * max(1, req.MostBytes),
+		within: req.Cut,
+		next:   position{rev: env.Counters.Revision + 1},
 	}
 	if len(g.from.key) > 0 {
-		// The changes of one operation are ordered by key. So a large deletion is read without iterating over the whole span for each page.
+		// The changes of one operation are ordered by key. So a large deletion is read without iterating over the whole
+		// span for each page.
 		last := g.next
 		g.next, g.within, g.inOrder = position{rev: g.from.rev, sub: g.from.sub + 1}, true, true
 		err := g.read(r, env, slices.MaxFunc([][]byte{req.Start, g.from.key}, bytes.Compare), req.End)
@@ -112,7 +119,12 @@ func (g *collector) read(r engine.Reader, env *Env, start, end []byte) error {
 	if g.below = g.next.rev; g.next.within() {
 		g.below++
 	}
-	it, err := env.Bulk.newIter(r, engine.IterOptions{Lower: span.Start, Upper: span.End, MinRevision: g.from.rev, BelowRevision: &g.below})
+	it, err := env.Bulk.newIter(r, engine.IterOptions{
+		Lower:         span.Start,
+		Upper:         span.End,
+		MinRevision:   g.from.rev,
+		BelowRevision: &g.below,
+	})
 	if err != nil {
 		return err
 	}
@@ -123,8 +135,8 @@ func (g *collector) read(r engine.Reader, env *Env, start, end []byte) error {
 	return err
 }
 
-// normalizeEnd moves the end of a page to the start of the revision in which it ends, if the page has no change of that revision and does not
-// start in it.
+// normalizeEnd moves the end of a page to the start of the revision in which it ends, if the page has no change of that
+// revision and does not start in it.
 func (p *ChangesPage) normalizeEnd(from base.Revision) {
 	if n := len(p.Events); p.Next != from && (n == 0 || p.Events[n-1].Record.Mod != p.Next) {
 		p.NextSub, p.NextKey = 0, nil
@@ -198,10 +210,11 @@ func (g *collector) walk(it VersionIterator) error {
 	return it.Error()
 }
 
-// complete reports whether the page is full and later keys cannot be on it, either because it ends within the operation in which it starts, or
-// because changes arrive in order.
+// complete reports whether the page is full and later keys cannot be on it, either because it ends within the operation
+// in which it starts, or because changes arrive in order.
 func (g *collector) complete() bool {
-	return len(g.next.key) > 0 && g.next.rev == g.from.rev && g.next.sub == g.from.sub || g.inOrder && g.bytes > g.most && len(g.events) > 1
+	return len(g.next.key) > 0 && g.next.rev == g.from.rev && g.next.sub == g.from.sub ||
+		g.inOrder && g.bytes > g.most && len(g.events) > 1
 }
 
 // add copies the iterator's current version if it is within the page's bounds.
@@ -269,10 +282,13 @@ func fits(events []Event, most int, within bool) (n, size int, next position) {
 	return len(events), size, next
 }
 
-// Part returns the page for a request whose start is on p and whose span is within that of p. The result shares the memory of p.
+// Part returns the page for a request whose start is on p and whose span is within that of p. The result shares the
+// memory of p.
 func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 	from := req.position()
-	i, _ := slices.BinarySearchFunc(p.Events, from, func(ev Event, at position) int { return ev.position().compare(at) })
+	i, _ := slices.BinarySearchFunc(p.Events, from, func(ev Event, at position) int {
+		return ev.position().compare(at)
+	})
 	most := max(1, req.MostBytes)
 	var events []Event
 	for size := 0; i < len(p.Events) && (size <= 2*most || p.Events[i].Record.Mod == p.Events[i-1].Record.Mod); i++ {
@@ -294,8 +310,8 @@ func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 	return out
 }
 
-// loadPrevious adds the previous version of each change, as a read at the preceding revision shows it. This takes lookups, because the
-// iteration skipped blocks that only have old versions.
+// loadPrevious adds the previous version of each change, as a read at the preceding revision shows it. This takes
+// lookups, because the iteration skipped blocks that only have old versions.
 func (g *collector) loadPrevious(r engine.Reader, env *Env) error {
 	f := finder{r: r, bulk: env.Bulk}
 	for i := range g.events {

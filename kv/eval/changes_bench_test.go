@@ -20,8 +20,9 @@ func cpu(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkCatchUp measures how a watcher of all keys catches up with a million revisions, with pages of different sizes. Each
-// key was written once, in order or not, or a few keys were written repeatedly. Values have 128 bytes. Each page is one scan.
+// BenchmarkCatchUp measures how a watcher of all keys catches up with a million revisions, with pages of different
+// sizes. Each key was written once, in order or not, or a few keys were written repeatedly. Values have 128 bytes. Each
+// page is one scan.
 func BenchmarkCatchUp(b *testing.B) {
 	const behind = 1_000_000
 	for _, load := range []struct {
@@ -50,7 +51,10 @@ func BenchmarkCatchUp(b *testing.B) {
 					began := cpu(b)
 					for b.Loop() {
 						events, pages := 0, 0
-						for req := (eval.ChangesRequest{From: 2, MostBytes: most}); req.From <= env.Counters.Revision; pages++ {
+						for req := (eval.ChangesRequest{
+							From:      2,
+							MostBytes: most,
+						}); req.From <= env.Counters.Revision; pages++ {
 							page, err := eval.Changes(e, env, req)
 							noError(b, err)
 							events += len(page.Events)

@@ -46,7 +46,9 @@ func (r *randomRun) sameEvents(got []eval.Event, want []*mvccpb.Event, prev bool
 // changes reads all changes of a span from a revision on, page by page. Together, the pages must match the model.
 func (r *randomRun) changes() {
 	req := eval.ChangesRequest{
-		From:      base.Revision(rapid.SampledFrom([]int64{r.m.compacted, 0, r.draw.rev(r.m, "from")}).Draw(r.T, "from")),
+		From: base.Revision(rapid.SampledFrom([]int64{
+			r.m.compacted, 0, r.draw.rev(r.m, "from"),
+		}).Draw(r.T, "from")),
 		MostBytes: rapid.IntRange(0, 700).Draw(r.T, "page bytes"), Cut: rapid.Bool().Draw(r.T, "within revisions"),
 		Prev: rapid.Bool().Draw(r.T, "prev"),
 	}
@@ -125,7 +127,8 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 	run, err := eval.Changes(r.e, r.env, larger)
 	noError(r, err)
 	same := func(got eval.ChangesPage, want *eval.ChangesPage) {
-		if !reflect.DeepEqual(got.Events, want.Events) && len(got.Events)+len(want.Events) > 0 || endOf(&got).compare(endOf(want)) != 0 {
+		if !reflect.DeepEqual(got.Events, want.Events) && len(got.Events)+len(want.Events) > 0 ||
+			endOf(&got).compare(endOf(want)) != 0 {
 			r.Fatalf("page cut from a larger one: got\n%v\nwant\n%v", got, *want)
 		}
 	}
@@ -156,8 +159,8 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 	same(run.Part(later), &want)
 }
 
-// TestPageEndsBetweenChangesWithEqualPosition: all changes of a deletion have the same position in their revision, as can those of two merged ranges. A
-// page may end between two of them.
+// TestPageEndsBetweenChangesWithEqualPosition: all changes of a deletion have the same position in their revision, as
+// can those of two merged ranges. A page may end between two of them.
 func TestPageEndsBetweenChangesWithEqualPosition(t *testing.T) {
 	const ks, rev = base.KeyspaceDefault, 9
 	e := engine.NewMem()
@@ -182,7 +185,8 @@ func TestPageEndsBetweenChangesWithEqualPosition(t *testing.T) {
 			noError(t, err)
 			for _, ev := range page.Events {
 				if placeOf(&ev).compare(endOf(&page)) >= 0 {
-					t.Fatalf("pages of %d bytes: a page that ends at %s has an event at %s", most, endOf(&page), placeOf(&ev))
+					t.Fatalf("pages of %d bytes: a page that ends at %s has an event at %s",
+						most, endOf(&page), placeOf(&ev))
 				}
 				got = append(got, string(ev.Key))
 			}

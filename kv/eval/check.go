@@ -18,8 +18,8 @@ func DefaultLimits() Limits {
 	return Limits{MaxTxnOps: MaxTxnOps, MaxRequestBytes: MaxRequestBytes}
 }
 
-// The checks below validate a request independently of stored data. A request is checked once, before it is routed or proposed. Evaluation
-// relies on this to give etcd's answers, not for its own safety.
+// The checks below validate a request independently of stored data. A request is checked once, before it is routed or
+// proposed. Evaluation relies on this to give etcd's answers, not for its own safety.
 
 // CheckRange checks a read.
 func CheckRange(r *pb.RangeRequest) error {
@@ -116,8 +116,8 @@ func checkTxn(r *pb.TxnRequest, most int) error {
 	return nil
 }
 
-// countScans returns how many comparisons and operations have a range end, in all branches. Each may scan a whole range, on every replica, and checkTxn
-// admits tens of thousands in nested transactions.
+// countScans returns how many comparisons and operations have a range end, in all branches. Each may scan a whole
+// range, on every replica, and checkTxn admits tens of thousands in nested transactions.
 func countScans(r *pb.TxnRequest) (n int) {
 	for _, c := range r.GetCompare() {
 		if len(c.GetRangeEnd()) > 0 {
@@ -150,8 +150,8 @@ func checkOp(op *pb.RequestOp, most int) error {
 	return rpctypes.ErrGRPCKeyNotFound // empty operation: etcd's answer
 }
 
-// FirstKey returns the first key of a transaction, or nil if it has none. It is used to find the range. Evaluation checks that all keys are in
-// that range.
+// FirstKey returns the first key of a transaction, or nil if it has none. It is used to find the range. Evaluation
+// checks that all keys are in that range.
 func FirstKey(txn *pb.TxnRequest) []byte {
 	for _, c := range txn.GetCompare() {
 		return c.GetKey()

@@ -256,7 +256,8 @@ func show(b *strings.Builder, indent string, m proto.Message) {
 			fmt.Fprintf(b, "%s  %s\n", indent, showKV(kv))
 		}
 	case *pb.TxnResponse:
-		fmt.Fprintf(b, "%stxn: rev %d, %s\n", indent, r.Header.GetRevision(), map[bool]string{true: "succeeded", false: "failed"}[r.Succeeded])
+		fmt.Fprintf(b, "%stxn: rev %d, %s\n",
+			indent, r.Header.GetRevision(), map[bool]string{true: "succeeded", false: "failed"}[r.Succeeded])
 		for _, op := range r.Responses {
 			showOp(b, indent+"  ", op)
 		}
@@ -279,7 +280,8 @@ func showOp(b *strings.Builder, indent string, op *pb.ResponseOp) {
 }
 
 func showKV(kv *mvccpb.KeyValue) string {
-	s := fmt.Sprintf("%s=%s (create %d, mod %d, version %d", quote(kv.Key), quote(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version)
+	s := fmt.Sprintf("%s=%s (create %d, mod %d, version %d",
+		quote(kv.Key), quote(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version)
 	if kv.Lease != 0 {
 		s += fmt.Sprintf(", lease %d", kv.Lease)
 	}

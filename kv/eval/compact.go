@@ -16,14 +16,16 @@ type Progress struct {
 	Dropped int // versions removed in this step
 }
 
-// CompactStep removes versions that no read at or above compacted can see, from a span of data (keys.DataSpan). For each key it keeps the
-// versions above compacted, and the latest at or below it unless that is a tombstone. A tombstone of exactly that revision stays until the
-// next compaction, because a watch may start there.
+// CompactStep removes versions that no read at or above compacted can see, from a span of data (keys.DataSpan). For
+// each key it keeps the versions above compacted, and the latest at or below it unless that is a tombstone. A tombstone
+// of exactly that revision stays until the next compaction, because a watch may start there.
 //
-// A step visits about budget versions and returns the cursor for the next step; a nil cursor starts from the beginning. The reader of the
-// next step must see the writes of this one. A tombstone is removed with or after all older versions of its key. The removal can therefore
-// stop after any step and restart anywhere without reviving a deleted key.
-func CompactStep(r engine.Reader, w engine.Writer, span engine.Span, compacted base.Revision, cursor []byte, budget int) (Progress, error) {
+// A step visits about budget versions and returns the cursor for the next step; a nil cursor starts from the beginning.
+// The reader of the next step must see the writes of this one. A tombstone is removed with or after all older versions
+// of its key. The removal can therefore stop after any step and restart anywhere without reviving a deleted key.
+func CompactStep(
+	r engine.Reader, w engine.Writer, span engine.Span, compacted base.Revision, cursor []byte, budget int,
+) (Progress, error) {
 	if compacted < 1 {
 		return Progress{Done: true}, nil // no version is that old, and a negative revision means no compaction
 	}
@@ -98,7 +100,8 @@ func (c *compaction) compactKey() error {
 	}
 	obsolete := isTombstone(value) && rev < c.compacted
 	for c.it.Next() && c.atPrefix(prefix) {
-		if c.progress.Seen >= c.budget && c.progress.Dropped > 0 { // without progress the next step would get here again
+		// Without progress the next step would get here again.
+		if c.progress.Seen >= c.budget && c.progress.Dropped > 0 {
 			c.resumeAt = bytes.Clone(c.first)
 			return nil
 		}

@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 )
 
-// Touch returns a comparison that holds without reading anything. It only adds the keys of a request to those of a transaction.
+// Touch returns a comparison that holds without reading anything. It only adds the keys of a request to those of a
+// transaction.
 func Touch(key, rangeEnd []byte) *pb.Compare {
 	return &pb.Compare{Key: key, RangeEnd: rangeEnd, Target: pb.Compare_VERSION, Result: resultAlways}
 }
@@ -69,8 +70,8 @@ func resultOf(holds bool) kvpb.CompareResult {
 	return kvpb.CompareResult_COMPARE_RESULT_FAILS
 }
 
-// Holds reports whether a comparison holds, given its result for the keys that exist. A missing key compares like one that was never written, with
-// all numbers zero. A comparison with the value of a missing key fails.
+// Holds reports whether a comparison holds, given its result for the keys that exist. A missing key compares like one
+// that was never written, with all numbers zero. A comparison with the value of a missing key fails.
 func Holds(c *pb.Compare, result kvpb.CompareResult) bool {
 	if result == kvpb.CompareResult_COMPARE_RESULT_UNSPECIFIED {
 		return c.GetTarget() != pb.Compare_VALUE && compareRecord(c, &Record{})
@@ -78,8 +79,8 @@ func Holds(c *pb.Compare, result kvpb.CompareResult) bool {
 	return result == kvpb.CompareResult_COMPARE_RESULT_HOLDS
 }
 
-// compareRecord compares a version with the operand of the request. An operand of another kind than the target counts as zero or empty. With
-// an unknown target all versions are equal, and an unknown result always holds.
+// compareRecord compares a version with the operand of the request. An operand of another kind than the target counts
+// as zero or empty. With an unknown target all versions are equal, and an unknown result always holds.
 func compareRecord(c *pb.Compare, r *Record) bool {
 	d := 0
 	switch c.GetTarget() {

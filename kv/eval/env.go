@@ -12,17 +12,18 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Refused reports whether err is the deterministic outcome of a command that wrote nothing. Any other error means that the engine failed or
-// that stored data is corrupt.
+// Refused reports whether err is the deterministic outcome of a command that wrote nothing. Any other error means that
+// the engine failed or that stored data is corrupt.
 func Refused(err error) bool { return err != nil && slices.Contains(refusals, err) }
 
 var refusals = []error{
-	ErrOutOfSpan, ErrLocked, rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCLeaseNotFound,
+	ErrOutOfSpan, ErrLocked, rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCFutureRev,
+	rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCLeaseNotFound,
 	rpctypes.ErrGRPCRequestTooLarge,
 }
 
-// ErrOutOfSpan means that a command accesses keys outside of the range. It has no effect. The caller, which knows the descriptor, converts it
-// to a base.RangeMoved.
+// ErrOutOfSpan means that a command accesses keys outside of the range. It has no effect. The caller, which knows the
+// descriptor, converts it to a base.RangeMoved.
 var ErrOutOfSpan = errors.New("the command touches keys outside of the range")
 
 // Counters are a range's revisions, part of its replicated state (keys.RangeCounters).
@@ -32,8 +33,8 @@ type Counters struct {
 	Compacted base.Revision
 }
 
-// FirstCounters returns the counters of an empty range. As in etcd, the first write of a single-range keyspace gets revision 2, and revision 0
-// can be compacted once. In a sharded keyspace the first revision is derived from the time.
+// FirstCounters returns the counters of an empty range. As in etcd, the first write of a single-range keyspace gets
+// revision 2, and revision 0 can be compacted once. In a sharded keyspace the first revision is derived from the time.
 func FirstCounters() Counters { return Counters{Revision: 1, Compacted: -1} }
 
 const (
@@ -59,7 +60,10 @@ func (c *Counters) Unmarshal(b []byte) error {
 		Compacted: base.Revision(binary.BigEndian.Uint64(b[9:])),
 	}
 	if got.Revision < 1 || got.Compacted < -1 || got.Compacted > got.Revision {
-		return &base.Corruption{Where: "counters", Cause: fmt.Errorf("revision %d, compacted %d", got.Revision, got.Compacted)}
+		return &base.Corruption{
+			Where: "counters",
+			Cause: fmt.Errorf("revision %d, compacted %d", got.Revision, got.Compacted),
+		}
 	}
 	*c = got
 	return nil
@@ -67,15 +71,17 @@ func (c *Counters) Unmarshal(b []byte) error {
 
 // Env is the range in which a command or read is evaluated.
 type Env struct {
-	Range      base.RangeID // the range whose leases are used; not needed by commands without a lease
-	Keyspace   base.KeyspaceID
-	Converted  bool   // Keyspace was created as a single one, but is being or has been converted to a sharded one: revisions are times
+	Range    base.RangeID // the range whose leases are used; not needed by commands without a lease
+	Keyspace base.KeyspaceID
+	// Keyspace was created as a single one, but is being or has been converted to a sharded one: revisions are times
+	Converted  bool
 	Start, End []byte // the range's span of user keys; an empty End means the end of the keyspace
 
 	// Counters are those of the reader's state. A write with an effect raises Revision, a compaction raises Compacted.
 	Counters Counters
 
-	// NowMicros is the time of the command, from which revisions of sharded keyspaces are derived. Apply copies it from the command.
+	// NowMicros is the time of the command, from which revisions of sharded keyspaces are derived. Apply copies it from
+	// the command.
 	NowMicros int64
 
 	// Bulk holds the range's unfinished bulk deletions in the reader's state. A command may add one.
@@ -92,11 +98,12 @@ type Env struct {
 
 	// WantResponse is false if no client waits for the response. Data that only the response needs is then not read.
 	WantResponse bool
-	// ResponseTooLarge is set by a transaction whose reads exceed MaxTxnReadBytes. Its writes are complete, but its response must be discarded.
+	// ResponseTooLarge is set by a transaction whose reads exceed MaxTxnReadBytes. Its writes are complete, but its
+	// response must be discarded.
 	ResponseTooLarge bool
 
-	// Events, if not nil, receives the changes in order: the final version of each key that a command wrote. With WantPrev each event includes
-	// the previous version, which may cost a put an engine lookup.
+	// Events, if not nil, receives the changes in order: the final version of each key that a command wrote. With
+	// WantPrev each event includes the previous version, which may cost a put an engine lookup.
 	Events   *[]Event
 	WantPrev bool
 }
@@ -109,7 +116,8 @@ type Event struct {
 	Prev   *Record // the previous version, if requested and if it existed
 }
 
-// NextRevision returns the revision for the command's writes. It ignores the time under an intent, whose ceiling leaves room for few revisions.
+// NextRevision returns the revision for the command's writes. It ignores the time under an intent, whose ceiling leaves
+// room for few revisions.
 func (e *Env) NextRevision() base.Revision {
 	next := e.Counters.Revision + 1
 	if (!e.Keyspace.Single() || e.Converted) && e.Intent == nil {

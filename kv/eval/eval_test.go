@@ -44,7 +44,9 @@ func TestCheckEnforcesLimits(t *testing.T) {
 	scans := func(n int) []*pb.RequestOp { // 8 in each operation
 		scan := func(int) *pb.Compare { return &pb.Compare{Key: []byte("a"), RangeEnd: []byte("z")} }
 		return repeat(n, func(int) *pb.RequestOp {
-			return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Compare: repeat(8, scan)}}}
+			return &pb.RequestOp{
+				Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Compare: repeat(8, scan)}},
+			}
 		})
 	}
 	limits := eval.Limits{MaxTxnOps: 4, MaxRequestBytes: 100}
@@ -52,21 +54,41 @@ func TestCheckEnforcesLimits(t *testing.T) {
 	fits := &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 90)}
 	largeOp := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: large}}
 	for name, c := range map[string]struct{ got, want error }{
-		"maximum number of operations":          {eval.CheckTxn(&pb.TxnRequest{Compare: repeat(4, compare), Success: repeat(4, one), Failure: repeat(4, one)}, limits), nil},
-		"too many comparisons":                  {eval.CheckTxn(&pb.TxnRequest{Compare: repeat(5, compare)}, limits), rpctypes.ErrGRPCTooManyOps},
-		"too many operations":                   {eval.CheckTxn(&pb.TxnRequest{Success: repeat(5, one)}, limits), rpctypes.ErrGRPCTooManyOps},
-		"too many operations on failure":        {eval.CheckTxn(&pb.TxnRequest{Failure: repeat(5, one)}, limits), rpctypes.ErrGRPCTooManyOps},
-		"nested txn within the remaining limit": {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{nest(repeat(3, one)...)}}, limits), nil},
-		"nested txn above the remaining limit":  {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{nest(repeat(4, one)...)}}, limits), rpctypes.ErrGRPCTooManyOps},
-		"most scans":                            {eval.CheckTxn(&pb.TxnRequest{Success: scans(3 * eval.MaxTxnOps / 8)}, eval.DefaultLimits()), nil},
-		"too many scans in nested txns":         {eval.CheckTxn(&pb.TxnRequest{Success: scans(3*eval.MaxTxnOps/8 + 1)}, eval.DefaultLimits()), rpctypes.ErrGRPCTooManyOps},
-		"number is checked before keys":         {eval.CheckTxn(&pb.TxnRequest{Compare: repeat(5, func(int) *pb.Compare { return &pb.Compare{} })}, limits), rpctypes.ErrGRPCTooManyOps},
-		"largest put":                           {eval.CheckPut(fits, limits), nil},
-		"put too large":                         {eval.CheckPut(large, limits), rpctypes.ErrGRPCRequestTooLarge},
-		"delete too large":                      {eval.CheckDeleteRange(&pb.DeleteRangeRequest{Key: make([]byte, 101)}, limits), rpctypes.ErrGRPCRequestTooLarge},
-		"txn too large":                         {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{largeOp}}, limits), rpctypes.ErrGRPCRequestTooLarge},
-		"reads have no size limit":              {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{read(strings.Repeat("k", 200))}}, limits), nil},
-		"key is checked before size":            {eval.CheckPut(&pb.PutRequest{Value: make([]byte, 101)}, limits), rpctypes.ErrGRPCEmptyKey},
+		"maximum number of operations": {eval.CheckTxn(&pb.TxnRequest{
+			Compare: repeat(4, compare),
+			Success: repeat(4, one),
+			Failure: repeat(4, one),
+		}, limits), nil},
+		"too many comparisons": {eval.CheckTxn(&pb.TxnRequest{Compare: repeat(5, compare)}, limits),
+			rpctypes.ErrGRPCTooManyOps},
+		"too many operations": {eval.CheckTxn(&pb.TxnRequest{Success: repeat(5, one)}, limits),
+			rpctypes.ErrGRPCTooManyOps},
+		"too many operations on failure": {eval.CheckTxn(&pb.TxnRequest{Failure: repeat(5, one)}, limits),
+			rpctypes.ErrGRPCTooManyOps},
+		"nested txn within the remaining limit": {eval.CheckTxn(&pb.TxnRequest{
+			Success: []*pb.RequestOp{nest(repeat(3, one)...)},
+		}, limits), nil},
+		"nested txn above the remaining limit": {eval.CheckTxn(&pb.TxnRequest{
+			Success: []*pb.RequestOp{nest(repeat(4, one)...)},
+		}, limits), rpctypes.ErrGRPCTooManyOps},
+		"most scans": {eval.CheckTxn(&pb.TxnRequest{Success: scans(3 * eval.MaxTxnOps / 8)},
+			eval.DefaultLimits()), nil},
+		"too many scans in nested txns": {eval.CheckTxn(&pb.TxnRequest{Success: scans(3*eval.MaxTxnOps/8 + 1)},
+			eval.DefaultLimits()), rpctypes.ErrGRPCTooManyOps},
+		"number is checked before keys": {eval.CheckTxn(&pb.TxnRequest{
+			Compare: repeat(5, func(int) *pb.Compare { return &pb.Compare{} }),
+		}, limits), rpctypes.ErrGRPCTooManyOps},
+		"largest put":   {eval.CheckPut(fits, limits), nil},
+		"put too large": {eval.CheckPut(large, limits), rpctypes.ErrGRPCRequestTooLarge},
+		"delete too large": {eval.CheckDeleteRange(&pb.DeleteRangeRequest{Key: make([]byte, 101)},
+			limits), rpctypes.ErrGRPCRequestTooLarge},
+		"txn too large": {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{largeOp}},
+			limits), rpctypes.ErrGRPCRequestTooLarge},
+		"reads have no size limit": {eval.CheckTxn(&pb.TxnRequest{
+			Success: []*pb.RequestOp{read(strings.Repeat("k", 200))},
+		}, limits), nil},
+		"key is checked before size": {eval.CheckPut(&pb.PutRequest{Value: make([]byte, 101)}, limits),
+			rpctypes.ErrGRPCEmptyKey},
 	} {
 		if c.got != c.want {
 			t.Errorf("%s: got error %v, want %v", name, c.got, c.want)
@@ -124,7 +146,9 @@ func TestReadOnly(t *testing.T) {
 // TestReadTxnRefusesWrites: ReadTxn returns an error for a transaction that may write.
 func TestReadTxnRefusesWrites(t *testing.T) {
 	e := engineKinds[0].open(t)
-	if _, err := eval.ReadTxn(e, newEnv(base.KeyspaceDefault), &pb.TxnRequest{Failure: []*pb.RequestOp{put("k")}}); err == nil || eval.Refused(err) {
+	if _, err := eval.ReadTxn(e, newEnv(base.KeyspaceDefault), &pb.TxnRequest{
+		Failure: []*pb.RequestOp{put("k")},
+	}); err == nil || eval.Refused(err) {
 		t.Fatal(err)
 	}
 }
@@ -180,7 +204,8 @@ func meet(t *testing.T, e engine.Engine, env *eval.Env) map[string]error {
 	return got
 }
 
-// TestInvalidCommandIsCorruption: a command that cannot be decoded is a corruption, not a refusal, because all replicas have the same log.
+// TestInvalidCommandIsCorruption: a command that cannot be decoded is a corruption, not a refusal, because all replicas
+// have the same log.
 func TestInvalidCommandIsCorruption(t *testing.T) {
 	e := engineKinds[0].open(t)
 	bad := []byte{0xFF}
@@ -232,7 +257,8 @@ func TestCompactionEndsWithSmallSteps(t *testing.T) {
 	}
 }
 
-// TestApplierPutAssignsRevisions: Put and Newest, which meta/apply uses, see earlier writes of the pass and assign revisions in the same way.
+// TestApplierPutAssignsRevisions: Put and Newest, which meta/apply uses, see earlier writes of the pass and assign
+// revisions in the same way.
 func TestApplierPutAssignsRevisions(t *testing.T) {
 	for _, kind := range engineKinds {
 		e := kind.open(t)
@@ -264,8 +290,8 @@ func TestApplierPutAssignsRevisions(t *testing.T) {
 	}
 }
 
-// TestPassLookupsSeeBulkDeletions: lookups see the bulk deletions of their range even after a write to another range in the same
-// pass.
+// TestPassLookupsSeeBulkDeletions: lookups see the bulk deletions of their range even after a write to another range in
+// the same pass.
 func TestPassLookupsSeeBulkDeletions(t *testing.T) {
 	e := engine.NewMem()
 	b := e.NewIndexedBatch()
@@ -317,22 +343,29 @@ func TestLongPassSeesOwnWrites(t *testing.T) {
 	noError(t, b.Close())
 }
 
-// TestRangesShareAPass: several ranges can share a pass. Each sees its own writes, and its cached versions are separate.
+// TestRangesShareAPass: several ranges can share a pass. Each sees its own writes, and its cached versions are
+// separate.
 func TestRangesShareAPass(t *testing.T) {
 	for _, kind := range engineKinds {
 		t.Run(kind.name, func(t *testing.T) {
 			e := kind.open(t)
 			envs := []*eval.Env{newEnv(4), newEnv(5), newEnv(6)}
-			heads := []*eval.LatestVersions{eval.NewLatestVersions(versioncache.New(0, 0).NewScope()), eval.NewLatestVersions(versioncache.New(0, 0).NewScope()), nil}
+			heads := []*eval.LatestVersions{
+				eval.NewLatestVersions(versioncache.New(0, 0).NewScope()),
+				eval.NewLatestVersions(versioncache.New(0, 0).NewScope()),
+				nil,
+			}
 			for round := range 3 {
 				b := e.NewIndexedBatch()
 				p := eval.NewApplier(b)
 				for i := range 30 {
 					at := i % len(envs)
 					p.Remember(heads[at])
-					resp, err := p.Apply(envs[at], command(&pb.PutRequest{Key: fmt.Appendf(nil, "k%d", i%2), PrevKv: true}, 0))
+					resp, err := p.Apply(envs[at],
+						command(&pb.PutRequest{Key: fmt.Appendf(nil, "k%d", i%2), PrevKv: true}, 0))
 					noError(t, err)
-					want := int64(5*round + i/6) // version of the key in this range before this put; six pairs take turns
+					// version of the key in this range before this put; six pairs take turns
+					want := int64(5*round + i/6)
 					if got := resp.(*pb.PutResponse).PrevKv.GetVersion(); got != want {
 						t.Fatalf("round %d, put %d: got previous version %d, want %d", round, i, got, want)
 					}
@@ -345,8 +378,8 @@ func TestRangesShareAPass(t *testing.T) {
 	}
 }
 
-// TestPassSeesEndOfBulkDeletion: if a bulk deletion ends while the pass looks up keys of another range, later lookups see its
-// tombstones.
+// TestPassSeesEndOfBulkDeletion: if a bulk deletion ends while the pass looks up keys of another range, later lookups
+// see its tombstones.
 func TestPassSeesEndOfBulkDeletion(t *testing.T) {
 	b := engine.NewMem().NewIndexedBatch()
 	p := eval.NewApplier(b)

@@ -15,25 +15,25 @@ import (
 // newest is higher than every revision.
 const newest base.Revision = math.MaxInt64
 
-// finder looks up single keys. It opens an iterator on the first lookup and keeps it, since opening costs more than a lookup. If the reader is
-// a batch, each write to it must be reported with recordWrite: the iterator does not see later writes, so the finder reopens it to look up a
-// key that may have been written since.
+// finder looks up single keys. It opens an iterator on the first lookup and keeps it, since opening costs more than a
+// lookup. If the reader is a batch, each write to it must be reported with recordWrite: the iterator does not see later
+// writes, so the finder reopens it to look up a key that may have been written since.
 type finder struct {
 	r     engine.Reader
 	bulk  *BulkDeletes
 	it    VersionIterator
 	stale bool   // the iterator was opened for other bulk deletions
 	key   []byte // scratch
-	// written holds the hashes of the keys written since the iterator was opened. A collision only costs a new iterator, so the choice of hash
-	// does not affect results.
+	// written holds the hashes of the keys written since the iterator was opened. A collision only costs a new
+	// iterator, so the choice of hash does not affect results.
 	written map[uint64]struct{}
 }
 
 // maxWritten limits the size of written. Beyond it, a new iterator is cheaper than the memory.
 const maxWritten = 1 << 14
 
-// find returns the latest version (a value or a tombstone) of a key at or below rev, and whether there is one. Record.Value is valid until
-// the next call.
+// find returns the latest version (a value or a tombstone) of a key at or below rev, and whether there is one.
+// Record.Value is valid until the next call.
 func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record, bool, error) {
 	f.key = keys.Data(f.key[:0], ks, key, rev)
 	if f.stale {
@@ -50,7 +50,11 @@ func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record
 	}
 	if f.it == nil {
 		var err error
-		if f.it, err = f.bulk.newIter(f.r, engine.IterOptions{Lower: allData.Start, Upper: allData.End, Prefix: true}); err != nil {
+		if f.it, err = f.bulk.newIter(f.r, engine.IterOptions{
+			Lower:  allData.Start,
+			Upper:  allData.End,
+			Prefix: true,
+		}); err != nil {
 			return Record{}, false, err
 		}
 	}

@@ -2,8 +2,9 @@ package eval
 
 import "github.com/cairndb/cairn/kv/versioncache"
 
-// LatestVersions caches the latest versions of a range's keys, and the scopes of its leases. It reflects the engine's state including the batches of its
-// Appliers. It therefore lives as long as the state machine of the range, and must be discarded if a batch is not committed.
+// LatestVersions caches the latest versions of a range's keys, and the scopes of its leases. It reflects the engine's
+// state including the batches of its Appliers. It therefore lives as long as the state machine of the range, and must
+// be discarded if a batch is not committed.
 type LatestVersions struct {
 	keys   versioncache.Scope
 	leases map[int64]leaseScope

@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/kv/versioncache"
 )
 
-// TestVersionCacheChangesNoResult: the cache of latest versions does not change any response or write, whatever it evicts.
+// TestVersionCacheChangesNoResult: the cache of latest versions does not change any response or write, whatever it
+// evicts.
 func TestVersionCacheChangesNoResult(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		with, without := engine.NewMem(), engine.NewMem()
@@ -62,7 +63,11 @@ func TestVersionCacheChangesNoResult(t *testing.T) {
 
 func drawWrite(t *rapid.T) *kvpb.Command {
 	key := []byte(rapid.SampledFrom([]string{"a", "b", "c", "d"}).Draw(t, "key"))
-	put := &pb.PutRequest{Key: key, Value: []byte(rapid.SampledFrom([]string{"x", "y"}).Draw(t, "value")), PrevKv: rapid.Bool().Draw(t, "prev")}
+	put := &pb.PutRequest{
+		Key:    key,
+		Value:  []byte(rapid.SampledFrom([]string{"x", "y"}).Draw(t, "value")),
+		PrevKv: rapid.Bool().Draw(t, "prev"),
+	}
 	if rapid.IntRange(0, 9).Draw(t, "ignore") == 0 {
 		put.Value, put.IgnoreValue = nil, true
 	}
@@ -77,10 +82,18 @@ func drawWrite(t *rapid.T) *kvpb.Command {
 	case 0:
 		return &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: encode(&pb.DeleteRangeRequest{Key: key})}}
 	case 1:
-		return &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: encode(&pb.DeleteRangeRequest{Key: key, RangeEnd: []byte("z")})}}
+		return &kvpb.Command{
+			Body: &kvpb.Command_DeleteRange{
+				DeleteRange: encode(&pb.DeleteRangeRequest{Key: key, RangeEnd: []byte("z")}),
+			},
+		}
 	case 2:
 		return &kvpb.Command{Body: &kvpb.Command_Txn{Txn: encode(&pb.TxnRequest{Success: []*pb.RequestOp{
-			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("e"), RangeEnd: []byte("z")}}},
+			{
+				Request: &pb.RequestOp_RequestDeleteRange{
+					RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("e"), RangeEnd: []byte("z")},
+				},
+			},
 			{Request: &pb.RequestOp_RequestPut{RequestPut: put}},
 		}})}}
 	}

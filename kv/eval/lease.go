@@ -18,9 +18,10 @@ import (
 
 // Client leases and writes (RFC 6)
 //
-// Replicated state next to the data records the leases whose keys a range accepts: those anchored in the range (keys.RangeLease), and
-// attachments of leases of other ranges (keys.RangeLeaseAttachment). An index (keys.RangeLeaseKey) has the keys of each lease. Every write
-// maintains it: a key is listed for exactly the lease of its latest version. A write without a lease, before or after, touches none of this.
+// Replicated state next to the data records the leases whose keys a range accepts: those anchored in the range
+// (keys.RangeLease), and attachments of leases of other ranges (keys.RangeLeaseAttachment). An index
+// (keys.RangeLeaseKey) has the keys of each lease. Every write maintains it: a key is listed for exactly the lease of
+// its latest version. A write without a lease, before or after, touches none of this.
 //
 // The commands of leases write the records themselves (meta/apply/lease.go).
 
@@ -128,9 +129,11 @@ func decodeState(key, raw []byte, m proto.Message) error {
 	return nil
 }
 
-// ReadLeases returns up to limit leases that are anchored in a range, ordered by their ids as unsigned numbers, starting at from. next is
-// the start of the following page, or 0 at the end. The first page starts at 0.
-func ReadLeases(r engine.Reader, id base.RangeID, from int64, limit int) (leases []*kvpb.LeaseRecord, next int64, err error) {
+// ReadLeases returns up to limit leases that are anchored in a range, ordered by their ids as unsigned numbers,
+// starting at from. next is the start of the following page, or 0 at the end. The first page starts at 0.
+func ReadLeases(
+	r engine.Reader, id base.RangeID, from int64, limit int,
+) (leases []*kvpb.LeaseRecord, next int64, err error) {
 	err = walk(r, keys.RangeLeaseSpan(id, from), func(it engine.Iterator) (more bool, err error) {
 		lease, _, ok := keys.LeaseOf(it.Key())
 		if !ok {
@@ -149,7 +152,10 @@ func ReadLeases(r engine.Reader, id base.RangeID, from int64, limit int) (leases
 			return false, err
 		}
 		if rec.Id != lease {
-			return false, &base.Corruption{Where: keys.Pretty(it.Key()), Cause: fmt.Errorf("the record belongs to lease %x", uint64(rec.Id))}
+			return false, &base.Corruption{
+				Where: keys.Pretty(it.Key()),
+				Cause: fmt.Errorf("the record belongs to lease %x", uint64(rec.Id)),
+			}
 		}
 		leases = append(leases, rec)
 		return true, nil
@@ -187,9 +193,11 @@ func ReadLeaseAttachments(
 
 var errNoLease = errors.New("the key does not belong to a lease")
 
-// ReadLeaseKeys returns up to limit keys of the range that are attached to a lease, in key order, starting at from. next is the start of the
-// following page, or nil at the end.
-func ReadLeaseKeys(r engine.Reader, env *Env, lease int64, from []byte, limit int) (held [][]byte, next []byte, err error) {
+// ReadLeaseKeys returns up to limit keys of the range that are attached to a lease, in key order, starting at from.
+// next is the start of the following page, or nil at the end.
+func ReadLeaseKeys(
+	r engine.Reader, env *Env, lease int64, from []byte, limit int,
+) (held [][]byte, next []byte, err error) {
 	f := finder{r: r, bulk: env.Bulk}
 	err = walk(r, keys.RangeLeaseKeySpan(env.Range, lease, from), func(it engine.Iterator) (more bool, err error) {
 		_, key, _ := keys.LeaseOf(it.Key())

@@ -57,7 +57,8 @@ func checkIndex(t fataler, r engine.Reader, env *eval.Env) {
 	}
 }
 
-// TestDeleteLeasedDeletesKeysOfOneLease: the keys of a lease are deleted in one revision, in key order, and no keys of other leases.
+// TestDeleteLeasedDeletesKeysOfOneLease: the keys of a lease are deleted in one revision, in key order, and no keys of
+// other leases.
 func TestDeleteLeasedDeletesKeysOfOneLease(t *testing.T) {
 	e := engine.NewMem()
 	env := newEnv(base.KeyspaceDefault)
@@ -85,10 +86,12 @@ func TestDeleteLeasedDeletesKeysOfOneLease(t *testing.T) {
 	n, err := p.DeleteLeased(env, 3)
 	noError(t, err)
 	if n != 4 || env.Counters.Revision != before+1 {
-		t.Fatalf("got %d deleted keys at revision %d, want 4 at the revision after %d", n, env.Counters.Revision, before)
+		t.Fatalf("got %d deleted keys at revision %d, want 4 at the revision after %d",
+			n, env.Counters.Revision, before)
 	}
 	for i, want := range []string{"a", "a\x00", "b", "d"} {
-		if ev := events[i]; string(ev.Key) != want || !ev.Record.Tombstone || ev.Record.Sub != 0 || ev.Record.Mod != before+1 {
+		if ev := events[i]; string(ev.Key) != want || !ev.Record.Tombstone ||
+			ev.Record.Sub != 0 || ev.Record.Mod != before+1 {
 			t.Errorf("event %d: got %q %+v", i, ev.Key, ev.Record)
 		}
 	}

@@ -9,22 +9,24 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Revoking a lease deletes all of its keys in one revision, as in etcd, because clients may rely on it. Since this is a single command however
-// many keys there are, each key must be cheap. The first maxPointDeletes keys are looked up like those of any write. For the rest, the index
-// and the data are iterated side by side, the index is deleted as a span, and no key is cached. A key then costs a step of two iterators and a
-// tombstone (BenchmarkRevoke of meta/apply).
+// Revoking a lease deletes all of its keys in one revision, as in etcd, because clients may rely on it. Since this is a
+// single command however many keys there are, each key must be cheap. The first maxPointDeletes keys are looked up like
+// those of any write. For the rest, the index and the data are iterated side by side, the index is deleted as a span,
+// and no key is cached. A key then costs a step of two iterators and a tombstone (BenchmarkRevoke of meta/apply).
 
-// maxPointDeletes is the number of lease keys that are deleted one by one. For fewer keys, a separate iterator and a range deletion, which
-// the engine keeps until it is compacted, cost more than they save.
+// maxPointDeletes is the number of lease keys that are deleted one by one. For fewer keys, a separate iterator and a
+// range deletion, which the engine keeps until it is compacted, cost more than they save.
 const maxPointDeletes = 64
 
-// DeleteLeased deletes all keys of the range that are attached to a lease, in key order and in one revision. Keys beyond the limit
-// Env.DeleteBytes become a bulk deletion, and are not counted. A former deletion of the same lease must be finished (BulkDeletes.OfLease).
+// DeleteLeased deletes all keys of the range that are attached to a lease, in key order and in one revision. Keys
+// beyond the limit Env.DeleteBytes become a bulk deletion, and are not counted. A former deletion of the same lease
+// must be finished (BulkDeletes.OfLease).
 func (p *Applier) DeleteLeased(env *Env, id int64) (deleted int, err error) {
 	w := p.begin(env)
 	w.respondNow = true
 	span := keys.RangeLeaseKeySpan(env.Range, id, nil)
-	err = walk(p.b, span, func(it engine.Iterator) (more bool, err error) { // the iterator does not see writes made meanwhile
+	// The iterator does not see writes made meanwhile.
+	err = walk(p.b, span, func(it engine.Iterator) (more bool, err error) {
 		if w.full() {
 			span.End = bytes.Clone(it.Key())
 			_, key, _ := keys.LeaseOf(span.End)
@@ -70,7 +72,8 @@ func (w *write) useOrderedFinder() error {
 
 var errStaleLeaseEntry = errors.New("the lease index contains a key that is not attached to the lease")
 
-// deleteLeasedKey deletes the key of an index entry. It returns false if a bulk deletion has deleted the key and will remove the entry.
+// deleteLeasedKey deletes the key of an index entry. It returns false if a bulk deletion has deleted the key and will
+// remove the entry.
 func (w *write) deleteLeasedKey(entry []byte, id int64) (held bool, err error) {
 	_, key, _ := keys.LeaseOf(entry)
 	prev, prefix, err := w.findLeased(key)
@@ -92,7 +95,8 @@ func (w *write) deleteLeasedKey(entry []byte, id int64) (held bool, err error) {
 	return true, w.writeTombstone(key, prefix, &prev)
 }
 
-// findLeased returns the latest version of a key and the prefix of its engine key. The record is zero if the key has no version.
+// findLeased returns the latest version of a key and the prefix of its engine key. The record is zero if the key has no
+// version.
 func (w *write) findLeased(key []byte) (rec Record, prefix []byte, err error) {
 	if w.ordered != nil {
 		rec, err = w.ordered.find(w.ks, key)
@@ -102,7 +106,8 @@ func (w *write) findLeased(key []byte) (rec Record, prefix []byte, err error) {
 	return rec, w.find.key[:len(w.find.key)-keys.RevisionLen], err
 }
 
-// orderedFinder finds the latest versions of keys that are looked up in ascending order. Adjacent keys cost one iterator step each.
+// orderedFinder finds the latest versions of keys that are looked up in ascending order. Adjacent keys cost one
+// iterator step each.
 type orderedFinder struct {
 	it      VersionIterator
 	key     []byte // scratch: the engine key being looked up
@@ -110,13 +115,14 @@ type orderedFinder struct {
 	started bool
 }
 
-// seeksBeforeStep is the number of lookups that seek after a step missed the key. A useless step costs about as much as a seek.
+// seeksBeforeStep is the number of lookups that seek after a step missed the key. A useless step costs about as much as
+// a seek.
 const seeksBeforeStep = 16
 
 func (a *orderedFinder) prefix() []byte { return a.key[:len(a.key)-keys.RevisionLen] }
 
-// find returns the latest version of a key, a value or a tombstone. The record is zero if the key has no version. Record.Value is valid until
-// the next call.
+// find returns the latest version of a key, a value or a tombstone. The record is zero if the key has no version.
+// Record.Value is valid until the next call.
 func (a *orderedFinder) find(ks base.KeyspaceID, key []byte) (Record, error) {
 	a.key = keys.Data(a.key[:0], ks, key, newest)
 	found := false

@@ -16,16 +16,22 @@ import (
 	"github.com/cairndb/cairn/kv/versioncache"
 )
 
-// TestDeleteLeasedMatchesDeletionOfEachKey: the end of a lease has the same effect on each of its keys as a deletion of the key: a tombstone in a
-// common revision, an event with the previous version, and version 1 for the next put, whether in the same batch or later. The
-// lease may have any number of keys, at any positions among others.
+// TestDeleteLeasedMatchesDeletionOfEachKey: the end of a lease has the same effect on each of its keys as a deletion of
+// the key: a tombstone in a common revision, an event with the previous version, and version 1 for the next put,
+// whether in the same batch or later. The lease may have any number of keys, at any positions among others.
 func TestDeleteLeasedMatchesDeletionOfEachKey(t *testing.T) {
 	for _, kind := range engineKinds {
 		t.Run(kind.name, func(t *testing.T) {
 			e := kind.open(t)
 			rapid.Check(t, func(t *rapid.T) {
 				wipe(t, e)
-				m := &many{T: t, e: e, env: newEnv(base.KeyspaceDefault), of: map[string]int64{}, version: map[string]int64{}}
+				m := &many{
+					T:       t,
+					e:       e,
+					env:     newEnv(base.KeyspaceDefault),
+					of:      map[string]int64{},
+					version: map[string]int64{},
+				}
 				m.fill()
 				m.end()
 			})
@@ -109,7 +115,8 @@ func (m *many) end() {
 		}
 	}
 	if n != want || len(events) != want || m.env.Counters.Revision != before+1 {
-		m.Fatalf("got %d deleted keys and %d events, want %d; revision %d after %d", n, len(events), want, m.env.Counters.Revision, before)
+		m.Fatalf("got %d deleted keys and %d events, want %d; revision %d after %d",
+			n, len(events), want, m.env.Counters.Revision, before)
 	}
 	for i, ev := range events {
 		ok := ev.Record.Tombstone && ev.Record.Mod == before+1 && ev.Record.Sub == 0 && m.of[string(ev.Key)] == 3 &&
@@ -136,7 +143,8 @@ func (m *many) check(r engine.Reader, want int) {
 	}
 	for _, kv := range resp.Kvs {
 		if k := string(kv.Key); kv.Lease != m.of[k] || kv.Version != m.version[k] {
-			m.Fatalf("key %q: got lease %d, version %d; want lease %d, version %d", k, kv.Lease, kv.Version, m.of[k], m.version[k])
+			m.Fatalf("key %q: got lease %d, version %d; want lease %d, version %d",
+				k, kv.Lease, kv.Version, m.of[k], m.version[k])
 		}
 	}
 }

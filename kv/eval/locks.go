@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// The locks of a range's intent (RFC 18). A write waits for every lock on its keys, and a read of the latest state for write locks.
+// The locks of a range's intent (RFC 18). A write waits for every lock on its keys, and a read of the latest state for
+// write locks.
 
 // ErrLocked means that a command or read must wait until the range's intent is resolved. It has no effect.
 var ErrLocked = errors.New("a transaction over several ranges has locked the keys")
@@ -33,7 +34,8 @@ func (e *Env) locked(key, rangeEnd []byte, write bool) bool {
 // before reports whether key lies before the end of a span.
 func before(key, end []byte) bool { return len(end) == 0 || bytes.Compare(key, end) < 0 }
 
-// readLocked reports whether a read must wait. One at a given revision need not: the range has reached it, so it is below the transaction's.
+// readLocked reports whether a read must wait. One at a given revision need not: the range has reached it, so it is
+// below the transaction's.
 func (e *Env) readLocked(req *pb.RangeRequest) bool {
 	return e.Intent != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), false)
 }
@@ -74,11 +76,12 @@ func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error
 		if locked || err != nil {
 			break
 		}
-		err = walk(r, keys.RangeLeaseKeySpan(env.Range, lease, l.Start), func(it engine.Iterator) (more bool, err error) {
-			_, key, _ := keys.LeaseOf(it.Key())
-			locked = before(key, l.End)
-			return false, nil
-		})
+		err = walk(r,
+			keys.RangeLeaseKeySpan(env.Range, lease, l.Start), func(it engine.Iterator) (more bool, err error) {
+				_, key, _ := keys.LeaseOf(it.Key())
+				locked = before(key, l.End)
+				return false, nil
+			})
 	}
 	return locked, err
 }

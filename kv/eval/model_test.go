@@ -15,8 +15,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// model is a simple multi-version map: it copies everything for each revision. It evaluates requests in the same order as etcd
-// (read a limited list, filter, sort, truncate), while package eval takes shortcuts.
+// model is a simple multi-version map: it copies everything for each revision. It evaluates requests in the same order
+// as etcd (read a limited list, filter, sort, truncate), while package eval takes shortcuts.
 type model struct {
 	single    bool
 	leases    map[int64]bool
@@ -151,7 +151,14 @@ func (m *model) endLease(id, micros int64) int {
 func (t *modelTxn) put(r *pb.PutRequest) *pb.PutResponse {
 	key := string(r.Key)
 	prev := t.now[key]
-	kv := &mvccpb.KeyValue{Key: r.Key, Value: r.Value, Lease: r.Lease, CreateRevision: t.rev, ModRevision: t.rev, Version: 1}
+	kv := &mvccpb.KeyValue{
+		Key:            r.Key,
+		Value:          r.Value,
+		Lease:          r.Lease,
+		CreateRevision: t.rev,
+		ModRevision:    t.rev,
+		Version:        1,
+	}
 	if prev != nil {
 		kv.CreateRevision, kv.Version = prev.CreateRevision, prev.Version+1
 	}
@@ -230,7 +237,8 @@ func (t *modelTxn) read(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	}
 	kvs = slices.DeleteFunc(slices.Clone(kvs), func(kv *mvccpb.KeyValue) bool {
 		return r.MaxModRevision != 0 && kv.ModRevision > r.MaxModRevision || kv.ModRevision < r.MinModRevision ||
-			r.MaxCreateRevision != 0 && kv.CreateRevision > r.MaxCreateRevision || kv.CreateRevision < r.MinCreateRevision
+			r.MaxCreateRevision != 0 && kv.CreateRevision > r.MaxCreateRevision ||
+			kv.CreateRevision < r.MinCreateRevision
 	})
 	modelSort(kvs, r)
 	if r.Limit > 0 && int64(len(kvs)) > r.Limit {
@@ -253,9 +261,11 @@ func modelSort(kvs []*mvccpb.KeyValue, r *pb.RangeRequest) {
 	less := map[pb.RangeRequest_SortTarget]func(a, b *mvccpb.KeyValue) int{
 		pb.RangeRequest_KEY:     func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) },
 		pb.RangeRequest_VERSION: func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.Version, b.Version) },
-		pb.RangeRequest_CREATE:  func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.CreateRevision, b.CreateRevision) },
-		pb.RangeRequest_MOD:     func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.ModRevision, b.ModRevision) },
-		pb.RangeRequest_VALUE:   func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Value, b.Value) },
+		pb.RangeRequest_CREATE: func(a, b *mvccpb.KeyValue) int {
+			return cmp.Compare(a.CreateRevision, b.CreateRevision)
+		},
+		pb.RangeRequest_MOD:   func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.ModRevision, b.ModRevision) },
+		pb.RangeRequest_VALUE: func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Value, b.Value) },
 	}[r.SortTarget]
 	if r.SortOrder == pb.RangeRequest_DESCEND {
 		slices.SortStableFunc(kvs, func(a, b *mvccpb.KeyValue) int { return less(b, a) })
@@ -364,7 +374,10 @@ func (t *modelTxn) holds(compares []*pb.Compare) bool {
 				pb.Compare_LEASE:   cmp.Compare(kv.Lease, c.GetLease()),
 			}[c.Target]
 			want := map[pb.Compare_CompareResult]bool{
-				pb.Compare_EQUAL: d == 0, pb.Compare_NOT_EQUAL: d != 0, pb.Compare_GREATER: d > 0, pb.Compare_LESS: d < 0,
+				pb.Compare_EQUAL:     d == 0,
+				pb.Compare_NOT_EQUAL: d != 0,
+				pb.Compare_GREATER:   d > 0,
+				pb.Compare_LESS:      d < 0,
 			}
 			if !want[c.Result] {
 				return false

@@ -13,9 +13,9 @@ type writeSet struct {
 	dels *intervals // nil: none
 }
 
-// checkOverlaps refuses operations that would put a key twice, or put and delete it, in one transaction. The two branches of a nested
-// transaction exclude each other, so they may write the same keys. As in etcd, the deletes of a nested transaction do not conflict with puts
-// of earlier siblings.
+// checkOverlaps refuses operations that would put a key twice, or put and delete it, in one transaction. The two
+// branches of a nested transaction exclude each other, so they may write the same keys. As in etcd, the deletes of a
+// nested transaction do not conflict with puts of earlier siblings.
 func checkOverlaps(ops []*pb.RequestOp) (writeSet, error) {
 	if !mayOverlap(ops) {
 		return writeSetOf(ops), nil
@@ -92,7 +92,8 @@ func (t *writeSet) put(key string) {
 	t.puts[key] = struct{}{}
 }
 
-// delete adds [key, end), or only key if end is empty. As in etcd, an end of "\x00" is taken literally and is below every key.
+// delete adds [key, end), or only key if end is empty. As in etcd, an end of "\x00" is taken literally and is below
+// every key.
 func (t *writeSet) delete(key, end string) {
 	if end == "" {
 		end = key + "\x00"
@@ -120,7 +121,8 @@ func (t *writeSet) overlaps(puts map[string]struct{}) bool {
 	return false
 }
 
-// merge adds the writes of o. It may reuse the memory of o, so that a chain of nested transactions is not copied at each level.
+// merge adds the writes of o. It may reuse the memory of o, so that a chain of nested transactions is not copied at
+// each level.
 func (t *writeSet) merge(o writeSet) {
 	if t.puts == nil {
 		t.puts = o.puts

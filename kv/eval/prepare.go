@@ -12,16 +12,17 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks, and Commit executes. The locks
-// keep the results of the first step valid, so the second is never refused.
+// A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks,
+// and Commit executes. The locks keep the results of the first step valid, so the second is never refused.
 //
-// A part is a TxnRequest without branches: Success lists the operations of all of them. The coordinator chooses the branches, and the outcome names the
-// operations to execute by their positions.
+// A part is a TxnRequest without branches: Success lists the operations of all of them. The coordinator chooses the
+// branches, and the outcome names the operations to execute by their positions.
 
-// Prepare sets env.Intent, and raises the range's revision to the present. The response is nil if env does not want one.
+// Prepare sets env.Intent, and raises the range's revision to the present. The response is nil if env does not want
+// one.
 //
-// It also raises it to the revision of each read in the part, unless that is more than RevisionLead ahead of the clock. The client may have got that revision
-// from another range, so this one must not refuse it as a future revision.
+// It also raises it to the revision of each read in the part, unless that is more than RevisionLead ahead of the clock.
+// The client may have got that revision from another range, so this one must not refuse it as a future revision.
 func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {
 	part := &pb.TxnRequest{}
 	if err := decode(c.Part, part); err != nil {
@@ -50,7 +51,10 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 
 // prepare evaluates all comparisons of a part, and checks each operation on its own.
 func (x *execution) prepare(part *pb.TxnRequest) (resp *kvpb.TxnPrepareResponse, err error) {
-	resp = &kvpb.TxnPrepareResponse{Ceiling: x.env.Intent.Ceiling, Compares: make([]kvpb.CompareResult, len(part.Compare))}
+	resp = &kvpb.TxnPrepareResponse{
+		Ceiling:  x.env.Intent.Ceiling,
+		Compares: make([]kvpb.CompareResult, len(part.Compare)),
+	}
 	for i, c := range part.Compare {
 		if len(c.Key) == 0 {
 			continue
@@ -80,8 +84,8 @@ func RefusalError(r *kvpb.TxnRefusal) error {
 	return errors.New(r.Message)
 }
 
-// Commit executes the operations of the outcome in env.Intent, and removes the intent. The range then has the outcome's revision, even if nothing
-// was written. The response is nil if env does not want one.
+// Commit executes the operations of the outcome in env.Intent, and removes the intent. The range then has the outcome's
+// revision, even if nothing was written. The response is nil if env does not want one.
 func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnResponse, err error) {
 	c, part, chosen := env.Intent.Prepare, &pb.TxnRequest{}, &branch{}
 	if err := decode(c.Part, part); err != nil {
@@ -89,22 +93,29 @@ func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnRespon
 	}
 	for _, i := range outcome.Ops {
 		if int(i) >= len(part.Success) {
-			return nil, &base.Corruption{Where: "command", Cause: fmt.Errorf("operation %d of a transaction with %d", i, len(part.Success))}
+			return nil, &base.Corruption{
+				Where: "command",
+				Cause: fmt.Errorf("operation %d of a transaction with %d", i, len(part.Success)),
+			}
 		}
 		chosen.ops = append(chosen.ops, part.Success[i])
 	}
-	env.Intent, env.NowMicros, env.Counters.Revision = nil, 0, base.Revision(outcome.Revision-1) // so that NextRevision returns the outcome's
+	// So that NextRevision returns the outcome's.
+	env.Intent, env.NowMicros, env.Counters.Revision = nil, 0, base.Revision(outcome.Revision-1)
 	if c.Detach != nil {
 		_, err = p.DeleteLeased(env, c.Detach.Id)
 	} else {
-		resp, err = p.execute(env, func(x *execution) (*pb.TxnResponse, error) { return x.execute(chosen, env.WantResponse) })
+		resp, err = p.execute(env, func(x *execution) (*pb.TxnResponse, error) {
+			return x.execute(chosen, env.WantResponse)
+		})
 	}
 	env.Counters.Revision = base.Revision(outcome.Revision)
 	return resp, err
 }
 
-// DeletesPrevious reports whether a put needs the previous version of a key that an earlier one of the operations deletes. Such a transaction is refused
-// with ErrGRPCKeyNotFound. Prepare cannot tell, because it does not know which operations are executed.
+// DeletesPrevious reports whether a put needs the previous version of a key that an earlier one of the operations
+// deletes. Such a transaction is refused with ErrGRPCKeyNotFound. Prepare cannot tell, because it does not know which
+// operations are executed.
 func DeletesPrevious(ops []*pb.RequestOp) bool {
 	for i, op := range ops {
 		if !needsPrevious(op.GetRequestPut()) {

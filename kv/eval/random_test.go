@@ -18,8 +18,9 @@ import (
 	"github.com/cairndb/cairn/kv/versioncache"
 )
 
-// TestEvalMatchesModel compares evaluation with the model: random commands in passes of random length, compactions in steps of random size,
-// and all kinds of reads. A second replica applies each command in a separate pass, and must end up with the same bytes.
+// TestEvalMatchesModel compares evaluation with the model: random commands in passes of random length, compactions in
+// steps of random size, and all kinds of reads. A second replica applies each command in a separate pass, and must end
+// up with the same bytes.
 func TestEvalMatchesModel(t *testing.T) {
 	for _, kind := range engineKinds {
 		t.Run(kind.name, func(t *testing.T) {
@@ -51,7 +52,15 @@ func newRun(t *rapid.T, e, other engine.Engine) *randomRun {
 	if rapid.Bool().Draw(t, "sharded") {
 		ks = 77
 	}
-	r := &randomRun{T: t, e: e, other: other, env: newEnv(ks), oth: newEnv(ks), m: newModel(ks.Single(), 3), draw: generator{t}}
+	r := &randomRun{
+		T:     t,
+		e:     e,
+		other: other,
+		env:   newEnv(ks),
+		oth:   newEnv(ks),
+		m:     newModel(ks.Single(), 3),
+		draw:  generator{t},
+	}
 	grant(t, e, 3)
 	grant(t, other, 3)
 	r.oth.WantResponse = false
@@ -217,7 +226,8 @@ func (r *randomRun) remove() {
 	for p := (eval.Progress{}); !p.Done; {
 		b := r.e.NewBatch()
 		var err error
-		p, err = eval.CompactStep(r.e, b, keys.KeyspaceSpan(r.env.Keyspace), compacted, p.Cursor, rapid.IntRange(1, 9).Draw(r.T, "budget"))
+		p, err = eval.CompactStep(r.e, b, keys.KeyspaceSpan(r.env.Keyspace), compacted,
+			p.Cursor, rapid.IntRange(1, 9).Draw(r.T, "budget"))
 		noError(r, err)
 		noError(r, b.CommitNoSync())
 		noError(r, b.Close())
@@ -313,11 +323,17 @@ func (g generator) end() []byte {
 func (g generator) flag(name string) bool { return rapid.IntRange(0, 3).Draw(g.t, name) == 0 }
 
 func (g generator) rev(m *model, name string) int64 {
-	return rapid.Int64Range(-2, 3).Draw(g.t, name) + rapid.SampledFrom([]int64{0, m.compacted, m.current(), m.current() / 2}).Draw(g.t, name)
+	return rapid.Int64Range(-2, 3).Draw(g.t, name) +
+		rapid.SampledFrom([]int64{0, m.compacted, m.current(), m.current() / 2}).Draw(g.t, name)
 }
 
 func (g generator) put() *pb.PutRequest {
-	r := &pb.PutRequest{Key: g.key(), PrevKv: g.flag("prev"), IgnoreValue: g.flag("ignore value"), IgnoreLease: g.flag("ignore lease")}
+	r := &pb.PutRequest{
+		Key:         g.key(),
+		PrevKv:      g.flag("prev"),
+		IgnoreValue: g.flag("ignore value"),
+		IgnoreLease: g.flag("ignore lease"),
+	}
 	if !r.IgnoreValue {
 		r.Value = []byte(rapid.SampledFrom([]string{"", "v", "w", "a longer value than the others"}).Draw(g.t, "value"))
 	}

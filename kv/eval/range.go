@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Range evaluates a read. The caller chooses between serializable and linearizable with the reader. The reader's state may be newer than
-// env.Counters, but must still have every version that they allow to read (see CompactStep).
+// Range evaluates a read. The caller chooses between serializable and linearizable with the reader. The reader's state
+// may be newer than env.Counters, but must still have every version that they allow to read (see CompactStep).
 func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
@@ -32,9 +32,9 @@ func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, 
 	return resp, err
 }
 
-// Page reads the beginning of a span in key order. Its cost is proportional to the result. The page ends with the pair that reaches the
-// request's limit or mostBytes, and Count is the number of live keys up to there. More reports that the page ended before the span. The next
-// page begins right after the last key.
+// Page reads the beginning of a span in key order. Its cost is proportional to the result. The page ends with the pair
+// that reaches the request's limit or mostBytes, and Count is the number of live keys up to there. More reports that
+// the page ended before the span. The next page begins right after the last key.
 func Page(r engine.Reader, env *Env, req *pb.RangeRequest, mostBytes int) (*pb.RangeResponse, error) {
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
@@ -76,7 +76,10 @@ type view struct {
 
 func newView(r engine.Reader, env *Env) view {
 	return view{
-		find: &finder{r: r, bulk: env.Bulk}, ks: env.Keyspace, current: env.Counters.Revision, compacted: env.Counters.Compacted,
+		find:      &finder{r: r, bulk: env.Bulk},
+		ks:        env.Keyspace,
+		current:   env.Counters.Revision,
+		compacted: env.Counters.Compacted,
 	}
 }
 
@@ -193,13 +196,15 @@ func Arrange(req *pb.RangeRequest, resp *pb.RangeResponse) {
 	}
 }
 
-// InKeyOrder reports whether the response consists of the first keys of the request's span, so that no more than its limit must be collected.
+// InKeyOrder reports whether the response consists of the first keys of the request's span, so that no more than its
+// limit must be collected.
 func InKeyOrder(req *pb.RangeRequest) bool {
-	return req.GetCountOnly() || req.GetSortTarget() == pb.RangeRequest_KEY && req.GetSortOrder() != pb.RangeRequest_DESCEND
+	return req.GetCountOnly() ||
+		req.GetSortTarget() == pb.RangeRequest_KEY && req.GetSortOrder() != pb.RangeRequest_DESCEND
 }
 
-// collectLimit returns how many pairs to collect before sorting and truncating: one above the limit, to detect more, or all if the order
-// is only known at the end.
+// collectLimit returns how many pairs to collect before sorting and truncating: one above the limit, to detect more, or
+// all if the order is only known at the end.
 func collectLimit(req *pb.RangeRequest) int {
 	limit := req.GetLimit()
 	ordered := req.GetSortOrder() != pb.RangeRequest_NONE &&
@@ -229,7 +234,8 @@ func inBounds(req *pb.RangeRequest, r *Record) bool {
 		within(r.Create, req.GetMinCreateRevision(), req.GetMaxCreateRevision())
 }
 
-// trim clears the fields that a keys_only request excludes. An order by value needs the values until the pairs are sorted.
+// trim clears the fields that a keys_only request excludes. An order by value needs the values until the pairs are
+// sorted.
 func trim(req *pb.RangeRequest, r *Record) {
 	if !req.GetKeysOnly() {
 		return

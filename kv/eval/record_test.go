@@ -88,7 +88,11 @@ func FuzzDecodeRecord(f *testing.F) {
 }
 
 func TestCountersRoundTrip(t *testing.T) {
-	for _, c := range []eval.Counters{eval.FirstCounters(), {Revision: 7, Compacted: 7}, {Revision: math.MaxInt64, Compacted: 0}} {
+	for _, c := range []eval.Counters{
+		eval.FirstCounters(),
+		{Revision: 7, Compacted: 7},
+		{Revision: math.MaxInt64, Compacted: 0},
+	} {
 		var got eval.Counters
 		noError(t, got.Unmarshal(c.Marshal()))
 		if got != c {

@@ -6,7 +6,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// isUnbounded reports whether a range_end means "no upper bound". (Protobuf cannot distinguish an empty end from a missing one.)
+// isUnbounded reports whether a range_end means "no upper bound". (Protobuf cannot distinguish an empty end from a
+// missing one.)
 func isUnbounded(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 
 // upperBound converts a non-empty range_end to an upper bound, which is nil if unbounded.
@@ -17,8 +18,8 @@ func upperBound(end []byte) []byte {
 	return end
 }
 
-// contains reports whether the range contains [key, end), or key alone if end is empty. An inverted span is empty and belongs to the range of
-// its key.
+// contains reports whether the range contains [key, end), or key alone if end is empty. An inverted span is empty and
+// belongs to the range of its key.
 func (e *Env) contains(key, end []byte) bool {
 	if bytes.Compare(key, e.Start) < 0 {
 		return false
@@ -32,12 +33,14 @@ func (e *Env) contains(key, end []byte) bool {
 	return bytes.Compare(key, e.End) < 0 && bytes.Compare(end, e.End) <= 0
 }
 
-// Within reports whether [start, end) contains all keys that any branch of a transaction may access. An empty end is the end of the keyspace.
+// Within reports whether [start, end) contains all keys that any branch of a transaction may access. An empty end is
+// the end of the keyspace.
 func Within(t *pb.TxnRequest, start, end []byte) bool {
 	return (&Env{Start: start, End: end}).containsTxn(t)
 }
 
-// Bounds returns the keys of a request as [start, end), where an empty end is the end of the keyspace. An inverted span belongs to its key.
+// Bounds returns the keys of a request as [start, end), where an empty end is the end of the keyspace. An inverted span
+// belongs to its key.
 func Bounds(key, rangeEnd []byte) (start, end []byte) {
 	if isUnbounded(rangeEnd) || bytes.Compare(key, rangeEnd) < 0 {
 		return key, upperBound(rangeEnd)

@@ -93,7 +93,10 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) string {
 	b := s.e.NewIndexedBatch()
 	pass := eval.NewApplier(b)
 	var out strings.Builder
-	p := &parser{lines: strings.Split(d.Input, "\n"), bad: func(format string, args ...any) { d.Fatalf(t, format, args...) }}
+	p := &parser{
+		lines: strings.Split(d.Input, "\n"),
+		bad:   func(format string, args ...any) { d.Fatalf(t, format, args...) },
+	}
 	for p.at < len(p.lines) {
 		word := strings.Fields(p.lines[p.at])[0]
 		req := p.request(p.lines[p.at])
@@ -156,7 +159,14 @@ func (s *story) changes(t *testing.T, d *datadriven.TestData) string {
 	most, from := 1<<20, int64(0)
 	d.ScanArgs(t, "from", &from)
 	d.MaybeScanArgs(t, "most", &most)
-	req := eval.ChangesRequest{From: base.Revision(from), MostBytes: most, Cut: d.HasArg("cut"), Prev: d.HasArg("prev"), Start: s.env.Start, End: s.env.End}
+	req := eval.ChangesRequest{
+		From:      base.Revision(from),
+		MostBytes: most,
+		Cut:       d.HasArg("cut"),
+		Prev:      d.HasArg("prev"),
+		Start:     s.env.Start,
+		End:       s.env.End,
+	}
 	var key string
 	if d.MaybeScanArgs(t, "start", &key) {
 		req.Start = unquote(key)

@@ -15,7 +15,8 @@ import (
 // errNotReadOnly reports a bug in the caller: a transaction that may write must go through the log.
 var errNotReadOnly = errors.New("a transaction that may write was given to ReadTxn")
 
-// ErrResponseTooLarge is the error of a read-only transaction whose reads exceed MaxTxnReadBytes. etcd has none for responses.
+// ErrResponseTooLarge is the error of a read-only transaction whose reads exceed MaxTxnReadBytes. etcd has none for
+// responses.
 var ErrResponseTooLarge = rpctypes.ErrGRPCRequestTooLarge
 
 // ReadTxn evaluates a read-only transaction. See Range for the requirements on the reader.
@@ -74,7 +75,8 @@ func anyOp(t *pb.TxnRequest, what func(*pb.RequestOp) bool) bool {
 	return slices.ContainsFunc(t.GetSuccess(), found) || slices.ContainsFunc(t.GetFailure(), found)
 }
 
-// branch is the side of a transaction that its comparisons chose, with the branches of its nested transactions in order.
+// branch is the side of a transaction that its comparisons chose, with the branches of its nested transactions in
+// order.
 type branch struct {
 	succeeded bool
 	ops       []*pb.RequestOp
@@ -138,8 +140,8 @@ func (s span) has(key []byte) bool {
 	return bytes.Compare(s.key, key) <= 0 && (isUnbounded(s.end) || bytes.Compare(key, s.end) < 0)
 }
 
-// check validates each operation, in order, against the state before the transaction. It appends the spans that the transaction deletes to
-// deleted.
+// check validates each operation, in order, against the state before the transaction. It appends the spans that the
+// transaction deletes to deleted.
 func (x *execution) check(b *branch, deleted []span) ([]span, error) {
 	nested := b.nested
 	for _, op := range b.ops {
@@ -237,7 +239,8 @@ func (x *execution) execute(b *branch, respond bool) (*pb.TxnResponse, error) {
 	return resp, nil
 }
 
-// read executes a read. Above MaxTxnReadBytes a read-only transaction fails. Any other must continue, as it does on the replicas that build no response.
+// read executes a read. Above MaxTxnReadBytes a read-only transaction fails. Any other must continue, as it does on the
+// replicas that build no response.
 func (x *execution) read(req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if x.readBytes > MaxTxnReadBytes {
 		if x.w == nil {

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// write is the execution of a writing command. Its view shows the state before the command until the first write, and then includes the
-// command's own writes.
+// write is the execution of a writing command. Its view shows the state before the command until the first write, and
+// then includes the command's own writes.
 type write struct {
 	view
 	p    *Applier
@@ -62,7 +62,8 @@ func (w *write) set(prefix []byte, rec *Record) error {
 	return w.find.recordWrite(prefix)
 }
 
-// event appends an event for a write, if events are requested. prev is the previous version, whose value must be a copy if events include it.
+// event appends an event for a write, if events are requested. prev is the previous version, whose value must be a copy
+// if events include it.
 func (w *write) event(key []byte, rec, prev *Record, existed bool) {
 	if w.env.Events == nil {
 		return
@@ -78,8 +79,8 @@ func (w *write) event(key []byte, rec, prev *Record, existed bool) {
 // wantsPrev reports whether events include the previous version.
 func (w *write) wantsPrev() bool { return w.env.Events != nil && w.env.WantPrev }
 
-// finalEvents keeps only the last event of each key in a revision, because only that version is stored. Its previous version is the one before
-// the first event. As in etcd, a put that creates a key has none.
+// finalEvents keeps only the last event of each key in a revision, because only that version is stored. Its previous
+// version is the one before the first event. As in etcd, a put that creates a key has none.
 func finalEvents(events []Event) []Event {
 	if len(events) < 2 {
 		return events
@@ -149,7 +150,8 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 	return &out.resp, nil
 }
 
-// previous returns the version that a put replaces, without its value if nothing needs it. It leaves the put's engine key in the finder.
+// previous returns the version that a put replaces, without its value if nothing needs it. It leaves the put's engine
+// key in the finder.
 func (w *write) previous(req *pb.PutRequest, respond bool) (Record, bool, error) {
 	f := w.find
 	f.key = keys.Data(f.key[:0], w.ks, req.GetKey(), newest)
@@ -226,8 +228,8 @@ func (w *write) deletePoint(key []byte, previous bool, resp *pb.DeleteRangeRespo
 	return w.writeTombstone(key, w.find.key[:len(w.find.key)-keys.RevisionLen], &prev)
 }
 
-// writeTombstone deletes an existing key. prefix is the prefix of its engine key. prev must have the key's lease, and also its value if events
-// need it.
+// writeTombstone deletes an existing key. prefix is the prefix of its engine key. prev must have the key's lease, and
+// also its value if events need it.
 func (w *write) writeTombstone(key, prefix []byte, prev *Record) error {
 	tombstone := Record{Tombstone: true}
 	if err := w.set(prefix, &tombstone); err != nil {
@@ -240,8 +242,8 @@ func (w *write) writeTombstone(key, prefix []byte, prev *Record) error {
 	return w.updateLeaseIndex(key, prev.Lease, 0)
 }
 
-// deleteSpan deletes the keys of a span. Keys beyond the limit Env.DeleteBytes become a bulk deletion, and are only counted if w.respondNow. The
-// scan does not see the tombstones written meanwhile.
+// deleteSpan deletes the keys of a span. Keys beyond the limit Env.DeleteBytes become a bulk deletion, and are only
+// counted if w.respondNow. The scan does not see the tombstones written meanwhile.
 func (w *write) deleteSpan(req *pb.DeleteRangeRequest, previous bool, resp *pb.DeleteRangeResponse) error {
 	s, err := w.scan(req.GetKey(), req.GetRangeEnd(), newest)
 	if err != nil {

@@ -97,8 +97,8 @@ func appendUnescaped(dst, b []byte) ([]byte, bool) {
 	}
 }
 
-// Split returns the length of a key's prefix. For replicated data the prefix ends with the terminator of the user key. All other keys,
-// including invalid ones, have no suffix.
+// Split returns the length of a key's prefix. For replicated data the prefix ends with the terminator of the user key.
+// All other keys, including invalid ones, have no suffix.
 func Split(k []byte) int {
 	n, _ := split(k)
 	return n

@@ -8,10 +8,10 @@
 //	0x03 <range> …                              per range, replicated: descriptor, applied index, counters, client leases
 //	0x04 <keyspace> <key> ^<revision>           replicated data: all versions of a key, the latest first
 //
-// Range and keyspace ids are big-endian 64-bit numbers. User keys are escaped (0x00 becomes 0x00 0xFF) and terminated by 0x00 0x01, which
-// preserves their order whatever follows. The revision is stored as its 64-bit complement. The part before the revision is the prefix of the
-// key (Split), on which bloom filters are built.
+// Range and keyspace ids are big-endian 64-bit numbers. User keys are escaped (0x00 becomes 0x00 0xFF) and terminated
+// by 0x00 0x01, which preserves their order whatever follows. The revision is stored as its 64-bit complement. The part
+// before the revision is the prefix of the key (Split), on which bloom filters are built.
 //
-// Replica ids and tombstones are stored apart from the other unreplicated state of a range. So one short scan reads the ids of all replicas of
-// a store, and the tombstone survives the deletion of the replica's state.
+// Replica ids and tombstones are stored apart from the other unreplicated state of a range. So one short scan reads the
+// ids of all replicas of a store, and the tombstone survives the deletion of the replica's state.
 package keys

@@ -125,8 +125,8 @@ func UnreplicatedSpan(r base.RangeID) Span {
 	return Span{raftKey(raftLocal, r, 0), prefixEnd(raftKey(raftLocal, r, 0))}
 }
 
-// RaftDiscarded is the key of the position in the log segments before which all entries of a range are obsolete. Like the tombstone, it
-// outlives the replica.
+// RaftDiscarded is the key of the position in the log segments before which all entries of a range are obsolete. Like
+// the tombstone, it outlives the replica.
 func RaftDiscarded(r base.RangeID) []byte { return raftKey(raftDiscarded, r, 0) }
 
 // RaftReplicaID is the key of the id of the range's replica in this store.

@@ -57,7 +57,8 @@ func FuzzArbitraryKeys(f *testing.F) {
 	for kind := range byte(8) { // the top bits of a keyspace ID hold its kind
 		f.Add([]byte{4, kind << 5, 0, 0, 0, 0, 0, 0, 9})
 	}
-	f.Add([]byte("\x04\x00\x00\x00\x00\x00\x00\x00\x04a\x00\x00\x01\x00\x01b")) // an escape sequence that is never written
+	// An escape sequence that is never written.
+	f.Add([]byte("\x04\x00\x00\x00\x00\x00\x00\x00\x04a\x00\x00\x01\x00\x01b"))
 	f.Fuzz(func(t *testing.T, k []byte) {
 		if n := keys.Split(k); n < 0 || n > len(k) {
 			t.Fatalf("Split(%x): got %d", k, n)
@@ -65,7 +66,8 @@ func FuzzArbitraryKeys(f *testing.F) {
 		if back, err := keys.Parse(keys.Pretty(k)); err != nil || !bytes.Equal(back, k) {
 			t.Fatalf("Parse(Pretty(%x)): Pretty returned %s, Parse %x, error %v", k, keys.Pretty(k), back, err)
 		}
-		if p := k[:keys.Split(k)]; keys.Split(p) != len(p) || keys.EndsAtPrefix(p) != (keys.Split(append(p[:len(p):len(p)], 7)) == len(p)) {
+		if p := k[:keys.Split(k)]; keys.Split(p) != len(p) ||
+			keys.EndsAtPrefix(p) != (keys.Split(append(p[:len(p):len(p)], 7)) == len(p)) {
 			t.Fatalf("key %x has the inconsistent prefix %x", k, p)
 		}
 		if ks, key, rev, ok := keys.DecodeData(nil, k); ok && !bytes.Equal(keys.Data(nil, ks, key, rev), k) {
@@ -80,20 +82,43 @@ func FuzzArbitraryKeys(f *testing.F) {
 // named has one key of each kind.
 func named() map[string][]byte {
 	return map[string][]byte{
-		"identity": keys.StoreIdentity(), "incarnation": keys.StoreIncarnation(), "address-book": keys.StoreAddressBook(),
-		"consent": keys.StoreConsent(), "hard-state": keys.RaftHardState(4), "truncated": keys.RaftTruncated(4),
-		"compacted": keys.RaftCompacted(4), "entry": keys.RaftLogEntry(4, 123), "log": keys.RaftLogSpan(4).Start,
-		"replica": keys.RaftReplicaID(4), "tombstone": keys.RaftTombstone(4), "shard-copy": keys.RaftShardCopy(4), "raft": keys.UnreplicatedSpan(4).Start,
-		"applied": keys.RangeApplied(4), "bulk-deletes": keys.RangeBulkDeletes(4), "counters": keys.RangeCounters(4), "descriptor": keys.RangeDescriptor(4),
-		"range": keys.RangeLocalSpan(4).Start, "range-end": keys.RangeLocalSpan(4).End,
-		"lease": keys.RangeLease(4, 0x1234), "negative-lease": keys.RangeLease(4, -1), "lease-attachment": keys.RangeLeaseAttachment(4, 0x1234),
-		"lease-key": keys.RangeLeaseKey(4, 0x1234, []byte("foo")), "lease-keys": keys.RangeLeaseKeySpan(4, 0x1234, nil).Start,
-		"lease-keys-end": keys.RangeLeaseKeySpan(4, 0x1234, nil).End, "leases": keys.RangeLeaseSpan(4, 0).Start, "leases-end": keys.RangeLeaseSpan(4, 0).End,
-		"lease-detached": keys.RangeLeaseDetached(4, 7), "lease-grants": keys.RangeLeaseGrants(4),
-		"data": keys.Data(nil, base.KeyspaceDefault, []byte("a\x00b"), 17), "prefix": keys.DataPrefix(nil, 9, []byte("foo")),
-		"binary":   keys.Data(nil, base.KeyspaceSys, []byte("\xff\"/@\n"), 0),
-		"keyspace": keys.KeyspaceSpan(base.KeyspaceMeta).Start, "keyspace-end": keys.KeyspaceSpan(base.KeyspaceMeta).End,
-		"no-revision": append(keys.DataPrefix(nil, 4, []byte("a")), make([]byte, 8)...), "unknown": {9, 1}, "empty": {},
+		"identity":         keys.StoreIdentity(),
+		"incarnation":      keys.StoreIncarnation(),
+		"address-book":     keys.StoreAddressBook(),
+		"consent":          keys.StoreConsent(),
+		"hard-state":       keys.RaftHardState(4),
+		"truncated":        keys.RaftTruncated(4),
+		"compacted":        keys.RaftCompacted(4),
+		"entry":            keys.RaftLogEntry(4, 123),
+		"log":              keys.RaftLogSpan(4).Start,
+		"replica":          keys.RaftReplicaID(4),
+		"tombstone":        keys.RaftTombstone(4),
+		"shard-copy":       keys.RaftShardCopy(4),
+		"raft":             keys.UnreplicatedSpan(4).Start,
+		"applied":          keys.RangeApplied(4),
+		"bulk-deletes":     keys.RangeBulkDeletes(4),
+		"counters":         keys.RangeCounters(4),
+		"descriptor":       keys.RangeDescriptor(4),
+		"range":            keys.RangeLocalSpan(4).Start,
+		"range-end":        keys.RangeLocalSpan(4).End,
+		"lease":            keys.RangeLease(4, 0x1234),
+		"negative-lease":   keys.RangeLease(4, -1),
+		"lease-attachment": keys.RangeLeaseAttachment(4, 0x1234),
+		"lease-key":        keys.RangeLeaseKey(4, 0x1234, []byte("foo")),
+		"lease-keys":       keys.RangeLeaseKeySpan(4, 0x1234, nil).Start,
+		"lease-keys-end":   keys.RangeLeaseKeySpan(4, 0x1234, nil).End,
+		"leases":           keys.RangeLeaseSpan(4, 0).Start,
+		"leases-end":       keys.RangeLeaseSpan(4, 0).End,
+		"lease-detached":   keys.RangeLeaseDetached(4, 7),
+		"lease-grants":     keys.RangeLeaseGrants(4),
+		"data":             keys.Data(nil, base.KeyspaceDefault, []byte("a\x00b"), 17),
+		"prefix":           keys.DataPrefix(nil, 9, []byte("foo")),
+		"binary":           keys.Data(nil, base.KeyspaceSys, []byte("\xff\"/@\n"), 0),
+		"keyspace":         keys.KeyspaceSpan(base.KeyspaceMeta).Start,
+		"keyspace-end":     keys.KeyspaceSpan(base.KeyspaceMeta).End,
+		"no-revision":      append(keys.DataPrefix(nil, 4, []byte("a")), make([]byte, 8)...),
+		"unknown":          {9, 1},
+		"empty":            {},
 	}
 }
 
@@ -137,13 +162,17 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-// TestSpansContainKeysOfTheirRange: each key of a range is in its span, and in no span of another range. The tombstone and replica ID are outside the
-// span that is deleted with the replica.
+// TestSpansContainKeysOfTheirRange: each key of a range is in its span, and in no span of another range. The tombstone
+// and replica ID are outside the span that is deleted with the replica.
 func TestSpansContainKeysOfTheirRange(t *testing.T) {
 	in := func(s keys.Span, k []byte) bool { return bytes.Compare(k, s.Start) >= 0 && bytes.Compare(k, s.End) < 0 }
 	for _, r := range []base.RangeID{1, 255, 256, 1<<64 - 2} {
-		for _, k := range [][]byte{keys.RaftHardState(r), keys.RaftTruncated(r), keys.RaftCompacted(r), keys.RaftLogEntry(r, 1), keys.RaftLogEntry(r, 1<<64-1)} {
-			if !in(keys.UnreplicatedSpan(r), k) || in(keys.UnreplicatedSpan(r+1), k) || in(keys.UnreplicatedSpan(r-1), k) {
+		for _, k := range [][]byte{
+			keys.RaftHardState(r), keys.RaftTruncated(r), keys.RaftCompacted(r),
+			keys.RaftLogEntry(r, 1), keys.RaftLogEntry(r, 1<<64-1),
+		} {
+			if !in(keys.UnreplicatedSpan(r), k) || in(keys.UnreplicatedSpan(r+1), k) ||
+				in(keys.UnreplicatedSpan(r-1), k) {
 				t.Errorf("%s is in the wrong unreplicated span", keys.Pretty(k))
 			}
 		}
@@ -153,8 +182,11 @@ func TestSpansContainKeysOfTheirRange(t *testing.T) {
 		if !in(keys.RaftReplicaIDSpan(), keys.RaftReplicaID(r)) || in(keys.RaftLogSpan(r), keys.RaftHardState(r)) {
 			t.Errorf("r%d: replica ID not in its span, or hard state in the log span", r)
 		}
-		for _, k := range [][]byte{keys.RangeApplied(r), keys.RangeCounters(r), keys.RangeDescriptor(r), keys.RangeLease(r, -1),
-			keys.RangeLeaseAttachment(r, 1), keys.RangeLeaseKey(r, -1, []byte("\xff")), keys.RangeLeaseDetached(r, 255), keys.RangeLeaseGrants(r)} {
+		for _, k := range [][]byte{
+			keys.RangeApplied(r), keys.RangeCounters(r), keys.RangeDescriptor(r), keys.RangeLease(r, -1),
+			keys.RangeLeaseAttachment(r, 1), keys.RangeLeaseKey(r, -1,
+				[]byte("\xff")), keys.RangeLeaseDetached(r, 255), keys.RangeLeaseGrants(r),
+		} {
 			if !in(keys.RangeLocalSpan(r), k) || in(keys.RangeLocalSpan(r+1), k) {
 				t.Errorf("%s is in the wrong local span", keys.Pretty(k))
 			}
@@ -171,7 +203,9 @@ func TestLeaseKeysAreInTheirSpans(t *testing.T) {
 			if got, user, ok := keys.LeaseOf(k); !ok || got != id || string(user) != key {
 				t.Errorf("LeaseOf: got lease %x, key %q; want %x, %q", got, user, id, key)
 			}
-			if !in(keys.RangeLeaseKeySpan(4, id, nil), k) || in(keys.RangeLeaseKeySpan(4, id+1, nil), k) || !in(keys.RangeLeaseKeysSpan(4), k) || in(keys.RangeLeaseAttachmentSpan(4), k) || in(keys.RangeLeaseSpan(4, 0), k) {
+			if !in(keys.RangeLeaseKeySpan(4, id, nil), k) || in(keys.RangeLeaseKeySpan(4, id+1, nil), k) ||
+				!in(keys.RangeLeaseKeysSpan(4), k) || in(keys.RangeLeaseAttachmentSpan(4), k) ||
+				in(keys.RangeLeaseSpan(4, 0), k) {
 				t.Errorf("%s is in the wrong span", keys.Pretty(k))
 			}
 		}
@@ -179,12 +213,16 @@ func TestLeaseKeysAreInTheirSpans(t *testing.T) {
 			if got, _, ok := keys.LeaseOf(k); !ok || got != id {
 				t.Errorf("LeaseOf: got lease %x, want %x", got, id)
 			}
-			if in(keys.RangeLeaseSpan(4, 0), k) == in(keys.RangeLeaseAttachmentSpan(4), k) || in(keys.RangeLeaseKeysSpan(4), k) || in(keys.RangeLeaseDetachedSpan(4), k) {
+			if in(keys.RangeLeaseSpan(4, 0), k) == in(keys.RangeLeaseAttachmentSpan(4), k) ||
+				in(keys.RangeLeaseKeysSpan(4), k) || in(keys.RangeLeaseDetachedSpan(4), k) {
 				t.Errorf("%s is in the wrong span", keys.Pretty(k))
 			}
 		}
 	}
-	for _, k := range [][]byte{keys.RangeLeaseDetached(4, 1), keys.RangeLeaseGrants(4), append(keys.RangeLease(4, 1), 0), keys.RangeLeaseSpan(4, 1).End, {3}} {
+	for _, k := range [][]byte{
+		keys.RangeLeaseDetached(4, 1), keys.RangeLeaseGrants(4),
+		append(keys.RangeLease(4, 1), 0), keys.RangeLeaseSpan(4, 1).End, {3},
+	} {
 		if id, _, ok := keys.LeaseOf(k); ok {
 			t.Errorf("LeaseOf(%s): got lease %x, want none", keys.Pretty(k), id)
 		}

@@ -6,7 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Client leases (RFC 6) are replicated state of a range. Their ids are ordered as unsigned numbers, so negative ones come last.
+// Client leases (RFC 6) are replicated state of a range. Their ids are ordered as unsigned numbers, so negative ones
+// come last.
 
 func leaseKey(r base.RangeID, sub byte, lease int64, extra int) []byte {
 	return binary.BigEndian.AppendUint64(append(rangeKey(r, 9+extra), sub), uint64(lease))
@@ -27,7 +28,8 @@ func RangeLeaseSpan(r base.RangeID, from int64) Span {
 	return Span{RangeLease(r, from), subSpan(r, rangeLease).End}
 }
 
-// RangeLeaseAttachment is the key of the kvpb.LeaseAttachment of a lease that is anchored in another range and may have keys in this one.
+// RangeLeaseAttachment is the key of the kvpb.LeaseAttachment of a lease that is anchored in another range and may have
+// keys in this one.
 func RangeLeaseAttachment(r base.RangeID, lease int64) []byte {
 	return leaseKey(r, rangeLeaseAttachment, lease, 0)
 }
@@ -48,7 +50,8 @@ func RangeLeaseKeySpan(r base.RangeID, lease int64, from []byte) Span {
 // RangeLeaseKeysSpan contains the index entries of all leases.
 func RangeLeaseKeysSpan(r base.RangeID) Span { return subSpan(r, rangeLeaseKey) }
 
-// LeaseOf decodes a key of RangeLease, RangeLeaseAttachment or RangeLeaseKey. For the latter, key is the user key, which aliases k.
+// LeaseOf decodes a key of RangeLease, RangeLeaseAttachment or RangeLeaseKey. For the latter, key is the user key,
+// which aliases k.
 func LeaseOf(k []byte) (lease int64, key []byte, ok bool) {
 	if len(k) < leaseKeyLen || k[0] != prefixReplicated {
 		return 0, nil, false

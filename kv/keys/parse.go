@@ -23,7 +23,8 @@ func Parse(s string) ([]byte, error) {
 	case "store":
 		if b, ok := byteNamed(storeName, rest); ok {
 			k = []byte{prefixStore, b}
-		} else if n, err := strconv.ParseUint(strings.TrimPrefix(rest, "seen/"), 10, 64); err == nil && strings.HasPrefix(rest, "seen/") {
+		} else if n, err := strconv.ParseUint(strings.TrimPrefix(rest, "seen/"), 10, 64); err == nil &&
+			strings.HasPrefix(rest, "seen/") {
 			k = StoreSeen(base.NodeID(n))
 		}
 	case "raft":
@@ -34,7 +35,9 @@ func Parse(s string) ([]byte, error) {
 		k = parseData(rest)
 	}
 	if k == nil || !strings.HasPrefix(s, "/") {
-		return nil, fmt.Errorf("invalid key %q: use a form such as /data/default/\"foo\"@17, /range/4/descriptor, /raft/4/log/123 or 0x04", s)
+		return nil, fmt.Errorf(
+			"invalid key %q: use a form such as /data/default/\"foo\"@17, /range/4/descriptor, /raft/4/log/123 or 0x04",
+			s)
 	}
 	return k, nil
 }

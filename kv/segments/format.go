@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Position is a place in the log: the number of a segment in the upper 32 bits, and an offset in the lower ones. Later records have higher
-// positions, also after a restart.
+// Position is a place in the log: the number of a segment in the upper 32 bits, and an offset in the lower ones. Later
+// records have higher positions, also after a restart.
 type Position uint64
 
 func position(segment uint64, offset int) Position { return Position(segment<<32 | uint64(offset)) }
@@ -102,7 +102,8 @@ func containsFrame(b []byte, salt uint64) bool {
 	}
 }
 
-// scanFrames visits the records of the frames with which b begins. b is at the position from. It returns the length of these frames.
+// scanFrames visits the records of the frames with which b begins. b is at the position from. It returns the length of
+// these frames.
 func scanFrames(b []byte, from Position, salt uint64, visit func(Ref, []byte) error) (end int, err error) {
 	for n := frameLen(b, salt); n > 0; n = frameLen(b[end:], salt) {
 		at := end + frameHeaderLen
@@ -131,8 +132,8 @@ func readFile(f engine.File, buf []byte) ([]byte, error) {
 	return buf, err
 }
 
-// Follow visits the records after a position in whatever files there are, and returns the position from which to continue. It does not look for
-// damage. The simulator uses it to see what a disk holds.
+// Follow visits the records after a position in whatever files there are, and returns the position from which to
+// continue. It does not look for damage. The simulator uses it to see what a disk holds.
 func Follow(dir engine.SegmentDir, from Position, visit func(Ref, []byte) error) (Position, error) {
 	numbers, err := dir.List()
 	for _, n := range numbers {
@@ -159,7 +160,10 @@ func Follow(dir engine.SegmentDir, from Position, visit func(Ref, []byte) error)
 }
 
 func corrupt(segment uint64, format string, args ...any) error {
-	return &base.Corruption{Where: fmt.Sprintf("segment %d of the Raft log", segment), Cause: fmt.Errorf(format, args...)}
+	return &base.Corruption{
+		Where: fmt.Sprintf("segment %d of the Raft log", segment),
+		Cause: fmt.Errorf(format, args...),
+	}
 }
 
 // bounds are the numbers of the segments that must exist. Later ones may exist too. Files with lower numbers are free.
@@ -173,7 +177,10 @@ func readBounds(r engine.Reader) (bounds, error) {
 	case err != nil:
 		return bounds{}, err
 	case len(v) != 16:
-		return bounds{}, &base.Corruption{Where: keys.Pretty(keys.StoreSegments()), Cause: errors.New("not two numbers")}
+		return bounds{}, &base.Corruption{
+			Where: keys.Pretty(keys.StoreSegments()),
+			Cause: errors.New("not two numbers"),
+		}
 	}
 	return bounds{order.Uint64(v), order.Uint64(v[8:])}, nil
 }

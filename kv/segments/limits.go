@@ -2,14 +2,16 @@ package segments
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// segmentBytes is the size at which the next segment begins, and keepSegments the number of full ones that stay. Together they exceed the
-	// longest log of a range (40 MiB), so the entries of a busy range are truncated before their segment is released.
+	// segmentBytes is the size at which the next segment begins, and keepSegments the number of full ones that stay.
+	// Together they exceed the longest log of a range (40 MiB), so the entries of a busy range are truncated before
+	// their segment is released.
 	segmentBytes = 8 << 20
 	keepSegments = 6
-	// growBytes is the step in which a new file is extended with zeros. A sync within the file's size needs no update of its metadata, and writes
-	// about half as much. Larger steps would waste space in small stores.
+	// growBytes is the step in which a new file is extended with zeros. A sync within the file's size needs no update
+	// of its metadata, and writes about half as much. Larger steps would waste space in small stores.
 	growBytes = 256 << 10
 	pageBytes = 4 << 10
-	// spareBufferBytes limits the write buffer that is kept for reuse: several times what a node at full load appends during one sync.
+	// spareBufferBytes limits the write buffer that is kept for reuse: several times what a node at full load appends
+	// during one sync.
 	spareBufferBytes = 1 << 20
 )

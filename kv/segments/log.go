@@ -22,7 +22,8 @@ type Config struct {
 	SegmentBytes int
 }
 
-// Log is a log of records. It is safe for concurrent use. After an error of Sync or Release, all later calls of both fail.
+// Log is a log of records. It is safe for concurrent use. After an error of Sync or Release, all later calls of both
+// fail.
 type Log struct {
 	cfg     Config
 	dir     engine.SegmentDir
@@ -55,8 +56,8 @@ type activeSegment struct {
 	end, size int // offsets after the last frame, and of the end of the file
 }
 
-// Open reads the log and calls visit for each record, in order. The record is valid only during the call. Open returns a *base.Corruption if a
-// segment is missing or damaged. It creates no file: the first Sync does.
+// Open reads the log and calls visit for each record, in order. The record is valid only during the call. Open returns
+// a *base.Corruption if a segment is missing or damaged. It creates no file: the first Sync does.
 func Open(cfg Config, visit func(Ref, []byte) error) (*Log, error) {
 	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, segmentBytes)
 	l := &Log{cfg: cfg, dir: cfg.Engine.Segments(), files: make(map[uint64]engine.File)}
@@ -98,7 +99,8 @@ func (l *Log) load(visit func(Ref, []byte) error) error {
 	if l.cfg.ReadOnly || len(l.files) == 0 {
 		return nil
 	}
-	// A killed process may have left its last frame, or the name of its last file, in the page cache. From now on they count as durable.
+	// A killed process may have left its last frame, or the name of its last file, in the page cache. From now on they
+	// count as durable.
 	last, err := l.dir.OpenWritable(l.active.number)
 	if err != nil {
 		return err
@@ -131,8 +133,8 @@ func (l *Log) loadSegment(n uint64, buf []byte, visit func(Ref, []byte) error) (
 	return buf, err
 }
 
-// Append copies a record of less than 1 GiB to the end of the log. It does not wait for the disk. If after is not nil, neither this record nor a
-// later one is written before after has returned without an error.
+// Append copies a record of less than 1 GiB to the end of the log. It does not wait for the disk. If after is not nil,
+// neither this record nor a later one is written before after has returned without an error.
 func (l *Log) Append(record []byte, after func() error) Ref {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -205,7 +207,8 @@ func (l *Log) write(frame []byte) error {
 	sealFrame(frame, a.salt)
 	at := a.end
 	if a.end += len(frame); a.end > a.size {
-		// One page at a time. For a larger write the kernel would use a larger unit of its cache, and count all of that as dirty after each frame.
+		// One page at a time. For a larger write the kernel would use a larger unit of its cache, and count all of that
+		// as dirty after each frame.
 		page := make([]byte, min(pageBytes, l.cfg.SegmentBytes))
 		for a.size < a.end+min(growBytes, l.cfg.SegmentBytes/4) {
 			if _, err := a.file.WriteAt(page, int64(a.size)); err != nil {
@@ -270,7 +273,8 @@ func (l *Log) commitBounds() (wait func() error, err error) {
 // ErrReleased is returned by Read for a record whose segment was released.
 var ErrReleased = errors.New("the segment of the Raft log was released")
 
-// Read returns a copy of a record, after waiting until it is on disk. It returns a *base.Corruption if the record is damaged.
+// Read returns a copy of a record, after waiting until it is on disk. It returns a *base.Corruption if the record is
+// damaged.
 func (l *Log) Read(ref Ref) ([]byte, error) {
 	if err := l.Sync(ref.End()); err != nil {
 		return nil, err
@@ -303,8 +307,8 @@ func (l *Log) Expired() uint64 {
 	return 0
 }
 
-// Release drops the segment that Expired returns. Before that, it makes everything durable that was appended to the log or committed to the
-// engine.
+// Release drops the segment that Expired returns. Before that, it makes everything durable that was appended to the log
+// or committed to the engine.
 func (l *Log) Release() error {
 	n, wait, err := l.advance()
 	if err == nil {

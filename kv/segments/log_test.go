@@ -40,7 +40,8 @@ func open(eng engine.Engine, seed uint64) (l *Log, numbers []int, err error) {
 	return l, numbers, err
 }
 
-// The power fails before each write of a run in which segments are created, released and reused, and keeps any part of the unsynced data.
+// The power fails before each write of a run in which segments are created, released and reused, and keeps any part of
+// the unsynced data.
 func TestPowerFailureKeepsSyncedRecords(t *testing.T) {
 	type image struct {
 		disk         *enginetest.Disk
@@ -175,14 +176,19 @@ func TestNothingIsWrittenUnlessAfterSucceeds(t *testing.T) {
 	eng, l, _ := filled(t)
 	before, failed := eng.Metrics().BytesWritten, errors.New("the engine's sync failed")
 	l.Append([]byte("first"), func() error { return failed })
-	if err := l.Sync(l.Append([]byte("second"), nil).End()); !errors.Is(err, failed) || eng.Metrics().BytesWritten != before {
-		t.Errorf("got the error %v and %d bytes written, want %v and none", err, eng.Metrics().BytesWritten-before, failed)
+	if err := l.Sync(l.Append([]byte("second"), nil).End()); !errors.Is(err, failed) ||
+		eng.Metrics().BytesWritten != before {
+		t.Errorf("got the error %v and %d bytes written, want %v and none",
+			err, eng.Metrics().BytesWritten-before, failed)
 	}
 }
 
 // After a failed write or sync, it is unknown what the file holds.
 func TestDiskErrorIsFinal(t *testing.T) {
-	for want, fault := range map[string]engine.DiskState{"the disk is full": {Full: true}, "input/output error": {FailSyncs: true}} {
+	for want, fault := range map[string]engine.DiskState{
+		"the disk is full":   {Full: true},
+		"input/output error": {FailSyncs: true},
+	} {
 		faults := engine.NewDiskFaults()
 		eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: t.TempDir(), Faults: faults, OnFatal: func(error) {}})
 		must(t, err)
@@ -226,7 +232,8 @@ func FuzzSegment(f *testing.F) {
 		must(t, err)
 		_, err = file.WriteAt(slices.Concat(header{number: 1, salt: 7}.encode(), frame, rest), 0)
 		must(t, errors.Join(err, file.Sync()))
-		if _, err := Open(Config{Engine: eng}, func(Ref, []byte) error { return nil }); err != nil && !isCorruption(err) {
+		if _, err := Open(Config{Engine: eng}, func(Ref, []byte) error { return nil }); err != nil &&
+			!isCorruption(err) {
 			t.Fatalf("got the error %v, want corruption or none", err)
 		}
 	})

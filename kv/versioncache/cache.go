@@ -1,8 +1,10 @@
-// Package versioncache remembers the latest version of recently written keys, without their values, so that the next put of such a key needs no
-// lookup in the engine. All ranges of a node share one cache, and so its memory goes to those that are in use.
+// Package versioncache remembers the latest version of recently written keys, without their values, so that the next
+// put of such a key needs no lookup in the engine. All ranges of a node share one cache, and so its memory goes to
+// those that are in use.
 //
-// A key takes 32 bytes whatever its length, and the cache has no pointers for the garbage collector to follow. It identifies a key by 101 bits of a salted
-// SHA-256. With a million keys, a lookup finds a wrong one with a probability of 2^-81.
+// A key takes 32 bytes whatever its length, and the cache has no pointers for the garbage collector to follow. It
+// identifies a key by 101 bits of a salted SHA-256. With a million keys, a lookup finds a wrong one with a probability
+// of 2^-81.
 package versioncache
 
 import (
@@ -55,8 +57,8 @@ type entry struct {
 	lease          int64
 }
 
-// New returns a cache that takes at most the given memory, but 16 KiB in any case. salt should be random; it never affects what Get returns for a key
-// that is cached.
+// New returns a cache that takes at most the given memory, but 16 KiB in any case. salt should be random; it never
+// affects what Get returns for a key that is cached.
 func New(bytes int, salt uint64) *Cache {
 	return &Cache{salt: salt, maxBuckets: max(1, bytes/shards/bucketBytes)}
 }

@@ -44,7 +44,11 @@ func TestGetReturnsTheLastPutOrNothing(t *testing.T) {
 
 func TestMemoryFollowsTheKeysUpToTheLimit(t *testing.T) {
 	const limit = 1 << 20 // 32,768 keys
-	for _, c := range []struct{ keys, maxBytes, minHits int }{{1000, 128 << 10, 980}, {31_250, limit, 27_000}, {100_000, limit, 32_000}} {
+	for _, c := range []struct{ keys, maxBytes, minHits int }{
+		{1000, 128 << 10, 980},
+		{31_250, limit, 27_000},
+		{100_000, limit, 32_000},
+	} {
 		cache := New(limit, 1)
 		s, hits, bytes := cache.NewScope(), 0, 0
 		for n := range c.keys {
@@ -59,7 +63,8 @@ func TestMemoryFollowsTheKeysUpToTheLimit(t *testing.T) {
 			bytes += len(cache.shards[i].buckets) * bucketBytes
 		}
 		if bytes > c.maxBytes || hits < c.minHits {
-			t.Errorf("%d keys: got %d bytes and %d hits, want at most %d and at least %d", c.keys, bytes, hits, c.maxBytes, c.minHits)
+			t.Errorf("%d keys: got %d bytes and %d hits, want at most %d and at least %d",
+				c.keys, bytes, hits, c.maxBytes, c.minHits)
 		}
 	}
 }

@@ -13,8 +13,8 @@ func All(prefix string) []linearizability.Checker {
 	return []linearizability.Checker{Revisions(prefix), PhantomWrites(prefix), LostWrites(prefix)}
 }
 
-// AllMultiRange is All for a keyspace with many ranges. Revisions are ordered only within a key or, unless perKey is set, within a group: the
-// keys that are equal up to the last slash.
+// AllMultiRange is All for a keyspace with many ranges. Revisions are ordered only within a key or, unless perKey is
+// set, within a group: the keys that are equal up to the last slash.
 func AllMultiRange(prefix string, perKey bool) []linearizability.Checker {
 	return []linearizability.Checker{RevisionsMultiRange(prefix, perKey), PhantomWrites(prefix), LostWrites(prefix)}
 }

@@ -9,18 +9,22 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Cycles checks that operations on lists are strictly serializable, in nearly linear time. Appends, reads and real time determine which
-// operation precedes which. These dependencies must have no cycle. Cycles are classified as by Adya: G0 consists of writes only, G1c of
-// writes and reads of them, G-single has one read that missed a write, G2 several; the suffix -realtime marks cycles that include real time.
-// The checker also finds reads of failed writes (G1a), reads of a part of an operation's appends (G1b), and lost updates.
+// Cycles checks that operations on lists are strictly serializable, in nearly linear time. Appends, reads and real time
+// determine which operation precedes which. These dependencies must have no cycle. Cycles are classified as by Adya: G0
+// consists of writes only, G1c of writes and reads of them, G-single has one read that missed a write, G2 several; the
+// suffix -realtime marks cycles that include real time. The checker also finds reads of failed writes (G1a), reads of a
+// part of an operation's appends (G1b), and lost updates.
 //
-// An operation without a response has no end, even if its effect was seen. Reads that may be stale are not ordered by real time. Use Lists as
-// well: this checker ignores reads that contradict each other.
+// An operation without a response has no end, even if its effect was seen. Reads that may be stale are not ordered by
+// real time. Use Lists as well: this checker ignores reads that contradict each other.
 func Cycles(prefix string) linearizability.Checker {
-	return linearizability.Checker{Name: cyclesName, Check: func(h *linearizability.History) []linearizability.Violation {
-		found, _ := cycles(h, prefix)
-		return found
-	}}
+	return linearizability.Checker{
+		Name: cyclesName,
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			found, _ := cycles(h, prefix)
+			return found
+		},
+	}
 }
 
 const (
@@ -33,7 +37,13 @@ const (
 func cycles(h *linearizability.History, prefix string) (found []linearizability.Violation, work int) {
 	a := gatherLists(h, prefix)
 	if a.deletes != nil {
-		return []linearizability.Violation{{Checker: cyclesName, What: "a list may have been deleted: the order of its appends is unknown", Ops: []*linearizability.Op{a.deletes}}}, 0
+		return []linearizability.Violation{
+			{
+				Checker: cyclesName,
+				What:    "a list may have been deleted: the order of its appends is unknown",
+				Ops:     []*linearizability.Op{a.deletes},
+			},
+		}, 0
 	}
 	found = a.directAnomalies()
 	g := a.graph()
@@ -42,7 +52,10 @@ func cycles(h *linearizability.History, prefix string) (found []linearizability.
 	s := newSearch(g, of)
 	for i, c := range circles {
 		if i == maxCyclesReported {
-			found = append(found, linearizability.Violation{Checker: cyclesName, What: fmt.Sprintf("and %d more cycles of other operations", len(circles)-i)})
+			found = append(found, linearizability.Violation{
+				Checker: cyclesName,
+				What:    fmt.Sprintf("and %d more cycles of other operations", len(circles)-i),
+			})
 			break
 		}
 		found = append(found, a.describeCycle(g, s.smallest(c)))
@@ -61,7 +74,8 @@ func (a *listHistory) directAnomalies() (found []linearizability.Violation) {
 	for _, l := range a.lists {
 		for _, e := range l.order {
 			if who, ok := l.owner[e]; ok && a.txns[who].op.Outcome == linearizability.Failed {
-				add(fmt.Sprintf("G1a: %q is in the list %q, but its append failed", e, l.name), a.txns[who].op, a.txns[l.longestOp].op)
+				add(fmt.Sprintf("G1a: %q is in the list %q, but its append failed", e, l.name),
+					a.txns[who].op, a.txns[l.longestOp].op)
 			}
 		}
 	}
@@ -73,13 +87,16 @@ func (a *listHistory) directAnomalies() (found []linearizability.Violation) {
 		for _, v := range t.observations {
 			l := a.lists[v.list]
 			_, e := cutLast(v.value)
-			if who, ok := l.owner[string(e)]; ok && int(who) != i && a.txns[who].op.Outcome != linearizability.Failed && !a.txns[who].endsWith(v.list, e) {
-				add(fmt.Sprintf("G1b: %q is read up to %q, which is not the last element of its operation", l.name, e), a.txns[who].op, t.op)
+			if who, ok := l.owner[string(e)]; ok && int(who) != i && a.txns[who].op.Outcome != linearizability.Failed &&
+				!a.txns[who].endsWith(v.list, e) {
+				add(fmt.Sprintf("G1b: %q is read up to %q, which is not the last element of its operation", l.name, e),
+					a.txns[who].op, t.op)
 			}
 		}
 		for _, p := range t.puts {
 			if l := a.lists[p.list]; t.op.Outcome == linearizability.OK && !beginsWith(l.longest, p.value) {
-				add(fmt.Sprintf("lost update: %q was written as %q, and later is %q, which does not extend it", l.name, p.value, l.longest),
+				add(fmt.Sprintf("lost update: %q was written as %q, and later is %q, which does not extend it",
+					l.name, p.value, l.longest),
 					t.op, a.txns[l.longestOp].op)
 			}
 		}
@@ -132,9 +149,9 @@ func (a *listHistory) graph() *digraph {
 	return g
 }
 
-// realTime adds the real-time order. Between the ends of some operations and the next start of another, it inserts a node called a moment.
-// An operation points to the first moment after its end, and each moment to the next one and to the operations that start after it. So the
-// number of edges is linear in the number of operations, not quadratic.
+// realTime adds the real-time order. Between the ends of some operations and the next start of another, it inserts a
+// node called a moment. An operation points to the first moment after its end, and each moment to the next one and to
+// the operations that start after it. So the number of edges is linear in the number of operations, not quadratic.
 func (a *listHistory) realTime(g *digraph) {
 	type event struct {
 		at, txn int64
@@ -178,7 +195,8 @@ func (a *listHistory) realTime(g *digraph) {
 	}
 }
 
-// cycleKinds lists the kinds of cycles, worst first. A cycle has an edge of kind has, and otherwise edges of the kinds in via.
+// cycleKinds lists the kinds of cycles, worst first. A cycle has an edge of kind has, and otherwise edges of the kinds
+// in via.
 var cycleKinds = []struct {
 	name     string
 	has, via dep
@@ -199,8 +217,8 @@ type dependencyCycle struct {
 	edges []int32
 }
 
-// searchFactor limits the search for one kind of cycle, in multiples of the component's edges. The search finds the smallest cycle of a small
-// component and a small cycle of a large one, in time linear in the history.
+// searchFactor limits the search for one kind of cycle, in multiples of the component's edges. The search finds the
+// smallest cycle of a small component and a small cycle of a large one, in time linear in the history.
 const searchFactor = 64
 
 // smallest returns a smallest cycle of the worst kind in a component.

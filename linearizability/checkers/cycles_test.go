@@ -104,7 +104,9 @@ func (s *listStore) do(req proto.Message) proto.Message {
 	for _, o := range t.Success {
 		p := o.GetRequestPut()
 		s.kvs[string(p.Key)] = &mvccpb.KeyValue{Key: p.Key, Value: p.Value, ModRevision: s.rev}
-		out.Responses = append(out.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{}}})
+		out.Responses = append(out.Responses, &pb.ResponseOp{
+			Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{}},
+		})
 	}
 	out.Header = head()
 	return out
@@ -126,7 +128,9 @@ func TestCyclesFindsStaleReads(t *testing.T) {
 		now.Response = old.Response
 		found, _ := cycles(h, "k/")
 		if len(found) != 1 || !strings.HasPrefix(found[0].What, "G-") || len(found[0].Ops) > 3 {
-			t.Errorf("seed %d: stale read of client %d, which repeats one of client %d: got %v, want one short cycle of kind G-", seed, now.Client, old.Client, found)
+			t.Errorf(
+				"seed %d: stale read of client %d, which repeats one of client %d: got %v, want one short cycle of kind G-",
+				seed, now.Client, old.Client, found)
 		}
 	}
 	if stale < 150 {
@@ -134,7 +138,8 @@ func TestCyclesFindsStaleReads(t *testing.T) {
 	}
 }
 
-// findStaleRead returns two reads of a group. An append that the first one did not see was acknowledged before the second one started.
+// findStaleRead returns two reads of a group. An append that the first one did not see was acknowledged before the
+// second one started.
 func findStaleRead(h *linearizability.History) (old, now *linearizability.Op) {
 	reads := make(map[string]*linearizability.Op)
 	wrote := make(map[string]*linearizability.Op)
@@ -150,7 +155,8 @@ func findStaleRead(h *linearizability.History) (old, now *linearizability.Op) {
 			}
 		case *pb.RangeRequest:
 			key := string(r.Key)
-			if w := wrote[key]; w != nil && reads[key] != nil && reads[key].Returned < w.Invoked && w.Returned < op.Invoked {
+			if w := wrote[key]; w != nil && reads[key] != nil && reads[key].Returned < w.Invoked &&
+				w.Returned < op.Invoked {
 				return reads[key], op
 			}
 			reads[key] = op
@@ -168,7 +174,8 @@ func TestCyclesIsLinear(t *testing.T) {
 				if r, ok := h.Ops[i].Request.(*pb.RangeRequest); ok {
 					first = h.Ops[i]
 					last := lastRead(h)
-					first.Outcome, first.Response, r.Key, r.RangeEnd = linearizability.OK, last.Response, last.Request.(*pb.RangeRequest).Key, last.Request.(*pb.RangeRequest).RangeEnd
+					first.Outcome, first.Response, r.Key, r.RangeEnd = linearizability.OK, last.Response,
+						last.Request.(*pb.RangeRequest).Key, last.Request.(*pb.RangeRequest).RangeEnd
 				}
 			}
 		}
@@ -182,7 +189,8 @@ func TestCyclesIsLinear(t *testing.T) {
 		few, many := steps(10_000, wrong), steps(100_000, wrong)
 		t.Logf("wrong read %v: %.1f and %.1f steps per operation", wrong, few, many)
 		if many > few*1.05 || few < 5 {
-			t.Errorf("got %.1f steps per operation for 10,000 operations and %.1f for 100,000, want about the same", few, many)
+			t.Errorf("got %.1f steps per operation for 10,000 operations and %.1f for 100,000, want about the same",
+				few, many)
 		}
 	}
 }

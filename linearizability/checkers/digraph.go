@@ -1,8 +1,8 @@
 package checkers
 
-// A directed graph of operations. An edge leads from an operation to one that it precedes. Operations on cycles are found as strongly
-// connected components (Tarjan, Depth-First Search and Linear Graph Algorithms, 1972). Then a shortest cycle through an edge is searched.
-// Both take linear time.
+// A directed graph of operations. An edge leads from an operation to one that it precedes. Operations on cycles are
+// found as strongly connected components (Tarjan, Depth-First Search and Linear Graph Algorithms, 1972). Then a
+// shortest cycle through an edge is searched. Both take linear time.
 
 // dep is a set of reasons why one operation precedes another.
 type dep uint8
@@ -14,15 +14,16 @@ const (
 	depTime                 // from ended before to started
 )
 
-// edge is a dependency: from precedes to. list and position identify the element that proves it: for depWW and depRW the one appended by to,
-// for depWR the one appended by from.
+// edge is a dependency: from precedes to. list and position identify the element that proves it: for depWW and depRW
+// the one appended by to, for depWR the one appended by from.
 type edge struct {
 	from, to       int32
 	list, position int32
 	kind           dep
 }
 
-// digraph is a set of edges between nodes. Nodes from ops on are moments (see realTime), which do not count for the length of a path.
+// digraph is a set of edges between nodes. Nodes from ops on are moments (see realTime), which do not count for the
+// length of a path.
 type digraph struct {
 	ops, nodes int
 	edges      []edge
@@ -123,8 +124,9 @@ func newSearch(g *digraph, of []int32) *search {
 	return &search{g: g, component: of, reachedBy: make([]int32, g.nodes), round: make([]int32, g.nodes)}
 }
 
-// path returns a shortest path from one node to another of its component, using edges of some kinds; nil if the cycle through both would have
-// most operations or more. It is a breadth-first search by number of operations. Moments do not count.
+// path returns a shortest path from one node to another of its component, using edges of some kinds; nil if the cycle
+// through both would have most operations or more. It is a breadth-first search by number of operations. Moments do not
+// count.
 func (s *search) path(from, to int32, kinds dep, most int) []int32 {
 	s.now++
 	s.round[from] = s.now

@@ -111,7 +111,8 @@ func (f *facts) addAnswered(op *linearizability.Op, prefix string) {
 			case o.GetRequestPut() != nil:
 				f.addRequest(op, o.GetRequestPut(), got.GetResponsePut(), resp.Header.GetRevision(), prefix)
 			case o.GetRequestDeleteRange() != nil:
-				f.addRequest(op, o.GetRequestDeleteRange(), got.GetResponseDeleteRange(), resp.Header.GetRevision(), prefix)
+				f.addRequest(op, o.GetRequestDeleteRange(), got.GetResponseDeleteRange(),
+					resp.Header.GetRevision(), prefix)
 			case o.GetRequestRange() != nil:
 				f.addRequest(op, o.GetRequestRange(), got.GetResponseRange(), resp.Header.GetRevision(), prefix)
 			}
@@ -132,7 +133,13 @@ func (f *facts) addRequest(op *linearizability.Op, req, resp proto.Message, rev 
 		switch {
 		case !bytes.HasPrefix(r.Key, []byte(prefix)) || d.GetDeleted() == 0:
 		case len(r.RangeEnd) > 0:
-			f.spans = append(f.spans, write{key: string(r.Key), end: string(r.RangeEnd), deleted: true, rev: rev, op: op})
+			f.spans = append(f.spans, write{
+				key:     string(r.Key),
+				end:     string(r.RangeEnd),
+				deleted: true,
+				rev:     rev,
+				op:      op,
+			})
 		default:
 			f.writes = append(f.writes, write{key: string(r.Key), deleted: true, rev: rev, op: op})
 		}
@@ -141,11 +148,19 @@ func (f *facts) addRequest(op *linearizability.Op, req, resp proto.Message, rev 
 		if !bytes.HasPrefix(r.Key, []byte(prefix)) || r.CountOnly {
 			return
 		}
-		s := readResult{key: string(r.Key), end: string(r.RangeEnd), rev: rev, kvs: got.GetKvs(), op: op, current: r.Revision == 0 && !r.Serializable}
+		s := readResult{
+			key:     string(r.Key),
+			end:     string(r.RangeEnd),
+			rev:     rev,
+			kvs:     got.GetKvs(),
+			op:      op,
+			current: r.Revision == 0 && !r.Serializable,
+		}
 		if r.Revision > 0 {
 			s.rev = r.Revision
 		}
-		s.complete = !got.GetMore() && r.MinModRevision == 0 && r.MaxModRevision == 0 && r.MinCreateRevision == 0 && r.MaxCreateRevision == 0 && !r.KeysOnly
+		s.complete = !got.GetMore() && r.MinModRevision == 0 && r.MaxModRevision == 0 &&
+			r.MinCreateRevision == 0 && r.MaxCreateRevision == 0 && !r.KeysOnly
 		// In a transaction that also writes, a read may see the transaction's own writes.
 		if t, ok := op.Request.(*pb.TxnRequest); ok && writesSomething(t, op.Response.(*pb.TxnResponse)) {
 			return
@@ -202,7 +217,8 @@ func changed(op *linearizability.Op) bool {
 			branch = r.Success
 		}
 		for i, o := range branch {
-			if o.GetRequestPut() != nil || o.GetRequestDeleteRange() != nil && i < len(resp.Responses) && resp.Responses[i].GetResponseDeleteRange().GetDeleted() > 0 {
+			if o.GetRequestPut() != nil || o.GetRequestDeleteRange() != nil && i < len(resp.Responses) &&
+				resp.Responses[i].GetResponseDeleteRange().GetDeleted() > 0 {
 				return true
 			}
 		}

@@ -28,25 +28,33 @@ func tokenOf(value []byte) (int64, bool) {
 	return n, ok && err == nil
 }
 
-// Fencing checks locks and fencing tokens (I11). A lock is a directory of keys below a prefix. Its oldest key belongs to the owner, and the
-// create revision of this key is the owner's token. Each owner must have a larger token than the previous one, a token must belong to one
-// owner, and no register may accept a smaller token after a larger one.
+// Fencing checks locks and fencing tokens (I11). A lock is a directory of keys below a prefix. Its oldest key belongs
+// to the owner, and the create revision of this key is the owner's token. Each owner must have a larger token than the
+// previous one, a token must belong to one owner, and no register may accept a smaller token after a larger one.
 func Fencing(locks, registers string) linearizability.Checker {
-	return linearizability.Checker{Name: "fencing", Check: func(h *linearizability.History) []linearizability.Violation {
-		f := &fencing{findings: findings{checker: "fencing"}, oldest: map[string]*monotonicValue[string]{}, owners: map[int64]lockOwner{}, registers: map[string][]write{}}
-		for _, op := range answered(h) {
-			for _, dir := range oldestKeysIn(op, locks) {
-				f.addOwner(dir)
+	return linearizability.Checker{
+		Name: "fencing",
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			f := &fencing{
+				findings:  findings{checker: "fencing"},
+				oldest:    map[string]*monotonicValue[string]{},
+				owners:    map[int64]lockOwner{},
+				registers: map[string][]write{},
 			}
-		}
-		for _, op := range h.Ops {
-			if op.Outcome == linearizability.OK {
-				f.addWrites(op, registers)
+			for _, op := range answered(h) {
+				for _, dir := range oldestKeysIn(op, locks) {
+					f.addOwner(dir)
+				}
 			}
-		}
-		f.checkTokens()
-		return f.found
-	}}
+			for _, op := range h.Ops {
+				if op.Outcome == linearizability.OK {
+					f.addWrites(op, registers)
+				}
+			}
+			f.checkTokens()
+			return f.found
+		},
+	}
 }
 
 type fencing struct {
@@ -71,11 +79,18 @@ type oldestKey struct {
 // oldestKeysIn returns the oldest keys of directories that an operation has read.
 func oldestKeysIn(op *linearizability.Op, prefix string) (out []oldestKey) {
 	for _, r := range readsOf(op) {
-		if !strings.HasPrefix(string(r.req.Key), prefix) || !strings.HasSuffix(string(r.req.Key), "/") || len(r.req.RangeEnd) == 0 || r.req.Serializable || r.req.Revision > 0 {
+		if !strings.HasPrefix(string(r.req.Key), prefix) || !strings.HasSuffix(string(r.req.Key), "/") ||
+			len(r.req.RangeEnd) == 0 || r.req.Serializable || r.req.Revision > 0 {
 			continue
 		}
 		if len(r.resp.GetKvs()) > 0 {
-			out = append(out, oldestKey{string(r.req.Key), slices.MinFunc(r.resp.Kvs, func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.CreateRevision, b.CreateRevision) }), op})
+			out = append(out, oldestKey{
+				string(r.req.Key),
+				slices.MinFunc(r.resp.Kvs, func(a, b *mvccpb.KeyValue) int {
+					return cmp.Compare(a.CreateRevision, b.CreateRevision)
+				}),
+				op,
+			})
 		}
 	}
 	return out
@@ -111,7 +126,8 @@ func (f *fencing) addOwner(s oldestKey) {
 	token, key := s.kv.CreateRevision, string(s.kv.Key)
 	g := valueOf(f.oldest, s.dir)
 	if last, ok := g.newestBefore(s.op.Invoked); ok && last.number > uint64(token) {
-		f.add(fmt.Sprintf("the owner of %q has token %d after an owner with %d", s.dir, token, last.number), last.op, s.op)
+		f.add(fmt.Sprintf("the owner of %q has token %d after an owner with %d", s.dir, token, last.number),
+			last.op, s.op)
 	}
 	g.observe(uint64(token), key, s.op)
 	if was, ok := f.owners[token]; ok && was.key != key && strings.HasPrefix(was.key, s.dir) {
@@ -141,7 +157,8 @@ func (f *fencing) checkTokens() {
 			case !ok:
 				f.add(fmt.Sprintf("%q accepts %q, which has no token", key, w.value), w.op)
 			case token < largest:
-				f.add(fmt.Sprintf("%q accepts a write with token %d at revision %d after one with %d", key, token, w.rev, largest), ws[i-1].op, w.op)
+				f.add(fmt.Sprintf("%q accepts a write with token %d at revision %d after one with %d",
+					key, token, w.rev, largest), ws[i-1].op, w.op)
 			}
 			largest = max(largest, token)
 		}

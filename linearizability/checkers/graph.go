@@ -44,8 +44,8 @@ func (g *graph) addEdge(before, after *linearizability.Op, why string) {
 	}
 }
 
-// addRealTime adds the real-time order. Each response is a moment. Moments are ordered, and an operation follows the moments before its
-// invocation. An operation without a response may take effect at any later time.
+// addRealTime adds the real-time order. Each response is a moment. Moments are ordered, and an operation follows the
+// moments before its invocation. An operation without a response may take effect at any later time.
 func (g *graph) addRealTime() {
 	var answered []int
 	for i, op := range g.ops {
@@ -63,7 +63,9 @@ func (g *graph) addRealTime() {
 		}
 	}
 	for i, op := range g.ops {
-		m, _ := slices.BinarySearchFunc(answered, op.Invoked, func(j int, at int64) int { return cmp.Compare(g.ops[j].Returned, at) })
+		m, _ := slices.BinarySearchFunc(answered, op.Invoked, func(j int, at int64) int {
+			return cmp.Compare(g.ops[j].Returned, at)
+		})
 		if m > 0 {
 			g.next[n+m-1] = append(g.next[n+m-1], dependency{i, "which started after its response"})
 		}
@@ -125,8 +127,8 @@ func (g *graph) findCycle() *orderCycle {
 	return g.shortest(at, left)
 }
 
-// cyclicNodes returns the nodes on cycles or between two cycles; nil if there are none. It repeatedly removes nodes without predecessors and
-// nodes without successors.
+// cyclicNodes returns the nodes on cycles or between two cycles; nil if there are none. It repeatedly removes nodes
+// without predecessors and nodes without successors.
 func (g *graph) cyclicNodes() []bool {
 	back := make([][]dependency, len(g.next))
 	for i, arrows := range g.next {

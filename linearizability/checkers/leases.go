@@ -16,13 +16,20 @@ import (
 //   - After a grant or keep-alive, a lease exists for its TTL, by the driver's clock, unless a client revokes it.
 //     So do its keys, unless a client deletes them.
 //   - A lease that has ended does not exist again, and no key can be attached to it.
-//   - When a lease has ended, its keys are deleted. In a keyspace with many ranges, the range of a key may reject new keys
-//     earlier; existing ones are deleted within detachTimeout.
+//   - When a lease has ended, its keys are deleted. In a keyspace with many ranges, the range of a key may reject new
+//     keys earlier; existing ones are deleted within detachTimeout.
 //
 // manyRanges must be set for a keyspace with many ranges. Without a clock the first guarantee is not checked.
 func Leases(prefix string, many bool) linearizability.Checker {
 	return linearizability.Checker{Name: "leases", Check: func(h *linearizability.History) []linearizability.Violation {
-		l := &leases{findings: findings{checker: "leases"}, prefix: prefix, manyRanges: many, byID: map[int64]*lease{}, keys: map[string][]*attachedKey{}, deletions: map[string][]*linearizability.Op{}}
+		l := &leases{
+			findings:   findings{checker: "leases"},
+			prefix:     prefix,
+			manyRanges: many,
+			byID:       map[int64]*lease{},
+			keys:       map[string][]*attachedKey{},
+			deletions:  map[string][]*linearizability.Op{},
+		}
 		for _, op := range h.Ops {
 			l.addGrant(op)
 		}
@@ -43,7 +50,8 @@ func Leases(prefix string, many bool) linearizability.Checker {
 }
 
 const (
-	// clockRate is the maximum difference in rate between the clocks of a node and the driver, in percent: what Cairn's leases allow, rounded up.
+	// clockRate is the maximum difference in rate between the clocks of a node and the driver, in percent: what Cairn's
+	// leases allow, rounded up.
 	clockRate = 6
 	// detachTimeout is the time limit, without faults, for deleting keys in other ranges after their lease has ended.
 	detachTimeout = 30 * time.Second
@@ -132,8 +140,8 @@ func (l *leases) addLeaseOp(op *linearizability.Op) {
 	}
 }
 
-// addTTL adds the TTL of a lease in a response; 0 means that the lease has ended. Requests that started before the end of the grant prove
-// nothing.
+// addTTL adds the TTL of a lease in a response; 0 means that the lease has ended. Requests that started before the end
+// of the grant prove nothing.
 func (l *leases) addTTL(op *linearizability.Op, id, ttl int64) {
 	x := l.byID[id]
 	switch {
@@ -180,8 +188,9 @@ func (l *leases) addAttachedKey(op *linearizability.Op, p *pb.PutRequest, x *lea
 	}
 }
 
-// endedBefore returns an operation, completed before op started, which proves that a lease and all its keys are gone. In a keyspace with many
-// ranges only the lease's own range can prove that (RFC 6); a rejected write or a missing key does not.
+// endedBefore returns an operation, completed before op started, which proves that a lease and all its keys are gone.
+// In a keyspace with many ranges only the lease's own range can prove that (RFC 6); a rejected write or a missing key
+// does not.
 func (x *lease) endedBefore(op *linearizability.Op, many bool) *linearizability.Op {
 	for _, r := range x.revokes {
 		if r.Outcome == linearizability.OK && r.Returned < op.Invoked {
@@ -189,7 +198,8 @@ func (x *lease) endedBefore(op *linearizability.Op, many bool) *linearizability.
 		}
 	}
 	for _, d := range x.dead {
-		if d.Returned < op.Invoked && (!many || fromLeaseRange(d) || op.Final && d.Ended > 0 && d.Ended+detachTimeout < op.Began) {
+		if d.Returned < op.Invoked &&
+			(!many || fromLeaseRange(d) || op.Final && d.Ended > 0 && d.Ended+detachTimeout < op.Began) {
 			return d
 		}
 	}
@@ -226,7 +236,8 @@ func (l *leases) checkRead(op *linearizability.Op, r rangeRead) {
 			continue
 		}
 		for _, k := range lives {
-			hidden := r.resp.GetMore() && k.create > first // only the oldest key was requested, and another one is older
+			// Only the oldest key was requested, and another one is older.
+			hidden := r.resp.GetMore() && k.create > first
 			if k.put.Returned < op.Invoked && there[key] != k.create && !hidden {
 				l.addMissingKey(k, key, op)
 			}
@@ -253,7 +264,8 @@ func (l *leases) checkLifetime(x *lease) {
 			continue
 		}
 		if d.Ended > 0 && d.Ended < x.until {
-			l.add(fmt.Sprintf("lease %x ended at %s at the latest, want not before %s", x.id, d.Ended, x.until), x.by, d)
+			l.add(fmt.Sprintf("lease %x ended at %s at the latest, want not before %s", x.id, d.Ended, x.until),
+				x.by, d)
 			break
 		}
 	}

@@ -20,25 +20,35 @@ import (
 // linearTimeout limits porcupine's search in one partition, which usually takes milliseconds.
 const linearTimeout = 30 * time.Second
 
-// Linearizable searches for an order of a workload's operations that explains all responses and their revisions, with porcupine. If perKey is
-// set, each operation must touch one key, and each key is a partition. Otherwise an operation must touch one group: the keys that are equal up
-// to the last slash. A timeout is a violation.
+// Linearizable searches for an order of a workload's operations that explains all responses and their revisions, with
+// porcupine. If perKey is set, each operation must touch one key, and each key is a partition. Otherwise an operation
+// must touch one group: the keys that are equal up to the last slash. A timeout is a violation.
 func Linearizable(prefix string, perKey bool) linearizability.Checker {
 	const name = "linearizable"
-	return linearizability.Checker{Name: name, Check: func(h *linearizability.History) (found []linearizability.Violation) {
-		for _, part := range partitions(h, prefix, perKey) {
-			switch part.search() {
-			case porcupine.Ok:
-			case porcupine.Illegal:
-				found = append(found, linearizability.Violation{
-					Checker: name, What: fmt.Sprintf("no order of %d operations on %q explains their responses", len(part.ops)+len(part.unseen), part.name), Ops: part.shrink(),
-				})
-			default:
-				found = append(found, linearizability.Violation{Checker: name, What: fmt.Sprintf("timeout: %d operations on %q not decided within %s", len(part.ops)+len(part.unseen), part.name, linearTimeout)})
+	return linearizability.Checker{
+		Name: name,
+		Check: func(h *linearizability.History) (found []linearizability.Violation) {
+			for _, part := range partitions(h, prefix, perKey) {
+				switch part.search() {
+				case porcupine.Ok:
+				case porcupine.Illegal:
+					found = append(found, linearizability.Violation{
+						Checker: name,
+						What: fmt.Sprintf("no order of %d operations on %q explains their responses",
+							len(part.ops)+len(part.unseen), part.name),
+						Ops: part.shrink(),
+					})
+				default:
+					found = append(found, linearizability.Violation{
+						Checker: name,
+						What: fmt.Sprintf("timeout: %d operations on %q not decided within %s",
+							len(part.ops)+len(part.unseen), part.name, linearTimeout),
+					})
+				}
 			}
-		}
-		return found
-	}}
+			return found
+		},
+	}
 }
 
 // partition contains the operations on one key or group.
@@ -49,9 +59,9 @@ type partition struct {
 	inLogOrder []porcupine.Operation // operations with the log positions reported by the driver; nil if there are none
 }
 
-// search first tries the order of revisions, then the order reported by the driver. Then it searches without the unseen writes: if a valid
-// order exists, they may have taken effect last, or never. Otherwise it adds one, two and three of them, and finally all at once, which takes
-// long if there are many.
+// search first tries the order of revisions, then the order reported by the driver. Then it searches without the unseen
+// writes: if a valid order exists, they may have taken effect last, or never. Otherwise it adds one, two and three of
+// them, and finally all at once, which takes long if there are many.
 func (p *partition) search() porcupine.CheckResult {
 	if p.explainedByRevisions() {
 		return porcupine.Ok
@@ -59,7 +69,8 @@ func (p *partition) search() porcupine.CheckResult {
 	with := func(timeout time.Duration, guessed ...porcupine.Operation) porcupine.CheckResult {
 		return porcupine.CheckOperationsTimeout(models.KV(), slices.Concat(p.ops, guessed), timeout)
 	}
-	if p.inLogOrder != nil && porcupine.CheckOperationsTimeout(models.KV(), p.inLogOrder, linearTimeout) == porcupine.Ok {
+	if p.inLogOrder != nil &&
+		porcupine.CheckOperationsTimeout(models.KV(), p.inLogOrder, linearTimeout) == porcupine.Ok {
 		return porcupine.Ok // any order that explains all answers is a proof
 	}
 	result := with(linearTimeout)
@@ -90,8 +101,8 @@ func (p *partition) search() porcupine.CheckResult {
 	return with(linearTimeout, p.unseen...)
 }
 
-// explainedByRevisions reports whether the order of revisions explains all responses: each write, then the reads of its state. This usually
-// succeeds, for any number of clients, and needs no search.
+// explainedByRevisions reports whether the order of revisions explains all responses: each write, then the reads of its
+// state. This usually succeeds, for any number of clients, and needs no search.
 func (p *partition) explainedByRevisions() bool {
 	type place struct {
 		op    porcupine.Operation
@@ -149,7 +160,8 @@ func partitions(h *linearizability.History, prefix string, perKey bool) []partit
 			continue
 		}
 		key := firstKey(op.Request)
-		if op.Outcome == linearizability.Unknown && len(possibleWrites(op.Request)) == 0 || !strings.HasPrefix(key, prefix) {
+		if op.Outcome == linearizability.Unknown && len(possibleWrites(op.Request)) == 0 ||
+			!strings.HasPrefix(key, prefix) {
 			continue
 		}
 		if r, ok := op.Request.(*pb.RangeRequest); ok && r.Serializable {

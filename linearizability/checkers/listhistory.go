@@ -14,9 +14,10 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Appends to lists reveal the order of operations. Each element is appended once, so a list in a response shows exactly the appends before the
-// read, in order. This is the idea of Elle (Kingsbury and Alvaro, Inferring Isolation Anomalies from Experimental Observations, VLDB 2020).
-// Here an append is a put of the longer list with comparisons, which count as reads if they succeed.
+// Appends to lists reveal the order of operations. Each element is appended once, so a list in a response shows exactly
+// the appends before the read, in order. This is the idea of Elle (Kingsbury and Alvaro, Inferring Isolation Anomalies
+// from Experimental Observations, VLDB 2020). Here an append is a put of the longer list with comparisons, which count
+// as reads if they succeed.
 
 // listHistory contains the lists of a history, and the writes and reads of each operation.
 type listHistory struct {
@@ -31,9 +32,10 @@ type listHistory struct {
 
 // list is one key. Positions count elements from 1; position 0 is the empty or missing list.
 type list struct {
-	name      string
-	puts      []listPut        // of all operations
-	owner     map[string]int32 // operation that appended each element: of all puts with the element, the one with the shortest list
+	name string
+	puts []listPut // of all operations
+	// operation that appended each element: of all puts with the element, the one with the shortest list
+	owner     map[string]int32
 	mods      map[int64][]byte // known values of the list, by revision
 	longest   []byte           // longest list in a read or a successful write
 	longestOp int32            // operation that read or wrote it
@@ -135,7 +137,8 @@ func (a *listHistory) transaction(t *txn, r *pb.TxnRequest) {
 	resp, _ := t.op.Response.(*pb.TxnResponse)
 	branches, held := [][]*pb.RequestOp{r.Success, r.Failure}, false
 	switch {
-	case !t.executed: // if an element of it is seen later, and only the success branch has puts, the comparisons succeeded
+	case !t.executed:
+		// If an element of it is seen later, and only the success branch has puts, the comparisons succeeded.
 		held = !slices.ContainsFunc(r.Failure, func(o *pb.RequestOp) bool { return o.GetRequestPut() != nil })
 	case resp.Succeeded:
 		branches, held = branches[:1], true
@@ -182,7 +185,8 @@ func (a *listHistory) addRequest(t *txn, req, resp proto.Message) {
 			a.deletes = t.op
 		}
 	case *pb.RangeRequest:
-		if got, ok := resp.(*pb.RangeResponse); ok && got != nil && !r.CountOnly && !r.KeysOnly && bytes.HasPrefix(r.Key, []byte(a.prefix)) {
+		if got, ok := resp.(*pb.RangeResponse); ok && got != nil && !r.CountOnly &&
+			!r.KeysOnly && bytes.HasPrefix(r.Key, []byte(a.prefix)) {
 			a.read(t, r, got)
 		}
 	}
@@ -216,19 +220,29 @@ func (a *listHistory) list(key []byte) int32 {
 		return -1
 	}
 	i := int32(len(a.lists))
-	a.lists = append(a.lists, &list{name: string(key), owner: make(map[string]int32), mods: make(map[int64][]byte), longestOp: -1})
+	a.lists = append(a.lists, &list{
+		name:      string(key),
+		owner:     make(map[string]int32),
+		mods:      make(map[int64][]byte),
+		longestOp: -1,
+	})
 	a.byName[string(key)] = i
 	return i
 }
 
-// findOwners finds the operation that appended each element. An operation that appends to another's element has seen it in a shorter list. So
-// in the shortest list that was put with an element, the operation has appended this element and those after it.
+// findOwners finds the operation that appended each element. An operation that appends to another's element has seen it
+// in a shorter list. So in the shortest list that was put with an element, the operation has appended this element and
+// those after it.
 func (a *listHistory) findOwners(i int32, l *list) {
 	slices.SortStableFunc(l.puts, func(x, y listPut) int { return cmp.Compare(len(x.value), len(y.value)) })
 	for _, p := range l.puts {
 		rest, e := cutLast(p.value)
 		if who, ok := l.owner[string(e)]; ok && who != p.txn {
-			a.duplicates = append(a.duplicates, duplicate{i, string(e), [2]*linearizability.Op{a.txns[who].op, a.txns[p.txn].op}})
+			a.duplicates = append(a.duplicates, duplicate{
+				i,
+				string(e),
+				[2]*linearizability.Op{a.txns[who].op, a.txns[p.txn].op},
+			})
 		}
 		for ; len(e) > 0; rest, e = cutLast(rest) {
 			if _, ok := l.owner[string(e)]; ok {
@@ -249,7 +263,8 @@ func cutLast(value []byte) (rest, last []byte) {
 
 // beginsWith reports whether start is a prefix of list.
 func beginsWith[T string | []byte](list, start T) bool {
-	return len(start) == 0 || len(list) >= len(start) && string(list[:len(start)]) == string(start) && (len(list) == len(start) || list[len(start)] == ' ')
+	return len(start) == 0 || len(list) >= len(start) && string(list[:len(start)]) == string(start) &&
+		(len(list) == len(start) || list[len(start)] == ' ')
 }
 
 func (l *list) observe(at int32, value []byte) {

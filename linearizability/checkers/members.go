@@ -20,23 +20,30 @@ import (
 //   - A node serves only after its start was recorded.
 //   - A process that has refused a request because it was fenced does not serve before its record has changed.
 func Members() linearizability.Checker {
-	return linearizability.Checker{Name: "members", Check: func(h *linearizability.History) []linearizability.Violation {
-		m := &members{
-			findings: findings{checker: "members"}, records: map[uint64]*monotonicValue[*metapb.NodeRecord]{}, byGeneration: map[recordName]seenRecord{},
-			served: map[uint64]*monotonicValue[struct{}]{}, fenced: map[processName][]*linearizability.Op{}, pending: map[uint64][]suspicion{},
-		}
-		for _, op := range answered(h) {
-			switch resp := op.Response.(type) {
-			case *clusterpb.ListNodesResponse:
-				if !resp.Remembered { // remembered records may be outdated
-					m.addNodes(op, resp)
-				}
-			case *askpb.AskResponse:
-				m.addAnswer(op, resp)
+	return linearizability.Checker{
+		Name: "members",
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			m := &members{
+				findings:     findings{checker: "members"},
+				records:      map[uint64]*monotonicValue[*metapb.NodeRecord]{},
+				byGeneration: map[recordName]seenRecord{},
+				served:       map[uint64]*monotonicValue[struct{}]{},
+				fenced:       map[processName][]*linearizability.Op{},
+				pending:      map[uint64][]suspicion{},
 			}
-		}
-		return m.found
-	}}
+			for _, op := range answered(h) {
+				switch resp := op.Response.(type) {
+				case *clusterpb.ListNodesResponse:
+					if !resp.Remembered { // remembered records may be outdated
+						m.addNodes(op, resp)
+					}
+				case *askpb.AskResponse:
+					m.addAnswer(op, resp)
+				}
+			}
+			return m.found
+		},
+	}
 }
 
 type members struct {
@@ -55,7 +62,8 @@ type (
 		record *metapb.NodeRecord
 		op     *linearizability.Op
 	}
-	// suspicion is a process that has served after it had refused a request under the same record, unless that has changed in between.
+	// suspicion is a process that has served after it had refused a request under the same record, unless that has
+	// changed in between.
 	suspicion struct {
 		generation uint64
 		refused    *linearizability.Op
@@ -74,13 +82,15 @@ func (m *members) addNodes(op *linearizability.Op, resp *clusterpb.ListNodesResp
 			continue
 		}
 		if other, taken := addresses[r.Address]; taken {
-			m.add(fmt.Sprintf("%s and %s both have the address %s", base.NodeID(other), base.NodeID(r.NodeId), r.Address), op)
+			m.add(fmt.Sprintf("%s and %s both have the address %s",
+				base.NodeID(other), base.NodeID(r.NodeId), r.Address), op)
 		}
 		addresses[r.Address] = r.NodeId
 	}
 	for node, g := range m.records {
 		if last, ok := g.newestBefore(op.Invoked); ok && !there[node] {
-			m.add(fmt.Sprintf("the record of %s is missing; it was at generation %d", base.NodeID(node), last.number), last.op, op)
+			m.add(fmt.Sprintf("the record of %s is missing; it was at generation %d", base.NodeID(node), last.number),
+				last.op, op)
 		}
 	}
 }
@@ -101,22 +111,26 @@ func (m *members) addRecord(op *linearizability.Op, r *metapb.NodeRecord) {
 	if same, ok := m.byGeneration[name]; !ok {
 		m.byGeneration[name] = seenRecord{r, op}
 	} else if !proto.Equal(same.record, r) {
-		m.add(fmt.Sprintf("%s has two records of generation %d: %s, and %s", id, r.Generation, nodeText(same.record), nodeText(r)), same.op, op)
+		m.add(fmt.Sprintf("%s has two records of generation %d: %s, and %s",
+			id, r.Generation, nodeText(same.record), nodeText(r)), same.op, op)
 	}
 	g := valueOf(m.records, r.NodeId)
 	if last, ok := g.newestBefore(op.Invoked); ok && last.number > r.Generation {
-		m.add(fmt.Sprintf("the generation of the record of %s decreased from %[3]d to %[2]d", id, r.Generation, last.number), last.op, op)
+		m.add(fmt.Sprintf("the generation of the record of %s decreased from %[3]d to %[2]d",
+			id, r.Generation, last.number), last.op, op)
 	}
 	if n := len(g.increases); n > 0 && g.increases[n-1].number < r.Generation {
 		m.checkSuccessor(op, g.increases[n-1], r)
 	}
 	g.observe(r.Generation, r, op)
 	if inc, ok := m.served[r.NodeId].newestBefore(op.Invoked); ok && inc.number > r.Incarnation {
-		m.add(fmt.Sprintf("%s served as incarnation %d, but its record has incarnation %d", id, inc.number, r.Incarnation), inc.op, op)
+		m.add(fmt.Sprintf("%s served as incarnation %d, but its record has incarnation %d",
+			id, inc.number, r.Incarnation), inc.op, op)
 	}
 	for _, s := range m.pending[r.NodeId] {
 		if s.generation == r.Generation && s.served.Returned < op.Invoked {
-			m.add(fmt.Sprintf("%s, which is %s, refused a request because it was fenced, and then served under the same record (generation %d)",
+			m.add(fmt.Sprintf(
+				"%s, which is %s, refused a request because it was fenced, and then served under the same record (generation %d)",
 				id, stateText(r), r.Generation), s.refused, s.served, op)
 		}
 	}
@@ -127,14 +141,18 @@ func stateText(r *metapb.NodeRecord) string {
 }
 
 func nodeText(r *metapb.NodeRecord) string {
-	return fmt.Sprintf("%s at %s, start %d, epoch %d, cordoned %t, draining %t", stateText(r), r.Address, r.Incarnation, r.Epoch, r.Cordoned, r.Draining)
+	return fmt.Sprintf("%s at %s, start %d, epoch %d, cordoned %t, draining %t",
+		stateText(r), r.Address, r.Incarnation, r.Epoch, r.Cordoned, r.Draining)
 }
 
 // checkSuccessor compares a record with the previous one.
-func (m *members) checkSuccessor(op *linearizability.Op, before observedValue[*metapb.NodeRecord], r *metapb.NodeRecord) {
+func (m *members) checkSuccessor(
+	op *linearizability.Op, before observedValue[*metapb.NodeRecord], r *metapb.NodeRecord,
+) {
 	id, old := base.NodeID(r.NodeId), before.of
 	wrong := func(format string, args ...any) {
-		m.add(fmt.Sprintf("%s: generation %d to %d: %s", id, old.Generation, r.Generation, fmt.Sprintf(format, args...)), before.op, op)
+		m.add(fmt.Sprintf("%s: generation %d to %d: %s",
+			id, old.Generation, r.Generation, fmt.Sprintf(format, args...)), before.op, op)
 	}
 	if string(old.StoreUuid) != string(r.StoreUuid) {
 		wrong("the store changed")

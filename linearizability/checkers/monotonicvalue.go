@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Numbers that never decrease, such as generations: a read that starts after the end of another must not return a lower number.
+// Numbers that never decrease, such as generations: a read that starts after the end of another must not return a lower
+// number.
 
 // monotonicValue contains the responses with a higher number than all previous ones, in order of their returns.
 type monotonicValue[T any] struct {
@@ -32,7 +33,9 @@ func (g *monotonicValue[T]) newestBefore(moment int64) (most observedValue[T], o
 	if g == nil {
 		return most, false
 	}
-	i, _ := slices.BinarySearchFunc(g.increases, moment, func(s observedValue[T], m int64) int { return cmp.Compare(s.op.Returned, m) })
+	i, _ := slices.BinarySearchFunc(g.increases, moment, func(s observedValue[T], m int64) int {
+		return cmp.Compare(s.op.Returned, m)
+	})
 	if i == 0 {
 		return most, false
 	}

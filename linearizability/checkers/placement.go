@@ -20,24 +20,28 @@ import (
 //   - The generation of a range in the index never decreases.
 //   - A replica id belongs to one node, and is below the next replica id.
 //   - The range that a node reports for a key contains the key, and belongs to the same keyspace.
-//   - A node that serves a linearizable read as the leader has a replica, and knows a descriptor at least as new as that in the index.
+//   - A node that serves a linearizable read as the leader has a replica, and knows a descriptor at least as new as
+//     that in the index.
 //   - At the end ranges cover each keyspace once, and each node with a replica in the index serves.
 func Placement() linearizability.Checker {
-	return linearizability.Checker{Name: "placement", Check: func(h *linearizability.History) []linearizability.Violation {
-		p := &placementFacts{
-			findings: findings{checker: "placement"}, indexed: map[uint64]*monotonicValue[struct{}]{},
-			byGeneration: map[descriptorName]seenRange{}, replicaNodes: map[replicaName]seenReplica{},
-		}
-		for _, op := range answered(h) {
-			switch resp := op.Response.(type) {
-			case *clusterpb.ListRangesResponse:
-				p.addRanges(op, resp)
-			case *askpb.AskResponse:
-				p.addAnswer(op, op.Request.(*askpb.AskRequest), resp)
+	return linearizability.Checker{
+		Name: "placement",
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			p := &placementFacts{
+				findings: findings{checker: "placement"}, indexed: map[uint64]*monotonicValue[struct{}]{},
+				byGeneration: map[descriptorName]seenRange{}, replicaNodes: map[replicaName]seenReplica{},
 			}
-		}
-		return p.found
-	}}
+			for _, op := range answered(h) {
+				switch resp := op.Response.(type) {
+				case *clusterpb.ListRangesResponse:
+					p.addRanges(op, resp)
+				case *askpb.AskResponse:
+					p.addAnswer(op, op.Request.(*askpb.AskRequest), resp)
+				}
+			}
+			return p.found
+		},
+	}
 }
 
 type placementFacts struct {
@@ -61,7 +65,8 @@ type (
 )
 
 func (p *placementFacts) addRanges(op *linearizability.Op, resp *clusterpb.ListRangesResponse) {
-	newest := map[uint64]uint64{} // a range that has subsumed its neighbor is in the index twice until the old entry is deleted
+	// A range that has subsumed its neighbor is in the index twice until the old entry is deleted.
+	newest := map[uint64]uint64{}
 	for _, r := range resp.Ranges {
 		d := r.Descriptor_
 		p.addDescriptor(op, d)
@@ -70,7 +75,8 @@ func (p *placementFacts) addRanges(op *linearizability.Op, resp *clusterpb.ListR
 	for _, id := range slices.Sorted(maps.Keys(newest)) {
 		g := valueOf(p.indexed, id)
 		if last, ok := g.newestBefore(op.Invoked); ok && last.number > newest[id] {
-			p.add(fmt.Sprintf("the generation of %s in the index decreased from %[3]d to %[2]d", base.RangeID(id), newest[id], last.number), last.op, op)
+			p.add(fmt.Sprintf("the generation of %s in the index decreased from %[3]d to %[2]d",
+				base.RangeID(id), newest[id], last.number), last.op, op)
 		}
 		g.observe(newest[id], struct{}{}, op)
 	}
@@ -88,17 +94,20 @@ func (p *placementFacts) addDescriptor(op *linearizability.Op, d *metapb.RangeDe
 	if same, ok := p.byGeneration[name]; !ok {
 		p.byGeneration[name] = seenRange{d, op}
 	} else if !samePlacement(same.desc, d) {
-		p.add(fmt.Sprintf("%s has two descriptors of generation %d: %s and %s", id, d.GetGeneration(), rangeText(same.desc), rangeText(d)), same.op, op)
+		p.add(fmt.Sprintf("%s has two descriptors of generation %d: %s and %s",
+			id, d.GetGeneration(), rangeText(same.desc), rangeText(d)), same.op, op)
 	}
 	for _, r := range d.GetReplicas() {
 		if r.ReplicaId >= d.GetNextReplicaId() {
-			p.add(fmt.Sprintf("%s has replica %d, but the next replica id is %d", id, r.ReplicaId, d.GetNextReplicaId()), op)
+			p.add(fmt.Sprintf("%s has replica %d, but the next replica id is %d",
+				id, r.ReplicaId, d.GetNextReplicaId()), op)
 		}
 		name := replicaName{d.GetRangeId(), r.ReplicaId}
 		if same, ok := p.replicaNodes[name]; !ok {
 			p.replicaNodes[name] = seenReplica{r.NodeId, op}
 		} else if same.node != r.NodeId {
-			p.add(fmt.Sprintf("%s: replica %d is on %s and on %s", id, r.ReplicaId, base.NodeID(same.node), base.NodeID(r.NodeId)), same.op, op)
+			p.add(fmt.Sprintf("%s: replica %d is on %s and on %s",
+				id, r.ReplicaId, base.NodeID(same.node), base.NodeID(r.NodeId)), same.op, op)
 		}
 	}
 }
@@ -106,13 +115,15 @@ func (p *placementFacts) addDescriptor(op *linearizability.Op, d *metapb.RangeDe
 func rangeText(d *metapb.RangeDescriptor) string {
 	s := fmt.Sprintf("[%q, %q) on", d.GetStart(), d.GetEnd())
 	for _, r := range d.GetReplicas() {
-		s += fmt.Sprintf(" %s/%d(%s)", base.NodeID(r.NodeId), r.ReplicaId, strings.ToLower(strings.TrimPrefix(r.Role.String(), "REPLICA_ROLE_")))
+		s += fmt.Sprintf(" %s/%d(%s)",
+			base.NodeID(r.NodeId), r.ReplicaId, strings.ToLower(strings.TrimPrefix(r.Role.String(), "REPLICA_ROLE_")))
 	}
 	return s
 }
 
 func samePlacement(a, b *metapb.RangeDescriptor) bool {
-	return a.GetKeyspaceId() == b.GetKeyspaceId() && bytes.Equal(a.GetStart(), b.GetStart()) && bytes.Equal(a.GetEnd(), b.GetEnd()) &&
+	return a.GetKeyspaceId() == b.GetKeyspaceId() && bytes.Equal(a.GetStart(), b.GetStart()) &&
+		bytes.Equal(a.GetEnd(), b.GetEnd()) &&
 		a.GetNextReplicaId() == b.GetNextReplicaId() &&
 		slices.EqualFunc(a.GetReplicas(), b.GetReplicas(), func(x, y *metapb.Replica) bool {
 			return x.ReplicaId == y.ReplicaId && x.NodeId == y.NodeId && x.Role == y.Role
@@ -121,7 +132,8 @@ func samePlacement(a, b *metapb.RangeDescriptor) bool {
 
 func (p *placementFacts) addAnswer(op *linearizability.Op, req *askpb.AskRequest, resp *askpb.AskResponse) {
 	if op.Final && !resp.Served {
-		p.add(fmt.Sprintf("at the end %s has a replica of %s in the index, but does not serve %q: %s", base.NodeID(resp.NodeId), base.RangeID(req.RangeId), req.Key, resp.Refusal), op)
+		p.add(fmt.Sprintf("at the end %s has a replica of %s in the index, but does not serve %q: %s",
+			base.NodeID(resp.NodeId), base.RangeID(req.RangeId), req.Key, resp.Refusal), op)
 	}
 	d := resp.Route.GetRange()
 	if d == nil {
@@ -130,7 +142,8 @@ func (p *placementFacts) addAnswer(op *linearizability.Op, req *askpb.AskRequest
 	p.addDescriptor(op, d)
 	id, node := base.RangeID(d.GetRangeId()), base.NodeID(resp.NodeId)
 	if d.GetKeyspaceId() != req.KeyspaceId || !contains(d, req.Key) {
-		p.add(fmt.Sprintf("%s reports %q of keyspace %s in %s, which does not contain it: %s", node, req.Key, base.KeyspaceID(req.KeyspaceId), id, rangeText(d)), op)
+		p.add(fmt.Sprintf("%s reports %q of keyspace %s in %s, which does not contain it: %s",
+			node, req.Key, base.KeyspaceID(req.KeyspaceId), id, rangeText(d)), op)
 	}
 	if !resp.Route.Leads || !resp.Served || req.Serializable {
 		return
@@ -139,7 +152,8 @@ func (p *placementFacts) addAnswer(op *linearizability.Op, req *askpb.AskRequest
 		p.add(fmt.Sprintf("%s claims to lead %s, but has no replica: %s", node, id, rangeText(d)), op)
 	}
 	if known, ok := p.indexed[d.GetRangeId()].newestBefore(op.Invoked); ok && known.number > d.GetGeneration() {
-		p.add(fmt.Sprintf("%s leads %s at generation %d, older than generation %d in the index", node, id, d.GetGeneration(), known.number), known.op, op)
+		p.add(fmt.Sprintf("%s leads %s at generation %d, older than generation %d in the index",
+			node, id, d.GetGeneration(), known.number), known.op, op)
 	}
 }
 
@@ -155,17 +169,20 @@ func CoverageErrors(all []*clusterpb.IndexedRange) string {
 	all = slices.Clone(all)
 	slices.SortFunc(all, func(a, b *clusterpb.IndexedRange) int {
 		x, y := a.Descriptor_, b.Descriptor_
-		return cmp.Or(cmp.Compare(x.GetKeyspaceId(), y.GetKeyspaceId()), bytes.Compare(x.GetStart(), y.GetStart()), cmp.Compare(x.GetRangeId(), y.GetRangeId()))
+		return cmp.Or(cmp.Compare(x.GetKeyspaceId(), y.GetKeyspaceId()), bytes.Compare(x.GetStart(), y.GetStart()),
+			cmp.Compare(x.GetRangeId(), y.GetRangeId()))
 	})
 	var out []string
 	wrong := func(where string, r *clusterpb.IndexedRange) {
-		out = append(out, fmt.Sprintf("keyspace %s: gap or overlap %s range %d at %q", r.Keyspace, where, r.Descriptor_.GetRangeId(), r.Descriptor_.GetStart()))
+		out = append(out, fmt.Sprintf("keyspace %s: gap or overlap %s range %d at %q",
+			r.Keyspace, where, r.Descriptor_.GetRangeId(), r.Descriptor_.GetStart()))
 	}
 	for i, r := range all {
 		d := r.Descriptor_
 		first := i == 0 || all[i-1].Descriptor_.GetKeyspaceId() != d.GetKeyspaceId()
 		switch {
-		case first && len(d.GetStart()) > 0, !first && (len(d.GetStart()) == 0 || !bytes.Equal(all[i-1].Descriptor_.GetEnd(), d.GetStart())):
+		case first && len(d.GetStart()) > 0, !first &&
+			(len(d.GetStart()) == 0 || !bytes.Equal(all[i-1].Descriptor_.GetEnd(), d.GetStart())):
 			wrong("before", r)
 		}
 		last := i == len(all)-1 || all[i+1].Descriptor_.GetKeyspaceId() != d.GetKeyspaceId()

@@ -12,56 +12,67 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Revisions compares the revisions of a workload's keys, all in one range, with real time, in O(n log n). Every write must have its own
-// revision. An operation that starts after the end of another must have at least its revision, and a higher one if it writes. This is the
-// strongest of the fast checks: it finds reads from a lagging replica or a deposed leader, whatever they returned. Serializable reads may be
-// stale, and are skipped.
+// Revisions compares the revisions of a workload's keys, all in one range, with real time, in O(n log n). Every write
+// must have its own revision. An operation that starts after the end of another must have at least its revision, and a
+// higher one if it writes. This is the strongest of the fast checks: it finds reads from a lagging replica or a deposed
+// leader, whatever they returned. Serializable reads may be stale, and are skipped.
 func Revisions(prefix string) linearizability.Checker {
-	return linearizability.Checker{Name: "revisions", Check: func(h *linearizability.History) []linearizability.Violation {
-		mine := &linearizability.History{}
-		for _, op := range h.Ops {
-			if strings.HasPrefix(firstKey(op.Request), prefix) {
-				mine.Ops = append(mine.Ops, op)
+	return linearizability.Checker{
+		Name: "revisions",
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			mine := &linearizability.History{}
+			for _, op := range h.Ops {
+				if strings.HasPrefix(firstKey(op.Request), prefix) {
+					mine.Ops = append(mine.Ops, op)
+				}
 			}
-		}
-		return revisions(mine)
-	}}
+			return revisions(mine)
+		},
+	}
 }
 
-// RevisionsMultiRange is Revisions for a keyspace with many ranges. Each operation must touch one key or one group. Only revisions of the same
-// key or group are ordered.
+// RevisionsMultiRange is Revisions for a keyspace with many ranges. Each operation must touch one key or one group.
+// Only revisions of the same key or group are ordered.
 func RevisionsMultiRange(prefix string, perKey bool) linearizability.Checker {
-	return linearizability.Checker{Name: "revisions", Check: func(h *linearizability.History) (found []linearizability.Violation) {
-		byKey := map[string]*linearizability.History{}
-		for _, op := range h.Ops {
-			key := firstKey(op.Request)
-			if key == "" || !strings.HasPrefix(key, prefix) {
-				continue // requests without a key belong to no range
+	return linearizability.Checker{
+		Name: "revisions",
+		Check: func(h *linearizability.History) (found []linearizability.Violation) {
+			byKey := map[string]*linearizability.History{}
+			for _, op := range h.Ops {
+				key := firstKey(op.Request)
+				if key == "" || !strings.HasPrefix(key, prefix) {
+					continue // requests without a key belong to no range
+				}
+				if i := strings.LastIndexByte(key, '/'); !perKey && i >= 0 {
+					key = key[:i]
+				}
+				if byKey[key] == nil {
+					byKey[key] = &linearizability.History{}
+				}
+				byKey[key].Ops = append(byKey[key].Ops, op)
 			}
-			if i := strings.LastIndexByte(key, '/'); !perKey && i >= 0 {
-				key = key[:i]
+			for _, key := range slices.Sorted(maps.Keys(byKey)) {
+				found = append(found, revisions(byKey[key])...)
 			}
-			if byKey[key] == nil {
-				byKey[key] = &linearizability.History{}
-			}
-			byKey[key].Ops = append(byKey[key].Ops, op)
-		}
-		for _, key := range slices.Sorted(maps.Keys(byKey)) {
-			found = append(found, revisions(byKey[key])...)
-		}
-		return found
-	}}
+			return found
+		},
+	}
 }
 
 func revisions(h *linearizability.History) (found []linearizability.Violation) {
 	var ops []*linearizability.Op
 	for _, op := range h.Ops {
-		if r, ok := op.Request.(*pb.RangeRequest); op.Outcome == linearizability.OK && (!ok || !r.Serializable) && revisionOf(op) > 0 {
+		if r, ok := op.Request.(*pb.RangeRequest); op.Outcome == linearizability.OK &&
+			(!ok || !r.Serializable) && revisionOf(op) > 0 {
 			ops = append(ops, op)
 		}
 	}
 	add := func(what string, a, b *linearizability.Op) {
-		found = append(found, linearizability.Violation{Checker: "revisions", What: what, Ops: []*linearizability.Op{a, b}})
+		found = append(found, linearizability.Violation{
+			Checker: "revisions",
+			What:    what,
+			Ops:     []*linearizability.Op{a, b},
+		})
 	}
 	writers := map[int64]*linearizability.Op{}
 	for _, op := range ops {
@@ -90,9 +101,11 @@ func revisions(h *linearizability.History) (found []linearizability.Violation) {
 		}
 		switch was, is := revisionOf(newest), revisionOf(op); {
 		case is < was:
-			add(fmt.Sprintf("response at revision %d, although a response at revision %d preceded the request", is, was), newest, op)
+			add(fmt.Sprintf("response at revision %d, although a response at revision %d preceded the request",
+				is, was), newest, op)
 		case is == was && changed(op):
-			add(fmt.Sprintf("write at revision %d, although a response at that revision preceded the request", is), newest, op)
+			add(fmt.Sprintf("write at revision %d, although a response at that revision preceded the request", is),
+				newest, op)
 		}
 	}
 	return found

@@ -14,26 +14,30 @@ import (
 )
 
 // Snapshots checks reads of many keys, and writes without deletions:
-//   - They are strictly serializable: in some order, consistent with real time, each read returns the latest writes of all its
-//     keys. Revisions order the writes of each key, so all dependencies are known, and an order exists if they have no cycle.
-//   - Reads at the same revision return the same result, including the read whose response had that revision. So all pages
-//     are consistent.
+//   - They are strictly serializable: in some order, consistent with real time, each read returns the latest writes of
+//     all its keys. Revisions order the writes of each key, so all dependencies are known, and an order exists if they
+//     have no cycle.
+//   - Reads at the same revision return the same result, including the read whose response had that revision. So all
+//     pages are consistent.
 //   - The revisions of a key never decrease, and a successful comparison refers to the previous write.
 //
 // It takes O(n log n), times the number of keys in a read.
 func Snapshots(prefix string) linearizability.Checker {
-	return linearizability.Checker{Name: "snapshots", Check: func(h *linearizability.History) []linearizability.Violation {
-		s := &snapshots{f: gather(h, prefix), graph: newGraph(), versions: map[string][]write{}}
-		s.addWrites()
-		s.checkComparisons()
-		s.addReads()
-		s.checkKnownRevisions(h)
-		s.found = append(s.found, revisionsPerKey(h, prefix)...)
-		if circle := s.graph.findCycle(); circle != nil {
-			s.add(circle.String(), circle.ops...)
-		}
-		return s.found
-	}}
+	return linearizability.Checker{
+		Name: "snapshots",
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			s := &snapshots{f: gather(h, prefix), graph: newGraph(), versions: map[string][]write{}}
+			s.addWrites()
+			s.checkComparisons()
+			s.addReads()
+			s.checkKnownRevisions(h)
+			s.found = append(s.found, revisionsPerKey(h, prefix)...)
+			if circle := s.graph.findCycle(); circle != nil {
+				s.add(circle.String(), circle.ops...)
+			}
+			return s.found
+		},
+	}
 }
 
 type snapshots struct {
@@ -82,8 +86,8 @@ func (s *snapshots) addWrites() {
 	}
 }
 
-// checkComparisons checks that a successful comparison of a key's revision refers to the previous write. If the transaction does not write that key, the
-// comparison counts as a read.
+// checkComparisons checks that a successful comparison of a key's revision refers to the previous write. If the
+// transaction does not write that key, the comparison counts as a read.
 func (s *snapshots) checkComparisons() {
 	for _, key := range slices.Sorted(maps.Keys(s.versions)) {
 		before := write{}
@@ -97,7 +101,9 @@ func (s *snapshots) checkComparisons() {
 				if before.op != nil {
 					ops = []*linearizability.Op{before.op, w.op}
 				}
-				s.add(fmt.Sprintf("%q was written at revision %d under the condition that its revision is %d, but it was %d", key, w.rev, t.Compare[0].GetModRevision(), before.rev), ops...)
+				s.add(fmt.Sprintf(
+					"%q was written at revision %d under the condition that its revision is %d, but it was %d",
+					key, w.rev, t.Compare[0].GetModRevision(), before.rev), ops...)
 			}
 			before = w
 		}
@@ -115,7 +121,8 @@ type revisionKey struct {
 	key string
 }
 
-// addReads orders each read after the writes that it has seen, and before those that it has missed, and compares reads at the same revision.
+// addReads orders each read after the writes that it has seen, and before those that it has missed, and compares reads
+// at the same revision.
 func (s *snapshots) addReads() {
 	at := map[revisionKey]keyVersion{}
 	bases := map[int64][]*readResult{}
@@ -143,7 +150,8 @@ func (s *snapshots) addReads() {
 			mod := covered[key]
 			was, again := at[revisionKey{x.rev, key}]
 			if again && was.mod != mod {
-				s.add(fmt.Sprintf("at revision %d, %q is read with revision %d and with revision %d", x.rev, key, was.mod, mod), was.op, x.op)
+				s.add(fmt.Sprintf("at revision %d, %q is read with revision %d and with revision %d",
+					x.rev, key, was.mod, mod), was.op, x.op)
 			}
 			if at[revisionKey{x.rev, key}] = (keyVersion{mod, x.op}); of != nil {
 				s.addDependencies(of, key, mod)
@@ -184,14 +192,15 @@ func (s *snapshots) addDependencies(op *linearizability.Op, key string, mod int6
 // checkKnownRevisions checks that no read at a revision from a previous response was rejected as a future revision.
 func (s *snapshots) checkKnownRevisions(h *linearizability.History) {
 	for _, op := range h.Ops {
-		if r, ok := op.Request.(*pb.RangeRequest); ok && r.Revision > 0 && op.Outcome == linearizability.Failed && strings.Contains(op.Err, "future revision") {
+		if r, ok := op.Request.(*pb.RangeRequest); ok && r.Revision > 0 && op.Outcome == linearizability.Failed &&
+			strings.Contains(op.Err, "future revision") {
 			s.add(fmt.Sprintf("known revision %d was rejected as a future revision", r.Revision), op)
 		}
 	}
 }
 
-// revisionsPerKey compares the revisions of each key's operations with real time. They never decrease, and after a multi-range read all of its
-// ranges have at least its revision. Reads at older revisions are skipped.
+// revisionsPerKey compares the revisions of each key's operations with real time. They never decrease, and after a
+// multi-range read all of its ranges have at least its revision. Reads at older revisions are skipped.
 func revisionsPerKey(h *linearizability.History, prefix string) (found []linearizability.Violation) {
 	of := map[string]*linearizability.History{}
 	for _, op := range h.Ops {

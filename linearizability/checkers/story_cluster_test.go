@@ -31,7 +31,11 @@ func watchRequest(op *linearizability.Op, f []string) bool {
 	case "index":
 		op.Request = &clusterpb.ListRangesRequest{}
 	case "ask":
-		op.Request = &askpb.AskRequest{Key: []byte(f[1]), KeyspaceId: watchedKeyspace, Serializable: !slices.Contains(f, "fresh")}
+		op.Request = &askpb.AskRequest{
+			Key:          []byte(f[1]),
+			KeyspaceId:   watchedKeyspace,
+			Serializable: !slices.Contains(f, "fresh"),
+		}
 	default:
 		return false
 	}
@@ -58,9 +62,18 @@ func watchAnswer(op *linearizability.Op, f []string) bool {
 		op.Response = resp
 	case *askpb.AskRequest:
 		node, inc, _ := strings.Cut(f[1], ".")
-		resp := &askpb.AskResponse{NodeId: uint64(number(node)), Incarnation: uint64(number(inc)), Served: f[0] == "served", Fenced: f[0] == "fenced"}
+		resp := &askpb.AskResponse{
+			NodeId:      uint64(number(node)),
+			Incarnation: uint64(number(inc)),
+			Served:      f[0] == "served",
+			Fenced:      f[0] == "fenced",
+		}
 		if len(f) > 2 {
-			resp.Route = &clusterpb.Route{KeyspaceId: watchedKeyspace, Range: storyRange(f[2]), Leads: slices.Contains(f, "leads")}
+			resp.Route = &clusterpb.Route{
+				KeyspaceId: watchedKeyspace,
+				Range:      storyRange(f[2]),
+				Leads:      slices.Contains(f, "leads"),
+			}
 		}
 		op.Response = resp
 	default:
@@ -73,8 +86,12 @@ func storyNode(s string) *metapb.NodeRecord {
 	id, rest, _ := strings.Cut(s, ":")
 	p := strings.Split(rest, ",")
 	return &metapb.NodeRecord{
-		NodeId: uint64(number(id)), State: metapb.NodeState(metapb.NodeState_value["NODE_STATE_"+strings.ToUpper(p[0])]),
-		Generation: uint64(number(p[1])), Epoch: uint64(number(p[2])), Incarnation: uint64(number(p[3])), Address: p[4],
+		NodeId:      uint64(number(id)),
+		State:       metapb.NodeState(metapb.NodeState_value["NODE_STATE_"+strings.ToUpper(p[0])]),
+		Generation:  uint64(number(p[1])),
+		Epoch:       uint64(number(p[2])),
+		Incarnation: uint64(number(p[3])),
+		Address:     p[4],
 	}
 }
 
@@ -83,12 +100,20 @@ func storyRange(s string) *metapb.RangeDescriptor {
 	p := strings.Split(rest, ",")
 	key := func(s string) []byte { return []byte(strings.ReplaceAll(s, "_", "")) }
 	d := &metapb.RangeDescriptor{
-		RangeId: uint64(number(id)), KeyspaceId: watchedKeyspace, Generation: uint64(number(p[0])), Start: key(p[1]), End: key(p[2]),
+		RangeId:       uint64(number(id)),
+		KeyspaceId:    watchedKeyspace,
+		Generation:    uint64(number(p[0])),
+		Start:         key(p[1]),
+		End:           key(p[2]),
 		NextReplicaId: uint64(number(p[4])),
 	}
 	for r := range strings.SplitSeq(p[3], "+") {
 		replica, node, _ := strings.Cut(r, ".")
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(number(replica)), NodeId: uint64(number(node)), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: uint64(number(replica)),
+			NodeId:    uint64(number(node)),
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	return d
 }

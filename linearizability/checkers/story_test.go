@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// TestStories runs checkers on the histories in testdata. Each checker has histories that it accepts, and at least one for each violation that it
-// finds. A line is one of:
+// TestStories runs checkers on the histories in testdata. Each checker has histories that it accepts, and at least one
+// for each violation that it finds. A line is one of:
 //
 //	> 1 put k/a v            client 1 sends a put
 //	> 1 get k/a              a linearizable read; "serializable" or "at=REV" may follow
@@ -170,7 +170,12 @@ func requestOf(op *linearizability.Op, f []string) {
 func spaced(s string) []byte { return []byte(strings.ReplaceAll(s, "_", " ")) }
 
 func compare(key []byte, mod int64) *pb.Compare {
-	return &pb.Compare{Key: key, Target: pb.Compare_MOD, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_ModRevision{ModRevision: mod}}
+	return &pb.Compare{
+		Key:         key,
+		Target:      pb.Compare_MOD,
+		Result:      pb.Compare_EQUAL,
+		TargetUnion: &pb.Compare_ModRevision{ModRevision: mod},
+	}
 }
 
 func putOp(key, value []byte) *pb.RequestOp {

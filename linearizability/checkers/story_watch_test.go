@@ -109,7 +109,13 @@ func storyVersion(key, s string) *mvccpb.KeyValue {
 	s, lease, leased := strings.Cut(s, "~")
 	value, at, _ := strings.Cut(s, "@")
 	mod, life, again := strings.Cut(at, ",")
-	kv := &mvccpb.KeyValue{Key: []byte(key), Value: spaced(value), ModRevision: number(mod), CreateRevision: number(mod), Version: 1}
+	kv := &mvccpb.KeyValue{
+		Key:            []byte(key),
+		Value:          spaced(value),
+		ModRevision:    number(mod),
+		CreateRevision: number(mod),
+		Version:        1,
+	}
 	if create, version, _ := strings.Cut(life, ","); again {
 		kv.CreateRevision, kv.Version = number(create), number(version)
 	}
@@ -145,7 +151,9 @@ func leaseRequest(op *linearizability.Op, f []string) bool {
 		mine := putOp([]byte(f[1]), []byte("x"))
 		mine.GetRequestPut().Lease = number(f[2])
 		op.Request = &pb.TxnRequest{
-			Compare: []*pb.Compare{{Key: []byte(f[1]), Target: pb.Compare_CREATE, TargetUnion: &pb.Compare_CreateRevision{}}},
+			Compare: []*pb.Compare{
+				{Key: []byte(f[1]), Target: pb.Compare_CREATE, TargetUnion: &pb.Compare_CreateRevision{}},
+			},
 			Success: []*pb.RequestOp{mine, first}, Failure: []*pb.RequestOp{first},
 		}
 	default:
@@ -180,14 +188,18 @@ func lockAnswer(op *linearizability.Op, rev int64, f []string) bool {
 	head := &pb.ResponseHeader{Revision: rev}
 	resp := &pb.TxnResponse{Header: head, Succeeded: f[0] == "yes"}
 	if resp.Succeeded {
-		resp.Responses = append(resp.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: head}}})
+		resp.Responses = append(resp.Responses, &pb.ResponseOp{
+			Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: head}},
+		})
 	}
 	first := &pb.RangeResponse{Header: head, Count: 1}
 	if len(f) > 1 {
 		key, version, _ := strings.Cut(f[1], "=")
 		first.Kvs, first.More = []*mvccpb.KeyValue{storyVersion(key, version)}, slices.Contains(f, "more")
 	}
-	resp.Responses = append(resp.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: first}})
+	resp.Responses = append(resp.Responses, &pb.ResponseOp{
+		Response: &pb.ResponseOp_ResponseRange{ResponseRange: first},
+	})
 	op.Response = resp
 	return true
 }

@@ -37,7 +37,14 @@ func (o *watchCheck) report(way, format string, args ...any) {
 
 // checkWatch checks a watch.
 func (w *watches) checkWatch(f *watchLog) {
-	o := &watchCheck{watches: w, watchLog: f, from: f.req.StartRevision, received: map[change]bool{}, current: map[change]struct{}{}, reportedKinds: map[string]bool{}}
+	o := &watchCheck{
+		watches:       w,
+		watchLog:      f,
+		from:          f.req.StartRevision,
+		received:      map[change]bool{},
+		current:       map[change]struct{}{},
+		reportedKinds: map[string]bool{},
+	}
 	for i := range f.msgs {
 		m := &f.msgs[i]
 		o.checkMonotonic(m)
@@ -48,7 +55,8 @@ func (w *watches) checkWatch(f *watchLog) {
 			o.checkResponse(m)
 		case linearizability.Progress:
 			if o.partial {
-				o.report("not atomic", "a progress notification of revision %d interrupts revision %d", m.Revision, o.last)
+				o.report("not atomic", "a progress notification of revision %d interrupts revision %d",
+					m.Revision, o.last)
 			}
 			o.progress = max(o.progress, m.Revision)
 		case linearizability.Compacted:
@@ -61,8 +69,8 @@ func (w *watches) checkWatch(f *watchLog) {
 	}
 }
 
-// checkMonotonic checks that the revisions of responses do not decrease, and that no progress notification is below the received events or the
-// start revision, since a client would resume there.
+// checkMonotonic checks that the revisions of responses do not decrease, and that no progress notification is below the
+// received events or the start revision, since a client would resume there.
 func (o *watchCheck) checkMonotonic(m *linearizability.FollowMessage) {
 	if m.Kind == linearizability.Compacted {
 		return // the revision of a compaction is not the progress of the watch
@@ -195,9 +203,11 @@ func (o *watchCheck) checkCompacted(m *linearizability.FollowMessage) {
 	at := max(o.from, o.last, o.progress+1)
 	switch {
 	case !o.compacted(m.Revision, o.op):
-		o.report("not compacted", "history before revision %d was reported as compacted, but no client compacted it", m.Revision)
+		o.report("not compacted", "history before revision %d was reported as compacted, but no client compacted it",
+			m.Revision)
 	case at >= m.Revision && o.from > 0:
-		o.report("not compacted", "history before revision %d was reported as compacted, but the watch is at %d", m.Revision, at)
+		o.report("not compacted", "history before revision %d was reported as compacted, but the watch is at %d",
+			m.Revision, at)
 	}
 }
 

@@ -21,29 +21,38 @@ import (
 //   - unique: no event is received twice, or from before the start of the watch;
 //   - atomic: the events of a revision are received in one response, or in marked fragments;
 //   - reliable: no event of the span is missing up to the current revision of the watch;
-//   - resumable: a watch with a start revision receives all events from there on, whichever node served it before; a watch without one receives
-//     all events after the revision in its creation response which, as in etcd, is that of the serving replica;
-//   - bookmarkable: a progress notification follows all events up to its revision, and precedes all later ones; its revision is never below
-//     that of a received event;
+//   - resumable: a watch with a start revision receives all events from there on, whichever node served it before; a
+//     watch without one receives all events after the revision in its creation response which, as in etcd, is that of
+//     the serving replica;
+//   - bookmarkable: a progress notification follows all events up to its revision, and precedes all later ones; its
+//     revision is never below that of a received event;
 //   - forward: the revisions of responses never decrease;
 //   - previous versions are correct if they were requested, and filters exclude exactly the specified events.
 //
-// Every event must have a write that did not fail. A watch may be canceled by a compaction only if a client has compacted the history.
+// Every event must have a write that did not fail. A watch may be canceled by a compaction only if a client has
+// compacted the history.
 //
-// Writes are known from responses and from events: a write with an unknown outcome counts if it was seen. Time and memory are linear in the number
-// of events.
+// Writes are known from responses and from events: a write with an unknown outcome counts if it was seen. Time and
+// memory are linear in the number of events.
 func Watches(prefix string) linearizability.Checker {
-	return linearizability.Checker{Name: "watches", Check: func(h *linearizability.History) []linearizability.Violation {
-		w := &watches{
-			findings: findings{checker: "watches"}, prefix: prefix, versions: map[string][]seenVersion{}, values: map[keyValue]int64{},
-			maybe: map[keyValue]*linearizability.Op{}, failed: map[keyValue]*linearizability.Op{},
-		}
-		w.gather(h)
-		for _, f := range w.logs {
-			w.checkWatch(f)
-		}
-		return w.found
-	}}
+	return linearizability.Checker{
+		Name: "watches",
+		Check: func(h *linearizability.History) []linearizability.Violation {
+			w := &watches{
+				findings: findings{checker: "watches"},
+				prefix:   prefix,
+				versions: map[string][]seenVersion{},
+				values:   map[keyValue]int64{},
+				maybe:    map[keyValue]*linearizability.Op{},
+				failed:   map[keyValue]*linearizability.Op{},
+			}
+			w.gather(h)
+			for _, f := range w.logs {
+				w.checkWatch(f)
+			}
+			return w.found
+		},
+	}
 }
 
 type keyValue struct{ key, value string }
@@ -152,7 +161,8 @@ func (w *watches) addWrites(op *linearizability.Op, into map[string][]seenVersio
 	}
 }
 
-// certainWrites returns the writes of an operation with a response. A deletion without the deleted keys is returned as one of a span.
+// certainWrites returns the writes of an operation with a response. A deletion without the deleted keys is returned as
+// one of a span.
 func certainWrites(op *linearizability.Op) (out []write) {
 	one := func(req, resp proto.Message) {
 		switch r := req.(type) {
@@ -164,7 +174,13 @@ func certainWrites(op *linearizability.Op) (out []write) {
 				out = append(out, write{key: string(kv.Key), deleted: true, rev: revisionOf(op), op: op})
 			}
 			if d.GetDeleted() > int64(len(d.GetPrevKvs())) {
-				out = append(out, write{key: string(r.Key), end: spanEnd(r.Key, r.RangeEnd), deleted: true, rev: revisionOf(op), op: op})
+				out = append(out, write{
+					key:     string(r.Key),
+					end:     spanEnd(r.Key, r.RangeEnd),
+					deleted: true,
+					rev:     revisionOf(op),
+					op:      op,
+				})
 			}
 		}
 	}
@@ -190,7 +206,8 @@ func certainWrites(op *linearizability.Op) (out []write) {
 	return out
 }
 
-// spanEnd returns the end of a request's span. For a single key it is the key with a zero byte appended; "" means no end.
+// spanEnd returns the end of a request's span. For a single key it is the key with a zero byte appended; "" means no
+// end.
 func spanEnd(key, end []byte) string {
 	switch {
 	case len(end) == 0:
@@ -224,17 +241,21 @@ func (w *watches) checkSources() {
 			switch {
 			case v.deleted:
 				if !w.mayHaveDeleted(key, v.rev, v.op) {
-					w.add(fmt.Sprintf("a watch received the deletion of %q at revision %d, but no client deleted it", key, v.rev), v.op)
+					w.add(fmt.Sprintf("a watch received the deletion of %q at revision %d, but no client deleted it",
+						key, v.rev), v.op)
 				}
 				continue
 			case written:
-				w.add(fmt.Sprintf("a watch received %q of %q with revision %d, but it was put at %d", v.value, key, v.rev, rev), v.op)
+				w.add(fmt.Sprintf("a watch received %q of %q with revision %d, but it was put at %d",
+					v.value, key, v.rev, rev), v.op)
 			case w.maybe[name] != nil && w.maybe[name].Invoked < returnedAt(v.op):
 				w.values[name] = v.rev
 			case w.failed[name] != nil:
-				w.add(fmt.Sprintf("a watch received %q of %q at revision %d, but its write failed", v.value, key, v.rev), w.failed[name], v.op)
+				w.add(fmt.Sprintf("a watch received %q of %q at revision %d, but its write failed",
+					v.value, key, v.rev), w.failed[name], v.op)
 			default:
-				w.add(fmt.Sprintf("a watch received %q of %q at revision %d, but no client wrote it", v.value, key, v.rev), v.op)
+				w.add(fmt.Sprintf("a watch received %q of %q at revision %d, but no client wrote it",
+					v.value, key, v.rev), v.op)
 			}
 		}
 	}
@@ -248,19 +269,21 @@ func returnedAt(op *linearizability.Op) int64 {
 	return op.Returned
 }
 
-// mayHaveDeleted reports whether a deletion with unknown keys may have deleted a key at revision rev, or at any revision if rev is 0.
+// mayHaveDeleted reports whether a deletion with unknown keys may have deleted a key at revision rev, or at any
+// revision if rev is 0.
 func (w *watches) mayHaveDeleted(key string, rev int64, seen *linearizability.Op) bool {
 	return slices.ContainsFunc(w.deletions, func(x write) bool {
 		end := x.end
 		if x.rev == 0 { // the end as in the request
 			end = spanEnd([]byte(x.key), []byte(x.end))
 		}
-		return key >= x.key && (end == "" || key < end) && x.op.Invoked < returnedAt(seen) && (x.rev == 0 || rev == 0 || x.rev == rev)
+		return key >= x.key && (end == "" || key < end) && x.op.Invoked < returnedAt(seen) &&
+			(x.rev == 0 || rev == 0 || x.rev == rev)
 	})
 }
 
-// compacted reports whether a client requested a compaction at this revision or above before an operation returned. In a keyspace with many
-// ranges, a failed compaction may have taken effect in some of them.
+// compacted reports whether a client requested a compaction at this revision or above before an operation returned. In
+// a keyspace with many ranges, a failed compaction may have taken effect in some of them.
 func (w *watches) compacted(rev int64, before *linearizability.Op) bool {
 	return slices.ContainsFunc(w.compactions, func(c *linearizability.Op) bool {
 		return c.Request.(*pb.CompactionRequest).Revision >= rev && c.Invoked < returnedAt(before)

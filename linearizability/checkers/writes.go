@@ -6,38 +6,44 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// PhantomWrites finds values that were never written, values of failed writes, and values with another revision than that of their write. Each
-// write must have a unique value.
+// PhantomWrites finds values that were never written, values of failed writes, and values with another revision than
+// that of their write. Each write must have a unique value.
 func PhantomWrites(prefix string) linearizability.Checker {
-	return linearizability.Checker{Name: "phantom writes", Check: func(h *linearizability.History) (found []linearizability.Violation) {
-		f := gather(h, prefix)
-		add := func(what string, ops ...*linearizability.Op) {
-			found = append(found, linearizability.Violation{Checker: "phantom writes", What: what, Ops: ops})
-		}
-		certain := map[[2]string][]write{}
-		for _, w := range f.writes {
-			if !w.deleted {
-				certain[[2]string{w.key, w.value}] = append(certain[[2]string{w.key, w.value}], w)
+	return linearizability.Checker{
+		Name: "phantom writes",
+		Check: func(h *linearizability.History) (found []linearizability.Violation) {
+			f := gather(h, prefix)
+			add := func(what string, ops ...*linearizability.Op) {
+				found = append(found, linearizability.Violation{Checker: "phantom writes", What: what, Ops: ops})
 			}
-		}
-		for _, s := range f.reads {
-			for _, kv := range s.kvs {
-				key, value := string(kv.Key), string(kv.Value)
-				ws, known := certain[[2]string{key, value}]
-				switch {
-				case known && !hasRevision(ws, kv.ModRevision) && !containsValue(f.maybe[key], value):
-					add(fmt.Sprintf("%q of %q was written at revision %d, but read with revision %d", value, key, ws[0].rev, kv.ModRevision), ws[0].op, s.op)
-				case !known && containsValue(f.failed[key], value) && !containsValue(f.maybe[key], value):
-					add(fmt.Sprintf("%q of %q is read, but its write failed", value, key), f.failed[key][0].op, s.op)
-				case !known && !containsValue(f.maybe[key], value):
-					add(fmt.Sprintf("%q of %q is read, but no client wrote it", value, key), s.op)
-				case kv.ModRevision > s.rev:
-					add(fmt.Sprintf("%q with revision %d is read in the state of revision %d", key, kv.ModRevision, s.rev), s.op)
+			certain := map[[2]string][]write{}
+			for _, w := range f.writes {
+				if !w.deleted {
+					certain[[2]string{w.key, w.value}] = append(certain[[2]string{w.key, w.value}], w)
 				}
 			}
-		}
-		return found
-	}}
+			for _, s := range f.reads {
+				for _, kv := range s.kvs {
+					key, value := string(kv.Key), string(kv.Value)
+					ws, known := certain[[2]string{key, value}]
+					switch {
+					case known && !hasRevision(ws, kv.ModRevision) && !containsValue(f.maybe[key], value):
+						add(fmt.Sprintf("%q of %q was written at revision %d, but read with revision %d",
+							value, key, ws[0].rev, kv.ModRevision), ws[0].op, s.op)
+					case !known && containsValue(f.failed[key], value) && !containsValue(f.maybe[key], value):
+						add(fmt.Sprintf("%q of %q is read, but its write failed", value, key),
+							f.failed[key][0].op, s.op)
+					case !known && !containsValue(f.maybe[key], value):
+						add(fmt.Sprintf("%q of %q is read, but no client wrote it", value, key), s.op)
+					case kv.ModRevision > s.rev:
+						add(fmt.Sprintf("%q with revision %d is read in the state of revision %d",
+							key, kv.ModRevision, s.rev), s.op)
+					}
+				}
+			}
+			return found
+		},
+	}
 }
 
 func hasRevision(ws []write, rev int64) bool {
@@ -58,52 +64,62 @@ func containsValue(ws []write, value string) bool {
 	return false
 }
 
-// LostWrites finds acknowledged writes that are missing in a read at the same or a later revision, although no other write can have replaced
-// them.
+// LostWrites finds acknowledged writes that are missing in a read at the same or a later revision, although no other
+// write can have replaced them.
 func LostWrites(prefix string) linearizability.Checker {
-	return linearizability.Checker{Name: "lost writes", Check: func(h *linearizability.History) (found []linearizability.Violation) {
-		f := gather(h, prefix)
-		for _, s := range f.reads {
-			if !s.complete {
-				continue
-			}
-			shown := map[string]int64{}
-			for _, kv := range s.kvs {
-				shown[string(kv.Key)] = kv.ModRevision
-			}
-			check := func(key string) {
-				w, ok := f.latestWrite(key, s.rev)
-				if !ok {
-					return
+	return linearizability.Checker{
+		Name: "lost writes",
+		Check: func(h *linearizability.History) (found []linearizability.Violation) {
+			f := gather(h, prefix)
+			for _, s := range f.reads {
+				if !s.complete {
+					continue
 				}
-				mod, there := shown[key]
-				switch {
-				case there && mod >= w.rev, !there && w.deleted:
-				case !there && (mayDelete(f.maybe[key], s.op) || f.mayBeDeleted(key, w.rev, &s)), there && w.deleted && mayPut(f.maybe[key], s.op):
-				default:
-					what := fmt.Sprintf("a read at revision %d misses the write of %q at revision %d", s.rev, key, w.rev)
-					if there {
-						what += fmt.Sprintf(", but one of revision %d", mod)
+				shown := map[string]int64{}
+				for _, kv := range s.kvs {
+					shown[string(kv.Key)] = kv.ModRevision
+				}
+				check := func(key string) {
+					w, ok := f.latestWrite(key, s.rev)
+					if !ok {
+						return
 					}
-					found = append(found, linearizability.Violation{Checker: "lost writes", What: what, Ops: []*linearizability.Op{w.op, s.op}})
+					mod, there := shown[key]
+					switch {
+					case there && mod >= w.rev, !there && w.deleted:
+					case !there && (mayDelete(f.maybe[key], s.op) || f.mayBeDeleted(key, w.rev, &s)),
+						there && w.deleted && mayPut(f.maybe[key], s.op):
+					default:
+						what := fmt.Sprintf("a read at revision %d misses the write of %q at revision %d",
+							s.rev, key, w.rev)
+						if there {
+							what += fmt.Sprintf(", but one of revision %d", mod)
+						}
+						found = append(found, linearizability.Violation{
+							Checker: "lost writes",
+							What:    what,
+							Ops:     []*linearizability.Op{w.op, s.op},
+						})
+					}
+				}
+				if s.end == "" {
+					check(s.key)
+					continue
+				}
+				for key := range f.byKey { // the map order is irrelevant: findings are sorted
+					if s.contains(key) {
+						check(key)
+					}
 				}
 			}
-			if s.end == "" {
-				check(s.key)
-				continue
-			}
-			for key := range f.byKey { // the map order is irrelevant: findings are sorted
-				if s.contains(key) {
-					check(key)
-				}
-			}
-		}
-		sortFindings(found)
-		return found
-	}}
+			sortFindings(found)
+			return found
+		},
+	}
 }
 
-// mayDelete reports whether a deletion with an unknown outcome, which started before the read ended, may have deleted the key.
+// mayDelete reports whether a deletion with an unknown outcome, which started before the read ended, may have deleted
+// the key.
 func mayDelete(ws []write, read *linearizability.Op) bool {
 	for _, w := range ws {
 		if w.deleted && w.op.Invoked < read.Returned {
@@ -116,7 +132,8 @@ func mayDelete(ws []write, read *linearizability.Op) bool {
 // mayBeDeleted reports whether a span with the key was deleted, or may have been, between a revision and a read.
 func (f *facts) mayBeDeleted(key string, after int64, s *readResult) bool {
 	for _, d := range f.spans {
-		if key >= d.key && key < d.end && d.op.Invoked < s.op.Returned && (d.rev == 0 || d.rev > after && d.rev <= s.rev) {
+		if key >= d.key && key < d.end && d.op.Invoked < s.op.Returned &&
+			(d.rev == 0 || d.rev > after && d.rev <= s.rev) {
 			return true
 		}
 	}

@@ -21,14 +21,19 @@ const (
 	failedColor             = "#b3261e"
 )
 
-// SVG draws a chart for each quantity, from zero to its highest value. Exempt curves are gray, and those of a quantity that fails its check are red.
+// SVG draws a chart for each quantity, from zero to its highest value. Exempt curves are gray, and those of a quantity
+// that fails its check are red.
 func SVG(caption string, quantities []*Quantity) []byte {
 	var b bytes.Buffer
 	width, height := columns*cellWidth, captionHeight+(len(quantities)+columns-1)/columns*cellHeight
-	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="10">`+"\n", width, height)
-	fmt.Fprintf(&b, `<rect width="%d" height="%d" fill="#fff"/><text x="8" y="18" font-size="12">%s</text>`+"\n", width, height, html.EscapeString(caption))
+	fmt.Fprintf(&b,
+		`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="10">`+"\n",
+		width, height)
+	fmt.Fprintf(&b, `<rect width="%d" height="%d" fill="#fff"/><text x="8" y="18" font-size="12">%s</text>`+"\n",
+		width, height, html.EscapeString(caption))
 	for i, q := range quantities {
-		fmt.Fprintf(&b, `<g transform="translate(%d %d)">`, i%columns*cellWidth+plotLeft, captionHeight+i/columns*cellHeight+plotTop)
+		fmt.Fprintf(&b, `<g transform="translate(%d %d)">`,
+			i%columns*cellWidth+plotLeft, captionHeight+i/columns*cellHeight+plotTop)
 		q.draw(&b)
 		b.WriteString("</g>\n")
 	}
@@ -49,8 +54,10 @@ func (q *Quantity) draw(b *bytes.Buffer) {
 	if q.Check() != nil {
 		color = failedColor
 	}
-	fmt.Fprintf(b, `<text y="-8" font-weight="bold">%s</text><path d="M0 0V%dH%d" fill="none" stroke="#444"/>`, html.EscapeString(title), plotHeight, plotWidth)
-	fmt.Fprintf(b, `<g text-anchor="end"><text x="-4" y="7">%.6g</text><text x="-4" y="%d">0</text><text x="%d" y="%d">%s</text></g>`,
+	fmt.Fprintf(b, `<text y="-8" font-weight="bold">%s</text><path d="M0 0V%dH%d" fill="none" stroke="#444"/>`,
+		html.EscapeString(title), plotHeight, plotWidth)
+	fmt.Fprintf(b,
+		`<g text-anchor="end"><text x="-4" y="7">%.6g</text><text x="-4" y="%d">0</text><text x="%d" y="%d">%s</text></g>`,
 		top, plotHeight, plotWidth, plotHeight+12, timeLabel(end))
 	for _, exempt := range []bool{true, false} { // checked curves on top
 		for _, c := range q.Curves {

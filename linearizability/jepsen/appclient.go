@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
-// An appClient behaves like an application: it uses Cairn's Go client, with a timeout of one second per call. Planned operations, such as a drain,
-// must not cause any error. After unplanned faults the errors must end soon.
+// An appClient behaves like an application: it uses Cairn's Go client, with a timeout of one second per call. Planned
+// operations, such as a drain, must not cause any error. After unplanned faults the errors must end soon.
 
 const (
 	appKeyspaceName = "application" // name of its own keyspace
@@ -154,7 +154,8 @@ func (k *appClient) note(start time.Time, what string, err error) bool {
 		return true
 	}
 	if k.failed++; len(k.errors) < maxAppErrors {
-		k.errors = append(k.errors, fmt.Sprintf("%s at %s failed after %s: %v", what, start.UTC().Format("15:04:05.000"), time.Since(start).Round(time.Millisecond), err))
+		k.errors = append(k.errors, fmt.Sprintf("%s at %s failed after %s: %v",
+			what, start.UTC().Format("15:04:05.000"), time.Since(start).Round(time.Millisecond), err))
 	}
 	return false
 }
@@ -174,7 +175,8 @@ func (k *appClient) waitForAll(ctx context.Context, since time.Time) error {
 			return nil
 		}
 		if !pause(ctx, nil, appPause) {
-			return fmt.Errorf("%d of %d workers of the application client did not succeed: %w", late, appWorkers, ctx.Err())
+			return fmt.Errorf("%d of %d workers of the application client did not succeed: %w",
+				late, appWorkers, ctx.Err())
 		}
 	}
 }
@@ -192,9 +194,11 @@ func (k *appClient) end() {
 func (c *Cluster) stopAppClient(k *appClient, under string) {
 	k.end()
 	if k.failed > 0 && c.onlyNemesis() {
-		c.violated("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v", under, k.failed, k.calls.Load(), appTimeout, k.errors)
+		c.violated("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v",
+			under, k.failed, k.calls.Load(), appTimeout, k.errors)
 	}
-	c.logger.Info("application client stopped", "nemesis", under, "calls", k.calls.Load(), "failed", k.failed, "longest", k.longest.Round(time.Millisecond))
+	c.logger.Info("application client stopped",
+		"nemesis", under, "calls", k.calls.Load(), "failed", k.failed, "longest", k.longest.Round(time.Millisecond))
 }
 
 // planned wraps a nemesis that applications must not notice: an application client runs until it is healed.

@@ -92,8 +92,8 @@ func (l *clientPool) succeeded(slot int, start time.Time) {
 	}
 }
 
-// recovered returns a channel that is closed when each client has succeeded in an operation that starts after the call. Only one goroutine may
-// wait at a time.
+// recovered returns a channel that is closed when each client has succeeded in an operation that starts after the call.
+// Only one goroutine may wait at a time.
 func (l *clientPool) recovered(clients int) <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -227,7 +227,8 @@ func (c *caller) nextNode() {
 	c.node++
 }
 
-// newNumber assigns a new client number. Its remainder modulo clientSlots stays the same and identifies the client for the workload.
+// newNumber assigns a new client number. Its remainder modulo clientSlots stays the same and identifies the client for
+// the workload.
 func (c *caller) newNumber() { c.id = int(c.load.ids.Add(1))*clientSlots + c.slot }
 
 // clientSlots is larger than the number of clients of a workload.

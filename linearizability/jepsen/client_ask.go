@@ -23,7 +23,8 @@ var errAnotherProcess = errors.New("the process changed during the request")
 // errNotServed means that a node has refused a final request, which is then retried.
 var errNotServed = errors.New("request refused")
 
-// askNode executes an AskRequest over its own connection. An error from the node itself is part of the response. Network errors are returned.
+// askNode executes an AskRequest over its own connection. An error from the node itself is part of the response.
+// Network errors are returned.
 func (d dialer) askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskResponse, error) {
 	l, err := d.dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
 	if err != nil {

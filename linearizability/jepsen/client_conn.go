@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	// requestTimeout is well above the duration of an election, so that slow responses are not lost, and well below that of a fault, so that
-	// clients notice faults.
+	// requestTimeout is well above the duration of an election, so that slow responses are not lost, and well below
+	// that of a fault, so that clients notice faults.
 	requestTimeout = 2 * time.Second
 	// dialTimeout is the timeout of a connection attempt.
 	dialTimeout = time.Second
@@ -64,7 +64,8 @@ type nodeConn struct {
 	keyspace keyspace
 }
 
-// dial opens a connection and waits until it is ready. So a request to a stopped node fails, instead of having an unknown outcome.
+// dial opens a connection and waits until it is ready. So a request to a stopped node fails, instead of having an
+// unknown outcome.
 func (d dialer) dial(ctx context.Context, address string, ks keyspace) (*nodeConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(d.transport()),

@@ -9,7 +9,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// callLease executes a request to the Lease service. Each keep-alive uses its own stream, which identifies its response.
+// callLease executes a request to the Lease service. Each keep-alive uses its own stream, which identifies its
+// response.
 func (l *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Message, error) {
 	leases := pb.NewLeaseClient(l.conn)
 	switch r := req.(type) {

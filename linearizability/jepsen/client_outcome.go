@@ -15,9 +15,10 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// outcomeOf returns the outcome of a request with an error. A read without a response has failed. A write has failed only if the node states that
-// it had no effect and never will. Errors created by gRPC itself, such as a broken connection or a timeout, leave the outcome unknown. Too many
-// unknown outcomes hide errors, and too few cause false ones, so messages are compared, not just codes.
+// outcomeOf returns the outcome of a request with an error. A read without a response has failed. A write has failed
+// only if the node states that it had no effect and never will. Errors created by gRPC itself, such as a broken
+// connection or a timeout, leave the outcome unknown. Too many unknown outcomes hide errors, and too few cause false
+// ones, so messages are compared, not just codes.
 func outcomeOf(req proto.Message, err error) linearizability.Outcome {
 	switch {
 	case err == nil:
@@ -28,8 +29,8 @@ func outcomeOf(req proto.Message, err error) linearizability.Outcome {
 	return linearizability.Unknown
 }
 
-// hadNoEffect reports whether an error is a node's statement that the request had no effect and never will. It must match the error table in
-// node/server.
+// hadNoEffect reports whether an error is a node's statement that the request had no effect and never will. It must
+// match the error table in node/server.
 func hadNoEffect(err error) bool {
 	s, ok := status.FromError(err)
 	if !ok {
@@ -64,10 +65,12 @@ func noEffectMessages() []string {
 	}
 }
 
-// retryElsewhere reports whether a retry at another node may succeed. Errors in the request itself are the same everywhere.
+// retryElsewhere reports whether a retry at another node may succeed. Errors in the request itself are the same
+// everywhere.
 func retryElsewhere(err error) bool {
 	switch status.Code(err) {
-	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.OutOfRange, codes.FailedPrecondition, codes.AlreadyExists:
+	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.OutOfRange,
+		codes.FailedPrecondition, codes.AlreadyExists:
 		return false
 	}
 	return true

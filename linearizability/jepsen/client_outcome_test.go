@@ -58,10 +58,12 @@ func TestOutcome(t *testing.T) {
 		{"ambiguous, canceled", put, server.ToStatus(&base.Ambiguous{Cause: context.Canceled}), unknown},
 		{"deadline exceeded at the node", put, server.ToStatus(context.DeadlineExceeded), unknown},
 		{"canceled at the node", put, server.ToStatus(context.Canceled), unknown},
-		{"deadline exceeded at the client", put, status.Error(codes.DeadlineExceeded, "context deadline exceeded"), unknown},
+		{"deadline exceeded at the client", put,
+			status.Error(codes.DeadlineExceeded, "context deadline exceeded"), unknown},
 		{"connection broken", put, lost, unknown},
 		{"connection failed", put, status.Error(codes.Unavailable, "connection error: desc = x"), unknown},
-		{"response too large", put, status.Error(codes.ResourceExhausted, "grpc: received message larger than max"), unknown},
+		{"response too large", put, status.Error(codes.ResourceExhausted, "grpc: received message larger than max"),
+			unknown},
 		{"corrupt", put, server.ToStatus(&base.Corruption{Where: "x", Cause: errors.New("y")}), unknown},
 		{"other error", put, server.ToStatus(errors.New("x")), unknown},
 		{"no gRPC status", put, errors.New("x"), unknown},
@@ -73,7 +75,8 @@ func TestOutcome(t *testing.T) {
 		{"transaction that writes", &pb.TxnRequest{Success: putIn}, lost, unknown},
 		{"transaction that may write", &pb.TxnRequest{Success: getIn, Failure: putIn}, lost, unknown},
 		{"nested read-only transaction", &pb.TxnRequest{Success: txnIn(&pb.TxnRequest{Success: getIn})}, lost, failed},
-		{"nested transaction that may write", &pb.TxnRequest{Success: txnIn(&pb.TxnRequest{Failure: putIn})}, lost, unknown},
+		{"nested transaction that may write",
+			&pb.TxnRequest{Success: txnIn(&pb.TxnRequest{Failure: putIn})}, lost, unknown},
 	} {
 		if got := outcomeOf(c.req, c.err); got != c.want {
 			t.Errorf("%s (%v): got %s, want %s", c.name, c.err, got, c.want)

@@ -80,7 +80,13 @@ func (f *fakeNode) Put(ctx context.Context, r *etcdserverpb.PutRequest) (*etcdse
 	f.data.mu.Lock()
 	f.data.revision++
 	rev := f.data.revision
-	f.data.keys[string(r.Key)] = &mvccpb.KeyValue{Key: r.Key, Value: r.Value, ModRevision: rev, CreateRevision: rev, Version: 1}
+	f.data.keys[string(r.Key)] = &mvccpb.KeyValue{
+		Key:            r.Key,
+		Value:          r.Value,
+		ModRevision:    rev,
+		CreateRevision: rev,
+		Version:        1,
+	}
 	f.data.mu.Unlock()
 	if f.behavior.Load() == behaveSilent {
 		<-ctx.Done()
@@ -131,7 +137,9 @@ func (c *counting) Ended(op *linearizability.Op) {
 }
 
 func (c *counting) Final() []proto.Message {
-	return []proto.Message{&etcdserverpb.RangeRequest{Key: []byte("s000/counting/"), RangeEnd: []byte("s000/counting0")}}
+	return []proto.Message{
+		&etcdserverpb.RangeRequest{Key: []byte("s000/counting/"), RangeEnd: []byte("s000/counting0")},
+	}
 }
 
 func (c *counting) Checkers() []linearizability.Checker { return nil }
@@ -151,8 +159,9 @@ func newLoad(t *testing.T, fakes []*fakeNode, w linearizability.Workload) *clien
 		workloads: []*stageWorkload{{name: "counting", prefix: "s000/counting/", w: w}}}
 }
 
-// Clients switch to other nodes if a node returns errors or does not respond. An error is recorded as Failed. A missing response is recorded as
-// Unknown, and changes the client's number. Each request is sent once, recorded once, and reported to the workload once.
+// Clients switch to other nodes if a node returns errors or does not respond. An error is recorded as Failed. A missing
+// response is recorded as Unknown, and changes the client's number. Each request is sent once, recorded once, and
+// reported to the workload once.
 func TestClientsSwitchNodesAfterErrors(t *testing.T) {
 	const clients = 6
 	fakes := newFakes(t, 3)
@@ -183,7 +192,8 @@ func TestClientsSwitchNodesAfterErrors(t *testing.T) {
 
 	got := count(l.record.history.Ops)
 	if w.next != w.ended || w.outcomes.Unknown == 0 || w.outcomes.Failed == 0 || w.outcomes.OK == 0 {
-		t.Errorf("got %d requests, %d ended, outcomes %+v; want all ended, and some of each outcome", w.next, w.ended, w.outcomes)
+		t.Errorf("got %d requests, %d ended, outcomes %+v; want all ended, and some of each outcome",
+			w.next, w.ended, w.outcomes)
 	}
 	if got.Total() != w.ended+2 { // plus the setup and the final read
 		t.Errorf("got %d operations in the history, want 2 more than the %d of the workload", got.Total(), w.ended)

@@ -265,7 +265,8 @@ func (c *Cluster) waitReady(ctx context.Context) error {
 			return nil
 		}
 		if !pause(ctx, nil, pollInterval) {
-			return fmt.Errorf("cluster not ready after %s: %w; end of a log:\n%s", startTimeout, err, lastLines(c.Nodes[0].Log, 10))
+			return fmt.Errorf("cluster not ready after %s: %w; end of a log:\n%s",
+				startTimeout, err, lastLines(c.Nodes[0].Log, 10))
 		}
 	}
 }
@@ -291,7 +292,8 @@ func (c *Cluster) status(ctx context.Context, i int) (st *clusterpb.StatusRespon
 	return st, err
 }
 
-// Leader returns the index of the node that leads the first range of a keyspace, according to the response with the highest term.
+// Leader returns the index of the node that leads the first range of a keyspace, according to the response with the
+// highest term.
 func (c *Cluster) Leader(ctx context.Context, ks base.KeyspaceID) (int, error) {
 	type answer struct {
 		term    uint64

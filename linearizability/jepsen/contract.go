@@ -15,9 +15,12 @@ type Nemesis struct {
 	Class string // F01 … F16
 	About string // one line
 	Needs []Capability
-	// Begin injects the fault. It returns a description for the timeline, and a function that heals the fault, which is called once, even after
-	// ctx has ended. heal returns when the fault is undone. The cluster may not have recovered yet.
+	// Begin injects the fault. It returns a description for the timeline, and a function that heals the fault, which is
+	// called once, even after ctx has ended. heal returns when the fault is undone. The cluster may not have recovered
+	// yet.
 	Begin beginFunc
 }
 
-type beginFunc func(ctx context.Context, c *Cluster, r *base.Rand) (what string, heal func(context.Context) error, err error)
+type beginFunc func(
+	ctx context.Context, c *Cluster, r *base.Rand,
+) (what string, heal func(context.Context) error, err error)

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 )
 
-// saveDiagnostics writes the status reported by each node to a file, and the goroutine stacks of each process to its log. This ends the
-// processes.
+// saveDiagnostics writes the status reported by each node to a file, and the goroutine stacks of each process to its
+// log. This ends the processes.
 func (c *Cluster) saveDiagnostics(ctx context.Context, path string) error {
 	var b strings.Builder
 	for i, n := range c.Nodes {

@@ -18,22 +18,25 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// An endurance run (Config.Endurance) repeats short stages. After each it removes what the stage before has left, in the cluster and in the harness,
-// and measures the nodes. Whatever grows nevertheless is a leak.
+// An endurance run (Config.Endurance) repeats short stages. After each it removes what the stage before has left, in
+// the cluster and in the harness, and measures the nodes. Whatever grows nevertheless is a leak.
 
 const (
-	// survivors is the number of nodes whose processes are never ended, since a restart would hide their leaks. They are the first ones.
+	// survivors is the number of nodes whose processes are never ended, since a restart would hide their leaks. They
+	// are the first ones.
 	survivors = 2
 	// enduranceStage is the length of a stage, and so the time between two measurements.
 	enduranceStage = 20 * time.Second
-	// enduranceHistory is the retention of automatic compaction. It exceeds a stage with a slow recovery, because checkers need its revisions.
+	// enduranceHistory is the retention of automatic compaction. It exceeds a stage with a slow recovery, because
+	// checkers need its revisions.
 	enduranceHistory = 3 * time.Minute
 	// enduranceSplits is how long ranges are split at the start of a stage, so that its transactions cross ranges.
 	enduranceSplits = time.Second
 	profilePort     = "7600"
 )
 
-// addEnduranceFlags makes all nodes compact their history, serve profiles, and keep their leaderships on a busy machine.
+// addEnduranceFlags makes all nodes compact their history, serve profiles, and keep their leaderships on a busy
+// machine.
 func (c *Cluster) addEnduranceFlags() error {
 	addresses, err := c.otherAddresses(profilePort)
 	if err != nil {
@@ -47,8 +50,9 @@ func (c *Cluster) addEnduranceFlags() error {
 	return nil
 }
 
-// enduranceNemeses returns those of the given nemeses that end no node, and variants of the others that spare the survivors. Planned changes run
-// without their limit on the latency of each call, which a long run on a shared machine would exceed by chance.
+// enduranceNemeses returns those of the given nemeses that end no node, and variants of the others that spare the
+// survivors. Planned changes run without their limit on the latency of each call, which a long run on a shared machine
+// would exceed by chance.
 func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
 	mortal := func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 		return []int{survivors + int(r.Int63n(int64(c.Len()-survivors)))}, nil
@@ -58,7 +62,8 @@ func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
 		"join-one": joinOne, "decommission-one": decommission("decommission-one", mortal),
 	}
 	harmless := []string{
-		"pause-one", "pause-leader", "isolate-leader", "halves", "deaf-one", "clients-unanswered", "clock-step", "disk-slow", "moves", "kill-agent",
+		"pause-one", "pause-leader", "isolate-leader", "halves", "deaf-one", "clients-unanswered",
+		"clock-step", "disk-slow", "moves", "kill-agent",
 	}
 	for _, n := range asked {
 		if begin, ok := variants[n.Name]; ok {
@@ -71,7 +76,8 @@ func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
 	return out
 }
 
-// planEndurance returns more stages than fit into length. The nemeses take turns in a fixed order, so that all parts of the run are alike.
+// planEndurance returns more stages than fit into length. The nemeses take turns in a fixed order, so that all parts of
+// the run are alike.
 func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages []stage) {
 	r := base.NewRand(seed)
 	nemeses = shuffled(r, enduranceNemeses(nemeses))
@@ -81,13 +87,19 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 			s = draw(r, nemeses[i%len(nemeses):][:1], enduranceStage)
 		}
 		s.Number = i
-		s.Rounds = slices.Insert(s.Rounds, 0, round{Quiet: time.Second, Nemeses: rangeNemeses()[:1], Hold: enduranceSplits, Prelude: true})
+		s.Rounds = slices.Insert(s.Rounds, 0, round{
+			Quiet:   time.Second,
+			Nemeses: rangeNemeses()[:1],
+			Hold:    enduranceSplits,
+			Prelude: true,
+		})
 		stages = append(stages, s)
 	}
 	return stages
 }
 
-// endure runs stages until the time is over or one fails to recover. It returns the number of completed stages, and of those that were started.
+// endure runs stages until the time is over or one fails to recover. It returns the number of completed stages, and of
+// those that were started.
 func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 	r.gauges = newGauges()
 	r.report.Growth = r.gauges.all()
@@ -117,8 +129,8 @@ func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 	return ran, ran
 }
 
-// forget checks and deletes the data of the stage before the given one, merges its ranges, and drops earlier, its writes with an unknown
-// outcome. It deletes the files of the given stage if that has passed.
+// forget checks and deletes the data of the stage before the given one, merges its ranges, and drops earlier, its
+// writes with an unknown outcome. It deletes the files of the given stage if that has passed.
 func (r *run) forget(ctx context.Context, number int, earlier []*linearizability.Op) error {
 	r.unknown = slices.DeleteFunc(r.unknown, func(op *linearizability.Op) bool {
 		return slices.ContainsFunc(earlier, func(e *linearizability.Op) bool { return e.Request == op.Request })
@@ -131,7 +143,9 @@ func (r *run) forget(ctx context.Context, number int, earlier []*linearizability
 		if err := k.checkUnchanged(ctx, r); err != nil {
 			r.report.fail(k.stage, "data of earlier stages", "%v", err)
 		}
-		if err := eventually(ctx, func(ctx context.Context) error { return k.remove(ctx, r.endpoints()[0]) }); err != nil {
+		if err := eventually(ctx, func(ctx context.Context) error {
+			return k.remove(ctx, r.endpoints()[0])
+		}); err != nil {
 			return fmt.Errorf("deleting the data of stage %d: %w", k.stage, err)
 		}
 	}
@@ -192,13 +206,14 @@ func (r *run) mergeExcept(ctx context.Context, prefix string) error {
 		if rg.Keyspace != manyRangesKeyspace || len(d.End) == 0 || strings.HasPrefix(string(d.End), prefix) {
 			continue
 		}
-		err = errors.Join(err, r.cluster.callNode(ctx, 0, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-			did, err := merge(ctx, cl, d.Start)
-			if err == nil {
-				r.report.Stages[len(r.report.Stages)-1].Changes.add(did)
-			}
-			return err
-		}))
+		err = errors.Join(err, r.cluster.callNode(ctx,
+			0, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+				did, err := merge(ctx, cl, d.Start)
+				if err == nil {
+					r.report.Stages[len(r.report.Stages)-1].Changes.add(did)
+				}
+				return err
+			}))
 	}
 	return err
 }

@@ -32,17 +32,19 @@ type gauges struct {
 
 func newGauges() *gauges {
 	return &gauges{
-		resident:    growth.Quantity{Name: "resident memory, MiB", Noise: 8},
-		heap:        growth.Quantity{Name: "live heap without caches, MiB", Noise: 1},
-		versions:    growth.Quantity{Name: "version cache, MiB", Limit: 32},
-		entries:     growth.Quantity{Name: "entry cache, MiB", Limit: 8},
-		keptEvents:  growth.Quantity{Name: "events in memory, MiB", Limit: 18}, // three tracks of 20,000, at 300 bytes each
+		resident: growth.Quantity{Name: "resident memory, MiB", Noise: 8},
+		heap:     growth.Quantity{Name: "live heap without caches, MiB", Noise: 1},
+		versions: growth.Quantity{Name: "version cache, MiB", Limit: 32},
+		entries:  growth.Quantity{Name: "entry cache, MiB", Limit: 8},
+		// three tracks of 20,000, at 300 bytes each
+		keptEvents:  growth.Quantity{Name: "events in memory, MiB", Limit: 18},
 		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
 		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
 		series:      growth.Quantity{Name: "metric series", Noise: 3},
 		tables:      growth.Quantity{Name: "Pebble's tables, MiB", Noise: 1},
 		wal:         growth.Quantity{Name: "Pebble's WAL, MiB", Limit: 64},
-		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 72}, // six full ones, the current one and a spare, each somewhat over 8 MiB
+		// six full ones, the current one and a spare, each somewhat over 8 MiB
+		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 72},
 		recorder:    growth.Quantity{Name: "flight recorder, MiB", Limit: 80},
 		events:      growth.Quantity{Name: "events and audit, MiB", Limit: 32},
 		files:       growth.Quantity{Name: "files in the store", Noise: 5},
@@ -58,7 +60,8 @@ func newGauges() *gauges {
 
 func (g *gauges) all() []*growth.Quantity {
 	return []*growth.Quantity{
-		&g.resident, &g.heap, &g.versions, &g.entries, &g.keptEvents, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal,
+		&g.resident, &g.heap, &g.versions, &g.entries, &g.keptEvents, &g.goroutines,
+		&g.descriptors, &g.series, &g.files, &g.tables, &g.wal,
 		&g.segments, &g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
 	}
 }
@@ -96,9 +99,11 @@ func (r *run) measure(ctx context.Context) error {
 	return errors.Join(err, r.report.writeCurves(r.Dir))
 }
 
-// measureNode adds a point to each curve of a node, or to none. It keeps the latest profiles of a survivor, which show what has leaked.
+// measureNode adds a point to each curve of a node, or to none. It keeps the latest profiles of a survivor, which show
+// what has leaked.
 func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
-	for _, profile := range []string{"goroutine", "heap", "heap"} { // each heap profile collects garbage, and a sync.Pool takes two collections to empty
+	// Each heap profile collects garbage, and a sync.Pool takes two collections to empty.
+	for _, profile := range []string{"goroutine", "heap", "heap"} {
 		raw, err := get(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1")
 		if err == nil && n.Index < survivors {
 			err = os.WriteFile(filepath.Join(r.Dir, n.Name+"-"+profile+".pprof"), raw, 0o644)
@@ -120,16 +125,22 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 		return err
 	}
 	// The caches and the events have limits, but may take hours to fill.
-	versions, entries, events := metrics["cairn_store_version_cache_bytes"], metrics["cairn_store_entry_cache_bytes"], metrics["cairn_events_bytes"]
-	caches := versions + entries + events + metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"]
+	versions, entries, events := metrics["cairn_store_version_cache_bytes"],
+		metrics["cairn_store_entry_cache_bytes"], metrics["cairn_events_bytes"]
+	caches := versions + entries + events + metrics["cairn_store_memtable_bytes"] +
+		metrics["cairn_store_block_cache_bytes"]
 	values[&g.versions], values[&g.entries], values[&g.keptEvents] = versions/mib, entries/mib, events/mib
-	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, (metrics["go_gc_heap_live_bytes"]-caches)/mib
+	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib,
+		(metrics["go_gc_heap_live_bytes"]-caches)/mib
 	if metrics["go_gc_heap_live_bytes"] == 0 {
 		return errors.New("the metric go_gc_heap_live_bytes is missing")
 	}
-	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"], metrics["process_open_fds"], float64(len(metrics))
-	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors { // unlike latency, it hardly depends on other programs
-		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(max(1, r.report.Stages[len(r.report.Stages)-1].Checked))
+	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"],
+		metrics["process_open_fds"], float64(len(metrics))
+	// unlike latency, it hardly depends on other programs
+	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors {
+		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(max(1,
+			r.report.Stages[len(r.report.Stages)-1].Checked))
 		g.cpuSeconds[n.Index] = used
 	}
 	for q, v := range values {
@@ -196,7 +207,8 @@ func get(ctx context.Context, url string) ([]byte, error) {
 
 // writeCurves draws the quantities of an endurance run.
 func (r *Report) writeCurves(dir string) error {
-	caption := fmt.Sprintf("%d nodes, %d workloads, %d stages. Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
+	caption := fmt.Sprintf(
+		"%d nodes, %d workloads, %d stages. Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
 		r.Nodes, len(r.Workloads), len(r.Stages), survivors)
 	return os.WriteFile(filepath.Join(dir, curvesFile), growth.SVG(caption, r.Growth), 0o644)
 }

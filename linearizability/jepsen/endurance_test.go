@@ -29,7 +29,9 @@ func TestDiskUsageCountsEveryFile(t *testing.T) {
 		}
 	}
 	usage, err := g.diskUsage(dir)
-	got := []float64{usage[&g.tables], usage[&g.wal], usage[&g.segments], usage[&g.recorder], usage[&g.events], usage[&g.files]}
+	got := []float64{
+		usage[&g.tables], usage[&g.wal], usage[&g.segments], usage[&g.recorder], usage[&g.events], usage[&g.files],
+	}
 	if want := []float64{0.5, 0.25, 0.25, 0.5, 0.25, 7}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("got %v, error %v, want %v", got, err, want)
 	}

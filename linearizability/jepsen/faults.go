@@ -14,19 +14,25 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// diskNemeses inject disk faults through the Faults service, which requires --unsafe-testing. A node must stop after a disk error. The heal
-// restarts it.
+// diskNemeses inject disk faults through the Faults service, which requires --unsafe-testing. A node must stop after a
+// disk error. The heal restarts it.
 func diskNemeses() []Nemesis {
 	row := func(name, about string, choose chooseNodes, d *faultpb.Disk) Nemesis {
-		return Nemesis{Name: name, Class: "F09", About: about, Begin: nodeFaults(choose, func(*base.Rand) (*faultpb.SetFaultsRequest, string) {
-			return &faultpb.SetFaultsRequest{Disk: d}, fmt.Sprint(d)
-		})}
+		return Nemesis{
+			Name:  name,
+			Class: "F09",
+			About: about,
+			Begin: nodeFaults(choose, func(*base.Rand) (*faultpb.SetFaultsRequest, string) {
+				return &faultpb.SetFaultsRequest{Disk: d}, fmt.Sprint(d)
+			}),
+		}
 	}
 	return []Nemesis{
 		row("disk-stall", "a node's syncs block", one, &faultpb.Disk{StallSyncs: true}),
 		row("disk-stall-leader", "the syncs of the clients' leader block", leader, &faultpb.Disk{StallSyncs: true}),
 		row("disk-slow", "each write and sync of a node takes 30 ms longer", one, &faultpb.Disk{SlowMicros: 30_000}),
-		row("disk-slow-all", "each write and sync of every node takes 5 ms longer", everyNode, &faultpb.Disk{SlowMicros: 5_000}),
+		row("disk-slow-all", "each write and sync of every node takes 5 ms longer",
+			everyNode, &faultpb.Disk{SlowMicros: 5_000}),
 		row("disk-error-sync", "the syncs of the leader fail: it must stop", leader, &faultpb.Disk{FailSyncs: true}),
 		row("disk-error-write", "a node's writes fail: it must stop", leader, &faultpb.Disk{FailWrites: true}),
 		row("disk-full", "a node's disk is full: it must stop", one, &faultpb.Disk{Full: true}),
@@ -36,10 +42,15 @@ func diskNemeses() []Nemesis {
 // clockNemeses change the clocks of nodes through the same service.
 func clockNemeses() []Nemesis {
 	row := func(name, about string, choose chooseNodes, draw func(r *base.Rand) *faultpb.Clock) Nemesis {
-		return Nemesis{Name: name, Class: "F08", About: about, Begin: nodeFaults(choose, func(r *base.Rand) (*faultpb.SetFaultsRequest, string) {
-			c := draw(r)
-			return &faultpb.SetFaultsRequest{Clock: c}, fmt.Sprint(c)
-		})}
+		return Nemesis{
+			Name:  name,
+			Class: "F08",
+			About: about,
+			Begin: nodeFaults(choose, func(r *base.Rand) (*faultpb.SetFaultsRequest, string) {
+				c := draw(r)
+				return &faultpb.SetFaultsRequest{Clock: c}, fmt.Sprint(c)
+			}),
+		}
 	}
 	step := func(least, most time.Duration) func(r *base.Rand) *faultpb.Clock {
 		return func(r *base.Rand) *faultpb.Clock {
@@ -55,16 +66,22 @@ func clockNemeses() []Nemesis {
 	hours.Needs = []Capability{Virtual} // the clock stays wrong, which would affect all later stages of a long run
 	return []Nemesis{
 		row("clock-step", "a node's wall clock jumps by 10 ms to 3 s", one, step(10*time.Millisecond, 3*time.Second)),
-		row("clock-step-leader", "the leader's wall clock jumps by 10 ms to 3 s", leader, step(10*time.Millisecond, 3*time.Second)),
+		row("clock-step-leader", "the leader's wall clock jumps by 10 ms to 3 s",
+			leader, step(10*time.Millisecond, 3*time.Second)),
 		row("clock-step-far", "a node's wall clock jumps by up to ten minutes", one, step(time.Minute, 10*time.Minute)),
 		hours,
 		row("clock-drift", "every clock runs up to 5 % fast or slow, as far as leases allow", everyNode, drift),
-		row("clock-freeze", "a node's wall clock stops", leader, func(*base.Rand) *faultpb.Clock { return &faultpb.Clock{Frozen: true} }),
+		row("clock-freeze", "a node's wall clock stops", leader, func(*base.Rand) *faultpb.Clock {
+			return &faultpb.Clock{Frozen: true}
+		}),
 	}
 }
 
-// nodeFaults returns a nemesis that injects faults at the chosen nodes. The heal removes them, and restarts nodes that have stopped.
-func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsRequest, string)) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+// nodeFaults returns a nemesis that injects faults at the chosen nodes. The heal removes them, and restarts nodes that
+// have stopped.
+func nodeFaults(
+	choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsRequest, string),
+) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {

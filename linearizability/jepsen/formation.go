@@ -89,7 +89,10 @@ func (c *Cluster) rehearseGroup(ctx context.Context, client *goclient.Client, r 
 		}
 	}
 	copies := min(oneOf(r, 1, 1, 3, base.MaxVoters), (c.Len()-len(cordoned)-1)|1)
-	group, err := client.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: 4, Replicas: uint32(copies)})
+	group, err := client.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{
+		Shards:   4,
+		Replicas: uint32(copies),
+	})
 	if err != nil {
 		return fmt.Errorf("create a group with %d copies: %w", copies, err)
 	}
@@ -100,7 +103,8 @@ func (c *Cluster) rehearseGroup(ctx context.Context, client *goclient.Client, r 
 	for _, d := range descriptorsOf(st, base.KeyspaceID(group.ID)) {
 		isCordoned := func(x *metapb.Replica) bool { return slices.Contains(cordoned, x.NodeId) }
 		if len(slices.DeleteFunc(slices.Clone(d.Replicas), isCordoned)) < copies {
-			c.violated("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v", cordoned, d.Replicas)
+			c.violated("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",
+				cordoned, d.Replicas)
 		}
 	}
 	pause(ctx, nil, time.Millisecond<<r.Int63n(12))

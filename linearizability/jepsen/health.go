@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// At the end the cluster must report itself as healthy: all nodes are active, every replica is a voter on an active node, no operation is stuck,
-// and `cairn debug check` finds nothing.
+// At the end the cluster must report itself as healthy: all nodes are active, every replica is a voter on an active
+// node, no operation is stuck, and `cairn debug check` finds nothing.
 
 // condition is a property of a healthy cluster.
 type condition struct {
@@ -55,7 +55,8 @@ func (c *Cluster) awaitHealth(ctx context.Context) error {
 func eventually(limit context.Context, try func(context.Context) error) error {
 	err := try(limit)
 	for err != nil && pause(limit, nil, pollInterval) {
-		if now := try(limit); now == nil || limit.Err() == nil { // ignore the result of a call that was interrupted by the limit
+		// ignore the result of a call that was interrupted by the limit
+		if now := try(limit); now == nil || limit.Err() == nil {
 			err = now
 		}
 	}
@@ -71,13 +72,15 @@ func (c *Cluster) allActive(ctx context.Context) error {
 		case err != nil:
 			errs = append(errs, err)
 		case !active(r) || r.Cordoned || r.Draining:
-			errs = append(errs, fmt.Errorf("%s: n%d is %s (%s), cordoned %t, draining %t", n.Name, r.NodeId, r.State, r.Reason, r.Cordoned, r.Draining))
+			errs = append(errs, fmt.Errorf("%s: n%d is %s (%s), cordoned %t, draining %t",
+				n.Name, r.NodeId, r.State, r.Reason, r.Cordoned, r.Draining))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// replicasOnActiveNodes checks that every replica in the index is a voter on an active node, and that no range has too few replicas.
+// replicasOnActiveNodes checks that every replica in the index is a voter on an active node, and that no range has too
+// few replicas.
 func (c *Cluster) replicasOnActiveNodes(ctx context.Context) error {
 	all, err := c.nodeRecords(ctx)
 	if err != nil {
@@ -101,7 +104,8 @@ func (c *Cluster) replicasOnActiveNodes(ctx context.Context) error {
 		}
 		for _, x := range d.GetReplicas() {
 			if !slices.Contains(live, x.NodeId) || x.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
-				errs = append(errs, fmt.Errorf("range %d: replica %d on n%d is %s; healthy nodes: %v", d.GetRangeId(), x.ReplicaId, x.NodeId, x.Role, live))
+				errs = append(errs, fmt.Errorf("range %d: replica %d on n%d is %s; healthy nodes: %v",
+					d.GetRangeId(), x.ReplicaId, x.NodeId, x.Role, live))
 			}
 		}
 	}
@@ -113,7 +117,8 @@ func (c *Cluster) noStuckOperation(ctx context.Context) error {
 	ops, err := c.runningOperations(ctx)
 	for _, op := range ops {
 		if !operationEnded(op) && op.Waiting == "" {
-			err = errors.Join(err, fmt.Errorf("operation %d does not report what it waits for: %s", op.OpId, opText(op)))
+			err = errors.Join(err,
+				fmt.Errorf("operation %d does not report what it waits for: %s", op.OpId, opText(op)))
 		}
 	}
 	return err
@@ -137,7 +142,8 @@ func (c *Cluster) debugCheck(ctx context.Context) error {
 				return err
 			}
 			if f := resp.GetFinding(); f != nil {
-				wrong = append(wrong, fmt.Errorf("%s: range %d on n%d: %s: %s against %s", f.Part, f.RangeId, f.NodeId, f.What, f.Here, f.There))
+				wrong = append(wrong, fmt.Errorf("%s: range %d on n%d: %s: %s against %s",
+					f.Part, f.RangeId, f.NodeId, f.What, f.Here, f.There))
 			}
 			if u := resp.GetUnseen(); u != nil {
 				wrong = append(wrong, fmt.Errorf("range %d on n%d was not checked: %s", u.RangeId, u.NodeId, u.Reason))

@@ -17,10 +17,12 @@ func (r *Report) page() ([]byte, error) {
 	t, err := template.New("page").Funcs(template.FuncMap{
 		"number": thousands, "rate": func(v float64) string { return thousands(int(v + 0.5)) },
 		"seconds": func(v float64) string { return fmt.Sprintf("%.1f s", v) },
-		"length":  func(v float64) string { return time.Duration(v * float64(time.Second)).Round(time.Second).String() },
-		"faults":  func(s StageReport) bool { return len(s.Rounds) > 0 },
-		"date":    func(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") },
-		"stage":   r.stageName,
+		"length": func(v float64) string {
+			return time.Duration(v * float64(time.Second)).Round(time.Second).String()
+		},
+		"faults": func(s StageReport) bool { return len(s.Rounds) > 0 },
+		"date":   func(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") },
+		"stage":  r.stageName,
 	}).Parse(htmlTemplate)
 	if err != nil {
 		return nil, err

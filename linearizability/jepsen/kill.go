@@ -22,8 +22,8 @@ type chooseNodes func(ctx context.Context, c *Cluster, r *base.Rand) ([]int, err
 
 func one(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) { return drawNodes(c, r, 1), nil }
 
-// leader chooses the leader of the clients' range. If there is none, because another nemesis is active, it chooses any node. With a database,
-// it chooses the node that leads the most shards.
+// leader chooses the leader of the clients' range. If there is none, because another nemesis is active, it chooses any
+// node. With a database, it chooses the node that leads the most shards.
 func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	if c.group != nil {
 		return []int{c.busiest(drawNodes(c, r, c.Len()))}, nil
@@ -63,11 +63,17 @@ func drawNodes(c *Cluster, r *base.Rand, n int) []int {
 }
 
 func kill(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	return applyTo("killed", choose, (*Cluster).Kill, func(ctx context.Context, c *Cluster, i int) error { return c.Restart(ctx, i) })
+	return applyTo("killed", choose, (*Cluster).Kill, func(ctx context.Context, c *Cluster, i int) error {
+		return c.Restart(ctx, i)
+	})
 }
 
-// applyTo returns a nemesis that calls do for each chosen node, and undo for each of them to heal it, even if do has failed.
-func applyTo(verb string, choose chooseNodes, do func(*Cluster, int) error, undo func(context.Context, *Cluster, int) error,
+// applyTo returns a nemesis that calls do for each chosen node, and undo for each of them to heal it, even if do has
+// failed.
+func applyTo(verb string,
+	choose chooseNodes,
+	do func(*Cluster, int) error,
+	undo func(context.Context, *Cluster, int) error,
 ) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		chosen, err := choose(ctx, c, r)

@@ -26,8 +26,8 @@ type LinkRule struct {
 	BytesPerSecond int64         // 0 means no limit
 }
 
-// shaper forwards the packets of shaped links, with delay, loss and a bandwidth limit. It is a station on the bridge. The sender's neighbor table
-// has its link-layer address instead of the receiver's.
+// shaper forwards the packets of shaped links, with delay, loss and a bandwidth limit. It is a station on the bridge.
+// The sender's neighbor table has its link-layer address instead of the receiver's.
 type shaper struct {
 	file     *os.File
 	stations map[int]net.HardwareAddr
@@ -110,7 +110,12 @@ func (n *network) unshape(from, to int) error {
 }
 
 func (n *network) newShaper() (*shaper, error) {
-	s := &shaper{stations: map[int]net.HardwareAddr{}, rules: map[[2]int]LinkRule{}, busyUntil: map[[2]int]time.Time{}, rand: base.NewRand(uint64(os.Getpid()))}
+	s := &shaper{
+		stations:  map[int]net.HardwareAddr{},
+		rules:     map[[2]int]LinkRule{},
+		busyUntil: map[[2]int]time.Time{},
+		rand:      base.NewRand(uint64(os.Getpid())),
+	}
 	for i := range n.size {
 		out, err := ipOutput("-n " + n.namespace(i) + " -o link show eth0")
 		if err != nil {
@@ -156,7 +161,8 @@ func (s *shaper) run() {
 
 // forward forwards a packet if it is addressed to the shaper and comes from a node.
 func (s *shaper) forward(p []byte) {
-	if len(p) < 34 || net.HardwareAddr(p[:6]).String() != shaperAddress || binary.BigEndian.Uint16(p[12:]) != etherIPv4 {
+	if len(p) < 34 || net.HardwareAddr(p[:6]).String() != shaperAddress ||
+		binary.BigEndian.Uint16(p[12:]) != etherIPv4 {
 		return
 	}
 	link := [2]int{int(p[29]) - 1, int(p[33]) - 1} // the last bytes of the IPv4 addresses
@@ -218,25 +224,40 @@ func linkNemeses() []Nemesis {
 	}
 	between := func(r *base.Rand, lo, hi int64) int64 { return lo + r.Int63n(hi-lo+1) }
 	return []Nemesis{
-		row("delay-leader", "the leader's links have a delay of 10 to 500 ms, with as much jitter", leader, func(r *base.Rand) LinkRule {
-			d := time.Duration(between(r, 10, 500)) * time.Millisecond
-			return LinkRule{Delay: d / 2, Jitter: d}
-		}),
+		row("delay-leader", "the leader's links have a delay of 10 to 500 ms, with as much jitter",
+			leader, func(r *base.Rand) LinkRule {
+				d := time.Duration(between(r, 10, 500)) * time.Millisecond
+				return LinkRule{Delay: d / 2, Jitter: d}
+			}),
 		row("delay-all", "every link has a delay of 10 to 100 ms", everyNode, func(r *base.Rand) LinkRule {
 			return LinkRule{Delay: time.Duration(between(r, 10, 100)) * time.Millisecond, Jitter: 5 * time.Millisecond}
 		}),
-		row("loss", "the links of a node lose 1 to 30 % of their packets", one, func(r *base.Rand) LinkRule { return LinkRule{Loss: between(r, 1, 30)} }),
-		row("loss-all", "every link loses 1 to 5 % of its packets", everyNode, func(r *base.Rand) LinkRule { return LinkRule{Loss: between(r, 1, 5)} }),
+		row("loss", "the links of a node lose 1 to 30 % of their packets", one, func(r *base.Rand) LinkRule {
+			return LinkRule{Loss: between(r, 1, 30)}
+		}),
+		row("loss-all", "every link loses 1 to 5 % of its packets", everyNode, func(r *base.Rand) LinkRule {
+			return LinkRule{Loss: between(r, 1, 5)}
+		}),
 		row("double", "the links of a node duplicate and reorder packets", one, func(r *base.Rand) LinkRule {
 			return LinkRule{Double: between(r, 1, 30), Jitter: 5 * time.Millisecond}
 		}),
-		row("narrow", "the leader's links have a bandwidth of 1 Mbit/s", leader, func(*base.Rand) LinkRule { return LinkRule{BytesPerSecond: 125_000} }),
-		{Name: "flap", Class: "F07", About: "the links of a node fail and recover every 0.1 to 2 s", Needs: []Capability{Namespaces}, Begin: flap},
+		row("narrow", "the leader's links have a bandwidth of 1 Mbit/s", leader, func(*base.Rand) LinkRule {
+			return LinkRule{BytesPerSecond: 125_000}
+		}),
+		{
+			Name:  "flap",
+			Class: "F07",
+			About: "the links of a node fail and recover every 0.1 to 2 s",
+			Needs: []Capability{Namespaces},
+			Begin: flap,
+		},
 	}
 }
 
 // shapeLinks returns a nemesis that shapes the links between the chosen nodes and all others, in both directions.
-func shapeLinks(choose chooseNodes, draw func(*base.Rand) LinkRule) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+func shapeLinks(
+	choose chooseNodes, draw func(*base.Rand) LinkRule,
+) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {

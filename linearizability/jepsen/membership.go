@@ -17,29 +17,98 @@ import (
 func membershipNemeses() []Nemesis {
 	return []Nemesis{
 		{Name: "stop-one", Class: "F11", About: "stops a node gracefully, and restarts it", Begin: stop(one)},
-		{Name: "stop-leader", Class: "F11", About: "stops the clients' leader gracefully, and restarts it", Begin: stop(leader)},
-		{Name: "stop-all", Class: "F11", About: "stops all nodes gracefully, one after the other, and restarts them", Begin: stop(everyNode)},
-		{Name: "replace-one", Class: "F11", About: "deletes a node's store; a new node joins in its place", Begin: replace(one)},
-		{Name: "replace-leader", Class: "F11", About: "deletes the store of the clients' leader; a new node joins in its place", Begin: replace(leader)},
-		{Name: "join-one", Class: "F11", About: "adds a node, and decommissions it afterwards", Begin: planned("join-one", joinOne)},
-		{Name: "decommission-one", Class: "F11", About: "decommissions a node; a new one takes its place", Begin: planned("decommission-one", decommission("decommission-one", one))},
-		{Name: "decommission-leader", Class: "F11", About: "decommissions the clients' leader; a new node takes its place", Begin: planned("decommission-leader", decommission("decommission-leader", leader))},
-		{Name: "recommission", Class: "F11", About: "starts to decommission a node, and cancels that halfway", Begin: planned("recommission", recommission)},
-		{Name: "drain-one", Class: "F11", About: "drains, stops, restarts and uncordons a node", Begin: planned("drain-one", drainOne)},
-		{Name: "rolling", Class: "F11", About: "drains and restarts every node, one after the other", Begin: planned("rolling", rolling)},
-		{Name: "fail-one", Class: "F11", About: "kills a node until it is marked as failed and replaced, then restarts it", Begin: failOne},
-		{Name: "lose-zone", Class: "F11", About: "kills all nodes of one of three zones: service must continue", Begin: loseZone},
-		{Name: "two-of-three", Class: "F11", About: "kills two of the three nodes that hold the clients' range", Begin: kill(twoOfThree)},
+		{
+			Name:  "stop-leader",
+			Class: "F11",
+			About: "stops the clients' leader gracefully, and restarts it",
+			Begin: stop(leader),
+		},
+		{
+			Name:  "stop-all",
+			Class: "F11",
+			About: "stops all nodes gracefully, one after the other, and restarts them",
+			Begin: stop(everyNode),
+		},
+		{
+			Name:  "replace-one",
+			Class: "F11",
+			About: "deletes a node's store; a new node joins in its place",
+			Begin: replace(one),
+		},
+		{
+			Name:  "replace-leader",
+			Class: "F11",
+			About: "deletes the store of the clients' leader; a new node joins in its place",
+			Begin: replace(leader),
+		},
+		{
+			Name:  "join-one",
+			Class: "F11",
+			About: "adds a node, and decommissions it afterwards",
+			Begin: planned("join-one", joinOne),
+		},
+		{
+			Name:  "decommission-one",
+			Class: "F11",
+			About: "decommissions a node; a new one takes its place",
+			Begin: planned("decommission-one", decommission("decommission-one", one)),
+		},
+		{
+			Name:  "decommission-leader",
+			Class: "F11",
+			About: "decommissions the clients' leader; a new node takes its place",
+			Begin: planned("decommission-leader", decommission("decommission-leader", leader)),
+		},
+		{
+			Name:  "recommission",
+			Class: "F11",
+			About: "starts to decommission a node, and cancels that halfway",
+			Begin: planned("recommission", recommission),
+		},
+		{
+			Name:  "drain-one",
+			Class: "F11",
+			About: "drains, stops, restarts and uncordons a node",
+			Begin: planned("drain-one", drainOne),
+		},
+		{
+			Name:  "rolling",
+			Class: "F11",
+			About: "drains and restarts every node, one after the other",
+			Begin: planned("rolling", rolling),
+		},
+		{
+			Name:  "fail-one",
+			Class: "F11",
+			About: "kills a node until it is marked as failed and replaced, then restarts it",
+			Begin: failOne,
+		},
+		{
+			Name:  "lose-zone",
+			Class: "F11",
+			About: "kills all nodes of one of three zones: service must continue",
+			Begin: loseZone,
+		},
+		{
+			Name:  "two-of-three",
+			Class: "F11",
+			About: "kills two of the three nodes that hold the clients' range",
+			Begin: kill(twoOfThree),
+		},
 	}
 }
 
 func stop(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	return applyTo("stopped", choose, (*Cluster).Stop, func(ctx context.Context, c *Cluster, i int) error { return c.Restart(ctx, i) })
+	return applyTo("stopped", choose, (*Cluster).Stop, func(ctx context.Context, c *Cluster, i int) error {
+		return c.Restart(ctx, i)
+	})
 }
 
-// replace returns a nemesis that deletes the stores of nodes. It does nothing unless all ranges have their replicas on current stores. Every
-// recovery waits for that, but another active nemesis may prevent it.
-func replace(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+// replace returns a nemesis that deletes the stores of nodes. It does nothing unless all ranges have their replicas on
+// current stores. Every recovery waits for that, but another active nemesis may prevent it.
+func replace(
+	choose chooseNodes,
+) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
 	admit := func(ctx context.Context, c *Cluster, i int) error { return c.admit(ctx, c.Nodes[i]) }
 	lose := applyTo("deleted the stores of", choose, (*Cluster).Lose, admit)
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
@@ -52,7 +121,8 @@ func replace(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (st
 	}
 }
 
-// Stop sends SIGTERM to a node's process and waits for its end. The exit code must be 0. It does nothing if the process is paused or has ended.
+// Stop sends SIGTERM to a node's process and waits for its end. The exit code must be 0. It does nothing if the process
+// is paused or has ended.
 func (c *Cluster) Stop(i int) error { return c.Nodes[i].stop() }
 
 // Lose kills a node's process and removes its store. After admit, a new node joins at the same address.
@@ -107,7 +177,8 @@ func (n *Node) stop() error {
 	defer n.mu.Unlock()
 	// Ignore a process that another nemesis has killed.
 	if n.cmd != nil && !n.exitExpected && !n.leaving && n.cmd.ProcessState.Exited() && !n.cmd.ProcessState.Success() {
-		n.findings = append(n.findings, fmt.Errorf("%s stopped with %s after SIGTERM; end of its log:\n%s", n.Name, n.cmd.ProcessState, lastLines(n.Log, 10)))
+		n.findings = append(n.findings, fmt.Errorf("%s stopped with %s after SIGTERM; end of its log:\n%s",
+			n.Name, n.cmd.ProcessState, lastLines(n.Log, 10)))
 	}
 	return nil
 }
@@ -149,7 +220,8 @@ func (c *Cluster) allVotersOnMembers(ctx context.Context, st *clusterpb.StatusRe
 	for _, r := range st.Ranges {
 		for _, rep := range r.Descriptor_.GetReplicas() {
 			if gone[rep.NodeId] || rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
-				return fmt.Errorf("range %d: replica %d on node %d is %s", r.Descriptor_.GetRangeId(), rep.ReplicaId, rep.NodeId, rep.Role)
+				return fmt.Errorf("range %d: replica %d on node %d is %s",
+					r.Descriptor_.GetRangeId(), rep.ReplicaId, rep.NodeId, rep.Role)
 			}
 		}
 	}

@@ -23,12 +23,13 @@ const (
 	moveWorkers = 2
 	// moveTime is the time after which a worker cancels a relocation.
 	moveTime = 20 * time.Second
-	// moveRest is the time for which the heal waits for active relocations before it cancels them. Stages of short runs are hardly longer than a
-	// relocation, and a run must complete some.
+	// moveRest is the time for which the heal waits for active relocations before it cancels them. Stages of short runs
+	// are hardly longer than a relocation, and a run must complete some.
 	moveRest = 5 * time.Second
 )
 
-// moves relocates ranges and transfers leaderships until the heal, which waits for active relocations and finally cancels them.
+// moves relocates ranges and transfers leaderships until the heal, which waits for active relocations and finally
+// cancels them.
 func moves(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	work, end := context.WithCancel(context.WithoutCancel(ctx)) // the workers run until the heal
 	stop := make(chan struct{})
@@ -111,7 +112,11 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 		j := i + int(r.Int63n(int64(len(able)-i)))
 		able[i], able[j] = able[j], able[i]
 	}
-	op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: d.GetRangeId(), Voters: able[:zones]}
+	op := &metapb.Operation{
+		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
+		RangeId: d.GetRangeId(),
+		Voters:  able[:zones],
+	}
 	if r.Int63n(2) == 0 {
 		op.Leader = able[r.Int63n(zones)]
 	}
@@ -137,8 +142,8 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	}
 }
 
-// checkMoved checks that a completed relocation has moved the range. A later decision may have moved it again, so only a descriptor without any of
-// the requested nodes is a violation.
+// checkMoved checks that a completed relocation has moved the range. A later decision may have moved it again, so only
+// a descriptor without any of the requested nodes is a violation.
 func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.Operation) {
 	var now *metapb.RangeDescriptor
 	err := c.callNode(ctx, 0, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
@@ -153,8 +158,11 @@ func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.O
 	if err != nil || now == nil {
 		return // no response, or the range was merged
 	}
-	if !slices.ContainsFunc(now.Replicas, func(r *metapb.Replica) bool { return slices.Contains(want.Voters, r.NodeId) }) {
-		c.violated("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v", id, want.Voters, got.Outcome, now.Replicas)
+	if !slices.ContainsFunc(now.Replicas, func(r *metapb.Replica) bool {
+		return slices.Contains(want.Voters, r.NodeId)
+	}) {
+		c.violated("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v",
+			id, want.Voters, got.Outcome, now.Replicas)
 	}
 }
 
@@ -177,7 +185,8 @@ func (c *Cluster) countChange(done Changes, err error) {
 	var no *refusal
 	switch code := status.Code(err); {
 	case err == nil:
-	case errors.As(err, &no), code == codes.FailedPrecondition, code == codes.Aborted, code == codes.InvalidArgument, code == codes.NotFound:
+	case errors.As(err, &no), code == codes.FailedPrecondition, code == codes.Aborted,
+		code == codes.InvalidArgument, code == codes.NotFound:
 		done = Changes{Refused: 1}
 	default:
 		done = Changes{Unanswered: 1}

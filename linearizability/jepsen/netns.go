@@ -13,11 +13,12 @@ import (
 	"time"
 )
 
-// network consists of a namespace per node and a bridge that connects them. The clients are in the namespace of this process, on the same bridge.
-// All names contain the process id, so that a later process can remove the network of a killed one.
+// network consists of a namespace per node and a bridge that connects them. The clients are in the namespace of this
+// process, on the same bridge. All names contain the process id, so that a later process can remove the network of a
+// killed one.
 //
-// To cut a direction, the sender's neighbor table gets the link-layer address of a station that does not exist. Packets are lost silently, as with a
-// broken cable. This needs no packet filter, and affects open connections too.
+// To cut a direction, the sender's neighbor table gets the link-layer address of a station that does not exist. Packets
+// are lost silently, as with a broken cable. This needs no packet filter, and affects open connections too.
 type network struct {
 	name  string // prefix of all names; at most 10 bytes, because interface names are short
 	octet int    // third byte of the addresses 10.213.x.0/24
@@ -41,7 +42,12 @@ const (
 
 func newNetwork(suffix string) *network {
 	pid := os.Getpid()
-	return &network{name: netPrefix + strconv.Itoa(pid) + suffix, octet: pid % 250, cuts: make(map[[2]int]bool), shapes: make(map[[2]int]bool)}
+	return &network{
+		name:   netPrefix + strconv.Itoa(pid) + suffix,
+		octet:  pid % 250,
+		cuts:   make(map[[2]int]bool),
+		shapes: make(map[[2]int]bool),
+	}
 }
 
 func (n *network) bridge() string         { return n.name + "b" }
@@ -106,7 +112,8 @@ func (n *network) cut(from, to int) error {
 	if n.cuts[[2]int{from, to}] {
 		return nil
 	}
-	if err := ips(n.neighborCommand(from, "neigh replace "+n.address(to)+" lladdr "+deadLink+" nud permanent")); err != nil {
+	if err := ips(n.neighborCommand(from,
+		"neigh replace "+n.address(to)+" lladdr "+deadLink+" nud permanent")); err != nil {
 		return err
 	}
 	n.cuts[[2]int{from, to}] = true
@@ -198,7 +205,8 @@ func removeStale() (swept []string, err error) {
 	return swept, nil
 }
 
-// parseName splits the name of a bridge (…b) or a namespace (…n3) into the name of the network and the number of the node.
+// parseName splits the name of a bridge (…b) or a namespace (…n3) into the name of the network and the number of the
+// node.
 func parseName(s string) (name string, node int, ok bool) {
 	rest, own := strings.CutPrefix(s, netPrefix)
 	digits := len(rest) - len(strings.TrimLeft(rest, "0123456789"))

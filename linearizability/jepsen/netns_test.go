@@ -10,7 +10,8 @@ import (
 	"time"
 )
 
-// In a ring, each node reaches a majority, but not all nodes if there are five or more. Links are cut in both directions.
+// In a ring, each node reaches a majority, but not all nodes if there are five or more. Links are cut in both
+// directions.
 func TestRing(t *testing.T) {
 	for n := 3; n <= 9; n++ {
 		lost := ringEdges(drawNodes(&Cluster{Nodes: make([]*Node, n)}, newRand(), n))
@@ -119,7 +120,8 @@ func pings(t *testing.T, n *network, from, to int) bool {
 		// The exit code of timeout is 124 without a response. After a refusal the shell exits with 1.
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		cmd := exec.CommandContext(ctx, "ip", "netns", "exec", n.namespace(from), "timeout", "0.5", "bash", "-c", "echo > /dev/tcp/"+n.address(to)+"/9")
+		cmd := exec.CommandContext(ctx, "ip", "netns", "exec", n.namespace(from), "timeout",
+			"0.5", "bash", "-c", "echo > /dev/tcp/"+n.address(to)+"/9")
 		_ = cmd.Run() // the exit code is checked below
 		return cmd.ProcessState.ExitCode() != 124
 	}

@@ -108,7 +108,8 @@ func (n *Node) wait(cmd *exec.Cmd, done chan struct{}) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.exitRequested && !n.exitExpected && !n.leaving {
-		n.findings = append(n.findings, fmt.Errorf("%s ended unexpectedly (%v); end of its log:\n%s", n.Name, err, lastLines(n.Log, 10)))
+		n.findings = append(n.findings, fmt.Errorf("%s ended unexpectedly (%v); end of its log:\n%s",
+			n.Name, err, lastLines(n.Log, 10)))
 	}
 	close(done)
 }
@@ -194,10 +195,13 @@ func (n *Node) problems() []error {
 	return append(append([]error{}, n.findings...), bugsInLog(n.Name, n.Log)...)
 }
 
-// indicatesBug reports whether a log line proves a bug, regardless of faults. The first three patterns are messages of the Go runtime, and
-// the last one is a crash of PostgreSQL.
+// indicatesBug reports whether a log line proves a bug, regardless of faults. The first three patterns are messages of
+// the Go runtime, and the last one is a crash of PostgreSQL.
 func indicatesBug(line string) bool {
-	for _, word := range []string{"panic: ", "fatal error: ", "unexpected fault address", "DATA RACE", "invariant violated", "terminated by signal 11"} {
+	for _, word := range []string{
+		"panic: ", "fatal error: ", "unexpected fault address", "DATA RACE",
+		"invariant violated", "terminated by signal 11",
+	} {
 		if strings.Contains(line, word) {
 			return true
 		}

@@ -50,7 +50,8 @@ func TestNodeFindings(t *testing.T) {
 		t.Fatal("timeout while waiting for the exit")
 	}
 	got := (&Cluster{Nodes: []*Node{n}}).Findings()
-	if len(got) != 1 || !strings.Contains(got[0].Error(), "exit status 7") || !strings.Contains(got[0].Error(), "the disk is gone") {
+	if len(got) != 1 || !strings.Contains(got[0].Error(), "exit status 7") ||
+		!strings.Contains(got[0].Error(), "the disk is gone") {
 		t.Errorf("unexpected exit: got findings %v, want one with the exit status and the log", got)
 	}
 }

@@ -18,12 +18,13 @@ import (
 // Requests of an operator, sent to the Cluster service of any available node.
 
 const (
-	// failedAfter is the time after which a suspect node is marked as failed. It is longer than a restart on a busy machine.
+	// failedAfter is the time after which a suspect node is marked as failed. It is longer than a restart on a busy
+	// machine.
 	failedAfter = 8 * time.Second
 	// failedShare is the maximum share of failed nodes that are replaced. It allows one of three.
 	failedShare = 0.67
-	// pauseLatency pauses moves only when writes take 20 times as long as usual. All nodes and clients share one machine, so slow writes do not
-	// indicate too many moves.
+	// pauseLatency pauses moves only when writes take 20 times as long as usual. All nodes and clients share one
+	// machine, so slow writes do not indicate too many moves.
 	pauseLatency = 20_000
 	// operationTimeout limits the wait for an operation, which may have to move replicas of all ranges.
 	operationTimeout = 90 * time.Second
@@ -69,7 +70,8 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 		if p.Cluster == nil {
 			p.Cluster = &metapb.ClusterPolicy{}
 		}
-		p.Cluster.FailedAfterMillis, p.Cluster.FailedAfterOwnMillis = uint64(failedAfter.Milliseconds()), uint64(failedAfter.Milliseconds())
+		p.Cluster.FailedAfterMillis, p.Cluster.FailedAfterOwnMillis = uint64(failedAfter.Milliseconds()),
+			uint64(failedAfter.Milliseconds())
 		p.Placement = cmp.Or(p.Placement, &metapb.PlacementPolicy{})
 		p.Placement.FailoverAfterMillis = c.config.failoverMillis
 		p.Cluster.PauseLatencyPermille = pauseLatency
@@ -121,14 +123,17 @@ func isFinal(r *metapb.NodeRecord) bool {
 func active(r *metapb.NodeRecord) bool { return r.State == metapb.NodeState_NODE_STATE_ACTIVE }
 
 // waitForRecord waits until is returns true for the record of a node.
-func (c *Cluster) waitForRecord(ctx context.Context, n *Node, what string, is func(*metapb.NodeRecord) bool) (*metapb.NodeRecord, error) {
+func (c *Cluster) waitForRecord(
+	ctx context.Context, n *Node, what string, is func(*metapb.NodeRecord) bool,
+) (*metapb.NodeRecord, error) {
 	for {
 		r, err := c.nodeRecord(ctx, n)
 		if err == nil && is(r) {
 			return r, nil
 		}
 		if !pause(ctx, nil, pollInterval) {
-			return nil, fmt.Errorf("%s: timeout while waiting until it is %s: %v (%w)", n.Name, what, r, errors.Join(err, ctx.Err()))
+			return nil, fmt.Errorf("%s: timeout while waiting until it is %s: %v (%w)",
+				n.Name, what, r, errors.Join(err, ctx.Err()))
 		}
 	}
 }
@@ -153,8 +158,11 @@ func (c *Cluster) runningOperations(ctx context.Context) (ops []*metapb.Operatio
 	return ops, err
 }
 
-// watchOperation watches an operation until enough returns true or the operation has ended. If a stream breaks, it continues at another node.
-func (c *Cluster) watchOperation(ctx context.Context, id uint64, enough func(*metapb.Operation) bool) (op *metapb.Operation, err error) {
+// watchOperation watches an operation until enough returns true or the operation has ended. If a stream breaks, it
+// continues at another node.
+func (c *Cluster) watchOperation(
+	ctx context.Context, id uint64, enough func(*metapb.Operation) bool,
+) (op *metapb.Operation, err error) {
 	for {
 		for i := range c.Nodes {
 			err = c.callNode(ctx, i, operationTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
@@ -184,7 +192,8 @@ func (c *Cluster) watchOperation(ctx context.Context, id uint64, enough func(*me
 
 func operationEnded(op *metapb.Operation) bool {
 	switch op.State {
-	case metapb.OperationState_OPERATION_STATE_DONE, metapb.OperationState_OPERATION_STATE_CANCELLED, metapb.OperationState_OPERATION_STATE_FAILED:
+	case metapb.OperationState_OPERATION_STATE_DONE, metapb.OperationState_OPERATION_STATE_CANCELLED,
+		metapb.OperationState_OPERATION_STATE_FAILED:
 		return true
 	}
 	return false
@@ -194,7 +203,8 @@ func opText(op *metapb.Operation) string {
 	if op == nil {
 		return "unknown"
 	}
-	return fmt.Sprintf("%s of %v, range %d to %v: %s, %d of %d left, waiting: %q, outcome: %q", op.Kind, op.Nodes, op.RangeId, op.Voters, op.State,
+	return fmt.Sprintf("%s of %v, range %d to %v: %s, %d of %d left, waiting: %q, outcome: %q",
+		op.Kind, op.Nodes, op.RangeId, op.Voters, op.State,
 		op.Left, op.Total, op.Waiting, op.Outcome)
 }
 
@@ -216,7 +226,10 @@ func (c *Cluster) runOperation(ctx context.Context, op *metapb.Operation) error 
 // cancelOperation cancels an operation unless it has ended.
 func (c *Cluster) cancelOperation(ctx context.Context, id uint64) error {
 	err := c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		_, err := cl.ChangeOperation(ctx, &clusterpb.ChangeOperationRequest{OpId: id, Change: clusterpb.OperationChange_OPERATION_CHANGE_CANCEL})
+		_, err := cl.ChangeOperation(ctx, &clusterpb.ChangeOperationRequest{
+			OpId:   id,
+			Change: clusterpb.OperationChange_OPERATION_CHANGE_CANCEL,
+		})
 		return err
 	})
 	var no *refusal
@@ -246,7 +259,8 @@ func (c *Cluster) waitSafeToStop(ctx context.Context, node uint64) error {
 			return nil
 		}
 		if !pause(ctx, nil, pollInterval) {
-			return fmt.Errorf("n%d does not become safe to stop: %v: %w", node, resp.GetFindings(), errors.Join(err, ctx.Err()))
+			return fmt.Errorf("n%d does not become safe to stop: %v: %w",
+				node, resp.GetFindings(), errors.Join(err, ctx.Err()))
 		}
 	}
 }
@@ -255,14 +269,16 @@ func (c *Cluster) waitSafeToStop(ctx context.Context, node uint64) error {
 func (c *Cluster) rangesOn(ctx context.Context, node uint64, most int) (ids []uint64, err error) {
 	all, err := c.waitCovered(ctx)
 	for _, r := range all {
-		if len(r.Descriptor_.GetReplicas()) <= most && slices.ContainsFunc(r.Descriptor_.GetReplicas(), func(x *metapb.Replica) bool { return x.NodeId == node }) {
+		if len(r.Descriptor_.GetReplicas()) <= most &&
+			slices.ContainsFunc(r.Descriptor_.GetReplicas(), func(x *metapb.Replica) bool { return x.NodeId == node }) {
 			ids = append(ids, r.Descriptor_.GetRangeId())
 		}
 	}
 	return ids, err
 }
 
-// waitVacated waits until a node has no replica that could be moved. A range with replicas on all other nodes cannot move one there.
+// waitVacated waits until a node has no replica that could be moved. A range with replicas on all other nodes cannot
+// move one there.
 func (c *Cluster) waitVacated(ctx context.Context, node uint64) error {
 	for {
 		left, err := c.rangesOn(ctx, node, len(c.Nodes)-1)

@@ -38,13 +38,19 @@ type fakeCluster struct {
 	read     error
 }
 
-func (f *fakeCluster) StartOperation(context.Context, *clusterpb.StartOperationRequest) (*clusterpb.StartOperationResponse, error) {
+func (f *fakeCluster) StartOperation(
+	context.Context, *clusterpb.StartOperationRequest,
+) (*clusterpb.StartOperationResponse, error) {
 	return &clusterpb.StartOperationResponse{Operation: &metapb.Operation{OpId: 7}}, f.started
 }
 
-func (f *fakeCluster) WatchOperation(_ *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse]) error {
+func (f *fakeCluster) WatchOperation(
+	_ *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse],
+) error {
 	for _, s := range f.states {
-		if err := out.Send(&clusterpb.WatchOperationResponse{Operation: &metapb.Operation{OpId: 7, State: s, Waiting: "for a replica"}}); err != nil {
+		if err := out.Send(&clusterpb.WatchOperationResponse{
+			Operation: &metapb.Operation{OpId: 7, State: s, Waiting: "for a replica"},
+		}); err != nil {
 			return err
 		}
 	}
@@ -63,15 +69,23 @@ func (f *fakeCluster) ListRanges(context.Context, *clusterpb.ListRangesRequest) 
 	return &clusterpb.ListRangesResponse{Ranges: f.ranges}, nil
 }
 
-func (f *fakeCluster) CreateKeyspace(context.Context, *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+func (f *fakeCluster) CreateKeyspace(
+	context.Context, *clusterpb.CreateKeyspaceRequest,
+) (*clusterpb.CreateKeyspaceResponse, error) {
 	return nil, status.Error(codes.AlreadyExists, "keyspace application already exists")
 }
 
-func (f *fakeCluster) ListKeyspaces(context.Context, *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
-	return &clusterpb.ListKeyspacesResponse{Keyspaces: []*metapb.KeyspaceRecord{{KeyspaceId: 100, Name: "orders"}, {KeyspaceId: 101, Name: "application"}}}, nil
+func (f *fakeCluster) ListKeyspaces(
+	context.Context, *clusterpb.ListKeyspacesRequest,
+) (*clusterpb.ListKeyspacesResponse, error) {
+	return &clusterpb.ListKeyspacesResponse{
+		Keyspaces: []*metapb.KeyspaceRecord{{KeyspaceId: 100, Name: "orders"}, {KeyspaceId: 101, Name: "application"}},
+	}, nil
 }
 
-func (f *fakeCluster) ListOperations(context.Context, *clusterpb.ListOperationsRequest) (*clusterpb.ListOperationsResponse, error) {
+func (f *fakeCluster) ListOperations(
+	context.Context, *clusterpb.ListOperationsRequest,
+) (*clusterpb.ListOperationsResponse, error) {
 	return &clusterpb.ListOperationsResponse{Operations: f.running}, nil
 }
 
@@ -79,7 +93,9 @@ func (f *fakeCluster) Check(_ *clusterpb.CheckRequest, out grpc.ServerStreamingS
 	if f.finding != nil {
 		return out.Send(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Finding{Finding: f.finding}})
 	}
-	return out.Send(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Summary{Summary: &clusterpb.CheckSummary{Ranges: 1}}})
+	return out.Send(&clusterpb.CheckResponse{
+		Body: &clusterpb.CheckResponse_Summary{Summary: &clusterpb.CheckSummary{Ranges: 1}},
+	})
 }
 
 func (f *fakeCluster) Identity(context.Context, *clusterpb.IdentityRequest) (*clusterpb.IdentityResponse, error) {
@@ -118,7 +134,10 @@ func newFakeCluster(t *testing.T, f *fakeCluster) *Cluster {
 		go func() { _ = server.Serve(l) }() // it ends with the server
 		t.Cleanup(server.Stop)
 	}
-	return &Cluster{Nodes: []*Node{{Name: "node1", ClientAddr: addresses[0]}, {Name: "node2", Index: 1, ClientAddr: addresses[1]}}, logger: slog.New(slog.DiscardHandler)}
+	return &Cluster{
+		Nodes:  []*Node{{Name: "node1", ClientAddr: addresses[0]}, {Name: "node2", Index: 1, ClientAddr: addresses[1]}},
+		logger: slog.New(slog.DiscardHandler),
+	}
 }
 
 const (
@@ -127,7 +146,8 @@ const (
 	opFailed  = metapb.OperationState_OPERATION_STATE_FAILED
 )
 
-// runOperation distinguishes success, failure, timeout and refusal. A run fails if all operations of a nemesis were refused.
+// runOperation distinguishes success, failure, timeout and refusal. A run fails if all operations of a nemesis were
+// refused.
 func TestRunOperation(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -138,7 +158,8 @@ func TestRunOperation(t *testing.T) {
 		{"done", &fakeCluster{states: []metapb.OperationState{opRunning, opDone}}, "", false},
 		{"failed", &fakeCluster{states: []metapb.OperationState{opRunning, opFailed}}, "operation 7 failed", false},
 		{"timeout", &fakeCluster{states: []metapb.OperationState{opRunning}}, "for a replica", false},
-		{"refused", &fakeCluster{started: status.Error(codes.FailedPrecondition, "r4 would lose its quorum")}, "r4 would lose its quorum", true},
+		{"refused", &fakeCluster{started: status.Error(codes.FailedPrecondition, "r4 would lose its quorum")},
+			"r4 would lose its quorum", true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cl := newFakeCluster(t, c.fake)
@@ -146,7 +167,8 @@ func TestRunOperation(t *testing.T) {
 			defer cancel()
 			err := cl.runOperation(ctx, &metapb.Operation{})
 			var no *refusal
-			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) || errors.As(err, &no) != c.refused {
+			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) ||
+				errors.As(err, &no) != c.refused {
 				t.Fatalf("got error %v, want %q", err, c.want)
 			}
 			what, failed := cl.countOperation("drain-one", err)
@@ -167,8 +189,16 @@ func TestCheckHealthyReportsProblems(t *testing.T) {
 		f.records, f.ranges = nil, nil
 		d := &metapb.RangeDescriptor{RangeId: 5}
 		for i, n := range c.Nodes {
-			f.records = append(f.records, &metapb.NodeRecord{NodeId: uint64(i + 1), Address: n.ClientAddr, State: metapb.NodeState_NODE_STATE_ACTIVE})
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: uint64(i + 1), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			f.records = append(f.records, &metapb.NodeRecord{
+				NodeId:  uint64(i + 1),
+				Address: n.ClientAddr,
+				State:   metapb.NodeState_NODE_STATE_ACTIVE,
+			})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: uint64(i + 1),
+				NodeId:    uint64(i + 1),
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 		}
 		f.ranges = []*clusterpb.IndexedRange{{Keyspace: "default", Descriptor_: d}}
 		f.running = []*metapb.Operation{{OpId: 3, State: opRunning, Waiting: "waiting because the disk of n4 is full"}}
@@ -178,12 +208,20 @@ func TestCheckHealthyReportsProblems(t *testing.T) {
 		damage         func(*fakeCluster)
 	}{
 		{"", "", func(*fakeCluster) {}},
-		{"all nodes are healthy", "SUSPECT", func(f *fakeCluster) { f.records[1].State = metapb.NodeState_NODE_STATE_SUSPECT }},
+		{"all nodes are healthy", "SUSPECT", func(f *fakeCluster) {
+			f.records[1].State = metapb.NodeState_NODE_STATE_SUSPECT
+		}},
 		{"all nodes are healthy", "cordoned true", func(f *fakeCluster) { f.records[0].Cordoned = true }},
-		{"replicas are on healthy nodes", "on n9", func(f *fakeCluster) { f.ranges[0].Descriptor_.Replicas[0].NodeId = 9 }},
-		{"replicas are on healthy nodes", "1 replicas", func(f *fakeCluster) { f.ranges[0].Descriptor_.Replicas = f.ranges[0].Descriptor_.Replicas[1:] }},
+		{"replicas are on healthy nodes", "on n9", func(f *fakeCluster) {
+			f.ranges[0].Descriptor_.Replicas[0].NodeId = 9
+		}},
+		{"replicas are on healthy nodes", "1 replicas", func(f *fakeCluster) {
+			f.ranges[0].Descriptor_.Replicas = f.ranges[0].Descriptor_.Replicas[1:]
+		}},
 		{"no operation is stuck", "operation 3", func(f *fakeCluster) { f.running[0].Waiting = "" }},
-		{"cairn debug check", "checksums differ", func(f *fakeCluster) { f.finding = &clusterpb.CheckFinding{What: "checksums differ"} }},
+		{"cairn debug check", "checksums differ", func(f *fakeCluster) {
+			f.finding = &clusterpb.CheckFinding{What: "checksums differ"}
+		}},
 	} {
 		t.Run(c.want, func(t *testing.T) {
 			t.Parallel()
@@ -206,7 +244,10 @@ func TestCheckHealthyReportsProblems(t *testing.T) {
 
 // An error from the node itself is a response. Network errors, and a restart during the request, are errors.
 func TestAskNode(t *testing.T) {
-	fenced, err := status.New(codes.Unavailable, "n3 was removed").WithDetails(&clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_NOT_DONE, Fenced: true})
+	fenced, err := status.New(codes.Unavailable, "n3 was removed").WithDetails(&clusterpb.Failure{
+		Kind:   clusterpb.FailureKind_FAILURE_KIND_NOT_DONE,
+		Fenced: true,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -216,7 +257,8 @@ func TestAskNode(t *testing.T) {
 		want *askpb.AskResponse // nil if an error is expected
 	}{
 		{"served", &fakeCluster{starts: 5}, &askpb.AskResponse{NodeId: 3, Incarnation: 5, Served: true}},
-		{"fenced", &fakeCluster{starts: 5, read: fenced.Err()}, &askpb.AskResponse{NodeId: 3, Incarnation: 5, Fenced: true, Refusal: "n3 was removed"}},
+		{"fenced", &fakeCluster{starts: 5, read: fenced.Err()},
+			&askpb.AskResponse{NodeId: 3, Incarnation: 5, Fenced: true, Refusal: "n3 was removed"}},
 		{"broken", &fakeCluster{starts: 5, read: status.Error(codes.Unavailable, "connection reset")}, nil},
 		{"another process", &fakeCluster{restarts: true}, nil},
 	} {
@@ -233,7 +275,8 @@ func TestAskNode(t *testing.T) {
 }
 
 func TestCreateKeyspaceAcceptsEarlierAttempt(t *testing.T) {
-	if id, err := newFakeCluster(t, &fakeCluster{}).CreateKeyspace(t.Context(), "application"); err != nil || id != 101 {
+	if id, err := newFakeCluster(t, &fakeCluster{}).CreateKeyspace(t.Context(), "application"); err != nil ||
+		id != 101 {
 		t.Errorf("got %s, error %v; want ks101", id, err)
 	}
 }

@@ -14,20 +14,98 @@ import (
 func partitionNemeses() []Nemesis {
 	needs := []Capability{Namespaces}
 	return []Nemesis{
-		{Name: "isolate-one", Class: "F04", About: "cuts one node off from all other nodes", Needs: needs, Begin: cut(isolated(one))},
-		{Name: "isolate-leader", Class: "F04", About: "cuts the leader of the clients' range off from all other nodes, but not from clients", Needs: needs, Begin: cut(isolated(leader))},
-		{Name: "halves", Class: "F04", About: "splits the nodes into a majority and a minority", Needs: needs, Begin: cut(halves)},
-		{Name: "majorities-ring", Class: "F04", About: "lets each node reach a different majority", Needs: needs, Begin: cut(ring)},
-		{Name: "bridge", Class: "F04", About: "splits the nodes into two halves that only one node connects", Needs: needs, Begin: cut(bridge)},
+		{
+			Name:  "isolate-one",
+			Class: "F04",
+			About: "cuts one node off from all other nodes",
+			Needs: needs,
+			Begin: cut(isolated(one)),
+		},
+		{
+			Name:  "isolate-leader",
+			Class: "F04",
+			About: "cuts the leader of the clients' range off from all other nodes, but not from clients",
+			Needs: needs,
+			Begin: cut(isolated(leader)),
+		},
+		{
+			Name:  "halves",
+			Class: "F04",
+			About: "splits the nodes into a majority and a minority",
+			Needs: needs,
+			Begin: cut(halves),
+		},
+		{
+			Name:  "majorities-ring",
+			Class: "F04",
+			About: "lets each node reach a different majority",
+			Needs: needs,
+			Begin: cut(ring),
+		},
+		{
+			Name:  "bridge",
+			Class: "F04",
+			About: "splits the nodes into two halves that only one node connects",
+			Needs: needs,
+			Begin: cut(bridge),
+		},
 		{Name: "one-pair", Class: "F05", About: "cuts the link between two nodes", Needs: needs, Begin: cut(pairOnly)},
-		{Name: "deaf-leader", Class: "F06", About: "the leader receives nothing from other nodes, but can send", Needs: needs, Begin: cut(oneWay(leader, true))},
-		{Name: "mute-leader", Class: "F06", About: "the leader's messages to other nodes are lost, but it receives theirs", Needs: needs, Begin: cut(oneWay(leader, false))},
-		{Name: "deaf-one", Class: "F06", About: "one node receives nothing from other nodes, but can send", Needs: needs, Begin: cut(oneWay(one, true))},
-		{Name: "mute-one", Class: "F06", About: "one node's messages to other nodes are lost, but it receives theirs", Needs: needs, Begin: cut(oneWay(one, false))},
-		{Name: "one-way-pair", Class: "F06", About: "cuts one direction of the link between two nodes", Needs: needs, Begin: cut(oneWayPair)},
-		{Name: "half-open", Class: "F06", About: "restarts a node while its links are cut: the others keep connections to a dead process", Needs: needs, Begin: halfOpen},
-		{Name: "clients-off", Class: "F06", About: "cuts clients off from one node, which other nodes still reach", Needs: needs, Begin: cut(clientsOff)},
-		{Name: "clients-unanswered", Class: "F06", About: "one node receives requests, but its responses to clients are lost", Needs: needs, Begin: cut(clientsUnanswered)},
+		{
+			Name:  "deaf-leader",
+			Class: "F06",
+			About: "the leader receives nothing from other nodes, but can send",
+			Needs: needs,
+			Begin: cut(oneWay(leader, true)),
+		},
+		{
+			Name:  "mute-leader",
+			Class: "F06",
+			About: "the leader's messages to other nodes are lost, but it receives theirs",
+			Needs: needs,
+			Begin: cut(oneWay(leader, false)),
+		},
+		{
+			Name:  "deaf-one",
+			Class: "F06",
+			About: "one node receives nothing from other nodes, but can send",
+			Needs: needs,
+			Begin: cut(oneWay(one, true)),
+		},
+		{
+			Name:  "mute-one",
+			Class: "F06",
+			About: "one node's messages to other nodes are lost, but it receives theirs",
+			Needs: needs,
+			Begin: cut(oneWay(one, false)),
+		},
+		{
+			Name:  "one-way-pair",
+			Class: "F06",
+			About: "cuts one direction of the link between two nodes",
+			Needs: needs,
+			Begin: cut(oneWayPair),
+		},
+		{
+			Name:  "half-open",
+			Class: "F06",
+			About: "restarts a node while its links are cut: the others keep connections to a dead process",
+			Needs: needs,
+			Begin: halfOpen,
+		},
+		{
+			Name:  "clients-off",
+			Class: "F06",
+			About: "cuts clients off from one node, which other nodes still reach",
+			Needs: needs,
+			Begin: cut(clientsOff),
+		},
+		{
+			Name:  "clients-unanswered",
+			Class: "F06",
+			About: "one node receives requests, but its responses to clients are lost",
+			Needs: needs,
+			Begin: cut(clientsUnanswered),
+		},
 	}
 }
 
@@ -93,8 +171,8 @@ func ring(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	return ringEdges(circle), "ring: " + c.names(circle), nil
 }
 
-// ringEdges returns the links to cut so that each node of a ring reaches only its nearest neighbors: enough for a majority with it or, for an even
-// number of nodes, one more.
+// ringEdges returns the links to cut so that each node of a ring reaches only its nearest neighbors: enough for a
+// majority with it or, for an even number of nodes, one more.
 func ringEdges(circle []int) (out edges) {
 	n := len(circle)
 	reach := (n/2 + 1) / 2 // on each side
@@ -112,7 +190,8 @@ func bridge(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) 
 	all := drawNodes(c, r, c.Len())
 	middle, rest := all[0], all[1:]
 	left, right := rest[:len(rest)/2], rest[len(rest)/2:]
-	return between(left, right), fmt.Sprintf("%s | %s, connected by %s", c.names(left), c.names(right), c.Nodes[middle].Name), nil
+	return between(left, right), fmt.Sprintf("%s | %s, connected by %s",
+		c.names(left), c.names(right), c.Nodes[middle].Name), nil
 }
 
 func pairOnly(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
@@ -122,7 +201,8 @@ func pairOnly(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error
 
 func oneWayPair(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	two := drawNodes(c, r, 2)
-	return edges{{two[0], two[1]}}, fmt.Sprintf("%s receives nothing from %s", c.Nodes[two[1]].Name, c.Nodes[two[0]].Name), nil
+	return edges{{two[0], two[1]}}, fmt.Sprintf("%s receives nothing from %s",
+		c.Nodes[two[1]].Name, c.Nodes[two[0]].Name), nil
 }
 
 // oneWay cuts all links to a node (deaf) or from it.
@@ -157,8 +237,8 @@ func clientsUnanswered(_ context.Context, c *Cluster, r *base.Rand) (edges, stri
 	return edges{{chosen[0], Clients}}, "clients receive nothing from " + c.names(chosen), nil
 }
 
-// halfOpen restarts a node while its links are cut. The resets of its connections are lost, so the other nodes and the clients continue to use
-// connections to the old process until the links are mended or the connections time out.
+// halfOpen restarts a node while its links are cut. The resets of its connections are lost, so the other nodes and the
+// clients continue to use connections to the old process until the links are mended or the connections time out.
 func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	chosen := drawNodes(c, r, 1)
 	lost := between(chosen, append(without(c.Len(), chosen), Clients))
@@ -166,7 +246,9 @@ func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, func(context
 	if err == nil {
 		err = errors.Join(c.Kill(chosen[0]), c.Nodes[chosen[0]].start())
 	}
-	return "restarted " + c.names(chosen) + " behind cut links", func(context.Context) error { return lost.each(c.Mend) }, err
+	return "restarted " + c.names(chosen) + " behind cut links", func(context.Context) error {
+		return lost.each(c.Mend)
+	}, err
 }
 
 // names returns the names of nodes.

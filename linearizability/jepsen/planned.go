@@ -83,7 +83,10 @@ func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node)
 	}
 	n.expectExit(true) // a node exits when it learns that it has left
 	defer c.balanceLoad(ctx, n)()
-	err = c.runOperation(ctx, &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DECOMMISSION, Nodes: []uint64{r.NodeId}})
+	err = c.runOperation(ctx, &metapb.Operation{
+		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
+		Nodes: []uint64{r.NodeId},
+	})
 	if what, err = c.countOperation(nemesis, err); err != nil || what != "" {
 		if what != "" {
 			n.revokeExpectedExit() // the node remains a member
@@ -93,7 +96,8 @@ func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node)
 	n.retire()
 	holding, err := c.rangesOn(ctx, r.NodeId, len(c.Nodes)+1)
 	if err == nil && len(holding) > 0 {
-		c.violated("decommissioned nodes have no replicas", "n%d was decommissioned, but has replicas of ranges %v", r.NodeId, holding)
+		c.violated("decommissioned nodes have no replicas", "n%d was decommissioned, but has replicas of ranges %v",
+			r.NodeId, holding)
 	}
 	return "", errors.Join(err, n.end(syscall.SIGTERM))
 }
@@ -142,7 +146,10 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, func(c
 	if err != nil {
 		return "", nil, err
 	}
-	id, err := c.startOperation(ctx, &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DECOMMISSION, Nodes: []uint64{rec.NodeId}})
+	id, err := c.startOperation(ctx, &metapb.Operation{
+		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
+		Nodes: []uint64{rec.NodeId},
+	})
 	if what, err := c.countOperation("recommission", err); err != nil || what != "" {
 		return what, nil, err
 	}
@@ -161,17 +168,22 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, func(c
 		}
 		// The node has already left.
 		n.retire()
-		return n.Name + " left before the decommission could be canceled", func(ctx context.Context) error { return c.rejoin(ctx, n) }, nil
+		return n.Name + " left before the decommission could be canceled", func(ctx context.Context) error {
+			return c.rejoin(ctx, n)
+		}, nil
 	}
 	n.revokeExpectedExit()
 	heal := func(ctx context.Context) error {
-		_, err := c.waitForRecord(ctx, n, "active", func(r *metapb.NodeRecord) bool { return active(r) && r.NodeId == rec.NodeId })
+		_, err := c.waitForRecord(ctx, n, "active", func(r *metapb.NodeRecord) bool {
+			return active(r) && r.NodeId == rec.NodeId
+		})
 		if e := c.changeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON); err == nil {
 			err = e
 		}
 		return err
 	}
-	return fmt.Sprintf("canceled the decommission of %s with %d of %d replicas left", n.Name, op.Left, op.Total), heal, nil
+	return fmt.Sprintf("canceled the decommission of %s with %d of %d replicas left",
+		n.Name, op.Left, op.Total), heal, nil
 }
 
 // drainOne drains a node and stops it. The heal starts and uncordons it.
@@ -190,7 +202,10 @@ func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *meta
 	if rec, err = c.nodeRecord(ctx, n); err != nil {
 		return nil, "", err
 	}
-	err = c.runOperation(ctx, &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DRAIN, Nodes: []uint64{rec.NodeId}})
+	err = c.runOperation(ctx, &metapb.Operation{
+		Kind:  metapb.OperationKind_OPERATION_KIND_DRAIN,
+		Nodes: []uint64{rec.NodeId},
+	})
 	if what, err = c.countOperation(nemesis, err); err != nil || what != "" {
 		return nil, what, err
 	}
@@ -201,7 +216,8 @@ func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *meta
 		}
 		for _, r := range st.Ranges {
 			if r.LeaderNode == rec.NodeId {
-				c.violated("drained nodes lead no ranges", "n%d was drained, but leads range %d", rec.NodeId, r.Descriptor_.GetRangeId())
+				c.violated("drained nodes lead no ranges", "n%d was drained, but leads range %d",
+					rec.NodeId, r.Descriptor_.GetRangeId())
 			}
 		}
 		break

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// With PostgreSQL, each Cairn node starts an agent, and the agent starts a server per shard. The agent's directory is a small file system, which a
-// nemesis can fill.
+// With PostgreSQL, each Cairn node starts an agent, and the agent starts a server per shard. The agent's directory is a
+// small file system, which a nemesis can fill.
 
 // Servers is the capability of a run with PostgreSQL.
 const Servers Capability = "postgres"
@@ -38,8 +38,8 @@ const (
 	diskBytes      = 1 << 30
 )
 
-// postgresConfig is the agent's file. Small WAL limits keep the disk from filling without a nemesis. Predicate locks stay on rows, so that transactions on
-// different groups of keys do not conflict.
+// postgresConfig is the agent's file. Small WAL limits keep the disk from filling without a nemesis. Predicate locks
+// stay on rows, so that transactions on different groups of keys do not conflict.
 const postgresConfig = `group: %s
 directory: %q
 listen: %s
@@ -78,7 +78,8 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 	}
 	if cfg.Flaw == NoModule {
 		module = "none"
-	} else if out, err := exec.CommandContext(ctx, agent, "install-module", "--output", module).CombinedOutput(); err != nil {
+	} else if out, err := exec.CommandContext(ctx, agent, "install-module",
+		"--output", module).CombinedOutput(); err != nil {
 		return fmt.Errorf("compile the fencing module: %w\n%s", err, out)
 	}
 	if cfg.BusyAdmin {
@@ -93,7 +94,8 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 			n.args = append(n.args, "--support-duration", adminLease.String())
 		}
 		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
-		if err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0, diskBytes)); err != nil {
+		if err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755),
+			m.mount(0, diskBytes)); err != nil {
 			return err
 		}
 	}
@@ -111,8 +113,11 @@ func (c *Cluster) connectPostgres(ctx context.Context, flaw Flaw) (err error) {
 	}
 	c.group.kv = c.sql
 	for _, id := range c.group.shards {
-		if err := eventually(ctx, func(ctx context.Context) error { return c.sql.exec(ctx, id, createTable) }); err != nil {
-			return fmt.Errorf("create the table in shard %d: %w; end of an agent's log:\n%s", id, err, lastLines(c.Nodes[0].postgresLogs()[0].Log, 10))
+		if err := eventually(ctx, func(ctx context.Context) error {
+			return c.sql.exec(ctx, id, createTable)
+		}); err != nil {
+			return fmt.Errorf("create the table in shard %d: %w; end of an agent's log:\n%s",
+				id, err, lastLines(c.Nodes[0].postgresLogs()[0].Log, 10))
 		}
 	}
 	return nil
@@ -122,11 +127,15 @@ func serverAddress(host string, id shard.ID) string {
 	return net.JoinHostPort(host, strconv.Itoa(postgresPort+int(id)))
 }
 
-// postgresLogs returns the agent and the servers of a node. They have only a name and a log, because the harness does not start them.
+// postgresLogs returns the agent and the servers of a node. They have only a name and a log, because the harness does
+// not start them.
 func (n *Node) postgresLogs() []*Node {
 	out := []*Node{{Name: n.Name + "-agent", Log: filepath.Join(n.machine.disk, "agent.log")}}
 	for id := range postgresShards {
-		out = append(out, &Node{Name: fmt.Sprint(n.Name, "-server", id), Log: filepath.Join(n.machine.disk, strconv.Itoa(id), "server.log")})
+		out = append(out, &Node{
+			Name: fmt.Sprint(n.Name, "-server", id),
+			Log:  filepath.Join(n.machine.disk, strconv.Itoa(id), "server.log"),
+		})
 	}
 	return out
 }
@@ -134,14 +143,18 @@ func (n *Node) postgresLogs() []*Node {
 // listShards returns the state of all shards, as in cairn shard show.
 func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStatus, err error) {
 	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: groupName, Limit: uint32(len(c.group.shards))})
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{
+			Group: groupName,
+			Limit: uint32(len(c.group.shards)),
+		})
 		shards = resp.GetShards()
 		return err
 	})
 	return shards, err
 }
 
-// standbysStream returns an error unless each shard has a primary that serves, and all other copies have caught up with it.
+// standbysStream returns an error unless each shard has a primary that serves, and all other copies have caught up with
+// it.
 func (c *Cluster) standbysStream(ctx context.Context) error {
 	shards, err := c.listShards(ctx)
 	for _, s := range shards {
@@ -149,7 +162,8 @@ func (c *Cluster) standbysStream(ctx context.Context) error {
 			behind := slices.ContainsFunc(p.Followers, func(f *clusterpb.FollowerStatus) bool { return !f.CaughtUp })
 			return p.Serves && !behind && len(p.Followers) == len(s.Descriptor_.GetReplicas())-1
 		}) {
-			err = errors.Join(err, fmt.Errorf("shard %d has no primary, or a standby has not caught up: %v", s.Shard, s.Copies))
+			err = errors.Join(err,
+				fmt.Errorf("shard %d has no primary, or a standby has not caught up: %v", s.Shard, s.Copies))
 		}
 	}
 	return err

@@ -21,8 +21,9 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file runs the transactions of workloads in SQL. Each one reads a group of keys, whose revision is that of its newest row, and may then write some of
-// them. All are serializable. A standby refuses that level, so only a server that considers itself a primary answers.
+// This file runs the transactions of workloads in SQL. Each one reads a group of keys, whose revision is that of its
+// newest row, and may then write some of them. All are serializable. A standby refuses that level, so only a server
+// that considers itself a primary answers.
 
 const (
 	createTable = `CREATE TABLE IF NOT EXISTS items (key bytea PRIMARY KEY, value bytea, created bigint, modified bigint, version bigint)`
@@ -40,15 +41,17 @@ const (
 const (
 	// attemptTimeout limits a transaction up to its commit. It exceeds the time for which a primary waits for a lease.
 	attemptTimeout = 700 * time.Millisecond
-	// cancelAfter is the time after which a client cancels a commit. It is shorter than a lease, so a primary that is cut off still serves reads then.
+	// cancelAfter is the time after which a client cancels a commit. It is shorter than a lease, so a primary that is
+	// cut off still serves reads then.
 	cancelAfter = 100 * time.Millisecond
-	// staleSessions is the number of sessions that are kept open for doStale. A paused server costs one per attemptTimeout, and some must remain until it
-	// continues.
+	// staleSessions is the number of sessions that are kept open for doStale. A paused server costs one per
+	// attemptTimeout, and some must remain until it continues.
 	staleSessions = 8
 	maxSessions   = 40 // per pool; two pools fit into the default max_connections
 )
 
-// sqlClient is the databaseClient for PostgreSQL. It finds a primary as libpq does with several hosts: by trying one after the other.
+// sqlClient is the databaseClient for PostgreSQL. It finds a primary as libpq does with several hosts: by trying one
+// after the other.
 type sqlClient struct {
 	hosts   []string
 	servers [postgresShards][]*sqlServer // by index in hosts
@@ -84,8 +87,10 @@ func newPool(address string, minSessions int32, flaw Flaw) (*pgxpool.Pool, error
 	if err != nil {
 		return nil, err
 	}
-	cfg.MinConns, cfg.MaxConns, cfg.HealthCheckPeriod, cfg.ConnConfig.ConnectTimeout = minSessions, maxSessions, time.Second, dialTimeout
-	cfg.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false } // the request itself must reach a server that wakes up
+	cfg.MinConns, cfg.MaxConns, cfg.HealthCheckPeriod, cfg.ConnConfig.ConnectTimeout = minSessions,
+		maxSessions, time.Second, dialTimeout
+	// The request itself must reach a server that wakes up.
+	cfg.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false }
 	cfg.ConnConfig.RuntimeParams = map[string]string{
 		"default_transaction_isolation": "serializable",
 		"enable_seqscan":                "off", // a scan would conflict with all writes
@@ -100,15 +105,16 @@ func newPool(address string, minSessions int32, flaw Flaw) (*pgxpool.Pool, error
 
 // Close implements databaseClient.
 func (c *sqlClient) Close() {
-	c.logger.Info("SQL client closed", "commits", c.commits.Load(), "cancels", c.cancels.Load(), "stale_attempts", c.staleAttempts.Load())
+	c.logger.Info("SQL client closed",
+		"commits", c.commits.Load(), "cancels", c.cancels.Load(), "stale_attempts", c.staleAttempts.Load())
 	for _, s := range slices.Concat(c.servers[:]...) {
 		s.current.Close()
 		s.stale.Close()
 	}
 }
 
-// Do implements databaseClient. A transaction without conditions is repeated even after an unknown outcome: the earlier attempt has locked its rows, so it
-// cannot take effect after the later one.
+// Do implements databaseClient. A transaction without conditions is repeated even after an unknown outcome: the earlier
+// attempt has locked its rows, so it cannot take effect after the later one.
 func (c *sqlClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kvpb.Result, err error) {
 	var unknown error
 	for {
@@ -131,7 +137,8 @@ func (c *sqlClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result 
 // doStale implements databaseClient. It uses a session that may be older than the last failover.
 func (c *sqlClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	s := c.servers[id][rand.IntN(len(c.hosts))]
-	if len(txn.Puts) > 0 && len(txn.Conditions) == 0 || !s.staleBusy.TryLock() { // a setup must not end with an unknown outcome
+	// A setup must not end with an unknown outcome.
+	if len(txn.Puts) > 0 && len(txn.Conditions) == 0 || !s.staleBusy.TryLock() {
 		return nil, errNoConnection
 	}
 	defer s.staleBusy.Unlock()
@@ -197,7 +204,9 @@ func execute(ctx context.Context, conn *pgxpool.Conn, txn *kvpb.Txn) (*kvpb.Resu
 	for _, item := range items {
 		modified[string(item.Key)], result.Offset = item.Modified, max(result.Offset, item.Modified)
 	}
-	result.Succeeded = !slices.ContainsFunc(txn.Conditions, func(c *kvpb.Item) bool { return modified[string(c.Key)] != c.Modified })
+	result.Succeeded = !slices.ContainsFunc(txn.Conditions, func(c *kvpb.Item) bool {
+		return modified[string(c.Key)] != c.Modified
+	})
 	if !result.Succeeded || len(txn.Puts) == 0 {
 		return result, nil
 	}
@@ -209,8 +218,8 @@ func execute(ctx context.Context, conn *pgxpool.Conn, txn *kvpb.Txn) (*kvpb.Resu
 	return result, conn.SendBatch(ctx, &batch).Close()
 }
 
-// commit commits, and cancels the statement if it takes long. PostgreSQL by itself then reports success without waiting for a standby, and applications
-// ignore its warning. So does this client.
+// commit commits, and cancels the statement if it takes long. PostgreSQL by itself then reports success without waiting
+// for a standby, and applications ignore its warning. So does this client.
 func (c *sqlClient) commit(ctx context.Context, conn *pgxpool.Conn) error {
 	session := conn.Conn().PgConn()
 	impatient := time.AfterFunc(cancelAfter, func() {
@@ -248,8 +257,9 @@ func (c *sqlClient) digest(ctx context.Context, id shard.ID, host string) (diges
 	if i < 0 {
 		return "", fmt.Errorf("unknown host %q", host)
 	}
-	err = pgx.BeginTxFunc(ctx, c.servers[id][i].current, pgx.TxOptions{IsoLevel: pgx.RepeatableRead}, func(tx pgx.Tx) error {
-		return tx.QueryRow(ctx, digestItems).Scan(&digest)
-	})
+	err = pgx.BeginTxFunc(ctx, c.servers[id][i].current,
+		pgx.TxOptions{IsoLevel: pgx.RepeatableRead}, func(tx pgx.Tx) error {
+			return tx.QueryRow(ctx, digestItems).Scan(&digest)
+		})
 	return digest, err
 }

@@ -14,31 +14,45 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// postgresNemeses disturb the machine of a primary, or of a standby. All shards must accept writes again before the heal.
+// postgresNemeses disturb the machine of a primary, or of a standby. All shards must accept writes again before the
+// heal.
 func postgresNemeses() []Nemesis {
 	row := func(name, class, about string, begin beginFunc) Nemesis {
 		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Servers}, Begin: survived(begin)}
 	}
 	return []Nemesis{
-		row("pg-kill-postmaster", "F01", "kills a primary's postmaster, but not its children", disturb("killed the postmasters of", leader, killRoles(rolePostmaster))),
-		row("pg-kill-server", "F01", "kills all processes of a primary's server", disturb("killed the servers of", leader, killRoles(roleServer))),
-		row("pg-kill-agent", "F01", "kills a primary's agent", disturb("killed the agent of", leader, killRoles(roleAgent))),
-		row("pg-kill-node", "F01", "kills a primary's Cairn node", disturb("killed only the node of", leader, func(n *Node) error { return n.endProcess(syscall.SIGKILL) })),
-		row("pg-kill-machine", "F01", "kills a primary's server, agent and node at once", disturb("killed", leader, killMachine)),
-		row("pg-kill-standby", "F01", "kills a standby's server, agent and node at once", disturb("killed", standby, killMachine)),
-		row("pg-pause-server", "F03", "pauses all processes of a primary's server", disturb("paused the servers of", leader, pauseRoles(roleServer))),
-		row("pg-pause-agent", "F03", "pauses a primary's agent", disturb("paused the agent of", leader, pauseRoles(roleAgent))),
-		row("pg-pause-node", "F03", "pauses a primary's Cairn node", disturb("paused only the node of", leader, func(n *Node) error { return n.pauseProcess(true) })),
+		row("pg-kill-postmaster", "F01", "kills a primary's postmaster, but not its children",
+			disturb("killed the postmasters of", leader, killRoles(rolePostmaster))),
+		row("pg-kill-server", "F01", "kills all processes of a primary's server",
+			disturb("killed the servers of", leader, killRoles(roleServer))),
+		row("pg-kill-agent", "F01", "kills a primary's agent",
+			disturb("killed the agent of", leader, killRoles(roleAgent))),
+		row("pg-kill-node", "F01", "kills a primary's Cairn node",
+			disturb("killed only the node of", leader, func(n *Node) error { return n.endProcess(syscall.SIGKILL) })),
+		row("pg-kill-machine", "F01", "kills a primary's server, agent and node at once",
+			disturb("killed", leader, killMachine)),
+		row("pg-kill-standby", "F01", "kills a standby's server, agent and node at once",
+			disturb("killed", standby, killMachine)),
+		row("pg-pause-server", "F03", "pauses all processes of a primary's server",
+			disturb("paused the servers of", leader, pauseRoles(roleServer))),
+		row("pg-pause-agent", "F03", "pauses a primary's agent",
+			disturb("paused the agent of", leader, pauseRoles(roleAgent))),
+		row("pg-pause-node", "F03", "pauses a primary's Cairn node",
+			disturb("paused only the node of", leader, func(n *Node) error { return n.pauseProcess(true) })),
 		row("pg-pause-machine", "F03", "pauses a primary's server, agent and node", hold(leader)),
 		row("pg-pause-standby", "F03", "pauses a standby's server, agent and node", hold(standby)),
-		row("pg-isolate", "F04", "cuts a primary off from all other nodes, but not from clients", cut(isolated(leader))),
+		row("pg-isolate", "F04", "cuts a primary off from all other nodes, but not from clients",
+			cut(isolated(leader))),
 		row("pg-unplug", "F04", "cuts a primary off from all other nodes and from clients", cut(unplugged)),
 		row("pg-isolate-standby", "F04", "cuts a standby off from all other nodes", cut(isolated(standby))),
 		row("pg-deaf", "F06", "a primary receives nothing from other nodes, but can send", cut(oneWay(leader, true))),
-		row("pg-mute", "F06", "a primary's messages to other nodes are lost, but it receives theirs", cut(oneWay(leader, false))),
+		row("pg-mute", "F06", "a primary's messages to other nodes are lost, but it receives theirs",
+			cut(oneWay(leader, false))),
 		row("pg-disk-full", "F09", "fills a primary's disk, and writes WAL until the server fails", fillDisk),
-		row("pg-delete-data", "F11", "kills a primary's server and deletes its data directory", alone(disturb("deleted the data directories of", leader, deleteData))),
-		row("pg-replace-disk", "F11", "restarts a primary's machine without data and without the agent's state", alone(disturb("replaced the disk of", leader, emptyDisk))),
+		row("pg-delete-data", "F11", "kills a primary's server and deletes its data directory",
+			alone(disturb("deleted the data directories of", leader, deleteData))),
+		row("pg-replace-disk", "F11", "restarts a primary's machine without data and without the agent's state",
+			alone(disturb("replaced the disk of", leader, emptyDisk))),
 		row("pg-transfer", rangeClass, "transfers each shard to a standby", transferPrimaries),
 	}
 }
@@ -46,7 +60,8 @@ func postgresNemeses() []Nemesis {
 // leaseTime exceeds a lease. Until then, a write may succeed at a primary that has lost its node.
 const leaseTime = 600 * time.Millisecond
 
-// survived wraps a nemesis, and waits until all shards accept writes. So a former primary has stale data by the time of the heal.
+// survived wraps a nemesis, and waits until all shards accept writes. So a former primary has stale data by the time of
+// the heal.
 func survived(begin beginFunc) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		what, heal, err := begin(ctx, c, r)
@@ -65,14 +80,17 @@ func survived(begin beginFunc) beginFunc {
 func standby(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	route := c.group.routes.Route(0)
 	for _, i := range drawNodes(c, r, c.Len()) {
-		if slices.ContainsFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node }) {
+		if slices.ContainsFunc(route.Copies, func(m shard.Member) bool {
+			return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node
+		}) {
 			return []int{i}, nil
 		}
 	}
 	return one(ctx, c, r)
 }
 
-// disturb returns a nemesis that calls do for a node. The heal continues its processes and starts Cairn, which must restore the rest.
+// disturb returns a nemesis that calls do for a node. The heal continues its processes and starts Cairn, which must
+// restore the rest.
 func disturb(verb string, choose chooseNodes, do func(*Node) error) beginFunc {
 	return applyTo(verb, choose, func(c *Cluster, i int) error { return do(c.Nodes[i]) },
 		func(ctx context.Context, c *Cluster, i int) error { return errors.Join(c.Resume(i), c.Restart(ctx, i)) })
@@ -95,7 +113,8 @@ func killMachine(n *Node) error { return errors.Join(n.pause(true), n.end(syscal
 // deleteData pauses the agent meanwhile, so that it does not start a server on half of a directory.
 func deleteData(n *Node) error {
 	m := n.machine
-	return errors.Join(m.pause(roleAgent, true), m.end(roleServer, syscall.SIGKILL), m.remove("*/data"), m.pause(roleAgent, false))
+	return errors.Join(m.pause(roleAgent, true), m.end(roleServer, syscall.SIGKILL),
+		m.remove("*/data"), m.pause(roleAgent, false))
 }
 
 // emptyDisk restarts the machine at once, so that its empty copies take part in the choice of the next primaries.
@@ -109,8 +128,8 @@ func unplugged(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, er
 // maxSpareSegments exceeds the number of WAL segments that a server has allocated in advance.
 const maxSpareSegments = 16
 
-// fillDisk fills the disk of a primary. The server notices only when it has used its spare WAL segments, so the nemesis skips to the next segment until a
-// postmaster has exited.
+// fillDisk fills the disk of a primary. The server notices only when it has used its spare WAL segments, so the nemesis
+// skips to the next segment until a postmaster has exited.
 func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return n.machine.free() }
@@ -120,32 +139,42 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	}
 	for range maxSpareSegments {
 		for _, id := range c.group.shards {
-			_ = c.sql.exec(ctx, id, "SELECT pg_logical_emit_message(true, 'jepsen', ''), pg_switch_wal()") // it is meant to fail
+			// It is meant to fail.
+			_ = c.sql.exec(ctx, id, "SELECT pg_logical_emit_message(true, 'jepsen', ''), pg_switch_wal()")
 		}
 		now, err := n.machine.pids(rolePostmaster)
 		if err != nil || slices.ContainsFunc(before, func(pid int) bool { return !slices.Contains(now, pid) }) {
 			return what, heal, err
 		}
 	}
-	if slices.ContainsFunc(c.group.shards, func(id shard.ID) bool { return c.group.routes.Route(id).Leader.Endpoint == n.endpoint }) { // else Cairn was just moving it
+	// else Cairn was just moving it
+	if slices.ContainsFunc(c.group.shards, func(id shard.ID) bool {
+		return c.group.routes.Route(id).Leader.Endpoint == n.endpoint
+	}) {
 		c.violated("nemeses have an effect", "%s, but no server failed within %d WAL segments", what, maxSpareSegments)
 	}
 	return what, heal, nil
 }
 
-// transferPrimaries transfers each shard to a random standby, as cairn shard transfer does. Only another nemesis may make that fail.
+// transferPrimaries transfers each shard to a random standby, as cairn shard transfer does. Only another nemesis may
+// make that fail.
 func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	ctx, cancel := context.WithTimeout(ctx, zoneTimeout)
 	defer cancel()
 	shards, err := c.listShards(ctx)
 	for _, s := range shards {
 		d := s.Descriptor_
-		standbys := slices.DeleteFunc(d.GetReplicas(), func(x *metapb.Replica) bool { return x.NodeId == d.GetShardLeader().GetNodeId() })
+		standbys := slices.DeleteFunc(d.GetReplicas(), func(x *metapb.Replica) bool {
+			return x.NodeId == d.GetShardLeader().GetNodeId()
+		})
 		if len(standbys) == 0 {
 			err = errors.Join(err, fmt.Errorf("shard %d has no standby", s.Shard))
 			continue
 		}
-		req := &clusterpb.TransferRangeRequest{RangeId: d.RangeId, ToNode: standbys[r.Int63n(int64(len(standbys)))].NodeId}
+		req := &clusterpb.TransferRangeRequest{
+			RangeId: d.RangeId,
+			ToNode:  standbys[r.Int63n(int64(len(standbys)))].NodeId,
+		}
 		err = errors.Join(err, eventually(ctx, func(ctx context.Context) error {
 			return c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 				_, err := cl.TransferRange(ctx, req)

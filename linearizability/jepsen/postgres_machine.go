@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// machine is the part of a node that outlives its Cairn process: the PostgreSQL agent, the servers, and their disk. These processes are not children of
-// the harness, which finds them by their network namespace.
+// machine is the part of a node that outlives its Cairn process: the PostgreSQL agent, the servers, and their disk.
+// These processes are not children of the harness, which finds them by their network namespace.
 type machine struct {
 	namespace string
 	disk      string // mount point of the agent's directory
@@ -33,7 +33,8 @@ const (
 
 const agentProgram = "cairn-postgres"
 
-// sharedDir returns the directory of the files that the user postgres needs. The directory of a report may be closed to that user, or too long for a socket.
+// sharedDir returns the directory of the files that the user postgres needs. The directory of a report may be closed to
+// that user, or too long for a socket.
 func (n *network) sharedDir() string { return filepath.Join(os.TempDir(), n.name+"-postgres") }
 
 func (n *network) machine(i int) *machine {

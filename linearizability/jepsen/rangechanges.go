@@ -16,13 +16,30 @@ import (
 // rangeClass is the class of splits, merges and moves.
 const rangeClass = "F12"
 
-// rangeNemeses split, merge and move ranges next to keys in use. On their own they must not disturb clients. With other nemeses, a node may fail at
-// any step of a change.
+// rangeNemeses split, merge and move ranges next to keys in use. On their own they must not disturb clients. With other
+// nemeses, a node may fail at any step of a change.
 func rangeNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "splits", Class: rangeClass, About: "splits ranges next to keys in use", Needs: []Capability{Ranges}, Begin: changeRanges(split)},
-		{Name: "splits-merges", Class: rangeClass, About: "splits and merges ranges next to keys in use", Needs: []Capability{Ranges}, Begin: changeRanges(split, merge)},
-		{Name: "moves", Class: rangeClass, About: "moves random ranges to random nodes, and transfers leaderships", Begin: moves},
+		{
+			Name:  "splits",
+			Class: rangeClass,
+			About: "splits ranges next to keys in use",
+			Needs: []Capability{Ranges},
+			Begin: changeRanges(split),
+		},
+		{
+			Name:  "splits-merges",
+			Class: rangeClass,
+			About: "splits and merges ranges next to keys in use",
+			Needs: []Capability{Ranges},
+			Begin: changeRanges(split, merge),
+		},
+		{
+			Name:  "moves",
+			Class: rangeClass,
+			About: "moves random ranges to random nodes, and transfers leaderships",
+			Begin: moves,
+		},
 	}
 }
 
@@ -49,7 +66,9 @@ func merge(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (Changes
 }
 
 // changeRanges returns a nemesis that applies random changes until the heal, which waits for active ones.
-func changeRanges(of ...change) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+func changeRanges(
+	of ...change,
+) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		work := context.WithoutCancel(ctx) // the workers run until the heal
 		stop := make(chan struct{})
@@ -78,10 +97,11 @@ func (c *Cluster) changeOnce(ctx context.Context, do change, r *base.Rand) {
 		return
 	}
 	var did Changes
-	err := c.callNode(ctx, int(r.Int63n(int64(len(c.Nodes)))), changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
-		did, err = do(ctx, cl, key)
-		return err
-	})
+	err := c.callNode(ctx, int(r.Int63n(int64(len(c.Nodes)))),
+		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+			did, err = do(ctx, cl, key)
+			return err
+		})
 	switch status.Code(err) {
 	case codes.OK:
 	case codes.FailedPrecondition, codes.Aborted, codes.InvalidArgument:

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// A run has two keyspaces for clients: default, with a single range, and one with many ranges for the workloads that support splits. Nemeses split
-// and merge the ranges of the latter.
+// A run has two keyspaces for clients: default, with a single range, and one with many ranges for the workloads that
+// support splits. Nemeses split and merge the ranges of the latter.
 
 // Ranges is the presence of a workload that supports splits. Nemeses that split and merge ranges need it.
 const Ranges Capability = "ranges"
@@ -118,7 +118,9 @@ func findKeyspace(ctx context.Context, cl clusterpb.ClusterClient, name string) 
 }
 
 // callNode sends a request to the Cluster service of a node, with a timeout.
-func (c *Cluster) callNode(ctx context.Context, i int, limit time.Duration, what func(context.Context, clusterpb.ClusterClient) error) error {
+func (c *Cluster) callNode(
+	ctx context.Context, i int, limit time.Duration, what func(context.Context, clusterpb.ClusterClient) error,
+) error {
 	ctx, cancel := c.withTimeout(ctx, limit)
 	defer cancel()
 	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)
@@ -129,7 +131,8 @@ func (c *Cluster) callNode(ctx context.Context, i int, limit time.Duration, what
 	return what(ctx, clusterpb.NewClusterClient(conn))
 }
 
-// waitCovered waits until the ranges in the index cover each keyspace once, and returns them. The index may lag behind for a moment.
+// waitCovered waits until the ranges in the index cover each keyspace once, and returns them. The index may lag behind
+// for a moment.
 func (c *Cluster) waitCovered(ctx context.Context) ([]*clusterpb.IndexedRange, error) {
 	for {
 		var errs []error

@@ -16,14 +16,23 @@ import (
 // coverageError describes gaps and overlaps of ranges.
 func TestCoverageError(t *testing.T) {
 	r := func(keyspace, id uint64, start, end string) *clusterpb.IndexedRange {
-		return &clusterpb.IndexedRange{Keyspace: "k", Descriptor_: &metapb.RangeDescriptor{RangeId: id, KeyspaceId: keyspace, Start: []byte(start), End: []byte(end)}}
+		return &clusterpb.IndexedRange{
+			Keyspace: "k",
+			Descriptor_: &metapb.RangeDescriptor{
+				RangeId:    id,
+				KeyspaceId: keyspace,
+				Start:      []byte(start),
+				End:        []byte(end),
+			},
+		}
 	}
 	for _, c := range []struct {
 		name string
 		all  []*clusterpb.IndexedRange
 		want string
 	}{
-		{"unsorted", []*clusterpb.IndexedRange{r(5, 2, "m", ""), r(4, 1, "", ""), r(5, 3, "", "c"), r(5, 4, "c", "m")}, ""},
+		{"unsorted", []*clusterpb.IndexedRange{r(5, 2, "m", ""), r(4, 1, "", ""), r(5, 3, "", "c"), r(5, 4, "c", "m")},
+			""},
 		{"gap", []*clusterpb.IndexedRange{r(5, 2, "", "c"), r(5, 3, "m", "")}, "before range 3"},
 		{"overlap", []*clusterpb.IndexedRange{r(5, 2, "", "n"), r(5, 3, "m", "")}, "before range 3"},
 		{"duplicate", []*clusterpb.IndexedRange{r(5, 2, "", ""), r(5, 3, "", "")}, "before range 3"},
@@ -38,7 +47,8 @@ func TestCoverageError(t *testing.T) {
 	}
 }
 
-// drawSplitKey returns keys next to recently used ones in the keyspace with many ranges. A split there does not separate the keys of a request.
+// drawSplitKey returns keys next to recently used ones in the keyspace with many ranges. A split there does not
+// separate the keys of a request.
 func TestDrawSplitKey(t *testing.T) {
 	rec, err := newRecorder(filepath.Join(t.TempDir(), "history"), noClock, nil)
 	if err != nil {

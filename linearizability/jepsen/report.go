@@ -26,7 +26,8 @@ type Report struct {
 	Clients   int       `json:"clients"`
 	Workloads []string  `json:"workloads"`
 	Limits    Limits    `json:"limits"`
-	// Operations counts the operations of clients, including setups and final reads. Checked is the number of operations passed to checkers.
+	// Operations counts the operations of clients, including setups and final reads. Checked is the number of
+	// operations passed to checkers.
 	Operations   Counts  `json:"operations"`
 	Checked      int     `json:"checked"`
 	CheckSeconds float64 `json:"check_seconds"`

@@ -25,9 +25,24 @@ func smallReport() *Report {
 		Stages: []StageReport{
 			{Number: 0, Name: "none", From: 0, To: 8, Operations: Counts{8000, 0, 0}, Checked: 8010, Check: 0.5,
 				QuietRate: 1000, Verdict: "pass", History: "history-00"},
-			{Number: 1, Name: "kill-leader", Class: "F01", From: 8.5, To: 20, Operations: Counts{4000, 30, 4}, Checked: 4030,
-				Check: 1, QuietRate: 900, FaultRate: 120, Recovery: 1.5, Verdict: "pass", History: "history-01",
-				Rounds: []RoundReport{{What: "killed <node 2>, the leader", Begin: 10, Heal: 13, Healed: 13.5, Recovered: 15, Rate: 120}}},
+			{
+				Number:     1,
+				Name:       "kill-leader",
+				Class:      "F01",
+				From:       8.5,
+				To:         20,
+				Operations: Counts{4000, 30, 4},
+				Checked:    4030,
+				Check:      1,
+				QuietRate:  900,
+				FaultRate:  120,
+				Recovery:   1.5,
+				Verdict:    "pass",
+				History:    "history-01",
+				Rounds: []RoundReport{
+					{What: "killed <node 2>, the leader", Begin: 10, Heal: 13, Healed: 13.5, Recovered: 15, Rate: 120},
+				},
+			},
 		},
 		Skipped: []Skip{{"delay", "namespaces: not root"}},
 		Bands:   []Band{{10, 13.5, "kill-leader", "killed <node 2>, the leader"}},
@@ -103,7 +118,9 @@ func TestReportPageShowsFailures(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"small: failed", "Failures", "Stage 1, kill-leader: lost writes", "key &#34;a&#34; is missing"} {
+	for _, want := range []string{
+		"small: failed", "Failures", "Stage 1, kill-leader: lost writes", "key &#34;a&#34; is missing",
+	} {
 		if !strings.Contains(string(page), want) {
 			t.Errorf("page does not contain %q", want)
 		}
@@ -111,7 +128,14 @@ func TestReportPageShowsFailures(t *testing.T) {
 }
 
 func TestThousands(t *testing.T) {
-	for n, want := range map[int]string{0: "0", 999: "999", 1000: "1,000", 1234567: "1,234,567", -1234: "-1,234", -123: "-123"} {
+	for n, want := range map[int]string{
+		0:       "0",
+		999:     "999",
+		1000:    "1,000",
+		1234567: "1,234,567",
+		-1234:   "-1,234",
+		-123:    "-123",
+	} {
 		if got := thousands(n); got != want {
 			t.Errorf("thousands(%d) = %s, want %s", n, got, want)
 		}

@@ -36,8 +36,8 @@ type Options struct {
 	Logger    *slog.Logger
 }
 
-// DefaultLimits returns thresholds for a small machine that runs all nodes. They are several times below its normal rates, so that a busy machine does
-// not cause a failure.
+// DefaultLimits returns thresholds for a small machine that runs all nodes. They are several times below its normal
+// rates, so that a busy machine does not cause a failure.
 func DefaultLimits() Limits { return Limits{Rate: 300, QuietRate: 100, Recovery: 30 * time.Second} }
 
 // nemesisTimeout limits the injection and the heal of a nemesis, which may start processes or copy data.
@@ -68,14 +68,17 @@ type run struct {
 	savedData   []stageData           // data of previous stages, which must not change
 }
 
-// Run runs all stages on a started cluster and writes the report, which contains the result. It returns an error if there is no report. If ctx ends,
-// the remaining stages count as a failure.
+// Run runs all stages on a started cluster and writes the report, which contains the result. It returns an error if
+// there is no report. If ctx ends, the remaining stages count as a failure.
 func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	if o.Clients < 1 || len(o.Workloads) == 0 || o.Clients < len(o.Workloads) {
-		return nil, fmt.Errorf("%d clients for %d workloads: need at least one client per workload", o.Clients, len(o.Workloads))
+		return nil, fmt.Errorf("%d clients for %d workloads: need at least one client per workload",
+			o.Clients, len(o.Workloads))
 	}
 	if c.endurance {
-		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool { return enduranceNemeses([]Nemesis{{Name: s.Nemesis}}) == nil })
+		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool {
+			return enduranceNemeses([]Nemesis{{Name: s.Nemesis}}) == nil
+		})
 		return newRun(c, o).runStages(ctx, planEndurance(o.Nemeses, o.Length, o.Seed))
 	}
 	stages, skipped := plan(o.Nemeses, o.Length, o.Mix, o.Seed)
@@ -112,7 +115,9 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 	if g := r.cluster.group; g != nil {
 		r.shards = keyspace{id: g.id, name: groupName, group: g}
 	}
-	if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool { return k.SplitKey != nil && !r.onShards(k) }) {
+	if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool {
+		return k.SplitKey != nil && !r.onShards(k)
+	}) {
 		id, err := r.cluster.CreateKeyspace(ctx, manyRangesKeyspace)
 		if err != nil {
 			return nil, err
@@ -146,7 +151,8 @@ func (r *run) onShards(k linearizability.Kind) bool {
 	return r.shards.group != nil && slices.Contains(r.shards.group.workloads, k.Name)
 }
 
-// repeat runs the stages, and repeats them to reach Options.MinOK. It returns the number of completed stages, and of those that were due.
+// repeat runs the stages, and repeats them to reach Options.MinOK. It returns the number of completed stages, and of
+// those that were due.
 func (r *run) repeat(ctx context.Context, stages []stage) (ran, due int) {
 	planned, ok := len(stages), 0
 	for ran < len(stages) && r.stage(ctx, stages[ran]) {
@@ -189,7 +195,8 @@ const maxPoints = 1000
 // now returns the time since the start of the run in seconds.
 func (r *run) now() float64 { return time.Since(r.start).Seconds() }
 
-// finalChecks checks that the data of each stage is unchanged and the cluster is healthy, and collects findings and logs of the processes.
+// finalChecks checks that the data of each stage is unchanged and the cluster is healthy, and collects findings and
+// logs of the processes.
 func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	if ran < stages {
 		// Skip checks of the cluster: the processes may have been ended to save diagnostics.
@@ -247,7 +254,8 @@ func (r *run) ranges(ctx context.Context) {
 	}
 }
 
-// checkOperations checks that at least one operation of each nemesis was not refused. Otherwise the nemesis has tested nothing.
+// checkOperations checks that at least one operation of each nemesis was not refused. Otherwise the nemesis has tested
+// nothing.
 func (r *run) checkOperations() {
 	r.cluster.mu.Lock()
 	defer r.cluster.mu.Unlock()
@@ -255,7 +263,8 @@ func (r *run) checkOperations() {
 	for name, a := range r.report.NemesisOperations {
 		// A drawn scenario may ask for the impossible, such as a decommission of one of three nodes.
 		if a.Done == 0 && a.Refused > 0 && r.cluster.machines == nil {
-			r.report.fail(-1, "nemeses have an effect", "all %[2]d operations of %[1]s were refused: %[3]s", name, a.Refused, a.Last)
+			r.report.fail(-1, "nemeses have an effect", "all %[2]d operations of %[1]s were refused: %[3]s",
+				name, a.Refused, a.Last)
 		}
 	}
 }

@@ -44,8 +44,8 @@ func events(ops []*linearizability.Op) (n int64) {
 	return n
 }
 
-// violations returns the violations found by all workloads, in order and without duplicates. Each checker receives the whole history of its keyspace.
-// Checkers only read, so they run in parallel.
+// violations returns the violations found by all workloads, in order and without duplicates. Each checker receives the
+// whole history of its keyspace. Checkers only read, so they run in parallel.
 func violations(works []*stageWorkload, h *linearizability.History) (out []linearizability.Violation) {
 	type task struct {
 		checker linearizability.Checker

@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// setup executes the setup requests, and retries failed ones. An unknown outcome ends the stage, because the request may take effect later and, for
-// example, change a balance.
+// setup executes the setup requests, and retries failed ones. An unknown outcome ends the stage, because the request
+// may take effect later and, for example, change a balance.
 func (l *clientPool) setup(limit context.Context) error {
 	for _, w := range l.workloads {
 		c := l.caller(0, w.keyspace)
@@ -64,7 +64,8 @@ func (l *clientPool) final(limit context.Context) error {
 // finalReads is the number of consecutive final requests to a node.
 const finalReads = 20
 
-// waitServes waits until a node serves a linearizable read of a key. The read is part of the history, so that checkers see its revision.
+// waitServes waits until a node serves a linearizable read of a key. The read is part of the history, so that checkers
+// see its revision.
 func (l *clientPool) waitServes(limit context.Context, node int, ks keyspace, key []byte) error {
 	c := l.caller(node, ks)
 	defer c.close()
@@ -116,7 +117,12 @@ const pageKeys = 1000
 // read reads the keys below a prefix. With revision 0, it uses the newest revision for all pages.
 func read(ctx context.Context, k *nodeConn, prefix string, revision int64, serializable bool) (*snapshot, error) {
 	out := &snapshot{revision: revision, keys: make(map[string]uint64)}
-	req := &pb.RangeRequest{Key: []byte(prefix), RangeEnd: prefixEnd(prefix), Limit: pageKeys, Serializable: serializable}
+	req := &pb.RangeRequest{
+		Key:          []byte(prefix),
+		RangeEnd:     prefixEnd(prefix),
+		Limit:        pageKeys,
+		Serializable: serializable,
+	}
 	for {
 		req.Revision = out.revision
 		m, err := k.call(ctx, req)
@@ -195,8 +201,8 @@ func (r *run) saveData(ctx context.Context, number int, l *clientPool, ks keyspa
 	return k, nil
 }
 
-// readFrom reads a prefix from one node, and retries until it succeeds. If like is not nil, it waits until the replica has caught up, and then reads
-// from it at the revision of like.
+// readFrom reads a prefix from one node, and retries until it succeeds. If like is not nil, it waits until the replica
+// has caught up, and then reads from it at the revision of like.
 func (d dialer) readFrom(
 	limit context.Context, address string, ks keyspace, prefix string, like *snapshot,
 ) (*snapshot, error) {
@@ -269,7 +275,8 @@ func (k stageData) checkUnchanged(ctx context.Context, r *run) error {
 		return err
 	}
 	if d := k.content.diff(now, k.maybe); d != "" {
-		return fmt.Errorf("data changed between revisions %d and %d without a writer: %s", k.content.revision, now.revision, d)
+		return fmt.Errorf("data changed between revisions %d and %d without a writer: %s",
+			k.content.revision, now.revision, d)
 	}
 	return nil
 }

@@ -46,7 +46,9 @@ func TestSnapshotDiff(t *testing.T) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	put := func(key string) *etcdserverpb.RequestOp {
-		return &etcdserverpb.RequestOp{Request: &etcdserverpb.RequestOp_RequestPut{RequestPut: &etcdserverpb.PutRequest{Key: []byte(key)}}}
+		return &etcdserverpb.RequestOp{
+			Request: &etcdserverpb.RequestOp_RequestPut{RequestPut: &etcdserverpb.PutRequest{Key: []byte(key)}},
+		}
 	}
 	inner := &etcdserverpb.TxnRequest{Failure: []*etcdserverpb.RequestOp{put("b")}}
 	maybe := written([]*linearizability.Op{

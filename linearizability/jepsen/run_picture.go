@@ -26,8 +26,8 @@ const (
 	pictureTime = 10 * time.Second
 )
 
-// pictures visualizes the operations on a key of a violation or, for a successful stage, on a busy key. There is no picture if all keys have too
-// many operations.
+// pictures visualizes the operations on a key of a violation or, for a successful stage, on a busy key. There is no
+// picture if all keys have too many operations.
 func (r *run) pictures(number int, h *linearizability.History, found []linearizability.Violation) ([]string, error) {
 	if virtual.Available() { // pictureTime would never pass while porcupine computes
 		return nil, nil
@@ -61,7 +61,8 @@ func (r *run) pictures(number int, h *linearizability.History, found []lineariza
 	return []string{name}, visualize(keys[key], filepath.Join(r.Dir, name))
 }
 
-// isOrdered reports whether an operation is part of the linearizable order: it has a response or may have had an effect, and must not be stale.
+// isOrdered reports whether an operation is part of the linearizable order: it has a response or may have had an
+// effect, and must not be stale.
 func isOrdered(op *linearizability.Op) bool {
 	switch r := op.Request.(type) {
 	case *pb.RangeRequest:
@@ -106,7 +107,12 @@ func visualize(ops []*linearizability.Op, path string) error {
 		if end == 0 {
 			end = math.MaxInt64
 		}
-		in = append(in, porcupine.Operation{ClientId: op.Client, Input: models.Input{Op: op}, Call: op.Invoked, Return: end})
+		in = append(in, porcupine.Operation{
+			ClientId: op.Client,
+			Input:    models.Input{Op: op},
+			Call:     op.Invoked,
+			Return:   end,
+		})
 	}
 	model := models.KV()
 	_, info := porcupine.CheckOperationsVerbose(model, in, pictureTime)

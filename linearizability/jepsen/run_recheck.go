@@ -21,16 +21,17 @@ import (
 
 // CheckResult is the result of checking a history file. In its JSON encoding, fields are only added.
 type CheckResult struct {
-	File       string    `json:"file"`
-	Workloads  []string  `json:"workloads"`
-	Operations Counts    `json:"operations"`
-	Seconds    float64   `json:"seconds"`
-	Damage     string    `json:"damage"` // error at which the reading of the file ended; empty if it was read completely
+	File       string   `json:"file"`
+	Workloads  []string `json:"workloads"`
+	Operations Counts   `json:"operations"`
+	Seconds    float64  `json:"seconds"`
+	// error at which the reading of the file ended; empty if it was read completely
+	Damage     string    `json:"damage"`
 	Violations []Failure `json:"violations"`
 }
 
-// Check runs the checkers on a history file. The keys in the file determine the workloads. Of a truncated or corrupt file it checks the readable
-// part. It returns an error if nothing was checked.
+// Check runs the checkers on a history file. The keys in the file determine the workloads. Of a truncated or corrupt
+// file it checks the readable part. It returns an error if nothing was checked.
 func Check(in io.Reader) (*CheckResult, error) {
 	h, damage := linearizability.ReadHistory(in)
 	if h == nil {
@@ -59,7 +60,8 @@ func Check(in io.Reader) (*CheckResult, error) {
 
 var errNoWorkload = errors.New("no key belongs to a workload: this is not the history of a run")
 
-// workloadsOf returns the workloads of the last stage in the history. Keys of earlier stages are from writes with an unknown outcome.
+// workloadsOf returns the workloads of the last stage in the history. Keys of earlier stages are from writes with an
+// unknown outcome.
 func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int, err error) {
 	stage = -1
 	var found, watchers []string
@@ -95,7 +97,8 @@ func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int,
 	for _, name := range found {
 		kind, ok := workloads.Named(name)
 		if !ok {
-			return nil, 0, fmt.Errorf("stage %d: unknown workload %s: the history was written by another version", stage, name)
+			return nil, 0, fmt.Errorf("stage %d: unknown workload %s: the history was written by another version",
+				stage, name)
 		}
 		prefix := stagePrefix(stage) + name + "/"
 		works = append(works, &stageWorkload{name: name, prefix: prefix, keyspace: at[name], w: kind.New(prefix, 0)})

@@ -18,8 +18,9 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// recorder records the history of a stage, in memory for the checkers and in a file, which can be checked even if the harness is killed. It is safe
-// for concurrent use. A client records an invocation before it sends the request, and the return after the response.
+// recorder records the history of a stage, in memory for the checkers and in a file, which can be checked even if the
+// harness is killed. It is safe for concurrent use. A client records an invocation before it sends the request, and the
+// return after the response.
 type recorder struct {
 	clock func() time.Duration // time since the start of the run
 
@@ -31,7 +32,8 @@ type recorder struct {
 	err     error // first write error, which fails the stage at its end
 }
 
-// newRecorder starts the history of a stage with the writes of earlier stages that have an unknown outcome, since they may still take effect.
+// newRecorder starts the history of a stage with the writes of earlier stages that have an unknown outcome, since they
+// may still take effect.
 func newRecorder(path string, clock func() time.Duration, earlier []*linearizability.Op) (*recorder, error) {
 	file, err := os.Create(path)
 	if err != nil {
@@ -104,7 +106,8 @@ func (r *recorder) close() error {
 	return nil
 }
 
-// unfinished returns the writes with an unknown outcome, and the highest compaction of each keyspace, which also affects later stages.
+// unfinished returns the writes with an unknown outcome, and the highest compaction of each keyspace, which also
+// affects later stages.
 func (r *recorder) unfinished() []*linearizability.Op {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -112,7 +115,8 @@ func (r *recorder) unfinished() []*linearizability.Op {
 	compacted := make(map[uint64]*linearizability.Op)
 	for _, op := range r.history.Ops {
 		if c, ok := op.Request.(*pb.CompactionRequest); ok {
-			if last := compacted[op.Keyspace]; op.Outcome != linearizability.Failed && (last == nil || last.Request.(*pb.CompactionRequest).Revision < c.Revision) {
+			if last := compacted[op.Keyspace]; op.Outcome != linearizability.Failed &&
+				(last == nil || last.Request.(*pb.CompactionRequest).Revision < c.Revision) {
 				compacted[op.Keyspace] = op
 			}
 			continue

@@ -20,9 +20,16 @@ type interval struct{ from, to time.Duration }
 
 // stage runs a stage and checks its history. It returns false if the cluster did not recover or ctx has ended.
 func (r *run) stage(ctx context.Context, s stage) bool {
-	rep := StageReport{Number: s.Number, Name: s.Name, Class: s.Class, From: r.now(), History: fmt.Sprintf("history-%03d", s.Number)}
+	rep := StageReport{
+		Number:  s.Number,
+		Name:    s.Name,
+		Class:   s.Class,
+		From:    r.now(),
+		History: fmt.Sprintf("history-%03d", s.Number),
+	}
 	r.Logger.Info("stage started", "number", s.Number, "name", s.Name, "rounds", len(s.Rounds))
-	record, err := newRecorder(filepath.Join(r.Dir, rep.History), func() time.Duration { return time.Since(r.start) }, r.unknown)
+	record, err := newRecorder(filepath.Join(r.Dir, rep.History),
+		func() time.Duration { return time.Since(r.start) }, r.unknown)
 	if err != nil {
 		r.report.fail(s.Number, "harness", "%v", err)
 		return false
@@ -59,14 +66,16 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 	r.unknown = record.unfinished()
 	r.check(s.Number, l.workloads, &record.history, carried, &rep)
 	r.report.Stages = append(r.report.Stages, rep)
-	r.Logger.Info("stage ended", "number", s.Number, "name", s.Name, "ok", rep.Operations.OK, "failed", rep.Operations.Failed,
+	r.Logger.Info("stage ended",
+		"number", s.Number, "name", s.Name, "ok", rep.Operations.OK, "failed", rep.Operations.Failed,
 		"unknown", rep.Operations.Unknown, "quiet", int(rep.QuietRate), "fault", int(rep.FaultRate),
 		"recovery", fmt.Sprintf("%.1fs", rep.Recovery), "checked", rep.Checked, "in", fmt.Sprintf("%.1fs", rep.Check),
 		"failures", len(r.report.Failures))
 	return err == nil && ctx.Err() == nil
 }
 
-// workloads returns the workloads of a stage. Their prefixes contain the stage and the workload, so that a history file can be checked on its own.
+// workloads returns the workloads of a stage. Their prefixes contain the stage and the workload, so that a history file
+// can be checked on its own.
 func (r *run) workloads(number int) []*stageWorkload {
 	var out []*stageWorkload
 	for _, k := range r.Workloads {
@@ -82,7 +91,15 @@ func (r *run) workloads(number int) []*stageWorkload {
 
 // newStageWorkload returns a workload of a stage. If it supports splits, it uses the keyspace with many ranges.
 func newStageWorkload(k linearizability.Kind, prefix string, spread keyspace) *stageWorkload {
-	w := &stageWorkload{name: k.Name, prefix: prefix, keyspace: defaultKeyspace(), splitKey: k.SplitKey, w: k.New(prefix, 0), observer: k.ObservesCluster, usesLeases: k.UsesLeases}
+	w := &stageWorkload{
+		name:       k.Name,
+		prefix:     prefix,
+		keyspace:   defaultKeyspace(),
+		splitKey:   k.SplitKey,
+		w:          k.New(prefix, 0),
+		observer:   k.ObservesCluster,
+		usesLeases: k.UsesLeases,
+	}
 	switch {
 	case k.ObservesCluster: // it reads Cairn's own keyspaces
 		w.keyspace = keyspace{id: base.KeyspaceSys}
@@ -102,12 +119,14 @@ func keyspaces(works []*stageWorkload) (out []keyspace) {
 	return out
 }
 
-// drawSplitKey returns a split key for the keyspace with many ranges, next to a recently used key; nil if there is none.
+// drawSplitKey returns a split key for the keyspace with many ranges, next to a recently used key; nil if there is
+// none.
 func (l *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []byte {
 	return l.splitKey(firstKey(l.record.recentRequest(spread, rand)))
 }
 
-// splitKey returns the first of the keys that a workload needs together with key; nil if the workload does not support splits.
+// splitKey returns the first of the keys that a workload needs together with key; nil if the workload does not support
+// splits.
 func (l *clientPool) splitKey(key string) []byte {
 	for _, w := range l.workloads {
 		if w.splitKey != nil && len(key) > len(w.prefix) && strings.HasPrefix(key, w.prefix) {
@@ -119,7 +138,8 @@ func (l *clientPool) splitKey(key string) []byte {
 
 func stagePrefix(number int) string { return fmt.Sprintf("s%03d/", number) }
 
-// drive runs the setup, the clients, the faults and the final requests of a stage. An error means that the cluster did not recover.
+// drive runs the setup, the clients, the faults and the final requests of a stage. An error means that the cluster did
+// not recover.
 func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageReport) error {
 	defer l.streams.close()
 	if err := r.within(ctx, l.setup); err != nil {
@@ -267,7 +287,8 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	return failed
 }
 
-// begin and healed call a nemesis with a timeout. healed also runs after an interruption, so that no fault remains on this machine.
+// begin and healed call a nemesis with a timeout. healed also runs after an interruption, so that no fault remains on
+// this machine.
 func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, func(context.Context) error, error) {
 	ctx, cancel := r.withTimeout(ctx, nemesisTimeout)
 	defer cancel()
@@ -280,7 +301,8 @@ func (r *run) healed(ctx context.Context, heal func(context.Context) error) erro
 	return heal(ctx)
 }
 
-// recover waits until each client has succeeded in an operation that started after the heal, each node serves, and each range has its replicas.
+// recover waits until each client has succeeded in an operation that started after the heal, each node serves, and each
+// range has its replicas.
 func (r *run) recover(ctx context.Context, l *clientPool) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
@@ -290,11 +312,13 @@ func (r *run) recover(ctx context.Context, l *clientPool) error {
 		if ctx.Err() != nil {
 			return errInterrupted
 		}
-		return fmt.Errorf("%s after the heal, %d of %d clients have not succeeded", r.Limits.Recovery, l.notRecovered(), r.Clients)
+		return fmt.Errorf("%s after the heal, %d of %d clients have not succeeded",
+			r.Limits.Recovery, l.notRecovered(), r.Clients)
 	}
 	for i := range l.endpoints() {
 		if err := l.waitServes(limit, i, defaultKeyspace(), []byte(probeKey)); err != nil {
-			return fmt.Errorf("%s after the heal, node %d does not serve linearizable reads: %w", r.Limits.Recovery, i+1, err)
+			return fmt.Errorf("%s after the heal, node %d does not serve linearizable reads: %w",
+				r.Limits.Recovery, i+1, err)
 		}
 	}
 	if err := r.rangesServe(limit, l); err != nil {
@@ -306,7 +330,8 @@ func (r *run) recover(ctx context.Context, l *clientPool) error {
 	return nil
 }
 
-// rangesServe waits until ranges cover each keyspace once, and each range of the keyspace with many ranges serves a linearizable read.
+// rangesServe waits until ranges cover each keyspace once, and each range of the keyspace with many ranges serves a
+// linearizable read.
 func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 	all, err := r.waitCovered(limit)
 	if err != nil {
@@ -326,7 +351,8 @@ func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 		if len(key) == 0 {
 			key = []byte(probeKey)
 		}
-		if key[len(key)-1] == 0 { // a split within a group, whose revisions the checkers compare: those of two ranges are not ordered
+		// A split within a group, whose revisions the checkers compare: those of two ranges are not ordered.
+		if key[len(key)-1] == 0 {
 			key = fmt.Appendf(nil, "%s/", key)
 		}
 		if err := l.waitServes(limit, i, r.manyRanges, key); err != nil {

@@ -20,11 +20,18 @@ func newFakeRun(t *testing.T, fakes []*fakeNode) (*run, *counting) {
 	kind := linearizability.Kind{Name: "counting", New: func(string, int) linearizability.Workload { return w }}
 	r := &run{
 		Options: Options{
-			Dir: t.TempDir(), Workloads: []linearizability.Kind{kind}, Clients: 4, Seed: 3, Logger: slog.New(slog.DiscardHandler),
-			Limits: Limits{Rate: 50, QuietRate: 20, Recovery: 10 * time.Second},
+			Dir:       t.TempDir(),
+			Workloads: []linearizability.Kind{kind},
+			Clients:   4,
+			Seed:      3,
+			Logger:    slog.New(slog.DiscardHandler),
+			Limits:    Limits{Rate: 50, QuietRate: 20, Recovery: 10 * time.Second},
 		},
-		endpoints: endpointsOf(fakes), waitReplicated: func(context.Context) error { return nil },
-		waitCovered: func(context.Context) ([]*clusterpb.IndexedRange, error) { return nil, nil }, start: time.Now(), report: &Report{},
+		endpoints:      endpointsOf(fakes),
+		waitReplicated: func(context.Context) error { return nil },
+		waitCovered:    func(context.Context) ([]*clusterpb.IndexedRange, error) { return nil, nil },
+		start:          time.Now(),
+		report:         &Report{},
 	}
 	r.meter, r.marks = newMeter(r.start), newMarks(r.start)
 	return r, w
@@ -37,15 +44,19 @@ func silence(fakes []*fakeNode, healError error, heals bool) Nemesis {
 			f.behavior.Store(mood)
 		}
 	}
-	return Nemesis{Name: "mute", Class: "F06", Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-		set(behaveSilent)
-		return "silenced some", func(context.Context) error {
-			if heals {
-				set(behaveNormally)
-			}
-			return healError
-		}, nil
-	}}
+	return Nemesis{
+		Name:  "mute",
+		Class: "F06",
+		Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+			set(behaveSilent)
+			return "silenced some", func(context.Context) error {
+				if heals {
+					set(behaveNormally)
+				}
+				return healError
+			}, nil
+		},
+	}
 }
 
 // While one of three nodes does not respond, clients continue at the others, and the stage passes.
@@ -81,7 +92,8 @@ func TestStagePassesIfOneNodeIsSilent(t *testing.T) {
 	// A missing key is a failure, unless a write with an unknown outcome may have deleted it.
 	r.savedData[0].maybe = keySet{}
 	delete(fakes[0].data.keys, "s000/counting/3")
-	if err := r.savedData[0].checkUnchanged(t.Context(), r); err == nil || !strings.Contains(err.Error(), "s000/counting/3 is missing") {
+	if err := r.savedData[0].checkUnchanged(t.Context(), r); err == nil ||
+		!strings.Contains(err.Error(), "s000/counting/3 is missing") {
 		t.Errorf("missing key: got %v, want an error with its name", err)
 	}
 }
@@ -99,19 +111,25 @@ func TestStageReportsFailures(t *testing.T) {
 		}, "of 4 clients have not succeeded"},
 		{"no recovery of one node", func(r *run, f []*fakeNode) Nemesis {
 			r.Limits.Recovery = 3 * time.Second
-			return Nemesis{Name: "stop", Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-				f[1].server.Stop()
-				return "stopped one", func(context.Context) error { return nil }, nil
-			}}
+			return Nemesis{
+				Name: "stop",
+				Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+					f[1].server.Stop()
+					return "stopped one", func(context.Context) error { return nil }, nil
+				},
+			}
 		}, "node 2 does not serve linearizable reads"},
 		{"missing replicas", func(r *run, f []*fakeNode) Nemesis {
 			r.waitReplicated = func(context.Context) error { return errors.New("range 4: 2 replicas") }
 			return silence(f[:1], nil, true)
 		}, "replicas are missing: range 4: 2 replicas"},
 		{"injection fails", func(*run, []*fakeNode) Nemesis {
-			return Nemesis{Name: "broken", Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-				return "", nil, errors.New("no such link")
-			}}
+			return Nemesis{
+				Name: "broken",
+				Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+					return "", nil, errors.New("no such link")
+				},
+			}
 		}, "cannot inject broken: no such link"},
 		{"heal fails", func(_ *run, f []*fakeNode) Nemesis {
 			return silence(f[:1], errors.New("still there"), true)
@@ -154,6 +172,7 @@ func TestInterruptedStageHealsFaults(t *testing.T) {
 		t.Error("stage returned true after an interruption")
 	}
 	if fakes[0].behavior.Load() != behaveNormally || len(r.report.Failures) == 0 {
-		t.Errorf("got behavior %d, failures %v, want a healed fault and a failure", fakes[0].behavior.Load(), r.report.Failures)
+		t.Errorf("got behavior %d, failures %v, want a healed fault and a failure",
+			fakes[0].behavior.Load(), r.report.Failures)
 	}
 }

@@ -16,14 +16,19 @@ import (
 	_ "github.com/cairndb/cairn/node"
 )
 
-// TestRun runs all workloads on three real processes, first without faults, then while the leader is killed and ranges are split and merged. It
-// checks the history files again from disk.
+// TestRun runs all workloads on three real processes, first without faults, then while the leader is killed and ranges
+// are split and merged. It checks the history files again from disk.
 func TestRun(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts processes")
 	}
 	dir := t.TempDir()
-	c, err := Start(t.Context(), Config{Nodes: 3, Dir: filepath.Join(dir, "cluster"), Loopback: true, Logger: slog.New(slog.DiscardHandler)})
+	c, err := Start(t.Context(), Config{
+		Nodes:    3,
+		Dir:      filepath.Join(dir, "cluster"),
+		Loopback: true,
+		Logger:   slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +49,8 @@ func TestRun(t *testing.T) {
 	change := ranges.Begin
 	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		what, heal, err := change(ctx, c, r)
-		for split := false; !split && pause(ctx, nil, changePause); { // on a busy machine, none may succeed once the leader is dead
+		// On a busy machine, none may succeed once the leader is dead.
+		for split := false; !split && pause(ctx, nil, changePause); {
 			c.splits.mu.Lock()
 			split = c.splits.done.Splits > 0
 			c.splits.mu.Unlock()
@@ -64,7 +70,8 @@ func TestRun(t *testing.T) {
 		t.Errorf("stage %d, %s: %s", f.Stage, f.Checker, f.What)
 	}
 	if !rep.Passed || len(rep.Stages) != 2 || rep.Checked < 100 || len(rep.Bands) != 2 || len(rep.Points) == 0 {
-		t.Errorf("got passed %v, %d stages, %d checked operations, bands %v", rep.Passed, len(rep.Stages), rep.Checked, rep.Bands)
+		t.Errorf("got passed %v, %d stages, %d checked operations, bands %v",
+			rep.Passed, len(rep.Stages), rep.Checked, rep.Bands)
 	}
 	if !strings.HasPrefix(rep.Bands[1].What, "killed node") || rep.Changes.Splits == 0 || rep.Ranges < 5 {
 		t.Errorf("got bands %+v, changes %+v, %d ranges", rep.Bands, rep.Changes, rep.Ranges)
@@ -94,7 +101,8 @@ func recheck(t *testing.T, path string, kinds int) {
 		t.Fatal(err)
 	}
 	got, err := Check(strings.NewReader(string(raw)))
-	if err != nil || len(got.Violations) != 0 || got.Damage != "" || len(got.Workloads) != kinds || got.Operations.OK == 0 {
+	if err != nil || len(got.Violations) != 0 || got.Damage != "" ||
+		len(got.Workloads) != kinds || got.Operations.OK == 0 {
 		t.Errorf("%s: got %+v, error %v", path, got, err)
 	}
 	got, err = Check(strings.NewReader(string(raw[:len(raw)*2/3])))

@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// stage is a part of a run with its own keys, clients and history. The history is checked at the end of the stage, which limits the memory of a
-// run. Stage 0 has no faults.
+// stage is a part of a run with its own keys, clients and history. The history is checked at the end of the stage,
+// which limits the memory of a run. Stage 0 has no faults.
 type stage struct {
 	Number int
 	Name   string // none, a nemesis, or mix
@@ -41,8 +41,8 @@ const (
 	maxRound = 12 * time.Second
 )
 
-// plan draws the stages of a run. Without mix, each nemesis has a stage, in random order, and the remaining stages have pairs. With mix, all stages
-// have pairs. plan also returns the nemeses that do not fit into length.
+// plan draws the stages of a run. Without mix, each nemesis has a stage, in random order, and the remaining stages have
+// pairs. With mix, all stages have pairs. plan also returns the nemeses that do not fit into length.
 func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stages []stage, skipped []Skip) {
 	r := base.NewRand(seed)
 	shares := time.Duration(len(nemeses) + 2) // plus the stage without faults and one with a pair
@@ -55,7 +55,10 @@ func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stage
 	if !mix {
 		for _, n := range shuffled(r, nemeses) {
 			if left < each {
-				skipped = append(skipped, Skip{n.Name, fmt.Sprintf("no time: a run with all nemeses takes %s", each*shares)})
+				skipped = append(skipped, Skip{
+					n.Name,
+					fmt.Sprintf("no time: a run with all nemeses takes %s", each*shares),
+				})
 				continue
 			}
 			stages = append(stages, draw(r, []Nemesis{n}, each))
@@ -134,8 +137,8 @@ type Skip struct {
 	Why     string `json:"why"`
 }
 
-// choose returns the nemeses with the given names, classes or needs, all for "all", and none for "none". For an unknown name, the error lists the valid
-// ones.
+// choose returns the nemeses with the given names, classes or needs, all for "all", and none for "none". For an unknown
+// name, the error lists the valid ones.
 func choose(all []Nemesis, asked []string) ([]Nemesis, error) {
 	var out []Nemesis
 	var unknown []string
@@ -175,7 +178,8 @@ func knownNames(all []Nemesis) []string {
 	return out
 }
 
-// runnable separates the nemeses that this machine can run from the others. missing contains the reasons for missing capabilities.
+// runnable separates the nemeses that this machine can run from the others. missing contains the reasons for missing
+// capabilities.
 func runnable(asked []Nemesis, missing map[Capability]string) (can []Nemesis, skipped []Skip) {
 	for _, n := range asked {
 		var why []string

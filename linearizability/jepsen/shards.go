@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// With a database, every node also runs examples/shardkv or PostgreSQL, and its shard group replaces the keyspace with many ranges. Faults of a node affect
-// the whole machine: all its processes and directories.
+// With a database, every node also runs examples/shardkv or PostgreSQL, and its shard group replaces the keyspace with
+// many ranges. Faults of a node affect the whole machine: all its processes and directories.
 
 // Database selects the database that the nodes run. The zero value means none.
 type Database string
@@ -74,7 +74,8 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	}
 	for i, n := range c.allNodes() {
 		c.addDatabase(n, cfg.Database, binary, addresses[i])
-		if err := os.Symlink(n.Dir, filepath.Join(c.sockets, n.Name)); err != nil { // the files beside the socket belong to the machine
+		// The files beside the socket belong to the machine.
+		if err := os.Symlink(n.Dir, filepath.Join(c.sockets, n.Name)); err != nil {
 			return err
 		}
 	}
@@ -96,11 +97,18 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	socket := filepath.Join(c.sockets, n.Name, "agent.sock")
 	n.args[slices.Index(n.args, n.Dir)] = n.store
 	n.args = append(n.args, "--agent", fmt.Sprintf("group=%s,socket=%s,endpoint=%s", groupName, socket, endpoint))
-	n.agent = &Node{Name: n.Name + "-agent", Log: n.Dir + "-agent.log", binary: binary, args: append(serve, "--socket", socket), enter: n.enter}
+	n.agent = &Node{
+		Name:   n.Name + "-agent",
+		Log:    n.Dir + "-agent.log",
+		binary: binary,
+		args:   append(serve, "--socket", socket),
+		enter:  n.enter,
+	}
 	n.agent.env = n.env
 }
 
-// otherAddresses returns a further address of each node. On the loopback interface, it has a free port instead of the given one.
+// otherAddresses returns a further address of each node. On the loopback interface, it has a free port instead of the
+// given one.
 func (c *Cluster) otherAddresses(port string) (out []string, err error) {
 	nodes := c.allNodes()
 	if c.links == nil {
@@ -180,15 +188,20 @@ func (c *Cluster) busiest(candidates []int) int {
 	for _, id := range c.group.shards {
 		leads[c.group.routes.Route(id).Leader.Endpoint]++
 	}
-	return slices.MaxFunc(candidates, func(a, b int) int { return leads[c.Nodes[a].endpoint] - leads[c.Nodes[b].endpoint] })
+	return slices.MaxFunc(candidates, func(a, b int) int {
+		return leads[c.Nodes[a].endpoint] - leads[c.Nodes[b].endpoint]
+	})
 }
 
 // copiesComplete returns an error if a shard has no leader, or a copy that has not caught up.
 func copiesComplete(st *clusterpb.StatusResponse) error {
 	for _, r := range st.Ranges {
-		behind := slices.ContainsFunc(r.Replicas, func(x *clusterpb.ReplicaEntry) bool { return x.Copying || !x.Reachable })
+		behind := slices.ContainsFunc(r.Replicas, func(x *clusterpb.ReplicaEntry) bool {
+			return x.Copying || !x.Reachable
+		})
 		if r.Keyspace == groupName && (behind || r.Descriptor_.GetShardLeader().GetNodeId() != r.LeaderNode) {
-			return fmt.Errorf("range %d: shard leader %v, copies %v", r.Descriptor_.GetRangeId(), r.Descriptor_.GetShardLeader(), r.Replicas)
+			return fmt.Errorf("range %d: shard leader %v, copies %v",
+				r.Descriptor_.GetRangeId(), r.Descriptor_.GetShardLeader(), r.Replicas)
 		}
 	}
 	return nil

@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file translates the requests of workloads into transactions of shardkv. Offsets in a shard's log serve as revisions, so all checkers apply.
+// This file translates the requests of workloads into transactions of shardkv. Offsets in a shard's log serve as
+// revisions, so all checkers apply.
 
 // Workloads returns the names of the workloads that can run on the database.
 func (d Database) Workloads() []string {
@@ -31,7 +32,8 @@ func (d Database) Workloads() []string {
 	return []string{"spread", "spread-append", "spread-bank"}
 }
 
-// databaseClient runs transactions on the shards of a database. After an error other than shardkv.ErrUnknown, the transaction has had no effect.
+// databaseClient runs transactions on the shards of a database. After an error other than shardkv.ErrUnknown, the
+// transaction has had no effect.
 type databaseClient interface {
 	// Do runs a transaction on the leader, and retries until ctx ends.
 	Do(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
@@ -41,7 +43,8 @@ type databaseClient interface {
 }
 
 const (
-	// One of staleShare requests starts at a random copy. With a current map alone, no client would notice a former leader that still serves.
+	// One of staleShare requests starts at a random copy. With a current map alone, no client would notice a former
+	// leader that still serves.
 	staleShare = 8
 	// staleTimeout limits that attempt in shardkv, because the copy may be unreachable.
 	staleTimeout = 50 * time.Millisecond
@@ -108,7 +111,8 @@ func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (p
 	return response(req, result), nil
 }
 
-// translate adds a request to a transaction. The transactions of Database.Workloads put keys if they succeed, and otherwise read once.
+// translate adds a request to a transaction. The transactions of Database.Workloads put keys if they succeed, and
+// otherwise read once.
 func translate(txn *kvpb.Txn, req proto.Message) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -121,7 +125,11 @@ func translate(txn *kvpb.Txn, req proto.Message) {
 		txn.Deletes = append(txn.Deletes, r.Key)
 	case *pb.TxnRequest:
 		for _, c := range r.Compare {
-			txn.Conditions = append(txn.Conditions, &kvpb.Item{Key: c.Key, Value: c.GetValue(), Modified: uint64(c.GetModRevision())})
+			txn.Conditions = append(txn.Conditions, &kvpb.Item{
+				Key:      c.Key,
+				Value:    c.GetValue(),
+				Modified: uint64(c.GetModRevision()),
+			})
 		}
 		for _, op := range r.Success {
 			translate(txn, op.GetRequestPut())
@@ -148,13 +156,23 @@ func response(req proto.Message, result *kvpb.Result) proto.Message {
 		if result.Succeeded {
 			op.Response, n = &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}, len(r.Success)
 		}
-		return &pb.TxnResponse{Header: header, Succeeded: result.Succeeded, Responses: slices.Repeat([]*pb.ResponseOp{op}, n)}
+		return &pb.TxnResponse{
+			Header:    header,
+			Succeeded: result.Succeeded,
+			Responses: slices.Repeat([]*pb.ResponseOp{op}, n),
+		}
 	}
 	return read
 }
 
 func keyValue(i *kvpb.Item) *mvcc.KeyValue {
-	return &mvcc.KeyValue{Key: i.Key, Value: i.Value, CreateRevision: int64(i.Created), ModRevision: int64(i.Modified), Version: int64(i.Version)}
+	return &mvcc.KeyValue{
+		Key:            i.Key,
+		Value:          i.Value,
+		CreateRevision: int64(i.Created),
+		ModRevision:    int64(i.Modified),
+		Version:        int64(i.Version),
+	}
 }
 
 // read reads the keys below a prefix from the leaders of all shards.

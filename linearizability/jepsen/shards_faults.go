@@ -18,14 +18,22 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardNemeses disturb a database apart from its node. Those that destroy data share the class of replace-one, so that no pair destroys two copies.
+// shardNemeses disturb a database apart from its node. Those that destroy data share the class of replace-one, so that
+// no pair destroys two copies.
 func shardNemeses() []Nemesis {
 	shards, agents := []Capability{Shards}, []Capability{Agents}
 	return []Nemesis{
 		{Name: "kill-agent", Class: "F01", About: "kills a database while its node lives", Needs: agents,
 			Begin: apart("killed the agent of", func(n *Node) error { return n.agent.end(syscall.SIGKILL) })},
-		{Name: "restart-agent", Class: "F01", About: "kills a database and restarts it at once, within its lease", Needs: agents,
-			Begin: apart("restarted the agent of", func(n *Node) error { return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start()) })},
+		{
+			Name:  "restart-agent",
+			Class: "F01",
+			About: "kills a database and restarts it at once, within its lease",
+			Needs: agents,
+			Begin: apart("restarted the agent of", func(n *Node) error {
+				return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start())
+			}),
+		},
 		{Name: "stop-agent", Class: "F01", About: "stops a database gracefully while its node lives", Needs: agents,
 			Begin: apart("stopped the agent of", func(n *Node) error { return n.agent.stop() })},
 		{Name: "pause-agent", Class: "F03", About: "pauses a database while its node runs", Needs: agents,
@@ -34,17 +42,44 @@ func shardNemeses() []Nemesis {
 			Begin: apart("killed only the node of", func(n *Node) error { return n.endProcess(syscall.SIGKILL) })},
 		{Name: "pause-node-only", Class: "F03", About: "pauses a node while its database runs", Needs: agents,
 			Begin: apart("paused only the node of", func(n *Node) error { return n.pauseProcess(true) })},
-		{Name: "old-agent-state", Class: "F11", About: "restarts a database on a backup of its data", Needs: shards, Begin: alone(restoreDatabase)},
-		{Name: "replace-database-disk", Class: "F11", About: "restarts a database without its data; its node keeps its store", Needs: shards, Begin: alone(replaceDisk)},
-		{Name: "break-copy", Class: "F11", About: "kills the source or the target of a copy halfway; the move must still complete", Needs: shards, Begin: alone(breakCopy)},
-		{Name: "lose-index", Class: "F11", About: "kills a majority of the index range for a minute: shards with a majority must serve", Needs: shards, Begin: alone(loseIndex)},
+		{
+			Name:  "old-agent-state",
+			Class: "F11",
+			About: "restarts a database on a backup of its data",
+			Needs: shards,
+			Begin: alone(restoreDatabase),
+		},
+		{
+			Name:  "replace-database-disk",
+			Class: "F11",
+			About: "restarts a database without its data; its node keeps its store",
+			Needs: shards,
+			Begin: alone(replaceDisk),
+		},
+		{
+			Name:  "break-copy",
+			Class: "F11",
+			About: "kills the source or the target of a copy halfway; the move must still complete",
+			Needs: shards,
+			Begin: alone(breakCopy),
+		},
+		{
+			Name:  "lose-index",
+			Class: "F11",
+			About: "kills a majority of the index range for a minute: shards with a majority must serve",
+			Needs: shards,
+			Begin: alone(loseIndex),
+		},
 	}
 }
 
-// apart returns a nemesis that disturbs one of the two processes of the busiest node that has two. All shards must serve meanwhile.
+// apart returns a nemesis that disturbs one of the two processes of the busiest node that has two. All shards must
+// serve meanwhile.
 func apart(verb string, do func(*Node) error) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool { return c.Nodes[i].agent == nil }))]
+		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool {
+			return c.Nodes[i].agent == nil
+		}))]
 		what, err := verb+" "+n.Name, do(n)
 		if err == nil && c.onlyNemesis() {
 			c.checkFailover(ctx, what, c.group.shards)
@@ -116,18 +151,22 @@ func alone(begin beginFunc) beginFunc {
 // replaceDisk restarts the database at once, so that its empty copies take part in the choice of the next leaders.
 func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
-	return "deleted the data of " + n.database().Name, nil, errors.Join(n.database().end(syscall.SIGKILL), os.RemoveAll(n.databaseDir()), n.start())
+	return "deleted the data of " + n.database().Name, nil, errors.Join(n.database().end(syscall.SIGKILL),
+		os.RemoveAll(n.databaseDir()), n.start())
 }
 
-// restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the restart each shard has to accept a
-// write: old data is safe only if all other voters have what it forgot (see docs/how-to/agents.md).
+// restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the
+// restart each shard has to accept a write: old data is safe only if all other voters have what it forgot (see
+// docs/how-to/agents.md).
 func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	db, dir := n.database(), n.databaseDir()
 	backup := dir + ".backup"
-	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(), c.group.waitServing(ctx, c.group.shards), c.waitReplicated(ctx))
+	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(),
+		c.group.waitServing(ctx, c.group.shards), c.waitReplicated(ctx))
 	if err == nil {
-		err = errors.Join(db.end(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir), c.group.waitServing(ctx, c.group.shards), n.start())
+		err = errors.Join(db.end(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir),
+			c.group.waitServing(ctx, c.group.shards), n.start())
 	}
 	return "restored a backup of the data of " + db.Name, nil, err
 }
@@ -135,7 +174,8 @@ func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, fun
 // A shard with ballast takes long enough to copy that the harness can interrupt it.
 const ballastItems, ballastBytes = 32, 512 << 10
 
-// breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has received a part.
+// breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has received
+// a part.
 func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	const id = 0
 	unload := &kvpb.Txn{}
@@ -181,7 +221,8 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 		if err := victim.start(); err != nil {
 			return err
 		}
-		if got, err := c.watchOperation(ctx, op, operationEnded); err != nil || got.State != metapb.OperationState_OPERATION_STATE_DONE {
+		if got, err := c.watchOperation(ctx, op, operationEnded); err != nil ||
+			got.State != metapb.OperationState_OPERATION_STATE_DONE {
 			return errors.Join(err, fmt.Errorf("the move did not complete: %s", opText(got)))
 		}
 		result, err := c.group.kv.Do(ctx, id, unload)

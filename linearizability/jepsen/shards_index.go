@@ -17,15 +17,18 @@ import (
 // indexOutage is longer than every timeout of a node that depends on Cairn's own ranges.
 const indexOutage = time.Minute
 
-// loseIndex kills a majority of the index range. Shards that keep a majority must fail over, and then accept every write. Halfway it kills and restarts another
-// node. With seven nodes or more, some shard fails over from that node, too.
+// loseIndex kills a majority of the index range. Shards that keep a majority must fail over, and then accept every
+// write. Halfway it kills and restarts another node. With seven nodes or more, some shard fails over from that node,
+// too.
 func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	st, err := c.status(ctx, 0)
 	if err != nil {
 		return "", nil, err
 	}
 	holders := func(d *metapb.RangeDescriptor) []int {
-		return slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool { return !hasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr) })
+		return slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool {
+			return !hasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr)
+		})
 	}
 	shards, index := descriptorsOf(st, c.group.id), holders(descriptorsOf(st, base.KeyspaceMeta)[0])
 	spared := holders(shards[0]) // killed last
@@ -33,7 +36,9 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 	lost := index[:len(index)/2+1]
 	withMajority := func() (ids []shard.ID) {
 		for id, d := range shards {
-			if 2*len(slices.DeleteFunc(holders(d), func(i int) bool { return !c.Nodes[i].Running() })) > len(d.Replicas) {
+			if 2*len(slices.DeleteFunc(holders(d), func(i int) bool {
+				return !c.Nodes[i].Running()
+			})) > len(d.Replicas) {
 				ids = append(ids, shard.ID(id))
 			}
 		}
@@ -68,7 +73,8 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 	c.checkFailover(ctx, "killed "+name+" without the index", fewer)
 	err = errors.Join(err, c.Restart(ctx, extra))
 	c.checkServing(ctx, "restarted "+name+" without the index", serving)
-	return fmt.Sprintf("killed %s: checked %d shards, and %d while %s was down too", c.names(lost), len(serving), len(fewer), name), heal, err
+	return fmt.Sprintf("killed %s: checked %d shards, and %d while %s was down too",
+		c.names(lost), len(serving), len(fewer), name), heal, err
 }
 
 // checkServing records a violation unless the shards serve soon, and then without an error for half of indexOutage.
@@ -76,7 +82,8 @@ func (c *Cluster) checkServing(ctx context.Context, after string, ids []shard.ID
 	c.checkFailover(ctx, after, ids)
 	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && pause(ctx, nil, c.probePause()); i++ {
 		if err := c.group.probe(ctx, ids[i%len(ids)]); err != nil {
-			c.violated("shards outlive the index", "%s; %s later a write failed: %v", after, time.Since(start).Round(time.Second), err)
+			c.violated("shards outlive the index", "%s; %s later a write failed: %v",
+				after, time.Since(start).Round(time.Second), err)
 			return
 		}
 	}

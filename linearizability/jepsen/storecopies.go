@@ -17,8 +17,18 @@ import (
 // copyNemeses run nodes on a stale copy of a store, or on the store of another node.
 func copyNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "restore-copy", Class: "F11", About: "replaces a node's store with a stale copy, which must be rejected; a new node takes its place", Begin: restoreCopy},
-		{Name: "swap-addresses", Class: "F11", About: "stops two nodes and starts each at the address of the other", Begin: swapAddresses},
+		{
+			Name:  "restore-copy",
+			Class: "F11",
+			About: "replaces a node's store with a stale copy, which must be rejected; a new node takes its place",
+			Begin: restoreCopy,
+		},
+		{
+			Name:  "swap-addresses",
+			Class: "F11",
+			About: "stops two nodes and starts each at the address of the other",
+			Begin: swapAddresses,
+		},
 	}
 }
 
@@ -29,9 +39,10 @@ const (
 	copiedKey = "copied"
 )
 
-// restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the clients' range is down. Finally the
-// store is replaced by the copy. Together with the replica that was down, the node would form a majority without those writes, so it must refuse to
-// run. The heal replaces the node as described in docs/how-to/troubleshoot/store-lost.md.
+// restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the
+// clients' range is down. Finally the store is replaced by the copy. Together with the replica that was down, the node
+// would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
+// docs/how-to/troubleshoot/store-lost.md.
 func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	if !c.onlyNemesis() {
 		return "nothing: another fault may stop the nodes that would detect the copy", nil, nil
@@ -57,7 +68,9 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 		defer func() { _ = client.Close() }() // no call is in progress
 		err := errors.Join(c.Lose(two[0]), c.Restart(ctx, down), c.admit(ctx, n))
 		if err == nil {
-			_, err = c.waitForRecord(ctx, n, "a new node", func(now *metapb.NodeRecord) bool { return active(now) && now.NodeId != rec.NodeId })
+			_, err = c.waitForRecord(ctx, n, "a new node", func(now *metapb.NodeRecord) bool {
+				return active(now) && now.NodeId != rec.NodeId
+			})
 		}
 		if err == nil {
 			err = c.hasCopied(ctx, client, value)
@@ -69,7 +82,9 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 		err = n.start()
 	}
 	if err == nil {
-		_, err = c.waitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool { return active(now) && now.Incarnation > rec.Incarnation })
+		_, err = c.waitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool {
+			return active(now) && now.Incarnation > rec.Incarnation
+		})
 	}
 	if err == nil {
 		err = errors.Join(c.waitReplicated(ctx), c.Kill(down))
@@ -102,7 +117,8 @@ func (n *Node) copyStore() (restore func() error, err error) {
 	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, nil
 }
 
-// waitRefused waits for the exit of a process that must not run. It returns an error if the process continues, or does not log why.
+// waitRefused waits for the exit of a process that must not run. It returns an error if the process continues, or does
+// not log why.
 func (n *Node) waitRefused(ctx context.Context, why string) error {
 	n.expectExit(true)
 	n.mu.Lock()
@@ -136,12 +152,14 @@ func writeCopied(ctx context.Context, client *goclient.Client, value []byte) err
 func (c *Cluster) hasCopied(ctx context.Context, client *goclient.Client, value []byte) error {
 	kv, _, err := client.Get(ctx, copiedKey)
 	if err == nil && string(kv.Value) != string(value) {
-		c.violated("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q", copiedKey, value, kv.Value)
+		c.violated("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q",
+			copiedKey, value, kv.Value)
 	}
 	return err
 }
 
-// swapAddresses exchanges the stores of two nodes. Each store is then at the address of the other, as with restarted containers.
+// swapAddresses exchanges the stores of two nodes. Each store is then at the address of the other, as with restarted
+// containers.
 func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	if !c.onlyNemesis() {
 		return "nothing: another fault may start a node while its store is moved", nil, nil
@@ -169,7 +187,8 @@ func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, func(
 	if err == nil {
 		err = swapStores(a, b)
 	}
-	return fmt.Sprintf("exchanged the stores of n%d and n%d: %s, %s", recA.NodeId, recB.NodeId, a.Name, b.Name), heal, errors.Join(err, a.start(), b.start())
+	return fmt.Sprintf("exchanged the stores of n%d and n%d: %s, %s",
+		recA.NodeId, recB.NodeId, a.Name, b.Name), heal, errors.Join(err, a.start(), b.start())
 }
 
 func swapStores(a, b *Node) error {

@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// meter counts client operations over time. It is safe for concurrent use. It takes a few hundred bytes for each half second.
+// meter counts client operations over time. It is safe for concurrent use. It takes a few hundred bytes for each half
+// second.
 type meter struct {
 	start time.Time
 
@@ -89,7 +90,8 @@ func latencyOf(step int) time.Duration {
 	return time.Duration(float64(latencyLeast) * math.Exp2(float64(step)/latencyFactor))
 }
 
-// between returns the rate of successful operations in [from, to). Buckets at the edges count in proportion to their overlap.
+// between returns the rate of successful operations in [from, to). Buckets at the edges count in proportion to their
+// overlap.
 func (m *meter) between(from, to time.Duration) (rate float64) {
 	if to <= from {
 		return 0

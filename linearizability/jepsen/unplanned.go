@@ -13,8 +13,8 @@ import (
 
 // Unplanned losses: of a node, of a zone, and of a majority of a range.
 
-// failOne kills a node, and waits until the cluster has marked it as failed and replaced its replicas. The heal restarts it. It must then rejoin
-// before it serves.
+// failOne kills a node, and waits until the cluster has marked it as failed and replaced its replicas. The heal
+// restarts it. It must then rejoin before it serves.
 func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	i := drawNodes(c, r, 1)[0]
 	n := c.Nodes[i]
@@ -49,11 +49,12 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(contex
 	return "killed " + n.Name + " until it was replaced" + what, heal, err
 }
 
-// zoneTimeout limits the outage for clients when a zone is lost. Support from the lost nodes must expire before an election.
+// zoneTimeout limits the outage for clients when a zone is lost. Support from the lost nodes must expire before an
+// election.
 const zoneTimeout = 15 * time.Second
 
-// loseZone waits until no range has half of its voters in one zone, and kills all nodes of this zone. It prefers the zone with the leader of an
-// application client's range. Service must return within zoneTimeout.
+// loseZone waits until no range has half of its voters in one zone, and kills all nodes of this zone. It prefers the
+// zone with the leader of an application client's range. Service must return within zoneTimeout.
 func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	k, err := c.newAppClient(ctx)
 	if err != nil {
@@ -94,9 +95,11 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	soon, cancel := c.withTimeout(ctx, zoneTimeout)
 	defer cancel()
 	if err := k.waitForAll(soon, killed); err != nil && c.onlyNemesis() {
-		c.violated("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v", zoneTimeout, z, err, k.errors)
+		c.violated("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v",
+			zoneTimeout, z, err, k.errors)
 	}
-	c.logger.Info("service recovered from the loss of a zone", "zone", z, "recovery", time.Since(killed).Round(time.Millisecond))
+	c.logger.Info("service recovered from the loss of a zone",
+		"zone", z, "recovery", time.Since(killed).Round(time.Millisecond))
 	return fmt.Sprintf("killed zone %s: %s", z, c.names(lost)), heal, nil
 }
 
@@ -153,7 +156,8 @@ func twoOfThree(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	var holders []int
 	for _, i := range order {
 		for _, e := range st.Ranges {
-			if base.KeyspaceID(e.Descriptor_.GetKeyspaceId()) == base.KeyspaceDefault && hasReplicaAt(st.Nodes, e.Descriptor_, c.Nodes[i].ClientAddr) {
+			if base.KeyspaceID(e.Descriptor_.GetKeyspaceId()) == base.KeyspaceDefault &&
+				hasReplicaAt(st.Nodes, e.Descriptor_, c.Nodes[i].ClientAddr) {
 				holders = append(holders, i)
 			}
 		}

@@ -18,13 +18,14 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Watches use etcd's protocol directly, without a client library that resumes, sorts or filters. So the checkers see exactly what the server has
-// sent.
+// Watches use etcd's protocol directly, without a client library that resumes, sorts or filters. So the checkers see
+// exactly what the server has sent.
 
 // errNeverCreated means that the node has not created a requested watch.
 var errNeverCreated = errors.New("watch not created in time")
 
-// readAhead is the number of buffered responses per watch. When a buffer is full, the stream is not read, so that the node notices a slow client.
+// readAhead is the number of buffered responses per watch. When a buffer is full, the stream is not read, so that the
+// node notices a slow client.
 const readAhead = 4
 
 // watchStream is a stream of watches to one node.
@@ -69,7 +70,12 @@ func openStream(k *nodeConn, own *nodeConn) (*watchStream, error) {
 func (s *watchStream) watch(req *followpb.FollowRequest, chosen bool) (*activeWatch, error) {
 	f := &activeWatch{responses: make(chan *pb.WatchResponse, readAhead), stopped: make(chan struct{})}
 	create := &pb.WatchCreateRequest{
-		Key: req.Key, RangeEnd: req.RangeEnd, StartRevision: req.StartRevision, PrevKv: req.PrevKv, ProgressNotify: req.ProgressNotify, Fragment: req.Fragment,
+		Key:            req.Key,
+		RangeEnd:       req.RangeEnd,
+		StartRevision:  req.StartRevision,
+		PrevKv:         req.PrevKv,
+		ProgressNotify: req.ProgressNotify,
+		Fragment:       req.Fragment,
 	}
 	if req.NoPut {
 		create.Filters = append(create.Filters, pb.WatchCreateRequest_NOPUT)
@@ -90,7 +96,9 @@ func (s *watchStream) watch(req *followpb.FollowRequest, chosen bool) (*activeWa
 	}
 	s.pending = append(s.pending, f)
 	s.mu.Unlock()
-	if err := s.in.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
+	if err := s.in.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create},
+	}); err != nil {
 		s.stopWatch(f)
 		return nil, err
 	}
@@ -100,7 +108,10 @@ func (s *watchStream) watch(req *followpb.FollowRequest, chosen bool) (*activeWa
 func (s *watchStream) requestProgress() {
 	s.sending.Lock()
 	defer s.sending.Unlock()
-	_ = s.in.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}) // receive handles a broken stream
+	// receive handles a broken stream
+	_ = s.in.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+	})
 }
 
 // stopWatch cancels a watch, and drops its later responses.
@@ -121,7 +132,10 @@ func (s *watchStream) stopWatch(f *activeWatch) {
 func (s *watchStream) cancelWatch(id int64) {
 	s.sending.Lock()
 	defer s.sending.Unlock()
-	_ = s.in.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}}) // receive handles a broken stream
+	// receive handles a broken stream
+	_ = s.in.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
+	})
 }
 
 // receive distributes responses in order until the stream breaks.
@@ -144,7 +158,8 @@ func (s *watchStream) receive() {
 	}
 }
 
-// targets returns the watches that a response is for: one or, for a progress notification without an id, all created ones.
+// targets returns the watches that a response is for: one or, for a progress notification without an id, all created
+// ones.
 func (s *watchStream) targets(r *pb.WatchResponse) (out []*activeWatch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -259,8 +274,15 @@ func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*foll
 	return log.Response(), nil
 }
 
-// recordWatch records the responses of a watch until an end condition of the request holds. It returns an error if the watch was not created.
-func (l *clientPool) recordWatch(ctx context.Context, s *watchStream, f *activeWatch, req *followpb.FollowRequest, log *linearizability.WatchRecorder) error {
+// recordWatch records the responses of a watch until an end condition of the request holds. It returns an error if the
+// watch was not created.
+func (l *clientPool) recordWatch(
+	ctx context.Context,
+	s *watchStream,
+	f *activeWatch,
+	req *followpb.FollowRequest,
+	log *linearizability.WatchRecorder,
+) error {
 	limit := time.NewTimer(l.stretch(requestTimeout))
 	if req.ForMicros > 0 {
 		limit.Reset(micros(req.ForMicros))

@@ -19,8 +19,8 @@ import (
 // MaxKeys is the maximum number of keys in a group. The state of a group is an array, so that states are comparable.
 const MaxKeys = 6
 
-// state is the content of a group of keys. rev is the lowest possible revision of the keyspace, since writes to other groups increase it too.
-// The revision of a key written by a request without a response is 0 until a read returns it.
+// state is the content of a group of keys. rev is the lowest possible revision of the keyspace, since writes to other
+// groups increase it too. The revision of a key written by a request without a response is 0 until a read returns it.
 type state struct {
 	rev      int64
 	position int64 // of the last write with a known position
@@ -76,8 +76,8 @@ func inSpan(k, key, end string) bool {
 	return k >= key && (k < end || end == "\x00")
 }
 
-// Input is one operation. SeenRevision is the revision at which other operations saw the effect of a write with an unknown outcome. If it is
-// 0, the write may have taken effect at any revision, or never.
+// Input is one operation. SeenRevision is the revision at which other operations saw the effect of a write with an
+// unknown outcome. If it is 0, the write may have taken effect at any revision, or never.
 type Input struct {
 	Op           *linearizability.Op
 	SeenRevision int64
@@ -85,9 +85,9 @@ type Input struct {
 	Position int64
 }
 
-// KV returns a model of the KV service for small groups of keys: ranges, puts, deletions, transactions and compactions, including the
-// revisions in all responses. Operations of different groups share only the revision, which must not decrease within a group. Operations
-// that are not OK must be writes with an unknown outcome.
+// KV returns a model of the KV service for small groups of keys: ranges, puts, deletions, transactions and compactions,
+// including the revisions in all responses. Operations of different groups share only the revision, which must not
+// decrease within a group. Operations that are not OK must be writes with an unknown outcome.
 //
 // The input of an operation is an Input. The output is not used.
 func KV() porcupine.Model {
@@ -197,7 +197,10 @@ func compareOne(s *state, c *pb.Compare) (yes, no bool) {
 		return true, true
 	}
 	holds := map[pb.Compare_CompareResult]bool{
-		pb.Compare_EQUAL: order == 0, pb.Compare_NOT_EQUAL: order != 0, pb.Compare_GREATER: order > 0, pb.Compare_LESS: order < 0,
+		pb.Compare_EQUAL:     order == 0,
+		pb.Compare_NOT_EQUAL: order != 0,
+		pb.Compare_GREATER:   order > 0,
+		pb.Compare_LESS:      order < 0,
 	}[c.Result]
 	return holds, !holds
 }
@@ -260,8 +263,8 @@ func (s *state) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
 	return rev > before || !wrote && rev == before
 }
 
-// matchRead reports whether the response to a read is possible in this state, and sets unknown revisions from it. Every response to a read at
-// an older revision is possible.
+// matchRead reports whether the response to a read is possible in this state, and sets unknown revisions from it. Every
+// response to a read at an older revision is possible.
 func (s *state) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64) bool {
 	if r.Revision > 0 && r.Revision < rev || r.Serializable {
 		return true
@@ -279,7 +282,8 @@ func (s *state) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64)
 		return true
 	}
 	if len(resp.Kvs) != len(in) {
-		return r.Limit > 0 && int64(len(resp.Kvs)) == r.Limit && resp.More && s.matchKeys(in[:len(resp.Kvs)], resp.Kvs, r.KeysOnly, rev)
+		return r.Limit > 0 && int64(len(resp.Kvs)) == r.Limit && resp.More &&
+			s.matchKeys(in[:len(resp.Kvs)], resp.Kvs, r.KeysOnly, rev)
 	}
 	return s.matchKeys(in, resp.Kvs, r.KeysOnly, rev)
 }
@@ -287,7 +291,8 @@ func (s *state) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64)
 func (s *state) matchKeys(in []int, kvs []*mvccpb.KeyValue, keysOnly bool, rev int64) bool {
 	for j, kv := range kvs {
 		e := &s.keys[in[j]]
-		if string(kv.Key) != e.key || !keysOnly && string(kv.Value) != e.value || kv.Version != e.version || kv.ModRevision > rev {
+		if string(kv.Key) != e.key || !keysOnly && string(kv.Value) != e.value ||
+			kv.Version != e.version || kv.ModRevision > rev {
 			return false
 		}
 		if e.mod != 0 && e.mod != kv.ModRevision || e.create != 0 && e.create != kv.CreateRevision {

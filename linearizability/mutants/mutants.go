@@ -1,7 +1,7 @@
 // Package mutants builds the product with planted bugs, to prove that the tests find each of them.
 //
-// Each patch in this directory plants one bug (a mutant). The Go command builds a mutant from an overlay, so the source tree stays unchanged.
-// A patch starts with a description:
+// Each patch in this directory plants one bug (a mutant). The Go command builds a mutant from an overlay, so the source
+// tree stays unchanged. A patch starts with a description:
 //
 //	The effect of the bug.
 //

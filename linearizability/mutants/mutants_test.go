@@ -96,7 +96,8 @@ func rewritePatch(t *testing.T, file, text string) {
 func TestReadmeListsAllMutants(t *testing.T) {
 	root, all := load(t)
 	var b strings.Builder
-	b.WriteString("# Planted bugs\n\nEach patch plants one bug. [Testing](../../docs/contributing/testing.md#planted-bugs) explains how they are used. `go test . -rewrite` writes this file.\n")
+	b.WriteString(
+		"# Planted bugs\n\nEach patch plants one bug. [Testing](../../docs/contributing/testing.md#planted-bugs) explains how they are used. `go test . -rewrite` writes this file.\n")
 	slices.SortStableFunc(all, func(a, b *Mutant) int { return strings.Compare(a.Reproduces, b.Reproduces) })
 	for i, m := range all {
 		if i == 0 || all[i-1].Reproduces != m.Reproduces {
@@ -202,7 +203,9 @@ func (d Diff) format(file string) string {
 		}
 		old, added = old+start-i, added+start-i
 		end := next
-		for end < len(d) && slices.ContainsFunc(d[end:min(len(d), end+2*contextLines+1)], func(l string) bool { return !unchanged(l) }) {
+		for end < len(d) && slices.ContainsFunc(d[end:min(len(d), end+2*contextLines+1)], func(l string) bool {
+			return !unchanged(l)
+		}) {
 			end++
 		}
 		end = min(len(d), end+contextLines)
@@ -215,7 +218,8 @@ func (d Diff) format(file string) string {
 				added++
 			}
 		}
-		fmt.Fprintf(&b, "@@ -%d,%d +%d,%d @@%s\n%s\n", from, old-from, to, added-to, heading, strings.Join(d[start:end], "\n"))
+		fmt.Fprintf(&b, "@@ -%d,%d +%d,%d @@%s\n%s\n",
+			from, old-from, to, added-to, heading, strings.Join(d[start:end], "\n"))
 		for _, l := range d[start:end] {
 			if strings.HasPrefix(l[1:], "func ") {
 				heading = " " + l[1:]
@@ -254,7 +258,13 @@ type checker struct {
 
 func newChecker(t *testing.T, root string, all []*Mutant) *checker {
 	c := &checker{root: root, fset: token.NewFileSet(), files: make(map[string][]string)}
-	args := []string{"list", "-export", "-deps", "-f", `{{.ImportPath}} {{.Export}} {{.Dir}}{{range .GoFiles}} {{.}}{{end}}`}
+	args := []string{
+		"list",
+		"-export",
+		"-deps",
+		"-f",
+		`{{.ImportPath}} {{.Export}} {{.Dir}}{{range .GoFiles}} {{.}}{{end}}`,
+	}
 	for _, m := range all {
 		for _, f := range m.Files {
 			if dir := "./" + path.Dir(f.Path); !slices.Contains(args, dir) {

@@ -37,7 +37,8 @@ func parse(text string) (*Mutant, error) {
 		}
 	}
 	if m.Effect == "" || m.Reproduces == "" {
-		return nil, errors.New("the description needs a sentence about the effect, and a line that starts with Reproduces:")
+		return nil, errors.New(
+			"the description needs a sentence about the effect, and a line that starts with Reproduces:")
 	}
 	for _, file := range strings.Split(diff, "\n--- a/") {
 		path, rest, _ := strings.Cut(file, "\n")
@@ -62,7 +63,8 @@ func parse(text string) (*Mutant, error) {
 // A Diff contains all lines of a file, marked ' ' if unchanged, '-' if removed and '+' if added.
 type Diff []string
 
-// Apply finds the lines of each hunk in a file and changes them. Line numbers do not matter, but the lines must occur exactly once.
+// Apply finds the lines of each hunk in a file and changes them. Line numbers do not matter, but the lines must occur
+// exactly once.
 func (p *Patch) Apply(file string) (Diff, error) {
 	var diff Diff
 	for line := range strings.Lines(file) {

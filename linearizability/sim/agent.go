@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// This file runs the database of a machine: inside the node's process, or as a storage agent to which the product's lender lends leases.
+// This file runs the database of a machine: inside the node's process, or as a storage agent to which the product's
+// lender lends leases.
 
 // storage is the part of a machine that belongs to the database.
 type storage struct {
@@ -57,7 +58,12 @@ func (n *node) startDatabase() {
 	n.rights.Clear()
 	n.db = &database{n: n}
 	for i, s := range n.w.shards {
-		n.db.copies = append(n.db.copies, &shardCopy{shardDisk: &n.disks[i], db: n.db, shard: s, pulls: map[uint64]pull{}})
+		n.db.copies = append(n.db.copies, &shardCopy{
+			shardDisk: &n.disks[i],
+			db:        n.db,
+			shard:     s,
+			pulls:     map[uint64]pull{},
+		})
 		s.checkStored(n.db.copies[i], n.disks[i].epoch)
 	}
 }

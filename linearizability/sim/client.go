@@ -50,7 +50,8 @@ func (c *client) next() {
 	})
 }
 
-// actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges overlap.
+// actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges
+// overlap.
 func (r *rangeInfo) actsInBursts() bool {
 	return r.workloadName == snapshot || r.crossesRanges && !r.usesLeases
 }
@@ -148,8 +149,8 @@ func reads(req proto.Message) bool {
 	return false
 }
 
-// outcomeOf returns the outcome of a request with an error. A write with an ambiguous error may have been applied. A read without a
-// response has failed.
+// outcomeOf returns the outcome of a request with an error. A write with an ambiguous error may have been applied. A
+// read without a response has failed.
 func outcomeOf(writes bool, err error) linearizability.Outcome {
 	var ambiguous *base.Ambiguous
 	switch {

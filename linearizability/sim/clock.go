@@ -7,11 +7,12 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// maxDrift is the largest drift, in parts per million, that the product assumes for the clocks of leases (support.MaxDrift).
+// maxDrift is the largest drift, in parts per million, that the product assumes for the clocks of leases
+// (support.MaxDrift).
 const maxDrift = support.MaxDrift * 1000
 
-// clock is a clock of a node. The monotonic clock, used for leases, is never set; faults change its rate within maxDrift. The wall clock
-// can also jump and stop.
+// clock is a clock of a node. The monotonic clock, used for leases, is never set; faults change its rate within
+// maxDrift. The wall clock can also jump and stop.
 type clock struct {
 	at     time.Duration // true time of the last change
 	local  base.Instant  // reading at that time

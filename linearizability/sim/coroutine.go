@@ -6,15 +6,16 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// coroutine runs code of the product that expects a goroutine that may block. It resumes when a response arrives, so a crash may happen between any two
-// steps.
+// coroutine runs code of the product that expects a goroutine that may block. It resumes when a response arrives, so a
+// crash may happen between any two steps.
 type coroutine struct {
 	g      *gateway
 	ks     base.KeyspaceID
 	caller *call  // nil if no client waits
 	name   string // of what it does, in the plural
 
-	// await suspends the coroutine, and starts a step that calls resume once. It returns false if the process has ended.
+	// await suspends the coroutine, and starts a step that calls resume once. It returns false if the process has
+	// ended.
 	await func(step func(resume func())) bool
 }
 

@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file is a database that keeps the contract of shard.Storage. Each shard is a replicated log of etcd requests, so the usual workloads run on it.
+// This file is a database that keeps the contract of shard.Storage. Each shard is a replicated log of etcd requests, so
+// the usual workloads run on it.
 
 // shardLog is immutable up to its length, so copies and messages share it.
 type shardLog []*shardRecord
@@ -75,9 +76,11 @@ type pull struct {
 }
 
 const (
-	shardBatch   = 8                      // records per message; a follower that lacks more than two messages is copied again
-	copyBatch    = 4 * shardBatch         // records per message of a new copy
-	recopyEpochs = 4                      // followers are copied again in every so many epochs, as in a database that cannot rewind
+	// records per message; a follower that lacks more than two messages is copied again
+	shardBatch = 8
+	copyBatch  = 4 * shardBatch // records per message of a new copy
+	// followers are copied again in every so many epochs, as in a database that cannot rewind
+	recopyEpochs = 4
 	pullRetry    = 400 * time.Millisecond // after a lost message
 )
 
@@ -156,8 +159,11 @@ func (c *shardCopy) lead(goal shard.Copy, done func(error)) {
 	c.goal, c.exists = goal, true
 	if c.leader == nil {
 		c.leader = &shardLeader{
-			first: len(c.log) + 1, acked: map[uint64]int{}, responses: map[*shardRecord]proto.Message{},
-			data: engine.NewMem(), env: eval.Env{Keyspace: base.KeyspaceDefault, Counters: eval.FirstCounters(), WantResponse: true},
+			first:     len(c.log) + 1,
+			acked:     map[uint64]int{},
+			responses: map[*shardRecord]proto.Message{},
+			data:      engine.NewMem(),
+			env:       eval.Env{Keyspace: base.KeyspaceDefault, Counters: eval.FirstCounters(), WantResponse: true},
 		}
 		c.apply(len(c.log))
 		c.append(nil)
@@ -245,7 +251,9 @@ func (c *shardCopy) await(ready func() bool, done func(error)) {
 // quorum returns the number of records that the leader and enough members have synced.
 func (c *shardCopy) quorum() int {
 	c.leader.acked[c.goal.Replica] = c.synced
-	return min(c.synced, int(c.goal.Committed(func(m shard.Member) uint64 { return uint64(c.leader.acked[m.Replica]) })))
+	return min(c.synced, int(c.goal.Committed(func(m shard.Member) uint64 {
+		return uint64(c.leader.acked[m.Replica])
+	})))
 }
 
 // advance applies the committed records, and completes the calls that waited for them.

@@ -15,8 +15,8 @@ import (
 // disk is the storage that survives a process.
 type disk interface {
 	open() (engine.Engine, error)
-	// crash closes the engine. It keeps all synced data, and drops up to lose percent of the unsynced batches, newest first. 0 means that
-	// only the process was killed.
+	// crash closes the engine. It keeps all synced data, and drops up to lose percent of the unsynced batches, newest
+	// first. 0 means that only the process was killed.
 	crash(r *base.Rand, lose int64) error
 	// image returns the data that would remain after a crash now, or nil if the disk does not support this.
 	image(r *base.Rand, lose int64) *engine.Mem
@@ -70,8 +70,8 @@ func (d *mapDisk) image(r *base.Rand, lose int64) *engine.Mem {
 	return d.eng.Crash(keep)
 }
 
-// pebbleDisk is Pebble on an in-memory file system. The progress of its background work differs between runs. To stay deterministic, it
-// syncs only on request, and a crash keeps all or none of the unsynced data.
+// pebbleDisk is Pebble on an in-memory file system. The progress of its background work differs between runs. To stay
+// deterministic, it syncs only on request, and a crash keeps all or none of the unsynced data.
 type pebbleDisk struct {
 	disk *enginetest.Disk
 	eng  *engine.Pebble
@@ -111,8 +111,8 @@ func syncNow(eng engine.Engine) error {
 	return wait()
 }
 
-// faultyEngine wraps an engine for a process: syncs take simulated time, and operations fail with err unless that is nil. It calls point at
-// each crash point.
+// faultyEngine wraps an engine for a process: syncs take simulated time, and operations fail with err unless that is
+// nil. It calls point at each crash point.
 type faultyEngine struct {
 	engine.Engine
 	deferSync        bool // sync when the returned function is called, not at the commit

@@ -1,4 +1,4 @@
-// Package sim simulates a whole cluster from one seed in one goroutine. It runs the product's stores (loops, log, state machine, snapshots)
-// on nodes with simulated clocks, disks, network and processes, injects random faults, and checks the history of the clients. A run depends
-// only on its Plan: the same plan gives the same trace.
+// Package sim simulates a whole cluster from one seed in one goroutine. It runs the product's stores (loops, log, state
+// machine, snapshots) on nodes with simulated clocks, disks, network and processes, injects random faults, and checks
+// the history of the clients. A run depends only on its Plan: the same plan gives the same trace.
 package sim

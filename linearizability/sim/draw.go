@@ -17,8 +17,16 @@ type Only struct {
 // Draw returns the plan of a seed.
 func Draw(seed uint64, only Only) *Plan {
 	r := base.NewRand(mix(seed))
-	p := &Plan{Version: PlanVersion, Seed: seed, Nodes: 3 + int(r.Int63n(3)), Ranges: 1 + int(r.Int63n(3)), Clients: 1 + int(r.Int63n(5)),
-		Length: between(r, 20*time.Second, 40*time.Second), Ops: 300 + int(r.Int63n(1200)), LogKeep: []int{5, 20, 100, 1000}[r.Int63n(4)]}
+	p := &Plan{
+		Version: PlanVersion,
+		Seed:    seed,
+		Nodes:   3 + int(r.Int63n(3)),
+		Ranges:  1 + int(r.Int63n(3)),
+		Clients: 1 + int(r.Int63n(5)),
+		Length:  between(r, 20*time.Second, 40*time.Second),
+		Ops:     300 + int(r.Int63n(1200)),
+		LogKeep: []int{5, 20, 100, 1000}[r.Int63n(4)],
+	}
 	if only.Txns {
 		p.Ranges = max(p.Ranges, 2)
 	}
@@ -28,20 +36,31 @@ func Draw(seed uint64, only Only) *Plan {
 	for range p.Ranges {
 		p.Workload = append(p.Workload, names[r.Int63n(int64(len(names)))])
 	}
-	p.Network = NetworkPlan{Delay: between(r, 50*time.Microsecond, 2*time.Millisecond), Jitter: between(r, 0, 2*time.Millisecond)}
+	p.Network = NetworkPlan{
+		Delay:  between(r, 50*time.Microsecond, 2*time.Millisecond),
+		Jitter: between(r, 0, 2*time.Millisecond),
+	}
 	if r.Int63n(4) == 0 {
 		p.Network.Delay = between(r, 2*time.Millisecond, 40*time.Millisecond)
 	}
 	if r.Int63n(2) == 0 {
-		p.Network.Loss, p.Network.Duplicate, p.Network.Reorder = int(r.Int63n(20_000)), int(r.Int63n(20_000)), int(r.Int63n(50_000))
+		p.Network.Loss, p.Network.Duplicate, p.Network.Reorder = int(r.Int63n(20_000)),
+			int(r.Int63n(20_000)), int(r.Int63n(50_000))
 	}
-	p.Disk = DiskPlan{Sync: between(r, 50*time.Microsecond, 3*time.Millisecond), Jitter: between(r, 0, 3*time.Millisecond), Apply: between(r, 10*time.Microsecond, 2*time.Millisecond)}
+	p.Disk = DiskPlan{
+		Sync:   between(r, 50*time.Microsecond, 3*time.Millisecond),
+		Jitter: between(r, 0, 3*time.Millisecond),
+		Apply:  between(r, 10*time.Microsecond, 2*time.Millisecond),
+	}
 	for range p.Nodes {
 		p.Clock = append(p.Clock, ClockPlan{Offset: between(r, 0, time.Hour), Drift: int(r.Int63n(2000) - 1000)})
 	}
 	var pool []*kind
-	share := 1 + r.Int63n(4)                                                                                                                            // of four
-	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-len(targetedKinds)-len(copyKinds)-len(shardKinds)-len(txnKinds)] { // the others are drawn below
+	// of four
+	share := 1 + r.Int63n(4)
+	// The others are drawn below.
+	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-
+		len(targetedKinds)-len(copyKinds)-len(shardKinds)-len(txnKinds)] {
 		if only.allows(kinds[i].Class) && r.Int63n(4) < share {
 			pool = append(pool, &kinds[i])
 		}

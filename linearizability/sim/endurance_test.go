@@ -26,20 +26,32 @@ var (
 )
 
 const (
-	// workingDay is the part of a day that is simulated, apart from the recovery. The rest is skipped, as if all machines were suspended.
+	// workingDay is the part of a day that is simulated, apart from the recovery. The rest is skipped, as if all
+	// machines were suspended.
 	workingDay = 10 * time.Second
-	// survivors is the number of nodes that are never restarted or removed. They are the first ones. Two more are members at a time.
+	// survivors is the number of nodes that are never restarted or removed. They are the first ones. Two more are
+	// members at a time.
 	survivors = 3
 )
 
-// TestEndurance repeats a day of churn, and checks that no kind of key on disk, and no map or slice in memory, keeps growing. See docs/contributing/endurance.md.
+// TestEndurance repeats a day of churn, and checks that no kind of key on disk, and no map or slice in memory, keeps
+// growing. See docs/contributing/endurance.md.
 func TestEndurance(t *testing.T) {
 	days := *enduranceDays
 	w := newWorld(&Plan{
-		Version: PlanVersion, Seed: *enduranceSeed, Nodes: survivors + 2 + days/2, Spare: days / 2, Allocator: true,
-		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-append"},
-		Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
-		Network: NetworkPlan{Delay: time.Millisecond, Jitter: time.Millisecond}, Disk: DiskPlan{Sync: time.Millisecond, Apply: time.Millisecond},
+		Version:      PlanVersion,
+		Seed:         *enduranceSeed,
+		Nodes:        survivors + 2 + days/2,
+		Spare:        days / 2,
+		Allocator:    true,
+		Ranges:       4,
+		Workload:     []string{"txn", "cross-bank", "cross-lock", "cross-append"},
+		Clients:      2,
+		Think:        time.Second,
+		LogKeep:      20,
+		SegmentBytes: 8192,
+		Network:      NetworkPlan{Delay: time.Millisecond, Jitter: time.Millisecond},
+		Disk:         DiskPlan{Sync: time.Millisecond, Apply: time.Millisecond},
 	}, nil)
 	defer w.close()
 	for _, n := range w.nodes {
@@ -86,9 +98,15 @@ func (w *world) workDay(day int, r *base.Rand) {
 	older, newer := survivors+day/2, survivors+day/2+1
 	w.plan.Faults = []Fault{{Kind: "kill", Node: newer, At: between(r, 0, workingDay), For: 2 * time.Second}}
 	if day%2 == 1 {
-		w.plan.Faults = append(w.plan.Faults, Fault{Kind: "node-in"}, Fault{Kind: "decommission", Node: older, At: workingDay / 2})
+		w.plan.Faults = append(w.plan.Faults, Fault{Kind: "node-in"}, Fault{
+			Kind: "decommission",
+			Node: older,
+			At:   workingDay / 2,
+		})
 	}
-	for _, kind := range []FaultKind{"split", "split", "split", "split", "split-txn", "split-txn", "relocate", "relocate", "merge", "pause"} {
+	for _, kind := range []FaultKind{
+		"split", "split", "split", "split", "split-txn", "split-txn", "relocate", "relocate", "merge", "pause",
+	} {
 		f := Fault{Kind: kind, At: between(r, 0, workingDay/2), For: time.Second, Node: int(r.Int63n(survivors))}
 		drawSplit(r, w.plan, &f)
 		w.plan.Faults = append(w.plan.Faults, f)
@@ -105,11 +123,13 @@ func (w *world) workDay(day int, r *base.Rand) {
 	w.await("become idle", w.recoveryLimit(), func() bool { return w.converged() && w.noClientLeases() })
 }
 
-// sizes returns the number of keys of each kind, and of elements in each field of the product's types, summed over the survivors.
+// sizes returns the number of keys of each kind, and of elements in each field of the product's types, summed over the
+// survivors.
 func (w *world) sizes() map[string]float64 {
 	sizes := make(map[string]float64)
 	index := &pb.RangeResponse{}
-	if l := w.leader(w.meta); l == nil || l.process.store.Read(w.meta.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, index) != nil {
+	if l := w.leader(w.meta); l == nil ||
+		l.process.store.Read(w.meta.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, index) != nil {
 		w.violate("index", "cannot read the index")
 	}
 	sizes["index entries"] = float64(index.Count)
@@ -121,7 +141,8 @@ func (w *world) sizes() map[string]float64 {
 			continue
 		}
 		for ok := it.First(); ok; ok = it.NextPrefix() {
-			if _, isData := keys.DataRevision(it.Key()); !isData { // the workloads keep adding keys, and nothing compacts the index here
+			// The workloads keep adding keys, and nothing compacts the index here.
+			if _, isData := keys.DataRevision(it.Key()); !isData {
 				sizes["disk: "+kindOfKey(it.Key())]++
 			}
 		}
@@ -184,7 +205,8 @@ func (s *sizeWalk) walk(v reflect.Value, field string) {
 func (s *sizeWalk) walkStruct(v reflect.Value, field string) {
 	t := v.Type()
 	switch path := t.PkgPath(); {
-	case t == reflect.TypeFor[world](), t == reflect.TypeFor[node](), t == reflect.TypeFor[faultyEngine](), t == reflect.TypeFor[engine.Mem]():
+	case t == reflect.TypeFor[world](), t == reflect.TypeFor[node](),
+		t == reflect.TypeFor[faultyEngine](), t == reflect.TypeFor[engine.Mem]():
 		return // the surroundings of the process
 	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recent":
 		return // caches with a limit in bytes, which these workloads do not reach
@@ -214,14 +236,17 @@ func (s *sizeWalk) count(field string, n int) {
 
 // perNode are prefixes of the sizes that include a little of each node that was ever a member.
 var perNode = []string{
-	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.", "memory: raftgroup.Loop.promises", "memory: liveness.",
+	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.",
+	"memory: raftgroup.Loop.promises", "memory: liveness.",
 	"memory: scheduler.Scheduler.nodes", "memory: allocator.",
 }
 
-// quantityOf returns the quantity that a size counts toward, without curves. Sizes that are known to grow have a limit, which follows the churn if they do.
+// quantityOf returns the quantity that a size counts toward, without curves. Sizes that are known to grow have a limit,
+// which follows the churn if they do.
 func (w *world) quantityOf(name string) growth.Quantity {
 	switch {
-	case name == "disk: raft/tombstone", name == "disk: raft/discarded": // one of each for a range that a store has ever had
+	case name == "disk: raft/tombstone", name == "disk: raft/discarded":
+		// One of each for a range that a store has ever had.
 		return growth.Quantity{Name: name, Limit: float64(survivors * (len(w.ranges) + len(w.merged)))}
 	case slices.ContainsFunc(perNode, func(prefix string) bool { return strings.HasPrefix(name, prefix) }):
 		return growth.Quantity{Name: name, Limit: float64(500 + 10*len(w.nodes))}
@@ -240,7 +265,8 @@ func (w *world) checkSizes(t *testing.T, days []map[string]float64) {
 	all := make(map[string]*growth.Quantity)
 	for _, name := range slices.Sorted(maps.Keys(highest)) {
 		q := w.quantityOf(name)
-		q.Noise = 3 + highest[name]/8 // most sizes vary with the replicas that the survivors hold; a steady leak rises by a quarter
+		// most sizes vary with the replicas that the survivors hold; a steady leak rises by a quarter
+		q.Noise = 3 + highest[name]/8
 		for i, day := range days {
 			q.Add("the survivors", float64(i+1)*24*3600, day[name])
 		}
@@ -255,11 +281,14 @@ func (w *world) checkSizes(t *testing.T, days []map[string]float64) {
 	var drawn []*growth.Quantity
 	for _, name := range []string{
 		"index entries", "disk: range/descriptor", "disk: raft/tombstone", "disk: store/seen",
-		"memory: store.tail.records", "memory: segments.Log.files", "memory: route.Cache.byID", "memory: histogram.Histogram.counts",
+		"memory: store.tail.records", "memory: segments.Log.files", "memory: route.Cache.byID",
+		"memory: histogram.Histogram.counts",
 	} {
 		drawn = append(drawn, all[name])
 	}
-	caption := fmt.Sprintf("%d of %d sizes: keys on disk and elements in memory, summed over %d nodes that are never restarted.", len(drawn), len(all), survivors)
+	caption := fmt.Sprintf(
+		"%d of %d sizes: keys on disk and elements in memory, summed over %d nodes that are never restarted.",
+		len(drawn), len(all), survivors)
 	if err := os.WriteFile(*enduranceSVG, growth.SVG(caption, drawn), 0o644); err != nil {
 		t.Error(err)
 	}

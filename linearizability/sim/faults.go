@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// kind defines a kind of fault: draw chooses its parameters, begin injects it and returns a function that ends it. fired is false if the
-// fault had no effect.
+// kind defines a kind of fault: draw chooses its parameters, begin injects it and returns a function that ends it.
+// fired is false if the fault had no effect.
 type kind struct {
 	Kind  FaultKind
 	Class string
@@ -183,7 +183,10 @@ func nodeFault(f func(in *injector, n *node, f *Fault) func()) func(in *injector
 	}
 }
 
-var crashPoints = []string{"before append", "after append", "before sync", "after sync", "before send", "before apply", "after apply", "before ingest", "after ingest"}
+var crashPoints = []string{
+	"before append", "after append", "before sync", "after sync", "before send",
+	"before apply", "after apply", "before ingest", "after ingest",
+}
 
 var kinds = append([]kind{
 	{"kill", "F01", "kill a process", func(r *base.Rand, p *Plan, f *Fault) {
@@ -197,10 +200,11 @@ var kinds = append([]kind{
 	{"kill-all", "F01", "kill all processes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For = between(r, 100*time.Millisecond, 2*time.Second)
 	}, crash(false, 9)},
-	{"kill-unsynced", "F02", "power failure of a machine: unsynced data is lost", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
-		f.For, f.Amount = between(r, 100*time.Millisecond, 5*time.Second), r.Int63n(101)
-	}, crash(true, 1)},
+	{"kill-unsynced", "F02", "power failure of a machine: unsynced data is lost",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			someNode(r, p, f)
+			f.For, f.Amount = between(r, 100*time.Millisecond, 5*time.Second), r.Int63n(101)
+		}, crash(true, 1)},
 	{"kill-all-unsynced", "F02", "power failure of all machines", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For, f.Amount = between(r, 100*time.Millisecond, 2*time.Second), r.Int63n(101)
 	}, crash(true, 9)},
@@ -212,16 +216,17 @@ var kinds = append([]kind{
 		someNode(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 4*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) { return pauseSome(len(in.w.nodes)/2+1)(in, f) }},
-	{"partition", "F04", "network partition: isolated node, halves, ring or bridge", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
-		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), r.Int63n(4)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		edges, ok := in.partitionLinks(f)
-		if !ok {
-			return nil, false
-		}
-		return in.cutEdges(edges, allClasses...), true
-	}},
+	{"partition", "F04", "network partition: isolated node, halves, ring or bridge",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			someNode(r, p, f)
+			f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), r.Int63n(4)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			edges, ok := in.partitionLinks(f)
+			if !ok {
+				return nil, false
+			}
+			return in.cutEdges(edges, allClasses...), true
+		}},
 	{"cut-pair", "F05", "cut the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		someNode(r, p, f)
 		f.For, f.Peers = between(r, 500*time.Millisecond, 12*time.Second), []int{int(r.Int63n(int64(p.Nodes)))}
@@ -454,9 +459,11 @@ var kinds = append([]kind{
 			}
 		}
 	})},
-	{"crash-ingest", "F16", "crash nodes before or after they ingest a snapshot", func(r *base.Rand, p *Plan, f *Fault) {
-		f.Range, f.For, f.Amount = int(r.Int63n(int64(p.Ranges+1))), between(r, 3*time.Second, 12*time.Second), r.Int63n(1000)
-	}, armIngest},
+	{"crash-ingest", "F16", "crash nodes before or after they ingest a snapshot",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			f.Range, f.For, f.Amount = int(r.Int63n(int64(p.Ranges+1))), between(r,
+				3*time.Second, 12*time.Second), r.Int63n(1000)
+		}, armIngest},
 	{"crash-at", "F16", "crash a node at a crash point", func(r *base.Rand, p *Plan, f *Fault) {
 		someNode(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 4*time.Second), r.Int63n(int64(len(crashPoints))*1000)
@@ -474,7 +481,8 @@ var kinds = append([]kind{
 			restart(n)
 		}, true
 	}},
-}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds, targetedKinds, copyKinds, shardKinds, txnKinds)...)
+}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds,
+	targetedKinds, copyKinds, shardKinds, txnKinds)...)
 
 // scatter moves a range to three random nodes.
 func (in *injector) scatter(r *rangeInfo) {

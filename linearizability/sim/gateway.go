@@ -23,8 +23,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// gateway replaces node/server and node/router: it sends requests to the node that can serve them. It uses the product's meta/route for
-// all decisions, and callbacks where the router blocks goroutines. The Jepsen tests cover the router itself.
+// gateway replaces node/server and node/router: it sends requests to the node that can serve them. It uses the
+// product's meta/route for all decisions, and callbacks where the router blocks goroutines. The Jepsen tests cover the
+// router itself.
 type gateway struct {
 	p           *process
 	cache       *route.Cache
@@ -64,7 +65,12 @@ const deleteBytes = 1
 var errDeadline = errors.New("deadline exceeded")
 
 func newGateway(p *process) *gateway {
-	g := &gateway{p: p, cache: route.NewCache(base.DescriptorCache), remoteCalls: make(map[uint64]*call), coroutines: make(map[*coroutine]func())}
+	g := &gateway{
+		p:           p,
+		cache:       route.NewCache(base.DescriptorCache),
+		remoteCalls: make(map[uint64]*call),
+		coroutines:  make(map[*coroutine]func()),
+	}
 	for _, r := range p.n.w.ranges {
 		if r.id < firstSplitRange {
 			g.cache.Put(r.initial) // as if learned from other nodes
@@ -74,7 +80,9 @@ func newGateway(p *process) *gateway {
 }
 
 // serve handles a client's request. It calls done once, with errDied if the process ends first.
-func (g *gateway) serve(ks base.KeyspaceID, op *linearizability.Op, timeout time.Duration, done func(proto.Message, error)) {
+func (g *gateway) serve(
+	ks base.KeyspaceID, op *linearizability.Op, timeout time.Duration, done func(proto.Message, error),
+) {
 	if w := g.p.n.w; w.sys != nil {
 		if !g.p.membership.serves() {
 			w.count("requests to a fenced node")
@@ -83,14 +91,22 @@ func (g *gateway) serve(ks base.KeyspaceID, op *linearizability.Op, timeout time
 		}
 		done = w.sys.checkServes(g.p.n, done)
 	}
-	c := &call{ks: ks, key: keyOf(op.Request), req: op.Request, done: done, fromClient: true, deadline: g.now().Add(timeout)}
+	c := &call{
+		ks:         ks,
+		key:        keyOf(op.Request),
+		req:        op.Request,
+		done:       done,
+		fromClient: true,
+		deadline:   g.now().Add(timeout),
+	}
 	c.data, c.write = encodeCommand(op.Request, g.micros())
 	if c.write {
 		g.p.n.w.commands[op] = xxhash.Sum64(c.data)
 	}
 	g.clientCalls = append(g.clientCalls, c)
 	switch req := op.Request.(type) {
-	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest, *pb.LeaseKeepAliveRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
+	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest, *pb.LeaseKeepAliveRequest,
+		*pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
 		c.write = !reads(req)
 		g.setDeadline(c)
 		g.leases(c)
@@ -109,8 +125,8 @@ func (g *gateway) serve(ks base.KeyspaceID, op *linearizability.Op, timeout time
 	g.begin(c)
 }
 
-// compact compacts all ranges from a key on, like the router. last is the response of the previous range, refusal the error of a range that
-// was already compacted.
+// compact compacts all ranges from a key on, like the router. last is the response of the previous range, refusal the
+// error of a range that was already compacted.
 func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error) {
 	d := g.cache.Find(c.ks, key)
 	if d == nil {
@@ -131,7 +147,11 @@ func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error
 		switch {
 		case multirange.IsFutureRevision(err) && !bumped:
 			bumped = true
-			a := multirange.Request{Kind: multirange.BumpRevision, Key: d.Start, Revision: c.req.(*pb.CompactionRequest).Revision}
+			a := multirange.Request{
+				Kind:     multirange.BumpRevision,
+				Key:      d.Start,
+				Revision: c.req.(*pb.CompactionRequest).Revision,
+			}
 			g.propose(c.ks, d.Start, a.Command(0), func(_ proto.Message, err error) {
 				if err != nil {
 					g.end(c, nil, err)
@@ -300,9 +320,10 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 		return
 	}
 	if c.write {
-		p.store.Enqueue(raftgroup.Proposal{Range: id, Data: c.data, Barrier: c.multi.throughBarrier}, deadline, func(m proto.Message, err error) {
-			p.callbacks = append(p.callbacks, func() { done(m, err) })
-		})
+		p.store.Enqueue(raftgroup.Proposal{Range: id, Data: c.data, Barrier: c.multi.throughBarrier},
+			deadline, func(m proto.Message, err error) {
+				p.callbacks = append(p.callbacks, func() { done(m, err) })
+			})
 		return
 	}
 	if c.descriptor {
@@ -326,7 +347,9 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 }
 
 // readUnderLease reads under a lease, like store.ReadLeased. Other events may run between its two checks of the lease.
-func (g *gateway) readUnderLease(id base.RangeID, c *call, deadline base.Instant, lease store.Lease, done func(proto.Message, error)) {
+func (g *gateway) readUnderLease(
+	id base.RangeID, c *call, deadline base.Instant, lease store.Lease, done func(proto.Message, error),
+) {
 	p := g.p
 	check := p.n.w.rules.checkFreshRead(p, id)
 	p.later(p.n.descheduledFor(), func() {
@@ -344,10 +367,11 @@ func (g *gateway) readUnderLease(id base.RangeID, c *call, deadline base.Instant
 	})
 }
 
-// descheduledFor draws the time for which a goroutine is descheduled between two steps of a read: usually microseconds, sometimes longer
-// than a lease.
+// descheduledFor draws the time for which a goroutine is descheduled between two steps of a read: usually microseconds,
+// sometimes longer than a lease.
 func (n *node) descheduledFor() time.Duration {
-	if away := chance(n.rand, 20_000); away && !n.w.clientsStopped { // after the faults, never longer than the clients' timeout
+	// After the faults, never longer than the clients' timeout.
+	if away := chance(n.rand, 20_000); away && !n.w.clientsStopped {
 		return exponential(n.rand, 400*time.Millisecond)
 	}
 	return exponential(n.rand, 20*time.Microsecond)
@@ -395,7 +419,8 @@ func (g *gateway) read(id base.RangeID, req proto.Message) (proto.Message, error
 	return out, g.p.store.Read(id, req, out)
 }
 
-// forward sends a call to another node. Without a response, the outcome of a write is unknown, and a read is retried elsewhere.
+// forward sends a call to another node. Without a response, the outcome of a write is unknown, and a read is retried
+// elsewhere.
 func (g *gateway) forward(c *call, to base.NodeID, id base.RangeID, done func(proto.Message, error)) {
 	p := g.p
 	n, w := p.n, p.n.w
@@ -438,7 +463,11 @@ func (g *gateway) serveRemote(id base.RangeID, c *call, timeout time.Duration, d
 	answer := func(m proto.Message, err error) {
 		var moved *base.RangeMoved
 		if errors.As(err, &moved) {
-			err = &base.RangeMoved{Range: moved.Range, Descriptors: g.cache.WithNeighbors(moved.Descriptors), Absent: moved.Absent}
+			err = &base.RangeMoved{
+				Range:       moved.Range,
+				Descriptors: g.cache.WithNeighbors(moved.Descriptors),
+				Absent:      moved.Absent,
+			}
 		}
 		if !g.p.crashed {
 			done(m, err)
@@ -493,7 +522,8 @@ func (g *gateway) onError(c *call, err error) {
 	})
 }
 
-// refreshDescriptor replaces the lookup in root and meta. After two round trips it caches the descriptor of the newest replica.
+// refreshDescriptor replaces the lookup in root and meta. After two round trips it caches the descriptor of the newest
+// replica.
 func (g *gateway) refreshDescriptor(c *call) {
 	w := g.p.n.w
 	found := w.descriptor(c.ks, c.key)
@@ -515,7 +545,8 @@ func (g *gateway) onStateChange(ch *raftgroup.StateChange) {
 	}
 }
 
-// onPeerDown ends the calls to an unreachable node. The outcome of writes is unknown. incarnation 0 means all incarnations.
+// onPeerDown ends the calls to an unreachable node. The outcome of writes is unknown. incarnation 0 means all
+// incarnations.
 func (g *gateway) onPeerDown(to base.NodeID, life base.Incarnation) {
 	for _, rid := range sortedKeys(g.remoteCalls) {
 		c, ok := g.remoteCalls[rid]

@@ -22,7 +22,9 @@ type leaseExecutor struct {
 }
 
 // coordinateLease runs do as a coroutine, and then the function that do returns, unless the process ends first.
-func (g *gateway) coordinateLease(ks base.KeyspaceID, c *call, write *kvpb.Command, do func(lease.Coordinator) (then func())) {
+func (g *gateway) coordinateLease(
+	ks base.KeyspaceID, c *call, write *kvpb.Command, do func(lease.Coordinator) (then func()),
+) {
 	g.startCoroutine(ks, c, "lease operations", func(co *coroutine) func() {
 		return do(lease.Coordinator{Keyspace: ks, Executor: &leaseExecutor{co, write}})
 	})
@@ -79,7 +81,8 @@ func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	may := txn.Supports(cmd)
 	if d := s.g.cache.Find(s.ks, key); !may || d == nil || !txn.Exceeds(cmd, d) {
-		m, err := s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data}) // the bytes that were recorded for the client
+		// The bytes that were recorded for the client.
+		m, err := s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data})
 		if !may || !isSeveral(err) {
 			return m, err
 		}

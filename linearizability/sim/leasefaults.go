@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// leaseKinds are faults that target leader leases. Other faults rarely hit the fraction of a second in which an old lease is still valid.
+// leaseKinds are faults that target leader leases. Other faults rarely hit the fraction of a second in which an old
+// lease is still valid.
 var leaseKinds = []kind{
 	{"bounce", "F01", "restart processes before their support promises expire", func(r *base.Rand, p *Plan, f *Fault) {
 		someNode(r, p, f)
@@ -17,10 +18,11 @@ var leaseKinds = []kind{
 		f.Node, f.Range = Leader, int(r.Int63n(int64(p.Ranges+1)))
 		f.For, f.Amount = between(r, 500*time.Millisecond, 3*time.Second), 1+r.Int63n(80)
 	}, bounceCut},
-	{"transfer-deaf", "F12", "transfer leadership, and cut the links to the old leader", func(r *base.Rand, p *Plan, f *Fault) {
-		f.Range, f.Node = int(r.Int63n(int64(p.Ranges+1))), int(r.Int63n(int64(p.Nodes)))
-		f.For, f.Amount = between(r, 500*time.Millisecond, 3*time.Second), r.Int63n(10)
-	}, transferDeaf},
+	{"transfer-deaf", "F12", "transfer leadership, and cut the links to the old leader",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			f.Range, f.Node = int(r.Int63n(int64(p.Ranges+1))), int(r.Int63n(int64(p.Nodes)))
+			f.For, f.Amount = between(r, 500*time.Millisecond, 3*time.Second), r.Int63n(10)
+		}, transferDeaf},
 }
 
 // bounce kills Amount nodes, followers first, and restarts them after a moment.

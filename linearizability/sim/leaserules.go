@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// checkLeases checks that at most one node holds a valid lease of a range at any moment of true time. It runs after every event of a node,
-// since only an event can start a lease.
+// checkLeases checks that at most one node holds a valid lease of a range at any moment of true time. It runs after
+// every event of a node, since only an event can start a lease.
 func (r *rules) checkLeases(p *process) {
 	for _, info := range r.w.ranges {
 		_, ok := p.store.Lease(info.id)
@@ -35,8 +35,8 @@ func (r *rules) checkLeases(p *process) {
 	}
 }
 
-// noLeaseGrace is the time for which a running leader may continue without a lease: two election timeouts, plus the timeout of a leadership
-// transfer.
+// noLeaseGrace is the time for which a running leader may continue without a lease: two election timeouts, plus the
+// timeout of a leadership transfer.
 const noLeaseGrace = 5 * time.Second
 
 // leaselessLeader records since when a leader has had no lease, and when that was last checked.
@@ -64,12 +64,13 @@ func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
 		return
 	}
 	if w.since+noLeaseGrace < r.w.now {
-		r.w.violate("leaders hold a lease", "%s leads %s at term %d without a lease for %s", p.n.id, id, st.Term, r.w.now-w.since)
+		r.w.violate("leaders hold a lease", "%s leads %s at term %d without a lease for %s",
+			p.n.id, id, st.Term, r.w.now-w.since)
 	}
 }
 
-// stalledDiskGrace is the time for which a node may hold leases after its disk has stalled: the limit for a sync, the remaining support, and
-// the clock error.
+// stalledDiskGrace is the time for which a node may hold leases after its disk has stalled: the limit for a sync, the
+// remaining support, and the clock error.
 const stalledDiskGrace = 2*support.SupportIdleDuration + support.SupportIdleInterval + 100*time.Millisecond
 
 // A disk that has just completed a slow sync gets time for two more of them: see support.Requester.SyncTook.
@@ -88,6 +89,7 @@ func (r *rules) checkStalledDisk(p *process, id base.RangeID) {
 		return
 	}
 	if st, _ := p.driver.Status(id); !st.LeasePermanent { // otherwise no other node could lead
-		r.w.violate("no leader with a stalled disk", "%s holds a lease of %s, but its disk has been stalled for %s", p.n.id, id, r.w.now-s.stalledSince)
+		r.w.violate("no leader with a stalled disk", "%s holds a lease of %s, but its disk has been stalled for %s",
+			p.n.id, id, r.w.now-s.stalledSince)
 	}
 }

@@ -29,14 +29,19 @@ type leaseServer struct {
 
 func newLeaseServer(p *process) *leaseServer {
 	l := &leaseServer{p: p}
-	l.lessor = lease.NewLessor(lease.Config{Store: p.store, Cluster: l, HibernateAfter: p.n.w.plan.HibernateAfter, End: func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error)) {
-		p.callbacks = append(p.callbacks, func() {
-			p.gateway.coordinateLease(ks, nil, nil, func(lc lease.Coordinator) func() {
-				_, err := lc.End(ending)
-				return func() { done(err) }
+	l.lessor = lease.NewLessor(lease.Config{
+		Store:          p.store,
+		Cluster:        l,
+		HibernateAfter: p.n.w.plan.HibernateAfter,
+		End: func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error)) {
+			p.callbacks = append(p.callbacks, func() {
+				p.gateway.coordinateLease(ks, nil, nil, func(lc lease.Coordinator) func() {
+					_, err := lc.End(ending)
+					return func() { done(err) }
+				})
 			})
-		})
-	}})
+		},
+	})
 	return l
 }
 
@@ -86,7 +91,9 @@ func (g *gateway) propose(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, don
 }
 
 // queryLeases sends a query to the leader of the range that contains key.
-func (g *gateway) queryLeases(ks base.KeyspaceID, key []byte, q *rangepb.QueryLeasesRequest, done func(proto.Message, error)) {
+func (g *gateway) queryLeases(
+	ks base.KeyspaceID, key []byte, q *rangepb.QueryLeasesRequest, done func(proto.Message, error),
+) {
 	q.KeyspaceId = uint64(ks)
 	g.begin(&call{ks: ks, key: key, req: q, deadline: g.now().Add(base.RequestTimeout), done: done})
 }
@@ -104,8 +111,9 @@ func (g *gateway) answerLeaseQuery(id base.RangeID, q *rangepb.QueryLeasesReques
 	return a, nil
 }
 
-// keepAwakeUntilRetry keeps a range awake for a refused query. The lessor wakes a hibernated range, and relies on it being awake at the retry. In the product it
-// stays so for 20 seconds, but some plans hibernate sooner than a retry comes.
+// keepAwakeUntilRetry keeps a range awake for a refused query. The lessor wakes a hibernated range, and relies on it
+// being awake at the retry. In the product it stays so for 20 seconds, but some plans hibernate sooner than a retry
+// comes.
 func (g *gateway) keepAwakeUntilRetry(id base.RangeID) {
 	if idle := g.p.n.w.plan.HibernateAfter; idle > 0 && idle < base.RetryMax {
 		for d := idle / 2; d <= base.RetryMax+idle; d += idle / 2 {
@@ -145,11 +153,17 @@ func (g *gateway) leases(c *call) bool {
 			return &pb.LeaseRevokeResponse{Header: &pb.ResponseHeader{Revision: rev}}, err
 		})
 	case *pb.LeaseKeepAliveRequest:
-		g.keepAlive(c, req.ID, func(ttl int64, err error) { end(&pb.LeaseKeepAliveResponse{ID: req.ID, TTL: ttl}, err) })
+		g.keepAlive(c, req.ID, func(ttl int64, err error) {
+			end(&pb.LeaseKeepAliveResponse{ID: req.ID, TTL: ttl}, err)
+		})
 	case *pb.LeaseTimeToLiveRequest:
 		coordinate(func(lc lease.Coordinator) (proto.Message, error) {
 			a, err := lc.TimeToLive(req.ID)
-			return &pb.LeaseTimeToLiveResponse{ID: req.ID, TTL: a.GetRemainingSeconds(), GrantedTTL: a.GetLease().GetTtl()}, err
+			return &pb.LeaseTimeToLiveResponse{
+				ID:         req.ID,
+				TTL:        a.GetRemainingSeconds(),
+				GrantedTTL: a.GetLease().GetTtl(),
+			}, err
 		})
 	case *pb.LeaseLeasesRequest:
 		coordinate(func(lc lease.Coordinator) (proto.Message, error) {
@@ -166,26 +180,27 @@ func (g *gateway) leases(c *call) bool {
 	return true
 }
 
-// keepAlive executes a keep-alive for one lease. The router waits at the leader for the end of an expiring lease; here the request is
-// repeated until the client's deadline.
+// keepAlive executes a keep-alive for one lease. The router waits at the leader for the end of an expiring lease; here
+// the request is repeated until the client's deadline.
 func (g *gateway) keepAlive(c *call, id int64, done func(ttl int64, err error)) {
-	g.queryLeases(c.ks, eval.LeaseAnchor(id), &rangepb.QueryLeasesRequest{KeepAlive: []int64{id}}, func(m proto.Message, err error) {
-		if c.ended || err != nil {
-			done(0, err)
-			return
-		}
-		switch a := m.(*rangepb.QueryLeasesResponse); {
-		case len(a.Ending) > 0:
-			g.p.n.w.count("keep-alives of expiring leases")
-			g.p.later(10*g.p.n.w.plan.Network.Delay, func() {
-				if !c.ended {
-					g.keepAlive(c, id, done)
-				}
-			})
-		default:
-			done(a.KeptTtl[0], nil)
-		}
-	})
+	g.queryLeases(c.ks, eval.LeaseAnchor(id),
+		&rangepb.QueryLeasesRequest{KeepAlive: []int64{id}}, func(m proto.Message, err error) {
+			if c.ended || err != nil {
+				done(0, err)
+				return
+			}
+			switch a := m.(*rangepb.QueryLeasesResponse); {
+			case len(a.Ending) > 0:
+				g.p.n.w.count("keep-alives of expiring leases")
+				g.p.later(10*g.p.n.w.plan.Network.Delay, func() {
+					if !c.ended {
+						g.keepAlive(c, id, done)
+					}
+				})
+			default:
+				done(a.KeptTtl[0], nil)
+			}
+		})
 }
 
 // EndLease implements lease.Cluster. The stepped lessor does not call it.

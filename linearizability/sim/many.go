@@ -68,7 +68,16 @@ func Work(in io.Reader, out io.Writer, only Only) error {
 
 func outcomeOfSeed(seed uint64, only Only) Outcome {
 	r := RunSafely(Draw(seed, only))
-	o := Outcome{Seed: seed, Simulated: r.Simulated, Events: r.Events, OK: r.OK, Failed: r.Failed, Unknown: r.Unknown, Fired: r.Fired, Seen: r.Seen}
+	o := Outcome{
+		Seed:      seed,
+		Simulated: r.Simulated,
+		Events:    r.Events,
+		OK:        r.OK,
+		Failed:    r.Failed,
+		Unknown:   r.Unknown,
+		Fired:     r.Fired,
+		Seen:      r.Seen,
+	}
 	if !r.Passed() {
 		o.Checker, o.What = r.Violations[0].Checker, r.Violations[0].What
 	}
@@ -111,7 +120,8 @@ func (m *Many) Run(ctx context.Context) (*Summary, error) {
 			}
 		})
 	}
-	for seed := m.First; seed-m.First < m.Seeds && ctx.Err() == nil && (m.For == 0 || time.Since(began) < m.For); seed++ {
+	for seed := m.First; seed-m.First < m.Seeds && ctx.Err() == nil &&
+		(m.For == 0 || time.Since(began) < m.For); seed++ {
 		select {
 		case seeds <- seed:
 		case <-ctx.Done():
@@ -132,7 +142,8 @@ type worker struct {
 	out *json.Decoder
 }
 
-// ask runs a seed in the process. If the process dies or exceeds the limit, the seed counts as failed, and the next call starts a new process.
+// ask runs a seed in the process. If the process dies or exceeds the limit, the seed counts as failed, and the next
+// call starts a new process.
 func (w *worker) ask(ctx context.Context, seed uint64) (Outcome, error) {
 	if w.cmd == nil {
 		if err := w.start(); err != nil {
@@ -220,7 +231,8 @@ func (s *Summary) add(o *Outcome) {
 // Merge adds another summary to s.
 func (s *Summary) Merge(o *Summary) {
 	s.From, s.To = min(s.From, o.From), max(s.To, o.To)
-	s.Seeds, s.Wall, s.Busy, s.Simulated, s.Events = s.Seeds+o.Seeds, s.Wall+o.Wall, s.Busy+o.Busy, s.Simulated+o.Simulated, s.Events+o.Events
+	s.Seeds, s.Wall, s.Busy, s.Simulated, s.Events = s.Seeds+o.Seeds, s.Wall+
+		o.Wall, s.Busy+o.Busy, s.Simulated+o.Simulated, s.Events+o.Events
 	s.OK, s.Failed, s.Unknown = s.OK+o.OK, s.Failed+o.Failed, s.Unknown+o.Unknown
 	for k, n := range o.Fired {
 		s.Fired[k] += n
@@ -234,9 +246,11 @@ func (s *Summary) Merge(o *Summary) {
 // requiredSituations are the situations of leases and shards that every large run must reach.
 var requiredSituations = [...]string{
 	"leases granted", "leases attached to another range", "leases expired", "leases expired in several ranges",
-	"shard requests served", "shard hand-overs", "shard copies built", "shard copies failed halfway", "shard copies rewound", "shard copies deleted", "agents detached",
+	"shard requests served", "shard hand-overs", "shard copies built", "shard copies failed halfway",
+	"shard copies rewound", "shard copies deleted", "agents detached",
 	"entries with several commands", "log segments recycled",
-	"transactions over ranges", "transactions interrupted by a crash", "intents recovered", "records recovered", "reads that waited for a lock",
+	"transactions over ranges", "transactions interrupted by a crash", "intents recovered",
+	"records recovered", "reads that waited for a lock",
 	"multi-range reads that met a transaction",
 }
 
@@ -266,11 +280,14 @@ func (s *Summary) String() string {
 	if s.Busy > 0 {
 		rate = s.Simulated.Seconds() / s.Busy.Seconds()
 	}
-	out := fmt.Sprintf("%d seeds (%d to %d), %.1f simulated hours in %s, %.0f simulated seconds per second and worker\n",
+	out := fmt.Sprintf(
+		"%d seeds (%d to %d), %.1f simulated hours in %s, %.0f simulated seconds per second and worker\n",
 		s.Seeds, s.From, s.To, s.Simulated.Hours(), s.Wall.Round(time.Second), rate)
-	out += fmt.Sprintf("%d operations: %d ok, %d failed, %d unknown\n\nfaults\n", s.OK+s.Failed+s.Unknown, s.OK, s.Failed, s.Unknown)
+	out += fmt.Sprintf("%d operations: %d ok, %d failed, %d unknown\n\nfaults\n",
+		s.OK+s.Failed+s.Unknown, s.OK, s.Failed, s.Unknown)
 	for i := range kinds {
-		out += fmt.Sprintf("  %-4s %-18s %9d  %s\n", kinds[i].Class, kinds[i].Kind, s.Fired[kinds[i].Kind], kinds[i].About)
+		out += fmt.Sprintf("  %-4s %-18s %9d  %s\n",
+			kinds[i].Class, kinds[i].Kind, s.Fired[kinds[i].Kind], kinds[i].About)
 	}
 	out += "\nsituations\n"
 	for _, k := range sortedKeys(s.Seen) {

@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Membership and health (W9). The product's health table, meta/liveness, runs on the leader of the index range, which replaces the system
-// range here. The world stores the records. Heartbeats are ordinary messages, subject to all faults.
+// Membership and health (W9). The product's health table, meta/liveness, runs on the leader of the index range, which
+// replaces the system range here. The world stores the records. Heartbeats are ordinary messages, subject to all
+// faults.
 
 // systemTable holds the node records, operations and policies of the cluster.
 type systemTable struct {
@@ -34,13 +35,20 @@ const failedAfter = 3 * time.Second
 func newSystemTable(w *world) *systemTable {
 	s := &systemTable{w: w, fenced: make(map[base.NodeID]bool)}
 	s.policy = []*metapb.PolicyRecord{{Cluster: &metapb.ClusterPolicy{
-		FailedAfterMillis: uint64(failedAfter / time.Millisecond), FailedAfterOwnMillis: uint64(failedAfter / time.Millisecond), FailedSharePermille: 500,
-		FailedTier: "none", // a zone of two nodes often fails as a whole, and its replicas must be replaced
+		FailedAfterMillis:    uint64(failedAfter / time.Millisecond),
+		FailedAfterOwnMillis: uint64(failedAfter / time.Millisecond),
+		FailedSharePermille:  500,
+		FailedTier:           "none", // a zone of two nodes often fails as a whole, and its replicas must be replaced
 	}}}
 	if w.stream("policy").Int63n(3) == 0 { // exclude the first keyspace from one zone
-		s.policy = append(s.policy, &metapb.PolicyRecord{KeyspaceId: uint64(base.KeyspaceDefault), Placement: &metapb.PlacementPolicy{
-			Constraints: []*metapb.Constraint{{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN, Key: "zone", Value: "c"}},
-		}})
+		s.policy = append(s.policy, &metapb.PolicyRecord{
+			KeyspaceId: uint64(base.KeyspaceDefault),
+			Placement: &metapb.PlacementPolicy{
+				Constraints: []*metapb.Constraint{
+					{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN, Key: "zone", Value: "c"},
+				},
+			},
+		})
 	}
 	for i := range w.plan.Nodes - w.plan.Spare {
 		s.records = append(s.records, s.newRecord(i))
@@ -83,7 +91,8 @@ func (s *systemTable) compareAndSet(before, after *metapb.NodeRecord) {
 	}
 	w := s.w
 	if after.Epoch < before.Epoch || after.Generation != before.Generation+1 {
-		w.violate("epochs are monotonic", "%s: record changed from epoch %d, generation %d to epoch %d, generation %d", id, before.Epoch, before.Generation, after.Epoch, after.Generation)
+		w.violate("epochs are monotonic", "%s: record changed from epoch %d, generation %d to epoch %d, generation %d",
+			id, before.Epoch, before.Generation, after.Epoch, after.Generation)
 	}
 	s.records[id-1] = after
 	s.lastChange = w.now
@@ -135,7 +144,9 @@ func (m *membership) heartbeat() {
 	for _, s := range p.store.Supports() {
 		h.Heard = append(h.Heard, peerReport(s))
 	}
-	p.rpc(m.indexLeader(), base.HeartbeatTimeout, func(q *process) (any, error) { return q.membership.onHeartbeat(h) }, func(a any, err error) {
+	p.rpc(m.indexLeader(), base.HeartbeatTimeout, func(q *process) (any, error) {
+		return q.membership.onHeartbeat(h)
+	}, func(a any, err error) {
 		if err != nil {
 			w.count("heartbeats lost")
 			elsewhere, _ := err.(*base.NotLeader)
@@ -187,11 +198,14 @@ func (m *membership) onHeartbeat(h *metapb.HeartbeatRequest) (any, error) {
 		return nil, &base.NotLeader{Range: w.meta.id}
 	}
 	m.table.Heartbeat(p.store.Now(), h)
-	return &metapb.HeartbeatResponse{Own: w.sys.record(base.NodeID(h.NodeId)), Nodes: m.table.Health(p.store.Now())}, nil
+	return &metapb.HeartbeatResponse{
+		Own:   w.sys.record(base.NodeID(h.NodeId)),
+		Nodes: m.table.Health(p.store.Now()),
+	}, nil
 }
 
-// onHeartbeatResponse handles the response to a heartbeat. A node announces itself after its start, and when its record has a higher epoch.
-// Until then it does not serve clients.
+// onHeartbeatResponse handles the response to a heartbeat. A node announces itself after its start, and when its record
+// has a higher epoch. Until then it does not serve clients.
 func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
 	p, w := m.p, m.p.n.w
 	m.health = a.Nodes
@@ -249,7 +263,8 @@ func (s *systemTable) checkServes(n *node, done func(proto.Message, error)) func
 	fenced := s.fenced[n.id]
 	return func(m proto.Message, err error) {
 		if err == nil && fenced {
-			s.w.violate("fenced nodes do not serve", "%s has served a request that arrived after it learned that it was fenced", n.id)
+			s.w.violate("fenced nodes do not serve",
+				"%s has served a request that arrived after it learned that it was fenced", n.id)
 		}
 		done(m, err)
 	}

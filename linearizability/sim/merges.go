@@ -19,31 +19,37 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Merges of ranges that were split. The product's meta/merge decides the steps; callbacks replace the blocking goroutines of node/ranges.
+// Merges of ranges that were split. The product's meta/merge decides the steps; callbacks replace the blocking
+// goroutines of node/ranges.
 
 var mergeKinds = []kind{
 	{"merge", "W12", "merge two adjacent ranges", drawMerge, func(in *injector, f *Fault) (func(), bool) {
 		return nil, in.merge(f)
 	}},
-	{"crash-merge", "F16", "crash nodes before or after they apply a merge, or after they confirm it", func(r *base.Rand, p *Plan, f *Fault) {
-		drawMerge(r, p, f)
-		f.For = between(r, time.Second, 8*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		disarm := in.armCrashes([]string{"before merge", "after merge", "after confirm"}[f.Amount%3], f.Amount)
-		return disarm, in.merge(f)
-	}},
+	{"crash-merge", "F16", "crash nodes before or after they apply a merge, or after they confirm it",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawMerge(r, p, f)
+			f.For = between(r, time.Second, 8*time.Second)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			disarm := in.armCrashes([]string{"before merge", "after merge", "after confirm"}[f.Amount%3], f.Amount)
+			return disarm, in.merge(f)
+		}},
 	{"merge-behind", "W12", "merge ranges while a node falls behind", func(r *base.Rand, p *Plan, f *Fault) {
 		drawMerge(r, p, f)
 		f.Node, f.For = int(r.Int63n(int64(p.Nodes))), between(r, 500*time.Millisecond, 10*time.Second)
 	}, mergeBehind},
-	{"merge-apart", "W12", "merge ranges with different leaders, and block the applies of the right range's leader", func(r *base.Rand, p *Plan, f *Fault) {
-		drawMerge(r, p, f)
-		f.For = between(r, 500*time.Millisecond, 6*time.Second)
-	}, mergeApart},
-	{"merge-and-cut", "W12", "merge two ranges, and split them again at the same key", drawMerge, func(in *injector, f *Fault) (func(), bool) {
-		in.w.onSubsumed = append(in.w.onSubsumed, func(left *rangeInfo, at []byte) bool { return in.splitAgain(left, at) })
-		return nil, in.merge(f)
-	}},
+	{"merge-apart", "W12", "merge ranges with different leaders, and block the applies of the right range's leader",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawMerge(r, p, f)
+			f.For = between(r, 500*time.Millisecond, 6*time.Second)
+		}, mergeApart},
+	{"merge-and-cut", "W12", "merge two ranges, and split them again at the same key",
+		drawMerge, func(in *injector, f *Fault) (func(), bool) {
+			in.w.onSubsumed = append(in.w.onSubsumed, func(left *rangeInfo, at []byte) bool {
+				return in.splitAgain(left, at)
+			})
+			return nil, in.merge(f)
+		}},
 }
 
 func drawMerge(r *base.Rand, _ *Plan, f *Fault) {
@@ -87,8 +93,8 @@ func (in *injector) armCrashes(point string, amount int64) (disarm func()) {
 	}
 }
 
-// mergeBehind merges two ranges while a node is isolated or does not apply, and sometimes moves the merged range. So the node learns last of
-// the merge, of a later snapshot, or of its removal.
+// mergeBehind merges two ranges while a node is isolated or does not apply, and sometimes moves the merged range. So
+// the node learns last of the merge, of a later snapshot, or of its removal.
 func mergeBehind(in *injector, f *Fault) (func(), bool) {
 	if !in.merge(f) {
 		return nil, false
@@ -131,8 +137,8 @@ func mergeBehind(in *injector, f *Fault) (func(), bool) {
 	}, true
 }
 
-// mergeApart merges two ranges with different leaders, and then blocks the applies of the right range's leader. Clients may still send
-// requests to this frozen replica.
+// mergeApart merges two ranges with different leaders, and then blocks the applies of the right range's leader. Clients
+// may still send requests to this frozen replica.
 func mergeApart(in *injector, f *Fault) (func(), bool) {
 	pairs := in.w.adjacentRanges()
 	if len(pairs) == 0 {
@@ -177,7 +183,8 @@ func mergeApart(in *injector, f *Fault) (func(), bool) {
 	}, true
 }
 
-// merge merges two adjacent ranges. The leader of the left one drives the merge. If necessary, it first moves the replicas to the same nodes.
+// merge merges two adjacent ranges. The leader of the left one drives the merge. If necessary, it first moves the
+// replicas to the same nodes.
 func (in *injector) merge(f *Fault) bool {
 	pairs := in.w.adjacentRanges()
 	if len(pairs) == 0 {
@@ -281,18 +288,24 @@ func (m *rangeController) mergeStep(run *merge.Run, step *merge.Step, done func(
 	switch {
 	case step.Propose != nil:
 		w.tracef("%s proposes %T", m.p.n.id, step.Propose.Command.Body)
-		m.proposeCommand(step.Propose.Keyspace, step.Propose.Key, step.Propose.Command, func(msg proto.Message, err error) {
-			w.tracef("%s: result of %T: %v", m.p.n.id, step.Propose.Command.Body, err)
-			run.Answered(msg, err)
-			m.merge(run, done)
-		})
+		m.proposeCommand(step.Propose.Keyspace, step.Propose.Key,
+			step.Propose.Command, func(msg proto.Message, err error) {
+				w.tracef("%s: result of %T: %v", m.p.n.id, step.Propose.Command.Body, err)
+				run.Answered(msg, err)
+				m.merge(run, done)
+			})
 	case step.Confirm != nil:
 		m.confirm(step.Confirm, func(n int) {
 			run.Confirmed(n)
 			m.merge(run, done)
 		})
 	case step.Lookup != nil:
-		c := &call{ks: step.Lookup.Keyspace, key: step.Lookup.Key, descriptor: true, deadline: m.p.gateway.now().Add(base.RequestTimeout)}
+		c := &call{
+			ks:         step.Lookup.Keyspace,
+			key:        step.Lookup.Key,
+			descriptor: true,
+			deadline:   m.p.gateway.now().Add(base.RequestTimeout),
+		}
 		c.done = func(msg proto.Message, err error) {
 			d, _ := msg.(*metapb.RangeDescriptor)
 			run.Found(d, err)
@@ -311,16 +324,26 @@ func (m *rangeController) mergeStep(run *merge.Run, step *merge.Step, done func(
 }
 
 // proposeCommand proposes a command to the range that contains a key.
-func (m *rangeController) proposeCommand(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, done func(proto.Message, error)) {
+func (m *rangeController) proposeCommand(
+	ks base.KeyspaceID, key []byte, cmd *kvpb.Command, done func(proto.Message, error),
+) {
 	cmd.NowMicros = m.p.gateway.micros()
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		panic(err)
 	}
-	m.p.gateway.begin(&call{ks: ks, key: key, write: true, data: data, deadline: m.p.gateway.now().Add(base.RequestTimeout), done: done})
+	m.p.gateway.begin(&call{
+		ks:       ks,
+		key:      key,
+		write:    true,
+		data:     data,
+		deadline: m.p.gateway.now().Add(base.RequestTimeout),
+		done:     done,
+	})
 }
 
-// confirm asks all nodes at the same time to confirm the final state of a frozen range. It calls done with the number of confirmations.
+// confirm asks all nodes at the same time to confirm the final state of a frozen range. It calls done with the number
+// of confirmations.
 func (m *rangeController) confirm(c *merge.Confirm, done func(int)) {
 	p, w := m.p, m.p.n.w
 	confirmed, ended := 0, false

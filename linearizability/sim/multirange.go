@@ -28,7 +28,8 @@ type multiRange struct {
 	repeated       bool                 // this call was sent again without a response
 }
 
-// startMultiRangeRead handles the error of a call that spans several ranges. It returns false if such a call is not allowed.
+// startMultiRangeRead handles the error of a call that spans several ranges. It returns false if such a call is not
+// allowed.
 func (g *gateway) startMultiRangeRead(c *call, several *base.SeveralRanges) bool {
 	req, ok := c.req.(*pb.RangeRequest)
 	if !ok || len(req.RangeEnd) == 0 || c.write || c.multi.barrier != nil {
@@ -39,7 +40,11 @@ func (g *gateway) startMultiRangeRead(c *call, several *base.SeveralRanges) bool
 		return true
 	}
 	g.nextID++
-	c.multi.read = multirange.New(c.ks, req, raftgroup.BarrierID{Began: g.micros(), Node: g.p.n.id, Seq: uint64(g.p.n.incarnation)<<40 + g.nextID})
+	c.multi.read = multirange.New(c.ks, req, raftgroup.BarrierID{
+		Began: g.micros(),
+		Node:  g.p.n.id,
+		Seq:   uint64(g.p.n.incarnation)<<40 + g.nextID,
+	})
 	g.p.n.w.count("multi-range reads")
 	g.advanceRead(c)
 	return true
@@ -85,7 +90,13 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 		x := multirange.Response{Err: err}
 		switch m := m.(type) {
 		case *rangepb.BlockWritesResponse:
-			x.Grant = &multirange.Grant{Node: s.multi.lastNode, Descriptor: m.Descriptor_, Revision: m.Revision, Locked: m.Locked, Repeated: s.multi.repeated}
+			x.Grant = &multirange.Grant{
+				Node:       s.multi.lastNode,
+				Descriptor: m.Descriptor_,
+				Revision:   m.Revision,
+				Locked:     m.Locked,
+				Repeated:   s.multi.repeated,
+			}
 		case *pb.RangeResponse:
 			x.Response = m
 		}
@@ -119,8 +130,8 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 	}
 }
 
-// requestDelay draws the delay of a request for one of several ranges: usually microseconds, sometimes long, while the other ranges are
-// blocked. It is short after the faults.
+// requestDelay draws the delay of a request for one of several ranges: usually microseconds, sometimes long, while the
+// other ranges are blocked. It is short after the faults.
 func (n *node) requestDelay() time.Duration {
 	if n.rand.Int63n(6) == 0 && !n.w.clientsStopped {
 		return exponential(n.rand, 250*time.Millisecond)

@@ -69,7 +69,8 @@ func chance(r *base.Rand, million int) bool {
 
 func lossy(c class) bool { return c == classRaft || c == classSupport }
 
-// send delivers a frame by calling arrive, twice if it is duplicated. It returns false if the frame is known to be lost.
+// send delivers a frame by calling arrive, twice if it is duplicated. It returns false if the frame is known to be
+// lost.
 func (n *network) send(from, to int, c class, size int, arrive func()) bool {
 	l := &n.links[from][to]
 	if l.cuts[c] > 0 || lossy(c) && chance(n.rand, n.plan.Loss+l.loss) {

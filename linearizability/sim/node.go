@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// node is a machine: a disk and a clock, which persist, and a process, which can be paused, killed and restarted. The process steps the
-// product's store.
+// node is a machine: a disk and a clock, which persist, and a process, which can be paused, killed and restarted. The
+// process steps the product's store.
 type node struct {
 	w     *world
 	i     int // index in world.nodes, and endpoint of the network
@@ -87,23 +87,25 @@ type process struct {
 
 	loaded                  bool // the first pass has loaded the replicas
 	stepQueued, applyQueued bool // an event for the pass, the apply is queued
-	appliesAll              bool // this pass applies everything pending, because it installs a snapshot or destroys a replica
-	timer                   uint64
-	supportTimer            uint64
-	supportQueued           bool          // a support step is queued
-	syncs                   []*store.Sync // pending syncs, in order
-	syncBusy                bool
-	callbacks               []func() // actions of store callbacks, run after the store has returned
-	peers                   peers
-	crashPoint              string // crash point; empty if none is armed
-	crashCountdown          int64
-	crashLoss               int64
-	stopping                bool // the store has stopped; the process is about to end
-	crashed                 bool // crashed at a crash point: further actions have no effect
-	diskFailed              bool // a fault broke the disk: the process must stop
+	// This pass applies everything pending, because it installs a snapshot or destroys a replica.
+	appliesAll     bool
+	timer          uint64
+	supportTimer   uint64
+	supportQueued  bool          // a support step is queued
+	syncs          []*store.Sync // pending syncs, in order
+	syncBusy       bool
+	callbacks      []func() // actions of store callbacks, run after the store has returned
+	peers          peers
+	crashPoint     string // crash point; empty if none is armed
+	crashCountdown int64
+	crashLoss      int64
+	stopping       bool // the store has stopped; the process is about to end
+	crashed        bool // crashed at a crash point: further actions have no effect
+	diskFailed     bool // a fault broke the disk: the process must stop
 }
 
-// passDelay is the time from an event to the pass that handles it. That pass also handles later events of this interval.
+// passDelay is the time from an event to the pass that handles it. That pass also handles later events of this
+// interval.
 const passDelay = 30 * time.Microsecond
 
 // packDelay is the mean delay until a snapshot is packed.
@@ -134,15 +136,25 @@ func (n *node) start() {
 		onReplicaCreated: func(id base.RangeID, replica uint64) { w.rules.checkSplitReplica(p, id, replica) },
 		onHardState:      func(id base.RangeID, hard []byte) { w.rules.checkSplitHardState(p, id, hard) }}
 	p.store, err = store.New(store.Config{
-		Engine: p.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1, Seed: n.rand.Uint64(),
-		Clock: func() base.Instant { return n.clock.read(w.now) }, LogKeepEntries: uint64(w.plan.LogKeep), HibernateAfter: w.plan.HibernateAfter, DeleteBytes: deleteBytes,
-		SegmentBytes: w.plan.segmentBytes(), ClusterVersion: n.clusterVersion(), OnFatal: p.fatal,
+		Engine:         p.eng,
+		Node:           n.id,
+		Incarnation:    n.incarnation,
+		Loops:          1,
+		Seed:           n.rand.Uint64(),
+		Clock:          func() base.Instant { return n.clock.read(w.now) },
+		LogKeepEntries: uint64(w.plan.LogKeep),
+		HibernateAfter: w.plan.HibernateAfter,
+		DeleteBytes:    deleteBytes,
+		SegmentBytes:   w.plan.segmentBytes(),
+		ClusterVersion: n.clusterVersion(),
+		OnFatal:        p.fatal,
 	})
 	if err == nil {
 		p.store.SetFailoverAfter(map[base.KeyspaceID]time.Duration{0: w.plan.FailoverAfter})
 		p.leaseServer = newLeaseServer(p)
 		p.addShards()
-		p.gateway, p.ranges, p.membership, p.placement = newGateway(p), newRangeController(p), newMembership(p), newPlacement(p)
+		p.gateway, p.ranges, p.membership, p.placement = newGateway(p),
+			newRangeController(p), newMembership(p), newPlacement(p)
 		p.store.Observe(store.Observers{
 			Replicas: []store.ReplicaObserver{p},
 			Applies:  []store.ApplyObserver{p.leaseServer.lessor, p},
@@ -305,7 +317,8 @@ func (p *process) inspectEffects(eff *raftgroup.Effects) {
 	}
 	for i := range eff.Appends {
 		a := &eff.Appends[i]
-		w.note(noteAppend, uint64(n.id), uint64(a.Range), uint64(len(a.Entries)), a.OldLast, a.HardState.GetTerm(), a.HardState.GetVote(), a.HardState.GetCommit())
+		w.note(noteAppend, uint64(n.id), uint64(a.Range), uint64(len(a.Entries)), a.OldLast,
+			a.HardState.GetTerm(), a.HardState.GetVote(), a.HardState.GetCommit())
 		if w.tracing() {
 			w.tracef("%s %s", n.id, describeAppend(a))
 		}
@@ -333,7 +346,8 @@ func describeAppend(a *raftgroup.Append) string {
 		s += fmt.Sprintf(" term=%d vote=%d commit=%d", h.GetTerm(), h.GetVote(), h.GetCommit())
 	}
 	if n := len(a.Entries); n > 0 {
-		s += fmt.Sprintf(" entries=%d/%d..%d/%d old=%d", a.Entries[0].GetTerm(), a.Entries[0].GetIndex(), a.Entries[n-1].GetTerm(), a.Entries[n-1].GetIndex(), a.OldLast)
+		s += fmt.Sprintf(" entries=%d/%d..%d/%d old=%d", a.Entries[0].GetTerm(), a.Entries[0].GetIndex(),
+			a.Entries[n-1].GetTerm(), a.Entries[n-1].GetIndex(), a.OldLast)
 	}
 	if a.Truncate != nil {
 		s += fmt.Sprintf(" truncate=%d/%d", a.Truncate.Term, a.Truncate.Index)
@@ -548,7 +562,8 @@ func (t processTransport) Send(to base.NodeID, c transport.Class, frame []byte) 
 				q.heardFrom(n.i)
 				if !q.identity.admit(p.identity) {
 					if n.process == p { // otherwise the frame is from an earlier process
-						w.violate("stale store copies are excluded", "%s rejects a frame of %s, which runs on its newest store", to, n.id)
+						w.violate("stale store copies are excluded",
+							"%s rejects a frame of %s, which runs on its newest store", to, n.id)
 					}
 					return
 				}

@@ -6,7 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// oneWayKinds are partial failures of links: of one direction, one class of frames, or the links to clients; and half-open connections.
+// oneWayKinds are partial failures of links: of one direction, one class of frames, or the links to clients; and
+// half-open connections.
 var oneWayKinds = []kind{
 	{"one-way", "F06", "cut all links of a node in one direction", func(r *base.Rand, p *Plan, f *Fault) {
 		someNode(r, p, f)
@@ -28,7 +29,8 @@ var oneWayKinds = []kind{
 	}},
 	{"one-way-pair", "F06", "cut one direction of the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		someNode(r, p, f)
-		f.For, f.Peers, f.Amount = between(r, 500*time.Millisecond, 12*time.Second), []int{int(r.Int63n(int64(p.Nodes)))}, r.Int63n(2)
+		f.For, f.Peers, f.Amount = between(r, 500*time.Millisecond,
+			12*time.Second), []int{int(r.Int63n(int64(p.Nodes)))}, r.Int63n(2)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
 		if n == nil || n.i == f.Peers[0] {
@@ -36,10 +38,11 @@ var oneWayKinds = []kind{
 		}
 		return in.cutEdges(bothWays(n.i, f.Peers[0])[f.Amount:][:1], allClasses...), true
 	}},
-	{"half-open", "F06", "restart a process while the other nodes keep their connections to the old one", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
-		f.For = between(r, 200*time.Millisecond, 5*time.Second)
-	}, halfOpen},
+	{"half-open", "F06", "restart a process while the other nodes keep their connections to the old one",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			someNode(r, p, f)
+			f.For = between(r, 200*time.Millisecond, 5*time.Second)
+		}, halfOpen},
 	{"cut-class", "F06", "drop all frames of one class of a node", func(r *base.Rand, p *Plan, f *Fault) {
 		someNode(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(int64(classes))
@@ -50,20 +53,21 @@ var oneWayKinds = []kind{
 		}
 		return in.cutEdges(in.linksTo(n.i), class(f.Amount)), true
 	}},
-	{"cut-clients", "F06", "cut the links between clients and a node, in one or both directions", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
-		f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(3)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		n := in.node(f)
-		if n == nil {
-			return nil, false
-		}
-		e := bothWays(n.i, in.w.net.clients())
-		if f.Amount < 2 {
-			e = e[f.Amount : f.Amount+1]
-		}
-		return in.cutEdges(e, classControl), true
-	}},
+	{"cut-clients", "F06", "cut the links between clients and a node, in one or both directions",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			someNode(r, p, f)
+			f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(3)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			n := in.node(f)
+			if n == nil {
+				return nil, false
+			}
+			e := bothWays(n.i, in.w.net.clients())
+			if f.Amount < 2 {
+				e = e[f.Amount : f.Amount+1]
+			}
+			return in.cutEdges(e, classControl), true
+		}},
 }
 
 // linksTo returns both directions between a node and every other node.
@@ -74,8 +78,8 @@ func (in *injector) linksTo(i int) (edges []edge) {
 	return edges
 }
 
-// halfOpen restarts a process while its links are cut, so that no other node notices the reset of its connections. The resets arrive after
-// the links are mended, possibly after frames of the new process.
+// halfOpen restarts a process while its links are cut, so that no other node notices the reset of its connections. The
+// resets arrive after the links are mended, possibly after frames of the new process.
 func halfOpen(in *injector, f *Fault) (func(), bool) {
 	n := in.node(f)
 	if n == nil || n.process == nil {

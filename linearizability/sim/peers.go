@@ -6,7 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// peers is the state of the connections to other nodes. A connection is down after keepaliveTimeout without a frame, or after a reset.
+// peers is the state of the connections to other nodes. A connection is down after keepaliveTimeout without a frame, or
+// after a reset.
 type peers struct {
 	down      []bool
 	lastFrame []time.Duration // true time of the last frame from each node
@@ -50,11 +51,12 @@ func (p *process) sendKeepalives() {
 	p.later(keepaliveInterval, p.sendKeepalives)
 }
 
-// onPeerDown handles a lost connection. incarnation is the incarnation whose connections were reset, since a reset may arrive after the node has
-// restarted; 0 means any.
+// onPeerDown handles a lost connection. incarnation is the incarnation whose connections were reset, since a reset may
+// arrive after the node has restarted; 0 means any.
 func (p *process) onPeerDown(i int, incarnation base.Incarnation) {
 	p.n.w.count("connections lost")
-	p.n.w.tracef("%s loses the connection to node %d (incarnation %d), last frame at %s", p.n.id, i+1, incarnation, p.peers.lastFrame[i])
+	p.n.w.tracef("%s loses the connection to node %d (incarnation %d), last frame at %s",
+		p.n.id, i+1, incarnation, p.peers.lastFrame[i])
 	if incarnation == 0 || p.n.w.nodes[i].incarnation == incarnation {
 		p.peers.down[i] = true
 		p.store.Unreachable(base.NodeID(i + 1))

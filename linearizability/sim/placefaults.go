@@ -12,7 +12,8 @@ import (
 // Membership changes and operator requests, in runs with schedulers.
 
 var placeKinds = []kind{
-	{"dead", "F11", "stop a node until its replicas are replaced", drawMember(8*time.Second, 20*time.Second), crash(false, 1)},
+	{"dead", "F11", "stop a node until its replicas are replaced",
+		drawMember(8*time.Second, 20*time.Second), crash(false, 1)},
 	{"relocate", "W9", "relocate a range to given nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Range = int(r.Int63n(16))
 	}, func(in *injector, f *Fault) (func(), bool) {
@@ -20,10 +21,13 @@ var placeKinds = []kind{
 		in.scatter(in.w.ranges[f.Range%len(in.w.ranges)])
 		return nil, len(in.w.sys.ops) > before
 	}},
-	{"drain", "W9", "drain a node", drawMember(2*time.Second, 10*time.Second), memberFault(liveness.Drain, liveness.Uncordon, 2)},
-	{"cordon", "W9", "cordon a node", drawMember(2*time.Second, 10*time.Second), memberFault(liveness.Cordon, liveness.Uncordon, 2)},
+	{"drain", "W9", "drain a node", drawMember(2*time.Second, 10*time.Second),
+		memberFault(liveness.Drain, liveness.Uncordon, 2)},
+	{"cordon", "W9", "cordon a node", drawMember(2*time.Second, 10*time.Second),
+		memberFault(liveness.Cordon, liveness.Uncordon, 2)},
 	{"decommission", "W9", "decommission a node", drawMember(0, 0), memberFault(liveness.Leave, 0, 4)},
-	{"recommission", "W9", "cancel the decommissioning of a node", drawMember(time.Second, 6*time.Second), memberFault(liveness.Leave, liveness.Recommission, 4)},
+	{"recommission", "W9", "cancel the decommissioning of a node", drawMember(time.Second, 6*time.Second),
+		memberFault(liveness.Leave, liveness.Recommission, 4)},
 	{"node-in", "W9", "add a node", drawMember(0, 0), func(in *injector, _ *Fault) (func(), bool) {
 		s := in.w.sys
 		if len(s.records) == in.w.plan.Nodes {
@@ -33,14 +37,15 @@ var placeKinds = []kind{
 		s.lastChange = in.w.now
 		return nil, true
 	}},
-	{"strain", "W9", "overload a node: its writes are slow", drawMember(2*time.Second, 10*time.Second), func(in *injector, f *Fault) (func(), bool) {
-		n := in.node(f)
-		if n == nil {
-			return nil, false
-		}
-		n.slow.slowWrites++
-		return func() { n.slow.slowWrites-- }, true
-	}},
+	{"strain", "W9", "overload a node: its writes are slow", drawMember(2*time.Second, 10*time.Second),
+		func(in *injector, f *Fault) (func(), bool) {
+			n := in.node(f)
+			if n == nil {
+				return nil, false
+			}
+			n.slow.slowWrites++
+			return func() { n.slow.slowWrites-- }, true
+		}},
 }
 
 func drawMember(least, most time.Duration) func(r *base.Rand, p *Plan, f *Fault) {
@@ -52,8 +57,8 @@ func drawMember(least, most time.Duration) func(r *base.Rand, p *Plan, f *Fault)
 	}
 }
 
-// memberFault applies an event to a node's record, and later its opposite unless that is 0. Like node/operations, it does nothing if fewer than
-// least nodes are active.
+// memberFault applies an event to a node's record, and later its opposite unless that is 0. Like node/operations, it
+// does nothing if fewer than least nodes are active.
 func memberFault(e, back liveness.Event, least int) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
 		n, s := in.node(f), in.w.sys
@@ -75,7 +80,8 @@ func memberFault(e, back liveness.Event, least int) func(in *injector, f *Fault)
 		if back == 0 {
 			return nil, true
 		}
-		return func() { _ = s.applyEvent(n.id, back, "requested by an operator") }, true // the node may have left meanwhile
+		// The node may have left meanwhile.
+		return func() { _ = s.applyEvent(n.id, back, "requested by an operator") }, true
 	}
 }
 
@@ -88,7 +94,8 @@ func (s *systemTable) canSpare(id base.NodeID) bool {
 		}
 		places := 0
 		for _, r := range s.records {
-			if base.NodeID(r.NodeId) != id && r.State == metapb.NodeState_NODE_STATE_ACTIVE && !forbidden(&policy, ks, r) {
+			if base.NodeID(r.NodeId) != id && r.State == metapb.NodeState_NODE_STATE_ACTIVE &&
+				!forbidden(&policy, ks, r) {
 				places++
 			}
 		}

@@ -17,8 +17,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Placement (W9): the product's scheduler (meta/scheduler) runs on each node that leads the index, or believes so. It sends assignments to the
-// leaders of ranges, which execute them according to meta/change, and reservations to the target nodes. This replaces node/placement.
+// Placement (W9): the product's scheduler (meta/scheduler) runs on each node that leads the index, or believes so. It
+// sends assignments to the leaders of ranges, which execute them according to meta/change, and reservations to the
+// target nodes. This replaces node/placement.
 
 // placement is the scheduler, the assignments and the reservations of a process.
 type placement struct {
@@ -31,7 +32,12 @@ type placement struct {
 }
 
 func newPlacement(p *process) *placement {
-	return &placement{p: p, assignments: make(map[base.RangeID]*change.Assignment), tracked: make(map[base.RangeID]*trackedAssignment), reservations: scheduler.NewReservations()}
+	return &placement{
+		p:            p,
+		assignments:  make(map[base.RangeID]*change.Assignment),
+		tracked:      make(map[base.RangeID]*trackedAssignment),
+		reservations: scheduler.NewReservations(),
+	}
 }
 
 // placementInterval is the interval between steps, well below the product's timeouts.
@@ -68,7 +74,12 @@ func (g *placement) schedule() {
 	}
 	if g.scheduler == nil {
 		g.schedulers++
-		g.scheduler = scheduler.New(scheduler.Config{Node: p.n.id, Life: uint64(p.n.incarnation)<<16 | g.schedulers, Seed: p.n.rand.Uint64(), Index: base.KeyspaceMeta})
+		g.scheduler = scheduler.New(scheduler.Config{
+			Node:  p.n.id,
+			Life:  uint64(p.n.incarnation)<<16 | g.schedulers,
+			Seed:  p.n.rand.Uint64(),
+			Index: base.KeyspaceMeta,
+		})
 		w.count("schedulers started")
 	}
 	g.updateRanges(st.Descriptor)
@@ -113,7 +124,8 @@ func (g *placement) step() {
 		if e.Kind == scheduler.Decided {
 			w.placements.decisions[decisionID{uint64(p.n.id), e.Seq}] = w.newCause(d, e.Range, e.Goal)
 		}
-		w.tracef("%s %s %s at generation %d to %s: %s (%s)", p.n.id, e.Kind, e.Range, e.Generation, scheduler.GoalName(e.Goal), e.What, e.Reason)
+		w.tracef("%s %s %s at generation %d to %s: %s (%s)",
+			p.n.id, e.Kind, e.Range, e.Generation, scheduler.GoalName(e.Goal), e.What, e.Reason)
 	}
 	for _, a := range actions {
 		// ignore responses for an earlier scheduler
@@ -124,11 +136,17 @@ func (g *placement) step() {
 		}
 		switch {
 		case a.Reserve != nil:
-			p.rpc(a.Node, scheduler.DecideRetry, func(q *process) (any, error) { return q.placement.reserve(a.Reserve), nil }, func(m any, err error) {
-				still(func() { d.OnReserved(a.Range, a.Node, a.Seq, as[*rangepb.ReserveResponse](m), err, p.store.Now()) })
+			p.rpc(a.Node, scheduler.DecideRetry, func(q *process) (any, error) {
+				return q.placement.reserve(a.Reserve), nil
+			}, func(m any, err error) {
+				still(func() {
+					d.OnReserved(a.Range, a.Node, a.Seq, as[*rangepb.ReserveResponse](m), err, p.store.Now())
+				})
 			})
 		case a.Report != nil:
-			p.rpc(a.Node, scheduler.ReportInterval, func(q *process) (any, error) { return q.placement.report(), nil }, func(m any, err error) {
+			p.rpc(a.Node, scheduler.ReportInterval, func(q *process) (any, error) {
+				return q.placement.report(), nil
+			}, func(m any, err error) {
 				still(func() { d.OnReport(a.Node, as[*rangepb.ReportResponse](m), err, p.store.Now()) })
 			})
 		case a.Assign != nil:
@@ -149,7 +167,9 @@ func (g *placement) assign(a scheduler.Action, to base.NodeID, more int, done fu
 	if to == 0 {
 		to = base.NodeID(a.Descriptor.Replicas[g.p.n.rand.Int63n(int64(len(a.Descriptor.Replicas)))].NodeId)
 	}
-	g.p.rpc(to, scheduler.DecideRetry, func(q *process) (any, error) { return q.placement.onAssign(a.Range, a.Assign) }, func(m any, err error) {
+	g.p.rpc(to, scheduler.DecideRetry, func(q *process) (any, error) {
+		return q.placement.onAssign(a.Range, a.Assign)
+	}, func(m any, err error) {
 		if elsewhere, ok := err.(*base.NotLeader); ok && elsewhere.HintNode != 0 && more > 0 {
 			g.assign(a, elsewhere.HintNode, more-1, done)
 			return
@@ -242,12 +262,18 @@ func (w *world) collocate(left, right *rangeInfo, on []base.NodeID) {
 	w.sys.lastChange = w.now
 }
 
-// nextAssignedStep returns the next step of a range led here. A merge takes precedence over assignments of the scheduler.
+// nextAssignedStep returns the next step of a range led here. A merge takes precedence over assignments of the
+// scheduler.
 func (m *rangeController) nextAssignedStep(st *raftgroup.Status) (change.Step, bool) {
 	now, f := m.p.gateway.now(), m.p.placement.assignment(st.Range)
 	if a, ok := m.p.n.w.mergeGoals[st.Range]; ok && m.p.n.w.now < a.until && !f.Active(st.Descriptor, now) {
-		d := &rangepb.Assignment{Scheduler: uint64(m.p.n.id), Seq: 1 << 62, ExpectedGeneration: st.Descriptor.Generation,
-			TimeoutMicros: uint64((a.until - m.p.n.w.now) / time.Microsecond), Reason: "a merge"}
+		d := &rangepb.Assignment{
+			Scheduler:          uint64(m.p.n.id),
+			Seq:                1 << 62,
+			ExpectedGeneration: st.Descriptor.Generation,
+			TimeoutMicros:      uint64((a.until - m.p.n.w.now) / time.Microsecond),
+			Reason:             "a merge",
+		}
 		for _, n := range a.on {
 			d.Voters = append(d.Voters, uint64(n))
 		}
@@ -267,10 +293,16 @@ func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
 		return
 	}
 	s := w.sys
-	op := &metapb.Operation{OpId: uint64(len(s.ops) + 1), Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, State: metapb.OperationState_OPERATION_STATE_RUNNING, RangeId: uint64(r.id)}
+	op := &metapb.Operation{
+		OpId:    uint64(len(s.ops) + 1),
+		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
+		State:   metapb.OperationState_OPERATION_STATE_RUNNING,
+		RangeId: uint64(r.id),
+	}
 	policy := scheduler.Policies(s.policy)
 	for _, n := range change.VotersOn(on...).Voters {
-		if own := s.record(n); own == nil || own.State != metapb.NodeState_NODE_STATE_ACTIVE || forbidden(&policy, r.ks, own) {
+		if own := s.record(n); own == nil || own.State != metapb.NodeState_NODE_STATE_ACTIVE ||
+			forbidden(&policy, r.ks, own) {
 			return // node/operations would refuse the operation
 		}
 		op.Voters = append(op.Voters, uint64(n))
@@ -300,7 +332,9 @@ func (s *systemTable) stepOperations() {
 		case !desc.Joint(d) && len(d.Replicas) == len(op.Voters) && slices.Equal(voterNumbers(d), op.Voters):
 			op.State = metapb.OperationState_OPERATION_STATE_DONE
 			w.count("operations done")
-		case slices.ContainsFunc(op.Voters, func(n uint64) bool { return s.record(base.NodeID(n)).State != metapb.NodeState_NODE_STATE_ACTIVE }):
+		case slices.ContainsFunc(op.Voters, func(n uint64) bool {
+			return s.record(base.NodeID(n)).State != metapb.NodeState_NODE_STATE_ACTIVE
+		}):
 			op.State = metapb.OperationState_OPERATION_STATE_FAILED // it can no longer succeed
 		default:
 			continue

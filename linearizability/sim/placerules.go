@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// Placement rules (I7): no scheduler leaves a range without a quorum of live voters. Without faults, ranges get the replicas that the policy
-// requires, and moves end. A replica does not return to a node that it has just left unless something has changed.
+// Placement rules (I7): no scheduler leaves a range without a quorum of live voters. Without faults, ranges get the
+// replicas that the policy requires, and moves end. A replica does not return to a node that it has just left unless
+// something has changed.
 
 // placementHistory records scheduling decisions and their effects.
 type placementHistory struct {
@@ -49,7 +50,13 @@ type cause struct {
 
 // newCause returns the cause of the changes made by a current decision.
 func (w *world) newCause(by *scheduler.Scheduler, id base.RangeID, goal allocator.Goal) cause {
-	c := cause{scheduler: by, at: w.now, lastChange: w.lastPlacementChange(), balances: goal >= allocator.GoalBalance, lastUrgent: w.placements.lastUrgent}
+	c := cause{
+		scheduler:  by,
+		at:         w.now,
+		lastChange: w.lastPlacementChange(),
+		balances:   goal >= allocator.GoalBalance,
+		lastUrgent: w.placements.lastUrgent,
+	}
 	if !c.balances {
 		w.placements.lastUrgent = w.now
 	}
@@ -76,16 +83,20 @@ type removal struct {
 
 func newPlacementHistory() placementHistory {
 	return placementHistory{
-		reserved: make(map[rangeNode]time.Duration), decisions: make(map[decisionID]cause), changes: make(map[string]cause),
-		removals: make(map[rangeNode]removal), returns: make(map[base.RangeID]int),
+		reserved:  make(map[rangeNode]time.Duration),
+		decisions: make(map[decisionID]cause),
+		changes:   make(map[string]cause),
+		removals:  make(map[rangeNode]removal),
+		returns:   make(map[base.RangeID]int),
 	}
 }
 
-// downNoticeTime is the time after which every driver must know that a node is down or isolated. Earlier changes may still count on the node.
+// downNoticeTime is the time after which every driver must know that a node is down or isolated. Earlier changes may
+// still count on the node.
 const downNoticeTime = 2*keepaliveTimeout + controllerInterval
 
-// returnWindow is the time in which a voter must not return to a node unless lastPlacementChange differs between the two decisions. A new
-// scheduler does not know the moves of the previous one, so one return is allowed.
+// returnWindow is the time in which a voter must not return to a node unless lastPlacementChange differs between the
+// two decisions. A new scheduler does not know the moves of the previous one, so one return is allowed.
 const returnWindow = 30 * time.Second
 
 // lastPlacementChange returns the time of the last change to nodes, operations, merges or the set of ranges.
@@ -107,13 +118,15 @@ func (r *rules) checkReplicaChange(old, now *metapb.RangeDescriptor) {
 	}
 	w.count("replica changes checked for quorum")
 	if w.hasLiveQuorum(old) && !w.hasLiveQuorum(now) {
-		w.violate("replica changes keep a quorum", "%s had a quorum of live voters, %s has not", desc.Format(old), desc.Format(now))
+		w.violate("replica changes keep a quorum", "%s had a quorum of live voters, %s has not",
+			desc.Format(old), desc.Format(now))
 	}
 	if w.sys == nil { // no schedulers
 		return
 	}
 	r.checkReserved(old, now)
-	if id := base.RangeID(now.RangeId); w.movedForMerge(id) { // a merge moves replicas without a decision, and changes the load of nodes
+	// A merge moves replicas without a decision, and changes the load of nodes.
+	if id := base.RangeID(now.RangeId); w.movedForMerge(id) {
 		w.sys.lastChange = w.now
 	} else {
 		w.checkReturns(id, old, now)
@@ -149,7 +162,8 @@ func (w *world) checkReturns(id base.RangeID, old, now *metapb.RangeDescriptor) 
 			continue
 		}
 		if s.returns[id]++; s.returns[id] > 1 || d.scheduler == why.scheduler {
-			w.violate("no ping-pong", "%s: a voter returned to %s after %s, without a change that justifies it", desc.Format(now), n, w.now-d.at)
+			w.violate("no ping-pong", "%s: a voter returned to %s after %s, without a change that justifies it",
+				desc.Format(now), n, w.now-d.at)
 		}
 	}
 }
@@ -172,13 +186,19 @@ func (g *placement) track(id base.RangeID, m *rangepb.Assignment) {
 		return
 	}
 	if f == nil || f.scheduler != m.Scheduler || f.seq != m.Seq || f.expectedGeneration != m.ExpectedGeneration {
-		f = &trackedAssignment{scheduler: m.Scheduler, seq: m.Seq, expectedGeneration: m.ExpectedGeneration, generations: map[uint64]bool{m.ExpectedGeneration: true}}
+		f = &trackedAssignment{
+			scheduler:          m.Scheduler,
+			seq:                m.Seq,
+			expectedGeneration: m.ExpectedGeneration,
+			generations:        map[uint64]bool{m.ExpectedGeneration: true},
+		}
 		g.tracked[id] = f
 	}
 	f.deadline = g.p.store.Now().Add(time.Duration(m.TimeoutMicros) * time.Microsecond)
 }
 
-// checkStep checks that a leader changes replicas only before the assignment's deadline, and only from a generation that it covers.
+// checkStep checks that a leader changes replicas only before the assignment's deadline, and only from a generation
+// that it covers.
 func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 	id := base.RangeID(d.RangeId)
 	w, f := g.p.n.w, g.tracked[id]
@@ -193,14 +213,16 @@ func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 	}
 	w.count("replica changes checked for an assignment")
 	if now := g.p.store.Now(); f == nil || now >= f.deadline || !f.generations[d.Generation] {
-		w.violate("assignments expire", "%s: replica change (%s) at %d for an expired assignment: %+v", g.p.n.id, step.Reason, now, f)
+		w.violate("assignments expire", "%s: replica change (%s) at %d for an expired assignment: %+v",
+			g.p.n.id, step.Reason, now, f)
 		return
 	}
 	for _, rep := range step.Propose.Replicas {
 		n := base.NodeID(rep.NodeId)
 		at, ok := w.placements.reserved[rangeNode{id, n}]
 		if desc.ReplicaOn(d, n) == nil && ok && w.now-at > reservationWindow && !w.movedForMerge(id) {
-			w.violate("replicas are reserved", "%s adds a replica to %s %s after its reservation", desc.Format(d), n, w.now-at)
+			w.violate("replicas are reserved", "%s adds a replica to %s %s after its reservation",
+				desc.Format(d), n, w.now-at)
 		}
 	}
 	f.generations[step.Propose.Generation] = true
@@ -209,11 +231,12 @@ func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 	}
 }
 
-// reservationWindow is the time after a reservation in which a leader may propose the replica. The assignment may outlive the reservation.
+// reservationWindow is the time after a reservation in which a leader may propose the replica. The assignment may
+// outlive the reservation.
 const reservationWindow = scheduler.ReserveTimeout + change.AssignTimeout
 
-// checkReserved checks that a node has granted a reservation for each replica added to it. Merges need no reservations. checkStep checks the time of the
-// proposal: its entry may commit at any later time, under another leader.
+// checkReserved checks that a node has granted a reservation for each replica added to it. Merges need no reservations.
+// checkStep checks the time of the proposal: its entry may commit at any later time, under another leader.
 func (r *rules) checkReserved(old, now *metapb.RangeDescriptor) {
 	w := r.w
 	id := base.RangeID(now.RangeId)
@@ -272,7 +295,8 @@ func (w *world) hasLiveReplica(d *metapb.RangeDescriptor, id base.NodeID) bool {
 	return n.process.store.View(base.RangeID(d.RangeId)) != nil
 }
 
-// recoveryLimit returns the time limit for convergence. Moves are limited per node, and a canceled move pauses its range.
+// recoveryLimit returns the time limit for convergence. Moves are limited per node, and a canceled move pauses its
+// range.
 func (w *world) recoveryLimit() time.Duration {
 	if w.sys != nil {
 		return recoverLimit + 3*scheduler.DecidePatience
@@ -303,7 +327,8 @@ func (w *world) policyViolation(r *rangeInfo, d *metapb.RangeDescriptor) string 
 		return fmt.Sprintf("got %[2]s, want %[1]d voters", want, desc.Format(d))
 	}
 	for _, n := range voters {
-		if rec := w.sys.record(n); rec == nil || liveness.IsFinal(rec.State) || rec.State == metapb.NodeState_NODE_STATE_FAILED || rec.State == metapb.NodeState_NODE_STATE_LEAVING {
+		if rec := w.sys.record(n); rec == nil || liveness.IsFinal(rec.State) ||
+			rec.State == metapb.NodeState_NODE_STATE_FAILED || rec.State == metapb.NodeState_NODE_STATE_LEAVING {
 			return fmt.Sprintf("%s must not hold a replica: %s", n, desc.Format(d))
 		}
 		if able-excluded >= want && forbidden(&policy, r.ks, w.sys.record(n)) {
@@ -331,7 +356,8 @@ func (s *systemTable) whyNotConverged() string {
 	for _, rec := range s.records {
 		n := w.node(base.NodeID(rec.NodeId))
 		switch {
-		case rec.State == metapb.NodeState_NODE_STATE_SUSPECT || rec.State == metapb.NodeState_NODE_STATE_FAILED || rec.State == metapb.NodeState_NODE_STATE_LEAVING:
+		case rec.State == metapb.NodeState_NODE_STATE_SUSPECT || rec.State == metapb.NodeState_NODE_STATE_FAILED ||
+			rec.State == metapb.NodeState_NODE_STATE_LEAVING:
 			return fmt.Sprintf("%s is %s: %s", n.id, liveness.StateName(rec.State), rec.Reason)
 		case n.process == nil:
 			return fmt.Sprintf("%s is down", n.id)
@@ -348,7 +374,8 @@ func (s *systemTable) whyNotConverged() string {
 	}
 	d := l.process.placement.scheduler
 	if pending := d.Pending(); len(pending) > 0 {
-		return fmt.Sprintf("%s has a pending decision: %v %s", pending[0].Range, pending[0].Decision, pending[0].Waiting)
+		return fmt.Sprintf("%s has a pending decision: %v %s",
+			pending[0].Range, pending[0].Decision, pending[0].Waiting)
 	}
 	if at := d.IdleSince(); at == 0 || l.process.store.Now().Sub(at) < 3*scheduler.DecideInterval {
 		return "the scheduler is not idle yet"
@@ -356,11 +383,13 @@ func (s *systemTable) whyNotConverged() string {
 	return ""
 }
 
-// removeEmptyNodes removes decommissioned nodes without replicas after a delay, in which earlier decisions end, as in meta/operation.
+// removeEmptyNodes removes decommissioned nodes without replicas after a delay, in which earlier decisions end, as in
+// meta/operation.
 func (s *systemTable) removeEmptyNodes() {
 	for _, rec := range s.records {
 		id, since := base.NodeID(rec.NodeId), time.Duration(rec.SinceUnixMicros)*time.Microsecond
-		if rec.State == metapb.NodeState_NODE_STATE_LEAVING && s.w.now >= since+operation.OperationSettle && s.replicasOn(id) == 0 {
+		if rec.State == metapb.NodeState_NODE_STATE_LEAVING &&
+			s.w.now >= since+operation.OperationSettle && s.replicasOn(id) == 0 {
 			if err := s.applyEvent(id, liveness.Left, "no replicas left"); err != nil {
 				s.w.violate("members", "%s: %v", id, err)
 			}

@@ -5,11 +5,13 @@ import (
 	"time"
 )
 
-// PlanVersion is the version of Plan's JSON encoding. Files of other versions are rejected, since they would run differently.
+// PlanVersion is the version of Plan's JSON encoding. Files of other versions are rejected, since they would run
+// differently.
 const PlanVersion = 1
 
-// Plan determines a run. Draw creates one from a seed. A failing plan is shrunk, and kept as a file that a test replays. Random choices
-// during the run come from Seed, with one stream of random numbers per purpose, so that removing a fault changes little else.
+// Plan determines a run. Draw creates one from a seed. A failing plan is shrunk, and kept as a file that a test
+// replays. Random choices during the run come from Seed, with one stream of random numbers per purpose, so that
+// removing a fault changes little else.
 type Plan struct {
 	Version  int
 	Seed     uint64
@@ -28,14 +30,16 @@ type Plan struct {
 	// FailoverAfter is how long ranges wait for a silent leader, once the cluster version is finalized.
 	FailoverAfter time.Duration `json:",omitempty"`
 
-	// SingleReplica starts the clients' ranges with one replica, as in a new cluster. Faults that move a range give it three.
+	// SingleReplica starts the clients' ranges with one replica, as in a new cluster. Faults that move a range give it
+	// three.
 	SingleReplica bool `json:"Alone,omitempty"`
 
 	// Allocator enables the product's schedulers, which place replicas. The last Spare nodes are not members at first.
 	Allocator bool `json:",omitempty"`
 	Spare     int  `json:",omitempty"`
 
-	// Shards has the workload of each shard of a database. With Agents, the database runs in other processes than the nodes.
+	// Shards has the workload of each shard of a database. With Agents, the database runs in other processes than the
+	// nodes.
 	Shards []string `json:",omitempty"`
 	Agents bool     `json:",omitempty"`
 
@@ -56,7 +60,8 @@ type Plan struct {
 type NetworkPlan struct {
 	Delay  time.Duration // minimum, one way
 	Jitter time.Duration // mean of an additional exponential delay
-	// Per million frames. Only Raft and support frames are lost, duplicated and reordered: the other classes use streams.
+	// Per million frames. Only Raft and support frames are lost, duplicated and reordered: the other classes use
+	// streams.
 	Loss, Duplicate, Reorder int
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// rangeController replaces node/ranges: for each range led here it publishes the descriptor, and takes the next step towards the goal of the
-// range. The product's meta/change decides the steps.
+// rangeController replaces node/ranges: for each range led here it publishes the descriptor, and takes the next step
+// towards the goal of the range. The product's meta/change decides the steps.
 type rangeController struct {
 	p          *process
 	published  map[base.RangeID]uint64 // generation acknowledged by the index
@@ -30,7 +30,13 @@ type rangeController struct {
 const controllerInterval = 300 * time.Millisecond
 
 func newRangeController(p *process) *rangeController {
-	return &rangeController{p: p, published: make(map[base.RangeID]uint64), busy: make(map[base.RangeID]bool), leaderless: make(map[base.RangeID]base.Instant), frozen: make(map[base.RangeID]frozenAt)}
+	return &rangeController{
+		p:          p,
+		published:  make(map[base.RangeID]uint64),
+		busy:       make(map[base.RangeID]bool),
+		leaderless: make(map[base.RangeID]base.Instant),
+		frozen:     make(map[base.RangeID]frozenAt),
+	}
 }
 
 // tick reconciles all ranges.
@@ -46,7 +52,8 @@ func (m *rangeController) tick() {
 	m.p.later(controllerInterval, m.tick)
 }
 
-// checkOrphan looks up the index entry of a replica that has had no leader for a long time, and removes the replica if it is obsolete.
+// checkOrphan looks up the index entry of a replica that has had no leader for a long time, and removes the replica if
+// it is obsolete.
 func (m *rangeController) checkOrphan(r *rangeInfo) {
 	now := m.p.gateway.now()
 	st, ok := m.p.store.State(r.id)
@@ -99,12 +106,20 @@ func (m *rangeController) publish(d *metapb.RangeDescriptor) {
 	}
 	data, err := proto.Marshal(&kvpb.Command{
 		NowMicros: m.p.gateway.micros(),
-		Body:      &kvpb.Command_PublishDescriptor{PublishDescriptor: &kvpb.PublishDescriptor{Key: route.DescriptorKey(d), Descriptor_: d}},
+		Body: &kvpb.Command_PublishDescriptor{
+			PublishDescriptor: &kvpb.PublishDescriptor{Key: route.DescriptorKey(d), Descriptor_: d},
+		},
 	})
 	if err != nil {
 		panic(err)
 	}
-	c := &call{ks: index, key: route.DescriptorKey(d), write: true, data: data, deadline: m.p.gateway.now().Add(base.RequestTimeout)}
+	c := &call{
+		ks:       index,
+		key:      route.DescriptorKey(d),
+		write:    true,
+		data:     data,
+		deadline: m.p.gateway.now().Add(base.RequestTimeout),
+	}
 	c.done = func(_ proto.Message, err error) {
 		if err == nil {
 			m.clearSubsumedEntries(d)
@@ -153,9 +168,10 @@ func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step chang
 	w.tracef("%s %s: %s", m.p.n.id, r.id, step.Reason)
 	propose := func(done func(error)) {
 		deadline := m.p.gateway.now().Add(base.RequestTimeout)
-		m.p.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data, Change: cc}, deadline, func(_ proto.Message, err error) {
-			m.p.callbacks = append(m.p.callbacks, func() { done(err) })
-		})
+		m.p.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data, Change: cc},
+			deadline, func(_ proto.Message, err error) {
+				m.p.callbacks = append(m.p.callbacks, func() { done(err) })
+			})
 	}
 	propose(func(err error) {
 		m.busy[r.id] = false

@@ -21,13 +21,14 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Time limits without faults, in simulated time. An election takes one to two seconds. A replica that is far behind may need a second
-// snapshot after a timeout.
+// Time limits without faults, in simulated time. An election takes one to two seconds. A replica that is far behind may
+// need a second snapshot after a timeout.
 const (
 	firstLimit   = 20 * time.Second
 	recoverLimit = 60 * time.Second
 	quiesceLimit = 10 * time.Second
-	leaseLimit   = 30 * time.Second // the longest session TTL is 5 s; a new leader restarts it, and a revocation may be retried
+	// The longest session TTL is 5 s; a new leader restarts it, and a revocation may be retried.
+	leaseLimit = 30 * time.Second
 )
 
 // allLed reports whether every range has a leader.
@@ -80,8 +81,8 @@ func errText(op *linearizability.Op) string {
 	return op.Outcome.String() + ": " + op.Err
 }
 
-// recover runs after all faults were healed. Within recoveryLimit each range must have a leader and identical replicas on the right nodes,
-// and each node must serve clients.
+// recover runs after all faults were healed. Within recoveryLimit each range must have a leader and identical replicas
+// on the right nodes, and each node must serve clients.
 func (w *world) recover() {
 	w.clientsStopped = true
 	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, w.clientsIdle) ||
@@ -184,7 +185,8 @@ func (w *world) converged() bool { return w.whyNotConverged() == "" }
 func (w *world) whyNotConverged() string {
 	for _, n := range w.nodes {
 		for i, o := range w.nodes {
-			if p := n.process; p != nil && o.process != nil && i != n.i && (p.peers.down[i] || w.now-p.peers.lastFrame[i] > 2*keepaliveInterval) {
+			if p := n.process; p != nil && o.process != nil && i != n.i &&
+				(p.peers.down[i] || w.now-p.peers.lastFrame[i] > 2*keepaliveInterval) {
 				return fmt.Sprintf("%s has no connection to %s", n.id, o.id)
 			}
 		}
@@ -204,7 +206,8 @@ func (w *world) whyNotConverged() string {
 			if n.process == nil {
 				return fmt.Sprintf("%s is down", n.id)
 			}
-			if _, err := n.process.eng.Get(keys.RangeDescriptor(r.id)); err == nil { // an uninitialized replica is harmless
+			// An uninitialized replica is harmless.
+			if _, err := n.process.eng.Get(keys.RangeDescriptor(r.id)); err == nil {
 				return fmt.Sprintf("%s still has a replica of the subsumed range %s", n.id, r.id)
 			}
 		}
@@ -265,8 +268,9 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 // published reports whether the index has the current descriptor of a range.
 func (w *world) published(d *metapb.RangeDescriptor) bool { return desc.Equal(w.indexEntry(d), d) }
 
-// indexEntry returns the index entry for the range that starts where d does, as applied by the index's leader; nil if there is none. The
-// entry of the index range itself would be in root, which is not simulated: its newest descriptor is returned instead.
+// indexEntry returns the index entry for the range that starts where d does, as applied by the index's leader; nil if
+// there is none. The entry of the index range itself would be in root, which is not simulated: its newest descriptor is
+// returned instead.
 func (w *world) indexEntry(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	if base.KeyspaceID(d.KeyspaceId) == base.KeyspaceMeta {
 		return w.newest(w.meta)

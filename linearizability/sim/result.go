@@ -15,7 +15,8 @@ type Result struct {
 	Events    int64 // simulation steps
 	// Client operations, by outcome.
 	OK, Failed, Unknown int
-	// Fired counts the faults that took effect, by kind. Cutting the links of a stopped node, for example, has no effect.
+	// Fired counts the faults that took effect, by kind. Cutting the links of a stopped node, for example, has no
+	// effect.
 	Fired map[FaultKind]int
 	// Seen counts situations that runs should reach, such as elections, snapshots and log truncations.
 	Seen map[string]int

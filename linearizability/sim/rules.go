@@ -34,13 +34,15 @@ type rules struct {
 	committed      map[base.RangeID]uint64 // highest index that any node has applied
 	puts           map[rangeData]uint64    // index at which each put was applied
 	positions      map[keyspaceData]int64  // position at which each command was last applied
-	offset         map[base.RangeID]int64  // added to an index, gives the position in the keyspace: it continues after splits and merges
-	tiling         *tiling
-	refused        map[uint64]bool       // puts that were applied without effect, because the range did not contain their keys or was frozen
-	prepared       map[base.RangeID]bool // ranges with a TxnPrepare in their logs
-	logEnds        []rangeIndex          // new ends of the logs that this pass has overwritten
-	leaseHolders   map[base.RangeID]base.NodeID
-	leaderless     map[nodeRange]leaselessLeader
+	// added to an index, gives the position in the keyspace: it continues after splits and merges
+	offset map[base.RangeID]int64
+	tiling *tiling
+	// puts that were applied without effect, because the range did not contain their keys or was frozen
+	refused      map[uint64]bool
+	prepared     map[base.RangeID]bool // ranges with a TxnPrepare in their logs
+	logEnds      []rangeIndex          // new ends of the logs that this pass has overwritten
+	leaseHolders map[base.RangeID]base.NodeID
+	leaderless   map[nodeRange]leaselessLeader
 }
 
 // rangeData identifies a command by the hash of its bytes.
@@ -91,10 +93,22 @@ type entrySum struct{ term, sum uint64 }
 
 func newRules(w *world) *rules {
 	return &rules{
-		w: w, leaders: make(map[rangeTerm]base.NodeID), entries: make(map[rangeIndex]entrySum), sums: make(map[rangeIndex]uint64),
-		owners: make(map[rangeReplica]base.NodeID), tombstones: make(map[nodeRange]base.ReplicaID), replicaChanges: make(map[base.RangeID]replicaChange),
-		crashApplied: make(map[nodeRange]uint64), committed: make(map[base.RangeID]uint64), puts: make(map[rangeData]uint64), positions: make(map[keyspaceData]int64), offset: make(map[base.RangeID]int64),
-		refused: make(map[uint64]bool), prepared: make(map[base.RangeID]bool), leaseHolders: make(map[base.RangeID]base.NodeID), leaderless: make(map[nodeRange]leaselessLeader),
+		w:              w,
+		leaders:        make(map[rangeTerm]base.NodeID),
+		entries:        make(map[rangeIndex]entrySum),
+		sums:           make(map[rangeIndex]uint64),
+		owners:         make(map[rangeReplica]base.NodeID),
+		tombstones:     make(map[nodeRange]base.ReplicaID),
+		replicaChanges: make(map[base.RangeID]replicaChange),
+		crashApplied:   make(map[nodeRange]uint64),
+		committed:      make(map[base.RangeID]uint64),
+		puts:           make(map[rangeData]uint64),
+		positions:      make(map[keyspaceData]int64),
+		offset:         make(map[base.RangeID]int64),
+		refused:        make(map[uint64]bool),
+		prepared:       make(map[base.RangeID]bool),
+		leaseHolders:   make(map[base.RangeID]base.NodeID),
+		leaderless:     make(map[nodeRange]leaselessLeader),
 	}
 }
 
@@ -129,8 +143,10 @@ func (r *rules) checkVoter(p *process, id base.RangeID, what string) {
 	if !ok || st.Descriptor == nil {
 		return
 	}
-	if rep := desc.Replica(st.Descriptor, st.Replica); rep == nil || rep.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
-		r.w.violate("only voters campaign", "%s %s %s as replica %d, which is not a voter: %s", p.n.id, what, id, st.Replica, desc.Format(st.Descriptor))
+	if rep := desc.Replica(st.Descriptor, st.Replica); rep == nil ||
+		rep.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
+		r.w.violate("only voters campaign", "%s %s %s as replica %d, which is not a voter: %s",
+			p.n.id, what, id, st.Replica, desc.Format(st.Descriptor))
 	}
 }
 
@@ -156,20 +172,23 @@ func (r *rules) checkLogEnds(p *process) {
 	for _, end := range r.logEnds {
 		r.w.count("log ends checked")
 		if _, err := p.eng.Get(keys.RaftLogEntry(end.id, end.index+1)); !errors.Is(err, engine.ErrNotFound) {
-			r.w.violate("logs match", "%s: the log of %s was overwritten up to index %d, but later entries remain: %v", p.n.id, end.id, end.index, err)
+			r.w.violate("logs match", "%s: the log of %s was overwritten up to index %d, but later entries remain: %v",
+				p.n.id, end.id, end.index, err)
 		}
 	}
 	r.logEnds = r.logEnds[:0]
 }
 
-// checkFreshRead records the commit index at the start of a linearizable read. It returns a function to call when the read is served, which
-// checks that the replica has applied that index.
+// checkFreshRead records the commit index at the start of a linearizable read. It returns a function to call when the
+// read is served, which checks that the replica has applied that index.
 func (r *rules) checkFreshRead(p *process, id base.RangeID) func() {
 	committed := r.committed[id]
 	return func() {
 		r.w.count("linearizable reads checked")
 		if v := p.store.View(id); v != nil && v.AppliedIndex < committed {
-			r.w.violate("reads are linearizable", "%s served a read of %s at index %d, but index %d was committed before the read began", p.n.id, id, v.AppliedIndex, committed)
+			r.w.violate("reads are linearizable",
+				"%s served a read of %s at index %d, but index %d was committed before the read began",
+				p.n.id, id, v.AppliedIndex, committed)
 		}
 	}
 }
@@ -186,7 +205,9 @@ func (r *rules) checkReplicaID(p *process, a *raftgroup.Append) {
 	}
 	r.claimReplicaID(p.n.id, a.Range, a.ReplicaID)
 	if a.ReplicaID < r.tombstones[key] {
-		r.w.violate("replica ids are not reused", "%s created replica %d of %s, but the tombstone there forbids ids below %d", p.n.id, a.ReplicaID, a.Range, r.tombstones[key])
+		r.w.violate("replica ids are not reused",
+			"%s created replica %d of %s, but the tombstone there forbids ids below %d",
+			p.n.id, a.ReplicaID, a.Range, r.tombstones[key])
 	}
 }
 
@@ -197,7 +218,9 @@ func (r *rules) checkSplitReplica(p *process, id base.RangeID, replica uint64) {
 		r.w.count("split replicas that had received messages before")
 	}
 	if raw, err := p.eng.Get(keys.RaftTombstone(id)); err == nil && be64(raw) > replica {
-		r.w.violate("replica ids are not reused", "%s created replica %d of %s by a split, but the tombstone there forbids ids below %d", p.n.id, replica, id, be64(raw))
+		r.w.violate("replica ids are not reused",
+			"%s created replica %d of %s by a split, but the tombstone there forbids ids below %d",
+			p.n.id, replica, id, be64(raw))
 	}
 }
 
@@ -209,7 +232,8 @@ func (r *rules) checkSplitHardState(p *process, id base.RangeID, raw []byte) {
 		return
 	}
 	if after.GetTerm() < before.GetTerm() {
-		r.w.violate("terms are monotonic", "a split decreased the term of %s on %s from %d to %d", id, p.n.id, before.GetTerm(), after.GetTerm())
+		r.w.violate("terms are monotonic", "a split decreased the term of %s on %s from %d to %d",
+			id, p.n.id, before.GetTerm(), after.GetTerm())
 	}
 }
 
@@ -227,8 +251,10 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	if m.Raft == nil || !ok {
 		return
 	}
-	if raw, err := d.eng.Synced(keys.RaftReplicaID(m.Range)); (err != nil || be64(raw) != uint64(m.FromReplica)) && !r.createdBySplit(d.eng, m) {
-		r.w.violate("durable before sent", "%s sends %s for %s as replica %d, but the id on disk is %x", p.n.id, m.Raft.GetType(), m.Range, m.FromReplica, raw)
+	if raw, err := d.eng.Synced(keys.RaftReplicaID(m.Range)); (err != nil || be64(raw) != uint64(m.FromReplica)) &&
+		!r.createdBySplit(d.eng, m) {
+		r.w.violate("durable before sent", "%s sends %s for %s as replica %d, but the id on disk is %x",
+			p.n.id, m.Raft.GetType(), m.Range, m.FromReplica, raw)
 	}
 	if m.Raft.GetReject() || m.Raft.GetType() == raftpb.MsgAppResp && m.Raft.GetIndex() <= apply.InitialIndex {
 		return // the log of a new range begins after this index
@@ -246,24 +272,29 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	}
 	switch {
 	case hard.GetTerm() < m.Raft.GetTerm():
-		r.w.violate("durable before sent", "%s sends %s of term %d for %s, but the term on disk is %d", p.n.id, t, m.Raft.GetTerm(), m.Range, hard.GetTerm())
+		r.w.violate("durable before sent", "%s sends %s of term %d for %s, but the term on disk is %d",
+			p.n.id, t, m.Raft.GetTerm(), m.Range, hard.GetTerm())
 	case t == raftpb.MsgVoteResp && hard.GetTerm() == m.Raft.GetTerm() && hard.GetVote() != m.Raft.GetTo():
-		r.w.violate("durable before sent", "%s votes for %d at term %d of %s, but the vote on disk is %d", p.n.id, m.Raft.GetTo(), hard.GetTerm(), m.Range, hard.GetVote())
+		r.w.violate("durable before sent", "%s votes for %d at term %d of %s, but the vote on disk is %d",
+			p.n.id, m.Raft.GetTo(), hard.GetTerm(), m.Range, hard.GetVote())
 	case t == raftpb.MsgAppResp && !d.holds(m.Range, m.Raft.GetIndex(), 0):
-		r.w.violate("durable before sent", "%s acknowledges entries of %s up to index %d, which is not on disk", p.n.id, m.Range, m.Raft.GetIndex())
+		r.w.violate("durable before sent", "%s acknowledges entries of %s up to index %d, which is not on disk",
+			p.n.id, m.Range, m.Raft.GetIndex())
 	}
 }
 
-// createdBySplit reports whether a message comes from a replica that was created by a split and is not durable yet. After a crash the split
-// would create it again. Everything else in the message must be durable.
+// createdBySplit reports whether a message comes from a replica that was created by a split and is not durable yet.
+// After a crash the split would create it again. Everything else in the message must be durable.
 func (r *rules) createdBySplit(eng *engine.Mem, m *raftgroup.Message) bool {
 	raw, err := eng.Get(keys.RaftReplicaID(m.Range))
 	return m.Range >= firstSplitRange && err == nil && be64(raw) == uint64(m.FromReplica)
 }
 
-// holds reports whether a log entry would survive a crash now. If term is not 0, the entry must have that term. Truncated entries count.
+// holds reports whether a log entry would survive a crash now. If term is not 0, the entry must have that term.
+// Truncated entries count.
 func (d *mapDisk) holds(id base.RangeID, index, term uint64) bool {
-	if raw, err := d.eng.Synced(keys.RaftTruncated(id)); index == 0 || err == nil && len(raw) >= 8 && be64(raw) >= index {
+	if raw, err := d.eng.Synced(keys.RaftTruncated(id)); index == 0 ||
+		err == nil && len(raw) >= 8 && be64(raw) >= index {
 		return true
 	}
 	if raw, err := d.eng.Synced(keys.RaftLogEntry(id, index)); err == nil {
@@ -281,8 +312,8 @@ func be64(b []byte) (v uint64) {
 	return v
 }
 
-// checkApply checks that all replicas apply the same entry at an index and, while the replicas of the range are stable, that a majority has
-// the entry on disk.
+// checkApply checks that all replicas apply the same entry at an index and, while the replicas of the range are stable,
+// that a majority has the entry on disk.
 func (r *rules) checkApply(p *process, a *raftgroup.Apply) {
 	for _, e := range a.Entries {
 		at := rangeIndex{a.Range, e.GetIndex()}
@@ -294,13 +325,16 @@ func (r *rules) checkApply(p *process, a *raftgroup.Apply) {
 			r.checkQuorumDurable(p, a.Range, e)
 			r.checkAppliedOnce(a.Range, e)
 		} else if old != sum {
-			r.w.violate("logs match", "%s applies at index %d of %s an entry of term %d that differs from another replica's, of term %d", p.n.id, at.index, a.Range, sum.term, old.term)
+			r.w.violate("logs match",
+				"%s applies at index %d of %s an entry of term %d that differs from another replica's, of term %d",
+				p.n.id, at.index, a.Range, sum.term, old.term)
 		}
 	}
 	r.w.result.Seen["entries applied"] += len(a.Entries)
 }
 
-// checkAppliedOnce checks that a retry does not apply a put twice. Puts have unique values; deletions and compactions may be identical.
+// checkAppliedOnce checks that a retry does not apply a put twice. Puts have unique values; deletions and compactions
+// may be identical.
 func (r *rules) checkAppliedOnce(id base.RangeID, e *raftpb.Entry) {
 	if e.GetType() != raftpb.EntryNormal {
 		return
@@ -342,7 +376,8 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 		return
 	}
 	if first, ok := r.puts[at]; ok && !r.refused[at.sum] {
-		r.w.violate("proposals applied once", "%s applied a put at index %d, and again at index %d", id, first, e.GetIndex())
+		r.w.violate("proposals applied once", "%s applied a put at index %d, and again at index %d",
+			id, first, e.GetIndex())
 	}
 	r.puts[at] = e.GetIndex()
 }
@@ -355,7 +390,8 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 		return // the log of a subsumed range may be deleted
 	}
 	st, ok := p.driver.Status(id)
-	if !ok || st.Descriptor == nil || desc.Joint(st.Descriptor) || st.Descriptor.Generation < r.replicaChanges[id].generation {
+	if !ok || st.Descriptor == nil || desc.Joint(st.Descriptor) ||
+		st.Descriptor.Generation < r.replicaChanges[id].generation {
 		return // a node that lags behind has an older descriptor
 	}
 	voters, have := 0, 0
@@ -378,7 +414,9 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 	}
 	r.w.count("commits checked against the disks")
 	if have <= voters/2 {
-		r.w.violate("committed entries are durable", "%s applies entry %d/%d of %s, but only %d of %d voters have it on disk", p.n.id, e.GetTerm(), e.GetIndex(), id, have, voters)
+		r.w.violate("committed entries are durable",
+			"%s applies entry %d/%d of %s, but only %d of %d voters have it on disk",
+			p.n.id, e.GetTerm(), e.GetIndex(), id, have, voters)
 	}
 }
 
@@ -413,7 +451,8 @@ func (r *rules) compare(n *node, reader engine.Reader, id base.RangeID) {
 	if want, ok := r.sums[at]; !ok {
 		r.sums[at] = sum
 	} else if want != sum {
-		r.w.violate("replicas are identical", "%s: checksum at index %d of %s differs from another replica's", n.id, v.AppliedIndex, id)
+		r.w.violate("replicas are identical", "%s: checksum at index %d of %s differs from another replica's",
+			n.id, v.AppliedIndex, id)
 	} else {
 		r.w.count("checksums compared")
 	}
@@ -452,13 +491,15 @@ func (r *rules) checkRestart(p *process) {
 		r.claimReplicaID(p.n.id, id, st.Replica)
 		left := r.crashApplied[nodeRange{p.n.id, id}]
 		if st.Applied < left || st.Commit < st.Applied {
-			r.w.violate("commit index is monotonic", "%s starts %s with applied index %d and commit index %d, but the crash image has applied index %d", p.n.id, id, st.Applied, st.Commit, left)
+			r.w.violate("commit index is monotonic",
+				"%s starts %s with applied index %d and commit index %d, but the crash image has applied index %d",
+				p.n.id, id, st.Applied, st.Commit, left)
 		}
 	}
 }
 
-// checkReplicaImage checks that the log begins at or before the applied index, ends at or after it, has no gap, and has terms that never
-// decrease or exceed the term of the HardState; and that the state matches its applied index.
+// checkReplicaImage checks that the log begins at or before the applied index, ends at or after it, has no gap, and has
+// terms that never decrease or exceed the term of the HardState; and that the state matches its applied index.
 func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, tails *store.Tails, id base.RangeID) error {
 	if _, err := eng.Get(keys.RaftReplicaID(id)); errors.Is(err, engine.ErrNotFound) {
 		if _, err := eng.Get(keys.RangeDescriptor(id)); !errors.Is(err, engine.ErrNotFound) {
@@ -482,7 +523,8 @@ func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, tails *store.Tails, 
 		return fmt.Errorf("the log ends at index %d, before the commit index %d", last.index, last.commit)
 	}
 	if last.truncated > v.AppliedIndex || v.AppliedIndex > last.index {
-		return fmt.Errorf("applied index %[3]d is outside of the log (%[1]d, %[2]d]", last.truncated, last.index, v.AppliedIndex)
+		return fmt.Errorf("applied index %[3]d is outside of the log (%[1]d, %[2]d]",
+			last.truncated, last.index, v.AppliedIndex)
 	}
 	if _, ok := r.sums[rangeIndex{id, v.AppliedIndex}]; ok {
 		r.compare(n, eng, id)
@@ -513,7 +555,8 @@ func checkLog(eng *engine.Mem, tails *store.Tails, id base.RangeID) (logEnd, err
 	entries, err := storedEntries(eng, tails, id)
 	for _, e := range entries {
 		if e.GetIndex() != end.index+1 || e.GetTerm() < term || e.GetTerm() > hard.GetTerm() {
-			return end, fmt.Errorf("entry %d/%d follows entry %d/%d, with term %d in the HardState", e.GetTerm(), e.GetIndex(), term, end.index, hard.GetTerm())
+			return end, fmt.Errorf("entry %d/%d follows entry %d/%d, with term %d in the HardState",
+				e.GetTerm(), e.GetIndex(), term, end.index, hard.GetTerm())
 		}
 		end.index, term = e.GetIndex(), e.GetTerm()
 	}

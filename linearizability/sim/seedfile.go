@@ -21,7 +21,8 @@ type SeedFile struct {
 type VersionError struct{ Have, Want int }
 
 func (e *VersionError) Error() string {
-	return fmt.Sprintf("plan version %d is not supported (want %d): shrink the seed again with this simulator", e.Have, e.Want)
+	return fmt.Sprintf("plan version %d is not supported (want %d): shrink the seed again with this simulator",
+		e.Have, e.Want)
 }
 
 // ReadSeedFile reads a seed file. Unknown fields are errors, since they would change the run.
@@ -83,7 +84,8 @@ func (p *Plan) Validate() error {
 		bad("%d ranges, %d workloads: need 1 to %d ranges with one workload each", p.Ranges, len(p.Workload), maxRanges)
 	}
 	if p.Clients < 1 || p.Clients > maxClients || p.Ops < 0 || p.Length <= 0 || p.Think <= 0 {
-		bad("invalid clients (%d), operations (%d), length (%s) or think time (%s)", p.Clients, p.Ops, p.Length, p.Think)
+		bad("invalid clients (%d), operations (%d), length (%s) or think time (%s)",
+			p.Clients, p.Ops, p.Length, p.Think)
 	}
 	if p.Spare < 0 || p.Spare > p.Nodes-3 {
 		bad("%d spare nodes of %d: need at least 3 members", p.Spare, p.Nodes)

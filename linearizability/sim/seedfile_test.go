@@ -38,7 +38,8 @@ func TestSeedFilesPass(t *testing.T) {
 		})
 	}
 	if skipped > 0 {
-		t.Errorf("%d of %d seed files have another plan version: shrink the seeds again or delete the files", skipped, len(files))
+		t.Errorf("%d of %d seed files have another plan version: shrink the seeds again or delete the files",
+			skipped, len(files))
 	}
 }
 

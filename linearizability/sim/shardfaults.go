@@ -8,7 +8,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Faults of the database, in runs with shards. The other faults hit only the node's process, except that a power failure also ends the agent.
+// Faults of the database, in runs with shards. The other faults hit only the node's process, except that a power
+// failure also ends the agent.
 
 const shardClass = "F17"
 
@@ -18,36 +19,43 @@ var shardKinds = []kind{
 		return n.startDatabase
 	})},
 	{"agent-pause", shardClass, "pause a storage agent", drawOutage, agentFault(pauseAgent)},
-	{"agent-alone", shardClass, "kill a node while its storage agent runs", drawOutage, agentFault(func(n *node) func() {
-		n.crash(0)
-		return func() { restart(n) }
-	})},
-	{"agent-old-state", shardClass, "restart a database with older data, which the other copies have", drawOutage, damageCopies(rollBack)},
-	{"disk-replaced", shardClass, "restart a database without its data", drawOutage, damageCopies(func(*injector, *shardInfo, *node) (shardDisk, bool) {
-		return shardDisk{}, true
-	})},
-	{"copy-fails", shardClass, "move a shard, and let new copies fail halfway", drawOutage, func(in *injector, f *Fault) (func(), bool) {
-		in.scatter(in.shardRange(f))
-		in.w.copyFailures++
-		return func() { in.w.copyFailures-- }, true
-	}},
-	{"replication-cut", shardClass, "cut the replication of a database, but not its node", drawOutage, nodeFault(func(_ *injector, n *node, _ *Fault) func() {
-		n.cuts++
-		return func() { n.cuts-- }
-	})},
-	{"hand-over", shardClass, "hand a shard over to any replica", drawOutage, func(in *injector, f *Fault) (func(), bool) {
-		r := in.shardRange(f)
-		l, replicas := in.w.leader(r), r.shard.descriptor().Replicas
-		to := replicas[in.rand.Int63n(int64(len(replicas)))]
-		if l == nil || base.NodeID(to.NodeId) == l.id {
-			return nil, false
-		}
-		l.process.do(func() { l.process.shardOf(r.id).handOver(base.ReplicaID(to.ReplicaId)) })
-		return nil, true
-	}},
+	{"agent-alone", shardClass, "kill a node while its storage agent runs",
+		drawOutage, agentFault(func(n *node) func() {
+			n.crash(0)
+			return func() { restart(n) }
+		})},
+	{"agent-old-state", shardClass, "restart a database with older data, which the other copies have",
+		drawOutage, damageCopies(rollBack)},
+	{"disk-replaced", shardClass, "restart a database without its data", drawOutage,
+		damageCopies(func(*injector, *shardInfo, *node) (shardDisk, bool) {
+			return shardDisk{}, true
+		})},
+	{"copy-fails", shardClass, "move a shard, and let new copies fail halfway",
+		drawOutage, func(in *injector, f *Fault) (func(), bool) {
+			in.scatter(in.shardRange(f))
+			in.w.copyFailures++
+			return func() { in.w.copyFailures-- }, true
+		}},
+	{"replication-cut", shardClass, "cut the replication of a database, but not its node",
+		drawOutage, nodeFault(func(_ *injector, n *node, _ *Fault) func() {
+			n.cuts++
+			return func() { n.cuts-- }
+		})},
+	{"hand-over", shardClass, "hand a shard over to any replica", drawOutage,
+		func(in *injector, f *Fault) (func(), bool) {
+			r := in.shardRange(f)
+			l, replicas := in.w.leader(r), r.shard.descriptor().Replicas
+			to := replicas[in.rand.Int63n(int64(len(replicas)))]
+			if l == nil || base.NodeID(to.NodeId) == l.id {
+				return nil, false
+			}
+			l.process.do(func() { l.process.shardOf(r.id).handOver(base.ReplicaID(to.ReplicaId)) })
+			return nil, true
+		}},
 }
 
-// drawShards adds shards to a third of the plans, and aims half of the other faults at them. The number of operations stays the same.
+// drawShards adds shards to a third of the plans, and aims half of the other faults at them. The number of operations
+// stays the same.
 func drawShards(r *base.Rand, p *Plan, only Only) {
 	if mix(p.Seed^firstShardRange)%3 != 0 && !only.Shards {
 		return
@@ -69,7 +77,8 @@ func drawShards(r *base.Rand, p *Plan, only Only) {
 	}
 	var at time.Duration
 	for i := range r.Int63n(20) {
-		if at += exponential(r, 300*time.Millisecond); i == 0 || r.Int63n(2) == 0 { // half of them hit the recovery from the previous one
+		// half of them hit the recovery from the previous one
+		if at += exponential(r, 300*time.Millisecond); i == 0 || r.Int63n(2) == 0 {
 			at = between(r, 0, p.Length)
 		}
 		k := &shardKinds[r.Int63n(int64(len(shardKinds)))]
@@ -83,7 +92,8 @@ func drawShards(r *base.Rand, p *Plan, only Only) {
 func drawOutage(r *base.Rand, p *Plan, f *Fault) {
 	someNode(r, p, f)
 	f.Range = p.Ranges + int(r.Int63n(int64(len(p.Shards))))
-	f.For = between(r, time.Millisecond, []time.Duration{100 * time.Millisecond, time.Second, 5 * time.Second}[r.Int63n(3)])
+	f.For = between(r, time.Millisecond,
+		[]time.Duration{100 * time.Millisecond, time.Second, 5 * time.Second}[r.Int63n(3)])
 }
 
 func (in *injector) shardRange(f *Fault) *rangeInfo {
@@ -119,7 +129,8 @@ func damageCopies(damage func(*injector, *shardInfo, *node) (shardDisk, bool)) f
 	return func(in *injector, f *Fault) (end func(), fired bool) {
 		n := in.node(f)
 		for _, s := range in.w.shards {
-			if n == nil || !n.disks[s.number].exists || !s.otherVoters(n, func(d *shardDisk) bool { return d.exists && !d.partial }) {
+			if n == nil || !n.disks[s.number].exists ||
+				!s.otherVoters(n, func(d *shardDisk) bool { return d.exists && !d.partial }) {
 				continue
 			}
 			d, ok := damage(in, s, n)
@@ -138,7 +149,8 @@ func damageCopies(damage func(*injector, *shardInfo, *node) (shardDisk, bool)) f
 	}
 }
 
-// rollBack returns an earlier state of a copy. Cairn cannot detect that, so its guarantees hold only if the other voters have what the copy forgets.
+// rollBack returns an earlier state of a copy. Cairn cannot detect that, so its guarantees hold only if the other
+// voters have what the copy forgets.
 func rollBack(in *injector, s *shardInfo, n *node) (shardDisk, bool) {
 	own := &n.disks[s.number]
 	if own.synced == 0 {

@@ -32,7 +32,11 @@ type shardInfo struct {
 
 func (w *world) addShard(workload string) {
 	s := &shardInfo{
-		w: w, id: firstShardRange + base.RangeID(len(w.shards)), number: uint32(len(w.shards)), written: map[leadership.Position]bool{}, accepted: map[*node]uint64{},
+		w:        w,
+		id:       firstShardRange + base.RangeID(len(w.shards)),
+		number:   uint32(len(w.shards)),
+		written:  map[leadership.Position]bool{},
+		accepted: map[*node]uint64{},
 	}
 	r := w.addRange(s.id, base.KeyspaceID(s.id).AsManaged(), workload)
 	r.shard, r.initial.Shard = s, &metapb.ShardSettings{Group: shardGroup}
@@ -43,7 +47,8 @@ func (s *shardInfo) descriptor() *metapb.RangeDescriptor { return s.w.rules.tili
 
 func (l shardLog) hasPrefix(o shardLog) bool { return len(l) >= len(o) && slices.Equal(l[:len(o)], o) }
 
-// entitled returns the epoch at which the copy of a node may serve now, or 0. The right of a dead agent counts, because its database may live.
+// entitled returns the epoch at which the copy of a node may serve now, or 0. The right of a dead agent counts, because
+// its database may live.
 func (s *shardInfo) entitled(n *node) uint64 {
 	if s.w.plan.Agents {
 		if epoch := n.rights[1+s.number].Load(); n.rights.Holds(s.number, epoch, uint64(n.clock.read(s.w.now))) {
@@ -67,7 +72,8 @@ func (s *shardInfo) onElected(term uint64) {
 // checkEntitled checks that a right ends before the next election, not only before the next leader serves.
 func (s *shardInfo) checkEntitled(n *node) {
 	if epoch := s.entitled(n); epoch != 0 && epoch < s.elected {
-		s.w.violate(ruleOneLeader, "%s: %s may serve at epoch %d after the election of term %d", s.id, n.id, epoch, s.elected)
+		s.w.violate(ruleOneLeader, "%s: %s may serve at epoch %d after the election of term %d",
+			s.id, n.id, epoch, s.elected)
 	}
 }
 
@@ -76,7 +82,8 @@ func (s *shardInfo) checkServing(c *shardCopy) {
 		s.w.violate(ruleOneLeader, "%s: %s serves at epoch %d, which has ended", s.id, c.db.n.id, c.epoch)
 	}
 	if !c.log.hasPrefix(s.acked) {
-		s.w.violate(ruleNoLoss, "%s: %s serves at epoch %d without the writes up to %v", s.id, c.db.n.id, c.epoch, s.acked.position())
+		s.w.violate(ruleNoLoss, "%s: %s serves at epoch %d without the writes up to %v",
+			s.id, c.db.n.id, c.epoch, s.acked.position())
 	}
 }
 
@@ -87,7 +94,8 @@ func (s *shardInfo) onAcknowledged(log shardLog) {
 		s.acked = log
 		s.checkQuorums()
 	default:
-		s.w.violate(ruleNoLoss, "%s: clients have seen diverging logs, up to %v and %v", s.id, s.acked.position(), log.position())
+		s.w.violate(ruleNoLoss, "%s: clients have seen diverging logs, up to %v and %v",
+			s.id, s.acked.position(), log.position())
 	}
 }
 
@@ -98,7 +106,8 @@ func (s *shardInfo) onAccepted(c *shardCopy, epoch uint64) {
 // checkHeld checks that an answer to Fence does not outrank a write which the copy lacks.
 func (s *shardInfo) checkHeld(c *shardCopy, h leadership.Held) {
 	if h.Whole && h.Position.Compare(s.acked.position()) >= 0 && !c.log.hasPrefix(s.acked) {
-		s.w.violate(ruleNoLoss, "%s: %s reports %v, but lacks the writes up to %v", s.id, c.db.n.id, h.Position, s.acked.position())
+		s.w.violate(ruleNoLoss, "%s: %s reports %v, but lacks the writes up to %v",
+			s.id, c.db.n.id, h.Position, s.acked.position())
 	}
 }
 
@@ -115,7 +124,8 @@ func (s *shardInfo) checkAppend(c *shardCopy) {
 // checkStored checks a copy that has started, or stored data from the leader of an epoch.
 func (s *shardInfo) checkStored(c *shardCopy, epoch uint64) {
 	if accepted := s.accepted[c.db.n]; min(epoch, c.epoch) < accepted {
-		s.w.violate(ruleFence, "%s: %s has accepted epoch %d, but does not refuse epoch %d", s.id, c.db.n.id, accepted, min(epoch, c.epoch))
+		s.w.violate(ruleFence, "%s: %s has accepted epoch %d, but does not refuse epoch %d",
+			s.id, c.db.n.id, accepted, min(epoch, c.epoch))
 	}
 	s.checkQuorums()
 }
@@ -127,7 +137,8 @@ func (s *shardInfo) checkQuorums() {
 		n, weight := s.w.node(base.NodeID(r.NodeId)), 1
 		d := &n.disks[s.number]
 		lost := !d.exists && n.claims[s.number].had == base.ReplicaID(r.ReplicaId)
-		if lost || d.partial && (d.source == nil || d.source.Compare(s.acked.position()) >= 0) || d.log[:d.synced].hasPrefix(s.acked) {
+		if lost || d.partial && (d.source == nil || d.source.Compare(s.acked.position()) >= 0) ||
+			d.log[:d.synced].hasPrefix(s.acked) {
 			weight = -1
 		}
 		inNew, inOld := desc.Votes(r.Role)
@@ -138,7 +149,8 @@ func (s *shardInfo) checkQuorums() {
 		}
 	}
 	if balance[0] > 0 && balance[1] > 0 {
-		s.w.violate(ruleQuorum, "a quorum of %s lacks the writes up to %v", desc.Format(s.descriptor()), s.acked.position())
+		s.w.violate(ruleQuorum, "a quorum of %s lacks the writes up to %v",
+			desc.Format(s.descriptor()), s.acked.position())
 	}
 }
 
@@ -146,11 +158,13 @@ func (s *shardInfo) checkDropped(c *shardCopy, replica base.ReplicaID) {
 	s.w.count("shard copies deleted")
 	delete(s.accepted, c.db.n)
 	if desc.Replica(s.descriptor(), replica) != nil {
-		s.w.violate(ruleDeletion, "%s deletes the copy of replica %d of %s", c.db.n.id, replica, desc.Format(s.descriptor()))
+		s.w.violate(ruleDeletion, "%s deletes the copy of replica %d of %s",
+			c.db.n.id, replica, desc.Format(s.descriptor()))
 	}
 }
 
-// whyNotConverged returns "" if the copy of the range's leader serves, all members have the same data, and no other node has any.
+// whyNotConverged returns "" if the copy of the range's leader serves, all members have the same data, and no other
+// node has any.
 func (s *shardInfo) whyNotConverged(leader *node) string {
 	if leader.db == nil || !leader.db.copies[s.number].serves() {
 		return "the shard has no leader: " + desc.Format(s.descriptor())

@@ -130,7 +130,12 @@ func (s *shardServer) facts() (f leadership.Facts, ok bool) {
 	if !ok || view == nil {
 		return f, false
 	}
-	f = leadership.Facts{Descriptor: view.Descriptor, Replica: st.Replica, Term: st.Term, Leads: st.Role == raftgroup.Leader && view.AppliedTerm == st.Term}
+	f = leadership.Facts{
+		Descriptor: view.Descriptor,
+		Replica:    st.Replica,
+		Term:       st.Term,
+		Leads:      st.Role == raftgroup.Leader && view.AppliedTerm == st.Term,
+	}
 	if s.p.store.Now() < s.until {
 		f.Successor = s.successor
 	}
@@ -172,7 +177,9 @@ func (s *shardServer) step() {
 	case leadership.Lead:
 		s.lead(f, next)
 	case leadership.Confirm:
-		s.call(shardTimeout, func(c *shardCopy, reply func(error)) { c.confirm(s.goal(f), reply) }, s.begin(func(err error) {
+		s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
+			c.confirm(s.goal(f), reply)
+		}, s.begin(func(err error) {
 			if err == nil {
 				s.core.OnConfirmed(next.Epoch, f.Descriptor.Generation)
 			}
@@ -266,14 +273,17 @@ func (s *shardServer) onFence(id base.ReplicaID, term uint64, answer func(leader
 }
 
 func (s *shardServer) propose(f leadership.Facts, l *metapb.ShardLeader) {
-	data, err := proto.Marshal(&kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}})
+	data, err := proto.Marshal(&kvpb.Command{
+		Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}},
+	})
 	if err != nil {
 		panic(err)
 	}
 	end := s.begin(func(error) {})
-	s.p.store.Enqueue(raftgroup.Proposal{Range: s.shard.id, Data: data, Term: f.Term}, s.p.store.Now().Add(shardTimeout), func(_ proto.Message, err error) {
-		s.p.callbacks = append(s.p.callbacks, func() { end(err) })
-	})
+	s.p.store.Enqueue(raftgroup.Proposal{Range: s.shard.id, Data: data, Term: f.Term},
+		s.p.store.Now().Add(shardTimeout), func(_ proto.Message, err error) {
+			s.p.callbacks = append(s.p.callbacks, func() { end(err) })
+		})
 }
 
 func (s *shardServer) follow(f leadership.Facts, next leadership.Step) {
@@ -344,14 +354,22 @@ func (s *shardServer) drop() {
 func (s *shardServer) goal(f leadership.Facts) shard.Copy {
 	leader := f.Descriptor.ShardLeader
 	goal := shard.Copy{
-		Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.Epoch), Leader: shard.Member{Node: leader.NodeId}, Generation: f.Descriptor.Generation,
-		Leads:  func() bool { return s.shard.entitled(s.p.n) == leader.Epoch },
-		Notify: func() { s.p.later(shardRetry, s.onStorageEnded) },
+		Replica:    uint64(f.Replica),
+		Epoch:      shard.Epoch(leader.Epoch),
+		Leader:     shard.Member{Node: leader.NodeId},
+		Generation: f.Descriptor.Generation,
+		Leads:      func() bool { return s.shard.entitled(s.p.n) == leader.Epoch },
+		Notify:     func() { s.p.later(shardRetry, s.onStorageEnded) },
 	}
 	goal.HasLease = goal.Leads
 	for _, r := range f.Descriptor.Replicas {
 		inNew, inOld := desc.Votes(r.Role)
-		goal.Members = append(goal.Members, shard.Member{Replica: r.ReplicaId, Voter: inNew || inOld, Joining: inNew && !inOld, Leaving: inOld && !inNew})
+		goal.Members = append(goal.Members, shard.Member{
+			Replica: r.ReplicaId,
+			Voter:   inNew || inOld,
+			Joining: inNew && !inOld,
+			Leaving: inOld && !inNew,
+		})
 	}
 	return goal
 }
@@ -366,7 +384,8 @@ func (s *shardServer) observe(st *raftgroup.Status, seen change.Observed) change
 	}
 	c := db.copies[s.shard.number]
 	for _, r := range st.Descriptor.Replicas {
-		if id := base.ReplicaID(r.ReplicaId); id != st.Replica && c.leader.acked[r.ReplicaId] < max(c.leader.first, len(c.log)-shardBatch) {
+		if id := base.ReplicaID(r.ReplicaId); id != st.Replica &&
+			c.leader.acked[r.ReplicaId] < max(c.leader.first, len(c.log)-shardBatch) {
 			seen.Lagging = append(seen.Lagging, id)
 		}
 	}

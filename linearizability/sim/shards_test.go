@@ -31,7 +31,8 @@ func TestShardGuarantees(t *testing.T) {
 
 func busyShards(seed uint64) *Plan {
 	p, r := plain(seed), base.NewRand(mix(seed))
-	p.Nodes, p.Ranges, p.Workload, p.Shards, p.Agents = 4+int(seed%2), 0, nil, []string{"register", "append", "bank"}, seed%4 != 0
+	p.Nodes, p.Ranges, p.Workload, p.Shards, p.Agents = 4+
+		int(seed%2), 0, nil, []string{"register", "append", "bank"}, seed%4 != 0
 	p.Ops, p.Think, p.HibernateAfter = 2000, 40*time.Millisecond, 100*time.Millisecond
 	p.Disk.Jitter, p.Network.Jitter = between(r, 0, 10*time.Millisecond), between(r, 0, 5*time.Millisecond)
 	for at := time.Duration(0); at < p.Length; at += exponential(r, 200*time.Millisecond) {

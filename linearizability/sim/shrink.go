@@ -21,9 +21,9 @@ func RunSafely(p *Plan) (r *Result) {
 	return Run(p, nil)
 }
 
-// Shrink reduces a failing plan while the same checker reports a violation: first faults (delta debugging, Zeller and Hildebrandt 2002),
-// then operations, clients, ranges and duration. It makes at most budget runs with run, usually RunSafely, after the first. It calls
-// progress, unless nil, for each smaller plan.
+// Shrink reduces a failing plan while the same checker reports a violation: first faults (delta debugging, Zeller and
+// Hildebrandt 2002), then operations, clients, ranges and duration. It makes at most budget runs with run, usually
+// RunSafely, after the first. It calls progress, unless nil, for each smaller plan.
 func Shrink(p *Plan, budget int, run func(*Plan) *Result, progress func(*Plan)) (*Plan, *Result) {
 	s := &shrinker{run: run, left: budget, progress: progress}
 	first := run(p)
@@ -104,6 +104,10 @@ func (s *shrinker) sizes() {
 	}
 	for s.best.Length > 2*time.Second && s.try(func(p *Plan) { p.Length = p.Length * 3 / 4 }) {
 	}
-	for s.best.Nodes > 3 && s.try(func(p *Plan) { p.Nodes--; p.Spare = max(0, p.Spare-1); p.Clock = p.Clock[:min(len(p.Clock), p.Nodes)] }) {
+	for s.best.Nodes > 3 && s.try(func(p *Plan) {
+		p.Nodes--
+		p.Spare = max(0, p.Spare-1)
+		p.Clock = p.Clock[:min(len(p.Clock), p.Nodes)]
+	}) {
 	}
 }

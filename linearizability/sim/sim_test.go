@@ -15,10 +15,18 @@ import (
 // plain returns a plan without faults.
 func plain(seed uint64) *Plan {
 	return &Plan{
-		Version: PlanVersion, Seed: seed, Nodes: 3, Ranges: 2, Clients: 3, Length: 10 * time.Second, Ops: 400, Think: 30 * time.Millisecond,
-		Workload: []string{"register", "append"}, LogKeep: 1000,
-		Network: NetworkPlan{Delay: 500 * time.Microsecond, Jitter: 200 * time.Microsecond},
-		Disk:    DiskPlan{Sync: 300 * time.Microsecond, Jitter: 300 * time.Microsecond, Apply: 50 * time.Microsecond},
+		Version:  PlanVersion,
+		Seed:     seed,
+		Nodes:    3,
+		Ranges:   2,
+		Clients:  3,
+		Length:   10 * time.Second,
+		Ops:      400,
+		Think:    30 * time.Millisecond,
+		Workload: []string{"register", "append"},
+		LogKeep:  1000,
+		Network:  NetworkPlan{Delay: 500 * time.Microsecond, Jitter: 200 * time.Microsecond},
+		Disk:     DiskPlan{Sync: 300 * time.Microsecond, Jitter: 300 * time.Microsecond, Apply: 50 * time.Microsecond},
 	}
 }
 
@@ -57,7 +65,8 @@ func TestRunIsDeterministic(t *testing.T) {
 		var a, b bytes.Buffer
 		x, y, z := Run(p, &a), Run(p, &b), Run(p, nil)
 		if x.Hash != y.Hash || x.Hash != z.Hash || !bytes.Equal(a.Bytes(), b.Bytes()) {
-			t.Errorf("seed %d: got hashes %x, %x and, without a trace, %x; want equal ones", p.Seed, x.Hash, y.Hash, z.Hash)
+			t.Errorf("seed %d: got hashes %x, %x and, without a trace, %x; want equal ones",
+				p.Seed, x.Hash, y.Hash, z.Hash)
 		}
 		seen[x.Hash] = true
 	}
@@ -66,7 +75,8 @@ func TestRunIsDeterministic(t *testing.T) {
 	}
 }
 
-// The engine does not influence a run, as long as no snapshot is sent: the size of its tables differs between the engines.
+// The engine does not influence a run, as long as no snapshot is sent: the size of its tables differs between the
+// engines.
 func TestRunIsIndependentOfEngine(t *testing.T) {
 	for seed := range uint64(2) {
 		p := plain(seed + 1)
@@ -81,12 +91,14 @@ func TestRunIsIndependentOfEngine(t *testing.T) {
 func TestAllOperationsSucceedWithoutFaults(t *testing.T) {
 	r := passes(t, plain(7))
 	if r.Failed+r.Unknown > 0 || r.OK < 400 || r.Seen["elections"] != 3 {
-		t.Errorf("got %d ok, %d failed, %d unknown, %d elections; want at least 400 ok, none failed or unknown, 3 elections", r.OK, r.Failed, r.Unknown, r.Seen["elections"])
+		t.Errorf(
+			"got %d ok, %d failed, %d unknown, %d elections; want at least 400 ok, none failed or unknown, 3 elections",
+			r.OK, r.Failed, r.Unknown, r.Seen["elections"])
 	}
 }
 
-// A replica is removed while its node is down, and all other replicas that it knows move to new nodes. After the restart it must find out
-// from the index that it was removed.
+// A replica is removed while its node is down, and all other replicas that it knows move to new nodes. After the
+// restart it must find out from the index that it was removed.
 func TestOrphanedReplicaIsRemoved(t *testing.T) {
 	p := plain(3)
 	p.Nodes = 7
@@ -121,7 +133,9 @@ func TestOrphanedReplicaIsRemoved(t *testing.T) {
 		w.net.mend(0, i+1, classRaft, classControl, classBulk)
 		w.net.mend(i+1, 0, classRaft, classControl, classBulk)
 	}
-	if !steps || !w.await("remove the orphaned replica", 3*ranges.OrphanAfter, func() bool { return away.process.store.View(r.id) == nil }) || w.result.Seen["orphaned replicas removed"] == 0 {
+	if !steps || !w.await("remove the orphaned replica", 3*ranges.OrphanAfter, func() bool {
+		return away.process.store.View(r.id) == nil
+	}) || w.result.Seen["orphaned replicas removed"] == 0 {
 		t.Errorf("orphaned replica was not removed: violations %v, seen %v", w.result.Violations, w.result.Seen)
 	}
 }
@@ -136,7 +150,8 @@ func TestLivenessViolationIsReported(t *testing.T) {
 	w.until(5*time.Second, func() bool { return false })
 	w.nodes[0].crash(0)
 	w.nodes[1].crash(0)
-	if w.await("the cluster is whole", 10*time.Second, w.converged) || len(w.result.Violations) != 1 || !strings.Contains(fmt.Sprint(w.result.Violations), "liveness") {
+	if w.await("the cluster is whole", 10*time.Second, w.converged) || len(w.result.Violations) != 1 ||
+		!strings.Contains(fmt.Sprint(w.result.Violations), "liveness") {
 		t.Errorf("two of three nodes are down: got violations %+v, want one of liveness", w.result.Violations)
 	}
 }

@@ -7,15 +7,15 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// snapshotRate is the bandwidth of a snapshot stream in bytes per second. snapshotChunk is the chunk size, so small that small ranges have
-// several chunks.
+// snapshotRate is the bandwidth of a snapshot stream in bytes per second. snapshotChunk is the chunk size, so small
+// that small ranges have several chunks.
 const (
 	snapshotRate  = 4 << 20
 	snapshotChunk = 512
 )
 
-// sendSnapshot packs a snapshot and sends it. If the stream breaks, the receiver keeps the received chunks, and the next attempt continues
-// after them.
+// sendSnapshot packs a snapshot and sends it. If the stream breaks, the receiver keeps the received chunks, and the
+// next attempt continues after them.
 func (p *process) sendSnapshot(m raftgroup.Message) {
 	w := p.n.w
 	pkg, err := p.driver.Pack(m)
@@ -43,7 +43,8 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 		}
 		p.driver.Sent(m, false)
 	}
-	if target == nil || target.process == nil || !w.net.open(n.i, target.i, classBulk) || !w.net.open(target.i, n.i, classBulk) {
+	if target == nil || target.process == nil || !w.net.open(n.i, target.i, classBulk) ||
+		!w.net.open(target.i, n.i, classBulk) {
 		p.later(100*time.Millisecond, failed)
 		return
 	}
@@ -75,7 +76,8 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 			}
 			q.do(func() {
 				err := q.driver.Deliver(pkg, upTo, snapshotChunk)
-				w.tracef("%s receives %d of %d snapshot bytes of %s: %v", target.id, min(upTo, pkg.Bytes()), pkg.Bytes(), m.Range, err)
+				w.tracef("%s receives %d of %d snapshot bytes of %s: %v",
+					target.id, min(upTo, pkg.Bytes()), pkg.Bytes(), m.Range, err)
 				w.net.send(target.i, n.i, classBulk, 8, func() { p.do(func() { end(err == nil) }) })
 			})
 		})

@@ -34,14 +34,15 @@ var splitKinds = []kind{
 		disarm := in.armCrashes([]string{"before split", "after split"}[f.Amount%2], f.Amount)
 		return disarm, in.split(f)
 	}},
-	{"split-behind", "W12", "split a range and move both parts while a node is behind", func(r *base.Rand, p *Plan, f *Fault) {
-		drawSplit(r, p, f)
-		f.Node, f.For = int(r.Int63n(int64(p.Nodes))), between(r, 500*time.Millisecond, 8*time.Second)
-	}, splitBehind},
+	{"split-behind", "W12", "split a range and move both parts while a node is behind",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawSplit(r, p, f)
+			f.Node, f.For = int(r.Int63n(int64(p.Nodes))), between(r, 500*time.Millisecond, 8*time.Second)
+		}, splitBehind},
 }
 
-// splitBehind splits a range while a node is isolated or does not apply, and then moves the parts. So the node learns last of the split, of a
-// later snapshot, or of its removal.
+// splitBehind splits a range while a node is isolated or does not apply, and then moves the parts. So the node learns
+// last of the split, of a later snapshot, or of its removal.
 func splitBehind(in *injector, f *Fault) (func(), bool) {
 	n := in.w.nodes[f.Node%len(in.w.nodes)]
 	was := in.w.nextID
@@ -159,15 +160,16 @@ func (m *rangeController) splitAt(r *rangeInfo, key []byte) bool {
 		panic(err)
 	}
 	w.tracef("%s splits %s at %q", m.p.n.id, r.id, key)
-	m.p.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data}, m.p.gateway.now().Add(base.RequestTimeout), func(_ proto.Message, err error) {
-		var stale *base.StaleGeneration
-		switch {
-		case err == nil:
-			w.count("splits")
-		case errors.As(err, &stale):
-			w.count("stale splits")
-		}
-	})
+	m.p.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data},
+		m.p.gateway.now().Add(base.RequestTimeout), func(_ proto.Message, err error) {
+			var stale *base.StaleGeneration
+			switch {
+			case err == nil:
+				w.count("splits")
+			case errors.As(err, &stale):
+				w.count("stale splits")
+			}
+		})
 	return true
 }
 
@@ -186,7 +188,11 @@ func (m *rangeController) splitKey(r *rangeInfo, draw uint64) []byte {
 		return []byte(outside[draw>>8%uint64(len(outside))])
 	}
 	out := &pb.RangeResponse{}
-	req := &pb.RangeRequest{Key: slices.Concat(v.Descriptor.Start, []byte{0}), RangeEnd: v.Descriptor.End, KeysOnly: true}
+	req := &pb.RangeRequest{
+		Key:      slices.Concat(v.Descriptor.Start, []byte{0}),
+		RangeEnd: v.Descriptor.End,
+		KeysOnly: true,
+	}
 	if len(req.RangeEnd) == 0 {
 		req.RangeEnd = []byte{0}
 	}

@@ -13,40 +13,41 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Stale copies of a node's store (docs/rfc/0007-store-copies.md). A copy temporarily runs instead of the original. No other node may handle
-// its frames.
+// Stale copies of a node's store (docs/rfc/0007-store-copies.md). A copy temporarily runs instead of the original. No
+// other node may handle its frames.
 
 var copyKinds = []kind{
-	{"restore-copy", "F10", "run a node on a stale copy of its store", drawCopy, func(in *injector, f *Fault) (func(), bool) {
-		n := in.node(f)
-		if n == nil || n.process == nil || n.process.stopping {
-			return nil, false
-		}
-		d, ok := n.disk.(*mapDisk)
-		if !ok {
-			return nil, false
-		}
-		old := d.image(in.rand, 0)
-		n.crash(0)
-		n.start()
-		over := false
-		var replace func()
-		replace = func() {
-			switch {
-			case over || n.process == nil || n.process.stopping:
-			case !n.recordStart():
-				in.w.queue.put(in.w.now+staleCopyRetry, replace)
-			default:
-				n.crash(0)
-				n.startStaleCopy(old)
+	{"restore-copy", "F10", "run a node on a stale copy of its store", drawCopy,
+		func(in *injector, f *Fault) (func(), bool) {
+			n := in.node(f)
+			if n == nil || n.process == nil || n.process.stopping {
+				return nil, false
 			}
-		}
-		in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, replace)
-		return func() {
-			over = true
-			restart(n)
-		}, true
-	}},
+			d, ok := n.disk.(*mapDisk)
+			if !ok {
+				return nil, false
+			}
+			old := d.image(in.rand, 0)
+			n.crash(0)
+			n.start()
+			over := false
+			var replace func()
+			replace = func() {
+				switch {
+				case over || n.process == nil || n.process.stopping:
+				case !n.recordStart():
+					in.w.queue.put(in.w.now+staleCopyRetry, replace)
+				default:
+					n.crash(0)
+					n.startStaleCopy(old)
+				}
+			}
+			in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, replace)
+			return func() {
+				over = true
+				restart(n)
+			}, true
+		}},
 }
 
 func drawCopy(r *base.Rand, p *Plan, f *Fault) {
@@ -66,8 +67,8 @@ func drawCopies(r *base.Rand, p *Plan, only Only) {
 	}
 }
 
-// peerIdentity is what a process presents and checks when it opens a stream: the starts of its own store, and the recorded starts of other
-// nodes' stores.
+// peerIdentity is what a process presents and checks when it opens a stream: the starts of its own store, and the
+// recorded starts of other nodes' stores.
 type peerIdentity struct {
 	node     base.NodeID
 	lineage  *metapb.Lineage
@@ -113,8 +114,9 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 	return true
 }
 
-// recordStart connects the node to all others, and reports whether they have recorded its newest start. A stale copy could form an undetected majority with a
-// node that has not. Nodes without a common range count too: the copy's log may still add a replica there.
+// recordStart connects the node to all others, and reports whether they have recorded its newest start. A stale copy
+// could form an undetected majority with a node that has not. Nodes without a common range count too: the copy's log
+// may still add a replica there.
 func (n *node) recordStart() bool {
 	newest := lineage.Newest(n.process.identity.lineage)
 	for _, o := range n.w.nodes {
@@ -144,7 +146,8 @@ type staleCopy struct {
 	nextSupport base.Instant // time of the next support step
 }
 
-// staleCopyRetry is the interval at which the fault restore-copy checks whether the other nodes have recorded the node's start.
+// staleCopyRetry is the interval at which the fault restore-copy checks whether the other nodes have recorded the
+// node's start.
 const staleCopyRetry = 100 * time.Millisecond
 
 // staleCopyStep is the time between two steps of a stale copy.
@@ -156,9 +159,15 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 	var err error
 	if o.peerIdentity, err = w.newPeerIdentity(n.id, eng); err == nil {
 		o.store, err = store.New(store.Config{
-			Engine: eng, Node: n.id, Incarnation: base.Incarnation(o.lineage.Count), Loops: 1, Seed: lineage.Newest(o.lineage).Id,
-			Clock: func() base.Instant { return n.clock.read(w.now) }, LogKeepEntries: uint64(w.plan.LogKeep),
-			SegmentBytes: w.plan.segmentBytes(), ClusterVersion: n.clusterVersion(),
+			Engine:         eng,
+			Node:           n.id,
+			Incarnation:    base.Incarnation(o.lineage.Count),
+			Loops:          1,
+			Seed:           lineage.Newest(o.lineage).Id,
+			Clock:          func() base.Instant { return n.clock.read(w.now) },
+			LogKeepEntries: uint64(w.plan.LogKeep),
+			SegmentBytes:   w.plan.segmentBytes(),
+			ClusterVersion: n.clusterVersion(),
 		})
 	}
 	if err == nil {
@@ -238,7 +247,8 @@ func (t staleCopyTransport) Send(to base.NodeID, c transport.Class, frame []byte
 		if q := target.process; q != nil {
 			q.do(func() {
 				if q.identity.admit(t.copy.peerIdentity) {
-					w.violate("stale store copies are excluded", "%s accepts a frame from a stale store copy of %s", to, from.id)
+					w.violate("stale store copies are excluded", "%s accepts a frame from a stale store copy of %s",
+						to, from.id)
 					_ = handle(q.store, from.id, frame)
 				}
 			})

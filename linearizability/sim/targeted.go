@@ -15,30 +15,34 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Targeted faults create situations that random faults rarely reach, because several events must coincide in one range: a removal that
-// would lose the quorum, or a replica change proposed by two drivers. Each was added because a planted bug had
-// survived.
+// Targeted faults create situations that random faults rarely reach, because several events must coincide in one range:
+// a removal that would lose the quorum, or a replica change proposed by two drivers. Each was added because a planted
+// bug had survived.
 
 var targetedKinds = append([]kind{
-	{"shrink", "F12", "shrink a range to two nodes, one of which is down, and later grow it again", func(r *base.Rand, p *Plan, f *Fault) {
-		f.At = between(r, 0, p.Length/3)
-		f.Range, f.For, f.Amount = int(r.Int63n(16)), shrinkAfter+between(r, 2*time.Second, 5*time.Second), r.Int63n(2)
-	}, shrink},
-	{"step-again", "F12", "propose each completed replica change again, like a second driver", func(r *base.Rand, p *Plan, f *Fault) {
-		f.Range, f.For = int(r.Int63n(16)), between(r, 5*time.Second, 15*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		if in.w.sys == nil {
-			in.scatter(in.w.ranges[f.Range%len(in.w.ranges)])
-		}
-		in.w.stepRepeats++
-		return func() { in.w.stepRepeats-- }, true
-	}},
-	{"publish-late", "F12", "publish old range descriptors again, like a stalled leader", func(r *base.Rand, p *Plan, f *Fault) {
-		f.For = between(r, 5*time.Second, 15*time.Second)
-	}, func(in *injector, _ *Fault) (func(), bool) {
-		in.w.publishRepeats++
-		return func() { in.w.publishRepeats-- }, true
-	}},
+	{"shrink", "F12", "shrink a range to two nodes, one of which is down, and later grow it again",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			f.At = between(r, 0, p.Length/3)
+			f.Range, f.For, f.Amount = int(r.Int63n(16)), shrinkAfter+
+				between(r, 2*time.Second, 5*time.Second), r.Int63n(2)
+		}, shrink},
+	{"step-again", "F12", "propose each completed replica change again, like a second driver",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			f.Range, f.For = int(r.Int63n(16)), between(r, 5*time.Second, 15*time.Second)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			if in.w.sys == nil {
+				in.scatter(in.w.ranges[f.Range%len(in.w.ranges)])
+			}
+			in.w.stepRepeats++
+			return func() { in.w.stepRepeats-- }, true
+		}},
+	{"publish-late", "F12", "publish old range descriptors again, like a stalled leader",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			f.For = between(r, 5*time.Second, 15*time.Second)
+		}, func(in *injector, _ *Fault) (func(), bool) {
+			in.w.publishRepeats++
+			return func() { in.w.publishRepeats-- }, true
+		}},
 }, mergeStepKinds...)
 
 // drawTargeted adds targeted faults to a plan. It draws after the other faults, so that those do not depend on it.
@@ -74,12 +78,12 @@ func drawTargeted(r *base.Rand, p *Plan, only Only) {
 	}
 }
 
-// shrinkAfter is the time that a node is down before a range is moved to that node and one other: long enough that every driver must
-// consider it down.
+// shrinkAfter is the time that a node is down before a range is moved to that node and one other: long enough that
+// every driver must consider it down.
 const shrinkAfter = downNoticeTime + time.Second
 
-// shrink stops a voter's node, and then moves the range to that node and the leader's. The third voter is needed for a quorum, so it must
-// not be removed until the stopped node is back.
+// shrink stops a voter's node, and then moves the range to that node and the leader's. The third voter is needed for a
+// quorum, so it must not be removed until the stopped node is back.
 func shrink(in *injector, f *Fault) (func(), bool) {
 	w := in.w
 	r := w.ranges[f.Range%len(w.ranges)]
@@ -131,7 +135,8 @@ func (w *world) requestAt(r *rangeInfo, n *node, req proto.Message, done func(*l
 	}
 }
 
-// repeatStep proposes a completed replica change again, like a second driver. It must be refused, since its generation is old.
+// repeatStep proposes a completed replica change again, like a second driver. It must be refused, since its generation
+// is old.
 func (m *rangeController) repeatStep(r *rangeInfo, propose func(done func(error))) {
 	w := m.p.n.w
 	if w.stepRepeats == 0 {
@@ -152,7 +157,8 @@ func (m *rangeController) repeatStep(r *rangeInfo, propose func(done func(error)
 // publishRepeatDelay is the delay of a repeated publication. The range may have changed since the first one.
 const publishRepeatDelay = 2 * time.Second
 
-// onPublished records an acknowledged publication and, during a fault, repeats it later. It must not replace a newer entry.
+// onPublished records an acknowledged publication and, during a fault, repeats it later. It must not replace a newer
+// entry.
 func (m *rangeController) onPublished(c *call, d *metapb.RangeDescriptor) {
 	w, key := m.p.n.w, string(c.key)
 	w.indexGenerations[key] = max(w.indexGenerations[key], d.Generation)
@@ -164,11 +170,18 @@ func (m *rangeController) onPublished(c *call, d *metapb.RangeDescriptor) {
 		if known == d.Generation {
 			return // nothing newer was published
 		}
-		again := &call{ks: c.ks, key: c.key, write: true, data: c.data, deadline: m.p.gateway.now().Add(base.RequestTimeout)}
+		again := &call{
+			ks:       c.ks,
+			key:      c.key,
+			write:    true,
+			data:     c.data,
+			deadline: m.p.gateway.now().Add(base.RequestTimeout),
+		}
 		again.done = func(msg proto.Message, err error) {
 			w.count("old descriptors republished")
 			if resp, ok := msg.(*kvpb.PublishDescriptorResponse); ok && err == nil && resp.Stored {
-				w.violate("index entries are not overwritten by older ones", "%s has replaced generation %d", desc.Format(d), known)
+				w.violate("index entries are not overwritten by older ones", "%s has replaced generation %d",
+					desc.Format(d), known)
 			}
 		}
 		m.p.gateway.begin(again)

@@ -35,7 +35,11 @@ func targetedPlan(kind FaultKind, seed uint64) *Plan {
 	case "step-again", "publish-late":
 		p.Faults = append(p.Faults, Fault{Kind: "churn", At: 2 * time.Second, For: 20 * time.Second, Amount: 2000})
 	case "merge-nap", "confirm-torn", "merge-read":
-		p.Faults = append(p.Faults, Fault{Kind: "split", At: 2 * time.Second, Amount: int64(seed) << 9}, Fault{Kind: "split", At: 3 * time.Second, Amount: int64(seed) << 10})
+		p.Faults = append(p.Faults, Fault{Kind: "split", At: 2 * time.Second, Amount: int64(seed) << 9}, Fault{
+			Kind:   "split",
+			At:     3 * time.Second,
+			Amount: int64(seed) << 10,
+		})
 	}
 	r := base.NewRand(mix(seed))
 	k, _ := kindNamed(kind)

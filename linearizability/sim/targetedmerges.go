@@ -16,11 +16,12 @@ import (
 	"github.com/cairndb/cairn/node/ranges"
 )
 
-// Faults at single steps of a merge: the driver stalls until another takes over; a node with a stalled disk crashes right after its
-// confirmation; the leader of the right range does not learn that the range was subsumed, and clients read from it.
+// Faults at single steps of a merge: the driver stalls until another takes over; a node with a stalled disk crashes
+// right after its confirmation; the leader of the right range does not learn that the range was subsumed, and clients
+// read from it.
 
-// mergeHook is called before each proposal and confirmation of a merge. It returns how long to delay the step, and whether it has injected
-// its fault.
+// mergeHook is called before each proposal and confirmation of a merge. It returns how long to delay the step, and
+// whether it has injected its fault.
 type mergeHook struct {
 	right      base.RangeID
 	beforeStep func(s *merge.Step) (wait time.Duration, hit bool)
@@ -30,7 +31,8 @@ type mergeHook struct {
 func (w *world) mergeStepDelay(s *merge.Step) (wait time.Duration) {
 	for _, a := range slices.Clone(w.mergeHooks) {
 		confirms := s.Confirm != nil && s.Confirm.Range == a.right
-		merges := s.Propose != nil && base.RangeID(s.Propose.Command.GetMerge().GetRight().GetDescriptor_().GetRangeId()) == a.right
+		merges := s.Propose != nil &&
+			base.RangeID(s.Propose.Command.GetMerge().GetRight().GetDescriptor_().GetRangeId()) == a.right
 		if confirms || merges {
 			more, _ := a.beforeStep(s)
 			wait = max(wait, more)
@@ -40,9 +42,13 @@ func (w *world) mergeStepDelay(s *merge.Step) (wait time.Duration) {
 }
 
 var mergeStepKinds = []kind{
-	{"merge-nap", "W12", "stall the driver of a merge before its last step, until another driver takes over", drawMergeFault, faultAtMergeStep(stallMergeDriver)},
-	{"confirm-torn", "F16", "stall a disk when a range is frozen for a merge, and crash the node after its confirmation", drawMergeFault, faultAtMergeStep(crashAfterConfirm)},
-	{"merge-read", "W12", "block the applies of the subsumed range's leader, and read from it", drawMergeFault, faultAtMergeStep(readDuringMerge)},
+	{"merge-nap", "W12", "stall the driver of a merge before its last step, until another driver takes over",
+		drawMergeFault, faultAtMergeStep(stallMergeDriver)},
+	{"confirm-torn", "F16",
+		"stall a disk when a range is frozen for a merge, and crash the node after its confirmation",
+		drawMergeFault, faultAtMergeStep(crashAfterConfirm)},
+	{"merge-read", "W12", "block the applies of the subsumed range's leader, and read from it",
+		drawMergeFault, faultAtMergeStep(readDuringMerge)},
 }
 
 func drawMergeFault(r *base.Rand, p *Plan, f *Fault) {
@@ -53,12 +59,17 @@ func drawMergeFault(r *base.Rand, p *Plan, f *Fault) {
 // mergeFaultDuration limits the duration of a fault at a merge step.
 const mergeFaultDuration = 2 * time.Second
 
-// faultAtMergeStep merges two ranges with different leaders, and injects a fault at a step. make returns the hook that injects the fault,
-// and a function that ends it. The right range must be the last of its keyspace, so that it has a key that no workload uses.
-func faultAtMergeStep(make func(in *injector, f *Fault, left, right *rangeInfo) (a *mergeHook, undo func())) func(in *injector, f *Fault) (func(), bool) {
+// faultAtMergeStep merges two ranges with different leaders, and injects a fault at a step. make returns the hook that
+// injects the fault, and a function that ends it. The right range must be the last of its keyspace, so that it has a
+// key that no workload uses.
+func faultAtMergeStep(
+	make func(in *injector, f *Fault, left, right *rangeInfo) (a *mergeHook, undo func()),
+) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
 		w := in.w
-		pairs := slices.DeleteFunc(w.adjacentRanges(), func(p [2]*rangeInfo) bool { return len(w.newest(p[1]).End) > 0 })
+		pairs := slices.DeleteFunc(w.adjacentRanges(), func(p [2]*rangeInfo) bool {
+			return len(w.newest(p[1]).End) > 0
+		})
 		if len(pairs) == 0 {
 			return nil, false
 		}
@@ -95,7 +106,8 @@ func faultAtMergeStep(make func(in *injector, f *Fault, left, right *rangeInfo) 
 	}
 }
 
-// ensureDifferentLeaders reports whether two ranges have different leaders. If not, it transfers the leadership of the right one.
+// ensureDifferentLeaders reports whether two ranges have different leaders. If not, it transfers the leadership of the
+// right one.
 func (in *injector) ensureDifferentLeaders(left, right *rangeInfo) bool {
 	l, r := in.w.leader(left), in.w.leader(right)
 	if l == nil || r == nil || r.pauses > 0 || l.pauses > 0 {
@@ -107,14 +119,17 @@ func (in *injector) ensureDifferentLeaders(left, right *rangeInfo) bool {
 	st, _ := r.process.driver.Status(right.id)
 	for _, n := range change.Voters(st.Descriptor) {
 		if n != r.id {
-			r.process.do(func() { r.process.store.Transfer(right.id, base.ReplicaID(desc.ReplicaOn(st.Descriptor, n).ReplicaId)) })
+			r.process.do(func() {
+				r.process.store.Transfer(right.id, base.ReplicaID(desc.ReplicaOn(st.Descriptor, n).ReplicaId))
+			})
 			break
 		}
 	}
 	return false
 }
 
-// mergeNow starts a merge at the leader of the left range. If the ranges have replicas on different nodes, it moves them instead.
+// mergeNow starts a merge at the leader of the left range. If the ranges have replicas on different nodes, it moves
+// them instead.
 func (in *injector) mergeNow(left, right *rangeInfo) {
 	w := in.w
 	l, r := w.newest(left), w.newest(right)
@@ -141,8 +156,8 @@ func stallMergeDriver(in *injector, f *Fault, _, right *rangeInfo) (*mergeHook, 
 	}}, func() {}
 }
 
-// crashAfterConfirm stalls the disk of a follower as soon as it has applied the freeze, and crashes the node after its confirmation. The
-// confirmed state must survive.
+// crashAfterConfirm stalls the disk of a follower as soon as it has applied the freeze, and crashes the node after its
+// confirmation. The confirmed state must survive.
 func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHook, func()) {
 	w := in.w
 	stalled, over := (*node)(nil), false
@@ -192,8 +207,8 @@ func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHo
 // afterConfirm is the crash point after a node has confirmed that it has the final state of a frozen range.
 const afterConfirm = "after confirm"
 
-// readDuringMerge blocks the applies of the right range's leader during the merge. Then a client writes a key at the left range's leader,
-// and another reads it from the blocked node.
+// readDuringMerge blocks the applies of the right range's leader during the merge. Then a client writes a key at the
+// left range's leader, and another reads it from the blocked node.
 func readDuringMerge(in *injector, f *Fault, left, right *rangeInfo) (*mergeHook, func()) {
 	w := in.w
 	var deaf *node
@@ -234,8 +249,10 @@ func (w *world) writeThenRead(r *rangeInfo, at, then *node, f *Fault) {
 		written := op.Response.(*pb.PutResponse).Header.Revision
 		w.requestAt(r, then, &pb.RangeRequest{Key: key}, func(op *linearizability.Op) {
 			w.count("reads at a node unaware of a merge")
-			if resp, ok := op.Response.(*pb.RangeResponse); ok && (len(resp.Kvs) == 0 || resp.Kvs[0].ModRevision < written) {
-				w.violate("reads are linearizable", "read %q at %s: missed the write at revision %d: %v", key, then.id, written, proto.Message(resp))
+			if resp, ok := op.Response.(*pb.RangeResponse); ok &&
+				(len(resp.Kvs) == 0 || resp.Kvs[0].ModRevision < written) {
+				w.violate("reads are linearizable", "read %q at %s: missed the write at revision %d: %v",
+					key, then.id, written, proto.Message(resp))
 			}
 		})
 	})

@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// tiling checks that the committed descriptors always cover each keyspace without gaps or overlaps, and that no node has overlapping
-// replicas.
+// tiling checks that the committed descriptors always cover each keyspace without gaps or overlaps, and that no node
+// has overlapping replicas.
 type tiling struct {
 	w         *world
 	committed map[base.RangeID]*metapb.RangeDescriptor // newest descriptor applied by any node
@@ -51,7 +51,8 @@ func (t *tiling) checkNode(p *process) {
 	inOrder(here)
 	for i := 1; i < len(here); i++ {
 		if desc.Overlap(here[i-1], here[i]) {
-			t.w.violate("ranges cover each keyspace once", "%s has overlapping replicas: %s and %s", p.n.id, desc.Format(here[i-1]), desc.Format(here[i]))
+			t.w.violate("ranges cover each keyspace once", "%s has overlapping replicas: %s and %s",
+				p.n.id, desc.Format(here[i-1]), desc.Format(here[i]))
 		}
 	}
 	if news {
@@ -71,7 +72,8 @@ func (t *tiling) removeSubsumed(p *process) {
 			continue
 		}
 		if desc.MergeOutcome(right, v.Descriptor) != desc.Merged {
-			t.w.violate("ranges cover each keyspace once", "%s has subsumed %s, which was not frozen for it", desc.Format(v.Descriptor), desc.Format(right))
+			t.w.violate("ranges cover each keyspace once", "%s has subsumed %s, which was not frozen for it",
+				desc.Format(v.Descriptor), desc.Format(right))
 		}
 		delete(t.committed, base.RangeID(right.RangeId))
 		t.w.recordSubsumed(base.RangeID(right.RangeId), v.Descriptor, right.Start)
@@ -89,12 +91,14 @@ func (t *tiling) check() {
 	for i, d := range all {
 		if i == 0 || all[i-1].KeyspaceId != d.KeyspaceId {
 			if len(d.Start) > 0 || i > 0 && len(all[i-1].End) > 0 {
-				t.w.violate("ranges cover each keyspace once", "gap at the start or end of a keyspace, near %s", desc.Format(d))
+				t.w.violate("ranges cover each keyspace once", "gap at the start or end of a keyspace, near %s",
+					desc.Format(d))
 			}
 			continue
 		}
 		if last := all[i-1]; !bytes.Equal(last.End, d.Start) || len(d.Start) == 0 {
-			t.w.violate("ranges cover each keyspace once", "gap or overlap between %s and %s", desc.Format(last), desc.Format(d))
+			t.w.violate("ranges cover each keyspace once", "gap or overlap between %s and %s",
+				desc.Format(last), desc.Format(d))
 		}
 	}
 	if len(all) > 0 && len(all[len(all)-1].End) > 0 {

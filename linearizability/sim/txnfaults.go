@@ -12,24 +12,27 @@ import (
 // Faults that aim at transactions over several ranges.
 
 var txnKinds = []kind{
-	{"split-txn", "W12", "split a range between the keys of a recent transaction", drawSplit, func(in *injector, f *Fault) (func(), bool) {
-		return nil, in.splitTxn(f)
-	}},
-	{"crash-coordinator", "F16", "crash nodes at a step of a transaction that they coordinate or recover", func(r *base.Rand, p *Plan, f *Fault) {
-		drawSplit(r, p, f)
-		f.For = between(r, 500*time.Millisecond, 4*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) {
-		disarm := in.armCrashes(txnStep, f.Amount)
-		for _, n := range in.w.nodes {
-			if p := n.process; p != nil && p.crashPoint == txnStep {
-				p.crashCountdown = 1 + in.rand.Int63n(16)
+	{"split-txn", "W12", "split a range between the keys of a recent transaction",
+		drawSplit, func(in *injector, f *Fault) (func(), bool) {
+			return nil, in.splitTxn(f)
+		}},
+	{"crash-coordinator", "F16", "crash nodes at a step of a transaction that they coordinate or recover",
+		func(r *base.Rand, p *Plan, f *Fault) {
+			drawSplit(r, p, f)
+			f.For = between(r, 500*time.Millisecond, 4*time.Second)
+		}, func(in *injector, f *Fault) (func(), bool) {
+			disarm := in.armCrashes(txnStep, f.Amount)
+			for _, n := range in.w.nodes {
+				if p := n.process; p != nil && p.crashPoint == txnStep {
+					p.crashCountdown = 1 + in.rand.Int63n(16)
+				}
 			}
-		}
-		return disarm, true
-	}},
+			return disarm, true
+		}},
 }
 
-// drawTxns gives some plans with faults a workload with transactions over ranges, and splits and merges its ranges. It uses a separate random stream.
+// drawTxns gives some plans with faults a workload with transactions over ranges, and splits and merges its ranges. It
+// uses a separate random stream.
 func drawTxns(p *Plan, only Only) {
 	r := base.NewRand(mix(p.Seed + 2<<40))
 	if !only.Txns && (r.Int63n(4) > 0 || p.Ranges < 2 || len(p.Faults) == 0) || !only.allows("W12") {

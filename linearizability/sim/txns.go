@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// Transactions over several ranges: the product's meta/txn runs in a coroutine, and each of its commands is a separate call.
+// Transactions over several ranges: the product's meta/txn runs in a coroutine, and each of its commands is a separate
+// call.
 
 // txnStep is the crash point before and after each round of a coordinator's commands.
 const txnStep = "transaction step"
@@ -113,7 +114,8 @@ func (g *gateway) countTxn(err error) {
 	g.p.n.w.count("transactions over ranges")
 }
 
-// startReadTxn handles the error of a read-only transaction that needs a coordinator. It returns false for other calls and errors.
+// startReadTxn handles the error of a read-only transaction that needs a coordinator. It returns false for other calls
+// and errors.
 func (g *gateway) startReadTxn(c *call, err error) bool {
 	req, ok := c.req.(*pb.TxnRequest)
 	if !ok || c.write || !isSeveral(err) {
@@ -129,8 +131,11 @@ func (g *gateway) startReadTxn(c *call, err error) bool {
 	return true
 }
 
-// awaitingLocks returns a function that repeats a read that has met a lock, like the router, and passes any other result to done.
-func (g *gateway) awaitingLocks(id base.RangeID, c *call, deadline base.Instant, done func(proto.Message, error)) func(proto.Message, error) {
+// awaitingLocks returns a function that repeats a read that has met a lock, like the router, and passes any other
+// result to done.
+func (g *gateway) awaitingLocks(
+	id base.RangeID, c *call, deadline base.Instant, done func(proto.Message, error),
+) func(proto.Message, error) {
 	return func(m proto.Message, err error) {
 		locked, ok := err.(*apply.Locked)
 		if !ok {
@@ -150,8 +155,8 @@ func (g *gateway) awaitingLocks(id base.RangeID, c *call, deadline base.Instant,
 	}
 }
 
-// scheduleRecovery looks for overdue transactions while the store has unfinished ones, like the router. It never asks their coordinators, so
-// recovery overtakes living ones more often.
+// scheduleRecovery looks for overdue transactions while the store has unfinished ones, like the router. It never asks
+// their coordinators, so recovery overtakes living ones more often.
 func (g *gateway) scheduleRecovery() {
 	if !g.recovering && len(g.p.store.TxnsAppeared()) > 0 {
 		<-g.p.store.TxnsAppeared()

@@ -91,9 +91,16 @@ func Run(p *Plan, trace io.Writer) *Result {
 
 func newWorld(p *Plan, trace io.Writer) *world {
 	w := &world{
-		plan: p, trace: trace, opsLeft: p.Ops, commands: make(map[*linearizability.Op]uint64), hash: mix(p.Seed),
-		byID: make(map[base.RangeID]*rangeInfo), merged: make(map[base.RangeID]bool), indexGenerations: make(map[string]uint64), nextID: firstSplitRange,
-		result: &Result{Plan: p, Fired: make(map[FaultKind]int), Seen: make(map[string]int)},
+		plan:             p,
+		trace:            trace,
+		opsLeft:          p.Ops,
+		commands:         make(map[*linearizability.Op]uint64),
+		hash:             mix(p.Seed),
+		byID:             make(map[base.RangeID]*rangeInfo),
+		merged:           make(map[base.RangeID]bool),
+		indexGenerations: make(map[string]uint64),
+		nextID:           firstSplitRange,
+		result:           &Result{Plan: p, Fired: make(map[FaultKind]int), Seen: make(map[string]int)},
 	}
 	w.rules = newRules(w)
 	w.net = newNetwork(w, p.Network, p.Nodes+1)
@@ -118,13 +125,27 @@ func newWorld(p *Plan, trace io.Writer) *world {
 const firstSplitRange = 1000
 
 func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *rangeInfo {
-	r := &rangeInfo{id: id, ks: ks, workloadName: workload, initial: &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(ks), Generation: 1, NextReplicaId: 4}}
+	r := &rangeInfo{
+		id:           id,
+		ks:           ks,
+		workloadName: workload,
+		initial: &metapb.RangeDescriptor{
+			RangeId:       uint64(id),
+			KeyspaceId:    uint64(ks),
+			Generation:    1,
+			NextReplicaId: 4,
+		},
+	}
 	holders := []uint64{1, 2, 3}
 	if w.plan.SingleReplica && ks != base.KeyspaceMeta {
 		holders = []uint64{1 + uint64(id)%3}
 	}
 	for i, n := range holders {
-		r.initial.Replicas = append(r.initial.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		r.initial.Replicas = append(r.initial.Replicas, &metapb.Replica{
+			ReplicaId: uint64(i + 1),
+			NodeId:    n,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	if workload != "" {
 		kind, ok := workloads.Named(workload)
@@ -163,8 +184,18 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 }
 
 func (w *world) addNode(i int) {
-	n := &node{w: w, i: i, id: base.NodeID(i + 1), rand: w.stream(fmt.Sprintf("node %d", i)), clock: newClock(ClockPlan{})}
-	n.storage = storage{disks: make([]shardDisk, len(w.shards)), claims: make([]shardClaim, len(w.shards)), rights: make(agentwire.Rights, 1+len(w.shards))}
+	n := &node{
+		w:     w,
+		i:     i,
+		id:    base.NodeID(i + 1),
+		rand:  w.stream(fmt.Sprintf("node %d", i)),
+		clock: newClock(ClockPlan{}),
+	}
+	n.storage = storage{
+		disks:  make([]shardDisk, len(w.shards)),
+		claims: make([]shardClaim, len(w.shards)),
+		rights: make(agentwire.Rights, 1+len(w.shards)),
+	}
 	n.wall = n.clock
 	if i < len(w.plan.Clock) {
 		n.clock = newClock(w.plan.Clock[i])
@@ -223,7 +254,8 @@ func (w *world) node(id base.NodeID) *node {
 // descriptor returns the newest applied descriptor of the range that contains a key.
 func (w *world) descriptor(ks base.KeyspaceID, key []byte) (found *metapb.RangeDescriptor) {
 	for _, r := range w.ranges {
-		if d := w.newest(r); r.ks == ks && desc.Contains(d, ks, key) && (found == nil || d.Generation > found.Generation) {
+		if d := w.newest(r); r.ks == ks && desc.Contains(d, ks, key) &&
+			(found == nil || d.Generation > found.Generation) {
 			found = d
 		}
 	}
@@ -251,7 +283,10 @@ func (w *world) count(what string) { w.result.Seen[what]++ }
 func (w *world) violate(checker, format string, args ...any) {
 	w.tracef("VIOLATION "+checker+": "+format, args...)
 	if len(w.result.Violations) < maxViolations {
-		w.result.Violations = append(w.result.Violations, linearizability.Violation{Checker: checker, What: fmt.Sprintf(format, args...)})
+		w.result.Violations = append(w.result.Violations, linearizability.Violation{
+			Checker: checker,
+			What:    fmt.Sprintf(format, args...),
+		})
 	}
 }
 
@@ -358,7 +393,8 @@ func (w *world) await(what string, limit time.Duration, reached func() bool) boo
 		w.tracef("%s: done after %s", what, w.now-began)
 		return true
 	}
-	w.violate("liveness", "%s: not done within %s of simulated time: %s; %s", what, limit, w.whyNotConverged(), w.state())
+	w.violate("liveness", "%s: not done within %s of simulated time: %s; %s",
+		what, limit, w.whyNotConverged(), w.state())
 	return false
 }
 
@@ -372,7 +408,9 @@ func (w *world) state() (s string) {
 				continue
 			}
 			if st, ok := n.process.driver.Status(r.id); ok {
-				s += fmt.Sprintf(" %s(replica %d role %d term %d leader %d commit %d applied %d last %d gen %d)", n.id, st.Replica, st.Role, st.Term, st.Leader, st.Commit, st.Applied, st.Last, st.Descriptor.GetGeneration())
+				s += fmt.Sprintf(" %s(replica %d role %d term %d leader %d commit %d applied %d last %d gen %d)",
+					n.id, st.Replica, st.Role, st.Term, st.Leader, st.Commit, st.Applied,
+					st.Last, st.Descriptor.GetGeneration())
 			}
 		}
 		s += "; "

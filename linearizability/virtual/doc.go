@@ -14,6 +14,6 @@
 // The kernel has no locks. Only one goroutine runs at a time, and goroutines switch only when they block, and before a
 // lock, a send or a select.
 //
-// Computing takes no virtual time, so a simulation says nothing about throughput. docs/contributing/virtual-clusters.md describes
-// the design and its limits.
+// Computing takes no virtual time, so a simulation says nothing about throughput. docs/contributing/virtual-clusters.md
+// describes the design and its limits.
 package virtual

@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
-// supportedGo is the release of Go for which the overlay was reviewed. docs/contributing/virtual-clusters.md lists the steps of a
-// review.
+// supportedGo is the release of Go for which the overlay was reviewed. docs/contributing/virtual-clusters.md lists the
+// steps of a review.
 const supportedGo = "go1.26"
 
 //go:embed overlay
@@ -179,14 +179,16 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, arg
 	}
 	overlay, err := mutants.WriteOverlay(filepath.Join(dir, "overlay"), files)
 	if err == nil {
-		_, err = goCommand(slices.Insert(args, 1, "-trimpath", "-buildvcs=false", "-ldflags=-w", "-overlay", overlay)...)
+		_, err = goCommand(slices.Insert(args, 1, "-trimpath", "-buildvcs=false",
+			"-ldflags=-w", "-overlay", overlay)...)
 	}
 	return err
 }
 
 // patchGo changes the standard library in src.
 func (s sources) patchGo(version, src string) error {
-	const advice = "install " + supportedGo + ", or review the overlay as described in docs/contributing/virtual-clusters.md"
+	const advice = "install " + supportedGo +
+		", or review the overlay as described in docs/contributing/virtual-clusters.md"
 	if version != supportedGo && !strings.HasPrefix(version, supportedGo+".") {
 		return fmt.Errorf("virtual time does not support %s: %s", version, advice)
 	}

@@ -19,8 +19,8 @@ type schedule struct {
 	// Before one of Yield locks, sends and selects, a goroutine lets others run. Before one of Stall, it sleeps for up
 	// to StallNanos. 0 means never.
 	Yield, Stall uint32
-	// Stall hits mostly the hottest code. Linger favors the rest: at a place that was passed n times before, a goroutine
-	// sleeps with a probability of 1/(Linger+n).
+	// Stall hits mostly the hottest code. Linger favors the rest: at a place that was passed n times before, a
+	// goroutine sleeps with a probability of 1/(Linger+n).
 	Linger     uint32
 	StallNanos int64
 	ClockNanos int64 // the error of its wall clock

@@ -96,7 +96,8 @@ func EnforceLimits(factor int64) {
 		cpu := time.Duration(used.Utime.Nano() + used.Stime.Nano())
 		tooLarge := used.Maxrss<<10 > memoryLimit*min(factor, 2)
 		if cpu/time.Duration(factor) > cpuLimit || tooLarge || time.Since(start) > idleLimit {
-			panic(fmt.Sprintf("the simulation exceeds its limits, with %s of CPU time and %d MiB", cpu, used.Maxrss>>10))
+			panic(fmt.Sprintf("the simulation exceeds its limits, with %s of CPU time and %d MiB",
+				cpu, used.Maxrss>>10))
 		}
 	}
 }

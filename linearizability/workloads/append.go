@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// appends (W3) stores a list under each key. A client reads the lists of a group, and then appends an element to some of them in a transaction
-// that succeeds only if the lists are unchanged.
+// appends (W3) stores a list under each key. A client reads the lists of a group, and then appends an element to some
+// of them in a transaction that succeeds only if the lists are unchanged.
 type appends struct {
 	noSetup
 	prefix string
@@ -35,14 +35,14 @@ func newSpreadAppend(prefix string, size int) linearizability.Workload {
 	return newAppends(prefix, size, spreadGroups)
 }
 
-// newCrossAppend returns a workload whose groups may be split. They last longer, so that they are. Revisions are still ordered within a group, because
-// every request includes its first list.
+// newCrossAppend returns a workload whose groups may be split. They last longer, so that they are. Revisions are still
+// ordered within a group, because every request includes its first list.
 func newCrossAppend(prefix string, size int) linearizability.Workload {
 	return newAppends(prefix, cmp.Or(size, 150), 2)
 }
 
-// spreadGroups is the number of concurrent groups in workloads for many ranges: more than the usual number of clients, but few enough for
-// contention.
+// spreadGroups is the number of concurrent groups in workloads for many ranges: more than the usual number of clients,
+// but few enough for contention.
 const spreadGroups = 6
 
 func newAppends(prefix string, size, groups int) *appends {
@@ -50,8 +50,11 @@ func newAppends(prefix string, size, groups int) *appends {
 		size = 60
 	}
 	return &appends{
-		prefix: prefix + "a/", rotation: rotation{prefix: prefix + "a/", opsPerGeneration: size * groups}, groups: groups,
-		lastRead: map[int]*pb.RangeResponse{}, lastGroup: map[int]string{},
+		prefix:    prefix + "a/",
+		rotation:  rotation{prefix: prefix + "a/", opsPerGeneration: size * groups},
+		groups:    groups,
+		lastRead:  map[int]*pb.RangeResponse{},
+		lastGroup: map[int]string{},
 	}
 }
 
@@ -83,7 +86,8 @@ func (w *appends) Next(client int, r *base.Rand) proto.Message {
 		if i == 0 || r.Int63n(2) == 0 { // unwritten lists are compared too: the whole read must still be valid
 			t.Compare = append(t.Compare, unchanged(key, mods[key]))
 			if i == 0 || r.Int63n(2) == 0 {
-				t.Success = append(t.Success, put(key, append(append(append([]byte{}, values[key]...), ' '), element...)))
+				t.Success = append(t.Success,
+					put(key, append(append(append([]byte{}, values[key]...), ' '), element...)))
 			}
 		}
 	}
@@ -97,11 +101,13 @@ func (w *appends) Ended(op *linearizability.Op) {
 	}
 	switch req := op.Request.(type) {
 	case *pb.RangeRequest:
-		w.lastRead[op.Client], w.lastGroup[op.Client] = op.Response.(*pb.RangeResponse), string(req.Key[:len(req.Key)-1])
+		w.lastRead[op.Client], w.lastGroup[op.Client] = op.Response.(*pb.RangeResponse),
+			string(req.Key[:len(req.Key)-1])
 	case *pb.TxnRequest:
 		if resp := op.Response.(*pb.TxnResponse); !resp.Succeeded { // the response contains the current lists
 			key := req.Failure[0].GetRequestRange().Key
-			w.lastRead[op.Client], w.lastGroup[op.Client] = resp.Responses[0].GetResponseRange(), string(key[:len(key)-1])
+			w.lastRead[op.Client], w.lastGroup[op.Client] = resp.Responses[0].GetResponseRange(),
+				string(key[:len(key)-1])
 		}
 	}
 }

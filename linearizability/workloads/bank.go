@@ -62,8 +62,13 @@ func (w *bank) Next(client int, r *base.Rand) proto.Message {
 		return all(w.prefix)
 	}
 	return &pb.TxnRequest{
-		Compare: []*pb.Compare{unchanged(w.account(from), seen.Kvs[from].ModRevision), unchanged(w.account(to), seen.Kvs[to].ModRevision)},
-		Success: []*pb.RequestOp{put(w.account(from), w.balance(have-amount)), put(w.account(to), w.balance(there+amount))},
+		Compare: []*pb.Compare{
+			unchanged(w.account(from), seen.Kvs[from].ModRevision),
+			unchanged(w.account(to), seen.Kvs[to].ModRevision),
+		},
+		Success: []*pb.RequestOp{
+			put(w.account(from), w.balance(have-amount)), put(w.account(to), w.balance(there+amount)),
+		},
 		Failure: []*pb.RequestOp{read(all(w.prefix))},
 	}
 }

@@ -15,9 +15,9 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// lock (W7): sessions, each with a lease, compete for locks like etcd's concurrency recipes, by the create revisions of keys attached to their
-// leases. An owner writes to a register with its fencing token. Sessions keep their leases alive, pause for too long, disappear without
-// revoking their lease, or end properly.
+// lock (W7): sessions, each with a lease, compete for locks like etcd's concurrency recipes, by the create revisions of
+// keys attached to their leases. An owner writes to a register with its fencing token. Sessions keep their leases
+// alive, pause for too long, disappear without revoking their lease, or end properly.
 type lock struct {
 	prefix      string
 	manyRanges  bool
@@ -109,7 +109,11 @@ func (w *lock) compete(client int, s *session, r *base.Rand) proto.Message {
 		return w.acquire(s)
 	case !s.owner: // check whether an older key exists
 		return &pb.RangeRequest{
-			Key: []byte(w.dir(s.lock)), RangeEnd: end(w.dir(s.lock)), SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND, Limit: 1,
+			Key:        []byte(w.dir(s.lock)),
+			RangeEnd:   end(w.dir(s.lock)),
+			SortTarget: pb.RangeRequest_CREATE,
+			SortOrder:  pb.RangeRequest_ASCEND,
+			Limit:      1,
 		}
 	case r.Int63n(6) == 0:
 		s.token, s.owner = 0, false
@@ -119,19 +123,44 @@ func (w *lock) compete(client int, s *session, r *base.Rand) proto.Message {
 	value := checkers.FencedValue(s.token, client, s.writes)
 	key := w.register(s.lock)
 	return &pb.TxnRequest{
-		Compare: []*pb.Compare{{Key: []byte(key), Target: pb.Compare_VALUE, Result: pb.Compare_LESS, TargetUnion: &pb.Compare_Value{Value: value}}},
+		Compare: []*pb.Compare{
+			{
+				Key:         []byte(key),
+				Target:      pb.Compare_VALUE,
+				Result:      pb.Compare_LESS,
+				TargetUnion: &pb.Compare_Value{Value: value},
+			},
+		},
 		Success: []*pb.RequestOp{put(key, value)}, Failure: []*pb.RequestOp{read(get(key))},
 	}
 }
 
-// acquire returns the transaction of concurrency.Mutex: it puts the session's key if it is missing, and reads the oldest key.
+// acquire returns the transaction of concurrency.Mutex: it puts the session's key if it is missing, and reads the
+// oldest key.
 func (w *lock) acquire(s *session) *pb.TxnRequest {
 	s.acquiring = true
 	dir := w.dir(s.lock)
-	first := read(&pb.RangeRequest{Key: []byte(dir), RangeEnd: end(dir), SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND, Limit: 1})
-	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(s.key), Value: []byte(s.key), Lease: s.lease}}}
+	first := read(&pb.RangeRequest{
+		Key:        []byte(dir),
+		RangeEnd:   end(dir),
+		SortTarget: pb.RangeRequest_CREATE,
+		SortOrder:  pb.RangeRequest_ASCEND,
+		Limit:      1,
+	})
+	put := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{
+			RequestPut: &pb.PutRequest{Key: []byte(s.key), Value: []byte(s.key), Lease: s.lease},
+		},
+	}
 	return &pb.TxnRequest{
-		Compare: []*pb.Compare{{Key: []byte(s.key), Target: pb.Compare_CREATE, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_CreateRevision{}}},
+		Compare: []*pb.Compare{
+			{
+				Key:         []byte(s.key),
+				Target:      pb.Compare_CREATE,
+				Result:      pb.Compare_EQUAL,
+				TargetUnion: &pb.Compare_CreateRevision{},
+			},
+		},
 		Success: []*pb.RequestOp{put, first}, Failure: []*pb.RequestOp{read(get(s.key)), first},
 	}
 }
@@ -220,8 +249,11 @@ func (w *lock) Final() (out []proto.Message) {
 // Checkers implements linearizability.Workload.
 func (w *lock) Checkers() []linearizability.Checker {
 	out := []linearizability.Checker{
-		checkers.PhantomWrites(w.prefix), checkers.LostWrites(w.prefix + "r/"), checkers.Linearizable(w.prefix+"r/", true),
-		checkers.Fencing(w.prefix+"l/", w.prefix+"r/"), checkers.Leases(w.prefix+"l/", w.manyRanges),
+		checkers.PhantomWrites(w.prefix),
+		checkers.LostWrites(w.prefix + "r/"),
+		checkers.Linearizable(w.prefix+"r/", true),
+		checkers.Fencing(w.prefix+"l/", w.prefix+"r/"),
+		checkers.Leases(w.prefix+"l/", w.manyRanges),
 	}
 	if w.manyRanges {
 		return append(out, checkers.RevisionsMultiRange(w.prefix, w.splitQueues))

@@ -29,7 +29,12 @@ func newMonotonic(prefix string, size int) linearizability.Workload {
 	if size == 0 {
 		size = 80
 	}
-	return &monotonic{prefix: prefix + "m/", rotation: rotation{prefix: prefix + "m/", opsPerGeneration: size}, lastRead: map[int]*pb.RangeResponse{}, lastKey: map[int]string{}}
+	return &monotonic{
+		prefix:   prefix + "m/",
+		rotation: rotation{prefix: prefix + "m/", opsPerGeneration: size},
+		lastRead: map[int]*pb.RangeResponse{},
+		lastKey:  map[int]string{},
+	}
 }
 
 // Next implements linearizability.Workload.
@@ -50,7 +55,11 @@ func (w *monotonic) Next(client int, r *base.Rand) proto.Message {
 	}
 	w.n++
 	value := []byte(strconv.Itoa(count+1) + "#" + strconv.Itoa(w.n))
-	return &pb.TxnRequest{Compare: []*pb.Compare{unchanged(key, mod)}, Success: []*pb.RequestOp{put(key, value)}, Failure: []*pb.RequestOp{read(get(key))}}
+	return &pb.TxnRequest{
+		Compare: []*pb.Compare{unchanged(key, mod)},
+		Success: []*pb.RequestOp{put(key, value)},
+		Failure: []*pb.RequestOp{read(get(key))},
+	}
 }
 
 // Ended implements linearizability.Workload.

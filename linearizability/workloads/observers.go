@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// Workloads that observe the cluster and write nothing. Clients read the locations of ranges and the records of nodes, and check them by sending
-// requests to single nodes.
+// Workloads that observe the cluster and write nothing. Clients read the locations of ranges and the records of nodes,
+// and check them by sending requests to single nodes.
 
 // observerIdleTurns is the mean number of idle turns per request. Observers must not slow down writers.
 const observerIdleTurns = 4
@@ -65,8 +65,14 @@ func (k *clusterView) askRequest(r *clusterpb.IndexedRange, node uint64, seriali
 		key = []byte{0} // the empty key does not exist
 	}
 	return &askpb.AskRequest{
-		Address: k.address(node), NodeId: node, Keyspace: r.Keyspace, KeyspaceId: d.GetKeyspaceId(), Key: key, Serializable: serializable,
-		RangeId: d.GetRangeId(), Generation: d.GetGeneration(),
+		Address:      k.address(node),
+		NodeId:       node,
+		Keyspace:     r.Keyspace,
+		KeyspaceId:   d.GetKeyspaceId(),
+		Key:          key,
+		Serializable: serializable,
+		RangeId:      d.GetRangeId(),
+		Generation:   d.GetGeneration(),
 	}
 }
 
@@ -124,7 +130,8 @@ func (w *placement) Ended(op *linearizability.Op) {
 	}
 }
 
-// Final implements linearizability.Workload. It reads the index, and reads linearizably from every replica in the last known index.
+// Final implements linearizability.Workload. It reads the index, and reads linearizably from every replica in the last
+// known index.
 func (w *placement) Final() []proto.Message {
 	out := []proto.Message{&clusterpb.ListRangesRequest{}}
 	for _, r := range w.ranges {
@@ -166,8 +173,12 @@ func (w *liveness) Next(_ int, r *base.Rand) proto.Message {
 	}
 	n := of[r.Int63n(int64(len(of)))]
 	return &askpb.AskRequest{
-		Address: n.Address, NodeId: n.NodeId, Keyspace: base.KeyspaceDefault.String(), KeyspaceId: uint64(base.KeyspaceDefault),
-		Key: []byte{0}, Serializable: r.Int63n(2) == 0,
+		Address:      n.Address,
+		NodeId:       n.NodeId,
+		Keyspace:     base.KeyspaceDefault.String(),
+		KeyspaceId:   uint64(base.KeyspaceDefault),
+		Key:          []byte{0},
+		Serializable: r.Int63n(2) == 0,
 	}
 }
 

@@ -24,13 +24,30 @@ type clusterModel struct {
 func newClusterModel() *clusterModel {
 	s := &clusterModel{}
 	for i := range uint64(5) {
-		s.nodes = append(s.nodes, &metapb.NodeRecord{NodeId: i + 1, Address: fmt.Sprint("a", i+1), Incarnation: 1, Generation: 1, State: metapb.NodeState_NODE_STATE_ACTIVE})
+		s.nodes = append(s.nodes, &metapb.NodeRecord{
+			NodeId:      i + 1,
+			Address:     fmt.Sprint("a", i+1),
+			Incarnation: 1,
+			Generation:  1,
+			State:       metapb.NodeState_NODE_STATE_ACTIVE,
+		})
 		s.starts = append(s.starts, 1)
 	}
 	for i, start := range []string{"", "g", "p"} {
-		d := &metapb.RangeDescriptor{RangeId: uint64(10 + i), KeyspaceId: 100, Generation: 1, Start: []byte(start), End: []byte([]string{"g", "p", ""}[i]), NextReplicaId: 4}
+		d := &metapb.RangeDescriptor{
+			RangeId:       uint64(10 + i),
+			KeyspaceId:    100,
+			Generation:    1,
+			Start:         []byte(start),
+			End:           []byte([]string{"g", "p", ""}[i]),
+			NextReplicaId: 4,
+		}
 		for n := range uint64(3) {
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n + 1, NodeId: n + 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: n + 1,
+				NodeId:    n + 1,
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 		}
 		s.ranges = append(s.ranges, &clusterpb.IndexedRange{Keyspace: "k", Descriptor_: d})
 	}
@@ -51,7 +68,11 @@ func (s *clusterModel) mutate(r *base.Rand) {
 	s.nodes[i] = n
 	j := int(r.Int63n(int64(len(s.ranges))))
 	d := proto.CloneOf(s.ranges[j].Descriptor_)
-	d.Replicas = append(d.Replicas[1:], &metapb.Replica{ReplicaId: d.NextReplicaId, NodeId: 1 + uint64(r.Int63n(5)), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+	d.Replicas = append(d.Replicas[1:], &metapb.Replica{
+		ReplicaId: d.NextReplicaId,
+		NodeId:    1 + uint64(r.Int63n(5)),
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+	})
 	d.NextReplicaId, d.Generation = d.NextReplicaId+1, d.Generation+1
 	s.ranges[j] = &clusterpb.IndexedRange{Keyspace: "k", Descriptor_: d}
 }
@@ -69,10 +90,15 @@ func (s *clusterModel) do(req proto.Message) proto.Message {
 	}
 	ask := req.(*askpb.AskRequest)
 	i := slices.IndexFunc(s.nodes, func(n *metapb.NodeRecord) bool { return n.Address == ask.Address })
-	resp := &askpb.AskResponse{NodeId: s.nodes[i].NodeId, Incarnation: s.starts[i], Fenced: s.nodes[i].State != metapb.NodeState_NODE_STATE_ACTIVE}
+	resp := &askpb.AskResponse{
+		NodeId:      s.nodes[i].NodeId,
+		Incarnation: s.starts[i],
+		Fenced:      s.nodes[i].State != metapb.NodeState_NODE_STATE_ACTIVE,
+	}
 	resp.Served = !resp.Fenced
 	for _, r := range s.ranges {
-		if d := r.Descriptor_; d.KeyspaceId == ask.KeyspaceId && string(d.Start) <= string(ask.Key) && (len(d.End) == 0 || string(ask.Key) < string(d.End)) {
+		if d := r.Descriptor_; d.KeyspaceId == ask.KeyspaceId && string(d.Start) <= string(ask.Key) &&
+			(len(d.End) == 0 || string(ask.Key) < string(d.End)) {
 			leader := d.Replicas[0].NodeId
 			resp.Route = &clusterpb.Route{KeyspaceId: 100, Range: d, LeaderNode: leader, Leads: leader == resp.NodeId}
 		}
@@ -104,7 +130,8 @@ func observe(w linearizability.Workload, seed uint64) *linearizability.History {
 	}
 	for i, n := range s.nodes { // finally all nodes are healthy
 		s.nodes[i] = proto.CloneOf(n)
-		s.nodes[i].State, s.nodes[i].Generation, s.nodes[i].Incarnation = metapb.NodeState_NODE_STATE_ACTIVE, n.Generation+1, s.starts[i]
+		s.nodes[i].State, s.nodes[i].Generation, s.nodes[i].Incarnation = metapb.NodeState_NODE_STATE_ACTIVE,
+			n.Generation+1, s.starts[i]
 	}
 	last := h.Invoke(4, 3, &clusterpb.ListRangesRequest{}) // update the view for Final
 	h.Return(last, linearizability.OK, s.do(last.Request), "")

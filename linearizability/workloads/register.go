@@ -61,7 +61,8 @@ func (w *register) Next(client int, r *base.Rand) proto.Message {
 	}
 }
 
-// compareAndSet returns a transaction that sets a key if it is unchanged since the client read it, and otherwise reads it.
+// compareAndSet returns a transaction that sets a key if it is unchanged since the client read it, and otherwise reads
+// it.
 func (w *register) compareAndSet(client int, key string, seen *pb.RangeResponse, r *base.Rand) proto.Message {
 	c := unchanged(key, 0)
 	if len(seen.Kvs) > 0 {
@@ -70,7 +71,11 @@ func (w *register) compareAndSet(client int, key string, seen *pb.RangeResponse,
 			c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{Value: seen.Kvs[0].Value}
 		}
 	}
-	return &pb.TxnRequest{Compare: []*pb.Compare{c}, Success: []*pb.RequestOp{put(key, w.next(client))}, Failure: []*pb.RequestOp{read(get(key))}}
+	return &pb.TxnRequest{
+		Compare: []*pb.Compare{c},
+		Success: []*pb.RequestOp{put(key, w.next(client))},
+		Failure: []*pb.RequestOp{read(get(key))},
+	}
 }
 
 // Ended implements linearizability.Workload.

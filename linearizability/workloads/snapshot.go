@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// snapshots (W7) writes single keys, which may be in many ranges, and reads them together: all keys, a span, pages, and again at a revision from
-// an earlier response.
+// snapshots (W7) writes single keys, which may be in many ranges, and reads them together: all keys, a span, pages, and
+// again at a revision from an earlier response.
 type snapshots struct {
 	noSetup
 	prefix string
@@ -72,8 +72,8 @@ func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	}
 }
 
-// txn returns a transaction that reads or writes two keys. It may depend on a key of the client's last read, which it need not write: that shows write
-// skew.
+// txn returns a transaction that reads or writes two keys. It may depend on a key of the client's last read, which it
+// need not write: that shows write skew.
 func (w *snapshots) txn(client int, seen *linearizability.Op, r *base.Rand) *pb.TxnRequest {
 	n := int64(w.keys)
 	first := r.Int63n(n)
@@ -92,7 +92,8 @@ func (w *snapshots) txn(client int, seen *linearizability.Op, r *base.Rand) *pb.
 	return t
 }
 
-// followUp derives a request from a client's last read: the next page, the same read at its revision, or a write if nothing has changed.
+// followUp derives a request from a client's last read: the next page, the same read at its revision, or a write if
+// nothing has changed.
 func (w *snapshots) followUp(client int, seen *linearizability.Op, r *base.Rand) proto.Message {
 	req, resp := seen.Request.(*pb.RangeRequest), seen.Response.(*pb.RangeResponse)
 	at := req.Revision
@@ -106,7 +107,11 @@ func (w *snapshots) followUp(client int, seen *linearizability.Op, r *base.Rand)
 			mod = resp.Kvs[0].ModRevision
 		}
 		key := string(req.Key)
-		return &pb.TxnRequest{Compare: []*pb.Compare{unchanged(key, mod)}, Success: []*pb.RequestOp{put(key, w.next(client))}, Failure: []*pb.RequestOp{read(get(key))}}
+		return &pb.TxnRequest{
+			Compare: []*pb.Compare{unchanged(key, mod)},
+			Success: []*pb.RequestOp{put(key, w.next(client))},
+			Failure: []*pb.RequestOp{read(get(key))},
+		}
 	case resp.More:
 		next := proto.CloneOf(req)
 		next.Revision, next.Key = at, append(bytes.Clone(resp.Kvs[len(resp.Kvs)-1].Key), 0)
@@ -137,5 +142,7 @@ func (w *snapshots) Final() []proto.Message {
 
 // Checkers implements linearizability.Workload.
 func (w *snapshots) Checkers() []linearizability.Checker {
-	return []linearizability.Checker{checkers.PhantomWrites(w.prefix), checkers.LostWrites(w.prefix), checkers.Snapshots(w.prefix)}
+	return []linearizability.Checker{
+		checkers.PhantomWrites(w.prefix), checkers.LostWrites(w.prefix), checkers.Snapshots(w.prefix),
+	}
 }

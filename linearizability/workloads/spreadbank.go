@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// spreadBank (W4) has several banks in a keyspace with many ranges. Revisions are ordered within a bank, because every request
-// includes all of its accounts.
+// spreadBank (W4) has several banks in a keyspace with many ranges. Revisions are ordered within a bank, because every
+// request includes all of its accounts.
 type spreadBank struct {
 	prefix  string
 	banks   []*bank

@@ -59,7 +59,8 @@ func (s *store) put(r *pb.PutRequest) {
 }
 
 func in(k string, key, end []byte) bool {
-	return len(end) == 0 && k == string(key) || len(end) > 0 && k >= string(key) && (k < string(end) || string(end) == "\x00")
+	return len(end) == 0 && k == string(key) ||
+		len(end) > 0 && k >= string(key) && (k < string(end) || string(end) == "\x00")
 }
 
 func (s *store) delete(r *pb.DeleteRangeRequest) *pb.DeleteRangeResponse {
@@ -163,8 +164,9 @@ func (s *store) txn(r *pb.TxnRequest) *pb.TxnResponse {
 	return out
 }
 
-// play runs the clients of a workload on a store, with overlapping requests, and returns the history. If lose is set, some responses are lost.
-// The history is linearizable: each operation takes effect between its start and its end, or later if its response was lost.
+// play runs the clients of a workload on a store, with overlapping requests, and returns the history. If lose is set,
+// some responses are lost. The history is linearizable: each operation takes effect between its start and its end, or
+// later if its response was lost.
 func play(w linearizability.Workload, seed uint64, clients, ops int, lose bool) *linearizability.History {
 	h, r := &linearizability.History{}, base.NewRand(seed)
 	s := &store{rev: 1, keys: map[string]*mvccpb.KeyValue{}, old: map[int64]map[string]*mvccpb.KeyValue{}}

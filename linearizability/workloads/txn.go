@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// txns runs transactions on the keys of a group, with all kinds of comparisons, and reads, writes and deletions in both branches. It also
-// compacts the history, which must not change the result of reads.
+// txns runs transactions on the keys of a group, with all kinds of comparisons, and reads, writes and deletions in both
+// branches. It also compacts the history, which must not change the result of reads.
 type txns struct {
 	noSetup
 	prefix string
@@ -66,14 +66,18 @@ func (w *txns) Next(client int, r *base.Rand) proto.Message {
 
 func (w *txns) compare(key string, r *base.Rand) *pb.Compare {
 	c := unchanged(key, 0)
-	c.Result = []pb.Compare_CompareResult{pb.Compare_EQUAL, pb.Compare_NOT_EQUAL, pb.Compare_GREATER, pb.Compare_LESS}[r.Int63n(4)]
+	c.Result = []pb.Compare_CompareResult{
+		pb.Compare_EQUAL, pb.Compare_NOT_EQUAL, pb.Compare_GREATER, pb.Compare_LESS,
+	}[r.Int63n(4)]
 	switch r.Int63n(4) {
 	case 0:
 		c.Target, c.TargetUnion = pb.Compare_VERSION, &pb.Compare_Version{Version: r.Int63n(4)}
 	case 1:
 		c.Target, c.TargetUnion = pb.Compare_CREATE, &pb.Compare_CreateRevision{CreateRevision: r.Int63n(w.newest + 1)}
 	case 2:
-		c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{Value: fmt.Appendf(nil, "c%d-%d", r.Int63n(5), r.Int63n(int64(w.n+1)))}
+		c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{
+			Value: fmt.Appendf(nil, "c%d-%d", r.Int63n(5), r.Int63n(int64(w.n+1))),
+		}
 	default:
 		c.TargetUnion = &pb.Compare_ModRevision{ModRevision: r.Int63n(w.newest + 1)}
 	}

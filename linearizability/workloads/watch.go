@@ -14,8 +14,9 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// watchWorkload (W6): every other client writes, sometimes several keys in one revision, and sometimes compacts. The others watch a key, a group,
-// several groups or the whole keyspace, from a past, the current or a future revision, and resume where their previous watch ended.
+// watchWorkload (W6): every other client writes, sometimes several keys in one revision, and sometimes compacts. The
+// others watch a key, a group, several groups or the whole keyspace, from a past, the current or a future revision, and
+// resume where their previous watch ended.
 type watchWorkload struct {
 	noSetup
 	prefix string
@@ -39,7 +40,12 @@ func newWatch(prefix string, _ int) linearizability.Workload {
 }
 
 func newSpreadWatch(prefix string, _ int) linearizability.Workload {
-	return &watchWorkload{prefix: prefix + "w/", compactEvery: 80, resume: map[int]*followpb.FollowRequest{}, manyRanges: true}
+	return &watchWorkload{
+		prefix:       prefix + "w/",
+		compactEvery: 80,
+		resume:       map[int]*followpb.FollowRequest{},
+		manyRanges:   true,
+	}
 }
 
 func newCrossWatch(prefix string, size int) linearizability.Workload {
@@ -77,7 +83,11 @@ func (w *watchWorkload) write(client int, r *base.Rand) proto.Message {
 	for i := range 2 + r.Int63n(watchKeys-2) {
 		op := put(key(first+i), w.values.next(client))
 		if r.Int63n(5) == 0 {
-			op = &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key(first + i)), PrevKv: true}}}
+			op = &pb.RequestOp{
+				Request: &pb.RequestOp_RequestDeleteRange{
+					RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key(first + i)), PrevKv: true},
+				},
+			}
 		}
 		t.Success = append(t.Success, op)
 	}
@@ -106,7 +116,12 @@ func (w *watchWorkload) watch(client int, r *base.Rand) proto.Message {
 
 // drawWatch returns a new watch with a random span, start revision and options.
 func (w *watchWorkload) drawWatch(r *base.Rand) *followpb.FollowRequest {
-	req := &followpb.FollowRequest{PrevKv: r.Int63n(2) == 0, ProgressNotify: r.Int63n(4) == 0, Fragment: r.Int63n(3) == 0, Shared: r.Int63n(2) == 0}
+	req := &followpb.FollowRequest{
+		PrevKv:         r.Int63n(2) == 0,
+		ProgressNotify: r.Int63n(4) == 0,
+		Fragment:       r.Int63n(3) == 0,
+		Shared:         r.Int63n(2) == 0,
+	}
 	switch x := r.Int63n(8); {
 	case x < 2:
 		req.Key = fmt.Appendf(nil, "%s%d", w.group(r.Int63n(watchGroups)), r.Int63n(watchKeys))
@@ -147,7 +162,8 @@ func (w *watchWorkload) Ended(op *linearizability.Op) {
 	resp, ok := op.Response.(*followpb.FollowResponse)
 	if !ok {
 		if _, of := op.Response.(*pb.CompactionResponse); !of { // with many ranges, it may be the revision of any range
-			w.newest = max(w.newest, op.Response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision())
+			w.newest = max(w.newest,
+				op.Response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision())
 		}
 		return
 	}
@@ -162,11 +178,17 @@ func (w *watchWorkload) Ended(op *linearizability.Op) {
 // finalWatchTimeout limits the time in which the final watch must reach the newest write.
 const finalWatchTimeout = 20 * time.Second
 
-// Final implements linearizability.Workload. It reads the keyspace, and watches all revisions since the last compaction.
+// Final implements linearizability.Workload. It reads the keyspace, and watches all revisions since the last
+// compaction.
 func (w *watchWorkload) Final() []proto.Message {
 	last := &followpb.FollowRequest{
-		Key: []byte(w.prefix), RangeEnd: end(w.prefix), StartRevision: max(1, w.compacted), PrevKv: true, UntilRevision: w.newest,
-		ForMicros: finalWatchTimeout.Microseconds(), ProgressMicros: (100 * time.Millisecond).Microseconds(),
+		Key:            []byte(w.prefix),
+		RangeEnd:       end(w.prefix),
+		StartRevision:  max(1, w.compacted),
+		PrevKv:         true,
+		UntilRevision:  w.newest,
+		ForMicros:      finalWatchTimeout.Microseconds(),
+		ProgressMicros: (100 * time.Millisecond).Microseconds(),
 	}
 	return []proto.Message{all(w.prefix), last}
 }

@@ -39,7 +39,8 @@ func TestWatchAndLeaseCheckersAcceptCorrectHistories(t *testing.T) {
 			if k.UsesWatches && (all["events"] < 10_000 || all["compacted"] < 10) {
 				t.Errorf("too little activity: %v", all)
 			}
-			if k.UsesLeases && (all["*etcdserverpb.TxnRequest failed"] < 5 || all["*etcdserverpb.LeaseKeepAliveRequest ok"] < 1000 || all["*etcdserverpb.TxnRequest ok"] < 1000) {
+			if k.UsesLeases && (all["*etcdserverpb.TxnRequest failed"] < 5 ||
+				all["*etcdserverpb.LeaseKeepAliveRequest ok"] < 1000 || all["*etcdserverpb.TxnRequest ok"] < 1000) {
 				t.Errorf("too little activity: %v", all)
 			}
 		})
@@ -85,14 +86,22 @@ func falsifyWatch(op *linearizability.Op, way string, r *base.Rand) *followpb.Fo
 }
 
 func kvOf(key string, v *linearizability.FollowVersion) *mvccpb.KeyValue {
-	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(v.Value), ModRevision: v.Revision, CreateRevision: v.Create, Version: v.Version, Lease: v.Lease}
+	return &mvccpb.KeyValue{
+		Key:            []byte(key),
+		Value:          []byte(v.Value),
+		ModRevision:    v.Revision,
+		CreateRevision: v.Create,
+		Version:        v.Version,
+		Lease:          v.Lease,
+	}
 }
 
 // falsify falsifies the messages or the request of a watch in one way. It returns false if that is impossible.
 func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage, way string, r *base.Rand) bool {
 	var at []int // messages with events of at least two revisions, unfragmented
 	for i, m := range *msgs {
-		if n := len(m.Events); n > 1 && !m.Fragment && m.Events[0].Revision != m.Events[n-1].Revision && (i == 0 || !(*msgs)[i-1].Fragment) {
+		if n := len(m.Events); n > 1 && !m.Fragment && m.Events[0].Revision != m.Events[n-1].Revision &&
+			(i == 0 || !(*msgs)[i-1].Fragment) {
 			at = append(at, i)
 		}
 	}
@@ -108,12 +117,19 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 	case "gap":
 		m.Events = slices.Delete(m.Events, j, j+1)
 	case "double":
-		again := linearizability.FollowMessage{Kind: m.Kind, At: m.At, Revision: m.Revision, Events: []linearizability.FollowEvent{m.Events[n-1]}}
+		again := linearizability.FollowMessage{
+			Kind:     m.Kind,
+			At:       m.At,
+			Revision: m.Revision,
+			Events:   []linearizability.FollowEvent{m.Events[n-1]},
+		}
 		*msgs = slices.Insert(*msgs, i+1, again)
 	case "order":
 		m.Events[0], m.Events[n-1] = m.Events[n-1], m.Events[0]
 	case "cut": // splits a revision between two responses
-		k := slices.IndexFunc(m.Events[1:], func(e linearizability.FollowEvent) bool { return e.Revision == m.Events[0].Revision })
+		k := slices.IndexFunc(m.Events[1:], func(e linearizability.FollowEvent) bool {
+			return e.Revision == m.Events[0].Revision
+		})
 		if k != 0 {
 			return false
 		}
@@ -125,10 +141,16 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 		early := linearizability.FollowMessage{Kind: linearizability.Progress, At: m.At, Revision: m.Events[0].Revision}
 		*msgs = slices.Insert(*msgs, i, early)
 	case "late progress": // a notification below the preceding events
-		late := linearizability.FollowMessage{Kind: linearizability.Progress, At: m.At, Revision: m.Events[0].Revision - 1}
+		late := linearizability.FollowMessage{
+			Kind:     linearizability.Progress,
+			At:       m.At,
+			Revision: m.Events[0].Revision - 1,
+		}
 		*msgs = slices.Insert(*msgs, i+1, late)
 	case "last progress":
-		if len(*msgs) != i+1 || !slices.ContainsFunc(m.Events, func(e linearizability.FollowEvent) bool { return e.Revision == m.Events[n-1].Revision-1 }) {
+		if len(*msgs) != i+1 || !slices.ContainsFunc(m.Events, func(e linearizability.FollowEvent) bool {
+			return e.Revision == m.Events[n-1].Revision-1
+		}) {
 			return false
 		}
 		rev := m.Events[n-1].Revision
@@ -165,7 +187,11 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 		}
 		req.StartRevision = m.Events[n-1].Revision
 	case "compacted":
-		*msgs = append((*msgs)[:i+1:i+1], linearizability.FollowMessage{Kind: linearizability.Compacted, At: m.At, Revision: 1 << 40})
+		*msgs = append((*msgs)[:i+1:i+1], linearizability.FollowMessage{
+			Kind:     linearizability.Compacted,
+			At:       m.At,
+			Revision: 1 << 40,
+		})
 	case "header":
 		m.Revision = m.Events[n-1].Revision - 1
 	}
@@ -175,10 +201,21 @@ func falsify(req *followpb.FollowRequest, msgs *[]linearizability.FollowMessage,
 // The checkers find each kind of falsified message.
 func TestWatchCheckerFindsFalsifiedMessages(t *testing.T) {
 	ways := map[string][]string{ // by kind: prefixes of expected violations
-		"gap": {"not reliable", "prev_kv", "early progress"}, "double": {"not unique"}, "order": {"not ordered"}, "cut": {"not atomic"}, "progress": {"early progress"},
+		"gap":           {"not reliable", "prev_kv", "early progress"},
+		"double":        {"not unique"},
+		"order":         {"not ordered"},
+		"cut":           {"not atomic"},
+		"progress":      {"early progress"},
 		"late progress": {"progress decreases"},
-		"last progress": {"early progress"}, "prev": {"prev_kv"}, "older prev": {"prev_kv", "a watch received"}, "value": {"wrong", "a watch received"},
-		"filter": {"not filtered"}, "span": {"outside of the span"}, "resume": {"not resumable"}, "compacted": {"not compacted"}, "header": {"header behind"},
+		"last progress": {"early progress"},
+		"prev":          {"prev_kv"},
+		"older prev":    {"prev_kv", "a watch received"},
+		"value":         {"wrong", "a watch received"},
+		"filter":        {"not filtered"},
+		"span":          {"outside of the span"},
+		"resume":        {"not resumable"},
+		"compacted":     {"not compacted"},
+		"header":        {"header behind"},
 	}
 	for way, want := range ways {
 		t.Run(way, func(t *testing.T) {
@@ -216,11 +253,12 @@ func TestWatchCheckerFindsFalsifiedMessages(t *testing.T) {
 	}
 }
 
-// In an otherwise correct history, the checkers find a lease that ends early or exists again, a key that outlives its lease, a register that
-// accepts an old token, and a lock with a smaller token than before.
+// In an otherwise correct history, the checkers find a lease that ends early or exists again, a key that outlives its
+// lease, a register that accepts an old token, and a lock with a smaller token than before.
 func TestLeaseCheckersFindFalsifiedResponses(t *testing.T) {
 	ways := map[string]func(h *linearizability.History, op *linearizability.Op) bool{
-		"ended at": func(_ *linearizability.History, op *linearizability.Op) bool { // a keep-alive reports that the lease has expired
+		// A keep-alive reports that the lease has expired.
+		"ended at": func(_ *linearizability.History, op *linearizability.Op) bool {
 			resp, ok := op.Response.(*pb.LeaseKeepAliveResponse)
 			if ok = ok && resp.TTL > 0; ok {
 				op.Response = &pb.LeaseKeepAliveResponse{ID: resp.ID}
@@ -240,14 +278,22 @@ func TestLeaseCheckersFindFalsifiedResponses(t *testing.T) {
 			if ok = ok && op.Outcome == linearizability.OK; ok {
 				dir := "p/l/0/"
 				again := h.Invoke(9, 4, all(dir))
-				h.Return(again, linearizability.OK, &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{{Key: []byte(dir + "x"), ModRevision: 1 << 40, CreateRevision: 1 << 40, Lease: req.ID}}}, "")
+				h.Return(again, linearizability.OK, &pb.RangeResponse{
+					Kvs: []*mvccpb.KeyValue{
+						{Key: []byte(dir + "x"), ModRevision: 1 << 40, CreateRevision: 1 << 40, Lease: req.ID},
+					},
+				}, "")
 			}
 			return ok
 		},
 		"after one with": func(h *linearizability.History, op *linearizability.Op) bool {
 			req, ok := op.Request.(*pb.TxnRequest)
-			if ok = ok && op.Outcome == linearizability.OK && strings.HasPrefix(string(req.Compare[0].Key), "p/r/") && op.Response.(*pb.TxnResponse).Succeeded; ok {
-				again := h.Invoke(9, 4, &pb.PutRequest{Key: req.Compare[0].Key, Value: []byte("00000000000000000001-000001-c1")})
+			if ok = ok && op.Outcome == linearizability.OK && strings.HasPrefix(string(req.Compare[0].Key), "p/r/") &&
+				op.Response.(*pb.TxnResponse).Succeeded; ok {
+				again := h.Invoke(9, 4, &pb.PutRequest{
+					Key:   req.Compare[0].Key,
+					Value: []byte("00000000000000000001-000001-c1"),
+				})
 				h.Return(again, linearizability.OK, &pb.PutResponse{Header: &pb.ResponseHeader{Revision: 1 << 40}}, "")
 			}
 			return ok
@@ -277,7 +323,9 @@ func TestLeaseCheckersFindFalsifiedResponses(t *testing.T) {
 					t.Errorf("seed %d: found no operation to falsify", seed)
 					continue
 				}
-				if found := violations(w, h); !slices.ContainsFunc(found, func(v linearizability.Violation) bool { return strings.Contains(v.What, want) }) {
+				if found := violations(w, h); !slices.ContainsFunc(found, func(v linearizability.Violation) bool {
+					return strings.Contains(v.What, want)
+				}) {
 					t.Errorf("seed %d: got no expected violation: %v", seed, found)
 				}
 			}

@@ -34,7 +34,11 @@ type storeLease struct {
 }
 
 func newWatchStore(seed uint64) *watchStore {
-	return &watchStore{store: &store{rev: 1, keys: map[string]*mvccpb.KeyValue{}, old: map[int64]map[string]*mvccpb.KeyValue{}}, r: base.NewRand(seed), leases: map[int64]*storeLease{}}
+	return &watchStore{
+		store:  &store{rev: 1, keys: map[string]*mvccpb.KeyValue{}, old: map[int64]map[string]*mvccpb.KeyValue{}},
+		r:      base.NewRand(seed),
+		leases: map[int64]*storeLease{},
+	}
 }
 
 // stepTime is the mean duration of a step.
@@ -52,7 +56,11 @@ func (s *watchStore) change(do func() proto.Message) proto.Message {
 	}
 	for k, kv := range before {
 		if s.keys[k] == nil {
-			came = append(came, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: []byte(k), ModRevision: s.rev}, PrevKv: kv})
+			came = append(came, &mvccpb.Event{
+				Type:   mvccpb.Event_DELETE,
+				Kv:     &mvccpb.KeyValue{Key: []byte(k), ModRevision: s.rev},
+				PrevKv: kv,
+			})
 		}
 	}
 	slices.SortFunc(came, func(a, b *mvccpb.Event) int { return slices.Compare(a.Kv.Key, b.Kv.Key) })
@@ -143,7 +151,9 @@ func (s *watchStore) advance(f *activeWatch, all bool) bool {
 		upTo = f.next + s.r.Int63n(s.rev-f.next+1)
 	}
 	var out []*mvccpb.Event
-	i, _ := slices.BinarySearchFunc(s.events, f.next, func(e *mvccpb.Event, rev int64) int { return cmp.Compare(e.Kv.ModRevision, rev) })
+	i, _ := slices.BinarySearchFunc(s.events, f.next, func(e *mvccpb.Event, rev int64) int {
+		return cmp.Compare(e.Kv.ModRevision, rev)
+	})
 	for _, e := range s.events[i:] {
 		if e.Kv.ModRevision > upTo {
 			break
@@ -189,7 +199,8 @@ func playWatches(w linearizability.Workload, seed uint64, clients, ops int) *lin
 		m, refused := s.do(req)
 		end(op, m, refused)
 	}
-	open, done, refusals, follows := make([]*linearizability.Op, clients), make([]proto.Message, clients), make([]string, clients), make([]*activeWatch, clients)
+	open, done, refusals, follows := make([]*linearizability.Op, clients), make([]proto.Message,
+		clients), make([]string, clients), make([]*activeWatch, clients)
 	for range ops * 3 {
 		s.now += time.Duration(r.Int63n(int64(2 * stepTime)))
 		c := int(r.Int63n(int64(clients)))
@@ -200,7 +211,8 @@ func playWatches(w linearizability.Workload, seed uint64, clients, ops int) *lin
 				open[c] = h.Invoke(c, 4, req)
 			}
 		case follows[c] != nil:
-			if s.advance(follows[c], false) && s.now-op.Began < time.Duration(follows[c].req.ForMicros)*time.Microsecond {
+			if s.advance(follows[c], false) &&
+				s.now-op.Began < time.Duration(follows[c].req.ForMicros)*time.Microsecond {
 				continue
 			}
 			done[c], follows[c] = follows[c].Response(), nil

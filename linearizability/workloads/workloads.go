@@ -1,9 +1,10 @@
 // Package workloads generates the requests of clients. Each workload has a file, and a line in Kinds.
 //
-// To add one, write a type that implements linearizability.Workload. All its keys must start with the given prefix. Every written value must be
-// unique, so that a read identifies the write that it has seen. All random numbers must come from the source passed to Next. Replace keys by new
-// ones before they have so many operations that a checker becomes slow. Checkers must return checkers.All(prefix), a porcupine check if
-// possible, and checks of the properties that only this workload has.
+// To add one, write a type that implements linearizability.Workload. All its keys must start with the given prefix.
+// Every written value must be unique, so that a read identifies the write that it has seen. All random numbers must
+// come from the source passed to Next. Replace keys by new ones before they have so many operations that a checker
+// becomes slow. Checkers must return checkers.All(prefix), a porcupine check if possible, and checks of the properties
+// that only this workload has.
 package workloads
 
 import (
@@ -20,26 +21,114 @@ import (
 // Kinds returns all workloads.
 func Kinds() []linearizability.Kind {
 	return []linearizability.Kind{
-		{Name: "register", About: "put, get, delete and compare-and-set on few keys: each key is linearizable", New: newRegister},
-		{Name: "spread", About: "register in a keyspace with many ranges: each key is linearizable", New: newSpread, SplitKey: splitAtKey},
-		{Name: "spread-append", About: "append in a keyspace with many ranges, with several groups at once", New: newSpreadAppend, SplitKey: splitAtGroup},
-		{Name: "spread-bank", About: "bank in a keyspace with many ranges, with several banks at once", New: newSpreadBank, SplitKey: splitAtGroup},
-		{Name: "snapshot", About: "writes of single keys and multi-range reads, in pages and at old revisions: strictly serializable", New: newSnapshot, SplitKey: splitAtKey},
+		{
+			Name:  "register",
+			About: "put, get, delete and compare-and-set on few keys: each key is linearizable",
+			New:   newRegister,
+		},
+		{
+			Name:     "spread",
+			About:    "register in a keyspace with many ranges: each key is linearizable",
+			New:      newSpread,
+			SplitKey: splitAtKey,
+		},
+		{
+			Name:     "spread-append",
+			About:    "append in a keyspace with many ranges, with several groups at once",
+			New:      newSpreadAppend,
+			SplitKey: splitAtGroup,
+		},
+		{
+			Name:     "spread-bank",
+			About:    "bank in a keyspace with many ranges, with several banks at once",
+			New:      newSpreadBank,
+			SplitKey: splitAtGroup,
+		},
+		{
+			Name:     "snapshot",
+			About:    "writes of single keys and multi-range reads, in pages and at old revisions: strictly serializable",
+			New:      newSnapshot,
+			SplitKey: splitAtKey,
+		},
 		{Name: "set", About: "adds unique elements and reads all: no element is lost or unknown", New: newSet},
 		{Name: "append", About: "appends to lists in several keys: strictly serializable transactions", New: newAppend},
 		{Name: "txn", About: "transactions that read, write and delete several keys, in both branches", New: newTxn},
 		{Name: "bank", About: "transfers between accounts: every read returns the same total", New: newBank},
-		{Name: "placement", About: "finds ranges by the index and by redirects: the listed nodes serve, and generations never decrease", New: newPlacement, ObservesCluster: true},
-		{Name: "liveness", About: "reads node records and sends requests to unhealthy nodes: epochs never decrease, and fenced nodes do not serve", New: newLiveness, ObservesCluster: true},
-		{Name: "watch", About: "watches keys, groups and the whole keyspace, from past, current and future revisions, while others write: all guarantees of a watch", New: newWatch, UsesWatches: true},
-		{Name: "spread-watch", About: "watch in a keyspace with many ranges", New: newSpreadWatch, SplitKey: splitAtGroup, UsesWatches: true},
-		{Name: "lock", About: "sessions compete for locks and write with fencing tokens: no lease ends early, and tokens never decrease", New: newLock, UsesLeases: true},
-		{Name: "spread-lock", About: "lock in a keyspace with many ranges: leases, locks and registers may be in different ranges", New: newSpreadLock, SplitKey: splitAtGroup, UsesLeases: true},
-		{Name: "cross-append", About: "append with the lists of a transaction in several ranges", New: newCrossAppend, SplitKey: splitAfterKey, CrossesRanges: true},
-		{Name: "cross-bank", About: "bank with its accounts in several ranges", New: newCrossBank, SplitKey: splitAfterKey, CrossesRanges: true},
-		{Name: "cross-snapshot", About: "snapshot with transactions over ranges between the requests for single keys", New: newCrossSnapshot, SplitKey: splitAfterKey, CrossesRanges: true},
-		{Name: "cross-watch", About: "watch with transactions and deletions over ranges: each arrives whole", New: newCrossWatch, SplitKey: splitAfterKey, CrossesRanges: true, UsesWatches: true},
-		{Name: "cross-lock", About: "lock with the queue of a lock in several ranges", New: newCrossLock, SplitKey: splitAfterKey, CrossesRanges: true, UsesLeases: true},
+		{
+			Name:            "placement",
+			About:           "finds ranges by the index and by redirects: the listed nodes serve, and generations never decrease",
+			New:             newPlacement,
+			ObservesCluster: true,
+		},
+		{
+			Name:            "liveness",
+			About:           "reads node records and sends requests to unhealthy nodes: epochs never decrease, and fenced nodes do not serve",
+			New:             newLiveness,
+			ObservesCluster: true,
+		},
+		{
+			Name:        "watch",
+			About:       "watches keys, groups and the whole keyspace, from past, current and future revisions, while others write: all guarantees of a watch",
+			New:         newWatch,
+			UsesWatches: true,
+		},
+		{
+			Name:        "spread-watch",
+			About:       "watch in a keyspace with many ranges",
+			New:         newSpreadWatch,
+			SplitKey:    splitAtGroup,
+			UsesWatches: true,
+		},
+		{
+			Name:       "lock",
+			About:      "sessions compete for locks and write with fencing tokens: no lease ends early, and tokens never decrease",
+			New:        newLock,
+			UsesLeases: true,
+		},
+		{
+			Name:       "spread-lock",
+			About:      "lock in a keyspace with many ranges: leases, locks and registers may be in different ranges",
+			New:        newSpreadLock,
+			SplitKey:   splitAtGroup,
+			UsesLeases: true,
+		},
+		{
+			Name:          "cross-append",
+			About:         "append with the lists of a transaction in several ranges",
+			New:           newCrossAppend,
+			SplitKey:      splitAfterKey,
+			CrossesRanges: true,
+		},
+		{
+			Name:          "cross-bank",
+			About:         "bank with its accounts in several ranges",
+			New:           newCrossBank,
+			SplitKey:      splitAfterKey,
+			CrossesRanges: true,
+		},
+		{
+			Name:          "cross-snapshot",
+			About:         "snapshot with transactions over ranges between the requests for single keys",
+			New:           newCrossSnapshot,
+			SplitKey:      splitAfterKey,
+			CrossesRanges: true,
+		},
+		{
+			Name:          "cross-watch",
+			About:         "watch with transactions and deletions over ranges: each arrives whole",
+			New:           newCrossWatch,
+			SplitKey:      splitAfterKey,
+			CrossesRanges: true,
+			UsesWatches:   true,
+		},
+		{
+			Name:          "cross-lock",
+			About:         "lock with the queue of a lock in several ranges",
+			New:           newCrossLock,
+			SplitKey:      splitAfterKey,
+			CrossesRanges: true,
+			UsesLeases:    true,
+		},
 		{Name: "monotonic", About: "counters that never decrease: all clients see the same order", New: newMonotonic},
 	}
 }
@@ -102,7 +191,9 @@ func put(key string, value []byte) *pb.RequestOp {
 }
 
 func del(key string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}},
+	}
 }
 
 func read(r *pb.RangeRequest) *pb.RequestOp {
@@ -111,7 +202,12 @@ func read(r *pb.RangeRequest) *pb.RequestOp {
 
 // unchanged returns a comparison that succeeds if a key still has a mod revision; 0 means that the key must not exist.
 func unchanged(key string, mod int64) *pb.Compare {
-	return &pb.Compare{Key: []byte(key), Target: pb.Compare_MOD, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_ModRevision{ModRevision: mod}}
+	return &pb.Compare{
+		Key:         []byte(key),
+		Target:      pb.Compare_MOD,
+		Result:      pb.Compare_EQUAL,
+		TargetUnion: &pb.Compare_ModRevision{ModRevision: mod},
+	}
 }
 
 // noSetup is embedded by workloads without a setup.

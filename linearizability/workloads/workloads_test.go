@@ -37,12 +37,14 @@ func TestCheckersAcceptCorrectHistories(t *testing.T) {
 				}
 				writes := 0
 				for _, op := range h.Ops {
-					if resp, ok := op.Response.(*pb.TxnResponse); ok && resp.Succeeded || op.Outcome == linearizability.OK && isWrite(op.Request) {
+					if resp, ok := op.Response.(*pb.TxnResponse); ok && resp.Succeeded ||
+						op.Outcome == linearizability.OK && isWrite(op.Request) {
 						writes++
 					}
 				}
 				if writes < len(h.Ops)/10 || len(h.Ops) < 250 {
-					t.Fatalf("seed %d: got %d writes in %d operations, want at least a tenth of 250", seed, writes, len(h.Ops))
+					t.Fatalf("seed %d: got %d writes in %d operations, want at least a tenth of 250",
+						seed, writes, len(h.Ops))
 				}
 			}
 		})
@@ -89,7 +91,8 @@ func falsifyRead(h *linearizability.History, op *linearizability.Op, r *base.Ran
 	}
 }
 
-// newestBefore returns the highest revision of responses before an operation started, in the same range if the keyspace can be split.
+// newestBefore returns the highest revision of responses before an operation started, in the same range if the keyspace
+// can be split.
 func newestBefore(h *linearizability.History, op *linearizability.Op, cut func([]byte) []byte) (rev int64) {
 	for _, o := range h.Ops {
 		if cut != nil && !bytes.Equal(cut(keyOf(o.Request)), cut(keyOf(op.Request))) {
@@ -118,8 +121,8 @@ func keyOf(req proto.Message) []byte {
 	return req.(interface{ GetKey() []byte }).GetKey()
 }
 
-// The checkers find a falsified response, for every workload and every way to falsify one. The history has no unknown outcomes, which could
-// explain a falsified response.
+// The checkers find a falsified response, for every workload and every way to falsify one. The history has no unknown
+// outcomes, which could explain a falsified response.
 func TestCheckersFindFalsifiedReads(t *testing.T) {
 	for _, k := range Kinds() {
 		if k.ObservesCluster || k.UsesWatches || k.UsesLeases {

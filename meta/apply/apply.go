@@ -1,12 +1,14 @@
-// Package apply implements the replicated state machine of a range: it turns committed log entries into writes and outcomes.
+// Package apply implements the replicated state machine of a range: it turns committed log entries into writes and
+// outcomes.
 //
-// All replicas of a range apply the same entries in the same order to the same state, and produce the same bytes. So the effect of an entry
-// depends only on the range's replicated state and on the entry, not on a clock, the node, or the grouping of entries. The effects, counters,
-// descriptor, and applied index and term are written in one batch, so they are consistent after any crash.
+// All replicas of a range apply the same entries in the same order to the same state, and produce the same bytes. So
+// the effect of an entry depends only on the range's replicated state and on the entry, not on a clock, the node, or
+// the grouping of entries. The effects, counters, descriptor, and applied index and term are written in one batch, so
+// they are consistent after any crash.
 //
-// A command may be refused, for example for a stale generation, keys of another range, or a compacted revision. This outcome is the same on
-// every replica, and changes only the applied index. An entry that is corrupt or unknown to this version is never skipped: Apply fails, and the
-// store stops before its state can diverge.
+// A command may be refused, for example for a stale generation, keys of another range, or a compacted revision. This
+// outcome is the same on every replica, and changes only the applied index. An entry that is corrupt or unknown to this
+// version is never skipped: Apply fails, and the store stops before its state can diverge.
 package apply
 
 import (
@@ -27,9 +29,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Replica is the part of a range's replicated state that is kept in memory; the rest is in the engine. It is ahead of the engine until the last
-// batch passed to Apply is committed. If that fails, the Replica must be loaded again. A Replica is not safe for concurrent use. Its descriptors
-// are immutable.
+// Replica is the part of a range's replicated state that is kept in memory; the rest is in the engine. It is ahead of
+// the engine until the last batch passed to Apply is committed. If that fails, the Replica must be loaded again. A
+// Replica is not safe for concurrent use. Its descriptors are immutable.
 type Replica struct {
 	id       base.RangeID
 	desc     *metapb.RangeDescriptor
@@ -52,25 +54,27 @@ type Result struct {
 	Applied raftgroup.Applied
 	// Outcomes has the outcomes of this node's own proposals, in log order.
 	Outcomes []Outcome
-	// Splits has the right-hand sides of splits, in log order. The batch has their replicated state. The store adds the Raft state of this node's
-	// replica before it commits (node/store/split.go).
+	// Splits has the right-hand sides of splits, in log order. The batch has their replicated state. The store adds the
+	// Raft state of this node's replica before it commits (node/store/split.go).
 	Splits []*metapb.RangeDescriptor
-	// Merges has the ranges that were subsumed, in log order. The batch deletes their range-local state. The store removes their replicas
-	// (node/store/merge.go).
+	// Merges has the ranges that were subsumed, in log order. The batch deletes their range-local state. The store
+	// removes their replicas (node/store/merge.go).
 	Merges []*kvpb.FrozenRange
 	// IndexChanges has the changes to range index entries stored in this range, in log order.
 	IndexChanges []IndexChange
-	// Events has the changes to the range's keys, in log order, if enabled by WantEvents. A bulk deletion has too many events: Events is then
-	// empty, and EventsOmitted is set.
+	// Events has the changes to the range's keys, in log order, if enabled by WantEvents. A bulk deletion has too many
+	// events: Events is then empty, and EventsOmitted is set.
 	Events        []*watchhub.Event
 	EventsOmitted bool
-	// Leases has the leases anchored in the range that were granted, attached, marked as ending or revoked, in log order. LeasesMoved reports that
-	// a split or merge changed the set of leases, so that the caller must read them again (eval.ReadLeases).
+	// Leases has the leases anchored in the range that were granted, attached, marked as ending or revoked, in log
+	// order. LeasesMoved reports that a split or merge changed the set of leases, so that the caller must read them
+	// again (eval.ReadLeases).
 	Leases      []LeaseChange
 	LeasesMoved bool
 }
 
-// IndexChange is a changed entry of the range index. Descriptor is nil if it was deleted. Without a Key, any entry may have changed.
+// IndexChange is a changed entry of the range index. Descriptor is nil if it was deleted. Without a Key, any entry may
+// have changed.
 type IndexChange struct {
 	Key        []byte
 	Descriptor *metapb.RangeDescriptor
@@ -101,16 +105,16 @@ func (r *Replica) AppliedTerm() uint64 { return r.applied.term }
 // WantEvents sets whether Apply returns events for the range's keys, and whether these include the previous versions.
 func (r *Replica) WantEvents(events, prev bool) { r.wantEvents, r.wantPrev = events, prev }
 
-// UseCache makes the replica keep the latest versions of its keys in a scope of a shared cache, instead of a small cache of its own. The scope must be
-// empty, or the Cache of a Replica with the same state.
+// UseCache makes the replica keep the latest versions of its keys in a scope of a shared cache, instead of a small
+// cache of its own. The scope must be empty, or the Cache of a Replica with the same state.
 func (r *Replica) UseCache(keys versioncache.Scope) { r.latest = eval.NewLatestVersions(keys) }
 
 // Cache returns the scope that the replica uses. It requires an earlier call of UseCache or Apply.
 func (r *Replica) Cache() versioncache.Scope { return r.latest.Keys() }
 
-// Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of a pass. Ranges can share a
-// pass and its engine iterator, which accounts for most of the cost of a single command. Only proposals of self get responses. After an
-// error the batch must not be committed.
+// Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of
+// a pass. Ranges can share a pass and its engine iterator, which accounts for most of the cost of a single command.
+// Only proposals of self get responses. After an error the batch must not be committed.
 func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.NodeID, out *Result) error {
 	*out = Result{Applied: raftgroup.Applied{Range: r.id}, Outcomes: out.Outcomes[:0]}
 	before := *r
@@ -162,7 +166,8 @@ func (p *pass) resetCaches() {
 func (p *pass) entries(entries []*raftpb.Entry) error {
 	for _, e := range entries {
 		if e.GetIndex() != p.applied.index+1 || e.GetTerm() < p.applied.term {
-			return p.corrupt(e, fmt.Errorf("expected the entry after index %d, term %d", p.applied.index, p.applied.term))
+			return p.corrupt(e, fmt.Errorf("expected the entry after index %d, term %d",
+				p.applied.index, p.applied.term))
 		}
 		if err := p.entry(e); err != nil {
 			return err
@@ -228,17 +233,20 @@ func (p *pass) proposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, c
 	return nil
 }
 
-// cmdResult is the result of a command. It is the same on every replica, except that response is only set for the node's own proposals.
+// cmdResult is the result of a command. It is the same on every replica, except that response is only set for the
+// node's own proposals.
 type cmdResult struct {
 	response proto.Message
 	refusal  error
 	deferred *kvpb.BulkDelete // the deletion whose completion answers the proposal
 }
 
-// refused returns an error to the command's client, and does not stop the store. It undoes nothing that the command has written.
+// refused returns an error to the command's client, and does not stop the store. It undoes nothing that the command has
+// written.
 func refused(why error) (cmdResult, error) { return cmdResult{refusal: why}, nil }
 
-// command executes a command. mine is set if this node proposed it, and so needs the response. An error stops the store.
+// command executes a command. mine is set if this node proposed it, and so needs the response. An error stops the
+// store.
 func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool) (cmdResult, error) {
 	if _, ok := cmd.Body.(*kvpb.Command_ChangeReplicas); ok != (change != nil) && cmd.Body != nil {
 		return refused(errConfChange)
@@ -319,5 +327,8 @@ var (
 )
 
 func (r *Replica) corrupt(e *raftpb.Entry, cause error) error {
-	return &base.Corruption{Where: fmt.Sprintf("%s: entry %d of term %d", r.id, e.GetIndex(), e.GetTerm()), Cause: cause}
+	return &base.Corruption{
+		Where: fmt.Sprintf("%s: entry %d of term %d", r.id, e.GetIndex(), e.GetTerm()),
+		Cause: cause,
+	}
 }

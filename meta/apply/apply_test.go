@@ -24,8 +24,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestApplyIsDeterministic: two nodes that apply the same log end up with the same bytes, conf changes and outcomes, although they apply it in different
-// pieces and crash at different points, and one of them also deletes compacted versions in the background.
+// TestApplyIsDeterministic: two nodes that apply the same log end up with the same bytes, conf changes and outcomes,
+// although they apply it in different pieces and crash at different points, and one of them also deletes compacted
+// versions in the background.
 func TestApplyIsDeterministic(t *testing.T) {
 	engines := []engine.Engine{openEngine(t), engine.NewMem()} // one on disk, and one as in the simulator
 	next := base.RangeID(100)                                  // a separate range and keyspace for each run
@@ -42,7 +43,8 @@ func TestApplyIsDeterministic(t *testing.T) {
 		if !reflect.DeepEqual(changesA, changesB) {
 			t.Fatalf("conf changes differ: %v and %v", changesA, changesB)
 		}
-		if viewA.Counters != viewB.Counters || viewA.AppliedIndex != viewB.AppliedIndex || viewA.AppliedTerm != viewB.AppliedTerm ||
+		if viewA.Counters != viewB.Counters || viewA.AppliedIndex != viewB.AppliedIndex ||
+			viewA.AppliedTerm != viewB.AppliedTerm ||
 			!desc.Equal(viewA.Descriptor, viewB.Descriptor) {
 			t.Fatalf("views differ: %+v and %+v", viewA, viewB)
 		}
@@ -93,7 +95,9 @@ func drawLog(t *rapid.T, d *metapb.RangeDescriptor) (log []*raftpb.Entry) {
 }
 
 // feed applies the log in random pieces, repeats some after a crash, and deletes compacted versions.
-func feed(t *rapid.T, r *replica, log []*raftpb.Entry, remove bool) (changes []string, outcomes []raftgroup.ProposalID) {
+func feed(
+	t *rapid.T, r *replica, log []*raftpb.Entry, remove bool,
+) (changes []string, outcomes []raftgroup.ProposalID) {
 	for len(log) > 0 {
 		n := rapid.IntRange(1, len(log)).Draw(t, "piece")
 		crash := rapid.IntRange(0, 3).Draw(t, "crash") == 0
@@ -158,7 +162,8 @@ func TestSpansContainCompleteState(t *testing.T) {
 	other := desctest.First(10, 9) // a neighbour, whose keys must not be copied
 	other.Start = []byte("d")
 	n := bootstrap(t, from, 1, other)
-	must(t, r.apply(t, false, entry(t, 11, raftgroup.ProposalID{}, put(t, "b", "1"), nil), entry(t, 12, raftgroup.ProposalID{}, put(t, "c\xff", "1"), nil)))
+	must(t, r.apply(t, false, entry(t, 11, raftgroup.ProposalID{}, put(t, "b", "1"), nil),
+		entry(t, 12, raftgroup.ProposalID{}, put(t, "c\xff", "1"), nil)))
 	must(t, n.apply(t, false, entry(t, 11, raftgroup.ProposalID{}, put(t, "d", "1"), nil)))
 
 	view, sum := r.at(t)
@@ -196,7 +201,8 @@ func TestSpansContainCompleteState(t *testing.T) {
 	}
 }
 
-// TestLoadReportsCorruption: an empty store has no state machine. If a part of the state is missing or corrupt, Load returns a *base.Corruption with its key.
+// TestLoadReportsCorruption: an empty store has no state machine. If a part of the state is missing or corrupt, Load
+// returns a *base.Corruption with its key.
 func TestLoadReportsCorruption(t *testing.T) {
 	eng := openEngine(t)
 	if sm, err := apply.Load(eng, 4); sm != nil || err != nil {
@@ -217,7 +223,9 @@ func TestLoadReportsCorruption(t *testing.T) {
 	for _, key := range [][]byte{keys.RangeDescriptor(4), keys.RangeApplied(4), keys.RangeCounters(4)} {
 		whole, err := eng.Get(key)
 		must(t, err)
-		for _, damaged := range [][]byte{nil, {0xff}, append(whole[:len(whole):len(whole)], 0xff), make([]byte, 16), foreign[:len(foreign)-1]} {
+		for _, damaged := range [][]byte{
+			nil, {0xff}, append(whole[:len(whole):len(whole)], 0xff), make([]byte, 16), foreign[:len(foreign)-1],
+		} {
 			set(t, eng, key, damaged)
 			var c *base.Corruption
 			if _, err := apply.Load(eng, 4); !errors.As(err, &c) {
@@ -238,7 +246,8 @@ func TestLoadReportsCorruption(t *testing.T) {
 		}
 		set(t, eng, key, whole)
 	}
-	if sm, err := apply.Load(eng, 4); err != nil || sm.AppliedIndex() != apply.InitialIndex || sm.AppliedTerm() != apply.InitialTerm {
+	if sm, err := apply.Load(eng, 4); err != nil || sm.AppliedIndex() != apply.InitialIndex ||
+		sm.AppliedTerm() != apply.InitialTerm {
 		t.Errorf("Load after the repair: got %v, error %v", sm, err)
 	}
 }
@@ -250,13 +259,16 @@ func set(t *testing.T, eng engine.Engine, key, value []byte) {
 	must(t, b.Close())
 }
 
-// FuzzEntry: Apply does not panic for any log entry. An accepted entry increments the applied index and leaves a valid descriptor.
+// FuzzEntry: Apply does not panic for any log entry. An accepted entry increments the applied index and leaves a valid
+// descriptor.
 func FuzzEntry(f *testing.F) {
 	d := desctest.First(4, base.KeyspaceDefault)
 	id := raftgroup.ProposalID{Node: 1, Seq: 1}
 	t := &testing.T{}
 	for _, cmd := range []*kvpb.Command{
-		put(t, "a", "1"), del(t, "a"), compactTo(t, 1), publish(d, []byte("x")), freeze(d, d), merge(1, &kvpb.FrozenRange{Descriptor_: d}), abortMerge(1), unfreeze(d, d), subsumed(1), unpublish([]byte("x"), 1), {},
+		put(t, "a", "1"), del(t, "a"), compactTo(t, 1), publish(d, []byte("x")), freeze(d, d),
+		merge(1, &kvpb.FrozenRange{Descriptor_: d}), abortMerge(1), unfreeze(d, d),
+		subsumed(1), unpublish([]byte("x"), 1), {},
 	} {
 		raw, err := proto.Marshal(cmd)
 		if err != nil {
@@ -284,7 +296,8 @@ func FuzzEntry(f *testing.F) {
 		defer p.Close()
 		err := r.sm.Apply(p, []*raftpb.Entry{rawEntry(apply.InitialIndex+1, raftpb.EntryType(typ), data)}, 1, &r.out)
 		if err == nil && (r.sm.AppliedIndex() != apply.InitialIndex+1 || desc.Validate(r.sm.Descriptor()) != nil) {
-			t.Fatalf("after an accepted entry: applied index %d, descriptor %s", r.sm.AppliedIndex(), desc.Format(r.sm.Descriptor()))
+			t.Fatalf("after an accepted entry: applied index %d, descriptor %s",
+				r.sm.AppliedIndex(), desc.Format(r.sm.Descriptor()))
 		}
 	})
 }
@@ -298,7 +311,9 @@ func FuzzLoad(f *testing.F) {
 	f.Add(raw, make([]byte, 16), eval.FirstCounters().Marshal())
 	f.Fuzz(func(t *testing.T, descriptor, applied, counters []byte) {
 		sm, err := apply.Load(pairs{
-			string(keys.RangeDescriptor(4)): descriptor, string(keys.RangeApplied(4)): applied, string(keys.RangeCounters(4)): counters,
+			string(keys.RangeDescriptor(4)): descriptor,
+			string(keys.RangeApplied(4)):    applied,
+			string(keys.RangeCounters(4)):   counters,
 		}, 4)
 		var c *base.Corruption
 		if err != nil && !errors.As(err, &c) {

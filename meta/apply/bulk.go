@@ -17,9 +17,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Bulk deletions (RFC 8): the log entry of a deletion records the tombstones it has not written, and kv/eval shows readers the complete
-// deletion. The range's leader then proposes ContinueDelete until all are written. The last of these entries answers a DeleteRange, because it
-// knows the number of deleted keys.
+// Bulk deletions (RFC 8): the log entry of a deletion records the tombstones it has not written, and kv/eval shows
+// readers the complete deletion. The range's leader then proposes ContinueDelete until all are written. The last of
+// these entries answers a DeleteRange, because it knows the number of deleted keys.
 
 var errContinued = errors.New("the deletion was continued by another entry")
 
@@ -60,7 +60,8 @@ func (p *pass) update(env *eval.Env) {
 	p.out.EventsOmitted = p.out.EventsOmitted || env.EventsOmitted
 }
 
-// bulkBusy refuses further deletions while too many are unfinished, because each adds a comparison to every read of the range.
+// bulkBusy refuses further deletions while too many are unfinished, because each adds a comparison to every read of the
+// range.
 func (p *pass) bulkBusy() error {
 	if p.bulk.Len() < maxBulkDeletes {
 		return nil
@@ -70,7 +71,10 @@ func (p *pass) bulkBusy() error {
 
 // deleting returns the error for a command that has to wait for a bulk deletion.
 func (p *pass) deleting(what string) error {
-	return &base.Throttled{What: what + " in " + p.id.String() + " during a bulk deletion", RetryAfter: base.ThrottleRetry}
+	return &base.Throttled{
+		What:       what + " in " + p.id.String() + " during a bulk deletion",
+		RetryAfter: base.ThrottleRetry,
+	}
 }
 
 // deletes reports whether a command may delete a span of keys.

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// BenchmarkDeleteSpan deletes b.N keys with one command, in entries of apply.DeleteBytes, and in a single unbounded entry. With -benchtime 10000000x
-// it deletes ten million.
+// BenchmarkDeleteSpan deletes b.N keys with one command, in entries of apply.DeleteBytes, and in a single unbounded
+// entry. With -benchtime 10000000x it deletes ten million.
 func BenchmarkDeleteSpan(b *testing.B) {
 	for _, deleteBytes := range []uint64{apply.DeleteBytes, 0} {
 		b.Run(fmt.Sprintf("bytes=%d", deleteBytes), func(b *testing.B) {

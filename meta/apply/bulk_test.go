@@ -71,13 +71,14 @@ func (w *bulkWorld) read(req *pb.RangeRequest) *pb.RangeResponse {
 func (w *bulkWorld) hash(rev base.Revision) uint64 {
 	w.Helper()
 	v := w.sm.View()
-	h, err := apply.HashVersions(w.eng, v.Descriptor, apply.Page{Revision: rev, Compacted: -1, Bytes: 1 << 30, Bulk: v.Bulk}, func(int) error { return nil })
+	h, err := apply.HashVersions(w.eng, v.Descriptor,
+		apply.Page{Revision: rev, Compacted: -1, Bytes: 1 << 30, Bulk: v.Bulk}, func(int) error { return nil })
 	must(w, err)
 	return h.Sum
 }
 
-// TestLargeDeletionIsBounded: a deletion of a span or of a lease's keys has a bounded effect per entry. Readers see the whole deletion after the
-// first entry, and the response follows after the last one.
+// TestLargeDeletionIsBounded: a deletion of a span or of a lease's keys has a bounded effect per entry. Readers see the
+// whole deletion after the first entry, and the response follows after the last one.
 func TestLargeDeletionIsBounded(t *testing.T) {
 	const keys, deleteBytes, most = 5000, 20_000, 16_000
 	all := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), CountOnly: true}
@@ -91,7 +92,15 @@ func TestLargeDeletionIsBounded(t *testing.T) {
 			w := newBulkWorld(t, 100)
 			w.do(&kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: 7, Ttl: 10}}})
 			for i := range keys {
-				w.do(&kvpb.Command{Body: &kvpb.Command_Put{Put: marshal(t, &pb.PutRequest{Key: fmt.Appendf(nil, "k%04d", i), Value: []byte("v"), Lease: 7})}})
+				w.do(&kvpb.Command{
+					Body: &kvpb.Command_Put{
+						Put: marshal(t, &pb.PutRequest{
+							Key:   fmt.Appendf(nil, "k%04d", i),
+							Value: []byte("v"),
+							Lease: 7,
+						}),
+					},
+				})
 			}
 			w.largest = 0
 			answers := w.do(cmd)
@@ -116,11 +125,14 @@ func TestLargeDeletionIsBounded(t *testing.T) {
 				t.Errorf("hash at revision %d: got %[3]x after all tombstones are written, want %[2]x", at, sum, got)
 			}
 			for _, a := range answers {
-				if resp, ok := a.Response.(*pb.DeleteRangeResponse); ok && (resp.Deleted != keys || resp.Header.Revision != int64(at)) {
+				if resp, ok := a.Response.(*pb.DeleteRangeResponse); ok &&
+					(resp.Deleted != keys || resp.Header.Revision != int64(at)) {
 					t.Errorf("got response %v, want %d deleted keys at revision %d", resp, keys, at)
 				}
 			}
-			if w.do(&kvpb.Command{Body: &kvpb.Command_ContinueDelete{ContinueDelete: &kvpb.ContinueDelete{Revision: int64(at)}}})[0].Err == nil {
+			if w.do(&kvpb.Command{
+				Body: &kvpb.Command_ContinueDelete{ContinueDelete: &kvpb.ContinueDelete{Revision: int64(at)}},
+			})[0].Err == nil {
 				t.Error("a late continuation was accepted")
 			}
 		})
@@ -153,7 +165,11 @@ func (w *bulkWorld) admit(home *bulkWorld, lease, granted int64, held ...string)
 	span := &kvpb.LeaseSpan{Start: d.Start, End: d.End}
 	home.one(leaseAddSpan(lease, span))
 	w.one(leaseAttach(&kvpb.LeaseAttach{
-		Key: []byte(held[0]), Id: lease, GrantedRevision: granted, ObservedRevision: int64(w.sm.Counters().Revision), Span: span,
+		Key:              []byte(held[0]),
+		Id:               lease,
+		GrantedRevision:  granted,
+		ObservedRevision: int64(w.sm.Counters().Revision),
+		Span:             span,
 	}))
 	for _, key := range held {
 		w.one(leasePut(w, key, "v", lease, false))
@@ -176,8 +192,8 @@ func (w *bulkWorld) patiently(cmd *kvpb.Command) proto.Message {
 	}
 }
 
-// TestDetachAfterMergeDuringBulkDelete: while a range is still deleting the keys of a lease, it is merged with a range that has other keys of the
-// lease. A LeaseDetach deletes these, too.
+// TestDetachAfterMergeDuringBulkDelete: while a range is still deleting the keys of a lease, it is merged with a range
+// that has other keys of the lease. A LeaseDetach deletes these, too.
 func TestDetachAfterMergeDuringBulkDelete(t *testing.T) {
 	left := newBulkWorldOf(t, "r9 ks9 [-∞, +∞) gen 1: 1@n1 next 2")
 	right := left.split("d", 10)
@@ -199,8 +215,8 @@ func TestDetachAfterMergeDuringBulkDelete(t *testing.T) {
 	}
 }
 
-// TestLeaseGrantedAgainDuringBulkDelete: a lease id is granted again, and the lease's anchor range is merged into a range that is still deleting keys
-// of the previous lease. The new keys remain.
+// TestLeaseGrantedAgainDuringBulkDelete: a lease id is granted again, and the lease's anchor range is merged into a
+// range that is still deleting keys of the previous lease. The new keys remain.
 func TestLeaseGrantedAgainDuringBulkDelete(t *testing.T) {
 	left := newBulkWorldOf(t, "r9 ks9 [-∞, +∞) gen 1: 1@n1 next 2")
 	home := left.split("d", 10)

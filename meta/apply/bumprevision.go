@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// bumpRevision advances the range's revision to one read elsewhere in the keyspace. A read of several ranges returns one revision for all. Repeating the
-// read at that revision is consistent only if no later write gets a lower one.
+// bumpRevision advances the range's revision to one read elsewhere in the keyspace. A read of several ranges returns
+// one revision for all. Repeating the read at that revision is consistent only if no later write gets a lower one.
 func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, error) {
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {

@@ -10,9 +10,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// changeReplicas advances the descriptor to the one in the command, if the step is legal. Raft's configuration changes with it: the conf
-// change that carried the command is added to Applied.Changes only if the step is taken. The step is refused if the conf change does not match
-// it, because the descriptor and Raft would diverge.
+// changeReplicas advances the descriptor to the one in the command, if the step is legal. Raft's configuration changes
+// with it: the conf change that carried the command is added to Applied.Changes only if the step is taken. The step is
+// refused if the conf change does not match it, because the descriptor and Raft would diverge.
 func (p *pass) changeReplicas(c *kvpb.ChangeReplicas, change *raftpb.ConfChangeV2) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.stale())
@@ -22,7 +22,8 @@ func (p *pass) changeReplicas(c *kvpb.ChangeReplicas, change *raftpb.ConfChangeV
 		return refused(err)
 	}
 	if !sameChange(want, change) {
-		return refused(fmt.Errorf("%s: the conf change %q does not match the new descriptor", p.id, raftpb.ConfChangesToString(change.Changes)))
+		return refused(fmt.Errorf("%s: the conf change %q does not match the new descriptor",
+			p.id, raftpb.ConfChangesToString(change.Changes)))
 	}
 	p.desc = c.GetDescriptor_()
 	p.out.Applied.Changes = append(p.out.Applied.Changes, change)

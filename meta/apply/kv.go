@@ -14,11 +14,12 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// errResponseTooLarge answers a transaction that was applied. It is ambiguous, because the client cannot learn which branch ran, and must not repeat it.
+// errResponseTooLarge answers a transaction that was applied. It is ambiguous, because the client cannot learn which
+// branch ran, and must not repeat it.
 var errResponseTooLarge = &base.Ambiguous{Cause: eval.ErrResponseTooLarge}
 
-// evaluate executes a command on the range's keys. It checks the span at this point and not at the proposal, because an earlier log entry may
-// have changed it.
+// evaluate executes a command on the range's keys. It checks the span at this point and not at the proposal, because an
+// earlier log entry may have changed it.
 func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
 	if refusal := p.bulkBusy(); refusal != nil && deletes(cmd) {
 		return refused(refusal)
@@ -43,8 +44,8 @@ func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
 	return cmdResult{}, err
 }
 
-// recordIndexWrite reports a change to the range index by an ordinary write: dropping a keyspace deletes the index entries of its ranges one
-// by one. For other writes it only reports that any entry may have changed.
+// recordIndexWrite reports a change to the range index by an ordinary write: dropping a keyspace deletes the index
+// entries of its ranges one by one. For other writes it only reports that any entry may have changed.
 func (p *pass) recordIndexWrite(cmd *kvpb.Command) {
 	if ks := base.KeyspaceID(p.desc.KeyspaceId); ks != base.KeyspaceMeta && ks != base.KeyspaceRoot {
 		return
@@ -65,11 +66,20 @@ func (p *pass) recordIndexWrite(cmd *kvpb.Command) {
 // env returns the environment for a command. It collects events if they are enabled.
 func (p *pass) env(cmd *kvpb.Command, mine bool) eval.Env {
 	env := eval.Env{
-		Range: p.id, Keyspace: base.KeyspaceID(p.desc.KeyspaceId), Start: p.desc.Start, End: p.desc.End,
-		Counters: p.counters, NowMicros: cmd.NowMicros, WantResponse: mine, WantPrev: p.wantPrev, Bulk: p.bulk, Intent: p.intent,
-		Converted: desc.Converted(p.desc),
+		Range:        p.id,
+		Keyspace:     base.KeyspaceID(p.desc.KeyspaceId),
+		Start:        p.desc.Start,
+		End:          p.desc.End,
+		Counters:     p.counters,
+		NowMicros:    cmd.NowMicros,
+		WantResponse: mine,
+		WantPrev:     p.wantPrev,
+		Bulk:         p.bulk,
+		Intent:       p.intent,
+		Converted:    desc.Converted(p.desc),
 	}
-	if env.Keyspace >= base.KeyspaceDefault { // Cairn's own keyspaces are small, and their readers expect every tombstone
+	// Cairn's own keyspaces are small, and their readers expect every tombstone
+	if env.Keyspace >= base.KeyspaceDefault {
 		env.DeleteBytes = int(cmd.DeleteBytes)
 	}
 	if p.wantEvents {

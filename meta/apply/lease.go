@@ -18,10 +18,11 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Commands of client leases (RFC 6; kv/eval/lease.go describes the stored state). The log of a lease's anchor range orders its grant, attachments
-// and revocation. The log of any other range with keys of the lease orders when the lease is attached to it and detached. Three steps in this
-// order prevent a key from outliving its lease: node/lease reads the range's revision; the anchor range records the span (LeaseAddSpan), so that it
-// knows the range; the range accepts the lease (LeaseAttach), unless it was detached after that revision.
+// Commands of client leases (RFC 6; kv/eval/lease.go describes the stored state). The log of a lease's anchor range
+// orders its grant, attachments and revocation. The log of any other range with keys of the lease orders when the lease
+// is attached to it and detached. Three steps in this order prevent a key from outliving its lease: node/lease reads
+// the range's revision; the anchor range records the span (LeaseAddSpan), so that it knows the range; the range accepts
+// the lease (LeaseAttach), unless it was detached after that revision.
 
 // LeaseChange is the state of a lease after a command. Removed reports that it was revoked.
 type LeaseChange struct {
@@ -31,8 +32,8 @@ type LeaseChange struct {
 
 var errNoLeases = errors.New("leases are not supported in Cairn's own keyspaces")
 
-// anchored returns a lease that is anchored in this range. refusal is set if another range is its anchor, or if there is no lease with this id and
-// grant number. A grant number of 0 matches any.
+// anchored returns a lease that is anchored in this range. refusal is set if another range is its anchor, or if there
+// is no lease with this id and grant number. A grant number of 0 matches any.
 func (p *pass) anchored(id, granted int64) (rec *kvpb.LeaseRecord, refusal, err error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), eval.LeaseAnchor(id)) {
 		return nil, p.moved(), nil
@@ -78,7 +79,8 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 	return cmdResult{response: &kvpb.LeaseGrantResponse{Lease: rec, Revision: int64(p.counters.Revision)}}, nil
 }
 
-// leaseRevoke revokes a lease. If other ranges may have keys of it, it only marks the lease as ending until they have detached it.
+// leaseRevoke revokes a lease. If other ranges may have keys of it, it only marks the lease as ending until they have
+// detached it.
 func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, error) {
 	if refusal := p.bulkBusy(); refusal != nil {
 		return refused(refusal)
@@ -100,7 +102,13 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 		}
 		env := p.env(cmd, false)
 		held, next, err := eval.ReadLeaseKeys(p.batch, &env, c.Id, nil, 1)
-		return cmdResult{response: &kvpb.LeaseRevokeResponse{Revision: int64(p.counters.Revision), Lease: rec, AnchorEmpty: held == nil && next == nil}}, err
+		return cmdResult{
+			response: &kvpb.LeaseRevokeResponse{
+				Revision:    int64(p.counters.Revision),
+				Lease:       rec,
+				AnchorEmpty: held == nil && next == nil,
+			},
+		}, err
 	}
 	if p.bulk.OfLease(c.Id) { // detached before the anchor range merged into this range
 		return refused(p.deleting("lease"))
@@ -116,11 +124,18 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 	}
 	p.data.LeaseChanged(c.Id)
 	p.out.Leases = append(p.out.Leases, LeaseChange{rec, true})
-	return cmdResult{response: &kvpb.LeaseRevokeResponse{Revision: int64(p.counters.Revision), Lease: rec, Ended: true, Deleted: int64(deleted)}}, nil
+	return cmdResult{
+		response: &kvpb.LeaseRevokeResponse{
+			Revision: int64(p.counters.Revision),
+			Lease:    rec,
+			Ended:    true,
+			Deleted:  int64(deleted),
+		},
+	}, nil
 }
 
-// leaseAddSpan records in the anchor range a span that may have keys of the lease. The span stays until the lease is revoked, because a range may
-// use the attachment at any time after the response.
+// leaseAddSpan records in the anchor range a span that may have keys of the lease. The span stays until the lease is
+// revoked, because a range may use the attachment at any time after the response.
 func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
 	rec, refusal, err := p.anchored(c.GetId(), 0)
 	switch {
@@ -141,8 +156,8 @@ func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
 	return cmdResult{response: &kvpb.LeaseAddSpanResponse{Lease: rec}}, nil
 }
 
-// leaseAttach allows the range to accept keys of a lease anchored in another range, within the attached span. The range may have changed since and
-// now cover more than that span.
+// leaseAttach allows the range to accept keys of a lease anchored in another range, within the attached span. The range
+// may have changed since and now cover more than that span.
 func (p *pass) leaseAttach(c *kvpb.LeaseAttach) (cmdResult, error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.GetKey()) {
 		return refused(p.moved())
@@ -188,8 +203,9 @@ func (p *pass) attach(c *kvpb.LeaseAttach) (bool, error) {
 	return true, p.setAttachment(p.id, c.Id, attachment)
 }
 
-// leaseDetach deletes the keys of an ending lease and stops accepting more. It always takes a revision, so that revisions observed earlier are
-// lower, and those observed later are not. It has no effect if it arrives late and a new lease with the same id exists.
+// leaseDetach deletes the keys of an ending lease and stops accepting more. It always takes a revision, so that
+// revisions observed earlier are lower, and those observed later are not. It has no effect if it arrives late and a new
+// lease with the same id exists.
 func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, error) {
 	if refusal := p.bulkBusy(); refusal != nil {
 		return refused(refusal)
@@ -221,13 +237,15 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	return cmdResult{response: resp}, nil
 }
 
-// lateDetach reports whether the range knows a new lease with the id of the one to detach. rec is the lease with that id, if it is anchored here.
+// lateDetach reports whether the range knows a new lease with the id of the one to detach. rec is the lease with that
+// id, if it is anchored here.
 func (p *pass) lateDetach(c *kvpb.LeaseDetach) (rec *kvpb.LeaseRecord, late bool, err error) {
 	if rec, err = eval.ReadLease(p.batch, p.id, c.Id); err != nil {
 		return nil, false, err
 	}
 	attachment, err := eval.ReadLeaseAttachment(p.batch, p.id, c.Id)
-	late = rec != nil && (rec.GrantedRevision != c.GrantedRevision || !rec.Ending) || attachment != nil && attachment.GrantedRevision != c.GrantedRevision
+	late = rec != nil && (rec.GrantedRevision != c.GrantedRevision || !rec.Ending) ||
+		attachment != nil && attachment.GrantedRevision != c.GrantedRevision
 	return rec, late, err
 }
 

@@ -16,8 +16,8 @@ import (
 // leasedKeys is the total number of keys of all leases.
 const leasedKeys = 100_000
 
-// onLeased applies one command to a range in which the leases have equal numbers of keys. With events, changes are reported together with the
-// previous versions. The result is per key.
+// onLeased applies one command to a range in which the leases have equal numbers of keys. With events, changes are
+// reported together with the previous versions. The result is per key.
 func onLeased(b *testing.B, leases int, events bool, make func(*replica) *kvpb.Command) {
 	for range b.N {
 		b.StopTimer()

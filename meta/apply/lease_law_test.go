@@ -26,8 +26,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// leaseWorld is a keyspace of a few ranges. Clients put keys with leases and revoke leases in several steps, which are interleaved with all other
-// events. A client may fail between two steps. Each command is applied by two replicas, one of which applies many entries at once.
+// leaseWorld is a keyspace of a few ranges. Clients put keys with leases and revoke leases in several steps, which are
+// interleaved with all other events. A client may fail between two steps. Each command is applied by two replicas, one
+// of which applies many entries at once.
 type leaseWorld struct {
 	*rapid.T
 	mine, other node
@@ -290,7 +291,13 @@ func (w *leaseWorld) put(key string, lease int64) action {
 				}
 				granted := resp.(*kvpb.LeaseAddSpanResponse).Lease.GrantedRevision
 				return func() action {
-					cmd := leaseAttach(&kvpb.LeaseAttach{Key: []byte(key), Id: lease, GrantedRevision: granted, ObservedRevision: ticket, Span: span})
+					cmd := leaseAttach(&kvpb.LeaseAttach{
+						Key:              []byte(key),
+						Id:               lease,
+						GrantedRevision:  granted,
+						ObservedRevision: ticket,
+						Span:             span,
+					})
 					w.again(key, cmd)
 					if _, err := w.onLease(key, cmd); err != nil {
 						w.Fatal(err)
@@ -354,7 +361,8 @@ func (w *leaseWorld) act() {
 	case 16, 17:
 		w.continueDelete(w.of(key))
 	case 0, 1:
-		if _, err := w.propose(w.of(string(eval.LeaseAnchor(lease))), leaseGrant(lease, 10)); err != nil && err != rpctypes.ErrGRPCLeaseExist {
+		if _, err := w.propose(w.of(string(eval.LeaseAnchor(lease))), leaseGrant(lease, 10)); err != nil &&
+			err != rpctypes.ErrGRPCLeaseExist {
 			w.Fatal(err)
 		}
 	case 2, 3, 4:
@@ -406,7 +414,11 @@ func (w *leaseWorld) write(key string) {
 	case 2:
 		cmd = leasePut(w.T, key, "w", 0, true)
 	case 3:
-		cmd = &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: marshal(w.T, &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(key + "zzz")})}}
+		cmd = &kvpb.Command{
+			Body: &kvpb.Command_DeleteRange{
+				DeleteRange: marshal(w.T, &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(key + "zzz")}),
+			},
+		}
 	}
 	if _, err := w.propose(w.of(key), cmd); err != nil && err != rpctypes.ErrGRPCKeyNotFound {
 		if _, moved := err.(*base.RangeMoved); !moved { // a deletion that covers a range boundary is rejected
@@ -415,12 +427,16 @@ func (w *leaseWorld) write(key string) {
 	}
 }
 
-// check verifies all ranges: the lease index matches the keys, and the lease of each key and attachment exists and has a span for it.
+// check verifies all ranges: the lease index matches the keys, and the lease of each key and attachment exists and has
+// a span for it.
 func (w *leaseWorld) check() {
 	for _, id := range w.ranges {
 		view, err := apply.ReadView(w.mine.eng, id)
 		must(w.T, err)
-		resp, err := eval.Range(w.mine.eng, view.Env(), &pb.RangeRequest{Key: append(bytes.Clone(view.Descriptor.Start), 0), RangeEnd: rangeEnd(view.Descriptor)})
+		resp, err := eval.Range(w.mine.eng, view.Env(), &pb.RangeRequest{
+			Key:      append(bytes.Clone(view.Descriptor.Start), 0),
+			RangeEnd: rangeEnd(view.Descriptor),
+		})
 		must(w.T, err)
 		first, err := eval.Range(w.mine.eng, view.Env(), &pb.RangeRequest{Key: view.Descriptor.Start})
 		must(w.T, err)
@@ -485,19 +501,23 @@ func (w *leaseWorld) checkKnown(id base.RangeID, lease int64, key []byte) {
 	}
 	d := w.descriptor(id)
 	for _, s := range guest.GetSpans() {
-		inRange := bytes.Compare(d.Start, s.Start) <= 0 && (len(d.End) == 0 || len(s.End) > 0 && bytes.Compare(s.End, d.End) <= 0)
+		inRange := bytes.Compare(d.Start, s.Start) <= 0 &&
+			(len(d.End) == 0 || len(s.End) > 0 && bytes.Compare(s.End, d.End) <= 0)
 		known := slices.ContainsFunc(rec.Spans, func(k *kvpb.LeaseSpan) bool {
-			return bytes.Compare(k.Start, s.Start) <= 0 && (len(k.End) == 0 || len(s.End) > 0 && bytes.Compare(s.End, k.End) <= 0)
+			return bytes.Compare(k.Start, s.Start) <= 0 &&
+				(len(k.End) == 0 || len(s.End) > 0 && bytes.Compare(s.End, k.End) <= 0)
 		})
 		if !inRange || !known {
-			w.Fatalf("%s: attachment for %s: in the range %v, covered by the record %v: %s", what, formatSpans(guest.Spans), inRange, known, formatLease(rec))
+			w.Fatalf("%s: attachment for %s: in the range %v, covered by the record %v: %s",
+				what, formatSpans(guest.Spans), inRange, known, formatLease(rec))
 		}
 	}
 }
 
-// TestNoKeyOutlivesItsLease: puts with leases and revokes are interleaved with splits, merges, crashes, snapshots, failures of clients, and delayed
-// or repeated commands. At any time, the lease of each key exists and has a span for it. Revoking a lease deletes all of its keys, and no others. The
-// result does not depend on how a replica groups entries.
+// TestNoKeyOutlivesItsLease: puts with leases and revokes are interleaved with splits, merges, crashes, snapshots,
+// failures of clients, and delayed or repeated commands. At any time, the lease of each key exists and has a span for
+// it. Revoking a lease deletes all of its keys, and no others. The result does not depend on how a replica groups
+// entries.
 func TestNoKeyOutlivesItsLease(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		open, closeAll := engines(t, rt)
@@ -541,7 +561,8 @@ func (w *leaseWorld) same() {
 		w.catchUp(id)
 		mine, sum := w.mine.replicas[id].at(w.T)
 		if theirs, other := w.other.replicas[id].at(w.T); sum != other || mine.AppliedIndex != theirs.AppliedIndex {
-			w.Fatalf("nodes differ: %s\n%s\nand %s\n%s", desc.Format(mine.Descriptor), leases(w.T, w.mine.eng, id), desc.Format(theirs.Descriptor), leases(w.T, w.other.eng, id))
+			w.Fatalf("nodes differ: %s\n%s\nand %s\n%s", desc.Format(mine.Descriptor), leases(w.T, w.mine.eng, id),
+				desc.Format(theirs.Descriptor), leases(w.T, w.other.eng, id))
 		}
 	}
 }

@@ -28,7 +28,10 @@ func leasePut(t fataler, key, value string, lease int64, keep bool) *kvpb.Comman
 }
 
 func leaseGrant(id, ttl int64) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: id, Ttl: ttl}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: id, Ttl: ttl}},
+	}
 }
 
 func leaseRevoke(c *kvpb.LeaseRevoke) *kvpb.Command {
@@ -36,7 +39,10 @@ func leaseRevoke(c *kvpb.LeaseRevoke) *kvpb.Command {
 }
 
 func leaseAddSpan(id int64, s *kvpb.LeaseSpan) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: s}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: s}},
+	}
 }
 
 func leaseAttach(c *kvpb.LeaseAttach) *kvpb.Command {
@@ -44,12 +50,18 @@ func leaseAttach(c *kvpb.LeaseAttach) *kvpb.Command {
 }
 
 func leaseDetach(key string, id, granted int64) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_LeaseDetach{LeaseDetach: &kvpb.LeaseDetach{Key: []byte(key), Id: id, GrantedRevision: granted}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body: &kvpb.Command_LeaseDetach{
+			LeaseDetach: &kvpb.LeaseDetach{Key: []byte(key), Id: id, GrantedRevision: granted},
+		},
+	}
 }
 
-// parseLease parses a lease command. Leases are named by their anchor key: grant <lease> <ttl> | revoke <lease> [begin | <grant> [<start> <end> of
-// the detached span]] | add-span <lease> <start> <end> | attach <key> <lease> <grant> <observed revision> <start> <end> | detach <key> <lease>
-// <grant> | put-leased <key> <value> <lease> | put-kept <key> <value> (keeps the lease of the key). A dot stands for no bound.
+// parseLease parses a lease command. Leases are named by their anchor key: grant <lease> <ttl> | revoke <lease> [begin
+// | <grant> [<start> <end> of the detached span]] | add-span <lease> <start> <end> | attach <key> <lease> <grant>
+// <observed revision> <start> <end> | detach <key> <lease> <grant> | put-leased <key> <value> <lease> | put-kept <key>
+// <value> (keeps the lease of the key). A dot stands for no bound.
 func parseLease(t *testing.T, verb, arg string) *kvpb.Command {
 	args := strings.Fields(arg)
 	bound := func(i int) []byte { return []byte(strings.Trim(args[i], ".")) }
@@ -74,8 +86,11 @@ func parseLease(t *testing.T, verb, arg string) *kvpb.Command {
 		return leaseAddSpan(leaseAt(args[0]), &kvpb.LeaseSpan{Start: bound(1), End: bound(2)})
 	case "attach":
 		return leaseAttach(&kvpb.LeaseAttach{
-			Key: []byte(args[0]), Id: leaseAt(args[1]), GrantedRevision: number(t, args[2]), ObservedRevision: number(t, args[3]),
-			Span: &kvpb.LeaseSpan{Start: bound(4), End: bound(5)},
+			Key:              []byte(args[0]),
+			Id:               leaseAt(args[1]),
+			GrantedRevision:  number(t, args[2]),
+			ObservedRevision: number(t, args[3]),
+			Span:             &kvpb.LeaseSpan{Start: bound(4), End: bound(5)},
 		})
 	case "detach":
 		return leaseDetach(args[0], leaseAt(args[1]), number(t, args[2]))
@@ -98,7 +113,8 @@ func printLease(b *strings.Builder, m proto.Message) {
 	case *kvpb.LeaseAttachResponse:
 		fmt.Fprintf(b, "attached %v\n", r.Attached)
 	case *kvpb.LeaseDetachResponse:
-		fmt.Fprintf(b, "detached from %s, %d deleted at %d\n", formatSpans([]*kvpb.LeaseSpan{r.Span}), r.Deleted, r.Revision)
+		fmt.Fprintf(b, "detached from %s, %d deleted at %d\n",
+			formatSpans([]*kvpb.LeaseSpan{r.Span}), r.Deleted, r.Revision)
 	}
 }
 
@@ -146,7 +162,12 @@ func leases(t fataler, r engine.Reader, id base.RangeID) string {
 	for _, rec := range all {
 		fmt.Fprintf(&b, "lease %s\n", formatLease(rec))
 	}
-	for _, span := range []keys.Span{keys.RangeLeaseAttachmentSpan(id), keys.RangeLeaseKeysSpan(id), keys.RangeLeaseDetachedSpan(id), {Start: keys.RangeLeaseGrants(id), End: append(keys.RangeLeaseGrants(id), 0)}} {
+	for _, span := range []keys.Span{
+		keys.RangeLeaseAttachmentSpan(id),
+		keys.RangeLeaseKeysSpan(id),
+		keys.RangeLeaseDetachedSpan(id),
+		{Start: keys.RangeLeaseGrants(id), End: append(keys.RangeLeaseGrants(id), 0)},
+	} {
 		it, err := r.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 		must(t, err)
 		for ok := it.First(); ok; ok = it.Next() {
@@ -159,9 +180,11 @@ func leases(t fataler, r engine.Reader, id base.RangeID) string {
 				fmt.Fprintf(&b, "%s holds %s\n", eval.LeaseAnchor(lease), key)
 			case named:
 				must(t, proto.Unmarshal(v, guest))
-				fmt.Fprintf(&b, "attachment %s grant %d in %s\n", eval.LeaseAnchor(lease), guest.GrantedRevision, formatSpans(guest.Spans))
+				fmt.Fprintf(&b, "attachment %s grant %d in %s\n",
+					eval.LeaseAnchor(lease), guest.GrantedRevision, formatSpans(guest.Spans))
 			default:
-				fmt.Fprintf(&b, "%s = %d\n", strings.TrimPrefix(keys.Pretty(it.Key()), fmt.Sprintf("/range/%d/", id)), binary.BigEndian.Uint64(v))
+				fmt.Fprintf(&b, "%s = %d\n", strings.TrimPrefix(keys.Pretty(it.Key()), fmt.Sprintf("/range/%d/", id)),
+					binary.BigEndian.Uint64(v))
 			}
 		}
 		must(t, it.Error())

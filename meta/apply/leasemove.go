@@ -13,15 +13,15 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Splits and merges rewrite the state of client leases, because unlike data it is stored under the range's id. This takes about a hundred bytes for
-// each lease and each attached key, all in the batch of the split or merge. 100,000 keys take about a tenth of a second of the range's applier
-// (BenchmarkSplitLeased).
+// Splits and merges rewrite the state of client leases, because unlike data it is stored under the range's id. This
+// takes about a hundred bytes for each lease and each attached key, all in the batch of the split or merge. 100,000
+// keys take about a tenth of a second of the range's applier (BenchmarkSplitLeased).
 //
-// A lease's record moves with its anchor key. Spans of attachments and index entries move with their keys. If a lease has keys in the part that is
-// no longer its anchor range, it is attached to that part, and its record lists the span.
+// A lease's record moves with its anchor key. Spans of attachments and index entries move with their keys. If a lease
+// has keys in the part that is no longer its anchor range, it is attached to that part, and its record lists the span.
 
-// splitLeases divides the lease state of a range between left, which keeps the range's id, and right. Only iterators opened later see its
-// writes.
+// splitLeases divides the lease state of a range between left, which keeps the range's id, and right. Only iterators
+// opened later see its writes.
 func (p *pass) splitLeases(left, right *metapb.RangeDescriptor) error {
 	from, to := p.id, base.RangeID(right.RangeId)
 	if err := p.splitLeaseIndex(left, right); err != nil {
@@ -61,14 +61,17 @@ func (p *pass) splitLeases(left, right *metapb.RangeDescriptor) error {
 }
 
 // clipAttachment replaces the spans of an attachment, or deletes it if spans is nil.
-func (p *pass) clipAttachment(r base.RangeID, id int64, attachment *kvpb.LeaseAttachment, spans []*kvpb.LeaseSpan) error {
+func (p *pass) clipAttachment(
+	r base.RangeID, id int64, attachment *kvpb.LeaseAttachment, spans []*kvpb.LeaseSpan,
+) error {
 	if spans == nil {
 		return p.batch.Delete(keys.RangeLeaseAttachment(r, id))
 	}
 	return p.setAttachment(r, id, &kvpb.LeaseAttachment{GrantedRevision: attachment.GrantedRevision, Spans: spans})
 }
 
-// splitLeaseIndex divides the index of attached keys, and attaches leases to the part that is not their anchor range if they have keys there.
+// splitLeaseIndex divides the index of attached keys, and attaches leases to the part that is not their anchor range if
+// they have keys there.
 func (p *pass) splitLeaseIndex(left, right *metapb.RangeDescriptor) error {
 	var id int64
 	var holds [2]bool // keys on the left, on the right
@@ -93,8 +96,9 @@ func (p *pass) splitLeaseIndex(left, right *metapb.RangeDescriptor) error {
 	return p.splitAnchored(id, holds, left, right)
 }
 
-// splitAnchored attaches a lease anchored in the range to the part that loses the anchor, if it has keys there. The lease is still stored under
-// the id of the left part. An ending lease is not attached, because it accepts no more keys and parts of the span may have detached it.
+// splitAnchored attaches a lease anchored in the range to the part that loses the anchor, if it has keys there. The
+// lease is still stored under the id of the left part. An ending lease is not attached, because it accepts no more keys
+// and parts of the span may have detached it.
 func (p *pass) splitAnchored(id int64, holds [2]bool, left, right *metapb.RangeDescriptor) error {
 	away := right
 	if bytes.Compare(eval.LeaseAnchor(id), right.Start) >= 0 {
@@ -128,7 +132,9 @@ func (p *pass) mergeLeases(right base.RangeID) error {
 	if err != nil {
 		return err
 	}
-	err = scan(p.batch, keys.RangeLeaseAttachmentSpan(right), func(k, v []byte) error { return p.mergeAttachment(k, v) })
+	err = scan(p.batch, keys.RangeLeaseAttachmentSpan(right), func(k, v []byte) error {
+		return p.mergeAttachment(k, v)
+	})
 	if err != nil {
 		return err
 	}
@@ -159,7 +165,8 @@ func (p *pass) mergeLeases(right base.RangeID) error {
 	return err
 }
 
-// mergeAttachment merges an attachment of the right range into this one, which may be the anchor range or have an attachment of its own.
+// mergeAttachment merges an attachment of the right range into this one, which may be the anchor range or have an
+// attachment of its own.
 func (p *pass) mergeAttachment(k, v []byte) error {
 	id, _, _ := keys.LeaseOf(k)
 	theirs := &kvpb.LeaseAttachment{}

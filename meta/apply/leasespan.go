@@ -9,10 +9,11 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 )
 
-// Span lists of a lease or attachment are sorted and have neither empty nor adjacent spans. An empty End means the end of the keyspace.
+// Span lists of a lease or attachment are sorted and have neither empty nor adjacent spans. An empty End means the end
+// of the keyspace.
 
-// addSpan returns the union of spans and add, without modifying either. If the result has more than most spans and most is not 0, it joins two
-// neighbors, including the gap between them.
+// addSpan returns the union of spans and add, without modifying either. If the result has more than most spans and most
+// is not 0, it joins two neighbors, including the gap between them.
 func addSpan(spans []*kvpb.LeaseSpan, add *kvpb.LeaseSpan, most int) []*kvpb.LeaseSpan {
 	add = &kvpb.LeaseSpan{Start: add.Start, End: add.End}
 	out := make([]*kvpb.LeaseSpan, 0, len(spans)+1)

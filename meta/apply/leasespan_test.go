@@ -23,8 +23,9 @@ func drawSpan(t *rapid.T) *kvpb.LeaseSpan {
 	return s
 }
 
-// TestLeaseSpans: addSpan covers what was added, and more only to respect the limit. Spans are ordered, disjoint and within the limit. clipSpan
-// returns their part in a range, and the parts on both sides of a split key add up to the whole.
+// TestLeaseSpans: addSpan covers what was added, and more only to respect the limit. Spans are ordered, disjoint and
+// within the limit. clipSpan returns their part in a range, and the parts on both sides of a split key add up to the
+// whole.
 func TestLeaseSpans(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		most := rapid.SampledFrom([]int{0, 1, 2, 3}).Draw(rt, "most")
@@ -49,7 +50,8 @@ func TestLeaseSpans(t *testing.T) {
 		wellFormed(rt, right, 0)
 		for _, k := range points {
 			has := eval.LeaseSpanHas(spans, []byte(k))
-			if eval.LeaseSpanHas(left, []byte(k)) != (has && k < cut) || eval.LeaseSpanHas(right, []byte(k)) != (has && k >= cut) {
+			if eval.LeaseSpanHas(left, []byte(k)) != (has && k < cut) ||
+				eval.LeaseSpanHas(right, []byte(k)) != (has && k >= cut) {
 				rt.Fatalf("%v split at %q: got %v and %v", spans, cut, left, right)
 			}
 		}

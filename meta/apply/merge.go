@@ -10,12 +10,14 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The commands of a merge. See meta/desc/merge.go for the steps and docs/explanation/life-of-a-split.md for an overview. As in a split, the data stays in place:
-// Merge extends the left descriptor and deletes the right-hand range's local state in the same batch. The command carries the state of the right
-// range, because the log of the left must not depend on anything else. The proposer must ensure that the right range's keys are present and
-// durable on all replicas. The store checks this.
+// The commands of a merge. See meta/desc/merge.go for the steps and docs/explanation/life-of-a-split.md for an
+// overview. As in a split, the data stays in place: Merge extends the left descriptor and deletes the right-hand
+// range's local state in the same batch. The command carries the state of the right range, because the log of the left
+// must not depend on anything else. The proposer must ensure that the right range's keys are present and durable on all
+// replicas. The store checks this.
 //
-// Neither range may have an intent: the left range's revision must stay below its intent's ceiling (meta/txn), and a merge may raise that revision.
+// Neither range may have an intent: the left range's revision must stay below its intent's ceiling (meta/txn), and a
+// merge may raise that revision.
 
 // freeze stops all changes to the range, so that its left neighbor can subsume it.
 func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {
@@ -65,7 +67,8 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 	if err != nil {
 		return refused(fmt.Errorf("merge into %s: %w", p.id, err))
 	}
-	if err := p.data.Close(); err != nil { // reopens the iterator, to see what another loop has applied to the right range
+	// reopens the iterator, to see what another loop has applied to the right range
+	if err := p.data.Close(); err != nil {
 		return cmdResult{}, err
 	}
 	if err := p.mergeLeases(base.RangeID(right.RangeId)); err != nil {
@@ -105,7 +108,9 @@ func (p *pass) subsumed(c *kvpb.Subsumed) (cmdResult, error) {
 }
 
 // advance replaces the descriptor with the result of step, if the generation is current.
-func (p *pass) advance(expected uint64, step func(*metapb.RangeDescriptor) (*metapb.RangeDescriptor, error)) (*metapb.RangeDescriptor, error) {
+func (p *pass) advance(
+	expected uint64, step func(*metapb.RangeDescriptor) (*metapb.RangeDescriptor, error),
+) (*metapb.RangeDescriptor, error) {
 	if expected != p.desc.Generation {
 		return nil, p.stale()
 	}

@@ -18,30 +18,48 @@ import (
 )
 
 func freeze(at, left *metapb.RangeDescriptor) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Freeze{Freeze: &kvpb.Freeze{ExpectedGeneration: at.Generation, Left: left}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_Freeze{Freeze: &kvpb.Freeze{ExpectedGeneration: at.Generation, Left: left}},
+	}
 }
 
 func unfreeze(at, left *metapb.RangeDescriptor) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Unfreeze{Unfreeze: &kvpb.Unfreeze{ExpectedGeneration: at.Generation, Left: left}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_Unfreeze{Unfreeze: &kvpb.Unfreeze{ExpectedGeneration: at.Generation, Left: left}},
+	}
 }
 
 func merge(expected uint64, right *kvpb.FrozenRange) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: expected, Right: right}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: expected, Right: right}},
+	}
 }
 
 func abortMerge(expected uint64) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: expected}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: expected}},
+	}
 }
 
 func subsumed(expected uint64) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: expected}}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: expected}},
+	}
 }
 
-// parseMerge parses a step of a merge. Unless noted, the proposer knows the current descriptor: freeze <left descriptor> | freeze-stale … (generation
-// 1) | unfreeze <descriptor of the range with the left one's first key> | unfreeze-stale … | merge (the range from the last freeze, at the generation
-// planned then) | merge-now (the same, at the current generation) | merge-of <right descriptor> | abort | abort-stale | subsumed | subsumed-stale |
-// bump <revision> | unpublish <generation> <descriptor> | unpublish-at <key> <generation>.
-func (s *story) parseMerge(t *testing.T, verb, arg string, at *metapb.RangeDescriptor) (*kvpb.Command, *metapb.RangeDescriptor) {
+// parseMerge parses a step of a merge. Unless noted, the proposer knows the current descriptor: freeze <left
+// descriptor> | freeze-stale … (generation 1) | unfreeze <descriptor of the range with the left one's first key> |
+// unfreeze-stale … | merge (the range from the last freeze, at the generation planned then) | merge-now (the same, at
+// the current generation) | merge-of <right descriptor> | abort | abort-stale | subsumed | subsumed-stale | bump
+// <revision> | unpublish <generation> <descriptor> | unpublish-at <key> <generation>.
+func (s *story) parseMerge(
+	t *testing.T, verb, arg string, at *metapb.RangeDescriptor,
+) (*kvpb.Command, *metapb.RangeDescriptor) {
 	next := func(d *metapb.RangeDescriptor, err error) *metapb.RangeDescriptor {
 		if err != nil {
 			return at
@@ -79,7 +97,12 @@ func (s *story) parseMerge(t *testing.T, verb, arg string, at *metapb.RangeDescr
 	case "subsumed-stale":
 		return subsumed(1), at
 	case "bump":
-		return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_BumpRevision{BumpRevision: &kvpb.BumpRevision{Key: at.Start, Revision: number(t, first)}}}, at
+		return &kvpb.Command{
+			NowMicros: 1000,
+			Body: &kvpb.Command_BumpRevision{
+				BumpRevision: &kvpb.BumpRevision{Key: at.Start, Revision: number(t, first)},
+			},
+		}, at
 	case "unpublish":
 		return unpublish(route.DescriptorKey(descriptor(t, second)), number(t, first)), at
 	case "unpublish-at":
@@ -108,7 +131,8 @@ func (s *story) printMerge(b *strings.Builder, m proto.Message) {
 	switch r := m.(type) {
 	case *kvpb.FreezeResponse:
 		s.frozen = r.Right
-		fmt.Fprintf(b, "frozen at index %d, revision %d, compacted %d\n", r.Right.AppliedIndex, r.Right.Revision, r.Right.Compacted)
+		fmt.Fprintf(b, "frozen at index %d, revision %d, compacted %d\n",
+			r.Right.AppliedIndex, r.Right.Revision, r.Right.Compacted)
 	case *kvpb.UnfreezeResponse:
 		fmt.Fprintf(b, "unfrozen: %s\n", desc.Format(r.Descriptor_))
 	case *kvpb.MergeResponse:
@@ -156,7 +180,10 @@ func drawMergeStep(t *rapid.T, d *metapb.RangeDescriptor) (*kvpb.Command, *metap
 		right.Frozen = &metapb.Frozen{IntoRangeId: d.RangeId, IntoGeneration: d.Generation, IntoStart: d.Start}
 		revision := rapid.Int64Range(1, 2000).Draw(t, "its revision")
 		cmd = merge(expected.Generation, &kvpb.FrozenRange{
-			Descriptor_: right, AppliedIndex: 11, Revision: revision, Compacted: rapid.Int64Range(-1, revision).Draw(t, "its mark"),
+			Descriptor_:  right,
+			AppliedIndex: 11,
+			Revision:     revision,
+			Compacted:    rapid.Int64Range(-1, revision).Draw(t, "its mark"),
 		})
 		next, err = desc.Merge(d, right)
 	}
@@ -172,13 +199,20 @@ func TestUncommittedMergeHasNoEffect(t *testing.T) {
 	left := bootstrap(t, eng, 1, descriptor(t, "r9 ks9 [b, k) gen 5: 1@n1 next 2"))
 	right := bootstrap(t, eng, 1, descriptor(t, "r10 ks9 [k, p) gen 5: 1@n1 next 2 frozen for r9 gen 5 at b"))
 	before, _ := right.at(t)
-	cmd := merge(5, &kvpb.FrozenRange{Descriptor_: right.sm.Descriptor(), AppliedIndex: apply.InitialIndex, Revision: 7, Compacted: -1})
+	cmd := merge(5, &kvpb.FrozenRange{
+		Descriptor_:  right.sm.Descriptor(),
+		AppliedIndex: apply.InitialIndex,
+		Revision:     7,
+		Compacted:    -1,
+	})
 	e := entry(t, apply.InitialIndex+1, raftgroup.ProposalID{Node: 1, Seq: 1}, cmd, nil)
 	if err := left.apply(t, true, e); err != errDropped {
 		t.Fatal(err)
 	}
-	if after, _ := right.at(t); !desc.Equal(after.Descriptor, before.Descriptor) || desc.Format(left.sm.Descriptor()) != "r9 ks9 [b, k) gen 5: 1@n1 next 2" {
-		t.Errorf("after an uncommitted merge: got %s and %s", desc.Format(left.sm.Descriptor()), desc.Format(after.Descriptor))
+	if after, _ := right.at(t); !desc.Equal(after.Descriptor, before.Descriptor) ||
+		desc.Format(left.sm.Descriptor()) != "r9 ks9 [b, k) gen 5: 1@n1 next 2" {
+		t.Errorf("after an uncommitted merge: got %s and %s",
+			desc.Format(left.sm.Descriptor()), desc.Format(after.Descriptor))
 	}
 	must(t, left.apply(t, false, e))
 	if _, err := apply.ReadView(eng, base.RangeID(10)); err == nil {

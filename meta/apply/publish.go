@@ -12,8 +12,9 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// publish stores a descriptor in the range index, unless the index has a newer one. The index consists of ordinary data: an encoded descriptor
-// under each route.IndexKey. Because of the generation check, updates may arrive in any order, and may be repeated until acknowledged.
+// publish stores a descriptor in the range index, unless the index has a newer one. The index consists of ordinary
+// data: an encoded descriptor under each route.IndexKey. Because of the generation check, updates may arrive in any
+// order, and may be repeated until acknowledged.
 func (p *pass) publish(c *kvpb.PublishDescriptor, cmd *kvpb.Command) (cmdResult, error) {
 	d := c.GetDescriptor_()
 	if err := desc.Validate(d); err != nil {
@@ -58,7 +59,8 @@ func (p *pass) publish(c *kvpb.PublishDescriptor, cmd *kvpb.Command) (cmdResult,
 	return cmdResult{response: &kvpb.PublishDescriptorResponse{Stored: true, Current: d}}, nil
 }
 
-// publishAll publishes descriptors up to the first one that is refused, usually because it belongs to the next range of the index.
+// publishAll publishes descriptors up to the first one that is refused, usually because it belongs to the next range of
+// the index.
 func (p *pass) publishAll(c *kvpb.PublishDescriptors, cmd *kvpb.Command) (cmdResult, error) {
 	resp := &kvpb.PublishDescriptorsResponse{}
 	for _, d := range c.GetDescriptors() {
@@ -74,8 +76,9 @@ func (p *pass) publishAll(c *kvpb.PublishDescriptors, cmd *kvpb.Command) (cmdRes
 	return cmdResult{response: resp}, nil
 }
 
-// superseding returns the next index entry if its range overlaps d and is newer. Then d is an outdated descriptor of a range that has been
-// subsumed. It returns nil if there is no such entry, or if the next entry is in another range of the index.
+// superseding returns the next index entry if its range overlaps d and is newer. Then d is an outdated descriptor of a
+// range that has been subsumed. It returns nil if there is no such entry, or if the next entry is in another range of
+// the index.
 func (p *pass) superseding(env *eval.Env, d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	if len(d.End) == 0 {
 		return nil, nil

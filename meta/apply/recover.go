@@ -13,9 +13,10 @@ import (
 // discarded is the temporary id of the part that Recover splits off and deletes. No range has this id.
 const discarded base.RangeID = 0
 
-// Recover replaces the descriptor of a range that has permanently lost its quorum with next, the result of desc.Recover. b is an indexed batch over
-// the store. If next ends earlier, Recover deletes the keys after its end and their lease state, because another range has newer versions. It
-// discards the range's intent, whose outcome may be among the lost entries.
+// Recover replaces the descriptor of a range that has permanently lost its quorum with next, the result of
+// desc.Recover. b is an indexed batch over the store. If next ends earlier, Recover deletes the keys after its end and
+// their lease state, because another range has newer versions. It discards the range's intent, whose outcome may be
+// among the lost entries.
 //
 // This change is not in the log, so no other replica may continue from it: the descriptor lists none.
 func Recover(b engine.Batch, next *metapb.RangeDescriptor) error {

@@ -11,8 +11,9 @@ import (
 	"github.com/cairndb/cairn/meta/leadership"
 )
 
-// setShardLeader begins or closes an epoch of a shard. Each epoch has one leader, and no replica leads at an epoch that was closed. The leader is part of the
-// descriptor, so that the index and all replicas learn of it like of any other change.
+// setShardLeader begins or closes an epoch of a shard. Each epoch has one leader, and no replica leads at an epoch that
+// was closed. The leader is part of the descriptor, so that the index and all replicas learn of it like of any other
+// change.
 func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 	next, now := c.GetLeader(), p.desc.ShardLeader
 	switch {
@@ -36,7 +37,8 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 		next.Paused = *c.Paused
 	}
 	if c.AcceptLoss != nil { // only while no leader can be chosen: otherwise it would accept a future loss
-		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) && p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
+		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) &&
+			p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}
 	if !proto.Equal(next, p.desc.Shard) {
 		p.desc = desc.WithShardSettings(p.desc, next)

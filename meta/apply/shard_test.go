@@ -54,7 +54,8 @@ func acceptsLeader(t *testing.T, now, next *metapb.ShardLeader) bool {
 
 func TestManagedRangeHoldsNoKeys(t *testing.T) {
 	r := bootstrap(t, engine.NewMem(), 1, desctest.First(100, base.KeyspaceID(100).AsManaged()))
-	must(t, r.apply(t, false, entry(t, apply.InitialIndex+1, raftgroup.ProposalID{Node: 1, Seq: 1}, put(t, "a", "b"), nil)))
+	must(t, r.apply(t, false,
+		entry(t, apply.InitialIndex+1, raftgroup.ProposalID{Node: 1, Seq: 1}, put(t, "a", "b"), nil)))
 	if len(r.out.Outcomes) != 1 || r.out.Outcomes[0].Err == nil {
 		t.Errorf("put: got outcomes %v, want a refusal", r.out.Outcomes)
 	}

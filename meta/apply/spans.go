@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Spans returns the engine spans with the replicated state of a range, in order and without overlap: its range-local state and its data. A
-// snapshot of the range consists of exactly these keys.
+// Spans returns the engine spans with the replicated state of a range, in order and without overlap: its range-local
+// state and its data. A snapshot of the range consists of exactly these keys.
 func Spans(d *metapb.RangeDescriptor) []engine.Span {
 	return []engine.Span{
 		keys.RangeLocalSpan(base.RangeID(d.GetRangeId())),
@@ -23,8 +23,9 @@ func Spans(d *metapb.RangeDescriptor) []engine.Span {
 	}
 }
 
-// Checksum returns a hash of the replicated state of a range. It is equal on all replicas with the same applied index, whatever their background
-// compaction has removed: versions that are no longer readable do not count. The reader must show a fixed state, with v as its ReadView.
+// Checksum returns a hash of the replicated state of a range. It is equal on all replicas with the same applied index,
+// whatever their background compaction has removed: versions that are no longer readable do not count. The reader must
+// show a fixed state, with v as its ReadView.
 func Checksum(r engine.Reader, v *View) (uint64, error) {
 	h := hasher{h: xxhash.New(), compacted: v.Counters.Compacted, limit: math.MaxInt64}
 	for _, span := range Spans(v.Descriptor) {
@@ -61,9 +62,9 @@ func (h *hasher) span(r engine.Reader, span engine.Span) (err error) {
 	return it.Error()
 }
 
-// included reports whether every replica has this pair, whatever the progress of its background compaction (eval.CompactStep). Of a key's versions
-// up to the compacted revision this holds only for the latest, unless it is a tombstone below that revision. Pairs other than versions are always
-// included.
+// included reports whether every replica has this pair, whatever the progress of its background compaction
+// (eval.CompactStep). Of a key's versions up to the compacted revision this holds only for the latest, unless it is a
+// tombstone below that revision. Pairs other than versions are always included.
 func (h *hasher) included(key, value []byte) (bool, error) {
 	rev, ok := keys.DataRevision(key)
 	if !ok {

@@ -9,12 +9,13 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// split divides the range at a key. The data stays in place. The left descriptor shrinks, and the replicated state of the right-hand range is written
-// in the same batch. So for later log entries and readers, each key belongs to exactly one of the two.
+// split divides the range at a key. The data stays in place. The left descriptor shrinks, and the replicated state of
+// the right-hand range is written in the same batch. So for later log entries and readers, each key belongs to exactly
+// one of the two.
 //
-// The right-hand range starts like a bootstrapped one, with the replicas and counters of the left, so that its revisions continue those of its
-// keys. The store writes the Raft state into the same batch, because it depends on what the store already knows about its replica
-// (Result.Splits).
+// The right-hand range starts like a bootstrapped one, with the replicas and counters of the left, so that its
+// revisions continue those of its keys. The store writes the Raft state into the same batch, because it depends on what
+// the store already knows about its replica (Result.Splits).
 func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.stale())

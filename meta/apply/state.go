@@ -16,20 +16,21 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The initial state of a range counts as the result of log entries up to InitialIndex, in InitialTerm. So an empty replica differs from one that
-// has a complete young log: it is sent a snapshot, never the log from the start.
+// The initial state of a range counts as the result of log entries up to InitialIndex, in InitialTerm. So an empty
+// replica differs from one that has a complete young log: it is sent a snapshot, never the log from the start.
 const (
 	InitialIndex = 10
 	InitialTerm  = 5
 )
 
-// Bootstrap writes the replicated state of a new range. The caller adds the unreplicated part (raft log, replica id) to the same batch.
+// Bootstrap writes the replicated state of a new range. The caller adds the unreplicated part (raft log, replica id) to
+// the same batch.
 func Bootstrap(w engine.Writer, d *metapb.RangeDescriptor) error {
 	return BootstrapAt(w, d, eval.FirstCounters(), 0)
 }
 
-// BootstrapAt is Bootstrap for a range with existing data and leases, which the caller writes. c and grants must cover their revisions and
-// grant numbers.
+// BootstrapAt is Bootstrap for a range with existing data and leases, which the caller writes. c and grants must cover
+// their revisions and grant numbers.
 func BootstrapAt(w engine.Writer, d *metapb.RangeDescriptor, c eval.Counters, grants int64) error {
 	if err := desc.Validate(d); err != nil {
 		return fmt.Errorf("initial descriptor of the range: %w", err)
@@ -53,7 +54,8 @@ func LoadDescriptor(r engine.Reader, id base.RangeID) (*metapb.RangeDescriptor, 
 		return nil, corruptState(keys.RangeDescriptor(id), err)
 	}
 	if base.RangeID(d.RangeId) != id {
-		return nil, corruptState(keys.RangeDescriptor(id), fmt.Errorf("the descriptor belongs to %s", base.RangeID(d.RangeId)))
+		return nil, corruptState(keys.RangeDescriptor(id),
+			fmt.Errorf("the descriptor belongs to %s", base.RangeID(d.RangeId)))
 	}
 	return d, nil
 }

@@ -23,9 +23,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: range (creates a range with a descriptor), apply (one entry per line, see
-// parse; with crash, the batch is dropped), get (key=), right (id=: prints the state of a range created by a split), move-to (id=: continues with
-// that range), leases (prints the range's lease state), index (prints the index entry for the descriptor in the input).
+// TestStories runs the dialogues in testdata/stories. The commands are: range (creates a range with a descriptor),
+// apply (one entry per line, see parse; with crash, the batch is dropped), get (key=), right (id=: prints the state of
+// a range created by a split), move-to (id=: continues with that range), leases (prints the range's lease state), index
+// (prints the index entry for the descriptor in the input).
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -92,7 +93,8 @@ func (s *story) apply(t *testing.T, input string, crash bool) string {
 		s.print(&b)
 	}
 	v, _ := s.r.at(t)
-	fmt.Fprintf(&b, "applied %d.%d, revision %d, compacted %d\n", v.AppliedIndex, v.AppliedTerm, v.Counters.Revision, v.Counters.Compacted)
+	fmt.Fprintf(&b, "applied %d.%d, revision %d, compacted %d\n",
+		v.AppliedIndex, v.AppliedTerm, v.Counters.Revision, v.Counters.Compacted)
 	return b.String()
 }
 
@@ -134,12 +136,15 @@ func (s *story) print(b *strings.Builder) {
 	}
 }
 
-// parse parses one entry: [n<node>] put <key> <value> | del <key> | compact <revision> | change <descriptor> (from the previous descriptor) | stale
-// <descriptor> (with generation 1) | lying <descriptor> (the conf change differs from the descriptor) | bare <descriptor> (without a conf change) |
-// split <key> <right range id> | split-stale … (generation 1) | publish <descriptor> | publish-at <key> <descriptor> | empty | garbage | anonymous
-// (without a proposal id) | unknown | v1 | confused (a conf change with a put) | gap. merge_test.go has the steps of a merge, lease_test.go the
+// parse parses one entry: [n<node>] put <key> <value> | del <key> | compact <revision> | change <descriptor> (from the
+// previous descriptor) | stale <descriptor> (with generation 1) | lying <descriptor> (the conf change differs from the
+// descriptor) | bare <descriptor> (without a conf change) | split <key> <right range id> | split-stale … (generation 1)
+// | publish <descriptor> | publish-at <key> <descriptor> | empty | garbage | anonymous (without a proposal id) |
+// unknown | v1 | confused (a conf change with a put) | gap. merge_test.go has the steps of a merge, lease_test.go the
 // commands of leases.
-func (s *story) parse(t *testing.T, index uint64, line string, at *metapb.RangeDescriptor) (*raftpb.Entry, *metapb.RangeDescriptor) {
+func (s *story) parse(
+	t *testing.T, index uint64, line string, at *metapb.RangeDescriptor,
+) (*raftpb.Entry, *metapb.RangeDescriptor) {
 	s.seq++
 	id := raftgroup.ProposalID{Node: 1, Seq: s.seq}
 	if rest, ok := strings.CutPrefix(line, "n2 "); ok {
@@ -147,7 +152,9 @@ func (s *story) parse(t *testing.T, index uint64, line string, at *metapb.RangeD
 	}
 	verb, arg, _ := strings.Cut(line, " ")
 	first, second, _ := strings.Cut(arg, " ")
-	learner := &raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: new(uint64(77))}}}
+	learner := &raftpb.ConfChangeV2{
+		Changes: []*raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: new(uint64(77))}},
+	}
 	switch verb {
 	case "put":
 		return entry(t, index, id, put(t, first, second), nil), at
@@ -162,7 +169,8 @@ func (s *story) parse(t *testing.T, index uint64, line string, at *metapb.RangeD
 		to := descriptor(t, arg)
 		if verb == "again" { // the step from the previous generation, which was applied before
 			from := proto.CloneOf(to)
-			from.Generation, from.Replicas, from.NextReplicaId = to.Generation-1, to.Replicas[:len(to.Replicas)-1], to.NextReplicaId-1
+			from.Generation, from.Replicas, from.NextReplicaId = to.Generation-1,
+				to.Replicas[:len(to.Replicas)-1], to.NextReplicaId-1
 			cmd, change, err := apply.Change(from, to)
 			must(t, err)
 			return entry(t, index, id, cmd, change), at
@@ -183,11 +191,16 @@ func (s *story) parse(t *testing.T, index uint64, line string, at *metapb.RangeD
 		var right uint64
 		_, err := fmt.Sscan(second, &right)
 		must(t, err)
-		cmd := &kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{ExpectedGeneration: at.Generation, Key: []byte(first), RightRangeId: right}}}
+		cmd := &kvpb.Command{
+			Body: &kvpb.Command_Split{
+				Split: &kvpb.Split{ExpectedGeneration: at.Generation, Key: []byte(first), RightRangeId: right},
+			},
+		}
 		if verb == "split-stale" {
 			cmd.GetSplit().ExpectedGeneration = 1
 		}
-		if left, _, err := desc.Split(at, []byte(first), base.RangeID(right)); err == nil && verb == "split" && base.KeyspaceID(at.KeyspaceId).Splits() {
+		if left, _, err := desc.Split(at, []byte(first), base.RangeID(right)); err == nil &&
+			verb == "split" && base.KeyspaceID(at.KeyspaceId).Splits() {
 			at = left
 		}
 		return entry(t, index, id, cmd, nil), at
@@ -226,7 +239,8 @@ func (s *story) right(id base.RangeID) string {
 	if err != nil {
 		return err.Error() + "\n"
 	}
-	return fmt.Sprintf("%s\napplied %d.%d, revision %d, compacted %d\n", desc.Format(v.Descriptor), v.AppliedIndex, v.AppliedTerm, v.Counters.Revision, v.Counters.Compacted)
+	return fmt.Sprintf("%s\napplied %d.%d, revision %d, compacted %d\n",
+		desc.Format(v.Descriptor), v.AppliedIndex, v.AppliedTerm, v.Counters.Revision, v.Counters.Compacted)
 }
 
 func (s *story) moveTo(t *testing.T, id base.RangeID) string {
@@ -244,7 +258,8 @@ func (s *story) get(t *testing.T, key string) string {
 	}
 	var b strings.Builder
 	for _, kv := range resp.Kvs {
-		fmt.Fprintf(&b, "%s = %s, version %d, created at %d, written at %d\n", kv.Key, kv.Value, kv.Version, kv.CreateRevision, kv.ModRevision)
+		fmt.Fprintf(&b, "%s = %s, version %d, created at %d, written at %d\n",
+			kv.Key, kv.Value, kv.Version, kv.CreateRevision, kv.ModRevision)
 	}
 	return b.String() + fmt.Sprintf("%d of %d\n", len(resp.Kvs), resp.Count)
 }

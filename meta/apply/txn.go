@@ -14,20 +14,26 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The commands of transactions over several ranges (RFC 18). meta/txn sends them, and kv/eval evaluates the keys. For mine, see pass.command.
+// The commands of transactions over several ranges (RFC 18). meta/txn sends them, and kv/eval evaluates the keys. For
+// mine, see pass.command.
 
-// Locked reports that a command or read must wait until a range has resolved its intent. It had no effect. The store waits, and tries again. It passes
-// the error on only if that takes long, and then it counts as a *base.Throttled.
+// Locked reports that a command or read must wait until a range has resolved its intent. It had no effect. The store
+// waits, and tries again. It passes the error on only if that takes long, and then it counts as a *base.Throttled.
 type Locked struct {
-	Range  base.RangeID
-	By     *kvpb.TxnID
-	Queued *kvpb.TxnID // set if the command is a TxnPrepare that waits for its turn: only one of these can store the next intent
+	Range base.RangeID
+	By    *kvpb.TxnID
+	// set if the command is a TxnPrepare that waits for its turn: only one of these can store the next intent
+	Queued *kvpb.TxnID
 }
 
 func (e *Locked) Error() string { return e.Unwrap().Error() }
 
 func (e *Locked) Unwrap() error {
-	return &base.Throttled{What: fmt.Sprintf("keys of %s, which a transaction of %s has locked", e.Range, base.NodeID(e.By.GetNode())), RetryAfter: base.ThrottleRetry}
+	return &base.Throttled{
+		What: fmt.Sprintf("keys of %s, which a transaction of %s has locked",
+			e.Range, base.NodeID(e.By.GetNode())),
+		RetryAfter: base.ThrottleRetry,
+	}
 }
 
 func (p *pass) locked() *Locked { return &Locked{Range: p.id, By: p.intent.Prepare.Id} }
@@ -38,13 +44,15 @@ func (p *pass) covers(start, end []byte) bool {
 	return desc.Contains(d, base.KeyspaceID(d.KeyspaceId), start) && (len(d.End) == 0 || !desc.EndAfter(end, d.End))
 }
 
-// prepare stores an intent. If the range cannot do so now, it declines with a response, not with an error after which the router would try again: the
-// coordinator must first release its other ranges, for which a merge or another transaction may be waiting.
+// prepare stores an intent. If the range cannot do so now, it declines with a response, not with an error after which
+// the router would try again: the coordinator must first release its other ranges, for which a merge or another
+// transaction may be waiting.
 //
 // If another transaction holds the range's intent, this one waits (Locked) only where that cannot deadlock:
 //
 //   - It locks its ranges in key order.
-//   - Both have the same anchor. This one holds the anchor's intent now, so the other is already decided, and waits for nothing.
+//   - Both have the same anchor. This one holds the anchor's intent now, so the other is already decided, and waits for
+//     nothing.
 //
 // Otherwise the response is Busy, and the coordinator starts again in key order.
 func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (cmdResult, error) {
@@ -62,7 +70,8 @@ func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (cmdRes
 		return cmdResult{response: &kvpb.TxnPrepareResponse{}}, nil
 	case c.InOrder:
 		return refused(&Locked{Range: p.id, By: holder.Id, Queued: c.Id})
-	case bytes.Equal(holder.Anchor, c.Anchor): // the holder has left its anchor range to this transaction, so it is decided and waits for nothing
+	case bytes.Equal(holder.Anchor, c.Anchor):
+		// The holder has left its anchor range to this transaction, so it is decided and waits for nothing.
 		return refused(p.locked())
 	}
 	return cmdResult{response: &kvpb.TxnPrepareResponse{Busy: true}}, nil
@@ -90,11 +99,14 @@ func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (_ 
 
 // resolve commits or aborts the range's intent, if it is that of the transaction's part that starts at the key.
 func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (cmdResult, error) {
-	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.Key) { // another range may have the intent or the record
+	// Another range may have the intent or the record.
+	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.Key) {
 		return refused(p.moved())
 	}
 	holder := p.intent.GetPrepare() // after a merge it may be another part of the same transaction
-	resp := &kvpb.TxnResolveResponse{Resolved: holder != nil && proto.Equal(holder.Id, c.Id) && bytes.Equal(holder.Start, c.Key)}
+	resp := &kvpb.TxnResolveResponse{
+		Resolved: holder != nil && proto.Equal(holder.Id, c.Id) && bytes.Equal(holder.Start, c.Key),
+	}
 	switch {
 	case !resp.Resolved:
 		if i := p.record(c.Id); i >= 0 {

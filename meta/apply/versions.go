@@ -14,8 +14,9 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// The versions of a range between the compacted revision and a given applied revision are immutable and equal on all replicas that have
-// applied that revision. So HashVersions can compare replicas under load: page by page, at their own pace, and at different applied indexes.
+// The versions of a range between the compacted revision and a given applied revision are immutable and equal on all
+// replicas that have applied that revision. So HashVersions can compare replicas under load: page by page, at their own
+// pace, and at different applied indexes.
 
 // Position is the place of a version, in key order with the latest version of each key first.
 type Position struct {
@@ -23,7 +24,8 @@ type Position struct {
 	Revision base.Revision
 }
 
-// Page selects the versions to hash: those in (After, Until] that a read at Revision may need, in a range compacted at Compacted.
+// Page selects the versions to hash: those in (After, Until] that a read at Revision may need, in a range compacted at
+// Compacted.
 type Page struct {
 	Revision, Compacted base.Revision
 	After, Until        *Position         // nil means the first and the last version
@@ -42,9 +44,12 @@ type Hashed struct {
 	Versions, Bytes int
 }
 
-// HashVersions hashes a page of the range d. It calls pace with the approximate size before reading each part, and aborts if pace fails. The
-// reader must show a fixed state, in which the range has applied Revision and is compacted at or below Compacted.
-func HashVersions(r engine.Reader, d *metapb.RangeDescriptor, p Page, pace func(bytes int) error) (out Hashed, err error) {
+// HashVersions hashes a page of the range d. It calls pace with the approximate size before reading each part, and
+// aborts if pace fails. The reader must show a fixed state, in which the range has applied Revision and is compacted at
+// or below Compacted.
+func HashVersions(
+	r engine.Reader, d *metapb.RangeDescriptor, p Page, pace func(bytes int) error,
+) (out Hashed, err error) {
 	h := hasher{h: xxhash.New(), compacted: p.Compacted, limit: p.Revision}
 	if len(p.State) > 0 {
 		if err := h.h.UnmarshalBinary(p.State); err != nil {
@@ -61,7 +66,9 @@ func HashVersions(r engine.Reader, d *metapb.RangeDescriptor, p Page, pace func(
 }
 
 // page calls do for each included version of a page, and returns how far it got.
-func (h *hasher) page(r engine.Reader, d *metapb.RangeDescriptor, p *Page, pace func(bytes int) error, do func(key, value []byte) error) (out Hashed, err error) {
+func (h *hasher) page(
+	r engine.Reader, d *metapb.RangeDescriptor, p *Page, pace func(bytes int) error, do func(key, value []byte) error,
+) (out Hashed, err error) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	span := keys.DataSpan(ks, d.Start, d.End)
 	it, err := eval.Versions(r, p.Bulk, span)

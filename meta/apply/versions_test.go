@@ -38,8 +38,8 @@ func (r *replica) hashAll(t fataler, revision, mark base.Revision, sizes ...int)
 
 func free(int) error { return nil }
 
-// TestReplicasHaveEqualHashes: two replicas have the same hash at a revision, although one has applied more entries and the other has deleted other
-// compacted versions, and regardless of the pages. The hash changes if any version differs.
+// TestReplicasHaveEqualHashes: two replicas have the same hash at a revision, although one has applied more entries and
+// the other has deleted other compacted versions, and regardless of the pages. The hash changes if any version differs.
 func TestReplicasHaveEqualHashes(t *testing.T) {
 	engines := []engine.Engine{engine.NewMem(), engine.NewMem()}
 	next := base.RangeID(100)
@@ -74,19 +74,22 @@ func TestReplicasHaveEqualHashes(t *testing.T) {
 			"in pages": a.hashAll(t, revision, mark, sizes...), "of the other": b.hashAll(t, revision, mark, sizes...),
 		} {
 			if got != sum {
-				t.Fatalf("hash %s at revision %d, compacted at %d: got %x, want %x\n%s\n%s", who, revision, mark, got, sum, a.dump(t), b.dump(t))
+				t.Fatalf("hash %s at revision %d, compacted at %d: got %x, want %x\n%s\n%s",
+					who, revision, mark, got, sum, a.dump(t), b.dump(t))
 			}
 		}
 		if !b.spoil(t, revision, mark) {
 			return
 		}
 		if got := b.hashAll(t, revision, mark, sizes...); got == sum {
-			t.Fatalf("the hash at revision %d, compacted at %d, did not change with a version\n%s", revision, mark, b.dump(t))
+			t.Fatalf("the hash at revision %d, compacted at %d, did not change with a version\n%s",
+				revision, mark, b.dump(t))
 		}
 	})
 }
 
-// spoil changes the last byte of a version that is in the hash, or adds a version. It returns false if neither is possible.
+// spoil changes the last byte of a version that is in the hash, or adds a version. It returns false if neither is
+// possible.
 func (r *replica) spoil(t fataler, revision, mark base.Revision) bool {
 	d := r.sm.Descriptor()
 	span := keys.DataSpan(base.KeyspaceID(d.KeyspaceId), d.Start, d.End)
@@ -116,7 +119,8 @@ func (r *replica) spoil(t fataler, revision, mark base.Revision) bool {
 	return true
 }
 
-// TestHashPagesEndAtTheirLimit: a page ends at its limit and returns the last version that it has read. An error of pace ends it.
+// TestHashPagesEndAtTheirLimit: a page ends at its limit and returns the last version that it has read. An error of
+// pace ends it.
 func TestHashPagesEndAtTheirLimit(t *testing.T) {
 	d := desctest.First(9, 9)
 	r := bootstrap(t, engine.NewMem(), 1, d)
@@ -143,13 +147,15 @@ func TestHashPagesEndAtTheirLimit(t *testing.T) {
 	}
 
 	all := r.hashAll(t, v.Counters.Revision, 0, math.MaxInt)
-	h, err := apply.HashVersions(r.eng, d, apply.Page{Revision: v.Counters.Revision, Bytes: math.MaxInt, Until: &apply.Position{Key: []byte("b")}}, free)
+	h, err := apply.HashVersions(r.eng, d,
+		apply.Page{Revision: v.Counters.Revision, Bytes: math.MaxInt, Until: &apply.Position{Key: []byte("b")}}, free)
 	must(t, err)
 	if !h.End || h.Versions != 3 || h.Sum == all {
 		t.Errorf("page up to b: got %+v", h)
 	}
 	stop := errors.New("enough")
-	if _, err := apply.HashVersions(r.eng, d, apply.Page{Revision: v.Counters.Revision, Bytes: math.MaxInt}, func(int) error { return stop }); !errors.Is(err, stop) {
+	if _, err := apply.HashVersions(r.eng, d, apply.Page{Revision: v.Counters.Revision, Bytes: math.MaxInt},
+		func(int) error { return stop }); !errors.Is(err, stop) {
 		t.Errorf("HashVersions with a failing pace: got error %v", err)
 	}
 	if _, err := apply.HashVersions(r.eng, d, apply.Page{State: []byte("no state")}, free); err == nil {

@@ -19,8 +19,8 @@ type View struct {
 	Records      *kvpb.TxnRecords  // nil if there are none
 }
 
-// ReadView reads the view of a range. With an engine snapshot, the view matches the data in it. If the store has no initialized replica of the
-// range, it returns a *base.RangeMoved.
+// ReadView reads the view of a range. With an engine snapshot, the view matches the data in it. If the store has no
+// initialized replica of the range, it returns a *base.RangeMoved.
 func ReadView(r engine.Reader, id base.RangeID) (View, error) {
 	rep, err := Load(r, id)
 	if err != nil {
@@ -35,14 +35,26 @@ func ReadView(r engine.Reader, id base.RangeID) (View, error) {
 // View returns the state after the last applied entry, for readers of the engine that see exactly that state.
 func (r *Replica) View() View {
 	return View{
-		Descriptor: r.desc, Counters: r.counters, AppliedIndex: r.applied.index, AppliedTerm: r.applied.term, Bulk: r.bulk, Intent: r.intent, Records: r.records,
+		Descriptor:   r.desc,
+		Counters:     r.counters,
+		AppliedIndex: r.applied.index,
+		AppliedTerm:  r.applied.term,
+		Bulk:         r.bulk,
+		Intent:       r.intent,
+		Records:      r.records,
 	}
 }
 
 // Env returns a new environment for a read. Reads must not share one.
 func (v *View) Env() *eval.Env {
 	return &eval.Env{
-		Range: base.RangeID(v.Descriptor.RangeId), Keyspace: base.KeyspaceID(v.Descriptor.KeyspaceId), Start: v.Descriptor.Start, End: v.Descriptor.End,
-		Counters: v.Counters, Bulk: v.Bulk, Intent: v.Intent, WantResponse: true,
+		Range:        base.RangeID(v.Descriptor.RangeId),
+		Keyspace:     base.KeyspaceID(v.Descriptor.KeyspaceId),
+		Start:        v.Descriptor.Start,
+		End:          v.Descriptor.End,
+		Counters:     v.Counters,
+		Bulk:         v.Bulk,
+		Intent:       v.Intent,
+		WantResponse: true,
 	}
 }

@@ -91,7 +91,9 @@ func (r *replica) apply(t fataler, crash bool, entries ...*raftpb.Entry) error {
 }
 
 // entry returns the log entry of a proposal. A membership change is in a conf change.
-func entry(t fataler, index uint64, id raftgroup.ProposalID, cmd *kvpb.Command, change *raftpb.ConfChangeV2) *raftpb.Entry {
+func entry(
+	t fataler, index uint64, id raftgroup.ProposalID, cmd *kvpb.Command, change *raftpb.ConfChangeV2,
+) *raftpb.Entry {
 	t.Helper()
 	raw, err := proto.Marshal(cmd)
 	must(t, err)
@@ -110,15 +112,24 @@ func rawEntry(index uint64, typ raftpb.EntryType, data []byte) *raftpb.Entry {
 }
 
 func put(t fataler, key, value string) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Put{Put: marshal(t, &pb.PutRequest{Key: []byte(key), Value: []byte(value)})}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_Put{Put: marshal(t, &pb.PutRequest{Key: []byte(key), Value: []byte(value)})},
+	}
 }
 
 func del(t fataler, key string) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_DeleteRange{DeleteRange: marshal(t, &pb.DeleteRangeRequest{Key: []byte(key)})}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_DeleteRange{DeleteRange: marshal(t, &pb.DeleteRangeRequest{Key: []byte(key)})},
+	}
 }
 
 func compactTo(t fataler, rev int64) *kvpb.Command {
-	return &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Compaction{Compaction: marshal(t, &pb.CompactionRequest{Revision: rev})}}
+	return &kvpb.Command{
+		NowMicros: 1000,
+		Body:      &kvpb.Command_Compaction{Compaction: marshal(t, &pb.CompactionRequest{Revision: rev})},
+	}
 }
 
 func marshal(t fataler, m proto.Message) []byte {

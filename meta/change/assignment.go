@@ -13,15 +13,17 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Assignment is what a scheduler has assigned to the leader of a range: the goal of its replicas. A node has one for each range that it leads. It is not
-// stored, and reads no clock.
+// Assignment is what a scheduler has assigned to the leader of a range: the goal of its replicas. A node has one for
+// each range that it leads. It is not stored, and reads no clock.
 //
-// An assignment is valid while the range's descriptor is the one it was made for, or one that its own steps led to. Any other change (a split, a merge,
-// another scheduler's step) ends it, and the scheduler decides anew. It also expires unless it is renewed. Among assignments of one scheduler, the newest
-// counts. Among two schedulers, the first counts as long as it is renewed. Without an assignment, the leader only leaves joint configurations.
+// An assignment is valid while the range's descriptor is the one it was made for, or one that its own steps led to. Any
+// other change (a split, a merge, another scheduler's step) ends it, and the scheduler decides anew. It also expires
+// unless it is renewed. Among assignments of one scheduler, the newest counts. Among two schedulers, the first counts
+// as long as it is renewed. Without an assignment, the leader only leaves joint configurations.
 //
-// A scheduler withdraws what it abandons. From then on the leader takes no further step for it, but undoes nothing: a proposed step may still commit, a
-// joint configuration is completed, and a learner stays until a new decision. A withdrawal also covers assignments that arrive after it.
+// A scheduler withdraws what it abandons. From then on the leader takes no further step for it, but undoes nothing: a
+// proposed step may still commit, a joint configuration is completed, and a learner stays until a new decision. A
+// withdrawal also covers assignments that arrive after it.
 type Assignment struct {
 	scheduler, seq uint64
 	goal           Goal
@@ -42,7 +44,8 @@ type withdrawal struct {
 	until          base.Instant
 }
 
-// Assign accepts, renews or withdraws an assignment. d is the descriptor as applied here. It returns the reason for refusing it, or "".
+// Assign accepts, renews or withdraws an assignment. d is the descriptor as applied here. It returns the reason for
+// refusing it, or "".
 func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, now base.Instant) (refused string) {
 	a.expire(d, now)
 	if m.Withdraw {
@@ -63,7 +66,15 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 	case m.ExpectedGeneration != d.Generation:
 		return fmt.Sprintf("stale: made for generation %d, the range is at %d", m.ExpectedGeneration, d.Generation)
 	}
-	*a = Assignment{scheduler: m.Scheduler, seq: m.Seq, generation: d.Generation, replicas: d.Replicas, until: now.Add(Timeout(m.TimeoutMicros)), active: true, withdrawn: a.withdrawn}
+	*a = Assignment{
+		scheduler:  m.Scheduler,
+		seq:        m.Seq,
+		generation: d.Generation,
+		replicas:   d.Replicas,
+		until:      now.Add(Timeout(m.TimeoutMicros)),
+		active:     true,
+		withdrawn:  a.withdrawn,
+	}
 	a.goal = Goal{Leader: base.NodeID(m.Leader)}
 	for _, n := range m.Voters {
 		a.goal.Voters = append(a.goal.Voters, base.NodeID(n))
@@ -83,8 +94,8 @@ func (a *Assignment) withdraw(m *rangepb.Assignment, now base.Instant) {
 	a.withdrawn = withdrawal{m.Scheduler, m.Seq, now.Add(AssignTimeout + DecideAskTimeout)}
 }
 
-// Next returns the next step, or true if there is none. It leads to the assigned goal, or out of a joint configuration without one. The caller need
-// not report the step: the descriptor will show it.
+// Next returns the next step, or true if there is none. It leads to the assigned goal, or out of a joint configuration
+// without one. The caller need not report the step: the descriptor will show it.
 func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instant) (step Step, done bool) {
 	a.expire(d, now)
 	if !a.active {
@@ -120,13 +131,16 @@ func (a *Assignment) Ended(d *metapb.RangeDescriptor, now base.Instant) bool {
 }
 
 // Response returns the response to m. refused is the result of Assign. The caller adds the progress of snapshots.
-func (a *Assignment) Response(m *rangepb.Assignment, d *metapb.RangeDescriptor, refused string, now base.Instant) *rangepb.AssignResponse {
+func (a *Assignment) Response(
+	m *rangepb.Assignment, d *metapb.RangeDescriptor, refused string, now base.Instant,
+) *rangepb.AssignResponse {
 	resp := &rangepb.AssignResponse{Refused: refused, Descriptor_: d}
 	switch {
 	case refused != "":
 	case !m.Withdraw:
 		resp.Done, resp.Doing, resp.Waiting = a.done, a.doing, a.waiting
-	case a.active || a.isStable(d, now): // if one is active after a withdrawal, it is a newer one or another scheduler's
+	case a.active || a.isStable(d, now):
+		// If one is active after a withdrawal, it is a newer one or another scheduler's.
 		resp.Withdrawn = true
 	default:
 		resp.Waiting = "a step is in flight"
@@ -134,8 +148,8 @@ func (a *Assignment) Response(m *rangepb.Assignment, d *metapb.RangeDescriptor, 
 	return resp
 }
 
-// isStable reports whether the range stays as it is without an assignment: no step of it is in flight, and there is no joint configuration to leave. A step that
-// may have been lost counts until its assignment would have expired.
+// isStable reports whether the range stays as it is without an assignment: no step of it is in flight, and there is no
+// joint configuration to leave. A step that may have been lost counts until its assignment would have expired.
 func (a *Assignment) isStable(d *metapb.RangeDescriptor, now base.Instant) bool {
 	return !desc.Joint(d) && (now >= a.until || a.proposed.GetGeneration() <= d.Generation)
 }
@@ -151,7 +165,8 @@ func (a *Assignment) expire(d *metapb.RangeDescriptor, now base.Instant) {
 	case d.Generation == a.generation:
 	case a.proposed != nil && proto.Equal(a.proposed, d):
 		a.generation, a.replicas, a.done = d.Generation, d.Replicas, false
-	case d.ShardLeader.GetClosed() && slices.EqualFunc(a.replicas, d.Replicas, func(x, y *metapb.Replica) bool { return proto.Equal(x, y) }):
+	case d.ShardLeader.GetClosed() &&
+		slices.EqualFunc(a.replicas, d.Replicas, func(x, y *metapb.Replica) bool { return proto.Equal(x, y) }):
 		a.generation = d.Generation // the hand-over of a shard closes its epoch first
 	default:
 		a.active = false

@@ -17,10 +17,10 @@ import (
 	"github.com/cairndb/cairn/meta/desc/desctest"
 )
 
-// TestAssignment runs the dialogues in testdata/assignment with an Assignment. The commands are: range (sets the descriptor and the nodes that are
-// down), assign (scheduler, seq, gen, voters=(…), lead), withdraw (scheduler, seq), step (takes the next step), run (takes steps until
-// there is none), late (determines the next step, but does not take it), becomes (another change of the range), wait (for). Each prints the
-// state of the assignment.
+// TestAssignment runs the dialogues in testdata/assignment with an Assignment. The commands are: range (sets the
+// descriptor and the nodes that are down), assign (scheduler, seq, gen, voters=(…), lead), withdraw (scheduler, seq),
+// step (takes the next step), run (takes steps until there is none), late (determines the next step, but does not take
+// it), becomes (another change of the range), wait (for). Each prints the state of the assignment.
 func TestAssignment(t *testing.T) {
 	datadriven.Walk(t, "testdata/assignment", func(t *testing.T, path string) {
 		s := &following{}
@@ -53,7 +53,12 @@ func (s *following) verb(t *testing.T, c *datadriven.TestData) string {
 		if c.Cmd == "withdraw" {
 			m.Withdraw, m.TimeoutMicros = true, 0
 		}
-		for key, to := range map[string]*uint64{"scheduler": &m.Scheduler, "seq": &m.Seq, "gen": &m.ExpectedGeneration, "lead": &m.Leader} {
+		for key, to := range map[string]*uint64{
+			"scheduler": &m.Scheduler,
+			"seq":       &m.Seq,
+			"gen":       &m.ExpectedGeneration,
+			"lead":      &m.Leader,
+		} {
 			c.MaybeScanArgs(t, key, to)
 		}
 		for _, n := range nodeArgs(c, "voters") {
@@ -104,9 +109,10 @@ func (s *following) says() string {
 	return fmt.Sprintf("assignment: done=%v doing=%q waiting=%q\n", a.Done, a.Doing, a.Waiting)
 }
 
-// TestStepsNeedCurrentAssignment: assignments and withdrawals arrive in any order, late or twice. A step is taken only for an assignment that
-// was made for the range's generation when it arrived, if only its own steps have changed the range since, and neither its timeout, nor a
-// withdrawal, nor a newer assignment has ended it. Otherwise, the leader only leaves joint configurations.
+// TestStepsNeedCurrentAssignment: assignments and withdrawals arrive in any order, late or twice. A step is taken only
+// for an assignment that was made for the range's generation when it arrived, if only its own steps have changed the
+// range since, and neither its timeout, nor a withdrawal, nor a newer assignment has ended it. Otherwise, the leader
+// only leaves joint configurations.
 func TestStepsNeedCurrentAssignment(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(desctest.Reachable(t, nodes))
@@ -126,8 +132,12 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 		for range rapid.IntRange(1, 40).Draw(t, "events") {
 			switch rapid.IntRange(0, 5).Draw(t, "event") {
 			case 0: // a scheduler decides, possibly for an outdated descriptor
-				m := &rangepb.Assignment{Scheduler: rapid.Uint64Range(1, 2).Draw(t, "scheduler"), Seq: uint64(len(sent) + 1), TimeoutMicros: 5_000_000,
-					ExpectedGeneration: w.d.Generation - rapid.Uint64Range(0, min(2, w.d.Generation)).Draw(t, "old")}
+				m := &rangepb.Assignment{
+					Scheduler:          rapid.Uint64Range(1, 2).Draw(t, "scheduler"),
+					Seq:                uint64(len(sent) + 1),
+					TimeoutMicros:      5_000_000,
+					ExpectedGeneration: w.d.Generation - rapid.Uint64Range(0, min(2, w.d.Generation)).Draw(t, "old"),
+				}
 				m.Voters = []uint64{1, 2, rapid.Uint64Range(3, nodes).Draw(t, "to")}
 				sent = append(sent, m)
 			case 1: // an assignment arrives, possibly again
@@ -143,7 +153,8 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 				}
 				if from != m || clean != w.d.Generation {
 					if m.ExpectedGeneration != w.d.Generation {
-						t.Fatalf("assignment for generation %d is in effect at generation %d: %v", m.ExpectedGeneration, w.d.Generation, m)
+						t.Fatalf("assignment for generation %d is in effect at generation %d: %v",
+							m.ExpectedGeneration, w.d.Generation, m)
 					}
 				}
 				from, clean, until = m, w.d.Generation, now.Add(5*time.Second)
@@ -159,7 +170,8 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 				}
 				assigned := from != nil && clean == w.d.Generation && now < until
 				if !assigned && !desc.Joint(w.d) {
-					t.Fatalf("unexpected step %s for %s at generation %d: %s; the last assignment was %v, until %d", describe(step, false), desc.Format(w.d), w.d.Generation, describe(step, false), from, until)
+					t.Fatalf("unexpected step %s for %s at generation %d: %s; the last assignment was %v, until %d",
+						describe(step, false), desc.Format(w.d), w.d.Generation, describe(step, false), from, until)
 				}
 				w.do(step)
 				if assigned {
@@ -172,7 +184,8 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 				m := proto.CloneOf(rapid.SampledFrom(sent).Draw(t, "withdrawn"))
 				m.Withdraw, m.TimeoutMicros = true, 0
 				refused := f.Assign(m, w.d, now)
-				if a := f.Response(m, w.d, refused, now); refused != "" || a.Withdrawn == (desc.Joint(w.d) && !f.Active(w.d, now)) {
+				if a := f.Response(m, w.d, refused, now); refused != "" ||
+					a.Withdrawn == (desc.Joint(w.d) && !f.Active(w.d, now)) {
 					t.Fatalf("withdrawal %v at %s: got response %v", m, desc.Format(w.d), a)
 				}
 				if from != nil && from.Scheduler == m.Scheduler && from.Seq <= m.Seq {

@@ -1,16 +1,18 @@
 // Package change moves a range's replicas towards a goal, one legal step at a time.
 //
-// Next derives the next step from the stored descriptor, the leader's observations and the goal. No list of steps is kept: a lost
-// step is derived again, and a repeated one is refused because the generation has changed. The goal is only in the leader's memory
-// (Assignment). A new leader gets one from the scheduler, and continues from the descriptor.
+// Next derives the next step from the stored descriptor, the leader's observations and the goal. No list of steps is
+// kept: a lost step is derived again, and a repeated one is refused because the generation has changed. The goal is
+// only in the leader's memory (Assignment). A new leader gets one from the scheduler, and continues from the
+// descriptor.
 //
-// Order: leave a joint configuration; remove unwanted learners; add missing replicas one by one, each as a learner that becomes a voter after
-// it has caught up, in a swap if a voter has to go; remove the remaining unwanted voters; transfer leadership. Leadership moves before the
-// leader's replica is removed, and inside the joint configuration if that replica is swapped out.
+// Order: leave a joint configuration; remove unwanted learners; add missing replicas one by one, each as a learner that
+// becomes a voter after it has caught up, in a swap if a voter has to go; remove the remaining unwanted voters;
+// transfer leadership. Leadership moves before the leader's replica is removed, and inside the joint configuration if
+// that replica is swapped out.
 //
-// Guarantees: if the live replicas are a quorum before a step, they are one after it; otherwise Next waits. A wanted replica is never removed,
-// unless an earlier goal has started to swap it out. Observations may be outdated. Then a step may be useless but never unsafe, because Raft
-// commits it only with the quorums of the configuration in force.
+// Guarantees: if the live replicas are a quorum before a step, they are one after it; otherwise Next waits. A wanted
+// replica is never removed, unless an earlier goal has started to swap it out. Observations may be outdated. Then a
+// step may be useless but never unsafe, because Raft commits it only with the quorums of the configuration in force.
 package change
 
 import (
@@ -89,7 +91,9 @@ func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
 	if desc.Replica(d, o.Leader) == nil {
 		return wait("the range has no leader"), false
 	}
-	for _, rule := range []func() (Step, bool){s.leaveJoint, s.dropLearner, s.promote, s.addLearner, s.removeVoter, s.lead} {
+	for _, rule := range []func() (Step, bool){
+		s.leaveJoint, s.dropLearner, s.promote, s.addLearner, s.removeVoter, s.lead,
+	} {
 		if step, ok := rule(); ok {
 			return s.unlessBlocked(step), false
 		}
@@ -116,7 +120,8 @@ func (s *state) unlessBlocked(step Step) Step {
 	return step
 }
 
-// LeaveJoint returns the step out of a joint configuration, which a leader takes without an assignment, or true if there is none.
+// LeaveJoint returns the step out of a joint configuration, which a leader takes without an assignment, or true if
+// there is none.
 func LeaveJoint(d *metapb.RangeDescriptor, o Observed) (Step, bool) {
 	s := state{d: d, o: o}
 	if desc.Replica(d, o.Leader) == nil {
@@ -154,14 +159,16 @@ func (s *state) dropLearner() (Step, bool) {
 	return Step{}, false
 }
 
-// promote makes the first up-to-date learner a voter. It replaces an unwanted voter if that one is down or there are enough voters.
+// promote makes the first up-to-date learner a voter. It replaces an unwanted voter if that one is down or there are
+// enough voters.
 func (s *state) promote() (Step, bool) {
 	for _, r := range s.d.Replicas {
 		if r.Role != learner || !s.caughtUp(r) {
 			continue
 		}
 		if out := s.leaving(); out != nil && (!s.alive(out) || s.voters() >= len(s.g.Voters)) {
-			return propose("replace the voter on %s with the one on %s", node(out), node(r))(desc.BeginSwap(s.d, id(r), id(out))), true
+			return propose("replace the voter on %s with the one on %s",
+				node(out), node(r))(desc.BeginSwap(s.d, id(r), id(out))), true
 		}
 		return propose("promote the learner on %s", node(r))(desc.Promote(s.d, id(r))), true
 	}
@@ -317,7 +324,8 @@ func (s *state) alive(r *metapb.Replica) bool {
 // caughtUp reports whether the replica could vote or lead without delaying the range.
 func (s *state) caughtUp(r *metapb.Replica) bool {
 	p := s.progress(r)
-	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.o.Last && !slices.Contains(s.o.Lagging, id(r))
+	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.o.Last &&
+		!slices.Contains(s.o.Lagging, id(r))
 }
 
 func id(r *metapb.Replica) base.ReplicaID { return base.ReplicaID(r.ReplicaId) }
@@ -325,7 +333,8 @@ func node(r *metapb.Replica) base.NodeID  { return base.NodeID(r.NodeId) }
 
 func wait(reason string, args ...any) Step { return Step{Reason: fmt.Sprintf(reason, args...)} }
 
-// propose returns a step for the result of a function of desc. If the step is not legal now, such as too many replicas, it waits.
+// propose returns a step for the result of a function of desc. If the step is not legal now, such as too many replicas,
+// it waits.
 func propose(reason string, args ...any) func(*metapb.RangeDescriptor, error) Step {
 	return func(next *metapb.RangeDescriptor, err error) Step {
 		if err != nil {

@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc/desctest"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: range (sets the descriptor and the nodes that are down), down,
-// leader, lag (id= entries=), next and run (goal=(…)), behind (prints the nodes whose replicas lag).
+// TestStories runs the dialogues in testdata/stories. The commands are: range (sets the descriptor and the nodes that
+// are down), down, leader, lag (id= entries=), next and run (goal=(…)), behind (prints the nodes whose replicas lag).
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -116,8 +116,8 @@ const (
 	maxSteps = 60 // from any reachable descriptor: each of the five voters takes at most four steps, and as many waits
 )
 
-// TestStepsReachTheGoal: from any reachable descriptor, the voters reach the goal, although a minority of nodes is down, steps are lost and the
-// leader changes. The live replicas are a quorum at any time.
+// TestStepsReachTheGoal: from any reachable descriptor, the voters reach the goal, although a minority of nodes is
+// down, steps are lost and the leader changes. The live replicas are a quorum at any time.
 func TestStepsReachTheGoal(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		all := make([]base.NodeID, nodes)
@@ -208,7 +208,8 @@ func atGoal(t *rapid.T, d *metapb.RangeDescriptor, g change.Goal) {
 	}
 }
 
-// TestStepsKeepQuorum: if the live, up-to-date voters are a quorum, they still are after each step, for any goal and any nodes that are down.
+// TestStepsKeepQuorum: if the live, up-to-date voters are a quorum, they still are after each step, for any goal and
+// any nodes that are down.
 func TestStepsKeepQuorum(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		all := make([]base.NodeID, nodes)
@@ -220,7 +221,8 @@ func TestStepsKeepQuorum(t *testing.T) {
 		slices.Sort(goal.Voters)
 		var down []base.NodeID
 		for _, n := range all {
-			if w := newWorld(d, append(slices.Clone(down), n)...); rapid.Bool().Draw(t, "down") && w.quorum() && w.leader != 0 {
+			if w := newWorld(d, append(slices.Clone(down), n)...); rapid.Bool().Draw(t, "down") &&
+				w.quorum() && w.leader != 0 {
 				down = append(down, n)
 			}
 		}

@@ -49,7 +49,11 @@ func (w *world) elect() {
 func (w *world) observe() change.Observed {
 	st := &raftgroup.Status{Role: raftgroup.Leader, Replica: w.leader, Last: w.last}
 	for _, r := range w.d.Replicas {
-		p := raftgroup.Progress{Replica: base.ReplicaID(r.ReplicaId), Match: w.match[base.ReplicaID(r.ReplicaId)], Recent: !w.isDown(r)}
+		p := raftgroup.Progress{
+			Replica: base.ReplicaID(r.ReplicaId),
+			Match:   w.match[base.ReplicaID(r.ReplicaId)],
+			Recent:  !w.isDown(r),
+		}
 		switch {
 		case w.isDown(r):
 			p.State = "probe"

@@ -1,6 +1,7 @@
 // Package config parses configuration documents, and computes the settings of each node.
 //
-// A document is a YAML or JSON object of settings. Its key "overlays" holds the settings that differ for a shard group, a locality or a node:
+// A document is a YAML or JSON object of settings. Its key "overlays" holds the settings that differ for a shard group,
+// a locality or a node:
 //
 //	cache_size: 4GB
 //	password: ${secret:replication}
@@ -9,7 +10,8 @@
 //	  zone=a:       {cache_size: 6GB}
 //	  node=db1:     {log_level: debug}
 //
-// Overlays apply in that order, with localities from the outermost tier inwards. Each replaces whole top-level keys; null removes one.
+// Overlays apply in that order, with localities from the outermost tier inwards. Each replaces whole top-level keys;
+// null removes one.
 package config
 
 import (
@@ -25,7 +27,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Settings are the top-level keys of a document with their values, as encoding/json decodes them, with numbers as json.Number.
+// Settings are the top-level keys of a document with their values, as encoding/json decodes them, with numbers as
+// json.Number.
 type Settings map[string]any
 
 // Document is a parsed version of a document. It is immutable. The zero value has no settings.
@@ -41,7 +44,9 @@ var namePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$`)
 // CheckName returns an error unless name is valid for a document, a secret, a feature or a check.
 func CheckName(name string) error {
 	if !namePattern.MatchString(name) {
-		return fmt.Errorf("invalid name %q: want up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit", name)
+		return fmt.Errorf(
+			"invalid name %q: want up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit",
+			name)
 	}
 	return nil
 }
@@ -64,7 +69,8 @@ func Parse(text string) (*Document, error) {
 	for _, selector := range slices.Sorted(maps.Keys(overlays)) {
 		settings, ok := overlays[selector].(map[string]any)
 		if key, value, _ := strings.Cut(selector, "="); key == "" || value == "" || !ok {
-			return nil, fmt.Errorf("overlays: %q: want group=NAME, TIER=VALUE or node=NAME, with a mapping of settings", selector)
+			return nil, fmt.Errorf("overlays: %q: want group=NAME, TIER=VALUE or node=NAME, with a mapping of settings",
+				selector)
 		}
 		if settings["overlays"] != nil || settings["features"] != nil {
 			return nil, fmt.Errorf("overlays: %q: overlays and features are allowed only at the top level", selector)
@@ -100,7 +106,8 @@ func features(v any) (names []string, err error) {
 	return slices.Compact(names), nil
 }
 
-// Resolve returns the settings for the database of a shard group on a node. The group may be empty and the node nil. Nested values must not be modified.
+// Resolve returns the settings for the database of a shard group on a node. The group may be empty and the node nil.
+// Nested values must not be modified.
 func (d *Document) Resolve(node *metapb.NodeRecord, group string) Settings {
 	out := Settings{}
 	maps.Copy(out, d.base)
@@ -143,7 +150,9 @@ func (d *Document) Unused(nodes []*metapb.NodeRecord) []string {
 
 // SameFor reports whether both documents give a node the same settings.
 func (d *Document) SameFor(other *Document, node *metapb.NodeRecord) bool {
-	return !slices.ContainsFunc(groups(node), func(g string) bool { return !bytes.Equal(d.Resolve(node, g).JSON(), other.Resolve(node, g).JSON()) })
+	return !slices.ContainsFunc(groups(node), func(g string) bool {
+		return !bytes.Equal(d.Resolve(node, g).JSON(), other.Resolve(node, g).JSON())
+	})
 }
 
 // JSON encodes the settings, with sorted keys.

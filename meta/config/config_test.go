@@ -9,7 +9,11 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-var db1 = &metapb.NodeRecord{Name: "db1", Locality: []*metapb.LocalityTier{{Key: "region", Value: "eu"}, {Key: "zone", Value: "a"}}, Agents: []*metapb.StorageAgent{{Group: "orders"}}}
+var db1 = &metapb.NodeRecord{
+	Name:     "db1",
+	Locality: []*metapb.LocalityTier{{Key: "region", Value: "eu"}, {Key: "zone", Value: "a"}},
+	Agents:   []*metapb.StorageAgent{{Group: "orders"}},
+}
 
 func mustParse(t *testing.T, text string) *Document {
 	t.Helper()
@@ -35,7 +39,8 @@ overlays:
   region=eu: {a: region, b: region, c: region}
   group=orders: {a: group, b: group, c: group, d: group}
   zone=mars: {a: mars}`)
-	if got, want := string(d.Resolve(db1, "orders").JSON()), `{"a":"node","b":"zone","big":9007199254740993,"c":"region","d":"group","nested":{"x":3}}`; got != want {
+	if got, want := string(d.Resolve(db1, "orders").JSON()),
+		`{"a":"node","b":"zone","big":9007199254740993,"c":"region","d":"group","nested":{"x":3}}`; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 	if got := d.Unused([]*metapb.NodeRecord{db1}); fmt.Sprint(got) != "[zone=mars]" {
@@ -45,14 +50,17 @@ overlays:
 
 func TestValuesKeepTheirText(t *testing.T) {
 	const text = "day: \"2024-01-02\"\nlong: 123456789012345678901234567890\nodd: \"\\x7F\"\nports:\n    \"80\": a\nratio: 1.0\nversion: 1.10\n"
-	got, err := ToYAML(mustParse(t, strings.NewReplacer(`"2024-01-02"`, "2024-01-02", `"80"`, "80").Replace(text)).Resolve(nil, "").JSON())
+	got, err := ToYAML(mustParse(t,
+		strings.NewReplacer(`"2024-01-02"`, "2024-01-02", `"80"`, "80").Replace(text)).Resolve(nil, "").JSON())
 	if string(got) != text {
 		t.Errorf("got\n%s%v\nwant\n%s", got, err, text)
 	}
 }
 
 func TestHideRemovesLinesOfSecrets(t *testing.T) {
-	if got := (Secrets{"BEGIN\nc2VjcmV0\nEND"}).Hide("line 2: bad value c2VjcmV0"); got != "line 2: bad value (secret)" {
+	if got := (Secrets{
+		"BEGIN\nc2VjcmV0\nEND",
+	}).Hide("line 2: bad value c2VjcmV0"); got != "line 2: bad value (secret)" {
 		t.Errorf("got %q", got)
 	}
 }
@@ -82,19 +90,22 @@ func TestSchemaIsCheckedForEachNode(t *testing.T) {
 	const schema = "{required: [size], properties: {size: {maximum: 10}}}"
 	for _, c := range []struct{ text, schema, want string }{
 		{"size: 10", schema, "<nil>"},
-		{"{size: 1, overlays: {group=orders: {size: 11}}}", schema, "the settings of group orders on node db1 violate the schema: at '/size': maximum: got 11, want 10"},
+		{"{size: 1, overlays: {group=orders: {size: 11}}}", schema,
+			"the settings of group orders on node db1 violate the schema: at '/size': maximum: got 11, want 10"},
 		{"overlays: {node=db1: {size: 1}}", schema, "the settings violate the schema: at '': missing property 'size'"},
 		{"size: 1", "{$ref: 'file:///etc/passwd'}", "invalid schema"},
 		{"size: 1", "{type: 7}", "invalid schema"},
 	} {
-		if err := mustParse(t, c.text).Validate(c.schema, []*metapb.NodeRecord{db1}); !strings.HasPrefix(fmt.Sprint(err), c.want) {
+		if err := mustParse(t, c.text).Validate(c.schema,
+			[]*metapb.NodeRecord{db1}); !strings.HasPrefix(fmt.Sprint(err), c.want) {
 			t.Errorf("%s with %s: got %v, want %q", c.text, c.schema, err, c.want)
 		}
 	}
 }
 
 func TestDiffListsChangedSettings(t *testing.T) {
-	got := Diff(mustParse(t, "{a: 1, n: {x: 1, y: 1}, old: '1'}"), mustParse(t, "{a: 1, n: {x: 2, y: 1}, features: [f], overlays: {zone=a: {a: 2}}}"))
+	got := Diff(mustParse(t, "{a: 1, n: {x: 1, y: 1}, old: '1'}"),
+		mustParse(t, "{a: 1, n: {x: 2, y: 1}, features: [f], overlays: {zone=a: {a: 2}}}"))
 	if want := `[{[zone=a] a  2} {features  ["f"]} {n.x 1 2} {old "1" }]`; fmt.Sprint(got) != want {
 		t.Errorf("got %v, want %s", got, want)
 	}

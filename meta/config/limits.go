@@ -8,7 +8,8 @@ const (
 	maxExpansion = 4
 	// maxDepth limits the nesting of a document: far beyond any settings, and far below the limits of decoders.
 	maxDepth = 64
-	// VersionsKept is the number of versions in the history of a document. Older ones are kept only while nodes may need them.
+	// VersionsKept is the number of versions in the history of a document. Older ones are kept only while nodes may
+	// need them.
 	VersionsKept = 100
 	// MaxDocuments limits the documents of a cluster. Every heartbeat mentions each of them.
 	MaxDocuments = 64

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Validate checks against a JSON Schema the settings without overlays, which a new node may get, and those of every given node. An empty schema allows everything.
-// The schema may not refer to files or URLs.
+// Validate checks against a JSON Schema the settings without overlays, which a new node may get, and those of every
+// given node. An empty schema allows everything. The schema may not refer to files or URLs.
 func (d *Document) Validate(schema string, nodes []*metapb.NodeRecord) error {
 	if schema == "" {
 		return nil
@@ -31,7 +31,8 @@ func (d *Document) Validate(schema string, nodes []*metapb.NodeRecord) error {
 			checked[key] = true
 			var invalid *jsonschema.ValidationError
 			if errors.As(s.Validate(map[string]any(settings)), &invalid) {
-				return fmt.Errorf("the settings%s violate the schema: %s", owner(n, group), strings.Join(causes(invalid), "; "))
+				return fmt.Errorf("the settings%s violate the schema: %s",
+					owner(n, group), strings.Join(causes(invalid), "; "))
 			}
 		}
 	}

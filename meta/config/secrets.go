@@ -8,7 +8,8 @@ import (
 	"strings"
 )
 
-// A document never contains a secret, only a reference that each node resolves for its own database. So no list, diff, snapshot or log can reveal one.
+// A document never contains a secret, only a reference that each node resolves for its own database. So no list, diff,
+// snapshot or log can reveal one.
 var secretReference = regexp.MustCompile(`\$\{secret:([^}]*)\}`)
 
 // Secrets are the values that were put into settings.
@@ -48,7 +49,8 @@ func (s Secrets) Hide(message string) string {
 	return message
 }
 
-// HasSecret reports whether the top-level setting at the start of a path, such as "tls" or "tls.key", refers to a secret.
+// HasSecret reports whether the top-level setting at the start of a path, such as "tls" or "tls.key", refers to a
+// secret.
 func (s Settings) HasSecret(path string) bool {
 	top, _, _ := strings.Cut(path, ".")
 	return secretReference.Match(encode(s[path])) || secretReference.Match(encode(s[top]))

@@ -11,7 +11,8 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Values keep their text. Decoding into Go's types would turn the version 1.10 into 1.1, a date into a time, and a long number into an approximation.
+// Values keep their text. Decoding into Go's types would turn the version 1.10 into 1.1, a date into a time, and a long
+// number into an approximation.
 
 var jsonNumber = regexp.MustCompile(`^-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?$`)
 
@@ -62,7 +63,8 @@ func (d *decoder) value(n *yaml.Node, depth int) (any, error) {
 		return strings.EqualFold(n.Value, "true"), nil
 	case "!!int", "!!float":
 		if !jsonNumber.MatchString(n.Value) {
-			return nil, fmt.Errorf("line %d: %s is not a plain decimal number: write it as one, or quote it", n.Line, n.Value)
+			return nil, fmt.Errorf("line %d: %s is not a plain decimal number: write it as one, or quote it",
+				n.Line, n.Value)
 		}
 		return json.Number(n.Value), nil
 	}

@@ -10,26 +10,28 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Check returns the Raft configuration change that corresponds to the step between two descriptors, without a context. It returns an error unless
-// `to` is exactly one legal step after `from`.
+// Check returns the Raft configuration change that corresponds to the step between two descriptors, without a context.
+// It returns an error unless `to` is exactly one legal step after `from`.
 //
-// Check infers the step from the changed replicas, applies it to `from`, and compares the result with `to`. So any other difference (span, IDs,
-// generation, order) is an error too.
+// Check infers the step from the changed replicas, applies it to `from`, and compares the result with `to`. So any
+// other difference (span, IDs, generation, order) is an error too.
 func Check(from, to *metapb.RangeDescriptor) (*raftpb.ConfChangeV2, error) {
 	next, change, err := inferStep(from, to)
 	if err != nil {
 		return nil, fmt.Errorf("%s: no legal step: %w", base.RangeID(from.GetRangeId()), err)
 	}
 	if !Equal(next, to) {
-		return nil, fmt.Errorf("%s: no legal step: from %q to %q", base.RangeID(from.GetRangeId()), Format(from), Format(to))
+		return nil, fmt.Errorf("%s: no legal step: from %q to %q",
+			base.RangeID(from.GetRangeId()), Format(from), Format(to))
 	}
 	return change, nil
 }
 
 // diff lists the replicas that differ between two descriptors.
 type diff struct {
-	added, removed    []*metapb.Replica
-	promoted, demoted []*metapb.Replica // with their previous roles: learners that became voters, and voters that are no longer ones
+	added, removed []*metapb.Replica
+	// With their previous roles: learners that became voters, and voters that are no longer ones.
+	promoted, demoted []*metapb.Replica
 }
 
 func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raftpb.ConfChangeV2, error) {
@@ -58,7 +60,8 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 		in, out := d.promoted[0].ReplicaId, d.demoted[0].ReplicaId
 		next, err := BeginSwap(from, base.ReplicaID(in), base.ReplicaID(out))
 		return next, &raftpb.ConfChangeV2{
-			// Explicit: Raft must not leave the joint configuration automatically, because leadership may have to move first.
+			// Explicit: Raft must not leave the joint configuration automatically, because leadership may have to move
+			// first.
 			Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(),
 			Changes: []*raftpb.ConfChangeSingle{
 				single(raftpb.ConfChangeAddNode, in), single(raftpb.ConfChangeRemoveNode, out),

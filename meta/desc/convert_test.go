@@ -9,14 +9,19 @@ import (
 )
 
 func TestConversionIsRevertedOnlyBeforeItsEnd(t *testing.T) {
-	const none, started, finished = metapb.Conversion_CONVERSION_UNSPECIFIED, metapb.Conversion_CONVERSION_STARTED, metapb.Conversion_CONVERSION_FINISHED
+	const none, started, finished = metapb.Conversion_CONVERSION_UNSPECIFIED,
+		metapb.Conversion_CONVERSION_STARTED, metapb.Conversion_CONVERSION_FINISHED
 	d := &metapb.RangeDescriptor{KeyspaceId: uint64(base.KeyspaceDefault)}
 	for i, step := range []struct {
 		to         metapb.Conversion
 		generation uint64 // afterwards; 0: refused
-	}{{finished, 0}, {started, 1}, {started, 1}, {none, 2}, {7, 0}, {started, 3}, {finished, 4}, {finished, 4}, {started, 0}, {none, 0}} {
+	}{
+		{finished, 0}, {started, 1}, {started, 1}, {none, 2}, {7, 0}, {started, 3},
+		{finished, 4}, {finished, 4}, {started, 0}, {none, 0},
+	} {
 		next, err := desc.Convert(d, step.to)
-		if next.GetGeneration() != step.generation || (err == nil) != (step.generation > 0) || desc.Splits(next) != (step.generation == 4) {
+		if next.GetGeneration() != step.generation || (err == nil) != (step.generation > 0) ||
+			desc.Splits(next) != (step.generation == 4) {
 			t.Fatalf("step %d: got %s, %v; want generation %d", i, desc.Format(next), err, step.generation)
 		}
 		if err == nil {

@@ -1,8 +1,10 @@
-// Package desc defines the operations on range descriptors: validation, encoding, and the steps by which a descriptor may change.
+// Package desc defines the operations on range descriptors: validation, encoding, and the steps by which a descriptor
+// may change.
 //
-// A step is a pure function from a descriptor to its successor, whose generation is higher; Split returns two successors. A step adds or removes at
-// most one voter, or swaps one voter through a joint configuration, so the quorums of consecutive descriptors always intersect. Check does the
-// reverse: it infers the step between two descriptors, and returns the matching Raft configuration change.
+// A step is a pure function from a descriptor to its successor, whose generation is higher; Split returns two
+// successors. A step adds or removes at most one voter, or swaps one voter through a joint configuration, so the
+// quorums of consecutive descriptors always intersect. Check does the reverse: it infers the step between two
+// descriptors, and returns the matching Raft configuration change.
 //
 // Descriptors are shared and immutable: a step returns a copy.
 package desc
@@ -27,8 +29,8 @@ const (
 	outgoing = metapb.ReplicaRole_REPLICA_ROLE_OUTGOING
 )
 
-// Validate returns all violations of the descriptor's invariants. Validate stored and received descriptors before use; a step from a valid descriptor
-// returns a valid one.
+// Validate returns all violations of the descriptor's invariants. Validate stored and received descriptors before use;
+// a step from a valid descriptor returns a valid one.
 func Validate(d *metapb.RangeDescriptor) error {
 	if d == nil {
 		return errors.New("there is no descriptor")
@@ -91,7 +93,8 @@ func validateReplicas(d *metapb.RangeDescriptor) (errs []error) {
 	return errs
 }
 
-// Encode returns the stored form of a descriptor, in its range and in the index. The encoding is deterministic, so all replicas store the same bytes.
+// Encode returns the stored form of a descriptor, in its range and in the index. The encoding is deterministic, so all
+// replicas store the same bytes.
 func Encode(d *metapb.RangeDescriptor) ([]byte, error) {
 	return proto.MarshalOptions{Deterministic: true}.Marshal(d)
 }
@@ -147,12 +150,14 @@ func EndAfter(end, key []byte) bool { return len(end) == 0 || bytes.Compare(key,
 
 // Overlap reports whether a and b share a key.
 func Overlap(a, b *metapb.RangeDescriptor) bool {
-	return a.GetKeyspaceId() == b.GetKeyspaceId() && EndAfter(a.GetEnd(), b.GetStart()) && EndAfter(b.GetEnd(), a.GetStart())
+	return a.GetKeyspaceId() == b.GetKeyspaceId() && EndAfter(a.GetEnd(), b.GetStart()) &&
+		EndAfter(b.GetEnd(), a.GetStart())
 }
 
 // SameSpan reports whether a and b cover the same keys.
 func SameSpan(a, b *metapb.RangeDescriptor) bool {
-	return a.GetKeyspaceId() == b.GetKeyspaceId() && bytes.Equal(a.GetStart(), b.GetStart()) && bytes.Equal(a.GetEnd(), b.GetEnd())
+	return a.GetKeyspaceId() == b.GetKeyspaceId() && bytes.Equal(a.GetStart(), b.GetStart()) &&
+		bytes.Equal(a.GetEnd(), b.GetEnd())
 }
 
 // Joint reports whether the configuration is joint. It must be left before any other step.
@@ -165,7 +170,8 @@ func Joint(d *metapb.RangeDescriptor) bool {
 	return false
 }
 
-// Votes reports whether a role votes in the new and in the old half of a joint configuration. Both are equal outside of one.
+// Votes reports whether a role votes in the new and in the old half of a joint configuration. Both are equal outside of
+// one.
 func Votes(role metapb.ReplicaRole) (inNew, inOld bool) {
 	return role == voter || role == incoming, role == voter || role == outgoing
 }
@@ -186,7 +192,8 @@ func Format(d *metapb.RangeDescriptor) string {
 	}
 	fmt.Fprintf(&b, " next %d", d.NextReplicaId)
 	if f := d.Frozen; f != nil {
-		fmt.Fprintf(&b, " frozen for %s gen %d at %s", base.RangeID(f.IntoRangeId), f.IntoGeneration, bound(f.IntoStart, "-∞"))
+		fmt.Fprintf(&b, " frozen for %s gen %d at %s",
+			base.RangeID(f.IntoRangeId), f.IntoGeneration, bound(f.IntoStart, "-∞"))
 	}
 	if l := d.ShardLeader; l != nil {
 		fmt.Fprintf(&b, " led by %d at epoch %d", l.ReplicaId, l.Epoch)

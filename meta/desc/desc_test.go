@@ -120,7 +120,8 @@ func FuzzCheck(f *testing.F) {
 		if proto.Unmarshal(a, from) != nil || proto.Unmarshal(b, to) != nil || desc.Validate(from) != nil {
 			return
 		}
-		if _, err := desc.Check(from, to); err == nil && (desc.Validate(to) != nil || to.Generation != from.Generation+1) {
+		if _, err := desc.Check(from, to); err == nil &&
+			(desc.Validate(to) != nil || to.Generation != from.Generation+1) {
 			t.Fatalf("Check accepted a change from %s to %s", desc.Format(from), desc.Format(to))
 		}
 	})

@@ -53,8 +53,8 @@ func TestLegalStepsKeepInvariants(t *testing.T) {
 	})
 }
 
-// TestSplitPartsCoverTheRange: both parts of a split are valid and have the same replicas, each key is in exactly one of them, and both supersede the
-// original in caches and in the index.
+// TestSplitPartsCoverTheRange: both parts of a split are valid and have the same replicas, each key is in exactly one
+// of them, and both supersede the original in caches and in the index.
 func TestSplitPartsCoverTheRange(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		d := desctest.First(9, 9)
@@ -73,7 +73,8 @@ func TestSplitPartsCoverTheRange(t *testing.T) {
 		if !desc.Equal(d, whole) {
 			t.Fatalf("Split has modified its argument")
 		}
-		if inside := desc.Contains(d, 9, at) && string(at) != string(d.Start); inside != (err == nil) && !desc.Joint(d) {
+		if inside := desc.Contains(d, 9, at) &&
+			string(at) != string(d.Start); inside != (err == nil) && !desc.Joint(d) {
 			t.Fatalf("Split of %s at %q: got error %v", desc.Format(d), at, err)
 		}
 		if err != nil {
@@ -83,7 +84,9 @@ func TestSplitPartsCoverTheRange(t *testing.T) {
 			if err := desc.Validate(part); err != nil || part.Generation <= d.Generation {
 				t.Fatalf("%s is invalid: %v", desc.Format(part), err)
 			}
-			if !slices.EqualFunc(part.Replicas, d.Replicas, func(a, b *metapb.Replica) bool { return proto.Equal(a, b) }) || part.NextReplicaId != d.NextReplicaId {
+			if !slices.EqualFunc(part.Replicas, d.Replicas, func(a, b *metapb.Replica) bool {
+				return proto.Equal(a, b)
+			}) || part.NextReplicaId != d.NextReplicaId {
 				t.Fatalf("%s has other replicas than %s", desc.Format(part), desc.Format(d))
 			}
 		}
@@ -92,12 +95,14 @@ func TestSplitPartsCoverTheRange(t *testing.T) {
 		}
 		probe := key.Draw(t, "probe")
 		if desc.Contains(d, 9, probe) != (desc.Contains(left, 9, probe) || desc.Contains(right, 9, probe)) {
-			t.Fatalf("%q of %s is not in exactly one of %s and %s", probe, desc.Format(d), desc.Format(left), desc.Format(right))
+			t.Fatalf("%q of %s is not in exactly one of %s and %s",
+				probe, desc.Format(d), desc.Format(left), desc.Format(right))
 		}
 	})
 }
 
-// TestCheckRejectsModifiedSteps modifies a legal step at one place. Check must reject it, unless the result is a legal step too.
+// TestCheckRejectsModifiedSteps modifies a legal step at one place. Check must reject it, unless the result is a legal
+// step too.
 func TestCheckRejectsModifiedSteps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		from := desctest.Reachable(t, nodes)

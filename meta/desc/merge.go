@@ -9,13 +9,14 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A merge is a series of steps that two neighbours take in turn, each in its own log. The right range freezes for one generation of the left range.
-// Then the left range either subsumes it, or increases its own generation by any other step (AbortMerge if nothing else), which rules the merge out. Only
-// then may the right range unfreeze. So a single log decides the outcome.
+// A merge is a series of steps that two neighbours take in turn, each in its own log. The right range freezes for one
+// generation of the left range. Then the left range either subsumes it, or increases its own generation by any other
+// step (AbortMerge if nothing else), which rules the merge out. Only then may the right range unfreeze. So a single log
+// decides the outcome.
 //
-// After it subsumed its neighbour, the left range allows no step but Subsumed. Otherwise it could split again at the same key, and would look like a
-// range that gave the merge up. Replicas of the right range that have not learned of the merge could then unfreeze, as long as a majority of them
-// remains.
+// After it subsumed its neighbour, the left range allows no step but Subsumed. Otherwise it could split again at the
+// same key, and would look like a range that gave the merge up. Replicas of the right range that have not learned of
+// the merge could then unfreeze, as long as a majority of them remains.
 
 var (
 	errFrozen    = errors.New("the range is frozen, because it is being merged into its left neighbor")
@@ -55,9 +56,11 @@ func Merge(left, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error)
 	f := right.GetFrozen()
 	switch {
 	case f == nil || f.IntoRangeId != left.GetRangeId() || f.IntoGeneration != left.GetGeneration():
-		return nil, fmt.Errorf("%s is not frozen for generation %d of %s", base.RangeID(right.GetRangeId()), left.GetGeneration(), base.RangeID(left.GetRangeId()))
+		return nil, fmt.Errorf("%s is not frozen for generation %d of %s",
+			base.RangeID(right.GetRangeId()), left.GetGeneration(), base.RangeID(left.GetRangeId()))
 	case !Adjacent(left, right) || !SameNodes(left, right) || checkIdle(left) != nil:
-		return nil, errors.New("the ranges are not adjacent with replicas on the same nodes") // otherwise right would not be frozen for this generation
+		// Otherwise right would not be frozen for this generation.
+		return nil, errors.New("the ranges are not adjacent with replicas on the same nodes")
 	}
 	next := successor(left)
 	next.End, next.Absorbing = bytes.Clone(right.End), right.RangeId
@@ -84,7 +87,8 @@ func AbortMerge(left *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	return successor(left), nil
 }
 
-// Unfreeze unfreezes a range. The descriptor now, which contains the left neighbour's first key, must prove that the range will never be subsumed.
+// Unfreeze unfreezes a range. The descriptor now, which contains the left neighbour's first key, must prove that the
+// range will never be subsumed.
 func Unfreeze(right, now *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	if MergeOutcome(right, now) != Aborted {
 		return nil, fmt.Errorf("%s may still be merged, according to %s", base.RangeID(right.GetRangeId()), Format(now))
@@ -105,8 +109,9 @@ const (
 	Merged                   // the range was subsumed: this replica is obsolete
 )
 
-// MergeOutcome returns the outcome of a merge for the frozen range right. The descriptor now contains the left neighbour's first key, and was read from that
-// range's leader after the freeze. A range keeps its ID and first key until it is subsumed itself, and its generation grows before that.
+// MergeOutcome returns the outcome of a merge for the frozen range right. The descriptor now contains the left
+// neighbour's first key, and was read from that range's leader after the freeze. A range keeps its ID and first key
+// until it is subsumed itself, and its generation grows before that.
 func MergeOutcome(right, now *metapb.RangeDescriptor) Outcome {
 	f, ks := right.GetFrozen(), base.KeyspaceID(right.GetKeyspaceId())
 	switch {
@@ -121,8 +126,8 @@ func MergeOutcome(right, now *metapb.RangeDescriptor) Outcome {
 	case now.RangeId == f.IntoRangeId && now.Generation == f.IntoGeneration:
 		return Undecided
 	}
-	// The left range has moved on without this one. (If it had subsumed this range and split again at the same key, most replicas of this range would
-	// be gone, and the remaining ones could commit nothing.)
+	// The left range has moved on without this one. (If it had subsumed this range and split again at the same key,
+	// most replicas of this range would be gone, and the remaining ones could commit nothing.)
 	return Aborted
 }
 
@@ -161,14 +166,18 @@ func checkIdle(d *metapb.RangeDescriptor) error {
 
 // FrozenError returns the retryable error for requests to a frozen range, which will soon unfreeze or be subsumed.
 func FrozenError(d *metapb.RangeDescriptor) error {
-	return &base.Throttled{What: base.RangeID(d.GetRangeId()).String() + " during a merge", RetryAfter: base.ThrottleRetry}
+	return &base.Throttled{
+		What:       base.RangeID(d.GetRangeId()).String() + " during a merge",
+		RetryAfter: base.ThrottleRetry,
+	}
 }
 
 func validateFrozen(d *metapb.RangeDescriptor) error {
 	f := d.GetFrozen()
 	switch {
 	case d.Absorbing != 0 && (d.Absorbing == d.RangeId || Joint(d)):
-		return fmt.Errorf("invalid subsumed range %s: it is the range itself, or the configuration is joint", base.RangeID(d.Absorbing))
+		return fmt.Errorf("invalid subsumed range %s: it is the range itself, or the configuration is joint",
+			base.RangeID(d.Absorbing))
 	case f == nil:
 		return nil
 	case f.IntoRangeId == 0 || f.IntoRangeId == d.RangeId || f.IntoGeneration == 0:

@@ -36,7 +36,11 @@ func drawPair(t *rapid.T) (whole, left, right *metapb.RangeDescriptor) {
 
 func upReplicate(t *rapid.T, d *metapb.RangeDescriptor, node uint64) *metapb.RangeDescriptor {
 	d = desc.Clone(d)
-	d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: d.NextReplicaId, NodeId: node, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+	d.Replicas = append(d.Replicas, &metapb.Replica{
+		ReplicaId: d.NextReplicaId,
+		NodeId:    node,
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+	})
 	d.NextReplicaId++
 	d.Generation += 2
 	if err := desc.Validate(d); err != nil {
@@ -59,8 +63,8 @@ func legal(t *rapid.T, d *metapb.RangeDescriptor, err error) *metapb.RangeDescri
 	return d
 }
 
-// TestMergeRevertsSplit: merging both parts of a split restores the range with its replicas, and supersedes both parts. No step modifies its
-// arguments.
+// TestMergeRevertsSplit: merging both parts of a split restores the range with its replicas, and supersedes both parts.
+// No step modifies its arguments.
 func TestMergeRevertsSplit(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		whole, left, right := drawPair(t)
@@ -77,7 +81,8 @@ func TestMergeRevertsSplit(t *testing.T) {
 			t.Fatalf("Freeze of %s: got %s", desc.Format(right), desc.Format(frozen))
 		}
 		if !desc.SameSpan(merged, whole) || merged.RangeId != left.RangeId || merged.Absorbing != right.RangeId ||
-			merged.Generation <= left.Generation || merged.Generation <= frozen.Generation || !desc.SameNodes(merged, whole) {
+			merged.Generation <= left.Generation || merged.Generation <= frozen.Generation ||
+			!desc.SameNodes(merged, whole) {
 			t.Fatalf("Merge of %s and %s: got %s", desc.Format(left), desc.Format(frozen), desc.Format(merged))
 		}
 		if desc.MergeOutcome(frozen, merged) != desc.Merged {
@@ -97,8 +102,8 @@ func TestMergeRevertsSplit(t *testing.T) {
 	})
 }
 
-// TestFreezeRequiresVotersOnSameNodes: Freeze is legal exactly for neighbours without another step in progress, whose replicas are all voters on the same
-// nodes.
+// TestFreezeRequiresVotersOnSameNodes: Freeze is legal exactly for neighbours without another step in progress, whose
+// replicas are all voters on the same nodes.
 func TestFreezeRequiresVotersOnSameNodes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		left, right := desctest.Reachable(t, 4), desctest.Reachable(t, 4)
@@ -106,7 +111,8 @@ func TestFreezeRequiresVotersOnSameNodes(t *testing.T) {
 		key := rapid.SampledFrom([]string{"", "k", "m"})
 		left.End, right.Start = []byte(key.Draw(t, "end")), []byte(key.Draw(t, "start"))
 		frozen, err := desc.Freeze(left, right)
-		want := len(left.End) > 0 && string(left.End) == string(right.Start) && onlyVoters(left) != "" && onlyVoters(left) == onlyVoters(right)
+		want := len(left.End) > 0 && string(left.End) == string(right.Start) &&
+			onlyVoters(left) != "" && onlyVoters(left) == onlyVoters(right)
 		if want != (err == nil) {
 			t.Fatalf("Freeze for %s and %s: got error %v", desc.Format(left), desc.Format(right), err)
 		}
@@ -128,7 +134,8 @@ func onlyVoters(d *metapb.RangeDescriptor) string {
 	return string(nodes[:])
 }
 
-// TestMergeStatesRejectOtherSteps: a frozen range can only be unfrozen. A range that has subsumed another can only complete that.
+// TestMergeStatesRejectOtherSteps: a frozen range can only be unfrozen. A range that has subsumed another can only
+// complete that.
 func TestMergeStatesRejectOtherSteps(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		_, left, right := drawPair(t)
@@ -178,8 +185,8 @@ func TestMergeStatesRejectOtherSteps(t *testing.T) {
 	})
 }
 
-// TestAbortedMergeIsFinal: once the left range has continued, after AbortMerge or any other step, no earlier Merge is legal, and the right range can be
-// unfrozen. Before that, it cannot.
+// TestAbortedMergeIsFinal: once the left range has continued, after AbortMerge or any other step, no earlier Merge is
+// legal, and the right range can be unfrozen. Before that, it cannot.
 func TestAbortedMergeIsFinal(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		_, left, right := drawPair(t)
@@ -220,11 +227,17 @@ func TestAbortedMergeIsFinal(t *testing.T) {
 	})
 }
 
-// frozenForR9 is a range that is frozen for generation 5 of r9. The cases below are descriptors of the range that contains the key c.
+// frozenForR9 is a range that is frozen for generation 5 of r9. The cases below are descriptors of the range that
+// contains the key c.
 const frozenForR9 = "r10 ks9 [k, p) gen 7: 1@n1 2@n2 next 3 frozen for r9 gen 5 at c"
 
 func TestMergeOutcome(t *testing.T) {
-	names := map[desc.Outcome]string{desc.Unknown: "unknown", desc.Undecided: "undecided", desc.Aborted: "aborted", desc.Merged: "merged"}
+	names := map[desc.Outcome]string{
+		desc.Unknown:   "unknown",
+		desc.Undecided: "undecided",
+		desc.Aborted:   "aborted",
+		desc.Merged:    "merged",
+	}
 	for _, c := range []struct{ what, now, want string }{
 		{"unchanged", "r9 ks9 [c, k) gen 5: 1@n1 2@n2 next 3", "undecided"},
 		{"merge aborted", "r9 ks9 [c, k) gen 6: 1@n1 2@n2 next 3", "aborted"},
@@ -237,7 +250,8 @@ func TestMergeOutcome(t *testing.T) {
 		{"merged, then merged with the next range", "r9 ks9 [c, z) gen 11: 1@n1 2@n2 next 3", "merged"},
 		{"merged, then subsumed by another range", "r8 ks9 [a, +∞) gen 11: 1@n1 2@n2 next 3", "merged"},
 		{"merged, then split inside r10", "r9 ks9 [c, l) gen 11: 1@n1 2@n2 next 3", "merged"},
-		{"merged, completed, then split at k", "r9 ks9 [c, k) gen 10: 1@n1 2@n2 next 3", "aborted"}, // a leftover replica of r10 has no quorum then
+		// A leftover replica of r10 has no quorum then.
+		{"merged, completed, then split at k", "r9 ks9 [c, k) gen 10: 1@n1 2@n2 next 3", "aborted"},
 		{"before the freeze", "r9 ks9 [c, k) gen 4: 1@n1 2@n2 next 3", "unknown"},
 		{"before the split", "r9 ks9 [c, p) gen 3: 1@n1 2@n2 next 3", "unknown"},
 		{"another key", "r11 ks9 [p, z) gen 9: 1@n1 2@n2 next 3", "unknown"},
@@ -256,7 +270,8 @@ func TestMergeOutcome(t *testing.T) {
 	if desc.MergeOutcome(parse(t, frozenForR9), nil) != desc.Unknown {
 		t.Error("MergeOutcome without a descriptor: want Unknown")
 	}
-	if desc.MergeOutcome(parse(t, "r10 ks9 [k, p) gen 7: 1@n1 2@n2 next 3"), parse(t, "r9 ks9 [c, k) gen 6: 1@n1 2@n2 next 3")) != desc.Unknown {
+	if desc.MergeOutcome(parse(t, "r10 ks9 [k, p) gen 7: 1@n1 2@n2 next 3"),
+		parse(t, "r9 ks9 [c, k) gen 6: 1@n1 2@n2 next 3")) != desc.Unknown {
 		t.Error("MergeOutcome for a range that is not frozen: want Unknown")
 	}
 }
@@ -290,10 +305,13 @@ func TestMergeRejectsInvalidRanges(t *testing.T) {
 		{"no neighbour", left, "r10 ks9 [l, p) gen 7: 1@n1 2@n2 next 3 frozen for r9 gen 5 at c", "not adjacent"},
 		{"another keyspace", left, "r10 ks8 [k, p) gen 7: 1@n1 2@n2 next 3 frozen for r9 gen 5 at c", "not adjacent"},
 		{"other nodes", left, "r10 ks9 [k, p) gen 7: 1@n1 2@n3 next 3 frozen for r9 gen 5 at c", "not adjacent"},
-		{"learner on the right", left, "r10 ks9 [k, p) gen 7: 1@n1 2@n2(learner) next 3 frozen for r9 gen 5 at c", "not adjacent"},
-		{"additional replica on the right", left, "r10 ks9 [k, p) gen 7: 1@n1 2@n2 3@n3 next 4 frozen for r9 gen 5 at c", "not adjacent"},
+		{"learner on the right", left, "r10 ks9 [k, p) gen 7: 1@n1 2@n2(learner) next 3 frozen for r9 gen 5 at c",
+			"not adjacent"},
+		{"additional replica on the right", left,
+			"r10 ks9 [k, p) gen 7: 1@n1 2@n2 3@n3 next 4 frozen for r9 gen 5 at c", "not adjacent"},
 		{"left range frozen", left + " frozen for r8 gen 2 at a", right + " frozen for r9 gen 5 at c", "not adjacent"},
-		{"left range has an unfinished merge", left + " subsuming r7", right + " frozen for r9 gen 5 at c", "not adjacent"},
+		{"left range has an unfinished merge", left + " subsuming r7",
+			right + " frozen for r9 gen 5 at c", "not adjacent"},
 	} {
 		merged, err := desc.Merge(parse(t, c.left), parse(t, c.right))
 		if (err == nil) != (c.wrong == "") || err != nil && !strings.Contains(err.Error(), c.wrong) {

@@ -8,22 +8,24 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// RecoveryStep is how far Recover advances the generation and the next replica ID. The lost replicas may have used numbers that no surviving replica
-// has seen, but fewer than this.
+// RecoveryStep is how far Recover advances the generation and the next replica ID. The lost replicas may have used
+// numbers that no surviving replica has seen, but fewer than this.
 const RecoveryStep = 1_000_000
 
-// Recover replaces the configuration of a range that has permanently lost its quorum by a single voter on node. It abandons any replica change or
-// merge in progress. The range ends at end, in case a newer range covers the keys from there on.
+// Recover replaces the configuration of a range that has permanently lost its quorum by a single voter on node. It
+// abandons any replica change or merge in progress. The range ends at end, in case a newer range covers the keys from
+// there on.
 //
-// Unlike other steps, recovery is not a log entry, and its quorum does not intersect the previous one. The new descriptor fences the previous
-// replicas: it does not list them, and its NextReplicaId is above theirs, so nodes that have it answer them that they were removed. The caller must
-// know that the replicas are lost.
+// Unlike other steps, recovery is not a log entry, and its quorum does not intersect the previous one. The new
+// descriptor fences the previous replicas: it does not list them, and its NextReplicaId is above theirs, so nodes that
+// have it answer them that they were removed. The caller must know that the replicas are lost.
 func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.RangeDescriptor, error) {
 	switch {
 	case node == 0:
 		return nil, fmt.Errorf("%s: no node to recover on", base.RangeID(d.GetRangeId()))
 	case bytes.Compare(end, d.GetStart()) <= 0 && len(end) > 0, len(d.GetEnd()) > 0 && EndAfter(end, d.GetEnd()):
-		return nil, fmt.Errorf("%s: end %q is outside [%s, %s)", base.RangeID(d.GetRangeId()), end, bound(d.GetStart(), "-∞"), bound(d.GetEnd(), "+∞"))
+		return nil, fmt.Errorf("%s: end %q is outside [%s, %s)",
+			base.RangeID(d.GetRangeId()), end, bound(d.GetStart(), "-∞"), bound(d.GetEnd(), "+∞"))
 	}
 	next := Clone(d)
 	next.End = bytes.Clone(end)
@@ -36,8 +38,8 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 	return next, nil
 }
 
-// HasQuorum reports whether the replicas on live nodes can elect a leader. That takes a majority of the voters, in both halves of a joint
-// configuration.
+// HasQuorum reports whether the replicas on live nodes can elect a leader. That takes a majority of the voters, in both
+// halves of a joint configuration.
 func HasQuorum(d *metapb.RangeDescriptor, alive func(base.NodeID) bool) bool {
 	var votes, all [2]int
 	for _, r := range d.GetReplicas() {

@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc/desctest"
 )
 
-// TestRecoverFencesPreviousReplicas recovers from a descriptor that missed up to 100 steps. The new one must be valid, must list no ID that
-// any replica used in these steps, and must win over all of them in the index.
+// TestRecoverFencesPreviousReplicas recovers from a descriptor that missed up to 100 steps. The new one must be valid,
+// must list no ID that any replica used in these steps, and must win over all of them in the index.
 func TestRecoverFencesPreviousReplicas(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		survivor := desctest.Reachable(t, nodes)
@@ -25,7 +25,8 @@ func TestRecoverFencesPreviousReplicas(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := desc.Validate(next); err != nil || next.Recovery != survivor.Recovery+1 || desc.Joint(next) || len(next.Replicas) != 1 {
+		if err := desc.Validate(next); err != nil || next.Recovery != survivor.Recovery+1 ||
+			desc.Joint(next) || len(next.Replicas) != 1 {
 			t.Fatalf("%s: %v", desc.Format(next), err)
 		}
 		for _, d := range missed {
@@ -49,7 +50,8 @@ func TestRecoverEndsMergeAndCutsRange(t *testing.T) {
 	} {
 		old := parse(t, d)
 		next, err := desc.Recover(old, 2, []byte("k"))
-		if err != nil || desc.Validate(next) != nil || desc.IsFrozen(next) || next.Absorbing != 0 || string(next.End) != "k" {
+		if err != nil || desc.Validate(next) != nil || desc.IsFrozen(next) ||
+			next.Absorbing != 0 || string(next.End) != "k" {
 			t.Errorf("Recover(%s): got %s, error %v", d, desc.Format(next), err)
 		}
 		for _, end := range []string{"", "a", "b", "y"} {

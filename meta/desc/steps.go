@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Each step takes a valid descriptor, which it does not modify, and returns the successor, or an error if the step is illegal now. A joint
-// configuration allows only LeaveJoint, a frozen range only Unfreeze (merge.go).
+// Each step takes a valid descriptor, which it does not modify, and returns the successor, or an error if the step is
+// illegal now. A joint configuration allows only LeaveJoint, a frozen range only Unfreeze (merge.go).
 
 var errJoint = errors.New("the configuration is joint: leave it first")
 
@@ -27,7 +27,11 @@ func AddLearner(d *metapb.RangeDescriptor, node base.NodeID) (*metapb.RangeDescr
 		return nil, fmt.Errorf("the range already has %d replicas, the maximum", len(d.Replicas))
 	}
 	next := successor(d)
-	next.Replicas = append(next.Replicas, &metapb.Replica{ReplicaId: d.NextReplicaId, NodeId: uint64(node), Role: learner})
+	next.Replicas = append(next.Replicas, &metapb.Replica{
+		ReplicaId: d.NextReplicaId,
+		NodeId:    uint64(node),
+		Role:      learner,
+	})
 	next.NextReplicaId++
 	return next, nil
 }
@@ -42,8 +46,8 @@ func Promote(d *metapb.RangeDescriptor, id base.ReplicaID) (*metapb.RangeDescrip
 	return next, nil
 }
 
-// BeginSwap enters the joint configuration that replaces the voter out by the learner in. Until LeaveJoint, every decision needs a majority of the
-// old voters and a majority of the new ones.
+// BeginSwap enters the joint configuration that replaces the voter out by the learner in. Until LeaveJoint, every
+// decision needs a majority of the old voters and a majority of the new ones.
 func BeginSwap(d *metapb.RangeDescriptor, in, out base.ReplicaID) (*metapb.RangeDescriptor, error) {
 	if err := requireRole(d, in, learner); err != nil {
 		return nil, err
@@ -99,8 +103,9 @@ func RemoveVoter(d *metapb.RangeDescriptor, id base.ReplicaID) (*metapb.RangeDes
 	return remove(d, id, voter)
 }
 
-// Split splits the range at key, the first key of the right part, which gets the given ID. The left part keeps the range's ID. Both have the same
-// replicas, and a higher generation than the original range, so they replace it in the index.
+// Split splits the range at key, the first key of the right part, which gets the given ID. The left part keeps the
+// range's ID. Both have the same replicas, and a higher generation than the original range, so they replace it in the
+// index.
 func Split(d *metapb.RangeDescriptor, key []byte, id base.RangeID) (left, right *metapb.RangeDescriptor, err error) {
 	switch {
 	case checkIdle(d) != nil:
@@ -108,7 +113,8 @@ func Split(d *metapb.RangeDescriptor, key []byte, id base.RangeID) (left, right 
 	case id == 0 || uint64(id) == d.GetRangeId():
 		return nil, nil, fmt.Errorf("invalid ID %s for the right-hand range of %s", id, base.RangeID(d.GetRangeId()))
 	case bytes.Compare(key, d.GetStart()) <= 0 || !EndAfter(d.GetEnd(), key):
-		return nil, nil, fmt.Errorf("key %q is outside [%s, %s)", key, bound(d.GetStart(), "-∞"), bound(d.GetEnd(), "+∞"))
+		return nil, nil, fmt.Errorf("key %q is outside [%s, %s)",
+			key, bound(d.GetStart(), "-∞"), bound(d.GetEnd(), "+∞"))
 	}
 	left, right = successor(d), successor(d)
 	left.End = bytes.Clone(key)

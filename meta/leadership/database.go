@@ -10,8 +10,9 @@ import (
 
 // Election by the database
 //
-// A database with a consensus protocol needs no fence and no lease. The descriptor mirrors the leader that the database reports, and the leadership of the
-// range follows it. So the node that changes the range's replicas is the one that can change the database's members.
+// A database with a consensus protocol needs no fence and no lease. The descriptor mirrors the leader that the database
+// reports, and the leadership of the range follows it. So the node that changes the range's replicas is the one that
+// can change the database's members.
 
 // Elected is the leader of a shard according to the local copy. The zero value means that it knows none.
 type Elected struct {
@@ -24,17 +25,22 @@ func DatabaseElects(d *metapb.RangeDescriptor) bool {
 	return d.GetShard().GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE
 }
 
-// OnMember records that the local copy knows the members of a generation. If the database elects its leaders, it completes Follow.
+// OnMember records that the local copy knows the members of a generation. If the database elects its leaders, it
+// completes Follow.
 func (c *Copy) OnMember(generation uint64) { c.member = max(c.member, generation) }
 
-// mirror returns the next step if the database elects its leaders. The elected replica proposes itself even if it does not lead the range, because the storage
-// of the range's leader may be down.
+// mirror returns the next step if the database elects its leaders. The elected replica proposes itself even if it does
+// not lead the range, because the storage of the range's leader may be down.
 func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
 	elected, leader := desc.Replica(f.Descriptor, f.Elected.Replica), base.ReplicaID(last.GetReplicaId())
 	elsewhere := f.Leads && leader != f.Replica && desc.Replica(f.Descriptor, leader) != nil
 	switch {
 	case elected != nil && f.Elected.Term > last.GetEpoch() && (f.Leads || f.Elected.Replica == f.Replica):
-		return Step{Action: Propose, Epoch: c.epoch, Leader: &metapb.ShardLeader{Epoch: f.Elected.Term, ReplicaId: elected.ReplicaId, NodeId: elected.NodeId}}
+		return Step{
+			Action: Propose,
+			Epoch:  c.epoch,
+			Leader: &metapb.ShardLeader{Epoch: f.Elected.Term, ReplicaId: elected.ReplicaId, NodeId: elected.NodeId},
+		}
 	case c.member < f.Descriptor.Generation && (!elsewhere || slices.Contains(f.Down, leader)):
 		return Step{Action: Follow, Epoch: last.GetEpoch(), Leader: last}
 	case elsewhere:
@@ -51,5 +57,6 @@ func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
 
 // elected reports whether the local replica leads the range, and the database has elected its copy.
 func (c *Copy) elected(f Facts) bool {
-	return f.Leads && c.epoch == Epoch(f.Descriptor, f.Term) && f.Elected == Elected{f.Replica, f.Descriptor.GetShardLeader().GetEpoch()}
+	return f.Leads && c.epoch == Epoch(f.Descriptor, f.Term) &&
+		f.Elected == Elected{f.Replica, f.Descriptor.GetShardLeader().GetEpoch()}
 }

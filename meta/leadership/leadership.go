@@ -1,19 +1,25 @@
-// Package leadership decides which copy of a shard leads, when the data of the shard is in a database and only its metadata is in the shard's range.
+// Package leadership decides which copy of a shard leads, when the data of the shard is in a database and only its
+// metadata is in the shard's range.
 //
-// The leader of the range opens the shard's copy on its own node. Its epoch is the Raft term, so each epoch has one leader at most. The argument that no
-// acknowledged write is lost is that of Raft (Ongaro 2014, section 3.6), with the log kept by the database:
+// The leader of the range opens the shard's copy on its own node. Its epoch is the Raft term, so each epoch has one
+// leader at most. The argument that no acknowledged write is lost is that of Raft (Ongaro 2014, section 3.6), with the
+// log kept by the database:
 //
-//  1. Fence: the leader asks the nodes of all voters for what they hold. Before a copy answers, it refuses all lower epochs, durably.
-//  2. Choose: once a majority has answered, the copy that holds most has every acknowledged write. If it is on another node, that node's replica becomes the
-//     leader, and starts again with a term of its own. A copy that is as safe and can serve sooner is preferred.
-//  3. Open: the leader writes its epoch to the range's descriptor. The other replicas see it there, and their copies follow.
+//  1. Fence: the leader asks the nodes of all voters for what they hold. Before a copy answers, it refuses all lower
+//     epochs, durably.
+//  2. Choose: once a majority has answered, the copy that holds most has every acknowledged write. If it is on another
+//     node, that node's replica becomes the leader, and starts again with a term of its own. A copy that is as safe and
+//     can serve sooner is preferred.
+//  3. Open: the leader writes its epoch to the range's descriptor. The other replicas see it there, and their copies
+//     follow.
 //  4. Lead: the database writes a first record, and serves clients once a majority has it.
 //
-// For a planned hand-over the leader stops, waits until its successor holds everything, and closes its epoch. The successor finds exactly that position
-// in its own copy, and need not ask the others.
+// For a planned hand-over the leader stops, waits until its successor holds everything, and closes its epoch. The
+// successor finds exactly that position in its own copy, and need not ask the others.
 //
-// A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role, so a lost step is derived again, on
-// whatever node. It does no I/O: node/shards carries out the steps, and so does the simulator.
+// A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
+// so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps, and so does the
+// simulator.
 package leadership
 
 import (
@@ -27,8 +33,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// termBits is the number of bits of an epoch that hold the Raft term. The bits above count the recoveries of the range, because a recovered range may start
-// with a lower term.
+// termBits is the number of bits of an epoch that hold the Raft term. The bits above count the recoveries of the range,
+// because a recovered range may start with a lower term.
 const termBits = 40
 
 // Epoch returns the epoch of a leader that was elected in the given term.
@@ -46,25 +52,30 @@ func (p Position) Compare(q Position) int {
 
 // Held is what a copy holds, determined after it has refused all lower epochs.
 type Held struct {
-	// Position is the end of the copy's log. A copy that is still being made reports what its source held when copying started.
+	// Position is the end of the copy's log. A copy that is still being made reports what its source held when copying
+	// started.
 	Position Position
-	Whole    bool     // false: the copy is still being made, and cannot lead
-	History  uint64   // highest leader number that the copy knows, such as PostgreSQL's timeline; see shard.Held.History
-	Heard    Position // latest position of its leader that the copy knows
+	Whole    bool // false: the copy is still being made, and cannot lead
+	// highest leader number that the copy knows, such as PostgreSQL's timeline; see shard.Held.History
+	History uint64
+	Heard   Position // latest position of its leader that the copy knows
 
 	LeadDelay time.Duration // estimate of the time that the copy needs before it can serve
 }
 
-// Check returns an error if no copy can hold h, given the descriptor of the range's leader. The answer of such a storage must not count.
-// A database may put its History into Position.Epoch, so either number can be the limit.
+// Check returns an error if no copy can hold h, given the descriptor of the range's leader. The answer of such a
+// storage must not count. A database may put its History into Position.Epoch, so either number can be the limit.
 func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
-	case last == nil && h.Position.Epoch == h.History+1: // a primary that ran before its group was created reports one less than its own number as History
+	case last == nil && h.Position.Epoch == h.History+1:
+		// A primary that ran before its group was created reports one less than its own number as History.
 	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
-		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d", h.Position.Epoch, last.GetEpoch())
+		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d",
+			h.Position.Epoch, last.GetEpoch())
 	case last.GetClosed() && h.Position.Compare(PositionOf(last.Position)) > 0:
-		return fmt.Errorf("the copy reports offset %d, but epoch %d ended at %d", h.Position.Offset, last.Epoch, last.Position.GetOffset())
+		return fmt.Errorf("the copy reports offset %d, but epoch %d ended at %d",
+			h.Position.Offset, last.Epoch, last.Position.GetOffset())
 	}
 	return nil
 }
@@ -109,7 +120,8 @@ type Step struct {
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
-	epoch      uint64 // the state below, except for following, member and ended, belongs to this epoch; 0: the replica does not lead
+	// The state below, except for following, member and ended, belongs to this epoch; 0: the replica does not lead.
+	epoch      uint64
 	held       map[base.ReplicaID]Held
 	acceptLoss bool // as it was for the answers in held
 	ownFailed  bool // the local copy could not answer Fence
@@ -130,7 +142,13 @@ func (c *Copy) Next(f Facts) Step {
 		epoch = Epoch(f.Descriptor, f.Term)
 	}
 	if c.epoch != epoch {
-		*c = Copy{epoch: epoch, following: c.following, member: c.member, ended: c.ended, held: map[base.ReplicaID]Held{}}
+		*c = Copy{
+			epoch:     epoch,
+			following: c.following,
+			member:    c.member,
+			ended:     c.ended,
+			held:      map[base.ReplicaID]Held{},
+		}
 	}
 	if accept := f.Descriptor.GetShard().GetAcceptLoss(); accept != c.acceptLoss {
 		c.acceptLoss = accept
@@ -157,15 +175,18 @@ func (c *Copy) Next(f Facts) Step {
 		return c.propose(f, &metapb.ShardLeader{Position: c.yielded.Proto(), History: last.History, Closed: true})
 	case c.confirmed < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: epoch}
-	case f.Successor != 0 && f.Successor != f.Replica && pinned(f.Descriptor) == 0 && desc.Replica(f.Descriptor, f.Successor) != nil:
+	case f.Successor != 0 && f.Successor != f.Replica && pinned(f.Descriptor) == 0 &&
+		desc.Replica(f.Descriptor, f.Successor) != nil:
 		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
 	}
 	return Step{}
 }
 
-// follow lets the copy follow the leader of the present term. An earlier leader may have been fenced by a copy that has lost its disk since.
+// follow lets the copy follow the leader of the present term. An earlier leader may have been fenced by a copy that has
+// lost its disk since.
 func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
-	if last == nil || last.Closed || last.Epoch <= c.following || last.Epoch < Epoch(f.Descriptor, f.Term) || last.ReplicaId == uint64(f.Replica) {
+	if last == nil || last.Closed || last.Epoch <= c.following || last.Epoch < Epoch(f.Descriptor, f.Term) ||
+		last.ReplicaId == uint64(f.Replica) {
 		return Step{}
 	}
 	return Step{Action: Follow, Epoch: last.Epoch, Leader: last}
@@ -209,16 +230,19 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
 }
 
-// choose returns the replica whose copy may lead, or what it waits for: the most advanced whole copy, once a majority has reported no more than it holds. The
-// local copy is preferred. An outgoing voter may lead too, because it may be the only copy with some writes. wait is meaningless unless best is 0.
+// choose returns the replica whose copy may lead, or what it waits for: the most advanced whole copy, once a majority
+// has reported no more than it holds. The local copy is preferred. An outgoing voter may lead too, because it may be
+// the only copy with some writes. wait is meaningless unless best is 0.
 //
-// The majority is needed in both halves of a joint configuration: the new voters (inNew), and the old ones. A voter is covered if it holds no more than best.
+// The majority is needed in both halves of a joint configuration: the new voters (inNew), and the old ones. A voter is
+// covered if it holds no more than best.
 func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	var most Position
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
 		id := base.ReplicaID(r.ReplicaId)
 		h := c.held[id]
-		if order := h.Position.Compare(most); c.counts(f, id) && h.Whole && (best == 0 || order > 0 || order == 0 && id == f.Replica) {
+		if order := h.Position.Compare(most); c.counts(f, id) && h.Whole &&
+			(best == 0 || order > 0 || order == 0 && id == f.Replica) {
 			best, most = id, h.Position
 		}
 	}
@@ -247,8 +271,8 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	return best, "the copies that hold most are not complete"
 }
 
-// awaitAdoption returns what the first leader waits for if a copy has data that is older than the shard. Such data was never on a majority, so all copies must
-// answer, and only one may have it.
+// awaitAdoption returns what the first leader waits for if a copy has data that is older than the shard. Such data was
+// never on a majority, so all copies must answer, and only one may have it.
 func (c *Copy) awaitAdoption(f Facts) string {
 	withData := 0
 	for _, h := range c.held {
@@ -261,7 +285,9 @@ func (c *Copy) awaitAdoption(f Facts) string {
 		return ""
 	case withData > 1:
 		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, and create it again with only one database"
-	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool { return votes(r) && !c.counts(f, base.ReplicaID(r.ReplicaId)) }):
+	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
+		return votes(r) && !c.counts(f, base.ReplicaID(r.ReplicaId))
+	}):
 		return "all copies must answer before a database is adopted"
 	}
 	return ""
@@ -300,12 +326,14 @@ func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 	return Step{Action: Propose, Epoch: c.epoch, Leader: l}
 }
 
-// handOver transfers the leadership of the range after the epoch has ended: first to the successor, then to the other voters in turn. Any of them leads as
-// soon as it finds that it has everything. A replica without others starts a new term.
+// handOver transfers the leadership of the range after the epoch has ended: first to the successor, then to the other
+// voters in turn. Any of them leads as soon as it finds that it has everything. A replica without others starts a new
+// term.
 func (c *Copy) handOver(f Facts, reason string) Step {
 	var voters []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
-		if inNew, _ := desc.Votes(r.Role); inNew && base.ReplicaID(r.ReplicaId) != f.Replica && !slices.Contains(f.Down, base.ReplicaID(r.ReplicaId)) {
+		if inNew, _ := desc.Votes(r.Role); inNew && base.ReplicaID(r.ReplicaId) != f.Replica &&
+			!slices.Contains(f.Down, base.ReplicaID(r.ReplicaId)) {
 			voters = append(voters, base.ReplicaID(r.ReplicaId))
 		}
 	}
@@ -332,7 +360,8 @@ func (c *Copy) transfer(f Facts, to base.ReplicaID, reason string) Step {
 	return Step{Action: Transfer, Epoch: c.epoch, To: to, Reason: reason}
 }
 
-// OnTransfer records an attempt to transfer the leadership. If the replica still leads afterwards, handOver tries the next voter.
+// OnTransfer records an attempt to transfer the leadership. If the replica still leads afterwards, handOver tries the
+// next voter.
 func (c *Copy) OnTransfer(epoch uint64) {
 	if epoch == c.epoch {
 		c.transfers++
@@ -346,29 +375,32 @@ func (c *Copy) OnHeld(epoch uint64, id base.ReplicaID, h Held) {
 	}
 }
 
-// OnOwnFenceFailed records that the local copy could not answer Fence. After a planned hand-over the others are asked only then.
+// OnOwnFenceFailed records that the local copy could not answer Fence. After a planned hand-over the others are asked
+// only then.
 func (c *Copy) OnOwnFenceFailed(epoch uint64) {
 	if epoch == c.epoch {
 		c.ownFailed = true
 	}
 }
 
-// OnLeading records that the local copy serves clients, and that a majority of the members of the given generation has all of its data.
+// OnLeading records that the local copy serves clients, and that a majority of the members of the given generation has
+// all of its data.
 func (c *Copy) OnLeading(epoch, generation uint64) {
 	if epoch == c.epoch {
 		c.leading, c.confirmed, c.yielded = true, generation, nil
 	}
 }
 
-// OnConfirmed records that writes are acknowledged by the members of the given generation, and that these hold everything that was acknowledged before.
+// OnConfirmed records that writes are acknowledged by the members of the given generation, and that these hold
+// everything that was acknowledged before.
 func (c *Copy) OnConfirmed(epoch, generation uint64) {
 	if epoch == c.epoch {
 		c.confirmed = max(c.confirmed, generation)
 	}
 }
 
-// OnYielded records that the local copy has stopped at the given position, which the successor has reached. If the copy could not stop, p is nil, and it
-// has to lead again.
+// OnYielded records that the local copy has stopped at the given position, which the successor has reached. If the copy
+// could not stop, p is nil, and it has to lead again.
 func (c *Copy) OnYielded(epoch uint64, p *Position) {
 	if epoch == c.epoch {
 		c.yielded, c.leading = p, p != nil
@@ -378,8 +410,9 @@ func (c *Copy) OnYielded(epoch uint64, p *Position) {
 // OnFollowing records that the local copy follows the leader of an epoch.
 func (c *Copy) OnFollowing(epoch uint64) { c.following = max(c.following, epoch) }
 
-// OnRestarted forgets what the local copy was told, after the storage has restarted without the node. A leader may have lost records that it had sent to others
-// before it synced them. So the copy never leads at the same epoch again: it would use their positions for other records.
+// OnRestarted forgets what the local copy was told, after the storage has restarted without the node. A leader may have
+// lost records that it had sent to others before it synced them. So the copy never leads at the same epoch again: it
+// would use their positions for other records.
 func (c *Copy) OnRestarted() {
 	ended := c.ended
 	if c.told {
@@ -391,15 +424,18 @@ func (c *Copy) OnRestarted() {
 // Serves reports whether the local copy may serve clients at its epoch, as long as the replica holds its lease.
 func (c *Copy) Serves(f Facts) bool {
 	l := f.Descriptor.GetShardLeader()
-	return f.Leads && c.leading && c.yielded == nil && l.GetEpoch() == c.epoch && c.epoch == Epoch(f.Descriptor, f.Term) && !l.Closed
+	return f.Leads && c.leading && c.yielded == nil && l.GetEpoch() == c.epoch &&
+		c.epoch == Epoch(f.Descriptor, f.Term) && !l.Closed
 }
 
-// Confirmed reports whether the members of the present generation acknowledge writes, so that the next change of members is safe.
+// Confirmed reports whether the members of the present generation acknowledge writes, so that the next change of
+// members is safe.
 func (c *Copy) Confirmed(f Facts) bool {
 	return (c.Serves(f) || c.elected(f)) && c.confirmed >= f.Descriptor.Generation
 }
 
-// PossibleLoss describes the acknowledged writes that a new leader may lack, or returns "" if it has all. before is the descriptor with its predecessor.
+// PossibleLoss describes the acknowledged writes that a new leader may lack, or returns "" if it has all. before is the
+// descriptor with its predecessor.
 func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string {
 	last, has, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
 	var cause string
@@ -418,9 +454,11 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 		return ""
 	}
 	if heard.Compare(has) > 0 {
-		return fmt.Sprintf("%s: the new leader is at offset %d, and its predecessor had reached at least %d", cause, has.Offset, heard.Offset)
+		return fmt.Sprintf("%s: the new leader is at offset %d, and its predecessor had reached at least %d",
+			cause, has.Offset, heard.Offset)
 	}
-	return fmt.Sprintf("%s: the new leader is at offset %d, and the position of its predecessor is unknown", cause, has.Offset)
+	return fmt.Sprintf("%s: the new leader is at offset %d, and the position of its predecessor is unknown",
+		cause, has.Offset)
 }
 
 // PositionOf decodes a position.

@@ -20,8 +20,9 @@ var (
 	firstRun = flag.Uint64("first", 1, "seed of the first run")
 )
 
-// TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers, moves, and hand-overs. It checks that
-// each leader has every write that was acknowledged before it served. Leases are left to the simulator.
+// TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers,
+// moves, and hand-overs. It checks that each leader has every write that was acknowledged before it served. Leases are
+// left to the simulator.
 func TestModel(t *testing.T) {
 	seen := map[string]int{}
 	for seed := *firstRun; seed < *firstRun+uint64(*runs); seed++ {
@@ -34,7 +35,10 @@ func TestModel(t *testing.T) {
 		}
 	}
 	t.Logf("seen: %v", seen)
-	for _, what := range []string{"served after take-over", "served after hand-over", "leadership moved to a copy that holds more", "voters changed", "copy lost", "yield failed", "leader's storage restarted"} {
+	for _, what := range []string{
+		"served after take-over", "served after hand-over", "leadership moved to a copy that holds more",
+		"voters changed", "copy lost", "yield failed", "leader's storage restarted",
+	} {
 		if seen[what] < *runs/300 {
 			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], *runs)
 		}
@@ -43,8 +47,8 @@ func TestModel(t *testing.T) {
 
 const nodes = 5
 
-// model is a cluster with one shard. Raft is reduced to its guarantees: terms grow, one leader holds the lease, and only the leader of the latest term changes
-// the descriptor.
+// model is a cluster with one shard. Raft is reduced to its guarantees: terms grow, one leader holds the lease, and
+// only the leader of the latest term changes the descriptor.
 type model struct {
 	r       *rand.Rand
 	seen    map[string]int
@@ -96,11 +100,24 @@ type modelRecord struct{ epoch, write uint64 }
 
 func newModel(seed uint64, seen map[string]int) *model {
 	w := &model{r: rand.New(rand.NewPCG(seed, 0)), seen: seen, term: 1}
-	w.now = &metapb.RangeDescriptor{RangeId: 100, KeyspaceId: uint64(base.KeyspaceID(100).AsManaged()), Generation: 1, NextReplicaId: 4}
+	w.now = &metapb.RangeDescriptor{
+		RangeId:       100,
+		KeyspaceId:    uint64(base.KeyspaceID(100).AsManaged()),
+		Generation:    1,
+		NextReplicaId: 4,
+	}
 	for i := range nodes {
-		w.nodes[i+1] = &modelNode{id: base.NodeID(i + 1), copies: map[base.ReplicaID]*modelCopy{}, hadCopy: map[base.ReplicaID]bool{}}
+		w.nodes[i+1] = &modelNode{
+			id:      base.NodeID(i + 1),
+			copies:  map[base.ReplicaID]*modelCopy{},
+			hadCopy: map[base.ReplicaID]bool{},
+		}
 		if i < 3 {
-			w.now.Replicas = append(w.now.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: uint64(i + 1), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			w.now.Replicas = append(w.now.Replicas, &metapb.Replica{
+				ReplicaId: uint64(i + 1),
+				NodeId:    uint64(i + 1),
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 			w.nodes[i+1].applied = w.now
 		}
 	}
@@ -216,7 +233,8 @@ func (w *model) restart(n *modelNode) {
 	w.note("n%d restarts", n.id)
 }
 
-// restartStorage restarts the storage of a node without the node. A leader loses records that not enough copies have: it had sent them before it synced them.
+// restartStorage restarts the storage of a node without the node. A leader loses records that not enough copies have:
+// it had sent them before it synced them.
 func (w *model) restartStorage(n *modelNode) {
 	if n.applied == nil {
 		return
@@ -325,7 +343,8 @@ func (w *model) take(n *modelNode) {
 		w.later(func() {
 			last := w.now.ShardLeader
 			l := next.Leader
-			if w.term == f.Term && !w.lost() && l.Epoch >= last.GetEpoch() && (l.Epoch > last.GetEpoch() || !last.Closed && l.ReplicaId == last.ReplicaId) {
+			if w.term == f.Term && !w.lost() && l.Epoch >= last.GetEpoch() &&
+				(l.Epoch > last.GetEpoch() || !last.Closed && l.ReplicaId == last.ReplicaId) {
 				w.now = desc.WithShardLeader(w.now, l)
 				w.note("n%d commits gen %d: %v", n.id, w.now.Generation, l)
 			}
@@ -408,7 +427,9 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 				done(func() { n.core.OnYielded(next.Epoch, nil); n.successor = 0 })
 				return
 			}
-			w.until(n, life, c, done, func() bool { return c.synced[next.To] >= len(c.log) && c.committed(f.Replica) >= len(c.log) }, func() {
+			w.until(n, life, c, done, func() bool {
+				return c.synced[next.To] >= len(c.log) && c.committed(f.Replica) >= len(c.log)
+			}, func() {
 				p := c.position()
 				done(func() { n.core.OnYielded(next.Epoch, &p) })
 			})
@@ -546,7 +567,8 @@ func (w *model) replicate(n *modelNode) {
 		c.floor = &p
 	}
 	same := 0
-	for same < len(c.log) && same < len(l.log) && c.log[same].epoch == l.log[same].epoch { // the same position, so the same record
+	// The same position, so the same record.
+	for same < len(c.log) && same < len(l.log) && c.log[same].epoch == l.log[same].epoch {
 		same++
 	}
 	more := min(len(l.log), same+1+w.r.IntN(4))
@@ -578,7 +600,11 @@ func (w *model) move() {
 	f := n.facts()
 	st := raftgroup.Status{Replica: f.Replica, Role: raftgroup.Leader, Descriptor: f.Descriptor}
 	for _, r := range f.Descriptor.Replicas {
-		st.Progress = append(st.Progress, raftgroup.Progress{Replica: base.ReplicaID(r.ReplicaId), State: "replicate", Recent: true})
+		st.Progress = append(st.Progress, raftgroup.Progress{
+			Replica: base.ReplicaID(r.ReplicaId),
+			State:   "replicate",
+			Recent:  true,
+		})
 	}
 	seen := change.Observe(&st, nil)
 	if !n.core.Confirmed(f) {
@@ -606,13 +632,16 @@ func (w *model) move() {
 	}
 }
 
-// checkChange checks the two conditions for a change of members directly, because breaking them only rarely loses a write.
+// checkChange checks the two conditions for a change of members directly, because breaking them only rarely loses a
+// write.
 func (w *model) checkChange(leader *modelCopy, from, to *metapb.RangeDescriptor) {
 	if leader.members.GetGeneration() != from.Generation {
-		w.fail("generation %d changes while the storage uses generation %d", from.Generation, leader.members.GetGeneration())
+		w.fail("generation %d changes while the storage uses generation %d",
+			from.Generation, leader.members.GetGeneration())
 	}
 	for _, r := range to.Replicas {
-		if id := base.ReplicaID(r.ReplicaId); votes(r) && !votes(desc.Replica(from, id)) && leader.synced[id] < len(leader.log)-1 {
+		if id := base.ReplicaID(r.ReplicaId); votes(r) && !votes(desc.Replica(from, id)) &&
+			leader.synced[id] < len(leader.log)-1 {
 			w.fail("replica %d becomes a voter with %d of %d records", id, leader.synced[id], len(leader.log))
 		}
 	}

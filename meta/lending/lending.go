@@ -1,11 +1,14 @@
 // Package lending decides which leases a node lends to a storage agent in another process, and until when.
 //
-// The agent cannot read the node's leases. It gets a set of shards that it may serve, and one deadline, at which none of their leases has expired yet. Until
-// the agent confirms that it has stopped, or the deadline passes, the node must keep the promises behind these leases: see Lender.Lent.
+// The agent cannot read the node's leases. It gets a set of shards that it may serve, and one deadline, at which none
+// of their leases has expired yet. Until the agent confirms that it has stopped, or the deadline passes, the node must
+// keep the promises behind these leases: see Lender.Lent.
 //
-// Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle shards cost nothing.
+// Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle
+// shards cost nothing.
 //
-// node/store/lent.go reports the leases to a Lender, node/shards/agent.go sends its requests, and shard/agent receives them.
+// node/store/lent.go reports the leases to a Lender, node/shards/agent.go sends its requests, and shard/agent receives
+// them.
 package lending
 
 import (
@@ -40,7 +43,8 @@ type Lender struct {
 	last   base.Instant // deadline of the last request
 	until  base.Instant // latest deadline that the agent may hold
 
-	// Deadlines of ended rights that the agent may still use: recalled by a request that it has not answered yet, or abandoned with an earlier session.
+	// Deadlines of ended rights that the agent may still use: recalled by a request that it has not answered yet, or
+	// abandoned with an earlier session.
 	recalled, abandoned map[base.RangeID]base.Instant
 }
 
@@ -65,7 +69,8 @@ func New() *Lender {
 	}
 }
 
-// Grant lends the lease of a range, as soon as OnLease reports it. The agent must have completed Lead in the present session.
+// Grant lends the lease of a range, as soon as OnLease reports it. The agent must have completed Lead in the present
+// session.
 func (l *Lender) Grant(id base.RangeID, r Right) {
 	l.Revoke(id)
 	if l.loans[id] == nil {
@@ -106,8 +111,8 @@ func (l *Lender) OnLease(id base.RangeID, term uint64, lease Lease) {
 // Due reports whether a request should be sent before the next renewal.
 func (l *Lender) Due() bool { return len(l.dirty) > 0 }
 
-// Next returns the next request, and the time of the following renewal. The caller reports the outcome to OnAnswered or OnDetached before it calls Next again.
-// Requests continue without loans, to detect an agent that has stopped.
+// Next returns the next request, and the time of the following renewal. The caller reports the outcome to OnAnswered or
+// OnDetached before it calls Next again. Requests continue without loans, to detect an agent that has stopped.
 func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.LendRequest, renew base.Instant) {
 	maps.DeleteFunc(l.abandoned, func(_ base.RangeID, until base.Instant) bool { return until <= now })
 	maps.DeleteFunc(l.cohorts, func(_ string, c *cohort) bool { return len(c.ranges) == 0 })
@@ -137,7 +142,8 @@ func (l *Lender) OnAnswered() {
 	clear(l.recalled)
 }
 
-// OnDetached ends all grants. A lost connection does not prove that the database has stopped, so the leases stay lent until their deadline.
+// OnDetached ends all grants. A lost connection does not prove that the database has stopped, so the leases stay lent
+// until their deadline.
 func (l *Lender) OnDetached() {
 	next := New()
 	for _, id := range slices.Concat(slices.Collect(maps.Keys(l.loans)), slices.Collect(maps.Keys(l.recalled))) {
@@ -147,7 +153,8 @@ func (l *Lender) OnDetached() {
 	*l = *next
 }
 
-// Lent returns the time until which the agent may serve under a lease of the range, or 0. It does not grow after OnLease has reported the end of the lease.
+// Lent returns the time until which the agent may serve under a lease of the range, or 0. It does not grow after
+// OnLease has reported the end of the lease.
 func (l *Lender) Lent(id base.RangeID) base.Instant {
 	until := max(l.recalled[id], l.abandoned[id])
 	if o := l.loans[id]; o != nil && o.sent != 0 {

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// world simulates a range with changing leaders, whose leases are kept alive or not. It tracks independently for how long clients could
-// have renewed their leases.
+// world simulates a range with changing leaders, whose leases are kept alive or not. It tracks independently for how
+// long clients could have renewed their leases.
 type world struct {
 	*rapid.T
 	l       *lessor.Lessor
@@ -129,7 +129,11 @@ func (w *world) grant(id int64) {
 		return
 	}
 	w.grants++
-	rec := &kvpb.LeaseRecord{Id: id, Ttl: rapid.SampledFrom([]int64{2, 3, 5, 60, base.LeaseMaxTTL}).Draw(w.T, "ttl"), GrantedRevision: w.grants}
+	rec := &kvpb.LeaseRecord{
+		Id:              id,
+		Ttl:             rapid.SampledFrom([]int64{2, 3, 5, 60, base.LeaseMaxTTL}).Draw(w.T, "ttl"),
+		GrantedRevision: w.grants,
+	}
 	w.leases[id] = &known{rec: rec, from: w.now}
 	w.l.Put(rec, w.now)
 }
@@ -220,12 +224,16 @@ func (w *world) calm() {
 	w.step()
 }
 
-// TestLeasesExpireEventuallyButNotEarly: regardless of changes of leaders, clocks and failed revokes, a lease is not revoked before its client had
-// its full TTL to renew it, counted from the last renewal or from the election. Without further faults, each lease that is not renewed
-// ends.
+// TestLeasesExpireEventuallyButNotEarly: regardless of changes of leaders, clocks and failed revokes, a lease is not
+// revoked before its client had its full TTL to renew it, counted from the last renewal or from the election. Without
+// further faults, each lease that is not renewed ends.
 func TestLeasesExpireEventuallyButNotEarly(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		w := &world{T: rt, now: base.Instant(rapid.SampledFrom([]int64{0, 1 << 40, math.MaxInt64 / 1000}).Draw(rt, "now")), leases: map[int64]*known{}}
+		w := &world{
+			T:      rt,
+			now:    base.Instant(rapid.SampledFrom([]int64{0, 1 << 40, math.MaxInt64 / 1000}).Draw(rt, "now")),
+			leases: map[int64]*known{},
+		}
 		w.elect()
 		for range rapid.IntRange(1, 60).Draw(rt, "acts") {
 			w.act()

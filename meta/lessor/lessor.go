@@ -1,14 +1,17 @@
-// Package lessor determines when the client leases of a range expire (RFC 6). The leader of a range has a Lessor, which stores the deadline of each
-// lease that is anchored there. A Lessor is a state machine without I/O: it is given the time, and returns the leases to revoke. It exists for one
-// term of leadership, and nothing of it is replicated, so a keep-alive needs no log entry.
+// Package lessor determines when the client leases of a range expire (RFC 6). The leader of a range has a Lessor, which
+// stores the deadline of each lease that is anchored there. A Lessor is a state machine without I/O: it is given the
+// time, and returns the leases to revoke. It exists for one term of leadership, and nothing of it is replicated, so a
+// keep-alive needs no log entry.
 //
-// No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed their leases. If two steps are
-// more than LessorLate apart, the node or something that it depended on was stalled. If the range's leader lease does not hold at a step, the node
-// could not answer clients. Neither interval counts, for any lease. A new leader gives each lease its full TTL again, because it does not know the
-// latest keep-alives. Only a leader with a valid leader lease proposes a revoke, and the proposal can only commit in its own term.
+// No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed
+// their leases. If two steps are more than LessorLate apart, the node or something that it depended on was stalled. If
+// the range's leader lease does not hold at a step, the node could not answer clients. Neither interval counts, for any
+// lease. A new leader gives each lease its full TTL again, because it does not know the latest keep-alives. Only a
+// leader with a valid leader lease proposes a revoke, and the proposal can only commit in its own term.
 //
-// Every lease without keep-alives ends eventually. The lessor repeats a revoke until it is known to be applied, and completes revokes that others
-// started. The number of pending revokes is limited, so 10,000 leases that expire at once are revoked gradually.
+// Every lease without keep-alives ends eventually. The lessor repeats a revoke until it is known to be applied, and
+// completes revokes that others started. The number of pending revokes is limited, so 10,000 leases that expire at once
+// are revoked gradually.
 package lessor
 
 import (
@@ -64,7 +67,8 @@ type lease struct {
 	ending           bool // a revoke has started
 }
 
-// Revoke identifies a lease to revoke, by its ID and its grant number (kvpb.LeaseRecord.GrantedRevision, which is a counter, not a revision).
+// Revoke identifies a lease to revoke, by its ID and its grant number (kvpb.LeaseRecord.GrantedRevision, which is a
+// counter, not a revision).
 type Revoke struct{ ID, Granted int64 }
 
 // New returns the lessor for a new leadership, after the leader has applied an entry of its own term. Load must follow.
@@ -73,7 +77,8 @@ func New(now base.Instant) *Lessor { return &Lessor{leases: make(map[int64]*leas
 // Len returns the number of leases.
 func (l *Lessor) Len() int { return len(l.leases) }
 
-// Load adds leases read from the range, at the start of a leadership or after a merge. New ones get their full TTL from now on.
+// Load adds leases read from the range, at the start of a leadership or after a merge. New ones get their full TTL from
+// now on.
 func (l *Lessor) Load(leases []*kvpb.LeaseRecord, now base.Instant) {
 	for _, rec := range leases {
 		if e := l.update(rec, now); e != nil && e.ending {
@@ -131,8 +136,8 @@ func (l *Lessor) Retain(here func(id int64) bool) {
 	}
 }
 
-// KeepAlive renews a lease and returns its TTL in seconds. 0 means that the lease has expired: either its revoke is pending (ending), or it does not
-// exist. Call KeepAlive only while the leader lease holds.
+// KeepAlive renews a lease and returns its TTL in seconds. 0 means that the lease has expired: either its revoke is
+// pending (ending), or it does not exist. Call KeepAlive only while the leader lease holds.
 func (l *Lessor) KeepAlive(id int64, now base.Instant) (ttl int64, ending bool) {
 	e := l.leases[id]
 	switch {
@@ -141,15 +146,17 @@ func (l *Lessor) KeepAlive(id int64, now base.Instant) (ttl int64, ending bool) 
 	case e.state != alive:
 		return 0, true
 	case e.deadline <= l.elapsedAt(now):
-		l.expire(e) // the client now waits for the end of the lease, so revoke it even if the next step does not count this interval
+		// The client now waits for the end of the lease, so revoke it even if the next step does not count this
+		// interval.
+		l.expire(e)
 		return 0, true
 	}
 	l.extend(e, now) // its queue position is updated at the next check
 	return e.ttl, false
 }
 
-// Remaining returns the remaining time of a lease, or 0 if it has expired but is not revoked yet. It returns false if the lease does not exist. Call
-// it only while the leader lease holds.
+// Remaining returns the remaining time of a lease, or 0 if it has expired but is not revoked yet. It returns false if
+// the lease does not exist. Call it only while the leader lease holds.
 func (l *Lessor) Remaining(id int64, now base.Instant) (time.Duration, bool) {
 	e := l.leases[id]
 	if e == nil {
@@ -168,8 +175,9 @@ func (l *Lessor) Failed(r Revoke, now base.Instant) {
 	}
 }
 
-// Step returns the leases to revoke now, and the time of the next call. Call it earlier after Remove and Failed, because other leases may wait for a
-// free slot. validUntil is the end of the leader lease, or 0 while the range refuses keep-alives.
+// Step returns the leases to revoke now, and the time of the next call. Call it earlier after Remove and Failed,
+// because other leases may wait for a free slot. validUntil is the end of the leader lease, or 0 while the range
+// refuses keep-alives.
 func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base.Instant) {
 	l.advance(now, now < validUntil)
 	if len(l.leases) == 0 {

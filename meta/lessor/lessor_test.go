@@ -21,7 +21,13 @@ func records(n int, ttl int64) []*kvpb.LeaseRecord {
 }
 
 func TestGrantTTL(t *testing.T) {
-	for asked, want := range map[int64]int64{-5: base.LeaseMinTTL, 0: base.LeaseMinTTL, 1: base.LeaseMinTTL, 60: 60, base.LeaseMaxTTL: base.LeaseMaxTTL} {
+	for asked, want := range map[int64]int64{
+		-5:               base.LeaseMinTTL,
+		0:                base.LeaseMinTTL,
+		1:                base.LeaseMinTTL,
+		60:               60,
+		base.LeaseMaxTTL: base.LeaseMaxTTL,
+	} {
 		if got, err := lessor.GrantTTL(asked); got != want || err != nil {
 			t.Errorf("GrantTTL(%d): got %d, error %v", asked, got, err)
 		}
@@ -31,7 +37,8 @@ func TestGrantTTL(t *testing.T) {
 	}
 }
 
-// TestConcurrentRevokesAreLimited: ten thousand leases that expire at once are revoked as fast as possible, with a limited number of pending revokes.
+// TestConcurrentRevokesAreLimited: ten thousand leases that expire at once are revoked as fast as possible, with a
+// limited number of pending revokes.
 func TestConcurrentRevokesAreLimited(t *testing.T) {
 	const n = 10_000
 	now := base.Instant(0)
@@ -62,7 +69,8 @@ func TestConcurrentRevokesAreLimited(t *testing.T) {
 	}
 }
 
-// TestRevokesAreTimely: a lessor revokes in time if it is stepped at the requested times, and does not request a step for each renewal.
+// TestRevokesAreTimely: a lessor revokes in time if it is stepped at the requested times, and does not request a step
+// for each renewal.
 func TestRevokesAreTimely(t *testing.T) {
 	const n = 10_000
 	l := lessor.New(0)
@@ -70,7 +78,8 @@ func TestRevokesAreTimely(t *testing.T) {
 	ends := map[int64]base.Instant{}
 	steps := 0
 	for i, now := int64(0), base.Instant(0); l.Len() > 0; steps++ {
-		for ; i < n && now < base.Instant(10*time.Second); i++ { // each lease is renewed once, at some time within ten seconds
+		// Each lease is renewed once, at some time within ten seconds.
+		for ; i < n && now < base.Instant(10*time.Second); i++ {
 			if at := base.Instant(i * int64(10*time.Second) / n); at > now {
 				break
 			}
@@ -122,7 +131,8 @@ func TestRevokesAreRepeated(t *testing.T) {
 	}
 }
 
-// TestLeasesFollowSplitAndMerge: leases that a split moves to another range are not revoked here, and those that a merge adds get their full TTL.
+// TestLeasesFollowSplitAndMerge: leases that a split moves to another range are not revoked here, and those that a
+// merge adds get their full TTL.
 func TestLeasesFollowSplitAndMerge(t *testing.T) {
 	now := base.Instant(0)
 	l := lessor.New(now)
@@ -147,8 +157,8 @@ func TestLeasesFollowSplitAndMerge(t *testing.T) {
 	}
 }
 
-// TestLeaseIsEndingUntilRevoked: an expired lease is ending until its revoke is applied, as is one that is being revoked in several ranges. It
-// exists and has no time left.
+// TestLeaseIsEndingUntilRevoked: an expired lease is ending until its revoke is applied, as is one that is being
+// revoked in several ranges. It exists and has no time left.
 func TestLeaseIsEndingUntilRevoked(t *testing.T) {
 	now := base.Instant(0)
 	l := lessor.New(now)
@@ -159,7 +169,8 @@ func TestLeaseIsEndingUntilRevoked(t *testing.T) {
 		ttl, ending := l.KeepAlive(id, now)
 		left, known := l.Remaining(id, now)
 		if ttl != 0 || left != 0 || ending != want || known != want {
-			t.Errorf("lease %d %s: got a TTL of %d s, ending %v; %s remaining, found %v", id, when, ttl, ending, left, known)
+			t.Errorf("lease %d %s: got a TTL of %d s, ending %v; %s remaining, found %v",
+				id, when, ttl, ending, left, known)
 		}
 	}
 	is(2, true, "with a started revoke")

@@ -2,8 +2,8 @@ package lessor
 
 import "container/heap"
 
-// queue is a heap of leases by lease.at. A keep-alive does not move a lease: the lease moves when it reaches the top. So keep-alives cost nothing
-// here, and each lease moves at most once per TTL.
+// queue is a heap of leases by lease.at. A keep-alive does not move a lease: the lease moves when it reaches the top.
+// So keep-alives cost nothing here, and each lease moves at most once per TTL.
 type queue []*lease
 
 func (q *queue) push(e *lease)   { heap.Push((*byTime)(q), e) }

@@ -1,9 +1,9 @@
 // Package lineage detects copies of a store.
 //
-// A node counts its starts, but a copy of its store reaches the same count. So every start also draws a random ID, which is on disk before the
-// process sends its first message. A store keeps the IDs of its latest starts: its lineage. Other nodes record the latest start of the node that they
-// have seen. If that start is missing from the lineage of a store, it happened on another copy, and this store lacks votes and writes that the node
-// has made since.
+// A node counts its starts, but a copy of its store reaches the same count. So every start also draws a random ID,
+// which is on disk before the process sends its first message. A store keeps the IDs of its latest starts: its lineage.
+// Other nodes record the latest start of the node that they have seen. If that start is missing from the lineage of a
+// store, it happened on another copy, and this store lacks votes and writes that the node has made since.
 //
 // docs/rfc/0007-store-copies.md has the protocol and its limits.
 package lineage
@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Extend returns the lineage of a store after another start. count is the store's own count of the starts before it, which may include starts of
-// versions without IDs.
+// Extend returns the lineage of a store after another start. count is the store's own count of the starts before it,
+// which may include starts of versions without IDs.
 func Extend(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
 	ids := l.GetIds()
 	if missing := count - min(count, l.GetCount()); len(ids) > 0 && missing > 0 {
@@ -34,8 +34,8 @@ func Newest(l *metapb.Lineage) *metapb.Start {
 	return s
 }
 
-// Recorded returns the start in a node's record, or start 0 without a record. Versions without IDs update the incarnation but not the start, which is
-// then ignored.
+// Recorded returns the start in a node's record, or start 0 without a record. Versions without IDs update the
+// incarnation but not the start, which is then ignored.
 func Recorded(r *metapb.NodeRecord) *metapb.Start {
 	if s := r.GetStart(); s != nil && s.Count == r.Incarnation {
 		return s
@@ -57,8 +57,9 @@ func (e *Missing) Error() string {
 		e.Start.Count, e.Start.Id, e.Own.Count, e.Own.Id)
 }
 
-// Check returns *Missing if recorded, a start of the node that others have seen, is not in the lineage of its store. Starts older than the whole
-// lineage pass, and so do starts without an ID whose count the store has reached. If the node was declared lost, no store passes.
+// Check returns *Missing if recorded, a start of the node that others have seen, is not in the lineage of its store.
+// Starts older than the whole lineage pass, and so do starts without an ID whose count the store has reached. If the
+// node was declared lost, no store passes.
 func Check(l *metapb.Lineage, recorded *metapb.Start) error {
 	if recorded.GetDeclaredLost() {
 		return &Missing{Start: recorded, Own: Newest(l)}

@@ -40,13 +40,15 @@ func TestExtendFillsStartsWithoutIDs(t *testing.T) {
 		t.Errorf("got %v, want only start 5", old)
 	}
 	l := Extend(old, 7, 80) // and twice by an older version in between
-	if want := []uint64{50, 0, 0, 80}; l.Count != 8 || len(l.Ids) != len(want) || Check(l, start(5, 50)) != nil || Check(l, start(5, 51)) == nil {
+	if want := []uint64{50, 0, 0, 80}; l.Count != 8 || len(l.Ids) != len(want) ||
+		Check(l, start(5, 50)) != nil || Check(l, start(5, 51)) == nil {
 		t.Errorf("got %v, want start 8 with ids %v", l, want)
 	}
 }
 
-// TestStoreCopiesAreDistinguished starts two copies of a store in any order. A start that was seen on one copy is accepted on that copy. On the
-// other one, it is detected as missing if it happened after the copy was made, as long as the lineage reaches back to it.
+// TestStoreCopiesAreDistinguished starts two copies of a store in any order. A start that was seen on one copy is
+// accepted on that copy. On the other one, it is detected as missing if it happened after the copy was made, as long as
+// the lineage reaches back to it.
 func TestStoreCopiesAreDistinguished(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		id := uint64(0)

@@ -58,7 +58,9 @@ func (t *Table) why(now base.Instant, n *node, members, well int) string {
 		}
 		s += fmt.Sprintf("; counts as failed after %s", t.policy.FailedAfter)
 		if 2*well <= members {
-			s += fmt.Sprintf(", but not while only %d of %d members are healthy: this side may be the one that is cut off", well, members)
+			s += fmt.Sprintf(
+				", but not while only %d of %d members are healthy: this side may be the one that is cut off",
+				well, members)
 		}
 	}
 	if n.record.State == metapb.NodeState_NODE_STATE_LEAVING {
@@ -93,7 +95,8 @@ func (n *node) evidence(now base.Instant) string {
 	if len(no) > named {
 		no = append(no[:named], "…")
 	}
-	return fmt.Sprintf("supported by %d of %d nodes that share ranges with it, not by %s; %s", len(yes), len(all), strings.Join(no, ", "), heartbeats)
+	return fmt.Sprintf("supported by %d of %d nodes that share ranges with it, not by %s; %s",
+		len(yes), len(all), strings.Join(no, ", "), heartbeats)
 }
 
 // formatDuration rounds a duration for display.

@@ -16,18 +16,22 @@ const healthStep = 250 * time.Millisecond
 
 // legal lists the legal transitions, independently of the product's code.
 var legal = map[metapb.NodeState][]metapb.NodeState{
-	metapb.NodeState_NODE_STATE_JOINING: {metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED},
-	metapb.NodeState_NODE_STATE_ACTIVE:  {metapb.NodeState_NODE_STATE_SUSPECT, metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_REPLACED},
+	metapb.NodeState_NODE_STATE_JOINING: {metapb.NodeState_NODE_STATE_ACTIVE,
+		metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED},
+	metapb.NodeState_NODE_STATE_ACTIVE: {metapb.NodeState_NODE_STATE_SUSPECT,
+		metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_REPLACED},
 	metapb.NodeState_NODE_STATE_SUSPECT: {
 		metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_FAILED, metapb.NodeState_NODE_STATE_LEAVING,
 		metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED,
 	},
-	metapb.NodeState_NODE_STATE_FAILED:  {metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED},
-	metapb.NodeState_NODE_STATE_LEAVING: {metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED},
+	metapb.NodeState_NODE_STATE_FAILED: {metapb.NodeState_NODE_STATE_ACTIVE,
+		metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED},
+	metapb.NodeState_NODE_STATE_LEAVING: {metapb.NodeState_NODE_STATE_ACTIVE,
+		metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED},
 }
 
-// checkChange verifies a change of a record: the transition is legal, the generation increases by one, and a fencing change increases the
-// epoch.
+// checkChange verifies a change of a record: the transition is legal, the generation increases by one, and a fencing
+// change increases the epoch.
 func checkChange(t failer, before, after *metapb.NodeRecord) {
 	if after.State != before.State {
 		ok := false
@@ -38,7 +42,8 @@ func checkChange(t failer, before, after *metapb.NodeRecord) {
 			t.Fatalf("illegal transition from %s to %s", StateName(before.State), StateName(after.State))
 		}
 	}
-	if changed := !proto.Equal(before, after); changed != (after.Generation == before.Generation+1) || !changed && after.Generation != before.Generation {
+	if changed := !proto.Equal(before, after); changed != (after.Generation == before.Generation+1) ||
+		!changed && after.Generation != before.Generation {
 		t.Fatalf("the generation changed from %d to %d: %v, %v", before.Generation, after.Generation, before, after)
 	}
 	raised := uint64(0)
@@ -49,12 +54,19 @@ func checkChange(t failer, before, after *metapb.NodeRecord) {
 		}
 	}
 	if after.Epoch != before.Epoch+raised {
-		t.Fatalf("%s → %s: the epoch changed from %d to %d", StateName(before.State), StateName(after.State), before.Epoch, after.Epoch)
+		t.Fatalf("%s → %s: the epoch changed from %d to %d",
+			StateName(before.State), StateName(after.State), before.Epoch, after.Epoch)
 	}
 }
 
 func lawOfRecords(t *rapid.T) {
-	r := &metapb.NodeRecord{NodeId: 3, State: metapb.NodeState_NODE_STATE_JOINING, Generation: 1, Address: "a:1", Incarnation: 1}
+	r := &metapb.NodeRecord{
+		NodeId:      3,
+		State:       metapb.NodeState_NODE_STATE_JOINING,
+		Generation:  1,
+		Address:     "a:1",
+		Incarnation: 1,
+	}
 	for range rapid.IntRange(1, 40).Draw(t, "events") {
 		before := proto.CloneOf(r)
 		var after *metapb.NodeRecord
@@ -63,7 +75,8 @@ func lawOfRecords(t *rapid.T) {
 		if e == Announced {
 			said := proto.CloneOf(r)
 			said.Incarnation += rapid.Uint64Range(0, 1).Draw(t, "starts")
-			said.Epoch, said.Generation, said.State, said.Cordoned, said.Draining = 0, 0, 0, false, false // these fields of an announcement must be ignored
+			// These fields of an announcement must be ignored.
+			said.Epoch, said.Generation, said.State, said.Cordoned, said.Draining = 0, 0, 0, false, false
 			after, err = Announce(r, said, "because", 7)
 			if err == nil && (after.Cordoned != r.Cordoned || after.Draining != r.Draining) {
 				t.Fatalf("an announcement reverted decisions of others: %v, %v", r, after)
@@ -85,7 +98,8 @@ func lawOfRecords(t *rapid.T) {
 	}
 }
 
-// TestRecordTransitionsAreLegal: all transitions are legal, generations and epochs only increase, and repeating an event has no effect.
+// TestRecordTransitionsAreLegal: all transitions are legal, generations and epochs only increase, and repeating an
+// event has no effect.
 func TestRecordTransitionsAreLegal(t *testing.T) { rapid.Check(t, lawOfRecords) }
 
 func drawWorld(t *rapid.T, least uint64) *world {
@@ -96,7 +110,8 @@ func drawWorld(t *rapid.T, least uint64) *world {
 	return w
 }
 
-// TestBrokenLinkCausesNoSuspicion: while a single link is broken, no node becomes suspect, for any duration and any change of the leader.
+// TestBrokenLinkCausesNoSuspicion: while a single link is broken, no node becomes suspect, for any duration and any
+// change of the leader.
 func TestBrokenLinkCausesNoSuspicion(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := drawWorld(t, 3)
@@ -115,8 +130,8 @@ func TestBrokenLinkCausesNoSuspicion(t *testing.T) {
 	})
 }
 
-// TestFailedNodesAreDetected: if k of n nodes fail, exactly these become suspect. They are declared failed if the other nodes are a majority, and stay
-// suspect otherwise.
+// TestFailedNodesAreDetected: if k of n nodes fail, exactly these become suspect. They are declared failed if the other
+// nodes are a majority, and stay suspect otherwise.
 func TestFailedNodesAreDetected(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := drawWorld(t, 2)
@@ -135,7 +150,8 @@ func TestFailedNodesAreDetected(t *testing.T) {
 					want = state
 				}
 				if r.State != want {
-					t.Fatalf("n%d is %s, want %s; nodes down: %v; %q", id, StateName(r.State), StateName(want), w.down, w.events)
+					t.Fatalf("n%d is %s, want %s; nodes down: %v; %q",
+						id, StateName(r.State), StateName(want), w.down, w.events)
 				}
 			}
 		}
@@ -189,7 +205,8 @@ func TestTransitionsAreLegalUnderFaults(t *testing.T) {
 				_ = w.announce(who())
 			case 4:
 				id := who()
-				if r, err := Apply(w.records[id], Event(rapid.IntRange(int(Cordon), int(events)-1).Draw(t, "event")), "asked for", 1); err == nil {
+				if r, err := Apply(w.records[id], Event(rapid.IntRange(int(Cordon), int(events)-1).Draw(t, "event")),
+					"asked for", 1); err == nil {
 					w.records[id] = r
 					w.tell()
 				}

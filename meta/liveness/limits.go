@@ -4,15 +4,18 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// HeartbeatInterval is the interval of a node's heartbeats to the leader of `sys`. HeartbeatWindow is how long evidence must last before a node
-	// is suspect, and the maximum age of a heartbeat. Three may be lost, and a process that pauses for a second or restarts causes no moves.
+	// HeartbeatInterval is the interval of a node's heartbeats to the leader of `sys`. HeartbeatWindow is how long
+	// evidence must last before a node is suspect, and the maximum age of a heartbeat. Three may be lost, and a process
+	// that pauses for a second or restarts causes no moves.
 	HeartbeatInterval = time.Second
 	HeartbeatWindow   = 4 * time.Second
-	// failedAfter is how long a node is suspect before it counts as failed and its replicas are replaced: longer than a reboot.
+	// failedAfter is how long a node is suspect before it counts as failed and its replicas are replaced: longer than a
+	// reboot.
 	failedAfter = 5 * time.Minute
-	// A node is slow if its syncs, writes or timers take at least slowFactor times the median of the other nodes, and at least slowSync, slowPut or
-	// slowLate, below which no client notices. That must last for slowAfter, because a single bad moment affects the measurements of ten seconds. The
-	// node recovers after slowClear with less than half of both.
+	// A node is slow if its syncs, writes or timers take at least slowFactor times the median of the other nodes, and
+	// at least slowSync, slowPut or slowLate, below which no client notices. That must last for slowAfter, because a
+	// single bad moment affects the measurements of ten seconds. The node recovers after slowClear with less than half
+	// of both.
 	slowFactor = 8
 	slowSync   = 50 * time.Millisecond
 	slowPut    = 200 * time.Millisecond

@@ -11,8 +11,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A node can be alive but slow. Its leaders move first, its replicas later. Slow means far slower than the other nodes, not above a fixed limit: if all disks are
-// slow, no other place is better. So by each measure, at most half of the nodes are ever slow.
+// A node can be alive but slow. Its leaders move first, its replicas later. Slow means far slower than the other nodes,
+// not above a fixed limit: if all disks are slow, no other place is better. So by each measure, at most half of the
+// nodes are ever slow.
 
 // measures are the values that are compared, each with a floor below which no node is slow.
 var measures = [...]struct {

@@ -1,6 +1,7 @@
-// Package liveness decides which nodes are healthy. This file has the states of a node's record and their transitions. The Table, on the leader of `sys`, derives
-// transitions from the heartbeats of all nodes. The package is pure: records, heartbeats and time go in, changed records and reasons come out.
-// The states guide placement (meta/scheduler). Failover does not wait for them: it follows from support (raftgroup/support).
+// Package liveness decides which nodes are healthy. This file has the states of a node's record and their transitions.
+// The Table, on the leader of `sys`, derives transitions from the heartbeats of all nodes. The package is pure:
+// records, heartbeats and time go in, changed records and reasons come out. The states guide placement
+// (meta/scheduler). Failover does not wait for them: it follows from support (raftgroup/support).
 //
 //	joining → active ⇄ suspect → failed → active again, under a higher epoch
 //	active, suspect → leaving → left, or active again if it is recommissioned
@@ -9,8 +10,9 @@
 //
 // Left and replaced are final. In all other states, a node can also be cordoned or draining.
 //
-// Every change increments the record's generation, so of two concurrent changes one fails. A change that fences the node (failed, left, replaced) also
-// increments its epoch. A node that learns of a higher epoch stops serving until it has announced itself again.
+// Every change increments the record's generation, so of two concurrent changes one fails. A change that fences the
+// node (failed, left, replaced) also increments its epoch. A node that learns of a higher epoch stops serving until it
+// has announced itself again.
 package liveness
 
 import (
@@ -53,8 +55,8 @@ var verbs = [events]string{
 
 func (e Event) String() string { return verbs[e] }
 
-// after returns the state after the event, and whether the event is possible. Repeating an event is possible, for callers that do not know whether it
-// succeeded.
+// after returns the state after the event, and whether the event is possible. Repeating an event is possible, for
+// callers that do not know whether it succeeded.
 func (e Event) after(s metapb.NodeState) (to metapb.NodeState, ok bool) {
 	const (
 		joining  = metapb.NodeState_NODE_STATE_JOINING
@@ -153,7 +155,8 @@ func PossibleEvents(s metapb.NodeState) (out []Event) {
 	return out
 }
 
-// Apply returns the record after the event, or r itself if nothing changes. An impossible event returns *IllegalTransition. r is never modified.
+// Apply returns the record after the event, or r itself if nothing changes. An impossible event returns
+// *IllegalTransition. r is never modified.
 func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*metapb.NodeRecord, error) {
 	to, ok := e.after(r.State)
 	if !ok {
@@ -184,12 +187,15 @@ func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*met
 	return out, nil
 }
 
-// Announce returns the record after the node announced itself with the properties in announced, or r itself if nothing changes. Decisions of others, such
-// as a cordon, stay. Only the announcement of a new start clears suspicion: reaching one node does not prove that others hear it.
+// Announce returns the record after the node announced itself with the properties in announced, or r itself if nothing
+// changes. Decisions of others, such as a cordon, stay. Only the announcement of a new start clears suspicion: reaching
+// one node does not prove that others hear it.
 func Announce(r, announced *metapb.NodeRecord, reason string, unixMicros int64) (*metapb.NodeRecord, error) {
 	own := proto.CloneOf(r)
-	own.Address, own.Locality, own.Version, own.Incarnation = announced.Address, announced.Locality, announced.Version, announced.Incarnation
-	own.Attributes, own.Agents, own.DiskBytes, own.Cpus, own.Start = announced.Attributes, announced.Agents, announced.DiskBytes, announced.Cpus, announced.Start
+	own.Address, own.Locality, own.Version, own.Incarnation = announced.Address,
+		announced.Locality, announced.Version, announced.Incarnation
+	own.Attributes, own.Agents, own.DiskBytes, own.Cpus, own.Start = announced.Attributes,
+		announced.Agents, announced.DiskBytes, announced.Cpus, announced.Start
 	own.Name, own.NameChosen = announced.Name, announced.NameChosen
 	out, err := own, error(nil)
 	if r.State != metapb.NodeState_NODE_STATE_SUSPECT || announced.Incarnation > r.Incarnation {

@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// TestStories runs the scenarios in testdata. Each line is a command. `run` prints the transitions in that time, `health` the health of
-// every node, and `try` the effect of an event on a record in each state.
+// TestStories runs the scenarios in testdata. Each line is a command. `run` prints the transitions in that time,
+// `health` the health of every node, and `try` the effect of an event on a record in each state.
 //
 //	nodes N | run 10s | skip 10s (nothing happens at all) | kill N… | live N… | cut A B | heal A B | lead N | announce N
 //	alone N… | load N sync=210ms put=… late=… | policy failed_after=60s | lose on|off | do EVENT N | health | try EVENT
@@ -75,7 +75,9 @@ func (s *story) do(f []string) string {
 		w.load[s.ids(f[1:2])[0]] = s.load(f[2:])
 	case "policy":
 		_, v, _ := strings.Cut(f[1], "=")
-		w.policy = PolicyOf(&metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: uint64(s.duration(v).Milliseconds())}})
+		w.policy = PolicyOf(&metapb.PolicyRecord{
+			Cluster: &metapb.ClusterPolicy{FailedAfterMillis: uint64(s.duration(v).Milliseconds())},
+		})
 	case "lose":
 		w.lost = f[1] == "on"
 	case "do":
@@ -96,7 +98,8 @@ func recordLine(r *metapb.NodeRecord) string {
 	if r.Draining {
 		flags += " draining"
 	}
-	return fmt.Sprintf("n%d is %s%s, generation %d, epoch %d\n", r.NodeId, StateName(r.State), flags, r.Generation, r.Epoch)
+	return fmt.Sprintf("n%d is %s%s, generation %d, epoch %d\n",
+		r.NodeId, StateName(r.State), flags, r.Generation, r.Epoch)
 }
 
 func (s *story) event(name string) Event {

@@ -52,14 +52,16 @@ type Transition struct {
 	Reason        string
 }
 
-// Table is the failure detector on the leader of `sys`. It starts empty with each leadership, and suspects no node before a whole window has passed.
+// Table is the failure detector on the leader of `sys`. It starts empty with each leadership, and suspects no node
+// before a whole window has passed.
 //
-// Nodes judge each other. A node's reporters share a range with it. One is against the node if it does not support it, because the node's requests for support do not
-// arrive, or its disk has stalled (raftgroup/support). A node is suspect when a majority of its reporters has been against it for a window. With only one reporter, that
-// may be a broken link, so the node's own heartbeats must be missing too. For a node that shares no range, only its heartbeats count.
+// Nodes judge each other. A node's reporters share a range with it. One is against the node if it does not support it,
+// because the node's requests for support do not arrive, or its disk has stalled (raftgroup/support). A node is suspect
+// when a majority of its reporters has been against it for a window. With only one reporter, that may be a broken link,
+// so the node's own heartbeats must be missing too. For a node that shares no range, only its heartbeats count.
 //
-// Suspect nodes cannot report. And no node is declared failed unless most members are healthy: the leader of `sys` may be on the smaller side of a partition and must not
-// give up the larger side.
+// Suspect nodes cannot report. And no node is declared failed unless most members are healthy: the leader of `sys` may
+// be on the smaller side of a partition and must not give up the larger side.
 type Table struct {
 	cfg     Config
 	nodes   map[uint64]*node
@@ -134,7 +136,8 @@ func (n *node) restart(now base.Instant) {
 	n.since, n.against, n.well, n.suspected = now, base.Never, now, base.Never
 }
 
-// syncSuspicion aligns the time of suspicion with the record. Leaving nodes have no suspect state; only the table knows.
+// syncSuspicion aligns the time of suspicion with the record. Leaving nodes have no suspect state; only the table
+// knows.
 func (n *node) syncSuspicion(now base.Instant) {
 	switch n.record.State {
 	case metapb.NodeState_NODE_STATE_SUSPECT:
@@ -174,7 +177,8 @@ func (t *Table) Record(id uint64) *metapb.NodeRecord {
 	return nil
 }
 
-// Step returns the transitions that are due. Only SetRecords changes the records, so a transition that was not written is returned again.
+// Step returns the transitions that are due. Only SetRecords changes the records, so a transition that was not written
+// is returned again.
 func (t *Table) Step(now base.Instant, unixMicros int64, p Policy) (out []Transition) {
 	t.policy = p
 	if t.stepped != 0 && now.Sub(t.stepped) > t.cfg.Window/2 {
@@ -210,7 +214,8 @@ func (t *Table) restartWindows(now base.Instant) {
 	}
 }
 
-// collectReports gathers the reports about every member. Suspect nodes, nodes without a recent heartbeat, and nodes with an old epoch have no say.
+// collectReports gathers the reports about every member. Suspect nodes, nodes without a recent heartbeat, and nodes
+// with an old epoch have no say.
 func (t *Table) collectReports(now base.Instant) map[uint64]*reports {
 	out := make(map[uint64]*reports, len(t.nodes))
 	for id, n := range t.nodes {
@@ -242,7 +247,8 @@ func (t *Table) fresh(now base.Instant, n *node) bool {
 	return n.beat != nil && n.beat.Incarnation >= n.record.GetIncarnation() && now.Sub(n.heard) < t.cfg.Window
 }
 
-// update records since when the reports are against the node. Without reporters, silence counts from the last heartbeat.
+// update records since when the reports are against the node. Without reporters, silence counts from the last
+// heartbeat.
 func (n *node) update(now base.Instant, v *reports) {
 	n.reports = *v
 	if !member(n.record) || !v.against() {

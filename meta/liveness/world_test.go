@@ -16,8 +16,8 @@ type failer interface {
 	Fatalf(string, ...any)
 }
 
-// world simulates a cluster as the table sees it: nodes and links that may fail, and a leader of `sys` that receives the heartbeats of
-// reachable nodes. Requested changes of records are written at once.
+// world simulates a cluster as the table sees it: nodes and links that may fail, and a leader of `sys` that receives
+// the heartbeats of reachable nodes. Requested changes of records are written at once.
 type world struct {
 	t       failer
 	now     base.Instant
@@ -37,11 +37,23 @@ type world struct {
 
 func newWorld(t failer, nodes uint64) *world {
 	w := &world{
-		t: t, leader: 1, policy: PolicyOf(nil), records: map[uint64]*metapb.NodeRecord{}, down: map[uint64]bool{},
-		cut: map[[2]uint64]bool{}, alone: map[uint64]bool{}, load: map[uint64]*metapb.NodeLoad{}, epoch: map[uint64]uint64{},
+		t:       t,
+		leader:  1,
+		policy:  PolicyOf(nil),
+		records: map[uint64]*metapb.NodeRecord{},
+		down:    map[uint64]bool{},
+		cut:     map[[2]uint64]bool{},
+		alone:   map[uint64]bool{},
+		load:    map[uint64]*metapb.NodeLoad{},
+		epoch:   map[uint64]uint64{},
 	}
 	for id := uint64(1); id <= nodes; id++ {
-		w.records[id] = &metapb.NodeRecord{NodeId: id, State: metapb.NodeState_NODE_STATE_ACTIVE, Generation: 1, Incarnation: 1}
+		w.records[id] = &metapb.NodeRecord{
+			NodeId:      id,
+			State:       metapb.NodeState_NODE_STATE_ACTIVE,
+			Generation:  1,
+			Incarnation: 1,
+		}
 	}
 	w.lead(1)
 	return w
@@ -78,10 +90,20 @@ func (w *world) beat() {
 		if !w.carries(id, w.leader) {
 			continue
 		}
-		h := &metapb.HeartbeatRequest{NodeId: id, Incarnation: w.records[id].Incarnation, Epoch: w.epoch[id], Seq: w.seq, Load: w.load[id]}
+		h := &metapb.HeartbeatRequest{
+			NodeId:      id,
+			Incarnation: w.records[id].Incarnation,
+			Epoch:       w.epoch[id],
+			Seq:         w.seq,
+			Load:        w.load[id],
+		}
 		for other := range w.records {
 			if other != id && !w.alone[id] && !w.alone[other] && !IsFinal(w.records[other].State) {
-				h.Heard = append(h.Heard, &metapb.PeerReport{NodeId: other, Supports: w.carries(id, other), Supported: w.carries(id, other)})
+				h.Heard = append(h.Heard, &metapb.PeerReport{
+					NodeId:    other,
+					Supports:  w.carries(id, other),
+					Supported: w.carries(id, other),
+				})
 			}
 		}
 		w.table.Heartbeat(w.now, h)

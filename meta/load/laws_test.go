@@ -21,8 +21,8 @@ import (
 // idle is the rate in requests per second below which the product no longer measures a range.
 const idle = 0.01
 
-// TestRateConverges: for a constant request rate, the measured rate approaches it from below. Each half-life halves the difference,
-// regardless of the time between counts. Without requests, it approaches zero in the same way.
+// TestRateConverges: for a constant request rate, the measured rate approaches it from below. Each half-life halves the
+// difference, regardless of the time between counts. Without requests, it approaches zero in the same way.
 func TestRateConverges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		now := base.Instant(rapid.Int64Range(0, 1<<40).Draw(t, "begin"))
@@ -53,7 +53,8 @@ func TestRateConverges(t *testing.T) {
 	})
 }
 
-// TestRateCountsRequestsWithoutElapsedTime: requests that are counted at the same instant, or while the clock steps back, are not lost.
+// TestRateCountsRequestsWithoutElapsedTime: requests that are counted at the same instant, or while the clock steps
+// back, are not lost.
 func TestRateCountsRequestsWithoutElapsedTime(t *testing.T) {
 	a, b := load.NewRate(1000), load.NewRate(1000)
 	a.Add(1000, 70)
@@ -80,8 +81,8 @@ var someSpan = rapid.Custom(func(t *rapid.T) load.Span {
 	return s
 })
 
-// TestSplitKeyDividesLoad: a split key that helps is after the first sampled key and not after the last one, neither half keeps more than the
-// allowed share of the load, and equal requests and seeds give the same key.
+// TestSplitKeyDividesLoad: a split key that helps is after the first sampled key and not after the last one, neither
+// half keeps more than the allowed share of the load, and equal requests and seeds give the same key.
 func TestSplitKeyDividesLoad(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		seed := rapid.Uint64().Draw(t, "seed")
@@ -167,13 +168,25 @@ func TestSpanOfRead(t *testing.T) {
 		want      load.Span
 	}{
 		{"one key", &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}, load.Span{Start: []byte("a")}},
-		{"whole span", &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("x")}, &pb.RangeResponse{Kvs: kvs}, load.Span{Start: []byte("a"), End: []byte("x")}},
-		{"limited span", &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}, Limit: 2}, &pb.RangeResponse{Kvs: kvs, More: true}, load.Span{Start: []byte("a"), End: []byte("c\x00")}},
-		{"limited span, descending", &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("x"), Limit: 2, SortOrder: pb.RangeRequest_DESCEND}, &pb.RangeResponse{Kvs: kvs, More: true}, load.Span{Start: []byte("a"), End: []byte("x")}},
+		{"whole span", &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("x")},
+			&pb.RangeResponse{Kvs: kvs}, load.Span{Start: []byte("a"), End: []byte("x")}},
+		{"limited span", &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}, Limit: 2},
+			&pb.RangeResponse{Kvs: kvs, More: true}, load.Span{Start: []byte("a"), End: []byte("c\x00")}},
+		{"limited span, descending",
+			&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("x"), Limit: 2, SortOrder: pb.RangeRequest_DESCEND},
+			&pb.RangeResponse{Kvs: kvs, More: true}, load.Span{Start: []byte("a"), End: []byte("x")}},
 		{"a transaction", &pb.TxnRequest{
 			Compare: []*pb.Compare{{Key: []byte("m")}},
-			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("p")}}}},
-			Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("c"), RangeEnd: []byte("d")}}}},
+			Success: []*pb.RequestOp{
+				{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("p")}}},
+			},
+			Failure: []*pb.RequestOp{
+				{
+					Request: &pb.RequestOp_RequestRange{
+						RequestRange: &pb.RangeRequest{Key: []byte("c"), RangeEnd: []byte("d")},
+					},
+				},
+			},
 		}, &pb.TxnResponse{}, load.Span{Start: []byte("c"), End: []byte("p\x00"), Whole: true}},
 	} {
 		if got, ok := load.OfRead(c.req, c.resp); !ok || !reflect.DeepEqual(got, c.want) {
@@ -196,26 +209,52 @@ func TestSpanOfCommand(t *testing.T) {
 	put := func(key string) *pb.RequestOp {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key)}}}
 	}
-	nested := &pb.TxnRequest{Success: []*pb.RequestOp{put("c"), {Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{
-		Failure: []*pb.RequestOp{put("a"), {Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("b"), RangeEnd: []byte{0}}}}},
-	}}}}}
+	nested := &pb.TxnRequest{
+		Success: []*pb.RequestOp{put("c"), {Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{
+			Failure: []*pb.RequestOp{
+				put("a"),
+				{
+					Request: &pb.RequestOp_RequestDeleteRange{
+						RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("b"), RangeEnd: []byte{0}},
+					},
+				},
+			},
+		}}}},
+	}
 	for _, c := range []struct {
 		name string
 		cmd  *kvpb.Command
 		want load.Span
 	}{
-		{"a put", &kvpb.Command{Body: &kvpb.Command_Put{Put: encode(&pb.PutRequest{Key: []byte("k"), Value: []byte("v")})}}, load.Span{Start: []byte("k")}},
-		{"a deletion", &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: encode(&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})}}, load.Span{Start: []byte("k"), End: []byte("l"), Whole: true}},
-		{"a transaction with one key", &kvpb.Command{Body: &kvpb.Command_Txn{Txn: encode(&pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("k")}}, Success: []*pb.RequestOp{put("k")}})}}, load.Span{Start: []byte("k"), Whole: true}},
-		{"a nested transaction", &kvpb.Command{Body: &kvpb.Command_Txn{Txn: encode(nested)}}, load.Span{Start: []byte("a"), End: []byte{0}, Whole: true}},
+		{"a put",
+			&kvpb.Command{Body: &kvpb.Command_Put{Put: encode(&pb.PutRequest{Key: []byte("k"), Value: []byte("v")})}},
+			load.Span{Start: []byte("k")}},
+		{"a deletion",
+			&kvpb.Command{
+				Body: &kvpb.Command_DeleteRange{
+					DeleteRange: encode(&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}),
+				},
+			}, load.Span{Start: []byte("k"), End: []byte("l"), Whole: true}},
+		{"a transaction with one key",
+			&kvpb.Command{
+				Body: &kvpb.Command_Txn{
+					Txn: encode(&pb.TxnRequest{
+						Compare: []*pb.Compare{{Key: []byte("k")}},
+						Success: []*pb.RequestOp{put("k")},
+					}),
+				},
+			}, load.Span{Start: []byte("k"), Whole: true}},
+		{"a nested transaction", &kvpb.Command{Body: &kvpb.Command_Txn{Txn: encode(nested)}},
+			load.Span{Start: []byte("a"), End: []byte{0}, Whole: true}},
 	} {
 		if got, ok := load.OfCommand(encode(c.cmd)); !ok || !reflect.DeepEqual(got, c.want) {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
 		}
 	}
 	for name, data := range map[string][]byte{
-		"a split": encode(&kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{Key: []byte("k")}}}), "invalid command": {0xff},
-		"invalid put": encode(&kvpb.Command{Body: &kvpb.Command_Put{Put: []byte{0xff}}}),
+		"a split":         encode(&kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{Key: []byte("k")}}}),
+		"invalid command": {0xff},
+		"invalid put":     encode(&kvpb.Command{Body: &kvpb.Command_Put{Put: []byte{0xff}}}),
 	} {
 		if s, ok := load.OfCommand(data); ok {
 			t.Errorf("%s: got keys %v, want none", name, s)

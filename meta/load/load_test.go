@@ -13,9 +13,10 @@ import (
 	"github.com/cairndb/cairn/meta/load"
 )
 
-// TestStories runs the scenarios in testdata/stories. The commands are: meter (seed=, threshold=) creates a meter; serve (seconds=, rate=)
-// serves requests with the patterns in its input, each with a weight: key K; keys P N (P000 to PN, evenly); append P (increasing keys);
-// round P N (P000, P001, … in turn); scan P N W (W keys from a random one of N on); scanall K; txn K L. It prints changes for every second.
+// TestStories runs the scenarios in testdata/stories. The commands are: meter (seed=, threshold=) creates a meter;
+// serve (seconds=, rate=) serves requests with the patterns in its input, each with a weight: key K; keys P N (P000 to
+// PN, evenly); append P (increasing keys); round P N (P000, P001, … in turn); scan P N W (W keys from a random one of N
+// on); scanall K; txn K L. It prints changes for every second.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		w := &world{}
@@ -158,5 +159,6 @@ func verdict(v load.Observation) string {
 	if v.Helps {
 		what = "cut"
 	}
-	return fmt.Sprintf("%s at %q (left %.2f, right %.2f, across %.2f)", what, v.Best.Key, v.Best.Left, v.Best.Right, v.Best.Across)
+	return fmt.Sprintf("%s at %q (left %.2f, right %.2f, across %.2f)",
+		what, v.Best.Key, v.Best.Left, v.Best.Right, v.Best.Across)
 }

@@ -1,11 +1,12 @@
 // Package load measures how busy a range is, and finds the key at which to split it so that both halves share the load.
 //
-// A Meter receives the number of served requests once a second, and while the range is hot, the keys of a sample of them. It is stepped: the caller provides time and
-// random numbers.
+// A Meter receives the number of served requests once a second, and while the range is hot, the keys of a sample of
+// them. It is stepped: the caller provides time and random numbers.
 //
-// The split key comes from a reservoir sample of the requested keys (Algorithm R: Vitter, Random Sampling with a Reservoir, 1985). Each candidate counts the later
-// requests to its left, to its right, and across it. CockroachDB's load-based splitting works the same way (pkg/kv/kvserver/split). If keys only grow, as in a queue or a
-// log, all later requests are to the right of every candidate. No split helps then, and none is made.
+// The split key comes from a reservoir sample of the requested keys (Algorithm R: Vitter, Random Sampling with a
+// Reservoir, 1985). Each candidate counts the later requests to its left, to its right, and across it. CockroachDB's
+// load-based splitting works the same way (pkg/kv/kvserver/split). If keys only grow, as in a queue or a log, all later
+// requests are to the right of every candidate. No split helps then, and none is made.
 package load
 
 import (
@@ -36,8 +37,9 @@ type Observation struct {
 	Helps   bool     // whether to split there
 }
 
-// Observe adds n served requests, and returns a split key at the end of each window in which the range was hot. The average rate must reach the threshold and the latest rate half of
-// it, so that the tail of a peak does not count. Threshold 0 turns splitting by load off.
+// Observe adds n served requests, and returns a split key at the end of each window in which the range was hot. The
+// average rate must reach the threshold and the latest rate half of it, so that the tail of a peak does not count.
+// Threshold 0 turns splitting by load off.
 func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observation {
 	lately := m.rate.Add(now, n)
 	v := Observation{Rate: m.rate.PerSecond()}
@@ -73,7 +75,8 @@ func (m *Meter) Touch(s Span) {
 	}
 }
 
-// Gap returns after how many requests to sample the next one. It is random, so that a client that cycles through a few keys is not always sampled at the same one.
+// Gap returns after how many requests to sample the next one. It is random, so that a client that cycles through a few
+// keys is not always sampled at the same one.
 func (m *Meter) Gap() uint64 {
 	mean := max(1, int64(m.rate.PerSecond()/LoadTouchesPerSecond))
 	return uint64(1 + m.rnd.Int63n(2*mean-1))

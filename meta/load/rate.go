@@ -6,8 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Rate is an exponentially decaying average of requests per second. Requests of one Add count as spread evenly since the last Add, so the result does not depend on how often
-// Add is called.
+// Rate is an exponentially decaying average of requests per second. Requests of one Add count as spread evenly since
+// the last Add, so the result does not depend on how often Add is called.
 type Rate struct {
 	perSecond float64
 	at        base.Instant
@@ -17,7 +17,8 @@ type Rate struct {
 // NewRate returns a rate of 0.
 func NewRate(now base.Instant) Rate { return Rate{at: now} }
 
-// Add counts n requests since the last Add, and returns the rate of that interval alone. If the clock did not advance, they count with the next ones.
+// Add counts n requests since the last Add, and returns the rate of that interval alone. If the clock did not advance,
+// they count with the next ones.
 func (r *Rate) Add(now base.Instant, n uint64) (lately float64) {
 	r.pending += n
 	dt := now.Sub(r.at).Seconds()

@@ -70,8 +70,8 @@ type SplitKey struct {
 // cost returns the share of the busier half. Requests across the key cost both halves.
 func (c SplitKey) cost() float64 { return max(c.Left, c.Right) + loadAcrossWeight*c.Across }
 
-// Best returns the cheapest split, and whether to make it: the busier half must keep at most LoadShare, and no seen request may be refused afterwards. Candidates with few
-// later requests do not count.
+// Best returns the cheapest split, and whether to make it: the busier half must keep at most LoadShare, and no seen
+// request may be refused afterwards. Candidates with few later requests do not count.
 func (s *Sample) Best() (best SplitKey, helps bool) {
 	for i := range s.candidates {
 		c := &s.candidates[i]
@@ -79,7 +79,12 @@ func (s *Sample) Best() (best SplitKey, helps bool) {
 		if n < LoadTouches/2 {
 			continue
 		}
-		cut := SplitKey{Key: c.key, Left: float64(c.left) / float64(n), Right: float64(c.right) / float64(n), Across: float64(c.across) / float64(n)}
+		cut := SplitKey{
+			Key:    c.key,
+			Left:   float64(c.left) / float64(n),
+			Right:  float64(c.right) / float64(n),
+			Across: float64(c.across) / float64(n),
+		}
 		good := !c.splitsRequest && cut.cost() <= LoadShare
 		if best.Key == nil || good && !helps || good == helps && cut.compare(best) < 0 {
 			best, helps = cut, good

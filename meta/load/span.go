@@ -12,10 +12,12 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// Span holds the keys of a request in etcd's form: End is exclusive, empty for the single key Start, or one zero byte for all keys from Start on.
+// Span holds the keys of a request in etcd's form: End is exclusive, empty for the single key Start, or one zero byte
+// for all keys from Start on.
 type Span struct {
 	Start, End []byte
-	// Whole means that the keys should stay in one range. After a split between them, the request would need two-phase commit.
+	// Whole means that the keys should stay in one range. After a split between them, the request would need two-phase
+	// commit.
 	Whole bool
 }
 
@@ -72,7 +74,8 @@ func (s Span) endKey() []byte {
 	return append(slices.Clone(s.Start), 0)
 }
 
-// OfRead returns the keys that a read touched, for a limited one up to the last returned key. It returns false for other messages.
+// OfRead returns the keys that a read touched, for a limited one up to the last returned key. It returns false for
+// other messages.
 func OfRead(req, resp proto.Message) (Span, bool) {
 	switch req := req.(type) {
 	case *pb.RangeRequest:

@@ -25,10 +25,11 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// The simulated world has three neighbours on three nodes, each with a log and the product's state machine, and any number of Runs for any
-// two of them, started with possibly outdated descriptors. A proposal is committed now, later or never, and its proposer may not learn the
-// outcome. Each node applies logs at its own pace, and deletes its replica of a range when it applies the range's merge. So a subsumed
-// range can commit entries as long as a quorum of its replicas has not applied the merge.
+// The simulated world has three neighbours on three nodes, each with a log and the product's state machine, and any
+// number of Runs for any two of them, started with possibly outdated descriptors. A proposal is committed now, later or
+// never, and its proposer may not learn the outcome. Each node applies logs at its own pace, and deletes its replica of
+// a range when it applies the range's merge. So a subsumed range can commit entries as long as a quorum of its replicas
+// has not applied the merge.
 const lawSpace = base.KeyspaceID(9)
 
 type lawRange struct {
@@ -69,7 +70,11 @@ func newLaw(t *testing.T, seed uint64) *law {
 		d := desctest.First(base.RangeID(8+i), lawSpace)
 		d.Start, d.End, d.Generation, d.NextReplicaId = []byte(bounds[0]), []byte(bounds[1]), uint64(1+i), 4
 		for _, n := range lawNodes[1:] {
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(n), NodeId: uint64(n), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: uint64(n),
+				NodeId:    uint64(n),
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 		}
 		b := l.eng.NewBatch()
 		l.must(apply.Bootstrap(b, d))
@@ -100,7 +105,12 @@ func (l *law) fatalf(format string, args ...any) {
 func (l *law) load(id base.RangeID) *lawRange {
 	sm, err := apply.Load(l.eng, id)
 	l.must(err)
-	l.ranges[id] = &lawRange{id: id, sm: sm, was: []*metapb.RangeDescriptor{sm.Descriptor()}, applied: map[base.NodeID]int{}}
+	l.ranges[id] = &lawRange{
+		id:      id,
+		sm:      sm,
+		was:     []*metapb.RangeDescriptor{sm.Descriptor()},
+		applied: map[base.NodeID]int{},
+	}
 	return l.ranges[id]
 }
 
@@ -123,7 +133,12 @@ func (l *law) commit(r *lawRange, cmd *kvpb.Command) (proto.Message, error) {
 	l.must(err)
 	index := r.sm.AppliedIndex() + 1
 	b := l.eng.NewIndexedBatch()
-	e := &raftpb.Entry{Index: new(index), Term: new(uint64(apply.InitialTerm)), Type: raftpb.EntryNormal.Enum(), Data: raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: index}, raw)}
+	e := &raftpb.Entry{
+		Index: new(index),
+		Term:  new(uint64(apply.InitialTerm)),
+		Type:  raftpb.EntryNormal.Enum(),
+		Data:  raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: index}, raw),
+	}
 	counters := r.sm.Counters()
 	l.logf("%s, %s: %s", r.id, desc.Format(before), command(cmd))
 	data := eval.NewApplier(b)
@@ -164,7 +179,8 @@ func (l *law) merged(left *lawRange, m *kvpb.FrozenRange) {
 	case right.taken:
 		l.fatalf("%s was subsumed twice", right.id)
 	case !desc.Equal(right.sm.Descriptor(), m.Descriptor_):
-		l.fatalf("%s was subsumed as %s, but has continued as %s", right.id, desc.Format(m.Descriptor_), desc.Format(right.sm.Descriptor()))
+		l.fatalf("%s was subsumed as %s, but has continued as %s",
+			right.id, desc.Format(m.Descriptor_), desc.Format(right.sm.Descriptor()))
 	case m.Revision != int64(right.sm.Counters().Revision) || m.Compacted != int64(right.sm.Counters().Compacted):
 		l.fatalf("%s was subsumed at revision %d, but is at %d", right.id, m.Revision, right.sm.Counters().Revision)
 	}
@@ -260,7 +276,9 @@ func (l *law) live() (out []*lawRange) {
 			out = append(out, r)
 		}
 	}
-	slices.SortFunc(out, func(a, b *lawRange) int { return bytes.Compare(a.sm.Descriptor().Start, b.sm.Descriptor().Start) })
+	slices.SortFunc(out, func(a, b *lawRange) int {
+		return bytes.Compare(a.sm.Descriptor().Start, b.sm.Descriptor().Start)
+	})
 	return out
 }
 
@@ -351,7 +369,8 @@ func (l *law) applyAll() {
 	}
 }
 
-// settle simulates the nodes without further faults: all entries are applied, and each leader completes unfinished merges.
+// settle simulates the nodes without further faults: all entries are applied, and each leader completes unfinished
+// merges.
 func (l *law) settle() {
 	for range 10 {
 		l.applyAll()
@@ -383,8 +402,9 @@ func (l *law) settle() {
 	l.fatalf("a merge does not end")
 }
 
-// TestConcurrentMergesKeepTiling runs many merges concurrently, some of which fail at any step. No range may be subsumed and continue as well. The
-// remaining ranges must cover the keyspace exactly once. Without further faults, no range stays frozen or waits for the end of a merge.
+// TestConcurrentMergesKeepTiling runs many merges concurrently, some of which fail at any step. No range may be
+// subsumed and continue as well. The remaining ranges must cover the keyspace exactly once. Without further faults, no
+// range stays frozen or waits for the end of a merge.
 func TestConcurrentMergesKeepTiling(t *testing.T) {
 	merges, given := 0, 0
 	for seed := range uint64(1500) {

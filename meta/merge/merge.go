@@ -1,11 +1,15 @@
-// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a stepped value: Next returns what to do, the driver does it and reports
-// the result, until Next returns Done. The node and the simulator drive the same code.
+// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a stepped value: Next
+// returns what to do, the driver does it and reports the result, until Next returns Done. The node and the simulator
+// drive the same code.
 //
-// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin freezes the right range, lets its nodes confirm that they have all of it on
-// disk, and lets the left range subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right range unfreeze. Resume ends
-// the merge of a range that stays frozen after its driver died. Finish lets the left range change again, once most replicas of the right range are gone.
+// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin
+// freezes the right range, lets its nodes confirm that they have all of it on disk, and lets the left range subsume it.
+// If that fails, the left range's log records that the merge is abandoned, and only then does the right range unfreeze.
+// Resume ends the merge of a range that stays frozen after its driver died. Finish lets the left range change again,
+// once most replicas of the right range are gone.
 //
-// A Run holds no state that could be lost. Several may run for one range, on several nodes, because each step names the generation that it expects.
+// A Run holds no state that could be lost. Several may run for one range, on several nodes, because each step names the
+// generation that it expects.
 package merge
 
 import (
@@ -35,8 +39,8 @@ type Proposal struct {
 	Command  *kvpb.Command
 }
 
-// Confirm asks nodes whether their replicas of a range have durably applied a generation. Report the number of confirmations with Confirmed, as soon as Need nodes have
-// confirmed.
+// Confirm asks nodes whether their replicas of a range have durably applied a generation. Report the number of
+// confirmations with Confirmed, as soon as Need nodes have confirmed.
 type Confirm struct {
 	Nodes      []base.NodeID
 	Range      base.RangeID
@@ -50,7 +54,8 @@ type Lookup struct {
 	Key      []byte
 }
 
-// Done ends a Run. Merged is the left range's descriptor if the merge has happened, now or earlier. Otherwise Err is the reason, or says that the outcome is unknown.
+// Done ends a Run. Merged is the left range's descriptor if the merge has happened, now or earlier. Otherwise Err is
+// the reason, or says that the outcome is unknown.
 type Done struct {
 	Merged *metapb.RangeDescriptor
 	Err    error
@@ -77,11 +82,14 @@ func Begin(left, right *metapb.RangeDescriptor) *Run {
 	if err := desc.Mergeable(left, right); err != nil {
 		return r.done(nil, err)
 	}
-	r.propose(right, &kvpb.Command{Body: &kvpb.Command_Freeze{Freeze: &kvpb.Freeze{ExpectedGeneration: right.Generation, Left: left}}})
+	r.propose(right, &kvpb.Command{
+		Body: &kvpb.Command_Freeze{Freeze: &kvpb.Freeze{ExpectedGeneration: right.Generation, Left: left}},
+	})
 	return r
 }
 
-// Resume ends the merge that right is frozen for. It never proposes the merge: unless that has already happened, it abandons it and unfreezes right.
+// Resume ends the merge that right is frozen for. It never proposes the merge: unless that has already happened, it
+// abandons it and unfreezes right.
 func Resume(right *metapb.RangeDescriptor) *Run {
 	r := &Run{right: right, budget: tries}
 	if !desc.IsFrozen(right) {
@@ -170,12 +178,16 @@ func (r *Run) Confirmed(n int) {
 	case r.right == nil && n < need:
 		r.done(nil, fmt.Errorf("%d of %d nodes have not applied the merge yet", need-n, need))
 	case r.right == nil:
-		r.propose(r.left, &kvpb.Command{Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: r.left.Generation}}})
+		r.propose(r.left, &kvpb.Command{
+			Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: r.left.Generation}},
+		})
 	case n < need:
 		r.why = fmt.Errorf("%d of %d nodes have not confirmed that their replicas are complete", need-n, need)
 		r.giveUp(r.left)
 	default:
-		r.propose(r.left, &kvpb.Command{Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: r.left.Generation, Right: r.frozen}}})
+		r.propose(r.left, &kvpb.Command{
+			Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: r.left.Generation, Right: r.frozen}},
+		})
 	}
 }
 
@@ -191,7 +203,9 @@ func (r *Run) Found(now *metapb.RangeDescriptor, err error) {
 	case desc.Undecided:
 		r.giveUp(now)
 	case desc.Aborted:
-		r.propose(r.right, &kvpb.Command{Body: &kvpb.Command_Unfreeze{Unfreeze: &kvpb.Unfreeze{ExpectedGeneration: r.right.Generation, Left: now}}})
+		r.propose(r.right, &kvpb.Command{
+			Body: &kvpb.Command_Unfreeze{Unfreeze: &kvpb.Unfreeze{ExpectedGeneration: r.right.Generation, Left: now}},
+		})
 	default:
 		r.done(nil, errNotResolved)
 	}
@@ -207,7 +221,9 @@ func (r *Run) givenUp() error {
 }
 
 func (r *Run) giveUp(left *metapb.RangeDescriptor) {
-	r.propose(left, &kvpb.Command{Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: left.Generation}}})
+	r.propose(left, &kvpb.Command{
+		Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: left.Generation}},
+	})
 }
 
 func (r *Run) propose(to *metapb.RangeDescriptor, cmd *kvpb.Command) {
@@ -215,11 +231,15 @@ func (r *Run) propose(to *metapb.RangeDescriptor, cmd *kvpb.Command) {
 }
 
 func (r *Run) confirm(d *metapb.RangeDescriptor, nodes []base.NodeID, need int) {
-	r.next = Step{Confirm: &Confirm{Nodes: nodes, Range: base.RangeID(d.RangeId), Generation: desc.Generation(d), Need: need}}
+	r.next = Step{
+		Confirm: &Confirm{Nodes: nodes, Range: base.RangeID(d.RangeId), Generation: desc.Generation(d), Need: need},
+	}
 }
 
 func (r *Run) look() {
-	r.next = Step{Lookup: &Lookup{Keyspace: base.KeyspaceID(r.right.KeyspaceId), Key: r.right.GetFrozen().GetIntoStart()}}
+	r.next = Step{
+		Lookup: &Lookup{Keyspace: base.KeyspaceID(r.right.KeyspaceId), Key: r.right.GetFrozen().GetIntoStart()},
+	}
 }
 
 func (r *Run) done(merged *metapb.RangeDescriptor, err error) *Run {

@@ -17,10 +17,10 @@ import (
 	"github.com/cairndb/cairn/meta/merge"
 )
 
-// TestStories runs the dialogues in testdata/stories with a Run. The commands are: begin (left and right range, one per line), resume
-// (right range), finish (left range). The others are outcomes of the requested step: done (the proposal was applied), stale (the input is
-// the current descriptor), ambiguous, refused (reason), confirmed (n=), found (a descriptor, or nothing if the lookup failed). The next
-// step is printed.
+// TestStories runs the dialogues in testdata/stories with a Run. The commands are: begin (left and right range, one per
+// line), resume (right range), finish (left range). The others are outcomes of the requested step: done (the proposal
+// was applied), stale (the input is the current descriptor), ambiguous, refused (reason), confirmed (n=), found (a
+// descriptor, or nothing if the lookup failed). The next step is printed.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -92,7 +92,9 @@ func (s *story) effect(t *testing.T) proto.Message {
 	switch body := s.run.Next().Propose.Command.Body.(type) {
 	case *kvpb.Command_Freeze:
 		s.right = must(desc.Freeze(body.Freeze.Left, s.right))
-		return &kvpb.FreezeResponse{Right: &kvpb.FrozenRange{Descriptor_: s.right, AppliedIndex: 20, Revision: 7, Compacted: 3}}
+		return &kvpb.FreezeResponse{
+			Right: &kvpb.FrozenRange{Descriptor_: s.right, AppliedIndex: 20, Revision: 7, Compacted: 3},
+		}
 	case *kvpb.Command_Merge:
 		s.left = must(desc.Merge(s.left, body.Merge.Right.Descriptor_))
 		return &kvpb.MergeResponse{Descriptor_: s.left}
@@ -113,7 +115,8 @@ func (s *story) effect(t *testing.T) proto.Message {
 func next(r *merge.Run) string {
 	switch step := r.Next(); {
 	case step.Propose != nil:
-		return fmt.Sprintf("propose to the range of %s %q: %s\n", step.Propose.Keyspace, step.Propose.Key, command(step.Propose.Command))
+		return fmt.Sprintf("propose to the range of %s %q: %s\n",
+			step.Propose.Keyspace, step.Propose.Key, command(step.Propose.Command))
 	case step.Confirm != nil:
 		c := step.Confirm
 		return fmt.Sprintf("confirm generation %d of %s on %d of %v\n", c.Generation, c.Range, c.Need, c.Nodes)
@@ -130,7 +133,8 @@ func next(r *merge.Run) string {
 func command(c *kvpb.Command) string {
 	switch body := c.Body.(type) {
 	case *kvpb.Command_Freeze:
-		return fmt.Sprintf("at generation %d, freeze for %s", body.Freeze.ExpectedGeneration, desc.Format(body.Freeze.Left))
+		return fmt.Sprintf("at generation %d, freeze for %s",
+			body.Freeze.ExpectedGeneration, desc.Format(body.Freeze.Left))
 	case *kvpb.Command_Merge:
 		r := body.Merge.Right
 		return fmt.Sprintf("at generation %d, merge %s at index %d, revision %d, compacted at %d",
@@ -138,7 +142,8 @@ func command(c *kvpb.Command) string {
 	case *kvpb.Command_AbortMerge:
 		return fmt.Sprintf("at generation %d, abort the merge", body.AbortMerge.ExpectedGeneration)
 	case *kvpb.Command_Unfreeze:
-		return fmt.Sprintf("at generation %d, unfreeze with %s", body.Unfreeze.ExpectedGeneration, desc.Format(body.Unfreeze.Left))
+		return fmt.Sprintf("at generation %d, unfreeze with %s",
+			body.Unfreeze.ExpectedGeneration, desc.Format(body.Unfreeze.Left))
 	case *kvpb.Command_Subsumed:
 		return fmt.Sprintf("at generation %d, complete the merge", body.Subsumed.ExpectedGeneration)
 	}

@@ -25,13 +25,17 @@ type Kind uint8
 
 // Request types.
 const (
-	Block        Kind = iota + 1 // block writes to the range that contains Key, by its leader; retried like a read; answered with a Grant
-	BumpBlocked                  // raise the Grant's range to Revision through its barrier, on the node that granted it; never retried
-	Release                      // release the Grant's barrier; not answered
-	BumpRevision                 // raise the range that contains Key to Revision, by an ordinary write
-	ReadPart                     // send Request to the range that contains Key; the error is *base.SeveralRanges if one range does not cover it
-	Pause                        // wait for the duration For
-	Lock                         // choose the revision for the span of Request by a transaction (txn.FixRevision); answered with Revision
+	// block writes to the range that contains Key, by its leader; retried like a read; answered with a Grant
+	Block Kind = iota + 1
+	// raise the Grant's range to Revision through its barrier, on the node that granted it; never retried
+	BumpBlocked
+	Release      // release the Grant's barrier; not answered
+	BumpRevision // raise the range that contains Key to Revision, by an ordinary write
+	// send Request to the range that contains Key; the error is *base.SeveralRanges if one range does not cover it
+	ReadPart
+	Pause // wait for the duration For
+	// choose the revision for the span of Request by a transaction (txn.FixRevision); answered with Revision
+	Lock
 )
 
 // Request is a request that the caller must send. Each is answered once, except Release.
@@ -98,7 +102,8 @@ const (
 	ended
 )
 
-// New returns a read of the requested keys. The ID must be unique among the reads of a node; it identifies the barriers.
+// New returns a read of the requested keys. The ID must be unique among the reads of a node; it identifies the
+// barriers.
 func New(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
 	if len(req.RangeEnd) == 0 { // a single key, whose range was on this node a moment ago: treat it as a span
 		req = proto.CloneOf(req)
@@ -112,8 +117,8 @@ func New(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read
 	return r
 }
 
-// NewFix returns a read that only chooses the revision. The result is a response without keys, with the revision in its header. All later reads at that
-// revision belong to one snapshot, so the data can be read in pages.
+// NewFix returns a read that only chooses the revision. The result is a response without keys, with the revision in its
+// header. All later reads at that revision belong to one snapshot, so the data can be read in pages.
 func NewFix(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
 	req = proto.CloneOf(req)
 	req.Revision = 0
@@ -215,7 +220,8 @@ func (r *Read) fail(err error) {
 
 // addGrant records a grant. Requests for two keys may reach the same range if the cache was stale.
 //
-// All barriers of an attempt have one ID, so a raise passes any of them. The attempt fails if a range may hold one at another state than the recorded one.
+// All barriers of an attempt have one ID, so a raise passes any of them. The attempt fails if a range may hold one at
+// another state than the recorded one.
 func (r *Read) addGrant(g *Grant) {
 	if g.Repeated {
 		r.fail(errBarrierReplaced())
@@ -232,10 +238,14 @@ func (r *Read) addGrant(g *Grant) {
 }
 
 func errBarrierReplaced() error {
-	return &base.Throttled{What: "read of several ranges whose write barriers were interrupted", RetryAfter: base.ThrottleRetry}
+	return &base.Throttled{
+		What:       "read of several ranges whose write barriers were interrupted",
+		RetryAfter: base.ThrottleRetry,
+	}
 }
 
-// block requests barriers for the known ranges of the span. If one is unknown, its grant shows where the next range begins.
+// block requests barriers for the known ranges of the span. If one is unknown, its grant shows where the next range
+// begins.
 func (r *Read) block(find Find) []Request {
 	return r.blockSpan(r.req.Key, r.req.RangeEnd, find)
 }
@@ -244,7 +254,10 @@ func (r *Read) blockSpan(key, end []byte, find Find) (asks []Request) {
 	for {
 		asks = append(asks, Request{Kind: Block, ID: r.id, Key: key})
 		if r.barrierCount++; r.barrierCount > multiRangeRanges {
-			r.fail(&base.Throttled{What: "read of too many ranges at once (read them in parts)", RetryAfter: base.RetryMax})
+			r.fail(&base.Throttled{
+				What:       "read of too many ranges at once (read them in parts)",
+				RetryAfter: base.RetryMax,
+			})
 			r.end(nil, r.failed)
 			return r.release()
 		}
@@ -256,7 +269,8 @@ func (r *Read) blockSpan(key, end []byte, find Find) (asks []Request) {
 	}
 }
 
-// reaches reports whether the end key `have` is at or after `want`. An empty key or a zero byte is the end of the keyspace.
+// reaches reports whether the end key `have` is at or after `want`. An empty key or a zero byte is the end of the
+// keyspace.
 func reaches(have, want []byte) bool {
 	return len(have) == 0 || !IsToEnd(want) && bytes.Compare(have, want) >= 0
 }
@@ -264,7 +278,8 @@ func reaches(have, want []byte) bool {
 // IsToEnd reports whether a request's range end is the end of the keyspace.
 func IsToEnd(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 
-// checkGrants requests the missing barriers if the grants do not cover the span. Otherwise it continues with the raises.
+// checkGrants requests the missing barriers if the grants do not cover the span. Otherwise it continues with the
+// raises.
 func (r *Read) checkGrants(find Find) []Request {
 	if r.failed != nil {
 		return nil
@@ -274,7 +289,8 @@ func (r *Read) checkGrants(find Find) []Request {
 		return append(r.release(), Request{Kind: Lock, Request: r.req})
 	}
 	slices.SortFunc(r.grants, func(a, b *Grant) int {
-		return cmp.Or(bytes.Compare(a.Descriptor.Start, b.Descriptor.Start), cmp.Compare(a.Descriptor.RangeId, b.Descriptor.RangeId))
+		return cmp.Or(bytes.Compare(a.Descriptor.Start, b.Descriptor.Start),
+			cmp.Compare(a.Descriptor.RangeId, b.Descriptor.RangeId))
 	})
 	var asks []Request
 	key := r.req.Key
@@ -310,7 +326,13 @@ func (r *Read) raise() (asks []Request) {
 		r.revision = max(r.revision, g.Revision)
 	}
 	for _, g := range r.grants {
-		asks = append(asks, Request{Kind: BumpBlocked, ID: r.id, Grant: g, Key: g.Descriptor.Start, Revision: r.revision})
+		asks = append(asks, Request{
+			Kind:     BumpBlocked,
+			ID:       r.id,
+			Grant:    g,
+			Key:      g.Descriptor.Start,
+			Revision: r.revision,
+		})
 	}
 	return asks
 }
@@ -328,7 +350,10 @@ func (r *Read) retry() []Request {
 		return append(asks, Request{Kind: Lock, Request: r.req})
 	case r.tries < multiRangeTries:
 	case errors.As(r.failed, &ambiguous): // of a raise, which has no visible effect
-		r.end(nil, &base.Throttled{What: "read of several ranges during leader changes", RetryAfter: base.ThrottleRetry})
+		r.end(nil, &base.Throttled{
+			What:       "read of several ranges during leader changes",
+			RetryAfter: base.ThrottleRetry,
+		})
 		return asks
 	default:
 		r.end(nil, r.failed)
@@ -340,8 +365,9 @@ func (r *Read) retry() []Request {
 
 func (r *Read) end(resp *pb.RangeResponse, err error) { r.phase, r.resp, r.err = ended, resp, err }
 
-// Command returns the command that a BumpBlocked or BumpRevision proposes, with the given wall clock time. The revision of a BumpBlocked comes from
-// another range, so it counts as reached even if this node's clock is behind. That of a BumpRevision comes from a client, and may be in the future.
+// Command returns the command that a BumpBlocked or BumpRevision proposes, with the given wall clock time. The revision
+// of a BumpBlocked comes from another range, so it counts as reached even if this node's clock is behind. That of a
+// BumpRevision comes from a client, and may be in the future.
 func (a *Request) Command(nowMicros int64) *kvpb.Command {
 	if a.Kind == BumpBlocked {
 		nowMicros = max(nowMicros, a.Revision)
@@ -356,5 +382,6 @@ func isEtcdError(err, etcd error) bool {
 	return err != nil && rpctypes.ErrorDesc(err) == rpctypes.ErrorDesc(etcd)
 }
 
-// IsFutureRevision reports whether a read was rejected because the range has not reached the requested revision. In a sharded keyspace, another range may have.
+// IsFutureRevision reports whether a read was rejected because the range has not reached the requested revision. In a
+// sharded keyspace, another range may have.
 func IsFutureRevision(err error) bool { return isEtcdError(err, rpctypes.ErrGRPCFutureRev) }

@@ -43,7 +43,8 @@ func (r *Read) nextPart(find Find) []Request {
 	return []Request{{Kind: ReadPart, Key: p.key, Request: part}}
 }
 
-// next returns the read of the next range. A result in another order than by key is sorted and limited at the end, so its parts have no limit.
+// next returns the read of the next range. A result in another order than by key is sorted and limited at the end, so
+// its parts have no limit.
 func (p *parts) next() *pb.RangeRequest {
 	part := proto.CloneOf(p.req)
 	part.Key, part.Revision, part.Serializable = p.key, p.revision, false

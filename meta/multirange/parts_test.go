@@ -12,7 +12,8 @@ func TestLargestLimitReadsKeys(t *testing.T) {
 	for _, limit := range []int64{math.MaxInt64 - 1, math.MaxInt64} {
 		p := parts{req: &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), Limit: limit}, key: []byte("a")}
 		if part := p.next(); part.CountOnly || part.Limit != math.MaxInt64 {
-			t.Errorf("limit %d: got a part with count_only=%t and limit %d, want keys and the largest limit", limit, part.CountOnly, part.Limit)
+			t.Errorf("limit %d: got a part with count_only=%t and limit %d, want keys and the largest limit",
+				limit, part.CountOnly, part.Limit)
 		}
 	}
 }

@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestStories runs the dialogues in testdata: the requests of a read, which are numbered, and their responses. The commands are:
+// TestStories runs the dialogues in testdata: the requests of a read, which are numbered, and their responses. The
+// commands are:
 //
 //	known               the ranges known to the reader, one per line: ID START END, "-" for no bound
 //	read KEY END [revision=N] [limit=N]
@@ -70,7 +71,13 @@ func (s *story) number(w string) int64 {
 }
 
 func (s *story) rangeOf(f []string) *metapb.RangeDescriptor {
-	return &metapb.RangeDescriptor{RangeId: uint64(s.number(f[0])), KeyspaceId: uint64(space), Start: keyOf(f[1]), End: keyOf(f[2]), Generation: 1}
+	return &metapb.RangeDescriptor{
+		RangeId:    uint64(s.number(f[0])),
+		KeyspaceId: uint64(space),
+		Start:      keyOf(f[1]),
+		End:        keyOf(f[2]),
+		Generation: 1,
+	}
 }
 
 func (s *story) find(key []byte) *metapb.RangeDescriptor {
@@ -91,7 +98,10 @@ func (s *story) do(d *datadriven.TestData) string {
 		}
 		return ""
 	case "read":
-		req := &pb.RangeRequest{Key: []byte(d.CmdArgs[0].Key), RangeEnd: []byte(strings.ReplaceAll(d.CmdArgs[1].Key, "∞", "\x00"))}
+		req := &pb.RangeRequest{
+			Key:      []byte(d.CmdArgs[0].Key),
+			RangeEnd: []byte(strings.ReplaceAll(d.CmdArgs[1].Key, "∞", "\x00")),
+		}
 		if d.HasArg("revision") {
 			d.ScanArgs(s.t, "revision", &req.Revision)
 		}
@@ -117,13 +127,21 @@ func (s *story) answer(f []string) {
 	}
 	delete(s.asks, n)
 	refusals := map[string]error{
-		"several": &base.SeveralRanges{}, "compacted": rpctypes.ErrGRPCCompacted, "future": rpctypes.ErrGRPCFutureRev,
-		"throttled": &base.Throttled{What: "expired barrier"}, "ambiguous": &base.Ambiguous{Cause: errors.New("no response")},
+		"several":   &base.SeveralRanges{},
+		"compacted": rpctypes.ErrGRPCCompacted,
+		"future":    rpctypes.ErrGRPCFutureRev,
+		"throttled": &base.Throttled{What: "expired barrier"},
+		"ambiguous": &base.Ambiguous{Cause: errors.New("no response")},
 	}
 	x := Response{Err: refusals[f[1]]}
 	switch f[1] {
 	case "grant":
-		x.Grant = &Grant{Node: base.NodeID(s.number(f[2])), Descriptor: s.rangeOf(f[2:5]), Revision: s.number(f[5]), Locked: slices.Contains(f, "locked")}
+		x.Grant = &Grant{
+			Node:       base.NodeID(s.number(f[2])),
+			Descriptor: s.rangeOf(f[2:5]),
+			Revision:   s.number(f[5]),
+			Locked:     slices.Contains(f, "locked"),
+		}
 	case "kvs":
 		x.Response = &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: s.number(f[2])}, Count: int64(len(f) - 3)}
 		for _, k := range f[3:] {
@@ -150,12 +168,14 @@ func (s *story) show(asks []Request) string {
 			fmt.Fprintf(&b, "block writes of the range of %s, try %d\n", text(a.Key), a.ID.Try)
 		case BumpBlocked:
 			cmd := a.Command(5)
-			fmt.Fprintf(&b, "bump blocked %s to %d, now %d, try %d\n", base.RangeID(a.Grant.Descriptor.RangeId), cmd.GetBumpRevision().Revision, cmd.NowMicros, a.ID.Try)
+			fmt.Fprintf(&b, "bump blocked %s to %d, now %d, try %d\n",
+				base.RangeID(a.Grant.Descriptor.RangeId), cmd.GetBumpRevision().Revision, cmd.NowMicros, a.ID.Try)
 		case Release:
 			fmt.Fprintf(&b, "release %s, try %d\n", base.RangeID(a.Grant.Descriptor.RangeId), a.ID.Try)
 		case BumpRevision:
 			cmd := a.Command(5)
-			fmt.Fprintf(&b, "bump the range of %s to %d, now %d\n", text(a.Key), cmd.GetBumpRevision().Revision, cmd.NowMicros)
+			fmt.Fprintf(&b, "bump the range of %s to %d, now %d\n",
+				text(a.Key), cmd.GetBumpRevision().Revision, cmd.NowMicros)
 		case ReadPart:
 			fmt.Fprintf(&b, "part [%s, %s) at %d", text(a.Request.Key), text(a.Request.RangeEnd), a.Request.Revision)
 			if a.Request.Limit > 0 {
@@ -176,12 +196,14 @@ func (s *story) show(asks []Request) string {
 		for _, kv := range resp.Kvs {
 			keys = append(keys, string(kv.Key))
 		}
-		fmt.Fprintf(&b, "at %d: %s of %d, more: %t\n", resp.Header.Revision, strings.Join(keys, " "), resp.Count, resp.More)
+		fmt.Fprintf(&b, "at %d: %s of %d, more: %t\n",
+			resp.Header.Revision, strings.Join(keys, " "), resp.Count, resp.More)
 	}
 	return b.String()
 }
 
-// TestReadEndsAfterFailedTries: a read fails after a limited number of tries, returns the cause, and releases its barriers.
+// TestReadEndsAfterFailedTries: a read fails after a limited number of tries, returns the cause, and releases its
+// barriers.
 func TestReadEndsAfterFailedTries(t *testing.T) {
 	known := []*metapb.RangeDescriptor{{RangeId: 1, End: []byte("m")}, {RangeId: 2, Start: []byte("m")}}
 	find := func(key []byte) *metapb.RangeDescriptor { return known[min(1, bytes.Compare(key, []byte("m"))+1)] }
@@ -207,7 +229,8 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 		if _, err, done := r.Result(); done {
 			var throttled *base.Throttled
 			if !errors.As(err, &throttled) || locks == 0 || barriers != 2*(multiRangeTries-locks) || freed != barriers {
-				t.Fatalf("got error %v after %d locks and %d barriers, %d of them released", err, locks, barriers, freed)
+				t.Fatalf("got error %v after %d locks and %d barriers, %d of them released",
+					err, locks, barriers, freed)
 			}
 			return
 		}
@@ -218,10 +241,16 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 	var known []*metapb.RangeDescriptor
 	for i := range multiRangeRanges + 2 {
-		known = append(known, &metapb.RangeDescriptor{RangeId: uint64(i), Start: fmt.Appendf(nil, "%06d", i), End: fmt.Appendf(nil, "%06d", i+1)})
+		known = append(known, &metapb.RangeDescriptor{
+			RangeId: uint64(i),
+			Start:   fmt.Appendf(nil, "%06d", i),
+			End:     fmt.Appendf(nil, "%06d", i+1),
+		})
 	}
 	find := func(key []byte) *metapb.RangeDescriptor {
-		i, found := slices.BinarySearchFunc(known, key, func(d *metapb.RangeDescriptor, key []byte) int { return bytes.Compare(d.Start, key) })
+		i, found := slices.BinarySearchFunc(known, key, func(d *metapb.RangeDescriptor, key []byte) int {
+			return bytes.Compare(d.Start, key)
+		})
 		if !found {
 			return nil
 		}
@@ -265,7 +294,13 @@ func TestReadOfOneKeyIsOneRequest(t *testing.T) {
 	if len(asks) != 1 || string(asks[0].Request.Key) != "a" || string(asks[0].Request.RangeEnd) != "a\x00" {
 		t.Fatalf("got requests %v", asks)
 	}
-	r.OnResponse(asks[0], Response{Response: &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 3}, Kvs: []*mvccpb.KeyValue{{Key: []byte("a")}}, Count: 1}})
+	r.OnResponse(asks[0], Response{
+		Response: &pb.RangeResponse{
+			Header: &pb.ResponseHeader{Revision: 3},
+			Kvs:    []*mvccpb.KeyValue{{Key: []byte("a")}},
+			Count:  1,
+		},
+	})
 	if resp, err, done := r.Result(); !done || err != nil || len(resp.Kvs) != 1 {
 		t.Errorf("got response %v, error %v, done %t", resp, err, done)
 	}

@@ -9,12 +9,23 @@ import (
 )
 
 func TestPartialCopyCountsAsProgress(t *testing.T) {
-	op, pace := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, State: metapb.OperationState_OPERATION_STATE_RUNNING, RangeId: 100, Voters: []uint64{1}}, &Pace{}
-	w := &ClusterState{Now: base.Instant(1), Nodes: []*metapb.NodeRecord{{NodeId: 1}}, Range: &metapb.RangeDescriptor{}, Bytes: map[uint64]uint64{100: 4000}}
+	op, pace := &metapb.Operation{
+		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
+		State:   metapb.OperationState_OPERATION_STATE_RUNNING,
+		RangeId: 100,
+		Voters:  []uint64{1},
+	}, &Pace{}
+	w := &ClusterState{
+		Now:   base.Instant(1),
+		Nodes: []*metapb.NodeRecord{{NodeId: 1}},
+		Range: &metapb.RangeDescriptor{},
+		Bytes: map[uint64]uint64{100: 4000},
+	}
 	op = nextRelocate(op, w, pace).Op
 	took := OperationStalled + operationEstimateEvery
 	w.Now, w.NowMicros, w.Copied = w.Now.Add(took), took.Microseconds(), 1000
-	if op = nextRelocate(op, w, pace).Op; op.GetBytesLeft() != 3000 || op.BytesTotal != 4000 || op.Waiting != "" || op.EstimateMicros != 3*took.Microseconds() {
+	if op = nextRelocate(op, w, pace).Op; op.GetBytesLeft() != 3000 || op.BytesTotal != 4000 ||
+		op.Waiting != "" || op.EstimateMicros != 3*took.Microseconds() {
 		t.Errorf("got %v, want 3000 of 4000 bytes left, with an estimate of %s", op, 3*took)
 	}
 }

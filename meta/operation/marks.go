@@ -83,7 +83,10 @@ func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	if err != nil {
 		return Change{}, err
 	}
-	return Change{Nodes: marked, Op: Changed(op, nowMicros, func(op *metapb.Operation) { op.State, op.Waiting = running, "" })}, nil
+	return Change{
+		Nodes: marked,
+		Op:    Changed(op, nowMicros, func(op *metapb.Operation) { op.State, op.Waiting = running, "" }),
+	}, nil
 }
 
 // unmark removes the operation's marks. half is set for a pause, which cordons the nodes instead.
@@ -99,7 +102,8 @@ func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, h
 		}
 		var undoes []liveness.Event
 		switch {
-		case op.Kind == decommission && old.State == metapb.NodeState_NODE_STATE_LEAVING: // after a pause, the node may be suspect or failed
+		case op.Kind == decommission && old.State == metapb.NodeState_NODE_STATE_LEAVING:
+			// After a pause, the node may be suspect or failed.
 			undoes = append(undoes, liveness.Recommission)
 		case op.Kind == drain && !slices.Contains(op.WereDraining, id):
 			undoes = append(undoes, liveness.Undrain)
@@ -122,7 +126,8 @@ func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, h
 	return c, nil
 }
 
-// Released returns the operation after an operator removed its mark from a node. It continues with the other nodes, or is cancelled if there are none.
+// Released returns the operation after an operator removed its mark from a node. It continues with the other nodes, or
+// is cancelled if there are none.
 func Released(op *metapb.Operation, node uint64, nowMicros int64) *metapb.Operation {
 	return Changed(op, nowMicros, func(op *metapb.Operation) {
 		op.Nodes = slices.DeleteFunc(op.Nodes, func(id uint64) bool { return id == node })
@@ -146,14 +151,20 @@ func left(op *metapb.Operation, nodes []*metapb.NodeRecord) (out []uint64) {
 
 // Ended returns the error for a change of an operation that has ended.
 func Ended(op *metapb.Operation) error {
-	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("operation %d has ended: %s", op.OpId, State(op.State)), Instead: "start a new one"}
+	return &base.Refused{
+		For:     base.RefusedState,
+		Reason:  fmt.Sprintf("operation %d has ended: %s", op.OpId, State(op.State)),
+		Instead: "start a new one",
+	}
 }
 
 // ChangeNode returns a node's record after a change by an operator.
 func ChangeNode(r *metapb.NodeRecord, change clusterpb.NodeChange, nowMicros int64) (*metapb.NodeRecord, error) {
 	event, ok := map[clusterpb.NodeChange]liveness.Event{
-		clusterpb.NodeChange_NODE_CHANGE_CORDON: liveness.Cordon, clusterpb.NodeChange_NODE_CHANGE_UNCORDON: liveness.Uncordon,
-		clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION: liveness.Recommission, clusterpb.NodeChange_NODE_CHANGE_REMOVE: liveness.Removed,
+		clusterpb.NodeChange_NODE_CHANGE_CORDON:       liveness.Cordon,
+		clusterpb.NodeChange_NODE_CHANGE_UNCORDON:     liveness.Uncordon,
+		clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION: liveness.Recommission,
+		clusterpb.NodeChange_NODE_CHANGE_REMOVE:       liveness.Removed,
 	}[change]
 	if !ok {
 		return nil, malformed("unknown change of a node", "use cordon, uncordon, recommission or remove")
@@ -161,7 +172,8 @@ func ChangeNode(r *metapb.NodeRecord, change clusterpb.NodeChange, nowMicros int
 	out, err := apply(r, event, "requested by an operator", nowMicros)
 	var refused *base.Refused
 	if event == liveness.Removed && errors.As(err, &refused) && !gone(r) {
-		refused.Instead = fmt.Sprintf("run cairn node decommission %s; or, if it is dead, wait until it is suspect", base.NodeID(r.NodeId))
+		refused.Instead = fmt.Sprintf("run cairn node decommission %s; or, if it is dead, wait until it is suspect",
+			base.NodeID(r.NodeId))
 	}
 	return out, err
 }

@@ -36,7 +36,8 @@ type Leads struct {
 	Silent string   // why it did not answer, or ""
 }
 
-// Next returns what to write: the operation's progress, or its end. The caller keeps pace for as long as it drives the operation.
+// Next returns what to write: the operation's progress, or its end. The caller keeps pace for as long as it drives the
+// operation.
 func Next(op *metapb.Operation, w *ClusterState, pace *Pace) (Change, error) {
 	switch {
 	case !Active(op):
@@ -73,7 +74,8 @@ type measure struct {
 	settling bool
 }
 
-// nextDrain ends when the nodes report that they lead nothing. A failed node leads nothing, because a majority no longer supports it.
+// nextDrain ends when the nodes report that they lead nothing. A failed node leads nothing, because a majority no
+// longer supports it.
 func nextDrain(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 	m := measure{what: "leaders"}
 	for _, id := range op.Nodes {
@@ -94,8 +96,8 @@ func nextDrain(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 	return report(op, w, pace, m)
 }
 
-// nextDecommission lets a node leave when no stored descriptor lists a replica there. Reading the descriptors must have started well after the node was marked, because earlier
-// decisions may still have placed replicas there.
+// nextDecommission lets a node leave when no stored descriptor lists a replica there. Reading the descriptors must have
+// started well after the node was marked, because earlier decisions may still have placed replicas there.
 func nextDecommission(op *metapb.Operation, w *ClusterState, pace *Pace) (Change, error) {
 	if w.Replicas == nil {
 		return report(op, w, pace, measure{unknown: "the stored descriptors have not been read yet"}), nil
@@ -124,7 +126,8 @@ func nextDecommission(op *metapb.Operation, w *ClusterState, pace *Pace) (Change
 		}
 	}
 	if m.left == 0 && !m.settling {
-		out.Op = end(op, w, done, FormatNodes(op.Nodes)+" left for good and holds nothing: stop the process and delete its store").Op
+		out.Op = end(op, w, done,
+			FormatNodes(op.Nodes)+" left for good and holds nothing: stop the process and delete its store").Op
 		return out, nil
 	}
 	if m.settling = m.left == 0; m.settling {
@@ -136,7 +139,8 @@ func nextDecommission(op *metapb.Operation, w *ClusterState, pace *Pace) (Change
 
 func nextRelocate(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 	if w.Range == nil {
-		return end(op, w, failed, fmt.Sprintf("%s no longer exists: it was merged into its left neighbour, or dropped", base.RangeID(op.RangeId)))
+		return end(op, w, failed, fmt.Sprintf("%s no longer exists: it was merged into its left neighbour, or dropped",
+			base.RangeID(op.RangeId)))
 	}
 	for _, id := range op.Voters {
 		if r := byID(w.Nodes).find(id); r == nil || gone(r) {
@@ -166,7 +170,8 @@ func nextRelocate(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 		}
 	}
 	if m.left == 0 {
-		return end(op, w, done, fmt.Sprintf("%s is on %s at generation %d", base.RangeID(op.RangeId), FormatNodes(op.Voters), w.Range.Generation))
+		return end(op, w, done, fmt.Sprintf("%s is on %s at generation %d",
+			base.RangeID(op.RangeId), FormatNodes(op.Voters), w.Range.Generation))
 	}
 	return report(op, w, pace, m)
 }
@@ -203,7 +208,8 @@ func report(op *metapb.Operation, w *ClusterState, pace *Pace, m measure) Change
 			op.EstimateMicros = pace.Estimate(w.Now)
 		}
 	})
-	if proto.Equal(progress(next), progress(op)) || op.Total > 0 && next.Left == op.Left && next.Waiting == op.Waiting && !old(op, w) {
+	if proto.Equal(progress(next), progress(op)) ||
+		op.Total > 0 && next.Left == op.Left && next.Waiting == op.Waiting && !old(op, w) {
 		return Change{}
 	}
 	return Change{Op: next}
@@ -233,7 +239,8 @@ func stalled(op *metapb.Operation, w *ClusterState, m measure) string {
 	switch {
 	case w.Why != "":
 		return rest + ": " + w.Why
-	case op.Kind == decommission && takers(&Known{Nodes: others(op, w.Nodes)}) == takers(&Known{}): // the text for "no node"
+	case op.Kind == decommission && takers(&Known{Nodes: others(op, w.Nodes)}) == takers(&Known{}):
+		// The text for "no node".
 		return rest + ", and no other node accepts replicas: uncordon or add one"
 	case len(m.some) > 0:
 		return rest + fmt.Sprintf(", without a decision yet: see cairn range why %s", base.RangeID(slices.Min(m.some)))
@@ -242,5 +249,7 @@ func stalled(op *metapb.Operation, w *ClusterState, m measure) string {
 }
 
 func others(op *metapb.Operation, nodes []*metapb.NodeRecord) []*metapb.NodeRecord {
-	return slices.DeleteFunc(slices.Clone(nodes), func(r *metapb.NodeRecord) bool { return slices.Contains(op.Nodes, r.NodeId) })
+	return slices.DeleteFunc(slices.Clone(nodes), func(r *metapb.NodeRecord) bool {
+		return slices.Contains(op.Nodes, r.NodeId)
+	})
 }

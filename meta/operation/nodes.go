@@ -19,7 +19,9 @@ func apply(r *metapb.NodeRecord, e liveness.Event, reason string, nowMicros int6
 }
 
 // undo applies several events as one change of the record.
-func undo(r *metapb.NodeRecord, events []liveness.Event, reason string, nowMicros int64) (out *metapb.NodeRecord, err error) {
+func undo(
+	r *metapb.NodeRecord, events []liveness.Event, reason string, nowMicros int64,
+) (out *metapb.NodeRecord, err error) {
 	out = r
 	for _, e := range events {
 		if out, err = apply(out, e, reason, nowMicros); err != nil {

@@ -1,9 +1,10 @@
-// Package operation implements what operators ask for: drain, decommission, relocate, and hold, which reserves nodes for a planned stop. Rollouts are in
-// meta/rollout. The package is stepped and pure: stored records and facts about nodes and ranges go in, records to write come out. The leader of `sys` runs it
-// (node/operations). Its successor continues from the records alone.
+// Package operation implements what operators ask for: drain, decommission, relocate, and hold, which reserves nodes
+// for a planned stop. Rollouts are in meta/rollout. The package is stepped and pure: stored records and facts about
+// nodes and ranges go in, records to write come out. The leader of `sys` runs it (node/operations). Its successor
+// continues from the records alone.
 //
-// An operation moves nothing itself. It marks nodes, and the schedulers read the marks and the operations (meta/scheduler). It ends when the stored descriptors show
-// that it is done, or when it is cancelled.
+// An operation moves nothing itself. It marks nodes, and the schedulers read the marks and the operations
+// (meta/scheduler). It ends when the stored descriptors show that it is done, or when it is cancelled.
 //
 // An operation and its marks on node records change in one transaction, so a crash never separates them.
 package operation
@@ -48,7 +49,8 @@ func (c Change) Nothing() bool { return c.Op == nil && len(c.Nodes) == 0 }
 // Active reports whether the operation has not ended.
 func Active(op *metapb.Operation) bool { return op.State == running || op.State == paused }
 
-// HoldTime returns the duration of a hold. Both times are from the same clock, and no other clock is compared with them.
+// HoldTime returns the duration of a hold. Both times are from the same clock, and no other clock is compared with
+// them.
 func HoldTime(op *metapb.Operation) time.Duration {
 	return time.Duration(op.UntilUnixMicros-op.CreatedUnixMicros) * time.Microsecond
 }
@@ -91,7 +93,8 @@ func FormatNodes(nodes []uint64) string {
 	return strings.Join(parts, ", ")
 }
 
-// NodesOnHold returns the nodes that an operator or a rollout has reserved, sorted. They count as stopped in all checks of safety.
+// NodesOnHold returns the nodes that an operator or a rollout has reserved, sorted. They count as stopped in all checks
+// of safety.
 func NodesOnHold(ops []*metapb.Operation) []uint64 {
 	var out []uint64
 	for _, op := range ops {
@@ -104,8 +107,9 @@ func NodesOnHold(ops []*metapb.Operation) []uint64 {
 
 func reserves(op *metapb.Operation) bool { return op.Kind == hold || op.Kind == rollout }
 
-// Stopping reports whether the operation's nodes may stop at any time. They receive nothing new, and are not replaced while they are down. They keep their
-// leaders: a node that stops transfers them itself. A batch that is baking has to lead again, so that its gates see traffic.
+// Stopping reports whether the operation's nodes may stop at any time. They receive nothing new, and are not replaced
+// while they are down. They keep their leaders: a node that stops transfers them itself. A batch that is baking has to
+// lead again, so that its gates see traffic.
 func Stopping(op *metapb.Operation) bool {
 	return reserves(op) && Active(op) && op.Rollout.GetPhase() != metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ReplicaCounts counts what nodes hold, from stored descriptors that are added one by one, so that a million of them need not be in memory.
+// ReplicaCounts counts what nodes hold, from stored descriptors that are added one by one, so that a million of them
+// need not be in memory.
 type ReplicaCounts struct {
 	At     base.Instant // when reading them began
 	Ranges uint64
@@ -50,8 +51,8 @@ func (t *ReplicaCounts) Of(node uint64) Holding {
 	return Holding{}
 }
 
-// Pace measures the progress of an operation by the monotonic clock of one node. It is not stored: each leader of `sys` starts its own, and continues it
-// when it leads again.
+// Pace measures the progress of an operation by the monotonic clock of one node. It is not stored: each leader of `sys`
+// starts its own, and continues it when it leads again.
 type Pace struct {
 	since        base.Instant // start of the measurement; 0 if there is none yet
 	first, bytes uint64
@@ -66,7 +67,8 @@ type sighting struct {
 	at         base.Instant
 }
 
-// Marked returns when this generation of the record was first seen here. That is never before it was written, whatever the clocks say.
+// Marked returns when this generation of the record was first seen here. That is never before it was written, whatever
+// the clocks say.
 func (p *Pace) Marked(r *metapb.NodeRecord, now base.Instant) base.Instant {
 	if p.marked == nil {
 		p.marked = make(map[uint64]sighting)
@@ -78,7 +80,8 @@ func (p *Pace) Marked(r *metapb.NodeRecord, now base.Instant) base.Instant {
 	return now
 }
 
-// HoldLeft returns the remaining time of a hold. It counts from the first call, so a hold lasts longer if `sys` changes its leader, but no clock can shorten it.
+// HoldLeft returns the remaining time of a hold. It counts from the first call, so a hold lasts longer if `sys` changes
+// its leader, but no clock can shorten it.
 func (p *Pace) HoldLeft(op *metapb.Operation, now base.Instant) time.Duration {
 	p.since = cmp.Or(p.since, now)
 	return HoldTime(op) - now.Sub(p.since)

@@ -20,12 +20,22 @@ type Known struct {
 	Range *metapb.RangeDescriptor
 }
 
-// Start returns the records that begin an operation with a new id. If the same operation is already active, it returns that one. Errors are *base.Refused. Whether the
-// operation is safe is not checked here: node/operations asks the planner.
+// Start returns the records that begin an operation with a new id. If the same operation is already active, it returns
+// that one. Errors are *base.Refused. Whether the operation is safe is not checked here: node/operations asks the
+// planner.
 func Start(asked *metapb.Operation, id uint64, k *Known) (Change, error) {
 	op := &metapb.Operation{
-		OpId: id, Generation: 1, Kind: asked.Kind, State: running, Nodes: sorted(asked.Nodes), RangeId: asked.RangeId, Voters: sorted(asked.Voters),
-		Leader: asked.Leader, CreatedUnixMicros: k.NowMicros, ChangedUnixMicros: k.NowMicros, UntilUnixMicros: asked.UntilUnixMicros,
+		OpId:              id,
+		Generation:        1,
+		Kind:              asked.Kind,
+		State:             running,
+		Nodes:             sorted(asked.Nodes),
+		RangeId:           asked.RangeId,
+		Voters:            sorted(asked.Voters),
+		Leader:            asked.Leader,
+		CreatedUnixMicros: k.NowMicros,
+		ChangedUnixMicros: k.NowMicros,
+		UntilUnixMicros:   asked.UntilUnixMicros,
 	}
 	if err := wellFormed(op, len(asked.Voters), k); err != nil {
 		return Change{}, err
@@ -39,7 +49,8 @@ func Start(asked *metapb.Operation, id uint64, k *Known) (Change, error) {
 		}
 		if why := fights(op, other); why != "" {
 			return Change{}, &base.Refused{For: base.RefusedState, Reason: why,
-				Instead: fmt.Sprintf("wait for it (cairn op watch %d), or cancel it (cairn op cancel %[1]d)", other.OpId)}
+				Instead: fmt.Sprintf("wait for it (cairn op watch %d), or cancel it (cairn op cancel %[1]d)",
+					other.OpId)}
 		}
 	}
 	for _, id := range op.Nodes {
@@ -66,7 +77,8 @@ func wellFormed(op *metapb.Operation, voters int, k *Known) error {
 			return malformed("no nodes given", "name one or more: "+byID(k.Nodes).there())
 		}
 		if len(op.Nodes) > operationNodes {
-			return malformed(fmt.Sprintf("too many nodes: %d", len(op.Nodes)), fmt.Sprintf("name at most %d", operationNodes))
+			return malformed(fmt.Sprintf("too many nodes: %d", len(op.Nodes)),
+				fmt.Sprintf("name at most %d", operationNodes))
 		}
 		if op.Kind == hold && op.UntilUnixMicros <= k.NowMicros {
 			return malformed("the end of the hold is in the past", "say how long the nodes will be down")
@@ -78,15 +90,21 @@ func wellFormed(op *metapb.Operation, voters int, k *Known) error {
 	}
 	switch {
 	case k.Range == nil:
-		return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("there is no range %s", base.RangeID(op.RangeId)), Instead: "see cairn range ls"}
+		return &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  fmt.Sprintf("there is no range %s", base.RangeID(op.RangeId)),
+			Instead: "see cairn range ls",
+		}
 	case len(op.Voters) == 0:
 		return malformed("no nodes given", "name all nodes that should hold the range: "+byID(k.Nodes).there())
 	case len(op.Voters) != voters:
 		return malformed("a node is named twice", "name each node once")
 	case len(op.Voters) > base.MaxVoters:
-		return malformed(fmt.Sprintf("too many voters: %d", len(op.Voters)), fmt.Sprintf("name at most %d nodes", base.MaxVoters))
+		return malformed(fmt.Sprintf("too many voters: %d", len(op.Voters)),
+			fmt.Sprintf("name at most %d nodes", base.MaxVoters))
 	case op.Leader != 0 && !slices.Contains(op.Voters, op.Leader):
-		return malformed(fmt.Sprintf("%s cannot lead the range without holding it", base.NodeID(op.Leader)), "choose the leader among "+FormatNodes(op.Voters))
+		return malformed(fmt.Sprintf("%s cannot lead the range without holding it", base.NodeID(op.Leader)),
+			"choose the leader among "+FormatNodes(op.Voters))
 	}
 	if err := exist(op.Voters, k); err != nil {
 		return err
@@ -94,7 +112,11 @@ func wellFormed(op *metapb.Operation, voters int, k *Known) error {
 	for _, id := range op.Voters {
 		holds := slices.ContainsFunc(k.Range.Replicas, func(r *metapb.Replica) bool { return r.NodeId == id })
 		if why := takesNothing(byID(k.Nodes).find(id)); why != "" && !holds {
-			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%s accepts no replicas: %s", base.NodeID(id), why), Instead: "choose others: " + takers(k)}
+			return &base.Refused{
+				For:     base.RefusedState,
+				Reason:  fmt.Sprintf("%s accepts no replicas: %s", base.NodeID(id), why),
+				Instead: "choose others: " + takers(k),
+			}
 		}
 	}
 	return nil
@@ -110,10 +132,17 @@ func exist(ids []uint64, k *Known) error {
 		r := byID(k.Nodes).find(id)
 		switch {
 		case r == nil:
-			return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("unknown node %s", base.NodeID(id)), Instead: "nodes of this cluster: " + byID(k.Nodes).there()}
+			return &base.Refused{
+				For:     base.RefusedUnknown,
+				Reason:  fmt.Sprintf("unknown node %s", base.NodeID(id)),
+				Instead: "nodes of this cluster: " + byID(k.Nodes).there(),
+			}
 		case gone(r):
-			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%s is %s, which is final", base.NodeID(id), liveness.StateName(r.State)),
-				Instead: "nodes of this cluster: " + byID(k.Nodes).there()}
+			return &base.Refused{
+				For:     base.RefusedState,
+				Reason:  fmt.Sprintf("%s is %s, which is final", base.NodeID(id), liveness.StateName(r.State)),
+				Instead: "nodes of this cluster: " + byID(k.Nodes).there(),
+			}
 		}
 	}
 	return nil
@@ -148,11 +177,12 @@ func takers(k *Known) string {
 
 // same reports whether both operations ask for the same. Holds never do, because each has its own holder.
 func same(a, b *metapb.Operation) bool {
-	return a.Kind == b.Kind && a.Kind != hold && slices.Equal(a.Nodes, b.Nodes) && a.RangeId == b.RangeId && slices.Equal(a.Voters, b.Voters) && a.Leader == b.Leader
+	return a.Kind == b.Kind && a.Kind != hold && slices.Equal(a.Nodes, b.Nodes) && a.RangeId == b.RangeId &&
+		slices.Equal(a.Voters, b.Voters) && a.Leader == b.Leader
 }
 
-// fights returns why the two operations cannot run at the same time, or "". They cannot if one would undo the other or could never end. A hold may overlap with a drain or
-// another hold; SafeToStop judges those together.
+// fights returns why the two operations cannot run at the same time, or "". They cannot if one would undo the other or
+// could never end. A hold may overlap with a drain or another hold; SafeToStop judges those together.
 func fights(op, other *metapb.Operation) string {
 	is := fmt.Sprintf("operation %d (%s) is active", other.OpId, Describe(other))
 	switch {
@@ -161,15 +191,18 @@ func fights(op, other *metapb.Operation) string {
 			return is + " and moves the range elsewhere"
 		}
 	case op.Kind == relocate:
-		if both := overlap(op.Voters, other.Nodes); len(both) > 0 && (other.Kind != drain || slices.Contains(both, op.Leader)) {
+		if both := overlap(op.Voters, other.Nodes); len(both) > 0 &&
+			(other.Kind != drain || slices.Contains(both, op.Leader)) {
 			return fmt.Sprintf("%s, but %s should hold the range", is, FormatNodes(both))
 		}
 	case other.Kind == relocate:
-		if both := overlap(op.Nodes, other.Voters); len(both) > 0 && (op.Kind == decommission || op.Kind == drain && slices.Contains(both, other.Leader)) {
+		if both := overlap(op.Nodes, other.Voters); len(both) > 0 &&
+			(op.Kind == decommission || op.Kind == drain && slices.Contains(both, other.Leader)) {
 			return fmt.Sprintf("%s and moves the range to %s", is, FormatNodes(both))
 		}
 	case reserves(op) || reserves(other):
-		if both := overlap(op.Nodes, other.Nodes); len(both) > 0 && (op.Kind == decommission || other.Kind == decommission) {
+		if both := overlap(op.Nodes, other.Nodes); len(both) > 0 &&
+			(op.Kind == decommission || other.Kind == decommission) {
 			return fmt.Sprintf("%s: nothing can move off %s while it is stopped", is, FormatNodes(both))
 		}
 	default:

@@ -17,12 +17,17 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: nodes (number), state (node= is=), range (id= on=(…)), start (kind=
-// nodes=(…) range= voters=(…) leader= for=seconds), look (steps the operations; after=seconds, leads=(node=count …), silent=node, why=,
-// unknown=), cancel, pause and resume (id=), node (id= change=), held (prints the nodes on hold).
+// TestStories runs the dialogues in testdata/stories. The commands are: nodes (number), state (node= is=), range (id=
+// on=(…)), start (kind= nodes=(…) range= voters=(…) leader= for=seconds), look (steps the operations; after=seconds,
+// leads=(node=count …), silent=node, why=, unknown=), cancel, pause and resume (id=), node (id= change=), held (prints
+// the nodes on hold).
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
-		s := &story{pace: map[uint64]*operation.Pace{}, ranges: map[uint64]*metapb.RangeDescriptor{}, now: 1_000_000_000}
+		s := &story{
+			pace:   map[uint64]*operation.Pace{},
+			ranges: map[uint64]*metapb.RangeDescriptor{},
+			now:    1_000_000_000,
+		}
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			out, err := s.verb(c)
 			if err != nil {
@@ -78,11 +83,17 @@ func (s *story) verb(c *datadriven.TestData) (string, error) {
 	switch c.Cmd {
 	case "nodes":
 		for i := range number(c, "n") {
-			s.nodes = append(s.nodes, &metapb.NodeRecord{NodeId: i + 1, State: metapb.NodeState_NODE_STATE_ACTIVE, Generation: 1, Epoch: 1})
+			s.nodes = append(s.nodes, &metapb.NodeRecord{
+				NodeId:     i + 1,
+				State:      metapb.NodeState_NODE_STATE_ACTIVE,
+				Generation: 1,
+				Epoch:      1,
+			})
 		}
 		return "", nil
 	case "state":
-		s.node(number(c, "node")).State = metapb.NodeState(metapb.NodeState_value["NODE_STATE_"+strings.ToUpper(word(c, "is"))])
+		s.node(number(c, "node")).
+			State = metapb.NodeState(metapb.NodeState_value["NODE_STATE_"+strings.ToUpper(word(c, "is"))])
 		return "", nil
 	case "range":
 		d := &metapb.RangeDescriptor{RangeId: number(c, "id"), Generation: number(c, "gen")}
@@ -111,20 +122,38 @@ func (s *story) verb(c *datadriven.TestData) (string, error) {
 }
 
 func (s *story) start(c *datadriven.TestData) (string, error) {
-	asked := &metapb.Operation{Kind: metapb.OperationKind(metapb.OperationKind_value["OPERATION_KIND_"+strings.ToUpper(word(c, "kind"))]),
-		Nodes: numbers(c, "nodes"), RangeId: number(c, "range"), Voters: numbers(c, "voters"), Leader: number(c, "leader")}
+	asked := &metapb.Operation{
+		Kind:    metapb.OperationKind(metapb.OperationKind_value["OPERATION_KIND_"+strings.ToUpper(word(c, "kind"))]),
+		Nodes:   numbers(c, "nodes"),
+		RangeId: number(c, "range"),
+		Voters:  numbers(c, "voters"),
+		Leader:  number(c, "leader"),
+	}
 	if n := number(c, "for"); n > 0 {
 		asked.UntilUnixMicros = s.now + int64(n)*1_000_000
 	}
-	ch, err := operation.Start(asked, uint64(len(s.ops)+1), &operation.Known{NowMicros: s.now, Operations: s.ops, Nodes: s.nodes, Range: s.ranges[asked.RangeId]})
+	ch, err := operation.Start(asked, uint64(len(s.ops)+1), &operation.Known{
+		NowMicros:  s.now,
+		Operations: s.ops,
+		Nodes:      s.nodes,
+		Range:      s.ranges[asked.RangeId],
+	})
 	return s.apply(ch), err
 }
 
 func (s *story) look(c *datadriven.TestData) (string, error) {
 	s.now += int64(number(c, "after")) * 1_000_000
 	now := base.Instant(s.now * 1000)
-	w := &operation.ClusterState{NowMicros: s.now, Now: now, Unknown: word(c, "unknown"), Leads: map[uint64]operation.Leads{}, Replicas: &operation.ReplicaCounts{At: now}, Why: word(c, "why"),
-		Leader: number(c, "leader"), Bytes: map[uint64]uint64{}}
+	w := &operation.ClusterState{
+		NowMicros: s.now,
+		Now:       now,
+		Unknown:   word(c, "unknown"),
+		Leads:     map[uint64]operation.Leads{},
+		Replicas:  &operation.ReplicaCounts{At: now},
+		Why:       word(c, "why"),
+		Leader:    number(c, "leader"),
+		Bytes:     map[uint64]uint64{},
+	}
 	for _, n := range s.nodes {
 		w.Leads[n.NodeId] = operation.Leads{}
 	}
@@ -194,7 +223,11 @@ func (s *story) apply(ch operation.Change) string {
 		for _, f := range []struct {
 			on   bool
 			name string
-		}{{n.Cordoned, "cordoned"}, {n.Draining, "draining"}, {n.Epoch != old.Epoch, fmt.Sprintf("epoch %d", n.Epoch)}} {
+		}{
+			{n.Cordoned, "cordoned"},
+			{n.Draining, "draining"},
+			{n.Epoch != old.Epoch, fmt.Sprintf("epoch %d", n.Epoch)},
+		} {
 			if f.on {
 				b.WriteString(", " + f.name)
 			}

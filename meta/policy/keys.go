@@ -32,23 +32,41 @@ const unset = "default"
 // Keys returns all settings in display order.
 func Keys() []Key {
 	return []Key{
-		number("replicas", "voters of each range", 1, base.MaxVoters, true, func(p *metapb.PolicyRecord) *uint32 { return &placementOf(p).Replicas }),
-		constraints("constraints", "constraints on the nodes of replicas", func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints }),
-		constraints("leaders", "preferred nodes for leaders; the first entry that a voter satisfies applies", func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders }),
+		number("replicas", "voters of each range", 1, base.MaxVoters, true, func(p *metapb.PolicyRecord) *uint32 {
+			return &placementOf(p).Replicas
+		}),
+		constraints("constraints", "constraints on the nodes of replicas",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints }),
+		constraints("leaders", "preferred nodes for leaders; the first entry that a voter satisfies applies",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders }),
 		failoverAfterKey(),
-		duration("failed_after", "how long a node stays suspect before its replicas are replaced", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis }),
-		duration("failed_after_own", "the same, for Cairn's own ranges: root, meta, sys", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis }),
-		share("failed_share", "if more nodes than this fail together, no replica is replaced; above half of it, slowly", 10, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille }),
-		text("failed_tier", "locality tier to which failed_share also applies; none: only the whole cluster", func(p *metapb.PolicyRecord) *string { return &clusterOf(p).FailedTier }),
-		number("moves_per_node", "concurrent replica moves to and from one node", 1, 64, false, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).MovesPerNode }),
-		number("moves", "concurrent replica moves of one scheduler", 1, 4096, false, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).Moves }),
-		size("snapshot_rate", "snapshot bytes that a node sends per second", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).SnapshotBytesPerSecond }),
-		share("pause_latency", "moves pause while writes on a node take longer than this, relative to normal", 1000, 100_000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille }),
-		share("imbalance", "deviation from the mean from which replicas are moved for balance", 5, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille }),
+		duration("failed_after", "how long a node stays suspect before its replicas are replaced",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis }),
+		duration("failed_after_own", "the same, for Cairn's own ranges: root, meta, sys",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis }),
+		share("failed_share", "if more nodes than this fail together, no replica is replaced; above half of it, slowly",
+			10, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille }),
+		text("failed_tier", "locality tier to which failed_share also applies; none: only the whole cluster",
+			func(p *metapb.PolicyRecord) *string { return &clusterOf(p).FailedTier }),
+		number("moves_per_node", "concurrent replica moves to and from one node", 1, 64, false,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).MovesPerNode }),
+		number("moves", "concurrent replica moves of one scheduler", 1, 4096, false,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).Moves }),
+		size("snapshot_rate", "snapshot bytes that a node sends per second", func(p *metapb.PolicyRecord) *uint64 {
+			return &clusterOf(p).SnapshotBytesPerSecond
+		}),
+		share("pause_latency", "moves pause while writes on a node take longer than this, relative to normal", 1000,
+			100_000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille }),
+		share("imbalance", "deviation from the mean from which replicas are moved for balance", 5, 1000,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille }),
 		number("scatter_width", "number of nodes with which a node should share ranges at most", 8, 10_000, false,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ScatterWidth }),
-		onOff("balance", "whether replicas are moved for balance", func(p *metapb.PolicyRecord) *bool { return &clusterOf(p).NoBalance }),
-		duration("finalize_after", "how long all nodes run a new version before it is finalized; unset: until cairn upgrade finalize", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis }),
+		onOff("balance", "whether replicas are moved for balance", func(p *metapb.PolicyRecord) *bool {
+			return &clusterOf(p).NoBalance
+		}),
+		duration("finalize_after",
+			"how long all nodes run a new version before it is finalized; unset: until cairn upgrade finalize",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis }),
 	}
 }
 
@@ -127,7 +145,9 @@ func view(p *metapb.PolicyRecord) *metapb.PolicyRecord {
 }
 
 // numeric completes a key with a numeric value. 0 means unset.
-func numeric[T uint32 | uint64](k Key, at func(*metapb.PolicyRecord) *T, format func(uint64) string, parse func(string) (uint64, error)) Key {
+func numeric[T uint32 | uint64](
+	k Key, at func(*metapb.PolicyRecord) *T, format func(uint64) string, parse func(string) (uint64, error),
+) Key {
 	k.num = func(p *metapb.PolicyRecord) uint64 { return uint64(*at(view(p))) }
 	k.Get = func(p *metapb.PolicyRecord) string {
 		if n := *at(view(p)); n != 0 {
@@ -168,7 +188,9 @@ func number(name, about string, low, high int, own bool, at func(*metapb.PolicyR
 
 func duration(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a time such as 30s or 5m", low: "1s", high: "168h"}
-	return numeric(k, at, func(n uint64) string { return shortDuration(time.Duration(n) * time.Millisecond) }, func(s string) (uint64, error) {
+	return numeric(k, at, func(n uint64) string {
+		return shortDuration(time.Duration(n) * time.Millisecond)
+	}, func(s string) (uint64, error) {
 		d, err := time.ParseDuration(s)
 		if err != nil || d <= 0 {
 			return 0, fmt.Errorf("it is not a time")

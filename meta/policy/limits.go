@@ -10,9 +10,10 @@ const (
 	defaultFailoverAfter = 1500 * time.Millisecond
 	serverFailoverAfter  = 5 * time.Second
 	maxFailoverAfter     = 5 * time.Minute
-	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node reads periodically.
+	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node
+	// reads periodically.
 	maxShardPolicies = 256
-	// policyPauseLatencyPermille is the default write latency, relative to the normal one, above which moves pause. The documentation promises it to
-	// operators.
+	// policyPauseLatencyPermille is the default write latency, relative to the normal one, above which moves pause. The
+	// documentation promises it to operators.
 	policyPauseLatencyPermille = 2000
 )

@@ -1,8 +1,8 @@
 // Package policy defines the settings of the cluster and of keyspaces: their defaults, validation and text form.
 //
-// There is one stored record for the cluster (keyspace 0), and one for each keyspace with its own settings. A zero value means the default. A
-// keyspace inherits the cluster's setting, and the cluster gets the planner's defaults (allocator.DefaultPolicy). So settings that were never set
-// follow the defaults of newer versions.
+// There is one stored record for the cluster (keyspace 0), and one for each keyspace with its own settings. A zero
+// value means the default. A keyspace inherits the cluster's setting, and the cluster gets the planner's defaults
+// (allocator.DefaultPolicy). So settings that were never set follow the defaults of newer versions.
 package policy
 
 import (
@@ -42,7 +42,8 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.PolicyRecord {
 	p := withParts(stored, ks)
 	full := scheduler.Policies([]*metapb.PolicyRecord{p, withParts(cluster, 0)}).Keyspaces[ks]
-	p.Placement.Replicas, p.Placement.Constraints, p.Placement.Leaders = uint32(full.Replicas), constraintsToProto(full.Constraints), constraintsToProto(full.Leaders)
+	p.Placement.Replicas, p.Placement.Constraints, p.Placement.Leaders = uint32(full.Replicas),
+		constraintsToProto(full.Constraints), constraintsToProto(full.Leaders)
 	// The default of a shard group depends on its storage, which only its nodes know.
 	if limit := FailoverAfter(stored, cluster, false); !ks.Managed() || limit == FailoverAfter(stored, cluster, true) {
 		p.Placement.FailoverAfterMillis = new(millis(limit))
@@ -89,7 +90,12 @@ func Of(all []*metapb.PolicyRecord, ks base.KeyspaceID) *metapb.PolicyRecord {
 func constraintsFromProto(cs []*metapb.Constraint) []allocator.Constraint {
 	var out []allocator.Constraint
 	for _, c := range cs {
-		out = append(out, allocator.Constraint{Kind: allocator.ConstraintKind(max(c.Kind, 1) - 1), Key: c.Key, Value: c.Value, Replicas: int(c.Replicas)})
+		out = append(out, allocator.Constraint{
+			Kind:     allocator.ConstraintKind(max(c.Kind, 1) - 1),
+			Key:      c.Key,
+			Value:    c.Value,
+			Replicas: int(c.Replicas),
+		})
 	}
 	return out
 }
@@ -97,7 +103,12 @@ func constraintsFromProto(cs []*metapb.Constraint) []allocator.Constraint {
 func constraintsToProto(cs []allocator.Constraint) []*metapb.Constraint {
 	var out []*metapb.Constraint
 	for _, c := range cs {
-		out = append(out, &metapb.Constraint{Kind: metapb.ConstraintKind(c.Kind + 1), Key: c.Key, Value: c.Value, Replicas: uint32(c.Replicas)})
+		out = append(out, &metapb.Constraint{
+			Kind:     metapb.ConstraintKind(c.Kind + 1),
+			Key:      c.Key,
+			Value:    c.Value,
+			Replicas: uint32(c.Replicas),
+		})
 	}
 	return out
 }
@@ -117,7 +128,8 @@ func Check(p *metapb.PolicyRecord) error {
 	}
 	pl := p.GetPlacement()
 	if n := len(pl.GetConstraints()); n > allocator.MaxConstraints { // first, because the loop compares all pairs
-		return refuse(fmt.Sprintf("%d constraints: at most %d", n, allocator.MaxConstraints), "see cairn policy set --help")
+		return refuse(fmt.Sprintf("%d constraints: at most %d", n, allocator.MaxConstraints),
+			"see cairn policy set --help")
 	}
 	per := map[string]uint32{}
 	for _, c := range pl.GetConstraints() {
@@ -128,12 +140,16 @@ func Check(p *metapb.PolicyRecord) error {
 		if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED && c.Replicas > 0 {
 			per[c.Key] += c.Replicas
 			if n := pl.Replicas; n > 0 && c.Key != "" && per[c.Key] > n {
-				return refuse(fmt.Sprintf("more than replicas=%d are asked for by the constraints on %s", n, c.Key), "ask for fewer, or set replicas higher")
+				return refuse(fmt.Sprintf("more than replicas=%d are asked for by the constraints on %s", n, c.Key),
+					"ask for fewer, or set replicas higher")
 			}
 		}
 		for _, o := range pl.Constraints {
-			if o.Kind != c.Kind && o.Key+"="+o.Value == text && min(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED && max(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN {
-				return refuse(allocator.FormatConstraints(constraintsFromProto([]*metapb.Constraint{o, c}))+": what is required is forbidden too", "leave one of the two out")
+			if o.Kind != c.Kind && o.Key+"="+o.Value == text &&
+				min(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED &&
+				max(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN {
+				return refuse(allocator.FormatConstraints(constraintsFromProto([]*metapb.Constraint{o, c}))+
+					": what is required is forbidden too", "leave one of the two out")
 			}
 		}
 	}

@@ -17,8 +17,12 @@ import (
 )
 
 func TestSetRoundTrips(t *testing.T) {
-	for _, a := range []string{"replicas=5", "constraints=+region=eu:2,-zone=a,~ssd", "leaders=+zone=b", "failed_after=5m", "failed_after_own=1m30s", "failed_share=33.3%",
-		"failed_tier=zone", "moves_per_node=4", "moves=16", "snapshot_rate=64MiB", "pause_latency=250%", "imbalance=2.5%", "balance=off"} {
+	for _, a := range []string{
+		"replicas=5", "constraints=+region=eu:2,-zone=a,~ssd", "leaders=+zone=b",
+		"failed_after=5m", "failed_after_own=1m30s", "failed_share=33.3%",
+		"failed_tier=zone", "moves_per_node=4", "moves=16", "snapshot_rate=64MiB",
+		"pause_latency=250%", "imbalance=2.5%", "balance=off",
+	} {
 		p := &metapb.PolicyRecord{}
 		if err := Set(p, a); err != nil {
 			t.Errorf("Set(%s): got error %v", a, err)
@@ -46,8 +50,12 @@ func TestSetRoundTrips(t *testing.T) {
 // TestSettingOneKeyKeepsOtherDefaults: setting one key does not change the defaults of the others.
 func TestSettingOneKeyKeepsOtherDefaults(t *testing.T) {
 	untouched := Cluster(nil)
-	for _, a := range []string{"replicas=5", "constraints=-zone=a", "leaders=+zone=b", "failed_after=6m", "failed_after_own=1m30s", "failed_share=50%",
-		"failed_tier=rack", "moves_per_node=4", "moves=16", "snapshot_rate=32MiB", "pause_latency=250%", "imbalance=2.5%", "balance=off"} {
+	for _, a := range []string{
+		"replicas=5", "constraints=-zone=a", "leaders=+zone=b", "failed_after=6m",
+		"failed_after_own=1m30s", "failed_share=50%",
+		"failed_tier=rack", "moves_per_node=4", "moves=16", "snapshot_rate=32MiB",
+		"pause_latency=250%", "imbalance=2.5%", "balance=off",
+	} {
 		p := &metapb.PolicyRecord{}
 		if err := Set(p, a); err != nil {
 			t.Fatal(err)
@@ -67,16 +75,31 @@ func TestSettingOneKeyKeepsOtherDefaults(t *testing.T) {
 
 func TestSetRejectsInvalidValues(t *testing.T) {
 	for a, says := range map[string]string{
-		"replicas": "not KEY=VALUE", "x=1": "valid keys: replicas, constraints", "replicas=0": "greater than 0", "replicas=6": "from 1 to 5", "replicas=x": "not a number",
-		"failed_after=5": "not a time", "failed_after=1ms": "from 1s to 168h", "failed_after=-5m": "not a time", "snapshot_rate=64MB": "not a size", "snapshot_rate=1": "from 1MiB",
-		"failed_share=0.3": "not a share", "failed_share=101%": "from 1% to 100%", "failed_share=33.33%": "one place", "balance=maybe": "invalid value", "failed_tier=a=b": "not the key",
-		"constraints=eu": "must begin with", "snapshot_rate=99999999999999GiB": "not a size", "pause_latency=50%": "from 100%",
+		"replicas":                        "not KEY=VALUE",
+		"x=1":                             "valid keys: replicas, constraints",
+		"replicas=0":                      "greater than 0",
+		"replicas=6":                      "from 1 to 5",
+		"replicas=x":                      "not a number",
+		"failed_after=5":                  "not a time",
+		"failed_after=1ms":                "from 1s to 168h",
+		"failed_after=-5m":                "not a time",
+		"snapshot_rate=64MB":              "not a size",
+		"snapshot_rate=1":                 "from 1MiB",
+		"failed_share=0.3":                "not a share",
+		"failed_share=101%":               "from 1% to 100%",
+		"failed_share=33.33%":             "one place",
+		"balance=maybe":                   "invalid value",
+		"failed_tier=a=b":                 "not the key",
+		"constraints=eu":                  "must begin with",
+		"snapshot_rate=99999999999999GiB": "not a size",
+		"pause_latency=50%":               "from 100%",
 	} {
 		if err := Set(&metapb.PolicyRecord{}, a); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("Set(%s): got error %v, want %q", a, err, says)
 		}
 	}
-	if err := Set(&metapb.PolicyRecord{KeyspaceId: 100}, "moves=3"); err == nil || !strings.Contains(err.Error(), "without --keyspace") {
+	if err := Set(&metapb.PolicyRecord{KeyspaceId: 100}, "moves=3"); err == nil ||
+		!strings.Contains(err.Error(), "without --keyspace") {
 		t.Errorf("Set of a cluster setting for a keyspace: got error %v", err)
 	}
 }
@@ -93,12 +116,14 @@ func record(t interface{ Fatal(...any) }, assignments ...string) *metapb.PolicyR
 
 func TestCheckRejectsInvalidPolicies(t *testing.T) {
 	for says, p := range map[string]*metapb.PolicyRecord{
-		"the cluster's":             {KeyspaceId: 100, Cluster: &metapb.ClusterPolicy{Moves: 3}},
-		"from 1 to 5":               {Placement: &metapb.PlacementPolicy{Replicas: 9}},
-		"more than replicas=3":      record(t, "replicas=3", "constraints=+region=eu:2,+region=us:2"),
-		"forbidden too":             record(t, "constraints=+zone=a,-zone=a"),
-		"must name a locality tier": {Placement: &metapb.PlacementPolicy{Constraints: []*metapb.Constraint{{Kind: 1, Value: "a b"}}}},
-		"from 100% to 10000%":       {Cluster: &metapb.ClusterPolicy{PauseLatencyPermille: 1}},
+		"the cluster's":        {KeyspaceId: 100, Cluster: &metapb.ClusterPolicy{Moves: 3}},
+		"from 1 to 5":          {Placement: &metapb.PlacementPolicy{Replicas: 9}},
+		"more than replicas=3": record(t, "replicas=3", "constraints=+region=eu:2,+region=us:2"),
+		"forbidden too":        record(t, "constraints=+zone=a,-zone=a"),
+		"must name a locality tier": {
+			Placement: &metapb.PlacementPolicy{Constraints: []*metapb.Constraint{{Kind: 1, Value: "a b"}}},
+		},
+		"from 100% to 10000%": {Cluster: &metapb.ClusterPolicy{PauseLatencyPermille: 1}},
 	} {
 		err := Check(p)
 		var refused *base.Refused
@@ -111,7 +136,8 @@ func TestCheckRejectsInvalidPolicies(t *testing.T) {
 	}
 }
 
-// TestPoliciesAreInherited: the planner's policy combines the settings of a keyspace, those of the cluster, and the defaults.
+// TestPoliciesAreInherited: the planner's policy combines the settings of a keyspace, those of the cluster, and the
+// defaults.
 func TestPoliciesAreInherited(t *testing.T) {
 	cluster := record(t, "replicas=5", "constraints=+region=eu", "failed_after=2m", "imbalance=10%")
 	shards := &metapb.PolicyRecord{KeyspaceId: 100}
@@ -123,16 +149,21 @@ func TestPoliciesAreInherited(t *testing.T) {
 		t.Fatal(err)
 	}
 	got := scheduler.Policies([]*metapb.PolicyRecord{shards, cluster, own})
-	if d := got.Default; d.Replicas != 5 || len(d.Constraints) != 1 || d.FailedAfter != 2*time.Minute || got.Imbalance != 0.1 || got.MovesPerNode != allocator.DefaultPolicy().MovesPerNode {
+	if d := got.Default; d.Replicas != 5 || len(d.Constraints) != 1 || d.FailedAfter != 2*time.Minute ||
+		got.Imbalance != 0.1 || got.MovesPerNode != allocator.DefaultPolicy().MovesPerNode {
 		t.Errorf("policy of the cluster: got %+v", got)
 	}
-	if s := got.Keyspaces[100]; s.Replicas != 5 || s.Constraints[0].String() != "~ssd" || s.FailedAfter != 2*time.Minute {
+	if s := got.Keyspaces[100]; s.Replicas != 5 || s.Constraints[0].String() != "~ssd" ||
+		s.FailedAfter != 2*time.Minute {
 		t.Errorf("policy of shards: got %+v", s)
 	}
-	if s := got.Keyspaces[base.KeyspaceMeta]; s.Replicas != 3 || s.Constraints[0].String() != "+region=eu" || s.FailedAfter != allocator.DefaultPolicy().Keyspaces[base.KeyspaceMeta].FailedAfter {
+	if s := got.Keyspaces[base.KeyspaceMeta]; s.Replicas != 3 || s.Constraints[0].String() != "+region=eu" ||
+		s.FailedAfter != allocator.DefaultPolicy().Keyspaces[base.KeyspaceMeta].FailedAfter {
 		t.Errorf("policy of meta: got %+v", s)
 	}
-	if s := got.Keyspaces[base.KeyspaceRoot]; s.Replicas != allocator.DefaultPolicy().Keyspaces[base.KeyspaceRoot].Replicas || s.FailedAfter != allocator.DefaultPolicy().Keyspaces[base.KeyspaceMeta].FailedAfter {
+	if s := got.Keyspaces[base.KeyspaceRoot]; s.Replicas !=
+		allocator.DefaultPolicy().Keyspaces[base.KeyspaceRoot].Replicas ||
+		s.FailedAfter != allocator.DefaultPolicy().Keyspaces[base.KeyspaceMeta].FailedAfter {
 		t.Errorf("policy of root: got %+v", s)
 	}
 	defaults := allocator.DefaultPolicy()
@@ -183,7 +214,10 @@ func TestDisplayedValuesCanBeSet(t *testing.T) {
 func TestCheckRejectsTooManyConstraints(t *testing.T) {
 	p := &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{}}
 	for n := 1; n <= allocator.MaxConstraints+1; n++ {
-		p.Placement.Constraints = append(p.Placement.Constraints, &metapb.Constraint{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED, Value: "ssd"})
+		p.Placement.Constraints = append(p.Placement.Constraints, &metapb.Constraint{
+			Kind:  metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED,
+			Value: "ssd",
+		})
 		if err := Check(p); (err != nil) != (n > allocator.MaxConstraints) {
 			t.Errorf("%d constraints: got %v, want an error only above %d", n, err, allocator.MaxConstraints)
 		}

@@ -11,10 +11,14 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Shard returns the settings of one shard as a record, with the generation of its group's record. Settings that the shard lacks are those of inherited,
-// which may be nil.
+// Shard returns the settings of one shard as a record, with the generation of its group's record. Settings that the
+// shard lacks are those of inherited, which may be nil.
 func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.PlacementPolicy) *metapb.PolicyRecord {
-	p := withParts(&metapb.PolicyRecord{Generation: group.Generation, ShardGroup: group.ShardGroup, Placement: inherited}, base.KeyspaceID(group.KeyspaceId))
+	p := withParts(&metapb.PolicyRecord{
+		Generation: group.Generation,
+		ShardGroup: group.ShardGroup,
+		Placement:  inherited,
+	}, base.KeyspaceID(group.KeyspaceId))
 	if i, ok := findShard(group, shard); ok {
 		own := proto.CloneOf(group.Shards[i].Placement)
 		if len(own.GetConstraints()) > 0 {
@@ -27,11 +31,15 @@ func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.Placement
 	return p
 }
 
-// WithShard returns a copy of a group's record with another placement for one shard. An empty placement removes that of the shard. The error is a
-// *base.Refused.
+// WithShard returns a copy of a group's record with another placement for one shard. An empty placement removes that of
+// the shard. The error is a *base.Refused.
 func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.PolicyRecord, error) {
 	if s.Placement.GetReplicas() != 0 {
-		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "all shards of a group have the same number of replicas", Instead: "set it with --keyspace " + group.ShardGroup}
+		return nil, &base.Refused{
+			For:     base.RefusedMalformed,
+			Reason:  "all shards of a group have the same number of replicas",
+			Instead: "set it with --keyspace " + group.ShardGroup,
+		}
 	}
 	if s.Placement != nil && s.Placement.FailoverAfterMillis != nil {
 		return nil, &base.Refused{
@@ -49,12 +57,18 @@ func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.Polic
 		p.Shards = slices.Insert(p.Shards, i, s)
 	}
 	if len(p.Shards) > maxShardPolicies {
-		return nil, &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%d shards of %s have a policy already, which is the limit", maxShardPolicies, group.ShardGroup),
-			Instead: "reset that of another shard, or put such shards into a separate group"}
+		return nil, &base.Refused{
+			For: base.RefusedState,
+			Reason: fmt.Sprintf("%d shards of %s have a policy already, which is the limit",
+				maxShardPolicies, group.ShardGroup),
+			Instead: "reset that of another shard, or put such shards into a separate group",
+		}
 	}
 	return p, nil
 }
 
 func findShard(group *metapb.PolicyRecord, shard uint32) (int, bool) {
-	return slices.BinarySearchFunc(group.Shards, shard, func(s *metapb.ShardPolicy, n uint32) int { return cmp.Compare(s.Shard, n) })
+	return slices.BinarySearchFunc(group.Shards, shard, func(s *metapb.ShardPolicy, n uint32) int {
+		return cmp.Compare(s.Shard, n)
+	})
 }

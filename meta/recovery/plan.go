@@ -1,13 +1,13 @@
 // Package recovery plans how ranges that lost their quorum for good get one again.
 //
-// A plan is made from surveys of all surviving stores. For each range without a quorum it takes the surviving replica with the most
-// up-to-date log, by the rule that Raft elects by: that log holds every committed entry that any survivor holds. This replica becomes
-// the only voter (desc.Recover). Other survivors of the range are then removed like any replica that the range no longer lists, and
-// the allocator adds new ones.
+// A plan is made from surveys of all surviving stores. For each range without a quorum it takes the surviving replica
+// with the most up-to-date log, by the rule that Raft elects by: that log holds every committed entry that any survivor
+// holds. This replica becomes the only voter (desc.Recover). Other survivors of the range are then removed like any
+// replica that the range no longer lists, and the allocator adds new ones.
 //
-// Survivors may have seen different splits and merges. Where two ranges claim the same keys, the higher generation wins, as it does in
-// the index. Keys that no survivor holds go to an empty range. So the ranges tile each keyspace exactly once afterwards; a plan that
-// cannot ensure this is refused.
+// Survivors may have seen different splits and merges. Where two ranges claim the same keys, the higher generation
+// wins, as it does in the index. Keys that no survivor holds go to an empty range. So the ranges tile each keyspace
+// exactly once afterwards; a plan that cannot ensure this is refused.
 package recovery
 
 import (
@@ -36,14 +36,21 @@ func (e *Unsurveyed) Error() string {
 	return strings.Join(names, ", ") + " not surveyed, and not declared lost"
 }
 
-// Plan returns the steps that give every range a quorum again, ordered by keyspace and key: root, meta and sys come first. lost are the
-// nodes whose stores are gone for good.
+// Plan returns the steps that give every range a quorum again, ordered by keyspace and key: root, meta and sys come
+// first. lost are the nodes whose stores are gone for good.
 //
-// Where several replicas are equally good the lowest node ID wins, so that two plans from the same survivors never continue a range on
-// different nodes.
+// Where several replicas are equally good the lowest node ID wins, so that two plans from the same survivors never
+// continue a range on different nodes.
 func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, error) {
-	surveys = slices.SortedFunc(slices.Values(surveys), func(a, b *recoverypb.Survey) int { return cmp.Compare(a.NodeId, b.NodeId) })
-	p := &planner{surveys: surveys, lost: lost, ranges: map[uint64]*candidate{}, planned: map[replicaKey]*metapb.RangeDescriptor{}}
+	surveys = slices.SortedFunc(slices.Values(surveys), func(a, b *recoverypb.Survey) int {
+		return cmp.Compare(a.NodeId, b.NodeId)
+	})
+	p := &planner{
+		surveys: surveys,
+		lost:    lost,
+		ranges:  map[uint64]*candidate{},
+		planned: map[replicaKey]*metapb.RangeDescriptor{},
+	}
 	if err := p.collect(); err != nil {
 		return nil, err
 	}
@@ -125,7 +132,8 @@ func (p *planner) collect() error {
 		node := base.NodeID(s.NodeId)
 		switch {
 		case s.ClusterId != p.surveys[0].ClusterId:
-			return fmt.Errorf("%s belongs to cluster %x, %s to cluster %x", node, s.ClusterId, base.NodeID(p.surveys[0].NodeId), p.surveys[0].ClusterId)
+			return fmt.Errorf("%s belongs to cluster %x, %s to cluster %x",
+				node, s.ClusterId, base.NodeID(p.surveys[0].NodeId), p.surveys[0].ClusterId)
 		case slices.Contains(p.lost, node):
 			return fmt.Errorf("%s was declared lost, but its store is there", node)
 		case slices.ContainsFunc(p.surveys[:i], func(o *recoverypb.Survey) bool { return o.NodeId == s.NodeId }):
@@ -149,19 +157,22 @@ func (p *planner) collect() error {
 			members[base.NodeID(r.NodeId)] = true
 		}
 	}
-	maps.DeleteFunc(members, func(n base.NodeID, _ bool) bool { return left[n] || p.surveyed(n) || slices.Contains(p.lost, n) })
+	maps.DeleteFunc(members, func(n base.NodeID, _ bool) bool {
+		return left[n] || p.surveyed(n) || slices.Contains(p.lost, n)
+	})
 	if len(members) > 0 {
 		return &Unsurveyed{slices.Sorted(maps.Keys(members))}
 	}
 	return nil
 }
 
-// checkSystem refuses a plan if no survivor holds root, from which all ranges are found, or sys, which lists the keyspaces: with an empty one
-// every node would take the keyspaces for dropped and delete them.
+// checkSystem refuses a plan if no survivor holds root, from which all ranges are found, or sys, which lists the
+// keyspaces: with an empty one every node would take the keyspaces for dropped and delete them.
 func (p *planner) checkSystem() error {
 	for _, id := range []base.RangeID{base.RangeRoot, base.RangeSys} {
 		if c := p.ranges[uint64(id)]; c == nil || c.best == nil {
-			return fmt.Errorf("no replica of %s survived, and the cluster cannot continue without it: %s", systemName(id), restoreInstead)
+			return fmt.Errorf("no replica of %s survived, and the cluster cannot continue without it: %s",
+				systemName(id), restoreInstead)
 		}
 	}
 	return nil
@@ -193,7 +204,9 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 
 func (c *candidate) take(node base.NodeID, r *recoverypb.Replica) {
 	c.survivors++
-	if b := c.best; b == nil || cmp.Or(cmp.Compare(r.LastTerm, b.LastTerm), cmp.Compare(r.LastIndex, b.LastIndex), cmp.Compare(r.AppliedIndex, b.AppliedIndex)) > 0 {
+	if b := c.best; b == nil ||
+		cmp.Or(cmp.Compare(r.LastTerm, b.LastTerm), cmp.Compare(r.LastIndex, b.LastIndex),
+			cmp.Compare(r.AppliedIndex, b.AppliedIndex)) > 0 {
 		c.best, c.node = r, node
 	}
 }
@@ -238,7 +251,8 @@ func (p *planner) dropping(ks uint64) bool {
 // keyspace plans the ranges of one keyspace.
 func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.Step, error) {
 	slices.SortFunc(ranges, func(a, b *candidate) int {
-		return cmp.Or(cmp.Compare(b.newest.Generation, a.newest.Generation), cmp.Compare(a.newest.RangeId, b.newest.RangeId))
+		return cmp.Or(cmp.Compare(b.newest.Generation, a.newest.Generation),
+			cmp.Compare(a.newest.RangeId, b.newest.RangeId))
 	})
 	var held, gone []*candidate // with and without a surviving replica
 	broken := 0
@@ -257,7 +271,8 @@ func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.St
 	if broken == 0 {
 		return nil, nil
 	}
-	// The newest first: it holds the keys that an older one claims, too. That one may be merged into it, and only seem to have a quorum.
+	// The newest first: it holds the keys that an older one claims, too. That one may be merged into it, and only seem
+	// to have a quorum.
 	slices.SortStableFunc(held, func(a, b *candidate) int { return cmp.Compare(b.generation(), a.generation()) })
 	var taken tiles
 	var steps []*recoverypb.Step
@@ -287,7 +302,9 @@ func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.St
 	if !dropping {
 		steps, err = p.fill(taken, gone, steps)
 	}
-	slices.SortFunc(steps, func(a, b *recoverypb.Step) int { return bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start) })
+	slices.SortFunc(steps, func(a, b *recoverypb.Step) int {
+		return bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start)
+	})
 	return steps, err
 }
 
@@ -302,7 +319,8 @@ func (p *planner) fill(taken tiles, gone []*candidate, steps []*recoverypb.Step)
 			return bytes.Compare(c.newest.Start, start) <= 0 && desc.EndAfter(c.newest.End, start)
 		})
 		if i < 0 {
-			return nil, fmt.Errorf("no survivor knows the range that held the keys from %q to %q: %s", start, end, restoreInstead)
+			return nil, fmt.Errorf("no survivor knows the range that held the keys from %q to %q: %s",
+				start, end, restoreInstead)
 		}
 		old := desc.Clone(gone[i].newest)
 		gone = slices.Delete(slices.Clone(gone), i, i+1)

@@ -28,7 +28,10 @@ func parse(t *testing.T, s string) *metapb.RangeDescriptor {
 
 // systemReplicas returns a node's replicas of root and sys, which have a quorum. Without them, there is no plan.
 func systemReplicas(node uint64) (out []*recoverypb.Replica) {
-	for id, ks := range map[base.RangeID]base.KeyspaceID{base.RangeRoot: base.KeyspaceRoot, base.RangeSys: base.KeyspaceSys} {
+	for id, ks := range map[base.RangeID]base.KeyspaceID{
+		base.RangeRoot: base.KeyspaceRoot,
+		base.RangeSys:  base.KeyspaceSys,
+	} {
 		d := desctest.First(id, ks)
 		d.Replicas[0].NodeId = node
 		out = append(out, &recoverypb.Replica{Descriptor_: d})
@@ -36,7 +39,8 @@ func systemReplicas(node uint64) (out []*recoverypb.Replica) {
 	return out
 }
 
-// survey returns the survey of a store. Replicas have the form "term/index descriptor", index entries the form "index descriptor".
+// survey returns the survey of a store. Replicas have the form "term/index descriptor", index entries the form "index
+// descriptor".
 func survey(t *testing.T, node uint64, lines ...string) *recoverypb.Survey {
 	t.Helper()
 	s := &recoverypb.Survey{ClusterId: 7, NodeId: node, Replicas: systemReplicas(node)}
@@ -68,30 +72,46 @@ func TestPlan(t *testing.T) {
 		lost    []base.NodeID
 		want    []string // node, last index of the source, and descriptor up to its generation
 	}{
-		{"range with a quorum", []*recoverypb.Survey{survey(t, 1, "5/20 "+whole), survey(t, 2, "5/20 "+whole)}, []base.NodeID{3}, nil},
-		{"one surviving replica", []*recoverypb.Survey{survey(t, 1, "5/20 "+whole)}, []base.NodeID{2, 3}, []string{"n1 20 r9 ks9 [-∞, +∞)"}},
+		{"range with a quorum", []*recoverypb.Survey{survey(t, 1, "5/20 "+whole), survey(t, 2, "5/20 "+whole)},
+			[]base.NodeID{3}, nil},
+		{"one surviving replica", []*recoverypb.Survey{survey(t, 1, "5/20 "+whole)},
+			[]base.NodeID{2, 3}, []string{"n1 20 r9 ks9 [-∞, +∞)"}},
 		{"highest term wins over the longest log",
 			[]*recoverypb.Survey{survey(t, 1, "5/30 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6"),
-				survey(t, 2, "6/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6")}, []base.NodeID{3, 4, 5}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
+				survey(t, 2, "6/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6")},
+			[]base.NodeID{3, 4, 5}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
 		{"lowest node wins among equal replicas",
 			[]*recoverypb.Survey{survey(t, 4, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 next 5"),
-				survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 next 5")}, []base.NodeID{1, 3}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
-		{"only a learner survives", []*recoverypb.Survey{survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2(learner) next 3")}, []base.NodeID{1}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
+				survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4 next 5")},
+			[]base.NodeID{1, 3}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
+		{"only a learner survives",
+			[]*recoverypb.Survey{survey(t, 2, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2(learner) next 3")},
+			[]base.NodeID{1}, []string{"n2 20 r9 ks9 [-∞, +∞)"}},
 		{"only one survivor has applied the split, and the left part is lost",
-			[]*recoverypb.Survey{survey(t, 1, "5/20 "+whole), survey(t, 4, "5/11 r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 4@n4 next 5")}, []base.NodeID{2, 3},
+			[]*recoverypb.Survey{
+				survey(t, 1, "5/20 "+whole),
+				survey(t, 4, "5/11 r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 4@n4 next 5"),
+			}, []base.NodeID{2, 3},
 			[]string{"n1 20 r9 ks9 [-∞, m)", "n4 11 r10 ks9 [m, +∞)"}},
 		{"the index knows a split that no survivor has applied: the undivided range has the data",
-			[]*recoverypb.Survey{survey(t, 1, "5/20 "+whole, "index "+left, "index "+right)}, []base.NodeID{2, 3}, []string{"n1 20 r9 ks9 [-∞, +∞)"}},
+			[]*recoverypb.Survey{survey(t, 1, "5/20 "+whole, "index "+left, "index "+right)},
+			[]base.NodeID{2, 3}, []string{"n1 20 r9 ks9 [-∞, +∞)"}},
 		{"merged on the survivor with the newer copy",
-			[]*recoverypb.Survey{survey(t, 1, "5/20 r9 ks9 [-∞, m) gen 4: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6", "5/12 r10 ks9 [m, +∞) gen 5: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6 frozen for r9 gen 4 at -∞"),
-				survey(t, 2, "5/21 r9 ks9 [-∞, +∞) gen 6: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6 subsuming r10")}, []base.NodeID{3, 4, 5},
+			[]*recoverypb.Survey{
+				survey(t, 1, "5/20 r9 ks9 [-∞, m) gen 4: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6",
+					"5/12 r10 ks9 [m, +∞) gen 5: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6 frozen for r9 gen 4 at -∞"),
+				survey(t, 2, "5/21 r9 ks9 [-∞, +∞) gen 6: 1@n1 2@n2 3@n3 4@n4 5@n5 next 6 subsuming r10"),
+			},
+			[]base.NodeID{3, 4, 5},
 			[]string{"n2 21 r9 ks9 [-∞, +∞)"}},
 		{"the right part was merged, but a node that was down since then still has it",
 			[]*recoverypb.Survey{survey(t, 1, "7/40 r9 ks9 [-∞, +∞) gen 9: 1@n1 2@n2 3@n3 next 4"),
-				survey(t, 4, "5/12 r10 ks9 [m, +∞) gen 4: 1@n4 2@n5 3@n6 next 4"), survey(t, 5), survey(t, 6)}, []base.NodeID{2, 3},
+				survey(t, 4, "5/12 r10 ks9 [m, +∞) gen 4: 1@n4 2@n5 3@n6 next 4"), survey(t, 5), survey(t, 6)},
+			[]base.NodeID{2, 3},
 			[]string{"n1 40 r9 ks9 [-∞, +∞)"}},
 		{"a range without surviving replicas",
-			[]*recoverypb.Survey{survey(t, 1, "5/20 "+left, "index r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 next 5")}, []base.NodeID{2, 3},
+			[]*recoverypb.Survey{survey(t, 1, "5/20 "+left, "index r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 next 5")},
+			[]base.NodeID{2, 3},
 			[]string{"n1 20 r9 ks9 [-∞, m)", "n1 0 r10 ks9 [m, +∞)"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -131,7 +151,8 @@ func TestPlanRequiresAllSurveys(t *testing.T) {
 	s := survey(t, 1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4")
 	s.Nodes = []*metapb.NodeRecord{{NodeId: 4}, {NodeId: 5, State: metapb.NodeState_NODE_STATE_LEFT}}
 	var missing *Unsurveyed
-	if _, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{2}); !errors.As(err, &missing) || !slices.Equal(missing.Nodes, []base.NodeID{3, 4}) {
+	if _, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{2}); !errors.As(err, &missing) ||
+		!slices.Equal(missing.Nodes, []base.NodeID{3, 4}) {
 		t.Errorf("Plan with a missing survey: got error %v", err)
 	}
 	if _, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{1, 2, 3, 4}); err == nil {
@@ -139,14 +160,17 @@ func TestPlanRequiresAllSurveys(t *testing.T) {
 	}
 }
 
-// TestPlanRequiresSystemRanges: with an empty sys, the nodes would treat every keyspace as dropped, and delete its replicas.
+// TestPlanRequiresSystemRanges: with an empty sys, the nodes would treat every keyspace as dropped, and delete its
+// replicas.
 func TestPlanRequiresSystemRanges(t *testing.T) {
 	for _, missing := range []string{"root", "sys"} {
-		s := survey(t, 1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4", "index r3 sys [-∞, +∞) gen 3: 1@n2 2@n3 3@n4 next 4")
+		s := survey(t, 1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4",
+			"index r3 sys [-∞, +∞) gen 3: 1@n2 2@n3 3@n4 next 4")
 		s.Replicas = slices.DeleteFunc(s.Replicas, func(r *recoverypb.Replica) bool {
 			return base.KeyspaceID(r.Descriptor_.KeyspaceId).String() == missing
 		})
-		if plan, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3, 4}); err == nil || !strings.Contains(err.Error(), "no replica of "+missing+" survived") {
+		if plan, err := Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3, 4}); err == nil ||
+			!strings.Contains(err.Error(), "no replica of "+missing+" survived") {
 			t.Errorf("Plan without %s: got %v, error %v", missing, plan, err)
 		}
 	}
@@ -165,11 +189,20 @@ const historyNodes = 5
 func newHistory(t *rapid.T) *history {
 	d := desctest.First(9, 9)
 	d.Replicas, d.NextReplicaId = nil, 4
-	h := &history{t: t, logs: map[uint64][]*metapb.RangeDescriptor{9: {d}}, splits: map[[2]uint64]uint64{}, stores: map[uint64]map[uint64]int{}}
+	h := &history{
+		t:      t,
+		logs:   map[uint64][]*metapb.RangeDescriptor{9: {d}},
+		splits: map[[2]uint64]uint64{},
+		stores: map[uint64]map[uint64]int{},
+	}
 	for n := uint64(1); n <= historyNodes; n++ {
 		h.stores[n] = map[uint64]int{}
 		if n <= 3 {
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: n,
+				NodeId:    n,
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 			h.stores[n][9] = 0
 		}
 	}
@@ -237,7 +270,11 @@ func (h *history) move(id, to uint64) {
 			return
 		}
 	}
-	d.Replicas = append(d.Replicas[1:], &metapb.Replica{ReplicaId: d.NextReplicaId, NodeId: to, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+	d.Replicas = append(d.Replicas[1:], &metapb.Replica{
+		ReplicaId: d.NextReplicaId,
+		NodeId:    to,
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+	})
 	d.NextReplicaId++
 	d.Generation++
 	h.commit(d)
@@ -252,7 +289,11 @@ func (h *history) surveys(lost []base.NodeID) (out []*recoverypb.Survey) {
 		}
 		s := &recoverypb.Survey{ClusterId: 7, NodeId: n, Replicas: systemReplicas(n)}
 		for id, at := range h.stores[n] {
-			s.Replicas = append(s.Replicas, &recoverypb.Replica{Descriptor_: h.logs[id][at], LastTerm: 6, LastIndex: uint64(10 + at)})
+			s.Replicas = append(s.Replicas, &recoverypb.Replica{
+				Descriptor_: h.logs[id][at],
+				LastTerm:    6,
+				LastIndex:   uint64(10 + at),
+			})
 		}
 		if len(out) == 0 {
 			for id := range h.logs {
@@ -264,13 +305,15 @@ func (h *history) surveys(lost []base.NodeID) (out []*recoverypb.Survey) {
 	return out
 }
 
-// TestRecoveredRangesCoverKeyspace loses random nodes in the middle of splits and moves. Afterwards, the ranges must cover every key exactly once.
+// TestRecoveredRangesCoverKeyspace loses random nodes in the middle of splits and moves. Afterwards, the ranges must
+// cover every key exactly once.
 func TestRecoveredRangesCoverKeyspace(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := newHistory(t)
 		for range rapid.IntRange(0, 25).Draw(t, "events") {
 			id := uint64(rapid.IntRange(9, 8+len(h.logs)).Draw(t, "range"))
-			switch node := uint64(rapid.IntRange(1, historyNodes).Draw(t, "node")); rapid.IntRange(0, 2).Draw(t, "event") {
+			switch node := uint64(rapid.IntRange(1, historyNodes).Draw(t, "node")); rapid.IntRange(0, 2).Draw(t,
+				"event") {
 			case 0:
 				h.split(id, rapid.StringMatching("[a-f]").Draw(t, "key"))
 			case 1:

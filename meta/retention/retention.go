@@ -1,6 +1,7 @@
-// Package retention implements etcd's automatic compaction, with its modes and intervals, for ranges with revisions of their own. It is stepped: the state of a node's ranges
-// goes in, the compactions that are due come out. As in etcd, every replica remembers past revisions in memory, so a node that has just started or received its
-// replica keeps the history for another whole period.
+// Package retention implements etcd's automatic compaction, with its modes and intervals, for ranges with revisions of
+// their own. It is stepped: the state of a node's ranges goes in, the compactions that are due come out. As in etcd,
+// every replica remembers past revisions in memory, so a node that has just started or received its replica keeps the
+// history for another whole period.
 package retention
 
 import (
@@ -29,7 +30,8 @@ type Policy struct {
 	Revisions int64
 }
 
-// Parse parses etcd's --auto-compaction-mode and --auto-compaction-retention. In periodic mode a plain number means hours. 0 turns compaction off.
+// Parse parses etcd's --auto-compaction-mode and --auto-compaction-retention. In periodic mode a plain number means
+// hours. 0 turns compaction off.
 func Parse(mode, retention string) (Policy, error) {
 	p := Policy{Mode: Mode(mode)}
 	if p.Mode == Off {
@@ -42,7 +44,8 @@ func Parse(mode, retention string) (Policy, error) {
 	case retention == "" || err == nil && n == 0:
 		return Policy{}, nil
 	case err == nil && n < 0 || err != nil && p.Mode == Revision:
-		return Policy{}, fmt.Errorf("invalid retention %q: use a number of revisions or hours, or a duration such as 30m", retention)
+		return Policy{}, fmt.Errorf(
+			"invalid retention %q: use a number of revisions or hours, or a duration such as 30m", retention)
 	case err == nil && p.Mode == Revision:
 		p.Revisions = n
 		return p, nil
@@ -52,7 +55,8 @@ func Parse(mode, retention string) (Policy, error) {
 		p.Period = time.Duration(n) * time.Hour
 	default:
 		if p.Period, err = time.ParseDuration(retention); err != nil {
-			return Policy{}, fmt.Errorf("invalid duration %q: use a number of hours, or a duration such as 30m", retention)
+			return Policy{}, fmt.Errorf("invalid duration %q: use a number of hours, or a duration such as 30m",
+				retention)
 		}
 	}
 	if p.Period == 0 {
@@ -109,7 +113,8 @@ type sample struct {
 
 // New returns a Keeper.
 func New(p Policy) (*Keeper, error) {
-	if p.Mode != Periodic && p.Mode != Revision || p.Mode == Periodic && p.Period <= 0 || p.Mode == Revision && p.Revisions <= 0 {
+	if p.Mode != Periodic && p.Mode != Revision || p.Mode == Periodic && p.Period <= 0 ||
+		p.Mode == Revision && p.Revisions <= 0 {
 		return nil, errors.New("retention: no policy")
 	}
 	return &Keeper{policy: p, ranges: make(map[base.RangeID]*rangeState)}, nil
@@ -129,7 +134,8 @@ func (k *Keeper) Interval() time.Duration {
 // between returns the time between two compactions of a range.
 func (k *Keeper) between() time.Duration { return min(k.policy.Period, time.Hour) }
 
-// Step returns the compactions that are due. micros is the time since the cluster was created. One that is not carried out, or fails, is returned again by the next step.
+// Step returns the compactions that are due. micros is the time since the cluster was created. One that is not carried
+// out, or fails, is returned again by the next step.
 func (k *Keeper) Step(now base.Instant, micros int64, ranges []Range) (due []Decision) {
 	for i := range ranges {
 		r := &ranges[i]
@@ -172,13 +178,15 @@ func (k *Keeper) observe(now base.Instant, r *Range) *rangeState {
 	return s
 }
 
-// byTime returns the revision to compact at, for a range whose revisions are times, or 0. The distance to the compaction mark tells when it last moved, also to a new leader. If nothing was left to
-// compact, the mark stands at the last write, which may be much older. Then the remembered time counts.
+// byTime returns the revision to compact at, for a range whose revisions are times, or 0. The distance to the
+// compaction mark tells when it last moved, also to a new leader. If nothing was left to compact, the mark stands at
+// the last write, which may be much older. Then the remembered time counts.
 func (k *Keeper) byTime(now base.Instant, micros int64, r *Range) base.Revision {
 	s := k.observe(now, r)
 	s.samples = nil
 	horizon := base.Revision(micros - (k.policy.Period + time.Microsecond - 1).Microseconds())
-	if horizon-r.Compacted < base.Revision(k.between().Microseconds()) || s.compacted && now.Sub(s.since) < k.between() {
+	if horizon-r.Compacted < base.Revision(k.between().Microseconds()) ||
+		s.compacted && now.Sub(s.since) < k.between() {
 		return 0
 	}
 	rev := min(horizon, r.Revision) // nothing was written since: compact all of it
@@ -188,7 +196,8 @@ func (k *Keeper) byTime(now base.Instant, micros int64, r *Range) base.Revision 
 	return rev
 }
 
-// bySamples returns the revision to compact at, for a range whose revisions count writes: the revision a period ago, or 0.
+// bySamples returns the revision to compact at, for a range whose revisions count writes: the revision a period ago, or
+// 0.
 func (k *Keeper) bySamples(now base.Instant, r *Range) base.Revision {
 	s := k.observe(now, r)
 	wait := k.policy.Period

@@ -68,8 +68,8 @@ func (n *node) look() base.Revision {
 	return due[0].Revision
 }
 
-// TestLongPeriodIsCompactedHourly: with a period of ten hours, nothing is compacted for ten hours. Then, each hour, revisions older than ten
-// hours are, as documented by etcd.
+// TestLongPeriodIsCompactedHourly: with a period of ten hours, nothing is compacted for ten hours. Then, each hour,
+// revisions older than ten hours are, as documented by etcd.
 func TestLongPeriodIsCompactedHourly(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Hour})
 	if n.k.Interval() != 6*time.Minute {
@@ -92,7 +92,8 @@ func TestLongPeriodIsCompactedHourly(t *testing.T) {
 	}
 }
 
-// TestFailedCompactionIsRepeated: a failed compaction is repeated at the next step, with the revision that is old enough then.
+// TestFailedCompactionIsRepeated: a failed compaction is repeated at the next step, with the revision that is old
+// enough then.
 func TestFailedCompactionIsRepeated(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Second})
 	for range 10 {
@@ -141,8 +142,8 @@ func TestIdleRangeIsNotCompacted(t *testing.T) {
 	}
 }
 
-// TestCompactionIntervalAfterIdleTime: an idle sharded range was compacted at its last write, long ago. After a new write, the next compaction still
-// waits for its interval.
+// TestCompactionIntervalAfterIdleTime: an idle sharded range was compacted at its last write, long ago. After a new
+// write, the next compaction still waits for its interval.
 func TestCompactionIntervalAfterIdleTime(t *testing.T) {
 	k, err := New(Policy{Mode: Periodic, Period: 10 * time.Second})
 	if err != nil {
@@ -166,8 +167,8 @@ func TestCompactionIntervalAfterIdleTime(t *testing.T) {
 	}
 }
 
-// TestRevisionModeKeepsRevisions: in revision mode, the given number of revisions is kept. Sharded keyspaces are not compacted, because their revisions are
-// times.
+// TestRevisionModeKeepsRevisions: in revision mode, the given number of revisions is kept. Sharded keyspaces are not
+// compacted, because their revisions are times.
 func TestRevisionModeKeepsRevisions(t *testing.T) {
 	n := newNode(t, Policy{Mode: Revision, Revisions: 1000})
 	n.r.Revision = 1000
@@ -187,8 +188,9 @@ func TestRevisionModeKeepsRevisions(t *testing.T) {
 	}
 }
 
-// TestPeriodicCompactionInvariants: a compaction by time keeps all revisions that were current within the period, never goes back, and happens at most once per
-// hour or period, even if there was nothing to compact. Old revisions are compacted eventually.
+// TestPeriodicCompactionInvariants: a compaction by time keeps all revisions that were current within the period, never
+// goes back, and happens at most once per hour or period, even if there was nothing to compact. Old revisions are
+// compacted eventually.
 func TestPeriodicCompactionInvariants(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		period := time.Duration(rapid.Int64Range(int64(time.Second), int64(3*time.Hour)).Draw(t, "period"))
@@ -209,7 +211,8 @@ func TestPeriodicCompactionInvariants(t *testing.T) {
 			micros := time.Duration(now).Microseconds()
 			for _, d := range k.Step(now, micros, []Range{r}) {
 				if d.Revision <= r.Compacted || d.Revision > r.Revision {
-					t.Fatalf("compaction at revision %d; the range is at %d, compacted at %d", d.Revision, r.Revision, r.Compacted)
+					t.Fatalf("compaction at revision %d; the range is at %d, compacted at %d",
+						d.Revision, r.Revision, r.Compacted)
 				}
 				current := base.Revision(0) // at the start of the period
 				for _, w := range writes {
@@ -217,8 +220,10 @@ func TestPeriodicCompactionInvariants(t *testing.T) {
 						current = w.rev
 					}
 				}
-				if !sharded && d.Revision > current || sharded && time.Duration(d.Revision)*time.Microsecond > time.Duration(now)-period {
-					t.Fatalf("compaction at revision %d, although %d was current within the period", d.Revision, current)
+				if !sharded && d.Revision > current ||
+					sharded && time.Duration(d.Revision)*time.Microsecond > time.Duration(now)-period {
+					t.Fatalf("compaction at revision %d, although %d was current within the period",
+						d.Revision, current)
 				}
 				if last >= 0 && now.Sub(last) < min(period, time.Hour)-time.Millisecond {
 					t.Fatalf("another compaction after %s", now.Sub(last))

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// domains returns the failure domain of each member: its value of the outermost locality tier that has at least three, such as "zone=a". If there is no such
-// tier, or a node lacks it, the node is a domain by itself.
+// domains returns the failure domain of each member: its value of the outermost locality tier that has at least three,
+// such as "zone=a". If there is no such tier, or a node lacks it, the node is a domain by itself.
 func (s *State) domains() map[uint64]string {
 	members := s.Members()
 	out := make(map[uint64]string, len(members))
@@ -39,14 +39,18 @@ func locality(tiers []*metapb.LocalityTier) string {
 	return s[1:]
 }
 
-// nextBatch chooses the next nodes among the candidates, in their order of preference, and names the stage. It completes one failure domain before it starts
-// another.
-func nextBatch(r *metapb.Rollout, scope, candidates []uint64, domains map[uint64]string) (batch []uint64, stage string) {
+// nextBatch chooses the next nodes among the candidates, in their order of preference, and names the stage. It
+// completes one failure domain before it starts another.
+func nextBatch(
+	r *metapb.Rollout, scope, candidates []uint64, domains map[uint64]string,
+) (batch []uint64, stage string) {
 	started := map[string]bool{}
 	for _, id := range r.Passed {
 		started[domains[id]] = true
 	}
-	domain := domains[candidates[max(0, slices.IndexFunc(candidates, func(id uint64) bool { return started[domains[id]] }))]]
+	domain := domains[candidates[max(0, slices.IndexFunc(candidates, func(id uint64) bool {
+		return started[domains[id]]
+	}))]]
 	inDomain := func(id uint64) bool { return domains[id] == domain }
 	batch = filter(candidates, inDomain)
 	limit, stage := maxBatch, "rollback"
@@ -61,7 +65,8 @@ func nextBatch(r *metapb.Rollout, scope, candidates []uint64, domains map[uint64
 		}
 		sizes = append(sizes, len(r.Passed)+len(candidates))
 		at := slices.IndexFunc(sizes, func(size int) bool { return size > len(r.Passed) })
-		limit, stage = min(limit, sizes[at]-len(r.Passed)), fmt.Sprintf("%d/%d %s", at+1, len(sizes), stageName(r.Policy.Stages, at))
+		limit, stage = min(limit, sizes[at]-len(r.Passed)), fmt.Sprintf("%d/%d %s",
+			at+1, len(sizes), stageName(r.Policy.Stages, at))
 	}
 	return batch[:min(len(batch), limit)], stage
 }
@@ -99,9 +104,12 @@ func Plan(s *State, op *metapb.Operation, survey Survey) (steps []string) {
 	return steps
 }
 
-// away returns the nodes that may stop at any time for another reason than the given rollout: reserved, on hold, or drained.
+// away returns the nodes that may stop at any time for another reason than the given rollout: reserved, on hold, or
+// drained.
 func (s *State) away(except *metapb.Operation) []uint64 {
-	ids := operation.NodesOnHold(slices.DeleteFunc(slices.Clone(s.Operations), func(op *metapb.Operation) bool { return op == except }))
+	ids := operation.NodesOnHold(slices.DeleteFunc(slices.Clone(s.Operations), func(op *metapb.Operation) bool {
+		return op == except
+	}))
 	for _, n := range s.Members() {
 		if n.Draining {
 			ids = append(ids, n.NodeId)
@@ -110,8 +118,8 @@ func (s *State) away(except *metapb.Operation) []uint64 {
 	return ids
 }
 
-// Conflict returns why nodes cannot be reserved now, or "": an operation of one of the given kinds has reserved one of them, or a node in
-// another failure domain.
+// Conflict returns why nodes cannot be reserved now, or "": an operation of one of the given kinds has reserved one of
+// them, or a node in another failure domain.
 func (s *State) Conflict(nodes []uint64, kinds ...metapb.OperationKind) string {
 	domains := s.domains()
 	for _, op := range s.Operations {
@@ -119,8 +127,10 @@ func (s *State) Conflict(nodes []uint64, kinds ...metapb.OperationKind) string {
 			continue
 		}
 		for _, held := range op.Nodes {
-			if domain, member := domains[held]; member && slices.ContainsFunc(nodes, func(id uint64) bool { return id == held || domains[id] != domain }) {
-				return fmt.Sprintf("operation %d (%s) has reserved %s", op.OpId, operation.Describe(op), base.NodeID(held))
+			if domain, member := domains[held]; member &&
+				slices.ContainsFunc(nodes, func(id uint64) bool { return id == held || domains[id] != domain }) {
+				return fmt.Sprintf("operation %d (%s) has reserved %s",
+					op.OpId, operation.Describe(op), base.NodeID(held))
 			}
 		}
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Driver carries out the rollouts on the leader of `sys`. Use a new one for each term. All of its state may be lost: its successor waits, measures and bakes
-// again. It is not safe for concurrent use.
+// Driver carries out the rollouts on the leader of `sys`. Use a new one for each term. All of its state may be lost:
+// its successor waits, measures and bakes again. It is not safe for concurrent use.
 type Driver struct {
 	state     *State // nil before the first SetState
 	heard     map[uint64]heartbeat
@@ -73,7 +73,8 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 	d.state = s
 	maps.DeleteFunc(d.heard, func(id uint64, _ heartbeat) bool { return s.member(id) == nil })
 	for _, n := range s.Members() {
-		if old, ok := d.heard[n.NodeId]; !ok || old.Incarnation < n.Incarnation { // it has just announced itself, or the driver is new
+		// It has just announced itself, or the driver is new.
+		if old, ok := d.heard[n.NodeId]; !ok || old.Incarnation < n.Incarnation {
 			d.heard[n.NodeId] = heartbeat{&metapb.HeartbeatRequest{NodeId: n.NodeId, Incarnation: n.Incarnation}, now}
 		}
 	}
@@ -84,7 +85,14 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 			m = &memory{}
 		}
 		if m.generation != op.Generation {
-			*m = memory{generation: op.Generation, revision: s.Revision, since: now, progress: now, notBefore: m.notBefore, window: newWindow(now)}
+			*m = memory{
+				generation: op.Generation,
+				revision:   s.Revision,
+				since:      now,
+				progress:   now,
+				notBefore:  m.notBefore,
+				window:     newWindow(now),
+			}
 		}
 		rollouts[op.OpId] = m
 	}
@@ -102,24 +110,28 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 	}
 }
 
-// OnHeartbeat records a heartbeat, and returns the sender's targets, or nil if it does not know them yet. Neither may be modified afterwards.
+// OnHeartbeat records a heartbeat, and returns the sender's targets, or nil if it does not know them yet. Neither may
+// be modified afterwards.
 func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *metapb.Targets {
 	d.listen(now)
 	d.last = now
-	if old, ok := d.heard[h.NodeId]; !ok || h.Incarnation > old.Incarnation || h.Incarnation == old.Incarnation && h.Seq > old.Seq {
+	if old, ok := d.heard[h.NodeId]; !ok || h.Incarnation > old.Incarnation ||
+		h.Incarnation == old.Incarnation && h.Seq > old.Seq {
 		d.heard[h.NodeId] = heartbeat{h, now}
 		for _, m := range d.rollouts {
 			m.window.add(h)
 		}
 	}
-	// A node that has just started cannot recognize the targets of a deposed driver as old, and could get a version that was rolled back.
+	// A node that has just started cannot recognize the targets of a deposed driver as old, and could get a version
+	// that was rolled back.
 	if d.state == nil || len(d.rollouts) > 0 && d.state.member(h.NodeId).GetIncarnation() < h.Incarnation {
 		return nil
 	}
 	return d.targets(now, h.NodeId)
 }
 
-// listen notices that the driver's own process has stalled or was cut off. Silence during that time says nothing about the nodes.
+// listen notices that the driver's own process has stalled or was cut off. Silence during that time says nothing about
+// the nodes.
 func (d *Driver) listen(now base.Instant) {
 	if now.Sub(d.last) > deafAfter {
 		d.listening = now
@@ -134,10 +146,12 @@ func (d *Driver) down(now base.Instant, id uint64) bool {
 	return d.state.member(id) == nil || now.Sub(max(d.heard[id].at, d.listening)) > downAfter
 }
 
-// report returns a node's last report if it is from its present start, and reflects the present generation of the rollout; otherwise nil.
+// report returns a node's last report if it is from its present start, and reflects the present generation of the
+// rollout; otherwise nil.
 func (d *Driver) report(m *memory, id uint64) *metapb.NodeReport {
 	h := d.heard[id]
-	if n := d.state.member(id); n == nil || h.GetIncarnation() != n.Incarnation || h.GetReport().GetRevision() < m.revision {
+	if n := d.state.member(id); n == nil || h.GetIncarnation() != n.Incarnation ||
+		h.GetReport().GetRevision() < m.revision {
 		return nil
 	}
 	return h.Report
@@ -147,15 +161,26 @@ func (d *Driver) report(m *memory, id uint64) *metapb.NodeReport {
 func (d *Driver) targets(now base.Instant, id uint64) *metapb.Targets {
 	t := &metapb.Targets{Revision: d.state.Revision, ClusterVersion: d.state.Version.String()}
 	for _, doc := range d.state.Documents {
-		t.Documents = append(t.Documents, &metapb.DocumentTarget{Name: doc.Name, Version: doc.Stable, Features: doc.Features})
+		t.Documents = append(t.Documents, &metapb.DocumentTarget{
+			Name:     doc.Name,
+			Version:  doc.Stable,
+			Features: doc.Features,
+		})
 	}
 	for _, op := range d.state.Rollouts() {
 		r, m := op.Rollout, d.rollouts[op.OpId]
-		t.Rollouts = append(t.Rollouts, &metapb.RolloutProgress{OpId: op.OpId, Generation: op.Generation, Waiting: m.waiting})
+		t.Rollouts = append(t.Rollouts, &metapb.RolloutProgress{
+			OpId:       op.OpId,
+			Generation: op.Generation,
+			Waiting:    m.waiting,
+		})
 		told := has(op.Nodes, id) && r.Phase != reserved
-		// Nodes that have passed, and the batch, get the new version. During a rollback the batch is among the passed nodes, and gets the stable one.
+		// Nodes that have passed, and the batch, get the new version. During a rollback the batch is among the passed
+		// nodes, and gets the stable one.
 		if r.Kind == config && has(r.Passed, id) != told {
-			doc := t.Documents[slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool { return t.Name == r.Document })]
+			doc := t.Documents[slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool {
+				return t.Name == r.Document
+			})]
 			doc.Version, doc.OpId = r.To, op.OpId
 		}
 		if told && r.Phase == baking {
@@ -178,7 +203,8 @@ func (d *Driver) rolloutOf(document string) *metapb.Operation {
 	return nil
 }
 
-// NeedsSurvey reports whether Step would use its survey now, apart from Began. A survey asks all nodes about all ranges.
+// NeedsSurvey reports whether Step would use its survey now, apart from Began. A survey asks all nodes about all
+// ranges.
 func (d *Driver) NeedsSurvey(now base.Instant) bool {
 	return slices.ContainsFunc(d.state.Rollouts(), func(op *metapb.Operation) bool {
 		r := op.Rollout
@@ -194,7 +220,8 @@ type Timers struct {
 	Next     time.Duration // until the next timer is due; 0: there is none
 }
 
-// Timers returns what is due. All timers are durations on this driver's monotonic clock, so no wall clock can shorten them. The next driver starts them again.
+// Timers returns what is due. All timers are durations on this driver's monotonic clock, so no wall clock can shorten
+// them. The next driver starts them again.
 func (d *Driver) Timers(now base.Instant) (out Timers) {
 	due := func(t timer, after time.Duration) bool {
 		left := after - now.Sub(t.since)
@@ -208,8 +235,14 @@ func (d *Driver) Timers(now base.Instant) (out Timers) {
 	}
 	for _, doc := range d.state.Documents {
 		if due(d.timers[doc.Name], millis(doc.TtlMillis)) {
-			out.Expired = append(out.Expired, &metapb.Rollout{Kind: config, Document: doc.Name, From: doc.Stable, To: doc.Previous, Policy: doc.Policy,
-				Reason: fmt.Sprintf("v%d has expired after %s", doc.Stable, millis(doc.TtlMillis))})
+			out.Expired = append(out.Expired, &metapb.Rollout{
+				Kind:     config,
+				Document: doc.Name,
+				From:     doc.Stable,
+				To:       doc.Previous,
+				Policy:   doc.Policy,
+				Reason:   fmt.Sprintf("v%d has expired after %s", doc.Stable, millis(doc.TtlMillis)),
+			})
 		}
 	}
 	out.Finalize = due(d.upgraded, d.state.FinalizeAfter)

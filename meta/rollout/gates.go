@@ -12,8 +12,9 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Latency and error rate are compared twice: a node with the unreserved nodes at the same time, which cancels changes of the load, and that ratio with its value
-// before the change, which cancels differences between nodes. This is the method of difference in differences.
+// Latency and error rate are compared twice: a node with the unreserved nodes at the same time, which cancels changes
+// of the load, and that ratio with its value before the change, which cancels differences between nodes. This is the
+// method of difference in differences.
 
 // window collects the heartbeats of all nodes for a while. Each covers about a second.
 type window struct {
@@ -48,7 +49,9 @@ func latency(l *metapb.NodeLoad) time.Duration {
 func (w window) add(h *metapb.HeartbeatRequest) {
 	if took := latency(h.Load); took > 0 {
 		samples := w.samples[h.NodeId]
-		w.samples[h.NodeId] = append(samples[max(0, len(samples)+1-maxSamples):], traffic{h.Load.RequestsPerSecond, took, h.Report.GetErrorRate()})
+		w.samples[h.NodeId] = append(samples[max(0, len(samples)+1-maxSamples):], traffic{
+			h.Load.RequestsPerSecond, took, h.Report.GetErrorRate(),
+		})
 	}
 }
 
@@ -76,7 +79,8 @@ func (t traffic) relativeTo(control traffic) (latency, errors float64) {
 	if t.latency == 0 || control.latency == 0 {
 		return 0, 0
 	}
-	return float64(max(t.latency, latencyFloor)) / float64(max(control.latency, latencyFloor)), max(t.errors, errorFloor) / max(control.errors, errorFloor)
+	return float64(max(t.latency, latencyFloor)) / float64(max(control.latency, latencyFloor)),
+		max(t.errors, errorFloor) / max(control.errors, errorFloor)
 }
 
 // chooseControl returns the busiest unreserved nodes, and their median traffic, to which their own is related.
@@ -98,14 +102,18 @@ func (s *step) chooseControl() (control []*metapb.BatchNode, median traffic) {
 	return control, median
 }
 
-// control returns the traffic that the median node of the control group would have now. Each node is scaled by its former ratio to that one. Otherwise the result
-// would jump whenever a fast or a slow node fails or is reserved.
+// control returns the traffic that the median node of the control group would have now. Each node is scaled by its
+// former ratio to that one. Otherwise the result would jump whenever a fast or a slow node fails or is reserved.
 func (s *step) control() traffic {
 	var all []traffic
 	away := operation.NodesOnHold(s.state.Operations)
 	for _, c := range s.r.Control {
 		if t := s.m.window.of(c.NodeId); t.latency > 0 && !has(away, c.NodeId) {
-			all = append(all, traffic{t.requests, time.Duration(float64(max(t.latency, latencyFloor)) / c.Latency), max(t.errors, errorFloor) / c.Errors})
+			all = append(all, traffic{
+				t.requests,
+				time.Duration(float64(max(t.latency, latencyFloor)) / c.Latency),
+				max(t.errors, errorFloor) / c.Errors,
+			})
 		}
 	}
 	return summarize(all)
@@ -127,7 +135,8 @@ func (s *step) judge() *Change {
 		return s.wait("%s", unknown)
 	}
 	unheard := func(id uint64) bool { return s.heard[id].at <= s.m.window.since } // it would seem to serve no requests
-	if s.now.Sub(s.m.window.since) >= millis(s.r.Policy.BakeMillis)/goodWindows && !slices.ContainsFunc(s.op.Nodes, unheard) {
+	if s.now.Sub(s.m.window.since) >= millis(s.r.Policy.BakeMillis)/goodWindows &&
+		!slices.ContainsFunc(s.op.Nodes, unheard) {
 		s.closeWindow()
 	}
 	worst, at := &score{good: goodWindows + 1}, uint64(0)
@@ -141,14 +150,16 @@ func (s *step) judge() *Change {
 	if worst.good < goodWindows {
 		return s.wait("%s is baking, %d of %d windows passed: %s", base.NodeID(at), worst.good, goodWindows, worst.last)
 	}
-	verdict := fmt.Sprintf("%s passed: %s", operation.FormatNodes(s.op.Nodes), s.m.scores[cmp.Or(at, s.op.Nodes[0])].last)
+	verdict := fmt.Sprintf("%s passed: %s",
+		operation.FormatNodes(s.op.Nodes), s.m.scores[cmp.Or(at, s.op.Nodes[0])].last)
 	return s.change(verdict, func(op *metapb.Operation) {
 		op.Rollout.Passed, op.Rollout.Verdict = union(op.Rollout.Passed, op.Nodes), verdict
 		release(op)
 	})
 }
 
-// unhealthy returns why a node cannot pass now, or "". If known is false, that is no failure, but the bake time does not run.
+// unhealthy returns why a node cannot pass now, or "". If known is false, that is no failure, but the bake time does
+// not run.
 func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 	report := s.report(s.m, b.NodeId)
 	switch {
@@ -175,7 +186,8 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 		return why, refused || len(s.status(b.NodeId).GetDifferences()) > 0
 	}
 	// A restarted node has no clients until it leads again. The scheduler owes it no leader, so the wait is limited.
-	if s.r.Kind != config && b.Leaders > 0 && s.survey.Leaders(b.NodeId) == 0 && s.now.Sub(s.m.since) < millis(s.r.Policy.BakeMillis) {
+	if s.r.Kind != config && b.Leaders > 0 && s.survey.Leaders(b.NodeId) == 0 &&
+		s.now.Sub(s.m.since) < millis(s.r.Policy.BakeMillis) {
 		return "does not lead again yet", false
 	}
 	return "", false
@@ -207,7 +219,8 @@ func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict strin
 	switch {
 	case limit < 0:
 		return "healthy", false
-	case b.Latency > 0 && control.latency > 0 && own.latency == 0 && (s.r.Kind == config || s.survey.Leaders(b.NodeId) >= manyLeaders):
+	case b.Latency > 0 && control.latency > 0 && own.latency == 0 &&
+		(s.r.Kind == config || s.survey.Leaders(b.NodeId) >= manyLeaders):
 		return "serves no requests any more, while other nodes do", true
 	case b.Latency == 0 || latency == 0:
 		return "healthy, too few requests to compare", false
@@ -215,7 +228,8 @@ func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict strin
 		return fmt.Sprintf("fails %.1f %% of its requests, more than before", 100*own.errors), true
 	}
 	round := func(d time.Duration) time.Duration { return d.Round(100 * time.Microsecond) }
-	verdict = fmt.Sprintf("%.1f × its former latency (%s, other nodes %s)", latency/b.Latency, round(own.latency), round(control.latency))
+	verdict = fmt.Sprintf("%.1f × its former latency (%s, other nodes %s)",
+		latency/b.Latency, round(own.latency), round(control.latency))
 	if latency/b.Latency > limit {
 		return "has " + verdict, true
 	}

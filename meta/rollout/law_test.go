@@ -20,8 +20,8 @@ var (
 	seeds     = flag.Uint64("seeds", 40, "number of seeds of TestRolloutsUnderFaults")
 )
 
-// TestRolloutsUnderFaults checks the invariants of rules_test.go while up to three rollouts run at once, and nodes, drivers and messages fail. Afterwards all
-// rollouts must end, even if one node stays down.
+// TestRolloutsUnderFaults checks the invariants of rules_test.go while up to three rollouts run at once, and nodes,
+// drivers and messages fail. Afterwards all rollouts must end, even if one node stays down.
 func TestRolloutsUnderFaults(t *testing.T) {
 	ended := map[string]int{}
 	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
@@ -77,7 +77,8 @@ func runWithFaults(seed uint64) *world {
 		w.schedule()
 		if w.run(time.Second); second > 100 && w.sys == w.leader().read {
 			for _, p := range w.waiting() {
-				w.require(p.Waiting != "" || w.now.Sub(w.changed[p.OpId]) < 6*time.Second || w.leader().proposed != nil, "operation %d does not say what it waits for", p.OpId)
+				w.require(p.Waiting != "" || w.now.Sub(w.changed[p.OpId]) < 6*time.Second || w.leader().proposed != nil,
+					"operation %d does not say what it waits for", p.OpId)
 			}
 		}
 	}
@@ -123,21 +124,27 @@ func (w *world) fault(number int) {
 func (w *world) request(number int) {
 	flaw := []string{"slow", "shunned", "errors", "sick", "refused", "half", 13: ""}[w.rand.IntN(14)]
 	fresh := uint64(time.Duration(w.now) / time.Second)
-	r := &metapb.Rollout{Policy: &metapb.RolloutPolicy{BakeMillis: 9000, DeadlineMillis: 40_000, PauseOnFailure: w.chance(4)}}
+	r := &metapb.Rollout{
+		Policy: &metapb.RolloutPolicy{BakeMillis: 9000, DeadlineMillis: 40_000, PauseOnFailure: w.chance(4)},
+	}
 	var op *metapb.Operation
-	if all := slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool { return !operation.Active(op) }); len(all) > 0 {
+	if all := slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool {
+		return !operation.Active(op)
+	}); len(all) > 0 {
 		op = all[w.rand.IntN(len(all))]
 	}
 	switch {
 	case number < 3:
 		d := w.sys.Documents[number%2]
-		if r.Kind, r.Document, r.To = metapb.RolloutKind_ROLLOUT_KIND_CONFIG, d.Name, fresh; d.Previous != 0 && w.chance(4) {
+		if r.Kind, r.Document, r.To = metapb.RolloutKind_ROLLOUT_KIND_CONFIG, d.Name, fresh; d.Previous != 0 &&
+			w.chance(4) {
 			r.To = d.Previous
 		}
 	case number < 4:
 		r.Kind = metapb.RolloutKind_ROLLOUT_KIND_RESTART
 	case number < 7:
-		if r.Kind, r.Binary = metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, w.binaries[w.rand.IntN(len(w.binaries))]; !w.trusted[r.Binary] || w.chance(2) {
+		if r.Kind, r.Binary = metapb.RolloutKind_ROLLOUT_KIND_UPGRADE,
+			w.binaries[w.rand.IntN(len(w.binaries))]; !w.trusted[r.Binary] || w.chance(2) {
 			r.Binary = fmt.Sprintf("0.%d.%d", w.sys.Version.Minor+1, fresh)
 			w.binaries = append(w.binaries, r.Binary)
 		}

@@ -21,23 +21,28 @@ const (
 	// Latencies and error rates below these floors count as equal: clients do not notice the difference.
 	latencyFloor = time.Millisecond
 	errorFloor   = 0.01
-	// manyLeaders is the number of leaders from which a restarted node must have traffic. With fewer, it may have received only idle ones.
+	// manyLeaders is the number of leaders from which a restarted node must have traffic. With fewer, it may have
+	// received only idle ones.
 	manyLeaders = 8
-	// maxControl limits the nodes that a batch is compared with, because they are stored. The median of so many is steady.
+	// maxControl limits the nodes that a batch is compared with, because they are stored. The median of so many is
+	// steady.
 	maxControl = 15
 	// maxSamples limits the heartbeats of one node in a window. The latest ones count.
 	maxSamples = 600
 	// maxBatch limits the nodes that change together.
 	maxBatch = 100
-	// maxPolicyItems limits the stages and the checks of a policy, and maxCheckBytes a check. Heartbeats carry the checks.
+	// maxPolicyItems limits the stages and the checks of a policy, and maxCheckBytes a check. Heartbeats carry the
+	// checks.
 	maxPolicyItems = 16
 	maxCheckBytes  = 512
-	// downAfter is the time without a heartbeat after which the driver counts a node as down: longer than a failover of `sys` on a busy machine.
+	// downAfter is the time without a heartbeat after which the driver counts a node as down: longer than a failover of
+	// `sys` on a busy machine.
 	downAfter = 10 * time.Second
-	// deafAfter is the time without any heartbeat, not even its own node's, after which the driver assumes that its process has stalled.
-	// It is also the age at which one node's report is too old to judge by.
+	// deafAfter is the time without any heartbeat, not even its own node's, after which the driver assumes that its
+	// process has stalled. It is also the age at which one node's report is too old to judge by.
 	deafAfter = 3 * time.Second
-	// permitLasts is how long after a safety check the driver tells a node to restart, and answerLasts how long after its heartbeat the node obeys.
+	// permitLasts is how long after a safety check the driver tells a node to restart, and answerLasts how long after
+	// its heartbeat the node obeys.
 	permitLasts = 2 * time.Second
 	answerLasts = 2 * time.Second
 	// retryUnsafe is the pause after a batch was released as unsafe, in which repairs and other rollouts can proceed.

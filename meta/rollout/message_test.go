@@ -47,7 +47,8 @@ func play(t *testing.T, w *world, actions ...[2]string) {
 // The canary's last report shows the stable version, but only because it is from before the new one.
 func TestOldReportDoesNotConfirmRollback(t *testing.T) {
 	w := newWorld(1, 3)
-	play(t, w, [2]string{"config", `document:"storage" to:2`}, [2]string{"until", "changing n1"}, [2]string{"run", "2s"})
+	play(t, w, [2]string{"config", `document:"storage" to:2`},
+		[2]string{"until", "changing n1"}, [2]string{"run", "2s"})
 	n := w.node(1)
 	play(t, w, [2]string{"mute", "n1"}, [2]string{"cancel", "1"}, [2]string{"run", "1s"})
 	h := n.heartbeat()
@@ -73,7 +74,8 @@ func TestDeposedDriverGivesNewStartNoTargets(t *testing.T) {
 	w := newWorld(1, 3)
 	play(t, w, [2]string{"config", `document:"storage" to:2`}, [2]string{"until", "in force on n1"})
 	deposed := w.leader()
-	play(t, w, [2]string{"failover"}, [2]string{"cancel", "1"}, [2]string{"finish"}, [2]string{"crash", "n1 1s"}, [2]string{"run", "1s"})
+	play(t, w, [2]string{"failover"}, [2]string{"cancel", "1"}, [2]string{"finish"},
+		[2]string{"crash", "n1 1s"}, [2]string{"run", "1s"})
 	if got := deposed.OnHeartbeat(w.now, w.node(1).heartbeat()); got != nil {
 		t.Errorf("got targets from before the rollback: %v", got)
 	}

@@ -30,8 +30,8 @@ func NewNode(incarnation base.Incarnation) *Node {
 	return &Node{incarnation: incarnation, applied: map[string]*metapb.DocumentTarget{}, failed: map[string]failure{}}
 }
 
-// Accept takes the targets from the answer to a heartbeat that was sent age ago. It ignores older ones than it has. It returns a restart at most once; the caller
-// must then hand over its leaders and stop.
+// Accept takes the targets from the answer to a heartbeat that was sent age ago. It ignores older ones than it has. It
+// returns a restart at most once; the caller must then hand over its leaders and stop.
 func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarget {
 	if t == nil || t.Revision < n.targets.GetRevision() {
 		return nil
@@ -43,7 +43,8 @@ func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarge
 			delete(n.failed, name)
 		}
 	}
-	if n.restarting || t.Restart == nil || base.Incarnation(t.Restart.Incarnation) != n.incarnation || age > answerLasts {
+	if n.restarting || t.Restart == nil || base.Incarnation(t.Restart.Incarnation) != n.incarnation ||
+		age > answerLasts {
 		return nil
 	}
 	n.restarting = true
@@ -56,13 +57,15 @@ func (n *Node) Targets() *metapb.Targets { return n.targets }
 // Restarting reports whether Accept has returned a restart.
 func (n *Node) Restarting() bool { return n.restarting }
 
-// OnRestartFailed records that the node continues after all. The caller must report the failure, or the restart is ordered again.
+// OnRestartFailed records that the node continues after all. The caller must report the failure, or the restart is
+// ordered again.
 func (n *Node) OnRestartFailed() { n.restarting = false }
 
 // Behind reports whether the node needs any of its targets.
 func (n *Node) Behind() bool { return slices.ContainsFunc(n.targets.GetDocuments(), n.Needs) }
 
-// Needs reports whether the node has to apply a target. After a failed attempt it does, whatever the target, because some receivers may have taken that one.
+// Needs reports whether the node has to apply a target. After a failed attempt it does, whatever the target, because
+// some receivers may have taken that one.
 func (n *Node) Needs(t *metapb.DocumentTarget) bool {
 	if f, ok := n.failed[t.Name]; ok {
 		return !f.refused || !proto.Equal(f.target, t)
@@ -77,13 +80,14 @@ func (n *Node) OnApplied(t *metapb.DocumentTarget) {
 	delete(n.failed, t.Name)
 }
 
-// OnFailed records that a receiver has refused a target, or could not take it now. After a refusal during a rollout, the caller returns all receivers to the
-// version before.
+// OnFailed records that a receiver has refused a target, or could not take it now. After a refusal during a rollout,
+// the caller returns all receivers to the version before.
 func (n *Node) OnFailed(t *metapb.DocumentTarget, reason string, refused bool) {
 	n.failed[t.Name] = failure{t, reason, refused}
 }
 
-// Retry makes the node try refused stable versions again. Other nodes have them, so the cause is probably local, and may have passed.
+// Retry makes the node try refused stable versions again. Other nodes have them, so the cause is probably local, and
+// may have passed.
 func (n *Node) Retry() {
 	for name, f := range n.failed {
 		f.refused = f.refused && f.target.OpId != 0

@@ -47,16 +47,21 @@ func checkPolicy(r *metapb.Rollout) error {
 	}
 	for _, stage := range p.Stages {
 		if stageSize(stage, 1, 1) <= 0 {
-			return fmt.Errorf("invalid stage %q: want a number of nodes, a percentage such as 25%%, or %s", stage, zoneStage)
+			return fmt.Errorf("invalid stage %q: want a number of nodes, a percentage such as 25%%, or %s",
+				stage, zoneStage)
 		}
 	}
 	for _, check := range p.Checks {
 		if hasUserInfo(check) {
-			return fmt.Errorf("the URL of a check must not have a user or password, because viewers and debug bundles show it: " +
-				"use a program in the directory checks of each node's store")
+			return fmt.Errorf(
+				"the URL of a check must not have a user or password, because viewers and debug bundles show it: " +
+					"use a program in the directory checks of each node's store")
 		}
-		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) || !IsURL(check) && document.CheckName(check) != nil {
-			return fmt.Errorf("invalid check %q: want an HTTP URL, or the name of a program in the directory checks of each node's store", check)
+		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) ||
+			!IsURL(check) && document.CheckName(check) != nil {
+			return fmt.Errorf(
+				"invalid check %q: want an HTTP URL, or the name of a program in the directory checks of each node's store",
+				check)
 		}
 	}
 	return nil

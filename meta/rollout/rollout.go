@@ -1,13 +1,15 @@
-// Package rollout brings a change to the nodes of a cluster in stages: a version of a document (named settings), a restart, or another binary. It is stepped and pure.
-// docs/rfc/0012-rollouts.md explains each rule with the accident that it prevents.
+// Package rollout brings a change to the nodes of a cluster in stages: a version of a document (named settings), a
+// restart, or another binary. It is stepped and pure. docs/rfc/0012-rollouts.md explains each rule with the accident
+// that it prevents.
 //
 // A rollout is an operation in `sys`. It takes one batch of nodes at a time, all from one failure domain:
 //
 //	no batch → reserved → applying → baking → no batch
 //
-// The Driver runs on the leader of `sys`. Each of its steps is one transaction, valid only if no record of its State has changed, so the next leader continues
-// from the records. A node's targets are the versions that it should have, and any restart that is due. They are not stored: the driver derives them
-// for each heartbeat, and each Node reports what it has in force.
+// The Driver runs on the leader of `sys`. Each of its steps is one transaction, valid only if no record of its State
+// has changed, so the next leader continues from the records. A node's targets are the versions that it should have,
+// and any restart that is due. They are not stored: the driver derives them for each heartbeat, and each Node reports
+// what it has in force.
 //
 //	start.go    requests of operators
 //	driver.go   heartbeats and targets
@@ -58,7 +60,8 @@ type State struct {
 	FinalizeAfter time.Duration
 }
 
-// Change is a set of records to write atomically, on the condition that no record of the State has changed, and none was added.
+// Change is a set of records to write atomically, on the condition that no record of the State has changed, and none
+// was added.
 type Change struct {
 	Op       *metapb.Operation
 	Document *metapb.Document // nil if unchanged
@@ -69,8 +72,8 @@ type Change struct {
 type Survey interface {
 	// Began returns when collecting began.
 	Began() base.Instant
-	// Unsafe returns why the nodes must not be away together, in addition to those that are down or behind, or "". stop is false for a change of
-	// settings; then it ignores ranges with too few voters to tolerate any failure.
+	// Unsafe returns why the nodes must not be away together, in addition to those that are down or behind, or "". stop
+	// is false for a change of settings; then it ignores ranges with too few voters to tolerate any failure.
 	Unsafe(nodes []uint64, stop bool) string
 	// Behind returns why a node has not caught up, or "".
 	Behind(node uint64) string
@@ -102,19 +105,24 @@ func (s *State) Document(name string) *metapb.Document {
 
 // Members returns the nodes that have not left for good.
 func (s *State) Members() []*metapb.NodeRecord {
-	return slices.DeleteFunc(slices.Clone(s.Nodes), func(n *metapb.NodeRecord) bool { return liveness.IsFinal(n.State) })
+	return slices.DeleteFunc(slices.Clone(s.Nodes), func(n *metapb.NodeRecord) bool {
+		return liveness.IsFinal(n.State)
+	})
 }
 
 // member returns a node's record, or nil if it is not a member.
 func (s *State) member(id uint64) *metapb.NodeRecord {
-	i, ok := slices.BinarySearchFunc(s.Nodes, id, func(n *metapb.NodeRecord, id uint64) int { return cmp.Compare(n.NodeId, id) })
+	i, ok := slices.BinarySearchFunc(s.Nodes, id, func(n *metapb.NodeRecord, id uint64) int {
+		return cmp.Compare(n.NodeId, id)
+	})
 	if !ok || liveness.IsFinal(s.Nodes[i].State) {
 		return nil
 	}
 	return s.Nodes[i]
 }
 
-// scope returns the members that take part in a rollout, sorted. Callers pass an empty rollout of kind config to get all members.
+// scope returns the members that take part in a rollout, sorted. Callers pass an empty rollout of kind config to get
+// all members.
 func (s *State) scope(r *metapb.Rollout) (ids []uint64) {
 	for _, n := range s.Members() {
 		if r.Kind == config && !has(r.Exempt, n.NodeId) || has(r.Scope, n.NodeId) {

@@ -25,17 +25,23 @@ type rules struct {
 // history is what they remember about a node.
 type history struct {
 	wellAt, troubledAt base.Instant
-	planned            bool            // it has stopped as planned, and is not well yet
-	abandoned          bool            // a rollback has given it up
-	judged             map[string]bool // versions that have passed the gates here, or that the rollback could not take away
-	stops              map[uint64]int  // by operation
+	planned            bool // it has stopped as planned, and is not well yet
+	abandoned          bool // a rollback has given it up
+	// versions that have passed the gates here, or that the rollback could not take away
+	judged map[string]bool
+	stops  map[uint64]int // by operation
 }
 
-// unnoticed is how long a failure may precede a planned stop: a survey, a permit, an answer and a hand-over, each with its delay.
+// unnoticed is how long a failure may precede a planned stop: a survey, a permit, an answer and a hand-over, each with
+// its delay.
 const unnoticed = 10 * time.Second
 
 func newRules() rules {
-	return rules{trusted: map[string]bool{firstBinary: true}, canary: map[string]*node{}, changed: map[uint64]base.Instant{}}
+	return rules{
+		trusted: map[string]bool{firstBinary: true},
+		canary:  map[string]*node{},
+		changed: map[uint64]base.Instant{},
+	}
 }
 
 func newHistory() history { return history{judged: map[string]bool{}, stops: map[uint64]int{}} }
@@ -81,18 +87,21 @@ func (w *world) checkDomains() {
 func (n *node) checkStop() {
 	w, op := n.w, n.w.sys.Operations[n.restart.OpId-1]
 	n.stops[op.OpId]++
-	w.require(n.stops[op.OpId] == 1 || n.stops[op.OpId] == 2 && op.Rollout.Binary != "" && op.Rollout.Reverting, "%s restarts again for operation %d", n, op.OpId)
+	w.require(n.stops[op.OpId] == 1 || n.stops[op.OpId] == 2 && op.Rollout.Binary != "" && op.Rollout.Reverting,
+		"%s restarts again for operation %d", n, op.OpId)
 	if n.pausedUntil >= n.stopAt {
 		return // it was paused during its hand-over, so it is away already
 	}
-	n.planned = !slices.Contains(op.Rollout.Unreverted, n.id) // a rollback may give it up while its answer is on the way
+	// A rollback may give it up while its answer is on the way.
+	n.planned = !slices.Contains(op.Rollout.Unreverted, n.id)
 	w.require(slices.Contains(op.Nodes, n.id) || !n.planned, "%s stops, and is not reserved", n)
 	for i, voters := range w.ranges {
 		left := slices.DeleteFunc(except(voters, []uint64{n.id}), func(id uint64) bool {
 			other := w.node(id)
 			return !other.well() && (other.planned || w.now.Sub(other.wellAt) > unnoticed)
 		})
-		w.require(len(left) >= 2 || !slices.Contains(voters, n.id), "r%d on %v loses its quorum when %s stops", i+1, voters, n)
+		w.require(len(left) >= 2 || !slices.Contains(voters, n.id), "r%d on %v loses its quorum when %s stops",
+			i+1, voters, n)
 	}
 }
 
@@ -101,10 +110,12 @@ func (n *node) checkCanary(version string) {
 	if w.canary[version] == nil {
 		w.canary[version] = n
 	}
-	w.require(w.flaws[version] == "" || w.canary[version] == n, "the bad %s has reached %s and %s", version, w.canary[version], n)
+	w.require(w.flaws[version] == "" || w.canary[version] == n, "the bad %s has reached %s and %s",
+		version, w.canary[version], n)
 }
 
-// checkAdmitted checks that finalizing has not locked a node out. The operator has to look after one that a rollback has reported as given up.
+// checkAdmitted checks that finalizing has not locked a node out. The operator has to look after one that a rollback
+// has reported as given up.
 func (n *node) checkAdmitted() {
 	if err := n.w.sys.Version.Admit(n.has[binary]); err != nil {
 		n.w.require(n.abandoned, "%s is locked out: %v", n, err)
@@ -126,11 +137,13 @@ func (w *world) checkDecision(c *rollout.Change) {
 		return
 	}
 	old, r := w.sys.Operations[c.Op.OpId-1], c.Op.Rollout
-	if r.Failure != old.Rollout.Failure && (strings.Contains(r.Failure, "latency") || strings.Contains(r.Failure, "requests")) {
+	if r.Failure != old.Rollout.Failure &&
+		(strings.Contains(r.Failure, "latency") || strings.Contains(r.Failure, "requests")) {
 		w.require(w.flaws[goal(r)] != "", "false alarm: %s", r.Failure)
 	}
 	for _, id := range except(r.Unreverted, old.Rollout.Unreverted) {
-		w.require(w.node(id).troubledAt >= w.changed[old.OpId], "%s is healthy, and the rollback gives it up", w.node(id))
+		w.require(w.node(id).troubledAt >= w.changed[old.OpId], "%s is healthy, and the rollback gives it up",
+			w.node(id))
 	}
 	if operation.Active(c.Op) {
 		return
@@ -143,11 +156,14 @@ func (w *world) checkDecision(c *rollout.Change) {
 		named := strings.Contains(c.Op.Outcome, ";") && slices.Contains(words, n.String())
 		switch {
 		case named:
-			w.require(slices.Contains(r.Unreverted, n.id) || w.now.Sub(n.troubledAt) < 2*unnoticed, "%s is healthy, and counts as down: %s", n, c.Op.Outcome)
+			w.require(slices.Contains(r.Unreverted, n.id) || w.now.Sub(n.troubledAt) < 2*unnoticed,
+				"%s is healthy, and counts as down: %s", n, c.Op.Outcome)
 		case !r.Reverting:
-			w.require(slices.Contains(r.Passed, n.id) || r.Document != "" && r.From == r.To, "%s is forgotten: %s", n, c.Op.Outcome)
+			w.require(slices.Contains(r.Passed, n.id) || r.Document != "" && r.From == r.To, "%s is forgotten: %s",
+				n, c.Op.Outcome)
 		case r.Binary != "":
-			w.require(n.has[binary] == r.Former[n.id] || n.abandoned, "%s still runs %s: %s", n, n.has[binary], c.Op.Outcome)
+			w.require(n.has[binary] == r.Former[n.id] || n.abandoned, "%s still runs %s: %s",
+				n, n.has[binary], c.Op.Outcome)
 		}
 	}
 }
@@ -155,8 +171,10 @@ func (w *world) checkDecision(c *rollout.Change) {
 func (w *world) onCommit(old, op *metapb.Operation) {
 	w.steps++
 	r, version := op.Rollout, goal(op.Rollout)
-	if w.lossy && len(old.Rollout.Batch) == 0 && len(r.Batch) > 0 && (r.Batch[0].Latency == 0 || w.flaws[w.node(op.Nodes[0]).has[binary]] != "") {
-		delete(w.flaws, version) // the canary had no requests, or still has a bad binary, so the gates have nothing to compare with
+	if w.lossy && len(old.Rollout.Batch) == 0 && len(r.Batch) > 0 &&
+		(r.Batch[0].Latency == 0 || w.flaws[w.node(op.Nodes[0]).has[binary]] != "") {
+		// The canary had no requests, or still has a bad binary, so the gates have nothing to compare with.
+		delete(w.flaws, version)
 	}
 	overdue := w.now.Sub(w.changed[op.OpId]) >= time.Duration(r.Policy.DeadlineMillis)*time.Millisecond
 	for _, id := range except(old.Nodes, op.Nodes) {
@@ -178,7 +196,8 @@ func (w *world) checkEnd() {
 	w.require(len(w.sys.Rollouts()) == 0, "rollouts do not end: %v", w.waiting())
 	for _, n := range w.nodes {
 		for _, d := range w.sys.Documents {
-			w.require(!n.well() || n.has[d.Name] == versionName(d.Name, d.Stable), "%s ends with %s, but v%d is stable", n, n.has[d.Name], d.Stable)
+			w.require(!n.well() || n.has[d.Name] == versionName(d.Name, d.Stable), "%s ends with %s, but v%d is stable",
+				n, n.has[d.Name], d.Stable)
 		}
 	}
 }

@@ -28,7 +28,8 @@ func TestWritesOfThousandNodes(t *testing.T) {
 	w.run(10 * time.Second)
 	before := w.sys.Revision
 	if w.run(30 * time.Second); w.steps != 3 || w.sys.Revision != before {
-		t.Errorf("while the canary waits for its check: got %d steps and %d more writes, want 3 and 0", w.steps, w.sys.Revision-before)
+		t.Errorf("while the canary waits for its check: got %d steps and %d more writes, want 3 and 0",
+			w.steps, w.sys.Revision-before)
 	}
 	w.check = &metapb.CheckResult{Answered: true}
 	w.finish(time.Hour)

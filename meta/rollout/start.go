@@ -11,14 +11,15 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Start returns the record that begins a rollout with a new id, or the same rollout if it is already active. For a document, the caller has checked the version,
-// and has set Features and Exempt. Errors are *base.Refused.
+// Start returns the record that begins a rollout with a new id, or the same rollout if it is already active. For a
+// document, the caller has checked the version, and has set Features and Exempt. Errors are *base.Refused.
 func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb.Operation, error) {
 	r := &metapb.Rollout{Kind: asked.Kind, Policy: WithDefaults(asked.Policy), Reason: asked.Reason}
 	var err error
 	switch r.Kind {
 	case config:
-		r.Document, r.From, r.To, r.TtlMillis = asked.Document, s.Document(asked.Document).GetStable(), asked.To, asked.TtlMillis
+		r.Document, r.From, r.To, r.TtlMillis = asked.Document,
+			s.Document(asked.Document).GetStable(), asked.To, asked.TtlMillis
 		r.Features, r.Exempt = asked.Features, union(asked.Exempt, nil)
 	case restart, upgrade:
 		if r.Kind == upgrade {
@@ -34,10 +35,12 @@ func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb
 	for _, other := range s.Rollouts() {
 		switch o := other.Rollout; {
 		case o.Document != r.Document: // restarts and upgrades have none, and exclude each other
-		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis && o.Binary == r.Binary && !o.Reverting && proto.Equal(o.Policy, r.Policy):
+		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis &&
+			o.Binary == r.Binary && !o.Reverting && proto.Equal(o.Policy, r.Policy):
 			return other, nil
 		case o.Reverting:
-			return nil, refuse(fmt.Sprintf("operation %d (%s) is rolling back", other.OpId, operation.Describe(other)), fmt.Sprintf("wait for it: cairn op watch %d", other.OpId))
+			return nil, refuse(fmt.Sprintf("operation %d (%s) is rolling back", other.OpId, operation.Describe(other)),
+				fmt.Sprintf("wait for it: cairn op watch %d", other.OpId))
 		default:
 			return nil, refuse(fmt.Sprintf("operation %d (%s) is active", other.OpId, operation.Describe(other)),
 				fmt.Sprintf("wait for it (cairn op watch %d), or roll it back (cairn op cancel %[1]d)", other.OpId))
@@ -47,8 +50,17 @@ func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb
 		return nil, err
 	}
 	total := uint64(len(s.scope(r)))
-	return &metapb.Operation{OpId: id, Generation: 1, Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, State: running, Rollout: r,
-		CreatedUnixMicros: nowMicros, ChangedUnixMicros: nowMicros, Total: total, Left: total}, nil
+	return &metapb.Operation{
+		OpId:              id,
+		Generation:        1,
+		Kind:              metapb.OperationKind_OPERATION_KIND_ROLLOUT,
+		State:             running,
+		Rollout:           r,
+		CreatedUnixMicros: nowMicros,
+		ChangedUnixMicros: nowMicros,
+		Total:             total,
+		Left:              total,
+	}, nil
 }
 
 // requested returns the given nodes, which must be members, or all.
@@ -58,22 +70,30 @@ func (s *State) requested(ids []uint64) ([]uint64, error) {
 		return all, nil
 	}
 	if gone := without(ids, all); len(gone) > 0 {
-		return nil, &base.Refused{For: base.RefusedUnknown, Reason: "not in the cluster: " + operation.FormatNodes(gone), Instead: "choose among " + operation.FormatNodes(all)}
+		return nil, &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  "not in the cluster: " + operation.FormatNodes(gone),
+			Instead: "choose among " + operation.FormatNodes(all),
+		}
 	}
 	return union(ids, nil), nil
 }
 
-// checkGoal refuses a rollout that cannot or need not happen. It leaves the nodes that already run the binary out of an upgrade.
+// checkGoal refuses a rollout that cannot or need not happen. It leaves the nodes that already run the binary out of an
+// upgrade.
 func (s *State) checkGoal(r *metapb.Rollout) error {
 	if n := len(s.Members()); r.Kind != config && n < 3 && !r.Policy.Force {
-		return refuse(fmt.Sprintf("a cluster with fewer than 3 nodes has no quorum while one restarts, and this one has %d", n), "add --force to accept the downtime")
+		return refuse(fmt.Sprintf(
+			"a cluster with fewer than 3 nodes has no quorum while one restarts, and this one has %d", n),
+			"add --force to accept the downtime")
 	}
 	switch r.Kind {
 	case config:
 		if r.To == r.From && s.Document(r.Document).GetTtlMillis() > 0 { // only the time to live changes
 			r.Exempt = s.scope(&metapb.Rollout{Kind: config})
 		} else if r.To == r.From {
-			return refuse(fmt.Sprintf("%s v%d is already the stable version", r.Document, r.To), "see which nodes have it with cairn config status "+r.Document)
+			return refuse(fmt.Sprintf("%s v%d is already the stable version", r.Document, r.To),
+				"see which nodes have it with cairn config status "+r.Document)
 		}
 	case upgrade:
 		if err := s.Version.Admit(r.Binary); err != nil {
@@ -91,7 +111,8 @@ func (s *State) checkGoal(r *metapb.Rollout) error {
 	return nil
 }
 
-// Cancel makes a rollout return its nodes to what they had. It ends only after that. Like Pause and Resume, it returns nil if there is nothing to change.
+// Cancel makes a rollout return its nodes to what they had. It ends only after that. Like Pause and Resume, it returns
+// nil if there is nothing to change.
 func Cancel(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	if op.Rollout.Reverting {
 		return Resume(op, nowMicros)
@@ -99,7 +120,8 @@ func Cancel(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	return operation.Changed(op, nowMicros, revert)
 }
 
-// Pause stops a rollout until Resume. Nodes that already have their target stay reserved, because no gate has passed them.
+// Pause stops a rollout until Resume. Nodes that already have their target stay reserved, because no gate has passed
+// them.
 func Pause(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	if op.State == paused {
 		return nil
@@ -129,7 +151,8 @@ func Resume(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	})
 }
 
-// revert turns a rollout around. A batch that has the target keeps its reservation, so that no other failure domain is touched beside it.
+// revert turns a rollout around. A batch that has the target keeps its reservation, so that no other failure domain is
+// touched beside it.
 func revert(op *metapb.Operation) {
 	r := op.Rollout
 	op.State, r.Reverting, r.Stage = running, true, "rollback"

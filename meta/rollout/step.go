@@ -11,13 +11,22 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Step returns the next change of any rollout, or nil if all wait; their reasons are then in the targets. The survey must have started after SetState.
+// Step returns the next change of any rollout, or nil if all wait; their reasons are then in the targets. The survey
+// must have started after SetState.
 func (d *Driver) Step(now base.Instant, nowMicros int64, survey Survey) *Change {
 	if d.listen(now); survey.Began() < d.listening {
 		return nil // this process has stalled since, and may no longer lead `sys`
 	}
 	for _, op := range d.state.Rollouts() {
-		s := &step{Driver: d, op: op, r: op.Rollout, m: d.rollouts[op.OpId], survey: survey, now: now, nowMicros: nowMicros}
+		s := &step{
+			Driver:    d,
+			op:        op,
+			r:         op.Rollout,
+			m:         d.rollouts[op.OpId],
+			survey:    survey,
+			now:       now,
+			nowMicros: nowMicros,
+		}
 		s.m.permit, s.m.waiting = permit{}, ""
 		if c := s.next(); c != nil {
 			return c
@@ -74,17 +83,21 @@ func (s *step) reserve() *Change {
 		return s.wait("%s", why)
 	}
 	if len(candidates) == 0 && len(s.r.Passed) == 0 && len(left) > 0 && !s.r.Reverting {
-		return s.wait("all of its nodes are down: %s", operation.FormatNodes(left)) // an untried version must not become the stable one
+		// An untried version must not become the stable one.
+		return s.wait("all of its nodes are down: %s", operation.FormatNodes(left))
 	}
-	if members := s.state.scope(&metapb.Rollout{Kind: config}); len(candidates) == 0 && len(left) > 0 && 2*len(filter(members, s.up)) < len(members) {
-		return s.wait("most nodes send no heartbeats") // they probably run: ending now would give them all the new settings at once
+	if members := s.state.scope(&metapb.Rollout{Kind: config}); len(candidates) == 0 &&
+		len(left) > 0 && 2*len(filter(members, s.up)) < len(members) {
+		// They probably run: ending now would give them all the new settings at once.
+		return s.wait("most nodes send no heartbeats")
 	}
 	if len(candidates) == 0 {
 		return s.end(left)
 	}
 	slices.SortStableFunc(candidates, func(a, b uint64) int { return cmp.Compare(s.evidence(b), s.evidence(a)) })
 	batch, stage := nextBatch(s.r, scope, candidates, s.state.domains())
-	if why := s.state.Conflict(batch, metapb.OperationKind_OPERATION_KIND_ROLLOUT, metapb.OperationKind_OPERATION_KIND_HOLD, metapb.OperationKind_OPERATION_KIND_DRAIN); why != "" {
+	if why := s.state.Conflict(batch, metapb.OperationKind_OPERATION_KIND_ROLLOUT,
+		metapb.OperationKind_OPERATION_KIND_HOLD, metapb.OperationKind_OPERATION_KIND_DRAIN); why != "" {
 		return s.wait("%s", why)
 	}
 	if s.unsafe(batch) != "" {
@@ -109,12 +122,14 @@ func (s *step) unable(id uint64) string {
 	case s.r.Kind != config && !report.CanRestart:
 		return "cannot restart: the program that embeds it does not set Config.Restart"
 	case s.r.Kind == upgrade && !slices.Contains(report.Binaries, s.r.Binary):
-		return fmt.Sprintf("has no binary %s: install it as DIR/%[1]s/cairn, and run the node with --binaries DIR", s.r.Binary)
+		return fmt.Sprintf("has no binary %s: install it as DIR/%[1]s/cairn, and run the node with --binaries DIR",
+			s.r.Binary)
 	}
 	return ""
 }
 
-// unsupported returns why the new features of a document cannot be switched on, or "". Nodes that are down count, because they return with their data.
+// unsupported returns why the new features of a document cannot be switched on, or "". Nodes that are down count,
+// because they return with their data.
 func (s *step) unsupported() string {
 	for _, feature := range s.r.Features {
 		if s.r.Reverting || slices.Contains(s.state.Document(s.r.Document).GetFeatures(), feature) {
@@ -123,9 +138,11 @@ func (s *step) unsupported() string {
 		for _, n := range s.state.Members() {
 			switch doc := s.status(n.NodeId); {
 			case doc == nil || !s.up(n.NodeId):
-				return fmt.Sprintf("%s has not reported whether it supports the feature %s", base.NodeID(n.NodeId), feature)
+				return fmt.Sprintf("%s has not reported whether it supports the feature %s",
+					base.NodeID(n.NodeId), feature)
 			case doc.Subscribed && !slices.Contains(doc.Features, feature):
-				return fmt.Sprintf("the database on %s does not support the feature %s: upgrade it", base.NodeID(n.NodeId), feature)
+				return fmt.Sprintf("the database on %s does not support the feature %s: upgrade it",
+					base.NodeID(n.NodeId), feature)
 			}
 		}
 	}
@@ -150,9 +167,10 @@ func (s *step) evidence(id uint64) (rating int) {
 	return rating
 }
 
-// tell gives the batch its target. It judges safety only after the policy's settle time, because an earlier decision could still move a replica to the batch.
-// The schedulers confirm nothing: within that time they withdraw such moves, or their assignments expire (operation.OperationSettle).
-// Batch is already set only in the rollback of an upgrade that was baking (see revert).
+// tell gives the batch its target. It judges safety only after the policy's settle time, because an earlier decision
+// could still move a replica to the batch. The schedulers confirm nothing: within that time they withdraw such moves,
+// or their assignments expire (operation.OperationSettle). Batch is already set only in the rollback of an upgrade that
+// was baking (see revert).
 func (s *step) tell() *Change {
 	if up := filter(s.op.Nodes, s.up); len(up) < len(s.op.Nodes) && !s.r.Reverting {
 		return s.change("released "+operation.FormatNodes(s.op.Nodes)+": a node went down", release)
@@ -160,17 +178,24 @@ func (s *step) tell() *Change {
 	if s.settling() {
 		return nil
 	}
-	if why := s.unsafe(s.op.Nodes); why != "" && len(s.r.Batch) == 0 { // a batch that has failed stays reserved; blocked judges its nodes
+	// A batch that has failed stays reserved; blocked judges its nodes.
+	if why := s.unsafe(s.op.Nodes); why != "" && len(s.r.Batch) == 0 {
 		s.m.notBefore = s.now.Add(retryUnsafe)
 		return s.change(fmt.Sprintf("released %s: %s", operation.FormatNodes(s.op.Nodes), why), release)
 	}
-	if i := slices.IndexFunc(s.op.Nodes, s.silent); i >= 0 && !s.r.Reverting { // if it has crashed, the change would be blamed
+	// If it has crashed, the change would be blamed.
+	if i := slices.IndexFunc(s.op.Nodes, s.silent); i >= 0 && !s.r.Reverting {
 		return s.wait("%s %s", base.NodeID(s.op.Nodes[i]), unreported)
 	}
 	var batch []*metapb.BatchNode
 	control, median := s.chooseControl()
 	for _, id := range s.op.Nodes {
-		b := &metapb.BatchNode{NodeId: id, Incarnation: s.state.member(id).GetIncarnation(), Leaders: s.survey.Leaders(id), Problem: s.report(s.m, id).GetProblem()}
+		b := &metapb.BatchNode{
+			NodeId:      id,
+			Incarnation: s.state.member(id).GetIncarnation(),
+			Leaders:     s.survey.Leaders(id),
+			Problem:     s.report(s.m, id).GetProblem(),
+		}
 		if own := s.m.window.of(id); own.requests >= minRequests {
 			b.Latency, b.Errors = own.relativeTo(median)
 		}
@@ -217,7 +242,8 @@ func (s *step) await() *Change {
 		case overdue:
 			return s.fail("%s %s, after %s", base.NodeID(b.NodeId), why, millis(s.r.Policy.DeadlineMillis))
 		case s.r.Reverting && !s.up(b.NodeId):
-			return s.wait("%s %s; it is given up after %s", base.NodeID(b.NodeId), why, millis(s.r.Policy.DeadlineMillis))
+			return s.wait("%s %s; it is given up after %s",
+				base.NodeID(b.NodeId), why, millis(s.r.Policy.DeadlineMillis))
 		default:
 			return s.wait("%s %s", base.NodeID(b.NodeId), why)
 		}
@@ -240,7 +266,8 @@ func (s *step) await() *Change {
 func (s *step) reverted(late []uint64, why string) *Change {
 	what := "rolled back " + operation.FormatNodes(s.op.Nodes)
 	if len(late) > 0 {
-		what = fmt.Sprintf("released %s, and gave up %s: %s", operation.FormatNodes(s.op.Nodes), operation.FormatNodes(late), why)
+		what = fmt.Sprintf("released %s, and gave up %s: %s",
+			operation.FormatNodes(s.op.Nodes), operation.FormatNodes(late), why)
 	}
 	return s.change(what, func(op *metapb.Operation) {
 		r := op.Rollout
@@ -257,7 +284,8 @@ func (s *step) lacks(b *metapb.BatchNode) (why string, refused bool) {
 	switch failure := report.GetRestartFailure(); {
 	case s.state.member(b.NodeId) == nil:
 		return "has left the cluster", true
-	case s.r.Kind == config && !s.r.Reverting && b.Incarnation != 0 && s.state.member(b.NodeId).Incarnation != b.Incarnation:
+	case s.r.Kind == config && !s.r.Reverting && b.Incarnation != 0 &&
+		s.state.member(b.NodeId).Incarnation != b.Incarnation:
 		return "restarted unexpectedly", true // the new settings may have crashed it
 	case !s.up(b.NodeId):
 		return "is down", false
@@ -279,7 +307,8 @@ func (s *step) lacks(b *metapb.BatchNode) (why string, refused bool) {
 	return "", false
 }
 
-// lacksDocument is the part of lacks that concerns a document. A version is in force only if the settings that the node reads back are the same.
+// lacksDocument is the part of lacks that concerns a document. A version is in force only if the settings that the node
+// reads back are the same.
 func (s *step) lacksDocument(id uint64) (why string, refused bool) {
 	version := s.r.To
 	if s.r.Reverting {
@@ -297,13 +326,15 @@ func (s *step) lacksDocument(id uint64) (why string, refused bool) {
 	return "", false
 }
 
-// restartOf returns the restart that a node still needs, or nil. It names the start that has to end, so that a repeated answer causes no second restart.
+// restartOf returns the restart that a node still needs, or nil. It names the start that has to end, so that a repeated
+// answer causes no second restart.
 func (s *step) restartOf(b *metapb.BatchNode) *metapb.RestartTarget {
 	n := s.state.member(b.NodeId)
 	if report := s.report(s.m, b.NodeId); report == nil || report.Restarting || !s.up(b.NodeId) {
 		return nil
 	}
-	if s.r.Kind == restart && !s.r.Reverting && n.Incarnation == b.Incarnation || s.r.Kind == upgrade && n.Version != s.binary(b.NodeId) {
+	if s.r.Kind == restart && !s.r.Reverting && n.Incarnation == b.Incarnation ||
+		s.r.Kind == upgrade && n.Version != s.binary(b.NodeId) {
 		return &metapb.RestartTarget{OpId: s.op.OpId, Incarnation: n.Incarnation, Binary: s.binary(b.NodeId)}
 	}
 	return nil
@@ -317,7 +348,8 @@ func (s *step) binary(id uint64) string {
 	return s.r.Binary
 }
 
-// blocked reports whether a node has to restart, but another one has failed since the batch was judged safe. Otherwise it permits the restart.
+// blocked reports whether a node has to restart, but another one has failed since the batch was judged safe. Otherwise
+// it permits the restart.
 func (s *step) blocked(b *metapb.BatchNode) bool {
 	target := s.restartOf(b)
 	if target == nil {
@@ -341,7 +373,8 @@ func (s *step) blocked(b *metapb.BatchNode) bool {
 	return false
 }
 
-// end ends the rollout. Nodes that are down get the stable version of a document before they serve again; they are not restarted.
+// end ends the rollout. Nodes that are down get the stable version of a document before they serve again; they are not
+// restarted.
 func (s *step) end(down []uint64) *Change {
 	state, outcome := done, fmt.Sprintf("%d of %d nodes changed", len(s.r.Passed), len(s.r.Passed)+len(down))
 	if s.r.Reverting {

@@ -17,8 +17,9 @@ import (
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
-// TestStories runs the dialogues in testdata/stories, under the invariants of rules_test.go. A dialogue is `cluster nodes=N`, which creates a new cluster, or `do`, followed
-// by one action per line (see act). It prints what happened, and what the rollouts then wait for.
+// TestStories runs the dialogues in testdata/stories, under the invariants of rules_test.go. A dialogue is `cluster
+// nodes=N`, which creates a new cluster, or `do`, followed by one action per line (see act). It prints what happened,
+// and what the rollouts then wait for.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		var w *world
@@ -80,7 +81,8 @@ func (w *world) act(verb, rest string) error {
 	case "finish":
 		w.finish(time.Hour)
 	case "until": // TEXT: runs until it is printed
-		for from, end := w.log.Len(), w.in(3600); !strings.Contains(w.log.String()[from:], rest) && w.now < end && w.violation == ""; {
+		for from, end := w.log.Len(), w.in(3600); !strings.Contains(w.log.String()[from:], rest) &&
+			w.now < end && w.violation == ""; {
 			w.run(time.Second)
 		}
 	case "skip": // omits what was printed so far
@@ -105,7 +107,11 @@ func (w *world) act(verb, rest string) error {
 	case "load": // FACTOR
 		w.load = float64(id)
 	case "check": // passes, fails or hangs
-		w.check = map[string]*metapb.CheckResult{"passes": {Answered: true}, "fails": {Answered: true, Failure: "exit status 1"}, "hangs": {Failure: "timed out"}}[first]
+		w.check = map[string]*metapb.CheckResult{
+			"passes": {Answered: true},
+			"fails":  {Answered: true, Failure: "exit status 1"},
+			"hangs":  {Failure: "timed out"},
+		}[first]
 	case "wall-clock": // DURATION by which it jumps
 		w.wallStep += duration
 	case "failover":

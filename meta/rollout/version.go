@@ -7,12 +7,13 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Finalize returns the version that all members run. It goes by their records, so nodes that are down count with the binary that they announced last. Store
-// the result like a Change. Errors are *base.Refused.
+// Finalize returns the version that all members run. It goes by their records, so nodes that are down count with the
+// binary that they announced last. Store the result like a Change. Errors are *base.Refused.
 func Finalize(s *State) (base.Version, error) {
 	for _, op := range s.Rollouts() {
 		if op.Rollout.Kind == upgrade {
-			return s.Version, refuse(fmt.Sprintf("operation %d (%s) is active, and may still roll back", op.OpId, operation.Describe(op)),
+			return s.Version, refuse(fmt.Sprintf("operation %d (%s) is active, and may still roll back",
+				op.OpId, operation.Describe(op)),
 				fmt.Sprintf("wait for it: cairn op watch %d", op.OpId))
 		}
 	}

@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
-// world runs the real Driver and Node in a model of a cluster, one second at a time. The model has `sys`, a network, a scheduler that moves the voters of ranges,
-// and databases whose latency depends on their version. rules_test.go has its invariants.
+// world runs the real Driver and Node in a model of a cluster, one second at a time. The model has `sys`, a network, a
+// scheduler that moves the voters of ranges, and databases whose latency depends on their version. rules_test.go has
+// its invariants.
 type world struct {
 	rand     *rand.Rand
 	now      base.Instant
@@ -36,9 +37,10 @@ type world struct {
 	stopping  []uint64   // as the scheduler knows them
 	move      *move
 
-	flaws    map[string]string // by version: slow, errors, shunned (by clients), refused (by the database or launcher), half (applied), sick
-	binaries []string          // installed on all nodes
-	load     float64           // factor of all latencies; 0: no requests
+	// by version: slow, errors, shunned (by clients), refused (by the database or launcher), half (applied), sick
+	flaws    map[string]string
+	binaries []string // installed on all nodes
+	load     float64  // factor of all latencies; 0: no requests
 	check    *metapb.CheckResult
 
 	rules
@@ -56,8 +58,14 @@ func versionName(document string, version uint64) string { return fmt.Sprint(doc
 
 // newWorld returns a cluster in three zones that has been running for a while.
 func newWorld(seed uint64, nodes int) *world {
-	w := &world{rand: rand.New(rand.NewPCG(seed, 1)), sys: &rollout.State{Version: base.VersionOldest}, flaws: map[string]string{}, binaries: []string{firstBinary}, load: 1,
-		rules: newRules()}
+	w := &world{
+		rand:     rand.New(rand.NewPCG(seed, 1)),
+		sys:      &rollout.State{Version: base.VersionOldest},
+		flaws:    map[string]string{},
+		binaries: []string{firstBinary},
+		load:     1,
+		rules:    newRules(),
+	}
 	for _, name := range documents {
 		w.sys.Documents = append(w.sys.Documents, &metapb.Document{Name: name, Stable: 1})
 		w.trusted[versionName(name, 1)] = true
@@ -111,7 +119,8 @@ func (w *world) finish(limit time.Duration) {
 // write commits a transaction of `sys`. f replaces the records that it changes.
 func (w *world) write(f func(*rollout.State)) {
 	s := *w.sys
-	s.Revision, s.Operations, s.Nodes, s.Documents = s.Revision+1, slices.Clone(s.Operations), slices.Clone(s.Nodes), slices.Clone(s.Documents)
+	s.Revision, s.Operations, s.Nodes, s.Documents = s.Revision+
+		1, slices.Clone(s.Operations), slices.Clone(s.Nodes), slices.Clone(s.Documents)
 	f(&s)
 	w.sys = &s
 }
@@ -142,7 +151,8 @@ func (w *world) start(r *metapb.Rollout) (*metapb.Operation, error) {
 
 // hold reserves a node for an operator, or returns why it cannot.
 func (w *world) hold(id uint64) string {
-	why := w.sys.Conflict([]uint64{id}, metapb.OperationKind_OPERATION_KIND_ROLLOUT, metapb.OperationKind_OPERATION_KIND_HOLD)
+	why := w.sys.Conflict([]uint64{id}, metapb.OperationKind_OPERATION_KIND_ROLLOUT,
+		metapb.OperationKind_OPERATION_KIND_HOLD)
 	if why == "" {
 		w.put(&metapb.Operation{OpId: uint64(len(w.sys.Operations) + 1), Kind: metapb.OperationKind_OPERATION_KIND_HOLD,
 			State: metapb.OperationState_OPERATION_STATE_RUNNING, Nodes: []uint64{id}})
@@ -154,7 +164,9 @@ func (w *world) cancel(op *metapb.Operation) {
 	if op.Rollout != nil {
 		w.put(rollout.Cancel(op, w.micros()))
 	} else {
-		w.put(operation.Changed(op, w.micros(), func(op *metapb.Operation) { op.State = metapb.OperationState_OPERATION_STATE_CANCELLED }))
+		w.put(operation.Changed(op, w.micros(), func(op *metapb.Operation) {
+			op.State = metapb.OperationState_OPERATION_STATE_CANCELLED
+		}))
 	}
 }
 
@@ -344,7 +356,11 @@ func (w *world) join(release string) {
 	n := &node{w: w, id: uint64(len(w.nodes) + 1), has: map[string]string{binary: release}, history: newHistory()}
 	w.nodes = append(w.nodes, n)
 	w.write(func(s *rollout.State) {
-		s.Nodes = append(s.Nodes, &metapb.NodeRecord{NodeId: n.id, State: active, Locality: []*metapb.LocalityTier{{Key: "zone", Value: n.zone()}}})
+		s.Nodes = append(s.Nodes, &metapb.NodeRecord{
+			NodeId:   n.id,
+			State:    active,
+			Locality: []*metapb.LocalityTier{{Key: "zone", Value: n.zone()}},
+		})
 	})
 	n.start()
 }
@@ -364,7 +380,8 @@ func (n *node) update(f func(*metapb.NodeRecord)) {
 func (n *node) start() {
 	n.checkAdmitted()
 	n.incarnation++
-	n.core, n.report, n.has = rollout.NewNode(base.Incarnation(n.incarnation)), &metapb.NodeReport{}, map[string]string{binary: n.has[binary]}
+	n.core, n.report, n.has = rollout.NewNode(base.Incarnation(n.incarnation)),
+		&metapb.NodeReport{}, map[string]string{binary: n.has[binary]}
 	n.caughtUpAt = max(n.caughtUpAt, n.w.in(3))
 	n.update(func(r *metapb.NodeRecord) { r.State, r.Incarnation, r.Version = active, n.incarnation, n.has[binary] })
 }
@@ -458,7 +475,11 @@ func (n *node) onAnswer(m message) {
 		n.report.Documents = append(n.report.Documents, status)
 	}
 	for _, check := range n.core.Targets().Checks {
-		n.report.Checks = append(n.report.Checks, &metapb.CheckResult{Check: check, Answered: w.check.GetAnswered(), Failure: w.check.GetFailure()})
+		n.report.Checks = append(n.report.Checks, &metapb.CheckResult{
+			Check:    check,
+			Answered: w.check.GetAnswered(),
+			Failure:  w.check.GetFailure(),
+		})
 	}
 }
 
@@ -472,7 +493,8 @@ type move struct {
 // schedule moves and repairs ranges. It learns of reservations late, and its decisions take effect later still.
 func (w *world) schedule() {
 	if time.Duration(w.now)%(3*time.Second) == 0 {
-		w.stopping = operation.NodesOnHold(slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool { return !operation.Stopping(op) }))
+		w.stopping = operation.NodesOnHold(slices.DeleteFunc(slices.Clone(w.sys.Operations),
+			func(op *metapb.Operation) bool { return !operation.Stopping(op) }))
 	}
 	absent := w.survey(true).absent
 	if m := w.move; m != nil && (w.now >= m.expires || w.chance(4)) {
@@ -487,7 +509,9 @@ func (w *world) schedule() {
 		stay = except(stay, stay[w.rand.IntN(3):][:1])
 	}
 	voters := append(stay, to)
-	if w.move == nil && len(voters) == 3 && len(except([]uint64{to}, slices.Concat(w.ranges[index], absent, w.stopping))) == 1 && len(except(voters, w.stopping)) >= 2 {
+	if w.move == nil && len(voters) == 3 &&
+		len(except([]uint64{to}, slices.Concat(w.ranges[index], absent, w.stopping))) == 1 &&
+		len(except(voters, w.stopping)) >= 2 {
 		w.move = &move{index, voters, w.in(6)}
 	}
 }

@@ -14,21 +14,25 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Cache holds the newest known descriptors, ordered by keyspace and key. They never overlap. A full cache evicts the least recently used descriptor.
-// It is not safe for concurrent use, not even Find, which updates the order of use.
+// Cache holds the newest known descriptors, ordered by keyspace and key. They never overlap. A full cache evicts the
+// least recently used descriptor. It is not safe for concurrent use, not even Find, which updates the order of use.
 type Cache struct {
 	limit   int
 	byStart *btree.BTreeG[*metapb.RangeDescriptor] // they do not overlap, so the order by end is the same
 	byID    map[base.RangeID]*list.Element         // elements of byUse
 	byUse   *list.List                             // descriptors, most recently used first
-	suspect map[base.RangeID]base.Instant          // cached ranges that seem to have no leader, and since when; see MarkSuspect
+	// cached ranges that seem to have no leader, and since when; see MarkSuspect
+	suspect map[base.RangeID]base.Instant
 }
 
 // NewCache returns an empty cache of at most limit descriptors.
 func NewCache(limit int) *Cache {
 	invariants.Check(limit > 0, "a cache of %d descriptors", limit)
 	return &Cache{
-		limit: limit, byID: make(map[base.RangeID]*list.Element), byUse: list.New(), suspect: make(map[base.RangeID]base.Instant),
+		limit:   limit,
+		byID:    make(map[base.RangeID]*list.Element),
+		byUse:   list.New(),
+		suspect: make(map[base.RangeID]base.Instant),
 		byStart: btree.NewBTreeGOptions(ordered, btree.Options{NoLocks: true}),
 	}
 }
@@ -65,8 +69,9 @@ func (c *Cache) ByID(id base.RangeID) *metapb.RangeDescriptor {
 	return nil
 }
 
-// Put adds a descriptor and reports whether it was newer than the cached ones. It replaces the cached descriptors that overlap d or have its ID,
-// unless the generation of one of them is as high. Put ignores invalid descriptors. The caller must not modify d afterwards.
+// Put adds a descriptor and reports whether it was newer than the cached ones. It replaces the cached descriptors that
+// overlap d or have its ID, unless the generation of one of them is as high. Put ignores invalid descriptors. The
+// caller must not modify d afterwards.
 func (c *Cache) Put(d *metapb.RangeDescriptor) bool {
 	if desc.Validate(d) != nil {
 		return false
@@ -101,9 +106,9 @@ func (c *Cache) Drop(d *metapb.RangeDescriptor) {
 	}
 }
 
-// Moved updates the cache after a range rejected a request that was routed by the cached descriptor asked. It drops asked and adds the descriptors
-// from the response, except those of the same range that are not newer. Such a response comes from a node that no longer has a replica but remembers
-// the descriptor; the next lookup reads the index.
+// Moved updates the cache after a range rejected a request that was routed by the cached descriptor asked. It drops
+// asked and adds the descriptors from the response, except those of the same range that are not newer. Such a response
+// comes from a node that no longer has a replica but remembers the descriptor; the next lookup reads the index.
 func (c *Cache) Moved(asked *metapb.RangeDescriptor, known []*metapb.RangeDescriptor) {
 	c.Drop(asked)
 	for _, d := range known {
@@ -113,9 +118,10 @@ func (c *Cache) Moved(asked *metapb.RangeDescriptor, known []*metapb.RangeDescri
 	}
 }
 
-// WithNeighbors returns the descriptors of a rejection, together with the cached right neighbours of their ranges. If the range was split, the key is in the
-// neighbour, and the sender need not read the index, which may lag behind. WithNeighbors does not add the cached descriptor of the rejecting range itself:
-// it may be older, and still contain the key.
+// WithNeighbors returns the descriptors of a rejection, together with the cached right neighbours of their ranges. If
+// the range was split, the key is in the neighbour, and the sender need not read the index, which may lag behind.
+// WithNeighbors does not add the cached descriptor of the rejecting range itself: it may be older, and still contain
+// the key.
 func (c *Cache) WithNeighbors(refusal []*metapb.RangeDescriptor) []*metapb.RangeDescriptor {
 	out := refusal
 	for _, d := range refusal {
@@ -129,10 +135,11 @@ func (c *Cache) WithNeighbors(refusal []*metapb.RangeDescriptor) []*metapb.Range
 	return out
 }
 
-// MarkSuspect marks the cached descriptor d as suspect, because a node that it lists knows no leader of the range (Try.Suspect). It reports true if d has
-// been suspect for longer than an election takes. Then d may be stale, and the caller should look for a newer one (NewRefresh). The cache keeps d, which
-// is still right if the election takes that long. MarkSuspect returns true at most once per RefreshAfter for all callers, so requests that wait for the
-// same leader do not overload the index.
+// MarkSuspect marks the cached descriptor d as suspect, because a node that it lists knows no leader of the range
+// (Try.Suspect). It reports true if d has been suspect for longer than an election takes. Then d may be stale, and the
+// caller should look for a newer one (NewRefresh). The cache keeps d, which is still right if the election takes that
+// long. MarkSuspect returns true at most once per RefreshAfter for all callers, so requests that wait for the same
+// leader do not overload the index.
 func (c *Cache) MarkSuspect(d *metapb.RangeDescriptor, now base.Instant) bool {
 	return c.markSuspect(d, now, false)
 }
@@ -193,7 +200,8 @@ func (c *Cache) remove(d *metapb.RangeDescriptor) {
 // check panics unless the descriptors are ordered and disjoint.
 func (c *Cache) check() {
 	all := c.All()
-	invariants.Check(len(all) == len(c.byID) && len(all) == c.byUse.Len(), "the cache holds %d descriptors of %d ranges", len(all), len(c.byID))
+	invariants.Check(len(all) == len(c.byID) && len(all) == c.byUse.Len(),
+		"the cache holds %d descriptors of %d ranges", len(all), len(c.byID))
 	invariants.Check(len(c.suspect) <= len(all), "%d suspect descriptors in a cache of %d", len(c.suspect), len(all))
 	for i := 1; i < len(all); i++ {
 		a, b := all[i-1], all[i]

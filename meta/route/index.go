@@ -1,9 +1,10 @@
 // Package route finds the range that contains a key, and the node to ask.
 //
-// Each range stores its own descriptor. The `meta` keyspace indexes the descriptors by keyspace and end key, and `root`, a single range that never
-// splits, indexes `meta`. So a lookup takes at most three hops: root, meta, the range. The indexes and the Cache may be stale. A range rejects
-// requests for keys outside its span, and returns the descriptors that it knows; they update the cache, and the request continues from there.
-// Correctness never depends on the result of a lookup.
+// Each range stores its own descriptor. The `meta` keyspace indexes the descriptors by keyspace and end key, and
+// `root`, a single range that never splits, indexes `meta`. So a lookup takes at most three hops: root, meta, the
+// range. The indexes and the Cache may be stale. A range rejects requests for keys outside its span, and returns the
+// descriptors that it knows; they update the cache, and the request continues from there. Correctness never depends on
+// the result of a lookup.
 //
 // Lookup and Retry are state machines without I/O: they return what to ask or wait for, and the caller does it.
 package route
@@ -22,8 +23,8 @@ const (
 	endOfKeyspace = 2
 )
 
-// IndexKeyspace returns the keyspace that indexes the ranges of ks: `meta`, or `root` for the ranges of `meta`. It returns false for `root`, which no
-// index contains; nodes learn its descriptor when they join.
+// IndexKeyspace returns the keyspace that indexes the ranges of ks: `meta`, or `root` for the ranges of `meta`. It
+// returns false for `root`, which no index contains; nodes learn its descriptor when they join.
 func IndexKeyspace(ks base.KeyspaceID) (base.KeyspaceID, bool) {
 	switch ks {
 	case base.KeyspaceRoot:
@@ -34,8 +35,8 @@ func IndexKeyspace(ks base.KeyspaceID) (base.KeyspaceID, bool) {
 	return base.KeyspaceMeta, true
 }
 
-// IndexKey returns the index key of the range of ks that ends at end, where an empty end is the end of the keyspace. The keys order by keyspace, then
-// by end.
+// IndexKey returns the index key of the range of ks that ends at end, where an empty end is the end of the keyspace.
+// The keys order by keyspace, then by end.
 func IndexKey(ks base.KeyspaceID, end []byte) []byte {
 	k := binary.BigEndian.AppendUint64(make([]byte, 0, 9+len(end)), uint64(ks))
 	if len(end) == 0 {

@@ -9,8 +9,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Lookup finds the range that contains a key, in the cache or through the indexes. It does no I/O: Next returns a Question, and the caller passes the
-// answer to Learn, Moved or NoLeader, until Next returns Found or Failed. Answers go into the shared cache, where other lookups find them.
+// Lookup finds the range that contains a key, in the cache or through the indexes. It does no I/O: Next returns a
+// Question, and the caller passes the answer to Learn, Moved or NoLeader, until Next returns Found or Failed. Answers
+// go into the shared cache, where other lookups find them.
 type Lookup struct {
 	cache    *Cache
 	ks       base.KeyspaceID
@@ -22,8 +23,8 @@ type Lookup struct {
 	from     []byte   // the index has no entry for the key below this index key; nil: nothing is known
 }
 
-// NoRange ends a lookup because an index lacks an entry, or after too many questions. The entry may be about to be published, so the lookup may be
-// retried.
+// NoRange ends a lookup because an index lacks an entry, or after too many questions. The entry may be about to be
+// published, so the lookup may be retried.
 type NoRange struct {
 	Keyspace base.KeyspaceID
 	Key      []byte
@@ -41,8 +42,8 @@ type Question struct {
 	Failed *NoRange
 	// Root asks for the descriptor of the root range, which a node knows since it joined.
 	Root bool
-	// Index asks for the first index entry in [Start, End), by a linearizable read if possible. If there is none, and the index continues in another
-	// range, the next question reads that one.
+	// Index asks for the first index entry in [Start, End), by a linearizable read if possible. If there is none, and
+	// the index continues in another range, the next question reads that one.
 	Index *IndexRead
 }
 
@@ -58,8 +59,8 @@ func NewLookup(c *Cache, ks base.KeyspaceID, key []byte) *Lookup {
 	return &Lookup{cache: c, ks: ks, key: key}
 }
 
-// NewRefresh returns a lookup for a descriptor newer than d, which is cached but may be stale. It reads the index once. If the index has nothing newer,
-// the lookup fails and the cache remains unchanged.
+// NewRefresh returns a lookup for a descriptor newer than d, which is cached but may be stale. It reads the index once.
+// If the index has nothing newer, the lookup fails and the cache remains unchanged.
 func NewRefresh(c *Cache, d *metapb.RangeDescriptor, key []byte) *Lookup {
 	return &Lookup{cache: c, ks: base.KeyspaceID(d.KeyspaceId), key: key, suspect: d}
 }
@@ -101,14 +102,15 @@ func (l *Lookup) Moved(known ...*metapb.RangeDescriptor) {
 	}
 }
 
-// NoLeader reports that all nodes of the index range answered the last question with base.NotLeader. The lookup must pause. The result is true if the
-// index range itself should be looked up again: under the conditions of Cache.MarkSuspect, or at once if this lookup is a refresh (NewRefresh), which has
-// waited already.
+// NoLeader reports that all nodes of the index range answered the last question with base.NotLeader. The lookup must
+// pause. The result is true if the index range itself should be looked up again: under the conditions of
+// Cache.MarkSuspect, or at once if this lookup is a refresh (NewRefresh), which has waited already.
 func (l *Lookup) NoLeader(now base.Instant) bool {
 	return l.pending.Index != nil && l.cache.markSuspect(l.pending.Index.Range, now, l.suspect != nil)
 }
 
-// same reports whether a and b read the same entry from the same range. If the answer to a did not help, b's will not either.
+// same reports whether a and b read the same entry from the same range. If the answer to a did not help, b's will not
+// either.
 func (a Question) same(b Question) bool {
 	if a.Index == nil || b.Index == nil {
 		return a.Root && b.Root

@@ -36,8 +36,9 @@ func (l *layout) split(t *rapid.T) {
 	l.now = append(l.now[:i:i], append([]*metapb.RangeDescriptor{left, right}, l.now[i+1:]...)...)
 }
 
-// TestCacheConverges: the cache receives current and outdated descriptors in any order. It never replaces a newer descriptor by an older
-// one, has no overlapping ones, and respects its limit. After all current descriptors, it finds every key.
+// TestCacheConverges: the cache receives current and outdated descriptors in any order. It never replaces a newer
+// descriptor by an older one, has no overlapping ones, and respects its limit. After all current descriptors, it finds
+// every key.
 func TestCacheConverges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := &layout{now: []*metapb.RangeDescriptor{desctest.First(10, base.KeyspaceDefault)}, next: 11}
@@ -96,13 +97,14 @@ func sound(t *rapid.T, c *route.Cache, limit int) {
 	}
 }
 
-// TestLookupIsBounded: a lookup ends after a limited number of requests, with a range that contains the key or with an error, whatever the
-// responses are.
+// TestLookupIsBounded: a lookup ends after a limited number of requests, with a range that contains the key or with an
+// error, whatever the responses are.
 func TestLookupIsBounded(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := route.NewCache(8)
 		any := rapid.Custom(func(t *rapid.T) *metapb.RangeDescriptor {
-			d := desctest.First(base.RangeID(rapid.IntRange(1, 5).Draw(t, "range")), base.KeyspaceID(rapid.IntRange(1, 4).Draw(t, "keyspace")))
+			d := desctest.First(base.RangeID(rapid.IntRange(1, 5).Draw(t, "range")),
+				base.KeyspaceID(rapid.IntRange(1, 4).Draw(t, "keyspace")))
 			d.Generation = rapid.Uint64Range(0, 5).Draw(t, "generation") // 0 is invalid
 			if rapid.Bool().Draw(t, "cut") {
 				d.Start = rapid.SliceOfN(rapid.Byte(), 0, 3).Draw(t, "start")
@@ -110,7 +112,8 @@ func TestLookupIsBounded(t *testing.T) {
 			}
 			return d
 		})
-		ks, key := base.KeyspaceID(rapid.IntRange(1, 4).Draw(t, "keyspace")), rapid.SliceOfN(rapid.Byte(), 0, 2).Draw(t, "key")
+		ks, key := base.KeyspaceID(rapid.IntRange(1, 4).Draw(t, "keyspace")),
+			rapid.SliceOfN(rapid.Byte(), 0, 2).Draw(t, "key")
 		l := route.NewLookup(c, ks, key)
 		for asked := 0; ; asked++ {
 			q := l.Next()
@@ -133,8 +136,9 @@ func TestLookupIsBounded(t *testing.T) {
 	})
 }
 
-// TestIndexIsReadRarelyWithoutLeader: while a range has no leader, the index is read again at most once per RefreshAfter, regardless of the number of requests, and
-// not before that time has passed. If the range stays without a leader, the index is read.
+// TestIndexIsReadRarelyWithoutLeader: while a range has no leader, the index is read again at most once per
+// RefreshAfter, regardless of the number of requests, and not before that time has passed. If the range stays without a
+// leader, the index is read.
 func TestIndexIsReadRarelyWithoutLeader(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := route.NewCache(4)
@@ -167,17 +171,26 @@ func TestIndexIsReadRarelyWithoutLeader(t *testing.T) {
 	})
 }
 
-// TestAttemptsReachAllReplicas: while no node leads the range, the attempts of a request go to every node that may have a replica, in turn. They go to the
-// requesting node only if it has a replica or is in the descriptor, or if there is no other node.
+// TestAttemptsReachAllReplicas: while no node leads the range, the attempts of a request go to every node that may have
+// a replica, in turn. They go to the requesting node only if it has a replica or is in the descriptor, or if there is
+// no other node.
 func TestAttemptsReachAllReplicas(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		d := desctest.First(10, base.KeyspaceDefault)
 		d.Replicas = nil
 		for i, n := range rapid.SliceOfNDistinct(rapid.Uint64Range(1, 6), 1, 6, rapid.ID).Draw(t, "nodes") {
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: n, Role: rapid.SampledFrom([]metapb.ReplicaRole{
-				metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_LEARNER}).Draw(t, "role")})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: uint64(i + 1),
+				NodeId:    n,
+				Role: rapid.SampledFrom([]metapb.ReplicaRole{
+					metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_LEARNER}).Draw(t, "role"),
+			})
 		}
-		own := route.LocalReplica{Node: base.NodeID(rapid.IntRange(1, 6).Draw(t, "own")), Has: rapid.Bool().Draw(t, "has"), Leader: base.NodeID(rapid.IntRange(0, 8).Draw(t, "leader"))}
+		own := route.LocalReplica{
+			Node:   base.NodeID(rapid.IntRange(1, 6).Draw(t, "own")),
+			Has:    rapid.Bool().Draw(t, "has"),
+			Leader: base.NodeID(rapid.IntRange(0, 8).Draw(t, "leader")),
+		}
 		var r route.Retry
 		step := func(err error) base.NodeID {
 			to := r.Target(d, own)
@@ -185,7 +198,10 @@ func TestAttemptsReachAllReplicas(t *testing.T) {
 			return to
 		}
 		for range rapid.IntRange(0, 20).Draw(t, "before") {
-			step(rapid.SampledFrom([]error{&base.NotLeader{}, &base.NotLeader{HintNode: 9}, &base.RangeMoved{}, &base.Throttled{}, &route.NoRange{}}).Draw(t, "refusal"))
+			step(rapid.SampledFrom([]error{
+				&base.NotLeader{}, &base.NotLeader{HintNode: 9}, &base.RangeMoved{},
+				&base.Throttled{}, &route.NoRange{},
+			}).Draw(t, "refusal"))
 		}
 		step(&base.NotLeader{}) // consumes the hint, if there was one
 		asked := map[base.NodeID]bool{}

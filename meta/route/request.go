@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Request decides where a request goes, and whether and when it is repeated after a failure. It does no I/O: the caller finds the range in the cache or
-// with a Lookup, tries the node, and calls Succeeded or Failed.
+// Request decides where a request goes, and whether and when it is repeated after a failure. It does no I/O: the caller
+// finds the range in the cache or with a Lookup, tries the node, and calls Succeeded or Failed.
 type Request struct {
 	Keyspace base.KeyspaceID
 	Key      []byte // its range serves the request
@@ -25,7 +25,8 @@ type Next struct {
 	Err error
 	// Wait is the pause before the next attempt. It ends early if a leader or a descriptor becomes known.
 	Wait time.Duration
-	// Refresh is set if the index should be asked for a newer descriptor than this one, in the background (see NewRefresh).
+	// Refresh is set if the index should be asked for a newer descriptor than this one, in the background (see
+	// NewRefresh).
 	Refresh *metapb.RangeDescriptor
 }
 
@@ -42,7 +43,8 @@ func (q *Request) Succeeded(c *Cache) {
 	}
 }
 
-// Failed records the error of the last attempt, which is one of package base, or a *NoRange from a lookup. Any other error is the request's own result.
+// Failed records the error of the last attempt, which is one of package base, or a *NoRange from a lookup. Any other
+// error is the request's own result.
 func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
 	asked := q.asked
 	q.asked = nil
@@ -64,8 +66,8 @@ func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
 	next.Wait = try.Wait
 	if try.Suspect && asked != nil {
 		q.suspect = true
-		// The first nodes cache the descriptor of sys while it has one or two replicas, and keep it for as long as those
-		// answer. They cannot elect a successor, so waiting for an election is pointless.
+		// The first nodes cache the descriptor of sys while it has one or two replicas, and keep it for as long as
+		// those answer. They cannot elect a successor, so waiting for an election is pointless.
 		early := q.Keyspace == base.KeyspaceSys && len(asked.Replicas) < 3
 		if c.markSuspect(asked, now, early) {
 			next.Refresh = asked

@@ -13,15 +13,16 @@ import (
 // LocalReplica describes the local replica of a range. The zero value means that there is none.
 type LocalReplica struct {
 	Node base.NodeID
-	// Has reports whether the node has an initialized replica. An uninitialized one cannot answer, and its information does not count: it may have
-	// been removed since, and know a leader from long ago.
+	// Has reports whether the node has an initialized replica. An uninitialized one cannot answer, and its information
+	// does not count: it may have been removed since, and know a leader from long ago.
 	Has    bool
 	Leader base.NodeID // leader known to that replica, or 0
 }
 
-// Order returns the nodes to try for a range, without duplicates: the local node if it has a replica (it answers at once and may know the leader),
-// then voters, then learners. A local node without a replica is left out, unless the descriptor lists no other node. Then it is the only result, and
-// the caller must reject the request like any node without a replica.
+// Order returns the nodes to try for a range, without duplicates: the local node if it has a replica (it answers at
+// once and may know the leader), then voters, then learners. A local node without a replica is left out, unless the
+// descriptor lists no other node. Then it is the only result, and the caller must reject the request like any node
+// without a replica.
 func Order(d *metapb.RangeDescriptor, own LocalReplica) []base.NodeID {
 	out := make([]base.NodeID, 0, len(d.GetReplicas()))
 	if own.Has && desc.ReplicaOn(d, own.Node) != nil {
@@ -30,7 +31,8 @@ func Order(d *metapb.RangeDescriptor, own LocalReplica) []base.NodeID {
 	for _, learners := range []bool{false, true} {
 		for _, r := range d.GetReplicas() {
 			n := base.NodeID(r.NodeId)
-			if (r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER) == learners && n != own.Node && !slices.Contains(out, n) {
+			if (r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER) == learners &&
+				n != own.Node && !slices.Contains(out, n) {
 				out = append(out, n)
 			}
 		}
@@ -41,8 +43,8 @@ func Order(d *metapb.RangeDescriptor, own LocalReplica) []base.NodeID {
 	return out
 }
 
-// Retry is the retry state of a request. It is a value: After returns the next state. The zero value is a request before its first attempt. Only
-// failures that certainly had no effect are retried.
+// Retry is the retry state of a request. It is a value: After returns the next state. The zero value is a request
+// before its first attempt. Only failures that certainly had no effect are retried.
 type Retry struct {
 	tries  int           // failed attempts
 	turn   int           // of these, those that moved on to the next node
@@ -52,9 +54,9 @@ type Retry struct {
 	busy   bool          // the last node was overloaded, which does not mean that it is the wrong one
 }
 
-// Target returns the node to try now: the one suggested by the last response, the leader known to the local replica, or the range's nodes in turn.
-// The local replica may be wrong for a long time, so it alternates with the others. If the target is the local node and has no replica, the attempt
-// fails with base.RangeMoved, as on any node without one.
+// Target returns the node to try now: the one suggested by the last response, the leader known to the local replica, or
+// the range's nodes in turn. The local replica may be wrong for a long time, so it alternates with the others. If the
+// target is the local node and has no replica, the attempt fails with base.RangeMoved, as on any node without one.
 func (r Retry) Target(d *metapb.RangeDescriptor, own LocalReplica) base.NodeID {
 	switch {
 	case r.hint != 0:
@@ -69,15 +71,17 @@ func (r Retry) Target(d *metapb.RangeDescriptor, own LocalReplica) base.NodeID {
 // Try is the next action of a request.
 type Try struct {
 	GiveUp bool
-	// Wait is the pause before the next attempt. It ends early if the missing leader or descriptor becomes known. 0 means none.
+	// Wait is the pause before the next attempt. It ends early if the missing leader or descriptor becomes known. 0
+	// means none.
 	Wait time.Duration
-	// Suspect is set if the node does not lead the range and knows no leader. That happens in every election. But it never ends if all nodes of the
-	// range left after its descriptor was cached, or are unreachable. Cache.MarkSuspect distinguishes the two.
+	// Suspect is set if the node does not lead the range and knows no leader. That happens in every election. But it
+	// never ends if all nodes of the range left after its descriptor was cached, or are unreachable. Cache.MarkSuspect
+	// distinguishes the two.
 	Suspect bool
 }
 
-// After returns the next action after err, which is an error of package base or NoRange. Any other error is the command's own result, and ends the
-// request.
+// After returns the next action after err, which is an error of package base or NoRange. Any other error is the
+// command's own result, and ends the request.
 func (r Retry) After(err error) (Retry, Try) {
 	var (
 		ambiguous *base.Ambiguous

@@ -19,10 +19,11 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: cache (creates a cache; limit=), put, drop, find (ks= key=), show;
-// index (the content of root and meta, one descriptor per line), ranges (the actual ranges), unled (the ranges without a leader: r2 r3),
-// lookup (ks= key= at=; with again, although a descriptor is cached); doubt (marks a route as suspect; at=), trust (clears that); targets
-// (self=, has, leader=: prints the targets of attempts that are refused without a hint), retry (one error per line).
+// TestStories runs the dialogues in testdata/stories. The commands are: cache (creates a cache; limit=), put, drop,
+// find (ks= key=), show; index (the content of root and meta, one descriptor per line), ranges (the actual ranges),
+// unled (the ranges without a leader: r2 r3), lookup (ks= key= at=; with again, although a descriptor is cached); doubt
+// (marks a route as suspect; at=), trust (clears that); targets (self=, has, leader=: prints the targets of attempts
+// that are refused without a hint), retry (one error per line).
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{c: route.NewCache(100)}
@@ -100,7 +101,11 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 		var self, leader uint64
 		c.ScanArgs(t, "self", &self)
 		c.MaybeScanArgs(t, "leader", &leader)
-		return targets(ds[0], route.LocalReplica{Node: base.NodeID(self), Has: c.HasArg("has"), Leader: base.NodeID(leader)}), nil
+		return targets(ds[0], route.LocalReplica{
+			Node:   base.NodeID(self),
+			Has:    c.HasArg("has"),
+			Leader: base.NodeID(leader),
+		}), nil
 	case "retry":
 		return retries(c.Input)
 	default:
@@ -145,7 +150,9 @@ func (s *story) read(b *strings.Builder, l *route.Lookup, r *route.IndexRead) bo
 	}
 	if now := s.holder(r.Keyspace, r.Start); now == nil || now.RangeId != r.Range.RangeId {
 		fmt.Fprintf(b, "range moved; %s\n", desc.Format(now))
-		l.Moved(slices.DeleteFunc([]*metapb.RangeDescriptor{now}, func(d *metapb.RangeDescriptor) bool { return d == nil })...)
+		l.Moved(slices.DeleteFunc([]*metapb.RangeDescriptor{now}, func(d *metapb.RangeDescriptor) bool {
+			return d == nil
+		})...)
 		return true
 	}
 	var keys []string
@@ -187,7 +194,8 @@ func targets(d *metapb.RangeDescriptor, own route.LocalReplica) string {
 	return fmt.Sprintln(out)
 }
 
-// retries parses one error per line: its kind, then its argument. The range is on node 1, and the requesting node has no replica of it.
+// retries parses one error per line: its kind, then its argument. The range is on node 1, and the requesting node has
+// no replica of it.
 func retries(input string) (string, error) {
 	var (
 		b strings.Builder
@@ -263,7 +271,9 @@ func place(t *testing.T, c *datadriven.TestData) (base.KeyspaceID, []byte) {
 func TestRetriesAreBounded(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var r route.Retry
-		kinds := []error{&base.NotLeader{}, &base.NotLeader{HintNode: 3}, &base.RangeMoved{}, &base.Throttled{}, &route.NoRange{}}
+		kinds := []error{
+			&base.NotLeader{}, &base.NotLeader{HintNode: 3}, &base.RangeMoved{}, &base.Throttled{}, &route.NoRange{},
+		}
 		direct := 0
 		for range route.RetryTries {
 			var try route.Try
@@ -286,7 +296,8 @@ func TestRetriesAreBounded(t *testing.T) {
 	})
 }
 
-// TestIndexKeyOrder: index keys are ordered by keyspace and end key, with the end of a keyspace last, and can be decoded.
+// TestIndexKeyOrder: index keys are ordered by keyspace and end key, with the end of a keyspace last, and can be
+// decoded.
 func TestIndexKeyOrder(t *testing.T) {
 	end := rapid.SliceOfN(rapid.SampledFrom([]byte{0, 1, 2, 'a', 0xff}), 0, 4)
 	rapid.Check(t, func(t *rapid.T) {
@@ -337,8 +348,8 @@ func FuzzDecodeIndexKey(f *testing.F) {
 	})
 }
 
-// TestRefusalWithOldDescriptorIsIgnored: a node that had a replica once may return the descriptor with which it was requested. The cache must not store
-// it again, or requests would go to the same node forever.
+// TestRefusalWithOldDescriptorIsIgnored: a node that had a replica once may return the descriptor with which it was
+// requested. The cache must not store it again, or requests would go to the same node forever.
 func TestRefusalWithOldDescriptorIsIgnored(t *testing.T) {
 	asked := desctest.First(9, 9)
 	asked.Generation = 3
@@ -357,8 +368,8 @@ func TestRefusalWithOldDescriptorIsIgnored(t *testing.T) {
 	}
 }
 
-// TestRefusalOmitsPreviousDescriptor: a node whose cache does not have the split of its own range yet must not return the range's previous
-// descriptor next to the current one.
+// TestRefusalOmitsPreviousDescriptor: a node whose cache does not have the split of its own range yet must not return
+// the range's previous descriptor next to the current one.
 func TestRefusalOmitsPreviousDescriptor(t *testing.T) {
 	before := desctest.First(9, 9)
 	left := desc.Clone(before)
@@ -370,8 +381,8 @@ func TestRefusalOmitsPreviousDescriptor(t *testing.T) {
 	}
 }
 
-// TestLookupContinuesInNextIndexRange: the descriptor of a key's range may be in a later range of the index than the one that covers the
-// key's index position.
+// TestLookupContinuesInNextIndexRange: the descriptor of a key's range may be in a later range of the index than the
+// one that covers the key's index position.
 func TestLookupContinuesInNextIndexRange(t *testing.T) {
 	parse := func(s string) *metapb.RangeDescriptor {
 		d, err := desctest.Parse(s)

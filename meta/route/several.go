@@ -6,11 +6,14 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// CheckSeveral returns an error if the request spans more than one range: the range contains the request's first key, by which it was found, and rejected
-// the request, so it lacks another key. CheckSeveral returns nil if there may be another reason. A node without a replica rejects every key, and a range
-// that has changed since the descriptor asked may have lacked the first key then. The response may also list outdated or newer descriptors of other
-// ranges; they do not count.
-func CheckSeveral(moved *base.RangeMoved, asked *metapb.RangeDescriptor, ks base.KeyspaceID, key []byte) *base.SeveralRanges {
+// CheckSeveral returns an error if the request spans more than one range: the range contains the request's first key,
+// by which it was found, and rejected the request, so it lacks another key. CheckSeveral returns nil if there may be
+// another reason. A node without a replica rejects every key, and a range that has changed since the descriptor asked
+// may have lacked the first key then. The response may also list outdated or newer descriptors of other ranges; they do
+// not count.
+func CheckSeveral(
+	moved *base.RangeMoved, asked *metapb.RangeDescriptor, ks base.KeyspaceID, key []byte,
+) *base.SeveralRanges {
 	if moved.Absent {
 		return nil
 	}

@@ -9,8 +9,9 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// TestSeveralRangesRequiresCurrentDescriptor: a request is rejected because its keys are in several ranges only if the request was sent with the current descriptor.
-// A range that was merged in the meantime contains the key that it has refused. (Under load, a put of one key failed.)
+// TestSeveralRangesRequiresCurrentDescriptor: a request is rejected because its keys are in several ranges only if the
+// request was sent with the current descriptor. A range that was merged in the meantime contains the key that it has
+// refused. (Under load, a put of one key failed.)
 func TestSeveralRangesRequiresCurrentDescriptor(t *testing.T) {
 	parse := func(s string) *metapb.RangeDescriptor {
 		d, err := desctest.Parse(s)
@@ -33,7 +34,8 @@ func TestSeveralRangesRequiresCurrentDescriptor(t *testing.T) {
 		{"another key is in another range", left, "a", []*metapb.RangeDescriptor{left, right}, true},
 		{"split in the meantime: a retry may succeed", whole, "a", []*metapb.RangeDescriptor{left, right}, false},
 		{"the key is in another range", whole, "z", []*metapb.RangeDescriptor{left, right}, false},
-		{"split in the meantime, with an outdated descriptor of the right part", whole, "z", []*metapb.RangeDescriptor{left, whole}, false},
+		{"split in the meantime, with an outdated descriptor of the right part", whole,
+			"z", []*metapb.RangeDescriptor{left, whole}, false},
 		{"split and merged in the meantime", whole, "z", []*metapb.RangeDescriptor{left, merged}, false},
 		{"merged in the meantime", left, "a", []*metapb.RangeDescriptor{merged}, false},
 		{"no descriptors", left, "a", nil, false},

@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// BenchmarkStep measures one second of a scheduler for 100,000 ranges on 100 nodes: all nodes are updated, one range has changed, and the
-// planner runs.
+// BenchmarkStep measures one second of a scheduler for 100,000 ranges on 100 nodes: all nodes are updated, one range
+// has changed, and the planner runs.
 func BenchmarkStep(b *testing.B) {
 	const nodes, ranges = 100, 100_000
 	d := scheduler.New(scheduler.Config{Node: 1, Life: 1, Index: base.KeyspaceMeta})

@@ -16,13 +16,16 @@ import (
 
 // GoalName returns a short name for operators.
 func GoalName(g allocator.Goal) string {
-	names := [...]string{"", "complete changes", "protect quorums", "requested", "replace failed nodes", "drain", "replication factor", "constraints",
-		"diversity", "balance", "leaders", "hot ranges"}
+	names := [...]string{
+		"", "complete changes", "protect quorums", "requested", "replace failed nodes",
+		"drain", "replication factor", "constraints",
+		"diversity", "balance", "leaders", "hot ranges",
+	}
 	return names[min(int(g), len(names)-1)]
 }
 
-// Explain returns what would be decided for a range now, why, and what is in flight for it. It returns nil for an unknown range. See
-// allocator.Explain for from.
+// Explain returns what would be decided for a range now, why, and what is in flight for it. It returns nil for an
+// unknown range. See allocator.Explain for from.
 func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanation {
 	r := s.ranges[id]
 	if r == nil {
@@ -30,7 +33,8 @@ func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanati
 	}
 	out := Explain(s.snap, r.desc, from)
 	if !s.Ready() {
-		out.Advice = append(out.Advice, "ask again in a few seconds: the scheduler of this range has just started and lacks some facts")
+		out.Advice = append(out.Advice,
+			"ask again in a few seconds: the scheduler of this range has just started and lacks some facts")
 	}
 	if e := s.ledger[id]; e != nil {
 		out.UnderWay = s.say(e)
@@ -41,7 +45,13 @@ func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanati
 // Explain returns the result of allocator.Explain as a message.
 func Explain(snap *allocator.Snapshot, d *metapb.RangeDescriptor, from base.NodeID) *metapb.Explanation {
 	x := allocator.Explain(snap, base.RangeID(d.RangeId), from)
-	out := &metapb.Explanation{Range: proto.CloneOf(d), Reason: x.Why, Advice: x.Advice, Stuck: x.Stuck, FromNode: uint64(x.Sieve.From)}
+	out := &metapb.Explanation{
+		Range:    proto.CloneOf(d),
+		Reason:   x.Why,
+		Advice:   x.Advice,
+		Stuck:    x.Stuck,
+		FromNode: uint64(x.Sieve.From),
+	}
 	if x.Decision.Goal != allocator.GoalNone {
 		out.Decision, out.Reason, out.Goal = Describe(&x.Decision), x.Decision.Reason, GoalName(x.Decision.Goal)
 	}
@@ -72,7 +82,12 @@ func PlannerNodes(records []*metapb.NodeRecord, health []*metapb.NodeHealth, ops
 }
 
 func candidate(m *metapb.RangeDescriptor, c *allocator.Score) *metapb.Candidate {
-	out := &metapb.Candidate{NodeId: uint64(c.Node), Holds: desc.ReplicaOn(m, c.Node) != nil, Allowed: c.Against == "", Score: c.Score}
+	out := &metapb.Candidate{
+		NodeId:  uint64(c.Node),
+		Holds:   desc.ReplicaOn(m, c.Node) != nil,
+		Allowed: c.Against == "",
+		Score:   c.Score,
+	}
 	if c.Against != "" {
 		out.Against = []string{c.Against}
 	}

@@ -9,12 +9,20 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 )
 
-// TestNodeOnHoldIsNotReplaced: the replicas of a node on hold are not replaced, however long it is down. They are when the hold ends.
+// TestNodeOnHoldIsNotReplaced: the replicas of a node on hold are not replaced, however long it is down. They are when
+// the hold ends.
 func TestNodeOnHoldIsNotReplaced(t *testing.T) {
 	const hold = 60 * time.Second
 	w := newWorld(1, 4)
 	w.addRange(descriptor(100, 1, 2, 3))
-	w.ops = []*metapb.Operation{{OpId: 7, Kind: metapb.OperationKind_OPERATION_KIND_HOLD, State: metapb.OperationState_OPERATION_STATE_RUNNING, Nodes: []uint64{3}}}
+	w.ops = []*metapb.Operation{
+		{
+			OpId:  7,
+			Kind:  metapb.OperationKind_OPERATION_KIND_HOLD,
+			State: metapb.OperationState_OPERATION_STATE_RUNNING,
+			Nodes: []uint64{3},
+		},
+	}
 	w.scheduler(0)
 	w.run(10 * time.Second)
 	w.nodes[3].down = true

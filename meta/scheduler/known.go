@@ -208,8 +208,8 @@ func (s *Scheduler) SetNodes(records []*metapb.NodeRecord, health []*metapb.Node
 	}
 }
 
-// updateNode passes a node to the planner, if it changed. A node that an operation may stop counts as overloaded, and also as cordoned, because
-// urgent repairs would otherwise still choose it.
+// updateNode passes a node to the planner, if it changed. A node that an operation may stop counts as overloaded, and
+// also as cordoned, because urgent repairs would otherwise still choose it.
 func (s *Scheduler) updateNode(id base.NodeID) {
 	n := s.nodes[id]
 	load := n.health.GetLoad()
@@ -220,11 +220,20 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		n.slow = min(n.slow, s.now)
 	}
 	v := allocator.Node{
-		ID: id, Attributes: Attributes(n.record), State: state(n.record.State), Cordoned: n.record.Cordoned, Draining: n.record.Draining,
-		Suspected: time.Duration(max(n.health.GetSuspectedMicros(), 0)) * time.Microsecond, Slow: n.health.GetSlow(), Overloaded: s.busyThreshold.of(load),
-		Weight: weight(n.record.DiskBytes, s.medianCapacity.disk), LeadWeight: weight(uint64(n.record.Cpus), s.medianCapacity.cpus),
-		DiskBytes: int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)), DiskUsed: int64(load.GetDiskUsed()),
-		Unsteady: liveness.IsUnsteady(n.health), Distances: distances(n.view.Distances, n.health),
+		ID:         id,
+		Attributes: Attributes(n.record),
+		State:      state(n.record.State),
+		Cordoned:   n.record.Cordoned,
+		Draining:   n.record.Draining,
+		Suspected:  time.Duration(max(n.health.GetSuspectedMicros(), 0)) * time.Microsecond,
+		Slow:       n.health.GetSlow(),
+		Overloaded: s.busyThreshold.of(load),
+		Weight:     weight(n.record.DiskBytes, s.medianCapacity.disk),
+		LeadWeight: weight(uint64(n.record.Cpus), s.medianCapacity.cpus),
+		DiskBytes:  int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)),
+		DiskUsed:   int64(load.GetDiskUsed()),
+		Unsteady:   liveness.IsUnsteady(n.health),
+		Distances:  distances(n.view.Distances, n.health),
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight) // a node can lead only what it holds
 	switch {
@@ -238,7 +247,8 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	if op := s.stopping[id]; op != 0 {
 		v.Cordoned = true // for urgent repairs, which accept an overloaded node
 		v.Overloaded = fmt.Sprintf("operation %d may stop it", op)
-		if v.State == allocator.Failed || v.State == allocator.Suspect { // the stop was announced: replace nothing meanwhile
+		// The stop was announced: replace nothing meanwhile.
+		if v.State == allocator.Failed || v.State == allocator.Suspect {
 			v.State, v.Suspected = allocator.Suspect, 0
 		}
 	}
@@ -264,8 +274,10 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 // equal reports whether the planner would treat both alike. Disk usage always changes; less than 1 % is ignored.
 func equal(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
-	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) && a.State == b.State && a.Cordoned == b.Cordoned &&
-		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor && a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
+	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) &&
+		a.State == b.State && a.Cordoned == b.Cordoned &&
+		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor &&
+		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
 		a.OverloadLasts == b.OverloadLasts && a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes) &&
 		a.Unsteady == b.Unsteady && maps.Equal(a.Distances, b.Distances)
 }
@@ -277,7 +289,8 @@ func distances(known map[base.NodeID]time.Duration, h *metapb.NodeHealth) (out m
 		return known
 	}
 	for _, peer := range h.Hears {
-		id, d := base.NodeID(peer.NodeId), (time.Duration(peer.DistanceMicros) * time.Microsecond).Round(time.Millisecond)
+		id, d := base.NodeID(peer.NodeId),
+			(time.Duration(peer.DistanceMicros) * time.Microsecond).Round(time.Millisecond)
 		if (d - known[id]).Abs() <= known[id]/10+distanceNoise {
 			d = known[id]
 		}
@@ -326,8 +339,10 @@ func (s *Scheduler) SetOperations(ops []*metapb.Operation) {
 			for _, n := range op.Nodes {
 				stopping[base.NodeID(n)] = op.OpId
 			}
-		case op.State == metapb.OperationState_OPERATION_STATE_RUNNING && op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE:
-			if old := relocations[base.RangeID(op.RangeId)]; old == nil || old.OpId < op.OpId { // the newest request counts
+		case op.State == metapb.OperationState_OPERATION_STATE_RUNNING &&
+			op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE:
+			// The newest request counts.
+			if old := relocations[base.RangeID(op.RangeId)]; old == nil || old.OpId < op.OpId {
 				relocations[base.RangeID(op.RangeId)] = op
 			}
 		}
@@ -392,7 +407,8 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 	}
 	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, ids(m.Behind), m.Busy
 	r.copyTime, r.unfit = time.Duration(m.CopyMicros)*time.Microsecond, ids(m.Unfit)
-	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 { // reports usually carry only the generation
+	// reports usually carry only the generation
+	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {
 		r.desc = proto.CloneOf(m.Descriptor_)
 	}
 	if desc.ReplicaOn(r.desc, by) == nil {
@@ -414,8 +430,8 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 	s.updatePlanner(id)
 }
 
-// updateLoad takes over the reported load, unless it is lower than before and the leader is new. A new leader has counted only for a moment; its node would
-// seem idle, receive more leaders than its share, and give them back later.
+// updateLoad takes over the reported load, unless it is lower than before and the leader is new. A new leader has
+// counted only for a moment; its node would seem idle, receive more leaders than its share, and give them back later.
 func (r *rangeInfo) updateLoad(now base.Instant) {
 	if now >= r.provisionalUntil || r.reportedLoad > r.load {
 		r.load = r.reportedLoad

@@ -45,7 +45,13 @@ type assigned struct {
 }
 
 func watchLaws(t *rapid.T, w *world) {
-	l := &laws{t: t, w: w, granted: make(map[grant]base.Instant), sent: make(map[grant]base.Instant), last: make(map[decided]assigned)}
+	l := &laws{
+		t:       t,
+		w:       w,
+		granted: make(map[grant]base.Instant),
+		sent:    make(map[grant]base.Instant),
+		last:    make(map[decided]assigned),
+	}
 	w.watch = watch{action: l.action, event: l.event, answer: l.answer, step: l.step}
 }
 
@@ -63,8 +69,10 @@ func (l *laws) action(by int, a scheduler.Action) {
 	case a.Assign != nil:
 		l.reserved(by, a)
 		key := decided{by, a.Range}
-		if last := l.last[key]; last.seq != 0 && last.seq != a.Seq && !last.end && l.w.now.Sub(last.at) < change.AssignTimeout {
-			l.t.Fatalf("%s: assignment %d, while %d, sent %s ago, may still be followed", a.Range, a.Seq, last.seq, l.w.now.Sub(last.at))
+		if last := l.last[key]; last.seq != 0 && last.seq != a.Seq && !last.end &&
+			l.w.now.Sub(last.at) < change.AssignTimeout {
+			l.t.Fatalf("%s: assignment %d, while %d, sent %s ago, may still be followed",
+				a.Range, a.Seq, last.seq, l.w.now.Sub(last.at))
 		}
 		l.last[key] = assigned{seq: a.Seq, at: l.w.now}
 	}
@@ -93,7 +101,8 @@ func (l *laws) event(by int, e scheduler.Event) {
 	key := decided{by, e.Range}
 	last := l.last[key]
 	stale := l.w.ranges[e.Range] != nil && l.w.ranges[e.Range].desc.Generation > uint64(e.Generation)
-	if last.seq == e.Seq && (e.Kind == scheduler.Done || e.Kind == scheduler.Withdrawn || e.Kind == scheduler.Abandoned && stale) {
+	if last.seq == e.Seq &&
+		(e.Kind == scheduler.Done || e.Kind == scheduler.Withdrawn || e.Kind == scheduler.Abandoned && stale) {
 		last.end = true
 		l.last[key] = last
 	}
@@ -110,16 +119,28 @@ func (l *laws) step(r *ranged, before *metapb.RangeDescriptor) {
 }
 
 func descriptor(id uint64, on ...uint64) *metapb.RangeDescriptor {
-	d := &metapb.RangeDescriptor{RangeId: id, KeyspaceId: 100, Generation: 1, NextReplicaId: uint64(len(on)) + 1, Start: fmt.Appendf(nil, "k%03d", id), End: fmt.Appendf(nil, "k%03d", id+1)}
+	d := &metapb.RangeDescriptor{
+		RangeId:       id,
+		KeyspaceId:    100,
+		Generation:    1,
+		NextReplicaId: uint64(len(on)) + 1,
+		Start:         fmt.Appendf(nil, "k%03d", id),
+		End:           fmt.Appendf(nil, "k%03d", id+1),
+	}
 	for i, n := range on {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(i) + 1, NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: uint64(i) + 1,
+			NodeId:    n,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	return d
 }
 
-// TestSchedulersConvergeUnderFaults: messages are lost, duplicated and delayed, schedulers fail or have outdated information, and nodes fail and change their
-// states. No assignment adds a replica without a reservation, a range never has two valid assignments of one scheduler, and no range loses
-// its quorum. Afterwards, all replicas reach valid nodes, and no decision is left.
+// TestSchedulersConvergeUnderFaults: messages are lost, duplicated and delayed, schedulers fail or have outdated
+// information, and nodes fail and change their states. No assignment adds a replica without a reservation, a range
+// never has two valid assignments of one scheduler, and no range loses its quorum. Afterwards, all replicas reach valid
+// nodes, and no decision is left.
 func TestSchedulersConvergeUnderFaults(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		nodes := rapid.IntRange(4, 7).Draw(t, "nodes")
@@ -186,8 +207,16 @@ func (w *world) fault(t *rapid.T) {
 		r := uint64(1000 + rapid.IntRange(0, len(w.ranges)-1).Draw(t, "range"))
 		on := rapid.Permutation([]uint64{1, 2, 3, 4}).Draw(t, "wanted")[:3]
 		slices.Sort(on)
-		w.ops = []*metapb.Operation{{OpId: uint64(w.now), Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: r, Voters: on, Leader: on[0],
-			State: metapb.OperationState_OPERATION_STATE_RUNNING}}
+		w.ops = []*metapb.Operation{
+			{
+				OpId:    uint64(w.now),
+				Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
+				RangeId: r,
+				Voters:  on,
+				Leader:  on[0],
+				State:   metapb.OperationState_OPERATION_STATE_RUNNING,
+			},
+		}
 	case 8:
 		w.ops = nil
 	}
@@ -199,7 +228,8 @@ func (h *host) set(f func(*metapb.NodeRecord)) {
 	h.record = r
 }
 
-// heal reverts what can be reverted; leaving nodes continue to leave. Schedulers that no longer lead an index range learn that.
+// heal reverts what can be reverted; leaving nodes continue to leave. Schedulers that no longer lead an index range
+// learn that.
 func (w *world) heal() {
 	w.loss, w.stale, w.ops, w.schedulers = 0, 0, nil, w.schedulers[:1]
 	for _, h := range w.nodes {

@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// entry is a decision in flight. It is reserved on each node that receives a replica, then assigned to the range's leader, then done or abandoned. An
-// abandoned entry that was assigned is withdrawn first (withdraw.go). Nothing here is stored.
+// entry is a decision in flight. It is reserved on each node that receives a replica, then assigned to the range's
+// leader, then done or abandoned. An abandoned entry that was assigned is withdrawn first (withdraw.go). Nothing here
+// is stored.
 type entry struct {
 	id           base.RangeID
 	keyspace     base.KeyspaceID
@@ -62,10 +63,19 @@ func (s *Scheduler) open(dec allocator.Decision) *entry {
 		return nil
 	}
 	s.seq++
-	e := &entry{id: dec.Range, keyspace: base.KeyspaceID(r.desc.KeyspaceId), seq: s.seq, decision: dec, since: s.now, progressAt: s.now, seen: r.desc.Generation,
-		reservations: make(map[base.NodeID]*request)}
+	e := &entry{
+		id:           dec.Range,
+		keyspace:     base.KeyspaceID(r.desc.KeyspaceId),
+		seq:          s.seq,
+		decision:     dec,
+		since:        s.now,
+		progressAt:   s.now,
+		seen:         r.desc.Generation,
+		reservations: make(map[base.NodeID]*request),
+	}
 	for _, n := range dec.Adds {
-		if desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil { // the learner of a shard may still be copying, and may refuse
+		// The learner of a shard may still be copying, and may refuse.
+		if desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil {
 			e.reservations[n] = &request{}
 		}
 	}
@@ -87,7 +97,17 @@ func (s *Scheduler) end(e *entry, kind EventKind, what string) {
 func (s *Scheduler) close(e *entry) {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 		if e.reservations[n].last != 0 {
-			s.send(Action{Node: n, Range: e.id, Seq: e.seq, Reserve: &rangepb.ReserveRequest{Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Release: true}})
+			s.send(Action{
+				Node:  n,
+				Range: e.id,
+				Seq:   e.seq,
+				Reserve: &rangepb.ReserveRequest{
+					Scheduler: uint64(s.cfg.Node),
+					Seq:       e.seq,
+					RangeId:   uint64(e.id),
+					Release:   true,
+				},
+			})
 		}
 	}
 	delete(s.ledger, e.id)
@@ -96,7 +116,15 @@ func (s *Scheduler) close(e *entry) {
 }
 
 func (s *Scheduler) event(e *entry, kind EventKind, what string) {
-	ev := Event{Kind: kind, Range: e.id, Seq: e.seq, Generation: e.decision.Generation, Goal: e.decision.Goal, What: what, Reason: e.decision.Reason}
+	ev := Event{
+		Kind:       kind,
+		Range:      e.id,
+		Seq:        e.seq,
+		Generation: e.decision.Generation,
+		Goal:       e.decision.Goal,
+		What:       what,
+		Reason:     e.decision.Reason,
+	}
 	if r := s.ranges[e.id]; r != nil {
 		ev.Descriptor = r.desc
 	}
@@ -184,8 +212,14 @@ func (s *Scheduler) advance(e *entry) {
 		e.assignment.sent(s.now, change.AssignRenew)
 		e.to = r.leader
 		s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &rangepb.Assignment{
-			Scheduler: uint64(s.cfg.Node), Seq: e.seq, ExpectedGeneration: uint64(e.decision.Generation), Voters: numbers(e.decision.Voters),
-			Leader: uint64(e.decision.Leader), Reason: e.decision.Reason, TimeoutMicros: uint64(change.AssignTimeout / time.Microsecond), OpId: e.op,
+			Scheduler:          uint64(s.cfg.Node),
+			Seq:                e.seq,
+			ExpectedGeneration: uint64(e.decision.Generation),
+			Voters:             numbers(e.decision.Voters),
+			Leader:             uint64(e.decision.Leader),
+			Reason:             e.decision.Reason,
+			TimeoutMicros:      uint64(change.AssignTimeout / time.Microsecond),
+			OpId:               e.op,
 		}})
 	}
 }
@@ -214,7 +248,8 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 			return fmt.Sprintf("%s %s", n, why)
 		}
 	}
-	if n := s.nodes[e.decision.Leader]; e.decision.Leader != 0 && (n == nil || n.view.State != allocator.Active || n.view.Draining) {
+	if n := s.nodes[e.decision.Leader]; e.decision.Leader != 0 &&
+		(n == nil || n.view.State != allocator.Active || n.view.Draining) {
 		return fmt.Sprintf("%s must not lead any more", e.decision.Leader)
 	}
 	switch patience := DecidePatience + 2*r.copyTime; {
@@ -226,7 +261,8 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 	return ""
 }
 
-// unfit returns the reason why a node can no longer take its replica, or "". fresh means that it has received nothing yet.
+// unfit returns the reason why a node can no longer take its replica, or "". fresh means that it has received nothing
+// yet.
 func (s *Scheduler) unfit(id base.NodeID, fresh bool) string {
 	n := s.nodes[id]
 	switch {
@@ -242,7 +278,8 @@ func (s *Scheduler) unfit(id base.NodeID, fresh bool) string {
 	return ""
 }
 
-// obsolete returns the reason why the decision is no longer needed, or "". After a replica was removed, the rest is carried out anyway.
+// obsolete returns the reason why the decision is no longer needed, or "". After a replica was removed, the rest is
+// carried out anyway.
 func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 	if op := s.relocations[e.id]; e.decision.Goal == allocator.GoalRequested && (op == nil || op.OpId != e.op) {
 		return "the operation ended"
@@ -300,8 +337,8 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 	}
 }
 
-// urgent reports whether the goal's reservations take precedence over those for better placement. Unlike isUrgent in allocator, it includes
-// relocations and drains.
+// urgent reports whether the goal's reservations take precedence over those for better placement. Unlike isUrgent in
+// allocator, it includes relocations and drains.
 func urgent(g allocator.Goal) bool { return g >= allocator.GoalJoint && g <= allocator.GoalFactor }
 
 // isVoter reports whether the replica on n votes, and is not being removed.
@@ -314,7 +351,8 @@ func isVoter(m *metapb.RangeDescriptor, n base.NodeID) bool {
 	return inNew
 }
 
-// unreserved returns which reservation is missing, or "" if the decision may be assigned. An existing replica needs none.
+// unreserved returns which reservation is missing, or "" if the decision may be assigned. An existing replica needs
+// none.
 func (s *Scheduler) unreserved(e *entry, r *rangeInfo) string {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 		a := e.reservations[n]
@@ -347,7 +385,9 @@ func (s *Scheduler) waits(e *entry) string {
 }
 
 // OnReserved handles a node's answer to a Reserve action. err is set if it did not answer.
-func (s *Scheduler) OnReserved(id base.RangeID, n base.NodeID, seq uint64, m *rangepb.ReserveResponse, err error, now base.Instant) {
+func (s *Scheduler) OnReserved(
+	id base.RangeID, n base.NodeID, seq uint64, m *rangepb.ReserveResponse, err error, now base.Instant,
+) {
 	s.setDue(now)
 	e := s.ledger[id]
 	if e == nil || e.seq != seq || e.reservations[n] == nil {
@@ -384,7 +424,9 @@ func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
 }
 
 // OnAssigned handles the answer of node by to an Assign action. err is set if no leader was found or it did not answer.
-func (s *Scheduler) OnAssigned(id base.RangeID, seq uint64, by base.NodeID, m *rangepb.AssignResponse, err error, now base.Instant) {
+func (s *Scheduler) OnAssigned(
+	id base.RangeID, seq uint64, by base.NodeID, m *rangepb.AssignResponse, err error, now base.Instant,
+) {
 	s.setDue(now)
 	if m.GetDescriptor_().GetRangeId() == uint64(id) && s.ranges[id] != nil {
 		s.Update(m.Descriptor_)

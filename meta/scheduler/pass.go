@@ -6,14 +6,16 @@ import (
 	"github.com/cairndb/cairn/allocator"
 )
 
-// TakePass returns the latest pass that made a decision, once, or nil. With thousands of ranges only some passes are kept: see keptPassPause.
+// TakePass returns the latest pass that made a decision, once, or nil. With thousands of ranges only some passes are
+// kept: see keptPassPause.
 func (s *Scheduler) TakePass() *allocator.Pass {
 	p := s.pass
 	s.pass = nil
 	return p
 }
 
-// decide runs the planner. A pass changes the snapshot, so its input is copied before it is known whether the copy is needed.
+// decide runs the planner. A pass changes the snapshot, so its input is copied before it is known whether the copy is
+// needed.
 func (s *Scheduler) decide() ([]allocator.Decision, []allocator.Withheld) {
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
 	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() && s.now >= s.nextKept && ranges <= keptPassRanges {

@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Policies returns the effective policy: the stored records, with all defaults filled in. A keyspace inherits from the cluster's record. The number
-// of replicas of Cairn's own keyspaces is not inherited.
+// Policies returns the effective policy: the stored records, with all defaults filled in. A keyspace inherits from the
+// cluster's record. The number of replicas of Cairn's own keyspaces is not inherited.
 func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 	var cluster *metapb.PolicyRecord
 	stored := make(map[base.KeyspaceID]*metapb.PolicyRecord, len(records))
@@ -25,14 +25,23 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 	}
 	c := cluster.GetCluster()
 	p := allocator.Policy{
-		MovesPerNode: int(c.GetMovesPerNode()), Moves: int(c.GetMoves()), Imbalance: float64(c.GetImbalancePermille()) / 1000, NoBalance: c.GetNoBalance(),
-		FailedShare: float64(c.GetFailedSharePermille()) / 1000, FailedTier: c.GetFailedTier(), Keyspaces: make(map[base.KeyspaceID]allocator.Placement),
+		MovesPerNode: int(c.GetMovesPerNode()),
+		Moves:        int(c.GetMoves()),
+		Imbalance:    float64(c.GetImbalancePermille()) / 1000,
+		NoBalance:    c.GetNoBalance(),
+		FailedShare:  float64(c.GetFailedSharePermille()) / 1000,
+		FailedTier:   c.GetFailedTier(),
+		Keyspaces:    make(map[base.KeyspaceID]allocator.Placement),
 	}
 	p.ScatterWidth = int(cmp.Or(c.GetScatterWidth(), defaultScatterWidth))
 	p.Default.FailedAfter = millis(c.GetFailedAfterMillis())
 	place(&p.Default, cluster.GetPlacement())
 	for id := base.KeyspaceRoot; id <= base.KeyspaceSys; id++ {
-		own := allocator.Placement{FailedAfter: millis(c.GetFailedAfterOwnMillis()), Constraints: p.Default.Constraints, Leaders: p.Default.Leaders}
+		own := allocator.Placement{
+			FailedAfter: millis(c.GetFailedAfterOwnMillis()),
+			Constraints: p.Default.Constraints,
+			Leaders:     p.Default.Leaders,
+		}
 		p.Keyspaces[id] = own
 	}
 	for id, r := range stored {
@@ -62,12 +71,16 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 // withAgent restricts a placement to the nodes with a storage agent for a shard group. Without a group it returns p.
 func withAgent(p allocator.Placement, group string) allocator.Placement {
 	if group != "" {
-		p.Constraints = append(slices.Clip(p.Constraints), allocator.Constraint{Kind: allocator.Required, Value: agentAttribute(group)})
+		p.Constraints = append(slices.Clip(p.Constraints), allocator.Constraint{
+			Kind:  allocator.Required,
+			Value: agentAttribute(group),
+		})
 	}
 	return p
 }
 
-// agentAttribute is the attribute of nodes with a storage agent for a shard group. Attributes of users contain no colon.
+// agentAttribute is the attribute of nodes with a storage agent for a shard group. Attributes of users contain no
+// colon.
 func agentAttribute(group string) string { return "agent:" + group }
 
 // Attributes returns what constraints match on a node: its attributes, and one for each of its storage agents.
@@ -126,7 +139,8 @@ func busyThresholdOf(records []*metapb.PolicyRecord) busyThreshold {
 	return s
 }
 
-// Overloaded returns the reason why a node with this load is overloaded, or "". allocator.Node.Overloaded describes the consequences.
+// Overloaded returns the reason why a node with this load is overloaded, or "". allocator.Node.Overloaded describes the
+// consequences.
 func Overloaded(records []*metapb.PolicyRecord, load *metapb.NodeLoad) string {
 	return busyThresholdOf(records).of(load)
 }
@@ -138,7 +152,8 @@ func (s busyThreshold) of(load *metapb.NodeLoad) string {
 	}
 	put, normal, sync := micros(load.GetPutMicros()), micros(load.GetPutNormalMicros()), micros(load.GetSyncMicros())
 	switch {
-	case normal > 0 && put > overloadedPutLeast && int64(put/time.Microsecond)*1000 > int64(normal/time.Microsecond)*s.permille:
+	case normal > 0 && put > overloadedPutLeast &&
+		int64(put/time.Microsecond)*1000 > int64(normal/time.Microsecond)*s.permille:
 		return fmt.Sprintf("its writes take %s instead of %s", put, normal)
 	case sync > overloadedSync:
 		return fmt.Sprintf("disk syncs take %s", sync)

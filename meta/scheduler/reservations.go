@@ -23,11 +23,12 @@ type Capacity struct {
 	DiskBytes, DiskUsed int64
 }
 
-// Reservations are the replicas that a node has promised to take. They keep several schedulers, which do not know of each other, from overloading it. A
-// promise expires unless it is renewed. Nothing is stored: a restarted node has promised nothing.
+// Reservations are the replicas that a node has promised to take. They keep several schedulers, which do not know of
+// each other, from overloading it. A promise expires unless it is renewed. Nothing is stored: a restarted node has
+// promised nothing.
 //
-// Urgent replicas (repairs, relocations and drains) take precedence over better placement. While an urgent one was refused and is still requested, only
-// urgent ones are newly granted.
+// Urgent replicas (repairs, relocations and drains) take precedence over better placement. While an urgent one was
+// refused and is still requested, only urgent ones are newly granted.
 type Reservations struct {
 	promises      map[reservation]promise
 	refusedUrgent map[reservation]base.Instant // refused urgent requests, and until when they take precedence
@@ -75,7 +76,8 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 	return refuse(why)
 }
 
-// checkRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in favour of others.
+// checkRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in
+// favour of others.
 func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed bool, room Capacity) string {
 	coming, load, ranges := bytes, share(bytes), map[base.RangeID]bool{}
 	for k, h := range r.promises {
@@ -94,15 +96,16 @@ func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed b
 	case load+room.Snapshots*ReserveSmallShare > limit*ReserveSmallShare:
 		return fmt.Sprintf("is already receiving %d replicas; the limit is %d", n, limit)
 	case room.DiskBytes > 0 && float64(room.DiskUsed+coming) > allocator.DiskFull*float64(room.DiskBytes):
-		return fmt.Sprintf("has too little disk space: %d of %d MiB are used, and %d MiB are arriving", room.DiskUsed>>20, room.DiskBytes>>20, coming>>20)
+		return fmt.Sprintf("has too little disk space: %d of %d MiB are used, and %d MiB are arriving",
+			room.DiskUsed>>20, room.DiskBytes>>20, coming>>20)
 	case !urgent && len(r.refusedUrgent) > 0:
 		return "is reserved for ranges that lack a replica"
 	}
 	return ""
 }
 
-// share returns how many parts of a slot a replica uses; a slot has ReserveSmallShare parts. Almost empty replicas arrive within milliseconds,
-// and a new cluster should receive them together.
+// share returns how many parts of a slot a replica uses; a slot has ReserveSmallShare parts. Almost empty replicas
+// arrive within milliseconds, and a new cluster should receive them together.
 func share(bytes int64) int {
 	if bytes < ReserveSmallBytes {
 		return 1

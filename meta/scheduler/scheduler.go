@@ -1,15 +1,17 @@
 // Package scheduler schedules changes for the ranges of one index range, and follows each decision until it is done.
 //
-// The planner (allocator) decides where replicas and leaders belong. A Scheduler collects the facts that the planner needs and keeps the
-// decisions in flight. For each one it asks every node that is to receive a replica for a reservation, and then sends an assignment to the
-// range's leader, which takes the steps (meta/change). Both are renewed until the range's descriptor shows the change, or the decision is
-// abandoned and the leader has stopped following it.
+// The planner (allocator) decides where replicas and leaders belong. A Scheduler collects the facts that the planner
+// needs and keeps the decisions in flight. For each one it asks every node that is to receive a replica for a
+// reservation, and then sends an assignment to the range's leader, which takes the steps (meta/change). Both are
+// renewed until the range's descriptor shows the change, or the decision is abandoned and the leader has stopped
+// following it.
 //
-// A Scheduler is stepped: it sends nothing itself and reads no clock. It runs on the leader of the index range (node/placement) and stores
-// nothing, so it may be lost at any time. Its successor starts empty.
+// A Scheduler is stepped: it sends nothing itself and reads no clock. It runs on the leader of the index range
+// (node/placement) and stores nothing, so it may be lost at any time. Its successor starts empty.
 //
-// Two Schedulers may be active for one range at the same time. An assignment names the generation that it is valid for, and the range's leader
-// follows it only from there (change.Assignment). A reservation names its Scheduler, and the node counts all of them (Reservations).
+// Two Schedulers may be active for one range at the same time. An assignment names the generation that it is valid for,
+// and the range's leader follows it only from there (change.Assignment). A reservation names its Scheduler, and the
+// node counts all of them (Reservations).
 //
 //	step.go          Step, and when to plan; start here
 //	pass.go          calls allocator.Decide, and keeps its input for the flight recorder
@@ -36,15 +38,15 @@ import (
 // Config configures a Scheduler.
 type Config struct {
 	Node base.NodeID
-	// Life is higher for each Scheduler that this node creates, across restarts: incarnation<<16 | count. It must be below 1<<40. Assignments
-	// and reservations of a lower one are superseded.
+	// Life is higher for each Scheduler that this node creates, across restarts: incarnation<<16 | count. It must be
+	// below 1<<40. Assignments and reservations of a lower one are superseded.
 	Life uint64
 	// Seed breaks ties between equally good nodes.
 	Seed uint64
 	// Index is the keyspace of the index range, root or meta. Nodes report the ranges that it may list.
 	Index base.KeyspaceID
-	// First means that these ranges never had a scheduler whose assignments could still be in effect. Decisions then start as soon as every
-	// node has reported, so a new cluster gets its replicas at once.
+	// First means that these ranges never had a scheduler whose assignments could still be in effect. Decisions then
+	// start as soon as every node has reported, so a new cluster gets its replicas at once.
 	First bool
 	// KeepPasses makes the passes of the planner available to TakePass.
 	KeepPasses bool
@@ -52,7 +54,8 @@ type Config struct {
 
 // Action is a message to send. Exactly one of Reserve, Assign and Report is set.
 type Action struct {
-	// Node is the receiver. For Assign it is only a hint: the presumed leader, or 0. node/placement finds the leader through the router instead.
+	// Node is the receiver. For Assign it is only a hint: the presumed leader, or 0. node/placement finds the leader
+	// through the router instead.
 	Node  base.NodeID
 	Range base.RangeID // for Reserve and Assign
 	Seq   uint64       // identifies the decision
@@ -73,9 +76,10 @@ const (
 	Assigned                   // the range's leader accepted it
 	Done                       // the descriptor shows it
 	Abandoned                  // it was abandoned; What has the reason
-	Withdrawn                  // it was abandoned, and the leader no longer follows it; What names the confirming node, or the expiry
-	Held                       // a goal has been blocked for long, or because many nodes fail; What has the reason
-	Freed                      // a goal is no longer blocked
+	// It was abandoned, and the leader no longer follows it; What names the confirming node, or the expiry.
+	Withdrawn
+	Held  // a goal has been blocked for long, or because many nodes fail; What has the reason
+	Freed // a goal is no longer blocked
 )
 
 func (k EventKind) String() string {
@@ -147,13 +151,22 @@ type Scheduler struct {
 	nextKept  base.Instant    // no pass is kept before
 }
 
-// New returns an empty Scheduler. It decides nothing before SetNodes was called and DecideGrace has passed since the first Step.
+// New returns an empty Scheduler. It decides nothing before SetNodes was called and DecideGrace has passed since the
+// first Step.
 func New(cfg Config) *Scheduler {
 	s := &Scheduler{
-		cfg: cfg, rand: base.NewRand(cfg.Seed), snap: allocator.NewSnapshot(), seq: cfg.Life << seqBits,
-		nodes: make(map[base.NodeID]*node), ranges: make(map[base.RangeID]*rangeInfo), ledger: make(map[base.RangeID]*entry),
-		refusals: make(map[base.RangeID]refusals), pauses: make(map[base.RangeID]pause), relocations: make(map[base.RangeID]*metapb.Operation), stopping: make(map[base.NodeID]uint64),
-		blocked: make(map[allocator.Goal]blockedGoal),
+		cfg:         cfg,
+		rand:        base.NewRand(cfg.Seed),
+		snap:        allocator.NewSnapshot(),
+		seq:         cfg.Life << seqBits,
+		nodes:       make(map[base.NodeID]*node),
+		ranges:      make(map[base.RangeID]*rangeInfo),
+		ledger:      make(map[base.RangeID]*entry),
+		refusals:    make(map[base.RangeID]refusals),
+		pauses:      make(map[base.RangeID]pause),
+		relocations: make(map[base.RangeID]*metapb.Operation),
+		stopping:    make(map[base.NodeID]uint64),
+		blocked:     make(map[allocator.Goal]blockedGoal),
 	}
 	s.SetPolicies(nil)
 	return s

@@ -8,8 +8,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// shardLoads holds back the reported loads of shards until they are steady, and then passes them to the planner together. Nodes report at different times, so
-// a load that rises or falls on all of them looks unbalanced meanwhile. Each needless hand-over would pause a shard.
+// shardLoads holds back the reported loads of shards until they are steady, and then passes them to the planner
+// together. Nodes report at different times, so a load that rises or falls on all of them looks unbalanced meanwhile.
+// Each needless hand-over would pause a shard.
 type shardLoads struct {
 	pending map[base.RangeID]struct{}
 	since   base.Instant // of the oldest pending report
@@ -33,7 +34,9 @@ func (s *Scheduler) applyShardLoads() {
 	if l.pending == nil || s.now < l.checkAt {
 		return
 	}
-	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(l.pending)), func(id base.RangeID) bool { return s.ranges[id] == nil })
+	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(l.pending)), func(id base.RangeID) bool {
+		return s.ranges[id] == nil
+	})
 	total, measuring := 0.0, false
 	for _, id := range ids {
 		total += s.ranges[id].reportedLoad

@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// TestSmallReplicasShareASlot: almost empty replicas share a slot, so that those of a new cluster arrive together. Large ones do not.
+// TestSmallReplicasShareASlot: almost empty replicas share a slot, so that those of a new cluster arrive together.
+// Large ones do not.
 func TestSmallReplicasShareASlot(t *testing.T) {
 	r := scheduler.NewReservations()
 	ask := func(id uint64, bytes uint64) bool {
@@ -37,17 +38,31 @@ func TestSmallReplicasShareASlot(t *testing.T) {
 	}
 }
 
-// TestSlowTimeCountsFromSchedulerStart: a new scheduler counts the time for which a node is slow from its own start, not from that of its process. So its
-// replicas stay for as long as the policy requires.
+// TestSlowTimeCountsFromSchedulerStart: a new scheduler counts the time for which a node is slow from its own start,
+// not from that of its process. So its replicas stay for as long as the policy requires.
 func TestSlowTimeCountsFromSchedulerStart(t *testing.T) {
 	d := scheduler.New(scheduler.Config{Node: 1, Life: 1 << 16, Index: base.KeyspaceMeta, First: true})
 	active, voter := metapb.NodeState_NODE_STATE_ACTIVE, metapb.ReplicaRole_REPLICA_ROLE_VOTER
-	r := &metapb.RangeDescriptor{RangeId: 4, KeyspaceId: 4, Generation: 1, NextReplicaId: 4, Replicas: []*metapb.Replica{
-		{ReplicaId: 1, NodeId: 1, Role: voter}, {ReplicaId: 2, NodeId: 2, Role: voter}, {ReplicaId: 3, NodeId: 3, Role: voter}}}
+	r := &metapb.RangeDescriptor{
+		RangeId:       4,
+		KeyspaceId:    4,
+		Generation:    1,
+		NextReplicaId: 4,
+		Replicas: []*metapb.Replica{
+			{ReplicaId: 1, NodeId: 1, Role: voter},
+			{ReplicaId: 2, NodeId: 2, Role: voter},
+			{ReplicaId: 3, NodeId: 3, Role: voter},
+		},
+	}
 	d.Update(r)
 	now := base.Instant(14 * time.Hour)
 	look := func() {
-		d.SetNodes([]*metapb.NodeRecord{{NodeId: 1, State: active}, {NodeId: 2, State: active}, {NodeId: 3, State: active}, {NodeId: 4, State: active}},
+		d.SetNodes([]*metapb.NodeRecord{
+			{NodeId: 1, State: active},
+			{NodeId: 2, State: active},
+			{NodeId: 3, State: active},
+			{NodeId: 4, State: active},
+		},
 			[]*metapb.NodeHealth{{NodeId: 3, Slow: "its disk is"}})
 	}
 	look()
@@ -81,8 +96,8 @@ func TestSlowTimeCountsFromSchedulerStart(t *testing.T) {
 	t.Error("no replica leaves the slow node")
 }
 
-// TestNewLeaderIsNotTreatedAsIdle: a new leader has not measured its load yet. Its node must not look idle, so that it does not get additional
-// leaders, which would move back later.
+// TestNewLeaderIsNotTreatedAsIdle: a new leader has not measured its load yet. Its node must not look idle, so that it
+// does not get additional leaders, which would move back later.
 func TestNewLeaderIsNotTreatedAsIdle(t *testing.T) {
 	const ranges = 30
 	for _, load := range []float64{3, 40, 1000} {
@@ -110,8 +125,8 @@ func TestNewLeaderIsNotTreatedAsIdle(t *testing.T) {
 	}
 }
 
-// TestFirstSchedulerStartsWithoutGracePeriod: the first scheduler of an index range only waits for the reports of all nodes. A later one also waits until the
-// assignments of its predecessor have expired.
+// TestFirstSchedulerStartsWithoutGracePeriod: the first scheduler of an index range only waits for the reports of all
+// nodes. A later one also waits until the assignments of its predecessor have expired.
 func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 	for _, first := range []bool{true, false} {
 		d := scheduler.New(scheduler.Config{Node: 1, Life: 1 << 16, Index: base.KeyspaceMeta, First: first})
@@ -119,7 +134,11 @@ func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 			Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}}
 		d.Update(r)
 		active := metapb.NodeState_NODE_STATE_ACTIVE
-		d.SetNodes([]*metapb.NodeRecord{{NodeId: 1, State: active}, {NodeId: 2, State: active}, {NodeId: 3, State: active}}, nil)
+		d.SetNodes([]*metapb.NodeRecord{
+			{NodeId: 1, State: active},
+			{NodeId: 2, State: active},
+			{NodeId: 3, State: active},
+		}, nil)
 		now := base.Instant(time.Second)
 		actions, _ := d.Step(now)
 		for i, a := range actions {

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Step makes a pass if one is due. It returns the messages to send and the events to log. Call it at Wake and after every answer; additional calls do
-// no harm.
+// Step makes a pass if one is due. It returns the messages to send and the events to log. Call it at Wake and after
+// every answer; additional calls do no harm.
 func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	if s.now, s.due = now, false; !s.started {
 		s.started, s.planned = true, now.Add(DecideGrace)
@@ -87,7 +87,8 @@ func (s *Scheduler) plan() {
 	}
 }
 
-// abandonOnMassFailure abandons decisions without a first step if so many nodes fail that the planner would no longer make them.
+// abandonOnMassFailure abandons decisions without a first step if so many nodes fail that the planner would no longer
+// make them.
 func (s *Scheduler) abandonOnMassFailure() {
 	for _, w := range s.withheld {
 		if !w.Guard {
@@ -95,7 +96,8 @@ func (s *Scheduler) abandonOnMassFailure() {
 		}
 		for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
 			e := s.ledger[id]
-			if e.abandoned == nil && e.decision.Goal == w.Goal && s.ranges[id].desc.Generation == uint64(e.decision.Generation) {
+			if e.abandoned == nil && e.decision.Goal == w.Goal &&
+				s.ranges[id].desc.Generation == uint64(e.decision.Generation) {
 				s.abandon(e, w.Reason, decidePause)
 			}
 		}
@@ -109,8 +111,8 @@ type blockedGoal struct {
 	reported bool // as an event
 }
 
-// reportBlocked adds an event when a goal has been blocked for long or because many nodes fail, and another when it is no longer blocked. A wait
-// shorter than heldAfter is no event.
+// reportBlocked adds an event when a goal has been blocked for long or because many nodes fail, and another when it is
+// no longer blocked. A wait shorter than heldAfter is no event.
 func (s *Scheduler) reportBlocked() {
 	blocked := make(map[allocator.Goal]blockedGoal)
 	for _, w := range s.withheld {
@@ -143,12 +145,19 @@ func (s *Scheduler) requestReports() {
 			continue
 		}
 		n.nextReport = s.now.Add(ReportInterval)
-		s.send(Action{Node: id, Report: &rangepb.ReportRequest{After: n.version, Incarnation: n.incarnation, KeyspaceId: uint64(s.cfg.Index)}})
+		s.send(Action{
+			Node: id,
+			Report: &rangepb.ReportRequest{
+				After:       n.version,
+				Incarnation: n.incarnation,
+				KeyspaceId:  uint64(s.cfg.Index),
+			},
+		})
 	}
 }
 
-// pollNewLeader asks the node that should soon lead a range for a report. Descriptors do not tell, and the next regular report may be far off. The
-// interval grows with the time waited.
+// pollNewLeader asks the node that should soon lead a range for a report. Descriptors do not tell, and the next regular
+// report may be far off. The interval grows with the time waited.
 func (s *Scheduler) pollNewLeader(e *entry) {
 	n, r := s.nodes[e.decision.Leader], s.ranges[e.id]
 	if n == nil || r == nil || !e.accepted || e.abandoned != nil || r.leader == e.decision.Leader {
@@ -159,7 +168,8 @@ func (s *Scheduler) pollNewLeader(e *entry) {
 
 // gone reports whether a node in this state leads nothing, whatever it reported.
 func gone(s metapb.NodeState) bool {
-	return s == metapb.NodeState_NODE_STATE_FAILED || s == metapb.NodeState_NODE_STATE_LEFT || s == metapb.NodeState_NODE_STATE_REPLACED
+	return s == metapb.NodeState_NODE_STATE_FAILED || s == metapb.NodeState_NODE_STATE_LEFT ||
+		s == metapb.NodeState_NODE_STATE_REPLACED
 }
 
 // Wake returns when to call Step if nothing happens before.
@@ -212,8 +222,19 @@ func (s *Scheduler) Size() int { return len(s.ledger) }
 func (s *Scheduler) Pending() (out []Entry) {
 	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
 		e := s.ledger[id]
-		shown := Entry{Range: id, Keyspace: e.keyspace, Seq: e.seq, Decision: e.decision, Since: e.since, Assigned: e.accepted, Doing: e.doing,
-			Waiting: s.waits(e), Sent: e.sent, Size: e.size, Operation: e.op}
+		shown := Entry{
+			Range:     id,
+			Keyspace:  e.keyspace,
+			Seq:       e.seq,
+			Decision:  e.decision,
+			Since:     e.since,
+			Assigned:  e.accepted,
+			Doing:     e.doing,
+			Waiting:   s.waits(e),
+			Sent:      e.sent,
+			Size:      e.size,
+			Operation: e.op,
+		}
 		for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 			if s.now < e.reservations[n].holds {
 				shown.Reserved = append(shown.Reserved, n)

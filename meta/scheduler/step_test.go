@@ -8,7 +8,8 @@ import (
 
 func TestGoalWithTwoReasonsIsReportedOnce(t *testing.T) {
 	s := &Scheduler{withheld: []allocator.Withheld{
-		{Goal: allocator.GoalReplace, Reason: "many nodes fail", Guard: true}, {Goal: allocator.GoalReplace, Reason: "a zone fails"},
+		{Goal: allocator.GoalReplace, Reason: "many nodes fail", Guard: true},
+		{Goal: allocator.GoalReplace, Reason: "a zone fails"},
 	}}
 	s.reportBlocked()
 	s.reportBlocked()

@@ -19,12 +19,13 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// TestStories runs the dialogues in testdata/stories, without lost messages. The commands are: cluster (nodes=; one descriptor per line),
-// scheduler (at=: starts a scheduler), dies (at=), run (for=), down and up (node=), state (node=, is=), cordon (node=), against (node=; the
-// reason why it refuses reservations), relocate (range=, voters=(…), lead=), becomes (another change of a range), slow (learners take a
-// minute to catch up), load (node=; its NodeLoad), pause (the last operation), deaf and hears (whether assignments reach the leaders), old
-// (leaders do not know withdrawals), reserve (node=; for a rollout), bake (the last rollout), why (range=), underway.
-// The events of the schedulers and the changed ranges are printed.
+// TestStories runs the dialogues in testdata/stories, without lost messages. The commands are: cluster (nodes=; one
+// descriptor per line), scheduler (at=: starts a scheduler), dies (at=), run (for=), down and up (node=), state (node=,
+// is=), cordon (node=), against (node=; the reason why it refuses reservations), relocate (range=, voters=(…), lead=),
+// becomes (another change of a range), slow (learners take a minute to catch up), load (node=; its NodeLoad), pause
+// (the last operation), deaf and hears (whether assignments reach the leaders), old (leaders do not know withdrawals),
+// reserve (node=; for a rollout), bake (the last rollout), why (range=), underway. The events of the schedulers and the
+// changed ranges are printed.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -89,7 +90,13 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 		}
 		h().health.Load = l
 	case "relocate":
-		op := &metapb.Operation{OpId: uint64(len(s.w.ops) + 1), Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: id, Leader: lead, State: metapb.OperationState_OPERATION_STATE_RUNNING}
+		op := &metapb.Operation{
+			OpId:    uint64(len(s.w.ops) + 1),
+			Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
+			RangeId: id,
+			Leader:  lead,
+			State:   metapb.OperationState_OPERATION_STATE_RUNNING,
+		}
 		for _, a := range c.CmdArgs {
 			for _, v := range a.Vals {
 				var n uint64
@@ -102,8 +109,13 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 	case "pause":
 		s.w.ops[len(s.w.ops)-1].State = metapb.OperationState_OPERATION_STATE_PAUSED
 	case "reserve":
-		s.w.ops = append(s.w.ops, &metapb.Operation{OpId: uint64(len(s.w.ops) + 1), Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Nodes: []uint64{node},
-			State: metapb.OperationState_OPERATION_STATE_RUNNING, Rollout: &metapb.Rollout{Phase: metapb.RolloutPhase_ROLLOUT_PHASE_RESERVED}})
+		s.w.ops = append(s.w.ops, &metapb.Operation{
+			OpId:    uint64(len(s.w.ops) + 1),
+			Kind:    metapb.OperationKind_OPERATION_KIND_ROLLOUT,
+			Nodes:   []uint64{node},
+			State:   metapb.OperationState_OPERATION_STATE_RUNNING,
+			Rollout: &metapb.Rollout{Phase: metapb.RolloutPhase_ROLLOUT_PHASE_RESERVED},
+		})
 	case "bake":
 		s.w.ops[len(s.w.ops)-1].Rollout.Phase = metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 	case "becomes":
@@ -148,10 +160,12 @@ func (s *story) underway() (out string) {
 			continue
 		}
 		for _, e := range d.Pending() {
-			out += fmt.Sprintf("d%d: %s: reserved %v, assigned %v, %q; %s\n", i+1, e.Range, e.Reserved, e.Assigned, e.Doing, e.Waiting)
+			out += fmt.Sprintf("d%d: %s: reserved %v, assigned %v, %q; %s\n",
+				i+1, e.Range, e.Reserved, e.Assigned, e.Doing, e.Waiting)
 		}
 		for _, h := range d.Withheld() {
-			out += fmt.Sprintf("d%d: withheld: %s, of %d ranges: %s\n", i+1, scheduler.GoalName(h.Goal), h.Count, h.Reason)
+			out += fmt.Sprintf("d%d: withheld: %s, of %d ranges: %s\n",
+				i+1, scheduler.GoalName(h.Goal), h.Count, h.Reason)
 		}
 	}
 	return out
@@ -171,8 +185,9 @@ func explain(x *metapb.Explanation) (out string) {
 	return out
 }
 
-// TestReservations runs the dialogue in testdata/reservations. The commands are: reserve (scheduler, seq, range, mib, urgent, release), wait
-// (for), and room, which sets the capacity of the node (one value per line: against, moves, snapshots, disk, used in GiB).
+// TestReservations runs the dialogue in testdata/reservations. The commands are: reserve (scheduler, seq, range, mib,
+// urgent, release), wait (for), and room, which sets the capacity of the node (one value per line: against, moves,
+// snapshots, disk, used in GiB).
 func TestReservations(t *testing.T) {
 	r, now, room := scheduler.NewReservations(), base.Instant(0), scheduler.Capacity{Moves: 2}
 	datadriven.RunTest(t, "testdata/reservations", func(t *testing.T, c *datadriven.TestData) string {
@@ -190,7 +205,12 @@ func TestReservations(t *testing.T) {
 			now = now.Add(time.Duration(s) * time.Second)
 		case "reserve":
 			m := &rangepb.ReserveRequest{TimeoutMicros: 10_000_000}
-			for key, to := range map[string]*uint64{"scheduler": &m.Scheduler, "seq": &m.Seq, "range": &m.RangeId, "mib": &m.Bytes} {
+			for key, to := range map[string]*uint64{
+				"scheduler": &m.Scheduler,
+				"seq":       &m.Seq,
+				"range":     &m.RangeId,
+				"mib":       &m.Bytes,
+			} {
 				c.MaybeScanArgs(t, key, to)
 			}
 			m.Bytes <<= 20

@@ -9,15 +9,17 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Throttle finds the rate at which a node can send snapshots without slowing down its writes. Like TCP, it starts low, adds a step while all is well, and
-// halves the rate when it is not. The policy's snapshot_rate is the upper limit, and applies at once on a node with few writes. The zero value is ready for use.
+// Throttle finds the rate at which a node can send snapshots without slowing down its writes. Like TCP, it starts low,
+// adds a step while all is well, and halves the rate when it is not. The policy's snapshot_rate is the upper limit, and
+// applies at once on a node with few writes. The zero value is ready for use.
 type Throttle struct {
 	rate  uint64
 	quiet []time.Duration // the last readings without snapshots; their median is the normal latency
 }
 
-// Observe takes a reading of the time since the previous one, ThrottleInterval: the number of writes, their 99th percentile, and whether the node sent or
-// received snapshots. It returns the rate until the next reading, in bytes per second.
+// Observe takes a reading of the time since the previous one, ThrottleInterval: the number of writes, their 99th
+// percentile, and whether the node sent or received snapshots. It returns the rate until the next reading, in bytes per
+// second.
 func (t *Throttle) Observe(writes uint64, p99 time.Duration, moving bool, policy *metapb.ClusterPolicy) uint64 {
 	limit := cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond)
 	step := max(limit/throttleSteps, throttleLeast)

@@ -18,12 +18,17 @@ func TestThrottleFollowsTheLatencyOfWrites(t *testing.T) {
 		quiet, moving []time.Duration // p99 in ms, without and then with snapshots
 		want          []uint64        // MiB/s after the last quiet reading and each later one
 	}{
-		{"no harm", nil, 500, []time.Duration{10}, slices.Repeat([]time.Duration{12}, 8), []uint64{8, 16, 24, 32, 40, 48, 56, 64, 64}},
-		{"harm", nil, 500, []time.Duration{10}, []time.Duration{10, 10, 10, 16, 16, 16, 10}, []uint64{8, 16, 24, 32, 16, 8, 8, 16}},
-		{"an earlier peak is not normal", nil, 500, []time.Duration{90, 90, 90, 90, 10, 10, 10}, []time.Duration{20}, []uint64{8, 8}},
+		{"no harm", nil, 500, []time.Duration{10}, slices.Repeat([]time.Duration{12}, 8),
+			[]uint64{8, 16, 24, 32, 40, 48, 56, 64, 64}},
+		{"harm", nil, 500, []time.Duration{10}, []time.Duration{10, 10, 10, 16, 16, 16, 10},
+			[]uint64{8, 16, 24, 32, 16, 8, 8, 16}},
+		{"an earlier peak is not normal", nil, 500, []time.Duration{90, 90, 90, 90, 10, 10, 10},
+			[]time.Duration{20}, []uint64{8, 8}},
 		{"few writes", nil, 99, []time.Duration{10}, []time.Duration{90}, []uint64{64, 64}},
-		{"a low limit", &metapb.ClusterPolicy{SnapshotBytesPerSecond: mib}, 500, []time.Duration{10}, []time.Duration{10, 90}, []uint64{1, 1, 1}},
-		{"a tolerant policy", &metapb.ClusterPolicy{PauseLatencyPermille: 9000}, 500, []time.Duration{10}, []time.Duration{50, 51}, []uint64{8, 16, 8}},
+		{"a low limit", &metapb.ClusterPolicy{SnapshotBytesPerSecond: mib}, 500,
+			[]time.Duration{10}, []time.Duration{10, 90}, []uint64{1, 1, 1}},
+		{"a tolerant policy", &metapb.ClusterPolicy{PauseLatencyPermille: 9000}, 500,
+			[]time.Duration{10}, []time.Duration{50, 51}, []uint64{8, 16, 8}},
 	} {
 		var throttle scheduler.Throttle
 		var got []uint64

@@ -9,11 +9,13 @@ import (
 
 // Node weights: how much a node should hold and lead, relative to others.
 //
-// Replicas and bytes depend on disk sizes, so that disks of different sizes fill up evenly. Leaders and their load depend on cores. But a node can lead only what
-// it holds. With three replicas per range, a node at twice its share of leaders leads two thirds of its replicas. So updateNode caps LeadWeight at twice Weight.
+// Replicas and bytes depend on disk sizes, so that disks of different sizes fill up evenly. Leaders and their load
+// depend on cores. But a node can lead only what it holds. With three replicas per range, a node at twice its share of
+// leaders leads two thirds of its replicas. So updateNode caps LeadWeight at twice Weight.
 //
-// All schedulers, present and future, must compute the same weights, or they would move replicas back and forth. So only announced sizes count, not disk usage,
-// health or history. They are compared with the median in steps of half a doubling, so that disks of one kind weigh the same in spite of small differences.
+// All schedulers, present and future, must compute the same weights, or they would move replicas back and forth. So
+// only announced sizes count, not disk usage, health or history. They are compared with the median in steps of half a
+// doubling, so that disks of one kind weigh the same in spite of small differences.
 
 // medianCapacity is a node of weight one. 0 if no node announced a size.
 type medianCapacity struct{ disk, cpus uint64 }

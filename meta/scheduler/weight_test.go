@@ -11,7 +11,8 @@ import (
 
 const tera = 1 << 40
 
-// fill spreads ranges from n1 to n3 over nodes with the given disks and cores. It returns the number of replicas and leaders on each node.
+// fill spreads ranges from n1 to n3 over nodes with the given disks and cores. It returns the number of replicas and
+// leaders on each node.
 func fill(t *testing.T, nodes []*metapb.NodeRecord) (holds, leads map[base.NodeID]int, moved int) {
 	t.Helper()
 	w := newWorld(3, len(nodes))
@@ -43,7 +44,8 @@ func fill(t *testing.T, nodes []*metapb.NodeRecord) (holds, leads map[base.NodeI
 	return nil, nil, 0
 }
 
-// TestLargerDisksGetMoreReplicas: disks of different sizes fill up evenly, and leaders are distributed by the number of cores.
+// TestLargerDisksGetMoreReplicas: disks of different sizes fill up evenly, and leaders are distributed by the number of
+// cores.
 func TestLargerDisksGetMoreReplicas(t *testing.T) {
 	nodes := make([]*metapb.NodeRecord, 6)
 	for i := range nodes {
@@ -65,7 +67,8 @@ func TestLargerDisksGetMoreReplicas(t *testing.T) {
 	}
 }
 
-// TestSimilarDisksHaveEqualWeight: insignificant differences, such as a few percent of size or an unknown disk, cause no additional moves.
+// TestSimilarDisksHaveEqualWeight: insignificant differences, such as a few percent of size or an unknown disk, cause
+// no additional moves.
 func TestSimilarDisksHaveEqualWeight(t *testing.T) {
 	alike, unlike := make([]*metapb.NodeRecord, 5), make([]*metapb.NodeRecord, 5)
 	for i := range alike {

@@ -9,12 +9,13 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 )
 
-// An abandoned decision that was assigned is withdrawn: its range's leader is told until it confirms that it no longer follows the decision and has no step in
-// flight. Until then, nothing else is decided for the range, nothing is balanced anywhere, and reservations stay, because replicas may still move. If the leader does
-// not answer, the assignment expires by itself.
+// An abandoned decision that was assigned is withdrawn: its range's leader is told until it confirms that it no longer
+// follows the decision and has no step in flight. Until then, nothing else is decided for the range, nothing is
+// balanced anywhere, and reservations stay, because replicas may still move. If the leader does not answer, the
+// assignment expires by itself.
 //
-// A Scheduler that ends withdraws nothing. It may not know that it lost the index range. Its assignments expire, usually during the successor's
-// DecideGrace. One that lasts longer is safe: see the package comment.
+// A Scheduler that ends withdraws nothing. It may not know that it lost the index range. Its assignments expire,
+// usually during the successor's DecideGrace. One that lasts longer is safe: see the package comment.
 
 // abandonment is the reason why an entry ends.
 type abandonment struct {
@@ -51,8 +52,14 @@ func (s *Scheduler) withdraw(e *entry, r *rangeInfo) {
 	}
 	e.abandoned.next = s.now.Add(change.AssignRenew)
 	s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &rangepb.Assignment{
-		Scheduler: uint64(s.cfg.Node), Seq: e.seq, ExpectedGeneration: uint64(e.decision.Generation), Voters: numbers(e.decision.Voters),
-		Leader: uint64(e.decision.Leader), Reason: e.abandoned.why, OpId: e.op, Withdraw: true,
+		Scheduler:          uint64(s.cfg.Node),
+		Seq:                e.seq,
+		ExpectedGeneration: uint64(e.decision.Generation),
+		Voters:             numbers(e.decision.Voters),
+		Leader:             uint64(e.decision.Leader),
+		Reason:             e.abandoned.why,
+		OpId:               e.op,
+		Withdraw:           true,
 	}})
 }
 
@@ -72,7 +79,10 @@ func (s *Scheduler) withdrawn(e *entry, by base.NodeID, m *rangepb.AssignRespons
 // pauseRange leaves the range alone for as long as the obstacle is expected to last.
 func (s *Scheduler) pauseRange(e *entry) {
 	if e.abandoned.rest > s.now {
-		s.pauses[e.id] = pause{e.abandoned.rest, fmt.Sprintf("%s was abandoned a moment ago: %s", Describe(&e.decision), e.abandoned.why)}
+		s.pauses[e.id] = pause{
+			e.abandoned.rest,
+			fmt.Sprintf("%s was abandoned a moment ago: %s", Describe(&e.decision), e.abandoned.why),
+		}
 		s.updatePlanner(e.id)
 	}
 }

@@ -21,8 +21,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// world simulates a cluster for the schedulers: nodes that grant reservations, range leaders that follow assignments (with the product's
-// rules in meta/change and Reservations, and enough of Raft), and messages that are lost, duplicated and delayed.
+// world simulates a cluster for the schedulers: nodes that grant reservations, range leaders that follow assignments
+// (with the product's rules in meta/change and Reservations, and enough of Raft), and messages that are lost,
+// duplicated and delayed.
 type world struct {
 	now        base.Instant
 	rand       *base.Rand
@@ -80,21 +81,45 @@ type letter struct {
 const tick = 100 * time.Millisecond
 
 func newWorld(seed uint64, nodes int) *world {
-	w := &world{now: base.Instant(time.Hour), rand: base.NewRand(seed), nodes: make(map[base.NodeID]*host), ranges: make(map[base.RangeID]*ranged), catchUp: 2 * time.Second}
+	w := &world{
+		now:     base.Instant(time.Hour),
+		rand:    base.NewRand(seed),
+		nodes:   make(map[base.NodeID]*host),
+		ranges:  make(map[base.RangeID]*ranged),
+		catchUp: 2 * time.Second,
+	}
 	for i := range nodes {
 		w.addNode(base.NodeID(i + 1))
 	}
-	w.policy = []*metapb.PolicyRecord{{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 10_000, FailedAfterOwnMillis: 10_000, FailedSharePermille: 500}}}
+	w.policy = []*metapb.PolicyRecord{
+		{
+			Cluster: &metapb.ClusterPolicy{
+				FailedAfterMillis:    10_000,
+				FailedAfterOwnMillis: 10_000,
+				FailedSharePermille:  500,
+			},
+		},
+	}
 	return w
 }
 
 func (w *world) addNode(id base.NodeID) {
-	w.nodes[id] = &host{record: &metapb.NodeRecord{NodeId: uint64(id), State: metapb.NodeState_NODE_STATE_ACTIVE}, health: &metapb.NodeHealth{NodeId: uint64(id)},
-		promises: scheduler.NewReservations()}
+	w.nodes[id] = &host{
+		record:   &metapb.NodeRecord{NodeId: uint64(id), State: metapb.NodeState_NODE_STATE_ACTIVE},
+		health:   &metapb.NodeHealth{NodeId: uint64(id)},
+		promises: scheduler.NewReservations(),
+	}
 }
 
 func (w *world) addRange(d *metapb.RangeDescriptor) {
-	r := &ranged{desc: d, follow: &change.Assignment{}, joined: make(map[uint64]base.Instant), bytes: 64 << 20, load: 10, leader: change.Voters(d)[0]}
+	r := &ranged{
+		desc:   d,
+		follow: &change.Assignment{},
+		joined: make(map[uint64]base.Instant),
+		bytes:  64 << 20,
+		load:   10,
+		leader: change.Voters(d)[0],
+	}
 	r.by = r.leader
 	w.ranges[base.RangeID(d.RangeId)] = r
 }
@@ -105,7 +130,12 @@ func (w *world) scheduler(at int) {
 		w.schedulers = append(w.schedulers, nil)
 	}
 	w.life++
-	w.schedulers[at] = scheduler.New(scheduler.Config{Node: base.NodeID(100 + at), Life: w.life, Seed: w.rand.Uint64(), Index: base.KeyspaceMeta})
+	w.schedulers[at] = scheduler.New(scheduler.Config{
+		Node:  base.NodeID(100 + at),
+		Life:  w.life,
+		Seed:  w.rand.Uint64(),
+		Index: base.KeyspaceMeta,
+	})
 }
 
 // run advances the time.
@@ -131,7 +161,8 @@ func (w *world) run(d time.Duration) {
 	}
 }
 
-// judge sets node states like meta/liveness: a node that is down becomes suspect, then failed. When it returns, it is active.
+// judge sets node states like meta/liveness: a node that is down becomes suspect, then failed. When it returns, it is
+// active.
 func (w *world) judge() {
 	for _, h := range w.nodes {
 		s := h.record.State
@@ -223,7 +254,8 @@ func (w *world) carry(by int, d *scheduler.Scheduler, a scheduler.Action) {
 			if h == nil || h.down {
 				return nil, false
 			}
-			m := h.promises.Reserve(a.Reserve, scheduler.Capacity{Against: h.against, Moves: 2, DiskBytes: 100 << 30}, w.now)
+			m := h.promises.Reserve(a.Reserve,
+				scheduler.Capacity{Against: h.against, Moves: 2, DiskBytes: 100 << 30}, w.now)
 			return func() {
 				if w.watch.answer != nil {
 					w.watch.answer(by, a, m)
@@ -315,11 +347,20 @@ func (w *world) measured(r *ranged) float64 {
 }
 
 func (w *world) observe(r *ranged) change.Observed {
-	st := &raftgroup.Status{Role: raftgroup.Leader, Last: 100_000, Replica: base.ReplicaID(desc.ReplicaOn(r.desc, r.leader).ReplicaId)}
+	st := &raftgroup.Status{
+		Role:    raftgroup.Leader,
+		Last:    100_000,
+		Replica: base.ReplicaID(desc.ReplicaOn(r.desc, r.leader).ReplicaId),
+	}
 	var down []base.NodeID
 	for _, rep := range r.desc.Replicas {
 		h := w.nodes[base.NodeID(rep.NodeId)]
-		p := raftgroup.Progress{Replica: base.ReplicaID(rep.ReplicaId), State: "replicate", Match: 100_000, Recent: h != nil && !h.down}
+		p := raftgroup.Progress{
+			Replica: base.ReplicaID(rep.ReplicaId),
+			State:   "replicate",
+			Match:   100_000,
+			Recent:  h != nil && !h.down,
+		}
 		if !p.Recent {
 			p.State = "probe"
 			down = append(down, base.NodeID(rep.NodeId))

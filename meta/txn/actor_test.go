@@ -62,7 +62,9 @@ func (a *actor) NewID() *kvpb.TxnID {
 
 // Locate implements txn.Executor.
 func (a *actor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
-	return a.known[slices.IndexFunc(a.known, func(d *metapb.RangeDescriptor) bool { return len(d.End) == 0 || bytes.Compare(key, d.End) < 0 })], nil
+	return a.known[slices.IndexFunc(a.known, func(d *metapb.RangeDescriptor) bool {
+		return len(d.End) == 0 || bytes.Compare(key, d.End) < 0
+	})], nil
 }
 
 // ProposeAll implements txn.Executor.

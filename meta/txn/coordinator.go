@@ -24,7 +24,8 @@ type Executor interface {
 	NewID() *kvpb.TxnID
 	// Locate returns the descriptor of the range that holds key. It may be stale, until a command was refused for that.
 	Locate(key []byte) (*metapb.RangeDescriptor, error)
-	// ProposeAll sends commands in parallel, and returns their results in order. It repeats a command only if that had no effect.
+	// ProposeAll sends commands in parallel, and returns their results in order. It repeats a command only if that had
+	// no effect.
 	ProposeAll([]Proposal) []Result
 	// Post sends a command, and does not wait for it.
 	Post(Proposal)
@@ -46,7 +47,8 @@ type Result struct {
 	Err      error
 }
 
-// Run executes a transaction that has passed eval.CheckTxn. After a *base.Ambiguous, all of it may have taken effect; after any other error, none.
+// Run executes a transaction that has passed eval.CheckTxn. After a *base.Ambiguous, all of it may have taken effect;
+// after any other error, none.
 func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	p := newProgram(req)
 	if _, err := run(x, p, MaxRanges); err != nil {
@@ -55,8 +57,9 @@ func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	return p.response, nil
 }
 
-// FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes all writes completed before the call.
-// Unlike the write barriers of meta/multirange, it waits for its turn among transactions. Like them, it takes any number of ranges.
+// FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
+// all writes completed before the call. Unlike the write barriers of meta/multirange, it waits for its turn among
+// transactions. Like them, it takes any number of ranges.
 func FixRevision(x Executor, key, rangeEnd []byte) (int64, error) {
 	return run(x, newProgram(&pb.TxnRequest{Compare: []*pb.Compare{eval.Touch(key, rangeEnd)}}), math.MaxInt)
 }
@@ -69,7 +72,8 @@ type work interface {
 	fill(c *kvpb.TxnPrepare) error
 	// decide returns the operations to execute, given the responses of all ranges.
 	decide([]*kvpb.TxnPrepareResponse) (ops []uint32, writes bool, err error)
-	// finish gets the responses of all ranges to the outcome. It returns errResponseLost if it needs one of a range that was resolved before.
+	// finish gets the responses of all ranges to the outcome. It returns errResponseLost if it needs one of a range
+	// that was resolved before.
 	finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*kvpb.TxnResolveResponse) error
 }
 
@@ -140,11 +144,12 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	return outcome.Revision, c.commitReadOnly(outcome)
 }
 
-// prepare prepares the anchor range, and then the others. So a range that finds neither an intent nor a record in the anchor range knows that none will
-// come.
+// prepare prepares the anchor range, and then the others. So a range that finds neither an intent nor a record in the
+// anchor range knows that none will come.
 //
-// A prepare that is sent alone is InOrder: the transaction has locks only in earlier ranges, so it may queue behind another one. Parallel prepares must not,
-// or two transactions could deadlock. A range that declines responds with a ceiling of 0.
+// A prepare that is sent alone is InOrder: the transaction has locks only in earlier ranges, so it may queue behind
+// another one. Parallel prepares must not, or two transactions could deadlock. A range that declines responds with a
+// ceiling of 0.
 func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure error) {
 	for rest := c.parts; len(rest) > 0 && failure == nil; {
 		n := len(rest)
@@ -173,8 +178,8 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 	return prepared, failure
 }
 
-// commit decides a transaction in its anchor range, and then resolves it in the others. It waits for all, so that the client gets no smaller revision from
-// any of them later.
+// commit decides a transaction in its anchor range, and then resolves it in the others. It waits for all, so that the
+// client gets no smaller revision from any of them later.
 func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 	if err := c.BeginCommit(); err != nil {
 		return err
@@ -207,7 +212,8 @@ func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 	return nil
 }
 
-// commitReadOnly resolves a transaction without writes, which needs no record. If every range still has its intent, all locks were held at one moment.
+// commitReadOnly resolves a transaction without writes, which needs no record. If every range still has its intent, all
+// locks were held at one moment.
 func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 	var round []Proposal
 	for _, p := range c.parts {
@@ -218,8 +224,10 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 		switch {
 		case r.Err == nil:
 			resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
-		case strings.HasSuffix(r.Err.Error(), eval.ErrResponseTooLarge.Error()): // between nodes, only the text of an ambiguous error survives
-			failure = addFailure(failure, eval.ErrResponseTooLarge) // nothing was written, and a retry would read as much
+		case strings.HasSuffix(r.Err.Error(), eval.ErrResponseTooLarge.Error()):
+			// between nodes, only the text of an ambiguous error survives
+			// Nothing was written, and a retry would read as much.
+			failure = addFailure(failure, eval.ErrResponseTooLarge)
 		default:
 			failure = addFailure(failure, r.Err)
 		}
@@ -240,8 +248,9 @@ func (c *coordinator) overtaken() error {
 	return errRetry
 }
 
-// addFailure returns the failure of an attempt, given its failure so far and the error of another command that writes no keys. A nil err means that a range
-// has declined to prepare. That, a split, and an unknown outcome become errRetry. The first error of any other kind prevails, and ends the transaction.
+// addFailure returns the failure of an attempt, given its failure so far and the error of another command that writes
+// no keys. A nil err means that a range has declined to prepare. That, a split, and an unknown outcome become errRetry.
+// The first error of any other kind prevails, and ends the transaction.
 func addFailure(failure, err error) error {
 	_, split := errors.AsType[*base.SeveralRanges](err)
 	switch {
@@ -260,5 +269,8 @@ func isAmbiguous(err error) bool {
 
 // resolve returns the command that resolves the intent of the part that starts at key. A nil outcome aborts it.
 func resolve(id *kvpb.TxnID, key []byte, outcome *kvpb.TxnOutcome) Proposal {
-	return Proposal{key, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{Id: id, Key: key, Outcome: outcome}}}}
+	return Proposal{
+		key,
+		&kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{Id: id, Key: key, Outcome: outcome}}},
+	}
 }

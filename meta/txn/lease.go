@@ -48,11 +48,11 @@ func (d *detachment) decide(prepared []*kvpb.TxnPrepareResponse) (ops []uint32, 
 
 func (*detachment) finish(int64, []*kvpb.TxnPrepare, []*kvpb.TxnResolveResponse) error { return nil }
 
-// GuardQueue returns a transaction that also locks the whole queue, if t enters the queue of a lock or election as etcd's clients do: by a put of
-// NAME/LEASE, with the lease in hex. Otherwise it returns t.
+// GuardQueue returns a transaction that also locks the whole queue, if t enters the queue of a lock or election as
+// etcd's clients do: by a put of NAME/LEASE, with the lease in hex. Otherwise it returns t.
 //
-// The oldest key of a queue owns it, so no two may have the same create revision. But puts in two ranges can get the same revision, unless they are
-// transactions over both.
+// The oldest key of a queue owns it, so no two may have the same create revision. But puts in two ranges can get the
+// same revision, unless they are transactions over both.
 func GuardQueue(t *pb.TxnRequest) *pb.TxnRequest {
 	if len(t.Compare) != 1 || t.Compare[0].Target != pb.Compare_CREATE || len(t.Success) == 0 {
 		return t

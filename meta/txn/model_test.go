@@ -23,9 +23,10 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// The model of RFC 18. It runs the real coordinator and the real state machine, and replaces Raft and the network: a range is a log that applies commands
-// at once, in any order. Commands are lost or late, responses are lost, coordinators die, and recovery starts at any time. Clocks jump. Ranges split,
-// merge and restart, and leases end. The laws:
+// The model of RFC 18. It runs the real coordinator and the real state machine, and replaces Raft and the network: a
+// range is a log that applies commands at once, in any order. Commands are lost or late, responses are lost,
+// coordinators die, and recovery starts at any time. Clocks jump. Ranges split, merge and restart, and leases end. The
+// laws:
 //
 //	order     every response is that of a reference keyspace with one range, which executes each request at the moment when it takes effect
 //	half      in the end both have the same keys
@@ -45,7 +46,8 @@ func TestModel(t *testing.T) {
 		t.Logf("%7d %s", seen[what], what)
 	}
 	for _, what := range []string{
-		"answered", "refused", "ambiguous", "waited", "found a range busy", "recovered a commit", "split with records", "merged with records", "ended a lease",
+		"answered", "refused", "ambiguous", "waited", "found a range busy", "recovered a commit",
+		"split with records", "merged with records", "ended a lease",
 	} {
 		if seen[what] == 0 {
 			t.Errorf("no run has %s", what)
@@ -198,7 +200,8 @@ func (m *model) apply(i int, cmd *kvpb.Command) (proto.Message, error) {
 	m.tracef("%s: %v: %v %v", id, cmd, resp, err)
 	for _, ev := range m.real.out.Events {
 		if ev.Revision <= m.closed[ev.Key[0]] {
-			m.Fatalf("watch: %q was written at revision %d, after its range had reached %d", ev.Key, ev.Revision, m.closed[ev.Key[0]])
+			m.Fatalf("watch: %q was written at revision %d, after its range had reached %d",
+				ev.Key, ev.Revision, m.closed[ev.Key[0]])
 		}
 		now, _ := m.real.read(&pb.RangeRequest{Key: ev.Key, Serializable: true})
 		if len(now.GetKvs()) > 0 && now.Kvs[0].Lease == gradualLease && m.detached[ev.Key[0]] {
@@ -225,7 +228,8 @@ func isMoved(err error) bool {
 	return ok
 }
 
-// lacksLease reports whether a range does not accept a lease. Unlike the reference, it may need an attachment, which the model does not make.
+// lacksLease reports whether a range does not accept a lease. Unlike the reference, it may need an attachment, which
+// the model does not make.
 func lacksLease(err error) bool {
 	return rpctypes.ErrorDesc(status.Convert(err).Err()) == rpctypes.ErrorDesc(rpctypes.ErrGRPCLeaseNotFound)
 }
@@ -237,10 +241,12 @@ func (m *model) expect(what any, got, want txn.Result) {
 	}
 }
 
-// single applies a command in the range of key, and in the reference unless that range has refused it for reasons of its own.
+// single applies a command in the range of key, and in the reference unless that range has refused it for reasons of
+// its own.
 func (m *model) single(key []byte, cmd *kvpb.Command) {
 	var got, want txn.Result
-	if got.Response, got.Err = m.apply(m.real.find(key), cmd); mustWait(got.Err) || isMoved(got.Err) || lacksLease(got.Err) {
+	if got.Response, got.Err = m.apply(m.real.find(key), cmd); mustWait(got.Err) ||
+		isMoved(got.Err) || lacksLease(got.Err) {
 		return
 	}
 	want.Response, want.Err = m.reference.apply(0, cmd, true)
@@ -264,7 +270,9 @@ func (m *model) singleRequest() {
 		i := m.real.find(key)
 		revision := max(m.now-2000, m.real.ranges[i].View().Intent.GetCeiling()-m.Int63n(3))
 		m.now = max(m.now, revision)
-		_, _ = m.apply(i, &kvpb.Command{Body: &kvpb.Command_BumpRevision{BumpRevision: &kvpb.BumpRevision{Key: key, Revision: revision}}})
+		_, _ = m.apply(i, &kvpb.Command{
+			Body: &kvpb.Command_BumpRevision{BumpRevision: &kvpb.BumpRevision{Key: key, Revision: revision}},
+		})
 	default:
 		req := m.read()
 		if got, err := m.real.read(req); err == nil {
@@ -292,7 +300,10 @@ func (m *model) split() {
 func (m *model) merge() {
 	if m.frozen == nil {
 		if i := m.pick(); i > 0 {
-			freeze := &kvpb.Freeze{ExpectedGeneration: m.real.ranges[i].Descriptor().Generation, Left: m.real.ranges[i-1].Descriptor()}
+			freeze := &kvpb.Freeze{
+				ExpectedGeneration: m.real.ranges[i].Descriptor().Generation,
+				Left:               m.real.ranges[i-1].Descriptor(),
+			}
 			if resp, err := m.apply(i, &kvpb.Command{Body: &kvpb.Command_Freeze{Freeze: freeze}}); err == nil {
 				m.frozen = resp.(*kvpb.FreezeResponse).Right
 			}
@@ -309,7 +320,9 @@ func (m *model) merge() {
 	} else if err != nil {
 		m.Fatalf("merge: %v", err)
 	}
-	_, err := m.apply(right-1, &kvpb.Command{Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: left.Descriptor().Generation}}})
+	_, err := m.apply(right-1, &kvpb.Command{
+		Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: left.Descriptor().Generation}},
+	})
 	must(m, err)
 	if m.frozen = nil; records != nil {
 		m.seen["merged with records"]++
@@ -342,15 +355,23 @@ func (m *model) endLease() {
 func (m *model) detach(l *kvpb.LeaseRecord) {
 	key := m.key()
 	i := m.real.find(key)
-	if _, err := m.apply(i, &kvpb.Command{Body: &kvpb.Command_LeaseDetach{LeaseDetach: &kvpb.LeaseDetach{Key: key, Id: l.Id, GrantedRevision: l.GrantedRevision}}}); err != nil {
+	if _, err := m.apply(i, &kvpb.Command{
+		Body: &kvpb.Command_LeaseDetach{
+			LeaseDetach: &kvpb.LeaseDetach{Key: key, Id: l.Id, GrantedRevision: l.GrantedRevision},
+		},
+	}); err != nil {
 		return
 	}
 	for _, key := range []byte(keys) {
 		if key := []byte{key}; m.real.find(key) == i {
 			m.detached[key[0]] = true
 			_, err := m.reference.apply(0, txnCommand(&pb.TxnRequest{
-				Compare: []*pb.Compare{{Key: key, Target: pb.Compare_LEASE, TargetUnion: &pb.Compare_Lease{Lease: l.Id}}},
-				Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}}},
+				Compare: []*pb.Compare{
+					{Key: key, Target: pb.Compare_LEASE, TargetUnion: &pb.Compare_Lease{Lease: l.Id}},
+				},
+				Success: []*pb.RequestOp{
+					{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}},
+				},
 			}), true)
 			must(m, err)
 		}
@@ -387,7 +408,8 @@ func (m *model) deliver(at int) (delivered bool) {
 	if m.messages = slices.Delete(m.messages, at, at+1); msg.answer != nil {
 		msg.answer(txn.Result{Response: resp, Err: err})
 	}
-	if len(msg.Command.GetTxnResolve().GetOthers()) > 0 && m.faults && m.oneIn(3) { // a record is rare and brief otherwise
+	// A record is rare and brief otherwise.
+	if len(msg.Command.GetTxnResolve().GetOthers()) > 0 && m.faults && m.oneIn(3) {
 		m.disturb()
 	}
 	return true
@@ -403,8 +425,8 @@ func (m *model) disturb() {
 	}
 }
 
-// beforeResolve executes a transaction in the reference when it takes effect: at the first outcome that a range applies, if its anchor range has not
-// aborted it.
+// beforeResolve executes a transaction in the reference when it takes effect: at the first outcome that a range
+// applies, if its anchor range has not aborted it.
 func (m *model) beforeResolve(c *kvpb.TxnResolve, in apply.View) {
 	holds := func(v apply.View, key []byte) bool {
 		return proto.Equal(v.Intent.GetPrepare().GetId(), c.Id) && bytes.Equal(v.Intent.Prepare.Start, key)
@@ -462,7 +484,8 @@ func (m *model) startTxn() {
 			m.Fatalf("order: %v has taken effect, but failed: %v", req, err)
 		case !mustWait(err) && !lacksLease(err):
 			m.seen["refused"]++
-			if !m.faults && m.seed%3 == 0 { // otherwise recovery may have released some of its locks before the last were taken
+			// Otherwise recovery may have released some of its locks before the last were taken.
+			if !m.faults && m.seed%3 == 0 {
 				m.expect(req, txn.Result{Err: err}, txn.Result{Err: a.refusal})
 			}
 		}
@@ -473,7 +496,8 @@ func (m *model) startTxn() {
 func (m *model) checkReached(req *pb.TxnRequest, revision base.Revision) {
 	for _, op := range slices.Concat(req.Success, req.Failure) {
 		if put := op.GetRequestPut(); put != nil && m.closed[put.Key[0]] < revision {
-			m.Fatalf("watch: answered at revision %d, while the range of %q is at %d", revision, put.Key, m.closed[put.Key[0]])
+			m.Fatalf("watch: answered at revision %d, while the range of %q is at %d",
+				revision, put.Key, m.closed[put.Key[0]])
 		}
 	}
 }

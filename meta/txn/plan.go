@@ -12,13 +12,17 @@ import (
 
 // ErrTooManyRanges is the error of a transaction whose keys lie in more than MaxRanges ranges. It had no effect.
 var ErrTooManyRanges = &base.Refused{
-	For: base.RefusedMalformed, Reason: fmt.Sprintf("the keys of the request lie in more than %d ranges", MaxRanges), Instead: "divide it into smaller ones",
+	For:     base.RefusedMalformed,
+	Reason:  fmt.Sprintf("the keys of the request lie in more than %d ranges", MaxRanges),
+	Instead: "divide it into smaller ones",
 }
 
 // ErrTooLarge is the error of a transaction whose parts are too large together. It had no effect.
 var ErrTooLarge = &base.Refused{
 	For: base.RefusedMalformed, Instead: "divide it into smaller ones",
-	Reason: fmt.Sprintf("the request has more than %d MiB, because each of its ranges gets a copy of the operations that span it", maxPartsBytes>>20),
+	Reason: fmt.Sprintf(
+		"the request has more than %d MiB, because each of its ranges gets a copy of the operations that span it",
+		maxPartsBytes>>20),
 }
 
 // span is [start, end). An empty end is the end of the keyspace.
@@ -36,7 +40,13 @@ func (c *coordinator) plan() error {
 	c.parts = nil
 	id, size := c.NewID(), 0
 	for _, r := range ranges {
-		p := &kvpb.TxnPrepare{Id: id, Anchor: ranges[0].start, Start: r.start, End: r.end, PatienceMicros: c.patience.Microseconds()}
+		p := &kvpb.TxnPrepare{
+			Id:             id,
+			Anchor:         ranges[0].start,
+			Start:          r.start,
+			End:            r.end,
+			PatienceMicros: c.patience.Microseconds(),
+		}
 		if err := c.fill(p); err != nil {
 			return err
 		}
@@ -48,7 +58,8 @@ func (c *coordinator) plan() error {
 	return nil
 }
 
-// cover returns the spans of the ranges that overlap any of the given spans, in order. They do not overlap, even if descriptors change meanwhile.
+// cover returns the spans of the ranges that overlap any of the given spans, in order. They do not overlap, even if
+// descriptors change meanwhile.
 func cover(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
 	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	var covered []byte // end of the last range

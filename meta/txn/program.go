@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// program is the work of a client's transaction. Ranges get its comparisons and operations as two lists. Only the coordinator knows the branches.
+// program is the work of a client's transaction. Ranges get its comparisons and operations as two lists. Only the
+// coordinator knows the branches.
 type program struct {
 	req      *pb.TxnRequest
 	compares []*pb.Compare
@@ -68,13 +69,20 @@ func (p *program) spans() (spans []span) {
 	return spans
 }
 
-// fill cuts all comparisons and operations to the range of c. Those outside of it become empty placeholders, so that positions are the same in all parts.
+// fill cuts all comparisons and operations to the range of c. Those outside of it become empty placeholders, so that
+// positions are the same in all parts.
 func (p *program) fill(c *kvpb.TxnPrepare) (err error) {
 	part := &pb.TxnRequest{}
 	for _, whole := range p.compares {
 		cut := &pb.Compare{}
 		if key, end := clip(c, whole.Key, whole.RangeEnd); key != nil {
-			cut = &pb.Compare{Key: key, RangeEnd: end, Result: whole.Result, Target: whole.Target, TargetUnion: whole.TargetUnion}
+			cut = &pb.Compare{
+				Key:         key,
+				RangeEnd:    end,
+				Result:      whole.Result,
+				Target:      whole.Target,
+				TargetUnion: whole.TargetUnion,
+			}
 		}
 		part.Compare = append(part.Compare, cut)
 	}

@@ -14,10 +14,11 @@ type Unfinished struct {
 	Record   *kvpb.TxnResolve
 }
 
-// Recover does the work of a coordinator that may have failed. It may run any number of times, on any node, and beside the coordinator.
+// Recover does the work of a coordinator that may have failed. It may run any number of times, on any node, and beside
+// the coordinator.
 //
-// For an intent, it aborts the transaction in the anchor range. That has no effect if the transaction has committed, and the response then has the
-// outcome. For a record, it resolves the transaction in all ranges.
+// For an intent, it aborts the transaction in the anchor range. That has no effect if the transaction has committed,
+// and the response then has the outcome. For a record, it resolves the transaction in all ranges.
 func Recover(x Executor, u Unfinished) error {
 	if u.Record != nil {
 		_, err := complete(x, u.Record)
@@ -46,6 +47,9 @@ func complete(x Executor, record *kvpb.TxnResolve) (resolved []*kvpb.TxnResolveR
 		}
 		resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
 	}
-	x.Post(Proposal{record.Key, &kvpb.Command{Body: &kvpb.Command_TxnForget{TxnForget: &kvpb.TxnForget{Id: record.Id, Key: record.Key}}}})
+	x.Post(Proposal{
+		record.Key,
+		&kvpb.Command{Body: &kvpb.Command_TxnForget{TxnForget: &kvpb.TxnForget{Id: record.Id, Key: record.Key}}},
+	})
 	return resolved, nil
 }

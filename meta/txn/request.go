@@ -49,7 +49,9 @@ func requestOf(cmd *kvpb.Command) *pb.TxnRequest {
 		}
 	case *kvpb.Command_DeleteRange:
 		if req := new(pb.DeleteRangeRequest); proto.Unmarshal(body.DeleteRange, req) == nil {
-			return &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}}}}
+			return &pb.TxnRequest{
+				Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}}},
+			}
 		}
 	}
 	return nil

@@ -69,7 +69,9 @@ func (r *requests) read() *pb.RangeRequest {
 	req := &pb.RangeRequest{Key: key, RangeEnd: end, Limit: r.Int63n(3), KeysOnly: r.oneIn(4), CountOnly: r.oneIn(8)}
 	if r.oneIn(2) {
 		req.SortOrder = pb.RangeRequest_SortOrder(1 + r.intn(2))
-		req.SortTarget = []pb.RangeRequest_SortTarget{pb.RangeRequest_KEY, pb.RangeRequest_VERSION, pb.RangeRequest_VALUE}[r.intn(3)]
+		req.SortTarget = []pb.RangeRequest_SortTarget{
+			pb.RangeRequest_KEY, pb.RangeRequest_VERSION, pb.RangeRequest_VALUE,
+		}[r.intn(3)]
 	}
 	return req
 }

@@ -11,11 +11,13 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// finish joins the responses of the ranges. As in etcd, operations before the first write have the previous revision in their headers.
+// finish joins the responses of the ranges. As in etcd, operations before the first write have the previous revision in
+// their headers.
 func (p *program) finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*kvpb.TxnResolveResponse) error {
 	pieces := make([][]*pb.ResponseOp, len(p.chosen))
 	for k, r := range resolved {
-		if !r.Resolved && slices.ContainsFunc(p.chosen, func(op *pb.RequestOp) bool { return needsResponse(parts[k], op) }) {
+		if !r.Resolved &&
+			slices.ContainsFunc(p.chosen, func(op *pb.RequestOp) bool { return needsResponse(parts[k], op) }) {
 			return errResponseLost
 		}
 		resp := &pb.TxnResponse{}
@@ -48,14 +50,16 @@ func needsResponse(c *kvpb.TxnPrepare, op *pb.RequestOp) bool {
 	return key != nil && (op.GetRequestPut() == nil || op.GetRequestPut().PrevKv)
 }
 
-// join sets the answer to an operation from the answers of all ranges, in key order. It reports whether the operation wrote anything.
+// join sets the answer to an operation from the answers of all ranges, in key order. It reports whether the operation
+// wrote anything.
 func join(answer *pb.ResponseOp, op *pb.RequestOp, pieces []*pb.ResponseOp, header *pb.ResponseHeader) (wrote bool) {
 	switch req := op.Request.(type) {
 	case *pb.RequestOp_RequestRange:
 		all := &pb.RangeResponse{Header: header}
 		for _, piece := range pieces {
 			r := piece.GetResponseRange()
-			all.Kvs, all.Count, all.More = append(all.Kvs, r.GetKvs()...), all.Count+r.GetCount(), all.More || r.GetMore()
+			all.Kvs, all.Count, all.More = append(all.Kvs, r.GetKvs()...), all.Count+r.GetCount(), all.More ||
+				r.GetMore()
 		}
 		eval.Arrange(req.RequestRange, all)
 		answer.Response = &pb.ResponseOp_ResponseRange{ResponseRange: all}

@@ -29,18 +29,27 @@ import (
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		s := &story{k: newKeyspace(t)}
-		_, err := s.k.apply(0, &kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: 1, Ttl: 1}}}, true)
+		_, err := s.k.apply(0,
+			&kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: 1, Ttl: 1}}}, true)
 		must(t, err)
 		datadriven.RunTest(t, path, s.do)
 	})
 }
 
-// The ranges of two parts have merged. The anchor's intent is aborted, and then the other part prepares in its place. That must not revive the transaction.
+// The ranges of two parts have merged. The anchor's intent is aborted, and then the other part prepares in its place.
+// That must not revive the transaction.
 func TestCommitNeedsIntentOfItsOwnPart(t *testing.T) {
 	k, id, anchor := newKeyspace(t), &kvpb.TxnID{Node: 1, Seq: 1}, []byte("a")
-	_, err := k.apply(0, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: &kvpb.TxnPrepare{Id: id, Anchor: anchor, Start: []byte("c")}}}, true)
+	_, err := k.apply(0, &kvpb.Command{
+		Body: &kvpb.Command_TxnPrepare{TxnPrepare: &kvpb.TxnPrepare{Id: id, Anchor: anchor, Start: []byte("c")}},
+	}, true)
 	must(t, err)
-	commit := &kvpb.TxnResolve{Id: id, Key: anchor, Outcome: &kvpb.TxnOutcome{Revision: k.ranges[0].View().Intent.Ceiling}, Others: [][]byte{[]byte("c")}}
+	commit := &kvpb.TxnResolve{
+		Id:      id,
+		Key:     anchor,
+		Outcome: &kvpb.TxnOutcome{Revision: k.ranges[0].View().Intent.Ceiling},
+		Others:  [][]byte{[]byte("c")},
+	}
 	resp, err := k.apply(0, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: commit}}, true)
 	must(t, err)
 	if resp.(*kvpb.TxnResolveResponse).Resolved {
@@ -67,8 +76,14 @@ func TestFixRevisionTakesAnyNumberOfRanges(t *testing.T) {
 
 func TestLargeComparisonOverManyRangesIsRefused(t *testing.T) {
 	s := newWideStory(t)
-	large := &pb.Compare{Key: []byte("0001"), RangeEnd: []byte("0100"), Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: make([]byte, 1<<20)}}
-	if _, err := txn.Run(s, &pb.TxnRequest{Compare: []*pb.Compare{large}}); !errors.Is(err, txn.ErrTooLarge) || s.out.Len() > 0 {
+	large := &pb.Compare{
+		Key:         []byte("0001"),
+		RangeEnd:    []byte("0100"),
+		Target:      pb.Compare_VALUE,
+		TargetUnion: &pb.Compare_Value{Value: make([]byte, 1<<20)},
+	}
+	if _, err := txn.Run(s, &pb.TxnRequest{Compare: []*pb.Compare{large}}); !errors.Is(err, txn.ErrTooLarge) ||
+		s.out.Len() > 0 {
 		t.Errorf("got %v after the commands %q, want %v after none", err, s.out.String(), txn.ErrTooLarge)
 	}
 }
@@ -136,7 +151,8 @@ func (s *story) ProposeAll(all []txn.Proposal) []txn.Result {
 		at := s.k.find(p.Key)
 		p.Command.NowMicros = 1000
 		results[i].Response, results[i].Err = s.k.apply(at, p.Command, true)
-		fmt.Fprintf(&s.out, "%s%s %s\n", map[bool]string{true: "  and "}[i > 0], s.k.ranges[at].ID(), describe(p.Command, results[i]))
+		fmt.Fprintf(&s.out, "%s%s %s\n",
+			map[bool]string{true: "  and "}[i > 0], s.k.ranges[at].ID(), describe(p.Command, results[i]))
 	}
 	return results
 }

@@ -73,7 +73,9 @@ func (k *keyspace) load(id base.RangeID) *apply.Replica {
 
 // find returns the position of the range that holds key.
 func (k *keyspace) find(key []byte) int {
-	return slices.IndexFunc(k.ranges, func(r *apply.Replica) bool { return desc.Contains(r.Descriptor(), sharded, key) })
+	return slices.IndexFunc(k.ranges, func(r *apply.Replica) bool {
+		return desc.Contains(r.Descriptor(), sharded, key)
+	})
 }
 
 // apply applies a command in the i-th range. Unless keep is set, it drops the effects.
@@ -82,7 +84,9 @@ func (k *keyspace) apply(i int, cmd *kvpb.Command, keep bool) (proto.Message, er
 	defer b.Close()
 	data := eval.NewApplier(b)
 	entry := &raftpb.Entry{
-		Index: new(r.AppliedIndex() + 1), Term: new(r.AppliedTerm()), Data: raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: 1}, encode(cmd)),
+		Index: new(r.AppliedIndex() + 1),
+		Term:  new(r.AppliedTerm()),
+		Data:  raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: 1}, encode(cmd)),
 	}
 	must(k.t, r.Apply(data, []*raftpb.Entry{entry}, 1, &k.out))
 	must(k.t, data.Close())
@@ -132,7 +136,8 @@ func (k *keyspace) String() string {
 	var b bytes.Buffer
 	for _, r := range k.ranges {
 		v := r.View()
-		fmt.Fprintf(&b, "%s at revision %d, intent {%v}, records {%v}\n", desc.Format(v.Descriptor), v.Counters.Revision, v.Intent, v.Records)
+		fmt.Fprintf(&b, "%s at revision %d, intent {%v}, records {%v}\n",
+			desc.Format(v.Descriptor), v.Counters.Revision, v.Intent, v.Records)
 	}
 	return b.String()
 }

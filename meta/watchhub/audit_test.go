@@ -72,7 +72,8 @@ func audit(t fataler, h *Hub) {
 			}
 		}
 		if at != c.end || held != c.held || bytes != c.bytes || detached != int(c.detached) || len(c.watches) == 0 {
-			t.Fatalf("[%q, %q): ends at %q, has %d events of %d bytes, %d misplaced parts, %d watches; counted %d, %d, %d",
+			t.Fatalf(
+				"[%q, %q): ends at %q, has %d events of %d bytes, %d misplaced parts, %d watches; counted %d, %d, %d",
 				c.start, c.end, at, held, bytes, detached, len(c.watches), c.held, c.bytes, c.detached)
 		}
 		for i, w := range c.watches {
@@ -91,7 +92,8 @@ func audit(t fataler, h *Hub) {
 				waits[w] = true
 			}
 		}
-		if w := st.owner; w == nil && len(st.deferred) > 0 || w != nil && (w.cursor == nil || w.cursor.part.rest == nil) {
+		if w := st.owner; w == nil && len(st.deferred) > 0 ||
+			w != nil && (w.cursor == nil || w.cursor.part.rest == nil) {
 			t.Fatalf("s%d: owner %+v with %d deferred responses is not within a revision", st.id, w, len(st.deferred))
 		}
 		if !st.full && st.owner == nil && len(st.parked) > 0 && !st.ready || st.ready && !slices.Contains(h.ready, st) {
@@ -132,13 +134,15 @@ func dump(h *Hub) string {
 	show := func(p *part) {
 		if c := p.cursor; !seen[c] {
 			seen[c] = true
-			fmt.Fprintf(&s, "[%q, %q) prev %v live %v fresh %v at %d goal %d held %d waits %v:", c.start, c.end, c.prev, c.live, c.startsNow, c.pos(), c.goal, c.held, c.waits != nil)
+			fmt.Fprintf(&s, "[%q, %q) prev %v live %v fresh %v at %d goal %d held %d waits %v:",
+				c.start, c.end, c.prev, c.live, c.startsNow, c.pos(), c.goal, c.held, c.waits != nil)
 			for p := &c.part; p != nil; p = p.sibling {
 				id := base.RangeID(0)
 				if p.source != nil {
 					id = p.source.id
 				}
-				fmt.Fprintf(&s, " [%q, %q) %s attached %v at %d ask %d queued %v paused %v quiet %v held %d", p.start, p.end, id, p.attached, p.pos(), p.ask, p.queued, p.paused, p.quiet, len(p.held))
+				fmt.Fprintf(&s, " [%q, %q) %s attached %v at %d ask %d queued %v paused %v quiet %v held %d",
+					p.start, p.end, id, p.attached, p.pos(), p.ask, p.queued, p.paused, p.quiet, len(p.held))
 			}
 			for _, w := range c.watches {
 				fmt.Fprintf(&s, " s%d w%d next %d", w.stream.id, w.id, w.next)
@@ -147,7 +151,8 @@ func dump(h *Hub) string {
 		}
 	}
 	for _, r := range h.layout {
-		fmt.Fprintf(&s, "r%d [%q, %q) next %d local %v reached %d pending %d ask %d closing %v blocked %v\n", r.id, r.start, r.end, r.next, r.local, r.reached, len(r.pending), r.ask, r.closing, r.blocked)
+		fmt.Fprintf(&s, "r%d [%q, %q) next %d local %v reached %d pending %d ask %d closing %v blocked %v\n",
+			r.id, r.start, r.end, r.next, r.local, r.reached, len(r.pending), r.ask, r.closing, r.blocked)
 		for _, p := range r.parts {
 			show(p)
 		}

@@ -38,7 +38,11 @@ func BenchmarkIdle(b *testing.B) {
 		runtime.ReadMemStats(&before)
 		for i := range n {
 			key := fmt.Appendf(nil, "/registry/pods/%010d", i)
-			h.Create(StreamID(i%streams), 0, Spec{Keyspace: worldKS, Start: key, End: append(key[:len(key):len(key)], 0)})
+			h.Create(StreamID(i%streams), 0, Spec{
+				Keyspace: worldKS,
+				Start:    key,
+				End:      append(key[:len(key):len(key)], 0),
+			})
 			if i%1000 == 0 {
 				for _, o := range h.Step(0).Out {
 					h.Sent(o.Stream, o.Bytes)
@@ -91,7 +95,13 @@ func write(b *testing.B, h *Hub, key []byte, watches int) {
 	wire := make([]byte, 150)
 	at := base.Revision(101)
 	for b.Loop() {
-		h.OnApplied(&Applied{Range: 10, Descriptor: descriptor(10, "", "", 1), From: at, Next: at + 1, Events: []*Event{{Key: key, Revision: at, Wire: wire}}})
+		h.OnApplied(&Applied{
+			Range:      10,
+			Descriptor: descriptor(10, "", "", 1),
+			From:       at,
+			Next:       at + 1,
+			Events:     []*Event{{Key: key, Revision: at, Wire: wire}},
+		})
 		at++
 		eff := h.Step(0)
 		if len(eff.Out) != watches {

@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// client reads a stream, and compares each response with the writes: events must be ordered, unique and atomic, none may be missing up to a
-// reported progress, and each end must have a reason.
+// client reads a stream, and compares each response with the writes: events must be ordered, unique and atomic, none
+// may be missing up to a reported progress, and each end must have a reason.
 type client struct {
 	id      StreamID
 	watches map[int64]*watching
@@ -80,7 +80,9 @@ func (c *client) take(w *world, o Out) {
 		c.all = o.Revision
 		for id, x := range c.watches {
 			if x.created && !x.ended {
-				w.progress(x, o.Revision, func(format string, args ...any) { fail("w%d: "+format, append([]any{id}, args...)...) })
+				w.progress(x, o.Revision, func(format string, args ...any) {
+					fail("w%d: "+format, append([]any{id}, args...)...)
+				})
 			}
 		}
 		return
@@ -94,7 +96,8 @@ func (c *client) take(w *world, o Out) {
 		if x.done = x.spec.From - 1; x.spec.From == 0 {
 			x.done = o.Revision
 			for _, r := range w.ranges {
-				if s := r.last(); !r.gone && overlaps(s.d, string(x.spec.Start), string(x.spec.End)) && s.rev < o.Revision {
+				if s := r.last(); !r.gone && overlaps(s.d, string(x.spec.Start), string(x.spec.End)) &&
+					s.rev < o.Revision {
 					fail("r%d is at %d: events from now on would be missed", r.id, s.rev)
 				}
 			}
@@ -177,12 +180,16 @@ func (w *world) events(x *watching, o Out, fail func(string, ...any)) {
 	}
 	ranges := 0
 	for _, r := range w.ranges {
-		if slices.ContainsFunc(r.states, func(s state) bool { return overlaps(s.d, string(x.spec.Start), string(x.spec.End)) }) {
+		if slices.ContainsFunc(r.states, func(s state) bool {
+			return overlaps(s.d, string(x.spec.Start), string(x.spec.End))
+		}) {
 			ranges++
 		}
 	}
 	if ranges > 1 { // a split in between hides the order of writes within a revision
-		byKey := func(a, b *Event) int { return cmp.Or(cmp.Compare(a.Revision, b.Revision), bytes.Compare(a.Key, b.Key)) }
+		byKey := func(a, b *Event) int {
+			return cmp.Or(cmp.Compare(a.Revision, b.Revision), bytes.Compare(a.Key, b.Key))
+		}
 		slices.SortFunc(due, func(a, b *version) int { return byKey(&a.Event, &b.Event) })
 		if !slices.IsSortedFunc(x.pending, func(a, b *Event) int { return cmp.Compare(a.Revision, b.Revision) }) {
 			fail("events out of order")
@@ -209,7 +216,9 @@ func (w *world) events(x *watching, o Out, fail func(string, ...any)) {
 // compactedOnce reports whether the previous version of an event was ever compacted.
 func (w *world) compactedOnce(e *Event) bool {
 	return slices.ContainsFunc(w.ranges, func(r *rangeLog) bool {
-		return slices.ContainsFunc(r.states, func(s state) bool { return within(s.d, e.Key) && e.Revision <= s.compacted })
+		return slices.ContainsFunc(r.states, func(s state) bool {
+			return within(s.d, e.Key) && e.Revision <= s.compacted
+		})
 	})
 }
 
@@ -221,8 +230,8 @@ func (x *watching) say(r base.Revision, fail func(string, ...any)) {
 	x.said = r
 }
 
-// progress verifies a progress notification. It must not be below the received events, nor more than one below the start revision. No event
-// up to it may be missing, and later events must have higher revisions.
+// progress verifies a progress notification. It must not be below the received events, nor more than one below the
+// start revision. No event up to it may be missing, and later events must have higher revisions.
 func (w *world) progress(x *watching, r base.Revision, fail func(string, ...any)) {
 	x.say(r, fail)
 	switch {
@@ -245,7 +254,8 @@ func (w *world) progress(x *watching, r base.Revision, fail func(string, ...any)
 // create creates a watch for a client. Without an id, the hub chooses the lowest unused one, as in etcd.
 func (w *world) create(c *client, id int64, spec Spec) {
 	spec.Keyspace = worldKS
-	w.log("s%d creates w%d [%q, %q) from %d prev %v noput %v nodelete %v", c.id, id, spec.Start, spec.End, spec.From, spec.PrevKV, spec.NoPut, spec.NoDelete)
+	w.log("s%d creates w%d [%q, %q) from %d prev %v noput %v nodelete %v",
+		c.id, id, spec.Start, spec.End, spec.From, spec.PrevKV, spec.NoPut, spec.NoDelete)
 	a := asking{id: id}
 	if id == 0 {
 		for c.taken[a.id] {

@@ -6,13 +6,15 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A cursor over several ranges holds events back until all ranges have passed them. It waits at the source that is furthest behind. If that
-// source stands still, it is closed: its range's revision is raised through its log, to the present, so that one entry covers all events until
-// then, and at least to the events that wait for it. These may be ahead of the present, if they were written under another clock. So one fast
-// clock advances all ranges that are watched together with its own, as a read over them does.
+// A cursor over several ranges holds events back until all ranges have passed them. It waits at the source that is
+// furthest behind. If that source stands still, it is closed: its range's revision is raised through its log, to the
+// present, so that one entry covers all events until then, and at least to the events that wait for it. These may be
+// ahead of the present, if they were written under another clock. So one fast clock advances all ranges that are
+// watched together with its own, as a read over them does.
 //
-// The hub asks for this only while cursors wait, for all quiet sources in one request, and the less often the more there are. If a source has not
-// moved since the last request, because its replica is cut off, the interval grows until it moves.
+// The hub asks for this only while cursors wait, for all quiet sources in one request, and the less often the more
+// there are. If a source has not moved since the last request, because its replica is cut off, the interval grows until
+// it moves.
 
 // wait registers a cursor with the source that blocks it, if it holds events back or has not passed its goal.
 func (h *Hub) wait(c *cursor) {

@@ -7,9 +7,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// cursor is a position in a span of keys, with the watches at that position: those that are up to date (the span's live cursor), or those that
-// catch up from the same revision. Each of its parts lies in one range and has its own next revision. Events below the smallest of these
-// are delivered; the others are held back.
+// cursor is a position in a span of keys, with the watches at that position: those that are up to date (the span's live
+// cursor), or those that catch up from the same revision. Each of its parts lies in one range and has its own next
+// revision. Events below the smallest of these are delivered; the others are held back.
 type cursor struct {
 	span
 	watches []*watch
@@ -168,7 +168,9 @@ func (c *cursor) take() []*Event {
 	var events []*Event
 	pos := c.pos()
 	for p := &c.part; p != nil; p = p.sibling {
-		n, _ := slices.BinarySearchFunc(p.held, pos, func(e *Event, r base.Revision) int { return cmp.Compare(e.Revision, r) })
+		n, _ := slices.BinarySearchFunc(p.held, pos, func(e *Event, r base.Revision) int {
+			return cmp.Compare(e.Revision, r)
+		})
 		events = append(events, p.held[:n]...)
 		p.held = base.Without(p.held, n)
 	}
@@ -180,8 +182,8 @@ func (c *cursor) take() []*Event {
 	return events
 }
 
-// settle updates a cursor after a change: it delivers events, attaches detached parts or has them pull, and registers the cursor with the
-// source that blocks it.
+// settle updates a cursor after a change: it delivers events, attaches detached parts or has them pull, and registers
+// the cursor with the source that blocks it.
 func (h *Hub) settle(c *cursor) {
 	if c.gone || c.settling {
 		return
@@ -203,7 +205,8 @@ func (h *Hub) settle(c *cursor) {
 	h.wait(c)
 }
 
-// feed attaches detached parts, or queues pulls for them. It reports whether one was attached. If too much is held back, parts that are ahead wait.
+// feed attaches detached parts, or queues pulls for them. It reports whether one was attached. If too much is held
+// back, parts that are ahead wait.
 func (h *Hub) feed(c *cursor) bool {
 	if c.startsNow {
 		return false
@@ -235,8 +238,8 @@ func (h *Hub) feed(c *cursor) bool {
 	return more
 }
 
-// joinLive moves the watches of a cursor that has caught up to the live cursor of its span, and reports whether it did. If the cursor is itself
-// the first of its span, it becomes the live one.
+// joinLive moves the watches of a cursor that has caught up to the live cursor of its span, and reports whether it did.
+// If the cursor is itself the first of its span, it becomes the live one.
 func (h *Hub) joinLive(c *cursor) bool {
 	if c.live || c.startsNow || c.part.source == nil || c.part.rest != nil {
 		return false

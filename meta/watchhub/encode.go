@@ -12,8 +12,9 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// An event is encoded here, once, on the node that applies or reads it, and the bytes go to clients unchanged. The fields are in the order of
-// their numbers, as protobuf writes them, so the previous version is a suffix that can be omitted.
+// An event is encoded here, once, on the node that applies or reads it, and the bytes go to clients unchanged. The
+// fields are in the order of their numbers, as protobuf writes them, so the previous version is a suffix that can be
+// omitted.
 
 // Field numbers of mvccpb.Event and mvccpb.KeyValue.
 const (
@@ -175,8 +176,13 @@ func (e *Event) readKV(kv []byte) bool {
 // DecodePage decodes the response to a pull. It returns an error if the response is inconsistent.
 func DecodePage(r *rangepb.ChangesResponse) (*Page, error) {
 	p := &Page{
-		Range: base.RangeID(r.RangeId), Start: r.Start, End: r.End, Next: base.Revision(r.Next), Compacted: base.Revision(r.Compacted),
-		Events: make([]*Event, 0, len(r.Events)), Rest: Rest{r.NextSub, string(r.NextKey)},
+		Range:     base.RangeID(r.RangeId),
+		Start:     r.Start,
+		End:       r.End,
+		Next:      base.Revision(r.Next),
+		Compacted: base.Revision(r.Compacted),
+		Events:    make([]*Event, 0, len(r.Events)),
+		Rest:      Rest{r.NextSub, string(r.NextKey)},
 	}
 	last := base.Revision(0)
 	for _, raw := range r.Events {

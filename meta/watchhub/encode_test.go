@@ -63,7 +63,10 @@ func TestEventEncodingMatchesProtobuf(t *testing.T) {
 
 // FuzzDecodeEvent: any bytes that are accepted as an event are also valid for protobuf, with the same meaning.
 func FuzzDecodeEvent(f *testing.F) {
-	ch := &eval.Event{Key: []byte("key"), Record: eval.Record{Mod: 9, Create: 4, Version: 3, Lease: 7, Value: []byte("value")}}
+	ch := &eval.Event{
+		Key:    []byte("key"),
+		Record: eval.Record{Mod: 9, Create: 4, Version: 3, Lease: 7, Value: []byte("value")},
+	}
 	f.Add(EncodeEvent(ch).Whole())
 	ch.Prev = &eval.Record{Mod: 5, Create: 4, Version: 2, Value: []byte("old")}
 	f.Add(EncodeEvent(ch).Whole())
@@ -78,7 +81,8 @@ func FuzzDecodeEvent(f *testing.F) {
 			return // protobuf also validates the fields of a value; so does a client
 		}
 		if !bytes.Equal(whole.GetKv().GetKey(), ev.Key) || whole.GetKv().GetModRevision() != int64(ev.Revision) ||
-			(whole.Type == mvccpb.Event_DELETE) != ev.Delete || plain.PrevKv != nil || (whole.PrevKv != nil) != (ev.WithPrev != nil) {
+			(whole.Type == mvccpb.Event_DELETE) != ev.Delete || plain.PrevKv != nil ||
+			(whole.PrevKv != nil) != (ev.WithPrev != nil) {
 			t.Fatalf("%v was decoded as %q at revision %d", whole, ev.Key, ev.Revision)
 		}
 	})

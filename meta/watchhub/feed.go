@@ -2,8 +2,9 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// OnApplied processes a report of a replica on this node. If it follows the last report, it feeds the range's source. If events are missing
-// between the two, because of a snapshot or because previous versions were not looked up, the source pulls the gap and keeps later reports.
+// OnApplied processes a report of a replica on this node. If it follows the last report, it feeds the range's source.
+// If events are missing between the two, because of a snapshot or because previous versions were not looked up, the
+// source pulls the gap and keeps later reports.
 func (h *Hub) OnApplied(a *Applied) {
 	s := h.sources[a.Range]
 	if s == nil {
@@ -15,7 +16,8 @@ func (h *Hub) OnApplied(a *Applied) {
 	}
 	s.compacted = max(s.compacted, a.Compacted)
 	start, end := s.start, s.end
-	if d := a.Descriptor; d != nil && a.Next >= s.next { // otherwise the replica lags behind another one, and its span is outdated
+	// Otherwise the replica lags behind another one, and its span is outdated.
+	if d := a.Descriptor; d != nil && a.Next >= s.next {
 		start, end = string(d.Start), string(d.End)
 	}
 	h.narrow(s, start, end)
@@ -56,7 +58,8 @@ func (h *Hub) feedOrKeep(s *source, a *Applied) {
 // lacksPrev reports whether a part needs previous versions that the replica did not look up.
 func (s *source) lacksPrev(a *Applied) bool { return !a.Prev && s.prevs > 0 && len(a.Events) > 0 }
 
-// gap reports whether events are missing between the source's position and the replica's next report, and a part needs them.
+// gap reports whether events are missing between the source's position and the replica's next report, and a part needs
+// them.
 func (s *source) gap() bool {
 	to := s.reached
 	if len(s.pending) > 0 {
@@ -81,7 +84,8 @@ func (h *Hub) feedPending(s *source) {
 	}
 }
 
-// OnReplicaRemoved handles the removal of this node's replica of a range. The source pulls from other replicas from then on.
+// OnReplicaRemoved handles the removal of this node's replica of a range. The source pulls from other replicas from
+// then on.
 func (h *Hub) OnReplicaRemoved(id base.RangeID) {
 	if s := h.sources[id]; s != nil && s.local {
 		s.local, s.pending, s.pendingBytes, s.reached = false, nil, 0, 0

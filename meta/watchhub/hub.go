@@ -21,7 +21,8 @@ const (
 type Config struct {
 	ProgressInterval time.Duration // between progress notifications (Spec.Progress), plus up to a tenth
 	Rand             *base.Rand    // for jitter
-	// Limits. Zero fields get WatchStreamBytes, watchTailBytes, watchMergeBytes and WatchResponseBytes; a response is split at the last.
+	// Limits. Zero fields get WatchStreamBytes, watchTailBytes, watchMergeBytes and WatchResponseBytes; a response is
+	// split at the last.
 	StreamBytes, TailBytes, MergeBytes, ResponseBytes int
 }
 
@@ -106,7 +107,8 @@ func NewHub(cfg Config) *Hub {
 	}
 }
 
-// Open creates a stream. All its watches are in one keyspace, since revisions of different keyspaces are not comparable.
+// Open creates a stream. All its watches are in one keyspace, since revisions of different keyspaces are not
+// comparable.
 func (h *Hub) Open(id StreamID) {
 	if h.streams[id] == nil {
 		h.streams[id] = &stream{id: id}
@@ -177,7 +179,8 @@ func (h *Hub) Create(sid StreamID, id int64, spec Spec) {
 	}
 }
 
-// refuseCompacted ends a new watch if its start revision is known to be compacted, even if the hub still has the events.
+// refuseCompacted ends a new watch if its start revision is known to be compacted, even if the hub still has the
+// events.
 func (h *Hub) refuseCompacted(w *watch, in span) bool {
 	s := h.find(in.ks, in.start)
 	if s == nil || !s.covers(in.start, in.end) || w.next >= s.compacted {
@@ -243,8 +246,8 @@ func (h *Hub) endWatch(w *watch, last Out) {
 	h.remove(w)
 }
 
-// onKeyspaceDropped ends the streams of a dropped keyspace, not their watches one by one: etcd's client reports a reason only if the stream ends with
-// it, or if the revision was compacted.
+// onKeyspaceDropped ends the streams of a dropped keyspace, not their watches one by one: etcd's client reports a
+// reason only if the stream ends with it, or if the revision was compacted.
 func (h *Hub) onKeyspaceDropped(why *base.KeyspaceDropped) {
 	for _, id := range slices.Sorted(maps.Keys(h.streams)) {
 		if h.streams[id].ks == why.Keyspace {
@@ -282,8 +285,8 @@ func (h *Hub) withdraw(w *watch) {
 	}
 }
 
-// Step does what is due. It returns the effects of that, and of all calls since the last step. The caller owns them, Out only until the next
-// step. Out and Subscriptions are in order; carry out Requests before Cancel.
+// Step does what is due. It returns the effects of that, and of all calls since the last step. The caller owns them,
+// Out only until the next step. Out and Subscriptions are in order; carry out Requests before Cancel.
 func (h *Hub) Step(now base.Instant) Effects {
 	h.now = now
 	h.timers.run(now)

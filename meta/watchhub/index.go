@@ -2,9 +2,10 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// index finds the parts of a source that contain a key. Parts of a single key are in a map; the others are in an interval tree, a treap by
-// start and end whose nodes know the highest end below them. Parts with the same bounds share an entry, so a key with thousands of watches
-// costs one lookup. A lookup takes O(log n + matches) and returns the parts in the order of their bounds.
+// index finds the parts of a source that contain a key. Parts of a single key are in a map; the others are in an
+// interval tree, a treap by start and end whose nodes know the highest end below them. Parts with the same bounds share
+// an entry, so a key with thousands of watches costs one lookup. A lookup takes O(log n + matches) and returns the
+// parts in the order of their bounds.
 type index struct {
 	keys map[string]*part
 	root *part
@@ -24,7 +25,8 @@ func before[K string | []byte](key K, end string) bool { return end == "" || str
 // endsBefore reports whether a is a lower end than b.
 func endsBefore(a, b string) bool { return a != "" && (b == "" || a < b) }
 
-// add inserts a part. The first part with its bounds stays the first: its cursor is live, and cursors that catch up join it.
+// add inserts a part. The first part with its bounds stays the first: its cursor is live, and cursors that catch up
+// join it.
 func (x *index) add(p *part) {
 	p.same, p.left, p.right, p.highest = nil, nil, nil, nil
 	if oneKey(p.start, p.end) {

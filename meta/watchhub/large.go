@@ -4,17 +4,20 @@ import "github.com/cairndb/cairn/internal/base"
 
 // Large revisions
 //
-// A bulk deletion can change more keys in one revision than fit in a node's memory (RFC 8). A pull answers with a part of such a revision
-// (Page.Rest). A source skips the revision, and each of its parts pulls it separately. A watch that accepts fragments is sent one page at a time,
-// and the next is pulled when its stream has room. It has its own cursor meanwhile, and is not parked. A watch without fragments needs a revision
-// in one response, and a watch over several ranges merges them by revision: these are canceled as if the revision were compacted, so that their
-// clients read the keys again.
+// A bulk deletion can change more keys in one revision than fit in a node's memory (RFC 8). A pull answers with a part
+// of such a revision (Page.Rest). A source skips the revision, and each of its parts pulls it separately. A watch that
+// accepts fragments is sent one page at a time, and the next is pulled when its stream has room. It has its own cursor
+// meanwhile, and is not parked. A watch without fragments needs a revision in one response, and a watch over several
+// ranges merges them by revision: these are canceled as if the revision were compacted, so that their clients read the
+// keys again.
 //
-// The fragments must be consecutive on their stream, because etcd's Go client has one buffer for them, and loses events otherwise. So the watch owns
-// the stream until its last page or its end. Meanwhile other watches are parked when they get events, or wait in stream.large with a large revision.
-// The remaining responses are deferred. These do not count as unsent: the client could not make room by reading.
+// The fragments must be consecutive on their stream, because etcd's Go client has one buffer for them, and loses events
+// otherwise. So the watch owns the stream until its last page or its end. Meanwhile other watches are parked when they
+// get events, or wait in stream.large with a large revision. The remaining responses are deferred. These do not count
+// as unsent: the client could not make room by reading.
 
-// Rest is the position at which a page ended within a revision, as given by the replica. The zero value is the start of a revision.
+// Rest is the position at which a page ended within a revision, as given by the replica. The zero value is the start of
+// a revision.
 type Rest struct {
 	Sub uint32
 	Key string
@@ -79,8 +82,8 @@ func (h *Hub) partOfRevision(p *part, page *Page) {
 	h.settle(c)
 }
 
-// separate removes the watches that need a large revision from a cursor. Each gets its own cursor, or ends if it cannot get the revision in
-// parts.
+// separate removes the watches that need a large revision from a cursor. Each gets its own cursor, or ends if it cannot
+// get the revision in parts.
 func (h *Hub) separate(c *cursor, s *source, large base.Revision) {
 	parts := c.part.sibling == nil // several ranges would have to be merged within the revision
 	for i := 0; i < len(c.watches); {
@@ -115,7 +118,8 @@ func (w *watch) acquire() bool {
 	return w.stream.owner == w
 }
 
-// release ends a watch's ownership of its stream, if it has it, and sends the deferred responses. The other watches continue in the next step.
+// release ends a watch's ownership of its stream, if it has it, and sends the deferred responses. The other watches
+// continue in the next step.
 func (h *Hub) release(w *watch) {
 	st := w.stream
 	if st.owner != w {
@@ -129,15 +133,16 @@ func (h *Hub) release(w *watch) {
 	h.resume(st)
 }
 
-// limitDeferred ends the owner of a stream if the deferred responses would fill the stream's queue. Only creates can add to them without limit.
+// limitDeferred ends the owner of a stream if the deferred responses would fill the stream's queue. Only creates can
+// add to them without limit.
 func (h *Hub) limitDeferred(st *stream) {
 	if w := st.owner; w != nil && len(st.deferred)*outBytes >= h.cfg.StreamBytes {
 		h.refuseLarge(w, w.cursor.pos())
 	}
 }
 
-// blockedByReader reports whether the rest of a large revision has to wait for the reader of its watch, or for the owner of the stream. If not, the
-// watch is the owner.
+// blockedByReader reports whether the rest of a large revision has to wait for the reader of its watch, or for the
+// owner of the stream. If not, the watch is the owner.
 func (h *Hub) blockedByReader(c *cursor) bool {
 	if c.part.rest == nil || !c.watches[0].stream.full && c.watches[0].acquire() {
 		return false

@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// TestLargeRevisionIsSentInParts: a revision larger than a page is sent in parts to a watch that accepts fragments, each when the client
-// has read the previous ones. Any other watch is canceled, so that its client reads the keys again.
+// TestLargeRevisionIsSentInParts: a revision larger than a page is sent in parts to a watch that accepts fragments,
+// each when the client has read the previous ones. Any other watch is canceled, so that its client reads the keys
+// again.
 func TestLargeRevisionIsSentInParts(t *testing.T) {
 	for name, fragment := range map[string]bool{"fragments": true, "whole": false} {
 		t.Run(name, func(t *testing.T) {
@@ -49,7 +50,8 @@ func TestLargeRevisionIsSentInParts(t *testing.T) {
 	}
 }
 
-// midRevision returns a client with watches 1 and 2 on a large revision, and watch 3 on the key z. One of the first two has got a part of the revision.
+// midRevision returns a client with watches 1 and 2 on a large revision, and watch 3 on the key z. One of the first two
+// has got a part of the revision.
 func midRevision(t *testing.T) (w *world, c *client, first int64) {
 	w = newWorld(t)
 	w.hub.cfg.StreamBytes, w.twin.cfg.StreamBytes = 500, 500
@@ -84,8 +86,8 @@ func (w *world) round(c *client, reads int) {
 	w.step(time.Second)
 }
 
-// TestFragmentsAreConsecutive: all other responses of a stream wait for the last fragment of a large revision, or for the end of its watch. client.take
-// checks the order.
+// TestFragmentsAreConsecutive: all other responses of a stream wait for the last fragment of a large revision, or for
+// the end of its watch. client.take checks the order.
 func TestFragmentsAreConsecutive(t *testing.T) {
 	for name, cancel := range map[string]bool{"complete": false, "canceled": true} {
 		t.Run(name, func(t *testing.T) {
@@ -112,13 +114,15 @@ func TestFragmentsAreConsecutive(t *testing.T) {
 				}
 			}
 			if !c.watches[5].ended || c.refused != 1 || c.told != 1 {
-				t.Errorf("got w5 ended %v, %d refusals and %d progress notifications, want true, 1 and 1", c.watches[5].ended, c.refused, c.told)
+				t.Errorf("got w5 ended %v, %d refusals and %d progress notifications, want true, 1 and 1",
+					c.watches[5].ended, c.refused, c.told)
 			}
 		})
 	}
 }
 
-// TestDeferredResponsesAreBounded: a client that stops reading within a large revision and continues to create watches loses the watch of that revision.
+// TestDeferredResponsesAreBounded: a client that stops reading within a large revision and continues to create watches
+// loses the watch of that revision.
 func TestDeferredResponsesAreBounded(t *testing.T) {
 	w, c, first := midRevision(t)
 	const n = 20

@@ -10,9 +10,10 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// TestWatchesReceiveEveryEventOnce: ranges split, merge and are compacted, replicas lag, pulls fail, and clients are slow. Each watch must receive every event
-// in its span from its start revision on, in order, once, and never a part of a revision. Progress notifications must be correct. After the
-// faults, each watch has received everything, each progress request was answered, and only requests that wait for new events are left.
+// TestWatchesReceiveEveryEventOnce: ranges split, merge and are compacted, replicas lag, pulls fail, and clients are
+// slow. Each watch must receive every event in its span from its start revision on, in order, once, and never a part of
+// a revision. Progress notifications must be correct. After the faults, each watch has received everything, each
+// progress request was answered, and only requests that wait for new events are left.
 func TestWatchesReceiveEveryEventOnce(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
@@ -205,8 +206,12 @@ func (l *law) create() {
 	}
 	c, _ := some(l, clients, "client")
 	spec := Spec{
-		Start: []byte(l.key("start")), PrevKV: l.n(0, 2, "prev") == 0, NoPut: l.n(0, 5, "noput") == 0, NoDelete: l.n(0, 5, "nodelete") == 0,
-		Fragment: l.n(0, 2, "fragment") == 0, Progress: l.n(0, 2, "progress") == 0,
+		Start:    []byte(l.key("start")),
+		PrevKV:   l.n(0, 2, "prev") == 0,
+		NoPut:    l.n(0, 5, "noput") == 0,
+		NoDelete: l.n(0, 5, "nodelete") == 0,
+		Fragment: l.n(0, 2, "fragment") == 0,
+		Progress: l.n(0, 2, "progress") == 0,
 	}
 	switch l.n(0, 3, "span") {
 	case 0:
@@ -226,7 +231,9 @@ func (l *law) create() {
 	}
 	l.w.step(0) // the hub learns which of its watches have ended
 	id := int64(l.n(1, 4, "watch"))
-	if c.taken[id] && slices.ContainsFunc(l.w.hub.streams[c.id].deferred, func(o Out) bool { return o.Kind == Canceled && o.Watch == id }) {
+	if c.taken[id] && slices.ContainsFunc(l.w.hub.streams[c.id].deferred, func(o Out) bool {
+		return o.Kind == Canceled && o.Watch == id
+	}) {
 		return // the client does not know yet that the ID is free, and would expect a refusal
 	}
 	l.w.create(c, id, spec)
@@ -333,12 +340,14 @@ func (l *law) settle() {
 	}
 }
 
-// future reports whether a client has a watch whose start revision none of its ranges has reached. Its stream gets no progress yet.
+// future reports whether a client has a watch whose start revision none of its ranges has reached. Its stream gets no
+// progress yet.
 func (w *world) future(c *client) bool {
 	for _, x := range c.watches {
 		ahead := x.created && !x.ended
 		for _, r := range w.ranges {
-			ahead = ahead && (r.gone || !overlaps(r.last().d, string(x.spec.Start), string(x.spec.End)) || r.last().rev < x.spec.From-1)
+			ahead = ahead && (r.gone || !overlaps(r.last().d, string(x.spec.Start), string(x.spec.End)) ||
+				r.last().rev < x.spec.From-1)
 		}
 		if ahead {
 			return true
@@ -349,7 +358,8 @@ func (w *world) future(c *client) bool {
 
 // check verifies that a client has received everything.
 func (l *law) check(c *client) {
-	if st := l.w.hub.streams[c.id]; st.full || st.asking && !l.w.future(c) || len(st.parked) > 0 || st.unsent != 0 || st.owner != nil {
+	if st := l.w.hub.streams[c.id]; st.full || st.asking && !l.w.future(c) ||
+		len(st.parked) > 0 || st.unsent != 0 || st.owner != nil {
 		l.t.Fatalf("stream %d has read everything, but is full or has unanswered requests: %+v", c.id, st)
 	}
 	if len(c.asked) > 0 {
@@ -361,7 +371,8 @@ func (l *law) check(c *client) {
 		case x.open:
 			l.t.Fatalf("s%d w%d ends within a revision", c.id, id)
 		case len(due) > 0:
-			l.t.Fatalf("s%d w%d has everything up to %d, but lacks %s@%d", c.id, id, x.done, due[0].Key, due[0].Revision)
+			l.t.Fatalf("s%d w%d has everything up to %d, but lacks %s@%d",
+				c.id, id, x.done, due[0].Key, due[0].Revision)
 		}
 	}
 }

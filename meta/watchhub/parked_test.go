@@ -17,7 +17,13 @@ type crowded struct {
 }
 
 func newCrowded(t *testing.T, watches int) *crowded {
-	c := &crowded{t: t, h: NewHub(Config{Rand: base.NewRand(1), StreamBytes: 32 << 10}), next: 101, got: map[int64][]base.Revision{}, took: map[int64]int{}}
+	c := &crowded{
+		t:    t,
+		h:    NewHub(Config{Rand: base.NewRand(1), StreamBytes: 32 << 10}),
+		next: 101,
+		got:  map[int64][]base.Revision{},
+		took: map[int64]int{},
+	}
 	c.h.Open(1)
 	for i := range watches {
 		c.h.Create(1, int64(i+1), Spec{Keyspace: worldKS, Start: []byte("k"), End: []byte("k\x00")})
@@ -35,7 +41,13 @@ func newCrowded(t *testing.T, watches int) *crowded {
 
 func (c *crowded) write() {
 	e := &Event{Key: []byte("k"), Revision: c.next, Wire: make([]byte, 150)}
-	c.h.OnApplied(&Applied{Range: 10, Descriptor: descriptor(10, "", "", 1), From: c.next, Next: c.next + 1, Events: []*Event{e}})
+	c.h.OnApplied(&Applied{
+		Range:      10,
+		Descriptor: descriptor(10, "", "", 1),
+		From:       c.next,
+		Next:       c.next + 1,
+		Events:     []*Event{e},
+	})
 	c.next++
 }
 
@@ -64,8 +76,8 @@ func (c *crowded) read() {
 	c.outs = nil
 }
 
-// TestParkedWatchesShareEvents: watches of a stream that were parked at the same position continue with the same slices of events, which are
-// encoded once for many of them. Each watch gets every event once and in order.
+// TestParkedWatchesShareEvents: watches of a stream that were parked at the same position continue with the same slices
+// of events, which are encoded once for many of them. Each watch gets every event once and in order.
 func TestParkedWatchesShareEvents(t *testing.T) {
 	const watches, writes = 1000, 40
 	c := newCrowded(t, watches)
@@ -100,9 +112,9 @@ func TestParkedWatchesShareEvents(t *testing.T) {
 	}
 }
 
-// TestParkedWatchesContinueInOrder: watches that were parked again for lack of space continue before those that were parked after them. Here, the
-// watches that got the first event at once are parked behind the others at the second event, and must not get it before all have the first
-// one.
+// TestParkedWatchesContinueInOrder: watches that were parked again for lack of space continue before those that were
+// parked after them. Here, the watches that got the first event at once are parked behind the others at the second
+// event, and must not get it before all have the first one.
 func TestParkedWatchesContinueInOrder(t *testing.T) {
 	const watches = 1000
 	c := newCrowded(t, watches)

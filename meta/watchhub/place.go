@@ -2,8 +2,8 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// resolveLost looks for the ranges of lost parts: among the sources, and by asking the range that holds the part's first key. An answer creates a
-// source, which may serve many parts.
+// resolveLost looks for the ranges of lost parts: among the sources, and by asking the range that holds the part's
+// first key. An answer creates a source, which may serve many parts.
 func (h *Hub) resolveLost() {
 	for _, s := range h.grown {
 		s.inGrown = false
@@ -25,7 +25,8 @@ func (h *Hub) resolveLost() {
 		i++
 		if p.ask == 0 && !p.paused && len(h.resolving) < watchResolves && !h.isResolving(p) {
 			h.resolving = append(h.resolving, p)
-			p.ask = h.ask(Request{Kind: Pull, Keyspace: p.cursor.ks, Start: []byte(p.start)}, asked{purpose: forPlace, part: p})
+			p.ask = h.ask(Request{Kind: Pull, Keyspace: p.cursor.ks, Start: []byte(p.start)},
+				asked{purpose: forPlace, part: p})
 		}
 	}
 }
@@ -74,8 +75,8 @@ func (h *Hub) assign(p *part, s *source, end string, next base.Revision) {
 	h.settle(c)
 }
 
-// answerCreates answers the creates of a cursor's watches, since their first range is known. A watch with a start revision in the future waits at the
-// range's present revision, like all others.
+// answerCreates answers the creates of a cursor's watches, since their first range is known. A watch with a start
+// revision in the future waits at the range's present revision, like all others.
 func (h *Hub) answerCreates(c *cursor, s *source, next base.Revision) {
 	for i := 0; i < len(c.watches); {
 		w := c.watches[i]
@@ -109,7 +110,8 @@ func (h *Hub) startNow(c *cursor, next base.Revision) {
 // askPresent asks for the start revision of a cursor over several ranges, which none of them knows alone.
 func (h *Hub) askPresent(c *cursor) {
 	if c.ask == 0 && c.startsNow && !c.gone {
-		c.ask = h.ask(Request{Kind: Now, Keyspace: c.ks, Start: []byte(c.start), End: []byte(c.end)}, asked{purpose: forPresent, cursor: c})
+		c.ask = h.ask(Request{Kind: Now, Keyspace: c.ks, Start: []byte(c.start), End: []byte(c.end)},
+			asked{purpose: forPresent, cursor: c})
 	}
 }
 
@@ -121,8 +123,8 @@ func (h *Hub) onPresent(c *cursor, r base.Revision) {
 	h.settle(c)
 }
 
-// assignCursor assigns watches with the same next revision to a cursor: the live one of their span, one that catches up from the same revision, or a new
-// one.
+// assignCursor assigns watches with the same next revision to a cursor: the live one of their span, one that catches up
+// from the same revision, or a new one.
 func (h *Hub) assignCursor(in span, watches ...*watch) {
 	next := watches[0].next
 	s := h.find(in.ks, in.start)

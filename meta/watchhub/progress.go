@@ -7,10 +7,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Progress requests a progress notification for all watches of a stream: the revision up to which every event was sent to each of them.
-// It is sent once all watches have passed the revisions that their ranges were known to be at in the step after the request. A watch whose start
-// revision lies in the future holds it back until then, and so does one that resumed on a node that lags. A stream without watches gets
-// none, as in etcd; requests of a stream that still waits for one are answered together.
+// Progress requests a progress notification for all watches of a stream: the revision up to which every event was sent
+// to each of them. It is sent once all watches have passed the revisions that their ranges were known to be at in the
+// step after the request. A watch whose start revision lies in the future holds it back until then, and so does one
+// that resumed on a node that lags. A stream without watches gets none, as in etcd; requests of a stream that still
+// waits for one are answered together.
 //
 // The revisions of a watch's responses never decrease, and a notification for all counts as a response to each.
 func (h *Hub) Progress(id StreamID) {
@@ -25,7 +26,8 @@ func (h *Hub) Progress(id StreamID) {
 	}
 }
 
-// raiseWanted determines the revision that the watches of a stream have to pass. It runs once per step, however many requests there were.
+// raiseWanted determines the revision that the watches of a stream have to pass. It runs once per step, however many
+// requests there were.
 func (h *Hub) raiseWanted(st *stream) {
 	st.askedNew = false
 	st.wanted = max(st.wanted, st.notified)
@@ -58,12 +60,12 @@ func (w *watch) known() (r base.Revision) {
 	return r
 }
 
-// floor returns the lowest position at which progress may be reported to a watch: one that is not below its start revision, the events
-// that it was sent, or the revision of any response so far.
+// floor returns the lowest position at which progress may be reported to a watch: one that is not below its start
+// revision, the events that it was sent, or the revision of any response so far.
 func (w *watch) floor() base.Revision { return max(w.next, w.lastSent+1, w.stream.notified+1) }
 
-// reached returns the revision below which everything was sent to a watch. It reports false while that is below the floor. A parked
-// watch has events to come.
+// reached returns the revision below which everything was sent to a watch. It reports false while that is below the
+// floor. A parked watch has events to come.
 func (w *watch) reached() (base.Revision, bool) {
 	if w.cursor == nil {
 		return 0, false
@@ -89,8 +91,9 @@ func (h *Hub) sendProgress() {
 	})
 }
 
-// answerProgress sends a stream its progress notification if all watches have passed the wanted revision. If the watched ranges are written to
-// continuously, there may be no revision that is true of all watches and not below what some were sent: then each watch gets its own.
+// answerProgress sends a stream its progress notification if all watches have passed the wanted revision. If the
+// watched ranges are written to continuously, there may be no revision that is true of all watches and not below what
+// some were sent: then each watch gets its own.
 func (h *Hub) answerProgress(st *stream) bool {
 	low, high := base.Revision(math.MaxInt64), base.Revision(0)
 	for ; st.seen < len(st.list); st.seen++ { // those before were found to have passed it
@@ -136,8 +139,8 @@ func (h *Hub) passed(w *watch) bool {
 	return false
 }
 
-// tick sends progress notifications to the watches of a stream that asked for them, if nothing was sent to them since the last tick.
-// Those that are behind get none, as in etcd.
+// tick sends progress notifications to the watches of a stream that asked for them, if nothing was sent to them since
+// the last tick. Those that are behind get none, as in etcd.
 func (h *Hub) tick(st *stream) {
 	st.ticking = false
 	any := false
@@ -146,7 +149,8 @@ func (h *Hub) tick(st *stream) {
 			continue
 		}
 		any = true
-		if c := w.cursor; w.flags&(created|busy) == created && c != nil && c.detached == 0 && c.held == 0 && !st.full && st.owner == nil {
+		if c := w.cursor; w.flags&(created|busy) == created && c != nil && c.detached == 0 &&
+			c.held == 0 && !st.full && st.owner == nil {
 			if at, ok := w.reached(); ok {
 				h.respond(w, Out{Kind: Progress, Revision: at - 1})
 			}

@@ -2,8 +2,8 @@ package watchhub
 
 import "testing"
 
-// TestProgressRequestsShareOneScan: a request only marks its stream, so that many requests cost a step no more than one. The answer covers what was
-// applied before the last of them.
+// TestProgressRequestsShareOneScan: a request only marks its stream, so that many requests cost a step no more than
+// one. The answer covers what was applied before the last of them.
 func TestProgressRequestsShareOneScan(t *testing.T) {
 	w := newWorld(t)
 	r := w.ranges[0]

@@ -92,8 +92,17 @@ func (h *Hub) issue() {
 		h.queued = base.Without(h.queued, 1)
 		if p := next.part; p != nil && p.queued {
 			p.queued = false
-			a := Request{Kind: Pull, Keyspace: p.cursor.ks, Start: []byte(p.start), End: []byte(p.end), From: p.next, Prev: p.cursor.prev,
-				Wait: p.quiet, Known: p.next - 1, Cut: p.cursor.wantsFragments()}
+			a := Request{
+				Kind:     Pull,
+				Keyspace: p.cursor.ks,
+				Start:    []byte(p.start),
+				End:      []byte(p.end),
+				From:     p.next,
+				Prev:     p.cursor.prev,
+				Wait:     p.quiet,
+				Known:    p.next - 1,
+				Cut:      p.cursor.wantsFragments(),
+			}
 			if p.rest != nil {
 				a.Rest = *p.rest
 			}
@@ -133,8 +142,18 @@ func (h *Hub) poll(s *source) {
 // pull requests the next events of a source. If the range no longer covers the source's span, it answers at once.
 func (h *Hub) pull(s *source, wait bool) {
 	s.askPrev = s.prevs > 0
-	s.ask = h.ask(Request{Kind: Pull, Keyspace: s.ks, Start: []byte(s.start), End: []byte(s.end), From: s.next, Prev: s.askPrev, Wait: wait,
-		Known: s.next - 1, Mark: s.compacted + 1, Cut: true}, asked{purpose: forSource, source: s})
+	s.ask = h.ask(Request{
+		Kind:     Pull,
+		Keyspace: s.ks,
+		Start:    []byte(s.start),
+		End:      []byte(s.end),
+		From:     s.next,
+		Prev:     s.askPrev,
+		Wait:     wait,
+		Known:    s.next - 1,
+		Mark:     s.compacted + 1,
+		Cut:      true,
+	}, asked{purpose: forSource, source: s})
 }
 
 // OnResponse processes the answer to an ask. It ignores answers to cancelled asks.

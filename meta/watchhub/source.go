@@ -7,9 +7,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// source is a watched range: its position, its tail, and the parts that get its events. The range's replica on this node feeds it, if there is
-// one; otherwise pulls that wait at another replica. From next on it is complete for its span. The span changes between two feedings; parts
-// outside the new span continue elsewhere from their positions.
+// source is a watched range: its position, its tail, and the parts that get its events. The range's replica on this
+// node feeds it, if there is one; otherwise pulls that wait at another replica. From next on it is complete for its
+// span. The span changes between two feedings; parts outside the new span continue elsewhere from their positions.
 type source struct {
 	id         base.RangeID
 	ks         base.KeyspaceID
@@ -88,8 +88,9 @@ func (h *Hub) removeFromLayout(s *source) {
 	}
 }
 
-// ensure returns the source of a range, and creates it if necessary. A replica of the range holds [start, end) and is at next. An existing
-// source grows to that span if the replica is as far as the source: no more writes can appear there below the source's position.
+// ensure returns the source of a range, and creates it if necessary. A replica of the range holds [start, end) and is
+// at next. An existing source grows to that span if the replica is as far as the source: no more writes can appear
+// there below the source's position.
 func (h *Hub) ensure(ks base.KeyspaceID, id base.RangeID, start, end string, next base.Revision) *source {
 	if s := h.sources[id]; s != nil {
 		touches := start >= s.start || end == "" || end >= s.start // the start of a range never changes
@@ -152,8 +153,8 @@ func (h *Hub) widen(s *source, start, end string, from base.Revision) {
 	h.pollLater(s)
 }
 
-// narrow shrinks the span of a source. The parts outside continue elsewhere, from the source's current position. So narrow it before
-// it is fed.
+// narrow shrinks the span of a source. The parts outside continue elsewhere, from the source's current position. So
+// narrow it before it is fed.
 func (h *Hub) narrow(s *source, start, end string) {
 	if s.start >= start && !endsBefore(end, s.end) {
 		return
@@ -213,7 +214,8 @@ func (h *Hub) end(s *source) {
 	h.want(s)
 }
 
-// onPartLeft ends an unused source after watchLinger, since clients often return. It also stops requesting unused previous versions.
+// onPartLeft ends an unused source after watchLinger, since clients often return. It also stops requesting unused
+// previous versions.
 func (h *Hub) onPartLeft(s *source) {
 	unused := len(s.parts)+len(s.waiting) == 0
 	if s.gone || s.leaving || !unused && (s.prevs > 0 || !s.wanted.Prev) {

@@ -12,8 +12,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// TestStories runs the dialogues in testdata, in which clients of a node watch keys. Each line is a command. The effects of each step of
-// the hub are printed: out (a response), ask (a request), cancel (of a request), want (a subscription to a range).
+// TestStories runs the dialogues in testdata, in which clients of a node watch keys. Each line is a command. The
+// effects of each step of the hub are printed: out (a response), ask (a request), cancel (of a request), want (a
+// subscription to a range).
 //
 //	ranges a m …               splits there, into r10 r11 …
 //	replica r10 [AT] | apply r10 [AT] | snapshot r10 | remove r10

@@ -6,10 +6,10 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// stream is a client's stream: its watches, and the size of its unsent responses. When that exceeds the limit, a watch that gets events is
-// parked: the hub keeps only its span and next revision. When half is sent, the parked watches resume in FIFO order, from the tail or by
-// pulls. While some are parked, a watch that gets events is parked behind them. So a slow reader costs one queue, delays no other stream, and
-// starves none of its own watches.
+// stream is a client's stream: its watches, and the size of its unsent responses. When that exceeds the limit, a watch
+// that gets events is parked: the hub keeps only its span and next revision. When half is sent, the parked watches
+// resume in FIFO order, from the tail or by pulls. While some are parked, a watch that gets events is parked behind
+// them. So a slow reader costs one queue, delays no other stream, and starves none of its own watches.
 type stream struct {
 	id      StreamID
 	ks      base.KeyspaceID // of all its watches
@@ -174,8 +174,9 @@ func (h *Hub) unpark() {
 	}
 }
 
-// resumeParked resumes the first parked watch of a stream, and those behind it with the same span and next revision: they share a cursor
-// again and are sent the same slices. Those for which there is no room become the first again. It returns the number of watches examined.
+// resumeParked resumes the first parked watch of a stream, and those behind it with the same span and next revision:
+// they share a cursor again and are sent the same slices. Those for which there is no room become the first again. It
+// returns the number of watches examined.
 func (h *Hub) resumeParked(st *stream) (n int) {
 	list, group := st.parked, h.group[:0]
 	var in span
@@ -223,8 +224,8 @@ type batch struct {
 	first, last base.Revision
 }
 
-// deliver sends events to the watches of a cursor. The events are all changes of its span between two of its positions. Watches with the
-// same filter get the same slices.
+// deliver sends events to the watches of a cursor. The events are all changes of its span between two of its positions.
+// Watches with the same filter get the same slices.
 func (h *Hub) deliver(c *cursor, events []*Event) {
 	next := c.pos()
 	var cut [filters + 1][]batch
@@ -251,8 +252,9 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 	}
 }
 
-// sendBatches sends batches to a watch. If the stream has no room for one, it parks the watch there and returns false. It also does so while other
-// watches of the stream are parked: these come first, and sending more events at once costs less.
+// sendBatches sends batches to a watch. If the stream has no room for one, it parks the watch there and returns false.
+// It also does so while other watches of the stream are parked: these come first, and sending more events at once costs
+// less.
 func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revision) bool {
 	for i, b := range batches {
 		h.starve(w.stream, b.bytes)
@@ -314,7 +316,8 @@ func filtered(events []*Event, filter flags) []*Event {
 	})
 }
 
-// batches splits the events that pass a filter into responses. A response ends with the revision at which it reaches most bytes.
+// batches splits the events that pass a filter into responses. A response ends with the revision at which it reaches
+// most bytes.
 func batches(events []*Event, filter flags, prev bool, most int) []batch {
 	events = filtered(events, filter)
 	var out []batch

@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// tail is the memory of a source: all events of its range from first on, up to the source's position. It is trimmed by whole revisions, and reset
-// when the range grows, because it lacks the earlier events of the new part.
+// tail is the memory of a source: all events of its range from first on, up to the source's position. It is trimmed by
+// whole revisions, and reset when the range grows, because it lacks the earlier events of the new part.
 type tail struct {
 	events []*Event
 	bytes  int
@@ -16,7 +16,8 @@ type tail struct {
 	prev   base.Revision // events from here on have their previous versions
 }
 
-// asOf returns the event as it can be read from a range that is compacted at mark: the version before an event at or below the mark is gone.
+// asOf returns the event as it can be read from a range that is compacted at mark: the version before an event at or
+// below the mark is gone.
 func (e *Event) asOf(mark base.Revision) *Event {
 	if e.Revision > mark || e.WithPrev == nil {
 		return e
@@ -59,6 +60,8 @@ func (t *tail) has(from base.Revision, prev bool) bool {
 
 // from returns the events from a revision on.
 func (t *tail) from(r base.Revision) []*Event {
-	i, _ := slices.BinarySearchFunc(t.events, r, func(e *Event, r base.Revision) int { return cmp.Compare(e.Revision, r) })
+	i, _ := slices.BinarySearchFunc(t.events, r, func(e *Event, r base.Revision) int {
+		return cmp.Compare(e.Revision, r)
+	})
 	return t.events[i:]
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// timers runs functions later, in the order of their times, and those for the same instant in the order in which they were set. A delay that is
-// set between two steps starts at the next one, because only that knows the time.
+// timers runs functions later, in the order of their times, and those for the same instant in the order in which they
+// were set. A delay that is set between two steps starts at the next one, because only that knows the time.
 type timers struct {
 	heap  timerHeap
 	unset []timer

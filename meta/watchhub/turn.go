@@ -2,9 +2,9 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// The creates of a stream are answered in request order, as in etcd: a client that sends several at once matches the answers by order. The range
-// of a watch may have to be looked up first. Later creates of the stream that could be answered wait for it, with their answers. Their watches
-// then start like parked ones that resume.
+// The creates of a stream are answered in request order, as in etcd: a client that sends several at once matches the
+// answers by order. The range of a watch may have to be looked up first. Later creates of the stream that could be
+// answered wait for it, with their answers. Their watches then start like parked ones that resume.
 
 // creation is an unanswered create.
 type creation struct {
@@ -22,7 +22,8 @@ func (st *stream) queueCreate(w *watch, in span) {
 // creation returns the unanswered create of a watch.
 func (st *stream) creation(w *watch) *creation { return &st.creating[w.turn-st.turn] }
 
-// answerCreate answers the create of a watch. It returns false if earlier creates are unanswered; until then the watch has no cursor.
+// answerCreate answers the create of a watch. It returns false if earlier creates are unanswered; until then the watch
+// has no cursor.
 func (h *Hub) answerCreate(w *watch, at base.Revision) bool {
 	if w.flags&created != 0 {
 		return true
@@ -53,8 +54,8 @@ func (h *Hub) refuse(st *stream, o Out) {
 	st.creating = append(st.creating, creation{outs: []Out{o}})
 }
 
-// completeCreates completes the first create of a stream, which was answered at revision at, and those after it up to the first whose answer is
-// unknown.
+// completeCreates completes the first create of a stream, which was answered at revision at, and those after it up to
+// the first whose answer is unknown.
 func (h *Hub) completeCreates(st *stream, at base.Revision) {
 	for {
 		st.turn++

@@ -5,7 +5,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// StreamID identifies a client's stream, or another consumer. A stream gets the responses of all its watches in one order.
+// StreamID identifies a client's stream, or another consumer. A stream gets the responses of all its watches in one
+// order.
 type StreamID uint64
 
 // Spec is a client's request for a watch.
@@ -36,15 +37,18 @@ type Event struct {
 type Applied struct {
 	Range      base.RangeID
 	Descriptor *metapb.RangeDescriptor // after the events
-	From       base.Revision           // Events has all changes from here, which is above everything reported before, ...
-	Next       base.Revision           // ... up to here, exclusive. A From above the last Next is a gap: the replica applied a snapshot
-	Prev       bool                    // every event with a previous version has WithPrev
-	Events     []*Event                // by revision, and in write order within one
-	Compacted  base.Revision           // the lowest readable revision
+	// Events has all changes from here, which is above everything reported before, ...
+	From base.Revision
+	// ... up to here, exclusive. A From above the last Next is a gap: the replica applied a snapshot
+	Next      base.Revision
+	Prev      bool          // every event with a previous version has WithPrev
+	Events    []*Event      // by revision, and in write order within one
+	Compacted base.Revision // the lowest readable revision
 }
 
-// Subscription starts or ends the reports of a range's replica on this node (Applied), with or without previous versions. The first report follows
-// at once, even without events, and gives the replica's position. The range may have no replica here yet: its reports start once it has.
+// Subscription starts or ends the reports of a range's replica on this node (Applied), with or without previous
+// versions. The first report follows at once, even without events, and gives the replica's position. The range may have
+// no replica here yet: its reports start once it has.
 type Subscription struct {
 	Range        base.RangeID
 	Events, Prev bool
@@ -55,36 +59,42 @@ type RequestKind uint8
 
 // Kinds of a Request.
 const (
-	Pull  RequestKind = iota + 1 // changes of [Start, End) from From on, from the range that holds Start: a rangepb.ChangesRequest
-	Close                        // raise the revisions of the ranges in Idle, with one entry each; ranges that cannot be raised are skipped
-	Now                          // a revision of the span's ranges that is not below anything answered before the question
+	// changes of [Start, End) from From on, from the range that holds Start: a rangepb.ChangesRequest
+	Pull RequestKind = iota + 1
+	// raise the revisions of the ranges in Idle, with one entry each; ranges that cannot be raised are skipped
+	Close
+	// A revision of the span's ranges that is not below anything answered before the question.
+	Now
 )
 
-// Request is a request that the hub needs answered. It gets one Response, unless it is cancelled. Its contents are never modified.
+// Request is a request that the hub needs answered. It gets one Response, unless it is cancelled. Its contents are
+// never modified.
 type Request struct {
 	Kind       RequestKind
 	ID         uint64
 	Keyspace   base.KeyspaceID
 	Start, End []byte
-	From       base.Revision // of Pull; 0: no events are wanted, only the range that holds Start, and a Next above its present revision
-	Prev       bool
-	Wait       bool          // if there are no changes, wait for WatchPollTime at most, or until the range holds only a part of [Start, End)
-	Known      base.Revision // with Wait: answer also once the range is above this revision
-	Mark       base.Revision // with Wait, unless 0: answer also once the range is compacted at this revision or above
-	Idle       []IdleSpan    // of Close
-	Cut        bool          // the page may end within a revision that is larger than a page
-	Rest       Rest          // where in the revision From the wanted changes start
+	// of Pull; 0: no events are wanted, only the range that holds Start, and a Next above its present revision
+	From base.Revision
+	Prev bool
+	// If there are no changes, wait for WatchPollTime at most, or until the range holds only a part of [Start, End).
+	Wait  bool
+	Known base.Revision // with Wait: answer also once the range is above this revision
+	Mark  base.Revision // with Wait, unless 0: answer also once the range is compacted at this revision or above
+	Idle  []IdleSpan    // of Close
+	Cut   bool          // the page may end within a revision that is larger than a page
+	Rest  Rest          // where in the revision From the wanted changes start
 }
 
-// IdleSpan names a range to close. The revision of the range that holds Key is raised to the present, and at least to Above, whatever the clock
-// of the node that raises it shows: another range of the keyspace has already reached Above.
+// IdleSpan names a range to close. The revision of the range that holds Key is raised to the present, and at least to
+// Above, whatever the clock of the node that raises it shows: another range of the keyspace has already reached Above.
 type IdleSpan struct {
 	Key   []byte
 	Above base.Revision // the events that wait for the range are at or below this; later writes to the range are above
 }
 
-// Page answers a Pull. It has all changes of [Start, End), the part of the requested span that one range holds, from the requested revision up
-// to Next, exclusive.
+// Page answers a Pull. It has all changes of [Start, End), the part of the requested span that one range holds, from
+// the requested revision up to Next, exclusive.
 type Page struct {
 	Range      base.RangeID
 	Start, End []byte
@@ -98,7 +108,8 @@ type Page struct {
 type Response struct {
 	Page     *Page
 	Revision base.Revision // of Now
-	Err      error         // base.KeyspaceDropped ends the streams of the keyspace; after any other error the hub asks again after a pause
+	// base.KeyspaceDropped ends the streams of the keyspace; after any other error the hub asks again after a pause
+	Err error
 }
 
 // OutKind is the kind of an Out.
@@ -106,10 +117,13 @@ type OutKind uint8
 
 // Kinds of an Out.
 const (
-	Created  OutKind = iota + 1
-	Events           // of one watch, at most WatchResponseBytes unless one revision is larger; Fragment: the rest of the revision follows
-	Progress         // Watch is -1: for all watches of the stream
-	Canceled         // the watch has ended; Watch is -1: it was never created, which etcd answers as created and canceled in one
+	Created OutKind = iota + 1
+	// of one watch, at most WatchResponseBytes unless one revision is larger; Fragment: the rest of the revision
+	// follows
+	Events
+	Progress // Watch is -1: for all watches of the stream
+	// The watch has ended; Watch is -1: it was never created, which etcd answers as created and canceled in one.
+	Canceled
 )
 
 // Out is a response on a stream.

@@ -12,8 +12,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// world simulates a keyspace for a hub: the logs of its ranges, the local replicas, which may lag, and those on other nodes. A replica is a
-// position in its range's log, and has all versions of its span up to there. All responses to clients are checked.
+// world simulates a keyspace for a hub: the logs of its ranges, the local replicas, which may lag, and those on other
+// nodes. A replica is a position in its range's log, and has all versions of its span up to there. All responses to
+// clients are checked.
 type world struct {
 	t       fataler
 	hub     *Hub
@@ -75,8 +76,15 @@ const worldKS base.KeyspaceID = 100
 
 func newWorld(t fataler) *world {
 	w := &world{
-		t: t, local: map[base.RangeID]*replica{}, wants: map[base.RangeID]Subscription{}, clients: map[StreamID]*client{}, nextID: 10, clock: 100,
-		big: make([]byte, 1<<20), marks: map[base.RangeID]base.Revision{}, log: func(string, ...any) {},
+		t:       t,
+		local:   map[base.RangeID]*replica{},
+		wants:   map[base.RangeID]Subscription{},
+		clients: map[StreamID]*client{},
+		nextID:  10,
+		clock:   100,
+		big:     make([]byte, 1<<20),
+		marks:   map[base.RangeID]base.Revision{},
+		log:     func(string, ...any) {},
 	}
 	w.hub, w.twin = NewHub(worldConfig()), NewHub(worldConfig())
 	w.addRange("", "", 100, 0)
@@ -94,7 +102,13 @@ func (w *world) addRange(start, end string, rev, compacted base.Revision) *range
 }
 
 func descriptor(id base.RangeID, start, end string, generation uint64) *metapb.RangeDescriptor {
-	return &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(worldKS), Start: []byte(start), End: []byte(end), Generation: generation}
+	return &metapb.RangeDescriptor{
+		RangeId:    uint64(id),
+		KeyspaceId: uint64(worldKS),
+		Start:      []byte(start),
+		End:        []byte(end),
+		Generation: generation,
+	}
 }
 
 func within(d *metapb.RangeDescriptor, key []byte) bool {
@@ -202,11 +216,19 @@ func (w *world) stands(id base.RangeID) {
 	rep.told, rep.prev = s.rev+1, want.Prev
 	w.mark(id, s.compacted)
 	w.both(func(h *Hub) {
-		h.OnApplied(&Applied{Range: id, Descriptor: s.d, From: s.rev + 1, Next: s.rev + 1, Prev: want.Prev, Compacted: s.compacted})
+		h.OnApplied(&Applied{
+			Range:      id,
+			Descriptor: s.d,
+			From:       s.rev + 1,
+			Next:       s.rev + 1,
+			Prev:       want.Prev,
+			Compacted:  s.compacted,
+		})
 	})
 }
 
-// apply applies the log of a local replica up to a state, in one pass. It also creates the replicas of ranges that splits created.
+// apply applies the log of a local replica up to a state, in one pass. It also creates the replicas of ranges that
+// splits created.
 func (w *world) apply(id base.RangeID, to int) {
 	rep, r := w.local[id], w.byID(id)
 	var events []*Event
@@ -236,8 +258,8 @@ func (w *world) apply(id base.RangeID, to int) {
 
 func (w *world) mark(id base.RangeID, at base.Revision) { w.marks[id] = max(w.marks[id], at) }
 
-// compactedAt returns the compaction revision of a key's range, as known to the hubs. A local replica that has not applied a split yet holds the key in
-// another range, and still has the versions that it has not compacted itself.
+// compactedAt returns the compaction revision of a key's range, as known to the hubs. A local replica that has not
+// applied a split yet holds the key in another range, and still has the versions that it has not compacted itself.
 func (w *world) compactedAt(key []byte) (mark base.Revision) {
 	if r := w.holder(string(key)); r != nil {
 		mark = w.marks[r.id]
@@ -306,8 +328,8 @@ type server struct {
 	at int
 }
 
-// servers returns the replicas that contain a key according to their own state: the local one if there is one, otherwise all possible
-// states of remote ones.
+// servers returns the replicas that contain a key according to their own state: the local one if there is one,
+// otherwise all possible states of remote ones.
 func (w *world) servers(key []byte) (out []server) {
 	for _, r := range w.ranges {
 		if rep := w.local[r.id]; rep != nil && within(r.states[rep.at].d, key) {
@@ -351,7 +373,8 @@ func (w *world) page(a Request, s server, most int) *Page {
 	case a.From < st.compacted:
 		p.Next = a.From
 		return p
-	case a.Wait && whole && st.rev < a.From && (a.Known == 0 || st.rev <= a.Known) && (a.Mark == 0 || st.compacted < a.Mark):
+	case a.Wait && whole && st.rev < a.From && (a.Known == 0 || st.rev <= a.Known) &&
+		(a.Mark == 0 || st.compacted < a.Mark):
 		return nil
 	}
 	history := w.history(string(p.Start), string(p.End), a.From, st.rev)
@@ -370,7 +393,8 @@ func (w *world) page(a Request, s server, most int) *Page {
 	return p
 }
 
-// part limits a page to a part of its first revision, if that is large. The last part may end exactly at the end of the revision.
+// part limits a page to a part of its first revision, if that is large. The last part may end exactly at the end of the
+// revision.
 func (w *world) part(a Request, p *Page, history []*version) bool {
 	done := int(a.Rest.Sub)
 	if done >= len(history) || history[done].Revision != history[0].Revision || !w.large(history[0].Revision, a.Cut) {

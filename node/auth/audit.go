@@ -50,10 +50,13 @@ type refusal struct {
 	method, request, reason string
 }
 
-// auditedFields lists the fields of requests that a record shows. They name things; all others may hold values or secrets.
+// auditedFields lists the fields of requests that a record shows. They name things; all others may hold values or
+// secrets.
 var auditedFields = []protoreflect.Name{
-	"name", "user", "role", "keyspace", "create_request", "key", "range_end", "perm", "permType", "revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
-	"node_id", "node_ids", "to_node", "range_id", "op_id", "operation", "kind", "nodes", "shard", "group", "hold_micros", "node", "address",
+	"name", "user", "role", "keyspace", "create_request", "key", "range_end", "perm", "permType",
+	"revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
+	"node_id", "node_ids", "to_node", "range_id", "op_id", "operation", "kind",
+	"nodes", "shard", "group", "hold_micros", "node", "address",
 	"rollout", "document", "to", "binary", "scope", "id", "serial", "now", "uses", "ttl_micros",
 	"limits", "requests_per_second", "bytes_per_second", "streams", "watches",
 }
@@ -67,7 +70,8 @@ func (a *audit) called(p *Pass, err error) {
 	switch {
 	case p.needs == Keys:
 		if p.login != nil || p.Caller.Kind == caller.User {
-			a.write(p, p.Request, slog.LevelDebug, status.Code(err).String()) // too many for the events, or for a normal log
+			// too many for the events, or for a normal log
+			a.write(p, p.Request, slog.LevelDebug, status.Code(err).String())
 		}
 	case isAudited(p):
 		outcome := status.Code(err).String() // not the message, which may quote the request
@@ -81,11 +85,12 @@ func (a *audit) called(p *Pass, err error) {
 	}
 }
 
-// isAudited reports whether a call changes the cluster or its users, or takes data out of it. On a plain connection, where most callers have no
-// name, only changes of users count.
+// isAudited reports whether a call changes the cluster or its users, or takes data out of it. On a plain connection,
+// where most callers have no name, only changes of users count.
 func isAudited(p *Pass) bool {
 	service, method := path.Split(p.Method.Name)
-	if p.Caller.Kind == caller.Insecure && p.login == nil && !strings.HasSuffix(service, ".Auth/") && !strings.HasSuffix(service, ".Users/") {
+	if p.Caller.Kind == caller.Insecure && p.login == nil && !strings.HasSuffix(service, ".Auth/") &&
+		!strings.HasSuffix(service, ".Users/") {
 		return false
 	}
 	if p.Method.Name == clusterpb.Cluster_Join_FullMethodName {
@@ -94,10 +99,16 @@ func isAudited(p *Pass) bool {
 	return p.needs&^(Root|Operator|Admin) == 0 && !strings.Contains(method, "List") && !strings.Contains(method, "Get")
 }
 
-// refused records the refusal of a request, unless it repeats a recent one or is part of a flood. The next record of the same origin counts those.
+// refused records the refusal of a request, unless it repeats a recent one or is part of a flood. The next record of
+// the same origin counts those.
 func (a *audit) refused(p *Pass, req any, err error) {
 	reason, _, _ := strings.Cut(strings.TrimPrefix(status.Convert(err).Message(), "etcdserver: "), ": ")
-	omitted, ok := a.admit(refusal{origin{p.who(), caller.Network(p.Caller.Address)}, p.Method.Name, describe(req), reason})
+	omitted, ok := a.admit(refusal{
+		origin{p.who(), caller.Network(p.Caller.Address)},
+		p.Method.Name,
+		describe(req),
+		reason,
+	})
 	if !ok {
 		return
 	}
@@ -124,7 +135,8 @@ func (a *audit) admit(r refusal) (omitted int, ok bool) {
 		from = &refusedOrigin{}
 		a.origins[r.origin] = from
 	}
-	if time.Since(a.recorded[r]) < repeatInterval || !from.records.spend(callerBurst, callerInterval) || !a.refusals.spend(auditBurst, auditInterval) {
+	if time.Since(a.recorded[r]) < repeatInterval || !from.records.spend(callerBurst, callerInterval) ||
+		!a.refusals.spend(auditBurst, auditInterval) {
 		from.omitted++
 		return 0, false
 	}
@@ -132,7 +144,8 @@ func (a *audit) admit(r refusal) (omitted int, ok bool) {
 	return omitted, true
 }
 
-// spend takes one record from an allowance that holds burst and gains one per interval. It reports whether there was one.
+// spend takes one record from an allowance that holds burst and gains one per interval. It reports whether there was
+// one.
 func (a *allowance) spend(burst int, interval time.Duration) bool {
 	now := time.Now()
 	if a.wait(now, time.Duration(burst)*interval) > 0 {
@@ -144,7 +157,8 @@ func (a *allowance) spend(burst int, interval time.Duration) bool {
 
 func (a *audit) write(p *Pass, req any, level slog.Level, outcome string) {
 	if ctx := context.Background(); a.log.Enabled(ctx, level) {
-		a.log.Log(ctx, level, "audit", "caller", p.who(), "address", p.Caller.Address, "method", p.Method.Name, "keyspace", p.keyspaceName,
+		a.log.Log(ctx, level, "audit", "caller", p.who(), "address", p.Caller.Address,
+			"method", p.Method.Name, "keyspace", p.keyspaceName,
 			"request", describe(req), "outcome", outcome)
 	}
 }
@@ -156,7 +170,13 @@ func (a *audit) record(p *Pass, req any, kind eventpb.Kind, outcome string) {
 			name = method
 		}
 		what := strings.TrimSpace(name + " " + describe(req))
-		(*record)(&eventpb.Event{Kind: kind, Caller: p.who(), CallerAddress: p.Caller.Address, Group: p.keyspaceName, Message: what + ": " + outcome})
+		(*record)(&eventpb.Event{
+			Kind:          kind,
+			Caller:        p.who(),
+			CallerAddress: p.Caller.Address,
+			Group:         p.keyspaceName,
+			Message:       what + ": " + outcome,
+		})
 	}
 }
 

@@ -15,10 +15,12 @@ import (
 	"github.com/cairndb/cairn/api/accesspb"
 )
 
-// Realm is the record of a keyspace's users and roles. Its methods have the meaning and the errors of etcd's Auth service.
+// Realm is the record of a keyspace's users and roles. Its methods have the meaning and the errors of etcd's Auth
+// service.
 type Realm struct{ *accesspb.Realm }
 
-var errName = status.Errorf(codes.InvalidArgument, "etcdserver: a name has at most %d bytes, and no control characters", maxNameBytes)
+var errName = status.Errorf(codes.InvalidArgument, "etcdserver: a name has at most %d bytes, and no control characters",
+	maxNameBytes)
 
 // User returns a user.
 func (r Realm) User(name string) (*accesspb.User, error) {
@@ -62,8 +64,8 @@ func (r Realm) AddUser(name string, password *accesspb.Password) error {
 	return nil
 }
 
-// ProtectRoot returns etcd's error for deleting the user root, or taking its role, after `auth enable`. Cairn's own API does not need that
-// protection: its admins can always grant the role again.
+// ProtectRoot returns etcd's error for deleting the user root, or taking its role, after `auth enable`. Cairn's own API
+// does not need that protection: its admins can always grant the role again.
 func (r Realm) ProtectRoot(user string) error {
 	if _, err := r.User(user); err == nil && r.GetEnabled() && user == RootName {
 		return rpctypes.ErrGRPCInvalidAuthMgmt
@@ -185,7 +187,9 @@ func validName(name string) bool {
 
 // search returns the position of a name in a sorted list, and whether it is there.
 func search[T interface{ GetName() string }](sorted []T, name string) (int, bool) {
-	return slices.BinarySearchFunc(sorted, name, func(t T, name string) int { return strings.Compare(t.GetName(), name) })
+	return slices.BinarySearchFunc(sorted, name, func(t T, name string) int {
+		return strings.Compare(t.GetName(), name)
+	})
 }
 
 func findRole(r *accesspb.Realm, name string) *accesspb.Role {

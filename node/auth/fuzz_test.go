@@ -16,10 +16,14 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// FuzzToken: only the token that was issued is accepted. The requests that a stranger can send are described on one line.
+// FuzzToken: only the token that was issued is accepted. The requests that a stranger can send are described on one
+// line.
 func FuzzToken(f *testing.F) {
 	now := time.Unix(1e9, 0)
-	r := newRules([]*accesspb.Realm{realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: []byte("key")}}, &accesspb.User{Name: "b"})})
+	r := newRules([]*accesspb.Realm{
+		realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: []byte("key")}},
+			&accesspb.User{Name: "b"}),
+	})
 	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	issued := newToken(r.user(base.KeyspaceDefault, "app"), now)
 	withoutKey := &user{User: &accesspb.User{Name: "b", Password: &accesspb.Password{}}, keyspace: base.KeyspaceDefault}
@@ -31,7 +35,9 @@ func FuzzToken(f *testing.F) {
 		if _, err := g.useToken(r, token); (err == nil) != (token == issued) {
 			t.Errorf("token %q: got %v", token, err)
 		}
-		for _, req := range []proto.Message{&pb.AuthenticateRequest{}, &pb.TxnRequest{}, &pb.AuthRoleGrantPermissionRequest{}, &pb.WatchRequest{}} {
+		for _, req := range []proto.Message{
+			&pb.AuthenticateRequest{}, &pb.TxnRequest{}, &pb.AuthRoleGrantPermissionRequest{}, &pb.WatchRequest{},
+		} {
 			if proto.Unmarshal(request, req) == nil {
 				new(footprint).add(req)
 				if text := describe(req); bytes.ContainsAny([]byte(text), "\r\n\x1b") {
@@ -54,7 +60,8 @@ func TestSpansAgreeWithKeys(t *testing.T) {
 	keys = keys[1:]
 	type etcdSpan struct{ key, end []byte }
 	holds := func(s etcdSpan, key []byte) bool {
-		return bytes.Equal(key, s.key) || bytes.Compare(key, s.key) > 0 && (string(s.end) == "\x00" || bytes.Compare(key, s.end) < 0)
+		return bytes.Equal(key, s.key) ||
+			bytes.Compare(key, s.key) > 0 && (string(s.end) == "\x00" || bytes.Compare(key, s.end) < 0)
 	}
 	letter := rapid.SampledFrom([]byte(letters))
 	anySpan := rapid.Custom(func(t *rapid.T) etcdSpan {

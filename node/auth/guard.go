@@ -19,7 +19,8 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// Guard admits the calls of one node. It knows no users until a Store gives it the rules. It is safe for concurrent use.
+// Guard admits the calls of one node. It knows no users until a Store gives it the rules. It is safe for concurrent
+// use.
 type Guard struct {
 	now        func() time.Time
 	rules      atomic.Pointer[rules]
@@ -80,17 +81,23 @@ type decision struct {
 	rules *rules
 }
 
-// ErrReduced ends a lasting call whose caller has lost a permission. It is Unavailable, so that clients open the stream again. They then get what they are
-// still permitted, and a refusal for the rest.
+// ErrReduced ends a lasting call whose caller has lost a permission. It is Unavailable, so that clients open the stream
+// again. They then get what they are still permitted, and a refusal for the rest.
 var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
 
 var errNotCurrent = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
 
-var errNoCertificate = status.Error(codes.Unauthenticated, "this call needs a client certificate: an admin issues one with cairn user add")
+var errNoCertificate = status.Error(codes.Unauthenticated,
+	"this call needs a client certificate: an admin issues one with cairn user add")
 
 // NewGuard returns a guard that writes the audit trail to log. unixMicros is the wall clock, by which tokens expire.
 func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
-	g := &Guard{now: func() time.Time { return time.UnixMicro(unixMicros()) }, logins: newLogins(), audit: newAudit(log), lasting: make(map[*Pass]struct{})}
+	g := &Guard{
+		now:     func() time.Time { return time.UnixMicro(unixMicros()) },
+		logins:  newLogins(),
+		audit:   newAudit(log),
+		lasting: make(map[*Pass]struct{}),
+	}
 	g.rules.Store(newRules(nil))
 	return g
 }
@@ -98,8 +105,8 @@ func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
 // RecordEvents makes the guard pass the audit trail to record as well.
 func (g *Guard) RecordEvents(record func(*eventpb.Event)) { g.audit.events.Store(&record) }
 
-// Screen refuses a call that no rules could admit for its kind of caller. It needs no rules, so it can precede the checks of the node's state.
-// For a method that only nodes may call, it is the whole check.
+// Screen refuses a call that no rules could admit for its kind of caller. It needs no rules, so it can precede the
+// checks of the node's state. For a method that only nodes may call, it is the whole check.
 func (g *Guard) Screen(c *Call) error {
 	most := ofAdmin
 	switch c.Caller.Kind {
@@ -197,10 +204,12 @@ func (p *Pass) denial() error {
 	}
 	if role := p.neededRole(); role != "" {
 		if p.Caller.Kind == caller.User && !p.guard.current.Load() {
-			return status.Errorf(codes.PermissionDenied, "%s does not have the role %s on this node, which has not read the cluster's users yet: "+
-				"run cairn status on its machine", p.Caller, role)
+			return status.Errorf(codes.PermissionDenied,
+				"%s does not have the role %s on this node, which has not read the cluster's users yet: "+
+					"run cairn status on its machine", p.Caller, role)
 		}
-		return status.Errorf(codes.PermissionDenied, "%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
+		return status.Errorf(codes.PermissionDenied,
+			"%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
 	}
 	return status.Error(codes.PermissionDenied, "only nodes may make this call")
 }
@@ -215,10 +224,12 @@ func (p *Pass) neededRole() string {
 	return ""
 }
 
-// advice returns what the audit trail adds to a refusal. etcd's clients recognize errors by their text, so the error itself cannot name a missing role.
+// advice returns what the audit trail adds to a refusal. etcd's clients recognize errors by their text, so the error
+// itself cannot name a missing role.
 func (p *Pass) advice(err error) string {
 	role := p.neededRole()
-	if !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) || role == "" || p.needs&ofRoot != 0 || p.Caller.Kind == caller.Insecure {
+	if !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) || role == "" ||
+		p.needs&ofRoot != 0 || p.Caller.Kind == caller.Insecure {
 		return ""
 	}
 	return " (needs a certificate with the role " + role + ")"
@@ -233,8 +244,9 @@ func (p *Pass) refuse(err error) error {
 // Has reports whether the caller has one of the permissions now.
 func (p *Pass) Has(set Permissions) bool { return p.now.Load().permissions&set != 0 }
 
-// Last marks a call that has no time limit, such as a stream. Changes of the rules no longer wait for it. Instead they cancel the returned context with
-// ErrReduced if the caller has lost any permission. The expiry of a token does not end the call.
+// Last marks a call that has no time limit, such as a stream. Changes of the rules no longer wait for it. Instead they
+// cancel the returned context with ErrReduced if the caller has lost any permission. The expiry of a token does not end
+// the call.
 func (p *Pass) Last(ctx context.Context) context.Context {
 	ctx, p.cancel = context.WithCancelCause(ctx)
 	g := p.guard
@@ -285,7 +297,8 @@ func (p *Pass) releaseRules() {
 	}
 }
 
-// enforce replaces the rules. It returns when lasting calls follow them and older requests have ended, or after drainTimeout. Its calls must not overlap.
+// enforce replaces the rules. It returns when lasting calls follow them and older requests have ended, or after
+// drainTimeout. Its calls must not overlap.
 func (g *Guard) enforce(realms []*accesspb.Realm) {
 	r := newRules(realms)
 	old := g.rules.Swap(r)

@@ -50,7 +50,12 @@ func guardWith(realms ...*accesspb.Realm) *Guard {
 }
 
 func callOf(user string, req any) Call {
-	return Call{Method: &Method{Name: "/test.KV/Call", Needs: Keys, Etcd: true}, Caller: caller.Caller{Kind: caller.User, Name: user}, Request: req, Keyspaces: leases{}}
+	return Call{
+		Method:    &Method{Name: "/test.KV/Call", Needs: Keys, Etcd: true},
+		Caller:    caller.Caller{Kind: caller.User, Name: user},
+		Request:   req,
+		Keyspaces: leases{},
+	}
 }
 
 // try admits a call, and ends it.
@@ -95,7 +100,8 @@ func TestChangeWaitsForOlderRequests(t *testing.T) {
 	})
 }
 
-// A stream outlives its token and changes that add permissions. It does not miss a change between its admission and Last.
+// A stream outlives its token and changes that add permissions. It does not miss a change between its admission and
+// Last.
 func TestStreamFollowsChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		realm := realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})
@@ -137,7 +143,8 @@ func TestRefusalMentionsUnreadUsers(t *testing.T) {
 }
 
 func TestUnknownRequestIsRefused(t *testing.T) {
-	if err := try(guardWith(realmWith(&accesspb.User{Name: "app"})), callOf("app", &pb.HashRequest{})); err != rpctypes.ErrGRPCPermissionDenied {
+	if err := try(guardWith(realmWith(&accesspb.User{Name: "app"})),
+		callOf("app", &pb.HashRequest{})); err != rpctypes.ErrGRPCPermissionDenied {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }
@@ -156,8 +163,10 @@ func TestLeaseIsCheckedAgain(t *testing.T) {
 			t.Fatal("an empty or missing lease is refused")
 		}
 		all[1], all[2] = [][]byte{[]byte("hidden")}, [][]byte{[]byte("hidden")}
-		if remembered, missing, revoke := renew(1), renew(2), permitted(&pb.LeaseRevokeRequest{ID: 1}); !remembered || missing || revoke {
-			t.Errorf("renewing the checked lease: %t, the one that was missing: %t, revoking: %t; want only the first", remembered, missing, revoke)
+		if remembered, missing, revoke := renew(1), renew(2), permitted(&pb.LeaseRevokeRequest{ID: 1}); !remembered ||
+			missing || revoke {
+			t.Errorf("renewing the checked lease: %t, the one that was missing: %t, revoking: %t; want only the first",
+				remembered, missing, revoke)
 		}
 		if time.Sleep(leaseMemory); renew(1) {
 			t.Errorf("the lease is renewed after %s", leaseMemory)
@@ -167,7 +176,10 @@ func TestLeaseIsCheckedAgain(t *testing.T) {
 
 func TestLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		realm := realmWith(&accesspb.User{Name: "free"}, &accesspb.User{Name: "slow", Limits: &accesspb.Limits{RequestsPerSecond: proto.Uint64(10), Streams: proto.Uint64(1)}})
+		realm := realmWith(&accesspb.User{Name: "free"}, &accesspb.User{
+			Name:   "slow",
+			Limits: &accesspb.Limits{RequestsPerSecond: proto.Uint64(10), Streams: proto.Uint64(1)},
+		})
 		realm.Limits = &accesspb.Limits{RequestsPerSecond: proto.Uint64(100), BytesPerSecond: proto.Uint64(1000)}
 		g := guardWith(realm, &accesspb.Realm{Users: []*accesspb.User{{Name: "boss", Roles: []string{"admin"}}}})
 		admitted := func(user string) (n int) {
@@ -181,8 +193,10 @@ func TestLimits(t *testing.T) {
 			return n
 		}
 		for range 2 {
-			if slow, free, boss := admitted("slow"), admitted("free"), admitted("boss"); slow != 10 || free != 90 || boss != 1000 {
-				t.Errorf("admitted %d, %d and %d; want the user's 10, the keyspace's other 90, and all of the admin", slow, free, boss)
+			if slow, free, boss := admitted("slow"), admitted("free"), admitted("boss"); slow != 10 ||
+				free != 90 || boss != 1000 {
+				t.Errorf("admitted %d, %d and %d; want the user's 10, the keyspace's other 90, and all of the admin",
+					slow, free, boss)
 			}
 			time.Sleep(time.Second)
 		}
@@ -247,11 +261,15 @@ func TestRefusalsCannotBeHidden(t *testing.T) {
 			_ = try(g, callOf("app", &pb.RangeRequest{Key: []byte(key)}))
 			want(fmt.Sprintf("user app: Call key=%q: permission denied", key))
 		}
-		_ = try(g, callOf("app", &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("a")}, {Key: []byte("x"), RangeEnd: []byte("z")}}}))
+		_ = try(g, callOf("app", &pb.TxnRequest{
+			Compare: []*pb.Compare{{Key: []byte("a")}, {Key: []byte("x"), RangeEnd: []byte("z")}},
+		}))
 		want(`user app: Call key="x" range_end="z": permission denied`)
 		stream, err := g.Admit(t.Context(), callOf("app", nil))
 		must(t, err)
-		_ = stream.Check(t.Context(), &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("x")}}})
+		_ = stream.Check(t.Context(), &pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("x")}},
+		})
 		want(`user app: Call create_request={key="x"}: permission denied`)
 		token := newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now())
 		_ = g.Screen(&Call{Method: &Method{Name: "/test.Maintenance/Snapshot", Needs: Admin, Etcd: true}, Token: token})
@@ -279,7 +297,10 @@ func TestLeasesWithoutKeysAreHidden(t *testing.T) {
 }
 
 func TestTokenFromTheFutureIsRefused(t *testing.T) {
-	r, now := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})).rules.Load(), time.Now()
+	r, now := guardWith(realmWith(&accesspb.User{
+		Name:     "app",
+		Password: &accesspb.Password{TokenKey: randomKey()},
+	})).rules.Load(), time.Now()
 	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	for ahead, ok := range map[time.Duration]bool{tokenSkew: true, tokenSkew + time.Second: false} {
 		if _, err := g.useToken(r, newToken(r.user(base.KeyspaceDefault, "app"), now.Add(ahead))); (err == nil) != ok {

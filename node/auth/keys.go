@@ -20,7 +20,8 @@ type footprint struct {
 	unknown     bool    // it has a part that this file does not know
 }
 
-// Check checks the keys and leases of a request, and meters it. Admit does so for a unary call; a stream calls Check for each message.
+// Check checks the keys and leases of a request, and meters it. Admit does so for a unary call; a stream calls Check
+// for each message.
 func (p *Pass) Check(ctx context.Context, req any) error {
 	if err := p.meterRequest(ctx, req); err != nil {
 		return err
@@ -92,8 +93,9 @@ func (p *Pass) refuseKeys(req any) error {
 	return rpctypes.ErrGRPCPermissionDenied
 }
 
-// Release checks the response of a unary call, and meters it. The keys of a lease are known only now. It removes the leases with an unreadable key from
-// a list, where etcd refuses the whole list. It also removes those without keys: only its id keeps such a lease from other users.
+// Release checks the response of a unary call, and meters it. The keys of a lease are known only now. It removes the
+// leases with an unreadable key from a list, where etcd refuses the whole list. It also removes those without keys:
+// only its id keeps such a lease from other users.
 func (p *Pass) Release(ctx context.Context, resp any) error {
 	p.meterResponse(resp)
 	readable := p.now.Load().read

@@ -6,20 +6,23 @@ import "time"
 const (
 	// maxRealmBytes keeps a realm in one write. It is enough for about 8,000 users with passwords.
 	maxRealmBytes = 1 << 20
-	// maxUserGrants limits the grants of a realm, counted once for each user that has their role. Every node keeps and sorts that many: up to 30 MB.
+	// maxUserGrants limits the grants of a realm, counted once for each user that has their role. Every node keeps and
+	// sorts that many: up to 30 MB.
 	maxUserGrants = 250_000
 	// maxNameBytes limits the names of users and roles, which appear in tokens and events.
 	maxNameBytes = 256
-	// refreshInterval is how soon a node notices a change that it was not reachable for. Each check is one read of `sys`.
+	// refreshInterval is how soon a node notices a change that it was not reachable for. Each check is one read of
+	// `sys`.
 	refreshInterval = 2 * time.Second
-	// drainTimeout limits how long a change waits for the requests that were admitted before it. Only those that wait for a quorum or read a
-	// great deal take longer.
+	// drainTimeout limits how long a change waits for the requests that were admitted before it. Only those that wait
+	// for a quorum or read a great deal take longer.
 	drainTimeout = 2 * time.Second
-	// enforceTimeout limits one attempt to bring a change to a node: drainTimeout, and a read of `sys`. enforcePause separates the attempts.
+	// enforceTimeout limits one attempt to bring a change to a node: drainTimeout, and a read of `sys`. enforcePause
+	// separates the attempts.
 	enforceTimeout = drainTimeout + time.Second
 	enforcePause   = 100 * time.Millisecond
-	// rolesWait is how long a call of Cairn's own API waits for the first read of `sys`. The saved roles apply after it, so that an operator can
-	// inspect and recover a cluster without a quorum.
+	// rolesWait is how long a call of Cairn's own API waits for the first read of `sys`. The saved roles apply after
+	// it, so that an operator can inspect and recover a cluster without a quorum.
 	rolesWait = 500 * time.Millisecond
 )
 
@@ -33,15 +36,18 @@ const (
 	// extendedTokens limits the tokens that a node extends, so that its record fits in one write. A user gets at most
 	// one new token per second.
 	extendedTokens = 50_000
-	// tokenSkew is how far the clock of the node that issues a token may be ahead. Tokens with a later expiry are forged.
+	// tokenSkew is how far the clock of the node that issues a token may be ahead. Tokens with a later expiry are
+	// forged.
 	tokenSkew = time.Hour
 	// The parameters of argon2id are OWASP's: about 30 ms on one core. They are part of the stored format.
 	argonKiB    = 19 << 10
 	argonPasses = 2
-	// waitingLogins limits the logins that wait for their hash, and waitingLoginsPerHost those of one address, so that it cannot fill the queue.
+	// waitingLogins limits the logins that wait for their hash, and waitingLoginsPerHost those of one address, so that
+	// it cannot fill the queue.
 	waitingLogins        = 32
 	waitingLoginsPerHost = 8
-	// failurePause is the pause after a wrong password, in multiples of the time of its hash. A flood then takes a quarter of one core.
+	// failurePause is the pause after a wrong password, in multiples of the time of its hash. A flood then takes a
+	// quarter of one core.
 	failurePause = 3
 	// An address may try guessBurst wrong passwords for a name, and then one per guessInterval.
 	guessBurst    = 10
@@ -55,39 +61,45 @@ const (
 
 // Requests.
 const (
-	// DefaultStreams and DefaultWatches apply to each user on each node. A watch stream takes about 20 KiB, a watch about 200 bytes.
+	// DefaultStreams and DefaultWatches apply to each user on each node. A watch stream takes about 20 KiB, a watch
+	// about 200 bytes.
 	DefaultStreams = 50_000
 	DefaultWatches = 1_000_000
-	// watchKeyBytes is the size of its key and range end for which a watch counts as one more, so that the limit of watches bounds their memory.
+	// watchKeyBytes is the size of its key and range end for which a watch counts as one more, so that the limit of
+	// watches bounds their memory.
 	watchKeyBytes = 256
 	// strangerCalls limits the open calls of public methods from one host: probes, and clients that log in together.
 	strangerCalls = 128
-	// knownLogins replaces it for logins with a certificate or a token. When a token expires, all requests of a client log in again at once.
+	// knownLogins replaces it for logins with a certificate or a token. When a token expires, all requests of a client
+	// log in again at once.
 	knownLogins = 8192
-	// PublicRequestBytes limits a request of a public method after decompression. It holds at most a name and a password.
+	// PublicRequestBytes limits a request of a public method after decompression. It holds at most a name and a
+	// password.
 	PublicRequestBytes = 16 << 10
 	// rateBurst is how much of a rate may be used at once.
 	rateBurst = time.Second
-	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a lease may have thousands.
-	// rememberedLeases limits such results, about 100 bytes each.
+	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a
+	// lease may have thousands. rememberedLeases limits such results, about 100 bytes each.
 	leaseMemory      = 10 * time.Second
 	rememberedLeases = 1 << 17
 )
 
 // Audit.
 const (
-	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the distinct refusals and callers that a
-	// node tracks.
+	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the
+	// distinct refusals and callers that a node tracks.
 	repeatInterval     = time.Minute
 	rememberedRefusals = 1 << 12
-	// After auditBurst records, refusals and the events of calls are limited to one per auditInterval. A flood then needs hours to push the other
-	// events out of the node's history.
+	// After auditBurst records, refusals and the events of calls are limited to one per auditInterval. A flood then
+	// needs hours to push the other events out of the node's history.
 	auditBurst    = 1_000
 	auditInterval = time.Second
-	// After callerBurst refusals, those of one caller at one host are limited to one per callerInterval. It then cannot hide those of others.
+	// After callerBurst refusals, those of one caller at one host are limited to one per callerInterval. It then cannot
+	// hide those of others.
 	callerBurst    = 100
 	callerInterval = 10 * auditInterval
-	// maxAuditValue and maxAuditItems limit each field of a request in a record: the characters of a string, and the items of a list.
+	// maxAuditValue and maxAuditItems limit each field of a request in a record: the characters of a string, and the
+	// items of a list.
 	maxAuditValue = 128
 	maxAuditItems = 16
 )

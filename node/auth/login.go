@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// logins verifies passwords so that a flood of wrong ones neither takes the node's cores nor finds the right one. It computes one hash at a time, and
-// remembers correct passwords as MACs: etcd's client logs in before every stream.
+// logins verifies passwords so that a flood of wrong ones neither takes the node's cores nor finds the right one. It
+// computes one hash at a time, and remembers correct passwords as MACs: etcd's client logs in before every stream.
 type logins struct {
 	turn   chan struct{} // capacity 1: held while a hash is computed
 	resume time.Time     // of the next hash; belongs to the holder of turn
@@ -50,12 +50,18 @@ var errTooManyLogins = &base.Throttled{What: "limit of logins", RetryAfter: gues
 
 func newLogins() *logins {
 	return &logins{
-		turn: make(chan struct{}, 1), key: randomKey(), seed: maphash.MakeSeed(), decoy: &accesspb.Password{Salt: randomKey()},
-		correct: make(map[string]struct{}), pending: make(map[string]*attempt), hosts: make(map[netip.Addr]*host),
+		turn:    make(chan struct{}, 1),
+		key:     randomKey(),
+		seed:    maphash.MakeSeed(),
+		decoy:   &accesspb.Password{Salt: randomKey()},
+		correct: make(map[string]struct{}),
+		pending: make(map[string]*attempt),
+		hosts:   make(map[netip.Addr]*host),
 	}
 }
 
-// Login returns a token for a user of a keyspace. If the caller needs none, it returns the error on which etcd's clients continue without one.
+// Login returns a token for a user of a keyspace. If the caller needs none, it returns the error on which etcd's
+// clients continue without one.
 func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name, password string) (string, error) {
 	r := p.now.Load().rules
 	p.Keyspace, p.keyspaceName = ks, keyspaceName
@@ -120,10 +126,11 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 	return a.err
 }
 
-// enqueue returns the attempt for a password, and its host if the attempt is new. Without an attempt, the error is the result.
+// enqueue returns the attempt for a password, and its host if the attempt is new. Without an attempt, the error is the
+// result.
 //
-// An address without guesses left is refused even the correct password, and every other answer costs it a guess. Otherwise it could tell remembered
-// passwords from wrong ones at the speed of the network.
+// An address without guesses left is refused even the correct password, and every other answer costs it a guess.
+// Otherwise it could tell remembered passwords from wrong ones at the speed of the network.
 func (l *logins) enqueue(from netip.Addr, bucket uint64, id string) (*attempt, *host, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

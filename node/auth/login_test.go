@@ -19,9 +19,14 @@ func newLogin(t *testing.T) (*Guard, func(host, name, password string) error) {
 	g := guardWith()
 	stored, err := g.NewPassword(t.Context(), "right")
 	must(t, err)
-	g.enforce([]*accesspb.Realm{realmWith(&accesspb.User{Name: "app", Password: stored}, &accesspb.User{Name: "certificate"})})
+	g.enforce([]*accesspb.Realm{
+		realmWith(&accesspb.User{Name: "app", Password: stored}, &accesspb.User{Name: "certificate"}),
+	})
 	return g, func(host, name, password string) error {
-		p, err := g.Admit(t.Context(), Call{Method: &Method{Needs: Public, Etcd: true}, Caller: caller.Caller{Address: host + ":1"}})
+		p, err := g.Admit(t.Context(), Call{
+			Method: &Method{Needs: Public, Etcd: true},
+			Caller: caller.Caller{Address: host + ":1"},
+		})
 		if err == nil {
 			_, err = p.Login(t.Context(), base.KeyspaceDefault, "default", name, password)
 			p.End(err)
@@ -53,7 +58,8 @@ func TestGuessesAreLimited(t *testing.T) {
 	})
 }
 
-// While a hash is computed, the clients of one application share a place in the queue, a host gets only its part, and a remembered password needs none.
+// While a hash is computed, the clients of one application share a place in the queue, a host gets only its part, and a
+// remembered password needs none.
 func TestLoginQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, login := newLogin(t)

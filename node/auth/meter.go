@@ -30,7 +30,8 @@ type meterKey struct {
 // limits is accesspb.Limits with the defaults filled in. 0: unlimited.
 type limits struct{ requests, bytes, streams, watches uint64 }
 
-// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. The zero value is full.
+// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. The zero
+// value is full.
 type allowance struct {
 	paid time.Time // when all that was taken is paid for
 }
@@ -78,7 +79,10 @@ func (p *Pass) limits(of int) limits {
 	} else if d.user != nil {
 		set = d.user.Limits
 	}
-	return limits{set.GetRequestsPerSecond(), set.GetBytesPerSecond(), cmp.Or(set.GetStreams(), defaults.streams), cmp.Or(set.GetWatches(), defaults.watches)}
+	return limits{
+		set.GetRequestsPerSecond(), set.GetBytesPerSecond(), cmp.Or(set.GetStreams(), defaults.streams),
+		cmp.Or(set.GetWatches(), defaults.watches),
+	}
 }
 
 // unnamed reports whether the caller is a client without TLS or a login. Together, those of a keyspace have the default
@@ -137,7 +141,8 @@ func (p *Pass) stopMeters() {
 	}
 }
 
-// ended makes Pass.watches negative. The goroutines of a stream may outlive its pass, and must then leave the meters alone.
+// ended makes Pass.watches negative. The goroutines of a stream may outlive its pass, and must then leave the meters
+// alone.
 const ended = -1 << 62
 
 // forgetMeters drops the idle meters of users that no longer exist.
@@ -171,7 +176,8 @@ func (p *Pass) meterRequest(ctx context.Context, req any) error {
 
 func (p *Pass) meterResponse(resp any) { p.charge(0, resp) }
 
-// Send charges a message that a stream is about to send, and waits while the caller is over a rate. It fails once the context from Last has ended.
+// Send charges a message that a stream is about to send, and waits while the caller is over a rate. It fails once the
+// context from Last has ended.
 func (p *Pass) Send(ctx context.Context, msg any) error {
 	for wait := p.overRate(); wait > 0; wait = p.overRate() {
 		if err := pause(ctx, min(wait, rateBurst)); err != nil {
@@ -238,8 +244,8 @@ func sizeOf(msg any) int {
 	return 0
 }
 
-// AddWatch counts a watch whose key and range end have keyBytes, even if it returns an error because a limit is exceeded. The watch counts with the
-// returned weight, which is 1 for usual keys, until DropWatch or End.
+// AddWatch counts a watch whose key and range end have keyBytes, even if it returns an error because a limit is
+// exceeded. The watch counts with the returned weight, which is 1 for usual keys, until DropWatch or End.
 func (p *Pass) AddWatch(keyBytes int) (weight int64, err error) {
 	if weight = 1 + int64(keyBytes/watchKeyBytes); p.countWatches(weight) {
 		err = p.refuse(&base.Throttled{What: "limit of watches", RetryAfter: rateBurst})

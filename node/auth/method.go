@@ -35,11 +35,13 @@ type Method struct {
 	Name string
 	// Needs holds the permissions of which the caller needs one. Some requests need another (neededBy).
 	Needs Permissions
-	// Etcd marks etcd's API. Its calls belong to a keyspace, accept that keyspace's tokens, and fail with etcd's errors.
+	// Etcd marks etcd's API. Its calls belong to a keyspace, accept that keyspace's tokens, and fail with etcd's
+	// errors.
 	Etcd bool
 }
 
-// etcdMethods declares the methods of etcd's API, whose definitions are not Cairn's. Each is listed, so that a new one is not served by accident.
+// etcdMethods declares the methods of etcd's API, whose definitions are not Cairn's. Each is listed, so that a new one
+// is not served by accident.
 var etcdMethods = map[string]Permissions{
 	"/etcdserverpb.KV/Range":       Keys,
 	"/etcdserverpb.KV/RangeStream": Keys,
@@ -106,22 +108,26 @@ var grpcMethods = map[string]Permissions{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Viewer,
 }
 
-// Declared returns the gRPC method with a full name such as /etcdserverpb.KV/Put, or an error if no permission is declared for it.
+// Declared returns the gRPC method with a full name such as /etcdserverpb.KV/Put, or an error if no permission is
+// declared for it.
 func Declared(name string) (*Method, error) {
 	m := &Method{Name: name, Needs: etcdMethods[name] | grpcMethods[name], Etcd: etcdMethods[name] != 0}
-	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(name, "/"), "/", ".")))
+	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(
+		protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(name, "/"), "/", ".")))
 	if d, ok := d.(protoreflect.MethodDescriptor); ok {
 		for _, p := range proto.GetExtension(d.Options(), accesspb.E_Permission).([]accesspb.Permission) {
 			m.Needs |= 1 << p
 		}
 	}
 	if m.Needs < Public {
-		return nil, fmt.Errorf("method %s declares no permission: add the option cairn.access.v1.permission to it", name)
+		return nil, fmt.Errorf("method %s declares no permission: add the option cairn.access.v1.permission to it",
+			name)
 	}
 	return m, nil
 }
 
-// neededBy returns the permissions of which a request needs one. req is nil for a stream. u is the caller in the request's keyspace, or nil.
+// neededBy returns the permissions of which a request needs one. req is nil for a stream. u is the caller in the
+// request's keyspace, or nil.
 func (m *Method) neededBy(req any, u *user) Permissions {
 	switch r := req.(type) {
 	case *pb.AlarmRequest:

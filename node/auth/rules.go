@@ -15,7 +15,8 @@ import (
 // Cluster stands for the cluster where a keyspace is expected. Its realm holds the cluster roles.
 const Cluster base.KeyspaceID = 0
 
-// RootName is the name of the role that may do everything in its keyspace, and of the user that etcd requires to have it.
+// RootName is the name of the role that may do everything in its keyspace, and of the user that etcd requires to have
+// it.
 const RootName = "root"
 
 // The permissions of the roles.
@@ -37,7 +38,8 @@ func IsClusterRole(role string) bool { return clusterRoles[role] != 0 }
 type rules struct {
 	realms map[base.KeyspaceID]*realm
 
-	// The requests that were admitted by these rules and have not ended. They start at 1, which the guard holds while the rules are current.
+	// The requests that were admitted by these rules and have not ended. They start at 1, which the guard holds while
+	// the rules are current.
 	requests atomic.Int64
 	drained  chan struct{}
 	once     sync.Once
@@ -126,8 +128,8 @@ func (r *rules) user(ks base.KeyspaceID, name string) *user {
 	return nil
 }
 
-// Enabled reports whether the roles of a realm, which may be nil, apply to a caller. Until `auth enable` or `auth disable`, they apply to all but those on
-// plain connections.
+// Enabled reports whether the roles of a realm, which may be nil, apply to a caller. Until `auth enable` or `auth
+// disable`, they apply to all but those on plain connections.
 func Enabled(r *accesspb.Realm, c caller.Caller) bool {
 	if r == nil || r.Enabled == nil {
 		return c.Kind != caller.Insecure
@@ -135,8 +137,9 @@ func Enabled(r *accesspb.Realm, c caller.Caller) bool {
 	return *r.Enabled
 }
 
-// accessOf returns what a caller may do in a keyspace, or in the Cluster. login is the user whose token the call has, or nil. A token replaces the
-// certificate, as in etcd, and so never has a cluster role: the root of a keyspace can give a password to any name.
+// accessOf returns what a caller may do in a keyspace, or in the Cluster. login is the user whose token the call has,
+// or nil. A token replaces the certificate, as in etcd, and so never has a cluster role: the root of a keyspace can
+// give a password to any name.
 func (r *rules) accessOf(c caller.Caller, login *user, ks base.KeyspaceID) (access, error) {
 	enabled := Enabled(r.record(ks), c)
 	switch {

@@ -42,7 +42,8 @@ type StoreConfig struct {
 	Logger    *slog.Logger
 }
 
-// Store reads and changes the realms in `sys`, and keeps the rules of this node's guard up to date. It is safe for concurrent use.
+// Store reads and changes the realms in `sys`, and keeps the rules of this node's guard up to date. It is safe for
+// concurrent use.
 type Store struct {
 	accesspb.UnimplementedEnforcementServer
 	cfg   StoreConfig
@@ -71,7 +72,8 @@ func NewStore(cfg StoreConfig) *Store {
 		s.saved = raw
 		cfg.Guard.enforce([]*accesspb.Realm{roles})
 	case !errors.Is(err, fs.ErrNotExist):
-		cfg.Logger.Warn("cannot read the saved cluster roles: they apply once sys is readable", "file", cfg.RolesFile, "error", err)
+		cfg.Logger.Warn("cannot read the saved cluster roles: they apply once sys is readable",
+			"file", cfg.RolesFile, "error", err)
 	}
 	return s
 }
@@ -105,10 +107,12 @@ func (s *Store) Stop() {
 	_, _, _ = s.first.Do("", func() (any, error) { return nil, nil }) // waits for a read of Await
 }
 
-// Await returns when the guard can decide on a call. After a start that takes a read of `sys`: the users may have changed meanwhile.
+// Await returns when the guard can decide on a call. After a start that takes a read of `sys`: the users may have
+// changed meanwhile.
 func (s *Store) Await(ctx context.Context, c *Call) error {
 	kind := c.Caller.Kind
-	if s.cfg.Guard.current.Load() || kind == caller.Node || kind == caller.LocalAdmin || !c.Method.Etcd && kind != caller.User {
+	if s.cfg.Guard.current.Load() || kind == caller.Node || kind == caller.LocalAdmin ||
+		!c.Method.Etcd && kind != caller.User {
 		return nil
 	}
 	if !c.Method.Etcd {
@@ -207,8 +211,8 @@ func (s *Store) read(ctx context.Context, ks base.KeyspaceID) (r Realm, revision
 	return r, kv.ModRevision, err
 }
 
-// Change edits the realm of a keyspace atomically; edit may run several times. It returns when all nodes that are not down enforce the result, even if
-// nothing changed: so it completes an earlier call whose outcome was ambiguous.
+// Change edits the realm of a keyspace atomically; edit may run several times. It returns when all nodes that are not
+// down enforce the result, even if nothing changed: so it completes an earlier call whose outcome was ambiguous.
 func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm) error) error {
 	for done := false; !done; {
 		r, revision, err := s.read(ctx, ks)
@@ -247,11 +251,13 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 // checkGrowth refuses a change that makes a realm grow beyond a limit. A realm that is beyond it already may shrink.
 func checkGrowth(before, after *accesspb.Realm) error {
 	if size := proto.Size(after); size > maxRealmBytes && size > proto.Size(before) {
-		return status.Errorf(codes.FailedPrecondition, "etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
+		return status.Errorf(codes.FailedPrecondition,
+			"etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
 	}
 	if n := userGrants(after); n > maxUserGrants && n > userGrants(before) {
 		return status.Errorf(codes.FailedPrecondition,
-			"etcdserver: the users of a keyspace may have at most %d permissions together: grant prefixes instead of single keys", maxUserGrants)
+			"etcdserver: the users of a keyspace may have at most %d permissions together: grant prefixes instead of single keys",
+			maxUserGrants)
 	}
 	return nil
 }
@@ -307,7 +313,8 @@ func (s *Store) Forget(ctx context.Context) error {
 	return nil
 }
 
-// spread returns when all nodes that are not down enforce a revision. A node that joins later reads it before it serves.
+// spread returns when all nodes that are not down enforce a revision. A node that joins later reads it before it
+// serves.
 func (s *Store) spread(ctx context.Context, revision int64) error {
 	nodes, err := sysrecords.Nodes(ctx, s.cfg.Sys)
 	if err != nil {
@@ -324,7 +331,8 @@ func (s *Store) enforceOn(ctx context.Context, n *metapb.NodeRecord, revision in
 	id := base.NodeID(n.NodeId)
 	for !s.cfg.Down(id) {
 		attempt, cancel := context.WithTimeout(ctx, enforceTimeout)
-		_, err := accesspb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt, &accesspb.EnforceRequest{Revision: revision})
+		_, err := accesspb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt,
+			&accesspb.EnforceRequest{Revision: revision})
 		cancel()
 		switch {
 		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING: // it may never start

@@ -26,8 +26,12 @@ func TestChangeReachesAllNodes(t *testing.T) {
 	stores := make(map[base.NodeID]*Store)
 	c := routertest.New(t, 3, func(n *routertest.Node) {
 		stores[n.ID] = NewStore(StoreConfig{
-			Guard: guardWith(), Sys: n.Router, Conn: n.Conn, Down: func(id base.NodeID) bool { return uint64(id) == down.Load() },
-			RolesFile: filepath.Join(t.TempDir(), "roles"), Logger: slog.New(slog.DiscardHandler),
+			Guard:     guardWith(),
+			Sys:       n.Router,
+			Conn:      n.Conn,
+			Down:      func(id base.NodeID) bool { return uint64(id) == down.Load() },
+			RolesFile: filepath.Join(t.TempDir(), "roles"),
+			Logger:    slog.New(slog.DiscardHandler),
 		})
 		accesspb.RegisterEnforcementServer(&n.Services, stores[n.ID])
 	})
@@ -36,7 +40,10 @@ func TestChangeReachesAllNodes(t *testing.T) {
 		must(t, err)
 	}
 	for id := range stores {
-		put(sysrecords.NodeKey(uint64(id)), routertest.Encode(&metapb.NodeRecord{NodeId: uint64(id), State: metapb.NodeState_NODE_STATE_ACTIVE}))
+		put(sysrecords.NodeKey(uint64(id)), routertest.Encode(&metapb.NodeRecord{
+			NodeId: uint64(id),
+			State:  metapb.NodeState_NODE_STATE_ACTIVE,
+		}))
 	}
 	add := func(ctx context.Context, name string) error {
 		return stores[2].Change(ctx, base.KeyspaceDefault, func(r Realm) error { _ = r.AddUser(name, nil); return nil })
@@ -77,7 +84,13 @@ func TestChangeReachesAllNodes(t *testing.T) {
 func TestGrantsOfAllUsersAreLimited(t *testing.T) {
 	var s *Store
 	c := routertest.New(t, 1, func(n *routertest.Node) {
-		s = NewStore(StoreConfig{Guard: guardWith(), Sys: n.Router, Conn: n.Conn, Logger: slog.New(slog.DiscardHandler), RolesFile: filepath.Join(t.TempDir(), "roles")})
+		s = NewStore(StoreConfig{
+			Guard:     guardWith(),
+			Sys:       n.Router,
+			Conn:      n.Conn,
+			Logger:    slog.New(slog.DiscardHandler),
+			RolesFile: filepath.Join(t.TempDir(), "roles"),
+		})
 	})
 	const grants = 500
 	full := Realm{&accesspb.Realm{}}
@@ -99,9 +112,12 @@ func TestGrantsOfAllUsersAreLimited(t *testing.T) {
 	}{
 		{"delete a user above the limit", func(r Realm) error { return r.DeleteUser("0") }, codes.OK},
 		{"add a user above the limit", func(r Realm) error { return addUser(r, "new") }, codes.FailedPrecondition},
-		{"delete two users", func(r Realm) error { return errors.Join(r.DeleteUser("1"), r.DeleteUser("2")) }, codes.OK},
+		{"delete two users", func(r Realm) error { return errors.Join(r.DeleteUser("1"), r.DeleteUser("2")) },
+			codes.OK},
 		{"add a user up to the limit", func(r Realm) error { return addUser(r, "new") }, codes.OK},
-		{"add a grant at the limit", func(r Realm) error { return r.GrantKeys("wide", &accesspb.Grant{Key: []byte("k")}) }, codes.FailedPrecondition},
+		{"add a grant at the limit",
+			func(r Realm) error { return r.GrantKeys("wide", &accesspb.Grant{Key: []byte("k")}) },
+			codes.FailedPrecondition},
 	} {
 		if err := s.Change(c.Context(), base.KeyspaceDefault, step.edit); status.Code(err) != step.want {
 			t.Fatalf("%s: got %v, want %v", step.name, err, step.want)

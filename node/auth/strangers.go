@@ -20,8 +20,9 @@ type strangers struct {
 	calls map[netip.Addr]int
 }
 
-// Receive is called before a request is read, which may take megabytes. It limits the calls of public methods, for which there are no meters, and
-// refuses other calls that have neither a certificate nor a token. Unless done is nil, it must be called when the call ends. Receive does not block.
+// Receive is called before a request is read, which may take megabytes. It limits the calls of public methods, for
+// which there are no meters, and refuses other calls that have neither a certificate nor a token. Unless done is nil,
+// it must be called when the call ends. Receive does not block.
 func (g *Guard) Receive(c *Call) (done func(), err error) {
 	public, known := c.Method.Needs == Public, c.Caller.Kind != caller.Anonymous
 	if known && !public {
@@ -62,7 +63,8 @@ func (g *Guard) Receive(c *Call) (done func(), err error) {
 // CheckSize refuses a large request of a public method, before a handler can retain it. req may be nil.
 func (m *Method) CheckSize(req any) error {
 	if message, ok := req.(proto.Message); ok && m.Needs == Public && proto.Size(message) > PublicRequestBytes {
-		return status.Errorf(codes.InvalidArgument, "a request of this method may have at most %d bytes", PublicRequestBytes)
+		return status.Errorf(codes.InvalidArgument, "a request of this method may have at most %d bytes",
+			PublicRequestBytes)
 	}
 	return nil
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A token is, in base64: the keyspace and the expiry in Unix seconds, eight bytes each; the user's name; and an HMAC-SHA256 of all that. The key belongs
-// to the user's password. So every node accepts the token without remembering it, and a new password ends it.
-// A token outlives that expiry while it is used (extension.go).
+// A token is, in base64: the keyspace and the expiry in Unix seconds, eight bytes each; the user's name; and an
+// HMAC-SHA256 of all that. The key belongs to the user's password. So every node accepts the token without remembering
+// it, and a new password ends it. A token outlives that expiry while it is used (extension.go).
 const (
 	tokenHeadBytes = 16
 	maxTokenBytes  = tokenHeadBytes + maxNameBytes + sha256.Size
@@ -57,7 +57,8 @@ func (r *rules) ownerOf(token string) (u *user, expiry int64) {
 		return nil, 0
 	}
 	raw, err := tokenEncoding.DecodeString(token)
-	if err != nil || len(raw) < tokenHeadBytes+sha256.Size || len(token) != tokenEncoding.EncodedLen(len(raw)) { // base64 skips newlines
+	// base64 skips newlines
+	if err != nil || len(raw) < tokenHeadBytes+sha256.Size || len(token) != tokenEncoding.EncodedLen(len(raw)) {
 		return nil, 0
 	}
 	body, sum := raw[:len(raw)-sha256.Size], raw[len(raw)-sha256.Size:]

@@ -16,7 +16,8 @@ import (
 )
 
 var (
-	errPlain = errors.New("this node requires TLS: give the client the cluster's certificates, or start a joining node with CAIRN_TOKEN")
+	errPlain = errors.New(
+		"this node requires TLS: give the client the cluster's certificates, or start a joining node with CAIRN_TOKEN")
 	errNoTLS = errors.New("this cluster is insecure and has no certificates: connect without TLS, or run cairn ca init")
 )
 
@@ -29,8 +30,8 @@ func (c *Credentials) AcceptPlain(raw net.Conn) error {
 	return errPlain
 }
 
-// AcceptTLS does the handshake of an incoming connection, and returns the verified caller. It closes raw later if the caller's credentials end.
-// After an error the caller of AcceptTLS must close raw.
+// AcceptTLS does the handshake of an incoming connection, and returns the verified caller. It closes raw later if the
+// caller's credentials end. After an error the caller of AcceptTLS must close raw.
 func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Conn, who caller.Caller, err error) {
 	v := c.view.Load()
 	defer func() {
@@ -104,11 +105,16 @@ func (c *Credentials) clientsConfig(v *view, users *x509.CertPool) *tls.Config {
 	}
 	return &tls.Config{
 		Certificates: []tls.Certificate{certificate},
-		NextProtos:   []string{"http/1.1", "h2"}, // gRPC offers only h2. Browsers and curl offer both, and need the HTTP server
-		MinVersion:   tls.VersionTLS12,
+		// gRPC offers only h2. Browsers and curl offer both, and need the HTTP server
+		NextProtos: []string{"http/1.1", "h2"},
+		MinVersion: tls.VersionTLS12,
 		CipherSuites: []uint16{ // of TLS 1.2: those that HTTP/2 permits
-			tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
-			tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+			tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+			tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+			tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+			tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+			tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+			tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 		},
 		ClientAuth: tls.VerifyClientCertIfGiven, ClientCAs: users, Time: c.cfg.Now,
 		SessionTicketsDisabled: true, // connections are long-lived, and each is verified against the current records
@@ -128,7 +134,10 @@ func userOf(state tls.ConnectionState) (identity, error) {
 		return identity{}, nil
 	}
 	name := state.VerifiedChains[0][0].Subject.CommonName
-	return identity{Caller: caller.Caller{Kind: caller.User, Name: name}, chains: state.VerifiedChains}, pki.CheckUser(name)
+	return identity{
+		Caller: caller.Caller{Kind: caller.User, Name: name},
+		chains: state.VerifiedChains,
+	}, pki.CheckUser(name)
 }
 
 // complain logs a refused connection, once for each host and reason.
@@ -137,8 +146,10 @@ func (c *Credentials) complain(raw net.Conn, err error) {
 		err = op.Err // without the port, which differs every time
 	}
 	reason := err.Error()
-	if invalid := (x509.CertificateInvalidError{}); errors.As(err, &invalid) && invalid.Reason == x509.Expired { // without the current time
-		reason = fmt.Sprintf("the certificate of %.64q is valid only from %s to %s", invalid.Cert.Subject.CommonName, invalid.Cert.NotBefore, invalid.Cert.NotAfter)
+	// Without the current time.
+	if invalid := (x509.CertificateInvalidError{}); errors.As(err, &invalid) && invalid.Reason == x509.Expired {
+		reason = fmt.Sprintf("the certificate of %.64q is valid only from %s to %s",
+			invalid.Cert.Subject.CommonName, invalid.Cert.NotBefore, invalid.Cert.NotAfter)
 	}
 	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.complaints.first(host+reason, c.cfg.Now()) {
 		c.cfg.Logger.Warn("refused a connection", "host", host, "reason", reason)

@@ -68,14 +68,25 @@ func newNode(t testing.TB, id base.NodeID, ca *pki.Authority, o Options) *testNo
 	n := &testNode{}
 	o.Secure = true
 	n.Credentials = must(Open(Config{
-		Options: o, StoreDir: t.TempDir(), Host: "db", New: true, Registry: &n.known, Logger: slog.New(slog.NewTextHandler(&n.log, nil)),
-		Identity:  func() *metapb.StoreIdentity { return &metapb.StoreIdentity{ClusterId: testCluster, NodeId: uint64(id)} },
-		OnRemoved: func(r *metapb.NodeRecord) { n.removed = r }, Now: func() time.Time { return time.Now().Add(n.skew) },
+		Options:  o,
+		StoreDir: t.TempDir(),
+		Host:     "db",
+		New:      true,
+		Registry: &n.known,
+		Logger:   slog.New(slog.NewTextHandler(&n.log, nil)),
+		Identity: func() *metapb.StoreIdentity {
+			return &metapb.StoreIdentity{ClusterId: testCluster, NodeId: uint64(id)}
+		},
+		OnRemoved: func(r *metapb.NodeRecord) { n.removed = r },
+		Now:       func() time.Time { return time.Now().Add(n.skew) },
 	}))
 	if id != 0 {
 		n.set(func(v *view) {
 			v.state.Trust = &trustpb.TrustRecord{Authorities: []*trustpb.Authority{{Certificate: ca.Certificate.Raw}}}
-			v.state.Chain = [][]byte{must(ca.Sign(pki.NodeTemplate(testCluster, id, []string{"db"}, time.Now(), time.Hour), n.view.Load().key.Public()))}
+			v.state.Chain = [][]byte{
+				must(ca.Sign(pki.NodeTemplate(testCluster, id, []string{"db"}, time.Now(), time.Hour),
+					n.view.Load().key.Public())),
+			}
 		})
 	}
 	return n
@@ -92,7 +103,9 @@ func (n *testNode) record(state metapb.NodeState) *metapb.NodeRecord {
 
 func (n *testNode) openToken(t pki.Token) {
 	n.set(func(v *view) {
-		v.tokens = []*trustpb.TokenRecord{{Id: t.ID, Secret: t.Secret, ExpiresUnixMicros: time.Now().Add(time.Hour).UnixMicro()}}
+		v.tokens = []*trustpb.TokenRecord{
+			{Id: t.ID, Secret: t.Secret, ExpiresUnixMicros: time.Now().Add(time.Hour).UnixMicro()},
+		}
 	})
 }
 
@@ -102,11 +115,17 @@ func newCA(number uint32) *pki.Authority {
 
 func issue(ca *pki.Authority, template *x509.Certificate, intermediates ...[]byte) tls.Certificate {
 	key := must(pki.NewKey())
-	return tls.Certificate{Certificate: append([][]byte{must(ca.Sign(template, key.Public()))}, intermediates...), PrivateKey: key}
+	return tls.Certificate{
+		Certificate: append([][]byte{must(ca.Sign(template, key.Public()))}, intermediates...),
+		PrivateKey:  key,
+	}
 }
 
-// connect lets n accept a connection on which dial runs. It returns the dialer's end, which stays open until the test ends.
-func (n *testNode) connect(t testing.TB, dial func(net.Conn) error) (who caller.Caller, end net.Conn, errAccept, errDial error) {
+// connect lets n accept a connection on which dial runs. It returns the dialer's end, which stays open until the test
+// ends.
+func (n *testNode) connect(
+	t testing.TB, dial func(net.Conn) error,
+) (who caller.Caller, end net.Conn, errAccept, errDial error) {
 	l := must(net.Listen("tcp", "127.0.0.1:0"))
 	defer l.Close()
 	end = must(net.Dial("tcp", l.Addr().String()))
@@ -217,7 +236,9 @@ func TestNodes(t *testing.T) {
 	want("node of another cluster", foreign, n1, "not a known node")
 	impostor := newNode(t, 2, ca, Options{})
 	impostor.set(func(v *view) {
-		v.state.Chain = [][]byte{must(ca.Sign(pki.UserTemplate("n2", time.Now(), time.Hour), impostor.view.Load().key.Public()))}
+		v.state.Chain = [][]byte{
+			must(ca.Sign(pki.UserTemplate("n2", time.Now(), time.Hour), impostor.view.Load().key.Public())),
+		}
 	})
 	want("user with a node's name", impostor, n1, "incompatible key usage")
 
@@ -240,7 +261,8 @@ func TestNodes(t *testing.T) {
 	want("unknown token", joiner, n1, "the join token is wrong")
 	founder := newNode(t, 1, ca, Options{})
 	founder.set(func(v *view) { v.state.Trust = nil })
-	if _, _, _, err := founder.connect(t, joiner.dial); err == nil || errors.Is(err, pki.ErrToken) || founder.log.Len() > 0 {
+	if _, _, _, err := founder.connect(t, joiner.dial); err == nil ||
+		errors.Is(err, pki.ErrToken) || founder.log.Len() > 0 {
 		t.Errorf("at a founder without tokens: got error %v, log %q; want no blame on the token", err, &founder.log)
 	}
 	n1.openToken(token)
@@ -257,7 +279,8 @@ func TestNodes(t *testing.T) {
 // Members dial a new node as soon as it is admitted, which is before it has the cluster's CA.
 func TestJoiningNodeDoesNotBlameMembers(t *testing.T) {
 	ca := newCA(1)
-	member, starting, foreign := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{}), newNode(t, 2, newCA(1), Options{})
+	member, starting, foreign := newNode(t, 1, ca, Options{}), newNode(t,
+		2, ca, Options{}), newNode(t, 2, newCA(1), Options{})
 	starting.set(func(v *view) { v.state.Trust = nil })
 	member.known = registry{starting.record(0), foreign.record(0)}
 	if _, _, err, _ := starting.connect(t, member.dial); !errors.Is(err, pki.ErrUnknownPeer) || starting.log.Len() > 0 {
@@ -268,13 +291,15 @@ func TestJoiningNodeDoesNotBlameMembers(t *testing.T) {
 	}
 }
 
-// Of two nodes that join at once, one may dial the other before it has a certificate, and before the other has its record.
+// Of two nodes that join at once, one may dial the other before it has a certificate, and before the other has its
+// record.
 func TestRefusalOfJoiningNodeDoesNotBlameCA(t *testing.T) {
 	ca := newCA(1)
 	member, joining := newNode(t, 2, ca, Options{}), newNode(t, 3, ca, Options{})
 	joining.set(func(v *view) { v.state.Chain = nil })
 	_, _, err, _ := member.connect(t, joining.dial)
-	if log := member.log.String(); !errors.Is(err, pki.ErrUnknownPeer) || !strings.Contains(log, "while a node joins") || strings.Contains(log, "x509") {
+	if log := member.log.String(); !errors.Is(err, pki.ErrUnknownPeer) ||
+		!strings.Contains(log, "while a node joins") || strings.Contains(log, "x509") {
 		t.Errorf("got error %v, log %q; want a refusal that names the join, and no certificate error", err, log)
 	}
 }
@@ -282,7 +307,8 @@ func TestRefusalOfJoiningNodeDoesNotBlameCA(t *testing.T) {
 // A fake cluster receives a valid proof. It can neither return that to the joiner, nor relay it to the real cluster.
 func TestProofIsBoundToSession(t *testing.T) {
 	token := pki.NewToken()
-	member, joiner, attacker := newNode(t, 1, newCA(1), Options{}), newNode(t, 0, nil, Options{Token: token.Text()}), newNode(t, 0, nil, Options{})
+	member, joiner, attacker := newNode(t, 1, newCA(1), Options{}), newNode(t, 0, nil,
+		Options{Token: token.Text()}), newNode(t, 0, nil, Options{})
 	member.openToken(token)
 	near, far := net.Pipe()
 	defer near.Close()
@@ -290,7 +316,11 @@ func TestProofIsBoundToSession(t *testing.T) {
 	go func() {
 		conn := tls.Server(far, attacker.view.Load().peerConfig())
 		err := readMessage(conn, stolen)
-		done <- errors.Join(err, writeMessage(conn, &trustpb.Verdict{Accepted: true, TokenId: token.ID, Proof: stolen.Proofs[token.ID]}))
+		done <- errors.Join(err, writeMessage(conn, &trustpb.Verdict{
+			Accepted: true,
+			TokenId:  token.ID,
+			Proof:    stolen.Proofs[token.ID],
+		}))
 	}()
 	if err := joiner.dial(near); !errors.Is(err, pki.ErrToken) {
 		t.Errorf("joiner at a fake cluster: got %v, want %v", err, pki.ErrToken)
@@ -298,7 +328,9 @@ func TestProofIsBoundToSession(t *testing.T) {
 	if err := <-done; err != nil || len(stolen.Proofs[token.ID]) == 0 {
 		t.Fatalf("the fake cluster has received %v, %v; want a proof", stolen, err)
 	}
-	_, _, err, _ := member.connect(t, func(c net.Conn) error { return writeMessage(tls.Client(c, attacker.view.Load().peerConfig()), stolen) })
+	_, _, err, _ := member.connect(t, func(c net.Conn) error {
+		return writeMessage(tls.Client(c, attacker.view.Load().peerConfig()), stolen)
+	})
 	if !errors.Is(err, pki.ErrToken) {
 		t.Errorf("relayed proof: got %v, want %v", err, pki.ErrToken)
 	}
@@ -306,12 +338,17 @@ func TestProofIsBoundToSession(t *testing.T) {
 
 func TestOwnCertificatesAreReloaded(t *testing.T) {
 	dir := t.TempDir()
-	o := Options{CertFile: filepath.Join(dir, "crt"), KeyFile: filepath.Join(dir, "key"), ClientCAFile: filepath.Join(dir, "ca")}
+	o := Options{
+		CertFile:     filepath.Join(dir, "crt"),
+		KeyFile:      filepath.Join(dir, "key"),
+		ClientCAFile: filepath.Join(dir, "ca"),
+	}
 	write := func(root *pki.Authority) (user tls.Certificate) {
 		intermediate, key := newCA(7), must(pki.NewKey())
 		link := must(root.CrossSign(intermediate))
 		leaf := must(intermediate.Sign(pki.NodeTemplate(0, 0, []string{"db"}, time.Now(), time.Hour), key.Public()))
-		must(0, errors.Join(os.WriteFile(o.CertFile, pki.EncodeCertificates(leaf, link), 0o600), os.WriteFile(o.KeyFile, must(pki.EncodeKey(key)), 0o600),
+		must(0, errors.Join(os.WriteFile(o.CertFile, pki.EncodeCertificates(leaf, link), 0o600),
+			os.WriteFile(o.KeyFile, must(pki.EncodeKey(key)), 0o600),
 			os.WriteFile(o.ClientCAFile, pki.EncodeCertificates(root.Certificate.Raw), 0o600)))
 		return issue(intermediate, pki.UserTemplate("app", time.Now(), time.Hour), link)
 	}
@@ -321,7 +358,8 @@ func TestOwnCertificatesAreReloaded(t *testing.T) {
 	want := func(what string, root *pki.Authority, user tls.Certificate, ok bool) {
 		t.Helper()
 		n.reloadFiles()
-		if who, _, errAccept, errDial := n.connect(t, asClient(root, user)); (errAccept == nil && errDial == nil && who.Name == "app") != ok {
+		if who, _, errAccept, errDial := n.connect(t,
+			asClient(root, user)); (errAccept == nil && errDial == nil && who.Name == "app") != ok {
 			t.Errorf("%s: got %s, %v, %v; want success: %v", what, who, errAccept, errDial, ok)
 		}
 	}
@@ -397,7 +435,11 @@ func TestStalledHandshakeHoldsNoSharedSlot(t *testing.T) {
 	_ = far.Close()
 	wg.Wait()
 	n.conns.nodeHosts = map[string]bool{"2001:db8::3": true}
-	for address, want := range map[string]string{"[2001:db8::1]:1": "2001:db8::", "[2001:db8::2]:1": "2001:db8::", "[2001:db8::3]:1": "2001:db8::3"} {
+	for address, want := range map[string]string{
+		"[2001:db8::1]:1": "2001:db8::",
+		"[2001:db8::2]:1": "2001:db8::",
+		"[2001:db8::3]:1": "2001:db8::3",
+	} {
 		if got, _ := n.Origin(remoteConn{address: address}); got != want {
 			t.Errorf("%s is counted as %s, want %s", address, got, want)
 		}
@@ -457,7 +499,8 @@ func TestNodeWithoutRecordEndsWithItsCA(t *testing.T) {
 func TestRecordsInSysDecide(t *testing.T) {
 	ca, c := newCA(1), routertest.New(t, 1, func(*routertest.Node) {})
 	n, member, forged := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{}), newNode(t, 99, ca, Options{})
-	must(c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(sysrecords.NodeKey(2)), string(routertest.Encode(member.record(0)))))
+	must(c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(sysrecords.NodeKey(2)),
+		string(routertest.Encode(member.record(0)))))
 	a := NewAuthority(n.Credentials, c.Nodes[1].Router, 0)
 	defer a.Stop()
 	must(0, a.found(c.Context()))
@@ -466,9 +509,14 @@ func TestRecordsInSysDecide(t *testing.T) {
 		owner *testNode
 		ok    bool
 	}{{1, n, true}, {2, member, true}, {99, forged, false}, {2, forged, false}, {1, forged, false}} {
-		_, err := a.Sign(c.Context(), &trustpb.SignRequest{NodeId: want.id, PublicKey: want.owner.record(0).PublicKey, TtlMicros: 1e6})
+		_, err := a.Sign(c.Context(), &trustpb.SignRequest{
+			NodeId:    want.id,
+			PublicKey: want.owner.record(0).PublicKey,
+			TtlMicros: 1e6,
+		})
 		if (err == nil) != want.ok {
-			t.Errorf("signing the key of %s for node %d: got %v, want success: %v", want.owner.self(), want.id, err, want.ok)
+			t.Errorf("signing the key of %s for node %d: got %v, want success: %v",
+				want.owner.self(), want.id, err, want.ok)
 		}
 	}
 	for _, peer := range []*testNode{member, forged} {
@@ -482,10 +530,12 @@ func TestRecordsInSysDecide(t *testing.T) {
 	}
 }
 
-// FuzzHandshake sends arbitrary bytes instead of a TLS handshake, or after one instead of a greeting or a verdict. None may authenticate the sender.
+// FuzzHandshake sends arbitrary bytes instead of a TLS handshake, or after one instead of a greeting or a verdict. None
+// may authenticate the sender.
 func FuzzHandshake(f *testing.F) {
 	token := pki.NewToken()
-	n, joiner, stranger := newNode(f, 1, newCA(1), Options{}), newNode(f, 0, nil, Options{Token: token.Text()}), newNode(f, 0, nil, Options{})
+	n, joiner, stranger := newNode(f, 1, newCA(1), Options{}), newNode(f, 0, nil,
+		Options{Token: token.Text()}), newNode(f, 0, nil, Options{})
 	n.openToken(token)
 	for stage, m := range []proto.Message{
 		&trustpb.Greeting{Proofs: map[string][]byte{token.ID: make([]byte, 32)}},

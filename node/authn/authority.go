@@ -43,12 +43,22 @@ type Authority struct {
 	wg      sync.WaitGroup
 }
 
-var errInsecure = &base.Refused{For: base.RefusedState, Reason: "this cluster is insecure and has no CA", Instead: "create one with cairn ca init"}
+var errInsecure = &base.Refused{
+	For:     base.RefusedState,
+	Reason:  "this cluster is insecure and has no CA",
+	Instead: "create one with cairn ca init",
+}
 
-// NewAuthority returns the Authority of a member. If the node has founded the cluster, its token admits the given number of other nodes, but at
-// least TokenUses.
+// NewAuthority returns the Authority of a member. If the node has founded the cluster, its token admits the given
+// number of other nodes, but at least TokenUses.
 func NewAuthority(creds *Credentials, cluster Cluster, others int) *Authority {
-	a := &Authority{creds: creds, cluster: cluster, founderUses: max(others, TokenUses), syncing: make(chan struct{}, 1), wake: make(chan struct{}, 1)}
+	a := &Authority{
+		creds:       creds,
+		cluster:     cluster,
+		founderUses: max(others, TokenUses),
+		syncing:     make(chan struct{}, 1),
+		wake:        make(chan struct{}, 1),
+	}
 	a.ctx, a.cancel = context.WithCancel(context.Background())
 	return a
 }
@@ -77,8 +87,9 @@ func (a *Authority) read(ctx context.Context) (*trustpb.TrustRecord, int64, erro
 // errUnchanged is returned to update if there is nothing to write.
 var errUnchanged = errors.New("unchanged")
 
-// update changes the cluster's record by compare-and-swap, together with what change adds to the transaction. All records of this package are
-// written that way, so change may rely on any that it reads. After a conflict, change is called again.
+// update changes the cluster's record by compare-and-swap, together with what change adds to the transaction. All
+// records of this package are written that way, so change may rely on any that it reads. After a conflict, change is
+// called again.
 func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord, *sysrecords.Txn) error) error {
 	for range updateTries {
 		r, revision, err := a.read(ctx)
@@ -129,7 +140,9 @@ func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority
 }
 
 // InitAuthority implements trustpb.TrustServer.
-func (a *Authority) InitAuthority(ctx context.Context, _ *trustpb.InitAuthorityRequest) (*trustpb.InitAuthorityResponse, error) {
+func (a *Authority) InitAuthority(
+	ctx context.Context, _ *trustpb.InitAuthorityRequest,
+) (*trustpb.InitAuthorityResponse, error) {
 	steps := []func(*trustpb.TrustRecord, *sysrecords.Txn) error{
 		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
 			if signing(r) != nil {
@@ -140,7 +153,8 @@ func (a *Authority) InitAuthority(ctx context.Context, _ *trustpb.InitAuthorityR
 			}
 			return a.addAuthority(r, nil)
 		},
-		// A node may have joined without a token just before its sponsor knew of the CA. It is among those that the next round calls.
+		// A node may have joined without a token just before its sponsor knew of the CA. It is among those that the
+		// next round calls.
 		func(*trustpb.TrustRecord, *sysrecords.Txn) error { return errUnchanged },
 		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error { r.AllNodesReady = true; return nil },
 	}
@@ -156,9 +170,12 @@ func (a *Authority) InitAuthority(ctx context.Context, _ *trustpb.InitAuthorityR
 	return &trustpb.InitAuthorityResponse{Nodes: nodes}, err
 }
 
-// RotateAuthority implements trustpb.TrustServer. One step is enough: nodes know each other by their keys, and certificates of the new CA come with
-// the cross-signed one, so they are valid for clients and nodes that know only the previous CA.
-func (a *Authority) RotateAuthority(ctx context.Context, req *trustpb.RotateAuthorityRequest) (*trustpb.RotateAuthorityResponse, error) {
+// RotateAuthority implements trustpb.TrustServer. One step is enough: nodes know each other by their keys, and
+// certificates of the new CA come with the cross-signed one, so they are valid for clients and nodes that know only the
+// previous CA.
+func (a *Authority) RotateAuthority(
+	ctx context.Context, req *trustpb.RotateAuthorityRequest,
+) (*trustpb.RotateAuthorityResponse, error) {
 	r, _, err := a.read(ctx)
 	if err != nil {
 		return nil, err
@@ -194,7 +211,8 @@ func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*
 			return errUnchanged
 		}
 		if len(r.Authorities) >= maxAuthorities {
-			return status.Errorf(codes.FailedPrecondition, "%d CAs are still trusted: wait until the oldest ends (cairn ca status), or distrust all with --now",
+			return status.Errorf(codes.FailedPrecondition,
+				"%d CAs are still trusted: wait until the oldest ends (cairn ca status), or distrust all with --now",
 				len(r.Authorities))
 		}
 		previous, err := a.unseal(r)
@@ -211,7 +229,9 @@ func keepUntil(a *trustpb.Authority, t time.Time) {
 }
 
 // GetAuthority implements trustpb.TrustServer.
-func (a *Authority) GetAuthority(ctx context.Context, _ *trustpb.GetAuthorityRequest) (*trustpb.GetAuthorityResponse, error) {
+func (a *Authority) GetAuthority(
+	ctx context.Context, _ *trustpb.GetAuthorityRequest,
+) (*trustpb.GetAuthorityResponse, error) {
 	r, _, err := a.read(ctx)
 	if err != nil {
 		return nil, err
@@ -220,5 +240,9 @@ func (a *Authority) GetAuthority(ctx context.Context, _ *trustpb.GetAuthorityReq
 		return nil, errInsecure
 	}
 	nodes, err := a.syncAll(ctx)
-	return &trustpb.GetAuthorityResponse{Authorities: r.Authorities, KeyHolders: slices.Sorted(maps.Keys(r.SealedKeys)), Nodes: nodes}, err
+	return &trustpb.GetAuthorityResponse{
+		Authorities: r.Authorities,
+		KeyHolders:  slices.Sorted(maps.Keys(r.SealedKeys)),
+		Nodes:       nodes,
+	}, err
 }

@@ -29,8 +29,11 @@ func isValid(c *trustpb.CertificateRecord, r *trustpb.TrustRecord, now time.Time
 	return !revoked && now.UnixMicro() <= c.ExpiresUnixMicros && authorityOf(c, r) != nil
 }
 
-// IssueCertificate implements trustpb.TrustServer. It returns only certificates that it has recorded, so that each can be revoked.
-func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCertificateRequest) (*trustpb.IssueCertificateResponse, error) {
+// IssueCertificate implements trustpb.TrustServer. It returns only certificates that it has recorded, so that each can
+// be revoked.
+func (a *Authority) IssueCertificate(
+	ctx context.Context, req *trustpb.IssueCertificateRequest,
+) (*trustpb.IssueCertificateResponse, error) {
 	if err := pki.CheckUser(req.User); err != nil {
 		return nil, &base.Refused{For: base.RefusedMalformed, Reason: err.Error()}
 	}
@@ -40,7 +43,11 @@ func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCert
 	}
 	var resp *trustpb.IssueCertificateResponse
 	err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
-		signed, err := a.sign(ctx, r, &trustpb.SignRequest{PublicKey: req.PublicKey, User: req.User, TtlMicros: ttl.Microseconds()})
+		signed, err := a.sign(ctx, r, &trustpb.SignRequest{
+			PublicKey: req.PublicKey,
+			User:      req.User,
+			TtlMicros: ttl.Microseconds(),
+		})
 		if err != nil {
 			return err
 		}
@@ -49,7 +56,10 @@ func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCert
 			return err
 		}
 		resp = &trustpb.IssueCertificateResponse{Chain: signed.Chain, Record: &trustpb.CertificateRecord{
-			Serial: pki.Serial(leaf), User: req.User, Authority: signed.Authority, ExpiresUnixMicros: leaf.NotAfter.UnixMicro(),
+			Serial:            pki.Serial(leaf),
+			User:              req.User,
+			Authority:         signed.Authority,
+			ExpiresUnixMicros: leaf.NotAfter.UnixMicro(),
 		}}
 		for _, ca := range r.Authorities {
 			resp.Authorities = append(resp.Authorities, ca.Certificate)
@@ -62,7 +72,8 @@ func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCert
 		return nil, err
 	}
 	if ca := a.creds.view.Load().files.serverCA(a.now()); ca != nil {
-		resp.Authorities = append(resp.Authorities, ca.Raw) // clients see the certificate of --cert, which the cluster's CAs do not verify
+		// clients see the certificate of --cert, which the cluster's CAs do not verify
+		resp.Authorities = append(resp.Authorities, ca.Raw)
 	}
 	for _, n := range a.creds.cfg.Registry.Nodes() {
 		if !liveness.IsFinal(n.State) && n.Address != "" {
@@ -72,13 +83,17 @@ func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCert
 	return resp, nil
 }
 
-func (a *Authority) validCertificates(ctx context.Context, r *trustpb.TrustRecord) ([]*trustpb.CertificateRecord, error) {
+func (a *Authority) validCertificates(
+	ctx context.Context, r *trustpb.TrustRecord,
+) ([]*trustpb.CertificateRecord, error) {
 	all, err := sysrecords.Certificates(ctx, a.cluster)
 	return slices.DeleteFunc(all, func(c *trustpb.CertificateRecord) bool { return !isValid(c, r, a.now()) }), err
 }
 
 // ListCertificates implements trustpb.TrustServer.
-func (a *Authority) ListCertificates(ctx context.Context, _ *trustpb.ListCertificatesRequest) (*trustpb.ListCertificatesResponse, error) {
+func (a *Authority) ListCertificates(
+	ctx context.Context, _ *trustpb.ListCertificatesRequest,
+) (*trustpb.ListCertificatesResponse, error) {
 	r, _, err := a.read(ctx)
 	if err != nil {
 		return nil, err
@@ -88,22 +103,32 @@ func (a *Authority) ListCertificates(ctx context.Context, _ *trustpb.ListCertifi
 }
 
 // RevokeCertificates implements trustpb.TrustServer.
-func (a *Authority) RevokeCertificates(ctx context.Context, req *trustpb.RevokeCertificatesRequest) (*trustpb.RevokeCertificatesResponse, error) {
+func (a *Authority) RevokeCertificates(
+	ctx context.Context, req *trustpb.RevokeCertificatesRequest,
+) (*trustpb.RevokeCertificatesResponse, error) {
 	resp := &trustpb.RevokeCertificatesResponse{}
 	err := a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
 		valid, err := a.validCertificates(ctx, r)
-		resp.Revoked = slices.DeleteFunc(valid, func(c *trustpb.CertificateRecord) bool { return c.Serial != req.GetSerial() && c.User != req.GetUser() })
+		resp.Revoked = slices.DeleteFunc(valid, func(c *trustpb.CertificateRecord) bool {
+			return c.Serial != req.GetSerial() && c.User != req.GetUser()
+		})
 		switch {
 		case err != nil:
 			return err
 		case len(resp.Revoked) == 0 && req.GetUser() == "":
-			return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("no valid certificate has the serial number %q", req.GetSerial()),
-				Instead: "list them with cairn cert ls"}
+			return &base.Refused{
+				For:     base.RefusedUnknown,
+				Reason:  fmt.Sprintf("no valid certificate has the serial number %q", req.GetSerial()),
+				Instead: "list them with cairn cert ls",
+			}
 		case len(resp.Revoked) == 0:
 			return errUnchanged
 		case len(r.Revoked)+len(resp.Revoked) > maxRevoked:
-			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%d certificates are revoked already", len(r.Revoked)),
-				Instead: "take the user's roles away, or distrust all certificates with cairn ca rotate --now"}
+			return &base.Refused{
+				For:     base.RefusedState,
+				Reason:  fmt.Sprintf("%d certificates are revoked already", len(r.Revoked)),
+				Instead: "take the user's roles away, or distrust all certificates with cairn ca rotate --now",
+			}
 		case r.Revoked == nil:
 			r.Revoked = make(map[string]int64)
 		}

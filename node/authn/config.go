@@ -15,19 +15,21 @@ import (
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// Options are the operator's choices. With the zero value, a new store is secure unless the node is reachable only over loopback, and a store that
-// belongs to a cluster stays as it is.
+// Options are the operator's choices. With the zero value, a new store is secure unless the node is reachable only over
+// loopback, and a store that belongs to a cluster stays as it is.
 type Options struct {
-	// Insecure accepts plain connections, whose callers are not authenticated. A new store without Token or Secure uses no TLS at all.
+	// Insecure accepts plain connections, whose callers are not authenticated. A new store without Token or Secure uses
+	// no TLS at all.
 	Insecure bool
 	// Secure makes a new store secure on loopback, too. Token and the files imply it.
 	Secure bool
 	// Token is the join token. It is used only until the node is a member. The founder of a cluster needs none.
 	Token string
-	// Hosts are further names and IP addresses in the node's certificate, besides its advertised host and those of loopback.
+	// Hosts are further names and IP addresses in the node's certificate, besides its advertised host and those of
+	// loopback.
 	Hosts []string
-	// CertFile and KeyFile are a chain and key in PEM that clients see instead of the node's certificate. ClientCAFile has further CAs that vouch for
-	// users, but never for nodes. All are read again when they change.
+	// CertFile and KeyFile are a chain and key in PEM that clients see instead of the node's certificate. ClientCAFile
+	// has further CAs that vouch for users, but never for nodes. All are read again when they change.
 	CertFile, KeyFile, ClientCAFile string
 	// Lifetime is that of the node's certificate. Default: NodeLifetime.
 	Lifetime time.Duration
@@ -50,12 +52,16 @@ func (o *Options) Validate() error {
 		errs = append(errs, errors.New("--cert and --key must be given together"))
 	}
 	for _, h := range o.Hosts {
-		if net.ParseIP(h) == nil && (h == "" || strings.ContainsFunc(h, func(r rune) bool { return r <= ' ' || r > unicode.MaxASCII || r == ':' || r == '/' })) {
+		if net.ParseIP(h) == nil &&
+			(h == "" || strings.ContainsFunc(h, func(r rune) bool {
+				return r <= ' ' || r > unicode.MaxASCII || r == ':' || r == '/'
+			})) {
 			errs = append(errs, fmt.Errorf("--san %q: want a host name or an IP address, without a port", h))
 		}
 	}
 	if o.Lifetime < 0 || o.Lifetime > NodeLifetime {
-		errs = append(errs, fmt.Errorf("lifetime of the node's certificate of %s: want at most %s", o.Lifetime, NodeLifetime))
+		errs = append(errs, fmt.Errorf("lifetime of the node's certificate of %s: want at most %s",
+			o.Lifetime, NodeLifetime))
 	}
 	return errors.Join(errs...)
 }
@@ -77,8 +83,8 @@ type Config struct {
 	StoreDir string
 	Host     string // advertised
 	Exposed  bool   // other machines can reach the node
-	// New is set if the store has not been in a running cluster yet. Only then do the options decide whether it is secure. A restored store is
-	// new, but stays secure once it has keys.
+	// New is set if the store has not been in a running cluster yet. Only then do the options decide whether it is
+	// secure. A restored store is new, but stays secure once it has keys.
 	New      bool
 	Identity func() *metapb.StoreIdentity
 	Registry Registry

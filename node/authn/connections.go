@@ -60,8 +60,8 @@ type connections struct {
 	nodeHosts map[string]bool // hosts at which a node has authenticated since the start
 }
 
-// Origin returns the name under which limits count a new connection, and whether a node has authenticated at its address. Such an address is counted
-// alone, so that other machines of its network cannot use up its share.
+// Origin returns the name under which limits count a new connection, and whether a node has authenticated at its
+// address. Such an address is counted alone, so that other machines of its network cannot use up its share.
 func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
 	c.conns.mu.Lock()
 	defer c.conns.mu.Unlock()
@@ -71,7 +71,8 @@ func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
 	return caller.Network(raw.RemoteAddr().String()).String(), false
 }
 
-// track adds a connection. It checks the identity afterwards, so that no change between the handshake and a review is missed.
+// track adds a connection. It checks the identity afterwards, so that no change between the handshake and a review is
+// missed.
 func (c *Credentials) track(raw net.Conn, id identity) error {
 	s := &c.conns
 	s.mu.Lock()
@@ -82,7 +83,8 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 	for _, a := range accounts {
 		if s.count[a.name] >= a.most {
 			s.mu.Unlock()
-			return fmt.Errorf("reached the limit of %d connections for %s; the process may open %d files", a.most, a.name, s.files)
+			return fmt.Errorf("reached the limit of %d connections for %s; the process may open %d files",
+				a.most, a.name, s.files)
 		}
 	}
 	for _, a := range accounts {
@@ -97,7 +99,8 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 	return c.check(id)
 }
 
-// review closes the connections whose credentials have ended, and forgets the closed ones. When it returns, no such connection is open.
+// review closes the connections whose credentials have ended, and forgets the closed ones. When it returns, no such
+// connection is open.
 func (c *Credentials) review() {
 	s := &c.conns
 	s.mu.Lock()
@@ -134,13 +137,15 @@ func (c *Credentials) departing(raw net.Conn, id identity) bool {
 	return open && time.Since(id.left) < base.DepartureTimeout
 }
 
-// closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait, unless `sys` has their records.
+// closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait,
+// unless `sys` has their records.
 func (c *Credentials) closeUnrecorded(ctx context.Context, sys sysrecords.KV) error {
 	c.conns.mu.Lock()
 	open := maps.Clone(c.conns.open)
 	c.conns.mu.Unlock()
 	maps.DeleteFunc(open, func(_ net.Conn, id identity) bool {
-		return id.Kind != caller.Node || c.cfg.Now().Sub(id.since) < recordWait || c.cfg.Registry.Record(id.Node).GetPublicKey() != nil
+		return id.Kind != caller.Node || c.cfg.Now().Sub(id.since) < recordWait ||
+			c.cfg.Registry.Record(id.Node).GetPublicKey() != nil
 	})
 	if len(open) == 0 {
 		return nil
@@ -150,8 +155,10 @@ func (c *Credentials) closeUnrecorded(ctx context.Context, sys sysrecords.KV) er
 		return err
 	}
 	for raw, id := range open {
-		if !slices.ContainsFunc(nodes, func(n *metapb.NodeRecord) bool { return n.NodeId == uint64(id.Node) }) && raw.Close() == nil {
-			c.cfg.Logger.Warn("closed the connection of a node that has a certificate, but no record: the CA may be stolen",
+		if !slices.ContainsFunc(nodes, func(n *metapb.NodeRecord) bool { return n.NodeId == uint64(id.Node) }) &&
+			raw.Close() == nil {
+			c.cfg.Logger.Warn(
+				"closed the connection of a node that has a certificate, but no record: the CA may be stolen",
 				"host", hostOf(raw), "peer", id.Node, "remedy", "cairn ca rotate --now")
 		}
 	}
@@ -196,8 +203,10 @@ func (c *Credentials) check(id identity) error {
 			return err
 		}
 	case caller.Joiner:
-		// A caller that has just joined must receive its response, even if it has replaced a node and so ended the token.
-		if c.owner([]byte(id.Key)) == nil && !slices.ContainsFunc(c.tokens(false), func(t pki.Token) bool { return t.ID == id.Name }) {
+		// A caller that has just joined must receive its response, even if it has replaced a node and so ended the
+		// token.
+		if c.owner([]byte(id.Key)) == nil &&
+			!slices.ContainsFunc(c.tokens(false), func(t pki.Token) bool { return t.ID == id.Name }) {
 			return fmt.Errorf("join token %s has ended", id.Name)
 		}
 	case caller.User:

@@ -25,7 +25,8 @@ import (
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// Credentials are a node's keys and certificate, and the CAs and tokens that it trusts. They are safe for concurrent use.
+// Credentials are a node's keys and certificate, and the CAs and tokens that it trusts. They are safe for concurrent
+// use.
 type Credentials struct {
 	cfg   Config
 	token pki.Token // with which this node joins or founds a cluster
@@ -64,7 +65,13 @@ func Open(cfg Config) (*Credentials, error) {
 	if cfg.Earliest == nil {
 		cfg.Earliest = cfg.Now
 	}
-	c := &Credentials{cfg: cfg, token: pki.NewToken(), certified: make(chan struct{}), changed: make(chan struct{}, 1), slots: newSlots()}
+	c := &Credentials{
+		cfg:       cfg,
+		token:     pki.NewToken(),
+		certified: make(chan struct{}),
+		changed:   make(chan struct{}, 1),
+		slots:     newSlots(),
+	}
 	c.conns.files = platform.MaxOpenFiles()
 	c.certify = sync.OnceFunc(func() { close(c.certified) })
 	state, err := c.readState()
@@ -263,7 +270,8 @@ func (c *Credentials) PublicKeys() (key, sealKey []byte) {
 	return v.certificate.Leaf.RawSubjectPublicKeyInfo, v.sealKey.PublicKey().Bytes()
 }
 
-// Certified returns a channel that is closed when clients can verify the node: it has a certificate of its cluster, or is insecure.
+// Certified returns a channel that is closed when clients can verify the node: it has a certificate of its cluster, or
+// is insecure.
 func (c *Credentials) Certified() <-chan struct{} { return c.certified }
 
 // OnNodesChanged closes the connections of removed nodes. It does not block.

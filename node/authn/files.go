@@ -87,7 +87,8 @@ func (f *files) serverCA(now time.Time) *x509.Certificate {
 	return chains[0][len(chains[0])-1]
 }
 
-// reloadFiles uses the operator's files if they have changed. While they are invalid, as when only one of a pair is replaced, the previous ones stay.
+// reloadFiles uses the operator's files if they have changed. While they are invalid, as when only one of a pair is
+// replaced, the previous ones stay.
 func (c *Credentials) reloadFiles() {
 	if contents, err := readContents(&c.cfg.Options); err == nil && contents == c.view.Load().files.contents {
 		return
@@ -106,7 +107,8 @@ func (c *Credentials) reloadFiles() {
 	c.checkFiles(f)
 }
 
-// checkFiles warns of a certificate that clients will reject. It is no error: clients may use another name, and the other nodes do not need it.
+// checkFiles warns of a certificate that clients will reject. It is no error: clients may use another name, and the
+// other nodes do not need it.
 func (c *Credentials) checkFiles(f files) {
 	if f.certificate == nil {
 		return

@@ -4,50 +4,61 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// NodeLifetime is the default lifetime of a node's certificate. It is renewed after a third, which leaves 20 days to repair a cluster. A CA stays
-	// trusted for at least this long after a rotation, so that clients without certificates have time to get the new one.
+	// NodeLifetime is the default lifetime of a node's certificate. It is renewed after a third, which leaves 20 days
+	// to repair a cluster. A CA stays trusted for at least this long after a rotation, so that clients without
+	// certificates have time to get the new one.
 	NodeLifetime = 30 * 24 * time.Hour
-	// UserLifetime is the default lifetime of a client certificate, which an operator must renew. maxUserLifetime is half of the CA's.
+	// UserLifetime is the default lifetime of a client certificate, which an operator must renew. maxUserLifetime is
+	// half of the CA's.
 	UserLifetime    = 365 * 24 * time.Hour
 	maxUserLifetime = 10 * UserLifetime
 	// TokenLifetime and TokenUses are the defaults of a join token: enough to add the second and third node by hand.
 	TokenLifetime = time.Hour
 	TokenUses     = 2
-	// maxTokenUses limits a token's record to about 100 KB. maxTokens keeps a greeting with a proof for each token within maxMessageBytes.
+	// maxTokenUses limits a token's record to about 100 KB. maxTokens keeps a greeting with a proof for each token
+	// within maxMessageBytes.
 	maxTokenUses = 1000
 	maxTokens    = 64
 	// maxRevoked limits the record that every node reads to about 500 KB.
 	maxRevoked = 10_000
-	// maxAuthorities keeps a chain of cross-signed certificates within what TLS libraries accept: some stop at a depth of 10.
+	// maxAuthorities keeps a chain of cross-signed certificates within what TLS libraries accept: some stop at a depth
+	// of 10.
 	maxAuthorities = 8
 	// maxMessageBytes limits the messages of the handshake between nodes, which are read before the peer is known.
 	maxMessageBytes = 16 << 10
 
 	// handshakeTimeout limits a handshake, including the wait for a slot: several round trips with lost packets.
 	handshakeTimeout = 5 * time.Second
-	// maxHandshakes limits concurrent handshakes, and maxHostHandshakes those of one remote host. Each needs up to a few hundred KB.
+	// maxHandshakes limits concurrent handshakes, and maxHostHandshakes those of one remote host. Each needs up to a
+	// few hundred KB.
 	maxHandshakes     = 256
 	maxHostHandshakes = 16
-	// maxConnections limits the connections of one certificate name, or of one host without a certificate: room for a large fleet that shares a name.
+	// maxConnections limits the connections of one certificate name, or of one host without a certificate: room for a
+	// large fleet that shares a name.
 	maxConnections = 8192
 	// The process's limit of open files is divided by these numbers to limit the same connections, and all without a
 	// certificate. Package openfiles has the other shares.
 	accountShare   = 8
 	anonymousShare = 4
-	// complaintInterval is how often the same refusal of the same host is logged, and maxComplaints how many different ones in that time.
+	// complaintInterval is how often the same refusal of the same host is logged, and maxComplaints how many different
+	// ones in that time.
 	complaintInterval = 10 * time.Minute
 	maxComplaints     = 100
 
-	// reviewInterval is how often open connections are checked for expired certificates, and the operator's files for changes.
+	// reviewInterval is how often open connections are checked for expired certificates, and the operator's files for
+	// changes.
 	reviewInterval = time.Second
-	// recordWait is how long a connected node may lack a record in `sys`. Only a founder does, until it has announced itself.
+	// recordWait is how long a connected node may lack a record in `sys`. Only a founder does, until it has announced
+	// itself.
 	recordWait = time.Minute
-	// syncInterval is how often a node reads the records, in case it has missed a call of Sync. After a failure it starts at syncRetry.
+	// syncInterval is how often a node reads the records, in case it has missed a call of Sync. After a failure it
+	// starts at syncRetry.
 	syncInterval = 5 * time.Second
 	syncRetry    = 50 * time.Millisecond
 	// syncFanout limits the concurrent calls of Sync.
 	syncFanout = 32
-	// updateTries limits the attempts of a compare-and-swap, which conflicts only with other changes of the same record.
+	// updateTries limits the attempts of a compare-and-swap, which conflicts only with other changes of the same
+	// record.
 	updateTries = 32
 	// sweepBatch limits the records that one transaction deletes, well below the limit of its operations.
 	sweepBatch = 64

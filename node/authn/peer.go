@@ -23,19 +23,25 @@ import (
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// A connection between nodes is TLS 1.3 with a certificate on each side. The dialer then sends a Greeting and the acceptor a Verdict, and gRPC
-// follows. Each side accepts the other if it is a member, or if it proves in its message that it knows a join token.
+// A connection between nodes is TLS 1.3 with a certificate on each side. The dialer then sends a Greeting and the
+// acceptor a Verdict, and gRPC follows. Each side accepts the other if it is a member, or if it proves in its message
+// that it knows a join token.
 
 // peerProtocol selects this protocol by ALPN, and labels the keying material of the proofs.
 const peerProtocol = "cairn-peer/1"
 
 var errNoTokensYet = errors.New("this node has not read the cluster's tokens yet")
 
-// peerConfig returns the configuration for both ends. Package tls verifies that the peer owns the key of its certificate; identify does the rest.
+// peerConfig returns the configuration for both ends. Package tls verifies that the peer owns the key of its
+// certificate; identify does the rest.
 func (v *view) peerConfig() *tls.Config {
 	return &tls.Config{
-		Certificates: []tls.Certificate{v.certificate}, NextProtos: []string{peerProtocol}, MinVersion: tls.VersionTLS13,
-		ClientAuth: tls.RequireAnyClientCert, InsecureSkipVerify: true, SessionTicketsDisabled: true,
+		Certificates:           []tls.Certificate{v.certificate},
+		NextProtos:             []string{peerProtocol},
+		MinVersion:             tls.VersionTLS13,
+		ClientAuth:             tls.RequireAnyClientCert,
+		InsecureSkipVerify:     true,
+		SessionTicketsDisabled: true,
 	}
 }
 
@@ -48,14 +54,16 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 		return id, nil
 	}
 	var err error
-	if id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities, c.cfg.Identity().ClusterId, c.cfg.Now()); err != nil {
+	if id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities,
+		c.cfg.Identity().ClusterId, c.cfg.Now()); err != nil {
 		if bytes.Equal(chain[0].RawIssuer, chain[0].RawSubject) { // see pki.SelfSigned
 			err = errors.New("its certificate is self-signed, which is normal for a moment while a node joins")
 		}
 		return identity{}, fmt.Errorf("%w: %w", pki.ErrUnknownPeer, err)
 	}
 	if known := c.cfg.Registry.Record(id.Node).GetPublicKey(); len(known) > 0 && !bytes.Equal(known, key) {
-		return identity{}, fmt.Errorf("the peer has a certificate for %s, but not its key: the CA may be stolen", id.Node)
+		return identity{}, fmt.Errorf("the peer has a certificate for %s, but not its key: the CA may be stolen",
+			id.Node)
 	}
 	return id, nil
 }
@@ -70,8 +78,9 @@ func (c *Credentials) owner(key []byte) *metapb.NodeRecord {
 	return nil
 }
 
-// tokens returns the valid tokens: the cluster's, or this node's own until it is a member. ended adds those that a removal has ended. They admit no
-// node, but one that has joined with --replace-lost and missed the response still needs its token to verify the cluster.
+// tokens returns the valid tokens: the cluster's, or this node's own until it is a member. ended adds those that a
+// removal has ended. They admit no node, but one that has joined with --replace-lost and missed the response still
+// needs its token to verify the cluster.
 func (c *Credentials) tokens(ended bool) (valid []pki.Token) {
 	if c.self() == 0 {
 		return []pki.Token{c.token}
@@ -168,7 +177,13 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 }
 
 func joiner(token string, state tls.ConnectionState) identity {
-	return identity{Caller: caller.Caller{Kind: caller.Joiner, Name: token, Key: string(state.PeerCertificates[0].RawSubjectPublicKeyInfo)}}
+	return identity{
+		Caller: caller.Caller{
+			Kind: caller.Joiner,
+			Name: token,
+			Key:  string(state.PeerCertificates[0].RawSubjectPublicKeyInfo),
+		},
+	}
 }
 
 // writeMessage writes a message after its length in two bytes.
@@ -196,13 +211,14 @@ func readMessage(r io.Reader, m proto.Message) error {
 	return proto.Unmarshal(b, m)
 }
 
-// ToMembers returns gRPC credentials for connections to members of the cluster. Until this node is one itself, they accept the holders of its token.
-// Connections are plain while the node is not Secure.
+// ToMembers returns gRPC credentials for connections to members of the cluster. Until this node is one itself, they
+// accept the holders of its token. Connections are plain while the node is not Secure.
 func (c *Credentials) ToMembers() credentials.TransportCredentials {
 	return dialer{insecure.NewCredentials(), c, false}
 }
 
-// ToJoiners is like ToMembers, but also accepts the holders of the cluster's tokens. It is for asking a node for its identity.
+// ToJoiners is like ToMembers, but also accepts the holders of the cluster's tokens. It is for asking a node for its
+// identity.
 func (c *Credentials) ToJoiners() credentials.TransportCredentials {
 	return dialer{insecure.NewCredentials(), c, true}
 }
@@ -223,7 +239,9 @@ func (d dialer) Info() credentials.ProtocolInfo {
 func (d dialer) Clone() credentials.TransportCredentials { return d }
 
 // ClientHandshake implements credentials.TransportCredentials.
-func (d dialer) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (d dialer) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
 	v := d.c.view.Load()
 	if !v.state.Secure {
 		return d.TransportCredentials.ClientHandshake(ctx, authority, raw)
@@ -237,7 +255,8 @@ func (d dialer) ClientHandshake(ctx context.Context, authority string, raw net.C
 	conn := tls.Client(raw, v.peerConfig())
 	err := within(ctx, raw, func() error {
 		if err := conn.Handshake(); err != nil {
-			return fmt.Errorf("%w (if the cluster is insecure, start this node with --insecure and without a token)", err)
+			return fmt.Errorf("%w (if the cluster is insecure, start this node with --insecure and without a token)",
+				err)
 		}
 		id, err := d.c.greet(conn, tokens)
 		if err != nil || id.Kind == caller.Joiner { // connections to those last for one call
@@ -249,5 +268,8 @@ func (d dialer) ClientHandshake(ctx context.Context, authority string, raw net.C
 		_ = raw.Close() // the first error counts
 		return nil, nil, err
 	}
-	return conn, credentials.TLSInfo{State: conn.ConnectionState(), CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}, nil
+	return conn, credentials.TLSInfo{
+		State:          conn.ConnectionState(),
+		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
+	}, nil
 }

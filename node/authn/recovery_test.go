@@ -39,7 +39,8 @@ func TestRestoredStoreKeepsKeyOfItsCA(t *testing.T) {
 	}
 }
 
-// A survivor knows that n8 and n9 were removed. The replica from which `sys` was recovered has missed that, and even the join of n9.
+// A survivor knows that n8 and n9 were removed. The replica from which `sys` was recovered has missed that, and even
+// the join of n9.
 func TestRemovalsThatSysHasLostDoNotEndTokens(t *testing.T) {
 	const active, left = metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_LEFT
 	ca, c := newCA(1), routertest.New(t, 1, func(*routertest.Node) {})
@@ -55,7 +56,10 @@ func TestRemovalsThatSysHasLostDoNotEndTokens(t *testing.T) {
 	create := func(removedNodes uint32) *testNode {
 		token := pki.NewToken()
 		put(sysrecords.TokenKey(token.ID), routertest.Encode(&trustpb.TokenRecord{
-			Id: token.ID, Secret: token.Secret, ExpiresUnixMicros: a.now().Add(TokenLifetime).UnixMicro(), RemovedNodes: removedNodes,
+			Id:                token.ID,
+			Secret:            token.Secret,
+			ExpiresUnixMicros: a.now().Add(TokenLifetime).UnixMicro(),
+			RemovedNodes:      removedNodes,
 		}))
 		sync()
 		return newNode(t, 0, nil, Options{Token: token.Text()})

@@ -30,7 +30,8 @@ func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
 }
 
 // shareKey seals the CA's key for the nodes with a replica of `sys`. Any holder adds such nodes, so the key
-// follows the range even if all its replicas move at once. Only the leader removes others, because it knows the current replicas, and holds the key.
+// follows the range even if all its replicas move at once. Only the leader removes others, because it knows the current
+// replicas, and holds the key.
 func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err error) {
 	sys := a.cluster.Where(base.KeyspaceSys, nil)
 	replicas := sys.Range.GetReplicas()
@@ -52,7 +53,8 @@ func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err err
 	return nil
 }
 
-// onHolder makes a repeatable call to the holders of the CA's key until one succeeds or refuses, starting with this node.
+// onHolder makes a repeatable call to the holders of the CA's key until one succeeds or refuses, starting with this
+// node.
 func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerClient) error) error {
 	if signing(r) == nil {
 		return errInsecure
@@ -64,7 +66,8 @@ func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerCli
 	var errs []error
 	for _, node := range holders {
 		err := call(trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(node))))
-		if code := status.Code(err); code == codes.OK || code == codes.InvalidArgument || code == codes.FailedPrecondition {
+		if code := status.Code(err); code == codes.OK || code == codes.InvalidArgument ||
+			code == codes.FailedPrecondition {
 			return err
 		}
 		errs = append(errs, fmt.Errorf("%s: %s", base.NodeID(node), describe(err)))
@@ -74,7 +77,9 @@ func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerCli
 }
 
 // sign has a holder of the CA's key sign a certificate.
-func (a *Authority) sign(ctx context.Context, r *trustpb.TrustRecord, req *trustpb.SignRequest) (resp *trustpb.SignResponse, err error) {
+func (a *Authority) sign(
+	ctx context.Context, r *trustpb.TrustRecord, req *trustpb.SignRequest,
+) (resp *trustpb.SignResponse, err error) {
 	err = a.onHolder(r, func(holder trustpb.SignerClient) error {
 		resp, err = holder.Sign(ctx, req)
 		return err
@@ -115,7 +120,8 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 	return resp, nil
 }
 
-// checkNodeKey returns an error unless key is that of a member. This node needs no record, because a founder has none at first.
+// checkNodeKey returns an error unless key is that of a member. This node needs no record, because a founder has none
+// at first.
 func (a *Authority) checkNodeKey(ctx context.Context, node base.NodeID, key []byte) error {
 	if own, _ := a.creds.PublicKeys(); node == a.creds.self() && bytes.Equal(key, own) {
 		return nil

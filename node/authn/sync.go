@@ -31,7 +31,8 @@ func (a *Authority) OnApplied(applied store.Applied) {
 	}
 }
 
-// run syncs when the local replica of `sys` changes, and periodically. A node of an insecure cluster does nothing until Sync is called.
+// run syncs when the local replica of `sys` changes, and periodically. A node of an insecure cluster does nothing until
+// Sync is called.
 func (a *Authority) run() {
 	retry := syncRetry
 	for {
@@ -39,7 +40,8 @@ func (a *Authority) run() {
 		if a.creds.view.Load().key != nil {
 			if err := a.syncAndMaintain(); err == nil {
 				retry = syncRetry
-			} else if pause, retry = retry, min(2*retry, syncInterval); pause == syncInterval && a.creds.complaints.first("sync", a.now()) {
+			} else if pause, retry = retry, min(2*retry, syncInterval); pause == syncInterval &&
+				a.creds.complaints.first("sync", a.now()) {
 				a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
 			}
 		}
@@ -118,7 +120,9 @@ func (a *Authority) apply(ctx context.Context, r *trustpb.TrustRecord) error {
 	public := proto.CloneOf(r)
 	public.SealedKeys = nil
 	old := a.creds.view.Load()
-	sameTokens := slices.EqualFunc(old.tokens, tokens, func(x, y *trustpb.TokenRecord) bool { return proto.Equal(x, y) })
+	sameTokens := slices.EqualFunc(old.tokens, tokens, func(x, y *trustpb.TokenRecord) bool {
+		return proto.Equal(x, y)
+	})
 	if proto.Equal(old.state.Trust, public) && sameTokens && old.lostRemovals == lost {
 		return nil
 	}
@@ -157,17 +161,23 @@ func (a *Authority) publishKeys(ctx context.Context) error {
 	return &base.Throttled{What: "changes of this node's record", RetryAfter: syncRetry}
 }
 
-// renew replaces the node's certificate if it is of an earlier CA, has other hosts, or a third of its lifetime has passed.
+// renew replaces the node's certificate if it is of an earlier CA, has other hosts, or a third of its lifetime has
+// passed.
 func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 	cfg := &a.creds.cfg
-	hosts := slices.Compact(slices.Sorted(slices.Values(append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...))))
+	hosts := slices.Compact(
+		slices.Sorted(slices.Values(append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...))))
 	leaf := a.creds.view.Load().certificate.Leaf
 	left := leaf.NotAfter.Sub(a.now())
-	if pki.Covers(leaf, hosts) && pki.IssuedBy(leaf, signing(r).Certificate) && left > cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
+	if pki.Covers(leaf, hosts) && pki.IssuedBy(leaf, signing(r).Certificate) &&
+		left > cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
 		return nil
 	}
 	resp, err := a.sign(ctx, r, &trustpb.SignRequest{
-		PublicKey: leaf.RawSubjectPublicKeyInfo, NodeId: uint64(a.creds.self()), Hosts: hosts, TtlMicros: cfg.Lifetime.Microseconds(),
+		PublicKey: leaf.RawSubjectPublicKeyInfo,
+		NodeId:    uint64(a.creds.self()),
+		Hosts:     hosts,
+		TtlMicros: cfg.Lifetime.Microseconds(),
 	})
 	if err != nil {
 		return err
@@ -175,7 +185,8 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 	if err := a.creds.change(func(v *view) error { v.state.Chain = resp.Chain; return nil }); err != nil {
 		return err
 	}
-	cfg.Logger.Info("received a certificate", "ca", resp.Authority, "expires", a.creds.view.Load().certificate.Leaf.NotAfter)
+	cfg.Logger.Info("received a certificate",
+		"ca", resp.Authority, "expires", a.creds.view.Load().certificate.Leaf.NotAfter)
 	return nil
 }
 
@@ -198,7 +209,10 @@ func (a *Authority) maintain(ctx context.Context) error {
 		for len(r.Authorities) > 1 && r.Authorities[0].NeededUntilUnixMicros < now.UnixMicro() {
 			r.Authorities = r.Authorities[1:]
 		}
-		maps.DeleteFunc(r.Revoked, func(_ string, expires int64) bool { return expires < now.Add(-NodeLifetime).UnixMicro() }) // a margin for wrong clocks
+		// A margin for wrong clocks.
+		maps.DeleteFunc(r.Revoked, func(_ string, expires int64) bool {
+			return expires < now.Add(-NodeLifetime).UnixMicro()
+		})
 		ended, err := a.endedRecords(ctx, r, now, sweep)
 		if err == nil && len(ended) == 0 && proto.Equal(r, before) {
 			return errUnchanged
@@ -215,7 +229,8 @@ func (a *Authority) maintain(ctx context.Context) error {
 	return err
 }
 
-// endedRecords returns the keys of the tokens that have expired, and optionally those of the certificates that are no longer valid.
+// endedRecords returns the keys of the tokens that have expired, and optionally those of the certificates that are no
+// longer valid.
 func (a *Authority) endedRecords(
 	ctx context.Context, r *trustpb.TrustRecord, now time.Time, certificates bool,
 ) (keys [][]byte, err error) {
@@ -249,7 +264,8 @@ func (a *Authority) syncAll(ctx context.Context) ([]*trustpb.NodeCertificate, er
 	for i, n := range nodes {
 		g.Go(func() error {
 			results[i] = &trustpb.NodeCertificate{NodeId: n.NodeId}
-			resp, err := trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(n.NodeId))).Sync(ctx, &trustpb.SyncRequest{})
+			resp, err := trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(n.NodeId))).Sync(ctx,
+				&trustpb.SyncRequest{})
 			if err != nil {
 				results[i].Error = describe(err)
 			} else if resp.Certificate != nil {
@@ -266,8 +282,11 @@ func (a *Authority) syncEvery(ctx context.Context) ([]*trustpb.NodeCertificate, 
 	results, err := a.syncAll(ctx)
 	for _, r := range results {
 		if r.Error != "" {
-			return nil, &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%s is not ready for TLS: %s", base.NodeID(r.NodeId), r.Error),
-				Instead: "start or remove it, then repeat the command"}
+			return nil, &base.Refused{
+				For:     base.RefusedState,
+				Reason:  fmt.Sprintf("%s is not ready for TLS: %s", base.NodeID(r.NodeId), r.Error),
+				Instead: "start or remove it, then repeat the command",
+			}
 		}
 	}
 	return results, err

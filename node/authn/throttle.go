@@ -9,7 +9,8 @@ import (
 
 var errBusy = errors.New("too many TLS handshakes at once")
 
-// slots limits concurrent handshakes. A connection waits for its turn, because the clients behind one address often connect at the same time.
+// slots limits concurrent handshakes. A connection waits for its turn, because the clients behind one address often
+// connect at the same time.
 type slots struct {
 	all chan struct{}
 
@@ -26,8 +27,8 @@ func newSlots() slots {
 	return slots{all: make(chan struct{}, maxHandshakes), mu: new(sync.Mutex), hosts: make(map[string]*hostSlots)}
 }
 
-// acquire waits for a slot of a host until ctx ends. share does the same for a slot of all hosts; it is called after the ClientHello, so that
-// a stalled socket holds none. release frees both.
+// acquire waits for a slot of a host until ctx ends. share does the same for a slot of all hosts; it is called after
+// the ClientHello, so that a stalled socket holds none. release frees both.
 func (s slots) acquire(ctx context.Context, host string) (share func() error, release func(), err error) {
 	s.mu.Lock()
 	h := s.hosts[host]

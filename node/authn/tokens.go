@@ -31,15 +31,18 @@ func removedNodes(nodes []*metapb.NodeRecord) (n uint32) {
 	return n
 }
 
-// isOpen reports whether a token authenticates its holders. One without uses left still does, so that they can repeat their requests.
+// isOpen reports whether a token authenticates its holders. One without uses left still does, so that they can repeat
+// their requests.
 func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 	return now.UnixMicro() < t.ExpiresUnixMicros && removedNodes <= t.RemovedNodes
 }
 
-// lostRemovals returns the number of removals that this node knows of, but `sys` does not, because it was recovered from a replica that had missed
-// them. Tokens count only those in `sys`. It returns 0 without a read if no removal invalidates a token.
+// lostRemovals returns the number of removals that this node knows of, but `sys` does not, because it was recovered
+// from a replica that had missed them. Tokens count only those in `sys`. It returns 0 without a read if no removal
+// invalidates a token.
 func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRecord) (uint32, error) {
-	known := slices.Clone(a.creds.cfg.Registry.Nodes()) // before the read, so that a concurrent removal does not count as lost
+	// Before the read, so that a concurrent removal does not count as lost.
+	known := slices.Clone(a.creds.cfg.Registry.Nodes())
 	removed := removedNodes(known)
 	if !slices.ContainsFunc(tokens, func(t *trustpb.TokenRecord) bool { return t.RemovedNodes < removed }) {
 		return 0, nil
@@ -58,7 +61,10 @@ func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRec
 func (a *Authority) putFounderToken(txn *sysrecords.Txn) error {
 	t, cfg := a.creds.token, &a.creds.cfg
 	txn.PutMessage(sysrecords.TokenKey(t.ID), &trustpb.TokenRecord{
-		Id: t.ID, Secret: t.Secret, ExpiresUnixMicros: a.now().Add(TokenLifetime).UnixMicro(), Uses: uint32(a.founderUses),
+		Id:                t.ID,
+		Secret:            t.Secret,
+		ExpiresUnixMicros: a.now().Add(TokenLifetime).UnixMicro(),
+		Uses:              uint32(a.founderUses),
 	})
 	if cfg.Token != "" {
 		return nil
@@ -74,13 +80,20 @@ func (a *Authority) openTokens(ctx context.Context) (open []*trustpb.TokenRecord
 	}
 	removed = removedNodes(nodes)
 	all, err := sysrecords.Tokens(ctx, a.cluster)
-	return slices.DeleteFunc(all, func(t *trustpb.TokenRecord) bool { return !isOpen(t, removed, a.now()) }), removed, err
+	return slices.DeleteFunc(all, func(t *trustpb.TokenRecord) bool {
+		return !isOpen(t, removed, a.now())
+	}), removed, err
 }
 
-// Admit returns *base.Refused unless the caller in ctx may join with the given record. It counts one use of the caller's token for each store.
+// Admit returns *base.Refused unless the caller in ctx may join with the given record. It counts one use of the
+// caller's token for each store.
 func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 	refuse := func(reason string) error {
-		return &base.Refused{For: base.RefusedState, Reason: reason, Instead: "start the node with CAIRN_TOKEN from cairn token create, and without --insecure"}
+		return &base.Refused{
+			For:     base.RefusedState,
+			Reason:  reason,
+			Instead: "start the node with CAIRN_TOKEN from cairn token create, and without --insecure",
+		}
 	}
 	who := caller.FromContext(ctx)
 	switch {
@@ -114,23 +127,37 @@ func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 }
 
 // CreateToken implements trustpb.TrustServer.
-func (a *Authority) CreateToken(ctx context.Context, req *trustpb.CreateTokenRequest) (*trustpb.CreateTokenResponse, error) {
+func (a *Authority) CreateToken(
+	ctx context.Context, req *trustpb.CreateTokenRequest,
+) (*trustpb.CreateTokenResponse, error) {
 	ttl, err := lifetime(req.TtlMicros, TokenLifetime, UserLifetime)
 	if err != nil {
 		return nil, err
 	}
 	if req.Uses > maxTokenUses {
-		return nil, &base.Refused{For: base.RefusedMalformed, Reason: fmt.Sprintf("%d uses exceed the limit of %d", req.Uses, maxTokenUses)}
+		return nil, &base.Refused{
+			For:    base.RefusedMalformed,
+			Reason: fmt.Sprintf("%d uses exceed the limit of %d", req.Uses, maxTokenUses),
+		}
 	}
 	token := pki.NewToken()
-	record := &trustpb.TokenRecord{Id: token.ID, Secret: token.Secret, ExpiresUnixMicros: a.now().Add(ttl).UnixMicro(), Uses: cmp.Or(req.Uses, TokenUses)}
+	record := &trustpb.TokenRecord{
+		Id:                token.ID,
+		Secret:            token.Secret,
+		ExpiresUnixMicros: a.now().Add(ttl).UnixMicro(),
+		Uses:              cmp.Or(req.Uses, TokenUses),
+	}
 	err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
 		if !r.AllNodesReady {
 			return errInsecure
 		}
 		open, removed, err := a.openTokens(ctx)
 		if len(open) >= maxTokens {
-			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%d tokens are open", len(open)), Instead: "revoke some with cairn token revoke"}
+			return &base.Refused{
+				For:     base.RefusedState,
+				Reason:  fmt.Sprintf("%d tokens are open", len(open)),
+				Instead: "revoke some with cairn token revoke",
+			}
 		}
 		record.RemovedNodes = removed
 		for _, t := range a.creds.view.Load().tokens { // so that ended ones do not accumulate
@@ -152,7 +179,10 @@ func (a *Authority) CreateToken(ctx context.Context, req *trustpb.CreateTokenReq
 // lifetime returns a requested lifetime, or the usual one for 0.
 func lifetime(micros int64, usual, most time.Duration) (time.Duration, error) {
 	if micros < 0 || micros > most.Microseconds() {
-		return 0, &base.Refused{For: base.RefusedMalformed, Reason: fmt.Sprintf("the lifetime must be positive and at most %.0fh", most.Hours())}
+		return 0, &base.Refused{
+			For:    base.RefusedMalformed,
+			Reason: fmt.Sprintf("the lifetime must be positive and at most %.0fh", most.Hours()),
+		}
 	}
 	return cmp.Or(time.Duration(micros)*time.Microsecond, usual), nil
 }
@@ -167,11 +197,17 @@ func (a *Authority) ListTokens(ctx context.Context, _ *trustpb.ListTokensRequest
 }
 
 // RevokeToken implements trustpb.TrustServer.
-func (a *Authority) RevokeToken(ctx context.Context, req *trustpb.RevokeTokenRequest) (*trustpb.RevokeTokenResponse, error) {
+func (a *Authority) RevokeToken(
+	ctx context.Context, req *trustpb.RevokeTokenRequest,
+) (*trustpb.RevokeTokenResponse, error) {
 	err := a.update(ctx, func(_ *trustpb.TrustRecord, txn *sysrecords.Txn) error {
 		kv, err := sysrecords.Get(ctx, a.cluster, sysrecords.TokenKey(req.Id))
 		if err == nil && kv.ModRevision == 0 {
-			return &base.Refused{For: base.RefusedUnknown, Reason: "unknown token id", Instead: "list the ids with cairn token ls"}
+			return &base.Refused{
+				For:     base.RefusedUnknown,
+				Reason:  "unknown token id",
+				Instead: "list the ids with cairn token ls",
+			}
 		}
 		txn.Delete(sysrecords.TokenKey(req.Id))
 		return err

@@ -1,5 +1,6 @@
-// Package configsync brings this node to its targets, and reports what it has in force. It hands configuration documents to their receivers, reads them back, runs
-// the checks of a rollout, and asks the process to restart. meta/rollout decides the targets, which arrive in the answers to heartbeats.
+// Package configsync brings this node to its targets, and reports what it has in force. It hands configuration
+// documents to their receivers, reads them back, runs the checks of a rollout, and asks the process to restart.
+// meta/rollout decides the targets, which arrive in the answers to heartbeats.
 //
 //	delivery.go   the loop; start here
 //	documents.go  applying a document, and watching it
@@ -34,14 +35,15 @@ type Receiver struct {
 	Document string
 	Group    string // selects an overlay; may be empty
 	shard.Configurable
-	// HandOver starts to hand over shards of the group, if possible to preferred nodes. It is nil for a receiver without shards.
+	// HandOver starts to hand over shards of the group, if possible to preferred nodes. It is nil for a receiver
+	// without shards.
 	HandOver func(ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool)
 }
 
 // Process restarts the process that runs the node.
 type Process interface {
-	// Restart stops the node gracefully and starts it again, with the binary of the target if it names one. It returns before the node stops. After an error
-	// the node continues.
+	// Restart stops the node gracefully and starts it again, with the binary of the target if it names one. It returns
+	// before the node stops. After an error the node continues.
 	Restart(*metapb.RestartTarget) error
 	// Binaries returns the versions that Restart can start.
 	Binaries() []string
@@ -96,8 +98,15 @@ type Delivery struct {
 // New returns a Delivery. Start runs it.
 func New(cfg Config) *Delivery {
 	d := &Delivery{
-		cfg: cfg, wake: make(chan struct{}, 1), ready: make(chan struct{}), counters: map[int]shard.Verification{}, core: rollout.NewNode(cfg.Incarnation),
-		given: map[int]shard.Config{}, report: &metapb.NodeReport{}, documents: map[string]*version{}, changed: make(chan struct{}),
+		cfg:       cfg,
+		wake:      make(chan struct{}, 1),
+		ready:     make(chan struct{}),
+		counters:  map[int]shard.Verification{},
+		core:      rollout.NewNode(cfg.Incarnation),
+		given:     map[int]shard.Config{},
+		report:    &metapb.NodeReport{},
+		documents: map[string]*version{},
+		changed:   make(chan struct{}),
 	}
 	for _, r := range cfg.Receivers {
 		if f, ok := r.Configurable.(*File); ok {
@@ -120,7 +129,8 @@ func (d *Delivery) Stop() {
 	d.wg.Wait()
 }
 
-// Ready returns a channel that is closed when the receivers have been given their settings for the first time. A database should not serve before.
+// Ready returns a channel that is closed when the receivers have been given their settings for the first time. A
+// database should not serve before.
 func (d *Delivery) Ready() <-chan struct{} { return d.ready }
 
 // OnTargets implements membership.Reporter.
@@ -145,7 +155,11 @@ func (d *Delivery) restart(t *metapb.RestartTarget) {
 		d.record("cannot restart: %v", err)
 		d.update(func() {
 			d.core.OnRestartFailed()
-			d.restartFailure = &metapb.RestartFailure{OpId: t.OpId, Binary: t.Binary, Reason: clip("cannot restart: " + err.Error())}
+			d.restartFailure = &metapb.RestartFailure{
+				OpId:   t.OpId,
+				Binary: t.Binary,
+				Reason: clip("cannot restart: " + err.Error()),
+			}
 		})
 	}
 }

@@ -77,7 +77,10 @@ type node struct {
 func startNode(t *testing.T, dir string, versions ...string) *node {
 	n := &node{t: t, versions: versions, a: &database{}, b: &database{refuses: "bad"}}
 	n.Delivery = New(Config{Incarnation: 1, StoreDir: dir, Host: n, Sys: n, Logger: slog.New(slog.DiscardHandler),
-		Receivers: []Receiver{{Document: "db", Group: "a", Configurable: n.a}, {Document: "db", Group: "b", Configurable: n.b}}})
+		Receivers: []Receiver{
+			{Document: "db", Group: "a", Configurable: n.a},
+			{Document: "db", Group: "b", Configurable: n.b},
+		}})
 	n.Start()
 	t.Cleanup(n.Stop)
 	return n
@@ -100,7 +103,10 @@ func (n *node) Range(_ context.Context, _ base.KeyspaceID, req *pb.RangeRequest)
 // tell gives the node a target, from a rollout unless op is 0, and returns its report.
 func (n *node) tell(version, op uint64) *metapb.DocumentStatus {
 	n.revision++
-	n.OnTargets(&metapb.Targets{Revision: n.revision, Documents: []*metapb.DocumentTarget{{Name: "db", Version: version, OpId: op}}}, 0)
+	n.OnTargets(&metapb.Targets{
+		Revision:  n.revision,
+		Documents: []*metapb.DocumentTarget{{Name: "db", Version: version, OpId: op}},
+	}, 0)
 	synctest.Wait()
 	return n.Report().Documents[0]
 }
@@ -251,17 +257,22 @@ func TestReportsHideSecrets(t *testing.T) {
 		if s := n.tell(1, 0); !strings.Contains(s.Refusal, "cannot read the secret k") {
 			t.Errorf("without the secret: got %v, want a refusal", s)
 		}
-		if err := errors.Join(os.Mkdir(filepath.Join(dir, "secrets"), 0o700), os.WriteFile(filepath.Join(dir, "secrets", "k"), []byte("hun\"ter2\n"), 0o600)); err != nil {
+		if err := errors.Join(os.Mkdir(filepath.Join(dir, "secrets"), 0o700),
+			os.WriteFile(filepath.Join(dir, "secrets", "k"), []byte("hun\"ter2\n"), 0o600)); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(inspectInterval + time.Second) // a stable version is tried again
 		n.want(`{"key":"hun\"ter2"}`, `{"key":"hun\"ter2"}`)
 
 		n.a.set(func() {
-			n.a.verdict = shard.Verification{Differences: map[string]string{"key": "older password"}, Problem: `hun"ter2 is wrong`}
+			n.a.verdict = shard.Verification{
+				Differences: map[string]string{"key": "older password"},
+				Problem:     `hun"ter2 is wrong`,
+			}
 		})
 		n.tell(2, 7)
-		if report := n.Report().String(); strings.Contains(report, "ter2") || strings.Contains(report, "older") || strings.Count(report, "(secret)") != 3 {
+		if report := n.Report().String(); strings.Contains(report, "ter2") ||
+			strings.Contains(report, "older") || strings.Count(report, "(secret)") != 3 {
 			t.Errorf("got %s, want (secret) in the refusal, the difference and the problem", report)
 		}
 	})
@@ -318,7 +329,11 @@ func TestChecksTellFailureFromSilence(t *testing.T) {
 	d := New(Config{StoreDir: t.TempDir()})
 	defer d.Stop()
 	for check, want := range map[string]string{
-		web.URL + "/ok": "true ", web.URL + "/ill": "true 503 Service Unavailable", web.URL + "/drop": "false EOF", "missing": "false fork/exec", "/bin/true": "false fork/exec",
+		web.URL + "/ok":   "true ",
+		web.URL + "/ill":  "true 503 Service Unavailable",
+		web.URL + "/drop": "false EOF",
+		"missing":         "false fork/exec",
+		"/bin/true":       "false fork/exec",
 	} {
 		if got := d.check(check); !strings.HasPrefix(fmt.Sprint(got.Answered, " ", got.Failure), want) {
 			t.Errorf("%s: got %v, want %q", check, got, want)
@@ -363,19 +378,30 @@ func TestFileKeepsModeAndLinkAndReturnsToOriginal(t *testing.T) {
 	dir := t.TempDir()
 	path, reloads := filepath.Join(dir, "real"), filepath.Join(dir, "reloads")
 	f := &File{Path: filepath.Join(dir, "db.json"), Reload: "printf x >>" + reloads, state: filepath.Join(dir, "state")}
-	if err := errors.Join(os.WriteFile(path, []byte("by hand"), 0o640), os.Chmod(path, 0o640), os.Symlink(path, f.Path)); err != nil {
+	if err := errors.Join(os.WriteFile(path, []byte("by hand"), 0o640),
+		os.Chmod(path, 0o640), os.Symlink(path, f.Path)); err != nil {
 		t.Fatal(err)
 	}
 	for _, step := range []struct {
 		version, x uint64
 		want       string
 		reloads    int
-	}{{1, 1, "{\n  \"x\": 1\n}\n", 1}, {2, 1, "{\n  \"x\": 1\n}\n", 1}, {3, 2, "{\n  \"x\": 2\n}\n", 2}, {0, 0, "by hand", 3}} {
-		err := f.Configure(t.Context(), shard.Config{Version: step.version, Settings: fmt.Appendf(nil, `{"x":%d}`, step.x)})
+	}{
+		{1, 1, "{\n  \"x\": 1\n}\n", 1},
+		{2, 1, "{\n  \"x\": 1\n}\n", 1},
+		{3, 2, "{\n  \"x\": 2\n}\n", 2},
+		{0, 0, "by hand", 3},
+	} {
+		err := f.Configure(t.Context(), shard.Config{
+			Version:  step.version,
+			Settings: fmt.Appendf(nil, `{"x":%d}`, step.x),
+		})
 		got, _ := os.ReadFile(path)
 		marks, _ := os.ReadFile(reloads)
-		if info, _ := os.Stat(path); err != nil || string(got) != step.want || info.Mode() != 0o640 || len(marks) != step.reloads {
-			t.Errorf("v%d: got %q with mode %s after %d reloads, error %v; want %q after %d", step.version, got, info.Mode(), len(marks), err, step.want, step.reloads)
+		if info, _ := os.Stat(path); err != nil || string(got) != step.want ||
+			info.Mode() != 0o640 || len(marks) != step.reloads {
+			t.Errorf("v%d: got %q with mode %s after %d reloads, error %v; want %q after %d",
+				step.version, got, info.Mode(), len(marks), err, step.want, step.reloads)
 		}
 	}
 }
@@ -384,7 +410,8 @@ func TestRollbackRemovesFileThatDidNotExist(t *testing.T) {
 	dir := t.TempDir()
 	f := &File{Path: filepath.Join(dir, "db.yaml"), state: filepath.Join(dir, "state")}
 	for _, version := range []uint64{1, 0} {
-		if err := f.Configure(t.Context(), shard.Config{Version: version, Settings: []byte("{}")}); err != nil || exists(f.Path) != (version == 1) {
+		if err := f.Configure(t.Context(), shard.Config{Version: version, Settings: []byte("{}")}); err != nil ||
+			exists(f.Path) != (version == 1) {
 			t.Errorf("v%d: file exists: %t, error %v", version, exists(f.Path), err)
 		}
 	}

@@ -41,7 +41,8 @@ func (d *Delivery) current(name string) *version {
 	return noVersion()
 }
 
-// apply gives a target to all receivers of its document. If one of them refuses it, all return to the one that they had.
+// apply gives a target to all receivers of its document. If one of them refuses it, all return to the one that they
+// had.
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
@@ -67,8 +68,10 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	}
 	refused, reason := !errors.Is(err, shard.ErrBusy), clip(err.Error())
 	previous, running := d.fallback(t.Name), d.current(t.Name).Number > 0
-	// After a start, the copies lead even if the target fails, so the receivers get the stored version. Not if one is only busy: the others have the target.
-	useStored := !running && previous.Number > 0 && previous.Number != t.Version && (refused || !fetched) && d.ctx.Err() == nil
+	// After a start, the copies lead even if the target fails, so the receivers get the stored version. Not if one is
+	// only busy: the others have the target.
+	useStored := !running && previous.Number > 0 && previous.Number != t.Version &&
+		(refused || !fetched) && d.ctx.Err() == nil
 	if useStored || refused && (t.OpId != 0 || running) {
 		if err := d.configure(t.Name, previous, false); err != nil {
 			reason += "; returning to the previous version failed too: " + clip(err.Error())
@@ -80,7 +83,8 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	}
 }
 
-// mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back since.
+// mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back
+// since.
 func (d *Delivery) mustUndo(t *metapb.DocumentTarget, status *metapb.DocumentStatus) bool {
 	return t.Version == 0 && status.Refusal == "" && exists(d.path(t.Name, deliveredFile))
 }
@@ -116,8 +120,8 @@ type busy struct{ error }
 
 func (busy) Is(target error) bool { return target == shard.ErrBusy }
 
-// configure calls the receivers of a document. Outside a trial it skips those whose settings stay the same, because many nodes may get such a version at once. A
-// refusal takes precedence over a receiver that is busy.
+// configure calls the receivers of a document. Outside a trial it skips those whose settings stay the same, because
+// many nodes may get such a version at once. A refusal takes precedence over a receiver that is busy.
 func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
 	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
 		if err := writeState(d.path(name, deliveredFile), nil); err != nil {
@@ -130,7 +134,8 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 		}
 		c, secrets, err := d.resolve(v, r)
 		last := d.given[i]
-		if err == nil && (trial || c.Version == 0 || !bytes.Equal(c.Settings, last.Settings) || !slices.Equal(c.Features, last.Features)) {
+		if err == nil && (trial || c.Version == 0 || !bytes.Equal(c.Settings, last.Settings) ||
+			!slices.Equal(c.Features, last.Features)) {
 			ctx, cancel := context.WithTimeout(d.ctx, configureTimeout)
 			err = r.Configure(ctx, c)
 			cancel()
@@ -154,7 +159,8 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 
 // resolve returns the configuration of a receiver, and the secrets in it.
 func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, config.Secrets, error) {
-	settings, secrets, err := v.parsed.Resolve(d.cfg.Host.OwnRecord(), r.Group).WithSecrets(func(name string) (string, error) {
+	settings, secrets, err := v.parsed.Resolve(d.cfg.Host.OwnRecord(),
+		r.Group).WithSecrets(func(name string) (string, error) {
 		value, err := os.ReadFile(filepath.Join(d.cfg.StoreDir, "secrets", name))
 		if err != nil {
 			return "", fmt.Errorf("cannot read the secret %s: %w", name, err)
@@ -164,8 +170,11 @@ func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, config.Secrets
 	return shard.Config{Version: v.Number, Settings: settings, Features: v.Features}, secrets, err
 }
 
-// Watch calls send with the settings that this node has for a document, and again after each change, until send fails or ctx ends. Secrets are not resolved.
-func (d *Delivery) Watch(ctx context.Context, name, group string, send func(*clusterpb.WatchConfigResponse) error) error {
+// Watch calls send with the settings that this node has for a document, and again after each change, until send fails
+// or ctx ends. Secrets are not resolved.
+func (d *Delivery) Watch(
+	ctx context.Context, name, group string, send func(*clusterpb.WatchConfigResponse) error,
+) error {
 	var sent *version
 	for changed := d.ready; ; {
 		select {
@@ -178,7 +187,11 @@ func (d *Delivery) Watch(ctx context.Context, name, group string, send func(*clu
 		d.update(func() { changed = d.changed }) // before reading, so as not to miss a change
 		if v := d.current(name); sent == nil || v.Number != sent.Number || !slices.Equal(v.Features, sent.Features) {
 			settings := v.parsed.Resolve(d.cfg.Host.OwnRecord(), group)
-			if err := send(&clusterpb.WatchConfigResponse{Version: v.Number, Settings: settings.JSON(), Features: v.Features}); err != nil {
+			if err := send(&clusterpb.WatchConfigResponse{
+				Version:  v.Number,
+				Settings: settings.JSON(),
+				Features: v.Features,
+			}); err != nil {
 				return err
 			}
 			sent = v

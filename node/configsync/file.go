@@ -16,13 +16,14 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// File is a receiver that keeps a file current: JSON if its name ends in .json, otherwise YAML. It replaces the file atomically, and keeps its mode, and its owner
-// and group if the node may set them. A new file is readable only by the node's user, because it may contain secrets.
-// If the first version is rolled back, the file returns to its original state.
+// File is a receiver that keeps a file current: JSON if its name ends in .json, otherwise YAML. It replaces the file
+// atomically, and keeps its mode, and its owner and group if the node may set them. A new file is readable only by the
+// node's user, because it may contain secrets. If the first version is rolled back, the file returns to its original
+// state.
 type File struct {
 	Path string
-	// Reload is a shell command that makes the program read the file, such as "systemctl reload db" or "pkill -HUP db". It runs only if the file has changed. If it
-	// fails, the version is refused.
+	// Reload is a shell command that makes the program read the file, such as "systemctl reload db" or "pkill -HUP db".
+	// It runs only if the file has changed. If it fails, the version is refused.
 	Reload string
 
 	state string // prefix of its files in the store; set by New

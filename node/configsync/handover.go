@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// handOver hands over shards whose leaders need a restart for a version, if a rollout waits for that. It prefers successors that have the version, because any
-// other would have to hand over again.
+// handOver hands over shards whose leaders need a restart for a version, if a rollout waits for that. It prefers
+// successors that have the version, because any other would have to hand over again.
 func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids []shard.ID) {
 	if r.HandOver == nil || len(t.Rollouts) == 0 {
 		return
@@ -20,7 +20,9 @@ func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids [
 	ops, _ := sysrecords.Operations(ctx, d.cfg.Sys) // the next inspection tries again
 	for _, op := range ops {
 		if waitsFor(op, d.cfg.Host.OwnRecord().NodeId, r.Document, version) {
-			r.HandOver(ctx, r.Group, ids, func(node uint64) bool { return slices.Contains(op.Rollout.Passed, node) != op.Rollout.Reverting })
+			r.HandOver(ctx, r.Group, ids, func(node uint64) bool {
+				return slices.Contains(op.Rollout.Passed, node) != op.Rollout.Reverting
+			})
 		}
 	}
 }
@@ -32,6 +34,7 @@ func waitsFor(op *metapb.Operation, node uint64, document string, version uint64
 	if r.GetReverting() {
 		target = r.From
 	}
-	return op.State == metapb.OperationState_OPERATION_STATE_RUNNING && r.GetPhase() == metapb.RolloutPhase_ROLLOUT_PHASE_APPLYING &&
+	return op.State == metapb.OperationState_OPERATION_STATE_RUNNING &&
+		r.GetPhase() == metapb.RolloutPhase_ROLLOUT_PHASE_APPLYING &&
 		r.Document == document && target == version && slices.Contains(op.Nodes, node)
 }

@@ -11,11 +11,16 @@ func TestHandOverOnlyWhileRolloutWaitsForNode(t *testing.T) {
 		change func(*metapb.Operation)
 		want   bool
 	}{
-		"applying":         {func(*metapb.Operation) {}, true},
-		"rolling back":     {func(op *metapb.Operation) { op.Rollout.From, op.Rollout.To, op.Rollout.Reverting = 2, 3, true }, true},
-		"failed version":   {func(op *metapb.Operation) { op.Rollout.Reverting = true }, false},
-		"not judged safe":  {func(op *metapb.Operation) { op.Rollout.Phase = metapb.RolloutPhase_ROLLOUT_PHASE_RESERVED }, false},
-		"paused":           {func(op *metapb.Operation) { op.State = metapb.OperationState_OPERATION_STATE_PAUSED }, false},
+		"applying": {func(*metapb.Operation) {}, true},
+		"rolling back": {func(op *metapb.Operation) {
+			op.Rollout.From, op.Rollout.To, op.Rollout.Reverting = 2, 3, true
+		}, true},
+		"failed version": {func(op *metapb.Operation) { op.Rollout.Reverting = true }, false},
+		"not judged safe": {func(op *metapb.Operation) {
+			op.Rollout.Phase = metapb.RolloutPhase_ROLLOUT_PHASE_RESERVED
+		}, false},
+		"paused": {func(op *metapb.Operation) { op.State = metapb.OperationState_OPERATION_STATE_PAUSED },
+			false},
 		"another node":     {func(op *metapb.Operation) { op.Nodes = []uint64{8} }, false},
 		"another document": {func(op *metapb.Operation) { op.Rollout.Document = "other" }, false},
 		"a hold":           {func(op *metapb.Operation) { op.Rollout = nil }, false},

@@ -76,7 +76,9 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 	if _, file := r.Configurable.(*File); file {
 		status.HasFile = true
 	} else if status.Subscribed {
-		status.Features = slices.DeleteFunc(status.Features, func(f string) bool { return !slices.Contains(got.Features, f) })
+		status.Features = slices.DeleteFunc(status.Features, func(f string) bool {
+			return !slices.Contains(got.Features, f)
+		})
 	} else {
 		status.Subscribed, status.Features = true, clipAll(got.Features, 4*maxItems)
 	}
@@ -92,7 +94,8 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 	}
 	status.Differences = clipAll(status.Differences, maxItems)
 	for _, target := range t.Documents {
-		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 { // only a version that is being tried out can be the cause
+		// Only a version that is being tried out can be the cause.
+		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 {
 			status.Refusal = cmp.Or(status.Refusal, clip(secrets.Hide(got.Refusal)))
 		}
 	}
@@ -101,7 +104,8 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 	}
 	report.Problem = cmp.Or(report.Problem, got.Problem)
 	if last, ok := d.counters[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
-		report.ErrorRate = max(report.ErrorRate, min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
+		report.ErrorRate = max(report.ErrorRate,
+			min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
 	}
 	d.counters[i] = got
 }
@@ -171,7 +175,8 @@ func output(cmd *exec.Cmd) (string, error) {
 	return strings.TrimSpace(string(<-printed)), err
 }
 
-// clip returns at most maxText bytes of valid UTF-8 on one line. It drops control characters, because commands print the text on a terminal.
+// clip returns at most maxText bytes of valid UTF-8 on one line. It drops control characters, because commands print
+// the text on a terminal.
 func clip(s string) string {
 	separates := func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }
 	return strings.Join(strings.FieldsFunc(strings.ToValidUTF8(s[:min(len(s), maxText)], "?"), separates), " ")

@@ -16,7 +16,8 @@ import (
 // Each document has a directory in the store, config/NAME, with these files and the state of its File receivers.
 const (
 	stableFile = "stable.json" // the last stable version, for a start without `sys`
-	// deliveredFile exists while the receivers may have a version. Those in other processes keep it when the node restarts.
+	// deliveredFile exists while the receivers may have a version. Those in other processes keep it when the node
+	// restarts.
 	deliveredFile = "delivered"
 )
 
@@ -36,7 +37,8 @@ func writeState(path string, content []byte) error {
 	return renameio.WriteFile(path, content, 0o600)
 }
 
-// store keeps an applied version for the next start, if it is the stable one. A version that is still being tried out may be what crashes the node.
+// store keeps an applied version for the next start, if it is the stable one. A version that is still being tried out
+// may be what crashes the node.
 func (d *Delivery) store(t *metapb.DocumentTarget) {
 	v := d.current(t.Name)
 	if t.OpId != 0 || v.Number != t.Version || v.stored {
@@ -82,7 +84,11 @@ func (d *Delivery) storedTargets() *metapb.Targets {
 	t := &metapb.Targets{}
 	for _, name := range d.storedNames() {
 		if v := d.load(name); v != nil {
-			t.Documents = append(t.Documents, &metapb.DocumentTarget{Name: name, Version: v.Number, Features: v.Features})
+			t.Documents = append(t.Documents, &metapb.DocumentTarget{
+				Name:     name,
+				Version:  v.Number,
+				Features: v.Features,
+			})
 		}
 	}
 	return t

@@ -8,13 +8,15 @@ import (
 	"github.com/cairndb/cairn/node/recorder"
 )
 
-// archive keeps the frames in a file, so that the time line survives a restart. A reader starts at a whole frame, so one is written from time to time.
+// archive keeps the frames in a file, so that the time line survives a restart. A reader starts at a whole frame, so
+// one is written from time to time.
 type archive struct {
 	file  *recorder.Recorder
 	whole time.Time // of the last whole frame
 }
 
-// restore adds the frames of earlier runs to a history, followed by an empty view for the time when the node did not run.
+// restore adds the frames of earlier runs to a history, followed by an empty view for the time when the node did not
+// run.
 func (a *archive) restore(h *history, now time.Time) {
 	var last int64
 	for r := range a.file.Read(now.Add(-historySpan-wholeInterval).UnixMicro(), math.MaxInt64) {

@@ -1,8 +1,9 @@
-// Package console serves the web console: its files, and one stream with the state of the cluster and the last hour of its changes
-// (docs/rfc/0016-console.md). The pages are in the directory web, and call the REST API for everything else.
+// Package console serves the web console: its files, and one stream with the state of the cluster and the last hour of
+// its changes (docs/rfc/0016-console.md). The pages are in the directory web, and call the REST API for everything
+// else.
 //
-// One goroutine computes the view and encodes its changes, however many pages are open. While none is, it reads only this node's memory and
-// replicas, every ten seconds.
+// One goroutine computes the view and encodes its changes, however many pages are open. While none is, it reads only
+// this node's memory and replicas, every ten seconds.
 package console
 
 import (
@@ -32,7 +33,9 @@ type Config struct {
 	// Targets returns what the leader of `sys` has last told this node, or nil.
 	Targets func() *metapb.Targets
 	// AskAll sends a request to all nodes, and returns by node the response, or why there is none.
-	AskAll func(context.Context, *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string)
+	AskAll func(
+		context.Context, *clusterpb.NodeStatusRequest,
+	) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string)
 	// Explain asks the scheduler of a range.
 	Explain    func(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	UnixMicros func() int64

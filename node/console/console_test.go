@@ -26,7 +26,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// These tests cover what takes minutes or hours, on a simulated clock. The tests in web/test run the console on real nodes.
+// These tests cover what takes minutes or hours, on a simulated clock. The tests in web/test run the console on real
+// nodes.
 
 // world is a cluster of one node that has no replica of Cairn's own ranges.
 type world struct {
@@ -62,9 +63,22 @@ func (w *world) start(dir string) *Console {
 		Node: 1, Path: filepath.Join(dir, "console"), Router: w, Store: w, Logger: slog.New(slog.DiscardHandler),
 		UnixMicros: func() int64 { return time.Now().UnixMicro() }, Targets: func() *metapb.Targets { return nil },
 		Members: func() *clusterpb.ListNodesResponse {
-			return &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: []*clusterpb.NodeInfo{{Record: &metapb.NodeRecord{NodeId: 1, State: metapb.NodeState_NODE_STATE_ACTIVE, Draining: w.draining.Load()}}}}
+			return &clusterpb.ListNodesResponse{
+				ToldBy: 1,
+				Nodes: []*clusterpb.NodeInfo{
+					{
+						Record: &metapb.NodeRecord{
+							NodeId:   1,
+							State:    metapb.NodeState_NODE_STATE_ACTIVE,
+							Draining: w.draining.Load(),
+						},
+					},
+				},
+			}
 		},
-		AskAll: func(context.Context, *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
+		AskAll: func(
+			context.Context, *clusterpb.NodeStatusRequest,
+		) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
 			w.surveys.Add(1)
 			events := &clusterpb.ListEventsResponse{}
 			for range w.events.Load() {
@@ -156,7 +170,11 @@ func TestHistorySurvivesRestart(t *testing.T) {
 		synctest.Wait() // for the history; an earlier page would have to connect again
 		frames := watch(t, c, time.Second)
 		for at, want := range map[time.Time]string{
-			before.Add(-45 * time.Minute): "active", before: "active", after: "draining", stopped: "unknown", time.Now(): "draining",
+			before.Add(-45 * time.Minute): "active",
+			before:                        "active",
+			after:                         "draining",
+			stopped:                       "unknown",
+			time.Now():                    "draining",
 		} {
 			entry, got := entryAt(frames, at, "node/1"), "active"
 			if entry == "" {
@@ -178,7 +196,8 @@ func TestViewKeepsRecordsThatCannotBeRead(t *testing.T) {
 		defer c.Stop()
 		time.AfterFunc(10*time.Second, func() { w.failing.Store(true) })
 		frames := watch(t, c, time.Minute)
-		if cluster := entryAt(frames, time.Now(), "cluster"); !strings.Contains(cluster, "staleSince") || entryAt(frames, time.Now(), "range/1") == "" {
+		if cluster := entryAt(frames, time.Now(), "cluster"); !strings.Contains(cluster, "staleSince") ||
+			entryAt(frames, time.Now(), "range/1") == "" {
 			t.Errorf("got the frames %s, want range 1 in a view that is marked as stale", encode(frames))
 		}
 	})
@@ -192,7 +211,8 @@ func TestFloodOfEventsIsCounted(t *testing.T) {
 		defer c.Stop()
 		frames := watch(t, c, sampleInterval/2)
 		if f := frames[len(frames)-1]; len(f.Events) != maxEvents || f.Omitted != 100_000-maxEvents {
-			t.Errorf("got %d events and %d omitted, want %d and the rest of 100,000", len(f.Events), f.Omitted, maxEvents)
+			t.Errorf("got %d events and %d omitted, want %d and the rest of 100,000",
+				len(f.Events), f.Omitted, maxEvents)
 		}
 	})
 }
@@ -223,13 +243,28 @@ func TestHistoryIsBounded(t *testing.T) {
 }
 
 func TestSurveyAddsCauses(t *testing.T) {
-	shard := &metapb.RangeDescriptor{RangeId: 100, KeyspaceId: uint64(base.KeyspaceID(9).AsManaged()), Start: make([]byte, 4), ShardLeader: &metapb.ShardLeader{NodeId: 4}}
-	c := &Console{cfg: Config{AskAll: func(context.Context, *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
-		served := []*clusterpb.ShardStatus{{Descriptor_: shard, Copies: []*clusterpb.CopyStatus{{NodeId: 2, Serves: true}}}}
-		return map[uint64]*clusterpb.NodeStatusResponse{
-			1: {UnixMicros: 1e15}, 2: {UnixMicros: 1e15, Shards: served}, 3: {UnixMicros: 1e15 + 2*time.Hour.Microseconds()},
-		}, map[uint64]string{4: "refused"}
-	}}}
+	shard := &metapb.RangeDescriptor{
+		RangeId:     100,
+		KeyspaceId:  uint64(base.KeyspaceID(9).AsManaged()),
+		Start:       make([]byte, 4),
+		ShardLeader: &metapb.ShardLeader{NodeId: 4},
+	}
+	c := &Console{
+		cfg: Config{
+			AskAll: func(
+				context.Context, *clusterpb.NodeStatusRequest,
+			) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
+				served := []*clusterpb.ShardStatus{
+					{Descriptor_: shard, Copies: []*clusterpb.CopyStatus{{NodeId: 2, Serves: true}}},
+				}
+				return map[uint64]*clusterpb.NodeStatusResponse{
+					1: {UnixMicros: 1e15},
+					2: {UnixMicros: 1e15, Shards: served},
+					3: {UnixMicros: 1e15 + 2*time.Hour.Microseconds()},
+				}, map[uint64]string{4: "refused"}
+			},
+		},
+	}
 	s := &sample{self: 1, members: &clusterpb.ListNodesResponse{}, survey: c.takeSurvey(t.Context(), question{})}
 	if got := s.describeNode(&metapb.NodeRecord{NodeId: 3}, nil).ClockSeconds; got != 7200 {
 		t.Errorf("clock of n3: got %v s ahead, want 7200", got)

@@ -18,10 +18,15 @@ var files embed.FS
 
 // contentTypes does not depend on the machine's table, because browsers run a script only if its type is right.
 var contentTypes = map[string]string{
-	".html": "text/html; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".css": "text/css; charset=utf-8", ".svg": "image/svg+xml", ".woff2": "font/woff2",
+	".html":  "text/html; charset=utf-8",
+	".js":    "text/javascript; charset=utf-8",
+	".css":   "text/css; charset=utf-8",
+	".svg":   "image/svg+xml",
+	".woff2": "font/woff2",
 }
 
-// ServeFile serves the file with the path value "name", or the page itself if there is none. The files hold nothing about the cluster.
+// ServeFile serves the file with the path value "name", or the page itself if there is none. The files hold nothing
+// about the cluster.
 func ServeFile(w http.ResponseWriter, r *http.Request) {
 	secure(w.Header())
 	name := cmp.Or(r.PathValue("name"), "index.html")
@@ -38,8 +43,9 @@ func ServeFile(w http.ResponseWriter, r *http.Request) {
 
 // secure sets the headers that confine a page to this origin, and keep other pages from embedding it.
 func secure(h http.Header) {
-	h.Set("Content-Security-Policy", "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self'; "+
-		"worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types worker")
+	h.Set("Content-Security-Policy",
+		"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self'; "+
+			"worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types worker")
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("X-Frame-Options", "DENY")
 	h.Set("Referrer-Policy", "no-referrer")

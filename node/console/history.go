@@ -58,7 +58,8 @@ func (h *history) start() (base frame, next uint64) {
 	return frame{Time: h.base.Time, Whole: true, Set: maps.Clone(h.base.Set)}, h.first
 }
 
-// since returns the frames from a position on, and a channel that is closed when there are more. It returns false if they are no longer kept.
+// since returns the frames from a position on, and a channel that is closed when there are more. It returns false if
+// they are no longer kept.
 func (h *history) since(next uint64) (frames []encodedFrame, more <-chan struct{}, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -84,7 +85,8 @@ func (f *frame) apply(encoded []byte) {
 	}
 }
 
-// encode returns JSON for one of this package's types, which cannot fail: they hold only strings, integers and finite numbers.
+// encode returns JSON for one of this package's types, which cannot fail: they hold only strings, integers and finite
+// numbers.
 func encode(v any) []byte {
 	b, _ := json.Marshal(v)
 	return b

@@ -2,26 +2,31 @@ package console
 
 import "time"
 
-// The intervals grow with the cluster, so that the console's share of a core and of the network stays about the same at every size.
+// The intervals grow with the cluster, so that the console's share of a core and of the network stays about the same at
+// every size.
 const (
-	// sampleInterval is the time between two samples while a page is open, plus samplePerRange for each range. A range takes about 3 µs.
+	// sampleInterval is the time between two samples while a page is open, plus samplePerRange for each range. A range
+	// takes about 3 µs.
 	sampleInterval = time.Second
 	samplePerRange = 50 * time.Microsecond
-	// idleInterval and idlePerRange apply instead while no page is open. They are the resolution of the history for that time.
+	// idleInterval and idlePerRange apply instead while no page is open. They are the resolution of the history for
+	// that time.
 	idleInterval = 10 * time.Second
 	idlePerRange = 4 * time.Millisecond
-	// linger is how long the console counts as open after its last stream has ended, so that reloading a page discards nothing.
+	// linger is how long the console counts as open after its last stream has ended, so that reloading a page discards
+	// nothing.
 	linger = time.Minute
 
-	// surveyInterval is the least time between two surveys, plus surveyPerNode and surveyPerRange. A survey connects to every node.
+	// surveyInterval is the least time between two surveys, plus surveyPerNode and surveyPerRange. A survey connects to
+	// every node.
 	surveyInterval = 2 * time.Second
 	surveyPerNode  = 20 * time.Millisecond
 	surveyPerRange = 500 * time.Microsecond
 	// calmSurveys is how many times longer a survey waits while nothing changes.
 	calmSurveys = 5
 
-	// measureInterval is the least time between two updates of measurements, which differ every time. With measurePerNode and measurePerRange,
-	// those of nodes and those of ranges each take at most 5 MB of the history.
+	// measureInterval is the least time between two updates of measurements, which differ every time. With
+	// measurePerNode and measurePerRange, those of nodes and those of ranges each take at most 5 MB of the history.
 	measureInterval = 5 * time.Second
 	measurePerNode  = 100 * time.Millisecond
 	measurePerRange = 30 * time.Millisecond
@@ -32,7 +37,8 @@ const (
 	maxIdleRanges = 5000
 	// maxSurveyedRanges is the number of ranges above which a survey does not ask about each replica.
 	maxSurveyedRanges = 20_000
-	// maxExplained limits the ranges that one survey asks the schedulers about. The others get their turn in later surveys.
+	// maxExplained limits the ranges that one survey asks the schedulers about. The others get their turn in later
+	// surveys.
 	maxExplained = 64
 	// maxEvents limits the events that one survey adds to the history. The others are only counted.
 	maxEvents = 200
@@ -44,10 +50,12 @@ const (
 	maxKeyBytes = 64
 	// indexPage is the number of index entries that one request reads: about 500 kB.
 	indexPage = 5000
-	// readTimeout limits a read of records or of an index page, and all explanations of a survey, so that a lost quorum does not freeze the view.
+	// readTimeout limits a read of records or of an index page, and all explanations of a survey, so that a lost quorum
+	// does not freeze the view.
 	readTimeout = 2 * time.Second
 
-	// historySpan is how far the time line reaches back, unless its frames exceed historyBytes. A view of 100,000 shards has 9 MB.
+	// historySpan is how far the time line reaches back, unless its frames exceed historyBytes. A view of 100,000
+	// shards has 9 MB.
 	historySpan  = time.Hour
 	historyBytes = 24 << 20
 	// archiveBytes limits the files of the history. A frame may take a quarter of it.

@@ -46,9 +46,16 @@ func (s *sample) addNodes(measure bool) {
 
 func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEntry {
 	n := nodeEntry{
-		Name: cmp.Or(r.Name, base.NodeID(r.NodeId).String()), Address: r.Address, Attributes: r.Attributes, Version: r.Version,
-		State: enumName("NODE_STATE_", r.State), Cordoned: r.Cordoned, Draining: r.Draining, Slow: h.GetSlow() != "",
-		Down: r.State == metapb.NodeState_NODE_STATE_SUSPECT || r.State == metapb.NodeState_NODE_STATE_FAILED || h.GetSuspectedMicros() > 0,
+		Name:       cmp.Or(r.Name, base.NodeID(r.NodeId).String()),
+		Address:    r.Address,
+		Attributes: r.Attributes,
+		Version:    r.Version,
+		State:      enumName("NODE_STATE_", r.State),
+		Cordoned:   r.Cordoned,
+		Draining:   r.Draining,
+		Slow:       h.GetSlow() != "",
+		Down: r.State == metapb.NodeState_NODE_STATE_SUSPECT ||
+			r.State == metapb.NodeState_NODE_STATE_FAILED || h.GetSuspectedMicros() > 0,
 	}
 	n.Failovers, n.Remedy = liveness.FrequentFailovers(h)
 	for _, tier := range r.Locality {
@@ -103,13 +110,23 @@ func (n *nodeEntry) addStatus(status *clusterpb.NodeStatusResponse) {
 		}
 	}
 	for _, d := range status.GetReport().GetDocuments() {
-		n.Documents = append(n.Documents, documentState{Name: d.Name, Version: d.Version, Differences: d.Differences, Problem: cmp.Or(d.Refusal, d.Pending)})
+		n.Documents = append(n.Documents, documentState{
+			Name:        d.Name,
+			Version:     d.Version,
+			Differences: d.Differences,
+			Problem:     cmp.Or(d.Refusal, d.Pending),
+		})
 	}
 }
 
 func describeLoad(h *metapb.NodeHealth, down bool) loadEntry {
 	millis := func(micros int64) float64 { return round(float64(micros) / 1000) }
-	l := loadEntry{Evidence: h.Slow, Rate: round(h.Load.GetRequestsPerSecond()), SyncMillis: millis(h.Load.GetSyncMicros()), LateMillis: millis(h.Load.GetLateMicros())}
+	l := loadEntry{
+		Evidence:   h.Slow,
+		Rate:       round(h.Load.GetRequestsPerSecond()),
+		SyncMillis: millis(h.Load.GetSyncMicros()),
+		LateMillis: millis(h.Load.GetLateMicros()),
+	}
 	if down {
 		l.Evidence = h.Why
 	}
@@ -128,7 +145,8 @@ func describeLoad(h *metapb.NodeHealth, down bool) loadEntry {
 	return l
 }
 
-// round keeps two significant digits, and at most two decimals, so that noise causes few changes. Values that JSON lacks become 0.
+// round keeps two significant digits, and at most two decimals, so that noise causes few changes. Values that JSON
+// lacks become 0.
 func round(x float64) float64 {
 	if math.IsNaN(x) || math.IsInf(x, 0) {
 		return 0

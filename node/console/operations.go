@@ -31,14 +31,32 @@ func (s *sample) addOperations(r *records, progress []*metapb.RolloutProgress) {
 
 func describeOperation(op *metapb.Operation) operationEntry {
 	e := operationEntry{
-		Title: operation.Describe(op), Kind: operation.Kind(op.Kind), State: operation.State(op.State), Nodes: op.Nodes, Range: op.RangeId,
-		Created: op.CreatedUnixMicros / 1000, Changed: op.ChangedUnixMicros / 1000, Until: op.UntilUnixMicros / 1000,
-		Waiting: op.Waiting, Outcome: op.Outcome, Total: op.Total, Left: op.Left, EstimateMillis: op.EstimateMicros / 1000,
+		Title:          operation.Describe(op),
+		Kind:           operation.Kind(op.Kind),
+		State:          operation.State(op.State),
+		Nodes:          op.Nodes,
+		Range:          op.RangeId,
+		Created:        op.CreatedUnixMicros / 1000,
+		Changed:        op.ChangedUnixMicros / 1000,
+		Until:          op.UntilUnixMicros / 1000,
+		Waiting:        op.Waiting,
+		Outcome:        op.Outcome,
+		Total:          op.Total,
+		Left:           op.Left,
+		EstimateMillis: op.EstimateMicros / 1000,
 	}
 	if r := op.Rollout; r != nil {
 		e.Rollout = &rolloutState{
-			Document: r.Document, From: r.From, To: r.To, Stage: r.Stage, Passed: r.Passed, Exempt: r.Exempt, Scope: r.Scope,
-			Verdict: r.Verdict, Failure: r.Failure, Reverting: r.Reverting,
+			Document:  r.Document,
+			From:      r.From,
+			To:        r.To,
+			Stage:     r.Stage,
+			Passed:    r.Passed,
+			Exempt:    r.Exempt,
+			Scope:     r.Scope,
+			Verdict:   r.Verdict,
+			Failure:   r.Failure,
+			Reverting: r.Reverting,
 		}
 		if r.Phase != metapb.RolloutPhase_ROLLOUT_PHASE_UNSPECIFIED {
 			e.Rollout.Phase = enumName("ROLLOUT_PHASE_", r.Phase)

@@ -8,9 +8,10 @@ import (
 	"strings"
 )
 
-// NewProxy returns a handler that lets one browser use a node's console with the credentials of transport. It serves under the path /SECRET/, which
-// other users of the machine and other pages do not know. The pages use relative addresses and send no referrer, so the secret stays with them;
-// a cookie would also be sent to every other port of the machine.
+// NewProxy returns a handler that lets one browser use a node's console with the credentials of transport. It serves
+// under the path /SECRET/, which other users of the machine and other pages do not know. The pages use relative
+// addresses and send no referrer, so the secret stays with them; a cookie would also be sent to every other port of the
+// machine.
 func NewProxy(node *url.URL, transport http.RoundTripper, secret string) http.Handler {
 	proxy := http.StripPrefix("/"+secret, &httputil.ReverseProxy{
 		Transport: transport,

@@ -25,7 +25,8 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 	add := func(id base.KeyspaceID, name string, shards uint32) {
 		stored := policy.Of(r.policies, id)
 		// Without the name of the group, which would add a constraint for its agent.
-		p := policy.Keyspace(id, &metapb.PolicyRecord{Placement: stored.GetPlacement()}, policy.Of(r.policies, 0)).Placement
+		p := policy.Keyspace(id, &metapb.PolicyRecord{Placement: stored.GetPlacement()},
+			policy.Of(r.policies, 0)).Placement
 		k := keyspace{name: name, constraints: p.Constraints, ofShards: map[uint64][]*metapb.Constraint{}}
 		for _, own := range stored.GetShards() {
 			k.ofShards[own.RangeId] = own.Placement.GetConstraints()
@@ -71,7 +72,12 @@ func (s *sample) addRanges(r *records, measure bool) {
 }
 
 func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry {
-	e := rangeEntry{Keyspace: k.name, Paused: d.Shard.GetPaused(), Epoch: d.ShardLeader.GetEpoch(), Voters: make([]uint64, 0, len(d.Replicas))}
+	e := rangeEntry{
+		Keyspace: k.name,
+		Paused:   d.Shard.GetPaused(),
+		Epoch:    d.ShardLeader.GetEpoch(),
+		Voters:   make([]uint64, 0, len(d.Replicas)),
+	}
 	for _, r := range d.Replicas {
 		if _, votes := desc.Votes(r.Role); votes {
 			e.Voters = append(e.Voters, r.NodeId)
@@ -117,7 +123,8 @@ func (s *sample) violates(voters []uint64, c *metapb.Constraint) bool {
 	permitted := 0
 	for _, id := range voters {
 		n := s.nodes[id]
-		matches := c.Key == "" && slices.Contains(n.Attributes, c.Value) || slices.Contains(n.Locality, c.Key+"="+c.Value)
+		matches := c.Key == "" && slices.Contains(n.Attributes, c.Value) ||
+			slices.Contains(n.Locality, c.Key+"="+c.Value)
 		if matches == (c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED) {
 			permitted++
 		}

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// records is what the cluster stores about itself. All reads are serializable: they use a local replica if there is one, and then need no quorum.
+// records is what the cluster stores about itself. All reads are serializable: they use a local replica if there is
+// one, and then need no quorum.
 type records struct {
 	keyspaces  []*metapb.KeyspaceRecord
 	policies   []*metapb.PolicyRecord
@@ -82,7 +83,12 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 			return errCostly
 		}
 		reading, cancel := context.WithTimeout(ctx, readTimeout)
-		page, next, err := r.Page(reading, ks, &pb.RangeRequest{Key: key, RangeEnd: orZero(index.End), Limit: indexPage, Serializable: true})
+		page, next, err := r.Page(reading, ks, &pb.RangeRequest{
+			Key:          key,
+			RangeEnd:     orZero(index.End),
+			Limit:        indexPage,
+			Serializable: true,
+		})
 		if cancel(); err != nil {
 			return err
 		}

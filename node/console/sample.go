@@ -96,15 +96,26 @@ func (s *sampler) take(ctx context.Context, open bool) *sample {
 	}
 	s.readRecords(ctx, open)
 	x := &sample{
-		now: s.now(), self: uint64(s.cfg.Node), previous: s.last.view, members: s.cfg.Members(), supports: s.cfg.Store.SupportEntries(), survey: s.survey,
-		view: make(view, len(s.last.view)), nodes: map[uint64]nodeEntry{},
+		now:      s.now(),
+		self:     uint64(s.cfg.Node),
+		previous: s.last.view,
+		members:  s.cfg.Members(),
+		supports: s.cfg.Store.SupportEntries(),
+		survey:   s.survey,
+		view:     make(view, len(s.last.view)),
+		nodes:    map[uint64]nodeEntry{},
 		leaderOf: func(id base.RangeID) base.NodeID {
 			st, _ := s.cfg.Store.State(id)
 			return st.LeaderNode
 		},
 	}
 	x.addNodes(due(&s.nodesMeasured, x.now, time.Duration(len(x.members.Nodes))*measurePerNode))
-	cluster := clusterEntry{Self: x.self, Reporter: x.members.ToldBy, StaleSince: s.staleSince, Partial: s.records == nil}
+	cluster := clusterEntry{
+		Self:       x.self,
+		Reporter:   x.members.ToldBy,
+		StaleSince: s.staleSince,
+		Partial:    s.records == nil,
+	}
 	cluster.Surveyed, cluster.Alarms = s.survey.nodes != nil, s.survey.nodes[x.self].GetAlarms()
 	if r := s.records; r != nil {
 		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0)).Cluster.FailedAfterMillis
@@ -165,7 +176,8 @@ func (s *sampler) publish(f frame, x *sample) {
 }
 
 func (s *sampler) surveyDue() bool {
-	interval := surveyInterval + time.Duration(len(s.last.nodes))*surveyPerNode + time.Duration(min(s.ranges, maxSurveyedRanges))*surveyPerRange
+	interval := surveyInterval + time.Duration(len(s.last.nodes))*surveyPerNode +
+		time.Duration(min(s.ranges, maxSurveyedRanges))*surveyPerRange
 	if !s.unsettled && s.survey.nodes != nil {
 		interval *= calmSurveys
 	}
@@ -175,7 +187,12 @@ func (s *sampler) surveyDue() bool {
 // ask returns the question of the next survey.
 func (s *sampler) ask() question {
 	s.surveyed, s.unsettled = time.Now(), false
-	q := question{replicas: s.ranges <= maxSurveyedRanges, shards: s.last.mostShards, after: s.cursors, since: s.now().Add(-historySpan)}
+	q := question{
+		replicas: s.ranges <= maxSurveyedRanges,
+		shards:   s.last.mostShards,
+		after:    s.cursors,
+		since:    s.now().Add(-historySpan),
+	}
 	if all := s.last.toExplain; len(all) > 0 {
 		first := s.explained % len(all)
 		q.misplaced = slices.Concat(all[first:], all[:first])[:min(len(all), maxExplained)]

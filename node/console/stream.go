@@ -13,9 +13,9 @@ type Viewer struct {
 	MayAdmin   bool   `json:"mayAdmin"`
 }
 
-// Stream sends server-sent events until the request ends. The event "hello" has the viewer. Then each "frame" changes the view: first those of
-// the history, then new ones. "time" has the node's clock, and says that the page is up to date. A request that does not accept events gets only the
-// viewer.
+// Stream sends server-sent events until the request ends. The event "hello" has the viewer. Then each "frame" changes
+// the view: first those of the history, then new ones. "time" has the node's clock, and says that the page is up to
+// date. A request that does not accept events gets only the viewer.
 func (c *Console) Stream(w http.ResponseWriter, r *http.Request, v Viewer) {
 	secure(w.Header())
 	w.Header().Set("Cache-Control", "no-store")
@@ -29,7 +29,8 @@ func (c *Console) Stream(w http.ResponseWriter, r *http.Request, v Viewer) {
 	defer c.open()()
 
 	out := http.NewResponseController(w)
-	send := func(name string, data []byte) { _, _ = fmt.Fprintf(w, "event: %s\ndata: %s\n\n", name, data) } // Flush returns the error
+	// Flush returns the error
+	send := func(name string, data []byte) { _, _ = fmt.Fprintf(w, "event: %s\ndata: %s\n\n", name, data) }
 	quiet := time.NewTimer(keepAlive)
 	defer quiet.Stop()
 	base, next := c.history.start()

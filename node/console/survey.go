@@ -39,13 +39,22 @@ type survey struct {
 }
 
 func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
-	req := &clusterpb.NodeStatusRequest{Ranges: q.replicas, Shards: &clusterpb.ListShardsRequest{}, Events: &clusterpb.ListEventsRequest{
-		Filter: &eventpb.Filter{SinceUnixMicros: q.since.UnixMicro()}, After: q.after, Limit: maxEvents,
-	}}
+	req := &clusterpb.NodeStatusRequest{
+		Ranges: q.replicas,
+		Shards: &clusterpb.ListShardsRequest{},
+		Events: &clusterpb.ListEventsRequest{
+			Filter: &eventpb.Filter{SinceUnixMicros: q.since.UnixMicro()}, After: q.after, Limit: maxEvents,
+		},
+	}
 	if q.replicas {
 		req.Shards.Limit = q.shards
 	}
-	s := &survey{serving: map[uint64]uint64{}, leaders: map[uint64]uint64{}, usage: map[uint64]usageEntry{}, stuck: map[uint64]string{}}
+	s := &survey{
+		serving: map[uint64]uint64{},
+		leaders: map[uint64]uint64{},
+		usage:   map[uint64]usageEntry{},
+		stuck:   map[uint64]string{},
+	}
 	start := time.Now()
 	s.nodes, s.failures = c.cfg.AskAll(ctx, req)
 	readings := map[uint64]int64{}
@@ -65,7 +74,8 @@ func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
 	return s
 }
 
-// whyStuck returns the planner's reason, and the constraint if that has excluded the last node. It is empty unless the range is stuck.
+// whyStuck returns the planner's reason, and the constraint if that has excluded the last node. It is empty unless the
+// range is stuck.
 func whyStuck(x *metapb.Explanation) string {
 	if !x.Stuck {
 		return ""
@@ -120,8 +130,15 @@ func (s *survey) mergeEvents(after map[uint64]uint64) {
 			text = e.Caller + ": " + text
 		}
 		s.events = append(s.events, event{
-			ID: fmt.Sprint(e.NodeId, "/", e.Seq), Time: e.UnixMicros / 1000, Node: e.NodeId, Kind: enumName("KIND_", e.Kind), Group: e.Group, Shard: e.Shard,
-			Range: e.RangeId, Peer: e.PeerNodeId, Text: text,
+			ID:    fmt.Sprint(e.NodeId, "/", e.Seq),
+			Time:  e.UnixMicros / 1000,
+			Node:  e.NodeId,
+			Kind:  enumName("KIND_", e.Kind),
+			Group: e.Group,
+			Shard: e.Shard,
+			Range: e.RangeId,
+			Peer:  e.PeerNodeId,
+			Text:  text,
 		})
 	}
 }

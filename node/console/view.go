@@ -1,13 +1,15 @@
 package console
 
-// A view is the state of the cluster as a map. A key is the kind of its entry, followed by a slash and an id unless there is only one. The entries
-// are sent as JSON, and web/src/view.ts declares the same types. Times are Unix milliseconds.
+// A view is the state of the cluster as a map. A key is the kind of its entry, followed by a slash and an id unless
+// there is only one. The entries are sent as JSON, and web/src/view.ts declares the same types. Times are Unix
+// milliseconds.
 type view map[string]any
 
 // clusterEntry has the key "cluster".
 type clusterEntry struct {
 	Self uint64 `json:"self"`
-	// Reporter is the leader of `sys`, which reports the health of all nodes. 0: this node hears none, and reports what it knows itself.
+	// Reporter is the leader of `sys`, which reports the health of all nodes. 0: this node hears none, and reports what
+	// it knows itself.
 	Reporter          uint64 `json:"reporter,omitempty"`
 	FailedAfterMillis uint64 `json:"failedAfter,omitempty"`
 	// StaleSince is set while the records cannot be read. The view then has the last ones.
@@ -37,8 +39,9 @@ type nodeEntry struct {
 	Hears      []uint64 `json:"hears,omitempty"` // peers that it supports
 	Deaf       []uint64 `json:"deaf,omitempty"`  // peers that it does not support
 
-	Unreachable  string  `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
-	ClockSeconds float64 `json:"clock,omitempty"`       // how far its clock is ahead, if that is wrong; two significant digits
+	Unreachable string `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
+	// how far its clock is ahead, if that is wrong; two significant digits
+	ClockSeconds float64 `json:"clock,omitempty"`
 
 	Failovers string `json:"failovers,omitempty"` // describes them, if they are frequent
 	Remedy    string `json:"remedy,omitempty"`    // for those

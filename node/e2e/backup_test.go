@@ -47,7 +47,8 @@ func (s *saved) revisions() map[string]int64 {
 	return out
 }
 
-// hashes are those of all keyspaces at these revisions, from one node; a keyspace that is compacted at another one counts as another.
+// hashes are those of all keyspaces at these revisions, from one node; a keyspace that is compacted at another one
+// counts as another.
 func hashes(t *testing.T, cl *clientv3.Client, endpoint string, at map[string]int64) string {
 	t.Helper()
 	var out []string
@@ -70,7 +71,8 @@ func startWriter(t *testing.T, cl *clientv3.Client) (stop func() int64) {
 		defer close(done)
 		for i := 0; ctx.Err() == nil; i++ {
 			for _, ks := range []string{"default", "conf", "shards"} {
-				if _, err := cl.Put(withKeyspace(ctx, ks), fmt.Sprintf("%c/%d", 'a'+i%26, i%100), fmt.Sprint("later ", i)); err == nil {
+				if _, err := cl.Put(withKeyspace(ctx, ks), fmt.Sprintf("%c/%d", 'a'+i%26, i%100),
+					fmt.Sprint("later ", i)); err == nil {
 					n.Add(1)
 				}
 			}
@@ -83,7 +85,8 @@ func startWriter(t *testing.T, cl *clientv3.Client) (stop func() int64) {
 	}
 }
 
-// startMixed is a cluster of four, so that not every node has a replica of everything, with three keyspaces in which there is history.
+// startMixed is a cluster of four, so that not every node has a replica of everything, with three keyspaces in which
+// there is history.
 func startMixed(t *testing.T) (*cluster, *clientv3.Client) {
 	c := startCluster(t, 4)
 	c.cairn("keyspace", "create", "shards", "--sharded")
@@ -114,8 +117,9 @@ func startMixed(t *testing.T) (*cluster, *clientv3.Client) {
 	return c, cl
 }
 
-// A snapshot is what the cluster was at one moment of each keyspace, from whichever node it is taken and while clients write: the cluster
-// that is made of it has the same history, version by version, and continues from there, on as many nodes as join.
+// A snapshot is what the cluster was at one moment of each keyspace, from whichever node it is taken and while clients
+// write: the cluster that is made of it has the same history, version by version, and continues from there, on as many
+// nodes as join.
 func TestSnapshotAndRestore(t *testing.T) {
 	c, cl := startMixed(t)
 	stop := startWriter(t, cl)
@@ -131,7 +135,8 @@ func TestSnapshotAndRestore(t *testing.T) {
 		}
 	}
 	etcds := filepath.Join(dir, "etcd")
-	version, err := snapshot.SaveWithVersion(t.Context(), zap.NewNop(), clientv3.Config{Endpoints: []string{c.procs[0].addr}}, etcds)
+	version, err := snapshot.SaveWithVersion(t.Context(), zap.NewNop(),
+		clientv3.Config{Endpoints: []string{c.procs[0].addr}}, etcds)
 	if err != nil || version == "" {
 		t.Fatalf("etcd's client: %v", err)
 	}
@@ -241,7 +246,8 @@ func TestBadSnapshots(t *testing.T) {
 	} {
 		mustDo(t, os.WriteFile(bad, b, 0o600))
 		for _, args := range [][]string{{"snapshot", "status", bad}, {"snapshot", "restore", bad, "--store", store}} {
-			if out, err := run(30*time.Second, args...); err == nil || !strings.Contains(err.Error(), says) || !strings.Contains(err.Error(), "exit status 1") {
+			if out, err := run(30*time.Second, args...); err == nil || !strings.Contains(err.Error(), says) ||
+				!strings.Contains(err.Error(), "exit status 1") {
 				t.Errorf("%v: %q, %v; want %q", args, out, err, says)
 			}
 		}
@@ -253,10 +259,12 @@ func TestBadSnapshots(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "is not empty") || !strings.Contains(err.Error(), "exit status 1") {
 		t.Errorf("over a store: %v", err)
 	}
-	if _, err := run(30*time.Second, "snapshot", "restore", good); err == nil || !strings.Contains(err.Error(), "exit status 2") {
+	if _, err := run(30*time.Second, "snapshot", "restore", good); err == nil ||
+		!strings.Contains(err.Error(), "exit status 2") {
 		t.Errorf("without a store: %v", err)
 	}
-	if _, err := run(30*time.Second, "snapshot", "save", filepath.Join(dir, "none"), "--host", freeAddrs(t, 1)[0]); err == nil || !strings.Contains(err.Error(), "cannot reach the node") {
+	if _, err := run(30*time.Second, "snapshot", "save", filepath.Join(dir, "none"),
+		"--host", freeAddrs(t, 1)[0]); err == nil || !strings.Contains(err.Error(), "cannot reach the node") {
 		t.Errorf("of nobody: %v", err)
 	}
 	if left, _ := filepath.Glob(filepath.Join(dir, "none*")); len(left) != 0 { // the pattern is a good one

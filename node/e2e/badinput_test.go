@@ -37,11 +37,20 @@ func TestBadFlags(t *testing.T) {
 		{[]string{"start", "--store", t.TempDir(), "--listen", "nonsense"}, "--listen"},
 		{[]string{"start", "--store", t.TempDir(), "--listen", "127.0.0.1:99999"}, "--listen"},
 		{[]string{"start", "--store", t.TempDir(), "--listen", "0.0.0.0:23791"}, "dvertise"},
-		{[]string{"start", "--store", t.TempDir(), "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--join", "bad address"}, "join"},
-		{[]string{"start", "--store", t.TempDir(), "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--locality", "novalue"}, "locality"},
+		{[]string{
+			"start", "--store", t.TempDir(), "--listen", "127.0.0.1:0",
+			"--advertise", "127.0.0.1:1", "--join", "bad address",
+		}, "join"},
+		{[]string{
+			"start", "--store", t.TempDir(), "--listen", "127.0.0.1:0",
+			"--advertise", "127.0.0.1:1", "--locality", "novalue",
+		}, "locality"},
 		{[]string{"start", "--store", t.TempDir(), "--quota-backend-bytes", "1000"}, "--quota-backend-bytes"},
-		{[]string{"start", "--store", t.TempDir(), "--auto-compaction-mode", "sometimes", "--auto-compaction-retention", "1"}, "sometimes"},
-		{[]string{"start", "--store", t.TempDir(), "--auto-compaction-retention", "soon"}, "--auto-compaction-retention"},
+		{[]string{
+			"start", "--store", t.TempDir(), "--auto-compaction-mode", "sometimes", "--auto-compaction-retention", "1",
+		}, "sometimes"},
+		{[]string{"start", "--store", t.TempDir(), "--auto-compaction-retention", "soon"},
+			"--auto-compaction-retention"},
 		{[]string{"status", "--host", "127.0.0.1:1"}, "127.0.0.1:1"},
 		{[]string{"status", "-o", "yaml"}, "yaml"},
 		{[]string{"nonsense"}, "nonsense"},
@@ -114,7 +123,8 @@ func TestCorruptStore(t *testing.T) {
 		t.Fatalf("no manifest: %v", err)
 	}
 	for _, name := range names {
-		if err := os.WriteFile(name, []byte("this is no manifest, and long enough to be read as one"), 0o644); err != nil {
+		if err := os.WriteFile(name, []byte("this is no manifest, and long enough to be read as one"),
+			0o644); err != nil {
 			t.Fatal(err)
 		}
 	}

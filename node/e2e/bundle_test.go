@@ -14,7 +14,8 @@ import (
 	"time"
 )
 
-// A bundle has the records of all nodes that answer, also without a quorum. It has no secrets, and the planner decides the same on its inputs.
+// A bundle has the records of all nodes that answer, also without a quorum. It has no secrets, and the planner decides
+// the same on its inputs.
 func TestBundleAndReplay(t *testing.T) {
 	addrs := freeAddrs(t, 3)
 	db1 := newProc(t, "db1", addrs[0], "--name", "db1", "--secure", "--bootstrap-expect", "1")
@@ -25,7 +26,8 @@ func TestBundleAndReplay(t *testing.T) {
 		t.Helper()
 		eventually(t, 2*time.Minute, func() error {
 			bundle = filepath.Join(t.TempDir(), "bundle.zip")
-			out, err := run(2*time.Minute, strings.Fields(strings.Replace(command, "BUNDLE", bundle, 1)+" --host "+db1.store)...)
+			out, err := run(2*time.Minute,
+				strings.Fields(strings.Replace(command, "BUNDLE", bundle, 1)+" --host "+db1.store)...)
 			if !regexp.MustCompile(pattern).MatchString(fmt.Sprintf("%serror: %v", out, err)) {
 				return fmt.Errorf("cairn %s: got %q, %v; want %#q", command, out, err, pattern)
 			}
@@ -50,7 +52,12 @@ func TestBundleAndReplay(t *testing.T) {
 
 	want(`(db\d +\S+ +\d+ +-\n){3}`, "debug bundle BUNDLE")
 	files := readBundle(t, bundle)
-	for name, part := range map[string]string{"config.json": `"has_token": true`, "goroutines.txt": "cairn/node", "metrics.txt": "\ncairn_", "status.json": "replicas"} {
+	for name, part := range map[string]string{
+		"config.json":    `"has_token": true`,
+		"goroutines.txt": "cairn/node",
+		"metrics.txt":    "\ncairn_",
+		"status.json":    "replicas",
+	} {
 		if got := files["n2/"+name]; !strings.Contains(got, part) {
 			t.Errorf("n2/%s: got %.200q, want %q in it", name, got, part)
 		}
@@ -73,8 +80,11 @@ func TestBundleAndReplay(t *testing.T) {
 	out, err := run(time.Minute, "replay", bundle, "--since", "1h")
 	mustDo(t, err)
 	for _, pattern := range []string{
-		`db1 +election +r4 +became the leader`, `db1 +placement +r\d +decided: add a replica on db`, `db1 +health +- +db3 is unreachable`,
-		`warning: records of db2 are missing`, `the planner decides the same again: [1-9]`,
+		`db1 +election +r4 +became the leader`,
+		`db1 +placement +r\d +decided: add a replica on db`,
+		`db1 +health +- +db3 is unreachable`,
+		`warning: records of db2 are missing`,
+		`the planner decides the same again: [1-9]`,
 	} {
 		if !regexp.MustCompile(pattern).MatchString(out) {
 			t.Errorf("cairn replay: want %#q, got:\n%s", pattern, out)

@@ -53,11 +53,12 @@ func (c *cluster) check() (*checked, int) {
 	return found, cmd.ProcessState.ExitCode()
 }
 
-// A check of a cluster that is right says so, at rest and under load; of one with a node down it names which; and a byte that is
-// another in one store it finds, and names the node, the range and the key.
+// A check of a cluster that is right says so, at rest and under load; of one with a node down it names which; and a
+// byte that is another in one store it finds, and names the node, the range and the key.
 func TestDebugCheck(t *testing.T) {
 	c, bound := startKeyspaces(t)
-	if found, code := c.check(); code != 0 || len(found.Findings)+len(found.Unseen) > 0 || found.Summary.Ranges != 7 || found.Summary.Replicas != 21 {
+	if found, code := c.check(); code != 0 || len(found.Findings)+len(found.Unseen) > 0 ||
+		found.Summary.Ranges != 7 || found.Summary.Replicas != 21 {
 		t.Fatalf("at rest: exit %d, %+v", code, found)
 	}
 
@@ -80,7 +81,8 @@ func TestDebugCheck(t *testing.T) {
 	}
 	l.waitWrites(c, 50)
 	l.end()
-	last, err := cl.Get(t.Context(), "m", clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithSort(clientv3.SortByKey, clientv3.SortDescend))
+	last, err := cl.Get(t.Context(), "m", clientv3.WithPrefix(), clientv3.WithLimit(1),
+		clientv3.WithSort(clientv3.SortByKey, clientv3.SortDescend))
 	if err != nil || len(last.Kvs) != 1 {
 		t.Fatalf("%v, %v", last, err)
 	}
@@ -103,7 +105,8 @@ func TestDebugCheck(t *testing.T) {
 	if code := victim.term(); code != 0 {
 		t.Fatalf("it ended with %d", code)
 	}
-	if found, code = c.check(); code != 4 || len(found.Findings) > 0 || len(found.Unseen) != 1 || found.Unseen[0].Node != node || found.Unseen[0].Replicas != 7 {
+	if found, code = c.check(); code != 4 || len(found.Findings) > 0 || len(found.Unseen) != 1 ||
+		found.Unseen[0].Node != node || found.Unseen[0].Replicas != 7 {
 		t.Errorf("a node is down: exit %d, %+v", code, found)
 	}
 
@@ -116,7 +119,8 @@ func TestDebugCheck(t *testing.T) {
 	}
 	f := found.Findings[0]
 	where := fmt.Sprintf("at key %q, revision %d", last.Kvs[0].Key, last.Kvs[0].ModRevision)
-	if f.Part != "replicas" || f.Keyspace != "shards" || f.Node != node || f.Range == 0 || !strings.Contains(f.What, where) {
+	if f.Part != "replicas" || f.Keyspace != "shards" || f.Node != node ||
+		f.Range == 0 || !strings.Contains(f.What, where) {
 		t.Errorf("found %+v, and not n%d %s", f, node, where)
 	}
 }
@@ -187,8 +191,8 @@ func (c *cluster) waitUp(node uint64) {
 	})
 }
 
-// A keyspace that is dropped while it is used, and while a node is away: its clients are told so, and the node ends its replicas
-// when it is back; the name can be given again, to something empty.
+// A keyspace that is dropped while it is used, and while a node is away: its clients are told so, and the node ends its
+// replicas when it is back; the name can be given again, to something empty.
 func TestDropInUse(t *testing.T) {
 	c, bound := startKeyspaces(t)
 	cl := c.client(bound[:2]...)
@@ -196,13 +200,15 @@ func TestDropInUse(t *testing.T) {
 	l.waitWrites(c, 50)
 	away := c.procs[2]
 	away.kill()
-	if out := c.cairn("keyspace", "drop", "shards", "--yes-delete-all-of", "shards"); !strings.Contains(out, "3 ranges") {
+	if out := c.cairn("keyspace", "drop", "shards",
+		"--yes-delete-all-of", "shards"); !strings.Contains(out, "3 ranges") {
 		t.Errorf("drop printed %q", out)
 	}
 	c.eventually(20*time.Second, func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		if _, err := cl.Put(ctx, "m", "x"); err == nil || !strings.Contains(err.Error(), "keyspace shards does not exist") {
+		if _, err := cl.Put(ctx, "m", "x"); err == nil ||
+			!strings.Contains(err.Error(), "keyspace shards does not exist") {
 			return fmt.Errorf("a client is told %v", err)
 		}
 		return nil

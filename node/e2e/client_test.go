@@ -43,7 +43,8 @@ func (c *cluster) cut(ctx context.Context, name string, keys ...string) {
 	}
 }
 
-// mostLed returns the process that leads the most ranges of made keyspaces, once every range is led and has three voters.
+// mostLed returns the process that leads the most ranges of made keyspaces, once every range is led and has three
+// voters.
 func (c *cluster) mostLed() (found *proc) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {
@@ -170,7 +171,10 @@ func scanAtOneRevision(t *testing.T, ctx context.Context, kv client.KV, want []s
 	if count != int64(len(want)) { // one more, one less
 		t.Errorf("%d keys are counted", count)
 	}
-	if again := scanned(t, ctx, kv, client.ScanOptions{Span: client.Prefix("k5/"), Revision: revision}); len(again) != 49 {
+	if again := scanned(t, ctx, kv, client.ScanOptions{
+		Span:     client.Prefix("k5/"),
+		Revision: revision,
+	}); len(again) != 49 {
 		t.Errorf("%d keys below k5/ at revision %d", len(again), revision)
 	}
 }
@@ -205,7 +209,10 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 	revision, err := kv.Put(ctx, "k0/001", []byte("newer"))
 	mustDo(t, err)
 	mustDo(t, kv.Compact(ctx, revision))
-	if _, err := kv.GetRange(ctx, client.Query{Span: client.Prefix("k0/"), Revision: got.ModRevision}); !errors.Is(err, client.ErrCompacted) {
+	if _, err := kv.GetRange(ctx, client.Query{
+		Span:     client.Prefix("k0/"),
+		Revision: got.ModRevision,
+	}); !errors.Is(err, client.ErrCompacted) {
 		t.Errorf("a compacted revision: %v", err)
 	}
 	for _, err := range kv.Scan(ctx, client.ScanOptions{Revision: got.ModRevision}) {
@@ -213,7 +220,10 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 			t.Errorf("a scan at a compacted revision: %v", err)
 		}
 	}
-	if _, err := cl.GetRange(ctx, client.Query{Span: client.Prefix("a"), Revision: 1 << 40}); !errors.Is(err, client.ErrFutureRevision) {
+	if _, err := cl.GetRange(ctx, client.Query{
+		Span:     client.Prefix("a"),
+		Revision: 1 << 40,
+	}); !errors.Is(err, client.ErrFutureRevision) {
 		t.Errorf("a future revision: %v", err)
 	}
 	_, err = cl.Keyspace("nowhere").Put(ctx, "a", nil)
@@ -226,7 +236,8 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 	}
 }
 
-// A client that knows how things were before a cut, a merge, or before the keyspace was dropped and made anew finds out silently.
+// A client that knows how things were before a cut, a merge, or before the keyspace was dropped and made anew finds out
+// silently.
 func stale(t *testing.T, ctx context.Context, c *cluster) {
 	c.cut(ctx, "old")
 	c.wantOutput("exit 0", "policy set balance=off") // a leader that moves would make the routes stale again
@@ -310,7 +321,8 @@ func (l *clientLoad) write(ctx context.Context, id int) {
 	}
 }
 
-// count writes a register of its own, again and again, and reads it: no read may show less than what was acknowledged before.
+// count writes a register of its own, again and again, and reads it: no read may show less than what was acknowledged
+// before.
 func (l *clientLoad) count(ctx context.Context, id int) {
 	key, acked := fmt.Sprintf("k%d/register", id), 0
 	for n := 1; ctx.Err() == nil; n++ {
@@ -378,8 +390,8 @@ func (l *clientLoad) verify(t *testing.T, ctx context.Context) {
 	}
 }
 
-// Under load ranges are cut, and the node that leads most of them is killed with kill -9, twice. No answer is wrong, what was
-// acknowledged is there, nothing is written twice, and in the end all goes straight to the leaders again.
+// Under load ranges are cut, and the node that leads most of them is killed with kill -9, twice. No answer is wrong,
+// what was acknowledged is there, nothing is written twice, and in the end all goes straight to the leaders again.
 func TestGoClientFailover(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)

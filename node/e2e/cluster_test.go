@@ -73,7 +73,8 @@ func newProc(t *testing.T, name, addr string, args ...string) *proc {
 // saveLog writes the log to a file below out/e2e. Printed, the logs of a cluster would bury the test's own message.
 func (p *proc) saveLog() {
 	path, err := filepath.Abs(filepath.Join("../../out/e2e", p.t.Name(), p.name+"-"+p.addr+".log"))
-	if err = errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(p.log.String()), 0o644)); err != nil {
+	if err = errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755),
+		os.WriteFile(path, []byte(p.log.String()), 0o644)); err != nil {
 		p.t.Error(err)
 	}
 	lines := strings.Split(strings.TrimSpace(p.log.String()), "\n")
@@ -150,7 +151,10 @@ func startCluster(t *testing.T, n int, flags ...string) *cluster {
 	addrs := freeAddrs(t, n)
 	c := &cluster{t: t}
 	for i, a := range addrs {
-		args := []string{"--join", strings.Join(addrs, ","), "--bootstrap-expect", fmt.Sprint(n), "--locality", fmt.Sprintf("zone=z%d", i+1)}
+		args := []string{
+			"--join", strings.Join(addrs, ","), "--bootstrap-expect", fmt.Sprint(n),
+			"--locality", fmt.Sprintf("zone=z%d", i+1),
+		}
 		c.procs = append(c.procs, newProc(t, fmt.Sprintf("node%d", i+1), a, append(args, flags...)...))
 	}
 	for _, p := range c.procs {
@@ -230,7 +234,8 @@ func (c *cluster) status(p *proc) (*status, error) {
 	return s, json.Unmarshal([]byte(out), s)
 }
 
-// waitReplicated waits until every range has a leader and at least that many voters: Cairn's own have five where five nodes are.
+// waitReplicated waits until every range has a leader and at least that many voters: Cairn's own have five where five
+// nodes are.
 func (c *cluster) waitReplicated(voters int) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {

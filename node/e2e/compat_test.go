@@ -151,7 +151,8 @@ func TestReleasedRoutesExist(t *testing.T) {
 	}
 }
 
-// releasedCluster is a secure cluster that the last release has created. Its database always runs the release, and so do its clients.
+// releasedCluster is a secure cluster that the last release has created. Its database always runs the release, and so
+// do its clients.
 type releasedCluster struct {
 	*cluster
 	cairn, shardKV string // binaries of the release
@@ -162,7 +163,12 @@ type releasedCluster struct {
 }
 
 func startReleased(t *testing.T) *releasedCluster {
-	c := &releasedCluster{cluster: &cluster{t: t}, cairn: releasedFile(t, "bin/cairn"), shardKV: releasedFile(t, "bin/shardkv"), want: map[string]string{}}
+	c := &releasedCluster{
+		cluster: &cluster{t: t},
+		cairn:   releasedFile(t, "bin/cairn"),
+		shardKV: releasedFile(t, "bin/shardkv"),
+		want:    map[string]string{},
+	}
 	token, err := execute(c.cairn, "token create --bootstrap")
 	mustDo(t, err)
 	addrs, sockets := freeAddrs(t, 6), shortDir(t)
@@ -170,7 +176,8 @@ func startReleased(t *testing.T) *releasedCluster {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[3+i]
 		socket := filepath.Join(sockets, name)
 		c.background(c.shardKV, fmt.Sprintf("serve --dir %s --listen %s --socket %s", t.TempDir(), endpoint, socket))
-		p := newProc(t, name, addr, "--name", name, "--secure", "--join", strings.Join(addrs[:3], ","), "--bootstrap-expect", "3",
+		p := newProc(t, name, addr, "--name", name, "--secure",
+			"--join", strings.Join(addrs[:3], ","), "--bootstrap-expect", "3",
 			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
 		p.exe, p.env = c.cairn, []string{"CAIRN_TOKEN=" + strings.TrimSpace(token)}
 		p.start()
@@ -179,9 +186,15 @@ func startReleased(t *testing.T) *releasedCluster {
 	c.await(c.cairn, "status --ranges", `(?s)(active.*){3}((db\d:\d+\s){3}.*){4}`)
 	c.certs = filepath.Join(t.TempDir(), "app")
 	for _, command := range []string{
-		"keyspace create split --sharded", "range split --keyspace split --key m", "shard-group create orders --shards 4 --wait",
-		"user add app --role viewer --out " + c.certs, "user grant app --role readwrite --keyspace split", "token create", "policy set failed_after=7m",
-		"config set orders --file " + c.file("commit_delay: 1ms"), "config rollout orders --stages 1 --settle 1ms --bake 3s --wait",
+		"keyspace create split --sharded",
+		"range split --keyspace split --key m",
+		"shard-group create orders --shards 4 --wait",
+		"user add app --role viewer --out " + c.certs,
+		"user grant app --role readwrite --keyspace split",
+		"token create",
+		"policy set failed_after=7m",
+		"config set orders --file " + c.file("commit_delay: 1ms"),
+		"config rollout orders --stages 1 --settle 1ms --bake 3s --wait",
 	} {
 		c.await(c.cairn, command, "")
 	}
@@ -202,7 +215,8 @@ func startReleased(t *testing.T) *releasedCluster {
 func (c *releasedCluster) await(exe, command, pattern string) (out string) {
 	c.t.Helper()
 	c.eventually(2*time.Minute, func() (err error) {
-		if out, err = execute(exe, command+" --host "+c.procs[0].store); err == nil && !regexp.MustCompile(pattern).MatchString(out) {
+		if out, err = execute(exe, command+" --host "+c.procs[0].store); err == nil &&
+			!regexp.MustCompile(pattern).MatchString(out) {
 			err = fmt.Errorf("cairn %s: want %#q, got:\n%s", command, pattern, out)
 		}
 		return err
@@ -214,7 +228,8 @@ func (c *releasedCluster) await(exe, command, pattern string) (out string) {
 func (c *releasedCluster) retry(keyspace string, f func(context.Context) error) {
 	c.t.Helper()
 	c.eventually(2*time.Minute, func() error {
-		ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(c.t.Context(), "cairn-keyspace", keyspace), 10*time.Second)
+		ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(c.t.Context(), "cairn-keyspace", keyspace),
+			10*time.Second)
 		defer cancel()
 		return f(ctx)
 	})
@@ -224,7 +239,8 @@ func (c *releasedCluster) retry(keyspace string, f func(context.Context) error) 
 func (c *releasedCluster) database(verb, args string) (out string) {
 	c.t.Helper()
 	c.eventually(2*time.Minute, func() (err error) {
-		out, err = execute(c.shardKV, fmt.Sprintf("%s --group orders --cairn %s --certs %s %s", verb, c.procs[0].addr, c.certs, args))
+		out, err = execute(c.shardKV, fmt.Sprintf("%s --group orders --cairn %s --certs %s %s",
+			verb, c.procs[0].addr, c.certs, args))
 		return err
 	})
 	return strings.TrimSpace(out)
@@ -236,7 +252,8 @@ func (c *releasedCluster) write() {
 	c.want[key] = value
 	c.database("put", key+" "+value)
 	c.retry("split", func(ctx context.Context) error {
-		_, err := c.etcd.Txn(ctx).Then(clientv3.OpPut("a"+key, value), clientv3.OpPut("z"+key, value, clientv3.WithLease(c.lease))).Commit()
+		_, err := c.etcd.Txn(ctx).Then(clientv3.OpPut("a"+key, value),
+			clientv3.OpPut("z"+key, value, clientv3.WithLease(c.lease))).Commit()
 		return err
 	})
 }
@@ -265,12 +282,16 @@ func (c *releasedCluster) checkKeys(cl *clientv3.Client) {
 func (c *releasedCluster) checkOutput() {
 	c.t.Helper()
 	for _, command := range []string{
-		"status --ranges", "node ls", "node matrix", "keyspace ls", "range ls", "range show r4", "range why r4", "policy show",
-		"shard-group ls", "shard-group show orders", "shard ls orders", "shard show orders/0", "shard why orders/0", "op ls --all", "op show 1", "events",
-		"config ls", "config history orders", "config status orders", "upgrade status", "user ls", "token ls", "cert ls", "ca status", "debug check",
+		"status --ranges", "node ls", "node matrix", "keyspace ls", "range ls",
+		"range show r4", "range why r4", "policy show",
+		"shard-group ls", "shard-group show orders", "shard ls orders", "shard show orders/0",
+		"shard why orders/0", "op ls --all", "op show 1", "events",
+		"config ls", "config history orders", "config status orders", "upgrade status",
+		"user ls", "token ls", "cert ls", "ca status", "debug check",
 	} {
 		c.eventually(time.Minute, func() error { // the state can change between the two
-			old, now := fields(c.t, c.await(c.cairn, command+" -o json", "")), fields(c.t, c.await(binary, command+" -o json", ""))
+			old, now := fields(c.t, c.await(c.cairn, command+" -o json", "")), fields(c.t,
+				c.await(binary, command+" -o json", ""))
 			if gone := missing(old, now); len(gone) > 0 || len(old) == 0 {
 				return fmt.Errorf("cairn %s -o json: of %d fields, these are gone: %q", command, len(old), gone)
 			}
@@ -279,8 +300,8 @@ func (c *releasedCluster) checkOutput() {
 	}
 }
 
-// Nodes of the release are killed and replaced one at a time, and then go back. So each version opens the stores of the other, and both work in one
-// cluster.
+// Nodes of the release are killed and replaced one at a time, and then go back. So each version opens the stores of the
+// other, and both work in one cluster.
 func TestReleasedClusterKeepsWorking(t *testing.T) {
 	c := startReleased(t)
 	c.write()

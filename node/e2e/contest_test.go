@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/api/lockpb"
 )
 
-// etcd's lock and election services, and its clients' own locks beside them: all are one contest. Tokens grow from owner to owner.
+// etcd's lock and election services, and its clients' own locks beside them: all are one contest. Tokens grow from
+// owner to owner.
 func TestContests(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 120*time.Second)
@@ -61,7 +62,8 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 	mine, theirs := granted(t, ctx, cl, 60), granted(t, ctx, other, 60)
 
 	first, err := l.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: mine})
-	if err != nil || string(first.Key) != fmt.Sprintf("locks/one/%x", mine) || first.Rev == 0 || first.Header.Revision != first.Rev {
+	if err != nil || string(first.Key) != fmt.Sprintf("locks/one/%x", mine) ||
+		first.Rev == 0 || first.Header.Revision != first.Rev {
 		t.Fatalf("%v, %v", first, err)
 	}
 	again, err := l.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: mine})
@@ -100,7 +102,8 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 	if after.err != nil || after.resp.Rev <= got.resp.Rev {
 		t.Fatalf("after the lease ended: %+v", after)
 	}
-	// A data node that keeps the largest token it has seen refuses the owner that was, and takes what comes from the present one.
+	// A data node that keeps the largest token it has seen refuses the owner that was, and takes what comes from the
+	// present one.
 	if first.Rev >= got.resp.Rev || got.resp.Rev >= after.resp.Rev {
 		t.Errorf("tokens %d, %d, %d", first.Rev, got.resp.Rev, after.resp.Rev)
 	}
@@ -128,7 +131,8 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 	cl := c.client(c.procs[2].addr)
 	e := electionpb.NewElectionClient(cl.ActiveConnection())
 	name := []byte("elections/one")
-	if _, err := e.Leader(ctx, &electionpb.LeaderRequest{Name: name}); grpcstatus.Convert(err).Message() != "election: no leader" {
+	if _, err := e.Leader(ctx,
+		&electionpb.LeaderRequest{Name: name}); grpcstatus.Convert(err).Message() != "election: no leader" {
 		t.Errorf("nobody leads: %v", err)
 	}
 	observing, end := context.WithCancel(ctx)
@@ -137,7 +141,11 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a, err := e.Campaign(ctx, &electionpb.CampaignRequest{Name: name, Lease: granted(t, ctx, cl, 60), Value: []byte("a")})
+	a, err := e.Campaign(ctx, &electionpb.CampaignRequest{
+		Name:  name,
+		Lease: granted(t, ctx, cl, 60),
+		Value: []byte("a"),
+	})
 	if err != nil || a.Leader.Rev == 0 || string(a.Leader.Name) != string(name) {
 		t.Fatalf("%v, %v", a, err)
 	}
@@ -163,7 +171,8 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 		next <- won{resp, err}
 	}()
 	waiters(t, ctx, cl, "elections/one/", 2)
-	if l, err := e.Leader(ctx, &electionpb.LeaderRequest{Name: name}); err != nil || string(l.Kv.Value) != "a2" || l.Kv.CreateRevision != a.Leader.Rev {
+	if l, err := e.Leader(ctx, &electionpb.LeaderRequest{Name: name}); err != nil ||
+		string(l.Kv.Value) != "a2" || l.Kv.CreateRevision != a.Leader.Rev {
 		t.Errorf("%v, %v", l, err)
 	}
 	if _, err := e.Resign(ctx, &electionpb.ResignRequest{Leader: a.Leader}); err != nil {
@@ -174,10 +183,14 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 		t.Fatalf("%+v", b)
 	}
 	sees("b")
-	if _, err := e.Proclaim(ctx, &electionpb.ProclaimRequest{Leader: a.Leader, Value: []byte("a3")}); grpcstatus.Convert(err).Message() != "election: not leader" {
+	if _, err := e.Proclaim(ctx, &electionpb.ProclaimRequest{
+		Leader: a.Leader,
+		Value:  []byte("a3"),
+	}); grpcstatus.Convert(err).Message() != "election: not leader" {
 		t.Errorf("who has resigned proclaims: %v", err)
 	}
-	if _, err := e.Resign(ctx, &electionpb.ResignRequest{}); grpcstatus.Convert(err).Message() != `"leader" field must be provided` {
+	if _, err := e.Resign(ctx,
+		&electionpb.ResignRequest{}); grpcstatus.Convert(err).Message() != `"leader" field must be provided` {
 		t.Errorf("nothing to resign: %v", err)
 	}
 }
@@ -282,7 +295,8 @@ func opened(t *testing.T, cl *clientv3.Client) *concurrency.Session {
 func lockOverJSON(t *testing.T, ctx context.Context, c *cluster) {
 	post := func(path, body string) map[string]any {
 		t.Helper()
-		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+c.procs[1].addr+path, bytes.NewBufferString(body))
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost,
+			"http://"+c.procs[1].addr+path, bytes.NewBufferString(body))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -300,7 +314,8 @@ func lockOverJSON(t *testing.T, ctx context.Context, c *cluster) {
 	name := base64.StdEncoding.EncodeToString([]byte("json"))
 	lock := post("/v3/lock/lock", `{"name":"`+name+`"}`)
 	key, _ := lock["key"].(string)
-	if raw, err := base64.StdEncoding.DecodeString(key); err != nil || !bytes.HasPrefix(raw, []byte("json/")) || lock["rev"] == nil {
+	if raw, err := base64.StdEncoding.DecodeString(key); err != nil ||
+		!bytes.HasPrefix(raw, []byte("json/")) || lock["rev"] == nil {
 		t.Errorf("%v", lock)
 	}
 	post("/v3/lock/unlock", `{"key":"`+key+`"}`)

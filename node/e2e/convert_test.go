@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 )
 
-// `default` becomes a sharded keyspace while a client uses it. etcd's recipes then work on 50 ranges that split and merge.
+// `default` becomes a sharded keyspace while a client uses it. etcd's recipes then work on 50 ranges that split and
+// merge.
 func TestConvertedKeyspace(t *testing.T) {
 	c := startCluster(t, 3)
 	cl, ctx := c.client(), in(t, "default")
@@ -67,10 +68,16 @@ func convert(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client)
 	events := cl.Watch(ctx, "converted/", clientv3.WithPrefix(), clientv3.WithRev(revisions[0]))
 	c.refused("have gaps", "keyspace", "convert", "default", "--sharded")
 	c.refused("has not started", "keyspace", "convert", "default", "--finish", "--yes")
-	for _, s := range []struct{ flag, kind string }{{"--sharded", "converting"}, {"--single", "single"}, {"--sharded", "converting"}, {"--finish", "sharded"}} {
+	for _, s := range []struct{ flag, kind string }{
+		{"--sharded", "converting"},
+		{"--single", "single"},
+		{"--sharded", "converting"},
+		{"--finish", "sharded"},
+	} {
 		c.refused("single range", "range", "split", "--keyspace", "default", "--key", "m")
 		c.cairn("keyspace", "convert", "default", s.flag, "--yes")
-		if out, gap := c.cairn("keyspace", "ls"), step(); !regexp.MustCompile(`default +`+s.kind).MatchString(out) || (gap == 1) != (s.kind == "single") {
+		if out, gap := c.cairn("keyspace", "ls"), step(); !regexp.MustCompile(`default +`+s.kind).MatchString(out) ||
+			(gap == 1) != (s.kind == "single") {
 			t.Errorf("after %s: got a gap of %d, and %s", s.flag, gap, out)
 		}
 	}
@@ -86,7 +93,8 @@ func convert(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client)
 		}
 		for _, ev := range resp.Events {
 			if ev.Kv.ModRevision != revisions[0] {
-				t.Fatalf("got %s of %s at revision %d, want revision %d", ev.Type, ev.Kv.Key, ev.Kv.ModRevision, revisions[0])
+				t.Fatalf("got %s of %s at revision %d, want revision %d",
+					ev.Type, ev.Kv.Key, ev.Kv.ModRevision, revisions[0])
 			}
 			revisions = revisions[1:]
 		}
@@ -102,7 +110,10 @@ func reshape(ctx context.Context, admin clusterpb.ClusterClient, at []string) (s
 		defer tick.Stop()
 		for {
 			i := rand.IntN(len(at) - 1) // errors do not matter: a node is killed meanwhile
-			if _, err := admin.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: "default", Key: []byte(at[i])}); err == nil {
+			if _, err := admin.MergeRange(ctx, &clusterpb.MergeRangeRequest{
+				Keyspace: "default",
+				Key:      []byte(at[i]),
+			}); err == nil {
 				merges++
 			}
 			_, _ = admin.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: "default", Key: []byte(at[i+1])})
@@ -131,7 +142,9 @@ func transfers(t *testing.T, ctx context.Context, c *cluster) {
 		s.Put(key, strconv.Itoa(n+amount))
 	}
 	var wg sync.WaitGroup
-	for _, level := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads} {
+	for _, level := range []concurrency.Isolation{
+		concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads,
+	} {
 		cl := c.client()
 		wg.Go(func() {
 			for done := 0; done < 20; {
@@ -143,7 +156,8 @@ func transfers(t *testing.T, ctx context.Context, c *cluster) {
 				}, concurrency.WithIsolation(level), concurrency.WithAbortContext(ctx))
 				if err == nil {
 					done++
-				} else if t.Logf("a transfer at level %d: %v", level, err); ctx.Err() != nil { // on a busy machine, an outcome may be unknown
+				} else if t.Logf("a transfer at level %d: %v", level, err); ctx.Err() != nil {
+					// On a busy machine, an outcome may be unknown.
 					t.Errorf("level %d: only %d transfers", level, done)
 					return
 				}

@@ -39,7 +39,8 @@ func TestEtcdClient(t *testing.T) {
 	t.Run("the leader moves", func(t *testing.T) { moveLeader(t, c) })
 }
 
-// moveLeader moves the leadership of default once around, as etcdctl move-leader does: the leader's node is asked, and no other.
+// moveLeader moves the leadership of default once around, as etcdctl move-leader does: the leader's node is asked, and
+// no other.
 func moveLeader(t *testing.T, c *cluster) {
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
@@ -130,7 +131,8 @@ func (s *session) putGetDelete() {
 	s.want("revisions count by one", second.Header.Revision, first+1)
 	s.want("previous value", string(second.PrevKv.Value), "1")
 	kv := s.get("a").Kvs[0]
-	s.want("value and versions", row(string(kv.Value), kv.CreateRevision-first, kv.ModRevision-first, kv.Version), "2 0 1 2")
+	s.want("value and versions", row(string(kv.Value), kv.CreateRevision-first, kv.ModRevision-first, kv.Version),
+		"2 0 1 2")
 	s.put("a", "", clientv3.WithIgnoreValue())
 	s.want("ignore_value keeps it", string(s.get("a").Kvs[0].Value), "2")
 	d, err := s.cl.Delete(s.ctx, s.key("a"), clientv3.WithPrevKV())
@@ -157,17 +159,21 @@ func (s *session) ranges() {
 	page := s.get("r/", clientv3.WithPrefix(), clientv3.WithLimit(2))
 	s.want("limit", row(s.keys(page), page.More, page.Count), "r/a r/b true 5")
 	s.want("range end is exclusive", s.keys(s.get("r/b", clientv3.WithRange(s.key("r/d")))), "r/b r/c")
-	s.want("descending by revision", s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortDescend))),
+	s.want("descending by revision",
+		s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortDescend))),
 		"r/b r/d r/a r/c r/e")
-	s.want("by value", s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByValue, clientv3.SortAscend))),
+	s.want("by value",
+		s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByValue, clientv3.SortAscend))),
 		"r/e r/c r/a r/d r/b")
 	only := s.get("r/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 	s.want("count only", row(only.Count, len(only.Kvs)), "5 0")
 	s.want("keys only", len(s.get("r/", clientv3.WithPrefix(), clientv3.WithKeysOnly()).Kvs[0].Value), 0)
 	mid := all.Kvs[0].ModRevision
 	s.want("min mod revision", s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithMinModRev(mid))), "r/a r/b r/d")
-	s.want("max create revision", s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithMaxCreateRev(mid))), "r/a r/c r/e")
-	s.want("serializable sees a write of this node's own client", s.get("r/a", clientv3.WithSerializable()).Kvs != nil, true)
+	s.want("max create revision", s.keys(s.get("r/", clientv3.WithPrefix(), clientv3.WithMaxCreateRev(mid))),
+		"r/a r/c r/e")
+	s.want("serializable sees a write of this node's own client",
+		s.get("r/a", clientv3.WithSerializable()).Kvs != nil, true)
 	d, err := s.cl.Delete(s.ctx, s.key("r/"), clientv3.WithPrefix())
 	if err != nil {
 		s.Fatal(err)
@@ -206,15 +212,21 @@ func (s *session) transactions() {
 		}
 		return r
 	}
-	r := txn([]clientv3.Cmp{clientv3.Compare(clientv3.Value(k), "=", "1"), clientv3.Compare(clientv3.Version(k), "=", 1)},
+	r := txn([]clientv3.Cmp{
+		clientv3.Compare(clientv3.Value(k), "=", "1"), clientv3.Compare(clientv3.Version(k), "=", 1),
+	},
 		[]clientv3.Op{clientv3.OpPut(k, "2"), clientv3.OpGet(k)}, nil)
-	s.want("the transaction sees its own write", row(r.Succeeded, string(r.Responses[1].GetResponseRange().Kvs[0].Value)), "true 2")
+	s.want("the transaction sees its own write",
+		row(r.Succeeded, string(r.Responses[1].GetResponseRange().Kvs[0].Value)), "true 2")
 	rev := s.get("t").Kvs[0].ModRevision
 	s.want("its writes have its revision", rev, r.Header.Revision)
 	for i, cmp := range []clientv3.Cmp{
-		clientv3.Compare(clientv3.ModRevision(k), "=", rev), clientv3.Compare(clientv3.CreateRevision(k), "<", rev),
-		clientv3.Compare(clientv3.CreateRevision(s.key("absent")), "=", 0), clientv3.Compare(clientv3.LeaseValue(k), "=", 0),
-		clientv3.Compare(clientv3.Value(k), "!=", "1"), clientv3.Compare(clientv3.Value(k), ">", "1"),
+		clientv3.Compare(clientv3.ModRevision(k), "=", rev),
+		clientv3.Compare(clientv3.CreateRevision(k), "<", rev),
+		clientv3.Compare(clientv3.CreateRevision(s.key("absent")), "=", 0),
+		clientv3.Compare(clientv3.LeaseValue(k), "=", 0),
+		clientv3.Compare(clientv3.Value(k), "!=", "1"),
+		clientv3.Compare(clientv3.Value(k), ">", "1"),
 		clientv3.Compare(clientv3.Version(k), ">", 0).WithPrefix(),
 	} {
 		s.want(fmt.Sprint("comparison ", i), txn([]clientv3.Cmp{cmp}, nil, nil).Succeeded, true)
@@ -223,7 +235,8 @@ func (s *session) transactions() {
 		[]clientv3.Op{clientv3.OpTxn([]clientv3.Cmp{clientv3.Compare(clientv3.Value(k), "=", "2")},
 			[]clientv3.Op{clientv3.OpDelete(k, clientv3.WithPrevKV())}, nil)})
 	nested := r.Responses[0].GetResponseTxn()
-	s.want("the other way, nested", row(r.Succeeded, nested.Succeeded, nested.Responses[0].GetResponseDeleteRange().Deleted), "false true 1")
+	s.want("the other way, nested",
+		row(r.Succeeded, nested.Succeeded, nested.Responses[0].GetResponseDeleteRange().Deleted), "false true 1")
 	before := s.get("t2").Header.Revision
 	txn(nil, []clientv3.Op{clientv3.OpGet(k)}, nil)
 	s.want("a transaction that reads takes no revision", s.get("t2").Header.Revision, before)
@@ -232,7 +245,8 @@ func (s *session) transactions() {
 		many = append(many, clientv3.OpPut(s.key(fmt.Sprintf("many/%03d", i)), "v"))
 	}
 	txn(nil, many, nil)
-	s.want("128 puts, one revision", s.get("many/", clientv3.WithPrefix(), clientv3.WithMinModRev(before+1), clientv3.WithMaxModRev(before+1)).Count, 128)
+	s.want("128 puts, one revision", s.get("many/", clientv3.WithPrefix(),
+		clientv3.WithMinModRev(before+1), clientv3.WithMaxModRev(before+1)).Count, 128)
 	_, err := s.cl.Txn(s.ctx).Then(append(many, clientv3.OpPut(s.key("one more"), "v"))...).Commit()
 	s.want("129 operations", err, rpctypes.ErrTooManyOps)
 	_, err = s.cl.Txn(s.ctx).Then(clientv3.OpPut(k, "1"), clientv3.OpPut(k, "2")).Commit()

@@ -162,7 +162,8 @@ func TestSnapshotCatchUp(t *testing.T) {
 	c.eventually(2*time.Minute, func() error {
 		opctx, done := context.WithTimeout(ctx, 5*time.Second)
 		defer done()
-		resp, err := cl.Get(opctx, "snap/", clientv3.WithPrefix(), clientv3.WithCountOnly(), clientv3.WithSerializable())
+		resp, err := cl.Get(opctx, "snap/", clientv3.WithPrefix(),
+			clientv3.WithCountOnly(), clientv3.WithSerializable())
 		if err != nil {
 			return err
 		}

@@ -11,7 +11,8 @@ import (
 	"time"
 )
 
-// buildOlder builds a binary whose stores have an older Pebble format, and which therefore reads older table formats only.
+// buildOlder builds a binary whose stores have an older Pebble format, and which therefore reads older table formats
+// only.
 func buildOlder(t *testing.T) string {
 	t.Helper()
 	source, err := filepath.Abs("../../kv/engine/format.go")
@@ -22,17 +23,22 @@ func buildOlder(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const now, older = "const storeFormat = pebble.FormatValueSeparation", "const storeFormat = pebble.FormatTableFormatV6"
+	const now, older = "const storeFormat = pebble.FormatValueSeparation",
+		"const storeFormat = pebble.FormatTableFormatV6"
 	if !strings.Contains(string(code), now) {
 		t.Fatalf("%s does not contain %q: the store format was raised, choose the one before it here", source, now)
 	}
 	dir := t.TempDir()
-	replaced, overlay, exe := filepath.Join(dir, "format.go"), filepath.Join(dir, "overlay.json"), filepath.Join(dir, "cairn")
+	replaced, overlay, exe := filepath.Join(dir, "format.go"), filepath.Join(dir,
+		"overlay.json"), filepath.Join(dir, "cairn")
 	replace, err := json.Marshal(map[string]map[string]string{"Replace": {source: replaced}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for path, content := range map[string]string{replaced: strings.Replace(string(code), now, older, 1), overlay: string(replace)} {
+	for path, content := range map[string]string{
+		replaced: strings.Replace(string(code), now, older, 1),
+		overlay:  string(replace),
+	} {
 		if err := os.WriteFile(path, []byte(content), 0o644); err != nil {
 			t.Fatal(err)
 		}
@@ -79,7 +85,8 @@ func TestMixedStoreFormats(t *testing.T) {
 				if !strings.Contains(p.log.String(), "snapshot installed") {
 					t.Errorf("%s has its replicas, but not from a snapshot", p.name)
 				}
-				if resp, err := c.client(p.addr).Get(ctx, "format"); err != nil || len(resp.Kvs) != 1 || string(resp.Kvs[0].Value) != name {
+				if resp, err := c.client(p.addr).Get(ctx, "format"); err != nil ||
+					len(resp.Kvs) != 1 || string(resp.Kvs[0].Value) != name {
 					t.Errorf("%s: read %v, %v", p.name, resp, err)
 				}
 			}

@@ -64,7 +64,8 @@ func TestFullDisk(t *testing.T) {
 	}
 	log := strings.TrimSpace(p.log.String())
 	last := log[strings.LastIndexByte(log, '\n')+1:]
-	if !strings.HasPrefix(last, "cairn: the disk is full: free disk space") || strings.Count(log, "no space left") != 1 {
+	if !strings.HasPrefix(last, "cairn: the disk is full: free disk space") ||
+		strings.Count(log, "no space left") != 1 {
 		t.Errorf("the log does not end with the one message about the full disk: %s", last)
 	}
 	mount(syscall.MS_REMOUNT, "200m")

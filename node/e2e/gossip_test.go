@@ -58,7 +58,9 @@ func (c *cluster) findEachOther() {
 				return err
 			}
 			for _, o := range c.alive() {
-				if !slices.ContainsFunc(s.Nodes, func(n statusNode) bool { return n.Address == o.addr && n.State == "active" }) {
+				if !slices.ContainsFunc(s.Nodes, func(n statusNode) bool {
+					return n.Address == o.addr && n.State == "active"
+				}) {
 					return fmt.Errorf("%s at %s does not find %s at %s: %+v", p.name, p.addr, o.name, o.addr, s.Nodes)
 				}
 			}
@@ -87,8 +89,8 @@ func (c *cluster) serves(key string) {
 	}
 }
 
-// Each node was told of one other alone. That one and two more are started again elsewhere, and are told of nothing, while others
-// are down in turn, which know of nothing either when they come back: all find each other.
+// Each node was told of one other alone. That one and two more are started again elsewhere, and are told of nothing,
+// while others are down in turn, which know of nothing either when they come back: all find each other.
 func TestNodesThatMoveAreFoundAgain(t *testing.T) {
 	t.Parallel()
 	c := startVia(t, 5)
@@ -106,8 +108,9 @@ func TestNodesThatMoveAreFoundAgain(t *testing.T) {
 	}
 }
 
-// Every node is somewhere else at once, and nobody knows where anybody is, but that each was told a name of one other, and that
-// one of the next: all find each other, and the cluster works, though no range had a leader meanwhile who could have told.
+// Every node is somewhere else at once, and nobody knows where anybody is, but that each was told a name of one other,
+// and that one of the next: all find each other, and the cluster works, though no range had a leader meanwhile who
+// could have told.
 func TestClusterThatMovedAsAWholeFindsItself(t *testing.T) {
 	t.Parallel()
 	c := startVia(t, 5)

@@ -49,8 +49,8 @@ func nodeLs(p *proc) (*nodesList, error) {
 	return l, nil
 }
 
-// waitState waits until the node at an address is in a state, and what p was told of it says so too, and returns the whole list. A
-// node that is well has said that it holds its four replicas.
+// waitState waits until the node at an address is in a state, and what p was told of it says so too, and returns the
+// whole list. A node that is well has said that it holds its four replicas.
 func (c *cluster) waitState(p *proc, address, state, why string) (l *nodesList) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() (err error) {
@@ -58,7 +58,8 @@ func (c *cluster) waitState(p *proc, address, state, why string) (l *nodesList) 
 			return err
 		}
 		for _, n := range l.Nodes {
-			if n.Address == address && (n.State != state || !strings.Contains(n.Why, why) || state == "active" && (n.Load == nil || n.Load.Replicas != 4)) {
+			if n.Address == address && (n.State != state || !strings.Contains(n.Why, why) ||
+				state == "active" && (n.Load == nil || n.Load.Replicas != 4)) {
 				return fmt.Errorf("n%d is %s, and should be %s: %s", n.ID, n.State, state, n.Why)
 			}
 		}
@@ -67,8 +68,8 @@ func (c *cluster) waitState(p *proc, address, state, why string) (l *nodesList) 
 	return l
 }
 
-// TestWhoIsWell: a paused process moves nothing, a killed one is suspect within seconds and well again when it is back, whoever leads
-// `sys`; everybody is told why.
+// TestWhoIsWell: a paused process moves nothing, a killed one is suspect within seconds and well again when it is back,
+// whoever leads `sys`; everybody is told why.
 func TestWhoIsWell(t *testing.T) {
 	c := startCluster(t, 3, "--attribute", "ssd", "--attribute", "big")
 	for _, p := range c.procs {
@@ -94,7 +95,8 @@ func TestWhoIsWell(t *testing.T) {
 	after := c.waitState(c.procs[0], paused.addr, "active", "heartbeats arrive")
 	for i, n := range after.Nodes {
 		if n.State != "active" || n.Generation != before.Nodes[i].Generation {
-			t.Errorf("a pause of a second changed the record of n%d: generation %d, then %d: %s", n.ID, before.Nodes[i].Generation, n.Generation, n.Why)
+			t.Errorf("a pause of a second changed the record of n%d: generation %d, then %d: %s",
+				n.ID, before.Nodes[i].Generation, n.Generation, n.Why)
 		}
 	}
 
@@ -128,7 +130,8 @@ func TestWhoIsWell(t *testing.T) {
 		}
 	}
 	out, err := run(10*time.Second, "node", "matrix", "--host", witness.addr)
-	if err != nil || !strings.Contains(out, "SUPPORTER") || len(strings.Split(strings.TrimSpace(out), "\n")) != 6 { // with the legend
+	// With the legend.
+	if err != nil || !strings.Contains(out, "SUPPORTER") || len(strings.Split(strings.TrimSpace(out), "\n")) != 6 {
 		t.Errorf("matrix: %q, %v", out, err)
 	}
 }
@@ -147,8 +150,9 @@ func pause(p *proc, d time.Duration) {
 	}
 }
 
-// TestGivenUp: a process that is away for longer than the policy lets it is held to be failed. Back, it serves nothing until it has
-// announced itself, and then under the epoch that was raised. Removed, it ends and says why, as often as it is started.
+// TestGivenUp: a process that is away for longer than the policy lets it is held to be failed. Back, it serves nothing
+// until it has announced itself, and then under the epoch that was raised. Removed, it ends and says why, as often as
+// it is started.
 func TestGivenUp(t *testing.T) {
 	c := startCluster(t, 3)
 	dead, witness := c.procs[2], c.procs[0]
@@ -200,7 +204,8 @@ func TestGivenUp(t *testing.T) {
 	}
 	for range 2 {
 		dead.start()
-		if code := dead.wait(60 * time.Second); code == 0 || !strings.Contains(dead.log.String(), name+" was removed from the cluster (") {
+		if code := dead.wait(60 * time.Second); code == 0 ||
+			!strings.Contains(dead.log.String(), name+" was removed from the cluster (") {
 			t.Errorf("removed, and it ended with %d", code)
 		}
 	}

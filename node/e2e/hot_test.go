@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// paced writes and reads keys of a keyspace at an even pace, from several clients, each of which has its keys for itself and
-// expects to read what it wrote last.
+// paced writes and reads keys of a keyspace at an even pace, from several clients, each of which has its keys for
+// itself and expects to read what it wrote last.
 type paced struct {
 	stop context.CancelFunc
 	wg   sync.WaitGroup
@@ -152,8 +152,8 @@ func (c *cluster) logged(what string) bool {
 	return false
 }
 
-// TestHotRangesSplit: one small range that is evenly in use is cut, and cut again, under load and without an error; one whose load is
-// a single key for each client stays whole, and its node says why; one that does little is left alone.
+// TestHotRangesSplit: one small range that is evenly in use is cut, and cut again, under load and without an error; one
+// whose load is a single key for each client stays whole, and its node says why; one that does little is left alone.
 func TestHotRangesSplit(t *testing.T) {
 	c := startCluster(t, 3, "--split-qps", "40")
 	for _, ks := range []string{"even", "one", "calm"} {

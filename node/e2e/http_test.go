@@ -33,7 +33,8 @@ func page(p *proc, path string) (code int, said string, err error) {
 	return whole(resp)
 }
 
-// waitReady returns when clients may be sent to every node: one that has just started serves nobody until the cluster has noted it.
+// waitReady returns when clients may be sent to every node: one that has just started serves nobody until the cluster
+// has noted it.
 func (c *cluster) waitReady() {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {
@@ -69,7 +70,8 @@ func call(addr, path, body string, header ...string) (int, string, error) {
 }
 
 // whoever matches what differs from cluster to cluster.
-var whoever = regexp.MustCompile(`"(cluster_id|member_id|raft_term|raftTerm|raftIndex|raftAppliedIndex|leader|ID|dbSize|dbSizeInUse)":"[0-9]+"`)
+var whoever = regexp.MustCompile(
+	`"(cluster_id|member_id|raft_term|raftTerm|raftIndex|raftAppliedIndex|leader|ID|dbSize|dbSizeInUse)":"[0-9]+"`)
 
 // wantJSON compares what the gateway answers, without ids, terms and blanks.
 func wantJSON(t *testing.T, addr, path, body string, wantCode int, want string) {
@@ -90,8 +92,8 @@ func wantJSON(t *testing.T, addr, path, body string, wantCode int, want string) 
 
 func b64(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
 
-// The answers of etcd 3.7.3 to the same requests, but for its version, quota and downgrade: field names, integers as strings, base64,
-// what is left out, HTTP's codes, the texts of errors.
+// The answers of etcd 3.7.3 to the same requests, but for its version, quota and downgrade: field names, integers as
+// strings, base64, what is left out, HTTP's codes, the texts of errors.
 func TestGatewayAnswersAsEtcd(t *testing.T) {
 	c := startCluster(t, 1)
 	c.waitReady()
@@ -103,25 +105,34 @@ func TestGatewayAnswersAsEtcd(t *testing.T) {
 	const kv = `{"key":"Zm9v","create_revision":"2","mod_revision":"3","version":"2","value":"YmF6"}`
 	wantJSON(t, at, "/v3/kv/put", `{`+foo+`,"value":"YmFy"}`, 200, `{`+header(2)+`}`)
 	wantJSON(t, at, "/v3/kv/put", `{`+foo+`,"value":"YmF6","prev_kv":true}`, 200,
-		`{`+header(3)+`,"prev_kv":{"key":"Zm9v","create_revision":"2","mod_revision":"2","version":"1","value":"YmFy"}}`)
+		`{`+header(3)+
+			`,"prev_kv":{"key":"Zm9v","create_revision":"2","mod_revision":"2","version":"1","value":"YmFy"}}`)
 	wantJSON(t, at, "/v3/kv/range", `{`+foo+`}`, 200, `{`+header(3)+`,"kvs":[`+kv+`],"count":"1"}`)
-	wantJSON(t, at, "/v3/kv/range", `{`+foo+`,"range_end":"AA==","limit":"1","sort_order":"DESCEND"}`, 200, `{`+header(3)+`,"kvs":[`+kv+`],"count":"1"}`)
-	wantJSON(t, at, "/v3/kv/range", `{`+foo+`,"revision":99}`, 400, `{"code":11,"message":"etcdserver: mvcc: required revision is a future revision"}`)
+	wantJSON(t, at, "/v3/kv/range", `{`+foo+`,"range_end":"AA==","limit":"1","sort_order":"DESCEND"}`,
+		200, `{`+header(3)+`,"kvs":[`+kv+`],"count":"1"}`)
+	wantJSON(t, at, "/v3/kv/range", `{`+foo+`,"revision":99}`, 400,
+		`{"code":11,"message":"etcdserver: mvcc: required revision is a future revision"}`)
 	wantJSON(t, at, "/v3/kv/range", `{}`, 400, `{"code":3,"message":"etcdserver: key is not provided"}`)
-	wantJSON(t, at, "/v3/kv/range", `{bad`, 400, `{"code":3,"message":"invalid character 'b' looking for beginning of object key string"}`)
-	wantJSON(t, at, "/v3/kv/txn", `{"compare":[{"target":"VALUE",`+foo+`,"value":"YmF6"}],"success":[{"request_range":{`+foo+`}},{"request_put":{"key":"azI=","value":"djI="}}]}`, 200,
-		`{`+header(4)+`,"succeeded":true,"responses":[{"response_range":{"header":{"revision":"3"},"kvs":[`+kv+`],"count":"1"}},{"response_put":{"header":{"revision":"4"}}}]}`)
+	wantJSON(t, at, "/v3/kv/range", `{bad`, 400,
+		`{"code":3,"message":"invalid character 'b' looking for beginning of object key string"}`)
+	wantJSON(t, at, "/v3/kv/txn", `{"compare":[{"target":"VALUE",`+foo+
+		`,"value":"YmF6"}],"success":[{"request_range":{`+foo+`}},{"request_put":{"key":"azI=","value":"djI="}}]}`, 200,
+		`{`+header(4)+`,"succeeded":true,"responses":[{"response_range":{"header":{"revision":"3"},"kvs":[`+
+			kv+`],"count":"1"}},{"response_put":{"header":{"revision":"4"}}}]}`)
 	wantJSON(t, at, "/v3/kv/deleterange", `{"key":"azI=","prev_kv":true}`, 200,
-		`{`+header(5)+`,"deleted":"1","prev_kvs":[{"key":"azI=","create_revision":"4","mod_revision":"4","version":"1","value":"djI="}]}`)
+		`{`+header(5)+
+			`,"deleted":"1","prev_kvs":[{"key":"azI=","create_revision":"4","mod_revision":"4","version":"1","value":"djI="}]}`)
 	wantJSON(t, at, "/v3/kv/compaction", `{"revision":"3"}`, 200, `{`+header(5)+`}`)
-	wantJSON(t, at, "/v3/kv/range", `{`+foo+`,"revision":2}`, 400, `{"code":11,"message":"etcdserver: mvcc: required revision has been compacted"}`)
+	wantJSON(t, at, "/v3/kv/range", `{`+foo+`,"revision":2}`, 400,
+		`{"code":11,"message":"etcdserver: mvcc: required revision has been compacted"}`)
 	wantJSON(t, at, "/v3beta/kv/range", `{`+foo+`,"count_only":true}`, 200, `{`+header(5)+`,"count":"1"}`)
 	host, err := os.Hostname()
 	if err != nil {
 		t.Fatal(err)
 	}
 	wantJSON(t, at, "/v3/cluster/member/list", `{}`, 200,
-		`{"header":{"cluster_id":"N","member_id":"N","raft_term":"N"},"members":[{"ID":"N","name":"`+membership.DefaultName(host, at)+`","peerURLs":["http://`+at+`"],"clientURLs":["http://`+at+`"]}]}`)
+		`{"header":{"cluster_id":"N","member_id":"N","raft_term":"N"},"members":[{"ID":"N","name":"`+
+			membership.DefaultName(host, at)+`","peerURLs":["http://`+at+`"],"clientURLs":["http://`+at+`"]}]}`)
 	wantJSON(t, at, "/v3/no/such", `{}`, 404, `{"code":5,"message":"Not Found"}`)
 	code, said, err := call(at, "/v3/maintenance/status", `{}`)
 	for _, part := range []string{`"version":"3.6.0"`, `"revision":"5"`, `"leader":"1"`, `"raftAppliedIndex":"`} {
@@ -155,10 +166,12 @@ func TestHTTPBesideGRPC(t *testing.T) {
 				if _, err := cl.Put(ctx, over, "v"); err != nil {
 					t.Error(err)
 				}
-				if code, said, err := call(p.addr, "/v3/kv/range", `{"key":"`+b64(over)+`"}`); err != nil || code != 200 || !strings.Contains(said, b64(over)) {
+				if code, said, err := call(p.addr, "/v3/kv/range", `{"key":"`+b64(over)+`"}`); err != nil ||
+					code != 200 || !strings.Contains(said, b64(over)) {
 					t.Errorf("%s over HTTP: %d %s (%v)", over, code, said, err)
 				}
-				if code, said, err := call(p.addr, "/v3/kv/put", `{"key":"`+b64(other)+`","value":"dg=="}`); err != nil || code != 200 {
+				if code, said, err := call(p.addr, "/v3/kv/put",
+					`{"key":"`+b64(other)+`","value":"dg=="}`); err != nil || code != 200 {
 					t.Errorf("put over HTTP: %d %s (%v)", code, said, err)
 				}
 				if r, err := cl.Get(ctx, other); err != nil || len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "v" {
@@ -176,14 +189,20 @@ func TestHTTPBesideGRPC(t *testing.T) {
 	m := metrics(t, p)
 	for series, want := range map[string]float64{
 		`grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}`: 200,
-		"etcd_server_health_success": 100, "cairn_node_serving": 1, `cairn_nodes{state="active"}`: 1, "etcd_server_has_leader": 1, "etcd_server_is_leader": 1,
+		"etcd_server_health_success":  100,
+		"cairn_node_serving":          1,
+		`cairn_nodes{state="active"}`: 1,
+		"etcd_server_has_leader":      1,
+		"etcd_server_is_leader":       1,
 	} {
 		if m[series] != want {
 			t.Errorf("%s is %v, want %v", series, m[series], want)
 		}
 	}
-	if m["cairn_put_duration_seconds_count"] < 200 || m["cairn_put_duration_seconds_sum"] <= 0 || m["cairn_store_syncs_total"] == 0 || m["cairn_ranges_led"] < 4 {
-		t.Errorf("%v puts in %v s, %v syncs, %v ranges led", m["cairn_put_duration_seconds_count"], m["cairn_put_duration_seconds_sum"], m["cairn_store_syncs_total"], m["cairn_ranges_led"])
+	if m["cairn_put_duration_seconds_count"] < 200 || m["cairn_put_duration_seconds_sum"] <= 0 ||
+		m["cairn_store_syncs_total"] == 0 || m["cairn_ranges_led"] < 4 {
+		t.Errorf("%v puts in %v s, %v syncs, %v ranges led", m["cairn_put_duration_seconds_count"],
+			m["cairn_put_duration_seconds_sum"], m["cairn_store_syncs_total"], m["cairn_ranges_led"])
 	}
 	keyspaceOverHTTP(t, p, shards)
 	if code := p.term(); code != 0 {
@@ -197,7 +216,8 @@ func keyspaceOverHTTP(t *testing.T, p *proc, bound string) {
 	if _, err := run(10*time.Second, "keyspace", "create", "shards", "--sharded", "--host", p.addr); err != nil {
 		t.Fatal(err)
 	}
-	if code, said, err := call(p.addr, "/v3/kv/put", `{"key":"aw==","value":"dg=="}`, "Grpc-Metadata-Cairn-Keyspace", "shards"); err != nil || code != 200 {
+	if code, said, err := call(p.addr, "/v3/kv/put", `{"key":"aw==","value":"dg=="}`,
+		"Grpc-Metadata-Cairn-Keyspace", "shards"); err != nil || code != 200 {
 		t.Fatalf("put: %d %s (%v)", code, said, err)
 	}
 	for addr, has := range map[string]bool{p.addr: false, bound: true} {
@@ -206,7 +226,8 @@ func keyspaceOverHTTP(t *testing.T, p *proc, bound string) {
 			t.Errorf("%s: %d %s (%v), has it: %v", addr, code, said, err, has)
 		}
 	}
-	if code, said, err := call(p.addr, "/v3/kv/range", `{"key":"aw=="}`, "Grpc-Metadata-Cairn-Keyspace", "none"); err != nil || code == 200 {
+	if code, said, err := call(p.addr, "/v3/kv/range", `{"key":"aw=="}`,
+		"Grpc-Metadata-Cairn-Keyspace", "none"); err != nil || code == 200 {
 		t.Errorf("a keyspace that is not there: %d %s (%v)", code, said, err)
 	}
 }
@@ -229,7 +250,8 @@ func metrics(t *testing.T, p *proc) map[string]float64 {
 	return out
 }
 
-// Without a majority a node is alive and not ready; it is not to be killed for what others lack. When the others are back it is ready.
+// Without a majority a node is alive and not ready; it is not to be killed for what others lack. When the others are
+// back it is ready.
 func TestProbesWithoutMajority(t *testing.T) {
 	c := startCluster(t, 3)
 	c.waitReady()
@@ -249,7 +271,8 @@ func TestProbesWithoutMajority(t *testing.T) {
 		led += m["cairn_ranges_led"]
 		operations += m[`cairn_operations{state="running"}`]
 		if m[`cairn_nodes{state="active"}`] != 3 || m[`cairn_heartbeats_total{result="answered"}`] == 0 {
-			t.Errorf("%s: nodes %v, heartbeats %v", q.name, m[`cairn_nodes{state="active"}`], m[`cairn_heartbeats_total{result="answered"}`])
+			t.Errorf("%s: nodes %v, heartbeats %v",
+				q.name, m[`cairn_nodes{state="active"}`], m[`cairn_heartbeats_total{result="answered"}`])
 		}
 	}
 	// The four ranges began on one node: each got its other replicas by decisions, and has one leader.
@@ -268,7 +291,8 @@ func TestProbesWithoutMajority(t *testing.T) {
 	if code, said, err := page(p, "/livez"); err != nil || code != 200 {
 		t.Errorf("livez: %d %s (%v)", code, said, err)
 	}
-	if code, said, err := page(p, "/health"); err != nil || code != 503 || !strings.HasPrefix(said, `{"health":"false"`) {
+	if code, said, err := page(p, "/health"); err != nil || code != 503 ||
+		!strings.HasPrefix(said, `{"health":"false"`) {
 		t.Errorf("health: %d %s (%v)", code, said, err)
 	}
 	c.eventually(30*time.Second, func() error {

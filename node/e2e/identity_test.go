@@ -70,8 +70,8 @@ func (p *proc) wantRefused(words ...string) {
 	}
 }
 
-// An acknowledged write is on nodes 1 and 3. Then an old copy of node 3's store takes its place. The copy was started as often as
-// the store that was lost, and would form a majority with node 2, which knows nothing of the write.
+// An acknowledged write is on nodes 1 and 3. Then an old copy of node 3's store takes its place. The copy was started
+// as often as the store that was lost, and would form a majority with node 2, which knows nothing of the write.
 func TestOldCopyOfAStoreIsRefused(t *testing.T) {
 	for name, firstStays := range map[string]bool{"node 1 is up": true, "node 1 comes back later": false} {
 		t.Run(name, func(t *testing.T) {

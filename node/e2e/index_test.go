@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// The index is a sharded keyspace as any: cut into ranges it continues serving, a keyspace's entries may lie in several of them, and
-// they are put together again. A node that is killed meanwhile, and a client with no cache, find
+// The index is a sharded keyspace as any: cut into ranges it continues serving, a keyspace's entries may lie in several
+// of them, and they are put together again. A node that is killed meanwhile, and a client with no cache, find
 // everything.
 func TestIndexInRanges(t *testing.T) {
 	c := startCluster(t, 3)
@@ -42,7 +42,8 @@ func TestIndexInRanges(t *testing.T) {
 		mustDo(t, err)
 	}
 	for range 3 {
-		_, err := cl.MergeRange(ctx, "shards", "k45") // over the cut of the index, too: k5's entry is another range's there
+		// over the cut of the index, too: k5's entry is another range's there
+		_, err := cl.MergeRange(ctx, "shards", "k45")
 		mustDo(t, err)
 	}
 	victim := c.mostLed()

@@ -123,9 +123,9 @@ func (r *requests) end() {
 	r.wg.Wait()
 }
 
-// A client of etcd that knows all three nodes has no failed request while one of them is cut off from the others: reads across the
-// moment of the cut, writes as soon as the node knows of it and another one leads. Leases stay alive. A kubelet's probes are answered within
-// their time-out, and none that leads to a restart fails.
+// A client of etcd that knows all three nodes has no failed request while one of them is cut off from the others: reads
+// across the moment of the cut, writes as soon as the node knows of it and another one leads. Leases stay alive. A
+// kubelet's probes are answered within their time-out, and none that leads to a restart fails.
 func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 	c, machines := startOnMachines(t, 3)
 	c.waitReady()
@@ -158,14 +158,18 @@ func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 				probes(t, isolated)
 				// An idle node can lose its leader before its own support expires, and forwards writes until then.
 				own, err := admin.NodeStatus(t.Context(), &clusterpb.NodeStatusRequest{})
-				if err != nil || slices.ContainsFunc(own.Supports, func(s *clusterpb.SupportEntry) bool { return s.LeftMicros > 0 }) {
-					return fmt.Errorf("the node does not know of the cut yet: supports %v, error %v", own.GetSupports(), err)
+				if err != nil || slices.ContainsFunc(own.Supports, func(s *clusterpb.SupportEntry) bool {
+					return s.LeftMicros > 0
+				}) {
+					return fmt.Errorf("the node does not know of the cut yet: supports %v, error %v",
+						own.GetSupports(), err)
 				}
 				if code, said, _ := probe(isolated, "/readyz"); code != http.StatusServiceUnavailable {
 					return fmt.Errorf("readyz of the isolated node: %d %s", code, said)
 				}
 				if !slices.ContainsFunc(c.procs, func(p *proc) bool { return p != isolated && leads(t, cl, p) }) {
-					return errors.New("no other node leads yet") // a write on its way to the former leader would be ambiguous
+					// A write on its way to the former leader would be ambiguous.
+					return errors.New("no other node leads yet")
 				}
 				return nil
 			})
@@ -212,8 +216,8 @@ func probes(t *testing.T, p *proc) {
 	}
 }
 
-// A client's short leases stay alive while the process that leads their range is frozen, its connections open, if the client talks to
-// another node: that one asks the new leader as soon as it knows of one.
+// A client's short leases stay alive while the process that leads their range is frozen, its connections open, if the
+// client talks to another node: that one asks the new leader as soon as it knows of one.
 func TestFrozenLeaderLosesNoLease(t *testing.T) {
 	c := startCluster(t, 3)
 	c.waitReady()
@@ -238,8 +242,8 @@ func TestFrozenLeaderLosesNoLease(t *testing.T) {
 	}
 }
 
-// A node without a replica of the keyspace answers with the same kind of values as the others, and a compaction at the revision that its
-// status names works.
+// A node without a replica of the keyspace answers with the same kind of values as the others, and a compaction at the
+// revision that its status names works.
 func TestNodeWithoutReplicaFillsItsAnswers(t *testing.T) {
 	c := startCluster(t, 4)
 	c.waitReady()
@@ -258,11 +262,13 @@ func TestNodeWithoutReplicaFillsItsAnswers(t *testing.T) {
 		eventually(t, 10*time.Second, func() error { // a follower applies a moment later
 			s, err = cl.Status(t.Context(), p.addr)
 			if err == nil && s.Header.Revision < put.Header.Revision {
-				err = fmt.Errorf("status at revision %d, the last write was at %d", s.Header.Revision, put.Header.Revision)
+				err = fmt.Errorf("status at revision %d, the last write was at %d",
+					s.Header.Revision, put.Header.Revision)
 			}
 			return err
 		})
-		if members.Header.RaftTerm == 0 || put.Header.RaftTerm == 0 || s.Header.RaftTerm == 0 || s.RaftTerm == 0 || s.Leader == 0 ||
+		if members.Header.RaftTerm == 0 || put.Header.RaftTerm == 0 || s.Header.RaftTerm == 0 ||
+			s.RaftTerm == 0 || s.Leader == 0 ||
 			s.RaftIndex == 0 || s.RaftAppliedIndex == 0 || s.IsLearner || len(s.Errors) > 0 {
 			t.Errorf("%s: members %v, put %v, status %+v", p.name, members.Header, put.Header, s)
 		}

@@ -27,13 +27,15 @@ func withKeyspace(ctx context.Context, keyspace string) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, "cairn-keyspace", keyspace)
 }
 
-// startKeyspaces is a cluster whose nodes also listen for clients of "shards", a sharded keyspace that is made and cut at g and p.
+// startKeyspaces is a cluster whose nodes also listen for clients of "shards", a sharded keyspace that is made and cut
+// at g and p.
 func startKeyspaces(t *testing.T) (c *cluster, bound []string) {
 	addrs := freeAddrs(t, 6)
 	addrs, bound = addrs[:3], addrs[3:]
 	c = &cluster{t: t}
 	for i, a := range addrs {
-		c.procs = append(c.procs, newProc(t, fmt.Sprintf("node%d", i+1), a, "--join", strings.Join(addrs, ","), "--bootstrap-expect", "3",
+		c.procs = append(c.procs, newProc(t, fmt.Sprintf("node%d", i+1), a,
+			"--join", strings.Join(addrs, ","), "--bootstrap-expect", "3",
 			"--listen-keyspace", "shards="+bound[i]))
 	}
 	for _, p := range c.procs {
@@ -84,7 +86,8 @@ func (c *cluster) starts(keyspace string) (starts []string) {
 	return starts
 }
 
-// An unmodified etcd client works on a sharded keyspace as on one range: chosen by metadata or by the address, through any node.
+// An unmodified etcd client works on a sharded keyspace as on one range: chosen by metadata or by the address, through
+// any node.
 func TestShardedKeyspace(t *testing.T) {
 	c, bound := startKeyspaces(t)
 	cl, ctx := c.client(), in(t, "shards")
@@ -97,7 +100,9 @@ func TestShardedKeyspace(t *testing.T) {
 	for i, p := range c.procs {
 		byName, byAddress := c.client(p.addr), c.client(bound[i])
 		for how, get := range map[string]func(...clientv3.OpOption) (*clientv3.GetResponse, error){
-			"metadata": func(o ...clientv3.OpOption) (*clientv3.GetResponse, error) { return byName.Get(ctx, "", o...) },
+			"metadata": func(o ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+				return byName.Get(ctx, "", o...)
+			},
 			"address": func(o ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 				return byAddress.Get(t.Context(), "", o...)
 			},
@@ -106,7 +111,8 @@ func TestShardedKeyspace(t *testing.T) {
 			if err != nil || all.Count != 6 || len(all.Kvs) != 6 || string(all.Kvs[2].Value) != "value of g" {
 				t.Fatalf("%s, by %s: %v, %v", p.name, how, all, err)
 			}
-			last, err := get(clientv3.WithPrefix(), clientv3.WithLimit(2), clientv3.WithSort(clientv3.SortByKey, clientv3.SortDescend))
+			last, err := get(clientv3.WithPrefix(), clientv3.WithLimit(2),
+				clientv3.WithSort(clientv3.SortByKey, clientv3.SortDescend))
 			if err != nil || len(last.Kvs) != 2 || string(last.Kvs[1].Key) != "p" || !last.More || last.Count != 6 {
 				t.Errorf("%s, by %s: the last two: %v, %v", p.name, how, last, err)
 			}
@@ -119,12 +125,15 @@ func TestShardedKeyspace(t *testing.T) {
 			t.Errorf("%s: default has %v, %v", p.name, other, err)
 		}
 	}
-	txn, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.Value("g"), "=", "value of g")).Then(clientv3.OpPut("m", "new")).Commit()
+	txn, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.Value("g"), "=", "value of g")).
+		Then(clientv3.OpPut("m", "new")).Commit()
 	if err != nil || !txn.Succeeded {
 		t.Errorf("a transaction in one range: %v, %v", txn, err)
 	}
-	txn, err = cl.Txn(ctx).If(clientv3.Compare(clientv3.Value("m"), "=", "new")).Then(clientv3.OpPut("a", "x"), clientv3.OpGet("", clientv3.WithPrefix())).Commit()
-	if err != nil || !txn.Succeeded || txn.Responses[1].GetResponseRange().Count != 6 || txn.Responses[1].GetResponseRange().Kvs[0].ModRevision != txn.Header.Revision {
+	txn, err = cl.Txn(ctx).If(clientv3.Compare(clientv3.Value("m"), "=", "new")).Then(clientv3.OpPut("a", "x"),
+		clientv3.OpGet("", clientv3.WithPrefix())).Commit()
+	if err != nil || !txn.Succeeded || txn.Responses[1].GetResponseRange().Count != 6 ||
+		txn.Responses[1].GetResponseRange().Kvs[0].ModRevision != txn.Header.Revision {
 		t.Errorf("a transaction over ranges: %v, %v", txn, err)
 	}
 	c.badKeyspaces(cl)
@@ -148,13 +157,16 @@ func (c *cluster) badKeyspaces(cl *clientv3.Client) {
 	c.refused("no range r999", "range", "show", "r999")
 	c.refused("invalid range ID", "range", "show", "x")
 	c.refused("keyspace nope does not exist", "debug", "check", "--keyspace", "nope")
-	if _, err := cl.Put(in(t, "sys"), "a", "b"); err == nil || !strings.Contains(err.Error(), "keyspace sys is internal") {
+	if _, err := cl.Put(in(t, "sys"), "a", "b"); err == nil ||
+		!strings.Contains(err.Error(), "keyspace sys is internal") {
 		t.Errorf("a write to sys: %v", err)
 	}
-	if out := c.want(c.procs[0], "debug", "records", "keyspace"); !strings.Contains(out, `keyspace/shards`) || !strings.Contains(out, `"name":"shards"`) {
+	if out := c.want(c.procs[0], "debug", "records", "keyspace"); !strings.Contains(out, `keyspace/shards`) ||
+		!strings.Contains(out, `"name":"shards"`) {
 		t.Errorf("the records of the keyspaces: %s", out)
 	}
-	if _, err := cl.Get(in(t, "nope"), "a"); grpcstatus.Code(unwrap(err)) != codes.NotFound && (err == nil || !strings.Contains(err.Error(), "keyspace nope does not exist")) {
+	if _, err := cl.Get(in(t, "nope"), "a"); grpcstatus.Code(unwrap(err)) != codes.NotFound &&
+		(err == nil || !strings.Contains(err.Error(), "keyspace nope does not exist")) {
 		t.Errorf("a request to a keyspace that there is not: %v", err)
 	}
 	if got := strings.Join(c.starts("shards"), ","); got != ",g,p" {
@@ -165,7 +177,8 @@ func (c *cluster) badKeyspaces(cl *clientv3.Client) {
 	errs := make([]error, 6)
 	for i := range errs {
 		wg.Go(func() {
-			_, errs[i] = run(60*time.Second, "range", "split", "--keyspace", "shards", "--key", "k", "--host", c.procs[i%3].addr)
+			_, errs[i] = run(60*time.Second, "range", "split", "--keyspace", "shards",
+				"--key", "k", "--host", c.procs[i%3].addr)
 		})
 	}
 	wg.Wait()

@@ -34,10 +34,16 @@ func leasesAt(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client
 		t.Fatalf("grant: %+v, %v", g, err)
 	}
 	own := clientv3.LeaseID(0x7a11)
-	if l, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(own), TTL: 60}); err != nil || l.ID != int64(own) || l.TTL != 60 {
+	if l, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
+		ID:  int64(own),
+		TTL: 60,
+	}); err != nil || l.ID != int64(own) || l.TTL != 60 {
 		t.Fatalf("grant of an id: %+v, %v", l, err)
 	}
-	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(own), TTL: 60}); rpctypes.Error(err) != rpctypes.ErrLeaseExist {
+	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
+		ID:  int64(own),
+		TTL: 60,
+	}); rpctypes.Error(err) != rpctypes.ErrLeaseExist {
 		t.Errorf("granted twice: %v", err)
 	}
 	if _, err := cl.Grant(ctx, 9_000_000_001); err != rpctypes.ErrLeaseTTLTooLarge {
@@ -56,7 +62,8 @@ func leasesAt(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client
 		t.Fatal(err)
 	}
 	ttl, err := cl.TimeToLive(ctx, own, clientv3.WithAttachedKeys())
-	if err != nil || ttl.GrantedTTL != 60 || ttl.TTL > 60 || ttl.TTL < 50 || len(ttl.Keys) != 2 || string(ttl.Keys[0]) != "l/a" || string(ttl.Keys[1]) != "l/c" {
+	if err != nil || ttl.GrantedTTL != 60 || ttl.TTL > 60 || ttl.TTL < 50 || len(ttl.Keys) != 2 ||
+		string(ttl.Keys[0]) != "l/a" || string(ttl.Keys[1]) != "l/c" {
 		t.Errorf("time to live: %+v, %v", ttl, err)
 	}
 	leases, err := cl.Leases(ctx)
@@ -70,7 +77,8 @@ func leasesAt(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client
 	if err != nil || rev.Header.Revision != last+2 { // one revision for both keys
 		t.Errorf("revoke: %+v, %v; the last write with the lease was at %d", rev, err, last)
 	}
-	if got, err := cl.Get(ctx, "l/", clientv3.WithPrefix()); err != nil || len(got.Kvs) != 1 || string(got.Kvs[0].Key) != "l/b" || got.Kvs[0].Lease != 0 {
+	if got, err := cl.Get(ctx, "l/", clientv3.WithPrefix()); err != nil || len(got.Kvs) != 1 ||
+		string(got.Kvs[0].Key) != "l/b" || got.Kvs[0].Lease != 0 {
 		t.Errorf("what is left: %v, %v", got, err)
 	}
 	// A lease that is gone.
@@ -124,7 +132,8 @@ func (l *life) there(ctx context.Context) bool {
 	return len(got.Kvs) > 0
 }
 
-// ends waits until the key is gone, and returns how long after the last keep-alive that was at the earliest and the latest.
+// ends waits until the key is gone, and returns how long after the last keep-alive that was at the earliest and the
+// latest.
 func (l *life) ends(ctx context.Context, limit time.Duration) (least, most time.Duration) {
 	l.t.Helper()
 	eventually(l.t, limit, func() error {
@@ -148,7 +157,8 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	const ttl = 3 * time.Second
 	seconds := int64(ttl / time.Second)
 
-	// On time: unless its home's leadership moves meanwhile, which gives it the whole TTL again, as in a cluster that was just made.
+	// On time: unless its home's leadership moves meanwhile, which gives it the whole TTL again, as in a cluster that
+	// was just made.
 	var late time.Duration
 	for try := range 5 {
 		l := begin(t, ctx, cl, fmt.Sprintf("undisturbed %d", try), seconds)
@@ -166,8 +176,8 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 		t.Errorf("undisturbed it was at least %s late, again and again", late)
 	}
 
-	// A leader that is paused for longer than the TTL expires nothing when it continues: it has another successor, who gives the
-	// whole TTL, or it gives the time back.
+	// A leader that is paused for longer than the TTL expires nothing when it continues: it has another successor, who
+	// gives the whole TTL, or it gives the time back.
 	for _, away := range []time.Duration{ttl / 2, 2 * ttl} {
 		l := begin(t, ctx, cl, fmt.Sprintf("paused %s", away), seconds)
 		pause(c.leader(), away)
@@ -208,8 +218,8 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	t.Logf("restarted: ended between %s and %s after the grant, %s after the start", least, most, time.Since(back))
 }
 
-// A keep-alive is answered that a lease has ended only when none of its keys can be read any more, whichever node is asked, and as soon as its
-// time is over: then its end is decided, and not done yet.
+// A keep-alive is answered that a lease has ended only when none of its keys can be read any more, whichever node is
+// asked, and as soon as its time is over: then its end is decided, and not done yet.
 func TestKeepAliveSaysGoneWhenTheKeysAre(t *testing.T) {
 	c := startCluster(t, 3)
 	c.sharded("shards", "g", "p")
@@ -266,8 +276,8 @@ func endsWithItsKeys(t *testing.T, ctx context.Context, cl, other *clientv3.Clie
 	}
 }
 
-// In a sharded keyspace a lease holds keys in several ranges, wherever they are cut and put together meanwhile; all go with it, and none of
-// another lease does.
+// In a sharded keyspace a lease holds keys in several ranges, wherever they are cut and put together meanwhile; all go
+// with it, and none of another lease does.
 func TestLeasesOverRanges(t *testing.T) {
 	c := startCluster(t, 3)
 	c.sharded("shards", "g", "p")
@@ -275,7 +285,10 @@ func TestLeasesOverRanges(t *testing.T) {
 	defer cancel()
 	cl, other := c.client(c.procs[0].addr), c.client(c.procs[1].addr)
 	home := clientv3.LeaseID(int64('h')<<56 | 5) // it lives between g and p
-	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(home), TTL: 120}); err != nil {
+	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
+		ID:  int64(home),
+		TTL: 120,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	stays, err := other.Grant(ctx, 120)
@@ -363,11 +376,12 @@ func TestLeasesOverRanges(t *testing.T) {
 	lockOverRanges(t, ctx, c, cl, other)
 }
 
-// lockOverRanges is a lock of a sharded keyspace: it passes from one owner to the next in order, also while its keys lie in two
-// ranges.
+// lockOverRanges is a lock of a sharded keyspace: it passes from one owner to the next in order, also while its keys
+// lie in two ranges.
 func lockOverRanges(t *testing.T, ctx context.Context, c *cluster, cl, other *clientv3.Client) {
 	t.Helper()
-	l, l2, name := lockpb.NewLockClient(cl.ActiveConnection()), lockpb.NewLockClient(other.ActiveConnection()), []byte("lock")
+	l, l2, name := lockpb.NewLockClient(cl.ActiveConnection()),
+		lockpb.NewLockClient(other.ActiveConnection()), []byte("lock")
 	first, err := l.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: granted(t, ctx, cl, 60)})
 	if err != nil {
 		t.Fatal(err)

@@ -10,8 +10,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A lease that holds many keys, among others, ends as one of few does: all go in one revision, a watch is told of each with what was there,
-// every replica comes to the same, and none comes back with a restart.
+// A lease that holds many keys, among others, ends as one of few does: all go in one revision, a watch is told of each
+// with what was there, every replica comes to the same, and none comes back with a restart.
 func TestLeaseOfManyKeysEnds(t *testing.T) {
 	const keys = 2000
 	c := startCluster(t, 3)
@@ -43,9 +43,11 @@ func TestLeaseOfManyKeysEnds(t *testing.T) {
 			t.Fatalf("the watch ended after %d: %v", told, resp.Err())
 		}
 		for _, ev := range resp.Events {
-			if key := fmt.Sprintf("many/%05d", told); ev.Type != clientv3.EventTypeDelete || string(ev.Kv.Key) != key || ev.Kv.ModRevision != revoked.Header.Revision ||
+			if key := fmt.Sprintf("many/%05d", told); ev.Type != clientv3.EventTypeDelete ||
+				string(ev.Kv.Key) != key || ev.Kv.ModRevision != revoked.Header.Revision ||
 				ev.PrevKv == nil || string(ev.PrevKv.Value) != fmt.Sprint(told) || ev.PrevKv.Lease != int64(lease.ID) {
-				t.Fatalf("event %d is %s of %q at %d, after %v; the lease ended at %d", told, ev.Type, ev.Kv.Key, ev.Kv.ModRevision, ev.PrevKv, revoked.Header.Revision)
+				t.Fatalf("event %d is %s of %q at %d, after %v; the lease ended at %d",
+					told, ev.Type, ev.Kv.Key, ev.Kv.ModRevision, ev.PrevKv, revoked.Header.Revision)
 			}
 			told++
 		}

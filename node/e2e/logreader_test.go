@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// TestNodeOutlivesTheReaderOfItsLog: a log that goes to a pipe without a reader, as after cairn start 2>&1 | head, does not end the node.
+// TestNodeOutlivesTheReaderOfItsLog: a log that goes to a pipe without a reader, as after cairn start 2>&1 | head, does
+// not end the node.
 func TestNodeOutlivesTheReaderOfItsLog(t *testing.T) {
 	addr := freeAddrs(t, 1)[0]
 	cmd := exec.Command(binary, "start", "--store", t.TempDir(), "--listen", addr)

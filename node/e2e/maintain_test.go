@@ -14,8 +14,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A node whose store is above its quota raises an alarm; then no gateway of the cluster takes data any more, and each continues taking what
-// makes room. When there is room the alarm is taken back by hand.
+// A node whose store is above its quota raises an alarm; then no gateway of the cluster takes data any more, and each
+// continues taking what makes room. When there is room the alarm is taken back by hand.
 func TestQuota(t *testing.T) {
 	const quota = 64 << 20
 	c := startCluster(t, 3, "--quota-backend-bytes", fmt.Sprint(quota))
@@ -53,7 +53,8 @@ func TestQuota(t *testing.T) {
 		t.Fatalf("%v, %v", alarms, err)
 	}
 	c.eventually(10*time.Second, func() error { // alarms come with the next heartbeat
-		if code, said, err := page(c.procs[0], "/health"); err != nil || code != 503 || !strings.Contains(said, "ALARM NOSPACE") {
+		if code, said, err := page(c.procs[0], "/health"); err != nil || code != 503 ||
+			!strings.Contains(said, "ALARM NOSPACE") {
 			return fmt.Errorf("/health: %d %q %v", code, said, err)
 		}
 		return nil
@@ -102,7 +103,8 @@ func makeRoom(t *testing.T, c *cluster, cl *clientv3.Client, ctx context.Context
 	})
 }
 
-// An alarm that a person raises counts on every node and over restarts, until it is taken back; CORRUPT forbids every write.
+// An alarm that a person raises counts on every node and over restarts, until it is taken back; CORRUPT forbids every
+// write.
 func TestAlarmByHand(t *testing.T) {
 	c := startCluster(t, 3)
 	cl := c.client()
@@ -135,7 +137,8 @@ func TestAlarmByHand(t *testing.T) {
 			t.Errorf("%s: a get: %v", p.name, err)
 		}
 	}
-	if code, said, err := page(c.procs[0], "/readyz"); err != nil || code != 503 || !strings.Contains(said, "data_corruption failed") {
+	if code, said, err := page(c.procs[0], "/readyz"); err != nil || code != 503 ||
+		!strings.Contains(said, "data_corruption failed") {
 		t.Errorf("/readyz: %d %q %v", code, said, err)
 	}
 	raise(etcdserverpb.AlarmRequest_DEACTIVATE)
@@ -149,7 +152,8 @@ func TestAlarmByHand(t *testing.T) {
 	})
 }
 
-// With automatic compaction history is kept for about as long as was asked, in single and in sharded keyspaces, and what is current stays.
+// With automatic compaction history is kept for about as long as was asked, in single and in sharded keyspaces, and
+// what is current stays.
 func TestAutoCompaction(t *testing.T) {
 	c := startCluster(t, 3, "--auto-compaction-retention", "2s")
 	c.cairn("keyspace", "create", "shards", "--sharded")
@@ -164,12 +168,14 @@ func TestAutoCompaction(t *testing.T) {
 		began := time.Now()
 		_, err = cl.Put(ctx, "a", "two")
 		mustDo(t, err)
-		if resp, err := cl.Get(ctx, "a", clientv3.WithRev(first.Header.Revision)); err == nil && string(resp.Kvs[0].Value) != "one" ||
+		if resp, err := cl.Get(ctx, "a",
+			clientv3.WithRev(first.Header.Revision)); err == nil && string(resp.Kvs[0].Value) != "one" ||
 			err != nil && time.Since(began) < time.Second {
 			t.Errorf("%s: %v, %v", ks, resp, err)
 		}
 		c.eventually(30*time.Second, func() error {
-			if _, err := cl.Get(ctx, "a", clientv3.WithRev(first.Header.Revision)); !errors.Is(err, rpctypes.ErrCompacted) {
+			if _, err := cl.Get(ctx, "a", clientv3.WithRev(first.Header.Revision)); !errors.Is(err,
+				rpctypes.ErrCompacted) {
 				return fmt.Errorf("%s: history is still there: %v", ks, err)
 			}
 			return nil
@@ -178,7 +184,8 @@ func TestAutoCompaction(t *testing.T) {
 			t.Errorf("%s: history was kept for %s", ks, took)
 		}
 		resp, err := cl.Get(ctx, "", clientv3.WithPrefix())
-		if err != nil || len(resp.Kvs) != 2 || string(resp.Kvs[0].Value) != "two" || string(resp.Kvs[1].Value) != "one" {
+		if err != nil || len(resp.Kvs) != 2 || string(resp.Kvs[0].Value) != "two" ||
+			string(resp.Kvs[1].Value) != "one" {
 			t.Errorf("%s: %v, %v", ks, resp, err)
 		}
 	}

@@ -53,7 +53,8 @@ func (c *cluster) sharded(name string, at ...string) {
 func (c *cluster) cutAt(keyspace, key string) {
 	c.t.Helper()
 	c.eventually(30*time.Second, func() error {
-		if rs, err := c.verb("range", "ls", "--keyspace", keyspace); err == nil && slices.ContainsFunc(rs, func(r indexed) bool { return r.Start == key }) {
+		if rs, err := c.verb("range", "ls", "--keyspace", keyspace); err == nil &&
+			slices.ContainsFunc(rs, func(r indexed) bool { return r.Start == key }) {
 			return nil
 		}
 		_, err := c.verb("range", "split", "--keyspace", keyspace, "--key", key)
@@ -86,8 +87,8 @@ func (c *cluster) settled(limit time.Duration, keyspace string, want int) (rs []
 	return rs
 }
 
-// TestMergeByHand: what was cut is merged again under load, without a request that fails or misses what was written; what cannot be
-// merged is refused with the reason.
+// TestMergeByHand: what was cut is merged again under load, without a request that fails or misses what was written;
+// what cannot be merged is refused with the reason.
 func TestMergeByHand(t *testing.T) {
 	c := startCluster(t, 3)
 	c.sharded("shards")
@@ -130,7 +131,8 @@ func TestMergeByHand(t *testing.T) {
 		{"nobody", "a", "nobody"},
 	} {
 		for _, dry := range [][]string{nil, {"--dry-run"}} {
-			_, err := c.verb(append([]string{"range", "merge", "--keyspace", refusal.keyspace, "--key", refusal.key}, dry...)...)
+			_, err := c.verb(append([]string{"range", "merge", "--keyspace", refusal.keyspace, "--key", refusal.key},
+				dry...)...)
 			if err == nil || !strings.Contains(err.Error(), refusal.says) {
 				t.Errorf("%s %s %v: %v", refusal.keyspace, refusal.key, dry, err)
 			}
@@ -154,7 +156,8 @@ func startShapes(c *cluster, keyspace, at string) *shapes {
 	s.wg.Go(func() {
 		for ctx.Err() == nil {
 			host := c.procs[rand.IntN(len(c.procs))].addr
-			_, _ = run(20*time.Second, "range", "split", "--keyspace", keyspace, "--key", at, "--host", host) // it may be cut already
+			// It may be cut already.
+			_, _ = run(20*time.Second, "range", "split", "--keyspace", keyspace, "--key", at, "--host", host)
 			_, err := run(20*time.Second, "range", "merge", "--keyspace", keyspace, "--key", "a", "--host", host)
 			s.mu.Lock()
 			if err == nil {
@@ -173,8 +176,9 @@ func (s *shapes) end() {
 	s.wg.Wait()
 }
 
-// TestMergesSurviveKills: a keyspace is cut and merged all the time, and the node that leads one of the ranges is killed at some
-// moment of that. Soon after, no range is frozen or absorbing, and every write that was acknowledged is there.
+// TestMergesSurviveKills: a keyspace is cut and merged all the time, and the node that leads one of the ranges is
+// killed at some moment of that. Soon after, no range is frozen or absorbing, and every write that was acknowledged is
+// there.
 func TestMergesSurviveKills(t *testing.T) {
 	c := startCluster(t, 3)
 	c.sharded("shards")
@@ -207,7 +211,8 @@ func TestMergesSurviveKills(t *testing.T) {
 	for _, p := range c.procs {
 		w.verify(ctx, c.client(p.addr))
 	}
-	t.Logf("%d merges, %d not done or not known; %d writes, %d failed or not known", s.merges, s.failed, w.count(), w.fails)
+	t.Logf("%d merges, %d not done or not known; %d writes, %d failed or not known",
+		s.merges, s.failed, w.count(), w.fails)
 	if s.merges == 0 {
 		t.Error("nothing was merged")
 	}
@@ -314,8 +319,8 @@ func (w *writes) verify(ctx context.Context, cl *clientv3.Client) {
 	}
 }
 
-// TestSmallNeighboursMerge: ranges that were cut because they grew come back to one by themselves, once what they held is deleted
-// and compacted; those that were cut by hand stay.
+// TestSmallNeighboursMerge: ranges that were cut because they grew come back to one by themselves, once what they held
+// is deleted and compacted; those that were cut by hand stay.
 func TestSmallNeighboursMerge(t *testing.T) {
 	c := startCluster(t, 3, "--split-bytes", "4000000")
 	c.sharded("grown")

@@ -29,7 +29,9 @@ func buildPrevious(t *testing.T) string {
 		t.Skipf("SKIPPED: this copy of the repository lacks commit %s: run git fetch --unshallow", previousCommit)
 	}
 	dir := t.TempDir()
-	script := fmt.Sprintf("git -C ../.. archive %s | tar -x -C %s && cd %[2]s && CGO_ENABLED=0 go build -trimpath -buildvcs=false ./cmd/cairn", previousCommit, dir)
+	script := fmt.Sprintf(
+		"git -C ../.. archive %s | tar -x -C %s && cd %[2]s && CGO_ENABLED=0 go build -trimpath -buildvcs=false ./cmd/cairn",
+		previousCommit, dir)
 	if out, err := exec.Command("bash", "-o", "pipefail", "-c", script).CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", previousCommit, err, out)
 	}
@@ -51,7 +53,8 @@ func (c *cluster) etcdTraffic() *traffic {
 	})
 }
 
-// replaceBinary restarts a node with another binary as an operator does by hand: hold, drain, restart, uncordon. The hold is asked of the node at.
+// replaceBinary restarts a node with another binary as an operator does by hand: hold, drain, restart, uncordon. The
+// hold is asked of the node at.
 func (c *cluster) replaceBinary(p, at *proc, exe string) {
 	c.t.Helper()
 	var hold struct {
@@ -85,7 +88,8 @@ func (c *cluster) useWholeAPI(name string) {
 		mustDo(c.t, err)
 		mustDo(c.t, concurrency.NewMutex(session, name+"-lock").Lock(ctx)) // the session before has ended
 		mustDo(c.t, concurrency.NewElection(session, name+"-election").Campaign(ctx, p.name))
-		txn, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).Then(clientv3.OpPut(key, "v", clientv3.WithLease(session.Lease()))).Commit()
+		txn, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).
+			Then(clientv3.OpPut(key, "v", clientv3.WithLease(session.Lease()))).Commit()
 		mustDo(c.t, err)
 		events := c.client(c.procs[(i+1)%len(c.procs)].addr).Watch(ctx, key, clientv3.WithRev(txn.Header.Revision))
 		mustDo(c.t, session.Close())
@@ -95,21 +99,30 @@ func (c *cluster) useWholeAPI(name string) {
 				got = append(got, e.Type.String())
 			}
 		}
-		if members, err := cl.MemberList(ctx); fmt.Sprint(got) != "[PUT DELETE]" || err != nil || len(members.Members) != len(c.procs) {
+		if members, err := cl.MemberList(ctx); fmt.Sprint(got) != "[PUT DELETE]" ||
+			err != nil || len(members.Members) != len(c.procs) {
 			c.t.Errorf("through %s: got events %v, members %v, error %v", p.name, got, members, err)
 		}
 		_, err = cl.Compact(ctx, txn.Header.Revision)
 		mustDo(c.t, err)
 	}
 	for i, command := range []string{
-		"keyspace create %s --sharded", "range split --keyspace %s --key m", "range merge --keyspace %s --key a", "policy set --keyspace %s replicas=5",
-		"shard ls orders", "events", "debug check", "snapshot save " + filepath.Join(c.t.TempDir(), "%s"), "keyspace drop %s --yes-delete-all-of %s",
+		"keyspace create %s --sharded",
+		"range split --keyspace %s --key m",
+		"range merge --keyspace %s --key a",
+		"policy set --keyspace %s replicas=5",
+		"shard ls orders",
+		"events",
+		"debug check",
+		"snapshot save " + filepath.Join(c.t.TempDir(), "%s"),
+		"keyspace drop %s --yes-delete-all-of %s",
 	} {
 		c.want(c.procs[i%len(c.procs)], strings.Fields(strings.ReplaceAll(command, "%s", name))...)
 	}
 }
 
-// Five nodes with a database go from the previous version to this one and back, under load. After finalizing there is no way back.
+// Five nodes with a database go from the previous version to this one and back, under load. After finalizing there is
+// no way back.
 func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	needQuietMachine(t)
 	previous := buildPrevious(t)
@@ -142,10 +155,14 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	}
 	c.awaitOutput(`cluster version 0\.3 finalized`, "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
-	c.roll("5 of 5 nodes changed", "config rollout orders --stages 1 --settle 1ms --bake 3s") // and each node has learned the version
+	// and each node has learned the version
+	c.roll("5 of 5 nodes changed", "config rollout orders --stages 1 --settle 1ms --bake 3s")
 	newcomer := newProc(t, "db6", freeAddrs(t, 1)[0], "--join", c.procs[1].addr)
 	c.procs[0].kill()
-	for p, want := range map[*proc]string{c.procs[0]: "written by a newer version", newcomer: "older than the cluster"} {
+	for p, want := range map[*proc]string{
+		c.procs[0]: "written by a newer version",
+		newcomer:   "older than the cluster",
+	} {
 		p.exe = previous
 		if p.start(); p.wait(time.Minute) != 10 || !strings.Contains(p.log.String(), want) {
 			t.Errorf("%s with the previous binary: want exit code 10 and %q", p.name, want)
@@ -167,13 +184,15 @@ func TestUpgradeByRolloutUnderLoad(t *testing.T) {
 	this, _ := base.ParseRelease(base.Release)
 	next := base.Version{Major: this.Major, Minor: this.Minor + 1}
 	good, broken, binaries := next.String()+".1", next.String()+".0", t.TempDir()
-	build := exec.Command("go", "build", "-ldflags", "-X main.version="+good, "-o", filepath.Join(binaries, good, "cairn"), "github.com/cairndb/cairn/cmd/cairn")
+	build := exec.Command("go", "build", "-ldflags", "-X main.version="+good,
+		"-o", filepath.Join(binaries, good, "cairn"), "github.com/cairndb/cairn/cmd/cairn")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", good, err, out)
 	}
 	mustDo(t, os.Mkdir(filepath.Join(binaries, broken), 0o755))
-	mustDo(t, os.WriteFile(filepath.Join(binaries, broken, "cairn"), []byte("#!/bin/sh\n[ $1 = version ] && echo cairn "+broken), 0o755))
+	mustDo(t, os.WriteFile(filepath.Join(binaries, broken, "cairn"),
+		[]byte("#!/bin/sh\n[ $1 = version ] && echo cairn "+broken), 0o755))
 	c := startCluster(t, 3, "--binaries", binaries)
 	load := c.etcdTraffic()
 	allRun := func(version string) string {

@@ -41,7 +41,8 @@ func readText(t *testing.T, path string) string {
 
 func alertRules(t *testing.T) (rules []alertRule) {
 	var file struct{ Groups []struct{ Rules []alertRule } }
-	if err := yaml.Unmarshal([]byte(readText(t, monitoringDir+"alerts.yaml")), &file); err != nil || len(file.Groups) == 0 {
+	if err := yaml.Unmarshal([]byte(readText(t, monitoringDir+"alerts.yaml")), &file); err != nil ||
+		len(file.Groups) == 0 {
 		t.Fatalf("alerts.yaml: got %v, %v, want rules", file, err)
 	}
 	for _, g := range file.Groups {
@@ -84,12 +85,16 @@ func TestAlertsHaveRunbooksAndTests(t *testing.T) {
 	}
 }
 
-// TestMonitoring lets Prometheus scrape three nodes of the sample database, and one of cairn that has a quota and traces its requests.
+// TestMonitoring lets Prometheus scrape three nodes of the sample database, and one of cairn that has a quota and
+// traces its requests.
 func TestMonitoring(t *testing.T) {
 	if !*monitoring {
 		t.Skip("needs prometheus and promtool: run make e2e SUITE=monitoring")
 	}
-	for _, args := range [][]string{{"check", "rules", monitoringDir + "alerts.yaml"}, {"test", "rules", monitoringDir + "alerts_test.yaml"}} {
+	for _, args := range [][]string{
+		{"check", "rules", monitoringDir + "alerts.yaml"},
+		{"test", "rules", monitoringDir + "alerts_test.yaml"},
+	} {
 		if out, err := exec.Command("promtool", args...).CombinedOutput(); err != nil {
 			t.Fatalf("promtool %v: %v\n%s", args, err, out)
 		}
@@ -97,14 +102,16 @@ func TestMonitoring(t *testing.T) {
 	collector := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	t.Cleanup(collector.Close)
 	c := startDatabase(t, "orders", "orders", "orders")
-	victim := newProc(t, "victim", freeAddrs(t, 1)[0], "--join", c.procs[0].addr, "--quota-backend-bytes", "10000000000", "--otlp-endpoint", collector.URL)
+	victim := newProc(t, "victim", freeAddrs(t, 1)[0], "--join", c.procs[0].addr,
+		"--quota-backend-bytes", "10000000000", "--otlp-endpoint", collector.URL)
 	victim.start()
 	p := startPrometheus(c, append(c.endpoints(), victim.addr))
 	c.awaitOutput("exit 0|exists", "shard-group create orders --shards 6")
 
 	queries := dashboardQueries(t)
 	for _, r := range alertRules(t) {
-		queries = append(queries, regexp.MustCompile(`\b(up|[a-z]+_[a-z0-9_]+)\b(\{.*?})?`).FindAllString(r.Expr, -1)...)
+		queries = append(queries,
+			regexp.MustCompile(`\b(up|[a-z]+_[a-z0-9_]+)\b(\{.*?})?`).FindAllString(r.Expr, -1)...)
 	}
 	client := c.client(victim.addr)
 	c.eventually(2*time.Minute, func() error {
@@ -147,15 +154,20 @@ type prometheus struct {
 func startPrometheus(c *cluster, targets []string) prometheus {
 	dir, p := c.t.TempDir(), prometheus{c.t, freeAddrs(c.t, 1)[0]}
 	for name, text := range map[string]string{
-		"alerts.yaml": regexp.MustCompile(`\bfor: .*`).ReplaceAllString(readText(c.t, monitoringDir+"alerts.yaml"), "for: 1s"),
-		"prometheus.yaml": fmt.Sprintf(`{global: {scrape_interval: 2s, evaluation_interval: 1s}, rule_files: [alerts.yaml],
+		"alerts.yaml": regexp.MustCompile(`\bfor: .*`).ReplaceAllString(readText(c.t, monitoringDir+"alerts.yaml"),
+			"for: 1s"),
+		"prometheus.yaml": fmt.Sprintf(
+			`{global: {scrape_interval: 2s, evaluation_interval: 1s}, rule_files: [alerts.yaml],
  scrape_configs: [{job_name: cairn, static_configs: [{targets: ["%s"]}]}]}`, strings.Join(targets, `", "`)),
 	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
 			c.t.Fatal(err)
 		}
 	}
-	c.background("prometheus", fmt.Sprintf("--config.file %s/prometheus.yaml --storage.tsdb.path %[1]s/data --web.listen-address %s --enable-feature exemplar-storage", dir, p.addr))
+	c.background("prometheus",
+		fmt.Sprintf(
+			"--config.file %s/prometheus.yaml --storage.tsdb.path %[1]s/data --web.listen-address %s --enable-feature exemplar-storage",
+			dir, p.addr))
 	return p
 }
 
@@ -179,7 +191,8 @@ func (p prometheus) returnsData(query string) error {
 }
 
 func (p prometheus) get(path, query string, data any) error {
-	resp, err := (&http.Client{Timeout: time.Minute}).Get(fmt.Sprintf("http://%s/api/v1/%s?query=%s", p.addr, path, url.QueryEscape(query)))
+	resp, err := (&http.Client{Timeout: time.Minute}).Get(fmt.Sprintf("http://%s/api/v1/%s?query=%s",
+		p.addr, path, url.QueryEscape(query)))
 	if err != nil {
 		return err
 	}

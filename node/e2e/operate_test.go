@@ -80,7 +80,8 @@ func (c *cluster) begin(p *proc, args ...string) uint64 {
 // join starts one more node, and waits until it is active.
 func (c *cluster) join(flags ...string) *proc {
 	c.t.Helper()
-	p := newProc(c.t, fmt.Sprintf("node%d", len(c.procs)+1), freeAddrs(c.t, 1)[0], append([]string{"--join", strings.Join(c.endpoints(), ",")}, flags...)...)
+	p := newProc(c.t, fmt.Sprintf("node%d", len(c.procs)+1), freeAddrs(c.t, 1)[0],
+		append([]string{"--join", strings.Join(c.endpoints(), ",")}, flags...)...)
 	p.start()
 	c.procs = append(c.procs, p)
 	c.eventually(30*time.Second, func() error {
@@ -110,11 +111,12 @@ func (c *cluster) led(p *proc) (led, held map[uint64]int) {
 	return led, held
 }
 
-// load writes and reads one key after the other, each with a second to be answered, until it is stopped; what failed is an error.
-// Its client follows the health checks, as docs/how-to/decommission.md describes.
+// load writes and reads one key after the other, each with a second to be answered, until it is stopped; what failed is
+// an error. Its client follows the health checks, as docs/how-to/decommission.md describes.
 func (c *cluster) load() (stop func() error) {
 	cl := c.clientWith(clientv3.Config{Endpoints: c.endpoints(), DialOptions: []grpc.DialOption{
-		grpc.WithDisableServiceConfig(), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy": "round_robin", "healthCheckConfig": {}}`),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy": "round_robin", "healthCheckConfig": {}}`),
 	}})
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
@@ -153,7 +155,8 @@ func (c *cluster) load() (stop func() error) {
 	}
 }
 
-// A node is drained, and then another is emptied and leaves, while a client that waits a second at most notices nothing.
+// A node is drained, and then another is emptied and leaves, while a client that waits a second at most notices
+// nothing.
 func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	c := startCluster(t, 4)
 	at := c.procs[0]
@@ -180,7 +183,9 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	leaving := s.Nodes[slices.IndexFunc(s.Nodes, func(n statusNode) bool { return n.Address != at.addr && n.ID != leader })]
+	leaving := s.Nodes[slices.IndexFunc(s.Nodes, func(n statusNode) bool {
+		return n.Address != at.addr && n.ID != leader
+	})]
 	gone, name := leaving.ID, leaving.Name
 	p := c.procs[slices.IndexFunc(c.procs, func(p *proc) bool { return p.addr == leaving.Address })]
 	awaitReadyz := func(want int) {
@@ -208,7 +213,8 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	}
 	c.declined(at, "left, which is final", "node", "drain", name)
 	c.declined(at, "left", "node", "recommission", name)
-	if out := c.want(at, "op", "ls", "--all"); !strings.Contains(out, "drain") || !strings.Contains(out, "decommission "+name) {
+	if out := c.want(at, "op", "ls", "--all"); !strings.Contains(out, "drain") ||
+		!strings.Contains(out, "decommission "+name) {
 		t.Errorf("op ls: %s", out)
 	}
 }
@@ -269,16 +275,20 @@ func TestOperationsRefused(t *testing.T) {
 	c.want(at, "policy", "set", "constraints=+zone=z1:1")
 	c.declined(at, "+zone=z1:1", "node", "decommission", zone1) // the only one of its zone
 	c.want(at, "policy", "set", "constraints=default")
-	if out, code := cairnAt(at, "node", "safe-to-stop", holders[0], holders[1]); code != 3 || !strings.Contains(out, "not safe to stop") {
+	if out, code := cairnAt(at, "node", "safe-to-stop", holders[0], holders[1]); code != 3 ||
+		!strings.Contains(out, "not safe to stop") {
 		t.Errorf("two of three can be stopped: exit %d\n%s", code, out)
 	}
 
 	// Held by one, a node counts as stopped for the next.
-	if out := c.want(at, "node", "safe-to-stop", holders[0], "--hold", "1h"); !strings.Contains(out, "held for 1h0m0s by operation") {
+	if out := c.want(at, "node", "safe-to-stop", holders[0], "--hold", "1h"); !strings.Contains(out,
+		"held for 1h0m0s by operation") {
 		t.Errorf("%s", out)
 	}
-	if out, code := cairnAt(at, "node", "safe-to-stop", holders[1]); code != 3 || !strings.Contains(out, holders[0]+" as stopped because of a hold") {
-		t.Errorf("with %s held, %s can be stopped: exit %d\n%s%s%s", holders[0], holders[1], code, out, c.want(at, "op", "ls"), c.want(at, "status", "--ranges"))
+	if out, code := cairnAt(at, "node", "safe-to-stop", holders[1]); code != 3 ||
+		!strings.Contains(out, holders[0]+" as stopped because of a hold") {
+		t.Errorf("with %s held, %s can be stopped: exit %d\n%s%s%s",
+			holders[0], holders[1], code, out, c.want(at, "op", "ls"), c.want(at, "status", "--ranges"))
 	}
 	if out := c.want(at, "op", "ls"); !strings.Contains(out, "hold "+holders[0]) {
 		t.Errorf("op ls: %s", out)
@@ -286,14 +296,17 @@ func TestOperationsRefused(t *testing.T) {
 	// Every node can be asked for all of it: those that have no replica of what it is about pass it on.
 	hold := strings.Fields(strings.Split(c.want(at, "op", "ls"), "\n")[1])[0]
 	for i, p := range c.procs {
-		if out := c.want(p, "range", "why", "r4"); !strings.Contains(out, "scheduler") || !strings.Contains(out, "ELIGIBLE") {
+		if out := c.want(p, "range", "why", "r4"); !strings.Contains(out, "scheduler") ||
+			!strings.Contains(out, "ELIGIBLE") {
 			t.Errorf("range why: %s", out)
 		}
 		to := holders[1+i%2] // not the one that is held: it may not be given leaders
-		if out := c.want(p, "range", "transfer", "--range", "r4", "--to", to); !strings.Contains(out, " to "+to+"\n") && !strings.Contains(out, to+" already leads r4") {
+		if out := c.want(p, "range", "transfer", "--range", "r4", "--to", to); !strings.Contains(out, " to "+to+"\n") &&
+			!strings.Contains(out, to+" already leads r4") {
 			t.Errorf("transfer: %s", out)
 		}
-		if out, code := cairnAt(p, "op", "watch", hold, "--timeout", "300ms"); code != 5 || !strings.Contains(out, "operation "+hold+": running") {
+		if out, code := cairnAt(p, "op", "watch", hold, "--timeout", "300ms"); code != 5 ||
+			!strings.Contains(out, "operation "+hold+": running") {
 			t.Errorf("watch: exit %d\n%s", code, out)
 		}
 	}
@@ -343,7 +356,8 @@ func (c *cluster) recordOf(p *proc) (node statusNode) {
 	return node
 }
 
-// TestShrinkToOneNode: two of three nodes can leave after the commands that the refusal names, and the last one serves alone.
+// TestShrinkToOneNode: two of three nodes can leave after the commands that the refusal names, and the last one serves
+// alone.
 func TestShrinkToOneNode(t *testing.T) {
 	c := startCluster(t, 3)
 	at := c.procs[0]
@@ -398,7 +412,8 @@ func TestOperationOutlivesItsDriver(t *testing.T) {
 		_, err := run(10*time.Second, "op", "resume", fmt.Sprint(id), "--host", at.addr)
 		return err
 	})
-	if out, code := cairnAt(at, "op", "watch", fmt.Sprint(id), "--timeout", "100s"); code != 0 || !strings.Contains(out, "left for good") {
+	if out, code := cairnAt(at, "op", "watch", fmt.Sprint(id), "--timeout", "100s"); code != 0 ||
+		!strings.Contains(out, "left for good") {
 		op, err := c.op(at, id)
 		t.Fatalf("exit %d: %s\n%v, %v", code, out, op, err)
 	}
@@ -407,12 +422,13 @@ func TestOperationOutlivesItsDriver(t *testing.T) {
 	}
 }
 
-// A move that is cancelled stops: whoever leads the range is told, and what was started is taken back long before the copy
-// would be there. The voters stay where they were. How soon is for TestWithdraw (node/ranges), and the simulator.
+// A move that is cancelled stops: whoever leads the range is told, and what was started is taken back long before the
+// copy would be there. The voters stay where they were. How soon is for TestWithdraw (node/ranges), and the simulator.
 func TestCancelledMoveStops(t *testing.T) {
 	c := startCluster(t, 4)
 	at := c.procs[0]
-	c.want(at, "policy", "set", "snapshot_rate=1MiB", "balance=off", "pause_latency=10000%") // the copy takes half a minute
+	// The copy takes half a minute.
+	c.want(at, "policy", "set", "snapshot_rate=1MiB", "balance=off", "pause_latency=10000%")
 	cl := c.client()
 	noise := rand.New(rand.NewPCG(1, 2))
 	for i := range 480 {

@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/api/faultpb"
 )
 
-// Values of the largest size and a slow disk slow other clients down, but stop none, and no node outgrows a small machine.
+// Values of the largest size and a slow disk slow other clients down, but stop none, and no node outgrows a small
+// machine.
 func TestLargeValuesAndSlowDisk(t *testing.T) {
 	const memoryLimit, valueBytes, values = 512 << 20, 1500 << 10, 120
 	c := startCluster(t, 3, "--unsafe-testing")
@@ -26,7 +27,8 @@ func TestLargeValuesAndSlowDisk(t *testing.T) {
 		slow = c.procs[1]
 	}
 	setDisk := func(d *faultpb.Disk) {
-		if _, err := faultpb.NewFaultsClient(dialRaw(t, slow.addr)).SetFaults(ctx, &faultpb.SetFaultsRequest{Disk: d}); err != nil {
+		if _, err := faultpb.NewFaultsClient(dialRaw(t, slow.addr)).SetFaults(ctx,
+			&faultpb.SetFaultsRequest{Disk: d}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -70,7 +72,8 @@ func TestLargeValuesAndSlowDisk(t *testing.T) {
 	c.waitReplicated(3)
 	for _, p := range c.procs {
 		through := c.client(p.addr)
-		c.eventually(2*time.Minute, func() error { _, err := through.Get(ctx, "small"); return err }) // the slow node may need a snapshot
+		// The slow node may need a snapshot.
+		c.eventually(2*time.Minute, func() error { _, err := through.Get(ctx, "small"); return err })
 		small.verify(c, p.addr)
 	}
 }

@@ -225,7 +225,8 @@ func TestShortSilenceOnlyDelaysWrites(t *testing.T) {
 		_, before := c.leaders(leader)
 		ranges, shards := c.whileWriting(c.procs[i%3], 10*time.Second, faults[name])
 		if _, after := c.leaders(leader); after != before || ranges.err != nil || shards.err != nil {
-			t.Errorf("%s: got %d elections and the errors %v and %v, want none", name, after-before, ranges.err, shards.err)
+			t.Errorf("%s: got %d elections and the errors %v and %v, want none",
+				name, after-before, ranges.err, shards.err)
 		}
 		wantWithin(t, name, max(ranges.longest, shards.longest), silence+500*time.Millisecond)
 	}

@@ -55,7 +55,8 @@ func even(what string, of map[uint64]int, nodes []uint64, share float64) error {
 	slack := max(share*mean, 1)
 	for _, n := range nodes {
 		if off := float64(of[n]) - mean; math.Abs(off) > slack {
-			return fmt.Errorf("%s on node %d: %d, where the mean of %d nodes is %.1f: %v", what, n, of[n], len(nodes), mean, of)
+			return fmt.Errorf("%s on node %d: %d, where the mean of %d nodes is %.1f: %v",
+				what, n, of[n], len(nodes), mean, of)
 		}
 	}
 	return nil
@@ -131,9 +132,10 @@ func (c *cluster) write(name string, ranges int) *writer {
 	return w
 }
 
-// Five nodes hold some sixty ranges, evenly, as leaders too. Two more come: replicas and leaders go to them until all seven have as
-// many, while writes continue. One is lost for good: everything that it held is replaced, within the delay that the policy sets, and
-// whatever change its loss broke off is ended. Last, the index says the same as the ranges.
+// Five nodes hold some sixty ranges, evenly, as leaders too. Two more come: replicas and leaders go to them until all
+// seven have as many, while writes continue. One is lost for good: everything that it held is replaced, within the
+// delay that the policy sets, and whatever change its loss broke off is ended. Last, the index says the same as the
+// ranges.
 func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	const n = 60
 	c := startCluster(t, 5)
@@ -167,7 +169,8 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	c.eventually(120*time.Second, balanced(upTo(7)))
 	t.Logf("seven nodes are even %s after two came", time.Since(began).Round(100*time.Millisecond))
 	if w.done.Load() == 0 || w.failed.Load() > 0 {
-		t.Errorf("while replicas moved %d writes succeeded and %d failed, the first: %v", w.done.Load(), w.failed.Load(), w.first.Load())
+		t.Errorf("while replicas moved %d writes succeeded and %d failed, the first: %v",
+			w.done.Load(), w.failed.Load(), w.first.Load())
 	}
 
 	began = time.Now()
@@ -180,7 +183,8 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 		case err != nil:
 			return err
 		case p.replicas[lost] > 0 || p.joint > 0:
-			return fmt.Errorf("node %d, which is lost, has %d replicas; %d ranges are being changed", lost, p.replicas[lost], p.joint)
+			return fmt.Errorf("node %d, which is lost, has %d replicas; %d ranges are being changed",
+				lost, p.replicas[lost], p.joint)
 		}
 		return balanced(left)()
 	})
@@ -256,8 +260,8 @@ func (c *cluster) indexAgrees(keyspace string, ranges, voters int) {
 	})
 }
 
-// A change of replicas that was broken off in the middle is ended by whoever leads next, though nobody directs it: the nodes that
-// decide are killed over and over while replicas move.
+// A change of replicas that was broken off in the middle is ended by whoever leads next, though nobody directs it: the
+// nodes that decide are killed over and over while replicas move.
 func TestNoChangeIsLeftBehind(t *testing.T) {
 	const n = 24
 	c := startCluster(t, 4)
@@ -293,7 +297,8 @@ func TestNoChangeIsLeftBehind(t *testing.T) {
 		}
 		cancel()
 	}
-	if all, err := cl.Get(in(t, "broken"), "", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil || all.Count != n {
+	if all, err := cl.Get(in(t, "broken"), "", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil ||
+		all.Count != n {
 		t.Errorf("%v, %v", all, err)
 	}
 }

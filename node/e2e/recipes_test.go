@@ -19,8 +19,8 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 )
 
-// What etcd's Go client has on top of its API, unmodified, against three nodes: sessions, mutexes, elections and STM of its package
-// concurrency, and its clients for namespaces, leases on keys, mirrors and order.
+// What etcd's Go client has on top of its API, unmodified, against three nodes: sessions, mutexes, elections and STM of
+// its package concurrency, and its clients for namespaces, leases on keys, mirrors and order.
 func TestEtcdRecipes(t *testing.T) {
 	runRecipes(t, startCluster(t, 3))
 }
@@ -91,7 +91,8 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 				insist(func() error { return m.Unlock(ctx) })
 			}
 			insist(func() error {
-				// A revocation that was carried out, and whose answer was lost, finds no lease when it is asked for again.
+				// A revocation that was carried out, and whose answer was lost, finds no lease when it is asked for
+				// again.
 				if err := s.Close(); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 					return err
 				}
@@ -175,7 +176,9 @@ func recipeElection(t *testing.T, ctx context.Context, c *cluster) {
 
 // Transactions in software, at each level of isolation that promises it, lose no increment.
 func recipeSTM(t *testing.T, ctx context.Context, c *cluster) {
-	for _, level := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads} {
+	for _, level := range []concurrency.Isolation{
+		concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads,
+	} {
 		const workers, rounds = 4, 10
 		key := fmt.Sprintf("recipes/stm/%d", level)
 		var wg sync.WaitGroup
@@ -209,7 +212,8 @@ func recipeSTM(t *testing.T, ctx context.Context, c *cluster) {
 // A client of a namespace sees its own keys without the prefix, and its watches and leases do.
 func recipeNamespace(t *testing.T, ctx context.Context, c *cluster) {
 	cl, plain := c.client(), c.client()
-	cl.KV, cl.Watcher, cl.Lease = namespace.NewKV(cl.KV, "recipes/ns/"), namespace.NewWatcher(cl.Watcher, "recipes/ns/"), namespace.NewLease(cl.Lease, "recipes/ns/")
+	cl.KV, cl.Watcher, cl.Lease = namespace.NewKV(cl.KV, "recipes/ns/"), namespace.NewWatcher(cl.Watcher,
+		"recipes/ns/"), namespace.NewLease(cl.Lease, "recipes/ns/")
 	lease, err := cl.Grant(ctx, 60)
 	mustDo(t, err)
 	put, err := cl.Put(ctx, "k", "v", clientv3.WithLease(lease.ID))
@@ -251,7 +255,8 @@ func recipeLeasing(t *testing.T, ctx context.Context, c *cluster) {
 		mustDo(t, err)
 		for range 3 {
 			for _, kv := range []clientv3.KV{reader, writer} {
-				if r, err := kv.Get(ctx, "recipes/leased"); err != nil || len(r.Kvs) != 1 || string(r.Kvs[0].Value) != want {
+				if r, err := kv.Get(ctx, "recipes/leased"); err != nil ||
+					len(r.Kvs) != 1 || string(r.Kvs[0].Value) != want {
 					t.Fatalf("%v, %v, want %s", r, err, want)
 				}
 			}

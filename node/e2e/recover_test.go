@@ -49,7 +49,8 @@ func verb(t *testing.T, limit time.Duration, args ...string) (string, error) {
 	return out, err
 }
 
-// loseMajority kills all nodes of a cluster, and starts one again that has missed the last write, k00=after. It returns that one's ID.
+// loseMajority kills all nodes of a cluster, and starts one again that has missed the last write, k00=after. It returns
+// that one's ID.
 func loseMajority(t *testing.T) (c *cluster, id string) {
 	t.Helper()
 	c = startCluster(t, 3)
@@ -98,14 +99,15 @@ func holds(t *testing.T, cl *clientv3.Client, key, want string, opts ...clientv3
 	return nil
 }
 
-// TestRecoverAfterMajorityLoss loses two of three nodes for good. The survivor saves what it holds, gets its ranges back, and takes new
-// nodes in. A lost node that was removed stays out.
+// TestRecoverAfterMajorityLoss loses two of three nodes for good. The survivor saves what it holds, gets its ranges
+// back, and takes new nodes in. A lost node that was removed stays out.
 func TestRecoverAfterMajorityLoss(t *testing.T) {
 	c, id := loseMajority(t)
 	n1, n3 := c.procs[0], c.procs[2]
 	dir := t.TempDir()
 	_, err := verb(t, 12*time.Second, "snapshot", "save", filepath.Join(dir, "whole.snap"), "--host", n1.addr)
-	if err == nil || !strings.Contains(err.Error(), "(sys)") || !strings.Contains(err.Error(), "no leader; reachable ") {
+	if err == nil || !strings.Contains(err.Error(), "(sys)") ||
+		!strings.Contains(err.Error(), "no leader; reachable ") {
 		t.Errorf("a snapshot without a quorum does not say what it waits for: %v", err)
 	}
 	local := filepath.Join(dir, "local.snap")
@@ -115,9 +117,11 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 		t.Errorf("the snapshot of one node does not say so: %s", out)
 	}
 	plan := filepath.Join(dir, "plan.json")
-	_, err = verb(t, 20*time.Second, "recover", "plan", plan, "--lost", strings.Join(others(id), ","), "--host", n1.addr)
+	_, err = verb(t, 20*time.Second, "recover", "plan", plan,
+		"--lost", strings.Join(others(id), ","), "--host", n1.addr)
 	mustDo(t, err)
-	if _, err := run(10*time.Second, "recover", "apply", plan, "--store", n1.store); err == nil || !strings.Contains(err.Error(), "in use") {
+	if _, err := run(10*time.Second, "recover", "apply", plan, "--store", n1.store); err == nil ||
+		!strings.Contains(err.Error(), "in use") {
 		t.Errorf("a plan was applied to the store of a running node: %v", err)
 	}
 	n1.kill()
@@ -128,9 +132,12 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 		t.Errorf("the node saved %v, its store %v", a.Keyspaces, b.Keyspaces)
 	}
 	for _, step := range []struct{ flag, want string }{
-		{"--dry-run", "would recover 6 ranges, 0 already"}, {"--dry-run=false", "recovered 6 ranges, 0 already"}, {"--dry-run=false", "recovered 0 ranges, 6 already"},
+		{"--dry-run", "would recover 6 ranges, 0 already"},
+		{"--dry-run=false", "recovered 6 ranges, 0 already"},
+		{"--dry-run=false", "recovered 0 ranges, 6 already"},
 	} {
-		if out, err := verb(t, 20*time.Second, "recover", "apply", plan, "--store", n1.store, step.flag); err != nil || !strings.Contains(out, step.want) {
+		if out, err := verb(t, 20*time.Second, "recover", "apply", plan, "--store", n1.store, step.flag); err != nil ||
+			!strings.Contains(out, step.want) {
 			t.Fatalf("%q, %v; want %q", out, err, step.want)
 		}
 	}
@@ -177,7 +184,8 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	c.eventually(30*time.Second, func() error { return holds(t, c.client(restored.addr), "k00", "before") })
 }
 
-// TestVerbsWithoutQuorumSayWhatTheyWaitFor: the survivor of three nodes was not started again, and still knows its former leaders.
+// TestVerbsWithoutQuorumSayWhatTheyWaitFor: the survivor of three nodes was not started again, and still knows its
+// former leaders.
 func TestVerbsWithoutQuorumSayWhatTheyWaitFor(t *testing.T) {
 	c := startCluster(t, 3)
 	n1 := c.procs[0]
@@ -203,7 +211,8 @@ func TestVerbsWithoutQuorumSayWhatTheyWaitFor(t *testing.T) {
 	} {
 		wg.Go(func() {
 			_, err := run(8*time.Second, append(args, "--host", n1.addr)...)
-			if err == nil || !strings.Contains(err.Error(), "r3 (sys)") || !strings.Contains(err.Error(), "no leader; reachable ") {
+			if err == nil || !strings.Contains(err.Error(), "r3 (sys)") ||
+				!strings.Contains(err.Error(), "no leader; reachable ") {
 				t.Errorf("%s does not say what it waits for: %v", args, err)
 			}
 		})
@@ -222,19 +231,21 @@ func TestVerbsWithoutQuorumSayWhatTheyWaitFor(t *testing.T) {
 func mustStayOut(t *testing.T, p *proc) {
 	t.Helper()
 	code := p.wait(60 * time.Second)
-	if log := p.log.String(); code == 0 || !strings.Contains(log, "was declared lost") && !strings.Contains(log, "was removed from the cluster") {
+	if log := p.log.String(); code == 0 ||
+		!strings.Contains(log, "was declared lost") && !strings.Contains(log, "was removed from the cluster") {
 		t.Errorf("%s ended with %d and no explanation", p.name, code)
 	}
 }
 
-// TestLostMajorityReturns starts the nodes that were declared lost, with their stores. By the descriptors there they are a majority. They
-// must end before they serve anything, and the survivor must continue.
+// TestLostMajorityReturns starts the nodes that were declared lost, with their stores. By the descriptors there they
+// are a majority. They must end before they serve anything, and the survivor must continue.
 func TestLostMajorityReturns(t *testing.T) {
 	c, id := loseMajority(t)
 	n1, n2, n3 := c.procs[0], c.procs[1], c.procs[2]
 	n1.kill()
 	plan := filepath.Join(t.TempDir(), "plan.json")
-	_, err := verb(t, 20*time.Second, "recover", "plan", plan, "--lost", strings.Join(others(id), ","), "--store", n1.store)
+	_, err := verb(t, 20*time.Second, "recover", "plan", plan,
+		"--lost", strings.Join(others(id), ","), "--store", n1.store)
 	mustDo(t, err)
 	_, err = verb(t, 20*time.Second, "recover", "apply", plan, "--store", n1.store)
 	mustDo(t, err)
@@ -259,7 +270,8 @@ func TestLostMajorityReturns(t *testing.T) {
 	mustDo(t, holds(t, cl, "k00", "before"))
 }
 
-// mustRejectAnnouncements announces starts of the nodes that were declared lost to the survivor. A lost node may do that before it opens a stream.
+// mustRejectAnnouncements announces starts of the nodes that were declared lost to the survivor. A lost node may do
+// that before it opens a stream.
 func mustRejectAnnouncements(t *testing.T, survivor *proc, id string) {
 	t.Helper()
 	conn, err := grpc.NewClient(survivor.addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -277,7 +289,9 @@ func mustRejectAnnouncements(t *testing.T, survivor *proc, id string) {
 		start := n.Record.Start
 		n.Record.Incarnation++
 		_, err := cl.Announce(t.Context(), &clusterpb.AnnounceRequest{
-			ClusterId: self.ClusterId, Node: n.Record, Lineage: &metapb.Lineage{Count: start.GetCount() + 1, Ids: []uint64{start.GetId(), 1}},
+			ClusterId: self.ClusterId,
+			Node:      n.Record,
+			Lineage:   &metapb.Lineage{Count: start.GetCount() + 1, Ids: []uint64{start.GetId(), 1}},
 		})
 		if err == nil || !strings.Contains(err.Error(), "was declared lost") {
 			t.Errorf("n%d was declared lost; its announcement got %v, want a rejection", n.Record.NodeId, err)

@@ -20,23 +20,26 @@ import (
 	"github.com/cairndb/cairn/examples/shardkv"
 )
 
-// quick shortens the times of a rollout. All nodes of a test share two cores, so the limit for latency leaves room for noise.
+// quick shortens the times of a rollout. All nodes of a test share two cores, so the limit for latency leaves room for
+// noise.
 const quick = " --settle 2s --bake 3s --max-slowdown 6"
 
 var (
 	rollouts       = flag.Bool("rollouts", false, "run the tests of rollouts under load")
-	requestTimeout = flag.Duration("request-timeout", time.Second, "time-out of the clients that must not notice a rollout")
+	requestTimeout = flag.Duration("request-timeout", time.Second,
+		"time-out of the clients that must not notice a rollout")
 )
 
-// needQuietMachine skips a test that fails if any request of several minutes takes a second, as it may beside the tests of other packages.
+// needQuietMachine skips a test that fails if any request of several minutes takes a second, as it may beside the tests
+// of other packages.
 func needQuietMachine(t *testing.T) {
 	if !*rollouts && world == nil {
 		t.Skip("run it with make e2e SUITE=rollouts")
 	}
 }
 
-// dataDir returns a directory for a store. The tests under load keep their stores in memory: a shared disk can stall a sync for longer than their
-// clients wait.
+// dataDir returns a directory for a store. The tests under load keep their stores in memory: a shared disk can stall a
+// sync for longer than their clients wait.
 func dataDir(t *testing.T) string {
 	var fs syscall.Statfs_t
 	if !*rollouts || syscall.Statfs("/dev/shm", &fs) != nil || fs.Bavail*uint64(fs.Bsize) < 4<<30 {
@@ -60,7 +63,8 @@ type traffic struct {
 	get     func(ctx context.Context, key string) (string, error)
 }
 
-// A host can freeze a whole virtual machine. If that outlasts the nodes' support for each other, all leases end, and requests fail whatever the test does.
+// A host can freeze a whole virtual machine. If that outlasts the nodes' support for each other, all leases end, and
+// requests fail whatever the test does.
 const (
 	freeze      = 150 * time.Millisecond // support lasts 240 ms, and is renewed every 80 ms
 	afterFreeze = 3 * time.Second
@@ -84,12 +88,19 @@ func (l *traffic) fail(began time.Time, err error) {
 	if thawed := l.thawed.Load(); thawed != nil && began.Sub(*thawed) < afterFreeze {
 		l.excused.Add(1)
 	} else if l.failed.Add(1) <= 10 {
-		l.t.Logf("the request of %s failed after %s: %v", began.Format("15:04:05.000"), took.Round(time.Millisecond), err)
+		l.t.Logf("the request of %s failed after %s: %v",
+			began.Format("15:04:05.000"), took.Round(time.Millisecond), err)
 	}
 }
 
 // startTraffic starts clients that each write at most once per pause.
-func startTraffic(t *testing.T, clients int, pause time.Duration, put func(ctx context.Context, key string) error, get func(context.Context, string) (string, error)) *traffic {
+func startTraffic(
+	t *testing.T,
+	clients int,
+	pause time.Duration,
+	put func(ctx context.Context, key string) error,
+	get func(context.Context, string) (string, error),
+) *traffic {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &traffic{t: t, stop: cancel, acked: make([]int, clients), get: get}
 	t.Cleanup(func() { cancel(); l.wg.Wait() })
@@ -98,7 +109,9 @@ func startTraffic(t *testing.T, clients int, pause time.Duration, put func(ctx c
 		l.wg.Go(func() {
 			for tick := time.Tick(pause); ctx.Err() == nil; <-tick {
 				began := time.Now()
-				if err := l.once(func(ctx context.Context) error { return put(ctx, trafficKey(i, l.acked[i])) }); err == nil {
+				if err := l.once(func(ctx context.Context) error {
+					return put(ctx, trafficKey(i, l.acked[i]))
+				}); err == nil {
 					l.acked[i]++
 				} else {
 					l.fail(began, err)
@@ -138,7 +151,8 @@ func (l *traffic) end() {
 		})
 	}
 	l.wg.Wait()
-	l.t.Logf("%d acknowledged writes read back, %d failed requests, and %d after a freeze of the machine", total.Load(), l.failed.Load(), l.excused.Load())
+	l.t.Logf("%d acknowledged writes read back, %d failed requests, and %d after a freeze of the machine",
+		total.Load(), l.failed.Load(), l.excused.Load())
 	if l.failed.Load() > 0 {
 		l.t.Errorf("%d requests failed, want none", l.failed.Load())
 	}
@@ -192,7 +206,8 @@ func (c *cluster) nodesThatLogged(text string) (nodes int) {
 	return nodes
 }
 
-// A bad setting reaches only the canary, and a good one all nodes; then all nodes restart. No client notices, apart from the slow canary.
+// A bad setting reaches only the canary, and a good one all nodes; then all nodes restart. No client notices, apart
+// from the slow canary.
 func TestRolloutsOfDatabaseUnderLoad(t *testing.T) {
 	needQuietMachine(t)
 	c := startDatabase(t, "orders", "orders", "orders", "orders", "orders")
@@ -204,7 +219,8 @@ func TestRolloutsOfDatabaseUnderLoad(t *testing.T) {
 	load := c.databaseTraffic("orders", clients)
 
 	c.setConfig("orders", "commit_delay: 400ms")
-	c.roll(`(?s)state +failed.*its former latency.*rolled back`, "config rollout orders --settle 5s --bake 6s --max-slowdown 3")
+	c.roll(`(?s)state +failed.*its former latency.*rolled back`,
+		"config rollout orders --settle 5s --bake 6s --max-slowdown 3")
 	if n := c.nodesThatLogged("applied orders v1"); n != 1 {
 		t.Errorf("nodes that had the slow setting: got %d, want 1", n)
 	}
@@ -223,16 +239,22 @@ func TestRolloutsOfDatabaseUnderLoad(t *testing.T) {
 	load.end()
 }
 
-// Documents reach files and HTTP clients with their overlays and secrets. Checks, drift, a time to live and the loss of the driver work as documented.
+// Documents reach files and HTTP clients with their overlays and secrets. Checks, drift, a time to live and the loss of
+// the driver work as documented.
 func TestConfigFiles(t *testing.T) {
 	dir := t.TempDir()
 	addrs := freeAddrs(t, 3)
 	c := &cluster{t: t}
 	path := func(p *proc) string { return filepath.Join(dir, p.name+".yaml") }
 	for i, addr := range addrs {
-		p := newProc(t, fmt.Sprint("db", i+1), addr, "--join", strings.Join(addrs, ","), "--bootstrap-expect", "3", "--locality", fmt.Sprint("zone=z", i+1))
-		p.args = append(p.args, "--name", p.name, "--config-file", fmt.Sprintf("document=app,path=%s,reload=! grep bad: %[1]s", path(p)))
-		for name, content := range map[string]string{"secrets/key": "hunter2\n", "checks/ok": "#!/bin/sh\n! grep ill: " + path(p)} {
+		p := newProc(t, fmt.Sprint("db", i+1), addr, "--join", strings.Join(addrs, ","),
+			"--bootstrap-expect", "3", "--locality", fmt.Sprint("zone=z", i+1))
+		p.args = append(p.args, "--name", p.name,
+			"--config-file", fmt.Sprintf("document=app,path=%s,reload=! grep bad: %[1]s", path(p)))
+		for name, content := range map[string]string{
+			"secrets/key": "hunter2\n",
+			"checks/ok":   "#!/bin/sh\n! grep ill: " + path(p),
+		} {
 			mustDo(t, os.MkdirAll(filepath.Dir(filepath.Join(p.store, name)), 0o700))
 			mustDo(t, os.WriteFile(filepath.Join(p.store, name), []byte(content), 0o700))
 		}
@@ -250,9 +272,11 @@ func TestConfigFiles(t *testing.T) {
 		})
 	}
 	schema := c.file(`{"properties": {"size": {"type": "integer", "maximum": 10}}}`)
-	c.wantOutput(`settings of node db2 violate the schema: at '/size': maximum.*\nexit 1`, "config set app --schema "+schema+" --file "+c.file("{size: 1, overlays: {zone=z2: {size: 11}}}"))
+	c.wantOutput(`settings of node db2 violate the schema: at '/size': maximum.*\nexit 1`,
+		"config set app --schema "+schema+" --file "+c.file("{size: 1, overlays: {zone=z2: {size: 11}}}"))
 	c.setConfig("app", "{size: 1, key: '${secret:key}', overlays: {zone=z2: {size: 2}}}", "--schema", schema)
-	c.wantOutput(`would start: roll out app v1\n  1/4 canary: db\d in zone=z\d\n  4/4 all.*\n  4/4 all.*\nexit 0`, "config rollout app --dry-run")
+	c.wantOutput(`would start: roll out app v1\n  1/4 canary: db\d in zone=z\d\n  4/4 all.*\n  4/4 all.*\nexit 0`,
+		"config rollout app --dry-run")
 
 	c.wantOutput("started operation 1", "config rollout app --check ok"+quick)
 	c.awaitOutput(`progress +1 of 3`, "op show 1")
@@ -267,7 +291,8 @@ func TestConfigFiles(t *testing.T) {
 	}
 	wantFile(c.procs[0], "key: hunter2\nsize: 1\n")
 	wantFile(c.procs[1], "key: hunter2\nsize: 2\n")
-	if got := httpGet(t, "http://"+addrs[1]+"/config/app?not=0"); got != `{"features":[],"settings":{"key":"${secret:key}","size":2},"version":1}` {
+	if got := httpGet(t, "http://"+addrs[1]+
+		"/config/app?not=0"); got != `{"features":[],"settings":{"key":"${secret:key}","size":2},"version":1}` {
 		t.Errorf("settings by HTTP: got %s", got)
 	}
 
@@ -283,7 +308,8 @@ func TestConfigFiles(t *testing.T) {
 
 	mustDo(t, os.WriteFile(path(c.procs[0]), []byte("size: 7"), 0o600))
 	c.awaitOutput(`(?s)db1 +v1 +differs.*exit 3`, "config status app")
-	if shown := c.cairn("events") + c.cairn("op", "ls", "--all") + c.cairn("config", "get", "app"); strings.Contains(shown, "hunter2") || c.nodesThatLogged("hunter2") > 0 {
+	if shown := c.cairn("events") + c.cairn("op", "ls", "--all") +
+		c.cairn("config", "get", "app"); strings.Contains(shown, "hunter2") || c.nodesThatLogged("hunter2") > 0 {
 		t.Errorf("the secret is in a log or in this output:\n%s", shown)
 	}
 
@@ -305,7 +331,8 @@ func httpGet(t *testing.T, url string) string {
 	return string(body)
 }
 
-// A single node restarts only when forced to. Its command runs while it is stopped, and the supervisor gets the exit code for a restart.
+// A single node restarts only when forced to. Its command runs while it is stopped, and the supervisor gets the exit
+// code for a restart.
 func TestForcedRestartOfSupervisedNode(t *testing.T) {
 	mark := filepath.Join(t.TempDir(), "mark")
 	c := startCluster(t, 1, "--supervised", "--restart-command", "touch "+mark)

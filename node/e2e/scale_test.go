@@ -52,7 +52,8 @@ func TestTrafficPerNodeIsBounded(t *testing.T) {
 	check := func(what string, values []int, limit int) {
 		slices.Sort(values)
 		median := values[len(values)/2]
-		if t.Logf("%s per node: median %d, the highest three %v", what, median, values[len(values)-3:]); median > limit {
+		if t.Logf("%s per node: median %d, the highest three %v",
+			what, median, values[len(values)-3:]); median > limit {
 			t.Errorf("%s: want a median of at most %d", what, limit)
 		}
 	}

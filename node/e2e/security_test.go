@@ -77,9 +77,11 @@ func TestSecureCluster(t *testing.T) {
 
 	want("signs from now on", "ca", "rotate", "--now", "--host", db1.store)
 	want("cannot be verified with the files in", "status", "--host", addrs[0], "--certs", moved)
-	mustDo(t, os.WriteFile(filepath.Join(moved, client.CAFile), []byte(want("CERTIFICATE", "ca", "export", "--host", db1.store)), 0o600))
+	mustDo(t, os.WriteFile(filepath.Join(moved, client.CAFile),
+		[]byte(want("CERTIFICATE", "ca", "export", "--host", db1.store)), 0o600))
 	want("refuses the certificate in", "status", "--host", addrs[0], "--certs", moved)
-	if secret := strings.TrimSpace(string(token)); strings.Contains(db1.log.String()+db2.log.String(), secret[len(secret)-32:]) {
+	if secret := strings.TrimSpace(string(token)); strings.Contains(db1.log.String()+db2.log.String(),
+		secret[len(secret)-32:]) {
 		t.Error("the token is in a log")
 	}
 }
@@ -104,16 +106,21 @@ func useCertificate(t *testing.T, dir string, addrs []string) {
 		if err := etcd.Sync(ctx); err != nil {
 			return err
 		}
-		if resp, err := etcd.Get(ctx, "k"); err != nil || len(resp.Kvs) != 1 || !strings.HasPrefix(etcd.Endpoints()[0], "https://") {
+		if resp, err := etcd.Get(ctx, "k"); err != nil || len(resp.Kvs) != 1 ||
+			!strings.HasPrefix(etcd.Endpoints()[0], "https://") {
 			return fmt.Errorf("get at %v: got %v, %v; want one key over https", etcd.Endpoints(), resp, err)
 		}
 		return nil
 	})
 
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: cfg, ForceAttemptHTTP2: true, DisableKeepAlives: true}} // offers both protocols, like curl
+	// offers both protocols, like curl
+	web := &http.Client{
+		Transport: &http.Transport{TLSClientConfig: cfg, ForceAttemptHTTP2: true, DisableKeepAlives: true},
+	}
 	for scheme, text := range map[string]string{"https": `"value":"dg=="`, "http": "this node requires TLS"} {
 		eventually(t, time.Minute, func() error {
-			resp, err := web.Post(scheme+"://"+addrs[1]+"/v3/kv/range", "application/json", strings.NewReader(`{"key":"aw=="}`))
+			resp, err := web.Post(scheme+"://"+addrs[1]+"/v3/kv/range", "application/json",
+				strings.NewReader(`{"key":"aw=="}`))
 			if err != nil {
 				return err
 			}
@@ -130,7 +137,8 @@ func TestInsecureNodeIsShownInStatus(t *testing.T) {
 	p := newProc(t, "db1", freeAddrs(t, 1)[0], "--insecure", "--name", "db1", "--bootstrap-expect", "1")
 	p.start()
 	eventually(t, time.Minute, func() error {
-		if out, err := run(time.Minute, "status", "--host", p.addr); !strings.Contains(out, "INSECURE: anyone who can reach db1") {
+		if out, err := run(time.Minute, "status", "--host", p.addr); !strings.Contains(out,
+			"INSECURE: anyone who can reach db1") {
 			return fmt.Errorf("status: got %q, %v", out, err)
 		}
 		return nil

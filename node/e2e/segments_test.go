@@ -12,7 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A killed node continues after a torn write at the end of its Raft log, and refuses to start if the log has lost anything else.
+// A killed node continues after a torn write at the end of its Raft log, and refuses to start if the log has lost
+// anything else.
 func TestDamagedLogSegment(t *testing.T) {
 	c := startCluster(t, 1)
 	p, cl := c.procs[0], c.client()

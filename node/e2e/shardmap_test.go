@@ -81,7 +81,8 @@ func TestOldShardMapCatchesUp(t *testing.T) {
 	await := func(m *client.ShardMap, shards int) {
 		t.Helper()
 		c.eventually(time.Minute, func() error {
-			if r := m.Find("key"); m.Len() != shards || !slices.ContainsFunc(r.Copies, func(c shard.Member) bool { return c.Endpoint == endpoint }) {
+			if r := m.Find("key"); m.Len() != shards ||
+				!slices.ContainsFunc(r.Copies, func(c shard.Member) bool { return c.Endpoint == endpoint }) {
 				return fmt.Errorf("got %d shards and %+v, want %d and a copy at %s", m.Len(), r, shards, endpoint)
 			}
 			return nil
@@ -110,14 +111,16 @@ type countingStream struct {
 
 func (s countingStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
-	if resp, ok := m.(*pb.WatchResponse); ok && len(resp.Events) > 0 && !strings.HasPrefix(string(resp.Events[0].Kv.Key), base.NodeRecordPrefix) {
+	if resp, ok := m.(*pb.WatchResponse); ok && len(resp.Events) > 0 &&
+		!strings.HasPrefix(string(resp.Events[0].Kv.Key), base.NodeRecordPrefix) {
 		s.messages.Add(1)
 	}
 	return err
 }
 
-// TestShardMapFailover measures how the leaders that replace those of a dead node reach many clients. Each client has its own connections, and the maps of two
-// groups: `orders` with three copies, which fails over, and `large` with one copy, so that it fits on one machine.
+// TestShardMapFailover measures how the leaders that replace those of a dead node reach many clients. Each client has
+// its own connections, and the maps of two groups: `orders` with three copies, which fails over, and `large` with one
+// copy, so that it fits on one machine.
 func TestShardMapFailover(t *testing.T) {
 	c, dir := startDatabase(t, "orders", "orders", "orders", "large"), t.TempDir()
 	c.wantOutput("exit 0", "policy set balance=off")
@@ -130,14 +133,24 @@ func TestShardMapFailover(t *testing.T) {
 
 	var messages atomic.Int64
 	count := grpc.WithChainStreamInterceptor(
-		func(ctx context.Context, d *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+		func(
+			ctx context.Context,
+			d *grpc.StreamDesc,
+			cc *grpc.ClientConn,
+			method string,
+			open grpc.Streamer,
+			opts ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
 			s, err := open(ctx, d, cc, method, opts...)
 			return countingStream{s, &messages}, err
 		})
 	var maps []*client.ShardMap
 	began := time.Now()
 	for i := range *mapWatchers {
-		cl := c.cairnClient(client.Config{Endpoints: []string{c.procs[i%len(c.procs)].addr}, DialOptions: []grpc.DialOption{count}})
+		cl := c.cairnClient(client.Config{
+			Endpoints:   []string{c.procs[i%len(c.procs)].addr},
+			DialOptions: []grpc.DialOption{count},
+		})
 		c.shardMap(cl, "large", filepath.Join(dir, "large"))
 		maps = append(maps, c.shardMap(cl, "orders", filepath.Join(dir, "orders")))
 	}
@@ -145,7 +158,8 @@ func TestShardMapFailover(t *testing.T) {
 	var mem runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&mem)
-	t.Logf("%d clients started from the cache: %s and %d KiB each", len(maps), took/time.Duration(len(maps)), mem.HeapAlloc>>10/uint64(len(maps)))
+	t.Logf("%d clients started from the cache: %s and %d KiB each",
+		len(maps), took/time.Duration(len(maps)), mem.HeapAlloc>>10/uint64(len(maps)))
 
 	first := maps[0].Route(0) // a change that reaches all clients shows that their watches are running
 	to := first.Copies[slices.IndexFunc(first.Copies, func(c shard.Member) bool { return c.Node != first.Leader.Node })]
@@ -170,13 +184,15 @@ func TestShardMapFailover(t *testing.T) {
 	for _, m := range maps {
 		awaitLeaders(t, m, victim.Node)
 	}
-	t.Logf("killed a node with %d leaders: all clients knew all successors after %s, from %.1f messages each", led, time.Since(began), float64(messages.Load())/float64(len(maps)))
+	t.Logf("killed a node with %d leaders: all clients knew all successors after %s, from %.1f messages each",
+		led, time.Since(began), float64(messages.Load())/float64(len(maps)))
 }
 
 // createAndCache creates a group, and saves its map in dir once all shards have a leader.
 func (c *cluster) createAndCache(dir, group string, shards, copies int) {
 	began, cl := time.Now(), c.cairnClient(client.Config{})
-	if _, err := run(mapPatience, "shard-group", "create", group, "--shards", fmt.Sprint(shards), "--replicas", fmt.Sprint(copies), "--host", c.procs[0].addr); err != nil {
+	if _, err := run(mapPatience, "shard-group", "create", group, "--shards", fmt.Sprint(shards),
+		"--replicas", fmt.Sprint(copies), "--host", c.procs[0].addr); err != nil {
 		c.t.Fatal(err)
 	}
 	created := time.Since(began)
@@ -185,5 +201,6 @@ func (c *cluster) createAndCache(dir, group string, shards, copies int) {
 	m.Close()
 	led := time.Since(began)
 	c.shardMap(cl, group, "").Close()
-	c.t.Logf("%d shards, %d copies: created after %s, led after %s; loading the map without a cache takes %s", shards, copies, created, led, time.Since(began)-led)
+	c.t.Logf("%d shards, %d copies: created after %s, led after %s; loading the map without a cache takes %s",
+		shards, copies, created, led, time.Since(began)-led)
 }

@@ -40,7 +40,10 @@ func startDatabase(t *testing.T, groups ...string) *cluster {
 	for i, group := range groups {
 		p := newProc(t, fmt.Sprint("db", i+1), addrs[i])
 		p.exe = shardKV()
-		p.args = []string{"serve", "--name", p.name, "--dir", p.store, "--group", group, "--cairn", p.addr, "--join", strings.Join(addrs[:n], ","), "--listen", addrs[n+i]}
+		p.args = []string{
+			"serve", "--name", p.name, "--dir", p.store, "--group", group, "--cairn", p.addr,
+			"--join", strings.Join(addrs[:n], ","), "--listen", addrs[n+i],
+		}
 		p.start()
 		c.procs = append(c.procs, p)
 	}
@@ -49,7 +52,8 @@ func startDatabase(t *testing.T, groups ...string) *cluster {
 	return c
 }
 
-// startAgents starts the nodes db1, db2, … from a binary, each with the sample database in a separate process, as the agent of the group orders.
+// startAgents starts the nodes db1, db2, … from a binary, each with the sample database in a separate process, as the
+// agent of the group orders.
 func startAgents(t *testing.T, n int, exe string) *cluster {
 	t.Helper()
 	if out, err := buildShardKV(); err != nil {
@@ -60,7 +64,8 @@ func startAgents(t *testing.T, n int, exe string) *cluster {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[n+i]
 		socket := filepath.Join(sockets, name)
 		c.background(shardKV(), fmt.Sprintf("serve --dir %s --listen %s --socket %s", dataDir(t), endpoint, socket))
-		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:n], ","), "--bootstrap-expect", fmt.Sprint(n),
+		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:n], ","),
+			"--bootstrap-expect", fmt.Sprint(n),
 			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
 		p.exe = exe
 		p.start()
@@ -70,7 +75,8 @@ func startAgents(t *testing.T, n int, exe string) *cluster {
 	return c
 }
 
-// A restarted node with an agent requests no support at first. A leader that it got then would have no lease, and its shard would fail over.
+// A restarted node with an agent requests no support at first. A leader that it got then would have no lease, and its
+// shard would fail over.
 func TestHandOverWaitsForRestartedNode(t *testing.T) {
 	t.Parallel()
 	c := startAgents(t, 3, binary)
@@ -139,14 +145,16 @@ func (c *cluster) cairnClient(cfg client.Config) *client.Client {
 // shardKV runs a client command of the sample database.
 func (c *cluster) shardKV(verb string, args ...string) string {
 	c.t.Helper()
-	out, err := exec.Command(shardKV(), append([]string{verb, "--group", "orders", "--cairn", c.alive()[0].addr}, args...)...).CombinedOutput()
+	out, err := exec.Command(shardKV(),
+		append([]string{verb, "--group", "orders", "--cairn", c.alive()[0].addr}, args...)...).CombinedOutput()
 	if err != nil {
 		c.t.Fatalf("shardkv %s: %v\n%s", verb, err, out)
 	}
 	return strings.TrimSpace(string(out))
 }
 
-// TestOperateShards takes a shard group from its creation through moves, a decommission and the loss of its majority to its deletion.
+// TestOperateShards takes a shard group from its creation through moves, a decommission and the loss of its majority to
+// its deletion.
 func TestOperateShards(t *testing.T) {
 	c := startDatabase(t, "orders", "orders", "orders", "orders")
 	var refusals sync.WaitGroup // each waits for more nodes first
@@ -168,10 +176,12 @@ func TestOperateShards(t *testing.T) {
 	c.wantOutput("orders is a shard group", "range merge --keyspace orders --key m")
 	c.wantOutput("use cairn shard-group drop orders", "keyspace drop orders --yes-delete-all-of orders")
 	c.wantOutput("the last one is orders/5", "shard show orders/6")
-	if _, err := c.cairnClient(client.Config{Keyspace: "orders"}).Put(t.Context(), "k", nil); err == nil || !strings.Contains(err.Error(), "orders is a shard group") {
+	if _, err := c.cairnClient(client.Config{Keyspace: "orders"}).Put(t.Context(), "k", nil); err == nil ||
+		!strings.Contains(err.Error(), "orders is a shard group") {
 		t.Errorf("put into a shard group: got %v, want a refusal", err)
 	}
-	if out, err := run(time.Minute, "__complete", "shard", "move", "--host", c.procs[0].addr, ""); !strings.Contains(out, "orders/5\n") {
+	if out, err := run(time.Minute, "__complete", "shard", "move", "--host", c.procs[0].addr,
+		""); !strings.Contains(out, "orders/5\n") {
 		t.Errorf("completion: got %q, %v; want the shards", out, err)
 	}
 	c.moveShards()
@@ -185,18 +195,21 @@ func TestOperateShards(t *testing.T) {
 	c.background(shardKV(), "load --group orders --cairn "+c.procs[0].addr)
 	c.awaitOutput(`B +[1-9][0-9]+ +attached`, "shard-group show orders")
 	c.wantOutput("orders is in use.*stop its clients.*\nexit 1", "shard-group drop orders --yes-delete-all-of orders")
-	c.wantOutput("dropped shard group orders with 6 shards", "shard-group drop orders --yes-delete-all-of orders --force")
+	c.wantOutput("dropped shard group orders with 6 shards",
+		"shard-group drop orders --yes-delete-all-of orders --force")
 }
 
 func (c *cluster) moveShards() {
-	follow := c.background(binary, "events --follow --shard orders/1 --kind leader-changed -o json --host "+c.procs[0].addr)
+	follow := c.background(binary,
+		"events --follow --shard orders/1 --kind leader-changed -o json --host "+c.procs[0].addr)
 	c.awaitOutput("would start: .*orders/1", "shard move orders/1 --to db1,db2,db4 --dry-run")
 	c.awaitOutput("(?s)orders/1 is on .*exit 0", "shard move orders/1 --to db1,db2,db4 --leader db1 --wait")
 	c.wantOutput("db3 has no voter of orders/1.*cairn shard move", "shard transfer orders/1 --to db3")
 	c.eventually(time.Minute, func() error { // on a busy machine, a failover may interfere
 		return errors.Join(
 			c.output("exit 0", "shard transfer orders/1 --to db1"),
-			c.output("would transfer the leadership of orders/1 from db1 to db4", "shard transfer orders/1 --to db4 --dry-run"),
+			c.output("would transfer the leadership of orders/1 from db1 to db4",
+				"shard transfer orders/1 --to db4 --dry-run"),
 			c.output("transferred the leadership of orders/1 from db1 to db4", "shard transfer orders/1 --to db4"),
 			c.output(`db4 +leader-changed +orders/1 +planned hand-over from db1`, "shard show orders/1"))
 	})

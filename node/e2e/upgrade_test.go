@@ -95,7 +95,8 @@ func TestStoreOfPreviousVersionOpens(t *testing.T) {
 			t.Fatalf("leased: got %v, %v", leased, err)
 		}
 		lease := clientv3.LeaseID(leased.Kvs[0].Lease)
-		if ttl, err := cl.TimeToLive(ctx, lease, clientv3.WithAttachedKeys()); err != nil || ttl.TTL < 900_000_000 || len(ttl.Keys) != 1 {
+		if ttl, err := cl.TimeToLive(ctx, lease, clientv3.WithAttachedKeys()); err != nil ||
+			ttl.TTL < 900_000_000 || len(ttl.Keys) != 1 {
 			t.Errorf("lease of %s: got %+v, %v, want a TTL of about 1e9 s, and one key", ks.prefix, ttl, err)
 		}
 		if _, err := cl.Revoke(ctx, lease); err != nil {

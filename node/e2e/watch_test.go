@@ -65,7 +65,8 @@ func said(e *clientv3.Event) string {
 	return s
 }
 
-// TestWatch: what etcd's client can ask of a watch, through each node of a cluster of four, of which one has no replica of the keys.
+// TestWatch: what etcd's client can ask of a watch, through each node of a cluster of four, of which one has no replica
+// of the keys.
 func TestWatch(t *testing.T) {
 	c := startCluster(t, 4, "--watch-progress-notify-interval", "200ms")
 	for i, p := range c.procs {
@@ -145,11 +146,14 @@ func (s *watchSession) filtersAndPrev() {
 	}
 	s.put("f", "3")
 	for _, from := range []int64{rev, rev + 1} {
-		all := []string{s.event("put @f=1"), s.event("put @f=2 was 1"), s.event("delete @f was 2"), s.event("put @f=3")}[from-rev:]
+		all := []string{
+			s.event("put @f=1"), s.event("put @f=2 was 1"), s.event("delete @f was 2"), s.event("put @f=3"),
+		}[from-rev:]
 		s.watch("f", clientv3.WithRev(from), clientv3.WithPrevKV()).want("with the version before", all...)
 	}
 	s.watch("f", clientv3.WithRev(rev), clientv3.WithFilterPut()).want("deletes", s.event("delete @f"))
-	s.watch("f", clientv3.WithRev(rev), clientv3.WithFilterDelete()).want("puts", s.event("put @f=1"), s.event("put @f=2"), s.event("put @f=3"))
+	s.watch("f", clientv3.WithRev(rev), clientv3.WithFilterDelete()).want("puts",
+		s.event("put @f=1"), s.event("put @f=2"), s.event("put @f=3"))
 	prev := s.watch("f", clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
 	prev.created()
 	s.put("f", "4")
@@ -236,7 +240,8 @@ func (s *watchSession) refused() {
 		s.Errorf("an empty range: %+v", r)
 	}
 	w = s.watch("z", clientv3.WithRev(-1))
-	if r := w.next(); !r.Canceled || r.Err() == nil || !strings.Contains(r.Err().Error(), "required revision has been compacted") {
+	if r := w.next(); !r.Canceled || r.Err() == nil ||
+		!strings.Contains(r.Err().Error(), "required revision has been compacted") {
 		s.Errorf("a negative revision: %+v", r)
 	}
 }

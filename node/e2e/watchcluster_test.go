@@ -22,7 +22,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestWatchLosesWhatItWatches: the keyspace is dropped; or there is no leader any more, which those are told that want to be.
+// TestWatchLosesWhatItWatches: the keyspace is dropped; or there is no leader any more, which those are told that want
+// to be.
 func TestWatchLosesWhatItWatches(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3)
@@ -33,7 +34,8 @@ func TestWatchLosesWhatItWatches(t *testing.T) {
 	t.Run("no leader", func(t *testing.T) { noLeader(t, ctx, c) })
 }
 
-// droppedKeyspace: the watches of a keyspace that is dropped end through every node, and say why; a stream of what is no more is refused.
+// droppedKeyspace: the watches of a keyspace that is dropped end through every node, and say why; a stream of what is
+// no more is refused.
 func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	c.sharded("doomed", "m")
 	c.sharded("kept")
@@ -42,7 +44,11 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	var raw []*rawWatch
 	for _, p := range c.procs {
 		one := &watched{t, c.client(p.addr).Watch(doomed, "a", clientv3.WithCreatedNotify())}
-		whole := &watched{t, c.client(p.addr).Watch(doomed, "", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())}
+		whole := &watched{
+			t,
+			c.client(p.addr).Watch(doomed, "", clientv3.WithPrefix(),
+				clientv3.WithPrevKV(), clientv3.WithCreatedNotify()),
+		}
 		all = append(all, one, whole)
 		w := openRaw(t, doomed, dialRaw(t, p.addr))
 		w.create(&pb.WatchCreateRequest{Key: []byte("z")})
@@ -74,7 +80,8 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	c.cairn("keyspace", "drop", "doomed", "--yes-delete-all-of", "doomed")
 	const why = "the keyspace was dropped"
 	for i, w := range all {
-		if r := w.next(); !r.Canceled || r.Err() == nil || !strings.Contains(r.Err().Error(), why) || len(r.Events) > 0 {
+		if r := w.next(); !r.Canceled || r.Err() == nil ||
+			!strings.Contains(r.Err().Error(), why) || len(r.Events) > 0 {
 			t.Errorf("watch %d: %+v, %v", i, r, r.Err())
 		}
 	}
@@ -89,10 +96,14 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	}
 	for _, p := range c.procs {
 		w := openRaw(t, doomed, dialRaw(t, p.addr))
-		_ = w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}}) // it may be over
+		// It may be over.
+		_ = w.stream.Send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}},
+		})
 		r, err := w.stream.Recv()
 		known := err != nil && strings.Contains(err.Error(), why) // the node remembers names for a moment
-		if grpcstatus.Code(err) != codes.NotFound || !known && !strings.Contains(err.Error(), "keyspace doomed does not exist") {
+		if grpcstatus.Code(err) != codes.NotFound ||
+			!known && !strings.Contains(err.Error(), "keyspace doomed does not exist") {
 			t.Errorf("a stream of what is no more, through %s: %v, %v", p.name, r, err)
 		}
 	}
@@ -102,15 +113,16 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	kept.want("of another keyspace", "put a=2")
 }
 
-// noLeader: on a node that has had no leader for three elections streams that want one end with that, as with etcd; others continue when
-// there is one again, and have missed nothing.
+// noLeader: on a node that has had no leader for three elections streams that want one end with that, as with etcd;
+// others continue when there is one again, and have missed nothing.
 func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 	p := c.procs[0]
 	cl := c.client(p.addr)
 	wants := clientv3.WithRequireLeader(ctx)
 	led := func(keys ...string) (out []*watched) {
 		t.Helper()
-		eventually(t, 20*time.Second, func() (err error) { // while leaders change hands there is none for a moment, and a new stream is refused
+		// while leaders change hands there is none for a moment, and a new stream is refused
+		eventually(t, 20*time.Second, func() (err error) {
 			out = nil
 			for _, key := range keys {
 				out = append(out, &watched{t, cl.Watch(wants, key, clientv3.WithCreatedNotify())})
@@ -162,7 +174,8 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 	eventually(t, 60*time.Second, func() error {
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
-		_, err := other.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).Then(clientv3.OpPut("a", "2")).Commit()
+		_, err := other.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).Then(clientv3.OpPut("a", "2")).
+			Commit()
 		return err
 	})
 	patient.want("with a leader again", "put a=2")
@@ -174,8 +187,8 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 	patient.want("with a leader again", "put a=3")
 }
 
-// TestWatchServedElsewhere: of five nodes each serves a watch of one range, and each loses a replica of it while the watch continues:
-// nothing is lost and nothing comes twice.
+// TestWatchServedElsewhere: of five nodes each serves a watch of one range, and each loses a replica of it while the
+// watch continues: nothing is lost and nothing comes twice.
 func TestWatchServedElsewhere(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 5)
@@ -190,7 +203,12 @@ func TestWatchServedElsewhere(t *testing.T) {
 	}
 	var follows []*follow
 	for _, p := range c.procs {
-		f := &follow{watched: &watched{t, c.client(p.addr).Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())}}
+		f := &follow{
+			watched: &watched{
+				t,
+				c.client(p.addr).Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithCreatedNotify()),
+			},
+		}
 		f.created()
 		follows = append(follows, f)
 	}
@@ -227,7 +245,8 @@ func putOn(ctx context.Context, cl *clientv3.Client) (n *int, end func()) {
 				case <-until.Done():
 					return
 				}
-				_, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).Then(clientv3.OpPut(key, fmt.Sprint(*n))).Commit()
+				_, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
+					Then(clientv3.OpPut(key, fmt.Sprint(*n))).Commit()
 				done = err == nil
 			}
 		}
@@ -238,7 +257,8 @@ func putOn(ctx context.Context, cl *clientv3.Client) (n *int, end func()) {
 	}
 }
 
-// moveOn moves a range's three replicas to where there is none, and to one node that has lost one before if there is one; it notes who loses his.
+// moveOn moves a range's three replicas to where there is none, and to one node that has lost one before if there is
+// one; it notes who loses his.
 func (c *cluster) moveOn(id uint64, lost map[uint64]bool) {
 	c.t.Helper()
 	var have, to []uint64

@@ -31,7 +31,8 @@ func (f *follow) upTo(n int) {
 	}
 }
 
-// TestWatchFaults: watches continue, each event once and in order, while the leader is killed and comes again, over split and merge.
+// TestWatchFaults: watches continue, each event once and in order, while the leader is killed and comes again, over
+// split and merge.
 func TestWatchFaults(t *testing.T) {
 	c := startCluster(t, 3)
 	c.sharded("shards")
@@ -49,9 +50,11 @@ func TestWatchFaults(t *testing.T) {
 			put := func(many int) {
 				t.Helper()
 				for range many {
-					eventually(t, 20*time.Second, func() error { // what failed may have been done: each value has its key, and is put once
+					// what failed may have been done: each value has its key, and is put once
+					eventually(t, 20*time.Second, func() error {
 						key := fmt.Sprintf("f/%d/%06d", n%10, n)
-						_, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).Then(clientv3.OpPut(key, fmt.Sprint(n))).Commit()
+						_, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
+							Then(clientv3.OpPut(key, fmt.Sprint(n))).Commit()
 						return err
 					})
 					n++

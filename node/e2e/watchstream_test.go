@@ -19,10 +19,12 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// What clients see of a watch's stream that no library shows: requests that make no sense, pieces, a reader that does not read, and JSON
-// over HTTP. What etcd answers is taken from its server/etcdserver/api/v3rpc/watch.go and server/storage/mvcc/watcher.go, of 3.6 and 3.7.
+// What clients see of a watch's stream that no library shows: requests that make no sense, pieces, a reader that does
+// not read, and JSON over HTTP. What etcd answers is taken from its server/etcdserver/api/v3rpc/watch.go and
+// server/storage/mvcc/watcher.go, of 3.6 and 3.7.
 
-// rawWatch is a stream of watches without anybody between. What is not asked for by next stays in the network and in the node.
+// rawWatch is a stream of watches without anybody between. What is not asked for by next stays in the network and in
+// the node.
 type rawWatch struct {
 	t      *testing.T
 	stream pb.Watch_WatchClient
@@ -31,7 +33,8 @@ type rawWatch struct {
 // dialRaw opens a connection that lets the node send ahead only what gRPC's smallest window allows.
 func dialRaw(t *testing.T, addr string) *grpc.ClientConn {
 	t.Helper()
-	conn, err := grpc.NewClient(addr, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(rawWindow),
+	conn, err := grpc.NewClient(addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithInitialWindowSize(rawWindow),
 		grpc.WithInitialConnWindowSize(rawWindow), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(16<<20)))
 	if err != nil {
 		t.Fatal(err)
@@ -65,7 +68,9 @@ func (w *rawWatch) create(r *pb.WatchCreateRequest) {
 
 func (w *rawWatch) cancel(id int64) {
 	w.t.Helper()
-	w.ask(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}})
+	w.ask(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
+	})
 }
 
 func (w *rawWatch) progress() {
@@ -90,8 +95,13 @@ func (w *rawWatch) wantNext(what, want string) {
 	for _, is := range []struct {
 		it   bool
 		says string
-	}{{r.Created, " created"}, {r.Canceled, " canceled"}, {r.Fragment, " fragment"}, {r.CompactRevision != 0, fmt.Sprintf(" compacted %d", r.CompactRevision)},
-		{r.CancelReason != "", ": " + r.CancelReason}} {
+	}{
+		{r.Created, " created"},
+		{r.Canceled, " canceled"},
+		{r.Fragment, " fragment"},
+		{r.CompactRevision != 0, fmt.Sprintf(" compacted %d", r.CompactRevision)},
+		{r.CancelReason != "", ": " + r.CancelReason},
+	} {
 		if is.it {
 			got += is.says
 		}
@@ -115,8 +125,14 @@ func TestWatchStreams(t *testing.T) {
 	for _, part := range []struct {
 		name string
 		run  func(*streams)
-	}{{"nonsense", (*streams).nonsense}, {"past and future", (*streams).pastAndFuture}, {"pieces", (*streams).pieces}, {"slow reader", (*streams).slowReader},
-		{"pages", (*streams).pages}, {"gateway", (*streams).gateway}} {
+	}{
+		{"nonsense", (*streams).nonsense},
+		{"past and future", (*streams).pastAndFuture},
+		{"pieces", (*streams).pieces},
+		{"slow reader", (*streams).slowReader},
+		{"pages", (*streams).pages},
+		{"gateway", (*streams).gateway},
+	} {
 		t.Run(part.name, func(t *testing.T) {
 			of := *x
 			of.session.T = t
@@ -145,8 +161,11 @@ func (s *streams) nonsense() {
 	w.create(&pb.WatchCreateRequest{Key: []byte("z"), RangeEnd: []byte("a"), StartRevision: -1, WatchId: 7})
 	const compacted = "etcdserver: mvcc: required revision has been compacted"
 	for _, want := range []string{
-		"w7 at %d created", "w-1 at %d created canceled: mvcc: duplicate watch ID provided on the WatchStream",
-		"w-1 at %d created canceled: mvcc: watcher range is empty", "w-1 at %d created canceled: " + compacted, "w-1 at %d created canceled: " + compacted,
+		"w7 at %d created",
+		"w-1 at %d created canceled: mvcc: duplicate watch ID provided on the WatchStream",
+		"w-1 at %d created canceled: mvcc: watcher range is empty",
+		"w-1 at %d created canceled: " + compacted,
+		"w-1 at %d created canceled: " + compacted,
 	} {
 		w.wantNext("in turn", fmt.Sprintf(want, at))
 	}
@@ -196,14 +215,24 @@ func (s *streams) pastAndFuture() {
 	w.wantNext("of the future", fmt.Sprintf("w2 at %d k@%d", mark+3, mark+3))
 }
 
-// pieces: a revision that is larger than a request may be is sent in pieces to those that take them, all but the last of which say that there is more; and
-// etcd's client puts them together.
+// pieces: a revision that is larger than a request may be is sent in pieces to those that take them, all but the last
+// of which say that there is more; and etcd's client puts them together.
 func (s *streams) pieces() {
 	const keys, size = 20, 60 << 10
-	joined := &watched{s.T, s.cl.Watch(s.ctx, "big/", clientv3.WithPrefix(), clientv3.WithFragment(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())}
+	joined := &watched{
+		s.T,
+		s.cl.Watch(s.ctx, "big/", clientv3.WithPrefix(), clientv3.WithFragment(),
+			clientv3.WithPrevKV(), clientv3.WithCreatedNotify()),
+	}
 	joined.created()
 	w := s.open()
-	w.create(&pb.WatchCreateRequest{Key: []byte("big/"), RangeEnd: []byte("big0"), WatchId: 1, Fragment: true, PrevKv: true})
+	w.create(&pb.WatchCreateRequest{
+		Key:      []byte("big/"),
+		RangeEnd: []byte("big0"),
+		WatchId:  1,
+		Fragment: true,
+		PrevKv:   true,
+	})
 	w.create(&pb.WatchCreateRequest{Key: []byte("big/"), RangeEnd: []byte("big0"), WatchId: 2, PrevKv: true})
 	for range 2 {
 		if r := w.next(); !r.Created || r.Canceled {
@@ -224,7 +253,8 @@ func (s *streams) pieces() {
 		check := func(what string, events []*clientv3.Event) {
 			s.Helper()
 			for _, e := range events {
-				if string(e.Kv.Key) != fmt.Sprintf("big/%02d", n%keys) || e.Kv.ModRevision != at || len(e.Kv.Value) != size || (e.PrevKv != nil) != (round == 1) {
+				if string(e.Kv.Key) != fmt.Sprintf("big/%02d", n%keys) || e.Kv.ModRevision != at ||
+					len(e.Kv.Value) != size || (e.PrevKv != nil) != (round == 1) {
 					s.Fatalf("%s: event %d is of %s@%d, %d bytes", what, n, e.Kv.Key, e.Kv.ModRevision, len(e.Kv.Value))
 				}
 				n++
@@ -248,7 +278,8 @@ func (s *streams) pieces() {
 					s.Errorf("who takes no pieces got %d events, fragment %v", len(events), r.Fragment)
 				}
 			case r.Fragment != (before+len(events) < keys) || bytes > watchhub.WatchResponseBytes:
-				s.Errorf("a piece with events %d to %d, %d bytes: fragment %v", before, before+len(events), bytes, r.Fragment)
+				s.Errorf("a piece with events %d to %d, %d bytes: fragment %v",
+					before, before+len(events), bytes, r.Fragment)
 			default:
 				parts++
 			}
@@ -264,7 +295,8 @@ func (s *streams) pieces() {
 	}
 }
 
-// pages: etcd's client has one buffer for the fragments of a stream. Two of its watches both get a revision that the node reads in several pages.
+// pages: etcd's client has one buffer for the fragments of a stream. Two of its watches both get a revision that the
+// node reads in several pages.
 func (s *streams) pages() {
 	const keys, size = 10, 1 << 20
 	for i := range keys {
@@ -276,7 +308,8 @@ func (s *streams) pages() {
 	}
 	var watches []*watched
 	for range 2 {
-		ch := s.cl.Watch(s.ctx, "pages/", clientv3.WithPrefix(), clientv3.WithFragment(), clientv3.WithPrevKV(), clientv3.WithRev(deleted.Header.Revision))
+		ch := s.cl.Watch(s.ctx, "pages/", clientv3.WithPrefix(), clientv3.WithFragment(),
+			clientv3.WithPrevKV(), clientv3.WithRev(deleted.Header.Revision))
 		watches = append(watches, &watched{s.T, ch})
 	}
 	for i, w := range watches {
@@ -286,7 +319,8 @@ func (s *streams) pages() {
 	}
 }
 
-// slowReader: who does not read costs the node what one queue holds, and nobody else anything; once it reads it gets everything.
+// slowReader: who does not read costs the node what one queue holds, and nobody else anything; once it reads it gets
+// everything.
 func (s *streams) slowReader() {
 	const n, size = 80, 256 << 10
 	slow, quick := openRaw(s.T, s.ctx, dialRaw(s.T, s.p.addr)), s.open()
@@ -336,7 +370,8 @@ func (s *streams) slowReader() {
 	read(slow)
 }
 
-// gateway: a watch by plain HTTP is a line of JSON for each response, each wrapped in a result, as etcd's gateway serves it.
+// gateway: a watch by plain HTTP is a line of JSON for each response, each wrapped in a result, as etcd's gateway
+// serves it.
 func (s *streams) gateway() {
 	foo := `"key":"` + b64("foo") + `"`
 	first := s.put("foo", "bar").Header.Revision
@@ -346,19 +381,24 @@ func (s *streams) gateway() {
 	}
 	lines(`{"result":{` + header(first) + `,"created":true}}`)
 	second := s.put("foo", "baz").Header.Revision
-	was := fmt.Sprintf(`{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"1","value":"YmFy"}`, first, first)
-	lines(fmt.Sprintf(`{"result":{%s,"events":[{"kv":{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"2","value":"YmF6"},"prev_kv":%s}]}}`,
+	was := fmt.Sprintf(`{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"1","value":"YmFy"}`,
+		first, first)
+	lines(fmt.Sprintf(
+		`{"result":{%s,"events":[{"kv":{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"2","value":"YmF6"},"prev_kv":%s}]}}`,
 		header(second), first, second, was))
 	if _, err := s.cl.Delete(s.ctx, "foo"); err != nil {
 		s.Fatal(err)
 	}
 	third := second + 1
-	lines(fmt.Sprintf(`{"result":{%s,"events":[{"type":"DELETE","kv":{"key":"Zm9v","mod_revision":"%d"},"prev_kv":{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"2","value":"YmF6"}}]}}`,
+	lines(fmt.Sprintf(
+		`{"result":{%s,"events":[{"type":"DELETE","kv":{"key":"Zm9v","mod_revision":"%d"},"prev_kv":{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"2","value":"YmF6"}}]}}`,
 		header(third), third, first, second))
-	lines = s.post(`{"create_request":{` + foo + `,"watch_id":"5"}} {"cancel_request":{"watch_id":"5"}} {"create_request":{"key":"eg==","range_end":"YQ=="}}`)
+	lines = s.post(`{"create_request":{` + foo +
+		`,"watch_id":"5"}} {"cancel_request":{"watch_id":"5"}} {"create_request":{"key":"eg==","range_end":"YQ=="}}`)
 	lines(`{"result":{` + header(third) + `,"watch_id":"5","created":true}}`)
 	lines(`{"result":{` + header(third) + `,"watch_id":"5","canceled":true}}`)
-	lines(`{"result":{` + header(third) + `,"watch_id":"-1","created":true,"canceled":true,"cancel_reason":"mvcc: watcher range is empty"}}`)
+	lines(`{"result":{` + header(third) +
+		`,"watch_id":"-1","created":true,"canceled":true,"cancel_reason":"mvcc: watcher range is empty"}}`)
 	if _, err := s.cl.Compact(s.ctx, third); err != nil {
 		s.Fatal(err)
 	}
@@ -369,7 +409,8 @@ func (s *streams) gateway() {
 
 // post begins a watch, and returns what compares the next line.
 func (s *streams) post(body string) (line func(want string)) {
-	req, err := http.NewRequestWithContext(s.ctx, http.MethodPost, "http://"+s.p.addr+"/v3/watch", strings.NewReader(body))
+	req, err := http.NewRequestWithContext(s.ctx, http.MethodPost,
+		"http://"+s.p.addr+"/v3/watch", strings.NewReader(body))
 	if err != nil {
 		s.Fatal(err)
 	}

@@ -1,7 +1,8 @@
-// Package events keeps a node's latest events, which `cairn events` shows, in memory and in bounded files. Data that is too large for memory belongs in
-// node/recorder.
+// Package events keeps a node's latest events, which `cairn events` shows, in memory and in bounded files. Data that is
+// too large for memory belongs in node/recorder.
 //
-// Recording never waits for the disk: a goroutine appends to the files, without syncing. A crash may therefore lose the latest events.
+// Recording never waits for the disk: a goroutine appends to the files, without syncing. A crash may therefore lose the
+// latest events.
 package events
 
 import (
@@ -40,7 +41,8 @@ type Log struct {
 	seq    uint64
 }
 
-// A track keeps some kinds of events, so that a flood of others does not displace them. Older versions know only the first.
+// A track keeps some kinds of events, so that a flood of others does not displace them. Older versions know only the
+// first.
 const (
 	auditTrack = iota // also the events of shards and rollouts
 	healthTrack
@@ -58,7 +60,8 @@ func trackOf(k eventpb.Kind) int {
 	return auditTrack
 }
 
-// Open reads the events of earlier runs, up to the first damaged record. File errors are only logged: a node must run without its history.
+// Open reads the events of earlier runs, up to the first damaged record. File errors are only logged: a node must run
+// without its history.
 func Open(cfg Config) *Log {
 	// Readers may have seen events that a crash has lost. Their numbers must not be reused.
 	l := &Log{cfg: cfg, pending: make(chan struct{}, 1), seq: uint64(cfg.Incarnation) << 32}
@@ -84,7 +87,8 @@ func (l *Log) Stop() {
 	l.wg.Wait()
 }
 
-// Record takes ownership of e, and sets its node, sequence number and time. It does no I/O. A nil Log discards the event.
+// Record takes ownership of e, and sets its node, sequence number and time. It does no I/O. A nil Log discards the
+// event.
 func (l *Log) Record(e *eventpb.Event) {
 	if l == nil {
 		return
@@ -102,8 +106,8 @@ func (l *Log) Record(e *eventpb.Event) {
 	}
 }
 
-// Read returns the matching events with a sequence number above after, oldest first, and the value of after for the next call. Callers must not modify
-// the events.
+// Read returns the matching events with a sequence number above after, oldest first, and the value of after for the
+// next call. Callers must not modify the events.
 func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, next uint64) {
 	next = after
 	for _, track := range l.all() {

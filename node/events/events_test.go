@@ -17,7 +17,13 @@ import (
 
 func open(path string, start base.Incarnation) *Log {
 	now := int64(0)
-	return Open(Config{Path: path, Node: 1, Incarnation: start, UnixMicros: func() int64 { now++; return now }, Logger: slog.New(slog.DiscardHandler)})
+	return Open(Config{
+		Path:        path,
+		Node:        1,
+		Incarnation: start,
+		UnixMicros:  func() int64 { now++; return now },
+		Logger:      slog.New(slog.DiscardHandler),
+	})
 }
 
 // run records events during one run of a node.
@@ -66,8 +72,10 @@ func TestFileIsBounded(t *testing.T) {
 		run(path, base.Incarnation(i), slices.Repeat([]string{text}, MaxEvents-1)...)
 	}
 	l := open(path, 3)
-	if got := messages(l, nil, 0); l.files[auditTrack].records > 2*MaxEvents || got != "b"+strings.Repeat("c", MaxEvents-1) {
-		t.Errorf("got %d records and %d events (%.5s), want at most %d and the latest %d", l.files[auditTrack].records, len(got), got, 2*MaxEvents, MaxEvents)
+	if got := messages(l, nil, 0); l.files[auditTrack].records > 2*MaxEvents ||
+		got != "b"+strings.Repeat("c", MaxEvents-1) {
+		t.Errorf("got %d records and %d events (%.5s), want at most %d and the latest %d",
+			l.files[auditTrack].records, len(got), got, 2*MaxEvents, MaxEvents)
 	}
 }
 
@@ -129,8 +137,13 @@ func TestFilter(t *testing.T) {
 	l.Record(&eventpb.Event{Message: "b", Group: "orders", Kind: eventpb.Kind_KIND_AGENT_DETACHED})
 	l.Record(&eventpb.Event{Message: "c", Group: "users", Shard: proto.Uint32(0)})
 	for want, f := range map[string]*eventpb.Filter{
-		"abc": {NodeId: 1}, "a": {NodeId: 2}, "ab": {Group: "orders"}, "ac": {Shard: proto.Uint32(0)}, "bc": {SinceUnixMicros: 2},
-		"b": {Kinds: []eventpb.Kind{eventpb.Kind_KIND_AGENT_DETACHED}}, "": {Group: "users", Shard: proto.Uint32(1)},
+		"abc": {NodeId: 1},
+		"a":   {NodeId: 2},
+		"ab":  {Group: "orders"},
+		"ac":  {Shard: proto.Uint32(0)},
+		"bc":  {SinceUnixMicros: 2},
+		"b":   {Kinds: []eventpb.Kind{eventpb.Kind_KIND_AGENT_DETACHED}},
+		"":    {Group: "users", Shard: proto.Uint32(1)},
 	} {
 		if got := messages(l, f, 0); got != want {
 			t.Errorf("filter %v: got %q, want %q", f, got, want)

@@ -86,14 +86,16 @@ func encode(events []*eventpb.Event) (data []byte, err error) {
 	return data, nil
 }
 
-// decode returns the events before the first damaged record. Sequence numbers must increase, which also rejects a tail of zeros.
+// decode returns the events before the first damaged record. Sequence numbers must increase, which also rejects a tail
+// of zeros.
 func decode(data []byte) (events []*eventpb.Event, err error) {
 	for seq := uint64(0); len(data) > 0; {
 		if len(data) < headerBytes || uint64(binary.LittleEndian.Uint32(data)) > uint64(len(data)-headerBytes) {
 			return events, fmt.Errorf("record %d is incomplete", len(events))
 		}
 		body, e := data[headerBytes:][:binary.LittleEndian.Uint32(data)], &eventpb.Event{}
-		if crc32.ChecksumIEEE(body) != binary.LittleEndian.Uint32(data[4:]) || proto.Unmarshal(body, e) != nil || e.Seq <= seq {
+		if crc32.ChecksumIEEE(body) != binary.LittleEndian.Uint32(data[4:]) ||
+			proto.Unmarshal(body, e) != nil || e.Seq <= seq {
 			return events, fmt.Errorf("record %d is damaged", len(events))
 		}
 		events, seq, data = append(events, e), e.Seq, data[headerBytes+len(body):]

@@ -1,10 +1,12 @@
 package events
 
 const (
-	// MaxEvents is the number of events that a node keeps of each track: enough for taking over 10,000 shards twice. The file holds up to twice as many, typically 3 MB.
+	// MaxEvents is the number of events that a node keeps of each track: enough for taking over 10,000 shards twice.
+	// The file holds up to twice as many, typically 3 MB.
 	MaxEvents = 20_000
 	// maxText limits each string of an event, because a database chooses the text of its errors.
 	maxText = 512
-	// eventOverhead is the memory of a kept event without its strings, in bytes: the struct, its place in the track, and the rounding of allocations.
+	// eventOverhead is the memory of a kept event without its strings, in bytes: the struct, its place in the track,
+	// and the rounding of allocations.
 	eventOverhead = 190
 )

@@ -84,8 +84,8 @@ func (h *leadership) applyChanges(changes []apply.LeaseChange, now base.Instant)
 	}
 }
 
-// nextEnd returns a channel that is closed when a lease of the range ends or moves to another range, or when this node stops leading the
-// range. It returns nil if this node does not lead it.
+// nextEnd returns a channel that is closed when a lease of the range ends or moves to another range, or when this node
+// stops leading the range. It returns nil if this node does not lead it.
 func (l *Lessor) nextEnd(id base.RangeID) <-chan struct{} {
 	h := l.leadership(id)
 	if h == nil {
@@ -142,8 +142,8 @@ func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 	return l.revokeExpired(h)
 }
 
-// read reads the leases of a range. Changes that are reported meanwhile are applied again afterwards: applying them twice, in order, has the same
-// result.
+// read reads the leases of a range. Changes that are reported meanwhile are applied again afterwards: applying them
+// twice, in order, has the same result.
 func (l *Lessor) read(h *leadership) error {
 	h.mu.Lock()
 	h.reading, h.moved = true, false
@@ -209,7 +209,8 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 		l.markIdle(h)
 		return next
 	}
-	// Step again in time to call KeepAwake. A hibernated range has no visible leader lease, so its client leases would not expire.
+	// Step again in time to call KeepAwake. A hibernated range has no visible leader lease, so its client leases would
+	// not expire.
 	return min(next, now.Add(l.cfg.HibernateAfter/4))
 }
 

@@ -57,7 +57,8 @@ func TestRereadDoesNotReviveRevokedLease(t *testing.T) {
 		synctest.Wait() // the first page is loaded, and the second is not
 		a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 2}})
 		if err != nil || a.KeptTtl[0] != 0 || a.KeptTtl[1] != 60 {
-			t.Errorf("keep-alive of leases 1 (revoked) and 2: got TTLs %v, error %v; want 0 and 60", a.GetKeptTtl(), err)
+			t.Errorf("keep-alive of leases 1 (revoked) and 2: got TTLs %v, error %v; want 0 and 60",
+				a.GetKeptTtl(), err)
 		}
 	})
 }

@@ -14,17 +14,20 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Answer answers a query about the leases of a range without blocking. It checks the leader lease before and after, as for a read. At the end the replica must
-// have applied everything that another replica may act on: if the range was split, or is being subsumed by another, the leader there gives the
-// lease its whole TTL from then on, and a keep-alive that is answered later would be lost. If the replica is not that far, the error is a
-// *base.NotLeader, and the caller may ask again.
+// Answer answers a query about the leases of a range without blocking. It checks the leader lease before and after, as
+// for a read. At the end the replica must have applied everything that another replica may act on: if the range was
+// split, or is being subsumed by another, the leader there gives the lease its whole TTL from then on, and a keep-alive
+// that is answered later would be lost. If the replica is not that far, the error is a *base.NotLeader, and the caller
+// may ask again.
 func (l *Lessor) Answer(id base.RangeID, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
 	return l.answer(id, q, func() error { return &base.NotLeader{Range: id} })
 }
 
-// AnswerWithin is like Answer, but waits until the replica has applied what it must. If the query says so, it also waits until one of the leases
-// to be kept alive has ended, or can no longer be answered for here.
-func (l *Lessor) AnswerWithin(ctx context.Context, id base.RangeID, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
+// AnswerWithin is like Answer, but waits until the replica has applied what it must. If the query says so, it also
+// waits until one of the leases to be kept alive has ended, or can no longer be answered for here.
+func (l *Lessor) AnswerWithin(
+	ctx context.Context, id base.RangeID, q *rangepb.QueryLeasesRequest,
+) (*rangepb.QueryLeasesResponse, error) {
 	patience := time.NewTimer(LeaseAwait)
 	defer patience.Stop()
 	for {
@@ -45,7 +48,9 @@ func (l *Lessor) AnswerWithin(ctx context.Context, id base.RangeID, q *rangepb.Q
 	}
 }
 
-func (l *Lessor) answer(id base.RangeID, q *rangepb.QueryLeasesRequest, catchUp func() error) (*rangepb.QueryLeasesResponse, error) {
+func (l *Lessor) answer(
+	id base.RangeID, q *rangepb.QueryLeasesRequest, catchUp func() error,
+) (*rangepb.QueryLeasesResponse, error) {
 	h := l.leadership(id)
 	if h == nil || h.state.Load() != leading {
 		return nil, &base.NotLeader{Range: id}

@@ -21,9 +21,10 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// A Coordinator manages a client lease that is anchored in one range and holds keys in others (RFC 6). A gateway attaches the lease to
-// another range when a write there needs it, and detaches it from all ranges when it ends. The stored state changes only by commands in the logs of
-// these ranges. Each step may be repeated, and the leader of the anchor range continues a sequence that was interrupted.
+// A Coordinator manages a client lease that is anchored in one range and holds keys in others (RFC 6). A gateway
+// attaches the lease to another range when a write there needs it, and detaches it from all ranges when it ends. The
+// stored state changes only by commands in the logs of these ranges. Each step may be repeated, and the leader of the
+// anchor range continues a sequence that was interrupted.
 //
 // An Executor carries out the steps: Leases does so with the router, and the simulator can crash a node between two
 // steps.
@@ -52,7 +53,9 @@ type Coordinator struct {
 
 // Grant creates a lease. An ID that is taken is refused, as in etcd.
 func (c Coordinator) Grant(id, ttl int64) (*kvpb.LeaseGrantResponse, error) {
-	msg, err := c.Propose(eval.LeaseAnchor(id), &kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: id, Ttl: ttl}}})
+	msg, err := c.Propose(eval.LeaseAnchor(id), &kvpb.Command{
+		Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: id, Ttl: ttl}},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -76,8 +79,9 @@ func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, e
 	return msg.(*kvpb.LeaseRevokeResponse), nil
 }
 
-// End finishes a lease that is ending. It can no longer be attached to a range. But its anchor range may split meanwhile, and the half without the
-// lease becomes one of its spans. If the lease no longer exists, another request has ended it.
+// End finishes a lease that is ending. It can no longer be attached to a range. But its anchor range may split
+// meanwhile, and the half without the lease becomes one of its spans. If the lease no longer exists, another request
+// has ended it.
 func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err error) {
 	for {
 		l := ending.Lease
@@ -100,8 +104,9 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 	}
 }
 
-// detachAll deletes the keys of a lease at one revision: by one command if they lie in one range, as they usually do, and otherwise by a transaction.
-// If they lie in more ranges than a transaction may have, it deletes them range by range.
+// detachAll deletes the keys of a lease at one revision: by one command if they lie in one range, as they usually do,
+// and otherwise by a transaction. If they lie in more ranges than a transaction may have, it deletes them range by
+// range.
 func (c Coordinator) detachAll(l *kvpb.LeaseRecord, anchorEmpty bool) (revision int64, err error) {
 	if len(l.Spans) == 1 && anchorEmpty {
 		resp, err := c.detachRange(l, l.Spans[0].Start, l.Spans[0])
@@ -122,7 +127,9 @@ func (c Coordinator) detachAll(l *kvpb.LeaseRecord, anchorEmpty bool) (revision 
 	return revision, nil
 }
 
-func (c Coordinator) detachRange(l *kvpb.LeaseRecord, key []byte, within *kvpb.LeaseSpan) (*kvpb.LeaseDetachResponse, error) {
+func (c Coordinator) detachRange(
+	l *kvpb.LeaseRecord, key []byte, within *kvpb.LeaseSpan,
+) (*kvpb.LeaseDetachResponse, error) {
 	msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseDetach{LeaseDetach: &kvpb.LeaseDetach{
 		Key: key, Id: l.Id, GrantedRevision: l.GrantedRevision, Within: within,
 	}}})
@@ -132,8 +139,8 @@ func (c Coordinator) detachRange(l *kvpb.LeaseRecord, key []byte, within *kvpb.L
 	return msg.(*kvpb.LeaseDetachResponse), nil
 }
 
-// detach detaches a lease from every range of a span. Each response reports where the range ended, because it may have been split since it was
-// looked up.
+// detach detaches a lease from every range of a span. Each response reports where the range ended, because it may have
+// been split since it was looked up.
 func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision int64, err error) {
 	for key := span.Start; ; {
 		resp, err := c.detachRange(l, key, nil)
@@ -147,8 +154,9 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 	}
 }
 
-// Write proposes a client's write. A range knows the leases that are anchored in it or attached to it. One that it does not know may be anchored elsewhere.
-// Only the simulator calls Write: node/server proposes the write itself, and calls Leases.WriteAttached after a refusal.
+// Write proposes a client's write. A range knows the leases that are anchored in it or attached to it. One that it does
+// not know may be anchored elsewhere. Only the simulator calls Write: node/server proposes the write itself, and calls
+// Leases.WriteAttached after a refusal.
 func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	msg, err := c.Propose(key, cmd)
 	if !c.Keyspace.Splits() || !NotFound(err) {
@@ -157,7 +165,8 @@ func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error)
 	return c.WriteAttached(key, cmd)
 }
 
-// WriteAttached attaches the leases of a write that its range refused, and proposes the write again. That is safe, because a refused write has had no effect.
+// WriteAttached attaches the leases of a write that its range refused, and proposes the write again. That is safe,
+// because a refused write has had no effect.
 func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Message, err error) {
 	puts := leasedPuts(cmd)
 	for tries, refusals := 0, 0; tries < leaseAttachTries; {
@@ -180,8 +189,9 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 	return nil, rpctypes.ErrGRPCLeaseNotFound
 }
 
-// attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. If one does not, a transaction may
-// still take the branch that does not use it. refused reports that a range refused a lease that its anchor range had just confirmed.
+// attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. If
+// one does not, a transaction may still take the branch that does not use it. refused reports that a range refused a
+// lease that its anchor range had just confirmed.
 func (c Coordinator) attachAll(puts []*pb.PutRequest) (there, refused bool, err error) {
 	all, err := c.planAttachments(puts)
 	if err != nil {
@@ -232,9 +242,11 @@ func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, e
 	return all, nil
 }
 
-// attach attaches a lease to r, the range of key. observed is a revision of that range from before the call. GrantedRevision is no revision,
-// but a counter that distinguishes leases with the same ID.
-func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, observed int64) (attached bool, err error) {
+// attach attaches a lease to r, the range of key. observed is a revision of that range from before the call.
+// GrantedRevision is no revision, but a counter that distinguishes leases with the same ID.
+func (c Coordinator) attach(
+	key []byte, id int64, r *metapb.RangeDescriptor, observed int64,
+) (attached bool, err error) {
 	if desc.Contains(r, c.Keyspace, eval.LeaseAnchor(id)) {
 		return true, nil // its anchor range, which knows whether it exists
 	}
@@ -243,8 +255,8 @@ func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, obs
 	if err != nil {
 		return false, err
 	}
-	// If the range does not accept it, a lease of its group was detached since: the write is refused again, and its anchor range decides about the
-	// next attempt.
+	// If the range does not accept it, a lease of its group was detached since: the write is refused again, and its
+	// anchor range decides about the next attempt.
 	msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
 		Key: key, Id: id, GrantedRevision: lease.GrantedRevision, ObservedRevision: observed, Span: span,
 	}}})
@@ -275,14 +287,15 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 	spans := append([]*kvpb.LeaseSpan{{Start: anchor, End: append(anchor[:len(anchor):len(anchor)], 0)}}, l.Spans...)
 	asked := make(map[string]struct{}) // a range may overlap two of the spans
 	for _, span := range spans {
-		err := c.eachRange(span.Start, span.End, &rangepb.QueryLeasesRequest{KeysOf: l.Id}, func(a *rangepb.QueryLeasesResponse) {
-			for _, key := range a.Keys {
-				if _, twice := asked[string(key)]; !twice {
-					asked[string(key)] = struct{}{}
-					keys = append(keys, key)
+		err := c.eachRange(span.Start, span.End,
+			&rangepb.QueryLeasesRequest{KeysOf: l.Id}, func(a *rangepb.QueryLeasesResponse) {
+				for _, key := range a.Keys {
+					if _, twice := asked[string(key)]; !twice {
+						asked[string(key)] = struct{}{}
+						keys = append(keys, key)
+					}
 				}
-			}
-		})
+			})
 		if err != nil {
 			return nil, err
 		}
@@ -291,8 +304,8 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 	return keys, nil
 }
 
-// List returns all leases of the keyspace; the one that expires first comes first, as in etcd. The order of leases from different pages is only as
-// precise as the pages were read at the same time.
+// List returns all leases of the keyspace; the one that expires first comes first, as in etcd. The order of leases from
+// different pages is only as precise as the pages were read at the same time.
 func (c Coordinator) List() (ids []int64, revision int64, err error) {
 	left := make(map[int64]int64)
 	err = c.eachRange(nil, nil, &rangepb.QueryLeasesRequest{List: true}, func(a *rangepb.QueryLeasesResponse) {
@@ -311,7 +324,9 @@ func (c Coordinator) List() (ids []int64, revision int64, err error) {
 }
 
 // eachRange asks the leaders of all ranges of a span in turn, page by page. Each answer reports where its range ended.
-func (c Coordinator) eachRange(start, end []byte, q *rangepb.QueryLeasesRequest, take func(*rangepb.QueryLeasesResponse)) error {
+func (c Coordinator) eachRange(
+	start, end []byte, q *rangepb.QueryLeasesRequest, take func(*rangepb.QueryLeasesResponse),
+) error {
 	for q.Start = start; ; {
 		a, err := c.Query(q.Start, proto.CloneOf(q))
 		if err != nil {

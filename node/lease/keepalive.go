@@ -14,12 +14,14 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Ten thousand clients that each keep one lease alive make ten thousand calls every few seconds. So the leases of one range are batched: while a request to
-// its leader is pending, further leases are queued for the next request. There is one pending request per range, whatever the number of clients, and a range
-// without a leader delays only its own leases.
+// Ten thousand clients that each keep one lease alive make ten thousand calls every few seconds. So the leases of one
+// range are batched: while a request to its leader is pending, further leases are queued for the next request. There is
+// one pending request per range, whatever the number of clients, and a range without a leader delays only its own
+// leases.
 //
-// An expired lease exists until its keys are deleted (RFC 6), and clients must not be told earlier that it is gone. Such ending leases are requested
-// separately, and their anchor range's leader holds the request until one of them has ended, so they delay no other lease.
+// An expired lease exists until its keys are deleted (RFC 6), and clients must not be told earlier that it is gone.
+// Such ending leases are requested separately, and their anchor range's leader holds the request until one of them has
+// ended, so they delay no other lease.
 
 // Kept is the result of a keep-alive.
 type Kept struct {
@@ -66,9 +68,12 @@ func newKeepCall(ctx context.Context, leases int) *keepCall {
 
 func (a *keepAsk) answer(k Kept, err error) { a.call.answers <- keepAnswer{a.at, k, err} }
 
-// KeepAlive renews leases for their whole TTL. It calls answered for each of them as soon as the leader of its range answers, and does not wait for those
-// that are ending. A range without a leader fails its own leases only: KeepAlive returns the first error at the end.
-func (l *Leases) KeepAlive(ctx context.Context, ks base.KeyspaceID, ids []int64, answered func(at int, k Kept) error) error {
+// KeepAlive renews leases for their whole TTL. It calls answered for each of them as soon as the leader of its range
+// answers, and does not wait for those that are ending. A range without a leader fails its own leases only: KeepAlive
+// returns the first error at the end.
+func (l *Leases) KeepAlive(
+	ctx context.Context, ks base.KeyspaceID, ids []int64, answered func(at int, k Kept) error,
+) error {
 	call := newKeepCall(ctx, len(ids))
 	groups := make(map[base.RangeID][]keepAsk)
 	for i, id := range ids {
@@ -100,8 +105,8 @@ func (l *Leases) KeepAlive(ctx context.Context, ks base.KeyspaceID, ids []int64,
 	return failed
 }
 
-// AwaitEnd waits for the outcome of an ending lease. Usually it ends, after which no read returns a key of it. If the leader of its anchor range changed
-// before the end was applied, the lease has its full TTL again and is kept alive.
+// AwaitEnd waits for the outcome of an ending lease. Usually it ends, after which no read returns a key of it. If the
+// leader of its anchor range changed before the end was applied, the lease has its full TTL again and is kept alive.
 func (l *Leases) AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (Kept, error) {
 	call := newKeepCall(ctx, 1)
 	if err := l.enqueueKeepAlives(queueKey{ks, l.anchor(ks, id), true}, []keepAsk{{id, call, 0}}); err != nil {
@@ -168,7 +173,8 @@ func answerAll(asks []keepAsk, a *rangepb.QueryLeasesResponse, awaitEnd bool) (e
 	return ending, nil
 }
 
-// enqueueKeepAlives queues leases for the next request to the range, and starts a goroutine that sends requests unless one runs.
+// enqueueKeepAlives queues leases for the next request to the range, and starts a goroutine that sends requests unless
+// one runs.
 func (l *Leases) enqueueKeepAlives(key queueKey, asks []keepAsk) error {
 	l.keepAlives.mu.Lock()
 	defer l.keepAlives.mu.Unlock()
@@ -194,7 +200,8 @@ func (l *Leases) enqueueKeepAlives(key queueKey, asks []keepAsk) error {
 	return nil
 }
 
-// next returns the next batch: the leases of again that are still waited for, and queued ones. If there are none, it removes the queue.
+// next returns the next batch: the leases of again that are still waited for, and queued ones. If there are none, it
+// removes the queue.
 func (k *keepAlives) next(key queueKey, again []keepAsk) []keepAsk {
 	again = slices.DeleteFunc(again, func(a keepAsk) bool {
 		select {
@@ -217,18 +224,19 @@ func (k *keepAlives) next(key queueKey, again []keepAsk) []keepAsk {
 	return append(again, batch[:n]...)
 }
 
-// sendKeepAlives sends the requests for a batch. Its leases were in one range when they were looked up; if the range was split since, each part gets its own request.
-// It returns the leases whose end is awaited and has not come.
+// sendKeepAlives sends the requests for a batch. Its leases were in one range when they were looked up; if the range
+// was split since, each part gets its own request. It returns the leases whose end is awaited and has not come.
 func (l *Leases) sendKeepAlives(key queueKey, batch []keepAsk) (ending []keepAsk) {
 	ks := key.ks
 	ctx, cancel := context.WithTimeout(l.ctx, base.RequestTimeout)
 	defer cancel()
 	for several := 0; len(batch) > 0; {
 		var mine, rest []keepAsk
-		a, err := l.query(ctx, ks, eval.LeaseAnchor(batch[0].id), func(r *metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
-			mine, rest = partition(r, ks, batch)
-			return keepAliveQuery(ks, mine, key.ending)
-		})
+		a, err := l.query(ctx,
+			ks, eval.LeaseAnchor(batch[0].id), func(r *metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
+				mine, rest = partition(r, ks, batch)
+				return keepAliveQuery(ks, mine, key.ending)
+			})
 		var cut *base.SeveralRanges
 		if errors.As(err, &cut) && several < leaseAttachTries {
 			several++ // the range was split; its new descriptor is in the cache

@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Leases grants, keeps, attaches and ends the leases of this node's clients, and serves other nodes for the ranges led here. It is safe for concurrent use.
+// Leases grants, keeps, attaches and ends the leases of this node's clients, and serves other nodes for the ranges led
+// here. It is safe for concurrent use.
 type Leases struct {
 	*Lessor
 	nodepb.UnimplementedLeasesServer
@@ -46,7 +47,12 @@ func (l *Leases) QueryLeases(ctx context.Context, q *rangepb.QueryLeasesRequest)
 }
 
 // query asks the leader of the range that holds key. newQuery is called for each attempt, with the current descriptor.
-func (l *Leases) query(ctx context.Context, ks base.KeyspaceID, key []byte, newQuery func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest) (out *rangepb.QueryLeasesResponse, err error) {
+func (l *Leases) query(
+	ctx context.Context,
+	ks base.KeyspaceID,
+	key []byte,
+	newQuery func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest,
+) (out *rangepb.QueryLeasesResponse, err error) {
 	err = l.router.OnLeader(ctx, ks, key, func(ctx context.Context, leader router.Leader) (err error) {
 		q := newQuery(leader.Range)
 		q.KeyspaceId, q.RangeId = uint64(ks), leader.Range.RangeId
@@ -109,8 +115,11 @@ func (s steps) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
 	return s.l.router.Detach(s.ctx, s.ks, l)
 }
 
-// WriteAttached repeats a write that its range refused because it does not know a lease of the write. It attaches the leases to the range first.
-func (l *Leases) WriteAttached(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+// WriteAttached repeats a write that its range refused because it does not know a lease of the write. It attaches the
+// leases to the range first.
+func (l *Leases) WriteAttached(
+	ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
+) (proto.Message, error) {
 	if splits, err := l.router.Splits(ctx, ks); err != nil {
 		return nil, err
 	} else if !splits {
@@ -130,7 +139,9 @@ func (l *Leases) Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revi
 }
 
 // EndLease implements Cluster.
-func (l *Leases) EndLease(ctx context.Context, ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse) (revision int64, err error) {
+func (l *Leases) EndLease(
+	ctx context.Context, ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse,
+) (revision int64, err error) {
 	return l.coordinator(ctx, ks).End(ending)
 }
 

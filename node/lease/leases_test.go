@@ -102,7 +102,10 @@ func (c *cluster) keys() (out []string) {
 // keepAlive keeps leases alive, and returns the results in the order of ids.
 func (c *cluster) keepAlive(node base.NodeID, ids ...int64) ([]lease.Kept, error) {
 	kept := make([]lease.Kept, len(ids))
-	return kept, c.leases[node].KeepAlive(c.Context(), sharded, ids, func(at int, k lease.Kept) error { kept[at] = k; return nil })
+	return kept, c.leases[node].KeepAlive(c.Context(), sharded, ids, func(at int, k lease.Kept) error {
+		kept[at] = k
+		return nil
+	})
 }
 
 // A lease can have keys in any range. All of them are deleted when it is revoked.
@@ -114,7 +117,9 @@ func TestLeaseHasKeysInSeveralRanges(t *testing.T) {
 		must(t, c.put(3, key, id))
 	}
 	nested := &pb.TxnRequest{Success: []*pb.RequestOp{putOp("2a", id)}}
-	must(t, c.txn(3, "2a", &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: nested}}}}))
+	must(t, c.txn(3, "2a", &pb.TxnRequest{
+		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: nested}}},
+	}))
 	must(t, c.put(3, "2b", 0))
 
 	info, err := c.leases[3].TimeToLive(c.Context(), sharded, id)
@@ -186,7 +191,8 @@ func TestSilentLeaderDelaysOnlyItsLeases(t *testing.T) {
 	}
 }
 
-// The leases of many callers are renewed with few queries, and without log entries. The node leads half of the ranges itself.
+// The leases of many callers are renewed with few queries, and without log entries. The node leads half of the ranges
+// itself.
 func TestKeepAlivesAreBatched(t *testing.T) {
 	const leases = 2000
 	c := newCluster(t, 2, 2)
@@ -211,7 +217,9 @@ func TestKeepAlivesAreBatched(t *testing.T) {
 		})
 	}
 	<-lost
-	c.Until("the leases are queued", func() bool { return c.leases[2].QueuedKeepAlives(sharded, routertest.ShardedRange) == leases-1 })
+	c.Until("the leases are queued", func() bool {
+		return c.leases[2].QueuedKeepAlives(sharded, routertest.ShardedRange) == leases-1
+	})
 	c.Intercept(nil)
 	wg.Wait()
 	if after := applied(); after != before {
@@ -293,8 +301,8 @@ func proposes(m routertest.Message, match func(*kvpb.Command) bool) bool {
 	})
 }
 
-// An expired lease is ending as long as any of its keys can be read, and no client is told earlier that it is gone. It delays no other lease, and one query at a
-// time serves all clients that wait for its end.
+// An expired lease is ending as long as any of its keys can be read, and no client is told earlier that it is gone. It
+// delays no other lease, and one query at a time serves all clients that wait for its end.
 func TestKeepAliveIsAnsweredWhenTheKeysAreGone(t *testing.T) {
 	const waiters = 50
 	c := newCluster(t, 3, 3)
@@ -332,7 +340,8 @@ func TestKeepAliveIsAnsweredWhenTheKeysAreGone(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range waiters {
 		wg.Go(func() {
-			kept, err := c.leases[base.NodeID(1+2*(i%2))].AwaitEnd(c.Context(), sharded, expired) // node 2 leads its range
+			// node 2 leads its range
+			kept, err := c.leases[base.NodeID(1+2*(i%2))].AwaitEnd(c.Context(), sharded, expired)
 			if err != nil || kept.TTL != 0 || kept.Ending {
 				t.Errorf("AwaitEnd() = %+v, %v; want the end", kept, err)
 			}
@@ -353,7 +362,8 @@ func TestKeepAliveIsAnsweredWhenTheKeysAreGone(t *testing.T) {
 	}
 }
 
-// If a node crashes between any two steps of a revocation, the leader of the lease's range completes it. No key of the lease remains, and none can be written.
+// If a node crashes between any two steps of a revocation, the leader of the lease's range completes it. No key of the
+// lease remains, and none can be written.
 func TestRevocationIsCompletedAfterCrash(t *testing.T) {
 	for step := range 5 {
 		t.Run(fmt.Sprint(step), func(t *testing.T) {
@@ -371,7 +381,9 @@ func TestRevocationIsCompletedAfterCrash(t *testing.T) {
 			defer crash()
 			var steps atomic.Int64
 			c.Intercept(func(m routertest.Message) routertest.Fate {
-				if m.From != 3 || !proposes(m, func(cmd *kvpb.Command) bool { return cmd.GetLeaseRevoke() != nil || cmd.GetTxnPrepare() != nil }) {
+				if m.From != 3 || !proposes(m, func(cmd *kvpb.Command) bool {
+					return cmd.GetLeaseRevoke() != nil || cmd.GetTxnPrepare() != nil
+				}) {
 					return routertest.Deliver
 				}
 				if steps.Add(1) != int64(step+1) {
@@ -406,7 +418,10 @@ func TestTransactionNeedsLeasesOfItsBranch(t *testing.T) {
 	granted, missing := anchoredIn(1, 7), anchoredIn(0, 8)
 	c.grant(granted, 60)
 	txn := func(success, failure int64) error {
-		return c.txn(3, "3a", &pb.TxnRequest{Success: []*pb.RequestOp{putOp("3a", success)}, Failure: []*pb.RequestOp{putOp("3a", failure)}})
+		return c.txn(3, "3a", &pb.TxnRequest{
+			Success: []*pb.RequestOp{putOp("3a", success)},
+			Failure: []*pb.RequestOp{putOp("3a", failure)},
+		})
 	}
 	if err := txn(missing, granted); !lease.NotFound(err) {
 		t.Errorf("a transaction whose branch uses a missing lease = %v, want lease not found", err)

@@ -1,13 +1,15 @@
-// Package lease grants, keeps, attaches and expires clients' leases (RFC 6). Leases serves this node's clients. Coordinator has the order of the steps that
-// involve several ranges. Lessor runs the leases in the ranges that this node leads: it answers what only their leader knows, such as the remaining time of
-// a lease, and revokes expired leases.
+// Package lease grants, keeps, attaches and expires clients' leases (RFC 6). Leases serves this node's clients.
+// Coordinator has the order of the steps that involve several ranges. Lessor runs the leases in the ranges that this
+// node leads: it answers what only their leader knows, such as the remaining time of a lease, and revokes expired
+// leases.
 //
-// meta/lessor makes the decisions; the Lessor steps it. A leadership becomes active once the range has applied an entry of its term. By then the
-// store has everything that earlier leaders acknowledged, and it reports later changes. A revoke enters the log in the term in which it was decided,
-// or not at all. Queries are answered, and leases expire, only while this node holds the range's leader lease.
+// meta/lessor makes the decisions; the Lessor steps it. A leadership becomes active once the range has applied an entry
+// of its term. By then the store has everything that earlier leaders acknowledged, and it reports later changes. A
+// revoke enters the log in the term in which it was decided, or not at all. Queries are answered, and leases expire,
+// only while this node holds the range's leader lease.
 //
-// A range without client leases costs nothing. A range with some is stepped a few times a second and kept from hibernating: its deadlines are in
-// memory, and its leader lease must be valid when one of them passes.
+// A range without client leases costs nothing. A range with some is stepped a few times a second and kept from
+// hibernating: its deadlines are in memory, and its leader lease must be valid when one of them passes.
 package lease
 
 import (
@@ -38,8 +40,8 @@ type Config struct {
 	Store   *store.Store
 	Cluster Cluster
 	Logger  *slog.Logger
-	// End, if set, replaces Cluster.EndLease. It returns at once and calls done later. It is for callers that step the Lessor themselves and
-	// have no goroutine that could wait.
+	// End, if set, replaces Cluster.EndLease. It returns at once and calls done later. It is for callers that step the
+	// Lessor themselves and have no goroutine that could wait.
 	End func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error))
 	// HibernateAfter is the time after which the store hibernates idle ranges; 0: store.HibernateAfter.
 	HibernateAfter time.Duration
@@ -182,7 +184,8 @@ func (l *Lessor) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 }
 
-// OnApplied implements store.ApplyObserver. The entry may be the first of a leader's term, and it may have changed leases.
+// OnApplied implements store.ApplyObserver. The entry may be the first of a leader's term, and it may have changed
+// leases.
 func (l *Lessor) OnApplied(a store.Applied) {
 	changed := len(a.Leases) > 0 || a.LeasesMoved
 	if !changed && l.elected.Load() == 0 {
@@ -205,8 +208,8 @@ func (l *Lessor) signal() {
 	}
 }
 
-// Step steps the leaderships. It returns the time of the next step, if no change is reported before (Due). Callers that step the Lessor themselves, as
-// they do the store, use it in place of Start.
+// Step steps the leaderships. It returns the time of the next step, if no change is reported before (Due). Callers that
+// step the Lessor themselves, as they do the store, use it in place of Start.
 func (l *Lessor) Step() base.Instant {
 	next := base.Never
 	for _, h := range l.work() {

@@ -71,7 +71,11 @@ func newWorldOn(t *testing.T, eng engine.Engine, hibernateAfter time.Duration) *
 	})
 	must(t, err)
 	w.l = NewLessor(Config{Store: w.store, Cluster: w, HibernateAfter: hibernateAfter})
-	w.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{w.l}, Applies: []store.ApplyObserver{w.l, w}, Hibernated: w})
+	w.store.Observe(store.Observers{
+		Replicas:   []store.ReplicaObserver{w.l},
+		Applies:    []store.ApplyObserver{w.l, w},
+		Hibernated: w,
+	})
 	w.l.Start()
 	must(t, w.store.Start(nil))
 	t.Cleanup(func() { w.l.Stop(); w.store.Stop() })
@@ -151,7 +155,8 @@ func TestAnswerQueries(t *testing.T) {
 		t.Errorf("time to live of an unknown lease: got %v, error %v; want -1 and no lease", a, err)
 	}
 	a, err = w.query(&rangepb.QueryLeasesRequest{List: true})
-	if want := []int64{1, 2, 3}; err != nil || !slices.Equal(slices.Sorted(slices.Values(a.GetLeases())), want) || len(a.Next) != 0 {
+	if want := []int64{1, 2, 3}; err != nil || !slices.Equal(slices.Sorted(slices.Values(a.GetLeases())), want) ||
+		len(a.Next) != 0 {
 		t.Errorf("list: got %v, error %v; want the leases %v on one page", a, err, want)
 	}
 	a, err = w.query(&rangepb.QueryLeasesRequest{List: true, From: []byte{0, 0, 0, 0, 0, 0, 0, 3}})
@@ -159,7 +164,10 @@ func TestAnswerQueries(t *testing.T) {
 		t.Errorf("list from lease 3 on: got %v, error %v; want %v", a.GetLeases(), err, want)
 	}
 	var moved *base.RangeMoved
-	if _, err := w.l.Answer(base.RangeDefault, &rangepb.QueryLeasesRequest{KeyspaceId: 77, List: true}); !errors.As(err, &moved) {
+	if _, err := w.l.Answer(base.RangeDefault, &rangepb.QueryLeasesRequest{
+		KeyspaceId: 77,
+		List:       true,
+	}); !errors.As(err, &moved) {
 		t.Errorf("query for another keyspace: got error %v, want RangeMoved", err)
 	}
 	if c, want := w.l.Counts(), (Counts{Leases: 3, Kept: 2}); c != want {
@@ -187,8 +195,8 @@ func TestLeaseExpires(t *testing.T) {
 	w.until("no range is stepped after the last lease expired", func() bool { return len(w.l.work()) == 0 })
 }
 
-// A lease that is ending exists until its end is applied. Until then it has no time left, and is not reported as ended. A request that awaits the
-// end returns when any of its leases has ended, or if one of them is not ending.
+// A lease that is ending exists until its end is applied. Until then it has no time left, and is not reported as ended.
+// A request that awaits the end returns when any of its leases has ended, or if one of them is not ending.
 func TestEndingLeaseIsNotEnded(t *testing.T) {
 	w := newWorld(t, 0)
 	w.awaitLeadership()
@@ -197,14 +205,19 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 	}
 	span := &kvpb.LeaseSpan{Start: []byte("a"), End: []byte("b")}
 	for id := int64(1); id <= 2; id++ { // they may have keys in other ranges, so a revoke only starts their end
-		must(t, w.propose(&kvpb.Command{Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: span}}}))
+		must(t, w.propose(&kvpb.Command{
+			Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: span}},
+		}))
 		must(t, w.propose(&kvpb.Command{Body: &kvpb.Command_LeaseRevoke{LeaseRevoke: &kvpb.LeaseRevoke{Id: id}}}))
 	}
 	a, err := w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{3, 1, 9, 2}})
 	if err != nil || !slices.Equal(a.KeptTtl, []int64{60, 0, 0, 0}) || !slices.Equal(a.Ending, []uint32{1, 3}) {
-		t.Errorf("keep-alive of leases 3, 1 (ending), 9 (unknown), 2 (ending): got %v, error %v; want 60 s for the first, and 1 and 3 as ending", a, err)
+		t.Errorf(
+			"keep-alive of leases 3, 1 (ending), 9 (unknown), 2 (ending): got %v, error %v; want 60 s for the first, and 1 and 3 as ending",
+			a, err)
 	}
-	if a, err = w.query(&rangepb.QueryLeasesRequest{TimeToLive: 1}); err != nil || a.RemainingSeconds != 0 || !a.Lease.GetEnding() {
+	if a, err = w.query(&rangepb.QueryLeasesRequest{TimeToLive: 1}); err != nil ||
+		a.RemainingSeconds != 0 || !a.Lease.GetEnding() {
 		t.Errorf("time to live of an ending lease: got %v, error %v; want 0 s, ending", a, err)
 	}
 	if a, err = w.query(&rangepb.QueryLeasesRequest{List: true}); err != nil || len(a.Leases) != 3 {
@@ -213,9 +226,11 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 	began := time.Now()
 	a, err = w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 2}, AwaitEnd: true})
 	if took := time.Since(began); err != nil || len(a.Ending) != 2 || took < LeaseAwait {
-		t.Errorf("awaiting the end of two ending leases: got %v, error %v after %s; want both still ending after %s", a, err, took, LeaseAwait)
+		t.Errorf("awaiting the end of two ending leases: got %v, error %v after %s; want both still ending after %s",
+			a, err, took, LeaseAwait)
 	}
-	if a, err = w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 3}, AwaitEnd: true}); err != nil || a.KeptTtl[1] != 60 || len(a.Ending) != 1 {
+	if a, err = w.query(&rangepb.QueryLeasesRequest{KeepAlive: []int64{1, 3}, AwaitEnd: true}); err != nil ||
+		a.KeptTtl[1] != 60 || len(a.Ending) != 1 {
 		t.Errorf("awaiting the end of an ending and a live lease: got %v, error %v; want 60 s for the live one", a, err)
 	}
 	answered := make(chan *rangepb.QueryLeasesResponse, 1)
@@ -239,7 +254,11 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 	})
 	rec, err := w.store.ClientLease(base.RangeDefault, 1)
 	must(t, err)
-	must(t, w.propose(&kvpb.Command{Body: &kvpb.Command_LeaseRevoke{LeaseRevoke: &kvpb.LeaseRevoke{Id: 1, GrantedRevision: rec.GrantedRevision, Detached: rec.Spans}}}))
+	must(t, w.propose(&kvpb.Command{
+		Body: &kvpb.Command_LeaseRevoke{
+			LeaseRevoke: &kvpb.LeaseRevoke{Id: 1, GrantedRevision: rec.GrantedRevision, Detached: rec.Spans},
+		},
+	}))
 	if a = <-answered; !slices.Equal(a.GetKeptTtl(), []int64{0, 0}) || !slices.Equal(a.GetEnding(), []uint32{1}) {
 		t.Errorf("after the end of lease 1: got %v, want only lease 2 as ending", a)
 	}

@@ -4,17 +4,17 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// leaseAttachTries limits the attempts of a write whose lease is detached from the range at the same time. The lease's anchor range reports the
-	// end of the lease as soon as the first detachment starts, so the second attempt nearly always settles it. It also limits the retries of
-	// keep-alives after splits.
+	// leaseAttachTries limits the attempts of a write whose lease is detached from the range at the same time. The
+	// lease's anchor range reports the end of the lease as soon as the first detachment starts, so the second attempt
+	// nearly always settles it. It also limits the retries of keep-alives after splits.
 	leaseAttachTries = 4
 	// stepsAtOnce limits the parallel attachments of one write. Few transactions name more leases or ranges.
 	stepsAtOnce = 16
-	// leaseAttachRefusals limits the further attempts after a range refused an attachment, because it had just detached a lease of the same group.
-	// Above the limit, the write fails with a *base.Throttled, which clients may retry.
+	// leaseAttachRefusals limits the further attempts after a range refused an attachment, because it had just detached
+	// a lease of the same group. Above the limit, the write fails with a *base.Throttled, which clients may retry.
 	leaseAttachRefusals = 16
-	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of a lease's keys: some 100
-	// KB, which the leader handles within milliseconds.
+	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of
+	// a lease's keys: some 100 KB, which the leader handles within milliseconds.
 	leaseQueryIDs = 10_000
 	// leaseQueryAttachments limits a page of attachments. Each has spans, whose bounds may be long keys.
 	leaseQueryAttachments = 100
@@ -22,13 +22,14 @@ const (
 	// need hours to recover the other ranges.
 	repairPause    = time.Second
 	maxRepairPause = 10 * time.Second
-	// LeaseAwait is how long the leader of a range holds a request about leases that are ending. Most end within milliseconds. Requests that arrive
-	// at the gateway meanwhile wait at most this long.
+	// LeaseAwait is how long the leader of a range holds a request about leases that are ending. Most end within
+	// milliseconds. Requests that arrive at the gateway meanwhile wait at most this long.
 	LeaseAwait = 250 * time.Millisecond
-	// leaseKeepAliveQueue limits the keep-alives that wait on a node for the leader of one range: those that 300,000 clients with a TTL of ten
-	// seconds send within a second. Clients above the limit are told to retry, and do so within half a second.
+	// leaseKeepAliveQueue limits the keep-alives that wait on a node for the leader of one range: those that 300,000
+	// clients with a TTL of ten seconds send within a second. Clients above the limit are told to retry, and do so
+	// within half a second.
 	leaseKeepAliveQueue = 100_000
-	// leaseEnders limits the leases attached to several ranges that a node ends in parallel. Each waits for one commit after the other, so they keep
-	// the logs of as many ranges busy.
+	// leaseEnders limits the leases attached to several ranges that a node ends in parallel. Each waits for one commit
+	// after the other, so they keep the logs of as many ranges busy.
 	leaseEnders = 64
 )

@@ -44,7 +44,9 @@ func (c *cluster) freezeFor(d time.Duration) {
 	c.t.Helper()
 	c.freeze()
 	<-time.After(d)
-	c.propose("0", &kvpb.Command{Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: c.descriptor(0).Generation}}})
+	c.propose("0", &kvpb.Command{
+		Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: c.descriptor(0).Generation}},
+	})
 	unfreeze := &kvpb.Unfreeze{ExpectedGeneration: c.descriptor(1).Generation, Left: c.descriptor(0)}
 	c.propose("1", &kvpb.Command{Body: &kvpb.Command_Unfreeze{Unfreeze: unfreeze}})
 }
@@ -93,7 +95,8 @@ func (c *cluster) interleave(before func(key []byte, cmd *kvpb.Command)) lease.C
 	return co
 }
 
-// A range refuses an attachment if it has just detached any lease of the same group. That does not show that the lease has ended.
+// A range refuses an attachment if it has just detached any lease of the same group. That does not show that the lease
+// has ended.
 func TestRefusedAttachmentIsNotMissingLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2)
@@ -103,10 +106,13 @@ func TestRefusedAttachmentIsNotMissingLease(t *testing.T) {
 			_, err := c.interleave(func(key []byte, cmd *kvpb.Command) {
 				if cmd.GetLeaseAttach() != nil && refusals > 0 {
 					refusals--
-					other := &kvpb.LeaseDetach{Key: key, Id: id, GrantedRevision: 99} // another lease with this ID is in the same group
+					// Another lease with this ID is in the same group.
+					other := &kvpb.LeaseDetach{Key: key, Id: id, GrantedRevision: 99}
 					c.propose("0", &kvpb.Command{Body: &kvpb.Command_LeaseDetach{LeaseDetach: other}})
 				}
-			}).Write([]byte("0a"), &kvpb.Command{Body: &kvpb.Command_Put{Put: routertest.Encode(&pb.PutRequest{Key: []byte("0a"), Lease: id})}})
+			}).Write([]byte("0a"), &kvpb.Command{
+				Body: &kvpb.Command_Put{Put: routertest.Encode(&pb.PutRequest{Key: []byte("0a"), Lease: id})},
+			})
 			return err
 		}
 		var throttled *base.Throttled

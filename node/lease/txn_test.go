@@ -17,7 +17,10 @@ import (
 // The keys of a lease are deleted at one revision, wherever they lie.
 func TestLeaseEndsAtOneRevision(t *testing.T) {
 	for name, keys := range map[string][]string{
-		"in one other range": {"2a", "2b"}, "in two ranges of one span": {"2a", "3a"}, "also in the anchor range": {"1a", "2a"}, "in all ranges": {"0a", "1a", "2a", "3a"},
+		"in one other range":        {"2a", "2b"},
+		"in two ranges of one span": {"2a", "3a"},
+		"also in the anchor range":  {"1a", "2a"},
+		"in all ranges":             {"0a", "1a", "2a", "3a"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t, 3, 4)
@@ -64,7 +67,12 @@ func (c *cluster) requireDeletedTogether(keys []string) {
 	c.t.Helper()
 	revisions := map[int64]bool{}
 	for _, key := range keys {
-		page, err := c.Nodes[1].Changes(c.Context(), &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte(key), End: []byte(key + "\x00"), From: 1})
+		page, err := c.Nodes[1].Changes(c.Context(), &rangepb.ChangesRequest{
+			KeyspaceId: uint64(sharded),
+			Start:      []byte(key),
+			End:        []byte(key + "\x00"),
+			From:       1,
+		})
 		must(c.t, err)
 		if len(page.Events) != 2 {
 			c.t.Fatalf("%s has %d events, want a put and a deletion", key, len(page.Events))

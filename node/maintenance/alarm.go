@@ -19,9 +19,10 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Alarms implements etcd's alarms. They are records in `sys`, one per member and type. Every node learns of changes with the response to its heartbeat,
-// within about a second. Before it rejects a request, it confirms that the alarm is still raised. Each node monitors the size of its own store, and raises NOSPACE for itself above the quota.
-// An operator clears an alarm; it is raised again if its cause persists.
+// Alarms implements etcd's alarms. They are records in `sys`, one per member and type. Every node learns of changes
+// with the response to its heartbeat, within about a second. Before it rejects a request, it confirms that the alarm is
+// still raised. Each node monitors the size of its own store, and raises NOSPACE for itself above the quota. An
+// operator clears an alarm; it is raised again if its cause persists.
 
 // AlarmList holds alarms. membership.Members implements it.
 type AlarmList interface {
@@ -96,8 +97,9 @@ func (a *Alarms) Stop() {
 // Raised returns the latest alarms known to this node. They must not be modified.
 func (a *Alarms) Raised() []*pb.AlarmMember { return a.cfg.List.Alarms() }
 
-// Admit returns an error if an alarm forbids a client's write, as in etcd. grows is set if the write adds data. Before it returns one, it reads the
-// alarms again if ctx allows that, so that writes succeed on all nodes as soon as an alarm is cleared.
+// Admit returns an error if an alarm forbids a client's write, as in etcd. grows is set if the write adds data. Before
+// it returns one, it reads the alarms again if ctx allows that, so that writes succeed on all nodes as soon as an alarm
+// is cleared.
 func (a *Alarms) Admit(ctx context.Context, grows bool) error {
 	refusal := cmp.Or(a.refusal(a.Raised(), grows), a.refusal(a.lastRead.Alarms(), grows))
 	if refusal == nil || ctx.Err() != nil {
@@ -160,7 +162,8 @@ func (a *Alarms) get(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMemb
 // matching returns a new list of the alarms that a request concerns. Without a member it concerns those of all members.
 func matching(req *pb.AlarmRequest, all []*pb.AlarmMember) (out []*pb.AlarmMember) {
 	for _, m := range all {
-		if (req.MemberID == 0 || req.MemberID == m.MemberID) && (req.Alarm == pb.AlarmType_NONE || req.Alarm == m.Alarm) {
+		if (req.MemberID == 0 || req.MemberID == m.MemberID) &&
+			(req.Alarm == pb.AlarmType_NONE || req.Alarm == m.Alarm) {
 			out = append(out, m)
 		}
 	}
@@ -242,7 +245,8 @@ func (a *Alarms) run() {
 			lastError = ""
 		} else if a.ctx.Err() == nil && err.Error() != lastError {
 			lastError = err.Error()
-			a.cfg.Logger.Warn("cannot raise the NOSPACE alarm, and rejecting writes on this node; trying again", "error", err)
+			a.cfg.Logger.Warn("cannot raise the NOSPACE alarm, and rejecting writes on this node; trying again",
+				"error", err)
 		}
 	}
 }

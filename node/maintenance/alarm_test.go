@@ -52,10 +52,13 @@ func (s *sys) Write(_ context.Context, _ base.KeyspaceID, _ []byte, cmd *kvpb.Co
 		return nil, errors.Join(err, s.err)
 	}
 	at := func(key []byte) (int, bool) {
-		return slices.BinarySearchFunc(s.kvs, key, func(kv *mvccpb.KeyValue, key []byte) int { return bytes.Compare(kv.Key, key) })
+		return slices.BinarySearchFunc(s.kvs, key, func(kv *mvccpb.KeyValue, key []byte) int {
+			return bytes.Compare(kv.Key, key)
+		})
 	}
 	for _, c := range txn.Compare {
-		if i, found := at(c.Key); found && s.kvs[i].ModRevision != c.GetModRevision() || !found && c.GetModRevision() != 0 {
+		if i, found := at(c.Key); found && s.kvs[i].ModRevision != c.GetModRevision() ||
+			!found && c.GetModRevision() != 0 {
 			return &pb.TxnResponse{}, nil
 		}
 	}
@@ -139,7 +142,8 @@ func TestOutdatedAlarmsDecideNothing(t *testing.T) {
 	a := NewAlarms(AlarmsConfig{Node: 1, Cluster: s, List: list})
 	list.SetAlarms([]*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}})
 	expectAdmit(t, "NOSPACE was cleared on another node", a, nil, nil)
-	expectAlarms(t, "raise NOSPACE", a, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}, "NOSPACE of n2")
+	expectAlarms(t, "raise NOSPACE", a,
+		&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}, "NOSPACE of n2")
 	list.SetAlarms(nil)
 	expectAdmit(t, "a heartbeat was answered before NOSPACE was raised", a, rpctypes.ErrGRPCNoSpace, nil)
 }
@@ -147,8 +151,13 @@ func TestOutdatedAlarmsDecideNothing(t *testing.T) {
 // Other requests use the list of alarms while one is being cleared, and after a request that matched none or failed.
 func TestClearingAnAlarmKeepsTheKnownList(t *testing.T) {
 	a := NewAlarms(AlarmsConfig{Node: 1, Cluster: &sys{}})
-	expectAlarms(t, "raise NOSPACE", a, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}, "NOSPACE of n2")
-	expectAlarms(t, "clear the alarm of another node", a, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: 3, Alarm: pb.AlarmType_NOSPACE})
+	expectAlarms(t, "raise NOSPACE", a,
+		&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}, "NOSPACE of n2")
+	expectAlarms(t, "clear the alarm of another node", a, &pb.AlarmRequest{
+		Action:   pb.AlarmRequest_DEACTIVATE,
+		MemberID: 3,
+		Alarm:    pb.AlarmType_NOSPACE,
+	})
 	if got := a.Raised(); len(got) != 1 || got[0].GetMemberID() != 2 {
 		t.Fatalf("got the known alarms %v, want NOSPACE of n2", got)
 	}
@@ -160,7 +169,13 @@ func TestReturningAlarmFailureIsLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &sys{}
 		var logged bytes.Buffer
-		a := NewAlarms(AlarmsConfig{Node: 3, Cluster: s, Quota: 100, Used: func() int64 { return 101 }, Logger: slog.New(slog.NewTextHandler(&logged, nil))})
+		a := NewAlarms(AlarmsConfig{
+			Node:    3,
+			Cluster: s,
+			Quota:   100,
+			Used:    func() int64 { return 101 },
+			Logger:  slog.New(slog.NewTextHandler(&logged, nil)),
+		})
 		a.Start()
 		for range 2 {
 			s.fail(errors.New("no leader"))
@@ -178,8 +193,8 @@ func TestReturningAlarmFailureIsLogged(t *testing.T) {
 	})
 }
 
-// The alarm is raised again if the store is still above its quota after an operator has cleared it. A store that shrinks clears nothing. A node that cannot
-// store its alarm rejects writes all the same.
+// The alarm is raised again if the store is still above its quota after an operator has cleared it. A store that
+// shrinks clears nothing. A node that cannot store its alarm rejects writes all the same.
 func TestQuotaRaisesAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &sys{}

@@ -26,7 +26,9 @@ type CheckCluster interface {
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
 	// ChecksumAt hashes a page of a node's replica. An empty request only returns the range's state.
-	ChecksumAt(ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error)
+	ChecksumAt(
+		ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
+	) (*rangepb.ChecksumResponse, error)
 }
 
 // CheckConfig configures a check.
@@ -51,24 +53,34 @@ func (c *CheckConfig) EnsureDefaults() {
 // Check checks the consistency of a live cluster while it is in use.
 //
 //   - Tiling: the index entries cover each keyspace exactly once, and so do the ranges' own descriptors.
-//   - Index: the index agrees with the ranges. It may lag, so a difference counts only if it persists in all later snapshots. It must never be ahead of a range,
-//     and no generation may decrease.
-//   - Replicas: all replicas of a range hold the same versions at a revision that each has applied. Versions up to a revision never change, except by a
-//     compaction, so the range can be in use (meta/apply, HashVersions).
+//   - Index: the index agrees with the ranges. It may lag, so a difference counts only if it persists in all later
+//     snapshots. It must never be ahead of a range, and no generation may decrease.
+//   - Replicas: all replicas of a range hold the same versions at a revision that each has applied. Versions up to a
+//     revision never change, except by a compaction, so the range can be in use (meta/apply, HashVersions).
 //
 // A check also reports what it could not check: nodes that are down, and ranges without a quorum.
 //
-// Check calls send with progress and findings, one call at a time. The last call has the summary. It returns an error if it could check nothing.
-func Check(ctx context.Context, cfg CheckConfig, req *clusterpb.CheckRequest, send func(*clusterpb.CheckResponse) error) error {
+// Check calls send with progress and findings, one call at a time. The last call has the summary. It returns an error
+// if it could check nothing.
+func Check(
+	ctx context.Context, cfg CheckConfig, req *clusterpb.CheckRequest, send func(*clusterpb.CheckResponse) error,
+) error {
 	cfg.EnsureDefaults()
-	c := &checker{cfg: cfg, only: req.Keyspace, send: send, away: map[base.NodeID]*clusterpb.CheckUnseen{}, down: map[base.NodeID]string{}}
+	c := &checker{
+		cfg:  cfg,
+		only: req.Keyspace,
+		send: send,
+		away: map[base.NodeID]*clusterpb.CheckUnseen{},
+		down: map[base.NodeID]string{},
+	}
 	started := time.Now()
 	first, err := c.takeSnapshot(ctx)
 	if err != nil {
 		return err
 	}
 	if len(first.spaces) == 0 {
-		return status.Errorf(codes.NotFound, "keyspace %s does not exist: list keyspaces with cairn keyspace ls", req.Keyspace)
+		return status.Errorf(codes.NotFound, "keyspace %s does not exist: list keyspaces with cairn keyspace ls",
+			req.Keyspace)
 	}
 	last, err := c.confirm(ctx, first)
 	if err != nil {
@@ -86,7 +98,9 @@ func Check(ctx context.Context, cfg CheckConfig, req *clusterpb.CheckRequest, se
 			c.away[id] = &clusterpb.CheckUnseen{NodeId: n.Node.NodeId, Reason: n.Error}
 		}
 	}
-	for _, n := range slices.SortedFunc(maps.Values(c.away), func(a, b *clusterpb.CheckUnseen) int { return cmp.Compare(a.NodeId, b.NodeId) }) {
+	for _, n := range slices.SortedFunc(maps.Values(c.away), func(a, b *clusterpb.CheckUnseen) int {
+		return cmp.Compare(a.NodeId, b.NodeId)
+	}) {
 		c.unseen(n)
 	}
 	c.mu.Lock()
@@ -124,7 +138,8 @@ func (c *checker) found(f *clusterpb.CheckFinding) {
 	c.mu.Lock()
 	c.sum.Findings++
 	c.mu.Unlock()
-	c.cfg.Logger.Error("consistency check found a problem", "part", f.Part, "keyspace", f.Keyspace, "range", base.RangeID(f.RangeId),
+	c.cfg.Logger.Error("consistency check found a problem",
+		"part", f.Part, "keyspace", f.Keyspace, "range", base.RangeID(f.RangeId),
 		"node", base.NodeID(f.NodeId), "what", f.What, "here", f.Here, "there", f.There)
 	c.emit(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Finding{Finding: f}})
 }

@@ -12,11 +12,13 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// confirm takes further snapshots while there are problems, and reports those that persist for as long as the index may lag. It returns the last snapshot.
+// confirm takes further snapshots while there are problems, and reports those that persist for as long as the index may
+// lag. It returns the last snapshot.
 func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, error) {
 	snap, left := first, c.problems(first)
 	for n := 1; n < checkSnapshots && (len(left) > 0 || len(snap.unseen) > 0); n++ {
-		c.progress(fmt.Sprintf("rechecking %d differences and %d ranges that did not respond", len(left), len(snap.unseen)), n, checkSnapshots)
+		c.progress(fmt.Sprintf("rechecking %d differences and %d ranges that did not respond",
+			len(left), len(snap.unseen)), n, checkSnapshots)
 		select {
 		case <-time.After(c.cfg.SnapshotPause):
 		case <-ctx.Done():
@@ -46,12 +48,17 @@ func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, erro
 		c.found(p.finding)
 	}
 	for id, u := range snap.unseen {
-		c.unseen(&clusterpb.CheckUnseen{Keyspace: snap.name(base.KeyspaceID(u.last.KeyspaceId)), RangeId: uint64(id), Reason: u.err.Error()})
+		c.unseen(&clusterpb.CheckUnseen{
+			Keyspace: snap.name(base.KeyspaceID(u.last.KeyspaceId)),
+			RangeId:  uint64(id),
+			Reason:   u.err.Error(),
+		})
 	}
 	return snap, nil
 }
 
-// checkGenerations reads the index again, and reports ranges whose generation there has decreased since the first snapshot.
+// checkGenerations reads the index again, and reports ranges whose generation there has decreased since the first
+// snapshot.
 func (c *checker) checkGenerations(ctx context.Context, first *snapshot) error {
 	now := &snapshot{entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{}}
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
@@ -66,8 +73,15 @@ func (c *checker) checkGenerations(ctx context.Context, first *snapshot) error {
 		}
 		for _, e := range now.entries[s.id] {
 			if old, ok := was[e.RangeId]; ok && e.Generation < old.Generation {
-				c.found(&clusterpb.CheckFinding{Part: partIndex, Keyspace: s.name, RangeId: e.RangeId, What: "the generation in the index has decreased during the check",
-					Here: "before: " + desc.Format(old), There: "now: " + desc.Format(e), Next: nextAhead})
+				c.found(&clusterpb.CheckFinding{
+					Part:     partIndex,
+					Keyspace: s.name,
+					RangeId:  e.RangeId,
+					What:     "the generation in the index has decreased during the check",
+					Here:     "before: " + desc.Format(old),
+					There:    "now: " + desc.Format(e),
+					Next:     nextAhead,
+				})
 			}
 		}
 	}

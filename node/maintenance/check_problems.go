@@ -57,16 +57,21 @@ func (c *checker) problems(snap *snapshot) []problem {
 		for ks, es := range snap.entries {
 			if !snap.known[ks] {
 				out = append(out, problem{key: fmt.Sprint("unknown ", uint64(ks)), finding: &clusterpb.CheckFinding{
-					Part: partIndex, Keyspace: ks.String(), What: fmt.Sprintf("the index lists %d ranges of an unknown keyspace", len(es)),
-					Here: desc.Format(es[0]), There: "no keyspace record", Next: fmt.Sprintf(nextUnknown, ks)}})
+					Part:     partIndex,
+					Keyspace: ks.String(),
+					What:     fmt.Sprintf("the index lists %d ranges of an unknown keyspace", len(es)),
+					Here:     desc.Format(es[0]),
+					There:    "no keyspace record",
+					Next:     fmt.Sprintf(nextUnknown, ks),
+				}})
 			}
 		}
 	}
 	return out
 }
 
-// descriptors returns a keyspace's descriptors from the index, and from the ranges. Ranges that do not respond are reported elsewhere; here their last known
-// descriptor is used.
+// descriptors returns a keyspace's descriptors from the index, and from the ranges. Ranges that do not respond are
+// reported elsewhere; here their last known descriptor is used.
 func (snap *snapshot) descriptors(ks base.KeyspaceID) (indexed, own []*metapb.RangeDescriptor) {
 	indexed = slices.Clone(snap.entries[ks])
 	for _, d := range snap.own {
@@ -91,7 +96,14 @@ func (snap *snapshot) descriptors(ks base.KeyspaceID) (indexed, own []*metapb.Ra
 func checkTiling(s space, whose string, ds []*metapb.RangeDescriptor) (out []problem) {
 	wrong := func(id uint64, here, there, what string, args ...any) {
 		out = append(out, problem{key: whose + what + here + there, finding: &clusterpb.CheckFinding{
-			Part: partTiling, Keyspace: s.name, RangeId: id, What: fmt.Sprintf(what, args...), Here: here, There: there, Next: nextTiling}})
+			Part:     partTiling,
+			Keyspace: s.name,
+			RangeId:  id,
+			What:     fmt.Sprintf(what, args...),
+			Here:     here,
+			There:    there,
+			Next:     nextTiling,
+		}})
 	}
 	if len(ds) == 0 {
 		wrong(0, "no range", "-", "%s, no range contains any key", whose)
@@ -104,16 +116,19 @@ func checkTiling(s space, whose string, ds []*metapb.RangeDescriptor) (out []pro
 	for _, d := range ds[1:] {
 		switch {
 		case desc.Overlap(last, d):
-			wrong(d.RangeId, desc.Format(last), desc.Format(d), "%s, two ranges contain the keys from %q", whose, d.Start)
+			wrong(d.RangeId, desc.Format(last), desc.Format(d), "%s, two ranges contain the keys from %q",
+				whose, d.Start)
 		case !bytes.Equal(last.End, d.Start):
-			wrong(d.RangeId, desc.Format(last), desc.Format(d), "%s, no range contains the keys from %q to %q", whose, last.End, d.Start)
+			wrong(d.RangeId, desc.Format(last), desc.Format(d), "%s, no range contains the keys from %q to %q",
+				whose, last.End, d.Start)
 		}
 		if len(last.End) > 0 && (len(d.End) == 0 || bytes.Compare(d.End, last.End) > 0) {
 			last = d
 		}
 	}
 	if len(last.End) > 0 {
-		wrong(last.RangeId, desc.Format(last), "-", "%s, no range contains the keys from %q to the end", whose, last.End)
+		wrong(last.RangeId, desc.Format(last), "-", "%s, no range contains the keys from %q to the end",
+			whose, last.End)
 	}
 	return out
 }
@@ -121,7 +136,15 @@ func checkTiling(s space, whose string, ds []*metapb.RangeDescriptor) (out []pro
 // compareWithRanges compares the index entries with the ranges.
 func (snap *snapshot) compareWithRanges(s space) (out []problem) {
 	wrong := func(id uint64, kind string, here, there *metapb.RangeDescriptor, what, next string) {
-		f := &clusterpb.CheckFinding{Part: partIndex, Keyspace: s.name, RangeId: id, What: what, Next: next, Here: "nothing", There: "nothing"}
+		f := &clusterpb.CheckFinding{
+			Part:     partIndex,
+			Keyspace: s.name,
+			RangeId:  id,
+			What:     what,
+			Next:     next,
+			Here:     "nothing",
+			There:    "nothing",
+		}
 		if here != nil {
 			f.Here = "index: " + desc.Format(here)
 		}
@@ -138,14 +161,17 @@ func (snap *snapshot) compareWithRanges(s space) (out []problem) {
 		own, holder := snap.own[id], snap.missing[id]
 		switch {
 		case holder != nil:
-			wrong(e.RangeId, "gone", e, holder, fmt.Sprintf("the index lists a range that no longer exists: %s contains its keys", base.RangeID(holder.RangeId)), nextGone)
+			wrong(e.RangeId, "gone", e, holder,
+				fmt.Sprintf("the index lists a range that no longer exists: %s contains its keys",
+					base.RangeID(holder.RangeId)), nextGone)
 		case own == nil: // did not respond
 		case e.Generation > own.Generation:
 			wrong(e.RangeId, "ahead", e, own, "the index is ahead of the range", nextAhead)
 		case e.Generation < own.Generation:
 			wrong(e.RangeId, "behind", e, own, "the index is behind the range", nextIndex)
 		case !desc.Equal(e, own):
-			wrong(e.RangeId, "differs", e, own, "the index and the range have different descriptors with the same generation", nextAhead)
+			wrong(e.RangeId, "differs", e, own,
+				"the index and the range have different descriptors with the same generation", nextAhead)
 		}
 	}
 	for id, own := range snap.own {
@@ -166,6 +192,16 @@ func brokenEntry(in base.KeyspaceID, key []byte, err error) problem {
 }
 
 func misplacedEntry(ks base.KeyspaceID, end []byte, d *metapb.RangeDescriptor) problem {
-	return problem{of: ks, key: fmt.Sprintf("misplaced %d %q", ks, end), finding: &clusterpb.CheckFinding{Part: partIndex, RangeId: d.RangeId,
-		What: fmt.Sprintf("the index lists a range under the end key %q, which is not the range's end", end), Here: desc.Format(d), There: "-", Next: nextTiling}}
+	return problem{
+		of:  ks,
+		key: fmt.Sprintf("misplaced %d %q", ks, end),
+		finding: &clusterpb.CheckFinding{
+			Part:    partIndex,
+			RangeId: d.RangeId,
+			What:    fmt.Sprintf("the index lists a range under the end key %q, which is not the range's end", end),
+			Here:    desc.Format(d),
+			There:   "-",
+			Next:    nextTiling,
+		},
+	}
 }

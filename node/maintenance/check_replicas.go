@@ -29,7 +29,9 @@ func (c *checker) compareAll(ctx context.Context, snap *snapshot) {
 	g.SetLimit(checkRanges)
 	var mu sync.Mutex
 	done := 0
-	for _, d := range slices.SortedFunc(maps.Values(snap.own), func(a, b *metapb.RangeDescriptor) int { return cmp.Compare(a.RangeId, b.RangeId) }) {
+	for _, d := range slices.SortedFunc(maps.Values(snap.own), func(a, b *metapb.RangeDescriptor) int {
+		return cmp.Compare(a.RangeId, b.RangeId)
+	}) {
 		g.Go(func() error {
 			c.compare(ctx, snap.name(base.KeyspaceID(d.KeyspaceId)), d)
 			mu.Lock()
@@ -42,8 +44,10 @@ func (c *checker) compareAll(ctx context.Context, snap *snapshot) {
 	_ = g.Wait() // each range reports its own errors
 }
 
-// errChanged means that the range was compacted, split or moved during the comparison. The differences so far are not errors.
-var errChanged = errors.New("the range changed during every attempt, because it is constantly compacted, split or moved")
+// errChanged means that the range was compacted, split or moved during the comparison. The differences so far are not
+// errors.
+var errChanged = errors.New(
+	"the range changed during every attempt, because it is constantly compacted, split or moved")
 
 // errFound means that a finding leaves nothing to compare.
 var errFound = errors.New("found")
@@ -82,9 +86,11 @@ type comparison struct {
 	keyspace string
 	d        *metapb.RangeDescriptor
 	revision int64
-	mark     int64                                     // compacted revision
-	nodes    []base.NodeID                             // with the replicas being compared; the first determines where pages end
-	missed   map[base.NodeID]string                    // reasons for leaving nodes out; empty if reported already, or if there is nothing to compare
+	mark     int64 // compacted revision
+	// With the replicas being compared; the first determines where pages end.
+	nodes []base.NodeID
+	// reasons for leaving nodes out; empty if reported already, or if there is nothing to compare
+	missed   map[base.NodeID]string
 	sums     map[base.NodeID]*rangepb.ChecksumResponse // of the current page
 	versions uint64
 	bytes    uint64
@@ -112,7 +118,9 @@ func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error
 		r.revision, r.mark = resp.Revision, resp.Compacted
 		return r.checkDescriptor(node, resp.Descriptor_)
 	}
-	if !slices.ContainsFunc(d.Replicas, func(rep *metapb.Replica) bool { return r.missed[base.NodeID(rep.NodeId)] != "" }) {
+	if !slices.ContainsFunc(d.Replicas, func(rep *metapb.Replica) bool {
+		return r.missed[base.NodeID(rep.NodeId)] != ""
+	}) {
 		return errFound // each problem was reported already
 	}
 	why := "no node of the range is available"
@@ -134,7 +142,8 @@ func (r *comparison) checkDescriptor(node base.NodeID, own *metapb.RangeDescript
 			desc.Format(own), desc.Format(r.d), nextAhead)
 		return errFound
 	case !desc.Equal(own, r.d):
-		r.found(node, "replicas have different descriptors with the same generation", desc.Format(own), desc.Format(r.d), nextAhead)
+		r.found(node, "replicas have different descriptors with the same generation",
+			desc.Format(own), desc.Format(r.d), nextAhead)
 		return errFound
 	}
 	return nil
@@ -190,9 +199,17 @@ func isCorrupt(err error) bool {
 }
 
 // page makes all replicas hash the same versions, and returns the response of the first.
-func (r *comparison) page(ctx context.Context, after *rangepb.VersionPosition, limit uint64) (*rangepb.ChecksumResponse, error) {
+func (r *comparison) page(
+	ctx context.Context, after *rangepb.VersionPosition, limit uint64,
+) (*rangepb.ChecksumResponse, error) {
 	clear(r.sums)
-	req := &rangepb.ChecksumRequest{Revision: r.revision, Compacted: r.mark, Generation: r.d.Generation, After: after, Limit: limit}
+	req := &rangepb.ChecksumRequest{
+		Revision:   r.revision,
+		Compacted:  r.mark,
+		Generation: r.d.Generation,
+		After:      after,
+		Limit:      limit,
+	}
 	first, err := r.hash(ctx, r.nodes[0], req)
 	if err != nil {
 		if !errors.Is(err, errChanged) && !errors.Is(err, errFound) {
@@ -227,10 +244,18 @@ func (r *comparison) page(ctx context.Context, after *rangepb.VersionPosition, l
 	return first, nil
 }
 
-// hashUntil hashes a replica up to the position that the first one reached. That may take several requests, because the replica may still hold versions that others
-// have removed after a compaction.
-func (r *comparison) hashUntil(ctx context.Context, node base.NodeID, page *rangepb.ChecksumRequest, until *rangepb.VersionPosition) (*rangepb.ChecksumResponse, error) {
-	req := &rangepb.ChecksumRequest{Revision: page.Revision, Compacted: page.Compacted, Generation: page.Generation, After: page.After, Until: until}
+// hashUntil hashes a replica up to the position that the first one reached. That may take several requests, because the
+// replica may still hold versions that others have removed after a compaction.
+func (r *comparison) hashUntil(
+	ctx context.Context, node base.NodeID, page *rangepb.ChecksumRequest, until *rangepb.VersionPosition,
+) (*rangepb.ChecksumResponse, error) {
+	req := &rangepb.ChecksumRequest{
+		Revision:   page.Revision,
+		Compacted:  page.Compacted,
+		Generation: page.Generation,
+		After:      page.After,
+		Until:      until,
+	}
 	for {
 		resp, err := r.hash(ctx, node, req)
 		if err != nil || resp.End {
@@ -240,7 +265,9 @@ func (r *comparison) hashUntil(ctx context.Context, node base.NodeID, page *rang
 	}
 }
 
-func (r *comparison) hash(ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
+func (r *comparison) hash(
+	ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest,
+) (*rangepb.ChecksumResponse, error) {
 	resp, err := r.ask(ctx, node, req)
 	switch {
 	case err != nil:
@@ -254,7 +281,9 @@ func (r *comparison) hash(ctx context.Context, node base.NodeID, req *rangepb.Ch
 }
 
 // ask sends a request, and retries after temporary errors.
-func (r *comparison) ask(ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
+func (r *comparison) ask(
+	ctx context.Context, node base.NodeID, req *rangepb.ChecksumRequest,
+) (*rangepb.ChecksumResponse, error) {
 	var err error
 	pause := base.RetryMin
 	for try := range checkTries {
@@ -308,7 +337,8 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 	}
 	say := func(n base.NodeID) string {
 		s := r.sums[n]
-		return fmt.Sprintf("%s: checksum %016x of %d versions, generation %d", n, s.Sum, s.Versions, s.Descriptor_.GetGeneration())
+		return fmt.Sprintf("%s: checksum %016x of %d versions, generation %d",
+			n, s.Sum, s.Versions, s.Descriptor_.GetGeneration())
 	}
 	groups := map[uint64][]base.NodeID{}
 	for _, n := range r.nodes {
@@ -325,7 +355,8 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 					others = append(others, say(o))
 				}
 			}
-			r.found(n, fmt.Sprintf("the replica on %s differs from the others at revision %d, first %s", n, r.revision, where),
+			r.found(n,
+				fmt.Sprintf("the replica on %s differs from the others at revision %d, first %s", n, r.revision, where),
 				say(n), strings.Join(others, "; "),
 				nextReplace(n))
 		}
@@ -333,11 +364,22 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 }
 
 func nextReplace(n base.NodeID) string {
-	return fmt.Sprintf("stop %s, preserve its store for a report, and start it with an empty store and --replace-lost, so that it gets new replicas from the other nodes", n)
+	return fmt.Sprintf(
+		"stop %s, preserve its store for a report, and start it with an empty store and --replace-lost, so that it gets new replicas from the other nodes",
+		n)
 }
 
 func (r *comparison) found(node base.NodeID, what, here, there, next string) {
-	r.c.found(&clusterpb.CheckFinding{Part: partReplicas, Keyspace: r.keyspace, RangeId: r.d.RangeId, NodeId: uint64(node), What: what, Here: here, There: there, Next: next})
+	r.c.found(&clusterpb.CheckFinding{
+		Part:     partReplicas,
+		Keyspace: r.keyspace,
+		RangeId:  r.d.RangeId,
+		NodeId:   uint64(node),
+		What:     what,
+		Here:     here,
+		There:    there,
+		Next:     next,
+	})
 }
 
 // finish counts the compared and the missed replicas.

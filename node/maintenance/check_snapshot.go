@@ -17,15 +17,17 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// snapshot is the state of the index and of the ranges at about the same time. The index is read first: it may lag behind the ranges, but never be ahead.
+// snapshot is the state of the index and of the ranges at about the same time. The index is read first: it may lag
+// behind the ranges, but never be ahead.
 type snapshot struct {
 	spaces     []space
 	known      map[base.KeyspaceID]bool                      // including those being created or dropped
 	entries    map[base.KeyspaceID][]*metapb.RangeDescriptor // of the index
 	badEntries []problem
 	own        map[base.RangeID]*metapb.RangeDescriptor // descriptors from the ranges themselves
-	missing    map[base.RangeID]*metapb.RangeDescriptor // ranges that do not exist, with the range that holds their first key
-	unseen     map[base.RangeID]unavailable
+	// ranges that do not exist, with the range that holds their first key
+	missing map[base.RangeID]*metapb.RangeDescriptor
+	unseen  map[base.RangeID]unavailable
 }
 
 // space is a keyspace.
@@ -42,8 +44,11 @@ type unavailable struct {
 
 func (c *checker) takeSnapshot(ctx context.Context) (*snapshot, error) {
 	snap := &snapshot{
-		known: map[base.KeyspaceID]bool{}, entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{}, own: map[base.RangeID]*metapb.RangeDescriptor{},
-		missing: map[base.RangeID]*metapb.RangeDescriptor{}, unseen: map[base.RangeID]unavailable{},
+		known:   map[base.KeyspaceID]bool{},
+		entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{},
+		own:     map[base.RangeID]*metapb.RangeDescriptor{},
+		missing: map[base.RangeID]*metapb.RangeDescriptor{},
+		unseen:  map[base.RangeID]unavailable{},
 	}
 	// Read the index before the records, so that a keyspace created meanwhile has no entries yet.
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
@@ -121,7 +126,8 @@ func (c *checker) candidates(ctx context.Context, snap *snapshot) map[base.Range
 	st := c.cfg.Status(ctx)
 	for _, r := range st.GetRanges() {
 		d := r.Descriptor_
-		if id := base.RangeID(d.GetRangeId()); wanted[d.GetKeyspaceId()] && d.GetGeneration() > out[id].GetGeneration() {
+		if id := base.RangeID(d.GetRangeId()); wanted[d.GetKeyspaceId()] &&
+			d.GetGeneration() > out[id].GetGeneration() {
 			out[id] = d
 		}
 	}
@@ -168,7 +174,8 @@ func (c *checker) askAll(ctx context.Context, snap *snapshot, all map[base.Range
 	_ = g.Wait() // each range carries its own error
 }
 
-// askRange returns the descriptor from the range itself or, if no node has the range, the one of the range that holds its first key.
+// askRange returns the descriptor from the range itself or, if no node has the range, the one of the range that holds
+// its first key.
 func (c *checker) askRange(ctx context.Context, d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	var errs []error
 	for tried := map[base.NodeID]bool{}; ; {

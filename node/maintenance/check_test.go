@@ -18,15 +18,21 @@ import (
 func TestCheckHealthyCluster(t *testing.T) {
 	w := newCheckWorld(t)
 	sum := w.expectCheck("all keyspaces", &clusterpb.CheckRequest{})
-	if sum.Keyspaces != 5 || sum.IndexEntries != 6 || sum.Ranges != 7 || sum.Replicas != 21 || sum.Versions != 42 || sum.Settled != 0 {
-		t.Errorf("summary of all keyspaces: got %v, want 5 keyspaces, 6 index entries, 7 ranges, 21 replicas and 42 versions", sum)
+	if sum.Keyspaces != 5 || sum.IndexEntries != 6 || sum.Ranges != 7 ||
+		sum.Replicas != 21 || sum.Versions != 42 || sum.Settled != 0 {
+		t.Errorf(
+			"summary of all keyspaces: got %v, want 5 keyspaces, 6 index entries, 7 ranges, 21 replicas and 42 versions",
+			sum)
 	}
 	sum = w.expectCheck("one keyspace", &clusterpb.CheckRequest{Keyspace: "shards", NoChecksums: true})
 	if sum.Keyspaces != 1 || sum.IndexEntries != 3 || sum.Ranges != 3 || sum.Replicas != 0 {
-		t.Errorf("summary of one keyspace without checksums: got %v, want 1 keyspace, 3 index entries, 3 ranges and no replicas", sum)
+		t.Errorf(
+			"summary of one keyspace without checksums: got %v, want 1 keyspace, 3 index entries, 3 ranges and no replicas",
+			sum)
 	}
 	w.records = nil
-	err := Check(t.Context(), w.config(), &clusterpb.CheckRequest{Keyspace: "nope"}, func(*clusterpb.CheckResponse) error { return nil })
+	err := Check(t.Context(), w.config(), &clusterpb.CheckRequest{Keyspace: "nope"},
+		func(*clusterpb.CheckResponse) error { return nil })
 	if status.Code(err) != codes.NotFound {
 		t.Errorf("unknown keyspace: got error %v, want %s", err, codes.NotFound)
 	}
@@ -61,14 +67,24 @@ func TestCheckFindsDamage(t *testing.T) {
 			"INDEX shards r77 n0: the index lists a range that no longer exists: r101 contains its keys",
 			`TILING shards r77 n0: in the index, two ranges contain the keys from "h"`,
 		}},
-		"outdated index entry": {func(w *checkWorld) { w.become(101, func(d *metapb.RangeDescriptor) { d.Generation++ }) },
+		"outdated index entry": {func(w *checkWorld) {
+			w.become(101, func(d *metapb.RangeDescriptor) { d.Generation++ })
+		},
 			[]string{"INDEX shards r101 n0: the index is behind the range"}},
-		"index entry ahead of its range": {func(w *checkWorld) { w.become(4, func(d *metapb.RangeDescriptor) { d.Generation-- }) },
+		"index entry ahead of its range": {func(w *checkWorld) {
+			w.become(4, func(d *metapb.RangeDescriptor) { d.Generation-- })
+		},
 			[]string{"INDEX default r4 n0: the index is ahead of the range"}},
-		"outdated index entry of meta": {func(w *checkWorld) { w.become(2, func(d *metapb.RangeDescriptor) { d.Generation++ }) },
+		"outdated index entry of meta": {func(w *checkWorld) {
+			w.become(2, func(d *metapb.RangeDescriptor) { d.Generation++ })
+		},
 			[]string{"INDEX meta r2 n0: the index is behind the range"}},
-		"different descriptors at one generation": {func(w *checkWorld) { w.become(101, func(d *metapb.RangeDescriptor) { d.NextReplicaId++ }) },
-			[]string{"INDEX shards r101 n0: the index and the range have different descriptors with the same generation"}},
+		"different descriptors at one generation": {func(w *checkWorld) {
+			w.become(101, func(d *metapb.RangeDescriptor) { d.NextReplicaId++ })
+		},
+			[]string{
+				"INDEX shards r101 n0: the index and the range have different descriptors with the same generation",
+			}},
 		"index entry of an unknown keyspace": {func(w *checkWorld) {
 			d := desc.Clone(w.of(101))
 			d.RangeId, d.KeyspaceId = 77, 150
@@ -90,22 +106,32 @@ func TestCheckFindsDamage(t *testing.T) {
 			`TILING shards r102 n0: according to the ranges, two ranges contain the keys from "p"`,
 			`TILING shards r102 n0: in the index, two ranges contain the keys from "p"`,
 		}},
-		"unlisted range that overlaps another": {func(w *checkWorld) { w.add(99, shards, "h", "k"); w.unlist(99) }, []string{
-			"INDEX shards r99 n0: the index does not list this range",
-			`TILING shards r99 n0: according to the ranges, two ranges contain the keys from "h"`,
-		}},
+		"unlisted range that overlaps another": {func(w *checkWorld) { w.add(99, shards, "h", "k"); w.unlist(99) },
+			[]string{
+				"INDEX shards r99 n0: the index does not list this range",
+				`TILING shards r99 n0: according to the ranges, two ranges contain the keys from "h"`,
+			}},
 		"root ends too early": {func(w *checkWorld) { w.become(1, endAt("x")) },
 			[]string{`TILING root r1 n0: according to the ranges, no range contains the keys from "x" to the end`}},
 		"changed byte": {func(w *checkWorld) { w.write(101, 2, "gb", 7, "new valuf of b") },
-			[]string{`REPLICAS shards r101 n2: the replica on n2 differs from the others at revision 10, first at key "gb", revision 7`}},
+			[]string{
+				`REPLICAS shards r101 n2: the replica on n2 differs from the others at revision 10, first at key "gb", revision 7`,
+			}},
 		"changed byte on the first replica": {func(w *checkWorld) { w.write(101, 1, "gb", 3, "valuf of b") },
-			[]string{`REPLICAS shards r101 n1: the replica on n1 differs from the others at revision 10, first at key "gb", revision 3`}},
+			[]string{
+				`REPLICAS shards r101 n1: the replica on n1 differs from the others at revision 10, first at key "gb", revision 3`,
+			}},
 		"missing version": {func(w *checkWorld) { w.write(4, 3, "a", 2, "") },
-			[]string{`REPLICAS default r4 n3: the replica on n3 differs from the others at revision 10, first at key "a", revision 2`}},
+			[]string{
+				`REPLICAS default r4 n3: the replica on n3 differs from the others at revision 10, first at key "a", revision 2`,
+			}},
 		"additional version at the end": {func(w *checkWorld) { w.write(102, 3, "pz", 4, "extra") },
-			[]string{`REPLICAS shards r102 n3: the replica on n3 differs from the others at revision 10, first after `}},
-		"three different replicas": {func(w *checkWorld) { w.write(4, 1, "a", 2, "x"); w.write(4, 2, "a", 2, "y") }, []string{
-			"REPLICAS default r4 n1: ", "REPLICAS default r4 n2: ", "REPLICAS default r4 n3: "}},
+			[]string{
+				`REPLICAS shards r102 n3: the replica on n3 differs from the others at revision 10, first after `,
+			}},
+		"three different replicas": {func(w *checkWorld) { w.write(4, 1, "a", 2, "x"); w.write(4, 2, "a", 2, "y") },
+			[]string{
+				"REPLICAS default r4 n1: ", "REPLICAS default r4 n2: ", "REPLICAS default r4 n3: "}},
 		"replica with an older generation": {func(w *checkWorld) {
 			old := desc.Clone(w.of(101))
 			old.Generation--
@@ -128,7 +154,8 @@ func TestCheckFindsDamage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newCheckWorld(t)
 			c.damage(w)
-			if sum := w.expectCheck(name, &clusterpb.CheckRequest{}, c.findings...); sum.Findings != uint64(len(c.findings)) {
+			if sum := w.expectCheck(name, &clusterpb.CheckRequest{},
+				c.findings...); sum.Findings != uint64(len(c.findings)) {
 				t.Errorf("summary: got %d findings, want %d", sum.Findings, len(c.findings))
 			}
 		})
@@ -170,7 +197,8 @@ func TestCheckFindsDecreasingGeneration(t *testing.T) {
 			w.list(d)
 		}
 	}
-	w.expectCheck("the index has an older entry than before", &clusterpb.CheckRequest{}, "INDEX shards r102 n0: the generation in the index has decreased")
+	w.expectCheck("the index has an older entry than before", &clusterpb.CheckRequest{},
+		"INDEX shards r102 n0: the generation in the index has decreased")
 }
 
 // If a range is compacted or changes while its replicas are compared, they are compared again.
@@ -195,7 +223,8 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 			}
 			return nil
 		}
-		// Versions up to the compaction mark are decoded, to recognize tombstones. This one is the oldest of its key, so it stays visible.
+		// Versions up to the compaction mark are decoded, to recognize tombstones. This one is the oldest of its key,
+		// so it stays visible.
 		for n := range w.ranges[101] {
 			w.write(101, n, "ga", 2, "\x02x")
 		}
@@ -210,7 +239,8 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 		}
 		return nil
 	}
-	sum := w.expectCheck("changes all the time", &clusterpb.CheckRequest{}, "UNSEEN shards r101 n0, 0 replicas: "+errChanged.Error())
+	sum := w.expectCheck("changes all the time", &clusterpb.CheckRequest{},
+		"UNSEEN shards r101 n0, 0 replicas: "+errChanged.Error())
 	if sum.Redone != checkTries {
 		t.Errorf("changes all the time: got %d repeated comparisons, want %d", sum.Redone, checkTries)
 	}
@@ -233,7 +263,8 @@ func TestCheckReportsUnreachableReplicas(t *testing.T) {
 
 	w = newCheckWorld(t)
 	delete(w.ranges[101], 3)
-	w.expectCheck("a voter without a replica", &clusterpb.CheckRequest{}, "UNSEEN  r0 n3, 1 replicas: "+errNoReplica.Error())
+	w.expectCheck("a voter without a replica", &clusterpb.CheckRequest{},
+		"UNSEEN  r0 n3, 1 replicas: "+errNoReplica.Error())
 	w.list(w.become(101, func(d *metapb.RangeDescriptor) {
 		d.Replicas[2].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 		d.Generation++
@@ -247,7 +278,8 @@ func TestCheckReportsUnreachableReplicas(t *testing.T) {
 		}
 		return nil
 	}
-	if sum = w.expectCheck("n1 cannot hash", &clusterpb.CheckRequest{}, "UNSEEN  r0 n1, 7 replicas: "); sum.Replicas != 14 {
+	if sum = w.expectCheck("n1 cannot hash", &clusterpb.CheckRequest{},
+		"UNSEEN  r0 n1, 7 replicas: "); sum.Replicas != 14 {
 		t.Errorf("n1 cannot hash: summary: got %d replicas, want 14", sum.Replicas)
 	}
 }

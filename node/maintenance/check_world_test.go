@@ -58,9 +58,12 @@ const shards = base.KeyspaceID(100)
 // newCheckWorld returns a healthy cluster with the keyspaces of every cluster and "shards", which is split at g and p.
 func newCheckWorld(t *testing.T) *checkWorld {
 	w := &checkWorld{
-		t: t, index: map[base.KeyspaceID]map[string][]byte{base.KeyspaceRoot: {}, base.KeyspaceMeta: {}},
-		ranges: map[base.RangeID]map[base.NodeID]*copied{}, down: map[base.NodeID]string{},
-		onLook: func(int) {}, onChecksum: func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error { return nil },
+		t:          t,
+		index:      map[base.KeyspaceID]map[string][]byte{base.KeyspaceRoot: {}, base.KeyspaceMeta: {}},
+		ranges:     map[base.RangeID]map[base.NodeID]*copied{},
+		down:       map[base.NodeID]string{},
+		onLook:     func(int) {},
+		onChecksum: func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error { return nil },
 		records: []*metapb.KeyspaceRecord{
 			{KeyspaceId: uint64(shards), Name: "shards", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE},
 			{KeyspaceId: 101, Name: "half", State: metapb.KeyspaceState_KEYSPACE_STATE_CREATING},
@@ -77,9 +80,20 @@ func newCheckWorld(t *testing.T) *checkWorld {
 
 // add creates a range with three replicas and some versions, and its index entry.
 func (w *checkWorld) add(id base.RangeID, ks base.KeyspaceID, start, end string) {
-	d := &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(ks), Start: []byte(start), End: []byte(end), Generation: 3, NextReplicaId: 4}
+	d := &metapb.RangeDescriptor{
+		RangeId:       uint64(id),
+		KeyspaceId:    uint64(ks),
+		Start:         []byte(start),
+		End:           []byte(end),
+		Generation:    3,
+		NextReplicaId: 4,
+	}
 	for n := uint64(1); n <= 3; n++ {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: n,
+			NodeId:    n,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	w.ranges[id] = map[base.NodeID]*copied{}
 	for n := base.NodeID(1); n <= 3; n++ {
@@ -166,7 +180,9 @@ func (w *checkWorld) Descriptor(_ context.Context, ks base.KeyspaceID, key []byt
 	return nil, &route.NoRange{Keyspace: ks, Asked: 1}
 }
 
-func (w *checkWorld) ChecksumAt(_ context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
+func (w *checkWorld) ChecksumAt(
+	_ context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
+) (*rangepb.ChecksumResponse, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.down[node] != "" {
@@ -183,7 +199,12 @@ func (w *checkWorld) ChecksumAt(_ context.Context, node base.NodeID, id base.Ran
 	if req.Revision == 0 || req.Generation != c.desc.Generation || req.Compacted < c.mark {
 		return resp, nil
 	}
-	p := apply.Page{Revision: base.Revision(req.Revision), Compacted: base.Revision(req.Compacted), State: req.State, Bytes: 64}
+	p := apply.Page{
+		Revision:  base.Revision(req.Revision),
+		Compacted: base.Revision(req.Compacted),
+		State:     req.State,
+		Bytes:     64,
+	}
 	if req.Limit > 0 {
 		p.Bytes = int(min(req.Limit, 64))
 	}
@@ -196,7 +217,8 @@ func (w *checkWorld) ChecksumAt(_ context.Context, node base.NodeID, id base.Ran
 	if err != nil {
 		return nil, err
 	}
-	resp.Hashed, resp.Sum, resp.State, resp.End, resp.Versions, resp.Bytes = true, h.Sum, h.State, h.End, uint64(h.Versions), uint64(h.Bytes)
+	resp.Hashed, resp.Sum, resp.State, resp.End, resp.Versions, resp.Bytes = true,
+		h.Sum, h.State, h.End, uint64(h.Versions), uint64(h.Bytes)
 	if !h.End {
 		resp.Reached = &rangepb.VersionPosition{Key: h.Reached.Key, Revision: int64(h.Reached.Revision)}
 	}
@@ -209,7 +231,11 @@ func (w *checkWorld) status(context.Context) *clusterpb.StatusResponse {
 	defer w.mu.Unlock()
 	st := &clusterpb.StatusResponse{}
 	for n := base.NodeID(1); n <= 3; n++ {
-		st.Nodes = append(st.Nodes, &clusterpb.NodeEntry{Node: &metapb.NodeRecord{NodeId: uint64(n)}, Reachable: w.down[n] == "", Error: w.down[n]})
+		st.Nodes = append(st.Nodes, &clusterpb.NodeEntry{
+			Node:      &metapb.NodeRecord{NodeId: uint64(n)},
+			Reachable: w.down[n] == "",
+			Error:     w.down[n],
+		})
 	}
 	for _, copies := range w.ranges {
 		var newest *metapb.RangeDescriptor
@@ -232,8 +258,11 @@ func (w *checkWorld) config() CheckConfig {
 	}
 }
 
-// expectCheck runs a check, and compares its findings and what it could not see, a line each, sorted, with their expected beginnings. It returns the summary.
-func (w *checkWorld) expectCheck(name string, req *clusterpb.CheckRequest, want ...string) (sum *clusterpb.CheckSummary) {
+// expectCheck runs a check, and compares its findings and what it could not see, a line each, sorted, with their
+// expected beginnings. It returns the summary.
+func (w *checkWorld) expectCheck(
+	name string, req *clusterpb.CheckRequest, want ...string,
+) (sum *clusterpb.CheckSummary) {
 	w.t.Helper()
 	ctx, cancel := context.WithTimeout(w.t.Context(), time.Minute)
 	defer cancel()
@@ -248,10 +277,12 @@ func (w *checkWorld) expectCheck(name string, req *clusterpb.CheckRequest, want 
 			if f.Here == "" || f.There == "" || f.Next == "" {
 				w.t.Errorf("%s: finding with an empty field: %v", name, f)
 			}
-			got = append(got, fmt.Sprintf("%s %s r%d n%d: %s", strings.TrimPrefix(f.Part.String(), "CHECK_PART_"), f.Keyspace, f.RangeId, f.NodeId, f.What))
+			got = append(got, fmt.Sprintf("%s %s r%d n%d: %s",
+				strings.TrimPrefix(f.Part.String(), "CHECK_PART_"), f.Keyspace, f.RangeId, f.NodeId, f.What))
 		case *clusterpb.CheckResponse_Unseen:
 			u := b.Unseen
-			got = append(got, fmt.Sprintf("UNSEEN %s r%d n%d, %d replicas: %s", u.Keyspace, u.RangeId, u.NodeId, u.Replicas, u.Reason))
+			got = append(got, fmt.Sprintf("UNSEEN %s r%d n%d, %d replicas: %s",
+				u.Keyspace, u.RangeId, u.NodeId, u.Replicas, u.Reason))
 		case *clusterpb.CheckResponse_Summary:
 			sum = b.Summary
 		}

@@ -15,12 +15,14 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// A snapshot of client data reads every keyspace at one revision, range by range and page by page (kv/archive). Versions up to that revision are the same
-// on all replicas and do not change, so pages may come from any replica, and ranges may be split, merged and moved meanwhile. Only a compaction removes
-// versions. For its own replicas, the node reads from a store snapshot pinned at the start, which compactions do not affect. Other nodes read their
-// current state.
+// A snapshot of client data reads every keyspace at one revision, range by range and page by page (kv/archive).
+// Versions up to that revision are the same on all replicas and do not change, so pages may come from any replica, and
+// ranges may be split, merged and moved meanwhile. Only a compaction removes versions. For its own replicas, the node
+// reads from a store snapshot pinned at the start, which compactions do not affect. Other nodes read their current
+// state.
 
-// Fix returns the newest revision of a keyspace. All writes up to it are complete, and no later write gets a revision up to it.
+// Fix returns the newest revision of a keyspace. All writes up to it are complete, and no later write gets a revision
+// up to it.
 func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
 	if splits, err := r.Splits(ctx, ks); err != nil {
 		return 0, err
@@ -31,9 +33,12 @@ func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
 	return resp.GetRevision(), err
 }
 
-// ExportPage reads a page of versions or leases of a keyspace at a revision. The position in the response is where the next page starts; it is nil after the
-// last page. If the keyspace was compacted above the revision, ExportPage returns a *Compacted.
-func (r *Replicas) ExportPage(ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest) (*archivepb.ExportResponse, error) {
+// ExportPage reads a page of versions or leases of a keyspace at a revision. The position in the response is where the
+// next page starts; it is nil after the last page. If the keyspace was compacted above the revision, ExportPage returns
+// a *Compacted.
+func (r *Replicas) ExportPage(
+	ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest,
+) (*archivepb.ExportResponse, error) {
 	key := req.After.GetKey()
 	for {
 		resp, err := r.export(ctx, ks, key, pin, req)
@@ -52,7 +57,8 @@ func (r *Replicas) ExportPage(ctx context.Context, ks base.KeyspaceID, pin *stor
 			continue
 		case resp.End:
 			if next := resp.Descriptor_.GetEnd(); len(next) > 0 {
-				resp.Reached = &rangepb.VersionPosition{Key: next, Revision: math.MaxInt64} // before the first version of that key
+				// Before the first version of that key.
+				resp.Reached = &rangepb.VersionPosition{Key: next, Revision: math.MaxInt64}
 			}
 		}
 		return resp, nil
@@ -75,12 +81,16 @@ func (e *Compacted) Error() string {
 // GRPCStatus returns Aborted, because a new snapshot can succeed.
 func (e *Compacted) GRPCStatus() *status.Status { return status.New(codes.Aborted, e.Error()) }
 
-// export requests a page from the range that holds key. It uses the pinned store if that has the range with the same bounds.
-func (r *Replicas) export(ctx context.Context, ks base.KeyspaceID, key []byte, pin *store.Pin, req *archivepb.ExportRequest) (resp *archivepb.ExportResponse, err error) {
+// export requests a page from the range that holds key. It uses the pinned store if that has the range with the same
+// bounds.
+func (r *Replicas) export(
+	ctx context.Context, ks base.KeyspaceID, key []byte, pin *store.Pin, req *archivepb.ExportRequest,
+) (resp *archivepb.ExportResponse, err error) {
 	err = r.OnLeader(ctx, ks, key, func(ctx context.Context, l router.Leader) (err error) {
 		req.RangeId, req.Generation = l.Range.RangeId, l.Range.Generation
 		if pin != nil {
-			if resp, err = pin.Export(base.RangeID(l.Range.RangeId), req, r.exports.pace(ctx)); err == nil && resp.Exported {
+			if resp, err = pin.Export(base.RangeID(l.Range.RangeId), req, r.exports.pace(ctx)); err == nil &&
+				resp.Exported {
 				return nil
 			}
 		}

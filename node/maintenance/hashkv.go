@@ -15,11 +15,12 @@ import (
 	"github.com/cairndb/cairn/node/router"
 )
 
-// HashKV hashes the versions of a keyspace that a compaction at the revision would keep; revision 0 is the newest. It reads local replicas if possible.
+// HashKV hashes the versions of a keyspace that a compaction at the revision would keep; revision 0 is the newest. It
+// reads local replicas if possible.
 //
-// It uses the checksum that also compares replicas, continued from page to page and from range to range in key order. So the hash does not depend on the
-// replicas that were read, on the bounds of ranges, or on compactions up to the revision. etcd's hash, too, is the same before and after a compaction at its
-// revision.
+// It uses the checksum that also compares replicas, continued from page to page and from range to range in key order.
+// So the hash does not depend on the replicas that were read, on the bounds of ranges, or on compactions up to the
+// revision. etcd's hash, too, is the same before and after a compaction at its revision.
 func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error) {
 	splits, err := r.Splits(ctx, ks)
 	if err != nil {
@@ -67,7 +68,8 @@ func (h *keyspaceHash) restart() {
 	h.revision, h.after, h.state, h.sum = h.asked, nil, nil, 0
 }
 
-// page hashes one page, or determines the revision first. Each page has the timeout of a request; the whole hash is limited only by the caller's context.
+// page hashes one page, or determines the revision first. Each page has the timeout of a request; the whole hash is
+// limited only by the caller's context.
 func (h *keyspaceHash) page(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()

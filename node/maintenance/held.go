@@ -19,8 +19,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// The replicas of one store can be read and repaired without a quorum. Held reads them as they are. TakeSurvey reports them for a recovery plan
-// (meta/recovery), and ApplyRecovery carries out the steps of a plan in the store of a stopped node.
+// The replicas of one store can be read and repaired without a quorum. Held reads them as they are. TakeSurvey reports
+// them for a recovery plan (meta/recovery), and ApplyRecovery carries out the steps of a plan in the store of a stopped
+// node.
 
 // Held is what one store holds at one instant. What it returns may be outdated.
 type Held struct {
@@ -40,7 +41,8 @@ func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, erro
 	})
 	for _, replicas := range h.replicas {
 		slices.SortFunc(replicas, func(a, b *recoverypb.Replica) int {
-			return cmp.Or(bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start), cmp.Compare(a.Descriptor_.RangeId, b.Descriptor_.RangeId))
+			return cmp.Or(bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start),
+				cmp.Compare(a.Descriptor_.RangeId, b.Descriptor_.RangeId))
 		})
 	}
 	return h, err
@@ -52,7 +54,8 @@ func (h *Held) Replicas(ks base.KeyspaceID) []*recoverypb.Replica { return h.rep
 // Keyspaces returns the keyspaces of which the store has a replica, in order.
 func (h *Held) Keyspaces() []base.KeyspaceID { return slices.Sorted(maps.Keys(h.replicas)) }
 
-// Range reads a key, or the keys from req.Key to before req.RangeEnd. Keys without a replica in the store are missing from the answer.
+// Range reads a key, or the keys from req.Key to before req.RangeEnd. Keys without a replica in the store are missing
+// from the answer.
 func (h *Held) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	out := &pb.RangeResponse{}
 	for _, rep := range h.replicas[ks] {

@@ -79,8 +79,11 @@ func inspect(f io.Reader) (*Contents, error) {
 			}
 			return nil
 		},
-		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error { out.Keyspaces[len(out.Keyspaces)-1].KeyspaceEnd = e; return nil },
-		Ending:      func(e *archivepb.Ending) error { out.Total = e; return nil },
+		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error {
+			out.Keyspaces[len(out.Keyspaces)-1].KeyspaceEnd = e
+			return nil
+		},
+		Ending: func(e *archivepb.Ending) error { out.Total = e; return nil },
 	})
 	if err == nil && (len(out.Keyspaces) == 0 || out.Keyspaces[0].Name != base.KeyspaceDefault.String()) {
 		err = &archive.Damaged{Why: "the first keyspace is not default"}

@@ -4,25 +4,28 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// OwnHistory is how long old versions in Cairn's own keyspaces (root, meta, sys) are kept. They have no watches, and the longest reader, which
-	// pages through the index at one revision, needs minutes for a million ranges. The value is higher because each compaction scans the whole range.
+	// OwnHistory is how long old versions in Cairn's own keyspaces (root, meta, sys) are kept. They have no watches,
+	// and the longest reader, which pages through the index at one revision, needs minutes for a million ranges. The
+	// value is higher because each compaction scans the whole range.
 	OwnHistory = time.Hour
-	// checkRanges is the number of ranges that a consistency check compares in parallel. A node may have to serve as many pages at once.
+	// checkRanges is the number of ranges that a consistency check compares in parallel. A node may have to serve as
+	// many pages at once.
 	checkRanges = 4
 	// checkAsks limits the parallel requests of a check while it reads the descriptors of ranges.
 	checkAsks = 16
-	// checkSnapshots is the number of times a difference must be seen before it is reported, and checkSnapshotPause the pause in between. The index lags by
-	// moments, or by seconds if the leader of a range fails.
+	// checkSnapshots is the number of times a difference must be seen before it is reported, and checkSnapshotPause the
+	// pause in between. The index lags by moments, or by seconds if the leader of a range fails.
 	checkSnapshots     = 6
 	checkSnapshotPause = time.Second
 	// checkProbeTimeout limits a request for the state of a range: longer than an election.
 	checkProbeTimeout = 3 * time.Second
-	// checkTries limits how often a check repeats a request, and how often it restarts a range that was compacted, split or moved during the
-	// comparison.
+	// checkTries limits how often a check repeats a request, and how often it restarts a range that was compacted,
+	// split or moved during the comparison.
 	checkTries = 8
 	// saveAttempts limits the attempts of one step of a snapshot. They outlast an election, but not an outage.
 	saveAttempts = 3
-	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader: well below etcdctl's time-out of 5 s.
+	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader: well below
+	// etcdctl's time-out of 5 s.
 	defragmentCatchUp = time.Second
 	// quotaInterval is the interval at which a store's size is checked. Writes of one interval may exceed the quota.
 	quotaInterval = 250 * time.Millisecond

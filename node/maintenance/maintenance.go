@@ -37,7 +37,8 @@ type Members interface {
 	AlarmList
 }
 
-// Maintenance limits the size of a node's store, and reads whole keyspaces: for snapshots, hashes and checks. It is safe for concurrent use.
+// Maintenance limits the size of a node's store, and reads whole keyspaces: for snapshots, hashes and checks. It is
+// safe for concurrent use.
 type Maintenance struct {
 	*Alarms
 	*Replicas
@@ -49,14 +50,26 @@ type Maintenance struct {
 // New returns a node's Maintenance.
 func New(cfg Config, s *store.Store, rt *router.Router, m Members) (*Maintenance, error) {
 	node := base.NodeID(cfg.Identity.NodeId)
-	r, err := NewRetention(RetentionConfig{Policy: cfg.Retention, Own: cfg.OwnHistory, Node: node, Store: s, Router: rt, Logger: cfg.Logger})
+	r, err := NewRetention(RetentionConfig{
+		Policy: cfg.Retention,
+		Own:    cfg.OwnHistory,
+		Node:   node,
+		Store:  s,
+		Router: rt,
+		Logger: cfg.Logger,
+	})
 	if err != nil {
 		return nil, err
 	}
 	return &Maintenance{
 		cfg: cfg, members: m, retention: r, Replicas: NewReplicas(node, s, rt),
 		Alarms: NewAlarms(AlarmsConfig{
-			Node: node, Cluster: rt, List: m, Quota: cfg.Quota, Used: func() int64 { return int64(cfg.Engine.Metrics().DiskBytes) }, Logger: cfg.Logger,
+			Node:    node,
+			Cluster: rt,
+			List:    m,
+			Quota:   cfg.Quota,
+			Used:    func() int64 { return int64(cfg.Engine.Metrics().DiskBytes) },
+			Logger:  cfg.Logger,
 		}),
 	}, nil
 }
@@ -76,8 +89,8 @@ func (m *Maintenance) Stop() {
 // Quota returns the maximum size of the store on disk in bytes, or 0.
 func (m *Maintenance) Quota() int64 { return m.cfg.Quota }
 
-// Defragment compacts the keyspace's part of the store on disk. It first waits for the removal of compacted history, which would otherwise be
-// rewritten and keep its space.
+// Defragment compacts the keyspace's part of the store on disk. It first waits for the removal of compacted history,
+// which would otherwise be rewritten and keep its space.
 func (m *Maintenance) Defragment(ctx context.Context, ks base.KeyspaceID) error {
 	m.catchUp(ctx, ks)
 	if err := m.store.AwaitCompaction(ctx); err != nil {
@@ -101,8 +114,14 @@ func (m *Maintenance) catchUp(ctx context.Context, ks base.KeyspaceID) {
 }
 
 // Check checks the consistency of the cluster. status returns the status of all nodes.
-func (m *Maintenance) Check(ctx context.Context, req *clusterpb.CheckRequest, status func(context.Context) *clusterpb.StatusResponse, send func(*clusterpb.CheckResponse) error) error {
-	return Check(ctx, CheckConfig{Cluster: m.Replicas, Keyspaces: m.keyspaces, Status: status, Logger: m.cfg.Logger}, req, send)
+func (m *Maintenance) Check(
+	ctx context.Context,
+	req *clusterpb.CheckRequest,
+	status func(context.Context) *clusterpb.StatusResponse,
+	send func(*clusterpb.CheckResponse) error,
+) error {
+	return Check(ctx, CheckConfig{Cluster: m.Replicas, Keyspaces: m.keyspaces, Status: status, Logger: m.cfg.Logger},
+		req, send)
 }
 
 func (m *Maintenance) keyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, error) {
@@ -111,12 +130,18 @@ func (m *Maintenance) keyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, 
 
 // Snapshot writes a snapshot of the clients' data in the whole cluster.
 func (m *Maintenance) Snapshot(ctx context.Context, w io.Writer) error {
-	return Save(ctx, &Source{Cluster: m.Replicas, Keyspaces: m.keyspaces, Pin: m.store.Pin, Beginning: m.beginning()}, w)
+	return Save(ctx, &Source{Cluster: m.Replicas, Keyspaces: m.keyspaces, Pin: m.store.Pin, Beginning: m.beginning()},
+		w)
 }
 
 func (m *Maintenance) beginning() *archivepb.Beginning {
 	id := m.cfg.Identity
-	return &archivepb.Beginning{Writer: m.cfg.Version, ClusterId: id.ClusterId, ClusterCreatedUnixMicros: id.ClusterCreatedUnixMicros, TakenUnixMicros: m.cfg.UnixMicros()}
+	return &archivepb.Beginning{
+		Writer:                   m.cfg.Version,
+		ClusterId:                id.ClusterId,
+		ClusterCreatedUnixMicros: id.ClusterCreatedUnixMicros,
+		TakenUnixMicros:          m.cfg.UnixMicros(),
+	}
 }
 
 // SnapshotLocal writes a snapshot of what this node's replicas hold. It needs no other node.

@@ -29,8 +29,9 @@ type RecoveryApplied struct {
 	Already int // steps that an earlier run carried out
 }
 
-// ApplyRecovery carries out the steps of a plan that concern the store in dir, whose node must be stopped. Afterwards the store rejects the lost nodes. Each
-// step is atomic and durable, so ApplyRecovery can be repeated after a crash. A dry run checks the steps and writes nothing.
+// ApplyRecovery carries out the steps of a plan that concern the store in dir, whose node must be stopped. Afterwards
+// the store rejects the lost nodes. Each step is atomic and durable, so ApplyRecovery can be repeated after a crash. A
+// dry run checks the steps and writes nothing.
 func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
 	if err := CheckStoreVersion(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped explains others
 		return nil, err
@@ -41,7 +42,8 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 	}
 	defer eng.Close()
 	if id.ClusterId != plan.ClusterId {
-		return nil, fmt.Errorf("%s belongs to cluster %x, but the plan is for cluster %x", dir, id.ClusterId, plan.ClusterId)
+		return nil, fmt.Errorf("%s belongs to cluster %x, but the plan is for cluster %x",
+			dir, id.ClusterId, plan.ClusterId)
 	}
 	tails, err := store.ReadTails(eng)
 	if err != nil {
@@ -49,9 +51,12 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 	}
 	defer tails.Close()
 	if slices.Contains(plan.LostNodes, id.NodeId) {
-		return nil, fmt.Errorf("%s is the store of %s, which the plan declares lost: start this node with an empty store", dir, base.NodeID(id.NodeId))
+		return nil, fmt.Errorf(
+			"%s is the store of %s, which the plan declares lost: start this node with an empty store",
+			dir, base.NodeID(id.NodeId))
 	}
-	// Check all steps first: a plan is outdated if a lost node has returned, and then the store must not reject that node.
+	// Check all steps first: a plan is outdated if a lost node has returned, and then the store must not reject that
+	// node.
 	if out, err := applySteps(eng, tails, id, plan, true); err != nil || dryRun {
 		return out, err
 	}
@@ -61,7 +66,9 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 	return applySteps(eng, tails, id, plan, false)
 }
 
-func applySteps(eng engine.Engine, tails *store.Tails, id *metapb.StoreIdentity, plan *recoverypb.Plan, dryRun bool) (*RecoveryApplied, error) {
+func applySteps(
+	eng engine.Engine, tails *store.Tails, id *metapb.StoreIdentity, plan *recoverypb.Plan, dryRun bool,
+) (*RecoveryApplied, error) {
 	out := &RecoveryApplied{Node: base.NodeID(id.NodeId)}
 	for _, step := range plan.Steps {
 		if step.NodeId != id.NodeId {
@@ -86,8 +93,9 @@ func applySteps(eng engine.Engine, tails *store.Tails, id *metapb.StoreIdentity,
 	return out, nil
 }
 
-// skipRevisions advances the revision of a clients' range above any that the lost replicas may have reached, and marks all history as
-// compacted. So no revision that a client has seen gets a second meaning, and a watch from before is told to read everything again.
+// skipRevisions advances the revision of a clients' range above any that the lost replicas may have reached, and marks
+// all history as compacted. So no revision that a client has seen gets a second meaning, and a watch from before is
+// told to read everything again.
 func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error {
 	d := step.Descriptor_
 	ks := base.KeyspaceID(d.KeyspaceId)
@@ -103,7 +111,8 @@ func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error
 	if step.Source == nil { // the lost replicas have also skipped revisions in each earlier recovery
 		c.Revision += base.Revision(d.Recovery-1) * desc.RecoveryStep
 	}
-	// In a sharded keyspace, revisions are times. If no replica is left to tell, assume that there was at most one write per microsecond.
+	// In a sharded keyspace, revisions are times. If no replica is left to tell, assume that there was at most one
+	// write per microsecond.
 	if ks.Splits() || desc.Converted(d) || step.Source == nil {
 		c.Revision = max(c.Revision, base.Revision(nowMicros))
 	}
@@ -111,9 +120,9 @@ func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error
 	return b.Set(keys.RangeCounters(base.RangeID(d.RangeId)), c.Marshal())
 }
 
-// skippedIDs is the number of keyspace and range IDs that are skipped after a recovery of `sys`, and skippedNodes that of node IDs. The lost replicas
-// may have allocated some that the surviving one does not know of. Other survivors know these nodes, and would take a new one with the same ID for a
-// copy of its store.
+// skippedIDs is the number of keyspace and range IDs that are skipped after a recovery of `sys`, and skippedNodes that
+// of node IDs. The lost replicas may have allocated some that the surviving one does not know of. Other survivors know
+// these nodes, and would take a new one with the same ID for a copy of its store.
 const (
 	skippedIDs   = 1000
 	skippedNodes = 100

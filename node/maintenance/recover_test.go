@@ -37,8 +37,8 @@ import (
 
 const sharded base.KeyspaceID = 107
 
-// stoppedStore is the store of n1 with replicas of sys and of a sharded range, which holds a and m, both under one lease. Its other voters
-// are n2 and n3.
+// stoppedStore is the store of n1 with replicas of sys and of a sharded range, which holds a and m, both under one
+// lease. Its other voters are n2 and n3.
 func stoppedStore(t *testing.T) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
@@ -48,12 +48,23 @@ func stoppedStore(t *testing.T) (dir string) {
 	must(t, err)
 	id.ClusterId, id.NodeId = 7, 1
 	var ranges []store.NewRange
-	for _, d := range []*metapb.RangeDescriptor{store.FirstDescriptor(base.RangeSys, base.KeyspaceSys, 1), store.FirstDescriptor(100, sharded, 1)} {
+	for _, d := range []*metapb.RangeDescriptor{
+		store.FirstDescriptor(base.RangeSys, base.KeyspaceSys, 1),
+		store.FirstDescriptor(100, sharded, 1),
+	} {
 		for n := uint64(2); n <= 3; n++ {
-			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+			d.Replicas = append(d.Replicas, &metapb.Replica{
+				ReplicaId: n,
+				NodeId:    n,
+				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+			})
 		}
 		d.NextReplicaId, d.Generation = 4, 5
-		ranges = append(ranges, store.NewRange{Descriptor: d, Counters: eval.Counters{Revision: 20, Compacted: -1}, Grants: 3})
+		ranges = append(ranges, store.NewRange{
+			Descriptor: d,
+			Counters:   eval.Counters{Revision: 20, Compacted: -1},
+			Grants:     3,
+		})
 	}
 	b := eng.NewBatch()
 	for _, key := range []string{"a", "m"} {
@@ -78,7 +89,10 @@ func recoveredText(t *testing.T, dir string, id base.RangeID) string {
 	held, _, err := eval.ReadLeaseKeys(eng, v.Env(), 0x10, nil, 10)
 	must(t, err)
 	out := fmt.Sprintf("%s, lease holds %q, keys", desc.Format(v.Descriptor), held)
-	it, err := eng.NewIter(engine.IterOptions{Lower: keys.KeyspaceSpan(sharded).Start, Upper: keys.KeyspaceSpan(sharded).End})
+	it, err := eng.NewIter(engine.IterOptions{
+		Lower: keys.KeyspaceSpan(sharded).Start,
+		Upper: keys.KeyspaceSpan(sharded).End,
+	})
 	must(t, err)
 	defer it.Close()
 	for ok := it.First(); ok; ok = it.Next() {
@@ -93,7 +107,9 @@ func surveyed(t *testing.T, dir string) *recoverypb.Survey {
 	t.Helper()
 	s, err := SurveyStopped(t.Context(), dir, slog.New(slog.DiscardHandler))
 	must(t, err)
-	s.Replicas = append(s.Replicas, &recoverypb.Replica{Descriptor_: store.FirstDescriptor(base.RangeRoot, base.KeyspaceRoot, 1)})
+	s.Replicas = append(s.Replicas, &recoverypb.Replica{
+		Descriptor_: store.FirstDescriptor(base.RangeRoot, base.KeyspaceRoot, 1),
+	})
 	return s
 }
 
@@ -104,7 +120,11 @@ func TestApplyRecovery(t *testing.T) {
 	// Another survivor has a newer range over the keys from k on.
 	newer := store.FirstDescriptor(101, sharded, 4)
 	newer.Start, newer.Generation = []byte("k"), 9
-	other := &recoverypb.Survey{ClusterId: 7, NodeId: 4, Replicas: []*recoverypb.Replica{{Descriptor_: newer, ReplicaId: 1}}}
+	other := &recoverypb.Survey{
+		ClusterId: 7,
+		NodeId:    4,
+		Replicas:  []*recoverypb.Replica{{Descriptor_: newer, ReplicaId: 1}},
+	}
 	plan, err := recovery.Plan([]*recoverypb.Survey{survey, other}, []base.NodeID{2, 3})
 	must(t, err)
 
@@ -146,8 +166,8 @@ func mustNotAdmit(t *testing.T, dir string, lost ...base.NodeID) {
 	}
 }
 
-// mustSkipNodes checks that the next node to join gets an ID above last. A lost node that the recovered replica of `sys` does not know of may
-// have had a lower one.
+// mustSkipNodes checks that the next node to join gets an ID above last. A lost node that the recovered replica of
+// `sys` does not know of may have had a lower one.
 func mustSkipNodes(t *testing.T, dir string, last uint64) {
 	t.Helper()
 	eng, _, err := OpenStopped(dir, true, nil)
@@ -193,7 +213,8 @@ func TestApplyRefusesRangeThatWasWrittenTo(t *testing.T) {
 		stale := proto.CloneOf(plan)
 		older(stale.Steps[1].Source)
 		if _, err := ApplyRecovery(dir, stale, false, log); !errors.As(err, new(*base.Refused)) {
-			t.Errorf("plan made at term %d, index %d: got %v, want a refusal", stale.Steps[1].Source.LastTerm, stale.Steps[1].Source.LastIndex, err)
+			t.Errorf("plan made at term %d, index %d: got %v, want a refusal",
+				stale.Steps[1].Source.LastTerm, stale.Steps[1].Source.LastIndex, err)
 		}
 	}
 	w, err := store.OpenWitness(openStore(t, dir))
@@ -215,7 +236,8 @@ func TestApplyKeepsReplicasNewerThanPlan(t *testing.T) {
 			must(t, err)
 			before := recoveredText(t, dir, 100)
 			plan := &recoverypb.Plan{ClusterId: 7, Steps: []*recoverypb.Step{{NodeId: 1, Descriptor_: next}}}
-			if _, err := ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler)); !errors.As(err, new(*base.Refused)) {
+			if _, err := ApplyRecovery(dir, plan, false,
+				slog.New(slog.DiscardHandler)); !errors.As(err, new(*base.Refused)) {
 				t.Errorf("got %v, want a refusal", err)
 			}
 			if now := recoveredText(t, dir, 100); now != before {
@@ -311,7 +333,9 @@ func marshal(t *testing.T, m proto.Message) []byte {
 // putAfter returns a command that puts a key if another one has the given revision.
 func putAfter(t *testing.T, key, other string, revision int64) *kvpb.Command {
 	return &kvpb.Command{Body: &kvpb.Command_Txn{Txn: marshal(t, &pb.TxnRequest{
-		Compare: []*pb.Compare{{Key: []byte(other), Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}},
+		Compare: []*pb.Compare{
+			{Key: []byte(other), Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}},
+		},
 		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key)}}}},
 	})}}
 }
@@ -442,7 +466,8 @@ func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 	}
 }
 
-// The ranges that have survived a drop do not cover their keyspace. That must not prevent the recovery of other keyspaces.
+// The ranges that have survived a drop do not cover their keyspace. That must not prevent the recovery of other
+// keyspaces.
 func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
 	dir := stoppedStore(t)
 	plan := func() error {
@@ -461,7 +486,8 @@ func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
 	eng, _, err := OpenStopped(dir, false, slog.New(slog.DiscardHandler))
 	must(t, err)
 	b := eng.NewBatch()
-	must(t, b.Set(keys.Data(nil, base.KeyspaceSys, sysrecords.TombstoneKey(sharded), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1})))
+	must(t, b.Set(keys.Data(nil, base.KeyspaceSys, sysrecords.TombstoneKey(sharded), 9),
+		eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1})))
 	must(t, b.CommitNoSync())
 	must(t, eng.Close())
 	must(t, plan())

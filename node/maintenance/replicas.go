@@ -14,8 +14,9 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Replicas reads whole replicas: to hash them, and for snapshots of clients' data. Each node reads its own replicas, one page per request, after they have
-// applied everything that was committed before the request. The bytes per second and the concurrency are limited, because clusters are in use meanwhile.
+// Replicas reads whole replicas: to hash them, and for snapshots of clients' data. Each node reads its own replicas,
+// one page per request, after they have applied everything that was committed before the request. The bytes per second
+// and the concurrency are limited, because clusters are in use meanwhile.
 type Replicas struct {
 	nodepb.UnimplementedReplicasServer
 	*router.Router
@@ -31,8 +32,10 @@ var _ nodepb.ReplicasServer = (*Replicas)(nil)
 func NewReplicas(node base.NodeID, s *store.Store, rt *router.Router) *Replicas {
 	return &Replicas{
 		Router: rt, store: s, node: node,
-		checksums: newLimits("checksums of replicas", store.ChecksumsAtOnce, store.ChecksumBytesPerSecond, store.ChecksumPageBytes),
-		exports:   newLimits("reads for snapshots", archive.ArchivePagesAtOnce, archive.ArchiveBytesPerSecond, archive.ArchivePageBytes),
+		checksums: newLimits("checksums of replicas", store.ChecksumsAtOnce,
+			store.ChecksumBytesPerSecond, store.ChecksumPageBytes),
+		exports: newLimits("reads for snapshots", archive.ArchivePagesAtOnce,
+			archive.ArchiveBytesPerSecond, archive.ArchivePageBytes),
 	}
 }
 
@@ -44,7 +47,11 @@ type limits struct {
 }
 
 func newLimits(what string, atOnce int, bytesPerSecond rate.Limit, burst int) limits {
-	return limits{&base.Throttled{What: what, RetryAfter: base.ThrottleRetry}, make(chan struct{}, atOnce), rate.NewLimiter(bytesPerSecond, burst)}
+	return limits{
+		&base.Throttled{What: what, RetryAfter: base.ThrottleRetry},
+		make(chan struct{}, atOnce),
+		rate.NewLimiter(bytesPerSecond, burst),
+	}
 }
 
 // pace returns a function that blocks until the given number of bytes may be read.
@@ -75,7 +82,8 @@ func (r *Replicas) ready(ctx context.Context, id base.RangeID) error {
 	return r.store.AwaitRead(ctx, id)
 }
 
-// Checksum implements nodepb.ReplicasServer: it hashes a page of the local replica. An empty request only returns the range's state.
+// Checksum implements nodepb.ReplicasServer: it hashes a page of the local replica. An empty request only returns the
+// range's state.
 func (r *Replicas) Checksum(ctx context.Context, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
 	id := base.RangeID(req.RangeId)
 	if err := r.ready(ctx, id); err != nil {
@@ -92,7 +100,9 @@ func (r *Replicas) Checksum(ctx context.Context, req *rangepb.ChecksumRequest) (
 }
 
 // ChecksumAt hashes a page of a node's replica. It does not retry.
-func (r *Replicas) ChecksumAt(ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) (*rangepb.ChecksumResponse, error) {
+func (r *Replicas) ChecksumAt(
+	ctx context.Context, node base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest,
+) (*rangepb.ChecksumResponse, error) {
 	req.RangeId = uint64(id)
 	return nodepb.NewReplicasClient(r.Conn(node)).Checksum(ctx, req)
 }

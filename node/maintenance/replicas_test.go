@@ -64,7 +64,8 @@ func (c *cluster) compact(ks base.KeyspaceID, revision int64) {
 	must(c.t, err)
 }
 
-// A replica has one checksum at a revision, whichever node asks for it, and in however many pages. Later writes do not change it.
+// A replica has one checksum at a revision, whichever node asks for it, and in however many pages. Later writes do not
+// change it.
 func TestChecksumAtRevision(t *testing.T) {
 	c := newCluster(t, 2)
 	c.fill()
@@ -78,7 +79,11 @@ func TestChecksumAtRevision(t *testing.T) {
 	if state.Hashed || state.Revision != 41 || base.RangeID(state.Descriptor_.GetRangeId()) != base.RangeDefault {
 		t.Fatalf("state of the range = %v, want revision 41 and no checksum", state)
 	}
-	req := &rangepb.ChecksumRequest{Revision: state.Revision, Compacted: state.Compacted, Generation: state.Descriptor_.Generation}
+	req := &rangepb.ChecksumRequest{
+		Revision:   state.Revision,
+		Compacted:  state.Compacted,
+		Generation: state.Descriptor_.Generation,
+	}
 	whole := checksum(1, req)
 	if !whole.Hashed || !whole.End || whole.Versions != 40 {
 		t.Fatalf("checksum = %v, want one of 40 versions", whole)
@@ -89,13 +94,23 @@ func TestChecksumAtRevision(t *testing.T) {
 	}
 	paged, pages := &rangepb.ChecksumResponse{}, 0
 	for ; !paged.End; pages++ {
-		paged = checksum(2, &rangepb.ChecksumRequest{Revision: req.Revision, Compacted: req.Compacted, Generation: req.Generation,
-			Limit: 100, After: paged.Reached, State: paged.State})
+		paged = checksum(2, &rangepb.ChecksumRequest{
+			Revision:   req.Revision,
+			Compacted:  req.Compacted,
+			Generation: req.Generation,
+			Limit:      100,
+			After:      paged.Reached,
+			State:      paged.State,
+		})
 	}
 	if paged.Sum != whole.Sum || pages < 10 {
 		t.Errorf("checksum in %d pages = %x, want %x in at least 10", pages, paged.Sum, whole.Sum)
 	}
-	if got := checksum(2, &rangepb.ChecksumRequest{Revision: 41, Compacted: state.Compacted, Generation: 99}); got.Hashed {
+	if got := checksum(2, &rangepb.ChecksumRequest{
+		Revision:   41,
+		Compacted:  state.Compacted,
+		Generation: 99,
+	}); got.Hashed {
 		t.Error("got a checksum for a generation that the range does not have")
 	}
 	c.compact(base.KeyspaceDefault, 20)
@@ -116,24 +131,32 @@ func TestChecksumErrors(t *testing.T) {
 		req  *rangepb.ChecksumRequest
 		want codes.Code
 	}{
-		"future revision":           {&rangepb.ChecksumRequest{Revision: math.MaxInt64, Compacted: state.Compacted}, codes.OutOfRange},
+		"future revision": {&rangepb.ChecksumRequest{Revision: math.MaxInt64, Compacted: state.Compacted},
+			codes.OutOfRange},
 		"compaction above revision": {&rangepb.ChecksumRequest{Revision: 1, Compacted: 2}, codes.InvalidArgument},
-		"state that is no hash":     {&rangepb.ChecksumRequest{Revision: state.Revision, Compacted: state.Compacted, State: []byte("x")}, codes.InvalidArgument},
+		"state that is no hash": {&rangepb.ChecksumRequest{
+			Revision:  state.Revision,
+			Compacted: state.Compacted,
+			State:     []byte("x"),
+		}, codes.InvalidArgument},
 	} {
 		test.req.Generation = state.Descriptor_.Generation
-		if _, err := c.replicas[2].ChecksumAt(c.Context(), 1, base.RangeDefault, test.req); status.Code(err) != test.want {
+		if _, err := c.replicas[2].ChecksumAt(c.Context(), 1, base.RangeDefault,
+			test.req); status.Code(err) != test.want {
 			t.Errorf("%s: %v, want %s", name, err, test.want)
 		}
 	}
 	var moved *base.RangeMoved
 	for from, r := range c.replicas {
-		if _, err := r.ChecksumAt(c.Context(), 2, base.RangeDefault, &rangepb.ChecksumRequest{}); !errors.As(err, &moved) {
+		if _, err := r.ChecksumAt(c.Context(), 2, base.RangeDefault,
+			&rangepb.ChecksumRequest{}); !errors.As(err, &moved) {
 			t.Errorf("%s asks a node without a replica: %v, want a RangeMoved", from, err)
 		}
 	}
 	c.Disconnect(1)
 	var notLeader *base.NotLeader
-	if _, err := c.replicas[2].ChecksumAt(c.Context(), 1, base.RangeDefault, &rangepb.ChecksumRequest{}); !errors.As(err, &notLeader) {
+	if _, err := c.replicas[2].ChecksumAt(c.Context(), 1, base.RangeDefault,
+		&rangepb.ChecksumRequest{}); !errors.As(err, &notLeader) {
 		t.Errorf("checksum of an unreachable node = %v, want a NotLeader", err)
 	}
 }
@@ -145,7 +168,8 @@ func (c *cluster) hash(from base.NodeID, ks base.KeyspaceID, revision int64) *pb
 	return h
 }
 
-// A keyspace has one hash at a revision, through a node with a replica or without. Later writes and compactions up to the revision do not change it.
+// A keyspace has one hash at a revision, through a node with a replica or without. Later writes and compactions up to
+// the revision do not change it.
 func TestHashKV(t *testing.T) {
 	c := newCluster(t, 2)
 	c.fill()
@@ -156,7 +180,8 @@ func TestHashKV(t *testing.T) {
 	if got := c.hash(2, base.KeyspaceDefault, 0); got.Hash != newest.Hash {
 		t.Errorf("hash through a node without a replica = %v, want %v", got, newest)
 	}
-	if got := c.hash(1, base.KeyspaceDefault, 40); got.Hash == newest.Hash || got.HashRevision != 40 || got.Header.Revision != 41 {
+	if got := c.hash(1, base.KeyspaceDefault, 40); got.Hash == newest.Hash ||
+		got.HashRevision != 40 || got.Header.Revision != 41 {
 		t.Errorf("hash at revision 40 = %v, want another one than %v", got, newest)
 	}
 	c.put(base.KeyspaceDefault, "k5", "later")
@@ -166,12 +191,14 @@ func TestHashKV(t *testing.T) {
 	if got := c.hash(1, base.KeyspaceDefault, 0); got.Hash == newest.Hash || got.HashRevision != 42 {
 		t.Errorf("newest hash after a later write = %v, want another one than %v", got, newest)
 	}
-	if _, err := c.replicas[2].HashKV(c.Context(), base.KeyspaceDefault, 43); !errors.Is(err, rpctypes.ErrGRPCFutureRev) {
+	if _, err := c.replicas[2].HashKV(c.Context(), base.KeyspaceDefault,
+		43); !errors.Is(err, rpctypes.ErrGRPCFutureRev) {
 		t.Errorf("hash at a future revision = %v, want %v", err, rpctypes.ErrGRPCFutureRev)
 	}
 	before := c.hash(1, base.KeyspaceDefault, 20)
 	c.compact(base.KeyspaceDefault, 20)
-	if _, err := c.replicas[2].HashKV(c.Context(), base.KeyspaceDefault, 19); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
+	if _, err := c.replicas[2].HashKV(c.Context(), base.KeyspaceDefault,
+		19); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
 		t.Errorf("hash at a compacted revision = %v, want %v", err, rpctypes.ErrGRPCCompacted)
 	}
 	for from := range c.replicas {
@@ -208,10 +235,12 @@ func TestHashKVOfSeveralRanges(t *testing.T) {
 		}
 	}
 	c.compact(routertest.Sharded, newest.HashRevision)
-	if got := c.hash(2, routertest.Sharded, newest.HashRevision); got.CompactRevision != newest.HashRevision || got.Hash != newest.Hash {
+	if got := c.hash(2, routertest.Sharded, newest.HashRevision); got.CompactRevision != newest.HashRevision ||
+		got.Hash != newest.Hash {
 		t.Errorf("hash at the compaction = %v, want %v", got, newest)
 	}
-	if _, err := c.replicas[3].HashKV(c.Context(), routertest.Sharded, newest.HashRevision-1); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
+	if _, err := c.replicas[3].HashKV(c.Context(), routertest.Sharded,
+		newest.HashRevision-1); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
 		t.Errorf("hash at a compacted revision = %v, want %v", err, rpctypes.ErrGRPCCompacted)
 	}
 	if _, err := c.replicas[3].HashKV(c.Context(), routertest.Sharded, 1<<62); status.Code(err) != codes.OutOfRange {
@@ -229,7 +258,13 @@ func TestHashKVRestartsOnlyAfterCompaction(t *testing.T) {
 		must(t, h.take(resp))
 	}
 	take(&rangepb.ChecksumResponse{Revision: 9})
-	take(&rangepb.ChecksumResponse{Revision: 10, Hashed: true, State: []byte("s"), Sum: 5, Reached: &rangepb.VersionPosition{Key: []byte("k"), Revision: 3}})
+	take(&rangepb.ChecksumResponse{
+		Revision: 10,
+		Hashed:   true,
+		State:    []byte("s"),
+		Sum:      5,
+		Reached:  &rangepb.VersionPosition{Key: []byte("k"), Revision: 3},
+	})
 	if h.revision != 9 || string(h.after.GetKey()) != "k" {
 		t.Fatalf("after a page: %+v, want revision 9 and key k", h)
 	}
@@ -242,7 +277,11 @@ func TestHashKVRestartsOnlyAfterCompaction(t *testing.T) {
 		t.Errorf("after a compaction above the revision: %+v, want a restart at revision 11", h)
 	}
 	h.asked, h.revision = 8, 8
-	err := h.take(&rangepb.ChecksumResponse{Descriptor_: routertest.FirstRange(base.RangeDefault), Revision: 11, Compacted: 9})
+	err := h.take(&rangepb.ChecksumResponse{
+		Descriptor_: routertest.FirstRange(base.RangeDefault),
+		Revision:    11,
+		Compacted:   9,
+	})
 	if !errors.Is(err, rpctypes.ErrGRPCCompacted) {
 		t.Errorf("a compaction above the requested revision = %v, want %v", err, rpctypes.ErrGRPCCompacted)
 	}
@@ -254,7 +293,11 @@ func TestHashKVContinuesAfterMerge(t *testing.T) {
 	c.fill()
 	whole := c.hash(1, base.KeyspaceDefault, 41)
 	left, err := c.replicas[1].ChecksumAt(c.Context(), 1, base.RangeDefault, &rangepb.ChecksumRequest{
-		Revision: 41, Compacted: 41, Generation: routertest.Generation, Until: &rangepb.VersionPosition{Key: []byte("k2")}})
+		Revision:   41,
+		Compacted:  41,
+		Generation: routertest.Generation,
+		Until:      &rangepb.VersionPosition{Key: []byte("k2")},
+	})
 	must(t, err)
 	left.Descriptor_ = desc.Clone(left.Descriptor_)
 	left.Descriptor_.End = []byte("k3")
@@ -286,7 +329,10 @@ func TestExport(t *testing.T) {
 		versions, ranges := uint64(0), 0
 		for after := new(rangepb.VersionPosition); after != nil; ranges++ {
 			after.Revision = math.MaxInt64
-			resp, err := r.ExportPage(c.Context(), routertest.Sharded, pin, &archivepb.ExportRequest{Revision: revision, After: after})
+			resp, err := r.ExportPage(c.Context(), routertest.Sharded, pin, &archivepb.ExportRequest{
+				Revision: revision,
+				After:    after,
+			})
 			must(t, err)
 			versions, after = versions+resp.Count, resp.Reached
 			c.put(routertest.Sharded, fmt.Sprintf("%d/0", ranges%4), "later")
@@ -301,7 +347,8 @@ func TestExport(t *testing.T) {
 	}
 	c.compact(routertest.Sharded, revision+1)
 	var compacted *Compacted
-	if _, err := c.replicas[1].ExportPage(c.Context(), routertest.Sharded, nil, &archivepb.ExportRequest{Revision: revision}); !errors.As(err, &compacted) {
+	if _, err := c.replicas[1].ExportPage(c.Context(), routertest.Sharded, nil,
+		&archivepb.ExportRequest{Revision: revision}); !errors.As(err, &compacted) {
 		t.Errorf("export at a compacted revision = %v, want a Compacted", err)
 	}
 }
@@ -348,7 +395,10 @@ func TestCheckFindsWrongIndexEntries(t *testing.T) {
 	_, err = c.Nodes[1].Write(c.Context(), base.KeyspaceMeta, key, &kvpb.Command{Body: &kvpb.Command_Put{
 		Put: routertest.Encode(&pb.PutRequest{Key: key, Value: raw})}})
 	must(t, err)
-	want := []string{`default r4: in the index, two ranges contain the keys from ""`, "default r4: the index is ahead of the range"}
+	want := []string{
+		`default r4: in the index, two ranges contain the keys from ""`,
+		"default r4: the index is ahead of the range",
+	}
 	if got := check(); !slices.Equal(got, want) {
 		t.Errorf("findings = %q, want %q", got, want)
 	}

@@ -33,9 +33,10 @@ import (
 type RestoreConfig struct {
 	File string
 	Dir  string // of the store; must not exist or be empty
-	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients of the first cluster saw after
-	// the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a watch from one of them fails instead of missing events. Both are as
-	// in etcdutl, except that a sharded or converted keyspace continues at the wall clock if that is higher.
+	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients
+	// of the first cluster saw after the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a
+	// watch from one of them fails instead of missing events. Both are as in etcdutl, except that a sharded or
+	// converted keyspace continues at the wall clock if that is higher.
 	BumpRevision  int64
 	MarkCompacted bool
 	UnixMicros    func() int64 // wall clock; default: the machine's
@@ -62,7 +63,8 @@ func (c *RestoreConfig) Validate() error {
 		errs = append(errs, fmt.Errorf("invalid revision bump %d", c.BumpRevision))
 	}
 	if c.BumpRevision > 0 && !c.MarkCompacted {
-		errs = append(errs, errors.New("--bump-revision requires --mark-compacted, because watches would otherwise miss the gap"))
+		errs = append(errs,
+			errors.New("--bump-revision requires --mark-compacted, because watches would otherwise miss the gap"))
 	}
 	return errors.Join(errs...)
 }
@@ -75,8 +77,8 @@ type Restored struct {
 	Ahead []string
 }
 
-// Restore creates the store of a new cluster's first node. It reads the file twice, and creates nothing from a damaged one. A crash leaves no store, only a
-// work directory next to its path.
+// Restore creates the store of a new cluster's first node. It reads the file twice, and creates nothing from a damaged
+// one. A crash leaves no store, only a work directory next to its path.
 func Restore(cfg RestoreConfig) (*Restored, error) {
 	cfg.EnsureDefaults()
 	if err := cfg.Validate(); err != nil {
@@ -98,13 +100,18 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 		mode = empty.Mode().Perm()
 		if err := syscall.Rmdir(cfg.Dir); err != nil {
 			return nil, &base.Refused{
-				For: base.RefusedState, Reason: fmt.Sprintf("cannot replace %s, which may be a mount point or a link: %v", cfg.Dir, err),
+				For:     base.RefusedState,
+				Reason:  fmt.Sprintf("cannot replace %s, which may be a mount point or a link: %v", cfg.Dir, err),
 				Instead: "restore into a new directory, such as " + filepath.Join(cfg.Dir, "store"),
 			}
 		}
 	}
 	if err := os.Mkdir(work, mode); errors.Is(err, fs.ErrExist) {
-		return nil, &base.Refused{For: base.RefusedState, Reason: work + " already exists, because a restore is running or was interrupted", Instead: "if none is running, delete it"}
+		return nil, &base.Refused{
+			For:     base.RefusedState,
+			Reason:  work + " already exists, because a restore is running or was interrupted",
+			Instead: "if none is running, delete it",
+		}
 	} else if err != nil {
 		return nil, err
 	}
@@ -123,7 +130,11 @@ func checkAbsent(dir string) error {
 		return nil
 	}
 	if err == nil && len(entries) > 0 {
-		err = &base.Refused{For: base.RefusedState, Reason: dir + " is not empty and may be the store of a node", Instead: "use a new directory"}
+		err = &base.Refused{
+			For:     base.RefusedState,
+			Reason:  dir + " is not empty and may be the store of a node",
+			Instead: "use a new directory",
+		}
 	}
 	return err
 }
@@ -138,7 +149,12 @@ func PlaceSnapshot(work, path string) error {
 
 // fill writes the store. The identity, which makes it valid, is written last.
 func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err error) {
-	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir, CacheBytes: engine.BlockCacheBytes, Logger: cfg.Logger, OnFatal: func(error) {}})
+	eng, err := engine.OpenPebble(engine.PebbleConfig{
+		Dir:        dir,
+		CacheBytes: engine.BlockCacheBytes,
+		Logger:     cfg.Logger,
+		OnFatal:    func(error) {},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -151,14 +167,20 @@ func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err 
 	if err != nil {
 		return nil, err
 	}
-	id.ClusterId, id.NodeId, id.ClusterCreatedUnixMicros = store.RandomID(), sysrecords.FounderID, contents.Beginning.ClusterCreatedUnixMicros
+	id.ClusterId, id.NodeId, id.ClusterCreatedUnixMicros = store.RandomID(),
+		sysrecords.FounderID, contents.Beginning.ClusterCreatedUnixMicros
 	r := &restorer{cfg: cfg, eng: eng, id: id, lastID: base.FirstFreeID - 1}
 	f, err := os.Open(cfg.File)
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
-	if _, err := archive.Read(f, &archive.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}); err != nil {
+	if _, err := archive.Read(f, &archive.Visitor{
+		Keyspace:    r.keyspace,
+		Leases:      r.leases,
+		Version:     r.version,
+		KeyspaceEnd: r.endKeyspace,
+	}); err != nil {
 		return nil, err
 	}
 	return &Restored{ClusterID: id.ClusterId, File: contents, Ahead: r.ahead}, r.finish()
@@ -200,7 +222,8 @@ func (r *restorer) keyspace(k *archivepb.Keyspace) error {
 	}
 	r.keyspaces = append(r.keyspaces, &metapb.KeyspaceRecord{
 		KeyspaceId: uint64(r.space), Name: k.Name, Single: k.Single, State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
-		First: store.FirstDescriptor(base.RangeID(base.FirstFreeID+len(r.keyspaces)), r.space, base.NodeID(r.id.NodeId)), CreatedUnixMicros: r.cfg.UnixMicros(),
+		First: store.FirstDescriptor(base.RangeID(base.FirstFreeID+len(r.keyspaces)), r.space,
+			base.NodeID(r.id.NodeId)), CreatedUnixMicros: r.cfg.UnixMicros(),
 	})
 	return nil
 }
@@ -208,7 +231,8 @@ func (r *restorer) keyspace(k *archivepb.Keyspace) error {
 // checkID validates a keyspace's id. Keyspaces keep their ids, which clients that hash their data may depend on.
 func (r *restorer) checkID(k *archivepb.Keyspace) error {
 	number := r.space.Number()
-	if number < base.FirstFreeID || r.space.Single() != k.Single || slices.ContainsFunc(r.keyspaces, func(m *metapb.KeyspaceRecord) bool { return m.KeyspaceId == k.KeyspaceId }) {
+	if number < base.FirstFreeID || r.space.Single() != k.Single ||
+		slices.ContainsFunc(r.keyspaces, func(m *metapb.KeyspaceRecord) bool { return m.KeyspaceId == k.KeyspaceId }) {
 		return fmt.Errorf("keyspace %s has the invalid or duplicate id %x", k.Name, k.KeyspaceId)
 	}
 	r.lastID = max(r.lastID, number)
@@ -257,8 +281,8 @@ func (r *restorer) version(v *archive.Version, rec *eval.Record) error {
 	return r.set(r.key, v.Record)
 }
 
-// attachKey attaches a key to its lease. A lease missing in the file was revoked after the keyspace's revision: it is written as ending, so that the new cluster
-// deletes it with its keys.
+// attachKey attaches a key to its lease. A lease missing in the file was revoked after the keyspace's revision: it is
+// written as ending, so that the new cluster deletes it with its keys.
 func (r *restorer) attachKey(id int64, key []byte) error {
 	if err := r.set(keys.RangeLeaseKey(r.rangeID(), id, key), nil); err != nil {
 		return err
@@ -273,7 +297,12 @@ func (r *restorer) attachKey(id int64, key []byte) error {
 	if r.lastLease = id; known != nil {
 		return nil
 	}
-	if err := r.writeLease(&kvpb.LeaseRecord{Id: id, Ttl: 1, GrantedRevision: r.maxGrant + 1, Ending: true}); err != nil {
+	if err := r.writeLease(&kvpb.LeaseRecord{
+		Id:              id,
+		Ttl:             1,
+		GrantedRevision: r.maxGrant + 1,
+		Ending:          true,
+	}); err != nil {
 		return err
 	}
 	return r.commit()
@@ -344,7 +373,11 @@ func (r *restorer) finish() error {
 
 // records writes the keyspace records to `sys`, and returns its new counters.
 func (r *restorer) records() (eval.Counters, error) {
-	env := eval.Env{Keyspace: base.KeyspaceSys, Counters: eval.FirstCounters(), NowMicros: r.cfg.UnixMicros() - r.id.ClusterCreatedUnixMicros}
+	env := eval.Env{
+		Keyspace:  base.KeyspaceSys,
+		Counters:  eval.FirstCounters(),
+		NowMicros: r.cfg.UnixMicros() - r.id.ClusterCreatedUnixMicros,
+	}
 	b := r.eng.NewIndexedBatch()
 	defer b.Close()
 	pass := eval.NewApplier(b)

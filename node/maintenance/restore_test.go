@@ -22,7 +22,8 @@ import (
 
 const shardsID = 107 // a restored keyspace keeps its id
 
-// writeSnapshot writes a snapshot of two keyspaces with history. Keys are attached to four leases, one of which is missing in the snapshot.
+// writeSnapshot writes a snapshot of two keyspaces with history. Keys are attached to four leases, one of which is
+// missing in the snapshot.
 func writeSnapshot(t *testing.T) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "sample.snap")
@@ -30,14 +31,24 @@ func writeSnapshot(t *testing.T) string {
 	must(t, err)
 	w, err := archive.NewWriter(f, &archivepb.Beginning{ClusterId: 7, ClusterCreatedUnixMicros: 1000})
 	must(t, err)
-	must(t, w.Keyspace(&archivepb.Keyspace{Name: "default", Single: true, Revision: 12, KeyspaceId: uint64(base.KeyspaceDefault)}))
-	must(t, w.Leases([]*kvpb.LeaseRecord{{Id: 0x10, Ttl: 10, GrantedRevision: 5}, {Id: 0x11, Ttl: 11, GrantedRevision: 6}}))
+	must(t, w.Keyspace(&archivepb.Keyspace{
+		Name:       "default",
+		Single:     true,
+		Revision:   12,
+		KeyspaceId: uint64(base.KeyspaceDefault),
+	}))
+	must(t, w.Leases([]*kvpb.LeaseRecord{
+		{Id: 0x10, Ttl: 10, GrantedRevision: 5},
+		{Id: 0x11, Ttl: 11, GrantedRevision: 6},
+	}))
 	versions(t, w,
 		put("a", 9, 0x10), put("a", 4, 0x11), // the newest version determines the lease
 		put("gone", 8, 0x12), gone("was", 7), put("was", 3, 0x11))
 	must(t, w.EndKeyspace(3))
 	must(t, w.Keyspace(&archivepb.Keyspace{Name: "shards", Revision: 5_000_000, KeyspaceId: shardsID}))
-	must(t, w.Leases([]*kvpb.LeaseRecord{{Id: 0x20, Ttl: 20, GrantedRevision: 3, Spans: []*kvpb.LeaseSpan{{Start: []byte("x")}}}}))
+	must(t, w.Leases([]*kvpb.LeaseRecord{
+		{Id: 0x20, Ttl: 20, GrantedRevision: 3, Spans: []*kvpb.LeaseSpan{{Start: []byte("x")}}},
+	}))
 	versions(t, w, put("x", 4_000_000, 0x20))
 	must(t, w.EndKeyspace(-1))
 	must(t, w.Close())
@@ -46,11 +57,25 @@ func writeSnapshot(t *testing.T) string {
 }
 
 func put(key string, rev base.Revision, lease int64) *archive.Version {
-	return &archive.Version{Key: []byte(key), Revision: rev, Record: eval.AppendRecord(nil, &eval.Record{Create: rev, Mod: rev, Version: 1, Lease: lease, Value: []byte("v")})}
+	return &archive.Version{
+		Key:      []byte(key),
+		Revision: rev,
+		Record: eval.AppendRecord(nil, &eval.Record{
+			Create:  rev,
+			Mod:     rev,
+			Version: 1,
+			Lease:   lease,
+			Value:   []byte("v"),
+		}),
+	}
 }
 
 func gone(key string, rev base.Revision) *archive.Version {
-	return &archive.Version{Key: []byte(key), Revision: rev, Record: eval.AppendRecord(nil, &eval.Record{Mod: rev, Tombstone: true})}
+	return &archive.Version{
+		Key:      []byte(key),
+		Revision: rev,
+		Record:   eval.AppendRecord(nil, &eval.Record{Mod: rev, Tombstone: true}),
+	}
 }
 
 func versions(t *testing.T, w *archive.Writer, all ...*archive.Version) {
@@ -65,7 +90,11 @@ func versions(t *testing.T, w *archive.Writer, all ...*archive.Version) {
 
 func openStore(t *testing.T, dir string) engine.Engine {
 	t.Helper()
-	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir, CacheBytes: 1 << 20, OnFatal: func(err error) { t.Error(err) }})
+	eng, err := engine.OpenPebble(engine.PebbleConfig{
+		Dir:        dir,
+		CacheBytes: 1 << 20,
+		OnFatal:    func(err error) { t.Error(err) },
+	})
 	must(t, err)
 	t.Cleanup(func() { must(t, eng.Close()) })
 	return eng
@@ -77,15 +106,20 @@ func describe(t *testing.T, eng engine.Engine, id base.RangeID) string {
 	v, err := apply.ReadView(eng, id)
 	must(t, err)
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s revision %d, compacted %d\n", base.KeyspaceID(v.Descriptor.KeyspaceId), v.Counters.Revision, v.Counters.Compacted)
+	fmt.Fprintf(&b, "%s revision %d, compacted %d\n",
+		base.KeyspaceID(v.Descriptor.KeyspaceId), v.Counters.Revision, v.Counters.Compacted)
 	leases, _, err := eval.ReadLeases(eng, id, 0, 100)
 	must(t, err)
 	for _, l := range leases {
 		held, _, err := eval.ReadLeaseKeys(eng, &eval.Env{Range: id}, l.Id, nil, 100)
 		must(t, err)
-		fmt.Fprintf(&b, "lease %x of %d s, grant %d, ending %t, in %d spans, holds %q\n", l.Id, l.Ttl, l.GrantedRevision, l.Ending, len(l.Spans), held)
+		fmt.Fprintf(&b, "lease %x of %d s, grant %d, ending %t, in %d spans, holds %q\n",
+			l.Id, l.Ttl, l.GrantedRevision, l.Ending, len(l.Spans), held)
 	}
-	it, err := eng.NewIter(engine.IterOptions{Lower: apply.Spans(v.Descriptor)[1].Start, Upper: apply.Spans(v.Descriptor)[1].End})
+	it, err := eng.NewIter(engine.IterOptions{
+		Lower: apply.Spans(v.Descriptor)[1].Start,
+		Upper: apply.Spans(v.Descriptor)[1].End,
+	})
 	must(t, err)
 	defer func() { must(t, it.Close()) }()
 	for ok := it.First(); ok; ok = it.Next() {
@@ -102,8 +136,10 @@ func TestRestore(t *testing.T) {
 	eng := openStore(t, dir)
 	id, err := store.ReadIdentity(eng)
 	must(t, err)
-	if id.ClusterId != restored.ClusterID || id.ClusterId == 7 || id.ClusterId == 0 || id.NodeId != 1 || len(id.StoreUuid) != 16 || id.ClusterCreatedUnixMicros != 1000 {
-		t.Errorf("got identity %v, want a new id (%d) with the creation time of the old cluster", id, restored.ClusterID)
+	if id.ClusterId != restored.ClusterID || id.ClusterId == 7 || id.ClusterId == 0 || id.NodeId != 1 ||
+		len(id.StoreUuid) != 16 || id.ClusterCreatedUnixMicros != 1000 {
+		t.Errorf("got identity %v, want a new id (%d) with the creation time of the old cluster",
+			id, restored.ClusterID)
 	}
 	// The missing lease 12 was revoked while the snapshot was taken. It expires, and its keys are deleted.
 	want := `default revision 12, compacted 3
@@ -126,7 +162,8 @@ x at 4000000
 	if got := describe(t, eng, base.FirstFreeID); got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
-	if got := describe(t, eng, base.RangeSys); !strings.Contains(got, "keyspace/shards at ") || !strings.Contains(got, "counter/keyspace at ") {
+	if got := describe(t, eng, base.RangeSys); !strings.Contains(got, "keyspace/shards at ") ||
+		!strings.Contains(got, "counter/keyspace at ") {
 		t.Errorf("sys: got\n%s\nwant the record of the keyspace and its counter", got)
 	}
 }
@@ -155,11 +192,18 @@ func TestRestoreBumpsRevisions(t *testing.T) {
 			t.Errorf("at %d: got\n%s\nwant revision %s", now, got, want)
 		}
 	}
-	_, err := Restore(RestoreConfig{File: writeSnapshot(t), Dir: dir, BumpRevision: 1000, MarkCompacted: true, UnixMicros: func() int64 { return 9_001_000 }})
+	_, err := Restore(RestoreConfig{
+		File:          writeSnapshot(t),
+		Dir:           dir,
+		BumpRevision:  1000,
+		MarkCompacted: true,
+		UnixMicros:    func() int64 { return 9_001_000 },
+	})
 	must(t, err)
 	eng := openStore(t, dir)
 	for id, want := range map[base.RangeID]string{
-		base.RangeDefault: "default revision 1012, compacted 1012\n", base.FirstFreeID: "ks107 revision 9000000, compacted 9000000\n",
+		base.RangeDefault: "default revision 1012, compacted 1012\n",
+		base.FirstFreeID:  "ks107 revision 9000000, compacted 9000000\n",
 	} {
 		if got := describe(t, eng, id); !strings.HasPrefix(got, want) {
 			t.Errorf("%s: got\n%s\nwant it to start with %q", id, got, want)
@@ -204,7 +248,8 @@ func TestFailedRestoreChangesNothing(t *testing.T) {
 	before, err := os.ReadDir(store)
 	must(t, err)
 	var refused *base.Refused
-	if _, err = Restore(RestoreConfig{File: file, Dir: store}); !errors.As(err, &refused) || !strings.Contains(err.Error(), "is not empty") {
+	if _, err = Restore(RestoreConfig{File: file, Dir: store}); !errors.As(err, &refused) ||
+		!strings.Contains(err.Error(), "is not empty") {
 		t.Errorf("restore to an existing store: got error %v, want a refusal", err)
 	}
 	if after, err := os.ReadDir(store); err != nil || len(after) != len(before) {
@@ -212,7 +257,8 @@ func TestFailedRestoreChangesNothing(t *testing.T) {
 	}
 	other := filepath.Join(at, "other-store")
 	must(t, os.Mkdir(other+".restoring", 0o755))
-	if _, err = Restore(RestoreConfig{File: file, Dir: other}); !errors.As(err, &refused) || !strings.Contains(err.Error(), "was interrupted") {
+	if _, err = Restore(RestoreConfig{File: file, Dir: other}); !errors.As(err, &refused) ||
+		!strings.Contains(err.Error(), "was interrupted") {
 		t.Errorf("restore next to an unfinished one: got error %v, want a refusal", err)
 	}
 	if _, err := os.Stat(other + ".restoring"); err != nil {

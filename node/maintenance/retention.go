@@ -22,8 +22,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Retention compacts the history of the ranges that its node leads, as decided by meta/retention: that of clients' keyspaces if a policy is set, and
-// always that of Cairn's own. Each replica removes the compacted versions in the background (node/store).
+// Retention compacts the history of the ranges that its node leads, as decided by meta/retention: that of clients'
+// keyspaces if a policy is set, and always that of Cairn's own. Each replica removes the compacted versions in the
+// background (node/store).
 
 // Store provides the state of this node's replicas.
 type Store interface {
@@ -167,7 +168,8 @@ func (r *Retention) compactAll(due []retention.Decision) {
 		wg.Go(func() {
 			defer func() { <-slots }()
 			if err := r.compact(d); err != nil && r.ctx.Err() == nil {
-				r.cfg.Logger.Warn("cannot compact history; trying again", "range", d.ID, "revision", d.Revision, "error", err)
+				r.cfg.Logger.Warn("cannot compact history; trying again",
+					"range", d.ID, "revision", d.Revision, "error", err)
 			}
 		})
 	}
@@ -184,8 +186,11 @@ func (r *Retention) compact(d retention.Decision) error {
 	}
 	ctx, cancel := context.WithTimeout(r.ctx, base.RequestTimeout)
 	defer cancel()
-	_, err = r.cfg.Router.Write(ctx, base.KeyspaceID(v.Descriptor.KeyspaceId), v.Descriptor.Start, &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: raw}})
-	if status.Convert(err).Message() == status.Convert(rpctypes.ErrGRPCCompacted).Message() { // may come from another node
+	_, err = r.cfg.Router.Write(ctx, base.KeyspaceID(v.Descriptor.KeyspaceId), v.Descriptor.Start, &kvpb.Command{
+		Body: &kvpb.Command_Compaction{Compaction: raw},
+	})
+	// may come from another node
+	if status.Convert(err).Message() == status.Convert(rpctypes.ErrGRPCCompacted).Message() {
 		return nil // a client has compacted it
 	}
 	if err != nil {

@@ -25,7 +25,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// retentionWorld implements the store and the router. It has the replicas of node 1, and records the requested compactions.
+// retentionWorld implements the store and the router. It has the replicas of node 1, and records the requested
+// compactions.
 type retentionWorld struct {
 	t     *testing.T
 	mu    sync.Mutex
@@ -59,7 +60,9 @@ func (w *retentionWorld) SinceCreation() int64 {
 	return (time.Hour + time.Since(w.began)).Microseconds()
 }
 
-func (w *retentionWorld) Write(_ context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+func (w *retentionWorld) Write(
+	_ context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
+) (proto.Message, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, v := range w.views {
@@ -104,10 +107,21 @@ func pass(d time.Duration) {
 }
 
 func newRetentionWorld(t *testing.T) *retentionWorld {
-	w := &retentionWorld{t: t, began: time.Now(), views: map[base.RangeID]*apply.View{}, lead: map[base.RangeID]base.NodeID{}}
-	for id, ks := range map[base.RangeID]base.KeyspaceID{base.RangeSys: base.KeyspaceSys, base.RangeDefault: base.KeyspaceDefault, 100: 100, 101: 101} {
+	w := &retentionWorld{
+		t:     t,
+		began: time.Now(),
+		views: map[base.RangeID]*apply.View{},
+		lead:  map[base.RangeID]base.NodeID{},
+	}
+	for id, ks := range map[base.RangeID]base.KeyspaceID{
+		base.RangeSys:     base.KeyspaceSys,
+		base.RangeDefault: base.KeyspaceDefault,
+		100:               100,
+		101:               101,
+	} {
 		w.views[id] = &apply.View{
-			Descriptor: &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(ks)}, Counters: eval.Counters{Revision: 42, Compacted: -1},
+			Descriptor: &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(ks)},
+			Counters:   eval.Counters{Revision: 42, Compacted: -1},
 		}
 		w.lead[id] = 1
 	}
@@ -162,7 +176,12 @@ func TestRetentionCompactsLedRanges(t *testing.T) {
 func TestRetentionAcceptsClientsCompaction(t *testing.T) {
 	w := newRetentionWorld(t)
 	w.err = rpctypes.ErrGRPCCompacted
-	r, err := NewRetention(RetentionConfig{Policy: retention.Policy{Mode: retention.Revision, Revisions: 10}, Node: 1, Store: w, Router: w})
+	r, err := NewRetention(RetentionConfig{
+		Policy: retention.Policy{Mode: retention.Revision, Revisions: 10},
+		Node:   1,
+		Store:  w,
+		Router: w,
+	})
 	must(t, err)
 	if err := r.compact(retention.Decision{ID: base.RangeDefault, Revision: 32}); err != nil {
 		t.Errorf("revision that a client has compacted: got error %v, want none", err)

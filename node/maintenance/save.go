@@ -19,12 +19,15 @@ import (
 
 // BackupCluster provides the data for a snapshot.
 type BackupCluster interface {
-	// Fix returns the newest revision of a keyspace. All writes up to it are visible, and no more can follow at or below it.
+	// Fix returns the newest revision of a keyspace. All writes up to it are visible, and no more can follow at or
+	// below it.
 	Fix(ctx context.Context, ks base.KeyspaceID) (int64, error)
 	// Descriptor returns the current descriptor of the range that holds key.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
 	// ExportPage reads a page after a position, and returns the start of the next page, or nil after the last.
-	ExportPage(ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest) (*archivepb.ExportResponse, error)
+	ExportPage(
+		ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest,
+	) (*archivepb.ExportResponse, error)
 }
 
 // Source is the cluster to save.
@@ -43,15 +46,17 @@ type keyspaceAt struct {
 	conversion metapb.Conversion
 }
 
-// Save writes a snapshot of the clients' data in a whole cluster to a stream, in the format of kv/archive. It uses memory for a few pages, whatever
-// the size of the data. restore.go creates the store of a new cluster from a snapshot.
+// Save writes a snapshot of the clients' data in a whole cluster to a stream, in the format of kv/archive. It uses
+// memory for a few pages, whatever the size of the data. restore.go creates the store of a new cluster from a snapshot.
 //
-// A snapshot contains `default` and every keyspace created by users, each at one revision: all versions readable there back to the last compaction, and the
-// leases. It contains nothing of Cairn's own: no nodes, policies, operations or range bounds. A cluster restored from it has one node, and a single range
-// per keyspace. Other nodes join it, and large ranges split, as in any new cluster.
+// A snapshot contains `default` and every keyspace created by users, each at one revision: all versions readable there
+// back to the last compaction, and the leases. It contains nothing of Cairn's own: no nodes, policies, operations or
+// range bounds. A cluster restored from it has one node, and a single range per keyspace. Other nodes join it, and
+// large ranges split, as in any new cluster.
 //
-// Revisions, versions and lease ids are preserved, so that clients can continue with those they remember. Revisions of sharded keyspaces are based on the time
-// since the first cluster was created, and stay so. A lease gets its full TTL again once the new cluster has a leader.
+// Revisions, versions and lease ids are preserved, so that clients can continue with those they remember. Revisions of
+// sharded keyspaces are based on the time since the first cluster was created, and stay so. A lease gets its full TTL
+// again once the new cluster has a leader.
 func Save(ctx context.Context, src *Source, w io.Writer) error {
 	spaces, err := fixRevisions(ctx, src)
 	if err != nil {
@@ -83,7 +88,8 @@ func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 		return nil, err
 	}
 	for _, r := range made {
-		if r.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE && r.ShardGroup == nil { // the data of shards is in the database
+		// The data of shards is in the database.
+		if r.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE && r.ShardGroup == nil {
 			spaces = append(spaces, keyspaceAt{id: base.KeyspaceID(r.KeyspaceId), name: r.Name})
 		}
 	}
@@ -123,7 +129,13 @@ func runStep(ctx context.Context, step func(context.Context) error) error {
 
 // save writes a keyspace.
 func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, out *archive.Writer) error {
-	err := out.Keyspace(&archivepb.Keyspace{Name: k.name, Single: k.id.Single(), Conversion: k.conversion, Revision: k.revision, KeyspaceId: uint64(k.id)})
+	err := out.Keyspace(&archivepb.Keyspace{
+		Name:       k.name,
+		Single:     k.id.Single(),
+		Conversion: k.conversion,
+		Revision:   k.revision,
+		KeyspaceId: uint64(k.id),
+	})
 	if err != nil {
 		return err
 	}
@@ -147,7 +159,9 @@ type keyspaceSaver struct {
 }
 
 // page reads a page. It sets the position, so that a page that ends within a range can continue there.
-func (x *keyspaceSaver) page(ctx context.Context, req *archivepb.ExportRequest) (page *archivepb.ExportResponse, err error) {
+func (x *keyspaceSaver) page(
+	ctx context.Context, req *archivepb.ExportRequest,
+) (page *archivepb.ExportResponse, err error) {
 	req.Revision = x.k.revision
 	if req.After == nil {
 		req.After = &rangepb.VersionPosition{Revision: math.MaxInt64} // sorts before the first version of the first key
@@ -160,8 +174,9 @@ func (x *keyspaceSaver) page(ctx context.Context, req *archivepb.ExportRequest) 
 	return page, err
 }
 
-// leases writes the leases of all ranges, each once: they are read in order of their ids, by which they are stored. A lease granted or revoked after the
-// revision may or may not be included. It holds no keys, or is about to lose them (restore.go).
+// leases writes the leases of all ranges, each once: they are read in order of their ids, by which they are stored. A
+// lease granted or revoked after the revision may or may not be included. It holds no keys, or is about to lose them
+// (restore.go).
 func (x *keyspaceSaver) leases(ctx context.Context) error {
 	req := &archivepb.ExportRequest{Leases: true}
 	for {

@@ -20,8 +20,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// SaveHeld writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent snapshot, and b.OnlyNode set. The file records
-// the node, and how far each replica had applied. Each keyspace is saved at the highest revision of its replicas.
+// SaveHeld writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent snapshot,
+// and b.OnlyNode set. The file records the node, and how far each replica had applied. Each keyspace is saved at the
+// highest revision of its replicas.
 func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archivepb.Beginning, w io.Writer) error {
 	held, err := Hold(r, tails, b.ClusterCreatedUnixMicros)
 	if err != nil {
@@ -38,7 +39,8 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 	for _, k := range spaces {
 		replicas := held.Replicas(base.KeyspaceID(k.KeyspaceId))
 		for _, rep := range replicas { // the file lacks the writes that are only in the log
-			if rep.LastWriteUnixMicros, err = store.LastAppliedWrite(r, tails, rep, b.ClusterCreatedUnixMicros); err != nil {
+			if rep.LastWriteUnixMicros, err = store.LastAppliedWrite(r, tails,
+				rep, b.ClusterCreatedUnixMicros); err != nil {
 				return err
 			}
 		}
@@ -66,10 +68,13 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 	}, w)
 }
 
-// heldKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so that the file shows them as missing.
-// Names are stored in `sys`. If the store has no replica of that, only keyspaces with a replica are known, and get a name derived from their id.
+// heldKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so
+// that the file shows them as missing. Names are stored in `sys`. If the store has no replica of that, only keyspaces
+// with a replica are known, and get a name derived from their id.
 func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, error) {
-	spaces := []*archivepb.Keyspace{{Name: base.KeyspaceDefault.String(), Single: true, KeyspaceId: uint64(base.KeyspaceDefault)}}
+	spaces := []*archivepb.Keyspace{
+		{Name: base.KeyspaceDefault.String(), Single: true, KeyspaceId: uint64(base.KeyspaceDefault)},
+	}
 	records, err := sysrecords.Keyspaces(ctx, held)
 	if err != nil {
 		return nil, err
@@ -102,7 +107,9 @@ func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, erro
 // listedReplicas limits the list of a keyspace's replicas, which must fit into a block of the file.
 const listedReplicas = 10_000
 
-func saveHeld(ctx context.Context, r engine.Reader, k *archivepb.Keyspace, replicas []*recoverypb.Replica, out *archive.Writer) error {
+func saveHeld(
+	ctx context.Context, r engine.Reader, k *archivepb.Keyspace, replicas []*recoverypb.Replica, out *archive.Writer,
+) error {
 	views := make([]apply.View, len(replicas))
 	first := eval.FirstCounters()
 	revision, compacted := first.Revision, first.Compacted
@@ -119,7 +126,11 @@ func saveHeld(ctx context.Context, r engine.Reader, k *archivepb.Keyspace, repli
 			continue
 		}
 		k.Replicas = append(k.Replicas, &archivepb.ReplicaCopy{
-			RangeId: d.RangeId, Start: d.Start, End: d.End, AppliedIndex: rep.AppliedIndex, LastWriteUnixMicros: rep.LastWriteUnixMicros,
+			RangeId:             d.RangeId,
+			Start:               d.Start,
+			End:                 d.End,
+			AppliedIndex:        rep.AppliedIndex,
+			LastWriteUnixMicros: rep.LastWriteUnixMicros,
 		})
 	}
 	k.Revision = int64(revision)
@@ -158,7 +169,12 @@ func heldLeases(r engine.Reader, id base.RangeID, out *archive.Writer) error {
 }
 
 func heldVersions(ctx context.Context, r engine.Reader, v *apply.View, out *archive.Writer) error {
-	page := apply.Page{Revision: v.Counters.Revision, Compacted: v.Counters.Compacted, Bytes: archive.ArchivePageBytes, Bulk: v.Bulk}
+	page := apply.Page{
+		Revision:  v.Counters.Revision,
+		Compacted: v.Counters.Compacted,
+		Bytes:     archive.ArchivePageBytes,
+		Bulk:      v.Bulk,
+	}
 	for {
 		got, err := apply.ExportVersions(r, v.Descriptor, page, func(int) error { return ctx.Err() })
 		if err != nil {

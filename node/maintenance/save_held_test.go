@@ -32,7 +32,8 @@ func TestSnapshotOfOneStoreListsKeyspacesWithoutReplica(t *testing.T) {
 	} {
 		raw, err := proto.Marshal(rec)
 		must(t, err)
-		must(t, b.Set(keys.Data(nil, base.KeyspaceSys, sysrecords.KeyspaceKey(rec.Name), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1, Value: raw})))
+		must(t, b.Set(keys.Data(nil, base.KeyspaceSys, sysrecords.KeyspaceKey(rec.Name), 9),
+			eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1, Value: raw})))
 	}
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer
@@ -48,7 +49,8 @@ func TestSnapshotOfOneStoreListsKeyspacesWithoutReplica(t *testing.T) {
 	if want := []string{"default 0", "held 1", "elsewhere 0"}; !slices.Equal(got, want) {
 		t.Fatalf("keyspaces with their numbers of replicas: got %q, want %q", got, want)
 	}
-	if got := describe(t, openStore(t, dir), base.FirstFreeID+1); !strings.HasPrefix(got, "ks108 ") || strings.Count(got, "\n") != 1 {
+	if got := describe(t, openStore(t, dir), base.FirstFreeID+1); !strings.HasPrefix(got, "ks108 ") ||
+		strings.Count(got, "\n") != 1 {
 		t.Errorf("got\n%s\nwant the empty keyspace ks108", got)
 	}
 }
@@ -58,7 +60,9 @@ func TestSnapshotOfOneStoreHoldsLeasesWithManySpans(t *testing.T) {
 	eng := openStore(t, stoppedStore(t))
 	b := eng.NewBatch()
 	must(t, b.Delete(keys.RaftReplicaID(base.RangeSys))) // without sys, the keyspace needs no record
-	spans := slices.Repeat([]*kvpb.LeaseSpan{{Start: bytes.Repeat([]byte("a"), 50), End: bytes.Repeat([]byte("b"), 50)}}, 64)
+	spans := slices.Repeat([]*kvpb.LeaseSpan{
+		{Start: bytes.Repeat([]byte("a"), 50), End: bytes.Repeat([]byte("b"), 50)},
+	}, 64)
 	for id := int64(1); id <= leases; id++ {
 		raw, err := proto.Marshal(&kvpb.LeaseRecord{Id: id, Ttl: 10, GrantedRevision: id, Spans: spans})
 		must(t, err)

@@ -19,7 +19,9 @@ import (
 )
 
 // TakeSurvey reports what a store holds. r must show one instant of it; nodes are the others that the node knows.
-func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord) (*recoverypb.Survey, error) {
+func TakeSurvey(
+	ctx context.Context, r engine.Reader, tails *store.Tails, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord,
+) (*recoverypb.Survey, error) {
 	held, err := Hold(r, tails, id.ClusterCreatedUnixMicros)
 	if err != nil {
 		return nil, err
@@ -49,7 +51,11 @@ func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *me
 	}
 	dropped, err := sysrecords.Tombstones(ctx, held)
 	for _, ks := range dropped { // some of its ranges may have survived, as during the drop
-		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{KeyspaceId: uint64(ks), Name: ks.String(), State: metapb.KeyspaceState_KEYSPACE_STATE_DROPPING})
+		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{
+			KeyspaceId: uint64(ks),
+			Name:       ks.String(),
+			State:      metapb.KeyspaceState_KEYSPACE_STATE_DROPPING,
+		})
 	}
 	return s, err
 }
@@ -76,7 +82,9 @@ func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) err
 
 // Parts cuts a survey into messages of a bounded size.
 func Parts(s *recoverypb.Survey) []*recoverypb.Survey {
-	parts := []*recoverypb.Survey{{ClusterId: s.ClusterId, NodeId: s.NodeId, StoreUuid: s.StoreUuid, Nodes: s.Nodes, Keyspaces: s.Keyspaces}}
+	parts := []*recoverypb.Survey{
+		{ClusterId: s.ClusterId, NodeId: s.NodeId, StoreUuid: s.StoreUuid, Nodes: s.Nodes, Keyspaces: s.Keyspaces},
+	}
 	for c := range slices.Chunk(s.Replicas, partLen) {
 		parts = append(parts, &recoverypb.Survey{Replicas: c})
 	}
@@ -91,9 +99,16 @@ const partLen = 500
 
 // OpenStopped opens the store of a stopped node. The caller closes it.
 func OpenStopped(dir string, readOnly bool, log *slog.Logger) (engine.Engine, *metapb.StoreIdentity, error) {
-	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir, ReadOnly: readOnly, MustExist: true, Logger: log, OnFatal: func(error) {}})
+	eng, err := engine.OpenPebble(engine.PebbleConfig{
+		Dir:       dir,
+		ReadOnly:  readOnly,
+		MustExist: true,
+		Logger:    log,
+		OnFatal:   func(error) {},
+	})
 	if err != nil {
-		return nil, nil, fmt.Errorf("open the store in %s: %w: stop the node that uses it, or connect to the node with --host", dir, err)
+		return nil, nil, fmt.Errorf(
+			"open the store in %s: %w: stop the node that uses it, or connect to the node with --host", dir, err)
 	}
 	id, err := store.ReadIdentity(eng)
 	if err == nil && id.GetClusterId() == 0 {

@@ -27,7 +27,8 @@ type newcomer struct {
 	member      base.NodeID // the member that decides
 	cluster     uint64      // the cluster of that member
 
-	// The reply of the node at the requested address, or the error of the probe. Both are nil if the address was not probed.
+	// The reply of the node at the requested address, or the error of the probe. Both are nil if the address was not
+	// probed.
 	answer   *clusterpb.IdentityResponse
 	probeErr error
 
@@ -40,7 +41,8 @@ type change struct {
 	writes bool               // false if the record is already up to date
 	// addresses is set if the change assigns an id, a name or an address. All such changes are totally ordered.
 	addresses bool
-	// former is the record that held the address before, to be written too: retired if its store was lost, otherwise without an address.
+	// former is the record that held the address before, to be written too: retired if its store was lost, otherwise
+	// without an address.
 	former *metapb.NodeRecord
 }
 
@@ -49,7 +51,13 @@ func newNewcomer(node *metapb.NodeRecord, l *metapb.Lineage, member *metapb.Stor
 	if l == nil {
 		l = &metapb.Lineage{Count: node.Incarnation}
 	}
-	return &newcomer{node: node, lineage: l, member: base.NodeID(member.NodeId), cluster: member.ClusterId, unixMicros: unixMicros}
+	return &newcomer{
+		node:       node,
+		lineage:    l,
+		member:     base.NodeID(member.NodeId),
+		cluster:    member.ClusterId,
+		unixMicros: unixMicros,
+	}
 }
 
 // alive reports whether the node may return under its record.
@@ -62,7 +70,9 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 	}
 	if old := t.byStore(n.node.StoreUuid); old != nil {
 		if !bytes.Equal(old.record.PublicKey, n.node.PublicKey) {
-			return nil, refusef("%s has joined with this store, but with another key: start with an empty store directory", base.NodeID(old.record.NodeId))
+			return nil, refusef(
+				"%s has joined with this store, but with another key: start with an empty store directory",
+				base.NodeID(old.record.NodeId))
 		}
 		if err := n.checkReturn(old.record); err != nil {
 			return nil, err
@@ -76,11 +86,14 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 		}
 		rec := proto.CloneOf(old.record)
 		rec.Address, rec.Locality, rec.Version = n.node.Address, n.node.Locality, n.node.Version
-		rec.Attributes, rec.Agents, rec.DiskBytes, rec.Cpus = n.node.Attributes, n.node.Agents, n.node.DiskBytes, n.node.Cpus
+		rec.Attributes, rec.Agents, rec.DiskBytes, rec.Cpus = n.node.Attributes,
+			n.node.Agents, n.node.DiskBytes, n.node.Cpus
 		rec.Generation++
 		return &change{record: rec, writes: true, addresses: true, former: former}, nil
 	}
-	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, func(r versionedRecord) bool { return bytes.Equal(r.record.PublicKey, n.node.PublicKey) }) {
+	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, func(r versionedRecord) bool {
+		return bytes.Equal(r.record.PublicKey, n.node.PublicKey)
+	}) {
 		return nil, refusef("another node has this store's key: start with an empty store directory")
 	}
 	former, err := n.takeAddress(t, 0)
@@ -125,7 +138,12 @@ func announce(t *nodeTable, n *newcomer) (*change, error) {
 	if err != nil {
 		return nil, refusef("%v", err)
 	}
-	return &change{record: rec, writes: rec != old.record, addresses: moved || rec.Name != old.record.Name, former: former}, nil
+	return &change{
+		record:    rec,
+		writes:    rec != old.record,
+		addresses: moved || rec.Name != old.record.Name,
+		former:    former,
+	}, nil
 }
 
 // announceReason returns the reason to record for a state change by an announcement.
@@ -141,14 +159,30 @@ func announceReason(old, node *metapb.NodeRecord) string {
 func (n *newcomer) newRecord(id uint64, state metapb.NodeState, reason string) *metapb.NodeRecord {
 	node := n.node
 	return &metapb.NodeRecord{
-		NodeId: id, Name: node.Name, NameChosen: node.NameChosen, StoreUuid: node.StoreUuid, Address: node.Address, Locality: node.Locality, Version: node.Version,
-		Incarnation: node.Incarnation, Attributes: node.Attributes, Agents: node.Agents, DiskBytes: node.DiskBytes, Cpus: node.Cpus,
-		PublicKey: node.PublicKey, SealKey: node.SealKey,
-		Start: node.Start, State: state, Generation: 1, Reason: reason, SinceUnixMicros: n.unixMicros,
+		NodeId:          id,
+		Name:            node.Name,
+		NameChosen:      node.NameChosen,
+		StoreUuid:       node.StoreUuid,
+		Address:         node.Address,
+		Locality:        node.Locality,
+		Version:         node.Version,
+		Incarnation:     node.Incarnation,
+		Attributes:      node.Attributes,
+		Agents:          node.Agents,
+		DiskBytes:       node.DiskBytes,
+		Cpus:            node.Cpus,
+		PublicKey:       node.PublicKey,
+		SealKey:         node.SealKey,
+		Start:           node.Start,
+		State:           state,
+		Generation:      1,
+		Reason:          reason,
+		SinceUnixMicros: n.unixMicros,
 	}
 }
 
-// announceFounder creates the record of the node that bootstrapped the cluster. All other nodes got theirs with their id.
+// announceFounder creates the record of the node that bootstrapped the cluster. All other nodes got theirs with their
+// id.
 func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
 	if n.node.NodeId != sysrecords.FounderID {
 		return nil, refusef("%s has no record in this cluster, so its store belongs to another one: "+
@@ -180,11 +214,13 @@ func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
 func OldCopy(node base.NodeID, missing error, source string) error {
 	var m *lineage.Missing
 	if errors.As(missing, &m) && m.Start.DeclaredLost {
-		return refusef("%s was declared lost, and ranges were recovered without it (recorded by %s): its store is outdated; start with "+
-			"an empty store directory and --replace-lost", node, source)
+		return refusef(
+			"%s was declared lost, and ranges were recovered without it (recorded by %s): its store is outdated; start with "+
+				"an empty store directory and --replace-lost", node, source)
 	}
-	return refusef("this store is an older copy of the store of %s: %v (recorded by %s). It lacks votes and writes that %[1]s has "+
-		"acknowledged, and must not be used: start with the newest copy, or with an empty store directory and --replace-lost",
+	return refusef(
+		"this store is an older copy of the store of %s: %v (recorded by %s). It lacks votes and writes that %[1]s has "+
+			"acknowledged, and must not be used: start with the newest copy, or with an empty store directory and --replace-lost",
 		node, missing, source)
 }
 
@@ -201,11 +237,12 @@ func Ended(rec *metapb.NodeRecord) error {
 	return nil
 }
 
-// takeAddress checks that the node may use its address. It returns the updated record of the node that held the address before, or nil. self
-// is the node's own id, or 0 if it has none yet.
+// takeAddress checks that the node may use its address. It returns the updated record of the node that held the address
+// before, or nil. self is the node's own id, or 0 if it has none yet.
 //
-// The probe of the address proves that the former holder is down or elsewhere. A known store then takes the address over, so nodes may swap
-// addresses. A new store may be there by mistake, in place of the holder's store, so an operator has to confirm it.
+// The probe of the address proves that the former holder is down or elsewhere. A known store then takes the address
+// over, so nodes may swap addresses. A new store may be there by mistake, in place of the holder's store, so an
+// operator has to confirm it.
 func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRecord, err error) {
 	address := n.node.Address
 	if errors.Is(n.probeErr, errSilent) {
@@ -213,8 +250,9 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 			"check --advertise and the firewall", n.member, address, n.probeErr)
 	}
 	if n.probeErr != nil {
-		return nil, refusef("%s cannot reach the advertised address %s: %v: use --advertise with an address that every "+
-			"node can reach", n.member, address, n.probeErr)
+		return nil,
+			refusef("%s cannot reach the advertised address %s: %v: use --advertise with an address that every "+
+				"node can reach", n.member, address, n.probeErr)
 	}
 	holder := t.byAddress(address)
 	if holder != nil && holder.record.NodeId == self {
@@ -229,8 +267,9 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 			"give each node a unique address (--advertise)", address, n.answer.StoreUuid)
 	}
 	if theirs, own := n.answer.StartId, n.node.Start.GetId(); theirs != 0 && own != 0 && theirs != own {
-		return nil, refusef("another process, which runs on a copy of this store, responds at address %s: stop one of the two, and "+
-			"delete its store directory", address)
+		return nil, refusef(
+			"another process, which runs on a copy of this store, responds at address %s: stop one of the two, and "+
+				"delete its store directory", address)
 	}
 	if id := n.answer.ClusterId; id != 0 && id != n.cluster {
 		return nil, refusef("the store at %s belongs to cluster %x, not to cluster %x: "+

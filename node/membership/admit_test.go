@@ -52,16 +52,25 @@ func TestAnnounceKeepsFlagsAndEpoch(t *testing.T) {
 		t.Errorf("epoch of the failed node: got %d, want 1", failed.Epoch)
 	}
 	ms[1].stop()
-	ms[1].cfg.Self = &metapb.NodeRecord{Address: ms[1].address, Version: "0.1.0", Attributes: []string{"ssd"}, DiskBytes: 7, Cpus: 3}
+	ms[1].cfg.Self = &metapb.NodeRecord{
+		Address:    ms[1].address,
+		Version:    "0.1.0",
+		Attributes: []string{"ssd"},
+		DiskBytes:  7,
+		Cpus:       3,
+	}
 	ms[1].start()
 	ms[1].mustEnter()
 	if _, err := ms[1].announce(); err != nil {
 		t.Fatal(err)
 	}
 	r := ms[0].record(t, 2)
-	if r.State != metapb.NodeState_NODE_STATE_ACTIVE || r.Epoch != 1 || r.Generation != failed.Generation+1 || !r.Cordoned || !r.Draining ||
+	if r.State != metapb.NodeState_NODE_STATE_ACTIVE || r.Epoch != 1 ||
+		r.Generation != failed.Generation+1 || !r.Cordoned || !r.Draining ||
 		r.Incarnation != 2 || len(r.Attributes) != 1 || r.DiskBytes != 7 || r.Cpus != 3 {
-		t.Errorf("record of the failed node after its restart: got %v, want active at epoch 1, with its flags and its new attributes", r)
+		t.Errorf(
+			"record of the failed node after its restart: got %v, want active at epoch 1, with its flags and its new attributes",
+			r)
 	}
 
 	ms[0].change(t, 2, liveness.Leave)
@@ -86,7 +95,8 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 
 	sys.ambiguous = 1
 	if r := m.change(t, 1, liveness.Cordon); !r.Cordoned || m.record(t, 1).Generation != r.Generation {
-		t.Errorf("change with an ambiguous result: got %v, want it cordoned and equal to the stored %v", r, m.record(t, 1))
+		t.Errorf("change with an ambiguous result: got %v, want it cordoned and equal to the stored %v",
+			r, m.record(t, 1))
 	}
 	tries := 0
 	r, err := Change(t.Context(), m, 1, func(r *metapb.NodeRecord) (*metapb.NodeRecord, error) {
@@ -95,7 +105,8 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 		}
 		return liveness.Apply(r, liveness.Suspected, "why", 1)
 	})
-	if err != nil || tries != 2 || r.Cordoned || r.State != metapb.NodeState_NODE_STATE_SUSPECT || !proto.Equal(r, m.record(t, 1)) {
+	if err != nil || tries != 2 || r.Cordoned || r.State != metapb.NodeState_NODE_STATE_SUSPECT ||
+		!proto.Equal(r, m.record(t, 1)) {
 		t.Errorf("after a concurrent change: got %d tries, %v, error %v; want 2 tries, and both changes", tries, r, err)
 	}
 	var refused *base.Refused
@@ -104,7 +115,8 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 	}
 }
 
-// A new node of a secure cluster trusts only the keys in the records that it receives when it joins. Without that of the founder, it reaches nobody.
+// A new node of a secure cluster trusts only the keys in the records that it receives when it joins. Without that of
+// the founder, it reaches nobody.
 func TestNoNodeJoinsBeforeFounderHasRecord(t *testing.T) {
 	node := &metapb.NodeRecord{Address: "db2:7400", StoreUuid: make([]byte, uuidLen)}
 	n := newNewcomer(node, nil, &metapb.StoreIdentity{ClusterId: 1, NodeId: sysrecords.FounderID}, 1)

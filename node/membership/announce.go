@@ -18,17 +18,22 @@ import (
 // LocalAnnounce is the Announce method of this node's own Registrar, used when no other node is reachable.
 type LocalAnnounce func(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error)
 
-// AnnounceSelf reports the start of this node to the cluster: its address, incarnation and version. It tries the addresses of --join, those of
-// the address book, and then the local registrar, and retries until a member has recorded the start. book returns the current address book.
+// AnnounceSelf reports the start of this node to the cluster: its address, incarnation and version. It tries the
+// addresses of --join, those of the address book, and then the local registrar, and retries until a member has recorded
+// the start. book returns the current address book.
 //
-// A *Refused error is final. Call AnnounceSelf after Run has returned; it blocks as long as the cluster has no majority.
-func (j *Joiner) AnnounceSelf(ctx context.Context, book func() []*metapb.NodeRecord, local LocalAnnounce) (*clusterpb.AnnounceResponse, error) {
+// A *Refused error is final. Call AnnounceSelf after Run has returned; it blocks as long as the cluster has no
+// majority.
+func (j *Joiner) AnnounceSelf(
+	ctx context.Context, book func() []*metapb.NodeRecord, local LocalAnnounce,
+) (*clusterpb.AnnounceResponse, error) {
 	if !j.isMember() {
 		return nil, ErrNotInitialised
 	}
 	id := j.outcome.Identity
 	found, err := j.findMembers(ctx)
-	if err != nil && !j.announced.Load() { // once the cluster has accepted this start, a wrong address in --join must not stop the node
+	// once the cluster has accepted this start, a wrong address in --join must not stop the node
+	if err != nil && !j.announced.Load() {
 		return nil, err
 	}
 	node := j.self()
@@ -58,8 +63,8 @@ func (j *Joiner) AnnounceSelf(ctx context.Context, book func() []*metapb.NodeRec
 	}
 }
 
-// Seek probes the addresses of --join for nodes of this cluster, calls JoinConfig.Found for each, and returns their addresses. It is for members
-// that may already serve requests, so it logs errors instead of returning them.
+// Seek probes the addresses of --join for nodes of this cluster, calls JoinConfig.Found for each, and returns their
+// addresses. It is for members that may already serve requests, so it logs errors instead of returning them.
 func (j *Joiner) Seek(ctx context.Context) (found []string) {
 	found, err := j.findMembers(ctx)
 	if err != nil && ctx.Err() == nil {
@@ -68,8 +73,8 @@ func (j *Joiner) Seek(ctx context.Context) (found []string) {
 	return found
 }
 
-// findMembers returns an error if a configured address belongs to another cluster, because then either the store or the address is wrong. An address
-// resolved from a name only causes a warning, because DNS may be stale.
+// findMembers returns an error if a configured address belongs to another cluster, because then either the store or the
+// address is wrong. An address resolved from a name only causes a warning, because DNS may be stale.
 func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 	if !j.isMember() {
 		return nil, ErrNotInitialised
@@ -96,15 +101,18 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 	// A secure node of another cluster does not tell its identity, so it looks like one that has not joined yet.
 	if j.wasMember && len(found) == 0 && len(seen.rejected) > 0 {
 		j.warnRejected.Do(func() {
-			j.cfg.Logger.Warn("the nodes of --join are not in this store's cluster: they belong to another one, or have not joined yet",
+			j.cfg.Logger.Warn(
+				"the nodes of --join are not in this store's cluster: they belong to another one, or have not joined yet",
 				"cluster", fmt.Sprintf("%x", id.ClusterId), "reason", strings.Join(seen.rejected, ", "),
-				"remedy", "if this store was created by mistake, stop the node, and start it with an empty store directory")
+				"remedy",
+				"if this store was created by mistake, stop the node, and start it with an empty store directory")
 		})
 	}
 	return found, nil
 }
 
-// announceTo returns the addresses to try: first those where members were just found, then those of the address book, each in random order.
+// announceTo returns the addresses to try: first those where members were just found, then those of the address book,
+// each in random order.
 func (j *Joiner) announceTo(found []string, book []*metapb.NodeRecord) []string {
 	var had []string
 	for _, n := range book {
@@ -119,8 +127,11 @@ func (j *Joiner) announceTo(found []string, book []*metapb.NodeRecord) []string 
 	return slices.DeleteFunc(append(found, had...), func(a string) bool { return a == j.cfg.Self.Address })
 }
 
-// announceRound tries the addresses in order until one responds. A refusal is final, because it comes from this cluster.
-func (j *Joiner) announceRound(ctx context.Context, addresses []string, req *clusterpb.AnnounceRequest, local LocalAnnounce) (*clusterpb.AnnounceResponse, error) {
+// announceRound tries the addresses in order until one responds. A refusal is final, because it comes from this
+// cluster.
+func (j *Joiner) announceRound(
+	ctx context.Context, addresses []string, req *clusterpb.AnnounceRequest, local LocalAnnounce,
+) (*clusterpb.AnnounceResponse, error) {
 	var errs []error
 	try := func(where string, call LocalAnnounce) (*clusterpb.AnnounceResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, j.cfg.CallTimeout)
@@ -145,8 +156,8 @@ func (j *Joiner) announceRound(ctx context.Context, addresses []string, req *clu
 	return nil, errors.Join(errs...)
 }
 
-// announceAt announces to the node at the address if it belongs to this cluster. Otherwise it returns a retryable error, because an old address
-// may have been reassigned.
+// announceAt announces to the node at the address if it belongs to this cluster. Otherwise it returns a retryable
+// error, because an old address may have been reassigned.
 func (j *Joiner) announceAt(address string) LocalAnnounce {
 	return func(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 		conn, err := j.cfg.Dial(address)

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// backoff computes the delay between two rounds. It grows by half each time up to a maximum, with 25 % jitter either way, so that nodes that
-// were started together do not stay synchronized.
+// backoff computes the delay between two rounds. It grows by half each time up to a maximum, with 25 % jitter either
+// way, so that nodes that were started together do not stay synchronized.
 type backoff struct{ wait, max time.Duration }
 
 func newBackoff(first, most time.Duration) *backoff { return &backoff{wait: first, max: most} }

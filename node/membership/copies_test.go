@@ -65,7 +65,8 @@ func TestUnacknowledgedStartsAreKnown(t *testing.T) {
 	}
 }
 
-// A copy that was taken before the store joined has no node id yet. It must not get the id of the node that joined with the original.
+// A copy that was taken before the store joined has no node id yet. It must not get the id of the node that joined with
+// the original.
 func TestCloneDoesNotJoinUnderTheSameID(t *testing.T) {
 	w := newWorld(t)
 	first := w.cluster(1)[0]
@@ -102,8 +103,8 @@ func TestNodesMaySwapAddresses(t *testing.T) {
 	}
 }
 
-// A node that is down loses its address to another one that the cluster knows. A new store at that address has to be confirmed, and
-// then takes the place of the node that had it last.
+// A node that is down loses its address to another one that the cluster knows. A new store at that address has to be
+// confirmed, and then takes the place of the node that had it last.
 func TestNodeThatIsDownLosesItsAddress(t *testing.T) {
 	w := newWorld(t)
 	ms := w.cluster(3)

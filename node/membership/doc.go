@@ -1,49 +1,54 @@
 // Package membership makes a node a member of a cluster, and tracks which members are healthy.
 //
-// Members combines the parts that a member runs. Registry holds the records and addresses of all nodes, and Gossip spreads them. Monitor sends
-// heartbeats, and on the leader of `sys` judges them (meta/liveness). Witness refuses old copies of a store (meta/lineage).
+// Members combines the parts that a member runs. Registry holds the records and addresses of all nodes, and Gossip
+// spreads them. Monitor sends heartbeats, and on the leader of `sys` judges them (meta/liveness). Witness refuses old
+// copies of a store (meta/lineage).
 //
-// A node joins once, to get its id. It announces itself, to update its record, at every start and after it was declared failed. Until then, Fence
-// keeps it from serving.
+// A node joins once, to get its id. It announces itself, to update its record, at every start and after it was declared
+// failed. Until then, Fence keeps it from serving.
 //
 // # Joining
 //
-// Joiner is the side of the joining node: it bootstraps a cluster on an operator's request (Init), bootstraps one together with an expected
-// number of nodes, or asks the addresses of --join until a member admits it. Registrar is the side of the members: it allocates node ids and
-// maintains the node records in `sys`.
+// Joiner is the side of the joining node: it bootstraps a cluster on an operator's request (Init), bootstraps one
+// together with an expected number of nodes, or asks the addresses of --join until a member admits it. Registrar is the
+// side of the members: it allocates node ids and maintains the node records in `sys`.
 //
 // # At most one cluster
 //
-// One node bootstraps the cluster, with a single durable write to its own store. Two nodes that are meant for the same cluster must not both
-// do so. Therefore a candidate first asks every node that it can reach for its consent. A node
+// One node bootstraps the cluster, with a single durable write to its own store. Two nodes that are meant for the same
+// cluster must not both do so. Therefore a candidate first asks every node that it can reach for its consent. A node
 //
 //   - holds at most one consent at a time, and persists it before it replies;
 //   - is bound by its own consent: it bootstraps only while it consents to itself;
-//   - revokes a consent in favor of a better candidate only after the former candidate has consented to the better one too, and so can no
-//     longer bootstrap.
+//   - revokes a consent in favor of a better candidate only after the former candidate has consented to the better one
+//     too, and so can no longer bootstrap.
 //
-// Candidates are totally ordered: an operator's init precedes --bootstrap-expect, then the lower address wins. All nodes agree on the order, so
-// if all expected nodes are reachable, exactly one candidate collects every consent.
+// Candidates are totally ordered: an operator's init precedes --bootstrap-expect, then the lower address wins. All
+// nodes agree on the order, so if all expected nodes are reachable, exactly one candidate collects every consent.
 //
-// Faults: a crash loses no consent, because consents are persisted first. An unreachable node delays the bootstrap but never causes a second
-// one. If a candidate loses its store, the nodes that consented to it keep their consent, report it, and name the remedy. Two operators who
-// each init a node that cannot reach the other create two clusters. Nothing can prevent that; the first node that sees both refuses to choose.
+// Faults: a crash loses no consent, because consents are persisted first. An unreachable node delays the bootstrap but
+// never causes a second one. If a candidate loses its store, the nodes that consented to it keep their consent, report
+// it, and name the remedy. Two operators who each init a node that cannot reach the other create two clusters. Nothing
+// can prevent that; the first node that sees both refuses to choose.
 //
 // # Names in DNS
 //
-// Names in --join are resolved again in every round, and different nodes may get different answers: stale ones, some of the records, none. The
-// rules above do not depend on the list. A candidate needs the consent of at least as many stores as are expected, including its own, told
-// apart by their uuids; and a store has one consent to give. So two clusters need two disjoint sets of stores, twice the expected number. As
-// long as fewer stores than that are started with --bootstrap-expect N, at most one cluster is created, whatever DNS answers. (The same holds
-// for a list of addresses: N should be more than half of them.) Missing DNS records only cause delay. That is why N = 1 cannot be combined with
-// a name, where the first failed lookup would create a cluster, and why nodes that are added later are started without --bootstrap-expect.
+// Names in --join are resolved again in every round, and different nodes may get different answers: stale ones, some of
+// the records, none. The rules above do not depend on the list. A candidate needs the consent of at least as many
+// stores as are expected, including its own, told apart by their uuids; and a store has one consent to give. So two
+// clusters need two disjoint sets of stores, twice the expected number. As long as fewer stores than that are started
+// with --bootstrap-expect N, at most one cluster is created, whatever DNS answers. (The same holds for a list of
+// addresses: N should be more than half of them.) Missing DNS records only cause delay. That is why N = 1 cannot be
+// combined with a name, where the first failed lookup would create a cluster, and why nodes that are added later are
+// started without --bootstrap-expect.
 //
-// An address that was resolved from a name may meanwhile belong to another cluster. So a node that finds two clusters through names waits and
-// retries, whereas it refuses configured addresses of two clusters; and a member does not stop because of it.
+// An address that was resolved from a name may meanwhile belong to another cluster. So a node that finds two clusters
+// through names waits and retries, whereas it refuses configured addresses of two clusters; and a member does not stop
+// because of it.
 //
 // # One id, one store, one address
 //
-// A member allocates an id in one transaction on `sys`: it compares the node counter, and writes the counter and the record. Every change of an
-// address writes the counter too, which orders all such changes. A store that asks twice gets the same id twice. Before an address is recorded,
-// the member checks which node answers there.
+// A member allocates an id in one transaction on `sys`: it compares the node counter, and writes the counter and the
+// record. Every change of an address writes the counter too, which orders all such changes. A store that asks twice
+// gets the same id twice. Before an address is recorded, the member checks which node answers there.
 package membership

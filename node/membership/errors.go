@@ -18,7 +18,8 @@ func (e *Refused) Error() string { return e.Reason }
 var ErrNotInitialised = errors.New(
 	"this node is not part of a cluster yet: run cairn init, or start it with --join")
 
-// Joining is returned for requests that only a member can serve, by a node that is looking for its cluster. A later retry may succeed.
+// Joining is returned for requests that only a member can serve, by a node that is looking for its cluster. A later
+// retry may succeed.
 type Joining struct{ Reason string }
 
 // joiningText starts the message of a Joining. Nodes and commands of other versions recognize it: do not change it.
@@ -38,8 +39,8 @@ func refusef(format string, args ...any) error {
 	return &Refused{Reason: fmt.Sprintf(format, args...)}
 }
 
-// fromWire converts a gRPC status back to Refused if it was one. All other errors are retryable: an overloaded, stopping or uninitialized node,
-// or a broken connection.
+// fromWire converts a gRPC status back to Refused if it was one. All other errors are retryable: an overloaded,
+// stopping or uninitialized node, or a broken connection.
 func fromWire(err error) error {
 	s, ok := status.FromError(err)
 	if !ok {

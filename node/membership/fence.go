@@ -14,11 +14,13 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Fence decides whether this node may serve clients. A node does not serve before the cluster has registered its start. If it learns of a higher epoch
-// than its own, it stops serving until it has announced itself again. A node that was removed or replaced never serves again. Its replicas continue
-// meanwhile: what Raft allows them to do is safe, and they are removed like any others.
+// Fence decides whether this node may serve clients. A node does not serve before the cluster has registered its start.
+// If it learns of a higher epoch than its own, it stops serving until it has announced itself again. A node that was
+// removed or replaced never serves again. Its replicas continue meanwhile: what Raft allows them to do is safe, and
+// they are removed like any others.
 //
-// The clients are those of Cairn's API. The database's shards do not consult the Fence: their leaders depend only on their leases.
+// The clients are those of Cairn's API. The database's shards do not consult the Fence: their leaders depend only on
+// their leases.
 //
 // The node stores an epoch before it serves under it, so a restarted process knows the epoch.
 type Fence struct {
@@ -47,10 +49,11 @@ func newBarrier(reason string) *barrier {
 type FenceHost interface {
 	// SetEpoch stores the epoch before the node serves under it.
 	SetEpoch(epoch uint64) error
-	// AnnounceSelf announces this node to the cluster until it is registered, and returns the record. A *Refused is final.
-	// A *base.Fenced says why the node must not serve yet, and is followed by another call.
+	// AnnounceSelf announces this node to the cluster until it is registered, and returns the record. A *Refused is
+	// final. A *base.Fenced says why the node must not serve yet, and is followed by another call.
 	AnnounceSelf(context.Context) (*metapb.NodeRecord, error)
-	// OnServing is called when the node starts or stops serving, OnFinal when it will never serve again. Neither may block or call the Fence.
+	// OnServing is called when the node starts or stops serving, OnFinal when it will never serve again. Neither may
+	// block or call the Fence.
 	OnServing(bool)
 	OnFinal(error)
 	// DrainClients lets the clients of a decommissioned node finish their requests, and then calls done. It must not
@@ -69,7 +72,8 @@ type FenceConfig struct {
 // NewFence returns a closed fence, because the node has just started.
 func NewFence(cfg FenceConfig) *Fence {
 	f := &Fence{cfg: cfg, again: make(chan struct{}, 1), epoch: cfg.Epoch, heard: cfg.Epoch}
-	f.closed.Store(newBarrier(fmt.Sprintf("%s has just started: it does not serve until a quorum of sys has recorded the start", cfg.Node)))
+	f.closed.Store(newBarrier(
+		fmt.Sprintf("%s has just started: it does not serve until a quorum of sys has recorded the start", cfg.Node)))
 	f.again <- struct{}{}
 	return f
 }
@@ -82,8 +86,8 @@ func (f *Fence) Check() error {
 	return nil
 }
 
-// Await is like Check, but waits until the node serves or ctx ends. A node that has just started, or was declared failed by mistake, usually serves
-// again within moments. Await returns at once if the node never serves again.
+// Await is like Check, but waits until the node serves or ctx ends. A node that has just started, or was declared
+// failed by mistake, usually serves again within moments. Await returns at once if the node never serves again.
 func (f *Fence) Await(ctx context.Context) error {
 	for {
 		b := f.closed.Load()
@@ -108,7 +112,8 @@ func (f *Fence) Epoch() uint64 {
 	return f.epoch
 }
 
-// Run announces the node at its start, and whenever it has to be announced again. It returns when ctx ends or the node can never serve again.
+// Run announces the node at its start, and whenever it has to be announced again. It returns when ctx ends or the node
+// can never serve again.
 func (f *Fence) Run(ctx context.Context) {
 	for {
 		select {
@@ -198,13 +203,16 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 	reason := fmt.Sprintf("%s was declared failed at %s (%s): it does not serve until it has announced itself again",
 		f.cfg.Node, time.UnixMicro(r.SinceUnixMicros).UTC().Format(time.RFC3339), r.Reason)
 	if r.State != metapb.NodeState_NODE_STATE_FAILED {
-		reason = fmt.Sprintf("%s was declared failed, which raised its epoch to %d: it does not serve until it has announced itself again", f.cfg.Node, r.Epoch)
+		reason = fmt.Sprintf(
+			"%s was declared failed, which raised its epoch to %d: it does not serve until it has announced itself again",
+			f.cfg.Node, r.Epoch)
 	}
 	f.close(newBarrier(reason))
 	f.requestAnnounce()
 }
 
-// Reannounce makes the node announce itself while it continues to serve. It is called when no node answers, because this node may have been removed.
+// Reannounce makes the node announce itself while it continues to serve. It is called when no node answers, because
+// this node may have been removed.
 func (f *Fence) Reannounce() {
 	f.force.Store(true)
 	f.requestAnnounce()

@@ -28,7 +28,13 @@ type announced struct {
 }
 
 func newFenceWorld(t *testing.T, epoch uint64) *fenceWorld {
-	w := &fenceWorld{t: t, announced: make(chan announced), stored: epoch, serving: make(chan bool, 100), final: make(chan error, 100)}
+	w := &fenceWorld{
+		t:         t,
+		announced: make(chan announced),
+		stored:    epoch,
+		serving:   make(chan bool, 100),
+		final:     make(chan error, 100),
+	}
 	w.Fence = NewFence(FenceConfig{Node: 3, Epoch: epoch, Host: w, Logger: slog.New(slog.DiscardHandler)})
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
@@ -78,7 +84,13 @@ func await[T any](t *testing.T, c <-chan T) (x T) {
 }
 
 func record(state metapb.NodeState, epoch uint64) *metapb.NodeRecord {
-	return &metapb.NodeRecord{NodeId: 3, State: state, Epoch: epoch, Reason: "nobody heard it", SinceUnixMicros: 1_700_000_000_000_000}
+	return &metapb.NodeRecord{
+		NodeId:          3,
+		State:           state,
+		Epoch:           epoch,
+		Reason:          "nobody heard it",
+		SinceUnixMicros: 1_700_000_000_000_000,
+	}
 }
 
 const left = metapb.NodeState_NODE_STATE_LEFT
@@ -98,7 +110,8 @@ func (w *fenceWorld) expectOpen(when string, epoch uint64) {
 	}
 }
 
-// The fence is closed at the start and after the node learned of a higher epoch, until the cluster has registered the node.
+// The fence is closed at the start and after the node learned of a higher epoch, until the cluster has registered the
+// node.
 func TestFenceOpensAfterAnnouncement(t *testing.T) {
 	w := newFenceWorld(t, 2)
 	w.expectClosed("has just started")
@@ -116,7 +129,8 @@ func TestFenceOpensAfterAnnouncement(t *testing.T) {
 	if await(t, w.serving) {
 		t.Error("node serves after it was declared failed")
 	}
-	w.expectClosed("n3 was declared failed at 2023-11-14T22:13:20Z (nobody heard it): it does not serve until it has announced itself again")
+	w.expectClosed(
+		"n3 was declared failed at 2023-11-14T22:13:20Z (nobody heard it): it does not serve until it has announced itself again")
 	w.announced <- announced{record: record(active, 3)}
 	await(t, w.serving)
 	w.expectOpen("after the second announcement", 3)
@@ -195,7 +209,8 @@ func TestRemovedNodeNeverServesAgain(t *testing.T) {
 	}
 }
 
-// A node whose heartbeats are not answered announces itself again, and learns whether it was removed. It serves meanwhile.
+// A node whose heartbeats are not answered announces itself again, and learns whether it was removed. It serves
+// meanwhile.
 func TestReannounceKeepsServing(t *testing.T) {
 	w := newFenceWorld(t, 0)
 	w.announced <- announced{record: record(active, 0)}

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Gauges measures how busy a node is. It belongs to one goroutine, which reads it about once per liveness.HeartbeatInterval. Values that take more than a
-// few microseconds to read are read less often.
+// Gauges measures how busy a node is. It belongs to one goroutine, which reads it about once per
+// liveness.HeartbeatInterval. Values that take more than a few microseconds to read are read less often.
 type Gauges struct {
 	cfg   GaugesConfig
 	syncs *histogram.Window
@@ -46,7 +46,13 @@ type GaugesConfig struct {
 
 // NewGauges returns Gauges that measure from now on.
 func NewGauges(cfg GaugesConfig) *Gauges {
-	return &Gauges{cfg: cfg, syncs: histogram.NewWindow(cfg.Store.Syncs()), puts: histogram.NewWindow(cfg.Puts), at: cfg.Store.Now(), cpu: platform.CPUTime()}
+	return &Gauges{
+		cfg:   cfg,
+		syncs: histogram.NewWindow(cfg.Store.Syncs()),
+		puts:  histogram.NewWindow(cfg.Puts),
+		at:    cfg.Store.Now(),
+		cpu:   platform.CPUTime(),
+	}
 }
 
 // Load reads all gauges. late is how late the caller's own timer was.
@@ -58,8 +64,12 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	sn := g.cfg.Store.SnapshotStats()
 	moved := sn.BytesSent + sn.BytesReceived
 	l := &metapb.NodeLoad{
-		Replicas: uint64(g.cfg.Store.Replicas()[g.cfg.Node]), Leaders: uint64(leaders), RequestsPerSecond: math.Round(g.cfg.Store.RequestRate()*10) / 10,
-		SnapshotsSending: sn.Sending, SnapshotsReceiving: sn.Receiving, SnapshotBytesPerSecond: uint64(float64(moved-g.snapshots) / elapsed.Seconds()),
+		Replicas:               uint64(g.cfg.Store.Replicas()[g.cfg.Node]),
+		Leaders:                uint64(leaders),
+		RequestsPerSecond:      math.Round(g.cfg.Store.RequestRate()*10) / 10,
+		SnapshotsSending:       sn.Sending,
+		SnapshotsReceiving:     sn.Receiving,
+		SnapshotBytesPerSecond: uint64(float64(moved-g.snapshots) / elapsed.Seconds()),
 	}
 	g.snapshots = moved
 	cpu := platform.CPUTime()
@@ -85,7 +95,8 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	return l
 }
 
-// readSizes reads the sizes from the engine and the file system now and then. After an error the old value remains; 0 means unknown.
+// readSizes reads the sizes from the engine and the file system now and then. After an error the old value remains; 0
+// means unknown.
 func (g *Gauges) readSizes(now base.Instant) {
 	if g.sized != 0 && now.Sub(g.sized) < loadSizesInterval {
 		return

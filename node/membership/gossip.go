@@ -68,12 +68,12 @@ func (c *GossipConfig) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Gossip spreads what each node reports about itself: its address, its version and its record. It uses the support class of the
-// transport, a few hundred bytes now and then, also between nodes that share no range, and while no range has a leader. So once one node knows the
-// address of another, soon all do, wherever that node has moved.
+// Gossip spreads what each node reports about itself: its address, its version and its record. It uses the support
+// class of the transport, a few hundred bytes now and then, also between nodes that share no range, and while no range
+// has a leader. So once one node knows the address of another, soon all do, wherever that node has moved.
 //
-// A node owns its entry and versions it by its incarnation, and within that by a counter. The newest version wins, so neither the path nor the number
-// of deliveries matters. Other nodes forward entries unchanged.
+// A node owns its entry and versions it by its incarnation, and within that by a counter. The newest version wins, so
+// neither the path nor the number of deliveries matters. Other nodes forward entries unchanged.
 //
 // The messages, and the answers to them:
 //
@@ -82,15 +82,18 @@ func (c *GossipConfig) Validate() error {
 //	IDs of entries                                    →  those entries
 //	entries                                           →  nothing
 //
-// So two nodes with the same entries send one small frame every few seconds, and no chain of answers is longer than three. The size of a frame is
-// limited: a later checksum shows that entries which did not fit are missing. A lost frame costs a round.
+// So two nodes with the same entries send one small frame every few seconds, and no chain of answers is longer than
+// three. The size of a frame is limited: a later checksum shows that entries which did not fit are missing. A lost
+// frame costs a round.
 //
-// A node gossips with few others: those at distances 1, 2, 4 … on the ring of node IDs, so that each node has a logarithmic number of streams, and
-// news reaches all nodes in as many steps. If one of those cannot be reached, it picks a random node that it knows instead. It answers every sender.
-// If it reaches no node, or hears nothing, it calls GossipHost.Seek to look for addresses elsewhere.
+// A node gossips with few others: those at distances 1, 2, 4 … on the ring of node IDs, so that each node has a
+// logarithmic number of streams, and news reaches all nodes in as many steps. If one of those cannot be reached, it
+// picks a random node that it knows instead. It answers every sender. If it reaches no node, or hears nothing, it calls
+// GossipHost.Seek to look for addresses elsewhere.
 //
-// Correctness does not depend on gossip: records are ordered by their own generation (the node registry), and a connection verifies
-// that the intended node is at an address. Gossip of other clusters does not arrive, because the transport rejects their nodes.
+// Correctness does not depend on gossip: records are ordered by their own generation (the node registry), and a
+// connection verifies that the intended node is at an address. Gossip of other clusters does not arrive, because the
+// transport rejects their nodes.
 //
 // One goroutine sends and receives the frames. All methods may be called from any goroutine, and only Stop blocks.
 type Gossip struct {
@@ -125,8 +128,15 @@ func NewGossip(cfg GossipConfig) (*Gossip, error) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	return &Gossip{
-		cfg: cfg, inbox: make(chan received, gossipInbox), meet: make(chan base.NodeID, gossipInbox), wake: make(chan struct{}, 1),
-		state: newState(cfg.Node, cfg.Incarnation), rand: base.NewRand(cfg.Seed), seeks: make(chan struct{}, 1), ctx: ctx, cancel: cancel,
+		cfg:    cfg,
+		inbox:  make(chan received, gossipInbox),
+		meet:   make(chan base.NodeID, gossipInbox),
+		wake:   make(chan struct{}, 1),
+		state:  newState(cfg.Node, cfg.Incarnation),
+		rand:   base.NewRand(cfg.Seed),
+		seeks:  make(chan struct{}, 1),
+		ctx:    ctx,
+		cancel: cancel,
 	}, nil
 }
 
@@ -290,7 +300,8 @@ func (g *Gossip) receive(r received) (urgent bool) {
 		g.send(r.from, answer)
 	}
 	for _, e := range news {
-		g.cfg.Host.OnNodeInfo(base.NodeID(e.Version.NodeId), base.Incarnation(e.Version.Incarnation), e.Address, e.Record)
+		g.cfg.Host.OnNodeInfo(base.NodeID(e.Version.NodeId),
+			base.Incarnation(e.Version.Incarnation), e.Address, e.Record)
 	}
 	return urgent
 }

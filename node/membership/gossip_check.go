@@ -9,11 +9,12 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// check returns an error if a frame from another node is invalid. The whole frame is dropped: its sender has another version, or is broken, and valid
-// entries arrive by other paths.
+// check returns an error if a frame from another node is invalid. The whole frame is dropped: its sender has another
+// version, or is broken, and valid entries arrive by other paths.
 func check(g *rangepb.Gossip) error {
 	if len(g.Digest) > gossipDigest || len(g.Wants) > gossipDigest {
-		return fmt.Errorf("%d versions and %d wanted nodes exceed the limit of %d", len(g.Digest), len(g.Wants), gossipDigest)
+		return fmt.Errorf("%d versions and %d wanted nodes exceed the limit of %d",
+			len(g.Digest), len(g.Wants), gossipDigest)
 	}
 	size := 0
 	for _, e := range g.Entries {
@@ -31,7 +32,8 @@ func check(g *rangepb.Gossip) error {
 			return err
 		}
 		if v.NodeId <= last || v.NodeId < g.DigestFrom || v.NodeId > g.DigestTo {
-			return fmt.Errorf("digest from %d to %d: node %d after %d is out of order or out of range", g.DigestFrom, g.DigestTo, v.NodeId, last)
+			return fmt.Errorf("digest from %d to %d: node %d after %d is out of order or out of range",
+				g.DigestFrom, g.DigestTo, v.NodeId, last)
 		}
 		last = v.NodeId
 	}
@@ -40,7 +42,8 @@ func check(g *rangepb.Gossip) error {
 
 func checkVersion(v *rangepb.GossipVersion) error {
 	if v.GetNodeId() == 0 || v.GetIncarnation() == 0 || v.GetSeq() == 0 {
-		return fmt.Errorf("invalid version: node %d, incarnation %d, seq %d", v.GetNodeId(), v.GetIncarnation(), v.GetSeq())
+		return fmt.Errorf("invalid version: node %d, incarnation %d, seq %d",
+			v.GetNodeId(), v.GetIncarnation(), v.GetSeq())
 	}
 	return nil
 }

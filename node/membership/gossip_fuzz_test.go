@@ -18,10 +18,23 @@ func FuzzGossip(f *testing.F) {
 	for _, g := range []*rangepb.Gossip{
 		{},
 		{Sum: 7},
-		{Entries: []*rangepb.GossipEntry{{Version: version(3), Address: "c:1", Record: &metapb.NodeRecord{NodeId: 3}, Load: &metapb.NodeLoad{CpuPermille: 1}}}},
+		{
+			Entries: []*rangepb.GossipEntry{
+				{
+					Version: version(3),
+					Address: "c:1",
+					Record:  &metapb.NodeRecord{NodeId: 3},
+					Load:    &metapb.NodeLoad{CpuPermille: 1},
+				},
+			},
+		},
 		{Entries: []*rangepb.GossipEntry{{Version: version(3), Address: "c:1", Record: &metapb.NodeRecord{NodeId: 4}}}},
 		{Entries: []*rangepb.GossipEntry{{Version: version(3), Address: ":1"}}},
-		{Entries: []*rangepb.GossipEntry{{Version: version(3), Address: "c:1", Load: &metapb.NodeLoad{RequestsPerSecond: math.NaN()}}}},
+		{
+			Entries: []*rangepb.GossipEntry{
+				{Version: version(3), Address: "c:1", Load: &metapb.NodeLoad{RequestsPerSecond: math.NaN()}},
+			},
+		},
 		{Entries: []*rangepb.GossipEntry{{}, nil}},
 		{DigestTo: math.MaxUint64, Digest: []*rangepb.GossipVersion{version(1), version(2), version(9)}},
 		{DigestFrom: 5, DigestTo: 3, Digest: []*rangepb.GossipVersion{version(4)}},

@@ -6,8 +6,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// partners returns the nodes with which a node gossips if all can be reached: those at distances 1, 2, 4 … in both directions on the ring of all IDs.
-// nodes are the others, ascending.
+// partners returns the nodes with which a node gossips if all can be reached: those at distances 1, 2, 4 … in both
+// directions on the ring of all IDs. nodes are the others, ascending.
 func partners(self base.NodeID, nodes []base.NodeID) (out []base.NodeID) {
 	at, _ := slices.BinarySearch(nodes, self)
 	n := len(nodes) + 1

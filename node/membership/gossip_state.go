@@ -13,22 +13,27 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// state has what a node has heard, and decides what it sends. It is stepped: it has no clock, I/O or randomness of its own.
+// state has what a node has heard, and decides what it sends. It is stepped: it has no clock, I/O or randomness of its
+// own.
 type state struct {
 	self    base.NodeID
 	own     *rangepb.GossipEntry
 	entries map[base.NodeID]*rangepb.GossipEntry // including own
 	gone    map[base.NodeID]bool                 // nodes that can never return: their entries are dropped
 	news    map[base.NodeID]int                  // number of frames that still have to carry the entry unasked
-	urgent  int                                  // number of frames that should not wait: a node is new, has moved or has changed
-	page    base.NodeID                          // start of the next digest, if not all versions fit into one
-	sum     uint64                               // checksum of the versions of entries
+	// number of frames that should not wait: a node is new, has moved or has changed
+	urgent int
+	page   base.NodeID // start of the next digest, if not all versions fit into one
+	sum    uint64      // checksum of the versions of entries
 }
 
 func newState(self base.NodeID, inc base.Incarnation) *state {
 	return &state{
-		self: self, entries: make(map[base.NodeID]*rangepb.GossipEntry), gone: make(map[base.NodeID]bool), news: make(map[base.NodeID]int),
-		own: &rangepb.GossipEntry{Version: &rangepb.GossipVersion{NodeId: uint64(self), Incarnation: uint64(inc)}},
+		self:    self,
+		entries: make(map[base.NodeID]*rangepb.GossipEntry),
+		gone:    make(map[base.NodeID]bool),
+		news:    make(map[base.NodeID]int),
+		own:     &rangepb.GossipEntry{Version: &rangepb.GossipVersion{NodeId: uint64(self), Incarnation: uint64(inc)}},
 	}
 }
 
@@ -73,8 +78,8 @@ func (s *state) forget(id base.NodeID) {
 	}
 }
 
-// open returns the first frame of an exchange; call markSent if it was sent. In a hurry it has changes only, because the checksums of all nodes
-// differ then.
+// open returns the first frame of an exchange; call markSent if it was sent. In a hurry it has changes only, because
+// the checksums of all nodes differ then.
 func (s *state) open(hurry bool) *rangepb.Gossip {
 	g := &rangepb.Gossip{}
 	if !hurry {
@@ -163,7 +168,8 @@ func (s *state) compare(g, answer *rangepb.Gossip, size *int) {
 	}
 }
 
-// addDigest adds a digest of the known versions to a frame. If not all fit, it covers a part of the IDs, and the next digest continues there.
+// addDigest adds a digest of the known versions to a frame. If not all fit, it covers a part of the IDs, and the next
+// digest continues there.
 func (s *state) addDigest(answer *rangepb.Gossip) {
 	ids := s.ids()
 	from, _ := slices.BinarySearch(ids, s.page)
@@ -200,7 +206,8 @@ func order(a, b *rangepb.GossipVersion) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Seq, b.Seq))
 }
 
-// digest returns a hash that is almost certainly unique to a version. The XOR over a set of versions identifies the set.
+// digest returns a hash that is almost certainly unique to a version. The XOR over a set of versions identifies the
+// set.
 func digest(v *rangepb.GossipVersion) uint64 {
 	r := base.NewRand(v.NodeId)
 	r = base.NewRand(r.Uint64() ^ v.Incarnation)

@@ -75,7 +75,8 @@ func (s *state) quiet() *state {
 func TestExchangeSizes(t *testing.T) {
 	a, b := newAnnounced(1, 1), newAnnounced(2, 1)
 	if n := exchange(t, a, b, false); n > 4 || len(a.entries) != 2 || len(b.entries) != 2 {
-		t.Fatalf("first exchange: got %d frames, %d entries on n1 and %d on n2; want at most 4, 2 and 2", n, len(a.entries), len(b.entries))
+		t.Fatalf("first exchange: got %d frames, %d entries on n1 and %d on n2; want at most 4, 2 and 2",
+			n, len(a.entries), len(b.entries))
 	}
 	a.quiet()
 	b.quiet()
@@ -88,7 +89,8 @@ func TestExchangeSizes(t *testing.T) {
 	// News is sent unasked, and not answered.
 	a.updateOwn(func(e *rangepb.GossipEntry) { e.Address = "elsewhere:1" })
 	if n := exchange(t, a, b, true); n != 1 || b.entries[1].Address != "elsewhere:1" {
-		t.Errorf("exchange with news: got %d frames and address %q, want 1 and %q", n, b.entries[1].Address, "elsewhere:1")
+		t.Errorf("exchange with news: got %d frames and address %q, want 1 and %q",
+			n, b.entries[1].Address, "elsewhere:1")
 	}
 	// Both sides notice a missed change by the checksum.
 	for _, begins := range []*state{a, b} {
@@ -99,7 +101,8 @@ func TestExchangeSizes(t *testing.T) {
 			other = a
 		}
 		if exchange(t, begins, other, false); b.entries[1].Address != a.own.Address || a.sum != b.sum {
-			t.Errorf("exchange begun by n%d: got address %q on n2, want %q", begins.self, b.entries[1].Address, a.own.Address)
+			t.Errorf("exchange begun by n%d: got address %q on n2, want %q",
+				begins.self, b.entries[1].Address, a.own.Address)
 		}
 	}
 }
@@ -113,7 +116,8 @@ func TestLatestStartWins(t *testing.T) {
 	exchange(t, old, b, false)
 	again := newAnnounced(1, 2)
 	exchange(t, again, b, false)
-	if got := b.entries[1]; got.Address != "n1-2:1" || again.own.Version.Seq != 1 || !proto.Equal(again.entries[1], again.own) {
+	if got := b.entries[1]; got.Address != "n1-2:1" || again.own.Version.Seq != 1 ||
+		!proto.Equal(again.entries[1], again.own) {
 		t.Errorf("entry of n1: got %v on n2, want %v", got, again.own)
 	}
 	exchange(t, old, b, false) // a delayed frame of the earlier start
@@ -131,19 +135,22 @@ func TestForgottenNodeDoesNotReturn(t *testing.T) {
 	exchange(t, b, a, false)
 	exchange(t, a, b, false)
 	if a.entries[3] != nil || b.entries[3] == nil {
-		t.Fatalf("entries of n3: got %v on n1 and %v on n2, want none on n1, which forgot it, and one on n2", a.entries[3], b.entries[3])
+		t.Fatalf("entries of n3: got %v on n1 and %v on n2, want none on n1, which forgot it, and one on n2",
+			a.entries[3], b.entries[3])
 	}
 	a.checkInvariants(t)
 	b.forget(3)
 	a.forget(1) // no effect on its own entry
 	exchange(t, a, b, false)
 	if a.quiet().sum != b.quiet().sum || a.entries[1] == nil {
-		t.Errorf("after both nodes forgot n3: got checksums %x and %x, own entry %v; want equal ones, and the own entry", a.sum, b.sum, a.entries[1])
+		t.Errorf(
+			"after both nodes forgot n3: got checksums %x and %x, own entry %v; want equal ones, and the own entry",
+			a.sum, b.sum, a.entries[1])
 	}
 }
 
-// Frames are lost, delayed and repeated, while nodes change and restart. Afterwards, a few rounds without loss make all states equal, and no entries are
-// sent any more.
+// Frames are lost, delayed and repeated, while nodes change and restart. Afterwards, a few rounds without loss make all
+// states equal, and no entries are sent any more.
 func TestGossipConverges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(2, 9).Draw(t, "nodes")
@@ -176,7 +183,8 @@ func TestGossipConverges(t *testing.T) {
 				send(g)
 			default: // any frame arrives at any node, possibly again
 				if len(sent) > 0 {
-					if answer, _ := nodes[i].receive(sent[rapid.IntRange(0, len(sent)-1).Draw(t, "frame")]); answer != nil {
+					if answer, _ := nodes[i].receive(
+						sent[rapid.IntRange(0, len(sent)-1).Draw(t, "frame")]); answer != nil {
 						send(answer)
 					}
 				}
@@ -266,7 +274,8 @@ func TestPartnersReachAllNodes(t *testing.T) {
 		}
 		bound := int(math.Ceil(math.Log2(float64(n)))) + 1
 		if len(reached) != n || most > 2*bound || steps > bound+1 {
-			t.Errorf("%d nodes: reached %d in %d steps with up to %d partners, want all in %d steps with up to %d", n, len(reached), steps, most, bound+1, 2*bound)
+			t.Errorf("%d nodes: reached %d in %d steps with up to %d partners, want all in %d steps with up to %d",
+				n, len(reached), steps, most, bound+1, 2*bound)
 		}
 	}
 }

@@ -43,13 +43,24 @@ func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnatio
 	l, err := net.Listen("tcp", freeport.Address(t))
 	must(t, err)
 	m := &member{
-		t: t, id: id, address: l.Addr().String(), known: make(map[base.NodeID]*metapb.NodeRecord), changed: make(chan struct{}, 1),
-		down: make(chan error, 100), seeks: make(chan struct{}, 100),
+		t:       t,
+		id:      id,
+		address: l.Addr().String(),
+		known:   make(map[base.NodeID]*metapb.NodeRecord),
+		changed: make(chan struct{}, 1),
+		down:    make(chan error, 100),
+		seeks:   make(chan struct{}, 100),
 	}
 	for _, o := range append(others, m) {
 		m.known[o.id] = &metapb.NodeRecord{NodeId: uint64(o.id), Address: o.address}
 	}
-	tr, err := transport.NewGRPC(transport.GRPCConfig{ClusterID: cluster, Node: id, Incarnation: inc, Address: m.address, Resolver: m})
+	tr, err := transport.NewGRPC(transport.GRPCConfig{
+		ClusterID:   cluster,
+		Node:        id,
+		Incarnation: inc,
+		Address:     m.address,
+		Resolver:    m,
+	})
 	must(t, err)
 	m.g, err = NewGossip(GossipConfig{
 		Node: id, Incarnation: inc, Address: m.address, Version: "1.0.0", Transport: tr, Host: m, Seed: uint64(id),
@@ -79,7 +90,9 @@ func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnatio
 func (m *member) Nodes() []*metapb.NodeRecord {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return slices.SortedFunc(maps.Values(m.known), func(a, b *metapb.NodeRecord) int { return cmp.Compare(a.NodeId, b.NodeId) })
+	return slices.SortedFunc(maps.Values(m.known), func(a, b *metapb.NodeRecord) int {
+		return cmp.Compare(a.NodeId, b.NodeId)
+	})
 }
 
 // OwnRecord implements GossipHost.
@@ -225,13 +238,23 @@ func TestSilentClusterIsSought(t *testing.T) {
 
 // Frames that exceed the inbox are dropped. Invalid ones are refused.
 func TestHandleDoesNotBlock(t *testing.T) {
-	g, err := NewGossip(GossipConfig{Node: 1, Incarnation: 1, Address: "a:1", Transport: &transport.GRPC{}, Host: &member{}})
+	g, err := NewGossip(GossipConfig{
+		Node:        1,
+		Incarnation: 1,
+		Address:     "a:1",
+		Transport:   &transport.GRPC{},
+		Host:        &member{},
+	})
 	must(t, err)
 	for range 3 * gossipInbox {
 		must(t, g.Handle(2, &rangepb.Gossip{Sum: 1}))
 		g.Meet(2)
 	}
-	bad := &rangepb.Gossip{Entries: []*rangepb.GossipEntry{{Version: &rangepb.GossipVersion{NodeId: 2, Incarnation: 1, Seq: 1}, Address: "nowhere"}}}
+	bad := &rangepb.Gossip{
+		Entries: []*rangepb.GossipEntry{
+			{Version: &rangepb.GossipVersion{NodeId: 2, Incarnation: 1, Seq: 1}, Address: "nowhere"},
+		},
+	}
 	if err := g.Handle(2, bad); err == nil || !strings.Contains(err.Error(), "gossip from n2") {
 		t.Errorf("invalid address: got error %v, want one with %q", err, "gossip from n2")
 	}

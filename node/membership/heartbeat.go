@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// beat sends a heartbeat about every interval, each with a timeout. Jitter keeps many nodes from sending theirs at the same time.
+// beat sends a heartbeat about every interval, each with a timeout. Jitter keeps many nodes from sending theirs at the
+// same time.
 func (m *Monitor) beat() {
 	rand := base.NewRand(uint64(m.cfg.Incarnation)<<32 ^ uint64(m.cfg.Node))
 	timer := time.NewTimer(0)
@@ -69,7 +70,13 @@ func (m *Monitor) sendHeartbeat(seq uint64, load *metapb.NodeLoad) error {
 		return err
 	}
 	if len(answer.Nodes) > 0 || answer.Brief {
-		next := &report{nodes: answer.Nodes, brief: answer.Brief, by: by, at: m.cfg.Now(), replaced: make(chan struct{})}
+		next := &report{
+			nodes:    answer.Nodes,
+			brief:    answer.Brief,
+			by:       by,
+			at:       m.cfg.Now(),
+			replaced: make(chan struct{}),
+		}
 		if previous := m.last.Swap(next); previous != nil {
 			close(previous.replaced)
 		}

@@ -20,7 +20,13 @@ func TestHeartbeatReachesLeaderOfSys(t *testing.T) {
 	c := routertest.New(t, 2, func(n *routertest.Node) {
 		m := &Members{store: n.Store, router: n.Router, driver: noRollouts{}}
 		var err error
-		m.monitor, err = NewMonitor(MonitorConfig{Node: n.ID, Incarnation: 1, Cluster: heartbeatCluster{n.Router}, Host: m, Now: n.Store.Now})
+		m.monitor, err = NewMonitor(MonitorConfig{
+			Node:        n.ID,
+			Incarnation: 1,
+			Cluster:     heartbeatCluster{n.Router},
+			Host:        m,
+			Now:         n.Store.Now,
+		})
 		must(t, err)
 		t.Cleanup(m.monitor.Stop)
 		nodepb.RegisterMembershipServer(&n.Services, m)
@@ -33,7 +39,11 @@ func TestHeartbeatReachesLeaderOfSys(t *testing.T) {
 		must(t, err)
 	}
 	for id, n := range c.Nodes {
-		resp, by, err := heartbeatCluster{n.Router}.Heartbeat(c.Context(), &metapb.HeartbeatRequest{NodeId: uint64(id), Incarnation: 1, Seq: 1})
+		resp, by, err := heartbeatCluster{n.Router}.Heartbeat(c.Context(), &metapb.HeartbeatRequest{
+			NodeId:      uint64(id),
+			Incarnation: 1,
+			Seq:         1,
+		})
 		if err != nil || by != 1 || !proto.Equal(resp.Own, records[id]) {
 			t.Errorf("heartbeat of %s: got %v by %s, %v; want %v by n1", id, resp, by, err, records[id])
 		}

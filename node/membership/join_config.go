@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Store is the part of a node's store that a Joiner needs. Each write is one batch, durable when the method returns. A Joiner makes no concurrent
-// calls, and does not modify what it passes.
+// Store is the part of a node's store that a Joiner needs. Each write is one batch, durable when the method returns. A
+// Joiner makes no concurrent calls, and does not modify what it passes.
 type Store interface {
 	// Identity is never nil. Its store_uuid and format are set when the store is created.
 	Identity() *metapb.StoreIdentity
@@ -34,9 +34,11 @@ type JoinConfig struct {
 	Self *metapb.NodeRecord
 	// Lineage is the store's lineage, including this start (meta/lineage).
 	Lineage *metapb.Lineage
-	// Addresses are the elements of --join: addresses, which may include this node's own, and names to resolve (CheckSources).
+	// Addresses are the elements of --join: addresses, which may include this node's own, and names to resolve
+	// (CheckSources).
 	Addresses []string
-	// Expect is the number of nodes, including this one, that bootstrap a cluster without an operator; 0 waits for Init.
+	// Expect is the number of nodes, including this one, that bootstrap a cluster without an operator; 0 waits for
+	// Init.
 	Expect int
 	// ReplaceLost confirms that the store that had this node's address is permanently lost. Its record is retired.
 	ReplaceLost bool

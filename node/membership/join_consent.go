@@ -15,8 +15,8 @@ import (
 
 var errLostCandidacy = errors.New("this node consented to another candidate in the meantime")
 
-// Consent handles the request of a candidate that wants to bootstrap a cluster with this node. The package comment has the rules. Each consent
-// is persisted before it is returned.
+// Consent handles the request of a candidate that wants to bootstrap a cluster with this node. The package comment has
+// the rules. Each consent is persisted before it is returned.
 func (j *Joiner) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error) {
 	if len(req.CandidateStoreUuid) != uuidLen {
 		return nil, refusef("candidate: store uuid has %d bytes, want %d",
@@ -41,9 +41,11 @@ func (j *Joiner) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*c
 	return &clusterpb.ConsentResponse{Granted: reason == "", Reason: reason, UnixMicros: j.cfg.UnixMicros()}, nil
 }
 
-// decide grants the consent (empty reason), refuses it, or returns the former candidate that must release this node first. released is a former
-// candidate that has done so.
-func (j *Joiner) decide(req, released *clusterpb.ConsentRequest) (reason string, former *clusterpb.ConsentRequest, err error) {
+// decide grants the consent (empty reason), refuses it, or returns the former candidate that must release this node
+// first. released is a former candidate that has done so.
+func (j *Joiner) decide(
+	req, released *clusterpb.ConsentRequest,
+) (reason string, former *clusterpb.ConsentRequest, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if id := j.cfg.Store.Identity(); id.ClusterId != 0 {
@@ -62,7 +64,8 @@ func (j *Joiner) decide(req, released *clusterpb.ConsentRequest) (reason string,
 			return "", nil, nil // already granted
 		}
 	case !precedes(req, held):
-		return fmt.Sprintf("%s has consented to %s as the founder of the cluster", j.cfg.Self.Address, held.CandidateAddress), nil, nil
+		return fmt.Sprintf("%s has consented to %s as the founder of the cluster",
+			j.cfg.Self.Address, held.CandidateAddress), nil, nil
 	case j.isSelf(held), released != nil && sameCandidate(held, released):
 	default:
 		return "", held, nil
@@ -74,11 +77,13 @@ func (j *Joiner) decide(req, released *clusterpb.ConsentRequest) (reason string,
 	return "", nil, nil
 }
 
-// askRelease asks the former candidate to consent to the better one, after which it can no longer bootstrap. It returns the reason if that fails.
+// askRelease asks the former candidate to consent to the better one, after which it can no longer bootstrap. It returns
+// the reason if that fails.
 func (j *Joiner) askRelease(ctx context.Context, former, req *clusterpb.ConsentRequest) (reason string) {
 	ctx, cancel := context.WithTimeout(ctx, j.cfg.ProbeTimeout)
 	defer cancel()
-	stuck := fmt.Sprintf("%s has consented to %s as the founder of the cluster", j.cfg.Self.Address, former.CandidateAddress)
+	stuck := fmt.Sprintf("%s has consented to %s as the founder of the cluster",
+		j.cfg.Self.Address, former.CandidateAddress)
 	wayOut := fmt.Sprintf("if it never returns, delete the store directory of %s, which has no data yet, "+
 		"and restart the node", j.cfg.Self.Address)
 	conn, err := j.cfg.Dial(former.CandidateAddress)
@@ -112,8 +117,8 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting s
 	if err != nil {
 		return "", err
 	}
-	// A node that is already a candidate continues even if a better one appeared. The better one may lack some of its nodes, and takes over
-	// this node's consent once it has them.
+	// A node that is already a candidate continues even if a better one appeared. The better one may lack some of its
+	// nodes, and takes over this node's consent once it has them.
 	if !j.isSelf(held) {
 		j.notifyCandidate(ctx, held, seen.waiting)
 		if len(seen.waiting) > 0 && seen.waiting[0].id.Address < j.cfg.Self.Address {
@@ -128,8 +133,9 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting s
 	return reason, err
 }
 
-// notifyCandidate asks the candidate that has this node's consent to consent to itself. That candidate may have been refused, or have crashed, after
-// this node released it and before it stored its own consent. It would then wait for a node with a lower address, which waits for it.
+// notifyCandidate asks the candidate that has this node's consent to consent to itself. That candidate may have been
+// refused, or have crashed, after this node released it and before it stored its own consent. It would then wait for a
+// node with a lower address, which waits for it.
 func (j *Joiner) notifyCandidate(ctx context.Context, held *clusterpb.ConsentRequest, waiting []*peer) {
 	for _, p := range waiting {
 		if held != nil && bytes.Equal(p.id.StoreUuid, held.CandidateStoreUuid) {
@@ -139,13 +145,15 @@ func (j *Joiner) notifyCandidate(ctx context.Context, held *clusterpb.ConsentReq
 }
 
 // campaign collects the consent of this node and of all others, then bootstraps the cluster.
-func (j *Joiner) campaign(ctx context.Context, me *clusterpb.ConsentRequest, others []*peer) (refusal string, err error) {
+func (j *Joiner) campaign(
+	ctx context.Context, me *clusterpb.ConsentRequest, others []*peer,
+) (refusal string, err error) {
 	own, err := j.Consent(ctx, me)
 	if err != nil || !own.Granted {
 		return own.GetReason(), err
 	}
-	// An earlier init by an operator still counts. This node refuses candidates without one, so it must campaign with it; otherwise no candidate
-	// would ever collect every consent.
+	// An earlier init by an operator still counts. This node refuses candidates without one, so it must campaign with
+	// it; otherwise no candidate would ever collect every consent.
 	me, changes, err := j.candidacy()
 	if err != nil || !j.isSelf(me) {
 		return errLostCandidacy.Error(), err

@@ -23,14 +23,16 @@ type Resolver interface {
 	LookupSRV(ctx context.Context, service, proto, name string) (cname string, records []*net.SRV, err error)
 }
 
-// An element of --join is an address, or a name that resolves to addresses: dns:NAME:PORT to all A and AAAA records of NAME, srv:NAME to the
-// hosts and ports of its SRV records. Names are resolved again in each round, because their records change.
+// An element of --join is an address, or a name that resolves to addresses: dns:NAME:PORT to all A and AAAA records of
+// NAME, srv:NAME to the hosts and ports of its SRV records. Names are resolved again in each round, because their
+// records change.
 const (
 	dnsPrefix = "dns:"
 	srvPrefix = "srv:"
 )
 
-// source is an element of --join. name is empty for an address. A name with a port is resolved to addresses, one without to SRV records.
+// source is an element of --join. name is empty for an address. A name with a port is resolved to addresses, one
+// without to SRV records.
 type source struct{ text, name, port string }
 
 func parseSource(text string) (source, error) {
@@ -49,7 +51,8 @@ func parseSource(text string) (source, error) {
 	}
 	if name, ok := strings.CutPrefix(text, srvPrefix); ok {
 		if name == "" || strings.ContainsAny(name, ": \t") {
-			return source{}, fmt.Errorf("%q is not a name of SRV records: use a form such as srv:_cairn._tcp.example.org, without a port", text)
+			return source{}, fmt.Errorf(
+				"%q is not a name of SRV records: use a form such as srv:_cairn._tcp.example.org, without a port", text)
 		}
 		return source{text: text, name: name}, nil
 	}
@@ -71,18 +74,22 @@ func CheckSources(sources []string, expect int) (errs []error) {
 	}
 	switch {
 	case expect < 0 || expect > joinAddresses:
-		errs = append(errs, fmt.Errorf("--bootstrap-expect %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
+		errs = append(errs,
+			fmt.Errorf("--bootstrap-expect %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
 	case names && expect == 1:
-		errs = append(errs, errors.New("--bootstrap-expect 1 with a DNS name in --join: each node that cannot resolve the name "+
-			"would create a separate cluster: expect more than half of the started nodes, or omit the flag and run cairn init"))
+		errs = append(errs,
+			errors.New("--bootstrap-expect 1 with a DNS name in --join: each node that cannot resolve the name "+
+				"would create a separate cluster: expect more than half of the started nodes, or omit the flag and run cairn init"))
 	case !names && expect > len(sources)+1:
-		errs = append(errs, fmt.Errorf("--bootstrap-expect %d: --join has only %d addresses: list all expected nodes in --join",
-			expect, len(sources)))
+		errs = append(errs,
+			fmt.Errorf("--bootstrap-expect %d: --join has only %d addresses: list all expected nodes in --join",
+				expect, len(sources)))
 	}
 	return errs
 }
 
-// CheckAdvertised returns an error for a loopback address if --join names other machines, because those could not reach this node.
+// CheckAdvertised returns an error for a loopback address if --join names other machines, because those could not reach
+// this node.
 func CheckAdvertised(advertise string, sources []string) error {
 	if host, _, err := net.SplitHostPort(advertise); err != nil || !loopback(host) {
 		return nil
@@ -97,8 +104,9 @@ func CheckAdvertised(advertise string, sources []string) error {
 			host, _, _ = net.SplitHostPort(s.text)
 		}
 		if !loopback(host) {
-			return fmt.Errorf("other machines such as %[2]s in --join cannot reach %[1]s: set --advertise to HOST:PORT with a name or address of this machine "+
-				"(and --listen :PORT)", advertise, text)
+			return fmt.Errorf(
+				"other machines such as %[2]s in --join cannot reach %[1]s: set --advertise to HOST:PORT with a name or address of this machine "+
+					"(and --listen :PORT)", advertise, text)
 		}
 	}
 	return nil
@@ -121,8 +129,8 @@ type place struct {
 	resolved bool // resolved from a name: DNS may be stale, so the address may have been reassigned
 }
 
-// discover resolves --join to a list of distinct addresses. A name that does not resolve is reported in unreachable. If there are too many resolved
-// addresses to probe, it returns a random subset.
+// discover resolves --join to a list of distinct addresses. A name that does not resolve is reported in unreachable. If
+// there are too many resolved addresses to probe, it returns a random subset.
 func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []string) {
 	found := make([][]string, len(j.sources))
 	failed := make([]error, len(j.sources))
@@ -155,7 +163,8 @@ func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []st
 	return append(places, resolved...), unreachable
 }
 
-// normalizeDNSError removes the local port from a DNS error, so that a repeated failure has the same text and is logged once.
+// normalizeDNSError removes the local port from a DNS error, so that a repeated failure has the same text and is logged
+// once.
 func normalizeDNSError(err error) error {
 	var d *net.DNSError
 	if !errors.As(err, &d) {
@@ -199,7 +208,9 @@ func lookupService(ctx context.Context, r Resolver, name string) (addresses []st
 	// A resolver omits malformed records, and returns an error together with the valid ones.
 	_, records, err := r.LookupSRV(ctx, "", "", name)
 	records = slices.DeleteFunc(records, func(s *net.SRV) bool { return s == nil || s.Target == "." || s.Port == 0 })
-	slices.SortFunc(records, func(a, b *net.SRV) int { return cmp.Or(cmp.Compare(a.Target, b.Target), cmp.Compare(a.Port, b.Port)) })
+	slices.SortFunc(records, func(a, b *net.SRV) int {
+		return cmp.Or(cmp.Compare(a.Target, b.Target), cmp.Compare(a.Port, b.Port))
+	})
 	records = slices.CompactFunc(records, func(a, b *net.SRV) bool { return a.Target == b.Target && a.Port == b.Port })
 	mrand.Shuffle(len(records), func(i, j int) { records[i], records[j] = records[j], records[i] })
 	records = records[:min(len(records), joinAddresses)]

@@ -28,7 +28,10 @@ func TestParseSource(t *testing.T) {
 		{text: "dns:7400", want: source{text: "dns:7400"}}, // a host named dns
 		{text: "srv:7400", want: source{text: "srv:7400"}},
 		{text: "dns:db.example.org:7400", want: source{"dns:db.example.org:7400", "db.example.org", "7400"}},
-		{text: "srv:_cairn._tcp.example.org", want: source{text: "srv:_cairn._tcp.example.org", name: "_cairn._tcp.example.org"}},
+		{
+			text: "srv:_cairn._tcp.example.org",
+			want: source{text: "srv:_cairn._tcp.example.org", name: "_cairn._tcp.example.org"},
+		},
 		{text: "dns:db.example.org", err: "use the form dns:NAME:PORT"},
 		{text: "dns:db.example.org:0", err: "use the form dns:NAME:PORT"},
 		{text: "dns::7400", err: "use the form dns:NAME:PORT"},
@@ -65,7 +68,8 @@ func TestCheckSources(t *testing.T) {
 	} {
 		err := errors.Join(CheckSources(c.sources, c.expect)...)
 		if c.err == "" && err != nil || c.err != "" && (err == nil || !strings.Contains(err.Error(), c.err)) {
-			t.Errorf("%d sources like %q, %d expected nodes: got error %v, want %q", len(c.sources), c.sources[0], c.expect, err, c.err)
+			t.Errorf("%d sources like %q, %d expected nodes: got error %v, want %q",
+				len(c.sources), c.sources[0], c.expect, err, c.err)
 		}
 	}
 }
@@ -132,13 +136,20 @@ func TestNodeJoinsWhenNamesAppear(t *testing.T) {
 	}
 }
 
-// at starts a node that listens at an address, and joins the cluster of the node at via. It skips the test if the address is not available.
+// at starts a node that listens at an address, and joins the cluster of the node at via. It skips the test if the
+// address is not available.
 func (w *world) at(listen, via string) *machine {
 	l, err := net.Listen("tcp", listen)
 	if err != nil {
 		w.t.Skipf("%s: %v", listen, err)
 	}
-	m := &machine{world: w, address: l.Addr().String(), store: newMemStore(), listener: l, cfg: JoinConfig{Addresses: []string{via}}}
+	m := &machine{
+		world:    w,
+		address:  l.Addr().String(),
+		store:    newMemStore(),
+		listener: l,
+		cfg:      JoinConfig{Addresses: []string{via}},
+	}
 	m.start()
 	m.mustEnter()
 	return m
@@ -269,8 +280,10 @@ func TestReasonToWaitIsStable(t *testing.T) {
 		"malformed":      func(d *dnsServer) { d.set(malformed) },
 		"server failure": func(d *dnsServer) { d.set(failing) },
 		"unknown hosts":  func(d *dnsServer) { d.service(serviceName, unknown...) },
-		"no node there":  func(d *dnsServer) { d.host("db.cairn.test.", "127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5") },
-		"no server":      func(d *dnsServer) { d.udp.Close() },
+		"no node there": func(d *dnsServer) {
+			d.host("db.cairn.test.", "127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5")
+		},
+		"no server": func(d *dnsServer) { d.udp.Close() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -288,7 +301,8 @@ func TestReasonToWaitIsStable(t *testing.T) {
 			for round := range 4 {
 				waiting, err := e.round(t.Context())
 				if err != nil || !strings.Contains(waiting, "no response from") {
-					t.Fatalf("round %d: got reason %q, error %v; want one with %q", round, waiting, err, "no response from")
+					t.Fatalf("round %d: got reason %q, error %v; want one with %q",
+						round, waiting, err, "no response from")
 				}
 				if round == 0 {
 					first = waiting
@@ -318,13 +332,17 @@ func (manyAnswers) LookupNetIP(context.Context, string, string) (ips []netip.Add
 }
 
 func (manyAnswers) LookupSRV(context.Context, string, string, string) (string, []*net.SRV, error) {
-	records := slices.Repeat([]*net.SRV{{Target: "a.", Port: 7400}, {Target: ".", Port: 7400}, {Target: "b."}, nil}, 300)
+	records := slices.Repeat([]*net.SRV{{Target: "a.", Port: 7400}, {Target: ".", Port: 7400}, {Target: "b."}, nil},
+		300)
 	return "", records, &net.DNSError{Err: "some were malformed"}
 }
 
 func TestProbedAddressesAreLimited(t *testing.T) {
 	m := newWorld(t).machines(1)[0]
-	m.cfg = JoinConfig{Addresses: []string{"10.0.0.7:7400", "dns:db:7400", "srv:_cairn._tcp.db"}, Resolver: manyAnswers{}}
+	m.cfg = JoinConfig{
+		Addresses: []string{"10.0.0.7:7400", "dns:db:7400", "srv:_cairn._tcp.db"},
+		Resolver:  manyAnswers{},
+	}
 	e, err := NewJoiner(m.config(t))
 	if err != nil {
 		t.Fatal(err)
@@ -333,7 +351,8 @@ func TestProbedAddressesAreLimited(t *testing.T) {
 	for range 20 {
 		places, silent := e.discover(t.Context())
 		if len(places) != joinAddresses || places[0] != (place{address: "10.0.0.7:7400"}) {
-			t.Fatalf("got %d addresses, the first being %v; want %d, beginning with the one that was given", len(places), places[0], joinAddresses)
+			t.Fatalf("got %d addresses, the first being %v; want %d, beginning with the one that was given",
+				len(places), places[0], joinAddresses)
 		}
 		if len(silent) != 1 || !strings.Contains(silent[0], "some were malformed") {
 			t.Fatalf("got failures %v, want the one of the SRV lookup", silent)

@@ -41,7 +41,12 @@ const (
 )
 
 func newDNS(t *testing.T) *dnsServer {
-	d := &dnsServer{t: t, hosts: make(map[string][]netip.Addr), records: make(map[string][]*net.SRV), queried: make(map[mode]chan struct{})}
+	d := &dnsServer{
+		t:       t,
+		hosts:   make(map[string][]netip.Addr),
+		records: make(map[string][]*net.SRV),
+		queried: make(map[mode]chan struct{}),
+	}
 	for d.udp == nil { // until a port is free for both
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -179,7 +184,15 @@ func (d *dnsServer) answer(question []byte, tcp bool) []byte {
 		d.t.Errorf("invalid query: %v", err)
 		return nil
 	}
-	m := dnsmessage.Message{Header: dnsmessage.Header{ID: q.ID, Response: true, RecursionAvailable: true, RecursionDesired: q.RecursionDesired}, Questions: q.Questions}
+	m := dnsmessage.Message{
+		Header: dnsmessage.Header{
+			ID:                 q.ID,
+			Response:           true,
+			RecursionAvailable: true,
+			RecursionDesired:   q.RecursionDesired,
+		},
+		Questions: q.Questions,
+	}
 	switch {
 	case d.mode == silent, d.mode == cutOff && tcp:
 		return nil
@@ -220,7 +233,12 @@ func (d *dnsServer) fill(m *dnsmessage.Message) {
 	}
 	for _, r := range d.records[name] {
 		if q.Type == dnsmessage.TypeSRV {
-			put(&dnsmessage.SRVResource{Priority: r.Priority, Weight: r.Weight, Port: r.Port, Target: dnsmessage.MustNewName(r.Target)})
+			put(&dnsmessage.SRVResource{
+				Priority: r.Priority,
+				Weight:   r.Weight,
+				Port:     r.Port,
+				Target:   dnsmessage.MustNewName(r.Target),
+			})
 		}
 	}
 }

@@ -124,15 +124,16 @@ func TestInitDuringFounding(t *testing.T) {
 	}
 }
 
-// An Init that was refused or interrupted leaves a consent with Init set. Its node refuses all other candidates, so it must found the cluster itself.
+// An Init that was refused or interrupted leaves a consent with Init set. Its node refuses all other candidates, so it
+// must found the cluster itself.
 func TestInterruptedInitDeterminesFounder(t *testing.T) {
 	ms := newWorld(t).machines(3)
 	ms[2].store.consent = consentTo(ms[2], true)
 	expectFounder(t, ms, ms[2])
 }
 
-// The others may consent to a candidate before it consents to itself. If it is then refused once, its own consent names another node, and all would wait for
-// it.
+// The others may consent to a candidate before it consents to itself. If it is then refused once, its own consent names
+// another node, and all would wait for it.
 func TestConsentOfAllOthersMakesACandidate(t *testing.T) {
 	ms := newWorld(t).machines(3)
 	ms[0].store.consent = consentTo(ms[1], true)
@@ -197,7 +198,8 @@ func requestConsent(t *testing.T, of *machine, c *clusterpb.ConsentRequest, gran
 		t.Fatal(err)
 	}
 	if resp.Granted != granted || !strings.Contains(resp.Reason, reason) {
-		t.Errorf("consent of %s to %s: got %v, want granted %t with %q", of.address, c.CandidateAddress, resp, granted, reason)
+		t.Errorf("consent of %s to %s: got %v, want granted %t with %q",
+			of.address, c.CandidateAddress, resp, granted, reason)
 	}
 	if held, _ := of.store.Consent(); granted && !proto.Equal(held, c) {
 		t.Errorf("stored consent: got %v, want %v", held, c)

@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Init bootstraps a new cluster with this node as its first member, on an operator's request. All reachable nodes of --join must consent; for
-// unreachable ones the operator is responsible. Init can be repeated after a crash.
+// Init bootstraps a new cluster with this node as its first member, on an operator's request. All reachable nodes of
+// --join must consent; for unreachable ones the operator is responsible. Init can be repeated after a crash.
 func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 	if err := j.acquireTurn(ctx); err != nil {
 		return nil, err
@@ -29,9 +29,10 @@ func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 	}
 	if len(seen.members) > 0 {
 		m := seen.members[0]
-		return nil, refusef("%s of --join is already part of cluster %x, so this node joins that cluster automatically: "+
-			"to create another cluster, start this node without that address",
-			m, m.id.ClusterId)
+		return nil,
+			refusef("%s of --join is already part of cluster %x, so this node joins that cluster automatically: "+
+				"to create another cluster, start this node without that address",
+				m, m.id.ClusterId)
 	}
 	refusal, err := j.campaign(ctx, &clusterpb.ConsentRequest{
 		CandidateStoreUuid: j.uuid, CandidateAddress: j.cfg.Self.Address, Init: true}, seen.waiting)

@@ -27,13 +27,14 @@ type survey struct {
 	members     []*peer  // members of a cluster, all of the same one unless conflict is set
 	waiting     []*peer  // members of no cluster, ordered by advertised address; without this node
 	unreachable []string // "address: reason" of each failed probe that is not in rejected
-	rejected    []string // "address: reason" of each node that answered, but shares neither a cluster nor a token with this one
-	self        int      // number of addresses that lead to this node
-	conflict    string   // why no cluster can be chosen at the moment, for example because names resolve to two of them
+	// "address: reason" of each node that answered, but shares neither a cluster nor a token with this one
+	rejected []string
+	self     int    // number of addresses that lead to this node
+	conflict string // why no cluster can be chosen at the moment, for example because names resolve to two of them
 }
 
-// probeAll probes all addresses of --join. After a reply from a member of cluster own, it waits only briefly for the others. If own is 0, it waits for
-// all of them.
+// probeAll probes all addresses of --join. After a reply from a member of cluster own, it waits only briefly for the
+// others. If own is 0, it waits for all of them.
 func (j *Joiner) probeAll(ctx context.Context, own uint64) (*survey, error) {
 	type answer struct {
 		id  *clusterpb.IdentityResponse
@@ -85,7 +86,9 @@ func (j *Joiner) classify(s *survey, p *peer) error {
 		return nil
 	}
 	if p.id.ClusterId == 0 && p.id.Address == j.cfg.Self.Address {
-		s.conflict = fmt.Sprintf("the node at %s advertises %s, like this one: give each node a unique address (--advertise)", p.address, p.id.Address)
+		s.conflict = fmt.Sprintf(
+			"the node at %s advertises %s, like this one: give each node a unique address (--advertise)",
+			p.address, p.id.Address)
 	}
 	list := &s.waiting
 	if p.id.ClusterId != 0 {
@@ -110,7 +113,8 @@ func (j *Joiner) classify(s *survey, p *peer) error {
 	return nil
 }
 
-// addFailure adds a failed probe to the survey. It has to search the text of err, because gRPC keeps nothing else of a failed handshake.
+// addFailure adds a failed probe to the survey. It has to search the text of err, because gRPC keeps nothing else of a
+// failed handshake.
 func (s *survey) addFailure(address string, err error) {
 	for _, reason := range []error{pki.ErrToken, pki.ErrUnknownPeer} {
 		if i := strings.Index(err.Error(), reason.Error()); i >= 0 {

@@ -87,7 +87,8 @@ func (f *fakeSys) Root(context.Context) (*metapb.RangeDescriptor, error) {
 	return &metapb.RangeDescriptor{RangeId: uint64(base.RangeRoot)}, nil
 }
 
-// memStore is a store that survives restarts of its node. The write number failAt ends the process, before it is durable, or after it with failLate.
+// memStore is a store that survives restarts of its node. The write number failAt ends the process, before it is
+// durable, or after it with failLate.
 type memStore struct {
 	mu       sync.Mutex
 	id       *metapb.StoreIdentity
@@ -249,7 +250,8 @@ func (m *machine) start() {
 	m.outcome = make(chan result, 1)
 	go func(e *Joiner, r *Registrar, out chan<- result) {
 		o, err := e.Run(ctx)
-		if err == nil && o.Identity.NodeId == sysrecords.FounderID && unrecorded(ctx, m) { // until then, it admits no node
+		// Until then, it admits no node.
+		if err == nil && o.Identity.NodeId == sysrecords.FounderID && unrecorded(ctx, m) {
 			_, err = e.AnnounceSelf(ctx, func() []*metapb.NodeRecord { return nil }, r.Announce)
 		}
 		out <- result{o, err}
@@ -324,8 +326,15 @@ type service struct {
 
 func (s *service) Identity(context.Context, *clusterpb.IdentityRequest) (*clusterpb.IdentityResponse, error) {
 	id := s.m.store.Identity()
-	return &clusterpb.IdentityResponse{ClusterId: id.ClusterId, NodeId: id.NodeId, StoreUuid: id.StoreUuid,
-		Address: s.self.Address, Version: s.self.Version, Incarnation: s.self.Incarnation, StartId: s.self.Start.GetId()}, nil
+	return &clusterpb.IdentityResponse{
+		ClusterId:   id.ClusterId,
+		NodeId:      id.NodeId,
+		StoreUuid:   id.StoreUuid,
+		Address:     s.self.Address,
+		Version:     s.self.Version,
+		Incarnation: s.self.Incarnation,
+		StartId:     s.self.Start.GetId(),
+	}, nil
 }
 
 func (s *service) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error) {
@@ -353,7 +362,8 @@ func testErrors(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler g
 	return nil, status.Error(codes.Unavailable, err.Error())
 }
 
-// oneCluster checks that all machines have joined the same cluster, with different node ids, and that no other was founded.
+// oneCluster checks that all machines have joined the same cluster, with different node ids, and that no other was
+// founded.
 func oneCluster(t *testing.T, ms []*machine) {
 	t.Helper()
 	founded := 0
@@ -362,7 +372,8 @@ func oneCluster(t *testing.T, ms []*machine) {
 		id := m.mustEnter()
 		founded += m.store.founded
 		if id.ClusterId != ms[0].store.id.ClusterId {
-			t.Errorf("%s is in cluster %x and %s in cluster %x", m.address, id.ClusterId, ms[0].address, ms[0].store.id.ClusterId)
+			t.Errorf("%s is in cluster %x and %s in cluster %x",
+				m.address, id.ClusterId, ms[0].address, ms[0].store.id.ClusterId)
 		}
 		if other, taken := ids[id.NodeId]; taken || id.NodeId == 0 {
 			t.Errorf("%s: got node id %d, which is 0 or that of %q", m.address, id.NodeId, other)

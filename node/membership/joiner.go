@@ -21,22 +21,23 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Joiner is the joining side of a node. Run blocks until the node is a member. Init and Consent may be called from any goroutine at any time; they
-// are refused once the node is a member.
+// Joiner is the joining side of a node. Run blocks until the node is a member. Init and Consent may be called from any
+// goroutine at any time; they are refused once the node is a member.
 type Joiner struct {
 	cfg       JoinConfig
 	sources   []source // the elements of --join
 	uuid      []byte   // uuid of the store, constant
 	wasMember bool     // the store belonged to a cluster before this start
 
-	// turn is a semaphore held by whatever may make this node a member: a round of Run, or Init. It is held during calls to other nodes.
-	// Consent never acquires it, because two nodes could then deadlock.
+	// turn is a semaphore held by whatever may make this node a member: a round of Run, or Init. It is held during
+	// calls to other nodes. Consent never acquires it, because two nodes could then deadlock.
 	turn chan struct{}
 
-	// mu makes reads of the store's consent and identity atomic with the writes that depend on them. It is never held during a call to
-	// another node.
+	// mu makes reads of the store's consent and identity atomic with the writes that depend on them. It is never held
+	// during a call to another node.
 	mu sync.Mutex
-	// changes counts the consents written since the start. If it changes while a candidate collects consents, the candidate has lost its own.
+	// changes counts the consents written since the start. If it changes while a candidate collects consents, the
+	// candidate has lost its own.
 	changes uint64
 	outcome *Outcome
 	entered chan struct{} // closed when outcome is set
@@ -77,8 +78,8 @@ func NewJoiner(cfg JoinConfig) (*Joiner, error) {
 	return j, nil
 }
 
-// Run blocks until the node is a member of a cluster. It returns at once if the store already belongs to one. A *Refused error is final: an
-// operator must change the configuration.
+// Run blocks until the node is a member of a cluster. It returns at once if the store already belongs to one. A
+// *Refused error is final: an operator must change the configuration.
 func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 	idle := j.idle()
 	pause := newBackoff(j.cfg.RetryMin, j.cfg.RetryMax)
@@ -86,8 +87,10 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 	switch {
 	case j.wasMember && j.cfg.ReplaceLost:
 		id := j.outcome.Identity
-		j.cfg.Logger.Warn("--replace-lost is ignored, because the store is not empty", "cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId,
-			"remedy", "if the node has already replaced the lost one, omit the flag; otherwise stop it, and start it with an empty store directory")
+		j.cfg.Logger.Warn("--replace-lost is ignored, because the store is not empty",
+			"cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId,
+			"remedy",
+			"if the node has already replaced the lost one, omit the flag; otherwise stop it, and start it with an empty store directory")
 	case !j.wasMember && idle:
 		j.cfg.Logger.Info("no --join: waiting for cairn init to create a cluster", "host", j.cfg.Self.Address)
 	}
@@ -122,7 +125,8 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 // idle reports whether the node has no address to ask and waits for an operator.
 func (j *Joiner) idle() bool { return len(j.cfg.Addresses) == 0 && j.cfg.Expect == 0 }
 
-// NotMember returns why this node is not a member yet: *Joining if it is looking for a cluster, ErrNotInitialised if it waits for cairn init.
+// NotMember returns why this node is not a member yet: *Joining if it is looking for a cluster, ErrNotInitialised if it
+// waits for cairn init.
 func (j *Joiner) NotMember() error {
 	if j.idle() && !j.isMember() {
 		return ErrNotInitialised
@@ -134,7 +138,8 @@ func (j *Joiner) NotMember() error {
 	return &Joining{Reason: reason}
 }
 
-// round tries all addresses once. It returns why the node is not a member yet, or an error that further rounds cannot fix.
+// round tries all addresses once. It returns why the node is not a member yet, or an error that further rounds cannot
+// fix.
 func (j *Joiner) round(ctx context.Context) (waiting string, err error) {
 	if err := j.acquireTurn(ctx); err != nil {
 		return "", err
@@ -199,7 +204,8 @@ func (j *Joiner) callJoin(ctx context.Context, m *peer) (*clusterpb.JoinResponse
 	return resp, nil
 }
 
-// adopt persists the identity that a member allocated. A crash before that is harmless: the member returns the same id again.
+// adopt persists the identity that a member allocated. A crash before that is harmless: the member returns the same id
+// again.
 func (j *Joiner) adopt(resp *clusterpb.JoinResponse, via *peer) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -218,7 +224,8 @@ func (j *Joiner) adopt(resp *clusterpb.JoinResponse, via *peer) error {
 	return nil
 }
 
-// createCluster creates a new cluster if this node still consents to itself, and has written no consent since changes was read.
+// createCluster creates a new cluster if this node still consents to itself, and has written no consent since changes
+// was read.
 func (j *Joiner) createCluster(changes uint64, unixMicros int64) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()

@@ -140,7 +140,8 @@ func TestStoreOfAnotherClusterIsRefused(t *testing.T) {
 	wantRefused(t, err, "belongs to cluster")
 }
 
-// A node announces itself again when its heartbeats get no answer. Another cluster may have taken an old address of --join by then.
+// A node announces itself again when its heartbeats get no answer. Another cluster may have taken an old address of
+// --join by then.
 func TestServingNodeIgnoresAnotherCluster(t *testing.T) {
 	w := newWorld(t)
 	a, b := w.cluster(2), w.cluster(1)[0]
@@ -160,7 +161,8 @@ func TestServingNodeIgnoresAnotherCluster(t *testing.T) {
 	}
 }
 
-// A member that restarts does not wait for an address that accepts connections and never answers, whether it is from --join or from a record.
+// A member that restarts does not wait for an address that accepts connections and never answers, whether it is from
+// --join or from a record.
 func TestRestartDoesNotWaitForSilentAddress(t *testing.T) {
 	w := newWorld(t)
 	a := w.cluster(2)
@@ -174,7 +176,9 @@ func TestRestartDoesNotWaitForSilentAddress(t *testing.T) {
 	a[1].start()
 	a[1].mustEnter()
 	known := func() []*metapb.NodeRecord {
-		return []*metapb.NodeRecord{{NodeId: 3, Address: mute.Addr().String(), State: metapb.NodeState_NODE_STATE_ACTIVE}}
+		return []*metapb.NodeRecord{
+			{NodeId: 3, Address: mute.Addr().String(), State: metapb.NodeState_NODE_STATE_ACTIVE},
+		}
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -357,9 +361,12 @@ func TestAnnounceRefusals(t *testing.T) {
 	if err := announce(func(*clusterpb.AnnounceRequest) {}); err != nil {
 		t.Fatal(err)
 	}
-	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.Incarnation = 4 }), "older copy of the store of n2")
+	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.Incarnation = 4 }),
+		"older copy of the store of n2")
 	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.NodeId = 9 }), "has no record")
-	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.StoreUuid = ms[0].store.id.StoreUuid }), "has another store")
+	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) {
+		r.Node.StoreUuid = ms[0].store.id.StoreUuid
+	}), "has another store")
 	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.Address = ms[0].address }), "is in use by n1")
 	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.Address = "0.0.0.0:1" }), "--advertise")
 	wantRefused(t, announce(func(r *clusterpb.AnnounceRequest) { r.Node.StoreUuid = nil }), "uuid")
@@ -370,7 +377,9 @@ func TestOnlyMembersAdmitNodes(t *testing.T) {
 	for _, m := range ms {
 		m.start()
 	}
-	if _, err := ms[0].registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: ms[1].entry.self()}); err != ErrNotInitialised {
+	if _, err := ms[0].registrar.Join(t.Context(), &clusterpb.JoinRequest{
+		Node: ms[1].entry.self(),
+	}); err != ErrNotInitialised {
 		t.Errorf("Join: got error %v, want %v", err, ErrNotInitialised)
 	}
 	if _, err := ms[0].registrar.Announce(t.Context(), &clusterpb.AnnounceRequest{}); err != ErrNotInitialised {
@@ -386,7 +395,10 @@ func TestReplaceLostRefusesAddressOfRunningNode(t *testing.T) {
 	for range 4 {
 		wg.Go(func() {
 			m := &machine{world: w, address: address, store: newMemStore()}
-			e, err := NewJoiner(JoinConfig{Store: m.store, Self: &metapb.NodeRecord{Address: address, Version: "0.1.0"}})
+			e, err := NewJoiner(JoinConfig{
+				Store: m.store,
+				Self:  &metapb.NodeRecord{Address: address, Version: "0.1.0"},
+			})
 			if err != nil {
 				t.Error(err)
 				return
@@ -401,7 +413,9 @@ func TestReplaceLostRefusesAddressOfRunningNode(t *testing.T) {
 func TestJoinConfigReportsAllErrors(t *testing.T) {
 	_, err := NewJoiner(JoinConfig{Store: newMemStore(), Self: &metapb.NodeRecord{Address: ":1", Version: "x"},
 		Addresses: []string{"nowhere"}, Expect: -1})
-	for _, part := range []string{"advertised address", "MAJOR.MINOR.PATCH", "--join: invalid address", "--bootstrap-expect -1"} {
+	for _, part := range []string{
+		"advertised address", "MAJOR.MINOR.PATCH", "--join: invalid address", "--bootstrap-expect -1",
+	} {
 		if err == nil || !contains(err, part) {
 			t.Errorf("got error %v, want one with %q", err, part)
 		}

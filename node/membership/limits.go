@@ -10,44 +10,49 @@ import (
 const (
 	// joinAddresses limits the addresses in --join, which are all contacted in each round.
 	joinAddresses = 64
-	// joinProbeTimeout limits a request to another node while joining. A lost SYN is retransmitted after 1 s and again after 3 s. A node that takes
-	// longer than that to identify itself is unusable.
+	// joinProbeTimeout limits a request to another node while joining. A lost SYN is retransmitted after 1 s and again
+	// after 3 s. A node that takes longer than that to identify itself is unusable.
 	joinProbeTimeout = 5 * time.Second
-	// joinRest is how long a restarting member waits for the remaining addresses after the first response from its cluster. Reachable nodes respond
-	// within some round trips, and an unreachable address does not delay the start.
+	// joinRest is how long a restarting member waits for the remaining addresses after the first response from its
+	// cluster. Reachable nodes respond within some round trips, and an unreachable address does not delay the start.
 	joinRest = 250 * time.Millisecond
 	// joinCallTimeout limits a Join or Announce call, in which the member probes the address and commits to `sys`.
 	joinCallTimeout = joinProbeTimeout + base.RequestTimeout
-	// joinRetryMin and joinRetryMax limit the pause between rounds over the join list. A new cluster starts quickly, and one that waits for its
-	// operator costs nothing.
+	// joinRetryMin and joinRetryMax limit the pause between rounds over the join list. A new cluster starts quickly,
+	// and one that waits for its operator costs nothing.
 	joinRetryMin = 100 * time.Millisecond
 	joinRetryMax = 2 * time.Second
-	// announceTries limits the other nodes contacted in one round of announcing, before the node tries itself. They are chosen at random each time,
-	// so that many dead addresses do not delay the start.
+	// announceTries limits the other nodes contacted in one round of announcing, before the node tries itself. They are
+	// chosen at random each time, so that many dead addresses do not delay the start.
 	announceTries = 8
 	// foundingPatience is how long a founder waits for second voters, which usually takes less than a second, before it
 	// reports the wait and announces itself again. It checks every foundingPoll.
 	foundingPatience = 3 * time.Second
 	foundingPoll     = 20 * time.Millisecond
-	// diagnosisTimeout limits a connection attempt that only determines why a node does not respond. On a working network it takes a few round trips.
+	// diagnosisTimeout limits a connection attempt that only determines why a node does not respond. On a working
+	// network it takes a few round trips.
 	diagnosisTimeout = time.Second
 	// DefaultPort is the default port of a node.
 	DefaultPort = "7400"
 	// registrarTries limits the attempts of a member to change the node records despite conflicting transactions.
 	registrarTries = 16
-	// lookupTimeout limits a DNS lookup for --join, which delays the other addresses. A lost query is repeated in the next round.
+	// lookupTimeout limits a DNS lookup for --join, which delays the other addresses. A lost query is repeated in the
+	// next round.
 	lookupTimeout = 3 * time.Second
-	// gossipInterval is the interval at which a node compares its state with gossipFanout peers. An idle cluster of three sends two small frames per
-	// second for that, in addition to some thirty for support. gossipHurry is the interval after a node has joined or moved.
+	// gossipInterval is the interval at which a node compares its state with gossipFanout peers. An idle cluster of
+	// three sends two small frames per second for that, in addition to some thirty for support. gossipHurry is the
+	// interval after a node has joined or moved.
 	gossipInterval = 3 * time.Second
 	gossipHurry    = 100 * time.Millisecond
 	gossipFanout   = 2
-	// gossipSilence is how long a node may receive no gossip before it contacts the addresses in --join again: five intervals.
+	// gossipSilence is how long a node may receive no gossip before it contacts the addresses in --join again: five
+	// intervals.
 	gossipSilence = 15 * time.Second
 	// maxStatusBytes limits a response to an operator's request. The status of 100,000 shards takes about 30 MB.
 	maxStatusBytes = 256 << 20
-	// gossipFrameBytes limits the entries in a frame: half a millisecond at 1 Gbit/s, which delays support messages. gossipEntryBytes limits an
-	// entry, which usually has some hundred bytes. gossipDigest limits the versions in a frame, about 15 bytes each.
+	// gossipFrameBytes limits the entries in a frame: half a millisecond at 1 Gbit/s, which delays support messages.
+	// gossipEntryBytes limits an entry, which usually has some hundred bytes. gossipDigest limits the versions in a
+	// frame, about 15 bytes each.
 	gossipFrameBytes = 64 << 10
 	gossipEntryBytes = 32 << 10
 	gossipDigest     = 2000
@@ -61,9 +66,11 @@ const (
 	fullHealthFor = 15 * time.Second
 	// loadSizesInterval is the interval at which a node measures the size of its data and its disk usage.
 	loadSizesInterval = 10 * time.Second
-	// normalHalfLife is the half-life of the normal write latency, to which the current one is compared: many times the duration of a move.
+	// normalHalfLife is the half-life of the normal write latency, to which the current one is compared: many times the
+	// duration of a move.
 	normalHalfLife = 10 * time.Minute
-	// normalWindow is the window that limits the normal write latency: it is never above the slowest measurement of that time.
+	// normalWindow is the window that limits the normal write latency: it is never above the slowest measurement of
+	// that time.
 	normalWindow = time.Minute
 	// HealthStep is the interval at which the leader of `sys` evaluates heartbeats: a quarter of their interval.
 	HealthStep = 250 * time.Millisecond

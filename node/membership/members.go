@@ -35,7 +35,8 @@ type Config struct {
 	Version  string
 	StoreDir string // for the size of its file system
 	Clock    *Clock
-	// OnServing is called when the node starts or stops serving clients, OnFinal when it never will again. Neither may block.
+	// OnServing is called when the node starts or stops serving clients, OnFinal when it never will again. Neither may
+	// block.
 	OnServing func(bool)
 	OnFinal   func(error)
 	// Drain returns when the clients of this node have finished their requests. Default: at once.
@@ -60,13 +61,14 @@ type Reporter interface {
 	OnTargets(t *metapb.Targets, age time.Duration)
 }
 
-// Driver runs rollouts on the leader of `sys`: it reads the report in a heartbeat, and returns that node's targets. ops.Manager implements it.
+// Driver runs rollouts on the leader of `sys`: it reads the report in a heartbeat, and returns that node's targets.
+// ops.Manager implements it.
 type Driver interface {
 	OnHeartbeat(*metapb.HeartbeatRequest) *metapb.Targets
 }
 
-// Members knows which nodes belong to the cluster, where they are, and which are healthy. It also keeps this node a member: it announces the node, sends its
-// heartbeats, and fences it. It is safe for concurrent use.
+// Members knows which nodes belong to the cluster, where they are, and which are healthy. It also keeps this node a
+// member: it announces the node, sends its heartbeats, and fences it. It is safe for concurrent use.
 type Members struct {
 	nodepb.UnimplementedMembershipServer
 	*Registry
@@ -109,7 +111,13 @@ func New(
 	m := &Members{Registry: reg, cfg: cfg, joiner: j, disk: d, store: s, router: rt, sysChanged: make(chan struct{}, 1)}
 	m.transport, m.nodesChanged = t, make(chan struct{}, 1)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
-	m.gauges = NewGauges(GaugesConfig{Node: d.Node(), Store: s, Engine: d.Engine, Puts: s.Writes(), StoreDir: cfg.StoreDir})
+	m.gauges = NewGauges(GaugesConfig{
+		Node:     d.Node(),
+		Store:    s,
+		Engine:   d.Engine,
+		Puts:     s.Writes(),
+		StoreDir: cfg.StoreDir,
+	})
 	m.fence = NewFence(FenceConfig{Node: d.Node(), Epoch: d.Identity().Epoch, Host: m, Logger: cfg.Logger})
 	var err error
 	m.registrar, err = NewRegistrar(RegistrarConfig{
@@ -120,14 +128,29 @@ func New(
 		return nil, err
 	}
 	m.monitor, err = NewMonitor(MonitorConfig{
-		Node: d.Node(), Incarnation: d.Incarnation(), Address: cfg.Address, Version: cfg.Version, Cluster: reportingCluster{heartbeatCluster{rt}, m}, Host: m, Now: s.Now,
-		UnixMicros: cfg.Clock.UnixMicros, Events: cfg.Events, Logger: cfg.Logger,
+		Node:        d.Node(),
+		Incarnation: d.Incarnation(),
+		Address:     cfg.Address,
+		Version:     cfg.Version,
+		Cluster:     reportingCluster{heartbeatCluster{rt}, m},
+		Host:        m,
+		Now:         s.Now,
+		UnixMicros:  cfg.Clock.UnixMicros,
+		Events:      cfg.Events,
+		Logger:      cfg.Logger,
 	})
 	if err != nil {
 		return nil, err
 	}
 	m.gossip, err = NewGossip(GossipConfig{
-		Node: d.Node(), Incarnation: d.Incarnation(), Address: cfg.Address, Version: cfg.Version, Transport: t, Host: m, Seed: d.Start().Id, Logger: cfg.Logger,
+		Node:        d.Node(),
+		Incarnation: d.Incarnation(),
+		Address:     cfg.Address,
+		Version:     cfg.Version,
+		Transport:   t,
+		Host:        m,
+		Seed:        d.Start().Id,
+		Logger:      cfg.Logger,
 	})
 	if err != nil {
 		return nil, err
@@ -161,7 +184,8 @@ func (m *Members) Stop() {
 	m.wg.Wait()
 }
 
-// Run announces this node now, and again whenever it was fenced. It returns when ctx ends, or when the node can never serve again.
+// Run announces this node now, and again whenever it was fenced. It returns when ctx ends, or when the node can never
+// serve again.
 func (m *Members) Run(ctx context.Context) { m.fence.Run(ctx) }
 
 // OnReplicaChanged implements store.ReplicaObserver.
@@ -188,7 +212,8 @@ func (m *Members) OnGossip(from base.NodeID, g *rangepb.Gossip) error {
 	return m.gossip.Handle(from, g)
 }
 
-// watchRecords reads the node records when the local replica of `sys` has changed, and periodically, for nodes without a replica.
+// watchRecords reads the node records when the local replica of `sys` has changed, and periodically, for nodes without
+// a replica.
 func (m *Members) watchRecords() {
 	tick := time.NewTicker(base.NodesInterval)
 	defer tick.Stop()
@@ -242,7 +267,8 @@ func (m *Members) IsFounding() bool { return m.founding.Load() }
 // AwaitService waits until MayServe returns nil, or ctx ends.
 func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await(ctx) }
 
-// Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. by is 0 before the first report.
+// Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. by is 0
+// before the first report.
 func (m *Members) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
 	return m.monitor.Health()
 }
@@ -255,11 +281,14 @@ func (m *Members) Down(id base.NodeID) bool {
 	if id == m.disk.Node() {
 		return false
 	}
-	if state := m.Record(id).GetState(); state == metapb.NodeState_NODE_STATE_SUSPECT || state == metapb.NodeState_NODE_STATE_FAILED {
+	if state := m.Record(id).GetState(); state == metapb.NodeState_NODE_STATE_SUSPECT ||
+		state == metapb.NodeState_NODE_STATE_FAILED {
 		return true
 	}
 	health, _, _ := m.Health() // the record of a leaving node never becomes suspect
-	return slices.ContainsFunc(health, func(h *metapb.NodeHealth) bool { return base.NodeID(h.NodeId) == id && h.SuspectedMicros > 0 })
+	return slices.ContainsFunc(health, func(h *metapb.NodeHealth) bool {
+		return base.NodeID(h.NodeId) == id && h.SuspectedMicros > 0
+	})
 }
 
 // Load returns the load of this node as last reported, or nil before its first heartbeat.
@@ -321,7 +350,9 @@ func (m *Members) Heartbeat(_ context.Context, h *metapb.HeartbeatRequest) (*met
 type heartbeatCluster struct{ *router.Router }
 
 // Heartbeat implements HeartbeatCluster.
-func (c heartbeatCluster) Heartbeat(ctx context.Context, h *metapb.HeartbeatRequest) (resp *metapb.HeartbeatResponse, by base.NodeID, err error) {
+func (c heartbeatCluster) Heartbeat(
+	ctx context.Context, h *metapb.HeartbeatRequest,
+) (resp *metapb.HeartbeatResponse, by base.NodeID, err error) {
 	err = c.OnLeader(ctx, base.KeyspaceSys, nil, func(ctx context.Context, l router.Leader) (err error) {
 		by = l.Node
 		resp, err = nodepb.NewMembershipClient(l.Conn).Heartbeat(ctx, h)
@@ -340,7 +371,9 @@ type reportingCluster struct {
 }
 
 // Heartbeat implements HeartbeatCluster.
-func (c reportingCluster) Heartbeat(ctx context.Context, h *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, base.NodeID, error) {
+func (c reportingCluster) Heartbeat(
+	ctx context.Context, h *metapb.HeartbeatRequest,
+) (*metapb.HeartbeatResponse, base.NodeID, error) {
 	sent := c.m.store.Now()
 	h.Report = c.m.reporter.Report()
 	h.Failovers, _ = c.m.store.Failovers(liveness.FailoverMemory)
@@ -350,7 +383,9 @@ func (c reportingCluster) Heartbeat(ctx context.Context, h *metapb.HeartbeatRequ
 }
 
 // NodeStatus requests the status of another node.
-func (m *Members) NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error) {
+func (m *Members) NodeStatus(
+	ctx context.Context, node base.NodeID, ranges bool,
+) (*clusterpb.NodeStatusResponse, error) {
 	address, ok := m.Address(node)
 	if !ok {
 		return nil, fmt.Errorf("the address of %s is unknown", node)

@@ -18,16 +18,19 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Every node sends a heartbeat to the leader of `sys` about once a second, with its load (gauges.go) and the nodes that it supports, and keeps the answer
-// (heartbeat.go). The leader of `sys` keeps the table of meta/liveness during its term, and writes changes into the nodes' records (monitor_leader.go).
-// A node that learns that it was declared failed does not serve until it has announced itself again (fence.go).
-// Members adds the reports and targets of rollouts to the same messages (members.go).
+// Every node sends a heartbeat to the leader of `sys` about once a second, with its load (gauges.go) and the nodes that
+// it supports, and keeps the answer (heartbeat.go). The leader of `sys` keeps the table of meta/liveness during its
+// term, and writes changes into the nodes' records (monitor_leader.go). A node that learns that it was declared failed
+// does not serve until it has announced itself again (fence.go). Members adds the reports and targets of rollouts to
+// the same messages (members.go).
 
 // HeartbeatCluster gives a Monitor access to the cluster.
 type HeartbeatCluster interface {
 	sysrecords.KV
 	// Heartbeat sends a heartbeat to the leader of `sys`; by is that leader.
-	Heartbeat(ctx context.Context, h *metapb.HeartbeatRequest) (resp *metapb.HeartbeatResponse, by base.NodeID, err error)
+	Heartbeat(
+		ctx context.Context, h *metapb.HeartbeatRequest,
+	) (resp *metapb.HeartbeatResponse, by base.NodeID, err error)
 }
 
 // Host is the node that a Monitor runs on. Members implements it.
@@ -40,10 +43,11 @@ type Host interface {
 	MeasureLoad(late time.Duration) *metapb.NodeLoad
 	// Epoch returns the epoch under which the node serves.
 	Epoch() uint64
-	// OnHeartbeat is called with the node's own record and the raised alarms, as the leader of `sys` has them. own may be nil.
+	// OnHeartbeat is called with the node's own record and the raised alarms, as the leader of `sys` has them. own may
+	// be nil.
 	OnHeartbeat(own *metapb.NodeRecord, alarms []*pb.AlarmMember)
-	// OnUnanswered is called when no heartbeat was answered for a window, and again after each further one: the others may have no address for this node any
-	// more, so it has to find out in another way.
+	// OnUnanswered is called when no heartbeat was answered for a window, and again after each further one: the others
+	// may have no address for this node any more, so it has to find out in another way.
 	OnUnanswered()
 }
 
@@ -92,13 +96,15 @@ func (c *MonitorConfig) Validate() error {
 		errs = append(errs, errors.New("intervals must be positive"))
 	}
 	if c.Interval*3 > c.Table.Window {
-		errs = append(errs, fmt.Errorf("window of %s is too short: it must have room for three heartbeats at an interval of %s", c.Table.Window, c.Interval))
+		errs = append(errs,
+			fmt.Errorf("window of %s is too short: it must have room for three heartbeats at an interval of %s",
+				c.Table.Window, c.Interval))
 	}
 	return errors.Join(append(errs, c.Table.Validate())...)
 }
 
-// Monitor sends this node's heartbeats, keeps the last answer, and steps the table while this node leads `sys`. Its methods may be called from any
-// goroutine.
+// Monitor sends this node's heartbeats, keeps the last answer, and steps the table while this node leads `sys`. Its
+// methods may be called from any goroutine.
 type Monitor struct {
 	cfg  MonitorConfig
 	wake chan struct{} // capacity 1: the leadership or the records may have changed
@@ -169,8 +175,8 @@ func (m *Monitor) Beats() (answered, unanswered uint64) {
 	return m.beats.answered.Load(), m.beats.unanswered.Load()
 }
 
-// Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. The messages must not be modified. by is 0
-// before the first report.
+// Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. The
+// messages must not be modified. by is 0 before the first report.
 func (m *Monitor) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
 	t := m.last.Load()
 	if t == nil {
@@ -192,7 +198,8 @@ func (m *Monitor) WantAllHealth(wait time.Duration) {
 		}
 	}
 	timeout := time.After(wait)
-	for last := m.last.Load(); last != nil && last.brief && now.Sub(last.at) < m.cfg.Table.Window; last = m.last.Load() {
+	for last := m.last.Load(); last != nil && last.brief &&
+		now.Sub(last.at) < m.cfg.Table.Window; last = m.last.Load() {
 		select {
 		case <-last.replaced:
 		case <-timeout:

@@ -51,7 +51,8 @@ func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatRespon
 	return answer, nil
 }
 
-// table returns the state of this term, and creates it if necessary. It returns base.NotLeader if this node does not lead `sys`. mu must be held.
+// table returns the state of this term, and creates it if necessary. It returns base.NotLeader if this node does not
+// lead `sys`. mu must be held.
 func (m *Monitor) table() (*leading, error) {
 	term, leads := m.cfg.Host.LeadsSys()
 	if !leads {
@@ -77,8 +78,8 @@ func (m *Monitor) table() (*leading, error) {
 	return l, nil
 }
 
-// readSys reads the records from this node's own replica into the table. Records that are not applied here yet are read later; until then, a write that
-// is based on an old record fails.
+// readSys reads the records from this node's own replica into the table. Records that are not applied here yet are read
+// later; until then, a write that is based on an old record fails.
 func (m *Monitor) readSys(l *leading) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.HeartbeatTimeout)
 	defer cancel()
@@ -141,8 +142,8 @@ func (m *Monitor) run() {
 	}
 }
 
-// step steps the table, and starts to write the transitions. The table returns a transition again until the records show it, so a failed write is
-// repeated.
+// step steps the table, and starts to write the transitions. The table returns a transition again until the records
+// show it, so a failed write is repeated.
 func (m *Monitor) step() (leads bool, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -191,13 +192,15 @@ func (m *Monitor) write(t *liveness.Transition) {
 	switch {
 	case errors.Is(err, errMoved) || m.ctx.Err() != nil:
 	case err != nil:
-		m.cfg.Logger.Info("cannot write the state of a node; trying again", "node", id, "state", liveness.StateName(t.After.State), "error", err)
+		m.cfg.Logger.Info("cannot write the state of a node; trying again",
+			"node", id, "state", liveness.StateName(t.After.State), "error", err)
 	default:
 		level := slog.LevelInfo
 		if t.Event == liveness.Suspected || t.Event == liveness.Failed {
 			level = slog.LevelWarn
 		}
-		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event, "from", liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
+		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event, "from",
+			liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
 			"reason", t.Reason, "generation", after.Generation, "epoch", after.Epoch)
 		m.record(after.NodeId, "is "+liveness.StateName(after.State), t.Reason)
 	}

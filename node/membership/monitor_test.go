@@ -28,7 +28,8 @@ const (
 func (w *healthWorld) expect(when string, id uint64, state metapb.NodeState, generation, epoch uint64) {
 	w.t.Helper()
 	if r := w.record(id); r.State != state || r.Generation != generation || r.Epoch != epoch {
-		w.t.Errorf("%s: n%d: got %s, generation %d, epoch %d; want %s, %d, %d", when, id, r.State, r.Generation, r.Epoch, state, generation, epoch)
+		w.t.Errorf("%s: n%d: got %s, generation %d, epoch %d; want %s, %d, %d",
+			when, id, r.State, r.Generation, r.Epoch, state, generation, epoch)
 	}
 }
 
@@ -45,7 +46,9 @@ func TestSilentNodeBecomesSuspectThenFailed(t *testing.T) {
 	w.expect("n3 has been silent for 10 s", 3, suspect, 2, 0)
 	nodes, by, age := w.monitors[2].Health()
 	if len(nodes) != 3 || by != 1 || age != 0 || !strings.Contains(nodes[2].Why, "counts as failed after 20s") {
-		t.Errorf("health on n2: got %v from %s, %s old; want a current report of n1 on 3 nodes, with the time until n3 is failed", nodes, by, age)
+		t.Errorf(
+			"health on n2: got %v from %s, %s old; want a current report of n1 on 3 nodes, with the time until n3 is failed",
+			nodes, by, age)
 	}
 	w.pass(20 * time.Second)
 	w.expect("n3 has been silent for 30 s", 3, failed, 3, 1)
@@ -56,7 +59,8 @@ func TestSilentNodeBecomesSuspectThenFailed(t *testing.T) {
 	}
 }
 
-// If a record has changed since a transition was decided, the transition is decided again. After a write with an ambiguous result it is not written twice.
+// If a record has changed since a transition was decided, the transition is decided again. After a write with an
+// ambiguous result it is not written twice.
 func TestConcurrentRecordChangeIsKept(t *testing.T) {
 	w := newHealthWorld(t, 3)
 	w.pass(5 * time.Second)

@@ -29,7 +29,8 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// healthWorld is a store that is the only member of `sys`, and the monitors of a few nodes that reach it. The test sets the monitors' clock, and steps them.
+// healthWorld is a store that is the only member of `sys`, and the monitors of a few nodes that reach it. The test sets
+// the monitors' clock, and steps them.
 type healthWorld struct {
 	t      testing.TB
 	store  *store.Store
@@ -63,9 +64,19 @@ func newHealthWorld(t testing.TB, nodes uint64) *healthWorld {
 		own: map[uint64]*metapb.NodeRecord{}, silent: map[uint64]bool{},
 	}
 	eng := engine.NewMem()
-	must(t, store.Bootstrap(eng, &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: store.FormatVersion}, &metapb.NodeRecord{NodeId: 1}))
+	must(t, store.Bootstrap(eng, &metapb.StoreIdentity{
+		ClusterId: 7,
+		NodeId:    1,
+		StoreUuid: make([]byte, 16),
+		Format:    store.FormatVersion,
+	}, &metapb.NodeRecord{NodeId: 1}))
 	var err error
-	w.store, err = store.New(store.Config{Engine: eng, Node: 1, Incarnation: 1, OnFatal: func(err error) { t.Error(err) }})
+	w.store, err = store.New(store.Config{
+		Engine:      eng,
+		Node:        1,
+		Incarnation: 1,
+		OnFatal:     func(err error) { t.Error(err) },
+	})
 	must(t, err)
 	w.router = router.New(router.Config{Node: 1}, w.store, isolated{}, isolated{})
 	w.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{w.router}})
@@ -74,7 +85,12 @@ func newHealthWorld(t testing.TB, nodes uint64) *healthWorld {
 	for id := uint64(1); id <= nodes; id++ {
 		w.put(sysrecords.NodeKey(id), &metapb.NodeRecord{NodeId: id, State: active, Generation: 1, Incarnation: 1})
 		w.monitors[id], err = NewMonitor(MonitorConfig{
-			Node: base.NodeID(id), Incarnation: 1, Cluster: heartbeats{w}, Host: host{w, id}, Now: w.clock, UnixMicros: func() int64 { return 1_000_000 },
+			Node:        base.NodeID(id),
+			Incarnation: 1,
+			Cluster:     heartbeats{w},
+			Host:        host{w, id},
+			Now:         w.clock,
+			UnixMicros:  func() int64 { return 1_000_000 },
 		})
 		must(t, err)
 	}
@@ -132,12 +148,16 @@ func (c heartbeats) Range(ctx context.Context, ks base.KeyspaceID, req *pb.Range
 	return c.w.router.Range(ctx, ks, req)
 }
 
-func (c heartbeats) Heartbeat(_ context.Context, h *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, base.NodeID, error) {
+func (c heartbeats) Heartbeat(
+	_ context.Context, h *metapb.HeartbeatRequest,
+) (*metapb.HeartbeatResponse, base.NodeID, error) {
 	resp, err := c.w.monitors[1].Heartbeat(h)
 	return resp, 1, err
 }
 
-func (c heartbeats) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+func (c heartbeats) Write(
+	ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
+) (proto.Message, error) {
 	c.w.mu.Lock()
 	before, ambiguous := c.w.beforeWrite, c.w.ambiguous
 	c.w.beforeWrite, c.w.ambiguous = nil, false
@@ -178,7 +198,8 @@ func (w *healthWorld) record(id uint64) *metapb.NodeRecord {
 	return nil
 }
 
-// pass advances the clock by d. In each second, every node that is not silent sends a heartbeat, and the leader then steps its table and writes the transitions.
+// pass advances the clock by d. In each second, every node that is not silent sends a heartbeat, and the leader then
+// steps its table and writes the transitions.
 func (w *healthWorld) pass(d time.Duration) {
 	w.t.Helper()
 	for end := w.now.Add(d); w.now < end; {

@@ -17,19 +17,23 @@ var (
 	nodeID   = regexp.MustCompile(`^n?[0-9]+$`)
 )
 
-// CheckName returns an error if name is not a valid node name. Names that look like node ids are reserved, because commands accept both.
+// CheckName returns an error if name is not a valid node name. Names that look like node ids are reserved, because
+// commands accept both.
 func CheckName(name string) error {
 	switch {
 	case nodeID.MatchString(name):
-		return fmt.Errorf("invalid node name %q, because it looks like a node id: use a name such as db-%s", name, strings.TrimPrefix(name, "n"))
+		return fmt.Errorf("invalid node name %q, because it looks like a node id: use a name such as db-%s",
+			name, strings.TrimPrefix(name, "n"))
 	case !nodeName.MatchString(name):
-		return fmt.Errorf("invalid node name %q: use up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit", name)
+		return fmt.Errorf(
+			"invalid node name %q: use up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit",
+			name)
 	}
 	return nil
 }
 
-// DefaultName returns the name of a node without a configured one: the first label of its host, followed by the port unless that is the
-// default. This gives the nodes of one machine different names.
+// DefaultName returns the name of a node without a configured one: the first label of its host, followed by the port
+// unless that is the default. This gives the nodes of one machine different names.
 func DefaultName(host, advertise string) string {
 	name, _, _ := strings.Cut(host, ".")
 	_, port, err := net.SplitHostPort(advertise)
@@ -42,8 +46,9 @@ func DefaultName(host, advertise string) string {
 	return name
 }
 
-// named returns a copy of n with its final name. self is the node's id, or 0 if it has none yet. retired, if not nil, is a record whose name
-// becomes free. A node without a configured name keeps its recorded one; a default name that is taken gets a numeric suffix.
+// named returns a copy of n with its final name. self is the node's id, or 0 if it has none yet. retired, if not nil,
+// is a record whose name becomes free. A node without a configured name keeps its recorded one; a default name that is
+// taken gets a numeric suffix.
 func (n newcomer) named(t *nodeTable, self uint64, retired *metapb.NodeRecord) (*newcomer, error) {
 	node := proto.CloneOf(n.node)
 	n.node = node
@@ -69,7 +74,8 @@ func (n newcomer) named(t *nodeTable, self uint64, retired *metapb.NodeRecord) (
 	for i := 2; holder(node.Name) != nil; i++ {
 		if node.NameChosen {
 			h := holder(node.Name)
-			return nil, refusef("the name %s is in use by %s at %s: start this node with another --name", wanted, base.NodeID(h.NodeId), h.Address)
+			return nil, refusef("the name %s is in use by %s at %s: start this node with another --name",
+				wanted, base.NodeID(h.NodeId), h.Address)
 		}
 		node.Name = fmt.Sprintf("%s-%d", wanted, i)
 	}

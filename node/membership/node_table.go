@@ -15,8 +15,8 @@ type versionedRecord struct {
 	modRevision int64
 }
 
-// nodeTable is a read of the node records and the node counter. The counter is read first, and every change of ids or addresses writes it. So if the
-// read missed such a change, the comparison of the counter fails on commit.
+// nodeTable is a read of the node records and the node counter. The counter is read first, and every change of ids or
+// addresses writes it. So if the read missed such a change, the comparison of the counter fails on commit.
 type nodeTable struct {
 	last       uint64 // highest allocated id
 	counterRev int64  // 0 if the counter was never written
@@ -136,7 +136,8 @@ func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (do
 		txn.At(sysrecords.NodeCounter(), t.counterRev)
 		txn.PutCounter(sysrecords.NodeCounter(), max(t.last, c.record.NodeId))
 	}
-	txn.At(sysrecords.ClusterVersionKey(), t.versionRev) // an older binary must not slip in while the upgrade is finalized
+	// An older binary must not slip in while the upgrade is finalized.
+	txn.At(sysrecords.ClusterVersionKey(), t.versionRev)
 	if t.isNew() {
 		txn.Put(sysrecords.ClusterVersionKey(), []byte(t.version.String()))
 	}

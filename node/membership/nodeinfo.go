@@ -12,9 +12,10 @@ import (
 //
 // It has two parts, each with its own order, so updates may arrive in any order:
 //
-//   - The record in `sys`. A final record wins, then the higher generation, then, for records without generations (0), the later start.
-//   - The address, which the node itself announces on connecting and by gossip, even while `sys` is unavailable. The later start wins. It changes no
-//     other field of the record.
+//   - The record in `sys`. A final record wins, then the higher generation, then, for records without generations (0),
+//     the later start.
+//   - The address, which the node itself announces on connecting and by gossip, even while `sys` is unavailable. The
+//     later start wins. It changes no other field of the record.
 type nodeInfo struct {
 	record  *metapb.NodeRecord // nil if unknown
 	start   base.Incarnation   // 0 if the node has announced no address
@@ -33,7 +34,8 @@ func newer(a, b *metapb.NodeRecord) bool {
 	return a.Incarnation > b.Incarnation
 }
 
-// withRecord merges a record of `sys`. If neither record is newer, r wins: this is how records without generations change.
+// withRecord merges a record of `sys`. If neither record is newer, r wins: this is how records without generations
+// change.
 func (k nodeInfo) withRecord(r *metapb.NodeRecord) nodeInfo {
 	if k.record == nil || !newer(k.record, r) {
 		k.record = r

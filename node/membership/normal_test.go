@@ -20,7 +20,10 @@ func (n *normal) after(d time.Duration, put time.Duration) {
 
 // overloaded reports whether moves wait while writes take put, by the default policy.
 func (n *normal) overloaded(put time.Duration) bool {
-	return scheduler.Overloaded(nil, &metapb.NodeLoad{PutMicros: put.Microseconds(), PutNormalMicros: int64(n.micros)}) != ""
+	return scheduler.Overloaded(nil, &metapb.NodeLoad{
+		PutMicros:       put.Microseconds(),
+		PutNormalMicros: int64(n.micros),
+	}) != ""
 }
 
 // While a store is filled, writes are far slower. Soon after that, the threshold follows the usual latency again.
@@ -64,7 +67,8 @@ func TestNormalIsBounded(t *testing.T) {
 				last = max(last, r)
 			}
 			if n.micros < least-1e-6 || n.micros > most+1e-6 || i+1 >= normalReadings && n.micros > last {
-				t.Fatalf("after %d readings: got %f, want it between %f and %f, and up to %f", i+1, n.micros, least, most, last)
+				t.Fatalf("after %d readings: got %f, want it between %f and %f, and up to %f",
+					i+1, n.micros, least, most, last)
 			}
 		}
 	})

@@ -18,8 +18,8 @@ import (
 // Dialer opens a connection to a node without waiting until it is established.
 type Dialer func(address string) (*grpc.ClientConn, error)
 
-// Dial is the Dialer of a cluster without TLS. It ignores the proxy settings of the environment, because the nodes of a cluster must reach each
-// other directly.
+// Dial is the Dialer of a cluster without TLS. It ignores the proxy settings of the environment, because the nodes of a
+// cluster must reach each other directly.
 func Dial(address string) (*grpc.ClientConn, error) { return DialWith(address) }
 
 // DialerWith returns the Dialer that uses the given credentials.
@@ -31,9 +31,10 @@ func DialerWith(creds credentials.TransportCredentials) Dialer {
 
 // DialWith is like Dial, with additional options, which may replace the credentials.
 func DialWith(address string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	return grpc.NewClient(address, append([]grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
-		grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes))}, opts...)...)
+	return grpc.NewClient(address,
+		append([]grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
+			grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes))}, opts...)...)
 }
 
 // uuidLen is the length of a store's uuid in bytes.
@@ -59,7 +60,9 @@ func CheckAddress(address string) error {
 }
 
 // identify requests the identity of the node that conn leads to.
-func identify(ctx context.Context, conn *grpc.ClientConn, opts ...grpc.CallOption) (*clusterpb.IdentityResponse, error) {
+func identify(
+	ctx context.Context, conn *grpc.ClientConn, opts ...grpc.CallOption,
+) (*clusterpb.IdentityResponse, error) {
 	id, err := clusterpb.NewClusterClient(conn).Identity(ctx, &clusterpb.IdentityRequest{}, opts...)
 	if err != nil {
 		return nil, fromWire(err)
@@ -71,7 +74,9 @@ func identify(ctx context.Context, conn *grpc.ClientConn, opts ...grpc.CallOptio
 }
 
 // probe requests the identity of the node at the address.
-func probe(ctx context.Context, dial Dialer, address string, opts ...grpc.CallOption) (*clusterpb.IdentityResponse, error) {
+func probe(
+	ctx context.Context, dial Dialer, address string, opts ...grpc.CallOption,
+) (*clusterpb.IdentityResponse, error) {
 	conn, err := dial(address)
 	if err != nil {
 		return nil, err
@@ -80,8 +85,9 @@ func probe(ctx context.Context, dial Dialer, address string, opts ...grpc.CallOp
 	return identify(ctx, conn, opts...)
 }
 
-// CheckAlone returns *Refused if another process runs this node at its former address: then one of the two runs on a copy of the other's store.
-// It returns nil if nothing answers, or if this process does, which may have another name for the same address now.
+// CheckAlone returns *Refused if another process runs this node at its former address: then one of the two runs on a
+// copy of the other's store. It returns nil if nothing answers, or if this process does, which may have another name
+// for the same address now.
 func (j *Joiner) CheckAlone(ctx context.Context, former string) error {
 	if former == "" || former == j.cfg.Self.Address {
 		return nil
@@ -92,6 +98,7 @@ func (j *Joiner) CheckAlone(ctx context.Context, former string) error {
 	if err != nil || !bytes.Equal(id.StoreUuid, j.uuid) || id.StartId == j.cfg.Self.Start.GetId() {
 		return nil
 	}
-	return refusef("%s is already running at %s (start %d), so this store is a copy: stop one of the two and delete its store "+
-		"directory; start new nodes with an empty one", base.NodeID(id.NodeId), former, id.Incarnation)
+	return refusef(
+		"%s is already running at %s (start %d), so this store is a copy: stop one of the two and delete its store "+
+			"directory; start new nodes with an empty one", base.NodeID(id.NodeId), former, id.Incarnation)
 }

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 )
 
-// gRPC's resolver reports no address until it has also looked up the service config, a TXT record. That lookup bypasses /etc/hosts, and outlasts
-// a probe if the DNS server does not answer.
+// gRPC's resolver reports no address until it has also looked up the service config, a TXT record. That lookup bypasses
+// /etc/hosts, and outlasts a probe if the DNS server does not answer.
 func TestDialLooksUpNoServiceConfig(t *testing.T) {
 	built := make(chan resolver.BuildOptions, 1)
 	dns := manual.NewBuilderWithScheme("dns")

@@ -47,7 +47,8 @@ func TestDialFailure(t *testing.T) {
 		err  error
 		want string
 	}{
-		{&net.OpError{Op: "dial", Err: &net.DNSError{Name: "db3", Err: "no such host"}}, "cannot resolve host name db3: no such host"},
+		{&net.OpError{Op: "dial", Err: &net.DNSError{Name: "db3", Err: "no such host"}},
+			"cannot resolve host name db3: no such host"},
 		{&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}, "connection refused"},
 		{&net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}, "connection timed out"},
 		{fmt.Errorf("dial: %w", context.DeadlineExceeded), "connection timed out"},

@@ -12,17 +12,23 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Change updates a node's record in `sys` by compare-and-swap. decide gets the current record and returns the new one, or an equal one if nothing
-// has to change. Change calls decide again after a conflict and after an ambiguous result, so decide must recognize its own earlier write. It
-// returns the last result of decide.
-func Change(ctx context.Context, c sysrecords.KV, id base.NodeID, decide func(*metapb.NodeRecord) (*metapb.NodeRecord, error)) (*metapb.NodeRecord, error) {
+// Change updates a node's record in `sys` by compare-and-swap. decide gets the current record and returns the new one,
+// or an equal one if nothing has to change. Change calls decide again after a conflict and after an ambiguous result,
+// so decide must recognize its own earlier write. It returns the last result of decide.
+func Change(
+	ctx context.Context, c sysrecords.KV, id base.NodeID, decide func(*metapb.NodeRecord) (*metapb.NodeRecord, error),
+) (*metapb.NodeRecord, error) {
 	for range registrarTries {
 		kv, err := sysrecords.Get(ctx, c, sysrecords.NodeKey(uint64(id)))
 		if err != nil {
 			return nil, err
 		}
 		if kv.ModRevision == 0 {
-			return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("unknown node %s", id), Instead: "list the nodes with cairn node ls"}
+			return nil, &base.Refused{
+				For:     base.RefusedUnknown,
+				Reason:  fmt.Sprintf("unknown node %s", id),
+				Instead: "list the nodes with cairn node ls",
+			}
 		}
 		before := &metapb.NodeRecord{}
 		if err := sysrecords.Decode(kv, before); err != nil {

@@ -64,8 +64,8 @@ func (c *RegistrarConfig) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Registrar admits nodes to the cluster of its own node and maintains their records. It is stateless, so the registrars of all members can work
-// concurrently.
+// Registrar admits nodes to the cluster of its own node and maintains their records. It is stateless, so the registrars
+// of all members can work concurrently.
 type Registrar struct{ cfg RegistrarConfig }
 
 // NewRegistrar returns a Registrar, or an error if cfg is invalid.
@@ -153,8 +153,8 @@ func (r *Registrar) checkNode(n *metapb.NodeRecord) error {
 	return nil
 }
 
-// probe requests the identity of the node at the address. It waits for the connection until the timeout, because the new node's name may not be
-// in DNS caches yet.
+// probe requests the identity of the node at the address. It waits for the connection until the timeout, because the
+// new node's name may not be in DNS caches yet.
 func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.IdentityResponse, error) {
 	limit, cancel := context.WithTimeout(ctx, r.cfg.ProbeTimeout)
 	defer cancel()
@@ -171,9 +171,12 @@ func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.Ident
 // errSilent is a failed probe that does not prove the address wrong: a pause or a cut link has the same effect.
 var errSilent = errors.New("no answer")
 
-// update reads the node table, calls decide, and commits the change that it returns, until a commit succeeds. It returns the resulting records.
-// decide recognizes the writes of earlier attempts, so a retry resolves an ambiguous commit.
-func (r *Registrar) update(ctx context.Context, asking *metapb.NodeRecord, decide func(*nodeTable) (*change, error)) ([]*metapb.NodeRecord, error) {
+// update reads the node table, calls decide, and commits the change that it returns, until a commit succeeds. It
+// returns the resulting records. decide recognizes the writes of earlier attempts, so a retry resolves an ambiguous
+// commit.
+func (r *Registrar) update(
+	ctx context.Context, asking *metapb.NodeRecord, decide func(*nodeTable) (*change, error),
+) ([]*metapb.NodeRecord, error) {
 	for range registrarTries {
 		t, err := readNodeTable(ctx, r.cfg.Cluster)
 		if err != nil {

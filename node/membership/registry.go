@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Registry holds what this node knows of the cluster's nodes, merged by the rules of nodeInfo. It is persisted, so that the nodes find each other after
-// all of them were stopped. It learns from connecting peers, gossip, `sys`, and responses of members.
+// Registry holds what this node knows of the cluster's nodes, merged by the rules of nodeInfo. It is persisted, so that
+// the nodes find each other after all of them were stopped. It learns from connecting peers, gossip, `sys`, and
+// responses of members.
 type Registry struct {
 	eng    engine.Engine
 	logger *slog.Logger
@@ -32,17 +33,24 @@ func OpenRegistry(eng engine.Engine, logger *slog.Logger) (*Registry, error) {
 	if err != nil {
 		return nil, err
 	}
-	reg := &Registry{eng: eng, logger: logger, nodes: make(map[base.NodeID]nodeInfo), merged: make(map[base.NodeID]*metapb.NodeRecord)}
+	reg := &Registry{
+		eng:    eng,
+		logger: logger,
+		nodes:  make(map[base.NodeID]nodeInfo),
+		merged: make(map[base.NodeID]*metapb.NodeRecord),
+	}
 	for _, r := range stored.Nodes {
 		reg.put(base.NodeID(r.NodeId), reg.nodes[base.NodeID(r.NodeId)].withRecord(r))
 	}
 	for _, a := range stored.Heard {
-		reg.put(base.NodeID(a.NodeId), reg.nodes[base.NodeID(a.NodeId)].withAddress(base.Incarnation(a.Incarnation), a.Address))
+		reg.put(base.NodeID(a.NodeId),
+			reg.nodes[base.NodeID(a.NodeId)].withAddress(base.Incarnation(a.Incarnation), a.Address))
 	}
 	return reg, nil
 }
 
-// Address implements transport.Resolver. It returns no address for nodes that have left for good: another node may have it now.
+// Address implements transport.Resolver. It returns no address for nodes that have left for good: another node may have
+// it now.
 func (reg *Registry) Address(id base.NodeID) (string, bool) {
 	reg.mu.RLock()
 	defer reg.mu.RUnlock()
@@ -77,7 +85,8 @@ func (reg *Registry) LearnAddress(id base.NodeID, inc base.Incarnation, address 
 	reg.OnNodeInfo(id, inc, address, nil)
 }
 
-// OnNodeInfo merges what a node announced about itself, possibly relayed by another: its address, and its record unless that is nil.
+// OnNodeInfo merges what a node announced about itself, possibly relayed by another: its address, and its record unless
+// that is nil.
 func (reg *Registry) OnNodeInfo(id base.NodeID, inc base.Incarnation, address string, record *metapb.NodeRecord) {
 	reg.update(func() bool {
 		k := reg.nodes[id].withAddress(inc, address)
@@ -137,7 +146,11 @@ func (reg *Registry) save() {
 			stored.Nodes = append(stored.Nodes, k.record)
 		}
 		if k.hasNewAddress() {
-			stored.Heard = append(stored.Heard, &metapb.NodeAddress{NodeId: uint64(id), Incarnation: uint64(k.start), Address: k.address})
+			stored.Heard = append(stored.Heard, &metapb.NodeAddress{
+				NodeId:      uint64(id),
+				Incarnation: uint64(k.start),
+				Address:     k.address,
+			})
 		}
 	}
 	if err := store.WriteAddressBook(reg.eng, stored); err != nil {

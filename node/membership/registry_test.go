@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 )
 
-// OnChange is called for every change, from whichever source. Without it, nothing would look for a node that can take the missing replicas of a range.
+// OnChange is called for every change, from whichever source. Without it, nothing would look for a node that can take
+// the missing replicas of a range.
 func TestRegistryReportsChanges(t *testing.T) {
 	b, err := OpenRegistry(engine.NewMem(), slog.New(slog.DiscardHandler))
 	if err != nil {
@@ -25,10 +26,20 @@ func TestRegistryReportsChanges(t *testing.T) {
 		{"a node that connects", func() { b.LearnAddress(2, 1, "b:1") }, 1},
 		{"the same address again", func() { b.LearnAddress(2, 1, "b:1") }, 1},
 		{"its record", func() {
-			b.Learn(&metapb.NodeRecord{NodeId: 2, Incarnation: 1, Address: "b:1", State: metapb.NodeState_NODE_STATE_ACTIVE})
+			b.Learn(&metapb.NodeRecord{
+				NodeId:      2,
+				Incarnation: 1,
+				Address:     "b:1",
+				State:       metapb.NodeState_NODE_STATE_ACTIVE,
+			})
 		}, 2},
 		{"the same record", func() {
-			b.Learn(&metapb.NodeRecord{NodeId: 2, Incarnation: 1, Address: "b:1", State: metapb.NodeState_NODE_STATE_ACTIVE})
+			b.Learn(&metapb.NodeRecord{
+				NodeId:      2,
+				Incarnation: 1,
+				Address:     "b:1",
+				State:       metapb.NodeState_NODE_STATE_ACTIVE,
+			})
 		}, 2},
 		{"an older record", func() { b.Learn(&metapb.NodeRecord{NodeId: 2, Address: "x:1"}) }, 2},
 		{"a new address", func() { b.LearnAddress(2, 2, "c:1") }, 3},
@@ -73,8 +84,11 @@ func TestRemovedNodesHaveNoAddress(t *testing.T) {
 		t.Fatal(err)
 	}
 	for state, want := range map[metapb.NodeState]bool{
-		metapb.NodeState_NODE_STATE_ACTIVE: true, metapb.NodeState_NODE_STATE_FAILED: true, metapb.NodeState_NODE_STATE_LEAVING: true,
-		metapb.NodeState_NODE_STATE_LEFT: false, metapb.NodeState_NODE_STATE_REPLACED: false,
+		metapb.NodeState_NODE_STATE_ACTIVE:   true,
+		metapb.NodeState_NODE_STATE_FAILED:   true,
+		metapb.NodeState_NODE_STATE_LEAVING:  true,
+		metapb.NodeState_NODE_STATE_LEFT:     false,
+		metapb.NodeState_NODE_STATE_REPLACED: false,
 	} {
 		id := base.NodeID(state)
 		b.Learn(&metapb.NodeRecord{NodeId: uint64(id), Generation: 1, Address: "b:1", State: state})

@@ -10,8 +10,9 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Witness compares starts for the transport: with those of the nodes that connected to this one, and with the records of `sys`. It keeps this node from
-// running on an older copy of its store, and others from talking to one (docs/rfc/0007-store-copies.md).
+// Witness compares starts for the transport: with those of the nodes that connected to this one, and with the records
+// of `sys`. It keeps this node from running on an older copy of its store, and others from talking to one
+// (docs/rfc/0007-store-copies.md).
 type Witness struct {
 	disk     *store.Disk
 	registry *Registry
@@ -43,8 +44,8 @@ func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 	return w.disk.Starts.Admit(id, l)
 }
 
-// Judge implements transport.Witness. A node that runs on an older copy of its store falls silent at once and ends. Its store is marked, since the peer that
-// recognized it may be down at the next start.
+// Judge implements transport.Witness. A node that runs on an older copy of its store falls silent at once and ends. Its
+// store is marked, since the peer that recognized it may be down at the next start.
 func (w *Witness) Judge(by base.NodeID, recorded *metapb.Start) error {
 	err := lineage.Check(w.disk.Lineage(), recorded)
 	if err == nil {

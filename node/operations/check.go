@@ -19,7 +19,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// Requests that could not complete are rejected before they start, with the reason and an alternative. The error is a *base.Refused.
+// Requests that could not complete are rejected before they start, with the reason and an alternative. The error is a
+// *base.Refused.
 
 func refuse(reason, instead string) error {
 	return &base.Refused{For: base.RefusedState, Reason: reason, Instead: instead}
@@ -31,7 +32,8 @@ func (c *cluster) check(op *metapb.Operation) error {
 	case metapb.OperationKind_OPERATION_KIND_DRAIN:
 		return c.checkDrain(op)
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
-		return c.refuseFindings("cannot decommission "+operation.FormatNodes(op.Nodes), allocator.CanDecommission(c.snapshot(), ids(op.Nodes)))
+		return c.refuseFindings("cannot decommission "+operation.FormatNodes(op.Nodes),
+			allocator.CanDecommission(c.snapshot(), ids(op.Nodes)))
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		return c.checkRelocate(op)
 	case metapb.OperationKind_OPERATION_KIND_HOLD:
@@ -48,8 +50,8 @@ func ids(nodes []uint64) []base.NodeID {
 	return out
 }
 
-// refuseFindings returns one error for all findings, or nil if there are none. The next step is that of the first finding, or, if there are too few nodes, the
-// commands that lower the number of replicas accordingly.
+// refuseFindings returns one error for all findings, or nil if there are none. The next step is that of the first
+// finding, or, if there are too few nodes, the commands that lower the number of replicas accordingly.
 func (c *cluster) refuseFindings(what string, findings []allocator.Finding) error {
 	if len(findings) == 0 {
 		return nil
@@ -69,8 +71,8 @@ func (c *cluster) refuseFindings(what string, findings []allocator.Finding) erro
 	return refuse(what+": "+strings.Join(reasons, "; "), next)
 }
 
-// lowerReplicas returns the command that sets a keyspace's number of replicas. Cairn's own keyspaces, and those with their own number, do not follow the
-// cluster's policy.
+// lowerReplicas returns the command that sets a keyspace's number of replicas. Cairn's own keyspaces, and those with
+// their own number, do not follow the cluster's policy.
 func (c *cluster) lowerReplicas(ks base.KeyspaceID, replicas int) string {
 	if ks >= base.KeyspaceDefault && policy.Of(c.stored, ks).GetPlacement().GetReplicas() == 0 {
 		return fmt.Sprintf("cairn policy set replicas=%d", replicas)
@@ -130,7 +132,9 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 				"correct the problems that cairn status names")
 		}
 		if here && !elsewhere {
-			return refuse(fmt.Sprintf("%s of %s would have no leader, because no other voter is on a node that may lead", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId))),
+			return refuse(fmt.Sprintf(
+				"%s of %s would have no leader, because no other voter is on a node that may lead",
+				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId))),
 				"drain fewer nodes at once, restart the others, or add a node first")
 		}
 	}
@@ -146,14 +150,17 @@ func (r *rangeState) isUnfitSuccessor(node uint64, drained []uint64) bool {
 func (c *cluster) mayLead(id uint64) bool {
 	_, silent := c.unreachable[id]
 	i := slices.IndexFunc(c.nodes, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
-	return !silent && i >= 0 && !c.nodes[i].Draining && (c.nodes[i].State == metapb.NodeState_NODE_STATE_ACTIVE || c.nodes[i].State == metapb.NodeState_NODE_STATE_LEAVING)
+	return !silent && i >= 0 && !c.nodes[i].Draining &&
+		(c.nodes[i].State == metapb.NodeState_NODE_STATE_ACTIVE ||
+			c.nodes[i].State == metapb.NodeState_NODE_STATE_LEAVING)
 }
 
 // checkRelocate requires that the range has a quorum, and that the nodes of its new voters respond.
 func (c *cluster) checkRelocate(op *metapb.Operation) error {
 	for _, id := range op.Voters {
 		if why, silent := c.unreachable[id]; silent {
-			return refuse(fmt.Sprintf("%s does not respond: %s", base.NodeID(id), why), "start the node, or choose another one")
+			return refuse(fmt.Sprintf("%s does not respond: %s", base.NodeID(id), why),
+				"start the node, or choose another one")
 		}
 	}
 	for i := range c.ranges {
@@ -162,16 +169,20 @@ func (c *cluster) checkRelocate(op *metapb.Operation) error {
 			continue
 		}
 		if r.lacksQuorum() {
-			return refuse(fmt.Sprintf("cannot change the replicas of %s: it has no quorum of live, up-to-date voters", base.RangeID(r.RangeId)), "restart its nodes first")
+			return refuse(fmt.Sprintf("cannot change the replicas of %s: it has no quorum of live, up-to-date voters",
+				base.RangeID(r.RangeId)), "restart its nodes first")
 		}
 		return checkShardTargets(r.RangeDescriptor, c.nodes, op.Voters...)
 	}
 	return nil
 }
 
-// lacksQuorum reports whether the range lacks a majority of reachable, caught-up voters, not counting those on the given nodes.
+// lacksQuorum reports whether the range lacks a majority of reachable, caught-up voters, not counting those on the
+// given nodes.
 func (r *rangeState) lacksQuorum(without ...base.NodeID) bool {
-	return !desc.HasQuorum(r.RangeDescriptor, func(n base.NodeID) bool { return !slices.Contains(r.behind, n) && !slices.Contains(without, n) })
+	return !desc.HasQuorum(r.RangeDescriptor, func(n base.NodeID) bool {
+		return !slices.Contains(r.behind, n) && !slices.Contains(without, n)
+	})
 }
 
 // mayRemove requires that the node is dead, unless force is set, and that each of its ranges has a quorum without it.
@@ -181,24 +192,29 @@ func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
 	_, silent := c.unreachable[n.NodeId]
 	heard := time.Duration(h.GetHeardMicros()) * time.Microsecond
 	if alive := !silent || h != nil && h.HeardMicros >= 0 && heard < liveness.HeartbeatWindow; alive && !force {
-		return refuse(fmt.Sprintf("%s is alive and cannot be removed", name), fmt.Sprintf("decommission it with cairn node decommission %s, or stop it and remove it when it is suspect", name))
+		return refuse(fmt.Sprintf("%s is alive and cannot be removed", name),
+			fmt.Sprintf("decommission it with cairn node decommission %s, or stop it and remove it when it is suspect",
+				name))
 	}
 	for i := range c.ranges {
 		r := &c.ranges[i]
 		holds := slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return p.NodeId == n.NodeId })
 		if holds && r.lacksQuorum() {
-			return refuse(fmt.Sprintf("%s of %s has lost its quorum, and may need %s to recover it", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+			return refuse(fmt.Sprintf("%s of %s has lost its quorum, and may need %s to recover it",
+				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
 				fmt.Sprintf("restart %s with its store, or restart the range's other nodes first", name))
 		}
 		if holds && r.lacksQuorum(name) {
-			return refuse(fmt.Sprintf("%s of %s would have no quorum without %s", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+			return refuse(fmt.Sprintf("%s of %s would have no quorum without %s",
+				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
 				fmt.Sprintf("restart the range's other nodes first, or run cairn node decommission %s", name))
 		}
 	}
 	return nil
 }
 
-// checkPolicy rejects required and forbidden constraints that the present nodes cannot satisfy. Preferences that they cannot satisfy are warnings.
+// checkPolicy rejects required and forbidden constraints that the present nodes cannot satisfy. Preferences that they
+// cannot satisfy are warnings.
 func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnings []string, err error) {
 	full := c.policyWith(p)
 	want := full.Default
@@ -211,7 +227,8 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 	for _, shard := range p.Shards { // a shard's constraints may count more replicas than the group is to have
 		own := full.Ranges[base.RangeID(shard.RangeId)]
 		if err := own.Validate(); err != nil {
-			return nil, refuse(fmt.Sprintf("shard %s/%d: %v", p.ShardGroup, shard.Shard, err), fmt.Sprintf("change it with cairn policy set --shard %s/%d", p.ShardGroup, shard.Shard))
+			return nil, refuse(fmt.Sprintf("shard %s/%d: %v", p.ShardGroup, shard.Shard, err),
+				fmt.Sprintf("change it with cairn policy set --shard %s/%d", p.ShardGroup, shard.Shard))
 		}
 	}
 	if p.ShardGroup != "" {
@@ -222,20 +239,28 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 	s := c.snapshot()
 	firm := want
 	firm.Leaders = nil
-	firm.Constraints = slices.DeleteFunc(slices.Clone(want.Constraints), func(k allocator.Constraint) bool { return k.Kind == allocator.Preferred })
+	firm.Constraints = slices.DeleteFunc(slices.Clone(want.Constraints), func(k allocator.Constraint) bool {
+		return k.Kind == allocator.Preferred
+	})
 	free := firm
 	free.Constraints = nil
-	fewNodes := allocator.CheckPlacement(s, free) // every cluster starts with too few nodes: no reason to reject the policy
-	wrong := slices.DeleteFunc(allocator.CheckPlacement(s, firm), func(w string) bool { return slices.Contains(fewNodes, w) })
+	// Every cluster starts with too few nodes: no reason to reject the policy.
+	fewNodes := allocator.CheckPlacement(s, free)
+	wrong := slices.DeleteFunc(allocator.CheckPlacement(s, firm), func(w string) bool {
+		return slices.Contains(fewNodes, w)
+	})
 	if len(wrong) > 0 {
-		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(wrong, "; "), "the nodes have "+c.localities()+"; add nodes first, require fewer replicas, or use a preference (~)")
+		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(wrong, "; "),
+			"the nodes have "+c.localities()+"; add nodes first, require fewer replicas, or use a preference (~)")
 	}
 	return allocator.CheckPlacement(s, want), nil
 }
 
 // policyWith returns the effective policy if p replaced the stored record of its keyspace.
 func (c *cluster) policyWith(p *metapb.PolicyRecord) allocator.Policy {
-	others := slices.DeleteFunc(slices.Clone(c.stored), func(o *metapb.PolicyRecord) bool { return o.KeyspaceId == p.KeyspaceId })
+	others := slices.DeleteFunc(slices.Clone(c.stored), func(o *metapb.PolicyRecord) bool {
+		return o.KeyspaceId == p.KeyspaceId
+	})
 	return scheduler.Policies(append(others, p))
 }
 
@@ -299,9 +324,12 @@ func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.Node
 	}
 	switch {
 	case !slices.Contains(voters, uint64(to)):
-		return nil, refuse(fmt.Sprintf("%s has no voter of %s", to, id), fmt.Sprintf("choose one of %s, or move the %s there first (cairn %[2]s move)", operation.FormatNodes(voters), noun))
+		return nil, refuse(fmt.Sprintf("%s has no voter of %s", to, id),
+			fmt.Sprintf("choose one of %s, or move the %s there first (cairn %[2]s move)",
+				operation.FormatNodes(voters), noun))
 	case node.Draining:
-		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to), fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
+		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to),
+			fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
 	}
 	if m.leaderships(ctx, []uint64{uint64(to)}, false)[uint64(to)].Silent != "" {
 		return nil, refuse(fmt.Sprintf("%s does not respond", to), "check it with cairn status, or choose another node")

@@ -54,19 +54,28 @@ type remoteCluster struct {
 }
 
 // Report implements Cluster.
-func (c remoteCluster) Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
+func (c remoteCluster) Report(
+	ctx context.Context, node base.NodeID, req *rangepb.ReportRequest,
+) (*rangepb.ReportResponse, error) {
 	return nodepb.NewRangesClient(c.Conn(node)).Report(ctx, req)
 }
 
-// Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists it, and that of root on root's own leader.
-func (c remoteCluster) Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (out *metapb.Explanation, by base.NodeID, err error) {
+// Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists it, and that of
+// root on root's own leader.
+func (c remoteCluster) Explain(
+	ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID,
+) (out *metapb.Explanation, by base.NodeID, err error) {
 	index, key := base.KeyspaceRoot, []byte(nil)
 	if ks, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId)); ok {
 		index, key = ks, route.DescriptorKey(d)
 	}
 	err = c.OnLeader(ctx, index, key, func(ctx context.Context, l router.Leader) error {
 		by = l.Node
-		resp, err := nodepb.NewSchedulerClient(l.Conn).Explain(ctx, &nodepb.ExplainRequest{IndexRangeId: l.Range.RangeId, Descriptor_: d, FromNode: uint64(from)})
+		resp, err := nodepb.NewSchedulerClient(l.Conn).Explain(ctx, &nodepb.ExplainRequest{
+			IndexRangeId: l.Range.RangeId,
+			Descriptor_:  d,
+			FromNode:     uint64(from),
+		})
 		out = resp.GetExplanation()
 		return err
 	})
@@ -116,8 +125,8 @@ func (m *Manager) checkObstacle(id base.RangeID, to base.NodeID) error {
 	return nil
 }
 
-// Transfer transfers the leadership of a range that this node leads to another voter, and returns when that one leads. Raft may drop a transfer, so it repeats the
-// request until the target leads, a third node leads, or ctx ends.
+// Transfer transfers the leadership of a range that this node leads to another voter, and returns when that one leads.
+// Raft may drop a transfer, so it repeats the request until the target leads, a third node leads, or ctx ends.
 // Without force, it refuses a copy of a shard that could not take over.
 func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID, force bool) error {
 	tick := time.NewTicker(transferPoll)
@@ -126,15 +135,20 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		st, ok := m.cfg.Store.State(id)
 		switch {
 		case ok && st.LeaderNode == to:
-			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) { // a shard's copy takes over after its replica
+			// A shard's copy takes over after its replica.
+			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) {
 				return nil
 			}
 		case st.Descriptor.GetShard() != nil && st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
-			return status.Errorf(codes.Aborted, "the leader of %s is now %s: see the reason with cairn shard show %[1]s, and try again", id, st.LeaderNode)
+			return status.Errorf(codes.Aborted,
+				"the leader of %s is now %s: see the reason with cairn shard show %[1]s, and try again",
+				id, st.LeaderNode)
 		case !ok || st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
 			return status.Errorf(codes.Aborted, "the leader of %s is now %s: try again", id, st.LeaderNode)
 		}
-		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }); i >= 0 && st.LeaderNode != to {
+		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool {
+			return base.NodeID(r.NodeId) == to
+		}); i >= 0 && st.LeaderNode != to {
 			if err := m.checkObstacle(id, to); err != nil && !force {
 				return err
 			}
@@ -144,9 +158,12 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		case <-tick.C:
 		case <-ctx.Done():
 			if st.Descriptor.GetShard() != nil {
-				return status.Errorf(codes.Unavailable, "hand-over to %s timed out for %s: see the reason with cairn shard show %[2]s", to, id)
+				return status.Errorf(codes.Unavailable,
+					"hand-over to %s timed out for %s: see the reason with cairn shard show %[2]s", to, id)
 			}
-			return status.Errorf(codes.Unavailable, "transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; check with cairn range why %[2]s", to, id)
+			return status.Errorf(codes.Unavailable,
+				"transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; check with cairn range why %[2]s",
+				to, id)
 		}
 	}
 }

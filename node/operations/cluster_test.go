@@ -27,7 +27,10 @@ func TestExplainAsksSchedulerOfRange(t *testing.T) {
 		nodepb.RegisterSchedulerServer(&n.Services, explainer{node: n})
 	})
 	for id, index := range map[base.RangeID]base.RangeID{
-		base.RangeRoot: base.RangeRoot, base.RangeMeta: base.RangeRoot, base.RangeSys: base.RangeMeta, base.RangeDefault: base.RangeMeta,
+		base.RangeRoot:    base.RangeRoot,
+		base.RangeMeta:    base.RangeRoot,
+		base.RangeSys:     base.RangeMeta,
+		base.RangeDefault: base.RangeMeta,
 	} {
 		e, by, err := NewCluster(c.Nodes[2].Router, nil).Explain(c.Context(), routertest.FirstRange(id), 0)
 		if err != nil || by != 1 || e.Reason != index.String() {

@@ -2,7 +2,8 @@ package operations
 
 import "github.com/cairndb/cairn/api/metapb"
 
-// Counts counts operations. The node that leads `sys` counts the active ones, as of its latest pass. Ended ones are counted by the node that ended them.
+// Counts counts operations. The node that leads `sys` counts the active ones, as of its latest pass. Ended ones are
+// counted by the node that ended them.
 type Counts struct {
 	Running, Paused int
 	Done, Failed    uint64 // since the node's start
@@ -11,7 +12,12 @@ type Counts struct {
 // Counts returns the current counts.
 func (m *Manager) Counts() Counts {
 	c := &m.counts
-	return Counts{Running: int(c.running.Load()), Paused: int(c.paused.Load()), Done: uint64(c.done.Load()), Failed: uint64(c.failed.Load())}
+	return Counts{
+		Running: int(c.running.Load()),
+		Paused:  int(c.paused.Load()),
+		Done:    uint64(c.done.Load()),
+		Failed:  uint64(c.failed.Load()),
+	}
 }
 
 // countActive sets the counts of active operations.

@@ -17,7 +17,9 @@ import (
 )
 
 // SetConfig stores a new version of a document, unless its latest version is the same.
-func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest) (resp *clusterpb.SetConfigResponse, err error) {
+func (m *Manager) SetConfig(
+	ctx context.Context, req *clusterpb.SetConfigRequest,
+) (resp *clusterpb.SetConfigResponse, err error) {
 	if err := config.CheckName(req.Name); err != nil {
 		return nil, malformed(err)
 	}
@@ -29,7 +31,8 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 		doc := &metapb.Document{Name: req.Name}
 		proto.Merge(doc, s.Document(req.Name))
 		if doc.Latest == 0 && len(s.Documents) >= config.MaxDocuments {
-			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)), "delete one with cairn config rm")
+			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)),
+				"delete one with cairn config rm")
 		}
 		latest, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, doc.Latest)
 		if err != nil {
@@ -41,7 +44,14 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 				return false, err
 			}
 		}
-		v := &metapb.DocumentVersion{Version: doc.Latest + 1, Text: req.Text, Schema: latest.Schema, Author: req.Author, Comment: req.Comment, CreatedUnixMicros: m.cfg.UnixMicros()}
+		v := &metapb.DocumentVersion{
+			Version:           doc.Latest + 1,
+			Text:              req.Text,
+			Schema:            latest.Schema,
+			Author:            req.Author,
+			Comment:           req.Comment,
+			CreatedUnixMicros: m.cfg.UnixMicros(),
+		}
 		if req.Schema != nil {
 			v.Schema = *req.Schema
 		}
@@ -49,7 +59,10 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 		if err != nil {
 			return false, err
 		}
-		resp = &clusterpb.SetConfigResponse{Document: doc, Unchanged: !isNew && v.Text == latest.Text && v.Schema == latest.Schema}
+		resp = &clusterpb.SetConfigResponse{
+			Document:  doc,
+			Unchanged: !isNew && v.Text == latest.Text && v.Schema == latest.Schema,
+		}
 		if unused := parsed.Unused(s.Members()); len(unused) > 0 {
 			resp.Warnings = append(resp.Warnings, "no node matches the overlays "+strings.Join(unused, ", "))
 		}
@@ -87,7 +100,8 @@ func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) err
 		case slices.ContainsFunc(s.Rollouts(), func(op *metapb.Operation) bool { return op.Rollout.Document == name }):
 			return false, refuse(name+" is being rolled out", "wait for the rollout, or cancel it: see cairn op ls")
 		case doc.Stable != 0 && !force:
-			return false, refuse(fmt.Sprintf("nodes have %s v%d, and would lose these settings when they restart", name, doc.Stable), "add --force if nothing uses it any more")
+			return false, refuse(fmt.Sprintf("nodes have %s v%d, and would lose these settings when they restart",
+				name, doc.Stable), "add --force if nothing uses it any more")
 		}
 		r.unchanged(t)
 		t.Delete(sysrecords.DocumentKey(name))
@@ -121,7 +135,8 @@ func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *meta
 	versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, doc.Name)
 	for _, v := range versions {
 		rollsOut := func(op *metapb.Operation) bool { return op.Rollout.Document == doc.Name && op.Rollout.To == v }
-		if v+config.VersionsKept <= doc.Latest && v != doc.Stable && v != doc.Previous && !slices.ContainsFunc(s.Rollouts(), rollsOut) {
+		if v+config.VersionsKept <= doc.Latest && v != doc.Stable && v != doc.Previous &&
+			!slices.ContainsFunc(s.Rollouts(), rollsOut) {
 			t.Delete(sysrecords.DocumentVersionKey(doc.Name, v))
 		}
 	}
@@ -129,7 +144,9 @@ func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *meta
 }
 
 // GetConfig returns a document, and one of its versions.
-func (m *Manager) GetConfig(ctx context.Context, req *clusterpb.GetConfigRequest) (*clusterpb.GetConfigResponse, error) {
+func (m *Manager) GetConfig(
+	ctx context.Context, req *clusterpb.GetConfigRequest,
+) (*clusterpb.GetConfigResponse, error) {
 	doc, err := m.document(ctx, req.Name)
 	if err != nil {
 		return nil, err
@@ -143,7 +160,9 @@ func (m *Manager) GetConfig(ctx context.Context, req *clusterpb.GetConfigRequest
 }
 
 // ListConfigs returns all documents, or one with its history.
-func (m *Manager) ListConfigs(ctx context.Context, req *clusterpb.ListConfigsRequest) (*clusterpb.ListConfigsResponse, error) {
+func (m *Manager) ListConfigs(
+	ctx context.Context, req *clusterpb.ListConfigsRequest,
+) (*clusterpb.ListConfigsResponse, error) {
 	if req.Name == "" {
 		all, err := sysrecords.Documents(ctx, m.cfg.Cluster)
 		return &clusterpb.ListConfigsResponse{Documents: all}, err
@@ -152,7 +171,9 @@ func (m *Manager) ListConfigs(ctx context.Context, req *clusterpb.ListConfigsReq
 	if err != nil {
 		return nil, err
 	}
-	resp, sys := &clusterpb.ListConfigsResponse{Documents: []*metapb.Document{doc}}, &sysrecords.Snapshot{Reader: m.cfg.Cluster}
+	resp, sys := &clusterpb.ListConfigsResponse{
+		Documents: []*metapb.Document{doc},
+	}, &sysrecords.Snapshot{Reader: m.cfg.Cluster}
 	versions, err := sysrecords.DocumentVersions(ctx, sys, doc.Name)
 	for _, version := range versions { // one by one: together they may have 50 MiB
 		v, err := sysrecords.DocumentVersion(ctx, sys, doc.Name, version)
@@ -171,13 +192,18 @@ func (m *Manager) document(ctx context.Context, name string) (*metapb.Document, 
 		return nil, err
 	}
 	if kv.ModRevision == 0 {
-		return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("there is no document %q", name), Instead: "list the documents with cairn config ls"}
+		return nil, &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  fmt.Sprintf("there is no document %q", name),
+			Instead: "list the documents with cairn config ls",
+		}
 	}
 	doc := &metapb.Document{}
 	return doc, sysrecords.Decode(kv, doc)
 }
 
-// withDocument completes a requested rollout of a document from its versions. Nodes may have joined since the version was stored, so it checks the schema again.
+// withDocument completes a requested rollout of a document from its versions. Nodes may have joined since the version
+// was stored, so it checks the schema again.
 func (m *Manager) withDocument(ctx context.Context, asked *metapb.Rollout, s *rollout.State) (*metapb.Rollout, error) {
 	doc, err := m.document(ctx, asked.Document)
 	if err != nil {

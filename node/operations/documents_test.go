@@ -36,7 +36,9 @@ func setConfig(t *testing.T, m *Manager, text string, schema *string) *clusterpb
 }
 
 func rollOut(version uint64) *metapb.Operation {
-	return &metapb.Operation{Rollout: &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_CONFIG, Document: "db", To: version}}
+	return &metapb.Operation{
+		Rollout: &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_CONFIG, Document: "db", To: version},
+	}
 }
 
 func TestSchemaStaysAttached(t *testing.T) {
@@ -45,7 +47,11 @@ func TestSchemaStaysAttached(t *testing.T) {
 	_, err := m.SetConfig(t.Context(), &clusterpb.SetConfigRequest{Name: "db", Text: "x: one"})
 	expectRefused(t, err, base.RefusedMalformed, "violate the schema")
 
-	w.set(sysrecords.NodeKey(5), &metapb.NodeRecord{NodeId: 5, Name: "db5", Locality: []*metapb.LocalityTier{{Key: "zone", Value: "new"}}})
+	w.set(sysrecords.NodeKey(5), &metapb.NodeRecord{
+		NodeId:   5,
+		Name:     "db5",
+		Locality: []*metapb.LocalityTier{{Key: "zone", Value: "new"}},
+	})
 	_, _, err = m.Begin(t.Context(), rollOut(1), false)
 	expectRefused(t, err, base.RefusedMalformed, "of node db5 violate the schema")
 	if resp := setConfig(t, m, "x: one", new("")); resp.Document.Latest != 2 {
@@ -73,7 +79,8 @@ func TestHistoryKeepsVersionsInUse(t *testing.T) {
 	}
 	versions, err := sysrecords.DocumentVersions(t.Context(), w, "db")
 	if err != nil || len(versions) != config.VersionsKept+3 || fmt.Sprint(versions[:4]) != "[1 2 4 6]" {
-		t.Errorf("got %v, error %v; want the previous, the stable, the one being rolled out, and the last %d", versions, err, config.VersionsKept)
+		t.Errorf("got %v, error %v; want the previous, the stable, the one being rolled out, and the last %d",
+			versions, err, config.VersionsKept)
 	}
 }
 
@@ -83,7 +90,8 @@ func TestOverlayRolloutLeavesOtherNodesAlone(t *testing.T) {
 	setConfig(t, m, "{x: 1, overlays: {zone=z1: {x: 2}}}", nil)
 	w.set(sysrecords.DocumentKey("db"), &metapb.Document{Name: "db", Latest: 2, Stable: 1})
 	_, steps, err := m.Begin(t.Context(), rollOut(2), true)
-	if want := "[1/4 canary: n1 in zone=z1 2/4 zone: n4 in zone=z1 unchanged: n2, n3]"; err != nil || fmt.Sprint(steps) != want {
+	if want := "[1/4 canary: n1 in zone=z1 2/4 zone: n4 in zone=z1 unchanged: n2, n3]"; err != nil ||
+		fmt.Sprint(steps) != want {
 		t.Errorf("got %v, error %v; want %s", steps, err, want)
 	}
 }

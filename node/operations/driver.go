@@ -46,7 +46,8 @@ func ofActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V {
 	return out
 }
 
-// run drives the operations on the node that leads `sys`, after each change of `sys` and periodically while an operation is active.
+// run drives the operations on the node that leads `sys`, after each change of `sys` and periodically while an
+// operation is active.
 func (m *Manager) run() {
 	again := time.NewTimer(0)
 	defer again.Stop()
@@ -59,7 +60,8 @@ func (m *Manager) run() {
 		}
 		again.Stop()
 		if !m.leads() {
-			m.drive = driver{pace: m.drive.pace} // or short terms would restart every wait, and a decommission or hold would never end
+			// or short terms would restart every wait, and a decommission or hold would never end
+			m.drive = driver{pace: m.drive.pace}
 			m.counts.running.Store(0)
 			m.counts.paused.Store(0)
 			continue // a role change wakes the loop
@@ -104,7 +106,8 @@ func (m *Manager) nextStep(op *metapb.Operation) time.Duration {
 	return operationPoll
 }
 
-// step determines the progress of an operation and records it. If its record, or a node's, has changed meanwhile, the next pass follows soon.
+// step determines the progress of an operation and records it. If its record, or a node's, has changed meanwhile, the
+// next pass follows soon.
 func (m *Manager) step(op *metapb.Operation, r *records) error {
 	pace := m.drive.pace[op.OpId]
 	if pace == nil {
@@ -123,7 +126,8 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 		t.At(sysrecords.OperationKey(op.OpId), r.revision[string(sysrecords.OperationKey(op.OpId))])
 	}
 	r.add(&t, c)
-	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout) // a new time-out, because observe may have used up the first
+	// A new time-out, because observe may have used up the first.
+	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
 	written, err := t.Commit(ctx, m.cfg.Cluster)
 	if written && c.Op != nil {
@@ -142,7 +146,8 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 		m.counts.failed.Add(1)
 	}
 	if !operation.Active(op) {
-		m.cfg.Logger.Info("operation ended", "id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
+		m.cfg.Logger.Info("operation ended",
+			"id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
 		m.record(op, strings.TrimSuffix(operation.State(op.State)+": "+op.Outcome, ": "))
 	}
 }
@@ -150,7 +155,11 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 // record records an event of an operation. Rollouts record their steps themselves.
 func (m *Manager) record(op *metapb.Operation, what string) {
 	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
-		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, RangeId: op.RangeId, Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what)})
+		m.cfg.Events.Record(&eventpb.Event{
+			Kind:    eventpb.Kind_KIND_OPERATION,
+			RangeId: op.RangeId,
+			Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
+		})
 	}
 }
 
@@ -312,9 +321,11 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 	return strings.TrimPrefix(e.Reason, "waiting because ")
 }
 
-// Explain returns what the range's scheduler would decide now, and the scheduler's node. See allocator.Explain for from.
-// The range needs no leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
-func (m *Manager) Explain(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error) {
+// Explain returns what the range's scheduler would decide now, and the scheduler's node. See allocator.Explain for
+// from. The range needs no leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
+func (m *Manager) Explain(
+	ctx context.Context, id base.RangeID, from base.NodeID,
+) (*metapb.Explanation, base.NodeID, error) {
 	d, err := m.findIndexed(ctx, id)
 	switch {
 	case err != nil:

@@ -16,11 +16,18 @@ import (
 
 // SafeToStop reports whether nodes can be stopped together, in addition to those that are down or reserved.
 //
-// With hold, the answer stays valid for at least that time. The call then takes Config.Settle: it reserves the nodes, waits until all schedulers have withdrawn
-// their moves to them, and judges again. Otherwise a move that was decided earlier could put a second voter on the nodes after the answer.
-func (m *Manager) SafeToStop(ctx context.Context, nodes []uint64, hold time.Duration) (*clusterpb.SafeToStopResponse, error) {
+// With hold, the answer stays valid for at least that time. The call then takes Config.Settle: it reserves the nodes,
+// waits until all schedulers have withdrawn their moves to them, and judges again. Otherwise a move that was decided
+// earlier could put a second voter on the nodes after the answer.
+func (m *Manager) SafeToStop(
+	ctx context.Context, nodes []uint64, hold time.Duration,
+) (*clusterpb.SafeToStopResponse, error) {
 	if hold > holdMost {
-		return nil, &base.Refused{For: base.RefusedMalformed, Reason: fmt.Sprintf("hold of %s is too long", hold), Instead: fmt.Sprintf("hold for at most %s and repeat that, or decommission the nodes", holdMost)}
+		return nil, &base.Refused{
+			For:     base.RefusedMalformed,
+			Reason:  fmt.Sprintf("hold of %s is too long", hold),
+			Instead: fmt.Sprintf("hold for at most %s and repeat that, or decommission the nodes", holdMost),
+		}
 	}
 	first, err := m.judgeStop(ctx, nodes, hold)
 	if err != nil || first.HoldOpId == 0 {
@@ -37,18 +44,25 @@ func (m *Manager) SafeToStop(ctx context.Context, nodes []uint64, hold time.Dura
 	}
 	releasing, cancel := context.WithTimeout(m.ctx, base.RequestTimeout) // also if the caller has gone
 	defer cancel()
-	if _, err := m.Change(releasing, first.HoldOpId, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil {
+	if _, err := m.Change(releasing, first.HoldOpId,
+		clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil {
 		m.cfg.Logger.Warn("cannot release a hold that was not granted", "id", first.HoldOpId, "error", err)
 	}
 	return resp, err
 }
 
 // judgeStop judges the nodes, and with hold reserves them if they are safe to stop.
-func (m *Manager) judgeStop(ctx context.Context, nodes []uint64, hold time.Duration) (resp *clusterpb.SafeToStopResponse, err error) {
+func (m *Manager) judgeStop(
+	ctx context.Context, nodes []uint64, hold time.Duration,
+) (resp *clusterpb.SafeToStopResponse, err error) {
 	var state *cluster
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		now := m.cfg.UnixMicros()
-		asked := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_HOLD, Nodes: nodes, UntilUnixMicros: now + (hold + m.cfg.Settle).Microseconds()}
+		asked := &metapb.Operation{
+			Kind:            metapb.OperationKind_OPERATION_KIND_HOLD,
+			Nodes:           nodes,
+			UntilUnixMicros: now + (hold + m.cfg.Settle).Microseconds(),
+		}
 		c, err := operation.Start(asked, r.last+1, &operation.Known{NowMicros: now, Operations: r.ops, Nodes: r.nodes})
 		if err != nil {
 			return false, err
@@ -60,7 +74,10 @@ func (m *Manager) judgeStop(ctx context.Context, nodes []uint64, hold time.Durat
 		}
 		resp = state.safeToStop(operation.NodesOnHold(append(slices.Clip(r.ops), c.Op)), c.Op.Nodes)
 		if why := r.state().Conflict(c.Op.Nodes, metapb.OperationKind_OPERATION_KIND_ROLLOUT); why != "" {
-			resp.Safe, resp.Findings = false, append(resp.Findings, &clusterpb.StopFinding{What: why, Next: "wait for the rollout, or pause it between two batches (cairn op pause)"})
+			resp.Safe, resp.Findings = false, append(resp.Findings, &clusterpb.StopFinding{
+				What: why,
+				Next: "wait for the rollout, or pause it between two batches (cairn op pause)",
+			})
 		}
 		if !resp.Safe || hold <= 0 {
 			return false, nil
@@ -85,11 +102,19 @@ func (c *cluster) safeToStop(nodes, asked []uint64) *clusterpb.SafeToStopRespons
 		if f.Count > 1 {
 			what += fmt.Sprintf(" (and %s)", plural(f.Count-1, "other range", "other ranges"))
 		}
-		resp.Findings = append(resp.Findings, &clusterpb.StopFinding{RangeId: uint64(f.Range), Keyspace: keyspace[uint64(f.Range)], What: what, Next: f.Next})
+		resp.Findings = append(resp.Findings, &clusterpb.StopFinding{
+			RangeId:  uint64(f.Range),
+			Keyspace: keyspace[uint64(f.Range)],
+			What:     what,
+			Next:     f.Next,
+		})
 	}
-	if held := slices.DeleteFunc(slices.Clone(nodes), func(id uint64) bool { return slices.Contains(asked, id) }); len(held) > 0 {
+	if held := slices.DeleteFunc(slices.Clone(nodes), func(id uint64) bool {
+		return slices.Contains(asked, id)
+	}); len(held) > 0 {
 		for _, f := range resp.Findings {
-			f.What += fmt.Sprintf("; also counts %s as stopped because of a hold (cairn op ls)", operation.FormatNodes(held))
+			f.What += fmt.Sprintf("; also counts %s as stopped because of a hold (cairn op ls)",
+				operation.FormatNodes(held))
 		}
 	}
 	return resp

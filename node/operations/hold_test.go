@@ -60,7 +60,8 @@ func TestHoldIgnoresWallClock(t *testing.T) {
 		m.stepAll()
 		jump = 24 * time.Hour
 		m.stepAll()
-		if resp, err := m.SafeToStop(t.Context(), []uint64{1}, 0); err != nil || resp.Safe || !strings.Contains(resp.Findings[0].What, "n3 as stopped") {
+		if resp, err := m.SafeToStop(t.Context(), []uint64{1}, 0); err != nil || resp.Safe ||
+			!strings.Contains(resp.Findings[0].What, "n3 as stopped") {
 			t.Errorf("after the clock has jumped: got %v, error %v; want an objection because of n3", resp, err)
 		}
 		w.advance(61 * time.Minute)

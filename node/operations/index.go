@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// eachRange calls f with the stored descriptor of every range until f returns false: root's from the range itself, all others from the range index. The
-// result is not a consistent snapshot: a range that splits or merges meanwhile may appear twice, with different bounds.
+// eachRange calls f with the stored descriptor of every range until f returns false: root's from the range itself, all
+// others from the range index. The result is not a consistent snapshot: a range that splits or merges meanwhile may
+// appear twice, with different bounds.
 func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor) bool) error {
 	root, err := m.root(ctx)
 	if err != nil {
@@ -141,5 +142,9 @@ func (m *Manager) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) er
 }
 
 func noRange(id base.RangeID) error {
-	return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("range %s does not exist", id), Instead: "list ranges with cairn range ls"}
+	return &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  fmt.Sprintf("range %s does not exist", id),
+		Instead: "list ranges with cairn range ls",
+	}
 }

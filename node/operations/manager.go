@@ -39,9 +39,11 @@ func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, 
 	return m.withProgress(op), err
 }
 
-// Begin starts an operation, unless the same one is already active: then it returns that. It rejects an operation that could not complete. With dryRun it
-// changes nothing. steps describes what will be done.
-func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun bool) (op *metapb.Operation, steps []string, err error) {
+// Begin starts an operation, unless the same one is already active: then it returns that. It rejects an operation that
+// could not complete. With dryRun it changes nothing. steps describes what will be done.
+func (m *Manager) Begin(
+	ctx context.Context, asked *metapb.Operation, dryRun bool,
+) (op *metapb.Operation, steps []string, err error) {
 	if asked == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing operation"}
 	}
@@ -94,14 +96,20 @@ func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun boo
 }
 
 // Change cancels, pauses or resumes an operation. It has no effect if the operation is already in that state.
-func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.OperationChange, dryRun bool) (op *metapb.Operation, err error) {
+func (m *Manager) Change(
+	ctx context.Context, id uint64, change clusterpb.OperationChange, dryRun bool,
+) (op *metapb.Operation, err error) {
 	f := map[clusterpb.OperationChange]func(*metapb.Operation, []*metapb.NodeRecord, int64) (operation.Change, error){
 		clusterpb.OperationChange_OPERATION_CHANGE_CANCEL: operation.Cancel,
 		clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:  operation.Pause,
 		clusterpb.OperationChange_OPERATION_CHANGE_RESUME: operation.Resume,
 	}[change]
 	if f == nil {
-		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "unknown change of an operation", Instead: "cancel, pause or resume it"}
+		return nil, &base.Refused{
+			For:     base.RefusedMalformed,
+			Reason:  "unknown change of an operation",
+			Instead: "cancel, pause or resume it",
+		}
 	}
 	changed := false
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
@@ -127,8 +135,11 @@ func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.Operat
 	return op, err
 }
 
-// ChangeNode changes a node's record on behalf of an operator. Operations whose effect on the record it reverts are ended.
-func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest) (rec *metapb.NodeRecord, err error) {
+// ChangeNode changes a node's record on behalf of an operator. Operations whose effect on the record it reverts are
+// ended.
+func (m *Manager) ChangeNode(
+	ctx context.Context, req *clusterpb.ChangeNodeRequest,
+) (rec *metapb.NodeRecord, err error) {
 	var state *cluster
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		old, err := r.node(req.NodeId)
@@ -171,9 +182,14 @@ func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeReque
 	if err == nil {
 		if !req.DryRun {
 			what := strings.ToLower(strings.TrimPrefix(req.Change.String(), "NODE_CHANGE_"))
-			m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, PeerNodeId: req.NodeId, Message: what + " " + base.NodeID(req.NodeId).String()})
+			m.cfg.Events.Record(&eventpb.Event{
+				Kind:       eventpb.Kind_KIND_OPERATION,
+				PeerNodeId: req.NodeId,
+				Message:    what + " " + base.NodeID(req.NodeId).String(),
+			})
 		}
-		m.cfg.Logger.Info("node changed by an operator", "node", base.NodeID(req.NodeId), "change", req.Change, "dry_run", req.DryRun)
+		m.cfg.Logger.Info("node changed by an operator",
+			"node", base.NodeID(req.NodeId), "change", req.Change, "dry_run", req.DryRun)
 	}
 	return rec, err
 }

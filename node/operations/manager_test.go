@@ -56,7 +56,9 @@ func TestNextLeaderContinuesOperation(t *testing.T) {
 	follower, first := w.manager(false), w.manager(true)
 	op, steps, err := follower.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{3}}, false)
 	if err != nil || op.OpId != 1 || len(steps) != 3 || !strings.Contains(steps[1], "4 replicas") {
-		t.Fatalf("Begin: got %v, steps %q, error %v; want operation 1, and 3 steps of which the second moves 4 replicas", op, steps, err)
+		t.Fatalf(
+			"Begin: got %v, steps %q, error %v; want operation 1, and 3 steps of which the second moves 4 replicas",
+			op, steps, err)
 	}
 	if n := w.node(t, follower, 3); n.State != metapb.NodeState_NODE_STATE_LEAVING || n.Generation != 2 {
 		t.Errorf("node record after Begin: got %v, want LEAVING at generation 2", n)
@@ -77,8 +79,12 @@ func TestNextLeaderContinuesOperation(t *testing.T) {
 	}
 	first.Stop()
 
-	for _, r := range []string{"r1 ks1 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5", "r2 ks2 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5", "r3 ks3 [-∞, +∞) gen 7: 1@n2 2@n1 4@n4 next 5",
-		"r100 ks100 [-∞, m) gen 7: 2@n1 3@n2 4@n4 next 5"} {
+	for _, r := range []string{
+		"r1 ks1 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5",
+		"r2 ks2 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5",
+		"r3 ks3 [-∞, +∞) gen 7: 1@n2 2@n1 4@n4 next 5",
+		"r100 ks100 [-∞, m) gen 7: 2@n1 3@n2 4@n4 next 5",
+	} {
 		w.put(t, r)
 	}
 	second := w.manager(true)
@@ -90,7 +96,8 @@ func TestNextLeaderContinuesOperation(t *testing.T) {
 	second.Start()
 	defer second.Stop()
 	all := watchUntilEnd(t, follower, 1)
-	if last := all[len(all)-1]; last.State != metapb.OperationState_OPERATION_STATE_DONE || last.Left != 0 || last.Total != 4 {
+	if last := all[len(all)-1]; last.State != metapb.OperationState_OPERATION_STATE_DONE ||
+		last.Left != 0 || last.Total != 4 {
 		t.Errorf("watched states: got %v, want the last to be DONE with 0 of 4 replicas left", all)
 	}
 	if n := w.node(t, follower, 3); n.State != metapb.NodeState_NODE_STATE_LEFT || n.Epoch != 2 {
@@ -114,7 +121,8 @@ func TestDecommissionEndsWithShortTerms(t *testing.T) {
 		w := newWorld(t, 5, three...)
 		m, leader := w.manager(false), new(atomic.Bool)
 		m.cfg.Store = flappingStore{localStore{w: w}, leader}
-		if _, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{5}}, false); err != nil {
+		if _, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{5}},
+			false); err != nil {
 			t.Fatal(err)
 		}
 		for _, d := range w.ranges {
@@ -124,7 +132,9 @@ func TestDecommissionEndsWithShortTerms(t *testing.T) {
 		}
 		m.Start()
 		defer m.Stop()
-		for term, want := range []metapb.NodeState{metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_LEFT} {
+		for term, want := range []metapb.NodeState{
+			metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_LEFT,
+		} {
 			for _, leads := range []bool{true, false} {
 				leader.Store(leads)
 				m.OnReplicaChanged(raftgroup.StateChange{Range: base.RangeSys})
@@ -138,7 +148,8 @@ func TestDecommissionEndsWithShortTerms(t *testing.T) {
 	})
 }
 
-// The pause between two scans of the index depends on the cost of a scan. The time that a scan waits for a range without a leader does not count.
+// The pause between two scans of the index depends on the cost of a scan. The time that a scan waits for a range
+// without a leader does not count.
 func TestScanPauseIgnoresWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 5, three...)
@@ -148,8 +159,12 @@ func TestScanPauseIgnoresWaiting(t *testing.T) {
 			t.Fatalf("first scan: got %v, error %v; want replicas on n3", m.drive.replicas, err)
 		}
 		w.onRead = nil
-		for _, r := range []string{"r1 ks1 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5", "r2 ks2 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5",
-			"r3 ks3 [-∞, +∞) gen 7: 1@n2 2@n1 4@n4 next 5", "r100 ks100 [-∞, m) gen 7: 2@n1 3@n2 4@n4 next 5"} {
+		for _, r := range []string{
+			"r1 ks1 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5",
+			"r2 ks2 [-∞, +∞) gen 7: 1@n1 2@n2 4@n4 next 5",
+			"r3 ks3 [-∞, +∞) gen 7: 1@n2 2@n1 4@n4 next 5",
+			"r100 ks100 [-∞, m) gen 7: 2@n1 3@n2 4@n4 next 5",
+		} {
 			w.put(t, r)
 		}
 		time.Sleep(operationPoll)
@@ -195,7 +210,8 @@ func TestStalledDrainReportsReason(t *testing.T) {
 		t.Errorf("drain of a node that leads no range: got %v, want DONE", done)
 	}
 	if again := step(); again.Generation != done.Generation {
-		t.Errorf("record of an ended operation: got generation %d after another step, want %d", again.Generation, done.Generation)
+		t.Errorf("record of an ended operation: got generation %d after another step, want %d",
+			again.Generation, done.Generation)
 	}
 	if c := m.Counts(); c != (Counts{Done: 1}) {
 		t.Errorf("counts: got %+v, want 1 done", c)
@@ -205,15 +221,18 @@ func TestStalledDrainReportsReason(t *testing.T) {
 func TestRelocate(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	m := w.manager(true)
-	_, steps, err := m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 5}, Leader: 5}, false)
-	if err != nil || !slices.Equal(steps, []string{"add a replica on n5", "remove the replica on n3", "transfer leadership to n5"}) {
+	_, steps, err := m.Begin(t.Context(),
+		&metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 5}, Leader: 5}, false)
+	if err != nil ||
+		!slices.Equal(steps, []string{"add a replica on n5", "remove the replica on n3", "transfer leadership to n5"}) {
 		t.Fatalf("Begin: got steps %q, error %v; want a new replica on n5, none on n3, and n5 as leader", steps, err)
 	}
 	m.stepAll()
 	w.put(t, "r100 ks100 [-∞, m) gen 8: 2@n1 3@n2 5@n5 next 6")
 	w.leader[100] = 5
 	m.stepAll()
-	if op, err := m.Operation(t.Context(), 1); err != nil || op.State != metapb.OperationState_OPERATION_STATE_DONE || op.Total != 3 {
+	if op, err := m.Operation(t.Context(), 1); err != nil ||
+		op.State != metapb.OperationState_OPERATION_STATE_DONE || op.Total != 3 {
 		t.Errorf("relocated range: got %v, error %v; want DONE with a total of 3", op, err)
 	}
 }
@@ -256,13 +275,15 @@ func TestSizesFromLeaders(t *testing.T) {
 	if err != nil || !slices.Contains(steps, "move about 303 MiB in 4 replicas to other nodes") {
 		t.Errorf("decommission of n3: got steps %q, error %v; want one that moves 303 MiB in 4 replicas", steps, err)
 	}
-	if _, _, err = m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 4, 5}}, false); err != nil {
+	if _, _, err = m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 4, 5}},
+		false); err != nil {
 		t.Fatal(err)
 	}
 	m.stepAll()
 	w.put(t, "r100 ks100 [-∞, m) gen 8: 2@n1 3@n2 5@n5 next 6")
 	m.stepAll()
-	if op, err := m.Operation(t.Context(), 1); err != nil || op.BytesTotal != 600<<20 || op.BytesLeft != 300<<20 || op.Left != 2 {
+	if op, err := m.Operation(t.Context(), 1); err != nil || op.BytesTotal != 600<<20 ||
+		op.BytesLeft != 300<<20 || op.Left != 2 {
 		t.Errorf("half of a relocation: got %v, error %v; want 300 of 600 MiB and 2 steps left", op, err)
 	}
 }
@@ -302,18 +323,21 @@ func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 		t.Fatalf("Begin: got %v, error %v; want operation 1", op, err)
 	}
 	w.vague = 1
-	if op, err = m.Change(t.Context(), 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil || op.State != metapb.OperationState_OPERATION_STATE_CANCELLED {
+	if op, err = m.Change(t.Context(), 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil ||
+		op.State != metapb.OperationState_OPERATION_STATE_CANCELLED {
 		t.Fatalf("Change: got %v, error %v; want CANCELLED", op, err)
 	}
 	if n := w.node(t, m, 3); n.Draining || n.Cordoned || n.Generation != 3 {
-		t.Errorf("node record after the cancelled drain: got %v, want neither draining nor cordoned, at generation 3", n)
+		t.Errorf("node record after the cancelled drain: got %v, want neither draining nor cordoned, at generation 3",
+			n)
 	}
 	p := &metapb.PolicyRecord{}
 	if err := policy.Set(p, "moves=3"); err != nil {
 		t.Fatal(err)
 	}
 	w.vague = 1
-	if set, _, err := m.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{Policy: p}); err != nil || set.Generation != 1 {
+	if set, _, err := m.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{Policy: p}); err != nil ||
+		set.Generation != 1 {
 		t.Errorf("SetPolicy: got %v, error %v; want generation 1", set, err)
 	}
 	if ops, err := m.List(t.Context(), true); err != nil || len(ops) != 1 {
@@ -326,14 +350,20 @@ func TestImpossibleRequestsAreRefused(t *testing.T) {
 	m, ctx := w.manager(false), t.Context()
 	begin := func(op *metapb.Operation) error { _, _, err := m.Begin(ctx, op, false); return err }
 	expectRefused(t, begin(nil), base.RefusedMalformed, "missing operation")
-	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{9}}), base.RefusedUnknown, "nodes of this cluster: n1, n2, n3, n4")
-	expectRefused(t, begin(&metapb.Operation{Kind: relocate, RangeId: 7, Voters: []uint64{1}}), base.RefusedUnknown, "no range r7")
-	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{1, 2, 3}}), base.RefusedState, "would have no leader")
-	expectRefused(t, begin(&metapb.Operation{Kind: decommission, Nodes: []uint64{2, 3}}), base.RefusedState, "add nodes")
+	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{9}}),
+		base.RefusedUnknown, "nodes of this cluster: n1, n2, n3, n4")
+	expectRefused(t, begin(&metapb.Operation{Kind: relocate, RangeId: 7, Voters: []uint64{1}}),
+		base.RefusedUnknown, "no range r7")
+	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{1, 2, 3}}),
+		base.RefusedState, "would have no leader")
+	expectRefused(t, begin(&metapb.Operation{Kind: decommission, Nodes: []uint64{2, 3}}),
+		base.RefusedState, "add nodes")
 	w.down[4] = true
-	expectRefused(t, begin(&metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 4}}), base.RefusedState, "n4 does not respond")
+	expectRefused(t, begin(&metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 4}}),
+		base.RefusedState, "n4 does not respond")
 	w.down[3], w.down[4] = true, false
-	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{1, 2}}), base.RefusedState, "would have no leader")
+	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{1, 2}}),
+		base.RefusedState, "would have no leader")
 	if _, err := m.Change(ctx, 7, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); true {
 		expectRefused(t, err, base.RefusedUnknown, "operation 7 does not exist")
 	}
@@ -354,7 +384,11 @@ func TestRemoveNode(t *testing.T) {
 	w := newWorld(t, 4, three...)
 	m, ctx := w.manager(false), t.Context()
 	remove := func(id uint64, dry bool) error {
-		_, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, DryRun: dry})
+		_, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{
+			NodeId: id,
+			Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
+			DryRun: dry,
+		})
 		return err
 	}
 	expectRefused(t, remove(9, false), base.RefusedUnknown, "unknown node n9")
@@ -368,7 +402,8 @@ func TestRemoveNode(t *testing.T) {
 		t.Errorf("dry run: got error %v, node record %v; want it unchanged", err, w.node(t, m, 3))
 	}
 	for range 2 { // removing it again has no effect
-		if err := remove(3, false); err != nil || w.node(t, m, 3).State != metapb.NodeState_NODE_STATE_LEFT || w.node(t, m, 3).Epoch != 2 {
+		if err := remove(3, false); err != nil || w.node(t, m, 3).State != metapb.NodeState_NODE_STATE_LEFT ||
+			w.node(t, m, 3).Epoch != 2 {
 			t.Errorf("removed node: got error %v, node record %v; want LEFT at epoch 2", err, w.node(t, m, 3))
 		}
 	}
@@ -376,10 +411,15 @@ func TestRemoveNode(t *testing.T) {
 
 // n1 and n3 are a majority of the old voters, but not of the new ones.
 func TestRemoveNodeKeepsBothQuorumsOfJointRange(t *testing.T) {
-	w := newWorld(t, 4, "r1 ks1 [-∞, +∞) gen 5: 1@n2 next 2", "r2 ks2 [-∞, +∞) gen 5: 1@n2 next 2", "r3 ks3 [-∞, +∞) gen 5: 1@n2 next 2",
+	w := newWorld(t, 4, "r1 ks1 [-∞, +∞) gen 5: 1@n2 next 2", "r2 ks2 [-∞, +∞) gen 5: 1@n2 next 2",
+		"r3 ks3 [-∞, +∞) gen 5: 1@n2 next 2",
 		"r100 ks100 [-∞, +∞) gen 5: 1@n2 2@n1 3@n3(outgoing) 4@n4(incoming) next 5")
 	w.down[3] = true
-	_, err := w.manager(false).ChangeNode(t.Context(), &clusterpb.ChangeNodeRequest{NodeId: 1, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, Force: true})
+	_, err := w.manager(false).ChangeNode(t.Context(), &clusterpb.ChangeNodeRequest{
+		NodeId: 1,
+		Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
+		Force:  true,
+	})
 	expectRefused(t, err, base.RefusedState, "would have no quorum without n1")
 }
 
@@ -391,7 +431,8 @@ func TestForceRemoveLiveNode(t *testing.T) {
 	_, err := m.ChangeNode(t.Context(), req)
 	expectRefused(t, err, base.RefusedState, "would have no quorum without n3")
 	w.down[2] = false
-	if _, err := m.ChangeNode(t.Context(), req); err != nil || w.node(t, m, 3).State != metapb.NodeState_NODE_STATE_LEFT {
+	if _, err := m.ChangeNode(t.Context(), req); err != nil ||
+		w.node(t, m, 3).State != metapb.NodeState_NODE_STATE_LEFT {
 		t.Errorf("got error %v, node record %v; want LEFT", err, w.node(t, m, 3))
 	}
 }
@@ -427,7 +468,8 @@ func TestSafeToStop(t *testing.T) {
 	if resp := safeToStop(0, 3); !resp.Safe || resp.Ranges != 5 || resp.HoldOpId != 0 {
 		t.Errorf("n3: got %v, want it safe for 5 ranges, without a hold", resp)
 	}
-	if resp := safeToStop(time.Hour, 1, 2); resp.Safe || resp.HoldOpId != 0 || len(resp.Findings) == 0 || resp.Findings[0].Next == "" {
+	if resp := safeToStop(time.Hour, 1, 2); resp.Safe || resp.HoldOpId != 0 ||
+		len(resp.Findings) == 0 || resp.Findings[0].Next == "" {
 		t.Errorf("n1 and n2: got %v, want them unsafe with a next step, without a hold", resp)
 	}
 	held := safeToStop(time.Hour, 3)
@@ -490,11 +532,15 @@ func TestPolicies(t *testing.T) {
 		t.Errorf("policy for an unknown keyspace: got error %v, want one with \"keyspace x does not exist\"", err)
 	}
 	stored, effective, err := m.Policy(ctx, &clusterpb.GetPolicyRequest{Keyspace: "shards"})
-	if err != nil || stored.Generation != 2 || effective.Placement.Replicas != 5 || len(effective.Placement.Constraints) != 1 {
-		t.Errorf("policy of shards: got %v, effective %v, error %v; want generation 2, 5 replicas and one constraint", stored, effective, err)
+	if err != nil || stored.Generation != 2 || effective.Placement.Replicas != 5 ||
+		len(effective.Placement.Constraints) != 1 {
+		t.Errorf("policy of shards: got %v, effective %v, error %v; want generation 2, 5 replicas and one constraint",
+			stored, effective, err)
 	}
-	if _, effective, err = m.Policy(ctx, &clusterpb.GetPolicyRequest{}); err != nil || effective.Cluster.FailedAfterMillis != 120_000 || effective.Cluster.MovesPerNode == 0 {
-		t.Errorf("policy of the cluster: got %v, error %v; want failed_after=2m and a default for moves", effective, err)
+	if _, effective, err = m.Policy(ctx, &clusterpb.GetPolicyRequest{}); err != nil ||
+		effective.Cluster.FailedAfterMillis != 120_000 || effective.Cluster.MovesPerNode == 0 {
+		t.Errorf("policy of the cluster: got %v, error %v; want failed_after=2m and a default for moves",
+			effective, err)
 	}
 }
 
@@ -512,7 +558,8 @@ func TestOldOperationsAreDeleted(t *testing.T) {
 		}
 	}
 	ops, err := m.List(ctx, true)
-	if err != nil || len(ops) > operationsKept+1 || ops[len(ops)-1].OpId != operationsKept+5 || operation.Active(ops[0]) {
+	if err != nil || len(ops) > operationsKept+1 || ops[len(ops)-1].OpId != operationsKept+5 ||
+		operation.Active(ops[0]) {
 		t.Errorf("got %d operations, error %v; want at most %d with the newest", len(ops), err, operationsKept+1)
 	}
 }
@@ -523,16 +570,28 @@ func TestDryRunWritesNothing(t *testing.T) {
 	m, ctx := w.manager(false), t.Context()
 	writes := 0
 	w.onWrite = func() { writes++ }
-	for _, asked := range []*metapb.Operation{{Kind: drain, Nodes: []uint64{3}}, {Kind: decommission, Nodes: []uint64{3}}, {Kind: relocate, RangeId: 100, Voters: []uint64{1, 2}}} {
+	for _, asked := range []*metapb.Operation{
+		{Kind: drain, Nodes: []uint64{3}},
+		{Kind: decommission, Nodes: []uint64{3}},
+		{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2}},
+	} {
 		op, steps, err := m.Begin(ctx, asked, true)
 		if err != nil || op.OpId != 0 || len(steps) == 0 {
-			t.Errorf("dry run of %s: got %v, steps %q, error %v; want steps and no operation id", asked.Kind, op, steps, err)
+			t.Errorf("dry run of %s: got %v, steps %q, error %v; want steps and no operation id",
+				asked.Kind, op, steps, err)
 		}
 	}
-	if rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: 3, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}); err != nil || !rec.Cordoned {
+	if rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{
+		NodeId: 3,
+		Change: clusterpb.NodeChange_NODE_CHANGE_CORDON,
+		DryRun: true,
+	}); err != nil || !rec.Cordoned {
 		t.Errorf("dry run of a cordon: got %v, error %v; want a cordoned node", rec, err)
 	}
-	if p, _, err := m.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Policy: &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: 5}}, DryRun: true}); err != nil || p.Generation != 1 {
+	if p, _, err := m.SetPolicy(ctx, &clusterpb.SetPolicyRequest{
+		Policy: &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: 5}},
+		DryRun: true,
+	}); err != nil || p.Generation != 1 {
 		t.Errorf("dry run of a policy: got %v, error %v; want generation 1", p, err)
 	}
 	if writes != 0 {
@@ -541,11 +600,15 @@ func TestDryRunWritesNothing(t *testing.T) {
 	if _, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false); err != nil {
 		t.Fatal(err)
 	}
-	if op, err := m.Change(ctx, 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, true); err != nil || op.State != metapb.OperationState_OPERATION_STATE_CANCELLED {
+	if op, err := m.Change(ctx, 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, true); err != nil ||
+		op.State != metapb.OperationState_OPERATION_STATE_CANCELLED {
 		t.Errorf("dry run of a cancellation: got %v, error %v; want CANCELLED", op, err)
 	}
-	if again, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, true); err != nil || again.OpId != 1 || writes != 1 {
-		t.Errorf("dry run of an active operation: got %v, error %v, %d writes; want operation 1 and the one earlier write", again, err, writes)
+	if again, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, true); err != nil ||
+		again.OpId != 1 || writes != 1 {
+		t.Errorf(
+			"dry run of an active operation: got %v, error %v, %d writes; want operation 1 and the one earlier write",
+			again, err, writes)
 	}
 }
 
@@ -557,11 +620,17 @@ func TestUncordonReleasesNodeFromDrain(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, id := range []uint64{3, 4} {
-		rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: clusterpb.NodeChange_NODE_CHANGE_UNCORDON})
+		rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{
+			NodeId: id,
+			Change: clusterpb.NodeChange_NODE_CHANGE_UNCORDON,
+		})
 		op, opErr := m.Operation(ctx, 1)
 		last := id == 4
-		if err != nil || opErr != nil || rec.Draining || rec.Cordoned || operation.Active(op) == last || len(op.Nodes) != 1 {
-			t.Errorf("uncordon of n%d: got %v, error %v; operation %v, error %v; want an active node, and the operation to end with n4", id, rec, err, op, opErr)
+		if err != nil || opErr != nil || rec.Draining || rec.Cordoned ||
+			operation.Active(op) == last || len(op.Nodes) != 1 {
+			t.Errorf(
+				"uncordon of n%d: got %v, error %v; operation %v, error %v; want an active node, and the operation to end with n4",
+				id, rec, err, op, opErr)
 		}
 	}
 }

@@ -1,9 +1,10 @@
-// Package operations stores operations, policies and configuration documents as records in `sys`, and drives the operations: rollouts in rollouts.go, the
-// others in driver.go.
+// Package operations stores operations, policies and configuration documents as records in `sys`, and drives the
+// operations: rollouts in rollouts.go, the others in driver.go.
 //
-// All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one transaction over its record and those
-// of its nodes (see meta/operation); if two requests change the same record, one of them retries. On the leader of `sys`, the manager also determines the
-// progress of operations from the stored descriptors and records it. The next leader continues from the records.
+// All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one
+// transaction over its record and those of its nodes (see meta/operation); if two requests change the same record, one
+// of them retries. On the leader of `sys`, the manager also determines the progress of operations from the stored
+// descriptors and records it. The next leader continues from the records.
 package operations
 
 import (
@@ -74,7 +75,14 @@ func New(cfg Config) *Manager {
 	}
 	cfg.Settle = cmp.Or(cfg.Settle, operation.OperationSettle)
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Manager{cfg: cfg, forecasting: make(chan struct{}, 1), wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, changed: make(chan struct{})}
+	return &Manager{
+		cfg:         cfg,
+		forecasting: make(chan struct{}, 1),
+		wake:        make(chan struct{}, 1),
+		ctx:         ctx,
+		cancel:      cancel,
+		changed:     make(chan struct{}),
+	}
 }
 
 // Start starts the loop that drives operations while this node leads `sys`.
@@ -128,7 +136,8 @@ func (m *Manager) nextChange() <-chan struct{} {
 	return m.changed
 }
 
-// Watch calls send with the current state of an operation, and again after each change, until it has ended. This node must have a replica of `sys`.
+// Watch calls send with the current state of an operation, and again after each change, until it has ended. This node
+// must have a replica of `sys`.
 func (m *Manager) Watch(ctx context.Context, id uint64, send func(*metapb.Operation) error) error {
 	var sent *metapb.Operation
 	for {

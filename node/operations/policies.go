@@ -59,16 +59,22 @@ func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (po
 	}
 	for _, k := range all {
 		if k.Name == keyspace && *shard < k.ShardGroup.GetShards() {
-			return policyScope{base.KeyspaceID(k.KeyspaceId), shard, base.RangeID(k.First.GetRangeId() + uint64(*shard))}, nil
+			return policyScope{
+				base.KeyspaceID(k.KeyspaceId),
+				shard,
+				base.RangeID(k.First.GetRangeId() + uint64(*shard)),
+			}, nil
 		}
 	}
-	return policyScope{}, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls", keyspace, *shard)
+	return policyScope{}, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls",
+		keyspace, *shard)
 }
 
 // replace returns the record that results from setting p in this scope, with the generation of old.
 func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord, error) {
 	set := proto.CloneOf(p)
-	set.KeyspaceId, set.Generation, set.ShardGroup, set.Shards = uint64(s.keyspace), old.Generation, old.ShardGroup, old.Shards
+	set.KeyspaceId, set.Generation, set.ShardGroup, set.Shards = uint64(s.keyspace),
+		old.Generation, old.ShardGroup, old.Shards
 	if err := policy.Check(set); err != nil || s.shard == nil {
 		return set, err
 	}
@@ -83,7 +89,9 @@ func (s policyScope) stored(all []*metapb.PolicyRecord) *metapb.PolicyRecord {
 }
 
 // Policy returns the stored policy of the cluster, a keyspace or a shard, and the effective one with all defaults.
-func (m *Manager) Policy(ctx context.Context, req *clusterpb.GetPolicyRequest) (stored, effective *metapb.PolicyRecord, err error) {
+func (m *Manager) Policy(
+	ctx context.Context, req *clusterpb.GetPolicyRequest,
+) (stored, effective *metapb.PolicyRecord, err error) {
 	s, err := m.scope(ctx, req.Keyspace, req.Shard)
 	if err != nil {
 		return nil, nil, err
@@ -101,9 +109,11 @@ func (m *Manager) Policy(ctx context.Context, req *clusterpb.GetPolicyRequest) (
 	return policy.Shard(stored, *s.shard, nil), policy.Shard(stored, *s.shard, effective.Placement), nil
 }
 
-// SetPolicy replaces a policy if its generation is still that of the request. It rejects a policy that the present nodes cannot satisfy, and returns
-// warnings for one that they can satisfy only in part.
-func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (set *metapb.PolicyRecord, warnings []string, err error) {
+// SetPolicy replaces a policy if its generation is still that of the request. It rejects a policy that the present
+// nodes cannot satisfy, and returns warnings for one that they can satisfy only in part.
+func (m *Manager) SetPolicy(
+	ctx context.Context, req *clusterpb.SetPolicyRequest,
+) (set *metapb.PolicyRecord, warnings []string, err error) {
 	if req.Policy == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
@@ -128,8 +138,13 @@ func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest
 			return false, err // if it is set already, an earlier attempt may have had an ambiguous result
 		}
 		if req.Policy.Generation != old.Generation {
-			return false, &base.Refused{For: base.RefusedChanged, Reason: fmt.Sprintf("the policy has changed: it is at generation %d, but the request is based on generation %d", old.Generation, req.Policy.Generation),
-				Instead: "check it with cairn policy show, and set it again"}
+			return false, &base.Refused{
+				For: base.RefusedChanged,
+				Reason: fmt.Sprintf(
+					"the policy has changed: it is at generation %d, but the request is based on generation %d",
+					old.Generation, req.Policy.Generation),
+				Instead: "check it with cairn policy show, and set it again",
+			}
 		}
 		if !onlyPatienceDiffers(old, set) { // that must be possible while nodes are down, and the index has no leader
 			state, err := m.survey(ctx, r)
@@ -152,7 +167,12 @@ func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest
 		set = policy.Shard(set, *s.shard, nil)
 	}
 	if !req.DryRun {
-		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, Group: req.Keyspace, Shard: req.Shard, Message: "policy set: " + cmp.Or(describe(set), "defaults")})
+		m.cfg.Events.Record(&eventpb.Event{
+			Kind:    eventpb.Kind_KIND_OPERATION,
+			Group:   req.Keyspace,
+			Shard:   req.Shard,
+			Message: "policy set: " + cmp.Or(describe(set), "defaults"),
+		})
 	}
 	m.cfg.Logger.Info("policy set", "keyspace", req.Keyspace, "policy", describe(set), "dry_run", req.DryRun)
 	return set, warnings, nil

@@ -40,7 +40,12 @@ func (m *Manager) read(ctx context.Context) (*records, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &records{at: c.Revision, counter: counter.ModRevision, revision: make(map[string]int64), nodeKeys: make(map[uint64][]byte)}
+	r := &records{
+		at:       c.Revision,
+		counter:  counter.ModRevision,
+		revision: make(map[string]int64),
+		nodeKeys: make(map[uint64][]byte),
+	}
 	if r.last, err = sysrecords.Counter(counter, 1); err != nil {
 		return nil, err
 	}
@@ -84,10 +89,13 @@ func (r *records) state() *rollout.State {
 		FinalizeAfter: time.Duration(r.policy.GetFinalizeAfterMillis()) * time.Millisecond}
 }
 
-// unchanged makes a transaction conditional on all records of the state: none may have been written or added since they were read.
+// unchanged makes a transaction conditional on all records of the state: none may have been written or added since they
+// were read.
 func (r *records) unchanged(t *sysrecords.Txn) {
 	t.NoneAfter(r.at, sysrecords.ClusterVersionKey(), nil)
-	for _, span := range []func() (start, end []byte){sysrecords.OperationSpan, sysrecords.NodeSpan, sysrecords.DocumentSpan} {
+	for _, span := range []func() (start, end []byte){
+		sysrecords.OperationSpan, sysrecords.NodeSpan, sysrecords.DocumentSpan,
+	} {
 		start, end := span()
 		t.NoneAfter(r.at, start, end)
 	}
@@ -126,7 +134,11 @@ func (r *records) operation(id uint64) (*metapb.Operation, error) {
 }
 
 func noOperation(id uint64) error {
-	return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("operation %d does not exist", id), Instead: "list operations with cairn op ls --all"}
+	return &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  fmt.Sprintf("operation %d does not exist", id),
+		Instead: "list operations with cairn op ls --all",
+	}
 }
 
 func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
@@ -137,22 +149,28 @@ func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
 		}
 		there = append(there, n.NodeId)
 	}
-	return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("unknown node %s", base.NodeID(id)), Instead: "the cluster has " + operation.FormatNodes(there)}
+	return nil, &base.Refused{
+		For:     base.RefusedUnknown,
+		Reason:  fmt.Sprintf("unknown node %s", base.NodeID(id)),
+		Instead: "the cluster has " + operation.FormatNodes(there),
+	}
 }
 
 // prune deletes the oldest ended operations in excess of operationsKept.
 func (r *records) prune(t *sysrecords.Txn) {
 	ended := slices.DeleteFunc(slices.Clone(r.ops), operation.Active)
 	slices.SortFunc(ended, func(a, b *metapb.Operation) int { return cmp.Compare(a.OpId, b.OpId) })
-	for i := 0; i < len(ended)-operationsKept && i < 2; i++ { // each start adds one operation, so deleting two catches up
+	// Each start adds one operation, so deleting two catches up.
+	for i := 0; i < len(ended)-operationsKept && i < 2; i++ {
 		key := sysrecords.OperationKey(ended[i].OpId)
 		t.At(key, r.revision[string(key)])
 		t.Delete(key)
 	}
 }
 
-// change reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed meanwhile, and after an ambiguous
-// result: decide then sees whether the earlier attempt took effect. It commits nothing if decide returns false.
+// change reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed
+// meanwhile, and after an ambiguous result: decide then sees whether the earlier attempt took effect. It commits
+// nothing if decide returns false.
 func (m *Manager) change(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
 	for range operationTries {
 		r, err := m.read(ctx)

@@ -20,11 +20,14 @@ import (
 )
 
 // beginRollout starts a rollout, and describes its stages.
-func (m *Manager) beginRollout(ctx context.Context, asked *metapb.Rollout, dryRun bool) (op *metapb.Operation, steps []string, err error) {
+func (m *Manager) beginRollout(
+	ctx context.Context, asked *metapb.Rollout, dryRun bool,
+) (op *metapb.Operation, steps []string, err error) {
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
 		s, complete := r.state(), asked
 		if asked.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
-			if asked.Reason != "" && s.Document(asked.Document).GetStable() != asked.From { // only the expiry of a time to live sets Reason
+			// Only the expiry of a time to live sets Reason.
+			if asked.Reason != "" && s.Document(asked.Document).GetStable() != asked.From {
 				return false, refuse("another version has replaced the one that expired", "")
 			}
 			if complete, err = m.withDocument(ctx, asked, s); err != nil {
@@ -107,7 +110,8 @@ func (m *Manager) withDriver(f func(*rollout.Driver, base.Instant)) *rollout.Dri
 	return d.driver
 }
 
-// runRollouts steps the rollouts while this node leads `sys`. It has its own goroutine, so that a slow scan for another operation delays no rollback.
+// runRollouts steps the rollouts while this node leads `sys`. It has its own goroutine, so that a slow scan for another
+// operation delays no rollback.
 func (m *Manager) runRollouts() {
 	for m.ctx.Err() == nil {
 		changed := m.nextChange()
@@ -126,7 +130,8 @@ func (m *Manager) runRollouts() {
 	}
 }
 
-// stepRollouts takes at most one step. It returns the time until the next one, or 0 if only a change of `sys` requires one.
+// stepRollouts takes at most one step. It returns the time until the next one, or 0 if only a change of `sys` requires
+// one.
 func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 	first := m.withDriver(func(*rollout.Driver, base.Instant) {})
 	if first == nil {
@@ -161,7 +166,8 @@ func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 	}
 	for _, expired := range timers.Expired {
 		if _, _, err := m.beginRollout(ctx, expired, false); err != nil {
-			m.cfg.Logger.Warn("cannot replace an expired version; trying again", "document", expired.Document, "error", err)
+			m.cfg.Logger.Warn("cannot replace an expired version; trying again",
+				"document", expired.Document, "error", err)
 		}
 	}
 	if timers.Finalize {
@@ -187,12 +193,16 @@ func (m *Manager) commitStep(r *records, c *rollout.Change) error {
 		m.countEnded(c.Op)
 		m.trace(ctx, r, c.Op)
 		m.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
-		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_ROLLOUT, Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What)})
+		m.cfg.Events.Record(&eventpb.Event{
+			Kind:    eventpb.Kind_KIND_ROLLOUT,
+			Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What),
+		})
 	}
 	return err
 }
 
-// withProgress adds to an active rollout what it waits for. That is not stored, but comes with the answers to this node's heartbeats.
+// withProgress adds to an active rollout what it waits for. That is not stored, but comes with the answers to this
+// node's heartbeats.
 func (m *Manager) withProgress(op *metapb.Operation) *metapb.Operation {
 	if op.Rollout == nil {
 		return op
@@ -231,7 +241,8 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	}
 	c := *s.cluster
 	c.ranges = slices.DeleteFunc(slices.Clone(c.ranges), func(r rangeState) bool {
-		return !stop && len(change.Voters(r.RangeDescriptor)) < 3 || !slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return slices.Contains(nodes, p.NodeId) })
+		return !stop && len(change.Voters(r.RangeDescriptor)) < 3 ||
+			!slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return slices.Contains(nodes, p.NodeId) })
 	})
 	for i := 0; i < len(c.ranges) && !stop; i++ {
 		c.ranges[i].unfit = nil // a leader hands over for new settings only if its successor is fit
@@ -265,7 +276,8 @@ func (c *cluster) absent(stopped []uint64, id base.RangeID) (text string) {
 // Behind implements rollout.Survey.
 func (s *rolloutSurvey) Behind(node uint64) string {
 	for i := range s.ranges {
-		if r := &s.ranges[i]; slices.Contains(r.behind, base.NodeID(node)) && slices.Contains(change.Voters(r.RangeDescriptor), base.NodeID(node)) {
+		if r := &s.ranges[i]; slices.Contains(r.behind, base.NodeID(node)) &&
+			slices.Contains(change.Voters(r.RangeDescriptor), base.NodeID(node)) {
 			return fmt.Sprintf("%s of %s", base.RangeID(r.RangeId), s.name(base.KeyspaceID(r.KeyspaceId)))
 		}
 	}

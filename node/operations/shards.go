@@ -80,10 +80,13 @@ func (c *cluster) checkAgents(group string, copies int) error {
 	}
 	switch {
 	case agents == 0:
-		return refuse("no node has a storage agent for shard group "+group, "start the database with this group name first")
+		return refuse("no node has a storage agent for shard group "+group,
+			"start the database with this group name first")
 	case agents < copies:
-		return refuse(fmt.Sprintf("%d copies need as many nodes with a storage agent for %s, but the cluster has %d", copies, group, agents),
-			fmt.Sprintf("start the database on more nodes, or ask for at most %s", plural(agents, "replica", "replicas")))
+		return refuse(fmt.Sprintf("%d copies need as many nodes with a storage agent for %s, but the cluster has %d",
+			copies, group, agents),
+			fmt.Sprintf("start the database on more nodes, or ask for at most %s",
+				plural(agents, "replica", "replicas")))
 	}
 	return nil
 }
@@ -91,21 +94,25 @@ func (c *cluster) checkAgents(group string, copies int) error {
 // checkShardTargets returns an error if d is a shard that cannot move to these nodes, or be led by them.
 func checkShardTargets(d *metapb.RangeDescriptor, nodes []*metapb.NodeRecord, targets ...uint64) error {
 	if d.Shard.GetPaused() {
-		return refuse(fmt.Sprintf("%s is paused", base.RangeID(d.RangeId)), fmt.Sprintf("run cairn shard resume %s", base.RangeID(d.RangeId)))
+		return refuse(fmt.Sprintf("%s is paused", base.RangeID(d.RangeId)),
+			fmt.Sprintf("run cairn shard resume %s", base.RangeID(d.RangeId)))
 	}
 	for _, n := range nodes {
 		if d.Shard != nil && slices.Contains(targets, n.NodeId) && !hasAgent(n, d.Shard.Group) {
-			return refuse(fmt.Sprintf("%s has no storage agent for %s", base.NodeID(n.NodeId), d.Shard.Group), "choose a node from cairn shard-group show "+d.Shard.Group)
+			return refuse(fmt.Sprintf("%s has no storage agent for %s", base.NodeID(n.NodeId), d.Shard.Group),
+				"choose a node from cairn shard-group show "+d.Shard.Group)
 		}
 	}
 	return nil
 }
 
 func hasAgent(n *metapb.NodeRecord, group string) bool {
-	return !liveness.IsFinal(n.State) && slices.ContainsFunc(n.Agents, func(a *metapb.StorageAgent) bool { return a.Group == group })
+	return !liveness.IsFinal(n.State) &&
+		slices.ContainsFunc(n.Agents, func(a *metapb.StorageAgent) bool { return a.Group == group })
 }
 
-// copiedBytes returns how much the database has already sent to the incomplete copies that an operation waits for. Nodes that do not answer count as 0.
+// copiedBytes returns how much the database has already sent to the incomplete copies that an operation waits for.
+// Nodes that do not answer count as 0.
 func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes []*metapb.NodeRecord) uint64 {
 	ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
 	defer cancel()
@@ -114,13 +121,15 @@ func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes [
 	var g errgroup.Group
 	g.SetLimit(StatusFanout)
 	for _, n := range nodes {
-		if len(n.Agents) == 0 || n.State != metapb.NodeState_NODE_STATE_ACTIVE && n.State != metapb.NodeState_NODE_STATE_LEAVING {
+		if len(n.Agents) == 0 ||
+			n.State != metapb.NodeState_NODE_STATE_ACTIVE && n.State != metapb.NodeState_NODE_STATE_LEAVING {
 			continue
 		}
 		g.Go(func() error {
 			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(n.NodeId), false)
 			for _, c := range st.GetCopying() {
-				if c.Descriptor_.GetRangeId() == op.RangeId || slices.ContainsFunc(c.Descriptor_.GetReplicas(), leaves) {
+				if c.Descriptor_.GetRangeId() == op.RangeId ||
+					slices.ContainsFunc(c.Descriptor_.GetReplicas(), leaves) {
 					sum.Add(c.BytesSent)
 				}
 			}

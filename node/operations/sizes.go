@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// sizes returns the approximate sizes in bytes of the ranges in these indexes that these nodes lead, as reported by the nodes. Nodes that do not answer in
-// time are missing.
+// sizes returns the approximate sizes in bytes of the ranges in these indexes that these nodes lead, as reported by the
+// nodes. Nodes that do not answer in time are missing.
 func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.KeyspaceID) map[uint64]int64 {
 	out := make(map[uint64]int64)
 	var mu sync.Mutex

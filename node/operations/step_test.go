@@ -10,8 +10,14 @@ import (
 
 // The tests of meta/rollout assume this.
 func TestRolloutStepNeedsUnchangedRecords(t *testing.T) {
-	for name, key := range map[string][]byte{"nothing": nil, "the rollout": sysrecords.OperationKey(1), "another operation": sysrecords.OperationKey(2),
-		"a new node": sysrecords.NodeKey(5), "a document": sysrecords.DocumentKey("db"), "the cluster version": sysrecords.ClusterVersionKey()} {
+	for name, key := range map[string][]byte{
+		"nothing":             nil,
+		"the rollout":         sysrecords.OperationKey(1),
+		"another operation":   sysrecords.OperationKey(2),
+		"a new node":          sysrecords.NodeKey(5),
+		"a document":          sysrecords.DocumentKey("db"),
+		"the cluster version": sysrecords.ClusterVersionKey(),
+	} {
 		w, m := finalizedWorld(t)
 		r, err := m.read(t.Context())
 		if err != nil {

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// cluster is an approximately consistent view of the cluster, by which requests are checked: stored descriptors, the nodes' reports on their ranges,
-// records and policies.
+// cluster is an approximately consistent view of the cluster, by which requests are checked: stored descriptors, the
+// nodes' reports on their ranges, records and policies.
 type cluster struct {
 	nodes       []*metapb.NodeRecord
 	unreachable map[uint64]string // nodes that do not respond, with the reason
@@ -39,8 +39,9 @@ type rangeState struct {
 	unfit  []base.NodeID // copies of a shard that could not take over
 }
 
-// survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over or a range moves, and in a large cluster
-// some always do. So a voter on a reachable node counts as behind only if it is in every sample for catchUpPatience.
+// survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over
+// or a range moves, and in a large cluster some always do. So a voter on a reachable node counts as behind only if it
+// is in every sample for catchUpPatience.
 func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
 	c, err := m.sample(ctx, r)
 	for deadline := time.Now().Add(catchUpPatience); err == nil && c.catchingUp() && time.Now().Before(deadline); {
@@ -63,7 +64,8 @@ func (c *cluster) catchingUp() bool {
 		r := &c.ranges[i]
 		for _, p := range r.Replicas {
 			_, silent := c.unreachable[p.NodeId]
-			if !silent && p.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER && slices.Contains(r.behind, base.NodeID(p.NodeId)) {
+			if !silent && p.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER &&
+				slices.Contains(r.behind, base.NodeID(p.NodeId)) {
 				return true
 			}
 		}
@@ -71,7 +73,8 @@ func (c *cluster) catchingUp() bool {
 	return false
 }
 
-// keepCaughtUp counts the replicas that had caught up in an earlier sample as caught up, if their nodes are still reachable.
+// keepCaughtUp counts the replicas that had caught up in an earlier sample as caught up, if their nodes are still
+// reachable.
 func (c *cluster) keepCaughtUp(earlier *cluster) {
 	before := make(map[uint64]*rangeState, len(earlier.ranges))
 	for i := range earlier.ranges {
@@ -90,8 +93,13 @@ func (c *cluster) keepCaughtUp(earlier *cluster) {
 
 // sample reads the index, and asks all nodes once.
 func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
-	c := &cluster{nodes: r.nodes, unreachable: map[uint64]string{}, health: map[uint64]*metapb.NodeHealth{}, names: map[base.KeyspaceID]string{},
-		held: operation.NodesOnHold(r.ops)}
+	c := &cluster{
+		nodes:       r.nodes,
+		unreachable: map[uint64]string{},
+		health:      map[uint64]*metapb.NodeHealth{},
+		names:       map[base.KeyspaceID]string{},
+		held:        operation.NodesOnHold(r.ops),
+	}
 	var err error
 	if c.stored, err = sysrecords.Policies(ctx, m.cfg.Cluster); err != nil {
 		return nil, err
@@ -160,14 +168,15 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 	}
 }
 
-// behind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress, every reachable replica counts as
-// caught up.
+// behind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress,
+// every reachable replica counts as caught up.
 func (c *cluster) behind(node uint64, e *clusterpb.RangeEntry, top uint64) bool {
 	if _, ok := c.unreachable[node]; ok || e == nil {
 		return true
 	}
 	i := slices.IndexFunc(e.Replicas, func(p *clusterpb.ReplicaEntry) bool { return p.Node == node })
-	return i < 0 || !e.Replicas[i].Reachable || e.Replicas[i].Copying || top > e.Replicas[i].Match+change.CaughtUpEntries
+	return i < 0 || !e.Replicas[i].Reachable || e.Replicas[i].Copying ||
+		top > e.Replicas[i].Match+change.CaughtUpEntries
 }
 
 // meanBytes returns the mean size of a replica according to the nodes, or 0 if unknown.
@@ -194,10 +203,21 @@ func (c *cluster) snapshot() *allocator.Snapshot {
 }
 
 func (r *rangeState) forPlanner() allocator.Range {
-	out := allocator.Range{ID: base.RangeID(r.RangeId), Keyspace: base.KeyspaceID(r.KeyspaceId), Generation: base.Generation(r.Generation),
-		Leader: base.NodeID(r.leader), Bytes: r.bytes, Load: r.rate, Behind: r.behind, Unfit: r.unfit}
+	out := allocator.Range{
+		ID:         base.RangeID(r.RangeId),
+		Keyspace:   base.KeyspaceID(r.KeyspaceId),
+		Generation: base.Generation(r.Generation),
+		Leader:     base.NodeID(r.leader),
+		Bytes:      r.bytes,
+		Load:       r.rate,
+		Behind:     r.behind,
+		Unfit:      r.unfit,
+	}
 	for _, p := range r.Replicas {
-		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(p.NodeId), Role: allocator.Role(max(p.Role, 1) - 1)})
+		out.Replicas = append(out.Replicas, allocator.Replica{
+			Node: base.NodeID(p.NodeId),
+			Role: allocator.Role(max(p.Role, 1) - 1),
+		})
 	}
 	return out
 }
@@ -205,9 +225,16 @@ func (r *rangeState) forPlanner() allocator.Range {
 // node converts a node for the allocator. A held node is cordoned.
 func (c *cluster) node(r *metapb.NodeRecord) allocator.Node {
 	h := c.health[r.NodeId]
-	n := allocator.Node{ID: base.NodeID(r.NodeId), Attributes: scheduler.Attributes(r), State: allocator.NodeState(min(max(r.State, 1), metapb.NodeState_NODE_STATE_LEFT) - 1),
-		Cordoned: r.Cordoned || slices.Contains(c.held, r.NodeId), Draining: r.Draining, Slow: h.GetSlow(),
-		DiskBytes: int64(h.GetLoad().GetDiskBytes()), DiskUsed: int64(h.GetLoad().GetDiskUsed())}
+	n := allocator.Node{
+		ID:         base.NodeID(r.NodeId),
+		Attributes: scheduler.Attributes(r),
+		State:      allocator.NodeState(min(max(r.State, 1), metapb.NodeState_NODE_STATE_LEFT) - 1),
+		Cordoned:   r.Cordoned || slices.Contains(c.held, r.NodeId),
+		Draining:   r.Draining,
+		Slow:       h.GetSlow(),
+		DiskBytes:  int64(h.GetLoad().GetDiskBytes()),
+		DiskUsed:   int64(h.GetLoad().GetDiskUsed()),
+	}
 	for _, t := range r.Locality {
 		n.Locality = append(n.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
 	}
@@ -243,9 +270,11 @@ func (c *cluster) steps(op *metapb.Operation, marked []*metapb.NodeRecord) (out 
 	names := operation.FormatNodes(op.Nodes)
 	switch op.Kind {
 	case metapb.OperationKind_OPERATION_KIND_DRAIN:
-		out = append(out, fmt.Sprintf("place nothing new on %s", names), fmt.Sprintf("transfer %s to other voters", plural(leaders, "leader", "leaders")))
+		out = append(out, fmt.Sprintf("place nothing new on %s", names),
+			fmt.Sprintf("transfer %s to other voters", plural(leaders, "leader", "leaders")))
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
-		out = append(out, fmt.Sprintf("mark %s as leaving", names), fmt.Sprintf("move about %d MiB in %s to other nodes", bytes>>20, plural(replicas, "replica", "replicas")),
+		out = append(out, fmt.Sprintf("mark %s as leaving", names),
+			fmt.Sprintf("move about %d MiB in %s to other nodes", bytes>>20, plural(replicas, "replica", "replicas")),
 			fmt.Sprintf("remove %s from the cluster", names))
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		for _, id := range op.Voters {

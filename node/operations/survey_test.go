@@ -10,7 +10,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// handingOver returns a status function in whose n-th result the followers of the range which(n) have not caught up, as while a shard is handed over.
+// handingOver returns a status function in whose n-th result the followers of the range which(n) have not caught up, as
+// while a shard is handed over.
 func (w *world) handingOver(which func(n int) uint64) func(context.Context) *clusterpb.StatusResponse {
 	n := 0
 	return func(ctx context.Context) *clusterpb.StatusResponse {
@@ -26,7 +27,8 @@ func (w *world) handingOver(which func(n int) uint64) func(context.Context) *clu
 	}
 }
 
-// Requests are refused because of voters that stay behind, but not because some range or other is always being handed over.
+// Requests are refused because of voters that stay behind, but not because some range or other is always being handed
+// over.
 func TestChecksWaitForVotersToCatchUp(t *testing.T) {
 	begin := func(op *metapb.Operation) func(context.Context, *Manager) error {
 		return func(ctx context.Context, m *Manager) error {
@@ -70,7 +72,8 @@ func TestNodeThatStopsDuringCheckCountsAsDown(t *testing.T) {
 			w.down[4] = n > 0
 			return 100 + 2*uint64(n) // only r100, and only at first
 		})
-		if resp, err := m.SafeToStop(t.Context(), []uint64{2}, 0); err != nil || len(resp.Findings) != 1 || resp.Findings[0].RangeId != 101 {
+		if resp, err := m.SafeToStop(t.Context(), []uint64{2}, 0); err != nil ||
+			len(resp.Findings) != 1 || resp.Findings[0].RangeId != 101 {
 			t.Errorf("got %v, error %v; want an objection because of r101, which has a voter on n4", resp, err)
 		}
 	})

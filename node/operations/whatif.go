@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// WhatIf runs the planner on a copy of the cluster in which the request's assumptions hold. Questions are answered one at a time.
+// WhatIf runs the planner on a copy of the cluster in which the request's assumptions hold. Questions are answered one
+// at a time.
 func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*clusterpb.WhatIfResponse, error) {
 	select {
 	case m.forecasting <- struct{}{}:
@@ -53,11 +54,16 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 	if i < 0 {
 		return nil, noRange(base.RangeID(req.RangeId))
 	}
-	return &clusterpb.WhatIfResponse{Explanation: scheduler.Explain(s, c.ranges[i].RangeDescriptor, base.NodeID(req.FromNode))}, nil
+	return &clusterpb.WhatIfResponse{
+		Explanation: scheduler.Explain(s, c.ranges[i].RangeDescriptor, base.NodeID(req.FromNode)),
+	}, nil
 }
 
-// assumedPolicy returns the effective policy with the request's placement. Unlike SetPolicy it accepts one that the nodes cannot satisfy.
-func (m *Manager) assumedPolicy(ctx context.Context, c *cluster, req *clusterpb.WhatIfRequest) (allocator.Policy, error) {
+// assumedPolicy returns the effective policy with the request's placement. Unlike SetPolicy it accepts one that the
+// nodes cannot satisfy.
+func (m *Manager) assumedPolicy(
+	ctx context.Context, c *cluster, req *clusterpb.WhatIfRequest,
+) (allocator.Policy, error) {
 	if req.Placement == nil {
 		return scheduler.Policies(c.stored), nil
 	}
@@ -72,13 +78,19 @@ func (m *Manager) assumedPolicy(ctx context.Context, c *cluster, req *clusterpb.
 	}
 	policy := c.policyWith(set)
 	if err := policy.Validate(); err != nil {
-		return policy, &base.Refused{For: base.RefusedMalformed, Reason: c.keyspacesIn(err.Error()), Instead: "see cairn policy set --help"}
+		return policy, &base.Refused{
+			For:     base.RefusedMalformed,
+			Reason:  c.keyspacesIn(err.Error()),
+			Instead: "see cairn policy set --help",
+		}
 	}
 	return policy, nil
 }
 
 // assume returns the cluster as the planner would see it.
-func (c *cluster) assume(req *clusterpb.WhatIfRequest, policy allocator.Policy, ops []*metapb.Operation) *allocator.Snapshot {
+func (c *cluster) assume(
+	req *clusterpb.WhatIfRequest, policy allocator.Policy, ops []*metapb.Operation,
+) *allocator.Snapshot {
 	s := allocator.NewSnapshot()
 	s.SetPolicy(policy)
 	for _, n := range scheduler.PlannerNodes(c.nodes, slices.Collect(maps.Values(c.health)), ops) {
@@ -111,7 +123,8 @@ func (c *cluster) assume(req *clusterpb.WhatIfRequest, policy allocator.Policy, 
 func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.WhatIfResponse {
 	outcomes, finished := allocator.Forecast(s, more)
 	resp := &clusterpb.WhatIfResponse{Incomplete: !finished, RiskAfter: s.Risk()}
-	descriptors, replicas, leaders := map[base.RangeID]*metapb.RangeDescriptor{}, map[uint64]uint64{}, map[uint64]uint64{}
+	descriptors, replicas, leaders := map[base.RangeID]*metapb.RangeDescriptor{},
+		map[uint64]uint64{}, map[uint64]uint64{}
 	for _, r := range c.ranges {
 		descriptors[base.RangeID(r.RangeId)] = r.RangeDescriptor
 		leaders[r.leader]++
@@ -121,13 +134,25 @@ func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.W
 	}
 	for _, n := range s.Nodes() {
 		if id, then := uint64(n.ID), s.Holding(n.ID); n.State != allocator.Left {
-			resp.Nodes = append(resp.Nodes, &clusterpb.NodeForecast{NodeId: id, ReplicasBefore: replicas[id], ReplicasAfter: uint64(then.Replicas),
-				LeadersBefore: leaders[id], LeadersAfter: uint64(then.Leaders)})
+			resp.Nodes = append(resp.Nodes, &clusterpb.NodeForecast{
+				NodeId:         id,
+				ReplicasBefore: replicas[id],
+				ReplicasAfter:  uint64(then.Replicas),
+				LeadersBefore:  leaders[id],
+				LeadersAfter:   uint64(then.Leaders),
+			})
 		}
 	}
 	for _, o := range outcomes {
-		f := &clusterpb.RangeForecast{RangeId: uint64(o.After.ID), Keyspace: c.name(o.After.Keyspace), Leader: uint64(o.After.Leader),
-			Adds: onlyIn(o.After, o.Before), Removes: onlyIn(o.Before, o.After), Unavailable: o.Unavailable, Blocked: o.Blocked}
+		f := &clusterpb.RangeForecast{
+			RangeId:     uint64(o.After.ID),
+			Keyspace:    c.name(o.After.Keyspace),
+			Leader:      uint64(o.After.Leader),
+			Adds:        onlyIn(o.After, o.Before),
+			Removes:     onlyIn(o.Before, o.After),
+			Unavailable: o.Unavailable,
+			Blocked:     o.Blocked,
+		}
 		if d := descriptors[o.After.ID]; d.Shard != nil {
 			f.Shard = proto.Uint32(desc.ShardNumber(d))
 		}
@@ -139,7 +164,9 @@ func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.W
 		resp.Moves, resp.Bytes = resp.Moves+uint64(len(f.Adds)), resp.Bytes+uint64(len(f.Adds))*uint64(o.After.Bytes)
 		resp.Ranges = append(resp.Ranges, f)
 	}
-	slices.SortStableFunc(resp.Ranges, func(a, b *clusterpb.RangeForecast) int { return cmp.Compare(severity(b), severity(a)) })
+	slices.SortStableFunc(resp.Ranges, func(a, b *clusterpb.RangeForecast) int {
+		return cmp.Compare(severity(b), severity(a))
+	})
 	resp.Ranges = resp.Ranges[:min(len(resp.Ranges), forecastRanges)]
 	return resp
 }

@@ -15,10 +15,15 @@ import (
 
 // shardWorld has four nodes, in the zones z1, z2, z3 and z1, and the shards orders/0 and orders/1 on the first three.
 func shardWorld(t *testing.T) *world {
-	w := newWorld(t, 4, "r1 ks1 [-∞, +∞) gen 1: 1@n1 2@n2 3@n3 4@n4 next 5", "r2 ks2 [-∞, +∞) gen 1: 1@n1 2@n2 3@n3 4@n4 next 5",
+	w := newWorld(t, 4, "r1 ks1 [-∞, +∞) gen 1: 1@n1 2@n2 3@n3 4@n4 next 5",
+		"r2 ks2 [-∞, +∞) gen 1: 1@n1 2@n2 3@n3 4@n4 next 5",
 		"r100 ks100 [-∞, k) gen 1: 1@n1 2@n2 3@n3 next 4", "r101 ks100 [k, +∞) gen 1: 1@n1 2@n2 3@n3 next 4")
-	w.set(sysrecords.KeyspaceKey("shards"), &metapb.KeyspaceRecord{KeyspaceId: 100, Name: "orders", First: &metapb.RangeDescriptor{RangeId: 100},
-		ShardGroup: &metapb.ShardGroup{Shards: 2}})
+	w.set(sysrecords.KeyspaceKey("shards"), &metapb.KeyspaceRecord{
+		KeyspaceId: 100,
+		Name:       "orders",
+		First:      &metapb.RangeDescriptor{RangeId: 100},
+		ShardGroup: &metapb.ShardGroup{Shards: 2},
+	})
 	w.set(sysrecords.PolicyKey(0), &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{NoBalance: true}})
 	return w
 }
@@ -42,7 +47,8 @@ func whatIf(t *testing.T, m *Manager, req *clusterpb.WhatIfRequest) string {
 		if r.Keyspace != "orders" {
 			continue
 		}
-		parts = append(parts, strings.TrimSpace(fmt.Sprintf("r%d +%v -%v unavailable=%v %s", r.RangeId, r.Adds, r.Removes, r.Unavailable, r.Blocked)))
+		parts = append(parts, strings.TrimSpace(fmt.Sprintf("r%d +%v -%v unavailable=%v %s",
+			r.RangeId, r.Adds, r.Removes, r.Unavailable, r.Blocked)))
 	}
 	for _, r := range resp.Explanation.GetSieve() {
 		if len(r.Excluded) > 0 {
@@ -62,12 +68,19 @@ func TestWhatIf(t *testing.T) {
 		req  *clusterpb.WhatIfRequest
 		want string // a prefix
 	}{
-		{&clusterpb.WhatIfRequest{Stopped: []uint64{1}}, "r100 +[4] -[1] unavailable=false; r101 +[4] -[1] unavailable=false"},
+		{&clusterpb.WhatIfRequest{Stopped: []uint64{1}},
+			"r100 +[4] -[1] unavailable=false; r101 +[4] -[1] unavailable=false"},
 		{&clusterpb.WhatIfRequest{Stopped: []uint64{1, 2}}, "r100 +[] -[] unavailable=true"},
 		{&clusterpb.WhatIfRequest{Stopped: []uint64{9}}, "unknown node n9"},
 		{&clusterpb.WhatIfRequest{Decommissioned: []uint64{2}, Keyspace: "orders", Shard: one, Placement: pinned},
 			"r101 +[] -[] unavailable=false waiting because constraints exclude every node that could take a replica; r100 +[4] -[2] unavailable=false"},
-		{&clusterpb.WhatIfRequest{Decommissioned: []uint64{2}, Keyspace: "orders", Shard: one, Placement: pinned, RangeId: 101},
+		{&clusterpb.WhatIfRequest{
+			Decommissioned: []uint64{2},
+			Keyspace:       "orders",
+			Shard:          one,
+			Placement:      pinned,
+			RangeId:        101,
+		},
 			"free [1 2 3]; constraint+zone=z2:1 [4]; stuck"},
 		{&clusterpb.WhatIfRequest{RangeId: 101, FromNode: 2}, "free [1 2 3]; diversity [4]"},
 	} {
@@ -81,13 +94,18 @@ func TestShardPolicyAppliesToOneShard(t *testing.T) {
 	w := shardWorld(t)
 	m := w.manager(false)
 	set := func(shard *uint32, generation uint64, assignment string) error {
-		_, _, err := m.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{Keyspace: "orders", Shard: shard, Policy: record(t, generation, assignment)})
+		_, _, err := m.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{
+			Keyspace: "orders",
+			Shard:    shard,
+			Policy:   record(t, generation, assignment),
+		})
 		return err
 	}
 	one := new(uint32(1))
 	expectRefused(t, set(one, 0, "constraints=+zone=mars"), base.RefusedState, "cannot satisfy")
 	expectRefused(t, set(one, 0, "replicas=5"), base.RefusedMalformed, "same number of replicas")
-	if err := set(new(uint32(2)), 0, "constraints=+zone=z1:2"); err == nil || !strings.Contains(err.Error(), "no shard orders/2") {
+	if err := set(new(uint32(2)), 0, "constraints=+zone=z1:2"); err == nil ||
+		!strings.Contains(err.Error(), "no shard orders/2") {
 		t.Errorf("unknown shard: got error %v", err)
 	}
 	if err := errors.Join(set(one, 0, "constraints=+zone=z1:2"), set(nil, 1, "leaders=+zone=z1")); err != nil {

@@ -46,8 +46,13 @@ type world struct {
 }
 
 func newWorld(t *testing.T, nodes int, ranges ...string) *world {
-	w := &world{now: 1_000_000_000, kvs: map[base.KeyspaceID]map[string]*mvccpb.KeyValue{}, ranges: map[base.RangeID]*metapb.RangeDescriptor{},
-		leader: map[base.RangeID]uint64{}, down: map[uint64]bool{}}
+	w := &world{
+		now:    1_000_000_000,
+		kvs:    map[base.KeyspaceID]map[string]*mvccpb.KeyValue{},
+		ranges: map[base.RangeID]*metapb.RangeDescriptor{},
+		leader: map[base.RangeID]uint64{},
+		down:   map[uint64]bool{},
+	}
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceSys; ks++ {
 		w.kvs[ks] = map[string]*mvccpb.KeyValue{}
 	}
@@ -128,7 +133,8 @@ func (w *world) Write(_ context.Context, ks base.KeyspaceID, _ []byte, cmd *kvpb
 			return &pb.TxnResponse{}, nil
 		}
 		for k, kv := range w.kvs[ks] {
-			if c.Result == pb.Compare_LESS && kv.ModRevision >= c.GetModRevision() && (k == string(c.Key) || k > string(c.Key) && k < string(c.RangeEnd)) {
+			if c.Result == pb.Compare_LESS && kv.ModRevision >= c.GetModRevision() &&
+				(k == string(c.Key) || k > string(c.Key) && k < string(c.RangeEnd)) {
 				return &pb.TxnResponse{}, nil
 			}
 		}
@@ -163,7 +169,9 @@ func (w *world) Descriptor(_ context.Context, ks base.KeyspaceID, key []byte) (*
 }
 
 // Report implements Cluster. A page has one range.
-func (w *world) Report(_ context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
+func (w *world) Report(
+	_ context.Context, node base.NodeID, req *rangepb.ReportRequest,
+) (*rangepb.ReportResponse, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.down[uint64(node)] {
@@ -183,7 +191,10 @@ func (w *world) Report(_ context.Context, node base.NodeID, req *rangepb.ReportR
 			break
 		}
 		out.Version = uint64(id)
-		out.Ranges = append(out.Ranges, &rangepb.RangeReport{Descriptor_: &metapb.RangeDescriptor{RangeId: uint64(id)}, Bytes: w.size[id]})
+		out.Ranges = append(out.Ranges, &rangepb.RangeReport{
+			Descriptor_: &metapb.RangeDescriptor{RangeId: uint64(id)},
+			Bytes:       w.size[id],
+		})
 	}
 	return out, nil
 }
@@ -194,12 +205,22 @@ func (w *world) status(context.Context) *clusterpb.StatusResponse {
 	defer w.mu.Unlock()
 	out := &clusterpb.StatusResponse{}
 	for n := uint64(1); n < 10; n++ {
-		out.Nodes = append(out.Nodes, &clusterpb.NodeEntry{Node: &metapb.NodeRecord{NodeId: n}, Reachable: !w.down[n], Error: "connection refused"})
+		out.Nodes = append(out.Nodes, &clusterpb.NodeEntry{
+			Node:      &metapb.NodeRecord{NodeId: n},
+			Reachable: !w.down[n],
+			Error:     "connection refused",
+		})
 	}
 	for id, d := range w.ranges {
 		e := &clusterpb.RangeEntry{Descriptor_: d, LeaderNode: w.leader[id]}
 		for _, r := range d.Replicas {
-			e.Replicas = append(e.Replicas, &clusterpb.ReplicaEntry{Node: r.NodeId, Replica: r.ReplicaId, Match: 10, Applied: 10, Reachable: !w.down[r.NodeId]})
+			e.Replicas = append(e.Replicas, &clusterpb.ReplicaEntry{
+				Node:      r.NodeId,
+				Replica:   r.ReplicaId,
+				Match:     10,
+				Applied:   10,
+				Reachable: !w.down[r.NodeId],
+			})
 		}
 		out.Ranges = append(out.Ranges, e)
 	}
@@ -257,8 +278,15 @@ func (w *world) unixMicros() int64 {
 
 // manager returns the manager of a node that leads sys or does not. Only on the leader does it drive operations.
 func (w *world) manager(leads bool) *Manager {
-	m := New(Config{Node: 1, Cluster: w, Store: localStore{w, leads}, UnixMicros: w.unixMicros, Status: w.status, Settle: time.Millisecond,
-		Targets: func() *metapb.Targets { return nil }})
+	m := New(Config{
+		Node:       1,
+		Cluster:    w,
+		Store:      localStore{w, leads},
+		UnixMicros: w.unixMicros,
+		Status:     w.status,
+		Settle:     time.Millisecond,
+		Targets:    func() *metapb.Targets { return nil },
+	})
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.managers = append(w.managers, m)
@@ -266,7 +294,9 @@ func (w *world) manager(leads bool) *Manager {
 }
 
 // Explain implements Cluster.
-func (w *world) Explain(context.Context, *metapb.RangeDescriptor, base.NodeID) (*metapb.Explanation, base.NodeID, error) {
+func (w *world) Explain(
+	context.Context, *metapb.RangeDescriptor, base.NodeID,
+) (*metapb.Explanation, base.NodeID, error) {
 	return &metapb.Explanation{Reason: "n4 is full"}, 2, nil
 }
 
@@ -294,8 +324,11 @@ func (w *world) node(t *testing.T, m *Manager, id uint64) *metapb.NodeRecord {
 }
 
 var three = []string{
-	"r1 ks1 [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4", "r2 ks2 [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4", "r3 ks3 [-∞, +∞) gen 5: 1@n2 2@n1 3@n3 next 4",
-	"r100 ks100 [-∞, m) gen 5: 1@n3 2@n1 3@n2 next 4", "r101 ks100 [m, +∞) gen 5: 1@n1 2@n2 4@n4 next 5",
+	"r1 ks1 [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4",
+	"r2 ks2 [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4",
+	"r3 ks3 [-∞, +∞) gen 5: 1@n2 2@n1 3@n3 next 4",
+	"r100 ks100 [-∞, m) gen 5: 1@n3 2@n1 3@n2 next 4",
+	"r101 ks100 [m, +∞) gen 5: 1@n1 2@n2 4@n4 next 5",
 }
 
 func (w *world) WantAllHealth(time.Duration) {}

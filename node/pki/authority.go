@@ -1,7 +1,8 @@
-// Package pki creates and checks keys, certificates and join tokens. It holds no state and does no I/O; package authn decides when to use it.
+// Package pki creates and checks keys, certificates and join tokens. It holds no state and does no I/O; package authn
+// decides when to use it.
 //
-// A node's certificate is valid for servers only, and a user's for clients only, so neither can pass for the other. All keys are ECDSA P-256, which
-// every TLS library supports. Certificates and public keys are passed in DER.
+// A node's certificate is valid for servers only, and a user's for clients only, so neither can pass for the other. All
+// keys are ECDSA P-256, which every TLS library supports. Certificates and public keys are passed in DER.
 package pki
 
 import (
@@ -27,8 +28,8 @@ type Authority struct {
 // NewKey returns a new private key.
 func NewKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
 
-// NewAuthority returns a new CA of a cluster. The number is part of its name, because OpenSSL takes a certificate that one CA signs for another
-// of the same name for a self-signed one.
+// NewAuthority returns a new CA of a cluster. The number is part of its name, because OpenSSL takes a certificate that
+// one CA signs for another of the same name for a self-signed one.
 func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, error) {
 	key, err := NewKey()
 	if err != nil {
@@ -48,7 +49,8 @@ func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, err
 	return &Authority{certificate, key}, err
 }
 
-// CrossSign returns a certificate with the name and key of next, signed by a. With it, a peer that trusts only a accepts the certificates of next.
+// CrossSign returns a certificate with the name and key of next, signed by a. With it, a peer that trusts only a
+// accepts the certificates of next.
 func (a *Authority) CrossSign(next *Authority) ([]byte, error) {
 	template := *next.Certificate
 	template.SerialNumber = nil

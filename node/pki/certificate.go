@@ -22,7 +22,9 @@ import (
 )
 
 // NodeTemplate describes the certificate of a node, which clients reach at the given host names and IP addresses.
-func NodeTemplate(cluster uint64, node base.NodeID, hosts []string, now time.Time, ttl time.Duration) *x509.Certificate {
+func NodeTemplate(
+	cluster uint64, node base.NodeID, hosts []string, now time.Time, ttl time.Duration,
+) *x509.Certificate {
 	c := leaf(node.String(), x509.ExtKeyUsageServerAuth, now, ttl)
 	c.URIs = []*url.URL{{Scheme: "cairn", Host: strconv.FormatUint(cluster, 16), Path: fmt.Sprintf("/node/%d", node)}}
 	for _, h := range hosts {
@@ -49,7 +51,8 @@ func leaf(name string, usage x509.ExtKeyUsage, now time.Time, ttl time.Duration)
 
 // CheckUser returns an error if name cannot be the common name of a user's certificate.
 func CheckUser(name string) error {
-	if name == "" || len(name) > maxUserBytes || !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl) {
+	if name == "" || len(name) > maxUserBytes || !utf8.ValidString(name) ||
+		strings.ContainsFunc(name, unicode.IsControl) {
 		return fmt.Errorf("invalid user name %.80q: want 1 to %d bytes of text", name, maxUserBytes)
 	}
 	return nil
@@ -70,7 +73,11 @@ func VerifyNode(chain []*x509.Certificate, roots *x509.CertPool, cluster uint64,
 	if roots == nil {
 		roots = x509.NewCertPool() // nil stands for the roots of the operating system
 	}
-	if _, err := chain[0].Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates, CurrentTime: now}); err != nil {
+	if _, err := chain[0].Verify(x509.VerifyOptions{
+		Roots:         roots,
+		Intermediates: intermediates,
+		CurrentTime:   now,
+	}); err != nil {
 		return 0, err
 	}
 	for _, u := range chain[0].URIs {

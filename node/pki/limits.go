@@ -10,8 +10,8 @@ const (
 	backdate = time.Hour
 	// maxUserBytes is the limit of X.509 for a common name.
 	maxUserBytes = 64
-	// tokenIDBytes makes a collision among a cluster's open tokens improbable. tokenSecretBytes rules out guessing the secret from a proof, which a
-	// node sends to any address of --join.
+	// tokenIDBytes makes a collision among a cluster's open tokens improbable. tokenSecretBytes rules out guessing the
+	// secret from a proof, which a node sends to any address of --join.
 	tokenIDBytes     = 4
 	tokenSecretBytes = 32
 )

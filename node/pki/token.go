@@ -9,13 +9,15 @@ import (
 	"strings"
 )
 
-// Token lets a node join a cluster. Its text is cairn1.ID.SECRET, both in hexadecimal. The id may be shown; the secret is never sent.
+// Token lets a node join a cluster. Its text is cairn1.ID.SECRET, both in hexadecimal. The id may be shown; the secret
+// is never sent.
 type Token struct {
 	ID     string
 	Secret []byte
 }
 
-// Side is an end of a connection. Each end makes a different proof, so that a peer cannot return the one that it received.
+// Side is an end of a connection. Each end makes a different proof, so that a peer cannot return the one that it
+// received.
 type Side string
 
 // Sides of a connection.
@@ -51,8 +53,8 @@ func (t Token) Text() string { return tokenPrefix + t.ID + "." + hex.EncodeToStr
 // String returns the id, so that a token that is logged by mistake stays secret.
 func (t Token) String() string { return t.ID }
 
-// Prove returns a proof that one side of a TLS session knows the secret. session is keying material exported from that session: it differs in every
-// other one, so the proof can be neither relayed nor replayed.
+// Prove returns a proof that one side of a TLS session knows the secret. session is keying material exported from that
+// session: it differs in every other one, so the proof can be neither relayed nor replayed.
 func (t Token) Prove(side Side, session []byte) []byte {
 	mac := hmac.New(sha256.New, t.Secret)
 	mac.Write([]byte(side))

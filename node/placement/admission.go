@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// admission makes concurrent schedulers safe: each asks the node that is to receive a replica, and that node counts all reservations. The rules are
-// in meta/scheduler.
+// admission makes concurrent schedulers safe: each asks the node that is to receive a replica, and that node counts all
+// reservations. The rules are in meta/scheduler.
 type admission struct {
 	room func() room
 	now  func() base.Instant
@@ -70,7 +70,8 @@ func (p *Placement) room() room {
 	return r
 }
 
-// rejectReason returns why a node, judged by its record, accepts no replicas, or "" if it does. The text follows the name of the node.
+// rejectReason returns why a node, judged by its record, accepts no replicas, or "" if it does. The text follows the
+// name of the node.
 func rejectReason(n *metapb.NodeRecord) string {
 	switch {
 	case n.Cordoned:

@@ -10,14 +10,22 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// Reserved and incoming replicas count alike. A reservation expires unless it is renewed. A busy node accepts only urgent replicas.
+// Reserved and incoming replicas count alike. A reservation expires unless it is renewed. A busy node accepts only
+// urgent replicas.
 func TestReserve(t *testing.T) {
 	now := base.Instant(time.Second)
 	state := room{Capacity: scheduler.Capacity{Moves: 2}}
 	a := newAdmission(func() room { return state }, func() base.Instant { return now })
 	expect := func(when string, id uint64, urgent, accepted bool) {
 		t.Helper()
-		req := &rangepb.ReserveRequest{Scheduler: 1, Seq: id, RangeId: id, Bytes: 64 << 20, TimeoutMicros: 1_000_000, Urgent: urgent}
+		req := &rangepb.ReserveRequest{
+			Scheduler:     1,
+			Seq:           id,
+			RangeId:       id,
+			Bytes:         64 << 20,
+			TimeoutMicros: 1_000_000,
+			Urgent:        urgent,
+		}
 		if reason := a.reserve(req).Refused; (reason == "") != accepted {
 			t.Errorf("%s: got refusal %q, want accepted %t", when, reason, accepted)
 		}

@@ -73,7 +73,12 @@ func TestAssignmentReachesLeader(t *testing.T) {
 func TestAssignmentForMergedRangeIsRefused(t *testing.T) {
 	c, runners := newCluster(t)
 	merged := &metapb.RangeDescriptor{
-		RangeId: 77, KeyspaceId: uint64(base.KeyspaceDefault), Start: []byte("m"), Generation: 1, Replicas: routertest.FirstRange(base.RangeDefault).Replicas, NextReplicaId: 2,
+		RangeId:       77,
+		KeyspaceId:    uint64(base.KeyspaceDefault),
+		Start:         []byte("m"),
+		Generation:    1,
+		Replicas:      routertest.FirstRange(base.RangeDefault).Replicas,
+		NextReplicaId: 2,
 	}
 	resp, _, err := runners[1].assign(c.Context(), merged, &rangepb.Assignment{})
 	if err != nil || resp.Refused == "" || base.RangeID(resp.Descriptor_.GetRangeId()) != base.RangeDefault {

@@ -38,7 +38,11 @@ func (r *runner) log(e *scheduler.Event) {
 
 // record records the outcome of a decision as an event.
 func (r *runner) record(e *scheduler.Event) {
-	out := &eventpb.Event{Kind: eventpb.Kind_KIND_PLACEMENT, RangeId: uint64(e.Range), Message: e.Kind.String() + ": " + e.What}
+	out := &eventpb.Event{
+		Kind:    eventpb.Kind_KIND_PLACEMENT,
+		RangeId: uint64(e.Range),
+		Message: e.Kind.String() + ": " + e.What,
+	}
 	switch e.Kind {
 	case scheduler.Assigned, scheduler.Withdrawn:
 		return
@@ -67,7 +71,12 @@ type Counts struct {
 // Counts returns the counters.
 func (p *Placement) Counts() Counts {
 	of := func(k scheduler.EventKind) uint64 { return p.events[k].Load() }
-	c := Counts{Decided: of(scheduler.Decided), Done: of(scheduler.Done), GivenUp: of(scheduler.Abandoned), Held: of(scheduler.Held)}
+	c := Counts{
+		Decided: of(scheduler.Decided),
+		Done:    of(scheduler.Done),
+		GivenUp: of(scheduler.Abandoned),
+		Held:    of(scheduler.Held),
+	}
 	for _, r := range p.allRunners() {
 		c.UnderWay += int(r.size.Load())
 		c.Withheld += int(r.withheld.Load())

@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// Explain implements nodepb.SchedulerServer. It returns what would be decided now for a range in an index range that this node leads.
+// Explain implements nodepb.SchedulerServer. It returns what would be decided now for a range in an index range that
+// this node leads.
 func (p *Placement) Explain(ctx context.Context, req *nodepb.ExplainRequest) (*nodepb.ExplainResponse, error) {
 	index, d := base.RangeID(req.IndexRangeId), req.Descriptor_
 	if err := p.router.CheckLeads(index); err != nil {
@@ -23,11 +24,15 @@ func (p *Placement) Explain(ctx context.Context, req *nodepb.ExplainRequest) (*n
 		return nil, &base.NotLeader{Range: index, HintNode: p.cfg.Node} // the scheduler is about to start
 	}
 	var out *metapb.Explanation
-	if !r.call(ctx, func(s *scheduler.Scheduler) { out = s.Explain(base.RangeID(d.GetRangeId()), base.NodeID(req.FromNode)) }) {
+	if !r.call(ctx, func(s *scheduler.Scheduler) {
+		out = s.Explain(base.RangeID(d.GetRangeId()), base.NodeID(req.FromNode))
+	}) {
 		return nil, &base.NotLeader{Range: index}
 	}
 	if out == nil {
-		return nil, status.Errorf(codes.NotFound, "%s is not in the range index %s: it was merged or dropped, or is not published yet", base.RangeID(d.GetRangeId()), index)
+		return nil, status.Errorf(codes.NotFound,
+			"%s is not in the range index %s: it was merged or dropped, or is not published yet",
+			base.RangeID(d.GetRangeId()), index)
 	}
 	return &nodepb.ExplainResponse{Explanation: out}, nil
 }

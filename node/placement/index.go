@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// index tracks the ranges listed in an index range, using the local replica. It reads all entries once, page by page, and then follows the changes.
-// Changes that arrive during the read are applied after it; those that are older than the entry that was read have no effect.
+// index tracks the ranges listed in an index range, using the local replica. It reads all entries once, page by page,
+// and then follows the changes. Changes that arrive during the read are applied after it; those that are older than the
+// entry that was read have no effect.
 type index struct {
 	id        base.RangeID
 	keys      map[string]base.RangeID // the range of each entry
@@ -29,7 +30,13 @@ type index struct {
 }
 
 func newIndex(id base.RangeID, onChange func()) *index {
-	return &index{id: id, stale: true, onChange: onChange, keys: make(map[string]base.RangeID), entriesOf: make(map[base.RangeID]int)}
+	return &index{
+		id:        id,
+		stale:     true,
+		onChange:  onChange,
+		keys:      make(map[string]base.RangeID),
+		entriesOf: make(map[base.RangeID]int),
+	}
 }
 
 // enqueue queues changes for the next update. It does not block.

@@ -76,16 +76,24 @@ func (l *fakeIndex) Forget(id base.RangeID) { delete(l.known, id) }
 
 func entryOf(id base.RangeID, end string, generation uint64) *metapb.RangeDescriptor {
 	return &metapb.RangeDescriptor{
-		RangeId: uint64(id), KeyspaceId: uint64(base.FirstFreeID), End: []byte(end), Generation: generation, NextReplicaId: 2,
-		Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}},
+		RangeId:       uint64(id),
+		KeyspaceId:    uint64(base.FirstFreeID),
+		End:           []byte(end),
+		Generation:    generation,
+		NextReplicaId: 2,
+		Replicas:      []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}},
 	}
 }
 
-// Entries are written and deleted, and the changes arrive late. After each update, the scheduler knows exactly the listed ranges, each at its highest listed
-// generation.
+// Entries are written and deleted, and the changes arrive late. After each update, the scheduler knows exactly the
+// listed ranges, each at its highest listed generation.
 func TestSchedulerFollowsIndex(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		l := &fakeIndex{entries: map[string]*metapb.RangeDescriptor{}, known: map[base.RangeID]*metapb.RangeDescriptor{}, page: rapid.IntRange(1, 4).Draw(t, "page")}
+		l := &fakeIndex{
+			entries: map[string]*metapb.RangeDescriptor{},
+			known:   map[base.RangeID]*metapb.RangeDescriptor{},
+			page:    rapid.IntRange(1, 4).Draw(t, "page"),
+		}
 		x := newIndex(base.RangeMeta, func() {})
 		generation := uint64(0)
 		write := func() {
@@ -148,11 +156,17 @@ func TestSchedulerFollowsIndex(t *testing.T) {
 
 // A failed update must not report a change, because the runner would then try again at once and forever.
 func TestFailedIndexUpdateReportsNoChange(t *testing.T) {
-	l := &fakeIndex{entries: map[string]*metapb.RangeDescriptor{}, known: map[base.RangeID]*metapb.RangeDescriptor{}, page: 1, broken: true}
+	l := &fakeIndex{
+		entries: map[string]*metapb.RangeDescriptor{},
+		known:   map[base.RangeID]*metapb.RangeDescriptor{},
+		page:    1,
+		broken:  true,
+	}
 	changes := 0
 	x := newIndex(base.RangeMeta, func() { changes++ })
 	if err := x.update(l, l); err == nil || changes > 0 {
-		t.Errorf("update of an index that cannot be read: got %d reported changes, error %v; want 0 and an error", changes, err)
+		t.Errorf("update of an index that cannot be read: got %d reported changes, error %v; want 0 and an error",
+			changes, err)
 	}
 	l.broken = false
 	if err := x.update(l, l); err != nil || l.reads == 0 {
@@ -162,7 +176,11 @@ func TestFailedIndexUpdateReportsNoChange(t *testing.T) {
 
 // If there are more changes than a runner keeps, it reads the whole index instead.
 func TestTooManyIndexChanges(t *testing.T) {
-	l := &fakeIndex{entries: map[string]*metapb.RangeDescriptor{}, known: map[base.RangeID]*metapb.RangeDescriptor{}, page: 1000}
+	l := &fakeIndex{
+		entries: map[string]*metapb.RangeDescriptor{},
+		known:   map[base.RangeID]*metapb.RangeDescriptor{},
+		page:    1000,
+	}
 	x := newIndex(base.RangeMeta, func() {})
 	for i := range queuedIndexChanges + 5 {
 		d := entryOf(base.RangeID(100+i), fmt.Sprintf("k%06d", i), 1)

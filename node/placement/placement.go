@@ -53,8 +53,8 @@ type Shards interface {
 	SetPolicies([]*metapb.PolicyRecord)
 }
 
-// Placement runs the schedulers of this node, and accepts or rejects replicas for it. It is safe for concurrent use. The methods that report changes do not
-// block.
+// Placement runs the schedulers of this node, and accepts or rejects replicas for it. It is safe for concurrent use.
+// The methods that report changes do not block.
 type Placement struct {
 	nodepb.UnimplementedSchedulerServer
 	cfg     Config
@@ -87,9 +87,20 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members, sh Shards) *P
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &Placement{
-		cfg: cfg, store: s, router: rt, members: m, shards: sh, wake: make(chan struct{}, 1), sys: make(chan struct{}, 1),
-		loaded: make(chan struct{}), ctx: ctx, cancel: cancel, stored: &stored{},
-		changed: make(map[base.RangeID]struct{}), runners: make(map[base.RangeID]*runner), hadScheduler: make(map[base.RangeID]struct{}),
+		cfg:          cfg,
+		store:        s,
+		router:       rt,
+		members:      m,
+		shards:       sh,
+		wake:         make(chan struct{}, 1),
+		sys:          make(chan struct{}, 1),
+		loaded:       make(chan struct{}),
+		ctx:          ctx,
+		cancel:       cancel,
+		stored:       &stored{},
+		changed:      make(map[base.RangeID]struct{}),
+		runners:      make(map[base.RangeID]*runner),
+		hadScheduler: make(map[base.RangeID]struct{}),
 	}
 	p.admit = newAdmission(p.room, s.Now)
 	return p
@@ -160,8 +171,8 @@ func signal(c chan struct{}) {
 	}
 }
 
-// run starts and stops schedulers as this node gains and loses index ranges. It starts none before it knows the policies and operations:
-// with the default policy, a scheduler would remove replicas and ignore constraints.
+// run starts and stops schedulers as this node gains and loses index ranges. It starts none before it knows the
+// policies and operations: with the default policy, a scheduler would remove replicas and ignore constraints.
 func (p *Placement) run() {
 	select {
 	case <-p.loaded:
@@ -203,9 +214,12 @@ func (p *Placement) syncRunner(id base.RangeID) {
 			p.hadScheduler[id] = struct{}{}
 		}
 		r = newRunner(p, view.Descriptor, scheduler.Config{
-			Node: p.cfg.Node, Life: uint64(p.store.Incarnation())<<16 | p.started&0xffff, Index: base.KeyspaceID(view.Descriptor.KeyspaceId),
-			Seed:  uint64(p.store.Incarnation())<<32 ^ uint64(p.cfg.Node)<<16 ^ p.started,
-			First: created && !hadScheduler, KeepPasses: p.cfg.Passes != nil,
+			Node:       p.cfg.Node,
+			Life:       uint64(p.store.Incarnation())<<16 | p.started&0xffff,
+			Index:      base.KeyspaceID(view.Descriptor.KeyspaceId),
+			Seed:       uint64(p.store.Incarnation())<<32 ^ uint64(p.cfg.Node)<<16 ^ p.started,
+			First:      created && !hadScheduler,
+			KeepPasses: p.cfg.Passes != nil,
 		})
 		p.runners[id] = r
 		p.mu.Unlock()
@@ -230,5 +244,7 @@ func (p *Placement) runner(id base.RangeID) *runner {
 func (p *Placement) allRunners() []*runner {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.SortedFunc(maps.Values(p.runners), func(a, b *runner) int { return cmp.Compare(a.index.id, b.index.id) })
+	return slices.SortedFunc(maps.Values(p.runners), func(a, b *runner) int {
+		return cmp.Compare(a.index.id, b.index.id)
+	})
 }

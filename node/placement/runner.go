@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/node/router"
 )
 
-// runner runs the scheduler of one index range. One goroutine feeds and steps it, and a limited number of others send its requests. All of them end when
-// this node loses leadership of the index range.
+// runner runs the scheduler of one index range. One goroutine feeds and steps it, and a limited number of others send
+// its requests. All of them end when this node loses leadership of the index range.
 type runner struct {
 	p         *Placement
 	index     *index
@@ -213,30 +213,47 @@ func (r *runner) carryOut(a scheduler.Action) {
 	})
 }
 
-// assign gives an assignment to the leader of a range, or renews it. It returns the progress, and the node that leads the range.
-func (r *runner) assign(ctx context.Context, d *metapb.RangeDescriptor, a *rangepb.Assignment) (resp *rangepb.AssignResponse, by base.NodeID, err error) {
+// assign gives an assignment to the leader of a range, or renews it. It returns the progress, and the node that leads
+// the range.
+func (r *runner) assign(
+	ctx context.Context, d *metapb.RangeDescriptor, a *rangepb.Assignment,
+) (resp *rangepb.AssignResponse, by base.NodeID, err error) {
 	r.p.router.Learn(d) // it comes from the index and is current
-	err = r.p.router.OnLeader(ctx, base.KeyspaceID(d.KeyspaceId), d.Start, func(ctx context.Context, l router.Leader) (err error) {
-		by = l.Node
-		if l.Range.RangeId != d.RangeId {
-			resp = &rangepb.AssignResponse{Refused: "the range was merged into " + base.RangeID(l.Range.RangeId).String(), Descriptor_: l.Range}
-			return nil
-		}
-		resp, err = nodepb.NewRangesClient(l.Conn).Assign(ctx, &nodepb.AssignRequest{RangeId: d.RangeId, Assignment: a})
-		return err
-	})
+	err = r.p.router.OnLeader(ctx, base.KeyspaceID(d.KeyspaceId),
+		d.Start, func(ctx context.Context, l router.Leader) (err error) {
+			by = l.Node
+			if l.Range.RangeId != d.RangeId {
+				resp = &rangepb.AssignResponse{
+					Refused:     "the range was merged into " + base.RangeID(l.Range.RangeId).String(),
+					Descriptor_: l.Range,
+				}
+				return nil
+			}
+			resp, err = nodepb.NewRangesClient(l.Conn).Assign(ctx, &nodepb.AssignRequest{
+				RangeId:    d.RangeId,
+				Assignment: a,
+			})
+			return err
+		})
 	if err != nil {
 		return nil, 0, err
 	}
 	return resp, by, nil
 }
 
-// report requests reports from a node, page by page, until ctx ends. If a later page fails, it returns what it has; the next request continues there.
-func (r *runner) report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
+// report requests reports from a node, page by page, until ctx ends. If a later page fails, it returns what it has; the
+// next request continues there.
+func (r *runner) report(
+	ctx context.Context, node base.NodeID, req *rangepb.ReportRequest,
+) (*rangepb.ReportResponse, error) {
 	client := nodepb.NewRangesClient(r.p.router.Conn(node))
 	whole, err := client.Report(ctx, req)
 	for err == nil && whole.More {
-		page, err := client.Report(ctx, &rangepb.ReportRequest{After: whole.Version, Incarnation: whole.Incarnation, KeyspaceId: req.KeyspaceId})
+		page, err := client.Report(ctx, &rangepb.ReportRequest{
+			After:       whole.Version,
+			Incarnation: whole.Incarnation,
+			KeyspaceId:  req.KeyspaceId,
+		})
 		switch {
 		case err != nil:
 			return whole, nil
@@ -255,7 +272,9 @@ func mergePage(whole, page *rangepb.ReportResponse) {
 	for _, id := range page.Ended {
 		ended[id] = true
 	}
-	whole.Ranges = slices.DeleteFunc(whole.Ranges, func(x *rangepb.RangeReport) bool { return ended[x.Descriptor_.GetRangeId()] })
+	whole.Ranges = slices.DeleteFunc(whole.Ranges, func(x *rangepb.RangeReport) bool {
+		return ended[x.Descriptor_.GetRangeId()]
+	})
 	whole.Ranges, whole.Ended = append(whole.Ranges, page.Ranges...), append(whole.Ended, page.Ended...)
 	whole.Version, whole.More = page.Version, page.More
 }

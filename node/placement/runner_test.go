@@ -32,7 +32,10 @@ func TestMergePages(t *testing.T) {
 func TestNoSchedulerBeforePoliciesAreRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{}, nil, nil, nil, nil) // starting a scheduler would use the store
-		p.OnReplicaChanged(raftgroup.StateChange{Range: base.RangeRoot, Descriptor: &metapb.RangeDescriptor{KeyspaceId: uint64(base.KeyspaceRoot)}})
+		p.OnReplicaChanged(raftgroup.StateChange{
+			Range:      base.RangeRoot,
+			Descriptor: &metapb.RangeDescriptor{KeyspaceId: uint64(base.KeyspaceRoot)},
+		})
 		p.wg.Go(p.run)
 		synctest.Wait()
 		p.Stop()

@@ -22,8 +22,8 @@ type stored struct {
 	policy     allocator.Policy // result of all policies
 }
 
-// watchSys reads policies and operations when the local replica of sys signals a change, and periodically. A node without a replica reads them more
-// often while it runs a scheduler, because an operator may be waiting for it.
+// watchSys reads policies and operations when the local replica of sys signals a change, and periodically. A node
+// without a replica reads them more often while it runs a scheduler, because an operator may be waiting for it.
 func (p *Placement) watchSys() {
 	loaded := sync.OnceFunc(func() { close(p.loaded) })
 	for {

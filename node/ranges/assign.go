@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. Renewing it is cheap.
+// assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. Renewing it is
+// cheap.
 func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.AssignResponse {
 	view := c.store.View(id)
 	if view == nil {
@@ -51,9 +52,11 @@ func (c *Controller) justReplaced() (nodes []base.NodeID) {
 	return nodes
 }
 
-// next returns the next step for a range that this node leads. An alignment with a neighbor comes first, then a scheduler's assignment, and without
-// either the range leaves its joint configuration.
-func (c *Controller) next(st *raftgroup.Status, seen change.Observed, now base.Instant) (step change.Step, done bool, busy string) {
+// next returns the next step for a range that this node leads. An alignment with a neighbor comes first, then a
+// scheduler's assignment, and without either the range leaves its joint configuration.
+func (c *Controller) next(
+	st *raftgroup.Status, seen change.Observed, now base.Instant,
+) (step change.Step, done bool, busy string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if w, ok := c.alignments[st.Range]; ok {
@@ -85,7 +88,8 @@ func (c *Controller) setLagging(id base.RangeID, is bool) {
 	}
 }
 
-// watchLagging polls some of the ranges with a lagging replica, because no event reports that a replica has caught up. In time it polls all of them.
+// watchLagging polls some of the ranges with a lagging replica, because no event reports that a replica has caught up.
+// In time it polls all of them.
 func (c *Controller) watchLagging() {
 	tick := time.NewTicker(laggingInterval)
 	defer tick.Stop()

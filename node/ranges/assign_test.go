@@ -15,27 +15,43 @@ import (
 // assign assigns voters to the default range, at its current generation.
 func (w *world) assign(scheduler, seq uint64, timeout time.Duration, voters ...uint64) *rangepb.AssignResponse {
 	return w.c.assign(base.RangeDefault, &rangepb.Assignment{
-		Scheduler: scheduler, Seq: seq, ExpectedGeneration: w.descriptor(base.RangeDefault).Generation, Voters: voters, TimeoutMicros: uint64(timeout.Microseconds()),
+		Scheduler:          scheduler,
+		Seq:                seq,
+		ExpectedGeneration: w.descriptor(base.RangeDefault).Generation,
+		Voters:             voters,
+		TimeoutMicros:      uint64(timeout.Microseconds()),
 	})
 }
 
 // renew renews an assignment, and returns its progress.
 func (w *world) renew(seq uint64, timeout time.Duration) *rangepb.AssignResponse {
-	return w.c.assign(base.RangeDefault, &rangepb.Assignment{Scheduler: 1, Seq: seq, TimeoutMicros: uint64(timeout.Microseconds())})
+	return w.c.assign(base.RangeDefault, &rangepb.Assignment{
+		Scheduler:     1,
+		Seq:           seq,
+		TimeoutMicros: uint64(timeout.Microseconds()),
+	})
 }
 
 func (w *world) hasReplicaOn(node base.NodeID) bool {
 	return desc.ReplicaOn(w.descriptor(base.RangeDefault), node) != nil
 }
 
-// The leader follows an assignment, and reports what it waits for and which replicas lag. It stops when the assignment is not renewed.
+// The leader follows an assignment, and reports what it waits for and which replicas lag. It stops when the assignment
+// is not renewed.
 func TestAssign(t *testing.T) {
 	w := newWorld(t)
 	first := w.descriptor(base.RangeDefault)
 
-	stale := w.c.assign(base.RangeDefault, &rangepb.Assignment{Scheduler: 1, Seq: 1, ExpectedGeneration: 9, Voters: []uint64{1, 2}, TimeoutMicros: 1e6})
+	stale := w.c.assign(base.RangeDefault, &rangepb.Assignment{
+		Scheduler:          1,
+		Seq:                1,
+		ExpectedGeneration: 9,
+		Voters:             []uint64{1, 2},
+		TimeoutMicros:      1e6,
+	})
 	if stale.Refused == "" || !desc.Equal(stale.Descriptor_, first) {
-		t.Errorf("assignment for another generation: got %v, want a refusal with the descriptor %s", stale, desc.Format(first))
+		t.Errorf("assignment for another generation: got %v, want a refusal with the descriptor %s",
+			stale, desc.Format(first))
 	}
 	if resp := w.c.assign(77, &rangepb.Assignment{}); resp.Refused == "" {
 		t.Errorf("assignment for a range without a local replica: got %v, want a refusal", resp)
@@ -52,9 +68,12 @@ func TestAssign(t *testing.T) {
 	}
 	w.until("n2 has a learner, and the leader waits for it", func() bool {
 		resp := w.renew(3, time.Second)
-		return w.hasReplicaOn(2) && strings.Contains(resp.Waiting, "n2 has not caught up") && strings.Contains(resp.Doing, "n2")
+		return w.hasReplicaOn(2) && strings.Contains(resp.Waiting, "n2 has not caught up") &&
+			strings.Contains(resp.Doing, "n2")
 	})
-	w.until("the replica on n2 is reported as lagging", func() bool { return slices.Equal(w.lagging(base.RangeDefault), []uint64{2}) })
+	w.until("the replica on n2 is reported as lagging", func() bool {
+		return slices.Equal(w.lagging(base.RangeDefault), []uint64{2})
+	})
 
 	// The assignment is not renewed any more. While it is valid, it excludes those of other schedulers.
 	if resp := w.assign(5, 1, time.Minute, 1); resp.Refused == "" {
@@ -69,7 +88,13 @@ func TestWithdrawAssignment(t *testing.T) {
 	w := newWorld(t)
 	generation := w.descriptor(base.RangeDefault).Generation
 	assignment := func(timeout time.Duration) *rangepb.Assignment {
-		return &rangepb.Assignment{Scheduler: 1, Seq: 1, ExpectedGeneration: generation, Voters: []uint64{1, 2}, TimeoutMicros: uint64(timeout.Microseconds())}
+		return &rangepb.Assignment{
+			Scheduler:          1,
+			Seq:                1,
+			ExpectedGeneration: generation,
+			Voters:             []uint64{1, 2},
+			TimeoutMicros:      uint64(timeout.Microseconds()),
+		}
 	}
 	if resp := w.c.assign(base.RangeDefault, assignment(time.Hour)); resp.Refused != "" {
 		t.Fatalf("first assignment: got refusal %q", resp.Refused)
@@ -98,7 +123,8 @@ func TestWithdrawAssignment(t *testing.T) {
 	w.until("the learner is removed", func() bool { return !w.hasReplicaOn(2) })
 }
 
-// An alignment takes precedence over an assignment, and expires within seconds. So the client of an aborted merge does not delay repairs.
+// An alignment takes precedence over an assignment, and expires within seconds. So the client of an aborted merge does
+// not delay repairs.
 func TestAlignmentExpires(t *testing.T) {
 	w := newWorld(t)
 	st, _, err := w.s.Status(t.Context(), base.RangeDefault)
@@ -110,7 +136,8 @@ func TestAlignmentExpires(t *testing.T) {
 	if step, done, busy := w.c.next(&st, change.Observe(&st, nil), w.s.Now()); !done || busy == "" {
 		t.Errorf("during an alignment: got step %+v, busy %q; want no step, and a reason", step, busy)
 	}
-	if step, _, busy := w.c.next(&st, change.Observe(&st, nil), w.s.Now().Add(change.AssignTimeout+time.Second)); step.Propose == nil || busy != "" {
+	if step, _, busy := w.c.next(&st, change.Observe(&st, nil),
+		w.s.Now().Add(change.AssignTimeout+time.Second)); step.Propose == nil || busy != "" {
 		t.Errorf("after an alignment: got step %+v, busy %q; want a step of the assignment", step, busy)
 	}
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard a second time.
+// candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard
+// a second time.
 func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID) {
 	unreachable, load := c.unreachable(), c.store.Replicas()
 	records := slices.DeleteFunc(slices.Clone(c.nodeRecords(ctx)), func(r *metapb.NodeRecord) bool {
@@ -19,7 +20,8 @@ func (c *Controller) candidates(ctx context.Context, keyspace string, copies int
 			liveness.IsFinal(r.State)
 	})
 	slices.SortFunc(records, func(a, b *metapb.NodeRecord) int {
-		return cmp.Or(cmp.Compare(load[base.NodeID(a.NodeId)], load[base.NodeID(b.NodeId)]), cmp.Compare(a.NodeId, b.NodeId))
+		return cmp.Or(cmp.Compare(load[base.NodeID(a.NodeId)], load[base.NodeID(b.NodeId)]),
+			cmp.Compare(a.NodeId, b.NodeId))
 	})
 	var running, stopped []*metapb.NodeRecord
 	for _, r := range withAgent(records, keyspace) {
@@ -70,7 +72,9 @@ func firstPlaces(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
 		return tiers
 	}
 	for len(nodes) > 0 {
-		next := slices.MinFunc(nodes, func(a, b *metapb.NodeRecord) int { return cmp.Compare(closeness(a), closeness(b)) })
+		next := slices.MinFunc(nodes, func(a, b *metapb.NodeRecord) int {
+			return cmp.Compare(closeness(a), closeness(b))
+		})
 		nodes = slices.DeleteFunc(nodes, func(r *metapb.NodeRecord) bool { return r == next })
 		chosen, out = append(chosen, next), append(out, base.NodeID(next.NodeId))
 	}

@@ -9,7 +9,8 @@ import (
 )
 
 func TestFirstPlaces(t *testing.T) {
-	// Each node is given by its zone, with ! if it is cordoned, and with - if it has no agent. The number of copies comes first.
+	// Each node is given by its zone, with ! if it is cordoned, and with - if it has no agent. The number of copies
+	// comes first.
 	for text, want := range map[string]string{
 		"3 a a b c":       "[n1 n3 n4 n2]",
 		"3 a a b b c c":   "[n1 n3 n5 n2 n4 n6]",
@@ -24,7 +25,11 @@ func TestFirstPlaces(t *testing.T) {
 	} {
 		var nodes []*metapb.NodeRecord
 		for i, word := range strings.Fields(text)[1:] {
-			r := &metapb.NodeRecord{NodeId: uint64(i + 1), Locality: []*metapb.LocalityTier{{Key: "zone", Value: word[:1]}}, Cordoned: word[1:] == "!"}
+			r := &metapb.NodeRecord{
+				NodeId:   uint64(i + 1),
+				Locality: []*metapb.LocalityTier{{Key: "zone", Value: word[:1]}},
+				Cordoned: word[1:] == "!",
+			}
 			if word[1:] != "-" {
 				r.Agents = []*metapb.StorageAgent{{Group: "orders"}}
 			}

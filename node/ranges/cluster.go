@@ -21,7 +21,10 @@ var _ Cluster = cluster{}
 
 // CreateReplicas implements Cluster.
 func (c cluster) CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error {
-	_, err := nodepb.NewRangesClient(c.Conn(node)).CreateReplicas(ctx, &nodepb.CreateReplicasRequest{Keyspace: rec, FirstShard: uint32(first)})
+	_, err := nodepb.NewRangesClient(c.Conn(node)).CreateReplicas(ctx, &nodepb.CreateReplicasRequest{
+		Keyspace:   rec,
+		FirstShard: uint32(first),
+	})
 	return err
 }
 
@@ -32,9 +35,14 @@ func (c cluster) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.
 }
 
 // AwaitGeneration implements Cluster. It asks again while the node does not answer.
-func (c cluster) AwaitGeneration(ctx context.Context, node base.NodeID, id base.RangeID, generation base.Generation) error {
+func (c cluster) AwaitGeneration(
+	ctx context.Context, node base.NodeID, id base.RangeID, generation base.Generation,
+) error {
 	for pause := base.RetryMin; ; pause = min(2*pause, base.RetryMax) {
-		_, err := nodepb.NewRangesClient(c.Conn(node)).AwaitGeneration(ctx, &nodepb.AwaitGenerationRequest{RangeId: uint64(id), Generation: uint64(generation)})
+		_, err := nodepb.NewRangesClient(c.Conn(node)).AwaitGeneration(ctx, &nodepb.AwaitGenerationRequest{
+			RangeId:    uint64(id),
+			Generation: uint64(generation),
+		})
 		var notLeader *base.NotLeader
 		var moved *base.RangeMoved
 		var throttled *base.Throttled
@@ -65,7 +73,10 @@ func (c cluster) Align(ctx context.Context, d, with *metapb.RangeDescriptor) err
 			return err
 		}
 		err := c.OnLeader(ctx, ks, d.Start, func(ctx context.Context, l router.Leader) error {
-			_, err := nodepb.NewRangesClient(l.Conn).Align(ctx, &nodepb.AlignRequest{RangeId: l.Range.RangeId, With: with})
+			_, err := nodepb.NewRangesClient(l.Conn).Align(ctx, &nodepb.AlignRequest{
+				RangeId: l.Range.RangeId,
+				With:    with,
+			})
 			return err
 		})
 		if err != nil {

@@ -1,13 +1,15 @@
-// Package ranges changes ranges: it creates, moves, splits, merges, publishes and drops them, on the node that leads each range. (node/placement decides where
-// replicas belong, and node/store runs the replicas held here.)
+// Package ranges changes ranges: it creates, moves, splits, merges, publishes and drops them, on the node that leads
+// each range. (node/placement decides where replicas belong, and node/store runs the replicas held here.)
 //
-// For each range that this node leads, the Controller repeats one cycle: observe, decide, take one idempotent step. It publishes the descriptor to the index,
-// completes interrupted merges, and takes the steps that a scheduler has assigned. meta/change derives the next step from the stored descriptor, so any node
-// can continue the work of another. The Controller also splits large and hot ranges, merges small ones, and removes replicas that no longer belong to
+// For each range that this node leads, the Controller repeats one cycle: observe, decide, take one idempotent step. It
+// publishes the descriptor to the index, completes interrupted merges, and takes the steps that a scheduler has
+// assigned. meta/change derives the next step from the stored descriptor, so any node can continue the work of another.
+// The Controller also splits large and hot ranges, merges small ones, and removes replicas that no longer belong to
 // their range.
 //
-// A range is visited when it changes. While work remains it is polled too, because no event reports that a follower has caught up. Ranges without work are not
-// visited, so ten thousand of them cost nothing. A visit that hangs holds up no other range (queue.go).
+// A range is visited when it changes. While work remains it is polled too, because no event reports that a follower has
+// caught up. Ranges without work are not visited, so ten thousand of them cost nothing. A visit that hangs holds up no
+// other range (queue.go).
 package ranges
 
 import (
@@ -47,7 +49,8 @@ type Peers interface {
 type Shards interface {
 	// MayChange returns the replicas whose data has not caught up, and why the range cannot change now, or "".
 	MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string)
-	// HandOver starts a planned change of the leader. It returns at once, and false if the range does not stand for a shard.
+	// HandOver starts a planned change of the leader. It returns at once, and false if the range does not stand for a
+	// shard.
 	HandOver(base.RangeID, base.ReplicaID) bool
 	// Obstacles returns why replicas of a shard that this node leads must not take over now.
 	Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string
@@ -85,7 +88,8 @@ type Controller struct {
 	assignments map[base.RangeID]*change.Assignment
 }
 
-// state is what the controller remembers of a range between visits. Only the worker that visits the range uses it, except for work.
+// state is what the controller remembers of a range between visits. Only the worker that visits the range uses it,
+// except for work.
 type state struct {
 	published  uint64    // generation that the index has acknowledged
 	leaderless time.Time // since when the local replica has had no leader
@@ -115,13 +119,30 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &Controller{
-		cfg: cfg, store: s, router: rt, peers: p, nodes: n, shards: sh, queue: newQueue(), ctx: ctx, cancel: cancel, states: make(map[base.RangeID]*state),
-		written: make(map[base.RangeID]struct{}), quietTicks: make(map[base.RangeID]int), lagging: make(map[base.RangeID]struct{}),
-		alignments: make(map[base.RangeID]alignment), assignments: make(map[base.RangeID]*change.Assignment),
+		cfg:         cfg,
+		store:       s,
+		router:      rt,
+		peers:       p,
+		nodes:       n,
+		shards:      sh,
+		queue:       newQueue(),
+		ctx:         ctx,
+		cancel:      cancel,
+		states:      make(map[base.RangeID]*state),
+		written:     make(map[base.RangeID]struct{}),
+		quietTicks:  make(map[base.RangeID]int),
+		lagging:     make(map[base.RangeID]struct{}),
+		alignments:  make(map[base.RangeID]alignment),
+		assignments: make(map[base.RangeID]*change.Assignment),
 	}
 	c.publisher = newPublisher(rt, s.Has, cfg.Logger)
 	c.reports = NewReports(s.Incarnation(), c.measure)
-	c.keyspaces = NewKeyspaces(KeyspacesConfig{Cluster: cluster{rt}, Nodes: c.candidates, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger})
+	c.keyspaces = NewKeyspaces(KeyspacesConfig{
+		Cluster:    cluster{rt},
+		Nodes:      c.candidates,
+		UnixMicros: cfg.UnixMicros,
+		Logger:     cfg.Logger,
+	})
 	return c
 }
 
@@ -146,7 +167,8 @@ func (c *Controller) size(d *metapb.RangeDescriptor) (int64, error) {
 	return c.store.Size(d)
 }
 
-// unreachable returns the nodes that cannot be reached now. A node without any traffic so far counts as reachable; the first message will show whether it is.
+// unreachable returns the nodes that cannot be reached now. A node without any traffic so far counts as reachable; the
+// first message will show whether it is.
 func (c *Controller) unreachable() (down []base.NodeID) {
 	for _, p := range c.peers.Peers() {
 		if !p.Up && p.Node != c.cfg.Node {
@@ -180,7 +202,8 @@ func (c *Controller) add(id base.RangeID) {
 	c.queue.add(id, isUrgent(st.Descriptor))
 }
 
-// isUrgent reports whether a range belongs to Cairn's own keyspaces: all others depend on them. d is nil if the replica hibernates or has no snapshot yet.
+// isUrgent reports whether a range belongs to Cairn's own keyspaces: all others depend on them. d is nil if the replica
+// hibernates or has no snapshot yet.
 func isUrgent(d *metapb.RangeDescriptor) bool {
 	return d != nil && base.KeyspaceID(d.KeyspaceId) < base.KeyspaceDefault
 }
@@ -238,7 +261,8 @@ func (c *Controller) PeerUp(base.NodeID) { c.visitAll() }
 // PeerDown implements transport.PeerObserver. The ranges with a replica there are polled anyway, because it lags.
 func (c *Controller) PeerDown(base.NodeID, error) {}
 
-// Splits returns how many ranges this node has split because of their size, because of their load, and on request, since it started.
+// Splits returns how many ranges this node has split because of their size, because of their load, and on request,
+// since it started.
 func (c *Controller) Splits() (size, load, requested uint64) {
 	return c.splits.size.Load(), c.splits.load.Load(), c.keyspaces.splits.Load()
 }

@@ -12,13 +12,16 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// Convert takes a single keyspace to another stage of its conversion to a sharded one. It returns when the index shows that, and is idempotent.
+// Convert takes a single keyspace to another stage of its conversion to a sharded one. It returns when the index shows
+// that, and is idempotent.
 func (m *Keyspaces) Convert(ctx context.Context, name string, to metapb.Conversion) error {
 	ks, err := m.Find(ctx, name)
 	if err != nil {
 		return err
 	}
-	resp, err := m.cfg.Cluster.Write(ctx, ks, nil, &kvpb.Command{Body: &kvpb.Command_Convert{Convert: &kvpb.Convert{To: to}}})
+	resp, err := m.cfg.Cluster.Write(ctx, ks, nil, &kvpb.Command{
+		Body: &kvpb.Command_Convert{Convert: &kvpb.Convert{To: to}},
+	})
 	if err != nil {
 		return err
 	}
@@ -34,10 +37,17 @@ func (m *Keyspaces) Convert(ctx context.Context, name string, to metapb.Conversi
 	return err
 }
 
-// Conversions returns the stages of `default` and of the given keyspaces, by name, if their conversion has started. It reads the index.
-func (m *Keyspaces) Conversions(ctx context.Context, created []*metapb.KeyspaceRecord) (map[string]metapb.Conversion, error) {
+// Conversions returns the stages of `default` and of the given keyspaces, by name, if their conversion has started. It
+// reads the index.
+func (m *Keyspaces) Conversions(
+	ctx context.Context, created []*metapb.KeyspaceRecord,
+) (map[string]metapb.Conversion, error) {
 	stages := make(map[string]metapb.Conversion)
-	first := &metapb.KeyspaceRecord{KeyspaceId: uint64(base.KeyspaceDefault), Name: base.KeyspaceDefault.String(), Single: true}
+	first := &metapb.KeyspaceRecord{
+		KeyspaceId: uint64(base.KeyspaceDefault),
+		Name:       base.KeyspaceDefault.String(),
+		Single:     true,
+	}
 	for _, rec := range append([]*metapb.KeyspaceRecord{first}, created...) {
 		if !rec.Single {
 			continue

@@ -24,8 +24,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
-// delete their replicas when they return.
+// Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an
+// ambiguous result. Nodes that are down delete their replicas when they return.
 //
 // Such a replica can publish its range in the index again, and a majority of them can elect a leader. The index may
 // also lack a range that has just split off or moved. So Drop always writes a tombstone (see
@@ -203,7 +203,9 @@ func (m *Keyspaces) unpublish(ctx context.Context, d *metapb.RangeDescriptor) er
 	if err != nil {
 		return err
 	}
-	_, err = m.cfg.Cluster.Write(ctx, base.KeyspaceMeta, key, &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: raw}})
+	_, err = m.cfg.Cluster.Write(ctx, base.KeyspaceMeta, key, &kvpb.Command{
+		Body: &kvpb.Command_DeleteRange{DeleteRange: raw},
+	})
 	return err
 }
 

@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/merge"
 )
 
-// Merge merges the range that holds key with its right neighbor, after moving the neighbor's replicas to the same nodes. With dryRun it only returns the
-// expected result.
+// Merge merges the range that holds key with its right neighbor, after moving the neighbor's replicas to the same
+// nodes. With dryRun it only returns the expected result.
 func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun bool) (*metapb.RangeDescriptor, error) {
 	ks, err := m.findAny(ctx, name)
 	if err != nil {
@@ -25,7 +25,8 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 	if splits, err := m.cfg.Cluster.Splits(ctx, ks); err != nil {
 		return nil, err
 	} else if !splits {
-		return nil, status.Errorf(codes.FailedPrecondition, "keyspace %s always has a single range: only ranges of sharded keyspaces can be merged", name)
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"keyspace %s always has a single range: only ranges of sharded keyspaces can be merged", name)
 	}
 	left, right, err := m.neighbors(ctx, ks, key)
 	if err != nil {
@@ -53,19 +54,23 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 }
 
 // neighbors returns the range that holds key and its right neighbor.
-func (m *Keyspaces) neighbors(ctx context.Context, ks base.KeyspaceID, key []byte) (left, right *metapb.RangeDescriptor, err error) {
+func (m *Keyspaces) neighbors(
+	ctx context.Context, ks base.KeyspaceID, key []byte,
+) (left, right *metapb.RangeDescriptor, err error) {
 	if left, err = m.stable(ctx, ks, key); err != nil {
 		return nil, nil, err
 	}
 	if len(left.End) == 0 {
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s is the last range of its keyspace and has no right neighbour to merge", base.RangeID(left.RangeId))
+		return nil, nil, status.Errorf(codes.FailedPrecondition,
+			"%s is the last range of its keyspace and has no right neighbour to merge", base.RangeID(left.RangeId))
 	}
 	right, err = m.stable(ctx, ks, left.End)
 	return left, right, err
 }
 
-// stable returns the range that holds key once it has no merge and no replica change in progress. It finishes a merge that is already decided. For an
-// undecided one it waits as long as its driver may take, plus the time after which the leader takes over. Most replica changes end sooner.
+// stable returns the range that holds key once it has no merge and no replica change in progress. It finishes a merge
+// that is already decided. For an undecided one it waits as long as its driver may take, plus the time after which the
+// leader takes over. Most replica changes end sooner.
 func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*MergePatience)
 	defer cancel()
@@ -73,7 +78,9 @@ func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) 
 	defer tick.Stop()
 	for {
 		d, err := m.cfg.Cluster.Descriptor(ctx, ks, key)
-		moving := slices.ContainsFunc(d.GetReplicas(), func(r *metapb.Replica) bool { return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER })
+		moving := slices.ContainsFunc(d.GetReplicas(), func(r *metapb.Replica) bool {
+			return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
+		})
 		switch {
 		case err != nil || !desc.IsFrozen(d) && d.Absorbing == 0 && !moving:
 			return d, err
@@ -85,17 +92,22 @@ func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) 
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return nil, status.Errorf(codes.Unavailable, "%s has an unfinished merge or replica change: check it with cairn range ls, and try again", base.RangeID(d.RangeId))
+			return nil, status.Errorf(codes.Unavailable,
+				"%s has an unfinished merge or replica change: check it with cairn range ls, and try again",
+				base.RangeID(d.RangeId))
 		}
 	}
 }
 
 // MergeNow merges two neighbors at exactly these generations.
-func (m *Keyspaces) MergeNow(ctx context.Context, left, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
+func (m *Keyspaces) MergeNow(
+	ctx context.Context, left, right *metapb.RangeDescriptor,
+) (*metapb.RangeDescriptor, error) {
 	return m.drive(ctx, merge.Begin(left, right))
 }
 
-// ResumeMerge abandons the merge for which right is frozen, unless it has already happened. It returns no range if the merge was abandoned.
+// ResumeMerge abandons the merge for which right is frozen, unless it has already happened. It returns no range if the
+// merge was abandoned.
 func (m *Keyspaces) ResumeMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	return m.drive(ctx, merge.Resume(right))
 }

@@ -24,7 +24,9 @@ type movingNeighbors struct {
 
 func (m *movingNeighbors) Splits(context.Context, base.KeyspaceID) (bool, error) { return true, nil }
 
-func (m *movingNeighbors) Descriptor(_ context.Context, _ base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
+func (m *movingNeighbors) Descriptor(
+	_ context.Context, _ base.KeyspaceID, key []byte,
+) (*metapb.RangeDescriptor, error) {
 	if len(key) > 0 {
 		return m.right, nil
 	}
@@ -50,7 +52,11 @@ func TestMergeFollowsMovingNeighbor(t *testing.T) {
 			return &metapb.RangeDescriptor{RangeId: 100, End: []byte("m"), Replicas: []*metapb.Replica{voter}}
 		}
 		moving, right := on(1), on(9)
-		moving.Replicas = append(moving.Replicas, &metapb.Replica{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER})
+		moving.Replicas = append(moving.Replicas, &metapb.Replica{
+			ReplicaId: 2,
+			NodeId:    2,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+		})
 		right.RangeId, right.Start, right.End = 101, right.End, nil
 		c := &movingNeighbors{left: []*metapb.RangeDescriptor{moving, on(2), on(3)}, right: right}
 		_, _ = NewKeyspaces(KeyspacesConfig{Cluster: c}).Merge(t.Context(), "default", nil, false)

@@ -35,7 +35,8 @@ func (m *Keyspaces) List(ctx context.Context) ([]*metapb.KeyspaceRecord, error) 
 	return sysrecords.Keyspaces(ctx, m.cfg.Cluster)
 }
 
-// write replaces the record read at revision, or creates one for revision 0. write returns false if the record has changed since.
+// write replaces the record read at revision, or creates one for revision 0. write returns false if the record has
+// changed since.
 func (m *Keyspaces) write(ctx context.Context, name string, revision int64, rec *metapb.KeyspaceRecord) (bool, error) {
 	var t sysrecords.Txn
 	t.At(sysrecords.KeyspaceKey(name), revision)

@@ -14,13 +14,16 @@ import (
 )
 
 // ChangeShard changes the settings of a shard, and returns its descriptor afterwards. It is idempotent.
-func (m *Keyspaces) ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error) {
+func (m *Keyspaces) ChangeShard(
+	ctx context.Context, req *clusterpb.ChangeShardRequest,
+) (*metapb.RangeDescriptor, error) {
 	rec, err := m.read(ctx, req.Group)
 	if err != nil {
 		return nil, err
 	}
 	if rec == nil || req.Shard >= rec.ShardGroup.GetShards() {
-		return nil, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls", req.Group, req.Shard)
+		return nil, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls",
+			req.Group, req.Shard)
 	}
 	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(rec.KeyspaceId), desc.ShardKey(req.Shard), &kvpb.Command{
 		Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{Paused: req.Paused, AcceptLoss: req.AcceptLoss}},
@@ -30,7 +33,8 @@ func (m *Keyspaces) ChangeShard(ctx context.Context, req *clusterpb.ChangeShardR
 	}
 	d := resp.(*kvpb.ChangeShardResponse).Descriptor_
 	if req.GetAcceptLoss() && !d.Shard.AcceptLoss {
-		return nil, status.Errorf(codes.FailedPrecondition, "%s/%d is not waiting for lost copies: see cairn shard show %[1]s/%[2]d", req.Group, req.Shard)
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"%s/%d is not waiting for lost copies: see cairn shard show %[1]s/%[2]d", req.Group, req.Shard)
 	}
 	return d, nil
 }

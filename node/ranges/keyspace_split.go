@@ -20,7 +20,9 @@ import (
 const splitTries = 5
 
 // Split splits the range that holds key at key. With dryRun it only returns the expected result.
-func (m *Keyspaces) Split(ctx context.Context, name string, key []byte, dryRun bool) (left, right *metapb.RangeDescriptor, err error) {
+func (m *Keyspaces) Split(
+	ctx context.Context, name string, key []byte, dryRun bool,
+) (left, right *metapb.RangeDescriptor, err error) {
 	ks, err := m.findAny(ctx, name)
 	if err != nil {
 		return nil, nil, err
@@ -28,10 +30,12 @@ func (m *Keyspaces) Split(ctx context.Context, name string, key []byte, dryRun b
 	if splits, err := m.cfg.Cluster.Splits(ctx, ks); err != nil {
 		return nil, nil, err
 	} else if !splits {
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "keyspace %s always has a single range: only ranges of sharded keyspaces can be split", name)
+		return nil, nil, status.Errorf(codes.FailedPrecondition,
+			"keyspace %s always has a single range: only ranges of sharded keyspaces can be split", name)
 	}
 	if len(key) == 0 {
-		return nil, nil, status.Error(codes.InvalidArgument, "missing split key: set it to the first key of the right part")
+		return nil, nil, status.Error(codes.InvalidArgument,
+			"missing split key: set it to the first key of the right part")
 	}
 	var id uint64
 	for try := 1; ; try++ {
@@ -40,7 +44,8 @@ func (m *Keyspaces) Split(ctx context.Context, name string, key []byte, dryRun b
 			return nil, nil, err
 		}
 		if string(d.Start) == string(key) {
-			return nil, nil, status.Errorf(codes.FailedPrecondition, "%s already starts at %q", base.RangeID(d.RangeId), key)
+			return nil, nil, status.Errorf(codes.FailedPrecondition, "%s already starts at %q",
+				base.RangeID(d.RangeId), key)
 		}
 		if dryRun {
 			return desc.Split(d, key, ^base.RangeID(0))
@@ -71,8 +76,11 @@ func (m *Keyspaces) SplitNow(ctx context.Context, d *metapb.RangeDescriptor, key
 	return err
 }
 
-// splitAt splits d at exactly this generation. A sticky split is not merged back automatically while its ranges are small.
-func (m *Keyspaces) splitAt(ctx context.Context, d *metapb.RangeDescriptor, key []byte, right base.RangeID, sticky bool) (l, r *metapb.RangeDescriptor, err error) {
+// splitAt splits d at exactly this generation. A sticky split is not merged back automatically while its ranges are
+// small.
+func (m *Keyspaces) splitAt(
+	ctx context.Context, d *metapb.RangeDescriptor, key []byte, right base.RangeID, sticky bool,
+) (l, r *metapb.RangeDescriptor, err error) {
 	cmd, err := apply.Split(d, key, right)
 	if err != nil {
 		return nil, nil, status.Error(codes.FailedPrecondition, err.Error())

@@ -25,7 +25,8 @@ import (
 // Cluster is the cluster as Keyspaces see it. It returns the errors of internal/base.
 type Cluster interface {
 	sysrecords.KV
-	// CreateReplicas creates a node's replicas of initialRanges. RemoveReplica deletes a node's replica of a dropped range. Both are idempotent.
+	// CreateReplicas creates a node's replicas of initialRanges. RemoveReplica deletes a node's replica of a dropped
+	// range. Both are idempotent.
 	CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error
 	RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
@@ -51,17 +52,19 @@ type KeyspacesConfig struct {
 
 // Keyspaces creates, finds and drops keyspaces, and splits and merges their ranges on request.
 //
-// The state is in `sys`: one record per keyspace, and two counters from which the ids of keyspaces and ranges are allocated. No id is used twice.
-// Creating and dropping take several steps on several nodes. Each step is idempotent and the record holds the state, so repeating the request on any node
-// resumes the work.
+// The state is in `sys`: one record per keyspace, and two counters from which the ids of keyspaces and ranges are
+// allocated. No id is used twice. Creating and dropping take several steps on several nodes. Each step is idempotent
+// and the record holds the state, so repeating the request on any node resumes the work.
 //
-//   - Create: allocate an id; write the record (creating) with the first range's descriptor; create that range's replicas on the listed nodes, each of
-//     which checks the record first; once a leader answers, mark the record active.
-//   - Drop: mark the record (dropping), so that the name no longer resolves; delete the replicas of each indexed range; delete the index entries, then the
-//     record. A replica on a node that was down learns of it from the index and the records, like any replica that was removed from its range,
-//     or from a tombstone if its range still has a majority.
+//   - Create: allocate an id; write the record (creating) with the first range's descriptor; create that range's
+//     replicas on the listed nodes, each of which checks the record first; once a leader answers, mark the record
+//     active.
+//   - Drop: mark the record (dropping), so that the name no longer resolves; delete the replicas of each indexed range;
+//     delete the index entries, then the record. A replica on a node that was down learns of it from the index and the
+//     records, like any replica that was removed from its range, or from a tombstone if its range still has a majority.
 //
-// Keyspaces caches names and has no other state, so all nodes can use theirs at the same time. It is safe for concurrent use.
+// Keyspaces caches names and has no other state, so all nodes can use theirs at the same time. It is safe for
+// concurrent use.
 type Keyspaces struct {
 	cfg KeyspacesConfig
 
@@ -88,7 +91,8 @@ func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 // replicas is the usual number of replicas, and the least that keeps a quorum when one fails.
 const replicas = 3
 
-// Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name. A dry run returns no record.
+// Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name. A dry run
+// returns no record.
 func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error) {
 	if err := checkCreate(req); err != nil {
 		return nil, err
@@ -111,7 +115,8 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 			return nil, status.Errorf(codes.Aborted, "keyspace %s was dropped during its creation", req.Name)
 		}
 	}
-	m.cfg.Logger.Info("keyspace created", "name", req.Name, "id", base.KeyspaceID(active.KeyspaceId), "range", active.First.RangeId)
+	m.cfg.Logger.Info("keyspace created",
+		"name", req.Name, "id", base.KeyspaceID(active.KeyspaceId), "range", active.First.RangeId)
 	return active, nil
 }
 
@@ -139,9 +144,13 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 		case g.Shards == 0 || g.Shards > maxShards:
 			return status.Errorf(codes.InvalidArgument, "%d shards: want 1 to %d", g.Shards, maxShards)
 		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE && g.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC:
-			return status.Error(codes.InvalidArgument, "a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
-		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE && cmp.Or(req.Placement.GetReplicas(), replicas) < replicas:
-			return status.Errorf(codes.InvalidArgument, "a database that elects its own leaders needs at least %d replicas to keep its quorum during a move", replicas)
+			return status.Error(codes.InvalidArgument,
+				"a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
+		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE &&
+			cmp.Or(req.Placement.GetReplicas(), replicas) < replicas:
+			return status.Errorf(codes.InvalidArgument,
+				"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
+				replicas)
 		}
 	}
 	if req.Placement == nil {
@@ -162,11 +171,13 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 			return nil, nil
 		case rec == nil:
 		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING:
-			return nil, status.Errorf(codes.FailedPrecondition, "keyspace %s is being dropped: wait for the end, or run cairn keyspace drop %[1]s again", req.Name)
+			return nil, status.Errorf(codes.FailedPrecondition,
+				"keyspace %s is being dropped: wait for the end, or run cairn keyspace drop %[1]s again", req.Name)
 		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING:
 			return rec, m.checkResume(ctx, rec.KeyspaceRecord, req)
 		default:
-			return nil, status.Errorf(codes.AlreadyExists, "keyspace %s already exists: list keyspaces with cairn keyspace ls", req.Name)
+			return nil, status.Errorf(codes.AlreadyExists,
+				"keyspace %s already exists: list keyspaces with cairn keyspace ls", req.Name)
 		}
 		if rec, err = m.newRecord(ctx, req); err != nil {
 			return nil, err
@@ -188,7 +199,9 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 }
 
 // checkResume returns an error unless a request has the settings of the keyspace in creation.
-func (m *Keyspaces) checkResume(ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.CreateKeyspaceRequest) error {
+func (m *Keyspaces) checkResume(
+	ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.CreateKeyspaceRequest,
+) error {
 	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.PolicyKey(base.KeyspaceID(rec.KeyspaceId)))
 	if err != nil {
 		return err
@@ -197,14 +210,17 @@ func (m *Keyspaces) checkResume(ctx context.Context, rec *metapb.KeyspaceRecord,
 	if err := sysrecords.Decode(kv, p); err != nil {
 		return err
 	}
-	if rec.Single == req.Single && proto.Equal(groupSettings(rec.ShardGroup), groupSettings(req.ShardGroup)) && proto.Equal(p.Placement, req.Placement) {
+	if rec.Single == req.Single && proto.Equal(groupSettings(rec.ShardGroup), groupSettings(req.ShardGroup)) &&
+		proto.Equal(p.Placement, req.Placement) {
 		return nil
 	}
 	command := "keyspace"
 	if rec.ShardGroup != nil {
 		command = "shard-group"
 	}
-	return status.Errorf(codes.AlreadyExists, "%s is being created with other settings: repeat the first command, or drop it first with cairn %s drop %[1]s", rec.Name, command)
+	return status.Errorf(codes.AlreadyExists,
+		"%s is being created with other settings: repeat the first command, or drop it first with cairn %s drop %[1]s",
+		rec.Name, command)
 }
 
 // groupSettings returns the settings of a group with their defaults, or nil for nil.
@@ -212,7 +228,11 @@ func groupSettings(g *metapb.ShardGroup) *metapb.ShardGroup {
 	if g == nil {
 		return nil
 	}
-	return &metapb.ShardGroup{Shards: g.Shards, Acks: max(g.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY), Election: max(g.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN)}
+	return &metapb.ShardGroup{
+		Shards:   g.Shards,
+		Acks:     max(g.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY),
+		Election: max(g.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN),
+	}
 }
 
 // newRecord returns the record of a new keyspace.
@@ -226,7 +246,12 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		return nil, err
 	}
 	id := base.KeyspaceID(number)
-	rec := &metapb.KeyspaceRecord{Name: req.Name, Single: req.Single, State: metapb.KeyspaceState_KEYSPACE_STATE_CREATING, CreatedUnixMicros: m.cfg.UnixMicros()}
+	rec := &metapb.KeyspaceRecord{
+		Name:              req.Name,
+		Single:            req.Single,
+		State:             metapb.KeyspaceState_KEYSPACE_STATE_CREATING,
+		CreatedUnixMicros: m.cfg.UnixMicros(),
+	}
 	ranges := uint64(1)
 	switch {
 	case req.Single:
@@ -246,9 +271,18 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	if err != nil {
 		return nil, err
 	}
-	rec.First = &metapb.RangeDescriptor{RangeId: rangeID, KeyspaceId: uint64(id), Generation: 1, NextReplicaId: uint64(want + 1)}
+	rec.First = &metapb.RangeDescriptor{
+		RangeId:       rangeID,
+		KeyspaceId:    uint64(id),
+		Generation:    1,
+		NextReplicaId: uint64(want + 1),
+	}
 	for i, n := range nodes[:want] {
-		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: uint64(n), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{
+			ReplicaId: uint64(i + 1),
+			NodeId:    uint64(n),
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	return &stored{KeyspaceRecord: rec}, nil
 }
@@ -259,13 +293,18 @@ func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, int(rec.ShardGro
 func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	if rec.ShardGroup == nil {
-		_, err := m.cfg.Cluster.Range(ctx, ks, &pb.RangeRequest{Key: []byte{0}, KeysOnly: true}) // a response proves both
+		// A response proves both.
+		_, err := m.cfg.Cluster.Range(ctx, ks, &pb.RangeRequest{Key: []byte{0}, KeysOnly: true})
 		return err
 	}
 	page := initialRanges(rec, first)
 	start, end := route.DescriptorKey(page[0]), append(route.DescriptorKey(page[len(page)-1]), 0)
 	for {
-		resp, err := m.cfg.Cluster.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
+		resp, err := m.cfg.Cluster.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{
+			Key:       start,
+			RangeEnd:  end,
+			CountOnly: true,
+		})
 		if err != nil || resp.Count >= int64(len(page)) {
 			return err
 		}
@@ -297,14 +336,15 @@ func inParallel(nodes []base.NodeID, f func(base.NodeID) error) []error {
 	return results
 }
 
-// CheckCreating returns an error unless rec is the record of a keyspace in creation. It prevents that a delayed request creates a replica of a keyspace
-// that was dropped meanwhile.
+// CheckCreating returns an error unless rec is the record of a keyspace in creation. It prevents that a delayed request
+// creates a replica of a keyspace that was dropped meanwhile.
 func (m *Keyspaces) CheckCreating(ctx context.Context, rec *metapb.KeyspaceRecord) error {
 	now, err := m.read(ctx, rec.GetName())
 	if err != nil {
 		return err
 	}
-	if now == nil || now.State != metapb.KeyspaceState_KEYSPACE_STATE_CREATING || !proto.Equal(now.KeyspaceRecord, rec) {
+	if now == nil || now.State != metapb.KeyspaceState_KEYSPACE_STATE_CREATING ||
+		!proto.Equal(now.KeyspaceRecord, rec) {
 		return status.Errorf(codes.FailedPrecondition, "keyspace %s is not in creation", rec.GetName())
 	}
 	return nil
@@ -317,7 +357,8 @@ func (m *Keyspaces) Find(ctx context.Context, name string) (base.KeyspaceID, err
 	}
 	for ks := base.KeyspaceRoot; ks < base.KeyspaceDefault; ks++ {
 		if ks.String() == name {
-			return 0, status.Errorf(codes.FailedPrecondition, "keyspace %s is internal: clients can only read it (Range, or cairn debug records)", name)
+			return 0, status.Errorf(codes.FailedPrecondition,
+				"keyspace %s is internal: clients can only read it (Range, or cairn debug records)", name)
 		}
 	}
 	now := time.Now()
@@ -339,7 +380,8 @@ func (m *Keyspaces) Find(ctx context.Context, name string) (base.KeyspaceID, err
 		return 0, &base.NoKeyspace{Name: name}
 	}
 	if rec.ShardGroup != nil {
-		return 0, status.Errorf(codes.FailedPrecondition, "%s is a shard group: its data is in your database, not in Cairn", name)
+		return 0, status.Errorf(codes.FailedPrecondition,
+			"%s is a shard group: its data is in your database, not in Cairn", name)
 	}
 	m.mu.Lock()
 	if len(m.names) >= base.KeyspaceNames {

@@ -25,7 +25,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// fakeCluster implements the part of Cluster that creates and drops keyspaces: `sys` and `meta` as maps, and the calls to other nodes.
+// fakeCluster implements the part of Cluster that creates and drops keyspaces: `sys` and `meta` as maps, and the calls
+// to other nodes.
 type fakeCluster struct {
 	Cluster  // nil, because only merges use the other methods
 	mu       sync.Mutex
@@ -182,7 +183,8 @@ func TestCreateFindDrop(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
 	k := f.keyspaces(4)
 	rec, err := k.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"})
-	if err != nil || rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE || len(rec.First.Replicas) != replicas || rec.CreatedUnixMicros != 7 {
+	if err != nil || rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE ||
+		len(rec.First.Replicas) != replicas || rec.CreatedUnixMicros != 7 {
 		t.Fatalf("Create: got %v, error %v; want an active keyspace with %d replicas", rec, err, replicas)
 	}
 	id, first := base.KeyspaceID(rec.KeyspaceId), base.RangeID(rec.First.RangeId)
@@ -198,10 +200,16 @@ func TestCreateFindDrop(t *testing.T) {
 		t.Errorf("Create on 2 nodes: got %v, error %v; want a single keyspace with its own id and 2 replicas",
 			one, err)
 	}
-	if _, err := f.keyspaces(4).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"}); code(err) != codes.AlreadyExists {
+	if _, err := f.keyspaces(4).Create(ctx, &clusterpb.CreateKeyspaceRequest{
+		Name: "shards",
+	}); code(err) != codes.AlreadyExists {
 		t.Errorf("Create for an existing name: got error %v, want %s", err, codes.AlreadyExists)
 	}
-	for name, want := range map[string]base.KeyspaceID{"shards": id, "": base.KeyspaceDefault, "default": base.KeyspaceDefault} {
+	for name, want := range map[string]base.KeyspaceID{
+		"shards":  id,
+		"":        base.KeyspaceDefault,
+		"default": base.KeyspaceDefault,
+	} {
 		if got, err := k.Find(ctx, name); err != nil || got != want {
 			t.Errorf("Find(%q): got %s, error %v; want %s", name, got, err, want)
 		}
@@ -240,11 +248,21 @@ func (f *fakeCluster) expectDropped(t *testing.T, ks base.KeyspaceID, want bool)
 func TestKeyspaceNames(t *testing.T) {
 	f := newFakeCluster()
 	for name, want := range map[string]codes.Code{
-		"": codes.InvalidArgument, "A": codes.InvalidArgument, "1a": codes.InvalidArgument, "a b": codes.InvalidArgument, "a/b": codes.InvalidArgument,
-		strings.Repeat("a", 64): codes.InvalidArgument, "root": codes.FailedPrecondition, "meta": codes.FailedPrecondition,
-		"sys": codes.FailedPrecondition, "default": codes.FailedPrecondition, strings.Repeat("a", 63): codes.OK, "a-b_1": codes.OK,
+		"":                      codes.InvalidArgument,
+		"A":                     codes.InvalidArgument,
+		"1a":                    codes.InvalidArgument,
+		"a b":                   codes.InvalidArgument,
+		"a/b":                   codes.InvalidArgument,
+		strings.Repeat("a", 64): codes.InvalidArgument,
+		"root":                  codes.FailedPrecondition,
+		"meta":                  codes.FailedPrecondition,
+		"sys":                   codes.FailedPrecondition,
+		"default":               codes.FailedPrecondition,
+		strings.Repeat("a", 63): codes.OK,
+		"a-b_1":                 codes.OK,
 	} {
-		if _, err := f.keyspaces(1).Create(t.Context(), &clusterpb.CreateKeyspaceRequest{Name: name}); code(err) != want {
+		if _, err := f.keyspaces(1).Create(t.Context(),
+			&clusterpb.CreateKeyspaceRequest{Name: name}); code(err) != want {
 			t.Errorf("Create(%q): got error %v, want %s", name, err, want)
 		}
 		if _, err := f.keyspaces(1).Drop(t.Context(), name); code(err) != want {
@@ -266,12 +284,16 @@ func TestAnotherNodeResumesInterruptedCreateOrDrop(t *testing.T) {
 		}
 		f.steps = unlimited
 		if !done {
-			if _, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"}); err != nil && code(err) != codes.AlreadyExists {
+			if _, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"}); err != nil &&
+				code(err) != codes.AlreadyExists {
 				t.Errorf("second Create, after step %d: got error %v, want none or %s", steps, err, codes.AlreadyExists)
 			}
 		}
-		if all, err := f.keyspaces(3).List(ctx); err != nil || len(all) != 1 || all[0].State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
-			t.Errorf("keyspaces after a Create that was interrupted after step %d: got %v, error %v; want one that is active", steps, all, err)
+		if all, err := f.keyspaces(3).List(ctx); err != nil || len(all) != 1 ||
+			all[0].State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
+			t.Errorf(
+				"keyspaces after a Create that was interrupted after step %d: got %v, error %v; want one that is active",
+				steps, all, err)
 		}
 	}
 	for steps, done := 0, false; !done; steps++ {
@@ -286,7 +308,8 @@ func TestAnotherNodeResumesInterruptedCreateOrDrop(t *testing.T) {
 			t.Errorf("second Drop, after step %d: got error %v, want none or %s", steps, err, codes.NotFound)
 		}
 		if all, err := f.keyspaces(3).List(ctx); err != nil || len(all) != 0 {
-			t.Errorf("keyspaces after a Drop that was interrupted after step %d: got %v, error %v; want none", steps, all, err)
+			t.Errorf("keyspaces after a Drop that was interrupted after step %d: got %v, error %v; want none",
+				steps, all, err)
 		}
 		if n := len(f.kvs[base.KeyspaceMeta]); n != 0 {
 			t.Errorf("index after a Drop that was interrupted after step %d: got %d entries, want none", steps, n)
@@ -352,23 +375,36 @@ func (c *changingRange) Descriptor(context.Context, base.KeyspaceID, []byte) (*m
 
 // A range is split and merged only after it has left its joint configuration.
 func TestStableWaitsForReplicaChange(t *testing.T) {
-	stable := &metapb.RangeDescriptor{RangeId: 5, Generation: 3, Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}}
+	stable := &metapb.RangeDescriptor{
+		RangeId:    5,
+		Generation: 3,
+		Replicas:   []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}},
+	}
 	joint := proto.CloneOf(stable)
 	joint.Generation = 2
-	joint.Replicas = append(joint.Replicas, &metapb.Replica{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_OUTGOING})
+	joint.Replicas = append(joint.Replicas, &metapb.Replica{
+		ReplicaId: 2,
+		NodeId:    2,
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_OUTGOING,
+	})
 	c := &changingRange{next: []*metapb.RangeDescriptor{joint, joint, stable}}
-	if d, err := NewKeyspaces(KeyspacesConfig{Cluster: c}).stable(t.Context(), base.KeyspaceDefault, nil); err != nil || d.GetGeneration() != 3 {
+	if d, err := NewKeyspaces(KeyspacesConfig{Cluster: c}).stable(t.Context(), base.KeyspaceDefault, nil); err != nil ||
+		d.GetGeneration() != 3 {
 		t.Errorf("got %v, error %v; want generation 3", d, err)
 	}
 }
 
-// TestShardGroupIsSpread checks that the first copies of a group's shards are spread evenly, that each pair of nodes shares some, and that the policy requires
-// storage for the group.
+// TestShardGroupIsSpread checks that the first copies of a group's shards are spread evenly, that each pair of nodes
+// shares some, and that the policy requires storage for the group.
 func TestShardGroupIsSpread(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
-	rec, err := f.keyspaces(5).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 100}})
+	rec, err := f.keyspaces(5).Create(ctx, &clusterpb.CreateKeyspaceRequest{
+		Name:       "orders",
+		ShardGroup: &metapb.ShardGroup{Shards: 100},
+	})
 	must(t, err)
-	if ks := base.KeyspaceID(rec.KeyspaceId); !ks.Managed() || ks.Splits() || rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
+	if ks := base.KeyspaceID(rec.KeyspaceId); !ks.Managed() || ks.Splits() ||
+		rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
 		t.Errorf("got %v, want an active managed keyspace", rec)
 	}
 	copies, pairs := map[uint64]int{}, map[[2]uint64]int{}
@@ -397,14 +433,16 @@ func TestShardGroupIsSpread(t *testing.T) {
 		}
 	}
 	policies, err := sysrecords.Policies(ctx, f)
-	if err != nil || len(policies) != 1 || policies[0].ShardGroup != "orders" || policies[0].KeyspaceId != rec.KeyspaceId {
+	if err != nil || len(policies) != 1 || policies[0].ShardGroup != "orders" ||
+		policies[0].KeyspaceId != rec.KeyspaceId {
 		t.Errorf("policies: got %v, error %v; want one for the group", policies, err)
 	}
 	if _, err := f.keyspaces(5).Find(ctx, "orders"); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("Find, for clients that write keys: got error %v, want %s", err, codes.FailedPrecondition)
 	}
 	for _, req := range []*clusterpb.CreateKeyspaceRequest{
-		{Name: "a", ShardGroup: &metapb.ShardGroup{}}, {Name: "a", ShardGroup: &metapb.ShardGroup{Shards: maxShards + 1}},
+		{Name: "a", ShardGroup: &metapb.ShardGroup{}},
+		{Name: "a", ShardGroup: &metapb.ShardGroup{Shards: maxShards + 1}},
 		{Name: "a", Single: true, ShardGroup: &metapb.ShardGroup{Shards: 1}},
 	} {
 		if _, err := f.keyspaces(5).Create(ctx, req); status.Code(err) != codes.InvalidArgument {
@@ -416,7 +454,10 @@ func TestShardGroupIsSpread(t *testing.T) {
 func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
 	const shards = 2*createPage + 1
 	m := newFakeCluster().keyspaces(3)
-	rec, err := m.Create(t.Context(), &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: shards}})
+	rec, err := m.Create(t.Context(), &clusterpb.CreateKeyspaceRequest{
+		Name:       "orders",
+		ShardGroup: &metapb.ShardGroup{Shards: shards},
+	})
 	must(t, err)
 	all, err := m.Ranges(t.Context(), "orders")
 	must(t, err)
@@ -424,7 +465,8 @@ func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
 		t.Fatalf("got %d shards in pages of %d, want %d in pages of %d", len(all), page, shards, createPage)
 	}
 	for i, r := range all {
-		if d, next := r.Descriptor_, all[(i+1)%shards].Descriptor_; d.RangeId != rec.First.RangeId+uint64(i) || !slices.Equal(d.End, next.Start) {
+		if d, next := r.Descriptor_, all[(i+1)%shards].Descriptor_; d.RangeId != rec.First.RangeId+uint64(i) ||
+			!slices.Equal(d.End, next.Start) {
 			t.Fatalf("shard %d: got %s before %s, want consecutive ids and spans", i, desc.Format(d), desc.Format(next))
 		}
 	}
@@ -470,7 +512,11 @@ func TestRangesStartWithTheVotersOfTheirPolicy(t *testing.T) {
 
 func TestCreateResumesOnlyWithSameSettings(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
-	req := &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 2}, Placement: &metapb.PlacementPolicy{Replicas: 3}}
+	req := &clusterpb.CreateKeyspaceRequest{
+		Name:       "orders",
+		ShardGroup: &metapb.ShardGroup{Shards: 2},
+		Placement:  &metapb.PlacementPolicy{Replicas: 3},
+	}
 	_, err := f.keyspaces(3).findOrCreate(ctx, req) // interrupted after this step
 	must(t, err)
 	for name, change := range map[string]func(*clusterpb.CreateKeyspaceRequest){
@@ -484,7 +530,8 @@ func TestCreateResumesOnlyWithSameSettings(t *testing.T) {
 		other := proto.CloneOf(req)
 		change(other)
 		other.DryRun = true // leaves the group in creation
-		if _, err := f.keyspaces(3).Create(ctx, other); code(err) != codes.AlreadyExists || !strings.Contains(err.Error(), "cairn shard-group drop orders") {
+		if _, err := f.keyspaces(3).Create(ctx, other); code(err) != codes.AlreadyExists ||
+			!strings.Contains(err.Error(), "cairn shard-group drop orders") {
 			t.Errorf("other %s: got error %v, want the advice to drop the group", name, err)
 		}
 	}
@@ -496,12 +543,16 @@ func TestCreateResumesOnlyWithSameSettings(t *testing.T) {
 func TestDropDeletesPolicy(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
 	for _, name := range []string{"orders", "users"} {
-		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: 2}})
+		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{
+			Name:       name,
+			ShardGroup: &metapb.ShardGroup{Shards: 2},
+		})
 		must(t, err)
 	}
 	_, err := f.keyspaces(3).Drop(ctx, "orders")
 	must(t, err)
-	if policies, err := sysrecords.Policies(ctx, f); err != nil || len(policies) != 1 || policies[0].ShardGroup != "users" {
+	if policies, err := sysrecords.Policies(ctx, f); err != nil ||
+		len(policies) != 1 || policies[0].ShardGroup != "users" {
 		t.Errorf("got policies %v, error %v; want only that of users", policies, err)
 	}
 }
@@ -596,7 +647,9 @@ func TestDropDeletesEntryThatIsPublishedMeanwhile(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
 	rec, err := f.keyspaces(3).findOrCreate(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"})
 	must(t, err)
-	_, err = NewKeyspaces(KeyspacesConfig{Cluster: &publishesLate{fakeCluster: f, rec: rec.KeyspaceRecord}}).Drop(ctx, "shards")
+	_, err = NewKeyspaces(KeyspacesConfig{
+		Cluster: &publishesLate{fakeCluster: f, rec: rec.KeyspaceRecord},
+	}).Drop(ctx, "shards")
 	must(t, err)
 	if n := len(f.kvs[base.KeyspaceMeta]); n != 0 {
 		t.Errorf("got %d index entries, want none", n)

@@ -4,62 +4,69 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// keyspaceNameTTL is how long a node caches the ID of a keyspace name. So all nodes notice within that time that a keyspace was dropped or
-	// created again.
+	// keyspaceNameTTL is how long a node caches the ID of a keyspace name. So all nodes notice within that time that a
+	// keyspace was dropped or created again.
 	keyspaceNameTTL = 2 * time.Second
-	// MergeConfirmTime limits how long all nodes may take to confirm that they have the complete right range of a merge, which takes no writes
-	// meanwhile: a few syncs and an election. After that the merge is aborted.
+	// MergeConfirmTime limits how long all nodes may take to confirm that they have the complete right range of a
+	// merge, which takes no writes meanwhile: a few syncs and an election. After that the merge is aborted.
 	MergeConfirmTime = 2 * time.Second
-	// alignTime is how long a request to align a range's replicas with those of another range remains valid. The requester checks the result and
-	// renews the request every alignPoll, so that it survives an election of the range and lasts until the merge. Nothing else moves the replicas
-	// meanwhile, so a request whose client is gone must expire, or it would delay repairs.
+	// alignTime is how long a request to align a range's replicas with those of another range remains valid. The
+	// requester checks the result and renews the request every alignPoll, so that it survives an election of the range
+	// and lasts until the merge. Nothing else moves the replicas meanwhile, so a request whose client is gone must
+	// expire, or it would delay repairs.
 	alignTime = 5 * time.Second
 	alignPoll = 250 * time.Millisecond
 	// failoverReportTime is how long heartbeats may take to tell the schedulers of a failover. Until then, the new
 	// leaders report the node as unfit, so that it does not get them back at once.
 	failoverReportTime = 4 * time.Second
-	// alignTries limits how often a merge follows a neighbor that the planner moves meanwhile. The planner rarely moves a range twice in a row.
+	// alignTries limits how often a merge follows a neighbor that the planner moves meanwhile. The planner rarely moves
+	// a range twice in a row.
 	alignTries = 3
-	// MergePatience is how long a range may be frozen before its own leader determines the outcome of the merge and ends the freeze: longer than a
-	// merge may take.
+	// MergePatience is how long a range may be frozen before its own leader determines the outcome of the merge and
+	// ends the freeze: longer than a merge may take.
 	MergePatience = 5 * time.Second
-	// Two neighbours merge if their total size is below 1/mergeFraction of base.SplitBytes, so that the merged range does not split again soon. Neither
-	// may have had writes during mergeCalm consecutive size checks, and the one led by this node at most mergeQuiet requests per second, because a
-	// merge briefly blocks both.
+	// Two neighbours merge if their total size is below 1/mergeFraction of base.SplitBytes, so that the merged range
+	// does not split again soon. Neither may have had writes during mergeCalm consecutive size checks, and the one led
+	// by this node at most mergeQuiet requests per second, because a merge briefly blocks both.
 	mergeFraction = 3
 	mergeCalm     = 2
 	mergeQuiet    = 10
 	// sizeInterval is the interval at which a node measures the ranges that had writes.
 	sizeInterval = 5 * time.Second
-	// reportShare is the relative change of a range's size or rate above which the leader's node reports it to the scheduler. reportBytes and
-	// reportRate are the minimum absolute changes, because smaller ones are irrelevant for balance.
+	// reportShare is the relative change of a range's size or rate above which the leader's node reports it to the
+	// scheduler. reportBytes and reportRate are the minimum absolute changes, because smaller ones are irrelevant for
+	// balance.
 	reportShare = 0.1
 	reportBytes = 1 << 20
 	reportRate  = 1.0
-	// reportShardRate replaces reportRate for shards: a database spreads its load over so many that small errors add up.
+	// reportShardRate replaces reportRate for shards: a database spreads its load over so many that small errors add
+	// up.
 	reportShardRate = 0.2
-	// reportPage limits the ranges of one report, which takes some 40 bytes and one size lookup for each: tens of milliseconds. reportEnded limits
-	// the remembered ranges that a node no longer leads. If it forgets one, it must report all others again.
+	// reportPage limits the ranges of one report, which takes some 40 bytes and one size lookup for each: tens of
+	// milliseconds. reportEnded limits the remembered ranges that a node no longer leads. If it forgets one, it must
+	// report all others again.
 	reportPage  = 2000
 	reportEnded = 10_000
-	// stepInterval is the interval for ranges with a replica change in the last stepSoon. A small replica catches up within milliseconds, so a new
-	// cluster is fully replicated within a second.
+	// stepInterval is the interval for ranges with a replica change in the last stepSoon. A small replica catches up
+	// within milliseconds, so a new cluster is fully replicated within a second.
 	stepInterval = 25 * time.Millisecond
 	stepSoon     = time.Second
-	// laggingInterval is the interval for ranges with a lagging replica, and laggingLooks the number of them checked at once. The scheduler learns
-	// within seconds that a replica has caught up, and 10,000 ranges with an unavailable replica cost 100 checks per second.
+	// laggingInterval is the interval for ranges with a lagging replica, and laggingLooks the number of them checked at
+	// once. The scheduler learns within seconds that a replica has caught up, and 10,000 ranges with an unavailable
+	// replica cost 100 checks per second.
 	laggingInterval = 2 * time.Second
 	laggingLooks    = 200
 	// maxShards limits the shards of a group, whose descriptors some commands read as a whole: 20 MB.
 	maxShards = 100_000
 	// publishBatch limits the descriptors in one write to the index: about 100 KB.
 	publishBatch = 1000
-	// After a write to the index, a node collects changes for publishPause per written shard, up to maxPublishPause. So single changes are published at once,
-	// and a failover in large batches. Clients need not wait that long: the copies redirect them.
+	// After a write to the index, a node collects changes for publishPause per written shard, up to maxPublishPause. So
+	// single changes are published at once, and a failover in large batches. Clients need not wait that long: the
+	// copies redirect them.
 	publishPause    = 10 * time.Millisecond
 	maxPublishPause = 100 * time.Millisecond
-	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
-	// limits the concurrent elections.
+	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each
+	// call far below base.RequestTimeout, and limits the concurrent elections.
 	createPage = 1000
 	// majorityGrace is how long the creation or drop of ranges waits for the remaining nodes after a majority has
 	// answered. A healthy node needs a sync; one with a stalled disk must not use up the client's time.
@@ -69,8 +76,8 @@ const (
 	nodesPatience = 5 * time.Second
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	dropsAtOnce = 64
-	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election
-	// timeouts, so that an ordinary election causes no reads. It is also the interval at which the leader of `sys`
-	// retries the purge of dropped keyspaces.
+	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was
+	// removed: ten election timeouts, so that an ordinary election causes no reads. It is also the interval at which
+	// the leader of `sys` retries the purge of dropped keyspaces.
 	OrphanAfter = 10 * time.Second
 )

@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// watchLoads schedules visits of the ranges that serve too many requests. The store measures the load and finds the best split key (meta/load).
+// watchLoads schedules visits of the ranges that serve too many requests. The store measures the load and finds the
+// best split key (meta/load).
 func (c *Controller) watchLoads() {
 	tick := time.NewTicker(store.LoadInterval)
 	defer tick.Stop()
@@ -26,8 +27,8 @@ func (c *Controller) watchLoads() {
 	}
 }
 
-// splitHot splits a hot range if that spreads its load. If the split fails, the range is judged again after the next window. If no split would help,
-// this is logged once, not in every window.
+// splitHot splits a hot range if that spreads its load. If the split fails, the range is judged again after the next
+// window. If no split would help, this is logged once, not in every window.
 func (c *Controller) splitHot(ctx context.Context, s *state, hot store.Hot) {
 	id := base.RangeID(hot.Descriptor.RangeId)
 	log := c.cfg.Logger.With("range", id, "requests_per_second", int64(hot.Rate), "at", printable(hot.Best.Key),

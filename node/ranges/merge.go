@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// finishMerge ends an interrupted merge, if the range is part of one: it abandons an undecided merge, and finishes an applied one. It returns true if there
-// is none. Merges normally freeze a range for a few round trips only, so finishMerge leaves a frozen range alone for MergePatience.
+// finishMerge ends an interrupted merge, if the range is part of one: it abandons an undecided merge, and finishes an
+// applied one. It returns true if there is none. Merges normally freeze a range for a few round trips only, so
+// finishMerge leaves a frozen range alone for MergePatience.
 func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeDescriptor) (none bool) {
 	id := base.RangeID(d.RangeId)
 	end := c.keyspaces.ResumeMerge
@@ -67,7 +68,8 @@ func (c *Controller) unpublishMerged(ctx context.Context, index base.KeyspaceID,
 	return nil
 }
 
-// align moves the replicas of a range that this node leads to the nodes of another range. The request expires after alignTime; another call extends it.
+// align moves the replicas of a range that this node leads to the nodes of another range. The request expires after
+// alignTime; another call extends it.
 func (c *Controller) align(id base.RangeID, with *metapb.RangeDescriptor) {
 	var nodes []base.NodeID
 	for _, rep := range with.Replicas {
@@ -85,7 +87,8 @@ type alignment struct {
 	until base.Instant
 }
 
-// merge merges a range led by this node with a neighbor, if both are small and idle. The merged range is then looked at again.
+// merge merges a range led by this node with a neighbor, if both are small and idle. The merged range is then looked at
+// again.
 func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	view := c.store.View(id)
 	if view == nil || !desc.Splits(view.Descriptor) {
@@ -103,11 +106,13 @@ func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	}
 	whole, err := c.keyspaces.MergeNow(ctx, left, right)
 	if err != nil {
-		c.cfg.Logger.Info("cannot merge small ranges; trying again", "left", desc.Format(left), "right", desc.Format(right), "error", err)
+		c.cfg.Logger.Info("cannot merge small ranges; trying again",
+			"left", desc.Format(left), "right", desc.Format(right), "error", err)
 		c.retryMerge(id)
 		return
 	}
-	c.cfg.Logger.Info("ranges merged", "reason", "size", "left", left.RangeId, "right", right.RangeId, "merged", desc.Format(whole))
+	c.cfg.Logger.Info("ranges merged",
+		"reason", "size", "left", left.RangeId, "right", right.RangeId, "merged", desc.Format(whole))
 	c.addWork(base.RangeID(whole.RangeId), func(w *work) { w.merge = true })
 }
 
@@ -118,23 +123,29 @@ func (c *Controller) retryMerge(id base.RangeID) {
 	c.quietTicks[id] = 0
 }
 
-// neighbors returns the adjacent ranges that have a replica on this node. It looks them up in the index, which is faster than searching ten thousand
-// local ranges. If the index is outdated, the range is checked again later.
+// neighbors returns the adjacent ranges that have a replica on this node. It looks them up in the index, which is
+// faster than searching ten thousand local ranges. If the index is outdated, the range is checked again later.
 func (c *Controller) neighbors(ctx context.Context, d *metapb.RangeDescriptor) (left, right *metapb.RangeDescriptor) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	if len(d.Start) > 0 {
 		key := route.IndexKey(ks, d.Start) // of the range that ends at d.Start
-		left = c.findNeighbor(ctx, d, &pb.RangeRequest{Key: key}, func(n *metapb.RangeDescriptor) bool { return desc.Adjacent(n, d) })
+		left = c.findNeighbor(ctx, d, &pb.RangeRequest{Key: key}, func(n *metapb.RangeDescriptor) bool {
+			return desc.Adjacent(n, d)
+		})
 	}
 	if len(d.End) > 0 {
 		start, end := route.IndexSpan(ks, d.End)
-		right = c.findNeighbor(ctx, d, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1}, func(n *metapb.RangeDescriptor) bool { return desc.Adjacent(d, n) })
+		right = c.findNeighbor(ctx, d, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1},
+			func(n *metapb.RangeDescriptor) bool { return desc.Adjacent(d, n) })
 	}
 	return left, right
 }
 
-// findNeighbor returns the local descriptor of the neighbor in an index entry, or nil if it is on other nodes or unknown.
-func (c *Controller) findNeighbor(ctx context.Context, d *metapb.RangeDescriptor, entry *pb.RangeRequest, neighbor func(*metapb.RangeDescriptor) bool) *metapb.RangeDescriptor {
+// findNeighbor returns the local descriptor of the neighbor in an index entry, or nil if it is on other nodes or
+// unknown.
+func (c *Controller) findNeighbor(
+	ctx context.Context, d *metapb.RangeDescriptor, entry *pb.RangeRequest, neighbor func(*metapb.RangeDescriptor) bool,
+) *metapb.RangeDescriptor {
 	index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId))
 	if !ok {
 		return nil
@@ -158,7 +169,8 @@ func (c *Controller) findNeighbor(ctx context.Context, d *metapb.RangeDescriptor
 	return nil
 }
 
-// mayMerge reports whether two neighbors may be merged automatically. It excludes ranges that an operator split, and those with recent writes or many reads.
+// mayMerge reports whether two neighbors may be merged automatically. It excludes ranges that an operator split, and
+// those with recent writes or many reads.
 func (c *Controller) mayMerge(ctx context.Context, left, right *metapb.RangeDescriptor) bool {
 	if left == nil || right == nil || right.Sticky || desc.Mergeable(left, right) != nil {
 		return false

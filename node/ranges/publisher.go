@@ -17,8 +17,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// publisher writes the descriptors of shards to the index in batches, so that a failover of many shards takes few writes, and reaches each watcher in few
-// messages. Shards never split or merge, so no visit has to wait for the result.
+// publisher writes the descriptors of shards to the index in batches, so that a failover of many shards takes few
+// writes, and reaches each watcher in few messages. Shards never split or merge, so no visit has to wait for the
+// result.
 type publisher struct {
 	index  sysrecords.KV
 	has    func(base.RangeID) bool // reports whether this node has a replica
@@ -30,7 +31,13 @@ type publisher struct {
 }
 
 func newPublisher(index sysrecords.KV, has func(base.RangeID) bool, logger *slog.Logger) *publisher {
-	return &publisher{index: index, has: has, logger: logger, added: make(chan struct{}, 1), pending: make(map[uint64]*metapb.RangeDescriptor)}
+	return &publisher{
+		index:   index,
+		has:     has,
+		logger:  logger,
+		added:   make(chan struct{}, 1),
+		pending: make(map[uint64]*metapb.RangeDescriptor),
+	}
 }
 
 // add enqueues descriptors. It does not block.
@@ -75,7 +82,9 @@ func (p *publisher) flush(ctx context.Context) time.Duration {
 	pause := min(time.Duration(len(all))*publishPause, maxPublishPause)
 	for batch := range slices.Chunk(all, publishBatch) {
 		// The entries of a dropped group must not return.
-		batch = slices.DeleteFunc(batch, func(d *metapb.RangeDescriptor) bool { return !p.has(base.RangeID(d.RangeId)) })
+		batch = slices.DeleteFunc(batch, func(d *metapb.RangeDescriptor) bool {
+			return !p.has(base.RangeID(d.RangeId))
+		})
 		if err := p.write(ctx, batch); err != nil && ctx.Err() == nil {
 			p.logger.Info("cannot publish shards to the index; trying again", "shards", len(batch), "error", err)
 			p.add(batch...)

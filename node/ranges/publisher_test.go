@@ -24,7 +24,9 @@ type flakyIndex struct {
 	writes int
 }
 
-func (f *flakyIndex) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+func (f *flakyIndex) Write(
+	ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
+) (proto.Message, error) {
 	if f.writes++; f.writes == 1 {
 		return nil, errors.New("no leader")
 	}
@@ -35,7 +37,11 @@ func TestPublisherWritesOncePerIndexRange(t *testing.T) {
 	c, ks := routertest.New(t, 2, nil), base.KeyspaceID(200).AsManaged()
 	first := routertest.FirstRange(base.RangeDefault)
 	first.RangeId, first.KeyspaceId = 1000, uint64(ks)
-	shards := initialRanges(&metapb.KeyspaceRecord{Name: "orders", First: first, ShardGroup: &metapb.ShardGroup{Shards: 1000, Nodes: []uint64{1}}}, 0)
+	shards := initialRanges(&metapb.KeyspaceRecord{
+		Name:       "orders",
+		First:      first,
+		ShardGroup: &metapb.ShardGroup{Shards: 1000, Nodes: []uint64{1}},
+	}, 0)
 	c.Split(base.KeyspaceMeta, string(route.DescriptorKey(shards[400])), 500)
 
 	index := &flakyIndex{KV: c.Nodes[2].Router}
@@ -46,8 +52,13 @@ func TestPublisherWritesOncePerIndexRange(t *testing.T) {
 		p.flush(t.Context())
 	}
 	start, end := route.IndexSpan(ks, nil)
-	resp, err := index.Range(c.Context(), base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
+	resp, err := index.Range(c.Context(), base.KeyspaceMeta, &pb.RangeRequest{
+		Key:       start,
+		RangeEnd:  end,
+		CountOnly: true,
+	})
 	if err != nil || resp.Count != 999 || index.writes != 3 {
-		t.Errorf("got %d entries after %d writes, error %v; want 999 after one failed and two successful writes", resp.GetCount(), index.writes, err)
+		t.Errorf("got %d entries after %d writes, error %v; want 999 after one failed and two successful writes",
+			resp.GetCount(), index.writes, err)
 	}
 }

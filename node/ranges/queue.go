@@ -11,7 +11,8 @@ import (
 // A few workers visit only urgent ranges, so that hanging visits of others cannot hold them up.
 const workers, urgentWorkers = 16, 4
 
-// queue holds the ranges to visit. A range is in it at most once, and one worker at a time visits it. Urgent ranges go first.
+// queue holds the ranges to visit. A range is in it at most once, and one worker at a time visits it. Urgent ranges go
+// first.
 type queue struct {
 	mu     sync.Mutex
 	added  sync.Cond
@@ -53,8 +54,8 @@ func (q *queue) run(visit func(base.RangeID) time.Duration) {
 	}
 }
 
-// add schedules a visit. If the range is being visited, another visit follows. If it pauses, the pause ends. Once urgent, a range remains so until it has no
-// work left.
+// add schedules a visit. If the range is being visited, another visit follows. If it pauses, the pause ends. Once
+// urgent, a range remains so until it has no work left.
 func (q *queue) add(id base.RangeID, urgent bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -94,7 +95,8 @@ func (q *queue) push(id base.RangeID, it *item) {
 	q.added.Broadcast()
 }
 
-// take waits for the next range, and returns false when the queue is closed. With onlyUrgent it returns only urgent ranges.
+// take waits for the next range, and returns false when the queue is closed. With onlyUrgent it returns only urgent
+// ranges.
 func (q *queue) take(onlyUrgent bool) (id base.RangeID, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

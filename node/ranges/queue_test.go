@@ -25,7 +25,12 @@ type visits struct {
 }
 
 func newVisits() *visits {
-	return &visits{added: map[base.RangeID]int{}, started: map[base.RangeID]int{}, count: map[base.RangeID]int{}, active: map[base.RangeID]bool{}}
+	return &visits{
+		added:   map[base.RangeID]int{},
+		started: map[base.RangeID]int{},
+		count:   map[base.RangeID]int{},
+		active:  map[base.RangeID]bool{},
+	}
 }
 
 func (v *visits) add(q *queue, id base.RangeID, urgent bool) {
@@ -63,8 +68,8 @@ func (v *visits) expect(t *testing.T, when string, id base.RangeID, want int) {
 	}
 }
 
-// Whatever is added while the workers visit: a range has at most one visit at a time, and a visit starts after each add. After all that, only ranges that pause
-// stay in the queue.
+// Whatever is added while the workers visit: a range has at most one visit at a time, and a visit starts after each
+// add. After all that, only ranges that pause stay in the queue.
 func TestQueueVisitsEachAddedRange(t *testing.T) {
 	type add struct {
 		after  time.Duration // the previous add
@@ -124,7 +129,8 @@ func TestQueueVisitsEachAddedRange(t *testing.T) {
 			time.Sleep(time.Minute)
 			synctest.Wait()
 			if len(q.items) > 0 || len(q.urgent) > 0 || len(q.others) > 0 {
-				v.errors = append(v.errors, fmt.Sprintf("%d ranges are left in the queue after their last visits", len(q.items)))
+				v.errors = append(v.errors,
+					fmt.Sprintf("%d ranges are left in the queue after their last visits", len(q.items)))
 			}
 			q.close()
 			ended.Wait()

@@ -14,9 +14,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Reports is an in-memory journal of the ranges that this node leads, for their schedulers. Every change gets the next version, and only the latest
-// one of each range counts. A scheduler requests the changes since the last version that it knows, so idle ranges cost nothing, however many there
-// are. Reports are hints: after a restart the incarnation differs, and everything is reported again.
+// Reports is an in-memory journal of the ranges that this node leads, for their schedulers. Every change gets the next
+// version, and only the latest one of each range counts. A scheduler requests the changes since the last version that
+// it knows, so idle ranges cost nothing, however many there are. Reports are hints: after a restart the incarnation
+// differs, and everything is reported again.
 //
 // Reports is safe for concurrent use. Its methods do not block, except Report, which may read the sizes of ranges.
 type Reports struct {
@@ -58,12 +59,16 @@ type logEntry struct {
 
 const unknownSize = -1
 
-// NewReports returns an empty journal. measure returns the descriptor and approximate size of a local range, or false if they are unknown. Versions
-// start above 0, because a request after version 0 asks for everything.
+// NewReports returns an empty journal. measure returns the descriptor and approximate size of a local range, or false
+// if they are unknown. Versions start above 0, because a request after version 0 asks for everything.
 func NewReports(inc base.Incarnation, measure func(base.RangeID) (*metapb.RangeDescriptor, int64, bool)) *Reports {
 	return &Reports{
-		incarnation: inc, measure: measure, version: 1, led: make(map[base.RangeID]ledRange), ended: make(map[base.RangeID]endedRange),
-		withRate: make(map[base.RangeID]struct{}),
+		incarnation: inc,
+		measure:     measure,
+		version:     1,
+		led:         make(map[base.RangeID]ledRange),
+		ended:       make(map[base.RangeID]endedRange),
+		withRate:    make(map[base.RangeID]struct{}),
 	}
 }
 
@@ -175,8 +180,8 @@ func (r *Reports) record(id base.RangeID, l ledRange) {
 	r.appendLog(id)
 }
 
-// end removes a range. The journal remembers reportEnded ended ranges. Then it forgets them all, and schedulers that do not know them yet get a
-// full report.
+// end removes a range. The journal remembers reportEnded ended ranges. Then it forgets them all, and schedulers that do
+// not know them yet get a full report.
 func (r *Reports) end(id base.RangeID, l ledRange) {
 	delete(r.led, id)
 	delete(r.withRate, id)
@@ -188,7 +193,8 @@ func (r *Reports) end(id base.RangeID, l ledRange) {
 	}
 	clear(r.ended)
 	r.minVersion, r.log = r.version, r.log[:0]
-	for id, l := range r.led { // with versions above minVersion, so that a full report in several pages does not start over
+	// With versions above minVersion, so that a full report in several pages does not start over.
+	for id, l := range r.led {
 		r.version++
 		l.version = r.version
 		r.led[id] = l
@@ -208,7 +214,8 @@ func (r *Reports) current(e logEntry) bool {
 	return r.led[e.id].version == e.version || r.ended[e.id].version == e.version
 }
 
-// Report returns the changes since the requested version. It returns at most one page, and sets More if there are others.
+// Report returns the changes since the requested version. It returns at most one page, and sets More if there are
+// others.
 func (r *Reports) Report(req *rangepb.ReportRequest) *rangepb.ReportResponse {
 	after, all := req.After, false
 	r.mu.Lock()
@@ -240,7 +247,9 @@ func (r *Reports) Report(req *rangepb.ReportRequest) *rangepb.ReportResponse {
 
 // page returns the ranges of an index that changed after a version, and the version that the page covers.
 func (r *Reports) page(after uint64, index base.KeyspaceID) (ids []base.RangeID, upTo uint64, more bool) {
-	at, _ := slices.BinarySearchFunc(r.log, after+1, func(e logEntry, v uint64) int { return cmp.Compare(e.version, v) })
+	at, _ := slices.BinarySearchFunc(r.log, after+1, func(e logEntry, v uint64) int {
+		return cmp.Compare(e.version, v)
+	})
 	for _, e := range r.log[at:] {
 		if len(ids) >= reportPage {
 			return ids, upTo, true
@@ -262,7 +271,8 @@ type measured struct {
 	bytes      int64
 }
 
-// measureAll measures the ranges of a page whose size is unknown, because they were gained or changed since the last report.
+// measureAll measures the ranges of a page whose size is unknown, because they were gained or changed since the last
+// report.
 func (r *Reports) measureAll(page []base.RangeID) map[base.RangeID]measured {
 	var wanted []base.RangeID
 	r.mu.Lock()
@@ -284,9 +294,19 @@ func (r *Reports) measureAll(page []base.RangeID) map[base.RangeID]measured {
 // report builds the report on a range. Without d, it only identifies the descriptor, which the index has.
 func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.RangeReport {
 	if d == nil {
-		d = &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(l.keyspace), Generation: uint64(l.generation)}
+		d = &metapb.RangeDescriptor{
+			RangeId:    uint64(id),
+			KeyspaceId: uint64(l.keyspace),
+			Generation: uint64(l.generation),
+		}
 	}
-	out := &rangepb.RangeReport{Descriptor_: d, Bytes: uint64(max(0, l.bytes)), RequestsPerSecond: l.rate, Busy: l.busy, CopyMicros: l.copyTime.Microseconds()}
+	out := &rangepb.RangeReport{
+		Descriptor_:       d,
+		Bytes:             uint64(max(0, l.bytes)),
+		RequestsPerSecond: l.rate,
+		Busy:              l.busy,
+		CopyMicros:        l.copyTime.Microseconds(),
+	}
 	for _, n := range l.behind {
 		out.Behind = append(out.Behind, uint64(n))
 	}

@@ -44,15 +44,21 @@ func (a *subscriber) update(r *Reports) {
 }
 
 func newReports() *Reports {
-	return NewReports(7, func(id base.RangeID) (*metapb.RangeDescriptor, int64, bool) { return nil, int64(id) << 20, true })
+	return NewReports(7, func(id base.RangeID) (*metapb.RangeDescriptor, int64, bool) {
+		return nil, int64(id) << 20, true
+	})
 }
 
 func stateChange(id base.RangeID, ks base.KeyspaceID, generation uint64, role raftgroup.Role) raftgroup.StateChange {
-	return raftgroup.StateChange{Range: id, Role: role, Descriptor: &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(ks), Generation: generation}}
+	return raftgroup.StateChange{
+		Range:      id,
+		Role:       role,
+		Descriptor: &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(ks), Generation: generation},
+	}
 }
 
-// After each update, a subscriber knows all ranges of its index that the node leads, with their newest generations, and with sizes and rates that differ by less
-// than a reportable change.
+// After each update, a subscriber knows all ranges of its index that the node leads, with their newest generations, and
+// with sizes and rates that differ by less than a reportable change.
 func TestReportsAreComplete(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		r := newReports()
@@ -117,7 +123,8 @@ func TestReportsAreComplete(t *testing.T) {
 			}
 			for id, x := range a.known {
 				is := led[base.RangeID(id)]
-				if x.Descriptor_.Generation != is.generation || differs(x.RequestsPerSecond, is.rate, 2*reportRate) || differs(float64(x.Bytes), float64(is.bytes), 2*reportBytes) {
+				if x.Descriptor_.Generation != is.generation || differs(x.RequestsPerSecond, is.rate, 2*reportRate) ||
+					differs(float64(x.Bytes), float64(is.bytes), 2*reportBytes) {
 					t.Fatalf("report on r%d: got %v, want %+v", id, x, is)
 				}
 			}
@@ -149,10 +156,12 @@ func TestReportsInPages(t *testing.T) {
 	a.received = 0
 	a.update(r)
 	if len(a.known) != n || a.received != n {
-		t.Fatalf("update after many ranges ended: got %d reports on %d ranges, want %d on as many", a.received, len(a.known), n)
+		t.Fatalf("update after many ranges ended: got %d reports on %d ranges, want %d on as many",
+			a.received, len(a.known), n)
 	}
 	if len(r.log) > 2*n+2*reportPage || len(r.ended) > reportEnded {
-		t.Fatalf("got %d log entries and %d ended ranges, want at most %d and %d", len(r.log), len(r.ended), 2*n+2*reportPage, reportEnded)
+		t.Fatalf("got %d log entries and %d ended ranges, want at most %d and %d",
+			len(r.log), len(r.ended), 2*n+2*reportPage, reportEnded)
 	}
 }
 
@@ -167,7 +176,9 @@ func TestReportableChanges(t *testing.T) {
 	for change, f := range map[string]func(){
 		"a little larger": func() { r.Sized(7, 109<<20) },
 		"a little busier": func() { r.Rates(map[base.RangeID]float64{7: 109}) },
-		"woken":           func() { r.OnReplicaChanged(raftgroup.StateChange{Range: 7, Role: raftgroup.Leader, Woken: true}) },
+		"woken": func() {
+			r.OnReplicaChanged(raftgroup.StateChange{Range: 7, Role: raftgroup.Leader, Woken: true})
+		},
 		"unchanged": func() {
 			r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
 			r.Replicas(7, nil, nil, "")
@@ -198,7 +209,11 @@ func TestReportWithoutRanges(t *testing.T) {
 		t.Errorf("first response: got %v, want a complete one with a version", first)
 	}
 	r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
-	then := r.Report(&rangepb.ReportRequest{After: first.Version, Incarnation: first.Incarnation, KeyspaceId: uint64(base.KeyspaceMeta)})
+	then := r.Report(&rangepb.ReportRequest{
+		After:       first.Version,
+		Incarnation: first.Incarnation,
+		KeyspaceId:  uint64(base.KeyspaceMeta),
+	})
 	if then.All || len(then.Ranges) != 1 {
 		t.Errorf("response after a range gained its leader: got %v, want one report", then)
 	}

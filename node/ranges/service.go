@@ -20,13 +20,17 @@ import (
 var _ nodepb.RangesServer = (*Controller)(nil)
 
 // CreateReplicas implements nodepb.RangesServer. It accepts only keyspaces in creation.
-func (c *Controller) CreateReplicas(ctx context.Context, req *nodepb.CreateReplicasRequest) (*nodepb.CreateReplicasResponse, error) {
+func (c *Controller) CreateReplicas(
+	ctx context.Context, req *nodepb.CreateReplicasRequest,
+) (*nodepb.CreateReplicasResponse, error) {
 	drainsThisNode := func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == c.cfg.Node && r.Draining }
 	draining := slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode) // first, so that no wait follows the check
 	if err := c.keyspaces.CheckCreating(ctx, req.GetKeyspace()); err != nil {
 		return nil, err
 	}
-	here := slices.DeleteFunc(initialRanges(req.Keyspace, int(req.FirstShard)), func(d *metapb.RangeDescriptor) bool { return desc.ReplicaOn(d, c.cfg.Node) == nil })
+	here := slices.DeleteFunc(initialRanges(req.Keyspace, int(req.FirstShard)), func(d *metapb.RangeDescriptor) bool {
+		return desc.ReplicaOn(d, c.cfg.Node) == nil
+	})
 	if draining {
 		return &nodepb.CreateReplicasResponse{}, c.store.CreateFollowers(here...)
 	}
@@ -34,13 +38,16 @@ func (c *Controller) CreateReplicas(ctx context.Context, req *nodepb.CreateRepli
 }
 
 // RemoveReplica implements nodepb.RangesServer.
-func (c *Controller) RemoveReplica(_ context.Context, req *nodepb.RemoveReplicaRequest) (*nodepb.RemoveReplicaResponse, error) {
+func (c *Controller) RemoveReplica(
+	_ context.Context, req *nodepb.RemoveReplicaRequest,
+) (*nodepb.RemoveReplicaResponse, error) {
 	d := req.GetDescriptor_()
 	if err := desc.Validate(d); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
 	if base.KeyspaceID(d.KeyspaceId) < base.FirstFreeID {
-		return nil, status.Errorf(codes.FailedPrecondition, "cannot remove %s: every cluster needs it", base.RangeID(d.RangeId))
+		return nil, status.Errorf(codes.FailedPrecondition, "cannot remove %s: every cluster needs it",
+			base.RangeID(d.RangeId))
 	}
 	c.router.Forget(d)
 	c.store.RemoveReplica(base.RangeID(d.RangeId))
@@ -48,7 +55,9 @@ func (c *Controller) RemoveReplica(_ context.Context, req *nodepb.RemoveReplicaR
 }
 
 // AwaitGeneration implements nodepb.RangesServer.
-func (c *Controller) AwaitGeneration(ctx context.Context, req *nodepb.AwaitGenerationRequest) (*nodepb.AwaitGenerationResponse, error) {
+func (c *Controller) AwaitGeneration(
+	ctx context.Context, req *nodepb.AwaitGenerationRequest,
+) (*nodepb.AwaitGenerationResponse, error) {
 	id := base.RangeID(req.RangeId)
 	if !c.store.Has(id) {
 		return nil, c.router.Absent(id)

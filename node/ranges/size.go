@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// watchSizes schedules size checks of the ranges that were written, and merges of those that have been quiet for long enough.
+// watchSizes schedules size checks of the ranges that were written, and merges of those that have been quiet for long
+// enough.
 func (c *Controller) watchSizes() {
 	tick := time.NewTicker(sizeInterval)
 	defer tick.Stop()
@@ -33,8 +34,8 @@ func (c *Controller) watchSizes() {
 	}
 }
 
-// writtenAndQuiet returns the ranges that were written since the previous call, and those whose last write was long enough ago for a merge. It returns a range
-// as quiet once, and again only after another write.
+// writtenAndQuiet returns the ranges that were written since the previous call, and those whose last write was long
+// enough ago for a merge. It returns a range as quiet once, and again only after another write.
 func (c *Controller) writtenAndQuiet() (written, quiet []base.RangeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -56,8 +57,8 @@ func (c *Controller) writtenAndQuiet() (written, quiet []base.RangeID) {
 	return written, quiet
 }
 
-// checkSize reports the size of a range led by this node, and splits the range if it is too large. The halves are checked again, as they may still be too
-// large.
+// checkSize reports the size of a range led by this node, and splits the range if it is too large. The halves are
+// checked again, as they may still be too large.
 func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 	view := c.store.View(id)
 	if view == nil {

@@ -52,8 +52,8 @@ func (c *Controller) visit(id base.RangeID) time.Duration {
 	return noWork
 }
 
-// pause returns the pause after a visit to a range that this node leads. A replica catches up within milliseconds of a step, and no event reports it. A range
-// whose visits fail pauses for longer and longer.
+// pause returns the pause after a visit to a range that this node leads. A replica catches up within milliseconds of a
+// step, and no event reports it. A range whose visits fail pauses for longer and longer.
 func (c *Controller) pause(id base.RangeID, s *state, done bool, err error) time.Duration {
 	if err != nil && c.ctx.Err() == nil {
 		s.failures++
@@ -82,7 +82,9 @@ func (c *Controller) onLostLeadership(id base.RangeID) {
 }
 
 // visitLeaderless checks from time to time whether a replica without a leader still belongs to its range.
-func (c *Controller) visitLeaderless(ctx context.Context, id base.RangeID, replica base.ReplicaID, s *state) time.Duration {
+func (c *Controller) visitLeaderless(
+	ctx context.Context, id base.RangeID, replica base.ReplicaID, s *state,
+) time.Duration {
 	if s.leaderless.IsZero() {
 		s.leaderless = time.Now()
 	}
@@ -94,7 +96,8 @@ func (c *Controller) visitLeaderless(ctx context.Context, id base.RangeID, repli
 	return OrphanAfter
 }
 
-// checkMembership removes a replica if its range has removed it, was merged, or was dropped. No index lists the root range.
+// checkMembership removes a replica if its range has removed it, was merged, or was dropped. No index lists the root
+// range.
 func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, replica base.ReplicaID) {
 	view := c.store.View(id)
 	if view == nil {
@@ -209,8 +212,9 @@ func (c *Controller) publish(ctx context.Context, s *state, d *metapb.RangeDescr
 	return nil
 }
 
-// inIndex reports whether the index already has the descriptor. Usually the previous leader published it, and ten thousand new leaders should not all write it
-// again. A stale read suffices, because the generation of an index entry only grows.
+// inIndex reports whether the index already has the descriptor. Usually the previous leader published it, and ten
+// thousand new leaders should not all write it again. A stale read suffices, because the generation of an index entry
+// only grows.
 func (c *Controller) inIndex(ctx context.Context, index base.KeyspaceID, d *metapb.RangeDescriptor) bool {
 	start, end := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), d.Start)
 	resp, err := c.router.Range(ctx, index, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1, Serializable: true})
@@ -218,12 +222,15 @@ func (c *Controller) inIndex(ctx context.Context, index base.KeyspaceID, d *meta
 		return false
 	}
 	indexed := &metapb.RangeDescriptor{}
-	return proto.Unmarshal(resp.Kvs[0].Value, indexed) == nil && indexed.RangeId == d.RangeId && indexed.Generation >= d.Generation
+	return proto.Unmarshal(resp.Kvs[0].Value, indexed) == nil && indexed.RangeId == d.RangeId &&
+		indexed.Generation >= d.Generation
 }
 
-// step takes the next step of the range's replica change. done reports that no work remains. busy is the reason why nothing else should be decided for the
-// range now, or "".
-func (c *Controller) step(ctx context.Context, s *state, st *raftgroup.Status, seen change.Observed) (done bool, busy string, err error) {
+// step takes the next step of the range's replica change. done reports that no work remains. busy is the reason why
+// nothing else should be decided for the range now, or "".
+func (c *Controller) step(
+	ctx context.Context, s *state, st *raftgroup.Status, seen change.Observed,
+) (done bool, busy string, err error) {
 	step, done, busy := c.next(st, seen, c.store.Now())
 	switch {
 	case done:
@@ -255,7 +262,8 @@ func (c *Controller) propose(ctx context.Context, s *state, st *raftgroup.Status
 	case err != nil:
 		return err
 	}
-	c.cfg.Logger.Info("replicas changed", "range", st.Range, "reason", step.Reason, "generation", step.Propose.Generation)
+	c.cfg.Logger.Info("replicas changed",
+		"range", st.Range, "reason", step.Reason, "generation", step.Propose.Generation)
 	s.lastStep = time.Now()
 	return nil
 }

@@ -51,7 +51,11 @@ func TestFailingVisitsPauseLonger(t *testing.T) {
 // withoutMajority adds voters on n2 and n3, which do not exist.
 func withoutMajority(d *metapb.RangeDescriptor) {
 	for n := uint64(2); n <= 3; n++ {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: n,
+			NodeId:    n,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 		d.NextReplicaId = n + 1
 	}
 }
@@ -97,7 +101,10 @@ func TestUnsplittableHotRangeIsLoggedOnce(t *testing.T) {
 	c := &Controller{cfg: Config{Logger: slog.New(slog.NewTextHandler(&out, nil))}, ctx: t.Context()}
 	s := &state{}
 	for window := 2; window < 5; window++ {
-		c.splitHot(t.Context(), s, store.Hot{Descriptor: store.FirstDescriptor(200, 100, 1), Observation: load.Observation{Windows: window}})
+		c.splitHot(t.Context(), s, store.Hot{
+			Descriptor:  store.FirstDescriptor(200, 100, 1),
+			Observation: load.Observation{Windows: window},
+		})
 	}
 	if n := strings.Count(out.String(), "hot range not split"); n != 1 {
 		t.Errorf("got %d messages, want 1:\n%s", n, out.String())
@@ -120,7 +127,11 @@ func TestSysIsRepairedWhileOtherVisitsHang(t *testing.T) {
 	assign := func(id base.RangeID) {
 		t.Helper()
 		resp := w.c.assign(id, &rangepb.Assignment{
-			Scheduler: 1, Seq: 1, ExpectedGeneration: w.descriptor(id).Generation, Voters: []uint64{1, 2}, TimeoutMicros: 6e7,
+			Scheduler:          1,
+			Seq:                1,
+			ExpectedGeneration: w.descriptor(id).Generation,
+			Voters:             []uint64{1, 2},
+			TimeoutMicros:      6e7,
 		})
 		if resp.Refused != "" {
 			t.Fatalf("assignment for %s: got refusal %q", id, resp.Refused)
@@ -150,7 +161,8 @@ func (w *world) visits(f func(*item) bool) (n int) {
 	return n
 }
 
-// addVoter makes a node a voter of a range although it has no replica yet. With one other voter, the range then has no majority.
+// addVoter makes a node a voter of a range although it has no replica yet. With one other voter, the range then has no
+// majority.
 func (w *world) addVoter(id base.RangeID, node base.NodeID) {
 	w.t.Helper()
 	change := func(next func(*metapb.RangeDescriptor) (*metapb.RangeDescriptor, error)) {
@@ -196,10 +208,12 @@ func TestControllerForgetsRemovedRanges(t *testing.T) {
 	})
 }
 
-// A range that was only cut off keeps its leader, and does not publish itself again. A keyspace without a record is not deleted.
+// A range that was only cut off keeps its leader, and does not publish itself again. A keyspace without a record is not
+// deleted.
 func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 	const dropped, other = base.RangeID(200), base.RangeID(201)
-	w := newStoppedWorld(t, Config{}, append(store.FirstDescriptors(1), store.FirstDescriptor(dropped, 100, 1), store.FirstDescriptor(other, 101, 1))...)
+	w := newStoppedWorld(t, Config{}, append(store.FirstDescriptors(1),
+		store.FirstDescriptor(dropped, 100, 1), store.FirstDescriptor(other, 101, 1))...)
 	w.until("n1 leads all ranges", func() bool { leaders, _ := w.s.Leaders(); return leaders == 6 })
 	for _, d := range store.FirstDescriptors(1) {
 		must(t, w.c.publish(t.Context(), &state{}, d))

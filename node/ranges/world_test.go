@@ -84,7 +84,11 @@ func newStoppedWorld(t *testing.T, cfg Config, ranges ...*metapb.RangeDescriptor
 	rt.Learn(ranges...)
 	cfg.Node, cfg.UnixMicros = 1, func() int64 { return time.Now().UnixMicro() }
 	w.c = New(cfg, w.s, rt, isolated{}, isolated{}, noShards{})
-	w.s.Observe(store.Observers{Replicas: []store.ReplicaObserver{rt, w.c, w}, Applies: []store.ApplyObserver{w.c}, Hibernated: rt})
+	w.s.Observe(store.Observers{
+		Replicas:   []store.ReplicaObserver{rt, w.c, w},
+		Applies:    []store.ApplyObserver{w.c},
+		Hibernated: rt,
+	})
 	must(t, w.s.Start(isolated{}))
 	t.Cleanup(func() {
 		w.c.Stop()
@@ -104,7 +108,8 @@ func (w *world) OnReplicaChanged(raftgroup.StateChange) {
 	}
 }
 
-// until waits for a condition. It checks it after each change of a replica, and periodically, because some conditions have no event.
+// until waits for a condition. It checks it after each change of a replica, and periodically, because some conditions
+// have no event.
 func (w *world) until(condition string, f func() bool) {
 	w.t.Helper()
 	limit := time.NewTimer(20 * time.Second)

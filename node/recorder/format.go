@@ -9,8 +9,8 @@ import (
 	"slices"
 )
 
-// A record starts with three little-endian numbers: the CRC-32 of all that follows (4 bytes), the length of the data (4), and the time (8). The
-// checksum of zeros is not zero, so a tail of zeros is no record.
+// A record starts with three little-endian numbers: the CRC-32 of all that follows (4 bytes), the length of the data
+// (4), and the time (8). The checksum of zeros is not zero, so a tail of zeros is no record.
 const headerBytes = 16
 
 func appendRecord(b []byte, r Record) []byte {
@@ -23,7 +23,8 @@ func appendRecord(b []byte, r Record) []byte {
 	return b
 }
 
-// decode returns the records before the first one that is incomplete, damaged, or longer than maxBytes. Data is valid until the next record.
+// decode returns the records before the first one that is incomplete, damaged, or longer than maxBytes. Data is valid
+// until the next record.
 func decode(file io.Reader, maxBytes int64) iter.Seq[Record] {
 	return func(yield func(Record) bool) {
 		in, b := bufio.NewReader(file), make([]byte, headerBytes)
@@ -36,7 +37,8 @@ func decode(file io.Reader, maxBytes int64) iter.Seq[Record] {
 				return
 			}
 			b = slices.Grow(b[:headerBytes], int(n))[:headerBytes+n]
-			if _, err := io.ReadFull(in, b[headerBytes:]); err != nil || crc32.ChecksumIEEE(b[4:]) != binary.LittleEndian.Uint32(b) {
+			if _, err := io.ReadFull(in, b[headerBytes:]); err != nil ||
+				crc32.ChecksumIEEE(b[4:]) != binary.LittleEndian.Uint32(b) {
 				return
 			}
 			if !yield(Record{int64(binary.LittleEndian.Uint64(b[8:])), b[headerBytes:]}) {

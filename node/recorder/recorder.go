@@ -1,8 +1,9 @@
-// Package recorder keeps a node's latest diagnostic data, such as the passes of the planner, as opaque records in files of bounded size. Unlike
-// node/events, it keeps nothing in memory.
+// Package recorder keeps a node's latest diagnostic data, such as the passes of the planner, as opaque records in files
+// of bounded size. Unlike node/events, it keeps nothing in memory.
 //
-// A Recorder is for diagnosis, so it never harms its node: Append does no I/O, and records are dropped and counted if the disk is full or too slow. Nothing
-// is synced, so a power failure may lose the latest records. An idle Recorder has no timer and no open file.
+// A Recorder is for diagnosis, so it never harms its node: Append does no I/O, and records are dropped and counted if
+// the disk is full or too slow. Nothing is synced, so a power failure may lose the latest records. An idle Recorder has
+// no timer and no open file.
 package recorder
 
 import (
@@ -18,10 +19,11 @@ import (
 
 // Config configures a Recorder. All fields are required.
 type Config struct {
-	// Path is the file of the latest records. When it is full, it replaces the file of the earlier ones, which has the suffix ".old".
+	// Path is the file of the latest records. When it is full, it replaces the file of the earlier ones, which has the
+	// suffix ".old".
 	Path string
-	// MaxBytes limits both files together. At least the latest quarter of it is kept, and nearly half if records are small. A quarter is also the limit
-	// for one record, and for all that wait for the disk.
+	// MaxBytes limits both files together. At least the latest quarter of it is kept, and nearly half if records are
+	// small. A quarter is also the limit for one record, and for all that wait for the disk.
 	MaxBytes int64
 	Logger   *slog.Logger
 }
@@ -49,7 +51,8 @@ type Recorder struct {
 	failing bool
 }
 
-// Open continues the file of an earlier run, after its last intact record. It only logs errors: a node must run without its history.
+// Open continues the file of an earlier run, after its last intact record. It only logs errors: a node must run without
+// its history.
 func Open(cfg Config) *Recorder {
 	r := &Recorder{cfg: cfg}
 	f, err := os.OpenFile(cfg.Path, os.O_RDWR, 0)
@@ -84,8 +87,8 @@ func (r *Recorder) Append(unixMicros int64, data []byte) {
 	}
 }
 
-// Read returns the records with from <= UnixMicros <= to, in the order of Append. It waits for the disk, and takes time in proportion to the files' size. A
-// damaged record hides the rest of its file. The caller owns the records.
+// Read returns the records with from <= UnixMicros <= to, in the order of Append. It waits for the disk, and takes time
+// in proportion to the files' size. A damaged record hides the rest of its file. The caller owns the records.
 func (r *Recorder) Read(from, to int64) iter.Seq[Record] {
 	return func(yield func(Record) bool) {
 		files := r.openFiles()
@@ -94,7 +97,8 @@ func (r *Recorder) Read(from, to int64) iter.Seq[Record] {
 		}
 		for _, f := range files {
 			for record := range decode(f, r.maxRecord()) {
-				if from <= record.UnixMicros && record.UnixMicros <= to && !yield(Record{record.UnixMicros, append([]byte(nil), record.Data...)}) {
+				if from <= record.UnixMicros && record.UnixMicros <= to &&
+					!yield(Record{record.UnixMicros, append([]byte(nil), record.Data...)}) {
 					return
 				}
 			}

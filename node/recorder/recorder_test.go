@@ -64,8 +64,10 @@ func TestFilesAreBoundedAndKeepTheLatest(t *testing.T) {
 			times = append(times, record.UnixMicros)
 		}
 		const each = headerBytes + 10
-		if n := int64(len(times)); n*each > testBytes || n < min(i+1, testBytes/2/each) || times[0] != i+1-n || times[n-1] != i {
-			t.Fatalf("after record %d: got %v, want the latest ones, filling half to all of %d bytes", i, times, testBytes)
+		if n := int64(len(times)); n*each > testBytes || n < min(i+1, testBytes/2/each) ||
+			times[0] != i+1-n || times[n-1] != i {
+			t.Fatalf("after record %d: got %v, want the latest ones, filling half to all of %d bytes",
+				i, times, testBytes)
 		}
 	}
 }

@@ -47,7 +47,8 @@ func Error(c codes.Code, message, next string) error {
 		return status.Error(c, message)
 	}
 	plain := status.New(c, message+": "+next)
-	detailed, _ := plain.WithDetails(&errdetails.Help{Links: []*errdetails.Help_Link{{Description: next}}}) // fails for invalid UTF-8
+	// fails for invalid UTF-8
+	detailed, _ := plain.WithDetails(&errdetails.Help{Links: []*errdetails.Help_Link{{Description: next}}})
 	return cmp.Or(detailed, plain).Err()
 }
 
@@ -68,7 +69,11 @@ func writeError(w http.ResponseWriter, httpStatus int, err error) {
 
 func encodeError(err error) []byte {
 	st := status.Convert(err)
-	f := failure{Code: code.Code(st.Code()).String(), Message: st.Message(), Next: cmp.Or(nextSteps[st.Code()], unknownOutcome)}
+	f := failure{
+		Code:    code.Code(st.Code()).String(),
+		Message: st.Message(),
+		Next:    cmp.Or(nextSteps[st.Code()], unknownOutcome),
+	}
 	for _, detail := range st.Details() {
 		if help, ok := detail.(*errdetails.Help); ok && len(help.Links) > 0 {
 			f.Next = help.Links[0].Description

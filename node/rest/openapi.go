@@ -52,9 +52,11 @@ func NewDocs() http.Handler {
 			WriteError(w, err)
 			return
 		}
-		w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'")
+		w.Header().Set("Content-Security-Policy",
+			"default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
-		w.Header().Set("Content-Type", map[string]string{DocsPath: "text/html; charset=utf-8", OpenAPIPath: "application/json"}[r.URL.Path])
+		w.Header().Set("Content-Type",
+			map[string]string{DocsPath: "text/html; charset=utf-8", OpenAPIPath: "application/json"}[r.URL.Path])
 		_, _ = w.Write(files[r.URL.Path]) // fails if the client is gone
 	})
 }
@@ -91,7 +93,8 @@ func describe() (doc object, routes []Route, err error) {
 		for method, op := range operations.(object) {
 			op := op.(object)
 			_, name, _ := strings.Cut(op["operationId"].(string), "_")
-			rpc, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(fmt.Sprint(op["tags"].([]any)[0], ".", name)))
+			rpc, err := protoregistry.GlobalFiles.FindDescriptorByName(
+				protoreflect.FullName(fmt.Sprint(op["tags"].([]any)[0], ".", name)))
 			if err != nil {
 				return nil, nil, fmt.Errorf("route %s: import the package of its service: %w", at, err)
 			}
@@ -100,7 +103,9 @@ func describe() (doc object, routes []Route, err error) {
 			routes = append(routes, route)
 		}
 	}
-	slices.SortFunc(routes, func(a, b Route) int { return cmp.Or(cmp.Compare(a.Path, b.Path), cmp.Compare(a.Method, b.Method)) })
+	slices.SortFunc(routes, func(a, b Route) int {
+		return cmp.Or(cmp.Compare(a.Path, b.Path), cmp.Compare(a.Method, b.Method))
+	})
 	return doc, routes, nil
 }
 
@@ -115,12 +120,20 @@ func (r Route) complete(op object) {
 	responses["default"] = object{"description": "An error.", "schema": object{"$ref": "#/definitions/Error"}}
 	switch {
 	case downloads[r.FullMethod()] != "":
-		op["produces"], responses["200"] = []string{octetStream}, object{"description": "A file.", "schema": object{"type": "file"}}
+		op["produces"], responses["200"] = []string{octetStream}, object{
+			"description": "A file.",
+			"schema":      object{"type": "file"},
+		}
 	case r.RPC.IsStreamingServer():
-		message := responses["200"].(object)["schema"].(object)["properties"].(object)["result"] // the generator describes another framing
-		op["produces"], responses["200"] = []string{eventStream}, object{"description": "The data of each server-sent event.", "schema": message}
+		// The generator describes another framing.
+		message := responses["200"].(object)["schema"].(object)["properties"].(object)["result"]
+		op["produces"], responses["200"] = []string{eventStream}, object{
+			"description": "The data of each server-sent event.",
+			"schema":      message,
+		}
 	case r.FullMethod() == clusterpb.Cluster_ListEvents_FullMethodName:
-		op["produces"], op["description"] = []string{"application/json", eventStream}, "With Accept: "+eventStream+", new events follow."
+		op["produces"], op["description"] = []string{"application/json", eventStream}, "With Accept: "+
+			eventStream+", new events follow."
 	}
 }
 

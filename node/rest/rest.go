@@ -1,7 +1,9 @@
-// Package rest serves Cairn's administrative API as JSON over HTTP, with its OpenAPI description and a page of documentation.
+// Package rest serves Cairn's administrative API as JSON over HTTP, with its OpenAPI description and a page of
+// documentation.
 //
-// Each request becomes a gRPC call to the node, so permissions, limits and the audit log apply as for any other client. No code is generated: the
-// routes are those of the OpenAPI description, and messages are converted by their descriptors. To add a route, edit api/rest.yaml and run make generate.
+// Each request becomes a gRPC call to the node, so permissions, limits and the audit log apply as for any other client.
+// No code is generated: the routes are those of the OpenAPI description, and messages are converted by their
+// descriptors. To add a route, edit api/rest.yaml and run make generate.
 package rest
 
 import (
@@ -80,7 +82,8 @@ func (res resource) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if e == nil {
 		allowed := strings.Join(slices.Sorted(maps.Keys(res)), ", ")
 		w.Header().Set("Allow", allowed)
-		writeError(w, http.StatusMethodNotAllowed, Error(codes.Unimplemented, r.URL.Path+" does not support "+r.Method, "use "+allowed))
+		writeError(w, http.StatusMethodNotAllowed,
+			Error(codes.Unimplemented, r.URL.Path+" does not support "+r.Method, "use "+allowed))
 	} else if err := e.serve(w, r); err != nil {
 		WriteError(w, err)
 	}
@@ -103,7 +106,8 @@ func (e *endpoint) serve(w http.ResponseWriter, r *http.Request) error {
 	switch {
 	case e.RPC.IsStreamingServer():
 		return e.stream(ctx, w, req)
-	case e.FullMethod() == clusterpb.Cluster_ListEvents_FullMethodName && strings.Contains(r.Header.Get("Accept"), eventStream):
+	case e.FullMethod() == clusterpb.Cluster_ListEvents_FullMethodName &&
+		strings.Contains(r.Header.Get("Accept"), eventStream):
 		return e.followEvents(ctx, w, req.(*clusterpb.ListEventsRequest), r.Header.Get("Last-Event-ID"))
 	}
 	resp := newMessage(e.RPC.Output())
@@ -120,11 +124,13 @@ func (e *endpoint) serve(w http.ResponseWriter, r *http.Request) error {
 }
 
 func newMessage(d protoreflect.MessageDescriptor) proto.Message {
-	t, _ := protoregistry.GlobalTypes.FindMessageByName(d.FullName()) // generated code registers descriptors and types together
+	// generated code registers descriptors and types together
+	t, _ := protoregistry.GlobalTypes.FindMessageByName(d.FullName())
 	return t.New().Interface()
 }
 
-// decode fills req from the body, then the query, then the path. It refuses unknown fields, because a misspelled dry_run must not make a change.
+// decode fills req from the body, then the query, then the path. It refuses unknown fields, because a misspelled
+// dry_run must not make a change.
 func (e *endpoint) decode(r *http.Request, req proto.Message) error {
 	body, err := io.ReadAll(r.Body) // the HTTP server limits its size
 	if err == nil && len(bytes.TrimSpace(body)) > 0 {
@@ -186,7 +192,8 @@ func (e *endpoint) call(ctx context.Context, req, resp proto.Message) error {
 	return e.conn.Invoke(ctx, e.FullMethod(), req, resp)
 }
 
-// encode returns a message as one line of JSON. Zero values are present, so that "safe": false can be told from a misspelled field.
+// encode returns a message as one line of JSON. Zero values are present, so that "safe": false can be told from a
+// misspelled field.
 func encode(m proto.Message) ([]byte, error) {
 	raw, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(m)
 	if err != nil {

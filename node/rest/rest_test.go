@@ -41,12 +41,15 @@ func TestEveryRPCOfTheCLIHasARoute(t *testing.T) {
 		served[goType(r.RPC.Input())] = true
 	}
 	used := requestsIn(t, "../../cmd/cairn")
-	if !slices.Contains(used, "clusterpb.StartOperationRequest") || !slices.Contains(used, "etcdserverpb.SnapshotRequest") {
+	if !slices.Contains(used, "clusterpb.StartOperationRequest") ||
+		!slices.Contains(used, "etcdserverpb.SnapshotRequest") {
 		t.Fatalf("found only the requests %v", used)
 	}
 	for _, request := range used {
 		if !served[request] {
-			t.Errorf("cmd/cairn sends a %s, but its RPC has no route: add a line to api/rest.yaml, and run make generate", request)
+			t.Errorf(
+				"cmd/cairn sends a %s, but its RPC has no route: add a line to api/rest.yaml, and run make generate",
+				request)
 		}
 	}
 }
@@ -58,7 +61,9 @@ func goType(d protoreflect.MessageDescriptor) string {
 // requestsIn returns the generated types named …Request that a package's code mentions, in the form of goType.
 func requestsIn(t *testing.T, dir string) (types []string) {
 	files, _ := filepath.Glob(dir + "/*.go") // the caller checks the result
-	for _, name := range slices.DeleteFunc(files, func(name string) bool { return strings.HasSuffix(name, "_test.go") }) {
+	for _, name := range slices.DeleteFunc(files, func(name string) bool {
+		return strings.HasSuffix(name, "_test.go")
+	}) {
 		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.SkipObjectResolution)
 		if err != nil {
 			t.Fatal(err)
@@ -102,7 +107,10 @@ func TestDecode(t *testing.T) {
 		{"POST", "nodes/{node_id}/change", "dry_run=true", `{"change":"NODE_CHANGE_CORDON","node_id":9}`,
 			&clusterpb.ChangeNodeRequest{NodeId: 7, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}},
 		{"GET", "events", "filter.kinds=KIND_CALLED&filter.kinds=KIND_DENIED&after[2]=5", "",
-			&clusterpb.ListEventsRequest{Filter: &eventpb.Filter{Kinds: []eventpb.Kind{eventpb.Kind_KIND_CALLED, eventpb.Kind_KIND_DENIED}}, After: map[uint64]uint64{2: 5}}},
+			&clusterpb.ListEventsRequest{
+				Filter: &eventpb.Filter{Kinds: []eventpb.Kind{eventpb.Kind_KIND_CALLED, eventpb.Kind_KIND_DENIED}},
+				After:  map[uint64]uint64{2: 5},
+			}},
 		{"POST", "nodes/{node_id}/change", "", `{"dryrun":true}`, nil},
 		{"POST", "nodes/{node_id}/change", "", `{} {"dry_run":true}`, nil},
 		{"POST", "nodes/{node_id}/change", "dryrun=true", "", nil},
@@ -115,7 +123,11 @@ func TestDecode(t *testing.T) {
 		{"GET", "events", "after.key[1]=1", "", nil},
 		{"GET", "events", "filter=1", "", nil},
 	} {
-		e := endpoint{Route: routes[slices.IndexFunc(routes, func(r Route) bool { return r.Method == c.method && r.Path == Prefix+c.path })]}
+		e := endpoint{
+			Route: routes[slices.IndexFunc(routes, func(r Route) bool {
+				return r.Method == c.method && r.Path == Prefix+c.path
+			})],
+		}
 		r := httptest.NewRequest(c.method, "/?"+c.query, strings.NewReader(c.body))
 		r.SetPathValue("node_id", "7")
 		got := newMessage(e.RPC.Input())
@@ -127,9 +139,12 @@ func TestDecode(t *testing.T) {
 
 func TestErrorsHaveANextStep(t *testing.T) {
 	for err, want := range map[error]string{
-		Error(codes.FailedPrecondition, "n3 is alive", "a && b"): `{"code":"FAILED_PRECONDITION","message":"n3 is alive","next":"a && b"}`,
-		Error(codes.Aborted, "n3 has changed", ""):               `{"code":"ABORTED","message":"n3 has changed","next":"` + nextSteps[codes.Aborted] + `"}`,
-		status.Error(codes.Unavailable, "timed out"):             `{"code":"UNAVAILABLE","message":"timed out","next":"` + unknownOutcome + `"}`,
+		Error(codes.FailedPrecondition, "n3 is alive",
+			"a && b"): `{"code":"FAILED_PRECONDITION","message":"n3 is alive","next":"a && b"}`,
+		Error(codes.Aborted, "n3 has changed",
+			""): `{"code":"ABORTED","message":"n3 has changed","next":"` + nextSteps[codes.Aborted] + `"}`,
+		status.Error(codes.Unavailable,
+			"timed out"): `{"code":"UNAVAILABLE","message":"timed out","next":"` + unknownOutcome + `"}`,
 	} {
 		if got := string(encodeError(err)); got != want {
 			t.Errorf("got %s, want %s", got, want)
@@ -149,8 +164,10 @@ func TestDocsAreSelfContained(t *testing.T) {
 			t.Errorf("%s %s is not documented", r.Method, r.Path)
 		}
 	}
-	for _, ref := range regexp.MustCompile(`(?:href="|src="|url\(|"\$ref": ")([^"]*)`).FindAllStringSubmatch(page+openAPI, -1) {
-		if id := path.Base(strings.TrimPrefix(ref[1], "#")); ref[1] != "openapi.json" && !strings.Contains(page, `id="`+id+`"`) {
+	for _, ref := range regexp.MustCompile(`(?:href="|src="|url\(|"\$ref": ")([^"]*)`).
+		FindAllStringSubmatch(page+openAPI, -1) {
+		if id := path.Base(strings.TrimPrefix(ref[1], "#")); ref[1] != "openapi.json" &&
+			!strings.Contains(page, `id="`+id+`"`) {
 			t.Errorf("the reference to %s is broken or external", ref[1])
 		}
 	}

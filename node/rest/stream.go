@@ -27,7 +27,8 @@ const (
 	octetStream = "application/octet-stream"
 )
 
-// downloads lists the streams that carry a file, with the field that holds its parts. All other streams become server-sent events.
+// downloads lists the streams that carry a file, with the field that holds its parts. All other streams become
+// server-sent events.
 var downloads = map[string]protoreflect.Name{
 	pb.Maintenance_Snapshot_FullMethodName:      "blob",
 	recoverypb.Recovery_Snapshot_FullMethodName: "chunk",
@@ -52,7 +53,8 @@ func (e *endpoint) stream(ctx context.Context, w http.ResponseWriter, req proto.
 			}
 		}
 		if !errors.Is(err, io.EOF) {
-			panic(http.ErrAbortHandler) // breaks the connection, so that the client does not take a part for the whole file
+			// breaks the connection, so that the client does not take a part for the whole file
+			panic(http.ErrAbortHandler)
 		}
 		return nil
 	}
@@ -66,14 +68,18 @@ func (e *endpoint) stream(ctx context.Context, w http.ResponseWriter, req proto.
 	return nil
 }
 
-// followEvents sends the response of ListEvents, and another one whenever there are new events or other nodes are unreachable. The id of each is the
-// request for what follows it, so a client that reconnects to any node continues there.
-func (e *endpoint) followEvents(ctx context.Context, w http.ResponseWriter, req *clusterpb.ListEventsRequest, lastID string) error {
+// followEvents sends the response of ListEvents, and another one whenever there are new events or other nodes are
+// unreachable. The id of each is the request for what follows it, so a client that reconnects to any node continues
+// there.
+func (e *endpoint) followEvents(
+	ctx context.Context, w http.ResponseWriter, req *clusterpb.ListEventsRequest, lastID string,
+) error {
 	if lastID != "" {
 		var last clusterpb.ListEventsRequest
 		raw, err := base64.RawURLEncoding.DecodeString(lastID)
 		if err != nil || proto.Unmarshal(raw, &last) != nil {
-			return Error(codes.InvalidArgument, "invalid Last-Event-ID", "send the id of the last event received, or none")
+			return Error(codes.InvalidArgument, "invalid Last-Event-ID",
+				"send the id of the last event received, or none")
 		}
 		req.After = last.After
 	}

@@ -16,14 +16,17 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// A write barrier holds back the writes of a range, for a read of several ranges. It belongs to the node of the reader; no other node can remove it.
+// A write barrier holds back the writes of a range, for a read of several ranges. It belongs to the node of the reader;
+// no other node can remove it.
 
-// errRefused ends the attempts to set a barrier that a range refuses for now. The read then removes its other barriers, instead of keeping them while
-// it waits.
+// errRefused ends the attempts to set a barrier that a range refuses for now. The read then removes its other barriers,
+// instead of keeping them while it waits.
 var errRefused = errors.New("barrier refused")
 
 // blockWrites sets a barrier on the range that holds a key.
-func (r *Router) blockWrites(ctx context.Context, ks base.KeyspaceID, a *multirange.Request) (*multirange.Grant, error) {
+func (r *Router) blockWrites(
+	ctx context.Context, ks base.KeyspaceID, a *multirange.Request,
+) (*multirange.Grant, error) {
 	body, err := proto.Marshal(&rangepb.BlockWritesRequest{Id: encodeBarrier(a.ID), KeyspaceId: uint64(ks), Key: a.Key})
 	if err != nil {
 		return nil, err
@@ -35,11 +38,14 @@ func (r *Router) blockWrites(ctx context.Context, ks base.KeyspaceID, a *multira
 		var err error
 		if at = to.node; at != r.cfg.Node {
 			var unanswered bool
-			unanswered, err = r.stream(at).exchange(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
+			unanswered, err = r.stream(at).exchange(ctx, to.id,
+				rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
 			repeated = repeated || unanswered
 		} else {
 			var m proto.Message
-			m, err = r.store.Wait(ctx, func(until base.Instant, done store.Done) { r.store.BlockWrites(to.id, a.ID, ks, a.Key, until, done) })
+			m, err = r.store.Wait(ctx, func(until base.Instant, done store.Done) {
+				r.store.BlockWrites(to.id, a.ID, ks, a.Key, until, done)
+			})
 			if err == nil {
 				granted = m.(*rangepb.BlockWritesResponse)
 			}
@@ -55,10 +61,17 @@ func (r *Router) blockWrites(ctx context.Context, ks base.KeyspaceID, a *multira
 	case err != nil:
 		return nil, err
 	}
-	return &multirange.Grant{Node: at, Descriptor: granted.Descriptor_, Revision: granted.Revision, Locked: granted.Locked, Repeated: repeated}, nil
+	return &multirange.Grant{
+		Node:       at,
+		Descriptor: granted.Descriptor_,
+		Revision:   granted.Revision,
+		Locked:     granted.Locked,
+		Repeated:   repeated,
+	}, nil
 }
 
-// bumpBlocked raises the revision of a range through its barrier, and removes that. Only the node that granted the barrier can do it.
+// bumpBlocked raises the revision of a range through its barrier, and removes that. Only the node that granted the
+// barrier can do it.
 func (r *Router) bumpBlocked(ctx context.Context, a *multirange.Request) error {
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	cmd, err := proto.Marshal(a.Command(r.SinceCreation()))
@@ -73,7 +86,8 @@ func (r *Router) bumpBlocked(ctx context.Context, a *multirange.Request) error {
 	if err != nil {
 		return err
 	}
-	return r.stream(a.Grant.Node).call(ctx, id, rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES, body, &kvpb.BumpRevisionResponse{})
+	return r.stream(a.Grant.Node).call(ctx, id, rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES,
+		body, &kvpb.BumpRevisionResponse{})
 }
 
 // unblockWrites removes a barrier without waiting for a response. If the message is lost, the barrier expires.
@@ -106,7 +120,8 @@ func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *range
 	s.r.store.BlockWrites(id, decodeBarrier(s.from, req.Id), base.KeyspaceID(req.KeyspaceId), req.Key, until, done)
 }
 
-// unblockWrites removes a barrier of the other node. The request may contain a command to raise the revision, but no other one.
+// unblockWrites removes a barrier of the other node. The request may contain a command to raise the revision, but no
+// other one.
 func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *rangepb.Request, done store.Done) {
 	req, cmd := &rangepb.UnblockWritesRequest{}, &kvpb.Command{}
 	if err := proto.Unmarshal(q.Body, req); err != nil {

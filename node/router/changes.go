@@ -19,11 +19,12 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Requests of a node's watches (RFC 5): the changes in a span, which any replica can serve up to its applied revision; closing idle ranges, which
-// advances their revision; and the current revision.
+// Requests of a node's watches (RFC 5): the changes in a span, which any replica can serve up to its applied revision;
+// closing idle ranges, which advances their revision; and the current revision.
 
-// Changes returns a page of the changes in that part of the request's span which lies in one range. It reads from the local replica, or else from
-// another one. Unless the request permits pages that end within a revision, it joins the pieces of a large revision, up to watchRevisionBytes.
+// Changes returns a page of the changes in that part of the request's span which lies in one range. It reads from the
+// local replica, or else from another one. Unless the request permits pages that end within a revision, it joins the
+// pieces of a large revision, up to watchRevisionBytes.
 func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(req.WaitMicros)*time.Microsecond+base.RequestTimeout)
 	defer cancel()
@@ -56,7 +57,9 @@ func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*ran
 }
 
 // changesPage returns one page, which fits into one response.
-func (r *Router) changesPage(ctx context.Context, req *rangepb.ChangesRequest) (out *rangepb.ChangesResponse, err error) {
+func (r *Router) changesPage(
+	ctx context.Context, req *rangepb.ChangesRequest,
+) (out *rangepb.ChangesResponse, err error) {
 	err = r.each(ctx, base.KeyspaceID(req.KeyspaceId), req.Start, func(to target) (err error) {
 		if r.store.Has(to.id) {
 			out, err = r.changesHere(ctx, to.id, req)
@@ -78,9 +81,13 @@ func (r *Router) changesPage(ctx context.Context, req *rangepb.ChangesRequest) (
 	return out, err
 }
 
-func (r *Router) changesHere(ctx context.Context, id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (r *Router) changesHere(
+	ctx context.Context, id base.RangeID, req *rangepb.ChangesRequest,
+) (*rangepb.ChangesResponse, error) {
 	if req.WaitMicros > 0 {
-		_, err := r.store.Wait(ctx, func(_ base.Instant, done store.Done) { r.store.AwaitChanges(id, req, r.pollUntil(req), done) })
+		_, err := r.store.Wait(ctx, func(_ base.Instant, done store.Done) {
+			r.store.AwaitChanges(id, req, r.pollUntil(req), done)
+		})
 		if ctx.Err() != nil { // even if the awaited change arrived at the same time
 			return nil, ctx.Err()
 		}
@@ -102,7 +109,9 @@ func (r *Router) pollUntil(req *rangepb.ChangesRequest) base.Instant {
 }
 
 // changes serves another node. It uses no goroutine while it waits for changes.
-func (s *servedStream) changes(id base.RangeID, until base.Instant, timeout time.Duration, raw []byte, done func(proto.Message, error)) {
+func (s *servedStream) changes(
+	id base.RangeID, until base.Instant, timeout time.Duration, raw []byte, done func(proto.Message, error),
+) {
 	req := &rangepb.ChangesRequest{}
 	if err := proto.Unmarshal(raw, req); err != nil {
 		done(nil, unreadable(err))
@@ -130,9 +139,10 @@ func (s *servedStream) changes(id base.RangeID, until base.Instant, timeout time
 	})
 }
 
-// Close advances the revision of idle ranges to the current time, or to the requested minimum if a faster clock wrote it, so that all later writes
-// there have higher revisions. Each range gets one log entry. Ranges that fail are skipped; Close returns one of their errors if all failed.
-// It closes revisions for watches (meta/watchhub/closing.go), not the Router: Stop does that.
+// Close advances the revision of idle ranges to the current time, or to the requested minimum if a faster clock wrote
+// it, so that all later writes there have higher revisions. Each range gets one log entry. Ranges that fail are
+// skipped; Close returns one of their errors if all failed. It closes revisions for watches (meta/watchhub/closing.go),
+// not the Router: Stop does that.
 func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
@@ -185,8 +195,8 @@ func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub
 	return failed
 }
 
-// Now returns a revision that is not below any response sent before the call in [start, end), and below all writes after the call. An empty end
-// means the end of the keyspace.
+// Now returns a revision that is not below any response sent before the call in [start, end), and below all writes
+// after the call. An empty end means the end of the keyspace.
 func (r *Router) Now(ctx context.Context, ks base.KeyspaceID, start, end []byte) (base.Revision, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()

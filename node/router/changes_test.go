@@ -24,7 +24,9 @@ import (
 )
 
 // readChanges reads a page of changes through a node, and also returns its keys.
-func readChanges(t *testing.T, c *routertest.Cluster, n *routertest.Node, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, string) {
+func readChanges(
+	t *testing.T, c *routertest.Cluster, n *routertest.Node, req *rangepb.ChangesRequest,
+) (*rangepb.ChangesResponse, string) {
 	t.Helper()
 	resp, err := n.Changes(c.Context(), req)
 	must(t, err)
@@ -66,7 +68,9 @@ func TestChangesOfOneRange(t *testing.T) {
 		}
 	}
 	if got := c.Requests(changes); got != 4 {
-		t.Errorf("the nodes asked each other %d times, want 4: node 2 for the first range twice, node 1 for the second one", got)
+		t.Errorf(
+			"the nodes asked each other %d times, want 4: node 2 for the first range twice, node 1 for the second one",
+			got)
 	}
 }
 
@@ -102,14 +106,20 @@ func TestChangesOfDroppedKeyspace(t *testing.T) {
 	}
 }
 
-// A request can wait for changes, at this node and at another one. It ends with the first change, after its time, and when it is cancelled.
+// A request can wait for changes, at this node and at another one. It ends with the first change, after its time, and
+// when it is cancelled.
 func TestChangesAreAwaited(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Shard(1)
 	revision := put(t, c, c.Nodes[1], sharded, "a", "x")
 	for id, n := range c.Nodes {
 		request := func(from, known int64, wait time.Duration) *rangepb.ChangesRequest {
-			return &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), From: from, Known: known, WaitMicros: uint64(wait.Microseconds())}
+			return &rangepb.ChangesRequest{
+				KeyspaceId: uint64(sharded),
+				From:       from,
+				Known:      known,
+				WaitMicros: uint64(wait.Microseconds()),
+			}
 		}
 		type result struct {
 			resp *rangepb.ChangesResponse
@@ -130,15 +140,19 @@ func TestChangesAreAwaited(t *testing.T) {
 		if r := <-results; r.keys != key || r.resp.Next != revision+1 {
 			t.Errorf("%s: %q, next %d; want %q, %d", id, r.keys, r.resp.Next, key, revision+1)
 		}
-		if resp, keys := readChanges(t, c, n, request(revision+1, revision, time.Millisecond)); keys != "" || resp.Next != revision+1 || resp.Revision != revision {
+		if resp, keys := readChanges(t, c, n, request(revision+1, revision, time.Millisecond)); keys != "" ||
+			resp.Next != revision+1 || resp.Revision != revision {
 			t.Errorf("%s: after the time, %q of %v; want no changes up to revision %d", id, keys, resp, revision)
 		}
-		if resp, _ := readChanges(t, c, n, request(revision+100, revision-1, watchhub.WatchPollTime)); resp.Revision != revision {
-			t.Errorf("%s: the range is at revision %d, want %d, which the request did not know", id, resp.Revision, revision)
+		if resp, _ := readChanges(t, c, n,
+			request(revision+100, revision-1, watchhub.WatchPollTime)); resp.Revision != revision {
+			t.Errorf("%s: the range is at revision %d, want %d, which the request did not know",
+				id, resp.Revision, revision)
 		}
 		ctx, cancel := context.WithCancel(c.Context())
 		go cancel()
-		if _, err := n.Changes(ctx, request(revision+1, revision, watchhub.WatchPollTime)); !errors.Is(err, context.Canceled) {
+		if _, err := n.Changes(ctx, request(revision+1, revision, watchhub.WatchPollTime)); !errors.Is(err,
+			context.Canceled) {
 			t.Errorf("%s: cancelled request = %v, want %v", id, err, context.Canceled)
 		}
 	}
@@ -164,7 +178,8 @@ func TestChangesAfterSplit(t *testing.T) {
 	}
 }
 
-// A node that has no replica any more, or that cannot be reached, does not delay a request for long: another replica is asked.
+// A node that has no replica any more, or that cannot be reached, does not delay a request for long: another replica is
+// asked.
 func TestChangesOfAnotherReplica(t *testing.T) {
 	c := routertest.New(t, 4, nil)
 	c.Shard(1)
@@ -178,7 +193,10 @@ func TestChangesOfAnotherReplica(t *testing.T) {
 	c.Disconnect(3)
 	c.Nodes[4].Learn(d)
 	for range 4 {
-		if _, keys := readChanges(t, c, c.Nodes[4], &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), From: revision}); keys != "a" {
+		if _, keys := readChanges(t, c, c.Nodes[4], &rangepb.ChangesRequest{
+			KeyspaceId: uint64(sharded),
+			From:       revision,
+		}); keys != "a" {
 			t.Errorf("changes = %q, want %q", keys, "a")
 		}
 	}
@@ -215,8 +233,10 @@ func TestChangesOfLargeRevision(t *testing.T) {
 	for i := range 12 {
 		put(t, c, c.Nodes[1], base.KeyspaceDefault, fmt.Sprint("k", i), strings.Repeat("x", 1<<20))
 	}
-	_, err := c.Nodes[1].Write(c.Context(), base.KeyspaceDefault, []byte("k"), &kvpb.Command{Body: &kvpb.Command_DeleteRange{
-		DeleteRange: routertest.Encode(&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})}})
+	_, err := c.Nodes[1].Write(c.Context(), base.KeyspaceDefault, []byte("k"), &kvpb.Command{
+		Body: &kvpb.Command_DeleteRange{
+			DeleteRange: routertest.Encode(&pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")})},
+	})
 	must(t, err)
 	req := &rangepb.ChangesRequest{KeyspaceId: uint64(base.KeyspaceDefault), From: 14, PrevKv: true}
 	for id, n := range c.Nodes {
@@ -253,18 +273,27 @@ func TestClose(t *testing.T) {
 	began := n.SinceCreation()
 	must(t, n.Close(c.Context(), sharded, idle("0", "0a", "1", "2", "2")))
 	for i := range before {
-		resp, _ := readChanges(t, c, n, &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: fmt.Append(nil, i), From: 1})
+		resp, _ := readChanges(t, c, n, &rangepb.ChangesRequest{
+			KeyspaceId: uint64(sharded),
+			Start:      fmt.Append(nil, i),
+			From:       1,
+		})
 		want := uint64(1)
 		if i == 3 {
 			want = 0
 		}
-		if entries, closed := applied(i)-before[i], resp.Revision >= began && resp.Next > began; entries != want || closed != (want == 1) {
+		if entries, closed := applied(i)-before[i], resp.Revision >= began &&
+			resp.Next > began; entries != want || closed != (want == 1) {
 			t.Errorf("range %d: %d entries, closed = %t; want %d, %t", i, entries, closed, want, want == 1)
 		}
 	}
 	// A range may have to advance to a revision of another one, whose clock is ahead.
 	ahead := base.Revision(n.SinceCreation()) + 1<<40
-	must(t, n.Close(c.Context(), sharded, []watchhub.IdleSpan{{Key: []byte("0")}, {Key: []byte("0a"), Above: ahead}, {Key: []byte("1"), Above: 1}}))
+	must(t, n.Close(c.Context(), sharded, []watchhub.IdleSpan{
+		{Key: []byte("0")},
+		{Key: []byte("0a"), Above: ahead},
+		{Key: []byte("1"), Above: 1},
+	}))
 	if got := put(t, c, c.Nodes[1], sharded, "0", "x"); got != int64(ahead)+1 {
 		t.Errorf("revision of a write after the range was closed at %d = %d, want the next one", ahead, got)
 	}
@@ -328,7 +357,13 @@ func TestChangesAreSeenOnce(t *testing.T) {
 	for len(seen) < writes && ctx.Err() == nil {
 		for start, from := range next {
 			resp, err := c.Nodes[2].Changes(ctx, &rangepb.ChangesRequest{
-				KeyspaceId: uint64(sharded), Start: []byte(start), End: []byte{}, From: from, MostBytes: 2000, WaitMicros: 10_000})
+				KeyspaceId: uint64(sharded),
+				Start:      []byte(start),
+				End:        []byte{},
+				From:       from,
+				MostBytes:  2000,
+				WaitMicros: 10_000,
+			})
 			must(t, err)
 			page, err := watchhub.DecodePage(resp)
 			must(t, err)

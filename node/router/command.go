@@ -14,8 +14,9 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// checkCommand returns an error if a command from another node must not enter the log. A committed command that cannot be decoded would stop every
-// replica of its range, so all of it is decoded here first. Membership changes are proposed only by the leader's own node, as Raft conf changes.
+// checkCommand returns an error if a command from another node must not enter the log. A committed command that cannot
+// be decoded would stop every replica of its range, so all of it is decoded here first. Membership changes are proposed
+// only by the leader's own node, as Raft conf changes.
 func checkCommand(data []byte) error {
 	cmd := &kvpb.Command{}
 	if err := proto.Unmarshal(data, cmd); err != nil {
@@ -33,10 +34,14 @@ func checkCommand(data []byte) error {
 		err = proto.Unmarshal(body.Compaction, &pb.CompactionRequest{})
 	case *kvpb.Command_TxnPrepare:
 		err = txn.CheckPart(body.TxnPrepare)
-	case *kvpb.Command_PublishDescriptor, *kvpb.Command_PublishDescriptors, *kvpb.Command_UnpublishDescriptor, *kvpb.Command_Split, *kvpb.Command_BumpRevision,
-		*kvpb.Command_Freeze, *kvpb.Command_Merge, *kvpb.Command_AbortMerge, *kvpb.Command_Unfreeze, *kvpb.Command_Subsumed,
-		*kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_TxnResolve, *kvpb.Command_TxnForget, *kvpb.Command_Convert,
-		*kvpb.Command_LeaseGrant, *kvpb.Command_LeaseRevoke, *kvpb.Command_LeaseAddSpan, *kvpb.Command_LeaseAttach, *kvpb.Command_LeaseDetach:
+	case *kvpb.Command_PublishDescriptor, *kvpb.Command_PublishDescriptors,
+		*kvpb.Command_UnpublishDescriptor, *kvpb.Command_Split, *kvpb.Command_BumpRevision,
+		*kvpb.Command_Freeze, *kvpb.Command_Merge, *kvpb.Command_AbortMerge,
+		*kvpb.Command_Unfreeze, *kvpb.Command_Subsumed,
+		*kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_TxnResolve,
+		*kvpb.Command_TxnForget, *kvpb.Command_Convert,
+		*kvpb.Command_LeaseGrant, *kvpb.Command_LeaseRevoke, *kvpb.Command_LeaseAddSpan,
+		*kvpb.Command_LeaseAttach, *kvpb.Command_LeaseDetach:
 	case *kvpb.Command_ChangeReplicas:
 		err = errors.New("a membership change is proposed on the leader's node only")
 	case nil:

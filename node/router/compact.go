@@ -15,9 +15,11 @@ import (
 	"github.com/cairndb/cairn/meta/multirange"
 )
 
-// Compact compacts all ranges of a keyspace at one revision. The ranges are independent of each other. It is idempotent: a range that is already compacted
-// stays so.
-func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, req *pb.CompactionRequest) (*pb.CompactionResponse, error) {
+// Compact compacts all ranges of a keyspace at one revision. The ranges are independent of each other. It is
+// idempotent: a range that is already compacted stays so.
+func (r *Router) Compact(
+	ctx context.Context, ks base.KeyspaceID, req *pb.CompactionRequest,
+) (*pb.CompactionResponse, error) {
 	raw, err := proto.Marshal(req)
 	if err != nil {
 		return nil, err
@@ -53,8 +55,11 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, req *pb.Compac
 	return last, nil
 }
 
-// compactRange compacts the range that holds key. The client may allow more time for all ranges than one of them may take.
-func (r *Router) compactRange(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64, req []byte) (*pb.CompactionResponse, error) {
+// compactRange compacts the range that holds key. The client may allow more time for all ranges than one of them may
+// take.
+func (r *Router) compactRange(
+	ctx context.Context, ks base.KeyspaceID, key []byte, revision int64, req []byte,
+) (*pb.CompactionResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	cmd := &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: req}}
@@ -80,7 +85,8 @@ func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal er
 // BumpRevision makes all later writes of the range that holds key get revisions above the given one.
 func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64) error {
 	bump := multirange.Request{Kind: multirange.BumpRevision, Key: key, Revision: revision}
-	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.RevisionLead)) // the revision of a transaction may be ahead of the clock
+	// The revision of a transaction may be ahead of the clock.
+	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.RevisionLead))
 	if multirange.IsFutureRevision(err) && r.reached(ctx, ks, revision) {
 		_, err = r.Write(ctx, ks, key, bump.Command(revision))
 	}

@@ -19,16 +19,18 @@ type Leader struct {
 	Conn  grpc.ClientConnInterface
 }
 
-// OnLeader makes a unary call to the leader of the range that holds key. While that fails without an effect, it repeats the call at the next likely
-// leader. The call must be repeatable.
-func (r *Router) OnLeader(ctx context.Context, ks base.KeyspaceID, key []byte, call func(context.Context, Leader) error) error {
+// OnLeader makes a unary call to the leader of the range that holds key. While that fails without an effect, it repeats
+// the call at the next likely leader. The call must be repeatable.
+func (r *Router) OnLeader(
+	ctx context.Context, ks base.KeyspaceID, key []byte, call func(context.Context, Leader) error,
+) error {
 	return r.each(ctx, ks, key, func(to target) error {
 		return call(ctx, Leader{to.desc, to.node, nodeConn{r.peers.Conn(to.node), r, to.node, to.id}})
 	})
 }
 
-// Conn returns a connection for repeatable unary calls to a node. A call that the node does not answer fails with a *base.NotLeader, and so does every call
-// as soon as the node is known to be silent.
+// Conn returns a connection for repeatable unary calls to a node. A call that the node does not answer fails with a
+// *base.NotLeader, and so does every call as soon as the node is known to be silent.
 func (r *Router) Conn(node base.NodeID) grpc.ClientConnInterface {
 	return nodeConn{r.peers.Conn(node), r, node, 0}
 }
@@ -73,7 +75,8 @@ func (c nodeConn) Invoke(ctx context.Context, method string, args, reply any, op
 	return err
 }
 
-// watch pings the node during a call. It returns when ctx ends, or with the reason why the call should be made elsewhere.
+// watch pings the node during a call. It returns when ctx ends, or with the reason why the call should be made
+// elsewhere.
 func (c nodeConn) watch(ctx context.Context) error {
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
@@ -92,8 +95,8 @@ func (c nodeConn) watch(ctx context.Context) error {
 	}
 }
 
-// superseded returns a *base.NotLeader if a pending repeatable request to a range should be sent elsewhere: the node has been silent for the given time, or it
-// must lead the range and the local replica knows another leader.
+// superseded returns a *base.NotLeader if a pending repeatable request to a range should be sent elsewhere: the node
+// has been silent for the given time, or it must lead the range and the local replica knows another leader.
 func (r *Router) superseded(to base.NodeID, id base.RangeID, leads bool, limit time.Duration) error {
 	if !r.answersWithin(to, limit) {
 		return &base.NotLeader{Range: id}

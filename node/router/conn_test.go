@@ -33,7 +33,9 @@ func (s ranges) Assign(_ context.Context, req *nodepb.AssignRequest) (*rangepb.A
 }
 
 func newRangesCluster(t *testing.T, nodes int) *routertest.Cluster {
-	return routertest.New(t, nodes, func(n *routertest.Node) { nodepb.RegisterRangesServer(&n.Services, ranges{node: n}) })
+	return routertest.New(t, nodes, func(n *routertest.Node) {
+		nodepb.RegisterRangesServer(&n.Services, ranges{node: n})
+	})
 }
 
 // assign makes a unary call to the leader of the default range.
@@ -60,7 +62,8 @@ func TestConn(t *testing.T) {
 	}
 	c.Disconnect(2)
 	var notLeader *base.NotLeader
-	if _, err := nodepb.NewRangesClient(c.Nodes[1].Conn(2)).Report(c.Context(), &rangepb.ReportRequest{}); !errors.As(err, &notLeader) {
+	if _, err := nodepb.NewRangesClient(c.Nodes[1].Conn(2)).Report(c.Context(),
+		&rangepb.ReportRequest{}); !errors.As(err, &notLeader) {
 		t.Errorf("call to an unreachable node = %v, want a NotLeader", err)
 	}
 }

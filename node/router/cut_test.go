@@ -34,7 +34,9 @@ func (k *counter) increment(ctx context.Context, n *routertest.Node) error {
 	next := k.value + 1
 	txn := &pb.TxnRequest{
 		Compare: []*pb.Compare{{
-			Key: []byte(k.key), Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: []byte(strconv.Itoa(k.value))},
+			Key:         []byte(k.key),
+			Target:      pb.Compare_VALUE,
+			TargetUnion: &pb.Compare_Value{Value: []byte(strconv.Itoa(k.value))},
 		}},
 		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{
 			RequestPut: &pb.PutRequest{Key: []byte(k.key), Value: []byte(strconv.Itoa(next))},
@@ -52,7 +54,8 @@ func (k *counter) increment(ctx context.Context, n *routertest.Node) error {
 	case !m.(*pb.TxnResponse).Succeeded && !k.unsettled:
 		return fmt.Errorf("%s is not %d: the write was applied twice, or an earlier one was lost", k.key, k.value)
 	}
-	k.value, k.unsettled = next, false // by this increment or by an ambiguous one, and the other one cannot succeed any more
+	// by this increment or by an ambiguous one, and the other one cannot succeed any more
+	k.value, k.unsettled = next, false
 	return nil
 }
 
@@ -72,8 +75,8 @@ func (k *counter) check(ctx context.Context, n *routertest.Node) error {
 	return nil
 }
 
-// The stream of requests breaks at every message, before or after it is delivered, while clients write and read. Every acknowledged write is there, no write is
-// applied twice, and all reads succeed.
+// The stream of requests breaks at every message, before or after it is delivered, while clients write and read. Every
+// acknowledged write is there, no write is applied twice, and all reads succeed.
 func TestStreamBreaksAtEveryMessage(t *testing.T) {
 	const clients, steps = 3, 4
 	c := routertest.New(t, 2, nil)
@@ -142,13 +145,23 @@ func sumAmbiguous(counters []*counter) (sum int) {
 	return sum
 }
 
-// newReplicated returns a cluster whose nodes 1, 2 and 3 have replicas of the only range of Sharded, and its leader. Node 4 has none.
+// newReplicated returns a cluster whose nodes 1, 2 and 3 have replicas of the only range of Sharded, and its leader.
+// Node 4 has none.
 func newReplicated(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	t.Helper()
 	c := routertest.New(t, 4, nil)
-	d := &metapb.RangeDescriptor{RangeId: uint64(routertest.ShardedRange), KeyspaceId: uint64(sharded), Generation: 1, NextReplicaId: 4}
+	d := &metapb.RangeDescriptor{
+		RangeId:       uint64(routertest.ShardedRange),
+		KeyspaceId:    uint64(sharded),
+		Generation:    1,
+		NextReplicaId: 4,
+	}
 	for id := uint64(1); id <= 3; id++ {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: id, NodeId: id, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: id,
+			NodeId:    id,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	c.AddRange(d)
 	put(t, c, c.Nodes[4], sharded, "a", "0")
@@ -164,8 +177,8 @@ func newReplicated(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	return c, leader
 }
 
-// No request fails when a node stops as planned, and no write becomes ambiguous: the node answers all writes that it has accepted, and the others are
-// repeated at the next leader.
+// No request fails when a node stops as planned, and no write becomes ambiguous: the node answers all writes that it
+// has accepted, and the others are repeated at the next leader.
 func TestPlannedStopFailsNoRequest(t *testing.T) {
 	const clients = 8
 	c, leader := newReplicated(t)
@@ -211,7 +224,8 @@ func TestPlannedStopFailsNoRequest(t *testing.T) {
 	}
 }
 
-// A node that drains answers the writes that it has accepted, and then ends the stream with the ID of the last one. It accepts nothing in the meantime.
+// A node that drains answers the writes that it has accepted, and then ends the stream with the ID of the last one. It
+// accepts nothing in the meantime.
 func TestDrainAnswersAcceptedWrites(t *testing.T) {
 	c := routertest.New(t, 3, nil)
 	c.Shard(1)
@@ -222,7 +236,11 @@ func TestDrainAnswersAcceptedWrites(t *testing.T) {
 	must(t, err)
 	write := func(id uint64) {
 		must(t, s.Send(routertest.Encode(&rangepb.RequestFrame{Requests: []*rangepb.Request{{
-			Id: id, RangeId: uint64(routertest.ShardedRange), Kind: propose, Body: routertest.Encode(routertest.Put("a", fmt.Sprint(id))), TimeoutMicros: 5e6,
+			Id:            id,
+			RangeId:       uint64(routertest.ShardedRange),
+			Kind:          propose,
+			Body:          routertest.Encode(routertest.Put("a", fmt.Sprint(id))),
+			TimeoutMicros: 5e6,
 		}}})))
 	}
 	receive := func(s transport.Stream) *rangepb.ResponseFrame {

@@ -16,11 +16,14 @@ const (
 )
 
 // Call sends a single request to a node.
-func (r *Router) Call(ctx context.Context, to base.NodeID, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
+func (r *Router) Call(
+	ctx context.Context, to base.NodeID, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
+) error {
 	return r.stream(to).call(ctx, id, kind, body, out)
 }
 
-// Pending returns how many requests to a node, apart from pings, are queued or wait for a response, and the queued bytes.
+// Pending returns how many requests to a node, apart from pings, are queued or wait for a response, and the queued
+// bytes.
 func (r *Router) Pending(to base.NodeID) (requests, queuedBytes int) {
 	s := r.stream(to)
 	s.mu.Lock()
@@ -40,11 +43,15 @@ func (r *Router) MarkSilent(node base.NodeID) {
 	r.pings.unanswered[node] = &ping{}
 }
 
-func (r *Router) ChangesHere(ctx context.Context, id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (r *Router) ChangesHere(
+	ctx context.Context, id base.RangeID, req *rangepb.ChangesRequest,
+) (*rangepb.ChangesResponse, error) {
 	return r.changesHere(ctx, id, req)
 }
 
-func (r *Router) BlockWrites(ctx context.Context, ks base.KeyspaceID, a *multirange.Request) (*multirange.Grant, error) {
+func (r *Router) BlockWrites(
+	ctx context.Context, ks base.KeyspaceID, a *multirange.Request,
+) (*multirange.Grant, error) {
 	return r.blockWrites(ctx, ks, a)
 }
 

@@ -22,7 +22,8 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 	leader := c.Nodes[1]
 	_, err := leader.Put(c.Context(), sharded, "0", strings.Repeat("v", valueBytes))
 	must(t, err)
-	reads := slices.Repeat([]*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("0")})}, eval.MaxTxnReadBytes/valueBytes+2)
+	reads := slices.Repeat([]*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("0")})},
+		eval.MaxTxnReadBytes/valueBytes+2)
 	for _, x := range []struct {
 		name string
 		via  base.NodeID
@@ -58,7 +59,8 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 	}
 }
 
-// Reads have no size limit, but some propose commands with their keys. An entry that fits no frame would never commit, nor would any later one.
+// Reads have no size limit, but some propose commands with their keys. An entry that fits no frame would never commit,
+// nor would any later one.
 func TestCommandThatFitsNoFrameIsRefused(t *testing.T) {
 	key := []byte(strings.Repeat("0", base.MaxFrameBytes))
 	for name, read := range map[string]func(context.Context, *routertest.Node) error{

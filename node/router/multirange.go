@@ -18,15 +18,16 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Reads of several ranges. meta/multirange contains the protocol, and explains why the result is a consistent snapshot. This file executes its requests, each on
-// its own goroutine.
+// Reads of several ranges. meta/multirange contains the protocol, and explains why the result is a consistent snapshot.
+// This file executes its requests, each on its own goroutine.
 
 // readSeveral reads keys of several ranges.
 func (r *Router) readSeveral(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	return r.runMultiRange(ctx, ks, multirange.New(ks, req, r.newBarrier()))
 }
 
-// FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes all writes completed before the request.
+// FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
+// all writes completed before the request.
 func (r *Router) FixRevision(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (int64, error) {
 	resp, err := r.runMultiRange(ctx, ks, multirange.NewFix(ks, req, r.newBarrier()))
 	return resp.GetHeader().GetRevision(), err
@@ -83,7 +84,9 @@ func (r *Router) newBarrier() raftgroup.BarrierID {
 }
 
 // runMultiRange runs a read of several ranges to completion.
-func (r *Router) runMultiRange(ctx context.Context, ks base.KeyspaceID, read *multirange.Read) (*pb.RangeResponse, error) {
+func (r *Router) runMultiRange(
+	ctx context.Context, ks base.KeyspaceID, read *multirange.Read,
+) (*pb.RangeResponse, error) {
 	find := func(key []byte) *metapb.RangeDescriptor { return r.routes.find(ks, key) }
 	type answered struct {
 		ask    multirange.Request
@@ -141,7 +144,9 @@ func (r *Router) execute(ctx context.Context, ks base.KeyspaceID, a *multirange.
 		x.Response = &pb.RangeResponse{}
 		x.Err = r.read(ctx, ks, a.Key, a.Request, x.Response)
 	case multirange.Lock:
-		x.Revision, x.Err = coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.FixRevision(x, a.Request.Key, a.Request.RangeEnd) })
+		x.Revision, x.Err = coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) {
+			return txn.FixRevision(x, a.Request.Key, a.Request.RangeEnd)
+		})
 	case multirange.Pause:
 		timer := time.NewTimer(a.For)
 		defer timer.Stop()

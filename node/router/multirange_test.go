@@ -25,8 +25,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// checkSnapshot checks a read of writers' keys. Each writer writes the same number to one range after the other, so at any moment no range has a higher number
-// than the one before it, and the last range is at most one behind the first.
+// checkSnapshot checks a read of writers' keys. Each writer writes the same number to one range after the other, so at
+// any moment no range has a higher number than the one before it, and the last range is at most one behind the first.
 func checkSnapshot(resp *pb.RangeResponse, writers, ranges int) error {
 	seen := make(map[string]int)
 	for _, kv := range resp.Kvs {
@@ -36,7 +36,8 @@ func checkSnapshot(resp *pb.RangeResponse, writers, ranges int) error {
 		}
 		seen[string(kv.Key)] = n
 		if kv.ModRevision > resp.Header.Revision {
-			return fmt.Errorf("%q of revision %d in a snapshot of revision %d", kv.Key, kv.ModRevision, resp.Header.Revision)
+			return fmt.Errorf("%q of revision %d in a snapshot of revision %d",
+				kv.Key, kv.ModRevision, resp.Header.Revision)
 		}
 	}
 	for w := range writers {
@@ -65,7 +66,8 @@ func TestSnapshotsAreConsistentUnderWrites(t *testing.T) {
 		wg.Go(func() {
 			for n := 1; ctx.Err() == nil; n++ {
 				for r := range ranges {
-					if _, err := node(i).Put(c.Context(), sharded, fmt.Sprintf("%d/%d", r, i), strconv.Itoa(n)); err != nil {
+					if _, err := node(i).Put(c.Context(), sharded, fmt.Sprintf("%d/%d", r, i),
+						strconv.Itoa(n)); err != nil {
 						t.Errorf("writer %d: %v", i, err)
 						return
 					}
@@ -86,7 +88,8 @@ func TestSnapshotsAreConsistentUnderWrites(t *testing.T) {
 	}
 }
 
-// A snapshot can be read again later, page by page and through any node, whatever is written in the meantime. The clocks of the nodes differ by hours.
+// A snapshot can be read again later, page by page and through any node, whatever is written in the meantime. The
+// clocks of the nodes differ by hours.
 func TestSnapshotDoesNotChange(t *testing.T) {
 	const ranges, keys = 5, 4
 	c := routertest.New(t, 3, nil)
@@ -103,12 +106,14 @@ func TestSnapshotDoesNotChange(t *testing.T) {
 	first, err := node(2).Range(c.Context(), sharded, &pb.RangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, Limit: 3})
 	must(t, err)
 	if len(first.Kvs) != 3 || !first.More || first.Count != ranges*keys {
-		t.Fatalf("first page: %d of %d keys, more = %t; want 3 of %d, true", len(first.Kvs), first.Count, first.More, ranges*keys)
+		t.Fatalf("first page: %d of %d keys, more = %t; want 3 of %d, true",
+			len(first.Kvs), first.Count, first.More, ranges*keys)
 	}
 	kvs := first.Kvs
 	for more, page := true, 0; more; page++ {
 		for i := range ranges {
-			if revision := put(t, c, node(i+page), sharded, fmt.Sprintf("%d/%d", i, page%keys), "new"); revision <= first.Header.Revision {
+			if revision := put(t, c, node(i+page), sharded, fmt.Sprintf("%d/%d", i, page%keys),
+				"new"); revision <= first.Header.Revision {
 				t.Fatalf("a write after the snapshot of revision %d has revision %d", first.Header.Revision, revision)
 			}
 		}
@@ -141,7 +146,8 @@ func TestSeveralRangesAreSortedAndLimited(t *testing.T) {
 	}{
 		{&pb.RangeRequest{Limit: 2}, "0/a=8 1/a=6 more of 4"},
 		{&pb.RangeRequest{Limit: 2, SortOrder: pb.RangeRequest_DESCEND}, "3/a=7 2/a=9 more of 4"},
-		{&pb.RangeRequest{SortOrder: pb.RangeRequest_ASCEND, SortTarget: pb.RangeRequest_VALUE, KeysOnly: true}, "1/a= 3/a= 0/a= 2/a= of 4"},
+		{&pb.RangeRequest{SortOrder: pb.RangeRequest_ASCEND, SortTarget: pb.RangeRequest_VALUE, KeysOnly: true},
+			"1/a= 3/a= 0/a= 2/a= of 4"},
 		{&pb.RangeRequest{CountOnly: true}, "of 4"},
 		{&pb.RangeRequest{Serializable: true}, "0/a=8 1/a=6 2/a=9 3/a=7 of 4"},
 		{&pb.RangeRequest{Key: []byte("1"), RangeEnd: []byte("3")}, "1/a=6 2/a=9 of 2"},
@@ -163,7 +169,11 @@ func TestSeveralRangesAreSortedAndLimited(t *testing.T) {
 		}
 	}
 	var throttled *base.Throttled
-	_, err := c.Nodes[2].Range(c.Context(), sharded, &pb.RangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, Revision: 1 << 60})
+	_, err := c.Nodes[2].Range(c.Context(), sharded, &pb.RangeRequest{
+		Key:      all.Key,
+		RangeEnd: all.RangeEnd,
+		Revision: 1 << 60,
+	})
 	if err == nil || errors.As(err, &throttled) {
 		t.Errorf("Range() at a future revision = %v, want a final error", err)
 	}
@@ -171,7 +181,11 @@ func TestSeveralRangesAreSortedAndLimited(t *testing.T) {
 
 // blockRequest asks for a barrier of node 2 on the range that holds key.
 func blockRequest(seq uint64, key string) *multirange.Request {
-	return &multirange.Request{Kind: multirange.Block, ID: raftgroup.BarrierID{Began: 1, Node: 2, Seq: seq, Try: 1}, Key: []byte(key)}
+	return &multirange.Request{
+		Kind: multirange.Block,
+		ID:   raftgroup.BarrierID{Began: 1, Node: 2, Seq: seq, Try: 1},
+		Key:  []byte(key),
+	}
 }
 
 // The barrier of a reader that crashed delays writes until it expires. Nothing passes through it afterwards.
@@ -189,7 +203,13 @@ func TestBarrierExpires(t *testing.T) {
 	if took := time.Since(began); took < raftgroup.BarrierDuration/2 {
 		t.Errorf("a write passed the barrier after %s, want at least %s", took, raftgroup.BarrierDuration/2)
 	}
-	bump := &multirange.Request{Kind: multirange.BumpBlocked, ID: ask.ID, Grant: grant, Key: grant.Descriptor.Start, Revision: 1}
+	bump := &multirange.Request{
+		Kind:     multirange.BumpBlocked,
+		ID:       ask.ID,
+		Grant:    grant,
+		Key:      grant.Descriptor.Start,
+		Revision: 1,
+	}
 	var throttled *base.Throttled
 	if err := n.BumpBlocked(c.Context(), bump); !errors.As(err, &throttled) {
 		t.Errorf("BumpBlocked() after the barrier expired = %v, want a Throttled", err)
@@ -242,14 +262,16 @@ func TestOnlyOwnBumpPassesBarrier(t *testing.T) {
 	}
 	must(t, pass(2, routertest.Encode(bump.Command(1))))
 	for _, kind := range []rangepb.RequestKind{rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, unblock} {
-		err := c.Nodes[2].Call(c.Context(), 1, routertest.ShardedRange, kind, []byte{0xff}, &kvpb.BumpRevisionResponse{})
+		err := c.Nodes[2].Call(c.Context(), 1, routertest.ShardedRange, kind,
+			[]byte{0xff}, &kvpb.BumpRevisionResponse{})
 		if status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s with an invalid body = %v, want InvalidArgument", kind, err)
 		}
 	}
 }
 
-// A read of several ranges succeeds although responses are lost, and although a range was split since its descriptor was cached.
+// A read of several ranges succeeds although responses are lost, and although a range was split since its descriptor
+// was cached.
 func TestSeveralRangesAreReadInSpiteOfFailures(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Shard(3)
@@ -276,7 +298,8 @@ func TestSeveralRangesAreReadInSpiteOfFailures(t *testing.T) {
 	}
 }
 
-// A request for a barrier that was not answered may still arrive, and replace an expired barrier of the same ID. So no bump may use that ID.
+// A request for a barrier that was not answered may still arrive, and replace an expired barrier of the same ID. So no
+// bump may use that ID.
 func TestUnansweredBarrierIsNotUsed(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Shard(2)
@@ -310,12 +333,20 @@ func TestSerializableReadAtRevisionOfOtherRange(t *testing.T) {
 	put(t, c, n, sharded, "0", "x")
 	put(t, c, n, sharded, "1a", "x")
 	revision := put(t, c, n, sharded, "1a", "y")
-	resp, err := c.Nodes[1].Range(c.Context(), sharded, &pb.RangeRequest{Key: []byte("0"), Revision: revision, Serializable: true})
+	resp, err := c.Nodes[1].Range(c.Context(), sharded, &pb.RangeRequest{
+		Key:          []byte("0"),
+		Revision:     revision,
+		Serializable: true,
+	})
 	must(t, err)
 	if len(resp.Kvs) != 1 {
 		t.Errorf("read %d keys, want 1", len(resp.Kvs))
 	}
-	_, err = c.Nodes[1].Range(c.Context(), sharded, &pb.RangeRequest{Key: []byte("0"), Revision: 1 << 60, Serializable: true})
+	_, err = c.Nodes[1].Range(c.Context(), sharded, &pb.RangeRequest{
+		Key:          []byte("0"),
+		Revision:     1 << 60,
+		Serializable: true,
+	})
 	if !multirange.IsFutureRevision(err) {
 		t.Errorf("Range() at a future revision = %v, want it rejected as such", err)
 	}

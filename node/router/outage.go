@@ -10,9 +10,9 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// outages records since when this node has reached no leader of a range. During an election, requests wait for the next leader. If none appears, this
-// node may be partitioned, and clients are better served elsewhere. Such requests are refused before anything is proposed, so clients can safely retry them
-// at another node.
+// outages records since when this node has reached no leader of a range. During an election, requests wait for the next
+// leader. If none appears, this node may be partitioned, and clients are better served elsewhere. Such requests are
+// refused before anything is proposed, so clients can safely retry them at another node.
 type outages struct {
 	count  atomic.Int64 // number of ranges, so that the successful path takes no lock
 	mu     sync.Mutex
@@ -24,8 +24,9 @@ type outage struct {
 	seen  base.Instant // last time that no leader was reached
 }
 
-// record records that no leader of a range was reached, and returns since when. watched means that the local replica has had no leader in the meantime;
-// without a replica, the time between two requests does not count if they are far apart.
+// record records that no leader of a range was reached, and returns since when. watched means that the local replica
+// has had no leader in the meantime; without a replica, the time between two requests does not count if they are far
+// apart.
 func (o *outages) record(id base.RangeID, now base.Instant, watched bool) base.Instant {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -55,7 +56,8 @@ func (o *outages) ended(id base.RangeID) {
 	o.count.Store(int64(len(o.ranges)))
 }
 
-// missingLeader returns the range whose leader a failed attempt did not reach: the requested range, or a range of the index.
+// missingLeader returns the range whose leader a failed attempt did not reach: the requested range, or a range of the
+// index.
 func missingLeader(err error) (base.RangeID, bool) {
 	var notLeader *base.NotLeader
 	if errors.As(err, &notLeader) {
@@ -68,7 +70,8 @@ func missingLeader(err error) (base.RangeID, bool) {
 	return 0, false
 }
 
-// leaderOverdue reports whether the leader that a failed attempt needed has been unreachable for so long that the request should be refused.
+// leaderOverdue reports whether the leader that a failed attempt needed has been unreachable for so long that the
+// request should be refused.
 func (r *Router) leaderOverdue(err error) bool {
 	id, ok := missingLeader(err)
 	if !ok {
@@ -87,8 +90,9 @@ func (r *Router) leaderOverdue(err error) bool {
 	return now.Sub(r.outages.record(id, now, false)) >= max(leaderPatience, isolatedPatience+failoverAfter)
 }
 
-// isolated reports whether this node is cut off: most voters of the range do not answer it, and most of the root range do not either.
-// If only those of the range are silent, or the root range is not known, the range may have moved: the index knows.
+// isolated reports whether this node is cut off: most voters of the range do not answer it, and most of the root range
+// do not either. If only those of the range are silent, or the root range is not known, the range may have moved: the
+// index knows.
 func (r *Router) isolated(id base.RangeID) bool {
 	if !r.silent(r.routes.known(id)) {
 		return false

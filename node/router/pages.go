@@ -16,13 +16,17 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// A long read consists of pages. A page lies in one range and costs only what it returns. The first page fixes the revision for all pages, across all ranges
-// of the span (multirange.go), and the caller passes it for the next pages. A range that has not reached the revision is raised to it first, so that nothing is
-// written at or below it later. Splits and merges in the meantime only change where pages end.
+// A long read consists of pages. A page lies in one range and costs only what it returns. The first page fixes the
+// revision for all pages, across all ranges of the span (multirange.go), and the caller passes it for the next pages. A
+// range that has not reached the revision is raised to it first, so that nothing is written at or below it later.
+// Splits and merges in the meantime only change where pages end.
 
-// Page reads the start of a span in key order, and returns the start of the next page, or nil after the last one. If the request has no revision, the
-// response header has the one that was used. The count covers only the keys up to the end of the page.
-func (r *Router) Page(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, []byte, error) {
+// Page reads the start of a span in key order, and returns the start of the next page, or nil after the last one. If
+// the request has no revision, the response header has the one that was used. The count covers only the keys up to the
+// end of the page.
+func (r *Router) Page(
+	ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest,
+) (*pb.RangeResponse, []byte, error) {
 	fixed := int64(0)
 	for {
 		page := &onePage{r: r, ks: ks, req: req}
@@ -88,7 +92,8 @@ func (p *onePage) attempt(ctx context.Context) error {
 	})
 }
 
-// here reads from the local replica without ReadIndex. It returns false if the replica has other bounds than cached, or has not reached the revision.
+// here reads from the local replica without ReadIndex. It returns false if the replica has other bounds than cached, or
+// has not reached the revision.
 func (p *onePage) here(id base.RangeID) (bool, error) {
 	desc := p.r.routes.find(p.ks, p.req.Key)
 	if desc == nil || base.RangeID(desc.RangeId) != id {

@@ -29,7 +29,8 @@ func remove(t *testing.T, c *routertest.Cluster, key string) {
 	must(t, err)
 }
 
-// All pages of a read are one snapshot, whatever is written, deleted and split between them. That holds for a node with the ranges and for one without.
+// All pages of a read are one snapshot, whatever is written, deleted and split between them. That holds for a node with
+// the ranges and for one without.
 func TestPagesAreOneSnapshot(t *testing.T) {
 	for id := base.NodeID(1); id <= 2; id++ {
 		t.Run(id.String(), func(t *testing.T) {
@@ -48,7 +49,8 @@ func TestPagesAreOneSnapshot(t *testing.T) {
 				must(t, err)
 				if pages == 0 {
 					if req.Revision = resp.Header.Revision; req.Revision < want.Header.Revision {
-						t.Errorf("revision of the pages = %d, want at least %d as of an earlier read", req.Revision, want.Header.Revision)
+						t.Errorf("revision of the pages = %d, want at least %d as of an earlier read",
+							req.Revision, want.Header.Revision)
 					}
 				}
 				got.Kvs, got.Count = append(got.Kvs, resp.Kvs...), got.Count+resp.Count
@@ -66,10 +68,15 @@ func TestPagesAreOneSnapshot(t *testing.T) {
 			}
 			got.Header = want.Header
 			if !proto.Equal(got, want) {
-				t.Errorf("the pages have %d keys and count %d, want the %d keys of the read before them", len(got.Kvs), got.Count, len(want.Kvs))
+				t.Errorf("the pages have %d keys and count %d, want the %d keys of the read before them",
+					len(got.Kvs), got.Count, len(want.Kvs))
 			}
 			put(t, c, c.Nodes[1], sharded, "k", "later")
-			again, err := n.Range(c.Context(), sharded, &pb.RangeRequest{Key: span.Key, RangeEnd: span.RangeEnd, Revision: req.Revision})
+			again, err := n.Range(c.Context(), sharded, &pb.RangeRequest{
+				Key:      span.Key,
+				RangeEnd: span.RangeEnd,
+				Revision: req.Revision,
+			})
 			must(t, err)
 			if again.Header = want.Header; !proto.Equal(again, want) {
 				t.Errorf("a later read at revision %d differs from the pages", req.Revision)
@@ -117,7 +124,8 @@ func TestPageWithinOneRange(t *testing.T) {
 				Key: []byte("k002"), RangeEnd: []byte("k010"), Limit: 5, Serializable: serializable})
 			must(t, err)
 			if string(next) != "k006\x00" || resp.Count != 5 || len(resp.Kvs) != 5 {
-				t.Errorf("page through %s: %d keys, count %d, next %q; want 5, 5, %q", id, len(resp.Kvs), resp.Count, next, "k006\x00")
+				t.Errorf("page through %s: %d keys, count %d, next %q; want 5, 5, %q",
+					id, len(resp.Kvs), resp.Count, next, "k006\x00")
 			}
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// pings detects peers that do not answer. Peers that share a range with this node are covered by store-level support; the others are pinged while a
-// request to them is pending, and while they are silent.
+// pings detects peers that do not answer. Peers that share a range with this node are covered by store-level support;
+// the others are pinged while a request to them is pending, and while they are silent.
 type pings struct {
 	mu         sync.Mutex
 	unanswered map[base.NodeID]*ping // peers that have not answered since they were pinged

@@ -19,12 +19,13 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// requestStream carries requests to one node, and their responses. It opens a stream when it has a request and none is open. Everything that was queued
-// while a batch was being sent goes into the next one, so batches grow with the load.
+// requestStream carries requests to one node, and their responses. It opens a stream when it has a request and none is
+// open. Everything that was queued while a batch was being sent goes into the next one, so batches grow with the load.
 //
-// When the stream breaks, the fate of each request is known: one that was not sent had no effect, and a write that was sent is ambiguous. Planned restarts
-// cause no such writes. A new stream carries only a ping until the node has answered, because a node that starts or stops may refuse the stream. A node that
-// stops ends its open streams itself, after it has answered all writes that it accepted. Its last frame has the ID of the last accepted request.
+// When the stream breaks, the fate of each request is known: one that was not sent had no effect, and a write that was
+// sent is ambiguous. Planned restarts cause no such writes. A new stream carries only a ping until the node has
+// answered, because a node that starts or stops may refuse the stream. A node that stops ends its open streams itself,
+// after it has answered all writes that it accepted. Its last frame has the ID of the last accepted request.
 type requestStream struct {
 	r  *Router
 	to base.NodeID
@@ -74,22 +75,28 @@ func repeatable(kind rangepb.RequestKind) bool {
 // patience returns how long a node may be silent while it serves a request. Large responses delay those to pings.
 func patience(kind rangepb.RequestKind) time.Duration {
 	switch kind {
-	case rangepb.RequestKind_REQUEST_KIND_READ, rangepb.RequestKind_REQUEST_KIND_READ_TXN, rangepb.RequestKind_REQUEST_KIND_PAGE,
+	case rangepb.RequestKind_REQUEST_KIND_READ, rangepb.RequestKind_REQUEST_KIND_READ_TXN,
+		rangepb.RequestKind_REQUEST_KIND_PAGE,
 		rangepb.RequestKind_REQUEST_KIND_CHANGES:
 		return largeAnswerTimeout
 	}
 	return pingTimeout
 }
 
-// call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may be repeated, and the node does not
-// answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
-func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
+// call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may
+// be repeated, and the node does not answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
+func (s *requestStream) call(
+	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
+) error {
 	_, err := s.exchange(ctx, id, kind, body, out)
 	return err
 }
 
-// exchange is like call, and also reports whether the request was sent but not answered. The node may still serve it then.
-func (s *requestStream) exchange(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) (unanswered bool, err error) {
+// exchange is like call, and also reports whether the request was sent but not answered. The node may still serve it
+// then.
+func (s *requestStream) exchange(
+	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
+) (unanswered bool, err error) {
 	_, span := tracing.Start(ctx, "router.forward")
 	span.SetPeer(s.to)
 	defer func() { span.End(err) }()
@@ -114,7 +121,8 @@ func (s *requestStream) start(req *rangepb.Request, timeout time.Duration) (*cal
 		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
 	}
 	if len(req.Body) > base.MaxFrameBytes {
-		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(req.Body), base.MaxFrameBytes)
+		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d",
+			len(req.Body), base.MaxFrameBytes)
 	}
 	if !s.r.answers(s.to) {
 		s.r.ping(s.to)
@@ -165,7 +173,8 @@ func (s *requestStream) await(ctx context.Context, c *call) answer {
 		if repeatable(c.kind) {
 			changed = s.r.changes()
 		}
-		if err := s.r.superseded(s.to, c.rng, c.kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, patience(c.kind)); err != nil && s.withdraw(c) {
+		if err := s.r.superseded(s.to, c.rng, c.kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES,
+			patience(c.kind)); err != nil && s.withdraw(c) {
 			return answer{err: err}
 		}
 		select {
@@ -254,7 +263,9 @@ func (s *requestStream) run() {
 	}
 	ended, accepted := make(chan ending, 1), make(chan struct{})
 	s.r.wg.Go(func() { ended <- s.receive(stream, sync.OnceFunc(func() { close(accepted) })) })
-	err = sendFrame(stream, &rangepb.RequestFrame{Requests: []*rangepb.Request{{Kind: rangepb.RequestKind_REQUEST_KIND_PING}}})
+	err = sendFrame(stream, &rangepb.RequestFrame{
+		Requests: []*rangepb.Request{{Kind: rangepb.RequestKind_REQUEST_KIND_PING}},
+	})
 	for ready := accepted; err == nil; ready = s.wake {
 		select {
 		case <-ready:
@@ -313,7 +324,8 @@ func (s *requestStream) take() []*rangepb.Request {
 	return batch
 }
 
-// frameLen returns how many of the first messages form the next frame: at least one, and others up to half the size limit.
+// frameLen returns how many of the first messages form the next frame: at least one, and others up to half the size
+// limit.
 func frameLen[M interface{ GetBody() []byte }](ms []M) int {
 	n, size := 0, 0
 	for n < len(ms) && (n == 0 || size+len(ms[n].GetBody()) < base.MaxFrameBytes/2) {

@@ -58,7 +58,8 @@ func newGate(t *testing.T) gate {
 	return g
 }
 
-// newSupported returns a cluster and its node 2. That shares a range with node 1, so it does not take node 1 for silent when a test holds requests back.
+// newSupported returns a cluster and its node 2. That shares a range with node 1, so it does not take node 1 for silent
+// when a test holds requests back.
 func newSupported(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	c, _ := newReplicated(t)
 	n := c.Nodes[2]
@@ -108,7 +109,8 @@ func TestSentWriteIsAmbiguous(t *testing.T) {
 func TestRefusedStreamLeavesNoWriteAmbiguous(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Intercept(func(routertest.Message) routertest.Fate { return routertest.Break })
-	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, propose, routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
+	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, propose,
+		routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
 	if _, ok := errors.AsType[*base.NotLeader](err); !ok {
 		t.Errorf("Call() = %v, want a NotLeader", err)
 	}
@@ -183,7 +185,8 @@ func TestRequestsAreBatched(t *testing.T) {
 	}
 }
 
-// The queue of a node that accepts nothing is limited, and so is the size of a frame. Requests that are withdrawn from the queue make room.
+// The queue of a node that accepts nothing is limited, and so is the size of a frame. Requests that are withdrawn from
+// the queue make room.
 func TestQueueIsLimited(t *testing.T) {
 	const body = 1 << 20
 	c, n := newSupported(t)
@@ -236,13 +239,15 @@ func TestQueueIsLimited(t *testing.T) {
 // A request that no frame can carry is refused. It does not break the stream of the others.
 func TestTooLargeRequestIsRefused(t *testing.T) {
 	c := routertest.New(t, 2, nil)
-	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, propose, make([]byte, base.MaxFrameBytes+1), &pb.PutResponse{})
+	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, propose,
+		make([]byte, base.MaxFrameBytes+1), &pb.PutResponse{})
 	if status.Code(err) != codes.InvalidArgument {
 		t.Errorf("Call() = %v, want InvalidArgument", err)
 	}
 }
 
-// A node that stops answering is left long before the request's deadline, though its connections stand. Later writes are not even sent to it.
+// A node that stops answering is left long before the request's deadline, though its connections stand. Later writes
+// are not even sent to it.
 func TestSilentNodeIsLeft(t *testing.T) {
 	for name, request := range map[string]func(context.Context, *routertest.Node) error{
 		"read": func(ctx context.Context, n *routertest.Node) error {
@@ -285,7 +290,8 @@ func TestSilentNodeIsLeft(t *testing.T) {
 func TestSilentNodeErrorNamesRange(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Intercept(func(routertest.Message) routertest.Fate { return routertest.Lose })
-	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, &metapb.RangeDescriptor{})
+	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault,
+		rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, &metapb.RangeDescriptor{})
 	var notLeader *base.NotLeader
 	if !errors.As(err, &notLeader) || notLeader.Range != base.RangeDefault {
 		t.Errorf("Call() = %v, want a NotLeader for %s", err, base.RangeDefault)
@@ -323,7 +329,8 @@ func TestUnsentWriteLeavesSilentNode(t *testing.T) {
 	expectValue(t, c, n, "a", "1")
 }
 
-// On a slow link, a large response delays the answers to pings, which follow it. The read waits for it instead of starting again.
+// On a slow link, a large response delays the answers to pings, which follow it. The read waits for it instead of
+// starting again.
 func TestLargeResponseOverSlowLink(t *testing.T) {
 	t.Parallel()
 	c := routertest.New(t, 2, nil)
@@ -385,7 +392,10 @@ func TestResponseToUnsentRequestIsIgnored(t *testing.T) {
 			close(answering)
 			<-answered.opened
 			// First, so that it has been handled when the read is answered.
-			m.Responses.Responses = slices.Insert(m.Responses.Responses, 0, &rangepb.Response{Id: second + 1, Body: []byte{0xff}})
+			m.Responses.Responses = slices.Insert(m.Responses.Responses, 0, &rangepb.Response{
+				Id:   second + 1,
+				Body: []byte{0xff},
+			})
 		}
 		return routertest.Deliver
 	})

@@ -32,7 +32,8 @@ func newRequest(ks base.KeyspaceID, key []byte) *request {
 	return &request{Request: route.Request{Keyspace: ks, Key: key}}
 }
 
-// next returns where a request goes now. If the last attempt failed, it pauses first, unless the failure shows the way. Its error ends the request.
+// next returns where a request goes now. If the last attempt failed, it pauses first, unless the failure shows the way.
+// Its error ends the request.
 func (r *Router) next(ctx context.Context, q *request) (target, error) {
 	for {
 		if q.err != nil {
@@ -63,8 +64,9 @@ func (r *Router) choose(q *request, d *metapb.RangeDescriptor) (target, error) {
 	return target{d, id, node}, nil
 }
 
-// afterFailure pauses as meta/route decides, until a leader or a descriptor changes here. It returns the error that ends the request. It gives up early,
-// with a *base.NotLeader, if this node has reached no leader for longer than an election takes (outage.go).
+// afterFailure pauses as meta/route decides, until a leader or a descriptor changes here. It returns the error that
+// ends the request. It gives up early, with a *base.NotLeader, if this node has reached no leader for longer than an
+// election takes (outage.go).
 func (r *Router) afterFailure(ctx context.Context, q *request) error {
 	err := q.err
 	r.routes.mu.Lock()
@@ -149,7 +151,8 @@ func isUnrouted(err error) bool {
 	return errors.As(err, &moved) || errors.As(err, &none)
 }
 
-// dropped reports whether a keyspace was dropped. It returns false if that cannot be determined within base.RetryMax, because `sys` may have no leader.
+// dropped reports whether a keyspace was dropped. It returns false if that cannot be determined within base.RetryMax,
+// because `sys` may have no leader.
 func (r *Router) dropped(ctx context.Context, ks base.KeyspaceID) bool {
 	ctx, cancel := context.WithTimeout(ctx, base.RetryMax)
 	defer cancel()
@@ -175,8 +178,8 @@ func (r *Router) preferLocal(to target) target {
 	return to
 }
 
-// Absent returns the error for requests to a range that has no replica here. It contains the descriptor that this node knows, or that of the range that
-// has subsumed it.
+// Absent returns the error for requests to a range that has no replica here. It contains the descriptor that this node
+// knows, or that of the range that has subsumed it.
 func (r *Router) Absent(id base.RangeID) error {
 	return &base.RangeMoved{Range: id, Descriptors: r.routes.replacement(id), Absent: true}
 }

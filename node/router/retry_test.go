@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/node/router/routertest"
 )
 
-// addUninitialized makes a node create an uninitialized replica, which never gets its first snapshot because nobody can reach its leader.
+// addUninitialized makes a node create an uninitialized replica, which never gets its first snapshot because nobody can
+// reach its leader.
 func addUninitialized(t *testing.T, c *routertest.Cluster, n *routertest.Node, id base.RangeID, leader base.NodeID) {
 	t.Helper()
 	frame := routertest.Encode(&rangepb.RaftFrame{Messages: []*rangepb.RaftMessage{{
@@ -33,8 +34,8 @@ func addUninitialized(t *testing.T, c *routertest.Cluster, n *routertest.Node, i
 	}
 }
 
-// A node may know only that a range was once here alone, and have a replica that waits for its first snapshot. It must not keep asking itself, neither for the
-// range nor for the range of the index.
+// A node may know only that a range was once here alone, and have a replica that waits for its first snapshot. It must
+// not keep asking itself, neither for the range nor for the range of the index.
 func TestUninitializedReplicaIsNotAsked(t *testing.T) {
 	for name, ids := range map[string][]base.RangeID{
 		"range":           {base.RangeDefault},
@@ -62,7 +63,8 @@ func TestUninitializedReplicaIsNotAsked(t *testing.T) {
 	}
 }
 
-// A node that the descriptor lists, and whose replica is not initialized yet, asks the other nodes. That is no reason to read the index.
+// A node that the descriptor lists, and whose replica is not initialized yet, asks the other nodes. That is no reason
+// to read the index.
 func TestJoiningReplicaAsksOthers(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	n := c.Nodes[2]
@@ -74,8 +76,8 @@ func TestJoiningReplicaAsksOthers(t *testing.T) {
 	}
 }
 
-// If all nodes that a descriptor names are gone, none of them tells where the range is. The index is read after they have been silent for longer than an
-// election takes. The same applies to ranges of the index.
+// If all nodes that a descriptor names are gone, none of them tells where the range is. The index is read after they
+// have been silent for longer than an election takes. The same applies to ranges of the index.
 func TestRangeOfLostNodesIsLookedUp(t *testing.T) {
 	for name, ids := range map[string][]base.RangeID{
 		"range": {base.RangeDefault}, "index": {base.RangeMeta}, "range and index": {base.RangeMeta, base.RangeDefault},
@@ -95,7 +97,8 @@ func TestRangeOfLostNodesIsLookedUp(t *testing.T) {
 	}
 }
 
-// Requests that wait for the same leader read the index together, and rarely. An older descriptor from there is ignored.
+// Requests that wait for the same leader read the index together, and rarely. An older descriptor from there is
+// ignored.
 func TestElectionDoesNotOverloadIndex(t *testing.T) {
 	t.Parallel()
 	c := routertest.New(t, 2, nil)
@@ -123,7 +126,8 @@ func TestElectionDoesNotOverloadIndex(t *testing.T) {
 	}
 }
 
-// A node that reaches none of a range's voters refuses requests soon, and the later ones at once. It sends none of them. It serves again when the voters do.
+// A node that reaches none of a range's voters refuses requests soon, and the later ones at once. It sends none of
+// them. It serves again when the voters do.
 func TestIsolatedNodeRefuses(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	n := c.Nodes[2]
@@ -157,7 +161,8 @@ func TestIsolatedNodeRefuses(t *testing.T) {
 	})
 }
 
-// A range has moved away from nodes that have become silent since. A node that reaches others finds the range, instead of refusing the request.
+// A range has moved away from nodes that have become silent since. A node that reaches others finds the range, instead
+// of refusing the request.
 func TestRangeMovedFromSilentNodes(t *testing.T) {
 	t.Parallel()
 	c := routertest.New(t, 2, nil)

@@ -89,9 +89,19 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &Router{
-		cfg: cfg, store: s, peers: p, nodes: n, routes: newRoutes(), pings: pings{unanswered: make(map[base.NodeID]*ping)},
-		outages: outages{ranges: make(map[base.RangeID]*outage)}, changeSlots: make(chan struct{}, watchPullsAtOnce),
-		streams: make(map[base.NodeID]*requestStream), serving: make(map[*servedStream]struct{}), changed: make(chan struct{}), ctx: ctx, cancel: cancel,
+		cfg:         cfg,
+		store:       s,
+		peers:       p,
+		nodes:       n,
+		routes:      newRoutes(),
+		pings:       pings{unanswered: make(map[base.NodeID]*ping)},
+		outages:     outages{ranges: make(map[base.RangeID]*outage)},
+		changeSlots: make(chan struct{}, watchPullsAtOnce),
+		streams:     make(map[base.NodeID]*requestStream),
+		serving:     make(map[*servedStream]struct{}),
+		changed:     make(chan struct{}),
+		ctx:         ctx,
+		cancel:      cancel,
 	}
 	r.nextID.Store(s.FirstID())
 	return r
@@ -136,8 +146,8 @@ func (r *Router) OnReplicaChanged(c raftgroup.StateChange) {
 	r.wake()
 }
 
-// OnHibernated drops the cached descriptor of a range whose idle replica hibernates. Ranges of Cairn's own keyspaces stay cached, because others are
-// found through them.
+// OnHibernated drops the cached descriptor of a range whose idle replica hibernates. Ranges of Cairn's own keyspaces
+// stay cached, because others are found through them.
 func (r *Router) OnHibernated(d *metapb.RangeDescriptor) {
 	if base.KeyspaceID(d.GetKeyspaceId()) >= base.KeyspaceDefault {
 		r.Forget(d)
@@ -162,11 +172,12 @@ func (r *Router) changes() <-chan struct{} {
 	return r.changed
 }
 
-// SinceCreation returns the microseconds since the creation of the cluster, by the wall clock. Revisions of sharded keyspaces are based on it.
+// SinceCreation returns the microseconds since the creation of the cluster, by the wall clock. Revisions of sharded
+// keyspaces are based on it.
 func (r *Router) SinceCreation() int64 { return r.cfg.UnixMicros() - r.cfg.CreatedMicros }
 
-// Write brings a command to the leader of the range that holds key, and returns its response when it is applied there. A transaction or a
-// deletion may have keys in other ranges too.
+// Write brings a command to the leader of the range that holds key, and returns its response when it is applied there.
+// A transaction or a deletion may have keys in other ranges too.
 func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	data, err := r.encode(cmd)
 	if err != nil {
@@ -178,7 +189,9 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		// This precedes the check of err, which may be a range's refusal of a command that needs several ranges.
 		if r.exceeds(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
-			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) { return txn.Write(x, cmd) })
+			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) {
+				return txn.Write(x, cmd)
+			})
 		}
 		if err != nil {
 			return nil, err
@@ -280,8 +293,9 @@ func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) 
 	return r.stream(to.node).call(ctx, to.id, kind, body, out)
 }
 
-// readHere serves a linearizable read from the local replica: at once if it holds a valid lease, and otherwise when it has applied all that was committed.
-// It waits for locks on its keys. If that takes too long, the read can be repeated elsewhere.
+// readHere serves a linearizable read from the local replica: at once if it holds a valid lease, and otherwise when it
+// has applied all that was committed. It waits for locks on its keys. If that takes too long, the read can be repeated
+// elsewhere.
 func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.Message) error {
 	err := r.readCaughtUp(ctx, id, req, out)
 	for {
@@ -289,7 +303,9 @@ func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.M
 		if !ok {
 			return err
 		}
-		if _, err := r.store.Wait(ctx, func(until base.Instant, done store.Done) { r.store.AwaitUnlocked(locked, until, done) }); err != nil {
+		if _, err := r.store.Wait(ctx, func(until base.Instant, done store.Done) {
+			r.store.AwaitUnlocked(locked, until, done)
+		}); err != nil {
 			return err
 		}
 		err = r.store.Read(id, req, out)

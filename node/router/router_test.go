@@ -80,11 +80,13 @@ func TestStaleDescriptorIsReplaced(t *testing.T) {
 	n := c.Nodes[2]
 	n.Learn(routertest.RangeOn(base.RangeDefault, 1, 3))
 	put(t, c, n, base.KeyspaceDefault, "a", "1")
-	n.Learn(routertest.RangeOn(base.RangeDefault, routertest.Generation+4, 3)) // newer than the index entry, and dropped as well
+	// newer than the index entry, and dropped as well
+	n.Learn(routertest.RangeOn(base.RangeDefault, routertest.Generation+4, 3))
 	expectValue(t, c, n, "a", "1")
 }
 
-// A node without a replica may know only a part of a range that was split since. It must not refuse a request because of keys in several ranges.
+// A node without a replica may know only a part of a range that was split since. It must not refuse a request because
+// of keys in several ranges.
 func TestNodeWithoutReplicaDoesNotRefuseKeys(t *testing.T) {
 	c := routertest.New(t, 3, nil)
 	for id := base.NodeID(2); id <= 3; id++ {
@@ -110,7 +112,8 @@ func TestDescriptorAfterSplit(t *testing.T) {
 		}
 	}
 	// An attempt must not write into a descriptor that the cache has.
-	if d := n.Where(base.KeyspaceMeta, []byte("a")).Range; d.GetRangeId() != before.RangeId || string(d.GetEnd()) != "k" {
+	if d := n.Where(base.KeyspaceMeta, []byte("a")).Range; d.GetRangeId() != before.RangeId ||
+		string(d.GetEnd()) != "k" {
 		t.Errorf("cached descriptor of %q = %v, want range %d up to %q", "a", d, before.RangeId, "k")
 	}
 }

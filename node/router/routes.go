@@ -23,7 +23,8 @@ type routes struct {
 	mu       sync.Mutex
 	cache    *route.Cache
 	subsumed map[base.RangeID]subsumedRange // ranges that were subsumed by others
-	terms    map[base.RangeID]uint64        // highest Raft terms reported by other nodes, for ranges without a local replica
+	// highest Raft terms reported by other nodes, for ranges without a local replica
+	terms map[base.RangeID]uint64
 }
 
 // subsumedRange is the keyspace and start key of a subsumed range.
@@ -33,7 +34,11 @@ type subsumedRange struct {
 }
 
 func newRoutes() *routes {
-	return &routes{cache: route.NewCache(base.DescriptorCache), subsumed: make(map[base.RangeID]subsumedRange), terms: make(map[base.RangeID]uint64)}
+	return &routes{
+		cache:    route.NewCache(base.DescriptorCache),
+		subsumed: make(map[base.RangeID]subsumedRange),
+		terms:    make(map[base.RangeID]uint64),
+	}
 }
 
 func (r *routes) find(ks base.KeyspaceID, key []byte) *metapb.RangeDescriptor {
@@ -49,7 +54,8 @@ func (r *routes) known(id base.RangeID) *metapb.RangeDescriptor {
 	return r.cache.ByID(id)
 }
 
-// replacement returns what to use for a range without a local replica: its cached descriptor, or that of the range that has subsumed it.
+// replacement returns what to use for a range without a local replica: its cached descriptor, or that of the range that
+// has subsumed it.
 func (r *routes) replacement(id base.RangeID) []*metapb.RangeDescriptor {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -137,7 +143,8 @@ func (r *routes) term(id base.RangeID, heard uint64) uint64 {
 	return r.terms[id]
 }
 
-// Term returns the Raft term of the keyspace's first range, as known by the local replica or, without one, as reported by other nodes; 0 if unknown.
+// Term returns the Raft term of the keyspace's first range, as known by the local replica or, without one, as reported
+// by other nodes; 0 if unknown.
 func (r *Router) Term(ks base.KeyspaceID) uint64 {
 	desc := r.routes.find(ks, nil)
 	if desc == nil {
@@ -157,7 +164,8 @@ func (r *Router) descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 	return r.runLookup(ctx, route.NewLookup(r.routes.cache, ks, key))
 }
 
-// refreshRoute refreshes a route in the background, because no node that it names leads the range. A newer descriptor wakes the waiting requests.
+// refreshRoute refreshes a route in the background, because no node that it names leads the range. A newer descriptor
+// wakes the waiting requests.
 func (r *Router) refreshRoute(d *metapb.RangeDescriptor, key []byte) {
 	r.start(func() {
 		ctx, cancel := context.WithTimeout(r.ctx, route.RefreshAfter)
@@ -211,14 +219,16 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 	}
 }
 
-// askRoot asks the other nodes for the descriptor of the root range. A node without a replica of it refuses with the descriptor that it knows.
+// askRoot asks the other nodes for the descriptor of the root range. A node without a replica of it refuses with the
+// descriptor that it knows.
 func (r *Router) askRoot(ctx context.Context) ([]*metapb.RangeDescriptor, error) {
 	for _, n := range r.nodes.Nodes() {
 		if base.NodeID(n.NodeId) == r.cfg.Node || liveness.IsFinal(n.State) {
 			continue
 		}
 		root := &metapb.RangeDescriptor{}
-		err := r.stream(base.NodeID(n.NodeId)).call(ctx, base.RangeRoot, rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, root)
+		err := r.stream(base.NodeID(n.NodeId)).call(ctx, base.RangeRoot,
+			rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, root)
 		var moved *base.RangeMoved
 		switch {
 		case err == nil:
@@ -232,7 +242,8 @@ func (r *Router) askRoot(ctx context.Context) ([]*metapb.RangeDescriptor, error)
 	return nil, &route.NoRange{Keyspace: base.KeyspaceRoot, Asked: 1} // no node responded: retryable
 }
 
-// readIndex reads an index entry from the range that holds it. It tries each node of the range once; the lookup handles errors.
+// readIndex reads an index entry from the range that holds it. It tries each node of the range once; the lookup handles
+// errors.
 func (r *Router) readIndex(ctx context.Context, q *route.IndexRead) ([]*metapb.RangeDescriptor, error) {
 	req := &pb.RangeRequest{Key: q.Start, RangeEnd: q.End, Limit: 1}
 	var last error
@@ -263,7 +274,8 @@ func (r *Router) readIndex(ctx context.Context, q *route.IndexRead) ([]*metapb.R
 	return nil, last
 }
 
-// Descriptor returns the descriptor of the range that holds a key, from a replica that has applied everything committed.
+// Descriptor returns the descriptor of the range that holds a key, from a replica that has applied everything
+// committed.
 func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
 	if ks < base.KeyspaceDefault && StaleAllowed(ctx) {
 		if d := r.routes.find(ks, key); d != nil {
@@ -272,14 +284,16 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 	}
 	var out *metapb.RangeDescriptor
 	err := r.each(ctx, ks, key, func(to target) error {
-		out = &metapb.RangeDescriptor{} // new for each attempt, because the previous one may be referenced by the cache or a replica
+		// new for each attempt, because the previous one may be referenced by the cache or a replica
+		out = &metapb.RangeDescriptor{}
 		if to.node == r.cfg.Node {
 			found, err := r.descriptorHere(ctx, to.id)
 			if err != nil {
 				return err
 			}
 			out = found.(*metapb.RangeDescriptor)
-		} else if err := r.stream(to.node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, out); err != nil {
+		} else if err := r.stream(to.node).call(ctx, to.id,
+			rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, out); err != nil {
 			return err
 		}
 		if !desc.Contains(out, ks, key) {
@@ -290,7 +304,8 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 	return out, err
 }
 
-// Splits reports whether the ranges of a keyspace may split. For a single keyspace it asks the first range, unless the conversion is known to be finished.
+// Splits reports whether the ranges of a keyspace may split. For a single keyspace it asks the first range, unless the
+// conversion is known to be finished.
 func (r *Router) Splits(ctx context.Context, ks base.KeyspaceID) (bool, error) {
 	if !ks.Single() {
 		return ks.Splits(), nil

@@ -136,9 +136,9 @@ func (s *servedStream) signal() {
 	}
 }
 
-// Drain ends the streams of other nodes' requests, as soon as all writes that came on them are answered. Call it after this node has handed its leaderships
-// over and before its connections close: the other nodes then send their requests elsewhere, and no write is left with an unknown outcome. Drain returns when
-// all streams have ended, or with ctx.
+// Drain ends the streams of other nodes' requests, as soon as all writes that came on them are answered. Call it after
+// this node has handed its leaderships over and before its connections close: the other nodes then send their requests
+// elsewhere, and no write is left with an unknown outcome. Drain returns when all streams have ended, or with ctx.
 func (r *Router) Drain(ctx context.Context) {
 	r.mu.Lock()
 	r.draining = true
@@ -190,7 +190,8 @@ func (s *servedStream) serve(q *rangepb.Request) {
 			done(nil, err)
 			return
 		}
-		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: q.Body}, until, done) // decoding has copied it out of the frame
+		// decoding has copied it out of the frame
+		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: q.Body}, until, done)
 	case rangepb.RequestKind_REQUEST_KIND_READ:
 		s.read(id, timeout, q, &pb.RangeRequest{}, &pb.RangeResponse{})
 	case rangepb.RequestKind_REQUEST_KIND_READ_TXN:
@@ -221,7 +222,11 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 		resp.Body, err = proto.Marshal(m)
 	}
 	if moved, ok := errors.AsType[*base.RangeMoved](err); ok {
-		err = &base.RangeMoved{Range: moved.Range, Descriptors: s.r.routes.withNeighbours(moved.Descriptors), Absent: moved.Absent}
+		err = &base.RangeMoved{
+			Range:       moved.Range,
+			Descriptors: s.r.routes.withNeighbours(moved.Descriptors),
+			Absent:      moved.Absent,
+		}
 	}
 	if err != nil {
 		resp.Body, resp.Error = nil, transport.EncodeError(err)
@@ -238,8 +243,11 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 	s.signal()
 }
 
-// async serves a request in a goroutine. The number of goroutines is limited by the number of requests of the other node's clients.
-func (s *servedStream) async(timeout time.Duration, done func(proto.Message, error), f func(context.Context) (proto.Message, error)) {
+// async serves a request in a goroutine. The number of goroutines is limited by the number of requests of the other
+// node's clients.
+func (s *servedStream) async(
+	timeout time.Duration, done func(proto.Message, error), f func(context.Context) (proto.Message, error),
+) {
 	started := s.r.start(func() {
 		ctx, cancel := context.WithTimeout(s.ctx, timeout)
 		defer cancel()
@@ -257,7 +265,9 @@ func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *rangepb.R
 		done(nil, unreadable(err))
 		return
 	}
-	s.async(timeout, done, func(ctx context.Context) (proto.Message, error) { return out, s.r.readHere(ctx, id, req, out) })
+	s.async(timeout, done, func(ctx context.Context) (proto.Message, error) {
+		return out, s.r.readHere(ctx, id, req, out)
+	})
 }
 
 func unreadable(err error) error {

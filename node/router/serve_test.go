@@ -27,16 +27,20 @@ func TestInvalidCommandsAreNotProposed(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	invalid := []byte{0xff, 0xff}
 	for name, body := range map[string][]byte{
-		"not a command":        invalid,
-		"empty":                nil,
-		"no body":              routertest.Encode(&kvpb.Command{NowMicros: 3}),
-		"unknown kind":         {0xfa, 0x7f, 0x00}, // field 2047
-		"put":                  routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Put{Put: invalid}}),
-		"delete":               routertest.Encode(&kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: invalid}}),
-		"transaction":          routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Txn{Txn: invalid}}),
-		"operation in a txn":   routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Txn{Txn: []byte{0x12, 0x02, 0x12, 0x05}}}),
-		"compaction":           routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: invalid}}),
-		"change of membership": routertest.Encode(&kvpb.Command{Body: &kvpb.Command_ChangeReplicas{ChangeReplicas: &kvpb.ChangeReplicas{ExpectedGeneration: 1}}}),
+		"not a command": invalid,
+		"empty":         nil,
+		"no body":       routertest.Encode(&kvpb.Command{NowMicros: 3}),
+		"unknown kind":  {0xfa, 0x7f, 0x00}, // field 2047
+		"put":           routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Put{Put: invalid}}),
+		"delete":        routertest.Encode(&kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: invalid}}),
+		"transaction":   routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Txn{Txn: invalid}}),
+		"operation in a txn": routertest.Encode(&kvpb.Command{
+			Body: &kvpb.Command_Txn{Txn: []byte{0x12, 0x02, 0x12, 0x05}},
+		}),
+		"compaction": routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: invalid}}),
+		"change of membership": routertest.Encode(&kvpb.Command{
+			Body: &kvpb.Command_ChangeReplicas{ChangeReplicas: &kvpb.ChangeReplicas{ExpectedGeneration: 1}},
+		}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			before := c.Nodes[1].Store.View(base.RangeDefault).AppliedIndex
@@ -59,11 +63,13 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 			t.Errorf("%s with an invalid body = %v, want InvalidArgument", kind, err)
 		}
 	}
-	if err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, 77, nil, &pb.RangeResponse{}); status.Code(err) != codes.Unimplemented {
+	if err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, 77, nil,
+		&pb.RangeResponse{}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("a request of unknown kind = %v, want Unimplemented", err)
 	}
 	var moved *base.RangeMoved
-	err := c.Nodes[2].Call(c.Context(), 1, 9999, propose, routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
+	err := c.Nodes[2].Call(c.Context(), 1, 9999, propose,
+		routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
 	if !errors.As(err, &moved) || !moved.Absent {
 		t.Errorf("a write to a range without a replica = %v, want a RangeMoved", err)
 	}
@@ -76,7 +82,12 @@ func FuzzRequests(f *testing.F) {
 	f.Add(routertest.Encode(&rangepb.RequestFrame{Requests: []*rangepb.Request{
 		{Id: 1, RangeId: id, Kind: propose, Body: routertest.Encode(routertest.Put("a", "1")), TimeoutMicros: 1000},
 		{Id: 1, RangeId: id, Kind: read, Body: routertest.Encode(&pb.RangeRequest{Key: []byte("a")})},
-		{Id: 1 << 63, RangeId: id, Kind: propose, Body: routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Txn{Txn: []byte{0x12, 0x02, 0x12, 0x00}}})},
+		{
+			Id:      1 << 63,
+			RangeId: id,
+			Kind:    propose,
+			Body:    routertest.Encode(&kvpb.Command{Body: &kvpb.Command_Txn{Txn: []byte{0x12, 0x02, 0x12, 0x00}}}),
+		},
 		{Kind: ping, TimeoutMicros: 1 << 63},
 	}}))
 	f.Add([]byte{0xff})
@@ -92,7 +103,8 @@ func FuzzRequests(f *testing.F) {
 				break
 			}
 		}
-		_, err = c.Nodes[1].Put(ctx, base.KeyspaceDefault, "z", "1") // a command that cannot be applied would have stopped the store
+		// A command that cannot be applied would have stopped the store.
+		_, err = c.Nodes[1].Put(ctx, base.KeyspaceDefault, "z", "1")
 		must(t, err)
 	})
 }
@@ -127,19 +139,26 @@ func (a *answering) Recv() ([]byte, error) {
 	return a.frame, nil
 }
 
-// FuzzResponses answers a write with arbitrary frames. The write must end, and without success unless the frame contains its response.
+// FuzzResponses answers a write with arbitrary frames. The write must end, and without success unless the frame
+// contains its response.
 func FuzzResponses(f *testing.F) {
 	c := routertest.New(f, 2, nil)
-	f.Add(routertest.Encode(&rangepb.ResponseFrame{Responses: []*rangepb.Response{{Id: 1, Body: routertest.Encode(&pb.PutResponse{})}}}))
-	f.Add(routertest.Encode(&rangepb.ResponseFrame{Responses: []*rangepb.Response{{Id: 1, Error: &rangepb.Error{Code: 99}}, {Id: 1}, {Id: 2}}}))
+	f.Add(routertest.Encode(&rangepb.ResponseFrame{
+		Responses: []*rangepb.Response{{Id: 1, Body: routertest.Encode(&pb.PutResponse{})}},
+	}))
+	f.Add(routertest.Encode(&rangepb.ResponseFrame{
+		Responses: []*rangepb.Response{{Id: 1, Error: &rangepb.Error{Code: 99}}, {Id: 1}, {Id: 2}},
+	}))
 	f.Add(routertest.Encode(&rangepb.ResponseFrame{Closing: true}))
 	f.Add([]byte{0xff})
 	f.Fuzz(func(t *testing.T, frame []byte) {
-		r := router.New(router.Config{Node: 2}, c.Nodes[2].Store, &answering{frame: frame, asked: make(chan struct{}, 1)}, nil)
+		r := router.New(router.Config{Node: 2}, c.Nodes[2].Store,
+			&answering{frame: frame, asked: make(chan struct{}, 1)}, nil)
 		defer r.Stop()
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
-		err := r.Call(ctx, 1, base.RangeDefault, propose, routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
+		err := r.Call(ctx, 1, base.RangeDefault, propose,
+			routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
 		if ctx.Err() != nil {
 			t.Error("the write did not end with its stream")
 		}

@@ -10,7 +10,8 @@ import (
 
 // startSpan starts the span of a request that another node has forwarded within a trace. endSpan must follow.
 func (s *servedStream) startSpan(q *rangepb.Request) {
-	_, span := s.r.cfg.Tracer.Serve(s.ctx, "store."+strings.ToLower(strings.TrimPrefix(q.Kind.String(), "REQUEST_KIND_")), q.Traceparent, "")
+	_, span := s.r.cfg.Tracer.Serve(s.ctx,
+		"store."+strings.ToLower(strings.TrimPrefix(q.Kind.String(), "REQUEST_KIND_")), q.Traceparent, "")
 	span.SetRange(base.RangeID(q.RangeId))
 	span.SetPeer(s.from)
 	s.spans.Store(q, span)

@@ -17,17 +17,20 @@ import (
 	"github.com/cairndb/cairn/node/tracing"
 )
 
-// Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers transactions whose coordinator has failed.
-// A client's request gets here from Router.write or Router.ReadTxn, which call coordinate if its keys lie in several ranges.
+// Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers
+// transactions whose coordinator has failed. A client's request gets here from Router.write or Router.ReadTxn, which
+// call coordinate if its keys lie in several ranges.
 
 // Detach deletes all keys of an ending lease at one revision, which it returns.
 func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.LeaseRecord) (revision int64, err error) {
 	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.Detach(x, lease) })
 }
 
-// exceeds reports whether a command must run as a transaction over several ranges, judging by the range of its first key, which may be nil.
+// exceeds reports whether a command must run as a transaction over several ranges, judging by the range of its first
+// key, which may be nil.
 func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
-	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && txn.Exceeds(cmd, first)
+	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault &&
+		txn.Exceeds(cmd, first)
 }
 
 // needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
@@ -39,8 +42,11 @@ func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refus
 	return several || r.mayBeBehind(ctx, ks, refusal)
 }
 
-// coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks behind.
-func coordinate[T any](ctx context.Context, r *Router, ks base.KeyspaceID, run func(txn.Executor) (T, error)) (none T, err error) {
+// coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks
+// behind.
+func coordinate[T any](
+	ctx context.Context, r *Router, ks base.KeyspaceID, run func(txn.Executor) (T, error),
+) (none T, err error) {
 	ctx, span := tracing.Start(ctx, "router.transaction")
 	defer func() { span.End(err) }()
 	x := &txnExecutor{r: r, ks: ks, client: ctx}
@@ -99,7 +105,8 @@ func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 	var queue target
 	if p := all[0]; p.Command.GetTxnPrepare().GetInOrder() {
-		queue, _ = x.r.next(x.client, newRequest(x.ks, p.Key)) // after an error, txnActive does not count this round as queued
+		// After an error, txnActive does not count this round as queued.
+		queue, _ = x.r.next(x.client, newRequest(x.ks, p.Key))
 	}
 	x.mu.Lock()
 	x.roundBegan, x.queuesAt = x.r.store.Now(), queue.node
@@ -143,8 +150,8 @@ func (x *txnExecutor) BeginCommit() error {
 	return err
 }
 
-// txnActive reports whether this node coordinates an attempt that makes progress, or waits for its turn at a node that answers. One that waits for anything
-// else, such as a range without a leader, should not keep its locks.
+// txnActive reports whether this node coordinates an attempt that makes progress, or waits for its turn at a node that
+// answers. One that waits for anything else, such as a range without a leader, should not keep its locks.
 func (r *Router) txnActive(id *kvpb.TxnID) bool {
 	found, ok := r.attempts.Load(id.Seq)
 	if !ok {
@@ -184,7 +191,8 @@ func (r *Router) askTxnActive(id *kvpb.TxnID) (bool, error) {
 	return active.Value, err
 }
 
-// recoverTxn finishes an overdue transaction, unless its coordinator is active. Only progress depends on that answer: recovery is safe at any time.
+// recoverTxn finishes an overdue transaction, unless its coordinator is active. Only progress depends on that answer:
+// recovery is safe at any time.
 func (r *Router) recoverTxn(u txn.Unfinished) {
 	if u.Intent != nil {
 		if active, err := r.askTxnActive(u.Intent.Id); err != nil {
@@ -198,7 +206,8 @@ func (r *Router) recoverTxn(u txn.Unfinished) {
 	}
 }
 
-// recoverTxns finishes the overdue transactions of the ranges led here, until the router stops. It sleeps while the store has no unfinished ones.
+// recoverTxns finishes the overdue transactions of the ranges led here, until the router stops. It sleeps while the
+// store has no unfinished ones.
 func (r *Router) recoverTxns() {
 	start := func(u txn.Unfinished, done func()) {
 		r.start(func() {

@@ -27,12 +27,20 @@ import (
 
 // The tests in this file run on a simulated clock, so their times do not depend on the machine.
 
-// newSlowCluster returns a cluster with the ranges of the keys "0", "1", … on nodes 1 and 2. Nodes 3 and 4 have no range.
+// newSlowCluster returns a cluster with the ranges of the keys "0", "1", … on nodes 1 and 2. Nodes 3 and 4 have no
+// range.
 func newSlowCluster(t *testing.T, ranges int) (c *routertest.Cluster, keys []string) {
 	c = routertest.New(t, 4, nil)
 	for i := range ranges {
-		d := &metapb.RangeDescriptor{RangeId: uint64(routertest.ShardedRange) + uint64(i), KeyspaceId: uint64(sharded), Generation: 1, NextReplicaId: 2}
-		d.Replicas = []*metapb.Replica{{ReplicaId: 1, NodeId: uint64(1 + i%2), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}
+		d := &metapb.RangeDescriptor{
+			RangeId:       uint64(routertest.ShardedRange) + uint64(i),
+			KeyspaceId:    uint64(sharded),
+			Generation:    1,
+			NextReplicaId: 2,
+		}
+		d.Replicas = []*metapb.Replica{
+			{ReplicaId: 1, NodeId: uint64(1 + i%2), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER},
+		}
 		if i > 0 {
 			d.Start = []byte{'0' + byte(i)}
 		}
@@ -45,7 +53,8 @@ func newSlowCluster(t *testing.T, ranges int) (c *routertest.Cluster, keys []str
 	return c, keys
 }
 
-// delayCommands delays the commands of nodes 3 and 4. The function that it returns counts the attempts of the transaction that puts a value.
+// delayCommands delays the commands of nodes 3 and 4. The function that it returns counts the attempts of the
+// transaction that puts a value.
 func delayCommands(c *routertest.Cluster, delay time.Duration) (attempts func(value string) int) {
 	var values sync.Map // by attempt
 	c.Intercept(func(m routertest.Message) routertest.Fate {
@@ -90,8 +99,8 @@ func TestReadOfSeveralRangesOverSlowLink(t *testing.T) {
 	})
 }
 
-// Under contention a transaction holds its first ranges for longer than txn.Patience. Recovery must not abort it for that, and it must keep its place in
-// each queue.
+// Under contention a transaction holds its first ranges for longer than txn.Patience. Recovery must not abort it for
+// that, and it must keep its place in each queue.
 func TestSlowContendedTxnsSucceed(t *testing.T) {
 	const clients, each = 16, 3
 	for _, test := range []struct {
@@ -112,9 +121,12 @@ func TestSlowContendedTxnsSucceed(t *testing.T) {
 						for n := range each {
 							random.Shuffle(len(keys), func(i, j int) { keys[i], keys[j] = keys[j], keys[i] })
 							value, began := fmt.Sprint(i, n), time.Now()
-							_, err := transact(c.Context(), c.Nodes[base.NodeID(3+i%2)], putAll(value, keys[:test.touched]...))
-							if took, tried := time.Since(began), attempts(value); err != nil || took > test.longest || tried > 2 {
-								t.Errorf("got %v after %s and %d attempts; want success within %s and 2 attempts", err, took, tried, test.longest)
+							_, err := transact(c.Context(), c.Nodes[base.NodeID(3+i%2)],
+								putAll(value, keys[:test.touched]...))
+							if took, tried := time.Since(began), attempts(value); err != nil ||
+								took > test.longest || tried > 2 {
+								t.Errorf("got %v after %s and %d attempts; want success within %s and 2 attempts",
+									err, took, tried, test.longest)
 							}
 						}
 					})
@@ -149,7 +161,8 @@ func TestQueueOfFailedCoordinator(t *testing.T) {
 	})
 }
 
-// A transaction that waits for a silent range does not keep the other ranges locked. It succeeds when the range is back, and leaves nothing behind.
+// A transaction that waits for a silent range does not keep the other ranges locked. It succeeds when the range is
+// back, and leaves nothing behind.
 func TestTxnWithSilentRange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, coordinator := newTxnCluster(t)
@@ -187,14 +200,17 @@ func TestTxnWithUnreachableRange(t *testing.T) {
 		c.Disconnect(3)
 		began := time.Now()
 		_, err := transact(c.Context(), coordinator, putAll("x", "0a", "2a"))
-		if _, ok := errors.AsType[*base.NotLeader](err); !ok || isAmbiguous(err) || time.Since(began) >= base.RequestTimeout {
-			t.Errorf("got %v after %s, want a certain *base.NotLeader within %s", err, time.Since(began), base.RequestTimeout)
+		if _, ok := errors.AsType[*base.NotLeader](err); !ok || isAmbiguous(err) ||
+			time.Since(began) >= base.RequestTimeout {
+			t.Errorf("got %v after %s, want a certain *base.NotLeader within %s",
+				err, time.Since(began), base.RequestTimeout)
 		}
 		awaitFinished(c)
 	})
 }
 
-// The coordinator falls silent before each of its seven commands. The ranges then finish the transaction alone, within a second, and all in the same way.
+// The coordinator falls silent before each of its seven commands. The ranges then finish the transaction alone, within
+// a second, and all in the same way.
 func TestCoordinatorFailsAtEveryStep(t *testing.T) {
 	for step := range 7 {
 		t.Run(strconv.Itoa(step), func(t *testing.T) {

@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/node/router/routertest"
 )
 
-// newTxnCluster returns a cluster with the ranges of "0", "1" and "2" on three nodes, and a fourth node without a range.
+// newTxnCluster returns a cluster with the ranges of "0", "1" and "2" on three nodes, and a fourth node without a
+// range.
 func newTxnCluster(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	c := routertest.New(t, 4, nil)
 	c.Shard(3)
@@ -29,7 +30,9 @@ func newTxnCluster(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 }
 
 func putOp(key, value string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}},
+	}
 }
 
 func readOp(req *pb.RangeRequest) *pb.RequestOp {
@@ -45,7 +48,9 @@ func putAll(value string, keys ...string) *pb.TxnRequest {
 }
 
 func transact(ctx context.Context, n *routertest.Node, req *pb.TxnRequest) (*pb.TxnResponse, error) {
-	m, err := n.Write(ctx, sharded, eval.FirstKey(req), &kvpb.Command{Body: &kvpb.Command_Txn{Txn: routertest.Encode(req)}})
+	m, err := n.Write(ctx, sharded, eval.FirstKey(req), &kvpb.Command{
+		Body: &kvpb.Command_Txn{Txn: routertest.Encode(req)},
+	})
 	resp, _ := m.(*pb.TxnResponse)
 	return resp, err
 }
@@ -84,7 +89,8 @@ func isAmbiguous(err error) bool {
 	return ok
 }
 
-// All writes of a transaction have one revision, and later ones in its ranges a higher one, although the clocks differ by hours.
+// All writes of a transaction have one revision, and later ones in its ranges a higher one, although the clocks differ
+// by hours.
 func TestTxnHasOneRevision(t *testing.T) {
 	c, coordinator := newTxnCluster(t)
 	c.Nodes[2].ClockSkew.Store(time.Hour.Microseconds())
@@ -93,7 +99,11 @@ func TestTxnHasOneRevision(t *testing.T) {
 	must(t, err)
 	revision := resp.Header.Revision
 	for at, want := range map[int64]string{revision - 1: "[old]", revision: "[x x x]"} {
-		then, err := c.Nodes[2].Range(c.Context(), sharded, &pb.RangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, Revision: at})
+		then, err := c.Nodes[2].Range(c.Context(), sharded, &pb.RangeRequest{
+			Key:      all.Key,
+			RangeEnd: all.RangeEnd,
+			Revision: at,
+		})
 		must(t, err)
 		var got []string
 		for _, kv := range then.Kvs {
@@ -104,7 +114,8 @@ func TestTxnHasOneRevision(t *testing.T) {
 		}
 	}
 	if after := put(t, c, c.Nodes[3], sharded, "2b", "y"); before >= revision || revision >= after {
-		t.Errorf("revisions of a put, a transaction and a put = %d, %d, %d; want ascending ones", before, revision, after)
+		t.Errorf("revisions of a put, a transaction and a put = %d, %d, %d; want ascending ones",
+			before, revision, after)
 	}
 }
 
@@ -114,9 +125,12 @@ func TestDeletionOverRanges(t *testing.T) {
 		put(t, c, coordinator, sharded, key, key)
 	}
 	req := &pb.DeleteRangeRequest{Key: []byte("0b"), RangeEnd: []byte("2b"), PrevKv: true}
-	m, err := coordinator.Write(c.Context(), sharded, req.Key, &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: routertest.Encode(req)}})
+	m, err := coordinator.Write(c.Context(), sharded, req.Key, &kvpb.Command{
+		Body: &kvpb.Command_DeleteRange{DeleteRange: routertest.Encode(req)},
+	})
 	must(t, err)
-	if resp := m.(*pb.DeleteRangeResponse); resp.Deleted != 3 || len(resp.PrevKvs) != 3 || values(t, c, coordinator) != "0a2b" {
+	if resp := m.(*pb.DeleteRangeResponse); resp.Deleted != 3 || len(resp.PrevKvs) != 3 ||
+		values(t, c, coordinator) != "0a2b" {
 		t.Errorf("response = %v, values = %s; want three deleted keys, and 0a2b", resp, values(t, c, coordinator))
 	}
 }
@@ -126,7 +140,9 @@ func TestTxnReadsAtRevisionOfOtherRange(t *testing.T) {
 	c, coordinator := newTxnCluster(t)
 	put(t, c, coordinator, sharded, "2a", "old")
 	at := put(t, c, coordinator, sharded, "0a", "later")
-	resp, err := coordinator.ReadTxn(c.Context(), sharded, &pb.TxnRequest{Success: []*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("2a"), Revision: at})}})
+	resp, err := coordinator.ReadTxn(c.Context(), sharded, &pb.TxnRequest{
+		Success: []*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("2a"), Revision: at})},
+	})
 	if err != nil || resp.Responses[0].GetResponseRange().Count != 1 {
 		t.Errorf("ReadTxn() = %v, %v; want the key", resp, err)
 	}
@@ -145,8 +161,13 @@ func TestTxnOverTooManyRangesIsRefused(t *testing.T) {
 	c, coordinator := newTxnCluster(t)
 	for i := range 10_000 {
 		coordinator.Learn(&metapb.RangeDescriptor{
-			RangeId: uint64(1000 + i), KeyspaceId: uint64(sharded), Generation: 2, Start: fmt.Appendf(nil, "2%05d", i), End: fmt.Appendf(nil, "2%05d", i+1),
-			Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 3, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}, NextReplicaId: 2,
+			RangeId:       uint64(1000 + i),
+			KeyspaceId:    uint64(sharded),
+			Generation:    2,
+			Start:         fmt.Appendf(nil, "2%05d", i),
+			End:           fmt.Appendf(nil, "2%05d", i+1),
+			Replicas:      []*metapb.Replica{{ReplicaId: 1, NodeId: 3, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}},
+			NextReplicaId: 2,
 		})
 	}
 	before := c.Requests(propose)
@@ -158,7 +179,8 @@ func TestTxnOverTooManyRangesIsRefused(t *testing.T) {
 	}
 }
 
-// Transactions that name the same ranges in opposite orders all end, and neither they nor readers nor writers of a single key starve or see half of one.
+// Transactions that name the same ranges in opposite orders all end, and neither they nor readers nor writers of a
+// single key starve or see half of one.
 func TestContendedTxnsMakeProgress(t *testing.T) {
 	c, _ := newTxnCluster(t)
 	orders := [][]string{{"0a", "1a", "2a"}, {"2a", "1a", "0a"}, {"2b", "1b"}, {"0c", "2c"}}
@@ -170,7 +192,8 @@ func TestContendedTxnsMakeProgress(t *testing.T) {
 	for i := range 2 * len(orders) {
 		wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
-				if _, err := transact(ctx, c.Nodes[base.NodeID(1+i%4)], putAll(fmt.Sprint(i, n), orders[i/2]...)); err == nil {
+				if _, err := transact(ctx, c.Nodes[base.NodeID(1+i%4)],
+					putAll(fmt.Sprint(i, n), orders[i/2]...)); err == nil {
 					done[i/2].Add(1)
 				}
 			}
@@ -200,10 +223,19 @@ func TestContendedTxnsMakeProgress(t *testing.T) {
 func TestOnlyLockedKeysWait(t *testing.T) {
 	c, n := newTxnCluster(t)
 	id, start := &kvpb.TxnID{Node: 9, Seq: 1}, []byte("1")
-	part := &pb.TxnRequest{Success: []*pb.RequestOp{putOp("1written", "new"), readOp(&pb.RangeRequest{Key: []byte("1read")})}}
-	m, err := n.Write(c.Context(), sharded, start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: &kvpb.TxnPrepare{
-		Id: id, Anchor: start, Start: start, End: []byte("2"), Part: routertest.Encode(part), PatienceMicros: time.Hour.Microseconds(),
-	}}})
+	part := &pb.TxnRequest{
+		Success: []*pb.RequestOp{putOp("1written", "new"), readOp(&pb.RangeRequest{Key: []byte("1read")})},
+	}
+	m, err := n.Write(c.Context(), sharded, start, &kvpb.Command{
+		Body: &kvpb.Command_TxnPrepare{TxnPrepare: &kvpb.TxnPrepare{
+			Id:             id,
+			Anchor:         start,
+			Start:          start,
+			End:            []byte("2"),
+			Part:           routertest.Encode(part),
+			PatienceMicros: time.Hour.Microseconds(),
+		}},
+	})
 	must(t, err)
 	ceiling := m.(*kvpb.TxnPrepareResponse).Ceiling
 	if revision := put(t, c, n, sharded, "1other", "x"); revision >= ceiling {
@@ -227,32 +259,48 @@ func TestOnlyLockedKeysWait(t *testing.T) {
 	})
 	c.Until("both requests are sent", func() bool { return c.Requests(propose, read) >= before+2 })
 	put(t, c, n, sharded, "1other", "behind them")
-	_, err = n.Write(c.Context(), sharded, start, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{
-		Id: id, Key: start, Outcome: &kvpb.TxnOutcome{Revision: ceiling, Ops: []uint32{0}},
-	}}})
+	_, err = n.Write(c.Context(), sharded, start, &kvpb.Command{
+		Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{
+			Id: id, Key: start, Outcome: &kvpb.TxnOutcome{Revision: ceiling, Ops: []uint32{0}},
+		}},
+	})
 	must(t, err)
 	wg.Wait()
 }
 
-// A transaction has committed in its anchor range. A read of other ranges must have it too, although none of them has reached its revision.
+// A transaction has committed in its anchor range. A read of other ranges must have it too, although none of them has
+// reached its revision.
 func TestReadOverRangesWaitsForIntent(t *testing.T) {
 	c, n := newTxnCluster(t)
 	id, anchor, other := &kvpb.TxnID{Node: 9, Seq: 1}, []byte("0"), []byte("1")
 	outcome := &kvpb.TxnOutcome{Ops: []uint32{0}}
 	for _, p := range []*kvpb.TxnPrepare{
-		{Start: anchor, End: other, Part: routertest.Encode(putAll("x", "0a")), PatienceMicros: time.Hour.Microseconds()},
-		{Start: other, End: []byte("2"), Part: routertest.Encode(putAll("x", "1a")), PatienceMicros: time.Hour.Microseconds()},
+		{
+			Start:          anchor,
+			End:            other,
+			Part:           routertest.Encode(putAll("x", "0a")),
+			PatienceMicros: time.Hour.Microseconds(),
+		},
+		{
+			Start:          other,
+			End:            []byte("2"),
+			Part:           routertest.Encode(putAll("x", "1a")),
+			PatienceMicros: time.Hour.Microseconds(),
+		},
 	} {
 		p.Id, p.Anchor = id, anchor
 		m, err := n.Write(c.Context(), sharded, p.Start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: p}})
 		must(t, err)
 		outcome.Revision = max(outcome.Revision, m.(*kvpb.TxnPrepareResponse).Ceiling)
 	}
-	_, err := n.Write(c.Context(), sharded, anchor, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{
-		Id: id, Key: anchor, Outcome: outcome, Others: [][]byte{other},
-	}}})
+	_, err := n.Write(c.Context(), sharded, anchor, &kvpb.Command{
+		Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{
+			Id: id, Key: anchor, Outcome: outcome, Others: [][]byte{other},
+		}},
+	})
 	must(t, err)
-	resp, err := n.Range(c.Context(), sharded, &pb.RangeRequest{Key: other, RangeEnd: []byte("3")}) // until the record is recovered
+	// Until the record is recovered.
+	resp, err := n.Range(c.Context(), sharded, &pb.RangeRequest{Key: other, RangeEnd: []byte("3")})
 	if err != nil || len(resp.Kvs) != 1 {
 		t.Errorf("Range() = %v, %v; want the transaction's key", resp, err)
 	}
@@ -279,7 +327,8 @@ func TestClientLeavesBeforeCommit(t *testing.T) {
 		}
 		return routertest.Deliver
 	})
-	if _, err := transact(ctx, coordinator, putAll("x", "0a", "2a")); !errors.Is(err, context.Canceled) || isAmbiguous(err) {
+	if _, err := transact(ctx, coordinator, putAll("x", "0a", "2a")); !errors.Is(err, context.Canceled) ||
+		isAmbiguous(err) {
 		t.Errorf("got %v, want a certain %v", err, context.Canceled)
 	}
 	if got := values(t, c, c.Nodes[1]); got != "" {

@@ -60,8 +60,8 @@ func connOf(ctx context.Context) *accepted {
 	return &accepted{}
 }
 
-// doorway holds accepted connections until their server takes them. It implements the server side of credentials.TransportCredentials, so that gRPC
-// gets the socket itself and can set its options.
+// doorway holds accepted connections until their server takes them. It implements the server side of
+// credentials.TransportCredentials, so that gRPC gets the socket itself and can set its options.
 type doorway struct {
 	credentials.TransportCredentials
 	acceptor Acceptor // nil: all connections are plain
@@ -76,7 +76,8 @@ func newDoorway(a Acceptor, logger *slog.Logger) doorway {
 	return doorway{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(logger)}
 }
 
-// accept verifies the caller of a connection that starts with the given protocol. It returns what to hand to a server, and the protocol for choosing that.
+// accept verifies the caller of a connection that starts with the given protocol. It returns what to hand to a server,
+// and the protocol for choosing that.
 func (d doorway) accept(
 	ctx context.Context, raw net.Conn, slot *openfiles.Slot, first protocol,
 ) (handed net.Conn, _ protocol, err error) {
@@ -126,7 +127,8 @@ func (d doorway) origin(raw net.Conn) (host string, node bool) {
 func refuseHTTP(c net.Conn) {
 	const body = "this node requires TLS: use https://\n"
 	_ = c.SetDeadline(time.Now().Add(refusalTimeout)) // errors only cost the client the explanation
-	_, _ = fmt.Fprintf(c, "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
+	_, _ = fmt.Fprintf(c, "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s",
+		len(body), body)
 	_, _ = io.CopyN(io.Discard, c, httpHeaderBytes) // closing a socket with unread data would reset the connection
 }
 

@@ -78,7 +78,8 @@ type silentConn struct {
 func (c silentConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, c.host)} }
 func (c silentConn) Close() error         { return nil }
 
-// secureAcceptor stands for a secure node. The servers of FuzzAnonymous get their connections directly, so that all callers are anonymous.
+// secureAcceptor stands for a secure node. The servers of FuzzAnonymous get their connections directly, so that all
+// callers are anonymous.
 type secureAcceptor struct{ Acceptor }
 
 func (secureAcceptor) Security() clusterpb.Security { return clusterpb.Security_SECURITY_TLS }
@@ -96,8 +97,11 @@ func FuzzAnonymous(f *testing.F) {
 	go func() { _ = s.Server.Serve(s.web.inner) }()
 	f.Cleanup(s.Stop)
 
-	for _, path := range []string{"/v3/kv/put", "/v3beta/kv/range", "/health/../v3/kv/put", "//v3/kv/put", "/version%2f..%2fv3/kv/put"} {
-		f.Add([]byte("POST " + path + " HTTP/1.1\r\nHost: db\r\nAuthorization: Bearer a.b\r\nContent-Length: 14\r\n\r\n" + `{"key":"aw=="}`))
+	for _, path := range []string{
+		"/v3/kv/put", "/v3beta/kv/range", "/health/../v3/kv/put", "//v3/kv/put", "/version%2f..%2fv3/kv/put",
+	} {
+		f.Add([]byte("POST " + path +
+			" HTTP/1.1\r\nHost: db\r\nAuthorization: Bearer a.b\r\nContent-Length: 14\r\n\r\n" + `{"key":"aw=="}`))
 	}
 	f.Add(grpcCall(pb.KV_Put_FullMethodName, "\x0a\x01k"))
 	f.Add(grpcCall(pb.KV_Range_FullMethodName, "\x0a\x01k"))
@@ -122,7 +126,13 @@ func FuzzAnonymous(f *testing.F) {
 func grpcCall(method, message string) []byte {
 	var block bytes.Buffer
 	fields := hpack.NewEncoder(&block)
-	for _, h := range [][2]string{{":method", "POST"}, {":scheme", "https"}, {":path", method}, {":authority", "db"}, {"content-type", "application/grpc"}} {
+	for _, h := range [][2]string{
+		{":method", "POST"},
+		{":scheme", "https"},
+		{":path", method},
+		{":authority", "db"},
+		{"content-type", "application/grpc"},
+	} {
 		_ = fields.WriteField(hpack.HeaderField{Name: h[0], Value: h[1]}) // a buffer does not fail
 	}
 	out := bytes.NewBufferString(http2.ClientPreface)

@@ -20,10 +20,12 @@ import (
 	"github.com/cairndb/cairn/node/router"
 )
 
-// openMethod reports whether a node answers method before it has joined a cluster: identity, health, and the calls to form one.
+// openMethod reports whether a node answers method before it has joined a cluster: identity, health, and the calls to
+// form one.
 func openMethod(method string) bool {
 	switch method {
-	case clusterpb.Cluster_Identity_FullMethodName, clusterpb.Cluster_Init_FullMethodName, clusterpb.Cluster_Consent_FullMethodName:
+	case clusterpb.Cluster_Identity_FullMethodName, clusterpb.Cluster_Init_FullMethodName,
+		clusterpb.Cluster_Consent_FullMethodName:
 		return true
 	}
 	return strings.HasPrefix(method, "/grpc.health.v1.Health/") || strings.HasPrefix(method, "/grpc.reflection.")
@@ -39,10 +41,12 @@ func unbounded(method string) bool {
 	return method == pb.Maintenance_Defragment_FullMethodName || method == pb.Maintenance_HashKV_FullMethodName
 }
 
-// manyRanges reports whether a request may visit all ranges of a keyspace, one after the other. The router limits the time of each.
+// manyRanges reports whether a request may visit all ranges of a keyspace, one after the other. The router limits the
+// time of each.
 func manyRanges(method string) bool {
 	switch method {
-	case pb.KV_Range_FullMethodName, pb.KV_Compact_FullMethodName, pb.Lease_LeaseLeases_FullMethodName, pb.Lease_LeaseTimeToLive_FullMethodName:
+	case pb.KV_Range_FullMethodName, pb.KV_Compact_FullMethodName,
+		pb.Lease_LeaseLeases_FullMethodName, pb.Lease_LeaseTimeToLive_FullMethodName:
 		return true
 	}
 	return false
@@ -54,15 +58,15 @@ func usesLockQueue(method string) bool {
 		strings.HasPrefix(method, "/"+electionpb.Election_ServiceDesc.ServiceName+"/")
 }
 
-// waitsForClients reports whether a method may wait for other clients without a limit. A stopping server does not drain such calls, but ends them with the
-// streams.
+// waitsForClients reports whether a method may wait for other clients without a limit. A stopping server does not drain
+// such calls, but ends them with the streams.
 func waitsForClients(method string) bool {
 	return method == lockpb.Lock_Lock_FullMethodName || method == electionpb.Election_Campaign_FullMethodName
 }
 
-// awaitService rejects calls that need a member of a cluster if this node is none, and client requests while the node may not serve. Requests to a node that
-// has just started wait for a moment: clients reconnect before the cluster has recorded the start. Requests of Cairn's own client fail at once, because
-// it tries another node.
+// awaitService rejects calls that need a member of a cluster if this node is none, and client requests while the node
+// may not serve. Requests to a node that has just started wait for a moment: clients reconnect before the cluster has
+// recorded the start. Requests of Cairn's own client fail at once, because it tries another node.
 func (s *Server) awaitService(ctx context.Context, method string) error {
 	if openMethod(method) {
 		return nil
@@ -94,8 +98,9 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	return err
 }
 
-// awaitMember returns nil once the node is in a cluster. Requests of clients and operators wait up to joinWait for a node that is joining. Other
-// nodes, which retry, and Cairn's own client, which tries the next node, get the error at once.
+// awaitMember returns nil once the node is in a cluster. Requests of clients and operators wait up to joinWait for a
+// node that is joining. Other nodes, which retry, and Cairn's own client, which tries the next node, get the error at
+// once.
 func (s *Server) awaitMember(ctx context.Context, method string) error {
 	_, _, own := routeHint(ctx)
 	patience := joinWait
@@ -123,12 +128,14 @@ func operatorMethod(method string) bool {
 		method == clusterpb.Cluster_ListShards_FullMethodName || method == clusterpb.Cluster_ListEvents_FullMethodName
 }
 
-// fencedMethod reports whether a node must reject method while it may not serve: everything that reads or changes data for clients. The node still
-// reports its status, lets others join and announce themselves, and receives frames.
+// fencedMethod reports whether a node must reject method while it may not serve: everything that reads or changes data
+// for clients. The node still reports its status, lets others join and announce themselves, and receives frames.
 func fencedMethod(method string) bool {
 	switch method {
-	case clusterpb.Cluster_Join_FullMethodName, clusterpb.Cluster_Announce_FullMethodName, clusterpb.Cluster_Status_FullMethodName, clusterpb.Cluster_NodeStatus_FullMethodName,
-		clusterpb.Cluster_ListNodes_FullMethodName, clusterpb.Cluster_ListShards_FullMethodName, clusterpb.Cluster_ListEvents_FullMethodName,
+	case clusterpb.Cluster_Join_FullMethodName, clusterpb.Cluster_Announce_FullMethodName,
+		clusterpb.Cluster_Status_FullMethodName, clusterpb.Cluster_NodeStatus_FullMethodName,
+		clusterpb.Cluster_ListNodes_FullMethodName, clusterpb.Cluster_ListShards_FullMethodName,
+		clusterpb.Cluster_ListEvents_FullMethodName,
 		clusterpb.Cluster_WatchConfig_FullMethodName, clusterpb.Cluster_Bundle_FullMethodName:
 		return false
 	}
@@ -140,7 +147,9 @@ func fencedMethod(method string) bool {
 }
 
 // unary counts every unary call, and answers it.
-func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *Server) unary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	c := s.counts.start(info.FullMethod)
 	answer := (*Server).answer
 	if s.isTraced(ctx, info.FullMethod) {
@@ -152,7 +161,9 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 }
 
 // answer admits a unary call, and translates its error.
-func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *Server) answer(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	if waitsForClients(info.FullMethod) {
 		var end func()
 		ctx, end = s.untilEnding(ctx)
@@ -230,13 +241,15 @@ func (s *Server) limit(ctx context.Context, method string, req any, handler grpc
 // timedOut returns errServerTimeout if that caused err. Ambiguous errors stay ambiguous.
 func timedOut(ctx context.Context, err error) error {
 	var ambiguous *base.Ambiguous
-	if errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &ambiguous) && context.Cause(ctx) == errServerTimeout {
+	if errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &ambiguous) &&
+		context.Cause(ctx) == errServerTimeout {
 		return errServerTimeout
 	}
 	return err
 }
 
-// stream is like unary, for streams, which have no time-out. A range stream is drained like a unary call; other streams last until one side ends them.
+// stream is like unary, for streams, which have no time-out. A range stream is drained like a unary call; other streams
+// last until one side ends them.
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	c := s.counts.start(info.FullMethod)
 	err := s.answerStream(srv, ss, info, handler)
@@ -244,7 +257,9 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 	return err
 }
 
-func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
+func (s *Server) answerStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) (err error) {
 	pass, err := s.authorize(ss.Context(), info.FullMethod, nil)
 	if err != nil {
 		return notAdmitted(ss.Context(), info.FullMethod, err)
@@ -262,7 +277,9 @@ func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 	return err
 }
 
-func (s *Server) handleStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+func (s *Server) handleStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	ctx := ss.Context()
 	if info.FullMethod == pb.Watch_Watch_FullMethodName {
 		return ToStatus(handler(srv, ss)) // handles the end of the server itself

@@ -36,12 +36,14 @@ func (s *authService) change(ctx context.Context, edit func(auth.Realm) error) (
 	return s.services.fillHeader(ks, nil), s.services.node().Users.Change(ctx, ks, edit)
 }
 
-// Authenticate returns a token for the request's keyspace. A missing keyspace is a wrong password to an anonymous caller.
+// Authenticate returns a token for the request's keyspace. A missing keyspace is a wrong password to an anonymous
+// caller.
 func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	pass := passOf(ctx)
 	name := s.services.keyspaceName(ctx)
 	ks, err := s.services.findKeyspace(ctx, name)
-	missing := errors.As(err, new(*base.NoKeyspace)) || status.Code(err) == codes.FailedPrecondition // the latter: a shard group
+	// The latter: a shard group.
+	missing := errors.As(err, new(*base.NoKeyspace)) || status.Code(err) == codes.FailedPrecondition
 	if err != nil && (pass.Caller.Kind != caller.Anonymous || !missing) {
 		return nil, err
 	}
@@ -55,10 +57,15 @@ func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequ
 // AuthStatus reports whether roles apply to the caller. As in etcd, the revision starts at 1.
 func (s *authService) AuthStatus(ctx context.Context, _ *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
 	r, h, err := s.read(ctx)
-	return &pb.AuthStatusResponse{Header: h, Enabled: auth.Enabled(r.Realm, passOf(ctx).Caller), AuthRevision: 1 + r.GetChanges()}, err
+	return &pb.AuthStatusResponse{
+		Header:       h,
+		Enabled:      auth.Enabled(r.Realm, passOf(ctx).Caller),
+		AuthRevision: 1 + r.GetChanges(),
+	}, err
 }
 
-// AuthEnable makes roles apply to all callers. As in etcd it needs the user root, unless the caller has a certificate and so cannot lock itself out.
+// AuthEnable makes roles apply to all callers. As in etcd it needs the user root, unless the caller has a certificate
+// and so cannot lock itself out.
 func (s *authService) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*pb.AuthEnableResponse, error) {
 	h, err := s.change(ctx, func(r auth.Realm) error {
 		r.Enabled = new(true)
@@ -70,8 +77,8 @@ func (s *authService) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (
 	return &pb.AuthEnableResponse{Header: h}, err
 }
 
-// AuthDisable makes every authenticated caller root of the keyspace. On a plain connection it only undoes AuthEnable, so that the keyspace is
-// protected once the cluster is secured.
+// AuthDisable makes every authenticated caller root of the keyspace. On a plain connection it only undoes AuthEnable,
+// so that the keyspace is protected once the cluster is secured.
 func (s *authService) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
 	who := passOf(ctx).Caller
 	h, err := s.change(ctx, func(r auth.Realm) error {
@@ -98,8 +105,11 @@ func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (
 	return &pb.AuthUserAddResponse{Header: h}, err
 }
 
-// UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives one to a user that has none.
-func (s *authService) UserChangePassword(ctx context.Context, req *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
+// UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives one to
+// a user that has none.
+func (s *authService) UserChangePassword(
+	ctx context.Context, req *pb.AuthUserChangePasswordRequest,
+) (*pb.AuthUserChangePasswordResponse, error) {
 	password, err := s.services.Guard.NewPassword(ctx, req.Password)
 	if err != nil {
 		return nil, err
@@ -115,7 +125,9 @@ func (s *authService) UserChangePassword(ctx context.Context, req *pb.AuthUserCh
 }
 
 // UserDelete implements pb.AuthServer.
-func (s *authService) UserDelete(ctx context.Context, req *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
+func (s *authService) UserDelete(
+	ctx context.Context, req *pb.AuthUserDeleteRequest,
+) (*pb.AuthUserDeleteResponse, error) {
 	h, err := s.change(ctx, func(r auth.Realm) error {
 		if err := r.ProtectRoot(req.Name); err != nil {
 			return err
@@ -126,13 +138,17 @@ func (s *authService) UserDelete(ctx context.Context, req *pb.AuthUserDeleteRequ
 }
 
 // UserGrantRole implements pb.AuthServer.
-func (s *authService) UserGrantRole(ctx context.Context, req *pb.AuthUserGrantRoleRequest) (*pb.AuthUserGrantRoleResponse, error) {
+func (s *authService) UserGrantRole(
+	ctx context.Context, req *pb.AuthUserGrantRoleRequest,
+) (*pb.AuthUserGrantRoleResponse, error) {
 	h, err := s.change(ctx, func(r auth.Realm) error { return r.GrantRole(req.User, req.Role) })
 	return &pb.AuthUserGrantRoleResponse{Header: h}, err
 }
 
 // UserRevokeRole implements pb.AuthServer.
-func (s *authService) UserRevokeRole(ctx context.Context, req *pb.AuthUserRevokeRoleRequest) (*pb.AuthUserRevokeRoleResponse, error) {
+func (s *authService) UserRevokeRole(
+	ctx context.Context, req *pb.AuthUserRevokeRoleRequest,
+) (*pb.AuthUserRevokeRoleResponse, error) {
 	h, err := s.change(ctx, func(r auth.Realm) error {
 		if err := r.ProtectRoot(req.Name); err != nil && req.Role == auth.RootName {
 			return err
@@ -169,24 +185,35 @@ func (s *authService) RoleAdd(ctx context.Context, req *pb.AuthRoleAddRequest) (
 }
 
 // RoleDelete implements pb.AuthServer.
-func (s *authService) RoleDelete(ctx context.Context, req *pb.AuthRoleDeleteRequest) (*pb.AuthRoleDeleteResponse, error) {
+func (s *authService) RoleDelete(
+	ctx context.Context, req *pb.AuthRoleDeleteRequest,
+) (*pb.AuthRoleDeleteResponse, error) {
 	h, err := s.change(ctx, func(r auth.Realm) error { return r.DeleteRole(req.Role) })
 	return &pb.AuthRoleDeleteResponse{Header: h}, err
 }
 
 // RoleGrantPermission implements pb.AuthServer.
-func (s *authService) RoleGrantPermission(ctx context.Context, req *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
+func (s *authService) RoleGrantPermission(
+	ctx context.Context, req *pb.AuthRoleGrantPermissionRequest,
+) (*pb.AuthRoleGrantPermissionResponse, error) {
 	p := req.Perm
 	if p == nil || authpb.Permission_Type_name[int32(p.PermType)] == "" {
 		return nil, rpctypes.ErrGRPCPermissionNotGiven
 	}
-	g := &accesspb.Grant{Key: p.Key, RangeEnd: p.RangeEnd, Read: p.PermType != authpb.Permission_WRITE, Write: p.PermType != authpb.Permission_READ}
+	g := &accesspb.Grant{
+		Key:      p.Key,
+		RangeEnd: p.RangeEnd,
+		Read:     p.PermType != authpb.Permission_WRITE,
+		Write:    p.PermType != authpb.Permission_READ,
+	}
 	h, err := s.change(ctx, func(r auth.Realm) error { return r.GrantKeys(req.Name, g) })
 	return &pb.AuthRoleGrantPermissionResponse{Header: h}, err
 }
 
 // RoleRevokePermission implements pb.AuthServer.
-func (s *authService) RoleRevokePermission(ctx context.Context, req *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
+func (s *authService) RoleRevokePermission(
+	ctx context.Context, req *pb.AuthRoleRevokePermissionRequest,
+) (*pb.AuthRoleRevokePermissionResponse, error) {
 	h, err := s.change(ctx, func(r auth.Realm) error { return r.RevokeKeys(req.Role, req.Key, req.RangeEnd) })
 	return &pb.AuthRoleRevokePermissionResponse{Header: h}, err
 }

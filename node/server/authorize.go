@@ -142,7 +142,8 @@ func tokenOfHTTP(r *http.Request) string {
 	return strings.TrimPrefix(r.Header.Get("Authorization"), bearer+" ")
 }
 
-// KeyspaceOf implements auth.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not exist.
+// KeyspaceOf implements auth.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not
+// exist.
 func (c *services) KeyspaceOf(ctx context.Context, m *auth.Method) (base.KeyspaceID, string, error) {
 	name := c.keyspaceName(ctx)
 	switch m.Name {
@@ -224,8 +225,8 @@ func (s *checkedStream) SendMsg(m any) error {
 	return s.ServerStream.SendMsg(s.room.attach(m))
 }
 
-// The HTTP handler calls the gRPC server over a connection within the process. That connection, and no other, has the caller in a header. It is set from the
-// context of the HTTP request, and replaces whatever the client has sent.
+// The HTTP handler calls the gRPC server over a connection within the process. That connection, and no other, has the
+// caller in a header. It is set from the context of the HTTP request, and replaces whatever the client has sent.
 const (
 	gatewayCallerHeader  = "cairn-caller-bin"
 	gatewayNetwork       = "bufconn"
@@ -244,16 +245,32 @@ func forwardingCaller() []grpc.DialOption {
 		return metadata.NewOutgoingContext(ctx, md)
 	}
 	return []grpc.DialOption{
-		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			return next(with(ctx), method, req, reply, cc, opts...)
-		}),
-		grpc.WithStreamInterceptor(func(ctx context.Context, d *grpc.StreamDesc, cc *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-			stream, err := next(with(ctx), d, cc, method, opts...)
-			if r := httpConnOf(ctx).receiver; r != nil && err == nil {
-				stream = &gatewayStream{ClientStream: stream, receiver: r}
-			}
-			return stream, err
-		}),
+		grpc.WithUnaryInterceptor(
+			func(
+				ctx context.Context,
+				method string,
+				req, reply any,
+				cc *grpc.ClientConn,
+				next grpc.UnaryInvoker,
+				opts ...grpc.CallOption,
+			) error {
+				return next(with(ctx), method, req, reply, cc, opts...)
+			}),
+		grpc.WithStreamInterceptor(
+			func(
+				ctx context.Context,
+				d *grpc.StreamDesc,
+				cc *grpc.ClientConn,
+				method string,
+				next grpc.Streamer,
+				opts ...grpc.CallOption,
+			) (grpc.ClientStream, error) {
+				stream, err := next(with(ctx), d, cc, method, opts...)
+				if r := httpConnOf(ctx).receiver; r != nil && err == nil {
+					stream = &gatewayStream{ClientStream: stream, receiver: r}
+				}
+				return stream, err
+			}),
 	}
 }
 
@@ -263,7 +280,8 @@ func callerBehind(ctx context.Context) caller.Caller {
 		return connOf(ctx).caller
 	}
 	var c caller.Caller // allocated, so not before
-	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 || json.Unmarshal([]byte(raw[0]), &c) != nil {
+	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 ||
+		json.Unmarshal([]byte(raw[0]), &c) != nil {
 		return caller.Caller{}
 	}
 	return c
@@ -274,8 +292,9 @@ func isGateway(ctx context.Context) bool {
 	return ok && p.Addr.Network() == gatewayNetwork
 }
 
-// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway and the REST API, the call that a request becomes is checked; only
-// callers without any credentials are refused here, before their request is parsed.
+// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway and the REST API, the call
+// that a request becomes is checked; only callers without any credentials are refused here, before their request is
+// parsed.
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
 	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -19,7 +19,8 @@ func TestServerRefusesUndeclaredMethod(t *testing.T) {
 	s := newServer(t, newFakeNode(), Config{})
 	defer s.Stop()
 	s.Reserve(&grpc.ServiceDesc{ServiceName: "etcdserverpb.Future", Methods: []grpc.MethodDesc{{MethodName: "Dump"}}})
-	if err := s.Serve(listen(t)); err == nil || !strings.Contains(err.Error(), "/etcdserverpb.Future/Dump declares no permission") {
+	if err := s.Serve(listen(t)); err == nil ||
+		!strings.Contains(err.Error(), "/etcdserverpb.Future/Dump declares no permission") {
 		t.Errorf("Serve: got %v, want an error that names the method", err)
 	}
 }
@@ -28,7 +29,8 @@ func TestServerRefusesUndeclaredMethod(t *testing.T) {
 func TestPublicRequestsAreNotBuffered(t *testing.T) {
 	health := healthpb.NewHealthClient(serveFake(t, newFakeNode()))
 	for _, opt := range []grpc.CallOption{grpc.EmptyCallOption{}, grpc.UseCompressor("gzip")} {
-		_, err := health.Check(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", auth.PublicRequestBytes)}, opt)
+		_, err := health.Check(t.Context(),
+			&healthpb.HealthCheckRequest{Service: strings.Repeat("x", auth.PublicRequestBytes)}, opt)
 		if status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("Check with %T: got %v, want ResourceExhausted", opt, err)
 		}
@@ -57,7 +59,9 @@ func TestPublicRequestsAreNotBuffered(t *testing.T) {
 	s := newServer(t, newFakeNode(), Config{})
 	defer s.Stop()
 	var read int64
-	h := s.authorizeHTTP("/public", auth.Public, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { read, _ = io.Copy(io.Discard, r.Body) }))
+	h := s.authorizeHTTP("/public", auth.Public, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		read, _ = io.Copy(io.Discard, r.Body)
+	}))
 	respond(h, httptest.NewRequest(http.MethodPost, "/public", strings.NewReader(strings.Repeat("x", 1<<20))))
 	if read != auth.PublicRequestBytes {
 		t.Errorf("the handler has read %d bytes, want %d", read, auth.PublicRequestBytes)

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// localSink buffers the output of a watch that is consumed in this process. The node limits its size: it sends at most watchhub.WatchStreamBytes ahead of
-// watch.Stream.Sent.
+// localSink buffers the output of a watch that is consumed in this process. The node limits its size: it sends at most
+// watchhub.WatchStreamBytes ahead of watch.Stream.Sent.
 type localSink struct {
 	ready chan struct{} // capacity 1: signals new output or the end
 
@@ -54,8 +54,11 @@ func (a *localSink) take() ([]watchhub.Out, error) {
 	return outs, a.err
 }
 
-// await watches until take wants no more events, or ctx ends. It returns rpctypes.ErrGRPCCompacted if requested events were compacted.
-func (c *services) await(ctx context.Context, spec watchhub.Spec, take func(*watchhub.Out) (more bool, err error)) error {
+// await watches until take wants no more events, or ctx ends. It returns rpctypes.ErrGRPCCompacted if requested events
+// were compacted.
+func (c *services) await(
+	ctx context.Context, spec watchhub.Spec, take func(*watchhub.Out) (more bool, err error),
+) error {
 	a := &localSink{ready: make(chan struct{}, 1)}
 	stream, err := c.node().Watches.Open(a)
 	if err != nil {

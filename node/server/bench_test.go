@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// BenchmarkPut measures gRPC and this package: small puts of many clients over a few connections, to a node that responds at once.
+// BenchmarkPut measures gRPC and this package: small puts of many clients over a few connections, to a node that
+// responds at once.
 func BenchmarkPut(b *testing.B) {
 	const conns, clients = 8, 256
 	n := newFakeNode()

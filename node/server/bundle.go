@@ -24,8 +24,11 @@ type bundleStream struct {
 	grpc.ServerStreamingServer[clusterpb.BundleResponse]
 }
 
-// Bundle sends the files of a node. Those from memory come first, so that a node with a stalled disk still delivers them.
-func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.ServerStreamingServer[clusterpb.BundleResponse]) error {
+// Bundle sends the files of a node. Those from memory come first, so that a node with a stalled disk still delivers
+// them.
+func (s *clusterService) Bundle(
+	req *clusterpb.BundleRequest, stream grpc.ServerStreamingServer[clusterpb.BundleResponse],
+) error {
 	out, n := bundleStream{stream}, s.services.node()
 	if req.NodeId != 0 && base.NodeID(req.NodeId) != s.services.Identity().NodeID {
 		return s.relayBundle(req, out)
@@ -37,7 +40,10 @@ func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.Server
 	if err := n.Bundle(req.SinceUnixMicros, out.add); err != nil {
 		return err
 	}
-	st, err := s.services.nodeStatus(out.Context(), &clusterpb.NodeStatusRequest{Ranges: true, Shards: &clusterpb.ListShardsRequest{}})
+	st, err := s.services.nodeStatus(out.Context(), &clusterpb.NodeStatusRequest{
+		Ranges: true,
+		Shards: &clusterpb.ListShardsRequest{},
+	})
 	if err != nil {
 		return err
 	}
@@ -47,22 +53,26 @@ func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.Server
 	local := sysrecords.Serializable(n.Router)
 	policies, policiesErr := sysrecords.Policies(out.Context(), local)
 	operations, operationsErr := sysrecords.Operations(out.Context(), local)
-	return errors.Join(policiesErr, operationsErr, addMessages(out, "policies.jsonl", policies...), addMessages(out, "operations.jsonl", operations...))
+	return errors.Join(policiesErr, operationsErr, addMessages(out, "policies.jsonl", policies...),
+		addMessages(out, "operations.jsonl", operations...))
 }
 
 // relayBundle sends the files of another node.
 func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStream) error {
 	members := s.services.node().Members.Nodes()
 	i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return r.NodeId == req.NodeId })
-	if i < 0 || len(metadata.ValueFromIncomingContext(out.Context(), hopsHeader)) > 0 { // or another node has taken the address
-		return status.Errorf(codes.NotFound, "node %s not found: list the nodes with cairn node ls", base.NodeID(req.NodeId))
+	// or another node has taken the address
+	if i < 0 || len(metadata.ValueFromIncomingContext(out.Context(), hopsHeader)) > 0 {
+		return status.Errorf(codes.NotFound, "node %s not found: list the nodes with cairn node ls",
+			base.NodeID(req.NodeId))
 	}
 	conn, err := s.services.Dial(members[i].Address)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	in, err := clusterpb.NewClusterClient(conn).Bundle(metadata.AppendToOutgoingContext(out.Context(), hopsHeader, "1"), req)
+	in, err := clusterpb.NewClusterClient(conn).Bundle(metadata.AppendToOutgoingContext(out.Context(), hopsHeader, "1"),
+		req)
 	for err == nil {
 		var part *clusterpb.BundleResponse
 		if part, err = in.Recv(); err == nil {

@@ -28,7 +28,9 @@ func (s *clusterService) Init(ctx context.Context, _ *clusterpb.InitRequest) (*c
 	return s.services.Bootstrap.Init(ctx)
 }
 
-func (s *clusterService) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error) {
+func (s *clusterService) Consent(
+	ctx context.Context, req *clusterpb.ConsentRequest,
+) (*clusterpb.ConsentResponse, error) {
 	return s.services.Bootstrap.Consent(ctx, req)
 }
 
@@ -36,7 +38,9 @@ func (s *clusterService) Join(ctx context.Context, req *clusterpb.JoinRequest) (
 	return s.services.node().Members.Join(ctx, req)
 }
 
-func (s *clusterService) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
+func (s *clusterService) Announce(
+	ctx context.Context, req *clusterpb.AnnounceRequest,
+) (*clusterpb.AnnounceResponse, error) {
 	return s.services.node().Members.Announce(ctx, req)
 }
 
@@ -54,17 +58,27 @@ func (s *clusterService) Status(ctx context.Context, req *clusterpb.StatusReques
 }
 
 // Check checks the consistency of the cluster.
-func (s *clusterService) Check(req *clusterpb.CheckRequest, out grpc.ServerStreamingServer[clusterpb.CheckResponse]) error {
+func (s *clusterService) Check(
+	req *clusterpb.CheckRequest, out grpc.ServerStreamingServer[clusterpb.CheckResponse],
+) error {
 	return s.services.node().Maintenance.Check(out.Context(), req, s.status, out.Send)
 }
 
 // NodeStatus returns the status of this node.
-func (s *clusterService) NodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
+func (s *clusterService) NodeStatus(
+	ctx context.Context, req *clusterpb.NodeStatusRequest,
+) (*clusterpb.NodeStatusResponse, error) {
 	return s.services.nodeStatus(ctx, req)
 }
 
-func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
-	resp := &clusterpb.NodeStatusResponse{Node: c.ownRecord(), Store: c.node().Store.Metrics(), Supports: c.node().Store.SupportEntries()}
+func (c *services) nodeStatus(
+	ctx context.Context, req *clusterpb.NodeStatusRequest,
+) (*clusterpb.NodeStatusResponse, error) {
+	resp := &clusterpb.NodeStatusResponse{
+		Node:     c.ownRecord(),
+		Store:    c.node().Store.Metrics(),
+		Supports: c.node().Store.SupportEntries(),
+	}
 	resp.Copying, resp.Report, resp.Security = c.node().Shards.Copying(), c.node().Delivery.Report(), c.security()
 	resp.UnixMicros = c.UnixMicros()
 	for _, a := range c.node().Maintenance.Raised() {
@@ -73,7 +87,11 @@ func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequ
 		}
 	}
 	if s := req.Shards; s != nil {
-		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{Group: s.Group, First: s.First, Limit: min(s.Limit, maxListedShards)})
+		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{
+			Group: s.Group,
+			First: s.First,
+			Limit: min(s.Limit, maxListedShards),
+		})
 	}
 	if req.Ahead {
 		resp.Ahead = c.node().Maintenance.Ahead()

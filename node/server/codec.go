@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// codec is gRPC's protobuf codec, but passes encoded watch responses through. An event is encoded once, when it is applied, and all watchers are sent
-// the same bytes.
+// codec is gRPC's protobuf codec, but passes encoded watch responses through. An event is encoded once, when it is
+// applied, and all watchers are sent the same bytes.
 type codec struct {
 	encoding.CodecV2
 	clients *traffic
@@ -72,8 +72,8 @@ func (c codec) marshalTracked(t *tracked) (out mem.BufferSlice, err error) {
 	return t.split(out), err
 }
 
-// encoded is an encoded message. Its buffers are shared and belong to no pool. fixed and head hold a typical message, so that plan.encode can allocate
-// many messages at once.
+// encoded is an encoded message. Its buffers are shared and belong to no pool. fixed and head hold a typical message,
+// so that plan.encode can allocate many messages at once.
 type encoded struct {
 	message mem.BufferSlice
 	fixed   [2]mem.Buffer
@@ -85,12 +85,14 @@ func (e *encoded) Len() int { return e.message.Len() }
 
 // The fields of etcdserverpb.WatchResponse and ResponseHeader.
 const (
-	responseHeader, responseWatch, responseCreated, responseCanceled           = 1, 2, 3, 4
-	responseCompacted, responseReason, responseFragment, responseEvents        = 5, 6, 7, 11
-	headerCluster, headerMember, headerRevision, headerTerm                    = 1, 2, 3, 4
-	sharedBytes                                                         int    = 4 << 10 // events from this size on are not copied
-	responseBytes                                                       int    = 80      // size of all but events and reason
-	yes                                                                 uint64 = 1
+	responseHeader, responseWatch, responseCreated, responseCanceled    = 1, 2, 3, 4
+	responseCompacted, responseReason, responseFragment, responseEvents = 5, 6, 7, 11
+	headerCluster, headerMember, headerRevision, headerTerm             = 1, 2, 3, 4
+	// events from this size on are not copied
+	sharedBytes int = 4 << 10
+	// size of all but events and reason
+	responseBytes int    = 80
+	yes           uint64 = 1
 )
 
 // headerFields holds the header fields that all responses of a stream share.
@@ -147,8 +149,8 @@ func wireOf(e *watchhub.Event, prev bool) []byte {
 	return e.Wire
 }
 
-// section holds the encoded events of a response, and may be shared by many responses. Small events are copied into one buffer, which is cheaper than
-// sending each separately; large ones are sent without a copy.
+// section holds the encoded events of a response, and may be shared by many responses. Small events are copied into one
+// buffer, which is cheaper than sending each separately; large ones are sent without a copy.
 type section []mem.Buffer
 
 func newSection(runs []run) section {
@@ -202,7 +204,8 @@ func sameRuns(a, b []run) bool {
 		return false
 	}
 	for i := range a {
-		if a[i].prev != b[i].prev || len(a[i].events) != len(b[i].events) || len(a[i].events) > 0 && &a[i].events[0] != &b[i].events[0] {
+		if a[i].prev != b[i].prev || len(a[i].events) != len(b[i].events) ||
+			len(a[i].events) > 0 && &a[i].events[0] != &b[i].events[0] {
 			return false
 		}
 	}

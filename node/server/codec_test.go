@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// drawEvent returns an event in its encoded form, and as a message: with the previous version if prev is set and there was one.
+// drawEvent returns an event in its encoded form, and as a message: with the previous version if prev is set and there
+// was one.
 func drawEvent(t *rapid.T, prev bool) (*watchhub.Event, *mvccpb.Event) {
 	ev := &mvccpb.Event{Kv: &mvccpb.KeyValue{
 		Key: rapid.SliceOfN(rapid.Byte(), 1, 20).Draw(t, "key"), ModRevision: rapid.Int64Min(1).Draw(t, "revision"),
@@ -25,7 +26,11 @@ func drawEvent(t *rapid.T, prev bool) (*watchhub.Event, *mvccpb.Event) {
 		size := rapid.SampledFrom([]int{0, 10, sharedBytes - 10, sharedBytes, 3 * sharedBytes}).Draw(t, "size")
 		ev.Kv.Value = bytes.Repeat([]byte{'v'}, size)
 	}
-	e := &watchhub.Event{Key: ev.Kv.Key, Revision: base.Revision(ev.Kv.ModRevision), Delete: ev.Type == mvccpb.Event_DELETE}
+	e := &watchhub.Event{
+		Key:      ev.Kv.Key,
+		Revision: base.Revision(ev.Kv.ModRevision),
+		Delete:   ev.Type == mvccpb.Event_DELETE,
+	}
 	e.Wire, _ = proto.Marshal(ev)
 	if rapid.Bool().Draw(t, "has previous") {
 		with := proto.CloneOf(ev)
@@ -41,7 +46,9 @@ func drawEvent(t *rapid.T, prev bool) (*watchhub.Event, *mvccpb.Event) {
 // drawOut returns the output of a watch, and the response that its client must get.
 func drawOut(t *rapid.T, id int64) (watchhub.Out, *pb.WatchResponse) {
 	o := watchhub.Out{
-		Kind:  rapid.SampledFrom([]watchhub.OutKind{watchhub.Created, watchhub.Events, watchhub.Events, watchhub.Events, watchhub.Progress, watchhub.Canceled}).Draw(t, "kind"),
+		Kind: rapid.SampledFrom([]watchhub.OutKind{
+			watchhub.Created, watchhub.Events, watchhub.Events, watchhub.Events, watchhub.Progress, watchhub.Canceled,
+		}).Draw(t, "kind"),
 		Watch: id, Revision: base.Revision(rapid.Int64Min(0).Draw(t, "header")), Bytes: 100,
 	}
 	r := &pb.WatchResponse{}
@@ -54,7 +61,8 @@ func drawOut(t *rapid.T, id int64) (watchhub.Out, *pb.WatchResponse) {
 		o.Watch = rapid.SampledFrom([]int64{id, noWatch}).Draw(t, "of")
 		o.Reason = rapid.SampledFrom([]string{"", "mvcc: watcher range is empty"}).Draw(t, "reason")
 		o.Compacted = base.Revision(rapid.Int64Min(0).Draw(t, "mark"))
-		r.Canceled, r.Created, r.CancelReason, r.CompactRevision = true, o.Watch == noWatch, o.Reason, int64(o.Compacted)
+		r.Canceled, r.Created, r.CancelReason, r.CompactRevision = true,
+			o.Watch == noWatch, o.Reason, int64(o.Compacted)
 	case watchhub.Events:
 		o.Prev, o.Fragment = rapid.Bool().Draw(t, "prev"), rapid.IntRange(0, 9).Draw(t, "fragment") == 0
 		for range rapid.IntRange(1, 4).Draw(t, "events") {
@@ -63,7 +71,12 @@ func drawOut(t *rapid.T, id int64) (watchhub.Out, *pb.WatchResponse) {
 		}
 		r.Fragment = o.Fragment
 	}
-	r.Header = &pb.ResponseHeader{ClusterId: testOrigin.cluster, MemberId: testOrigin.member, RaftTerm: testTerm, Revision: int64(o.Revision)}
+	r.Header = &pb.ResponseHeader{
+		ClusterId: testOrigin.cluster,
+		MemberId:  testOrigin.member,
+		RaftTerm:  testTerm,
+		Revision:  int64(o.Revision),
+	}
 	r.WatchId = o.Watch
 	return o, r
 }
@@ -72,7 +85,8 @@ const testTerm = 7
 
 var testOrigin = headerFields{cluster: 1<<63 + 5, member: 3, term: func() uint64 { return testTerm }}
 
-// TestResponseEqualsProtobuf: responses that are assembled from shared parts have the same bytes as those that protobuf encodes.
+// TestResponseEqualsProtobuf: responses that are assembled from shared parts have the same bytes as those that protobuf
+// encodes.
 func TestResponseEqualsProtobuf(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		o, want := drawOut(t, rapid.Int64Min(0).Draw(t, "watch"))
@@ -92,8 +106,8 @@ func TestResponseEqualsProtobuf(t *testing.T) {
 	})
 }
 
-// TestPlanKeepsOrderOfEachWatch: merging outputs changes neither the order of a watch's events nor their position relative to its other responses, and the
-// header has the revision of the last event. Fragments are not merged.
+// TestPlanKeepsOrderOfEachWatch: merging outputs changes neither the order of a watch's events nor their position
+// relative to its other responses, and the header has the revision of the last event. Fragments are not merged.
 func TestPlanKeepsOrderOfEachWatch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		shared := new(last)
@@ -125,7 +139,13 @@ func TestStreamsShareEncodedEvents(t *testing.T) {
 	shared := new(last)
 	outs := func(id int64, revs ...base.Revision) (out []watchhub.Out) {
 		for _, rev := range revs {
-			out = append(out, watchhub.Out{Kind: watchhub.Events, Watch: id, Revision: rev, Events: eventsAt[rev-1 : rev : rev], Bytes: 100})
+			out = append(out, watchhub.Out{
+				Kind:     watchhub.Events,
+				Watch:    id,
+				Revision: rev,
+				Events:   eventsAt[rev-1 : rev : rev],
+				Bytes:    100,
+			})
 		}
 		return out
 	}
@@ -158,7 +178,10 @@ func TestStreamsShareEncodedEvents(t *testing.T) {
 }
 
 // eventsAt has an event at each of the revisions 1 and 2.
-var eventsAt = []*watchhub.Event{{Key: []byte("k"), Revision: 1, Wire: []byte("one")}, {Key: []byte("k"), Revision: 2, Wire: []byte("two")}}
+var eventsAt = []*watchhub.Event{
+	{Key: []byte("k"), Revision: 1, Wire: []byte("one")},
+	{Key: []byte("k"), Revision: 2, Wire: []byte("two")},
+}
 
 // checkPlan compares the responses of a plan with those that each output would get alone.
 func checkPlan(t *rapid.T, p *plan, outs []watchhub.Out, want []*pb.WatchResponse) {
@@ -206,8 +229,10 @@ func checkPlan(t *rapid.T, p *plan, outs []watchhub.Out, want []*pb.WatchRespons
 		case received:
 			y := b[i].(received)
 			for w := range x.events {
-				if x.revision[w] != y.revision[w] || !proto.Equal(&pb.WatchResponse{Events: x.events[w]}, &pb.WatchResponse{Events: y.events[w]}) {
-					t.Fatalf("watch %d: got %v at %d, want %v at %d", w, x.events[w], x.revision[w], y.events[w], y.revision[w])
+				if x.revision[w] != y.revision[w] ||
+					!proto.Equal(&pb.WatchResponse{Events: x.events[w]}, &pb.WatchResponse{Events: y.events[w]}) {
+					t.Fatalf("watch %d: got %v at %d, want %v at %d",
+						w, x.events[w], x.revision[w], y.events[w], y.revision[w])
 				}
 			}
 		case *pb.WatchResponse:

@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// This file must not import grpc/encoding/gzip: compressors are registered for the whole process, and the server has to register its own.
+// This file must not import grpc/encoding/gzip: compressors are registered for the whole process, and the server has to
+// register its own.
 
 func TestGzipRequests(t *testing.T) {
 	n := newFakeNode()
@@ -32,7 +33,9 @@ func TestGzipRequests(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := watches.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}); err != nil {
+	if err := watches.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if got := <-(<-n.streams).requests; got != "progress" {

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/internal/platform"
 )
 
-// connMux distributes the connections of a listener to two servers by the first bytes from the client: gRPC begins with HTTP/2's preface,
-// "PRI * HTTP/2.0", and HTTP/1 with a method. For TLS, the handshake decides (accept.go).
+// connMux distributes the connections of a listener to two servers by the first bytes from the client: gRPC begins with
+// HTTP/2's preface, "PRI * HTTP/2.0", and HTTP/1 with a method. For TLS, the handshake decides (accept.go).
 // It peeks at the bytes in the socket buffer, so each server gets the accepted connection itself and not a
 // wrapper: gRPC can then set TCP_USER_TIMEOUT on the socket. Anything unknown goes to gRPC, which rejects it, as it
 // does HTTP/2 clients without gRPC; etcd does the same.
@@ -42,7 +42,14 @@ type muxListener struct {
 }
 
 func newConnMux(root net.Listener, door doorway, timeout time.Duration) *connMux {
-	s := &connMux{root: root, door: door, timeout: timeout, done: make(chan struct{}), undecided: make(map[net.Conn]string), hosts: make(map[string]int)}
+	s := &connMux{
+		root:      root,
+		door:      door,
+		timeout:   timeout,
+		done:      make(chan struct{}),
+		undecided: make(map[net.Conn]string),
+		hosts:     make(map[string]int),
+	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.grpc, s.http = &muxListener{s, make(chan net.Conn)}, &muxListener{s, make(chan net.Conn)}
 	s.wg.Go(s.accept)
@@ -86,7 +93,8 @@ func (s *connMux) close(why error) (err error) {
 // wait returns when all goroutines have ended. close must be called before.
 func (s *connMux) wait() { s.wg.Wait() }
 
-// accept accepts connections until the listener is closed. Like gRPC's server, it retries after temporary errors such as too many open files.
+// accept accepts connections until the listener is closed. Like gRPC's server, it retries after temporary errors such
+// as too many open files.
 func (s *connMux) accept() {
 	var pause time.Duration
 	for {
@@ -144,7 +152,8 @@ func (s *connMux) decide(c net.Conn, slot *openfiles.Slot) bool {
 	}
 }
 
-// track tracks an undecided connection. It returns false if there are too many, or if the server stops. The host of a node has only its own limit.
+// track tracks an undecided connection. It returns false if there are too many, or if the server stops. The host of a
+// node has only its own limit.
 func (s *connMux) track(c net.Conn) bool {
 	host, node := s.door.origin(c)
 	s.mu.Lock()

@@ -108,7 +108,8 @@ func pauseWhileUndecided(m *connMux) {
 	}
 }
 
-// TestMuxClosesSilentConnections: the mux closes a connection whose first bytes do not arrive in time, and serves others meanwhile.
+// TestMuxClosesSilentConnections: the mux closes a connection whose first bytes do not arrive in time, and serves
+// others meanwhile.
 func TestMuxClosesSilentConnections(t *testing.T) {
 	for _, text := range []string{"", "P", "PR"} {
 		m := startMux(t, 50*time.Millisecond)

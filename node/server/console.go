@@ -28,7 +28,11 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 		case <-ctx.Done():
 		}
 	}()
-	n.Console.Stream(w, r.WithContext(ctx), console.Viewer{Name: pass.Caller.String(), MayOperate: pass.Has(auth.Operator), MayAdmin: pass.Has(auth.Admin)})
+	n.Console.Stream(w, r.WithContext(ctx), console.Viewer{
+		Name:       pass.Caller.String(),
+		MayOperate: pass.Has(auth.Operator),
+		MayAdmin:   pass.Has(auth.Admin),
+	})
 }
 
 // Members returns the nodes and their health from this node's memory. Call it only after Provide.
@@ -36,8 +40,11 @@ func (s *Server) Members() *clusterpb.ListNodesResponse {
 	return s.services.withHealth(s.services.node().Members.Nodes(), true)
 }
 
-// AskAll sends a request to all nodes, and returns by node the response, or why there is none. Call it only after Provide.
-func (s *Server) AskAll(ctx context.Context, req *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
+// AskAll sends a request to all nodes, and returns by node the response, or why there is none. Call it only after
+// Provide.
+func (s *Server) AskAll(
+	ctx context.Context, req *clusterpb.NodeStatusRequest,
+) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
 	s.services.node().Members.WantAllHealth(0) // the console asks while a page is open
 	responses, failures := make(map[uint64]*clusterpb.NodeStatusResponse), make(map[uint64]string)
 	for _, a := range s.services.askAll(ctx, req) {

@@ -59,7 +59,10 @@ func (c *counts) registerMethods(s *grpc.Server) {
 		c.methods = make(map[string]*methodCounts)
 		for service, info := range s.GetServiceInfo() {
 			for _, m := range info.Methods {
-				of := &methodCounts{kind: kindOf(m), slow: slowCalls{method: "/" + service + "/" + m.Name, record: c.record}}
+				of := &methodCounts{
+					kind: kindOf(m),
+					slow: slowCalls{method: "/" + service + "/" + m.Name, record: c.record},
+				}
 				if of.kind == unaryKind {
 					of.took = &histogram.Histogram{}
 				}

@@ -18,8 +18,8 @@ import (
 // otherKeyspaces is the label of the keyspaces beyond MetricsKeyspaces. It is no valid name.
 const otherKeyspaces = "(other)"
 
-// keyspaceCounts counts the unary calls for keys and leases by keyspace. The first MetricsKeyspaces that get a call have their own counts until the node
-// restarts, and the rest share one.
+// keyspaceCounts counts the unary calls for keys and leases by keyspace. The first MetricsKeyspaces that get a call
+// have their own counts until the node restarts, and the rest share one.
 type keyspaceCounts struct {
 	byName sync.Map // of *keyspaceCount
 	named  atomic.Int64

@@ -63,8 +63,8 @@ func (c *calls) close() {
 	c.drain(nil)
 }
 
-// GracefulStop sends GOAWAY to clients, drains the active calls, and then ends the remaining streams. Streams stay open until then, because calls may
-// wait for messages on streams between nodes. Stop aborts the draining.
+// GracefulStop sends GOAWAY to clients, drains the active calls, and then ends the remaining streams. Streams stay open
+// until then, because calls may wait for messages on streams between nodes. Stop aborts the draining.
 func (s *Server) GracefulStop() {
 	s.door.backlog.stop()
 	done := make(chan struct{})
@@ -82,7 +82,8 @@ func (s *Server) GracefulStop() {
 	}
 	s.calls.drain(done)
 	s.endStreams()
-	// All handlers return now. A client that does not read its last messages, such as the end of a watch, would keep its connection open.
+	// All handlers return now. A client that does not read its last messages, such as the end of a watch, would keep
+	// its connection open.
 	grace := time.NewTimer(streamEndGrace)
 	defer grace.Stop()
 	select {
@@ -108,8 +109,8 @@ func (s *Server) Stop() {
 
 func (s *Server) endStreams() { s.once.Do(func() { close(s.ending) }) }
 
-// runStream runs the handler of a stream until it returns, ctx ends, or the server stops. A handler that waits for the next message cannot be
-// interrupted; but the stream ends when runStream returns, and that ends the wait.
+// runStream runs the handler of a stream until it returns, ctx ends, or the server stops. A handler that waits for the
+// next message cannot be interrupted; but the stream ends when runStream returns, and that ends the wait.
 func (s *Server) runStream(ctx context.Context, handle func() error) error {
 	done := make(chan error, 1)
 	s.streams.Go(func() { done <- handle() })
@@ -123,7 +124,8 @@ func (s *Server) runStream(ctx context.Context, handle func() error) error {
 	}
 }
 
-// untilEnding returns a context for a call that waits for other clients. It is cancelled when the server ends its streams.
+// untilEnding returns a context for a call that waits for other clients. It is cancelled when the server ends its
+// streams.
 func (s *Server) untilEnding(ctx context.Context) (within context.Context, end func()) {
 	within, cancel := context.WithCancelCause(ctx)
 	s.streams.Go(func() {

@@ -31,12 +31,22 @@ var (
 )
 
 func electionHeader(h *pb.ResponseHeader) *electionpb.ResponseHeader {
-	return &electionpb.ResponseHeader{ClusterId: h.GetClusterId(), MemberId: h.GetMemberId(), Revision: h.GetRevision(), RaftTerm: h.GetRaftTerm()}
+	return &electionpb.ResponseHeader{
+		ClusterId: h.GetClusterId(),
+		MemberId:  h.GetMemberId(),
+		Revision:  h.GetRevision(),
+		RaftTerm:  h.GetRaftTerm(),
+	}
 }
 
 func electionKV(kv *mvccpb.KeyValue) *electionpb.KeyValue {
 	return &electionpb.KeyValue{
-		Key: kv.Key, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Value: kv.Value, Lease: kv.Lease,
+		Key:            kv.Key,
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+		Value:          kv.Value,
+		Lease:          kv.Lease,
 	}
 }
 
@@ -48,7 +58,9 @@ func (s *electionService) queueOf(ctx context.Context, l *electionpb.LeaderKey) 
 }
 
 // Campaign waits until the lease's key is the oldest.
-func (s *electionService) Campaign(ctx context.Context, req *electionpb.CampaignRequest) (*electionpb.CampaignResponse, error) {
+func (s *electionService) Campaign(
+	ctx context.Context, req *electionpb.CampaignRequest,
+) (*electionpb.CampaignResponse, error) {
 	lease, err := s.session(ctx, req.Lease)
 	if err != nil {
 		return nil, err
@@ -83,7 +95,9 @@ func (c *lockQueue) proclaim(ctx context.Context, value []byte) (*pb.ResponseHea
 }
 
 // Proclaim changes the leader's value.
-func (s *electionService) Proclaim(ctx context.Context, req *electionpb.ProclaimRequest) (*electionpb.ProclaimResponse, error) {
+func (s *electionService) Proclaim(
+	ctx context.Context, req *electionpb.ProclaimRequest,
+) (*electionpb.ProclaimResponse, error) {
 	if req.Leader == nil {
 		return nil, errLeaderMissing
 	}
@@ -101,7 +115,9 @@ func (s *electionService) Proclaim(ctx context.Context, req *electionpb.Proclaim
 }
 
 // Resign gives up leadership. As in etcd, it succeeds if the caller is no longer the leader.
-func (s *electionService) Resign(ctx context.Context, req *electionpb.ResignRequest) (*electionpb.ResignResponse, error) {
+func (s *electionService) Resign(
+	ctx context.Context, req *electionpb.ResignRequest,
+) (*electionpb.ResignResponse, error) {
 	if req.Leader == nil {
 		return nil, errLeaderMissing
 	}
@@ -113,7 +129,9 @@ func (s *electionService) Resign(ctx context.Context, req *electionpb.ResignRequ
 }
 
 // Leader returns the current leader's key and value.
-func (s *electionService) Leader(ctx context.Context, req *electionpb.LeaderRequest) (*electionpb.LeaderResponse, error) {
+func (s *electionService) Leader(
+	ctx context.Context, req *electionpb.LeaderRequest,
+) (*electionpb.LeaderResponse, error) {
 	c := s.queue(ctx, req.Name, 0)
 	resp, err := s.kv.rangeWithin(ctx, c.oldest())
 	switch {
@@ -125,8 +143,11 @@ func (s *electionService) Leader(ctx context.Context, req *electionpb.LeaderRequ
 	return &electionpb.LeaderResponse{Header: electionHeader(resp.Header), Kv: electionKV(resp.Kvs[0])}, nil
 }
 
-// Observe sends every leader and every value that a leader publishes, in order. It may miss a leader that resigned quickly.
-func (s *electionService) Observe(req *electionpb.LeaderRequest, stream grpc.ServerStreamingServer[electionpb.LeaderResponse]) error {
+// Observe sends every leader and every value that a leader publishes, in order. It may miss a leader that resigned
+// quickly.
+func (s *electionService) Observe(
+	req *electionpb.LeaderRequest, stream grpc.ServerStreamingServer[electionpb.LeaderResponse],
+) error {
 	ctx := stream.Context()
 	c := s.queue(ctx, req.Name, 0)
 	send := func(h *pb.ResponseHeader, kv *mvccpb.KeyValue) error {
@@ -150,12 +171,20 @@ func (s *electionService) Observe(req *electionpb.LeaderRequest, stream grpc.Ser
 
 // waitForCandidate returns when a key is written under the prefix.
 func (c *lockQueue) waitForCandidate(ctx context.Context, from int64) error {
-	spec := watchhub.Spec{Keyspace: c.ks, Start: c.prefix, End: prefixEnd(c.prefix), From: base.Revision(from), NoDelete: true}
+	spec := watchhub.Spec{
+		Keyspace: c.ks,
+		Start:    c.prefix,
+		End:      prefixEnd(c.prefix),
+		From:     base.Revision(from),
+		NoDelete: true,
+	}
 	return ignoreCompacted(c.kv.services.await(ctx, spec, func(*watchhub.Out) (bool, error) { return false, nil }))
 }
 
 // follow sends the values of a leader until its key is deleted.
-func (c *lockQueue) follow(ctx context.Context, key []byte, from int64, send func(*pb.ResponseHeader, *mvccpb.KeyValue) error) error {
+func (c *lockQueue) follow(
+	ctx context.Context, key []byte, from int64, send func(*pb.ResponseHeader, *mvccpb.KeyValue) error,
+) error {
 	return ignoreCompacted(c.kv.services.await(ctx, keySpec(c.ks, key, from), func(o *watchhub.Out) (bool, error) {
 		for _, e := range o.Events {
 			if e.Delete {
@@ -165,7 +194,8 @@ func (c *lockQueue) follow(ctx context.Context, key []byte, from int64, send fun
 			if err := proto.Unmarshal(e.Wire, ev); err != nil {
 				return false, &base.Corruption{Where: "watch event", Cause: err}
 			}
-			if err := send(c.kv.services.fillHeader(c.ks, &pb.ResponseHeader{Revision: int64(o.Revision)}), ev.Kv); err != nil {
+			if err := send(c.kv.services.fillHeader(c.ks, &pb.ResponseHeader{Revision: int64(o.Revision)}),
+				ev.Kv); err != nil {
 				return false, err
 			}
 		}

@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// ToStatus converts an error of the node to a gRPC status. etcd's clients compare codes and texts, so errors that etcd has too are exactly etcd's:
+// ToStatus converts an error of the node to a gRPC status. etcd's clients compare codes and texts, so errors that etcd
+// has too are exactly etcd's:
 //
 //   - after Unavailable, clients may retry a read on another node, but never repeat a write;
 //   - an ambiguous result is etcd's time-out, whose outcome clients already treat as unknown;
@@ -60,7 +61,8 @@ func ToStatus(err error) error {
 		}
 		return rpctypes.ErrGRPCLeaderChanged
 	case errors.As(err, &several):
-		return status.Error(codes.FailedPrecondition, "etcdserver: "+several.Error()+"; transactions over ranges need cairn upgrade finalize")
+		return status.Error(codes.FailedPrecondition,
+			"etcdserver: "+several.Error()+"; transactions over ranges need cairn upgrade finalize")
 	case errors.As(err, &moved):
 		return rpctypes.ErrGRPCUnhealthy // the index was not updated within the request's time
 	case errors.As(err, &noRange):

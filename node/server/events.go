@@ -12,7 +12,9 @@ import (
 )
 
 // ListEvents merges the events of all nodes by their times.
-func (s *clusterService) ListEvents(ctx context.Context, req *clusterpb.ListEventsRequest) (*clusterpb.ListEventsResponse, error) {
+func (s *clusterService) ListEvents(
+	ctx context.Context, req *clusterpb.ListEventsRequest,
+) (*clusterpb.ListEventsResponse, error) {
 	resp := &clusterpb.ListEventsResponse{Next: map[uint64]uint64{}}
 	maps.Copy(resp.Next, req.After)
 	for _, a := range s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Events: req}) {

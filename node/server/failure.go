@@ -18,14 +18,15 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// errNotSent is the error after which etcd's client knows that a write did not take effect, and sends it to another node. After any other error it
-// repeats no write, whatever the code (isSafeRetryMutableRPC in clientv3).
+// errNotSent is the error after which etcd's client knows that a write did not take effect, and sends it to another
+// node. After any other error it repeats no write, whatever the code (isSafeRetryMutableRPC in clientv3).
 var errNotSent = status.Error(codes.Unavailable, "there is no connection available")
 
-// failed returns the status of a call whose handler may have run. Outside the KV service, a handler may take several steps, so a step without effect
-// does not show that the call had none.
+// failed returns the status of a call whose handler may have run. Outside the KV service, a handler may take several
+// steps, so a step without effect does not show that the call had none.
 func failed(ctx context.Context, method string, err error) error {
-	return failureStatus(ctx, method, err, err != nil && !strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/"))
+	return failureStatus(ctx, method, err, err != nil &&
+		!strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/"))
 }
 
 // notAdmitted returns the status of a call that failed before its handler ran.
@@ -33,8 +34,9 @@ func notAdmitted(ctx context.Context, method string, err error) error {
 	return failureStatus(ctx, method, err, false)
 }
 
-// failureStatus returns the status of a failed call. Its details tell Cairn's own client whether the request may have been carried out; etcd's
-// client learns that it was not from errNotSent. afterSteps is set if earlier steps of the call may have taken effect.
+// failureStatus returns the status of a failed call. Its details tell Cairn's own client whether the request may have
+// been carried out; etcd's client learns that it was not from errNotSent. afterSteps is set if earlier steps of the
+// call may have taken effect.
 func failureStatus(ctx context.Context, method string, err error, afterSteps bool) error {
 	st := ToStatus(err)
 	if err == nil {
@@ -57,8 +59,8 @@ func failureStatus(ctx context.Context, method string, err error, afterSteps boo
 	return st
 }
 
-// isSingleWrite reports whether etcd's client treats a method as a write that it must not repeat, and the method is a single step on its range, so that a
-// rejected call had no effect.
+// isSingleWrite reports whether etcd's client treats a method as a write that it must not repeat, and the method is a
+// single step on its range, so that a rejected call had no effect.
 func isSingleWrite(method string) bool {
 	switch method {
 	case pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName:
@@ -86,7 +88,8 @@ func failureOf(err error) *clusterpb.Failure {
 	case errors.As(err, &several):
 		f.Kind, f.Ranges = clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES, several.Descriptors
 	case errors.As(err, &throttled):
-		f.Kind, f.RetryAfterMicros = clusterpb.FailureKind_FAILURE_KIND_THROTTLED, uint64(throttled.RetryAfter.Microseconds())
+		f.Kind, f.RetryAfterMicros = clusterpb.FailureKind_FAILURE_KIND_THROTTLED,
+			uint64(throttled.RetryAfter.Microseconds())
 	case errors.As(err, &none):
 		f.Kind, f.Keyspace = clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE, none.Name
 	case notDone(err):
@@ -107,11 +110,13 @@ func notDone(err error) bool {
 		noRange   *route.NoRange
 		fenced    *base.Fenced
 	)
-	return errors.As(err, &fenced) || errors.As(err, &notLeader) || errors.As(err, &moved) || errors.As(err, &noRange) ||
+	return errors.As(err, &fenced) || errors.As(err, &notLeader) ||
+		errors.As(err, &moved) || errors.As(err, &noRange) ||
 		errors.Is(err, base.ErrStopped) || errors.Is(err, membership.ErrNotInitialised)
 }
 
-// rejectsRequest reports whether err rejects the request itself, so that a retry is useless. It comes from kv/eval, here or on another node.
+// rejectsRequest reports whether err rejects the request itself, so that a retry is useless. It comes from kv/eval,
+// here or on another node.
 func rejectsRequest(err error) bool {
 	var (
 		stale    *base.StaleGeneration

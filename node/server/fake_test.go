@@ -51,13 +51,15 @@ type fakeNode struct {
 	err       error        // of every call
 
 	// Router
-	kvs, sys   []*mvccpb.KeyValue                           // what Range reads of the clients' keyspaces and of `sys`, sorted
+	// what Range reads of the clients' keyspaces and of `sys`, sorted
+	kvs, sys   []*mvccpb.KeyValue
 	response   proto.Message                                // to every write
 	write      func(context.Context) (proto.Message, error) // replaces response and err
 	hang       bool                                         // requests wait until their context ends
 	location   router.Location                              // of every key
 	leaderless atomic.Bool                                  // no range has a leader
-	noLeader   func(base.KeyspaceID, []byte) bool           // reports whether the range of a key has no leader; nil: all have one
+	// reports whether the range of a key has no leader; nil: all have one
+	noLeader func(base.KeyspaceID, []byte) bool
 
 	// Members
 	records      []*metapb.NodeRecord
@@ -91,13 +93,29 @@ type fakeNode struct {
 // newFakeNode returns a member of a cluster.
 func newFakeNode() *fakeNode {
 	return &fakeNode{leases: newFakeLeases(), id: Identity{
-		ClusterID: 0xc1, NodeID: 1, StoreUUID: bytes.Repeat([]byte{1}, 16), Address: "127.0.0.1:1", Version: "0.1.0", Incarnation: 3,
+		ClusterID:   0xc1,
+		NodeID:      1,
+		StoreUUID:   bytes.Repeat([]byte{1}, 16),
+		Address:     "127.0.0.1:1",
+		Version:     "0.1.0",
+		Incarnation: 3,
 	}}
 }
 
 func (n *fakeNode) parts() Parts {
-	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n, Shards: &nodeshards.Shards{},
-		Users: noUsers{}, Delivery: configsync.New(configsync.Config{})}
+	return Parts{
+		Router:      n,
+		Leases:      n.leases,
+		Watches:     n,
+		Keyspaces:   n,
+		Members:     n,
+		Maintenance: n,
+		Operations:  n.operations,
+		Store:       n,
+		Shards:      &nodeshards.Shards{},
+		Users:       noUsers{},
+		Delivery:    configsync.New(configsync.Config{}),
+	}
 }
 
 // noUsers is a cluster without users. The tests of package node have real ones.
@@ -174,7 +192,9 @@ func inRange(req *pb.RangeRequest, key []byte) bool {
 	return bytes.Compare(key, req.Key) >= 0 && bytes.Compare(key, req.RangeEnd) < 0
 }
 
-func (n *fakeNode) Page(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, []byte, error) {
+func (n *fakeNode) Page(
+	ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest,
+) (*pb.RangeResponse, []byte, error) {
 	page := proto.CloneOf(req)
 	if page.Limit <= 0 || page.Limit > fakePageKeys {
 		page.Limit = fakePageKeys
@@ -194,7 +214,9 @@ func (n *fakeNode) ReadTxn(context.Context, base.KeyspaceID, *pb.TxnRequest) (*p
 	return &pb.TxnResponse{Header: &pb.ResponseHeader{Revision: fakeRevision}, Succeeded: true}, n.err
 }
 
-func (n *fakeNode) Compact(ctx context.Context, _ base.KeyspaceID, req *pb.CompactionRequest) (*pb.CompactionResponse, error) {
+func (n *fakeNode) Compact(
+	ctx context.Context, _ base.KeyspaceID, req *pb.CompactionRequest,
+) (*pb.CompactionResponse, error) {
 	n.mu.Lock()
 	n.compactions = append(n.compactions, proto.CloneOf(req))
 	n.mu.Unlock()
@@ -291,9 +313,19 @@ func (n *fakeNode) Defragment(_ context.Context, ks base.KeyspaceID) error {
 
 // HashKV returns its arguments.
 func (n *fakeNode) HashKV(_ context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error) {
-	return &pb.HashKVResponse{Header: &pb.ResponseHeader{Revision: fakeRevision}, Hash: uint32(ks), HashRevision: revision, CompactRevision: 3}, n.err
+	return &pb.HashKVResponse{
+		Header:          &pb.ResponseHeader{Revision: fakeRevision},
+		Hash:            uint32(ks),
+		HashRevision:    revision,
+		CompactRevision: 3,
+	}, n.err
 }
-func (n *fakeNode) Check(context.Context, *clusterpb.CheckRequest, func(context.Context) *clusterpb.StatusResponse, func(*clusterpb.CheckResponse) error) error {
+func (n *fakeNode) Check(
+	context.Context,
+	*clusterpb.CheckRequest,
+	func(context.Context) *clusterpb.StatusResponse,
+	func(*clusterpb.CheckResponse) error,
+) error {
 	return n.err
 }
 func (n *fakeNode) Snapshot(_ context.Context, w io.Writer) error {
@@ -345,7 +377,9 @@ type fakeStream struct {
 }
 
 func (s *fakeStream) Create(id int64, spec watchhub.Spec) {
-	s.requests <- fmt.Sprintf("create %d [%q,%q) from %d, keyspace %d, prev %v, no put %v, no delete %v, progress %v, fragment %v", id, spec.Start,
+	s.requests <- fmt.Sprintf(
+		"create %d [%q,%q) from %d, keyspace %d, prev %v, no put %v, no delete %v, progress %v, fragment %v",
+		id, spec.Start,
 		spec.End, spec.From, spec.Keyspace, spec.PrevKV, spec.NoPut, spec.NoDelete, spec.Progress, spec.Fragment)
 }
 func (s *fakeStream) Cancel(id int64) { s.requests <- fmt.Sprint("cancel ", id) }

@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/node/watch"
 )
 
-// BenchmarkFanOut sends one event to each of a thousand watches, on some connections. The reported CPU time includes that of the clients, which discard
-// what they receive.
+// BenchmarkFanOut sends one event to each of a thousand watches, on some connections. The reported CPU time includes
+// that of the clients, which discard what they receive.
 func BenchmarkFanOut(b *testing.B) {
 	const watches = 1000
 	for _, conns := range []int{1, 10, watches} {
@@ -97,7 +97,8 @@ func readAll(b *testing.B, address string) {
 	request.WriteString(http2.ClientPreface)
 	fr := http2.NewFramer(&request, nil)
 	for _, err := range []error{
-		fr.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: window}), fr.WriteWindowUpdate(0, window),
+		fr.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: window}),
+		fr.WriteWindowUpdate(0, window),
 		fr.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers.Bytes(), EndHeaders: true}),
 	} {
 		if err != nil {

@@ -19,7 +19,8 @@ func (c *services) fillHeader(ks base.KeyspaceID, h *pb.ResponseHeader) *pb.Resp
 	return h
 }
 
-// header returns the header of an answer that comes from no range. A node without a replica learns the term from a read.
+// header returns the header of an answer that comes from no range. A node without a replica learns the term from a
+// read.
 func (c *services) header(ctx context.Context, ks base.KeyspaceID) *pb.ResponseHeader {
 	h := c.fillHeader(ks, nil)
 	if h.RaftTerm == 0 {

@@ -19,7 +19,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// This file serves HTTP on the gRPC listeners. The handler (http_handler.go) calls the gRPC server like any client, over an in-process connection.
+// This file serves HTTP on the gRPC listeners. The handler (http_handler.go) calls the gRPC server like any client,
+// over an in-process connection.
 
 // web is the HTTP server of a Server.
 type web struct {
@@ -34,8 +35,8 @@ type web struct {
 	receivers sync.Map      // the *receiver of each running request, by its number
 }
 
-// AlsoHTTP makes the server answer HTTP/1 as well. handler gets an in-process connection to the server. AlsoHTTP must be called before Serve, at most
-// once.
+// AlsoHTTP makes the server answer HTTP/1 as well. handler gets an in-process connection to the server. AlsoHTTP must
+// be called before Serve, at most once.
 func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) error {
 	inner := bufconn.Listen(gatewayPipeBytes)
 	conn, err := grpc.NewClient("passthrough:///this-node", append(forwardingCaller(),
@@ -88,8 +89,8 @@ func (w *web) serve(h http.Handler, out http.ResponseWriter, r *http.Request) {
 	h.ServeHTTP(out, r)
 }
 
-// bodyBytes returns the maximum size of a request body for a maximum message size: base64 needs 4 characters for 3 bytes, and JSON may be indented. The
-// handler limits the message itself.
+// bodyBytes returns the maximum size of a request body for a maximum message size: base64 needs 4 characters for 3
+// bytes, and JSON may be indented. The handler limits the message itself.
 func bodyBytes(message int) int { return 2*message + transport.RequestOverheadBytes }
 
 // Serve serves a listener's connections until the server is stopped. It fails if a method declares no permission.
@@ -142,7 +143,8 @@ func (s *Server) stopHTTP(gracefully bool) {
 	}
 }
 
-// endHTTP cancels the remaining requests, such as WebSocket streams whose clients do not read, and closes the in-process connection.
+// endHTTP cancels the remaining requests, such as WebSocket streams whose clients do not read, and closes the
+// in-process connection.
 func (s *Server) endHTTP() {
 	if s.web.http == nil {
 		return

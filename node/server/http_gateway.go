@@ -21,19 +21,23 @@ import (
 	"github.com/cairndb/cairn/node/tracing"
 )
 
-// newGateway returns etcd's own gateway, generated from its protocol, which translates each JSON request into one call. The marshaler has etcd's
-// settings: field names as in the .proto files, no empty fields, 64-bit integers as strings, keys and values in base64.
+// newGateway returns etcd's own gateway, generated from its protocol, which translates each JSON request into one call.
+// The marshaler has etcd's settings: field names as in the .proto files, no empty fields, 64-bit integers as strings,
+// keys and values in base64.
 func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 	mux := runtime.NewServeMux(
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, &runtime.HTTPBodyMarshaler{Marshaler: &marshaler{runtime.JSONPb{
-			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
-			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
-		}}}),
+		runtime.WithMarshalerOption(runtime.MIMEWildcard, &runtime.HTTPBodyMarshaler{
+			Marshaler: &marshaler{runtime.JSONPb{
+				MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+				UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
+			}},
+		}),
 		runtime.WithMetadata(cfg.keyspace),
 		runtime.WithIncomingHeaderMatcher(metadataKey),
 	)
 	for _, register := range []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
-		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler, gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler,
+		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler,
+		gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler,
 		gw.RegisterAuthHandler, lockpb.RegisterLockHandler, electionpb.RegisterElectionHandler,
 	} {
 		if err := register(context.Background(), mux, cfg.Conn); err != nil {
@@ -43,13 +47,15 @@ func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 	return mux, nil
 }
 
-// metadataKey returns the key under which a header of a request is passed to its call, if it is. As with etcd, the prefix Grpc-Metadata- passes any key.
+// metadataKey returns the key under which a header of a request is passed to its call, if it is. As with etcd, the
+// prefix Grpc-Metadata- passes any key.
 func metadataKey(header string) (string, bool) {
 	key, prefixed := strings.CutPrefix(strings.ToLower(header), "grpc-metadata-")
 	return key, prefixed || key == base.KeyspaceHeader || key == tracing.ParentHeader
 }
 
-// marshaler reports malformed requests to a body that is a rejecter. On a stream the gateway only logs them, and reads no more.
+// marshaler reports malformed requests to a body that is a rejecter. On a stream the gateway only logs them, and reads
+// no more.
 type marshaler struct{ runtime.JSONPb }
 
 // rejecter is a request body that can be told that a request in it is malformed.
@@ -71,8 +77,8 @@ func (m *marshaler) NewDecoder(r io.Reader) runtime.Decoder {
 	})
 }
 
-// keyspace selects the keyspace of a request from a client that connected to an address bound to one. The client may select another with the
-// header Cairn-Keyspace.
+// keyspace selects the keyspace of a request from a client that connected to an address bound to one. The client may
+// select another with the header Cairn-Keyspace.
 func (c *HTTPConfig) keyspace(_ context.Context, r *http.Request) metadata.MD {
 	if r.Header.Get(base.KeyspaceHeader) != "" || r.Header.Get(runtime.MetadataHeaderPrefix+base.KeyspaceHeader) != "" {
 		return nil

@@ -58,17 +58,19 @@ type HTTPConfig struct {
 
 // Validate returns an error if a field is missing.
 func (c *HTTPConfig) Validate() error {
-	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil || c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil ||
+	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil ||
+		c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil ||
 		c.Address == nil || c.Authorize == nil || c.Logger == nil {
 		return errors.New("HTTP handler: incomplete configuration")
 	}
 	return nil
 }
 
-// HTTPHandler serves a node's HTTP endpoints: the REST API, and in etcd's formats version, health, metrics, and the JSON gateway.
+// HTTPHandler serves a node's HTTP endpoints: the REST API, and in etcd's formats version, health, metrics, and the
+// JSON gateway.
 //
-// It has no access to the node itself. Requests that need the node go through a connection to its own gRPC server, so that all rules for clients
-// apply: admission, the choice of the keyspace, and time limits.
+// It has no access to the node itself. Requests that need the node go through a connection to its own gRPC server, so
+// that all rules for clients apply: admission, the choice of the keyspace, and time limits.
 type HTTPHandler struct {
 	http.Handler
 	routes                map[string]auth.Permissions
@@ -86,7 +88,8 @@ func (h *HTTPHandler) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 }
 
-// LeaderChanges returns how often the leader of the default keyspace's first range has changed, as far as this node observed.
+// LeaderChanges returns how often the leader of the default keyspace's first range has changed, as far as this node
+// observed.
 func (h *HTTPHandler) LeaderChanges() uint64 { return h.leaderChanges.Load() }
 
 // NewHTTPHandler returns an HTTPHandler.

@@ -30,7 +30,8 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// grpcNode is a gRPC server with set responses, and what else an HTTPHandler uses. node/e2e tests the handler with a real node.
+// grpcNode is a gRPC server with set responses, and what else an HTTPHandler uses. node/e2e tests the handler with a
+// real node.
 type grpcNode struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedClusterServer
@@ -91,9 +92,11 @@ func (n *grpcNode) serve(t *testing.T) http.Handler {
 	h, err := NewHTTPHandler(HTTPConfig{
 		Conn: conn, Version: "3.6.0", Member: func() bool { return !n.joining }, Live: func() error { return n.live },
 		HasLeader: func() bool { return !n.leaderless }, Alarms: func() []*pb.AlarmMember { return n.alarms },
-		Address:   func() string { return "node1.example:7400" },
-		Keyspace:  func(port int) string { return map[int]string{7: "shards"}[port] },
-		Metrics:   http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "metrics\n") }),
+		Address:  func() string { return "node1.example:7400" },
+		Keyspace: func(port int) string { return map[int]string{7: "shards"}[port] },
+		Metrics: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			_, _ = io.WriteString(w, "metrics\n")
+		}),
 		Authorize: func(_ string, _ auth.Permissions, next http.Handler) http.Handler { return next },
 		Logger:    slog.New(slog.DiscardHandler),
 	})
@@ -130,28 +133,41 @@ func TestHealthResponses(t *testing.T) {
 		{grpcNode{}, "/health", 200, `{"health":"true","reason":""}`},
 		{grpcNode{alarms: noSpace}, "/health", 503, `{"health":"false","reason":"ALARM NOSPACE"}` + "\n"},
 		{grpcNode{alarms: noSpace}, "/health?exclude=NOSPACE", 200, `{"health":"true","reason":""}`},
-		{grpcNode{alarms: corrupt}, "/health?exclude=NOSPACE", 503, `{"health":"false","reason":"ALARM CORRUPT"}` + "\n"},
-		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/health", 503, `{"health":"false","reason":"RAFT NO LEADER"}` + "\n"},
-		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/health?serializable=true", 200, `{"health":"true","reason":""}`},
-		{grpcNode{readErr: rpctypes.ErrGRPCTimeout}, "/health", 503, `{"health":"false","reason":"RANGE ERROR:etcdserver: request timed out"}` + "\n"},
+		{grpcNode{alarms: corrupt}, "/health?exclude=NOSPACE", 503,
+			`{"health":"false","reason":"ALARM CORRUPT"}` + "\n"},
+		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/health", 503,
+			`{"health":"false","reason":"RAFT NO LEADER"}` + "\n"},
+		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/health?serializable=true",
+			200, `{"health":"true","reason":""}`},
+		{grpcNode{readErr: rpctypes.ErrGRPCTimeout}, "/health", 503,
+			`{"health":"false","reason":"RANGE ERROR:etcdserver: request timed out"}` + "\n"},
 		{grpcNode{leaderless: true, hang: true}, "/health", 503, `{"health":"false","reason":"RAFT NO LEADER"}` + "\n"},
 		{grpcNode{leaderless: true, hang: true}, "/health?serializable=true", 200, `{"health":"true","reason":""}`},
-		{grpcNode{leaderless: true, hang: true}, "/readyz/linearizable_read", 503, "[-]linearizable_read failed: etcdserver: no leader\n\n"},
-		{grpcNode{readErr: status.Error(codes.DeadlineExceeded, "stream terminated by RST_STREAM with error code: CANCEL")}, "/health", 503, `{"health":"false","reason":"RANGE ERROR:context deadline exceeded"}` + "\n"},
-		{grpcNode{hang: true}, "/health", 503, `{"health":"false","reason":"RANGE ERROR:context deadline exceeded"}` + "\n"},
+		{grpcNode{leaderless: true, hang: true}, "/readyz/linearizable_read", 503,
+			"[-]linearizable_read failed: etcdserver: no leader\n\n"},
+		{grpcNode{
+			readErr: status.Error(codes.DeadlineExceeded, "stream terminated by RST_STREAM with error code: CANCEL"),
+		}, "/health", 503, `{"health":"false","reason":"RANGE ERROR:context deadline exceeded"}` + "\n"},
+		{grpcNode{hang: true}, "/health", 503,
+			`{"health":"false","reason":"RANGE ERROR:context deadline exceeded"}` + "\n"},
 		{grpcNode{}, "/livez", 200, "ok\n"},
 		{grpcNode{}, "/livez?verbose", 200, "[+]serializable_read ok\nok\n"},
 		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader, joining: true}, "/livez", 200, "ok\n"},
-		{grpcNode{live: errors.New("the disk is gone")}, "/livez", 503, "[-]serializable_read failed: the disk is gone\n\n"},
+		{grpcNode{live: errors.New("the disk is gone")}, "/livez", 503,
+			"[-]serializable_read failed: the disk is gone\n\n"},
 		{grpcNode{}, "/readyz", 200, "ok\n"},
 		{grpcNode{}, "/readyz?verbose", 200, allReady},
 		{grpcNode{alarms: noSpace}, "/readyz", 200, "ok\n"},
-		{grpcNode{alarms: corrupt}, "/readyz/data_corruption", 503, "[-]data_corruption failed: alarm activated: CORRUPT\n\n"},
+		{grpcNode{alarms: corrupt}, "/readyz/data_corruption", 503,
+			"[-]data_corruption failed: alarm activated: CORRUPT\n\n"},
 		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/readyz/serializable_read", 200, "ok\n"},
-		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/readyz/linearizable_read", 503, "[-]linearizable_read failed: etcdserver: no leader\n\n"},
-		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/readyz?exclude=linearizable_read&exclude=of_another_version", 200, "ok\n"},
+		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader}, "/readyz/linearizable_read", 503,
+			"[-]linearizable_read failed: etcdserver: no leader\n\n"},
+		{grpcNode{readErr: rpctypes.ErrGRPCNoLeader},
+			"/readyz?exclude=linearizable_read&exclude=of_another_version", 200, "ok\n"},
 		{grpcNode{}, "/version", 200, `{"etcdserver":"3.6.0","etcdcluster":"3.6.0","storage":"3.6.0"}`},
-		{grpcNode{joining: true}, "/version", 200, `{"etcdserver":"3.6.0","etcdcluster":"not_decided","storage":"unknown"}`},
+		{grpcNode{joining: true}, "/version", 200,
+			`{"etcdserver":"3.6.0","etcdcluster":"not_decided","storage":"unknown"}`},
 		{grpcNode{}, "/metrics", 200, "metrics\n"},
 		{grpcNode{}, "/readyz/no_such", 404, "404 page not found\n"},
 		{grpcNode{}, "/", 404, "404 page not found\n"},
@@ -166,8 +182,10 @@ func TestReadyzOfStoppingNode(t *testing.T) {
 	h := n.serve(t)
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	code, body := respond(h, httptest.NewRequest(http.MethodGet, "/readyz", nil))
-	if code != http.StatusServiceUnavailable || !strings.Contains(body, "[-]serving failed: ") || !strings.Contains(body, "[+]linearizable_read ok") {
-		t.Errorf("got %d %s, want %d, of which only the check \"serving\" fails", code, body, http.StatusServiceUnavailable)
+	if code != http.StatusServiceUnavailable || !strings.Contains(body, "[-]serving failed: ") ||
+		!strings.Contains(body, "[+]linearizable_read ok") {
+		t.Errorf("got %d %s, want %d, of which only the check \"serving\" fails",
+			code, body, http.StatusServiceUnavailable)
 	}
 }
 
@@ -186,7 +204,8 @@ func TestPagesAllowOnlyGet(t *testing.T) {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, httptest.NewRequest(http.MethodPost, path, nil))
 		if got := w.Header().Get("Allow"); w.Code != http.StatusMethodNotAllowed || got != http.MethodGet {
-			t.Errorf("POST %s: got %d, Allow: %q; want %d, Allow: %q", path, w.Code, got, http.StatusMethodNotAllowed, http.MethodGet)
+			t.Errorf("POST %s: got %d, Allow: %q; want %d, Allow: %q",
+				path, w.Code, got, http.StatusMethodNotAllowed, http.MethodGet)
 		}
 	}
 }
@@ -203,9 +222,11 @@ func TestGateway(t *testing.T) {
 	}{
 		{"/v3/kv/range", `{"key":"Zm9v","no_such_field":1}`, 200, `{"count":"1152921504606846976"}`},
 		{"/v3beta/kv/range", `{"key":"Zm9v"}`, 200, `{"count":"1152921504606846976"}`},
-		{"/v3/kv/range", `{bad`, 400, `{"code":3,"message":"invalid character 'b' looking for beginning of object key string"}`},
+		{"/v3/kv/range", `{bad`, 400,
+			`{"code":3,"message":"invalid character 'b' looking for beginning of object key string"}`},
 		{"/v3/lease/grant", `{"TTL":"10"}`, 501, `{"code":12,"message":"method LeaseGrant not implemented"}`},
-		{"/v3/watch", `{"create_request":{"key":"Zm9v"}}`, 501, `{"error":{"code":12,"message":"method Watch not implemented"}}` + "\n"},
+		{"/v3/watch", `{"create_request":{"key":"Zm9v"}}`, 501,
+			`{"error":{"code":12,"message":"method Watch not implemented"}}` + "\n"},
 		{"/v3/no/such", `{}`, 404, `{"code":5,"message":"Not Found"}`},
 	} {
 		code, got := respond(h, httptest.NewRequest(http.MethodPost, c.path, strings.NewReader(c.body)))
@@ -224,8 +245,12 @@ func TestGatewayKeyspace(t *testing.T) {
 		header string
 		want   string
 	}{
-		{6, "", ""}, {7, "", "shards"},
-		{7, "Grpc-Metadata-Cairn-Keyspace", "mine"}, {6, "Grpc-Metadata-Cairn-Keyspace", "mine"}, {7, "Cairn-Keyspace", "mine"}, {6, "Cairn-Keyspace", "mine"},
+		{6, "", ""},
+		{7, "", "shards"},
+		{7, "Grpc-Metadata-Cairn-Keyspace", "mine"},
+		{6, "Grpc-Metadata-Cairn-Keyspace", "mine"},
+		{7, "Cairn-Keyspace", "mine"},
+		{6, "Cairn-Keyspace", "mine"},
 	} {
 		r := httptest.NewRequest(http.MethodPost, "/v3/kv/range", strings.NewReader(`{"key":"Zm9v"}`))
 		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey, &net.TCPAddr{Port: c.port}))
@@ -290,8 +315,10 @@ func TestReboundNamesAreRefused(t *testing.T) {
 		{caller.Insecure, network, "node1.example:7400", "http://node1.example:7400", http.StatusOK},
 		{caller.User, loopback, "balancer.example", "https://balancer.example", http.StatusOK},
 	} {
-		ctx := context.WithValue(caller.NewContext(t.Context(), caller.Caller{Kind: c.who}), http.LocalAddrContextKey, &net.TCPAddr{IP: c.at})
-		r := httptest.NewRequestWithContext(ctx, http.MethodPost, "http://"+c.host+"/v3/kv/range", strings.NewReader(`{"key":"Zm9v"}`))
+		ctx := context.WithValue(caller.NewContext(t.Context(), caller.Caller{Kind: c.who}),
+			http.LocalAddrContextKey, &net.TCPAddr{IP: c.at})
+		r := httptest.NewRequestWithContext(ctx, http.MethodPost,
+			"http://"+c.host+"/v3/kv/range", strings.NewReader(`{"key":"Zm9v"}`))
 		r.Header.Set("Origin", c.origin)
 		if code, body := respond(h, r); code != c.want {
 			t.Errorf("%+v: got %d %s", c, code, body)

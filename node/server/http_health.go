@@ -18,12 +18,13 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// This file answers health probes: /health in the form of etcd before 3.5.11, and /livez and /readyz in that of later versions, whose checks can also
-// be called one by one.
+// This file answers health probes: /health in the form of etcd before 3.5.11, and /livez and /readyz in that of later
+// versions, whose checks can also be called one by one.
 //
-// /livez and /health?serializable=true report on the process: they fail when a restart could help, and neither because other nodes are
-// down nor while the node waits for a cluster. /readyz and /health report whether clients may be sent to the node. A probe has a short
-// time-out, so each check uses what the node knows itself, and only the linearizable read asks other nodes, for healthTimeout.
+// /livez and /health?serializable=true report on the process: they fail when a restart could help, and neither because
+// other nodes are down nor while the node waits for a cluster. /readyz and /health report whether clients may be sent
+// to the node. A probe has a short time-out, so each check uses what the node knows itself, and only the linearizable
+// read asks other nodes, for healthTimeout.
 
 // checker runs the checks.
 type checker struct{ cfg *HTTPConfig }
@@ -96,11 +97,13 @@ func (k *checker) nonLearner(ctx context.Context) error {
 	return errors.New("this node is not in the member list")
 }
 
-// serving returns the status of gRPC's health service: not serving before the cluster has registered the node, nor while it is leaving or stopping.
+// serving returns the status of gRPC's health service: not serving before the cluster has registered the node, nor
+// while it is leaving or stopping.
 func (k *checker) serving(ctx context.Context) error {
 	resp, err := healthpb.NewHealthClient(k.cfg.Conn).Check(ctx, &healthpb.HealthCheckRequest{})
 	if err == nil && resp.Status != healthpb.HealthCheckResponse_SERVING {
-		err = errors.New("clients should use another node: this one has not joined its cluster yet, or is leaving or stopping")
+		err = errors.New(
+			"clients should use another node: this one has not joined its cluster yet, or is leaving or stopping")
 	}
 	return err
 }
@@ -109,7 +112,9 @@ func (k *checker) serving(ctx context.Context) error {
 func (k *checker) install(handle func(string, http.HandlerFunc), path string, checks []check) {
 	handle("/"+path, func(w http.ResponseWriter, r *http.Request) {
 		excluded := r.URL.Query()["exclude"] // unknown checks are ignored: another version may have them
-		k.answer(w, r, path, slices.DeleteFunc(slices.Clone(checks), func(c check) bool { return slices.Contains(excluded, c.name) }))
+		k.answer(w, r, path, slices.DeleteFunc(slices.Clone(checks), func(c check) bool {
+			return slices.Contains(excluded, c.name)
+		}))
 	})
 	for _, c := range checks {
 		handle("/"+path+"/"+c.name, func(w http.ResponseWriter, r *http.Request) { k.answer(w, r, path, []check{c}) })
@@ -149,7 +154,8 @@ func (k *checker) answer(w http.ResponseWriter, r *http.Request, path string, ch
 	_, _ = fmt.Fprint(w, "ok\n")
 }
 
-// reason returns the text of an error without gRPC's prefix. A call that timed out has one text, whichever end noticed it first.
+// reason returns the text of an error without gRPC's prefix. A call that timed out has one text, whichever end noticed
+// it first.
 func reason(err error) string {
 	if status.Code(err) == codes.DeadlineExceeded {
 		return context.DeadlineExceeded.Error()

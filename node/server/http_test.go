@@ -94,9 +94,11 @@ func TestGRPCAndHTTPShareOnePort(t *testing.T) {
 	}
 	n.fence.Store(&base.Fenced{})
 	if code, text := post(t, addr, "h"); code != http.StatusServiceUnavailable || text != codes.Unavailable.String() {
-		t.Errorf("put over HTTP on a fenced node: got %d %s, want %d %s", code, text, http.StatusServiceUnavailable, codes.Unavailable)
+		t.Errorf("put over HTTP on a fenced node: got %d %s, want %d %s",
+			code, text, http.StatusServiceUnavailable, codes.Unavailable)
 	}
-	if code, _ := post(t, addr, strings.Repeat("x", bodyBytes(eval.MaxRequestBytes)+1)); code != http.StatusRequestEntityTooLarge {
+	if code, _ := post(t, addr,
+		strings.Repeat("x", bodyBytes(eval.MaxRequestBytes)+1)); code != http.StatusRequestEntityTooLarge {
 		t.Errorf("too large a body: got %d, want %d", code, http.StatusRequestEntityTooLarge)
 	}
 	if len(n.keys) != 2 || string(n.keys[0]) != "g" || string(n.keys[1]) != "h" {
@@ -113,7 +115,8 @@ func TestGracefulStopDrainsHTTP(t *testing.T) {
 	n := newFakeNode()
 	held := holdWrite(n)
 	s, addr, ended := serveBoth(t, n)
-	watch, err := healthpb.NewHealthClient(s.web.conn).Watch(t.Context(), &healthpb.HealthCheckRequest{}) // lasts until the server ends it
+	// lasts until the server ends it
+	watch, err := healthpb.NewHealthClient(s.web.conn).Watch(t.Context(), &healthpb.HealthCheckRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -181,7 +184,8 @@ func TestCallCounts(t *testing.T) {
 	for _, c := range s.CallCounts() {
 		got[c.Method] = c
 	}
-	if c := got["Put"]; c.Service != "etcdserverpb.KV" || c.Kind != "unary" || c.Started != 3 || c.Ended[codes.OK] != 2 || c.Ended[codes.InvalidArgument] != 1 {
+	if c := got["Put"]; c.Service != "etcdserverpb.KV" || c.Kind != "unary" || c.Started != 3 ||
+		c.Ended[codes.OK] != 2 || c.Ended[codes.InvalidArgument] != 1 {
 		t.Errorf("Put: got %+v, want 3 unary calls: 2 OK, 1 InvalidArgument", c)
 	}
 	if c := got["Watch"]; c.Kind != "server_stream" || c.Started != 1 || len(c.Ended) != 0 {

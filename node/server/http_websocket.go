@@ -16,12 +16,13 @@ import (
 // bearer is the subprotocol by which browsers, which cannot set headers, send a token: "Bearer, TOKEN".
 const bearer = "Bearer"
 
-// overWebSocket serves the gateway's streams, such as /v3/watch and /v3/lease/keepalive, over WebSocket in the form of etcd's proxy
-// (github.com/tmc/grpc-websocket-proxy). A client's message is one JSON request. Each response is a text message: {"result": …}, or
-// {"error": …} before the connection is closed. Requests that do not upgrade the connection go to next.
+// overWebSocket serves the gateway's streams, such as /v3/watch and /v3/lease/keepalive, over WebSocket in the form of
+// etcd's proxy (github.com/tmc/grpc-websocket-proxy). A client's message is one JSON request. Each response is a text
+// message: {"result": …}, or {"error": …} before the connection is closed. Requests that do not upgrade the connection
+// go to next.
 //
-// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseForeignPages permits every GET, and the
-// upgrade is one.
+// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseForeignPages permits every
+// GET, and the upgrade is one.
 func overWebSocket(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.EqualFold(r.Header.Get("Upgrade"), "websocket") {

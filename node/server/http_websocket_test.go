@@ -45,7 +45,10 @@ func (s *streams) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Watc
 			return status.Error(codes.InvalidArgument, "only create requests are supported")
 		}
 		event := &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: create.Key}}
-		for _, resp := range []*pb.WatchResponse{{WatchId: id, Created: true}, {WatchId: id, Events: []*mvccpb.Event{event}}} {
+		for _, resp := range []*pb.WatchResponse{
+			{WatchId: id, Created: true},
+			{WatchId: id, Events: []*mvccpb.Event{event}},
+		} {
 			if err := stream.Send(resp); err != nil {
 				return err
 			}
@@ -53,7 +56,9 @@ func (s *streams) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Watc
 	}
 }
 
-func (s *streams) LeaseKeepAlive(stream grpc.BidiStreamingServer[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse]) error {
+func (s *streams) LeaseKeepAlive(
+	stream grpc.BidiStreamingServer[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse],
+) error {
 	for {
 		req, err := stream.Recv()
 		if err != nil {
@@ -116,7 +121,8 @@ func TestWebSocketStreams(t *testing.T) {
 		t.Errorf("metadata of the stream: got %v, want the token secret and the keyspace shards", md)
 	}
 	watch.send(`{"create_request":{"key":"YmFy"}}`)
-	watch.want(`{"result":{"watch_id":"1","created":true}}`, `{"result":{"watch_id":"1","events":[{"kv":{"key":"YmFy"}}]}}`)
+	watch.want(`{"result":{"watch_id":"1","created":true}}`,
+		`{"result":{"watch_id":"1","events":[{"kv":{"key":"YmFy"}}]}}`)
 
 	alive := dialSocket(t, strings.Replace(server.URL, "http", "ws", 1)+"/v3/lease/keepalive", nil)
 	for range 2 {
@@ -148,7 +154,8 @@ func TestWebSocketError(t *testing.T) {
 	}
 }
 
-// TestWebSocketMalformedRequest: a malformed request ends the stream. The gateway reads nothing after it, and would not notice the end of the connection.
+// TestWebSocketMalformedRequest: a malformed request ends the stream. The gateway reads nothing after it, and would not
+// notice the end of the connection.
 func TestWebSocketMalformedRequest(t *testing.T) {
 	for _, malformed := range []string{`nonsense`, `{"create_request":7}`} {
 		s := &streams{metadata: make(chan metadata.MD, 1), ended: make(chan struct{})}
@@ -158,11 +165,13 @@ func TestWebSocketMalformedRequest(t *testing.T) {
 		watch.send(`{"create_request":{"key":"Zm9v"}}`)
 		watch.want(`{"result":{"created":true}}`, `{"result":{"events":[{"kv":{"key":"Zm9v"}}]}}`)
 		watch.send(malformed)
-		_ = watch.Write(t.Context(), websocket.MessageText, []byte(`{"create_request":{"key":"YmFy"}}`)) // it may be closed already
+		// It may be closed already.
+		_ = watch.Write(t.Context(), websocket.MessageText, []byte(`{"create_request":{"key":"YmFy"}}`))
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		if _, got, err := watch.Read(ctx); websocket.CloseStatus(err) != websocket.StatusInvalidFramePayloadData {
-			t.Errorf("after %s: got %q, %v; want status %d", malformed, got, err, websocket.StatusInvalidFramePayloadData)
+			t.Errorf("after %s: got %q, %v; want status %d",
+				malformed, got, err, websocket.StatusInvalidFramePayloadData)
 		}
 		_ = watch.CloseNow()
 		select {
@@ -179,7 +188,9 @@ func TestCrossOriginWebSocketIsRefused(t *testing.T) {
 	defer server.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	_, resp, err := websocket.Dial(ctx, server.URL+"/v3/watch", &websocket.DialOptions{HTTPHeader: http.Header{"Origin": {"http://elsewhere.example"}}})
+	_, resp, err := websocket.Dial(ctx, server.URL+"/v3/watch", &websocket.DialOptions{
+		HTTPHeader: http.Header{"Origin": {"http://elsewhere.example"}},
+	})
 	if err == nil || resp == nil || resp.StatusCode != http.StatusForbidden {
 		t.Errorf("got %v, %v; want %d", resp, err, http.StatusForbidden)
 	}

@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/node/lease"
 )
 
-// Keep-alives of a stream are batched: a client with ten thousand leases waits for a few responses, not ten thousand. A lease that is ending (RFC 6)
-// is answered once it has ended. Neither such leases nor those of a range without a leader delay the others.
+// Keep-alives of a stream are batched: a client with ten thousand leases waits for a few responses, not ten thousand. A
+// lease that is ending (RFC 6) is answered once it has ended. Neither such leases nor those of a range without a leader
+// delay the others.
 
 // keepStream is a stream of keep-alives.
 type keepStream struct {
@@ -29,8 +30,8 @@ type keepStream struct {
 	sends  sync.Mutex
 }
 
-// LeaseKeepAlive renews a lease for each message. Responses for leases of one range keep the order of the messages, except for ending leases.
-// As in etcd, the stream ends if a lease cannot be answered in time.
+// LeaseKeepAlive renews a lease for each message. Responses for leases of one range keep the order of the messages,
+// except for ending leases. As in etcd, the stream ends if a lease cannot be answered in time.
 func (s *leaseService) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error {
 	leases, ks := s.leases(stream.Context())
 	work, ctx := errgroup.WithContext(stream.Context())
@@ -93,8 +94,8 @@ func batch(first int64, asked <-chan int64) []int64 {
 	return ids
 }
 
-// renew renews leases, and answers for them. It returns when it is done, or after leaseStreamPatience. It then continues in the
-// background, so that a range without a leader does not delay the stream's next messages.
+// renew renews leases, and answers for them. It returns when it is done, or after leaseStreamPatience. It then
+// continues in the background, so that a range without a leader does not delay the stream's next messages.
 func (k *keepStream) renew(ctx context.Context, ids []int64) {
 	done := make(chan struct{})
 	k.work.Go(func() error {
@@ -113,7 +114,8 @@ func (k *keepStream) renew(ctx context.Context, ids []int64) {
 			return timedOut(asked, err)
 		}
 		for _, id := range ending {
-			k.work.Go(func() error { return k.answerEnded(ctx, id) }) // blocks at the limit of work, and thereby the stream
+			// blocks at the limit of work, and thereby the stream
+			k.work.Go(func() error { return k.answerEnded(ctx, id) })
 		}
 		return nil
 	})

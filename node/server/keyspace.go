@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// keyspace returns the keyspace for which a call of etcd's API was admitted. Only Range and Watch may name one of Cairn's own.
+// keyspace returns the keyspace for which a call of etcd's API was admitted. Only Range and Watch may name one of
+// Cairn's own.
 func (c *services) keyspace(ctx context.Context) base.KeyspaceID { return passOf(ctx).Keyspace }
 
 // keyspaceName returns the keyspace that a request names: in its metadata, else by its listener, else `default`.
@@ -52,7 +53,8 @@ func (c *services) splits(ks base.KeyspaceID) bool {
 	return ks.Splits() || n != nil && desc.Splits(n.Router.Where(ks, nil).Range)
 }
 
-// hideSecrets ends a span of etcd's API before the records of `sys` that hold secrets. It refuses one that starts there.
+// hideSecrets ends a span of etcd's API before the records of `sys` that hold secrets. It refuses one that starts
+// there.
 func hideSecrets(ks base.KeyspaceID, key []byte, rangeEnd *[]byte) error {
 	switch end := string(*rangeEnd); {
 	case ks != base.KeyspaceSys:
@@ -80,7 +82,9 @@ func portOf(a net.Addr) int {
 }
 
 // CreateKeyspace creates a keyspace.
-func (s *clusterService) CreateKeyspace(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+func (s *clusterService) CreateKeyspace(
+	ctx context.Context, req *clusterpb.CreateKeyspaceRequest,
+) (*clusterpb.CreateKeyspaceResponse, error) {
 	if req.ShardGroup != nil {
 		if err := s.services.node().Operations.CheckShardGroup(ctx, req.Name, req.Placement); err != nil {
 			return nil, err
@@ -91,7 +95,9 @@ func (s *clusterService) CreateKeyspace(ctx context.Context, req *clusterpb.Crea
 }
 
 // DropKeyspace deletes a keyspace.
-func (s *clusterService) DropKeyspace(ctx context.Context, req *clusterpb.DropKeyspaceRequest) (*clusterpb.DropKeyspaceResponse, error) {
+func (s *clusterService) DropKeyspace(
+	ctx context.Context, req *clusterpb.DropKeyspaceRequest,
+) (*clusterpb.DropKeyspaceResponse, error) {
 	if !req.Force {
 		if err := s.services.checkUnused(ctx, req.Name); err != nil {
 			return nil, err
@@ -105,12 +111,16 @@ func (s *clusterService) DropKeyspace(ctx context.Context, req *clusterpb.DropKe
 }
 
 // ConvertKeyspace converts a single keyspace to a sharded one.
-func (s *clusterService) ConvertKeyspace(ctx context.Context, req *clusterpb.ConvertKeyspaceRequest) (*clusterpb.ConvertKeyspaceResponse, error) {
+func (s *clusterService) ConvertKeyspace(
+	ctx context.Context, req *clusterpb.ConvertKeyspaceRequest,
+) (*clusterpb.ConvertKeyspaceResponse, error) {
 	return &clusterpb.ConvertKeyspaceResponse{}, s.services.node().Keyspaces.Convert(ctx, req.Name, req.To)
 }
 
 // ListKeyspaces lists the keyspaces created by users.
-func (s *clusterService) ListKeyspaces(ctx context.Context, _ *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
+func (s *clusterService) ListKeyspaces(
+	ctx context.Context, _ *clusterpb.ListKeyspacesRequest,
+) (*clusterpb.ListKeyspacesResponse, error) {
 	recs, err := s.services.node().Keyspaces.List(ctx)
 	if err != nil {
 		return nil, err
@@ -120,25 +130,33 @@ func (s *clusterService) ListKeyspaces(ctx context.Context, _ *clusterpb.ListKey
 }
 
 // ListRanges lists the ranges in the range index.
-func (s *clusterService) ListRanges(ctx context.Context, req *clusterpb.ListRangesRequest) (*clusterpb.ListRangesResponse, error) {
+func (s *clusterService) ListRanges(
+	ctx context.Context, req *clusterpb.ListRangesRequest,
+) (*clusterpb.ListRangesResponse, error) {
 	ranges, err := s.services.node().Keyspaces.Ranges(ctx, req.Keyspace)
 	return &clusterpb.ListRangesResponse{Ranges: ranges}, err
 }
 
 // SplitRange splits a range.
-func (s *clusterService) SplitRange(ctx context.Context, req *clusterpb.SplitRangeRequest) (*clusterpb.SplitRangeResponse, error) {
+func (s *clusterService) SplitRange(
+	ctx context.Context, req *clusterpb.SplitRangeRequest,
+) (*clusterpb.SplitRangeResponse, error) {
 	left, right, err := s.services.node().Keyspaces.Split(ctx, req.Keyspace, req.Key, req.DryRun)
 	return &clusterpb.SplitRangeResponse{Left: left, Right: right}, err
 }
 
 // ChangeShard changes the settings of a shard.
-func (s *clusterService) ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*clusterpb.ChangeShardResponse, error) {
+func (s *clusterService) ChangeShard(
+	ctx context.Context, req *clusterpb.ChangeShardRequest,
+) (*clusterpb.ChangeShardResponse, error) {
 	d, err := s.services.node().Keyspaces.ChangeShard(ctx, req)
 	return &clusterpb.ChangeShardResponse{Descriptor_: d}, err
 }
 
 // MergeRange merges a range with its right neighbor.
-func (s *clusterService) MergeRange(ctx context.Context, req *clusterpb.MergeRangeRequest) (*clusterpb.MergeRangeResponse, error) {
+func (s *clusterService) MergeRange(
+	ctx context.Context, req *clusterpb.MergeRangeRequest,
+) (*clusterpb.MergeRangeResponse, error) {
 	merged, err := s.services.node().Keyspaces.Merge(ctx, req.Keyspace, req.Key, req.DryRun)
 	return &clusterpb.MergeRangeResponse{Merged: merged}, err
 }

@@ -21,15 +21,22 @@ func inShards(ctx context.Context) context.Context {
 
 func TestSystemKeyspacesAreReadOnly(t *testing.T) {
 	n := newFakeNode()
-	ctx, kv := metadata.AppendToOutgoingContext(t.Context(), base.KeyspaceHeader, "sys"), pb.NewKVClient(serveFake(t, n))
-	if _, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k")}); err != nil || len(n.keyspaces) != 1 || n.keyspaces[0] != base.KeyspaceSys {
+	ctx, kv := metadata.AppendToOutgoingContext(t.Context(), base.KeyspaceHeader,
+		"sys"), pb.NewKVClient(serveFake(t, n))
+	if _, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k")}); err != nil ||
+		len(n.keyspaces) != 1 || n.keyspaces[0] != base.KeyspaceSys {
 		t.Errorf("Range: read %v, error %v; want one read of sys", n.keyspaces, err)
 	}
 	_, errPut := kv.Put(ctx, &pb.PutRequest{Key: []byte("k")})
 	_, errTxn := kv.Txn(ctx, &pb.TxnRequest{})
 	_, errDelete := kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("k")})
 	_, errCompact := kv.Compact(ctx, &pb.CompactionRequest{Revision: 1})
-	for method, err := range map[string]error{"Put": errPut, "Txn": errTxn, "DeleteRange": errDelete, "Compact": errCompact} {
+	for method, err := range map[string]error{
+		"Put":         errPut,
+		"Txn":         errTxn,
+		"DeleteRange": errDelete,
+		"Compact":     errCompact,
+	} {
 		if status.Code(err) != codes.NotFound {
 			t.Errorf("%s: got %v, want NotFound", method, err)
 		}
@@ -65,7 +72,8 @@ func TestKeyspaceOfRequest(t *testing.T) {
 		}
 		_, err := pb.NewKVClient(connect(t, newServer(t, n, cfg), l)).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 		if status.Code(err) != c.code || (c.code == codes.OK) != (len(n.keyspaces) == 1 && n.keyspaces[0] == c.want) {
-			t.Errorf("listener bound %v, names %q: read %v, error %v; want %v, %v", c.bound, c.names, n.keyspaces, err, c.want, c.code)
+			t.Errorf("listener bound %v, names %q: read %v, error %v; want %v, %v",
+				c.bound, c.names, n.keyspaces, err, c.want, c.code)
 		}
 	}
 }

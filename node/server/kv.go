@@ -73,7 +73,9 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := write[*pb.DeleteRangeResponse](ctx, s.services, ks, req.Key, &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: body}})
+	resp, err := write[*pb.DeleteRangeResponse](ctx, s.services, ks, req.Key, &kvpb.Command{
+		Body: &kvpb.Command_DeleteRange{DeleteRange: body},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -81,8 +83,8 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	return resp, nil
 }
 
-// Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read. If its keys lie in several ranges,
-// the router runs two-phase commit (node/router/txn.go).
+// Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read. If its
+// keys lie in several ranges, the router runs two-phase commit (node/router/txn.go).
 func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	cmd, err := s.services.txnCommand(ctx, req)
 	if err != nil {
@@ -102,8 +104,8 @@ func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnRespons
 	return resp, nil
 }
 
-// txnCommand checks a transaction, and returns its command, or nil if it only reads. One that enters the queue of a lock or election is widened to
-// the whole queue.
+// txnCommand checks a transaction, and returns its command, or nil if it only reads. One that enters the queue of a
+// lock or election is widened to the whole queue.
 func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Command, error) {
 	if err := eval.CheckTxn(req, c.evalLimits()); err != nil || eval.IsReadOnly(req) {
 		return nil, err
@@ -137,9 +139,11 @@ func (c *services) evalLimits() eval.Limits {
 	return eval.Limits{MaxTxnOps: c.MaxTxnOps, MaxRequestBytes: c.MaxRequestBytes}
 }
 
-// write writes a command on the range that holds key, and returns the response, which must have type R. If the range does not know a lease of the command, the
-// lease is attached to it first.
-func write[R proto.Message](ctx context.Context, c *services, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (R, error) {
+// write writes a command on the range that holds key, and returns the response, which must have type R. If the range
+// does not know a lease of the command, the lease is attached to it first.
+func write[R proto.Message](
+	ctx context.Context, c *services, ks base.KeyspaceID, key []byte, cmd *kvpb.Command,
+) (R, error) {
 	var none R
 	msg, err := c.node().Router.Write(ctx, ks, key, cmd)
 	if lease.NotFound(err) {

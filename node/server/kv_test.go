@@ -38,9 +38,12 @@ func TestWritesReachRouter(t *testing.T) {
 		response proto.Message
 		call     func(context.Context, pb.KVClient) (headed, error)
 	}{
-		{"put", put, "k", &pb.PutResponse{Header: evaluated}, func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Put(ctx, put) }},
-		{"delete", del, "k", &pb.DeleteRangeResponse{Header: evaluated}, func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.DeleteRange(ctx, del) }},
-		{"txn", txn, "a", &pb.TxnResponse{Header: evaluated}, func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Txn(ctx, txn) }},
+		{"put", put, "k", &pb.PutResponse{Header: evaluated},
+			func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Put(ctx, put) }},
+		{"delete", del, "k", &pb.DeleteRangeResponse{Header: evaluated},
+			func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.DeleteRange(ctx, del) }},
+		{"txn", txn, "a", &pb.TxnResponse{Header: evaluated},
+			func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Txn(ctx, txn) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := newFakeNode()
@@ -76,8 +79,8 @@ func TestCompactReachesRouter(t *testing.T) {
 	}
 }
 
-// TestWriteWithUnknownLeaseIsAttached: in a sharded keyspace, the range of a key may not know the key's lease yet. The write is then repeated by
-// Leases.WriteAttached, whose outcome the client gets.
+// TestWriteWithUnknownLeaseIsAttached: in a sharded keyspace, the range of a key may not know the key's lease yet. The
+// write is then repeated by Leases.WriteAttached, whose outcome the client gets.
 func TestWriteWithUnknownLeaseIsAttached(t *testing.T) {
 	put := &pb.PutRequest{Key: []byte("k"), Lease: 7}
 	for _, c := range []struct {
@@ -85,7 +88,9 @@ func TestWriteWithUnknownLeaseIsAttached(t *testing.T) {
 		response proto.Message
 		call     func(context.Context, pb.KVClient) (headed, error)
 	}{
-		{"put", &pb.PutResponse{}, func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Put(ctx, put) }},
+		{"put", &pb.PutResponse{}, func(ctx context.Context, kv pb.KVClient) (headed, error) {
+			return kv.Put(ctx, put)
+		}},
 		{"txn", &pb.TxnResponse{}, func(ctx context.Context, kv pb.KVClient) (headed, error) {
 			return kv.Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{opPut(put)}})
 		}},
@@ -113,7 +118,8 @@ func TestReadsAreNotWritten(t *testing.T) {
 	n := newFakeNode()
 	n.kvs = []*mvccpb.KeyValue{{Key: []byte("k"), Value: []byte("v")}}
 	kv := pb.NewKVClient(serveFake(t, n))
-	if r, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}); err != nil || len(r.Kvs) != 1 || !proto.Equal(r.Header, wantHeader) {
+	if r, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}); err != nil ||
+		len(r.Kvs) != 1 || !proto.Equal(r.Header, wantHeader) {
 		t.Errorf("Range: got %v, %v; want one pair and header %v", r, err, wantHeader)
 	}
 	txn, err := kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp("a")}})
@@ -186,7 +192,9 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 		"limit of a page":         func(r *pb.RangeRequest) { r.Limit = fakePageKeys },
 		"limit of a page and one": func(r *pb.RangeRequest) { r.Limit = fakePageKeys + 1 },
 		"limit of all":            func(r *pb.RangeRequest) { r.Limit = int64(len(n.kvs)) },
-		"sorted by value":         func(r *pb.RangeRequest) { r.SortOrder, r.SortTarget = pb.RangeRequest_ASCEND, pb.RangeRequest_VALUE },
+		"sorted by value": func(r *pb.RangeRequest) {
+			r.SortOrder, r.SortTarget = pb.RangeRequest_ASCEND, pb.RangeRequest_VALUE
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			req := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}
@@ -215,7 +223,8 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 				proto.Merge(got, part.RangeResponse)
 			}
 			if !proto.Equal(got, want) {
-				t.Errorf("got %d pairs, header %v, count %d, more %v; want %d, %v, %d, %v", len(got.Kvs), got.Header, got.Count,
+				t.Errorf("got %d pairs, header %v, count %d, more %v; want %d, %v, %d, %v",
+					len(got.Kvs), got.Header, got.Count,
 					got.More, len(want.Kvs), want.Header, want.Count, want.More)
 			}
 			for i, r := range n.reads {

@@ -21,25 +21,33 @@ type lateService struct {
 // errNotYet answers other nodes while this one is joining. They repeat the call later.
 var errNotYet = status.Error(codes.Unavailable, (&membership.Joining{Reason: "other nodes cannot connect yet"}).Error())
 
-// Reserve registers services whose implementations are passed to Late once the node is a member. gRPC takes no registrations after the server has started.
+// Reserve registers services whose implementations are passed to Late once the node is a member. gRPC takes no
+// registrations after the server has started.
 func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	for _, desc := range descs {
 		late := &lateService{}
 		s.late[desc.ServiceName] = late
 		reserved := grpc.ServiceDesc{ServiceName: desc.ServiceName, Metadata: desc.Metadata}
 		for _, m := range desc.Methods {
-			reserved.Methods = append(reserved.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: s.screened(desc, m.MethodName, late.method(m.MethodName))})
+			reserved.Methods = append(reserved.Methods, grpc.MethodDesc{
+				MethodName: m.MethodName,
+				Handler:    s.screened(desc, m.MethodName, late.method(m.MethodName)),
+			})
 		}
 		for _, st := range desc.Streams {
 			reserved.Streams = append(reserved.Streams, grpc.StreamDesc{
-				StreamName: st.StreamName, Handler: late.stream(st.StreamName), ServerStreams: st.ServerStreams, ClientStreams: st.ClientStreams,
+				StreamName:    st.StreamName,
+				Handler:       late.stream(st.StreamName),
+				ServerStreams: st.ServerStreams,
+				ClientStreams: st.ClientStreams,
 			})
 		}
 		s.RegisterService(&reserved, nil)
 	}
 }
 
-// screened checks the caller before a handler. The transport replaces the interceptor of its unary methods, which are for nodes only.
+// screened checks the caller before a handler. The transport replaces the interceptor of its unary methods, which are
+// for nodes only.
 func (s *Server) screened(desc *grpc.ServiceDesc, name string, handler grpc.MethodHandler) grpc.MethodHandler {
 	method := "/" + desc.ServiceName + "/" + name
 	return func(impl any, ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {

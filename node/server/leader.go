@@ -17,8 +17,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Clients can require a leader (clientv3.WithRequireLeader). A call then fails if this node knows no leader. Long calls, such as watches, end after
-// WatchLeaderless election time-outs without one, so that the client tries another node.
+// Clients can require a leader (clientv3.WithRequireLeader). A call then fails if this node knows no leader. Long
+// calls, such as watches, end after WatchLeaderless election time-outs without one, so that the client tries another
+// node.
 
 // requiresLeader reports whether the client requires a leader.
 func requiresLeader(ctx context.Context) bool {
@@ -47,8 +48,9 @@ func outlastTransfer(ctx context.Context, hasLeader func() bool) error {
 	return nil
 }
 
-// awaitLeader refuses a new watch stream if a keyspace with one range has no leader for an election timeout. It waits because etcd's client never retries
-// that refusal, and reopens its watches just when a stopping node hands over the range.
+// awaitLeader refuses a new watch stream if a keyspace with one range has no leader for an election timeout. It waits
+// because etcd's client never retries that refusal, and reopens its watches just when a stopping node hands over the
+// range.
 func (s *Server) awaitLeader(ctx context.Context, ks base.KeyspaceID) error {
 	for ticks := 0; !s.services.hasLeader(ks, nil); ticks++ {
 		if ticks == raftgroup.ElectionTicks {
@@ -77,8 +79,8 @@ func leaderKey(req any) []byte {
 	return key
 }
 
-// guard returns a context that is cancelled when a call that requires a leader has lost it. req is nil for a stream. release must be
-// called.
+// guard returns a context that is cancelled when a call that requires a leader has lost it. req is nil for a stream.
+// release must be called.
 func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, release func()) {
 	if !requiresLeader(ctx) {
 		return ctx, func() {}
@@ -86,15 +88,18 @@ func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, r
 	ks := s.services.keyspace(ctx)
 	key := leaderKey(req)
 	guarded, cancel := context.WithCancelCause(ctx)
-	remove := s.guards.add(s, &guard{end: cancel, led: func(known map[base.KeyspaceID]bool) bool { return s.led(ks, key, known) }})
+	remove := s.guards.add(s, &guard{
+		end: cancel,
+		led: func(known map[base.KeyspaceID]bool) bool { return s.led(ks, key, known) },
+	})
 	return guarded, func() { remove(); cancel(nil) }
 }
 
 // led reports whether the range that holds key has a leader. known holds the answers of one pass, and may be nil.
 //
-// etcd's client requires a leader for every stream of keep-alives. In a keyspace with several ranges such a call names none of them, and
-// must not fail because another range has no leader. It fails only if this node knows no leader of any range that it looks at: then it is
-// cut off.
+// etcd's client requires a leader for every stream of keep-alives. In a keyspace with several ranges such a call names
+// none of them, and must not fail because another range has no leader. It fails only if this node knows no leader of
+// any range that it looks at: then it is cut off.
 func (s *Server) led(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]bool) bool {
 	if !s.services.splits(ks) {
 		return s.firstLed(ks, known)
@@ -102,7 +107,9 @@ func (s *Server) led(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]b
 	if len(key) > 0 {
 		return s.services.hasLeader(ks, key)
 	}
-	return slices.ContainsFunc([]base.KeyspaceID{ks, base.KeyspaceDefault, base.KeyspaceSys, base.KeyspaceRoot}, func(ks base.KeyspaceID) bool {
+	return slices.ContainsFunc([]base.KeyspaceID{
+		ks, base.KeyspaceDefault, base.KeyspaceSys, base.KeyspaceRoot,
+	}, func(ks base.KeyspaceID) bool {
 		return s.firstLed(ks, known)
 	})
 }

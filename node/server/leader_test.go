@@ -106,7 +106,8 @@ func TestTransferOfLeadershipIsNoOutage(t *testing.T) {
 	n := newFakeNode()
 	n.noLeader = func(base.KeyspaceID, []byte) bool { return inTransfer() }
 	conn := serveFake(t, n)
-	if _, err := pb.NewKVClient(conn).Range(requireLeader(t.Context()), &pb.RangeRequest{Key: []byte("k")}); err != nil {
+	if _, err := pb.NewKVClient(conn).Range(requireLeader(t.Context()),
+		&pb.RangeRequest{Key: []byte("k")}); err != nil {
 		t.Errorf("a read that requires a leader: %v", err)
 	}
 	lookups.Store(0)
@@ -120,8 +121,9 @@ func TestTransferOfLeadershipIsNoOutage(t *testing.T) {
 	}
 }
 
-// TestRequireLeaderOfOneRange: in a sharded keyspace, a range without a leader fails only the calls that need it. etcd's client requires a leader for each
-// stream of keep-alives, so all leases of the keyspace would expire with that range.
+// TestRequireLeaderOfOneRange: in a sharded keyspace, a range without a leader fails only the calls that need it.
+// etcd's client requires a leader for each stream of keep-alives, so all leases of the keyspace would expire with that
+// range.
 func TestRequireLeaderOfOneRange(t *testing.T) {
 	n := newFakeNode()
 	n.noLeader = func(ks base.KeyspaceID, key []byte) bool { return ks == shards && string(key) < "m" }
@@ -131,7 +133,10 @@ func TestRequireLeaderOfOneRange(t *testing.T) {
 		if _, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte(key)}); isNoLeader(err) != refused {
 			t.Errorf("Range of %q: got %v, want %v: %t", key, err, rpctypes.ErrGRPCNoLeader, refused)
 		}
-		if _, err := lockpb.NewLockClient(conn).Lock(ctx, &lockpb.LockRequest{Name: []byte(key), Lease: 1}); isNoLeader(err) != refused {
+		if _, err := lockpb.NewLockClient(conn).Lock(ctx, &lockpb.LockRequest{
+			Name:  []byte(key),
+			Lease: 1,
+		}); isNoLeader(err) != refused {
 			t.Errorf("Lock of %q: got %v, want %v: %t", key, err, rpctypes.ErrGRPCNoLeader, refused)
 		}
 	}
@@ -141,12 +146,15 @@ func TestRequireLeaderOfOneRange(t *testing.T) {
 	}
 }
 
-// TestRefusedWriteIsRetriedByEtcdClient: etcd's client sends a write to another node only after the error that it returns itself if nothing was sent.
+// TestRefusedWriteIsRetriedByEtcdClient: etcd's client sends a write to another node only after the error that it
+// returns itself if nothing was sent.
 func TestRefusedWriteIsRetriedByEtcdClient(t *testing.T) {
 	n := newFakeNode()
 	kv := pb.NewKVClient(serveFake(t, n))
 	etcd := metadata.AppendToOutgoingContext(t.Context(), rpctypes.MetadataClientAPIVersionKey, "3.6")
-	notLeader, ambiguous := &base.NotLeader{Range: base.RangeDefault}, &base.Ambiguous{Cause: &base.NotLeader{Range: base.RangeDefault}}
+	notLeader, ambiguous := &base.NotLeader{Range: base.RangeDefault}, &base.Ambiguous{
+		Cause: &base.NotLeader{Range: base.RangeDefault},
+	}
 	for _, c := range []struct {
 		name string
 		err  error
@@ -176,7 +184,8 @@ func TestRequestTimeout(t *testing.T) {
 	later, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	for deadline, ctx := range map[string]context.Context{"a later deadline": later, "no deadline": t.Context()} {
-		if _, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k")}); !sameStatus(err, rpctypes.ErrGRPCTimeout) {
+		if _, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k")}); !sameStatus(err,
+			rpctypes.ErrGRPCTimeout) {
 			t.Errorf("Put with %s: got %v, want %v", deadline, err, rpctypes.ErrGRPCTimeout)
 		}
 	}
@@ -189,7 +198,11 @@ func TestRequestOverManyRangesLastsUntilDeadline(t *testing.T) {
 	conn := connect(t, newServer(t, n, Config{RequestTimeout: 10 * time.Millisecond}), listen(t))
 	for method, call := range map[string]func(context.Context) error{
 		"Range": func(ctx context.Context) error {
-			_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
+			_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{
+				Key:       []byte{0},
+				RangeEnd:  []byte{0},
+				CountOnly: true,
+			})
 			return err
 		},
 		"Compact": func(ctx context.Context) error {
@@ -208,8 +221,8 @@ func TestRequestOverManyRangesLastsUntilDeadline(t *testing.T) {
 	}
 }
 
-// TestNewWatchOutlastsLeaderChange: a node that stops hands over its ranges just when its clients reopen their watches elsewhere. etcd's client never
-// retries a watch that was refused for want of a leader.
+// TestNewWatchOutlastsLeaderChange: a node that stops hands over its ranges just when its clients reopen their watches
+// elsewhere. etcd's client never retries a watch that was refused for want of a leader.
 func TestNewWatchOutlastsLeaderChange(t *testing.T) {
 	for name, elected := range map[string]bool{"a leader is elected": true, "none is elected": false} {
 		t.Run(name, func(t *testing.T) {
@@ -217,7 +230,8 @@ func TestNewWatchOutlastsLeaderChange(t *testing.T) {
 			var looks atomic.Int32
 			n := newFakeNode()
 			n.streams = make(chan *fakeStream, 1)
-			n.noLeader = func(base.KeyspaceID, []byte) bool { return looks.Add(1) <= 4 || !elected } // opening a stream takes more than one look
+			// opening a stream takes more than one look
+			n.noLeader = func(base.KeyspaceID, []byte) bool { return looks.Add(1) <= 4 || !elected }
 			stream, err := pb.NewWatchClient(serveFake(t, n)).Watch(requireLeader(t.Context()))
 			if err != nil {
 				t.Fatal(err)

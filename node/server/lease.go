@@ -47,7 +47,9 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 }
 
 // grantLease grants a lease. For id 0 it chooses one.
-func grantLease(ctx context.Context, leases Leases, ks base.KeyspaceID, id, ttl int64) (resp *kvpb.LeaseGrantResponse, err error) {
+func grantLease(
+	ctx context.Context, leases Leases, ks base.KeyspaceID, id, ttl int64,
+) (resp *kvpb.LeaseGrantResponse, err error) {
 	if id != 0 {
 		return leases.Grant(ctx, ks, id, ttl)
 	}
@@ -74,7 +76,9 @@ func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeReque
 }
 
 // LeaseTimeToLive returns the remaining time of a lease and, on request, its keys. The TTL of a missing lease is -1.
-func (s *leaseService) LeaseTimeToLive(ctx context.Context, req *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
+func (s *leaseService) LeaseTimeToLive(
+	ctx context.Context, req *pb.LeaseTimeToLiveRequest,
+) (*pb.LeaseTimeToLiveResponse, error) {
 	leases, ks := s.leases(ctx)
 	a, err := leases.TimeToLive(ctx, ks, req.ID)
 	if err != nil {

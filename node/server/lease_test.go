@@ -57,7 +57,9 @@ func (f *fakeLeases) Revoke(_ context.Context, _ base.KeyspaceID, id int64) (int
 	return fakeRevision, f.err
 }
 
-func (f *fakeLeases) KeepAlive(ctx context.Context, _ base.KeyspaceID, ids []int64, answered func(int, lease.Kept) error) error {
+func (f *fakeLeases) KeepAlive(
+	ctx context.Context, _ base.KeyspaceID, ids []int64, answered func(int, lease.Kept) error,
+) error {
 	f.mu.Lock()
 	f.batches = append(f.batches, slices.Clone(ids))
 	hold := f.hold
@@ -103,7 +105,11 @@ func (f *fakeLeases) TimeToLive(_ context.Context, _ base.KeyspaceID, id int64) 
 	if f.ttls[id] == 0 {
 		return &rangepb.QueryLeasesResponse{RemainingSeconds: -1, Revision: fakeRevision}, f.err
 	}
-	return &rangepb.QueryLeasesResponse{RemainingSeconds: f.ttls[id] - 1, Lease: &kvpb.LeaseRecord{Id: id, Ttl: f.ttls[id]}, Revision: fakeRevision}, f.err
+	return &rangepb.QueryLeasesResponse{
+		RemainingSeconds: f.ttls[id] - 1,
+		Lease:            &kvpb.LeaseRecord{Id: id, Ttl: f.ttls[id]},
+		Revision:         fakeRevision,
+	}, f.err
 }
 
 func (f *fakeLeases) Keys(context.Context, base.KeyspaceID, *kvpb.LeaseRecord) ([][]byte, error) {
@@ -120,7 +126,9 @@ func (f *fakeLeases) List(context.Context, base.KeyspaceID) (ids []int64, revisi
 	return ids, fakeRevision, f.err
 }
 
-func (f *fakeLeases) WriteAttached(_ context.Context, _ base.KeyspaceID, _ []byte, cmd *kvpb.Command) (proto.Message, error) {
+func (f *fakeLeases) WriteAttached(
+	_ context.Context, _ base.KeyspaceID, _ []byte, cmd *kvpb.Command,
+) (proto.Message, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.attached = append(f.attached, cmd)
@@ -155,8 +163,10 @@ func sendKeepAlives(t *testing.T, stream pb.Lease_LeaseKeepAliveClient, ids ...i
 
 func wantKept(t *testing.T, stream pb.Lease_LeaseKeepAliveClient, id, ttl int64) {
 	t.Helper()
-	if resp, err := stream.Recv(); err != nil || resp.ID != id || resp.TTL != ttl || resp.Header.Revision != fakeRevision {
-		t.Fatalf("keep-alive: got %v, %v; want lease %d with a TTL of %d at revision %d", resp, err, id, ttl, fakeRevision)
+	if resp, err := stream.Recv(); err != nil || resp.ID != id || resp.TTL != ttl ||
+		resp.Header.Revision != fakeRevision {
+		t.Fatalf("keep-alive: got %v, %v; want lease %d with a TTL of %d at revision %d",
+			resp, err, id, ttl, fakeRevision)
 	}
 }
 
@@ -167,23 +177,28 @@ func wantEnd(t *testing.T, stream pb.Lease_LeaseKeepAliveClient) {
 	}
 }
 
-// TestLeaseGrantChoosesID: the server chooses a positive id if the client gives none, as etcd does, and raises a short TTL.
+// TestLeaseGrantChoosesID: the server chooses a positive id if the client gives none, as etcd does, and raises a short
+// TTL.
 func TestLeaseGrantChoosesID(t *testing.T) {
 	f, c := leaseClient(t)
 	f.taken = leaseIDTries - 1
 	resp, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: -5})
-	if err != nil || resp.ID <= 0 || resp.TTL != base.LeaseMinTTL || resp.Header.Revision != fakeRevision || resp.Header.MemberId != 1 {
+	if err != nil || resp.ID <= 0 || resp.TTL != base.LeaseMinTTL ||
+		resp.Header.Revision != fakeRevision || resp.Header.MemberId != 1 {
 		t.Errorf("no id given: got %v, %v; want a positive id and a TTL of %d", resp, err, base.LeaseMinTTL)
 	}
 	f.taken = leaseIDTries
-	if _, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 5}); !sameStatus(err, rpctypes.ErrGRPCLeaseExist) {
+	if _, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 5}); !sameStatus(err,
+		rpctypes.ErrGRPCLeaseExist) {
 		t.Errorf("all ids exist: got %v, want %v", err, rpctypes.ErrGRPCLeaseExist)
 	}
 	f.taken = 1
-	if _, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: -7, TTL: 5}); !sameStatus(err, rpctypes.ErrGRPCLeaseExist) {
+	if _, err := c.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: -7, TTL: 5}); !sameStatus(err,
+		rpctypes.ErrGRPCLeaseExist) {
 		t.Errorf("the given id exists: got %v, want %v", err, rpctypes.ErrGRPCLeaseExist)
 	}
-	if resp, err := c.LeaseGrant(inShards(t.Context()), &pb.LeaseGrantRequest{ID: -7, TTL: 5}); err != nil || resp.ID != -7 || resp.TTL != 5 {
+	if resp, err := c.LeaseGrant(inShards(t.Context()), &pb.LeaseGrantRequest{ID: -7, TTL: 5}); err != nil ||
+		resp.ID != -7 || resp.TTL != 5 {
 		t.Errorf("id -7 given: got %v, %v; want that id and a TTL of 5", resp, err)
 	}
 	if want := []base.KeyspaceID{base.KeyspaceDefault, shards}; !slices.Equal(f.keyspaces, want) {
@@ -195,7 +210,8 @@ func TestLeaseTimeToLive(t *testing.T) {
 	f, c := leaseClient(t)
 	f.ttls[7] = 30
 	resp, err := c.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7})
-	if err != nil || resp.TTL != 29 || resp.GrantedTTL != 30 || resp.Keys != nil || resp.Header.Revision != fakeRevision {
+	if err != nil || resp.TTL != 29 || resp.GrantedTTL != 30 || resp.Keys != nil ||
+		resp.Header.Revision != fakeRevision {
 		t.Errorf("got %v, %v; want 29 of 30 seconds, without keys", resp, err)
 	}
 	resp, err = c.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true})
@@ -208,8 +224,8 @@ func TestLeaseTimeToLive(t *testing.T) {
 	}
 }
 
-// TestKeepAliveOrder: responses have the order of the requests, although these are batched. A lease that does not exist has a TTL of 0, and does not end
-// the stream.
+// TestKeepAliveOrder: responses have the order of the requests, although these are batched. A lease that does not exist
+// has a TTL of 0, and does not end the stream.
 func TestKeepAliveOrder(t *testing.T) {
 	f, c := leaseClient(t)
 	f.hold = make(chan struct{})
@@ -234,7 +250,8 @@ func TestKeepAliveOrder(t *testing.T) {
 	}
 }
 
-// TestKeepAliveOfExpiringLease: the response follows when the lease has ended. Other leases of the stream do not wait for it.
+// TestKeepAliveOfExpiringLease: the response follows when the lease has ended. Other leases of the stream do not wait
+// for it.
 func TestKeepAliveOfExpiringLease(t *testing.T) {
 	f, c := leaseClient(t)
 	f.ending = map[int64]chan struct{}{1: make(chan struct{}), 3: make(chan struct{})}
@@ -252,7 +269,8 @@ func TestKeepAliveOfExpiringLease(t *testing.T) {
 	wantEnd(t, stream)
 }
 
-// TestKeepAliveWithUnresponsiveRange: leases of another range are renewed, whether they were requested together with the unresponsive one's or later.
+// TestKeepAliveWithUnresponsiveRange: leases of another range are renewed, whether they were requested together with
+// the unresponsive one's or later.
 func TestKeepAliveWithUnresponsiveRange(t *testing.T) {
 	f, c := leaseClient(t)
 	f.leaderless = map[int64]bool{1: true}
@@ -274,7 +292,9 @@ func TestKeepAliveEndsStream(t *testing.T) {
 		setUp func(*fakeLeases)
 		want  error
 	}{
-		{"an expired lease does not end in time", func(f *fakeLeases) { f.ending = map[int64]chan struct{}{1: make(chan struct{})} }, rpctypes.ErrGRPCTimeout},
+		{"an expired lease does not end in time",
+			func(f *fakeLeases) { f.ending = map[int64]chan struct{}{1: make(chan struct{})} },
+			rpctypes.ErrGRPCTimeout},
 		{"no leader", func(f *fakeLeases) { f.err = &base.NotLeader{Range: 4} }, rpctypes.ErrGRPCNoLeader},
 	} {
 		n := newFakeNode()

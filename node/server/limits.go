@@ -4,8 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// slowCall is the duration from which a client's request becomes an event: longer than a failover. With slowCallInterval between two events of a method,
-	// the event log holds hours of them.
+	// slowCall is the duration from which a client's request becomes an event: longer than a failover. With
+	// slowCallInterval between two events of a method, the event log holds hours of them.
 	slowCall         = 500 * time.Millisecond
 	slowCallInterval = 10 * time.Second
 	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
@@ -20,18 +20,20 @@ const (
 	// clientKeepAliveEvery and clientKeepAliveWait detect dead client connections. etcd's defaults.
 	clientKeepAliveEvery = 2 * time.Hour
 	clientKeepAliveWait  = 20 * time.Second
-	// firstBytesTimeout limits how long a new connection may stay silent. Clients send at once, and lost packets are retransmitted within seconds.
-	// undecidedConnections limits the silent connections, some KiB each; further ones are closed.
+	// firstBytesTimeout limits how long a new connection may stay silent. Clients send at once, and lost packets are
+	// retransmitted within seconds. undecidedConnections limits the silent connections, some KiB each; further ones are
+	// closed.
 	firstBytesTimeout    = 10 * time.Second
 	undecidedConnections = 1 << 14
 	// undecidedPerHost keeps one host from taking all of those.
 	undecidedPerHost = undecidedConnections / 8
 	// refusalTimeout limits the attempt to tell a client of plain HTTP that it needs TLS: one round trip.
 	refusalTimeout = time.Second
-	// ConnectionAge is the age at which a secure node asks a client to send new calls on a new connection. A client that has replaced its certificate
-	// this long before the old one expires loses no call.
+	// ConnectionAge is the age at which a secure node asks a client to send new calls on a new connection. A client
+	// that has replaced its certificate this long before the old one expires loses no call.
 	ConnectionAge = time.Hour
-	// acceptPauseMin and acceptPauseMax limit the pause before accepting connections again after running out of file descriptors, as in net/http.
+	// acceptPauseMin and acceptPauseMax limit the pause before accepting connections again after running out of file
+	// descriptors, as in net/http.
 	acceptPauseMin = 5 * time.Millisecond
 	acceptPauseMax = time.Second
 	// httpHeaderTimeout and httpHeaderBytes limit the header of an HTTP request; the size also that of a gRPC call.
@@ -70,13 +72,14 @@ const (
 	slowReadTime = time.Second
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
-	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, twice as many as all others of a node.
+	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series,
+	// twice as many as all others of a node.
 	MetricsKeyspaces = 50
 	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
 	maxListedShards = 2000
 	maxListedEvents = 5000
-	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a busy group falls below it about a
-	// minute after the last request.
+	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a
+	// busy group falls below it about a minute after the last request.
 	inUseRate = 0.5
 	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
 	// healthRoundTrips extends it on slow links: the read may be sent to a former leader, and wait for the next one.
@@ -90,38 +93,44 @@ const (
 	// transferGrace is the time for which a probe, or a call that requires a leader, waits for one. During a planned
 	// transfer, the replicas know no leader for about a round trip. It is shorter than healthTimeout.
 	transferGrace = 350 * time.Millisecond
-	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one window.
+	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one
+	// window.
 	gatewayPipeBytes = 256 << 10
 	// gatewayWindowBytes limits the messages of a stream that the gateway has received, but not yet written.
 	gatewayWindowBytes = 64 << 10
-	// fenceWait is how long a client request waits on a node that may not serve yet. A restarted node serves after some tens of milliseconds, or
-	// after an election if it was the leader of `sys`.
+	// fenceWait is how long a client request waits on a node that may not serve yet. A restarted node serves after some
+	// tens of milliseconds, or after an election if it was the leader of `sys`.
 	fenceWait = time.Second
-	// joinWait is how long a client request waits on a node that is joining. Three nodes started together need about 250 ms; the rest is a margin for
-	// loaded machines. It is below etcdctl's command timeout of 5 s, so that the user sees what the node is waiting for.
+	// joinWait is how long a client request waits on a node that is joining. Three nodes started together need about
+	// 250 ms; the rest is a margin for loaded machines. It is below etcdctl's command timeout of 5 s, so that the user
+	// sees what the node is waiting for.
 	joinWait = 4 * time.Second
-	// healthAge is the maximum age of the last heartbeat response for a node to present its content as the view of the leader of `sys`.
+	// healthAge is the maximum age of the last heartbeat response for a node to present its content as the view of the
+	// leader of `sys`.
 	healthAge = 5 * time.Second
-	// WatchLeaderless is the number of election timeouts without a leader after which streams that require a leader end, as in etcd. watchLeaderKeys
-	// limits the watches per stream whose ranges are checked.
+	// WatchLeaderless is the number of election timeouts without a leader after which streams that require a leader
+	// end, as in etcd. watchLeaderKeys limits the watches per stream whose ranges are checked.
 	WatchLeaderless = 3
 	watchLeaderKeys = 1024
 	// watchLeaderKeyBytes limits how much of each of these keys a stream keeps to find its range.
 	watchLeaderKeyBytes = 512
 	// goAwayDelay is how long a stopping server with active clients still admits requests: a slow round trip.
 	goAwayDelay = 500 * time.Millisecond
-	// streamEndGrace is how long a stopping server waits for its clients to receive the end of their streams: a few round trips.
+	// streamEndGrace is how long a stopping server waits for its clients to receive the end of their streams: a few
+	// round trips.
 	streamEndGrace = time.Second
 	// leaseStreamQueue limits the unprocessed keep-alives of one stream. Above that, flow control stops the client.
 	leaseStreamQueue = 1_000
-	// leaseStreamPatience is how long the keep-alives of one stream wait for those before them. An answer takes milliseconds, and clients
-	// repeat what is not answered every 500 ms.
+	// leaseStreamPatience is how long the keep-alives of one stream wait for those before them. An answer takes
+	// milliseconds, and clients repeat what is not answered every 500 ms.
 	leaseStreamPatience = 500 * time.Millisecond
-	// leaseIDTries limits the attempts to draw an unused lease ID. With 2^63 IDs, two collisions in a row mean that the random source is broken.
+	// leaseIDTries limits the attempts to draw an unused lease ID. With 2^63 IDs, two collisions in a row mean that the
+	// random source is broken.
 	leaseIDTries = 4
-	// orphanLeaseTTL is the TTL, in seconds, of a lock or leadership for which the client specified no lease. It is etcd's; nothing renews such a
-	// lease.
+	// orphanLeaseTTL is the TTL, in seconds, of a lock or leadership for which the client specified no lease. It is
+	// etcd's; nothing renews such a lease.
 	orphanLeaseTTL = 60
-	// archiveStall is how long a client may read nothing of a snapshot before it is aborted, because it prevents the release of disk space.
+	// archiveStall is how long a client may read nothing of a snapshot before it is aborted, because it prevents the
+	// release of disk space.
 	archiveStall = time.Minute
 )

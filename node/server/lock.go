@@ -15,7 +15,12 @@ type lockService struct {
 }
 
 func lockHeader(h *pb.ResponseHeader) *lockpb.ResponseHeader {
-	return &lockpb.ResponseHeader{ClusterId: h.GetClusterId(), MemberId: h.GetMemberId(), Revision: h.GetRevision(), RaftTerm: h.GetRaftTerm()}
+	return &lockpb.ResponseHeader{
+		ClusterId: h.GetClusterId(),
+		MemberId:  h.GetMemberId(),
+		Revision:  h.GetRevision(),
+		RaftTerm:  h.GetRaftTerm(),
+	}
 }
 
 // Lock waits until the lease's key is the oldest.

@@ -15,11 +15,13 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// lockQueue is the protocol by which etcd's clients agree on an owner: each candidate writes a key with its lease under a common prefix, and the oldest
-// key owns. Locks and elections both use it. etcd's own client implements it too, and can take part in the same queue.
+// lockQueue is the protocol by which etcd's clients agree on an owner: each candidate writes a key with its lease under
+// a common prefix, and the oldest key owns. Locks and elections both use it. etcd's own client implements it too, and
+// can take part in the same queue.
 //
-// The create revision of the owner's key is its fencing token: later owners have higher ones. That holds in several ranges too, because the
-// transaction that writes the key also reads the prefix, so its revision is above those of all ranges of the queue.
+// The create revision of the owner's key is its fencing token: later owners have higher ones. That holds in several
+// ranges too, because the transaction that writes the key also reads the prefix, so its revision is above those of all
+// ranges of the queue.
 //
 // Calls with the same lease share a key, and the deletion of one call may take effect long after a later call has
 // succeeded. So a deletion names the version of the key that its call has seen, and a call that finds the key succeeds
@@ -41,7 +43,13 @@ var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
 // queue returns the lock queue with this name in the request's keyspace.
 func (s *queueService) queue(ctx context.Context, name []byte, lease int64) *lockQueue {
 	prefix := append(name[:len(name):len(name)], '/')
-	return &lockQueue{kv: &s.kv, ks: s.services.keyspace(ctx), prefix: prefix, lease: lease, key: fmt.Appendf(nil, "%s%x", prefix, lease)}
+	return &lockQueue{
+		kv:     &s.kv,
+		ks:     s.services.keyspace(ctx),
+		prefix: prefix,
+		lease:  lease,
+		key:    fmt.Appendf(nil, "%s%x", prefix, lease),
+	}
 }
 
 // queueService is shared by the services for locks and elections.
@@ -60,7 +68,12 @@ func (s *queueService) session(ctx context.Context, lease int64) (int64, error) 
 }
 
 func (c *lockQueue) compareCreated(is pb.Compare_CompareResult, rev int64) *pb.Compare {
-	return &pb.Compare{Result: is, Target: pb.Compare_CREATE, Key: c.key, TargetUnion: &pb.Compare_CreateRevision{CreateRevision: rev}}
+	return &pb.Compare{
+		Result:      is,
+		Target:      pb.Compare_CREATE,
+		Key:         c.key,
+		TargetUnion: &pb.Compare_CreateRevision{CreateRevision: rev},
+	}
 }
 
 func opPut(req *pb.PutRequest) *pb.RequestOp {
@@ -72,12 +85,20 @@ func opRange(req *pb.RangeRequest) *pb.RequestOp {
 }
 
 func opDelete(key []byte) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}},
+	}
 }
 
 // oldest returns the request that reads the owner's key.
 func (c *lockQueue) oldest() *pb.RangeRequest {
-	return &pb.RangeRequest{Key: c.prefix, RangeEnd: prefixEnd(c.prefix), Limit: 1, SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND}
+	return &pb.RangeRequest{
+		Key:        c.prefix,
+		RangeEnd:   prefixEnd(c.prefix),
+		Limit:      1,
+		SortTarget: pb.RangeRequest_CREATE,
+		SortOrder:  pb.RangeRequest_ASCEND,
+	}
 }
 
 // acquire queues the lease and waits until its key owns. If the key exists already, acquire passes it to adopt then.
@@ -112,8 +133,11 @@ func (c *lockQueue) acquire(ctx context.Context, value []byte, adopt adoptFunc) 
 // adoptFunc rewrites a key that another call created, and that is first in the queue.
 type adoptFunc func(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error)
 
-// enqueue writes the key unless the lease has one already. It returns the previous key, if any, and whether this one owns now.
-func (c *lockQueue) enqueue(ctx context.Context, value []byte) (h *pb.ResponseHeader, was *mvccpb.KeyValue, owns bool, err error) {
+// enqueue writes the key unless the lease has one already. It returns the previous key, if any, and whether this one
+// owns now.
+func (c *lockQueue) enqueue(
+	ctx context.Context, value []byte,
+) (h *pb.ResponseHeader, was *mvccpb.KeyValue, owns bool, err error) {
 	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{
 		Compare: []*pb.Compare{c.compareCreated(pb.Compare_EQUAL, 0)},
 		Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}), opRange(c.oldest())},
@@ -215,7 +239,8 @@ func (c *lockQueue) release(ctx context.Context, sameKey bool) (*pb.ResponseHead
 	return resp.GetHeader(), err
 }
 
-// readOwned returns the header of a read that found the key, or errSessionExpired if the key was deleted with its lease or replaced.
+// readOwned returns the header of a read that found the key, or errSessionExpired if the key was deleted with its lease
+// or replaced.
 func (c *lockQueue) readOwned(ctx context.Context) (*pb.ResponseHeader, error) {
 	resp, err := c.kv.rangeWithin(ctx, &pb.RangeRequest{Key: c.key, KeysOnly: true})
 	if err != nil {
@@ -234,7 +259,8 @@ func prefixEnd(prefix []byte) []byte {
 	return end
 }
 
-// txnWithin runs Txn with the time-out of a request. A call that waits for a lock has no time-out, but each of its steps has.
+// txnWithin runs Txn with the time-out of a request. A call that waits for a lock has no time-out, but each of its
+// steps has.
 func (s *kvService) txnWithin(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 	defer cancel()

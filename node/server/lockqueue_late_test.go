@@ -65,7 +65,8 @@ func (n *queueNode) Write(ctx context.Context, _ base.KeyspaceID, _ []byte, cmd 
 	resp, ops := &pb.TxnResponse{Succeeded: true}, txn.Success
 	for _, c := range txn.Compare {
 		kv := n.find(c.Key)
-		if c.Target == pb.Compare_CREATE && kv.GetCreateRevision() != c.GetCreateRevision() || c.Target == pb.Compare_VERSION && kv.GetVersion() != c.GetVersion() {
+		if c.Target == pb.Compare_CREATE && kv.GetCreateRevision() != c.GetCreateRevision() ||
+			c.Target == pb.Compare_VERSION && kv.GetVersion() != c.GetVersion() {
 			resp.Succeeded, ops = false, txn.Failure
 		}
 	}
@@ -97,7 +98,8 @@ func (n *queueNode) apply(op *pb.RequestOp) *pb.ResponseOp {
 	return &pb.ResponseOp{}
 }
 
-// lockCalls has calls of lease 7 for the queue l, which lease 3 owns at first. A call is stalled until the test ends its watch.
+// lockCalls has calls of lease 7 for the queue l, which lease 3 owns at first. A call is stalled until the test ends
+// its watch.
 type lockCalls struct {
 	*queueNode
 	call    func(value string) error
@@ -110,7 +112,11 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 	name, key := []byte("l"), []byte("l/7")
 	for _, method := range []string{"Lock", "Campaign"} {
 		t.Run(method, func(t *testing.T) {
-			n := &queueNode{fakeNode: newFakeNode(), rev: 30, queue: []*mvccpb.KeyValue{{Key: []byte("l/3"), CreateRevision: 30, Version: 1}}}
+			n := &queueNode{
+				fakeNode: newFakeNode(),
+				rev:      30,
+				queue:    []*mvccpb.KeyValue{{Key: []byte("l/3"), CreateRevision: 30, Version: 1}},
+			}
 			n.streams = make(chan *fakeStream, 10)
 			n.notMember = func() error { return errors.New("no parts yet") }
 			s, parts := newServer(t, n.fakeNode, Config{}), n.parts()
@@ -147,7 +153,8 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 	}
 }
 
-// waiter starts a call, and returns when it waits. The call then continues with one of the two functions, which return its error.
+// waiter starts a call, and returns when it waits. The call then continues with one of the two functions, which return
+// its error.
 func (c *lockCalls) waiter(value string) (wake, fail func() error) {
 	done := make(chan error, 1)
 	go func() { done <- c.call(value) }()

@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// newLockedNode returns a node on which lease 3 owns the lock l since revision 30. Every transaction enqueues lease 7, at revision 40.
+// newLockedNode returns a node on which lease 3 owns the lock l since revision 30. Every transaction enqueues lease 7,
+// at revision 40.
 func newLockedNode() *fakeNode {
 	n := newFakeNode()
 	n.streams = make(chan *fakeStream, 10)
@@ -60,12 +61,13 @@ func lock(t *testing.T, n *fakeNode) (*Server, <-chan error) {
 	return s, done
 }
 
-// TestLockWatchesPredecessor: the watch starts after the revision that was read. After a compaction, the queue is read again. If the call fails, its key is
-// deleted.
+// TestLockWatchesPredecessor: the watch starts after the revision that was read. After a compaction, the queue is read
+// again. If the call fails, its key is deleted.
 func TestLockWatchesPredecessor(t *testing.T) {
 	n := newLockedNode()
 	_, done := lock(t, n)
-	want := fmt.Sprintf(`create 0 ["l/3","l/3\x00") from %d, keyspace %d, prev false, no put true, no delete false, progress false, fragment false`,
+	want := fmt.Sprintf(
+		`create 0 ["l/3","l/3\x00") from %d, keyspace %d, prev false, no put true, no delete false, progress false, fragment false`,
 		fakeRevision+1, base.KeyspaceDefault)
 	first := <-n.streams
 	if got := <-first.requests; got != want {
@@ -96,7 +98,8 @@ func TestLockWatchesPredecessor(t *testing.T) {
 	if put := txns[0].Success[0].GetRequestPut(); string(put.GetKey()) != "l/7" || put.GetLease() != 7 {
 		t.Errorf("first transaction: got %v, want a put of l/7 with lease 7", txns[0])
 	}
-	if del := txns[1].Success[0].GetRequestDeleteRange(); string(del.GetKey()) != "l/7" || txns[1].Compare[0].GetCreateRevision() != 40 {
+	if del := txns[1].Success[0].GetRequestDeleteRange(); string(del.GetKey()) != "l/7" ||
+		txns[1].Compare[0].GetCreateRevision() != 40 {
 		t.Errorf("second transaction: got %v, want a deletion of l/7 if created at 40", txns[1])
 	}
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// EtcdVersion is the etcd version whose API is served, not Cairn's own version. Clients gate features on it: Kubernetes relies on watch progress only
-// from 3.5.13 on.
+// EtcdVersion is the etcd version whose API is served, not Cairn's own version. Clients gate features on it: Kubernetes
+// relies on watch progress only from 3.5.13 on.
 const EtcdVersion = "3.6.0"
 
 // maintenanceService implements etcd's Maintenance service where Cairn has an equivalent.
@@ -27,13 +27,20 @@ type maintenanceService struct {
 	streams  *sync.WaitGroup // handlers that may briefly outlive their streams
 }
 
-// Status describes the first range of the request's keyspace, which is the only one of a single keyspace, from this node's replica. A node without a
-// replica still serves clients, and describes the range as its leader sees it.
+// Status describes the first range of the request's keyspace, which is the only one of a single keyspace, from this
+// node's replica. A node without a replica still serves clients, and describes the range as its leader sees it.
 func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	ks := s.services.keyspace(ctx)
 	total, inUse := s.services.node().Store.DiskUsage()
-	resp := &pb.StatusResponse{Header: s.services.header(ctx, ks), Version: EtcdVersion, StorageVersion: EtcdVersion,
-		DbSize: total, DbSizeInUse: inUse, DbSizeQuota: s.services.node().Maintenance.Quota(), DowngradeInfo: &pb.DowngradeInfo{}}
+	resp := &pb.StatusResponse{
+		Header:         s.services.header(ctx, ks),
+		Version:        EtcdVersion,
+		StorageVersion: EtcdVersion,
+		DbSize:         total,
+		DbSizeInUse:    inUse,
+		DbSizeQuota:    s.services.node().Maintenance.Quota(),
+		DowngradeInfo:  &pb.DowngradeInfo{},
+	}
 	id := base.RangeDefault
 	if ks != base.KeyspaceDefault {
 		id = base.RangeID(s.services.node().Router.Where(ks, nil).Range.GetRangeId())
@@ -62,7 +69,8 @@ func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*
 	return resp, nil
 }
 
-// remoteReplica returns the state of a range's leader or, if that is unreachable, of the replica that has applied the most; nil if no node answers.
+// remoteReplica returns the state of a range's leader or, if that is unreachable, of the replica that has applied the
+// most; nil if no node answers.
 func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor) (best *clusterpb.ReplicaStatus) {
 	ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
 	defer cancel()
@@ -92,7 +100,9 @@ func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor)
 }
 
 // MoveLeader transfers the leadership of a single keyspace's range. As in etcd, only the leader accepts it.
-func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderRequest) (*pb.MoveLeaderResponse, error) {
+func (s *maintenanceService) MoveLeader(
+	ctx context.Context, req *pb.MoveLeaderRequest,
+) (*pb.MoveLeaderResponse, error) {
 	ks := s.services.keyspace(ctx)
 	if s.services.splits(ks) {
 		return nil, status.Error(codes.FailedPrecondition,
@@ -126,7 +136,8 @@ func (s *maintenanceService) Defragment(ctx context.Context, _ *pb.DefragmentReq
 	return &pb.DefragmentResponse{Header: s.services.header(ctx, ks)}, nil
 }
 
-// HashKV hashes the request's keyspace at a revision, using this node's replicas where it has them, and otherwise those of other nodes.
+// HashKV hashes the request's keyspace at a revision, using this node's replicas where it has them, and otherwise those
+// of other nodes.
 func (s *maintenanceService) HashKV(ctx context.Context, req *pb.HashKVRequest) (*pb.HashKVResponse, error) {
 	ks := s.services.keyspace(ctx)
 	resp, err := s.services.node().Maintenance.HashKV(ctx, ks, req.Revision)
@@ -139,7 +150,8 @@ func (s *maintenanceService) HashKV(ctx context.Context, req *pb.HashKVRequest) 
 
 // Hash is not supported: it hashes etcd's backend file, which Cairn does not have.
 func (s *maintenanceService) Hash(context.Context, *pb.HashRequest) (*pb.HashResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "Hash is not supported, because Cairn has no backend file: use HashKV to compare members")
+	return nil, status.Error(codes.Unimplemented,
+		"Hash is not supported, because Cairn has no backend file: use HashKV to compare members")
 }
 
 // Alarm lists, raises and clears alarms, as in etcd.

@@ -23,7 +23,10 @@ import (
 
 func TestHashKV(t *testing.T) {
 	cl := pb.NewMaintenanceClient(serveFake(t, newFakeNode()))
-	for ks, ctx := range map[base.KeyspaceID]context.Context{base.KeyspaceDefault: t.Context(), shards: inShards(t.Context())} {
+	for ks, ctx := range map[base.KeyspaceID]context.Context{
+		base.KeyspaceDefault: t.Context(),
+		shards:               inShards(t.Context()),
+	} {
 		got, err := cl.HashKV(ctx, &pb.HashKVRequest{Revision: 7})
 		want := &pb.HashKVResponse{Header: wantHeader, Hash: uint32(ks), HashRevision: 7, CompactRevision: 3}
 		if err != nil || !proto.Equal(got, want) {
@@ -51,8 +54,12 @@ func TestUnboundedRequests(t *testing.T) {
 	if _, err := pb.NewMaintenanceClient(conn).Defragment(t.Context(), &pb.DefragmentRequest{}); err != nil {
 		t.Errorf("Defragment with a server time-out of 1ns: got %v, want no error", err)
 	}
-	for method, want := range map[string]bool{pb.Maintenance_HashKV_FullMethodName: true, pb.Maintenance_Defragment_FullMethodName: true,
-		pb.Maintenance_Status_FullMethodName: false, pb.KV_Put_FullMethodName: false} {
+	for method, want := range map[string]bool{
+		pb.Maintenance_HashKV_FullMethodName:     true,
+		pb.Maintenance_Defragment_FullMethodName: true,
+		pb.Maintenance_Status_FullMethodName:     false,
+		pb.KV_Put_FullMethodName:                 false,
+	} {
 		if got := unbounded(method); got != want {
 			t.Errorf("unbounded(%s) = %v, want %v", method, got, want)
 		}
@@ -61,11 +68,19 @@ func TestUnboundedRequests(t *testing.T) {
 
 func TestMoveLeader(t *testing.T) {
 	l1, l2 := listen(t), listen(t)
-	members := []*metapb.NodeRecord{{NodeId: 1, Address: l1.Addr().String()}, {NodeId: 2, Address: l2.Addr().String()}, {NodeId: 3, Address: "h3:1"}}
+	members := []*metapb.NodeRecord{
+		{NodeId: 1, Address: l1.Addr().String()},
+		{NodeId: 2, Address: l2.Addr().String()},
+		{NodeId: 3, Address: "h3:1"},
+	}
 	d := descriptor(5, 11, 12, 13)
 	d.Replicas[0].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	leader, follower := newOpsNode(t, 2, 2, members), newOpsNode(t, 1, 2, members)
-	leader.location, follower.location = router.Location{Range: d, Local: true, Leader: 2}, router.Location{Range: d, Local: true, Leader: 2}
+	leader.location, follower.location = router.Location{
+		Range:  d,
+		Local:  true,
+		Leader: 2,
+	}, router.Location{Range: d, Local: true, Leader: 2}
 	onFollower := pb.NewMaintenanceClient(connect(t, newServer(t, follower.fakeNode, Config{}), l1))
 	onLeader := pb.NewMaintenanceClient(connect(t, newServer(t, leader.fakeNode, Config{}), l2))
 	for _, c := range []struct {
@@ -86,14 +101,18 @@ func TestMoveLeader(t *testing.T) {
 		}
 	}
 	if len(leader.transfers)+len(follower.transfers) > 0 {
-		t.Errorf("refused requests transferred the leadership to %v and %v, want no transfer", leader.transfers, follower.transfers)
+		t.Errorf("refused requests transferred the leadership to %v and %v, want no transfer",
+			leader.transfers, follower.transfers)
 	}
-	if _, err := onLeader.MoveLeader(t.Context(), &pb.MoveLeaderRequest{TargetID: 2}); err != nil || len(leader.transfers) != 0 {
-		t.Errorf("MoveLeader to the leader: got %v, transfers to %v; want no error and no transfer", err, leader.transfers)
+	if _, err := onLeader.MoveLeader(t.Context(), &pb.MoveLeaderRequest{TargetID: 2}); err != nil ||
+		len(leader.transfers) != 0 {
+		t.Errorf("MoveLeader to the leader: got %v, transfers to %v; want no error and no transfer",
+			err, leader.transfers)
 	}
 	resp, err := onLeader.MoveLeader(t.Context(), &pb.MoveLeaderRequest{TargetID: 3})
 	if want := []base.NodeID{3}; err != nil || resp.Header.GetMemberId() != 2 || !slices.Equal(leader.transfers, want) {
-		t.Errorf("MoveLeader to n3: got %v, %v, transfers to %v; want a response of member 2 and a transfer to %v", resp, err, leader.transfers, want)
+		t.Errorf("MoveLeader to n3: got %v, %v, transfers to %v; want a response of member 2 and a transfer to %v",
+			resp, err, leader.transfers, want)
 	}
 }
 
@@ -103,9 +122,18 @@ func TestMaintenanceStatusOfKeyspace(t *testing.T) {
 	d.RangeId, d.KeyspaceId = 77, uint64(shards)
 	n.location = router.Location{Range: d, Local: true, Leader: 2}
 	n.replicas = append(threeAnswers()[0].status.Replicas,
-		&clusterpb.ReplicaStatus{Descriptor_: d, ReplicaId: 11, LeaderReplica: 12, Term: 9, Commit: 4, Applied: 4, Revision: 70})
+		&clusterpb.ReplicaStatus{
+			Descriptor_:   d,
+			ReplicaId:     11,
+			LeaderReplica: 12,
+			Term:          9,
+			Commit:        4,
+			Applied:       4,
+			Revision:      70,
+		})
 	cl := pb.NewMaintenanceClient(serveFake(t, n))
-	if got, err := cl.Status(inShards(t.Context()), &pb.StatusRequest{}); err != nil || got.Leader != 2 || got.RaftTerm != 9 || got.RaftIndex != 4 || got.Header.Revision != 70 {
+	if got, err := cl.Status(inShards(t.Context()), &pb.StatusRequest{}); err != nil || got.Leader != 2 ||
+		got.RaftTerm != 9 || got.RaftIndex != 4 || got.Header.Revision != 70 {
 		t.Errorf("shards: got %v, %v; want leader 2 at term 9, index 4, revision 70", got, err)
 	}
 	if got, err := cl.Status(t.Context(), &pb.StatusRequest{}); err != nil || got.Leader != 1 || got.RaftTerm != 5 {
@@ -119,18 +147,26 @@ func TestNoSpaceAlarm(t *testing.T) {
 	n.alarms, n.quota = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}, 4096
 	conn := serveFake(t, n)
 	cl, kv := pb.NewMaintenanceClient(conn), pb.NewKVClient(conn)
-	if resp, err := cl.Alarm(t.Context(), &pb.AlarmRequest{}); err != nil || len(resp.Alarms) != 1 || resp.Header.GetMemberId() != 1 {
+	if resp, err := cl.Alarm(t.Context(), &pb.AlarmRequest{}); err != nil ||
+		len(resp.Alarms) != 1 || resp.Header.GetMemberId() != 1 {
 		t.Errorf("Alarm: got %v, %v; want one alarm, from member 1", resp, err)
 	}
-	if st, err := cl.Status(t.Context(), &pb.StatusRequest{}); err != nil || len(st.Errors) != 2 || st.DbSizeQuota != 4096 || st.Errors[0] != n.alarms[0].String() {
+	if st, err := cl.Status(t.Context(), &pb.StatusRequest{}); err != nil || len(st.Errors) != 2 ||
+		st.DbSizeQuota != 4096 || st.Errors[0] != n.alarms[0].String() {
 		t.Errorf("Status: got %v, %v; want a quota of 4096, and the alarm as the first of 2 errors", st, err)
 	}
 	put, del := putOp("k"), opDelete([]byte("k"))
-	nested := &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Failure: []*pb.RequestOp{put}}}}
+	nested := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Failure: []*pb.RequestOp{put}}},
+	}
 	_, errPut := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	_, errTxn := kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{del}, Failure: []*pb.RequestOp{put}})
 	_, errNested := kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{nested}})
-	for what, err := range map[string]error{"Put": errPut, "Txn with a put": errTxn, "Txn with a nested put": errNested} {
+	for what, err := range map[string]error{
+		"Put":                   errPut,
+		"Txn with a put":        errTxn,
+		"Txn with a nested put": errNested,
+	} {
 		if !sameStatus(err, rpctypes.ErrGRPCNoSpace) {
 			t.Errorf("%s: got %v, want %v", what, err, rpctypes.ErrGRPCNoSpace)
 		}
@@ -170,7 +206,8 @@ func TestSnapshotMessages(t *testing.T) {
 			t.Fatal(err)
 		}
 		if remaining == 0 || (size == 0) != (resp.Header != nil) || resp.Version != EtcdVersion {
-			t.Fatalf("message after %d bytes, with %d remaining: got header %v and version %q", size, remaining, resp.Header, resp.Version)
+			t.Fatalf("message after %d bytes, with %d remaining: got header %v and version %q",
+				size, remaining, resp.Header, resp.Version)
 		}
 		size, remaining = size+len(resp.Blob), resp.RemainingBytes
 	}

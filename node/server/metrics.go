@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/internal/histogram"
 )
 
-// This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a Reading at each scrape. The
-// size of a Reading does not grow with the number of ranges.
+// This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a Reading
+// at each scrape. The size of a Reading does not grow with the number of ranges.
 
 // Reading has the values of a node's counters at one time. Member is nil before the node is part of a cluster.
 type Reading struct {
@@ -101,8 +101,11 @@ type Group struct {
 func MetricsHandler(read func() *Reading, log *slog.Logger) http.Handler {
 	reg := prometheus.NewRegistry()
 	// Unlike the default series of the heap, go_gc_heap_live_bytes does not include garbage.
-	liveHeap := collectors.WithGoCollectorRuntimeMetrics(collectors.GoRuntimeMetricsRule{Matcher: regexp.MustCompile(`^/gc/heap/live:bytes$`)})
-	reg.MustRegister(collectors.NewGoCollector(liveHeap), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), &collector{read})
+	liveHeap := collectors.WithGoCollectorRuntimeMetrics(collectors.GoRuntimeMetricsRule{
+		Matcher: regexp.MustCompile(`^/gc/heap/live:bytes$`),
+	})
+	reg.MustRegister(collectors.NewGoCollector(liveHeap),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), &collector{read})
 	return promhttp.HandlerFor(reg, promhttp.HandlerOpts{
 		EnableOpenMetrics:   true, // the text format that has exemplars
 		ErrorLog:            errorLog{log},
@@ -119,7 +122,8 @@ func (l errorLog) Println(v ...any) { l.Warn("metrics scrape failed", "error", f
 // collector reads the node at each scrape.
 type collector struct{ read func() *Reading }
 
-// Describe implements prometheus.Collector. It describes nothing, because the set of series depends on the state of the node.
+// Describe implements prometheus.Collector. It describes nothing, because the set of series depends on the state of the
+// node.
 func (*collector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
@@ -173,10 +177,15 @@ func (s *sink) histogram(name, help string, t histogram.Totals, labels ...string
 	for d, n := range t.Below {
 		below[d.Seconds()] = n
 	}
-	metric := prometheus.MustNewConstHistogram(prometheus.NewDesc(name, help, names, nil), t.Count, t.Sum.Seconds(), below, values...)
+	metric := prometheus.MustNewConstHistogram(prometheus.NewDesc(name, help, names, nil),
+		t.Count, t.Sum.Seconds(), below, values...)
 	var exemplars []prometheus.Exemplar
 	for _, e := range t.Exemplars {
-		exemplars = append(exemplars, prometheus.Exemplar{Value: e.Took.Seconds(), Labels: prometheus.Labels{"trace_id": e.TraceID}, Timestamp: e.At})
+		exemplars = append(exemplars, prometheus.Exemplar{
+			Value:     e.Took.Seconds(),
+			Labels:    prometheus.Labels{"trace_id": e.TraceID},
+			Timestamp: e.At,
+		})
 	}
 	if len(exemplars) > 0 {
 		metric = prometheus.MustNewMetricWithExemplars(metric, exemplars...)

@@ -10,16 +10,29 @@ import (
 
 // mixinMetrics are the metrics that the alerts and the dashboard of etcd's contrib/mixin use.
 var mixinMetrics = []string{
-	"etcd_disk_backend_commit_duration_seconds", "etcd_disk_wal_fsync_duration_seconds", "etcd_mvcc_db_total_size_in_bytes",
-	"etcd_mvcc_db_total_size_in_use_in_bytes", "etcd_network_client_grpc_received_bytes_total", "etcd_network_client_grpc_sent_bytes_total",
-	"etcd_network_peer_received_bytes_total", "etcd_network_peer_round_trip_time_seconds", "etcd_network_peer_sent_bytes_total",
-	"etcd_network_peer_sent_failures_total", "etcd_server_has_leader", "etcd_server_leader_changes_seen_total", "etcd_server_proposals_failed_total",
-	"etcd_server_quota_backend_bytes", "grpc_server_handled_total", "grpc_server_handling_seconds", "grpc_server_started_total",
+	"etcd_disk_backend_commit_duration_seconds",
+	"etcd_disk_wal_fsync_duration_seconds",
+	"etcd_mvcc_db_total_size_in_bytes",
+	"etcd_mvcc_db_total_size_in_use_in_bytes",
+	"etcd_network_client_grpc_received_bytes_total",
+	"etcd_network_client_grpc_sent_bytes_total",
+	"etcd_network_peer_received_bytes_total",
+	"etcd_network_peer_round_trip_time_seconds",
+	"etcd_network_peer_sent_bytes_total",
+	"etcd_network_peer_sent_failures_total",
+	"etcd_server_has_leader",
+	"etcd_server_leader_changes_seen_total",
+	"etcd_server_proposals_failed_total",
+	"etcd_server_quota_backend_bytes",
+	"grpc_server_handled_total",
+	"grpc_server_handling_seconds",
+	"grpc_server_started_total",
 	"process_resident_memory_bytes",
 	"etcd_debugging_mvcc_db_total_size_in_bytes", // in the dashboard of etcd 3.4
 }
 
-// TestEtcdMetrics compares the served metrics with docs/reference/etcd-metrics.md, and with those that etcd's alerts and dashboard use.
+// TestEtcdMetrics compares the served metrics with docs/reference/etcd-metrics.md, and with those that etcd's alerts
+// and dashboard use.
 func TestEtcdMetrics(t *testing.T) {
 	var served []string
 	for _, m := range regexp.MustCompile(`(?m)^# TYPE (\S+)`).FindAllStringSubmatch(scrape(t, testReading), -1) {
@@ -67,7 +80,8 @@ func TestNoQuotaMetricWithoutQuota(t *testing.T) {
 	}
 }
 
-// TestEmptyHistogramHasAllBuckets: if the bucket +Inf appeared a scrape before the others, its rate would be higher, and every p99 the largest bound.
+// TestEmptyHistogramHasAllBuckets: if the bucket +Inf appeared a scrape before the others, its rate would be higher,
+// and every p99 the largest bound.
 func TestEmptyHistogramHasAllBuckets(t *testing.T) {
 	page := scrape(t, testReading)
 	const bucket = `etcd_network_peer_round_trip_time_seconds_bucket{To=`

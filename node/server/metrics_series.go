@@ -16,26 +16,31 @@ import (
 func (s *sink) node(r *Reading) {
 	s.gauge("cairn_build_info", "Always 1; the label is the version of cairn.", 1, "version", r.Version)
 	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", truth(r.Member != nil))
-	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.", truth(r.Serving))
+	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.",
+		truth(r.Serving))
 	s.gauge("cairn_clock_error_seconds", "How far this machine's clock is ahead of the majority's; 0 within 5 seconds.",
 		r.ClockOffset.Seconds())
 	s.counter("cairn_log_lines_dropped_total", "Lines dropped because the log was too slow.", r.LogLinesDropped)
 	s.counter("etcd_server_health_success", "Successful responses of /health.", r.Healthy)
 	s.counter("etcd_server_health_failures", "Failed responses of /health.", r.Unhealthy)
-	s.counter("etcd_network_client_grpc_received_bytes_total", "Uncompressed bytes received from gRPC clients.", r.Received)
+	s.counter("etcd_network_client_grpc_received_bytes_total",
+		"Uncompressed bytes received from gRPC clients.", r.Received)
 	s.counter("etcd_network_client_grpc_sent_bytes_total", "Uncompressed bytes sent to gRPC clients.", r.Sent)
-	s.gauge("etcd_server_version", "Always 1; the label is the etcd version of the served API.", 1, "server_version", r.EtcdVersion)
+	s.gauge("etcd_server_version", "Always 1; the label is the etcd version of the served API.",
+		1, "server_version", r.EtcdVersion)
 }
 
 func (s *sink) calls(calls []CallCount) {
 	for _, c := range calls {
 		of := []string{"grpc_type", c.Kind, "grpc_service", c.Service, "grpc_method", c.Method}
 		s.counter("grpc_server_started_total", "gRPC calls started on this node.", c.Started, of...)
-		// etcd's dashboard subtracts the completed streams from the started ones, which gives no result without a series of each.
+		// etcd's dashboard subtracts the completed streams from the started ones, which gives no result without a
+		// series of each.
 		ended := map[codes.Code]uint64{codes.OK: 0}
 		maps.Copy(ended, c.Ended)
 		for code, n := range ended {
-			s.counter("grpc_server_handled_total", "gRPC calls completed on this node, by status code.", n, append(of[:len(of):len(of)], "grpc_code", code.String())...)
+			s.counter("grpc_server_handled_total", "gRPC calls completed on this node, by status code.",
+				n, append(of[:len(of):len(of)], "grpc_code", code.String())...)
 		}
 		if c.Kind == unaryKind {
 			s.histogram("grpc_server_handling_seconds", "Latency of unary gRPC calls.", c.Took, of...)
@@ -45,26 +50,34 @@ func (s *sink) calls(calls []CallCount) {
 
 func (s *sink) keyspaces(counts []KeyspaceCount) {
 	for _, k := range counts {
-		s.histogram("cairn_keyspace_request_duration_seconds", "Latency of this node's unary calls for the keys and leases of a keyspace.", k.Took, "keyspace", k.Name)
-		s.counter("cairn_keyspace_requests_failed_total", "Of these calls, those that failed through no fault of the client.", k.Failed, "keyspace", k.Name)
+		s.histogram("cairn_keyspace_request_duration_seconds",
+			"Latency of this node's unary calls for the keys and leases of a keyspace.", k.Took, "keyspace", k.Name)
+		s.counter("cairn_keyspace_requests_failed_total",
+			"Of these calls, those that failed through no fault of the client.", k.Failed, "keyspace", k.Name)
 	}
 }
 
 func (s *sink) shardGroups(m *Member) {
 	groups := slices.Sorted(maps.Keys(m.GroupShards))
 	for _, name := range groups[:min(len(groups), MetricsKeyspaces)] {
-		s.gauge("cairn_shard_group_shards", "Shards of the group. Only the leader of sys reports them.", float64(m.GroupShards[name]), "group", name)
+		s.gauge("cairn_shard_group_shards", "Shards of the group. Only the leader of sys reports them.",
+			float64(m.GroupShards[name]), "group", name)
 	}
 	for _, g := range m.Groups { // as many as the node was configured with
-		s.gauge("cairn_shard_group_attached", "1 if this node's storage for the group is attached.", truth(g.Attached), "group", g.Group)
-		s.gauge("cairn_shard_group_copies", "Copies of the group's shards on this node.", float64(g.Copies), "group", g.Group)
-		s.gauge("cairn_shard_group_leaders", "Of these copies, those that serve clients.", float64(g.Leaders), "group", g.Group)
-		s.gauge("cairn_shard_group_failed_copies", "Of these copies, those for which the storage reports a failure.", float64(g.Failed), "group", g.Group)
+		s.gauge("cairn_shard_group_attached", "1 if this node's storage for the group is attached.",
+			truth(g.Attached), "group", g.Group)
+		s.gauge("cairn_shard_group_copies", "Copies of the group's shards on this node.",
+			float64(g.Copies), "group", g.Group)
+		s.gauge("cairn_shard_group_leaders", "Of these copies, those that serve clients.",
+			float64(g.Leaders), "group", g.Group)
+		s.gauge("cairn_shard_group_failed_copies", "Of these copies, those for which the storage reports a failure.",
+			float64(g.Failed), "group", g.Group)
 		s.gauge("cairn_shard_group_at_risk_copies",
 			"Of these copies, those with a fault that the next failover would expose.",
 			float64(g.AtRisk), "group", g.Group)
 		s.gauge("cairn_shard_group_bytes", "Size of these copies.", float64(g.Bytes), "group", g.Group)
-		s.gauge("cairn_shard_group_requests_per_second", "Request rate of these copies, averaged over seconds.", g.Rate, "group", g.Group)
+		s.gauge("cairn_shard_group_requests_per_second",
+			"Request rate of these copies, averaged over seconds.", g.Rate, "group", g.Group)
 	}
 }
 
@@ -72,51 +85,68 @@ func (s *sink) store(m *Member) {
 	st := m.Store
 	s.gauge("cairn_ranges_led", "Ranges that this node leads.", float64(st.GetLeaders()))
 	s.gauge("cairn_ranges_led_resting", "Quiescent ranges that this node leads.", float64(st.GetLeadersResting()))
-	s.counter("cairn_failovers_total", "Times that this node has voted to replace the leaders of a lost node.", m.Failovers)
-	s.counter("cairn_leases_lost_total", "Times that a peer's support for this node expired. Range leases depend on support.", st.GetLeasesLost())
+	s.counter("cairn_failovers_total",
+		"Times that this node has voted to replace the leaders of a lost node.", m.Failovers)
+	s.counter("cairn_leases_lost_total",
+		"Times that a peer's support for this node expired. Range leases depend on support.", st.GetLeasesLost())
 	s.gauge("cairn_client_leases", "Client leases anchored in ranges that this node leads.", float64(m.ClientLeases))
 	s.counter("cairn_client_leases_expired_total", "Client leases expired by this node.", m.LeasesExpired)
 	s.counter("cairn_client_leases_kept_alive_total", "Client lease keep-alives answered by this node.", m.LeasesKept)
 	s.counter("cairn_loop_passes_total", "Passes of the Raft loops. Each pass syncs at most once.", st.GetPasses())
 	s.counter("cairn_store_syncs_total", "Syncs of the write-ahead log.", st.GetSyncs())
-	s.counter("cairn_store_written_bytes_total", "Bytes written to the write-ahead log and to tables.", st.GetBytesWritten())
+	s.counter("cairn_store_written_bytes_total",
+		"Bytes written to the write-ahead log and to tables.", st.GetBytesWritten())
 	s.counter("cairn_store_compactions_total", "Compactions of the storage engine.", st.GetCompactions())
 	s.gauge("cairn_store_bytes", "Size of the store on disk.", float64(st.GetDiskBytes()))
 	s.gauge("cairn_store_memtable_bytes", "Size of the memtables.", float64(st.GetMemtableBytes()))
-	s.gauge("cairn_store_version_cache_bytes", "Size of the cache of the latest versions of keys.", float64(m.VersionCacheBytes))
-	s.gauge("cairn_store_entry_cache_bytes", "Size of the cache of Raft entries for lagging followers.", float64(m.EntryCacheBytes))
+	s.gauge("cairn_store_version_cache_bytes", "Size of the cache of the latest versions of keys.",
+		float64(m.VersionCacheBytes))
+	s.gauge("cairn_store_entry_cache_bytes", "Size of the cache of Raft entries for lagging followers.",
+		float64(m.EntryCacheBytes))
 	s.gauge("cairn_events_bytes", "Memory of the events that the node keeps.", float64(m.EventBytes))
 	s.gauge("cairn_store_block_cache_bytes", "Size of the block cache.", float64(st.GetBlockCacheBytes()))
 	s.counter("cairn_snapshots_sent_total", "Range snapshots sent to other nodes.", st.GetSnapshotsSent())
-	s.counter("cairn_snapshots_failed_total", "Range snapshots that could not be sent completely.", st.GetSnapshotsFailed())
+	s.counter("cairn_snapshots_failed_total", "Range snapshots that could not be sent completely.",
+		st.GetSnapshotsFailed())
 	s.counter("cairn_snapshots_installed_total", "Range snapshots received and installed.", st.GetSnapshotsInstalled())
-	s.counter("cairn_snapshots_resumed_total", "Range snapshots resumed after an interruption.", st.GetSnapshotsResumed())
+	s.counter("cairn_snapshots_resumed_total", "Range snapshots resumed after an interruption.",
+		st.GetSnapshotsResumed())
 	const splits = "Range splits started by this node, by cause."
 	s.counter("cairn_splits_total", splits, st.GetSplitsSize(), "cause", "size")
 	s.counter("cairn_splits_total", splits, st.GetSplitsLoad(), "cause", "load")
 	s.counter("cairn_splits_total", splits, st.GetSplitsHand(), "cause", "hand")
 	s.histogram("cairn_sync_duration_seconds", "Latency of write-ahead log syncs.", m.Syncs)
-	s.histogram("cairn_put_duration_seconds", "Latency of writes to ranges that this node leads, from arrival to response.", m.Puts)
+	s.histogram("cairn_put_duration_seconds",
+		"Latency of writes to ranges that this node leads, from arrival to response.", m.Puts)
 }
 
-// load sends what a node reports of itself once a second. Values that are costly to measure are measured then, not at a scrape.
+// load sends what a node reports of itself once a second. Values that are costly to measure are measured then, not at a
+// scrape.
 func (s *sink) load(l *metapb.NodeLoad) {
 	if l == nil {
 		return
 	}
 	s.gauge("cairn_replicas", "Replicas of ranges on this node.", float64(l.Replicas))
 	s.gauge("cairn_replicas_bytes", "Data size of the replicas on this node.", float64(l.Bytes))
-	s.gauge("cairn_requests_per_second", "Request rate of the ranges that this node leads, averaged over seconds.", l.RequestsPerSecond)
+	s.gauge("cairn_requests_per_second", "Request rate of the ranges that this node leads, averaged over seconds.",
+		l.RequestsPerSecond)
 	s.gauge("cairn_disk_bytes", "Size of the file system of the store.", float64(l.DiskBytes))
-	s.gauge("cairn_disk_used_bytes", "Used space on the file system of the store, including other files.", float64(l.DiskUsed))
+	s.gauge("cairn_disk_used_bytes", "Used space on the file system of the store, including other files.",
+		float64(l.DiskUsed))
 	s.gauge("cairn_cpu_ratio", "Share of all CPU cores used by this process.", float64(l.CpuPermille)/1000)
-	s.gauge("cairn_timer_late_seconds", "Maximum delay of timers in the last seconds. A high value means that the process is overloaded or was paused.", micros(l.LateMicros))
-	s.gauge("cairn_put_p99_seconds", "99th percentile of the write latency in the last seconds, for ranges that this node leads.", micros(l.PutMicros))
-	s.gauge("cairn_put_normal_p99_seconds", "99th percentile of the write latency while no replicas move.", micros(l.PutNormalMicros))
+	s.gauge("cairn_timer_late_seconds",
+		"Maximum delay of timers in the last seconds. A high value means that the process is overloaded or was paused.",
+		micros(l.LateMicros))
+	s.gauge("cairn_put_p99_seconds",
+		"99th percentile of the write latency in the last seconds, for ranges that this node leads.",
+		micros(l.PutMicros))
+	s.gauge("cairn_put_normal_p99_seconds", "99th percentile of the write latency while no replicas move.",
+		micros(l.PutNormalMicros))
 	s.gauge("cairn_sync_p99_seconds", "99th percentile of the sync latency in the last seconds.", micros(l.SyncMicros))
 	s.gauge("cairn_snapshots_sending", "Range snapshots being sent by this node.", float64(l.SnapshotsSending))
 	s.gauge("cairn_snapshots_receiving", "Range snapshots being received by this node.", float64(l.SnapshotsReceiving))
-	s.gauge("cairn_snapshot_bytes_per_second", "Rate of range snapshots sent and received by this node.", float64(l.SnapshotBytesPerSecond))
+	s.gauge("cairn_snapshot_bytes_per_second", "Rate of range snapshots sent and received by this node.",
+		float64(l.SnapshotBytesPerSecond))
 }
 
 func micros(us int64) float64 { return (time.Duration(us) * time.Microsecond).Seconds() }
@@ -141,17 +171,22 @@ func (s *sink) cluster(m *Member) {
 	s.gauge("cairn_nodes_draining", "Draining nodes, which must not lead ranges.", float64(draining))
 	if m.Reported {
 		s.gauge("cairn_nodes_slow", "Slow nodes, as last reported by the leader of sys.", float64(m.Slow))
-		s.gauge("cairn_health_age_seconds", "Time since the last health report from the leader of sys.", m.ReportAge.Seconds())
+		s.gauge("cairn_health_age_seconds", "Time since the last health report from the leader of sys.",
+			m.ReportAge.Seconds())
 	}
 	const beats = "Heartbeats sent by this node to the leader of sys, by result."
 	s.counter("cairn_heartbeats_total", beats, m.Answered, "result", "answered")
 	s.counter("cairn_heartbeats_total", beats, m.Missed, "result", "unanswered")
 	for _, p := range m.Peers {
-		s.gauge("cairn_peer_up", "1 if a stream to the peer is open. After an interruption, it stays 0 until there is something to send.", truth(p.Up), "peer", p.Node.String())
+		s.gauge("cairn_peer_up",
+			"1 if a stream to the peer is open. After an interruption, it stays 0 until there is something to send.",
+			truth(p.Up), "peer", p.Node.String())
 		s.gauge("cairn_peer_queued_frames", "Frames queued for the peer.", float64(p.Queued), "peer", p.Node.String())
 		s.counter("cairn_peer_sent_frames_total", "Frames sent to the peer.", p.Sent, "peer", p.Node.String())
 		s.counter("cairn_peer_sent_bytes_total", "Bytes sent to the peer.", p.SentBytes, "peer", p.Node.String())
-		s.counter("cairn_peer_dropped_frames_total", "Frames to the peer dropped because its queue was full or it was unreachable.", p.Dropped, "peer", p.Node.String())
+		s.counter("cairn_peer_dropped_frames_total",
+			"Frames to the peer dropped because its queue was full or it was unreachable.",
+			p.Dropped, "peer", p.Node.String())
 	}
 	const decisions = "Placement decisions of the schedulers on this node, by event."
 	s.counter("cairn_placement_decisions_total", decisions, m.Decided, "event", "decided")
@@ -159,7 +194,8 @@ func (s *sink) cluster(m *Member) {
 	s.counter("cairn_placement_decisions_total", decisions, m.GivenUp, "event", "given_up")
 	s.counter("cairn_placement_decisions_total", decisions, m.Held, "event", "held")
 	s.gauge("cairn_placement_under_way", "Placement decisions in progress.", float64(m.UnderWay))
-	s.gauge("cairn_placement_withheld", "Needed placement changes that are blocked. cairn range why shows the reason.", float64(m.Withheld))
+	s.gauge("cairn_placement_withheld", "Needed placement changes that are blocked. cairn range why shows the reason.",
+		float64(m.Withheld))
 	const going = "Unfinished operations by state. Only the leader of sys reports them; other nodes report 0."
 	s.gauge("cairn_operations", going, float64(m.OperationsRunning), "state", "running")
 	s.gauge("cairn_operations", going, float64(m.OperationsPaused), "state", "paused")
@@ -171,10 +207,15 @@ func (s *sink) cluster(m *Member) {
 func (s *sink) watches(m *Member) {
 	s.gauge("cairn_watch_streams", "Watch streams of clients.", float64(m.WatchStreams))
 	s.gauge("cairn_watches", "Watches of clients.", float64(m.Watches))
-	s.gauge("cairn_watch_streams_behind", "Watch streams that are paused until their slow clients have read the queued events.", float64(m.WatchesBehind))
+	s.gauge("cairn_watch_streams_behind",
+		"Watch streams that are paused until their slow clients have read the queued events.", float64(m.WatchesBehind))
 	s.counter("cairn_watch_events_total", "Events delivered to watches, counted once per watch.", m.WatchEvents)
-	s.counter("cairn_watch_responses_total", "Watch responses, before responses for the same watch were merged.", m.WatchResponses)
-	s.counter("cairn_watch_pulls_total", "Pages of changes requested for watches: past events, gaps, and ranges without a replica on this node.", m.WatchPulls)
-	s.counter("cairn_watch_closes_total", "Requests to an idle range to raise its revision, for watches that also cover a busy range.", m.WatchCloses)
+	s.counter("cairn_watch_responses_total", "Watch responses, before responses for the same watch were merged.",
+		m.WatchResponses)
+	s.counter("cairn_watch_pulls_total",
+		"Pages of changes requested for watches: past events, gaps, and ranges without a replica on this node.",
+		m.WatchPulls)
+	s.counter("cairn_watch_closes_total",
+		"Requests to an idle range to raise its revision, for watches that also cover a busy range.", m.WatchCloses)
 	s.counter("cairn_watch_retries_total", "Failed and repeated requests of watches.", m.WatchFailed)
 }

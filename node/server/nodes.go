@@ -12,9 +12,11 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// ListNodes lists the node records in `sys`, or those known to this node if `sys` is not readable, with the latest health report of the leader of `sys`.
-// It omits reports older than healthAge, which may be obsolete.
-func (s *clusterService) ListNodes(ctx context.Context, req *clusterpb.ListNodesRequest) (*clusterpb.ListNodesResponse, error) {
+// ListNodes lists the node records in `sys`, or those known to this node if `sys` is not readable, with the latest
+// health report of the leader of `sys`. It omits reports older than healthAge, which may be obsolete.
+func (s *clusterService) ListNodes(
+	ctx context.Context, req *clusterpb.ListNodesRequest,
+) (*clusterpb.ListNodesResponse, error) {
 	records, remembered := s.services.node().Members.Nodes(), true
 	if !req.Local {
 		reading, cancel := context.WithTimeout(ctx, s.services.StatusTimeout)

@@ -24,7 +24,8 @@ func ownClient(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, base.RouteHeader, "0.0")
 }
 
-// TestListNodes: the records come from `sys`, with the latest health report, whose times include its age. Old reports are omitted.
+// TestListNodes: the records come from `sys`, with the latest health report, whose times include its age. Old reports
+// are omitted.
 func TestListNodes(t *testing.T) {
 	n := newFakeNode()
 	stored := &metapb.NodeRecord{NodeId: 2, Address: "h2:1", State: metapb.NodeState_NODE_STATE_SUSPECT}
@@ -33,12 +34,23 @@ func TestListNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.sys = []*mvccpb.KeyValue{{Key: sysrecords.NodeKey(2), Value: raw}}
-	n.health = []*metapb.NodeHealth{{NodeId: 2, HeardMicros: 5, SuspectedMicros: 7, Why: "it is silent"}, {NodeId: 3, HeardMicros: -1}}
+	n.health = []*metapb.NodeHealth{
+		{NodeId: 2, HeardMicros: 5, SuspectedMicros: 7, Why: "it is silent"},
+		{NodeId: 3, HeardMicros: -1},
+	}
 	n.healthBy, n.healthAge = 1, time.Second
 	cl := clusterpb.NewClusterClient(serveFake(t, n))
 	resp, err := cl.ListNodes(t.Context(), &clusterpb.ListNodesRequest{})
 	want := &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: []*clusterpb.NodeInfo{
-		{Record: stored, Health: &metapb.NodeHealth{NodeId: 2, HeardMicros: 1_000_005, SuspectedMicros: 1_000_007, Why: "it is silent"}},
+		{
+			Record: stored,
+			Health: &metapb.NodeHealth{
+				NodeId:          2,
+				HeardMicros:     1_000_005,
+				SuspectedMicros: 1_000_007,
+				Why:             "it is silent",
+			},
+		},
 	}}
 	if err != nil || !proto.Equal(resp, want) {
 		t.Errorf("got  %v, %v\nwant %v", resp, err, want)
@@ -61,7 +73,8 @@ func TestListNodes(t *testing.T) {
 	}
 }
 
-// TestRequestsWaitForService: client requests wait until a node that has just started may serve. Those of Cairn's own client fail at once.
+// TestRequestsWaitForService: client requests wait until a node that has just started may serve. Those of Cairn's own
+// client fail at once.
 func TestRequestsWaitForService(t *testing.T) {
 	n := newFakeNode()
 	n.response = &pb.PutResponse{}
@@ -133,8 +146,14 @@ func TestFencedNode(t *testing.T) {
 			}
 			return err
 		},
-		"MemberList":    func() error { _, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{}); return err },
-		"ListKeyspaces": func() error { _, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{}); return err },
+		"MemberList": func() error {
+			_, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{})
+			return err
+		},
+		"ListKeyspaces": func() error {
+			_, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
+			return err
+		},
 	} {
 		if err := call(); !unavailable(err, reason) {
 			t.Errorf("%s: got %v, want Unavailable: %s", method, err, reason)
@@ -164,7 +183,8 @@ func TestFencedNode(t *testing.T) {
 	}
 }
 
-// TestRefusalBeforeHandlerIsNotDone: Cairn's own client may send a call of several steps to another node if the first step has not started.
+// TestRefusalBeforeHandlerIsNotDone: Cairn's own client may send a call of several steps to another node if the first
+// step has not started.
 func TestRefusalBeforeHandlerIsNotDone(t *testing.T) {
 	n := newFakeNode()
 	n.fence.Store(&base.Fenced{Reason: "n1 has just started"})

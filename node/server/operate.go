@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// This file serves operators. Every node can answer most requests. Those that need a replica of a certain range are forwarded to a node that has one.
+// This file serves operators. Every node can answer most requests. Those that need a replica of a certain range are
+// forwarded to a node that has one.
 
 // status returns the status of all nodes and ranges.
 func (s *clusterService) status(ctx context.Context) *clusterpb.StatusResponse {
@@ -25,14 +26,18 @@ func (s *clusterService) status(ctx context.Context) *clusterpb.StatusResponse {
 }
 
 // StartOperation starts an operation.
-func (s *clusterService) StartOperation(ctx context.Context, req *clusterpb.StartOperationRequest) (*clusterpb.StartOperationResponse, error) {
+func (s *clusterService) StartOperation(
+	ctx context.Context, req *clusterpb.StartOperationRequest,
+) (*clusterpb.StartOperationResponse, error) {
 	m := s.services.node().Operations
 	op, steps, err := m.Begin(ctx, req.Operation, req.DryRun)
 	return &clusterpb.StartOperationResponse{Operation: op, Steps: steps}, err
 }
 
 // ListOperations lists the active operations, all of them, or a single one.
-func (s *clusterService) ListOperations(ctx context.Context, req *clusterpb.ListOperationsRequest) (*clusterpb.ListOperationsResponse, error) {
+func (s *clusterService) ListOperations(
+	ctx context.Context, req *clusterpb.ListOperationsRequest,
+) (*clusterpb.ListOperationsResponse, error) {
 	m := s.services.node().Operations
 	if req.OpId != 0 {
 		op, err := m.Operation(ctx, req.OpId)
@@ -43,14 +48,19 @@ func (s *clusterService) ListOperations(ctx context.Context, req *clusterpb.List
 }
 
 // ChangeOperation cancels, pauses or resumes an operation.
-func (s *clusterService) ChangeOperation(ctx context.Context, req *clusterpb.ChangeOperationRequest) (*clusterpb.ChangeOperationResponse, error) {
+func (s *clusterService) ChangeOperation(
+	ctx context.Context, req *clusterpb.ChangeOperationRequest,
+) (*clusterpb.ChangeOperationResponse, error) {
 	m := s.services.node().Operations
 	op, err := m.Change(ctx, req.OpId, req.Change, req.DryRun)
 	return &clusterpb.ChangeOperationResponse{Operation: op}, err
 }
 
-// WatchOperation sends an operation after each change. Only nodes with a replica of `sys` see the changes, so others forward the call.
-func (s *clusterService) WatchOperation(req *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse]) error {
+// WatchOperation sends an operation after each change. Only nodes with a replica of `sys` see the changes, so others
+// forward the call.
+func (s *clusterService) WatchOperation(
+	req *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse],
+) error {
 	m := s.services.node().Operations
 	if s.hasReplica(base.KeyspaceSys) {
 		return m.Watch(out.Context(), req.OpId, func(op *metapb.Operation) error {
@@ -78,28 +88,36 @@ func (s *clusterService) WatchOperation(req *clusterpb.WatchOperationRequest, ou
 }
 
 // ChangeNode changes a node's record on behalf of an operator.
-func (s *clusterService) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest) (*clusterpb.ChangeNodeResponse, error) {
+func (s *clusterService) ChangeNode(
+	ctx context.Context, req *clusterpb.ChangeNodeRequest,
+) (*clusterpb.ChangeNodeResponse, error) {
 	m := s.services.node().Operations
 	rec, err := m.ChangeNode(ctx, req)
 	return &clusterpb.ChangeNodeResponse{Record: rec}, err
 }
 
 // GetPolicy returns the stored and the effective policy.
-func (s *clusterService) GetPolicy(ctx context.Context, req *clusterpb.GetPolicyRequest) (*clusterpb.GetPolicyResponse, error) {
+func (s *clusterService) GetPolicy(
+	ctx context.Context, req *clusterpb.GetPolicyRequest,
+) (*clusterpb.GetPolicyResponse, error) {
 	m := s.services.node().Operations
 	stored, effective, err := m.Policy(ctx, req)
 	return &clusterpb.GetPolicyResponse{Stored: stored, Effective: effective}, err
 }
 
 // SetPolicy replaces a policy.
-func (s *clusterService) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (*clusterpb.SetPolicyResponse, error) {
+func (s *clusterService) SetPolicy(
+	ctx context.Context, req *clusterpb.SetPolicyRequest,
+) (*clusterpb.SetPolicyResponse, error) {
 	m := s.services.node().Operations
 	p, warnings, err := m.SetPolicy(ctx, req)
 	return &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}, err
 }
 
 // SafeToStop reports whether nodes can be stopped at the same time.
-func (s *clusterService) SafeToStop(ctx context.Context, req *clusterpb.SafeToStopRequest) (*clusterpb.SafeToStopResponse, error) {
+func (s *clusterService) SafeToStop(
+	ctx context.Context, req *clusterpb.SafeToStopRequest,
+) (*clusterpb.SafeToStopResponse, error) {
 	m := s.services.node().Operations
 	return m.SafeToStop(ctx, req.NodeIds, time.Duration(min(req.HoldMicros, maxHoldMicros))*time.Microsecond)
 }
@@ -108,7 +126,9 @@ func (s *clusterService) SafeToStop(ctx context.Context, req *clusterpb.SafeToSt
 const maxHoldMicros = uint64(365 * 24 * time.Hour / time.Microsecond)
 
 // ExplainRange explains what the scheduler would decide for a range.
-func (s *clusterService) ExplainRange(ctx context.Context, req *clusterpb.ExplainRangeRequest) (*clusterpb.ExplainRangeResponse, error) {
+func (s *clusterService) ExplainRange(
+	ctx context.Context, req *clusterpb.ExplainRangeRequest,
+) (*clusterpb.ExplainRangeResponse, error) {
 	m := s.services.node().Operations
 	e, by, err := m.Explain(ctx, base.RangeID(req.RangeId), base.NodeID(req.FromNode))
 	return &clusterpb.ExplainRangeResponse{Explanation: e, Scheduler: uint64(by)}, err
@@ -120,7 +140,9 @@ func (s *clusterService) WhatIf(ctx context.Context, req *clusterpb.WhatIfReques
 }
 
 // TransferRange transfers the leadership of a range. Only the leader's node can do it, so others forward the call.
-func (s *clusterService) TransferRange(ctx context.Context, req *clusterpb.TransferRangeRequest) (*clusterpb.TransferRangeResponse, error) {
+func (s *clusterService) TransferRange(
+	ctx context.Context, req *clusterpb.TransferRangeRequest,
+) (*clusterpb.TransferRangeResponse, error) {
 	m := s.services.node().Operations
 	d, err := m.MayTransfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
 	if err != nil {
@@ -150,15 +172,18 @@ func (s *clusterService) hasReplica(ks base.KeyspaceID) bool {
 	return desc.ReplicaOn(s.services.node().Router.Where(ks, nil).Range, s.services.Identity().NodeID) != nil
 }
 
-// hopsHeader counts how often a request was forwarded. It needs two hops: to a node with a replica, and to the leader known there. maxHops allows a spare one.
+// hopsHeader counts how often a request was forwarded. It needs two hops: to a node with a replica, and to the leader
+// known there. maxHops allows a spare one.
 const (
 	hopsHeader = "cairn-hops"
 	maxHops    = 3
 )
 
-// forward sends a request to a node with a replica of the range that holds key: to the leader if it is known, else to the first reachable one. It
-// returns that node's response unchanged.
-func (s *clusterService) forward(ctx context.Context, ks base.KeyspaceID, key []byte, f func(context.Context, clusterpb.ClusterClient) error) error {
+// forward sends a request to a node with a replica of the range that holds key: to the leader if it is known, else to
+// the first reachable one. It returns that node's response unchanged.
+func (s *clusterService) forward(
+	ctx context.Context, ks base.KeyspaceID, key []byte, f func(context.Context, clusterpb.ClusterClient) error,
+) error {
 	hops := 0
 	if h := metadata.ValueFromIncomingContext(ctx, hopsHeader); len(h) > 0 {
 		hops, _ = strconv.Atoi(h[0]) // sent by a node; an invalid value counts as 0

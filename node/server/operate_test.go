@@ -21,8 +21,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// opsNode is a node with an operations.Manager. It implements the manager's cluster and store: the only range is that of the keyspace default, with the voters n2
-// and n3.
+// opsNode is a node with an operations.Manager. It implements the manager's cluster and store: the only range is that
+// of the keyspace default, with the voters n2 and n3.
 type opsNode struct {
 	*fakeNode
 	leader    base.NodeID
@@ -44,8 +44,17 @@ func newOpsNode(t *testing.T, id, leader base.NodeID, nodes []*metapb.NodeRecord
 	for _, r := range nodes {
 		put(sysrecords.NodeKey(r.NodeId), r)
 	}
-	put(sysrecords.OperationKey(7), &metapb.Operation{OpId: 7, Generation: 1, State: metapb.OperationState_OPERATION_STATE_DONE})
-	o.operations = operations.New(operations.Config{Node: id, Cluster: o, Store: o, UnixMicros: func() int64 { return 1 }})
+	put(sysrecords.OperationKey(7), &metapb.Operation{
+		OpId:       7,
+		Generation: 1,
+		State:      metapb.OperationState_OPERATION_STATE_DONE,
+	})
+	o.operations = operations.New(operations.Config{
+		Node:       id,
+		Cluster:    o,
+		Store:      o,
+		UnixMicros: func() int64 { return 1 },
+	})
 	return o
 }
 
@@ -58,7 +67,9 @@ func (o *opsNode) NodeStatus(context.Context, base.NodeID, bool) (*clusterpb.Nod
 func (o *opsNode) Report(context.Context, base.NodeID, *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
 	return nil, base.ErrStopped
 }
-func (o *opsNode) Explain(context.Context, *metapb.RangeDescriptor, base.NodeID) (*metapb.Explanation, base.NodeID, error) {
+func (o *opsNode) Explain(
+	context.Context, *metapb.RangeDescriptor, base.NodeID,
+) (*metapb.Explanation, base.NodeID, error) {
 	return nil, 0, base.ErrStopped
 }
 
@@ -80,25 +91,39 @@ func (o *opsNode) Transfer(_ context.Context, _ base.RangeID, to base.ReplicaID,
 // TestForwardToLeader: n1 has no replica and forwards to n2, which forwards to the leader, n3.
 func TestForwardToLeader(t *testing.T) {
 	l1, l2, l3 := listen(t), listen(t), listen(t)
-	members := []*metapb.NodeRecord{{NodeId: 1, Address: l1.Addr().String()}, {NodeId: 2, Address: l2.Addr().String()}, {NodeId: 3, Address: l3.Addr().String()}}
+	members := []*metapb.NodeRecord{
+		{NodeId: 1, Address: l1.Addr().String()},
+		{NodeId: 2, Address: l2.Addr().String()},
+		{NodeId: 3, Address: l3.Addr().String()},
+	}
 	n1, n2, n3 := newOpsNode(t, 1, 3, members), newOpsNode(t, 2, 3, members), newOpsNode(t, 3, 3, members)
 	d := descriptor(5, 12, 13)
 	n1.location = router.Location{Range: d}
-	n2.location, n3.location = router.Location{Range: d, Local: true, Leader: 3}, router.Location{Range: d, Local: true, Leader: 3}
+	n2.location, n3.location = router.Location{
+		Range:  d,
+		Local:  true,
+		Leader: 3,
+	}, router.Location{Range: d, Local: true, Leader: 3}
 	cl := clusterpb.NewClusterClient(connect(t, newServer(t, n1.fakeNode, Config{}), l1))
 	connect(t, newServer(t, n2.fakeNode, Config{}), l2)
 	connect(t, newServer(t, n3.fakeNode, Config{}), l3)
 
 	transfer := &clusterpb.TransferRangeRequest{RangeId: uint64(base.RangeDefault), ToNode: 2, DryRun: true}
-	if resp, err := cl.TransferRange(t.Context(), transfer); err != nil || resp.FromNode != 3 || len(n3.transfers) != 0 {
-		t.Errorf("dry run: got %v, %v, transfers to %v; want a response from n3 and no transfer", resp, err, n3.transfers)
+	if resp, err := cl.TransferRange(t.Context(), transfer); err != nil ||
+		resp.FromNode != 3 || len(n3.transfers) != 0 {
+		t.Errorf("dry run: got %v, %v, transfers to %v; want a response from n3 and no transfer",
+			resp, err, n3.transfers)
 	}
 	transfer.DryRun = false
 	resp, err := cl.TransferRange(t.Context(), transfer)
-	if want := []base.NodeID{2}; err != nil || resp.FromNode != 3 || resp.ToNode != 2 || !slices.Equal(n3.transfers, want) || len(n1.transfers)+len(n2.transfers) != 0 {
+	if want := []base.NodeID{2}; err != nil || resp.FromNode != 3 || resp.ToNode != 2 ||
+		!slices.Equal(n3.transfers, want) || len(n1.transfers)+len(n2.transfers) != 0 {
 		t.Errorf("transfer: got %v, %v, transfers to %v by n3; want from n3 to n2, by n3 only", resp, err, n3.transfers)
 	}
-	if _, err = cl.TransferRange(t.Context(), &clusterpb.TransferRangeRequest{RangeId: uint64(base.RangeDefault), ToNode: 1}); status.Code(err) != codes.FailedPrecondition {
+	if _, err = cl.TransferRange(t.Context(), &clusterpb.TransferRangeRequest{
+		RangeId: uint64(base.RangeDefault),
+		ToNode:  1,
+	}); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("transfer to a node without a replica: got %v, want FailedPrecondition", err)
 	}
 

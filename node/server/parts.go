@@ -26,8 +26,9 @@ import (
 	"github.com/cairndb/cairn/node/watch"
 )
 
-// Parts are the parts of a node that serve requests once it is a member of a cluster. Each interface lists what the services use of one part; tests have
-// fakes. Errors are those of internal/base, or gRPC statuses; all of them are converted in errors.go.
+// Parts are the parts of a node that serve requests once it is a member of a cluster. Each interface lists what the
+// services use of one part; tests have fakes. Errors are those of internal/base, or gRPC statuses; all of them are
+// converted in errors.go.
 type Parts struct {
 	Router      Router
 	Leases      Leases
@@ -44,7 +45,8 @@ type Parts struct {
 	Console     *console.Console
 	// RoundTrip returns the usual round trip to other nodes. It may be nil.
 	RoundTrip func() time.Duration
-	// Bundle passes the files of a debug bundle that only the node can make to add. It leaves out records before a time in Unix microseconds.
+	// Bundle passes the files of a debug bundle that only the node can make to add. It leaves out records before a time
+	// in Unix microseconds.
 	Bundle func(since int64, add func(name string, data []byte) error) error
 }
 
@@ -98,7 +100,8 @@ type Members interface {
 	WantAllHealth(wait time.Duration)
 	Join(context.Context, *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error)
 	Announce(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error)
-	// MayServe returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx ends.
+	// MayServe returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx
+	// ends.
 	MayServe() error
 	AwaitService(context.Context) error
 	// IsFounding reports whether the node does not serve because its new cluster has no second replicas yet.
@@ -123,7 +126,12 @@ type Maintenance interface {
 	Ahead() []*clusterpb.KeyspaceAhead
 	Defragment(ctx context.Context, ks base.KeyspaceID) error
 	HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error)
-	Check(ctx context.Context, req *clusterpb.CheckRequest, status func(context.Context) *clusterpb.StatusResponse, send func(*clusterpb.CheckResponse) error) error
+	Check(
+		ctx context.Context,
+		req *clusterpb.CheckRequest,
+		status func(context.Context) *clusterpb.StatusResponse,
+		send func(*clusterpb.CheckResponse) error,
+	) error
 	Snapshot(ctx context.Context, w io.Writer) error
 	SnapshotLocal(ctx context.Context, w io.Writer) error
 	Survey(ctx context.Context) (*recoverypb.Survey, error)
@@ -156,7 +164,8 @@ type Bootstrap interface {
 	Identity() Identity
 	Init(context.Context) (*clusterpb.InitResponse, error)
 	Consent(context.Context, *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error)
-	// NotMember returns why the node is not a member yet: membership.ErrNotInitialised if it waits for cairn init, and then no request waits for it.
+	// NotMember returns why the node is not a member yet: membership.ErrNotInitialised if it waits for cairn init, and
+	// then no request waits for it.
 	NotMember() error
 }
 
@@ -192,8 +201,9 @@ func (c *services) roundTrips(n time.Duration) time.Duration {
 // Identity identifies this node.
 func (c *services) Identity() Identity { return c.Bootstrap.Identity() }
 
-// hasLeader reports whether the range that holds key has a leader, as far as this node knows. A nil key selects the keyspace's first range. For a range without
-// a local replica it reports whether this node is connected to the cluster, which is all that it knows.
+// hasLeader reports whether the range that holds key has a leader, as far as this node knows. A nil key selects the
+// keyspace's first range. For a range without a local replica it reports whether this node is connected to the cluster,
+// which is all that it knows.
 func (c *services) hasLeader(ks base.KeyspaceID, key []byte) bool {
 	n := c.node()
 	if n == nil {

@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// plan arranges the queued output of a stream into responses. It merges consecutive events of a watch, so that a client that is slightly behind costs
-// one message for many events.
+// plan arranges the queued output of a stream into responses. It merges consecutive events of a watch, so that a client
+// that is slightly behind costs one message for many events.
 type plan struct {
 	outs      []watchhub.Out
 	spare     []watchhub.Out  // spare buffer for the stream's next queue
@@ -33,8 +33,8 @@ type shared struct {
 	term    uint64 // at the time of the first response
 }
 
-// last holds the events most recently sent by any stream of a server. Many clients with the same watch get an event at the same time; the first one
-// encodes it for all.
+// last holds the events most recently sent by any stream of a server. Many clients with the same watch get an event at
+// the same time; the first one encodes it for all.
 type last = atomic.Pointer[shared]
 
 func newPlan(l *last) *plan { return &plan{lastStart: make(map[int64]int32), serverLast: l} }
@@ -52,7 +52,8 @@ func (p *plan) arrange(outs []watchhub.Out) {
 			barrier = at
 		} else if len(outs) > 1 {
 			h, ok := p.lastStart[o.Watch]
-			if ok && h >= barrier && !outs[h].Fragment && !o.Fragment && p.bytes[h]+o.Bytes <= watchhub.WatchResponseBytes {
+			if ok && h >= barrier && !outs[h].Fragment && !o.Fragment &&
+				p.bytes[h]+o.Bytes <= watchhub.WatchResponseBytes {
 				p.next[p.tail[h]], p.tail[h] = at, at
 				p.bytes[h] += o.Bytes
 				continue

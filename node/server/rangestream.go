@@ -17,8 +17,9 @@ import (
 // streamChunkBytes limits a message of the stream. A page fits in one, unless its last pair is large.
 const streamChunkBytes = store.PageBytes
 
-// RangeStream returns the result of Range in pieces. The first page fixes the revision for all further ones. Each key is read once: the count is the sum
-// of all pages, and only keys behind the limit are counted separately. Sort orders other than ascending keys need the whole result at once.
+// RangeStream returns the result of Range in pieces. The first page fixes the revision for all further ones. Each key
+// is read once: the count is the sum of all pages, and only keys behind the limit are counted separately. Sort orders
+// other than ascending keys need the whole result at once.
 func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingServer[pb.RangeStreamResponse]) error {
 	if err := eval.CheckRange(req); err != nil {
 		return err
@@ -111,7 +112,11 @@ func (r *rangeStream) countRest(next []byte) error {
 	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	resp, err := r.s.services.node().Router.Range(ctx, r.ks, &pb.RangeRequest{
-		Key: next, RangeEnd: r.page.RangeEnd, Revision: r.page.Revision, Serializable: r.page.Serializable, CountOnly: true,
+		Key:          next,
+		RangeEnd:     r.page.RangeEnd,
+		Revision:     r.page.Revision,
+		Serializable: r.page.Serializable,
+		CountOnly:    true,
 	})
 	r.last.Count += resp.GetCount()
 	return timedOut(ctx, err)
@@ -123,7 +128,9 @@ func keyOrder(req *pb.RangeRequest) bool {
 }
 
 // sendChunks sends pairs in messages of limited size. last, if not nil, is merged into the last message.
-func sendChunks(out grpc.ServerStreamingServer[pb.RangeStreamResponse], kvs []*mvccpb.KeyValue, last *pb.RangeResponse) error {
+func sendChunks(
+	out grpc.ServerStreamingServer[pb.RangeStreamResponse], kvs []*mvccpb.KeyValue, last *pb.RangeResponse,
+) error {
 	for len(kvs) > 0 {
 		n, size := 0, 0
 		for n < len(kvs) && (n == 0 || size < streamChunkBytes) {

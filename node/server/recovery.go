@@ -22,7 +22,9 @@ type recoveryService struct {
 }
 
 // Survey implements recoverypb.RecoveryServer.
-func (s *recoveryService) Survey(req *recoverypb.SurveyRequest, out grpc.ServerStreamingServer[recoverypb.SurveyResponse]) error {
+func (s *recoveryService) Survey(
+	req *recoverypb.SurveyRequest, out grpc.ServerStreamingServer[recoverypb.SurveyResponse],
+) error {
 	if req.Address != "" {
 		return s.relaySurvey(req.Address, out)
 	}
@@ -62,8 +64,11 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 }
 
 // Snapshot implements recoverypb.RecoveryServer.
-func (s *recoveryService) Snapshot(_ *recoverypb.SnapshotRequest, out grpc.ServerStreamingServer[recoverypb.SnapshotResponse]) error {
-	return streamSnapshot(out.Context(), s.streams, 0, s.services.node().Maintenance.SnapshotLocal, func(chunk []byte, _ int64) error {
-		return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk})
-	})
+func (s *recoveryService) Snapshot(
+	_ *recoverypb.SnapshotRequest, out grpc.ServerStreamingServer[recoverypb.SnapshotResponse],
+) error {
+	return streamSnapshot(out.Context(), s.streams, 0,
+		s.services.node().Maintenance.SnapshotLocal, func(chunk []byte, _ int64) error {
+			return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk})
+		})
 }

@@ -17,11 +17,12 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Every node serves every request. Cairn's own client still sends requests directly to the leader, and states the assumed range in each. If that is wrong
-// or outdated, the response's trailer has the current route: regular requests fill and repair the client's cache. etcd's clients send no such hint and
-// get no route.
+// Every node serves every request. Cairn's own client still sends requests directly to the leader, and states the
+// assumed range in each. If that is wrong or outdated, the response's trailer has the current route: regular requests
+// fill and repair the client's cache. etcd's clients send no such hint and get no route.
 
-// routeHint returns the range that the client assumes for the first key of its request. ok is false if the client sends no hints.
+// routeHint returns the range that the client assumes for the first key of its request. ok is false if the client sends
+// no hints.
 func routeHint(ctx context.Context) (id base.RangeID, gen base.Generation, ok bool) {
 	hints := metadata.ValueFromIncomingContext(ctx, base.RouteHeader)
 	if len(hints) == 0 {

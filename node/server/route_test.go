@@ -23,9 +23,15 @@ import (
 	"github.com/cairndb/cairn/node/router"
 )
 
-// TestRouteTrailer: a client that states the assumed range gets the current route if it was wrong. etcd's clients state none.
+// TestRouteTrailer: a client that states the assumed range gets the current route if it was wrong. etcd's clients state
+// none.
 func TestRouteTrailer(t *testing.T) {
-	desc := &metapb.RangeDescriptor{RangeId: 7, KeyspaceId: 4, Generation: 3, Replicas: []*metapb.Replica{{NodeId: 1}, {NodeId: 2}}}
+	desc := &metapb.RangeDescriptor{
+		RangeId:    7,
+		KeyspaceId: 4,
+		Generation: 3,
+		Replicas:   []*metapb.Replica{{NodeId: 1}, {NodeId: 2}},
+	}
 	for _, c := range []struct {
 		hint   string // empty: none
 		leader base.NodeID
@@ -42,14 +48,19 @@ func TestRouteTrailer(t *testing.T) {
 		{"7.3", 0, "r7 gen 3, leader n0 elsewhere, 2 addresses"},
 	} {
 		n := newFakeNode()
-		n.records = []*metapb.NodeRecord{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "a:2"}, {NodeId: 3, Address: "a:3"}}
+		n.records = []*metapb.NodeRecord{
+			{NodeId: 1, Address: "a:1"},
+			{NodeId: 2, Address: "a:2"},
+			{NodeId: 3, Address: "a:3"},
+		}
 		n.location = router.Location{Range: desc, Local: true, Leader: c.leader}
 		ctx := t.Context()
 		if c.hint != "" {
 			ctx = metadata.AppendToOutgoingContext(ctx, base.RouteHeader, c.hint)
 		}
 		var trailer metadata.MD
-		if _, err := pb.NewKVClient(serveFake(t, n)).Range(ctx, &pb.RangeRequest{Key: []byte("a")}, grpc.Trailer(&trailer)); err != nil {
+		if _, err := pb.NewKVClient(serveFake(t, n)).Range(ctx, &pb.RangeRequest{Key: []byte("a")},
+			grpc.Trailer(&trailer)); err != nil {
 			t.Fatal(err)
 		}
 		got := "no route"
@@ -58,7 +69,8 @@ func TestRouteTrailer(t *testing.T) {
 			if err := proto.Unmarshal([]byte(raw[0]), r); err != nil {
 				t.Fatal(err)
 			}
-			got = fmt.Sprintf("r%d gen %d, leader n%d %s, %d addresses", r.Range.RangeId, r.Range.Generation, r.LeaderNode,
+			got = fmt.Sprintf("r%d gen %d, leader n%d %s, %d addresses",
+				r.Range.RangeId, r.Range.Generation, r.LeaderNode,
 				map[bool]string{true: "here", false: "elsewhere"}[r.Leads], len(r.Nodes))
 		}
 		if got != c.want {
@@ -108,7 +120,8 @@ func TestFailureOf(t *testing.T) {
 	}
 }
 
-// TestFailureDetails: only clients that state a route get the details. A failed step does not tell whether a call with several steps had an effect.
+// TestFailureDetails: only clients that state a route get the details. A failed step does not tell whether a call with
+// several steps had an effect.
 func TestFailureDetails(t *testing.T) {
 	n := newFakeNode()
 	n.err = &base.NotLeader{Range: 4}
@@ -125,7 +138,8 @@ func TestFailureDetails(t *testing.T) {
 		{"Put of Cairn's own client", put(ownClient(t.Context())), "FAILURE_KIND_NOT_DONE"},
 		{"Put of another client", put(t.Context()), ""},
 		{"CreateKeyspace", func() error {
-			_, err := clusterpb.NewClusterClient(conn).CreateKeyspace(ownClient(t.Context()), &clusterpb.CreateKeyspaceRequest{Name: "x"})
+			_, err := clusterpb.NewClusterClient(conn).CreateKeyspace(ownClient(t.Context()),
+				&clusterpb.CreateKeyspaceRequest{Name: "x"})
 			return err
 		}(), "FAILURE_KIND_AMBIGUOUS"},
 	} {

@@ -1,5 +1,6 @@
-// Package server implements the gRPC services of a node, and serves HTTP: it decodes a request, calls a part of the node, and encodes the response. It holds
-// no cluster state. Handlers use the node through Parts, and errors.go converts all errors.
+// Package server implements the gRPC services of a node, and serves HTTP: it decodes a request, calls a part of the
+// node, and encodes the response. It holds no cluster state. Handlers use the node through Parts, and errors.go
+// converts all errors.
 //
 // A call passes admission.go and authorize.go, and then reaches its handler. For etcd's API, start at kv.go, watch.go,
 // lease.go and keepalive.go. Server.register lists the other services.
@@ -17,7 +18,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	_ "google.golang.org/grpc/encoding/gzip" // accepts compressed requests, as etcd does; MaxRecvMsgSize limits the decompressed size
+	// accepts compressed requests, as etcd does; MaxRecvMsgSize limits the decompressed size
+	_ "google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
@@ -52,7 +54,8 @@ type Config struct {
 	UnixMicros func() int64
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
-	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default: never.
+	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default:
+	// never.
 	Leaving func() bool
 
 	MaxRequestBytes int           // of a write
@@ -97,8 +100,8 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Server is a gRPC server with all services of a node, and optionally HTTP on the same listeners (http.go). Other services, such as the transport, can be
-// registered before Serve.
+// Server is a gRPC server with all services of a node, and optionally HTTP on the same listeners (http.go). Other
+// services, such as the transport, can be registered before Serve.
 type Server struct {
 	*grpc.Server
 	services    *services // the Config, and the parts of the node
@@ -109,7 +112,8 @@ type Server struct {
 	calls       *calls                  // active ones, which a stop drains
 	counts      counts
 	lastRequest atomic.Int64 // when the last unary request of a client began, in Unix nanoseconds
-	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
+	// methods returns the permissions by full method name. It is first called by Serve, when all services are
+	// registered.
 	methods func() (map[string]*auth.Method, error)
 
 	traffic traffic
@@ -133,12 +137,19 @@ func NewServer(cfg Config) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("server: %w", err)
 	}
-	s := &Server{services: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
-		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor, cfg.Logger)}
+	s := &Server{
+		services: &services{Config: cfg, provided: make(chan struct{})},
+		late:     make(map[string]*lateService),
+		health:   health.NewServer(),
+		calls:    newCalls(),
+		ending:   make(chan struct{}),
+		door:     newDoorway(cfg.Acceptor, cfg.Logger),
+	}
 	s.methods = sync.OnceValues(s.declareMethods)
 	s.counts.record = s.services.recordEvent
 	s.plans.New = func() any { return newPlan(&s.last) }
-	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
+	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client
+	// gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
 	s.Server = grpc.NewServer(
 		grpc.Creds(s.door),
@@ -150,7 +161,11 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait, MaxConnectionAge: cfg.ConnectionAge}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{
+			Time:             clientKeepAliveEvery,
+			Timeout:          clientKeepAliveWait,
+			MaxConnectionAge: cfg.ConnectionAge,
+		}),
 		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
 		grpc.InTapHandle(s.receive),
 		grpc.UnaryInterceptor(s.unary),
@@ -178,7 +193,8 @@ func (s *Server) register() {
 	reflection.Register(s)
 }
 
-// Provide makes the server serve from the parts of a node that is now a member of a cluster. Requests that need them waited until now (admission.go).
+// Provide makes the server serve from the parts of a node that is now a member of a cluster. Requests that need them
+// waited until now (admission.go).
 func (s *Server) Provide(p Parts) {
 	s.services.parts.Store(&p)
 	close(s.services.provided)
@@ -189,11 +205,17 @@ func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
 	return s.services.collect(ctx, true)
 }
 
-// AlsoServeHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is unhealthy.
+// AlsoServeHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is
+// unhealthy.
 func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTPHandler, err error) {
 	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
-			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.services.Logger,
+			Conn:      conn,
+			Version:   EtcdVersion,
+			Live:      live,
+			Metrics:   metrics,
+			Authorize: s.authorizeHTTP,
+			Logger:    s.services.Logger,
 			Address:   func() string { return s.services.Identity().Address },
 			Member:    func() bool { return s.services.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.services.hasLeader(base.KeyspaceDefault, nil) },
@@ -212,8 +234,9 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 	return h, err
 }
 
-// SetServing sets whether the node serves client requests: true once the cluster has registered its start, false when it stops or is fenced. The health service
-// reports it. Fencing also ends all watches, so that their clients go to another node.
+// SetServing sets whether the node serves client requests: true once the cluster has registered its start, false when
+// it stops or is fenced. The health service reports it. Fencing also ends all watches, so that their clients go to
+// another node.
 func (s *Server) SetServing(ok bool) {
 	if n := s.services.node(); n != nil && !ok {
 		if err := n.Members.MayServe(); err != nil {
@@ -224,8 +247,8 @@ func (s *Server) SetServing(ok bool) {
 	s.UpdateHealth()
 }
 
-// UpdateHealth sets the status of the health service. A node that is leaving still serves, but reports that it does not. So load balancers and clients go
-// elsewhere before it exits.
+// UpdateHealth sets the status of the health service. A node that is leaving still serves, but reports that it does
+// not. So load balancers and clients go elsewhere before it exits.
 func (s *Server) UpdateHealth() {
 	s.healthMu.Lock()
 	defer s.healthMu.Unlock()

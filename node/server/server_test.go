@@ -21,7 +21,8 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// TestNodeWithoutCluster: a node that waits for `cairn init` answers only what forms a cluster. Everything else fails at once, with the next step.
+// TestNodeWithoutCluster: a node that waits for `cairn init` answers only what forms a cluster. Everything else fails
+// at once, with the next step.
 func TestNodeWithoutCluster(t *testing.T) {
 	n := newFakeNode()
 	n.id.ClusterID, n.id.NodeID = 0, 0
@@ -30,7 +31,8 @@ func TestNodeWithoutCluster(t *testing.T) {
 	conn := connect(t, s, listen(t))
 	cl, kv := clusterpb.NewClusterClient(conn), pb.NewKVClient(conn)
 
-	if id, err := cl.Identity(ctx, &clusterpb.IdentityRequest{}); err != nil || id.ClusterId != 0 || len(id.StoreUuid) != 16 {
+	if id, err := cl.Identity(ctx, &clusterpb.IdentityRequest{}); err != nil ||
+		id.ClusterId != 0 || len(id.StoreUuid) != 16 {
 		t.Errorf("Identity: got %v, %v; want a store uuid and no cluster", id, err)
 	}
 	if resp, err := cl.Init(ctx, &clusterpb.InitRequest{}); err != nil || resp.ClusterId != 9 {
@@ -52,8 +54,14 @@ func TestNodeWithoutCluster(t *testing.T) {
 	_, errStatus := cl.Status(ctx, &clusterpb.StatusRequest{})
 	_, errMembers := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{})
 	_, errOperations := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{})
-	for method, err := range map[string]error{"Put": errPut, "RangeStream": errStream, "Join": errJoin, "Status": errStatus, "MemberList": errMembers,
-		"ListOperations": errOperations} {
+	for method, err := range map[string]error{
+		"Put":            errPut,
+		"RangeStream":    errStream,
+		"Join":           errJoin,
+		"Status":         errStatus,
+		"MemberList":     errMembers,
+		"ListOperations": errOperations,
+	} {
 		if !unavailable(err, "not part of a cluster yet: run cairn init") {
 			t.Errorf("%s: got %v, want Unavailable: %v", method, err, membership.ErrNotInitialised)
 		}
@@ -63,7 +71,8 @@ func TestNodeWithoutCluster(t *testing.T) {
 	}
 }
 
-// TestCallsWhileJoining: client requests wait until the node is a member. Other nodes and Cairn's own client get the reason at once, and retry elsewhere.
+// TestCallsWhileJoining: client requests wait until the node is a member. Other nodes and Cairn's own client get the
+// reason at once, and retry elsewhere.
 func TestCallsWhileJoining(t *testing.T) {
 	n, waiting := newFakeNode(), make(chan struct{}, 10)
 	n.response = &pb.PutResponse{}
@@ -81,7 +90,12 @@ func TestCallsWhileJoining(t *testing.T) {
 	_, errAnnounce := cl.Announce(ctx, &clusterpb.AnnounceRequest{})
 	_, errStatus := cl.NodeStatus(ctx, &clusterpb.NodeStatusRequest{})
 	_, errPut := kv.Put(ownClient(ctx), put)
-	for call, err := range map[string]error{"Join": errJoin, "Announce": errAnnounce, "NodeStatus": errStatus, "Put of Cairn's own client": errPut} {
+	for call, err := range map[string]error{
+		"Join":                      errJoin,
+		"Announce":                  errAnnounce,
+		"NodeStatus":                errStatus,
+		"Put of Cairn's own client": errPut,
+	} {
 		if !unavailable(err, "still joining its cluster: 1 of 3 expected nodes") {
 			t.Errorf("%s: got %v, want Unavailable with the reason", call, err)
 		}
@@ -194,7 +208,9 @@ func TestHealthFollowsSetServing(t *testing.T) {
 	s := newServer(t, newFakeNode(), Config{})
 	conn := connect(t, s, listen(t))
 	wantHealth(t, conn, healthpb.HealthCheckResponse_NOT_SERVING) // although the store belongs to a cluster
-	watch, err := healthpb.NewHealthClient(conn).Watch(t.Context(), &healthpb.HealthCheckRequest{Service: pb.KV_ServiceDesc.ServiceName})
+	watch, err := healthpb.NewHealthClient(conn).Watch(t.Context(), &healthpb.HealthCheckRequest{
+		Service: pb.KV_ServiceDesc.ServiceName,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,19 +17,30 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// ListShards asks all nodes about their copies, because the index still names a leader that has died. It needs no quorum.
-func (s *clusterService) ListShards(ctx context.Context, req *clusterpb.ListShardsRequest) (*clusterpb.ListShardsResponse, error) {
+// ListShards asks all nodes about their copies, because the index still names a leader that has died. It needs no
+// quorum.
+func (s *clusterService) ListShards(
+	ctx context.Context, req *clusterpb.ListShardsRequest,
+) (*clusterpb.ListShardsResponse, error) {
 	records, err := s.services.shardGroups(ctx)
 	if err != nil {
 		return nil, err
 	}
 	i := slices.IndexFunc(records, func(r *metapb.KeyspaceRecord) bool { return r.Name == req.Group })
 	if i < 0 {
-		return nil, &base.Refused{For: base.RefusedUnknown, Reason: "no shard group " + req.Group, Instead: "list the groups with cairn shard-group ls"}
+		return nil, &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  "no shard group " + req.Group,
+			Instead: "list the groups with cairn shard-group ls",
+		}
 	}
 	rec, total := records[i], records[i].ShardGroup.Shards
 	if req.First >= total {
-		return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("no shard %s/%d", rec.Name, req.First), Instead: fmt.Sprintf("the last one is %s/%d", rec.Name, total-1)}
+		return nil, &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  fmt.Sprintf("no shard %s/%d", rec.Name, req.First),
+			Instead: fmt.Sprintf("the last one is %s/%d", rec.Name, total-1),
+		}
 	}
 	req.Limit = min(req.Limit, total-req.First, maxListedShards)
 	answers := s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
@@ -71,11 +82,18 @@ func (c *services) shardGroups(ctx context.Context) (records []*metapb.KeyspaceR
 }
 
 // indexedShards returns the requested descriptors from the index, or none if it is not available.
-func (c *services) indexedShards(ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.ListShardsRequest) (out []*metapb.RangeDescriptor) {
+func (c *services) indexedShards(
+	ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.ListShardsRequest,
+) (out []*metapb.RangeDescriptor) {
 	ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
 	defer cancel()
 	start, end := route.IndexSpan(base.KeyspaceID(rec.KeyspaceId), desc.ShardKey(req.First))
-	resp, _ := c.node().Router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(req.Limit), Serializable: true})
+	resp, _ := c.node().Router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{
+		Key:          start,
+		RangeEnd:     end,
+		Limit:        int64(req.Limit),
+		Serializable: true,
+	})
 	for _, kv := range resp.GetKvs() {
 		if d, err := desc.Decode(kv.Value); err == nil {
 			out = append(out, d)
@@ -112,7 +130,12 @@ func groupStatus(rec *metapb.KeyspaceRecord, answers []answer) *clusterpb.ShardG
 		}
 		for _, agent := range a.record.Agents {
 			if agent.Group == rec.Name && a.err != nil && !liveness.IsFinal(a.record.State) {
-				g.Agents = append(g.Agents, &clusterpb.AgentStatus{NodeId: a.record.NodeId, Group: rec.Name, Endpoint: agent.Endpoint, Problem: "the node is unreachable"})
+				g.Agents = append(g.Agents, &clusterpb.AgentStatus{
+					NodeId:   a.record.NodeId,
+					Group:    rec.Name,
+					Endpoint: agent.Endpoint,
+					Problem:  "the node is unreachable",
+				})
 			}
 		}
 	}
@@ -132,6 +155,9 @@ func (c *services) checkUnused(ctx context.Context, name string) error {
 	if rate < inUseRate {
 		return nil
 	}
-	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("shard group %s is in use, at %.1f requests per second", name, rate),
-		Instead: "stop its clients and wait a minute, or add --force. PostgreSQL always needs --force, because it counts the queries of its agent"}
+	return &base.Refused{
+		For:     base.RefusedState,
+		Reason:  fmt.Sprintf("shard group %s is in use, at %.1f requests per second", name, rate),
+		Instead: "stop its clients and wait a minute, or add --force. PostgreSQL always needs --force, because it counts the queries of its agent",
+	}
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 )
 
-// slowCalls records the slow calls of one method as events, at most one per slowCallInterval. The next event counts the others.
+// slowCalls records the slow calls of one method as events, at most one per slowCallInterval. The next event counts the
+// others.
 type slowCalls struct {
 	method string
 	record func(*eventpb.Event)

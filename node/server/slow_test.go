@@ -22,7 +22,10 @@ func TestSlowCallsBecomeFewEvents(t *testing.T) {
 		c := counts{methods: map[string]*methodCounts{}}
 		const put, lock = pb.KV_Put_FullMethodName, lockpb.Lock_Lock_FullMethodName
 		for _, method := range []string{put, lock} {
-			c.methods[method] = &methodCounts{took: &histogram.Histogram{}, slow: slowCalls{method: method, record: func(e *eventpb.Event) { got = append(got, e.Message) }}}
+			c.methods[method] = &methodCounts{
+				took: &histogram.Histogram{},
+				slow: slowCalls{method: method, record: func(e *eventpb.Event) { got = append(got, e.Message) }},
+			}
 		}
 		call := func(method string, took time.Duration, err error) {
 			active := c.start(method)
@@ -34,7 +37,10 @@ func TestSlowCallsBecomeFewEvents(t *testing.T) {
 		call(put, time.Second, status.Error(codes.Unavailable, "a secret key"))
 		call(put, time.Second, nil)
 		call(put, time.Minute, nil)
-		if want := []string{"Put took 1s: Unavailable", "Put took 1m0s: OK (earlier slow ones not recorded: 1)"}; !slices.Equal(got, want) {
+		if want := []string{
+			"Put took 1s: Unavailable",
+			"Put took 1m0s: OK (earlier slow ones not recorded: 1)",
+		}; !slices.Equal(got, want) {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	})

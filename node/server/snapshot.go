@@ -19,22 +19,33 @@ import (
 // snapshotChunkBytes is the approximate size of a snapshot message, as in etcd.
 const snapshotChunkBytes = 64 << 10
 
-// Snapshot streams a snapshot of the clients' data in the whole cluster (node/maintenance), each keyspace at one revision.
-func (s *maintenanceService) Snapshot(_ *pb.SnapshotRequest, out grpc.ServerStreamingServer[pb.SnapshotResponse]) error {
+// Snapshot streams a snapshot of the clients' data in the whole cluster (node/maintenance), each keyspace at one
+// revision.
+func (s *maintenanceService) Snapshot(
+	_ *pb.SnapshotRequest, out grpc.ServerStreamingServer[pb.SnapshotResponse],
+) error {
 	total, _ := s.services.node().Store.DiskUsage()
 	started := false
-	return streamSnapshot(out.Context(), s.streams, total, s.services.node().Maintenance.Snapshot, func(chunk []byte, left int64) error {
-		resp := &pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: chunk, Version: EtcdVersion}
-		if !started {
-			resp.Header = s.services.fillHeader(base.KeyspaceDefault, nil)
-			started = true
-		}
-		return out.Send(resp)
-	})
+	return streamSnapshot(out.Context(), s.streams, total,
+		s.services.node().Maintenance.Snapshot, func(chunk []byte, left int64) error {
+			resp := &pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: chunk, Version: EtcdVersion}
+			if !started {
+				resp.Header = s.services.fillHeader(base.KeyspaceDefault, nil)
+				started = true
+			}
+			return out.Send(resp)
+		})
 }
 
-// streamSnapshot sends the output of save in chunks. total is an estimate of its size. It fails if the client receives nothing for archiveStall.
-func streamSnapshot(ctx context.Context, streams *sync.WaitGroup, total int64, save func(context.Context, io.Writer) error, send func(chunk []byte, left int64) error) error {
+// streamSnapshot sends the output of save in chunks. total is an estimate of its size. It fails if the client receives
+// nothing for archiveStall.
+func streamSnapshot(
+	ctx context.Context,
+	streams *sync.WaitGroup,
+	total int64,
+	save func(context.Context, io.Writer) error,
+	send func(chunk []byte, left int64) error,
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	w := &snapshotWriter{send: send, remaining: total}
@@ -55,7 +66,8 @@ func streamSnapshot(ctx context.Context, streams *sync.WaitGroup, total int64, s
 			return err
 		case <-tick.C:
 			if since := w.sending.Load(); since != nil && time.Since(*since) > archiveStall {
-				return status.Errorf(codes.DeadlineExceeded, "snapshot canceled: the client read no data for %s", archiveStall)
+				return status.Errorf(codes.DeadlineExceeded, "snapshot canceled: the client read no data for %s",
+					archiveStall)
 			}
 		}
 	}

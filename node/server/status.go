@@ -29,8 +29,8 @@ type answer struct {
 	err    error
 }
 
-// collect requests the status of all nodes in parallel, each with a time-out, and merges the responses. The result is not a consistent snapshot. It lists
-// unreachable nodes as such.
+// collect requests the status of all nodes in parallel, each with a time-out, and merges the responses. The result is
+// not a consistent snapshot. It lists unreachable nodes as such.
 func (c *services) collect(ctx context.Context, ranges bool) *clusterpb.StatusResponse {
 	var names map[uint64]string
 	var wg sync.WaitGroup
@@ -103,7 +103,9 @@ func (c *services) keyspaceNames(ctx context.Context) map[uint64]string {
 
 var errGone = errors.New("the node is no longer part of the cluster")
 
-func (c *services) askNode(ctx context.Context, n *metapb.NodeRecord, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
+func (c *services) askNode(
+	ctx context.Context, n *metapb.NodeRecord, req *clusterpb.NodeStatusRequest,
+) (*clusterpb.NodeStatusResponse, error) {
 	conn, err := c.Dial(n.Address)
 	if err != nil {
 		return nil, err
@@ -124,8 +126,15 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	resp := &clusterpb.StatusResponse{ClusterId: cluster}
 	reports := make(map[base.RangeID][]*clusterpb.ReplicaStatus)
 	for _, a := range answers {
-		e := &clusterpb.NodeEntry{Node: a.record, Reachable: a.err == nil, Supports: a.status.GetSupports(), Report: a.status.GetReport(),
-			Security: a.status.GetSecurity(), UnixMicros: a.status.GetUnixMicros(), Alarms: a.status.GetAlarms()}
+		e := &clusterpb.NodeEntry{
+			Node:       a.record,
+			Reachable:  a.err == nil,
+			Supports:   a.status.GetSupports(),
+			Report:     a.status.GetReport(),
+			Security:   a.status.GetSecurity(),
+			UnixMicros: a.status.GetUnixMicros(),
+			Alarms:     a.status.GetAlarms(),
+		}
 		if a.err != nil {
 			e.Error = status.Convert(a.err).Message()
 		}
@@ -164,8 +173,8 @@ func mergeAhead(all, report []*clusterpb.KeyspaceAhead) []*clusterpb.KeyspaceAhe
 	return all
 }
 
-// mergeRange uses the newest descriptor, and the leader of the highest term for which a leader is known. A replica at a higher term without a leader is a
-// candidate; its term is shown only if there is no leader.
+// mergeRange uses the newest descriptor, and the leader of the highest term for which a leader is known. A replica at a
+// higher term without a leader is a candidate; its term is shown only if there is no leader.
 func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 	e := &clusterpb.RangeEntry{}
 	var leaderTerm, highest uint64
@@ -197,7 +206,9 @@ func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 		if own := byReplica[d.ReplicaId]; own != nil {
 			entry.Applied, entry.Reachable = own.Applied, true
 		}
-		entry.Copying = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool { return p.ReplicaId == d.ReplicaId && p.Copying })
+		entry.Copying = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool {
+			return p.ReplicaId == d.ReplicaId && p.Copying
+		})
 		entry.Unfit = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool {
 			return p.ReplicaId == d.ReplicaId && p.Unfit
 		})

@@ -19,14 +19,23 @@ import (
 )
 
 func descriptor(generation uint64, replicas ...uint64) *metapb.RangeDescriptor {
-	d := &metapb.RangeDescriptor{RangeId: uint64(base.RangeDefault), KeyspaceId: uint64(base.KeyspaceDefault), Generation: generation}
+	d := &metapb.RangeDescriptor{
+		RangeId:    uint64(base.RangeDefault),
+		KeyspaceId: uint64(base.KeyspaceDefault),
+		Generation: generation,
+	}
 	for _, r := range replicas { // replica 11 is on node 1, and so on
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: r, NodeId: r - 10, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: r,
+			NodeId:    r - 10,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	return d
 }
 
-// threeAnswers returns the status of three nodes with replicas of one range: replica 11 leads at term 5, and n3 is one term behind.
+// threeAnswers returns the status of three nodes with replicas of one range: replica 11 leads at term 5, and n3 is one
+// term behind.
 func threeAnswers() []answer {
 	d := descriptor(2, 11, 12, 13)
 	status := func(node uint64, r *clusterpb.ReplicaStatus) answer {
@@ -38,22 +47,43 @@ func threeAnswers() []answer {
 			status: &clusterpb.NodeStatusResponse{Replicas: []*clusterpb.ReplicaStatus{r}}}
 	}
 	return []answer{
-		status(1, &clusterpb.ReplicaStatus{Term: 5, Leader: true, LeaderReplica: 11, Applied: 98, LastIndex: 100, Rate: 250,
-			Progress: []*clusterpb.Progress{{ReplicaId: 12, Match: 99}, {ReplicaId: 13, Match: 40}}}),
+		status(1, &clusterpb.ReplicaStatus{
+			Term:          5,
+			Leader:        true,
+			LeaderReplica: 11,
+			Applied:       98,
+			LastIndex:     100,
+			Rate:          250,
+			Progress:      []*clusterpb.Progress{{ReplicaId: 12, Match: 99}, {ReplicaId: 13, Match: 40}},
+		}),
 		status(2, &clusterpb.ReplicaStatus{Term: 5, LeaderReplica: 11, Applied: 97}),
-		status(3, &clusterpb.ReplicaStatus{Term: 4, Leader: true, LeaderReplica: 13, Applied: 40, Rate: 700, Descriptor_: descriptor(1, 13)}),
+		status(3, &clusterpb.ReplicaStatus{
+			Term:          4,
+			Leader:        true,
+			LeaderReplica: 13,
+			Applied:       40,
+			Rate:          700,
+			Descriptor_:   descriptor(1, 13),
+		}),
 	}
 }
 
 func TestMergeUsesNewestReports(t *testing.T) {
 	got := merge(0xc1, threeAnswers()).Ranges
 	voter := metapb.ReplicaRole_REPLICA_ROLE_VOTER
-	want := &clusterpb.RangeEntry{Descriptor_: descriptor(2, 11, 12, 13), Keyspace: "default", LeaderNode: 1, LeaderReplica: 11, Term: 5, Rate: 250,
+	want := &clusterpb.RangeEntry{
+		Descriptor_:   descriptor(2, 11, 12, 13),
+		Keyspace:      "default",
+		LeaderNode:    1,
+		LeaderReplica: 11,
+		Term:          5,
+		Rate:          250,
 		Replicas: []*clusterpb.ReplicaEntry{
 			{Node: 1, Replica: 11, Role: voter, Match: 100, Applied: 98, Reachable: true},
 			{Node: 2, Replica: 12, Role: voter, Match: 99, Applied: 97, Reachable: true},
 			{Node: 3, Replica: 13, Role: voter, Match: 40, Applied: 40, Reachable: true},
-		}}
+		},
+	}
 	if len(got) != 1 || !proto.Equal(got[0], want) {
 		t.Errorf("got  %v\nwant %v", got, want)
 	}
@@ -121,7 +151,8 @@ func TestStatusOfAllNodes(t *testing.T) {
 	if len(resp.Ranges) != 1 || resp.Ranges[0].LeaderNode != 1 || resp.Ranges[0].Replicas[2].Reachable {
 		t.Errorf("ranges: got %v, want one that n1 leads, with an unreachable replica on n3", resp.Ranges)
 	}
-	if resp, err = cl.Status(t.Context(), &clusterpb.StatusRequest{}); err != nil || len(resp.Ranges) != 0 || len(resp.Nodes) != 5 {
+	if resp, err = cl.Status(t.Context(), &clusterpb.StatusRequest{}); err != nil ||
+		len(resp.Ranges) != 0 || len(resp.Nodes) != 5 {
 		t.Errorf("without ranges: got %v, %v; want 5 nodes and no range", resp, err)
 	}
 }
@@ -131,8 +162,18 @@ func TestMaintenanceStatus(t *testing.T) {
 	n.replicas = threeAnswers()[1].status.Replicas
 	n.replicas[0].Commit, n.replicas[0].Revision = 99, fakeRevision
 	got, err := pb.NewMaintenanceClient(serveFake(t, n)).Status(t.Context(), &pb.StatusRequest{})
-	want := &pb.StatusResponse{Header: wantHeader, Version: EtcdVersion, StorageVersion: EtcdVersion, DbSize: 1000, DbSizeInUse: 100,
-		Leader: 1, RaftIndex: 99, RaftTerm: 5, RaftAppliedIndex: 97, DowngradeInfo: &pb.DowngradeInfo{}}
+	want := &pb.StatusResponse{
+		Header:           wantHeader,
+		Version:          EtcdVersion,
+		StorageVersion:   EtcdVersion,
+		DbSize:           1000,
+		DbSizeInUse:      100,
+		Leader:           1,
+		RaftIndex:        99,
+		RaftTerm:         5,
+		RaftAppliedIndex: 97,
+		DowngradeInfo:    &pb.DowngradeInfo{},
+	}
 	if err != nil || !proto.Equal(got, want) {
 		t.Errorf("got  %v, %v\nwant %v", got, err, want)
 	}
@@ -168,17 +209,23 @@ func TestMemberList(t *testing.T) {
 		want         []*pb.Member
 	}{{false, []*pb.Member{one}}, {true, []*pb.Member{one, three}}} {
 		got, err := cl.MemberList(t.Context(), &pb.MemberListRequest{Linearizable: c.linearizable})
-		if err != nil || !proto.Equal(&pb.MemberListResponse{Members: got.Members}, &pb.MemberListResponse{Members: c.want}) {
+		if err != nil ||
+			!proto.Equal(&pb.MemberListResponse{Members: got.Members}, &pb.MemberListResponse{Members: c.want}) {
 			t.Errorf("linearizable %v: got %v, %v; want %v", c.linearizable, got, err, c.want)
 		}
 	}
 }
 
-// TestMemberListKeepsClientsOnTheirKeyspace: clients with auto-sync replace their endpoints by the list, and the main port serves `default`.
+// TestMemberListKeepsClientsOnTheirKeyspace: clients with auto-sync replace their endpoints by the list, and the main
+// port serves `default`.
 func TestMemberListKeepsClientsOnTheirKeyspace(t *testing.T) {
 	n, l := newFakeNode(), listen(t)
 	for i, address := range []string{"h1:1", "[::1]:1", "h1:2"} {
-		n.records = append(n.records, &metapb.NodeRecord{NodeId: uint64(i + 1), Address: address, State: metapb.NodeState_NODE_STATE_ACTIVE})
+		n.records = append(n.records, &metapb.NodeRecord{
+			NodeId:  uint64(i + 1),
+			Address: address,
+			State:   metapb.NodeState_NODE_STATE_ACTIVE,
+		})
 	}
 	port := portOf(l.Addr())
 	conn := connect(t, newServer(t, n, Config{Bound: map[int]string{port: "shards"}}), l)
@@ -198,7 +245,8 @@ func TestMergeIgnoresUninitializedReplicas(t *testing.T) {
 	want := len(merge(0xc1, answers).Ranges)
 	for i := range answers {
 		if s := answers[i].status; s != nil {
-			s.Replicas = append(s.Replicas, &clusterpb.ReplicaStatus{ReplicaId: 9}, &clusterpb.ReplicaStatus{ReplicaId: 10})
+			s.Replicas = append(s.Replicas, &clusterpb.ReplicaStatus{ReplicaId: 9},
+				&clusterpb.ReplicaStatus{ReplicaId: 10})
 		}
 	}
 	if got := len(merge(0xc1, answers).Ranges); got != want {

@@ -29,15 +29,23 @@ func (s *Server) isTraced(ctx context.Context, method string) bool {
 }
 
 // answerTraced answers a call within a span, which becomes an exemplar of the method's latency.
-func (s *Server) answerTraced(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *Server) answerTraced(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	start := time.Now()
-	ctx, span := s.services.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"), firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
+	ctx, span := s.services.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"),
+		firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
 	if parent := span.Parent(); parent != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, tracing.ParentHeader, parent) // for the handler's calls to other nodes
+		// For the handler's calls to other nodes.
+		ctx = metadata.AppendToOutgoingContext(ctx, tracing.ParentHeader, parent)
 	}
 	resp, err := s.answer(ctx, req, info, handler)
 	span.End(err)
-	s.counts.methods[info.FullMethod].took.SetExemplar(histogram.Exemplar{At: start, Took: time.Since(start), TraceID: span.TraceID()})
+	s.counts.methods[info.FullMethod].took.SetExemplar(histogram.Exemplar{
+		At:      start,
+		Took:    time.Since(start),
+		TraceID: span.TraceID(),
+	})
 	return resp, err
 }
 

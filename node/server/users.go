@@ -33,7 +33,9 @@ func (s *usersService) realmOf(ctx context.Context, role, keyspace string) (base
 }
 
 // GrantRole implements accesspb.UsersServer.
-func (s *usersService) GrantRole(ctx context.Context, req *accesspb.GrantRoleRequest) (*accesspb.GrantRoleResponse, error) {
+func (s *usersService) GrantRole(
+	ctx context.Context, req *accesspb.GrantRoleRequest,
+) (*accesspb.GrantRoleResponse, error) {
 	ks, err := s.realmOf(ctx, req.Role, req.Keyspace)
 	if err != nil {
 		return nil, err
@@ -43,7 +45,12 @@ func (s *usersService) GrantRole(ctx context.Context, req *accesspb.GrantRoleReq
 			return err
 		}
 		if req.Role == readWriteRole && r.AddRole(req.Role) == nil {
-			if err := r.GrantKeys(req.Role, &accesspb.Grant{Key: []byte{0}, RangeEnd: []byte{0}, Read: true, Write: true}); err != nil {
+			if err := r.GrantKeys(req.Role, &accesspb.Grant{
+				Key:      []byte{0},
+				RangeEnd: []byte{0},
+				Read:     true,
+				Write:    true,
+			}); err != nil {
 				return err
 			}
 		}
@@ -51,7 +58,9 @@ func (s *usersService) GrantRole(ctx context.Context, req *accesspb.GrantRoleReq
 	})
 	if errors.Is(err, rpctypes.ErrGRPCRoleNotFound) {
 		err = &base.Refused{
-			For: base.RefusedUnknown, Reason: fmt.Sprintf("keyspace %s has no role %q", cmp.Or(req.Keyspace, base.KeyspaceDefault.String()), req.Role),
+			For: base.RefusedUnknown,
+			Reason: fmt.Sprintf("keyspace %s has no role %q",
+				cmp.Or(req.Keyspace, base.KeyspaceDefault.String()), req.Role),
 			Instead: "use readwrite or root, create it with etcdctl role add, or grant viewer, operator or admin without a keyspace",
 		}
 	}
@@ -59,7 +68,9 @@ func (s *usersService) GrantRole(ctx context.Context, req *accesspb.GrantRoleReq
 }
 
 // RevokeRole implements accesspb.UsersServer.
-func (s *usersService) RevokeRole(ctx context.Context, req *accesspb.RevokeRoleRequest) (*accesspb.RevokeRoleResponse, error) {
+func (s *usersService) RevokeRole(
+	ctx context.Context, req *accesspb.RevokeRoleRequest,
+) (*accesspb.RevokeRoleResponse, error) {
 	ks, err := s.realmOf(ctx, req.Role, req.Keyspace)
 	if err != nil {
 		return nil, err
@@ -71,13 +82,19 @@ func (s *usersService) RevokeRole(ctx context.Context, req *accesspb.RevokeRoleR
 		return r.DeleteUser(req.User) // that was its only role
 	})
 	if errors.Is(err, rpctypes.ErrGRPCUserNotFound) || errors.Is(err, rpctypes.ErrGRPCRoleNotGranted) {
-		err = &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("user %q does not have the role %q there", req.User, req.Role), Instead: "see cairn user ls"}
+		err = &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  fmt.Sprintf("user %q does not have the role %q there", req.User, req.Role),
+			Instead: "see cairn user ls",
+		}
 	}
 	return &accesspb.RevokeRoleResponse{}, err
 }
 
 // RemoveUser implements accesspb.UsersServer. The cluster role ends first.
-func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserRequest) (*accesspb.RemoveUserResponse, error) {
+func (s *usersService) RemoveUser(
+	ctx context.Context, req *accesspb.RemoveUserRequest,
+) (*accesspb.RemoveUserResponse, error) {
 	realms, err := s.services.node().Users.Realms(ctx)
 	if err != nil {
 		return nil, err
@@ -88,7 +105,9 @@ func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserR
 			continue
 		}
 		resp.Existed = true
-		if err := s.services.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r auth.Realm) error { return r.DeleteUser(req.User) }); err != nil {
+		if err := s.services.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r auth.Realm) error {
+			return r.DeleteUser(req.User)
+		}); err != nil {
 			return nil, err
 		}
 	}
@@ -96,7 +115,9 @@ func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserR
 }
 
 // ListUsers implements accesspb.UsersServer.
-func (s *usersService) ListUsers(ctx context.Context, _ *accesspb.ListUsersRequest) (*accesspb.ListUsersResponse, error) {
+func (s *usersService) ListUsers(
+	ctx context.Context, _ *accesspb.ListUsersRequest,
+) (*accesspb.ListUsersResponse, error) {
 	realms, err := s.services.node().Users.Realms(ctx)
 	if err != nil {
 		return nil, err
@@ -119,14 +140,22 @@ func (s *usersService) ListUsers(ctx context.Context, _ *accesspb.ListUsersReque
 			resp.Users = append(resp.Users, &accesspb.UserInfo{Keyspace: keyspace, Limits: r.Limits})
 		}
 		for _, u := range r.Users {
-			resp.Users = append(resp.Users, &accesspb.UserInfo{Name: u.Name, Keyspace: keyspace, Roles: u.Roles, HasPassword: u.Password != nil, Limits: u.Limits})
+			resp.Users = append(resp.Users, &accesspb.UserInfo{
+				Name:        u.Name,
+				Keyspace:    keyspace,
+				Roles:       u.Roles,
+				HasPassword: u.Password != nil,
+				Limits:      u.Limits,
+			})
 		}
 	}
 	return resp, nil
 }
 
 // SetLimits implements accesspb.UsersServer.
-func (s *usersService) SetLimits(ctx context.Context, req *accesspb.SetLimitsRequest) (*accesspb.SetLimitsResponse, error) {
+func (s *usersService) SetLimits(
+	ctx context.Context, req *accesspb.SetLimitsRequest,
+) (*accesspb.SetLimitsResponse, error) {
 	ks, err := s.services.findKeyspace(ctx, req.Keyspace)
 	if err != nil {
 		return nil, err
@@ -138,7 +167,11 @@ func (s *usersService) SetLimits(ctx context.Context, req *accesspb.SetLimitsReq
 		}
 		u, err := r.User(req.User)
 		if err != nil {
-			return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("the keyspace has no user %q", req.User), Instead: "see cairn user ls"}
+			return &base.Refused{
+				For:     base.RefusedUnknown,
+				Reason:  fmt.Sprintf("the keyspace has no user %q", req.User),
+				Instead: "see cairn user ls",
+			}
 		}
 		u.Limits = mergeLimits(u.Limits, req.Limits)
 		return nil

@@ -30,13 +30,21 @@ type watchService struct {
 	s *Server
 }
 
-// Watch serves a stream. An idle stream has two goroutines: this one, which ends the stream, and one that blocks in Recv, which only the end of the stream
-// can interrupt. A third one sends while output is queued.
+// Watch serves a stream. An idle stream has two goroutines: this one, which ends the stream, and one that blocks in
+// Recv, which only the end of the stream can interrupt. A third one sends while output is queued.
 func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]) error {
 	ctx := stream.Context()
 	services := s.s.services
 	ks := services.keyspace(ctx)
-	w := &watchStream{s: s.s, stream: stream, pass: passOf(ctx), ks: ks, ended: make(chan struct{}), roomFreed: make(chan struct{}, 1), leader: requiresLeader(ctx)}
+	w := &watchStream{
+		s:         s.s,
+		stream:    stream,
+		pass:      passOf(ctx),
+		ks:        ks,
+		ended:     make(chan struct{}),
+		roomFreed: make(chan struct{}, 1),
+		leader:    requiresLeader(ctx),
+	}
 	if w.leader && !services.splits(ks) {
 		if err := s.s.awaitLeader(ctx, ks); err != nil {
 			return err
@@ -105,7 +113,8 @@ func (w *watchStream) receive() error {
 			<-w.stream.Context().Done() // the client sends no more requests, but still receives
 			return w.stream.Context().Err()
 		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
-			// checkedStream has refused a request to create a watch. Count it anyway, because every refusal releases a weight.
+			// checkedStream has refused a request to create a watch. Count it anyway, because every refusal releases a
+			// weight.
 			_ = w.count(0, nil)
 			w.refuse(rpctypes.ErrGRPCPermissionDenied)
 			continue
@@ -129,7 +138,8 @@ func (w *watchStream) receive() error {
 	}
 }
 
-// waitForRoom blocks further requests while the client does not read its output. It returns false when the stream is over.
+// waitForRoom blocks further requests while the client does not read its output. It returns false when the stream is
+// over.
 func (w *watchStream) waitForRoom() bool {
 	for {
 		w.mu.Lock()
@@ -154,7 +164,8 @@ func (w *watchStream) refuse(why error) {
 	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.ks, Refusal: ToStatus(why).Error()})
 }
 
-// count counts a request to create a watch at start against the caller's limit. Even after an error, the request must be passed to the node or refused.
+// count counts a request to create a watch at start against the caller's limit. Even after an error, the request must
+// be passed to the node or refused.
 func (w *watchStream) count(keyBytes int, start []byte) error {
 	weight, err := w.pass.AddWatch(keyBytes)
 	info := watchInfo{weight: weight}
@@ -181,8 +192,14 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 		return
 	}
 	spec := watchhub.Spec{
-		Keyspace: w.ks, Start: start, From: base.Revision(r.StartRevision), PrevKV: r.PrevKv, Progress: r.ProgressNotify, Fragment: r.Fragment,
-		NoPut: slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT), NoDelete: slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
+		Keyspace: w.ks,
+		Start:    start,
+		From:     base.Revision(r.StartRevision),
+		PrevKV:   r.PrevKv,
+		Progress: r.ProgressNotify,
+		Fragment: r.Fragment,
+		NoPut:    slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT),
+		NoDelete: slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
 	}
 	switch {
 	case len(r.RangeEnd) == 0:
@@ -204,7 +221,8 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 		w.sending = true
 		plan := w.s.plans.Get().(*plan)
 		w.queue, plan.spare = plan.spare, nil
-		w.s.streams.Go(func() { w.send(plan) }) // cannot race with the group's Wait: the stream's receive goroutine is still in the group
+		// cannot race with the group's Wait: the stream's receive goroutine is still in the group
+		w.s.streams.Go(func() { w.send(plan) })
 	}
 	w.queue = append(w.queue, outs...)
 	for i := range outs {
@@ -252,7 +270,11 @@ func (w *watchStream) send(plan *plan) {
 	defer w.s.plans.Put(plan)
 	defer plan.release()
 	id := w.s.services.Identity()
-	from := headerFields{cluster: id.ClusterID, member: uint64(id.NodeID), term: func() uint64 { return w.s.services.node().Router.Term(w.ks) }}
+	from := headerFields{
+		cluster: id.ClusterID,
+		member:  uint64(id.NodeID),
+		term:    func() uint64 { return w.s.services.node().Router.Term(w.ks) },
+	}
 	var outs []watchhub.Out
 	for {
 		if outs = w.next(plan, outs); outs == nil {
@@ -273,7 +295,8 @@ func (w *watchStream) send(plan *plan) {
 	}
 }
 
-// next returns the queue, and recycles the slice that was sent. If the queue is empty, it returns nil, and the next output starts a new sender.
+// next returns the queue, and recycles the slice that was sent. If the queue is empty, it returns nil, and the next
+// output starts a new sender.
 func (w *watchStream) next(plan *plan, sent []watchhub.Out) []watchhub.Out {
 	w.mu.Lock()
 	defer w.mu.Unlock()

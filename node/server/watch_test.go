@@ -29,7 +29,9 @@ func newWatchNode() *fakeNode {
 }
 
 // openWatch opens a stream, and returns its client's and its node's side.
-func openWatch(ctx context.Context, t *testing.T, n *fakeNode, conn *grpc.ClientConn) (pb.Watch_WatchClient, *fakeStream) {
+func openWatch(
+	ctx context.Context, t *testing.T, n *fakeNode, conn *grpc.ClientConn,
+) (pb.Watch_WatchClient, *fakeStream) {
 	t.Helper()
 	w, err := pb.NewWatchClient(conn).Watch(ctx)
 	if err != nil {
@@ -59,18 +61,28 @@ func TestWatchRequests(t *testing.T) {
 		want string // empty: the request is ignored
 	}{
 		{create(&pb.WatchCreateRequest{Key: key}), `create 0 ["k","k\x00") from 0` + options},
-		{create(&pb.WatchCreateRequest{Key: key, RangeEnd: []byte("m"), StartRevision: 7, WatchId: 5}), `create 5 ["k","m") from 7` + options},
+		{create(&pb.WatchCreateRequest{Key: key, RangeEnd: []byte("m"), StartRevision: 7, WatchId: 5}),
+			`create 5 ["k","m") from 7` + options},
 		{create(&pb.WatchCreateRequest{Key: key, RangeEnd: zero}), `create 0 ["k","") from 0` + options},
 		{create(&pb.WatchCreateRequest{Key: zero, RangeEnd: zero}), `create 0 ["\x00","") from 0` + options},
 		{create(&pb.WatchCreateRequest{}), `create 0 ["\x00","\x00\x00") from 0` + options},
 		{create(&pb.WatchCreateRequest{RangeEnd: []byte("b")}), `create 0 ["\x00","b") from 0` + options},
-		{create(&pb.WatchCreateRequest{Key: key, PrevKv: true, ProgressNotify: true, Fragment: true, Filters: []pb.WatchCreateRequest_FilterType{
-			pb.WatchCreateRequest_NODELETE, pb.WatchCreateRequest_NOPUT}}),
+		{create(&pb.WatchCreateRequest{
+			Key:            key,
+			PrevKv:         true,
+			ProgressNotify: true,
+			Fragment:       true,
+			Filters: []pb.WatchCreateRequest_FilterType{
+				pb.WatchCreateRequest_NODELETE, pb.WatchCreateRequest_NOPUT},
+		}),
 			`create 0 ["k","k\x00") from 0, keyspace 100, prev true, no put true, no delete true, progress true, fragment true`},
-		{&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 5}}}, "cancel 5"},
+		{&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 5}},
+		}, "cancel 5"},
 		{create(&pb.WatchCreateRequest{Key: key, WatchId: noWatch}), `create 0 ["","") from 0` + options}, // a refusal
 		{&pb.WatchRequest{}, ""}, // as in etcd
-		{&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}, "progress"},
+		{&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}},
+			"progress"},
 	} {
 		if err := w.Send(c.req); err != nil {
 			t.Fatal(err)
@@ -87,7 +99,11 @@ func TestWatchRequests(t *testing.T) {
 	}
 	s.Outs([]watchhub.Out{{Kind: watchhub.Created, Watch: 5, Revision: 9, Bytes: 3}})
 	got, err := w.Recv()
-	want := &pb.WatchResponse{Header: &pb.ResponseHeader{ClusterId: 0xc1, MemberId: 1, Revision: 9, RaftTerm: fakeTerm}, WatchId: 5, Created: true}
+	want := &pb.WatchResponse{
+		Header:  &pb.ResponseHeader{ClusterId: 0xc1, MemberId: 1, Revision: 9, RaftTerm: fakeTerm},
+		WatchId: 5,
+		Created: true,
+	}
 	if err != nil || !proto.Equal(got, want) {
 		t.Errorf("response after CloseSend: got %v, %v; want %v", got, err, want)
 	}
@@ -96,14 +112,17 @@ func TestWatchRequests(t *testing.T) {
 // putEvent returns the event of a put of the key k.
 func putEvent(t *testing.T, rev base.Revision, value string) *watchhub.Event {
 	t.Helper()
-	wire, err := proto.Marshal(&mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("k"), ModRevision: int64(rev), Value: []byte(value)}})
+	wire, err := proto.Marshal(&mvccpb.Event{
+		Kv: &mvccpb.KeyValue{Key: []byte("k"), ModRevision: int64(rev), Value: []byte(value)},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	return &watchhub.Event{Key: []byte("k"), Revision: rev, Wire: wire}
 }
 
-// TestBlockedWatchClient: a client that does not read delays neither other streams nor the end of the server. Sent reports what was sent, and no more.
+// TestBlockedWatchClient: a client that does not read delays neither other streams nor the end of the server. Sent
+// reports what was sent, and no more.
 func TestBlockedWatchClient(t *testing.T) {
 	n := newWatchNode()
 	srv := newServer(t, n, Config{})
@@ -112,9 +131,19 @@ func TestBlockedWatchClient(t *testing.T) {
 	value := strings.Repeat("v", 1<<20)
 	const responses = 100 // far more than fits into the connection's buffers
 	for i := range responses {
-		blocked.Outs([]watchhub.Out{{Kind: watchhub.Events, Watch: int64(i), Revision: 5, Events: []*watchhub.Event{putEvent(t, 5, value)}, Bytes: 1 << 20}})
+		blocked.Outs([]watchhub.Out{
+			{
+				Kind:     watchhub.Events,
+				Watch:    int64(i),
+				Revision: 5,
+				Events:   []*watchhub.Event{putEvent(t, 5, value)},
+				Bytes:    1 << 20,
+			},
+		})
 	}
-	s.Outs([]watchhub.Out{{Kind: watchhub.Events, Watch: 1, Revision: 5, Events: []*watchhub.Event{putEvent(t, 5, "v")}, Bytes: 77}})
+	s.Outs([]watchhub.Out{
+		{Kind: watchhub.Events, Watch: 1, Revision: 5, Events: []*watchhub.Event{putEvent(t, 5, "v")}, Bytes: 77},
+	})
 	if r, err := w.Recv(); err != nil || len(r.Events) != 1 {
 		t.Fatalf("other stream: got %v, %v; want one event", r, err)
 	}
@@ -181,7 +210,8 @@ func TestWatchStreamEnds(t *testing.T) {
 		s.Outs([]watchhub.Out{{Kind: watchhub.Created}}) // is ignored
 	})
 	t.Run("unknown keyspace", func(t *testing.T) {
-		w, err := pb.NewWatchClient(serveFake(t, newWatchNode())).Watch(metadata.AppendToOutgoingContext(t.Context(), base.KeyspaceHeader, "none"))
+		w, err := pb.NewWatchClient(serveFake(t, newWatchNode())).
+			Watch(metadata.AppendToOutgoingContext(t.Context(), base.KeyspaceHeader, "none"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -207,7 +237,11 @@ func TestWatchRequiresLeader(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, w := range map[string]pb.Watch_WatchClient{"of default": single, "of a sharded keyspace": sharded, "opened without a leader": fresh} {
+	for name, w := range map[string]pb.Watch_WatchClient{
+		"of default":              single,
+		"of a sharded keyspace":   sharded,
+		"opened without a leader": fresh,
+	} {
 		if _, err := w.Recv(); !isNoLeader(err) {
 			t.Errorf("stream %s: got %v, want %v", name, err, rpctypes.ErrGRPCNoLeader)
 		}
@@ -228,7 +262,8 @@ func TestWatchOverHTTP(t *testing.T) {
 	connect(t, srv, l)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+l.Addr().String()+"/v3/watch", strings.NewReader(`{"create_request":{"key":"aw=="}}`))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+l.Addr().String()+"/v3/watch",
+		strings.NewReader(`{"create_request":{"key":"aw=="}}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -236,15 +271,20 @@ func TestWatchOverHTTP(t *testing.T) {
 	go func() {
 		s := <-n.streams
 		<-s.requests
-		s.Outs([]watchhub.Out{{Kind: watchhub.Created, Revision: 4}, {Kind: watchhub.Events, Revision: 5, Events: []*watchhub.Event{event}}})
+		s.Outs([]watchhub.Out{
+			{Kind: watchhub.Created, Revision: 4},
+			{Kind: watchhub.Events, Revision: 5, Events: []*watchhub.Event{event}},
+		})
 	}()
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	want := `{"result":{"header":{"cluster_id":"193","member_id":"1","revision":"4","raft_term":"7"},"created":true}}` + "\n" +
-		`{"result":{"header":{"cluster_id":"193","member_id":"1","revision":"5","raft_term":"7"},"events":[{"kv":{"key":"aw==","mod_revision":"5","value":"dg=="}}]}}` + "\n"
+	want := `{"result":{"header":{"cluster_id":"193","member_id":"1","revision":"4","raft_term":"7"},"created":true}}` +
+		"\n" +
+		`{"result":{"header":{"cluster_id":"193","member_id":"1","revision":"5","raft_term":"7"},"events":[{"kv":{"key":"aw==","mod_revision":"5","value":"dg=="}}]}}` +
+		"\n"
 	got := make([]byte, len(want))
 	if _, err := io.ReadFull(resp.Body, got); err != nil || string(got) != want {
 		t.Errorf("got\n%s, %v, want\n%s", got, err, want)
@@ -252,7 +292,8 @@ func TestWatchOverHTTP(t *testing.T) {
 	http.DefaultClient.CloseIdleConnections()
 }
 
-// TestWatchStreamNeedsLeadersOnlyForItsWatches: a watch that has ended neither ends its stream, nor keeps later watches from being checked.
+// TestWatchStreamNeedsLeadersOnlyForItsWatches: a watch that has ended neither ends its stream, nor keeps later watches
+// from being checked.
 func TestWatchStreamNeedsLeadersOnlyForItsWatches(t *testing.T) {
 	n := newWatchNode()
 	n.noLeader = func(ks base.KeyspaceID, key []byte) bool { return ks == shards && string(key) < "m" }

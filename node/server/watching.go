@@ -45,7 +45,8 @@ type watchInfo struct {
 	key    []byte // start key, if the stream requires a leader of its range
 }
 
-// watchTable holds the watches of a stream. A request may not have a watch ID yet, so it is matched with its response by order.
+// watchTable holds the watches of a stream. A request may not have a watch ID yet, so it is matched with its response
+// by order.
 type watchTable struct {
 	unanswered []watchInfo
 	created    map[int64]watchInfo // by watch ID; other watches have the weight 1 and no key
@@ -98,7 +99,8 @@ func (t *watchTable) startKeys() [][]byte {
 	return keys
 }
 
-// led reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports whether the node knows any leader.
+// led reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports whether
+// the node knows any leader.
 func (w *watchStream) led(known map[base.KeyspaceID]bool) bool {
 	if !w.s.services.splits(w.ks) {
 		return w.s.firstLed(w.ks, known)

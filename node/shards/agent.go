@@ -24,8 +24,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket. docs/how-to/agents.md describes the protocol, and
-// meta/lending decides what the agent may serve.
+// agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket.
+// docs/how-to/agents.md describes the protocol, and meta/lending decides what the agent may serve.
 type agent struct {
 	group   *Group
 	lender  *store.Lender
@@ -36,8 +36,9 @@ type agent struct {
 
 	supervises atomic.Bool // the agent of the latest session has agentwire.FeatureSupervise
 
-	configuring *semaphore.Weighted // a mutex; unlike a wait for a sync.Mutex, a wait for it lets the clock of testing/synctest advance
-	config      *agentpb.Config     // of the last call of Configure
+	// A mutex; unlike a wait for a sync.Mutex, a wait for it lets the clock of testing/synctest advance.
+	configuring *semaphore.Weighted
+	config      *agentpb.Config // of the last call of Configure
 }
 
 // session lasts from an Attach until a Lend or the Watch fails.
@@ -51,10 +52,17 @@ func noAnswer(limit time.Duration) error { return fmt.Errorf("no answer within %
 
 // newAgent returns the agent of a group. The store must not have started.
 func newAgent(g *Group, s *store.Store) (a *agent, err error) {
-	a = &agent{group: g, lender: s.NewLender(g.Name), flush: make(chan chan struct{}), configuring: semaphore.NewWeighted(1)}
+	a = &agent{
+		group:       g,
+		lender:      s.NewLender(g.Name),
+		flush:       make(chan chan struct{}),
+		configuring: semaphore.NewWeighted(1),
+	}
 	retry := backoff.Config{BaseDelay: base.RetryMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.RetryMax}
-	a.conn, err = grpc.NewClient("unix:"+g.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithUnaryInterceptor(a.inSession),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)), grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.Timeout}))
+	a.conn, err = grpc.NewClient("unix:"+g.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithUnaryInterceptor(a.inSession),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.Timeout}))
 	if err != nil {
 		return nil, fmt.Errorf("storage agent of %s: %w", g.Name, err)
 	}
@@ -114,14 +122,17 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	case err != nil:
 		return nil, err
 	case resp.Version != agentwire.Version:
-		return nil, fmt.Errorf("the agent chose protocol version %d, but this node supports %d", resp.Version, agentwire.Version)
+		return nil, fmt.Errorf("the agent chose protocol version %d, but this node supports %d",
+			resp.Version, agentwire.Version)
 	case resp.Now < sent || resp.Now > uint64(store.Now()):
-		return nil, errors.New("the agent's CLOCK_BOOTTIME differs from this node's: run both in the same time namespace")
+		return nil, errors.New(
+			"the agent's CLOCK_BOOTTIME differs from this node's: run both in the same time namespace")
 	}
 	return &session{id: sent, features: resp.Features}, nil
 }
 
-// serve runs a session, and returns the reason for its end. The epochs of its leaders end with it, because the database may have restarted.
+// serve runs a session, and returns the reason for its end. The epochs of its leaders end with it, because the database
+// may have restarted.
 func (a *agent) serve(s *Shards, current *session) error {
 	ctx, end := context.WithCancelCause(s.ctx)
 	current.ctx = ctx
@@ -130,7 +141,11 @@ func (a *agent) serve(s *Shards, current *session) error {
 	a.lender.OnAttached()
 	a.publish(s, current)
 	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
-	s.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_AGENT_ATTACHED, Group: a.group.Name, Message: a.group.Socket})
+	s.cfg.Events.Record(&eventpb.Event{
+		Kind:    eventpb.Kind_KIND_AGENT_ATTACHED,
+		Group:   a.group.Name,
+		Message: a.group.Socket,
+	})
 	s.wakeGroup(a.group, false)
 	s.wg.Go(func() { end(a.watch(current.outgoing(ctx), s)) })
 	end(a.renew(ctx, s))
@@ -194,7 +209,8 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 	req.FailoverAfter = uint64(failoverAfter)
 	ctx, cancel := context.WithTimeout(ctx, lending.Timeout+failoverAfter)
 	defer cancel()
-	// Convert the deadline from the store's clock (s.store.Now) to CLOCK_BOOTTIME (store.Now). A pause between the two readings only shortens the loan.
+	// Convert the deadline from the store's clock (s.store.Now) to CLOCK_BOOTTIME (store.Now). A pause between the two
+	// readings only shortens the loan.
 	req.Until = uint64(max(0, store.Now()+base.Instant(req.Until)-s.store.Now()))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
@@ -216,7 +232,12 @@ func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (
 // report records why the agent is not attached.
 func (a *agent) report(s *Shards, kind eventpb.Kind, err error) {
 	if s.ctx.Err() == nil {
-		s.cfg.Logger.Warn("storage agent is not attached", "group", a.group.Name, "socket", a.group.Socket, "reason", reasonOf(err))
-		s.cfg.Events.Record(&eventpb.Event{Kind: kind, Group: a.group.Name, Message: a.group.Socket + ": " + reasonOf(err)})
+		s.cfg.Logger.Warn("storage agent is not attached",
+			"group", a.group.Name, "socket", a.group.Socket, "reason", reasonOf(err))
+		s.cfg.Events.Record(&eventpb.Event{
+			Kind:    kind,
+			Group:   a.group.Name,
+			Message: a.group.Socket + ": " + reasonOf(err),
+		})
 	}
 }

@@ -43,8 +43,8 @@ func (a *agent) Confirm(ctx context.Context, c shard.Copy) error {
 	return err
 }
 
-// Yield implements shard.Storage. The caller has revoked the loan. Yield first waits until a Lend has told the agent, because a lent lease blocks the transfer
-// of leadership.
+// Yield implements shard.Storage. The caller has revoked the loan. Yield first waits until a Lend has told the agent,
+// because a lent lease blocks the transfer of leadership.
 func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	flushed := make(chan struct{})
 	select {
@@ -52,7 +52,11 @@ func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.
 		<-flushed
 	case <-ctx.Done():
 	}
-	resp, err := a.client.Yield(ctx, &agentpb.YieldRequest{Shard: uint32(id), Epoch: uint64(e), To: agentwire.EncodeMember(to)})
+	resp, err := a.client.Yield(ctx, &agentpb.YieldRequest{
+		Shard: uint32(id),
+		Epoch: uint64(e),
+		To:    agentwire.EncodeMember(to),
+	})
 	return agentwire.DecodePosition(resp.GetPosition()), err
 }
 
@@ -64,7 +68,9 @@ func (a *agent) Drop(ctx context.Context, id shard.ID) error {
 
 // Status implements shard.Storage.
 func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
-	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{Shards: agentwire.Each(ids, func(id shard.ID) uint32 { return uint32(id) })})
+	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{
+		Shards: agentwire.Each(ids, func(id shard.ID) uint32 { return uint32(id) }),
+	})
 	return agentwire.Each(resp.GetCopies(), agentwire.DecodeStatus), err
 }
 
@@ -91,7 +97,11 @@ func (a *agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 	if a.lacks(agentwire.FeatureSupervise) {
 		return nil
 	}
-	_, err := a.client.PrepareYield(ctx, &agentpb.PrepareYieldRequest{Shard: uint32(id), Epoch: uint64(e), To: agentwire.EncodeMember(to)})
+	_, err := a.client.PrepareYield(ctx, &agentpb.PrepareYieldRequest{
+		Shard: uint32(id),
+		Epoch: uint64(e),
+		To:    agentwire.EncodeMember(to),
+	})
 	return err
 }
 
@@ -111,7 +121,14 @@ func (a *agent) lacks(feature string) bool {
 }
 
 // inSession makes a call in the current session, and cancels it when the session ends.
-func (a *agent) inSession(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (a *agent) inSession(
+	ctx context.Context,
+	method string,
+	req, resp any,
+	conn *grpc.ClientConn,
+	invoke grpc.UnaryInvoker,
+	opts ...grpc.CallOption,
+) error {
 	if method == agentpb.Agent_Attach_FullMethodName || slices.Contains(opts, grpc.CallOption(beforeSession{})) {
 		return invoke(ctx, method, req, resp, conn, opts...)
 	}

@@ -11,10 +11,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// A range claims its shard in the node's store before its first call of the storage, and releases the claim after the storage has deleted the data. So:
+// A range claims its shard in the node's store before its first call of the storage, and releases the claim after the
+// storage has deleted the data. So:
 //
-//   - Data is deleted only if a replica of this store has used it and was removed, also if the node stops in between. A Fence counts as use, even of
-//     data that is older than the group. Any other data is reported and kept.
+//   - Data is deleted only if a replica of this store has used it and was removed, also if the node stops in between. A
+//     Fence counts as use, even of data that is older than the group. Any other data is reported and kept.
 //   - A group that is created again under the same name never sees the data of its predecessor.
 //   - A copy that is missing although its replica had one is known to be lost.
 
@@ -75,14 +76,16 @@ func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.Replic
 	return c.had(replica), s.claim(c, uint64(replica))
 }
 
-// had reports whether the copy of a replica may have acknowledged writes, so that it is lost if it is missing. c.recordLock is held.
+// had reports whether the copy of a replica may have acknowledged writes, so that it is lost if it is missing.
+// c.recordLock is held.
 func (c *localCopy) had(replica base.ReplicaID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.record.GetReplicaId() == uint64(replica) && !c.creating
 }
 
-// drop deletes the data of a replica that was removed. Without a storage the claim remains, and a later start deletes the data.
+// drop deletes the data of a replica that was removed. Without a storage the claim remains, and a later start deletes
+// the data.
 func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
 	defer cancel()
@@ -98,7 +101,10 @@ func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 			return err
 		}
 		c.record = nil
-		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_DELETED, Message: "the shard has moved, or its group was dropped"})
+		s.record(c.name, &eventpb.Event{
+			Kind:    eventpb.Kind_KIND_COPY_DELETED,
+			Message: "the shard has moved, or its group was dropped",
+		})
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

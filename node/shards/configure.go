@@ -60,9 +60,12 @@ func (s *Shards) Problem() (problem string) {
 	return problem
 }
 
-// HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a shard unless all other voters have caught
-// up, because the copy may not return. A successor on a preferred node is chosen if there is one.
-func (s *Shards) HandOverForRestart(ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool) {
+// HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
+// shard unless all other voters have caught up, because the copy may not return. A successor on a preferred node is
+// chosen if there is one.
+func (s *Shards) HandOverForRestart(
+	ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool,
+) {
 	for _, id := range ids {
 		if c := s.owner(name{group, id}); c != nil {
 			s.startHandOver(ctx, c, func(able []*metapb.Replica, others int) []*metapb.Replica {
@@ -76,7 +79,9 @@ func restartSuccessors(able []*metapb.Replica, others int, preferred func(node u
 	if len(able) < others {
 		return nil
 	}
-	if best := slices.DeleteFunc(slices.Clone(able), func(r *metapb.Replica) bool { return !preferred(r.NodeId) }); len(best) > 0 {
+	if best := slices.DeleteFunc(slices.Clone(able), func(r *metapb.Replica) bool {
+		return !preferred(r.NodeId)
+	}); len(best) > 0 {
 		return best
 	}
 	return able
@@ -97,7 +102,8 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 	switch {
 	case err == nil:
 		return nil
-	case session == nil || session.ctx.Err() != nil || status.Code(err) == codes.Unavailable || waited && status.Code(err) == codes.DeadlineExceeded:
+	case session == nil || session.ctx.Err() != nil || status.Code(err) == codes.Unavailable ||
+		waited && status.Code(err) == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: %s", shard.ErrBusy, reasonOf(err))
 	}
 	return errors.New(reasonOf(err))
@@ -119,14 +125,16 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	return agentwire.DecodeVerification(resp), nil
 }
 
-// publish makes a new session the current one, and gives the agent its settings again, because it may have restarted. Copies do not lead meanwhile.
+// publish makes a new session the current one, and gives the agent its settings again, because it may have restarted.
+// Copies do not lead meanwhile.
 func (a *agent) publish(s *Shards, current *session) {
 	_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	defer a.configuring.Release(1)
 	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
 		retry, err := a.reconfigure(current)
 		if err != nil { // its text may contain secrets
-			s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", config.Version, "retry", retry)
+			s.cfg.Logger.Warn("cannot configure the storage agent again",
+				"group", a.group.Name, "version", config.Version, "retry", retry)
 		}
 		if retry { // in the background, because a database may be busy until its copies have roles
 			s.wg.Go(func() { a.retryConfigure(s, current, config) })
@@ -159,7 +167,8 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 		a.configuring.Release(1)
 	}
 	if err != nil && current.ctx.Err() == nil {
-		s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", config.Version, "retry", false)
+		s.cfg.Logger.Warn("cannot configure the storage agent again",
+			"group", a.group.Name, "version", config.Version, "retry", false)
 	}
 }
 

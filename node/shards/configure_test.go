@@ -31,7 +31,9 @@ func TestRestartSuccessors(t *testing.T) {
 		"none has the version": {2, 0, able},
 		"a voter is behind":    {3, 2, nil},
 	} {
-		if got := restartSuccessors(able, c.others, func(node uint64) bool { return node == c.preferred }); !slices.Equal(got, c.want) {
+		if got := restartSuccessors(able, c.others, func(node uint64) bool {
+			return node == c.preferred
+		}); !slices.Equal(got, c.want) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
@@ -50,7 +52,9 @@ type scriptedAgent struct {
 	calls   int
 }
 
-func (a *scriptedAgent) Configure(ctx context.Context, _ *agentpb.ConfigureRequest, _ ...grpc.CallOption) (*agentpb.ConfigureResponse, error) {
+func (a *scriptedAgent) Configure(
+	ctx context.Context, _ *agentpb.ConfigureRequest, _ ...grpc.CallOption,
+) (*agentpb.ConfigureResponse, error) {
 	next := a.answers[min(a.calls, len(a.answers)-1)]
 	a.calls++
 	select {
@@ -61,12 +65,18 @@ func (a *scriptedAgent) Configure(ctx context.Context, _ *agentpb.ConfigureReque
 	}
 }
 
-// attachAgain publishes a session, which lasts an hour, of an agent that had settings. It returns when the node has nothing more to do in it.
+// attachAgain publishes a session, which lasts an hour, of an agent that had settings. It returns when the node has
+// nothing more to do in it.
 func attachAgain(t *testing.T, client *scriptedAgent, published func(*agent)) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	s := &Shards{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}
-	a := &agent{group: &Group{}, client: client, config: &agentpb.Config{Version: 1}, configuring: semaphore.NewWeighted(1)}
+	a := &agent{
+		group:       &Group{},
+		client:      client,
+		config:      &agentpb.Config{Version: 1},
+		configuring: semaphore.NewWeighted(1),
+	}
 	a.publish(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
 	published(a)
 	s.wg.Wait()
@@ -103,7 +113,9 @@ func TestNewVersionEndsRetriesOfAttachedAgent(t *testing.T) {
 
 func TestRetryOfAttachedAgentDelaysOtherCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		attachAgain(t, &scriptedAgent{answers: []answer{{0, codes.Unavailable}, {20 * time.Second, codes.OK}}}, func(a *agent) {
+		attachAgain(t, &scriptedAgent{
+			answers: []answer{{0, codes.Unavailable}, {20 * time.Second, codes.OK}},
+		}, func(a *agent) {
 			time.Sleep(2 * reconfigureRetry)
 			if _, err := a.Verify(t.Context(), shard.Config{Version: 1}); err == nil {
 				t.Error("Verify during Configure: got no error")
@@ -112,7 +124,8 @@ func TestRetryOfAttachedAgentDelaysOtherCalls(t *testing.T) {
 	})
 }
 
-// TestTimeoutBehindRetryIsBusy: a call that a retry has delayed did not get its full time, so its time-out is no failure of the settings.
+// TestTimeoutBehindRetryIsBusy: a call that a retry has delayed did not get its full time, so its time-out is no
+// failure of the settings.
 func TestTimeoutBehindRetryIsBusy(t *testing.T) {
 	const timeout = 10 * time.Second
 	refuses, stuck := answer{0, codes.Unknown}, answer{time.Minute, codes.OK}
@@ -126,11 +139,14 @@ func TestTimeoutBehindRetryIsBusy(t *testing.T) {
 		"time-out after a retry":  {0, stuck, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			attachAgain(t, &scriptedAgent{answers: []answer{{0, codes.Unavailable}, {c.retry, codes.OK}, c.call}}, func(a *agent) {
+			attachAgain(t, &scriptedAgent{
+				answers: []answer{{0, codes.Unavailable}, {c.retry, codes.OK}, c.call},
+			}, func(a *agent) {
 				time.Sleep(2 * reconfigureRetry)
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
 				defer cancel()
-				if err := a.Configure(ctx, shard.Config{Version: 2}); err == nil || errors.Is(err, shard.ErrBusy) != c.busy {
+				if err := a.Configure(ctx, shard.Config{Version: 2}); err == nil ||
+					errors.Is(err, shard.ErrBusy) != c.busy {
 					t.Errorf("%s: got %v, want an error that is ErrBusy: %t", name, err, c.busy)
 				}
 			})

@@ -37,8 +37,9 @@ type localCopy struct {
 	status   shard.Status // latest reading
 	statusAt time.Time    // when it was requested
 	started  bool         // Follow or Lead has succeeded, and the storage has reported no failure since
-	creating bool         // from the first Follow until one succeeds or the storage restarts; meanwhile a missing copy is new, not lost
-	paused   *bool        // what the storage was told; nil: nothing yet
+	// From the first Follow until one succeeds or the storage restarts; meanwhile a missing copy is new, not lost.
+	creating bool
+	paused   *bool // what the storage was told; nil: nothing yet
 	failures failures
 	handOver handOver
 	reported map[base.ReplicaID]obstacle // by the other copies
@@ -133,7 +134,8 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	defer cancel()
 	view := s.store.View(c.id)
 	c.mu.Lock()
-	st, ok := s.store.State(c.id) // under the lock, so that onReplicaChanged cancels the step if the role changes from now on
+	// under the lock, so that onReplicaChanged cancels the step if the role changes from now on
+	st, ok := s.store.State(c.id)
 	if removed := c.removed; removed || c.retired || !ok || view == nil {
 		c.mu.Unlock()
 		if removed {
@@ -148,7 +150,8 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		c.setServing(nil)
 	}
 	c.mu.Unlock()
-	if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) { // an agent that attaches wakes its copies
+	// An agent that attaches wakes its copies.
+	if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) {
 		return false, err
 	}
 	switch next.Action {

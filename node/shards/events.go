@@ -20,7 +20,8 @@ func (s *Shards) record(n name, e *eventpb.Event) {
 	s.cfg.Events.Record(e)
 }
 
-// recordLeader records a new epoch, and the writes that it may have lost. before is the descriptor with the previous one.
+// recordLeader records a new epoch, and the writes that it may have lost. before is the descriptor with the previous
+// one.
 func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
 	c.mu.Lock()
 	failover := c.failover
@@ -40,8 +41,18 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
 			base.NodeID(previous.NodeId))
 	}
-	s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_LEADER_CHANGED, Epoch: l.Epoch, PeerNodeId: previous.GetNodeId(), Message: cause})
+	s.record(c.name, &eventpb.Event{
+		Kind:       eventpb.Kind_KIND_LEADER_CHANGED,
+		Epoch:      l.Epoch,
+		PeerNodeId: previous.GetNodeId(),
+		Message:    cause,
+	})
 	if loss := leadership.PossibleLoss(before, l); loss != "" {
-		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_POSSIBLE_LOSS, Epoch: l.Epoch, PeerNodeId: previous.GetNodeId(), Message: loss})
+		s.record(c.name, &eventpb.Event{
+			Kind:       eventpb.Kind_KIND_POSSIBLE_LOSS,
+			Epoch:      l.Epoch,
+			PeerNodeId: previous.GetNodeId(),
+			Message:    loss,
+		})
 	}
 }

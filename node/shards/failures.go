@@ -26,8 +26,9 @@ func (f *failures) add(reason string) {
 	f.count, f.last, f.reason = f.count+1, now, reason
 }
 
-// refusal returns the reason of the last failure if the storage keeps failing, or "". started reports that the copy has started since. That does not help if
-// it fails in the background again and again, but it shows that an agent has returned.
+// refusal returns the reason of the last failure if the storage keeps failing, or "". started reports that the copy has
+// started since. That does not help if it fails in the background again and again, but it shows that an agent has
+// returned.
 func (f *failures) refusal(started bool) string {
 	failing := f.last.Sub(f.first)
 	if f.reason == errDetached.Error() && (started || failing < agentRestartTime) {
@@ -49,7 +50,8 @@ func (c *localCopy) backoff() error {
 	return nil
 }
 
-// onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a follower starts again.
+// onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a
+// follower starts again.
 func (s *Shards) onFailed(c *localCopy, reason string) {
 	c.mu.Lock()
 	repeated := c.failures.reason == reason && time.Since(c.failures.last) <= failuresLast
@@ -73,7 +75,10 @@ func (s *Shards) Refusal(id base.RangeID) string {
 	reason := c.failures.refusal(c.started)
 	c.mu.Unlock()
 	if reason != "" {
-		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: "the storage refuses a new copy: " + reason})
+		s.record(c.name, &eventpb.Event{
+			Kind:    eventpb.Kind_KIND_REFUSED,
+			Message: "the storage refuses a new copy: " + reason,
+		})
 	}
 	return reason
 }

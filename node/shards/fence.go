@@ -25,8 +25,8 @@ type fenceAnswer struct {
 	err     error
 }
 
-// fence asks the nodes of several replicas what they hold, until the answers suffice for the next step. If a loss was accepted, any majority may lack writes,
-// so it waits for all of them.
+// fence asks the nodes of several replicas what they hold, until the answers suffice for the next step. If a loss was
+// accepted, any majority may lack writes, so it waits for all of them.
 func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	answers := make(chan fenceAnswer, len(step.Replicas))
 	for _, id := range step.Replicas {
@@ -90,7 +90,12 @@ func (s *Shards) ask(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceA
 	if err != nil {
 		return fenceAnswer{replica: r, err: err}
 	}
-	held := leadership.Held{Position: leadership.PositionOf(resp.Position), Whole: resp.Whole, History: resp.History, Heard: leadership.PositionOf(resp.Heard)}
+	held := leadership.Held{
+		Position: leadership.PositionOf(resp.Position),
+		Whole:    resp.Whole,
+		History:  resp.History,
+		Heard:    leadership.PositionOf(resp.Heard),
+	}
 	held.LeadDelay = max(0, time.Duration(resp.LeadDelayMicros)*time.Microsecond)
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
 }
@@ -116,7 +121,8 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	}
 	held, err := s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
 	switch {
-	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole): // the operator accepted its loss: the copy counts as empty
+	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):
+		// The operator accepted its loss: the copy counts as empty.
 		return &nodepb.FenceResponse{}, nil
 	case err != nil:
 		return nil, err
@@ -127,9 +133,11 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	}, nil
 }
 
-// fenceStorage fences the local copy. It first claims the shard if the range has no claim yet, and keeps an existing claim.
-// c.recordLock is held.
-func (s *Shards) fenceStorage(ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64) (shard.Held, error) {
+// fenceStorage fences the local copy. It first claims the shard if the range has no claim yet, and keeps an existing
+// claim. c.recordLock is held.
+func (s *Shards) fenceStorage(
+	ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64,
+) (shard.Held, error) {
 	if err := errors.Join(c.backoff(), s.claim(c, c.record.GetReplicaId())); err != nil {
 		return shard.Held{}, err
 	}

@@ -33,8 +33,9 @@ func (h *handOver) successor() base.ReplicaID {
 	return h.to
 }
 
-// HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds everything. It returns at once, and false if the
-// range does not stand for a shard. The leader continues if the hand-over does not succeed in time.
+// HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds
+// everything. It returns at once, and false if the range does not stand for a shard. The leader continues if the
+// hand-over does not succeed in time.
 func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 	return s.requestHandOver(id, to, false)
 }
@@ -117,8 +118,8 @@ func (s *Shards) refuseUnfit(c *localCopy, f leadership.Facts, to base.ReplicaID
 	return !c.handOver.forced
 }
 
-// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. If the storage refuses, the request ends after a
-// pause, because its sender repeats it at once.
+// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. If the
+// storage refuses, the request ends after a pause, because its sender repeats it at once.
 func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, to shard.Member) (ok bool) {
 	supervisor, ok := c.group.Storage.(shard.Supervisor)
 	if !ok {
@@ -147,7 +148,8 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 	return err == nil
 }
 
-// acquireSlot waits until few other copies have stopped for a hand-over, so that each pause is short. It returns false if the request has expired.
+// acquireSlot waits until few other copies have stopped for a hand-over, so that each pause is short. It returns false
+// if the request has expired.
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
 	if s.store.Rate(c.id) > 0 {
@@ -176,7 +178,8 @@ func (c *localCopy) releaseSlot() {
 	}
 }
 
-// HandOverAll transfers the leadership of all shards that this node leads. It returns when none is left that another copy could lead, or when ctx ends.
+// HandOverAll transfers the leadership of all shards that this node leads. It returns when none is left that another
+// copy could lead, or when ctx ends.
 func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.all) }
 
 func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
@@ -198,7 +201,9 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 // startHandOver hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
 // hand-over is in progress. The choice spreads the shards of a node over the others. narrow, unless it is nil, selects
 // among those voters; it also gets the number of all other voters.
-func (s *Shards) startHandOver(ctx context.Context, c *localCopy, narrow func(able []*metapb.Replica, others int) []*metapb.Replica) bool {
+func (s *Shards) startHandOver(
+	ctx context.Context, c *localCopy, narrow func(able []*metapb.Replica, others int) []*metapb.Replica,
+) bool {
 	st, _ := s.store.State(c.id)
 	if st.Role != raftgroup.Leader {
 		return false

@@ -10,8 +10,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Inspect returns the state of the node's agents, and of its copies of the requested shards. An empty group selects all agents.
-func (s *Shards) Inspect(ctx context.Context, req *clusterpb.ListShardsRequest) (agents []*clusterpb.AgentStatus, shards []*clusterpb.ShardStatus) {
+// Inspect returns the state of the node's agents, and of its copies of the requested shards. An empty group selects all
+// agents.
+func (s *Shards) Inspect(
+	ctx context.Context, req *clusterpb.ListShardsRequest,
+) (agents []*clusterpb.AgentStatus, shards []*clusterpb.ShardStatus) {
 	for i := range s.cfg.Groups {
 		g := &s.cfg.Groups[i]
 		if req.Group != "" && req.Group != g.Name {
@@ -32,7 +35,11 @@ func (s *Shards) Inspect(ctx context.Context, req *clusterpb.ListShardsRequest) 
 				a.Leaders++
 			}
 			if n := uint32(c.shard); n >= req.First && n-req.First < req.Limit {
-				shards = append(shards, &clusterpb.ShardStatus{Shard: n, Descriptor_: s.descriptorOf(c), Copies: []*clusterpb.CopyStatus{st}})
+				shards = append(shards, &clusterpb.ShardStatus{
+					Shard:       n,
+					Descriptor_: s.descriptorOf(c),
+					Copies:      []*clusterpb.CopyStatus{st},
+				})
 			}
 		}
 		agents = append(agents, a)
@@ -77,7 +84,10 @@ func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *cl
 	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
 	if st != nil && !st.Held.Missing {
 		latest = *st
-		out.Position, out.Whole = &metapb.ShardPosition{Epoch: uint64(st.Held.Position.Epoch), Offset: st.Held.Position.Offset}, st.Held.Whole
+		out.Position, out.Whole = &metapb.ShardPosition{
+			Epoch:  uint64(st.Held.Position.Epoch),
+			Offset: st.Held.Position.Offset,
+		}, st.Held.Whole
 		for _, f := range st.Followers {
 			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{
 				ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0)),
@@ -99,7 +109,8 @@ func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *cl
 	return out
 }
 
-// descriptorOf returns nil if the replica is gone. For a hibernated replica it reads the disk, so a summary of many shards must avoid it.
+// descriptorOf returns nil if the replica is gone. For a hibernated replica it reads the disk, so a summary of many
+// shards must avoid it.
 func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
 	if view := s.store.View(c.id); view != nil {
 		return view.Descriptor
@@ -117,7 +128,8 @@ type GroupCounts struct {
 	Rate                    float64 // requests per second
 }
 
-// Counts returns the counts of the groups for which this node has storage. It visits every copy, but does not call the storage.
+// Counts returns the counts of the groups for which this node has storage. It visits every copy, but does not call the
+// storage.
 func (s *Shards) Counts() (out []GroupCounts) {
 	for i := range s.cfg.Groups {
 		g := &s.cfg.Groups[i]

@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// monitor reads the status of one storage's copies, and paces their copying. It reads a copy when the storage asks for that, regularly while the copy is in
-// use, and rarely otherwise.
+// monitor reads the status of one storage's copies, and paces their copying. It reads a copy when the storage asks for
+// that, regularly while the copy is in use, and rarely otherwise.
 type monitor struct {
 	s        *Shards
 	group    *Group
@@ -37,7 +37,13 @@ type monitor struct {
 }
 
 func newMonitor(s *Shards, g *Group) *monitor {
-	return &monitor{s: s, group: g, notified: make(chan struct{}, 1), stale: make(map[shard.ID]bool), copying: make(map[shard.ID]int64)}
+	return &monitor{
+		s:        s,
+		group:    g,
+		notified: make(chan struct{}, 1),
+		stale:    make(map[shard.ID]bool),
+		copying:  make(map[shard.ID]int64),
+	}
 }
 
 // notify implements shard.Copy.Notify.
@@ -117,7 +123,8 @@ func (m *monitor) readCopying() map[uint32]int64 {
 	return sizes
 }
 
-// pace sets the storage's limit for copying. It repeats the limit while there is copying, because the storage may have restarted.
+// pace sets the storage's limit for copying. It repeats the limit while there is copying, because the storage may have
+// restarted.
 func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	t, ok := m.group.Storage.(shard.Throttler)
 	if !ok {
@@ -151,7 +158,10 @@ func (m *monitor) survey() {
 	m.surveyed = err == nil
 	for i := range all {
 		if n := (name{m.group.Name, all[i].ID}); m.s.owner(n) == nil && !all[i].Held.Missing {
-			m.s.record(n, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_UNKNOWN, Message: "the storage has a copy that this node never requested; it is kept"})
+			m.s.record(n, &eventpb.Event{
+				Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
+				Message: "the storage has a copy that this node never requested; it is kept",
+			})
 		}
 	}
 }

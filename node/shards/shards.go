@@ -1,6 +1,8 @@
-// Package shards manages the copies of shards on this node: it tells the database which copies to open, follow and drop, and which of them leads.
+// Package shards manages the copies of shards on this node: it tells the database which copies to open, follow and
+// drop, and which of them leads.
 //
-// meta/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so idle shards cost nothing.
+// meta/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so idle
+// shards cost nothing.
 //
 //	copy.go      the loop of one copy; start here
 //	steps.go     follow, lead, propose
@@ -46,7 +48,8 @@ type Group struct {
 	Name     string
 	Endpoint string // where the database's clients and its other nodes reach it
 	Storage  shard.Storage
-	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is set.
+	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is
+	// set.
 	Socket string
 	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
 	Document string
@@ -57,10 +60,14 @@ func CheckGroups(groups []Group) (errs []error) {
 	for i := range groups {
 		g := &groups[i]
 		if _, _, err := net.SplitHostPort(g.Endpoint); err != nil {
-			errs = append(errs, fmt.Errorf("shard group %q: endpoint %q: %w: want the HOST:PORT at which others reach the database", g.Name, g.Endpoint, err))
+			errs = append(errs,
+				fmt.Errorf("shard group %q: endpoint %q: %w: want the HOST:PORT at which others reach the database",
+					g.Name, g.Endpoint, err))
 		}
 		if (g.Storage == nil) == (g.Socket == "") {
-			errs = append(errs, fmt.Errorf("shard group %q: want either the storage of this process, or the socket of another one", g.Name))
+			errs = append(errs,
+				fmt.Errorf("shard group %q: want either the storage of this process, or the socket of another one",
+					g.Name))
 		}
 		if g.Name == "" || slices.ContainsFunc(groups[:i], func(o Group) bool { return o.Name == g.Name }) {
 			errs = append(errs, fmt.Errorf("shard group %q: want a name that no other group of this node has", g.Name))
@@ -84,7 +91,8 @@ type Observer interface {
 	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
 }
 
-// Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not block.
+// Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not
+// block.
 type Shards struct {
 	nodepb.UnimplementedShardsServer
 	cfg        Config
@@ -151,7 +159,8 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 // Observe sets the observer. Call it before Start.
 func (s *Shards) Observe(o Observer) { s.observer = o }
 
-// Start starts the copies of the local replicas, and deletes those whose replica was removed before the node stopped. The store must have started.
+// Start starts the copies of the local replicas, and deletes those whose replica was removed before the node stopped.
+// The store must have started.
 func (s *Shards) Start() {
 	for _, v := range s.store.Views() {
 		s.copyOf(v.Descriptor)
@@ -174,7 +183,8 @@ func (s *Shards) Start() {
 	}
 }
 
-// Stop stops all work. Calls of the storage are cancelled. No copy in this process leads afterwards, and those of an agent stop at their deadline.
+// Stop stops all work. Calls of the storage are cancelled. No copy in this process leads afterwards, and those of an
+// agent stop at their deadline.
 func (s *Shards) Stop() {
 	s.mu.Lock()
 	s.running = false
@@ -212,7 +222,8 @@ func (s *Shards) copy(id base.RangeID) *localCopy {
 	return s.copies[id]
 }
 
-// copyOf returns the copy of a range, and creates it if necessary. It returns nil if the range does not stand for a shard.
+// copyOf returns the copy of a range, and creates it if necessary. It returns nil if the range does not stand for a
+// shard.
 func (s *Shards) copyOf(d *metapb.RangeDescriptor) *localCopy {
 	if d.GetShard() == nil {
 		return nil

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// MayChange returns in wait why the replicas of a shard's range must not change now, or "" if they may. lagging lists the replicas whose data has not
-// caught up, as the leader's storage sees it: they must not vote or lead yet.
+// MayChange returns in wait why the replicas of a shard's range must not change now, or "" if they may. lagging lists
+// the replicas whose data has not caught up, as the leader's storage sees it: they must not vote or lead yet.
 func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
 	const notReady = "the shard's leader is not ready"
 	c := s.copy(st.Range)

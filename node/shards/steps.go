@@ -28,7 +28,8 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}}
 	if !f.Leads { // the database has elected this copy
 		s.router.Learn(f.Descriptor)
-		if _, err := s.router.Write(ctx, base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard)), cmd); err != nil {
+		if _, err := s.router.Write(ctx, base.KeyspaceID(f.Descriptor.KeyspaceId),
+			desc.ShardKey(uint32(c.shard)), cmd); err != nil {
 			return err
 		}
 		select { // until the local replica has applied it
@@ -93,7 +94,10 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 		return err
 	}
 	if goal.Lost {
-		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_LOST, Message: "the storage no longer has the data, and copies it again"})
+		s.record(c.name, &eventpb.Event{
+			Kind:    eventpb.Kind_KIND_COPY_LOST,
+			Message: "the storage no longer has the data, and copies it again",
+		})
 	}
 	return nil
 }
@@ -133,8 +137,8 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	return nil
 }
 
-// awaitStall returns when ctx ends, or when the followers have made no progress for longCallTimeout. A new leader may have to wait for hours until a copy is
-// complete, and a new epoch would restart that copy.
+// awaitStall returns when ctx ends, or when the followers have made no progress for longCallTimeout. A new leader may
+// have to wait for hours until a copy is complete, and a new epoch would restart that copy.
 func awaitStall(ctx context.Context, read func() []shard.Follower) {
 	for previous := []shard.Follower(nil); ; {
 		select {
@@ -143,7 +147,9 @@ func awaitStall(ctx context.Context, read func() []shard.Follower) {
 			return
 		}
 		current := read()
-		if !slices.ContainsFunc(current, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 && !slices.Contains(previous, f) }) {
+		if !slices.ContainsFunc(current, func(f shard.Follower) bool {
+			return !f.CaughtUp && f.BytesLeft > 0 && !slices.Contains(previous, f)
+		}) {
 			return
 		}
 		previous = current
@@ -208,8 +214,15 @@ func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Ste
 func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	d, leader := f.Descriptor, f.Descriptor.ShardLeader
 	goal := shard.Copy{
-		Group: c.groupName, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.GetEpoch()), History: leader.GetHistory(), Generation: d.Generation,
-		GroupID: d.KeyspaceId, Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
+		Group:         c.groupName,
+		ID:            c.shard,
+		Replica:       uint64(f.Replica),
+		Epoch:         shard.Epoch(leader.GetEpoch()),
+		History:       leader.GetHistory(),
+		Generation:    d.Generation,
+		GroupID:       d.KeyspaceId,
+		Async:         d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC,
+		Notify:        func() { s.notify(c.group, c.shard) },
 		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
 		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },
 		FailoverAfter: func() time.Duration { return s.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
@@ -231,7 +244,12 @@ func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 func (s *Shards) member(c *localCopy, r *metapb.Replica) shard.Member {
 	inNew, inOld := desc.Votes(r.Role)
 	return shard.Member{
-		Replica: r.ReplicaId, Node: r.NodeId, Endpoint: s.endpoint(c.group, r.NodeId), Voter: inNew || inOld, Joining: inNew && !inOld, Leaving: inOld && !inNew,
+		Replica:  r.ReplicaId,
+		Node:     r.NodeId,
+		Endpoint: s.endpoint(c.group, r.NodeId),
+		Voter:    inNew || inOld,
+		Joining:  inNew && !inOld,
+		Leaving:  inOld && !inNew,
 	}
 }
 

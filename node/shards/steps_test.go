@@ -20,7 +20,9 @@ func TestLeadWaitsWhileCopyProgresses(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			start := time.Now()
 			awaitStall(t.Context(), func() []shard.Follower {
-				return []shard.Follower{{Replica: 2, BytesLeft: c.left[min(int(time.Since(start)/longCallTimeout), len(c.left))-1]}}
+				return []shard.Follower{
+					{Replica: 2, BytesLeft: c.left[min(int(time.Since(start)/longCallTimeout), len(c.left))-1]},
+				}
 			})
 			if got := time.Since(start); got != c.want {
 				t.Errorf("%s: gave up after %s, want %s", name, got, c.want)

@@ -26,7 +26,8 @@ type appender struct {
 
 type termVote struct{ term, vote uint64 }
 
-// write puts the appends into b. It reports whether the batch must be synced before messages that depend on it are sent.
+// write puts the appends into b. It reports whether the batch must be synced before messages that depend on it are
+// sent.
 func (a *appender) write(b engine.Writer, appends []raftgroup.Append) (mustSync bool, err error) {
 	for i := range appends {
 		ap := &appends[i]
@@ -82,7 +83,8 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 	return mustSync, nil
 }
 
-// prepareTail writes what must be durable in the engine before entries are appended to the segments, and reports whether there is any.
+// prepareTail writes what must be durable in the engine before entries are appended to the segments, and reports
+// whether there is any.
 func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync bool, err error) {
 	first := ap.Entries[0].GetIndex()
 	if t := a.tails.get(ap.Range); first > ap.OldLast || t != nil && first >= t.first {
@@ -94,8 +96,9 @@ func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync 
 	return true, a.tails.discard(b, ap.Range)
 }
 
-// appendTails appends the entries to the segments, and returns their end position, or 0 if there are none. The log writes them only when the function
-// `after` has returned. It waits for the engine's sync, so that a new term or vote is durable first.
+// appendTails appends the entries to the segments, and returns their end position, or 0 if there are none. The log
+// writes them only when the function `after` has returned. It waits for the engine's sync, so that a new term or vote
+// is durable first.
 func (a *appender) appendTails(appends []raftgroup.Append, after func() error) (end segments.Position, err error) {
 	for i := range appends {
 		id, entries := appends[i].Range, appends[i].Entries
@@ -177,7 +180,8 @@ func writeReplica(b engine.Writer, id base.RangeID, replica base.ReplicaID, inde
 	if _, err := a.writeOne(b, &raftgroup.Append{Range: id, ReplicaID: replica, HardState: hs}); err != nil {
 		return err
 	}
-	// Append.Truncate would add a range tombstone. After each one, Pebble's next read sorts all those of the memtable again.
+	// Append.Truncate would add a range tombstone. After each one, Pebble's next read sorts all those of the memtable
+	// again.
 	return b.Set(keys.RaftTruncated(id), uintBytes(uintBytes(nil, index), term))
 }
 

@@ -13,9 +13,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// applier evaluates the committed entries of one loop. Each pass puts everything queued into one batch and commits it without a sync: the
-// log is already durable, and the batch contains the applied index. It then publishes the new state to readers, and reports to the
-// waiters and the loop.
+// applier evaluates the committed entries of one loop. Each pass puts everything queued into one batch and commits it
+// without a sync: the log is already durable, and the batch contains the applied index. It then publishes the new state
+// to readers, and reports to the waiters and the loop.
 type applier struct {
 	s   *Store
 	box *mailbox
@@ -149,7 +149,8 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	a.s.proposals.applied.Add(entriesOf(queue))
 	for i := range queue {
 		if r := a.s.replica(queue[i].Range); r != nil {
-			if r.publish() || len(a.results[i].Merges) > 0 { // a merge keeps the higher compaction mark, so one half may have versions to remove
+			// A merge keeps the higher compaction mark, so one half may have versions to remove.
+			if r.publish() || len(a.results[i].Merges) > 0 {
 				a.s.compactor.signal()
 			}
 			a.s.bulk.follow(queue[i].Range, r.view.Load())
@@ -208,8 +209,8 @@ func (a *applier) answer(id base.RangeID, outcomes []apply.Outcome) {
 	a.s.unpark(id)
 }
 
-// replica returns the replica for an Apply, with its state machine loaded. It returns nil if the range was merged into its neighbor: then
-// there is nothing left to apply to.
+// replica returns the replica for an Apply, with its state machine loaded. It returns nil if the range was merged into
+// its neighbor: then there is nothing left to apply to.
 func (a *applier) replica(ap *raftgroup.Apply, result *apply.Result) (*replica, error) {
 	r := a.s.replica(ap.Range)
 	if r == nil {
@@ -250,7 +251,8 @@ func (a *applier) refuseSubsumed(ap *raftgroup.Apply) (outcomes []apply.Outcome)
 	return outcomes
 }
 
-// commit makes the results of a pass visible. That includes the replicas that splits create and the end of those that merges subsume.
+// commit makes the results of a pass visible. That includes the replicas that splits create and the end of those that
+// merges subsume.
 func (a *applier) commit(b engine.Batch, results []apply.Result, splitsOrMerges bool) error {
 	if !splitsOrMerges {
 		return b.CommitNoSync()

@@ -8,9 +8,12 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// BlockWrites requests a write barrier, which holds back all writes to a range, if the range is led here and contains the key. done gets a
-// *rangepb.BlockWritesResponse. The range stays unchanged until the barrier ends (raftgroup/barrier.go).
-func (s *Store) BlockWrites(id base.RangeID, barrier raftgroup.BarrierID, ks base.KeyspaceID, key []byte, deadline base.Instant, done Done) {
+// BlockWrites requests a write barrier, which holds back all writes to a range, if the range is led here and contains
+// the key. done gets a *rangepb.BlockWritesResponse. The range stays unchanged until the barrier ends
+// (raftgroup/barrier.go).
+func (s *Store) BlockWrites(
+	id base.RangeID, barrier raftgroup.BarrierID, ks base.KeyspaceID, key []byte, deadline base.Instant, done Done,
+) {
 	seq := s.nextID.Add(1)
 	// The key is checked when the barrier is granted, because the range may split while the request waits.
 	if !s.waiters.add(seq, waiter{done: done, deadline: deadline, barrier: &barrierKey{ks, key}}) {
@@ -50,7 +53,8 @@ type barrierKey struct {
 	key []byte
 }
 
-// onBarrierReady reports a granted barrier to its waiter. It releases the barrier if the waiter is gone, or if the range no longer has the key.
+// onBarrierReady reports a granted barrier to its waiter. It releases the barrier if the waiter is gone, or if the
+// range no longer has the key.
 func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
 	want, waits := w.s.waiters.barrierKey(uint64(x.Waiter))
 	if x.Err != nil {
@@ -65,15 +69,23 @@ func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
 		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{Range: x.Range})
 	case !desc.Contains(v.Descriptor, want.ks, want.key):
 		w.s.unblock(x.Range, x.ID, x.Waiter)
-		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{Range: x.Range, Descriptors: []*metapb.RangeDescriptor{v.Descriptor}})
+		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{
+			Range:       x.Range,
+			Descriptors: []*metapb.RangeDescriptor{v.Descriptor},
+		})
 	case desc.IsFrozen(v.Descriptor):
 		// The left neighbor decides whether the merge completes, and a barrier here would block it.
 		w.s.unblock(x.Range, x.ID, x.Waiter)
-		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.Throttled{What: "write barriers of " + x.Range.String() + " during a merge", RetryAfter: base.ThrottleRetry})
+		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.Throttled{
+			What:       "write barriers of " + x.Range.String() + " during a merge",
+			RetryAfter: base.ThrottleRetry,
+		})
 	case v.Intent != nil:
 		w.s.unblock(x.Range, x.ID, x.Waiter)
-		w.s.waiters.resolve(uint64(x.Waiter), &rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)
+		w.s.waiters.resolve(uint64(x.Waiter),
+			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)
 	default:
-		w.s.waiters.resolve(uint64(x.Waiter), &rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision)}, nil)
+		w.s.waiters.resolve(uint64(x.Waiter),
+			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision)}, nil)
 	}
 }

@@ -21,8 +21,9 @@ type pending chan outcome
 
 func (p pending) done(resp proto.Message, err error) { p <- outcome{resp, err} }
 
-// Propose appends an encoded command to the log of a range, and returns its response when it is applied. If ctx ends earlier, the command may still be
-// applied, and the error is a *base.Ambiguous. p.Change, if set, is the membership change that the command describes. The store takes ownership of p.Data.
+// Propose appends an encoded command to the log of a range, and returns its response when it is applied. If ctx ends
+// earlier, the command may still be applied, and the error is a *base.Ambiguous. p.Change, if set, is the membership
+// change that the command describes. The store takes ownership of p.Data.
 func (s *Store) Propose(ctx context.Context, p raftgroup.Proposal) (_ proto.Message, err error) {
 	_, span := tracing.Start(ctx, "store.propose")
 	span.SetRange(p.Range)
@@ -64,7 +65,8 @@ func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
 	return err
 }
 
-// deadline returns when a step of a request ends, on the node's clock: with ctx, and after base.RequestTimeout at the latest.
+// deadline returns when a step of a request ends, on the node's clock: with ctx, and after base.RequestTimeout at the
+// latest.
 func (s *Store) deadline(ctx context.Context) base.Instant {
 	left := base.RequestTimeout
 	if t, ok := ctx.Deadline(); ok {

@@ -17,9 +17,13 @@ func TestStaleMembershipChangeIsRefused(t *testing.T) {
 	s := alone(t, founded(t), 1)
 	defer s.Stop()
 	put(t, s, "a", "1") // so the range has a leader
-	cmd, err := proto.Marshal(&kvpb.Command{Body: &kvpb.Command_ChangeReplicas{ChangeReplicas: &kvpb.ChangeReplicas{ExpectedGeneration: 5}}})
+	cmd, err := proto.Marshal(&kvpb.Command{
+		Body: &kvpb.Command_ChangeReplicas{ChangeReplicas: &kvpb.ChangeReplicas{ExpectedGeneration: 5}},
+	})
 	must(t, err)
-	change := &raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: new(uint64(2))}}}
+	change := &raftpb.ConfChangeV2{
+		Changes: []*raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: new(uint64(2))}},
+	}
 	_, err = s.Propose(t.Context(), raftgroup.Proposal{Range: base.RangeDefault, Data: cmd, Change: change})
 	var stale *base.StaleGeneration
 	if !errors.As(err, &stale) || stale.Current.GetGeneration() != 1 {

@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Bootstrap initializes the store of a cluster's first node: its identity, and the first ranges with this node as their only replica. All of
-// it is one durable batch.
+// Bootstrap initializes the store of a cluster's first node: its identity, and the first ranges with this node as their
+// only replica. All of it is one durable batch.
 func Bootstrap(eng engine.Engine, id *metapb.StoreIdentity, self *metapb.NodeRecord) error {
 	var ranges []NewRange
 	for _, d := range FirstDescriptors(base.NodeID(id.NodeId)) {
@@ -47,15 +47,16 @@ func BootstrapRanges(eng engine.Engine, id *metapb.StoreIdentity, self []*metapb
 			return err
 		}
 		replica := base.ReplicaID(r.Descriptor.Replicas[0].ReplicaId)
-		if err := writeReplica(b, base.RangeID(r.Descriptor.RangeId), replica, apply.InitialIndex, apply.InitialTerm); err != nil {
+		if err := writeReplica(b, base.RangeID(r.Descriptor.RangeId), replica,
+			apply.InitialIndex, apply.InitialTerm); err != nil {
 			return err
 		}
 	}
 	return commitSync(b)
 }
 
-// WriteReplica writes a replica of a new range: the initial replicated state, and an empty log. All replicas in the descriptor must be created
-// with the same state. The batch must be durable before the store runs the replica.
+// WriteReplica writes a replica of a new range: the initial replicated state, and an empty log. All replicas in the
+// descriptor must be created with the same state. The batch must be durable before the store runs the replica.
 func WriteReplica(w engine.Writer, d *metapb.RangeDescriptor, replica base.ReplicaID) error {
 	if err := apply.Bootstrap(w, d); err != nil {
 		return err
@@ -63,8 +64,8 @@ func WriteReplica(w engine.Writer, d *metapb.RangeDescriptor, replica base.Repli
 	return writeReplica(w, base.RangeID(d.RangeId), replica, apply.InitialIndex, apply.InitialTerm)
 }
 
-// CreateReplicas creates this node's replicas of new ranges in a running store. Every node in a descriptor must do the same. It is idempotent: it
-// neither changes an existing replica nor restores a destroyed one.
+// CreateReplicas creates this node's replicas of new ranges in a running store. Every node in a descriptor must do the
+// same. It is idempotent: it neither changes an existing replica nor restores a destroyed one.
 func (s *Store) CreateReplicas(ds ...*metapb.RangeDescriptor) error {
 	return s.createReplicas(ds, true)
 }
@@ -76,10 +77,12 @@ func (s *Store) CreateFollowers(ds ...*metapb.RangeDescriptor) error {
 
 func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) error {
 	var made []*metapb.RangeDescriptor
-	defer func() { // not earlier: elections would slow down the rest, and reach other nodes before these have their replicas
+	// Not earlier: elections would slow down the rest, and reach other nodes before these have their replicas.
+	defer func() {
 		for _, d := range made {
 			id := base.RangeID(d.RangeId)
-			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node // the first replicas of shards are spread evenly
+			// The first replicas of shards are spread evenly.
+			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node
 			s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: mayCampaign && campaign})
 		}
 	}()
@@ -133,7 +136,8 @@ func (s *Store) writeIfNew(b engine.Batch, d *metapb.RangeDescriptor) (bool, err
 	return true, WriteReplica(b, d, base.ReplicaID(mine.ReplicaId))
 }
 
-// RemoveReplica destroys this node's replica of a range that no longer exists. Its tombstone prevents any new replica of the range here.
+// RemoveReplica destroys this node's replica of a range that no longer exists. Its tombstone prevents any new replica
+// of the range here.
 func (s *Store) RemoveReplica(id base.RangeID) {
 	if st, ok := s.State(id); ok {
 		s.Removed(id, st.Replica, MergedTombstone)

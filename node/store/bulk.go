@@ -14,9 +14,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// bulkDeletes continues the bulk deletions (RFC 8) of ranges led by this node. After an entry is applied, it waits for as long as that entry took
-// and proposes the next one, so that other writes have at least half of the range's time, however slow the disks are. A new leader finds the
-// deletion in the replicated state and continues it. Late and duplicate entries are rejected when they are applied.
+// bulkDeletes continues the bulk deletions (RFC 8) of ranges led by this node. After an entry is applied, it waits for
+// as long as that entry took and proposes the next one, so that other writes have at least half of the range's time,
+// however slow the disks are. A new leader finds the deletion in the replicated state and continues it. Late and
+// duplicate entries are rejected when they are applied.
 type bulkDeletes struct {
 	s    *Store
 	wake chan struct{} // signaled when a pause ends; capacity 1
@@ -79,8 +80,8 @@ func (b *bulkDeletes) signal() {
 	}
 }
 
-// propose proposes the next entry, if this node leads the range, the pause is over, and the entry is not proposed yet. retry repeats failed
-// proposals.
+// propose proposes the next entry, if this node leads the range, the pause is over, and the entry is not proposed yet.
+// retry repeats failed proposals.
 func (b *bulkDeletes) propose(id base.RangeID, next *bulkDelete) {
 	if st, ok := b.s.State(id); !ok || st.LeaderNode != b.s.node {
 		return

@@ -20,7 +20,9 @@ func TestBulkDeletePauses(t *testing.T) {
 	const keys = 30
 	n := newSplitNode(t, func(engine.Writer) {})
 	for i := range keys {
-		must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: fmt.Appendf(nil, "k%02d", i)})}}))
+		must(t, n.propose(leftRange, &kvpb.Command{
+			Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: fmt.Appendf(nil, "k%02d", i)})},
+		}))
 	}
 	n.s.cfg.DeleteBytes = 1 // one key for each entry
 	one := n.deletionTime("a", "b", 1)
@@ -37,10 +39,11 @@ func (n *splitNode) deletionTime(start, end string, want int64) time.Duration {
 	}}
 	var resp proto.Message
 	began := n.now
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(n.t, cmd)}, base.Never, func(m proto.Message, err error) {
-		must(n.t, err)
-		resp = m
-	})
+	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(n.t, cmd)},
+		base.Never, func(m proto.Message, err error) {
+			must(n.t, err)
+			resp = m
+		})
 	for resp == nil {
 		if n.now.Sub(began) > time.Minute {
 			n.t.Fatal("the deletion takes more than a minute")
@@ -60,7 +63,8 @@ func (n *splitNode) deletionTime(start, end string, want int64) time.Duration {
 	return n.now.Sub(began)
 }
 
-// The deletion continues at the end of each pause, not at the next check of all deadlines, which would take 50 s for 100 entries.
+// The deletion continues at the end of each pause, not at the next check of all deadlines, which would take 50 s for
+// 100 entries.
 func TestBulkDeleteContinuesAfterPause(t *testing.T) {
 	s := alone(t, founded(t), 1)
 	defer s.Stop()

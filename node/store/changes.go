@@ -17,9 +17,10 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// Changes returns a page of the changes in a span that the local replica has applied. It does not wait for changes; see AwaitChanges. The replica may be frozen
-// or lag behind: what it has up to its revision is complete within its span. As in Read, the engine is read without a lock, and Changes
-// retries after a compaction, a snapshot or a change of the span.
+// Changes returns a page of the changes in a span that the local replica has applied. It does not wait for changes; see
+// AwaitChanges. The replica may be frozen or lag behind: what it has up to its revision is complete within its span. As
+// in Read, the engine is read without a lock, and Changes retries after a compaction, a snapshot or a change of the
+// span.
 func (s *Store) Changes(id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
 	for {
 		r, view, err := s.beginRead(id)
@@ -78,18 +79,20 @@ type polls struct {
 	of map[base.RangeID]map[uint64]*rangepb.ChangesRequest // by waiter ID
 }
 
-// ready reports whether a request can be answered now: there are changes, or the replica no longer holds the whole requested span, which the
-// client should know soon.
+// ready reports whether a request can be answered now: there are changes, or the replica no longer holds the whole
+// requested span, which the client should know soon.
 func ready(v *apply.View, req *rangepb.ChangesRequest) bool {
 	rev, d := int64(v.Counters.Revision), v.Descriptor
-	if !desc.Contains(d, base.KeyspaceID(req.KeyspaceId), req.Start) || len(d.End) > 0 && desc.EndAfter(req.End, d.End) {
+	if !desc.Contains(d, base.KeyspaceID(req.KeyspaceId), req.Start) ||
+		len(d.End) > 0 && desc.EndAfter(req.End, d.End) {
 		return true
 	}
-	return rev >= req.From || req.Known != 0 && rev > req.Known || req.Mark != 0 && int64(v.Counters.Compacted) >= req.Mark
+	return rev >= req.From || req.Known != 0 && rev > req.Known ||
+		req.Mark != 0 && int64(v.Counters.Compacted) >= req.Mark
 }
 
-// AwaitChanges calls done when a request for changes can be answered by the local replica, or when the replica is removed. It fails when the
-// deadline passes.
+// AwaitChanges calls done when a request for changes can be answered by the local replica, or when the replica is
+// removed. It fails when the deadline passes.
 func (s *Store) AwaitChanges(id base.RangeID, req *rangepb.ChangesRequest, deadline base.Instant, done Done) {
 	seq := s.nextID.Add(1)
 	ended := func(m proto.Message, err error) {

@@ -36,8 +36,8 @@ func onDisk(t *testing.T) *Store {
 	return s
 }
 
-// Reads and changes at retained revisions are complete, while compactions hide and remove older ones. Each revision is a put of one of ten keys, so that a missing
-// version is noticed.
+// Reads and changes at retained revisions are complete, while compactions hide and remove older ones. Each revision is
+// a put of one of ten keys, so that a missing version is noticed.
 func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 	const writes, keys = 600, 10
 	s := onDisk(t)
@@ -66,13 +66,15 @@ func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 	})
 	read := func(at int64) {
 		out := &pb.RangeResponse{}
-		err := s.Read(base.RangeDefault, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), Revision: at}, out)
+		err := s.Read(base.RangeDefault,
+			&pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), Revision: at}, out)
 		if errors.Is(err, rpctypes.ErrGRPCCompacted) && mark.Load() > at {
 			return
 		}
 		must(t, err)
 		for _, kv := range out.Kvs {
-			if rev := kv.ModRevision; rev > at || rev <= at-keys || string(kv.Key) != key(rev) || string(kv.Value) != fmt.Sprint(rev) {
+			if rev := kv.ModRevision; rev > at || rev <= at-keys || string(kv.Key) != key(rev) ||
+				string(kv.Value) != fmt.Sprint(rev) {
 				t.Errorf("read at revision %d: got %v", at, kv)
 			}
 		}
@@ -82,7 +84,12 @@ func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 		reads.Add(1)
 	}
 	pull := func(from int64, prev bool) {
-		resp, err := s.Changes(base.RangeDefault, &rangepb.ChangesRequest{KeyspaceId: uint64(base.KeyspaceDefault), From: from, MostBytes: 20_000, PrevKv: prev})
+		resp, err := s.Changes(base.RangeDefault, &rangepb.ChangesRequest{
+			KeyspaceId: uint64(base.KeyspaceDefault),
+			From:       from,
+			MostBytes:  20_000,
+			PrevKv:     prev,
+		})
 		must(t, err)
 		page, err := watchhub.DecodePage(resp)
 		must(t, err)
@@ -91,14 +98,17 @@ func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 		}
 		for i, ev := range page.Events {
 			if rev := int64(ev.Revision); rev != from+int64(i) || string(ev.Key) != key(rev) {
-				t.Errorf("changes from revision %d on: event %d: got key %q at revision %d, want %q at %d", from, i, ev.Key, rev, key(from+int64(i)), from+int64(i))
+				t.Errorf("changes from revision %d on: event %d: got key %q at revision %d, want %q at %d",
+					from, i, ev.Key, rev, key(from+int64(i)), from+int64(i))
 			}
 			if prev && int64(ev.Revision) > max(resp.Compacted, keys+1) != (ev.WithPrev != nil) {
-				t.Errorf("previous version of %q at revision %d, compacted at %d: got %x", ev.Key, ev.Revision, resp.Compacted, ev.WithPrev)
+				t.Errorf("previous version of %q at revision %d, compacted at %d: got %x",
+					ev.Key, ev.Revision, resp.Compacted, ev.WithPrev)
 			}
 		}
 		if resp.Next != from+int64(len(page.Events)) || resp.Next < min(from+10, resp.Revision+1) {
-			t.Errorf("changes from revision %d on: got %d events up to %d, want one for each revision, and at least 10", from, len(page.Events), resp.Next)
+			t.Errorf("changes from revision %d on: got %d events up to %d, want one for each revision, and at least 10",
+				from, len(page.Events), resp.Next)
 		}
 		pulls.Add(1)
 	}
@@ -122,7 +132,8 @@ func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 	}
 }
 
-// AwaitChanges ends when the range reaches the revision, when its replica is removed, at the deadline, and when the store stops.
+// AwaitChanges ends when the range reaches the revision, when its replica is removed, at the deadline, and when the
+// store stops.
 func TestAwaitChanges(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	revision := int64(n.s.View(leftRange).Counters.Revision)
@@ -210,7 +221,9 @@ func TestSubscribeControlsEvents(t *testing.T) {
 	n.turn()
 	must(t, n.propose(leftRange, putCommand(t, "c")))
 	if n.events.events != 2 || n.events.last.Events[0].WithPrev == nil {
-		t.Errorf("after a new subscription: got %d events, the last being %+v; want 2, the last with the previous version", n.events.events, n.events.last.Events)
+		t.Errorf(
+			"after a new subscription: got %d events, the last being %+v; want 2, the last with the previous version",
+			n.events.events, n.events.last.Events)
 	}
 	n.s.RemoveReplica(leftRange)
 	n.turn()

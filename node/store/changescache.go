@@ -10,9 +10,10 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// Unless keys are written in chronological order, every page of changes requires a scan of everything written since its start. So a scan collects
-// several pages at once, and changesCache keeps them for a while: a slow watch soon requests the next page, and after a restart many watches
-// request the same ones. Changes up to a revision never change, except by compaction, which is checked before the cache is used.
+// Unless keys are written in chronological order, every page of changes requires a scan of everything written since its
+// start. So a scan collects several pages at once, and changesCache keeps them for a while: a slow watch soon requests
+// the next page, and after a restart many watches request the same ones. Changes up to a revision never change, except
+// by compaction, which is checked before the cache is used.
 
 // changesCache holds the most recently used results.
 type changesCache struct {
@@ -32,7 +33,8 @@ type cachedPage struct {
 func (r *cachedPage) has(ks base.KeyspaceID, req *eval.ChangesRequest) bool {
 	whole := r.page.NextSub == 0 && r.page.NextKey == nil
 	return r.ks == ks && r.req.Prev == req.Prev && r.page.Answers(&r.req, req) && (req.Cut || whole) &&
-		bytes.Compare(r.req.Start, req.Start) <= 0 && (len(r.req.End) == 0 || len(req.End) > 0 && bytes.Compare(req.End, r.req.End) <= 0)
+		bytes.Compare(r.req.Start, req.Start) <= 0 &&
+		(len(r.req.End) == 0 || len(req.End) > 0 && bytes.Compare(req.End, r.req.End) <= 0)
 }
 
 // changes reads a page of changes from the published state of a range.
@@ -59,7 +61,9 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 	return page, nil
 }
 
-func (x *changesCache) find(ks base.KeyspaceID, req *eval.ChangesRequest, at base.Revision, now base.Instant) *cachedPage {
+func (x *changesCache) find(
+	ks base.KeyspaceID, req *eval.ChangesRequest, at base.Revision, now base.Instant,
+) *cachedPage {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for i, r := range x.all {

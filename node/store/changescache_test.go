@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 )
 
-// Consecutive pages, and parts of them, come from one scan that is cached. A compaction hides older pages, and the cache expires.
+// Consecutive pages, and parts of them, come from one scan that is cached. A compaction hides older pages, and the
+// cache expires.
 func TestChangesAreCached(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	for i := range 60 {
@@ -21,7 +22,12 @@ func TestChangesAreCached(t *testing.T) {
 	v := n.s.View(leftRange)
 	changes := func(from int64, start string) *rangepb.ChangesResponse {
 		t.Helper()
-		resp, err := n.s.Changes(leftRange, &rangepb.ChangesRequest{KeyspaceId: uint64(splitSpace), Start: []byte(start), From: from, MostBytes: 600})
+		resp, err := n.s.Changes(leftRange, &rangepb.ChangesRequest{
+			KeyspaceId: uint64(splitSpace),
+			Start:      []byte(start),
+			From:       from,
+			MostBytes:  600,
+		})
 		must(t, err)
 		return resp
 	}
@@ -36,14 +42,20 @@ func TestChangesAreCached(t *testing.T) {
 		from, events, next = append(from, next), events+len(resp.Events), resp.Next
 	}
 	if events != 62 || len(from) < 3*scans || scans < 2 || len(n.s.changesCache.all) > changesCacheScans {
-		t.Errorf("got %d events on %d pages from %d scans, %d of them cached; want 62 events, and at least 3 pages from each scan", events, len(from), scans, len(n.s.changesCache.all))
+		t.Errorf(
+			"got %d events on %d pages from %d scans, %d of them cached; want 62 events, and at least 3 pages from each scan",
+			events, len(from), scans, len(n.s.changesCache.all))
 	}
 	at := int64(last.page.Next) - 2
 	kept := len(n.s.changesCache.all)
-	if resp := changes(at, "k3"); len(n.s.changesCache.all) != kept || resp.Next != int64(last.page.Next) || len(resp.Events) > 2 {
-		t.Errorf("part of a cached page: got %d events up to %d, want at most 2 up to %d, without a scan", len(resp.Events), resp.Next, last.page.Next)
+	if resp := changes(at, "k3"); len(n.s.changesCache.all) != kept ||
+		resp.Next != int64(last.page.Next) || len(resp.Events) > 2 {
+		t.Errorf("part of a cached page: got %d events up to %d, want at most 2 up to %d, without a scan",
+			len(resp.Events), resp.Next, last.page.Next)
 	}
-	must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: at + 1})}}))
+	must(t, n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: at + 1})},
+	}))
 	if resp := changes(at, ""); len(resp.Events) != 0 || resp.Compacted != at+1 {
 		t.Errorf("changes below the compacted revision: got %v, want no events", resp)
 	}

@@ -11,9 +11,11 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// Checksum hashes a page of the versions in the local replica. To compare replicas, call ReadIndex first. pace is called with the size of each
-// part before it is read. With revision 0, Checksum returns only the state of the range.
-func (s *Store) Checksum(id base.RangeID, req *rangepb.ChecksumRequest, pace func(bytes int) error) (*rangepb.ChecksumResponse, error) {
+// Checksum hashes a page of the versions in the local replica. To compare replicas, call ReadIndex first. pace is
+// called with the size of each part before it is read. With revision 0, Checksum returns only the state of the range.
+func (s *Store) Checksum(
+	id base.RangeID, req *rangepb.ChecksumRequest, pace func(bytes int) error,
+) (*rangepb.ChecksumResponse, error) {
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
 	if !s.Has(id) { // after the snapshot: if there is a replica now, the snapshot has its data
@@ -30,9 +32,11 @@ func (s *Store) Checksum(id base.RangeID, req *rangepb.ChecksumRequest, pace fun
 	case req.Revision == 0 || req.Generation != v.Descriptor.Generation || req.Compacted < resp.Compacted:
 		return resp, nil
 	case req.Revision < req.Compacted:
-		return nil, status.Errorf(codes.InvalidArgument, "revision %d lies below the compaction at %d", req.Revision, req.Compacted)
+		return nil, status.Errorf(codes.InvalidArgument, "revision %d lies below the compaction at %d",
+			req.Revision, req.Compacted)
 	case resp.Revision < req.Revision:
-		return nil, status.Errorf(codes.OutOfRange, "the range is at revision %d here, and not yet at %d", resp.Revision, req.Revision)
+		return nil, status.Errorf(codes.OutOfRange, "the range is at revision %d here, and not yet at %d",
+			resp.Revision, req.Revision)
 	}
 	page := apply.Page{
 		Revision: base.Revision(req.Revision), Compacted: base.Revision(req.Compacted), State: req.State,

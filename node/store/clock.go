@@ -11,9 +11,9 @@ import (
 // rate of this clock.
 func Now() base.Instant { return base.Instant(platform.SinceBoot()) }
 
-// steadyClock makes a clock monotonic: after a step back it continues from the last value. Otherwise a loop would hold no elections until the
-// clock has caught up. It is safe for concurrent use. If two goroutines read the clock and take the lock in different orders, that is not a
-// step back and must not make the clock run faster.
+// steadyClock makes a clock monotonic: after a step back it continues from the last value. Otherwise a loop would hold
+// no elections until the clock has caught up. It is safe for concurrent use. If two goroutines read the clock and take
+// the lock in different orders, that is not a step back and must not make the clock run faster.
 type steadyClock struct {
 	read func() base.Instant
 

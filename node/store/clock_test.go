@@ -21,8 +21,9 @@ func TestClockContinuesAfterStepBack(t *testing.T) {
 	}
 }
 
-// A goroutine that reads the machine clock first and updates the steady clock last sees an older time than the others. That is no step back. If it counted as
-// one, the clock would run faster the more it is read, and leases would end too early.
+// A goroutine that reads the machine clock first and updates the steady clock last sees an older time than the others.
+// That is no step back. If it counted as one, the clock would run faster the more it is read, and leases would end too
+// early.
 func TestDelayedReaderDoesNotAdvanceClock(t *testing.T) {
 	var mu sync.Mutex
 	shown := base.Instant(1000)

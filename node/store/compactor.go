@@ -14,14 +14,15 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// compactor removes the versions below the compaction mark in the background, in small steps. Each replica does this independently, because no
-// command or read can see these versions. The progress of a range is stored with its Raft state, so a restart does not repeat the work. An
-// installed snapshot may contain such versions and resets the progress.
+// compactor removes the versions below the compaction mark in the background, in small steps. Each replica does this
+// independently, because no command or read can see these versions. The progress of a range is stored with its Raft
+// state, so a restart does not repeat the work. An installed snapshot may contain such versions and resets the
+// progress.
 type compactor struct {
 	s *Store
-	// step is held while a compaction step is read and committed, and while a snapshot is ingested. Otherwise a step that was read before
-	// the snapshot could delete a tombstone whose older versions were already removed here but are back with the snapshot: a deleted key
-	// would reappear.
+	// step is held while a compaction step is read and committed, and while a snapshot is ingested. Otherwise a step
+	// that was read before the snapshot could delete a tombstone whose older versions were already removed here but are
+	// back with the snapshot: a deleted key would reappear.
 	step   sync.Mutex
 	wake   chan struct{}      // capacity 1
 	await  chan chan struct{} // requests a pass over all ranges, after which the channel is closed
@@ -30,8 +31,8 @@ type compactor struct {
 	cancel context.CancelFunc
 }
 
-// AwaitCompaction waits until the versions below the applied compaction marks are removed. It does not wait for a range that changes meanwhile, or
-// is in the middle of a bulk deletion.
+// AwaitCompaction waits until the versions below the applied compaction marks are removed. It does not wait for a range
+// that changes meanwhile, or is in the middle of a bulk deletion.
 func (s *Store) AwaitCompaction(ctx context.Context) error {
 	c, done := s.compactor, make(chan struct{})
 	for request := c.await; ; request = nil {
@@ -116,9 +117,11 @@ func (c *compactor) compact(id base.RangeID) error {
 	return nil
 }
 
-// stepOne does one compaction step. It returns gone if the replica was removed or replaced by a snapshot, or if its span or mark has changed
-// since the start. The range is then compacted from the beginning.
-func (c *compactor) stepOne(id base.RangeID, r *replica, start *apply.View, cursor []byte) (p eval.Progress, gone bool, err error) {
+// stepOne does one compaction step. It returns gone if the replica was removed or replaced by a snapshot, or if its
+// span or mark has changed since the start. The range is then compacted from the beginning.
+func (c *compactor) stepOne(
+	id base.RangeID, r *replica, start *apply.View, cursor []byte,
+) (p eval.Progress, gone bool, err error) {
 	c.step.Lock()
 	defer c.step.Unlock()
 	now, err := apply.ReadView(c.s.eng, id) // the published view may lag behind the engine
@@ -126,7 +129,8 @@ func (c *compactor) stepOne(id base.RangeID, r *replica, start *apply.View, curs
 	if err != nil && !errors.As(err, &none) {
 		return p, false, err
 	}
-	if err != nil || c.s.replica(id) != r || !desc.SameSpan(now.Descriptor, start.Descriptor) || now.Counters.Compacted != start.Counters.Compacted {
+	if err != nil || c.s.replica(id) != r || !desc.SameSpan(now.Descriptor, start.Descriptor) ||
+		now.Counters.Compacted != start.Counters.Compacted {
 		c.signal()
 		return p, true, nil
 	}

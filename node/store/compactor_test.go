@@ -57,9 +57,10 @@ func command(t *testing.T, s *Store, cmd *kvpb.Command) (proto.Message, error) {
 	deadline := time.Now().Add(10 * time.Second)
 	for {
 		ch := make(chan answer, 1)
-		s.Enqueue(raftgroup.Proposal{Range: base.RangeDefault, Data: data}, Now().Add(5*time.Second), func(m proto.Message, err error) {
-			ch <- answer{m, err}
-		})
+		s.Enqueue(raftgroup.Proposal{Range: base.RangeDefault, Data: data},
+			Now().Add(5*time.Second), func(m proto.Message, err error) {
+				ch <- answer{m, err}
+			})
 		a := <-ch
 		if _, again := a.err.(*base.NotLeader); !again || time.Now().After(deadline) {
 			return a.m, a.err
@@ -126,7 +127,8 @@ func TestCompactionRemovesVersions(t *testing.T) {
 		}
 	}
 	out := &pb.RangeResponse{}
-	if err := s.Read(base.RangeDefault, &pb.RangeRequest{Key: []byte("key3")}, out); err != nil || string(out.Kvs[0].Value) != "48" {
+	if err := s.Read(base.RangeDefault, &pb.RangeRequest{Key: []byte("key3")}, out); err != nil ||
+		string(out.Kvs[0].Value) != "48" {
 		t.Errorf("read of key3: got %v, error %v; want the value 48", out, err)
 	}
 	if err := s.Read(base.RangeDefault, &pb.RangeRequest{Key: []byte("key3"), Revision: 20}, out); err == nil {
@@ -134,8 +136,8 @@ func TestCompactionRemovesVersions(t *testing.T) {
 	}
 }
 
-// If a snapshot has replaced the state since a compaction step read it, the step writes nothing. It could delete a tombstone of the snapshot, and not the older
-// versions under it.
+// If a snapshot has replaced the state since a compaction step read it, the step writes nothing. It could delete a
+// tombstone of the snapshot, and not the older versions under it.
 func TestCompactionStopsAfterSnapshot(t *testing.T) {
 	eng := founded(t)
 	s := alone(t, eng, 1)
@@ -160,10 +162,12 @@ func TestCompactionStopsAfterSnapshot(t *testing.T) {
 	wider := *view
 	wider.Descriptor = desc.Clone(view.Descriptor)
 	wider.Descriptor.End = []byte("z") // as if the range had been split since
-	if _, gone, err := s.compactor.stepOne(base.RangeDefault, s.replica(base.RangeDefault), &wider, nil); !gone || err != nil {
+	if _, gone, err := s.compactor.stepOne(base.RangeDefault, s.replica(base.RangeDefault), &wider, nil); !gone ||
+		err != nil {
 		t.Errorf("step for another span: got gone %t, error %v; want true", gone, err)
 	}
-	if _, gone, err := s.compactor.stepOne(base.RangeDefault, s.replica(base.RangeDefault), view, nil); gone || err != nil {
+	if _, gone, err := s.compactor.stepOne(base.RangeDefault, s.replica(base.RangeDefault), view, nil); gone ||
+		err != nil {
 		t.Errorf("step for the current state: got gone %t, error %v; want false", gone, err)
 	}
 	if n := versions(t, eng); n != 1 {

@@ -23,8 +23,9 @@ func (c *handCluster) cost() putCost {
 	return total
 }
 
-// The time of a put varies too much for a test, but its counts do not, with a fixed clock and 64 puts of 128 bytes at once. The limits are 3 % above the
-// counts, and 10 % for the heap, which depends on when pools are emptied. The bytes on disk include the zeros with which new segments grow.
+// The time of a put varies too much for a test, but its counts do not, with a fixed clock and 64 puts of 128 bytes at
+// once. The limits are 3 % above the counts, and 10 % for the heap, which depends on when pools are emptied. The bytes
+// on disk include the zeros with which new segments grow.
 func TestCostOfAPut(t *testing.T) {
 	const puts = 6400
 	for ranges, limit := range map[int]putCost{
@@ -39,14 +40,16 @@ func TestCostOfAPut(t *testing.T) {
 		check := func(what string, total, limit float64) {
 			t.Logf("%d ranges: %.3f %s", ranges, total/puts, what)
 			if total/puts > limit {
-				t.Errorf("%d ranges: a put takes %.3f %s, want at most %g: find the cause with BenchmarkPutsOverRanges, or raise the limit and say why",
+				t.Errorf(
+					"%d ranges: a put takes %.3f %s, want at most %g: find the cause with BenchmarkPutsOverRanges, or raise the limit and say why",
 					ranges, total/puts, what, limit)
 			}
 		}
 		check("Raft messages", after.messages-before.messages, limit.messages)
 		check("syncs", after.syncs-before.syncs, limit.syncs)
 		check("bytes on disk", after.diskBytes-before.diskBytes, limit.diskBytes)
-		if build, _ := debug.ReadBuildInfo(); !invariants.Enabled && !slices.Contains(build.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
+		if build, _ := debug.ReadBuildInfo(); !invariants.Enabled &&
+			!slices.Contains(build.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
 			check("allocations", after.allocations-before.allocations, limit.allocations)
 			check("bytes of heap", after.heapBytes-before.heapBytes, limit.heapBytes)
 		}

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// Disk is what a store holds before its node is a member of a cluster: its identity, and what it knows of other nodes. All writes are durable when the method
-// returns, except for the address book. It is safe for concurrent use.
+// Disk is what a store holds before its node is a member of a cluster: its identity, and what it knows of other nodes.
+// All writes are durable when the method returns, except for the address book. It is safe for concurrent use.
 type Disk struct {
 	engine.Engine
 	Starts  *Witness // starts of other nodes
@@ -67,7 +67,8 @@ func (d *Disk) SetEpoch(epoch uint64) error {
 	return d.update(func(id *metapb.StoreIdentity) { id.Epoch = epoch })
 }
 
-// SetClusterVersion records the finalized version, unless the store has a later one. Older binaries refuse the store from then on.
+// SetClusterVersion records the finalized version, unless the store has a later one. Older binaries refuse the store
+// from then on.
 func (d *Disk) SetClusterVersion(v base.Version) error {
 	if !base.ClusterVersion(d.Identity().ClusterVersion).Less(v) {
 		return nil
@@ -79,7 +80,8 @@ func (d *Disk) SetClusterVersion(v base.Version) error {
 func (d *Disk) CheckRelease(release string) error {
 	finalized := base.ClusterVersion(d.Identity().ClusterVersion)
 	if v, err := base.ParseRelease(release); err == nil && v.Less(finalized) {
-		return fmt.Errorf("%w (its cluster was finalized at version %s, and this binary is %s)", engine.ErrNewerFormat, finalized, release)
+		return fmt.Errorf("%w (its cluster was finalized at version %s, and this binary is %s)",
+			engine.ErrNewerFormat, finalized, release)
 	}
 	return nil
 }

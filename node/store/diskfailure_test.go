@@ -32,7 +32,12 @@ func (e *stoppableEngine) Get(key []byte) ([]byte, error) {
 // The first event after the disk failure wakes a hibernated replica, which reads its state from the engine.
 func TestDiskFailureStopsStoreWithHibernatedReplicas(t *testing.T) {
 	eng := &stoppableEngine{Engine: engine.NewMem()}
-	must(t, Bootstrap(eng, &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: FormatVersion}, &metapb.NodeRecord{NodeId: 1}))
+	must(t, Bootstrap(eng, &metapb.StoreIdentity{
+		ClusterId: 7,
+		NodeId:    1,
+		StoreUuid: make([]byte, 16),
+		Format:    FormatVersion,
+	}, &metapb.NodeRecord{NodeId: 1}))
 	hibernated, fatal := make(chan struct{}, 1), make(chan error, 1)
 	s, err := New(Config{
 		Engine: eng, Node: 1, Incarnation: 1, Loops: 1, HibernateAfter: 20 * time.Millisecond,

@@ -10,9 +10,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Appliers publish the events of watched ranges to Observers.Events. Each range has one applier, so its events are in order. The applier
-// publishes the position of a replica between two passes, and the events of a pass after it. A hibernated replica stays subscribed and need
-// not wake up, because it has no events.
+// Appliers publish the events of watched ranges to Observers.Events. Each range has one applier, so its events are in
+// order. The applier publishes the position of a replica between two passes, and the events of a pass after it. A
+// hibernated replica stays subscribed and need not wake up, because it has no events.
 
 // publisher is an applier's part that publishes events. Only requests is shared; the applier's lock guards it.
 type publisher struct {
@@ -20,7 +20,8 @@ type publisher struct {
 	requests []watchRequest // under the applier's lock
 }
 
-// watchRequest changes the subscription of a range. A nil want means that the range's local replica was created, replaced or removed.
+// watchRequest changes the subscription of a range. A nil want means that the range's local replica was created,
+// replaced or removed.
 type watchRequest struct {
 	id   base.RangeID
 	want *watchhub.Subscription
@@ -41,8 +42,9 @@ type subscription struct {
 	gap     bool // events are missing, and must be read from the engine
 }
 
-// Subscribe subscribes to the events of a range, or cancels the subscription. A subscription also covers local replicas that are created later. It
-// starts with the position of the replica; all later events follow. When the replica is removed, OnReplicaRemoved follows the last event.
+// Subscribe subscribes to the events of a range, or cancels the subscription. A subscription also covers local replicas
+// that are created later. It starts with the position of the replica; all later events follow. When the replica is
+// removed, OnReplicaRemoved follows the last event.
 func (s *Store) Subscribe(w watchhub.Subscription) {
 	s.worker(w.Range).applier.requestWatch(watchRequest{w.Range, &w})
 }
@@ -101,8 +103,16 @@ func (a *applier) publishPosition(id base.RangeID, t *subscription) {
 		}
 		return
 	}
-	t.here, t.next, t.compacted, t.generation = true, v.Counters.Revision+1, v.Counters.Compacted, desc.Generation(v.Descriptor)
-	a.s.notifyEvents(watchhub.Applied{Range: id, Descriptor: v.Descriptor, From: t.next, Next: t.next, Prev: t.prev, Compacted: t.compacted})
+	t.here, t.next, t.compacted, t.generation = true, v.Counters.Revision+
+		1, v.Counters.Compacted, desc.Generation(v.Descriptor)
+	a.s.notifyEvents(watchhub.Applied{
+		Range:      id,
+		Descriptor: v.Descriptor,
+		From:       t.next,
+		Next:       t.next,
+		Prev:       t.prev,
+		Compacted:  t.compacted,
+	})
 }
 
 // enableEvents makes a state machine collect events if the range is watched.
@@ -132,8 +142,8 @@ func (a *applier) publishEvents(queue []raftgroup.Apply, results []apply.Result)
 	}
 }
 
-// publishRange publishes the events of one range. After a split, the events of the right range are published there. After a merge or a bulk
-// deletion, watches see a gap and read the changes from the engine.
+// publishRange publishes the events of one range. After a split, the events of the right range are published there.
+// After a merge or a bulk deletion, watches see a gap and read the changes from the engine.
 func (a *applier) publishRange(id base.RangeID, t *subscription) {
 	events, cut, gap := t.events, t.cut, t.gap
 	t.events, t.applied, t.cut, t.gap = nil, false, false, false
@@ -147,14 +157,22 @@ func (a *applier) publishRange(id base.RangeID, t *subscription) {
 	}
 	next := v.Counters.Revision + 1
 	ap := watchhub.Applied{
-		Range: id, Descriptor: v.Descriptor, From: t.next, Next: next, Prev: t.prev, Events: events, Compacted: v.Counters.Compacted,
+		Range:      id,
+		Descriptor: v.Descriptor,
+		From:       t.next,
+		Next:       next,
+		Prev:       t.prev,
+		Events:     events,
+		Compacted:  v.Counters.Compacted,
 	}
 	switch {
 	case gap:
 		ap.From, ap.Events = next, nil
 	case cut:
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
-		ap.Events = slices.DeleteFunc(events, func(ev *watchhub.Event) bool { return !desc.Contains(v.Descriptor, ks, ev.Key) })
+		ap.Events = slices.DeleteFunc(events, func(ev *watchhub.Event) bool {
+			return !desc.Contains(v.Descriptor, ks, ev.Key)
+		})
 	case next == t.next && ap.Compacted == t.compacted && t.generation == desc.Generation(v.Descriptor):
 		return
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// eventChecker observes a store, and checks each report against the engine: the events of a range arrive once, in order, and are the
-// stored ones. It counts the gaps in them.
+// eventChecker observes a store, and checks each report against the engine: the events of a range arrive once, in
+// order, and are the stored ones. It counts the gaps in them.
 type eventChecker struct {
 	t       testing.TB
 	s       *Store
@@ -63,7 +63,8 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 		r = &reported{next: ap.From}
 		c.ranges[ap.Range] = r
 		if ap.From != ap.Next || len(ap.Events) > 0 {
-			c.t.Errorf("%s: first report is [%d, %d) with %d events, want an empty one", ap.Range, ap.From, ap.Next, len(ap.Events))
+			c.t.Errorf("%s: first report is [%d, %d) with %d events, want an empty one",
+				ap.Range, ap.From, ap.Next, len(ap.Events))
 		}
 	case ap.From < r.next:
 		c.t.Errorf("%s: report starts at revision %d, want %d or later", ap.Range, ap.From, r.next)
@@ -71,8 +72,10 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 		c.gaps++
 	}
 	v := c.s.View(ap.Range)
-	if v == nil || v.Counters.Revision+1 != ap.Next || v.Counters.Compacted != ap.Compacted || !desc.Equal(v.Descriptor, ap.Descriptor) {
-		c.t.Errorf("%s: reported next revision %d, compacted %d, %v; the store has %v", ap.Range, ap.Next, ap.Compacted, ap.Descriptor, v)
+	if v == nil || v.Counters.Revision+1 != ap.Next || v.Counters.Compacted != ap.Compacted ||
+		!desc.Equal(v.Descriptor, ap.Descriptor) {
+		c.t.Errorf("%s: reported next revision %d, compacted %d, %v; the store has %v",
+			ap.Range, ap.Next, ap.Compacted, ap.Descriptor, v)
 		return
 	}
 	c.events += len(ap.Events)
@@ -92,7 +95,8 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 			}
 			return e.Wire
 		}
-		if !bytes.Equal(encoded(ev), encoded(want[i])) || ev.Revision != want[i].Revision || ev.Delete != want[i].Delete || !bytes.Equal(ev.Key, want[i].Key) {
+		if !bytes.Equal(encoded(ev), encoded(want[i])) || ev.Revision != want[i].Revision ||
+			ev.Delete != want[i].Delete || !bytes.Equal(ev.Key, want[i].Key) {
 			c.t.Errorf("%s: got event %x, want %x", ap.Range, ev.Whole(), want[i].Whole())
 		}
 	}
@@ -101,7 +105,14 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 // stored reads all changes of a range from a revision on, in pages.
 func (c *eventChecker) stored(id base.RangeID, from base.Revision, prev bool) (all []*watchhub.Event) {
 	d := c.s.View(id).Descriptor
-	req := &rangepb.ChangesRequest{KeyspaceId: d.KeyspaceId, Start: d.Start, End: d.End, From: int64(from), MostBytes: 300, PrevKv: prev}
+	req := &rangepb.ChangesRequest{
+		KeyspaceId: d.KeyspaceId,
+		Start:      d.Start,
+		End:        d.End,
+		From:       int64(from),
+		MostBytes:  300,
+		PrevKv:     prev,
+	}
 	for {
 		resp, err := c.s.Changes(id, req)
 		must(c.t, err)
@@ -119,7 +130,11 @@ func (c *eventChecker) stored(id base.RangeID, from base.Revision, prev bool) (a
 }
 
 func del(t *testing.T, key, end string) *kvpb.Command {
-	return &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: body(t, &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)})}}
+	return &kvpb.Command{
+		Body: &kvpb.Command_DeleteRange{
+			DeleteRange: body(t, &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}),
+		},
+	}
 }
 
 // Splits, merges and compactions run between the writes. The eventChecker compares.
@@ -138,7 +153,12 @@ func TestEventsMatchStoredChanges(t *testing.T) {
 			}
 			switch x := r.Int63n(20); {
 			case x < 10:
-				must(t, n.propose(id, &kvpb.Command{NowMicros: int64(i) * 10, Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte(key), Value: fmt.Append(nil, i)})}}))
+				must(t, n.propose(id, &kvpb.Command{
+					NowMicros: int64(i) * 10,
+					Body: &kvpb.Command_Put{
+						Put: body(t, &pb.PutRequest{Key: []byte(key), Value: fmt.Append(nil, i)}),
+					},
+				}))
 			case x < 13:
 				must(t, n.propose(id, del(t, key, "")))
 			case x < 15:
@@ -149,9 +169,20 @@ func TestEventsMatchStoredChanges(t *testing.T) {
 				must(t, n.propose(id, del(t, from, to)))
 			case x < 16:
 				at := n.s.View(id).Counters.Revision - base.Revision(r.Int63n(3))
-				_ = n.propose(id, &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: int64(at)})}}) // it may be compacted
+				// It may be compacted.
+				_ = n.propose(id, &kvpb.Command{
+					Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: int64(at)})},
+				})
 			case x < 17:
-				must(t, n.propose(id, &kvpb.Command{NowMicros: 1 << 20, Body: &kvpb.Command_BumpRevision{BumpRevision: &kvpb.BumpRevision{Key: []byte(key), Revision: int64(n.s.View(id).Counters.Revision) + 5}}}))
+				must(t, n.propose(id, &kvpb.Command{
+					NowMicros: 1 << 20,
+					Body: &kvpb.Command_BumpRevision{
+						BumpRevision: &kvpb.BumpRevision{
+							Key:      []byte(key),
+							Revision: int64(n.s.View(id).Counters.Revision) + 5,
+						},
+					},
+				}))
 			case x < 18 && right == 0:
 				n.split()
 				right = rightRange
@@ -173,16 +204,24 @@ func TestEventsMatchStoredChanges(t *testing.T) {
 	}
 }
 
-// A request from revision 0 on reads no events: it returns which range holds the key, and its span. A waiting request returns when the range splits.
+// A request from revision 0 on reads no events: it returns which range holds the key, and its span. A waiting request
+// returns when the range splits.
 func TestChangesFromZeroReturnsRange(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
-	must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")})}}))
-	must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.s.View(leftRange).Counters.Revision)})}}))
+	must(t, n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")})},
+	}))
+	must(t, n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Compaction{
+			Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.s.View(leftRange).Counters.Revision)}),
+		},
+	}))
 	v := n.s.View(leftRange)
 	req := &rangepb.ChangesRequest{KeyspaceId: v.Descriptor.KeyspaceId, Start: []byte("a")}
 	resp, err := n.s.Changes(leftRange, req)
 	must(t, err)
-	if resp.RangeId != uint64(leftRange) || resp.Next != int64(v.Counters.Revision)+1 || resp.Compacted > 0 || len(resp.Events) > 0 || !bytes.Equal(resp.End, v.Descriptor.End) {
+	if resp.RangeId != uint64(leftRange) || resp.Next != int64(v.Counters.Revision)+1 || resp.Compacted > 0 ||
+		len(resp.Events) > 0 || !bytes.Equal(resp.End, v.Descriptor.End) {
 		t.Errorf("changes from revision 0 on: got %v, want the span and next revision of %v, and no events", resp, v)
 	}
 	req.From, req.End = resp.Next, v.Descriptor.End

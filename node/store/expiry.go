@@ -7,8 +7,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// When the oldest log segment expires, each worker takes the entries of its ranges out of it. It first asks its loop to truncate them, then
-// moves the rest to the engine, a little in each pass. The last worker to finish releases the segment.
+// When the oldest log segment expires, each worker takes the entries of its ranges out of it. It first asks its loop to
+// truncate them, then moves the rest to the engine, a little in each pass. The last worker to finish releases the
+// segment.
 
 // expiry is a worker's progress with an expired segment.
 type expiry struct {
@@ -62,7 +63,8 @@ func (t *tail) lastIn(n uint64) (index uint64) {
 	return index
 }
 
-// moveEntries moves some entries from the expired segment to the engine. They need no sync, because the segment stays until they are durable.
+// moveEntries moves some entries from the expired segment to the engine. They need no sync, because the segment stays
+// until they are durable.
 func (w *worker) moveEntries(x *expiry) error {
 	b := w.s.eng.NewBatch()
 	defer b.Close()

@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// Pin is a snapshot of the store. It keeps data that is compacted or deleted later, and its disk space, until it is closed.
+// Pin is a snapshot of the store. It keeps data that is compacted or deleted later, and its disk space, until it is
+// closed.
 type Pin struct{ snap engine.Snapshot }
 
 // Pin returns a snapshot of the current state.
@@ -23,13 +24,18 @@ func (s *Store) Pin() *Pin { return &Pin{s.eng.NewSnapshot()} }
 // Close releases the snapshot.
 func (p *Pin) Close() { p.snap.Close() }
 
-// Export reads a page of versions or leases of a range from the snapshot. It returns *base.RangeMoved if the range had no local replica.
-func (p *Pin) Export(id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error) (*archivepb.ExportResponse, error) {
+// Export reads a page of versions or leases of a range from the snapshot. It returns *base.RangeMoved if the range had
+// no local replica.
+func (p *Pin) Export(
+	id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
+) (*archivepb.ExportResponse, error) {
 	return export(p.snap, id, req, pace)
 }
 
 // Export is like Pin.Export, for the current state. To include everything committed so far, call ReadIndex first.
-func (s *Store) Export(id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error) (*archivepb.ExportResponse, error) {
+func (s *Store) Export(
+	id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
+) (*archivepb.ExportResponse, error) {
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
 	if !s.Has(id) { // after the snapshot: if there is a replica now, the snapshot has its data
@@ -38,8 +44,8 @@ func (s *Store) Export(id base.RangeID, req *archivepb.ExportRequest, pace func(
 	return export(snap, id, req, pace)
 }
 
-// ExportLeases reads a page of a range's leases for a backup, as eval.ReadLeases does. It omits their spans, which would make the page too large. A restored
-// keyspace has one range, and does not need them.
+// ExportLeases reads a page of a range's leases for a backup, as eval.ReadLeases does. It omits their spans, which
+// would make the page too large. A restored keyspace has one range, and does not need them.
 func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.LeaseRecord, next int64, err error) {
 	leases, next, err = eval.ReadLeases(r, id, from, ArchiveLeases)
 	for _, l := range leases {
@@ -48,8 +54,11 @@ func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.
 	return leases, next, err
 }
 
-// export reads the state of a range at the requested revision. If that is not possible, it returns only the range's current position.
-func export(snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error) (*archivepb.ExportResponse, error) {
+// export reads the state of a range at the requested revision. If that is not possible, it returns only the range's
+// current position.
+func export(
+	snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
+) (*archivepb.ExportResponse, error) {
 	v, err := apply.ReadView(snap, id)
 	if err != nil {
 		return nil, err
@@ -61,7 +70,8 @@ func export(snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest,
 	case req.Revision == 0 || req.Generation != v.Descriptor.Generation || req.Revision < resp.Compacted:
 		return resp, nil
 	case resp.Revision < req.Revision:
-		return nil, status.Errorf(codes.OutOfRange, "the range is at revision %d here, and not yet at %d", resp.Revision, req.Revision)
+		return nil, status.Errorf(codes.OutOfRange, "the range is at revision %d here, and not yet at %d",
+			resp.Revision, req.Revision)
 	}
 	if req.Leases {
 		var next int64
@@ -73,7 +83,11 @@ func export(snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest,
 		return resp, err
 	}
 	page := apply.Page{
-		Revision: base.Revision(req.Revision), Compacted: v.Counters.Compacted, After: position(req.After), Bytes: archive.ArchivePageBytes, Bulk: v.Bulk,
+		Revision:  base.Revision(req.Revision),
+		Compacted: v.Counters.Compacted,
+		After:     position(req.After),
+		Bytes:     archive.ArchivePageBytes,
+		Bulk:      v.Bulk,
 	}
 	e, err := apply.ExportVersions(snap, v.Descriptor, page, pace)
 	if err != nil {

@@ -44,7 +44,8 @@ func (s *Store) OnRefused(node base.NodeID) {
 	p.notifyLoops(endedPromises(p.sup.Refused(node)), nil, nil)
 }
 
-// failoverLog has the recent failovers in which this node has voted. All ranges that a node loses at once are one entry.
+// failoverLog has the recent failovers in which this node has voted. All ranges that a node loses at once are one
+// entry.
 type failoverLog struct {
 	mu      sync.Mutex
 	entries []failoverEntry // the oldest first; at most keptFailovers

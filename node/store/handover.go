@@ -31,8 +31,9 @@ func (h *handover) lost(id base.RangeID) {
 	}
 }
 
-// HandOver transfers leadership of every range led by this node to the voter with the longest log. It returns when no range is left that
-// another reachable voter could lead, or when ctx ends. Its cost depends on the number of ranges led here, not on their total number.
+// HandOver transfers leadership of every range led by this node to the voter with the longest log. It returns when no
+// range is left that another reachable voter could lead, or when ctx ends. Its cost depends on the number of ranges led
+// here, not on their total number.
 func (s *Store) HandOver(ctx context.Context) {
 	defer s.handover.Store(nil)
 	for ctx.Err() == nil {

@@ -17,12 +17,22 @@ import (
 // No loop runs in this test, so any request to one would hang.
 func TestHandOverIgnoresFollowers(t *testing.T) {
 	eng := engine.NewMem()
-	must(t, Bootstrap(eng, &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: FormatVersion}, &metapb.NodeRecord{NodeId: 1}))
+	must(t, Bootstrap(eng, &metapb.StoreIdentity{
+		ClusterId: 7,
+		NodeId:    1,
+		StoreUuid: make([]byte, 16),
+		Format:    FormatVersion,
+	}, &metapb.NodeRecord{NodeId: 1}))
 	s, err := New(Config{Engine: eng, Node: 1, Incarnation: 1, OnFatal: func(err error) { t.Error(err) }})
 	must(t, err)
 	defer s.cache.close()
 	for _, d := range FirstDescriptors(1) {
-		s.onStateChange(&raftgroup.StateChange{Range: base.RangeID(d.RangeId), Replica: 1, Role: raftgroup.Follower, Descriptor: d})
+		s.onStateChange(&raftgroup.StateChange{
+			Range:      base.RangeID(d.RangeId),
+			Replica:    1,
+			Role:       raftgroup.Follower,
+			Descriptor: d,
+		})
 	}
 	ctx, cancel := context.WithTimeoutCause(t.Context(), 10*time.Second, errors.New("HandOver waits for a loop"))
 	defer cancel()
@@ -68,7 +78,13 @@ func TestHandOverTransfersAllLeaderships(t *testing.T) {
 			must(t, WriteReplica(batch, handDescriptor(id), base.ReplicaID(n)))
 		}
 		must(t, commitSync(batch))
-		s, err := New(Config{Engine: eng, Node: n, Incarnation: 1, Seed: uint64(n), OnFatal: func(err error) { t.Error(err) }})
+		s, err := New(Config{
+			Engine:      eng,
+			Node:        n,
+			Incarnation: 1,
+			Seed:        uint64(n),
+			OnFatal:     func(err error) { t.Error(err) },
+		})
 		must(t, err)
 		stores[n] = s
 	}

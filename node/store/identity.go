@@ -27,8 +27,9 @@ func ReadIdentity(r engine.Reader) (*metapb.StoreIdentity, error) {
 	return id, nil
 }
 
-// OpenIdentity reads the store's identity and records one more start. A new store gets a UUID. Everything is durable when OpenIdentity returns;
-// the process must not send messages before. OpenIdentity fails on a store that is known to be an old copy.
+// OpenIdentity reads the store's identity and records one more start. A new store gets a UUID. Everything is durable
+// when OpenIdentity returns; the process must not send messages before. OpenIdentity fails on a store that is known to
+// be an old copy.
 func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, error) {
 	id := &metapb.StoreIdentity{}
 	known, err := getProto(eng, keys.StoreIdentity(), id)
@@ -36,7 +37,8 @@ func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, er
 		return nil, nil, err
 	}
 	if known && id.Format > FormatVersion {
-		return nil, nil, fmt.Errorf("%w (it has format %d, and this binary reads formats up to %d)", engine.ErrNewerFormat, id.Format, FormatVersion)
+		return nil, nil, fmt.Errorf("%w (it has format %d, and this binary reads formats up to %d)",
+			engine.ErrNewerFormat, id.Format, FormatVersion)
 	}
 	if reason, err := eng.Get(keys.StoreOutdated()); err == nil {
 		return nil, nil, &OutdatedError{string(reason)}
@@ -89,7 +91,8 @@ type OutdatedError struct{ Reason string }
 
 func (e *OutdatedError) Error() string { return e.Reason }
 
-// MarkOutdated makes later calls of OpenIdentity fail with reason, even if the node that recognized the copy is down then.
+// MarkOutdated makes later calls of OpenIdentity fail with reason, even if the node that recognized the copy is down
+// then.
 func MarkOutdated(eng engine.Engine, reason string) error {
 	b := eng.NewBatch()
 	if err := b.Set(keys.StoreOutdated(), []byte(reason)); err != nil {

@@ -25,13 +25,15 @@ func (h *ingestHook) Ingest(paths []string, excise engine.Span) error {
 	return errors.Join(h.Engine.Ingest(paths, excise), h.after())
 }
 
-// readDuringInstall installs a snapshot from after a split at "m", which removes the key x. It runs read between the ingestion, which ends with
-// failure, and the publication of the new replica. It needs a synctest bubble.
+// readDuringInstall installs a snapshot from after a split at "m", which removes the key x. It runs read between the
+// ingestion, which ends with failure, and the publication of the new replica. It needs a synctest bubble.
 func readDuringInstall(t *testing.T, failure error, read func(*Store)) *Store {
 	h := &ingestHook{}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(engine.Writer) {})
 	for _, key := range []string{"b", "c", "d"} {
-		must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1000)})}}))
+		must(t, n.propose(leftRange, &kvpb.Command{
+			Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1000)})},
+		}))
 	}
 	b := &behind{splitNode: n, ahead: newAhead(t)}
 	narrow := onBoth(n.s.View(leftRange).Descriptor)
@@ -87,7 +89,11 @@ func TestReadDuringSnapshotInstall(t *testing.T) {
 func TestChangesDuringSnapshotInstall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := readDuringInstall(t, nil, func(s *Store) {
-			resp, err := s.Changes(leftRange, &rangepb.ChangesRequest{KeyspaceId: uint64(splitSpace), From: 1, MostBytes: 1000})
+			resp, err := s.Changes(leftRange, &rangepb.ChangesRequest{
+				KeyspaceId: uint64(splitSpace),
+				From:       1,
+				MostBytes:  1000,
+			})
 			if err != nil || string(resp.End) != "m" {
 				t.Errorf("got changes up to the key %q, error %v; want them up to \"m\"", resp.GetEnd(), err)
 			}

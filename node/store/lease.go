@@ -52,8 +52,8 @@ func (l Lease) CaughtUp() bool {
 	return v != nil && v.AppliedIndex >= l.r.committed.Load()
 }
 
-// ReadLeased evaluates a linearizable read without any messages, on the caller's goroutine. It returns false if this node does not hold the
-// leader lease of the range, or has not applied all committed entries; out is then undefined.
+// ReadLeased evaluates a linearizable read without any messages, on the caller's goroutine. It returns false if this
+// node does not hold the leader lease of the range, or has not applied all committed entries; out is then undefined.
 func (s *Store) ReadLeased(id base.RangeID, req, out proto.Message) (bool, error) {
 	lease, ok := s.Lease(id)
 	if !ok || !lease.CaughtUp() {

@@ -19,8 +19,8 @@ type lenders struct {
 	mu sync.Mutex // guards all lenders, and changes of replica.lease
 }
 
-// Lender lends the store's leases to one storage agent. It keeps a lending.Lender, which documents its methods, in step with the loops. It is safe for
-// concurrent use.
+// Lender lends the store's leases to one storage agent. It keeps a lending.Lender, which documents its methods, in step
+// with the loops. It is safe for concurrent use.
 type Lender struct {
 	s        *Store
 	due      chan struct{} // capacity 1
@@ -100,7 +100,8 @@ func (l *Lender) onLease(id base.RangeID, view *raftgroup.LeaseView) {
 	}
 }
 
-// publishLeases shows changed leases to readers and lenders. A lender sees all changes at once, so it never lends a lease that the same step has ended.
+// publishLeases shows changed leases to readers and lenders. A lender sees all changes at once, so it never lends a
+// lease that the same step has ended.
 func (p *supports) publishLeases(changes ...raftgroup.LeaseChange) {
 	if len(changes) > 0 && len(p.lenders.byGroup) > 0 {
 		p.lenders.mu.Lock()

@@ -17,14 +17,15 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file measures the load of each range: local reads, and applied commands that were proposed on this node. A request costs one atomic
-// addition. Keys are sampled only for hot ranges that this node leads, at most load.LoadTouchesPerSecond. Only active ranges have loadStats;
-// Loads removes those of idle ones.
+// This file measures the load of each range: local reads, and applied commands that were proposed on this node. A
+// request costs one atomic addition. Keys are sampled only for hot ranges that this node leads, at most
+// load.LoadTouchesPerSecond. Only active ranges have loadStats; Loads removes those of idle ones.
 
 // loadStats measures the load of one range.
 type loadStats struct {
 	requests atomic.Uint64
-	due      atomic.Uint64 // number of the request to sample next; noSample if none is wanted, or while one is being sampled
+	// number of the request to sample next; noSample if none is wanted, or while one is being sampled
+	due atomic.Uint64
 
 	mu      sync.Mutex
 	meter   *load.Meter
@@ -87,7 +88,8 @@ func (s *Store) countApplied(id base.RangeID, r *replica, entries []*raftpb.Entr
 	}
 }
 
-// keysOfOwnCommand returns the keys of one of this node's commands in entries: the one that is followed by follow others.
+// keysOfOwnCommand returns the keys of one of this node's commands in entries: the one that is followed by follow
+// others.
 func (s *Store) keysOfOwnCommand(entries []*raftpb.Entry, follow uint64) (load.Span, bool) {
 	for _, e := range slices.Backward(entries) {
 		if e.GetType() != raftpb.EntryNormal {
@@ -106,7 +108,8 @@ func (s *Store) keysOfOwnCommand(entries []*raftpb.Entry, follow uint64) (load.S
 	return load.Span{}, false
 }
 
-// sample records the keys of a request, if there are any, and schedules the next sample. The caller has set due to noSample.
+// sample records the keys of a request, if there are any, and schedules the next sample. The caller has set due to
+// noSample.
 func (t *loadStats) sample(span load.Span, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -118,9 +121,9 @@ func (t *loadStats) sample(span load.Span, ok bool) {
 	}
 }
 
-// Rate returns the requests per second that are served here for a range, averaged with load.LoadHalfLife; 0 if the range is idle. It restarts at
-// 0 after a split or a leader change, so a low rate means an idle range only if it persists. Reads by followers are not the leader's load, and
-// count only there.
+// Rate returns the requests per second that are served here for a range, averaged with load.LoadHalfLife; 0 if the
+// range is idle. It restarts at 0 after a split or a leader change, so a low rate means an idle range only if it
+// persists. Reads by followers are not the leader's load, and count only there.
 func (s *Store) Rate(id base.RangeID) float64 {
 	r := s.replica(id)
 	if r == nil {
@@ -160,8 +163,9 @@ type Hot struct {
 	load.Observation
 }
 
-// Loads measures all active ranges. It returns the splittable ranges led by this node that have served at least threshold requests per second for
-// a while, each once per window. With threshold 0 no range is hot. Call Loads every LoadInterval.
+// Loads measures all active ranges. It returns the splittable ranges led by this node that have served at least
+// threshold requests per second for a while, each once per window. With threshold 0 no range is hot. Call Loads every
+// LoadInterval.
 func (s *Store) Loads(threshold float64) (hot []Hot) {
 	s.loads.mu.Lock()
 	ids := slices.Sorted(maps.Keys(s.loads.of))
@@ -211,9 +215,11 @@ func (s *Store) dropLoadStats(id base.RangeID, t *loadStats) {
 	}
 }
 
-// measure updates the stats with the requests since the previous call. It resets them after a change of the range's span, or when this node
-// becomes the leader. d is nil for a hibernated replica, which can still serve reads.
-func (t *loadStats) measure(s *Store, id base.RangeID, d *metapb.RangeDescriptor, led bool, threshold float64) load.Observation {
+// measure updates the stats with the requests since the previous call. It resets them after a change of the range's
+// span, or when this node becomes the leader. d is nil for a hibernated replica, which can still serve reads.
+func (t *loadStats) measure(
+	s *Store, id base.RangeID, d *metapb.RangeDescriptor, led bool, threshold float64,
+) load.Observation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if d != nil && t.of != nil && (led && !t.led || !desc.SameSpan(t.of, d)) {

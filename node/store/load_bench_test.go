@@ -63,12 +63,13 @@ func benchPuts(b *testing.B, s *Store, n int) {
 	slots := make(chan struct{}, window)
 	for i := range n {
 		slots <- struct{}{}
-		s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: encodePut(b, fmt.Appendf(nil, "key%06d", i%1000))}, base.Never, func(_ proto.Message, err error) {
-			if err != nil {
-				b.Error(err)
-			}
-			<-slots
-		})
+		s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: encodePut(b, fmt.Appendf(nil, "key%06d", i%1000))},
+			base.Never, func(_ proto.Message, err error) {
+				if err != nil {
+					b.Error(err)
+				}
+				<-slots
+			})
 	}
 	for range window {
 		slots <- struct{}{}
@@ -90,7 +91,8 @@ func BenchmarkReadLeased(b *testing.B) {
 	})
 }
 
-// BenchmarkProposed measures a put to a range with one replica, 256 at a time, with and without subscriptions to its events.
+// BenchmarkProposed measures a put to a range with one replica, 256 at a time, with and without subscriptions to its
+// events.
 func BenchmarkProposed(b *testing.B) {
 	for _, want := range []struct {
 		name string

@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// second sends puts and as many reads to a range within one LoadInterval, for keys that begin with the given letters. It returns the hot ranges.
+// second sends puts and as many reads to a range within one LoadInterval, for keys that begin with the given letters.
+// It returns the hot ranges.
 func (n *splitNode) second(id base.RangeID, puts int, threshold float64, letters string) []Hot {
 	n.t.Helper()
 	until := n.now.Add(LoadInterval)
@@ -44,7 +45,8 @@ func (n *splitNode) second(id base.RangeID, puts int, threshold float64, letters
 	return n.s.Loads(threshold)
 }
 
-// A range above the threshold is reported as hot once per window, with a split key that spreads its puts and reads. After the split, it is measured anew.
+// A range above the threshold is reported as hot once per window, with a split key that spreads its puts and reads.
+// After the split, it is measured anew.
 func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	for range 20 {
@@ -60,7 +62,8 @@ func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	for ; hot == nil; seconds++ {
 		hot = n.second(leftRange, 100, 150, "abxy")
 	}
-	if len(hot) != 1 || !hot[0].Helps || string(hot[0].Best.Key) <= "b" || string(hot[0].Best.Key) > "y" || hot[0].Windows != 1 {
+	if len(hot) != 1 || !hot[0].Helps || string(hot[0].Best.Key) <= "b" ||
+		string(hot[0].Best.Key) > "y" || hot[0].Windows != 1 {
 		t.Fatalf("above the threshold: got %+v, want one range with a split key in (b, y]", hot)
 	}
 	if least := int((load.LoadWindow) / time.Second); seconds < least {
@@ -98,7 +101,8 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 	for range 20 {
 		until := n.now.Add(LoadInterval)
 		for range 200 {
-			if served, err := n.s.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}); !served || err != nil {
+			if served, err := n.s.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("a")},
+				&pb.RangeResponse{}); !served || err != nil {
 				t.Fatalf("read: got served %t, error %v; want true", served, err)
 			}
 		}
@@ -143,7 +147,9 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	if r.load.Load() != nil || len(n.s.loads.of) != 0 || n.s.Rate(leftRange) != 0 {
 		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.s.loads.of))
 	}
-	must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("v")})}}))
+	must(t, n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("v")})},
+	}))
 	if r.load.Load() == nil {
 		t.Fatal("range in use again: got no statistics")
 	}

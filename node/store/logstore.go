@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// logStore implements raftgroup.LogStore: it reads Raft logs from the engine and the log segments, through a cache. Writes leave a loop as Append effects (append.go).
+// logStore implements raftgroup.LogStore: it reads Raft logs from the engine and the log segments, through a cache.
+// Writes leave a loop as Append effects (append.go).
 type logStore struct {
 	eng   engine.Reader
 	tails *Tails
@@ -59,7 +60,11 @@ func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
 	}
 	if h := l.HardState; h.GetTerm() < l.Truncated.Term {
 		// After a split, the new replica has no HardState, or one from a vote before the split (split.go).
-		l.HardState = &raftpb.HardState{Term: new(l.Truncated.Term), Vote: new(uint64(0)), Commit: new(max(h.GetCommit(), l.Truncated.Index))}
+		l.HardState = &raftpb.HardState{
+			Term:   new(l.Truncated.Term),
+			Vote:   new(uint64(0)),
+			Commit: new(max(h.GetCommit(), l.Truncated.Index)),
+		}
 	}
 	if l.LastIndex, err = s.lastIndex(id, l.Truncated.Index); err != nil {
 		return l, err
@@ -75,9 +80,9 @@ func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
 	return l, nil
 }
 
-// commitConfChanges raises the commit index to the last but one conf change in the log. That one is committed, since a leader proposes a change only
-// after it has applied the previous one. A replica that did not know this could campaign in a configuration that is two changes old, whose
-// quorums need not overlap with the current ones (etcd #12359).
+// commitConfChanges raises the commit index to the last but one conf change in the log. That one is committed, since a
+// leader proposes a change only after it has applied the previous one. A replica that did not know this could campaign
+// in a configuration that is two changes old, whose quorums need not overlap with the current ones (etcd #12359).
 func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.Loaded) error {
 	var previous uint64
 	for next := max(l.Applied, l.Truncated.Index) + 1; next <= l.LastIndex; {
@@ -114,7 +119,10 @@ func (s *logStore) lastIndex(id base.RangeID, truncated uint64) (uint64, error) 
 	if it.Last() {
 		_, index, ok := keys.DecodeRaftLogEntry(it.Key())
 		if !ok {
-			return 0, &base.Corruption{Where: "raft log of " + id.String(), Cause: fmt.Errorf("key %s", keys.Pretty(it.Key()))}
+			return 0, &base.Corruption{
+				Where: "raft log of " + id.String(),
+				Cause: fmt.Errorf("key %s", keys.Pretty(it.Key())),
+			}
 		}
 		last = max(last, index)
 	}
@@ -144,7 +152,9 @@ func (s *logStore) Entries(id base.RangeID, lo, hi, maxBytes uint64, terms raftg
 }
 
 // readEntries continues Entries at the first entry that is not cached. out already contains bytes bytes.
-func (s *logStore) readEntries(id base.RangeID, lo, hi, maxBytes, bytes uint64, out []*raftpb.Entry) ([]*raftpb.Entry, error) {
+func (s *logStore) readEntries(
+	id base.RangeID, lo, hi, maxBytes, bytes uint64, out []*raftpb.Entry,
+) ([]*raftpb.Entry, error) {
 	full := false
 	add := func(e *raftpb.Entry) bool {
 		bytes += uint64(proto.Size(e))
@@ -245,7 +255,10 @@ func readTruncated(r engine.Reader, id base.RangeID) (raftgroup.TruncatedState, 
 	index, rest, ok := cutUint(v)
 	term, rest, ok2 := cutUint(rest)
 	if !ok || !ok2 || len(rest) != 0 {
-		return raftgroup.TruncatedState{}, &base.Corruption{Where: keys.Pretty(key), Cause: errors.New("not two numbers")}
+		return raftgroup.TruncatedState{}, &base.Corruption{
+			Where: keys.Pretty(key),
+			Cause: errors.New("not two numbers"),
+		}
 	}
 	return raftgroup.TruncatedState{Index: index, Term: term}, nil
 }
@@ -265,9 +278,10 @@ func getProto(r engine.Reader, key []byte, m proto.Message) (bool, error) {
 	return true, nil
 }
 
-// entryCache caches Raft entries that were read from the disk, by range, term and index. Loops keep the newest entries in memory; the cached
-// ones are for followers that were away, often several. Entries with the same key are identical, so none can be stale. If ristretto drops an
-// entry, it is read again. Keys are hashes, so each value also identifies its entry.
+// entryCache caches Raft entries that were read from the disk, by range, term and index. Loops keep the newest entries
+// in memory; the cached ones are for followers that were away, often several. Entries with the same key are identical,
+// so none can be stale. If ristretto drops an entry, it is read again. Keys are hashes, so each value also identifies
+// its entry.
 type entryCache struct {
 	c *ristretto.Cache[uint64, *cachedEntry]
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// mailbox collects events for one loop until its worker takes them all at once. Under load, passes become fewer and batches larger.
+// mailbox collects events for one loop until its worker takes them all at once. Under load, passes become fewer and
+// batches larger.
 type mailbox struct {
 	mu     sync.Mutex
 	ev     *raftgroup.Events
@@ -115,6 +116,7 @@ func (m *mailbox) isClosed() bool {
 func reset(ev *raftgroup.Events) {
 	ev.Messages, ev.Proposals, ev.Reads = base.Emptied(ev.Messages), base.Emptied(ev.Proposals), base.Emptied(ev.Reads)
 	ev.Durable, ev.Applied, ev.Admin = base.Emptied(ev.Durable), base.Emptied(ev.Applied), base.Emptied(ev.Admin)
-	ev.Promised, ev.Supported, ev.SupportLost = base.Emptied(ev.Promised), base.Emptied(ev.Supported), base.Emptied(ev.SupportLost)
+	ev.Promised, ev.Supported, ev.SupportLost = base.Emptied(ev.Promised),
+		base.Emptied(ev.Supported), base.Emptied(ev.SupportLost)
 	ev.Unreachable, ev.Barriers = base.Emptied(ev.Unreachable), base.Emptied(ev.Barriers)
 }

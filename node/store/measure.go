@@ -27,7 +27,10 @@ type ProposalCounts struct {
 func (s *Store) Proposals() ProposalCounts {
 	applied := s.proposals.applied.Load() // before committed, so that it is never larger
 	return ProposalCounts{
-		Committed: s.proposals.committed.Load(), Applied: applied, Failed: s.proposals.failed.Load(), Pending: s.waiters.writes(),
+		Committed: s.proposals.committed.Load(),
+		Applied:   applied,
+		Failed:    s.proposals.failed.Load(),
+		Pending:   s.waiters.writes(),
 	}
 }
 
@@ -38,7 +41,8 @@ func entriesOf(applies []raftgroup.Apply) (n uint64) {
 	return n
 }
 
-// counted wraps done to count ambiguous outcomes, and to record the latency of the proposals that entered a log. An ambiguous one took at least that long.
+// counted wraps done to count ambiguous outcomes, and to record the latency of the proposals that entered a log. An
+// ambiguous one took at least that long.
 func (s *Store) counted(done Done) Done {
 	began := s.Now()
 	return func(m proto.Message, err error) {

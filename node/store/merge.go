@@ -17,15 +17,16 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file carries out merges on this node (docs/explanation/life-of-a-split.md). The batch that applies a merge also contains the tombstone of the right
-// range's replica. All of the right range's keys are here: before the merge was proposed, this node confirmed that it has them on disk (Confirm).
+// This file carries out merges on this node (docs/explanation/life-of-a-split.md). The batch that applies a merge also
+// contains the tombstone of the right range's replica. All of the right range's keys are here: before the merge was
+// proposed, this node confirmed that it has them on disk (Confirm).
 
 const MergedTombstone = raftgroup.MergedTombstone
 
 var errUnconfirmed = errors.New("a merge subsumes a range whose local replica is incomplete")
 
-// subsume ends the replicas of the ranges that were merged in a pass, in the batch of that pass. The caller holds s.lifecycleMu until the batch is
-// visible and hideAllSubsumed has returned.
+// subsume ends the replicas of the ranges that were merged in a pass, in the batch of that pass. The caller holds
+// s.lifecycleMu until the batch is visible and hideAllSubsumed has returned.
 func (s *Store) subsume(b engine.Batch, results []apply.Result) error {
 	for i := range results {
 		for _, right := range results[i].Merges {
@@ -51,16 +52,22 @@ func (s *Store) subsumeOne(b engine.Batch, left base.RangeID, right *kvpb.Frozen
 	case err != nil:
 		return err
 	case held.AppliedIndex < right.AppliedIndex || !desc.Equal(held.Descriptor, right.Descriptor_):
-		return &base.Corruption{Where: id.String(), Cause: fmt.Errorf("%w: index %d of %d, %s", errUnconfirmed, held.AppliedIndex, right.AppliedIndex, desc.Format(held.Descriptor))}
+		return &base.Corruption{
+			Where: id.String(),
+			Cause: fmt.Errorf("%w: index %d of %d, %s",
+				errUnconfirmed, held.AppliedIndex, right.AppliedIndex, desc.Format(held.Descriptor)),
+		}
 	}
-	// The right range may have contributed versions below a compaction mark that the left one had already reached, so compact again.
+	// The right range may have contributed versions below a compaction mark that the left one had already reached, so
+	// compact again.
 	if err := b.Delete(keys.RaftCompacted(left)); err != nil {
 		return err
 	}
 	return b.Set(keys.RaftTombstone(id), uintBytes(nil, uint64(MergedTombstone)))
 }
 
-// hideAllSubsumed stops publishing the replicas that were merged in a pass. Call it before the new spans of the left ranges are published.
+// hideAllSubsumed stops publishing the replicas that were merged in a pass. Call it before the new spans of the left
+// ranges are published.
 func (s *Store) hideAllSubsumed(results []apply.Result) {
 	for i := range results {
 		for _, right := range results[i].Merges {
@@ -99,8 +106,8 @@ func (s *Store) endSubsumed(d *metapb.RangeDescriptor) {
 	s.admin(id, raftgroup.Admin{Range: id, Subsumed: &raftgroup.Subsumed{Descriptor: d, Tombstone: MergedTombstone}})
 }
 
-// AwaitGeneration calls done when the local replica has applied everything committed so far, has a descriptor of at least the given generation, and all
-// of it is durable.
+// AwaitGeneration calls done when the local replica has applied everything committed so far, has a descriptor of at
+// least the given generation, and all of it is durable.
 func (s *Store) AwaitGeneration(id base.RangeID, generation base.Generation, deadline base.Instant, done Done) {
 	s.ReadIndex(id, deadline, func(_ proto.Message, err error) {
 		if err != nil {
@@ -149,14 +156,15 @@ func (s *Store) LeftNeighbor(right *metapb.RangeDescriptor) *metapb.RangeDescrip
 	return nil
 }
 
-// subsumedReplicas returns the local replicas that a snapshot of d makes obsolete: this node missed the merges of their ranges into d's, and the
-// snapshot contains their data. It fails if any other replica holds keys of d.
+// subsumedReplicas returns the local replicas that a snapshot of d makes obsolete: this node missed the merges of their
+// ranges into d's, and the snapshot contains their data. It fails if any other replica holds keys of d.
 func (s *Store) subsumedReplicas(d *metapb.RangeDescriptor) (out []*metapb.RangeDescriptor, err error) {
 	for id, v := range s.Views() {
 		if id == base.RangeID(d.RangeId) || !desc.Overlap(v.Descriptor, d) {
 			continue
 		}
-		if f := v.Descriptor.GetFrozen(); f == nil || f.IntoRangeId != d.RangeId || desc.MergeOutcome(v.Descriptor, d) != desc.Merged {
+		if f := v.Descriptor.GetFrozen(); f == nil || f.IntoRangeId != d.RangeId ||
+			desc.MergeOutcome(v.Descriptor, d) != desc.Merged {
 			return nil, &refusedError{fmt.Sprintf("%s still holds keys of the range on this node", id)}
 		}
 		out = append(out, v.Descriptor)

@@ -31,7 +31,9 @@ func (n *splitNode) ask(id base.RangeID, cmd *kvpb.Command) proto.Message {
 	n.t.Helper()
 	var m proto.Message
 	err := errors.New("no response")
-	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(got proto.Message, e error) { m, err = got, e })
+	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(got proto.Message, e error) {
+		m, err = got, e
+	})
 	n.turn()
 	must(n.t, err)
 	return m
@@ -55,7 +57,11 @@ func (n *splitNode) merge() {
 }
 
 func (n *splitNode) mergeCommand(right *kvpb.FrozenRange) *kvpb.Command {
-	return &kvpb.Command{Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: n.s.View(leftRange).Descriptor.Generation, Right: right}}}
+	return &kvpb.Command{
+		Body: &kvpb.Command_Merge{
+			Merge: &kvpb.Merge{ExpectedGeneration: n.s.View(leftRange).Descriptor.Generation, Right: right},
+		},
+	}
 }
 
 func putCommand(t *testing.T, key string) *kvpb.Command {
@@ -88,13 +94,15 @@ func (n *splitNode) expectMerged(want ...string) {
 	if all, ok := n.holds(leftRange); !ok || !slices.Equal(all, want) {
 		n.t.Errorf("merged range: got keys %v, want %v", all, want)
 	}
-	if _, ok := n.s.State(rightRange); ok || n.s.View(rightRange) != nil || n.s.isSubsumed(rightRange) || !slices.Equal(n.s.Ranges(), []base.RangeID{leftRange}) {
+	if _, ok := n.s.State(rightRange); ok || n.s.View(rightRange) != nil || n.s.isSubsumed(rightRange) ||
+		!slices.Equal(n.s.Ranges(), []base.RangeID{leftRange}) {
 		n.t.Errorf("after the merge: got ranges %v, want %s only", n.s.Ranges(), leftRange)
 	}
 	if rest := remains(n.t, n.eng, rightRange); len(rest) > 0 {
 		n.t.Errorf("right range after the merge: got the keys %v, want none", rest)
 	}
-	if dead, err := readUint(n.eng, keys.RaftTombstone(rightRange)); err != nil || base.ReplicaID(dead) != MergedTombstone {
+	if dead, err := readUint(n.eng, keys.RaftTombstone(rightRange)); err != nil ||
+		base.ReplicaID(dead) != MergedTombstone {
 		n.t.Errorf("tombstone of the right range: got %d, error %v; want %d", dead, err, MergedTombstone)
 	}
 }
@@ -130,12 +138,17 @@ func TestMerge(t *testing.T) {
 		ask(func(_ proto.Message, e error) { answered, err = true, e })
 		n.turn()
 		if !answered || err == nil {
-			t.Errorf("request to the right range after the merge: got a response %t, error %v; want an error", answered, err)
+			t.Errorf("request to the right range after the merge: got a response %t, error %v; want an error",
+				answered, err)
 		}
 	}
 	n.expectMerged("a", "x", "y")
 	// Another split at the same key creates a range with another id.
-	must(t, n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: n.s.View(leftRange).Descriptor.Generation}}}))
+	must(t, n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Subsumed{
+			Subsumed: &kvpb.Subsumed{ExpectedGeneration: n.s.View(leftRange).Descriptor.Generation},
+		},
+	}))
 	cmd, err := apply.Split(n.s.View(leftRange).Descriptor, []byte("m"), 32)
 	must(t, err)
 	must(t, n.propose(leftRange, cmd))
@@ -144,14 +157,16 @@ func TestMerge(t *testing.T) {
 	}
 }
 
-// A merge is proposed only after all nodes have confirmed that they have the complete right range. If this node does not, its data is corrupt.
+// A merge is proposed only after all nodes have confirmed that they have the complete right range. If this node does
+// not, its data is corrupt.
 func TestMergeWithoutCompleteRightRangeStopsStore(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	right := n.splitAndFreeze()
 	right.AppliedIndex += 5
 	var fatal error
 	n.s.cfg.OnFatal = func(err error) { fatal = err }
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))}, base.Never, func(proto.Message, error) {})
+	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+		base.Never, func(proto.Message, error) {})
 	n.turn()
 	var c *base.Corruption
 	if !errors.As(fatal, &c) {
@@ -165,7 +180,8 @@ func TestMergeWithoutCompleteRightRangeStopsStore(t *testing.T) {
 func TestMergeEndsRequestsToRightRange(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	right := n.splitAndFreeze()
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))}, base.Never, func(proto.Message, error) {})
+	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+		base.Never, func(proto.Message, error) {})
 	var answers []error
 	done := func(_ proto.Message, err error) { answers = append(answers, err) }
 	for n.s.View(rightRange) != nil { // until it is applied
@@ -191,14 +207,22 @@ func restart(t *testing.T, eng engine.Engine) *splitNode {
 	t.Helper()
 	n := &splitNode{t: t, eng: eng, now: 1}
 	var err error
-	n.s, err = New(Config{Engine: eng, Node: 1, Incarnation: 2, Loops: 2, Clock: func() base.Instant { return n.now }, OnFatal: func(err error) { t.Errorf("store stopped: %v", err) }})
+	n.s, err = New(Config{
+		Engine:      eng,
+		Node:        1,
+		Incarnation: 2,
+		Loops:       2,
+		Clock:       func() base.Instant { return n.now },
+		OnFatal:     func(err error) { t.Errorf("store stopped: %v", err) },
+	})
 	must(t, err)
 	n.h, err = n.s.StartStepped(simTransport{})
 	must(t, err)
 	return n
 }
 
-// expectAtomicMerge restarts a node after a crash, and checks that it has either the two ranges from before the merge or the merged one.
+// expectAtomicMerge restarts a node after a crash, and checks that it has either the two ranges from before the merge
+// or the merged one.
 func expectAtomicMerge(t *testing.T, eng engine.Engine) (merged bool) {
 	t.Helper()
 	n := restart(t, eng)
@@ -214,7 +238,8 @@ func expectAtomicMerge(t *testing.T, eng engine.Engine) (merged bool) {
 	}
 	found, _ := n.holds(leftRange)
 	if !desc.IsFrozen(right.Descriptor) || !slices.Equal(found, []string{"a"}) {
-		t.Errorf("before the merge: got %s, and the left keys %v; want a frozen range, and [a]", desc.Format(right.Descriptor), found)
+		t.Errorf("before the merge: got %s, and the left keys %v; want a frozen range, and [a]",
+			desc.Format(right.Descriptor), found)
 	}
 	out := &pb.RangeResponse{}
 	must(t, n.s.Read(rightRange, &pb.RangeRequest{Key: []byte("x"), Serializable: true}, out))
@@ -224,13 +249,15 @@ func expectAtomicMerge(t *testing.T, eng engine.Engine) (merged bool) {
 	return false
 }
 
-// The node can restart after a crash at any point of the merge, including one before the loop learns that the right replica is gone.
+// The node can restart after a crash at any point of the merge, including one before the loop learns that the right
+// replica is gone.
 func TestMergeIsAtomic(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	right := n.splitAndFreeze()
 	mem := n.eng.(*engine.Mem)
 	mem.SyncTo(mem.Unsynced())
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))}, base.Never, func(proto.Message, error) {})
+	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+		base.Never, func(proto.Message, error) {})
 	outcomes := map[bool]int{}
 	halfway := 0
 	image := func() {
@@ -256,7 +283,9 @@ func TestMergeIsAtomic(t *testing.T) {
 	}
 	n.expectMerged("a", "x")
 	if outcomes[true] == 0 || outcomes[false] == 0 || halfway == 0 {
-		t.Errorf("crash images: got %v by whether they are merged, %d with remains of the right replica; want some of each", outcomes, halfway)
+		t.Errorf(
+			"crash images: got %v by whether they are merged, %d with remains of the right replica; want some of each",
+			outcomes, halfway)
 	}
 }
 
@@ -275,7 +304,12 @@ func TestMergeIsAtomicOnPebble(t *testing.T) {
 	n.turn()
 	var images []*enginetest.Disk
 	disk.Watch(func() { images = append(images, disk.Crash(0), disk.Crash(100)) })
-	n.ask(leftRange, n.mergeCommand(&kvpb.FrozenRange{Descriptor_: right, AppliedIndex: apply.InitialIndex, Revision: 1, Compacted: -1}))
+	n.ask(leftRange, n.mergeCommand(&kvpb.FrozenRange{
+		Descriptor_:  right,
+		AppliedIndex: apply.InitialIndex,
+		Revision:     1,
+		Compacted:    -1,
+	}))
 	must(t, eng.Flush())
 	disk.Watch(nil)
 	images = append(images, disk.Crash(0))
@@ -317,7 +351,9 @@ func TestConfirmedGenerationIsDurable(t *testing.T) {
 	right := n.splitAndFreeze()
 	confirm := func(generation uint64) (answered *bool, err *error) {
 		answered, err = new(bool), new(error)
-		n.s.AwaitGeneration(rightRange, base.Generation(generation), base.Never, func(_ proto.Message, e error) { *answered, *err = true, e })
+		n.s.AwaitGeneration(rightRange, base.Generation(generation), base.Never, func(_ proto.Message, e error) {
+			*answered, *err = true, e
+		})
 		return answered, err
 	}
 	answered, err := confirm(right.Descriptor_.Generation + 1)
@@ -354,22 +390,31 @@ func TestConfirmedGenerationIsDurable(t *testing.T) {
 	}
 }
 
-// Versions that a compaction of the right range has hidden are removed after the merge, even if the left range was compacted further.
+// Versions that a compaction of the right range has hidden are removed after the merge, even if the left range was
+// compacted further.
 func TestMergedRangeIsCompacted(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	must(t, n.propose(leftRange, putCommand(t, "x"))) // a second version of x
 	compact := func(id base.RangeID) {
-		cmd := &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.s.View(id).Counters.Revision)})}}
+		cmd := &kvpb.Command{
+			Body: &kvpb.Command_Compaction{
+				Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.s.View(id).Counters.Revision)}),
+			},
+		}
 		must(t, n.propose(id, cmd))
 	}
 	n.split()
 	must(t, n.propose(leftRange, putCommand(t, "b")))
 	compact(leftRange)
 	n.h.Compact()
-	right := n.ask(rightRange, merge.Begin(n.s.View(leftRange).Descriptor, n.s.View(rightRange).Descriptor).Next().Propose.Command).(*kvpb.FreezeResponse).Right
+	right := n.ask(rightRange, merge.Begin(n.s.View(leftRange).Descriptor, n.s.View(rightRange).Descriptor).Next().
+		Propose.Command).(*kvpb.FreezeResponse).Right
 	n.ask(leftRange, n.mergeCommand(right))
 	n.h.Compact()
-	it, err := n.eng.NewIter(engine.IterOptions{Lower: keys.DataSpan(splitSpace, []byte("m"), nil).Start, Upper: keys.DataSpan(splitSpace, nil, nil).End})
+	it, err := n.eng.NewIter(engine.IterOptions{
+		Lower: keys.DataSpan(splitSpace, []byte("m"), nil).Start,
+		Upper: keys.DataSpan(splitSpace, nil, nil).End,
+	})
 	must(t, err)
 	defer it.Close()
 	versions := 0
@@ -389,7 +434,11 @@ type behind struct {
 
 func onBoth(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	d = desc.Clone(d)
-	d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+	d.Replicas = append(d.Replicas, &metapb.Replica{
+		ReplicaId: 2,
+		NodeId:    2,
+		Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+	})
 	d.NextReplicaId = 3
 	return d
 }
@@ -419,7 +468,14 @@ func newAhead(t *testing.T) *splitNode {
 func (n *splitNode) begin(node base.NodeID) {
 	n.t.Helper()
 	var err error
-	n.s, err = New(Config{Engine: n.eng, Node: node, Incarnation: 1, Loops: 2, Clock: func() base.Instant { return n.now }, OnFatal: func(err error) { n.t.Errorf("store stopped: %v", err) }})
+	n.s, err = New(Config{
+		Engine:      n.eng,
+		Node:        node,
+		Incarnation: 1,
+		Loops:       2,
+		Clock:       func() base.Instant { return n.now },
+		OnFatal:     func(err error) { n.t.Errorf("store stopped: %v", err) },
+	})
 	must(n.t, err)
 	n.h, err = n.s.StartStepped(nowhere{})
 	must(n.t, err)
@@ -439,14 +495,21 @@ func (b *behind) offer(d *metapb.RangeDescriptor) (*SnapshotPackage, error) {
 		Range: base.RangeID(d.RangeId), FromNode: 2, ToNode: 1, FromReplica: 2, ToReplica: 1,
 		Raft: &raftpb.Message{
 			Type: raftpb.MsgSnap.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(9)),
-			Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(50)), Term: new(uint64(9)), ConfState: raftgroup.ConfState(d)}},
+			Snapshot: &raftpb.Snapshot{
+				Metadata: &raftpb.SnapshotMetadata{
+					Index:     new(uint64(50)),
+					Term:      new(uint64(9)),
+					ConfState: raftgroup.ConfState(d),
+				},
+			},
 		},
 	})
 	must(b.t, err)
 	return p, b.h.Deliver(p, p.Bytes(), 1<<20)
 }
 
-// A snapshot from after a merge also replaces the right replica, which this node still has. The merged range may have been split again since.
+// A snapshot from after a merge also replaces the right replica, which this node still has. The merged range may have
+// been split again since.
 func TestSnapshotAfterMergeReplacesRightReplica(t *testing.T) {
 	for name, end := range map[string]string{"whole": "", "split again": "p"} {
 		t.Run(name, func(t *testing.T) {
@@ -458,10 +521,14 @@ func TestSnapshotAfterMergeReplacesRightReplica(t *testing.T) {
 			must(t, err)
 			b.turn()
 			if v := b.s.View(leftRange); !desc.Equal(v.Descriptor, now) || v.AppliedIndex != 50 {
-				t.Fatalf("after the snapshot: got %s at index %d, want %s at 50", desc.Format(v.Descriptor), v.AppliedIndex, desc.Format(now))
+				t.Fatalf("after the snapshot: got %s at index %d, want %s at 50",
+					desc.Format(v.Descriptor), v.AppliedIndex, desc.Format(now))
 			}
 			b.expectMerged()
-			it, err := b.eng.NewIter(engine.IterOptions{Lower: keys.DataSpan(splitSpace, nil, nil).Start, Upper: keys.DataSpan(splitSpace, nil, nil).End})
+			it, err := b.eng.NewIter(engine.IterOptions{
+				Lower: keys.DataSpan(splitSpace, nil, nil).Start,
+				Upper: keys.DataSpan(splitSpace, nil, nil).End,
+			})
 			must(t, err)
 			defer it.Close()
 			if it.First() {
@@ -495,21 +562,24 @@ func TestSnapshotOverOtherReplicaIsRefused(t *testing.T) {
 				t.Fatalf("got error %v, want one that names r31", err)
 			}
 			b.turn()
-			if v := b.s.View(rightRange); v == nil || !desc.Equal(v.Descriptor, onBoth(right)) || b.s.View(leftRange).AppliedIndex != apply.InitialIndex {
+			if v := b.s.View(rightRange); v == nil || !desc.Equal(v.Descriptor, onBoth(right)) ||
+				b.s.View(leftRange).AppliedIndex != apply.InitialIndex {
 				t.Errorf("after the refusal: got ranges %v, want both unchanged", b.s.Ranges())
 			}
 		})
 	}
 }
 
-// A snapshot of the right range arrives after the merge was applied, or while it is applied and the loop is about to install the snapshot.
+// A snapshot of the right range arrives after the merge was applied, or while it is applied and the loop is about to
+// install the snapshot.
 func TestDelayedSnapshotOfRightRangeIsDropped(t *testing.T) {
 	for name, early := range map[string]bool{"after the merge": false, "during the merge": true} {
 		t.Run(name, func(t *testing.T) {
 			n := newSplitNode(t, func(engine.Writer) {})
 			right := n.splitAndFreeze()
 			b := &behind{splitNode: n, ahead: newAhead(t)}
-			n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))}, base.Never, func(proto.Message, error) {})
+			n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+				base.Never, func(proto.Message, error) {})
 			for !n.h.Applies() {
 				n.now = n.now.Add(time.Millisecond)
 				_, err := n.h.Pass(nil)
@@ -542,7 +612,8 @@ func TestDelayedSnapshotOfRightRangeIsDropped(t *testing.T) {
 				n.turn()
 			}
 			if st := n.s.SnapshotStats(); st.Installed != 0 || len(n.s.snapshots.staged) > 0 {
-				t.Errorf("got %+v with %d staged snapshots, want none installed or staged", st, len(n.s.snapshots.staged))
+				t.Errorf("got %+v with %d staged snapshots, want none installed or staged",
+					st, len(n.s.snapshots.staged))
 			}
 			n.expectMerged("a", "x")
 		})

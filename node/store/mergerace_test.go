@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// hookedEngine calls hook once, when key is read. The two ranges of a merge usually belong to different loops, whose appliers run concurrently with the compactor.
+// hookedEngine calls hook once, when key is read. The two ranges of a merge usually belong to different loops, whose
+// appliers run concurrently with the compactor.
 type hookedEngine struct {
 	engine.Engine
 	key  []byte
@@ -29,14 +30,15 @@ func (h *hookedEngine) Get(key []byte) ([]byte, error) {
 	return h.Engine.Get(key)
 }
 
-// The right applier reloads a hibernated replica to apply an entry. Meanwhile, the left applier applies the merge, and the replica is gone. That is no
-// corruption, after which the store would stop.
+// The right applier reloads a hibernated replica to apply an entry. Meanwhile, the left applier applies the merge, and
+// the replica is gone. That is no corruption, after which the store would stop.
 func TestMergeWhileRightReplicaWakes(t *testing.T) {
 	h := &hookedEngine{key: keys.RangeDescriptor(rightRange)}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(engine.Writer) {})
 	n.s.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
 	right := n.splitAndFreeze()
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))}, base.Never, func(proto.Message, error) {})
+	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+		base.Never, func(proto.Message, error) {})
 	var answer error
 	put := raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}
 	n.s.Enqueue(put, base.Never, func(_ proto.Message, err error) { answer = err })
@@ -76,7 +78,8 @@ func (h *removeHook) RemoveAll(path string) error {
 	return h.Engine.RemoveAll(path)
 }
 
-// The left applier applies the merge right after a snapshot of the right range was ingested. That is no corruption either.
+// The left applier applies the merge right after a snapshot of the right range was ingested. That is no corruption
+// either.
 func TestMergeRightAfterSnapshotOfRightRange(t *testing.T) {
 	h := &removeHook{}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(engine.Writer) {})

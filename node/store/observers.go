@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Observers learn what happens in a store. Its loops and appliers call them, so they return at once and never wait for the store. Calls for one range are in
-// order.
+// Observers learn what happens in a store. Its loops and appliers call them, so they return at once and never wait for
+// the store. Calls for one range are in order.
 type Observers struct {
 	Replicas   []ReplicaObserver
 	Applies    []ApplyObserver
@@ -43,7 +43,8 @@ type Applied struct {
 	Index       []apply.IndexChange // entries of the range index
 }
 
-// EventObserver gets what was applied in a subscribed range (see Subscribe), once it is visible, and before its proposer gets the response.
+// EventObserver gets what was applied in a subscribed range (see Subscribe), once it is visible, and before its
+// proposer gets the response.
 type EventObserver interface {
 	OnEvents(watchhub.Applied)
 	// OnReplicaRemoved is called when the local replica of a subscribed range is removed.

@@ -13,8 +13,9 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// parked holds the proposals and reads that wait until a range has resolved its intent (RFC 18). Then all of them continue, except for transactions over
-// ranges that wait for their turn. Only the oldest of those continues, and it goes last, so a stream of transactions cannot starve other requests.
+// parked holds the proposals and reads that wait until a range has resolved its intent (RFC 18). Then all of them
+// continue, except for transactions over ranges that wait for their turn. Only the oldest of those continues, and it
+// goes last, so a stream of transactions cannot starve other requests.
 //
 // This is an optimization, on which safety does not depend: every attempt is checked against the locks again.
 type parked struct {
@@ -29,14 +30,15 @@ type parkedWaiter struct {
 	dismissed bool // it must return to its sender
 }
 
-// AwaitUnlocked calls done when a read that has met a lock should be repeated. If the lock lasts, done gets it as the error.
+// AwaitUnlocked calls done when a read that has met a lock should be repeated. If the lock lasts, done gets it as the
+// error.
 func (s *Store) AwaitUnlocked(locked *apply.Locked, deadline base.Instant, done Done) {
 	s.park(waiter{done: done, deadline: deadline}, locked)
 	s.unpark(locked.Range) // the lock may be gone already
 }
 
-// DismissTxns refuses the queued transactions of a coordinator that seems to have failed. Otherwise they would lock their ranges one after the other,
-// each until it is recovered.
+// DismissTxns refuses the queued transactions of a coordinator that seems to have failed. Otherwise they would lock
+// their ranges one after the other, each until it is recovered.
 func (s *Store) DismissTxns(coordinator base.NodeID) {
 	s.parked.mu.Lock()
 	for _, list := range s.parked.of {
@@ -97,7 +99,8 @@ func (s *Store) takeParked(id base.RangeID) (ready, late []parkedWaiter) {
 	st, _ := s.State(id)
 	p.of[id] = slices.DeleteFunc(p.of[id], func(w parkedWaiter) bool {
 		switch queued := w.Queued != nil; {
-		case stopped, w.dismissed, now >= w.deadline, queued && st.LeaderNode != s.node, !queued && now.Sub(w.parked) >= parkTime:
+		case stopped, w.dismissed, now >= w.deadline, queued && st.LeaderNode != s.node,
+			!queued && now.Sub(w.parked) >= parkTime:
 			late = append(late, w)
 		case !queued && !proto.Equal(w.By, holder):
 			ready = append(ready, w)

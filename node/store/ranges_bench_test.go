@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// handCluster is three stepped stores on Pebble, whose frames arrive at once. It measures the cost of ranges without gRPC, goroutine switches and syncs.
+// handCluster is three stepped stores on Pebble, whose frames arrive at once. It measures the cost of ranges without
+// gRPC, goroutine switches and syncs.
 type handCluster struct {
 	b        testing.TB
 	now      base.Instant
@@ -58,8 +59,13 @@ func newHandCluster(b testing.TB, ranges int) *handCluster {
 		}
 		must(b, commitSync(batch))
 		c.stores[i], err = New(Config{
-			Engine: eng, Node: base.NodeID(i + 1), Incarnation: 1, Loops: 1, Seed: uint64(i), Clock: func() base.Instant { return c.now },
-			OnFatal: func(err error) { b.Error(err) },
+			Engine:      eng,
+			Node:        base.NodeID(i + 1),
+			Incarnation: 1,
+			Loops:       1,
+			Seed:        uint64(i),
+			Clock:       func() base.Instant { return c.now },
+			OnFatal:     func(err error) { b.Error(err) },
 		})
 		must(b, err)
 		c.stores[i].Observe(Observers{Replicas: []ReplicaObserver{onReplicaChanged(func(ch raftgroup.StateChange) {
@@ -138,10 +144,11 @@ func (c *handCluster) puts(n, ranges int) {
 		for range clients {
 			at := int(rand.Int63n(int64(ranges)))
 			id := 1000 + base.RangeID(at)
-			c.stores[c.leaders[id]].Enqueue(raftgroup.Proposal{Range: id, Data: encodePut(c.b, handKey(at))}, base.Never, func(_ proto.Message, err error) {
-				must(c.b, err)
-				left--
-			})
+			c.stores[c.leaders[id]].Enqueue(raftgroup.Proposal{Range: id, Data: encodePut(c.b, handKey(at))},
+				base.Never, func(_ proto.Message, err error) {
+					must(c.b, err)
+					left--
+				})
 		}
 		for left > 0 || c.now < until {
 			c.turn()
@@ -149,8 +156,8 @@ func (c *handCluster) puts(n, ranges int) {
 	}
 }
 
-// BenchmarkPutsOverRanges measures the cost of a put on three nodes, with 64 concurrent puts to a number of ranges. The CPU time includes the background work
-// of the engines.
+// BenchmarkPutsOverRanges measures the cost of a put on three nodes, with 64 concurrent puts to a number of ranges. The
+// CPU time includes the background work of the engines.
 func BenchmarkPutsOverRanges(b *testing.B) {
 	for _, n := range []int{1, 10, 100, 1000} {
 		b.Run(fmt.Sprintf("ranges=%d", n), func(b *testing.B) {
@@ -166,8 +173,8 @@ func BenchmarkPutsOverRanges(b *testing.B) {
 	}
 }
 
-// BenchmarkMassFailover measures the elections after the failure of a busy node, with 10,000 ranges. Each message keeps the loops busy for a fixed time, so
-// the results are exact, and show what late messages do. Run it with -benchtime 1x.
+// BenchmarkMassFailover measures the elections after the failure of a busy node, with 10,000 ranges. Each message keeps
+// the loops busy for a fixed time, so the results are exact, and show what late messages do. Run it with -benchtime 1x.
 func BenchmarkMassFailover(b *testing.B) {
 	const ranges, messageCost = 10_000, 25 * time.Microsecond
 	c := newHandCluster(b, ranges)

@@ -17,13 +17,14 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Read evaluates a RangeRequest, PageRequest or read-only TxnRequest on the current state of the local replica and stores the response in
-// out. For a linearizable read, call ReadIndex first. After an *apply.Locked, call AwaitUnlocked and read again.
+// Read evaluates a RangeRequest, PageRequest or read-only TxnRequest on the current state of the local replica and
+// stores the response in out. For a linearizable read, call ReadIndex first. After an *apply.Locked, call AwaitUnlocked
+// and read again.
 //
-// The engine is read without a lock while entries are applied. Read takes the view first and reads at its revision, so concurrent writes
-// are above it. Only a compaction can remove versions during the read; the view then shows it, and Read retries at the newer revision.
-// It also retries if the replica was removed or replaced by a snapshot, or if the range's span changed: another range may compact keys
-// that left the span.
+// The engine is read without a lock while entries are applied. Read takes the view first and reads at its revision, so
+// concurrent writes are above it. Only a compaction can remove versions during the read; the view then shows it, and
+// Read retries at the newer revision. It also retries if the replica was removed or replaced by a snapshot, or if the
+// range's span changed: another range may compact keys that left the span.
 func (s *Store) Read(id base.RangeID, req, out proto.Message) error {
 	for {
 		r, view, err := s.beginRead(id)
@@ -67,12 +68,14 @@ func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool 
 		return false
 	}
 	now := s.viewOf(id, r)
-	return now != nil && now.Counters.Compacted == view.Counters.Compacted && desc.SameSpan(now.Descriptor, view.Descriptor)
+	return now != nil && now.Counters.Compacted == view.Counters.Compacted &&
+		desc.SameSpan(now.Descriptor, view.Descriptor)
 }
 
 func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 	if stale, ok := req.(*pb.RangeRequest); desc.IsFrozen(view.Descriptor) && !(ok && stale.Serializable) {
-		return desc.FrozenError(view.Descriptor) // a merge may complete at any moment, and the keys then get writes in another range
+		// A merge may complete at any moment, and the keys then get writes in another range.
+		return desc.FrozenError(view.Descriptor)
 	}
 	env := view.Env()
 	switch req := req.(type) {
@@ -119,7 +122,10 @@ func take(out, resp *pb.RangeResponse) {
 // refusal converts an evaluation error into one that the caller can act on.
 func refusal(view *apply.View, err error) error {
 	if err == eval.ErrOutOfSpan {
-		return &base.RangeMoved{Range: base.RangeID(view.Descriptor.RangeId), Descriptors: []*metapb.RangeDescriptor{view.Descriptor}}
+		return &base.RangeMoved{
+			Range:       base.RangeID(view.Descriptor.RangeId),
+			Descriptors: []*metapb.RangeDescriptor{view.Descriptor},
+		}
 	}
 	if err == eval.ErrLocked {
 		return &apply.Locked{Range: base.RangeID(view.Descriptor.RangeId), By: view.Intent.Prepare.Id}

@@ -19,18 +19,18 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file reads and rewrites replicas without their quorum, for snapshots of a single store and for ranges that lost their quorum permanently
-// (meta/recovery).
+// This file reads and rewrites replicas without their quorum, for snapshots of a single store and for ranges that lost
+// their quorum permanently (meta/recovery).
 
-// lastWriteEntries limits how many entries at the end of a log are searched for the time of the last write. Entries without a time are rare: the
-// first one of each leader.
+// lastWriteEntries limits how many entries at the end of a log are searched for the time of the last write. Entries
+// without a time are rare: the first one of each leader.
 const lastWriteEntries = 64
 
 // scanBytes limits the entries in memory while the part of a log that is not applied is searched.
 const scanBytes = 4 << 20
 
-// Replicas calls visit with the state of every initialized replica in the store, in the order of range IDs. createdMicros is when the
-// cluster was created.
+// Replicas calls visit with the state of every initialized replica in the store, in the order of range IDs.
+// createdMicros is when the cluster was created.
 func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*recoverypb.Replica) error) error {
 	ids, err := localRanges(r)
 	if err != nil {
@@ -111,12 +111,17 @@ func commandsOf(e *raftpb.Entry) (all []*kvpb.Command) {
 }
 
 // LastAppliedWrite is like the replica's LastWriteUnixMicros, but leaves out the entries that were not applied.
-func LastAppliedWrite(r engine.Reader, tails *Tails, replica *recoverypb.Replica, createdMicros int64) (unixMicros int64, err error) {
+func LastAppliedWrite(
+	r engine.Reader, tails *Tails, replica *recoverypb.Replica, createdMicros int64,
+) (unixMicros int64, err error) {
 	truncated, err := readTruncated(r, base.RangeID(replica.Descriptor_.RangeId))
 	if err != nil {
 		return 0, err
 	}
-	applied := &recoverypb.Replica{Descriptor_: replica.Descriptor_, LastIndex: min(replica.AppliedIndex, replica.LastIndex)}
+	applied := &recoverypb.Replica{
+		Descriptor_: replica.Descriptor_,
+		LastIndex:   min(replica.AppliedIndex, replica.LastIndex),
+	}
 	err = (&logStore{eng: r, tails: tails}).describeTail(applied, truncated.Index, createdMicros)
 	return applied.LastWriteUnixMicros, err
 }
@@ -144,9 +149,12 @@ func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, creat
 // recoveryTerms is added to a recovered replica's term, to exceed any term that the lost replicas may have reached.
 const recoveryTerms = 1000
 
-// Recover atomically carries out one step of a recovery plan in a store that no process is running. It returns false if the step was done before.
-// It applies the rest of the log, as a new leader would, before also may add writes to the batch. A dry run writes nothing.
-func Recover(eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(engine.Batch) error, dryRun bool) (changed bool, err error) {
+// Recover atomically carries out one step of a recovery plan in a store that no process is running. It returns false if
+// the step was done before. It applies the rest of the log, as a new leader would, before also may add writes to the
+// batch. A dry run writes nothing.
+func Recover(
+	eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(engine.Batch) error, dryRun bool,
+) (changed bool, err error) {
 	next := step.Descriptor_
 	logs := &logStore{eng: eng, tails: tails}
 	held, err := logs.Load(base.RangeID(next.RangeId))
@@ -176,17 +184,22 @@ func Recover(eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(e
 	return true, wait()
 }
 
-// checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty entry of a new
-// leader, shows that the range got its quorum back: its other voters may serve it now.
+// checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty
+// entry of a new leader, shows that the range got its quorum back: its other voters may serve it now.
 func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded, dryRun bool) error {
 	next := step.Descriptor_
-	changed := &base.Refused{For: base.RefusedChanged, Reason: base.RangeID(next.RangeId).String() + " has changed since the plan was made", Instead: "make a new plan"}
+	changed := &base.Refused{
+		For:     base.RefusedChanged,
+		Reason:  base.RangeID(next.RangeId).String() + " has changed since the plan was made",
+		Instead: "make a new plan",
+	}
 	if source := step.Source; source != nil {
 		if held.Descriptor == nil {
 			return changed
 		}
 		now, err := s.describe(held, 0)
-		if err == nil && (now.ReplicaId != source.ReplicaId || now.LastIndex != source.LastIndex || now.LastTerm != source.LastTerm ||
+		if err == nil && (now.ReplicaId != source.ReplicaId || now.LastIndex != source.LastIndex ||
+			now.LastTerm != source.LastTerm ||
 			now.Descriptor_.Generation != source.Descriptor_.Generation) {
 			return changed
 		}
@@ -214,9 +227,11 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded,
 	return nil
 }
 
-// recoverReplica replaces the descriptor just before the first entry that would change it. So earlier entries have the effect that clients were told,
-// and the changes are rejected as outdated: the plan does not know them.
-func (s *logStore) recoverReplica(eng engine.Engine, b engine.Batch, step *recoverypb.Step, held *raftgroup.Loaded) error {
+// recoverReplica replaces the descriptor just before the first entry that would change it. So earlier entries have the
+// effect that clients were told, and the changes are rejected as outdated: the plan does not know them.
+func (s *logStore) recoverReplica(
+	eng engine.Engine, b engine.Batch, step *recoverypb.Step, held *raftgroup.Loaded,
+) error {
 	next := step.Descriptor_
 	id := base.RangeID(next.RangeId)
 	entries, err := s.readEntries(id, held.Applied+1, held.LastIndex+1, math.MaxUint64, 0, nil)
@@ -225,14 +240,16 @@ func (s *logStore) recoverReplica(eng engine.Engine, b engine.Batch, step *recov
 	}
 	trial := eng.NewIndexedBatch()
 	defer trial.Close()
-	n, _ := applyEntries(trial, id, entries) // a merge may fail without the other range; a corrupt entry fails again below
+	// A merge may fail without the other range; a corrupt entry fails again below.
+	n, _ := applyEntries(trial, id, entries)
 	if _, err := applyEntries(b, id, entries[:n]); err != nil {
 		return err
 	}
 	if err := apply.Recover(b, next); err != nil {
 		return err
 	}
-	for rest := entries[n:]; len(rest) > 0; rest = rest[min(n+1, len(rest)):] { // some changes, such as a shard's new leader, name no generation
+	// Some changes, such as a shard's new leader, name no generation.
+	for rest := entries[n:]; len(rest) > 0; rest = rest[min(n+1, len(rest)):] {
 		if n, err = applyEntries(b, id, rest); err != nil {
 			return err
 		}
@@ -243,12 +260,17 @@ func (s *logStore) recoverReplica(eng engine.Engine, b engine.Batch, step *recov
 	a := appender{hard: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(b, &raftgroup.Append{
 		Range: id, ReplicaID: base.ReplicaID(next.Replicas[0].ReplicaId),
-		HardState: &raftpb.HardState{Term: new(held.HardState.GetTerm() + recoveryTerms), Vote: new(uint64(0)), Commit: new(held.HardState.GetCommit())},
+		HardState: &raftpb.HardState{
+			Term:   new(held.HardState.GetTerm() + recoveryTerms),
+			Vote:   new(uint64(0)),
+			Commit: new(held.HardState.GetCommit()),
+		},
 	})
 	return err
 }
 
-// applyEntries applies entries to a replica in an indexed batch. It stops after one that changes the descriptor, and returns the number before that one.
+// applyEntries applies entries to a replica in an indexed batch. It stops after one that changes the descriptor, and
+// returns the number before that one.
 func applyEntries(b engine.Batch, id base.RangeID, entries []*raftpb.Entry) (n int, err error) {
 	r, err := apply.Load(b, id)
 	if err != nil {

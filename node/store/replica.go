@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// replica holds the state machine of a local replica and the state that readers see. A hibernated replica has neither; its
-// state is read from the engine on demand.
+// replica holds the state machine of a local replica and the state that readers see. A hibernated replica has neither;
+// its state is read from the engine on demand.
 type replica struct {
 	sm       *apply.Replica             // owned by the applier
 	versions versioncache.Scope         // of sm, kept while it is hibernated
@@ -27,13 +27,13 @@ type replica struct {
 	// committed is the commit index that a leader with a lease knows: no follower can have applied more.
 	committed atomic.Uint64
 	load      atomic.Pointer[loadStats] // nil while the range is idle
-	// replacing is set before a snapshot is ingested: from then on, view may not match the engine. The channel is closed when the next replica is
-	// published, or the installation has failed.
+	// replacing is set before a snapshot is ingested: from then on, view may not match the engine. The channel is
+	// closed when the next replica is published, or the installation has failed.
 	replacing atomic.Pointer[chan struct{}]
 }
 
-// publish shows the state machine's state to readers. It reports whether the compactor may have work, because the compaction mark has
-// moved or a bulk deletion has finished.
+// publish shows the state machine's state to readers. It reports whether the compactor may have work, because the
+// compaction mark has moved or a bulk deletion has finished.
 func (r *replica) publish() (compactable bool) {
 	v := r.sm.View()
 	old := r.view.Swap(&v)
@@ -52,14 +52,18 @@ func localRanges(r engine.Reader) ([]base.RangeID, error) {
 	for ok := it.First(); ok; ok = it.Next() {
 		id, ok := keys.DecodeRaftReplicaID(it.Key())
 		if !ok {
-			return nil, &base.Corruption{Where: "list of replicas", Cause: fmt.Errorf("invalid key %s", keys.Pretty(it.Key()))}
+			return nil, &base.Corruption{
+				Where: "list of replicas",
+				Cause: fmt.Errorf("invalid key %s", keys.Pretty(it.Key())),
+			}
 		}
 		ids = append(ids, id)
 	}
 	return ids, it.Error()
 }
 
-// load reads a replica's state machine from the engine and publishes it. A replica without a snapshot has no state machine.
+// load reads a replica's state machine from the engine and publishes it. A replica without a snapshot has no state
+// machine.
 func (s *Store) load(id base.RangeID) error {
 	sm, err := apply.Load(s.eng, id)
 	if err != nil || sm == nil {
@@ -119,8 +123,8 @@ func (s *Store) View(id base.RangeID) *apply.View {
 // Has reports whether there is an initialized local replica of the range.
 func (s *Store) Has(id base.RangeID) bool { return s.replica(id) != nil }
 
-// viewOf returns the state of a replica, or nil if it was just removed. For a hibernated replica each call reads the engine; it is meant
-// for single lookups, as anything that needs more wakes the replica.
+// viewOf returns the state of a replica, or nil if it was just removed. For a hibernated replica each call reads the
+// engine; it is meant for single lookups, as anything that needs more wakes the replica.
 func (s *Store) viewOf(id base.RangeID, r *replica) *apply.View {
 	if v := r.view.Load(); v != nil {
 		return v
@@ -157,7 +161,8 @@ func (s *Store) hibernate(id base.RangeID) {
 	}
 }
 
-// releaseMemoryAfter is the number of hibernated replicas after which their memory is returned to the OS: some megabytes.
+// releaseMemoryAfter is the number of hibernated replicas after which their memory is returned to the OS: some
+// megabytes.
 const releaseMemoryAfter = 1000
 
 // releaseMemory returns the memory of hibernated replicas to the OS. An idle Go runtime would keep it for minutes.
@@ -195,7 +200,8 @@ func (s *Store) Ranges() []base.RangeID {
 	return ids
 }
 
-// Views iterates over the initialized local replicas in the order of range IDs. It skips replicas that are removed meanwhile.
+// Views iterates over the initialized local replicas in the order of range IDs. It skips replicas that are removed
+// meanwhile.
 func (s *Store) Views() iter.Seq2[base.RangeID, *apply.View] {
 	return func(yield func(base.RangeID, *apply.View) bool) {
 		for _, id := range s.Ranges() {

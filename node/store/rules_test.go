@@ -71,7 +71,8 @@ func TestFollowerAcknowledgesDurableEntries(t *testing.T) {
 	f[0].sync()
 	pass()
 	if cl.outcomes[0] != 1 || c.checked == before {
-		t.Fatalf("one follower's disk stalled: got %d acknowledged writes after %d responses, want 1", cl.outcomes[0], c.checked-before)
+		t.Fatalf("one follower's disk stalled: got %d acknowledged writes after %d responses, want 1",
+			cl.outcomes[0], c.checked-before)
 	}
 }
 
@@ -120,7 +121,12 @@ func TestAppendIsOneBatch(t *testing.T) {
 	}
 	entries := func(term, from, to uint64) (out []*raftpb.Entry) {
 		for i := from; i <= to; i++ {
-			out = append(out, &raftpb.Entry{Index: new(i), Term: new(term), Type: raftpb.EntryNormal.Enum(), Data: fmt.Append(nil, i)})
+			out = append(out, &raftpb.Entry{
+				Index: new(i),
+				Term:  new(term),
+				Type:  raftpb.EntryNormal.Enum(),
+				Data:  fmt.Append(nil, i),
+			})
 		}
 		return out
 	}
@@ -211,7 +217,8 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 		l, err := n.logsIn(eng).Load(id)
 		must(t, err)
 		installed := l.Truncated.Index > old.LastIndex
-		if installed != (l.Applied > old.LastIndex) || l.ReplicaID != old.ReplicaID || installed && (l.Truncated.Index != l.Applied || l.HardState.GetCommit() < l.Applied) {
+		if installed != (l.Applied > old.LastIndex) || l.ReplicaID != old.ReplicaID ||
+			installed && (l.Truncated.Index != l.Applied || l.HardState.GetCommit() < l.Applied) {
 			t.Fatalf("crash image %d: got %+v, want either the old state %+v or that of the snapshot", i, l, old)
 		}
 		if installed {
@@ -222,7 +229,8 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 		must(t, eng.Close())
 	}
 	if seen[0] == 0 || seen[1] == 0 {
-		t.Errorf("got %d crash images with the old state and %d with that of the snapshot, want some of both", seen[0], seen[1])
+		t.Errorf("got %d crash images with the old state and %d with that of the snapshot, want some of both",
+			seen[0], seen[1])
 	}
 	c.agree(cl)
 }
@@ -249,11 +257,12 @@ func (c *simCluster) change(l *simNode, to *metapb.RangeDescriptor, err error) {
 	id := base.RangeID(to.RangeId)
 	cmd, cc, err := apply.Change(l.s.View(id).Descriptor, to)
 	must(c.t, err)
-	l.s.Enqueue(raftgroup.Proposal{Range: id, Data: encode(c.t, cmd), Change: cc}, c.now.Add(5*time.Second), func(_ proto.Message, err error) {
-		if err != nil {
-			c.t.Errorf("change to %s: %v", desc.Format(to), err)
-		}
-	})
+	l.s.Enqueue(raftgroup.Proposal{Range: id, Data: encode(c.t, cmd), Change: cc},
+		c.now.Add(5*time.Second), func(_ proto.Message, err error) {
+			if err != nil {
+				c.t.Errorf("change to %s: %v", desc.Format(to), err)
+			}
+		})
 }
 
 // After a loss of power, the last voter must not wait for the vote of a replica that it has removed.
@@ -276,7 +285,8 @@ func TestLastVoterRemembersRemoval(t *testing.T) {
 	}
 }
 
-// The batch that deletes a replica writes its tombstone. Messages for the old id then create no replica, even after a crash. One with a new id can be created.
+// The batch that deletes a replica writes its tombstone. Messages for the old id then create no replica, even after a
+// crash. One with a new id can be created.
 func TestTombstonePreventsOldReplica(t *testing.T) {
 	c, cl := quiet(t, mem)
 	const id = base.RangeDefault
@@ -305,8 +315,17 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 		must(t, it.Close())
 	}
 	for range 2 {
-		frame, err := appendRaftMessage(nil, &raftgroup.Message{Range: id, FromReplica: base.ReplicaID(l.id), ToReplica: old,
-			Raft: &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(l.id)), To: new(uint64(old)), Term: new(uint64(99))}})
+		frame, err := appendRaftMessage(nil, &raftgroup.Message{
+			Range:       id,
+			FromReplica: base.ReplicaID(l.id),
+			ToReplica:   old,
+			Raft: &raftpb.Message{
+				Type: raftpb.MsgHeartbeat.Enum(),
+				From: new(uint64(l.id)),
+				To:   new(uint64(old)),
+				Term: new(uint64(99)),
+			},
+		})
 		must(t, err)
 		must(t, n.s.HandleRaft(l.id, frame))
 		n.step()
@@ -325,8 +344,8 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 	c.agree(cl)
 }
 
-// While a new replica replaces an old one, entries of the old one may still be waiting to be applied, including its own removal. Their results do not affect
-// the new replica.
+// While a new replica replaces an old one, entries of the old one may still be waiting to be applied, including its own
+// removal. Their results do not affect the new replica.
 func TestReplacedReplicaDoesNotAffectNewOne(t *testing.T) {
 	c, cl := quiet(t, mem)
 	const id = base.RangeDefault
@@ -353,7 +372,8 @@ func TestReplacedReplicaDoesNotAffectNewOne(t *testing.T) {
 		}
 	}
 	pass(false)
-	to, err := desc.RemoveVoter(l.s.View(id).Descriptor, base.ReplicaID(desc.ReplicaOn(l.s.View(id).Descriptor, n.id).ReplicaId))
+	to, err := desc.RemoveVoter(l.s.View(id).Descriptor,
+		base.ReplicaID(desc.ReplicaOn(l.s.View(id).Descriptor, n.id).ReplicaId))
 	c.change(l, to, err)
 	pass(true) // so that n does not learn of its removal
 	if len(n.worker().applier.queue) == 0 {

@@ -30,7 +30,12 @@ type client struct {
 }
 
 func newClient(c *simCluster) *client {
-	cl := &client{c: c, acked: map[base.RangeID]map[string]bool{}, refused: map[base.RangeID]map[string]bool{}, newest: map[base.RangeID]int64{}}
+	cl := &client{
+		c:       c,
+		acked:   map[base.RangeID]map[string]bool{},
+		refused: map[base.RangeID]map[string]bool{},
+		newest:  map[base.RangeID]int64{},
+	}
 	for _, id := range c.ranges {
 		cl.acked[id], cl.refused[id] = map[string]bool{}, map[string]bool{}
 	}
@@ -41,7 +46,11 @@ func newClient(c *simCluster) *client {
 func (cl *client) put(n *simNode, id base.RangeID) (key string) {
 	cl.seq++
 	key = fmt.Sprintf("key%06d", cl.seq)
-	cl.propose(n, id, &kvpb.Command{Body: &kvpb.Command_Put{Put: encode(cl.c.t, &pb.PutRequest{Key: []byte(key), Value: []byte(strings.Repeat(key, 3))})}}, func(m proto.Message, err error) {
+	cl.propose(n, id, &kvpb.Command{
+		Body: &kvpb.Command_Put{
+			Put: encode(cl.c.t, &pb.PutRequest{Key: []byte(key), Value: []byte(strings.Repeat(key, 3))}),
+		},
+	}, func(m proto.Message, err error) {
 		cl.c.logf("%s: put %s: %v", n.id, key, err)
 		var amb *base.Ambiguous
 		switch {
@@ -68,7 +77,9 @@ func (cl *client) churn(n *simNode, id base.RangeID) {
 	case 0:
 		cmd.Body = &kvpb.Command_DeleteRange{DeleteRange: encode(cl.c.t, &pb.DeleteRangeRequest{Key: key})}
 	case 1:
-		cmd.Body = &kvpb.Command_Compaction{Compaction: encode(cl.c.t, &pb.CompactionRequest{Revision: cl.newest[id] / 2})}
+		cmd.Body = &kvpb.Command_Compaction{
+			Compaction: encode(cl.c.t, &pb.CompactionRequest{Revision: cl.newest[id] / 2}),
+		}
 	default:
 		cmd.Body = &kvpb.Command_Put{Put: encode(cl.c.t, &pb.PutRequest{Key: key, Value: fmt.Append(nil, cl.seq)})}
 	}
@@ -89,10 +100,12 @@ func (cl *client) read(n *simNode, id base.RangeID) {
 		}
 		n.ready = append(n.ready, func() {
 			out := &pb.RangeResponse{}
-			must(cl.c.t, n.s.Read(id, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), CountOnly: true}, out))
+			must(cl.c.t,
+				n.s.Read(id, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), CountOnly: true}, out))
 			cl.c.logf("%s: read %s: %d keys at %d", n.id, id, out.Count, out.Header.Revision)
 			if out.Header.Revision < want {
-				cl.c.t.Fatalf("%s: read of %s: got revision %d, want at least %d, which was acknowledged before", n.id, id, out.Header.Revision, want)
+				cl.c.t.Fatalf("%s: read of %s: got revision %d, want at least %d, which was acknowledged before",
+					n.id, id, out.Header.Revision, want)
 			}
 			cl.outcomes[3]++
 		})
@@ -106,7 +119,8 @@ func encode(t testing.TB, m proto.Message) []byte {
 	return raw
 }
 
-// turmoil runs steps with lost, delayed, repeated and reordered frames, stalled disks and crashes under load. With lose, a crash loses unsynced batches.
+// turmoil runs steps with lost, delayed, repeated and reordered frames, stalled disks and crashes under load. With
+// lose, a crash loses unsynced batches.
 func (c *simCluster) turmoil(cl *client, steps int, lose bool) {
 	r := c.rand
 	for range steps {
@@ -234,7 +248,9 @@ func (c *simCluster) agree(cl *client) {
 }
 
 // runSim runs turmoil, heal, a write that must succeed, and the checks. It returns the trace.
-func runSim(t testing.TB, seed uint64, disk func(base.NodeID) simDisk, steps int, lose, check bool) (string, *client, *simCluster) {
+func runSim(
+	t testing.TB, seed uint64, disk func(base.NodeID) simDisk, steps int, lose, check bool,
+) (string, *client, *simCluster) {
 	c := newSimCluster(t, seed, disk)
 	c.check = check
 	cl := newClient(c)
@@ -248,7 +264,8 @@ func runSim(t testing.TB, seed uint64, disk func(base.NodeID) simDisk, steps int
 		}
 		c.heal(time.Second)
 		if cl.outcomes[0] != before+1 {
-			t.Fatalf("seed %d: writes to %s on all nodes after heal: got %d acknowledged, want 1, on the leader", seed, id, cl.outcomes[0]-before)
+			t.Fatalf("seed %d: writes to %s on all nodes after heal: got %d acknowledged, want 1, on the leader",
+				seed, id, cl.outcomes[0]-before)
 		}
 	}
 	c.agree(cl)
@@ -256,8 +273,8 @@ func runSim(t testing.TB, seed uint64, disk func(base.NodeID) simDisk, steps int
 	return c.trace.String(), cl, c
 }
 
-// checkReports checks that the events of each running store were reported up to its current revision, and counts the events and gaps
-// of all stores. A snapshot leaves a gap.
+// checkReports checks that the events of each running store were reported up to its current revision, and counts the
+// events and gaps of all stores. A snapshot leaves a gap.
 func (c *simCluster) checkReports() {
 	for _, n := range c.nodes {
 		for i, e := range n.checkers {
@@ -294,7 +311,8 @@ func TestSimulation(t *testing.T) {
 			installed += strings.Count(trace, "sends a snapshot")
 		})
 	}
-	t.Logf("%d acknowledged, %d refused, %d ambiguous, %d reads; %d answers and %d crash images checked; %d snapshots; %d events, %d gaps",
+	t.Logf(
+		"%d acknowledged, %d refused, %d ambiguous, %d reads; %d answers and %d crash images checked; %d snapshots; %d events, %d gaps",
 		total[0], total[1], total[2], total[3], checked, compared, installed, events, gaps)
 	if slices.Contains(total[:], 0) || checked == 0 || compared == 0 || installed == 0 || events == 0 || gaps == 0 {
 		t.Error("one of these numbers is 0, want all above")
@@ -316,7 +334,8 @@ func TestSameSeedGivesSameTrace(t *testing.T) {
 	}
 }
 
-// No layer above the engine depends on the kind of engine. Only the process crashes, because engines differ in which unsynced writes a disk loses.
+// No layer above the engine depends on the kind of engine. Only the process crashes, because engines differ in which
+// unsynced writes a disk loses.
 func TestSameTraceOnPebble(t *testing.T) {
 	for seed := range uint64(2) {
 		a, _, _ := runSim(t, seed+1, mem, 600, false, false)

@@ -20,7 +20,8 @@ func (n *simNode) logsIn(img engine.Engine) *logStore {
 	return &logStore{eng: img, tails: tails}
 }
 
-// checkSent checks that a response reports only durable state: the vote, the appended entries, the term and the replica id.
+// checkSent checks that a response reports only durable state: the vote, the appended entries, the term and the replica
+// id.
 func (n *simNode) checkSent(frame []byte, to base.NodeID) {
 	t := n.c.t
 	ms, err := decodeRaftFrame(frame, n.id, to)
@@ -38,20 +39,25 @@ func (n *simNode) checkSent(frame []byte, to base.NodeID) {
 		must(t, err)
 		switch {
 		case l.ReplicaID != ms[i].FromReplica:
-			t.Fatalf("%s sent %s as replica %d, and has the durable id %d", n.id, m.GetType(), ms[i].FromReplica, l.ReplicaID)
+			t.Fatalf("%s sent %s as replica %d, and has the durable id %d",
+				n.id, m.GetType(), ms[i].FromReplica, l.ReplicaID)
 		case l.HardState.GetTerm() < m.GetTerm():
-			t.Fatalf("%s sent %s in term %d, and has the durable term %d", n.id, m.GetType(), m.GetTerm(), l.HardState.GetTerm())
-		case m.GetType() == raftpb.MsgVoteResp && l.HardState.GetTerm() == m.GetTerm() && l.HardState.GetVote() != m.GetTo():
-			t.Fatalf("%s voted for %d in term %d, and has the durable state %v", n.id, m.GetTo(), m.GetTerm(), l.HardState)
+			t.Fatalf("%s sent %s in term %d, and has the durable term %d",
+				n.id, m.GetType(), m.GetTerm(), l.HardState.GetTerm())
+		case m.GetType() == raftpb.MsgVoteResp && l.HardState.GetTerm() == m.GetTerm() &&
+			l.HardState.GetVote() != m.GetTo():
+			t.Fatalf("%s voted for %d in term %d, and has the durable state %v",
+				n.id, m.GetTo(), m.GetTerm(), l.HardState)
 		case m.GetType() == raftpb.MsgAppResp && l.LastIndex < m.GetIndex() && l.Applied < m.GetIndex():
-			t.Fatalf("%s acknowledged entries of %s up to %d, and has durable ones up to %d", n.id, ms[i].Range, m.GetIndex(), l.LastIndex)
+			t.Fatalf("%s acknowledged entries of %s up to %d, and has durable ones up to %d",
+				n.id, ms[i].Range, m.GetIndex(), l.LastIndex)
 		}
 		n.c.checked++
 	}
 }
 
-// checkImages checks the state after a crash that keeps any prefix of the unsynced batches: the data is that of the applied index, and the log around it has no
-// gap.
+// checkImages checks the state after a crash that keeps any prefix of the unsynced batches: the data is that of the
+// applied index, and the log around it has no gap.
 func (n *simNode) checkImages() {
 	mem := n.disk.(*memDisk).eng
 	for k := range mem.Unsynced() + 1 {
@@ -79,12 +85,14 @@ func (n *simNode) checkImage(img engine.Engine, id base.RangeID) {
 	}
 	must(t, err)
 	if l.Truncated.Index > l.Applied || l.Applied > l.LastIndex {
-		t.Fatalf("%s: after a crash, %s has the log (%d, %d] and the applied index %d", n.id, id, l.Truncated.Index, l.LastIndex, l.Applied)
+		t.Fatalf("%s: after a crash, %s has the log (%d, %d] and the applied index %d",
+			n.id, id, l.Truncated.Index, l.LastIndex, l.Applied)
 	}
 	sum, err := apply.Checksum(img, &v)
 	must(t, err)
 	if want, ok := n.c.sums[appliedAt{id, v.AppliedIndex}]; ok && want != sum {
-		t.Fatalf("%s: after a crash, the data of %s differs from that of its applied index %d", n.id, id, v.AppliedIndex)
+		t.Fatalf("%s: after a crash, the data of %s differs from that of its applied index %d",
+			n.id, id, v.AppliedIndex)
 	} else if ok {
 		n.c.compared++
 	}
@@ -93,7 +101,8 @@ func (n *simNode) checkImage(img engine.Engine, id base.RangeID) {
 		now, err := logs.Term(id, i)
 		must(t, err)
 		if now < term || now > l.HardState.GetTerm() {
-			t.Fatalf("%s: entry %d of %s: got term %d, want it between %d and %d", n.id, i, id, now, term, l.HardState.GetTerm())
+			t.Fatalf("%s: entry %d of %s: got term %d, want it between %d and %d",
+				n.id, i, id, now, term, l.HardState.GetTerm())
 		}
 		term = now
 	}

@@ -19,8 +19,9 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// simCluster runs three stores in one goroutine. Their loops, log stores, appenders, appliers and snapshots are the real ones; a seed determines the order of
-// their steps. The test advances the clock, delivers frames, syncs batches and applies commands. All events are written to trace.
+// simCluster runs three stores in one goroutine. Their loops, log stores, appenders, appliers and snapshots are the
+// real ones; a seed determines the order of their steps. The test advances the clock, delivers frames, syncs batches
+// and applies commands. All events are written to trace.
 type simCluster struct {
 	t                 testing.TB
 	now               base.Instant
@@ -108,7 +109,11 @@ func newSimCluster(t testing.TB, seed uint64, disk func(base.NodeID) simDisk) *s
 func simDescriptor(id base.RangeID) *metapb.RangeDescriptor {
 	d := &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(id), Generation: 1, NextReplicaId: 4}
 	for i := uint64(1); i <= 3; i++ {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: i, NodeId: i, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: i,
+			NodeId:    i,
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	return d
 }
@@ -239,12 +244,14 @@ func (n *simNode) step() {
 func (n *simNode) traceEffects(eff *raftgroup.Effects) {
 	for i := range eff.Appends {
 		a := &eff.Appends[i]
-		n.c.logf("%s appends %s id=%d %v entries=%v old=%d truncate=%v snapshot=%v destroy=%d", n.id, a.Range, a.ReplicaID,
+		n.c.logf("%s appends %s id=%d %v entries=%v old=%d truncate=%v snapshot=%v destroy=%d",
+			n.id, a.Range, a.ReplicaID,
 			bytesOf(a.HardState), indexes(a), a.OldLast, a.Truncate, a.Snapshot.GetIndex(), a.Destroy)
 	}
 	for i := range eff.Changes {
 		ch := &eff.Changes[i]
-		n.c.logf("%s %s role=%d term=%d leader=%d destroyed=%v", n.id, ch.Range, ch.Role, ch.Term, ch.Leader, ch.Destroyed)
+		n.c.logf("%s %s role=%d term=%d leader=%d destroyed=%v",
+			n.id, ch.Range, ch.Role, ch.Term, ch.Leader, ch.Destroyed)
 	}
 }
 
@@ -275,7 +282,9 @@ func (n *simNode) sync() {
 		if p.wait != nil {
 			must(n.c.t, p.wait())
 		}
-		n.worker().box.put(func(ev *raftgroup.Events) { ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: p.seq}) })
+		n.worker().box.put(func(ev *raftgroup.Events) {
+			ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: p.seq})
+		})
 	}
 }
 
@@ -343,7 +352,10 @@ func (n *simNode) sendSnapshots() {
 	for _, m := range n.sends {
 		err := n.sendSnapshot(m)
 		n.c.logf("%s sends a snapshot of %s to %s: %v", n.id, m.Range, m.ToNode, err == nil)
-		n.s.admin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil}})
+		n.s.admin(m.Range, raftgroup.Admin{
+			Range: m.Range,
+			Sent:  &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil},
+		})
 	}
 	n.sends = n.sends[:0]
 }

@@ -18,8 +18,8 @@ func (s *Store) Size(d *metapb.RangeDescriptor) (int64, error) {
 	return int64(n), err
 }
 
-// SizeBelow reports whether the local data in a span is smaller than limit bytes. It reads no more than that. Unlike Size, it ignores deleted data
-// that is still on disk.
+// SizeBelow reports whether the local data in a span is smaller than limit bytes. It reads no more than that. Unlike
+// Size, it ignores deleted data that is still on disk.
 func (s *Store) SizeBelow(ctx context.Context, d *metapb.RangeDescriptor, limit int64) (bool, error) {
 	span := keys.DataSpan(base.KeyspaceID(d.KeyspaceId), d.Start, d.End)
 	it, err := s.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
@@ -45,13 +45,14 @@ func (s *Store) SizeBelow(ctx context.Context, d *metapb.RangeDescriptor, limit 
 	return true, it.Error()
 }
 
-// sampleBytes is the distance between the keys that FindSplitKey samples. FindSplitKey and SizeBelow check their context as often.
+// sampleBytes is the distance between the keys that FindSplitKey samples. FindSplitKey and SizeBelow check their
+// context as often.
 const sampleBytes = 64 << 10
 
 var errNoKey = errors.New("not a data key")
 
-// FindSplitKey returns a key that splits the range into two parts of similar size, or nil if only the first key could be one. It reads the whole range.
-// Clients' keys that agree in their first splitKeyBytes stay in one range.
+// FindSplitKey returns a key that splits the range into two parts of similar size, or nil if only the first key could
+// be one. It reads the whole range. Clients' keys that agree in their first splitKeyBytes stay in one range.
 func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]byte, error) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	span := keys.DataSpan(ks, d.Start, d.End)

@@ -8,17 +8,20 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Split keys become part of descriptors, which all keyspaces keep in one index. Clients must not be able to make them large.
+// Split keys become part of descriptors, which all keyspaces keep in one index. Clients must not be able to make them
+// large.
 func TestSplitKeyIsShort(t *testing.T) {
 	long := strings.Repeat("x", sampleBytes)
 	for name, c := range map[string]struct {
 		keys []string
 		want string
 	}{
-		"short keys":                {[]string{"a", "b", "c", "d"}, "c"},
-		"long keys":                 {[]string{"a" + long, "b" + long, "c" + long, "d" + long}, "c" + long[:splitKeyBytes-1]},
-		"most have one long prefix": {[]string{long + "a", long + "b", long + "c", "y" + long}, "y" + long[:splitKeyBytes-1]},
-		"all have one long prefix":  {[]string{long + "a", long + "b", long + "c", long + "d"}, ""},
+		"short keys": {[]string{"a", "b", "c", "d"}, "c"},
+		"long keys": {[]string{"a" + long, "b" + long, "c" + long, "d" + long},
+			"c" + long[:splitKeyBytes-1]},
+		"most have one long prefix": {[]string{long + "a", long + "b", long + "c", "y" + long},
+			"y" + long[:splitKeyBytes-1]},
+		"all have one long prefix": {[]string{long + "a", long + "b", long + "c", long + "d"}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := alone(t, founded(t), 1)

@@ -22,8 +22,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// staged is a snapshot that is being received or waits to be installed. If the stream breaks, the next stream with the same token resumes it. If none
-// comes within snapshotResumeWithin, the sender has given up, and the files are deleted.
+// staged is a snapshot that is being received or waits to be installed. If the stream breaks, the next stream with the
+// same token resumes it. If none comes within snapshotResumeWithin, the sender has given up, and the files are deleted.
 type staged struct {
 	token  string
 	id     base.RangeID
@@ -76,8 +76,8 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 		return sendMsg(bs, doneMsg(refused.why))
 	}
 	if rerr == nil {
-		// Flush the learner's HardState from the memtable. If the ingested tables overlapped it, the engine would start two new WAL files and
-		// block every commit of this node meanwhile.
+		// Flush the learner's HardState from the memtable. If the ingested tables overlapped it, the engine would start
+		// two new WAL files and block every commit of this node meanwhile.
 		rerr = s.eng.Flush()
 	}
 	if rerr != nil {
@@ -85,7 +85,10 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 		return rerr
 	}
 	sn.count(func(c *SnapshotStats) { c.Received++ })
-	s.admin(m.Range, raftgroup.Admin{Range: m.Range, Received: &raftgroup.ReceivedSnapshot{Message: m, Token: st.token}})
+	s.admin(m.Range, raftgroup.Admin{
+		Range:    m.Range,
+		Received: &raftgroup.ReceivedSnapshot{Message: m, Token: st.token},
+	})
 	return sendMsg(bs, doneMsg(""))
 }
 
@@ -155,13 +158,16 @@ func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
 	for t, old := range sn.staged {
 		switch {
 		case old.busy && old.id != base.RangeID(o.RangeId) && desc.Overlap(old.desc, o.Range):
-			return nil, &refusedError{fmt.Sprintf("a snapshot of %s, which overlaps the range, is being installed", old.id)}
+			return nil, &refusedError{
+				fmt.Sprintf("a snapshot of %s, which overlaps the range, is being installed", old.id),
+			}
 		case !old.busy && (old.id == base.RangeID(o.RangeId) || desc.Overlap(old.desc, o.Range)):
 			delete(sn.staged, t)
 			sn.remove(old.dir)
 		}
 	}
-	if _, err := sn.s.subsumedReplicas(o.Range); err != nil { // last, because a snapshot staged until now may have become a replica
+	// last, because a snapshot staged until now may have become a replica
+	if _, err := sn.s.subsumedReplicas(o.Range); err != nil {
 		return nil, err
 	}
 	st := &staged{
@@ -214,7 +220,9 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 		sn.count(func(s *SnapshotStats) { s.BytesReceived += n })
 		st.file, st.offset = c.File, c.Offset+n
 		if taken += n; taken >= snapshotCreditBytes/2 {
-			ack := &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Ack{Ack: &rangepb.SnapshotAck{Credits: taken}}}
+			ack := &rangepb.SnapshotMessage{
+				Body: &rangepb.SnapshotMessage_Ack{Ack: &rangepb.SnapshotAck{Credits: taken}},
+			}
 			if err := sendMsg(bs, ack); err != nil {
 				return err
 			}
@@ -238,7 +246,10 @@ func (st *staged) checkChunk(c *rangepb.SnapshotChunk) error {
 	case c.Offset+uint64(len(c.Data)) > st.offer.Files[c.File].Size:
 		return fmt.Errorf("file %d is longer than offered", c.File)
 	case xxhash.Sum64(c.Data) != c.Checksum:
-		return &base.Corruption{Where: "snapshot in flight", Cause: fmt.Errorf("wrong checksum of chunk %d/%d", c.File, c.Offset)}
+		return &base.Corruption{
+			Where: "snapshot in flight",
+			Cause: fmt.Errorf("wrong checksum of chunk %d/%d", c.File, c.Offset),
+		}
 	}
 	return nil
 }
@@ -258,8 +269,9 @@ func (sn *snapshots) openPart(old engine.File, st *staged, file uint64) (engine.
 	return sn.s.eng.CreateFile(st.paths[file])
 }
 
-// verify compares the files with the offer. A damaged file is received again from its start. If a file is intact but the engine cannot ingest it, verify
-// returns *refusedError. Such a snapshot must not reach Raft, which could not return to the replica's previous state.
+// verify compares the files with the offer. A damaged file is received again from its start. If a file is intact but
+// the engine cannot ingest it, verify returns *refusedError. Such a snapshot must not reach Raft, which could not
+// return to the replica's previous state.
 func (sn *snapshots) verify(st *staged) error {
 	for i, p := range st.paths {
 		f, err := sn.s.eng.OpenFile(p)
@@ -304,7 +316,8 @@ func (sn *snapshots) expire(now base.Instant) {
 	}
 }
 
-// stagedSnapshot returns a staged snapshot, or nil. The snapshot stays staged, and reserves its span, until its range is published.
+// stagedSnapshot returns a staged snapshot, or nil. The snapshot stays staged, and reserves its span, until its range
+// is published.
 func (sn *snapshots) stagedSnapshot(token string) *staged {
 	sn.mu.Lock()
 	defer sn.mu.Unlock()

@@ -40,16 +40,21 @@ func (sn *snapshots) send(m raftgroup.Message) {
 		sn.mu.Unlock()
 		if err != nil {
 			sn.count(func(c *SnapshotStats) { c.SendFailed++ })
-			sn.warn.Do(func() { sn.s.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err) })
+			sn.warn.Do(func() {
+				sn.s.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err)
+			})
 		} else {
 			sn.count(func(c *SnapshotStats) { c.Sent++ })
 		}
-		sn.s.admin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil}})
+		sn.s.admin(m.Range, raftgroup.Admin{
+			Range: m.Range,
+			Sent:  &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil},
+		})
 	})
 }
 
-// sendOne sends the range's state in a table format that the receiver can read. If the receiver rejects the format, its response contains the newest one
-// that it reads, and sendOne exports the state again.
+// sendOne sends the range's state in a table format that the receiver can read. If the receiver rejects the format, its
+// response contains the newest one that it reads, and sendOne exports the state again.
 func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendProgress) (err error) {
 	key := sendKey{m.Range, m.ToReplica}
 	if err := sn.backOff(ctx, key); err != nil {
@@ -105,8 +110,8 @@ func (sn *snapshots) recordOutcome(key sendKey, err error) {
 	}
 }
 
-// checkReceiver returns an error if a send would only keep its slot from others: the replica was removed, or its node is down and has nothing to resume.
-// Raft requests the next snapshot only after the replica has responded again.
+// checkReceiver returns an error if a send would only keep its slot from others: the replica was removed, or its node
+// is down and has nothing to resume. Raft requests the next snapshot only after the replica has responded again.
 func (sn *snapshots) checkReceiver(m raftgroup.Message, p *sendProgress) error {
 	if v := sn.s.View(m.Range); v != nil && uint64(m.ToReplica) < v.Descriptor.NextReplicaId &&
 		desc.ReplicaOn(v.Descriptor, m.ToNode).GetReplicaId() != uint64(m.ToReplica) {
@@ -131,7 +136,9 @@ func (sn *snapshots) formatFor(node base.NodeID) engine.TableFormat {
 }
 
 // sendAs exports the range's state once and streams it. If the stream breaks, it resumes where the receiver asks it to.
-func (sn *snapshots) sendAs(ctx context.Context, m raftgroup.Message, p *sendProgress, format engine.TableFormat) error {
+func (sn *snapshots) sendAs(
+	ctx context.Context, m raftgroup.Message, p *sendProgress, format engine.TableFormat,
+) error {
 	token := fmt.Sprintf("%d-%d-%d", sn.s.node, m.Range, sn.s.nextID.Add(1))
 	dir := filepath.Join(sn.s.eng.StagingDir(), "out-"+token)
 	defer sn.remove(dir)
@@ -149,7 +156,8 @@ func (sn *snapshots) sendAs(ctx context.Context, m raftgroup.Message, p *sendPro
 	for attempt := 1; ; attempt++ {
 		err := sn.stream(ctx, m.ToNode, offer, files, p)
 		var refused *refusedError
-		if err == nil || errors.As(err, &refused) || errors.Is(err, errStalled) || ctx.Err() != nil || attempt == snapshotAttempts {
+		if err == nil || errors.As(err, &refused) || errors.Is(err, errStalled) ||
+			ctx.Err() != nil || attempt == snapshotAttempts {
 			return err
 		}
 		if err := sn.checkReceiver(m, p); err != nil {
@@ -165,9 +173,11 @@ func (sn *snapshots) sendAs(ctx context.Context, m raftgroup.Message, p *sendPro
 	}
 }
 
-// prepare exports the range's state from an engine snapshot to table files, and returns them with an offer. The offer's Raft message matches the exported
-// state exactly.
-func (sn *snapshots) prepare(m raftgroup.Message, token, dir string, format engine.TableFormat) (*rangepb.SnapshotOffer, []engine.File, error) {
+// prepare exports the range's state from an engine snapshot to table files, and returns them with an offer. The offer's
+// Raft message matches the exported state exactly.
+func (sn *snapshots) prepare(
+	m raftgroup.Message, token, dir string, format engine.TableFormat,
+) (*rangepb.SnapshotOffer, []engine.File, error) {
 	es := sn.s.eng.NewSnapshot()
 	defer es.Close()
 	view, err := apply.ReadView(es, m.Range)
@@ -175,7 +185,8 @@ func (sn *snapshots) prepare(m raftgroup.Message, token, dir string, format engi
 		return nil, nil, err
 	}
 	if view.AppliedIndex < m.Raft.GetSnapshot().GetMetadata().GetIndex() {
-		return nil, nil, fmt.Errorf("%s: the engine is at index %d, behind the snapshot that Raft requested", m.Range, view.AppliedIndex)
+		return nil, nil, fmt.Errorf("%s: the engine is at index %d, behind the snapshot that Raft requested",
+			m.Range, view.AppliedIndex)
 	}
 	paths, err := sn.export(es, &view, dir, format)
 	if err != nil {
@@ -183,14 +194,20 @@ func (sn *snapshots) prepare(m raftgroup.Message, token, dir string, format engi
 	}
 	msg := proto.CloneOf(m.Raft)
 	meta := msg.Snapshot.Metadata
-	meta.Index, meta.Term, meta.ConfState = new(view.AppliedIndex), new(view.AppliedTerm), raftgroup.ConfState(view.Descriptor)
+	meta.Index, meta.Term, meta.ConfState = new(view.AppliedIndex),
+		new(view.AppliedTerm), raftgroup.ConfState(view.Descriptor)
 	raw, err := proto.Marshal(msg)
 	if err != nil {
 		return nil, nil, err
 	}
 	offer := &rangepb.SnapshotOffer{
-		Token: []byte(token), RangeId: uint64(m.Range), FromReplica: uint64(m.FromReplica), ToReplica: uint64(m.ToReplica),
-		Raft: raw, Range: view.Descriptor, TableFormat: uint32(format),
+		Token:       []byte(token),
+		RangeId:     uint64(m.Range),
+		FromReplica: uint64(m.FromReplica),
+		ToReplica:   uint64(m.ToReplica),
+		Raft:        raw,
+		Range:       view.Descriptor,
+		TableFormat: uint32(format),
 	}
 	var files []engine.File
 	for _, p := range paths {
@@ -238,8 +255,11 @@ func (s *timedStream) Recv() ([]byte, error) {
 	return s.Stream.Recv()
 }
 
-// stream sends the data that the receiver is missing over one stream. It returns errStalled if it waits too long for the receiver.
-func (sn *snapshots) stream(ctx context.Context, to base.NodeID, offer *rangepb.SnapshotOffer, files []engine.File, p *sendProgress) error {
+// stream sends the data that the receiver is missing over one stream. It returns errStalled if it waits too long for
+// the receiver.
+func (sn *snapshots) stream(
+	ctx context.Context, to base.NodeID, offer *rangepb.SnapshotOffer, files []engine.File, p *sendProgress,
+) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timer := time.AfterFunc(snapshotStallTime, func() { cancel(errStalled) })
@@ -255,7 +275,14 @@ func (sn *snapshots) stream(ctx context.Context, to base.NodeID, offer *rangepb.
 }
 
 // transfer sends the offer and the chunks, and waits until the receiver has verified them.
-func (sn *snapshots) transfer(ctx context.Context, bs *timedStream, to base.NodeID, offer *rangepb.SnapshotOffer, files []engine.File, p *sendProgress) error {
+func (sn *snapshots) transfer(
+	ctx context.Context,
+	bs *timedStream,
+	to base.NodeID,
+	offer *rangepb.SnapshotOffer,
+	files []engine.File,
+	p *sendProgress,
+) error {
 	if err := sendMsg(bs, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: offer}}); err != nil {
 		return err
 	}
@@ -277,13 +304,24 @@ func (sn *snapshots) transfer(ctx context.Context, bs *timedStream, to base.Node
 	case resume.File > uint64(len(files)):
 		return fmt.Errorf("the receiver asks to resume at file %d of %d", resume.File, len(files))
 	}
-	c := &chunker{sn: sn, bs: bs, offer: offer, files: files, file: resume.File, offset: resume.Offset, credits: resume.Credits, progress: p}
+	c := &chunker{
+		sn:       sn,
+		bs:       bs,
+		offer:    offer,
+		files:    files,
+		file:     resume.File,
+		offset:   resume.Offset,
+		credits:  resume.Credits,
+		progress: p,
+	}
 	c.skipped()
 	if err := c.run(ctx); err != nil {
 		return err
 	}
 	bs.limit += time.Duration(p.sent.Load()/snapshotVerifyBytesPerSecond) * time.Second
-	if err := sendMsg(bs, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}}}); err != nil {
+	if err := sendMsg(bs, &rangepb.SnapshotMessage{
+		Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}},
+	}); err != nil {
 		return err
 	}
 	for {
@@ -347,7 +385,9 @@ func (c *chunker) run(ctx context.Context) error {
 			return err
 		}
 		chunk := &rangepb.SnapshotChunk{File: c.file, Offset: c.offset, Data: buf[:n], Checksum: xxhash.Sum64(buf[:n])}
-		if err := sendMsg(c.bs, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{Chunk: chunk}}); err != nil {
+		if err := sendMsg(c.bs, &rangepb.SnapshotMessage{
+			Body: &rangepb.SnapshotMessage_Chunk{Chunk: chunk},
+		}); err != nil {
 			return err
 		}
 		c.sn.count(func(s *SnapshotStats) { s.BytesSent += n })

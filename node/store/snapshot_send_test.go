@@ -45,8 +45,10 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 				}
 				p := &sendProgress{}
 				err := l.s.snapshots.sendOne(context.Background(), m, p)
-				if exported := p.size.Load() > 0; (err == nil) != x.sent || b.streams != x.streams || exported != (x.streams > 0) {
-					t.Errorf("got error %v after %d streams, exported %t; want success %t after %d", err, b.streams, exported, x.sent, x.streams)
+				if exported := p.size.Load() > 0; (err == nil) != x.sent ||
+					b.streams != x.streams || exported != (x.streams > 0) {
+					t.Errorf("got error %v after %d streams, exported %t; want success %t after %d",
+						err, b.streams, exported, x.sent, x.streams)
 				}
 			})
 		})
@@ -63,7 +65,8 @@ func TestSnapshotForRemovedReplicaIsNotExported(t *testing.T) {
 	l.s.replica(m.Range).view.Store(&v)
 	p := &sendProgress{}
 	if err := l.s.snapshots.sendOne(context.Background(), m, p); err == nil || b.streams != 0 || p.size.Load() != 0 {
-		t.Errorf("got error %v after %d streams, %d bytes exported; want an error before the export", err, b.streams, p.size.Load())
+		t.Errorf("got error %v after %d streams, %d bytes exported; want an error before the export",
+			err, b.streams, p.size.Load())
 	}
 }
 
@@ -96,7 +99,8 @@ func TestSnapshotToHungNodeFreesItsSlot(t *testing.T) {
 				n.s.eng = disk
 				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 				defer cancel()
-				if err := l.s.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil || errors.Is(err, context.DeadlineExceeded) || b.streams != 1 {
+				if err := l.s.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil ||
+					errors.Is(err, context.DeadlineExceeded) || b.streams != 1 {
 					t.Errorf("got error %v after %d streams, want the sender to give up after 1", err, b.streams)
 				}
 			})

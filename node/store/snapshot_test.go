@@ -27,8 +27,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// bulkNet connects the snapshot streams of a sender to a receiver. through is called with each message of the sender. It may change the message, or return an
-// error that breaks the stream.
+// bulkNet connects the snapshot streams of a sender to a receiver. through is called with each message of the sender.
+// It may change the message, or return an error that breaks the stream.
 type bulkNet struct {
 	t       *testing.T
 	from    base.NodeID
@@ -138,8 +138,11 @@ func (r receiving) Send(raw []byte) error {
 func (r receiving) Recv() ([]byte, error) { return r.get(r.up) }
 func (r receiving) CloseSend() error      { return nil }
 
-// snapshotPair returns a leader with some megabytes of data, a follower to receive them, and the Raft message that starts the snapshot.
-func snapshotPair(t *testing.T, through func(int, *rangepb.SnapshotMessage) error) (*simNode, *simNode, raftgroup.Message, *bulkNet) {
+// snapshotPair returns a leader with some megabytes of data, a follower to receive them, and the Raft message that
+// starts the snapshot.
+func snapshotPair(
+	t *testing.T, through func(int, *rangepb.SnapshotMessage) error,
+) (*simNode, *simNode, raftgroup.Message, *bulkNet) {
 	c, cl := quiet(t, mem)
 	const id = base.RangeDefault
 	l := c.leader(id)
@@ -153,8 +156,19 @@ func snapshotPair(t *testing.T, through func(int, *rangepb.SnapshotMessage) erro
 	v := l.s.View(id)
 	m := raftgroup.Message{
 		Range: id, FromNode: l.id, ToNode: n.id, FromReplica: base.ReplicaID(l.id), ToReplica: base.ReplicaID(n.id),
-		Raft: &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: new(uint64(l.id)), To: new(uint64(n.id)), Term: new(v.AppliedTerm),
-			Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: new(v.AppliedIndex), Term: new(v.AppliedTerm), ConfState: raftgroup.ConfState(v.Descriptor)}}},
+		Raft: &raftpb.Message{
+			Type: raftpb.MsgSnap.Enum(),
+			From: new(uint64(l.id)),
+			To:   new(uint64(n.id)),
+			Term: new(v.AppliedTerm),
+			Snapshot: &raftpb.Snapshot{
+				Metadata: &raftpb.SnapshotMetadata{
+					Index:     new(v.AppliedIndex),
+					Term:      new(v.AppliedTerm),
+					ConfState: raftgroup.ConfState(v.Descriptor),
+				},
+			},
+		},
 	}
 	b := &bulkNet{t: t, from: l.id, to: n.s, through: through}
 	t.Cleanup(b.wg.Wait)
@@ -233,10 +247,12 @@ func TestSnapshotStreamResumes(t *testing.T) {
 				t.Errorf("got %d bytes in %d streams, %+v; want %d streams", total, b.streams, in, x.streams)
 			}
 			if !x.again && in.BytesReceived != total {
-				t.Errorf("received bytes: got %d, want %d, because a resumed stream does not repeat them", in.BytesReceived, total)
+				t.Errorf("received bytes: got %d, want %d, because a resumed stream does not repeat them",
+					in.BytesReceived, total)
 			}
 			if lost := uint64(x.streams-1) * snapshotCreditBytes; !x.again && out.BytesSent > total+lost {
-				t.Errorf("sent bytes: got %d, want at most %d, because only unacknowledged ones are repeated", out.BytesSent, total+lost)
+				t.Errorf("sent bytes: got %d, want at most %d, because only unacknowledged ones are repeated",
+					out.BytesSent, total+lost)
 			}
 			if sent, size := l.s.Sending(m.Range); sent != total || size != total {
 				t.Errorf("Sending: got %d of %d bytes, want %d of as many", sent, size, total)
@@ -253,8 +269,10 @@ func TestSnapshotStreamResumes(t *testing.T) {
 			}
 			// The follower already has this state, so Raft ignores the snapshot.
 			n.step()
-			if _, err := n.eng.OpenFile(st.paths[0]); err == nil || len(n.s.snapshots.staged) != 0 || n.s.SnapshotStats().Installed != 0 {
-				t.Errorf("ignored snapshot: got error %v for its file, %+v; want it deleted and not installed", err, n.s.SnapshotStats())
+			if _, err := n.eng.OpenFile(st.paths[0]); err == nil || len(n.s.snapshots.staged) != 0 ||
+				n.s.SnapshotStats().Installed != 0 {
+				t.Errorf("ignored snapshot: got error %v for its file, %+v; want it deleted and not installed",
+					err, n.s.SnapshotStats())
 			}
 		})
 	}
@@ -287,7 +305,8 @@ func (c *creations) CreateScratch(path string) (engine.File, error) {
 	return c.Engine.CreateScratch(path)
 }
 
-// The first tables of an outgoing snapshot are scratch files, which stay in the page cache. Those of a large snapshot beyond the limit are written to disk.
+// The first tables of an outgoing snapshot are scratch files, which stay in the page cache. Those of a large snapshot
+// beyond the limit are written to disk.
 func TestExportMemoryIsLimited(t *testing.T) {
 	eng := &creations{Engine: engine.NewMem()}
 	e := exporter{eng: eng, dir: filepath.Join(eng.StagingDir(), "out")}
@@ -303,7 +322,8 @@ func TestExportMemoryIsLimited(t *testing.T) {
 	}
 }
 
-// The memtables are flushed before the loop installs a snapshot. Otherwise, the ingestion would block all commits of the node meanwhile.
+// The memtables are flushed before the loop installs a snapshot. Otherwise, the ingestion would block all commits of
+// the node meanwhile.
 func TestMemtablesAreFlushedBeforeSnapshot(t *testing.T) {
 	l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 	count := &flushes{Engine: n.s.eng}
@@ -320,7 +340,8 @@ func TestFailedSnapshotIsNotRetried(t *testing.T) {
 	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 	m.ToReplica, m.Raft.To = 99, new(uint64(99))
 	err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{})
-	if refused := (*refusedError)(nil); !errors.As(err, &refused) || b.streams != 1 || !strings.Contains(err.Error(), "replica 99") {
+	if refused := (*refusedError)(nil); !errors.As(err, &refused) || b.streams != 1 ||
+		!strings.Contains(err.Error(), "replica 99") {
 		t.Errorf("refused snapshot: got error %v after %d streams, want a refusal after 1", err, b.streams)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -339,8 +360,19 @@ func goodOffer(t testing.TB, n *simNode) *rangepb.SnapshotOffer {
 	return &rangepb.SnapshotOffer{
 		Token: []byte("1-4-1"), RangeId: uint64(base.RangeDefault), FromReplica: 2, ToReplica: uint64(n.id),
 		Range: proto.CloneOf(d), Files: []*rangepb.SnapshotFile{{Size: 10, Checksum: 1}},
-		Raft: encode(t, &raftpb.Message{Type: raftpb.MsgSnap.Enum(), From: new(uint64(2)), To: new(uint64(n.id)), Term: new(uint64(6)),
-			Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(50)), Term: new(uint64(6)), ConfState: raftgroup.ConfState(d)}}}),
+		Raft: encode(t, &raftpb.Message{
+			Type: raftpb.MsgSnap.Enum(),
+			From: new(uint64(2)),
+			To:   new(uint64(n.id)),
+			Term: new(uint64(6)),
+			Snapshot: &raftpb.Snapshot{
+				Metadata: &raftpb.SnapshotMetadata{
+					Index:     new(uint64(50)),
+					Term:      new(uint64(6)),
+					ConfState: raftgroup.ConfState(d),
+				},
+			},
+		}),
 	}
 }
 
@@ -358,8 +390,10 @@ func TestInvalidSnapshotOfferIsRefused(t *testing.T) {
 	for name, spoil := range map[string]func(*rangepb.SnapshotOffer){
 		"no raft message": func(o *rangepb.SnapshotOffer) { o.Raft = nil },
 		"garbage":         func(o *rangepb.SnapshotOffer) { o.Raft = []byte{0xff} },
-		"not a snapshot":  func(o *rangepb.SnapshotOffer) { raft(o, func(m *raftpb.Message) { m.Type = raftpb.MsgApp.Enum() }) },
-		"another sender":  func(o *rangepb.SnapshotOffer) { o.FromReplica = 3 },
+		"not a snapshot": func(o *rangepb.SnapshotOffer) {
+			raft(o, func(m *raftpb.Message) { m.Type = raftpb.MsgApp.Enum() })
+		},
+		"another sender": func(o *rangepb.SnapshotOffer) { o.FromReplica = 3 },
 		"index below the first": func(o *rangepb.SnapshotOffer) {
 			raft(o, func(m *raftpb.Message) { m.Snapshot.Metadata.Index = new(uint64(3)) })
 		},
@@ -508,7 +542,8 @@ func (e *formatEngine) NewTable(w io.WriteCloser, format engine.TableFormat) (en
 	return e.Engine.NewTable(w, format)
 }
 
-// A snapshot is written in the newest table format that both nodes read. The sender learns the receiver's from the handshake, and remembers it.
+// A snapshot is written in the newest table format that both nodes read. The sender learns the receiver's from the
+// handshake, and remembers it.
 func TestSnapshotTableFormat(t *testing.T) {
 	for _, x := range []struct {
 		sender, receiver, want engine.TableFormat
@@ -523,12 +558,14 @@ func TestSnapshotTableFormat(t *testing.T) {
 			n.step()
 		}
 		if got := from.written[len(from.written)-1]; got != x.want || b.streams != x.streams {
-			t.Errorf("format %d to %d: tables in format %d over %d streams, want format %d over %d", x.sender, x.receiver, got, b.streams, x.want, x.streams)
+			t.Errorf("format %d to %d: tables in format %d over %d streams, want format %d over %d",
+				x.sender, x.receiver, got, b.streams, x.want, x.streams)
 		}
 	}
 }
 
-// A snapshot whose tables the receiver's engine would refuse ends with an error at the sender. It never reaches Raft, so the replica stays as it is.
+// A snapshot whose tables the receiver's engine would refuse ends with an error at the sender. It never reaches Raft,
+// so the replica stays as it is.
 func TestRefusedTablesDoNotAffectReplica(t *testing.T) {
 	l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 	before := n.s.View(m.Range).AppliedIndex
@@ -536,10 +573,12 @@ func TestRefusedTablesDoNotAffectReplica(t *testing.T) {
 	err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{})
 	b.wg.Wait()
 	n.step()
-	if refused := (*refusedError)(nil); !errors.As(err, &refused) || !strings.Contains(err.Error(), "unknown key schema") || b.streams != 1 {
+	if refused := (*refusedError)(nil); !errors.As(err, &refused) ||
+		!strings.Contains(err.Error(), "unknown key schema") || b.streams != 1 {
 		t.Errorf("sender: got error %v after %d streams, want the refusal after 1", err, b.streams)
 	}
-	if got := n.s.SnapshotStats(); got.Received != 0 || len(n.s.snapshots.staged) != 0 || n.s.View(m.Range).AppliedIndex != before {
+	if got := n.s.SnapshotStats(); got.Received != 0 || len(n.s.snapshots.staged) != 0 ||
+		n.s.View(m.Range).AppliedIndex != before {
 		t.Errorf("receiver: got %+v, want no snapshot and an unchanged replica", got)
 	}
 }

@@ -21,8 +21,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// snapshots transfers the state of ranges between nodes as table files. They are exported from an engine snapshot and sent in chunks over a bulk stream
-// (snapshot_send.go), received into the staging directory (snapshot_recv.go), and installed here atomically with the Raft state.
+// snapshots transfers the state of ranges between nodes as table files. They are exported from an engine snapshot and
+// sent in chunks over a bulk stream (snapshot_send.go), received into the staging directory (snapshot_recv.go), and
+// installed here atomically with the Raft state.
 type snapshots struct {
 	s      *Store
 	out    *semaphore.Weighted
@@ -126,8 +127,8 @@ func (sn *snapshots) count(f func(*SnapshotStats)) {
 	sn.mu.Unlock()
 }
 
-// install installs a received snapshot: it replaces all data of the replica and its Raft state in one ingestion. The worker calls it after the range's
-// applier has been drained.
+// install installs a received snapshot: it replaces all data of the replica and its Raft state in one ingestion. The
+// worker calls it after the range's applier has been drained.
 func (sn *snapshots) install(ap *raftgroup.Append) error {
 	st := sn.stagedSnapshot(ap.Token)
 	if st == nil {
@@ -149,15 +150,22 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 		sn.s.endSubsumed(d)
 	}
 	sn.s.worker(ap.Range).box.put(func(ev *raftgroup.Events) {
-		ev.Applied = append(ev.Applied, raftgroup.Applied{Range: ap.Range, Index: view.AppliedIndex, Descriptor: view.Descriptor})
+		ev.Applied = append(ev.Applied, raftgroup.Applied{
+			Range:      ap.Range,
+			Index:      view.AppliedIndex,
+			Descriptor: view.Descriptor,
+		})
 	})
 	return nil
 }
 
-// replaceState ingests a snapshot's tables and the matching Raft state. Local replicas whose ranges were merged into the snapshot's end with it, as if
-// this node had applied the merges (merge.go). If the range itself was merged here while the snapshot was in transit, replaceState does nothing and
-// returns no view. Otherwise it returns the new one, because a merge may end the replica as soon as lifecycleMu is released.
-func (sn *snapshots) replaceState(ap *raftgroup.Append, st *staged) (subsumedReplicas []*metapb.RangeDescriptor, view *apply.View, err error) {
+// replaceState ingests a snapshot's tables and the matching Raft state. Local replicas whose ranges were merged into
+// the snapshot's end with it, as if this node had applied the merges (merge.go). If the range itself was merged here
+// while the snapshot was in transit, replaceState does nothing and returns no view. Otherwise it returns the new one,
+// because a merge may end the replica as soon as lifecycleMu is released.
+func (sn *snapshots) replaceState(
+	ap *raftgroup.Append, st *staged,
+) (subsumedReplicas []*metapb.RangeDescriptor, view *apply.View, err error) {
 	sn.s.lifecycleMu.Lock()
 	defer sn.s.lifecycleMu.Unlock()
 	dead, err := readUint(sn.s.eng, keys.RaftTombstone(ap.Range))
@@ -165,7 +173,8 @@ func (sn *snapshots) replaceState(ap *raftgroup.Append, st *staged) (subsumedRep
 		return nil, nil, err
 	}
 	if subsumedReplicas, err = sn.s.subsumedReplicas(st.desc); err != nil {
-		return nil, nil, fmt.Errorf("%s: cannot install the staged snapshot: %w", ap.Range, err) // a staged snapshot reserves its span, so no other replica can be created there
+		// A staged snapshot reserves its span, so no other replica can be created there.
+		return nil, nil, fmt.Errorf("%s: cannot install the staged snapshot: %w", ap.Range, err)
 	}
 	excise, err := sn.s.exciseSpan(st.desc, subsumedReplicas)
 	if err != nil {
@@ -183,7 +192,10 @@ func (sn *snapshots) replaceState(ap *raftgroup.Append, st *staged) (subsumedRep
 	}
 	view = sn.s.View(ap.Range)
 	if view == nil || view.AppliedIndex != ap.Snapshot.GetIndex() || view.AppliedTerm != ap.Snapshot.GetTerm() {
-		return nil, nil, &base.Corruption{Where: ap.Range.String(), Cause: fmt.Errorf("snapshot %x does not contain the announced index and term", ap.Token)}
+		return nil, nil, &base.Corruption{
+			Where: ap.Range.String(),
+			Cause: fmt.Errorf("snapshot %x does not contain the announced index and term", ap.Token),
+		}
 	}
 	return subsumedReplicas, view, nil
 }
@@ -203,9 +215,11 @@ func (sn *snapshots) ingest(id base.RangeID, paths []string, excise engine.Span)
 	return sn.s.load(id)
 }
 
-// writeRaftTables writes the tables that replace the replica's unreplicated state with a HardState and an empty log that starts after the snapshot. For
-// each subsumed replica, they contain a tombstone and delete its replicated state.
-func (sn *snapshots) writeRaftTables(dir string, ap *raftgroup.Append, subsumedReplicas []*metapb.RangeDescriptor) (paths []string, err error) {
+// writeRaftTables writes the tables that replace the replica's unreplicated state with a HardState and an empty log
+// that starts after the snapshot. For each subsumed replica, they contain a tombstone and delete its replicated state.
+func (sn *snapshots) writeRaftTables(
+	dir string, ap *raftgroup.Append, subsumedReplicas []*metapb.RangeDescriptor,
+) (paths []string, err error) {
 	raft := tableBuffer{}
 	a := appender{hard: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(&raft, &raftgroup.Append{
@@ -256,8 +270,15 @@ func (sn *snapshots) writeTable(path string, clear engine.Span, b tableBuffer) e
 }
 
 // export writes the replicated state of a range from an engine snapshot to tables of the given format in dir.
-func (sn *snapshots) export(r engine.Reader, view *apply.View, dir string, format engine.TableFormat) ([]string, error) {
-	e := exporter{eng: sn.s.eng, dir: dir, format: format, pace: func(n int) error { return sn.s.exec.throttle(sn.ctx, sn.read, n) }}
+func (sn *snapshots) export(
+	r engine.Reader, view *apply.View, dir string, format engine.TableFormat,
+) ([]string, error) {
+	e := exporter{
+		eng:    sn.s.eng,
+		dir:    dir,
+		format: format,
+		pace:   func(n int) error { return sn.s.exec.throttle(sn.ctx, sn.read, n) },
+	}
 	local := keys.RangeLocalSpan(base.RangeID(view.Descriptor.RangeId))
 	for _, span := range apply.Spans(view.Descriptor) {
 		// Ingestion excises the data span. The range's local span is deleted by its table.

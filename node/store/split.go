@@ -12,14 +12,16 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file carries out splits on this node (docs/explanation/life-of-a-split.md). The batch that applies a split also initializes the Raft state of the right
-// range's replica. The replica starts when the batch is visible.
+// This file carries out splits on this node (docs/explanation/life-of-a-split.md). The batch that applies a split also
+// initializes the Raft state of the right range's replica. The replica starts when the batch is visible.
 
 var errInitializedTwice = errors.New("a split created the range, but its replica already has a log")
 
-// initSplitReplicas writes the Raft state of all ranges created in a pass to its batch, and returns those that have a replica here. The caller holds
-// s.lifecycleMu until the batch is visible and showSplitReplicas has returned.
-func (s *Store) initSplitReplicas(b engine.Batch, results []apply.Result) (created []*metapb.RangeDescriptor, err error) {
+// initSplitReplicas writes the Raft state of all ranges created in a pass to its batch, and returns those that have a
+// replica here. The caller holds s.lifecycleMu until the batch is visible and showSplitReplicas has returned.
+func (s *Store) initSplitReplicas(
+	b engine.Batch, results []apply.Result,
+) (created []*metapb.RangeDescriptor, err error) {
 	for i := range results {
 		for _, right := range results[i].Splits {
 			alive, err := s.initSplitReplica(b, right)
@@ -34,8 +36,9 @@ func (s *Store) initSplitReplicas(b engine.Batch, results []apply.Result) (creat
 	return created, nil
 }
 
-// initSplitReplica writes the replica ID and the empty log of the right range's replica. It keeps an existing HardState, because the replica may have
-// voted before the split arrived here. If the replica has already been removed from this node, initSplitReplica deletes its data in the same batch.
+// initSplitReplica writes the replica ID and the empty log of the right range's replica. It keeps an existing
+// HardState, because the replica may have voted before the split arrived here. If the replica has already been removed
+// from this node, initSplitReplica deletes its data in the same batch.
 func (s *Store) initSplitReplica(b engine.Batch, right *metapb.RangeDescriptor) (alive bool, err error) {
 	id := base.RangeID(right.RangeId)
 	dead, err := readUint(s.eng, keys.RaftTombstone(id))
@@ -79,7 +82,8 @@ func (s *Store) showSplitReplicas(created []*metapb.RangeDescriptor) error {
 	return nil
 }
 
-// startSplitReplicas starts the replicas that a split of a range created, in their loops. If this node leads that range, they campaign at once.
+// startSplitReplicas starts the replicas that a split of a range created, in their loops. If this node leads that
+// range, they campaign at once.
 func (s *Store) startSplitReplicas(from base.RangeID, created []*metapb.RangeDescriptor) {
 	st, ok := s.State(from)
 	for _, d := range created {
@@ -88,15 +92,17 @@ func (s *Store) startSplitReplicas(from base.RangeID, created []*metapb.RangeDes
 	}
 }
 
-// replicaAfterSplit waits for a split or merge that is being committed, and returns the replica, or nil if there is none.
+// replicaAfterSplit waits for a split or merge that is being committed, and returns the replica, or nil if there is
+// none.
 func (s *Store) replicaAfterSplit(id base.RangeID) *replica {
 	s.lifecycleMu.Lock()
 	defer s.lifecycleMu.Unlock()
 	return s.replica(id)
 }
 
-// exciseSpan returns the span that a snapshot of d replaces here. Besides d's own span it covers the keys of the range's current replica, which has
-// more if this node missed a split, and those of the replicas that the snapshot subsumes.
+// exciseSpan returns the span that a snapshot of d replaces here. Besides d's own span it covers the keys of the
+// range's current replica, which has more if this node missed a split, and those of the replicas that the snapshot
+// subsumes.
 func (s *Store) exciseSpan(d *metapb.RangeDescriptor, subsumedReplicas []*metapb.RangeDescriptor) (engine.Span, error) {
 	start, end := d.Start, d.End
 	held, err := apply.LoadDescriptor(s.eng, base.RangeID(d.RangeId))

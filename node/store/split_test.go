@@ -48,15 +48,25 @@ func newSplitNodeOn(t *testing.T, through func(engine.Engine) engine.Engine, pre
 	prepare(b)
 	must(t, b.CommitNoSync())
 	var err error
-	n.s, err = New(Config{Engine: through(n.eng), Node: 1, Incarnation: 1, Loops: 2, Clock: func() base.Instant { return n.now }})
+	n.s, err = New(Config{
+		Engine:      through(n.eng),
+		Node:        1,
+		Incarnation: 1,
+		Loops:       2,
+		Clock:       func() base.Instant { return n.now },
+	})
 	must(t, err)
 	n.events = checkEvents(t, n.s)
 	n.h, err = n.s.StartStepped(simTransport{})
 	must(t, err)
 	t.Cleanup(n.h.Stop)
 	n.turn()
-	n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")})}})
-	n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("x"), Value: []byte("2")})}})
+	n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")})},
+	})
+	n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("x"), Value: []byte("2")})},
+	})
 	return n
 }
 
@@ -82,7 +92,9 @@ func (n *splitNode) turn() {
 func (n *splitNode) propose(id base.RangeID, cmd *kvpb.Command) (err error) {
 	n.t.Helper()
 	answered := false
-	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(_ proto.Message, e error) { answered, err = true, e })
+	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(_ proto.Message, e error) {
+		answered, err = true, e
+	})
 	n.turn()
 	if !answered {
 		n.t.Fatal("proposal without a response")
@@ -131,15 +143,25 @@ func TestSplit(t *testing.T) {
 	if st, _ := n.s.State(rightRange); st.Role != raftgroup.Leader || st.Term <= apply.InitialTerm {
 		t.Errorf("right part: got %+v, want a leader in a new term", st)
 	}
-	must(t, n.propose(rightRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("y")})}}))
+	must(t, n.propose(rightRange, &kvpb.Command{
+		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("y")})},
+	}))
 	if now := n.s.View(rightRange).Counters.Revision; now <= before {
 		t.Errorf("revision of the right part after a write: got %d, want more than %d", now, before)
 	}
-	if err := n.propose(leftRange, &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("y")})}}); err == nil {
+	if err := n.propose(leftRange, &kvpb.Command{
+		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("y")})},
+	}); err == nil {
 		t.Error("write to the left part with a key of the right one: got no error")
 	}
 	// The right part has no HardState yet when the store restarts.
-	again, err := New(Config{Engine: n.eng, Node: 1, Incarnation: 2, Loops: 2, Clock: func() base.Instant { return n.now }})
+	again, err := New(Config{
+		Engine:      n.eng,
+		Node:        1,
+		Incarnation: 2,
+		Loops:       2,
+		Clock:       func() base.Instant { return n.now },
+	})
 	must(t, err)
 	h, err := again.StartStepped(simTransport{})
 	must(t, err)
@@ -149,7 +171,8 @@ func TestSplit(t *testing.T) {
 	}
 }
 
-// Before the split is applied here, the store may have voted with the right part's replica, or may have removed it. The split keeps that state.
+// Before the split is applied here, the store may have voted with the right part's replica, or may have removed it. The
+// split keeps that state.
 func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 	vote := &raftpb.HardState{Term: new(uint64(9)), Vote: new(uint64(2)), Commit: new(uint64(0))}
 	for _, c := range []struct {
@@ -163,9 +186,12 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 			must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 1)))
 			must(t, b.Set(keys.RaftHardState(rightRange), body(t, vote)))
 		}, true, 9},
-		{"tombstone of earlier replicas", func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), uintBytes(nil, 1))) }, true, 5},
-		{"tombstone", func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), uintBytes(nil, 2))) }, false, 0},
-		{"newer replica", func(b engine.Writer) { must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 3))) }, false, 0},
+		{"tombstone of earlier replicas",
+			func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), uintBytes(nil, 1))) }, true, 5},
+		{"tombstone", func(b engine.Writer) { must(t, b.Set(keys.RaftTombstone(rightRange), uintBytes(nil, 2))) },
+			false, 0},
+		{"newer replica", func(b engine.Writer) { must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 3))) },
+			false, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := newSplitNode(t, c.prepare)
@@ -183,7 +209,11 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 				t.Errorf("left part: got keys %v, want 1", left)
 			}
 			if !c.alive {
-				for _, s := range apply.Spans(&metapb.RangeDescriptor{RangeId: uint64(rightRange), KeyspaceId: uint64(splitSpace), Start: []byte("m")}) {
+				for _, s := range apply.Spans(&metapb.RangeDescriptor{
+					RangeId:    uint64(rightRange),
+					KeyspaceId: uint64(splitSpace),
+					Start:      []byte("m"),
+				}) {
 					it, err := stored.NewIter(engine.IterOptions{Lower: s.Start, Upper: s.End})
 					must(t, err)
 					if it.First() {
@@ -193,7 +223,8 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 				}
 				return
 			}
-			if right, err = (&logStore{eng: n.eng, tails: n.s.worker(rightRange).tails}).Load(rightRange); err != nil || right.HardState.GetTerm() < c.term || right.Applied < 10 {
+			if right, err = (&logStore{eng: n.eng, tails: n.s.worker(rightRange).tails}).Load(rightRange); err != nil ||
+				right.HardState.GetTerm() < c.term || right.Applied < 10 {
 				t.Errorf("right replica: got %+v, error %v; want at least term %d", right, err, c.term)
 			}
 		})
@@ -221,7 +252,8 @@ func TestSnapshotAfterSplitReplacesOldSpan(t *testing.T) {
 	narrow.End = []byte("m")
 	span, err := n.s.exciseSpan(narrow, nil)
 	must(t, err)
-	if want := keys.DataSpan(splitSpace, nil, nil); string(span.Start) != string(want.Start) || string(span.End) != string(want.End) {
+	if want := keys.DataSpan(splitSpace, nil, nil); string(span.Start) != string(want.Start) ||
+		string(span.End) != string(want.End) {
 		t.Errorf("got span [%x, %x), want [%x, %x)", span.Start, span.End, want.Start, want.End)
 	}
 }

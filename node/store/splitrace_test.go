@@ -28,7 +28,8 @@ func (n *splitNode) commitOnly(id base.RangeID, cmd proto.Message) *applier {
 	return a
 }
 
-// The right range's worker destroys its uninitialized replica while the left applier commits the split. No view remains without its data.
+// The right range's worker destroys its uninitialized replica while the left applier commits the split. No view remains
+// without its data.
 func TestRightReplicaIsRemovedDuringSplit(t *testing.T) {
 	h := &hookedEngine{key: keys.RaftTombstone(rightRange)}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(b engine.Writer) {

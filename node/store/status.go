@@ -24,15 +24,27 @@ func (s *Store) LocalReplicas(ctx context.Context, only base.RangeID) ([]*cluste
 			continue
 		}
 		r := &clusterpb.ReplicaStatus{
-			Descriptor_: st.Descriptor, ReplicaId: uint64(st.Replica), Term: st.Term, Leader: st.Role == raftgroup.Leader,
-			LeaderReplica: uint64(st.Leader), Applied: st.Applied, Commit: st.Commit, FirstIndex: st.First, LastIndex: st.Last,
-			Rate: s.Rate(id),
+			Descriptor_:   st.Descriptor,
+			ReplicaId:     uint64(st.Replica),
+			Term:          st.Term,
+			Leader:        st.Role == raftgroup.Leader,
+			LeaderReplica: uint64(st.Leader),
+			Applied:       st.Applied,
+			Commit:        st.Commit,
+			FirstIndex:    st.First,
+			LastIndex:     st.Last,
+			Rate:          s.Rate(id),
 		}
 		if v := s.View(id); v != nil {
 			r.Revision = int64(v.Counters.Revision)
 		}
 		for _, p := range st.Progress {
-			r.Progress = append(r.Progress, &clusterpb.Progress{ReplicaId: uint64(p.Replica), Match: p.Match, State: p.State, Recent: p.Recent})
+			r.Progress = append(r.Progress, &clusterpb.Progress{
+				ReplicaId: uint64(p.Replica),
+				Match:     p.Match,
+				State:     p.State,
+				Recent:    p.Recent,
+			})
 		}
 		if st.Role == raftgroup.Leader {
 			r.Lease = leaderLease(&st)
@@ -57,8 +69,12 @@ func leaderLease(st *raftgroup.Status) *clusterpb.Lease {
 func (s *Store) SupportEntries() (out []*clusterpb.SupportEntry) {
 	for _, x := range s.Supports() {
 		out = append(out, &clusterpb.SupportEntry{
-			Node: uint64(x.Node), LeftMicros: x.Left.Microseconds(), Promised: x.Promised,
-			TokenIncarnation: uint64(x.Token.Incarnation), TokenEpoch: x.Token.Epoch, RoundTripMicros: x.Trip.Microseconds(),
+			Node:             uint64(x.Node),
+			LeftMicros:       x.Left.Microseconds(),
+			Promised:         x.Promised,
+			TokenIncarnation: uint64(x.Token.Incarnation),
+			TokenEpoch:       x.Token.Epoch,
+			RoundTripMicros:  x.Trip.Microseconds(),
 		})
 	}
 	return out

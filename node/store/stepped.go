@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Stepped runs a store's background work step by step: loop passes, syncs, applies and snapshots, in any order and at any time. It has no goroutines,
-// and is not safe for concurrent use.
+// Stepped runs a store's background work step by step: loop passes, syncs, applies and snapshots, in any order and at
+// any time. It has no goroutines, and is not safe for concurrent use.
 type Stepped struct {
 	s     *Store
 	sends []raftgroup.Message
@@ -43,7 +43,8 @@ func (s *Store) StartStepped(t transport.Transport) (*Stepped, error) {
 	return h, s.Start(t)
 }
 
-// Stepped implements executor: work that may wait runs at once, and rates have no limit, since simulators have their own time.
+// Stepped implements executor: work that may wait runs at once, and rates have no limit, since simulators have their
+// own time.
 func (h *Stepped) start()                                             {}
 func (h *Stepped) run(f func())                                       { f() }
 func (h *Stepped) finish(a *applier)                                  { a.once() }
@@ -61,8 +62,8 @@ func (h *Stepped) Due(now base.Instant) bool {
 	return false
 }
 
-// Pass steps each loop that is due once. watch sees the effects before they are carried out. Pass returns the time of the next pass if no event
-// arrives earlier.
+// Pass steps each loop that is due once. watch sees the effects before they are carried out. Pass returns the time of
+// the next pass if no event arrives earlier.
 func (h *Stepped) Pass(watch func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	wake = base.Never
 	for i, w := range h.s.workers {
@@ -97,7 +98,8 @@ func (h *Stepped) Syncs() (out []*Sync) {
 	return out
 }
 
-// Synced makes the first pending batch durable and notifies its loop. Batches become durable in the order of their commits.
+// Synced makes the first pending batch durable and notifies its loop. Batches become durable in the order of their
+// commits.
 func (h *Stepped) Synced(y *Sync) error {
 	if len(h.waits) == 0 || h.waits[0] != y {
 		return errors.New("batches must become durable in the order of their commits")
@@ -187,7 +189,8 @@ func (h *Stepped) Stop() {
 	h.waits = nil
 }
 
-// Sends returns the snapshots that the loops have requested since the previous call. Report the outcome of each with Sent.
+// Sends returns the snapshots that the loops have requested since the previous call. Report the outcome of each with
+// Sent.
 func (h *Stepped) Sends() []raftgroup.Message {
 	out := h.sends
 	h.sends = nil
@@ -247,8 +250,9 @@ func readWhole(f engine.File) ([]byte, error) {
 	return data, nil
 }
 
-// Deliver sends the first upTo bytes of a snapshot to this store, in chunks of the given size, and then breaks the stream. If upTo is at least
-// Bytes, it delivers the whole snapshot. The next Deliver resumes where the previous one ended.
+// Deliver sends the first upTo bytes of a snapshot to this store, in chunks of the given size, and then breaks the
+// stream. If upTo is at least Bytes, it delivers the whole snapshot. The next Deliver resumes where the previous one
+// ended.
 func (h *Stepped) Deliver(p *SnapshotPackage, upTo, chunk int) error {
 	bs := &packageStream{p: p, left: upTo, chunk: chunk, whole: upTo >= p.Bytes()}
 	return h.s.HandleSnapshot(context.Background(), p.From, bs)
@@ -296,7 +300,9 @@ func (b *packageStream) Recv() ([]byte, error) {
 			return nil, io.EOF
 		}
 		b.done = true
-		return proto.Marshal(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}}})
+		return proto.Marshal(&rangepb.SnapshotMessage{
+			Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}},
+		})
 	}
 	rest := b.p.Files[b.file][b.offset:]
 	if !b.whole {

@@ -36,8 +36,8 @@ type Config struct {
 	Logger      *slog.Logger
 	// Clock is the node's monotonic clock, used for deadlines and timers. The default is Now.
 	Clock func() base.Instant
-	// Locked is a time on Clock at which this process held the engine's lock. Earlier processes had exited, so their loans end within
-	// lending.MaxLoan of it. The default is the time of New.
+	// Locked is a time on Clock at which this process held the engine's lock. Earlier processes had exited, so their
+	// loans end within lending.MaxLoan of it. The default is the time of New.
 	Locked base.Instant
 	// HibernateAfter is the time without activity after which a replica hibernates.
 	HibernateAfter time.Duration
@@ -144,8 +144,8 @@ type Store struct {
 	hibernated atomic.Int64  // replicas hibernated since memory was last released
 	nextID     atomic.Uint64 // of requests, see FirstID
 
-	// lifecycleMu is held while a replica is created or destroyed: from reading its replica ID and tombstone until the change is visible.
-	// Appliers hold it for splits and merges, workers for other changes. It is locked before mu.
+	// lifecycleMu is held while a replica is created or destroyed: from reading its replica ID and tombstone until the
+	// change is visible. Appliers hold it for splits and merges, workers for other changes. It is locked before mu.
 	lifecycleMu sync.Mutex
 
 	mu       sync.RWMutex
@@ -171,9 +171,17 @@ func New(cfg Config) (*Store, error) {
 		return nil, err
 	}
 	s := &Store{
-		cfg: cfg, eng: cfg.Engine, node: cfg.Node, clock: &steadyClock{read: cfg.Clock}, cache: cache, waiters: newWaiters(),
-		replicas: make(map[base.RangeID]*replica), subsumed: make(map[base.RangeID]struct{}), statuses: make(map[base.RangeID]raftgroup.StateChange),
-		stopped: make(chan struct{}), loads: allLoadStats{of: make(map[base.RangeID]*loadStats)},
+		cfg:      cfg,
+		eng:      cfg.Engine,
+		node:     cfg.Node,
+		clock:    &steadyClock{read: cfg.Clock},
+		cache:    cache,
+		waiters:  newWaiters(),
+		replicas: make(map[base.RangeID]*replica),
+		subsumed: make(map[base.RangeID]struct{}),
+		statuses: make(map[base.RangeID]raftgroup.StateChange),
+		stopped:  make(chan struct{}),
+		loads:    allLoadStats{of: make(map[base.RangeID]*loadStats)},
 	}
 	s.nextID.Store(s.FirstID())
 	s.versions = versioncache.New(versionCacheBytes, cfg.Seed)
@@ -197,8 +205,8 @@ func New(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// SetClusterVersion allows the features of a finalized version. The version must be stored durably before, and be passed in the Config of all later
-// starts.
+// SetClusterVersion allows the features of a finalized version. The version must be stored durably before, and be
+// passed in the Config of all later starts.
 func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionLeadDelays) {
 		s.leadDelays.Store(true)
@@ -214,8 +222,9 @@ func (s *Store) AllowsLeadDelays() bool { return s.leadDelays.Load() }
 // Syncs returns the latency from the commit of a batch until it is durable.
 func (s *Store) Syncs() *histogram.Histogram { return &s.syncs }
 
-// FirstID returns the first ID for this process's requests and proposals. IDs are unique across restarts of the node, because their upper
-// 24 bits are the incarnation. A copy of the store may start with the same incarnation, so the lower bits start at a random value.
+// FirstID returns the first ID for this process's requests and proposals. IDs are unique across restarts of the node,
+// because their upper 24 bits are the incarnation. A copy of the store may start with the same incarnation, so the
+// lower bits start at a random value.
 func (s *Store) FirstID() uint64 { return uint64(s.cfg.Incarnation)<<40 | s.cfg.Seed>>25 }
 
 // Incarnation returns the number of this start of the node.
@@ -228,10 +237,16 @@ func (s *Store) newWorker(i int) (*worker, error) {
 	}
 	tails := &Tails{of: make(map[base.RangeID]*tail)}
 	loop, err := raftgroup.NewLoop(raftgroup.Config{
-		Node: s.node, Incarnation: s.cfg.Incarnation, Seed: s.cfg.Seed + uint64(i),
-		Store:          &logStore{eng: s.eng, tails: tails, cache: s.cache},
-		LogKeepEntries: s.cfg.LogKeepEntries, LogKeepBytes: s.cfg.LogKeepBytes,
-		Supports: s.supports, SupportDuration: s.cfg.SupportDuration, SilenceLimit: silent, HibernateAfter: s.cfg.HibernateAfter,
+		Node:            s.node,
+		Incarnation:     s.cfg.Incarnation,
+		Seed:            s.cfg.Seed + uint64(i),
+		Store:           &logStore{eng: s.eng, tails: tails, cache: s.cache},
+		LogKeepEntries:  s.cfg.LogKeepEntries,
+		LogKeepBytes:    s.cfg.LogKeepBytes,
+		Supports:        s.supports,
+		SupportDuration: s.cfg.SupportDuration,
+		SilenceLimit:    silent,
+		HibernateAfter:  s.cfg.HibernateAfter,
 	}, s.Now())
 	if err != nil {
 		return nil, err
@@ -307,7 +322,8 @@ func (s *Store) runHousekeeping() {
 	}
 }
 
-// expireAll ends requests whose deadline has passed, drops unused cached changes and partial snapshots, and continues bulk deletions.
+// expireAll ends requests whose deadline has passed, drops unused cached changes and partial snapshots, and continues
+// bulk deletions.
 func (s *Store) expireAll() {
 	now := s.Now()
 	s.waiters.expire(now)
@@ -377,7 +393,8 @@ func (s *Store) enqueue(w waiter) {
 	}
 }
 
-// ReadIndex calls done when the local replica has applied everything that a linearizable read must see if it starts now.
+// ReadIndex calls done when the local replica has applied everything that a linearizable read must see if it starts
+// now.
 func (s *Store) ReadIndex(id base.RangeID, deadline base.Instant, done Done) {
 	seq := s.nextID.Add(1)
 	if !s.waiters.add(seq, waiter{done: done, deadline: deadline}) {
@@ -423,8 +440,8 @@ func (s *Store) Transfer(id base.RangeID, to base.ReplicaID) {
 // KeepAwake keeps a local replica from hibernating for a while, and wakes it if it is hibernated.
 func (s *Store) KeepAwake(id base.RangeID) { s.admin(id, raftgroup.Admin{Range: id, KeepAwake: true}) }
 
-// Removed destroys a local replica that the index no longer lists. A tombstone prevents new local replicas with IDs below the given one.
-// Removed has no effect if the local replica has a different ID.
+// Removed destroys a local replica that the index no longer lists. A tombstone prevents new local replicas with IDs
+// below the given one. Removed has no effect if the local replica has a different ID.
 func (s *Store) Removed(id base.RangeID, replica, below base.ReplicaID) {
 	m := raftgroup.Message{Range: id, FromNode: s.node, ToNode: s.node, ToReplica: replica, StaleReplica: below}
 	s.worker(id).box.put(func(ev *raftgroup.Events) { ev.Messages = append(ev.Messages, m) })

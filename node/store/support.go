@@ -19,8 +19,9 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// supports is this node's side of store-level support. It requests support from the peers with which it shares ranges, answers their
-// requests, withdraws expired support, and notifies the loops of changes. Readers and loops read the cells without a lock.
+// supports is this node's side of store-level support. It requests support from the peers with which it shares ranges,
+// answers their requests, withdraws expired support, and notifies the loops of changes. Readers and loops read the
+// cells without a lock.
 type supports struct {
 	s           *Store
 	cells       sync.Map     // base.NodeID → *cell
@@ -52,10 +53,19 @@ type supported struct {
 
 func newSupports(s *Store) (*supports, error) {
 	cfg := support.Config{
-		Self: s.node, Incarnation: s.cfg.Incarnation, Seed: s.cfg.Seed, Interval: s.cfg.SupportInterval, Duration: s.cfg.SupportDuration,
+		Self:        s.node,
+		Incarnation: s.cfg.Incarnation,
+		Seed:        s.cfg.Seed,
+		Interval:    s.cfg.SupportInterval,
+		Duration:    s.cfg.SupportDuration,
 	}
-	p := &supports{s: s, lenders: lenders{byGroup: make(map[string]*Lender)}, wake: make(chan struct{}, 1), sharedReplicas: make(map[base.NodeID]int),
-		roundTrips: make(map[base.NodeID]*histogram.Histogram)}
+	p := &supports{
+		s:              s,
+		lenders:        lenders{byGroup: make(map[string]*Lender)},
+		wake:           make(chan struct{}, 1),
+		sharedReplicas: make(map[base.NodeID]int),
+		roundTrips:     make(map[base.NodeID]*histogram.Histogram),
+	}
 	now := s.Now()
 	var err error
 	if p.req, err = support.NewRequester(cfg, now); err != nil {
@@ -112,8 +122,8 @@ func (p *supports) run(stop <-chan struct{}) {
 	}
 }
 
-// SetInUse tells the store that leases of this node are in use although their ranges are quiescent. Its failure is then detected as early as that of a node with
-// active ranges.
+// SetInUse tells the store that leases of this node are in use although their ranges are quiescent. Its failure is then
+// detected as early as that of a node with active ranges.
 func (s *Store) SetInUse(is bool) {
 	if s.inUse.Swap(is) != is {
 		s.supports.signal()
@@ -151,7 +161,8 @@ func (p *supports) pass() (next base.Instant) {
 	ended := p.sup.Withdraw(now)
 	lost, lossAt := p.req.Lost(now)
 	var asks []support.Ask
-	if next = p.lenders.inherited; now >= next { // a request ends the promises to the previous process, on which its loans rest
+	// A request ends the promises to the previous process, on which its loans rest.
+	if next = p.lenders.inherited; now >= next {
 		asks, next = p.req.Due(now)
 	}
 	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.req.DiskStale(now))
@@ -249,7 +260,12 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 	promised := endedPromises(ended)
 	fresh := err == nil && a.Token != before
 	if fresh {
-		promised = append(promised, raftgroup.Promised{Node: from, Incarnation: q.Incarnation, Token: a.Token, Live: true})
+		promised = append(promised, raftgroup.Promised{
+			Node:        from,
+			Incarnation: q.Incarnation,
+			Token:       a.Token,
+			Live:        true,
+		})
 	}
 	p.notifyLoops(promised, nil, nil)
 	p.mu.Unlock()
@@ -260,7 +276,10 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 		p.signal()
 	}
 	p.send(from, &rangepb.SupportFrame{Answer: &rangepb.SupportAnswer{
-		Incarnation: uint64(a.Incarnation), Seq: a.Seq, TokenIncarnation: uint64(a.Token.Incarnation), TokenEpoch: a.Token.Epoch,
+		Incarnation:      uint64(a.Incarnation),
+		Seq:              a.Seq,
+		TokenIncarnation: uint64(a.Token.Incarnation),
+		TokenEpoch:       a.Token.Epoch,
 	}})
 	return nil
 }
@@ -290,8 +309,8 @@ func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 	}
 }
 
-// onDescriptorChange updates the number of shared replicas after the descriptor of a local replica changed. Peers request support from each
-// other.
+// onDescriptorChange updates the number of shared replicas after the descriptor of a local replica changed. Peers
+// request support from each other.
 func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 	if before == after {
 		return
@@ -366,8 +385,8 @@ func (p *supports) probe() { p.s.syncWrite(pendingSync{probe: true}) }
 // DiskStalled reports whether the disk has completed no sync for so long that this node gives up its leases.
 func (s *Store) DiskStalled() bool { return s.supports.diskStalled.Load() }
 
-// Answers reports whether a node has answered this one within the duration of a support promise. known is false if that is unknown, because
-// the nodes share no range or this node's disk is stalled and it requests no support.
+// Answers reports whether a node has answered this one within the duration of a support promise. known is false if that
+// is unknown, because the nodes share no range or this node's disk is stalled and it requests no support.
 func (s *Store) Answers(node base.NodeID) (answers, known bool) {
 	p := s.supports
 	if _, until := p.Support(node); until > s.Now() {

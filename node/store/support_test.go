@@ -42,7 +42,14 @@ func (s *sentFrames) Close()                        {}
 func supportStore(t testing.TB) (s *Store, h *Stepped, sent *sentFrames, now *base.Instant) {
 	t.Helper()
 	now = new(base.Instant(time.Hour))
-	s, err := New(Config{Engine: engine.NewMem(), Node: 1, Incarnation: 7, Seed: 1, Loops: 1, Clock: func() base.Instant { return *now }})
+	s, err := New(Config{
+		Engine:      engine.NewMem(),
+		Node:        1,
+		Incarnation: 7,
+		Seed:        1,
+		Loops:       1,
+		Clock:       func() base.Instant { return *now },
+	})
 	must(t, err)
 	sent = &sentFrames{frames: map[base.NodeID][]*rangepb.SupportFrame{}}
 	h, err = s.StartStepped(sent)
@@ -70,11 +77,15 @@ func TestSupportBetweenNodes(t *testing.T) {
 	}
 	answer := &rangepb.SupportAnswer{Incarnation: 7, Seq: q.Seq, TokenIncarnation: 4, TokenEpoch: 2}
 	must(t, s.HandleSupport(2, supportFrame(t, &rangepb.SupportFrame{Answer: answer})))
-	if st := s.Supports(); len(st) != 2 || st[0].Node != 2 || st[0].Left != support.SupportIdleDuration*9/10 || st[1].Left > 0 {
+	if st := s.Supports(); len(st) != 2 || st[0].Node != 2 ||
+		st[0].Left != support.SupportIdleDuration*9/10 || st[1].Left > 0 {
 		t.Errorf("support after the response of n2: got %+v, want that of n2", st)
 	}
-	must(t, s.HandleSupport(3, supportFrame(t, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 9, DurationNanos: uint64(support.SupportDuration)}})))
-	if a := sent.frames[3][1].Answer; a.GetSeq() != 9 || a.GetIncarnation() != 5 || a.GetTokenIncarnation() != 7 || a.GetTokenEpoch() != 1 {
+	must(t, s.HandleSupport(3, supportFrame(t, &rangepb.SupportFrame{
+		Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 9, DurationNanos: uint64(support.SupportDuration)},
+	})))
+	if a := sent.frames[3][1].Answer; a.GetSeq() != 9 || a.GetIncarnation() != 5 ||
+		a.GetTokenIncarnation() != 7 || a.GetTokenEpoch() != 1 {
 		t.Errorf("got response %v, want one to request 9 with the token (7, 1)", a)
 	}
 	if st := s.Supports(); !st[1].Promised || st[0].Promised {
@@ -133,14 +144,24 @@ func TestOneHungSyncIsStalledDisk(t *testing.T) {
 func TestInvalidSupportFramesAreRefused(t *testing.T) {
 	s, h, sent, _ := supportStore(t)
 	h.Support()
-	must(t, s.HandleSupport(2, supportFrame(t, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6}})))
+	must(t, s.HandleSupport(2, supportFrame(t, &rangepb.SupportFrame{
+		Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6},
+	})))
 	answered := len(sent.frames[2])
 	for name, raw := range map[string][]byte{
-		"malformed":            []byte("\xff\xff"),
-		"an older incarnation": supportFrame(t, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Incarnation: 4, Seq: 2, DurationNanos: 1e6}}),
-		"no incarnation":       supportFrame(t, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Seq: 2, DurationNanos: 1e6}}),
-		"too long a duration":  supportFrame(t, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 2, DurationNanos: 1 << 62}}),
-		"no duration":          supportFrame(t, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 2}}),
+		"malformed": []byte("\xff\xff"),
+		"an older incarnation": supportFrame(t, &rangepb.SupportFrame{
+			Request: &rangepb.SupportRequest{Incarnation: 4, Seq: 2, DurationNanos: 1e6},
+		}),
+		"no incarnation": supportFrame(t, &rangepb.SupportFrame{
+			Request: &rangepb.SupportRequest{Seq: 2, DurationNanos: 1e6},
+		}),
+		"too long a duration": supportFrame(t, &rangepb.SupportFrame{
+			Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 2, DurationNanos: 1 << 62},
+		}),
+		"no duration": supportFrame(t, &rangepb.SupportFrame{
+			Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 2},
+		}),
 	} {
 		if err := s.HandleSupport(2, raw); err == nil {
 			t.Errorf("%s: got no error", name)
@@ -163,8 +184,12 @@ func TestInvalidSupportFramesAreRefused(t *testing.T) {
 
 // Whatever bytes arrive, no promise exceeds the maximum duration.
 func FuzzSupportFrame(f *testing.F) {
-	f.Add(supportFrame(f, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6}}))
-	f.Add(supportFrame(f, &rangepb.SupportFrame{Answer: &rangepb.SupportAnswer{Incarnation: 7, Seq: 1, TokenIncarnation: 4, TokenEpoch: 2}}))
+	f.Add(supportFrame(f, &rangepb.SupportFrame{
+		Request: &rangepb.SupportRequest{Incarnation: 5, Seq: 1, DurationNanos: 1e6},
+	}))
+	f.Add(supportFrame(f, &rangepb.SupportFrame{
+		Answer: &rangepb.SupportAnswer{Incarnation: 7, Seq: 1, TokenIncarnation: 4, TokenEpoch: 2},
+	}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		s, h, _, now := supportStore(t)
 		h.Support()

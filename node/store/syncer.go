@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// syncer waits until batches are durable, in order, and notifies the loop. It runs beside the worker, so that the next pass can be
-// prepared during a sync; everything written meanwhile shares the next sync.
+// syncer waits until batches are durable, in order, and notifies the loop. It runs beside the worker, so that the next
+// pass can be prepared during a sync; everything written meanwhile shares the next sync.
 type syncer struct {
 	s   *Store
 	box *mailbox
@@ -68,7 +68,8 @@ func (y *syncer) run() {
 		queue := y.queue
 		y.queue = spare[:0]
 		y.mu.Unlock()
-		// Each wait is reported when it ends, so that the entries of the first batch do not wait for the sync of the last.
+		// Each wait is reported when it ends, so that the entries of the first batch do not wait for the sync of the
+		// last.
 		for i, p := range queue {
 			if p.wait != nil {
 				y.waitingSince.Store(int64(p.began))

@@ -18,13 +18,14 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// A Raft log has two parts: old entries in the engine, followed by a tail in the log segments, which all ranges share. Either may be empty.
+// A Raft log has two parts: old entries in the engine, followed by a tail in the log segments, which all ranges share.
+// Either may be empty.
 //
 //	truncated | in the engine | in segments |
 //	                          ^ tail.first  ^ last index
 //
-// New entries go to the segments. Most are truncated there; the rest move to the engine when their segment expires (expiry.go).
-// docs/rfc/0014-puts.md explains why every combination of lost writes in the two leaves a valid log.
+// New entries go to the segments. Most are truncated there; the rest move to the engine when their segment expires
+// (expiry.go). docs/rfc/0014-puts.md explains why every combination of lost writes in the two leaves a valid log.
 
 // Tails locates the entries that are in log segments. A nil *Tails has none. It is not safe for concurrent use.
 type Tails struct {
@@ -38,7 +39,8 @@ type tail struct {
 	records []record
 }
 
-// record is one append. It counts from the end of the previous record up to last; other entries in it were truncated or overwritten.
+// record is one append. It counts from the end of the previous record up to last; other entries in it were truncated or
+// overwritten.
 type record struct {
 	last uint64
 	ref  segments.Ref
@@ -127,7 +129,8 @@ func missingEntry(id base.RangeID, index uint64) error {
 	return &base.Corruption{Where: "raft log of " + id.String(), Cause: fmt.Errorf("entry %d is missing", index)}
 }
 
-// ReadTails reads the log segments of a store that no process is running, and changes nothing. The caller closes the result.
+// ReadTails reads the log segments of a store that no process is running, and changes nothing. The caller closes the
+// result.
 func ReadTails(eng engine.Engine) (*Tails, error) {
 	return openTails(segments.Config{Engine: eng, ReadOnly: true})
 }
@@ -147,7 +150,8 @@ func (ts *Tails) Entries(id base.RangeID) (all []*raftpb.Entry, err error) {
 	return all, nil
 }
 
-// openTails replays the appends in the segments, and drops the entries that were discarded, truncated, or moved to the engine.
+// openTails replays the appends in the segments, and drops the entries that were discarded, truncated, or moved to the
+// engine.
 func openTails(cfg segments.Config) (*Tails, error) {
 	ts := &Tails{of: make(map[base.RangeID]*tail)}
 	discarded := make(map[base.RangeID]uint64)
@@ -183,7 +187,8 @@ func openTails(cfg segments.Config) (*Tails, error) {
 	return ts, nil
 }
 
-// Tails returns a copy of the current tails, which must not be closed. Reading an entry fails once its segment has been released.
+// Tails returns a copy of the current tails, which must not be closed. Reading an entry fails once its segment has been
+// released.
 func (s *Store) Tails(ctx context.Context) (*Tails, error) {
 	all := &Tails{log: s.log, of: make(map[base.RangeID]*tail)}
 	for _, w := range s.workers {
@@ -205,7 +210,8 @@ func (s *Store) Tails(ctx context.Context) (*Tails, error) {
 	return all, nil
 }
 
-// appendRecord encodes consecutive entries: the range and the first index, then the term, type and data of each. All numbers are varints.
+// appendRecord encodes consecutive entries: the range and the first index, then the term, type and data of each. All
+// numbers are varints.
 func appendRecord(b []byte, id base.RangeID, entries []*raftpb.Entry) []byte {
 	b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(id)), entries[0].GetIndex())
 	for _, e := range entries {

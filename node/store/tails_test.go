@@ -70,7 +70,11 @@ func (x *logWorld) append(id base.RangeID, overwrite bool) {
 	}
 	for i := range uint64(1 + x.rand.Int63n(3)) {
 		m.terms[first+i] = x.term
-		a.Entries = append(a.Entries, &raftpb.Entry{Index: new(first + i), Term: new(x.term), Data: fmt.Append(nil, id, first+i, x.term)})
+		a.Entries = append(a.Entries, &raftpb.Entry{
+			Index: new(first + i),
+			Term:  new(x.term),
+			Data:  fmt.Append(nil, id, first+i, x.term),
+		})
 	}
 	m.since = append(m.since, maps.Clone(m.terms))
 	must(x.t, x.w.append(1, []raftgroup.Append{a}))
@@ -79,7 +83,9 @@ func (x *logWorld) append(id base.RangeID, overwrite bool) {
 func (x *logWorld) truncate(id base.RangeID) {
 	m := &x.logs[id]
 	if to := m.truncated + uint64(x.rand.Int63n(int64(m.synced-m.truncated+1))); to > m.truncated {
-		must(x.t, x.w.append(1, []raftgroup.Append{{Range: id, OldFirst: m.truncated + 1, Truncate: &raftgroup.TruncatedState{Index: to, Term: m.terms[to]}}}))
+		must(x.t, x.w.append(1, []raftgroup.Append{
+			{Range: id, OldFirst: m.truncated + 1, Truncate: &raftgroup.TruncatedState{Index: to, Term: m.terms[to]}},
+		}))
 		m.truncated = to
 		maps.DeleteFunc(m.terms, func(index, _ uint64) bool { return index <= to })
 	}
@@ -91,7 +97,12 @@ func (x *logWorld) replace(id base.RangeID) {
 	b := x.eng.NewBatch()
 	must(x.t, writeReplica(b, id, 1, apply.InitialIndex, apply.InitialTerm))
 	must(x.t, commitSync(b))
-	x.logs[id] = modelLog{truncated: apply.InitialIndex, synced: apply.InitialIndex, terms: map[uint64]uint64{}, since: []map[uint64]uint64{{}}}
+	x.logs[id] = modelLog{
+		truncated: apply.InitialIndex,
+		synced:    apply.InitialIndex,
+		terms:     map[uint64]uint64{},
+		since:     []map[uint64]uint64{{}},
+	}
 }
 
 func (x *logWorld) sync() {
@@ -115,7 +126,8 @@ func (x *logWorld) stored(id base.RangeID) (m modelLog) {
 	must(x.t, err)
 	m = modelLog{truncated: l.Truncated.Index, synced: l.LastIndex, terms: map[uint64]uint64{}}
 	for _, e := range entries {
-		if m.terms[e.GetIndex()] = e.GetTerm(); string(e.Data) != fmt.Sprint(id, e.GetIndex(), e.GetTerm()) || e.GetTerm() > l.HardState.GetTerm() {
+		if m.terms[e.GetIndex()] = e.GetTerm(); string(e.Data) != fmt.Sprint(id, e.GetIndex(), e.GetTerm()) ||
+			e.GetTerm() > l.HardState.GetTerm() {
 			x.t.Fatalf("%s: got the entry %v with the HardState %v", id, e, l.HardState)
 		}
 	}
@@ -142,13 +154,15 @@ func (x *logWorld) crash() {
 			return true
 		}
 		if got.last() < want.synced || !slices.ContainsFunc(want.since, isPrefixOf) {
-			x.t.Fatalf("log %d after a crash: got %v, want a prefix of one of %v, at least up to %d", i, got.terms, want.since, want.synced)
+			x.t.Fatalf("log %d after a crash: got %v, want a prefix of one of %v, at least up to %d",
+				i, got.terms, want.since, want.synced)
 		}
 		x.logs[i] = got
 	}
 }
 
-// The engine and the segments lose their unsynced writes independently, and the logs move from the one to the other and back.
+// The engine and the segments lose their unsynced writes independently, and the logs move from the one to the other and
+// back.
 func TestLogsSurviveCrashes(t *testing.T) {
 	for seed := range uint64(150) {
 		x := &logWorld{t: t, rand: base.NewRand(seed), eng: engine.NewMem(), term: apply.InitialTerm, segmentBytes: 80}
@@ -189,7 +203,8 @@ func (x *logWorld) step() {
 	}
 }
 
-// A split is applied without a sync. If the replica knew the leader's term before, its first entries come without a HardState.
+// A split is applied without a sync. If the replica knew the leader's term before, its first entries come without a
+// HardState.
 func TestFirstEntriesWaitForTheSplit(t *testing.T) {
 	x := &logWorld{t: t, rand: base.NewRand(1), eng: engine.NewMem(), term: apply.InitialTerm, segmentBytes: 4096}
 	x.start()
@@ -216,7 +231,11 @@ func TestLoadCommitsAllButTheLastConfChange(t *testing.T) {
 	must(t, WriteReplica(b, simDescriptor(7), 1))
 	ap := &raftgroup.Append{Range: 7}
 	for i, kind := range []raftpb.EntryType{normal, change, normal, change, normal} {
-		ap.Entries = append(ap.Entries, &raftpb.Entry{Index: new(uint64(apply.InitialIndex + 1 + i)), Term: new(uint64(apply.InitialTerm)), Type: kind.Enum()})
+		ap.Entries = append(ap.Entries, &raftpb.Entry{
+			Index: new(uint64(apply.InitialIndex + 1 + i)),
+			Term:  new(uint64(apply.InitialTerm)),
+			Type:  kind.Enum(),
+		})
 	}
 	must(t, (&appender{}).writeEntries(b, ap.Range, ap.Entries))
 	must(t, commitSync(b))
@@ -226,14 +245,18 @@ func TestLoadCommitsAllButTheLastConfChange(t *testing.T) {
 }
 
 func FuzzDecodeRecord(f *testing.F) {
-	f.Add(appendRecord(nil, 7, []*raftpb.Entry{{Index: new(uint64(11)), Term: new(uint64(5)), Data: []byte("a")}, {Type: raftpb.EntryConfChangeV2.Enum()}}))
+	f.Add(appendRecord(nil, 7, []*raftpb.Entry{
+		{Index: new(uint64(11)), Term: new(uint64(5)), Data: []byte("a")},
+		{Type: raftpb.EntryConfChangeV2.Enum()},
+	}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		id, entries, err := DecodeRecord(raw)
 		if err != nil {
 			return
 		}
 		id2, again, err := DecodeRecord(appendRecord(nil, id, entries))
-		if err != nil || id2 != id || !slices.EqualFunc(entries, again, func(a, b *raftpb.Entry) bool { return proto.Equal(a, b) }) {
+		if err != nil || id2 != id ||
+			!slices.EqualFunc(entries, again, func(a, b *raftpb.Entry) bool { return proto.Equal(a, b) }) {
 			t.Fatalf("%s %v: got %s %v, error %v after encoding it again", id, entries, id2, again, err)
 		}
 	})

@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// unfinishedTxns knows the age of the intents and records (RFC 18) in all local replicas. Followers take part, so that a new leader need not wait again.
+// unfinishedTxns knows the age of the intents and records (RFC 18) in all local replicas. Followers take part, so that
+// a new leader need not wait again.
 type unfinishedTxns struct {
 	appeared chan struct{} // capacity 1
 	n        atomic.Int64  // number of ranges; an apply reads only this counter while there are none
@@ -28,11 +29,12 @@ type unfinishedTxn struct {
 	recovering bool
 }
 
-// TxnsAppeared returns a channel that receives a value when the store has unfinished transactions again, after it had none.
+// TxnsAppeared returns a channel that receives a value when the store has unfinished transactions again, after it had
+// none.
 func (s *Store) TxnsAppeared() <-chan struct{} { return s.txns.appeared }
 
-// RecoverTxns calls start for each intent and record that is overdue in a range led here, unless an earlier recovery of it has not called done yet. It
-// reports whether the store has any unfinished transactions, overdue or not.
+// RecoverTxns calls start for each intent and record that is overdue in a range led here, unless an earlier recovery of
+// it has not called done yet. It reports whether the store has any unfinished transactions, overdue or not.
 func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	t := &s.txns
 	var overdue []*unfinishedTxn

@@ -10,11 +10,12 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Done receives the outcome of a proposal or read. It is called exactly once, on any goroutine, possibly before the request's method returns.
-// It must not block or call the store.
+// Done receives the outcome of a proposal or read. It is called exactly once, on any goroutine, possibly before the
+// request's method returns. It must not block or call the store.
 type Done func(proto.Message, error)
 
-// waiters holds the callbacks of pending proposals and reads. A callback is removed before it is called, so each is called once.
+// waiters holds the callbacks of pending proposals and reads. A callback is removed before it is called, so each is
+// called once.
 type waiters struct {
 	mu      sync.Mutex
 	waiting map[uint64]waiter

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// Field numbers of rangepb.RaftFrame and RaftMessage. Frames are encoded field by field into one buffer, so that the data of an entry is
-// copied only once. TestFrameEncodingMatchesProtobuf compares the numbers with range.proto.
+// Field numbers of rangepb.RaftFrame and RaftMessage. Frames are encoded field by field into one buffer, so that the
+// data of an entry is copied only once. TestFrameEncodingMatchesProtobuf compares the numbers with range.proto.
 const (
 	fieldMessages    = 1
 	fieldRange       = 1
@@ -78,7 +78,8 @@ func fortification(f *raftgroup.FortifyMessage) *rangepb.Fortification {
 
 func decodeFortification(f *rangepb.Fortification) (*raftgroup.FortifyMessage, error) {
 	kind := raftgroup.FortifyKind(f.Kind)
-	if int32(kind) != int32(f.Kind) || kind < raftgroup.FortifyRequest || kind > raftgroup.FortifyReleaseAck || f.Term == 0 {
+	if int32(kind) != int32(f.Kind) || kind < raftgroup.FortifyRequest ||
+		kind > raftgroup.FortifyReleaseAck || f.Term == 0 {
 		return nil, fmt.Errorf("invalid fortification: kind %d, term %d", f.Kind, f.Term)
 	}
 	return &raftgroup.FortifyMessage{
@@ -126,17 +127,21 @@ func decodeRaftFrame(frame []byte, from, to base.NodeID) ([]raftgroup.Message, e
 	return out, nil
 }
 
-// checkRaftMessage rejects messages that no correct peer sends: local message types, message and envelope with different replicas, or
-// entries that do not form a log. Raft panics on some of them.
+// checkRaftMessage rejects messages that no correct peer sends: local message types, message and envelope with
+// different replicas, or entries that do not form a log. Raft panics on some of them.
 func checkRaftMessage(m *raftgroup.Message) error {
 	switch m.Raft.GetType() {
 	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp, raftpb.MsgPreVote, raftpb.MsgPreVoteResp,
-		raftpb.MsgSnap, raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgReadIndex, raftpb.MsgReadIndexResp, raftpb.MsgTimeoutNow:
+		raftpb.MsgSnap, raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgReadIndex,
+		raftpb.MsgReadIndexResp, raftpb.MsgTimeoutNow:
 	default:
 		return fmt.Errorf("%s: a %s message cannot come from another node (%s)", m.Range, m.Raft.GetType(), m.FromNode)
 	}
-	if m.Raft.GetFrom() != uint64(m.FromReplica) || m.Raft.GetTo() != uint64(m.ToReplica) || m.FromReplica == m.ToReplica {
-		return fmt.Errorf("%s: message from %s: sender and receiver in the frame do not match those in the Raft message", m.Range, m.FromNode)
+	if m.Raft.GetFrom() != uint64(m.FromReplica) || m.Raft.GetTo() != uint64(m.ToReplica) ||
+		m.FromReplica == m.ToReplica {
+		return fmt.Errorf(
+			"%s: message from %s: sender and receiver in the frame do not match those in the Raft message",
+			m.Range, m.FromNode)
 	}
 	switch reads := m.Raft.GetType() == raftpb.MsgReadIndex; {
 	case m.Raft.GetTerm() == 0 && !reads: // Raft would treat it as a local message

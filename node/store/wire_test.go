@@ -21,16 +21,32 @@ func wireMessages() []raftgroup.Message {
 	}
 	return []raftgroup.Message{
 		{Range: 7, FromReplica: 1, ToReplica: 2, Raft: &raftpb.Message{
-			Type: raftpb.MsgApp.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: new(uint64(7)), Index: new(uint64(4)),
-			LogTerm: new(uint64(6)), Commit: new(uint64(3)), Entries: []*raftpb.Entry{entry(5, "five"), entry(6, "")},
+			Type:    raftpb.MsgApp.Enum(),
+			From:    new(uint64(1)),
+			To:      new(uint64(2)),
+			Term:    new(uint64(7)),
+			Index:   new(uint64(4)),
+			LogTerm: new(uint64(6)),
+			Commit:  new(uint64(3)),
+			Entries: []*raftpb.Entry{entry(5, "five"), entry(6, "")},
 		}},
 		{Range: 1 << 40, FromReplica: 300, ToReplica: 1, StaleReplica: 4000},
 		{Range: 9, FromReplica: 1, ToReplica: 2, Fortify: &raftgroup.FortifyMessage{
 			Kind: raftgroup.FortifyGrant, Term: 7, Incarnation: 3, Token: support.Token{Incarnation: 4, Epoch: 300},
 		}},
-		{Range: 9, FromReplica: 1, ToReplica: 2, StaleReplica: 5, Fortify: &raftgroup.FortifyMessage{Kind: raftgroup.FortifyRelease, Term: 7}},
+		{
+			Range:        9,
+			FromReplica:  1,
+			ToReplica:    2,
+			StaleReplica: 5,
+			Fortify:      &raftgroup.FortifyMessage{Kind: raftgroup.FortifyRelease, Term: 7},
+		},
 		{Range: 8, FromReplica: 9, ToReplica: 2, Raft: &raftpb.Message{
-			Type: raftpb.MsgHeartbeatResp.Enum(), From: new(uint64(9)), To: new(uint64(2)), Term: new(uint64(1)), Context: []byte{0, 1, 2},
+			Type:    raftpb.MsgHeartbeatResp.Enum(),
+			From:    new(uint64(9)),
+			To:      new(uint64(2)),
+			Term:    new(uint64(1)),
+			Context: []byte{0, 1, 2},
 		}},
 	}
 }
@@ -70,7 +86,8 @@ func TestFrameEncodingMatchesProtobuf(t *testing.T) {
 		w := ms[i]
 		w.FromNode, w.ToNode = 3, 4
 		if got[i].Range != w.Range || got[i].FromReplica != w.FromReplica || got[i].ToReplica != w.ToReplica ||
-			got[i].FromNode != 3 || got[i].ToNode != 4 || got[i].StaleReplica != w.StaleReplica || !proto.Equal(got[i].Raft, w.Raft) ||
+			got[i].FromNode != 3 || got[i].ToNode != 4 || got[i].StaleReplica != w.StaleReplica ||
+			!proto.Equal(got[i].Raft, w.Raft) ||
 			(got[i].Fortify == nil) != (w.Fortify == nil) || w.Fortify != nil && *got[i].Fortify != *w.Fortify {
 			t.Errorf("message %d: got %+v, want %+v", i, got[i], w)
 		}
@@ -133,7 +150,9 @@ func FuzzRaftFrame(f *testing.F) {
 		}
 		var again []byte
 		for i := range ms {
-			if ms[i].Range == 0 || ms[i].ToReplica == 0 || ms[i].Raft == nil && ms[i].StaleReplica == 0 && ms[i].Fortify == nil || ms[i].Raft != nil && ms[i].Fortify != nil {
+			if ms[i].Range == 0 || ms[i].ToReplica == 0 ||
+				ms[i].Raft == nil && ms[i].StaleReplica == 0 && ms[i].Fortify == nil ||
+				ms[i].Raft != nil && ms[i].Fortify != nil {
 				t.Fatalf("got invalid message %+v", ms[i])
 			}
 			if again, err = appendRaftMessage(again, &ms[i]); err != nil {
@@ -161,7 +180,10 @@ func (f *frameSizes) Send(_ base.NodeID, _ transport.Class, frame []byte) error 
 func TestLargeEntryStartsAFrame(t *testing.T) {
 	var ms []raftgroup.Message
 	for _, mib := range []int{1, 1, 1, 7, 1} {
-		ms = append(ms, raftgroup.Message{ToNode: 2, Raft: &raftpb.Message{Entries: []*raftpb.Entry{{Data: make([]byte, mib<<20)}}}})
+		ms = append(ms, raftgroup.Message{
+			ToNode: 2,
+			Raft:   &raftpb.Message{Entries: []*raftpb.Entry{{Data: make([]byte, mib<<20)}}},
+		})
 	}
 	sent := &frameSizes{}
 	new(frameBuilder).send(&Store{transport: sent}, ms)

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// Witness records the latest start of every node that connects to this one, and recognizes older copies of their stores. It is safe for concurrent
-// use.
+// Witness records the latest start of every node that connects to this one, and recognizes older copies of their
+// stores. It is safe for concurrent use.
 type Witness struct {
 	eng engine.Engine
 
@@ -61,8 +61,8 @@ func (w *Witness) Newest(id base.NodeID) *metapb.Start {
 	return w.seen[id]
 }
 
-// Admit durably records the latest start of a node's store. It returns *lineage.Missing if an earlier start of the node happened on another copy of
-// the store.
+// Admit durably records the latest start of a node's store. It returns *lineage.Missing if an earlier start of the node
+// happened on another copy of the store.
 func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 	start := lineage.Newest(l)
 	if proto.Equal(w.Newest(id), start) {
@@ -87,12 +87,15 @@ func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 	return nil
 }
 
-// DeclareLost records in the store of a stopped node that other nodes are lost permanently. This node then never admits their stores: if one returns,
-// it is rejected when it connects, before it can vote.
+// DeclareLost records in the store of a stopped node that other nodes are lost permanently. This node then never admits
+// their stores: if one returns, it is rejected when it connects, before it can vote.
 func DeclareLost(eng engine.Engine, nodes []uint64) error {
 	b := eng.NewBatch()
 	for _, id := range nodes {
-		if err := setProto(b, keys.StoreSeen(base.NodeID(id)), &metapb.Start{Count: math.MaxUint64, DeclaredLost: true}); err != nil {
+		if err := setProto(b, keys.StoreSeen(base.NodeID(id)), &metapb.Start{
+			Count:        math.MaxUint64,
+			DeclaredLost: true,
+		}); err != nil {
 			return err
 		}
 	}

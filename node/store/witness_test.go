@@ -9,7 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// openLineage starts a node on its store. It returns the number of the start, and a function that asks a witness to admit it.
+// openLineage starts a node on its store. It returns the number of the start, and a function that asks a witness to
+// admit it.
 func openLineage(t *testing.T, eng engine.Engine) (incarnation uint64, check func(w *Witness) error) {
 	t.Helper()
 	_, l, err := OpenIdentity(eng)

@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// worker runs one loop. Each pass takes the queued events, steps the loop once, and carries out the effects. It never waits for a
-// sync, except to install a snapshot, or to discard entries that are still being written.
+// worker runs one loop. Each pass takes the queued events, steps the loop once, and carries out the effects. It never
+// waits for a sync, except to install a snapshot, or to discard entries that are still being written.
 type worker struct {
 	s    *Store
 	loop *raftgroup.Loop
@@ -20,7 +20,8 @@ type worker struct {
 
 	tails  *Tails
 	expiry expiry
-	// engineSync waits until the last batch that needed a sync is durable. It may be called any number of times, from any goroutine.
+	// engineSync waits until the last batch that needed a sync is durable. It may be called any number of times, from
+	// any goroutine.
 	engineSync func() error
 
 	appender appender
@@ -62,8 +63,8 @@ func (w *worker) run() {
 	}
 }
 
-// pass steps the loop with the queued events and carries out the effects. inspect, if set, sees the effects first. pass returns the time
-// of the next pass if no event arrives earlier.
+// pass steps the loop with the queued events and carries out the effects. inspect, if set, sees the effects first. pass
+// returns the time of the next pass if no event arrives earlier.
 func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.box.take()
 	eff, err := w.loop.Step(w.s.Now(), ev)
@@ -87,8 +88,8 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 	return eff.Wake, w.expireSegment()
 }
 
-// carryOut carries out the effects of a step. Readers must see ended leases first. Messages are sent before the local write, because a
-// follower's sync takes longer.
+// carryOut carries out the effects of a step. Readers must see ended leases first. Messages are sent before the local
+// write, because a follower's sync takes longer.
 func (w *worker) carryOut(eff *raftgroup.Effects) error {
 	for _, c := range eff.Commits {
 		if r := w.s.replica(c.Range); r != nil {
@@ -135,8 +136,8 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 	return nil
 }
 
-// append writes the appends of a pass: Raft state to the engine, and entries to the log. The syncer waits until both are durable. A snapshot
-// is installed between the appends before and after it.
+// append writes the appends of a pass: Raft state to the engine, and entries to the log. The syncer waits until both
+// are durable. A snapshot is installed between the appends before and after it.
 func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 	from := 0
 	var waits []func() error
@@ -180,7 +181,8 @@ func inSequence(fs []func() error) func() error {
 	}
 }
 
-// retire drops the queued Applied events of a replica that is being destroyed. Their indexes would be wrong for a new replica of the range.
+// retire drops the queued Applied events of a replica that is being destroyed. Their indexes would be wrong for a new
+// replica of the range.
 func (w *worker) retire(id base.RangeID) {
 	w.box.put(func(ev *raftgroup.Events) {
 		ev.Applied = slices.DeleteFunc(ev.Applied, func(a raftgroup.Applied) bool { return a.Range == id })
@@ -194,7 +196,8 @@ func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error 
 		defer w.s.lifecycleMu.Unlock()
 		for i := range appends {
 			if appends[i].Destroy != 0 {
-				w.s.forget(appends[i].Range) // under the lock, or a split could publish the replica again before its data is deleted
+				// under the lock, or a split could publish the replica again before its data is deleted
+				w.s.forget(appends[i].Range)
 			}
 		}
 	}
@@ -247,7 +250,8 @@ func (f *frameBuilder) send(s *Store, ms []raftgroup.Message) {
 			s.fatal(err)
 			return
 		}
-		if earlier > 0 && len(frame) > base.MaxFrameBytes/2 { // a frame is a sequence of messages, so it can be cut between any two
+		// A frame is a sequence of messages, so it can be cut between any two.
+		if earlier > 0 && len(frame) > base.MaxFrameBytes/2 {
 			s.sendFrame(m.ToNode, frame[:earlier:earlier])
 			frame = frame[earlier:]
 		}

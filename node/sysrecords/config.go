@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Prefixes of configuration records: config/<name>, and config-version/<name>/<version>. The version is encoded in eight bytes.
+// Prefixes of configuration records: config/<name>, and config-version/<name>/<version>. The version is encoded in
+// eight bytes.
 const (
 	documentPrefix = "config/"
 	versionPrefix  = "config-version/"
@@ -44,7 +45,11 @@ func DocumentVersion(ctx context.Context, r Reader, name string, version uint64)
 		return nil, err
 	}
 	if kv.ModRevision == 0 {
-		return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("%s has no version v%d", name, version), Instead: "list its versions with cairn config history " + name}
+		return nil, &base.Refused{
+			For:     base.RefusedUnknown,
+			Reason:  fmt.Sprintf("%s has no version v%d", name, version),
+			Instead: "list its versions with cairn config history " + name,
+		}
 	}
 	return v, Decode(kv, v)
 }
@@ -59,14 +64,15 @@ func DocumentVersions(ctx context.Context, r Reader, name string) (versions []ui
 	return versions, err
 }
 
-// DeletedDocumentCounter returns the key of the last version of a deleted document. A new one with its name continues from there, because nodes tell versions
-// apart by their numbers.
+// DeletedDocumentCounter returns the key of the last version of a deleted document. A new one with its name continues
+// from there, because nodes tell versions apart by their numbers.
 func DeletedDocumentCounter(name string) []byte { return []byte("counter/config/" + name) }
 
 // ClusterVersionKey returns the key of the finalized version, which base.ClusterVersion decodes.
 func ClusterVersionKey() []byte { return []byte("cluster/version") }
 
-// RequireVersion returns a *base.Refused unless the cluster has reached a version gate. The version never decreases, so the result stays valid.
+// RequireVersion returns a *base.Refused unless the cluster has reached a version gate. The version never decreases, so
+// the result stays valid.
 func RequireVersion(ctx context.Context, r Reader, gate base.Version) error {
 	version, err := ClusterVersion(ctx, r)
 	if err != nil {

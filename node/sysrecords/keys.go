@@ -12,15 +12,16 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Prefixes of records that several packages read: op/<id>, policy/<keyspace id>, and alarm/<node id><type>. Ids are encoded in eight bytes, so that keys
-// sort by id; the type of an alarm takes four.
+// Prefixes of records that several packages read: op/<id>, policy/<keyspace id>, and alarm/<node id><type>. Ids are
+// encoded in eight bytes, so that keys sort by id; the type of an alarm takes four.
 const (
 	operationPrefix = "op/"
 	policyPrefix    = "policy/"
 	alarmPrefix     = "alarm/"
 )
 
-// SecretPrefix starts the keys of records that hold secrets. It sorts after all other keys, and clients' reads of `sys` end before it.
+// SecretPrefix starts the keys of records that hold secrets. It sorts after all other keys, and clients' reads of `sys`
+// end before it.
 const SecretPrefix = "~"
 
 // OperationSpan returns the span of all operations. The values are metapb.Operation.
@@ -36,7 +37,8 @@ func OperationKey(id uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte(operationPrefix), id)
 }
 
-// OperationCounter returns the key of the highest allocated operation id. Every transaction that starts an operation writes it, so that concurrent ones conflict.
+// OperationCounter returns the key of the highest allocated operation id. Every transaction that starts an operation
+// writes it, so that concurrent ones conflict.
 func OperationCounter() []byte { return []byte("counter/op") }
 
 // Policies returns all stored policies, sorted by keyspace.

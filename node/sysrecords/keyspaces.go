@@ -51,11 +51,14 @@ var validName = regexp.MustCompile(`^[a-z][a-z0-9_-]{0,62}$`)
 // CheckKeyspaceName returns an error if name is invalid for a new keyspace.
 func CheckKeyspaceName(name string) error {
 	if !validName.MatchString(name) {
-		return status.Errorf(codes.InvalidArgument, "invalid keyspace name %q: use a lower-case letter, followed by at most 62 lower-case letters, digits, - or _", name)
+		return status.Errorf(codes.InvalidArgument,
+			"invalid keyspace name %q: use a lower-case letter, followed by at most 62 lower-case letters, digits, - or _",
+			name)
 	}
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
 		if ks.String() == name {
-			return status.Errorf(codes.FailedPrecondition, "keyspace %s is built in: it cannot be created or dropped", name)
+			return status.Errorf(codes.FailedPrecondition, "keyspace %s is built in: it cannot be created or dropped",
+				name)
 		}
 	}
 	return nil
@@ -104,8 +107,8 @@ func KeyspaceDropped(ctx context.Context, r Reader, ks base.KeyspaceID) (bool, e
 	return true, nil
 }
 
-// KeyspaceRecords returns the initial contents of `sys` for a cluster that starts with recs, each with a single range; range ids count from base.FirstFreeID. No
-// keyspace id up to last is used again.
+// KeyspaceRecords returns the initial contents of `sys` for a cluster that starts with recs, each with a single range;
+// range ids count from base.FirstFreeID. No keyspace id up to last is used again.
 func KeyspaceRecords(recs []*metapb.KeyspaceRecord, last uint64) (out []*mvccpb.KeyValue, err error) {
 	for _, r := range recs {
 		raw, err := proto.Marshal(r)

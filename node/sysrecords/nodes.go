@@ -31,7 +31,11 @@ func Nodes(ctx context.Context, r Reader) ([]*metapb.NodeRecord, error) {
 // read, which may be lower if a replica that lags has served it.
 func NodesChangedAfter(ctx context.Context, r Reader, revision int64) ([]*metapb.NodeRecord, int64, error) {
 	start, end := NodeSpan()
-	resp, err := r.Range(ctx, base.KeyspaceSys, &pb.RangeRequest{Key: start, RangeEnd: end, MinModRevision: revision + 1})
+	resp, err := r.Range(ctx, base.KeyspaceSys, &pb.RangeRequest{
+		Key:            start,
+		RangeEnd:       end,
+		MinModRevision: revision + 1,
+	})
 	if err != nil {
 		return nil, 0, err
 	}

@@ -21,7 +21,8 @@ func RealmKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(realmPrefix), uint64(ks))
 }
 
-// RealmsChanged returns the key that every change of a realm writes, so that one small read finds out about all. It has no value.
+// RealmsChanged returns the key that every change of a realm writes, so that one small read finds out about all. It has
+// no value.
 func RealmsChanged() []byte { return []byte(SecretPrefix + "realms-changed") }
 
 // Realms returns all realms, sorted by keyspace, and the revision at which they were read.

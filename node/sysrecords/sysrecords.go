@@ -1,5 +1,6 @@
-// Package sysrecords reads and changes records in `sys` by compare-and-set: one transaction changes several records if none of them has changed since it was
-// read. `sys` is always a single range, so each such change is atomic. This package is the only place that knows the keys of records.
+// Package sysrecords reads and changes records in `sys` by compare-and-set: one transaction changes several records if
+// none of them has changed since it was read. `sys` is always a single range, so each such change is atomic. This
+// package is the only place that knows the keys of records.
 package sysrecords
 
 import (
@@ -116,21 +117,30 @@ type Txn struct {
 	err error
 }
 
-// At makes the transaction conditional: the record must have been written last at revision, or not exist for revision 0.
+// At makes the transaction conditional: the record must have been written last at revision, or not exist for revision
+// 0.
 func (t *Txn) At(key []byte, revision int64) {
 	t.txn.Compare = append(t.txn.Compare, &pb.Compare{Key: key, Target: pb.Compare_MOD, Result: pb.Compare_EQUAL,
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}})
 }
 
-// NoneAfter makes the transaction conditional: no record in [start, end) may have been written after revision. A nil end selects the record at start.
+// NoneAfter makes the transaction conditional: no record in [start, end) may have been written after revision. A nil
+// end selects the record at start.
 func (t *Txn) NoneAfter(revision int64, start, end []byte) {
-	t.txn.Compare = append(t.txn.Compare, &pb.Compare{Key: start, RangeEnd: end, Target: pb.Compare_MOD, Result: pb.Compare_LESS,
-		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision + 1}})
+	t.txn.Compare = append(t.txn.Compare, &pb.Compare{
+		Key:         start,
+		RangeEnd:    end,
+		Target:      pb.Compare_MOD,
+		Result:      pb.Compare_LESS,
+		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision + 1},
+	})
 }
 
 // Put writes a value.
 func (t *Txn) Put(key, value []byte) {
-	t.txn.Success = append(t.txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}}})
+	t.txn.Success = append(t.txn.Success, &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}},
+	})
 }
 
 // PutMessage writes a protobuf message.
@@ -144,7 +154,9 @@ func (t *Txn) PutMessage(key []byte, m proto.Message) {
 
 // Delete deletes a record.
 func (t *Txn) Delete(key []byte) {
-	t.txn.Success = append(t.txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}})
+	t.txn.Success = append(t.txn.Success, &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}},
+	})
 }
 
 // Commit executes the transaction. It returns false and changes nothing if a condition of At is not met.
@@ -177,7 +189,10 @@ func Counter(kv *mvccpb.KeyValue, first uint64) (uint64, error) {
 		return first - 1, nil
 	}
 	if len(kv.Value) != 8 {
-		return 0, &base.Corruption{Where: fmt.Sprintf("counter %q", kv.Key), Cause: fmt.Errorf("invalid length of %d bytes", len(kv.Value))}
+		return 0, &base.Corruption{
+			Where: fmt.Sprintf("counter %q", kv.Key),
+			Cause: fmt.Errorf("invalid length of %d bytes", len(kv.Value)),
+		}
 	}
 	return binary.BigEndian.Uint64(kv.Value), nil
 }
@@ -187,7 +202,8 @@ func (t *Txn) PutCounter(key []byte, last uint64) {
 	t.Put(key, binary.BigEndian.AppendUint64(nil, last))
 }
 
-// AllocateIDs allocates n consecutive ids of a counter, which starts at first, and returns the lowest. Ids may be skipped.
+// AllocateIDs allocates n consecutive ids of a counter, which starts at first, and returns the lowest. Ids may be
+// skipped.
 func AllocateIDs(ctx context.Context, c KV, key []byte, first, n uint64) (uint64, error) {
 	for {
 		kv, err := Get(ctx, c, key)

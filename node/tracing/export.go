@@ -30,7 +30,8 @@ const (
 	tracesPath   = "/v1/traces"
 )
 
-// Options selects the collector. The SDK reads all else from the standard OTEL_* variables: headers, certificates, sampler, batches and resource.
+// Options selects the collector. The SDK reads all else from the standard OTEL_* variables: headers, certificates,
+// sampler, batches and resource.
 type Options struct {
 	// Endpoint is the URL of the collector. Without a path, it gets the standard one. Empty: tracing is off.
 	Endpoint string
@@ -38,15 +39,20 @@ type Options struct {
 	Protocol string
 }
 
-// FromEnvironment returns the options that the standard variables select. An endpoint that is not empty replaces theirs.
+// FromEnvironment returns the options that the standard variables select. An endpoint that is not empty replaces
+// theirs.
 func FromEnvironment(getenv func(string) string, endpoint string) Options {
-	if endpoint == "" && !strings.EqualFold(getenv("OTEL_SDK_DISABLED"), "true") && getenv("OTEL_TRACES_EXPORTER") != "none" {
+	if endpoint == "" && !strings.EqualFold(getenv("OTEL_SDK_DISABLED"), "true") &&
+		getenv("OTEL_TRACES_EXPORTER") != "none" {
 		if endpoint = getenv("OTEL_EXPORTER_OTLP_ENDPOINT"); endpoint != "" {
 			endpoint = strings.TrimSuffix(endpoint, "/") + tracesPath
 		}
 		endpoint = cmp.Or(getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"), endpoint)
 	}
-	return Options{endpoint, cmp.Or(getenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL"), getenv("OTEL_EXPORTER_OTLP_PROTOCOL"))}
+	return Options{
+		endpoint,
+		cmp.Or(getenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL"), getenv("OTEL_EXPORTER_OTLP_PROTOCOL")),
+	}
 }
 
 // Validate returns all problems, joined.
@@ -56,16 +62,20 @@ func (o Options) Validate() error {
 	}
 	var errs []error
 	if u, err := url.Parse(o.Endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
-		errs = append(errs, fmt.Errorf("invalid OTLP endpoint %q: set --otlp-endpoint or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318", o.Endpoint))
+		errs = append(errs,
+			fmt.Errorf(
+				"invalid OTLP endpoint %q: set --otlp-endpoint or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318",
+				o.Endpoint))
 	}
 	if o.Protocol != "" && o.Protocol != protocolHTTP && o.Protocol != protocolGRPC {
-		errs = append(errs, fmt.Errorf("unsupported OTLP protocol %q: set OTEL_EXPORTER_OTLP_PROTOCOL to %s or %s", o.Protocol, protocolHTTP, protocolGRPC))
+		errs = append(errs, fmt.Errorf("unsupported OTLP protocol %q: set OTEL_EXPORTER_OTLP_PROTOCOL to %s or %s",
+			o.Protocol, protocolHTTP, protocolGRPC))
 	}
 	return errors.Join(errs...)
 }
 
-// New returns a tracer for the node at address, or nil if tracing is off. o must be valid. Spans are exported in the background, and dropped if the
-// collector does not keep up.
+// New returns a tracer for the node at address, or nil if tracing is off. o must be valid. Spans are exported in the
+// background, and dropped if the collector does not keep up.
 func New(o Options, address, version string, log *slog.Logger) (*Tracer, error) {
 	if o.Endpoint == "" {
 		return nil, nil
@@ -73,7 +83,8 @@ func New(o Options, address, version string, log *slog.Logger) (*Tracer, error) 
 	if u, err := url.Parse(o.Endpoint); err == nil && strings.Trim(u.Path, "/") == "" {
 		o.Endpoint = u.JoinPath(tracesPath).String()
 	}
-	node, err := resource.Merge(resource.NewSchemaless(attribute.String("service.name", "cairn"), attribute.String("service.version", version),
+	node, err := resource.Merge(resource.NewSchemaless(attribute.String("service.name", "cairn"),
+		attribute.String("service.version", version),
 		attribute.String("service.instance.id", address)), resource.Environment())
 	if err != nil {
 		return nil, err
@@ -87,7 +98,10 @@ func New(o Options, address, version string, log *slog.Logger) (*Tracer, error) 
 		return nil, fmt.Errorf("cannot create the OTLP exporter: %w", err)
 	}
 	logged := &loggingExporter{SpanExporter: exporter, log: log}
-	return &Tracer{sdk.NewTracerProvider(sdk.WithBatcher(logged), sdk.WithResource(node), sdk.WithIDGenerator(idGenerator{})), logged}, nil
+	return &Tracer{
+		sdk.NewTracerProvider(sdk.WithBatcher(logged), sdk.WithResource(node), sdk.WithIDGenerator(idGenerator{})),
+		logged,
+	}, nil
 }
 
 // Stop exports the spans that have ended, for at most flushTimeout.
@@ -142,7 +156,8 @@ func (c *closingClient) Stop(ctx context.Context) error {
 	return err
 }
 
-// loggingExporter logs the first of consecutive failures. The SDK would print each to the standard error, outside of the node's log.
+// loggingExporter logs the first of consecutive failures. The SDK would print each to the standard error, outside of
+// the node's log.
 type loggingExporter struct {
 	sdk.SpanExporter
 	log     *slog.Logger

@@ -1,6 +1,7 @@
 // Package tracing records OpenTelemetry spans, and exports them by OTLP. Spans hold no keys, values or error texts.
 //
-// A nil Tracer and the zero Span do nothing, and work that is not traced allocates nothing. All functions are safe for concurrent use.
+// A nil Tracer and the zero Span do nothing, and work that is not traced allocates nothing. All functions are safe for
+// concurrent use.
 package tracing
 
 import (

@@ -63,24 +63,36 @@ func TestFromEnvironment(t *testing.T) {
 	}
 }
 
-// TestNodesShareTheTraceOfAnOperation: the node that ends an operation completes the trace that another one has started.
+// TestNodesShareTheTraceOfAnOperation: the node that ends an operation completes the trace that another one has
+// started.
 func TestNodesShareTheTraceOfAnOperation(t *testing.T) {
 	spans := tracetest.NewInMemoryExporter()
 	var old *metapb.Operation
 	for i, state := range []metapb.OperationState{
-		metapb.OperationState_OPERATION_STATE_RUNNING, metapb.OperationState_OPERATION_STATE_PAUSED, metapb.OperationState_OPERATION_STATE_CANCELLED,
+		metapb.OperationState_OPERATION_STATE_RUNNING,
+		metapb.OperationState_OPERATION_STATE_PAUSED,
+		metapb.OperationState_OPERATION_STATE_CANCELLED,
 	} {
 		node := &Tracer{provider: sdk.NewTracerProvider(sdk.WithSyncer(spans), sdk.WithIDGenerator(idGenerator{}))}
-		op := &metapb.Operation{OpId: 7, Kind: metapb.OperationKind_OPERATION_KIND_DRAIN, State: state, CreatedUnixMicros: 10, ChangedUnixMicros: int64(10 + i)}
+		op := &metapb.Operation{
+			OpId:              7,
+			Kind:              metapb.OperationKind_OPERATION_KIND_DRAIN,
+			State:             state,
+			CreatedUnixMicros: 10,
+			ChangedUnixMicros: int64(10 + i),
+		}
 		node.Operation(t.Context(), old, op)
 		old = op
 	}
 	all := spans.GetSpans()
 	var got []string
 	for _, s := range all {
-		got = append(got, fmt.Sprint(s.Name, " ", s.StartTime.UnixMicro(), s.EndTime.UnixMicro(), s.Parent.Equal(all[len(all)-1].SpanContext)))
+		got = append(got, fmt.Sprint(s.Name, " ", s.StartTime.UnixMicro(),
+			s.EndTime.UnixMicro(), s.Parent.Equal(all[len(all)-1].SpanContext)))
 	}
-	if want := []string{"running 10 11 true", "paused 11 12 true", "operation drain 10 12 false"}; !slices.Equal(got, want) {
+	if want := []string{
+		"running 10 11 true", "paused 11 12 true", "operation drain 10 12 false",
+	}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q: name, start, end, and whether the root is the parent", got, want)
 	}
 }
@@ -91,7 +103,9 @@ type grpcCollector struct {
 	names chan string
 }
 
-func (c *grpcCollector) Export(_ context.Context, req *collector.ExportTraceServiceRequest) (*collector.ExportTraceServiceResponse, error) {
+func (c *grpcCollector) Export(
+	_ context.Context, req *collector.ExportTraceServiceRequest,
+) (*collector.ExportTraceServiceResponse, error) {
 	select {
 	case c.names <- req.ResourceSpans[0].ScopeSpans[0].Spans[0].Name:
 	default: // a retry
@@ -109,7 +123,8 @@ func TestExportByGRPC(t *testing.T) {
 	collector.RegisterTraceServiceServer(server, c)
 	go func() { _ = server.Serve(l) }()
 	defer server.Stop()
-	tracer, err := New(Options{Endpoint: "http://" + l.Addr().String(), Protocol: protocolGRPC}, "db1:7400", "1.0.0", slog.Default())
+	tracer, err := New(Options{Endpoint: "http://" + l.Addr().String(), Protocol: protocolGRPC},
+		"db1:7400", "1.0.0", slog.Default())
 	if err != nil {
 		t.Fatal(err)
 	}

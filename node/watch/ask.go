@@ -42,7 +42,8 @@ func (w *Watches) answer(ctx context.Context, a *watchhub.Request) (out watchhub
 	}
 	if out.Err != nil && ctx.Err() == nil {
 		w.counts.failed.Add(1)
-		w.cfg.Logger.Debug("watch request failed; trying again", "kind", a.Kind, "keyspace", a.Keyspace, "start", string(a.Start), "error", out.Err)
+		w.cfg.Logger.Debug("watch request failed; trying again",
+			"kind", a.Kind, "keyspace", a.Keyspace, "start", string(a.Start), "error", out.Err)
 	}
 	return out
 }
@@ -50,8 +51,16 @@ func (w *Watches) answer(ctx context.Context, a *watchhub.Request) (out watchhub
 // pull reads a page of changes, or waits for some.
 func (w *Watches) pull(ctx context.Context, a *watchhub.Request) (*watchhub.Page, error) {
 	req := &rangepb.ChangesRequest{
-		KeyspaceId: uint64(a.Keyspace), Start: a.Start, End: a.End, From: int64(a.From), PrevKv: a.Prev, Known: int64(a.Known),
-		Mark: int64(a.Mark), Cut: a.Cut, FromSub: a.Rest.Sub, FromKey: []byte(a.Rest.Key),
+		KeyspaceId: uint64(a.Keyspace),
+		Start:      a.Start,
+		End:        a.End,
+		From:       int64(a.From),
+		PrevKv:     a.Prev,
+		Known:      int64(a.Known),
+		Mark:       int64(a.Mark),
+		Cut:        a.Cut,
+		FromSub:    a.Rest.Sub,
+		FromKey:    []byte(a.Rest.Key),
 	}
 	if a.Wait {
 		req.WaitMicros = uint64(watchhub.WatchPollTime.Microseconds())

@@ -4,8 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// watchMailboxBytes limits the events queued for the hub: some seconds of writes at full load. The rest is read from the engine. watchMailboxAsks
-	// limits the queued client requests: some milliseconds of work. Further ones wait.
+	// watchMailboxBytes limits the events queued for the hub: some seconds of writes at full load. The rest is read
+	// from the engine. watchMailboxAsks limits the queued client requests: some milliseconds of work. Further ones
+	// wait.
 	watchMailboxBytes = 32 << 20
 	watchMailboxAsks  = 4096
 	// WatchSentBytes is the amount of sent data after which a stream notifies the hub. Each notification is a message.
@@ -14,10 +15,11 @@ const (
 	// the server lets stalled connections delay a stream. watchStallCheck is how often that is checked meanwhile.
 	watchStall      = 5 * time.Second
 	watchStallCheck = time.Second
-	// watchSendCost is the approximate cost of a response on its own stream, measured with a hundred connections. The hub delays its next step by the
-	// cost of sending the events of a step individually. watchPauseMost limits the delay, and thereby the latency that it adds on a busy node. There
-	// is no delay below watchPauseLeast, because timers are often a millisecond late. Each stream counts with at most watchPauseEvents events: a
-	// stream with more is catching up, which must not delay others.
+	// watchSendCost is the approximate cost of a response on its own stream, measured with a hundred connections. The
+	// hub delays its next step by the cost of sending the events of a step individually. watchPauseMost limits the
+	// delay, and thereby the latency that it adds on a busy node. There is no delay below watchPauseLeast, because
+	// timers are often a millisecond late. Each stream counts with at most watchPauseEvents events: a stream with more
+	// is catching up, which must not delay others.
 	watchSendCost    = 12 * time.Microsecond
 	watchPauseLeast  = 500 * time.Microsecond
 	watchPauseMost   = 6 * time.Millisecond

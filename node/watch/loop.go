@@ -81,8 +81,8 @@ func (w *Watches) carryOut(eff *watchhub.Effects) (unbatched int) {
 	return unbatched
 }
 
-// send passes each stream its responses, all at once. It returns how many responses it would have been if each stream had been sent its events one
-// by one.
+// send passes each stream its responses, all at once. It returns how many responses it would have been if each stream
+// had been sent its events one by one.
 func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 	events, now := 0, w.cfg.Now()
 	for i := range outs {

@@ -8,9 +8,9 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// mailbox collects the input of the loop. It never blocks a replica that applies entries. Consecutive reports of a range are merged, so that many
-// writes are one step. If the loop is so far behind that the mailbox exceeds its limit, events are dropped: the hub sees a gap, and reads them from
-// the store.
+// mailbox collects the input of the loop. It never blocks a replica that applies entries. Consecutive reports of a
+// range are merged, so that many writes are one step. If the loop is so far behind that the mailbox exceeds its limit,
+// events are dropped: the hub sees a gap, and reads them from the store.
 type mailbox struct {
 	mu     sync.Mutex
 	room   sync.Cond
@@ -80,7 +80,8 @@ func (m *mailbox) applied(a *watchhub.Applied) {
 
 // follows reports whether two reports of a range can be merged.
 func follows(old, a *watchhub.Applied) bool {
-	return a.From == old.Next && a.Prev == old.Prev && desc.Generation(a.Descriptor) == desc.Generation(old.Descriptor) &&
+	return a.From == old.Next && a.Prev == old.Prev &&
+		desc.Generation(a.Descriptor) == desc.Generation(old.Descriptor) &&
 		desc.SameSpan(a.Descriptor, old.Descriptor)
 }
 
@@ -119,7 +120,8 @@ func (m *mailbox) do(f func(*watchhub.Hub)) bool {
 	return true
 }
 
-// sent adds to the bytes that were sent on a stream. Small amounts do not wake the loop: they are far below what makes a stream full.
+// sent adds to the bytes that were sent on a stream. Small amounts do not wake the loop: they are far below what makes
+// a stream full.
 func (m *mailbox) sent(id watchhub.StreamID, bytes int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -146,7 +148,8 @@ func (m *mailbox) wake() {
 	}
 }
 
-// take returns the mail, which belongs to the loop until the next take. Until open, applied changes and sent bytes do not wake the loop.
+// take returns the mail, which belongs to the loop until the next take. Until open, applied changes and sent bytes do
+// not wake the loop.
 func (m *mailbox) take() mail {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -55,7 +55,8 @@ func TestPauseDependsOnResponses(t *testing.T) {
 	}
 }
 
-// Applied events and sent bytes wait for the end of a pause. Client requests do not: the loop then takes all input, in order.
+// Applied events and sent bytes wait for the end of a pause. Client requests do not: the loop then takes all input, in
+// order.
 func TestMailboxDuringPause(t *testing.T) {
 	m := newMailbox()
 	r := &fakeRange{more: make(chan struct{})}
@@ -107,7 +108,8 @@ func TestMailboxDuringPause(t *testing.T) {
 	expectWoken("end of the pause with input", true)
 }
 
-// Each of many streams gets every event once, in order, also if it opens while events arrive. The loop pauses between their responses.
+// Each of many streams gets every event once, in order, also if it opens while events arrive. The loop pauses between
+// their responses.
 func TestManyStreamsGetAllEvents(t *testing.T) {
 	w := start(t)
 	const n = 200

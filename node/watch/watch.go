@@ -1,6 +1,6 @@
-// Package watch runs the watches of a node (docs/rfc/0005-watch.md). The stepped hub of meta/watchhub makes the decisions. This package adds
-// the goroutine that steps it (loop.go), a mailbox that never blocks the replicas that apply entries (mailbox.go), goroutines that answer the
-// hub's requests (ask.go), and the streams of clients.
+// Package watch runs the watches of a node (docs/rfc/0005-watch.md). The stepped hub of meta/watchhub makes the
+// decisions. This package adds the goroutine that steps it (loop.go), a mailbox that never blocks the replicas that
+// apply entries (mailbox.go), goroutines that answer the hub's requests (ask.go), and the streams of clients.
 package watch
 
 import (
@@ -34,7 +34,8 @@ type Config struct {
 	Subscribe func(watchhub.Subscription)
 	Now       func() base.Instant
 	Seed      uint64
-	// ProgressInterval is the interval of progress notifications, for watches that requested them; 0: watchhub.WatchProgressInterval.
+	// ProgressInterval is the interval of progress notifications, for watches that requested them; 0:
+	// watchhub.WatchProgressInterval.
 	ProgressInterval time.Duration
 	Logger           *slog.Logger
 }
@@ -106,8 +107,8 @@ func (w *Watches) OnEvents(a watchhub.Applied) { w.in.applied(&a) }
 // OnReplicaRemoved reports that this node's replica of a range was removed.
 func (w *Watches) OnReplicaRemoved(id base.RangeID) { w.in.gone(id) }
 
-// Stream is a stream of watches. Its methods may be called from any goroutine. Create, Cancel and Progress block while too many requests are pending
-// on the node, so a Sink must not call them.
+// Stream is a stream of watches. Its methods may be called from any goroutine. Create, Cancel and Progress block while
+// too many requests are pending on the node, so a Sink must not call them.
 type Stream interface {
 	Create(id int64, spec watchhub.Spec)
 	Cancel(id int64)

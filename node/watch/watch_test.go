@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// fakeRange is the only range of a keyspace, as the router presents it. It has all changes, including those that its replica did not report.
+// fakeRange is the only range of a keyspace, as the router presents it. It has all changes, including those that its
+// replica did not report.
 type fakeRange struct {
 	mu      sync.Mutex
 	changes []*watchhub.Event
@@ -38,7 +39,10 @@ func (r *fakeRange) write(key string) *watchhub.Event {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rev := base.Revision(len(r.changes) + 1)
-	e := watchhub.EncodeEvent(&eval.Event{Key: []byte(key), Record: eval.Record{Mod: rev, Create: rev, Version: 1, Value: []byte("v")}})
+	e := watchhub.EncodeEvent(&eval.Event{
+		Key:    []byte(key),
+		Record: eval.Record{Mod: rev, Create: rev, Version: 1, Value: []byte("v")},
+	})
 	r.changes = append(r.changes, e)
 	close(r.more)
 	r.more = make(chan struct{})
@@ -49,9 +53,16 @@ func (r *fakeRange) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*
 	for {
 		r.mu.Lock()
 		rev, more, err := int64(len(r.changes)), r.more, r.err
-		resp := &rangepb.ChangesResponse{Start: req.Start, End: req.End, RangeId: uint64(theRange), Revision: rev, Next: rev + 1}
+		resp := &rangepb.ChangesResponse{
+			Start:    req.Start,
+			End:      req.End,
+			RangeId:  uint64(theRange),
+			Revision: rev,
+			Next:     rev + 1,
+		}
 		for _, e := range r.changes {
-			if req.From > 0 && int64(e.Revision) >= req.From && string(e.Key) >= string(req.Start) && (len(req.End) == 0 || string(e.Key) < string(req.End)) {
+			if req.From > 0 && int64(e.Revision) >= req.From && string(e.Key) >= string(req.Start) &&
+				(len(req.End) == 0 || string(e.Key) < string(req.End)) {
 				resp.Events = append(resp.Events, e.Whole())
 			}
 		}
@@ -96,7 +107,11 @@ func position(next base.Revision) watchhub.Applied {
 // applied is the report of a replica that has just applied events.
 func applied(events ...*watchhub.Event) watchhub.Applied {
 	return watchhub.Applied{
-		Range: theRange, Descriptor: theDescriptor, From: events[0].Revision, Next: events[len(events)-1].Revision + 1, Events: events,
+		Range:      theRange,
+		Descriptor: theDescriptor,
+		From:       events[0].Revision,
+		Next:       events[len(events)-1].Revision + 1,
+		Events:     events,
 	}
 }
 
@@ -154,12 +169,18 @@ type world struct {
 
 func start(t *testing.T) *world {
 	t.Helper()
-	w := &world{r: &fakeRange{more: make(chan struct{}), failed: make(chan struct{}, 1)}, subscriptions: make(chan watchhub.Subscription, 100)}
+	w := &world{
+		r:             &fakeRange{more: make(chan struct{}), failed: make(chan struct{}, 1)},
+		subscriptions: make(chan watchhub.Subscription, 100),
+	}
 	began := time.Now()
 	var err error
 	w.Watches, err = New(Config{
-		Ranges: w.r, Subscribe: func(x watchhub.Subscription) { w.subscriptions <- x }, Now: func() base.Instant { return base.Instant(time.Since(began)) + 1 },
-		Seed: 1, Logger: slog.New(slog.DiscardHandler),
+		Ranges:    w.r,
+		Subscribe: func(x watchhub.Subscription) { w.subscriptions <- x },
+		Now:       func() base.Instant { return base.Instant(time.Since(began)) + 1 },
+		Seed:      1,
+		Logger:    slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -169,7 +190,8 @@ func start(t *testing.T) *world {
 	return w
 }
 
-// settle returns when the loop has processed all earlier input. It needs two passes, because a pass processes sent bytes last.
+// settle returns when the loop has processed all earlier input. It needs two passes, because a pass processes sent
+// bytes last.
 func (w *world) settle(t *testing.T) {
 	t.Helper()
 	for range 2 {
@@ -206,7 +228,8 @@ func (w *world) checkCounts(t *testing.T, streams, watches int) {
 	}
 }
 
-// A watch pulls stored events first, then gets those that the local replica reports, and pulls again when that replica is removed.
+// A watch pulls stored events first, then gets those that the local replica reports, and pulls again when that replica
+// is removed.
 func TestWatchSwitchesSources(t *testing.T) {
 	w := start(t)
 	w.r.write("a")
@@ -326,8 +349,8 @@ func TestSlowStreamIsBehind(t *testing.T) {
 	s.Close()
 }
 
-// If the loop hangs, appliers do not wait, and the mailbox stays small: events that do not fit are dropped and pulled later. The watch still gets each
-// event once, in order.
+// If the loop hangs, appliers do not wait, and the mailbox stays small: events that do not fit are dropped and pulled
+// later. The watch still gets each event once, in order.
 func TestFullMailboxDropsEvents(t *testing.T) {
 	w := start(t)
 	w.r.write("a")
@@ -367,7 +390,9 @@ func TestFullMailboxDropsEvents(t *testing.T) {
 // Each kind of request that a client can repeat waits while the mailbox is full.
 func TestRequestsWaitForRoom(t *testing.T) {
 	for name, request := range map[string]func(Stream){
-		"create": func(s Stream) { s.Create(0, watchhub.Spec{}) }, "cancel": func(s Stream) { s.Cancel(1) }, "progress": Stream.Progress,
+		"create":   func(s Stream) { s.Create(0, watchhub.Spec{}) },
+		"cancel":   func(s Stream) { s.Cancel(1) },
+		"progress": Stream.Progress,
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

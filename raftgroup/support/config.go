@@ -63,10 +63,14 @@ func (c *Config) Validate() error {
 		errs = append(errs, fmt.Errorf("invalid support interval %s", c.Interval))
 	}
 	if c.Duration < 2*c.Interval {
-		errs = append(errs, fmt.Errorf("support duration %s is too short: must be at least twice the interval %s, so that one message may be lost", c.Duration, c.Interval))
+		errs = append(errs,
+			fmt.Errorf(
+				"support duration %s is too short: must be at least twice the interval %s, so that one message may be lost",
+				c.Duration, c.Interval))
 	}
 	if c.IdleInterval < c.Interval || c.IdleDuration < 2*c.IdleInterval || c.IdleDuration > c.MaxDuration {
-		errs = append(errs, fmt.Errorf("idle interval %s or duration %s is invalid: the interval must be at least %s, the duration from twice the idle interval to %s",
+		errs = append(errs, fmt.Errorf(
+			"idle interval %s or duration %s is invalid: the interval must be at least %s, the duration from twice the idle interval to %s",
 			c.IdleInterval, c.IdleDuration, c.Interval, c.MaxDuration))
 	}
 	if c.DiskLimit <= 0 {

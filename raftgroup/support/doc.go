@@ -35,14 +35,14 @@
 //
 // # Why at most one replica of a range holds a lease
 //
-// Package raftgroup implements this part: the leader in lease.go and leaseview.go, the followers in fortify.go. A leader
-// in term T asks its followers to fortify it. A follower S does so if it follows that leader in T and S's node supports the
-// leader's node R, and responds with the token of that support. From then on, S drops vote requests and does not
-// campaign, until one of these happens: its node withdraws the support; R's replica says that it no longer leads; a
-// later term has a leader; or the leader itself asks a replica to campaign in its place. The lease lasts, on R's clock,
-// until the latest time until which a quorum supports R under the tokens with which its replicas fortified the leader
-// in T. The leader's own replica counts as supporting it without limit. A joint configuration needs a quorum of both
-// halves. A read checks the lease, reads the applied state, and checks the lease again.
+// Package raftgroup implements this part: the leader in lease.go and leaseview.go, the followers in fortify.go. A
+// leader in term T asks its followers to fortify it. A follower S does so if it follows that leader in T and S's node
+// supports the leader's node R, and responds with the token of that support. From then on, S drops vote requests and
+// does not campaign, until one of these happens: its node withdraws the support; R's replica says that it no longer
+// leads; a later term has a leader; or the leader itself asks a replica to campaign in its place. The lease lasts, on
+// R's clock, until the latest time until which a quorum supports R under the tokens with which its replicas fortified
+// the leader in T. The leader's own replica counts as supporting it without limit. A joint configuration needs a quorum
+// of both halves. A read checks the lease, reads the applied state, and checks the lease again.
 //
 // Assume that L, on node R, holds a lease in term T at some moment, and that another replica was elected in a later
 // term before that moment. Its votes came from a quorum of a configuration that overlaps with L's applied one: quorums

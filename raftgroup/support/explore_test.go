@@ -76,8 +76,10 @@ func (p *pairState) key() string {
 		}
 		return fmt.Sprint(*t)
 	}
-	return fmt.Sprint(q.token, left(q.until, p.clocks[0]), flying, prom.incarnation, prom.epoch, prom.live, left(prom.until, p.clocks[1]),
-		min(p.clocks[1]-p.s.started, base.Instant(p.s.cfg.MaxDuration)+1), p.inc, p.asks, p.answers, p.leads, p.released, tok(p.fort), tok(p.counted), p.given, p.voted)
+	return fmt.Sprint(q.token, left(q.until, p.clocks[0]), flying, prom.incarnation,
+		prom.epoch, prom.live, left(prom.until, p.clocks[1]),
+		min(p.clocks[1]-p.s.started, base.Instant(p.s.cfg.MaxDuration)+1), p.inc, p.asks, p.answers,
+		p.leads, p.released, tok(p.fort), tok(p.counted), p.given, p.voted)
 }
 
 const (
@@ -87,8 +89,16 @@ const (
 )
 
 func exploreConfig(node base.NodeID, inc base.Incarnation) Config {
-	return Config{Self: node, Incarnation: inc, Interval: 100 * time.Millisecond, Duration: exploreD, MaxDuration: exploreMax,
-		DiskLimit: time.Hour, IdleInterval: 100 * time.Millisecond, IdleDuration: exploreD}
+	return Config{
+		Self:         node,
+		Incarnation:  inc,
+		Interval:     100 * time.Millisecond,
+		Duration:     exploreD,
+		MaxDuration:  exploreMax,
+		DiskLimit:    time.Hour,
+		IdleInterval: 100 * time.Millisecond,
+		IdleDuration: exploreD,
+	}
 }
 
 func (p *pairState) startRequester() {
@@ -246,7 +256,8 @@ func explore(depth int, drift base.Instant) (states int, wrong string) {
 }
 
 // exploreTo is the number of events. A lease, its end and a vote need eight.
-var exploreTo = flag.Int("explore", 8, "number of events that TestFollowersKeepPromisesInAllStates explores; each one multiplies the number of states by about four")
+var exploreTo = flag.Int("explore", 8,
+	"number of events that TestFollowersKeepPromisesInAllStates explores; each one multiplies the number of states by about four")
 
 func TestFollowersKeepPromisesInAllStates(t *testing.T) {
 	states, wrong := explore(*exploreTo, MaxDrift)

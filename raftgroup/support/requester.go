@@ -9,16 +9,17 @@ import (
 
 // Requester requests support from this node's peers, and tracks until when each of them certainly supports the node.
 type Requester struct {
-	cfg           Config
-	rand          *base.Rand
-	peers         map[base.NodeID]*peer
-	order         []base.NodeID // keys of peers, sorted, so that requests do not depend on map order
-	seq           uint64
-	busy          bool
-	interval      time.Duration // between the last requests and the next ones, without jitter
-	slowUntil     base.Instant  // until then, requests ask for longer support because messages were slow
-	nextRequestAt base.Instant  // one time for all peers: they also withdraw together, and then elect without waiting for each other
-	lastSync      base.Instant  // start of the latest synced write that this node's disk has completed
+	cfg       Config
+	rand      *base.Rand
+	peers     map[base.NodeID]*peer
+	order     []base.NodeID // keys of peers, sorted, so that requests do not depend on map order
+	seq       uint64
+	busy      bool
+	interval  time.Duration // between the last requests and the next ones, without jitter
+	slowUntil base.Instant  // until then, requests ask for longer support because messages were slow
+	// One time for all peers: they also withdraw together, and then elect without waiting for each other.
+	nextRequestAt base.Instant
+	lastSync      base.Instant // start of the latest synced write that this node's disk has completed
 
 	slowSync      time.Duration // duration of the slowest recent sync
 	slowSyncUntil base.Instant  // when a quicker one may replace it
@@ -67,7 +68,13 @@ func NewRequester(cfg Config, now base.Instant) (*Requester, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	return &Requester{cfg: cfg, rand: base.NewRand(cfg.Seed), peers: make(map[base.NodeID]*peer), lastSync: now, nextRequestAt: now}, nil
+	return &Requester{
+		cfg:           cfg,
+		rand:          base.NewRand(cfg.Seed),
+		peers:         make(map[base.NodeID]*peer),
+		lastSync:      now,
+		nextRequestAt: now,
+	}, nil
 }
 
 // SetPeers sets the nodes to ask for support: those that share a range with this node. It keeps the state of existing
@@ -127,8 +134,8 @@ func (r *Requester) DiskStale(now base.Instant) bool {
 }
 
 // Probe reports whether to write to the disk now, because there were no other writes, and otherwise when to ask again.
-// This is early enough to keep an idle disk from becoming stale. An idle node does not wake up for it: its next requests
-// are due within half of the limit.
+// This is early enough to keep an idle disk from becoming stale. An idle node does not wake up for it: its next
+// requests are due within half of the limit.
 func (r *Requester) Probe(now base.Instant) (due bool, next base.Instant) {
 	at := r.lastSync.Add(r.diskLimit() / 2)
 	if at <= now || !r.busy {

@@ -12,7 +12,16 @@ import (
 const ms = base.Instant(time.Millisecond)
 
 func config(node base.NodeID, inc base.Incarnation) Config {
-	return Config{Self: node, Incarnation: inc, Seed: uint64(node)<<8 | uint64(inc), Interval: 100 * time.Millisecond, Duration: 500 * time.Millisecond, DiskLimit: 500 * time.Millisecond, IdleInterval: 100 * time.Millisecond, IdleDuration: 500 * time.Millisecond}
+	return Config{
+		Self:         node,
+		Incarnation:  inc,
+		Seed:         uint64(node)<<8 | uint64(inc),
+		Interval:     100 * time.Millisecond,
+		Duration:     500 * time.Millisecond,
+		DiskLimit:    500 * time.Millisecond,
+		IdleInterval: 100 * time.Millisecond,
+		IdleDuration: 500 * time.Millisecond,
+	}
 }
 
 func must[T any](t testing.TB) func(T, error) T {
@@ -129,7 +138,10 @@ func TestForgedAndSenseless(t *testing.T) {
 	}
 	for _, c := range []Config{
 		{Self: 1, Incarnation: 1, Interval: time.Second, Duration: time.Second, MaxDuration: time.Second},
-		{Self: 1, Incarnation: 1, Duration: 2 * time.Second}, {Incarnation: 1}, {Self: 1}, {Self: 1, Incarnation: 1, Interval: -1},
+		{Self: 1, Incarnation: 1, Duration: 2 * time.Second},
+		{Incarnation: 1},
+		{Self: 1},
+		{Self: 1, Incarnation: 1, Interval: -1},
 	} {
 		c.EnsureDefaults()
 		if c.Validate() == nil {
@@ -206,7 +218,8 @@ func (w *world) broken() string {
 	if ok && held == token && inc == w.inc[0] {
 		return ""
 	}
-	return fmt.Sprintf("relies on %+v for another %s, but the supporter has %+v for incarnation %d, %v", token, until.Sub(w.clock(0)), held, inc, ok)
+	return fmt.Sprintf("relies on %+v for another %s, but the supporter has %+v for incarnation %d, %v",
+		token, until.Sub(w.clock(0)), held, inc, ok)
 }
 
 func (w *world) step(t testing.TB) {
@@ -277,7 +290,8 @@ func TestPromisesAreKept(t *testing.T) {
 	}
 }
 
-// TestCheckDetectsExcessiveDrift: with clocks beyond the allowed drift, promises are violated, and the check detects it.
+// TestCheckDetectsExcessiveDrift: with clocks beyond the allowed drift, promises are violated, and the check detects
+// it.
 func TestCheckDetectsExcessiveDrift(t *testing.T) {
 	for seed := range uint64(5000) {
 		if what, _ := chaos(t, seed, 6*MaxDrift); what != "" {
@@ -336,7 +350,8 @@ func TestIdleNodesWakeUpTogether(t *testing.T) {
 	var next [3]base.Instant
 	for i := range nodes {
 		next[i] = base.Instant(i) * 130 * ms
-		nodes[i] = must[*Requester](t)(NewRequester(Config{Self: base.NodeID(i + 1), Incarnation: 1, Seed: uint64(i)}, next[i]))
+		nodes[i] = must[*Requester](t)(NewRequester(Config{Self: base.NodeID(i + 1), Incarnation: 1, Seed: uint64(i)},
+			next[i]))
 		nodes[i].SetPeers(next[i], []base.NodeID{1, 2, 3})
 	}
 	awake, probes := map[base.Instant]bool{}, 0
@@ -358,7 +373,9 @@ func TestIdleNodesWakeUpTogether(t *testing.T) {
 		}
 	}
 	if len(awake) > 30 || probes > 3*14 {
-		t.Errorf("got %d wake-ups and %d probes in ten seconds, want one in about 400 ms, and a probe in every second one", len(awake), probes)
+		t.Errorf(
+			"got %d wake-ups and %d probes in ten seconds, want one in about 400 ms, and a probe in every second one",
+			len(awake), probes)
 	}
 }
 
@@ -396,7 +413,8 @@ func TestSlowDiskIsNotStale(t *testing.T) {
 	r.Busy(0, true)
 	r.SyncTook(1000*ms, time.Second)
 	if slow, stalled := r.DiskStale(2000*ms), r.DiskStale(4000*ms); slow || !stalled {
-		t.Errorf("after a sync of 1s, stale during the next one and 2s later: got %t %t, want false true", slow, stalled)
+		t.Errorf("after a sync of 1s, stale during the next one and 2s later: got %t %t, want false true",
+			slow, stalled)
 	}
 }
 

@@ -66,7 +66,8 @@ func (s *Supporter) Requested(now base.Instant, from base.NodeID, q Request) (An
 		return Answer{}, nil, fmt.Errorf("invalid support request from %s, incarnation %d", from, q.Incarnation)
 	}
 	if q.Duration <= 0 || q.Duration > s.cfg.MaxDuration {
-		return Answer{}, nil, fmt.Errorf("support request from %s: duration %s exceeds the maximum %s", from, q.Duration, s.cfg.MaxDuration)
+		return Answer{}, nil, fmt.Errorf("support request from %s: duration %s exceeds the maximum %s",
+			from, q.Duration, s.cfg.MaxDuration)
 	}
 	ended := s.Withdraw(now)
 	p := s.promises[from]

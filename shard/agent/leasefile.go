@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/internal/platform"
 )
 
-// leaseFile keeps the rights in shared memory, where other processes of the database can read them. docs/how-to/agents.md has the layout. Its lock excludes a second
-// agent.
+// leaseFile keeps the rights in shared memory, where other processes of the database can read them.
+// docs/how-to/agents.md has the layout. Its lock excludes a second agent.
 type leaseFile struct {
 	file   *os.File
 	node   *atomic.Uint64 // owner of the storage; 0 until the first Attach
@@ -23,7 +23,8 @@ type leaseFile struct {
 	wait   *atomic.Uint64 // nanoseconds for which a request should wait for a missing right
 }
 
-// openLeaseFile opens or creates the file, and ends the rights of an earlier process. The file is never replaced, because readers may have mapped it.
+// openLeaseFile opens or creates the file, and ends the rights of an earlier process. The file is never replaced,
+// because readers may have mapped it.
 func openLeaseFile(path string) (_ *leaseFile, err error) {
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o644)
 	if err != nil {
@@ -49,7 +50,8 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	all := unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), words)
 	all[0].Store(agentwire.Version)
 	f := &leaseFile{file: file, node: &all[1], rights: all[2 : words-1], wait: &all[words-1]}
-	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem) // the database may call Copy.Leads after Serve has returned
+	// The database may call Copy.Leads after Serve has returned.
+	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem)
 	return f, nil
 }
 
@@ -64,5 +66,6 @@ func (f *leaseFile) close() error {
 	return errors.Join(platform.Unlock(f.file), f.file.Close())
 }
 
-// now reads the clock that all processes of this machine share. It includes the time during which the machine was suspended.
+// now reads the clock that all processes of this machine share. It includes the time during which the machine was
+// suspended.
 func now() uint64 { return uint64(platform.SinceBoot()) }

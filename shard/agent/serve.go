@@ -1,5 +1,5 @@
-// Package agent attaches a database to a Cairn node that runs in another process of the same machine. docs/how-to/agents.md describes the protocol.
-// The node's side of it is node/shards/agent.go.
+// Package agent attaches a database to a Cairn node that runs in another process of the same machine.
+// docs/how-to/agents.md describes the protocol. The node's side of it is node/shards/agent.go.
 package agent
 
 import (
@@ -57,8 +57,8 @@ var errSession = status.Error(codes.FailedPrecondition, "the session has ended: 
 //
 //	cairn start --agent group=orders,socket=/run/orders.sock,endpoint=10.0.0.1:7500 ...
 //
-// Serve also creates the file socket+".lease". When ctx ends, it waits up to 10 seconds for the node to hand over the shards that s leads. No copy leads after
-// it returns. Either process may restart without the other.
+// Serve also creates the file socket+".lease". When ctx ends, it waits up to 10 seconds for the node to hand over the
+// shards that s leads. No copy leads after it returns. Either process may restart without the other.
 func Serve(ctx context.Context, socket string, s shard.Storage) (err error) {
 	file, err := openLeaseFile(socket + ".lease")
 	if err != nil {
@@ -200,15 +200,18 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	defer a.mu.Unlock()
 	switch owner, old := a.file.node.Load(), a.session; {
 	case !slices.Contains(req.Versions, agentwire.Version):
-		return status.Errorf(codes.Unimplemented, "the agent supports protocol version %d, the node %v", agentwire.Version, req.Versions)
+		return status.Errorf(codes.Unimplemented, "the agent supports protocol version %d, the node %v",
+			agentwire.Version, req.Versions)
 	case owner != 0 && owner != req.NodeId:
-		return status.Errorf(codes.PermissionDenied, "the storage belongs to node %d, not %d: use another socket, or stop the database and delete its data and %s",
+		return status.Errorf(codes.PermissionDenied,
+			"the storage belongs to node %d, not %d: use another socket, or stop the database and delete its data and %s",
 			owner, req.NodeId, a.file.file.Name())
 	case a.stopping:
 		return status.Error(codes.Unavailable, "the database is stopping")
 	case old == nil:
 	case old.group != req.Group:
-		return status.Errorf(codes.PermissionDenied, "the storage belongs to shard group %q, not %q: use one socket per group", old.group, req.Group)
+		return status.Errorf(codes.PermissionDenied,
+			"the storage belongs to shard group %q, not %q: use one socket per group", old.group, req.Group)
 	case req.Session <= old.id:
 		return errSession
 	default:
@@ -222,7 +225,9 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 }
 
 // inSession refuses calls of other sessions, and cancels a call when its session ends.
-func (a *server) inSession(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+func (a *server) inSession(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
+) (any, error) {
 	if info.FullMethod == agentpb.Agent_Attach_FullMethodName {
 		return handle(ctx, req)
 	}
@@ -242,7 +247,9 @@ func (a *server) sessionOf(ctx context.Context) (*session, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	s := a.session
-	if s == nil || s.ctx.Err() != nil || !slices.Contains(metadata.ValueFromIncomingContext(ctx, agentwire.SessionHeader), strconv.FormatUint(s.id, 10)) {
+	if s == nil || s.ctx.Err() != nil ||
+		!slices.Contains(metadata.ValueFromIncomingContext(ctx, agentwire.SessionHeader),
+			strconv.FormatUint(s.id, 10)) {
 		return nil, errSession
 	}
 	return s, nil

@@ -61,11 +61,20 @@ type node struct {
 
 func serve(t *testing.T, socket string) *node {
 	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: time.Millisecond, Multiplier: 2, MaxDelay: time.Second}, MinConnectTimeout: time.Minute}))
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.Config{BaseDelay: time.Millisecond, Multiplier: 2, MaxDelay: time.Second},
+			MinConnectTimeout: time.Minute,
+		}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := &node{AgentClient: agentpb.NewAgentClient(conn), t: t, socket: socket, db: &storage{dropping: make(chan struct{})}, session: t.Context()}
+	n := &node{
+		AgentClient: agentpb.NewAgentClient(conn),
+		t:           t,
+		socket:      socket,
+		db:          &storage{dropping: make(chan struct{})},
+		session:     t.Context(),
+	}
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { n.want(codes.OK, Serve(ctx, socket, n.db)) })
@@ -96,7 +105,8 @@ func leading(t *testing.T) (*node, agentpb.Agent_WatchClient) {
 func (n *node) attach(session uint64) agentpb.Agent_WatchClient {
 	_, err := n.Attach(n.t.Context(), &agentpb.AttachRequest{NodeId: 1, Session: session, Versions: []uint32{1, 2}})
 	n.want(codes.OK, err)
-	n.session, n.number = metadata.AppendToOutgoingContext(n.t.Context(), agentwire.SessionHeader, fmt.Sprint(session)), 0
+	n.session, n.number = metadata.AppendToOutgoingContext(n.t.Context(),
+		agentwire.SessionHeader, fmt.Sprint(session)), 0
 	watch, err := n.Watch(n.session, &agentpb.WatchRequest{})
 	n.want(codes.OK, err)
 	_, err = watch.Recv()
@@ -124,7 +134,8 @@ func (n *node) leads(want bool) {
 	raw, err := os.ReadFile(n.socket + ".lease")
 	n.want(codes.OK, err)
 	word := func(i int) uint64 { return binary.NativeEndian.Uint64(raw[8*i:]) }
-	if got, file := n.db.led.Load().Leads(), word(0) == 1 && word(1) == 1 && now() < word(2) && word(3+3) == 5; got != want || file != want {
+	if got, file := n.db.led.Load().Leads(), word(0) == 1 && word(1) == 1 &&
+		now() < word(2) && word(3+3) == 5; got != want || file != want {
 		n.t.Errorf("got %t from Leads and %t from the file, want %t", got, file, want)
 	}
 }
@@ -144,9 +155,16 @@ func TestCopyServesOnlyWithItsRight(t *testing.T) {
 		n.lend(future, epoch)
 		n.leads(false)
 	}
-	_, err := n.Lend(n.session, &agentpb.LendRequest{Number: n.number, Until: future, Changes: []*agentpb.Right{{Shard: 3, Epoch: 5}}})
+	_, err := n.Lend(n.session, &agentpb.LendRequest{
+		Number:  n.number,
+		Until:   future,
+		Changes: []*agentpb.Right{{Shard: 3, Epoch: 5}},
+	})
 	n.want(codes.FailedPrecondition, err)
-	_, err = n.Lend(n.session, &agentpb.LendRequest{Number: n.number + 1, Changes: []*agentpb.Right{{Shard: maxShards}}})
+	_, err = n.Lend(n.session, &agentpb.LendRequest{
+		Number:  n.number + 1,
+		Changes: []*agentpb.Right{{Shard: maxShards}},
+	})
 	n.want(codes.InvalidArgument, err)
 	n.leads(false)
 }
@@ -184,7 +202,8 @@ func TestInvalidAttachChangesNothing(t *testing.T) {
 		_, err := n.Attach(t.Context(), req)
 		n.want(code, err)
 	}
-	if err := Serve(t.Context(), n.socket, n.db); err == nil || !strings.Contains(err.Error(), "another agent is running") {
+	if err := Serve(t.Context(), n.socket, n.db); err == nil ||
+		!strings.Contains(err.Error(), "another agent is running") {
 		t.Errorf("second agent on the socket: got %v, want a refusal", err)
 	}
 	n.lend(future)
@@ -217,7 +236,8 @@ func TestServeWaitsForHandOver(t *testing.T) {
 	for !n.lend(future).Stopping {
 	}
 	n.leads(true)
-	_, _ = n.Lend(n.session, &agentpb.LendRequest{Number: n.number + 1, Until: future, HandedOver: true}) // the agent may stop before it answers
+	// The agent may stop before it answers.
+	_, _ = n.Lend(n.session, &agentpb.LendRequest{Number: n.number + 1, Until: future, HandedOver: true})
 	n.stop()
 	n.leads(false)
 }

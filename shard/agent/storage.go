@@ -71,7 +71,9 @@ func (a *server) Latency(ctx context.Context, req *agentpb.LatencyRequest) (*age
 }
 
 // LimitCopying implements agentpb.AgentServer.
-func (a *server) LimitCopying(ctx context.Context, req *agentpb.LimitCopyingRequest) (*agentpb.LimitCopyingResponse, error) {
+func (a *server) LimitCopying(
+	ctx context.Context, req *agentpb.LimitCopyingRequest,
+) (*agentpb.LimitCopyingResponse, error) {
 	t, ok := a.storage.(shard.Throttler)
 	if !ok {
 		return a.UnimplementedAgentServer.LimitCopying(ctx, req)
@@ -80,12 +82,15 @@ func (a *server) LimitCopying(ctx context.Context, req *agentpb.LimitCopyingRequ
 }
 
 // PrepareYield implements agentpb.AgentServer.
-func (a *server) PrepareYield(ctx context.Context, req *agentpb.PrepareYieldRequest) (*agentpb.PrepareYieldResponse, error) {
+func (a *server) PrepareYield(
+	ctx context.Context, req *agentpb.PrepareYieldRequest,
+) (*agentpb.PrepareYieldResponse, error) {
 	s, ok := a.storage.(shard.Supervisor)
 	if !ok {
 		return a.UnimplementedAgentServer.PrepareYield(ctx, req)
 	}
-	return &agentpb.PrepareYieldResponse{}, s.PrepareYield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+	return &agentpb.PrepareYieldResponse{}, s.PrepareYield(ctx, shard.ID(req.Shard),
+		shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
 }
 
 // SetPaused implements agentpb.AgentServer.

@@ -37,7 +37,10 @@ func lowerEpochsAreRefused(g *group) {
 			old := g.goal(n)
 			old.Epoch--
 			where := " succeeded at a lower epoch on node " + n.name + when
-			g.mustNot("Fence"+where, func(ctx context.Context) error { _, err := n.Fence(ctx, id, old.Epoch); return err })
+			g.mustNot("Fence"+where, func(ctx context.Context) error {
+				_, err := n.Fence(ctx, id, old.Epoch)
+				return err
+			})
 			g.mustNot("Follow"+where, func(ctx context.Context) error { return n.Follow(ctx, old) })
 			old.Leader, old.Members = n.Member, []shard.Member{n.Member} // it needs no follower
 			g.mustNot("Lead"+where, func(ctx context.Context) error { return n.Lead(ctx, old) })
@@ -121,7 +124,10 @@ func followerDiscardsDivergingRecords(g *group) {
 func yieldWaitsForSuccessor(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")
-	g.mustNot("Yield returned before the successor had a copy", func(ctx context.Context) error { _, err := g.a.Yield(ctx, id, g.epoch, g.c.Member); return err })
+	g.mustNot("Yield returned before the successor had a copy", func(ctx context.Context) error {
+		_, err := g.a.Yield(ctx, id, g.epoch, g.c.Member)
+		return err
+	})
 	g.must("Lead after a failed Yield", g.a, g.lead(g.ctx))
 	g.put("b")
 	g.follow(g.c)
@@ -199,8 +205,11 @@ func lostCopyDoesNotUnderstate(g *group) {
 	g.must("Follow", g.b, g.b.Follow(g.ctx, lost))
 	g.restart(g.b)
 	g.follow(g.b) // Lost is set only once
-	if held, err := g.b.Fence(g.ctx, id, g.epoch+1); err == nil && !held.Missing && (held.Whole || before(held.Position, acknowledged)) {
-		g.Fatalf("Fence of a lost copy that has not reached a leader: got %+v, want an error, because it had acknowledged %+v", held, acknowledged)
+	if held, err := g.b.Fence(g.ctx, id, g.epoch+1); err == nil && !held.Missing &&
+		(held.Whole || before(held.Position, acknowledged)) {
+		g.Fatalf(
+			"Fence of a lost copy that has not reached a leader: got %+v, want an error, because it had acknowledged %+v",
+			held, acknowledged)
 	}
 	g.restart(g.a)
 	g.elect(g.a, g.b, g.c)

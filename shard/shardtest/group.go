@@ -45,7 +45,16 @@ func newGroup(t testing.TB, open func(string, net.Listener) (Database, error)) *
 	g := &group{TB: t, ctx: ctx, open: open, refusalWait: refusalWait, groupID: 1, generation: 1, epoch: 5}
 	var nodes []*node
 	for i, name := range []string{"a", "b", "c", "d"} {
-		n := &node{name: name, dir: t.TempDir(), Member: shard.Member{Replica: uint64(i + 1), Node: uint64(i + 11), Endpoint: freeport.Address(t), Voter: i < 3}}
+		n := &node{
+			name: name,
+			dir:  t.TempDir(),
+			Member: shard.Member{
+				Replica:  uint64(i + 1),
+				Node:     uint64(i + 11),
+				Endpoint: freeport.Address(t),
+				Voter:    i < 3,
+			},
+		}
 		t.Cleanup(func() { g.stop(n) })
 		g.restart(n)
 		nodes = append(nodes, n)
@@ -182,12 +191,17 @@ func (g *group) put(key string) {
 
 func (g *group) mustNotPut(key, when string) {
 	g.Helper()
-	g.mustNot("the leader acknowledged a write "+when, func(ctx context.Context) error { return g.leader.Put(ctx, id, key, key) })
+	g.mustNot("the leader acknowledged a write "+when, func(ctx context.Context) error {
+		return g.leader.Put(ctx, id, key, key)
+	})
 }
 
 func (g *group) mustNotServe(when string) {
 	g.Helper()
-	g.mustNot("the leader served a read "+when, func(ctx context.Context) error { _, err := g.leader.Get(ctx, id, "refused"); return err })
+	g.mustNot("the leader served a read "+when, func(ctx context.Context) error {
+		_, err := g.leader.Get(ctx, id, "refused")
+		return err
+	})
 	g.mustNotPut("refused", when)
 }
 
@@ -218,13 +232,16 @@ func (g *group) awaitCaughtUp(n *node) {
 		leader, _ := g.status(g.leader)
 		follower, _ := g.status(n)
 		if follower.Held.Whole && follower.Held.Position == leader.Held.Position &&
-			slices.ContainsFunc(leader.Followers, func(f shard.Follower) bool { return f.Replica == n.Replica && f.CaughtUp }) {
+			slices.ContainsFunc(leader.Followers, func(f shard.Follower) bool {
+				return f.Replica == n.Replica && f.CaughtUp
+			}) {
 			return
 		}
 		select {
 		case <-time.After(pollInterval):
 		case <-g.ctx.Done():
-			g.Fatalf("node %s (replica %d) does not catch up: it reports %+v, and the leader %+v", n.name, n.Replica, follower, leader)
+			g.Fatalf("node %s (replica %d) does not catch up: it reports %+v, and the leader %+v",
+				n.name, n.Replica, follower, leader)
 		}
 	}
 }

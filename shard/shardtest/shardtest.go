@@ -4,11 +4,12 @@
 //		shardtest.Run(t, func(dir string, l net.Listener) (shardtest.Database, error) { return mydb.Open(dir, l) })
 //	}
 //
-// The test takes the role of Cairn, and starts no node. It calls four instances of the database in fixed orders that are rare in production, such as a
-// failover with unacknowledged writes, or a lost disk. The instances replicate with each other over the loopback interface.
+// The test takes the role of Cairn, and starts no node. It calls four instances of the database in fixed orders that
+// are rare in production, such as a failover with unacknowledged writes, or a lost disk. The instances replicate with
+// each other over the loopback interface.
 //
-// It covers groups in which Cairn elects the leader and a majority acknowledges writes. It cannot find a missing sync, or a race inside the database. Later
-// versions may add checks.
+// It covers groups in which Cairn elects the leader and a majority acknowledges writes. It cannot find a missing sync,
+// or a race inside the database. Later versions may add checks.
 package shardtest
 
 import (
@@ -19,8 +20,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Database is one node of the database under test. Put and Get take the path of a client's request on this node. They must not forward it to another node, and
-// must return when ctx ends.
+// Database is one node of the database under test. Put and Get take the path of a client's request on this node. They
+// must not forward it to another node, and must return when ctx ends.
 type Database interface {
 	shard.Storage
 	// Put returns nil if the write is acknowledged.
@@ -31,7 +32,8 @@ type Database interface {
 	Close() error
 }
 
-// Run runs each check as a subtest. open starts a node that keeps its data in dir, and accepts the connections of other nodes from l.
+// Run runs each check as a subtest. open starts a node that keeps its data in dir, and accepts the connections of other
+// nodes from l.
 func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) {
 	for _, check := range checks {
 		t.Run(check.name, func(t *testing.T) { check.run(newGroup(t, open)) })

@@ -1,4 +1,5 @@
-// Package memnet is an in-memory transport for tests. Links can be cut or held. Frames are only delivered by calls to Deliver, in deterministic order.
+// Package memnet is an in-memory transport for tests. Links can be cut or held. Frames are only delivered by calls to
+// Deliver, in deterministic order.
 package memnet
 
 import (
@@ -13,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Network connects nodes. Frames wait until Deliver. Streams need no Deliver, and have a bounded buffer. All methods are safe for concurrent use.
-// Frame handlers run in the goroutine that calls Deliver.
+// Network connects nodes. Frames wait until Deliver. Streams need no Deliver, and have a bounded buffer. All methods
+// are safe for concurrent use. Frame handlers run in the goroutine that calls Deliver.
 type Network struct {
 	mu    sync.Mutex
 	nodes map[base.NodeID]*Node
@@ -85,7 +86,8 @@ func (n *Network) Drop(lose func(from, to base.NodeID, class transport.Class) bo
 	return before - len(n.wire)
 }
 
-// Deliver delivers up to limit frames in the order in which they were sent, and returns their number. It skips the frames of held links.
+// Deliver delivers up to limit frames in the order in which they were sent, and returns their number. It skips the
+// frames of held links.
 func (n *Network) Deliver(limit int) int {
 	done := 0
 	for done < limit {

@@ -59,13 +59,18 @@ type Recorder struct {
 	up     int
 	signal chan struct{} // capacity 1: something was recorded
 
-	Block map[transport.Class]chan struct{}                          // HandleFrame for a class blocks until its channel is closed
+	// HandleFrame for a class blocks until its channel is closed
+	Block map[transport.Class]chan struct{}
 	Bulk  func(context.Context, base.NodeID, transport.Stream) error // serves streams
 }
 
 // NewRecorder returns an empty recorder.
 func NewRecorder() *Recorder {
-	return &Recorder{frames: make(map[transport.Class][]string), signal: make(chan struct{}, 1), Block: make(map[transport.Class]chan struct{})}
+	return &Recorder{
+		frames: make(map[transport.Class][]string),
+		signal: make(chan struct{}, 1),
+		Block:  make(map[transport.Class]chan struct{}),
+	}
 }
 
 func (r *Recorder) record(f func()) {
@@ -94,7 +99,9 @@ func (r *Recorder) Frames(class transport.Class) int {
 }
 
 // HandleStream implements transport.Handler.
-func (r *Recorder) HandleStream(ctx context.Context, from base.NodeID, _ transport.StreamKind, s transport.Stream) error {
+func (r *Recorder) HandleStream(
+	ctx context.Context, from base.NodeID, _ transport.StreamKind, s transport.Stream,
+) error {
 	return r.Bulk(ctx, from, s)
 }
 
@@ -155,7 +162,8 @@ func testOrder(t *testing.T, c *Cluster, _, two *Recorder) {
 func testClasses(t *testing.T, c *Cluster, _, two *Recorder) {
 	block := make(chan struct{})
 	two.Block[transport.Raft] = block
-	if err := errors.Join(c.Nodes[0].Send(2, transport.Raft, []byte("stuck")), c.Nodes[0].Send(2, transport.Support, []byte("through"))); err != nil {
+	if err := errors.Join(c.Nodes[0].Send(2, transport.Raft, []byte("stuck")),
+		c.Nodes[0].Send(2, transport.Support, []byte("through"))); err != nil {
 		t.Fatal(err)
 	}
 	done := make(chan struct{})
@@ -170,7 +178,9 @@ func testClasses(t *testing.T, c *Cluster, _, two *Recorder) {
 	}
 	close(block)
 	<-done
-	two.until(t, c, "both", func() bool { return len(two.frames[transport.Raft]) == 1 && len(two.frames[transport.Support]) == 1 })
+	two.until(t, c, "both", func() bool {
+		return len(two.frames[transport.Raft]) == 1 && len(two.frames[transport.Support]) == 1
+	})
 }
 
 // pumped reports whether the transport requires explicit delivery.
@@ -213,7 +223,8 @@ func testUnknown(t *testing.T, c *Cluster, one, _ *Recorder) {
 	if err := c.Nodes[0].Send(99, transport.Support, []byte("x")); !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("Send to an unknown node: got %v, want ErrUnreachable", err)
 	}
-	if _, err := c.Nodes[0].OpenStream(context.Background(), 99, transport.Snapshots); !errors.Is(err, transport.ErrUnreachable) {
+	if _, err := c.Nodes[0].OpenStream(context.Background(), 99,
+		transport.Snapshots); !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("OpenStream to an unknown node: got %v, want ErrUnreachable", err)
 	}
 }
@@ -361,7 +372,8 @@ func testClosed(t *testing.T, c *Cluster, _, _ *Recorder) {
 	if err := c.Nodes[0].Send(2, transport.Raft, []byte("x")); !errors.Is(err, transport.ErrClosed) {
 		t.Errorf("Send: got %v, want ErrClosed", err)
 	}
-	if _, err := c.Nodes[0].OpenStream(context.Background(), 2, transport.Snapshots); !errors.Is(err, transport.ErrClosed) {
+	if _, err := c.Nodes[0].OpenStream(context.Background(), 2,
+		transport.Snapshots); !errors.Is(err, transport.ErrClosed) {
 		t.Errorf("OpenStream: got %v, want ErrClosed", err)
 	}
 	c.Nodes[0].Close()

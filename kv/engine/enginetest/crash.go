@@ -18,9 +18,10 @@ type CrashStore struct {
 // Image opens the state that a crash left.
 type Image func() (engine.Engine, error)
 
-// RunCrash runs a sequence of batches, ingestions and flushes. The engine returned by open calls crash, from any goroutine, to take an image at
-// each possible crash. RunCrash then opens all images. Each must have the exact state after one of the steps: not older than the last step that
-// was reported as durable, and not newer than the last one that was started.
+// RunCrash runs a sequence of batches, ingestions and flushes. The engine returned by open calls crash, from any
+// goroutine, to take an image at each possible crash. RunCrash then opens all images. Each must have the exact state
+// after one of the steps: not older than the last step that was reported as durable, and not newer than the last one
+// that was started.
 func RunCrash(t *testing.T, open func(t *testing.T, crash func(take func() Image)) CrashStore) {
 	s := &crashStory{}
 	c := open(t, s.crash)
@@ -37,7 +38,9 @@ func RunCrash(t *testing.T, open func(t *testing.T, crash func(take func() Image
 		got := dump(t, e)
 		must(t, e.Close())
 		if !s.holds(got, image.durable, image.started) {
-			t.Fatalf("image %d: got %q, want the state of a step between the last durable one\n%q\nand the last started one\n%q", i, got, s.states[image.durable], s.states[image.started])
+			t.Fatalf(
+				"image %d: got %q, want the state of a step between the last durable one\n%q\nand the last started one\n%q",
+				i, got, s.states[image.durable], s.states[image.started])
 		}
 	}
 	t.Logf("%d images of %d steps", len(s.images), len(s.states)-1)
@@ -100,11 +103,16 @@ func (s *crashStory) run(t *testing.T, c CrashStore) {
 		step(false, func() { write(t, c.Engine, false, "a=4."+n, "-[m,m0)") })
 		// An ingestion that does not overlap the memtable, and later one that does.
 		step(true, func() {
-			must(t, c.Engine.Ingest([]string{table(t, c.Engine, "q"+n, "q=5."+n, "r=5")}, engine.Span{Start: []byte("q"), End: []byte("s")}))
+			must(t, c.Engine.Ingest([]string{table(t, c.Engine, "q"+n, "q=5."+n, "r=5")}, engine.Span{
+				Start: []byte("q"),
+				End:   []byte("s"),
+			}))
 		})
 		step(false, func() { write(t, c.Engine, false, "a=6."+n, "-z") })
 		step(true, func() {
-			must(t, c.Engine.Ingest([]string{table(t, c.Engine, "a"+n, "-[a,b)", "a=7."+n), table(t, c.Engine, "m"+n, "m9=7")}, engine.Span{Start: []byte("m"), End: []byte("n")}))
+			must(t, c.Engine.Ingest([]string{
+				table(t, c.Engine, "a"+n, "-[a,b)", "a=7."+n), table(t, c.Engine, "m"+n, "m9=7"),
+			}, engine.Span{Start: []byte("m"), End: []byte("n")}))
 		})
 		step(false, func() { write(t, c.Engine, false, "c=8."+n) })
 		step(false, func() { must(t, c.Engine.Flush()) })

@@ -44,7 +44,8 @@ func data(key string, rev int64) string {
 }
 
 func testPrefix(t *testing.T, e engine.Engine) {
-	write(t, e, true, data("a", 1)+"=a1", data("a", 5)+"=a5", data("a\x00b", 3)+"=ab3", data("b", 2)+"=b2", data("b", 4)+"=b4")
+	write(t, e, true, data("a", 1)+"=a1", data("a", 5)+"=a5", data("a\x00b", 3)+"=ab3",
+		data("b", 2)+"=b2", data("b", 4)+"=b4")
 	must(t, e.Flush())
 	span := keys.KeyspaceSpan(ks)
 	it, err := e.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End, Prefix: true})

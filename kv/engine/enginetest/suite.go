@@ -187,8 +187,11 @@ func testClosed(t *testing.T, e engine.Engine) {
 	path := table(t, e, "0", "b=3")
 	must(t, e.Close())
 	for what, call := range map[string]func() error{
-		"Get":          func() error { _, err := e.Get([]byte("a")); return err },
-		"NewIter":      func() error { _, err := e.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End}); return err },
+		"Get": func() error { _, err := e.Get([]byte("a")); return err },
+		"NewIter": func() error {
+			_, err := e.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
+			return err
+		},
 		"CommitNoSync": b.CommitNoSync,
 		"CommitSync":   func() error { _, err := x.CommitSync(); return err },
 		"batch Get":    func() error { _, err := x.Get([]byte("b")); return err },
@@ -196,9 +199,11 @@ func testClosed(t *testing.T, e engine.Engine) {
 			_, err := x.NewIter(engine.IterOptions{Lower: all.Start, Upper: all.End})
 			return err
 		},
-		"new batch":     func() error { return e.NewBatch().CommitNoSync() },
-		"snapshot Get":  func() error { _, err := e.NewSnapshot().Get([]byte("a")); return err },
-		"Ingest":        func() error { return e.Ingest([]string{path}, engine.Span{Start: []byte("b"), End: []byte("c")}) },
+		"new batch":    func() error { return e.NewBatch().CommitNoSync() },
+		"snapshot Get": func() error { _, err := e.NewSnapshot().Get([]byte("a")); return err },
+		"Ingest": func() error {
+			return e.Ingest([]string{path}, engine.Span{Start: []byte("b"), End: []byte("c")})
+		},
 		"CreateFile":    func() error { _, err := e.CreateFile(path); return err },
 		"CreateScratch": func() error { _, err := e.CreateScratch(path); return err },
 		"OpenFile":      func() error { _, err := e.OpenFile(path); return err },

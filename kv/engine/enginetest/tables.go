@@ -61,7 +61,10 @@ func testBadTable(t *testing.T, e engine.Engine) {
 	if err := e.Ingest([]string{good, bad}, engine.Span{Start: []byte("a"), End: []byte("z")}); err == nil {
 		t.Error("Ingest accepted a file that is not a table")
 	}
-	if err := e.Ingest([]string{good, filepath.Join(e.StagingDir(), "test", "absent")}, engine.Span{Start: []byte("a"), End: []byte("z")}); err == nil {
+	if err := e.Ingest([]string{good, filepath.Join(e.StagingDir(), "test", "absent")}, engine.Span{
+		Start: []byte("a"),
+		End:   []byte("z"),
+	}); err == nil {
 		t.Error("Ingest accepted a missing file")
 	}
 	wantDump(t, e, "a=1 b=2")
@@ -78,8 +81,8 @@ func testExciseOnly(t *testing.T, e engine.Engine) {
 	wantDump(t, e, "a=1")
 }
 
-// testIngestUnderViews checks that older snapshots and iterators keep excised keys, on disk or in memory: an incoming range snapshot must not
-// affect one that is being sent.
+// testIngestUnderViews checks that older snapshots and iterators keep excised keys, on disk or in memory: an incoming
+// range snapshot must not affect one that is being sent.
 func testIngestUnderViews(t *testing.T, e engine.Engine) {
 	write(t, e, true, "a=1", "b1=2")
 	must(t, e.Flush())
@@ -205,7 +208,10 @@ func testSnapshotsDuringIngests(t *testing.T, e engine.Engine) {
 		})
 	}
 	for i := range 100 {
-		must(t, e.Ingest([]string{table(t, e, "t", fmt.Sprintf("b=%d", i))}, engine.Span{Start: []byte("b"), End: []byte("c")}))
+		must(t, e.Ingest([]string{table(t, e, "t", fmt.Sprintf("b=%d", i))}, engine.Span{
+			Start: []byte("b"),
+			End:   []byte("c"),
+		}))
 		write(t, e, false, fmt.Sprintf("b1=%d", i))
 	}
 	close(stop)
@@ -213,7 +219,8 @@ func testSnapshotsDuringIngests(t *testing.T, e engine.Engine) {
 	wantDump(t, e, "a=1 b=99 b1=99")
 }
 
-// testSnapshotsOfTables checks that a snapshot keeps excised keys even if all data was ingested, so that no memtable has to be flushed.
+// testSnapshotsOfTables checks that a snapshot keeps excised keys even if all data was ingested, so that no memtable
+// has to be flushed.
 func testSnapshotsOfTables(t *testing.T, e engine.Engine) {
 	span := engine.Span{Start: []byte("b"), End: []byte("c")}
 	for i := range 4 {

@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-var line = regexp.MustCompile(`^r(\d+) (\w+) \[(.*), (.*)\) gen (\d+):((?: \d+@n\d+(?:\(\w+\))?)*) next (\d+)(?: frozen for r(\d+) gen (\d+) at (.*?))?(?: subsuming r(\d+))?$`)
+var line = regexp.MustCompile(
+	`^r(\d+) (\w+) \[(.*), (.*)\) gen (\d+):((?: \d+@n\d+(?:\(\w+\))?)*) next (\d+)(?: frozen for r(\d+) gen (\d+) at (.*?))?(?: subsuming r(\d+))?$`)
 
 // Parse is the inverse of desc.Format.
 func Parse(s string) (*metapb.RangeDescriptor, error) {
@@ -22,7 +23,12 @@ func Parse(s string) (*metapb.RangeDescriptor, error) {
 	if m == nil {
 		return nil, fmt.Errorf("%q is not a descriptor", s)
 	}
-	d := &metapb.RangeDescriptor{RangeId: number(m[1]), Generation: number(m[5]), NextReplicaId: number(m[7]), Absorbing: number(m[11])}
+	d := &metapb.RangeDescriptor{
+		RangeId:       number(m[1]),
+		Generation:    number(m[5]),
+		NextReplicaId: number(m[7]),
+		Absorbing:     number(m[11]),
+	}
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
 		if ks.String() == m[2] {
 			d.KeyspaceId = uint64(ks)
@@ -72,7 +78,8 @@ func First(id base.RangeID, ks base.KeyspaceID) *metapb.RangeDescriptor {
 	}
 }
 
-// Steps returns the results of all legal steps from d, except Split and those of merges. New replicas are on nodes 1 to n.
+// Steps returns the results of all legal steps from d, except Split and those of merges. New replicas are on nodes 1 to
+// n.
 func Steps(d *metapb.RangeDescriptor, n int) []*metapb.RangeDescriptor {
 	var out []*metapb.RangeDescriptor
 	add := func(next *metapb.RangeDescriptor, err error) {

@@ -1,5 +1,5 @@
-// Package routertest runs the routers and stores of a few nodes in one process, for tests of what brings requests from node to node. An in-memory network
-// connects them. Tests can count, delay and lose what it carries, and break it.
+// Package routertest runs the routers and stores of a few nodes in one process, for tests of what brings requests from
+// node to node. An in-memory network connects them. Tests can count, delay and lose what it carries, and break it.
 package routertest
 
 import (
@@ -58,7 +58,8 @@ type Node struct {
 	stop func()
 }
 
-// New starts a cluster that ends with the test. add, if not nil, adds parts to each node before its store starts. They stop with t.Cleanup, before the store does.
+// New starts a cluster that ends with the test. add, if not nil, adds parts to each node before its store starts. They
+// stop with t.Cleanup, before the store does.
 func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
 	t.Helper()
 	c := &Cluster{Nodes: make(map[base.NodeID]*Node), t: t, network: newNetwork()}
@@ -108,22 +109,33 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 		for _, d := range firstRanges() {
 			ranges = append(ranges, store.NewRange{Descriptor: d, Counters: eval.FirstCounters()})
 		}
-		identity := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: store.FormatVersion}
+		identity := &metapb.StoreIdentity{
+			ClusterId: 7,
+			NodeId:    1,
+			StoreUuid: make([]byte, 16),
+			Format:    store.FormatVersion,
+		}
 		c.must(store.BootstrapRanges(n.Engine, identity, []*metapb.NodeRecord{{NodeId: 1}}, ranges))
 	}
 	var err error
 	began, origin := time.Now(), store.Now()
 	n.Store, err = store.New(store.Config{
 		Engine: n.Engine, Node: id, Incarnation: 1, Seed: uint64(id), OnFatal: func(err error) { c.t.Error(err) },
-		Clock: func() base.Instant { return origin.Add(time.Since(began)) }, // Go's clock, which testing/synctest can replace
+		// Go's clock, which testing/synctest can replace
+		Clock: func() base.Instant { return origin.Add(time.Since(began)) },
 	})
 	c.must(err)
 	n.Router = router.New(router.Config{
 		Node: id, UnixMicros: func() int64 { return time.Now().UnixMicro() + n.ClockSkew.Load() },
 	}, n.Store, n.link, c.records)
 	n.link.Node = c.network.mem.Join(id, &transport.Handlers{
-		Raft: n.Store.HandleRaft, Support: n.Store.HandleSupport, Snapshots: n.Store.HandleSnapshot, Requests: n.ServeRequests,
-		Address: func(base.NodeID, base.Incarnation, string) {}, Peers: []transport.PeerObserver{n.Store}, Logger: slog.New(slog.DiscardHandler),
+		Raft:      n.Store.HandleRaft,
+		Support:   n.Store.HandleSupport,
+		Snapshots: n.Store.HandleSnapshot,
+		Requests:  n.ServeRequests,
+		Address:   func(base.NodeID, base.Incarnation, string) {},
+		Peers:     []transport.PeerObserver{n.Store},
+		Logger:    slog.New(slog.DiscardHandler),
 	})
 	n.stop = func() {
 		n.Store.Stop()
@@ -185,12 +197,17 @@ func firstRanges() []*metapb.RangeDescriptor {
 	return ds
 }
 
-// RangeOn returns a wrong descriptor of one of the first ranges: of another generation, and with its replicas on the given nodes.
+// RangeOn returns a wrong descriptor of one of the first ranges: of another generation, and with its replicas on the
+// given nodes.
 func RangeOn(id base.RangeID, generation uint64, nodes ...base.NodeID) *metapb.RangeDescriptor {
 	d := FirstRange(id)
 	d.Generation, d.Replicas, d.NextReplicaId = generation, nil, 10
 	for i, n := range nodes {
-		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: uint64(n), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		d.Replicas = append(d.Replicas, &metapb.Replica{
+			ReplicaId: uint64(i + 1),
+			NodeId:    uint64(n),
+			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		})
 	}
 	return d
 }
@@ -231,12 +248,20 @@ const Sharded = base.KeyspaceID(100)
 // ShardedRange is the first range of Sharded. The others have the IDs after it.
 const ShardedRange = base.RangeID(100)
 
-// Shard creates Sharded with ranges that have one replica each: [-∞, "1") on node 1, ["1", "2") on node 2, and so on. All nodes know them.
+// Shard creates Sharded with ranges that have one replica each: [-∞, "1") on node 1, ["1", "2") on node 2, and so on.
+// All nodes know them.
 func (c *Cluster) Shard(ranges int) {
 	c.t.Helper()
 	for i := range ranges {
-		d := &metapb.RangeDescriptor{RangeId: uint64(ShardedRange) + uint64(i), KeyspaceId: uint64(Sharded), Generation: 1, NextReplicaId: 2}
-		d.Replicas = []*metapb.Replica{{ReplicaId: 1, NodeId: uint64(1 + i%len(c.Nodes)), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}
+		d := &metapb.RangeDescriptor{
+			RangeId:       uint64(ShardedRange) + uint64(i),
+			KeyspaceId:    uint64(Sharded),
+			Generation:    1,
+			NextReplicaId: 2,
+		}
+		d.Replicas = []*metapb.Replica{
+			{ReplicaId: 1, NodeId: uint64(1 + i%len(c.Nodes)), Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER},
+		}
 		if i > 0 {
 			d.Start = []byte(strconv.Itoa(i))
 		}
@@ -247,7 +272,8 @@ func (c *Cluster) Shard(ranges int) {
 	}
 }
 
-// AddRange creates a range. All nodes know it. A range with one replica has its leader on return, so that no request to it is retried.
+// AddRange creates a range. All nodes know it. A range with one replica has its leader on return, so that no request to
+// it is retried.
 func (c *Cluster) AddRange(d *metapb.RangeDescriptor) {
 	c.t.Helper()
 	for _, r := range d.Replicas {

@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/transport/memnet"
 )
 
-// Message is on its way from one node to another. It is a frame of requests or of responses, or a unary call or its response. A test may change it.
+// Message is on its way from one node to another. It is a frame of requests or of responses, or a unary call or its
+// response. A test may change it.
 type Message struct {
 	From, To  base.NodeID
 	Requests  []*rangepb.Request
@@ -34,12 +35,13 @@ type Fate int
 // What can happen to a message.
 const (
 	Deliver Fate = iota
-	// Lose drops the message. Nothing else arrives in this direction of its stream, and neither end notices: the sender has become silent, or the link
-	// drops all packets. The stream breaks at the next call of Intercept.
+	// Lose drops the message. Nothing else arrives in this direction of its stream, and neither end notices: the sender
+	// has become silent, or the link drops all packets. The stream breaks at the next call of Intercept.
 	Lose
 	// Break breaks the stream, or fails the call, before the message is delivered.
 	Break
-	// DeliverThenBreak breaks the stream after the message was delivered. For a call it is like Break after the call was served.
+	// DeliverThenBreak breaks the stream after the message was delivered. For a call it is like Break after the call
+	// was served.
 	DeliverThenBreak
 )
 
@@ -61,8 +63,13 @@ type network struct {
 
 func newNetwork() *network {
 	return &network{
-		mem: memnet.New(), wake: make(chan struct{}, 1), requests: make(map[rangepb.RequestKind]int), calls: make(map[string]int),
-		away: make(map[base.NodeID]bool), nodes: make(map[base.NodeID]*Node), streams: make(map[*stream]struct{}),
+		mem:      memnet.New(),
+		wake:     make(chan struct{}, 1),
+		requests: make(map[rangepb.RequestKind]int),
+		calls:    make(map[string]int),
+		away:     make(map[base.NodeID]bool),
+		nodes:    make(map[base.NodeID]*Node),
+		streams:  make(map[*stream]struct{}),
 	}
 }
 
@@ -303,8 +310,8 @@ func (c conn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallO
 	return nil, fmt.Errorf("calls between nodes are unary")
 }
 
-// Intercept calls f with each message from now on, and does with the message what f returns. f may block, which delays the message. A nil f delivers
-// everything. Streams and calls that have lost a message break.
+// Intercept calls f with each message from now on, and does with the message what f returns. f may block, which delays
+// the message. A nil f delivers everything. Streams and calls that have lost a message break.
 func (c *Cluster) Intercept(f func(Message) Fate) {
 	n := c.network
 	n.mu.Lock()
