@@ -1,19 +1,3 @@
-// Package cairn runs a Cairn node inside your own process, so that your database needs no second one.
-//
-//	node, err := cairn.Start(ctx, cairn.Config{
-//		Store:  "data/cairn",
-//		Listen: "10.0.0.1:7400",
-//		Join:   []string{"10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"},
-//		Token:  os.Getenv("CAIRN_TOKEN"),
-//		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "10.0.0.1:7500", Storage: db}},
-//	})
-//	if err != nil {
-//		return err
-//	}
-//	defer node.Stop(context.Background())
-//
-// Package shard has the contract for your storage, package client the API for everything else. examples/shardkv is a
-// complete database.
 package cairn
 
 import (

@@ -1,47 +1,94 @@
-// Package client is Cairn's client for Go programs.
+// Package client is Cairn's client for Go programs. It reads, writes and watches keys, takes locks, and finds the
+// leaders of your database's shards.
 //
-//	c, err := client.New(client.Config{Endpoints: []string{"10.0.0.1:7400", "10.0.0.2:7400"}})
-//	…
+// # Connecting
+//
+// Give [New] the addresses of some nodes, and the client discovers the others. A secure cluster also requires a
+// certificate, which "cairn user add app --role readwrite --out app" writes to the directory app:
+//
+//	creds, err := client.LoadCredentials("app")
+//	if err != nil {
+//		return err
+//	}
+//	c, err := client.New(client.Config{Endpoints: []string{"db1:7400", "db2:7400"}, Credentials: creds})
+//	if err != nil {
+//		return err
+//	}
 //	defer c.Close()
-//	revision, err := c.Put(ctx, "shards/17", []byte("node 3"))
 //
-// The client speaks etcd's KV service and Cairn's own Cluster service. Unlike an etcd client, it sends each request
-// directly to the leader of the key's range. It keeps a bounded cache of range descriptors: each request names the
-// range that the client assumes, and the response carries newer information if there is any. Correctness never depends
-// on the cache, because every node accepts every request and forwards it to the leader if necessary. So the first
-// request for a range may take a detour, and the following ones do not. The same holds after a split, a move or a
-// leader change.
+// Share one client in your program. All methods of [Client] and [KV] are safe for concurrent use, and the client opens
+// one connection per node, on first use. Do not modify an argument before its call has returned. You own all results.
 //
-// # Keyspaces, revisions
+// # Reading and writing keys
 //
-// A Client is also the KV of the keyspace in its Config (`default` if empty); Client.Keyspace returns the KV of another
-// one. In a single keyspace, revisions count 1, 2, 3, … as in etcd. In a sharded one, they are at least the
-// microseconds since the cluster was created: comparable between ranges, but with gaps. Reads are linearizable unless
-// the caller opts out.
+// Each write gets a revision, which orders it among the other writes. Reads are linearizable unless you opt out with
+// [Query.Stale]:
+//
+//	revision, err := c.Put(ctx, "tables/orders", schema)
+//	kv, found, err := c.Get(ctx, "tables/orders")
+//
+// [KV.GetRange] returns a span of keys in one message, so set a limit if the span may be large. [KV.Scan] iterates over
+// a span of any size, and buffers only about 1 MiB.
+//
+// # Transactions
+//
+// [KV.Txn] evaluates comparisons and executes operations in one atomic step. This transaction changes a key unless
+// another client has changed it since it was read:
+//
+//	result, err := c.Txn(ctx, client.Txn{
+//		If:   client.If(client.Unchanged(kv.Key, kv.ModRevision)),
+//		Then: client.Do(client.PutOp(kv.Key, newSchema)),
+//	})
+//
+// # Watching for changes
+//
+// [KV.Watch] yields each change of a span once and in order, even if nodes fail. To keep a cache up to date, read the
+// span and then watch from the next revision, as the example of Watch does.
+//
+// # Locks and elections
+//
+// A [Session] is a lease that the client keeps alive. It owns locks ([Mutex]) and leaderships ([Election]), which the
+// cluster releases if your program dies. A paused program can lose a lock without noticing, so make each write depend
+// on the lock, as the example of Mutex does.
+//
+// # Finding the leader of a shard
+//
+// [Client.ShardMap] returns a map that answers from memory, and follows the cluster in the background:
+//
+//	endpoint := routes.Find("customer/17").Leader.Endpoint
+//
+// During a failover the map may name a former leader. The example of [ShardMap] shows how to retry.
+//
+// # Handling errors
+//
+// The error of a failed write tells you which of three outcomes it had:
+//
+//   - After [*Ambiguous], the write may or may not have taken effect, and may still do so. The client never resends it.
+//     Read the key and decide, or use a transaction whose comparisons make a repetition harmless.
+//   - After [*Unavailable], the write had no effect. The client retried until the context ended, but no node could
+//     execute the write.
+//   - After any other error, the write was rejected and had no effect. You can test for [ErrCompacted],
+//     [ErrFutureRevision], [*NoKeyspace] and [*Throttled], which the client returns only after it has retried until
+//     the context ended. The remaining errors are those of etcd (rpctypes.EtcdError), or a gRPC status.
+//
+// The client retries reads on other nodes until the context ends, so a read is never ambiguous. If the context ended a
+// call, [errors.Is] also finds [context.DeadlineExceeded] or [context.Canceled] in the error.
+//
+// # Keyspaces and ranges
+//
+// A keyspace is an independent set of keys. A Client uses the keyspace [Config.Keyspace], and [Client.Keyspace] returns
+// the KV of any other one. A KV is a small value that you can copy.
+//
+// A single keyspace, such as "default", has one range, and its revisions count 1, 2, 3, … as in etcd. A sharded
+// keyspace splits into ranges as it grows. Its revisions are comparable between ranges, but have gaps, because they are
+// at least the number of microseconds since the cluster was created.
+//
+// Unlike etcd's client, this client caches the location of ranges, and sends each request directly to the leader of the
+// key's range. Correctness never depends on that cache. After a split, a move or a change of leader, a node forwards
+// the first request, and its response updates the cache.
 //
 // # Limits
 //
-// A write is limited to 1.5 MiB (1536 KiB), and a transaction to 128 operations in up to 1024 ranges. GetRange returns
-// its result in one message, so set a Limit for large spans, or use Scan, which buffers only about 1 MiB. A call whose
-// context has no deadline ends after Config.RequestTimeout. A Scan has no such limit.
-//
-// # Errors
-//
-// A failed write has one of three outcomes, which the error tells apart:
-//
-//   - *Ambiguous: the write may or may not have taken effect, and may still do so. The client never resends it. Read
-//     the key and decide, or use a transaction whose comparisons make a repetition harmless.
-//   - *Unavailable: the write had no effect. The client retried until the context ended, but no node could execute it.
-//   - any other error: the write was rejected, and had no effect. ErrCompacted, ErrFutureRevision, *NoKeyspace and
-//     *Throttled (it has the time to wait; the client has retried until the context ended) have their own types; others
-//     are etcd errors (rpctypes.EtcdError) or a gRPC status.
-//
-// Reads have no effect. The client retries them on other nodes until the context ends, so they are never Ambiguous. If
-// the context ended a call, errors.Is also finds context.DeadlineExceeded or context.Canceled in the error.
-//
-// # Concurrency
-//
-// All methods of Client and KV are safe for concurrent use. The client opens one connection per node, on first use. A
-// KV is a small value that can be copied. Callers must not modify arguments (values, requests) before the call has
-// returned, and own all results.
+// A write is limited to 1.5 MiB (1536 KiB), and a transaction to 128 operations in up to 1024 ranges. A call whose
+// context has no deadline ends after [Config.RequestTimeout]. A Scan has no such limit.
 package client

@@ -1,3 +1,5 @@
+//go:build unix
+
 package client_test
 
 import (
@@ -5,49 +7,132 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"os"
 	"time"
 
+	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
+// This example writes two keys, and lists them in order. In all examples, startCluster starts a node with cairn.Start,
+// and connects to it with client.New.
 func Example() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7401", "127.0.0.1:7402"}})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer c.Close()
 	ctx := context.Background()
+	c, stop := startCluster(ctx)
+	defer stop()
 
-	shards := c.Keyspace("shards")
-	if _, err := shards.Put(ctx, "shard/17", []byte("node 3")); err != nil {
-		log.Fatal(err)
+	for _, table := range []string{"orders", "customers"} {
+		if _, err := c.Put(ctx, "tables/"+table, []byte("v1")); err != nil {
+			log.Fatal(err)
+		}
 	}
-	kv, found, err := shards.Get(ctx, "shard/17")
-	if err != nil || !found {
-		log.Fatal(found, err)
-	}
-
-	// Change it, unless another client has changed it since.
-	r, err := shards.Txn(ctx, client.Txn{
-		If:   client.If(client.Unchanged(kv.Key, kv.ModRevision)),
-		Then: client.Do(client.PutOp(kv.Key, []byte("node 4"))),
-	})
-	var ambiguous *client.Ambiguous
-	switch {
-	case errors.As(err, &ambiguous):
-		log.Print("unknown outcome: read the key again")
-	case err != nil:
-		log.Fatal(err)
-	default:
-		fmt.Println("changed:", r.Succeeded)
-	}
-
-	for kv, err := range shards.Scan(ctx, client.ScanOptions{Span: client.Prefix("shard/")}) {
+	for kv, err := range c.Scan(ctx, client.ScanOptions{Span: client.Prefix("tables/")}) {
 		if err != nil {
 			log.Fatal(err)
 		}
 		fmt.Printf("%s: %s\n", kv.Key, kv.Value)
 	}
+	// Output:
+	// tables/customers: v1
+	// tables/orders: v1
+}
+
+// Two transactions try to replace the same version of a key. Only the first one succeeds.
+func ExampleKV_Txn() {
+	ctx := context.Background()
+	c, stop := startCluster(ctx)
+	defer stop()
+
+	revision, err := c.Put(ctx, "owner", []byte("db1"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	for _, owner := range []string{"db2", "db3"} {
+		result, err := c.Txn(ctx, client.Txn{
+			If:   client.If(client.Unchanged("owner", revision)),
+			Then: client.Do(client.PutOp("owner", []byte(owner))),
+		})
+		var ambiguous *client.Ambiguous
+		switch {
+		case errors.As(err, &ambiguous):
+			fmt.Println("the outcome is unknown: read the key again")
+		case err != nil:
+			log.Fatal(err)
+		default:
+			fmt.Println(owner, "succeeded:", result.Succeeded)
+		}
+	}
+	// Output:
+	// db2 succeeded: true
+	// db3 succeeded: false
+}
+
+// A watch from the revision after a read misses no change, not even one that happened before the watch started.
+func ExampleKV_Watch() {
+	ctx := context.Background()
+	c, stop := startCluster(ctx)
+	defer stop()
+
+	tables := client.Prefix("tables/")
+	page, err := c.GetRange(ctx, client.Query{Span: tables})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("tables at first:", len(page.KVs))
+
+	if _, err := c.Put(ctx, "tables/orders", []byte("v1")); err != nil {
+		log.Fatal(err)
+	}
+	for update, err := range c.Watch(ctx, client.WatchOptions{Span: tables, From: page.Revision + 1}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		for _, event := range update.Events {
+			fmt.Printf("%s is now %s\n", event.Key, event.Value)
+		}
+		if len(update.Events) > 0 {
+			break // Leaving the loop ends the watch.
+		}
+	}
+	// Output:
+	// tables at first: 0
+	// tables/orders is now v1
+}
+
+// A write that is guarded by Held has no effect once the session has lost the lock.
+func ExampleMutex() {
+	ctx := context.Background()
+	c, stop := startCluster(ctx)
+	defer stop()
+
+	session, err := c.NewSession(ctx, time.Minute)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer session.Close(ctx)
+	mutex := session.Mutex("locks/migration")
+	if _, err := mutex.Lock(ctx); err != nil {
+		log.Fatal(err)
+	}
+	write := client.Txn{If: client.If(mutex.Held()), Then: client.Do(client.PutOp("tables/orders", []byte("v2")))}
+	result, err := c.Txn(ctx, write)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("written with the lock:", result.Succeeded)
+
+	// End the lease, as the cluster would if this program were paused for over a minute.
+	if err := c.Revoke(ctx, session.Lease().ID); err != nil {
+		log.Fatal(err)
+	}
+	if result, err = c.Txn(ctx, write); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("written after losing it:", result.Succeeded)
+	// Output:
+	// written with the lock: true
+	// written after losing it: false
 }
 
 // send stands for a request to your database. A copy that does not lead refuses it, and returns the leader that it
@@ -87,4 +172,29 @@ func ExampleShardMap() {
 		cancel()
 	}
 	log.Fatal(ctx.Err())
+}
+
+// startCluster starts a cluster of one node. It returns a client, and a function that stops both.
+func startCluster(ctx context.Context) (c *client.Client, stop func()) {
+	dir, err := os.MkdirTemp("", "cairn-example-")
+	if err != nil {
+		log.Fatal(err)
+	}
+	addresses, err := freeport.Reserve(1)
+	if err != nil {
+		log.Fatal(err)
+	}
+	node, err := cairn.Start(ctx, cairn.Config{Store: dir, Listen: addresses[0]})
+	if err != nil {
+		log.Fatal(err)
+	}
+	c, err = client.New(client.Config{Endpoints: addresses})
+	if err != nil {
+		log.Fatal(err)
+	}
+	return c, func() {
+		if err := errors.Join(c.Close(), node.Stop(ctx), os.RemoveAll(dir)); err != nil {
+			log.Fatal(err)
+		}
+	}
 }

@@ -1,25 +1,3 @@
-// Package shard is the contract between Cairn and a database whose shards it manages.
-//
-// Cairn decides where the copies of a shard are and which of them leads. The database keeps the data: it implements
-// Storage, which Cairn calls on every node that holds copies. The guarantee is that at most one copy of a shard may
-// serve at any time, and that a new leader has every write that a majority of the copies had acknowledged.
-//
-//	node, err := cairn.Start(ctx, cairn.Config{
-//		Store:  "data/cairn",
-//		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "10.0.0.1:7500", Storage: db}},
-//	})
-//
-// Package shardtest checks a Storage. examples/shardkv is a small database that is written this way.
-//
-// # Databases that elect their own leaders
-//
-// In a group that was created with --election database, Cairn places the members and publishes the leader that the
-// database reports in Status.Leader. It never calls Fence or Lead. It calls Follow on every member whenever the shard
-// changes: at Epoch 0 the members form a new shard, and later they join the existing one. It calls Confirm on the
-// leader to change the database's configuration, and Yield to transfer the leadership. Drop may reach a removed member
-// before Confirm reaches the leader, and must fail for as long as the other members have no quorum without it. If the
-// group is dropped, all members get Drop without a Confirm, so the last ones must not wait for a quorum. agents/etcd
-// shows how.
 package shard
 
 import (

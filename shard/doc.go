@@ -1,0 +1,89 @@
+// Package shard is the contract between Cairn and a database whose shards it manages.
+//
+// Cairn decides where the copies of a shard are and which of them leads. The database stores and replicates the data.
+// If the database keeps this contract, at most one copy of a shard serves at any time, and a new leader has every write
+// that a majority of the copies had acknowledged.
+//
+// # Implementing a storage
+//
+// Implement [Storage], and pass it to the Cairn node in each process of your database:
+//
+//	node, err := cairn.Start(ctx, cairn.Config{
+//		Store:  "data/cairn",
+//		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "10.0.0.1:7500", Storage: db}},
+//	})
+//
+// Package [github.com/cairndb/cairn/examples/shardkv] is a small, complete database that is written this way. Package
+// [github.com/cairndb/cairn/shard/agent] serves a storage that runs in a different process than its node.
+//
+// # Changing the leader
+//
+// Each leader of a shard has a higher [Epoch] than the previous one. A copy durably stores the highest epoch that it
+// has accepted, and refuses calls and replication from lower epochs. A failover has three steps:
+//
+//  1. Cairn calls [Storage.Fence] with a new epoch, and each copy answers with the [Position] of its last record. Once
+//     a majority is fenced, the former leader cannot commit any more writes.
+//  2. Cairn chooses a copy that has every acknowledged write.
+//  3. Cairn calls [Storage.Lead] on that copy, and [Storage.Follow] on the others.
+//
+// The comment of [Storage] describes the calls for a planned hand-over, and for moving a copy to another node.
+//
+// # Serving reads
+//
+// Keep the [Copy] that Lead receives. Its function [Copy.Leads] reports whether the leader's lease is valid, without
+// sending a message. Check it before and after each read, because your process may be paused in between, while a new
+// leader overwrites the value:
+//
+//	if !c.Leads() {
+//		return nil, errNotLeader
+//	}
+//	value := db.readCommitted(key)
+//	if !c.Leads() {
+//		return nil, errNotLeader
+//	}
+//	return value, nil
+//
+// After a short pause, Leads may become true again within [Copy.FailoverAfter]. So let the request wait or be retried,
+// and keep the client's session open. Cairn counts each call of Leads as load, so use [Copy.HasLease] in watchdogs and
+// health checks.
+//
+// # Committing writes
+//
+// Check Leads before each write, append the write to the shard's log, and send it to all [Copy.Members]. Acknowledge
+// the write, and show it to readers, only when [Copy.Committed] has reached its offset:
+//
+//	committed := c.Committed(func(m shard.Member) uint64 { return synced[m.Replica] })
+//
+// Do not count the acknowledgements yourself. While a copy moves, a write needs a majority of both the old and the new
+// voters, as the examples of Committed show.
+//
+// # Testing a storage
+//
+// Package [github.com/cairndb/cairn/shard/shardtest] takes your database through failovers, moves and a lost disk:
+//
+//	func TestStorage(t *testing.T) {
+//		shardtest.Run(t, func(dir string, l net.Listener) (shardtest.Database, error) {
+//			return mydb.Open(dir, l)
+//		})
+//	}
+//
+// # Optional interfaces
+//
+//   - A [Configurable] storage receives its settings from Cairn's rollouts.
+//   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.
+//   - A [Supervisor] runs a separate database server for each copy.
+//
+// # Databases that elect their own leaders
+//
+// In a group that was created with --election database, Cairn places the members, and publishes the leader that the
+// database reports in [Status.Leader]. Cairn never calls Fence or Lead, and uses the other methods as follows:
+//
+//   - It calls Follow on every member whenever the shard changes. At epoch 0 the members form a new shard, and at later
+//     epochs they join the existing one.
+//   - It calls Confirm on the leader to change the database's membership, and Yield to transfer the leadership.
+//   - It may call Drop on a removed member before Confirm reaches the leader. Drop must fail for as long as the other
+//     members have no quorum without the removed one. If the whole group is dropped, all members get Drop without a
+//     Confirm, so the last members must not wait for a quorum.
+//
+// Package [github.com/cairndb/cairn/agents/etcd] manages etcd this way.
+package shard
