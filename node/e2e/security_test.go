@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/client"
 )
 
-// TestSecureCluster follows the README's setup for three machines, on loopback.
+// TestSecureCluster follows "Start with one node" in docs/how-to/start-cluster.md, on loopback.
 func TestSecureCluster(t *testing.T) {
 	addrs := freeAddrs(t, 2)
 	db1 := newProc(t, "db1", addrs[0], "--secure", "--bootstrap-expect", "1")
