@@ -51,6 +51,13 @@ generate: ## regenerate all generated files that are committed (the last step, t
 $(WEB)/node_modules: $(WEB)/package-lock.json
 	cd $(WEB) && npm ci && touch node_modules
 
+.PHONY: site
+site: tools/site/node_modules ## build the documentation site into out/site (needs Node.js 20)
+	cd tools/site && npx vitepress build
+
+tools/site/node_modules: tools/site/package-lock.json
+	cd tools/site && npm ci && touch node_modules
+
 .PHONY: release
 release: ## build the archives, packages, container images and SBOMs of a release into out/release
 	go build -C tools/release -buildvcs=false -o ../../bin/release .
@@ -120,6 +127,10 @@ test-console: ## check that the built console is up to date, and test it (needs 
 		echo "SKIPPED test-console: requires npm, and Chromium at /usr/bin/chromium or \$$CHROMIUM"; exit 0; fi; \
 	$(MAKE) $(WEB)/node_modules build; \
 	cd $(WEB); npx tsc; node build.js --check; node --test --test-concurrency=2 --test-reporter=spec test/*.test.js
+
+.PHONY: test-site
+test-site: site ## test the documentation site in a browser (needs Node.js 20 and Chromium)
+	cd tools/site && node --test --test-reporter=spec site.test.js
 
 .PHONY: test-packages
 test-packages: ## test the packages, the image, the Kubernetes manifests, and reproducibility (needs root)
