@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/retention"
@@ -115,22 +116,22 @@ func (c *Config) EnsureDefaults() {
 func (c *Config) Validate() error {
 	var errs []error
 	if c.StoreDir == "" {
-		errs = append(errs, errors.New("missing store directory: set --store DIR"))
+		errs = append(errs, base.Settings{"store"}.Errorf("missing store directory: set --store DIR"))
 	}
 	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
-		errs = append(errs, fmt.Errorf("invalid listen address %q: %w: set --listen HOST:PORT", c.Listen, err))
+		errs = append(errs, base.Settings{"listen"}.Errorf(
+			"invalid listen address %q: %w: set --listen HOST:PORT", c.Listen, err))
 	}
 	if err := membership.CheckAddress(c.Advertise); err != nil {
-		errs = append(errs,
-			fmt.Errorf("invalid advertised address: %w: set --advertise to a HOST:PORT that other nodes can reach",
-				err))
+		errs = append(errs, base.Settings{"advertise", "listen"}.Errorf(
+			"invalid advertised address: %w: set --advertise to a HOST:PORT that other nodes can reach", err))
 	}
 	if err := membership.CheckAdvertised(c.Advertise, c.Join); err != nil {
-		errs = append(errs, err)
+		errs = append(errs, base.Settings{"advertise", "listen", "join"}.Wrap(err))
 	}
 	if c.Name != "" {
 		if err := membership.CheckName(c.Name); err != nil {
-			errs = append(errs, fmt.Errorf("--name: %w", err))
+			errs = append(errs, base.Settings{"name"}.Errorf("--name: %w", err))
 		}
 	}
 	errs = append(errs, membership.CheckSources(c.Join, c.BootstrapExpect)...)
@@ -141,31 +142,48 @@ func (c *Config) Validate() error {
 	}
 	for name, a := range c.ListenKeyspace {
 		if _, _, err := net.SplitHostPort(a); err != nil || name == "" {
-			errs = append(errs, fmt.Errorf("--listen-keyspace %s=%s: want NAME=HOST:PORT", name, a))
+			errs = append(errs, base.Settings{"listen-keyspace"}.Errorf(
+				"--listen-keyspace %s=%s: want NAME=HOST:PORT", name, a))
 		}
 	}
 	for _, a := range c.Attributes {
 		if a == "" || strings.ContainsAny(a, "=,:+-~ \t") {
-			errs = append(errs, fmt.Errorf("--attribute %q: want a word such as ssd, without = , : + - ~ or spaces", a))
+			errs = append(errs, base.Settings{"attribute"}.Errorf(
+				"--attribute %q: want a word such as ssd, without = , : + - ~ or spaces", a))
 		}
 	}
-	errs = append(errs, shards.CheckGroups(c.Shards)...)
+	for _, err := range shards.CheckGroups(c.Shards) {
+		errs = append(errs, base.Settings{"agent", "postgres"}.Wrap(err))
+	}
+	errs = append(errs, c.checkLimits()...)
+	pace := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}
+	pace.EnsureDefaults()
+	if err := pace.Validate(); err != nil {
+		errs = append(errs, base.Settings{"support-interval", "support-duration"}.Errorf(
+			"--support-interval %s and --support-duration %s: %w", c.SupportInterval, c.SupportDuration, err))
+	}
+	if err := platform.CheckNode(); err != nil {
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+func (c *Config) checkLimits() (errs []error) {
 	if c.QuotaBytes < 0 || c.QuotaBytes > 0 && c.QuotaBytes < quotaMin {
-		errs = append(errs, fmt.Errorf(
+		errs = append(errs, base.Settings{"quota-backend-bytes"}.Errorf(
 			"--quota-backend-bytes %d: want at least %d, because the logs alone take about as much, or 0 for no quota",
 			c.QuotaBytes, quotaMin))
 	}
 	if c.SplitBytes < 0 {
-		errs = append(errs, fmt.Errorf("--split-bytes %d: must not be negative", c.SplitBytes))
+		errs = append(errs, base.Settings{"split-bytes"}.Errorf("--split-bytes %d: must not be negative", c.SplitBytes))
 	}
 	if !(c.SplitQPS >= 0) {
-		errs = append(errs,
-			fmt.Errorf("--split-qps %v: want a number of requests per second, or 0 to disable splits by load",
-				c.SplitQPS))
+		errs = append(errs, base.Settings{"split-qps"}.Errorf(
+			"--split-qps %v: want a number of requests per second, or 0 to disable splits by load", c.SplitQPS))
 	}
 	if c.WatchProgressInterval < 0 {
-		errs = append(errs,
-			fmt.Errorf("--watch-progress-notify-interval %s: must not be negative", c.WatchProgressInterval))
+		errs = append(errs, base.Settings{"watch-progress-notify-interval"}.Errorf(
+			"--watch-progress-notify-interval %s: must not be negative", c.WatchProgressInterval))
 	}
 	if c.OwnHistory < retention.RetentionMin {
 		errs = append(errs, fmt.Errorf("history of Cairn's own keyspaces of %s: want at least %s",
@@ -174,16 +192,7 @@ func (c *Config) Validate() error {
 	if c.MaxRequestBytes < 0 || c.MaxTxnOps < 0 {
 		errs = append(errs, errors.New("limits cannot be negative"))
 	}
-	pace := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}
-	pace.EnsureDefaults()
-	if err := pace.Validate(); err != nil {
-		errs = append(errs, fmt.Errorf("--support-interval %s and --support-duration %s: %w",
-			c.SupportInterval, c.SupportDuration, err))
-	}
-	if err := platform.CheckNode(); err != nil {
-		errs = append(errs, err)
-	}
-	return errors.Join(errs...)
+	return errs
 }
 
 // ParseLocality parses key=value,key=value.
@@ -198,9 +207,10 @@ func ParseLocality(s string) ([]*metapb.LocalityTier, error) {
 		key, value, ok := strings.Cut(part, "=")
 		switch {
 		case !ok || key == "" || value == "" || strings.ContainsAny(part, " \t"):
-			errs = append(errs, fmt.Errorf("--locality: %q is not KEY=VALUE, such as zone=a", part))
+			errs = append(errs, base.Settings{"locality"}.Errorf(
+				"--locality: %q is not KEY=VALUE, such as zone=a", part))
 		case seen[key]:
-			errs = append(errs, fmt.Errorf("--locality: duplicate tier %q", key))
+			errs = append(errs, base.Settings{"locality"}.Errorf("--locality: duplicate tier %q", key))
 		}
 		seen[key] = true
 		tiers = append(tiers, &metapb.LocalityTier{Key: key, Value: value})

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"strings"
 	"syscall"
 
 	"github.com/spf13/cobra"
@@ -43,6 +44,8 @@ FILE is YAML:
 		Version: version, SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRun: func(*cobra.Command, []string) { code = 1 },
 	}
+	cobra.AddTemplateFunc("plainBooleans", strings.NewReplacer("[=true|false]", "             ").Replace)
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsages | plainBooleans"))
 	root.AddCommand(newRun(), newStatus(), newReload(), newStop(), newRelease(), newInstallModule(), newDescribe())
 	if err := root.ExecuteContext(ctx); err != nil {
 		daemon.PrintError(os.Stderr, "cairn-postgres", err)

@@ -109,6 +109,16 @@ func TestHelpHasExamples(t *testing.T) {
 	}
 }
 
+func TestHelpIsGrouped(t *testing.T) {
+	for args, heading := range map[string]string{"--help": "Setup Commands:", "start --help": "Security Flags:"} {
+		help, _, _ := cairn(t, nil, strings.Fields(args)...)
+		if !strings.Contains(help, heading) || strings.Contains(help, "Available") || strings.Contains(help, "[=true") {
+			t.Errorf("%s: want %q, no command without a group, and no values for booleans; got\n%s",
+				args, heading, help)
+		}
+	}
+}
+
 func TestVersion(t *testing.T) {
 	for _, arg := range []string{"version", "--version", "-v"} {
 		if stdout, _, code := cairn(t, nil, arg); code != exitOK || !strings.HasPrefix(stdout, "cairn "+version) {

@@ -26,7 +26,7 @@ func newConfig(e env) *cobra.Command {
 		Use:   "config",
 		Short: "Store the settings of your database, and roll them out",
 		Long: `Store the settings of your database as versioned documents, and roll them out in stages. A database that Cairn manages gets the document with the
-name of its shard group. For other programs, see --config-file of cairn start, or GET /config/NAME on their node.`,
+name of its shard group. For other programs, see --document-file of cairn start, or GET /config/NAME on their node.`,
 		Example: `  cairn config set orders --file db.yaml -m "larger cache"
   cairn config diff orders
   cairn config rollout orders --wait

@@ -29,7 +29,7 @@ func main() {
 	// The first signal starts a graceful stop and restores the default handling, so a second one kills the process.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop)
-	code := run(ctx, env{out: os.Stdout, err: os.Stderr, getenv: os.Getenv}, os.Args[1:])
+	code := run(ctx, env{out: os.Stdout, err: os.Stderr, getenv: os.Getenv, environ: os.Environ()}, os.Args[1:])
 	stop()
 	os.Exit(code)
 }
@@ -38,10 +38,13 @@ func main() {
 type env struct {
 	out, err io.Writer
 	getenv   func(string) string
+	environ  []string // all variables, as NAME=VALUE
+	args     []string // set by run
 }
 
 // run executes a command line and returns the exit code of the process.
 func run(ctx context.Context, e env, args []string) int {
+	e.args = args
 	parsed := false
 	root := newRoot(e, &parsed)
 	root.SetArgs(args)
@@ -76,7 +79,7 @@ func (e *usageError) Error() string {
 		return e.problems[0].Error()
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "%d errors in the command line:", len(e.problems))
+	fmt.Fprintf(&b, "%d errors:", len(e.problems))
 	for _, p := range e.problems {
 		b.WriteString("\n  - " + p.Error())
 	}
@@ -121,12 +124,18 @@ failed, and stores the cluster's metadata in a replicated store. Clients of etcd
 		return &usageError{[]error{fmt.Errorf("%w: see %s --help", err, c.CommandPath())}}
 	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
-	root.AddCommand(newStart(e), newInit(e), newStatus(e), newConsole(e), newKeyspace(e),
-		newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
-		newWhatIf(e), newReplay(e),
-		newConfig(e), newRestart(e), newUpgrade(e), newPolicy(e), newSnapshot(e),
-		newRecover(e), newSim(e), newDebug(e), newDemo(e), newVersion(e))
-	root.AddCommand(newUser(e), newToken(e), newCA(e), newCert(e))
+	root.SetUsageFunc(printCommandUsage)
+	addCommands(root, "Setup", newDemo(e), newStart(e), newInit(e))
+	addCommands(root, "Monitoring", newStatus(e), newConsole(e), newEvents(e))
+	addCommands(root, "Database", newShardGroup(e), newShard(e), newConfig(e))
+	addCommands(root, "Key-Value Store", newKeyspace(e), newRange(e))
+	addCommands(root, "Maintenance", newNode(e), newOp(e), newPolicy(e), newRestart(e), newUpgrade(e))
+	addCommands(root, "Backup and Recovery", newSnapshot(e), newRecover(e))
+	addCommands(root, "Security", newUser(e), newToken(e), newCA(e), newCert(e))
+	addCommands(root, "Planning and Troubleshooting", newWhatIf(e), newSim(e), newReplay(e), newDebug(e))
+	addCommands(root, "Other", newVersion(e))
+	root.SetHelpCommandGroupID("Other")
+	root.SetCompletionCommandGroupID("Other")
 	disableFileCompletion(root)
 	return root
 }

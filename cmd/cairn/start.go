@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -21,46 +22,16 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/retention"
-	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node"
-	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/tracing"
-	"github.com/cairndb/cairn/raftgroup/support"
 )
 
 // exitPermanent is the exit code of a node that would fail again if it were restarted unchanged, so that a supervisor
 // can leave it stopped. Codes up to 7 have other meanings for systemd or in other commands.
 const exitPermanent = 10
-
-// startFlags are the flags of cairn start, unparsed.
-type startFlags struct {
-	store, name              string
-	listen, advertise        string
-	join                     []string
-	locality                 string
-	attributes, agents       []string
-	expect                   int
-	replaceLost              bool
-	unsafeTesting            bool
-	listenKeyspace           map[string]string
-	splitBytes               int64
-	splitQPS                 float64
-	quota                    int64
-	compactMode, compactKeep string
-	supportInterval          time.Duration
-	supportDuration          time.Duration
-	watchProgress            time.Duration
-	logLevel, logFormat      string
-	pprof, otlpEndpoint      string
-	postgres                 string
-	security                 authn.Options
-	configFiles              []string
-	binaries, restartCommand string
-	supervised               bool
-}
 
 func newStart(e env) *cobra.Command {
 	var f startFlags
@@ -68,6 +39,9 @@ func newStart(e env) *cobra.Command {
 		Use:   "start",
 		Short: "Run a node",
 		Long: `Run a node until it receives SIGTERM or Ctrl-C, which stop it gracefully. SIGHUP has no effect.
+
+Each flag can also be an environment variable, or a key in the YAML file of --settings. For example, --log-level is the
+variable CAIRN_LOG_LEVEL and the key log-level. Flags override variables, and variables override the file.
 
 A node with an empty store joins the cluster of the nodes in --join. If none of them belongs to a cluster yet, it waits until you run
 cairn init on one of them. With --bootstrap-expect N, the nodes create the cluster themselves as soon as N of them have found each other.
@@ -83,7 +57,7 @@ loopback uses no TLS unless it has a token or --secure. A store stays as it is: 
 Exit codes:
   0   stopped by a signal
   1   failed; a restart may help
-  2   invalid flags
+  2   invalid settings
   10  failed, and a restart does not help until you fix the reported problem: the disk is full, the store is corrupt,
       was deleted or was written by a newer version, or the cluster removed or rejected the node
   75  with --supervised: stopped for cairn restart
@@ -102,26 +76,27 @@ reports that it is ready when it serves, or when it has waited 10 seconds for it
   CAIRN_TOKEN=… cairn start --store /var/lib/cairn --advertise "$(hostname -f):7400" \
     --join srv:_cairn._tcp.example.org --bootstrap-expect 3
 
+  # a node that takes its settings from a file
+  cairn start --settings /etc/cairn/node.yaml
+
   # a node with a locality, in a cluster without TLS
   cairn start --store /var/lib/cairn --insecure --advertise db1.example.com:7400 \
     --join db2.example.com:7400,db3.example.com:7400 --locality region=eu,zone=a`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if _, port, err := net.SplitHostPort(f.advertise); err == nil && !c.Flags().Changed("listen") {
-				if f.listen = ":" + port; membership.IsLoopback(f.advertise) {
-					f.listen = f.advertise
-				}
-			}
 			return f.run(c.Context(), e)
 		},
 	}
-	f.register(c)
+	f.register(c.Flags())
+	completeValues(c, "log-level", "debug", "info", "warn", "error")
+	completeValues(c, "log-format", "text", "json")
+	completeValues(c, "auto-compaction-mode", "periodic", "revision")
 	return c
 }
 
 // run runs the node, or its launcher.
 func (f *startFlags) run(ctx context.Context, e env) error {
-	cfg, err := f.config(e)
+	cfg, err := f.load(e)
 	if err != nil {
 		return err
 	}
@@ -130,15 +105,16 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	cfg.Logger = log
 	launcher := e.getenv(launchedEnv)
 	if f.binaries != "" && launcher == "" {
-		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
+		return f.launch(ctx, log)
 	}
+	f.sources.logIgnored(log, f.flags, e.environ)
 	systemd := takeNotifier(e, cfg.Logger)
 	running, stopped := context.WithCancel(ctx)
 	defer stopped()
 	if f.postgres != "" {
 		agent, err := findPostgresAgent(f.postgres)
 		if err != nil {
-			return &usageError{[]error{err}}
+			return f.invalid(base.Settings{"postgres"}.Wrap(err))
 		}
 		cfg.Shards = append(cfg.Shards, agent.group)
 		go agent.supervise(running, cfg.Logger)
@@ -157,89 +133,68 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		onStopped:  stopped,
 		requested:  make(chan *metapb.RestartTarget, 1),
 	}
+	p.checkSettings = func(release string) error { return f.checkRestart(e, release) }
 	cfg.Process = p
 	return withExitCode(runNode(ctx, e, cfg, p, f.pprof))
 }
 
-// register adds the flags to the command.
-func (f *startFlags) register(c *cobra.Command) {
-	fs := c.Flags()
-	fs.SortFlags = false
-	fs.StringVar(&f.store, "store", "",
-		"store the node's data in `DIR`, which is created if it does not exist (required)")
-	fs.StringVar(&f.name, "name", "",
-		"`NAME` of the node, unique in the cluster (default: the host name, with the port unless it is "+
-			membership.DefaultPort+")")
-	fs.StringVar(&f.listen, "listen", defaultAddress,
-		"listen on `HOST:PORT`; with --advertise, the default is its port on all addresses")
-	fs.StringVar(&f.advertise, "advertise", "",
-		"let other nodes and clients connect to this node at `HOST:PORT` (default: --listen)")
-	fs.StringSliceVar(&f.join, "join", nil,
-		"join the cluster of the nodes at `HOST:PORT,...`, dns:NAME:PORT or srv:NAME; the list may include this node")
-	fs.BoolVar(&f.security.Insecure, "insecure", false,
-		"accept connections without TLS and authentication; anyone who can reach the node can do everything")
-	fs.BoolVar(&f.security.Secure, "secure", false, "use TLS and authentication on loopback, too")
-	fs.StringSliceVar(&f.security.Hosts, "san", nil,
-		"also put these names or IP addresses `HOST,...` into the node's certificate")
-	fs.StringVar(&f.security.CertFile, "cert", "",
-		"show clients the certificate chain in `FILE` instead of the node's; it is reloaded when it changes")
-	fs.StringVar(&f.security.KeyFile, "key", "", "`FILE` with the private key of --cert")
-	fs.StringVar(&f.security.ClientCAFile, "client-ca", "",
-		"also accept client certificates of the CAs in `FILE`; their common name is the user")
-	fs.StringVar(&f.locality, "locality", "",
-		"location of the node as `KEY=VALUE,...`, outermost tier first, such as region=eu,zone=a")
-	fs.StringArrayVar(&f.attributes, "attribute", nil,
-		"give the node the attribute `WORD`, such as ssd, for placement constraints; can be repeated")
-	fs.IntVar(&f.expect, "bootstrap-expect", 0,
-		"create a cluster as soon as `N` nodes, including this one, have found each other")
-	fs.BoolVar(&f.replaceLost, "replace-lost", false,
-		"join as a new node, and retire the previous node at this address, whose store is lost")
-	fs.StringArrayVar(&f.agents, "agent", nil,
-		"manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; add document=NAME if its settings are not named like the group; can be repeated")
-	fs.StringVar(&f.postgres, "postgres", "",
-		"manage PostgreSQL as configured in `FILE`, with the agent cairn-postgres (see its --help)")
-	fs.StringArrayVar(&f.configFiles, "config-file", nil,
-		"keep a file current with a document of cairn config: `document=NAME,path=FILE`, optionally followed by ,reload=COMMAND; can be repeated")
-	fs.StringVar(&f.binaries, "binaries", "",
-		"let cairn upgrade start choose the node's binary among `DIR`/VERSION/cairn; this process then only launches it")
-	fs.StringVar(&f.restartCommand, "restart-command", "",
-		"in a rolling restart, run the shell `COMMAND` while the node is stopped, such as one that restarts the database")
-	fs.BoolVar(&f.supervised, "supervised", false,
-		"in a rolling restart, exit with code 75 for systemd or Kubernetes, instead of executing the binary again")
-	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil,
-		"for etcd clients of the keyspace NAME, also listen on `NAME=HOST:PORT,...`; use the same port on every machine")
-	fs.Lookup("listen-keyspace").DefValue = "" // the help would show []
-	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes,
-		"split a range of a sharded keyspace when it exceeds `BYTES`")
-	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS,
-		"split a range of a sharded keyspace when it exceeds `N` requests per second; 0: never")
-	fs.Int64Var(&f.quota, "quota-backend-bytes",
-		0, "raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES`; 0: never")
-	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic",
-		"`MODE` of automatic compaction: periodic or revision")
-	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0",
-		"history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
-	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false,
-		"for tests only: allow anyone who can reach this node to inject disk and clock faults")
-	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval,
-		"interval at which this node renews its support from other nodes, on which its leases depend")
-	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration,
-		"how long that support lasts, and about how long a failover takes after a crash; "+
-			"at least twice the interval, at most "+support.SupportMaxDuration.String())
-	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval,
-		"interval of progress notifications on idle watches that requested them; at least "+
-			node.WatchProgressLeast.String())
-	fs.StringVar(&f.logLevel, "log-level", "info", "log `LEVEL`: debug, info, warn or error")
-	fs.StringVar(&f.logFormat, "log-format", "text", "log `FORMAT`: text or json")
-	fs.StringVar(&f.otlpEndpoint, "otlp-endpoint", "",
-		"send traces to the OpenTelemetry collector at `URL` (default: $OTEL_EXPORTER_OTLP_ENDPOINT)")
-	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`")
-	completeValues(c, "log-level", "debug", "info", "warn", "error")
-	completeValues(c, "log-format", "text", "json")
-	completeValues(c, "auto-compaction-mode", "periodic", "revision")
-	_ = fs.MarkHidden("pprof") // the flag was just defined
-	fs.Bool("grpc-go", false, "has no effect; accepted for command lines of release 0.2")
-	_ = fs.MarkHidden("grpc-go")
+// launch runs the launcher, unless the version that it would start cannot read the settings.
+func (f *startFlags) launch(ctx context.Context, log *slog.Logger) error {
+	l, err := readLaunch(f.store)
+	if err != nil {
+		return err
+	}
+	if err := f.sources.checkReadBy(l.Binary); err != nil {
+		return f.invalid(err)
+	}
+	return runLauncher(ctx, f.store, f.binaries, log)
+}
+
+// checkRestart returns an error if a restart into a release ("" for the running one) would fail because of the
+// settings. The file may have been edited since this process read it.
+func (f *startFlags) checkRestart(e env, release string) error {
+	next, err := parseStart(e, e.args)
+	if err != nil {
+		return err
+	}
+	if next.store != f.store || next.binaries != f.binaries {
+		return fmt.Errorf("%s: a rolling restart cannot change the keys store and binaries", f.settingsFile)
+	}
+	return next.sources.checkReadBy(release)
+}
+
+// parseStart returns the validated settings of a process that starts now with these arguments.
+func parseStart(e env, args []string) (*startFlags, error) {
+	f := &startFlags{}
+	f.register(pflag.NewFlagSet("start", pflag.ContinueOnError))
+	if err := f.flags.Parse(args); err != nil {
+		return nil, err
+	}
+	_, err := f.load(e)
+	return f, err
+}
+
+// load completes the parsed flags from the variables and the settings file, and converts them.
+func (f *startFlags) load(e env) (node.Config, error) {
+	var problems []error
+	if f.sources, problems = loadSettings(f.flags, e.getenv); len(problems) > 0 {
+		return node.Config{}, f.invalid(problems...)
+	}
+	if _, port, err := net.SplitHostPort(f.advertise); err == nil && !f.flags.Changed("listen") {
+		if f.listen = ":" + port; membership.IsLoopback(f.advertise) {
+			f.listen = f.advertise
+		}
+	}
+	return f.config(e)
+}
+
+// invalid returns a usage error in which each problem names the sources of its settings.
+func (f *startFlags) invalid(problems ...error) error {
+	usage := &usageError{}
+	for _, problem := range problems {
+		usage.problems = append(usage.problems, f.sources.locate(problem))
+	}
+	return usage
 }
 
 // withExitCode adds exitPermanent to errors that a restart cannot fix, and the next step if the store is lost.
@@ -270,8 +225,8 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	problems = append(problems, flatten(err)...)
 	keep, err := retention.Parse(f.compactMode, f.compactKeep)
 	if err != nil {
-		problems = append(problems, fmt.Errorf("--auto-compaction-mode %s --auto-compaction-retention %s: %w",
-			f.compactMode, f.compactKeep, err))
+		problems = append(problems, base.Settings{"auto-compaction-mode", "auto-compaction-retention"}.Errorf(
+			"--auto-compaction-mode %s --auto-compaction-retention %s: %w", f.compactMode, f.compactKeep, err))
 	}
 	cfg := node.Config{
 		StoreDir:              f.store,
@@ -299,16 +254,16 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	}
 	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security
-	cfg.Security.Token = e.getenv(tokenEnv)
 	cfg.EnsureDefaults()
 	problems = append(problems, flatten(cfg.Validate())...)
+	problems = append(problems, flatten(cfg.Security.CheckFiles())...)
 	if f.pprof != "" {
 		if _, _, err := net.SplitHostPort(f.pprof); err != nil {
-			problems = append(problems, fmt.Errorf("--pprof: %q is not HOST:PORT: %w", f.pprof, err))
+			problems = append(problems, base.Settings{"pprof"}.Errorf("--pprof: %q is not HOST:PORT: %w", f.pprof, err))
 		}
 	}
 	if len(problems) > 0 {
-		return node.Config{}, &usageError{problems}
+		return node.Config{}, f.invalid(problems...)
 	}
 	return cfg, nil
 }
@@ -333,7 +288,8 @@ func newLogger(e env, level, format string) (*slog.Logger, error) {
 		"error": slog.LevelError,
 	}[level]
 	if !ok {
-		errs = append(errs, fmt.Errorf("--log-level: unknown level %q (valid: debug, info, warn, error)", level))
+		errs = append(errs, base.Settings{"log-level"}.Errorf(
+			"--log-level: unknown level %q (valid: debug, info, warn, error)", level))
 	}
 	opts := &slog.HandlerOptions{Level: l}
 	var h slog.Handler
@@ -343,7 +299,8 @@ func newLogger(e env, level, format string) (*slog.Logger, error) {
 	case "json":
 		h = slog.NewJSONHandler(e.err, opts)
 	default:
-		errs = append(errs, fmt.Errorf("--log-format: unknown format %q (valid: text, json)", format))
+		errs = append(errs, base.Settings{"log-format"}.Errorf(
+			"--log-format: unknown format %q (valid: text, json)", format))
 	}
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
@@ -365,8 +322,8 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 				"document": &g.Document,
 			}[key]
 			if !ok || value == "" {
-				errs = append(errs,
-					fmt.Errorf("--agent %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
+				errs = append(errs, base.Settings{"agent"}.Errorf(
+					"--agent %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
 				continue
 			}
 			*to = value
@@ -392,8 +349,9 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 			}
 		}
 		if !known || f.Path == "" || config.CheckName(r.Document) != nil {
-			errs = append(errs,
-				fmt.Errorf("--config-file %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND", s))
+			errs = append(errs, base.Settings{"document-file"}.Errorf(
+				"--document-file %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND; "+
+					"for a file with the node's own settings, use --settings", s))
 		}
 		out = append(out, r)
 	}

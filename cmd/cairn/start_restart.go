@@ -81,10 +81,15 @@ type process struct {
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
 	onStopped  func()                     // ends the supervision of agents, which the command may stop
+	// checkSettings returns an error if the next process, of the given release, would not accept its settings.
+	checkSettings func(release string) error
 }
 
 // Restart implements delivery.Process.
 func (p *process) Restart(t *metapb.RestartTarget) error {
+	if err := p.checkSettings(t.Binary); err != nil {
+		return err
+	}
 	if t.Binary != "" && t.Binary != p.launcher {
 		if err := checkBinary(p.binaries, t.Binary); err != nil {
 			return err

@@ -42,21 +42,23 @@ func (o *Options) EnsureDefaults() { o.Lifetime = cmp.Or(o.Lifetime, NodeLifetim
 func (o *Options) Validate() error {
 	var errs []error
 	if o.Insecure && o.Secure {
-		errs = append(errs, errors.New("--insecure and --secure exclude each other"))
+		errs = append(errs, base.Settings{"insecure", "secure"}.Errorf("--insecure and --secure exclude each other"))
 	}
 	if o.Token != "" {
-		_, err := pki.ParseToken(o.Token)
-		errs = append(errs, err)
+		if _, err := pki.ParseToken(o.Token); err != nil {
+			errs = append(errs, base.Settings{"token"}.Wrap(err))
+		}
 	}
 	if (o.CertFile == "") != (o.KeyFile == "") {
-		errs = append(errs, errors.New("--cert and --key must be given together"))
+		errs = append(errs, base.Settings{"cert", "key"}.Errorf("--cert and --key must be given together"))
 	}
 	for _, h := range o.Hosts {
 		if net.ParseIP(h) == nil &&
 			(h == "" || strings.ContainsFunc(h, func(r rune) bool {
 				return r <= ' ' || r > unicode.MaxASCII || r == ':' || r == '/'
 			})) {
-			errs = append(errs, fmt.Errorf("--san %q: want a host name or an IP address, without a port", h))
+			errs = append(errs, base.Settings{"san"}.Errorf(
+				"--san %q: want a host name or an IP address, without a port", h))
 		}
 	}
 	if o.Lifetime < 0 || o.Lifetime > NodeLifetime {

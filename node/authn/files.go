@@ -6,9 +6,10 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
-	"fmt"
 	"os"
 	"time"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // files holds the operator's own certificates.
@@ -18,14 +19,21 @@ type files struct {
 	clientCAs   []*x509.Certificate
 }
 
+// CheckFiles returns an error unless CertFile, KeyFile and ClientCAFile can be read and parsed.
+func (o *Options) CheckFiles() error {
+	_, err := readFiles(o)
+	return err
+}
+
 func readContents(o *Options) (contents [3]string, err error) {
+	names := []string{"cert", "key", "client-ca"}
 	for i, path := range []string{o.CertFile, o.KeyFile, o.ClientCAFile} {
 		if path == "" {
 			continue
 		}
 		raw, err := os.ReadFile(path)
 		if err != nil {
-			return contents, err
+			return contents, base.Settings{names[i]}.Wrap(err)
 		}
 		contents[i] = string(raw)
 	}
@@ -39,13 +47,13 @@ func readFiles(o *Options) (f files, err error) {
 	if o.CertFile != "" {
 		pair, err := tls.X509KeyPair([]byte(f.contents[0]), []byte(f.contents[1]))
 		if err != nil {
-			return f, fmt.Errorf("--cert %s and --key %s: %w", o.CertFile, o.KeyFile, err)
+			return f, base.Settings{"cert", "key"}.Errorf("--cert %s and --key %s: %w", o.CertFile, o.KeyFile, err)
 		}
 		f.certificate = &pair
 	}
 	if o.ClientCAFile != "" {
 		if f.clientCAs, err = parseCertificates([]byte(f.contents[2])); err != nil {
-			return f, fmt.Errorf("--client-ca %s: %w", o.ClientCAFile, err)
+			return f, base.Settings{"client-ca"}.Errorf("--client-ca %s: %w", o.ClientCAFile, err)
 		}
 	}
 	return f, nil

@@ -94,7 +94,7 @@ func isHiddenFlag(commandLine string) bool {
 	if !isFlag {
 		return false
 	}
-	_, err := execute(binary, command+" --help -"+name)
+	_, err := execute(binary, command+" --help -"+name+" value") // --help ignores an argument that is left over
 	return err == nil
 }
 

@@ -22,6 +22,7 @@ var (
 // needReal lists the tests that cannot run in virtual time, with what they need.
 var needReal = map[string]string{
 	"TestAlertsHaveRunbooksAndTests":                "the files of this repository",
+	"TestBadSettingsLeaveStoreUntouched":            "the permissions of files",
 	"TestConfigFiles":                               "a shell",
 	"TestForcedRestartOfSupervisedNode":             "a shell",
 	"TestFullDisk":                                  "a file system of Linux",
@@ -32,10 +33,13 @@ var needReal = map[string]string{
 	"TestNodeOutlivesTheReaderOfItsLog":             "SIGPIPE",
 	"TestNodeSurvivesHangup":                        "the signals of Linux",
 	"TestNodeWithFullLogPipe":                       "a pipe of Linux",
+	"TestNodesStartFromSettingsFiles":               "the permissions of files",
+	"TestNodesStartFromVariables":                   "the environment of a process",
 	"TestOverloadDoesNotSustainItself":              "a shortage of CPU",
 	"TestReleasedClusterKeepsWorking":               "the last release",
 	"TestReleasedCommandsExist":                     "the last release",
 	"TestReleasedRoutesExist":                       "the last release",
+	"TestRestartReadsSettingsAgain":                 "exec",
 	"TestSecureCluster":                             "a shell, and etcdctl",
 	"TestStoreOfPreviousVersionOpens":               "the previous version",
 	"TestUpgradeByRolloutUnderLoad":                 "the previous version",

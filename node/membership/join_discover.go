@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Resolver resolves names in DNS. *net.Resolver implements it.
@@ -65,25 +67,26 @@ func CheckSources(sources []string, expect int) (errs []error) {
 	for _, text := range sources {
 		s, err := parseSource(text)
 		if err != nil {
-			errs = append(errs, fmt.Errorf("--join: %w", err))
+			errs = append(errs, base.Settings{"join"}.Errorf("--join: %w", err))
 		}
 		names = names || s.name != ""
 	}
 	if len(sources) > joinAddresses {
-		errs = append(errs, fmt.Errorf("--join has %d elements; must be at most %d", len(sources), joinAddresses))
+		errs = append(errs, base.Settings{"join"}.Errorf(
+			"--join has %d elements; must be at most %d", len(sources), joinAddresses))
 	}
 	switch {
 	case expect < 0 || expect > joinAddresses:
-		errs = append(errs,
-			fmt.Errorf("--bootstrap-expect %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
+		errs = append(errs, base.Settings{"bootstrap-expect"}.Errorf(
+			"--bootstrap-expect %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
 	case names && expect == 1:
-		errs = append(errs,
-			errors.New("--bootstrap-expect 1 with a DNS name in --join: each node that cannot resolve the name "+
+		errs = append(errs, base.Settings{"bootstrap-expect", "join"}.Errorf(
+			"--bootstrap-expect 1 with a DNS name in --join: each node that cannot resolve the name "+
 				"would create a separate cluster: expect more than half of the started nodes, or omit the flag and run cairn init"))
 	case !names && expect > len(sources)+1:
-		errs = append(errs,
-			fmt.Errorf("--bootstrap-expect %d: --join has only %d addresses: list all expected nodes in --join",
-				expect, len(sources)))
+		errs = append(errs, base.Settings{"bootstrap-expect", "join"}.Errorf(
+			"--bootstrap-expect %d: --join has only %d addresses: list all expected nodes in --join",
+			expect, len(sources)))
 	}
 	return errs
 }

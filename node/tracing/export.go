@@ -21,6 +21,8 @@ import (
 	"go.opentelemetry.io/otel/sdk/resource"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 	otlp "go.opentelemetry.io/proto/otlp/trace/v1"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Protocols of OTLP, and the path of traces in the first.
@@ -62,10 +64,9 @@ func (o Options) Validate() error {
 	}
 	var errs []error
 	if u, err := url.Parse(o.Endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
-		errs = append(errs,
-			fmt.Errorf(
-				"invalid OTLP endpoint %q: set --otlp-endpoint or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318",
-				o.Endpoint))
+		errs = append(errs, base.Settings{"otlp-endpoint"}.Errorf(
+			"invalid OTLP endpoint %q: set --otlp-endpoint or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318",
+			o.Endpoint))
 	}
 	if o.Protocol != "" && o.Protocol != protocolHTTP && o.Protocol != protocolGRPC {
 		errs = append(errs, fmt.Errorf("unsupported OTLP protocol %q: set OTEL_EXPORTER_OTLP_PROTOCOL to %s or %s",

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Man pages are converted from the output of --help. Unlike cobra/doc, that needs no Markdown parser in the binaries, keeps tables and the names of the
-// flags' values, and also covers a program that does not use cobra.
+// Man pages are converted from the output of --help. Unlike cobra/doc, that needs no Markdown parser in the binaries,
+// keeps tables and the names of the flags' values, and also covers a program that does not use cobra.
 
 // completions are the paths at which shells look for the completion of a program.
 var completions = map[string]string{
@@ -20,17 +20,22 @@ var completions = map[string]string{
 }
 
 var (
-	heading = regexp.MustCompile(`(?m)^(Usage|Aliases|Examples|Available Commands|Flags|Global Flags):\n|^Use ".*" for more information.*\n`)
+	heading = regexp.MustCompile(
+		`(?m)^(?:[A-Z][\w -]* )?(Usage|Aliases|Examples|Commands|Flags):\n|^Use ".*" for more .*\n`)
 	item    = regexp.MustCompile(`(?m)^ +(\S.*?)  +(\S.*)$`) // a flag and its description
 	command = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)      // a subcommand and its summary
-	escape  = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`, "~", `\(ti`, "^", `\(ha`, "\n.", "\n\\&.").Replace
+	wrapped = regexp.MustCompile(`\n {8,}`)                  // a line break within the description of a flag
+	escape  = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`,
+		"~", `\(ti`, "^", `\(ha`, "\n.", "\n\\&.").Replace
 )
 
 // generateManuals returns the man pages and completions of the programs in dir.
 func (r *release) generateManuals(dir string) (tree, error) {
 	files := tree{}
 	for p, summary := range map[string]string{
-		"cairn": "Cluster manager for distributed databases", "cairn-postgres": "Run PostgreSQL under Cairn", "cairn-etcd": "Run etcd under Cairn",
+		"cairn":          "Cluster manager for distributed databases",
+		"cairn-postgres": "Run PostgreSQL under Cairn",
+		"cairn-etcd":     "Run etcd under Cairn",
 	} {
 		if err := r.addPages(files, dir, []string{p}, summary); err != nil {
 			return nil, err
@@ -52,7 +57,8 @@ func (r *release) generateManuals(dir string) (tree, error) {
 func (r *release) addPages(files tree, dir string, words []string, summary string) error {
 	cmd := exec.Command(filepath.Join(dir, words[0]), words[1:]...)
 	cmd.Args = append(cmd.Args, "--help")
-	cmd.Env = []string{"CAIRN_HOST=127.0.0.1:7400"} // otherwise the default of --host depends on whether this machine runs a node
+	// Otherwise the default of --host depends on whether this machine runs a node.
+	cmd.Env = []string{"CAIRN_HOST=127.0.0.1:7400"}
 	help, err := cmd.CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%s: %w\n%s", cmd, err, help)
@@ -74,24 +80,25 @@ func (r *release) manPage(words []string, summary, help string) (page string, su
 	bodies := heading.Split(help, -1)
 	sections := map[string]string{}
 	for i, m := range heading.FindAllStringSubmatch(help, -1) {
-		sections[m[1]] = bodies[i+1]
+		sections[m[1]] += bodies[i+1] // commands and flags may come in several groups
 	}
 	name := strings.Join(words, "-")
 	var commands, options, parent string
-	for _, m := range command.FindAllStringSubmatch(sections["Available Commands"], -1) {
+	for _, m := range command.FindAllStringSubmatch(sections["Commands"], -1) {
 		if m[1] != "help" && m[1] != "completion" { // cobra's own
 			subcommands = append(subcommands, subcommand{m[1], m[2]})
 			commands += fmt.Sprintf(".TP\n.BR %s (1)\n%s\n", escape(name+"-"+m[1]), escape(m[2]))
 		}
 	}
-	for _, m := range item.FindAllStringSubmatch(sections["Flags"]+sections["Global Flags"], -1) {
-		options += fmt.Sprintf(".TP\n\\fB%s\\fR\n\\&%s\n", escape(m[1]), escape(m[2]))
+	for _, m := range item.FindAllStringSubmatch(wrapped.ReplaceAllString(sections["Flags"], "  "), -1) {
+		options += fmt.Sprintf(".TP\n\\fB%s\\fR\n\\&%s\n", escape(m[1]), escape(strings.ReplaceAll(m[2], "  ", " ")))
 	}
 	if len(words) > 1 {
 		parent = fmt.Sprintf(".BR %s (1)\n", escape(strings.Join(words[:len(words)-1], "-")))
 	}
 
-	page = fmt.Sprintf(".TH %s 1 %s \"Cairn %s\" \"Cairn Manual\"\n.nh\n.ad l\n", strings.ToUpper(name), r.date.Format(time.DateOnly), r.version)
+	page = fmt.Sprintf(".TH %s 1 %s \"Cairn %s\" \"Cairn Manual\"\n.nh\n.ad l\n",
+		strings.ToUpper(name), r.date.Format(time.DateOnly), r.version)
 	for _, s := range []struct{ title, body string }{
 		{"NAME", escape(name + " - " + summary + "\n")},
 		{"SYNOPSIS", paragraphs(sections["Usage"])},

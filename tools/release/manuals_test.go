@@ -22,10 +22,14 @@ Examples:
 
 Available Commands:
   help         Help about any command
+
+Key-Value Store Commands:
   safe-to-stop Check nodes
 
-Flags:
-  -o, --output FORMAT   .json or table
+Output Flags:
+  -o, --output FORMAT
+              .json or
+              table
 
 Use "cairn node [command] --help" for more information about a command.
 `)
