@@ -45,6 +45,7 @@ etcdctl: ## build the unmodified etcdctl into bin/
 .PHONY: generate
 generate: ## regenerate all generated files that are committed (the last step, the console, needs Node.js 20)
 	$(BUF) generate
+	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
 	$(MAKE) $(WEB)/node_modules
 	cd $(WEB) && npx tsc && node build.js
 

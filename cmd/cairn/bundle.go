@@ -55,15 +55,17 @@ func newDebugBundle(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "bundle [FILE]",
 		Short: "Collect the flight recorders of all nodes in a zip file",
-		Long: `Collect the flight recorders of all nodes that answer in a zip file, for cairn replay or a bug report. It needs no quorum.
+		Long: `Collect the flight recorders of all nodes that answer in a zip file, for cairn replay or a bug report.
+A flight recorder is a node's record of its recent events and decisions. The command needs no quorum.
 
-For each node the file has its events, the planner's inputs, its status, metrics, goroutines and settings. It has no stored values, passwords,
-tokens, private keys or configuration documents. It does have names and addresses, and the keys at which ranges start or that audit events name.`,
+For each node the file has its events, the planner's inputs, its status, metrics, goroutines and settings. It
+has no stored values, passwords, tokens, private keys or configuration documents. It does have names and
+addresses, and the keys at which ranges start or that audit events name.`,
 		Example: `  cairn debug bundle
   cairn debug bundle incident.zip --since 30m && cairn replay incident.zip`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	since := c.Flags().Duration("since", 6*time.Hour, "only records of the last `DURATION`")
+	since := c.Flags().Duration("since", 6*time.Hour, "collect only the records of the last `DURATION`")
 	runWithClient(c, e,
 		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 			m := &manifest{Created: time.Now().UTC()}

@@ -17,7 +17,8 @@ func newCA(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "ca",
 		Short: "Show, create and rotate the cluster's certificate authority",
-		Long:  `Show, create and rotate the certificate authority (CA) that signs the certificates of the cluster's nodes and users.`,
+		Long: `Show, create and rotate the certificate authority (CA) that signs the certificates of the cluster's
+nodes and users.`,
 	}
 	c.AddCommand(newCAStatus(e), newCAExport(e), newCAInit(e), newCARotate(e))
 	return c
@@ -107,9 +108,10 @@ func newCAStatus(e env) *cobra.Command {
 
 func newCAExport(e env) *cobra.Command {
 	c := &cobra.Command{
-		Use:     "export",
-		Short:   "Print the certificates of the trusted CAs",
-		Long:    `Print the certificates of the trusted CAs in PEM. Clients that log in with a password need nothing else to verify the nodes.`,
+		Use:   "export",
+		Short: "Print the certificates of the trusted CAs",
+		Long: `Print the certificates of the trusted CAs in PEM. Clients that log in with a password need nothing
+else to verify the nodes.`,
 		Example: `  cairn ca export > ca.crt`,
 		Args:    cobra.NoArgs,
 	}
@@ -132,14 +134,16 @@ func newCAInit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "init",
 		Short: "Start securing an insecure cluster",
-		Long: `Start securing an insecure cluster, while its clients continue. All nodes must be running. If the command is interrupted, run it again.
+		Long: `Start securing an insecure cluster, while its clients continue. All nodes must be running. If the
+command is interrupted, run it again.
 
   1. cairn ca init. Every node gets a certificate, and accepts TLS besides plain connections.
-  2. Give each client a certificate with cairn user add, an admin among them, and move the clients to TLS.
+  2. Give each client a certificate with cairn user add, and move the clients to TLS. Include an admin.
   3. Restart the nodes one by one without --insecure. Each then refuses plain connections.
 
-If step 2 may take long, first add --insecure to nodes that run without it, or an unplanned restart takes step 3 for that node.
-Until step 3 is complete, anyone who can reach a node can also issue certificates and tokens: check cairn cert ls and cairn token ls afterwards.`,
+If step 2 may take long, first add --insecure to nodes that run without it, because otherwise an unplanned
+restart makes that node refuse plain connections too early. Until step 3 is complete, anyone who can reach a
+node can also issue certificates and tokens: check cairn cert ls and cairn token ls afterwards.`,
 		Example: `  cairn ca init --host db1:7400`,
 		Args:    cobra.NoArgs,
 	}
@@ -159,11 +163,13 @@ func newCARotate(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "rotate",
 		Short: "Replace the CA",
-		Long: `Replace the CA. No node restarts, and no client notices. The previous CA stays trusted until the last client certificate that it signed expires,
-and for at least 30 days. Until then, give each client new files (cairn cert create, cairn ca export).
+		Long: `Replace the CA. No node restarts, and no client notices. The previous CA stays trusted until the last
+client certificate that it signed expires, and for at least 30 days. Until then, give each client new files
+(cairn cert create, cairn ca export).
 
-With --now, all previous CAs, their client certificates, and all tokens of joins and logins end at once. Use it if the CA's key may be stolen,
-and run it on a node's machine: your own certificate ends, too.`,
+With --now, all previous CAs, their client certificates, and all join and login tokens become invalid at once.
+Use it if the CA's key may be stolen, and run it on a node's machine, because your own certificate becomes
+invalid too.`,
 		Example: `  cairn ca rotate
   cairn ca rotate --now --host /var/lib/cairn`,
 		Args: cobra.NoArgs,

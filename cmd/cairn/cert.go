@@ -27,8 +27,8 @@ func newCert(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "cert",
 		Short: "Create, list and revoke client certificates",
-		Long: `Create, list and revoke client certificates. A certificate proves the name of a user, whose roles decide what it may do. cairn user add creates
-a user together with its first certificate.`,
+		Long: `Create, list and revoke client certificates. A certificate proves the name of a user, whose roles
+decide what it may do. cairn user add creates a user together with its first certificate.`,
 	}
 	c.AddCommand(newCertCreate(e), newCertLs(e), newCertRevoke(e))
 	return c
@@ -187,8 +187,9 @@ func newCertRevoke(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "revoke SERIAL",
 		Short: "Revoke a client certificate",
-		Long: `Revoke a client certificate of the cluster's CA, and close its connections. The user and its other certificates stay. To end a certificate of
---client-ca, remove its user.`,
+		Long: `Revoke a client certificate that the cluster's CA has signed, and close the connections that use it.
+The user's other certificates stay valid. To lock out a certificate from your own CA (--client-ca), remove its
+user.`,
 		Example: `  cairn cert revoke 3c9e0d4f5b1a27e86d0c4b7a91f2e3d5c6b7a890`,
 		Args:    cobra.ExactArgs(1),
 	}

@@ -35,16 +35,18 @@ func newDebugCheck(e env) *cobra.Command {
   index     the index matches the descriptor of each range
   replicas  all replicas of a range have the same data at one revision
 
-The check is safe under load, because each node limits the rate at which it reads data. The index follows changes with a short delay, so a
-difference counts as an error only if it persists. Progress is printed to stderr.
-
-The exit code is 0 if everything is consistent, 3 if an inconsistency was found, and 4 if no inconsistency was found but some data could not be
-checked, because a node did not respond or a range has no quorum.`,
+The check is safe under load, because each node limits the rate at which it reads data. The index follows
+changes with a short delay, so a difference counts as an error only if it persists. Progress is printed to
+stderr.`,
 		Example: `  cairn debug check
   cairn debug check --keyspace shards --no-checksums
   cairn debug check -o json | jq '.findings[].what'`,
 		Args: cobra.NoArgs,
 	}
+	describeExit(c, exitOK, "Everything is consistent.")
+	describeExit(c, exitInconsistent, "The check found an inconsistency.")
+	describeExit(c, exitIncomplete, "The check found no inconsistency, but could not read all data, because a node "+
+		"did not respond or a range has no quorum.")
 	ks := c.Flags().String("keyspace", "", "check only the keyspace `NAME`")
 	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
 	quick := c.Flags().Bool("no-checksums", false, "do not compare the data of replicas")

@@ -69,7 +69,7 @@ type outputFlag struct{ format string }
 
 func addOutput(c *cobra.Command) *outputFlag {
 	o := &outputFlag{}
-	c.Flags().StringVarP(&o.format, "output", "o", "table", "output `FORMAT`: table or json")
+	c.Flags().StringVarP(&o.format, "output", "o", "table", "print the result in `FORMAT`: table or json")
 	completeValues(c, "output", "table", "json")
 	return o
 }

@@ -25,8 +25,9 @@ func newConfig(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "config",
 		Short: "Store the settings of your database, and roll them out",
-		Long: `Store the settings of your database as versioned documents, and roll them out in stages. A database that Cairn manages gets the document with the
-name of its shard group. For other programs, see --document-file of cairn start, or GET /config/NAME on their node.`,
+		Long: `Store the settings of your database as versioned documents, and roll them out in stages. A database
+that Cairn manages gets the document with the name of its shard group. For other programs, see --document-file
+of cairn start, or GET /config/NAME on their node.`,
 		Example: `  cairn config set orders --file db.yaml -m "larger cache"
   cairn config diff orders
   cairn config rollout orders --wait
@@ -104,9 +105,10 @@ A schema stays attached to later versions. It is checked against the settings of
 		`  cairn config set orders --file db.yaml -m "larger cache"
   cairn config set orders --file db.yaml --schema db.schema.json --dry-run
   echo 'commit_delay: 1ms' | cairn config set demo --file -`)
-	file := c.Flags().StringP("file", "f", "", "read the document from `FILE`; -: standard input (required)")
-	schema := c.Flags().String("schema", "", "attach the JSON Schema in `FILE`; \"\": remove the schema")
-	comment := c.Flags().StringP("comment", "m", "", "`TEXT` that says why, for the history")
+	file := c.Flags().StringP("file", "f", "",
+		"read the document from `FILE`, or from the standard input if FILE is - (required)")
+	schema := c.Flags().String("schema", "", "attach the JSON Schema in `FILE`; an empty value removes the schema")
+	comment := c.Flags().StringP("comment", "m", "", "record `TEXT` in the history as the reason for the change")
 	dry := dryRunFlag(c)
 	_ = c.MarkFlagRequired("file") // the flag was just defined
 	runWithClient(c, e,
@@ -186,7 +188,7 @@ func newConfigRollout(e env) *cobra.Command {
   cairn config rollout orders --ttl 2h --stages 1 --check http://localhost:8080/health`)
 	to := addVersion(c, e, "to", "roll out this `VERSION` (default: the latest)")
 	ttl := c.Flags().Duration("ttl", 0,
-		"return to the present version this `DURATION` after the rollout has completed; 0: never")
+		"return to the present version this `DURATION` after the rollout has completed (default: never)")
 	f := addRollout(c)
 	runWithClient(c, e,
 		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
@@ -238,8 +240,8 @@ func newConfigRollback(e env) *cobra.Command {
 func newConfigRm(e env) *cobra.Command {
 	c := documentCommand(e, "rm", "Delete a document",
 		"Delete a document with all its versions. Files stay as they are, and databases keep their settings until their node restarts.",
-		"  cairn config rm ordres")
-	force := c.Flags().Bool("force", false, "delete it even if nodes have one of its versions")
+		"  cairn config rm orders")
+	force := c.Flags().Bool("force", false, "delete the document even if nodes have one of its versions")
 	runWithClient(c, e,
 		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 			if _, err := cl.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{

@@ -227,18 +227,18 @@ func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigV
 }
 
 func newConfigStatus(e env) *cobra.Command {
-	c := documentCommand(e, "status",
-		"Show which version each node has in force",
-		`Show which version of a document each node has, and where the settings differ from it. Nodes read their settings back every 10 seconds. Cairn
-reports changes by hand, but undoes them only with the next version or restart.
+	c := documentCommand(e, "status", "Show which version each node has in force",
+		`Show which version of a document each node has, and where the settings differ from it. Nodes read their
+settings back every 10 seconds. If someone has changed a setting by hand, Cairn reports the change, but undoes it
+only with the next version or restart.
 
   in force     the database has confirmed the settings
   delivered    the node has written the file; whether a program has read it is unknown
   no receiver  the node only serves the settings to watchers and by HTTP
-  differs      the database or file has other settings
-
-The exit code is 3 if any node is unreachable, differs, or does not have the stable version.`,
+  differs      the database or file has other settings`,
 		"  cairn config status orders\n  cairn config status orders -o json | jq '.nodes[] | select(.state == \"differs\")'")
+	describeExit(c, exitDrift, "A node is unreachable, runs with other settings than it was given, or does not "+
+		"have the stable version.")
 	runWithClient(c, e,
 		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 			resp, err := getConfig(ctx, cl, args[0], 0)

@@ -21,10 +21,12 @@ func newConsole(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "console",
 		Short: "Open the web console with your credentials",
-		Long: `Print an address at which a browser on this machine gets a node's console, with the credentials of this command, until Ctrl-C. The address
-contains a secret: do not share it.
+		Long: `Serve a node's web console to a browser on this machine, and print its address. The console uses the
+credentials of this command, and is available until you press Ctrl-C. The address contains a secret: do not
+share it.
 
-Every node also serves the console at its own address. On a secure cluster, the browser then needs a client certificate.`,
+Every node also serves the console at its own address. On a secure cluster, the browser then needs a client
+certificate.`,
 		Example: `  cairn console
   cairn console --host db1:7400 --certs alice`,
 		Args: cobra.NoArgs,

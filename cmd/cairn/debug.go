@@ -46,16 +46,16 @@ type counter struct {
 	value uint64
 }
 
-// storeCounters maps the counters to their printed names. Names may only be added.
+// storeCounters maps the counters to their printed names.
 func storeCounters(m *clusterpb.StoreMetrics) []counter {
 	return []counter{
 		{"syncs", m.GetSyncs()}, {"bytes_written", m.GetBytesWritten()}, {"disk_bytes", m.GetDiskBytes()},
 		{"memtable_bytes", m.GetMemtableBytes()}, {"block_cache_bytes", m.GetBlockCacheBytes()},
 		{"compactions", m.GetCompactions()}, {"passes", m.GetPasses()},
 		{"snapshots_sent", m.GetSnapshotsSent()}, {"snapshots_failed", m.GetSnapshotsFailed()},
-		{"leaders", m.GetLeaders()}, {"leaders_resting", m.GetLeadersResting()}, {"frames_sent", m.GetFramesSent()},
+		{"leaders", m.GetLeaders()}, {"leaders_quiescent", m.GetLeadersResting()}, {"frames_sent", m.GetFramesSent()},
 		{"leases_lost", m.GetLeasesLost()},
 		{"snapshots_installed", m.GetSnapshotsInstalled()}, {"snapshots_resumed", m.GetSnapshotsResumed()},
-		{"splits_size", m.GetSplitsSize()}, {"splits_load", m.GetSplitsLoad()}, {"splits_hand", m.GetSplitsHand()},
+		{"splits_size", m.GetSplitsSize()}, {"splits_load", m.GetSplitsLoad()}, {"splits_manual", m.GetSplitsHand()},
 	}
 }

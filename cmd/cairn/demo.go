@@ -30,7 +30,8 @@ func newDemo(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "demo",
 		Short: "Run a temporary cluster in one process",
-		Long:  `Run a cluster of several nodes in one process, on the loopback interface, until Ctrl-C. Its stores are deleted when it ends.`,
+		Long: `Run a cluster of several nodes in one process, on the loopback interface, until Ctrl-C. Its stores
+are deleted when it ends.`,
 		Example: `  cairn demo
   cairn demo --nodes 5
   cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest

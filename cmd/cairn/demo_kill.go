@@ -33,8 +33,8 @@ func newDemoKill(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "kill [NAME]",
 		Short: "Kill a process of the demo's database",
-		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all shards have a leader again. The demo
-restarts the process after ` + demoRestart.String() + ".",
+		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all
+shards have a leader again. The demo restarts the process after ` + demoRestart.String() + ".",
 		Example: `  cairn demo kill --busiest
   cairn demo kill demo2`,
 		Args: cobra.MaximumNArgs(1),

@@ -42,8 +42,9 @@ func newEvents(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "events",
 		Short: "Show decisions, leader changes, health changes, slow requests and the audit trail",
-		Long: `Show the events of all nodes, oldest first by the nodes' clocks. Each line has the time, the node, the kind, the shard or group, and details.
-With -o json, each line is a JSON object. A node keeps at least its latest 20,000 events; a crash may lose the very last ones.
+		Long: `Show the events of all nodes, oldest first by the nodes' clocks. Each line has the time, the node, the
+kind, the shard or group, and details. With -o json, each line is a JSON object. A node keeps at least its
+latest 20,000 events; a crash may lose the very last ones.
 
 Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Example: `  cairn events --since 10m
@@ -54,7 +55,7 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 	}
 	var f eventFlags
 	f.add(c)
-	c.Flags().DurationVar(&f.since, "since", 0, "only events of the last `DURATION`")
+	c.Flags().DurationVar(&f.since, "since", 0, "show only events of the last `DURATION`")
 	limit := c.Flags().Uint32("limit", 100, "show the latest `N` events, at most 5000")
 	follow := c.Flags().BoolP("follow", "f", false, "keep printing new events")
 	completeFlag(c, "group", completer(e, listShardGroups))
@@ -74,11 +75,11 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 
 // add adds the flags, except --since.
 func (f *eventFlags) add(c *cobra.Command) {
-	c.Flags().StringVar(&f.group, "group", "", "only events of the shard group `NAME`")
-	c.Flags().StringVar(&f.shard, "shard", "", "only events of this `SHARD`, such as orders/112")
-	c.Flags().StringVar(&f.node, "node", "", "only events that involve this `NODE`")
-	c.Flags().StringSliceVar(&f.kinds, "kind", nil, "only events of these `KINDS`")
-	c.Flags().StringVar(&f.rangeID, "range", "", "only events of the range `ID`, such as r104")
+	c.Flags().StringVar(&f.group, "group", "", "show only events of the shard group `NAME`")
+	c.Flags().StringVar(&f.shard, "shard", "", "show only events of this `SHARD`, such as orders/112")
+	c.Flags().StringVar(&f.node, "node", "", "show only events that involve this `NODE`")
+	c.Flags().StringSliceVar(&f.kinds, "kind", nil, "show only events of these `KINDS`")
+	c.Flags().StringVar(&f.rangeID, "range", "", "show only events of the range `ID`, such as r104")
 	c.MarkFlagsMutuallyExclusive("group", "shard")
 	completeValues(c, "kind", eventKinds()...)
 }

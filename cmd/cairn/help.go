@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -18,6 +19,8 @@ const (
 	// groupAnnotation holds the title of a flag's group.
 	groupAnnotation = "group"
 )
+
+var proseLines = regexp.MustCompile(`(?m)(^\S.*\n)+`)
 
 // flagGroup is a section of a command's help.
 type flagGroup struct {
@@ -42,6 +45,27 @@ func addFlags(flags *pflag.FlagSet, title string, define func(*pflag.FlagSet)) {
 		f.Annotations = map[string][]string{groupAnnotation: {title}}
 		flags.AddFlag(f)
 	})
+}
+
+// describeExit adds an exit code to the help of a command, and to docs/reference/exit-codes.md.
+func describeExit(c *cobra.Command, code int, meaning string) {
+	if c.Annotations == nil {
+		c.Annotations = map[string]string{}
+		c.Long = cmp.Or(c.Long, c.Short+".") + "\n\nExit codes:"
+	}
+	c.Annotations[exitAnnotation(code)] = meaning
+	const indent = "      "
+	c.Long += fmt.Sprintf("\n  %-4d%s", code, strings.Join(wrapWords(meaning, helpWidth-len(indent)), "\n"+indent))
+}
+
+func exitAnnotation(code int) string { return fmt.Sprint("exit code ", code) }
+
+// printHelp prints the description and the usage of a command. It wraps the description, except for indented lines.
+func printHelp(c *cobra.Command, _ []string) {
+	description := proseLines.ReplaceAllStringFunc(cmp.Or(c.Long, c.Short)+"\n", func(paragraph string) string {
+		return strings.Join(wrapWords(paragraph, helpWidth), "\n") + "\n"
+	})
+	fmt.Fprintf(c.OutOrStdout(), "%s\n%s", description, c.UsageString())
 }
 
 // printCommandUsage prints the part of the help that follows the description. Unlike cobra's own, it groups the flags
@@ -150,6 +174,9 @@ func flagSyntax(f *pflag.Flag) string {
 func flagDefault(f *pflag.Flag) string {
 	if slices.Contains([]string{"false", "0", "0s", "[]"}, f.DefValue) {
 		return ""
+	}
+	if _, isSlice := f.Value.(pflag.SliceValue); isSlice {
+		return strings.Trim(f.DefValue, "[]")
 	}
 	return f.DefValue
 }

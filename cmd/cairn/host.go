@@ -51,11 +51,12 @@ const defaultConnectWait = 2 * time.Second
 func addHost(c *cobra.Command, e env) *hostFlag {
 	h := defaultHost(e)
 	h.connectWait, h.notice = defaultConnectWait, &waitNotice{w: e.err}
-	c.Flags().StringVar(&h.address, "host", h.address,
-		"connect to the node at `HOST:PORT`, or as admin to the secure node whose store is at this path; $"+
-			hostEnv+" sets the default")
+	c.Flags().StringVar(&h.address, "host",
+		h.address, "connect to the node at `HOST:PORT`, or give the store directory of a secure node on this machine "+
+			"to connect as admin; $"+hostEnv+" changes the default")
 	c.Flags().StringVar(&h.certs, "certs", h.certs,
-		"connect with TLS and the files in `DIR`, from cairn user add; $"+certsEnv+" sets the default")
+		"connect with TLS, using the certificates that cairn user add wrote to `DIR`; $"+
+			certsEnv+" changes the default")
 	completeFlag(c, "host", completer(e, listAddresses))
 	return h
 }

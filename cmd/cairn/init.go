@@ -20,8 +20,8 @@ func newInit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "init",
 		Short: "Create a cluster",
-		Long: `Create a cluster whose first node is the one at --host. Run this once per cluster: other nodes started with --join join it automatically.
-Nodes started with --bootstrap-expect create their cluster themselves.`,
+		Long: `Create a cluster whose first node is the one at --host. Run this once per cluster: other nodes started
+with --join join it automatically. Nodes started with --bootstrap-expect create their cluster themselves.`,
 		Example: `  cairn start --store ./n1 --listen 127.0.0.1:7401 &
   cairn init --host 127.0.0.1:7401`,
 		Args: cobra.NoArgs,

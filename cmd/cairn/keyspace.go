@@ -20,14 +20,17 @@ func newKeyspace(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "keyspace",
 		Short: "Create, list, convert and drop keyspaces",
-		Long: `Create, list, convert and drop keyspaces. A keyspace is a named, ordered map from keys to values. There are two kinds:
+		Long: `Create, list, convert and drop keyspaces. A keyspace is a named, ordered map from keys to values. There
+are two kinds:
 
   single   one range, with revisions 1, 2, 3, … as in etcd
-  sharded  split into more ranges as it grows, so that it can use the whole cluster. Revisions increase, but with gaps: they are microseconds
+  sharded  split into more ranges as it grows, so that it can use the whole cluster. Revisions increase, but with
+           gaps: they are microseconds
            since the cluster was created.
 
-An etcd client selects a keyspace with the gRPC metadata cairn-keyspace, or by connecting to an address for that keyspace
-(cairn start --listen-keyspace). Otherwise it uses "default", which is single until you convert it.`,
+An etcd client selects a keyspace with the gRPC metadata cairn-keyspace, or by connecting to an address for
+that keyspace (cairn start --listen-keyspace). Otherwise it uses "default", which is single until you convert
+it.`,
 	}
 	c.AddCommand(newKeyspaceCreate(e), newKeyspaceLs(e), newKeyspaceConvert(e), newKeyspaceDrop(e))
 	return c
@@ -44,9 +47,9 @@ A name has up to 63 characters: lowercase letters, digits, hyphens and underscor
   cairn keyspace create config --single`,
 		Args: cobra.ExactArgs(1),
 	}
-	single := c.Flags().Bool("single", false, "one range, with revisions as in etcd")
+	single := c.Flags().Bool("single", false, "keep the keyspace in one range, with consecutive revisions as in etcd")
 	// Not read: exactly one of the two flags is set.
-	c.Flags().Bool("sharded", false, "split into more ranges as it grows")
+	c.Flags().Bool("sharded", false, "split the keyspace into more ranges as it grows")
 	c.MarkFlagsMutuallyExclusive("single", "sharded")
 	c.MarkFlagsOneRequired("single", "sharded")
 	runWithClient(c, e,
@@ -89,8 +92,8 @@ func newKeyspaceDrop(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "drop NAME",
 		Short: "Delete a keyspace with all its data",
-		Long: `Delete a keyspace with all its data. This cannot be undone, so you have to give the name twice. If the command is interrupted, run it again.
-Nodes that are down delete their replicas when they return.`,
+		Long: `Delete a keyspace with all its data. This cannot be undone, so you have to give the name twice. If the
+command is interrupted, run it again. Nodes that are down delete their replicas when they return.`,
 		Example: `  cairn keyspace drop shards --yes-delete-all-of shards`,
 		Args:    cobra.ExactArgs(1),
 	}

@@ -20,7 +20,8 @@ var convertedKinds = map[metapb.Conversion]string{
 
 // conversionEffects says what a step changes for clients.
 var conversionEffects = map[metapb.Conversion]string{
-	metapb.Conversion_CONVERSION_STARTED: `  - Revisions jump to the microseconds since the cluster was created, and have gaps from then on. They still only grow.
+	metapb.Conversion_CONVERSION_STARTED: `  - Revisions jump to the microseconds since the cluster was created, and have gaps from then on.
+    They still only grow.
   - Clients that count revisions, or that compact at "the current revision minus N", no longer get what they expect.
   - --auto-compaction-mode revision no longer compacts the keyspace: use periodic.`,
 	metapb.Conversion_CONVERSION_FINISHED: `  - The keyspace splits as it grows. This cannot be undone.
@@ -31,9 +32,11 @@ func newKeyspaceConvert(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "convert NAME",
 		Short: "Turn a single keyspace into a sharded one",
-		Long: `Turn a single keyspace into a sharded one, while clients use it. Keys, history, leases and watches stay as they are. It takes two steps.
+		Long: `Turn a single keyspace into a sharded one, while clients use it. Keys, history, leases and watches stay
+as they are. It takes two steps.
 
---sharded starts the conversion. Try your clients then: --single goes back, and revisions count one by one from where they are.
+--sharded starts the conversion. Test your clients at this point, because you can still go back with --single.
+Revisions are then consecutive again, starting at their current value.
 ` + conversionEffects[metapb.Conversion_CONVERSION_STARTED] + `
 
 --finish ends it.
@@ -47,7 +50,7 @@ func newKeyspaceConvert(e env) *cobra.Command {
 	finish := c.Flags().Bool("finish", false, "finish the conversion: the keyspace may split")
 	// Not read: exactly one of the three flags is set.
 	c.Flags().Bool("single", false, "revert a conversion that is not finished")
-	confirmed := c.Flags().Bool("yes", false, "confirm what changes for clients")
+	confirmed := c.Flags().Bool("yes", false, "confirm that your clients can handle the changes described above")
 	c.MarkFlagsMutuallyExclusive("sharded", "finish", "single")
 	c.MarkFlagsOneRequired("sharded", "finish", "single")
 	completeArgs(c, e, listKeyspaces)

@@ -99,8 +99,9 @@ func newRoot(e env, parsed *bool) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "cairn",
 		Short: "Cluster manager for distributed databases",
-		Long: `Cairn manages the cluster of a distributed database from inside the database's own nodes. It tracks which nodes are members and which have
-failed, and stores the cluster's metadata in a replicated store. Clients of etcd v3 work with it unchanged.`,
+		Long: `Cairn manages the cluster of a distributed database from inside the database's own nodes. It tracks
+which nodes are members and which have failed, and stores the cluster's metadata in a replicated store.
+Clients of etcd v3 work with it unchanged.`,
 		Example: `  cairn demo
   cairn start --store /var/lib/cairn --advertise db1:7400 --bootstrap-expect 1
   CAIRN_TOKEN=… cairn start --store /var/lib/cairn --advertise db2:7400 --join db1:7400
@@ -118,12 +119,16 @@ failed, and stores the cluster's metadata in a replicated store. Clients of etcd
 			return nil
 		},
 	}
+	describeExit(root, exitOK, "The command succeeded.")
+	describeExit(root, exitFailed, "The command failed, and printed the reason to the standard error.")
+	describeExit(root, exitUsage, "The command line is invalid, and nothing was done.")
 	root.SetOut(e.out)
 	root.SetErr(e.err)
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return &usageError{[]error{fmt.Errorf("%w: see %s --help", err, c.CommandPath())}}
 	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
+	root.SetHelpFunc(printHelp)
 	root.SetUsageFunc(printCommandUsage)
 	addCommands(root, "Setup", newDemo(e), newStart(e), newInit(e))
 	addCommands(root, "Monitoring", newStatus(e), newConsole(e), newEvents(e))

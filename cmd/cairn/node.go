@@ -26,8 +26,8 @@ func newNodeLs(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the nodes with their state and health",
-		Long: `List the nodes with their state and health, as determined by the leader of the keyspace sys. REASON explains the state. HEARTBEAT is the time
-since the node's last heartbeat; nodes send one per second.
+		Long: `List the nodes with their state and health, as determined by the leader of the keyspace sys. REASON
+explains the state. HEARTBEAT is the time since the node's last heartbeat; nodes send one per second.
 
 STATE:
   joining   admitted, but not started as a member yet

@@ -90,11 +90,11 @@ func newNodeRm(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "rm NODE",
 		Short: "Remove a dead node from the cluster",
-		Long: `Remove a dead node from the cluster. Its replicas are replaced immediately, and its store cannot be used again. For a running node, use
-cairn node decommission.
+		Long: `Remove a dead node from the cluster. Its replicas are replaced immediately, and its store cannot be
+used again. For a running node, use cairn node decommission.
 
-The command is rejected while the node is alive, unless --force is given, and if a range has no quorum without it: such a range can recover
-only if its nodes return.`,
+The command refuses to remove a live node unless you give --force. It always refuses if a range has no quorum
+without the node, because such a range can recover only if its nodes return.`,
 		Example: `  cairn node rm n3 --dry-run
   cairn node rm n3 --yes-it-is-dead n3`,
 		Args: cobra.ExactArgs(1),
@@ -130,7 +130,7 @@ only if its nodes return.`,
 
 func newNodeOperation(e env, verb string, kind metapb.OperationKind, short, long string) *cobra.Command {
 	c := &cobra.Command{
-		Use: verb + " NODE…", Short: short, Long: long + "\n\nWith --wait, " + waitCodes,
+		Use: verb + " NODE…", Short: short, Long: long,
 		Example: fmt.Sprintf(
 			"  cairn node %s n3 --dry-run\n  cairn node %[1]s n3 n4 --wait\n  cairn node %[1]s n3 --wait --timeout 10m",
 			verb),
@@ -153,18 +153,20 @@ func newSafeToStop(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "safe-to-stop NODE…",
 		Short: "Check whether nodes can be stopped at the same time",
-		Long: `Check whether nodes can be stopped at the same time: whether every range, including Cairn's own, would keep its quorum and meet its
-constraints, and whether the other nodes have space for replacements. Nodes that are down, or held by another operation, count as stopped.
+		Long: `Check whether nodes can be stopped at the same time: whether every range, including Cairn's own, would
+keep its quorum and meet its constraints, and whether the other nodes have space for replacements. Nodes that
+are down, or held by another operation, count as stopped.
 
-With --hold, the nodes are reserved for a stop if the check passes: nothing new is placed on them, their replicas are not replaced while
-they are down, and they count as stopped in other checks. This takes 10 seconds, in which moves to the nodes are withdrawn. The hold ends
-with cairn op cancel, or no sooner than after the given time.
-
-The exit code is 0 if the nodes can be stopped, and 3 if not.`,
+With --hold, the nodes are reserved for a stop if the check passes: nothing new is placed on them, their
+replicas are not replaced while they are down, and they count as stopped in other checks. This takes 10
+seconds, in which moves to the nodes are withdrawn. The hold lasts at least for the given time, unless you end
+it with cairn op cancel.`,
 		Example: `  cairn node safe-to-stop n3
   cairn node safe-to-stop n1 n4 --hold 1h && systemctl --host n1 stop cairn`,
 		Args: cobra.MinimumNArgs(1),
 	}
+	describeExit(c, exitOK, "The nodes can be stopped.")
+	describeExit(c, exitUnsafe, "It is not safe to stop the nodes now.")
 	completeArgs(c, e, listNodes)
 	hold := c.Flags().Duration("hold",
 		0, "if the check passes, reserve the nodes for a stop of this `DURATION`, such as 1h")

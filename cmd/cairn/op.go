@@ -19,8 +19,10 @@ func newOp(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "op",
 		Short: "List, watch, pause and cancel operations",
-		Long: `List, watch, pause and cancel operations. These commands start one: cairn node drain, node decommission, node safe-to-stop --hold, range move,
-config rollout, restart and upgrade start. Operations are stored in the cluster, and continue if any node fails. If an operation makes no progress, it reports the reason.`,
+		Long: `List, watch, pause and cancel operations. An operation is a change that takes time. These commands
+start one: cairn node drain, node decommission, node safe-to-stop --hold, range move, config rollout, restart
+and upgrade start. Operations are stored in the cluster, and continue if any node fails. If an operation makes
+no progress, it reports the reason.`,
 	}
 	c.AddCommand(newOpLs(e), newOpShow(e), newOpWatch(e),
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",
@@ -37,8 +39,9 @@ func newOpLs(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the operations",
-		Long: `List the active operations, or with --all also the finished ones. PROGRESS counts the replicas that have moved, for a drain the leaders, and for a rollout the nodes. ETA is
-the estimated time left. DETAIL is the result, or the reason why there is no progress.`,
+		Long: `List the active operations, or with --all also the finished ones. PROGRESS counts the replicas that
+have moved. For a drain it counts leaders, and for a rollout it counts nodes. ETA is the estimated time left.
+DETAIL is the result, or the reason why there is no progress.`,
 		Example: `  cairn op ls
   cairn op ls --all -o json | jq '.[] | select(.state == "failed")'`,
 		Args: cobra.NoArgs,
@@ -109,16 +112,15 @@ func newOpWatch(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "watch ID",
 		Short: "Watch an operation until it finishes",
-		Long: `Watch an operation until it finishes, then print it like cairn op show. Progress is printed to stderr: as a bar on a terminal, otherwise as one
-line per change.
-
-At the end, ` + waitCodes,
+		Long: `Watch an operation until it finishes, then print it like cairn op show. Progress is printed to stderr:
+as a bar on a terminal, otherwise as one line per change.`,
 		Example: `  cairn op watch 7
   cairn op watch 7 --timeout 10m || echo "not finished"`,
 		Args: cobra.ExactArgs(1),
 	}
+	describeWaitExits(c)
 	completeArgs(c, e, listOperations)
-	limit := c.Flags().Duration("timeout", 0, "stop watching after this `DURATION`; 0: never")
+	limit := c.Flags().Duration("timeout", 0, "stop watching after this `DURATION` (default: no limit)")
 	runWithClient(c, e,
 		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 			id, err := parseOnlyArg(args, parseOperation)

@@ -20,9 +20,9 @@ func newPolicy(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "policy",
 		Short: "Show and change cluster policies",
-		Long: `Show and change cluster policies: the number and placement of replicas, when a node counts as failed, and how many replicas move at a time.
-A keyspace can have its own placement, and inherits everything else from the cluster. Cairn's own keyspaces (root, meta and sys) have
-their own number of replicas.`,
+		Long: `Show and change cluster policies: the number and placement of replicas, when a node counts as failed,
+and how many replicas move at a time. A keyspace can have its own placement, and inherits everything else from
+the cluster. Cairn's own keyspaces (root, meta and sys) have their own number of replicas.`,
 	}
 	c.AddCommand(newPolicyShow(e), newPolicySet(e))
 	return c
@@ -78,7 +78,8 @@ func newPolicyShow(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "show",
 		Short: "Show a policy",
-		Long:  `Show the policy of the cluster, a keyspace or a shard. SET is "yes" if the value was set there, and "no" if it is inherited or a default.`,
+		Long: `Show the policy of the cluster, a keyspace or a shard. SET is "yes" if the value was set there, and
+"no" if it is inherited or a default.`,
 		Example: `  cairn policy show
   cairn policy show --keyspace shards
   cairn policy show -o json | jq -r .values.failed_after.value`,
@@ -103,13 +104,13 @@ func newPolicySet(e env) *cobra.Command {
 		if k.Own {
 			scope = " (also per keyspace)"
 		}
-		fmt.Fprintf(&keys, "  %-17s %s%s\n  %-17s   %s\n", k.Name, k.About, scope, "", k.Takes)
+		fmt.Fprintf(&keys, "  %-17s %s\n  %-17s   %s%s\n", k.Name, k.About, "", k.Values(), scope)
 	}
 	c := &cobra.Command{
 		Use:   "set KEY=VALUE…",
 		Short: "Change a policy",
-		Long: `Change the policy of the cluster, a keyspace or a shard. The keys of one command change atomically. KEY=default resets a key.
-A shard can have its own constraints and leaders, which replace those of its group.
+		Long: `Change the policy of the cluster, a keyspace or a shard. The keys of one command change atomically.
+KEY=default resets a key. A shard can have its own constraints and leaders, which replace those of its group.
 
 ` + keys.String() + `
 A constraint is + (required), - (forbidden) or ~ (preferred), followed by a locality tier (region=eu) or an attribute (ssd), and optionally by the

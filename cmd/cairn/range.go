@@ -25,8 +25,9 @@ func newRangeLs(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the ranges of one keyspace, or of all",
-		Long: `List the ranges of one keyspace, or of all, from the cluster's index, which follows changes with a short delay. For leaders, leases and
-applied indexes, use cairn status --ranges. The range of the keyspace root is not in the index.
+		Long: `List the ranges of one keyspace, or of all, from the cluster's index, which follows changes with a
+short delay. For leaders, leases and applied indexes, use cairn status --ranges. The range of the keyspace
+root is not in the index.
 
 STATE shows the progress of a merge:
   merging into r100  the range is frozen until the merge completes or is aborted; requests to it wait
@@ -80,8 +81,9 @@ func newRangeSplit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "split",
 		Short: "Split a range at a key",
-		Long: `Split a range of a sharded keyspace at a key, which becomes the start key of the right range. Requests are not interrupted. Large and busy
-ranges are split automatically; split a range manually before you expect a high load.`,
+		Long: `Split a range of a sharded keyspace at a key, which becomes the start key of the right range. Requests
+are not interrupted. Large and busy ranges are split automatically; split a range manually before you expect a
+high load.`,
 		Example: `  cairn range split --keyspace shards --key m
   cairn range split --keyspace shards --key m --dry-run`,
 		Args: cobra.NoArgs,
@@ -109,9 +111,9 @@ func newRangeMerge(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "merge",
 		Short: "Merge a range with its right neighbour",
-		Long: `Merge the range of a sharded keyspace that contains a key with its right neighbour. If necessary, the neighbour's replicas first move to the
-same nodes. Requests to both ranges then wait for a few round trips. Small, idle neighbours are merged automatically, except if they were
-split manually.`,
+		Long: `Merge the range of a sharded keyspace that contains a key with its right neighbour. If necessary, the
+neighbour's replicas first move to the same nodes. Requests to both ranges then wait for a few round trips.
+Small, idle neighbours are merged automatically, except if they were split manually.`,
 		Example: `  cairn range merge --keyspace shards --key m
   cairn range merge --keyspace shards --key m --dry-run`,
 		Args: cobra.NoArgs,

@@ -57,12 +57,12 @@ func newMove(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "move",
 		Short: "Move a range to other nodes",
-		Long: `Move the replicas of a range to exactly the given nodes. Requests are not interrupted, and the range keeps its quorum at every step. The
-operation waits while the new placement would violate more of the keyspace's constraints than the current one.
+		Long: `Move the replicas of a range to exactly the given nodes. Requests are not interrupted, and the range
+keeps its quorum at every step. The operation waits while the new placement would violate more of the
+keyspace's constraints than the current one.
 
-A move does not pin the range: the cluster may move it again later. To keep a keyspace on certain nodes, set constraints (cairn policy set).
-
-With --wait, ` + waitCodes,
+A move does not pin the range: the cluster may move it again later. To keep a keyspace on certain nodes, set
+constraints (cairn policy set).`,
 		Example: `  cairn range move --range r104 --to n1,n2,n4 --dry-run
   cairn range move --range r104 --to n1,n2,n4 --leader n4 --wait`,
 		Args: cobra.NoArgs,
@@ -93,8 +93,9 @@ func newTransfer(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "transfer",
 		Short: "Transfer the leadership of a range",
-		Long: `Transfer the leadership of a range to its voter on another node, and return when that one leads. Requests are not interrupted. The cluster may
-transfer it again later, to balance leaders or because of a leader preference (cairn policy).`,
+		Long: `Transfer the leadership of a range to its voter on another node, and return when that one leads.
+Requests are not interrupted. The cluster may transfer it again later, to balance leaders or because of a
+leader preference (cairn policy).`,
 		Example: `  cairn range transfer --range r104 --to n2
   cairn range transfer --range r104 --to n2 --dry-run`,
 		Args: cobra.NoArgs,
@@ -103,7 +104,8 @@ transfer it again later, to balance leaders or because of a leader preference (c
 	requireNodes(c, e, "to")
 	var force bool
 	if s == shardSubject {
-		c.Flags().BoolVar(&force, "force", false, "hand over although a copy reports an obstacle, or lags")
+		c.Flags().BoolVar(&force, "force", false,
+			"transfer the leadership even if a copy lags or reports an obstacle to a failover")
 	}
 	runWithClient(c, e,
 		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
@@ -141,16 +143,16 @@ func newWhy(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "why ID",
 		Short: "Explain the placement of a range",
-		Long: `Explain what the scheduler would do with a range now, and the reason, or the reason why it does nothing. The table rates each node as a place
-for a replica:
+		Long: `Explain what the scheduler would do with a range now, and the reason, or the reason why it does
+nothing. The table rates each node as a place for a replica:
 
   REPLICA       whether the node has a replica of the range
   ELIGIBLE      whether it may have one
   SCORE         lower is better
   FOR, AGAINST  reasons for the score and the eligibility
 
-The second table lists the planner's rules for moving one replica, and the nodes that each rule excludes first. The rule that leaves no node is the
-reason why the replica stays.`,
+The second table lists the planner's rules for moving one replica, and the nodes that each rule excludes
+first. The rule that leaves no node is the reason why the replica stays.`,
 		Example: `  cairn range why r104
   cairn range why r104 -o json | jq '.candidates[] | select(.allowed)'`,
 		Args: cobra.ExactArgs(1),

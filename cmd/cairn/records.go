@@ -33,9 +33,10 @@ func newDebugRecords(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "records [KIND]",
 		Short: "Show the cluster's metadata records",
-		Long: `Show the cluster's metadata records, which are stored in the keyspace sys: all of them, or only one kind (node, keyspace, policy, op, alarm,
-dropped or counter). cairn node ls, keyspace ls, policy show and op ls show the same data in a readable form. Clients can read sys too, with the gRPC
-metadata cairn-keyspace: sys, but cannot write it.`,
+		Long: `Show the cluster's metadata records, which are stored in the keyspace sys: all of them, or only one
+kind (node, keyspace, policy, op, alarm, dropped or counter). cairn node ls, keyspace ls, policy show and op
+ls show the same data in a readable form. Clients can read sys too, with the gRPC metadata cairn-keyspace:
+sys, but cannot write it.`,
 		Example: `  cairn debug records
   cairn debug records node
   cairn debug records policy -o json | jq '.[].value'`,

@@ -31,11 +31,13 @@ func newRecover(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "recover",
 		Short: "Recover ranges that permanently lost their quorum, from the surviving replicas",
-		Long: `Recover ranges that permanently lost their quorum, from the surviving replicas. Writes that only the lost nodes had are lost.
+		Long: `Recover ranges that permanently lost their quorum, from the surviving replicas. Writes that only the
+lost nodes had are lost.
 
 If a lost node can still start with its store, start it instead: then nothing is lost.
 
-  1. cairn recover plan   compares the surviving replicas, shows which writes may be lost, and writes a plan. It changes nothing.
+  1. cairn recover plan   compares the surviving replicas, shows which writes may be lost, and writes a plan. It
+                          changes nothing.
   2. cairn recover apply  applies the plan to the store of a stopped node. Run it on each node that the plan names.
   3. cairn node rm        removes each lost node. Until then, its disk still has the rights of a member.`,
 	}
@@ -52,12 +54,13 @@ func newRecoverPlan(e env) *cobra.Command {
 		Short: "Plan a recovery, and write the plan to a file",
 		Long: `Plan a recovery, and write the plan to FILE. This does not change the cluster.
 
-The plan needs data from every node that is not lost. The command queries the node at --host and all nodes that this one knows. For stopped
-nodes, give their stores on this machine with --store; a node at --host is then optional. In a secure cluster, run the command on the machine
-of a running survivor, with its store as --host: that needs no certificate.
+The plan needs data from every node that is not lost. The command queries the node at --host and all nodes
+that this one knows. For stopped nodes, give their stores on this machine with --store; a node at --host is
+then optional. In a secure cluster, run the command on the machine of a running survivor, with its store as
+--host: that needs no certificate.
 
-For each range without a quorum, the plan names the node whose replica the range continues with (RECOVER ON), and the time of the last write in
-that replica. Later writes may be lost.`,
+For each range without a quorum, the plan names the node whose replica the range continues with (RECOVER ON),
+and the time of the last write in that replica. Later writes may be lost.`,
 		Example: `  cairn recover plan plan.json --lost n2,n3 --host /var/lib/cairn    # the node is running
   cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn   # the node is stopped`,
 		Args: cobra.ExactArgs(1),
@@ -296,8 +299,9 @@ func newRecoverApply(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "apply FILE",
 		Short: "Apply a recovery plan to the store of a stopped node",
-		Long: `Apply a recovery plan to the store of a stopped node. The replicas that the plan names on this node become the only voters of their ranges.
-Start the node afterwards. All other replicas of these ranges are replaced, including those of lost nodes that return.
+		Long: `Apply a recovery plan to the store of a stopped node. The replicas that the plan names on this node
+become the only voters of their ranges. Start the node afterwards. All other replicas of these ranges are
+replaced, including those of lost nodes that return.
 
 If the command is interrupted, run it again.`,
 		Example: `  cairn recover apply plan.json --store /var/lib/cairn --dry-run

@@ -59,20 +59,20 @@ type replay struct {
 func newReplay(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "replay FILE",
-		Short: "Show the time before an incident, and run the planner again on what it saw",
-		Long: `Show the events of a bundle (cairn debug bundle), merged over all nodes by their clocks. Then run this binary's planner on each recorded input
-of that time, and report whether it decides the same. The same version always does, so a difference shows what another version would have done.
-The filters apply only to events. No cluster is needed.
-
-The exit code is 3 if the planner decides differently.`,
+		Short: "Show the events before an incident, and replay the placement decisions",
+		Long: `Show the events of a bundle (cairn debug bundle), merged over all nodes by their clocks. Then run this
+binary's planner on each recorded input of that time, and report whether it decides the same. The same version
+always does, so a difference shows what another version would have done. The filters apply only to events. No
+cluster is needed.`,
 		Example: `  cairn replay incident.zip
   cairn replay incident.zip --until 2026-12-25T12:43:00Z --since 2m --kind health,election
   cairn replay incident.zip -o json | jq '.passes[] | select(.same | not)'`,
 		Args: cobra.ExactArgs(1),
 	}
+	describeExit(c, exitDiffers, "The planner decides differently than it did in the recording.")
 	var f eventFlags
 	f.add(c)
-	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "show this `DURATION` before --until")
+	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "start this `DURATION` before --until")
 	until := c.Flags().String("until",
 		"", "end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
 	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string {

@@ -17,9 +17,10 @@ import (
 )
 
 // rolloutHelp describes how all rollouts proceed.
-const rolloutHelp = `The change goes to one node, then to the rest of its zone, to 25 % of the nodes, and to all: one zone at a time, and only while every range and
-shard keeps its quorum. Each batch must stay healthy, keep its latency, and pass your checks for the bake time. Follow, pause or cancel the
-rollout with cairn op. With --wait, ` + waitCodes
+const rolloutHelp = `The change goes to one node, then to the rest of its zone, to 25 % of the nodes, and finally to
+all nodes. It proceeds one zone at a time, and only while every range and shard keeps its quorum. Each batch
+must stay healthy, keep its latency, and pass your checks for the time given by --bake. Follow, pause or
+cancel the rollout with cairn op.`
 
 // rolloutFlags are the flags of a command that starts a rollout.
 type rolloutFlags struct {
@@ -34,20 +35,20 @@ type rolloutFlags struct {
 func addRollout(c *cobra.Command) *rolloutFlags {
 	f, def := &rolloutFlags{waitFlags: addWait(c)}, rollout.WithDefaults(nil)
 	fs := c.Flags()
-	fs.StringSliceVar(&f.stages, "stages", def.Stages,
-		"nodes that have the change after each stage before the last: a `LIST` of numbers, percentages, and zone")
+	fs.StringSliceVar(&f.stages, "stages", def.Stages, "roll out in the stages of `LIST`, and then to all nodes; "+
+		"each stage is a total number of nodes, a percentage, or the word zone")
 	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond,
-		"`DURATION` for which each batch must stay healthy; at least 3s")
+		"require each batch of nodes to stay healthy for `DURATION`, which is at least 3s")
 	fs.Float64Var(&f.slowdown, "max-slowdown", def.MaxSlowdown,
-		"fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0: never")
+		"fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0 turns this off")
 	fs.StringArrayVar(&f.checks, "check", nil,
 		"run this `CHECK` on each changed node: a URL, or the name of a program in STORE/checks; can be repeated")
 	fs.DurationVar(&f.deadline, "deadline", time.Duration(def.DeadlineMillis)*time.Millisecond,
 		"fail if a node does not have the change in force after this `DURATION`")
 	fs.StringVar(&f.onFailure, "on-failure", "rollback",
-		"`ACTION` after a failure: rollback, or pause until you resume or cancel")
+		"take this `ACTION` after a failure: rollback, or pause until you resume or cancel")
 	fs.DurationVar(&f.settle, "settle", time.Duration(def.SettleMillis)*time.Millisecond,
-		"`DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
+		"wait for `DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
 	fs.BoolVar(&f.force, "force", false,
 		"do not wait until every range and shard can spare the node, and accept that some may become unavailable")
 	completeValues(c, "on-failure", "rollback", "pause")
@@ -91,8 +92,9 @@ func newRestart(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "restart",
 		Short: "Restart nodes, one at a time",
-		Long: `Restart nodes without downtime. Each node hands over its leaders, restarts, and catches up before the next one stops. Nodes that are down are
-skipped. See --restart-command and --supervised of cairn start for how a node restarts.
+		Long: `Restart nodes without downtime. Each node hands over its leaders, restarts, and catches up before the
+next one stops. Nodes that are down are skipped. See --restart-command and --supervised of cairn start for how
+a node restarts.
 
 ` + rolloutHelp,
 		Example: `  cairn restart --all --wait

@@ -24,37 +24,41 @@ func newShardGroup(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "shard-group",
 		Short: "Create, list and drop groups of a database's shards",
-		Long: `Create, list and drop groups of a database's shards. Cairn decides which nodes hold the copies of each shard and which copy leads. The data
-stays in your database, which implements the Go package shard.`,
+		Long: `Create, list and drop groups of a database's shards. Cairn decides which nodes hold the copies of each
+shard and which copy leads. The data stays in your database, which implements the Go package shard.`,
 	}
 	c.AddCommand(newShardGroupCreate(e), newShardGroupLs(e), newShardGroupShow(e), newShardGroupDrop(e))
 	return c
 }
 
+const shardGroupCreateHelp = `Create a group of shards, and return when they exist.
+
+Start the database first: each copy needs a node with a storage agent. The number of shards is fixed. Change
+everything else later with cairn policy set --keyspace NAME.`
+
 func newShardGroupCreate(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a group of shards",
-		Long: `Create a group of shards, and return when they exist. Start the database first: each copy needs a node with a storage agent. The number of shards
-is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
+		Long:  shardGroupCreateHelp,
 		Example: `  cairn shard-group create orders --shards 256
   cairn shard-group create orders --shards 256 --replicas 5 --constraint +region=eu:3 --leaders ~zone=a
   cairn shard-group create pg --storage postgres --wait`,
 		Args: cobra.ExactArgs(1),
 	}
-	shards := c.Flags().Uint32("shards", 0, "number of shards, 1 to 100000 (required without --storage)")
+	shards := c.Flags().Uint32("shards", 0, "create `N` shards, from 1 to 100000 (required without --storage)")
 	storage := c.Flags().String("storage", "",
-		"use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; each shard is one cluster of it")
+		"use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; each shard is one cluster of that database")
 	completeValues(c, "storage", "postgres", "etcd")
-	replicas := c.Flags().Uint32("replicas", 3, "copies of each shard")
+	replicas := c.Flags().Uint32("replicas", 3, "keep `N` copies of each shard")
 	acks := c.Flags().String("acks", "majority",
-		"copies that must have a write before the client is told: majority, or async: the leader alone")
+		"acknowledge a write when most copies have it (`MODE` majority), or when the leader has it (async)")
 	election := c.Flags().String("election", "cairn",
-		"who elects the leader of a shard: cairn, or database if it has a consensus protocol such as Raft")
+		"let `ELECTOR` choose the leaders: cairn, or database if the database runs a consensus protocol such as Raft")
 	completeValues(c, "election", "cairn", "database")
 	constraints := c.Flags().StringSlice("constraint", nil,
-		"`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
-	leaders := c.Flags().StringSlice("leaders", nil, "`PREFERENCE` for the nodes of the leaders, such as +zone=a")
+		"place the copies on nodes that satisfy `CONSTRAINT`, such as +region=eu:2 (see cairn policy set --help)")
+	leaders := c.Flags().StringSlice("leaders", nil, "prefer leaders on nodes that match `PREFERENCE`, such as +zone=a")
 	wait := c.Flags().Bool("wait", false,
 		"return only when every shard serves clients, and all its copies have caught up")
 	dry := dryRunFlag(c)
@@ -153,8 +157,9 @@ func newShardGroupDrop(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "drop NAME",
 		Short: "Delete a group of shards with all their data",
-		Long: `Delete a group of shards. Every node tells its storage to delete its copies. This cannot be undone, so you have to give the name twice. If the
-command is interrupted, run it again. Nodes that are down delete their copies when they return.`,
+		Long: `Delete a group of shards. Every node tells its storage to delete its copies. This cannot be undone, so
+you have to give the name twice. If the command is interrupted, run it again. Nodes that are down delete their
+copies when they return.`,
 		Example: `  cairn shard-group drop orders --yes-delete-all-of orders`,
 		Args:    cobra.ExactArgs(1),
 	}

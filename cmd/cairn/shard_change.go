@@ -13,9 +13,11 @@ func newShardPause(e env) *cobra.Command {
 	return changeShard(e, "paused", &clusterpb.ChangeShardRequest{Paused: new(true)}, &cobra.Command{
 		Use:   "pause SHARD",
 		Short: "Keep Cairn from changing a shard while you work on it",
-		Long: `Keep Cairn from changing a shard while you work on it. The shard continues to serve, but no copy moves, and drains wait for it.
+		Long: `Keep Cairn from changing a shard while you work on it. The shard continues to serve, but no copy moves,
+and drains wait for it.
 
-There is no failover either: if the leader stops, the shard is unavailable until that copy returns, or you run cairn shard resume.`,
+There is no failover either: if the leader stops, the shard is unavailable until that copy returns, or you run
+cairn shard resume.`,
 		Example: `  cairn shard pause orders/112`,
 	})
 }
@@ -31,8 +33,9 @@ func newShardRecover(e env) *cobra.Command {
 		&clusterpb.ChangeShardRequest{AcceptLoss: new(true)}, &cobra.Command{
 			Use:   "recover SHARD",
 			Short: "Let a shard continue after most of its copies have lost their data",
-			Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy that answers becomes the leader. It may lack
-acknowledged writes, so first start every node that still has the data, and check the copies with cairn shard show.
+			Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy
+that answers becomes the leader. It may lack acknowledged writes, so first start every node that still has the
+data, and check the copies with cairn shard show.
 
 If the Cairn nodes of most copies are lost too, use cairn recover.`,
 			Example: `  cairn shard recover orders/112 --accept-data-loss`,

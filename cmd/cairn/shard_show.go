@@ -90,7 +90,8 @@ func newShardShow(e env) *cobra.Command {
 		Short: "Show the copies and the latest events of a shard",
 		Long: `Show the copies and the latest events of a shard.
 
-  STATE     leading, caught up, behind, or copying; complete: no leader reports on the copy; no data; unreachable
+  STATE     leading, caught up, behind, copying, no data or unreachable;
+            complete means that the copy has data, but no leader reports how current it is
   POSITION  EPOCH:OFFSET of the last record that the copy has synced
   LAG       data that the copy lacks, according to the leader
   REPLAY    data that the copy has not applied, including LAG; it delays a failover to the copy

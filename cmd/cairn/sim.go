@@ -31,26 +31,29 @@ func newSim(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "sim [FILE]",
 		Short: "Simulate the placement of replicas",
-		Long: `Simulate how a cluster would place its replicas. A scenario describes the nodes, the keyspaces, events such as a failed node, and the expected
-results. The simulation uses the same planner as a real cluster. For each event, it prints how many replicas moved, the minimum number that had
-to move, how long it took, how balanced the nodes were, and which ranges lacked replicas or violated a constraint.
+		Long: `Simulate how a cluster would place its replicas. A scenario describes the nodes, the keyspaces, events
+such as a failed node, and the expected results. The simulation uses the same planner as a real cluster. For
+each event, it prints how many replicas moved, the minimum number that had to move, how long it took, how
+balanced the nodes were, and which ranges lacked replicas or violated a constraint.
 
-With --from-cluster, the simulation starts with the nodes, ranges and policies of the cluster at --host, and FILE contains only events, policies
-and expectations. This only reads from the cluster. Range sizes are estimates.
+With --from-cluster, the simulation starts with the nodes, ranges and policies of the cluster at --host, and
+FILE contains only events, policies and expectations. This only reads from the cluster. Range sizes are
+estimates.
 
-FILE can be - for standard input. --examples lists the built-in scenarios, and --example NAME prints one, which also shows the syntax. The exit
-code is 1 if an expectation is not met.`,
+FILE can be - for standard input. --examples lists the built-in scenarios, and --example NAME prints one,
+which also shows the syntax.`,
 		Example: `  cairn sim --example lose-a-node > scenario.txt
   cairn sim scenario.txt --svg result.svg
   cairn sim scenario.txt --seed 7 -o json | jq .total
   echo 'at 1m fail zone=b' | cairn sim --from-cluster -`,
 		Args: cobra.MaximumNArgs(1),
 	}
+	describeExit(c, exitFailed, "An expectation of the scenario was not met, or the simulation could not run.")
 	f := simFlags{host: addHost(c, e)}
 	c.Flags().BoolVar(&f.fromCluster, "from-cluster", false, "start with the state of the cluster at --host")
 	c.Flags().StringVar(&f.example, "example", "", "print the built-in scenario `NAME`")
 	c.Flags().BoolVar(&f.examples, "examples", false, "list the built-in scenarios")
-	c.Flags().Uint64Var(&f.seed, "seed", 0, "`SEED` of the random numbers; 0: that of the scenario")
+	c.Flags().Uint64Var(&f.seed, "seed", 0, "use `SEED` for the random numbers (default: the seed of the scenario)")
 	c.Flags().StringVar(&f.svg, "svg", "", "write a diagram of the simulation to `FILE`")
 	f.output = addOutput(c)
 	completeValues(c, "example", simulate.Examples()...)

@@ -28,8 +28,9 @@ func newSnapshot(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "snapshot",
 		Short: "Back up client data, and restore it into a new cluster",
-		Long: `Back up client data to a file, and restore it into a new cluster. A snapshot contains all keyspaces, each at one revision, with their leases
-and their history since the last compaction. It does not contain the cluster's nodes, policies and operations.`,
+		Long: `Back up client data to a file, and restore it into a new cluster. A snapshot contains all keyspaces,
+each at one revision, with their leases and their history since the last compaction. It does not contain the
+cluster's nodes, policies and operations.`,
 	}
 	c.AddCommand(newSnapshotSave(e), newSnapshotStatus(e), newSnapshotRestore(e), newSnapshotConvert(e))
 	return c
@@ -39,11 +40,13 @@ func newSnapshotSave(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "save FILE",
 		Short: "Save a snapshot of all client data",
-		Long: `Save a snapshot of all client data. The cluster continues to serve clients. FILE appears when the snapshot is complete, verified and synced to
-disk. etcdctl snapshot save writes the same format. A snapshot does not contain shard groups: back up your database with its own tools.
+		Long: `Save a snapshot of all client data. The cluster continues to serve clients. FILE appears when the
+snapshot is complete, verified and synced to disk. etcdctl snapshot save writes the same format. A snapshot
+does not contain shard groups: back up your database with its own tools.
 
-If ranges have no quorum, you can still save the replicas of one node: with --local those of the node at --host, or with --store those of a
-stopped node. Such a snapshot may lack the newest writes. It records how current each replica was.`,
+If ranges have no quorum, you can still save the replicas of one node: with --local those of the node at
+--host, or with --store those of a stopped node. Such a snapshot may lack the newest writes. It records how
+current each replica was.`,
 		Example: `  cairn snapshot save /backup/monday.snap
   cairn snapshot save /backup/n1.snap --local --host /var/lib/cairn
   cairn snapshot save /backup/n1.snap --store /var/lib/cairn`,
@@ -239,11 +242,11 @@ func newSnapshotRestore(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Create the store of a new cluster from a snapshot",
-		Long: `Create the store of a new cluster's first node from a snapshot. Start this node with the new store, and without cairn init. Then start other
-nodes with empty stores and --join; they get replicas automatically.
+		Long: `Create the store of a new cluster's first node from a snapshot. Start this node with the new store, and
+without cairn init. Then start other nodes with empty stores and --join; they get replicas automatically.
 
-The new cluster is independent of the old one. Do not let the same clients use both. A snapshot holds no users, roles, passwords or
-configuration documents: create them again.`,
+The new cluster is independent of the old one. Do not let the same clients use both. A snapshot holds no
+users, roles, passwords or configuration documents: create them again.`,
 		Example: `  cairn snapshot restore /backup/monday.snap --store /var/lib/cairn
   cairn start --store /var/lib/cairn --advertise 10.0.0.1:7400`,
 		Args: cobra.ExactArgs(1),

@@ -18,11 +18,11 @@ func newSnapshotConvert(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "convert FILE NEW_FILE",
 		Short: "Convert a snapshot of etcd to one of Cairn, or back",
-		Long: `Convert a snapshot of etcd to one for cairn snapshot restore, or a keyspace of a Cairn snapshot to one for etcdutl snapshot restore.
-FILE may also be member/snap/db in the data directory of a stopped etcd.
+		Long: `Convert a snapshot of etcd to one for cairn snapshot restore, or a keyspace of a Cairn snapshot to one
+for etcdutl snapshot restore. FILE may also be member/snap/db in the data directory of a stopped etcd.
 
-Keys keep their history, revisions and leases, so watches and sessions continue. Users and roles are not converted. The command holds all
-data in memory. docs/how-to/replace-etcd.md has the whole procedure.`,
+Keys keep their history, revisions and leases, so watches and sessions continue. Users and roles are not
+converted. The command holds all data in memory. docs/how-to/replace-etcd.md has the whole procedure.`,
 		Example: `  cairn snapshot convert /var/lib/etcd/member/snap/db cairn.snap
   cairn snapshot convert /backup/monday.snap etcd.db --keyspace shards`,
 		Args:              cobra.ExactArgs(2),

@@ -40,30 +40,26 @@ func newStart(e env) *cobra.Command {
 		Short: "Run a node",
 		Long: `Run a node until it receives SIGTERM or Ctrl-C, which stop it gracefully. SIGHUP has no effect.
 
-Each flag can also be an environment variable, or a key in the YAML file of --settings. For example, --log-level is the
-variable CAIRN_LOG_LEVEL and the key log-level. Flags override variables, and variables override the file.
+Each flag can also be an environment variable, or a key in the YAML file of --settings. For example,
+--log-level is the variable CAIRN_LOG_LEVEL and the key log-level. Flags override variables, and variables
+override the file.
 
-A node with an empty store joins the cluster of the nodes in --join. If none of them belongs to a cluster yet, it waits until you run
-cairn init on one of them. With --bootstrap-expect N, the nodes create the cluster themselves as soon as N of them have found each other.
-A node that has joined before needs --join only if all nodes that it knows have new addresses.
+A node with an empty store joins the cluster of the nodes in --join. If none of them belongs to a cluster yet,
+it waits until you run cairn init on one of them. With --bootstrap-expect N, the nodes create the cluster
+themselves as soon as N of them have found each other. A node that has joined before needs --join only if all
+nodes that it knows have new addresses.
 
---join also accepts DNS names: dns:NAME:PORT stands for every address of NAME, and srv:NAME for the hosts and ports of its SRV records. They
-are resolved again on every attempt.
+--join also accepts DNS names: dns:NAME:PORT stands for every address of NAME, and srv:NAME for the hosts and
+ports of its SRV records. They are resolved again on every attempt.
 
-A new node that other machines can reach is secure: it uses TLS, and authenticates every caller. The first node creates the cluster's CA and
-a join token, which it prints, or writes to STORE/join-token. Other nodes need a token in $CAIRN_TOKEN until they have joined. A node on
-loopback uses no TLS unless it has a token or --secure. A store stays as it is: cairn ca init secures an insecure cluster.
+A new node that other machines can reach is secure: it uses TLS, and authenticates every caller. The first
+node creates the cluster's CA and a join token, which it prints, or writes to STORE/join-token. Other nodes
+need a token in $CAIRN_TOKEN until they have joined. A node on loopback uses no TLS unless it has a token or
+--secure. An existing store stays secure or insecure; to secure a running cluster, use cairn ca init.
 
-Exit codes:
-  0   stopped by a signal
-  1   failed; a restart may help
-  2   invalid settings
-  10  failed, and a restart does not help until you fix the reported problem: the disk is full, the store is corrupt,
-      was deleted or was written by a newer version, or the cluster removed or rejected the node
-  75  with --supervised: stopped for cairn restart
-
-With systemd, set Type=notify, Restart=on-failure and RestartPreventExitStatus=10, and with --binaries also NotifyAccess=all. The node
-reports that it is ready when it serves, or when it has waited 10 seconds for its cluster.`,
+With systemd, set Type=notify, Restart=on-failure and RestartPreventExitStatus=10, and with --binaries also
+NotifyAccess=all. The node reports that it is ready when it serves, or when it has waited 10 seconds for its
+cluster.`,
 		Example: `  # three nodes that create a cluster; --join is the same for all
   cairn start --store ./n1 --listen 127.0.0.1:7401 --bootstrap-expect 3 \
     --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
@@ -87,6 +83,16 @@ reports that it is ready when it serves, or when it has waited 10 seconds for it
 			return f.run(c.Context(), e)
 		},
 	}
+	describeExit(c, exitOK, "The node was stopped by a signal.")
+	describeExit(c, exitFailed, "The node failed, for example because its address is in use or the disk "+
+		"returned an error. A restart may help.")
+	describeExit(c, exitUsage, "The settings are invalid. A crash with a Go stack trace has this code too; "+
+		"that is a bug, so please report it.")
+	describeExit(c, exitPermanent, "A restart does not help until you fix the reported problem. The disk is full "+
+		"or read-only; or the store is corrupt, was deleted, belongs to another user or "+
+		"has an unsupported version; or the cluster has removed or rejected the node.")
+	describeExit(c, exitRestart, "The node runs with --supervised, and has stopped for a rolling restart. Start "+
+		"it again.")
 	f.register(c.Flags())
 	completeValues(c, "log-level", "debug", "info", "warn", "error")
 	completeValues(c, "log-format", "text", "json")

@@ -26,8 +26,8 @@ func newStatus(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "status",
 		Short: "Show the cluster's nodes and ranges",
-		Long: `Show the cluster's nodes and shard groups, and with --ranges its ranges, as the node at --host sees them now. It queries all other nodes.
-The last lines name each problem that it finds, and the next step. The exit code is 0 even then.
+		Long: `Show the cluster's nodes and shard groups, and with --ranges its ranges, as the node at --host sees
+them now. It queries all other nodes. The last lines name each problem that it finds, and the next step.
 
   STATE      state of the node in the cluster's records, as in cairn node ls
   REACHABLE  whether the node responded just now, and if not, why
@@ -44,6 +44,7 @@ The last lines name each problem that it finds, and the next step. The exit code
   cairn status --ranges -o json | jq '.ranges[].leader.node'`,
 		Args: cobra.NoArgs,
 	}
+	describeExit(c, exitOK, "The status was printed, even if it names problems.")
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
 	runWithClient(c, e,
 		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {

@@ -15,12 +15,14 @@ func newNodeMatrix(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "matrix",
 		Short: "Show the round trips between nodes, and the support on which leases depend",
-		Long: `Show the support between nodes. Leases depend on it: a leader has a lease while the nodes of a majority of its range's replicas support its node.
-Each row is a supporting node, and each column a supported one:
+		Long: `Show the support between nodes. Leases depend on it: a leader has a lease while the nodes of a majority
+of its range's replicas support its node. Each row is a supporting node, and each column a supported one:
 
   1.2ms  support, and the recent round trip of the requests for it
-  yes    the row's node gives support, but the column's node did not confirm it: it did not respond, or does not receive messages
-  no     no support: the row's node receives no messages from the column's node, or the disk of the column's node hangs
+  yes    the row's node gives support, but the column's node did not confirm it: it did not respond, or does not
+         receive messages
+  no     no support: the row's node receives no messages from the column's node, or the disk of the column's node
+         hangs
   ?      neither node responded
   -      the two nodes share no range`,
 		Example: `  cairn node matrix

@@ -24,8 +24,9 @@ func newToken(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "token",
 		Short: "Create, list and revoke join tokens",
-		Long: `Create, list and revoke join tokens. A token lets new nodes join a secure cluster, and lets them verify it. A node can do everything, so keep
-tokens secret. A token ends when it expires, when it is revoked, and when any node is removed.`,
+		Long: `Create, list and revoke join tokens. A token lets new nodes join a secure cluster, and lets them verify
+that they have reached the right one. A node has all rights, so keep tokens secret. A token becomes invalid
+when it expires, when it is revoked, and when any node is removed.`,
 	}
 	c.AddCommand(newTokenCreate(e), newTokenLs(e), newTokenRevoke(e))
 	return c
@@ -47,8 +48,8 @@ func newTokenCreate(e env) *cobra.Command {
 		Short: "Create a join token",
 		Long: `Create a join token and print it. It cannot be shown again.
 
-With --bootstrap, the command needs no cluster: start all nodes of a new one with the token. It then admits the nodes of --bootstrap-expect or
---join, for one hour from the creation of the cluster.`,
+With --bootstrap, the command needs no cluster: start all nodes of a new one with the token. It then admits
+the nodes of --bootstrap-expect or --join, for one hour from the creation of the cluster.`,
 		Example: `  cairn token create --ttl 10m --uses 1
   export CAIRN_TOKEN=$(cairn token create --bootstrap)`,
 		Args: cobra.NoArgs,
@@ -89,7 +90,7 @@ func newTokenLs(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List the open join tokens",
+		Short:   "List the valid join tokens",
 		Example: `  cairn token ls`,
 		Args:    cobra.NoArgs,
 	}

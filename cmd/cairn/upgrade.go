@@ -19,8 +19,9 @@ func newUpgrade(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "upgrade",
 		Short: "Change the version of Cairn on all nodes",
-		Long: `Change the version of Cairn in two steps. First all nodes get the new binary, from cairn upgrade start or from your own tools. They write only what
-the old one can read, so you can go back. Then cairn upgrade finalize switches the new version's features on, for good.`,
+		Long: `Change the version of Cairn in two steps. First all nodes get the new binary, from cairn upgrade start
+or from your own tools. The new binary writes only what the old one can read, so you can go back. Then cairn
+upgrade finalize switches the new version's features on, which cannot be undone.`,
 	}
 	c.AddCommand(newUpgradeStatus(e), newUpgradeStart(e), newUpgradeFinalize(e))
 	return c
@@ -113,8 +114,9 @@ func newUpgradeStart(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "start VERSION",
 		Short: "Restart all nodes with another binary",
-		Long: `Restart all nodes with another binary, one at a time. Each node must run with cairn start --binaries DIR, and have the binary as DIR/VERSION/cairn. If
-the binary does not come up, the node starts the former one again. To go back before the upgrade is finalized, give the former version.
+		Long: `Restart all nodes with another binary, one at a time. Each node must run with cairn start --binaries
+DIR, and have the binary as DIR/VERSION/cairn. If the binary does not come up, the node starts the former one
+again. To go back before the upgrade is finalized, give the former version.
 
 ` + rolloutHelp,
 		Example: `  cairn upgrade start 0.3.0 --dry-run
@@ -155,8 +157,9 @@ func newUpgradeFinalize(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "finalize",
 		Short: "Switch on the features of the version that all nodes run",
-		Long: `Raise the cluster version to the one that all nodes run. This cannot be undone: older binaries can then neither join nor open their stores. Nodes
-that are down count with the version that they ran last. The policy finalize_after does the same automatically.`,
+		Long: `Raise the cluster version to the one that all nodes run. This cannot be undone: older binaries can then
+neither join nor open their stores. Nodes that are down count with the version that they ran last. The policy
+finalize_after does the same automatically.`,
 		Example: "  cairn upgrade finalize --dry-run\n  cairn upgrade finalize",
 		Args:    cobra.NoArgs,
 	}

@@ -37,7 +37,8 @@ and any number of roles in each keyspace:
   readwrite  reads and writes all keys
   root       also compacts, and manages the keyspace's users
 
-For roles with some of the keys, and for passwords, use etcdctl role and etcdctl user. A change returns when all live nodes enforce it.`,
+For roles that cover only some of the keys, and for passwords, use etcdctl role and etcdctl user. A change
+returns when all live nodes enforce it.`,
 	}
 	c.AddCommand(newUserAdd(e), newUserLs(e), newUserGrant(e), newUserRevoke(e), newUserLimit(e), newUserRm(e))
 	return c
@@ -46,7 +47,7 @@ For roles with some of the keys, and for passwords, use etcdctl role and etcdctl
 // addRoleFlags adds the flags that select a role.
 func addRoleFlags(c *cobra.Command, e env) (role, keyspace *string) {
 	role = c.Flags().String("role", "",
-		"viewer, operator, admin, or a `ROLE` of the keyspace, such as readwrite or root (required)")
+		"the `ROLE`: viewer, operator, admin, or a role of the keyspace, such as readwrite or root (required)")
 	_ = c.MarkFlagRequired("role") // the flag was just defined
 	completeValues(c, "role", "readwrite", "root", "viewer", "operator", "admin")
 	return role, addKeyspaceFlag(c, e,
@@ -66,8 +67,9 @@ func newUserAdd(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "add USER",
 		Short: "Create a user with a role and a certificate",
-		Long: `Create a user with a role, and write a key and a certificate for it to a directory, as cairn cert create does. If the user exists, it gets the
-role and another certificate. For a user whose certificate comes from your own CA, use cairn user grant.`,
+		Long: `Create a user with a role, and write a key and a certificate for it to a directory, as cairn cert
+create does. If the user exists, it gets the role and another certificate. For a user whose certificate comes
+from your own CA, use cairn user grant.`,
 		Example: `  cairn user add app --role readwrite --out app
   . app/env && etcdctl put greeting hello
   cairn user add prometheus --role viewer --out prometheus`,
@@ -104,7 +106,8 @@ func newUserGrant(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "grant USER",
 		Short: "Give a role to a user",
-		Long:  `Give a role to a user, which is created if it does not exist. A role of the cluster replaces the user's previous one.`,
+		Long: `Give a role to a user, which is created if it does not exist. A role of the cluster replaces the
+user's previous one.`,
 		Example: `  cairn user grant app --role readwrite --keyspace shards
   cairn user grant alice --role operator`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
@@ -147,21 +150,22 @@ func newUserRevoke(e env) *cobra.Command {
 func newUserLimit(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "limit [USER]",
-		Short: "Limit what a user, or all users together, take from a keyspace",
-		Long: fmt.Sprintf(
-			`Limit what a user takes from a keyspace, on each node. Without USER, limit all its users together. Admins have no limits.
+		Short: "Limit the load that users may put on a keyspace",
+		Long: fmt.Sprintf(`Limit the load that a user may put on a keyspace. Each node applies the limits
+separately. Without USER, the limits apply to all users of the keyspace together. Admins have no limits.
 
-A request over a limit fails with "too many requests"; a stream over a rate is slowed down. Limits that are not given stay as they are, and 0 restores the
-default: %d streams and %d watches for a user, and otherwise none.`, auth.DefaultStreams, auth.DefaultWatches),
+A request over a limit fails with "too many requests"; a stream over a rate is slowed down. Limits that are
+not given stay as they are, and 0 restores the default: %d streams and %d watches for a user, and otherwise
+none.`, auth.DefaultStreams, auth.DefaultWatches),
 		Example: `  cairn user limit app --requests 1000 --bytes 10000000
   cairn user limit --keyspace shards --watches 100000`,
 		Args: cobra.MaximumNArgs(1), ValidArgsFunction: completeUsers(e),
 	}
 	keyspace := addKeyspaceFlag(c, e, "limit the keyspace `NAME` (default: default)")
-	c.Flags().Uint64("requests", 0, "at most `N` requests per second")
-	c.Flags().Uint64("bytes", 0, "at most `N` bytes of requests and responses per second")
-	c.Flags().Uint64("streams", 0, "at most `N` open streams and unanswered requests")
-	c.Flags().Uint64("watches", 0, "at most `N` watches")
+	c.Flags().Uint64("requests", 0, "allow at most `N` requests per second")
+	c.Flags().Uint64("bytes", 0, "allow at most `N` bytes of requests and responses per second")
+	c.Flags().Uint64("streams", 0, "allow at most `N` open streams and unanswered requests")
+	c.Flags().Uint64("watches", 0, "allow at most `N` watches")
 	c.MarkFlagsOneRequired("requests", "bytes", "streams", "watches")
 	given := func(flag string) *uint64 {
 		if n, err := c.Flags().GetUint64(flag); err == nil && c.Flags().Changed(flag) {
@@ -205,8 +209,9 @@ func runWithUsers(
 func newUserRm(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "rm USER", Aliases: []string{"remove"},
-		Short:   "Remove a user, and revoke its certificates",
-		Long:    `Remove a user from the cluster and from all keyspaces, and revoke its certificates. If the command is interrupted, run it again.`,
+		Short: "Remove a user, and revoke its certificates",
+		Long: `Remove a user from the cluster and from all keyspaces, and revoke its certificates. If the command
+is interrupted, run it again.`,
 		Example: `  cairn user rm app`,
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}

@@ -25,10 +25,6 @@ const (
 	exitStillRunning = 5 // the timeout passed or the node became unreachable; the operation is still running
 )
 
-// waitCodes describes these exit codes in the help of those commands.
-const waitCodes = `the exit code is 0 if the operation succeeded, 4 if it failed or was cancelled, and 5 if it is still running when the command
-stops waiting.`
-
 // waitTimeout limits the wait for an operation. Decommissioning a large node takes hours.
 const waitTimeout = 30 * 24 * time.Hour
 
@@ -44,11 +40,18 @@ type waitFlags struct {
 	limit        *time.Duration
 }
 
+func describeWaitExits(c *cobra.Command) {
+	describeExit(c, exitOK, "The operation succeeded or, if the command does not wait, has started.")
+	describeExit(c, exitUnsuccessful, "The operation failed or was cancelled while the command waited.")
+	describeExit(c, exitStillRunning, "The command stopped waiting, but the operation is still running.")
+}
+
 func addWait(c *cobra.Command) waitFlags {
+	describeWaitExits(c)
 	return waitFlags{
 		dryRun: dryRunFlag(c),
 		wait:   c.Flags().Bool("wait", false, "wait until the operation finishes, and show its progress"),
-		limit:  c.Flags().Duration("timeout", 0, "with --wait, stop waiting after this `DURATION`; 0: never"),
+		limit:  c.Flags().Duration("timeout", 0, "with --wait, stop waiting after this `DURATION` (default: no limit)"),
 	}
 }
 

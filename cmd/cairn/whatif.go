@@ -50,8 +50,10 @@ func newWhatIf(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "what-if [KEY=VALUE…]",
 		Short: "Show what the planner would do if nodes left or a placement changed",
-		Long: `Run the planner on a copy of the cluster until it has nothing left to do, and show the result. Nothing changes. All assumptions hold at once.
-The keys are replicas, constraints and leaders, as in cairn policy set. To see how long a change takes, use cairn sim --from-cluster.`,
+		Long: `Run the planner on a copy of the cluster until it has nothing left to do, and show the result. The real
+cluster does not change. If you give several flags and policies, the planner assumes all of them together. KEY
+is one of the policies replicas, constraints and leaders, as in cairn policy set. To see how long a change
+takes, use cairn sim --from-cluster.`,
 		Example: `  cairn what-if --stop n3
   cairn what-if --decommission n5 --shard orders/112 constraints=+dedicated:2
   cairn what-if --keyspace orders replicas=5 -o json | jq .moves`,

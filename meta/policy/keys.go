@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,15 +16,16 @@ import (
 
 // Key is a policy setting.
 type Key struct {
-	Name  string
-	About string
-	Takes string // description of valid values
-	Own   bool   // keyspaces may override it
-	Get   func(*metapb.PolicyRecord) string
-	set   func(*metapb.PolicyRecord, string) error
-	low   string // minimum value as text; empty: none
-	high  string // maximum value as text
-	num   func(*metapb.PolicyRecord) uint64
+	Name    string
+	About   string // one line, for tables
+	Details string // sentences that follow About in the reference
+	Takes   string // description of valid values
+	Own     bool   // keyspaces may override it
+	Get     func(*metapb.PolicyRecord) string
+	set     func(*metapb.PolicyRecord, string) error
+	low     string // minimum value as text; empty: none
+	high    string // maximum value as text
+	num     func(*metapb.PolicyRecord) uint64
 }
 
 // unset is the text for the default value. Assigning it resets a key.
@@ -31,43 +33,16 @@ const unset = "default"
 
 // Keys returns all settings in display order.
 func Keys() []Key {
-	return []Key{
-		number("replicas", "voters of each range", 1, base.MaxVoters, true, func(p *metapb.PolicyRecord) *uint32 {
-			return &placementOf(p).Replicas
-		}),
-		constraints("constraints", "constraints on the nodes of replicas",
-			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints }),
-		constraints("leaders", "preferred nodes for leaders; the first entry that a voter satisfies applies",
-			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders }),
-		failoverAfterKey(),
-		duration("failed_after", "how long a node stays suspect before its replicas are replaced",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis }),
-		duration("failed_after_own", "the same, for Cairn's own ranges: root, meta, sys",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis }),
-		share("failed_share", "if more nodes than this fail together, no replica is replaced; above half of it, slowly",
-			10, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille }),
-		text("failed_tier", "locality tier to which failed_share also applies; none: only the whole cluster",
-			func(p *metapb.PolicyRecord) *string { return &clusterOf(p).FailedTier }),
-		number("moves_per_node", "concurrent replica moves to and from one node", 1, 64, false,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).MovesPerNode }),
-		number("moves", "concurrent replica moves of one scheduler", 1, 4096, false,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).Moves }),
-		size("snapshot_rate", "snapshot bytes that a node sends per second", func(p *metapb.PolicyRecord) *uint64 {
-			return &clusterOf(p).SnapshotBytesPerSecond
-		}),
-		share("pause_latency", "moves pause while writes on a node take longer than this, relative to normal", 1000,
-			100_000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille }),
-		share("imbalance", "deviation from the mean from which replicas are moved for balance", 5, 1000,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille }),
-		number("scatter_width", "number of nodes with which a node should share ranges at most", 8, 10_000, false,
-			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ScatterWidth }),
-		onOff("balance", "whether replicas are moved for balance", func(p *metapb.PolicyRecord) *bool {
-			return &clusterOf(p).NoBalance
-		}),
-		duration("finalize_after",
-			"how long all nodes run a new version before it is finalized; unset: until cairn upgrade finalize",
-			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis }),
+	return slices.Concat(placementKeys(), failureKeys(), movementKeys(), upgradeKeys())
+}
+
+// Values describes the valid values, with their limits.
+func (k Key) Values() string {
+	if k.low == "" {
+		return k.Takes
 	}
+	kind, _, _ := strings.Cut(k.Takes, " such as ") // the limits serve as examples
+	return fmt.Sprintf("%s from %s to %s", kind, k.low, k.high)
 }
 
 // Set applies an assignment KEY=VALUE to a record. The value "default" resets the key.
@@ -116,6 +91,87 @@ func (k Key) violation(p *metapb.PolicyRecord) string {
 		return fmt.Sprintf("it must be from %s to %s", k.low, k.high)
 	}
 	return ""
+}
+
+func placementKeys() []Key {
+	return []Key{
+		number("replicas", "the number of voting replicas of each range", 1, base.MaxVoters, true,
+			func(p *metapb.PolicyRecord) *uint32 { return &placementOf(p).Replicas },
+		).withDetails("Three replicas survive the loss of one node, and five the loss of two. Cairn's own keyspaces " +
+			"(root, meta and sys) have five replicas by default, or three in a cluster of fewer than " +
+			"five nodes."),
+		constraints("constraints", "which nodes must, must not, or should hold replicas",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints },
+		).withDetails("Each constraint starts with + (required), - (forbidden) or ~ (preferred), and names a " +
+			"locality tier or an attribute. It applies to all replicas unless it ends with a count. For " +
+			"example, +region=eu:2 requires two replicas in the region eu."),
+		constraints("leaders", "which nodes should hold the leaders, in order of preference",
+			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders },
+		).withDetails("The first entry that matches the node of a voting replica applies. By default, Cairn prefers " +
+			"nodes that are near a majority of the replicas."),
+	}
+}
+
+func failureKeys() []Key {
+	return []Key{
+		failoverAfterKey(),
+		duration("failed_after", "how long a node stays suspect before its replicas are replaced",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis },
+		).withDetails("Choose a time longer than a reboot takes, so that a reboot copies no data. This key does not " +
+			"delay the failover of leaders."),
+		duration("failed_after_own", "the value of failed_after for Cairn's own keyspaces",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis },
+		).withDetails("These keyspaces (root, meta and sys) are small and the cluster depends on them, so their " +
+			"replicas are replaced sooner."),
+		share("failed_share", "the share of failed nodes above which Cairn stops replacing replicas", 10, 1000,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille },
+		).withDetails("A failure of many nodes is often temporary, and copying all their data could overload the " +
+			"others. Above half of this share, Cairn replaces replicas slowly."),
+		text("failed_tier", "the locality tier within which failed_share also applies",
+			func(p *metapb.PolicyRecord) *string { return &clusterOf(p).FailedTier },
+		).withDetails("With the value zone, Cairn also counts the failed nodes of each zone separately. With the " +
+			"value none, it counts them only in the whole cluster."),
+	}
+}
+
+func movementKeys() []Key {
+	return []Key{
+		number("moves_per_node", "how many replicas may move to or from one node at a time", 1, 64, false,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).MovesPerNode },
+		).withDetails("A higher value speeds up repairs and decommissioning, but puts more load on the node."),
+		number("moves", "how many replicas one scheduler may move at a time", 1, 4096, false,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).Moves },
+		).withDetails("This limit applies in addition to moves_per_node."),
+		size("snapshot_rate", "how many bytes per second a node may send to create replicas elsewhere",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).SnapshotBytesPerSecond },
+		).withDetails("While the transfers slow down its writes, a node lowers the rate, down to 8MiB."),
+		share("pause_latency", "the write latency, relative to normal, above which a node's moves pause", 1000, 100_000,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille },
+		).withDetails("With 200%, moves wait while writes on the node take more than twice as long as usual."),
+		share("imbalance", "how far a node may deviate from the mean before Cairn rebalances", 5, 1000,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille },
+		).withDetails("A lower value spreads the replicas more evenly, but moves them more often."),
+		number("scatter_width", "with how many other nodes a node should share ranges at most", 8, 10_000, false,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ScatterWidth },
+		).withDetails("A lower value means less traffic between nodes, and a lower risk that two failures cost a " +
+			"range its quorum. Run cairn what-if to see the current risk."),
+		onOff("balance", "whether Cairn moves replicas to balance the nodes",
+			func(p *metapb.PolicyRecord) *bool { return &clusterOf(p).NoBalance },
+		).withDetails("Cairn replaces the replicas of failed nodes even if this is off."),
+	}
+}
+
+func upgradeKeys() []Key {
+	return []Key{
+		duration("finalize_after", "how long all nodes must run a new version before Cairn finalizes the upgrade",
+			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis },
+		).withDetails("By default, an upgrade can be undone until you run cairn upgrade finalize."),
+	}
+}
+
+func (k Key) withDetails(details string) Key {
+	k.Details = details
+	return k
 }
 
 // placementOf and clusterOf return a part of a record, and create it if it is missing.
@@ -203,8 +259,10 @@ func duration(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
 func failoverAfterKey() Key {
 	return Key{
 		Name: "failover_after",
-		About: fmt.Sprintf("how long a silent leader is waited for; unset: %s for PostgreSQL, otherwise %s",
-			serverFailoverAfter, defaultFailoverAfter),
+		About: fmt.Sprintf("how long to wait for a silent leader (default: %s, and %s for PostgreSQL)",
+			defaultFailoverAfter, serverFailoverAfter),
+		Details: "A leader that returns within this time continues without a failover. Cairn does not wait for a " +
+			"process that is known to have ended. This key needs cluster version 0.3.",
 		Takes: "a time such as 0, 500ms or 10s",
 		Own:   true,
 		low:   "0",

@@ -201,7 +201,7 @@ func TestHotRangesSplit(t *testing.T) {
 	if n := c.metric("splits_load"); n < 3 || !c.logged("reason=load") {
 		t.Errorf("splits_load is %d", n)
 	}
-	if n := c.metric("splits_size") + c.metric("splits_hand"); n != 0 {
+	if n := c.metric("splits_size") + c.metric("splits_manual"); n != 0 {
 		t.Errorf("%d splits for another reason", n)
 	}
 	c.eventually(30*time.Second, func() error { // what is counted of a load that has ended fades

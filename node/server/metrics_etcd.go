@@ -3,7 +3,7 @@ package server
 import "strconv"
 
 // etcd sends the series that dashboards and alerts for etcd use, if they have a meaning here.
-// docs/reference/etcd-metrics.md lists them, and those without a counterpart.
+// docs/reference/etcd-metrics.md lists those without a counterpart.
 func (s *sink) etcd(m *Member) {
 	s.gauge("etcd_server_id", "Always 1; the label is the member id of this node.",
 		1, "server_id", strconv.FormatUint(uint64(m.Node), 16))
@@ -11,7 +11,7 @@ func (s *sink) etcd(m *Member) {
 		"1 if this node knows the leader of the default keyspace, or has no replica of it.", truth(m.Leader))
 	s.gauge("etcd_server_is_leader", "1 if this node leads the default keyspace.", truth(m.Leads))
 	s.counter("etcd_server_leader_changes_seen_total",
-		"Leader changes of the default keyspace seen by this node.", m.LeaderChanges)
+		"Leader changes of the default keyspace seen by this node, including planned transfers.", m.LeaderChanges)
 	s.counter("etcd_server_proposals_committed_total",
 		"Log entries committed by the replicas on this node, over all ranges.", m.Committed)
 	s.counter("etcd_server_proposals_applied_total",
@@ -37,9 +37,10 @@ func (s *sink) etcd(m *Member) {
 		"Watch streams; same as cairn_watch_streams.", float64(m.WatchStreams))
 	for _, p := range m.Peers {
 		id := strconv.FormatUint(uint64(p.Node), 16) // etcd's format of member IDs
-		s.counter("etcd_network_peer_sent_bytes_total", "Bytes sent to the peer.", p.SentBytes, "To", id)
+		s.counter("etcd_network_peer_sent_bytes_total",
+			"Bytes sent to the peer, without snapshots.", p.SentBytes, "To", id)
 		s.counter("etcd_network_peer_received_bytes_total",
-			"Bytes received from the peer.", p.ReceivedBytes, "From", id)
+			"Bytes received from the peer, without snapshots.", p.ReceivedBytes, "From", id)
 		s.counter("etcd_network_peer_sent_failures_total",
 			"Dropped frames to the peer; same as cairn_peer_dropped_frames_total.", p.Dropped, "To", id)
 		s.histogram("etcd_network_peer_round_trip_time_seconds",

@@ -47,26 +47,14 @@ func TestEtcdMetrics(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	yes, no, ok := strings.Cut(string(page), "\n## Not served\n")
+	_, notServed, ok := strings.Cut(string(page), "\n## Not served\n")
 	if !ok {
 		t.Fatal("docs/reference/etcd-metrics.md has no section \"Not served\"")
 	}
 	row := regexp.MustCompile("(?m)^\\| `([a-z_]+)` \\|")
-	listed := map[string]bool{}
-	for _, m := range row.FindAllStringSubmatch(yes, -1) {
-		listed[m[1]] = true
-		if !slices.Contains(served, m[1]) {
-			t.Errorf("docs/reference/etcd-metrics.md lists %s, which is not served", m[1])
-		}
-	}
-	for _, m := range row.FindAllStringSubmatch(no, -1) {
+	for _, m := range row.FindAllStringSubmatch(notServed, -1) {
 		if slices.Contains(served, m[1]) {
 			t.Errorf("docs/reference/etcd-metrics.md lists %s as not served, but it is", m[1])
-		}
-	}
-	for _, name := range served {
-		if (strings.HasPrefix(name, "etcd_") || strings.HasPrefix(name, "grpc_")) && !listed[name] {
-			t.Errorf("%s is missing in docs/reference/etcd-metrics.md", name)
 		}
 	}
 }

@@ -18,9 +18,12 @@ func (s *sink) node(r *Reading) {
 	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", truth(r.Member != nil))
 	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.",
 		truth(r.Serving))
-	s.gauge("cairn_clock_error_seconds", "How far this machine's clock is ahead of the majority's; 0 within 5 seconds.",
+	s.gauge("cairn_clock_error_seconds",
+		"How far this machine's clock is ahead of most other nodes. It is 0 if the error is within 5 seconds.",
 		r.ClockOffset.Seconds())
-	s.counter("cairn_log_lines_dropped_total", "Lines dropped because the log was too slow.", r.LogLinesDropped)
+	s.counter("cairn_log_lines_dropped_total",
+		"Log lines that were dropped because the reader of the log was too slow.",
+		r.LogLinesDropped)
 	s.counter("etcd_server_health_success", "Successful responses of /health.", r.Healthy)
 	s.counter("etcd_server_health_failures", "Failed responses of /health.", r.Unhealthy)
 	s.counter("etcd_network_client_grpc_received_bytes_total",
@@ -53,7 +56,8 @@ func (s *sink) keyspaces(counts []KeyspaceCount) {
 		s.histogram("cairn_keyspace_request_duration_seconds",
 			"Latency of this node's unary calls for the keys and leases of a keyspace.", k.Took, "keyspace", k.Name)
 		s.counter("cairn_keyspace_requests_failed_total",
-			"Of these calls, those that failed through no fault of the client.", k.Failed, "keyspace", k.Name)
+			"Unary calls for the keys and leases of a keyspace that failed through no fault of the client.",
+			k.Failed, "keyspace", k.Name)
 	}
 }
 
@@ -64,32 +68,42 @@ func (s *sink) shardGroups(m *Member) {
 			float64(m.GroupShards[name]), "group", name)
 	}
 	for _, g := range m.Groups { // as many as the node was configured with
-		s.gauge("cairn_shard_group_attached", "1 if this node's storage for the group is attached.",
+		s.gauge("cairn_shard_group_attached",
+			"1 if this node is connected to the database that stores the group's shards.",
 			truth(g.Attached), "group", g.Group)
 		s.gauge("cairn_shard_group_copies", "Copies of the group's shards on this node.",
 			float64(g.Copies), "group", g.Group)
-		s.gauge("cairn_shard_group_leaders", "Of these copies, those that serve clients.",
+		s.gauge("cairn_shard_group_leaders",
+			"Shards of the group whose copy on this node leads and serves clients.",
 			float64(g.Leaders), "group", g.Group)
-		s.gauge("cairn_shard_group_failed_copies", "Of these copies, those for which the storage reports a failure.",
+		s.gauge("cairn_shard_group_failed_copies",
+			"Copies of the group's shards on this node for which the database reports a failure.",
 			float64(g.Failed), "group", g.Group)
 		s.gauge("cairn_shard_group_at_risk_copies",
-			"Of these copies, those with a fault that the next failover would expose.",
+			"Copies of the group's shards on this node with a fault that the next failover would expose.",
 			float64(g.AtRisk), "group", g.Group)
-		s.gauge("cairn_shard_group_bytes", "Size of these copies.", float64(g.Bytes), "group", g.Group)
+		s.gauge("cairn_shard_group_bytes",
+			"Total size of the copies of the group's shards on this node.",
+			float64(g.Bytes), "group", g.Group)
 		s.gauge("cairn_shard_group_requests_per_second",
-			"Request rate of these copies, averaged over seconds.", g.Rate, "group", g.Group)
+			"Recent request rate of the copies of the group's shards on this node.",
+			g.Rate, "group", g.Group)
 	}
 }
 
 func (s *sink) store(m *Member) {
 	st := m.Store
 	s.gauge("cairn_ranges_led", "Ranges that this node leads.", float64(st.GetLeaders()))
-	s.gauge("cairn_ranges_led_resting", "Quiescent ranges that this node leads.", float64(st.GetLeadersResting()))
+	s.gauge("cairn_ranges_led_resting",
+		"Ranges that this node leads and that are quiescent: they are idle, and send no messages.",
+		float64(st.GetLeadersResting()))
 	s.counter("cairn_failovers_total",
 		"Times that this node has voted to replace the leaders of a lost node.", m.Failovers)
 	s.counter("cairn_leases_lost_total",
 		"Times that a peer's support for this node expired. Range leases depend on support.", st.GetLeasesLost())
-	s.gauge("cairn_client_leases", "Client leases anchored in ranges that this node leads.", float64(m.ClientLeases))
+	s.gauge("cairn_client_leases",
+		"Leases of etcd clients whose expiry this node tracks, because it leads their range.",
+		float64(m.ClientLeases))
 	s.counter("cairn_client_leases_expired_total", "Client leases expired by this node.", m.LeasesExpired)
 	s.counter("cairn_client_leases_kept_alive_total", "Client lease keep-alives answered by this node.", m.LeasesKept)
 	s.counter("cairn_loop_passes_total", "Passes of the Raft loops. Each pass syncs at most once.", st.GetPasses())
@@ -103,7 +117,9 @@ func (s *sink) store(m *Member) {
 		float64(m.VersionCacheBytes))
 	s.gauge("cairn_store_entry_cache_bytes", "Size of the cache of Raft entries for lagging followers.",
 		float64(m.EntryCacheBytes))
-	s.gauge("cairn_events_bytes", "Memory of the events that the node keeps.", float64(m.EventBytes))
+	s.gauge("cairn_events_bytes",
+		"Memory used by the events that this node keeps for cairn events.",
+		float64(m.EventBytes))
 	s.gauge("cairn_store_block_cache_bytes", "Size of the block cache.", float64(st.GetBlockCacheBytes()))
 	s.counter("cairn_snapshots_sent_total", "Range snapshots sent to other nodes.", st.GetSnapshotsSent())
 	s.counter("cairn_snapshots_failed_total", "Range snapshots that could not be sent completely.",
@@ -111,7 +127,7 @@ func (s *sink) store(m *Member) {
 	s.counter("cairn_snapshots_installed_total", "Range snapshots received and installed.", st.GetSnapshotsInstalled())
 	s.counter("cairn_snapshots_resumed_total", "Range snapshots resumed after an interruption.",
 		st.GetSnapshotsResumed())
-	const splits = "Range splits started by this node, by cause."
+	const splits = "Range splits started by this node, by cause: size, load, or hand for a manual split."
 	s.counter("cairn_splits_total", splits, st.GetSplitsSize(), "cause", "size")
 	s.counter("cairn_splits_total", splits, st.GetSplitsLoad(), "cause", "load")
 	s.counter("cairn_splits_total", splits, st.GetSplitsHand(), "cause", "hand")
@@ -128,7 +144,8 @@ func (s *sink) load(l *metapb.NodeLoad) {
 	}
 	s.gauge("cairn_replicas", "Replicas of ranges on this node.", float64(l.Replicas))
 	s.gauge("cairn_replicas_bytes", "Data size of the replicas on this node.", float64(l.Bytes))
-	s.gauge("cairn_requests_per_second", "Request rate of the ranges that this node leads, averaged over seconds.",
+	s.gauge("cairn_requests_per_second",
+		"Recent request rate of the ranges that this node leads.",
 		l.RequestsPerSecond)
 	s.gauge("cairn_disk_bytes", "Size of the file system of the store.", float64(l.DiskBytes))
 	s.gauge("cairn_disk_used_bytes", "Used space on the file system of the store, including other files.",
@@ -174,21 +191,23 @@ func (s *sink) cluster(m *Member) {
 		s.gauge("cairn_health_age_seconds", "Time since the last health report from the leader of sys.",
 			m.ReportAge.Seconds())
 	}
-	const beats = "Heartbeats sent by this node to the leader of sys, by result."
+	const beats = "Heartbeats sent by this node to the leader of sys, by result: answered or unanswered."
 	s.counter("cairn_heartbeats_total", beats, m.Answered, "result", "answered")
 	s.counter("cairn_heartbeats_total", beats, m.Missed, "result", "unanswered")
 	for _, p := range m.Peers {
 		s.gauge("cairn_peer_up",
 			"1 if a stream to the peer is open. After an interruption, it stays 0 until there is something to send.",
 			truth(p.Up), "peer", p.Node.String())
-		s.gauge("cairn_peer_queued_frames", "Frames queued for the peer.", float64(p.Queued), "peer", p.Node.String())
+		s.gauge("cairn_peer_queued_frames",
+			"Frames (batches of messages) that wait to be sent to the peer.",
+			float64(p.Queued), "peer", p.Node.String())
 		s.counter("cairn_peer_sent_frames_total", "Frames sent to the peer.", p.Sent, "peer", p.Node.String())
 		s.counter("cairn_peer_sent_bytes_total", "Bytes sent to the peer.", p.SentBytes, "peer", p.Node.String())
 		s.counter("cairn_peer_dropped_frames_total",
 			"Frames to the peer dropped because its queue was full or it was unreachable.",
 			p.Dropped, "peer", p.Node.String())
 	}
-	const decisions = "Placement decisions of the schedulers on this node, by event."
+	const decisions = "Placement decisions on this node, by event: decided, done, given_up, or held if blocked."
 	s.counter("cairn_placement_decisions_total", decisions, m.Decided, "event", "decided")
 	s.counter("cairn_placement_decisions_total", decisions, m.Done, "event", "done")
 	s.counter("cairn_placement_decisions_total", decisions, m.GivenUp, "event", "given_up")
@@ -196,26 +215,32 @@ func (s *sink) cluster(m *Member) {
 	s.gauge("cairn_placement_under_way", "Placement decisions in progress.", float64(m.UnderWay))
 	s.gauge("cairn_placement_withheld", "Needed placement changes that are blocked. cairn range why shows the reason.",
 		float64(m.Withheld))
-	const going = "Unfinished operations by state. Only the leader of sys reports them; other nodes report 0."
+	const going = "Operations that are running or paused. All nodes but the leader of sys report 0."
 	s.gauge("cairn_operations", going, float64(m.OperationsRunning), "state", "running")
 	s.gauge("cairn_operations", going, float64(m.OperationsPaused), "state", "paused")
-	const ended = "Operations that ended while this node led sys, by outcome."
+	const ended = "Operations that ended while this node led sys, by final state: done or failed."
 	s.counter("cairn_operations_ended_total", ended, m.OperationsDone, "state", "done")
 	s.counter("cairn_operations_ended_total", ended, m.OperationsFailed, "state", "failed")
 }
 
 func (s *sink) watches(m *Member) {
-	s.gauge("cairn_watch_streams", "Watch streams of clients.", float64(m.WatchStreams))
-	s.gauge("cairn_watches", "Watches of clients.", float64(m.Watches))
+	s.gauge("cairn_watch_streams",
+		"Watch streams that clients have open on this node. A stream can carry many watches.",
+		float64(m.WatchStreams))
+	s.gauge("cairn_watches",
+		"Watches that clients have open on this node.",
+		float64(m.Watches))
 	s.gauge("cairn_watch_streams_behind",
 		"Watch streams that are paused until their slow clients have read the queued events.", float64(m.WatchesBehind))
 	s.counter("cairn_watch_events_total", "Events delivered to watches, counted once per watch.", m.WatchEvents)
 	s.counter("cairn_watch_responses_total", "Watch responses, before responses for the same watch were merged.",
 		m.WatchResponses)
 	s.counter("cairn_watch_pulls_total",
-		"Pages of changes requested for watches: past events, gaps, and ranges without a replica on this node.",
+		"Pages of changes that this node fetched for watches, to catch up or because it has no replica.",
 		m.WatchPulls)
 	s.counter("cairn_watch_closes_total",
 		"Requests to an idle range to raise its revision, for watches that also cover a busy range.", m.WatchCloses)
-	s.counter("cairn_watch_retries_total", "Failed and repeated requests of watches.", m.WatchFailed)
+	s.counter("cairn_watch_retries_total",
+		"Requests that this node made for its watches, and had to repeat after a failure.",
+		m.WatchFailed)
 }
