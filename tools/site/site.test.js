@@ -88,6 +88,8 @@ test('the first search result for a symptom is its page', () =>
   inTab({ viewport: DESKTOP }, async tab => {
     await open(tab, 'README.md')
     await screenshot(tab, 'home')
+    await open(tab, 'tutorials/postgres.md')
+    await screenshot(tab, 'tutorial')
     await tab.getByRole('button', { name: 'Search' }).click()
     await tab.getByRole('searchbox').fill('shard has no leader')
     const firstResult = tab.getByRole('option').first()

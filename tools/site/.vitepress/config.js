@@ -39,8 +39,11 @@ export default defineConfig({
   metaChunk: true, // Pages share one copy of the navigation's data.
   rewrites: sitePath,
   markdown: { anchor: { slugify: slug }, attrs: { disable: true }, config: likeCodeHost },
-  // The pages are outside this directory, so their imports of Vue would not find node_modules.
-  vite: { resolve: { alias: { vue: path.resolve(docs, '../tools/site/node_modules/vue') } } },
+  vite: {
+    // The pages are outside this directory, so their imports of Vue would not find node_modules.
+    resolve: { alias: { vue: path.resolve(docs, '../tools/site/node_modules/vue') } },
+    build: { chunkSizeWarningLimit: 1500 }, // The search index is large, but loads only when the reader searches.
+  },
   themeConfig: {
     logo: icon,
     nav: [{ text: 'Changelog', link: `${repository}/blob/main/CHANGELOG.md` }, { text: 'Source', link: repository }],
