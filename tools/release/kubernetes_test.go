@@ -10,9 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	oci "github.com/opencontainers/image-spec/specs-go/v1"
+	v1 "github.com/google/go-containerregistry/pkg/v1"
 	apps "k8s.io/api/apps/v1"
 	core "k8s.io/api/core/v1"
 	policy "k8s.io/api/policy/v1"
@@ -24,15 +23,15 @@ import (
 
 const namespace = "test"
 
-// readManifests decodes the manifests as strictly as Kubernetes does, checks how they refer to each other, and returns the StatefulSet.
+// readManifests decodes the manifests as strictly as Kubernetes does, checks how they refer to each other, and
+// returns the StatefulSet.
 func readManifests(t *testing.T) *apps.StatefulSet {
 	var (
 		set            apps.StatefulSet
 		nodes, clients core.Service
 		budget         policy.PodDisruptionBudget
 	)
-	text, err := os.ReadFile("../../deploy/kubernetes/cairn.yaml")
-	must(t, err)
+	text := readFile(t, "../../deploy/kubernetes/cairn.yaml")
 	documents, objects := strings.Split(string(text), "\n---\n"), []any{&set, &nodes, &clients, &budget}
 	if len(documents) != len(objects) {
 		t.Fatalf("got %d manifests, want %d", len(documents), len(objects))
@@ -44,46 +43,40 @@ func readManifests(t *testing.T) *apps.StatefulSet {
 			t.Fatalf("%T: %v %v", objects[i], err, problems)
 		}
 	}
-	for _, s := range []*meta.LabelSelector{set.Spec.Selector, budget.Spec.Selector, {MatchLabels: nodes.Spec.Selector}, {MatchLabels: clients.Spec.Selector}} {
-		if selector, err := meta.LabelSelectorAsSelector(s); err != nil || selector.Empty() || !selector.Matches(labels.Set(set.Spec.Template.Labels)) {
+	for _, s := range []*meta.LabelSelector{
+		set.Spec.Selector,
+		budget.Spec.Selector,
+		{MatchLabels: nodes.Spec.Selector},
+		{MatchLabels: clients.Spec.Selector},
+	} {
+		selector, err := meta.LabelSelectorAsSelector(s)
+		if err != nil || selector.Empty() || !selector.Matches(labels.Set(set.Spec.Template.Labels)) {
 			t.Errorf("selector %v does not select the pods (%v)", s, err)
 		}
 	}
-	if nodes.Name != set.Spec.ServiceName || !nodes.Spec.PublishNotReadyAddresses || set.Spec.PodManagementPolicy != apps.ParallelPodManagement {
+	if nodes.Name != set.Spec.ServiceName || !nodes.Spec.PublishNotReadyAddresses ||
+		set.Spec.PodManagementPolicy != apps.ParallelPodManagement {
 		t.Error("the pods cannot find each other before they are ready")
 	}
 	return &set
 }
 
-// unpackImage unpacks the image of the current release into root, and returns its name and configuration.
-func unpackImage(t *testing.T, root string) (name string, config oci.ImageConfig) {
-	archive, _ := artifact(t, "current", "oci.tar")
-	dir := t.TempDir()
-	run(t, exec.Command("tar", "-xf", archive, "-C", dir))
-	blob := func(d oci.Descriptor) string {
-		path := filepath.Join(dir, "blobs/sha256", d.Digest.Encoded())
-		must(t, prints(exec.Command("sha256sum", path), d.Digest.Encoded()+" "))
-		return path
-	}
-	decode := func(path string, v any) {
-		data, err := os.ReadFile(path)
-		must(t, err)
-		must(t, json.Unmarshal(data, v))
-	}
-	var (
-		index    oci.Index
-		manifest oci.Manifest
-		image    oci.Image
-	)
-	decode(filepath.Join(dir, "index.json"), &index)
-	decode(blob(index.Manifests[0]), &manifest)
-	decode(blob(manifest.Config), &image)
+// unpackImage unpacks the named image of the current release into root, and returns its configuration. skopeo fails if
+// the image has another name, or if a digest is wrong.
+func unpackImage(t *testing.T, name, root string) v1.Config {
+	archive, _ := artifact(t, "current", "image.tar")
+	blobs := t.TempDir()
+	run(t, exec.Command("skopeo", "--insecure-policy", "copy", "docker-archive:"+archive+":"+name, "dir:"+blobs))
+	var manifest v1.Manifest
+	must(t, json.Unmarshal(readFile(t, blobs+"/manifest.json"), &manifest))
+	var image v1.ConfigFile
+	must(t, json.Unmarshal(readFile(t, filepath.Join(blobs, manifest.Config.Digest.Hex)), &image))
 	must(t, os.Mkdir(root, 0o755))
-	run(t, exec.Command("tar", "-xzf", blob(manifest.Layers[0]), "-C", root))
-	return index.Manifests[0].Annotations[oci.AnnotationRefName], image.Config
+	run(t, exec.Command("tar", "-xf", filepath.Join(blobs, manifest.Layers[0].Digest.Hex), "-C", root))
+	return image.Config
 }
 
-// pod runs the StatefulSet's container as the kubelet would: in a read-only image, with a volume, a user and an address.
+// pod runs the container as the kubelet would: with a read-only image, a volume, a user and an address.
 type pod struct {
 	name, address, root string
 	spec                core.PodSpec
@@ -96,9 +89,14 @@ func (p *pod) create(t *testing.T, dir, image, token string) {
 	p.root = filepath.Join(dir, p.name)
 	mount(t, p.root, "--bind", "-o", "ro", image)
 	mount(t, p.root+"/proc", "-t", "proc", "proc")
-	mount(t, p.root+c.VolumeMounts[0].MountPath, "-t", "tmpfs", "-o", fmt.Sprintf("mode=2775,gid=%d", *p.spec.SecurityContext.FSGroup), "tmpfs")
-	run(t, exec.Command("sh", "-ec", `ip netns add $0; ip link add $0 up master pods type veth peer eth0 netns $0
-		ip -n $0 address add $1/24 dev eth0; ip -n $0 link set eth0 up; ip -n $0 link set lo up`, p.name, p.address))
+	volumeOptions := fmt.Sprintf("mode=2775,gid=%d", *p.spec.SecurityContext.FSGroup)
+	mount(t, p.root+c.VolumeMounts[0].MountPath, "-t", "tmpfs", "-o", volumeOptions, "tmpfs")
+	run(t, exec.Command("sh", "-ec", `ip netns add $0
+		ip link add $0 up master pods type veth peer eth0 netns $0
+		ip -n $0 address add $1/24 dev eth0
+		ip -n $0 link set eth0 up
+		ip -n $0 link set lo up`, p.name, p.address))
+	fields := map[string]string{"metadata.name": p.name, "metadata.namespace": namespace}
 	p.env = map[string]string{}
 	for _, v := range c.Env {
 		switch {
@@ -107,7 +105,7 @@ func (p *pod) create(t *testing.T, dir, image, token string) {
 		case v.ValueFrom.SecretKeyRef != nil:
 			p.env[v.Name] = token
 		default:
-			p.env[v.Name] = map[string]string{"metadata.name": p.name, "metadata.namespace": namespace}[v.ValueFrom.FieldRef.FieldPath]
+			p.env[v.Name] = fields[v.ValueFrom.FieldRef.FieldPath]
 		}
 	}
 }
@@ -120,8 +118,9 @@ func (p *pod) exec(args ...string) *exec.Cmd {
 	for name, value := range p.env {
 		cmd.Env = append(cmd.Env, name+"="+value)
 	}
+	expand := func(reference string) string { return p.env[strings.Trim(reference, "$()")] }
 	for _, arg := range args {
-		cmd.Args = append(cmd.Args, regexp.MustCompile(`\$\(\w+\)`).ReplaceAllStringFunc(arg, func(s string) string { return p.env[s[2:len(s)-1]] }))
+		cmd.Args = append(cmd.Args, regexp.MustCompile(`\$\(\w+\)`).ReplaceAllStringFunc(arg, expand))
 	}
 	return cmd
 }
@@ -129,31 +128,38 @@ func (p *pod) exec(args ...string) *exec.Cmd {
 // probe sends a probe as the kubelet does: without a client certificate, and without verifying the server's.
 func (p *pod) probe(probe *core.Probe) error {
 	get, ports := probe.HTTPGet, p.spec.Containers[0].Ports
-	port := ports[slices.IndexFunc(ports, func(p core.ContainerPort) bool { return p.Name == get.Port.StrVal })].ContainerPort
-	_, err := output(curl("--insecure", fmt.Sprintf("%s://%s:%d%s", get.Scheme, p.address, port, get.Path)))
+	i := slices.IndexFunc(ports, func(p core.ContainerPort) bool { return p.Name == get.Port.StrVal })
+	_, err := output(curl("--insecure", fmt.Sprintf("%s://%s:%d%s", get.Scheme, p.address, ports[i].ContainerPort, get.Path)))
 	return err
 }
 
 func curl(args ...string) *exec.Cmd {
-	return exec.Command("curl", append([]string{"--silent", "--show-error", "--fail", "--noproxy", "*", "--max-time", "30"}, args...)...)
+	flags := []string{"--silent", "--show-error", "--fail", "--noproxy", "*", "--max-time", "30"}
+	return exec.Command("curl", append(flags, args...)...)
 }
 
 func TestStatefulSet(t *testing.T) {
 	dir := sandbox(t)
 	set, image := readManifests(t), dir+"/image"
 	c := set.Spec.Template.Spec.Containers[0]
-	name, config := unpackImage(t, image)
-	if c.Image != name {
-		t.Errorf("the StatefulSet has the image %s, want %s", c.Image, name)
-	}
-	token := run(t, exec.Command("chroot", "--userspec="+config.User, image, config.Entrypoint[0], "token", "create", "--bootstrap"))
+	config := unpackImage(t, c.Image, image)
+	must(t, checkOutput(exec.Command("stat", "-c", "%u:%g", image+"/var/lib/cairn"), config.User))
+	token := run(t, exec.Command("chroot", "--userspec="+config.User, image,
+		config.Entrypoint[0], "token", "create", "--bootstrap"))
 
 	pods, hosts := make([]*pod, *set.Spec.Replicas), ""
 	for i := range pods {
-		pods[i] = &pod{name: fmt.Sprint(set.Name, "-", i), address: fmt.Sprint("192.0.2.", 10+i), spec: set.Spec.Template.Spec}
+		pods[i] = &pod{
+			name:    fmt.Sprint(set.Name, "-", i),
+			address: fmt.Sprint("192.0.2.", 10+i),
+			spec:    set.Spec.Template.Spec,
+		}
 		hosts += fmt.Sprintf("%s %s.%s.%s.svc\n", pods[i].address, pods[i].name, set.Spec.ServiceName, namespace)
 	}
-	must(t, tree{"etc/hosts": {data: []byte(hosts), mode: 0o644}, "proc/.keep": {}, c.VolumeMounts[0].MountPath + "/.keep": {}}.write(image, time.Now()))
+	for _, mountPoint := range []string{"/etc", "/proc", c.VolumeMounts[0].MountPath} {
+		must(t, os.MkdirAll(image+mountPoint, 0o755))
+	}
+	must(t, os.WriteFile(image+"/etc/hosts", []byte(hosts), 0o644))
 	mount(t, "/run", "-t", "tmpfs", "tmpfs") // for the names of ip netns
 	run(t, exec.Command("sh", "-ec", "ip link add pods up type bridge; ip address add 192.0.2.1/24 dev pods"))
 	startPod := func(p *pod) (stop func()) {
@@ -187,16 +193,18 @@ func TestStatefulSet(t *testing.T) {
 	})
 	last := pods[len(pods)-1]
 	call := func(method string, args ...string) *exec.Cmd {
-		return curl(append(args, "--cacert", dir+"/ca.crt", "--resolve", "cairn:7400:"+last.address, "https://cairn:7400/v3/kv/"+method)...)
+		args = append(args, "--cacert", dir+"/ca.crt", "--resolve", "cairn:7400:"+last.address)
+		return curl(append(args, "https://cairn:7400/v3/kv/"+method)...)
 	}
-	cert, key := []string{"--cert", dir + "/client.crt", "--key", dir + "/client.key"}, `{"key": "YQ==", "value": "Yg=="}`
-	await(t, func() error { return prints(call("put", append(cert, "-d", key)...), "revision") })
-	if err := prints(call("put", "-d", key), ""); err == nil {
+	cert := []string{"--cert", dir + "/client.crt", "--key", dir + "/client.key"}
+	const keyValue = `{"key": "YQ==", "value": "Yg=="}`
+	await(t, func() error { return checkOutput(call("put", append(cert, "-d", keyValue)...), "revision") })
+	if err := checkOutput(call("put", "-d", keyValue), ""); err == nil {
 		t.Error("a client without a certificate can write")
 	}
 
 	stop()
 	startPod(last)
 	await(t, func() error { return last.probe(c.ReadinessProbe) })
-	await(t, func() error { return prints(call("range", append(cert, "-d", `{"key": "YQ=="}`)...), `"Yg=="`) })
+	await(t, func() error { return checkOutput(call("range", append(cert, "-d", `{"key": "YQ=="}`)...), `"Yg=="`) })
 }

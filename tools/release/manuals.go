@@ -1,7 +1,9 @@
 package main
 
 import (
+	"bytes"
 	"fmt"
+	"io"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -47,7 +49,7 @@ func (r *release) generateManuals(dir string) (tree, error) {
 			if err != nil {
 				return nil, err
 			}
-			files[fmt.Sprintf(path, p)] = file{data: []byte(script), mode: 0o644}
+			files[fmt.Sprintf(path, p)] = &file{Data: []byte(script), Mode: 0o644}
 		}
 	}
 	return files, nil
@@ -64,7 +66,11 @@ func (r *release) addPages(files tree, dir string, words []string, summary strin
 		return fmt.Errorf("%s: %w\n%s", cmd, err, help)
 	}
 	page, subcommands := r.manPage(words, summary, string(help))
-	files["share/man/man1/"+strings.Join(words, "-")+".1.gz"] = file{data: compress([]byte(page)), mode: 0o644}
+	var compressed bytes.Buffer
+	compressor := newGzipWriter(&compressed)
+	_, _ = io.WriteString(compressor, page) // writing to a buffer cannot fail
+	_ = compressor.Close()
+	files["share/man/man1/"+strings.Join(words, "-")+".1.gz"] = &file{Data: compressed.Bytes(), Mode: 0o644}
 	for _, sub := range subcommands {
 		if err := r.addPages(files, dir, append(words[:len(words):len(words)], sub.name), sub.summary); err != nil {
 			return err

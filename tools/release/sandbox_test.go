@@ -12,12 +12,13 @@ import (
 	"time"
 )
 
-var releases = flag.String("releases", "", "`DIR` with the releases current and next, from test.sh")
+var releases = flag.String("releases", "", "`DIR` with the releases last, current and next, from test.sh")
 
-// patience limits each wait. It is far more than a busy machine needs.
-const patience = 3 * time.Minute
+// waitTimeout limits each wait. It is far more than a busy machine needs.
+const waitTimeout = 3 * time.Minute
 
-// sandbox returns a directory in memory. It skips the test unless test.sh has started it in namespaces, where its mounts, ports and processes affect nothing else.
+// sandbox returns a directory in memory. It skips the test unless test.sh has started it in namespaces, where its
+// mounts, ports and processes affect nothing else.
 func sandbox(t *testing.T) string {
 	if *releases == "" || os.Getpid() != 1 {
 		t.Skip("run make test-packages")
@@ -35,12 +36,12 @@ func mount(t *testing.T, dir string, args ...string) {
 	run(t, exec.Command("mount", append(args, dir)...))
 }
 
-// artifact returns the path of the file with an extension in a release, and the release's version.
-func artifact(t *testing.T, release, extension string) (path, version string) {
+// artifact returns the path of the release's only file whose name ends with suffix, and the release's version.
+func artifact(t *testing.T, release, suffix string) (path, version string) {
 	t.Helper()
-	paths, _ := filepath.Glob(filepath.Join(*releases, release, "*."+extension)) // the pattern is valid
+	paths, _ := filepath.Glob(filepath.Join(*releases, release, "*"+suffix)) // the pattern is valid
 	if len(paths) != 1 {
-		t.Fatalf("release %s: got files %v, want one with the extension %s", release, paths, extension)
+		t.Fatalf("release %s: got files %v, want one that ends with %s", release, paths, suffix)
 	}
 	return paths[0], strings.Split(filepath.Base(paths[0]), "_")[1]
 }
@@ -60,7 +61,7 @@ func run(t *testing.T, cmd *exec.Cmd) string {
 	return strings.TrimSpace(out)
 }
 
-// start starts a server, whose log is printed if the test fails. stop sends SIGTERM, and wants the exit code 0.
+// start starts a server, whose log is printed if the test fails. stop sends SIGTERM, and expects the exit code 0.
 func start(t *testing.T, cmd *exec.Cmd) (stop func()) {
 	t.Helper()
 	log, err := os.CreateTemp(*releases, "log")
@@ -83,7 +84,7 @@ func start(t *testing.T, cmd *exec.Cmd) (stop func()) {
 // await repeats a check until it passes.
 func await(t *testing.T, check func() error) {
 	t.Helper()
-	for deadline, tick := time.Now().Add(patience), time.Tick(200*time.Millisecond); ; <-tick {
+	for deadline, tick := time.Now().Add(waitTimeout), time.Tick(200*time.Millisecond); ; <-tick {
 		err := check()
 		if err == nil {
 			return
@@ -93,8 +94,8 @@ func await(t *testing.T, check func() error) {
 	}
 }
 
-// prints returns an error unless a command succeeds, and its output has a text.
-func prints(cmd *exec.Cmd, want string) error {
+// checkOutput returns an error unless the command succeeds and its output contains want.
+func checkOutput(cmd *exec.Cmd, want string) error {
 	got, err := output(cmd)
 	if err == nil && !strings.Contains(got, want) {
 		return fmt.Errorf("%s: got %q, want %q in it", cmd, got, want)

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"os/exec"
@@ -28,8 +29,8 @@ var licenceFile = regexp.MustCompile(`(?i)^(licen[cs]e|copying|notice)(\.md|\.tx
 // escapeURL escapes the characters of names and versions that have a meaning in a package URL.
 var escapeURL = strings.NewReplacer("+", "%2B", "@", "%40").Replace
 
-// modules returns the versions of the modules that the linker has put into a binary, by their paths.
-func modules(binary []byte) (map[string]string, error) {
+// linkedModules returns the version of each module in a binary, by the path of the module.
+func linkedModules(binary []byte) (map[string]string, error) {
 	info, err := buildinfo.Read(bytes.NewReader(binary))
 	if err != nil {
 		return nil, err
@@ -41,8 +42,8 @@ func modules(binary []byte) (map[string]string, error) {
 	return versions, nil
 }
 
-// scripts returns the versions of the npm packages in the web pages that cairn embeds, by their names.
-func scripts() (map[string]string, error) {
+// embeddedNPMPackages returns the version of each npm package in the web pages that cairn embeds, by its name.
+func embeddedNPMPackages() (map[string]string, error) {
 	var manifest struct{ Dependencies map[string]string } // each file adds to it
 	files, _ := filepath.Glob("node/*/web/package.json")  // the pattern is valid
 	for _, name := range files {
@@ -54,56 +55,73 @@ func scripts() (map[string]string, error) {
 	return manifest.Dependencies, nil
 }
 
-// writeSBOM writes a bill of materials in the format CycloneDX: the programs, and the libraries in each.
-func (t *target) writeSBOM() error {
+// writeSBOM writes a bill of materials in the CycloneDX format. It lists the programs, and the libraries in each.
+func (t *target) writeSBOM(w io.Writer) error {
 	components := map[string]cdx.Component{}
-	dependencies := []cdx.Dependency{{Ref: "release", Dependencies: &programs}}
-	for _, p := range programs {
-		versions, err := modules(t.binaries[p])
+	dependencies := []cdx.Dependency{{Ref: "release", Dependencies: &t.programs}}
+	for _, program := range t.programs {
+		modules, err := linkedModules(t.binaries[program])
 		if err != nil {
 			return err
 		}
-		components[p] = cdx.Component{
-			BOMRef: p, Type: cdx.ComponentTypeApplication, Name: p, Version: t.version,
-			Hashes: &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: fmt.Sprintf("%x", sha256.Sum256(t.binaries[p]))}},
+		libraries := libraryComponents("golang", modules)
+		if program == "cairn" {
+			maps.Copy(libraries, libraryComponents("npm", t.npmPackages))
 		}
-		var linked []string
-		link := func(registry string, versions map[string]string) {
-			for _, name := range slices.Sorted(maps.Keys(versions)) {
-				url := "pkg:" + registry + "/" + escapeURL(name) + "@" + escapeURL(versions[name])
-				components[url] = cdx.Component{BOMRef: url, Type: cdx.ComponentTypeLibrary, Name: name, Version: versions[name], PackageURL: url}
-				linked = append(linked, url)
-			}
+		maps.Copy(components, libraries)
+		references := slices.Sorted(maps.Keys(libraries))
+		dependencies = append(dependencies, cdx.Dependency{Ref: program, Dependencies: &references})
+
+		hash := fmt.Sprintf("%x", sha256.Sum256(t.binaries[program]))
+		components[program] = cdx.Component{
+			BOMRef:  program,
+			Type:    cdx.ComponentTypeApplication,
+			Name:    program,
+			Version: t.version,
+			Hashes:  &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: hash}},
 		}
-		if link("golang", versions); p == "cairn" {
-			link("npm", t.scripts)
-		}
-		dependencies = append(dependencies, cdx.Dependency{Ref: p, Dependencies: &linked})
 	}
 	bom := cdx.NewBOM()
 	bom.Metadata = &cdx.Metadata{Timestamp: t.date.Format(time.RFC3339), Component: &cdx.Component{
-		BOMRef: "release", Type: cdx.ComponentTypeApplication, Name: "Cairn", Version: t.version, Licenses: &cdx.Licenses{{Expression: "Apache-2.0"}},
+		BOMRef:   "release",
+		Type:     cdx.ComponentTypeApplication,
+		Name:     "Cairn",
+		Version:  t.version,
+		Licenses: &cdx.Licenses{{Expression: "Apache-2.0"}},
 	}}
-	bom.Components = new(slices.SortedFunc(maps.Values(components), func(a, b cdx.Component) int { return strings.Compare(a.BOMRef, b.BOMRef) }))
+	byReference := func(a, b cdx.Component) int { return strings.Compare(a.BOMRef, b.BOMRef) }
+	bom.Components = new(slices.SortedFunc(maps.Values(components), byReference))
 	bom.Dependencies = &dependencies
-	var b bytes.Buffer
-	if err := cdx.NewBOMEncoder(&b, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6); err != nil {
-		return err
+	return cdx.NewBOMEncoder(w, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6)
+}
+
+// libraryComponents returns a component for each library of an ecosystem, by its package URL.
+func libraryComponents(ecosystem string, versions map[string]string) map[string]cdx.Component {
+	components := map[string]cdx.Component{}
+	for name, version := range versions {
+		url := "pkg:" + ecosystem + "/" + escapeURL(name) + "@" + escapeURL(version)
+		components[url] = cdx.Component{
+			BOMRef:     url,
+			Type:       cdx.ComponentTypeLibrary,
+			Name:       name,
+			Version:    version,
+			PackageURL: url,
+		}
 	}
-	return os.WriteFile(t.path("cdx.json"), b.Bytes(), 0o644)
+	return components
 }
 
 // collectLicences returns Cairn's licence, followed by those of all libraries. A library without one is an error.
 func (t *target) collectLicences() ([]byte, error) {
 	versions := map[string]string{}
 	for _, binary := range t.binaries {
-		linked, err := modules(binary)
+		linked, err := linkedModules(binary)
 		if err != nil {
 			return nil, err
 		}
 		maps.Copy(versions, linked)
 	}
-	// Some distributions remove the licence from GOROOT. The Go project uses the same text for golang.org/x, which is linked too.
+	// Some distributions remove the licence from GOROOT. The linked modules of golang.org/x have the same text.
 	delete(versions, standardLibrary)
 	paths := slices.Sorted(maps.Keys(versions))
 	dirs, err := output(exec.Command("go", append([]string{"list", "-m", "-f", "{{.Dir}}"}, paths...)...))
@@ -114,7 +132,8 @@ func (t *target) collectLicences() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	all = append(all, "\nCairn's programs contain the following libraries, and Go's standard library, which has the licence of golang.org/x/sys.\n"...)
+	all = append(all, "\nCairn's programs contain the following libraries, and Go's standard library, "+
+		"which has the licence of golang.org/x/sys.\n"...)
 	for i, dir := range strings.Split(strings.TrimSpace(dirs), "\n") {
 		entries, err := os.ReadDir(dir)
 		if err != nil {
@@ -132,12 +151,12 @@ func (t *target) collectLicences() ([]byte, error) {
 			all = fmt.Appendf(all, "\n==== %s %s: %s\n\n%s", paths[i], versions[paths[i]], e.Name(), text)
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(t.scripts)) {
+	for _, name := range slices.Sorted(maps.Keys(t.npmPackages)) {
 		text, err := os.ReadFile("tools/release/licences/" + name + ".txt")
 		if err != nil {
 			return nil, fmt.Errorf("%w: copy the licence of the npm package there", err)
 		}
-		all = fmt.Appendf(all, "\n==== %s %s\n\n%s", name, t.scripts[name], text)
+		all = fmt.Appendf(all, "\n==== %s %s\n\n%s", name, t.npmPackages[name], text)
 	}
 	return all, nil
 }

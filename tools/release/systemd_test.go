@@ -13,15 +13,17 @@ var withSystemd = flag.Bool("systemd", false, "also boot systemd in a container 
 // boot runs systemd in the machine, in a new control group, with no more than its basic services.
 func (m *machine) boot() {
 	t := m.t
-	group, err := os.MkdirTemp(run(t, exec.Command("findmnt", "--first-only", "--noheadings", "--types=cgroup2", "--output=TARGET")), "cairn-test-")
+	cgroups := run(t, exec.Command("findmnt", "--first-only", "--noheadings", "--types=cgroup2", "--output=TARGET"))
+	group, err := os.MkdirTemp(cgroups, "cairn-test-")
 	must(t, err)
 	t.Cleanup(func() {
 		must(t, os.WriteFile(group+"/cgroup.kill", []byte("1"), 0))
-		await(t, func() error { return prints(exec.Command("find", group, "-type", "d", "-delete"), "") })
+		await(t, func() error { return checkOutput(exec.Command("find", group, "-type", "d", "-delete"), "") })
 	})
 	nspawn := exec.Command("sh", "-ec", `echo $$ >$0/cgroup.procs
 		exec unshare --cgroup --pid --fork --mount-proc sh -ec 'mount --bind $0 /sys/fs/cgroup; mount -t tmpfs tmpfs /run
-			exec systemd-nspawn --directory $1 --register=no --keep-unit --link-journal=no --private-network --boot systemd.unit=basic.target' $0 $1`, group, m.root)
+			exec systemd-nspawn --directory $1 --register=no --keep-unit --link-journal=no --private-network \
+				--boot systemd.unit=basic.target' $0 $1`, group, m.root)
 	start(t, nspawn)
 	await(t, func() error {
 		pid, err := os.ReadFile(group + "/payload/init.scope/cgroup.procs")
@@ -29,7 +31,7 @@ func (m *machine) boot() {
 			return err
 		}
 		m.enter = []string{"nsenter", "--all", "--target", strings.TrimSpace(string(pid))}
-		return prints(m.shell("systemctl is-active basic.target"), "active")
+		return checkOutput(m.shell("systemctl is-active basic.target"), "active")
 	})
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -41,7 +43,7 @@ func (m *machine) boot() {
 func (m *machine) awaitProperty(want string) {
 	m.t.Helper()
 	name, _, _ := strings.Cut(want, "=")
-	await(m.t, func() error { return prints(m.shell("systemctl show cairn --property "+name), want) })
+	await(m.t, func() error { return checkOutput(m.shell("systemctl show cairn --property "+name), want) })
 }
 
 func TestUnderSystemd(t *testing.T) {
@@ -50,9 +52,7 @@ func TestUnderSystemd(t *testing.T) {
 	}
 	m := newMachine(t)
 	m.boot()
-	_, current := artifact(t, "current", "deb")
-	_, next := artifact(t, "next", "deb")
-	m.dpkg("--install /mnt/current/*.deb")
+	current := m.install(debManager, "current")
 	m.awaitProperty("ActiveState=inactive")
 
 	// A node without a cluster does not block its start indefinitely.
@@ -61,9 +61,9 @@ func TestUnderSystemd(t *testing.T) {
 	m.run("cairn init")
 	m.awaitProperty("StatusText=version " + current + " serves")
 
-	m.run("kill -9 " + m.node(current))
+	m.run("kill -9 " + m.awaitNode(current))
 	m.awaitProperty("NRestarts=1")
-	m.node(current)
+	m.awaitNode(current)
 
 	// A store that the node cannot open is a permanent problem.
 	m.run("systemctl stop cairn; chmod -R a-w /var/lib/cairn/*; ! systemctl start cairn")
@@ -74,23 +74,25 @@ func TestUnderSystemd(t *testing.T) {
 	m.run(`install -D /usr/share/cairn/postgres.conf /etc/systemd/system/cairn.service.d/postgres.conf
 		install -d /etc/cairn
 		echo a-password-for-tests >/etc/cairn/password
-		echo '{directory: /var/lib/cairn-postgres, listen: "127.0.0.1:6432", password_file: password}' >/etc/cairn/postgres.yaml
+		echo '{directory: /var/lib/cairn-postgres, listen: "127.0.0.1:6432", password_file: password}' \
+			>/etc/cairn/postgres.yaml
 		echo 'CAIRN_FLAGS=--postgres /etc/cairn/postgres.yaml' >/etc/default/cairn
 		systemctl daemon-reload
 		systemctl start cairn
 		cairn shard-group create pg --storage postgres --replicas 1 --wait`)
 	query := func() error {
-		return prints(m.shell(`runuser -u postgres -- psql -h /var/lib/cairn-postgres -p 6432 -Atc 'select not pg_is_in_recovery()'`), "t")
+		const psql = "runuser -u postgres -- psql -h /var/lib/cairn-postgres -p 6432"
+		return checkOutput(m.shell(psql+" -Atc 'select not pg_is_in_recovery()'"), "t")
 	}
 	await(t, query)
 	const findAgent = "pgrep -f '^[^ ]*/cairn-postgres run'"
-	agent, node := m.run(findAgent), m.node(current)
+	agent, node := m.run(findAgent), m.awaitNode(current)
 	if got := m.run("grep -c NOTIFY_SOCKET /proc/" + agent + "/environ || true"); got != "0" {
 		t.Error("the agent has inherited the node's socket for notifications")
 	}
 
-	m.dpkg("--install /mnt/next/*.deb")
-	if got := m.node(current); got != node {
+	next := m.install(debManager, "next")
+	if got := m.awaitNode(current); got != node {
 		t.Errorf("after the upgrade of the package, the node is process %s, want %s", got, node)
 	}
 	m.run("systemctl restart cairn")
@@ -103,6 +105,6 @@ func TestUnderSystemd(t *testing.T) {
 	m.run("cairn-postgres reload /etc/cairn/postgres.yaml") // the agent needs its /tmp for that
 	t.Log(m.run("systemctl status cairn --lines 0"))
 
-	m.dpkg("--remove cairn")
+	m.run(dpkgCommand + "--remove cairn")
 	m.awaitProperty("ActiveState=inactive")
 }

@@ -2,98 +2,53 @@ package main
 
 import (
 	"archive/tar"
-	"bytes"
+	"archive/zip"
 	"errors"
+	"io"
 	"io/fs"
-	"maps"
-	"os"
 	"path"
-	"path/filepath"
-	"slices"
+	"testing/fstest"
 	"time"
 
 	"github.com/klauspost/compress/gzip"
 )
 
-// tree is a set of files by their relative paths. It has nothing of the machine that builds it: no times, users or order.
-type tree map[string]file
+// tree is a file system in memory. Unlike a directory, it inherits no times or owners from the build machine.
+type tree fstest.MapFS
 
-// file is a regular file, or a directory if its mode says so.
-type file struct {
-	data  []byte
-	mode  fs.FileMode
-	owner int // user and group; only tar uses it
-}
+type file = fstest.MapFile
 
-// add adds the files of another tree below dir.
-func (t tree) add(dir string, other tree) {
-	for name, f := range other {
-		t[path.Join(dir, name)] = f
-	}
-}
-
-// read adds a file of the repository.
-func (t tree) read(name, source string, mode fs.FileMode) error {
-	data, err := os.ReadFile(source)
-	t[name] = file{data: data, mode: mode}
-	return err
-}
-
-// withDirectories returns a copy of the tree that has the parents of all files.
-func (t tree) withDirectories() tree {
-	all := tree{}
-	for name := range t {
-		for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
-			all[dir] = file{mode: fs.ModeDir | 0o755}
-		}
-	}
-	maps.Copy(all, t)
-	return all
-}
-
-// tar returns the tree as an archive in which every file has the given date.
-func (t tree) tar(date time.Time) ([]byte, error) {
-	var b bytes.Buffer
-	w := tar.NewWriter(&b)
-	all := t.withDirectories()
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		f := all[name]
-		if f.mode.IsDir() {
-			name += "/"
-		}
-		if err := w.WriteHeader(&tar.Header{Name: name, Size: int64(len(f.data)), Mode: int64(f.mode.Perm()), Uid: f.owner, Gid: f.owner, ModTime: date}); err != nil {
-			return nil, err
-		}
-		if _, err := w.Write(f.data); err != nil {
-			return nil, err
-		}
-	}
-	err := w.Close()
-	return b.Bytes(), err
-}
-
-// write creates the tree's regular files in dir, and gives the date to everything in it.
-func (t tree) write(dir string, date time.Time) error {
+// withDate returns a copy of the tree that includes all parent directories, and in which every entry has the date.
+func (t tree) withDate(date time.Time) tree {
+	dated := tree{}
 	for name, f := range t {
-		name = filepath.Join(dir, name)
-		if err := os.MkdirAll(filepath.Dir(name), 0o755); err != nil {
-			return err
-		}
-		if err := os.WriteFile(name, f.data, f.mode); err != nil {
-			return err
+		dated[name] = &file{Data: f.Data, Mode: f.Mode, Sys: f.Sys, ModTime: date}
+		for dir := path.Dir(name); dir != "." && t[dir] == nil; dir = path.Dir(dir) {
+			dated[dir] = &file{Mode: fs.ModeDir | 0o755, ModTime: date}
 		}
 	}
-	return filepath.WalkDir(dir, func(name string, _ fs.DirEntry, err error) error {
-		return errors.Join(err, os.Chtimes(name, date, date))
-	})
+	return dated
 }
 
-// compress returns data in the format of gzip, without a name or a time.
-func compress(data []byte) []byte {
-	var b bytes.Buffer
-	w := gzip.NewWriter(&b)
-	w.ModTime = time.Unix(0, 0)
-	_, _ = w.Write(data) // a buffer does not fail
-	_ = w.Close()
-	return b.Bytes()
+// Open implements fs.FS.
+func (t tree) Open(name string) (fs.File, error) {
+	return fstest.MapFS(t).Open(name)
+}
+
+func (t tree) writeTarGzip(w io.Writer) error {
+	compressor := newGzipWriter(w)
+	archive := tar.NewWriter(compressor)
+	return errors.Join(archive.AddFS(t), archive.Close(), compressor.Close())
+}
+
+func (t tree) writeZip(w io.Writer) error {
+	archive := zip.NewWriter(w)
+	return errors.Join(archive.AddFS(t), archive.Close())
+}
+
+// newGzipWriter returns a compressor whose header has no time.
+func newGzipWriter(w io.Writer) *gzip.Writer {
+	compressor := gzip.NewWriter(w)
+	compressor.ModTime = time.Unix(0, 0)
+	return compressor
 }

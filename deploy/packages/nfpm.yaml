@@ -1,0 +1,62 @@
+# The Debian and RPM packages, in the format of https://nfpm.goreleaser.com. tools/release sets the variables.
+# Files from the repository have explicit modes, because their modes on disk depend on the umask of the checkout.
+name: cairn
+version: ${VERSION}
+arch: ${ARCH}
+maintainer: The Cairn maintainers <cairndb@users.noreply.github.com>
+homepage: https://github.com/cairndb/cairn
+license: Apache-2.0
+section: database
+priority: optional
+description: |-
+  cluster manager for distributed databases
+  Cairn tracks the nodes of a database's cluster, stores its metadata, and decides
+  which nodes hold and lead each shard. Clients of etcd v3 work with it unchanged.
+
+  This package has the node, and its agents for PostgreSQL and etcd. Upgrading it
+  restarts nothing: "cairn upgrade start" does that, one node at a time.
+
+contents:
+  # The programs, man pages, shell completions and licences.
+  - src: ${ROOT}/usr/
+    dst: /usr
+    expand: true
+  # Fedora's zsh does not search Debian's directory.
+  - src: ${ROOT}/usr/share/zsh/vendor-completions/
+    dst: /usr/share/zsh/site-functions
+    expand: true
+    packager: rpm
+  - src: deploy/systemd/cairn.service
+    dst: /usr/lib/systemd/system/cairn.service
+    file_info: {mode: 0644}
+  - src: deploy/systemd/postgres.conf
+    dst: /usr/share/cairn/postgres.conf
+    file_info: {mode: 0644}
+  # This file holds the join token. Every operator has edited it, so any change of ours makes dpkg stop and ask.
+  - src: deploy/packages/default
+    dst: /etc/default/cairn
+    type: config|noreplace
+    file_info: {mode: 0600}
+  # rpm removes only the directories that the package lists.
+  - {dst: /usr/share/cairn, type: dir}
+  - {dst: /usr/share/doc/cairn, type: dir}
+
+scripts:
+  postinstall: deploy/packages/postinst
+  preremove: deploy/packages/prerm
+  postremove: deploy/packages/postrm
+
+overrides:
+  deb:
+    depends: [passwd]
+    suggests: [postgresql, etcd-server]
+  rpm:
+    suggests: [postgresql-server, etcd]
+
+deb:
+  compression: zstd:3
+rpm:
+  compression: zstd:3
+  buildhost: localhost # the real name would make the package irreproducible
+  requires:
+    post: [coreutils, /usr/sbin/useradd]
