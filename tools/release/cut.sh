@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes the release VERSION from the current commit: commits the version and the changelog, tags that commit, builds the files, and installs and tests
-# them. It pushes nothing. If it fails, reset the branch and delete the tag.
+# Makes the release VERSION from the current commit: commits the version and the changelog, tags that commit, builds the
+# files, and installs and tests them. It pushes nothing. If it fails, reset the branch and delete the tag.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 fail() { echo "tag: $1" >&2; exit 1; }
@@ -13,7 +13,7 @@ notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGEL
 grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHANGELOG.md"
 
 sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
-sed -i -E "s/(cairn[:_])[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" deploy/kubernetes/cairn.yaml docs/how-to/install.md
+sed -i -E "s/(cairn[:_])[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" deploy/kubernetes/cairn.yaml
 sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
 git commit --quiet --all --message "release: $version"
 git tag --cleanup=whitespace --annotate "v$version" --message "Cairn $version" --message "$notes"
