@@ -32,12 +32,17 @@ contents:
   - src: deploy/systemd/postgres.conf
     dst: /usr/share/cairn/postgres.conf
     file_info: {mode: 0644}
+  - src: deploy/node.yaml
+    dst: /etc/cairn/node.yaml
+    type: config|noreplace
+    file_info: {mode: 0644}
   # This file holds the join token. Every operator has edited it, so any change of ours makes dpkg stop and ask.
   - src: deploy/packages/default
     dst: /etc/default/cairn
     type: config|noreplace
     file_info: {mode: 0600}
   # rpm removes only the directories that the package lists.
+  - {dst: /etc/cairn, type: dir}
   - {dst: /usr/share/cairn, type: dir}
   - {dst: /usr/share/doc/cairn, type: dir}
 

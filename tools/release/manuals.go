@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 )
@@ -22,40 +23,44 @@ var completions = map[string]string{
 }
 
 var (
-	heading = regexp.MustCompile(
+	// sectionHeading matches a heading such as "Cluster Commands:", or the footer that ends the last section.
+	sectionHeading = regexp.MustCompile(
 		`(?m)^(?:[A-Z][\w -]* )?(Usage|Aliases|Examples|Commands|Flags):\n|^Use ".*" for more .*\n`)
-	item    = regexp.MustCompile(`(?m)^ +(\S.*?)  +(\S.*)$`) // a flag and its description
-	command = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)      // a subcommand and its summary
-	wrapped = regexp.MustCompile(`\n {8,}`)                  // a line break within the description of a flag
-	escape  = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`,
+
+	flagLine     = regexp.MustCompile(`(?m)^ +(\S.*?)  +(\S.*)$`) // a flag and its description
+	commandLine  = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)      // a subcommand and its summary
+	continuation = regexp.MustCompile(`\n {8,}`)                  // a line break within the description of a flag
+
+	// escape escapes the characters that roff would interpret, or replace with typographic ones.
+	escape = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`,
 		"~", `\(ti`, "^", `\(ha`, "\n.", "\n\\&.").Replace
 )
 
 // generateManuals returns the man pages and completions of the programs in dir.
 func (r *release) generateManuals(dir string) (tree, error) {
 	files := tree{}
-	for p, summary := range map[string]string{
+	for program, summary := range map[string]string{
 		"cairn":          "Cluster manager for distributed databases",
 		"cairn-postgres": "Run PostgreSQL under Cairn",
 		"cairn-etcd":     "Run etcd under Cairn",
 	} {
-		if err := r.addPages(files, dir, []string{p}, summary); err != nil {
+		if err := r.addPages(files, dir, []string{program}, summary); err != nil {
 			return nil, err
 		}
 	}
-	for _, p := range []string{"cairn", "cairn-postgres"} {
+	for _, program := range []string{"cairn", "cairn-postgres"} {
 		for shell, path := range completions {
-			script, err := output(exec.Command(filepath.Join(dir, p), "completion", shell))
+			script, err := output(exec.Command(filepath.Join(dir, program), "completion", shell))
 			if err != nil {
 				return nil, err
 			}
-			files[fmt.Sprintf(path, p)] = &file{Data: []byte(script), Mode: 0o644}
+			files[fmt.Sprintf(path, program)] = &file{Data: []byte(script), Mode: 0o644}
 		}
 	}
 	return files, nil
 }
 
-// addPages adds the page of a command, and those of its subcommands.
+// addPages adds the page of the command that words name, such as "cairn node", and those of its subcommands.
 func (r *release) addPages(files tree, dir string, words []string, summary string) error {
 	cmd := exec.Command(filepath.Join(dir, words[0]), words[1:]...)
 	cmd.Args = append(cmd.Args, "--help")
@@ -72,7 +77,7 @@ func (r *release) addPages(files tree, dir string, words []string, summary strin
 	_ = compressor.Close()
 	files["share/man/man1/"+strings.Join(words, "-")+".1.gz"] = &file{Data: compressed.Bytes(), Mode: 0o644}
 	for _, sub := range subcommands {
-		if err := r.addPages(files, dir, append(words[:len(words):len(words)], sub.name), sub.summary); err != nil {
+		if err := r.addPages(files, dir, append(slices.Clone(words), sub.name), sub.summary); err != nil {
 			return err
 		}
 	}
@@ -83,21 +88,22 @@ type subcommand struct{ name, summary string }
 
 // manPage converts the help of a command to roff.
 func (r *release) manPage(words []string, summary, help string) (page string, subcommands []subcommand) {
-	bodies := heading.Split(help, -1)
+	bodies := sectionHeading.Split(help, -1)
 	sections := map[string]string{}
-	for i, m := range heading.FindAllStringSubmatch(help, -1) {
+	for i, m := range sectionHeading.FindAllStringSubmatch(help, -1) {
 		sections[m[1]] += bodies[i+1] // commands and flags may come in several groups
 	}
 	name := strings.Join(words, "-")
 	var commands, options, parent string
-	for _, m := range command.FindAllStringSubmatch(sections["Commands"], -1) {
-		if m[1] != "help" && m[1] != "completion" { // cobra's own
-			subcommands = append(subcommands, subcommand{m[1], m[2]})
-			commands += fmt.Sprintf(".TP\n.BR %s (1)\n%s\n", escape(name+"-"+m[1]), escape(m[2]))
+	for _, m := range commandLine.FindAllStringSubmatch(sections["Commands"], -1) {
+		if sub := (subcommand{name: m[1], summary: m[2]}); sub.name != "help" && sub.name != "completion" {
+			subcommands = append(subcommands, sub)
+			commands += fmt.Sprintf(".TP\n.BR %s (1)\n%s\n", escape(name+"-"+sub.name), escape(sub.summary))
 		}
 	}
-	for _, m := range item.FindAllStringSubmatch(wrapped.ReplaceAllString(sections["Flags"], "  "), -1) {
-		options += fmt.Sprintf(".TP\n\\fB%s\\fR\n\\&%s\n", escape(m[1]), escape(strings.ReplaceAll(m[2], "  ", " ")))
+	for _, m := range flagLine.FindAllStringSubmatch(continuation.ReplaceAllString(sections["Flags"], "  "), -1) {
+		syntax, description := m[1], strings.ReplaceAll(m[2], "  ", " ")
+		options += fmt.Sprintf(".TP\n\\fB%s\\fR\n\\&%s\n", escape(syntax), escape(description))
 	}
 	if len(words) > 1 {
 		parent = fmt.Sprintf(".BR %s (1)\n", escape(strings.Join(words[:len(words)-1], "-")))

@@ -32,7 +32,7 @@ var (
 		install:   rpmCommand + "--upgrade",
 		verify:    rpmCommand + "--verify cairn",
 		purge:     rpmCommand + "--erase cairn",
-		leftovers: "/etc/default/cairn.rpmsave\n/var/lib/cairn", // rpm saves edited configuration files
+		leftovers: "/etc/cairn\n/etc/default/cairn.rpmsave\n/var/lib/cairn", // rpm saves edited configuration files
 	}
 )
 
@@ -46,12 +46,16 @@ func testPackage(t *testing.T, manager packageManager) {
 	current := m.install(manager, "current")
 	checkInstalledFiles(t, m, manager)
 
-	m.run(`echo 'CAIRN_FLAGS="--secure --bootstrap-expect 1"' >>/etc/default/cairn`)
+	m.run(`printf 'name: from-file\nbootstrap-expect: 1\n' >>/etc/cairn/node.yaml
+		echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn
+		echo CAIRN_FLAGS=--secure >>/etc/default/cairn`)
 	stop := m.startUnit()
 	pid := m.awaitNode(current)
+	m.retry("cairn status | grep from-file")
 
 	next := m.install(manager, "next")
 	must(t, checkOutput(m.shell("cairn version"), "cairn "+next))
+	m.run("grep from-file /etc/cairn/node.yaml; grep ^CAIRN_TOKEN /etc/default/cairn")
 	if got := m.awaitNode(current); got != pid {
 		t.Errorf("after the upgrade of the package, the node is process %s, want %s", got, pid)
 	}
@@ -83,14 +87,14 @@ func TestUpgradeKeepsOldConfiguration(t *testing.T) {
 	stop := m.startUnit()
 	m.awaitNode(last)
 
-	current := m.install(debManager, "current")
+	next := m.install(debManager, "next") // right after a release, current has the same version as last
 	stop()
 	stop = m.startUnit()
 	m.awaitNode(last) // the new unit and the new launcher run the old binary
-	m.upgrade(current)
+	m.upgrade(next)
 	stop()
 	stop = m.startUnit()
-	m.awaitNode(current)
+	m.awaitNode(next)
 	m.retry("cairn status | grep -F 127.0.0.1:7411")
 	stop()
 }
@@ -114,6 +118,7 @@ func checkInstalledFiles(t *testing.T, m *machine, manager packageManager) {
 		{"zcat /usr/share/man/man1/cairn-node-safe-to-stop.1.gz", `\fB\-\-hold DURATION\fR`},
 		{"bash -c '. /usr/share/bash-completion/completions/cairn; complete -p cairn'", "__start_cairn"},
 		{"stat -c '%a %U' /etc/default/cairn", "600 root"},
+		{"stat -c '%a %U' /etc/cairn/node.yaml", "644 root"},
 	} {
 		must(t, checkOutput(m.shell(c.script), c.want))
 	}

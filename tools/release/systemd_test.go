@@ -72,11 +72,10 @@ func TestUnderSystemd(t *testing.T) {
 	m.run("chmod -R u+w /var/lib/cairn")
 
 	m.run(`install -D /usr/share/cairn/postgres.conf /etc/systemd/system/cairn.service.d/postgres.conf
-		install -d /etc/cairn
 		echo a-password-for-tests >/etc/cairn/password
 		echo '{directory: /var/lib/cairn-postgres, listen: "127.0.0.1:6432", password_file: password}' \
 			>/etc/cairn/postgres.yaml
-		echo 'CAIRN_FLAGS=--postgres /etc/cairn/postgres.yaml' >/etc/default/cairn
+		echo 'postgres: /etc/cairn/postgres.yaml' >>/etc/cairn/node.yaml
 		systemctl daemon-reload
 		systemctl start cairn
 		cairn shard-group create pg --storage postgres --replicas 1 --wait`)
