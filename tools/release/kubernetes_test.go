@@ -129,7 +129,8 @@ func (p *pod) exec(args ...string) *exec.Cmd {
 func (p *pod) probe(probe *core.Probe) error {
 	get, ports := probe.HTTPGet, p.spec.Containers[0].Ports
 	i := slices.IndexFunc(ports, func(p core.ContainerPort) bool { return p.Name == get.Port.StrVal })
-	_, err := output(curl("--insecure", fmt.Sprintf("%s://%s:%d%s", get.Scheme, p.address, ports[i].ContainerPort, get.Path)))
+	url := fmt.Sprintf("%s://%s:%d%s", get.Scheme, p.address, ports[i].ContainerPort, get.Path)
+	_, err := output(curl("--insecure", url))
 	return err
 }
 

@@ -21,7 +21,8 @@ func (m *machine) boot() {
 		await(t, func() error { return checkOutput(exec.Command("find", group, "-type", "d", "-delete"), "") })
 	})
 	nspawn := exec.Command("sh", "-ec", `echo $$ >$0/cgroup.procs
-		exec unshare --cgroup --pid --fork --mount-proc sh -ec 'mount --bind $0 /sys/fs/cgroup; mount -t tmpfs tmpfs /run
+		exec unshare --cgroup --pid --fork --mount-proc sh -ec 'mount --bind $0 /sys/fs/cgroup
+			mount -t tmpfs tmpfs /run
 			exec systemd-nspawn --directory $1 --register=no --keep-unit --link-journal=no --private-network \
 				--boot systemd.unit=basic.target' $0 $1`, group, m.root)
 	start(t, nspawn)
