@@ -18,10 +18,10 @@ import (
 // appender writes the Append effects of a pass into one batch, so that the HardStates, suffix deletions and replica IDs
 // of all ranges become durable together. The entries go to the log segments, after the batch is durable.
 type appender struct {
-	eng   engine.Engine
-	hard  map[base.RangeID]termVote // last HardState written, to detect a new term or vote
-	buf   []byte
-	tails *Tails
+	eng        engine.Engine
+	hardStates map[base.RangeID]termVote // last HardState written, to detect a new term or vote
+	buf        []byte
+	tails      *Tails
 }
 
 type termVote struct{ term, vote uint64 }
@@ -60,9 +60,9 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 			return false, err
 		}
 		tv := termVote{ap.HardState.GetTerm(), ap.HardState.GetVote()}
-		old, known := a.hard[ap.Range]
+		old, known := a.hardStates[ap.Range]
 		if !known || old != tv {
-			a.hard[ap.Range], mustSync = tv, true
+			a.hardStates[ap.Range], mustSync = tv, true
 		}
 	}
 	if len(ap.Entries) > 0 {
@@ -83,8 +83,9 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 	return mustSync, nil
 }
 
-// prepareTail writes what must be durable in the engine before entries are appended to the segments, and reports
-// whether there is any.
+// prepareTail prepares the engine for appending entries to the range's tail (tails.go). If the entries overwrite a part
+// of the log that is in the engine, it deletes that part. It reports whether b must be durable before the entries are
+// written.
 func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync bool, err error) {
 	first := ap.Entries[0].GetIndex()
 	if t := a.tails.get(ap.Range); first > ap.OldLast || t != nil && first >= t.first {
@@ -96,21 +97,22 @@ func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync 
 	return true, a.tails.discard(b, ap.Range)
 }
 
-// appendTails appends the entries to the segments, and returns their end position, or 0 if there are none. The log
-// writes them only when the function `after` has returned. It waits for the engine's sync, so that a new term or vote
-// is durable first.
-func (a *appender) appendTails(appends []raftgroup.Append, after func() error) (end segments.Position, err error) {
+// appendTails appends the entries to the log segments, and returns their end position, or 0 if there are no entries.
+// The log calls awaitEngineSync before it writes them, so that a new term or vote is durable before its entries.
+func (a *appender) appendTails(
+	appends []raftgroup.Append, awaitEngineSync func() error,
+) (end segments.Position, err error) {
 	for i := range appends {
 		id, entries := appends[i].Range, appends[i].Entries
 		if len(entries) == 0 {
 			continue
 		}
 		a.buf = appendRecord(a.buf[:0], id, entries)
-		ref := a.tails.log.Append(a.buf, after)
+		ref := a.tails.log.Append(a.buf, awaitEngineSync)
 		if err := a.tails.add(id, entries[0].GetIndex(), entries[len(entries)-1].GetIndex(), ref); err != nil {
 			return 0, err
 		}
-		end, after = ref.End(), nil
+		end, awaitEngineSync = ref.End(), nil
 	}
 	return end, nil
 }
@@ -137,7 +139,7 @@ func (a *appender) writeEntries(b engine.Writer, id base.RangeID, entries []*raf
 
 // destroy deletes all data of a replica and writes its tombstone, atomically.
 func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
-	delete(a.hard, ap.Range)
+	delete(a.hardStates, ap.Range)
 	if err := a.tails.discard(b, ap.Range); err != nil {
 		return err
 	}
@@ -148,14 +150,14 @@ func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 	if err := b.Delete(keys.RaftReplicaID(ap.Range)); err != nil {
 		return err
 	}
-	// The loop's descriptor may be older: if a split was applied since, part of the keys belongs to another range.
-	held, err := apply.LoadDescriptor(a.eng, ap.Range)
+	// Use the engine's descriptor, because the loop's may predate a split that gave some keys to another range.
+	stored, err := apply.LoadDescriptor(a.eng, ap.Range)
 	if err != nil {
 		return err
 	}
-	spans := []keys.Span{keys.RangeLocalSpan(ap.Range)} // all that a merged or uninitialized replica can have
-	if held != nil {
-		spans = apply.Spans(held)
+	spans := []keys.Span{keys.RangeLocalSpan(ap.Range)} // a merged or uninitialized replica has no other data
+	if stored != nil {
+		spans = apply.Spans(stored)
 	}
 	for _, s := range spans {
 		if err := b.DeleteRange(s.Start, s.End); err != nil {
@@ -176,12 +178,12 @@ func (a *appender) setProto(b engine.Writer, key []byte, m proto.Message) error 
 // writeReplica writes the Raft state of a new replica whose log is empty and starts after (index, term).
 func writeReplica(b engine.Writer, id base.RangeID, replica base.ReplicaID, index, term uint64) error {
 	hs := &raftpb.HardState{Term: new(term), Vote: new(uint64), Commit: new(index)}
-	a := appender{hard: map[base.RangeID]termVote{}}
+	a := appender{hardStates: map[base.RangeID]termVote{}}
 	if _, err := a.writeOne(b, &raftgroup.Append{Range: id, ReplicaID: replica, HardState: hs}); err != nil {
 		return err
 	}
-	// Append.Truncate would add a range tombstone. After each one, Pebble's next read sorts all those of the memtable
-	// again.
+	// Write the key directly, because Append.Truncate would add a range tombstone. Each new range tombstone makes
+	// Pebble's next read sort all range tombstones of the memtable again.
 	return b.Set(keys.RaftTruncated(id), uintBytes(uintBytes(nil, index), term))
 }
 
@@ -195,9 +197,9 @@ func cutUint(b []byte) (v uint64, rest []byte, ok bool) {
 	return binary.BigEndian.Uint64(b), b[8:], true
 }
 
-// installed records the HardState of an installed snapshot.
-func (a *appender) installed(ap *raftgroup.Append) {
+// onSnapshotInstalled records the HardState of an installed snapshot.
+func (a *appender) onSnapshotInstalled(ap *raftgroup.Append) {
 	if ap.HardState != nil {
-		a.hard[ap.Range] = termVote{ap.HardState.GetTerm(), ap.HardState.GetVote()}
+		a.hardStates[ap.Range] = termVote{ap.HardState.GetTerm(), ap.HardState.GetVote()}
 	}
 }

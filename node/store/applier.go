@@ -17,8 +17,8 @@ import (
 // without a sync: the log is already durable, and the batch contains the applied index. It then publishes the new state
 // to readers, and reports to the waiters and the loop.
 type applier struct {
-	s   *Store
-	box *mailbox
+	store   *Store
+	mailbox *mailbox
 
 	mu      sync.Mutex
 	cond    sync.Cond
@@ -33,13 +33,13 @@ type applier struct {
 }
 
 func newApplier(s *Store, box *mailbox) *applier {
-	a := &applier{s: s, box: box}
+	a := &applier{store: s, mailbox: box}
 	a.cond.L = &a.mu
 	return a
 }
 
 func (a *applier) put(applies []raftgroup.Apply) {
-	a.s.proposals.committed.Add(entriesOf(applies))
+	a.store.proposals.committed.Add(countEntries(applies))
 	a.mu.Lock()
 	a.queue = append(a.queue, applies...)
 	a.mu.Unlock()
@@ -84,7 +84,7 @@ func (a *applier) run() {
 		err := a.apply(queue)
 		a.progress.end()
 		if err != nil {
-			a.s.fatal(err)
+			a.store.fatal(err)
 			a.stop()
 			return
 		}
@@ -93,8 +93,8 @@ func (a *applier) run() {
 	}
 }
 
-// once applies everything that is queued. Stepped calls it instead of run.
-func (a *applier) once() {
+// applyQueued applies everything that is queued. Stepped calls it instead of run.
+func (a *applier) applyQueued() {
 	a.mu.Lock()
 	queue, requests := a.queue, a.publisher.requests
 	a.queue, a.publisher.requests = nil, nil
@@ -104,7 +104,7 @@ func (a *applier) once() {
 	}
 	a.handleWatchRequests(requests)
 	if err := a.apply(queue); err != nil {
-		a.s.fatal(err)
+		a.store.fatal(err)
 		a.stop()
 	}
 }
@@ -116,11 +116,11 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	for len(a.results) < len(queue) {
 		a.results = append(a.results, apply.Result{})
 	}
-	b := a.s.eng.NewIndexedBatch()
+	b := a.store.eng.NewIndexedBatch()
 	defer b.Close()
 	data := eval.NewApplier(b)
-	defer data.Close()      // before the batch; its error was already returned by the read that failed
-	splitsOrMerges := false // the pass contains splits or merges
+	defer data.Close() // must close before the batch; a failed read has already reported any error
+	splitsOrMerges := false
 	for i := range queue {
 		r, err := a.replica(&queue[i], &a.results[i])
 		switch {
@@ -129,8 +129,8 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 		case r == nil:
 			continue
 		}
-		a.enableEvents(queue[i].Range, r.sm)
-		if err := r.sm.Apply(data, queue[i].Entries, a.s.node, &a.results[i]); err != nil {
+		a.enableEvents(queue[i].Range, r.machine)
+		if err := r.machine.Apply(data, queue[i].Entries, a.store.node, &a.results[i]); err != nil {
 			return err
 		}
 		splitsOrMerges = splitsOrMerges || len(a.results[i].Splits)+len(a.results[i].Merges) > 0
@@ -138,40 +138,40 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	if err := data.Close(); err != nil {
 		return err
 	}
-	began := a.s.Now()
+	began := a.store.Now()
 	if err := a.commit(b, a.results[:len(queue)], splitsOrMerges); err != nil {
 		return err
 	}
-	a.s.commits.Record(a.s.Now().Sub(began))
+	a.store.commits.Record(a.store.Now().Sub(began))
 	if err := a.syncSmallConfigs(a.results[:len(queue)]); err != nil {
 		return err
 	}
-	a.s.proposals.applied.Add(entriesOf(queue))
+	a.store.proposals.applied.Add(countEntries(queue))
 	for i := range queue {
-		if r := a.s.replica(queue[i].Range); r != nil {
+		if r := a.store.replica(queue[i].Range); r != nil {
 			// A merge keeps the higher compaction mark, so one half may have versions to remove.
 			if r.publish() || len(a.results[i].Merges) > 0 {
-				a.s.compactor.signal()
+				a.store.compactor.signal()
 			}
-			a.s.bulk.follow(queue[i].Range, r.view.Load())
-			a.s.followTxns(queue[i].Range, r.view.Load())
+			a.store.bulk.track(queue[i].Range, r.view.Load())
+			a.store.trackTxns(queue[i].Range, r.view.Load())
 			if n := len(a.results[i].Outcomes); n > 0 {
-				a.s.countApplied(queue[i].Range, r, queue[i].Entries, n)
+				a.store.countApplied(queue[i].Range, r, queue[i].Entries, n)
 			}
 			result := &a.results[i]
-			a.s.notifyApplied(Applied{queue[i].Range, result.Leases, result.LeasesMoved, result.IndexChanges})
-			a.s.polls.check(a.s, queue[i].Range)
+			a.store.notifyApplied(Applied{queue[i].Range, result.Leases, result.LeasesMoved, result.IndexChanges})
+			a.store.polls.check(a.store, queue[i].Range)
 		}
 	}
 	a.publishEvents(queue, a.results)
-	a.box.put(func(ev *raftgroup.Events) {
+	a.mailbox.put(func(ev *raftgroup.Events) {
 		for i := range queue {
 			ev.Applied = append(ev.Applied, a.results[i].Applied)
 		}
 	})
 	for i := range queue {
-		a.s.startSplitReplicas(queue[i].Range, a.results[i].Splits)
-		a.s.endAllSubsumed(a.results[i].Merges)
+		a.store.startSplitReplicas(queue[i].Range, a.results[i].Splits)
+		a.store.endAllSubsumed(a.results[i].Merges)
 	}
 	for i := range queue {
 		a.answer(queue[i].Range, a.results[i].Outcomes)
@@ -180,15 +180,15 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 }
 
 // syncSmallConfigs makes a pass durable if it has changed the replicas of a range that now has fewer than three voters.
-// A crash can otherwise undo the last change. The range would then need the vote of a replica that has destroyed itself
-// in the meantime. With three voters, the others are a majority without it.
+// Otherwise a crash could undo the change on this node. The range would then need the vote of the removed replica,
+// which may have destroyed itself in the meantime. If three voters remain, they form a majority without that replica.
 func (a *applier) syncSmallConfigs(results []apply.Result) error {
 	for i := range results {
 		applied := &results[i].Applied
 		if len(applied.Changes) == 0 || len(raftgroup.ConfState(applied.Descriptor).Voters) >= 3 {
 			continue
 		}
-		wait, err := a.s.rewriteIncarnation()
+		wait, err := a.store.rewriteIncarnation()
 		if err != nil {
 			return err
 		}
@@ -197,36 +197,38 @@ func (a *applier) syncSmallConfigs(results []apply.Result) error {
 	return nil
 }
 
-// answer passes outcomes to their waiters. Proposals that met a lock are parked until it is gone.
+// answer passes outcomes to their waiters. A proposal that conflicts with a transaction's lock is parked until the lock
+// is released (parked.go).
 func (a *applier) answer(id base.RangeID, outcomes []apply.Outcome) {
 	for _, o := range outcomes {
 		if locked, ok := o.Err.(*apply.Locked); !ok {
-			a.s.waiters.resolve(o.ID.Seq, o.Response, o.Err)
-		} else if w, ok := a.s.waiters.take(o.ID.Seq); ok {
-			a.s.park(w, locked)
+			a.store.waiters.resolve(o.ID.Seq, o.Response, o.Err)
+		} else if w, ok := a.store.waiters.take(o.ID.Seq); ok {
+			a.store.park(w, locked)
 		}
 	}
-	a.s.unpark(id)
+	a.store.unpark(id)
 }
 
 // replica returns the replica for an Apply, with its state machine loaded. It returns nil if the range was merged into
 // its neighbor: then there is nothing left to apply to.
 func (a *applier) replica(ap *raftgroup.Apply, result *apply.Result) (*replica, error) {
-	r := a.s.replica(ap.Range)
+	r := a.store.replica(ap.Range)
 	if r == nil {
-		r = a.s.replicaAfterSplit(ap.Range)
+		r = a.store.replicaAfterSplit(ap.Range)
 	}
-	if r != nil && r.sm == nil {
-		if err := a.s.reload(ap.Range, r); err != nil {
-			if r = a.s.replicaAfterSplit(ap.Range); r != nil {
+	if r != nil && r.machine == nil {
+		if err := a.store.reload(ap.Range, r); err != nil {
+			if r = a.store.replicaAfterSplit(ap.Range); r != nil {
 				return nil, err
-			} // else another loop's applier merged the range during the load
+			}
+			// The load failed because another loop's applier has merged the range meanwhile.
 		}
 	}
 	if r != nil {
 		return r, nil
 	}
-	if !a.s.isSubsumed(ap.Range) {
+	if !a.store.isSubsumed(ap.Range) {
 		return nil, &base.Corruption{Where: ap.Range.String(), Cause: errNoReplica}
 	}
 	*result = apply.Result{Applied: raftgroup.Applied{Range: ap.Range, Index: ap.Entries[len(ap.Entries)-1].GetIndex()}}
@@ -234,8 +236,9 @@ func (a *applier) replica(ap *raftgroup.Apply, result *apply.Result) (*replica, 
 	return nil, nil
 }
 
-// refuseSubsumed returns the outcomes of this node's commands in entries that a merge has overtaken. The entries follow
-// the freeze, so they have no effect on any replica. The loop does not answer them, because they are committed.
+// refuseSubsumed returns errors for this node's commands in the unapplied entries of a range that has been merged away.
+// These entries come after the range was frozen, so they have no effect on any replica. The applier has to answer them,
+// because the loop fails only uncommitted proposals.
 func (a *applier) refuseSubsumed(ap *raftgroup.Apply) (outcomes []apply.Outcome) {
 	moved := &base.RangeMoved{Range: ap.Range, Absent: true}
 	for _, e := range ap.Entries {
@@ -243,7 +246,7 @@ func (a *applier) refuseSubsumed(ap *raftgroup.Apply) (outcomes []apply.Outcome)
 			continue
 		}
 		for _, c := range raftgroup.DecodeCommands(nil, e.GetData()) {
-			if c.ID.Node == a.s.node {
+			if c.ID.Node == a.store.node {
 				outcomes = append(outcomes, apply.Outcome{ID: c.ID, Err: moved})
 			}
 		}
@@ -251,27 +254,27 @@ func (a *applier) refuseSubsumed(ap *raftgroup.Apply) (outcomes []apply.Outcome)
 	return outcomes
 }
 
-// commit makes the results of a pass visible. That includes the replicas that splits create and the end of those that
-// merges subsume.
+// commit makes the results of a pass visible. In the same step, it publishes the replicas that splits have created, and
+// hides the replicas that merges have subsumed.
 func (a *applier) commit(b engine.Batch, results []apply.Result, splitsOrMerges bool) error {
 	if !splitsOrMerges {
 		return b.CommitNoSync()
 	}
-	a.s.lifecycleMu.Lock()
-	defer a.s.lifecycleMu.Unlock()
-	created, err := a.s.initSplitReplicas(b, results)
+	a.store.lifecycleMu.Lock()
+	defer a.store.lifecycleMu.Unlock()
+	created, err := a.store.initSplitReplicas(b, results)
 	if err != nil {
 		return err
 	}
 	// A compaction step must not span this change: it would apply old results to the new range.
-	a.s.compactor.step.Lock()
-	defer a.s.compactor.step.Unlock()
-	if err := a.s.subsume(b, results); err != nil {
+	a.store.compactor.stepMu.Lock()
+	defer a.store.compactor.stepMu.Unlock()
+	if err := a.store.subsume(b, results); err != nil {
 		return err
 	}
 	if err := b.CommitNoSync(); err != nil {
 		return err
 	}
-	a.s.hideAllSubsumed(results)
-	return a.s.showSplitReplicas(created)
+	a.store.hideAllSubsumed(results)
+	return a.store.showSplitReplicas(created)
 }

@@ -8,9 +8,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// BlockWrites requests a write barrier, which holds back all writes to a range, if the range is led here and contains
-// the key. done gets a *rangepb.BlockWritesResponse. The range stays unchanged until the barrier ends
-// (raftgroup/barrier.go).
+// BlockWrites requests a write barrier, which holds back all writes to a range until the barrier is released or expires
+// (raftgroup/barrier.go). The request fails unless this node leads the range and the range contains the key. done gets
+// a *rangepb.BlockWritesResponse.
 func (s *Store) BlockWrites(
 	id base.RangeID, barrier raftgroup.BarrierID, ks base.KeyspaceID, key []byte, deadline base.Instant, done Done,
 ) {
@@ -21,7 +21,7 @@ func (s *Store) BlockWrites(
 		return
 	}
 	full := false
-	ok := s.worker(id).box.put(func(ev *raftgroup.Events) {
+	ok := s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
 		if full = len(ev.Barriers) >= mailboxReads; !full {
 			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: raftgroup.ReadID(seq)})
 		}
@@ -40,7 +40,7 @@ func (s *Store) UnblockWrites(id base.RangeID, barrier raftgroup.BarrierID) {
 }
 
 func (s *Store) unblock(id base.RangeID, barrier raftgroup.BarrierID, waiter raftgroup.ReadID) {
-	s.worker(id).box.put(func(ev *raftgroup.Events) {
+	s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
 		if len(ev.Barriers) < mailboxReads {
 			ev.Barriers = append(ev.Barriers, raftgroup.Barrier{Range: id, ID: barrier, Waiter: waiter, End: true})
 		}
@@ -49,43 +49,43 @@ func (s *Store) unblock(id base.RangeID, barrier raftgroup.BarrierID, waiter raf
 
 // barrierKey is the key that a barrier request is for.
 type barrierKey struct {
-	ks  base.KeyspaceID
-	key []byte
+	keyspace base.KeyspaceID
+	key      []byte
 }
 
 // onBarrierReady reports a granted barrier to its waiter. It releases the barrier if the waiter is gone, or if the
 // range no longer has the key.
 func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
-	want, waits := w.s.waiters.barrierKey(uint64(x.Waiter))
+	want, waiting := w.store.waiters.barrierKey(uint64(x.Waiter))
 	if x.Err != nil {
-		w.s.waiters.resolve(uint64(x.Waiter), nil, x.Err)
+		w.store.waiters.resolve(uint64(x.Waiter), nil, x.Err)
 		return
 	}
-	v := w.s.View(x.Range)
+	v := w.store.View(x.Range)
 	switch {
-	case !waits:
-		w.s.unblock(x.Range, x.ID, x.Waiter)
+	case !waiting:
+		w.store.unblock(x.Range, x.ID, x.Waiter)
 	case v == nil:
-		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{Range: x.Range})
-	case !desc.Contains(v.Descriptor, want.ks, want.key):
-		w.s.unblock(x.Range, x.ID, x.Waiter)
-		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{
+		w.store.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{Range: x.Range})
+	case !desc.Contains(v.Descriptor, want.keyspace, want.key):
+		w.store.unblock(x.Range, x.ID, x.Waiter)
+		w.store.waiters.resolve(uint64(x.Waiter), nil, &base.RangeMoved{
 			Range:       x.Range,
 			Descriptors: []*metapb.RangeDescriptor{v.Descriptor},
 		})
 	case desc.IsFrozen(v.Descriptor):
 		// The left neighbor decides whether the merge completes, and a barrier here would block it.
-		w.s.unblock(x.Range, x.ID, x.Waiter)
-		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.Throttled{
+		w.store.unblock(x.Range, x.ID, x.Waiter)
+		w.store.waiters.resolve(uint64(x.Waiter), nil, &base.Throttled{
 			What:       "write barriers of " + x.Range.String() + " during a merge",
 			RetryAfter: base.ThrottleRetry,
 		})
 	case v.Intent != nil:
-		w.s.unblock(x.Range, x.ID, x.Waiter)
-		w.s.waiters.resolve(uint64(x.Waiter),
+		w.store.unblock(x.Range, x.ID, x.Waiter)
+		w.store.waiters.resolve(uint64(x.Waiter),
 			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)
 	default:
-		w.s.waiters.resolve(uint64(x.Waiter),
+		w.store.waiters.resolve(uint64(x.Waiter),
 			&rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision)}, nil)
 	}
 }

@@ -17,9 +17,9 @@ type outcome struct {
 	err  error
 }
 
-type pending chan outcome
+type outcomeChan chan outcome
 
-func (p pending) done(resp proto.Message, err error) { p <- outcome{resp, err} }
+func (p outcomeChan) done(resp proto.Message, err error) { p <- outcome{resp, err} }
 
 // Propose appends an encoded command to the log of a range, and returns its response when it is applied. If ctx ends
 // earlier, the command may still be applied, and the error is a *base.Ambiguous. p.Change, if set, is the membership
@@ -28,7 +28,7 @@ func (s *Store) Propose(ctx context.Context, p raftgroup.Proposal) (_ proto.Mess
 	_, span := tracing.Start(ctx, "store.propose")
 	span.SetRange(p.Range)
 	defer func() { span.End(err) }()
-	wait := make(pending, 1)
+	wait := make(outcomeChan, 1)
 	s.Enqueue(p, s.deadline(ctx), wait.done)
 	select {
 	case o := <-wait:
@@ -38,9 +38,10 @@ func (s *Store) Propose(ctx context.Context, p raftgroup.Proposal) (_ proto.Mess
 	}
 }
 
-// Wait calls start and returns what that passes to its callback, or the error of ctx if that ends earlier.
+// Wait turns an asynchronous request into a blocking call. It calls start, and returns the outcome that is passed to
+// done. If ctx ends first, it returns the error of ctx.
 func (s *Store) Wait(ctx context.Context, start func(deadline base.Instant, done Done)) (proto.Message, error) {
-	wait := make(pending, 1)
+	wait := make(outcomeChan, 1)
 	start(s.deadline(ctx), wait.done)
 	select {
 	case o := <-wait:
@@ -65,8 +66,7 @@ func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
 	return err
 }
 
-// deadline returns when a step of a request ends, on the node's clock: with ctx, and after base.RequestTimeout at the
-// latest.
+// deadline converts the deadline of ctx to the store's clock, and limits it to base.RequestTimeout from now.
 func (s *Store) deadline(ctx context.Context) base.Instant {
 	left := base.RequestTimeout
 	if t, ok := ctx.Deadline(); ok {

@@ -47,8 +47,8 @@ func BootstrapRanges(eng engine.Engine, id *metapb.StoreIdentity, self []*metapb
 			return err
 		}
 		replica := base.ReplicaID(r.Descriptor.Replicas[0].ReplicaId)
-		if err := writeReplica(b, base.RangeID(r.Descriptor.RangeId), replica,
-			apply.InitialIndex, apply.InitialTerm); err != nil {
+		rangeID := base.RangeID(r.Descriptor.RangeId)
+		if err := writeReplica(b, rangeID, replica, apply.InitialIndex, apply.InitialTerm); err != nil {
 			return err
 		}
 	}
@@ -76,27 +76,29 @@ func (s *Store) CreateFollowers(ds ...*metapb.RangeDescriptor) error {
 }
 
 func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) error {
-	var made []*metapb.RangeDescriptor
-	// Not earlier: elections would slow down the rest, and reach other nodes before these have their replicas.
+	var created []*metapb.RangeDescriptor
+	// Start the replicas only after all are written. Earlier elections would slow down the remaining batches, and their
+	// messages would reach other nodes that have not created their replicas yet.
 	defer func() {
-		for _, d := range made {
+		for _, d := range created {
 			id := base.RangeID(d.RangeId)
-			// The first replicas of shards are spread evenly.
+			// If there are many ranges, only the first replica of each campaigns. First replicas are spread evenly over
+			// the nodes, so the leaders will be too.
 			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node
 			s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: mayCampaign && campaign})
 		}
 	}()
-	for some := range slices.Chunk(ds, createBatch) {
-		placed, err := s.place(some)
-		if made = append(made, placed...); err != nil {
+	for batch := range slices.Chunk(ds, createBatch) {
+		written, err := s.writeNewReplicas(batch)
+		if created = append(created, written...); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// place writes and loads the replicas that never existed here, and returns their descriptors.
-func (s *Store) place(ds []*metapb.RangeDescriptor) (made []*metapb.RangeDescriptor, err error) {
+// writeNewReplicas writes and loads the replicas that never existed here, and returns their descriptors.
+func (s *Store) writeNewReplicas(ds []*metapb.RangeDescriptor) (created []*metapb.RangeDescriptor, err error) {
 	s.lifecycleMu.Lock()
 	defer s.lifecycleMu.Unlock()
 	b := s.eng.NewBatch()
@@ -107,33 +109,34 @@ func (s *Store) place(ds []*metapb.RangeDescriptor) (made []*metapb.RangeDescrip
 			return nil, err
 		}
 		if isNew {
-			made = append(made, d)
+			created = append(created, d)
 		}
 	}
 	if err := commitSync(b); err != nil {
 		return nil, err
 	}
-	for _, d := range made {
+	for _, d := range created {
 		err = errors.Join(err, s.load(base.RangeID(d.RangeId)))
 	}
-	return made, err
+	return created, err
 }
 
 func (s *Store) writeIfNew(b engine.Batch, d *metapb.RangeDescriptor) (bool, error) {
-	id, mine := base.RangeID(d.RangeId), desc.ReplicaOn(d, s.node)
-	if mine == nil {
+	id, local := base.RangeID(d.RangeId), desc.ReplicaOn(d, s.node)
+	if local == nil {
 		return false, fmt.Errorf("%s has no replica on %s", id, s.node)
 	}
-	dead, err := readUint(s.eng, keys.RaftTombstone(id))
+	tombstone, err := readUint(s.eng, keys.RaftTombstone(id))
 	if err != nil {
 		return false, err
 	}
 	stored, err := readUint(s.eng, keys.RaftReplicaID(id))
-	// A replica that a leader's message created is uninitialized, and gets a snapshot.
-	if err != nil || s.replica(id) != nil || stored != 0 || mine.ReplicaId < dead {
+	// Skip a replica that exists or was destroyed. This includes an uninitialized replica that a leader's message has
+	// created, which will get its state from a snapshot.
+	if err != nil || s.replica(id) != nil || stored != 0 || local.ReplicaId < tombstone {
 		return false, err
 	}
-	return true, WriteReplica(b, d, base.ReplicaID(mine.ReplicaId))
+	return true, WriteReplica(b, d, base.ReplicaID(local.ReplicaId))
 }
 
 // RemoveReplica destroys this node's replica of a range that no longer exists. Its tombstone prevents any new replica
@@ -144,10 +147,10 @@ func (s *Store) RemoveReplica(id base.RangeID) {
 	}
 }
 
-// SyncRemovals waits until the removal of each replica that is no longer visible is durable.
+// SyncRemovals waits until the deletion of every replica that has disappeared from the store is durable.
 func (s *Store) SyncRemovals(ctx context.Context) error {
 	durable := make(chan struct{})
-	s.lifecycleMu.Lock() // a worker holds it from hiding a replica until it has written the deletion
+	s.lifecycleMu.Lock() // wait for a worker that has hidden a replica but not yet written its deletion
 	s.syncWrite(pendingSync{onDurable: func() { close(durable) }})
 	s.lifecycleMu.Unlock()
 	select {

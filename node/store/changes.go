@@ -17,9 +17,9 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// Changes returns a page of the changes in a span that the local replica has applied. It does not wait for changes; see
-// AwaitChanges. The replica may be frozen or lag behind: what it has up to its revision is complete within its span. As
-// in Read, the engine is read without a lock, and Changes retries after a compaction, a snapshot or a change of the
+// Changes returns a page of the changes in a span that the local replica has applied. It does not wait for new changes;
+// AwaitChanges does. Even a frozen or lagging replica may answer, because its history is complete up to its revision.
+// Like Read, Changes reads the engine without a lock, and retries after a compaction, a snapshot or a change of the
 // span.
 func (s *Store) Changes(id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
 	for {
@@ -46,23 +46,23 @@ func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequ
 	if len(d.End) > 0 && desc.EndAfter(req.End, d.End) {
 		resp.End = d.End
 	}
-	if req.From == 0 { // only the position of the range is requested
+	if req.From == 0 { // the caller asks only for the range's current revision
 		resp.Next, resp.Compacted = resp.Revision+1, 0
 		return resp, nil
 	}
-	most := uint64(watchPullBytes)
+	maxBytes := uint64(watchPullBytes)
 	if req.MostBytes > 0 {
-		most = min(most, req.MostBytes)
+		maxBytes = min(maxBytes, req.MostBytes)
 	}
 	page, err := s.changes(r, view, eval.ChangesRequest{
 		Start: resp.Start, End: resp.End, From: base.Revision(req.From), FromSub: req.FromSub, FromKey: req.FromKey,
-		MostBytes: int(most), Cut: req.Cut, Prev: req.PrevKv,
+		MostBytes: int(maxBytes), Cut: req.Cut, Prev: req.PrevKv,
 	})
 	switch {
 	case err == rpctypes.ErrGRPCCompacted:
-		return resp, nil // resp.Compacted shows it
+		return resp, nil // the caller learns of the compaction from resp.Compacted
 	case err != nil:
-		return nil, refusal(view, err)
+		return nil, convertEvalError(view, err)
 	}
 	resp.Next, resp.NextSub, resp.NextKey = int64(page.Next), page.NextSub, page.NextKey
 	resp.Events = make([][]byte, len(page.Events))
@@ -72,16 +72,16 @@ func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequ
 	return resp, nil
 }
 
-// polls holds the requests that wait until a range reaches a revision. They need no goroutines.
+// polls holds the long polls of AwaitChanges, which wait until a range reaches a revision. They need no goroutines.
 type polls struct {
-	n  atomic.Int64 // number of requests; a pass reads only this counter while there are none
-	mu sync.Mutex
-	of map[base.RangeID]map[uint64]*rangepb.ChangesRequest // by waiter ID
+	count   atomic.Int64 // number of requests, so that appliers can skip the lock while it is 0
+	mu      sync.Mutex
+	byRange map[base.RangeID]map[uint64]*rangepb.ChangesRequest // by waiter ID
 }
 
-// ready reports whether a request can be answered now: there are changes, or the replica no longer holds the whole
-// requested span, which the client should know soon.
-func ready(v *apply.View, req *rangepb.ChangesRequest) bool {
+// pollIsReady reports whether a request can be answered now: the range has reached a revision or a compaction that the
+// request waits for, or no longer holds the whole requested span.
+func pollIsReady(v *apply.View, req *rangepb.ChangesRequest) bool {
 	rev, d := int64(v.Counters.Revision), v.Descriptor
 	if !desc.Contains(d, base.KeyspaceID(req.KeyspaceId), req.Start) ||
 		len(d.End) > 0 && desc.EndAfter(req.End, d.End) {
@@ -110,38 +110,38 @@ func (s *Store) AwaitChanges(id base.RangeID, req *rangepb.ChangesRequest, deadl
 func (p *polls) add(id base.RangeID, seq uint64, req *rangepb.ChangesRequest) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.of == nil {
-		p.of = map[base.RangeID]map[uint64]*rangepb.ChangesRequest{}
+	if p.byRange == nil {
+		p.byRange = map[base.RangeID]map[uint64]*rangepb.ChangesRequest{}
 	}
-	if p.of[id] == nil {
-		p.of[id] = map[uint64]*rangepb.ChangesRequest{}
+	if p.byRange[id] == nil {
+		p.byRange[id] = map[uint64]*rangepb.ChangesRequest{}
 	}
-	p.of[id][seq] = req
-	p.n.Add(1)
+	p.byRange[id][seq] = req
+	p.count.Add(1)
 }
 
 func (p *polls) drop(id base.RangeID, seq uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if _, ok := p.of[id][seq]; !ok {
+	if _, ok := p.byRange[id][seq]; !ok {
 		return
 	}
-	if delete(p.of[id], seq); len(p.of[id]) == 0 {
-		delete(p.of, id)
+	if delete(p.byRange[id], seq); len(p.byRange[id]) == 0 {
+		delete(p.byRange, id)
 	}
-	p.n.Add(-1)
+	p.count.Add(-1)
 }
 
 // check ends the requests for a range that can be answered now.
 func (p *polls) check(s *Store, id base.RangeID) {
-	if p.n.Load() == 0 {
+	if p.count.Load() == 0 {
 		return
 	}
 	v := s.View(id)
 	p.mu.Lock()
 	var ended []uint64
-	for seq, req := range p.of[id] {
-		if v == nil || ready(v, req) {
+	for seq, req := range p.byRange[id] {
+		if v == nil || pollIsReady(v, req) {
 			ended = append(ended, seq)
 		}
 	}

@@ -176,8 +176,8 @@ func TestAwaitChanges(t *testing.T) {
 	if !errors.Is(*last, base.ErrStopped) {
 		t.Errorf("after the store stopped: got result %v, want %v", *last, base.ErrStopped)
 	}
-	if n.s.polls.n.Load() != 0 || len(n.s.polls.of) != 0 {
-		t.Errorf("after the store stopped: got %d pending requests, want 0", n.s.polls.n.Load())
+	if n.s.polls.count.Load() != 0 || len(n.s.polls.byRange) != 0 {
+		t.Errorf("after the store stopped: got %d pending requests, want 0", n.s.polls.count.Load())
 	}
 }
 
@@ -196,7 +196,7 @@ func TestSubscribeToHibernatedReplica(t *testing.T) {
 	if n.events.ranges[leftRange] == nil {
 		t.Error("position of the hibernated replica: got no report")
 	}
-	if r.view.Load() != nil || r.sm != nil {
+	if r.view.Load() != nil || r.machine != nil {
 		t.Error("the subscription woke the replica")
 	}
 	must(t, n.propose(leftRange, putCommand(t, "b")))

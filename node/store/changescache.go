@@ -10,29 +10,29 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// Unless keys are written in chronological order, every page of changes requires a scan of everything written since its
-// start. So a scan collects several pages at once, and changesCache keeps them for a while: a slow watch soon requests
-// the next page, and after a restart many watches request the same ones. Changes up to a revision never change, except
-// by compaction, which is checked before the cache is used.
+// The engine orders versions by key, but a watch needs them ordered by revision. So reading one page of changes usually
+// scans everything that was written since the page's first revision. To save scans, each scan collects several pages,
+// and changesCache keeps them for a while: a lagging watch soon requests the next page, and after a restart many
+// watches request the same pages. Only a compaction can invalidate a cached page, and Store.changes checks for that.
 
 // changesCache holds the most recently used results.
 type changesCache struct {
-	mu  sync.Mutex
-	all []*cachedPage // least recently used first
+	mu    sync.Mutex
+	pages []*cachedPage // least recently used first
 }
 
-// cachedPage is a result that is larger than a requested page.
+// cachedPage is the result of one scan, from which several requested pages are cut.
 type cachedPage struct {
-	ks   base.KeyspaceID
-	req  eval.ChangesRequest // answered by page
-	page eval.ChangesPage
-	used base.Instant
+	keyspace base.KeyspaceID
+	req      eval.ChangesRequest // the request that produced page
+	page     eval.ChangesPage
+	lastUsed base.Instant
 }
 
 // has reports whether the cached page contains the start of a requested one.
 func (r *cachedPage) has(ks base.KeyspaceID, req *eval.ChangesRequest) bool {
 	whole := r.page.NextSub == 0 && r.page.NextKey == nil
-	return r.ks == ks && r.req.Prev == req.Prev && r.page.Answers(&r.req, req) && (req.Cut || whole) &&
+	return r.keyspace == ks && r.req.Prev == req.Prev && r.page.Answers(&r.req, req) && (req.Cut || whole) &&
 		bytes.Compare(r.req.Start, req.Start) <= 0 &&
 		(len(r.req.End) == 0 || len(req.End) > 0 && bytes.Compare(req.End, r.req.End) <= 0)
 }
@@ -45,10 +45,12 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 			return r.page.Part(req), nil
 		}
 	}
-	if len(req.FromKey) > 0 { // the rest of a large revision is sorted by key: the scan costs only what it returns
+	// The request resumes within one large revision. Its changes are ordered by key, so the scan is cheap without a
+	// cache.
+	if len(req.FromKey) > 0 {
 		return eval.Changes(s.eng, env, req)
 	}
-	r := &cachedPage{ks: env.Keyspace, req: req, used: s.Now()}
+	r := &cachedPage{keyspace: env.Keyspace, req: req, lastUsed: s.Now()}
 	r.req.MostBytes *= changesCachePages
 	var err error
 	if r.page, err = eval.Changes(s.eng, env, r.req); err != nil {
@@ -62,14 +64,15 @@ func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest
 }
 
 func (x *changesCache) find(
-	ks base.KeyspaceID, req *eval.ChangesRequest, at base.Revision, now base.Instant,
+	ks base.KeyspaceID, req *eval.ChangesRequest, revision base.Revision, now base.Instant,
 ) *cachedPage {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for i, r := range x.all {
-		if r.has(ks, req) && r.page.Next <= at+1 { // else the previous replica here was ahead of this one
-			r.used = now
-			x.all = append(slices.Delete(x.all, i, i+1), r)
+	for i, r := range x.pages {
+		// Skip a page that is ahead of the replica. It was read from an earlier replica of the range on this node.
+		if r.has(ks, req) && r.page.Next <= revision+1 {
+			r.lastUsed = now
+			x.pages = append(slices.Delete(x.pages, i, i+1), r)
 			return r
 		}
 	}
@@ -86,8 +89,8 @@ func (x *changesCache) keep(r *cachedPage) {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.all = append(x.all, r); len(x.all) > changesCacheScans {
-		x.all = slices.Delete(x.all, 0, 1)
+	if x.pages = append(x.pages, r); len(x.pages) > changesCacheScans {
+		x.pages = slices.Delete(x.pages, 0, 1)
 	}
 }
 
@@ -95,5 +98,5 @@ func (x *changesCache) keep(r *cachedPage) {
 func (x *changesCache) expire(now base.Instant) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.all = slices.DeleteFunc(x.all, func(r *cachedPage) bool { return now.Sub(r.used) > changesCacheTime })
+	x.pages = slices.DeleteFunc(x.pages, func(r *cachedPage) bool { return now.Sub(r.lastUsed) > changesCacheTime })
 }

@@ -36,19 +36,19 @@ func TestChangesAreCached(t *testing.T) {
 	var from []int64
 	for next := int64(1); next <= int64(v.Counters.Revision); {
 		resp := changes(next, "")
-		if kept := n.s.changesCache.all; len(kept) > 0 && kept[len(kept)-1] != last {
+		if kept := n.s.changesCache.pages; len(kept) > 0 && kept[len(kept)-1] != last {
 			scans, last = scans+1, kept[len(kept)-1]
 		}
 		from, events, next = append(from, next), events+len(resp.Events), resp.Next
 	}
-	if events != 62 || len(from) < 3*scans || scans < 2 || len(n.s.changesCache.all) > changesCacheScans {
+	if events != 62 || len(from) < 3*scans || scans < 2 || len(n.s.changesCache.pages) > changesCacheScans {
 		t.Errorf(
 			"got %d events on %d pages from %d scans, %d of them cached; want 62 events, and at least 3 pages from each scan",
-			events, len(from), scans, len(n.s.changesCache.all))
+			events, len(from), scans, len(n.s.changesCache.pages))
 	}
 	at := int64(last.page.Next) - 2
-	kept := len(n.s.changesCache.all)
-	if resp := changes(at, "k3"); len(n.s.changesCache.all) != kept ||
+	kept := len(n.s.changesCache.pages)
+	if resp := changes(at, "k3"); len(n.s.changesCache.pages) != kept ||
 		resp.Next != int64(last.page.Next) || len(resp.Events) > 2 {
 		t.Errorf("part of a cached page: got %d events up to %d, want at most 2 up to %d, without a scan",
 			len(resp.Events), resp.Next, last.page.Next)
@@ -64,7 +64,7 @@ func TestChangesAreCached(t *testing.T) {
 	}
 	n.now = n.now.Add(changesCacheTime + time.Second)
 	n.h.Expire()
-	if len(n.s.changesCache.all) != 0 {
-		t.Errorf("after %s: got %d cached pages, want none", changesCacheTime, len(n.s.changesCache.all))
+	if len(n.s.changesCache.pages) != 0 {
+		t.Errorf("after %s: got %d cached pages, want none", changesCacheTime, len(n.s.changesCache.pages))
 	}
 }

@@ -18,7 +18,7 @@ func (s *Store) Checksum(
 ) (*rangepb.ChecksumResponse, error) {
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
-	if !s.Has(id) { // after the snapshot: if there is a replica now, the snapshot has its data
+	if !s.Has(id) { // checked after the engine snapshot is taken, so that a concurrent removal is noticed
 		return nil, &base.RangeMoved{Range: id}
 	}
 	v, err := apply.ReadView(snap, id)

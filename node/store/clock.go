@@ -11,15 +11,14 @@ import (
 // rate of this clock.
 func Now() base.Instant { return base.Instant(platform.SinceBoot()) }
 
-// steadyClock makes a clock monotonic: after a step back it continues from the last value. Otherwise a loop would hold
-// no elections until the clock has caught up. It is safe for concurrent use. If two goroutines read the clock and take
-// the lock in different orders, that is not a step back and must not make the clock run faster.
+// steadyClock makes a clock monotonic: if the clock steps back, steadyClock continues from the last value. Otherwise
+// the loops would hold no elections until the clock had caught up. It is safe for concurrent use.
 type steadyClock struct {
 	read func() base.Instant
 
 	mu    sync.Mutex
 	last  base.Instant
-	shift base.Instant
+	shift base.Instant // sum of all backward steps
 }
 
 func (c *steadyClock) now() base.Instant {
@@ -27,6 +26,8 @@ func (c *steadyClock) now() base.Instant {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if raw+c.shift < c.last {
+		// Another goroutine may have read the clock later but taken the lock first. Read again to tell that from a real
+		// backward step, because each false step would make this clock run fast.
 		if raw = c.read(); raw+c.shift < c.last {
 			c.shift = c.last - raw
 		}

@@ -19,14 +19,14 @@ import (
 // state, so a restart does not repeat the work. An installed snapshot may contain such versions and resets the
 // progress.
 type compactor struct {
-	s *Store
-	// step is held while a compaction step is read and committed, and while a snapshot is ingested. Otherwise a step
-	// that was read before the snapshot could delete a tombstone whose older versions were already removed here but are
-	// back with the snapshot: a deleted key would reappear.
-	step   sync.Mutex
+	store *Store
+	// stepMu is held while a compaction step reads and commits, and while a snapshot is ingested. A snapshot can bring
+	// back old versions of a key that this replica had already removed. A step that had read before the snapshot could
+	// then delete only the key's tombstone, and the deleted key would reappear.
+	stepMu sync.Mutex
 	wake   chan struct{}      // capacity 1
 	await  chan chan struct{} // requests a pass over all ranges, after which the channel is closed
-	rate   *rate.Limiter      // in versions read
+	rate   *rate.Limiter      // limits the versions read per second
 	ctx    context.Context
 	cancel context.CancelFunc
 }
@@ -51,7 +51,7 @@ func (s *Store) AwaitCompaction(ctx context.Context) error {
 func newCompactor(s *Store) *compactor {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &compactor{
-		s: s, wake: make(chan struct{}, 1), await: make(chan chan struct{}), ctx: ctx, cancel: cancel,
+		store: s, wake: make(chan struct{}, 1), await: make(chan chan struct{}), ctx: ctx, cancel: cancel,
 		rate: rate.NewLimiter(compactionVersionsPerSecond, 2*compactionStep),
 	}
 }
@@ -75,9 +75,9 @@ func (c *compactor) run() {
 		case <-c.ctx.Done():
 			return
 		}
-		for _, id := range c.s.Ranges() {
+		for _, id := range c.store.Ranges() {
 			if err := c.compact(id); err != nil && c.ctx.Err() == nil {
-				c.s.fatal(err)
+				c.store.fatal(err)
 				return
 			}
 		}
@@ -89,55 +89,56 @@ func (c *compactor) run() {
 
 // compact compacts one range up to its compaction mark.
 func (c *compactor) compact(id base.RangeID) error {
-	done, err := readUint(c.s.eng, keys.RaftCompacted(id))
+	compactedUpTo, err := readUint(c.store.eng, keys.RaftCompacted(id))
 	if err != nil {
 		return err
 	}
-	r := c.s.replica(id)
+	r := c.store.replica(id)
 	if r == nil {
 		return nil
 	}
-	view := c.s.viewOf(id, r)
-	if view == nil || view.Counters.Compacted <= base.Revision(done) || view.Bulk.Below(view.Counters.Compacted) {
+	view := c.store.viewOf(id, r)
+	if view == nil || view.Counters.Compacted <= base.Revision(compactedUpTo) ||
+		view.Bulk.Below(view.Counters.Compacted) {
 		return nil
 	}
 	mark := view.Counters.Compacted
 	var p eval.Progress
 	for !p.Done {
-		if err := c.s.exec.throttle(c.ctx, c.rate, compactionStep); err != nil {
+		if err := c.store.exec.throttle(c.ctx, c.rate, compactionStep); err != nil {
 			return err
 		}
-		var gone bool
-		if p, gone, err = c.stepOne(id, r, view, p.Cursor); err != nil || gone {
+		var stale bool
+		if p, stale, err = c.stepOne(id, r, view, p.Cursor); err != nil || stale {
 			return err
 		}
 	}
-	c.s.notifyApplied(Applied{Range: id}) // the range may be small enough to merge now
-	c.s.cfg.Logger.Debug("compacted", "range", id, "revision", mark)
+	c.store.notifyApplied(Applied{Range: id}) // the range may be small enough to merge now
+	c.store.cfg.Logger.Debug("compacted", "range", id, "revision", mark)
 	return nil
 }
 
-// stepOne does one compaction step. It returns gone if the replica was removed or replaced by a snapshot, or if its
-// span or mark has changed since the start. The range is then compacted from the beginning.
+// stepOne does one compaction step. It reports stale if the replica was removed or replaced by a snapshot, or if its
+// span or compaction mark differs from start. The compaction of the range then begins again.
 func (c *compactor) stepOne(
 	id base.RangeID, r *replica, start *apply.View, cursor []byte,
-) (p eval.Progress, gone bool, err error) {
-	c.step.Lock()
-	defer c.step.Unlock()
-	now, err := apply.ReadView(c.s.eng, id) // the published view may lag behind the engine
-	var none *base.RangeMoved
-	if err != nil && !errors.As(err, &none) {
+) (p eval.Progress, stale bool, err error) {
+	c.stepMu.Lock()
+	defer c.stepMu.Unlock()
+	current, err := apply.ReadView(c.store.eng, id) // the published view may lag behind the engine
+	var moved *base.RangeMoved
+	if err != nil && !errors.As(err, &moved) {
 		return p, false, err
 	}
-	if err != nil || c.s.replica(id) != r || !desc.SameSpan(now.Descriptor, start.Descriptor) ||
-		now.Counters.Compacted != start.Counters.Compacted {
+	if err != nil || c.store.replica(id) != r || !desc.SameSpan(current.Descriptor, start.Descriptor) ||
+		current.Counters.Compacted != start.Counters.Compacted {
 		c.signal()
 		return p, true, nil
 	}
 	span, mark := apply.Spans(start.Descriptor)[1], start.Counters.Compacted
-	b := c.s.eng.NewBatch()
+	b := c.store.eng.NewBatch()
 	defer b.Close()
-	p, err = eval.CompactStep(c.s.eng, b, span, mark, cursor, compactionStep)
+	p, err = eval.CompactStep(c.store.eng, b, span, mark, cursor, compactionStep)
 	if err == nil && p.Done {
 		err = b.Set(keys.RaftCompacted(id), uintBytes(nil, uint64(mark)))
 	}

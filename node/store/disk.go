@@ -13,11 +13,12 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// Disk is what a store holds before its node is a member of a cluster: its identity, and what it knows of other nodes.
-// All writes are durable when the method returns, except for the address book. It is safe for concurrent use.
+// Disk is the part of a store that exists even before its node joins a cluster: the store's identity, and what it knows
+// of other nodes. All writes are durable when the method returns, except for the address book. It is safe for
+// concurrent use.
 type Disk struct {
 	engine.Engine
-	Starts  *Witness // starts of other nodes
+	Starts  *Witness // records the process starts of other nodes
 	lineage *metapb.Lineage
 
 	mu       sync.RWMutex
@@ -37,10 +38,11 @@ func OpenDisk(eng engine.Engine) (*Disk, error) {
 	return &Disk{Engine: eng, Starts: w, identity: id, lineage: l}, nil
 }
 
-// Lineage returns the starts of this store, including the current one. It must not be modified.
+// Lineage returns the history of process starts on this store, including the current start. Peers use it to detect a
+// store that was restored from an old copy (meta/lineage). The result must not be modified.
 func (d *Disk) Lineage() *metapb.Lineage { return d.lineage }
 
-// Start returns the current start.
+// Start returns the lineage's record of the current process start.
 func (d *Disk) Start() *metapb.Start { return lineage.Newest(d.lineage) }
 
 // Incarnation returns the number of the current start.
@@ -62,7 +64,7 @@ func (d *Disk) setIdentity(id *metapb.StoreIdentity) {
 	d.identity = id
 }
 
-// SetEpoch replaces the epoch of the node's record.
+// SetEpoch stores the node's epoch, which counts how often the cluster has declared the node failed.
 func (d *Disk) SetEpoch(epoch uint64) error {
 	return d.update(func(id *metapb.StoreIdentity) { id.Epoch = epoch })
 }

@@ -11,13 +11,14 @@ import (
 )
 
 // Appliers publish the events of watched ranges to Observers.Events. Each range has one applier, so its events are in
-// order. The applier publishes the position of a replica between two passes, and the events of a pass after it. A
-// hibernated replica stays subscribed and need not wake up, because it has no events.
+// order. A subscription begins with the replica's position: its descriptor, next revision and compaction mark. The
+// applier publishes positions between passes, and events at the end of the pass that produced them. A hibernated
+// replica stays subscribed and need not wake up, because it has no events.
 
-// publisher is an applier's part that publishes events. Only requests is shared; the applier's lock guards it.
+// publisher holds an applier's subscriptions.
 type publisher struct {
-	of       map[base.RangeID]*subscription
-	requests []watchRequest // under the applier's lock
+	byRange  map[base.RangeID]*subscription // used only by the applier's goroutine
+	requests []watchRequest                 // under the applier's lock
 }
 
 // watchRequest changes the subscription of a range. A nil want means that the range's local replica was created,
@@ -29,16 +30,16 @@ type watchRequest struct {
 
 // subscription tracks what was published for a watched range.
 type subscription struct {
-	prev       bool // include previous versions
-	here       bool // the position of a local replica was published
+	withPrev   bool // include previous versions
+	hasReplica bool // the position of a local replica was published
 	next       base.Revision
 	compacted  base.Revision
 	generation base.Generation
 
-	// Accumulated in a pass: the events, and changes of the span.
+	// The following fields accumulate during a pass.
 	events  []*watchhub.Event
-	applied bool
-	cut     bool
+	applied bool // the pass has applied entries of the range
+	split   bool // the range has split, so some events may lie outside its span
 	gap     bool // events are missing, and must be read from the engine
 }
 
@@ -67,115 +68,115 @@ func (a *applier) requestWatch(q watchRequest) {
 // handleWatchRequests updates subscriptions, and publishes the positions of their replicas.
 func (a *applier) handleWatchRequests(all []watchRequest) {
 	for _, q := range all {
-		t := a.publisher.of[q.id]
+		sub := a.publisher.byRange[q.id]
 		switch {
-		case q.want == nil && t == nil:
+		case q.want == nil && sub == nil:
 			continue
 		case q.want != nil && !q.want.Events:
-			delete(a.publisher.of, q.id)
-		case q.want != nil && t == nil:
-			t = &subscription{prev: q.want.Prev}
-			if a.publisher.of == nil {
-				a.publisher.of = map[base.RangeID]*subscription{}
+			delete(a.publisher.byRange, q.id)
+		case q.want != nil && sub == nil:
+			sub = &subscription{withPrev: q.want.Prev}
+			if a.publisher.byRange == nil {
+				a.publisher.byRange = map[base.RangeID]*subscription{}
 			}
-			a.publisher.of[q.id] = t
+			a.publisher.byRange[q.id] = sub
 		case q.want != nil:
-			t.prev = q.want.Prev
+			sub.withPrev = q.want.Prev
 		}
 		// Set before the position is read: a replica that is created later then sees the subscription.
-		a.watched.Store(int64(len(a.publisher.of)))
-		if t != nil && (q.want == nil || q.want.Events) {
-			a.publishPosition(q.id, t)
+		a.watched.Store(int64(len(a.publisher.byRange)))
+		if sub != nil && (q.want == nil || q.want.Events) {
+			a.publishPosition(q.id, sub)
 		}
 	}
 }
 
 // publishPosition publishes the current position of a range's replica, or its removal.
-func (a *applier) publishPosition(id base.RangeID, t *subscription) {
+func (a *applier) publishPosition(id base.RangeID, sub *subscription) {
 	var v *apply.View
-	if r := a.s.replica(id); r != nil {
-		v = a.s.viewOf(id, r)
+	if r := a.store.replica(id); r != nil {
+		v = a.store.viewOf(id, r)
 	}
 	if v == nil {
-		if t.here {
-			t.here = false
-			a.s.notifyRemoved(id)
+		if sub.hasReplica {
+			sub.hasReplica = false
+			a.store.notifyRemoved(id)
 		}
 		return
 	}
-	t.here, t.next, t.compacted, t.generation = true, v.Counters.Revision+
-		1, v.Counters.Compacted, desc.Generation(v.Descriptor)
-	a.s.notifyEvents(watchhub.Applied{
+	sub.hasReplica, sub.next = true, v.Counters.Revision+1
+	sub.compacted, sub.generation = v.Counters.Compacted, desc.Generation(v.Descriptor)
+	a.store.notifyEvents(watchhub.Applied{
 		Range:      id,
 		Descriptor: v.Descriptor,
-		From:       t.next,
-		Next:       t.next,
-		Prev:       t.prev,
-		Compacted:  t.compacted,
+		From:       sub.next,
+		Next:       sub.next,
+		Prev:       sub.withPrev,
+		Compacted:  sub.compacted,
 	})
 }
 
 // enableEvents makes a state machine collect events if the range is watched.
 func (a *applier) enableEvents(id base.RangeID, sm *apply.Replica) {
-	t := a.publisher.of[id]
-	sm.WantEvents(t != nil, t != nil && t.prev)
+	sub := a.publisher.byRange[id]
+	sm.WantEvents(sub != nil, sub != nil && sub.withPrev)
 }
 
 // publishEvents publishes the events of a pass. A range may occur more than once in it.
 func (a *applier) publishEvents(queue []raftgroup.Apply, results []apply.Result) {
-	if len(a.publisher.of) == 0 {
+	if len(a.publisher.byRange) == 0 {
 		return
 	}
 	for i := range queue {
-		if t := a.publisher.of[queue[i].Range]; t != nil {
-			t.applied = true
-			t.events = append(t.events, results[i].Events...)
-			t.cut = t.cut || len(results[i].Splits) > 0
-			t.gap = t.gap || len(results[i].Merges) > 0 || results[i].EventsOmitted
+		if sub := a.publisher.byRange[queue[i].Range]; sub != nil {
+			sub.applied = true
+			sub.events = append(sub.events, results[i].Events...)
+			sub.split = sub.split || len(results[i].Splits) > 0
+			sub.gap = sub.gap || len(results[i].Merges) > 0 || results[i].EventsOmitted
 			results[i].Events = nil // results are reused and would keep the events in memory
 		}
 	}
 	for i := range queue {
-		if t := a.publisher.of[queue[i].Range]; t != nil && t.applied {
-			a.publishRange(queue[i].Range, t)
+		if sub := a.publisher.byRange[queue[i].Range]; sub != nil && sub.applied {
+			a.publishRange(queue[i].Range, sub)
 		}
 	}
 }
 
-// publishRange publishes the events of one range. After a split, the events of the right range are published there.
-// After a merge or a bulk deletion, watches see a gap and read the changes from the engine.
-func (a *applier) publishRange(id base.RangeID, t *subscription) {
-	events, cut, gap := t.events, t.cut, t.gap
-	t.events, t.applied, t.cut, t.gap = nil, false, false, false
-	r := a.s.replica(id)
+// publishRange publishes the events of one range. After a split, it omits the events whose keys now belong to the right
+// range. After a merge or a bulk deletion, watches see a gap and read the changes from the engine.
+func (a *applier) publishRange(id base.RangeID, sub *subscription) {
+	events, split, gap := sub.events, sub.split, sub.gap
+	sub.events, sub.applied, sub.split, sub.gap = nil, false, false, false
+	r := a.store.replica(id)
 	if r == nil {
 		return
 	}
-	v := a.s.viewOf(id, r)
-	if v == nil || !t.here {
+	v := a.store.viewOf(id, r)
+	if v == nil || !sub.hasReplica {
 		return
 	}
 	next := v.Counters.Revision + 1
 	ap := watchhub.Applied{
 		Range:      id,
 		Descriptor: v.Descriptor,
-		From:       t.next,
+		From:       sub.next,
 		Next:       next,
-		Prev:       t.prev,
+		Prev:       sub.withPrev,
 		Events:     events,
 		Compacted:  v.Counters.Compacted,
 	}
 	switch {
 	case gap:
 		ap.From, ap.Events = next, nil
-	case cut:
+	case split:
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
 		ap.Events = slices.DeleteFunc(events, func(ev *watchhub.Event) bool {
 			return !desc.Contains(v.Descriptor, ks, ev.Key)
 		})
-	case next == t.next && ap.Compacted == t.compacted && t.generation == desc.Generation(v.Descriptor):
+	case next == sub.next && ap.Compacted == sub.compacted && sub.generation == desc.Generation(v.Descriptor):
 		return
 	}
-	t.next, t.compacted, t.generation = next, ap.Compacted, desc.Generation(v.Descriptor)
-	a.s.notifyEvents(ap)
+	sub.next, sub.compacted, sub.generation = next, ap.Compacted, desc.Generation(v.Descriptor)
+	a.store.notifyEvents(ap)
 }

@@ -225,11 +225,11 @@ func TestChangesFromZeroReturnsRange(t *testing.T) {
 		t.Errorf("changes from revision 0 on: got %v, want the span and next revision of %v, and no events", resp, v)
 	}
 	req.From, req.End = resp.Next, v.Descriptor.End
-	if ready(v, req) {
+	if pollIsReady(v, req) {
 		t.Error("request for future changes is ready, want it to wait")
 	}
 	n.split()
-	if v = n.s.View(leftRange); !ready(v, req) {
+	if v = n.s.View(leftRange); !pollIsReady(v, req) {
 		t.Errorf("request for the span before the split still waits; the range is now %v", v.Descriptor)
 	}
 }

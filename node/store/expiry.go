@@ -7,14 +7,15 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// When the oldest log segment expires, each worker takes the entries of its ranges out of it. It first asks its loop to
-// truncate them, then moves the rest to the engine, a little in each pass. The last worker to finish releases the
-// segment.
+// All ranges share the log segments (tails.go). When the log has grown too long, its oldest segment expires, and each
+// worker has to remove the entries of its ranges from that segment. The worker first asks its loop to truncate those
+// entries. It then moves the entries that are still needed to the engine, a few in each pass. The last worker to finish
+// releases the segment.
 
 // expiry is a worker's progress with an expired segment.
 type expiry struct {
 	segment uint64
-	ranges  []base.RangeID // that may still have entries in it
+	ranges  []base.RangeID // the ranges that may still have entries in the segment
 	running bool
 }
 
@@ -22,9 +23,9 @@ type expiry struct {
 func (w *worker) expireSegment() error {
 	x := &w.expiry
 	if !x.running {
-		if n := w.s.log.Expired(); n > x.segment {
+		if n := w.store.log.Expired(); n > x.segment {
 			*x = expiry{segment: n, ranges: w.truncateSegment(n), running: true}
-			w.s.wakeWorkers()
+			w.store.wakeWorkers()
 		}
 		return nil
 	}
@@ -32,24 +33,24 @@ func (w *worker) expireSegment() error {
 		return err
 	}
 	if x.running = len(x.ranges) > 0; x.running {
-		w.box.wake()
-	} else if w.s.emptied.Add(1)%int64(len(w.s.workers)) == 0 {
-		w.s.exec.run(w.s.releaseSegment)
+		w.mailbox.wake()
+	} else if w.store.segmentsEmptied.Add(1)%int64(len(w.store.workers)) == 0 {
+		w.store.exec.run(w.store.releaseSegment)
 	}
 	return nil
 }
 
-// truncateSegment asks the loop to truncate the entries in a segment, and returns the ranges that have some.
+// truncateSegment asks the loop to truncate the entries in segment n, and returns the ranges that have entries there.
 func (w *worker) truncateSegment(n uint64) (ids []base.RangeID) {
-	for id, t := range w.tails.of {
+	for id, t := range w.tails.byRange {
 		if t.records[0].ref.At.Segment() == n {
 			ids = append(ids, id)
 		}
 	}
 	slices.Sort(ids)
-	w.box.put(func(ev *raftgroup.Events) {
+	w.mailbox.put(func(ev *raftgroup.Events) {
 		for _, id := range ids {
-			ev.Admin = append(ev.Admin, raftgroup.Admin{Range: id, Truncate: w.tails.of[id].lastIn(n)})
+			ev.Admin = append(ev.Admin, raftgroup.Admin{Range: id, Truncate: w.tails.byRange[id].lastIn(n)})
 		}
 	})
 	return ids
@@ -66,11 +67,11 @@ func (t *tail) lastIn(n uint64) (index uint64) {
 // moveEntries moves some entries from the expired segment to the engine. They need no sync, because the segment stays
 // until they are durable.
 func (w *worker) moveEntries(x *expiry) error {
-	b := w.s.eng.NewBatch()
+	b := w.store.eng.NewBatch()
 	defer b.Close()
 	for len(x.ranges) > 0 && b.Len() < moveBytes {
 		id := x.ranges[0]
-		t := w.tails.of[id]
+		t := w.tails.byRange[id]
 		if t == nil || t.records[0].ref.At.Segment() > x.segment {
 			x.ranges = x.ranges[1:]
 			continue
@@ -100,6 +101,6 @@ func (s *Store) releaseSegment() {
 
 func (s *Store) wakeWorkers() {
 	for _, w := range s.workers {
-		w.box.wake()
+		w.mailbox.wake()
 	}
 }

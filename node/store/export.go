@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// Pin is a snapshot of the store. It keeps data that is compacted or deleted later, and its disk space, until it is
-// closed.
+// Pin is an engine snapshot of the store. Until it is closed, data that is later compacted or deleted stays readable
+// through it, and keeps using disk space.
 type Pin struct{ snap engine.Snapshot }
 
 // Pin returns a snapshot of the current state.
@@ -38,7 +38,7 @@ func (s *Store) Export(
 ) (*archivepb.ExportResponse, error) {
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
-	if !s.Has(id) { // after the snapshot: if there is a replica now, the snapshot has its data
+	if !s.Has(id) { // checked after the engine snapshot is taken, so that a concurrent removal is noticed
 		return nil, &base.RangeMoved{Range: id}
 	}
 	return export(snap, id, req, pace)
@@ -54,8 +54,8 @@ func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.
 	return leases, next, err
 }
 
-// export reads the state of a range at the requested revision. If that is not possible, it returns only the range's
-// current position.
+// export reads a page of a range at the requested revision. If the revision is 0 or compacted, or the range has another
+// generation, the response has only the range's descriptor, revision and compaction mark.
 func export(
 	snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error,
 ) (*archivepb.ExportResponse, error) {
@@ -78,7 +78,7 @@ func export(
 		resp.Leases, next, err = ExportLeases(snap, id, int64(req.FromLease))
 		resp.Exported, resp.End = true, next == 0
 		if !resp.End {
-			resp.Reached = req.After // unchanged
+			resp.Reached = req.After // a page of leases does not advance the position among the versions
 		}
 		return resp, err
 	}

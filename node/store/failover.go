@@ -13,8 +13,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// SetFailoverAfter sets how long ranges wait for a silent leader, by keyspace. Keyspace 0 stands for all that are not
-// listed. The change also applies to ranges that are waiting. The map must not be modified afterwards.
+// SetFailoverAfter sets, for each keyspace, how long followers wait for a silent leader before they replace it. The
+// entry for keyspace 0 is the default. The change also applies to followers that are already waiting. The map must not
+// be modified afterwards.
 func (s *Store) SetFailoverAfter(limits map[base.KeyspaceID]time.Duration) {
 	s.failoverAfter.Store(&limits)
 }
@@ -23,7 +24,7 @@ func (s *Store) SetFailoverAfter(limits map[base.KeyspaceID]time.Duration) {
 // and until the cluster version has reached base.VersionPatience.
 func (s *Store) FailoverAfter(ks base.KeyspaceID) time.Duration {
 	limits := s.failoverAfter.Load()
-	if limits == nil || !s.patient.Load() {
+	if limits == nil || !s.allowsFailoverAfter.Load() {
 		return 0
 	}
 	if limit, ok := (*limits)[ks]; ok {
@@ -33,19 +34,19 @@ func (s *Store) FailoverAfter(ks base.KeyspaceID) time.Duration {
 }
 
 // FailoverAfter implements raftgroup.Supports.
-func (p *supports) FailoverAfter(ks base.KeyspaceID) time.Duration { return p.s.FailoverAfter(ks) }
+func (p *supports) FailoverAfter(ks base.KeyspaceID) time.Duration { return p.store.FailoverAfter(ks) }
 
 // OnRefused records that the machine of a node has refused or reset a connection. If the node also stops requesting
-// support, its ranges do not wait for it.
+// support, it has probably crashed, and followers replace its leaders without waiting for FailoverAfter.
 func (s *Store) OnRefused(node base.NodeID) {
 	p := s.supports
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.notifyLoops(endedPromises(p.sup.Refused(node)), nil, nil)
+	p.notifyLoops(endedPromises(p.supporter.Refused(node)), nil, nil)
 }
 
-// failoverLog has the recent failovers in which this node has voted. All ranges that a node loses at once are one
-// entry.
+// failoverLog records the recent failovers in which this node has voted. If a node loses the leadership of many ranges
+// at once, the log has one entry for them all.
 type failoverLog struct {
 	mu      sync.Mutex
 	entries []failoverEntry // the oldest first; at most keptFailovers
@@ -54,7 +55,7 @@ type failoverLog struct {
 
 type failoverEntry struct {
 	raftgroup.Failover
-	at base.Instant
+	time base.Instant
 }
 
 func (s *Store) recordFailover(f raftgroup.Failover) {
@@ -62,7 +63,7 @@ func (s *Store) recordFailover(f raftgroup.Failover) {
 	log.mu.Lock()
 	defer log.mu.Unlock()
 	if slices.ContainsFunc(log.entries, func(e failoverEntry) bool {
-		return e.Node == f.Node && now.Sub(e.at) < liveness.SameFailover
+		return e.Node == f.Node && now.Sub(e.time) < liveness.SameFailover
 	}) {
 		return
 	}
@@ -71,14 +72,14 @@ func (s *Store) recordFailover(f raftgroup.Failover) {
 	log.total++
 }
 
-// Failovers returns the failovers of the given period in which this node has voted, the oldest first, and the number
-// of all since the start.
+// Failovers returns the failovers in which this node has voted within the last period, oldest first. total counts all
+// such failovers since the process started.
 func (s *Store) Failovers(period time.Duration) (recent []*metapb.Failover, total uint64) {
 	log := &s.failovers
 	log.mu.Lock()
 	defer log.mu.Unlock()
 	for _, e := range log.entries {
-		if age := s.Now().Sub(e.at); age < period {
+		if age := s.Now().Sub(e.time); age < period {
 			recent = append(recent, &metapb.Failover{
 				NodeId:    uint64(e.Node),
 				AgeMicros: age.Microseconds(),

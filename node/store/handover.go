@@ -19,8 +19,8 @@ type handover struct {
 	done    chan struct{}                   // closed when none is pending
 }
 
-// lost records that this node no longer leads a range.
-func (h *handover) lost(id base.RangeID) {
+// onLeadershipLost records that this node no longer leads a range.
+func (h *handover) onLeadershipLost(id base.RangeID) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if _, ok := h.pending[id]; !ok {
@@ -31,9 +31,9 @@ func (h *handover) lost(id base.RangeID) {
 	}
 }
 
-// HandOver transfers leadership of every range led by this node to the voter with the longest log. It returns when no
-// range is left that another reachable voter could lead, or when ctx ends. Its cost depends on the number of ranges led
-// here, not on their total number.
+// HandOver transfers the leadership of every range that this node leads to the reachable voter with the longest log. It
+// returns when ctx ends, or when the node leads only ranges that have no such voter. The loops do no work for ranges
+// that other nodes lead.
 func (s *Store) HandOver(ctx context.Context) {
 	defer s.handover.Store(nil)
 	for ctx.Err() == nil {
@@ -46,13 +46,13 @@ func (s *Store) HandOver(ctx context.Context) {
 		for id, to := range transfers {
 			s.Transfer(id, to)
 		}
-		again := time.NewTimer(handOverRetry)
+		retry := time.NewTimer(handOverRetry)
 		select {
 		case <-h.done:
-		case <-again.C: // Raft may drop a transfer
+		case <-retry.C: // Raft may drop a transfer
 		case <-ctx.Done():
 		}
-		again.Stop()
+		retry.Stop()
 	}
 }
 
@@ -69,9 +69,9 @@ func (s *Store) successors(ctx context.Context) map[base.RangeID]base.ReplicaID 
 	s.mu.RUnlock()
 	out := make(map[base.RangeID]base.ReplicaID)
 	for i, ids := range led {
-		for some := range slices.Chunk(ids, handOverBatch) {
+		for batch := range slices.Chunk(ids, handOverBatch) {
 			found := make(chan map[base.RangeID]base.ReplicaID, 1)
-			if !s.workers[i].box.call(func(l *raftgroup.Loop) { found <- successorsOf(l, some) }) {
+			if !s.workers[i].mailbox.call(func(l *raftgroup.Loop) { found <- successorsOf(l, batch) }) {
 				return nil
 			}
 			select {

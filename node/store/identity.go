@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// FormatVersion is the layout of a store. Stores with a newer one are rejected.
+// FormatVersion is the version of a store's layout on disk. A store with a later version is rejected.
 const FormatVersion = 2
 
 // ReadIdentity returns the stored identity, or nil if there is none.
@@ -27,9 +27,9 @@ func ReadIdentity(r engine.Reader) (*metapb.StoreIdentity, error) {
 	return id, nil
 }
 
-// OpenIdentity reads the store's identity and records one more start. A new store gets a UUID. Everything is durable
-// when OpenIdentity returns; the process must not send messages before. OpenIdentity fails on a store that is known to
-// be an old copy.
+// OpenIdentity reads the store's identity, and records this process start in its lineage (meta/lineage). A new store
+// gets a UUID. The process must send no messages until OpenIdentity has made these writes durable and returned. It
+// fails if the store is known to have been restored from an old copy.
 func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, error) {
 	id := &metapb.StoreIdentity{}
 	known, err := getProto(eng, keys.StoreIdentity(), id)
@@ -62,7 +62,7 @@ func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, er
 	return id, l, commitSync(b)
 }
 
-// RandomID returns a random number other than 0, for a cluster or a start.
+// RandomID returns a random number other than 0, to identify a cluster or a process start.
 func RandomID() uint64 {
 	var b [8]byte
 	rand.Read(b[:]) // never fails: crypto/rand
@@ -91,8 +91,8 @@ type OutdatedError struct{ Reason string }
 
 func (e *OutdatedError) Error() string { return e.Reason }
 
-// MarkOutdated makes later calls of OpenIdentity fail with reason, even if the node that recognized the copy is down
-// then.
+// MarkOutdated records that a peer has recognized the store as an old copy. Later calls of OpenIdentity fail with
+// reason, so the store stays unusable even while that peer is down.
 func MarkOutdated(eng engine.Engine, reason string) error {
 	b := eng.NewBatch()
 	if err := b.Set(keys.StoreOutdated(), []byte(reason)); err != nil {
@@ -148,7 +148,8 @@ func ReadConsent(r engine.Reader) (*clusterpb.ConsentRequest, error) {
 	return c, nil
 }
 
-// WriteConsent durably stores a consent, which must not be sent before.
+// WriteConsent durably stores this node's consent to the founding of a cluster. The node must not send its consent
+// until WriteConsent has returned.
 func WriteConsent(eng engine.Engine, c *clusterpb.ConsentRequest) error {
 	b := eng.NewBatch()
 	if err := setProto(b, keys.StoreConsent(), c); err != nil {

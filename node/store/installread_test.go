@@ -98,7 +98,7 @@ func TestChangesDuringSnapshotInstall(t *testing.T) {
 				t.Errorf("got changes up to the key %q, error %v; want them up to \"m\"", resp.GetEnd(), err)
 			}
 		})
-		for _, page := range s.changesCache.all {
+		for _, page := range s.changesCache.pages {
 			if string(page.req.End) != "m" {
 				t.Errorf("got cached changes up to the key %q, want none beyond \"m\"", page.req.End)
 			}

@@ -8,9 +8,9 @@ import (
 
 // Lease is a leader lease, as seen by one read. The read checks it before and after it reads the engine.
 type Lease struct {
-	s    *Store
-	r    *replica
-	term uint64
+	store   *Store
+	replica *replica
+	term    uint64
 }
 
 // Lease returns the leader lease of the local replica, or false if it has none. It sends no messages.
@@ -28,28 +28,31 @@ func (s *Store) Lease(id base.RangeID) (Lease, bool) {
 
 // Valid reports whether the lease still holds. If so, everything read since Lease returned was up to date.
 func (l Lease) Valid() bool {
-	view := l.r.lease.Load()
-	return view != nil && view.Term == l.term && l.s.Now() < view.Until(l.s.supports)
+	view := l.replica.lease.Load()
+	return view != nil && view.Term == l.term && l.store.Now() < view.Until(l.store.supports)
 }
 
 // CountRequests counts requests of the range that this node served under the lease without reading the engine.
-func (l Lease) CountRequests(id base.RangeID, n uint64) { l.s.loadStats(id, l.r).requests.Add(n) }
+func (l Lease) CountRequests(id base.RangeID, n uint64) {
+	l.store.loadStats(id, l.replica).requests.Add(n)
+}
 
 // Term returns the Raft term of the lease.
 func (l Lease) Term() uint64 { return l.term }
 
 // Until returns when the lease expires, unless it is extended; 0 if it has ended.
 func (l Lease) Until() base.Instant {
-	if view := l.r.lease.Load(); view != nil && view.Term == l.term {
-		return view.Until(l.s.supports)
+	if view := l.replica.lease.Load(); view != nil && view.Term == l.term {
+		return view.Until(l.store.supports)
 	}
 	return 0
 }
 
-// CaughtUp reports whether the local replica has applied every entry that any replica can have shown to readers.
+// CaughtUp reports whether the local replica has applied all committed entries. Until then, a follower may have shown
+// readers a newer state than this replica has.
 func (l Lease) CaughtUp() bool {
-	v := l.r.view.Load() // nil: the replica hibernated and lost its lease
-	return v != nil && v.AppliedIndex >= l.r.committed.Load()
+	v := l.replica.view.Load() // nil: the replica hibernated and lost its lease
+	return v != nil && v.AppliedIndex >= l.replica.committed.Load()
 }
 
 // ReadLeased evaluates a linearizable read without any messages, on the caller's goroutine. It returns false if this

@@ -10,19 +10,20 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// lenders connects the loops to the storage agents in other processes.
+// lenders lends leader leases to storage agents in other processes. A loan lets an agent act as the leader of a shard
+// until a deadline, without asking this node (meta/lending).
 type lenders struct {
-	// Fixed before the store starts.
-	byGroup   map[string]*Lender
-	inherited base.Instant // end of all loans that an earlier process may have made
+	// These two fields do not change after the store has started.
+	byGroup     map[string]*Lender
+	oldLoansEnd base.Instant // when all loans that this node made before its restart have expired
 
 	mu sync.Mutex // guards all lenders, and changes of replica.lease
 }
 
-// Lender lends the store's leases to one storage agent. It keeps a lending.Lender, which documents its methods, in step
-// with the loops. It is safe for concurrent use.
+// Lender lends the store's leases to one storage agent. It wraps a lending.Lender, and tells it about the lease changes
+// of the loops. See that type for details of the methods. Lender is safe for concurrent use.
 type Lender struct {
-	s        *Store
+	store    *Store
 	due      chan struct{} // capacity 1
 	core     *lending.Lender
 	attached bool
@@ -32,18 +33,18 @@ type Lender struct {
 func (s *Store) NewLender(group string) *Lender {
 	all := &s.supports.lenders
 	if s.cfg.Incarnation > 1 {
-		all.inherited = s.cfg.Locked.Add(lending.MaxLoan)
+		all.oldLoansEnd = s.cfg.Locked.Add(lending.MaxLoan)
 	}
-	all.byGroup[group] = &Lender{s: s, due: make(chan struct{}, 1), core: lending.New()}
+	all.byGroup[group] = &Lender{store: s, due: make(chan struct{}, 1), core: lending.New()}
 	return all.byGroup[group]
 }
 
-// Due signals that a request should be sent before the next renewal.
+// Due returns a channel that signals when Next should be called at once, without waiting for the next renewal.
 func (l *Lender) Due() <-chan struct{} { return l.due }
 
 // Grant lends the lease of a range. It does nothing while the agent is detached.
 func (l *Lender) Grant(id base.RangeID, right lending.Right) {
-	r := l.s.replica(id)
+	r := l.store.replica(id)
 	l.update(func() {
 		if r != nil && l.attached {
 			l.core.Grant(id, right)
@@ -57,18 +58,18 @@ func (l *Lender) Revoke(id base.RangeID) { l.update(func() { l.core.Revoke(id) }
 
 // Next returns the next request, with a deadline on the store's clock, and the time until the following renewal.
 func (l *Lender) Next() (req *agentpb.LendRequest, renewIn time.Duration) {
-	now, renew := l.s.Now(), base.Never
-	l.update(func() { req, renew = l.core.Next(now, l.s.supports) })
+	now, renew := l.store.Now(), base.Never
+	l.update(func() { req, renew = l.core.Next(now, l.store.supports) })
 	return req, renew.Sub(now)
 }
 
 // OnAnswered records that the agent has applied the last request.
 func (l *Lender) OnAnswered() { l.update(l.core.OnAnswered) }
 
-// OnAttached starts a session.
+// OnAttached records that the agent has connected.
 func (l *Lender) OnAttached() { l.update(func() { l.attached = true }) }
 
-// OnDetached ends the session.
+// OnDetached records that the agent has disconnected.
 func (l *Lender) OnDetached() {
 	l.update(func() {
 		l.attached = false
@@ -77,8 +78,8 @@ func (l *Lender) OnDetached() {
 }
 
 func (l *Lender) update(f func()) {
-	l.s.supports.lenders.mu.Lock()
-	defer l.s.supports.lenders.mu.Unlock()
+	l.store.supports.lenders.mu.Lock()
+	defer l.store.supports.lenders.mu.Unlock()
 	f()
 	l.signal()
 }
@@ -108,7 +109,7 @@ func (p *supports) publishLeases(changes ...raftgroup.LeaseChange) {
 		defer p.lenders.mu.Unlock()
 	}
 	for _, c := range changes {
-		if r := p.s.replica(c.Range); r != nil {
+		if r := p.store.replica(c.Range); r != nil {
 			r.lease.Store(c.Lease)
 		}
 		for _, l := range p.lenders.byGroup {
@@ -131,7 +132,7 @@ func (p *supports) Lent(id base.RangeID) (until base.Instant) {
 	for _, l := range p.lenders.byGroup {
 		until = max(until, l.core.Lent(id))
 	}
-	return max(until, p.lenders.inherited)
+	return max(until, p.lenders.oldLoansEnd)
 }
 
 // Detached implements raftgroup.Supports.

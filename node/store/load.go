@@ -24,22 +24,23 @@ import (
 // loadStats measures the load of one range.
 type loadStats struct {
 	requests atomic.Uint64
-	// number of the request to sample next; noSample if none is wanted, or while one is being sampled
-	due atomic.Uint64
+	// nextSample is the value of requests at which the keys of a request are sampled next. It is noSample while the
+	// range is not hot, and while a sample is being taken.
+	nextSample atomic.Uint64
 
-	mu      sync.Mutex
-	meter   *load.Meter
-	counted uint64                  // requests already passed to meter
-	of      *metapb.RangeDescriptor // descriptor at the last measurement; nil before the first
-	led     bool                    // this node was the leader at the last measurement
+	mu         sync.Mutex
+	meter      *load.Meter
+	counted    uint64                  // requests already passed to meter
+	descriptor *metapb.RangeDescriptor // descriptor at the last measurement; nil before the first
+	wasLeader  bool                    // this node was the leader at the last measurement
 }
 
 const noSample = math.MaxUint64
 
 // allLoadStats holds the stats of active ranges. Loads removes entries that no replica refers to any more.
 type allLoadStats struct {
-	mu sync.Mutex
-	of map[base.RangeID]*loadStats
+	mu      sync.Mutex
+	byRange map[base.RangeID]*loadStats
 }
 
 // loadStats returns the stats of a replica, and creates them if necessary.
@@ -49,7 +50,7 @@ func (s *Store) loadStats(id base.RangeID, r *replica) *loadStats {
 	}
 	t := &loadStats{}
 	t.restart(s, id)
-	t.due.Store(noSample)
+	t.nextSample.Store(noSample)
 	if !r.load.CompareAndSwap(nil, t) {
 		if other := r.load.Load(); other != nil {
 			return other
@@ -57,7 +58,7 @@ func (s *Store) loadStats(id base.RangeID, r *replica) *loadStats {
 		return t // the replica hibernated just now: one request is not counted
 	}
 	s.loads.mu.Lock()
-	s.loads.of[id] = t
+	s.loads.byRange[id] = t
 	s.loads.mu.Unlock()
 	return t
 }
@@ -71,7 +72,7 @@ func (t *loadStats) restart(s *Store, id base.RangeID) {
 // countRead counts a read.
 func (s *Store) countRead(id base.RangeID, r *replica, req, resp proto.Message) {
 	t := s.loadStats(id, r)
-	if n, due := t.requests.Add(1), t.due.Load(); n >= due && t.due.CompareAndSwap(due, noSample) {
+	if n, due := t.requests.Add(1), t.nextSample.Load(); n >= due && t.nextSample.CompareAndSwap(due, noSample) {
 		span, ok := load.OfRead(req, resp)
 		t.sample(span, ok)
 	}
@@ -80,17 +81,18 @@ func (s *Store) countRead(id base.RangeID, r *replica, req, resp proto.Message) 
 // countApplied counts n commands of this node among applied entries.
 func (s *Store) countApplied(id base.RangeID, r *replica, entries []*raftpb.Entry, n int) {
 	if v := r.view.Load(); v != nil && v.Descriptor.Shard != nil {
-		return // the load of a shard is that of the database
+		return // a shard's load is the database's traffic, not Cairn's commands
 	}
 	t := s.loadStats(id, r)
-	if upTo, due := t.requests.Add(uint64(n)), t.due.Load(); upTo >= due && t.due.CompareAndSwap(due, noSample) {
+	upTo, due := t.requests.Add(uint64(n)), t.nextSample.Load()
+	if upTo >= due && t.nextSample.CompareAndSwap(due, noSample) {
 		t.sample(s.keysOfOwnCommand(entries, (upTo-due)%uint64(n)))
 	}
 }
 
-// keysOfOwnCommand returns the keys of one of this node's commands in entries: the one that is followed by follow
-// others.
-func (s *Store) keysOfOwnCommand(entries []*raftpb.Entry, follow uint64) (load.Span, bool) {
+// keysOfOwnCommand returns the keys of one of this node's commands in entries. fromEnd selects the command: 0 is the
+// last one, 1 the one before it, and so on.
+func (s *Store) keysOfOwnCommand(entries []*raftpb.Entry, fromEnd uint64) (load.Span, bool) {
 	for _, e := range slices.Backward(entries) {
 		if e.GetType() != raftpb.EntryNormal {
 			continue
@@ -99,16 +101,16 @@ func (s *Store) keysOfOwnCommand(entries []*raftpb.Entry, follow uint64) (load.S
 			if c.ID.Node != s.node {
 				continue
 			}
-			if follow == 0 {
+			if fromEnd == 0 {
 				return load.OfCommand(c.Data)
 			}
-			follow--
+			fromEnd--
 		}
 	}
 	return load.Span{}, false
 }
 
-// sample records the keys of a request, if there are any, and schedules the next sample. The caller has set due to
+// sample records the keys of a request if ok is set, and schedules the next sample. The caller has set nextSample to
 // noSample.
 func (t *loadStats) sample(span load.Span, ok bool) {
 	t.mu.Lock()
@@ -117,13 +119,13 @@ func (t *loadStats) sample(span load.Span, ok bool) {
 		t.meter.Touch(span)
 	}
 	if t.meter.Hot() {
-		t.due.Store(t.requests.Load() + t.meter.Gap())
+		t.nextSample.Store(t.requests.Load() + t.meter.Gap())
 	}
 }
 
-// Rate returns the requests per second that are served here for a range, averaged with load.LoadHalfLife; 0 if the
-// range is idle. It restarts at 0 after a split or a leader change, so a low rate means an idle range only if it
-// persists. Reads by followers are not the leader's load, and count only there.
+// Rate returns the requests per second that this node serves for a range, averaged with load.LoadHalfLife. The rate
+// restarts at 0 after a split or a leader change, so a low rate means an idle range only if it persists. Reads that a
+// follower serves count only on the follower's node.
 func (s *Store) Rate(id base.RangeID) float64 {
 	r := s.replica(id)
 	if r == nil {
@@ -145,11 +147,11 @@ func (t *loadStats) rate() float64 {
 // RequestRate returns the total requests per second that are served here for ranges led by this node.
 func (s *Store) RequestRate() (rate float64) {
 	s.loads.mu.Lock()
-	active := slices.Collect(maps.Values(s.loads.of))
+	active := slices.Collect(maps.Values(s.loads.byRange))
 	s.loads.mu.Unlock()
 	for _, t := range active {
 		t.mu.Lock()
-		if t.led {
+		if t.wasLeader {
 			rate += t.meter.Rate()
 		}
 		t.mu.Unlock()
@@ -163,16 +165,16 @@ type Hot struct {
 	load.Observation
 }
 
-// Loads measures all active ranges. It returns the splittable ranges led by this node that have served at least
-// threshold requests per second for a while, each once per window. With threshold 0 no range is hot. Call Loads every
-// LoadInterval.
+// Loads measures all active ranges, and must be called every LoadInterval. It returns the hot ranges that this node
+// leads and that may split. A range is hot if it has served at least threshold requests per second for a whole sampling
+// window (meta/load), and is returned once per window. With threshold 0, no range is hot.
 func (s *Store) Loads(threshold float64) (hot []Hot) {
 	s.loads.mu.Lock()
-	ids := slices.Sorted(maps.Keys(s.loads.of))
+	ids := slices.Sorted(maps.Keys(s.loads.byRange))
 	s.loads.mu.Unlock()
 	for _, id := range ids {
 		s.loads.mu.Lock()
-		t := s.loads.of[id]
+		t := s.loads.byRange[id]
 		s.loads.mu.Unlock()
 		r := s.replica(id)
 		if r == nil || r.load.Load() != t {
@@ -198,10 +200,10 @@ func (s *Store) Loads(threshold float64) (hot []Hot) {
 // Rates returns the requests per second of all active ranges.
 func (s *Store) Rates() map[base.RangeID]float64 {
 	s.loads.mu.Lock()
-	of := maps.Clone(s.loads.of)
+	active := maps.Clone(s.loads.byRange)
 	s.loads.mu.Unlock()
-	out := make(map[base.RangeID]float64, len(of))
-	for id, t := range of {
+	out := make(map[base.RangeID]float64, len(active))
+	for id, t := range active {
 		out[id] = t.rate()
 	}
 	return out
@@ -210,8 +212,8 @@ func (s *Store) Rates() map[base.RangeID]float64 {
 func (s *Store) dropLoadStats(id base.RangeID, t *loadStats) {
 	s.loads.mu.Lock()
 	defer s.loads.mu.Unlock()
-	if s.loads.of[id] == t {
-		delete(s.loads.of, id)
+	if s.loads.byRange[id] == t {
+		delete(s.loads.byRange, id)
 	}
 }
 
@@ -222,10 +224,10 @@ func (t *loadStats) measure(
 ) load.Observation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if d != nil && t.of != nil && (led && !t.led || !desc.SameSpan(t.of, d)) {
+	if d != nil && t.descriptor != nil && (led && !t.wasLeader || !desc.SameSpan(t.descriptor, d)) {
 		t.restart(s, id)
 	}
-	t.of, t.led = d, led
+	t.descriptor, t.wasLeader = d, led
 	if !led || !desc.Splits(d) {
 		threshold = 0
 	}
@@ -235,9 +237,9 @@ func (t *loadStats) measure(
 	t.counted = n
 	switch {
 	case !t.meter.Hot():
-		t.due.Store(noSample)
+		t.nextSample.Store(noSample)
 	case !wasHot:
-		t.due.Store(n + t.meter.Gap())
+		t.nextSample.Store(n + t.meter.Gap())
 	}
 	return v
 }

@@ -127,7 +127,7 @@ func BenchmarkReadLeasedHot(b *testing.B) {
 		_, err := s.ReadLeased(leftRange, req, resp)
 		must(b, err)
 		t := s.replica(leftRange).load.Load()
-		hot = t.due.Load() != noSample
+		hot = t.nextSample.Load() != noSample
 	}
 	b.ReportAllocs()
 	b.ResetTimer()

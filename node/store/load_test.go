@@ -144,8 +144,8 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 		n.now = n.now.Add(LoadInterval)
 		n.s.Loads(1)
 	}
-	if r.load.Load() != nil || len(n.s.loads.of) != 0 || n.s.Rate(leftRange) != 0 {
-		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.s.loads.of))
+	if r.load.Load() != nil || len(n.s.loads.byRange) != 0 || n.s.Rate(leftRange) != 0 {
+		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.s.loads.byRange))
 	}
 	must(t, n.propose(leftRange, &kvpb.Command{
 		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("v")})},
@@ -164,7 +164,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 		t.Fatal("the hibernated replica has statistics")
 	}
 	n.s.Loads(1)
-	if len(n.s.loads.of) != 0 {
+	if len(n.s.loads.byRange) != 0 {
 		t.Fatal("the store has statistics of a hibernated replica")
 	}
 	// A read does not wake a hibernated replica.
@@ -173,7 +173,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 		n.now = n.now.Add(LoadInterval)
 		n.s.Loads(1)
 	}
-	if len(n.s.loads.of) != 0 {
+	if len(n.s.loads.byRange) != 0 {
 		t.Fatal("after one read of a hibernated replica: the store keeps its statistics")
 	}
 }

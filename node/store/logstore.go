@@ -80,9 +80,10 @@ func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
 	return l, nil
 }
 
-// commitConfChanges raises the commit index to the last but one conf change in the log. That one is committed, since a
-// leader proposes a change only after it has applied the previous one. A replica that did not know this could campaign
-// in a configuration that is two changes old, whose quorums need not overlap with the current ones (etcd #12359).
+// commitConfChanges raises the commit index to the second-to-last configuration change in the log. That change must be
+// committed, because a leader proposes a change only after it has applied the previous one. A replica that did not know
+// this could campaign in a configuration that is two changes old, whose quorums need not overlap with the current ones
+// (etcd #12359).
 func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.Loaded) error {
 	var previous uint64
 	for next := max(l.Applied, l.Truncated.Index) + 1; next <= l.LastIndex; {
@@ -151,14 +152,15 @@ func (s *logStore) Entries(id base.RangeID, lo, hi, maxBytes uint64, terms raftg
 	return out, nil
 }
 
-// readEntries continues Entries at the first entry that is not cached. out already contains bytes bytes.
+// readEntries reads the entries [lo, hi) from disk, and appends them to out until their total size would exceed
+// maxBytes. usedBytes is the size of the entries already in out. The first entry of out may have any size.
 func (s *logStore) readEntries(
-	id base.RangeID, lo, hi, maxBytes, bytes uint64, out []*raftpb.Entry,
+	id base.RangeID, lo, hi, maxBytes, usedBytes uint64, out []*raftpb.Entry,
 ) ([]*raftpb.Entry, error) {
 	full := false
 	add := func(e *raftpb.Entry) bool {
-		bytes += uint64(proto.Size(e))
-		if full = bytes > maxBytes && len(out) > 0; !full {
+		usedBytes += uint64(proto.Size(e))
+		if full = usedBytes > maxBytes && len(out) > 0; !full {
 			out, lo = append(out, e), lo+1
 		}
 		return !full && lo < hi
@@ -278,12 +280,11 @@ func getProto(r engine.Reader, key []byte, m proto.Message) (bool, error) {
 	return true, nil
 }
 
-// entryCache caches Raft entries that were read from the disk, by range, term and index. Loops keep the newest entries
-// in memory; the cached ones are for followers that were away, often several. Entries with the same key are identical,
-// so none can be stale. If ristretto drops an entry, it is read again. Keys are hashes, so each value also identifies
-// its entry.
+// entryCache caches Raft entries that were read from disk for lagging followers. (Loops keep the newest entries in
+// memory anyway.) Range, term and index determine the content of an entry, so the cache never needs invalidation. Its
+// keys are hashes of these three numbers, and get checks the value to rule out a collision.
 type entryCache struct {
-	c *ristretto.Cache[uint64, *cachedEntry]
+	cache *ristretto.Cache[uint64, *cachedEntry]
 }
 
 type cachedEntry struct {
@@ -300,7 +301,7 @@ func newEntryCache(bytes int64) (*entryCache, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &entryCache{c: c}, nil
+	return &entryCache{cache: c}, nil
 }
 
 func entryHash(id base.RangeID, index, term uint64) uint64 {
@@ -308,18 +309,18 @@ func entryHash(id base.RangeID, index, term uint64) uint64 {
 }
 
 func (c *entryCache) put(id base.RangeID, e *raftpb.Entry) {
-	c.c.Set(entryHash(id, e.GetIndex(), e.GetTerm()), &cachedEntry{id: id, entry: e}, int64(len(e.GetData()))+200)
+	c.cache.Set(entryHash(id, e.GetIndex(), e.GetTerm()), &cachedEntry{id: id, entry: e}, int64(len(e.GetData()))+200)
 }
 
 // get returns an entry, or nil if it is not cached.
 func (c *entryCache) get(id base.RangeID, index, term uint64) *raftpb.Entry {
-	x, ok := c.c.Get(entryHash(id, index, term))
+	x, ok := c.cache.Get(entryHash(id, index, term))
 	if !ok || x.id != id || x.entry.GetIndex() != index || x.entry.GetTerm() != term {
 		return nil
 	}
 	return x.entry
 }
 
-func (c *entryCache) bytes() int64 { return c.c.MaxCost() - c.c.RemainingCost() }
+func (c *entryCache) bytes() int64 { return c.cache.MaxCost() - c.cache.RemainingCost() }
 
-func (c *entryCache) close() { c.c.Close() }
+func (c *entryCache) close() { c.cache.Close() }

@@ -11,17 +11,17 @@ import (
 // batches larger.
 type mailbox struct {
 	mu     sync.Mutex
-	ev     *raftgroup.Events
+	events *raftgroup.Events
 	spare  *raftgroup.Events
 	calls  []func(*raftgroup.Loop) // called by the worker between two steps
-	bytes  int                     // of the queued Raft messages and proposals
+	bytes  int                     // size of the queued Raft messages and proposals
 	closed bool
 
 	signal chan struct{} // capacity 1; signals queued events
 }
 
 func newMailbox() *mailbox {
-	return &mailbox{ev: &raftgroup.Events{}, spare: &raftgroup.Events{}, signal: make(chan struct{}, 1)}
+	return &mailbox{events: &raftgroup.Events{}, spare: &raftgroup.Events{}, signal: make(chan struct{}, 1)}
 }
 
 // put calls add with the queued events and wakes the worker. It returns false if the loop has stopped.
@@ -31,7 +31,7 @@ func (m *mailbox) put(add func(*raftgroup.Events)) bool {
 		m.mu.Unlock()
 		return false
 	}
-	add(m.ev)
+	add(m.events)
 	m.mu.Unlock()
 	m.wake()
 	return true
@@ -49,7 +49,7 @@ func (m *mailbox) propose(p raftgroup.Proposal) error {
 		return &base.Throttled{What: "proposals", RetryAfter: base.ThrottleRetry}
 	}
 	m.bytes += len(p.Data)
-	m.ev.Proposals = append(m.ev.Proposals, p)
+	m.events.Proposals = append(m.events.Proposals, p)
 	m.mu.Unlock()
 	m.wake()
 	return nil
@@ -63,7 +63,7 @@ func (m *mailbox) receive(ms []raftgroup.Message, size int) (taken bool) {
 		return false
 	}
 	m.bytes += size
-	m.ev.Messages = append(m.ev.Messages, ms...)
+	m.events.Messages = append(m.events.Messages, ms...)
 	m.mu.Unlock()
 	m.wake()
 	return true
@@ -93,9 +93,9 @@ func (m *mailbox) wake() {
 func (m *mailbox) take() (*raftgroup.Events, []func(*raftgroup.Loop)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	ev, calls := m.ev, m.calls
+	ev, calls := m.events, m.calls
 	reset(m.spare)
-	m.ev, m.spare, m.calls, m.bytes = m.spare, ev, nil, 0
+	m.events, m.spare, m.calls, m.bytes = m.spare, ev, nil, 0
 	return ev, calls
 }
 
@@ -116,7 +116,7 @@ func (m *mailbox) isClosed() bool {
 func reset(ev *raftgroup.Events) {
 	ev.Messages, ev.Proposals, ev.Reads = base.Emptied(ev.Messages), base.Emptied(ev.Proposals), base.Emptied(ev.Reads)
 	ev.Durable, ev.Applied, ev.Admin = base.Emptied(ev.Durable), base.Emptied(ev.Applied), base.Emptied(ev.Admin)
-	ev.Promised, ev.Supported, ev.SupportLost = base.Emptied(ev.Promised),
-		base.Emptied(ev.Supported), base.Emptied(ev.SupportLost)
+	ev.Promised, ev.Supported = base.Emptied(ev.Promised), base.Emptied(ev.Supported)
+	ev.SupportLost = base.Emptied(ev.SupportLost)
 	ev.Unreachable, ev.Barriers = base.Emptied(ev.Unreachable), base.Emptied(ev.Barriers)
 }

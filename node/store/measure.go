@@ -25,7 +25,7 @@ type ProposalCounts struct {
 
 // Proposals returns the counts.
 func (s *Store) Proposals() ProposalCounts {
-	applied := s.proposals.applied.Load() // before committed, so that it is never larger
+	applied := s.proposals.applied.Load() // read first, so that Applied <= Committed
 	return ProposalCounts{
 		Committed: s.proposals.committed.Load(),
 		Applied:   applied,
@@ -34,16 +34,16 @@ func (s *Store) Proposals() ProposalCounts {
 	}
 }
 
-func entriesOf(applies []raftgroup.Apply) (n uint64) {
+func countEntries(applies []raftgroup.Apply) (n uint64) {
 	for i := range applies {
 		n += uint64(len(applies[i].Entries))
 	}
 	return n
 }
 
-// counted wraps done to count ambiguous outcomes, and to record the latency of the proposals that entered a log. An
-// ambiguous one took at least that long.
-func (s *Store) counted(done Done) Done {
+// withMetrics wraps done to count ambiguous outcomes, and to record the latency of successful and ambiguous proposals.
+// For an ambiguous proposal, the recorded time is a lower bound.
+func (s *Store) withMetrics(done Done) Done {
 	began := s.Now()
 	return func(m proto.Message, err error) {
 		var unknown *base.Ambiguous

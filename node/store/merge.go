@@ -18,14 +18,15 @@ import (
 )
 
 // This file carries out merges on this node (docs/explanation/life-of-a-split.md). The batch that applies a merge also
-// contains the tombstone of the right range's replica. All of the right range's keys are here: before the merge was
-// proposed, this node confirmed that it has them on disk (Confirm).
+// contains the tombstone of the right range's replica. A merge copies no data: before it was proposed, this node
+// confirmed that it has all keys of the right range on disk.
 
+// MergedTombstone is the tombstone of a range that no longer exists. It prevents any new replica of the range.
 const MergedTombstone = raftgroup.MergedTombstone
 
 var errUnconfirmed = errors.New("a merge subsumes a range whose local replica is incomplete")
 
-// subsume ends the replicas of the ranges that were merged in a pass, in the batch of that pass. The caller holds
+// subsume writes tombstones for the right ranges of a pass's merges to the batch of that pass. The caller holds
 // s.lifecycleMu until the batch is visible and hideAllSubsumed has returned.
 func (s *Store) subsume(b engine.Batch, results []apply.Result) error {
 	for i := range results {
@@ -38,24 +39,26 @@ func (s *Store) subsume(b engine.Batch, results []apply.Result) error {
 	return nil
 }
 
-// subsumeOne checks the engine's state, because the published one may lag behind it.
+// subsumeOne checks that the right range's replica is complete, and writes its tombstone. It reads the replica's state
+// from the engine, because the published view may lag behind.
 func (s *Store) subsumeOne(b engine.Batch, left base.RangeID, right *kvpb.FrozenRange) error {
 	id := base.RangeID(right.Descriptor_.RangeId)
-	held, err := apply.ReadView(s.eng, id)
-	var none *base.RangeMoved
+	stored, err := apply.ReadView(s.eng, id)
+	var moved *base.RangeMoved
 	switch {
-	case errors.As(err, &none):
-		if dead, err := readUint(s.eng, keys.RaftTombstone(id)); err != nil || base.ReplicaID(dead) == MergedTombstone {
-			return err // its keyspace was dropped here just now, and this replica will follow
+	case errors.As(err, &moved):
+		tombstone, err := readUint(s.eng, keys.RaftTombstone(id))
+		if err != nil || base.ReplicaID(tombstone) == MergedTombstone {
+			return err // the keyspace is being dropped, and the left replica will be removed too
 		}
 		return &base.Corruption{Where: id.String(), Cause: fmt.Errorf("%w: no replica", errUnconfirmed)}
 	case err != nil:
 		return err
-	case held.AppliedIndex < right.AppliedIndex || !desc.Equal(held.Descriptor, right.Descriptor_):
+	case stored.AppliedIndex < right.AppliedIndex || !desc.Equal(stored.Descriptor, right.Descriptor_):
 		return &base.Corruption{
 			Where: id.String(),
 			Cause: fmt.Errorf("%w: index %d of %d, %s",
-				errUnconfirmed, held.AppliedIndex, right.AppliedIndex, desc.Format(held.Descriptor)),
+				errUnconfirmed, stored.AppliedIndex, right.AppliedIndex, desc.Format(stored.Descriptor)),
 		}
 	}
 	// The right range may have contributed versions below a compaction mark that the left one had already reached, so
@@ -94,7 +97,7 @@ func (s *Store) isSubsumed(id base.RangeID) bool {
 	return ok
 }
 
-// endAllSubsumed makes the loops of merged ranges end their replicas.
+// endAllSubsumed tells the loops to destroy the replicas of the merged ranges.
 func (s *Store) endAllSubsumed(merges []*kvpb.FrozenRange) {
 	for _, right := range merges {
 		s.endSubsumed(right.Descriptor_)
@@ -106,8 +109,8 @@ func (s *Store) endSubsumed(d *metapb.RangeDescriptor) {
 	s.admin(id, raftgroup.Admin{Range: id, Subsumed: &raftgroup.Subsumed{Descriptor: d, Tombstone: MergedTombstone}})
 }
 
-// AwaitGeneration calls done when the local replica has applied everything committed so far, has a descriptor of at
-// least the given generation, and all of it is durable.
+// AwaitGeneration calls done when the local replica has applied everything committed so far, and that state is durable.
+// It fails if the replica's descriptor is then still older than the given generation.
 func (s *Store) AwaitGeneration(id base.RangeID, generation base.Generation, deadline base.Instant, done Done) {
 	s.ReadIndex(id, deadline, func(_ proto.Message, err error) {
 		if err != nil {
@@ -119,7 +122,7 @@ func (s *Store) AwaitGeneration(id base.RangeID, generation base.Generation, dea
 			done(nil, &base.NotLeader{Range: id}) // the leader does not have the expected descriptor yet: retry
 			return
 		}
-		// The commit may wait for others, and a worker must not.
+		// This callback runs on a worker, which must not block, and the commit may have to wait for other commits.
 		s.exec.run(func() { s.syncWrite(pendingSync{onDurable: func() { done(&emptypb.Empty{}, nil) }}) })
 	})
 }
@@ -156,8 +159,8 @@ func (s *Store) LeftNeighbor(right *metapb.RangeDescriptor) *metapb.RangeDescrip
 	return nil
 }
 
-// subsumedReplicas returns the local replicas that a snapshot of d makes obsolete: this node missed the merges of their
-// ranges into d's, and the snapshot contains their data. It fails if any other replica holds keys of d.
+// subsumedReplicas returns the local replicas that a snapshot of the range d makes obsolete. Their ranges were merged
+// into d while this node lagged behind, so the snapshot contains their data. It fails if any other replica overlaps d.
 func (s *Store) subsumedReplicas(d *metapb.RangeDescriptor) (out []*metapb.RangeDescriptor, err error) {
 	for id, v := range s.Views() {
 		if id == base.RangeID(d.RangeId) || !desc.Overlap(v.Descriptor, d) {

@@ -596,7 +596,7 @@ func TestDelayedSnapshotOfRightRangeIsDropped(t *testing.T) {
 					for i := range eff.Appends {
 						if eff.Appends[i].Snapshot != nil {
 							taken++
-							n.s.worker(leftRange).applier.once()
+							n.s.worker(leftRange).applier.applyQueued()
 						}
 					}
 				})

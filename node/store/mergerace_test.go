@@ -52,8 +52,8 @@ func TestMergeWhileRightReplicaWakes(t *testing.T) {
 		}
 	}
 	n.s.hibernate(rightRange)
-	h.hook = lefts.once
-	rights.once()
+	h.hook = lefts.applyQueued
+	rights.applyQueued()
 	if h.hook != nil {
 		t.Fatal("the right replica was not reloaded")
 	}
@@ -88,7 +88,7 @@ func TestMergeRightAfterSnapshotOfRightRange(t *testing.T) {
 	lefts := n.commitOnly(leftRange, n.mergeCommand(right))
 	_, err := (&behind{splitNode: n, ahead: newAhead(t)}).offer(right.Descriptor_)
 	must(t, err)
-	h.hook = lefts.once
+	h.hook = lefts.applyQueued
 	_, err = n.h.Pass(nil)
 	must(t, err)
 	if st := n.s.SnapshotStats(); st.Installed != 1 || n.s.Has(rightRange) {

@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Observers learn what happens in a store. Its loops and appliers call them, so they return at once and never wait for
-// the store. Calls for one range are in order.
+// Observers are notified of what happens in a store. The store's loops and appliers call them, so they must return at
+// once and never wait for the store. Calls for one range are in order.
 type Observers struct {
 	Replicas   []ReplicaObserver
 	Applies    []ApplyObserver
@@ -20,7 +20,8 @@ type Observers struct {
 	Support    SupportObserver
 }
 
-// SupportObserver learns when a peer answers again after a silence, and when a lease returns after one.
+// SupportObserver is notified when a peer that was silent supports this node again, and when a leader regains its
+// lease.
 type SupportObserver interface {
 	OnSupportGained()
 }
@@ -30,7 +31,8 @@ type ReplicaObserver interface {
 	OnReplicaChanged(raftgroup.StateChange)
 }
 
-// ApplyObserver learns what was applied in a range, once it is visible, and before its proposer gets the response.
+// ApplyObserver is notified of applied commands after they have become visible to readers, and before their proposers
+// get the responses.
 type ApplyObserver interface {
 	OnApplied(Applied)
 }
@@ -39,12 +41,12 @@ type ApplyObserver interface {
 type Applied struct {
 	Range       base.RangeID
 	Leases      []apply.LeaseChange // client leases
-	LeasesMoved bool                // client leases were also added or removed in another way
+	LeasesMoved bool                // the range's client leases have changed in ways that Leases does not list
 	Index       []apply.IndexChange // entries of the range index
 }
 
-// EventObserver gets what was applied in a subscribed range (see Subscribe), once it is visible, and before its
-// proposer gets the response.
+// EventObserver receives the watch events of subscribed ranges (see Subscribe), after the writes have become visible to
+// readers, and before their proposers get the responses.
 type EventObserver interface {
 	OnEvents(watchhub.Applied)
 	// OnReplicaRemoved is called when the local replica of a subscribed range is removed.

@@ -13,35 +13,36 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// parked holds the proposals and reads that wait until a range has resolved its intent (RFC 18). Then all of them
-// continue, except for transactions over ranges that wait for their turn. Only the oldest of those continues, and it
-// goes last, so a stream of transactions cannot starve other requests.
+// parked holds the proposals and reads that wait for a range's intent, the locks of a prepared transaction
+// (docs/rfc/0018-transactions.md). When the intent is resolved, all ordinary requests are retried. Transactions over
+// several ranges queue up instead, because a range has at most one intent. Only the oldest queued transaction is
+// retried, after the ordinary requests, so that a stream of transactions cannot starve them.
 //
 // This is an optimization, on which safety does not depend: every attempt is checked against the locks again.
 type parked struct {
-	n  atomic.Int64 // number of ranges; an apply reads only this counter while there are none
-	mu sync.Mutex
-	of map[base.RangeID][]parkedWaiter // by the time at which they first met a lock
+	count   atomic.Int64 // len(byRange), so that appliers can skip the lock while it is 0
+	mu      sync.Mutex
+	byRange map[base.RangeID][]parkedWaiter // each list is ordered by waiter.parkedAt
 }
 
 type parkedWaiter struct {
 	waiter
 	*apply.Locked
-	dismissed bool // it must return to its sender
+	dismissed bool // set by DismissTxns: the request fails instead of being retried
 }
 
-// AwaitUnlocked calls done when a read that has met a lock should be repeated. If the lock lasts, done gets it as the
-// error.
+// AwaitUnlocked calls done when a read that failed with locked should be retried. If the lock is not released in time,
+// done gets locked as its error.
 func (s *Store) AwaitUnlocked(locked *apply.Locked, deadline base.Instant, done Done) {
 	s.park(waiter{done: done, deadline: deadline}, locked)
 	s.unpark(locked.Range) // the lock may be gone already
 }
 
-// DismissTxns refuses the queued transactions of a coordinator that seems to have failed. Otherwise they would lock
-// their ranges one after the other, each until it is recovered.
+// DismissTxns fails the queued transactions of a coordinator that seems to be down. Otherwise each of them in turn
+// would lock its range, and block it until transaction recovery cleans up.
 func (s *Store) DismissTxns(coordinator base.NodeID) {
 	s.parked.mu.Lock()
-	for _, list := range s.parked.of {
+	for _, list := range s.parked.byRange {
 		for i, w := range list {
 			list[i].dismissed = w.dismissed || base.NodeID(w.Queued.GetNode()) == coordinator
 		}
@@ -52,26 +53,26 @@ func (s *Store) DismissTxns(coordinator base.NodeID) {
 
 // park adds a waiter. A call of unpark must follow.
 func (s *Store) park(w waiter, locked *apply.Locked) {
-	w.parked = cmp.Or(w.parked, s.Now())
+	w.parkedAt = cmp.Or(w.parkedAt, s.Now())
 	p := &s.parked
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	list := p.of[locked.Range]
+	list := p.byRange[locked.Range]
 	at := len(list)
-	for at > 0 && list[at-1].parked > w.parked {
+	for at > 0 && list[at-1].parkedAt > w.parkedAt {
 		at--
 	}
-	p.of[locked.Range] = slices.Insert(list, at, parkedWaiter{waiter: w, Locked: locked})
-	p.n.Store(int64(len(p.of)))
+	p.byRange[locked.Range] = slices.Insert(list, at, parkedWaiter{waiter: w, Locked: locked})
+	p.count.Store(int64(len(p.byRange)))
 }
 
 // unpark continues the waiters of a range whose lock is gone, and refuses those that have waited for too long.
 func (s *Store) unpark(id base.RangeID) {
-	if s.parked.n.Load() == 0 {
+	if s.parked.count.Load() == 0 {
 		return
 	}
-	ready, late := s.takeParked(id)
-	for _, w := range late {
+	ready, expired := s.takeParked(id)
+	for _, w := range expired {
 		w.done(nil, w.Locked)
 	}
 	for _, w := range ready {
@@ -83,11 +84,12 @@ func (s *Store) unpark(id base.RangeID) {
 	}
 }
 
-func (s *Store) takeParked(id base.RangeID) (ready, late []parkedWaiter) {
+// takeParked removes and returns the range's waiters that should be retried (ready) or should fail (expired).
+func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 	p := &s.parked
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.of[id]) == 0 {
+	if len(p.byRange[id]) == 0 {
 		return nil, nil
 	}
 	var holder proto.Message
@@ -97,11 +99,11 @@ func (s *Store) takeParked(id base.RangeID) (ready, late []parkedWaiter) {
 	var next []parkedWaiter
 	now, stopped := s.Now(), s.stopping()
 	st, _ := s.State(id)
-	p.of[id] = slices.DeleteFunc(p.of[id], func(w parkedWaiter) bool {
+	p.byRange[id] = slices.DeleteFunc(p.byRange[id], func(w parkedWaiter) bool {
 		switch queued := w.Queued != nil; {
 		case stopped, w.dismissed, now >= w.deadline, queued && st.LeaderNode != s.node,
-			!queued && now.Sub(w.parked) >= parkTime:
-			late = append(late, w)
+			!queued && now.Sub(w.parkedAt) >= parkTime:
+			expired = append(expired, w)
 		case !queued && !proto.Equal(w.By, holder):
 			ready = append(ready, w)
 		case queued && holder == nil && next == nil:
@@ -111,17 +113,17 @@ func (s *Store) takeParked(id base.RangeID) (ready, late []parkedWaiter) {
 		}
 		return true
 	})
-	if len(p.of[id]) == 0 {
-		delete(p.of, id)
-		p.n.Store(int64(len(p.of)))
+	if len(p.byRange[id]) == 0 {
+		delete(p.byRange, id)
+		p.count.Store(int64(len(p.byRange)))
 	}
-	return append(ready, next...), late
+	return append(ready, next...), expired
 }
 
-// unparkAll calls unpark for all ranges, also for those that apply nothing.
+// unparkAll calls unpark for all ranges, so that waiters expire even in ranges that apply no entries.
 func (s *Store) unparkAll() {
 	s.parked.mu.Lock()
-	ids := slices.Sorted(maps.Keys(s.parked.of))
+	ids := slices.Sorted(maps.Keys(s.parked.byRange))
 	s.parked.mu.Unlock()
 	for _, id := range ids {
 		s.unpark(id)

@@ -22,9 +22,10 @@ import (
 // and read again.
 //
 // The engine is read without a lock while entries are applied. Read takes the view first and reads at its revision, so
-// concurrent writes are above it. Only a compaction can remove versions during the read; the view then shows it, and
-// Read retries at the newer revision. It also retries if the replica was removed or replaced by a snapshot, or if the
-// range's span changed: another range may compact keys that left the span.
+// it does not see concurrent writes, which have higher revisions. A concurrent compaction can remove versions that the
+// read needs. So Read checks the compaction mark afterwards, and retries if the mark has moved. It also retries if the
+// replica was removed or replaced by a snapshot, or if the range's span changed: another range may compact keys that
+// left the span.
 func (s *Store) Read(id base.RangeID, req, out proto.Message) error {
 	for {
 		r, view, err := s.beginRead(id)
@@ -55,21 +56,21 @@ func (s *Store) beginRead(id base.RangeID) (*replica, *apply.View, error) {
 		case <-*replaced:
 		case <-s.stopped:
 		}
-		if s.replica(id) == r { // a failed installation stops the store too
+		if s.replica(id) == r { // the store has stopped, possibly because the installation failed
 			return nil, nil, base.ErrStopped
 		}
 	}
 	return nil, nil, &base.RangeMoved{Range: id}
 }
 
-// readIsValid reports whether the engine has had all data of the view since beginRead returned it.
+// readIsValid reports whether all data of the view has stayed in the engine since beginRead returned the view.
 func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool {
 	if r.replacing.Load() != nil || s.replica(id) != r {
 		return false
 	}
-	now := s.viewOf(id, r)
-	return now != nil && now.Counters.Compacted == view.Counters.Compacted &&
-		desc.SameSpan(now.Descriptor, view.Descriptor)
+	current := s.viewOf(id, r)
+	return current != nil && current.Counters.Compacted == view.Counters.Compacted &&
+		desc.SameSpan(current.Descriptor, view.Descriptor)
 }
 
 func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
@@ -82,9 +83,9 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 	case *pb.RangeRequest:
 		resp, err := eval.Range(s.eng, env, req)
 		if err != nil {
-			return refusal(view, err)
+			return convertEvalError(view, err)
 		}
-		take(out.(*pb.RangeResponse), resp)
+		copyRangeResponse(out.(*pb.RangeResponse), resp)
 		return nil
 	case *rangepb.PageRequest:
 		page := &pb.RangeRequest{}
@@ -99,14 +100,14 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 			resp, err = eval.Page(s.eng, env, page, int(min(req.MostBytes, PageBytes)))
 		}
 		if err != nil {
-			return refusal(view, err)
+			return convertEvalError(view, err)
 		}
-		take(out.(*pb.RangeResponse), resp)
+		copyRangeResponse(out.(*pb.RangeResponse), resp)
 		return nil
 	case *pb.TxnRequest:
 		resp, err := eval.ReadTxn(s.eng, env, req)
 		if err != nil {
-			return refusal(view, err)
+			return convertEvalError(view, err)
 		}
 		o := out.(*pb.TxnResponse)
 		o.Header, o.Succeeded, o.Responses = resp.Header, resp.Succeeded, resp.Responses
@@ -115,12 +116,12 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {
 	return fmt.Errorf("%T is not a read", req)
 }
 
-func take(out, resp *pb.RangeResponse) {
+func copyRangeResponse(out, resp *pb.RangeResponse) {
 	out.Header, out.Kvs, out.More, out.Count = resp.Header, resp.Kvs, resp.More, resp.Count
 }
 
-// refusal converts an evaluation error into one that the caller can act on.
-func refusal(view *apply.View, err error) error {
+// convertEvalError converts an evaluation error into one that the caller can act on.
+func convertEvalError(view *apply.View, err error) error {
 	if err == eval.ErrOutOfSpan {
 		return &base.RangeMoved{
 			Range:       base.RangeID(view.Descriptor.RangeId),

@@ -22,11 +22,11 @@ import (
 // This file reads and rewrites replicas without their quorum, for snapshots of a single store and for ranges that lost
 // their quorum permanently (meta/recovery).
 
-// lastWriteEntries limits how many entries at the end of a log are searched for the time of the last write. Entries
-// without a time are rare: the first one of each leader.
+// lastWriteEntries limits how many entries at the end of a log are searched for the time of the last write. Few are
+// needed, because nearly all entries carry a time. The empty first entry of a leader does not.
 const lastWriteEntries = 64
 
-// scanBytes limits the entries in memory while the part of a log that is not applied is searched.
+// scanBytes limits the size of the entries that eachUnapplied holds in memory.
 const scanBytes = 4 << 20
 
 // Replicas calls visit with the state of every initialized replica in the store, in the order of range IDs.
@@ -38,14 +38,14 @@ func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*re
 	}
 	logs := &logStore{eng: r, tails: tails}
 	for _, id := range ids {
-		held, err := logs.load(id)
+		stored, err := logs.load(id)
 		if err != nil {
 			return err
 		}
-		if held.Descriptor == nil {
+		if stored.Descriptor == nil {
 			continue // it never received a snapshot
 		}
-		out, err := logs.describe(&held, createdMicros)
+		out, err := logs.describe(&stored, createdMicros)
 		if err != nil {
 			return err
 		}
@@ -57,10 +57,10 @@ func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*re
 }
 
 // describe returns the state of an initialized replica.
-func (s *logStore) describe(held *raftgroup.Loaded, createdMicros int64) (*recoverypb.Replica, error) {
+func (s *logStore) describe(stored *raftgroup.Loaded, createdMicros int64) (*recoverypb.Replica, error) {
 	out := &recoverypb.Replica{
-		Descriptor_: held.Descriptor, ReplicaId: uint64(held.ReplicaID), AppliedIndex: held.Applied,
-		LastIndex: held.LastIndex, LastTerm: held.Truncated.Term,
+		Descriptor_: stored.Descriptor, ReplicaId: uint64(stored.ReplicaID), AppliedIndex: stored.Applied,
+		LastIndex: stored.LastIndex, LastTerm: stored.Truncated.Term,
 	}
 	err := s.eachUnapplied(out, func(e *raftpb.Entry) {
 		out.Changing = out.Changing || e.GetType() != raftpb.EntryNormal
@@ -68,7 +68,7 @@ func (s *logStore) describe(held *raftgroup.Loaded, createdMicros int64) (*recov
 	if err != nil {
 		return nil, err
 	}
-	return out, s.describeTail(out, held.Truncated.Index, createdMicros)
+	return out, s.describeTail(out, stored.Truncated.Index, createdMicros)
 }
 
 // eachUnapplied calls visit for the entries of a replica's log that are not applied yet.
@@ -149,19 +149,19 @@ func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, creat
 // recoveryTerms is added to a recovered replica's term, to exceed any term that the lost replicas may have reached.
 const recoveryTerms = 1000
 
-// Recover atomically carries out one step of a recovery plan in a store that no process is running. It returns false if
-// the step was done before. It applies the rest of the log, as a new leader would, before also may add writes to the
-// batch. A dry run writes nothing.
+// Recover atomically carries out one step of a recovery plan in the store of a stopped node. It returns false if the
+// step was done before. It applies the rest of the log, as a new leader would. Then it calls addWrites, if not nil,
+// which may add to the same batch. A dry run writes nothing.
 func Recover(
-	eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(engine.Batch) error, dryRun bool,
+	eng engine.Engine, tails *Tails, step *recoverypb.Step, addWrites func(engine.Batch) error, dryRun bool,
 ) (changed bool, err error) {
 	next := step.Descriptor_
 	logs := &logStore{eng: eng, tails: tails}
-	held, err := logs.Load(base.RangeID(next.RangeId))
-	if err != nil || held.Descriptor.GetRecovery() >= next.Recovery {
+	stored, err := logs.Load(base.RangeID(next.RangeId))
+	if err != nil || stored.Descriptor.GetRecovery() >= next.Recovery {
 		return false, err
 	}
-	if err := logs.checkUnchanged(step, &held, dryRun); err != nil {
+	if err := logs.checkUnchanged(step, &stored, dryRun); err != nil {
 		return false, err
 	}
 	b := eng.NewIndexedBatch()
@@ -169,10 +169,10 @@ func Recover(
 	if step.Source == nil {
 		err = createEmpty(b, step)
 	} else {
-		err = logs.recoverReplica(eng, b, step, &held)
+		err = logs.recoverReplica(eng, b, step, &stored)
 	}
-	if err == nil && also != nil {
-		err = also(b)
+	if err == nil && addWrites != nil {
+		err = addWrites(b)
 	}
 	if err != nil || dryRun {
 		return dryRun && err == nil, err
@@ -186,7 +186,7 @@ func Recover(
 
 // checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty
 // entry of a new leader, shows that the range got its quorum back: its other voters may serve it now.
-func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded, dryRun bool) error {
+func (s *logStore) checkUnchanged(step *recoverypb.Step, stored *raftgroup.Loaded, dryRun bool) error {
 	next := step.Descriptor_
 	changed := &base.Refused{
 		For:     base.RefusedChanged,
@@ -194,22 +194,22 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded,
 		Instead: "make a new plan",
 	}
 	if source := step.Source; source != nil {
-		if held.Descriptor == nil {
+		if stored.Descriptor == nil {
 			return changed
 		}
-		now, err := s.describe(held, 0)
-		if err == nil && (now.ReplicaId != source.ReplicaId || now.LastIndex != source.LastIndex ||
-			now.LastTerm != source.LastTerm ||
-			now.Descriptor_.Generation != source.Descriptor_.Generation) {
+		current, err := s.describe(stored, 0)
+		if err == nil && (current.ReplicaId != source.ReplicaId || current.LastIndex != source.LastIndex ||
+			current.LastTerm != source.LastTerm ||
+			current.Descriptor_.Generation != source.Descriptor_.Generation) {
 			return changed
 		}
 		return err
 	}
-	if held.Descriptor != nil || held.Tombstone > base.ReplicaID(next.Replicas[0].ReplicaId) {
-		return changed // a replica arrived, or that of this plan has moved away since
+	if stored.Descriptor != nil || stored.Tombstone > base.ReplicaID(next.Replicas[0].ReplicaId) {
+		return changed // the node has received a replica, or the planned replica was created and has moved away
 	}
 	if dryRun {
-		return nil // an earlier step, which was not carried out, may free the keys
+		return nil // the overlap check could fail only because the dry run has not written the earlier steps
 	}
 	ids, err := localRanges(s.eng)
 	if err != nil {
@@ -227,20 +227,22 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded,
 	return nil
 }
 
-// recoverReplica replaces the descriptor just before the first entry that would change it. So earlier entries have the
-// effect that clients were told, and the changes are rejected as outdated: the plan does not know them.
+// recoverReplica applies the rest of the log and installs the plan's descriptor. It installs the descriptor just before
+// the first entry that would change the old descriptor. So the earlier entries have the effects that clients may have
+// seen. Later descriptor changes, which the plan does not know, are rejected because their generation is outdated.
 func (s *logStore) recoverReplica(
-	eng engine.Engine, b engine.Batch, step *recoverypb.Step, held *raftgroup.Loaded,
+	eng engine.Engine, b engine.Batch, step *recoverypb.Step, stored *raftgroup.Loaded,
 ) error {
 	next := step.Descriptor_
 	id := base.RangeID(next.RangeId)
-	entries, err := s.readEntries(id, held.Applied+1, held.LastIndex+1, math.MaxUint64, 0, nil)
+	entries, err := s.readEntries(id, stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0, nil)
 	if err != nil {
 		return err
 	}
 	trial := eng.NewIndexedBatch()
 	defer trial.Close()
-	// A merge may fail without the other range; a corrupt entry fails again below.
+	// A trial run finds the first descriptor change. Its error is ignored: a merge may fail because the other range is
+	// missing, and a corrupt entry will fail again below.
 	n, _ := applyEntries(trial, id, entries)
 	if _, err := applyEntries(b, id, entries[:n]); err != nil {
 		return err
@@ -248,29 +250,31 @@ func (s *logStore) recoverReplica(
 	if err := apply.Recover(b, next); err != nil {
 		return err
 	}
-	// Some changes, such as a shard's new leader, name no generation.
+	// applyEntries may stop again, because some descriptor changes, such as a shard's new leader, are valid for any
+	// generation.
 	for rest := entries[n:]; len(rest) > 0; rest = rest[min(n+1, len(rest)):] {
 		if n, err = applyEntries(b, id, rest); err != nil {
 			return err
 		}
 	}
-	if err := b.Delete(keys.RangeTxnIntent(id)); err != nil { // the rest may have prepared one: see apply.Recover
+	// The remaining entries may have prepared a transaction. Delete its intent, as apply.Recover does.
+	if err := b.Delete(keys.RangeTxnIntent(id)); err != nil {
 		return err
 	}
-	a := appender{hard: map[base.RangeID]termVote{}}
+	a := appender{hardStates: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(b, &raftgroup.Append{
 		Range: id, ReplicaID: base.ReplicaID(next.Replicas[0].ReplicaId),
 		HardState: &raftpb.HardState{
-			Term:   new(held.HardState.GetTerm() + recoveryTerms),
+			Term:   new(stored.HardState.GetTerm() + recoveryTerms),
 			Vote:   new(uint64(0)),
-			Commit: new(held.HardState.GetCommit()),
+			Commit: new(stored.HardState.GetCommit()),
 		},
 	})
 	return err
 }
 
-// applyEntries applies entries to a replica in an indexed batch. It stops after one that changes the descriptor, and
-// returns the number before that one.
+// applyEntries applies entries to a replica in an indexed batch. It stops after the first entry that changes the
+// descriptor, and returns the position of that entry, or len(entries) if there is none.
 func applyEntries(b engine.Batch, id base.RangeID, entries []*raftpb.Entry) (n int, err error) {
 	r, err := apply.Load(b, id)
 	if err != nil {

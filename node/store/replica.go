@@ -19,10 +19,10 @@ import (
 // replica holds the state machine of a local replica and the state that readers see. A hibernated replica has neither;
 // its state is read from the engine on demand.
 type replica struct {
-	sm       *apply.Replica             // owned by the applier
-	versions versioncache.Scope         // of sm, kept while it is hibernated
+	machine  *apply.Replica             // owned by the applier
+	versions versioncache.Scope         // the state machine's part of the version cache, kept during hibernation
 	view     atomic.Pointer[apply.View] // state at some applied index, all of it visible in the engine
-	// lease is set if the replica leads and may serve reads alone, for as long as the lease lasts.
+	// lease is set while the replica is a leader that may serve reads without contacting its followers.
 	lease atomic.Pointer[raftgroup.LeaseView]
 	// committed is the commit index that a leader with a lease knows: no follower can have applied more.
 	committed atomic.Uint64
@@ -35,7 +35,7 @@ type replica struct {
 // publish shows the state machine's state to readers. It reports whether the compactor may have work, because the
 // compaction mark has moved or a bulk deletion has finished.
 func (r *replica) publish() (compactable bool) {
-	v := r.sm.View()
+	v := r.machine.View()
 	old := r.view.Swap(&v)
 	return old != nil && (old.Counters.Compacted != v.Counters.Compacted || old.Bulk.Len() > v.Bulk.Len())
 }
@@ -62,21 +62,21 @@ func localRanges(r engine.Reader) ([]base.RangeID, error) {
 	return ids, it.Error()
 }
 
-// load reads a replica's state machine from the engine and publishes it. A replica without a snapshot has no state
-// machine.
+// load reads a replica's state machine from the engine and publishes it. It does nothing for an uninitialized replica,
+// which still waits for its first snapshot.
 func (s *Store) load(id base.RangeID) error {
 	sm, err := apply.Load(s.eng, id)
 	if err != nil || sm == nil {
 		return err
 	}
 	sm.UseCache(s.versions.NewScope())
-	r := &replica{sm: sm}
+	r := &replica{machine: sm}
 	r.publish()
 	s.mu.Lock()
 	s.replicas[id] = r
 	s.mu.Unlock()
-	s.bulk.follow(id, r.view.Load())
-	s.followTxns(id, r.view.Load())
+	s.bulk.track(id, r.view.Load())
+	s.trackTxns(id, r.view.Load())
 	s.onReplicaReplaced(id)
 	return nil
 }
@@ -102,14 +102,14 @@ func (s *Store) onlyVoter(id base.RangeID) bool {
 		return false
 	}
 	voters := 0
-	mine := false
+	isVoter := false
 	for _, rep := range s.viewOf(id, r).Descriptor.GetReplicas() {
 		if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
 			voters++
-			mine = mine || base.NodeID(rep.NodeId) == s.node
+			isVoter = isVoter || base.NodeID(rep.NodeId) == s.node
 		}
 	}
-	return voters == 1 && mine
+	return voters == 1 && isVoter
 }
 
 // View returns the state of a local replica, or nil if there is no initialized replica.
@@ -123,8 +123,8 @@ func (s *Store) View(id base.RangeID) *apply.View {
 // Has reports whether there is an initialized local replica of the range.
 func (s *Store) Has(id base.RangeID) bool { return s.replica(id) != nil }
 
-// viewOf returns the state of a replica, or nil if it was just removed. For a hibernated replica each call reads the
-// engine; it is meant for single lookups, as anything that needs more wakes the replica.
+// viewOf returns the state of a replica, or nil if the replica was just removed. For a hibernated replica, each call
+// reads the engine. That suits occasional lookups; sustained use of a range wakes its replica.
 func (s *Store) viewOf(id base.RangeID, r *replica) *apply.View {
 	if v := r.view.Load(); v != nil {
 		return v
@@ -145,8 +145,8 @@ func (s *Store) hibernate(id base.RangeID) {
 		return
 	}
 	v := r.view.Swap(nil)
-	if r.sm != nil {
-		r.sm, r.versions = nil, r.sm.Cache()
+	if r.machine != nil {
+		r.machine, r.versions = nil, r.machine.Cache()
 	}
 	r.load.Store(nil)
 	s.hibernated.Add(1)
@@ -161,8 +161,7 @@ func (s *Store) hibernate(id base.RangeID) {
 	}
 }
 
-// releaseMemoryAfter is the number of hibernated replicas after which their memory is returned to the OS: some
-// megabytes.
+// releaseMemoryAfter is how many replicas must hibernate before their memory, some megabytes, is returned to the OS.
 const releaseMemoryAfter = 1000
 
 // releaseMemory returns the memory of hibernated replicas to the OS. An idle Go runtime would keep it for minutes.
@@ -183,7 +182,7 @@ func (s *Store) reload(id base.RangeID, r *replica) error {
 		return &base.Corruption{Where: id.String(), Cause: errNoReplica}
 	}
 	sm.UseCache(r.versions)
-	r.sm = sm
+	r.machine = sm
 	r.publish()
 	return nil
 }
@@ -233,9 +232,9 @@ func (s *Store) onStateChange(c *raftgroup.StateChange) {
 	}
 	s.mu.Unlock()
 	if h := s.handover.Load(); h != nil && (c.Destroyed || c.Role != raftgroup.Leader) {
-		h.lost(c.Range)
+		h.onLeadershipLost(c.Range)
 	}
-	if !c.Woken { // hibernated replicas remain counted
+	if !c.Woken { // the peers of a replica stay counted while it hibernates
 		s.supports.onDescriptorChange(before, after)
 	}
 	if c.Failover.Node != 0 {

@@ -107,7 +107,7 @@ func TestAppendIsOneBatch(t *testing.T) {
 	cache, err := newEntryCache(1 << 20)
 	must(t, err)
 	defer cache.close()
-	a := &appender{eng: eng, hard: map[base.RangeID]termVote{}}
+	a := &appender{eng: eng, hardStates: map[base.RangeID]termVote{}}
 	store := &logStore{eng: eng, cache: cache}
 	write := func(wantSync bool, aps ...raftgroup.Append) {
 		t.Helper()

@@ -201,13 +201,13 @@ func (n *simNode) crash(all bool) {
 func (n *simNode) step() {
 	w := n.worker()
 	select {
-	case <-w.box.signal:
+	case <-w.mailbox.signal:
 	default:
 		if n.wake > n.c.now {
 			return
 		}
 	}
-	ev, calls := w.box.take()
+	ev, calls := w.mailbox.take()
 	eff, err := w.loop.Step(n.c.now, ev)
 	must(n.c.t, err)
 	n.traceEffects(eff)
@@ -282,7 +282,7 @@ func (n *simNode) sync() {
 		if p.wait != nil {
 			must(n.c.t, p.wait())
 		}
-		n.worker().box.put(func(ev *raftgroup.Events) {
+		n.worker().mailbox.put(func(ev *raftgroup.Events) {
 			ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: p.seq})
 		})
 	}

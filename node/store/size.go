@@ -27,7 +27,7 @@ func (s *Store) SizeBelow(ctx context.Context, d *metapb.RangeDescriptor, limit 
 		return false, err
 	}
 	defer it.Close()
-	total, looked := int64(0), int64(0)
+	total, lastCheck := int64(0), int64(0)
 	for ok := it.First(); ok; ok = it.Next() {
 		value, err := it.Value()
 		if err != nil {
@@ -36,8 +36,8 @@ func (s *Store) SizeBelow(ctx context.Context, d *metapb.RangeDescriptor, limit 
 		if total += int64(len(it.Key()) + len(value)); total >= limit {
 			return false, nil
 		}
-		if total-looked >= sampleBytes {
-			if looked = total; ctx.Err() != nil {
+		if total-lastCheck >= sampleBytes {
+			if lastCheck = total; ctx.Err() != nil {
 				return false, ctx.Err()
 			}
 		}
@@ -51,8 +51,8 @@ const sampleBytes = 64 << 10
 
 var errNoKey = errors.New("not a data key")
 
-// FindSplitKey returns a key that splits the range into two parts of similar size, or nil if only the first key could
-// be one. It reads the whole range. Clients' keys that agree in their first splitKeyBytes stay in one range.
+// FindSplitKey returns a key that splits the range into two parts of similar size, or nil if there is no such key after
+// the first one. It reads the whole range. User keys that share their first splitKeyBytes bytes stay in one range.
 func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]byte, error) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	span := keys.DataSpan(ks, d.Start, d.End)
@@ -65,7 +65,7 @@ func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]
 	defer it.Close()
 	type sample struct {
 		key  []byte // engine key
-		upTo int
+		upTo int    // total size of the data before key
 	}
 	var samples []sample
 	var last []byte
@@ -106,7 +106,8 @@ func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]
 	return nil, nil
 }
 
-// splitKeyAt returns the key of an engine key. It shortens that of a client, because a split key need not exist.
+// splitKeyAt decodes an engine key into a split key. In a user's keyspace, it truncates the key to splitKeyBytes, which
+// is allowed because a split key need not exist.
 func splitKeyAt(engineKey []byte) ([]byte, error) {
 	ks, key, _, ok := keys.DecodeData(nil, engineKey)
 	if !ok {

@@ -25,16 +25,16 @@ import (
 // staged is a snapshot that is being received or waits to be installed. If the stream breaks, the next stream with the
 // same token resumes it. If none comes within snapshotResumeWithin, the sender has given up, and the files are deleted.
 type staged struct {
-	token  string
-	id     base.RangeID
-	dir    string
-	paths  []string
-	desc   *metapb.RangeDescriptor
-	offer  *rangepb.SnapshotOffer
-	file   uint64       // position of the next chunk: its file,
-	offset uint64       // and the offset in it
-	busy   bool         // a stream is writing to it, or the loop owns it
-	broken base.Instant // when the last stream broke; valid unless busy
+	token    string
+	id       base.RangeID
+	dir      string
+	paths    []string
+	desc     *metapb.RangeDescriptor
+	offer    *rangepb.SnapshotOffer
+	file     uint64       // index of the file to which the next chunk belongs
+	offset   uint64       // offset of the next chunk in that file
+	busy     bool         // a stream is writing the snapshot, or the loop is installing it
+	brokenAt base.Instant // when the last stream broke; valid unless busy
 }
 
 // HandleSnapshot serves a bulk stream on which another node offers a snapshot.
@@ -52,10 +52,10 @@ func (s *Store) HandleSnapshot(ctx context.Context, from base.NodeID, bs transpo
 		return sendMsg(bs, s.resumeMsg(&rangepb.SnapshotResume{Refused: err.Error()}))
 	}
 	sn := s.snapshots
-	if !sn.in.TryAcquire(1) {
+	if !sn.receiveSlots.TryAcquire(1) {
 		return errors.New("too many snapshots are being received")
 	}
-	defer sn.in.Release(1)
+	defer sn.receiveSlots.Release(1)
 	sn.count(func(c *SnapshotStats) { c.Receiving++ })
 	defer sn.count(func(c *SnapshotStats) { c.Receiving-- })
 	st, err := sn.stage(offer)
@@ -121,10 +121,10 @@ func (s *Store) checkOffer(from base.NodeID, o *rangepb.SnapshotOffer) (raftgrou
 	if meta.GetIndex() < apply.InitialIndex || meta.GetTerm() < apply.InitialTerm {
 		return m, fmt.Errorf("index %d, term %d is before the start of any log", meta.GetIndex(), meta.GetTerm())
 	}
-	mine := func(r *metapb.Replica) bool {
+	isRecipient := func(r *metapb.Replica) bool {
 		return r.ReplicaId == o.ToReplica && base.NodeID(r.NodeId) == s.node
 	}
-	if !slices.ContainsFunc(d.Replicas, mine) {
+	if !slices.ContainsFunc(d.Replicas, isRecipient) {
 		return m, fmt.Errorf("replica %d of %s is not on %s", o.ToReplica, m.Range, s.node)
 	}
 	if own := s.eng.TableFormat(); engine.TableFormat(o.TableFormat) > own {
@@ -166,13 +166,13 @@ func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
 			sn.remove(old.dir)
 		}
 	}
-	// last, because a snapshot staged until now may have become a replica
-	if _, err := sn.s.subsumedReplicas(o.Range); err != nil {
+	// Check the replicas after the staged snapshots, because a snapshot may have become a replica in the meantime.
+	if _, err := sn.store.subsumedReplicas(o.Range); err != nil {
 		return nil, err
 	}
 	st := &staged{
 		token: token, id: base.RangeID(o.RangeId), desc: o.Range, offer: o, busy: true,
-		dir: filepath.Join(sn.s.eng.StagingDir(), "in-"+token),
+		dir: filepath.Join(sn.store.eng.StagingDir(), "in-"+token),
 	}
 	for i := range o.Files {
 		st.paths = append(st.paths, filepath.Join(st.dir, fmt.Sprintf("%06d.sst", i)))
@@ -184,7 +184,7 @@ func (sn *snapshots) stage(o *rangepb.SnapshotOffer) (*staged, error) {
 // receive writes chunks to the staged files until the sender is done.
 func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *staged) error {
 	resume := &rangepb.SnapshotResume{File: st.file, Offset: st.offset, Credits: snapshotCreditBytes}
-	if err := sendMsg(bs, sn.s.resumeMsg(resume)); err != nil {
+	if err := sendMsg(bs, sn.store.resumeMsg(resume)); err != nil {
 		return err
 	}
 	var f engine.File
@@ -193,8 +193,8 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 			_ = f.Close() // verify checks the contents
 		}
 	}()
-	open := ^uint64(0)
-	taken := uint64(0)
+	openFile := ^uint64(0)
+	unacked := uint64(0)
 	for {
 		m, err := recvMsg(bs)
 		if err != nil {
@@ -207,11 +207,11 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 		if err := st.checkChunk(c); err != nil {
 			return err
 		}
-		if c.File != open {
+		if c.File != openFile {
 			if f, err = sn.openPart(f, st, c.File); err != nil {
 				return err
 			}
-			open = c.File
+			openFile = c.File
 		}
 		if _, err := f.WriteAt(c.Data, int64(c.Offset)); err != nil {
 			return err
@@ -219,14 +219,14 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 		n := uint64(len(c.Data))
 		sn.count(func(s *SnapshotStats) { s.BytesReceived += n })
 		st.file, st.offset = c.File, c.Offset+n
-		if taken += n; taken >= snapshotCreditBytes/2 {
+		if unacked += n; unacked >= snapshotCreditBytes/2 {
 			ack := &rangepb.SnapshotMessage{
-				Body: &rangepb.SnapshotMessage_Ack{Ack: &rangepb.SnapshotAck{Credits: taken}},
+				Body: &rangepb.SnapshotMessage_Ack{Ack: &rangepb.SnapshotAck{Credits: unacked}},
 			}
 			if err := sendMsg(bs, ack); err != nil {
 				return err
 			}
-			taken = 0
+			unacked = 0
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()
@@ -264,9 +264,9 @@ func (sn *snapshots) openPart(old engine.File, st *staged, file uint64) (engine.
 		}
 	}
 	if file == st.file && st.offset > 0 {
-		return sn.s.eng.OpenFile(st.paths[file])
+		return sn.store.eng.OpenFile(st.paths[file])
 	}
-	return sn.s.eng.CreateFile(st.paths[file])
+	return sn.store.eng.CreateFile(st.paths[file])
 }
 
 // verify compares the files with the offer. A damaged file is received again from its start. If a file is intact but
@@ -274,7 +274,7 @@ func (sn *snapshots) openPart(old engine.File, st *staged, file uint64) (engine.
 // return to the replica's previous state.
 func (sn *snapshots) verify(st *staged) error {
 	for i, p := range st.paths {
-		f, err := sn.s.eng.OpenFile(p)
+		f, err := sn.store.eng.OpenFile(p)
 		if err != nil {
 			return err
 		}
@@ -290,7 +290,7 @@ func (sn *snapshots) verify(st *staged) error {
 			st.file, st.offset = uint64(i), 0
 			return &base.Corruption{Where: "snapshot received", Cause: fmt.Errorf("wrong checksum of file %d", i)}
 		}
-		if err := sn.s.eng.CheckTable(p); err != nil {
+		if err := sn.store.eng.CheckTable(p); err != nil {
 			return &refusedError{fmt.Sprintf("file %d cannot be ingested: %v", i, err)}
 		}
 	}
@@ -300,7 +300,7 @@ func (sn *snapshots) verify(st *staged) error {
 // release allows another stream to resume the snapshot.
 func (sn *snapshots) release(st *staged) {
 	sn.mu.Lock()
-	st.busy, st.broken = false, sn.s.Now()
+	st.busy, st.brokenAt = false, sn.store.Now()
 	sn.mu.Unlock()
 }
 
@@ -309,7 +309,7 @@ func (sn *snapshots) expire(now base.Instant) {
 	sn.mu.Lock()
 	defer sn.mu.Unlock()
 	for token, st := range sn.staged {
-		if !st.busy && now.Sub(st.broken) >= snapshotResumeWithin {
+		if !st.busy && now.Sub(st.brokenAt) >= snapshotResumeWithin {
 			delete(sn.staged, token)
 			sn.remove(st.dir)
 		}
@@ -336,8 +336,8 @@ func (sn *snapshots) drop(token string) {
 }
 
 func (sn *snapshots) remove(dir string) {
-	if err := sn.s.eng.RemoveAll(dir); err != nil {
-		sn.s.cfg.Logger.Warn("staged snapshot not deleted; the next start deletes it", "dir", dir, "error", err)
+	if err := sn.store.eng.RemoveAll(dir); err != nil {
+		sn.store.cfg.Logger.Warn("staged snapshot not deleted; the next start deletes it", "dir", dir, "error", err)
 	}
 }
 
@@ -347,7 +347,8 @@ func (s *Store) resumeMsg(r *rangepb.SnapshotResume) *rangepb.SnapshotMessage {
 	return &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Resume{Resume: r}}
 }
 
-// doneMsg reports that a snapshot was received, or why it was refused.
+// doneMsg returns the last message that either side sends on a stream. refused is empty, unless the receiver rejects
+// the snapshot.
 func doneMsg(refused string) *rangepb.SnapshotMessage {
 	return &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{Error: refused}}}
 }

@@ -28,12 +28,12 @@ func (sn *snapshots) send(m raftgroup.Message) {
 	sn.mu.Lock()
 	if sn.sending[key] != nil {
 		sn.mu.Unlock()
-		return // the send in progress will report
+		return // the send that is in progress will report to Raft
 	}
 	p := &sendProgress{}
 	sn.sending[key] = p
 	sn.mu.Unlock()
-	sn.s.exec.run(func() {
+	sn.store.exec.run(func() {
 		err := sn.sendOne(sn.ctx, m, p)
 		sn.mu.Lock()
 		delete(sn.sending, key)
@@ -41,12 +41,12 @@ func (sn *snapshots) send(m raftgroup.Message) {
 		if err != nil {
 			sn.count(func(c *SnapshotStats) { c.SendFailed++ })
 			sn.warn.Do(func() {
-				sn.s.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err)
+				sn.store.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err)
 			})
 		} else {
 			sn.count(func(c *SnapshotStats) { c.Sent++ })
 		}
-		sn.s.admin(m.Range, raftgroup.Admin{
+		sn.store.admin(m.Range, raftgroup.Admin{
 			Range: m.Range,
 			Sent:  &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil},
 		})
@@ -61,14 +61,14 @@ func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendPr
 		return err
 	}
 	defer func() {
-		if p.size.Load() > 0 { // an attempt without an export costs nothing
+		if p.size.Load() > 0 { // back off only after an export, which is the expensive part
 			sn.recordOutcome(key, err)
 		}
 	}()
-	if err := sn.out.Acquire(ctx, 1); err != nil {
+	if err := sn.sendSlots.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer sn.out.Release(1)
+	defer sn.sendSlots.Release(1)
 	if err := sn.checkReceiver(m, p); err != nil {
 		return err
 	}
@@ -90,7 +90,7 @@ func (sn *snapshots) backOff(ctx context.Context, key sendKey) error {
 	sn.mu.Unlock()
 	if failed {
 		select {
-		case <-time.After(last.pause - time.Since(last.at)):
+		case <-time.After(last.pause - time.Since(last.failedAt)):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -103,22 +103,23 @@ func (sn *snapshots) recordOutcome(key sendKey, err error) {
 	defer sn.mu.Unlock()
 	pause := min(max(2*sn.failed[key].pause, snapshotRetryMin), snapshotRetryMax)
 	maps.DeleteFunc(sn.failed, func(k sendKey, f sendFailure) bool {
-		return k == key || sn.sending[k] == nil && time.Since(f.at) > 2*snapshotRetryMax
+		return k == key || sn.sending[k] == nil && time.Since(f.failedAt) > 2*snapshotRetryMax
 	})
 	if err != nil {
 		sn.failed[key] = sendFailure{time.Now(), pause}
 	}
 }
 
-// checkReceiver returns an error if a send would only keep its slot from others: the replica was removed, or its node
-// is down and has nothing to resume. Raft requests the next snapshot only after the replica has responded again.
+// checkReceiver returns an error if sending would only hold up other snapshots: the receiving replica was removed, or
+// its node is down and has received nothing yet. Raft requests the next snapshot only after the replica has responded
+// again.
 func (sn *snapshots) checkReceiver(m raftgroup.Message, p *sendProgress) error {
-	if v := sn.s.View(m.Range); v != nil && uint64(m.ToReplica) < v.Descriptor.NextReplicaId &&
+	if v := sn.store.View(m.Range); v != nil && uint64(m.ToReplica) < v.Descriptor.NextReplicaId &&
 		desc.ReplicaOn(v.Descriptor, m.ToNode).GetReplicaId() != uint64(m.ToReplica) {
 		return fmt.Errorf("replica %d was removed", m.ToReplica)
 	}
 	down := func(peer transport.PeerStatus) bool { return peer.Node == m.ToNode && !peer.Up }
-	if p.sent.Load() == 0 && slices.ContainsFunc(sn.s.transport.Peers(), down) {
+	if p.sent.Load() == 0 && slices.ContainsFunc(sn.store.transport.Peers(), down) {
 		return fmt.Errorf("%w: %s", transport.ErrUnreachable, m.ToNode)
 	}
 	return nil
@@ -126,7 +127,7 @@ func (sn *snapshots) checkReceiver(m raftgroup.Message, p *sendProgress) error {
 
 // formatFor returns the newest table format that this node and, as far as known, the other one can read.
 func (sn *snapshots) formatFor(node base.NodeID) engine.TableFormat {
-	own := sn.s.eng.TableFormat()
+	own := sn.store.eng.TableFormat()
 	sn.mu.Lock()
 	defer sn.mu.Unlock()
 	if format := sn.formats[node]; format != 0 {
@@ -139,8 +140,8 @@ func (sn *snapshots) formatFor(node base.NodeID) engine.TableFormat {
 func (sn *snapshots) sendAs(
 	ctx context.Context, m raftgroup.Message, p *sendProgress, format engine.TableFormat,
 ) error {
-	token := fmt.Sprintf("%d-%d-%d", sn.s.node, m.Range, sn.s.nextID.Add(1))
-	dir := filepath.Join(sn.s.eng.StagingDir(), "out-"+token)
+	token := fmt.Sprintf("%d-%d-%d", sn.store.node, m.Range, sn.store.nextID.Add(1))
+	dir := filepath.Join(sn.store.eng.StagingDir(), "out-"+token)
 	defer sn.remove(dir)
 	offer, files, err := sn.prepare(m, token, dir, format)
 	if err != nil {
@@ -163,7 +164,7 @@ func (sn *snapshots) sendAs(
 		if err := sn.checkReceiver(m, p); err != nil {
 			return err
 		}
-		sn.s.cfg.Logger.Info("snapshot stream broke; resuming", "range", m.Range, "to", m.ToNode, "error", err)
+		sn.store.cfg.Logger.Info("snapshot stream broke; resuming", "range", m.Range, "to", m.ToNode, "error", err)
 		select {
 		case <-time.After(backoff):
 		case <-ctx.Done():
@@ -178,7 +179,7 @@ func (sn *snapshots) sendAs(
 func (sn *snapshots) prepare(
 	m raftgroup.Message, token, dir string, format engine.TableFormat,
 ) (*rangepb.SnapshotOffer, []engine.File, error) {
-	es := sn.s.eng.NewSnapshot()
+	es := sn.store.eng.NewSnapshot()
 	defer es.Close()
 	view, err := apply.ReadView(es, m.Range)
 	if err != nil {
@@ -194,8 +195,8 @@ func (sn *snapshots) prepare(
 	}
 	msg := proto.CloneOf(m.Raft)
 	meta := msg.Snapshot.Metadata
-	meta.Index, meta.Term, meta.ConfState = new(view.AppliedIndex),
-		new(view.AppliedTerm), raftgroup.ConfState(view.Descriptor)
+	meta.Index, meta.Term = new(view.AppliedIndex), new(view.AppliedTerm)
+	meta.ConfState = raftgroup.ConfState(view.Descriptor)
 	raw, err := proto.Marshal(msg)
 	if err != nil {
 		return nil, nil, err
@@ -211,7 +212,7 @@ func (sn *snapshots) prepare(
 	}
 	var files []engine.File
 	for _, p := range paths {
-		f, err := sn.s.eng.OpenFile(p)
+		f, err := sn.store.eng.OpenFile(p)
 		if err != nil {
 			closeAll(files)
 			return nil, nil, err
@@ -264,7 +265,7 @@ func (sn *snapshots) stream(
 	defer cancel(nil)
 	timer := time.AfterFunc(snapshotStallTime, func() { cancel(errStalled) })
 	defer timer.Stop()
-	bs, err := sn.s.transport.OpenStream(ctx, to, transport.Snapshots)
+	bs, err := sn.store.transport.OpenStream(ctx, to, transport.Snapshots)
 	if err == nil {
 		err = sn.transfer(ctx, &timedStream{bs, timer, snapshotStallTime}, to, offer, files, p)
 	}
@@ -305,23 +306,21 @@ func (sn *snapshots) transfer(
 		return fmt.Errorf("the receiver asks to resume at file %d of %d", resume.File, len(files))
 	}
 	c := &chunker{
-		sn:       sn,
-		bs:       bs,
-		offer:    offer,
-		files:    files,
-		file:     resume.File,
-		offset:   resume.Offset,
-		credits:  resume.Credits,
-		progress: p,
+		snapshots: sn,
+		stream:    bs,
+		offer:     offer,
+		files:     files,
+		file:      resume.File,
+		offset:    resume.Offset,
+		credits:   resume.Credits,
+		progress:  p,
 	}
-	c.skipped()
+	c.countResumedBytes()
 	if err := c.run(ctx); err != nil {
 		return err
 	}
 	bs.limit += time.Duration(p.sent.Load()/snapshotVerifyBytesPerSecond) * time.Second
-	if err := sendMsg(bs, &rangepb.SnapshotMessage{
-		Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}},
-	}); err != nil {
+	if err := sendMsg(bs, doneMsg("")); err != nil {
 		return err
 	}
 	for {
@@ -340,18 +339,18 @@ func (sn *snapshots) transfer(
 
 // chunker sends chunks, limited by the receiver's credits and this node's rate.
 type chunker struct {
-	sn       *snapshots
-	bs       transport.Stream
-	offer    *rangepb.SnapshotOffer
-	files    []engine.File
-	file     uint64
-	offset   uint64
-	credits  uint64
-	progress *sendProgress
+	snapshots *snapshots
+	stream    transport.Stream
+	offer     *rangepb.SnapshotOffer
+	files     []engine.File
+	file      uint64
+	offset    uint64
+	credits   uint64
+	progress  *sendProgress
 }
 
-// skipped counts the bytes that the receiver has from earlier streams as sent.
-func (c *chunker) skipped() {
+// countResumedBytes counts the bytes that the receiver has from earlier streams as sent.
+func (c *chunker) countResumedBytes() {
 	n := c.offset
 	for _, f := range c.offer.Files[:c.file] {
 		n += f.Size
@@ -369,7 +368,7 @@ func (c *chunker) run(ctx context.Context) error {
 		}
 		n := min(uint64(len(buf)), size-c.offset)
 		for c.credits < n {
-			m, err := recvMsg(c.bs)
+			m, err := recvMsg(c.stream)
 			if err != nil {
 				return err
 			}
@@ -378,19 +377,18 @@ func (c *chunker) run(ctx context.Context) error {
 			}
 			c.credits += m.GetAck().GetCredits()
 		}
-		if err := c.sn.s.exec.throttle(ctx, c.sn.rate, int(n)); err != nil {
+		if err := c.snapshots.store.exec.throttle(ctx, c.snapshots.sendRate, int(n)); err != nil {
 			return err
 		}
 		if _, err := c.files[c.file].ReadAt(buf[:n], int64(c.offset)); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
 		chunk := &rangepb.SnapshotChunk{File: c.file, Offset: c.offset, Data: buf[:n], Checksum: xxhash.Sum64(buf[:n])}
-		if err := sendMsg(c.bs, &rangepb.SnapshotMessage{
-			Body: &rangepb.SnapshotMessage_Chunk{Chunk: chunk},
-		}); err != nil {
+		msg := &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{Chunk: chunk}}
+		if err := sendMsg(c.stream, msg); err != nil {
 			return err
 		}
-		c.sn.count(func(s *SnapshotStats) { s.BytesSent += n })
+		c.snapshots.count(func(s *SnapshotStats) { s.BytesSent += n })
 		c.progress.sent.Add(n)
 		c.offset += n
 		c.credits -= n

@@ -112,9 +112,9 @@ func TestSnapshotToHungNodeFreesItsSlot(t *testing.T) {
 func TestSlowSnapshotIsNotCanceled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-		l.s.exec = &goroutines{s: l.s}
+		l.s.exec = &goroutineExecutor{store: l.s}
 		l.s.LimitSnapshots(snapshotChunkBytes / 3600) // an hour for each chunk
-		l.s.snapshots.read.SetLimit(rate.Inf)
+		l.s.snapshots.exportRate.SetLimit(rate.Inf)
 		if err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}); err != nil || b.streams != 1 {
 			t.Errorf("got error %v after %d streams, want success after 1", err, b.streams)
 		}

@@ -312,7 +312,7 @@ func TestExportMemoryIsLimited(t *testing.T) {
 	e := exporter{eng: eng, dir: filepath.Join(eng.StagingDir(), "out")}
 	const tables = snapshotScratchBytes / snapshotTableBytes
 	for range tables + 2 {
-		must(t, e.next())
+		must(t, e.nextTable())
 	}
 	must(t, e.finish())
 	for i, scratch := range eng.scratch {
@@ -471,7 +471,7 @@ func FuzzSnapshotStream(f *testing.F) {
 func TestSnapshotRateIsLimited(t *testing.T) {
 	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 	const burst = 2 << 20
-	l.s.snapshots.rate = rate.NewLimiter(0, burst)
+	l.s.snapshots.sendRate = rate.NewLimiter(0, burst)
 	dir := filepath.Join(l.eng.StagingDir(), "out-test")
 	offer, files, err := l.s.snapshots.prepare(m, "test", dir, l.eng.TableFormat())
 	must(t, err)
@@ -505,7 +505,7 @@ func TestAbandonedSnapshotIsRemoved(t *testing.T) {
 	var path string
 	var broken base.Instant
 	for _, st := range n.s.snapshots.staged {
-		path, broken = st.paths[0], st.broken
+		path, broken = st.paths[0], st.brokenAt
 	}
 	staged := func(after time.Duration) error {
 		n.s.snapshots.expire(broken.Add(after))

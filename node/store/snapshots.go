@@ -25,14 +25,14 @@ import (
 // sent in chunks over a bulk stream (snapshot_send.go), received into the staging directory (snapshot_recv.go), and
 // installed here atomically with the Raft state.
 type snapshots struct {
-	s      *Store
-	out    *semaphore.Weighted
-	in     *semaphore.Weighted
-	rate   *rate.Limiter  // bytes sent, for all snapshots together
-	read   *rate.Limiter  // bytes exported, likewise: a core can export far more than may be sent
-	warn   rate.Sometimes // of failed sends, which Raft repeats many times a second
-	ctx    context.Context
-	cancel context.CancelFunc
+	store        *Store
+	sendSlots    *semaphore.Weighted
+	receiveSlots *semaphore.Weighted
+	sendRate     *rate.Limiter  // limits the bytes that all snapshots together send
+	exportRate   *rate.Limiter  // limits the bytes exported, because exporting is much faster than sending
+	warn         rate.Sometimes // limits warnings about failed sends, which Raft retries many times a second
+	ctx          context.Context
+	cancel       context.CancelFunc
 
 	mu      sync.Mutex
 	staged  map[string]*staged // partly or fully received, by token
@@ -50,14 +50,14 @@ type SnapshotStats struct {
 }
 
 type sendKey struct {
-	id base.RangeID
-	to base.ReplicaID
+	id      base.RangeID
+	replica base.ReplicaID
 }
 
 // sendFailure delays the next snapshot for a replica.
 type sendFailure struct {
-	at    time.Time
-	pause time.Duration
+	failedAt time.Time
+	pause    time.Duration
 }
 
 // sendProgress is the progress of a snapshot that is being sent. size is 0 until the export is complete.
@@ -92,21 +92,27 @@ func (s *Store) LimitSnapshots(bytesPerSecond uint64) {
 	if bytesPerSecond == 0 {
 		bytesPerSecond = base.SnapshotBytesPerSecond
 	}
-	if limit := rate.Limit(bytesPerSecond); s.snapshots.rate.Limit() != limit {
-		s.snapshots.rate.SetLimit(limit)
-		s.snapshots.read.SetLimit(limit)
+	if limit := rate.Limit(bytesPerSecond); s.snapshots.sendRate.Limit() != limit {
+		s.snapshots.sendRate.SetLimit(limit)
+		s.snapshots.exportRate.SetLimit(limit)
 	}
 }
 
 func newSnapshots(s *Store) *snapshots {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &snapshots{
-		s: s, out: semaphore.NewWeighted(engine.SnapshotsInFlight), in: semaphore.NewWeighted(engine.SnapshotsInFlight),
-		rate: rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes),
-		read: rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes), ctx: ctx, cancel: cancel,
-		staged: make(map[string]*staged), sending: make(map[sendKey]*sendProgress),
-		failed:  make(map[sendKey]sendFailure),
-		formats: make(map[base.NodeID]engine.TableFormat), warn: rate.Sometimes{Interval: snapshotWarnInterval},
+		store:        s,
+		sendSlots:    semaphore.NewWeighted(engine.SnapshotsInFlight),
+		receiveSlots: semaphore.NewWeighted(engine.SnapshotsInFlight),
+		sendRate:     rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes),
+		exportRate:   rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes),
+		warn:         rate.Sometimes{Interval: snapshotWarnInterval},
+		ctx:          ctx,
+		cancel:       cancel,
+		staged:       make(map[string]*staged),
+		sending:      make(map[sendKey]*sendProgress),
+		failed:       make(map[sendKey]sendFailure),
+		formats:      make(map[base.NodeID]engine.TableFormat),
 	}
 }
 
@@ -143,13 +149,13 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 		return nil
 	}
 	sn.count(func(c *SnapshotStats) { c.Installed++ })
-	sn.s.cfg.Logger.Info("snapshot installed", "range", ap.Range, "index", ap.Snapshot.GetIndex())
-	sn.s.notifyApplied(Applied{Range: ap.Range})
-	sn.s.compactor.signal()
+	sn.store.cfg.Logger.Info("snapshot installed", "range", ap.Range, "index", ap.Snapshot.GetIndex())
+	sn.store.notifyApplied(Applied{Range: ap.Range})
+	sn.store.compactor.signal()
 	for _, d := range subsumedReplicas {
-		sn.s.endSubsumed(d)
+		sn.store.endSubsumed(d)
 	}
-	sn.s.worker(ap.Range).box.put(func(ev *raftgroup.Events) {
+	sn.store.worker(ap.Range).mailbox.put(func(ev *raftgroup.Events) {
 		ev.Applied = append(ev.Applied, raftgroup.Applied{
 			Range:      ap.Range,
 			Index:      view.AppliedIndex,
@@ -159,38 +165,40 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 	return nil
 }
 
-// replaceState ingests a snapshot's tables and the matching Raft state. Local replicas whose ranges were merged into
-// the snapshot's end with it, as if this node had applied the merges (merge.go). If the range itself was merged here
-// while the snapshot was in transit, replaceState does nothing and returns no view. Otherwise it returns the new one,
-// because a merge may end the replica as soon as lifecycleMu is released.
+// replaceState ingests a snapshot's tables and the matching Raft state. It also removes the local replicas of ranges
+// that were merged into the snapshot's range, as if this node had applied those merges (merge.go).
+//
+// It returns the new view, because the caller could not look it up: a merge may remove the replica as soon as
+// lifecycleMu is released. If the range was already merged away while the snapshot was in transit, replaceState does
+// nothing and returns a nil view.
 func (sn *snapshots) replaceState(
 	ap *raftgroup.Append, st *staged,
 ) (subsumedReplicas []*metapb.RangeDescriptor, view *apply.View, err error) {
-	sn.s.lifecycleMu.Lock()
-	defer sn.s.lifecycleMu.Unlock()
-	dead, err := readUint(sn.s.eng, keys.RaftTombstone(ap.Range))
-	if err != nil || base.ReplicaID(dead) > ap.ReplicaID {
+	sn.store.lifecycleMu.Lock()
+	defer sn.store.lifecycleMu.Unlock()
+	tombstone, err := readUint(sn.store.eng, keys.RaftTombstone(ap.Range))
+	if err != nil || base.ReplicaID(tombstone) > ap.ReplicaID {
 		return nil, nil, err
 	}
-	if subsumedReplicas, err = sn.s.subsumedReplicas(st.desc); err != nil {
+	if subsumedReplicas, err = sn.store.subsumedReplicas(st.desc); err != nil {
 		// A staged snapshot reserves its span, so no other replica can be created there.
 		return nil, nil, fmt.Errorf("%s: cannot install the staged snapshot: %w", ap.Range, err)
 	}
-	excise, err := sn.s.exciseSpan(st.desc, subsumedReplicas)
+	excise, err := sn.store.exciseSpan(st.desc, subsumedReplicas)
 	if err != nil {
 		return nil, nil, err
 	}
-	own, err := sn.writeRaftTables(st.dir, ap, subsumedReplicas)
+	raftTables, err := sn.writeRaftTables(st.dir, ap, subsumedReplicas)
 	if err != nil {
 		return nil, nil, fmt.Errorf("%s: write Raft state of snapshot: %w", ap.Range, err)
 	}
 	for _, d := range subsumedReplicas {
-		sn.s.hideSubsumed(base.RangeID(d.RangeId))
+		sn.store.hideSubsumed(base.RangeID(d.RangeId))
 	}
-	if err := sn.ingest(ap.Range, append(own, st.paths...), excise); err != nil {
+	if err := sn.ingest(ap.Range, append(raftTables, st.paths...), excise); err != nil {
 		return nil, nil, err
 	}
-	view = sn.s.View(ap.Range)
+	view = sn.store.View(ap.Range)
 	if view == nil || view.AppliedIndex != ap.Snapshot.GetIndex() || view.AppliedTerm != ap.Snapshot.GetTerm() {
 		return nil, nil, &base.Corruption{
 			Where: ap.Range.String(),
@@ -200,19 +208,19 @@ func (sn *snapshots) replaceState(
 	return subsumedReplicas, view, nil
 }
 
-// ingest ingests the tables and publishes the new state. It excludes compaction steps, and reads of the range.
+// ingest ingests the tables and publishes the new state. Compaction steps and reads of the range wait meanwhile.
 func (sn *snapshots) ingest(id base.RangeID, paths []string, excise engine.Span) error {
-	sn.s.compactor.step.Lock()
-	defer sn.s.compactor.step.Unlock()
-	if old := sn.s.replica(id); old != nil {
+	sn.store.compactor.stepMu.Lock()
+	defer sn.store.compactor.stepMu.Unlock()
+	if old := sn.store.replica(id); old != nil {
 		replaced := make(chan struct{})
 		defer close(replaced)
 		old.replacing.Store(&replaced)
 	}
-	if err := sn.s.eng.Ingest(paths, excise); err != nil {
+	if err := sn.store.eng.Ingest(paths, excise); err != nil {
 		return fmt.Errorf("%s: ingest snapshot: %w", id, err)
 	}
-	return sn.s.load(id)
+	return sn.store.load(id)
 }
 
 // writeRaftTables writes the tables that replace the replica's unreplicated state with a HardState and an empty log
@@ -221,13 +229,13 @@ func (sn *snapshots) writeRaftTables(
 	dir string, ap *raftgroup.Append, subsumedReplicas []*metapb.RangeDescriptor,
 ) (paths []string, err error) {
 	raft := tableBuffer{}
-	a := appender{hard: map[base.RangeID]termVote{}}
+	a := appender{hardStates: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(&raft, &raftgroup.Append{
 		Range: ap.Range, ReplicaID: ap.ReplicaID, HardState: ap.HardState,
 		Truncate: &raftgroup.TruncatedState{Index: ap.Snapshot.GetIndex(), Term: ap.Snapshot.GetTerm()},
 	})
 	if err == nil {
-		err = sn.s.worker(ap.Range).tails.discard(&raft, ap.Range)
+		err = sn.store.worker(ap.Range).tails.discard(&raft, ap.Range)
 	}
 	for _, d := range subsumedReplicas {
 		if err == nil {
@@ -249,11 +257,11 @@ func (sn *snapshots) writeRaftTables(
 
 // writeTable writes a table that deletes a span and contains the entries of b.
 func (sn *snapshots) writeTable(path string, clear engine.Span, b tableBuffer) error {
-	f, err := sn.s.eng.CreateFile(path)
+	f, err := sn.store.eng.CreateFile(path)
 	if err != nil {
 		return err
 	}
-	tw, err := sn.s.eng.NewTable(f, 0)
+	tw, err := sn.store.eng.NewTable(f, 0)
 	if err != nil {
 		f.Close()
 		return err
@@ -274,15 +282,15 @@ func (sn *snapshots) export(
 	r engine.Reader, view *apply.View, dir string, format engine.TableFormat,
 ) ([]string, error) {
 	e := exporter{
-		eng:    sn.s.eng,
+		eng:    sn.store.eng,
 		dir:    dir,
 		format: format,
-		pace:   func(n int) error { return sn.s.exec.throttle(sn.ctx, sn.read, n) },
+		pace:   func(n int) error { return sn.store.exec.throttle(sn.ctx, sn.exportRate, n) },
 	}
 	local := keys.RangeLocalSpan(base.RangeID(view.Descriptor.RangeId))
 	for _, span := range apply.Spans(view.Descriptor) {
 		// Ingestion excises the data span. The range's local span is deleted by its table.
-		if err := e.span(r, span, string(span.Start) == string(local.Start)); err != nil {
+		if err := e.writeSpan(r, span, string(span.Start) == string(local.Start)); err != nil {
 			e.abandon()
 			return nil, err
 		}
@@ -296,28 +304,28 @@ type exporter struct {
 	dir     string
 	format  engine.TableFormat
 	paths   []string
-	open    engine.TableWriter
+	table   engine.TableWriter
 	pace    func(bytes int) error // waits until that many more bytes may be read
 	unpaced int                   // bytes read since the last wait
 }
 
-func (e *exporter) span(r engine.Reader, span engine.Span, clear bool) error {
+func (e *exporter) writeSpan(r engine.Reader, span engine.Span, clear bool) error {
 	it, err := r.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
 		return err
 	}
 	defer it.Close()
 	if clear {
-		if err := e.next(); err != nil {
+		if err := e.nextTable(); err != nil {
 			return err
 		}
-		if err := e.open.DeleteRange(span.Start, span.End); err != nil {
+		if err := e.table.DeleteRange(span.Start, span.End); err != nil {
 			return err
 		}
 	}
 	for ok := it.First(); ok; ok = it.Next() {
-		if e.open == nil || (!clear && e.open.Size() >= snapshotTableBytes) {
-			if err := e.next(); err != nil {
+		if e.table == nil || (!clear && e.table.Size() >= snapshotTableBytes) {
+			if err := e.nextTable(); err != nil {
 				return err
 			}
 		}
@@ -325,7 +333,7 @@ func (e *exporter) span(r engine.Reader, span engine.Span, clear bool) error {
 		if err != nil {
 			return err
 		}
-		if err := e.open.Set(it.Key(), v); err != nil {
+		if err := e.table.Set(it.Key(), v); err != nil {
 			return err
 		}
 		if e.unpaced += len(it.Key()) + len(v); e.unpaced >= snapshotChunkBytes {
@@ -352,7 +360,7 @@ func (e *exporter) throttle() error {
 	return nil
 }
 
-func (e *exporter) next() error {
+func (e *exporter) nextTable() error {
 	if err := e.finish(); err != nil {
 		return err
 	}
@@ -365,7 +373,7 @@ func (e *exporter) next() error {
 	if err != nil {
 		return err
 	}
-	if e.open, err = e.eng.NewTable(f, e.format); err != nil {
+	if e.table, err = e.eng.NewTable(f, e.format); err != nil {
 		f.Close()
 		return err
 	}
@@ -374,18 +382,18 @@ func (e *exporter) next() error {
 }
 
 func (e *exporter) finish() error {
-	if e.open == nil {
+	if e.table == nil {
 		return nil
 	}
-	tw := e.open
-	e.open = nil
+	tw := e.table
+	e.table = nil
 	return tw.Close()
 }
 
 func (e *exporter) abandon() {
-	if e.open != nil {
-		_ = e.open.Close() // the directory is deleted, and the first error is returned
-		e.open = nil
+	if e.table != nil {
+		_ = e.table.Close() // the directory is deleted, and the first error is returned
+		e.table = nil
 	}
 }
 

@@ -41,7 +41,7 @@ func (s *Store) initSplitReplicas(
 // from this node, initSplitReplica deletes its data in the same batch.
 func (s *Store) initSplitReplica(b engine.Batch, right *metapb.RangeDescriptor) (alive bool, err error) {
 	id := base.RangeID(right.RangeId)
-	dead, err := readUint(s.eng, keys.RaftTombstone(id))
+	tombstone, err := readUint(s.eng, keys.RaftTombstone(id))
 	if err != nil {
 		return false, err
 	}
@@ -49,8 +49,8 @@ func (s *Store) initSplitReplica(b engine.Batch, right *metapb.RangeDescriptor) 
 	if err != nil {
 		return false, err
 	}
-	mine := desc.ReplicaOn(right, s.node)
-	if mine == nil || mine.ReplicaId < dead || mine.ReplicaId < stored {
+	local := desc.ReplicaOn(right, s.node)
+	if local == nil || local.ReplicaId < tombstone || local.ReplicaId < stored {
 		for _, span := range apply.Spans(right) {
 			if err := b.DeleteRange(span.Start, span.End); err != nil {
 				return false, err
@@ -63,9 +63,9 @@ func (s *Store) initSplitReplica(b engine.Batch, right *metapb.RangeDescriptor) 
 	} else if log.Index != 0 {
 		return false, &base.Corruption{Where: id.String(), Cause: errInitializedTwice}
 	}
-	a := appender{hard: map[base.RangeID]termVote{}}
+	a := appender{hardStates: map[base.RangeID]termVote{}}
 	first := raftgroup.Append{
-		Range: id, ReplicaID: base.ReplicaID(mine.ReplicaId),
+		Range: id, ReplicaID: base.ReplicaID(local.ReplicaId),
 		Truncate: &raftgroup.TruncatedState{Index: apply.InitialIndex, Term: apply.InitialTerm},
 	}
 	_, err = a.writeOne(b, &first)
@@ -100,17 +100,17 @@ func (s *Store) replicaAfterSplit(id base.RangeID) *replica {
 	return s.replica(id)
 }
 
-// exciseSpan returns the span that a snapshot of d replaces here. Besides d's own span it covers the keys of the
-// range's current replica, which has more if this node missed a split, and those of the replicas that the snapshot
-// subsumes.
+// exciseSpan returns the span of keys that installing a snapshot of d clears on this node. It is the union of the spans
+// of d, of the subsumed replicas, and of the range's current replica, which is wider than d if this node missed a
+// split.
 func (s *Store) exciseSpan(d *metapb.RangeDescriptor, subsumedReplicas []*metapb.RangeDescriptor) (engine.Span, error) {
 	start, end := d.Start, d.End
-	held, err := apply.LoadDescriptor(s.eng, base.RangeID(d.RangeId))
+	current, err := apply.LoadDescriptor(s.eng, base.RangeID(d.RangeId))
 	if err != nil {
 		return engine.Span{}, err
 	}
-	if held != nil {
-		subsumedReplicas = append(subsumedReplicas[:len(subsumedReplicas):len(subsumedReplicas)], held)
+	if current != nil {
+		subsumedReplicas = append(subsumedReplicas[:len(subsumedReplicas):len(subsumedReplicas)], current)
 	}
 	for _, r := range subsumedReplicas {
 		if string(r.Start) < string(start) {

@@ -236,7 +236,7 @@ func TestDestroyAfterSplitKeepsRightPart(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	n.split()
 	b := n.eng.NewBatch()
-	a := &appender{eng: n.eng, hard: map[base.RangeID]termVote{}}
+	a := &appender{eng: n.eng, hardStates: map[base.RangeID]termVote{}}
 	_, err := a.write(b, []raftgroup.Append{{Range: leftRange, Destroy: 2}})
 	must(t, err)
 	must(t, b.CommitNoSync())

@@ -42,14 +42,14 @@ func TestRightReplicaIsRemovedDuringSplit(t *testing.T) {
 	passed := make(chan error, 1)
 	h.hook = func() { // the left applier holds lifecycleMu
 		n.s.Removed(rightRange, 1, 2)
-		<-w.box.signal
+		<-w.mailbox.signal
 		go func() {
 			_, err := w.pass(nil)
 			passed <- err
 		}()
-		<-w.box.signal // from retire
+		<-w.mailbox.signal // from retire
 	}
-	lefts.once()
+	lefts.applyQueued()
 	must(t, <-passed)
 	n.turn()
 	if rest := remains(t, n.eng, rightRange); len(rest) > 0 || n.s.Has(rightRange) {

@@ -8,11 +8,11 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// LocalReplicas returns the state of this node's replica of a range, or of all its replicas if only is 0.
-func (s *Store) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clusterpb.ReplicaStatus, error) {
+// LocalReplicas returns the state of this node's replica of a range, or of all its replicas if rangeID is 0.
+func (s *Store) LocalReplicas(ctx context.Context, rangeID base.RangeID) ([]*clusterpb.ReplicaStatus, error) {
 	var out []*clusterpb.ReplicaStatus
-	ids := []base.RangeID{only}
-	if only == 0 {
+	ids := []base.RangeID{rangeID}
+	if rangeID == 0 {
 		ids = s.Ranges()
 	}
 	for _, id := range ids {

@@ -21,15 +21,15 @@ import (
 // Stepped runs a store's background work step by step: loop passes, syncs, applies and snapshots, in any order and at
 // any time. It has no goroutines, and is not safe for concurrent use.
 type Stepped struct {
-	s     *Store
+	store *Store
 	sends []raftgroup.Message
-	wake  []base.Instant // next pass of each loop
-	waits []*Sync        // pending, in order
+	wake  []base.Instant // when the next pass of each loop is due
+	waits []*Sync        // the batches that are not durable yet, in commit order
 }
 
 // Sync is a committed batch that is not known to be durable.
 type Sync struct {
-	w *worker
+	worker *worker
 	pendingSync
 }
 
@@ -38,24 +38,24 @@ func (y *Sync) Quick() bool { return y.wait == nil }
 
 // StartStepped is like Start, but leaves all background work to the returned Stepped.
 func (s *Store) StartStepped(t transport.Transport) (*Stepped, error) {
-	h := &Stepped{s: s, wake: make([]base.Instant, len(s.workers))}
+	h := &Stepped{store: s, wake: make([]base.Instant, len(s.workers))}
 	s.exec = h
 	return h, s.Start(t)
 }
 
-// Stepped implements executor: work that may wait runs at once, and rates have no limit, since simulators have their
-// own time.
+// Stepped implements executor. It runs blocking work inline, and ignores rate limits, because a simulator's time is
+// virtual.
 func (h *Stepped) start()                                             {}
 func (h *Stepped) run(f func())                                       { f() }
-func (h *Stepped) finish(a *applier)                                  { a.once() }
+func (h *Stepped) drainApplier(a *applier)                            { a.applyQueued() }
 func (h *Stepped) sendSnapshot(m raftgroup.Message)                   { h.sends = append(h.sends, m) }
 func (h *Stepped) throttle(context.Context, *rate.Limiter, int) error { return nil }
 func (h *Stepped) wait()                                              {}
 
 // Due reports whether a pass has work at now.
 func (h *Stepped) Due(now base.Instant) bool {
-	for i, w := range h.s.workers {
-		if len(w.box.signal) > 0 || h.wake[i] <= now {
+	for i, w := range h.store.workers {
+		if len(w.mailbox.signal) > 0 || h.wake[i] <= now {
 			return true
 		}
 	}
@@ -66,16 +66,16 @@ func (h *Stepped) Due(now base.Instant) bool {
 // the next pass if no event arrives earlier.
 func (h *Stepped) Pass(watch func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	wake = base.Never
-	for i, w := range h.s.workers {
-		due := h.wake[i] <= h.s.Now()
+	for i, w := range h.store.workers {
+		due := h.wake[i] <= h.store.Now()
 		select {
-		case <-w.box.signal:
+		case <-w.mailbox.signal:
 			due = true
 		default:
 		}
 		if due {
 			if h.wake[i], err = w.pass(watch); err != nil {
-				h.s.fatal(err)
+				h.store.fatal(err)
 				return base.Never, err
 			}
 		}
@@ -86,7 +86,7 @@ func (h *Stepped) Pass(watch func(*raftgroup.Effects)) (wake base.Instant, err e
 
 // Syncs returns the batches committed since the previous call, in order. Pass each to Synced.
 func (h *Stepped) Syncs() (out []*Sync) {
-	for _, w := range h.s.workers {
+	for _, w := range h.store.workers {
 		w.syncer.mu.Lock()
 		for _, p := range w.syncer.queue {
 			out = append(out, &Sync{w, p})
@@ -107,10 +107,10 @@ func (h *Stepped) Synced(y *Sync) error {
 	h.waits = h.waits[1:]
 	if y.wait != nil {
 		if err := y.wait(); err != nil {
-			h.s.fatal(err)
+			h.store.fatal(err)
 			return err
 		}
-		h.s.supports.synced(y.began, y.probe)
+		h.store.supports.synced(y.began, y.probe)
 	}
 	if y.onDurable != nil {
 		y.onDurable()
@@ -118,13 +118,13 @@ func (h *Stepped) Synced(y *Sync) error {
 	if !y.loopWaits() {
 		return nil
 	}
-	y.w.box.put(func(ev *raftgroup.Events) { ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: y.seq}) })
+	y.worker.mailbox.put(func(ev *raftgroup.Events) { ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: y.seq}) })
 	return nil
 }
 
 // Applies reports whether Apply has work: committed entries or watch requests.
 func (h *Stepped) Applies() bool {
-	for _, w := range h.s.workers {
+	for _, w := range h.store.workers {
 		if len(w.applier.queue)+len(w.applier.publisher.requests) > 0 {
 			return true
 		}
@@ -134,38 +134,38 @@ func (h *Stepped) Applies() bool {
 
 // Apply applies all committed entries. An error stops the store and is reported by OnFatal.
 func (h *Stepped) Apply() {
-	for _, w := range h.s.workers {
-		w.applier.once()
+	for _, w := range h.store.workers {
+		w.applier.applyQueued()
 	}
 }
 
-// Support does the due part of store-level support, and returns when to call it again.
+// Support requests and withdraws store-level support as far as that is due. It returns when to call it again.
 func (h *Stepped) Support() (next base.Instant) {
 	select {
-	case <-h.s.supports.wake:
+	case <-h.store.supports.wake:
 	default:
 	}
-	return h.s.supports.pass()
+	return h.store.supports.pass()
 }
 
-// SupportDue reports whether Support must be called earlier than it returned.
-func (h *Stepped) SupportDue() bool { return len(h.s.supports.wake) > 0 }
+// SupportDue reports whether Support must be called now, ahead of the time that it returned.
+func (h *Stepped) SupportDue() bool { return len(h.store.supports.wake) > 0 }
 
 // Expire does the periodic housekeeping.
 func (h *Stepped) Expire() {
-	h.s.expireAll()
+	h.store.expireAll()
 }
 
 // Compact removes versions below the compaction marks, if there are any.
 func (h *Stepped) Compact() {
 	select {
-	case <-h.s.compactor.wake:
+	case <-h.store.compactor.wake:
 	default:
 		return
 	}
-	for _, id := range h.s.Ranges() {
-		if err := h.s.compactor.compact(id); err != nil {
-			h.s.fatal(err)
+	for _, id := range h.store.Ranges() {
+		if err := h.store.compactor.compact(id); err != nil {
+			h.store.fatal(err)
 			return
 		}
 	}
@@ -173,14 +173,14 @@ func (h *Stepped) Compact() {
 
 // Status is like Store.Status, without waiting.
 func (h *Stepped) Status(id base.RangeID) (raftgroup.Status, bool) {
-	return h.s.worker(id).loop.Status(id)
+	return h.store.worker(id).loop.Status(id)
 }
 
 // Stop ends the store like a crash: pending requests get no response. The caller closes the engine.
 func (h *Stepped) Stop() {
-	h.s.snapshots.stop()
-	h.s.compactor.cancel()
-	h.s.close() // first, so that the waits write nothing
+	h.store.snapshots.stop()
+	h.store.compactor.cancel()
+	h.store.close() // close the log first, so that the waits below write nothing
 	for _, y := range append(h.waits, h.Syncs()...) {
 		if y.wait != nil {
 			_ = y.wait() // releases the engine's batch
@@ -199,7 +199,7 @@ func (h *Stepped) Sends() []raftgroup.Message {
 
 // Sent reports the outcome of sending a snapshot to its loop.
 func (h *Stepped) Sent(m raftgroup.Message, ok bool) {
-	h.s.admin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: ok}})
+	h.store.admin(m.Range, raftgroup.Admin{Range: m.Range, Sent: &raftgroup.SnapshotSent{To: m.ToReplica, OK: ok}})
 }
 
 // SnapshotPackage is a snapshot as it is sent: an offer and the contents of its files.
@@ -219,15 +219,15 @@ func (p *SnapshotPackage) Bytes() (n int) {
 
 // Pack exports the current state of the range for a snapshot message.
 func (h *Stepped) Pack(m raftgroup.Message) (*SnapshotPackage, error) {
-	token := fmt.Sprintf("%d-%d-%d", h.s.node, m.Range, h.s.nextID.Add(1))
-	dir := filepath.Join(h.s.eng.StagingDir(), "out-"+token)
-	defer h.s.snapshots.remove(dir)
-	offer, files, err := h.s.snapshots.prepare(m, token, dir, h.s.eng.TableFormat())
+	token := fmt.Sprintf("%d-%d-%d", h.store.node, m.Range, h.store.nextID.Add(1))
+	dir := filepath.Join(h.store.eng.StagingDir(), "out-"+token)
+	defer h.store.snapshots.remove(dir)
+	offer, files, err := h.store.snapshots.prepare(m, token, dir, h.store.eng.TableFormat())
 	if err != nil {
 		return nil, err
 	}
 	defer closeAll(files)
-	p := &SnapshotPackage{From: h.s.node, Offer: offer}
+	p := &SnapshotPackage{From: h.store.node, Offer: offer}
 	for _, f := range files {
 		data, err := readWhole(f)
 		if err != nil {
@@ -254,22 +254,22 @@ func readWhole(f engine.File) ([]byte, error) {
 // stream. If upTo is at least Bytes, it delivers the whole snapshot. The next Deliver resumes where the previous one
 // ended.
 func (h *Stepped) Deliver(p *SnapshotPackage, upTo, chunk int) error {
-	bs := &packageStream{p: p, left: upTo, chunk: chunk, whole: upTo >= p.Bytes()}
-	return h.s.HandleSnapshot(context.Background(), p.From, bs)
+	bs := &packageStream{snapshot: p, bytesLeft: upTo, chunkBytes: chunk, whole: upTo >= p.Bytes()}
+	return h.store.HandleSnapshot(context.Background(), p.From, bs)
 }
 
-// packageStream is a bulk stream that plays the sender of a snapshot.
+// packageStream is a transport.Stream that acts as the sender of a SnapshotPackage.
 type packageStream struct {
-	p           *SnapshotPackage
-	left, chunk int
-	whole       bool
+	snapshot              *SnapshotPackage
+	bytesLeft, chunkBytes int
+	whole                 bool // deliver everything, regardless of bytesLeft
 
 	started, done bool
 	file, offset  uint64
 	refused       string
 }
 
-var errCut = errors.New("the stream broke")
+var errStreamBroken = errors.New("the stream broke")
 
 // Send handles a message from the receiver.
 func (b *packageStream) Send(raw []byte) error {
@@ -290,12 +290,12 @@ func (b *packageStream) Send(raw []byte) error {
 func (b *packageStream) Recv() ([]byte, error) {
 	if !b.started {
 		b.started = true
-		return proto.Marshal(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: b.p.Offer}})
+		return proto.Marshal(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: b.snapshot.Offer}})
 	}
-	for b.file < uint64(len(b.p.Files)) && b.offset >= uint64(len(b.p.Files[b.file])) {
+	for b.file < uint64(len(b.snapshot.Files)) && b.offset >= uint64(len(b.snapshot.Files[b.file])) {
 		b.file, b.offset = b.file+1, 0
 	}
-	if b.file == uint64(len(b.p.Files)) {
+	if b.file == uint64(len(b.snapshot.Files)) {
 		if b.done {
 			return nil, io.EOF
 		}
@@ -304,17 +304,17 @@ func (b *packageStream) Recv() ([]byte, error) {
 			Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}},
 		})
 	}
-	rest := b.p.Files[b.file][b.offset:]
+	rest := b.snapshot.Files[b.file][b.offset:]
 	if !b.whole {
-		rest = rest[:min(len(rest), b.left)]
+		rest = rest[:min(len(rest), b.bytesLeft)]
 	}
 	if len(rest) == 0 {
-		return nil, errCut
+		return nil, errStreamBroken
 	}
-	part := rest[:min(len(rest), b.chunk)]
+	part := rest[:min(len(rest), b.chunkBytes)]
 	c := &rangepb.SnapshotChunk{File: b.file, Offset: b.offset, Data: part, Checksum: xxhash.Sum64(part)}
 	b.offset += uint64(len(part))
-	b.left -= len(part)
+	b.bytesLeft -= len(part)
 	return proto.Marshal(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Chunk{Chunk: c}})
 }
 

@@ -36,8 +36,9 @@ type Config struct {
 	Logger      *slog.Logger
 	// Clock is the node's monotonic clock, used for deadlines and timers. The default is Now.
 	Clock func() base.Instant
-	// Locked is a time on Clock at which this process held the engine's lock. Earlier processes had exited, so their
-	// loans end within lending.MaxLoan of it. The default is the time of New.
+	// Locked is a time on Clock at which this process held the engine's file lock, so that all earlier processes had
+	// exited. The leases that they lent to storage agents end by Locked + lending.MaxLoan. The default is the time at
+	// which New is called.
 	Locked base.Instant
 	// HibernateAfter is the time without activity after which a replica hibernates.
 	HibernateAfter time.Duration
@@ -127,9 +128,9 @@ type Store struct {
 	txns         unfinishedTxns
 	parked       parked
 	changesCache changesCache
-	syncs        histogram.Histogram // from the commit of a batch until it is durable
-	commits      histogram.Histogram // of applied entries to the engine
-	writes       histogram.Histogram // from a proposal until it is applied
+	syncs        histogram.Histogram // latency from the commit of a batch until it is durable
+	commits      histogram.Histogram // latency of committing applied entries to the engine
+	writes       histogram.Histogram // latency from a proposal until it is applied
 	proposals    proposalCounts
 	transport    transport.Transport
 	observers    Observers
@@ -137,12 +138,12 @@ type Store struct {
 	failovers     failoverLog
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
 
-	leadDelays atomic.Bool   // see SetClusterVersion
-	patient    atomic.Bool   // likewise
-	emptied    atomic.Int64  // how often a worker has emptied an expired segment
-	inUse      atomic.Bool   // see SetInUse
-	hibernated atomic.Int64  // replicas hibernated since memory was last released
-	nextID     atomic.Uint64 // of requests, see FirstID
+	allowsLeadDelays    atomic.Bool   // the cluster version has reached base.VersionLeadDelays
+	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionPatience
+	segmentsEmptied     atomic.Int64  // how often a worker has emptied an expired segment
+	inUse               atomic.Bool   // see SetInUse
+	hibernated          atomic.Int64  // replicas hibernated since memory was last released
+	nextID              atomic.Uint64 // source of request IDs; see FirstID
 
 	// lifecycleMu is held while a replica is created or destroyed: from reading its replica ID and tombstone until the
 	// change is visible. Appliers hold it for splits and merges, workers for other changes. It is locked before mu.
@@ -181,16 +182,16 @@ func New(cfg Config) (*Store, error) {
 		subsumed: make(map[base.RangeID]struct{}),
 		statuses: make(map[base.RangeID]raftgroup.StateChange),
 		stopped:  make(chan struct{}),
-		loads:    allLoadStats{of: make(map[base.RangeID]*loadStats)},
+		loads:    allLoadStats{byRange: make(map[base.RangeID]*loadStats)},
 	}
 	s.nextID.Store(s.FirstID())
 	s.versions = versioncache.New(versionCacheBytes, cfg.Seed)
 	s.SetClusterVersion(cfg.ClusterVersion)
-	s.exec = &goroutines{s: s}
+	s.exec = &goroutineExecutor{store: s}
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
-	s.bulk = bulkDeletes{s: s, wake: make(chan struct{}, 1), of: make(map[base.RangeID]*bulkDelete)}
-	s.txns = unfinishedTxns{of: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
-	s.parked.of = make(map[base.RangeID][]parkedWaiter)
+	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDelete)}
+	s.txns = unfinishedTxns{byRange: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
+	s.parked.byRange = make(map[base.RangeID][]parkedWaiter)
 	if s.supports, err = newSupports(s); err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}
@@ -205,19 +206,19 @@ func New(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// SetClusterVersion allows the features of a finalized version. The version must be stored durably before, and be
-// passed in the Config of all later starts.
+// SetClusterVersion enables the features of a finalized version. The caller must first store the version durably, and
+// pass it in the Config at all later starts.
 func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionLeadDelays) {
-		s.leadDelays.Store(true)
+		s.allowsLeadDelays.Store(true)
 	}
 	if !v.Less(base.VersionPatience) {
-		s.patient.Store(true)
+		s.allowsFailoverAfter.Store(true)
 	}
 }
 
 // AllowsLeadDelays reports whether the cluster version has reached base.VersionLeadDelays.
-func (s *Store) AllowsLeadDelays() bool { return s.leadDelays.Load() }
+func (s *Store) AllowsLeadDelays() bool { return s.allowsLeadDelays.Load() }
 
 // Syncs returns the latency from the commit of a batch until it is durable.
 func (s *Store) Syncs() *histogram.Histogram { return &s.syncs }
@@ -231,11 +232,11 @@ func (s *Store) FirstID() uint64 { return uint64(s.cfg.Incarnation)<<40 | s.cfg.
 func (s *Store) Incarnation() base.Incarnation { return s.cfg.Incarnation }
 
 func (s *Store) newWorker(i int) (*worker, error) {
-	var silent time.Duration
+	var silenceLimit time.Duration
 	if s.cfg.Incarnation > 1 { // before its first start the node cannot have promised support
-		silent = support.SupportMaxDuration
+		silenceLimit = support.SupportMaxDuration
 	}
-	tails := &Tails{of: make(map[base.RangeID]*tail)}
+	tails := &Tails{byRange: make(map[base.RangeID]*tail)}
 	loop, err := raftgroup.NewLoop(raftgroup.Config{
 		Node:            s.node,
 		Incarnation:     s.cfg.Incarnation,
@@ -245,15 +246,15 @@ func (s *Store) newWorker(i int) (*worker, error) {
 		LogKeepBytes:    s.cfg.LogKeepBytes,
 		Supports:        s.supports,
 		SupportDuration: s.cfg.SupportDuration,
-		SilenceLimit:    silent,
+		SilenceLimit:    silenceLimit,
 		HibernateAfter:  s.cfg.HibernateAfter,
 	}, s.Now())
 	if err != nil {
 		return nil, err
 	}
-	w := &worker{s: s, loop: loop, box: newMailbox(), tails: tails}
-	w.appender = appender{eng: s.eng, hard: make(map[base.RangeID]termVote), tails: tails}
-	w.syncer, w.applier = newSyncer(s, w.box), newApplier(s, w.box)
+	w := &worker{store: s, loop: loop, mailbox: newMailbox(), tails: tails}
+	w.appender = appender{eng: s.eng, hardStates: make(map[base.RangeID]termVote), tails: tails}
+	w.syncer, w.applier = newSyncer(s, w.mailbox), newApplier(s, w.mailbox)
 	return w, nil
 }
 
@@ -279,8 +280,8 @@ func (s *Store) open(t transport.Transport) ([]base.RangeID, error) {
 	for _, w := range s.workers {
 		w.tails.log = s.log
 	}
-	for id, t := range all.of {
-		s.worker(id).tails.of[id] = t
+	for id, t := range all.byRange {
+		s.worker(id).tails.byRange[id] = t
 	}
 	ids, err := localRanges(s.eng)
 	if err != nil {
@@ -340,7 +341,7 @@ func (s *Store) Stop() {
 		s.snapshots.stop()
 		s.compactor.cancel()
 		for _, w := range s.workers {
-			w.box.close()
+			w.mailbox.close()
 			w.syncer.stop()
 			w.applier.stop()
 		}
@@ -362,7 +363,7 @@ func (s *Store) close() {
 func (s *Store) fatal(err error) {
 	s.fatalOnce.Do(func() {
 		for _, w := range s.workers {
-			w.box.close()
+			w.mailbox.close()
 			w.syncer.stop()
 			w.applier.stop()
 		}
@@ -373,12 +374,12 @@ func (s *Store) fatal(err error) {
 func (s *Store) worker(id base.RangeID) *worker { return s.workers[uint64(id)%uint64(len(s.workers))] }
 
 func (s *Store) admin(id base.RangeID, a raftgroup.Admin) {
-	s.worker(id).box.put(func(ev *raftgroup.Events) { ev.Admin = append(ev.Admin, a) })
+	s.worker(id).mailbox.put(func(ev *raftgroup.Events) { ev.Admin = append(ev.Admin, a) })
 }
 
 // Enqueue is like Propose, but returns at once. done gets the outcome.
 func (s *Store) Enqueue(p raftgroup.Proposal, deadline base.Instant, done Done) {
-	s.enqueue(waiter{done: s.counted(done), deadline: deadline, write: true, proposal: p})
+	s.enqueue(waiter{done: s.withMetrics(done), deadline: deadline, write: true, proposal: p})
 }
 
 func (s *Store) enqueue(w waiter) {
@@ -388,7 +389,7 @@ func (s *Store) enqueue(w waiter) {
 		return
 	}
 	p.ID = raftgroup.ProposalID{Node: s.node, Seq: seq}
-	if err := s.worker(p.Range).box.propose(p); err != nil {
+	if err := s.worker(p.Range).mailbox.propose(p); err != nil {
 		s.waiters.resolve(seq, nil, err)
 	}
 }
@@ -402,7 +403,7 @@ func (s *Store) ReadIndex(id base.RangeID, deadline base.Instant, done Done) {
 		return
 	}
 	full := false
-	ok := s.worker(id).box.put(func(ev *raftgroup.Events) {
+	ok := s.worker(id).mailbox.put(func(ev *raftgroup.Events) {
 		if full = len(ev.Reads) >= mailboxReads; !full {
 			ev.Reads = append(ev.Reads, raftgroup.Read{Range: id, ID: raftgroup.ReadID(seq)})
 		}
@@ -444,13 +445,13 @@ func (s *Store) KeepAwake(id base.RangeID) { s.admin(id, raftgroup.Admin{Range: 
 // below the given one. Removed has no effect if the local replica has a different ID.
 func (s *Store) Removed(id base.RangeID, replica, below base.ReplicaID) {
 	m := raftgroup.Message{Range: id, FromNode: s.node, ToNode: s.node, ToReplica: replica, StaleReplica: below}
-	s.worker(id).box.put(func(ev *raftgroup.Events) { ev.Messages = append(ev.Messages, m) })
+	s.worker(id).mailbox.put(func(ev *raftgroup.Events) { ev.Messages = append(ev.Messages, m) })
 }
 
 // Unreachable tells all loops that a node cannot be reached.
 func (s *Store) Unreachable(node base.NodeID) {
 	for _, w := range s.workers {
-		w.box.put(func(ev *raftgroup.Events) { ev.Unreachable = append(ev.Unreachable, node) })
+		w.mailbox.put(func(ev *raftgroup.Events) { ev.Unreachable = append(ev.Unreachable, node) })
 	}
 }
 
@@ -471,14 +472,14 @@ func (s *Store) HandleRaft(from base.NodeID, frame []byte) error {
 	}
 	// A frame comes from one loop of the sender. Here, its ranges may belong to several loops.
 	for i, w := range s.workers {
-		var mine []raftgroup.Message
+		var batch []raftgroup.Message
 		for j := range ms {
 			if int(uint64(ms[j].Range)%uint64(len(s.workers))) == i {
-				mine = append(mine, ms[j])
+				batch = append(batch, ms[j])
 			}
 		}
-		if len(mine) > 0 {
-			w.box.receive(mine, len(frame))
+		if len(batch) > 0 {
+			w.mailbox.receive(batch, len(frame))
 		}
 	}
 	return nil
@@ -496,10 +497,11 @@ func (s *Store) Status(ctx context.Context, id base.RangeID) (raftgroup.Status, 
 		ok bool
 	}
 	ch := make(chan answer, 1)
-	if !s.worker(id).box.call(func(l *raftgroup.Loop) {
+	query := func(l *raftgroup.Loop) {
 		st, ok := l.Status(id)
 		ch <- answer{st, ok}
-	}) {
+	}
+	if !s.worker(id).mailbox.call(query) {
 		return raftgroup.Status{}, false, base.ErrStopped
 	}
 	select {

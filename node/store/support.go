@@ -19,33 +19,33 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// supports is this node's side of store-level support. It requests support from the peers with which it shares ranges,
-// answers their requests, withdraws expired support, and notifies the loops of changes. Readers and loops read the
-// cells without a lock.
+// supports is this node's side of store-level support, the promises between nodes on which leader leases rest
+// (docs/explanation/life-of-a-lease.md). It requests support from the peers with which the node shares ranges, answers
+// their requests, withdraws expired support, and notifies the loops of changes.
 type supports struct {
-	s           *Store
-	cells       sync.Map     // base.NodeID → *cell
-	disk        atomic.Int64 // when the latest batch that is known to be durable was written
-	syncTook    atomic.Int64 // how long that batch took
-	diskStalled atomic.Bool  // the disk is stalled, so no support is requested
-	roundTrip   atomic.Int64 // see Store.RoundTrip
-	lenders     lenders
-	progress    progress
-	wake        chan struct{} // capacity 1; signals that the next pass may be due earlier
+	store            *Store
+	cells            sync.Map     // base.NodeID → *supportCell; readers and loops use it without a lock
+	lastDurableWrite atomic.Int64 // when the latest batch that is known to be durable was written
+	syncTook         atomic.Int64 // how long the last sync took
+	diskStalled      atomic.Bool  // the disk is stalled, so no support is requested
+	roundTrip        atomic.Int64 // see Store.RoundTrip
+	lenders          lenders
+	progress         progress
+	wake             chan struct{} // capacity 1; signals that the next pass may be due earlier
 
 	mu             sync.Mutex // also held while loops are notified, so that all see the same order
-	req            *support.Requester
-	sup            *support.Supporter
+	requester      *support.Requester
+	supporter      *support.Supporter
 	lost           atomic.Uint64       // number of times that a peer's support expired
 	sharedReplicas map[base.NodeID]int // by peer, the number of local replicas whose range also has a replica there
 	roundTrips     map[base.NodeID]*histogram.Histogram
 	probing        bool
 }
 
-// cell holds the support that a peer grants to this node.
-type cell struct{ p atomic.Pointer[supported] }
+// supportCell holds the support that a peer grants to this node.
+type supportCell struct{ current atomic.Pointer[peerSupport] }
 
-type supported struct {
+type peerSupport struct {
 	token     support.Token
 	until     base.Instant
 	roundTrip time.Duration
@@ -60,7 +60,7 @@ func newSupports(s *Store) (*supports, error) {
 		Duration:    s.cfg.SupportDuration,
 	}
 	p := &supports{
-		s:              s,
+		store:          s,
 		lenders:        lenders{byGroup: make(map[string]*Lender)},
 		wake:           make(chan struct{}, 1),
 		sharedReplicas: make(map[base.NodeID]int),
@@ -68,34 +68,34 @@ func newSupports(s *Store) (*supports, error) {
 	}
 	now := s.Now()
 	var err error
-	if p.req, err = support.NewRequester(cfg, now); err != nil {
+	if p.requester, err = support.NewRequester(cfg, now); err != nil {
 		return nil, err
 	}
-	if p.sup, err = support.NewSupporter(cfg, now); err != nil {
+	if p.supporter, err = support.NewSupporter(cfg, now); err != nil {
 		return nil, err
 	}
-	p.disk.Store(int64(now))
+	p.lastDurableWrite.Store(int64(now))
 	return p, nil
 }
 
-// of returns the support of a peer, which is zero if the peer has never answered.
-func (p *supports) of(node base.NodeID) supported {
+// supportFrom returns the support of a peer, which is zero if the peer has never answered.
+func (p *supports) supportFrom(node base.NodeID) peerSupport {
 	if c, ok := p.cells.Load(node); ok {
-		if v := c.(*cell).p.Load(); v != nil {
+		if v := c.(*supportCell).current.Load(); v != nil {
 			return *v
 		}
 	}
-	return supported{}
+	return peerSupport{}
 }
 
 // Support implements raftgroup.Supports.
 func (p *supports) Support(node base.NodeID) (support.Token, base.Instant) {
-	v := p.of(node)
+	v := p.supportFrom(node)
 	return v.token, v.until
 }
 
 // RoundTrip implements raftgroup.Supports.
-func (p *supports) RoundTrip(node base.NodeID) time.Duration { return p.of(node).roundTrip }
+func (p *supports) RoundTrip(node base.NodeID) time.Duration { return p.supportFrom(node).roundTrip }
 
 // Asks implements raftgroup.Supports.
 func (p *supports) Asks() bool { return !p.diskStalled.Load() }
@@ -117,15 +117,15 @@ func (p *supports) run(stop <-chan struct{}) {
 		if next == base.Never {
 			timer.Stop()
 		} else {
-			timer.Reset(max(0, next.Sub(p.s.Now())))
+			timer.Reset(max(0, next.Sub(p.store.Now())))
 		}
 	}
 }
 
 // SetInUse tells the store that leases of this node are in use although their ranges are quiescent. Its failure is then
 // detected as early as that of a node with active ranges.
-func (s *Store) SetInUse(is bool) {
-	if s.inUse.Swap(is) != is {
+func (s *Store) SetInUse(inUse bool) {
+	if s.inUse.Swap(inUse) != inUse {
 		s.supports.signal()
 	}
 }
@@ -151,26 +151,27 @@ func (p *supports) signal() {
 // pass does everything that is due, and returns when the next pass is due.
 func (p *supports) pass() (next base.Instant) {
 	p.mu.Lock()
-	now := p.s.Now()
-	hangs := p.s.syncHangs(now)
+	now := p.store.Now()
+	hangs := p.store.syncHangs(now)
 	if !hangs {
-		p.req.Synced(base.Instant(p.disk.Load()))
-		p.req.SyncTook(now, time.Duration(p.syncTook.Load()))
+		p.requester.Synced(base.Instant(p.lastDurableWrite.Load()))
+		p.requester.SyncTook(now, time.Duration(p.syncTook.Load()))
 	}
-	p.req.Busy(now, p.s.busy())
-	ended := p.sup.Withdraw(now)
-	lost, lossAt := p.req.Lost(now)
+	p.requester.Busy(now, p.store.busy())
+	ended := p.supporter.Withdraw(now)
+	lost, lossAt := p.requester.Lost(now)
 	var asks []support.Ask
-	// A request ends the promises to the previous process, on which its loans rest.
-	if next = p.lenders.inherited; now >= next {
-		asks, next = p.req.Due(now)
+	// A request from this process makes the peers end their promises to the previous process. That process may have
+	// lent leases that rest on those promises, so wait until its loans have expired.
+	if next = p.lenders.oldLoansEnd; now >= next {
+		asks, next = p.requester.Due(now)
 	}
-	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.req.DiskStale(now))
-	next = min(next, lossAt, p.sup.NextEnd())
+	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.requester.DiskStale(now))
+	next = min(next, lossAt, p.supporter.NextEnd())
 	p.notifyLoops(endedPromises(ended), nil, lost)
 	probe := false
 	if len(p.sharedReplicas) > 0 {
-		due, at := p.req.Probe(now)
+		due, at := p.requester.Probe(now)
 		if next = min(next, at); due && !p.probing && !hangs {
 			probe, p.probing = true, true
 		}
@@ -178,10 +179,10 @@ func (p *supports) pass() (next base.Instant) {
 	p.mu.Unlock()
 	p.lost.Add(uint64(len(lost)))
 	for _, n := range lost {
-		p.s.cfg.Logger.Info("lost support from a node", "node", n)
+		p.store.cfg.Logger.Info("lost support from a node", "node", n)
 	}
 	for _, e := range ended {
-		p.s.cfg.Logger.Info("withdrew support from a silent node", "node", e.Node)
+		p.store.cfg.Logger.Info("withdrew support from a silent node", "node", e.Node)
 	}
 	for _, a := range asks {
 		p.send(a.To, &rangepb.SupportFrame{Request: &rangepb.SupportRequest{
@@ -189,7 +190,7 @@ func (p *supports) pass() (next base.Instant) {
 		}})
 	}
 	if probe {
-		p.s.exec.run(p.probe) // its commit may wait for others
+		p.store.exec.run(p.probe) // in the background, because the commit may block
 	}
 	return next
 }
@@ -199,8 +200,8 @@ func (p *supports) notifyLoops(promised []raftgroup.Promised, supported, lost []
 	if len(promised)+len(supported)+len(lost) == 0 {
 		return
 	}
-	for _, w := range p.s.workers {
-		w.box.put(func(ev *raftgroup.Events) {
+	for _, w := range p.store.workers {
+		w.mailbox.put(func(ev *raftgroup.Events) {
 			ev.Promised = append(ev.Promised, promised...)
 			ev.Supported = append(ev.Supported, supported...)
 			ev.SupportLost = append(ev.SupportLost, lost...)
@@ -218,10 +219,10 @@ func endedPromises(ended []support.Ended) (out []raftgroup.Promised) {
 func (p *supports) send(to base.NodeID, f *rangepb.SupportFrame) {
 	frame, err := proto.Marshal(f)
 	if err != nil {
-		p.s.fatal(err)
+		p.store.fatal(err)
 		return
 	}
-	_ = p.s.transport.Send(to, transport.Support, frame) // a lost request is repeated
+	_ = p.store.transport.Send(to, transport.Support, frame) // a lost request is repeated
 }
 
 // HandleSupport handles a support frame from another node.
@@ -253,10 +254,10 @@ func (s *Store) HandleSupport(from base.NodeID, frame []byte) error {
 // onRequest grants support and responds. The loops learn of new support before the response is sent.
 func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 	p.mu.Lock()
-	before, _, _ := p.sup.Supports(from)
-	now := p.s.Now()
-	a, ended, err := p.sup.Requested(now, from, q)
-	due := err == nil && p.req.Join(now, q)
+	before, _, _ := p.supporter.Supports(from)
+	now := p.store.Now()
+	a, ended, err := p.supporter.Requested(now, from, q)
+	due := err == nil && p.requester.Join(now, q)
 	promised := endedPromises(ended)
 	fresh := err == nil && a.Token != before
 	if fresh {
@@ -288,29 +289,29 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now := p.s.Now()
-	if sent, ok := p.req.Sent(from, a.Seq); ok {
+	now := p.store.Now()
+	if sent, ok := p.requester.Sent(from, a.Seq); ok {
 		if p.roundTrips[from] == nil {
 			p.roundTrips[from] = &histogram.Histogram{}
 		}
 		p.roundTrips[from].Record(now.Sub(sent))
 		p.roundTrip.Add((int64(min(now.Sub(sent), maxRoundTrip)) - p.roundTrip.Load()) / 8) // as in TCP (RFC 6298)
 	}
-	fresh := p.req.Answered(now, from, a)
-	token, until := p.req.Support(from)
-	c, _ := p.cells.LoadOrStore(from, &cell{})
-	if old := c.(*cell).p.Load(); old == nil || old.token != token || old.until != until {
-		c.(*cell).p.Store(&supported{token, until, p.req.RoundTrip(from)})
+	fresh := p.requester.Answered(now, from, a)
+	token, until := p.requester.Support(from)
+	c, _ := p.cells.LoadOrStore(from, &supportCell{})
+	if old := c.(*supportCell).current.Load(); old == nil || old.token != token || old.until != until {
+		c.(*supportCell).current.Store(&peerSupport{token, until, p.requester.RoundTrip(from)})
 	}
 	if fresh {
 		p.notifyLoops(nil, []base.NodeID{from}, nil)
-		p.s.notifySupportGained()
+		p.store.notifySupportGained()
 		p.signal()
 	}
 }
 
-// onDescriptorChange updates the number of shared replicas after the descriptor of a local replica changed. Peers
-// request support from each other.
+// onDescriptorChange updates sharedReplicas after the descriptor of a local replica has changed. This node requests
+// support from exactly the nodes in that map.
 func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 	if before == after {
 		return
@@ -320,14 +321,14 @@ func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 	known := len(p.sharedReplicas)
 	added := false
 	for _, r := range after.GetReplicas() {
-		if n := base.NodeID(r.NodeId); n != p.s.node {
+		if n := base.NodeID(r.NodeId); n != p.store.node {
 			added = added || p.sharedReplicas[n] == 0
 			p.sharedReplicas[n]++
 		}
 	}
 	for _, r := range before.GetReplicas() {
 		n := base.NodeID(r.NodeId)
-		if n == p.s.node {
+		if n == p.store.node {
 			continue
 		}
 		if p.sharedReplicas[n]--; p.sharedReplicas[n] == 0 {
@@ -336,7 +337,7 @@ func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 		}
 	}
 	if added || len(p.sharedReplicas) != known {
-		p.req.SetPeers(p.s.Now(), p.nodes())
+		p.requester.SetPeers(p.store.Now(), p.nodes())
 		p.signal()
 	}
 }
@@ -364,10 +365,10 @@ func (p *supports) nodes() []base.NodeID {
 
 // synced records that a batch written at began is durable.
 func (p *supports) synced(began base.Instant, probe bool) {
-	p.syncTook.Store(int64(p.s.Now().Sub(began)))
+	p.syncTook.Store(int64(p.store.Now().Sub(began)))
 	for {
-		old := p.disk.Load()
-		if int64(began) <= old || p.disk.CompareAndSwap(old, int64(began)) {
+		old := p.lastDurableWrite.Load()
+		if int64(began) <= old || p.lastDurableWrite.CompareAndSwap(old, int64(began)) {
 			break
 		}
 	}
@@ -380,7 +381,7 @@ func (p *supports) synced(began base.Instant, probe bool) {
 }
 
 // probe makes a small synced write to check an idle disk.
-func (p *supports) probe() { p.s.syncWrite(pendingSync{probe: true}) }
+func (p *supports) probe() { p.store.syncWrite(pendingSync{probe: true}) }
 
 // DiskStalled reports whether the disk has completed no sync for so long that this node gives up its leases.
 func (s *Store) DiskStalled() bool { return s.supports.diskStalled.Load() }
@@ -394,13 +395,13 @@ func (s *Store) Answers(node base.NodeID) (answers, known bool) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return false, p.sharedReplicas[node] > 0 && !p.diskStalled.Load() && s.Now() >= p.lenders.inherited
+	return false, p.sharedReplicas[node] > 0 && !p.diskStalled.Load() && s.Now() >= p.lenders.oldLoansEnd
 }
 
 // SupportStatus describes the mutual support of this node and a peer, for diagnostics.
 type SupportStatus struct {
 	Node     base.NodeID
-	Token    support.Token // of the peer's support for this node
+	Token    support.Token // identifies the peer's support for this node
 	Left     time.Duration // remaining time of that support; zero or negative if it expired
 	Promised bool          // this node supports the peer
 	Trip     time.Duration // recent round trip of a request; 0 if unknown
@@ -417,9 +418,11 @@ func (s *Store) Supports() (out []SupportStatus) {
 	defer p.mu.Unlock()
 	now := s.Now()
 	for _, n := range p.nodes() {
-		token, until := p.req.Support(n)
-		_, _, promised := p.sup.Supports(n)
-		out = append(out, SupportStatus{n, token, until.Sub(now), promised, p.req.RoundTrip(n), p.req.Distance(n)})
+		token, until := p.requester.Support(n)
+		_, _, promised := p.supporter.Supports(n)
+		out = append(out, SupportStatus{
+			n, token, until.Sub(now), promised, p.requester.RoundTrip(n), p.requester.Distance(n),
+		})
 	}
 	return out
 }

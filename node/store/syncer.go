@@ -11,8 +11,8 @@ import (
 // syncer waits until batches are durable, in order, and notifies the loop. It runs beside the worker, so that the next
 // pass can be prepared during a sync; everything written meanwhile shares the next sync.
 type syncer struct {
-	s   *Store
-	box *mailbox
+	store   *Store
+	mailbox *mailbox
 
 	waitingSince atomic.Int64 // pendingSync.began of the current wait; 0 between waits
 
@@ -23,18 +23,20 @@ type syncer struct {
 }
 
 type pendingSync struct {
-	seq       uint64
-	wait      func() error // nil if only the earlier batches need to be durable
-	began     base.Instant // when the batch was written
-	probe     bool         // only tests the disk before support is requested; not a batch of the loop
-	onDurable func()       // if set, called when the batch is durable; not a batch of the loop
+	seq   uint64
+	wait  func() error // nil if only the earlier batches need to be durable
+	began base.Instant // when the batch was written
+	// Batches with probe or onDurable set come from Store.syncWrite, and not from the loop. A probe only tests that the
+	// disk works.
+	probe     bool
+	onDurable func() // called when the batch is durable
 }
 
 // loopWaits reports whether the loop waits for the batch.
 func (p *pendingSync) loopWaits() bool { return !p.probe && p.onDurable == nil }
 
 func newSyncer(s *Store, box *mailbox) *syncer {
-	y := &syncer{s: s, box: box}
+	y := &syncer{store: s, mailbox: box}
 	y.cond.L = &y.mu
 	return y
 }
@@ -74,12 +76,12 @@ func (y *syncer) run() {
 			if p.wait != nil {
 				y.waitingSince.Store(int64(p.began))
 				if err := p.wait(); err != nil {
-					y.s.fatal(err)
+					y.store.fatal(err)
 					return
 				}
 				y.waitingSince.Store(0)
-				y.s.syncs.Record(y.s.Now().Sub(p.began))
-				y.s.supports.synced(p.began, p.probe)
+				y.store.syncs.Record(y.store.Now().Sub(p.began))
+				y.store.supports.synced(p.began, p.probe)
 			}
 			if p.onDurable != nil {
 				p.onDurable()
@@ -88,16 +90,16 @@ func (y *syncer) run() {
 				continue
 			}
 			if i+1 < len(queue) && queue[i+1].wait == nil && queue[i+1].loopWaits() {
-				continue // reported with the next
+				continue // the next batch needs no sync, and its report covers this one
 			}
-			y.box.put(func(ev *raftgroup.Events) { ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: p.seq}) })
+			y.mailbox.put(func(ev *raftgroup.Events) { ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: p.seq}) })
 		}
 		spare = queue
 	}
 }
 
-// syncHangs reports whether a loop has waited for one sync for hungSync. Syncs of other files may succeed meanwhile,
-// but the ranges of that loop apply nothing.
+// syncHangs reports whether any loop has been waiting for a single sync for at least hungSync. Syncs of other files may
+// succeed meanwhile, but the ranges of that loop apply nothing.
 func (s *Store) syncHangs(now base.Instant) bool {
 	for _, w := range s.workers {
 		if since := base.Instant(w.syncer.waitingSince.Load()); since != 0 && now.Sub(since) >= hungSync {

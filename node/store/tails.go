@@ -25,12 +25,13 @@ import (
 //	                          ^ tail.first  ^ last index
 //
 // New entries go to the segments. Most are truncated there; the rest move to the engine when their segment expires
-// (expiry.go). docs/rfc/0014-puts.md explains why every combination of lost writes in the two leaves a valid log.
+// (expiry.go). A crash can lose the latest writes to the engine and to the segments independently.
+// docs/rfc/0014-puts.md explains why the log is valid in every such case.
 
 // Tails locates the entries that are in log segments. A nil *Tails has none. It is not safe for concurrent use.
 type Tails struct {
-	log *segments.Log
-	of  map[base.RangeID]*tail
+	log     *segments.Log
+	byRange map[base.RangeID]*tail
 }
 
 // tail is a series of consecutive entries. It is never empty.
@@ -39,8 +40,8 @@ type tail struct {
 	records []record
 }
 
-// record is one append. It counts from the end of the previous record up to last; other entries in it were truncated or
-// overwritten.
+// record locates the entries of one append in the segments. It covers the indexes (previous.last, last], or
+// [tail.first, last] if it is the first record. Any other entries of that append were truncated or overwritten.
 type record struct {
 	last uint64
 	ref  segments.Ref
@@ -57,16 +58,16 @@ func (ts *Tails) get(id base.RangeID) *tail {
 	if ts == nil {
 		return nil
 	}
-	return ts.of[id]
+	return ts.byRange[id]
 }
 
 // add records an append of the entries first to last, which replaces all entries from first on.
 func (ts *Tails) add(id base.RangeID, first, last uint64, ref segments.Ref) error {
-	t := ts.of[id]
+	t := ts.byRange[id]
 	switch {
 	case t == nil || first <= t.first:
 		t = &tail{first: first}
-		ts.of[id] = t
+		ts.byRange[id] = t
 	case first > t.last().last+1:
 		return missingEntry(id, t.last().last+1)
 	default:
@@ -82,23 +83,24 @@ func (ts *Tails) dropUpTo(id base.RangeID, index uint64) {
 	switch t := ts.get(id); {
 	case t == nil || index < t.first:
 	case index >= t.last().last:
-		delete(ts.of, id)
+		delete(ts.byRange, id)
 	default:
 		t.first, t.records = index+1, t.records[t.find(index+1):]
 	}
 }
 
-// discard forgets a tail, and writes a mark to w that makes its records obsolete for later starts.
+// discard forgets a range's tail. It also writes the current position of the log to w as a mark, so that openTails
+// skips the range's earlier records after a restart.
 func (ts *Tails) discard(w engine.Writer, id base.RangeID) error {
 	if ts == nil {
 		return nil
 	}
-	if t := ts.of[id]; t != nil {
+	if t := ts.byRange[id]; t != nil {
 		// The mark must not be ahead of the durable log: after a crash, it would cover new records.
 		if err := ts.log.Sync(t.last().ref.End()); err != nil {
 			return err
 		}
-		delete(ts.of, id)
+		delete(ts.byRange, id)
 	}
 	if mark := ts.log.Durable(); mark != 0 {
 		return w.Set(keys.RaftDiscarded(id), uintBytes(nil, uint64(mark)))
@@ -108,7 +110,7 @@ func (ts *Tails) discard(w engine.Writer, id base.RangeID) error {
 
 // read returns consecutive entries of a tail that begin with index: at least one, and at most the rest of a record.
 func (ts *Tails) read(id base.RangeID, index uint64) ([]*raftpb.Entry, error) {
-	t := ts.of[id]
+	t := ts.byRange[id]
 	at := t.find(index)
 	if at == len(t.records) {
 		return nil, missingEntry(id, index)
@@ -141,11 +143,11 @@ func (ts *Tails) Close() error { return ts.log.Close() }
 // Entries returns the tail of a range's log.
 func (ts *Tails) Entries(id base.RangeID) (all []*raftpb.Entry, err error) {
 	for t := ts.get(id); t != nil && t.first+uint64(len(all)) <= t.last().last; {
-		some, err := ts.read(id, t.first+uint64(len(all)))
+		entries, err := ts.read(id, t.first+uint64(len(all)))
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, some...)
+		all = append(all, entries...)
 	}
 	return all, nil
 }
@@ -153,7 +155,7 @@ func (ts *Tails) Entries(id base.RangeID) (all []*raftpb.Entry, err error) {
 // openTails replays the appends in the segments, and drops the entries that were discarded, truncated, or moved to the
 // engine.
 func openTails(cfg segments.Config) (*Tails, error) {
-	ts := &Tails{of: make(map[base.RangeID]*tail)}
+	ts := &Tails{byRange: make(map[base.RangeID]*tail)}
 	discarded := make(map[base.RangeID]uint64)
 	log, err := segments.Open(cfg, func(ref segments.Ref, raw []byte) error {
 		id, entries, err := DecodeRecord(raw)
@@ -170,7 +172,7 @@ func openTails(cfg segments.Config) (*Tails, error) {
 	}
 	ts.log = log
 	inEngine := &logStore{eng: cfg.Engine}
-	for id, t := range ts.of {
+	for id, t := range ts.byRange {
 		truncated, err := readTruncated(cfg.Engine, id)
 		last := truncated.Index
 		if err == nil {
@@ -190,15 +192,16 @@ func openTails(cfg segments.Config) (*Tails, error) {
 // Tails returns a copy of the current tails, which must not be closed. Reading an entry fails once its segment has been
 // released.
 func (s *Store) Tails(ctx context.Context) (*Tails, error) {
-	all := &Tails{log: s.log, of: make(map[base.RangeID]*tail)}
+	all := &Tails{log: s.log, byRange: make(map[base.RangeID]*tail)}
 	for _, w := range s.workers {
 		copied := make(chan struct{})
-		if !w.box.call(func(*raftgroup.Loop) {
-			for id, t := range w.tails.of {
-				all.of[id] = &tail{t.first, slices.Clone(t.records)}
+		copyTails := func(*raftgroup.Loop) {
+			for id, t := range w.tails.byRange {
+				all.byRange[id] = &tail{t.first, slices.Clone(t.records)}
 			}
 			close(copied)
-		}) {
+		}
+		if !w.mailbox.call(copyTails) {
 			return nil, base.ErrStopped
 		}
 		select {

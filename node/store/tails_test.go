@@ -44,7 +44,7 @@ func (x *logWorld) start() {
 		OnFatal: func(err error) { x.t.Error(err) },
 	})
 	must(x.t, err)
-	x.h = &Stepped{s: s, wake: make([]base.Instant, 1)}
+	x.h = &Stepped{store: s, wake: make([]base.Instant, 1)}
 	s.exec, x.w = x.h, s.workers[0]
 	_, err = s.open(nil) // the loop stays empty, and so truncates nothing
 	must(x.t, err)
@@ -191,7 +191,7 @@ func (x *logWorld) step() {
 	case n < 56:
 		x.sync()
 	case n < 60:
-		must(x.t, x.w.s.log.Sync(x.w.s.log.Durable()+1)) // as another loop's syncer would
+		must(x.t, x.w.store.log.Sync(x.w.store.log.Durable()+1)) // as another loop's syncer would
 	case n < 65:
 		x.crash()
 	case n < 68:

@@ -14,13 +14,13 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// unfinishedTxns knows the age of the intents and records (RFC 18) in all local replicas. Followers take part, so that
-// a new leader need not wait again.
+// unfinishedTxns tracks the intents and transaction records (docs/rfc/0018-transactions.md) in all local replicas, and
+// when each becomes due for recovery. Followers track them too, so that a new leader does not restart the timeouts.
 type unfinishedTxns struct {
 	appeared chan struct{} // capacity 1
-	n        atomic.Int64  // number of ranges; an apply reads only this counter while there are none
+	count    atomic.Int64  // len(byRange), so that appliers can skip the lock while it is 0
 	mu       sync.Mutex
-	of       map[base.RangeID][]*unfinishedTxn
+	byRange  map[base.RangeID][]*unfinishedTxn
 }
 
 type unfinishedTxn struct {
@@ -29,30 +29,30 @@ type unfinishedTxn struct {
 	recovering bool
 }
 
-// TxnsAppeared returns a channel that receives a value when the store has unfinished transactions again, after it had
-// none.
+// TxnsAppeared returns a channel that receives a value when the number of unfinished transactions rises from zero.
 func (s *Store) TxnsAppeared() <-chan struct{} { return s.txns.appeared }
 
-// RecoverTxns calls start for each intent and record that is overdue in a range led here, unless an earlier recovery of
-// it has not called done yet. It reports whether the store has any unfinished transactions, overdue or not.
+// RecoverTxns calls start for each overdue intent and transaction record in the ranges that this node leads. It skips
+// those whose previous recovery has not called done yet. It reports whether the store has any unfinished transactions,
+// overdue or not.
 func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	t := &s.txns
 	var overdue []*unfinishedTxn
 	t.mu.Lock()
-	for _, id := range slices.Sorted(maps.Keys(t.of)) {
+	for _, id := range slices.Sorted(maps.Keys(t.byRange)) {
 		if !s.Has(id) {
-			delete(t.of, id)
+			delete(t.byRange, id)
 			continue
 		}
 		st, _ := s.State(id)
-		for _, u := range t.of[id] {
+		for _, u := range t.byRange[id] {
 			if st.LeaderNode == s.node && !u.recovering && u.due <= s.Now() {
 				u.recovering, overdue = true, append(overdue, u)
 			}
 		}
 	}
-	left := len(t.of)
-	t.n.Store(int64(left))
+	left := len(t.byRange)
+	t.count.Store(int64(left))
 	t.mu.Unlock()
 	for _, u := range overdue {
 		start(u.Unfinished, func() {
@@ -64,19 +64,19 @@ func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 	return left > 0
 }
 
-// followTxns updates the unfinished transactions of a range, after entries were applied or the replica was loaded.
-func (s *Store) followTxns(id base.RangeID, v *apply.View) {
+// trackTxns updates the unfinished transactions of a range, after entries were applied or the replica was loaded.
+func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 	t := &s.txns
-	if v == nil || v.Intent == nil && v.Records == nil && t.n.Load() == 0 {
+	if v == nil || v.Intent == nil && v.Records == nil && t.count.Load() == 0 {
 		return
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var list []*unfinishedTxn
 	add := func(u txn.Unfinished, patience time.Duration) {
-		at := slices.IndexFunc(t.of[id], func(o *unfinishedTxn) bool { return sameTxn(o.Unfinished, u) })
+		at := slices.IndexFunc(t.byRange[id], func(o *unfinishedTxn) bool { return sameTxn(o.Unfinished, u) })
 		if at >= 0 {
-			list = append(list, t.of[id][at])
+			list = append(list, t.byRange[id][at])
 		} else {
 			list = append(list, &unfinishedTxn{Unfinished: u, due: s.Now().Add(patience)})
 		}
@@ -88,10 +88,10 @@ func (s *Store) followTxns(id base.RangeID, v *apply.View) {
 	for _, r := range v.Records.GetRecords() {
 		add(txn.Unfinished{Keyspace: ks, Record: r}, txn.RecordPatience)
 	}
-	if t.of[id] = list; list == nil {
-		delete(t.of, id)
+	if t.byRange[id] = list; list == nil {
+		delete(t.byRange, id)
 	}
-	if t.n.Swap(int64(len(t.of))) == 0 {
+	if t.count.Swap(int64(len(t.byRange))) == 0 {
 		select {
 		case t.appeared <- struct{}{}:
 		default:
@@ -99,7 +99,8 @@ func (s *Store) followTxns(id base.RangeID, v *apply.View) {
 	}
 }
 
-// sameTxn compares by IDs, because a replica that was loaded again has other pointers.
+// sameTxn reports whether a and b are the same intent or record. It compares IDs, because the pointers change when a
+// replica is reloaded.
 func sameTxn(a, b txn.Unfinished) bool {
 	return a == b || proto.Equal(a.Intent.GetId(), b.Intent.GetId()) && proto.Equal(a.Record.GetId(), b.Record.GetId())
 }

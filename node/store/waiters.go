@@ -28,8 +28,8 @@ type waiter struct {
 	write    bool
 	barrier  *barrierKey // only for requests for a write barrier
 
-	proposal raftgroup.Proposal // of a write, in case it meets a lock
-	parked   base.Instant       // when it first met one; 0: never
+	proposal raftgroup.Proposal // kept so that a write can be proposed again after a lock conflict
+	parkedAt base.Instant       // time of the first lock conflict, or 0 (parked.go)
 }
 
 func newWaiters() *waiters { return &waiters{waiting: make(map[uint64]waiter)} }
@@ -104,12 +104,12 @@ func (w *waiters) stop() {
 	w.end(func(waiter) bool { return true }, base.ErrStopped)
 }
 
-func (w *waiters) end(which func(waiter) bool, cause error) {
+func (w *waiters) end(matches func(waiter) bool, cause error) {
 	var ids []uint64
 	ended := make(map[uint64]waiter)
 	w.mu.Lock()
 	for id, x := range w.waiting {
-		if which(x) {
+		if matches(x) {
 			delete(w.waiting, id)
 			ids, ended[id] = append(ids, id), x
 		}

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// progress shows the watchdog whether a loop is within a pass, and within which. It costs the loop no clock reading.
+// progress lets the watchdog see whether a loop is still in the same pass. It is a counter, so that the loop need not
+// read the clock.
 type progress struct {
 	edges atomic.Uint64 // the number of starts and ends of passes: odd during a pass
 }
@@ -16,12 +17,12 @@ func (p *progress) end()   { p.edges.Add(1) }
 
 // watchdog detects a loop that does not finish its pass.
 //
-// A supervisor kills the node for that, which helps against a deadlock, but not against a paused process, an overloaded
-// machine or a slow disk. So the watchdog does not measure the duration of a pass. It counts the checks during one pass
-// in which it has itself been able to run, and to sync a write quickly.
+// A supervisor kills a node with a stuck loop. That cures a deadlock, but not a paused process, an overloaded machine
+// or a slow disk. So the watchdog does not measure how long a pass takes. Instead, it gives the loop a strike for each
+// check that finds the loop in the same pass although the watchdog itself could run and sync a write quickly.
 type watchdog struct {
 	loops []watchedLoop
-	// probe makes a synced write, and returns its duration. It waits as long as the disk does.
+	// probe makes a synced write, and returns its duration. It has no timeout.
 	probe func() (time.Duration, error)
 	stuck atomic.Pointer[error]
 }
@@ -29,9 +30,9 @@ type watchdog struct {
 type watchedLoop struct {
 	name     string
 	progress *progress
-	limit    int // of strikes
+	limit    int // number of strikes at which the loop counts as stuck
 
-	edges   uint64 // at the previous check
+	edges   uint64 // progress.edges at the previous check
 	strikes int
 }
 

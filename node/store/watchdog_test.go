@@ -38,7 +38,7 @@ func TestWatchdogBlamesOnlyStuckLoops(t *testing.T) {
 		}
 		want("idle", "")
 		release := make(chan struct{})
-		s.workers[0].box.call(func(*raftgroup.Loop) { <-release })
+		s.workers[0].mailbox.call(func(*raftgroup.Loop) { <-release })
 		want("a long pass on a slow disk", "")
 		<-disk
 		want("a long pass on a stalled disk", "")

@@ -16,13 +16,13 @@ import (
 // Field numbers of rangepb.RaftFrame and RaftMessage. Frames are encoded field by field into one buffer, so that the
 // data of an entry is copied only once. TestFrameEncodingMatchesProtobuf compares the numbers with range.proto.
 const (
-	fieldMessages    = 1
-	fieldRange       = 1
-	fieldFromReplica = 2
-	fieldToReplica   = 3
-	fieldRaft        = 4
-	fieldTooOld      = 5
-	fieldFort        = 6
+	fieldMessages      = 1
+	fieldRange         = 1
+	fieldFromReplica   = 2
+	fieldToReplica     = 3
+	fieldRaft          = 4
+	fieldStaleReplica  = 5
+	fieldFortification = 6
 )
 
 // appendRaftMessage appends m to the frame.
@@ -36,15 +36,15 @@ func appendRaftMessage(frame []byte, m *raftgroup.Message) ([]byte, error) {
 		size += protowire.SizeTag(fieldRaft) + protowire.SizeBytes(raftSize)
 	}
 	if m.StaleReplica != 0 {
-		size += protowire.SizeTag(fieldTooOld) + protowire.SizeVarint(uint64(m.StaleReplica))
+		size += protowire.SizeTag(fieldStaleReplica) + protowire.SizeVarint(uint64(m.StaleReplica))
 	}
-	var fort []byte
+	var encodedFortify []byte
 	if m.Fortify != nil {
 		var err error
-		if fort, err = proto.Marshal(fortification(m.Fortify)); err != nil {
+		if encodedFortify, err = proto.Marshal(fortification(m.Fortify)); err != nil {
 			return nil, err
 		}
-		size += protowire.SizeTag(fieldFort) + protowire.SizeBytes(len(fort))
+		size += protowire.SizeTag(fieldFortification) + protowire.SizeBytes(len(encodedFortify))
 	}
 	frame = protowire.AppendTag(frame, fieldMessages, protowire.BytesType)
 	frame = protowire.AppendVarint(frame, uint64(size))
@@ -61,10 +61,11 @@ func appendRaftMessage(frame []byte, m *raftgroup.Message) ([]byte, error) {
 		}
 	}
 	if m.StaleReplica != 0 {
-		frame = appendUint(frame, fieldTooOld, uint64(m.StaleReplica))
+		frame = appendUint(frame, fieldStaleReplica, uint64(m.StaleReplica))
 	}
 	if m.Fortify != nil {
-		frame = protowire.AppendBytes(protowire.AppendTag(frame, fieldFort, protowire.BytesType), fort)
+		frame = protowire.AppendTag(frame, fieldFortification, protowire.BytesType)
+		frame = protowire.AppendBytes(frame, encodedFortify)
 	}
 	return frame, nil
 }
@@ -143,10 +144,10 @@ func checkRaftMessage(m *raftgroup.Message) error {
 			"%s: message from %s: sender and receiver in the frame do not match those in the Raft message",
 			m.Range, m.FromNode)
 	}
-	switch reads := m.Raft.GetType() == raftpb.MsgReadIndex; {
-	case m.Raft.GetTerm() == 0 && !reads: // Raft would treat it as a local message
+	switch isReadIndex := m.Raft.GetType() == raftpb.MsgReadIndex; {
+	case m.Raft.GetTerm() == 0 && !isReadIndex: // Raft would treat it as a local message
 		return fmt.Errorf("%s: message from %s: missing term", m.Range, m.FromNode)
-	case m.Raft.GetTerm() != 0 && reads:
+	case m.Raft.GetTerm() != 0 && isReadIndex:
 		return fmt.Errorf("%s: message from %s: unexpected term in a MsgReadIndex", m.Range, m.FromNode)
 	}
 	if m.Raft.GetType() == raftpb.MsgApp {

@@ -14,15 +14,16 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// Witness records the latest start of every node that connects to this one, and recognizes older copies of their
-// stores. It is safe for concurrent use.
+// Witness records the latest process start of every node that connects to this node. If a node later runs on an old
+// copy of its store, its lineage lacks that start, and the Witness rejects it (meta/lineage). It is safe for concurrent
+// use.
 type Witness struct {
 	eng engine.Engine
 
 	admitting sync.Mutex // held while a start is written; locked before mu
 
 	mu   sync.RWMutex
-	seen map[base.NodeID]*metapb.Start // as on disk; about 30 bytes for each node that ever connected
+	seen map[base.NodeID]*metapb.Start // mirrors the disk; about 30 bytes for each node that ever connected
 }
 
 // OpenWitness loads the recorded starts.
@@ -92,10 +93,8 @@ func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 func DeclareLost(eng engine.Engine, nodes []uint64) error {
 	b := eng.NewBatch()
 	for _, id := range nodes {
-		if err := setProto(b, keys.StoreSeen(base.NodeID(id)), &metapb.Start{
-			Count:        math.MaxUint64,
-			DeclaredLost: true,
-		}); err != nil {
+		lost := &metapb.Start{Count: math.MaxUint64, DeclaredLost: true}
+		if err := setProto(b, keys.StoreSeen(base.NodeID(id)), lost); err != nil {
 			return err
 		}
 	}

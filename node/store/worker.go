@@ -14,9 +14,9 @@ import (
 // worker runs one loop. Each pass takes the queued events, steps the loop once, and carries out the effects. It never
 // waits for a sync, except to install a snapshot, or to discard entries that are still being written.
 type worker struct {
-	s    *Store
-	loop *raftgroup.Loop
-	box  *mailbox
+	store   *Store
+	loop    *raftgroup.Loop
+	mailbox *mailbox
 
 	tails  *Tails
 	expiry expiry
@@ -32,8 +32,8 @@ type worker struct {
 	passes   atomic.Uint64
 	progress progress
 
-	leaders atomic.Int64 // number of ranges led here
-	awake   atomic.Int64 // those of them that are not quiescent
+	leaders atomic.Int64 // number of leaders in this loop
+	awake   atomic.Int64 // number of those leaders that are not quiescent
 }
 
 // run is the worker's goroutine.
@@ -42,23 +42,23 @@ func (w *worker) run() {
 	defer timer.Stop()
 	for {
 		select {
-		case <-w.box.signal:
+		case <-w.mailbox.signal:
 		case <-timer.C:
 		}
-		if w.box.isClosed() {
+		if w.mailbox.isClosed() {
 			return
 		}
 		w.progress.begin()
 		wake, err := w.pass(nil)
 		w.progress.end()
 		if err != nil {
-			w.s.fatal(err)
+			w.store.fatal(err)
 			return
 		}
 		if wake == base.Never {
 			timer.Stop()
 		} else {
-			timer.Reset(max(0, wake.Sub(w.s.Now())))
+			timer.Reset(max(0, wake.Sub(w.store.Now())))
 		}
 	}
 }
@@ -66,8 +66,8 @@ func (w *worker) run() {
 // pass steps the loop with the queued events and carries out the effects. inspect, if set, sees the effects first. pass
 // returns the time of the next pass if no event arrives earlier.
 func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
-	ev, calls := w.box.take()
-	eff, err := w.loop.Step(w.s.Now(), ev)
+	ev, calls := w.mailbox.take()
+	eff, err := w.loop.Step(w.store.Now(), ev)
 	if err != nil {
 		return 0, err
 	}
@@ -77,7 +77,7 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 	}
 	w.leaders.Store(int64(eff.Leaders))
 	if idle := w.awake.Swap(int64(eff.Awake)) == 0; idle && eff.Awake > 0 {
-		w.s.supports.signal()
+		w.store.supports.signal()
 	}
 	if err := w.carryOut(eff); err != nil {
 		return 0, err
@@ -88,19 +88,19 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 	return eff.Wake, w.expireSegment()
 }
 
-// carryOut carries out the effects of a step. Readers must see ended leases first. Messages are sent before the local
-// write, because a follower's sync takes longer.
+// carryOut carries out the effects of a step. Lease changes come first, so that readers stop using an ended lease
+// before any message leaves. Messages are sent before the local write, so that the followers sync in parallel with it.
 func (w *worker) carryOut(eff *raftgroup.Effects) error {
 	for _, c := range eff.Commits {
-		if r := w.s.replica(c.Range); r != nil {
+		if r := w.store.replica(c.Range); r != nil {
 			r.committed.Store(c.Index)
 		}
 	}
-	if w.s.supports.publishLeases(eff.Leases...); eff.LeaseReturned {
-		w.s.notifySupportGained()
+	if w.store.supports.publishLeases(eff.Leases...); eff.LeaseReturned {
+		w.store.notifySupportGained()
 	}
 	if len(eff.Messages) > 0 {
-		w.frames.send(w.s, eff.Messages)
+		w.frames.send(w.store, eff.Messages)
 	}
 	if eff.Seq != 0 {
 		if err := w.append(eff.Seq, eff.Appends); err != nil {
@@ -111,27 +111,27 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 		w.applier.put(eff.Applies)
 	}
 	if len(eff.ReadsReady) > 0 {
-		w.s.waiters.resolveReads(eff.ReadsReady)
+		w.store.waiters.resolveReads(eff.ReadsReady)
 	}
 	for i := range eff.Blocked {
 		w.onBarrierReady(&eff.Blocked[i])
 	}
 	for _, f := range eff.Failed {
-		if f.ID.Node == w.s.node {
-			w.s.waiters.resolve(f.ID.Seq, nil, f.Err)
+		if f.ID.Node == w.store.node {
+			w.store.waiters.resolve(f.ID.Seq, nil, f.Err)
 		}
 	}
 	for i := range eff.SendSnapshot {
-		w.s.exec.sendSnapshot(eff.SendSnapshot[i].Message)
+		w.store.exec.sendSnapshot(eff.SendSnapshot[i].Message)
 	}
 	for _, token := range eff.DropStaged {
-		w.s.snapshots.drop(token)
+		w.store.snapshots.drop(token)
 	}
 	for i := range eff.Changes {
-		w.s.onStateChange(&eff.Changes[i])
+		w.store.onStateChange(&eff.Changes[i])
 	}
 	for _, id := range eff.Hibernated {
-		w.s.hibernate(id)
+		w.store.hibernate(id)
 	}
 	return nil
 }
@@ -146,21 +146,21 @@ func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 			continue
 		}
 		// The applier may still hold entries of this range, which come before the snapshot or the destruction.
-		w.s.exec.finish(w.applier)
+		w.store.exec.drainApplier(w.applier)
 		if appends[i].Destroy != 0 {
-			w.retire(appends[i].Range)
+			w.dropAppliedEvents(appends[i].Range)
 			continue
 		}
 		if err := w.write(appends[from:i], &waits); err != nil {
 			return err
 		}
-		if err := w.s.snapshots.install(&appends[i]); err != nil {
+		if err := w.store.snapshots.install(&appends[i]); err != nil {
 			return err
 		}
-		w.appender.installed(&appends[i])
+		w.appender.onSnapshotInstalled(&appends[i])
 		from = i + 1
 	}
-	began := w.s.Now()
+	began := w.store.Now()
 	if err := w.write(appends[from:], &waits); err != nil {
 		return err
 	}
@@ -181,27 +181,29 @@ func inSequence(fs []func() error) func() error {
 	}
 }
 
-// retire drops the queued Applied events of a replica that is being destroyed. Their indexes would be wrong for a new
-// replica of the range.
-func (w *worker) retire(id base.RangeID) {
-	w.box.put(func(ev *raftgroup.Events) {
+// dropAppliedEvents drops the queued Applied events of a replica that is being destroyed. Their indexes would be wrong
+// for a new replica of the range.
+func (w *worker) dropAppliedEvents(id base.RangeID) {
+	w.mailbox.put(func(ev *raftgroup.Events) {
 		ev.Applied = slices.DeleteFunc(ev.Applied, func(a raftgroup.Applied) bool { return a.Range == id })
 	})
 }
 
-// write commits one batch and appends its entries. It adds the functions that wait until this is durable to waits.
+// write commits the Raft state of the appends in one batch, and appends their entries to the log. For each write that
+// must be synced, it adds a function to waits that blocks until the write is durable.
 func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error {
 	if slices.ContainsFunc(appends, func(a raftgroup.Append) bool { return a.ReplicaID != 0 || a.Destroy != 0 }) {
-		w.s.lifecycleMu.Lock()
-		defer w.s.lifecycleMu.Unlock()
+		w.store.lifecycleMu.Lock()
+		defer w.store.lifecycleMu.Unlock()
 		for i := range appends {
 			if appends[i].Destroy != 0 {
-				// under the lock, or a split could publish the replica again before its data is deleted
-				w.s.forget(appends[i].Range)
+				// This must happen under the lock, or a split could publish the replica again before its data is
+				// deleted.
+				w.store.forget(appends[i].Range)
 			}
 		}
 	}
-	b := w.s.eng.NewBatch()
+	b := w.store.eng.NewBatch()
 	mustSync, err := w.appender.write(b, appends)
 	var wait func() error
 	switch {
@@ -222,7 +224,7 @@ func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error 
 	}
 	end, err := w.appender.appendTails(appends, w.engineSync)
 	if end != 0 {
-		*waits = append(*waits, func() error { return w.s.log.Sync(end) })
+		*waits = append(*waits, func() error { return w.store.log.Sync(end) })
 	}
 	return err
 }
