@@ -26,8 +26,10 @@ import (
 
 const usage = `shardkv is a small database whose shards Cairn manages.
 
-  shardkv serve --dir DIR --listen HOST:PORT --cairn HOST:PORT --join HOST:PORT,...   run one process, with a Cairn node in it
-  shardkv serve --dir DIR --listen HOST:PORT --socket PATH                            run one process beside a Cairn node
+  shardkv serve --dir DIR --listen HOST:PORT --cairn HOST:PORT --join HOST:PORT,...   ` +
+	`run one process, with a Cairn node in it
+  shardkv serve --dir DIR --listen HOST:PORT --socket PATH                            ` +
+	`run one process beside a Cairn node
   shardkv put KEY VALUE        write a key
   shardkv get KEY              read a key
   shardkv load                 write all the time, and print the rate and the longest wait of each second
@@ -58,7 +60,7 @@ func run(ctx context.Context, args []string) error {
 	dir := f.String("dir", "shardkv-data", "serve: directory of the database and of Cairn")
 	name := f.String("name", "", "serve: name of the node in the cluster")
 	listen := f.String("listen", "127.0.0.1:7500", "serve: address for clients of the database")
-	at := f.String("cairn", "127.0.0.1:7400", "address of Cairn: of its node in this process, or of any node")
+	cairnAddr := f.String("cairn", "127.0.0.1:7400", "address of Cairn: of its node in this process, or of any node")
 	join := f.String("join", "", "serve: addresses of the cluster's first Cairn nodes, this one included")
 	locality := f.String("locality", "", "serve: location of the node, such as zone=a")
 	replaceLost := f.Bool("replace-lost", false, "serve: retire the previous node at this address, whose store is lost")
@@ -68,7 +70,8 @@ func run(ctx context.Context, args []string) error {
 	certs := f.String("certs", os.Getenv("CAIRN_CERTS"),
 		"directory with the certificates for a secure cluster, from cairn user add")
 	socket := f.String("socket", "",
-		"serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn, --join and --group are unused")
+		"serve: let the Cairn node of another process manage the shards, through this Unix socket; "+
+			"--cairn, --join and --group are unused")
 	group := f.String("group", "demo", "name of the shard group")
 	if err := f.Parse(args[1:]); err != nil {
 		return err
@@ -79,7 +82,7 @@ func run(ctx context.Context, args []string) error {
 		manage := withNode(cairn.Config{
 			Store:         filepath.Join(*dir, "cairn"),
 			Name:          *name,
-			Listen:        *at,
+			Listen:        *cairnAddr,
 			Join:          strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
 			Token:         os.Getenv("CAIRN_TOKEN"),
 			Insecure:      *insecure,
@@ -93,7 +96,7 @@ func run(ctx context.Context, args []string) error {
 		}
 		return serve(ctx, *listen, filepath.Join(*dir, "data"), manage)
 	}
-	c, err := connect(*at, *certs)
+	c, err := connect(*cairnAddr, *certs)
 	if err != nil {
 		return err
 	}
@@ -105,13 +108,13 @@ func run(ctx context.Context, args []string) error {
 	defer m.Close()
 	kv := shardkv.NewClient(m)
 	defer kv.Close()
-	short, cancel := context.WithTimeout(ctx, 10*time.Second)
+	requestCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	switch {
 	case args[0] == "put" && f.NArg() == 2:
-		return kv.Put(short, f.Arg(0), []byte(f.Arg(1)))
+		return kv.Put(requestCtx, f.Arg(0), []byte(f.Arg(1)))
 	case args[0] == "get" && f.NArg() == 1:
-		value, found, err := kv.Get(short, f.Arg(0))
+		value, found, err := kv.Get(requestCtx, f.Arg(0))
 		if err == nil && !found {
 			err = errors.New("there is no such key")
 		}
@@ -136,7 +139,8 @@ func connect(addresses, certs string) (_ *client.Client, err error) {
 	return client.New(cfg)
 }
 
-// serve runs the database, while manage lets Cairn manage its shards.
+// serve runs the database until manage returns. manage connects the database to Cairn, through an embedded node or as a
+// storage agent. If it returns errRestart, the process executes itself again.
 func serve(
 	ctx context.Context, listen, dir string, manage func(ctx context.Context, db *shardkv.DB, endpoint string) error,
 ) error {
@@ -198,9 +202,9 @@ func load(ctx context.Context, kv *shardkv.Client) error {
 	var mu sync.Mutex
 	var writes, failed int
 	var longest time.Duration
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range clients {
-		all.Go(func() {
+		wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				start := time.Now()
 				err := kv.Put(ctx, fmt.Sprintf("load/%d/%d", i, n%1000), []byte(start.String()))
@@ -227,6 +231,6 @@ func load(ctx context.Context, kv *shardkv.Client) error {
 		case <-ctx.Done():
 		}
 	}
-	all.Wait()
+	wg.Wait()
 	return nil
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// ErrUnknown reports that a write may or may not have taken effect. After any other error it had none.
+// ErrUnknown reports that a write may or may not have taken effect. After any other error, the write had no effect.
 var ErrUnknown = errors.New("outcome unknown")
 
 // Routes is the part of client.ShardMap that a Client uses.
@@ -75,44 +75,49 @@ func (c *Client) Put(ctx context.Context, key string, value []byte) error {
 // taken effect.
 func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	var route client.ShardRoute
-	to, wait, last := "", true, errors.New("no copy serves")
+	endpoint, mayHold, lastErr := "", true, errors.New("no copy serves")
 	for attempt, next := 0, 0; ctx.Err() == nil; attempt++ {
-		if attempt > 3 { // more than a change of leaders needs
+		if attempt > 3 { // a normal change of leader takes fewer attempts, so back off
 			sleep(ctx, min(time.Duration(attempt)*time.Millisecond, retryPause))
 		}
-		known := route.Epoch
-		if route = c.routes.Route(id); route.Epoch > known {
-			to, wait = route.Leader.Endpoint, true
-			if _, silent := c.silent.Load(to); silent { // the map may come from the same dead machine
-				to, next = "", slices.IndexFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == to })+1
+		knownEpoch := route.Epoch
+		if route = c.routes.Route(id); route.Epoch > knownEpoch {
+			endpoint, mayHold = route.Leader.Endpoint, true
+			// If this leader did not answer last time, ask the next copy first. The map may be stale, because it may
+			// come from a Cairn node on the same dead machine.
+			if _, silent := c.silent.Load(endpoint); silent {
+				next = slices.IndexFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == endpoint }) + 1
+				endpoint = ""
 			}
 		}
-		if to == "" && len(route.Copies) > 0 { // another copy may know the leader before the map does
-			to, next = route.Copies[next%len(route.Copies)].Endpoint, next+1
+		if endpoint == "" && len(route.Copies) > 0 { // another copy may know the leader before the map does
+			endpoint, next = route.Copies[next%len(route.Copies)].Endpoint, next+1
 		}
 		req := &kvpb.DoRequest{Shard: uint32(id), Txn: txn}
-		if wait {
+		if mayHold { // a copy that knows no newer leader holds the request briefly (awaitServing)
 			req.Epoch = uint64(route.Epoch)
 		}
-		var sent peer.Peer // set once the request has left
-		resp, err := c.send(ctx, to, req, &sent)
+		var sent peer.Peer // gRPC fills it in once the request has been sent
+		resp, err := c.send(ctx, endpoint, req, &sent)
 		epoch := shard.Epoch(resp.GetLeader().GetEpoch())
-		if to = resp.GetLeader().GetEndpoint(); epoch > route.Epoch {
-			c.routes.Heal(client.ShardRoute{ID: id, Epoch: epoch, Leader: shard.Member{Endpoint: to}})
+		if endpoint = resp.GetLeader().GetEndpoint(); epoch > route.Epoch {
+			c.routes.Heal(client.ShardRoute{ID: id, Epoch: epoch, Leader: shard.Member{Endpoint: endpoint}})
 		} else if epoch < route.Epoch {
-			to = ""
+			endpoint = ""
 		}
 		switch {
 		case resp.GetResult() != nil, status.Code(err) == codes.InvalidArgument:
 			return resp.GetResult(), err
-		case err != nil && writes(txn) && sent.Addr != nil:
+		case err != nil && isWrite(txn) && sent.Addr != nil:
 			return nil, fmt.Errorf("shard %d: %w: %w", id, ErrUnknown, err)
 		case err != nil:
-			last = err
+			lastErr = err
 		}
-		wait = err != nil || to != "" // a leader that answers may be about to serve, so do not wait at its followers
+		// A copy that answers without naming a leader may be about to lead. Return to it soon, instead of letting its
+		// followers hold the request.
+		mayHold = err != nil || endpoint != ""
 	}
-	return nil, fmt.Errorf("shard %d: %w: %w", id, last, ctx.Err())
+	return nil, fmt.Errorf("shard %d: %w: %w", id, lastErr, ctx.Err())
 }
 
 func (c *Client) send(

@@ -43,14 +43,14 @@ type DB struct {
 
 	mu      sync.Mutex
 	copies  map[shard.ID]*replica
-	leaders map[string]*queue // by endpoint, the copies that have to fetch from it
+	leaders map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
 }
 
 // Open opens a database, and creates it if necessary.
 func Open(dir string) (*DB, error) {
 	p, err := pebble.Open(dir, &pebble.Options{
 		FormatMajorVersion: pebble.FormatNewest,
-		Logger:             quiet{pebble.DefaultLogger},
+		Logger:             quietLogger{pebble.DefaultLogger},
 	})
 	if err != nil {
 		return nil, err
@@ -63,11 +63,13 @@ func Open(dir string) (*DB, error) {
 		throttle: throttle{rate: math.MaxInt64},
 	}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
-	d.server = grpc.NewServer(grpc.WaitForHandlers(true), grpc.NumStreamWorkers(streamWorkers),
+	d.server = grpc.NewServer(
+		grpc.WaitForHandlers(true),
+		grpc.NumStreamWorkers(streamWorkers),
 		grpc.InitialWindowSize(windowBytes),
-		grpc.InitialConnWindowSize(windowBytes), grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
-			MinTime: pingInterval / 2,
-		}))
+		grpc.InitialConnWindowSize(windowBytes),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingInterval / 2}),
+	)
 	kvpb.RegisterShardKVServer(d.server, d)
 	for k, v := range scan(p, []byte{kindMeta}, []byte{kindMeta + 1}) {
 		r := d.lock(shard.ID(binary.BigEndian.Uint32(k[1:])), true)
@@ -105,8 +107,9 @@ func (d *DB) lock(id shard.ID, create bool) *replica {
 	return r
 }
 
-// locked yields the given copies, or all, each while it is locked.
-func (d *DB) locked(ids ...shard.ID) iter.Seq[*replica] {
+// eachLocked yields the copies of the given shards, or all copies if ids is empty. Each copy is locked while it is
+// yielded.
+func (d *DB) eachLocked(ids ...shard.ID) iter.Seq[*replica] {
 	if len(ids) == 0 {
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -126,7 +129,7 @@ func (d *DB) sync() { must(d.pebble.LogData(nil, pebble.Sync)) }
 
 // A key in Pebble starts with its kind and its shard.
 const (
-	kindItems = 0 // and 1, see Meta.Slot
+	kindItems = 0 // items use the kinds 0 and 1 in turn; see Meta.Slot
 	kindLog   = 2
 	kindMeta  = 3
 )
@@ -171,12 +174,12 @@ func must(err error) {
 	}
 }
 
-type quiet struct{ pebble.Logger }
+type quietLogger struct{ pebble.Logger }
 
-func (quiet) Infof(string, ...any) {}
+func (quietLogger) Infof(string, ...any) {}
 
-// Fatalf panics. Pebble's own logger would exit before a queued log has written the reason.
-func (quiet) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
+// Fatalf panics. Pebble's default would log and exit, and an asynchronous logger would lose the message.
+func (quietLogger) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
 // queue is a set of shards that have something to send on a stream.
 type queue struct {

@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// queueFor returns the queue of the copies that fetch from an endpoint. They share one stream, and their syncs.
+// queueFor returns the queue of the copies whose leader is at the endpoint. The first call starts a goroutine that
+// fetches for all these copies, so that they share one stream and their disk syncs.
 func (d *DB) queueFor(endpoint string) *queue {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -35,7 +36,7 @@ func (d *DB) queueFor(endpoint string) *queue {
 }
 
 func (d *DB) enqueueFollowers(q *queue) {
-	for r := range d.locked() {
+	for r := range d.eachLocked() {
 		if r.source == q {
 			q.add(r.id)
 		}
@@ -66,13 +67,13 @@ func (d *DB) fetchFrom(endpoint string, q *queue) error {
 	d.enqueueFollowers(q)
 	for ids := q.take(ctx); ids != nil; ids = q.take(ctx) {
 		req, unsynced := &kvpb.ReplicateRequest{}, false
-		for r := range d.locked(ids...) {
+		for r := range d.eachLocked(ids...) {
 			if r.source == q && r.stopCopy == nil {
 				req.Fetches, unsynced = append(req.Fetches, r.fetch()), unsynced || r.unsynced
 			}
 		}
 		if unsynced {
-			d.sync() // a fetch is an acknowledgement
+			d.sync() // a fetch acknowledges all earlier records, so they must be durable
 		}
 		if err := rpc.Send(req); err != nil {
 			return err
@@ -83,10 +84,10 @@ func (d *DB) fetchFrom(endpoint string, q *queue) error {
 
 func (r *replica) fetch() *kvpb.Fetch {
 	return &kvpb.Fetch{
-		GroupId: r.goal.GroupID,
+		GroupId: r.assignment.GroupID,
 		Shard:   uint32(r.id),
 		Epoch:   r.meta.Epoch,
-		Replica: r.goal.Replica,
+		Replica: r.assignment.Replica,
 		Last:    r.meta.Last,
 		Lost:    r.meta.Lost,
 	}
@@ -98,7 +99,9 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 	if r.source == nil || r.stopCopy != nil || !proto.Equal(b.Fetch, r.fetch()) {
 		return // the copy was fenced or dropped, or has moved on since this fetch
 	}
-	if r.heard = b.End; r.meta.Lost && r.meta.Floor == nil {
+	// A copy that replaces a lost one is complete when it reaches Floor, the end of the leader's log at their first
+	// contact.
+	if r.leaderEnd = b.End; r.meta.Lost && r.meta.Floor == nil {
 		r.meta.Floor = b.End
 	}
 	r.source.add(r.id)
@@ -145,14 +148,15 @@ func (r *replica) fail(err error) {
 	r.notify()
 }
 
-// setTailAside saves the transactions after an offset to a file, if a leader may have acknowledged them alone.
+// setTailAside saves the transactions after an offset to a file before they are discarded. It does so only with
+// asynchronous replication, where a former leader may have acknowledged them to clients.
 func (r *replica) setTailAside(offset uint64) {
 	offset = max(offset, r.meta.Start.Offset)
-	if !r.goal.Async || offset >= r.meta.Last.Offset {
+	if !r.assignment.Async || offset >= r.meta.Last.Offset {
 		return
 	}
-	f, err := os.Create(filepath.Join(r.db.dir, fmt.Sprintf("set-aside-%d-%d-%d.json",
-		r.id, r.meta.Last.Epoch, r.meta.Last.Offset)))
+	name := fmt.Sprintf("set-aside-%d-%d-%d.json", r.id, r.meta.Last.Epoch, r.meta.Last.Offset)
+	f, err := os.Create(filepath.Join(r.db.dir, name))
 	must(err)
 	for at, txn := offset+1, (&kvpb.Txn{}); at <= r.meta.Last.Offset; at++ {
 		must(proto.Unmarshal(r.record(at).Txn, txn))

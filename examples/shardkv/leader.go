@@ -12,24 +12,25 @@ import (
 
 // leader is the state of a copy that leads.
 type leader struct {
-	open   bool                         // for clients
-	first  uint64                       // offset of the first record of its epoch
-	synced uint64                       // offset up to which its own log is durable
-	writes map[uint64]chan *kvpb.Result // by offset; closed if the outcome is unknown
+	serving bool                         // the leader accepts client requests
+	first   uint64                       // offset of the first record of its epoch
+	synced  uint64                       // offset up to which its own log is durable
+	writes  map[uint64]chan *kvpb.Result // pending writes by offset; a channel is closed if the outcome is unknown
 }
 
-// copyID identifies a copy of a shard. A node that has missed the drop of a group still runs its copies, whose epochs
-// and replicas may equal those of a new group with the same name.
+// copyID identifies a copy of a shard. It includes the group's ID, because a group can be dropped and created again
+// under the same name. A node that missed the drop still runs old copies, whose epochs and replica IDs may equal the
+// new ones.
 type copyID struct{ group, replica uint64 }
 
-// follower is what a leader knows of another copy. It ends with the stream, because the copy may return without its
-// disk.
+// follower is what a leader knows of another copy. The leader forgets it when the stream breaks, because the copy may
+// come back with an empty disk.
 type follower struct {
 	stream   *stream
-	fetch    *kvpb.Fetch // the latest one
-	sent     time.Time   // of the answer to it; zero while the follower waits
+	fetch    *kvpb.Fetch // the follower's latest fetch
+	sentAt   time.Time   // when the leader answered that fetch; zero until then
 	sentEnd  uint64      // end of the log at that time
-	synced   uint64
+	synced   uint64      // offset up to which the follower has the log on disk
 	caughtUp bool
 }
 
@@ -47,11 +48,11 @@ func (d *DB) Replicate(rpc kvpb.ShardKV_ReplicateServer) error {
 	d.wg.Go(func() { d.receiveFetches(rpc, s) })
 	for ids := s.take(ctx); ids != nil; ids = s.take(ctx) {
 		resp, size := &kvpb.ReplicateResponse{}, 0
-		for r := range d.locked(ids...) {
+		for r := range d.eachLocked(ids...) {
 			for _, f := range r.followers {
 				if size > batchBytes {
 					s.add(r.id)
-				} else if f.stream == s && r.owes(f) {
+				} else if f.stream == s && r.canAnswer(f) {
 					b := r.answer(f)
 					resp.Batches, size = append(resp.Batches, b), size+proto.Size(b)
 				}
@@ -73,7 +74,7 @@ func (d *DB) receiveFetches(rpc kvpb.ShardKV_ReplicateServer, s *stream) {
 		}
 	}
 	s.cancel()
-	for r := range d.locked() {
+	for r := range d.eachLocked() {
 		for id, f := range r.followers {
 			if f.stream == s {
 				delete(r.followers, id)
@@ -90,14 +91,14 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 		return
 	}
 	if old != nil && old.stream != s {
-		old.stream.cancel() // one of the two streams is dead; if it is s, the follower has to connect again
+		old.stream.cancel() // only one stream is alive; if that was the old one, the follower reconnects
 	}
 	f := &follower{stream: s, fetch: fetch}
 	r.followers[id] = f
 	if r.serves(fetch) && r.has(fetch.Last) {
 		f.synced = fetch.Last.Offset
 		f.caughtUp = !fetch.Lost &&
-			(f.synced == r.meta.Last.Offset || old != nil && !old.sent.IsZero() && f.synced >= old.sentEnd)
+			(f.synced == r.meta.Last.Offset || old != nil && !old.sentAt.IsZero() && f.synced >= old.sentEnd)
 		r.advance()
 	}
 	if f.caughtUp != (old != nil && old.caughtUp) {
@@ -110,12 +111,12 @@ func (r *replica) leadsAt(epoch uint64) bool { return r.leader != nil && r.meta.
 
 // serves reports whether this copy is the leader that a fetch is meant for.
 func (r *replica) serves(f *kvpb.Fetch) bool {
-	return r.leadsAt(f.GetEpoch()) && f.GetGroupId() == r.goal.GroupID
+	return r.leadsAt(f.GetEpoch()) && f.GetGroupId() == r.assignment.GroupID
 }
 
 // follower returns what is known of a member, or nil.
 func (r *replica) follower(m shard.Member) *follower {
-	return r.followers[copyID{r.goal.GroupID, m.Replica}]
+	return r.followers[copyID{r.assignment.GroupID, m.Replica}]
 }
 
 // has reports whether the log contains a position. Two logs with a common position are equal up to it.
@@ -123,36 +124,42 @@ func (r *replica) has(p *kvpb.Position) bool {
 	return r.meta.Start.Offset <= p.Offset && p.Offset <= r.meta.Last.Offset && r.positionAt(p.Offset).Epoch == p.Epoch
 }
 
-// owes reports whether a follower waits for something that the leader has.
-func (r *replica) owes(f *follower) bool {
-	return r.serves(f.fetch) && f.sent.IsZero() && (f.synced < r.meta.Last.Offset || f.fetch.Lost)
+// canAnswer reports whether the follower has an unanswered fetch, and the leader has something to send.
+func (r *replica) canAnswer(f *follower) bool {
+	return r.serves(f.fetch) && f.sentAt.IsZero() && (f.synced < r.meta.Last.Offset || f.fetch.Lost)
 }
 
 func (r *replica) feedFollowers() {
 	for _, f := range r.followers {
-		if r.owes(f) {
+		if r.canAnswer(f) {
 			f.stream.add(r.id)
 		}
 	}
 }
 
+// answer returns the response to a follower's fetch: more records, or an order to truncate its log or to get a
+// snapshot.
 func (r *replica) answer(f *follower) *kvpb.Batch {
 	if f.fetch.Lost {
-		r.persist() // the follower will claim this position, so a whole copy must still have it after a crash
+		// The follower will report the end of this log as its position (Meta.Floor) before it has the data. So the
+		// leader's log must survive a crash up to there.
+		r.persist()
 	}
-	f.sent, f.sentEnd = time.Now(), r.meta.Last.Offset
-	b, theirs := &kvpb.Batch{Fetch: f.fetch, End: r.meta.Last, Committed: r.meta.Committed}, f.fetch.Last
+	f.sentAt, f.sentEnd = time.Now(), r.meta.Last.Offset
+	b, followerEnd := &kvpb.Batch{Fetch: f.fetch, End: r.meta.Last, Committed: r.meta.Committed}, f.fetch.Last
 	switch {
-	case theirs.Offset < r.meta.Start.Offset, theirs.Offset == 0 && r.meta.Bytes > 0:
+	case followerEnd.Offset < r.meta.Start.Offset, followerEnd.Offset == 0 && r.meta.Bytes > 0:
 		b.Snapshot = true
-	case r.has(theirs):
-		for at, size := theirs.Offset+1, 0; at <= r.meta.Last.Offset && size < batchBytes; at++ {
+	case r.has(followerEnd):
+		for at, size := followerEnd.Offset+1, 0; at <= r.meta.Last.Offset && size < batchBytes; at++ {
 			rec := r.record(at)
 			b.Records, size = append(b.Records, rec), size+proto.Size(rec)
 		}
-	default: // the follower's last record differs, and so do all in whose place the leader has one of a later epoch
-		keep := min(theirs.Offset-1, r.meta.Last.Offset)
-		for keep > r.meta.Start.Offset && r.positionAt(keep).Epoch > theirs.Epoch {
+	default:
+		// The logs diverge. The follower must drop its last record, and every record at an offset where the leader's
+		// record has a later epoch than the follower's last one.
+		keep := min(followerEnd.Offset-1, r.meta.Last.Offset)
+		for keep > r.meta.Start.Offset && r.positionAt(keep).Epoch > followerEnd.Epoch {
 			keep--
 		}
 		b.Truncate = &keep
@@ -162,7 +169,7 @@ func (r *replica) answer(f *follower) *kvpb.Batch {
 
 // synced returns the offset up to which a member has the leader's log on disk.
 func (r *replica) synced(m shard.Member) uint64 {
-	if m.Replica == r.goal.Replica {
+	if m.Replica == r.assignment.Replica {
 		return r.leader.synced
 	}
 	if f := r.follower(m); f != nil {
@@ -171,19 +178,22 @@ func (r *replica) synced(m shard.Member) uint64 {
 	return 0
 }
 
-func (r *replica) majority() uint64 { return r.goal.Committed(r.synced) }
+// majorityOffset returns the offset up to which a majority has the leader's log on disk.
+func (r *replica) majorityOffset() uint64 { return r.assignment.Committed(r.synced) }
 
 // advance applies and acknowledges the writes that enough members have.
 func (r *replica) advance() {
 	// A record of an earlier epoch commits only together with one of this epoch: until then another leader could
 	// replace it.
-	if m := r.majority(); m >= r.leader.first {
+	if m := r.majorityOffset(); m >= r.leader.first {
 		r.meta.Committed = max(r.meta.Committed, m)
 	}
 	r.apply(r.meta.Committed)
-	if r.goal.Async {
-		r.apply(r.leader.first) // a snapshot must not replace a follower's log by a shorter one
-		if r.meta.Applied < r.leader.synced && r.goal.Leads() {
+	if r.assignment.Async {
+		// Apply all records of earlier epochs. Snapshots contain only applied records, and must not replace a
+		// follower's log by a shorter one.
+		r.apply(r.leader.first)
+		if r.meta.Applied < r.leader.synced && r.assignment.Leads() {
 			r.apply(r.leader.synced)
 		}
 	}

@@ -3,21 +3,36 @@ package shardkv
 import "time"
 
 const (
-	logKeep = 1000      // committed records kept for followers that were away; others get a snapshot
-	logMax  = 1_000_000 // committed records kept while a follower catches up
-	// size at which a message is sent; small, so that a copy does not delay writes
-	batchBytes    = 256 << 10
-	maxTxnBytes   = 1 << 20                // keeps messages below gRPC's limit
-	windowBytes   = 4 << 20                // a fixed window saves the pings with which gRPC estimates one
-	streamWorkers = 64                     // reused goroutines save growing a stack for each request
-	minFreeBytes  = 64 << 20               // a fuller disk takes no new copies
-	maxSamples    = 4096                   // request durations kept between two calls of Latency
-	maxHold       = 100 * time.Millisecond // a request waits this long for a leader: longer than a hand-over
-	maxLag        = time.Second            // a follower that takes longer to acknowledge has fallen behind
-	// After a failed connection; short, because a restarted process soon leads again.
-	retryPause   = 100 * time.Millisecond
-	maxCopyPause = 3 * time.Second  // between failed snapshots; after 4 s, Cairn forgets a refusal
-	pingInterval = 10 * time.Second // detects dead connections; gRPC's minimum
-	pingTimeout  = 3 * time.Second  // also limits TCP's retransmissions, whose backoff would outlast a partition
-	closeTimeout = time.Second      // for running requests, which may never get a majority
+	// logKeep is the number of committed records that a log keeps. A follower that is further behind gets a snapshot.
+	logKeep = 1000
+	// logMax replaces logKeep while a follower is catching up.
+	logMax = 1_000_000
+	// batchBytes is the size at which a message is sent. It is small, so that copying a shard does not delay writes.
+	batchBytes = 256 << 10
+	// maxTxnBytes limits a transaction, so that messages stay below gRPC's size limit.
+	maxTxnBytes = 1 << 20
+	// windowBytes is gRPC's flow control window. A fixed size saves the pings with which gRPC would estimate it.
+	windowBytes = 4 << 20
+	// streamWorkers is the number of goroutines that gRPC reuses, which saves growing a new stack for each request.
+	streamWorkers = 64
+	// minFreeBytes is the free disk space below which the node refuses new copies.
+	minFreeBytes = 64 << 20
+	// maxSamples limits the request durations that are kept between two calls of Latency.
+	maxSamples = 4096
+	// maxHold is how long a request waits for a leader. It is longer than a hand-over takes.
+	maxHold = 100 * time.Millisecond
+	// maxLag is how long a follower may take to acknowledge records and still count as caught up.
+	maxLag = time.Second
+	// retryPause is the pause after a failed connection. It is short, because a restarted process soon leads again.
+	retryPause = 100 * time.Millisecond
+	// maxCopyPause limits the pause between failed snapshots. It is below the 4 s after which Cairn forgets that a node
+	// has refused a copy.
+	maxCopyPause = 3 * time.Second
+	// pingInterval is how often gRPC checks for a dead connection. gRPC allows no shorter interval.
+	pingInterval = 10 * time.Second
+	// pingTimeout also limits TCP's retransmissions, whose backoff would stall a connection long after a partition
+	// ends.
+	pingTimeout = 3 * time.Second
+	// closeTimeout is how long Close waits for running requests, which may never reach a majority.
+	closeTimeout = time.Second
 )

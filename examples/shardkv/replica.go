@@ -20,22 +20,22 @@ type replica struct {
 	db *DB
 	id shard.ID
 
-	mu       sync.Mutex
-	changed  chan struct{} // closed and replaced when the role or an acknowledgement changes
-	meta     *kvpb.Meta    // its positions are replaced, never modified
-	unsynced bool          // the log may have changed since the last sync
-	goal     shard.Copy    // from the last call of Follow, Lead or Confirm
-	route    *kvpb.Route   // where to send clients; nil if unknown
-	failure  string
-	setAside string
+	mu         sync.Mutex
+	changed    chan struct{} // closed and replaced when the role or an acknowledgement changes
+	meta       *kvpb.Meta    // the Positions in it are shared, so replace them instead of modifying them
+	unsynced   bool          // the log may have changed since the last sync
+	assignment shard.Copy    // the argument of Cairn's last call of Follow, Lead or Confirm
+	route      *kvpb.Route   // where to send clients; nil if unknown
+	failure    string        // why the copy has stopped following; reported by Status
+	setAside   string        // where setTailAside has saved records; reported by Status
 
 	leader    *leader              // nil unless the copy leads
-	followers map[copyID]*follower // they may fetch before Cairn has called Lead here
+	followers map[copyID]*follower // not part of leader, because fetches may arrive before Cairn calls Lead
 
-	source    *queue             // nil unless the copy follows
-	heard     *kvpb.Position     // end of the leader's log
+	source    *queue             // the queue of fetches to the leader; nil unless the copy follows
+	leaderEnd *kvpb.Position     // the last known end of the leader's log
 	stopCopy  context.CancelFunc // nil unless a snapshot is being received
-	copyPause time.Duration      // before the next snapshot; it doubles until one succeeds
+	copyPause time.Duration      // pause before the next snapshot; doubles after each failure
 }
 
 func emptyMeta() *kvpb.Meta { return &kvpb.Meta{Start: &kvpb.Position{}, Last: &kvpb.Position{}} }
@@ -44,7 +44,7 @@ func position(p *kvpb.Position) shard.Position {
 	return shard.Position{Epoch: shard.Epoch(p.GetEpoch()), Offset: p.GetOffset()}
 }
 
-// accept makes the copy refuse all epochs below e. The caller persists that before it unlocks the copy.
+// accept makes the copy refuse all epochs below e. The caller must call persist before it unlocks the copy.
 func (r *replica) accept(e shard.Epoch) error {
 	if uint64(e) < r.meta.Epoch {
 		return fmt.Errorf("shard %d: epoch %d is below the accepted epoch %d", r.id, e, r.meta.Epoch)
@@ -88,8 +88,8 @@ func (r *replica) wait(ctx context.Context) {
 }
 
 func (r *replica) notify() {
-	if r.goal.Notify != nil {
-		r.goal.Notify()
+	if r.assignment.Notify != nil {
+		r.assignment.Notify()
 	}
 }
 

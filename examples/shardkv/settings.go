@@ -16,7 +16,7 @@ import (
 //
 //	echo 'commit_delay: 1ms' | cairn config set demo --file - && cairn config rollout demo --wait
 type settings struct {
-	commitDelay atomic.Int64 // writes start only at multiples of it, so that they share syncs
+	commitDelay atomic.Int64 // a time.Duration; writes wait for its next multiple, so that they share syncs
 }
 
 func parseSettings(c shard.Config) (commitDelay time.Duration, err error) {

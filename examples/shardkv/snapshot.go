@@ -23,11 +23,11 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 	snap, kind := d.pebble.NewSnapshot(), kindItems+r.meta.Slot
 	defer snap.Close()
 	meta := &kvpb.Meta{Last: r.positionAt(r.meta.Applied), Committed: r.meta.Committed, Bytes: r.meta.Bytes}
-	votes := slices.ContainsFunc(r.goal.Members, func(m shard.Member) bool {
+	isVoter := slices.ContainsFunc(r.assignment.Members, func(m shard.Member) bool {
 		return m.Voter && m.Replica == req.Fetch.Replica
 	})
 	r.mu.Unlock()
-	part, size := &kvpb.SnapshotResponse{Throttled: !votes}, 0
+	part, size := &kvpb.SnapshotResponse{Throttled: !isVoter}, 0
 	for _, v := range scan(snap, key(kind, r.id), key(kind, r.id+1)) {
 		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
 		if size += len(v); size > batchBytes {
@@ -35,7 +35,7 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 			if err := rpc.Send(part); err != nil {
 				return err
 			}
-			part, size = &kvpb.SnapshotResponse{Throttled: !votes, Checksum: part.Checksum}, 0
+			part, size = &kvpb.SnapshotResponse{Throttled: !isVoter, Checksum: part.Checksum}, 0
 		}
 	}
 	part.Meta = meta
@@ -50,7 +50,7 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.fetch()}
 	r.erase(b, kindItems+1-r.meta.Slot) // an earlier snapshot may have failed halfway
 	r.write(b)
-	pause := r.copyPause // each attempt makes the leader read the whole shard
+	pause := r.copyPause // back off, because each attempt makes the leader read the whole shard
 	r.copyPause = min(max(2*pause, retryPause), maxCopyPause)
 	r.db.wg.Go(func() {
 		defer cancel()
@@ -79,8 +79,8 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 	})
 }
 
-// install locks the copy, and writes a part of a snapshot beside the present items. The last part replaces them. sum is
-// the checksum of the earlier parts.
+// install locks the copy, and writes a part of a snapshot to the unused slot (Meta.Slot). The last part switches the
+// slots, so that the snapshot replaces the items atomically. sum is the checksum of the earlier parts.
 func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum uint32) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -101,8 +101,8 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 	}
 	if end := part.Meta; end != nil {
 		r.erase(b, kindItems+m.Slot, kindLog)
-		m.Slot, m.Start, m.Last, m.Applied, m.Committed, m.Bytes = 1-m.Slot, end.Last,
-			end.Last, end.Last.Offset, end.Committed, end.Bytes
+		m.Slot, m.Start, m.Last = 1-m.Slot, end.Last, end.Last
+		m.Applied, m.Committed, m.Bytes = end.Last.Offset, end.Committed, end.Bytes
 	}
 	r.write(b)
 	return nil

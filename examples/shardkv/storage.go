@@ -43,10 +43,8 @@ func (d *DB) Follow(_ context.Context, c shard.Copy) error {
 	}
 	r.meta.Exists, r.meta.Lost = true, r.meta.Lost || c.Lost
 	r.persist()
-	r.goal, r.source, r.route = c, d.queueFor(c.Leader.Endpoint), &kvpb.Route{
-		Epoch:    uint64(c.Epoch),
-		Endpoint: c.Leader.Endpoint,
-	}
+	r.assignment, r.source = c, d.queueFor(c.Leader.Endpoint)
+	r.route = &kvpb.Route{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
 	r.source.add(r.id)
 	r.wake()
 	return nil
@@ -59,7 +57,7 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	if err := r.accept(c.Epoch); err != nil {
 		return err
 	}
-	r.goal, r.route, r.meta.Exists = c, nil, true
+	r.assignment, r.route, r.meta.Exists = c, nil, true
 	if r.leader == nil {
 		r.append(&kvpb.Record{Epoch: r.meta.Epoch})
 		r.persist()
@@ -72,8 +70,8 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	l := r.leader
 	r.advance()
 	r.feedFollowers()
-	err := r.await(ctx, func() bool { return r.majority() >= max(l.first, r.meta.Committed) })
-	l.open = err == nil
+	err := r.await(ctx, func() bool { return r.majorityOffset() >= max(l.first, r.meta.Committed) })
+	l.serving = err == nil
 	r.wake()
 	return err
 }
@@ -85,12 +83,12 @@ func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
 	if !r.leadsAt(uint64(c.Epoch)) {
 		return errNotLeader
 	}
-	if c.Generation >= r.goal.Generation { // a cancelled call may arrive late
-		r.goal = c
+	if c.Generation >= r.assignment.Generation { // a cancelled call may arrive late
+		r.assignment = c
 	}
-	r.advance() // the new members may have more than the old ones
+	r.advance() // a majority of the new members may have more records than a majority of the old ones
 	acknowledged := r.meta.Applied
-	return r.await(ctx, func() bool { return r.majority() >= acknowledged })
+	return r.await(ctx, func() bool { return r.majorityOffset() >= acknowledged })
 }
 
 // Yield implements shard.Storage. It completes the writes that are in the log.
@@ -100,7 +98,7 @@ func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 	if !r.leadsAt(uint64(e)) || ctx.Err() != nil { // a cancelled call may arrive after the next Lead
 		return shard.Position{}, errNotLeader
 	}
-	r.leader.open = false
+	r.leader.serving = false
 	if err := r.await(ctx, func() bool { return min(r.synced(to), r.meta.Applied) == r.meta.Last.Offset }); err != nil {
 		return shard.Position{}, err
 	}
@@ -115,7 +113,7 @@ func (d *DB) Drop(_ context.Context, id shard.ID) error {
 	defer r.mu.Unlock()
 	r.stop()
 	clear(r.followers)
-	r.meta, r.heard = emptyMeta(), nil
+	r.meta, r.leaderEnd = emptyMeta(), nil
 	b := d.pebble.NewBatch()
 	r.erase(b, kindItems, kindItems+1, kindLog, kindMeta)
 	return b.Commit(pebble.Sync)
@@ -123,16 +121,16 @@ func (d *DB) Drop(_ context.Context, id shard.ID) error {
 
 // Status implements shard.Storage.
 func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ error) {
-	for r := range d.locked(ids...) {
+	for r := range d.eachLocked(ids...) {
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
-		for _, m := range r.goal.Members {
-			if r.leader != nil && m.Replica != r.goal.Replica {
-				f, lacks := r.follower(m), 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
-				caughtUp := f != nil && f.caughtUp && (f.sent.IsZero() || time.Since(f.sent) < maxLag)
+		for _, m := range r.assignment.Members {
+			if r.leader != nil && m.Replica != r.assignment.Replica {
+				f, missingShare := r.follower(m), 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
+				caughtUp := f != nil && f.caughtUp && (f.sentAt.IsZero() || time.Since(f.sentAt) < maxLag)
 				s.Followers = append(s.Followers, shard.Follower{
 					Replica:   m.Replica,
 					CaughtUp:  caughtUp,
-					BytesLeft: int64(lacks * float64(s.Bytes)),
+					BytesLeft: int64(missingShare * float64(s.Bytes)),
 				})
 			}
 		}
@@ -143,6 +141,7 @@ func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ e
 	return out, nil
 }
 
+// held describes how much of the shard's log this copy has. Cairn uses it to choose a leader.
 func (r *replica) held() shard.Held {
 	if r.meta.Lost {
 		return shard.Held{Position: position(r.meta.Floor)}
@@ -151,7 +150,7 @@ func (r *replica) held() shard.Held {
 		Position: position(r.meta.Last),
 		Whole:    r.meta.Exists,
 		Missing:  !r.meta.Exists,
-		Heard:    position(r.heard),
+		Heard:    position(r.leaderEnd),
 	}
 }
 

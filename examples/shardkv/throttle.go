@@ -16,20 +16,20 @@ type throttle struct {
 	mu      sync.Mutex
 	samples []time.Duration
 	rate    int64     // bytes per second
-	next    time.Time // when the next part of a snapshot may pass
+	next    time.Time // when the next part of a snapshot may be transferred
 }
 
-// Latency returns the 90th percentile.
-func (t *throttle) Latency(context.Context) (high time.Duration, _ error) {
+// Latency returns the 90th percentile of the request durations since the previous call.
+func (t *throttle) Latency(context.Context) (p90 time.Duration, _ error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if slices.Sort(t.samples); len(t.samples) > 0 {
-		high, t.samples = t.samples[len(t.samples)*9/10], t.samples[:0]
+		p90, t.samples = t.samples[len(t.samples)*9/10], t.samples[:0]
 	}
-	return high, nil
+	return p90, nil
 }
 
-// LimitCopying limits the snapshots for new copies.
+// LimitCopying sets the rate at which snapshots for new copies are transferred. A rate of 0 pauses them.
 func (t *throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -45,7 +45,7 @@ func (t *throttle) observe(start time.Time) {
 	}
 }
 
-// admit waits until a part of a snapshot may pass, or ctx ends.
+// admit waits until the rate limit allows a part of a snapshot, or ctx ends.
 func (t *throttle) admit(ctx context.Context, part *kvpb.SnapshotResponse) {
 	for admitted := !part.Throttled; !admitted && ctx.Err() == nil; {
 		t.mu.Lock()

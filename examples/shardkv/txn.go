@@ -23,7 +23,7 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 		return nil, status.Errorf(codes.InvalidArgument, "want a transaction of at most %d bytes", maxTxnBytes)
 	}
 	var delay time.Duration
-	if writes(req.Txn) && d.commitDelay.Load() > 0 {
+	if isWrite(req.Txn) && d.commitDelay.Load() > 0 {
 		every := time.Duration(d.commitDelay.Load())
 		delay = time.Until(time.Now().Truncate(every).Add(every))
 		sleep(ctx, delay)
@@ -34,31 +34,36 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 		return &kvpb.DoResponse{Leader: r.route}, nil
 	}
 	defer d.observe(time.Now().Add(-delay))
-	resp := &kvpb.DoResponse{Leader: &kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.goal.Leader.Endpoint}}
-	if writes(req.Txn) {
+	resp := &kvpb.DoResponse{Leader: &kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.assignment.Leader.Endpoint}}
+	if isWrite(req.Txn) {
 		resp.Result, err = r.propose(ctx, encode(req.Txn))
 		return resp, err
 	}
-	resp.Result = &kvpb.Result{Succeeded: r.holds(d.pebble, req.Txn), Offset: r.meta.Applied, Items: r.read(req.Txn)}
-	if !r.goal.Leads() { // the lease ended during the read, so another copy may have served a write
+	resp.Result = &kvpb.Result{
+		Succeeded: r.conditionsHold(d.pebble, req.Txn),
+		Offset:    r.meta.Applied,
+		Items:     r.read(req.Txn),
+	}
+	if !r.assignment.Leads() { // the lease ended during the read, so another copy may have served a write
 		resp.Result = nil
 	}
 	return resp, nil
 }
 
-func writes(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }
+func isWrite(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }
 
-// awaitServing reports whether the copy may serve. If not, it waits briefly until it may, or has news for a client that
-// knows the given epoch. So clients need not poll during a change of leaders.
+// awaitServing reports whether the copy may serve requests. It waits up to maxHold for that, so that clients need not
+// poll during a change of leader. epoch is the latest epoch that the client knows. The wait ends early if the copy can
+// redirect the client to a newer leader.
 func (r *replica) awaitServing(ctx context.Context, epoch uint64) bool {
 	for start := time.Now(); ; {
 		waited := time.Since(start)
 		pause := maxHold - waited
-		if r.leader != nil && r.leader.open {
-			if r.goal.Leads() {
+		if r.leader != nil && r.leader.serving {
+			if r.assignment.Leads() {
 				return true
 			}
-			pause = maxHold/500 + waited/2 // no event announces the lease
+			pause = maxHold/500 + waited/2 // poll, because nothing signals the start of the lease
 		}
 		yielded := r.leader != nil && r.route != nil && r.route.Epoch == epoch
 		if waited >= maxHold || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || r.route.GetEpoch() > epoch {
@@ -102,7 +107,7 @@ func (r *replica) apply(offset uint64) {
 		must(proto.Unmarshal(r.record(r.meta.Applied).Txn, txn))
 		result := r.execute(b, txn)
 		r.trim(b)
-		r.write(b) // if a crash loses it, the log still has the record
+		r.write(b) // no sync is needed: after a crash, the record is applied again
 		if l := r.leader; l != nil && l.writes[result.Offset] != nil {
 			result.Items = r.read(txn)
 			l.writes[result.Offset] <- result
@@ -112,7 +117,7 @@ func (r *replica) apply(offset uint64) {
 }
 
 func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
-	result := &kvpb.Result{Succeeded: r.holds(b, txn), Offset: r.meta.Applied}
+	result := &kvpb.Result{Succeeded: r.conditionsHold(b, txn), Offset: r.meta.Applied}
 	if !result.Succeeded {
 		return result
 	}
@@ -135,8 +140,8 @@ func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
 	return result
 }
 
-// holds reports whether all conditions of a transaction hold.
-func (r *replica) holds(from pebble.Reader, txn *kvpb.Txn) bool {
+// conditionsHold reports whether all conditions of a transaction hold.
+func (r *replica) conditionsHold(from pebble.Reader, txn *kvpb.Txn) bool {
 	return !slices.ContainsFunc(txn.Conditions, func(want *kvpb.Item) bool {
 		item := &kvpb.Item{}
 		if get(from, r.itemKey(want.Key), item); len(want.Value) > 0 {
