@@ -1,6 +1,6 @@
-// Package allocator decides where replicas and leaders should be. It is one pure planner. Snapshot holds the facts
-// about nodes and ranges. Decide returns decisions, each with its reason, the nodes that were compared, and the range
-// generation that it is valid for.
+// Package allocator decides where replicas and leaders should be. It is a planner without I/O, clocks or goroutines. A
+// Snapshot holds the facts about nodes and ranges, and Decide turns them into decisions. Each decision has a reason,
+// lists the nodes that were compared, and is valid for one generation of its range.
 //
 // The package imports only internal/base and the standard library. The same planner serves a live cluster
 // (meta/scheduler), what-if questions, and simulated clusters (allocator/simulate). Start reading at doc.go, which has
@@ -42,21 +42,24 @@ type Node struct {
 	// Slow is the reason why the node is far slower than the other nodes (meta/liveness), or empty. Its leaders move
 	// away, and later its replicas.
 	Slow string
-	// SlowFor is how long it has been slow.
+	// SlowFor is how long the node has been slow.
 	SlowFor time.Duration
-	// Overloaded is the reason why moves avoid the node now, such as writes that take longer than usual, or empty.
-	// Nothing moves away because of it. Urgent repairs (isUrgent) use the node if they find no other of equal cost
-	// (topology.go).
+	// Overloaded is the reason why the node should receive nothing for now, such as writes that take longer than usual.
+	// It is empty for a healthy node. An overloaded node keeps its replicas and leaders. Urgent repairs (isUrgent)
+	// still use it if no other node is as good for constraints and diversity.
 	Overloaded string
-	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no
-	// other can take, one at a time.
-	OverloadLasts bool
-	// Unsteady reports that the node has lost its leaders recently. It gets one only if the present leader must go.
+	// PersistentlyOverloaded is set when the overload has lasted so long that the scheduler no longer waits for its
+	// end. The node then accepts, one at a time, those replicas of a leaving node that no other node can take. The JSON
+	// name is the one that flight recordings use (see State).
+	PersistentlyOverloaded bool `json:"OverloadLasts"`
+	// Unsteady is set if the node has recently lost the leadership of its ranges. It becomes the leader of a range only
+	// if the present leader has to move.
 	Unsteady bool `json:",omitzero"`
-	// Distances has the round trips to other nodes. Those that are missing count as near. The Snapshot keeps the map.
+	// Distances holds the round-trip times to other nodes. A node that is missing counts as near. The Snapshot does not
+	// copy the map, so the caller must not change it.
 	Distances map[base.NodeID]time.Duration `json:",omitzero"`
-	// Weight is the node's share of replicas and bytes, relative to other nodes. 0 means 1. LeadWeight is its share of
-	// leaders and of their load. 0 means Weight. The first depends on the disk, the second on the CPU.
+	// Weight is the node's share of replicas and bytes, relative to other nodes, and depends on its disk. It defaults
+	// to 1. LeadWeight is its share of leaders and their load, and depends on its CPU. It defaults to Weight.
 	Weight, LeadWeight float64
 	// DiskBytes is the size of the disk, DiskUsed the part in use. 0 if unknown.
 	DiskBytes, DiskUsed int64
@@ -95,13 +98,13 @@ type Range struct {
 	Refused map[base.NodeID]string
 	// Behind lists the nodes whose replica is down or has not caught up, as reported by the leader.
 	Behind []base.NodeID
-	// Unfit lists the nodes whose copy of a shard could not take over now. They count for quorums under the present
-	// leader. A shard with such a copy is not balanced.
+	// Unfit lists the nodes whose copy of a shard could not become its leader now. Such copies still count for quorums
+	// under the present leader. Balancing does not move a shard that has an unfit copy.
 	Unfit []base.NodeID
-	// Busy is the reason why the range must not change now, such as a merge. Empty if it may.
+	// Busy is the reason why the range must not change now, such as a merge. It is empty if the range may change.
 	Busy string
-	// Wanted lists the nodes that an operation requested. nil leaves the choice to the planner. The same holds for
-	// WantedLeader.
+	// Wanted and WantedLeader are the voters and the leader that an operation has requested. Their zero values leave
+	// the choice to the planner.
 	Wanted       []base.NodeID
 	WantedLeader base.NodeID
 }
@@ -130,7 +133,9 @@ type Placement struct {
 	// AtLeast is the number of voters that suffices if there are too few nodes for Replicas. 0 means Replicas.
 	AtLeast     int
 	Constraints []Constraint
-	Leaders     []Constraint // preferences: the first that a voter meets counts; without any, distance does
+	// Leaders lists the preferred places of the leader, best first. If it is empty, the planner prefers a voter with
+	// short round trips to a majority.
+	Leaders []Constraint
 	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.
 	FailedAfter time.Duration
 }
@@ -139,22 +144,25 @@ type Placement struct {
 type Policy struct {
 	Default   Placement
 	Keyspaces map[base.KeyspaceID]Placement
-	Ranges    map[base.RangeID]Placement // replace the placements of their keyspaces, and inherit nothing
+	Ranges    map[base.RangeID]Placement // overrides for single ranges; they inherit nothing from the keyspace
 
 	MovesPerNode int     // replicas that may arrive at or leave one node at once
 	Moves        int     // concurrent moves of this scheduler
-	Imbalance    float64 // allowed deviation from the fair share before anything is moved for balance: 0.05
+	Imbalance    float64 // deviation from a node's fair share at which balancing starts; 0.05 is 5 %
 	NoBalance    bool
-	// ScatterWidth is the number of nodes with which a node should share ranges at most (goal_scatter.go). 0: any.
+	// ScatterWidth limits the number of other nodes with which a node should share ranges (goal_scatter.go). 0 means no
+	// limit.
 	ScatterWidth int `json:",omitzero"`
-	// FailedShare is the share of nodes that may be suspect or failed at once. Above it nothing is replaced, and above
-	// half of it replacements are slow. Within one value of the locality tier FailedTier, both limits only slow
-	// replacements (guard.go): a zone that disappears as a whole usually means a network fault. A tier that no node has
-	// turns this off.
+	// FailedShare is the fraction of all nodes that may be suspect or failed at once. Above FailedShare/2, their
+	// replicas are replaced slowly, and above FailedShare not at all (guard.go).
+	//
+	// FailedTier names a locality tier, such as "zone". If more than FailedShare/2 of the nodes in one zone fail, their
+	// replicas are also replaced slowly, because the cause is usually a network fault. To turn this rule off, name a
+	// tier that no node has.
 	FailedShare float64
 	FailedTier  string
-	// SlowAfter is how long a node may be slow before its replicas leave. If more than SlowShare of the nodes are slow,
-	// the cause is not the nodes, and they stay.
+	// SlowAfter is how long a node may be slow before its replicas are moved away. If more than the fraction SlowShare
+	// of all nodes is slow, the cause probably lies elsewhere, and the replicas stay.
 	SlowAfter time.Duration
 	SlowShare float64
 }
@@ -182,31 +190,33 @@ const (
 // which place.go makes.
 type Score struct {
 	Node base.NodeID
-	// Against is the reason why the node is not eligible. Empty if it is.
-	Against string
-	Score   float64
-	Parts   string // the parts of the score, as text
+	// RejectReason explains why the node is not eligible, and is empty for an eligible node. The JSON name is the one
+	// that flight recordings use (see State).
+	RejectReason string `json:"Against"`
+	Score        float64
+	Parts        string // the parts of the score, as text
 }
 
 // Decision is a change to one range.
 type Decision struct {
 	Range      base.RangeID
-	Generation base.Generation // that the decision is valid for
+	Generation base.Generation // the decision is valid only while the range has this generation
 	Goal       Goal
-	// Voters lists the wanted voters, ascending. nil keeps the present ones. Adds and Removes are the difference.
+	// Voters lists the voters after the change in ascending order, or is nil if they do not change. Adds and Removes
+	// are the difference from the present voters.
 	Voters        []base.NodeID
 	Adds, Removes []base.NodeID
 	Leader        base.NodeID // 0 if any voter may lead
-	Bytes         int64       // that a new replica copies to its node
+	Bytes         int64       // the amount of data to copy for each new replica
 	Reason        string
 	Scores        []Score
 }
 
-// Withheld is the reason why a goal is not served.
-type Withheld struct {
+// BlockedGoal describes a goal that the planner cannot serve now, and gives the reason.
+type BlockedGoal struct {
 	Range  base.RangeID // 0 if it concerns no single range
 	Goal   Goal
 	Reason string
-	Count  int  // of ranges, if it concerns several
-	Guard  bool // too many nodes fail together
+	Count  int  // number of ranges that are blocked for this reason
+	Guard  bool // replacements are stopped because too many nodes have failed at once (guard.go)
 }

@@ -28,34 +28,34 @@ func ParseConstraint(text string) (Constraint, error) {
 	default:
 		return c, fmt.Errorf("constraint %q: must begin with + (required), - (forbidden) or ~ (preferred)", text)
 	}
-	about, count, counted := strings.Cut(text[1:], ":")
-	if counted {
+	subject, count, hasCount := strings.Cut(text[1:], ":")
+	if hasCount {
 		n, err := strconv.Atoi(count)
-		if err != nil || n < 1 || n > maxConstrained || strconv.Itoa(n) != count {
+		if err != nil || n < 1 || n > maxConstraintReplicas || strconv.Itoa(n) != count {
 			return c, fmt.Errorf("constraint %q: invalid number of replicas %q: use 1 to %d, or omit it for all",
-				text, count, maxConstrained)
+				text, count, maxConstraintReplicas)
 		}
 		if c.Kind == Forbidden {
 			return c, fmt.Errorf(
 				"constraint %q: cannot forbid a number of replicas: forbid all (%s), or require some elsewhere",
-				text, "-"+about)
+				text, "-"+subject)
 		}
 		c.Replicas = n
 	}
-	key, value, keyed := strings.Cut(about, "=")
-	if keyed {
+	key, value, hasKey := strings.Cut(subject, "=")
+	if hasKey {
 		c.Key, c.Value = key, value
 	} else {
-		c.Value = about
+		c.Value = subject
 	}
-	if keyed && !word(c.Key) || !word(c.Value) {
+	if hasKey && !isValidName(c.Key) || !isValidName(c.Value) {
 		return c, fmt.Errorf("constraint %q: must name a locality tier (+region=eu) or an attribute (+ssd)", text)
 	}
 	return c, nil
 }
 
-// maxConstrained limits the number of replicas in a constraint. No range has more.
-const maxConstrained = 99
+// maxConstraintReplicas is the largest number of replicas that a constraint may name. It exceeds the size of any range.
+const maxConstraintReplicas = 99
 
 // ParseConstraints parses a comma-separated list. An empty text has no constraints.
 func ParseConstraints(text string) ([]Constraint, error) {
@@ -73,8 +73,8 @@ func ParseConstraints(text string) ([]Constraint, error) {
 	return out, nil
 }
 
-// word reports whether s may be a name in a constraint: printable, without separators.
-func word(s string) bool {
+// isValidName reports whether s may be a name in a constraint: printable, without separators.
+func isValidName(s string) bool {
 	return s != "" &&
 		!strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r == 0x7f || strings.ContainsRune("=,:", r) })
 }

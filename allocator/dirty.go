@@ -6,22 +6,28 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Dirty ranges. A range that changed, or lies on a node that changed, is classified: it goes into the bucket of the
-// first goal that needs something for it. A failed zone changes a third of a million ranges at once, so one pass
-// classifies at most PlanSorts of them, and later passes take the rest (Unprocessed). Goals work on what is classified
-// already; balancing waits (nodesDirty). Marking a node costs nothing: its list of ranges is walked from the first to
-// the last while it continues to change. Only a new policy classifies everything at once.
+// Dirty ranges
+//
+// A range is dirty if it has changed, or if the node of one of its replicas has changed. A pass classifies each dirty
+// range: it puts the range into the work queue (bucket) of the first goal that wants to change it.
+//
+// The failure of a zone can make 300,000 ranges dirty at once. So a pass classifies at most PlanSorts ranges, and
+// leaves the rest to later passes (Unprocessed). Meanwhile, goals serve the ranges that are already classified, and
+// balancing waits (nodesDirty). Only after a change of the policy does one pass classify all ranges.
+//
+// Marking a node as dirty takes constant time: it only resets a cursor, node.classified, into the node's list of
+// ranges. Passes advance the cursor, and the list may change between them.
 
-// visitSort is the cost of classifying a range, in compared nodes.
-const visitSort = 15
+// classifyCost is what classifying one range adds to pass.visits.
+const classifyCost = 15
 
-// dirtySet is what is not classified yet.
+// dirtySet tracks the ranges that still have to be classified.
 type dirtySet struct {
-	allDirty   bool   // everything, in the next pass
-	dirty      []row  // ranges that were put, or whose decision ended
-	dirtyNodes []slot // nodes that changed: their ranges from node.sorted on
+	allDirty   bool   // the next pass must classify all ranges
+	dirty      []row  // ranges for which Put or End was called
+	dirtyNodes []slot // nodes that have changed
 	recheck    struct {
-		next, end row // ranges that a new node may be a better place for
+		next, end row // the rows [next, end) are classified again, because a new node may suit them better
 	}
 }
 
@@ -32,32 +38,32 @@ func (s *Snapshot) markDirty(at row) {
 	}
 }
 
-// markNodeDirty has the node's ranges classified again.
+// markNodeDirty schedules all ranges of the node for classification.
 func (s *Snapshot) markNodeDirty(at slot) {
 	n := &s.nodes[at]
-	if n.sorted = 0; !n.dirty {
+	if n.classified = 0; !n.dirty {
 		n.dirty = true
 		s.dirtyNodes = append(s.dirtyNodes, at)
 	}
 }
 
-// unlist removes an element from the node's list by moving the last one into its place. If classifyNodes is between the
-// two, it would miss the moved range, so that range is marked.
-func (s *Snapshot) unlist(from slot, hole int32) {
+// removeHeld removes the element at index hole from the node's list of ranges, by moving the last element there. If
+// that moves a range behind the cursor of classifyNodes, the range is marked as dirty, so that it is not skipped.
+func (s *Snapshot) removeHeld(from slot, hole int32) {
 	n := &s.nodes[from]
 	last := int32(len(n.held) - 1)
 	moved := n.held[last]
 	n.held[hole] = moved
 	n.held = n.held[:last]
-	for j := range s.entries[moved].n {
-		if x := &s.entries[moved].replicas[j]; x.node == from && x.at == last {
-			x.at = hole
+	for j := range s.entries[moved].numReplicas {
+		if x := &s.entries[moved].replicas[j]; x.node == from && x.heldIndex == last {
+			x.heldIndex = hole
 		}
 	}
-	if n.dirty && hole < n.sorted && last >= n.sorted {
+	if n.dirty && hole < n.classified && last >= n.classified {
 		s.markDirty(moved)
 	}
-	n.sorted = min(n.sorted, last)
+	n.classified = min(n.classified, last)
 }
 
 // Unprocessed returns the number of ranges that still have to be classified. A range may count twice.
@@ -67,7 +73,7 @@ func (s *Snapshot) Unprocessed() int {
 	}
 	n := len(s.dirty) + int(s.recheck.end-s.recheck.next)
 	for _, at := range s.dirtyNodes {
-		n += len(s.nodes[at].held) - int(s.nodes[at].sorted)
+		n += len(s.nodes[at].held) - int(s.nodes[at].classified)
 	}
 	return n
 }
@@ -77,10 +83,10 @@ func (s *Snapshot) nodesDirty() bool { return len(s.dirtyNodes) > 0 || s.recheck
 
 // classifyDirty classifies as many dirty ranges as one pass may.
 func (p *pass) classifyDirty() {
-	s := p.s
+	s := p.snap
 	if s.allDirty {
 		for i := range s.entries {
-			p.clean(row(i))
+			p.classifyAndClear(row(i))
 		}
 		for _, at := range s.dirtyNodes {
 			s.nodes[at].dirty = false
@@ -88,38 +94,38 @@ func (p *pass) classifyDirty() {
 		s.dirtySet = dirtySet{dirty: s.dirty[:0], dirtyNodes: s.dirtyNodes[:0]}
 		return
 	}
-	left := s.effort.sorts
-	left -= p.classifyNodes(max(1, left/2)) // so that neither kind starves the other
-	left -= p.classifyRanges(left)
-	left -= p.classifyNodes(left)
-	left -= p.classifyRechecks(max(left, s.effort.sorts/8, 1))
-	p.visits += visitSort * (s.effort.sorts - left)
+	budget := s.effort.sorts
+	budget -= p.classifyNodes(max(1, budget/2)) // only half, so that dirty nodes do not starve dirty ranges
+	budget -= p.classifyRanges(budget)
+	budget -= p.classifyNodes(budget)
+	budget -= p.classifyRechecks(max(budget, s.effort.sorts/8, 1))
+	p.visits += classifyCost * (s.effort.sorts - budget)
 }
 
-func (p *pass) clean(at row) {
-	p.s.entries[at].flags &^= isDirty
+func (p *pass) classifyAndClear(at row) {
+	p.snap.entries[at].flags &^= isDirty
 	p.classify(at)
 }
 
-func (p *pass) classifyRanges(most int) (n int) {
-	s := p.s
-	for n = 0; n < min(most, len(s.dirty)); n++ {
-		p.clean(s.dirty[n])
+func (p *pass) classifyRanges(limit int) (n int) {
+	s := p.snap
+	for n = 0; n < min(limit, len(s.dirty)); n++ {
+		p.classifyAndClear(s.dirty[n])
 	}
 	s.dirty = slices.Delete(s.dirty, 0, n)
 	return n
 }
 
-func (p *pass) classifyNodes(most int) (n int) {
-	s := p.s
+func (p *pass) classifyNodes(limit int) (n int) {
+	s := p.snap
 	done := 0
 	for _, at := range s.dirtyNodes {
 		x := &s.nodes[at]
-		for ; n < most && int(x.sorted) < len(x.held); n++ {
-			p.classify(x.held[x.sorted])
-			x.sorted++
+		for ; n < limit && int(x.classified) < len(x.held); n++ {
+			p.classify(x.held[x.classified])
+			x.classified++
 		}
-		if int(x.sorted) < len(x.held) {
+		if int(x.classified) < len(x.held) {
 			break
 		}
 		x.dirty = false
@@ -129,25 +135,25 @@ func (p *pass) classifyNodes(most int) (n int) {
 	return n
 }
 
-func (p *pass) classifyRechecks(most int) (n int) {
-	for r := &p.s.recheck; n < most && r.next < r.end; n++ {
+func (p *pass) classifyRechecks(limit int) (n int) {
+	for r := &p.snap.recheck; n < limit && r.next < r.end; n++ {
 		p.classify(r.next)
 		r.next++
 	}
 	return n
 }
 
-// classify puts the range into the bucket of the first goal that needs something for it.
+// classify puts the range into the bucket of the first goal that wants to change it.
 func (p *pass) classify(at row) {
-	s := p.s
+	s := p.snap
 	e := &s.entries[at]
 	if e.flags&inUse == 0 || e.flags&isInFlight != 0 {
 		return
 	}
 	var v view
 	s.fillView(at, &v)
-	if v.x.busy != "" {
-		s.unpend(at)
+	if v.extra.busy != "" {
+		s.dequeue(at)
 		return
 	}
 	for i := range p.goals {
@@ -155,18 +161,18 @@ func (p *pass) classify(at row) {
 			continue
 		}
 		if p.goals[i].wants(s, &v) {
-			urgent := e.keyspace <= base.KeyspaceSys || v.caughtUp.n <= quorum(v.voters.n)
-			s.pend(at, bucketOf(p.goals[i].goal, urgent))
+			urgent := e.keyspace <= base.KeyspaceSys || v.caughtUp.size <= quorum(v.voters.size)
+			s.enqueue(at, bucketOf(p.goals[i].goal, urgent))
 			e.flags &^= isMovable
 			return
 		}
 	}
-	s.unpend(at)
-	was := e.flags&isMovable != 0
+	s.dequeue(at)
+	wasMovable := e.flags&isMovable != 0
 	if e.flags &^= isMovable; v.steady {
 		e.flags |= isMovable
 	}
-	if v.steady && !was {
+	if v.steady && !wasMovable {
 		s.retryNodesOf(&v)
 	}
 }

@@ -2,16 +2,20 @@ package allocator
 
 // # Overview
 //
-// A Snapshot holds nodes, ranges, the policy, and decisions in flight. Decide classifies the ranges that changed since
-// the last pass: each goes into the bucket of the first goal that needs something for it. Then it serves the buckets in
-// goal order, until it reaches the limit of decisions, of concurrent moves, or of work per pass. Balancing has no
-// bucket, and starts with the most loaded node: for replicas before GoalLeader, for leaders at the end. A range that
-// cannot be helped stays in its bucket with a reason, which Withheld counts. Later passes resume where this one
-// stopped.
+// A Snapshot holds nodes, ranges, the policy, and decisions in flight. One call of Decide is a pass. A goal is a reason
+// to change a range, such as replacing a lost replica, and a bucket is a goal's work queue.
 //
-// A goal is two functions. One reports whether the goal needs anything; it is cheap and runs for every range. The other
-// returns a proposal, or the reason why there is none. Explain calls the same functions and lists all nodes that they
-// compared.
+// A pass first classifies the ranges that have changed: it puts each into the bucket of the first goal that wants to
+// change it. Then it serves the buckets in the order of their goals, until it reaches the limit on decisions, on
+// concurrent moves, or on work per pass. The next pass resumes there. If a goal cannot make its change, the range stays
+// in the bucket, and Decide reports the reason as a BlockedGoal.
+//
+// Balancing has no bucket, because it starts from the most loaded node and not from a range. Replicas are balanced
+// before GoalLeader is served, and leaders at the end of the pass.
+//
+// Each goal has two functions. Its wants function reports whether the range needs a change; it runs for every range, so
+// it is cheap. Its plan function returns a proposal, or the reason why the change is blocked. Explain calls the same
+// functions, and lists all nodes that they compared.
 //
 //	allocator.go           types
 //	policy.go              defaults and validation
@@ -32,33 +36,38 @@ package allocator
 //
 // # Sources
 //
-// From CockroachDB (pkg/kv/kvserver/allocator): repair before balance, the range with the least margin first, and
-// locality diversity tier by tier. Its allocators run on each range's leaseholder and balance against each other. This
-// one sees all ranges of an index range, so it can take the most loaded node and choose the range that fits best. From
-// TiKV's PD (pkg/schedule): filters that return a reason, leaders that leave a slow node before its replicas do, and
-// loads that include operators in flight. From Kubernetes' node lifecycle controller: slowing and stopping evictions
-// when a large share of a zone fails. Decreasing a sum of squares is the usual potential function of load balancing;
-// Kafka's Cruise Control orders its goals in the same way.
+// From CockroachDB (pkg/kv/kvserver/allocator) we took three ideas: repair before balancing, begin with the range that
+// is closest to losing its quorum, and measure diversity tier by tier. CockroachDB runs an allocator on each range's
+// leaseholder. Cairn's planner sees all ranges that one index range lists, so it can start from the most loaded node
+// and choose the range that fits best.
+//
+// As in TiKV's PD (pkg/schedule), filters return a reason, leaders leave a slow node before its replicas do, and loads
+// include the moves in flight. Like Kubernetes' node lifecycle controller, the planner slows and stops replacements
+// when many nodes fail at once. Goals are ordered as in Kafka's Cruise Control. The sum of squares that balancing
+// decreases is the usual potential function of load balancing.
 //
 // # Termination
 //
-// If only the allocator's own decisions change the cluster, a range's voters improve in this order, where the first
-// difference counts: fewer leftovers, fewer lost voters, fewer on leaving nodes, closer to the wanted number, fewer
-// violated constraints (required before preferred), fewer pairs that share an outer tier, then an inner one. No goal
-// makes an earlier one worse, and there are finitely many sets of nodes. Balancing changes none of this. Each of its
-// decisions lowers the imbalance, a sum over the whole snapshot, by at least minGain. The property tests in
-// laws_test.go check both under arbitrary changes.
+// Suppose that only the planner's own decisions change the cluster. Then each decision of a goal improves a range by
+// one of these criteria without worsening an earlier one: fewer leftovers of interrupted changes, fewer lost voters,
+// fewer voters on leaving nodes, a voter count closer to the policy's, fewer violated constraints (required before
+// preferred), and fewer pairs of voters that share a locality (outer tiers first). There are finitely many sets of
+// nodes, so the goals terminate.
 //
-// A disk that is almost full sheds replicas whatever the sum says. It receives none meanwhile, so this ends too.
+// Balancing worsens none of these criteria. It terminates because each of its decisions lowers the imbalance, a sum
+// over the whole snapshot, by at least minGain. The property tests in laws_test.go check both claims.
 //
-// Four rules prevent moves that would soon be undone. Balancing starts at the policy's imbalance and continues down to
-// a quarter of it. A range that was moved for balance is not moved again until an eighth of all ranges were. A replica
-// that arrived stays until a balance round has ended. And if an underloaded node is busy, others wait for it instead of
-// giving to a node above its share.
+// A node whose disk is almost full sheds replicas even if that raises the imbalance. It receives no replicas meanwhile,
+// so shedding terminates too.
+//
+// Four rules prevent moves that would soon be undone. Balancing starts when a node deviates by Policy.Imbalance, and
+// continues down to a quarter of that value. After balancing has moved a range, it leaves the range alone until it has
+// moved an eighth of all ranges. A new replica stays until the balance round has ended (pass.balance). And while an
+// underloaded node is busy, balancing waits for it instead of moving replicas to a node above its share.
 //
 // # Faults
 //
-// Decisions may rest on outdated facts: each carries the generation of its range, and the range refuses it if that has
-// changed. A new scheduler does not know what its predecessor began, except for what descriptors show; the first goal
-// finishes that. If two schedulers choose the same node, its reservations limit both. Replicas on a node without a
-// record count as lost, so add nodes before ranges.
+// A decision may be based on outdated facts. So it carries the generation of its range, and the range refuses it if the
+// generation has changed. A new scheduler sees its predecessor's unfinished changes only in the descriptors, and
+// GoalJoint completes them. If two schedulers choose the same target node, that node limits both by refusing
+// reservations. Replicas on a node without a record count as lost, so callers must add nodes before ranges.

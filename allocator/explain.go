@@ -9,23 +9,25 @@ import (
 // Explanation is what Decide would do with a range now, and why.
 type Explanation struct {
 	Range Range
-	// InFlight is the decision that is being carried out. Its goal is GoalNone if there is none. Until it ends, nothing
-	// else is decided, and the other fields say what would be.
+	// InFlight is the decision that is being carried out, or has the goal GoalNone. Nothing else is decided for the
+	// range until that decision ends, so the other fields are hypothetical meanwhile.
 	InFlight Decision
-	// Decision is what would be decided. Its goal is GoalNone if that is nothing, and Why has the reason.
+	// Decision is the change that Decide would make. If it would make none, the goal is GoalNone and Why gives the
+	// reason.
 	Decision Decision
 	Why      string
-	Withheld []Withheld // goals that are blocked
-	// Candidates rates all nodes, eligible ones first and the best of them first: for the first goal that needs a
-	// place, or for balance.
+	Withheld []BlockedGoal // goals that are blocked
+	// Candidates rates all nodes as targets for a replica, with the eligible nodes first and ordered by score. The
+	// ratings are those of the first goal that searches for a target, or else those of balancing.
 	Candidates []Score
 	Advice     []string // what an operator could do
 	Sieve      Sieve
 	Stuck      bool // the range needs a change that waiting will not make possible
 }
 
-// Explain returns what Decide would do with the range. It asks the same goals in the same order. The sieve is that of
-// the voter on node from, or, if there is none, of the replica that would be placed first.
+// Explain returns what Decide would do with the range, by asking the same goals in the same order. Explanation.Sieve
+// describes the search for a node to replace the voter on node from. If from holds no voter, it describes the search
+// that the planner would make first.
 func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	at, ok := s.byRange[id]
 	if !ok {
@@ -38,11 +40,11 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 		x.Why = "a decision is in flight"
 	}
 	p := newPass(s, 0, 1)
-	p.all = true
+	p.explaining = true
 	var v view
 	s.fillView(at, &v)
-	if v.x.busy != "" {
-		x.Why = "waiting because the range is busy: " + v.x.busy
+	if v.extra.busy != "" {
+		x.Why = "waiting because the range is busy: " + v.extra.busy
 		return x
 	}
 	p.explain(&v, &x)
@@ -53,7 +55,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 				violated))
 	}
 	if x.Candidates == nil {
-		q := p.example(&v)
+		q := p.defaultSearch(&v)
 		if len(p.searches) > 0 {
 			q = &p.searches[0]
 		}
@@ -71,85 +73,93 @@ func (p *pass) explain(v *view, x *Explanation) {
 	waiting := false
 	for i := range p.goals {
 		g := &p.goals[i]
-		if !g.isAsked(p.s, v, waiting) {
+		if !g.applies(p.snap, v, waiting) {
 			continue
 		}
 		p.delay = reasonNone
-		found, w := g.plan(p, v)
+		found, why := g.plan(p, v)
 		if found != nil {
 			x.Candidates = found.scores
-			found.scores = found.scores[:min(len(found.scores), scoresKept)]
-			x.Decision = p.s.decision(v, found)
+			found.scores = found.scores[:min(len(found.scores), maxScores)]
+			x.Decision = p.snap.decision(v, found)
 			return
 		}
-		waiting = waiting || w.isTurn()
-		if w.lasts() && p.delay != reasonNone { // a goal that tries several voters returns the reason of the first
-			w = p.delay
+		waiting = waiting || why.isMoveLimit()
+		// A goal that tries several voters returns only the reason for the first voter. If another search merely has to
+		// wait, the range is not stuck.
+		if why.isPermanent() && p.delay != reasonNone {
+			why = p.delay
 		}
-		x.Stuck = x.Stuck || w.lasts() && g.goal != GoalDiversity && g.goal < GoalLeader
-		x.Withheld = append(x.Withheld, Withheld{
-			Range:  v.e.id,
+		x.Stuck = x.Stuck || why.isPermanent() && g.goal != GoalDiversity && g.goal < GoalLeader
+		x.Withheld = append(x.Withheld, BlockedGoal{
+			Range:  v.entry.id,
 			Goal:   g.goal,
-			Reason: p.reasonText(g.goal, w),
+			Reason: p.reasonText(g.goal, why),
 			Count:  1,
 		})
-		x.Advice = append(x.Advice, p.advice(v, w)...)
+		x.Advice = append(x.Advice, p.advice(v, why)...)
 	}
 	if x.Why == "" && len(x.Withheld) > 0 {
 		x.Why = x.Withheld[0].Reason
 	}
 	if x.Why == "" {
-		x.Why = p.atRest(v)
+		x.Why = p.whyNotBalanced(v)
 	}
 }
 
-// atRest returns why balancing does not move a range that no other goal moves.
-func (p *pass) atRest(v *view) string {
+// whyNotBalanced explains why balancing leaves a range where it is. No other goal wants to change the range.
+func (p *pass) whyNotBalanced(v *view) string {
 	switch {
-	case p.s.policy.NoBalance:
+	case p.snap.policy.NoBalance:
 		return "well placed; the policy turns balancing off"
-	case v.x.hasRequest:
+	case v.extra.hasRequest:
 		return "placed as requested"
 	case p.guard.stop:
 		return "well placed; balancing is off while many nodes fail: " + p.guard.text
 	}
-	t := p.newDestinations(false)
+	dests := p.newDestinations(false)
 	for _, n := range v.voters.slice() {
-		if to, _ := p.bestTarget(t, n, v); to != none && p.s.nodes[n].inBalancePool() {
-			a, b := &p.s.nodes[n], &p.s.nodes[to]
+		if to, _ := p.bestTarget(dests, n, v); to != none && p.snap.nodes[n].inBalancePool() {
+			a, b := &p.snap.nodes[n], &p.snap.nodes[to]
 			return fmt.Sprintf(
-				"well placed; moving it from %s (%+.1f %% from its share) to %s (%+.1f %%) would improve the balance, which "+
-					"starts when a node is more than %.0f %% from its share", a.ID,
-				100*p.targetLoad.pressure(a, 0), b.ID, 100*p.targetLoad.pressure(b, 0),
-				100*p.s.policy.Imbalance)
+				"well placed; moving it from %s (%+.1f %% from its share) to %s (%+.1f %%) would improve the balance, "+
+					"which starts when a node is more than %.0f %% from its share",
+				a.ID, 100*p.targetLoad.pressure(a, dimReplicas),
+				b.ID, 100*p.targetLoad.pressure(b, dimReplicas),
+				100*p.snap.policy.Imbalance)
 		}
 	}
 	return "well placed; no move would improve the balance"
 }
 
-// example returns the search by which nodes are compared if no goal needs a place: one for the voter on the most loaded
-// node.
-func (p *pass) example(v *view) *search {
+// defaultSearch returns the search by which Explain compares nodes if no goal has searched for a target. The search
+// replaces a lost voter, or else the voter on the most loaded node.
+func (p *pass) defaultSearch(v *view) *search {
 	out, most := none, 0.0
 	for _, n := range v.voters.slice() {
-		x := p.targetLoad.pressure(&p.s.nodes[n], 0)
-		if p.s.nodes[n].lost(v.r.FailedAfter) {
+		x := p.targetLoad.pressure(&p.snap.nodes[n], dimReplicas)
+		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
 			x += 1e9
 		}
 		if out == none || x > most {
 			out, most = n, x
 		}
 	}
-	return &search{v: v, goal: GoalBalance, keep: v.voters.without(out), violations: p.s.costOf(v, v.voters).violations}
+	return &search{
+		view:          v,
+		goal:          GoalBalance,
+		keep:          v.voters.without(out),
+		maxViolations: p.snap.costOf(v, v.voters).violations,
+	}
 }
 
-// advice returns what an operator could do about the reason.
-func (p *pass) advice(v *view, w reason) []string {
-	switch w {
+// advice returns what an operator could do to unblock the range.
+func (p *pass) advice(v *view, why reason) []string {
+	switch why {
 	case reasonNoNode, reasonConstraints, reasonZoneFailure:
 		a := []string{"add a node that can take it"}
-		for i := range p.s.nodes {
-			n := &p.s.nodes[i]
+		for i := range p.snap.nodes {
+			n := &p.snap.nodes[i]
 			if v.holds(slot(i)) || !n.known || n.State != Active {
 				continue
 			}
@@ -158,21 +168,21 @@ func (p *pass) advice(v *view, w reason) []string {
 				a = append(a, fmt.Sprintf("uncordon %s", n.ID))
 			case n.Draining:
 				a = append(a, fmt.Sprintf("end the drain of %s", n.ID))
-			case n.full(v.e.bytes):
+			case n.full(v.entry.bytes):
 				a = append(a, fmt.Sprintf("free disk space on %s", n.ID))
 			}
 		}
-		if w != reasonNoNode {
+		if why != reasonNoNode {
 			a = append(a, "relax the placement of the keyspace")
 		}
-		return a[:min(len(a), adviceKept)]
+		return a[:min(len(a), maxAdvice)]
 	case reasonManyFailures:
 		return []string{"restart the nodes, or remove those that are lost for good", "raise failed_share in the policy"}
 	case reasonQuorumLost:
 		var gone []string
 		for _, n := range v.voters.slice() {
 			if !v.caughtUp.has(n) {
-				gone = append(gone, p.s.idOf(n).String())
+				gone = append(gone, p.snap.idOf(n).String())
 			}
 		}
 		return []string{fmt.Sprintf("restart some of %v: the range cannot change its voters without a quorum", gone)}
@@ -194,5 +204,5 @@ func (p *pass) advice(v *view, w reason) []string {
 	return nil
 }
 
-// adviceKept limits the advice, which would otherwise name every cordoned node.
-const adviceKept = 6
+// maxAdvice limits the advice, which would otherwise name every cordoned node.
+const maxAdvice = 6

@@ -10,16 +10,16 @@ import (
 // Outcome is what becomes of a range once the planner has nothing left to do.
 type Outcome struct {
 	Before, After Range
-	Unavailable   bool   // it has no quorum
-	Blocked       string // why it does not get a change that it needs
+	Unavailable   bool   // the range has no quorum
+	Blocked       string // why a necessary change is impossible; empty if none is blocked
 }
 
-// Forecast changes the snapshot as if every decision were carried out at once, until none is left or more returns
-// false. It returns the ranges that changed, are blocked or have no quorum, ordered by id, and reports whether the
-// planner has finished.
-func Forecast(s *Snapshot, more func() bool) (outcomes []Outcome, finished bool) {
+// Forecast runs the planner repeatedly, and applies each decision to the snapshot at once. It stops when the planner
+// has finished, or when keepGoing returns false. It returns the ranges that have changed, are blocked or have no
+// quorum, ordered by ID.
+func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished bool) {
 	before := map[base.RangeID]Range{}
-	for seed := uint64(0); !finished && more(); seed++ {
+	for seed := uint64(0); !finished && keepGoing(); seed++ {
 		quiet := s.Quiet()
 		decisions, _ := Decide(s, seed, s.policy.Moves)
 		finished = quiet && len(decisions) == 0
@@ -34,18 +34,18 @@ func Forecast(s *Snapshot, more func() bool) (outcomes []Outcome, finished bool)
 	for _, id := range slices.Sorted(maps.Keys(s.byRange)) {
 		var v view
 		s.fillView(s.byRange[id], &v)
-		o := Outcome{Unavailable: v.caughtUp.n < quorum(v.voters.n)}
-		if v.e.reason != reasonNone && v.e.goal <= GoalConstraint {
-			o.Blocked = p.reasonText(v.e.goal, v.e.reason)
+		o := Outcome{Unavailable: v.caughtUp.size < quorum(v.voters.size)}
+		if v.entry.reason != reasonNone && v.entry.goal <= GoalConstraint {
+			o.Blocked = p.reasonText(v.entry.goal, v.entry.reason)
 		}
-		was, changed := before[id]
+		initial, changed := before[id]
 		if !changed && !o.Unavailable && o.Blocked == "" {
 			continue
 		}
 		if o.After, _ = s.Range(id); !changed {
-			was = o.After
+			initial = o.After
 		}
-		o.Before = was
+		o.Before = initial
 		outcomes = append(outcomes, o)
 	}
 	return outcomes, finished

@@ -2,11 +2,13 @@ package allocator
 
 import "fmt"
 
-// Balance of leaders and their load. A transfer of leadership is cheap, so this comes after replicas. Load that no
-// transfer can balance, because the other voters' nodes are as busy, moves with its replica.
+// Balancing leaders
+//
+// Leaders and their load are balanced after replicas, by leadership transfers, which are cheap. If no transfer helps
+// because the nodes of the other voters are equally loaded, the leader's replica moves to another node.
 
 func (p *pass) balanceLeaders() {
-	s := p.s
+	s := p.snap
 	if s.policy.NoBalance || len(p.targetLoad.pool) < 2 {
 		return
 	}
@@ -17,44 +19,44 @@ func (p *pass) balanceLeaders() {
 	if imbalance == nil {
 		return
 	}
-	before, visits := len(p.out), 0
-	for len(p.out) < p.limit && visits < balanceVisits && imbalance.outsideCount > 0 {
+	before, visits := len(p.decisions), 0
+	for len(p.decisions) < p.limit && visits < balanceVisits && imbalance.outsideCount > 0 {
 		from := imbalance.mostLoaded()
 		if from == none {
 			break
 		}
 		var v view
-		x := p.pickLeaderToMove(from, &v, &visits)
-		if x == nil {
+		change := p.pickLeaderToMove(from, &v, &visits)
+		if change == nil {
 			imbalance.exclude(from)
 			p.markExhausted(levelLeaders, from)
 			continue
 		}
-		p.accept(&v, x)
+		p.accept(&v, change)
 		imbalance.update(from)
-		imbalance.update(x.leader)
+		imbalance.update(change.leader)
 	}
-	if len(p.out) == before && visits < balanceVisits {
+	if len(p.decisions) == before && visits < balanceVisits {
 		p.balanceLoad()
 	}
 }
 
-// moveForLoad is the deviation from its share, as a multiple of the policy's imbalance, above which replicas leave a
-// node because of load. Load fluctuates, and a replica is far more expensive than a transfer.
-const moveForLoad = 2
+// loadMoveFactor sets how overloaded a node must be before replicas leave it: its load must exceed its share by
+// loadMoveFactor * Policy.Imbalance. Load fluctuates, and moving a replica costs far more than a transfer.
+const loadMoveFactor = 2
 
-// movesAtLeast is the same in requests per second. Fewer are negligible for any node.
-const movesAtLeast = 20
+// minExcessLoad is the least excess load, in requests per second, for which replicas leave a node. Less is negligible.
+const minExcessLoad = 20
 
-// balanceLoad moves replicas off nodes with far too much load. It waits until no transfer helps, all nodes and replicas
-// are healthy, and no replica moves, because each of these changes the load.
+// balanceLoad moves replicas off nodes with far too much load, when no leadership transfer helps. It waits while a node
+// is unhealthy or a replica is lagging or moving, because the loads are then about to change.
 func (p *pass) balanceLoad() {
-	s := p.s
-	if p.guard.stop || s.moves > 0 || s.lagging > 0 || len(p.out) > 0 {
+	s := p.snap
+	if p.guard.stop || s.moves > 0 || s.lagging > 0 || len(p.decisions) > 0 {
 		return
 	}
-	over := p.overloaded()
-	if len(over) == 0 {
+	overloaded := p.overloaded()
+	if len(overloaded) == 0 {
 		return
 	}
 	for i := range s.nodes {
@@ -63,30 +65,31 @@ func (p *pass) balanceLoad() {
 		}
 	}
 	p.updateLowest(levelLoad)
-	t, visits := p.newDestinations(true), 0
-	for _, from := range over {
-		if len(p.out) >= p.limit || visits >= balanceVisits || p.movesLeft(false) < 1 ||
+	dests, visits := p.newDestinations(true), 0
+	for _, from := range overloaded {
+		if len(p.decisions) >= p.limit || visits >= balanceVisits || p.movesLeft(false) < 1 ||
 			p.isExhausted(levelLoad, from) {
 			continue
 		}
 		var v view
-		x := p.pickReplicaForLoad(t, from, &v, &visits)
-		if x == nil {
+		change := p.pickReplicaForLoad(dests, from, &v, &visits)
+		if change == nil {
 			p.markExhausted(levelLoad, from)
 			continue
 		}
-		p.accept(&v, x)
-		t = p.afterMove(t, from, x.leader)
+		p.accept(&v, change)
+		dests = p.afterMove(dests, from, change.leader)
 	}
 }
 
 // overloaded returns the nodes with far too much load.
 func (p *pass) overloaded() (nodes []slot) {
 	for _, at := range p.targetLoad.pool {
-		n := &p.s.nodes[at]
-		over := p.targetLoad.excess(n, dimLoad)
-		many := over*p.targetLoad.mean(n, dimLoad)*n.LeadWeight >= movesAtLeast*loadUnit
-		if many && over > moveForLoad*p.s.policy.Imbalance && n.Overloaded == "" && n.moves < p.movesPerNode(false) {
+		n := &p.snap.nodes[at]
+		excess := p.targetLoad.excess(n, dimLoad)
+		significant := excess*p.targetLoad.mean(n, dimLoad)*n.LeadWeight >= minExcessLoad*loadUnit
+		if significant && excess > loadMoveFactor*p.snap.policy.Imbalance &&
+			n.Overloaded == "" && n.moves < p.movesPerNode(false) {
 			nodes = append(nodes, at)
 		}
 	}
@@ -94,13 +97,13 @@ func (p *pass) overloaded() (nodes []slot) {
 }
 
 // pickReplicaForLoad proposes to move a replica that leads, and its leadership, to a less loaded node.
-func (p *pass) pickReplicaForLoad(t *destinations, from slot, v *view, visits *int) *proposal {
-	s := p.s
+func (p *pass) pickReplicaForLoad(dests *destinations, from slot, v *view, visits *int) *proposal {
+	s := p.snap
 	held := s.nodes[from].held
 	if len(held) == 0 {
 		return nil
 	}
-	start := int((uint64(len(p.out))*7919 + p.seed) % uint64(len(held)))
+	start := int((uint64(len(p.decisions))*sampleStride + p.seed) % uint64(len(held)))
 	bestDelta, bestRow, bestTo, seen := 0.0, row(-1), none, 0
 	for i := range held {
 		if seen >= sampleRanges && bestTo != none {
@@ -108,11 +111,11 @@ func (p *pass) pickReplicaForLoad(t *destinations, from slot, v *view, visits *i
 		}
 		*visits++
 		at := held[(start+i)%len(held)]
-		if s.entries[at].leader != from || !p.movable(at, v) || s.movedThisRound(v.e) {
+		if s.entries[at].leader != from || !p.movable(at, v) || s.movedThisRound(v.entry) {
 			continue
 		}
 		seen++
-		if to, delta := p.bestTarget(t, from, v); to != none && delta < bestDelta {
+		if to, delta := p.bestTarget(dests, from, v); to != none && delta < bestDelta {
 			bestDelta, bestRow, bestTo = delta, at, to
 		}
 	}
@@ -121,24 +124,23 @@ func (p *pass) pickReplicaForLoad(t *destinations, from slot, v *view, visits *i
 	}
 	s.fillView(bestRow, v)
 	a, b := &s.nodes[from], &s.nodes[bestTo]
-	x := &proposal{goal: GoalBalance, voters: v.voters.without(from).with(bestTo), leader: bestTo}
-	x.adds.add(bestTo)
-	x.removes.add(from)
-	x.reason = fmt.Sprintf("load: %s is %+.1f %% from its share, %s %+.1f %%, and no transfer of leadership helps",
-		a.ID,
-		100*p.targetLoad.excess(a, dimLoad), b.ID, 100*p.targetLoad.excess(b, dimLoad))
-	x.scores = append(x.scores, p.score(bestTo, s.costOf(v, x.voters), bestDelta))
-	return x
+	change := &proposal{goal: GoalBalance, voters: v.voters.without(from).with(bestTo), leader: bestTo}
+	change.adds.add(bestTo)
+	change.removes.add(from)
+	change.reason = fmt.Sprintf("load: %s is %+.1f %% from its share, %s %+.1f %%, and no transfer of leadership helps",
+		a.ID, 100*p.targetLoad.excess(a, dimLoad), b.ID, 100*p.targetLoad.excess(b, dimLoad))
+	change.scores = append(change.scores, p.score(bestTo, s.costOf(v, change.voters), bestDelta))
+	return change
 }
 
 // pickLeaderToMove proposes a transfer for the best of a sample of the ranges that the node leads.
 func (p *pass) pickLeaderToMove(from slot, v *view, visits *int) *proposal {
-	s := p.s
+	s := p.snap
 	held := s.nodes[from].held
 	if len(held) == 0 {
 		return nil
 	}
-	start := int((uint64(len(p.out))*7919 + p.seed) % uint64(len(held)))
+	start := int((uint64(len(p.decisions))*sampleStride + p.seed) % uint64(len(held)))
 	best, bestRow, bestTo := 0.0, row(-1), none
 	seen := 0
 	for i := range held {
@@ -161,30 +163,30 @@ func (p *pass) pickLeaderToMove(from slot, v *view, visits *int) *proposal {
 	}
 	s.fillView(bestRow, v)
 	a, b := &s.nodes[from], &s.nodes[bestTo]
-	x := &proposal{goal: GoalLeader, leader: bestTo}
-	x.reason = fmt.Sprintf("leaders: %s is %+.1f %% from its share, %s %+.1f %%",
+	change := &proposal{goal: GoalLeader, leader: bestTo}
+	change.reason = fmt.Sprintf("leaders: %s is %+.1f %% from its share, %s %+.1f %%",
 		a.ID, 100*p.targetLoad.pressure(a, dimLeaders), b.ID, 100*p.targetLoad.pressure(b, dimLeaders))
-	return x
+	return change
 }
 
-// bestNewLeader returns the voter that should lead the range for balance, and how well the range fits its node. Nodes
-// below their share come first: what exceeds a share would move on.
+// bestNewLeader returns the voter that should lead the range for balance, and how well the range fits that voter's
+// node. It prefers nodes below their share, because a node above its share would have to pass the leadership on.
 func (p *pass) bestNewLeader(from slot, v *view) (best slot, fit float64) {
-	s := p.s
+	s := p.snap
 	best = none
-	enough, room := -p.targetLoad.minGain(dimLeaders, 1, float64(v.e.load)), false
+	maxDelta, bestHasRoom := -p.targetLoad.minGain(dimLeaders, 1, float64(v.entry.load)), false
 	for _, to := range v.voters.slice() {
 		a, b := &s.nodes[from], &s.nodes[to]
 		if to == from || !p.mayTakeLeader(v, from, to) ||
-			p.targetLoad.deltaAddLeader(b, v.e.load)+p.targetLoad.deltaRemoveLeader(a, v.e.load) >= enough {
+			p.targetLoad.deltaAddLeader(b, v.entry.load)+p.targetLoad.deltaRemoveLeader(a, v.entry.load) >= maxDelta {
 			continue
 		}
-		if v.e.keyspace.Managed() && !p.worthHandOver(a, b, v.e.load) {
+		if v.entry.keyspace.Managed() && !p.worthHandOver(a, b, v.entry.load) {
 			continue
 		}
-		has, f := p.targetLoad.pressure(b, dimLeaders) < 0, p.targetLoad.fit(levelLeaders, a, b, v.e.load)
-		if best == none || has && !room || has == room && f < fit {
-			best, room, fit = to, has, f
+		hasRoom, f := p.targetLoad.pressure(b, dimLeaders) < 0, p.targetLoad.fit(levelLeaders, a, b, v.entry.load)
+		if best == none || hasRoom && !bestHasRoom || hasRoom == bestHasRoom && f < fit {
+			best, bestHasRoom, fit = to, hasRoom, f
 		}
 	}
 	return best, fit

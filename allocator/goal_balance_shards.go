@@ -2,9 +2,10 @@ package allocator
 
 import "fmt"
 
-// The leaders of a database's shards are balanced together with those of Cairn's own ranges. With few shards, such as
-// PostgreSQL's primaries, the latter would dominate. So a shard is handed over only to balance shards, and also if the
-// sum of both kinds is even.
+// The balance of leaders counts a database's shards together with Cairn's own ranges. If there are few shards, as with
+// PostgreSQL, Cairn's ranges dominate that count. Two rules correct this. A shard is handed over only if that improves
+// the balance of shards (worthHandOver). And unevenly spread shard leaders are evened out even if the combined count is
+// balanced (balanceShardLeaders).
 
 // fewShards is the number of shards per node up to which Cairn's own ranges can hide an imbalance.
 const fewShards = 32
@@ -14,6 +15,7 @@ func (p *pass) worthHandOver(a, b *node, load int64) bool {
 	return evensShards(a, b) || a.shardsLed > 1 && p.loadGain(a, b, load) > p.minLoadGain(load)
 }
 
+// evensShards reports whether a hand-over from a to b evens out the numbers of shards that they lead, by weight.
 func evensShards(a, b *node) bool {
 	return a.shardsLed > 1 && float64(2*a.shardsLed-1)/a.LeadWeight > float64(2*b.shardsLed+1)/b.LeadWeight
 }
@@ -27,10 +29,10 @@ func (p *pass) minLoadGain(load int64) float64 {
 	return p.targetLoad.minGain(dimLeaders, 0, float64(load))
 }
 
-// balanceShardLeaders proposes one hand-over that evens the number of shards, and reports whether it did. The hand-over
-// must not unbalance the load, or worthHandOver would take it back.
+// balanceShardLeaders proposes one hand-over that evens out the numbers of shard leaders, and reports whether it found
+// one. The hand-over must not unbalance the load, or the balancing of load would later reverse it.
 func (p *pass) balanceShardLeaders() bool {
-	s, least := p.s, &p.s.nodes[p.targetLoad.pool[0]]
+	s, least := p.snap, &p.snap.nodes[p.targetLoad.pool[0]]
 	for _, at := range p.targetLoad.pool {
 		if n := &s.nodes[at]; float64(n.shardsLed+1)/n.LeadWeight < float64(least.shardsLed+1)/least.LeadWeight {
 			least = n
@@ -43,7 +45,7 @@ func (p *pass) balanceShardLeaders() bool {
 			continue
 		}
 		for _, at := range a.held {
-			if visits++; visits > balanceVisits || len(p.out) >= p.limit {
+			if visits++; visits > balanceVisits || len(p.decisions) >= p.limit {
 				return false
 			}
 			var v view
@@ -52,7 +54,7 @@ func (p *pass) balanceShardLeaders() bool {
 			}
 			for _, to := range v.voters.slice() {
 				if b := &s.nodes[to]; p.mayTakeLeader(&v, from, to) && evensShards(a, b) &&
-					p.loadGain(a, b, v.e.load) >= -p.minLoadGain(v.e.load) {
+					p.loadGain(a, b, v.entry.load) >= -p.minLoadGain(v.entry.load) {
 					p.accept(&v, &proposal{
 						goal:   GoalLeader,
 						leader: to,

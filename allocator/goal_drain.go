@@ -7,36 +7,37 @@ import "fmt"
 
 func wantsDrain(s *Snapshot, v *view) bool {
 	for _, n := range v.voters.slice() {
-		if x := &s.nodes[n]; x.State == Leaving || x.slowLong {
+		if x := &s.nodes[n]; x.State == Leaving || x.slowTooLong {
 			return true
 		}
 	}
-	return v.e.leader != none && s.nodes[v.e.leader].mustNotLead()
+	return v.entry.leader != none && s.nodes[v.entry.leader].mustNotLead()
 }
 
 // mustNotLead reports whether leaders have to move off the node.
 func (n *node) mustNotLead() bool { return n.known && (n.Draining || n.State == Leaving) }
 
-func planDrain(p *pass, v *view) (x *proposal, because reason) {
+func planDrain(p *pass, v *view) (change *proposal, blockedBy reason) {
 	for _, out := range v.voters.slice() {
-		n := &p.s.nodes[out]
-		var w reason
+		n := &p.snap.nodes[out]
+		var why reason
 		switch {
 		case n.State == Leaving:
-			x, w = p.vacate(v, out)
-		case n.slowLong && p.guard.slowNodes:
-			w = reasonManySlow
-		case n.slowLong:
-			x, w = p.swap(v, GoalDrain, out, fmt.Sprintf("%s has been slow for %s (%s)", n.ID, n.SlowFor, n.Slow))
+			change, why = p.vacate(v, out)
+		case n.slowTooLong && p.guard.tooManySlow:
+			why = reasonManySlow
+		case n.slowTooLong:
+			change, why = p.swap(v, GoalDrain, out,
+				fmt.Sprintf("%s has been slow for %s (%s)", n.ID, n.SlowFor, n.Slow))
 		}
-		if x != nil {
-			return x, reasonNone
+		if change != nil {
+			return change, reasonNone
 		}
-		if because == reasonNone {
-			because = w
+		if blockedBy == reasonNone {
+			blockedBy = why
 		}
 	}
-	if l := v.e.leader; l != none && p.s.nodes[l].mustNotLead() {
+	if l := v.entry.leader; l != none && p.snap.nodes[l].mustNotLead() {
 		to := p.bestLeader(v, v.caughtUp, set{}, l)
 		if to == none {
 			return nil, reasonNoLeader
@@ -44,24 +45,25 @@ func planDrain(p *pass, v *view) (x *proposal, because reason) {
 		return &proposal{
 			goal:   GoalDrain,
 			leader: to,
-			reason: fmt.Sprintf("%s must not lead: transferring to %s", p.s.idOf(l), p.s.idOf(to)),
+			reason: fmt.Sprintf("%s must not lead: transferring to %s", p.snap.idOf(l), p.snap.idOf(to)),
 		}, reasonNone
 	}
-	return nil, because
+	return nil, blockedBy
 }
 
+// vacate proposes to move or remove the voter on the leaving node out.
 func (p *pass) vacate(v *view, out slot) (*proposal, reason) {
-	id := p.s.idOf(out)
-	if v.voters.n > v.r.Replicas {
-		if x, _ := p.drop(v, GoalDrain, out,
-			fmt.Sprintf("%s is leaving, and there are more voters than wanted", id)); x != nil {
-			return x, reasonNone
+	id := p.snap.idOf(out)
+	if v.voters.size > v.rules.Replicas {
+		cause := fmt.Sprintf("%s is leaving, and there are more voters than wanted", id)
+		if change, _ := p.drop(v, GoalDrain, out, cause); change != nil {
+			return change, reasonNone
 		}
 	}
-	x, w := p.swap(v, GoalDrain, out, fmt.Sprintf("%s is leaving", id))
-	if x == nil && w == reasonNoNode && v.voters.n > v.r.atLeast() {
+	change, why := p.swap(v, GoalDrain, out, fmt.Sprintf("%s is leaving", id))
+	if change == nil && why == reasonNoNode && v.voters.size > v.rules.atLeast() {
 		return p.drop(v, GoalDrain, out,
-			fmt.Sprintf("%s is leaving, no node can take its replica, and %d voters suffice", id, v.voters.n-1))
+			fmt.Sprintf("%s is leaving, no node can take its replica, and %d voters suffice", id, v.voters.size-1))
 	}
-	return x, w
+	return change, why
 }

@@ -8,29 +8,30 @@ import "fmt"
 
 // targetVoters returns how many voters the range should have, given the available nodes.
 func (s *Snapshot) targetVoters(v *view) int {
-	could := v.voters.n + s.ableNodes
+	possible := v.voters.size + s.eligibleNodes
 	for _, n := range v.voters.slice() {
-		// counted already, or about to need a replacement
-		if x := &s.nodes[n]; x.able || !x.alive() || x.State == Leaving {
-			could--
+		// A voter on an eligible node was counted twice. A voter on a dead or leaving node does not count at all.
+		if x := &s.nodes[n]; x.eligible || !x.alive() || x.State == Leaving {
+			possible--
 		}
 	}
-	n := min(v.r.Replicas, could)
-	if n < v.r.Replicas && n > 2 && n%2 == 0 {
+	n := min(v.rules.Replicas, possible)
+	if n < v.rules.Replicas && n > 2 && n%2 == 0 {
 		n--
 	}
-	if v.voters.n <= v.r.Replicas {
-		n = max(n, v.voters.n) // existing voters stay
+	if v.voters.size <= v.rules.Replicas {
+		n = max(n, v.voters.size) // existing voters stay
 	}
 	return n
 }
 
 func wantsFactor(s *Snapshot, v *view) bool {
-	return !v.x.hasRequest && (v.voters.n > v.r.Replicas || v.voters.n < v.r.Replicas && v.voters.n < s.targetVoters(v))
+	return !v.extra.hasRequest &&
+		(v.voters.size > v.rules.Replicas || v.voters.size < v.rules.Replicas && v.voters.size < s.targetVoters(v))
 }
 
 func planFactor(p *pass, v *view) (*proposal, reason) {
-	if v.voters.n > v.r.Replicas {
+	if v.voters.size > v.rules.Replicas {
 		return p.removeExtraVoter(v)
 	}
 	return p.addMissingVoters(v)
@@ -38,61 +39,64 @@ func planFactor(p *pass, v *view) (*proposal, reason) {
 
 // addMissingVoters adds voters up to the target.
 func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
-	want := p.s.targetVoters(v)
-	x := &proposal{goal: GoalFactor, voters: v.voters, leader: none}
-	q := search{v: v, goal: GoalFactor, violations: p.s.costOf(v, v.voters).violations}
-	room := min(p.movesLeft(false), len(v.voters.at)-int(v.e.n))
-	because := reasonMoveLimit
-	for x.voters.n < want && x.adds.n < room {
-		q.keep = x.voters
-		q.chosen = x.adds
-		found, w := p.find(&q)
-		if because = w; w != reasonNone {
+	want := p.snap.targetVoters(v)
+	change := &proposal{goal: GoalFactor, voters: v.voters, leader: none}
+	q := search{view: v, goal: GoalFactor, maxViolations: p.snap.costOf(v, v.voters).violations}
+	maxAdds := min(p.movesLeft(false), len(v.voters.slots)-int(v.entry.numReplicas))
+	blockedBy := reasonMoveLimit
+	for change.voters.size < want && change.adds.size < maxAdds {
+		q.keep = change.voters
+		q.chosen = change.adds
+		found, why := p.find(&q)
+		if blockedBy = why; why != reasonNone {
 			break
 		}
-		x.voters.add(found.node)
-		x.adds.add(found.node)
-		x.scores = found.scores
+		change.voters.add(found.node)
+		change.adds.add(found.node)
+		change.scores = found.scores
 	}
-	if n := x.voters.n; n < want && n > 2 && n%2 == 0 && (because == reasonNoNode || because == reasonConstraints) {
-		if x.adds.n == 0 {
-			return nil, because
+	// If the nodes ran out at an even number of voters, take back the last addition.
+	if n := change.voters.size; n < want && n > 2 && n%2 == 0 &&
+		(blockedBy == reasonNoNode || blockedBy == reasonConstraints) {
+		if change.adds.size == 0 {
+			return nil, blockedBy
 		}
-		x.adds.n--
-		x.voters.n--
+		change.adds.size--
+		change.voters.size--
 	}
 	switch {
-	case x.adds.n == 0:
-		return nil, because
-	case !v.safe(x.adds, set{}):
-		return nil, p.unsafe(v)
+	case change.adds.size == 0:
+		return nil, blockedBy
+	case !v.keepsQuorum(change.adds, set{}):
+		return nil, p.quorumReason(v)
 	}
-	x.reason = fmt.Sprintf("%d of %d voters: adding %v", v.voters.n, v.r.Replicas, p.s.ids(x.adds.slice()))
-	return x, reasonNone
+	change.reason = fmt.Sprintf("%d of %d voters: adding %v",
+		v.voters.size, v.rules.Replicas, p.snap.ids(change.adds.slice()))
+	return change, reasonNone
 }
 
-// removeExtraVoter removes the voter that contributes least: a lost one, then the one whose removal leaves the best
-// diversity, then the one on the most loaded node.
+// removeExtraVoter proposes to remove the voter that contributes least. It prefers a lost voter, then the voter whose
+// removal is best for constraints and diversity, and then the voter on the most loaded node.
 func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
-	best, bestWorth, bestDelta, because := none, worstCost(), 0.0, reasonUnsafe
+	best, bestCost, bestDelta, blockedBy := none, worstCost(), 0.0, reasonUnsafe
 	for _, n := range v.voters.slice() {
-		x, w := p.drop(v, GoalFactor, n, "")
-		if x == nil {
-			because = w
+		change, why := p.drop(v, GoalFactor, n, "")
+		if change == nil {
+			blockedBy = why
 			continue
 		}
-		cost, delta := p.s.costOf(v, x.voters), -p.targetLoad.deltaRemove(&p.s.nodes[n], v.e.bytes)
-		if p.s.nodes[n].lost(v.r.FailedAfter) {
-			cost.violations -= MaxConstraints * len(v.voters.at) // a lost voter outweighs all constraints
+		cost, delta := p.snap.costOf(v, change.voters), -p.targetLoad.deltaRemove(&p.snap.nodes[n], v.entry.bytes)
+		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
+			cost.violations -= MaxConstraints * len(v.voters.slots) // a lost voter outweighs all constraints
 		}
-		if c := cost.compare(bestWorth); best == none || c < 0 || c == 0 && delta > bestDelta {
-			best, bestWorth, bestDelta = n, cost, delta
+		if c := cost.compare(bestCost); best == none || c < 0 || c == 0 && delta > bestDelta {
+			best, bestCost, bestDelta = n, cost, delta
 		}
 	}
 	if best == none {
-		return nil, because
+		return nil, blockedBy
 	}
 	return p.drop(v, GoalFactor, best,
 		fmt.Sprintf("%d voters instead of %d: removing %s, which adds the least diversity or has the most loaded node",
-			v.voters.n, v.r.Replicas, p.s.idOf(best)))
+			v.voters.size, v.rules.Replicas, p.snap.idOf(best)))
 }

@@ -2,9 +2,12 @@ package allocator
 
 import "fmt"
 
-// A node whose disk is almost full sheds replicas before anything else is balanced, whatever its share. It receives
-// nothing above DiskFull and sheds above diskShedding, so that replicas do not return at once. Its disk usage is the
-// last report, corrected by what has arrived and left since: disks report freed space late.
+// A node whose disk is almost full sheds replicas before any other balancing, even if it holds less than its share. The
+// node stops receiving replicas at DiskFull, and starts shedding them at the higher diskShedding. The gap keeps
+// replicas from returning at once.
+//
+// Disks report freed space late. So the planner estimates the usage from the node's last report and the replicas that
+// have arrived or left since.
 
 // diskShedding is the share of a disk above which its node sheds replicas.
 const diskShedding = 0.97
@@ -18,7 +21,7 @@ func (n *node) isShedding() bool {
 }
 
 func wantsRoom(s *Snapshot, v *view) bool {
-	if v.e.bytes == 0 || v.x.hasRequest || s.policy.NoBalance {
+	if v.entry.bytes == 0 || v.extra.hasRequest || s.policy.NoBalance {
 		return false
 	}
 	for _, n := range v.voters.slice() {
@@ -30,22 +33,22 @@ func wantsRoom(s *Snapshot, v *view) bool {
 }
 
 func planRoom(p *pass, v *view) (*proposal, reason) {
-	now, because := p.s.costOf(v, v.voters), reasonNoNode
+	currentCost, blockedBy := p.snap.costOf(v, v.voters), reasonNoNode
 	for _, out := range v.voters.slice() {
-		n := &p.s.nodes[out]
+		n := &p.snap.nodes[out]
 		if !n.isShedding() {
 			continue
 		}
-		q := search{v: v, goal: GoalBalance, keep: v.voters.without(out), violations: now.violations}
-		x, w := p.swapFor(&q, out, fmt.Sprintf("the disk of %s is almost full (%d of %d bytes)",
+		q := search{view: v, goal: GoalBalance, keep: v.voters.without(out), maxViolations: currentCost.violations}
+		change, why := p.swapFor(&q, out, fmt.Sprintf("the disk of %s is almost full (%d of %d bytes)",
 			n.ID, n.used(), n.DiskBytes))
-		if x != nil && p.s.costOf(v, x.voters).compare(now) <= 0 {
-			return x, reasonNone
+		if change != nil && p.snap.costOf(v, change.voters).compare(currentCost) <= 0 {
+			return change, reasonNone
 		}
-		if x != nil {
-			w = reasonNoSpace
+		if change != nil {
+			why = reasonNoSpace
 		}
-		because = w
+		blockedBy = why
 	}
-	return nil, because
+	return nil, blockedBy
 }

@@ -2,26 +2,27 @@ package allocator
 
 import "fmt"
 
-// Leftovers of interrupted changes. A joint configuration is completed. A learner that would be chosen now anyway
-// becomes a voter, because it already has the data. Any other learner is removed.
+// GoalJoint cleans up after interrupted membership changes. It completes a joint configuration. It promotes a leftover
+// learner if the range needs a new voter anyway, because the learner already has the data. It removes any other
+// learner.
 
-func wantsJoint(_ *Snapshot, v *view) bool { return v.joint || v.learners.n > 0 }
+func wantsJoint(_ *Snapshot, v *view) bool { return v.joint || v.learners.size > 0 }
 
 func planJoint(p *pass, v *view) (*proposal, reason) {
 	if v.joint {
-		before := v.outgoing.n
-		for i := range v.e.n {
-			if v.e.replicas[i].role == Voter {
-				before++
+		oldVoters := v.outgoing.size
+		for i := range v.entry.numReplicas {
+			if v.entry.replicas[i].role == Voter {
+				oldVoters++
 			}
 		}
-		was := v.caughtUpOutgoing
+		oldCaughtUp := v.caughtUpOutgoing
 		for _, n := range v.caughtUp.slice() {
 			if !v.incoming(n) {
-				was++
+				oldCaughtUp++
 			}
 		}
-		if v.caughtUp.n < quorum(v.voters.n) || was < quorum(before) {
+		if v.caughtUp.size < quorum(v.voters.size) || oldCaughtUp < quorum(oldVoters) {
 			return nil, reasonQuorumLost
 		}
 		return &proposal{
@@ -29,90 +30,91 @@ func planJoint(p *pass, v *view) (*proposal, reason) {
 			reason: "completing an interrupted joint configuration",
 		}, reasonNone
 	}
-	l := v.learners.at[0]
-	if x := p.promoteLearner(v, l); x != nil {
-		return p.withinLimits(x)
+	learner := v.learners.slots[0]
+	if change := p.promoteLearner(v, learner); change != nil {
+		return p.withinLimits(change)
 	}
 	return &proposal{
-		goal: GoalJoint, voters: v.voters, removes: set{}.with(l), leader: none,
+		goal: GoalJoint, voters: v.voters, removes: set{}.with(learner), leader: none,
 		reason: fmt.Sprintf("removing a leftover learner on %s: it is not needed, or its node is unsuitable",
-			p.s.idOf(l)),
+			p.snap.idOf(learner)),
 	}, reasonNone
 }
 
 // withinLimits returns the proposal, or a reason if its nodes or the scheduler have too many moves in flight.
-func (p *pass) withinLimits(x *proposal) (*proposal, reason) {
-	if p.movesLeft(false) < max(x.adds.n, x.removes.n) && p.s.moves > 0 {
+func (p *pass) withinLimits(change *proposal) (*proposal, reason) {
+	if p.movesLeft(false) < max(change.adds.size, change.removes.size) && p.snap.moves > 0 {
 		return nil, reasonMoveLimit
 	}
-	for _, n := range x.adds.slice() {
-		if p.s.nodes[n].moves >= p.movesPerNode(false) {
+	for _, n := range change.adds.slice() {
+		if p.snap.nodes[n].moves >= p.movesPerNode(false) {
 			return nil, reasonTargetsBusy
 		}
 	}
-	for _, n := range x.removes.slice() {
-		if m := &p.s.nodes[n]; m.alive() && m.moves >= p.movesPerNode(false) {
+	for _, n := range change.removes.slice() {
+		if m := &p.snap.nodes[n]; m.alive() && m.moves >= p.movesPerNode(false) {
 			return nil, reasonSourceBusy
 		}
 	}
-	return x, reasonNone
+	return change, reasonNone
 }
 
 func (v *view) incoming(n slot) bool {
-	for i := range v.e.n {
-		if v.e.replicas[i].node == n {
-			return v.e.replicas[i].role == Incoming
+	for i := range v.entry.numReplicas {
+		if v.entry.replicas[i].node == n {
+			return v.entry.replicas[i].role == Incoming
 		}
 	}
 	return false
 }
 
 // promoteLearner proposes to make the learner a voter, or returns nil if it is not wanted or its node is not healthy.
-func (p *pass) promoteLearner(v *view, l slot) *proposal {
-	n := &p.s.nodes[l]
+func (p *pass) promoteLearner(v *view, learner slot) *proposal {
+	n := &p.snap.nodes[learner]
 	if !n.known || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" ||
-		v.voters.has(l) || v.x.refused[n.ID] != "" {
+		v.voters.has(learner) || v.extra.refused[n.ID] != "" {
 		return nil
 	}
-	x := &proposal{goal: GoalJoint, leader: none, adds: set{}.with(l)}
-	out := p.voterToReplace(v, l)
+	change := &proposal{goal: GoalJoint, leader: none, adds: set{}.with(learner)}
+	out := p.voterToReplace(v, learner)
 	switch {
 	case out != none:
-		x.voters, x.removes = v.voters.without(out).with(l), set{}.with(out)
-		x.reason = fmt.Sprintf("a leftover learner on %s replaces %s", p.s.idOf(l), p.s.idOf(out))
-	case v.voters.n < p.s.targetVoters(v) && v.voters.n+v.learners.n <= len(v.voters.at):
-		x.voters = v.voters.with(l)
-		x.reason = fmt.Sprintf("a leftover learner on %s becomes the missing voter", p.s.idOf(l))
+		change.voters, change.removes = v.voters.without(out).with(learner), set{}.with(out)
+		change.reason = fmt.Sprintf("a leftover learner on %s replaces %s", p.snap.idOf(learner), p.snap.idOf(out))
+	case v.voters.size < p.snap.targetVoters(v) && v.voters.size+v.learners.size <= len(v.voters.slots):
+		change.voters = v.voters.with(learner)
+		change.reason = fmt.Sprintf("a leftover learner on %s becomes the missing voter", p.snap.idOf(learner))
 	default:
 		return nil
 	}
-	if p.s.costOf(v, x.voters).violations > p.s.costOf(v, v.voters).violations || !v.safe(x.adds, x.removes) {
+	if p.snap.costOf(v, change.voters).violations > p.snap.costOf(v, v.voters).violations ||
+		!v.keepsQuorum(change.adds, change.removes) {
 		return nil
 	}
-	if v.e.leader != none && !x.voters.has(v.e.leader) {
-		x.leader = p.bestLeader(v, x.voters, x.adds, none)
+	if v.entry.leader != none && !change.voters.has(v.entry.leader) {
+		change.leader = p.bestLeader(v, change.voters, change.adds, none)
 	}
-	return x
+	return change
 }
 
-// voterToReplace returns the voter that the learner replaces: one that is lost, leaving, or not requested while the
-// learner is.
-func (p *pass) voterToReplace(v *view, l slot) slot {
-	if v.x.hasRequest {
+// voterToReplace returns the voter that the learner should replace, or none. If an operation has requested the
+// learner's node, this is a voter that the request omits. Without a request, it is a lost or leaving voter.
+func (p *pass) voterToReplace(v *view, learner slot) slot {
+	if v.extra.hasRequest {
 		for _, n := range v.voters.slice() {
-			if !v.isRequested(n) && v.isRequested(l) {
+			if !v.isRequested(n) && v.isRequested(learner) {
 				return n
 			}
 		}
 		return none
 	}
 	for _, n := range v.voters.slice() {
-		if p.s.nodes[n].lost(v.r.FailedAfter) {
+		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
 			return n
 		}
 	}
 	for _, n := range v.voters.slice() {
-		if p.s.nodes[n].State == Leaving {
+		if p.snap.nodes[n].State == Leaving {
 			return n
 		}
 	}

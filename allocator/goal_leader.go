@@ -8,14 +8,19 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Leaders leave slow nodes first, before any replica does, and lead where the placement prefers. Without preferences,
-// they lead where a majority is near, because each write waits for one.
+// GoalLeader moves leaders off slow nodes, long before replicas leave those nodes, and to the places that the placement
+// prefers. If there are no preferences, a leader should have short round trips to a majority of the voters, because
+// each write waits for a majority.
 
-// The ranks of a leader's place by its distance from a majority. Leaders leave only a far place, and are never moved to
-// a worse one. So a round trip that varies around one of the two limits moves nothing back and forth.
+// These ranks rate a voter by its round-trip time d to a majority. With best as the shortest such time of any voter,
+//
+//	slack = best/4 + nearSlack
+//
+// GoalLeader moves only leaders of rankFar, and balancing never moves a leader to a worse rank. So a round-trip time
+// that fluctuates around one threshold does not move a leader back and forth.
 const (
-	rankNear = iota // at most a quarter and nearSlack more than from the best place
-	rankFair        // at most a half and twice nearSlack more
+	rankNear = iota // d <= best + slack
+	rankFair        // d <= best + 2*slack
 	rankFar
 
 	nearSlack = 5 * time.Millisecond
@@ -23,8 +28,8 @@ const (
 
 // leaderRank rates a node as the place of a range's leader. Lower is better.
 func (s *Snapshot) leaderRank(v *view, at slot) int {
-	if len(v.r.Leaders) > 0 {
-		return v.r.rank(s.nodes[at].class)
+	if len(v.rules.Leaders) > 0 {
+		return v.rules.rank(s.nodes[at].class)
 	}
 	own := s.majorityDistance(v, at)
 	if own <= nearSlack {
@@ -46,42 +51,43 @@ func (s *Snapshot) leaderRank(v *view, at slot) int {
 // majorityDistance returns the round trip within which a node reaches a majority of the voters.
 func (s *Snapshot) majorityDistance(v *view, from slot) time.Duration {
 	var buf [base.MaxReplicas]time.Duration
-	trips, a := buf[:v.voters.n], &s.nodes[from]
+	trips, a := buf[:v.voters.size], &s.nodes[from]
 	for i, to := range v.voters.slice() {
 		b := &s.nodes[to]
-		trips[i] = max(a.Distances[b.ID], b.Distances[a.ID]) // a node that has just started knows none
+		trips[i] = max(a.Distances[b.ID], b.Distances[a.ID]) // a node that has just started has measured nothing
 	}
 	slices.Sort(trips)
-	return buf[v.voters.n/2]
+	return buf[v.voters.size/2]
 }
 
-// mayBeDistant reports whether two nodes may be far from each other. Nodes measure only the round trips to their peers,
-// so in a cluster with long links only their localities can rule that out.
+// mayBeDistant reports whether two nodes may be far from each other. A node measures round trips only to its peers, so
+// the distance between a and b may be unknown. If either node has reported a long link, only equal localities prove
+// that they are close.
 func mayBeDistant(a, b *node) bool {
 	return len(a.Distances)+len(b.Distances) > 0 && (len(a.Locality) == 0 || !slices.Equal(a.Locality, b.Locality))
 }
 
 // mayTakeLeader reports whether balancing may move a range's leader to a node.
 func (p *pass) mayTakeLeader(v *view, from, to slot) bool {
-	return p.mayLead(to) && !p.s.nodes[to].Unsteady && p.s.leaderRank(v, to) <= p.s.leaderRank(v, from)
+	return p.mayLead(to) && !p.snap.nodes[to].Unsteady && p.snap.leaderRank(v, to) <= p.snap.leaderRank(v, from)
 }
 
 // mayLead reports whether the node may receive leaders.
 func (p *pass) mayLead(at slot) bool {
-	n := &p.s.nodes[at]
+	n := &p.snap.nodes[at]
 	return n.known && n.State == Active && !n.Draining && !n.Cordoned && n.Slow == "" && n.Overloaded == ""
 }
 
-// bestLeader returns the best leader among up-to-date and fresh voters, except for but: a preferred one, then the one
-// whose node leads least. It returns none if none is eligible.
-func (p *pass) bestLeader(v *view, among, fresh set, but slot) slot {
+// bestLeader returns the best leader among the candidates other than excluded, or none. A candidate must be up to date,
+// or be one of the voters that the change adds. The best leaderRank wins, and then the node that leads least.
+func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 	best, bestRank, bestDelta := none, 0, 0.0
-	for _, n := range among.slice() {
-		if n == but || !v.caughtUp.has(n) && !fresh.has(n) || slices.Contains(v.x.unfit, n) || !p.mayLead(n) {
+	for _, n := range candidates.slice() {
+		if n == excluded || !v.caughtUp.has(n) && !added.has(n) || slices.Contains(v.extra.unfit, n) || !p.mayLead(n) {
 			continue
 		}
-		rank, delta := p.s.leaderRank(v, n), p.targetLoad.deltaAddLeader(&p.s.nodes[n], v.e.load)
-		if p.s.nodes[n].Unsteady {
+		rank, delta := p.snap.leaderRank(v, n), p.targetLoad.deltaAddLeader(&p.snap.nodes[n], v.entry.load)
+		if p.snap.nodes[n].Unsteady {
 			rank += MaxConstraints + 2 // behind all steady nodes
 		}
 		if best == none || rank < bestRank || rank == bestRank && delta < bestDelta {
@@ -92,20 +98,21 @@ func (p *pass) bestLeader(v *view, among, fresh set, but slot) slot {
 }
 
 func wantsLeader(s *Snapshot, v *view) bool {
-	l := v.e.leader
-	if l == none || v.x.requestedLeader != none {
+	l := v.entry.leader
+	if l == none || v.extra.requestedLeader != none {
 		return false
 	}
 	if s.nodes[l].Slow != "" {
-		// With at most one shard for each node, a leader is a database's primary, and a hand-over ends its sessions.
-		return s.nodes[l].slowLong || !v.e.keyspace.Managed() || v.r.ranges > len(s.nodes)
+		// A keyspace with at most one shard per node is probably a database such as PostgreSQL, where a hand-over ends
+		// all sessions. Its leaders move only when the node has been slow for long.
+		return s.nodes[l].slowTooLong || !v.entry.keyspace.Managed() || v.rules.ranges > len(s.nodes)
 	}
 	rank := s.leaderRank(v, l)
-	if len(v.r.Leaders) == 0 && rank < rankFar || s.nodes[l].mustNotLead() {
+	if len(v.rules.Leaders) == 0 && rank < rankFar || s.nodes[l].mustNotLead() {
 		return false
 	}
 	for _, n := range v.caughtUp.slice() {
-		if slices.Contains(v.x.unfit, n) || s.nodes[n].Unsteady {
+		if slices.Contains(v.extra.unfit, n) || s.nodes[n].Unsteady {
 			continue
 		}
 		if x := &s.nodes[n]; s.leaderRank(v, n) < rank && x.State == Active &&
@@ -117,23 +124,23 @@ func wantsLeader(s *Snapshot, v *view) bool {
 }
 
 func planLeader(p *pass, v *view) (*proposal, reason) {
-	l := v.e.leader
-	n := &p.s.nodes[l]
+	l := v.entry.leader
+	n := &p.snap.nodes[l]
 	to := p.bestLeader(v, v.caughtUp, set{}, l)
 	if to == none {
 		return nil, reasonNoLeader
 	}
-	x := &proposal{goal: GoalLeader, leader: to}
+	change := &proposal{goal: GoalLeader, leader: to}
 	switch {
 	case n.Slow != "":
-		x.reason = fmt.Sprintf("%s is slow (%s): transferring to %s", n.ID, n.Slow, p.s.idOf(to))
-	case p.s.nodes[to].Unsteady || p.s.leaderRank(v, to) >= p.s.leaderRank(v, l):
+		change.reason = fmt.Sprintf("%s is slow (%s): transferring to %s", n.ID, n.Slow, p.snap.idOf(to))
+	case p.snap.nodes[to].Unsteady || p.snap.leaderRank(v, to) >= p.snap.leaderRank(v, l):
 		return nil, reasonNoLeader
-	case len(v.r.Leaders) > 0:
-		x.reason = fmt.Sprintf("the placement prefers another leader: transferring to %s", p.s.idOf(to))
+	case len(v.rules.Leaders) > 0:
+		change.reason = fmt.Sprintf("the placement prefers another leader: transferring to %s", p.snap.idOf(to))
 	default:
-		x.reason = fmt.Sprintf("a majority is %s away from %s, and %s from %s",
-			p.s.majorityDistance(v, l), n.ID, p.s.majorityDistance(v, to), p.s.idOf(to))
+		change.reason = fmt.Sprintf("a majority is %s away from %s, and %s from %s",
+			p.snap.majorityDistance(v, l), n.ID, p.snap.majorityDistance(v, to), p.snap.idOf(to))
 	}
-	return x, reasonNone
+	return change, reasonNone
 }

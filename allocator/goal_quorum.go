@@ -2,26 +2,26 @@ package allocator
 
 import "fmt"
 
-// Ranges that the next failure would stop: at least two voters are down or behind, and the others are just a quorum.
-// Lost voters are replaced before those of any other range, and the guards (guard.go) may stop this but do not slow it.
-// A healthy voter is never removed. Without a quorum, nothing can be changed.
+// GoalQuorum repairs ranges that the next failure would stop: at least two voters are down or behind, and the others
+// are a bare quorum. It replaces their lost voters before those of any other range, and never removes a healthy voter.
+// The guard against mass failures (guard.go) may stop these repairs, but does not slow them. A range that has already
+// lost its quorum cannot be repaired.
 //
-// Three voters with one down are the ordinary case. GoalReplace serves them, from its urgent bucket, and the guards may
-// slow that.
+// The ordinary case, in which one of three voters is down, belongs to GoalReplace, which the guard may also slow.
 
 func wantsQuorum(_ *Snapshot, v *view) bool {
-	q := quorum(v.voters.n)
-	return v.caughtUp.n < q || v.caughtUp.n == q && v.voters.n-v.caughtUp.n >= 2
+	q := quorum(v.voters.size)
+	return v.caughtUp.size < q || v.caughtUp.size == q && v.voters.size-v.caughtUp.size >= 2
 }
 
 func planQuorum(p *pass, v *view) (*proposal, reason) {
-	if v.caughtUp.n < quorum(v.voters.n) {
+	if v.caughtUp.size < quorum(v.voters.size) {
 		return nil, reasonQuorumLost
 	}
-	if out := p.s.lostVoter(v); out != none {
-		because := fmt.Sprintf("%d of %d voters are down, and one more failure would stop the range; %s",
-			v.voters.n-v.caughtUp.n, v.voters.n, p.s.lostReason(out))
-		return p.swap(v, GoalQuorum, out, because)
+	if out := p.snap.lostVoter(v); out != none {
+		cause := fmt.Sprintf("%d of %d voters are down, and one more failure would stop the range; %s",
+			v.voters.size-v.caughtUp.size, v.voters.size, p.snap.lostReason(out))
+		return p.swap(v, GoalQuorum, out, cause)
 	}
 	return nil, reasonBehind
 }

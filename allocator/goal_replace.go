@@ -2,14 +2,17 @@ package allocator
 
 import "fmt"
 
-// Replacement of voters on nodes that failed, left, have no record, or have been suspect for the placement's
-// FailedAfter. The guards (guard.go) slow or stop it. If no node can take a replica, lost voters are removed only if
-// that makes the range safer: of five voters with two lost, three remain, and one more may fail. A single lost voter is
-// removed only if its node has left. Both need Placement.AtLeast, which by default only Cairn's own keyspaces set.
+// GoalReplace replaces lost voters: those on nodes that have failed, have left, have no record, or have been suspect
+// for the placement's FailedAfter. The guard against mass failures (guard.go) may slow or stop it.
+//
+// If no node can take a replica, lost voters are removed without a replacement in two cases. Several voters are removed
+// if that makes the range safer: five voters of which two are lost tolerate no further failure, but the remaining three
+// alone tolerate one. A single voter is removed if its node has left the cluster. In both cases Placement.AtLeast must
+// allow the smaller number, which by default it does only for Cairn's own keyspaces.
 
 func (s *Snapshot) lostVoter(v *view) slot {
 	for _, n := range v.voters.slice() {
-		if s.nodes[n].lost(v.r.FailedAfter) {
+		if s.nodes[n].lost(v.rules.FailedAfter) {
 			return n
 		}
 	}
@@ -38,53 +41,53 @@ func wantsReplace(s *Snapshot, v *view) bool {
 	return false
 }
 
-func planReplace(p *pass, v *view) (x *proposal, because reason) {
+func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
 	lost := set{}
 	for _, n := range v.voters.slice() {
-		if p.s.nodes[n].lost(v.r.FailedAfter) {
+		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
 			lost.add(n)
 		}
 	}
-	if lost.n == 0 {
+	if lost.size == 0 {
 		return nil, reasonSuspect
 	}
-	guarded := false // a voter that may return is not removed
+	guarded := false // the guard expects a lost voter to return, so the range must not shrink
 	for _, out := range lost.slice() {
-		_, _, against := p.replacementPace(out)
-		guarded = guarded || against != reasonNone
-		if against == reasonNone && v.voters.n > v.r.Replicas {
-			x, because = p.drop(v, GoalReplace, out,
-				p.s.lostReason(out)+", and there are more voters than wanted: removing it")
+		_, _, guardReason := p.replacementPace(out)
+		guarded = guarded || guardReason != reasonNone
+		if guardReason == reasonNone && v.voters.size > v.rules.Replicas {
+			change, blockedBy = p.drop(v, GoalReplace, out,
+				p.snap.lostReason(out)+", and there are more voters than wanted: removing it")
 		} else {
-			x, because = p.swap(v, GoalReplace, out, p.s.lostReason(out))
+			change, blockedBy = p.swap(v, GoalReplace, out, p.snap.lostReason(out))
 		}
-		if x != nil {
-			return x, reasonNone
+		if change != nil {
+			return change, reasonNone
 		}
 	}
-	if because == reasonNoNode && lost.n >= 2 && !guarded {
+	if blockedBy == reasonNoNode && lost.size >= 2 && !guarded {
 		return p.shrink(v, lost)
 	}
-	if out := lost.at[0]; because == reasonNoNode && lost.n == 1 &&
-		p.s.nodes[out].State == Left && v.voters.n > v.r.atLeast() {
+	if out := lost.slots[0]; blockedBy == reasonNoNode && lost.size == 1 &&
+		p.snap.nodes[out].State == Left && v.voters.size > v.rules.atLeast() {
 		return p.drop(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice",
-			p.s.lostReason(out), v.voters.n-1))
+			p.snap.lostReason(out), v.voters.size-1))
 	}
-	return nil, because
+	return nil, blockedBy
 }
 
-// shrink proposes to remove all lost voters, if an odd number remains that tolerates as many failures.
+// shrink proposes to remove all lost voters, if the number of remaining voters is odd and the placement allows it.
 func (p *pass) shrink(v *view, lost set) (*proposal, reason) {
 	rest := v.voters
 	for _, n := range lost.slice() {
 		rest = rest.without(n)
 	}
-	if rest.n%2 == 0 || rest.n < v.r.atLeast() || !v.safe(set{}, lost) ||
-		p.s.costOf(v, rest).violations > p.s.costOf(v, v.voters).violations {
+	if rest.size%2 == 0 || rest.size < v.rules.atLeast() || !v.keepsQuorum(set{}, lost) ||
+		p.snap.costOf(v, rest).violations > p.snap.costOf(v, v.voters).violations {
 		return nil, reasonNoNode
 	}
-	x := &proposal{goal: GoalReplace, voters: rest, removes: lost, leader: none}
-	x.reason = fmt.Sprintf("%d voters are lost, and no node can replace them: the remaining %d are safer alone",
-		lost.n, rest.n)
-	return p.withinLimits(x)
+	change := &proposal{goal: GoalReplace, voters: rest, removes: lost, leader: none}
+	change.reason = fmt.Sprintf("%d voters are lost, and no node can replace them: the remaining %d are safer alone",
+		lost.size, rest.size)
+	return p.withinLimits(change)
 }

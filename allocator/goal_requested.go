@@ -5,14 +5,14 @@ import (
 	"slices"
 )
 
-// Requests by operations: voters on exactly these nodes, or a certain leader. A request is met as asked or not at all:
-// it waits while one of the nodes can take no replica or more constraints would be violated. Afterwards, lower goals do
-// not move the range, except off failed and leaving nodes.
+// GoalRequested carries out an operation's request for an exact set of voters, or for a certain leader. It never meets
+// a request in part. It waits while a requested node cannot take a replica, or while the change would violate more
+// constraints. As long as the request stands, later goals move the range only off failed and leaving nodes.
 
-func (v *view) isRequested(n slot) bool { return slices.Contains(v.x.requested, n) }
+func (v *view) isRequested(n slot) bool { return slices.Contains(v.extra.requested, n) }
 
 func (v *view) meetsRequest() bool {
-	if len(v.x.requested) != v.voters.n {
+	if len(v.extra.requested) != v.voters.size {
 		return false
 	}
 	for _, n := range v.voters.slice() {
@@ -24,55 +24,59 @@ func (v *view) meetsRequest() bool {
 }
 
 func wantsRequested(_ *Snapshot, v *view) bool {
-	return v.x.hasRequest && !v.meetsRequest() ||
-		v.x.requestedLeader != none && v.e.leader != none && v.x.requestedLeader != v.e.leader
+	return v.extra.hasRequest && !v.meetsRequest() ||
+		v.extra.requestedLeader != none && v.entry.leader != none && v.extra.requestedLeader != v.entry.leader
 }
 
 func planRequested(p *pass, v *view) (*proposal, reason) {
-	if !v.x.hasRequest || v.meetsRequest() {
+	if !v.extra.hasRequest || v.meetsRequest() {
 		return p.planRequestedLeader(v)
 	}
-	x := &proposal{goal: GoalRequested, leader: none, reason: "requested: " + fmt.Sprint(p.s.ids(v.x.requested))}
-	q := search{v: v, goal: GoalRequested}
-	for _, n := range v.x.requested {
-		if x.voters.n == len(x.voters.at) {
+	change := &proposal{
+		goal:   GoalRequested,
+		leader: none,
+		reason: "requested: " + fmt.Sprint(p.snap.ids(v.extra.requested)),
+	}
+	q := search{view: v, goal: GoalRequested}
+	for _, n := range v.extra.requested {
+		if change.voters.size == len(change.voters.slots) {
 			return nil, reasonRequestedUnavailable
 		}
-		x.voters.add(n)
+		change.voters.add(n)
 		if v.voters.has(n) {
 			continue
 		}
-		x.adds.add(n)
-		if w := p.checkNode(&q, n); w.passes() {
+		change.adds.add(n)
+		if why := p.checkNode(&q, n); why.isTransient() {
 			return nil, reasonTargetsBusy
-		} else if w != reasonNone {
+		} else if why != reasonNone {
 			return nil, reasonRequestedUnavailable
 		}
 	}
 	for _, n := range v.voters.slice() {
 		if !v.isRequested(n) {
-			x.removes.add(n)
+			change.removes.add(n)
 		}
 	}
 	switch {
-	case x.voters.n == 0 || v.voters.n+x.adds.n > len(v.voters.at):
+	case change.voters.size == 0 || v.voters.size+change.adds.size > len(v.voters.slots):
 		return nil, reasonRequestedUnavailable
-	case p.s.costOf(v, x.voters).violations > p.s.costOf(v, v.voters).violations:
+	case p.snap.costOf(v, change.voters).violations > p.snap.costOf(v, v.voters).violations:
 		return nil, reasonRequestedConstraints
-	case !v.safe(x.adds, x.removes):
-		return nil, p.unsafe(v)
+	case !v.keepsQuorum(change.adds, change.removes):
+		return nil, p.quorumReason(v)
 	}
-	if x.voters.has(v.x.requestedLeader) {
-		x.leader = v.x.requestedLeader
-	} else if v.e.leader != none && !x.voters.has(v.e.leader) {
-		x.leader = p.bestLeader(v, x.voters, x.adds, none)
+	if change.voters.has(v.extra.requestedLeader) {
+		change.leader = v.extra.requestedLeader
+	} else if v.entry.leader != none && !change.voters.has(v.entry.leader) {
+		change.leader = p.bestLeader(v, change.voters, change.adds, none)
 	}
-	return p.withinLimits(x)
+	return p.withinLimits(change)
 }
 
 func (p *pass) planRequestedLeader(v *view) (*proposal, reason) {
-	if l := v.x.requestedLeader; !v.caughtUp.has(l) || !p.mayLead(l) {
+	if l := v.extra.requestedLeader; !v.caughtUp.has(l) || !p.mayLead(l) {
 		return nil, reasonRequestedUnavailable
 	}
-	return &proposal{goal: GoalRequested, leader: v.x.requestedLeader, reason: "requested leader"}, reasonNone
+	return &proposal{goal: GoalRequested, leader: v.extra.requestedLeader, reason: "requested leader"}, reasonNone
 }

@@ -30,16 +30,16 @@ func checkScatter(t *testing.T, ranges base.RangeID) {
 	}
 	settle := func(step string) float64 {
 		t.Helper()
-		passes, before := 0, s.balanced
+		passes, before := 0, s.balanceMoves
 		if _, finished := Forecast(s, func() bool { passes++; return passes < 10_000 }); !finished {
 			t.Fatalf("%s: the planner does not finish", step)
 		}
-		counts, widest := peerCounts{s: s, byNode: map[slot]map[slot]int{}}, 0
+		counts, widest := peerCounts{snap: s, byNode: map[slot]map[slot]int{}}, 0
 		for at := range slot(nodes) {
-			widest = max(widest, len(counts.of(at)))
+			widest = max(widest, len(counts.peersOf(at)))
 		}
 		t.Logf("%s: risk %.1f %%, at most %d peers, %d moves for balance in %d passes",
-			step, 100*s.Risk(), widest, s.balanced-before, passes)
+			step, 100*s.Risk(), widest, s.balanceMoves-before, passes)
 		return s.Risk()
 	}
 	if risk := settle("grown without a limit"); risk < 0.2 {
@@ -76,7 +76,7 @@ func TestLoadDoesNotMoveToNodesOfUnknownDistance(t *testing.T) {
 	}
 	passes := 0
 	Forecast(s, func() bool { passes++; return passes < 1000 })
-	if s.balanced > 0 || s.Holding(3).Leaders > 0 {
-		t.Errorf("got %d moved replicas, and %d leaders on a far node, want none", s.balanced, s.Holding(3).Leaders)
+	if s.balanceMoves > 0 || s.Holding(3).Leaders > 0 {
+		t.Errorf("got %d moved replicas, and %d leaders on a far node, want none", s.balanceMoves, s.Holding(3).Leaders)
 	}
 }

@@ -2,43 +2,44 @@ package allocator
 
 import "fmt"
 
-// Hot ranges: a single range serves so much that moving leaders cannot balance the load. It should be split, which
-// meta/load decides, because it knows the keys. Until then, the voter on the least loaded node leads it. If that is the
-// leader already, Withheld reports the hot range.
+// A range is hot if it alone serves so many requests that moving leaders cannot balance the load. It should be split,
+// and meta/load decides that, because it knows the keys. Until then, GoalSplit transfers the leadership to the voter on
+// the least loaded node. If no transfer helps, Decide reports the range as a BlockedGoal.
 
 const (
-	// hotShare is the share of a node's mean load above which one range is hot. The node has little else to give away
-	// then.
+	// A range is hot if its load exceeds the fraction hotShare of an average node's load. Its node then has little
+	// other load to give away.
 	hotShare = 0.5
-	// hotAtLeast is the same in requests per second. Less is negligible for any node.
-	hotAtLeast = 100
+	// minHotLoad is the load, in requests per second, below which a range is never hot.
+	minHotLoad = 100
 )
 
 // setHotLoad sets the loads above which ranges, and nodes, count as hot.
 func (s *Snapshot) setHotLoad(m *targetLoad) {
-	s.hotLoad = max(int64(hotShare*m.per[dimLoad]), hotAtLeast*loadUnit)
-	s.warmLoad = m.per[dimLoad] * (1 + s.policy.Imbalance)
+	s.hotLoad = max(int64(hotShare*m.unitShare[dimLoad]), minHotLoad*loadUnit)
+	s.hotNodeLoad = m.unitShare[dimLoad] * (1 + s.policy.Imbalance)
 }
 
 func wantsSplit(s *Snapshot, v *view) bool {
-	l := v.e.leader
-	return l != none && v.e.load > s.hotLoad && (v.e.keyspace.Splits() || v.e.converted) &&
-		v.x.requestedLeader == none && !s.policy.NoBalance &&
-		float64(s.nodes[l].sum[dimLoad]) > s.warmLoad*s.nodes[l].LeadWeight
+	l := v.entry.leader
+	return l != none && v.entry.load > s.hotLoad && (v.entry.keyspace.Splits() || v.entry.converted) &&
+		v.extra.requestedLeader == none && !s.policy.NoBalance &&
+		float64(s.nodes[l].sum[dimLoad]) > s.hotNodeLoad*s.nodes[l].LeadWeight
 }
 
 func planSplit(p *pass, v *view) (*proposal, reason) {
-	from := v.e.leader
+	from := v.entry.leader
 	to := p.bestLeader(v, v.caughtUp, set{}, from)
 	if to == none || !p.mayTakeLeader(v, from, to) {
 		return nil, reasonHot
 	}
-	a, b := &p.s.nodes[from], &p.s.nodes[to]
-	if p.targetLoad.deltaAddLeader(b, v.e.load)+
-		p.targetLoad.deltaRemoveLeader(a, v.e.load) >= -p.targetLoad.minGain(dimLeaders, 1, float64(v.e.load)) {
+	a, b := &p.snap.nodes[from], &p.snap.nodes[to]
+	delta := p.targetLoad.deltaAddLeader(b, v.entry.load) + p.targetLoad.deltaRemoveLeader(a, v.entry.load)
+	if delta >= -p.targetLoad.minGain(dimLeaders, 1, float64(v.entry.load)) {
 		return nil, reasonHot
 	}
 	return &proposal{goal: GoalSplit, leader: to, reason: fmt.Sprintf(
-		"hot range (%d requests/s; a node serves %.0f on average), to be split: until then, %s leads it, which has less load than %s",
-		v.e.load/loadUnit, p.targetLoad.per[dimLoad]/loadUnit, b.ID, a.ID)}, reasonNone
+		"hot range (%d requests/s; a node serves %.0f on average), to be split: "+
+			"until then, %s leads it, which has less load than %s",
+		v.entry.load/loadUnit, p.targetLoad.unitShare[dimLoad]/loadUnit, b.ID, a.ID)}, reasonNone
 }

@@ -7,12 +7,12 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Constraints and diversity. Both goals exchange one voter, and only if the set improves: fewer violated constraints,
-// or equally many and more diversity, where an outer tier counts before inner ones. Each exchange strictly improves
-// that order, so they end.
+// GoalConstraint and GoalDiversity each replace one voter at a time, and only if that lowers the cost of the voters
+// (topology.go): they violate fewer constraints, or equally many and are more diverse. The cost falls strictly with
+// each exchange, so both goals terminate.
 
-// spreadKey is what the result of improvable depends on: the rules, and for each voter its class and whether its node
-// could take a replica.
+// spreadKey is the cache key of improvable. It holds the index of the range's rules and a sorted list with one number
+// per voter: 2*(class+1), plus 1 if the voter's node is eligible.
 type spreadKey struct {
 	rules   int32
 	classes [base.MaxReplicas]int32
@@ -21,10 +21,10 @@ type spreadKey struct {
 // improvable reports whether an exchange would improve the voters. Many ranges share few keys, so results are cached
 // until the topology changes.
 func (s *Snapshot) improvable(v *view) bool {
-	k := spreadKey{rules: v.e.rules}
+	k := spreadKey{rules: v.entry.rules}
 	for i, n := range v.voters.slice() {
 		c := s.nodes[n].class*2 + 2
-		if s.nodes[n].able {
+		if s.nodes[n].eligible {
 			c++
 		}
 		j := i
@@ -33,22 +33,22 @@ func (s *Snapshot) improvable(v *view) bool {
 		}
 		k.classes[j] = c
 	}
-	yes, ok := s.spread[k]
+	result, ok := s.spreadCache[k]
 	if !ok {
-		yes = s.couldImprove(v)
-		s.spread[k] = yes
+		result = s.couldImprove(v)
+		s.spreadCache[k] = result
 	}
-	return yes
+	return result
 }
 
 func (s *Snapshot) couldImprove(v *view) bool {
-	now := s.costOf(v, v.voters)
+	currentCost := s.costOf(v, v.voters)
 	var buf [16]int32
 	for _, out := range v.voters.slice() {
 		keep := v.voters.without(out)
 		classes := s.classesOf(&keep, buf[:])
 		for c := range s.classes {
-			if s.ableBeside(v, int32(c)) && s.cost(v.r, append(classes, int32(c))).compare(now) < 0 {
+			if s.hasSpareNode(v, int32(c)) && s.cost(v.rules, append(classes, int32(c))).compare(currentCost) < 0 {
 				return true
 			}
 		}
@@ -56,41 +56,41 @@ func (s *Snapshot) couldImprove(v *view) bool {
 	return false
 }
 
-// ableBeside reports whether a node of the class that holds no voter could take a replica.
-func (s *Snapshot) ableBeside(v *view, c int32) bool {
-	able := s.classes[c].able
+// hasSpareNode reports whether class c has an eligible node that holds no voter of the range.
+func (s *Snapshot) hasSpareNode(v *view, c int32) bool {
+	spare := s.classes[c].eligible
 	for _, n := range v.voters.slice() {
-		if s.nodes[n].class == c && s.nodes[n].able {
-			able--
+		if s.nodes[n].class == c && s.nodes[n].eligible {
+			spare--
 		}
 	}
-	return able > 0
+	return spare > 0
 }
 
 func wantsConstraint(s *Snapshot, v *view) bool {
-	if len(v.r.Constraints) == 0 || v.x.hasRequest {
+	if len(v.rules.Constraints) == 0 || v.extra.hasRequest {
 		return false
 	}
-	w := s.costOf(v, v.voters)
-	return w.violations > 0 || w.missedPreferences > 0
+	current := s.costOf(v, v.voters)
+	return current.violations > 0 || current.missedPreferences > 0
 }
 
 func planConstraint(p *pass, v *view) (*proposal, reason) {
-	now := p.s.costOf(v, v.voters)
-	below := now
-	below.proximity = -1 // only a set with fewer violations compares as less
-	if !p.s.improvable(v) && !p.all {
+	currentCost := p.snap.costOf(v, v.voters)
+	costLimit := currentCost
+	costLimit.proximity = -1 // only a set with fewer violations compares as less
+	if !p.snap.improvable(v) && !p.explaining {
 		return nil, reasonUnmet
 	}
-	x, w := p.exchange(v, GoalConstraint, below, "a constraint is violated")
-	if w == reasonNoNode || w == reasonConstraints {
-		w = reasonUnmet
+	change, why := p.exchange(v, GoalConstraint, costLimit, "a constraint is violated")
+	if why == reasonNoNode || why == reasonConstraints {
+		why = reasonUnmet
 	}
-	return x, w
+	return change, why
 }
 
 func wantsDiversity(s *Snapshot, v *view) bool {
-	if v.voters.n < 2 || v.x.hasRequest {
+	if v.voters.size < 2 || v.extra.hasRequest {
 		return false
 	}
 	var proximity int64
@@ -100,7 +100,7 @@ func wantsDiversity(s *Snapshot, v *view) bool {
 			proximity += s.proximity(s.nodes[a].class, s.nodes[b].class)
 		}
 	}
-	if v.steady && proximity <= s.leastProximities[v.voters.n] {
+	if v.steady && proximity <= s.leastProximities[v.voters.size] {
 		return false // the best possible, whatever nodes there are
 	}
 	return s.improvable(v)
@@ -108,57 +108,65 @@ func wantsDiversity(s *Snapshot, v *view) bool {
 
 func planDiversity(p *pass, v *view) (*proposal, reason) {
 	for _, n := range v.voters.slice() {
-		if p.s.nodes[n].known && p.s.nodes[n].State == Suspect {
-			return nil, reasonSuspect // it returns or is replaced, which decides where the others are best
+		if p.snap.nodes[n].known && p.snap.nodes[n].State == Suspect {
+			return nil, reasonSuspect // the best places depend on whether this voter returns or is replaced
 		}
 	}
-	return p.exchange(v, GoalDiversity, p.s.costOf(v, v.voters), "voters could be more diverse")
+	return p.exchange(v, GoalDiversity, p.snap.costOf(v, v.voters), "voters could be more diverse")
 }
 
-// exchange finds the best pair of a voter to remove and a node to add. Among equally good voters, the one on the most
-// loaded node goes, because balancing would move it later anyway. If that node is busy, the range waits: balancing
-// would bring back the replica that went instead. A shard's leader goes last if its node leads no other: it is a
-// database's primary, and a hand-over ends its sessions.
-func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal, reason) {
+// exchange proposes the best pair of a voter to remove and a node to add. The result must cost less than costLimit.
+//
+// Among equally good choices, it removes the voter on the most loaded node, which balancing would move later anyway. If
+// that node is busy, the range waits, because balancing would undo the removal of another voter. A shard's leader is
+// the last choice if its node leads no other shard: it is probably a database's primary, whose hand-over ends all
+// sessions.
+func (p *pass) exchange(v *view, g Goal, costLimit cost, cause string) (*proposal, reason) {
 	var best *proposal
-	bestWorth, bestLess, held, found := worstCost(), 0.0, reasonNoNode, false
+	bestCost, bestDelta, blockedBy, found := worstCost(), 0.0, reasonNoNode, false
 	for _, out := range v.voters.slice() {
-		if n := &p.s.nodes[out]; !n.alive() || n.State == Leaving {
-			continue // other goals decide about it
+		if n := &p.snap.nodes[out]; !n.alive() || n.State == Leaving {
+			continue // GoalReplace or GoalDrain handles this voter
 		}
-		q := search{v: v, goal: g, keep: v.voters.without(out), violations: below.violations, below: &below}
-		x, w := p.swapFor(&q, out, because)
-		if held == reasonNoNode && x == nil {
-			held = w
+		q := search{
+			view:          v,
+			goal:          g,
+			keep:          v.voters.without(out),
+			maxViolations: costLimit.violations,
+			costLimit:     &costLimit,
 		}
-		var now cost
+		change, why := p.swapFor(&q, out, cause)
+		if blockedBy == reasonNoNode && change == nil {
+			blockedBy = why
+		}
+		var newCost cost
 		switch {
-		case x != nil:
-			now = p.s.costOf(v, x.voters)
-		case w == reasonSourceBusy:
+		case change != nil:
+			newCost = p.snap.costOf(v, change.voters)
+		case why == reasonSourceBusy:
 			to, _ := p.find(&q)
-			if now = to.cost; to.node == none {
+			if newCost = to.cost; to.node == none {
 				continue
 			}
 		default:
 			continue
 		}
-		less := p.targetLoad.deltaRemove(&p.s.nodes[out], v.e.bytes)
-		if out == v.e.leader && v.e.keyspace.Managed() && p.s.nodes[out].shardsLed == 1 {
-			less = math.Inf(1)
+		delta := p.targetLoad.deltaRemove(&p.snap.nodes[out], v.entry.bytes)
+		if out == v.entry.leader && v.entry.keyspace.Managed() && p.snap.nodes[out].shardsLed == 1 {
+			delta = math.Inf(1)
 		}
-		if c := now.compare(bestWorth); !found || c < 0 ||
-			c == 0 && (less < bestLess || less == bestLess && best == nil) {
-			best, bestWorth, bestLess, found = x, now, less, true
+		if c := newCost.compare(bestCost); !found || c < 0 ||
+			c == 0 && (delta < bestDelta || delta == bestDelta && best == nil) {
+			best, bestCost, bestDelta, found = change, newCost, delta, true
 		}
 	}
 	if best == nil && found {
 		return nil, reasonSourceBusy
 	}
 	if best == nil {
-		return nil, held
+		return nil, blockedBy
 	}
 	best.reason = fmt.Sprintf("%s: %s is replaced by %s",
-		because, p.s.idOf(best.removes.at[0]), p.s.idOf(best.adds.at[0]))
+		cause, p.snap.idOf(best.removes.slots[0]), p.snap.idOf(best.adds.slots[0]))
 	return best, reasonNone
 }

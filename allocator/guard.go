@@ -7,31 +7,34 @@ import (
 	"strings"
 )
 
-// Guards. A few failed nodes are replaced. If many fail together, the cause is probably the network, the power supply
-// or the failure detector, and replacing would make it worse: copies load the remaining nodes, and are discarded when
-// the others return. So replacements are slow (a quarter of the concurrent moves) above half of the policy's
-// FailedShare, and stop above it, until nodes return or are removed. The replicas of removed nodes are always replaced.
-// A single failed node is never too many.
+// The guard against mass failures
+//
+// If a few nodes fail, their replicas are replaced. If many fail together, the cause is probably the network, the power
+// supply or the failure detector. Replacing their replicas would then do harm: the copying loads the remaining nodes,
+// and is wasted when the failed nodes return. So if the fraction of failing nodes exceeds Policy.FailedShare/2,
+// replacements may use only a quarter of the concurrent moves. Above Policy.FailedShare they stop, until nodes return
+// or are removed. The guard never applies to a single failed node, or to a node that has left the cluster.
 //
 // Within each value of the tier FailedTier, such as a zone, both limits only slow replacements. If a zone fails, its
 // replicas are still replaced, slowly, if other zones can take them without two replicas sharing a zone that did not
 // before. With five zones and three replicas they can. With three zones they cannot: a second copy in one of the other
 // two zones would not survive another zone's loss either, would use a third more disk, and would move back later. So
-// nothing is copied then, and Withheld has the reason.
+// nothing is copied then, and Decide reports a BlockedGoal.
 
 // guard limits replacements in a pass.
 type guard struct {
-	failing, in int  // nodes that fail, and nodes in total
-	stop, slow  bool // replacements are stopped, or slowed
-	text        string
-	tier        int             // index of the FailedTier
-	zones       map[int32]*zone // by prefix; only those over a limit
-	slowNodes   bool            // too many nodes are slow: the cause is not the nodes
+	failing, total int             // numbers of nodes
+	stop, slow     bool            // replacements are stopped, or slowed
+	text           string          // explains stop or slow to operators
+	tier           int             // index of the FailedTier
+	zones          map[int32]*zone // the zones over a limit, by locality prefix (class.prefixes)
+	tooManySlow    bool            // so many nodes are slow that moving their replicas would not help
 }
 
+// zone counts the nodes that have the same value of the tier FailedTier.
 type zone struct {
-	name        string
-	failing, in int
+	name           string
+	failing, total int
 }
 
 func (n *node) failing() bool {
@@ -43,11 +46,11 @@ func (s *Snapshot) newGuard() (g guard) {
 	slow := 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		in := n.known && n.State != Left || !n.known && len(n.held) > 0
-		if !in {
+		isMember := n.known && n.State != Left || !n.known && len(n.held) > 0
+		if !isMember {
 			continue
 		}
-		g.in++
+		g.total++
 		failing := n.failing()
 		if failing {
 			g.failing++
@@ -62,39 +65,39 @@ func (s *Snapshot) newGuard() (g guard) {
 				g.zones[prefix] = z
 			}
 			g.tier = tier
-			z.in++
+			z.total++
 			if failing {
 				z.failing++
 			}
 		}
 	}
 	g.evaluate(&s.policy)
-	g.slowNodes = slow > max(1, int(math.Floor(s.policy.SlowShare*float64(g.in))))
+	g.tooManySlow = slow > max(1, int(math.Floor(s.policy.SlowShare*float64(g.total))))
 	return g
 }
 
 func (g *guard) evaluate(p *Policy) {
-	g.stop, g.slow = tooMany(g.failing, g.in, p.FailedShare)
+	g.stop, g.slow = tooMany(g.failing, g.total, p.FailedShare)
 	switch {
 	case g.stop:
 		g.text = fmt.Sprintf("%d of %d nodes; the limit is %.0f %%",
-			g.failing, g.in, 100*p.FailedShare)
+			g.failing, g.total, 100*p.FailedShare)
 	case g.slow:
 		g.text = fmt.Sprintf("replacements are slow, because %d of %d nodes fail at once; the limit is %.0f %%",
-			g.failing, g.in, 100*p.FailedShare)
+			g.failing, g.total, 100*p.FailedShare)
 	}
 	for prefix, z := range g.zones {
-		if stop, slow := tooMany(z.failing, z.in, p.FailedShare); !stop && !slow {
+		if stop, slow := tooMany(z.failing, z.total, p.FailedShare); !stop && !slow {
 			delete(g.zones, prefix)
 		}
 	}
 }
 
-func tooMany(failing, in int, share float64) (stop, slow bool) {
+func tooMany(failing, total int, share float64) (stop, slow bool) {
 	if failing < 2 {
 		return false, false
 	}
-	f := float64(failing) / float64(in)
+	f := float64(failing) / float64(total)
 	return f > share, f > share/2
 }
 
@@ -106,8 +109,8 @@ func (s *Snapshot) failureZone(n *node) (tier int, prefix int32, ok bool) {
 	return s.failureZoneOfClass(n.class)
 }
 
-func (s *Snapshot) failureZoneOfClass(of int32) (tier int, prefix int32, ok bool) {
-	c := &s.classes[of]
+func (s *Snapshot) failureZoneOfClass(classID int32) (tier int, prefix int32, ok bool) {
+	c := &s.classes[classID]
 	for i := range c.prefixes {
 		if c.locality[i].Key == s.policy.FailedTier {
 			return i, c.prefixes[i], true
@@ -116,44 +119,44 @@ func (s *Snapshot) failureZoneOfClass(of int32) (tier int, prefix int32, ok bool
 	return 0, 0, false
 }
 
-// guarded reports whether the node may come back, so that the limits apply. One that has left will not.
-func (n *node) guarded() bool { return !n.known || n.State != Left }
+// mayReturn reports whether a lost node may come back. The guard applies only to such nodes.
+func (n *node) mayReturn() bool { return !n.known || n.State != Left }
 
 // reasonText returns the reason with the numbers that explain it.
-func (p *pass) reasonText(g Goal, w reason) string {
-	limited := w == reasonMoveLimit || w == reasonTargetsBusy || w == reasonSourceBusy
+func (p *pass) reasonText(g Goal, why reason) string {
+	limited := why == reasonMoveLimit || why == reasonTargetsBusy || why == reasonSourceBusy
 	switch {
-	case w == reasonManyFailures:
-		return w.String() + ": " + p.guard.text
-	case w == reasonZoneFailure:
-		return w.String() + ": " + p.guard.zonesText()
+	case why == reasonManyFailures:
+		return why.String() + ": " + p.guard.text
+	case why == reasonZoneFailure:
+		return why.String() + ": " + p.guard.zonesText()
 	case limited && g == GoalReplace && p.guard.slow:
-		return w.String() + "; " + p.guard.text
+		return why.String() + "; " + p.guard.text
 	}
-	return w.String()
+	return why.String()
 }
 
 // zonesText names the failing zones.
 func (g *guard) zonesText() string {
 	var names []string
 	for _, z := range g.zones {
-		names = append(names, fmt.Sprintf("%s (%d of %d nodes)", z.name, z.failing, z.in))
+		names = append(names, fmt.Sprintf("%s (%d of %d nodes)", z.name, z.failing, z.total))
 	}
 	slices.Sort(names)
 	return strings.Join(names, ", ")
 }
 
-// replacementPace returns whether the node's replicas may be replaced, whether slowly, and the failing zone that it
-// belongs to.
-func (p *pass) replacementPace(at slot) (z *zone, slow bool, against reason) {
-	n := &p.s.nodes[at]
-	if !n.guarded() {
+// replacementPace applies the guard to a lost node. It returns the node's zone if that zone is failing, and whether the
+// node's replicas must be replaced slowly. If they must not be replaced at all, it returns the reason.
+func (p *pass) replacementPace(at slot) (z *zone, slow bool, blockedBy reason) {
+	n := &p.snap.nodes[at]
+	if !n.mayReturn() {
 		return nil, false, reasonNone
 	}
 	if p.guard.stop {
 		return nil, false, reasonManyFailures
 	}
-	if _, prefix, ok := p.s.failureZone(n); ok {
+	if _, prefix, ok := p.snap.failureZone(n); ok {
 		z = p.guard.zones[prefix]
 	}
 	return z, p.guard.slow || z != nil, reasonNone

@@ -2,9 +2,11 @@ package allocator
 
 import "math"
 
-// A level is balanced as a unit: what nodes hold, or what they lead. Balancing starts when a node deviates from its
-// share by more than the policy's imbalance, and continues until all are within a quarter of it or nothing helps. So
-// small fluctuations move nothing, and what moves, moves once.
+// A level is a pair of dimensions that are balanced together: replicas and their bytes, or leaders and their load.
+//
+// Balancing of a level starts when a node deviates from its share by more than Policy.Imbalance. It continues until all
+// nodes are within a quarter of that value, or no move helps. This hysteresis keeps small fluctuations from causing
+// moves.
 const (
 	levelReplicas = iota
 	levelLeaders
@@ -16,38 +18,39 @@ const (
 func countOf(level int) int { return 2 * min(level, levelLeaders) }
 func sumOf(level int) int   { return countOf(level) + 1 }
 
+// These thresholds are fractions of Policy.Imbalance.
 const (
-	stopShare   = 0.25
-	minGapShare = 0.5  // of the imbalance: the least difference between two nodes
-	stirShare   = 0.25 // of the imbalance: the change after which a node is tried again
+	stopShare   = 0.25 // balancing stops when all nodes are this close to their shares
+	minGapShare = 0.5  // two nodes must differ by this much for a move between them
+	retryShare  = 0.25 // an exhausted node (see levelState) is tried again after a change of this size
 )
 
 // imbalance tracks the imbalance of one level while a pass reduces it.
 type imbalance struct {
-	s            *Snapshot
-	m            *targetLoad
-	from         int // the first of the level's two dimensions
-	band         float64
-	pressure     []float64 // by slot; -1 for nodes that cannot give
-	coming       bool      // pending repairs will fill underloaded nodes, so those are no reason to balance
-	outside      []bool    // outside the band
-	outsideCount int
+	snap           *Snapshot
+	targetLoad     *targetLoad
+	firstDim       int       // the first of the level's two dimensions
+	band           float64   // tolerated deviation from a node's share
+	pressure       []float64 // by slot: targetLoad.pressure, or -1 if the node can give nothing away
+	repairsPending bool      // repairs will fill the underloaded nodes, so these are no reason to balance
+	outside        []bool    // by slot: whether the node deviates by more than band
+	outsideCount   int
 }
 
 // measureImbalance returns the imbalance of a level, or nil if it needs no action.
 func (p *pass) measureImbalance(level int) *imbalance {
-	s := p.s
-	l := &s.leveling[level]
+	s := p.snap
+	l := &s.levels[level]
 	t := &imbalance{
-		s:        s,
-		coming:   level == levelReplicas && s.repairs(),
-		m:        &p.targetLoad,
-		from:     countOf(level),
-		band:     s.policy.Imbalance,
-		pressure: make([]float64, len(s.nodes)),
-		outside:  make([]bool, len(s.nodes)),
+		snap:           s,
+		repairsPending: level == levelReplicas && s.hasPendingRepairs(),
+		targetLoad:     &p.targetLoad,
+		firstDim:       countOf(level),
+		band:           s.policy.Imbalance,
+		pressure:       make([]float64, len(s.nodes)),
+		outside:        make([]bool, len(s.nodes)),
 	}
-	if l.On {
+	if l.Active {
 		t.band *= stopShare
 	}
 	for i := range t.pressure {
@@ -56,12 +59,12 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	for _, at := range p.targetLoad.pool {
 		t.update(at)
 	}
-	if t.outsideCount > 0 && !l.On {
-		l.On = true
+	if t.outsideCount > 0 && !l.Active {
+		l.Active = true
 		return p.measureImbalance(level) // with the narrower band
 	}
 	if t.outsideCount == 0 {
-		l.On = false
+		l.Active = false
 		return nil
 	}
 	p.updateLowest(level)
@@ -73,15 +76,15 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	return t
 }
 
-// repairs reports whether a goal from GoalQuorum to GoalFactor has ranges to serve, other than those that are blocked
-// for a lasting reason.
-func (s *Snapshot) repairs() bool {
+// hasPendingRepairs reports whether a goal from GoalQuorum to GoalFactor has ranges to serve, other than those that are
+// blocked for a lasting reason.
+func (s *Snapshot) hasPendingRepairs() bool {
 	waiting := 0
 	for g := GoalQuorum; g <= GoalFactor; g++ {
 		waiting += len(s.pending[bucketOf(g, true)]) + len(s.pending[bucketOf(g, false)])
-		for w, t := range s.blocked[g] {
-			if w := reason(w); w != reasonMoveLimit && w != reasonTargetsBusy &&
-				w != reasonSourceBusy && w != reasonOverloaded {
+		for why, t := range s.blocked[g] {
+			if why := reason(why); why != reasonMoveLimit && why != reasonTargetsBusy &&
+				why != reasonSourceBusy && why != reasonOverloaded {
 				waiting -= t.count
 			}
 		}
@@ -91,14 +94,14 @@ func (s *Snapshot) repairs() bool {
 
 // update recomputes the values of a node.
 func (t *imbalance) update(at slot) {
-	n := &t.s.nodes[at]
+	n := &t.snap.nodes[at]
 	if !n.inBalancePool() {
 		return
 	}
 	outside := false
-	for d := t.from; d < t.from+2; d++ {
-		x := t.m.excess(n, d)
-		outside = outside || x > t.band || x < -t.band && !t.coming
+	for d := t.firstDim; d < t.firstDim+2; d++ {
+		x := t.targetLoad.excess(n, d)
+		outside = outside || x > t.band || x < -t.band && !t.repairsPending
 	}
 	if outside != t.outside[at] {
 		t.outside[at] = outside
@@ -107,7 +110,7 @@ func (t *imbalance) update(at slot) {
 			t.outsideCount += 2
 		}
 	}
-	t.pressure[at] = t.m.pressure(n, t.from)
+	t.pressure[at] = t.targetLoad.pressure(n, t.firstDim)
 }
 
 // mostLoaded returns the node furthest above its share, or none.
@@ -124,33 +127,35 @@ func (t *imbalance) mostLoaded() slot {
 // exclude records that the node can give nothing in this pass.
 func (t *imbalance) exclude(at slot) { t.pressure[at] = -1 }
 
-// leveling is the state of a level between passes. A node that could give nothing useful is exhausted. It is tried
-// again after its load, or that of the least loaded node, has changed noticeably, or when other nodes became available.
-// So an imbalance that cannot be reduced costs nothing in each pass. It is part of State.
-type leveling struct {
-	On        bool
+// levelState is what balancing remembers about a level between passes. It is part of State.
+//
+// A node is exhausted if balancing found no useful move away from it. Passes skip such a node, so that they waste no
+// time on an imbalance that cannot be reduced. The node is tried again when its load or that of the least loaded node
+// has changed noticeably, or when another node becomes available.
+type levelState struct {
+	Active    bool        `json:"On"` // balancing has started and not yet stopped
 	Exhausted []exhausted // by slot
-	Low       [2]float64
+	Lowest    [2]float64  `json:"Low"` // the lowest relative load of any target, in both dimensions
 }
 
 type exhausted struct {
-	Is   bool
-	Held [2]int64
+	Marked bool     `json:"Is"`
+	Held   [2]int64 // the node's sums in both dimensions when it was marked as exhausted
 }
 
 // retryExhausted makes all nodes worth trying again.
 func (s *Snapshot) retryExhausted() {
-	for i := range s.leveling {
-		clear(s.leveling[i].Exhausted)
+	for i := range s.levels {
+		clear(s.levels[i].Exhausted)
 	}
 }
 
 // retryNodesOf makes the nodes of a range worth trying again, because the range can be moved now.
 func (s *Snapshot) retryNodesOf(v *view) {
-	for i := range s.leveling {
+	for i := range s.levels {
 		for _, n := range v.voters.slice() {
-			if b := s.leveling[i].Exhausted; int(n) < len(b) {
-				b[n].Is = false
+			if b := s.levels[i].Exhausted; int(n) < len(b) {
+				b[n].Marked = false
 			}
 		}
 	}
@@ -159,49 +164,49 @@ func (s *Snapshot) retryNodesOf(v *view) {
 // updateLowest records the relative load of the least loaded eligible node. If it fell, exhausted nodes are tried
 // again.
 func (p *pass) updateLowest(level int) {
-	l := &p.s.leveling[level]
+	l := &p.snap.levels[level]
 	low := [2]float64{math.MaxFloat64, math.MaxFloat64} // JSON has no infinity
 	for _, at := range p.targetLoad.pool {
-		if n := &p.s.nodes[at]; n.able || level == levelLeaders { // a transfer of leadership copies nothing
+		if n := &p.snap.nodes[at]; n.eligible || level == levelLeaders { // a transfer of leadership copies nothing
 			for d := range low {
 				low[d] = min(low[d], p.targetLoad.relative(n, countOf(level)+d))
 			}
 		}
 	}
 	for d := range low {
-		if low[d] < l.Low[d]-stirShare*p.s.policy.Imbalance {
+		if low[d] < l.Lowest[d]-retryShare*p.snap.policy.Imbalance {
 			clear(l.Exhausted)
 		}
 	}
-	l.Low = low
-	for len(l.Exhausted) < len(p.s.nodes) {
+	l.Lowest = low
+	for len(l.Exhausted) < len(p.snap.nodes) {
 		l.Exhausted = append(l.Exhausted, exhausted{})
 	}
 }
 
-// isExhausted reports whether trying the node is useless: it is too close to the least loaded one, or was tried without
-// success.
+// isExhausted reports whether it is useless to look for a move away from the node: its load is too close to that of the
+// least loaded node, or an earlier attempt failed and little has changed since.
 func (p *pass) isExhausted(level int, at slot) bool {
-	l, n := &p.s.leveling[level], &p.s.nodes[at]
+	l, n := &p.snap.levels[level], &p.snap.nodes[at]
 	minGap := math.Inf(-1)
-	for d := range l.Low {
-		minGap = max(minGap, p.targetLoad.relative(n, countOf(level)+d)-l.Low[d])
+	for d := range l.Lowest {
+		minGap = max(minGap, p.targetLoad.relative(n, countOf(level)+d)-l.Lowest[d])
 	}
 	if minGap < p.targetLoad.minGap {
 		return true
 	}
 	b := &l.Exhausted[at]
 	for d, was := range b.Held {
-		change := float64(n.sum[countOf(level)+d] - was)
-		if math.Abs(change) > stirShare*p.s.policy.Imbalance*p.targetLoad.mean(n,
-			countOf(level)+d)*n.weight(countOf(level)+d) {
-			b.Is = false
+		dim := countOf(level) + d
+		change := float64(n.sum[dim] - was)
+		if math.Abs(change) > retryShare*p.snap.policy.Imbalance*p.targetLoad.mean(n, dim)*n.weight(dim) {
+			b.Marked = false
 		}
 	}
-	return b.Is
+	return b.Marked
 }
 
 func (p *pass) markExhausted(level int, at slot) {
-	n := &p.s.nodes[at]
-	p.s.leveling[level].Exhausted[at] = exhausted{true, [2]int64{n.sum[countOf(level)], n.sum[sumOf(level)]}}
+	n := &p.snap.nodes[at]
+	p.snap.levels[level].Exhausted[at] = exhausted{true, [2]int64{n.sum[countOf(level)], n.sum[sumOf(level)]}}
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Questions about planned changes: may these nodes be stopped or removed, can a placement be met? No findings means
-// yes.
+// This file answers questions about planned changes: whether nodes may be stopped or removed, and whether a placement
+// can be met. Each function returns its objections, so an empty result means yes.
 
 // Finding is an objection to a planned change.
 type Finding struct {
@@ -17,47 +17,47 @@ type Finding struct {
 	Count int          // number of ranges concerned
 	// Quorum is set if ranges would lose their quorum and stop.
 	Quorum bool
-	What   string
-	Next   string // what would be possible instead
-	// MaxReplicas is set if there are too few nodes for the ranges of Keyspace: it is the number of replicas that the
-	// others can hold.
+	What   string // describes the problem
+	Next   string // suggests the operator's next step
+	// Keyspace and MaxReplicas are set if too few nodes would remain for a keyspace. MaxReplicas is the number of
+	// replicas per range that the remaining nodes could hold.
 	Keyspace    base.KeyspaceID
 	MaxReplicas int
 }
 
 // findings collects objections, and merges equal ones.
 type findings struct {
-	list []Finding
-	at   map[string]int
-	last int // index of the one added last
+	list  []Finding
+	index map[string]int // index in list, by Finding.What
+	last  int            // index in list of the finding that add has last touched
 }
 
 func (f *findings) add(id base.RangeID, what, next string) {
-	if i, ok := f.at[what]; ok {
+	if i, ok := f.index[what]; ok {
 		f.list[i].Count++
 		f.last = i
 		return
 	}
 	f.last = len(f.list)
-	f.at[what] = f.last
+	f.index[what] = f.last
 	f.list = append(f.list, Finding{Range: id, Count: 1, What: what, Next: next})
 }
 
 // impact is the effect of losing a set of nodes.
 type impact struct {
-	s     *Snapshot
-	nodes map[slot]bool
-	bytes int64 // that would have to be copied
-	out   findings
+	snap     *Snapshot
+	nodes    map[slot]bool
+	bytes    int64 // the amount of data that would have to be copied to other nodes
+	findings findings
 }
 
 func (s *Snapshot) impactOf(nodes []base.NodeID) *impact {
-	a := &impact{s: s, nodes: map[slot]bool{}, out: findings{at: map[string]int{}}}
+	a := &impact{snap: s, nodes: map[slot]bool{}, findings: findings{index: map[string]int{}}}
 	s.refreshTopology()
 	for _, id := range nodes {
 		at, ok := s.byID[id]
 		if !ok || !s.nodes[at].known {
-			a.out.add(0, fmt.Sprintf("unknown node %s", id), "list the nodes with: cairn node ls")
+			a.findings.add(0, fmt.Sprintf("unknown node %s", id), "list the nodes with: cairn node ls")
 			continue
 		}
 		a.nodes[at] = true
@@ -65,16 +65,16 @@ func (s *Snapshot) impactOf(nodes []base.NodeID) *impact {
 	return a
 }
 
-// ranges calls f once for each range with a replica on one of the nodes, ordered by id.
-func (a *impact) ranges(f func(v *view)) {
+// forEachRange calls f once for each range with a replica on one of the nodes, ordered by id.
+func (a *impact) forEachRange(f func(v *view)) {
 	var rows []row
 	for at := range a.nodes {
-		rows = append(rows, a.s.nodes[at].held...)
+		rows = append(rows, a.snap.nodes[at].held...)
 	}
-	slices.SortFunc(rows, func(x, y row) int { return cmp.Compare(a.s.entries[x].id, a.s.entries[y].id) })
+	slices.SortFunc(rows, func(x, y row) int { return cmp.Compare(a.snap.entries[x].id, a.snap.entries[y].id) })
 	for _, at := range slices.Compact(rows) {
 		var v view
-		a.s.fillView(at, &v)
+		a.snap.fillView(at, &v)
 		f(&v)
 	}
 }
@@ -84,35 +84,37 @@ func (a *impact) ranges(f func(v *view)) {
 func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	a := s.impactOf(nodes)
 	spare := a.spare()
-	a.ranges(func(v *view) {
+	a.forEachRange(func(v *view) {
 		caughtUp, need := a.votersLeft(v)
 		if caughtUp < need {
-			a.out.add(v.e.id, fmt.Sprintf("a range would keep %d of %d voters alive and up to date, and needs %d",
-				caughtUp, v.voters.n, need), a.suggestFewer(v))
-			a.out.list[a.out.last].Quorum = true
+			a.findings.add(v.entry.id,
+				fmt.Sprintf("a range would keep %d of %d voters alive and up to date, and needs %d",
+					caughtUp, v.voters.size, need),
+				a.suggestFewer(v))
+			a.findings.list[a.findings.last].Quorum = true
 			return
 		}
-		if unfit := a.unfitLeft(v); a.nodes[v.e.leader] && caughtUp-unfit < need {
-			a.out.add(v.e.id, "a shard would lose its leader, and too few of its other copies could take over",
+		if unfit := a.unfitLeft(v); a.nodes[v.entry.leader] && caughtUp-unfit < need {
+			a.findings.add(v.entry.id, "a shard would lose its leader, and too few of its other copies could take over",
 				"correct the problems that cairn status names")
-			a.out.list[a.out.last].Quorum = true
+			a.findings.list[a.findings.last].Quorum = true
 			return
 		}
-		// Constraints on all replicas hold for those that stay.
-		if slices.ContainsFunc(v.r.Constraints, func(k Constraint) bool { return k.Replicas > 0 }) {
+		// Stopping a node can break only a constraint that asks for a certain number of replicas.
+		if slices.ContainsFunc(v.rules.Constraints, func(k Constraint) bool { return k.Replicas > 0 }) {
 			a.checkConstraints(v, spare)
 		}
 		if a.canRelocate(v) {
-			a.bytes += int64(v.voters.n-a.votersElsewhere(v)) * v.e.bytes
+			a.bytes += int64(v.voters.size-a.votersElsewhere(v)) * v.entry.bytes
 		}
 	})
 	a.checkSpace("stop fewer nodes at once, or free disk space first")
-	return a.out.list
+	return a.findings.list
 }
 
 // unfitLeft returns how many of the remaining up-to-date voters could not take over.
 func (a *impact) unfitLeft(v *view) (n int) {
-	for _, m := range v.x.unfit {
+	for _, m := range v.extra.unfit {
 		if v.caughtUp.has(m) && !a.nodes[m] {
 			n++
 		}
@@ -133,46 +135,46 @@ func (a *impact) votersElsewhere(v *view) (n int) {
 // canRelocate reports whether another node could take a replica. If none can, as in a cluster of three, nothing would
 // be copied.
 func (a *impact) canRelocate(v *view) bool {
-	for i := range a.s.nodes {
-		if n := &a.s.nodes[i]; n.able && !a.nodes[slot(i)] && !v.holds(slot(i)) {
+	for i := range a.snap.nodes {
+		if n := &a.snap.nodes[i]; n.eligible && !a.nodes[slot(i)] && !v.holds(slot(i)) {
 			return true
 		}
 	}
 	return false
 }
 
-// votersLeft returns how many up-to-date voters would remain, and the quorum. Of a joint configuration, it looks at the
-// weaker half.
+// votersLeft returns how many up-to-date voters would remain, and how many a quorum needs. For a joint configuration,
+// it returns the numbers of the old or the new voters, whichever have the smaller margin.
 func (a *impact) votersLeft(v *view) (caughtUp, need int) {
 	for _, n := range v.caughtUp.slice() {
 		if !a.nodes[n] {
 			caughtUp++
 		}
 	}
-	need = quorum(v.voters.n)
+	need = quorum(v.voters.size)
 	if !v.joint {
 		return caughtUp, need
 	}
-	before, wellBefore := 0, 0
-	for i := range v.e.n {
-		x := &v.e.replicas[i]
+	oldVoters, oldCaughtUp := 0, 0
+	for i := range v.entry.numReplicas {
+		x := &v.entry.replicas[i]
 		if x.role != Voter && x.role != Outgoing {
 			continue
 		}
-		before++
-		if v.e.behind&(1<<i) == 0 && a.s.nodes[x.node].alive() && !a.nodes[x.node] {
-			wellBefore++
+		oldVoters++
+		if v.entry.behind&(1<<i) == 0 && a.snap.nodes[x.node].alive() && !a.nodes[x.node] {
+			oldCaughtUp++
 		}
 	}
-	if wellBefore-quorum(before) < caughtUp-need {
-		return wellBefore, quorum(before)
+	if oldCaughtUp-quorum(oldVoters) < caughtUp-need {
+		return oldCaughtUp, quorum(oldVoters)
 	}
 	return caughtUp, need
 }
 
 // suggestFewer returns how many of the nodes could be stopped at once.
 func (a *impact) suggestFewer(v *view) string {
-	margin := v.caughtUp.n - quorum(v.voters.n)
+	margin := v.caughtUp.size - quorum(v.voters.size)
 	if margin < 1 {
 		return "wait until its other voters are back and up to date, or move it first"
 	}
@@ -181,9 +183,9 @@ func (a *impact) suggestFewer(v *view) string {
 
 // spare returns, per class, the number of other nodes that could take a replica.
 func (a *impact) spare() []int {
-	spare := make([]int, len(a.s.classes))
-	for i := range a.s.nodes {
-		if n := &a.s.nodes[i]; n.able && !a.nodes[slot(i)] {
+	spare := make([]int, len(a.snap.classes))
+	for i := range a.snap.nodes {
+		if n := &a.snap.nodes[i]; n.eligible && !a.nodes[slot(i)] {
 			spare[n.class]++
 		}
 	}
@@ -192,59 +194,59 @@ func (a *impact) spare() []int {
 
 // checkConstraints finds constraints that the remaining nodes could not meet.
 func (a *impact) checkConstraints(v *view, spare []int) {
-	for _, k := range v.r.Constraints {
+	for _, k := range v.rules.Constraints {
 		if k.Kind != Required {
 			continue
 		}
 		matching := 0
 		for c, n := range spare {
-			if n > 0 && a.s.classes[c].matches(k) {
+			if n > 0 && a.snap.classes[c].matches(k) {
 				matching += n
 			}
 		}
-		for _, n := range v.voters.slice() { // they hold the range already, though they could take no other
-			if !a.nodes[n] && !a.s.nodes[n].able && a.s.classes[a.s.nodes[n].class].matches(k) {
+		for _, n := range v.voters.slice() { // a voter that stays counts even if its node accepts no new replicas
+			if !a.nodes[n] && !a.snap.nodes[n].eligible && a.snap.classes[a.snap.nodes[n].class].matches(k) {
 				matching++
 			}
 		}
 		need := k.Replicas
 		if need == 0 {
-			need = min(v.r.atLeast(), v.voters.n)
+			need = min(v.rules.atLeast(), v.voters.size)
 		}
 		if matching < need {
-			a.out.add(v.e.id, fmt.Sprintf("constraint %s of keyspace %s needs %d nodes, and %d would remain",
-				k, v.e.keyspace, need, matching),
+			a.findings.add(v.entry.id, fmt.Sprintf("constraint %s of keyspace %s needs %d nodes, and %d would remain",
+				k, v.entry.keyspace, need, matching),
 				"add matching nodes, or change the placement first")
 			return
 		}
 	}
-	if len(v.r.Constraints) == 0 {
+	if len(v.rules.Constraints) == 0 {
 		return
 	}
-	// Remaining voters stay: each exchange may not increase the violations.
+	// Check all constraints together. The voters on other nodes stay, and the replacements must add no violation.
 	var stay []int32
 	room := slices.Clone(spare)
 	for _, n := range v.voters.slice() {
 		if !a.nodes[n] {
-			stay = append(stay, a.s.nodes[n].class)
-			if a.s.nodes[n].able {
-				room[a.s.nodes[n].class]--
+			stay = append(stay, a.snap.nodes[n].class)
+			if a.snap.nodes[n].eligible {
+				room[a.snap.nodes[n].class]--
 			}
 		}
 	}
-	if a.s.leastViolations(v.r, room, stay, v.voters.n) > a.s.costOf(v, v.voters).violations {
-		a.out.add(v.e.id,
-			fmt.Sprintf("the remaining nodes could not meet all constraints of keyspace %s together", v.e.keyspace),
+	if a.snap.leastViolations(v.rules, room, stay, v.voters.size) > a.snap.costOf(v, v.voters).violations {
+		a.findings.add(v.entry.id,
+			fmt.Sprintf("the remaining nodes could not meet all constraints of keyspace %s together", v.entry.keyspace),
 			"add matching nodes, or change the placement first")
 	}
 }
 
-// checkSpace finds that the other nodes lack the disk space for what would be copied.
+// checkSpace adds a finding if the remaining nodes lack the disk space for the data that would be copied.
 func (a *impact) checkSpace(next string) {
 	var free int64
-	for i := range a.s.nodes {
-		n := &a.s.nodes[i]
-		if !n.able || a.nodes[slot(i)] {
+	for i := range a.snap.nodes {
+		n := &a.snap.nodes[i]
+		if !n.eligible || a.nodes[slot(i)] {
 			continue
 		}
 		if n.DiskBytes == 0 {
@@ -253,7 +255,8 @@ func (a *impact) checkSpace(next string) {
 		free += max(0, int64(DiskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
 	}
 	if a.bytes > free {
-		a.out.add(0, fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free),
+		a.findings.add(0,
+			fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free),
 			next)
 	}
 }
@@ -267,55 +270,56 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 	for _, n := range spare {
 		free += n
 	}
-	a.ranges(func(v *view) {
-		if v.caughtUp.n < quorum(v.voters.n) {
-			a.out.add(v.e.id, "a range has no quorum of live, up-to-date voters, so it cannot move",
+	a.forEachRange(func(v *view) {
+		if v.caughtUp.size < quorum(v.voters.size) {
+			a.findings.add(v.entry.id, "a range has no quorum of live, up-to-date voters, so it cannot move",
 				"restart its nodes first")
 			return
 		}
-		stay, could := set{}, free
+		stay, usableNodes := set{}, free
 		for _, n := range v.voters.slice() {
-			if a.nodes[n] || s.nodes[n].lost(v.r.FailedAfter) {
+			if a.nodes[n] || s.nodes[n].lost(v.rules.FailedAfter) {
 				continue
 			}
 			stay.add(n)
-			if !s.nodes[n].able {
-				could++
+			if !s.nodes[n].eligible {
+				usableNodes++
 			}
 		}
-		if need := v.r.atLeast(); could < need {
-			a.out.add(v.e.id, fmt.Sprintf("keyspace %s needs %d nodes, and %d would remain", v.e.keyspace, need, could),
+		if need := v.rules.atLeast(); usableNodes < need {
+			a.findings.add(v.entry.id,
+				fmt.Sprintf("keyspace %s needs %d nodes, and %d would remain", v.entry.keyspace, need, usableNodes),
 				"add nodes, or lower the number of replicas in the policy first")
-			f := &a.out.list[a.out.last]
-			f.Keyspace, f.MaxReplicas = v.e.keyspace, could
+			f := &a.findings.list[a.findings.last]
+			f.Keyspace, f.MaxReplicas = v.entry.keyspace, usableNodes
 			return
 		}
 		a.checkConstraints(v, spare)
-		a.bytes += int64(v.voters.n-a.votersElsewhere(v)) * v.e.bytes
+		a.bytes += int64(v.voters.size-a.votersElsewhere(v)) * v.entry.bytes
 	})
 	a.checkSpace("add nodes or disks, or remove fewer nodes at once")
-	return a.out.list
+	return a.findings.list
 }
 
 // CheckPlacement returns the parts of a placement that the present nodes cannot meet. Replicas defaults to the
 // policy's.
 func CheckPlacement(s *Snapshot, pl Placement) []string {
 	var out []string
-	orElse(&pl.Replicas, s.policy.Default.Replicas)
+	setDefault(&pl.Replicas, s.policy.Default.Replicas)
 	if err := pl.Validate(); err != nil {
 		return []string{err.Error()}
 	}
 	s.refreshTopology()
 	r := rules{Placement: pl}
 	r.extend(&s.topology)
-	if need := r.atLeast(); s.ableNodes < need {
-		out = append(out, fmt.Sprintf("%d voters need as many nodes, and %d are available", need, s.ableNodes))
+	if need := r.atLeast(); s.eligibleNodes < need {
+		out = append(out, fmt.Sprintf("%d voters need as many nodes, and %d are available", need, s.eligibleNodes))
 	}
 	for b, k := range pl.Constraints {
 		matching, need := 0, max(1, k.Replicas)
 		for c := range s.classes {
-			if met := r.matched[c]>>b&1 != 0; met != (k.Kind == Forbidden) {
-				matching += s.classes[c].able
+			if met := r.constraintMasks[c]>>b&1 != 0; met != (k.Kind == Forbidden) {
+				matching += s.classes[c].eligible
 			}
 		}
 		if k.Kind != Preferred && k.Replicas == 0 {
@@ -327,7 +331,7 @@ func CheckPlacement(s *Snapshot, pl Placement) []string {
 		}
 	}
 	for b, k := range pl.Leaders {
-		if !slices.ContainsFunc(r.leading, func(m uint32) bool { return m>>b&1 != 0 }) && k.Kind != Forbidden {
+		if !slices.ContainsFunc(r.leaderMasks, func(m uint32) bool { return m>>b&1 != 0 }) && k.Kind != Forbidden {
 			out = append(out, fmt.Sprintf("leader preference %s: no node matches", k))
 		}
 	}
@@ -338,9 +342,9 @@ func CheckPlacement(s *Snapshot, pl Placement) []string {
 	return out
 }
 
-// leastViolations returns the smallest number of violated constraints that it finds for a set of voters that includes
-// those in stay. It chooses the others one by one, then improves by exchanges. room is the number of available nodes
-// per class.
+// leastViolations estimates the fewest constraint violations that a set of voters can have. stay lists the classes of
+// the voters that are fixed, and room the number of available nodes in each class. The function picks the other voters
+// greedily, and then improves the set by exchanging one voter at a time.
 func (s *Snapshot) leastViolations(r *rules, room []int, stay []int32, replicas int) int {
 	chosen := slices.Clone(stay)
 	total := len(stay)
@@ -348,14 +352,14 @@ func (s *Snapshot) leastViolations(r *rules, room []int, stay []int32, replicas 
 		total += n
 	}
 	used := make([]int, len(s.classes))
-	pick := func(beside []int32) int32 {
-		best, bestWorth := int32(-1), worstCost()
+	pick := func(others []int32) int32 {
+		best, bestCost := int32(-1), worstCost()
 		for c := range s.classes {
 			if used[c] >= room[c] {
 				continue
 			}
-			if w := s.cost(r, append(slices.Clone(beside), int32(c))); w.compare(bestWorth) < 0 {
-				best, bestWorth = int32(c), w
+			if newCost := s.cost(r, append(slices.Clone(others), int32(c))); newCost.compare(bestCost) < 0 {
+				best, bestCost = int32(c), newCost
 			}
 		}
 		return best
@@ -365,11 +369,11 @@ func (s *Snapshot) leastViolations(r *rules, room []int, stay []int32, replicas 
 		chosen = append(chosen, c)
 		used[c]++
 	}
-	for range len(chosen) * len(chosen) { // each round improves, or is the last
+	for range len(chosen) * len(chosen) {
 		for i := len(stay); i < len(chosen); i++ {
 			used[chosen[i]]--
-			beside := slices.Delete(slices.Clone(chosen), i, i+1)
-			chosen[i] = pick(beside)
+			others := slices.Delete(slices.Clone(chosen), i, i+1)
+			chosen[i] = pick(others)
 			used[chosen[i]]++
 		}
 	}

@@ -2,10 +2,12 @@ package allocator
 
 import "github.com/cairndb/cairn/internal/base"
 
-// Decisions in flight count as done. All loads include the range at its new place, and the nodes involved have one more
-// move. So the next decision does not choose the same empty node again. End makes the stored descriptor count again.
+// The snapshot accounts for a decision in flight as if it were complete: the range counts for the loads of its future
+// nodes. Otherwise, the next decisions would all choose the same empty node. The decision also counts against the move
+// limits of the nodes involved. After End, the range counts where its descriptor places it.
 
-// Begin records that a decision is being carried out. It does nothing if the range is unknown or has one already.
+// Begin records that a decision is being carried out. It does nothing if the range is unknown, or already has a
+// decision in flight.
 func (s *Snapshot) Begin(d Decision) {
 	at, ok := s.byRange[d.Range]
 	if !ok || s.entries[at].flags&isInFlight != 0 {
@@ -20,7 +22,7 @@ func (s *Snapshot) Begin(d Decision) {
 	}
 	e := &s.entries[at]
 	if d.Voters == nil {
-		for i := range e.n {
+		for i := range e.numReplicas {
 			x.voters.add(e.replicas[i].node)
 		}
 	}
@@ -32,21 +34,21 @@ func (s *Snapshot) Begin(d Decision) {
 	} else if x.leader != none && !x.voters.has(x.leader) {
 		x.leader = none
 	}
-	s.unpend(at)
+	s.dequeue(at)
 	s.begin(at, inFlight{decision: d, effect: x})
 	if d.Goal == GoalBalance {
-		s.balanced++
-		e.balanced, e.left = s.balanced, x.removes.at[0]
+		s.balanceMoves++
+		e.lastBalanceMove, e.movedFrom = s.balanceMoves, x.removes.slots[0]
 	}
 }
 
-// recent reports whether the range was moved for balance, and fewer than an eighth of all ranges have been since.
-func (s *Snapshot) recent(e *entry) bool {
-	return e.balanced != 0 && s.balanced-e.balanced < uint32(len(s.byRange)/8)
+// recentlyBalanced reports whether balancing has moved the range, and has made fewer than Len()/8 moves since.
+func (s *Snapshot) recentlyBalanced(e *entry) bool {
+	return e.lastBalanceMove != 0 && s.balanceMoves-e.lastBalanceMove < uint32(len(s.byRange)/8)
 }
 
-// End records that a decision is done, refused or abandoned. From now on the descriptor counts, so call Put first if it
-// has changed.
+// End records that a decision was completed, refused or abandoned. If the range has changed, call Put first, because
+// the loads of the nodes are computed from its stored replicas again.
 func (s *Snapshot) End(id base.RangeID) {
 	if at, ok := s.byRange[id]; ok && s.entries[at].flags&isInFlight != 0 {
 		s.end(at)
@@ -66,10 +68,10 @@ func (s *Snapshot) MarkUncertain(id base.RangeID) {
 }
 
 func (s *Snapshot) begin(at row, u inFlight) {
-	s.count(at, -1)
+	s.account(at, -1)
 	s.inFlight[at] = u
 	s.entries[at].flags |= isInFlight
-	s.count(at, 1)
+	s.account(at, 1)
 	s.countMoves(&u, 1)
 }
 
@@ -79,19 +81,20 @@ func (s *Snapshot) end(at row) {
 		s.uncertain--
 	}
 	s.countMoves(&u, -1)
-	s.count(at, -1)
+	s.account(at, -1)
 	delete(s.inFlight, at)
 	s.entries[at].flags &^= isInFlight
-	s.count(at, 1)
+	s.account(at, 1)
 }
 
-// countMoves adds or subtracts the decision's moves. Removing leftovers copies no data, so it is not a move.
+// countMoves adds (sign 1) or subtracts (sign -1) the decision's moves. A removal by GoalJoint only cleans up after an
+// earlier change, and does not count as a move.
 func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	x := &u.effect
-	if x.adds.n == 0 && (x.removes.n == 0 || u.decision.Goal == GoalJoint) {
+	if x.adds.size == 0 && (x.removes.size == 0 || u.decision.Goal == GoalJoint) {
 		return
 	}
-	s.moves += sign * max(x.adds.n, x.removes.n)
+	s.moves += sign * max(x.adds.size, x.removes.size)
 	for _, n := range x.adds.slice() {
 		s.nodes[n].moves += sign
 		s.nodes[n].incoming += int64(sign) * u.decision.Bytes
@@ -101,8 +104,9 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	}
 }
 
-// bucketOf returns the goal's bucket. Each goal has one for urgent ranges: those at risk, and Cairn's own, which
-// everything depends on. This only orders the ranges within a goal, and is unrelated to isUrgent.
+// bucketOf returns the index of a goal's work queue in Snapshot.pending. Each goal has two buckets, and serves the
+// urgent one first. A range is urgent if one more failure would stop it, or if it is a system range, on which all
+// others depend. This is unrelated to isUrgent, which applies to whole goals.
 func bucketOf(g Goal, urgent bool) uint8 {
 	if urgent {
 		return uint8(2 * g)
@@ -115,18 +119,18 @@ const (
 	buckets = 2 * goals
 )
 
-// pend puts the range into a bucket. 0 is none.
-func (s *Snapshot) pend(at row, bucket uint8) {
+// enqueue moves the range into the bucket.
+func (s *Snapshot) enqueue(at row, bucket uint8) {
 	e := &s.entries[at]
 	if e.bucket == bucket {
 		return
 	}
-	s.unpend(at)
+	s.dequeue(at)
 	e.bucket, e.pendingAt = bucket, int32(len(s.pending[bucket]))
 	s.pending[bucket] = append(s.pending[bucket], at)
 }
 
-func (s *Snapshot) unpend(at row) {
+func (s *Snapshot) dequeue(at row) {
 	e := &s.entries[at]
 	if e.bucket == 0 {
 		return
@@ -140,23 +144,24 @@ func (s *Snapshot) unpend(at row) {
 	e.bucket = 0
 }
 
-// setReason records why a range that needs something does not get it.
-func (s *Snapshot) setReason(at row, g Goal, w reason) {
+// setReason records which goal is blocked for the range, and why.
+func (s *Snapshot) setReason(at row, g Goal, why reason) {
 	e := &s.entries[at]
-	if e.goal == g && e.reason == w {
+	if e.goal == g && e.reason == why {
 		return
 	}
 	if e.reason != reasonNone {
 		s.blocked[e.goal][e.reason].count--
 		s.blocked[e.goal][e.reason].ids ^= e.id
 	}
-	e.goal, e.reason = g, w
-	if w != reasonNone {
-		s.blocked[g][w].count++
-		s.blocked[g][w].ids ^= e.id
+	e.goal, e.reason = g, why
+	if why != reasonNone {
+		s.blocked[g][why].count++
+		s.blocked[g][why].ids ^= e.id
 	}
 }
 
+// blockedRanges counts the ranges that are blocked for the same goal and reason.
 type blockedRanges struct {
 	count int
 	ids   base.RangeID // the XOR of their IDs: with a count of 1, the ID of that range

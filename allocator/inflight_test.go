@@ -8,7 +8,7 @@ func TestWithheldNamesRangeThatStaysBlocked(t *testing.T) {
 	s.setReason(0, GoalReplace, reasonManyFailures)
 	s.setReason(1, GoalReplace, reasonManyFailures)
 	s.setReason(1, GoalNone, reasonNone)
-	if got := (&pass{s: s}).withheld(); len(got) != 1 || got[0].Range != 100 {
+	if got := (&pass{snap: s}).blockedGoals(); len(got) != 1 || got[0].Range != 100 {
 		t.Errorf("got %+v, want r100", got)
 	}
 }

@@ -1,12 +1,12 @@
 package allocator
 
-// Limits, sizes and intervals, each with its reason.
+// These limits end a pass within 50 ms even with a million ranges, so that the scheduler stays responsive.
 const (
-	// planVisits and PlanSorts limit one pass of the allocator, so that it ends within 50 ms with a million ranges, and
-	// the scheduler stays responsive. planVisits limits the nodes compared for ranges that get no decision, some 20 ns
-	// each. PlanSorts limits the ranges sorted into buckets (classified) because they or their nodes have changed, some
-	// 300 ns each; they count as visits too. The failure of a zone with 100 nodes and 300,000 replicas is processed
-	// after six passes.
+	// planVisits limits the node comparisons that a pass spends on ranges for which it finds no decision. A comparison
+	// takes about 20 ns.
 	planVisits = 1_000_000
-	PlanSorts  = 50_000
+	// PlanSorts limits the changed ranges that a pass sorts into the work queues of the goals (dirty.go). Each range
+	// takes about 300 ns, which also counts against planVisits. After the failure of a zone with 300,000 replicas, the
+	// planner needs six passes to see them all.
+	PlanSorts = 50_000
 )

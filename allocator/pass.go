@@ -2,11 +2,12 @@ package allocator
 
 import "slices"
 
-// A pass classifies what changed (dirty.go), then serves the goals in order. A decision counts for all later ones of
-// the same pass, and is rolled back at its end, until Begin records it.
+// A pass is one call of Decide. It classifies the ranges that have changed (dirty.go), and then serves the goals in
+// order. It applies each decision to the snapshot tentatively, so that later decisions take it into account, and rolls
+// them all back at its end. The caller records the decisions that it accepts with Begin.
 
-// goal is a reason to change a range. wants reports whether the goal needs anything; it runs for every range, so it
-// must be cheap. plan returns a proposal, or the reason why there is none.
+// goal is a reason to change a range. wants reports whether the range needs a change; it runs for every range, so it
+// must be cheap. plan returns a proposal, or the reason why the change is blocked.
 type goal struct {
 	goal  Goal
 	wants func(s *Snapshot, v *view) bool
@@ -30,7 +31,7 @@ func goalsByPriority() [11]goal {
 	}
 }
 
-// proposal is a decision in the planner's own terms.
+// proposal is the internal form of a Decision, with slots instead of node IDs.
 type proposal struct {
 	goal          Goal
 	voters        set // empty: unchanged
@@ -40,31 +41,31 @@ type proposal struct {
 	scores        []Score
 }
 
-// The work of a pass is counted in compared nodes, for ranges that get no decision (planVisits). visitRange is the cost
-// of looking at a range. Each bucket gets at least 1/visitsLeast of the budget.
+// A pass measures its work in visits, where one visit is the comparison of one node. Its budget is planVisits, and work
+// that leads to a decision is free.
 const (
-	visitRange  = 50
-	visitsLeast = 50
+	rangeVisitCost   = 50 // visits charged for looking at a range
+	minBudgetDivisor = 50 // each bucket gets at least budget/minBudgetDivisor visits
 )
 
-// scoresKept is the number of compared nodes that a decision lists.
-const scoresKept = 4
+// maxScores is the number of compared nodes that a decision lists.
+const maxScores = 4
 
 type pass struct {
-	s          *Snapshot
+	snap       *Snapshot
 	seed       uint64
-	limit      int
+	limit      int // maximum number of decisions
 	goals      [11]goal
 	guard      guard
 	targetLoad targetLoad
-	out        []Decision
-	held       []Withheld
-	tried      []row
+	decisions  []Decision
+	blocked    []BlockedGoal // why balancing is blocked
+	tentative  []row         // ranges whose decisions are rolled back at the end of the pass
 	visits     int
-	all        bool     // list every compared node
-	searches   []search // of this pass, if all is set
-	delay      reason   // for Explain: what the last blocked search waits for
-	classes    []candidate
+	explaining bool        // the pass runs for Explain, and scores every node
+	searches   []search    // for Explain: all searches so far
+	delay      reason      // for Explain: what the last blocked search waits for
+	classes    []candidate // the result of rankClasses
 }
 
 // Decide returns at most limit decisions in goal order, and the reasons why other goals are blocked. It decides nothing
@@ -73,7 +74,7 @@ type pass struct {
 // The snapshot is at rest if Decide returns nothing and Unprocessed is 0. If one pass cannot look at everything, the
 // next one resumes where it stopped. The same history and seed give the same decisions. The seed breaks ties, so that
 // several schedulers choose different nodes.
-func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []Withheld) {
+func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	p := newPass(s, seed, limit)
 	p.classifyDirty()
 	for b := range s.pending {
@@ -88,59 +89,58 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []Withheld) {
 		p.balanceLeaders()
 		p.narrowScatter()
 	}
-	for _, at := range slices.Backward(p.tried) {
+	for _, at := range slices.Backward(p.tentative) {
 		s.end(at)
 	}
-	if s.quietAt = 0; len(p.out) == 0 && s.resumeAt == [buckets]int{} {
+	if s.quietAt = 0; len(p.decisions) == 0 && s.resumeAt == [buckets]int{} {
 		s.quietAt = s.version + 1
 	}
-	p.tried = nil
-	slices.SortStableFunc(p.out, func(a, b Decision) int { return int(a.Goal) - int(b.Goal) })
-	return p.out, p.withheld()
+	p.tentative = nil
+	slices.SortStableFunc(p.decisions, func(a, b Decision) int { return int(a.Goal) - int(b.Goal) })
+	return p.decisions, p.blockedGoals()
 }
 
 func newPass(s *Snapshot, seed uint64, limit int) *pass {
 	s.refreshTopology()
-	p := &pass{s: s, seed: seed, limit: limit, goals: goalsByPriority()}
+	p := &pass{snap: s, seed: seed, limit: limit, goals: goalsByPriority()}
 	p.guard = s.newGuard()
 	p.targetLoad = s.newTargetLoad()
 	s.setHotLoad(&p.targetLoad)
 	return p
 }
 
-// serve works through one bucket. If a pass cannot finish it, the next one resumes there. Half of the remaining work is
-// left for the buckets that follow, so that ranges that wait for long, such as those of a suspect zone, block no
-// others.
+// serve works through one bucket, starting where the previous pass stopped. It uses at most half of the remaining
+// budget. So a bucket full of blocked ranges, such as those of a suspect zone, cannot starve the later buckets.
 func (p *pass) serve(bucket int) {
-	s := p.s
+	s := p.snap
 	list := s.pending[bucket]
 	if len(list) == 0 {
 		return
 	}
 	var stale []row
 	from, seen := s.resumeAt[bucket]%len(list), 0
-	most := p.visits + max((s.effort.visits-p.visits)/2, s.effort.visits/visitsLeast)
-	for ; seen < len(list) && len(p.out) < p.limit && p.visits < most; seen++ {
+	maxVisits := p.visits + max((s.effort.visits-p.visits)/2, s.effort.visits/minBudgetDivisor)
+	for ; seen < len(list) && len(p.decisions) < p.limit && p.visits < maxVisits; seen++ {
 		at := list[(from+seen)%len(list)]
 		before := p.visits
-		p.visits += visitRange
+		p.visits += rangeVisitCost
 		if s.entries[at].flags&isInFlight != 0 {
 			continue
 		}
 		var v view
 		s.fillView(at, &v)
-		if v.x.busy != "" {
-			continue // since it was classified
+		if v.extra.busy != "" {
+			continue // the range became busy after it was classified
 		}
-		x, g, w := p.decide(&v)
-		if x == nil {
-			s.setReason(at, g, w)
-			if w == reasonNone {
+		change, g, why := p.decide(&v)
+		if change == nil {
+			s.setReason(at, g, why)
+			if why == reasonNone {
 				stale = append(stale, at) // nothing left to do
 			}
 			continue
 		}
-		p.accept(&v, x)
+		p.accept(&v, change)
 		p.visits = before
 	}
 	if s.resumeAt[bucket] = from + seen; seen == len(list) {
@@ -151,32 +151,33 @@ func (p *pass) serve(bucket int) {
 	}
 }
 
-// decide returns the first proposal of any goal. Without one, it returns the first reason. If a goal only waits for its
-// turn, later goals do not move the range's replicas meanwhile: they might move another voter, or take the place that
-// the waiting goal needs.
-func (p *pass) decide(v *view) (x *proposal, held Goal, because reason) {
+// decide returns the proposal of the first goal that has one. Otherwise it returns the first blocked goal and its
+// reason. While a goal waits only for a limit on concurrent moves, later goals must not move the range's replicas: they
+// might move the wrong voter, or take the target that the waiting goal needs.
+func (p *pass) decide(v *view) (change *proposal, blockedGoal Goal, blockedBy reason) {
 	waiting := false
 	for i := range p.goals {
 		g := &p.goals[i]
-		if !g.isAsked(p.s, v, waiting) {
+		if !g.applies(p.snap, v, waiting) {
 			continue
 		}
-		x, w := g.plan(p, v)
-		if x != nil {
-			return x, g.goal, reasonNone
+		change, why := g.plan(p, v)
+		if change != nil {
+			return change, g.goal, reasonNone
 		}
-		waiting = waiting || w.isTurn()
-		if because == reasonNone {
-			held, because = g.goal, w
+		waiting = waiting || why.isMoveLimit()
+		if blockedBy == reasonNone {
+			blockedGoal, blockedBy = g.goal, why
 		}
 	}
-	return nil, held, because
+	return nil, blockedGoal, blockedBy
 }
 
-// isAsked reports whether to ask the goal, given whether an earlier goal waits for its turn.
-func (g *goal) isAsked(s *Snapshot, v *view, waiting bool) bool {
+// applies reports whether the goal should plan a change of the range. waiting is set if an earlier goal waits for a
+// limit on concurrent moves.
+func (g *goal) applies(s *Snapshot, v *view, waiting bool) bool {
 	switch {
-	case v.joint && g.goal > GoalJoint: // it must be left first
+	case v.joint && g.goal > GoalJoint: // the range must leave its joint configuration first
 		return false
 	case v.steady && g.goal < GoalFactor, waiting && g.goal < GoalLeader:
 		return false
@@ -185,72 +186,72 @@ func (g *goal) isAsked(s *Snapshot, v *view, waiting bool) bool {
 }
 
 // accept adds the decision, and counts it for the rest of the pass.
-func (p *pass) accept(v *view, x *proposal) {
-	s := p.s
-	d := s.decision(v, x)
-	p.out = append(p.out, d)
-	p.tried = append(p.tried, v.at)
-	f := effect{adds: x.adds, removes: x.removes, voters: x.voters, leader: v.e.leader}
-	if x.voters.n == 0 {
+func (p *pass) accept(v *view, change *proposal) {
+	s := p.snap
+	d := s.decision(v, change)
+	p.decisions = append(p.decisions, d)
+	p.tentative = append(p.tentative, v.row)
+	f := effect{adds: change.adds, removes: change.removes, voters: change.voters, leader: v.entry.leader}
+	if change.voters.size == 0 {
 		f.voters = v.holders()
 	}
-	if x.leader != none {
-		f.leader = x.leader
+	if change.leader != none {
+		f.leader = change.leader
 	} else if f.leader != none && !f.voters.has(f.leader) {
 		f.leader = none
 	}
-	s.setReason(v.at, GoalNone, reasonNone)
-	s.begin(v.at, inFlight{decision: d, effect: f})
+	s.setReason(v.row, GoalNone, reasonNone)
+	s.begin(v.row, inFlight{decision: d, effect: f})
 }
 
-func (s *Snapshot) decision(v *view, x *proposal) Decision {
+func (s *Snapshot) decision(v *view, change *proposal) Decision {
 	d := Decision{
-		Range:      v.e.id,
-		Generation: v.e.generation,
-		Goal:       x.goal,
-		Leader:     s.idOf(x.leader),
-		Reason:     x.reason,
-		Scores:     x.scores,
+		Range:      v.entry.id,
+		Generation: v.entry.generation,
+		Goal:       change.goal,
+		Leader:     s.idOf(change.leader),
+		Reason:     change.reason,
+		Scores:     change.scores,
 	}
-	if x.voters.n > 0 {
-		d.Voters = s.ids(x.voters.slice())
+	if change.voters.size > 0 {
+		d.Voters = s.ids(change.voters.slice())
 	}
-	if x.adds.n > 0 {
-		d.Adds, d.Bytes = s.ids(x.adds.slice()), v.e.bytes
+	if change.adds.size > 0 {
+		d.Adds, d.Bytes = s.ids(change.adds.slice()), v.entry.bytes
 	}
-	if x.removes.n > 0 {
-		d.Removes = s.ids(x.removes.slice())
+	if change.removes.size > 0 {
+		d.Removes = s.ids(change.removes.slice())
 	}
 	return d
 }
 
 // view is a range as the goals see it.
 type view struct {
-	at               row
-	e                *entry
-	r                *rules
-	x                extra
-	voters           set // of the newer half, if the configuration is joint
+	row              row
+	entry            *entry
+	rules            *rules
+	extra            extra
+	voters           set // in a joint configuration, the new voters
 	learners         set
 	outgoing         set
-	caughtUp         set // of the voters, those that are alive and up to date
-	caughtUpOutgoing int // the same, of the outgoing voters
+	caughtUp         set // the voters that are alive and up to date
+	caughtUpOutgoing int // number of outgoing voters that are alive and up to date
 	joint            bool
-	steady           bool // only healthy voters, and nothing was requested
+	steady           bool // all replicas are healthy voters, and extra is empty
 }
 
 func (s *Snapshot) fillView(at row, v *view) {
 	e := &s.entries[at]
-	*v = view{at: at, e: e, r: &s.rules[e.rules], steady: e.flags&hasExtra == 0}
-	v.x.requestedLeader = none
+	*v = view{row: at, entry: e, rules: &s.rules[e.rules], steady: e.flags&hasExtra == 0}
+	v.extra.requestedLeader = none
 	if !v.steady {
-		v.x = s.extra[at]
+		v.extra = s.extra[at]
 	}
-	for i := range e.n {
+	for i := range e.numReplicas {
 		x := &e.replicas[i]
 		n := &s.nodes[x.node]
 		caughtUp := e.behind&(1<<i) == 0 && n.alive()
-		v.steady = v.steady && x.role == Voter && n.steady && caughtUp
+		v.steady = v.steady && x.role == Voter && n.healthy && caughtUp
 		switch x.role {
 		case Learner:
 			v.learners.add(x.node)
@@ -274,39 +275,39 @@ func (s *Snapshot) fillView(at row, v *view) {
 
 // holders returns the nodes that hold a replica of any role.
 func (v *view) holders() (r set) {
-	for i := range v.e.n {
-		r.add(v.e.replicas[i].node)
+	for i := range v.entry.numReplicas {
+		r.add(v.entry.replicas[i].node)
 	}
 	return r
 }
 
 func quorum(n int) int { return n/2 + 1 }
 
-// safe reports whether a majority of the voters is alive and up to date at every step of the change, in any order. It
-// tries each intermediate state, counting added voters (a), removed up-to-date ones (w) and other removed ones (b).
-// Replicas are swapped one at a time through a joint configuration, so the number of voters stays between the first and
-// the last. A new replica is up to date before it votes.
-func (v *view) safe(adds, removes set) bool {
-	removed := 0
+// keepsQuorum reports whether a majority of the voters is alive and up to date at every step of the change, in any
+// order of the steps. It tries each intermediate state: some voters were added, some up-to-date voters removed, and
+// some lagging voters removed. Replicas are swapped one at a time through a joint configuration, so the number of
+// voters stays between its initial and its final value. A new replica is up to date before it votes.
+func (v *view) keepsQuorum(adds, removes set) bool {
+	caughtUpRemoves := 0
 	for _, n := range removes.slice() {
 		if v.caughtUp.has(n) {
-			removed++
+			caughtUpRemoves++
 		}
 	}
-	voting := 0 // of removes; a learner does not vote
+	voterRemoves := 0 // removes may also contain learners
 	for _, n := range removes.slice() {
 		if v.voters.has(n) {
-			voting++
+			voterRemoves++
 		}
 	}
-	more := adds.n - voting
-	for a := range adds.n + 1 {
-		for w := range removed + 1 {
-			for b := range voting - removed + 1 {
-				if d := a - w - b; d < min(0, more) || d > max(0, more) {
+	growth := adds.size - voterRemoves
+	for added := range adds.size + 1 {
+		for caughtUpGone := range caughtUpRemoves + 1 {
+			for laggingGone := range voterRemoves - caughtUpRemoves + 1 {
+				if d := added - caughtUpGone - laggingGone; d < min(0, growth) || d > max(0, growth) {
 					continue
 				}
-				if v.caughtUp.n+a-w < quorum(v.voters.n+a-w-b) {
+				if v.caughtUp.size+added-caughtUpGone < quorum(v.voters.size+added-caughtUpGone-laggingGone) {
 					return false
 				}
 			}
@@ -315,33 +316,33 @@ func (v *view) safe(adds, removes set) bool {
 	return true
 }
 
-// withhold records why balance, which concerns no single range, is blocked.
-func (p *pass) withhold(g Goal, w reason) {
-	if w != reasonNone {
-		p.held = append(p.held, Withheld{Goal: g, Reason: p.reasonText(g, w)})
+// recordBlocked records why a goal is blocked as a whole, and not for a particular range. Balancing uses it.
+func (p *pass) recordBlocked(g Goal, why reason) {
+	if why != reasonNone {
+		p.blocked = append(p.blocked, BlockedGoal{Goal: g, Reason: p.reasonText(g, why)})
 	}
 }
 
-// withheld returns each reason once, with the number of ranges.
-func (p *pass) withheld() []Withheld {
-	held := p.held
-	for g := range p.s.blocked {
-		for w, t := range p.s.blocked[g] {
+// blockedGoals returns one element for each blocked goal and reason, with the number of ranges affected.
+func (p *pass) blockedGoals() []BlockedGoal {
+	blocked := p.blocked
+	for g := range p.snap.blocked {
+		for why, t := range p.snap.blocked[g] {
 			if t.count == 0 {
 				continue
 			}
-			h := Withheld{
+			h := BlockedGoal{
 				Goal:   Goal(g),
-				Reason: p.reasonText(Goal(g), reason(w)),
+				Reason: p.reasonText(Goal(g), reason(why)),
 				Count:  t.count,
-				Guard:  reason(w) == reasonManyFailures,
+				Guard:  reason(why) == reasonManyFailures,
 			}
 			if t.count == 1 {
 				h.Range = t.ids
 			}
-			held = append(held, h)
+			blocked = append(blocked, h)
 		}
 	}
-	slices.SortStableFunc(held, func(a, b Withheld) int { return int(a.Goal) - int(b.Goal) })
-	return held
+	slices.SortStableFunc(blocked, func(a, b BlockedGoal) int { return int(a.Goal) - int(b.Goal) })
+	return blocked
 }

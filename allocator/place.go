@@ -7,25 +7,27 @@ import (
 	"strings"
 )
 
-// Choosing a node. The planner compares whole sets of voters, each with one candidate: first by violated constraints,
-// then by diversity, then by load. If a suitable node is only busy now, the planner waits for it. The next best place
-// would have to be left again later.
+// Choosing a node
+//
+// The planner rates a candidate node by the set of voters that would result: first by violated constraints, then by
+// diversity, then by load. If the best candidates are only temporarily busy, the planner waits for them, because a
+// replica in the second-best place would have to move again.
 
 // search describes the place that a replica needs.
 type search struct {
-	v               *view
+	view            *view
 	goal            Goal
-	keep            set   // the voters besides the new one
+	keep            set   // the voters that stay
 	chosen          set   // nodes already chosen by this proposal
-	violations      int   // the most constraint violations that are acceptable
-	below           *cost // the result must be better than this; nil accepts all
+	maxViolations   int   // limit on the constraint violations of the result
+	costLimit       *cost // if set, the result must cost less than this
 	zone            *zone // the failing zone whose replica is replaced
 	slow            bool  // the guard slows this replacement; unrelated to Node.Slow
-	lastResort      bool  // the source is leaving: accept a node with OverloadLasts if there is no other
+	lastResort      bool  // the source is leaving, so a PersistentlyOverloaded node is better than none
 	allowOverloaded bool  // an overloaded node is acceptable
 }
 
-// candidate is a class of nodes, and the cost of the voters with one of them.
+// candidate is a class of nodes, with the cost that the voters would have if the new replica went to that class.
 type candidate struct {
 	class int32
 	cost  cost
@@ -41,26 +43,26 @@ type place struct {
 // movesPerNode and movesLeft return the policy's limits, or a quarter of them for slow replacements.
 func (p *pass) movesPerNode(slow bool) int {
 	if slow {
-		return max(1, p.s.policy.MovesPerNode/4)
+		return max(1, p.snap.policy.MovesPerNode/4)
 	}
-	return p.s.policy.MovesPerNode
+	return p.snap.policy.MovesPerNode
 }
 
 func (p *pass) movesLeft(slow bool) int {
-	n := p.s.policy.Moves
+	n := p.snap.policy.Moves
 	if slow {
 		n = max(1, n/4)
 	}
-	return n - p.s.moves
+	return n - p.snap.moves
 }
 
 // checkNode returns the reason why the node cannot take the replica, or reasonNone.
 func (p *pass) checkNode(q *search, at slot) reason {
-	n := &p.s.nodes[at]
+	n := &p.snap.nodes[at]
 	switch {
 	case !n.known:
 		return reasonUnknown
-	case q.v.holds(at) || q.chosen.has(at):
+	case q.view.holds(at) || q.chosen.has(at):
 		return reasonHolds
 	case n.State != Active:
 		return reasonInactive
@@ -70,13 +72,13 @@ func (p *pass) checkNode(q *search, at slot) reason {
 		return reasonDraining
 	case n.Slow != "":
 		return reasonSlow
-	case n.full(q.v.e.bytes):
+	case n.full(q.view.entry.bytes):
 		return reasonFull
-	case q.v.x.refused[n.ID] != "":
+	case q.view.extra.refused[n.ID] != "":
 		return reasonRefused
-	case q.zone != nil && p.all && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
+	case q.zone != nil && p.explaining && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
 		return reasonInFailingZone
-	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.OverloadLasts):
+	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.PersistentlyOverloaded):
 		return reasonNodeOverloaded
 	case n.moves >= p.movesPerNode(q.slow):
 		return reasonNodeBusy
@@ -85,13 +87,13 @@ func (p *pass) checkNode(q *search, at slot) reason {
 }
 
 func (p *pass) inFailingZone(class int32) bool {
-	_, prefix, ok := p.s.failureZoneOfClass(class)
+	_, prefix, ok := p.snap.failureZoneOfClass(class)
 	return ok && p.guard.zones[prefix] != nil
 }
 
 func (v *view) holds(n slot) bool {
-	for i := range v.e.n {
-		if v.e.replicas[i].node == n {
+	for i := range v.entry.numReplicas {
+		if v.entry.replicas[i].node == n {
 			return true
 		}
 	}
@@ -99,9 +101,9 @@ func (v *view) holds(n slot) bool {
 }
 
 // classesOf returns the nodes' classes, in buf. A node without a record has the class without locality and attributes.
-func (s *Snapshot) classesOf(of *set, buf []int32) []int32 {
+func (s *Snapshot) classesOf(nodes *set, buf []int32) []int32 {
 	buf = buf[:0]
-	for _, n := range of.slice() {
+	for _, n := range nodes.slice() {
 		buf = append(buf, s.nodes[n].class)
 	}
 	return buf
@@ -110,13 +112,13 @@ func (s *Snapshot) classesOf(of *set, buf []int32) []int32 {
 // costOf returns the cost of the voters.
 func (s *Snapshot) costOf(v *view, voters set) cost {
 	var buf [16]int32
-	return s.cost(v.r, s.classesOf(&voters, buf[:]))
+	return s.cost(v.rules, s.classesOf(&voters, buf[:]))
 }
 
 // violated names the required and forbidden constraints that the voters violate. It is empty if they meet all.
 func (s *Snapshot) violated(v *view, voters set) string {
 	var names []string
-	for b, k := range v.r.Constraints {
+	for b, k := range v.rules.Constraints {
 		if s.violationsOf(v, voters, b) > 0 {
 			names = append(names, "constraint "+k.String())
 		}
@@ -126,24 +128,25 @@ func (s *Snapshot) violated(v *view, voters set) string {
 
 // violationsOf returns the number of voters that violate the constraint with index b. A preference cannot be violated.
 func (s *Snapshot) violationsOf(v *view, voters set, b int) int {
-	k, matching := v.r.Constraints[b], 0
+	k, matching := v.rules.Constraints[b], 0
 	if k.Kind == Preferred {
 		return 0
 	}
 	for _, n := range voters.slice() {
-		matching += int(v.r.matched[s.nodes[n].class] >> b & 1)
+		matching += int(v.rules.constraintMasks[s.nodes[n].class] >> b & 1)
 	}
-	return missed(k, matching, voters.n)
+	return countMisplaced(k, matching, voters.size)
 }
 
-// checkCost returns the reason why voters with this cost are no result of the search, or reasonNone.
-func (p *pass) checkCost(q *search, w cost) reason {
+// checkCost returns the reason why the search rejects a set of voters with this cost, or reasonNone.
+func (p *pass) checkCost(q *search, newCost cost) reason {
 	switch {
-	case w.violations > q.violations:
+	case newCost.violations > q.maxViolations:
 		return reasonConstraints
-	case q.below != nil && w.compare(*q.below) >= 0:
+	case q.costLimit != nil && newCost.compare(*q.costLimit) >= 0:
 		return reasonNoBetter
-	case q.zone != nil && w.proximity>>p.tierShift() > p.s.costOf(q.v, q.v.voters).proximity>>p.tierShift():
+	case q.zone != nil &&
+		newCost.proximity>>p.tierShift() > p.snap.costOf(q.view, q.view.voters).proximity>>p.tierShift():
 		return reasonSharesZone
 	}
 	return reasonNone
@@ -151,13 +154,13 @@ func (p *pass) checkCost(q *search, w cost) reason {
 
 // find returns the best node, or the reason why there is none.
 func (p *pass) find(q *search) (place, reason) {
-	if p.all {
+	if p.explaining {
 		p.searches = append(p.searches, *q)
 	}
-	ruled := p.rankClasses(q)
-	refused := reasonNoNode
-	if ruled && len(p.classes) == 0 {
-		refused = reasonConstraints
+	constrained := p.rankClasses(q)
+	failure := reasonNoNode
+	if constrained && len(p.classes) == 0 {
+		failure = reasonConstraints
 	}
 	for i := 0; i < len(p.classes); {
 		j := i + 1
@@ -169,13 +172,13 @@ func (p *pass) find(q *search) (place, reason) {
 			// All suitable nodes are overloaded. A lost node may be the cause: the others do its work now.
 			q.allowOverloaded = true
 			best, waiting = p.findIn(q, p.classes[i:j])
-			if p.all {
+			if p.explaining {
 				p.searches[len(p.searches)-1] = *q
 			}
 			q.allowOverloaded = false
 		}
 		if best.node != none {
-			if p.all {
+			if p.explaining {
 				best.scores = p.scoreAll(q)
 			}
 			return best, reasonNone
@@ -186,10 +189,10 @@ func (p *pass) find(q *search) (place, reason) {
 		}
 		i = j
 	}
-	return place{node: none}, refused
+	return place{node: none}, failure
 }
 
-// isUrgent reports whether the goal cannot wait for a calmer time, because one more failure could stop a range.
+// isUrgent reports whether the goal cannot wait for an overload to end, because one more failure could stop a range.
 func isUrgent(g Goal) bool {
 	switch g {
 	case GoalJoint, GoalQuorum, GoalReplace, GoalFactor:
@@ -199,51 +202,52 @@ func isUrgent(g Goal) bool {
 }
 
 // rankClasses sets p.classes to the eligible classes, best first. It reports whether constraints excluded any.
-func (p *pass) rankClasses(q *search) (ruled bool) {
-	s := p.s
+func (p *pass) rankClasses(q *search) (constrained bool) {
+	s := p.snap
 	p.classes = p.classes[:0]
 	var buf [16]int32
 	classes := s.classesOf(&q.keep, buf[:])
 	for c := range s.classes {
-		if s.classes[c].able == 0 || q.zone != nil && p.inFailingZone(int32(c)) {
+		if s.classes[c].eligible == 0 || q.zone != nil && p.inFailingZone(int32(c)) {
 			continue
 		}
-		w := s.cost(q.v.r, append(classes, int32(c)))
-		switch p.checkCost(q, w) {
+		newCost := s.cost(q.view.rules, append(classes, int32(c)))
+		switch p.checkCost(q, newCost) {
 		case reasonNone:
-			p.classes = append(p.classes, candidate{int32(c), w})
+			p.classes = append(p.classes, candidate{int32(c), newCost})
 		case reasonConstraints:
-			ruled = true
+			constrained = true
 		}
 	}
 	p.visits += len(s.classes)
 	slices.SortStableFunc(p.classes, func(a, b candidate) int { return a.cost.compare(b.cost) })
-	return ruled
+	return constrained
 }
 
-// tierShift is the number of bits to drop from a proximity, to ignore the tiers inside the guard's.
+// tierShift returns how far to shift a proximity to the right to ignore the tiers below Policy.FailedTier, such as the
+// racks within a zone.
 func (p *pass) tierShift() int { return tierBits * (maxTiers - 1 - max(0, p.guard.tier)) }
 
-// findIn returns the node of these classes that balances the load best. If none can take the replica now but waiting
-// helps, waiting is the reason.
+// findIn returns the node of these classes that is best for the balance. If no node can take the replica now, but some
+// are only busy or overloaded, it returns the reason to wait.
 func (p *pass) findIn(q *search, group []candidate) (best place, waiting reason) {
 	best = place{node: none, cost: group[0].cost}
-	var top [scoresKept]ranked
+	var top [maxScores]ranked
 	n := 0
 	for _, c := range group {
-		nodes := p.s.classes[c.class].nodes
+		nodes := p.snap.classes[c.class].nodes
 		p.visits += len(nodes)
 		for _, at := range nodes {
-			if w := p.checkNode(q, at); w != reasonNone {
+			if why := p.checkNode(q, at); why != reasonNone {
 				switch {
-				case w == reasonNodeBusy:
+				case why == reasonNodeBusy:
 					waiting = reasonTargetsBusy
-				case w == reasonNodeOverloaded && waiting == reasonNone:
+				case why == reasonNodeOverloaded && waiting == reasonNone:
 					waiting = reasonOverloaded
 				}
 				continue
 			}
-			r := ranked{at, p.targetLoad.deltaAdd(&p.s.nodes[at], q.v.e.bytes), p.tieBreak(at, q.v)}
+			r := ranked{at, p.targetLoad.deltaAdd(&p.snap.nodes[at], q.view.entry.bytes), p.tieBreak(at, q.view)}
 			i := n
 			for i > 0 && r.before(top[i-1]) {
 				if i < len(top) {
@@ -283,18 +287,18 @@ func (a ranked) before(b ranked) bool {
 
 // tieBreak returns a value that differs by range and seed.
 func (p *pass) tieBreak(at slot, v *view) uint64 {
-	z := (uint64(at)+1)*0x9e3779b97f4a7c15 ^ (uint64(v.e.id)+p.seed)*0xbf58476d1ce4e5b9
+	z := (uint64(at)+1)*0x9e3779b97f4a7c15 ^ (uint64(v.entry.id)+p.seed)*0xbf58476d1ce4e5b9
 	z = (z ^ (z >> 30)) * 0x94d049bb133111eb
 	return z ^ (z >> 31)
 }
 
-func (p *pass) score(at slot, w cost, delta float64) Score {
-	tiers := float64(w.proximity) / (1 << (tierBits * (maxTiers - 1)))
+func (p *pass) score(at slot, newCost cost, delta float64) Score {
+	tiers := float64(newCost.proximity) / (1 << (tierBits * (maxTiers - 1)))
 	return Score{
-		Node:  p.s.nodes[at].ID,
-		Score: float64(w.violations)*1e6 + float64(w.missedPreferences)*1e4 + tiers*100 + delta,
+		Node:  p.snap.nodes[at].ID,
+		Score: float64(newCost.violations)*1e6 + float64(newCost.missedPreferences)*1e4 + tiers*100 + delta,
 		Parts: fmt.Sprintf("violated constraints %d, missed preferences %d, shared localities %s, balance %+.4f",
-			w.violations, w.missedPreferences, formatProximity(w.proximity), delta),
+			newCost.violations, newCost.missedPreferences, formatProximity(newCost.proximity), delta),
 	}
 }
 
@@ -317,104 +321,105 @@ func formatProximity(proximity int64) string {
 
 // scoreAll rates all nodes, eligible ones first.
 func (p *pass) scoreAll(q *search) (all []Score) {
-	s := p.s
+	s := p.snap
 	for i := range s.nodes {
 		n := &s.nodes[i]
 		if !n.known && len(n.held) == 0 {
 			continue
 		}
-		voters := q.v.voters // for a node that keeps its voter
+		voters := q.view.voters // for a node that keeps its voter
 		if !q.keep.has(slot(i)) {
 			voters = q.keep.with(slot(i))
 		}
-		w := s.costOf(q.v, voters)
-		c := p.score(slot(i), w, p.targetLoad.deltaAdd(n, q.v.e.bytes))
-		against := p.checkNode(q, slot(i))
-		if against == reasonNone {
-			against = p.checkCost(q, w)
+		newCost := s.costOf(q.view, voters)
+		c := p.score(slot(i), newCost, p.targetLoad.deltaAdd(n, q.view.entry.bytes))
+		rejection := p.checkNode(q, slot(i))
+		if rejection == reasonNone {
+			rejection = p.checkCost(q, newCost)
 		}
 		switch {
-		case against == reasonConstraints:
-			c.Against = "would violate " + s.violated(q.v, voters)
-		case against == reasonRefused:
-			c.Against = against.String() + ": " + q.v.x.refused[n.ID]
-		case against != reasonNone:
-			c.Against = against.String()
+		case rejection == reasonConstraints:
+			c.RejectReason = "would violate " + s.violated(q.view, voters)
+		case rejection == reasonRefused:
+			c.RejectReason = rejection.String() + ": " + q.view.extra.refused[n.ID]
+		case rejection != reasonNone:
+			c.RejectReason = rejection.String()
 		}
 		all = append(all, c)
 	}
 	slices.SortStableFunc(all, func(a, b Score) int {
-		return cmp.Or(cmp.Compare(min(1, len(a.Against)), min(1, len(b.Against))),
+		return cmp.Or(cmp.Compare(min(1, len(a.RejectReason)), min(1, len(b.RejectReason))),
 			cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
 	})
 	return all
 }
 
 // swap proposes to replace the voter on node out.
-func (p *pass) swap(v *view, g Goal, out slot, because string) (*proposal, reason) {
-	q := search{v: v, goal: g, keep: v.voters.without(out), violations: p.s.costOf(v, v.voters).violations}
-	q.lastResort = g == GoalDrain && p.s.nodes[out].State == Leaving && p.s.nodes[out].moves == 0
+func (p *pass) swap(v *view, g Goal, out slot, cause string) (*proposal, reason) {
+	q := search{view: v, goal: g, keep: v.voters.without(out), maxViolations: p.snap.costOf(v, v.voters).violations}
+	q.lastResort = g == GoalDrain && p.snap.nodes[out].State == Leaving && p.snap.nodes[out].moves == 0
 	if g == GoalReplace || g == GoalQuorum {
-		var against reason
-		if q.zone, q.slow, against = p.replacementPace(out); against != reasonNone {
-			return nil, against
+		var blockedBy reason
+		if q.zone, q.slow, blockedBy = p.replacementPace(out); blockedBy != reasonNone {
+			return nil, blockedBy
 		}
 		q.slow = q.slow && g == GoalReplace
 	}
-	return p.swapFor(&q, out, because)
+	return p.swapFor(&q, out, cause)
 }
 
-func (p *pass) swapFor(q *search, out slot, because string) (*proposal, reason) {
-	v := q.v
+// swapFor is like swap, with a search that the caller has prepared.
+func (p *pass) swapFor(q *search, out slot, cause string) (*proposal, reason) {
+	v := q.view
 	removes := set{}.with(out)
-	adds := set{n: 1} // the node is not chosen yet, and safe needs only the count
-	switch n := &p.s.nodes[out]; {
+	adds := set{size: 1} // the node is not chosen yet, and keepsQuorum needs only the count
+	switch n := &p.snap.nodes[out]; {
 	case p.movesLeft(q.slow) < 1:
 		return nil, reasonMoveLimit
 	case n.alive() && n.moves >= p.movesPerNode(q.slow):
 		return nil, reasonSourceBusy
-	case !v.safe(adds, removes):
-		return nil, p.unsafe(v)
+	case !v.keepsQuorum(adds, removes):
+		return nil, p.quorumReason(v)
 	}
-	found, w := p.find(q)
-	if w != reasonNone {
-		if q.zone != nil && w == reasonNoNode {
-			w = reasonZoneFailure
+	found, why := p.find(q)
+	if why != reasonNone {
+		if q.zone != nil && why == reasonNoNode {
+			why = reasonZoneFailure
 		}
-		return nil, w
+		return nil, why
 	}
-	x := &proposal{goal: q.goal, voters: q.keep.with(found.node), leader: none, scores: found.scores}
-	x.adds.add(found.node)
-	x.removes.add(out)
-	if v.e.leader == out || v.e.leader == none {
-		x.leader = p.bestLeader(v, x.voters, x.adds, none)
+	change := &proposal{goal: q.goal, voters: q.keep.with(found.node), leader: none, scores: found.scores}
+	change.adds.add(found.node)
+	change.removes.add(out)
+	if v.entry.leader == out || v.entry.leader == none {
+		change.leader = p.bestLeader(v, change.voters, change.adds, none)
 	}
-	x.reason = fmt.Sprintf("%s: moving its replica to %s", because, p.s.idOf(found.node))
-	return x, reasonNone
+	change.reason = fmt.Sprintf("%s: moving its replica to %s", cause, p.snap.idOf(found.node))
+	return change, reasonNone
 }
 
-// unsafe distinguishes a lost quorum from one that the change would lose.
-func (p *pass) unsafe(v *view) reason {
-	if v.caughtUp.n < quorum(v.voters.n) {
+// quorumReason returns why keepsQuorum failed: the range has already lost its quorum, or the change would lose it.
+func (p *pass) quorumReason(v *view) reason {
+	if v.caughtUp.size < quorum(v.voters.size) {
 		return reasonQuorumLost
 	}
 	return reasonUnsafe
 }
 
 // drop proposes to remove the voter on node out without a replacement.
-func (p *pass) drop(v *view, g Goal, out slot, because string) (*proposal, reason) {
+func (p *pass) drop(v *view, g Goal, out slot, cause string) (*proposal, reason) {
 	rest := v.voters.without(out)
 	removes := set{}.with(out)
 	switch {
-	case !v.safe(set{}, removes):
-		return nil, p.unsafe(v)
-	case p.s.costOf(v, rest).violations > p.s.costOf(v, v.voters).violations:
+	case !v.keepsQuorum(set{}, removes):
+		return nil, p.quorumReason(v)
+	case p.snap.costOf(v, rest).violations > p.snap.costOf(v, v.voters).violations:
 		return nil, reasonConstraints
 	}
-	x := &proposal{goal: g, voters: rest, removes: removes, leader: none}
-	if v.e.leader == out {
-		x.leader = p.bestLeader(v, rest, set{}, none)
+	change := &proposal{goal: g, voters: rest, removes: removes, leader: none}
+	if v.entry.leader == out {
+		change.leader = p.bestLeader(v, rest, set{}, none)
 	}
-	x.reason = because
-	return p.withinLimits(x)
+	change.reason = cause
+	return p.withinLimits(change)
 }

@@ -7,13 +7,13 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Defaults. Times and shares are those of CockroachDB and PD, where they have them.
+// The defaults follow CockroachDB and TiKV's PD wherever those systems have a similar setting.
 const (
 	defaultReplicas    = 3
-	ownReplicas        = 5 // Cairn's own keyspaces: everything else depends on them
-	ownAtLeast         = 3
+	systemReplicas     = 5 // Cairn's own keyspaces: everything else depends on them
+	systemAtLeast      = 3
 	defaultFailedAfter = 5 * time.Minute
-	ownFailedAfter     = 30 * time.Second
+	systemFailedAfter  = 30 * time.Second
 	// Each replica arrives as a snapshot, which competes with the writes of both nodes.
 	defaultMovesPerNode = 2
 	defaultMoves        = 64
@@ -25,8 +25,8 @@ const (
 	defaultSlowShare   = 0.1
 )
 
-// DefaultPolicy returns the default policy: three voters, or five for Cairn's own keyspaces once there are five nodes.
-// Lost replicas of those are also replaced sooner.
+// DefaultPolicy returns the default policy, which gives each range three voters. Cairn's system keyspaces get five
+// voters once there are five nodes, and their lost replicas are replaced sooner.
 func DefaultPolicy() Policy {
 	var p Policy
 	p.EnsureDefaults()
@@ -36,14 +36,14 @@ func DefaultPolicy() Policy {
 // EnsureDefaults fills in fields that are not set. A keyspace's placement inherits Replicas and FailedAfter from
 // Default. In a cluster it inherits the constraints too: meta/scheduler.Policies copies them.
 func (p *Policy) EnsureDefaults() {
-	orElse(&p.Default.Replicas, defaultReplicas)
-	orElse(&p.Default.FailedAfter, defaultFailedAfter)
-	orElse(&p.MovesPerNode, defaultMovesPerNode)
-	orElse(&p.Moves, defaultMoves)
-	orElse(&p.SlowAfter, defaultSlowAfter)
-	orElse(&p.Imbalance, defaultImbalance)
-	orElse(&p.SlowShare, defaultSlowShare)
-	orElse(&p.FailedShare, defaultFailedShare)
+	setDefault(&p.Default.Replicas, defaultReplicas)
+	setDefault(&p.Default.FailedAfter, defaultFailedAfter)
+	setDefault(&p.MovesPerNode, defaultMovesPerNode)
+	setDefault(&p.Moves, defaultMoves)
+	setDefault(&p.SlowAfter, defaultSlowAfter)
+	setDefault(&p.Imbalance, defaultImbalance)
+	setDefault(&p.SlowShare, defaultSlowShare)
+	setDefault(&p.FailedShare, defaultFailedShare)
 	if p.FailedTier == "" {
 		p.FailedTier = defaultFailedTier
 	}
@@ -52,22 +52,22 @@ func (p *Policy) EnsureDefaults() {
 		keyspaces[k] = v
 	}
 	for k := base.KeyspaceRoot; k <= base.KeyspaceSys; k++ {
-		own := keyspaces[k]
-		if own.Replicas == 0 {
-			own.Replicas, own.AtLeast = ownReplicas, ownAtLeast
+		system := keyspaces[k]
+		if system.Replicas == 0 {
+			system.Replicas, system.AtLeast = systemReplicas, systemAtLeast
 		}
-		orElse(&own.FailedAfter, min(ownFailedAfter, p.Default.FailedAfter))
-		keyspaces[k] = own
+		setDefault(&system.FailedAfter, min(systemFailedAfter, p.Default.FailedAfter))
+		keyspaces[k] = system
 	}
 	for k, v := range keyspaces {
-		orElse(&v.Replicas, p.Default.Replicas)
-		orElse(&v.FailedAfter, p.Default.FailedAfter)
+		setDefault(&v.Replicas, p.Default.Replicas)
+		setDefault(&v.FailedAfter, p.Default.FailedAfter)
 		keyspaces[k] = v
 	}
 	p.Keyspaces = keyspaces
 }
 
-func orElse[T ~int | ~int64 | ~float64](v *T, otherwise T) {
+func setDefault[T ~int | ~int64 | ~float64](v *T, otherwise T) {
 	if *v == 0 {
 		*v = otherwise
 	}

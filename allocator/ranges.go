@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/internal/invariants"
 )
 
-// Put adds or updates a range, and copies its slices. A decision in flight for it stays in flight until End.
+// Put adds or updates a range, and copies its slices. It does not end the range's decision in flight; End does.
 func (s *Snapshot) Put(r Range) {
 	invariants.Check(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
 	at, ok := s.byRange[r.ID]
@@ -18,7 +18,7 @@ func (s *Snapshot) Put(r Range) {
 		at = s.newRow()
 		s.byRange[r.ID] = at
 	} else {
-		s.count(at, -1)
+		s.account(at, -1)
 		s.rules[s.entries[at].rules].ranges--
 		s.lagging -= int(min(1, s.entries[at].behind))
 	}
@@ -31,7 +31,7 @@ func (s *Snapshot) Put(r Range) {
 		for i, p := range r.Replicas {
 			s.addReplica(at, i, p)
 		}
-		e.n = uint8(len(r.Replicas))
+		e.numReplicas = uint8(len(r.Replicas))
 	}
 	e.id, e.keyspace, e.converted, e.generation = r.ID, r.Keyspace, r.Converted, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
@@ -39,7 +39,7 @@ func (s *Snapshot) Put(r Range) {
 	e.rules = s.rulesFor(e)
 	s.rules[e.rules].ranges++
 	e.leader, e.behind = none, 0
-	for i := range e.n {
+	for i := range e.numReplicas {
 		id := s.nodes[e.replicas[i].node].ID
 		if id == r.Leader {
 			e.leader = e.replicas[i].node
@@ -50,14 +50,14 @@ func (s *Snapshot) Put(r Range) {
 	}
 	s.lagging += int(min(1, e.behind))
 	s.putExtra(at, &r)
-	s.count(at, 1)
+	s.account(at, 1)
 	s.markDirty(at)
 }
 
 func (s *Snapshot) newRow() row {
-	if n := len(s.free); n > 0 {
-		at := s.free[n-1]
-		s.free = s.free[:n-1]
+	if n := len(s.freeRows); n > 0 {
+		at := s.freeRows[n-1]
+		s.freeRows = s.freeRows[:n-1]
 		s.entries[at] = entry{leader: none, flags: inUse | s.entries[at].flags&isDirty}
 		return at
 	}
@@ -90,11 +90,11 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 	s.entries[at].flags |= hasExtra
 }
 
-func (s *Snapshot) sameReplicas(e *entry, now []Replica) bool {
-	if int(e.n) != len(now) {
+func (s *Snapshot) sameReplicas(e *entry, replicas []Replica) bool {
+	if int(e.numReplicas) != len(replicas) {
 		return false
 	}
-	for i, p := range now {
+	for i, p := range replicas {
 		if s.nodes[e.replicas[i].node].ID != p.Node || e.replicas[i].role != p.Role {
 			return false
 		}
@@ -104,19 +104,21 @@ func (s *Snapshot) sameReplicas(e *entry, now []Replica) bool {
 
 func (s *Snapshot) addReplica(at row, i int, p Replica) {
 	n := s.slotOf(p.Node)
-	s.entries[at].replicas[i] = replicaRef{node: n, at: int32(len(s.nodes[n].held)), role: p.Role}
+	s.entries[at].replicas[i] = replicaRef{node: n, heldIndex: int32(len(s.nodes[n].held)), role: p.Role}
 	s.nodes[n].held = append(s.nodes[n].held, at)
 }
 
 // gainsNode reports whether a replica appears on a node that held none of the range.
-func (s *Snapshot) gainsNode(e *entry, now []Replica) bool {
-	return slices.ContainsFunc(now, func(p Replica) bool {
-		return !slices.ContainsFunc(e.replicas[:e.n], func(x replicaRef) bool { return s.nodes[x.node].ID == p.Node })
+func (s *Snapshot) gainsNode(e *entry, replicas []Replica) bool {
+	return slices.ContainsFunc(replicas, func(p Replica) bool {
+		return !slices.ContainsFunc(e.replicas[:e.numReplicas], func(x replicaRef) bool {
+			return s.nodes[x.node].ID == p.Node
+		})
 	})
 }
 
-// startBalanceRound begins a new balance round if replicas arrived in the present one and none is moving. It reports
-// whether it did.
+// startBalanceRound begins a new round (see pass.balance) if a replica has arrived in the current round and no move is
+// in flight. It reports whether it began one.
 func (s *Snapshot) startBalanceRound() bool {
 	if !s.replicaArrived || s.moves > 0 {
 		return false
@@ -127,18 +129,18 @@ func (s *Snapshot) startBalanceRound() bool {
 	return true
 }
 
-// movedThisRound reports whether a replica of the range arrived somewhere in this balance round. Balance leaves such a
-// range alone. Its next replica would often go back to where the last one came from, because other nodes are full or
-// hold one already, while moves of other ranges still make room elsewhere.
+// movedThisRound reports whether the range has gained a replica in the current balance round. Balancing leaves such a
+// range alone. A second move would often go to the node that the first move has just left, because better targets
+// appear only as other ranges move.
 func (s *Snapshot) movedThisRound(e *entry) bool { return e.arrivedRound == s.balanceRound }
 
 // removeReplicas removes the range from its nodes' lists.
 func (s *Snapshot) removeReplicas(at row) {
 	e := &s.entries[at]
-	for i := range e.n {
-		s.unlist(e.replicas[i].node, e.replicas[i].at)
+	for i := range e.numReplicas {
+		s.removeHeld(e.replicas[i].node, e.replicas[i].heldIndex)
 	}
-	e.n = 0
+	e.numReplicas = 0
 }
 
 // Delete removes a range, and its decision in flight.
@@ -148,15 +150,15 @@ func (s *Snapshot) Delete(id base.RangeID) {
 		return
 	}
 	s.End(id)
-	s.count(at, -1)
-	s.unpend(at)
+	s.account(at, -1)
+	s.dequeue(at)
 	s.removeReplicas(at)
 	s.rules[s.entries[at].rules].ranges--
 	s.lagging -= int(min(1, s.entries[at].behind))
 	delete(s.byRange, id)
 	delete(s.extra, at)
 	s.entries[at].flags &= isDirty
-	s.free = append(s.free, at)
+	s.freeRows = append(s.freeRows, at)
 }
 
 // Range returns a copy of what is known of a range.
@@ -175,7 +177,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		Load:       float64(e.load) / loadUnit,
 	}
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
-	for i := range e.n {
+	for i := range e.numReplicas {
 		r.Replicas = append(r.Replicas, Replica{Node: s.nodes[e.replicas[i].node].ID, Role: e.replicas[i].role})
 		if e.behind&(1<<i) != 0 {
 			r.Behind = append(r.Behind, s.nodes[e.replicas[i].node].ID)
@@ -202,17 +204,18 @@ func (s *Snapshot) idOf(n slot) base.NodeID {
 }
 
 // ids returns the nodes' ids in ascending order, never nil.
-func (s *Snapshot) ids(of []slot) []base.NodeID {
-	r := make([]base.NodeID, 0, len(of))
-	for _, n := range of {
+func (s *Snapshot) ids(nodes []slot) []base.NodeID {
+	r := make([]base.NodeID, 0, len(nodes))
+	for _, n := range nodes {
 		r = append(r, s.nodes[n].ID)
 	}
 	slices.Sort(r)
 	return r
 }
 
-// count adds (sign 1) or subtracts (-1) the range at the nodes that hold it once its decision in flight is done.
-func (s *Snapshot) count(at row, sign int64) {
+// account adds the range to the sums of its nodes (sign 1), or subtracts it (sign -1). If a decision is in flight, it
+// uses the nodes that will hold the range afterwards.
+func (s *Snapshot) account(at row, sign int64) {
 	e := &s.entries[at]
 	leader := e.leader
 	if e.flags&isInFlight != 0 {
@@ -223,7 +226,7 @@ func (s *Snapshot) count(at row, sign int64) {
 		}
 		leader = u.effect.leader
 	} else {
-		for i := range e.n {
+		for i := range e.numReplicas {
 			n := &s.nodes[e.replicas[i].node]
 			n.sum[dimReplicas] += sign
 			n.sum[dimBytes] += sign * e.bytes

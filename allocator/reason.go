@@ -42,12 +42,12 @@ const (
 	reasons
 )
 
-// isTurn reports whether the change only waits for its turn.
-func (w reason) isTurn() bool {
-	return w == reasonMoveLimit || w == reasonTargetsBusy || w == reasonSourceBusy
+// isMoveLimit reports whether the change waits only for one of the limits on concurrent moves.
+func (r reason) isMoveLimit() bool {
+	return r == reasonMoveLimit || r == reasonTargetsBusy || r == reasonSourceBusy
 }
 
-func (w reason) String() string {
+func (r reason) String() string {
 	return [reasons]string{
 		reasonMoveLimit:            "waiting because the policy's limit of concurrent moves is reached",
 		reasonTargetsBusy:          "waiting because all suitable nodes receive as many replicas at once as the policy allows",
@@ -82,15 +82,15 @@ func (w reason) String() string {
 		reasonInFailingZone:        "is in a failing zone",
 		reasonNoBetter:             "would violate more constraints, or be closer to the other voters",
 		reasonSharesZone:           "shares a zone with another replica, while a zone fails",
-	}[w]
+	}[r]
 }
 
-// passes reports whether the reason is short-lived, so that waiting is better than taking a worse place.
-func (w reason) passes() bool { return w == reasonNodeBusy || w == reasonNodeOverloaded }
+// isTransient reports whether the reason is short-lived, so that waiting is better than taking a worse place.
+func (r reason) isTransient() bool { return r == reasonNodeBusy || r == reasonNodeOverloaded }
 
-// lasts reports whether only an operator or a change of the nodes can remove the reason.
-func (w reason) lasts() bool {
-	switch w {
+// isPermanent reports whether only an operator or a change of the nodes can remove the reason.
+func (r reason) isPermanent() bool {
+	switch r {
 	case reasonNoNode, reasonConstraints, reasonUnmet, reasonNoSpace, reasonNoLeader,
 		reasonRequestedUnavailable, reasonRequestedConstraints:
 		return true

@@ -6,8 +6,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Sieve is the search for a replica's place as a list of rules. All nodes enter at the top. Those that no rule excludes
-// can take the replica, and the rule that leaves none is why it stays.
+// Sieve explains the search for a replica's target node as a sequence of filter rules. Each rule excludes some of the
+// nodes that passed the earlier rules. The nodes that pass all rules can take the replica. If a rule excludes the last
+// remaining nodes, that rule is the reason why the replica cannot move.
 type Sieve struct {
 	From  base.NodeID // the voter that would be replaced; 0 if the replica is an additional one
 	Rules []Rule
@@ -15,28 +16,29 @@ type Sieve struct {
 
 // Rule is a condition for taking a replica.
 type Rule struct {
-	Name       string        // stable, for programs
+	Name       string        // a stable identifier for programs
 	Text       string        // completes "A node can take the replica if it …"
-	Constraint *Constraint   // of the rule "constraint"
+	Constraint *Constraint   // set only if Name is "constraint"
 	Excluded   []base.NodeID // nodes that passed all earlier rules, but not this one
 }
 
-// sifter applies rules. It has no conditions of its own: it sorts nodes by the results of the checks that Decide uses.
-type sifter struct {
+// sieveBuilder builds a Sieve. It only groups nodes by the results of the checks that Decide uses, so that the
+// explanation cannot disagree with the decision.
+type sieveBuilder struct {
 	*pass
-	q     *search
-	left  []slot
-	rules []Rule
+	search    *search
+	remaining []slot
+	rules     []Rule
 }
 
-// sieve lists the rules for the voter on node from, or for the replica that the planner would place first if from is
-// none. Lasting reasons come before those that pass.
+// sieve returns the rules for replacing the voter on node from. If from is none, it uses the replica that the planner
+// would place first. Rules about lasting conditions come before rules about temporary ones.
 func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	q, balancing := p.searchFor(v, decided, from)
-	f := &sifter{pass: p, q: q}
-	for i := range p.s.nodes {
-		if n := &p.s.nodes[i]; n.known && n.State != Left || v.holds(slot(i)) {
-			f.left = append(f.left, slot(i))
+	f := &sieveBuilder{pass: p, search: q}
+	for i := range p.snap.nodes {
+		if n := &p.snap.nodes[i]; n.known && n.State != Left || v.holds(slot(i)) {
+			f.remaining = append(f.remaining, slot(i))
 		}
 	}
 	f.byNode(false, reasonUnknown, "member", "is a member of the cluster")
@@ -50,36 +52,38 @@ func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	f.byClass()
 	if from = q.from(); balancing {
 		f.byBalance(from)
-	} else if len(f.left) > 0 {
-		f.byDiversity(f.cost(slices.MinFunc(f.left, func(a, b slot) int { return f.cost(a).compare(f.cost(b)) })))
+	} else if len(f.remaining) > 0 {
+		f.byDiversity(f.cost(slices.MinFunc(f.remaining, func(a, b slot) int { return f.cost(a).compare(f.cost(b)) })))
 	}
 	f.byNode(false, reasonNodeOverloaded, "calm", "is not overloaded")
 	f.byNode(false, reasonNodeBusy, "turn", "takes part in fewer moves than the policy allows")
-	return Sieve{From: p.s.idOf(from), Rules: f.rules}
+	return Sieve{From: p.snap.idOf(from), Rules: f.rules}
 }
 
-// searchFor returns the search that a goal made for the voter. If none did, it returns the one that a replacement or
-// balancing would make.
+// searchFor returns the search that a goal has made to replace the voter on node from. If no goal has made one, it
+// returns the search that a replacement or balancing would make.
 func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, balancing bool) {
 	moves := from == none && len(decided.Adds) > 0
 	for i := range p.searches {
 		c := &p.searches[i]
 		switch out := c.from(); {
 		case from != none && out != from:
-		case moves && (c.goal != decided.Goal || out != none && !slices.Contains(decided.Removes, p.s.idOf(out))):
-		case q == nil, c.goal == q.goal && c.keep.n == q.keep.n &&
-			p.s.costOf(v, c.keep).compare(p.s.costOf(v, q.keep)) < 0:
-			q = c // of several voters, the one that is most in the way
+		case moves && (c.goal != decided.Goal || out != none && !slices.Contains(decided.Removes, p.snap.idOf(out))):
+		case q == nil, c.goal == q.goal && c.keep.size == q.keep.size &&
+			p.snap.costOf(v, c.keep).compare(p.snap.costOf(v, q.keep)) < 0:
+			q = c // prefer the search whose remaining voters have the lowest cost
 		}
 	}
 	if q != nil {
 		return q, false
 	}
-	stays := func(n slot) bool { return p.s.nodes[n].known && p.s.nodes[n].State == Active && !p.s.nodes[n].slowLong }
-	if i := slices.IndexFunc(v.voters.slice(), func(n slot) bool { return !stays(n) }); from == none && i >= 0 {
-		from = v.voters.at[i]
+	stays := func(n slot) bool {
+		return p.snap.nodes[n].known && p.snap.nodes[n].State == Active && !p.snap.nodes[n].slowTooLong
 	}
-	if q = p.example(v); from != none {
+	if i := slices.IndexFunc(v.voters.slice(), func(n slot) bool { return !stays(n) }); from == none && i >= 0 {
+		from = v.voters.slots[i]
+	}
+	if q = p.defaultSearch(v); from != none {
 		q.keep = v.voters.without(from)
 	}
 	return q, q.from() != none && stays(q.from())
@@ -87,7 +91,7 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 
 // from returns the voter that the search replaces, or none.
 func (q *search) from() slot {
-	for _, n := range q.v.voters.slice() {
+	for _, n := range q.view.voters.slice() {
 		if !q.keep.has(n) {
 			return n
 		}
@@ -95,69 +99,72 @@ func (q *search) from() slot {
 	return none
 }
 
-// apply adds a rule. One that rarely matters is listed only if it excludes a node.
-func (f *sifter) apply(always bool, r Rule, excludes func(slot) bool) {
-	f.left = slices.DeleteFunc(f.left, func(n slot) bool {
+// apply removes the nodes that the rule excludes. It lists the rule if it has excluded a node, or if alwaysList is set.
+func (f *sieveBuilder) apply(alwaysList bool, r Rule, excludes func(slot) bool) {
+	f.remaining = slices.DeleteFunc(f.remaining, func(n slot) bool {
 		out := excludes(n)
 		if out {
-			r.Excluded = append(r.Excluded, f.s.idOf(n))
+			r.Excluded = append(r.Excluded, f.snap.idOf(n))
 		}
 		return out
 	})
-	if slices.Sort(r.Excluded); always || len(r.Excluded) > 0 {
+	if slices.Sort(r.Excluded); alwaysList || len(r.Excluded) > 0 {
 		f.rules = append(f.rules, r)
 	}
 }
 
-func (f *sifter) byNode(always bool, w reason, name, text string) {
-	f.apply(always, Rule{Name: name, Text: text}, func(n slot) bool { return f.checkNode(f.q, n) == w })
+func (f *sieveBuilder) byNode(alwaysList bool, why reason, name, text string) {
+	f.apply(alwaysList, Rule{Name: name, Text: text}, func(n slot) bool { return f.checkNode(f.search, n) == why })
 }
 
-func (f *sifter) cost(n slot) cost { return f.s.costOf(f.q.v, f.q.keep.with(n)) }
+func (f *sieveBuilder) cost(n slot) cost { return f.snap.costOf(f.search.view, f.search.keep.with(n)) }
 
-func (f *sifter) byClass() {
-	for b, k := range f.q.v.r.Constraints {
+func (f *sieveBuilder) byClass() {
+	for b, k := range f.search.view.rules.Constraints {
 		if k.Kind != Preferred {
 			f.apply(true, Rule{Name: "constraint", Text: "meets the constraint " + k.String(), Constraint: &k},
 				func(n slot) bool { return f.excludingConstraint(n) == b })
 		}
 	}
-	f.apply(f.q.zone != nil,
-		Rule{Name: "zone", Text: "is neither in a failing zone nor in that of another voter"}, func(n slot) bool {
-			return f.checkNode(f.q, n) == reasonInFailingZone || f.checkCost(f.q, f.cost(n)) == reasonSharesZone
-		})
-	f.apply(f.q.below != nil, Rule{Name: "better", Text: "is a better place than the present one"}, func(n slot) bool {
-		return f.checkCost(f.q, f.cost(n)) != reasonNone
+	zoneRule := Rule{Name: "zone", Text: "is neither in a failing zone nor in that of another voter"}
+	f.apply(f.search.zone != nil, zoneRule, func(n slot) bool {
+		return f.checkNode(f.search, n) == reasonInFailingZone || f.checkCost(f.search, f.cost(n)) == reasonSharesZone
+	})
+	betterRule := Rule{Name: "better", Text: "is a better place than the present one"}
+	f.apply(f.search.costLimit != nil, betterRule, func(n slot) bool {
+		return f.checkCost(f.search, f.cost(n)) != reasonNone
 	})
 }
 
-// excludingConstraint returns the index of the constraint because of which the node is rejected, or -1: the first that
-// it would violate more than the present voters do, or else the first violated one that it does not meet itself.
-func (f *sifter) excludingConstraint(n slot) int {
-	v, first := f.q.v, -1
-	if w := f.checkCost(f.q, f.cost(n)); w != reasonConstraints && (w != reasonNoBetter || f.q.goal != GoalConstraint) {
+// excludingConstraint returns the index of the constraint that excludes the node, or -1. This is the first constraint
+// that would have more violations after a move to the node. Failing that, it is the first constraint that would remain
+// violated and that the node does not meet.
+func (f *sieveBuilder) excludingConstraint(n slot) int {
+	v, first := f.search.view, -1
+	why := f.checkCost(f.search, f.cost(n))
+	if why != reasonConstraints && (why != reasonNoBetter || f.search.goal != GoalConstraint) {
 		return first
 	}
-	for b, k := range v.r.Constraints {
-		switch then := f.s.violationsOf(v, f.q.keep.with(n), b); {
-		case then > f.s.violationsOf(v, v.voters, b):
+	for b, k := range v.rules.Constraints {
+		switch violations := f.snap.violationsOf(v, f.search.keep.with(n), b); {
+		case violations > f.snap.violationsOf(v, v.voters, b):
 			return b
-		case then > 0 && first < 0 && f.s.classes[f.s.nodes[n].class].matches(k) == (k.Kind == Forbidden):
+		case violations > 0 && first < 0 && f.snap.classes[f.snap.nodes[n].class].matches(k) == (k.Kind == Forbidden):
 			first = b
 		}
 	}
 	return first
 }
 
-func (f *sifter) byDiversity(limit cost) {
+func (f *sieveBuilder) byDiversity(limit cost) {
 	f.apply(true, Rule{Name: "diversity", Text: "keeps the voters as far apart, and as preferred, as possible"},
 		func(n slot) bool { return f.cost(n).compare(limit) > 0 })
 }
 
-func (f *sifter) byBalance(from slot) {
+func (f *sieveBuilder) byBalance(from slot) {
 	f.byDiversity(f.cost(from))
 	f.apply(true, Rule{Name: "balance", Text: "would improve the balance"}, func(n slot) bool {
-		delta, need := f.moveDelta(&f.s.nodes[from], &f.s.nodes[n], f.q.v)
+		delta, need := f.moveDelta(&f.snap.nodes[from], &f.snap.nodes[n], f.search.view)
 		return delta >= -need
 	})
 }

@@ -21,7 +21,7 @@ type Snapshot struct {
 	nodes       []node
 	byID        map[base.NodeID]slot
 	entries     []entry
-	free        []row
+	freeRows    []row
 	byRange     map[base.RangeID]row
 	extra       map[row]extra
 	inFlight    map[row]inFlight
@@ -32,29 +32,30 @@ type Snapshot struct {
 	dirtySet
 	effort   effort
 	resumeAt [buckets]int                  // where the next pass resumes in each bucket
-	pending  [buckets][]row                // ranges that need something, by the first goal that does
-	blocked  [goals][reasons]blockedRanges // how many of them are blocked, by goal and reason
-	// per class, as of the last pass: 2 * eligible nodes, + 1 if it has any node
+	pending  [buckets][]row                // the buckets: the work queues of the goals (bucketOf)
+	blocked  [goals][reasons]blockedRanges // the queued ranges that are blocked
+	// topoKey lets refreshTopology detect changes. For each class, it holds twice the number of eligible nodes, plus 1
+	// if the class has any node.
 	topoKey          []int32
-	leastProximities [base.MaxReplicas + 1]int64
-	spread           map[spreadKey]bool // whether voters on these classes could be placed better
-	ableNodes        int                // nodes that could take a replica, ignoring short-lived limits
-	moves            int                // replica moves in flight
-	uncertain        int                // abandoned decisions that may still take effect
-	balanced         uint32             // moves for balance so far
-	version          uint64             // counts changes of what nodes hold
-	quietAt          uint64             // version + 1 after a pass without decisions; 0 once a node has changed
-	leveling         [levels]leveling
-	balanceRound     uint16  // how often balancing has finished, from 1
+	leastProximities [base.MaxReplicas + 1]int64 // cached results of leastProximity
+	spreadCache      map[spreadKey]bool          // cached results of improvable
+	eligibleNodes    int                         // number of nodes with node.eligible set
+	moves            int                         // replica moves in flight
+	uncertain        int                         // abandoned decisions that may still take effect
+	balanceMoves     uint32                      // number of moves that balancing has begun
+	version          uint64                      // counts changes of what nodes hold
+	quietAt          uint64                      // version + 1 after a pass without decisions (see Quiet)
+	levels           [levels]levelState
+	balanceRound     uint16  // the current round of pass.balance, counted from 1
 	lagging          int     // ranges with a replica that is down or behind
 	replicaArrived   bool    // a replica arrived somewhere in this balance round
 	hotLoad          int64   // a range above this load is hot
-	warmLoad         float64 // a node of weight one above this load has too much
+	hotNodeLoad      float64 // a node is overloaded above this load, times its LeadWeight
 }
 
 type (
-	slot int32 // index of a node
-	row  int32 // index of a range
+	slot int32 // index of a node in Snapshot.nodes
+	row  int32 // index of a range in Snapshot.entries
 )
 
 const none slot = -1
@@ -77,29 +78,30 @@ type node struct {
 	Node
 	known         bool // a record exists; otherwise the node is only listed in descriptors
 	class         int32
-	prefixes      []int32 // of its class
-	held          []row   // ranges that list a replica on it
-	dirty         bool    // changed; the ranges in held[sorted:] are not classified yet
-	sorted        int32
-	sum           sums  // including decisions in flight
+	prefixes      []int32 // class.prefixes of the node's class
+	held          []row   // the ranges that have a replica on the node
+	dirty         bool    // the node has changed, and held[classified:] is not classified yet
+	classified    int32
+	sum           sums  // totals by dimension, including decisions in flight
 	shardsLed     int64 // the part of sum[dimLeaders] that is a database's shards
 	incoming      int64 // bytes that are being copied to it
 	bytesAtReport int64 // bytes of its ranges when it last reported its disk usage
 	moves         int   // replicas that are arriving or leaving
 	shedding      bool  // its disk is almost full
-	overdue       int   // how many of the policies' FailedAfter limits it has exceeded
-	slowLong      bool  // slow for longer than the policy allows
-	steady        bool  // needs no attention: its ranges can be skipped quickly
-	able          bool  // could take a replica, ignoring short-lived limits
+	overdue       int   // number of placements whose FailedAfter has passed while the node is suspect
+	slowTooLong   bool  // slow for longer than the policy allows
+	healthy       bool  // the node gives no cause for a repair or a drain
+	eligible      bool  // the node could take a replica, ignoring short-lived limits
 }
 
-// replicaRef is a replica, and its index in the list of its node.
+// replicaRef is a replica of a range. heldIndex is the range's position in node.held.
 type replicaRef struct {
-	node slot
-	at   int32
-	role Role
+	node      slot
+	heldIndex int32
+	role      Role
 }
 
+// The bits of entry.flags.
 const (
 	inUse uint8 = 1 << iota
 	isDirty
@@ -110,28 +112,28 @@ const (
 
 // entry is the state of a range.
 type entry struct {
-	id           base.RangeID
-	keyspace     base.KeyspaceID
-	generation   base.Generation
-	bytes, load  int64
-	rules        int32
-	leader       slot
-	pendingAt    int32
-	balanced     uint32 // the number of its last move for balance; 0 if it was never moved
-	left         slot   // the node that this move took a replica from
-	copySeconds  uint32
-	behind       uint16 // a bit per replica
-	arrivedRound uint16 // the balance round in which a replica last arrived; 0 if none did
-	n            uint8
-	flags        uint8
-	converted    bool
-	bucket       uint8
-	goal         Goal // that the reason below belongs to
-	reason       reason
-	replicas     [base.MaxReplicas]replicaRef
+	id              base.RangeID
+	keyspace        base.KeyspaceID
+	generation      base.Generation
+	bytes, load     int64
+	rules           int32 // index in Snapshot.rules
+	leader          slot
+	pendingAt       int32  // position in its bucket
+	lastBalanceMove uint32 // Snapshot.balanceMoves after balancing last moved the range; 0 if it never did
+	movedFrom       slot   // the node from which that move took a replica
+	copySeconds     uint32
+	behind          uint16 // bit i is set if replicas[i] is down or lagging
+	arrivedRound    uint16 // the balance round in which a replica last arrived; 0 if none did
+	numReplicas     uint8
+	flags           uint8
+	converted       bool
+	bucket          uint8 // 0 if the range is in no bucket
+	goal            Goal  // the goal that is blocked, if reason is set
+	reason          reason
+	replicas        [base.MaxReplicas]replicaRef
 }
 
-// extra holds fields that few ranges have.
+// extra holds the fields of Range that few ranges set, so that entry stays small.
 type extra struct {
 	busy            string
 	refused         map[base.NodeID]string
@@ -144,7 +146,7 @@ type extra struct {
 // effort limits the work of one pass.
 type effort struct {
 	sorts  int // ranges to classify
-	visits int // nodes to compare for ranges without a result
+	visits int // see planVisits
 }
 
 // inFlight is a decision that is being carried out.
@@ -156,26 +158,26 @@ type inFlight struct {
 
 // effect is the state of a range after a decision.
 type effect struct {
-	voters        set // where the replicas are then
+	voters        set // the nodes that will hold the replicas
 	adds, removes set
 	leader        slot
 }
 
 // set is a small set of nodes.
 type set struct {
-	n  int
-	at [base.MaxReplicas]slot
+	size  int
+	slots [base.MaxReplicas]slot
 }
 
-func (s *set) slice() []slot { return s.at[:s.n] }
+func (s *set) slice() []slot { return s.slots[:s.size] }
 
 func (s *set) add(n slot) {
-	invariants.Check(s.n < len(s.at), "more than %d nodes of one range", len(s.at))
-	s.at[s.n] = n
-	s.n++
+	invariants.Check(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
+	s.slots[s.size] = n
+	s.size++
 }
 
-func (s *set) has(n slot) bool { return slices.Contains(s.at[:s.n], n) }
+func (s *set) has(n slot) bool { return slices.Contains(s.slots[:s.size], n) }
 
 func (s set) without(n slot) (r set) {
 	for _, m := range s.slice() {
@@ -193,8 +195,12 @@ func NewSnapshot() *Snapshot {
 	s := &Snapshot{
 		balanceRound: 1,
 		effort:       effort{sorts: PlanSorts, visits: planVisits},
-		topology:     newTopology(), byID: map[base.NodeID]slot{}, byRange: map[base.RangeID]row{},
-		extra: map[row]extra{}, inFlight: map[row]inFlight{}, spread: map[spreadKey]bool{},
+		topology:     newTopology(),
+		byID:         map[base.NodeID]slot{},
+		byRange:      map[base.RangeID]row{},
+		extra:        map[row]extra{},
+		inFlight:     map[row]inFlight{},
+		spreadCache:  map[spreadKey]bool{},
 	}
 	s.SetPolicy(DefaultPolicy())
 	return s
@@ -244,7 +250,7 @@ func (s *Snapshot) Policy() Policy { return s.policy }
 func (s *Snapshot) SetNode(n Node) {
 	s.quietAt = 0
 	at := s.slotOf(n.ID)
-	held := &s.nodes[at]
+	stored := &s.nodes[at]
 	n.Locality, n.Attributes = slices.Clone(n.Locality), slices.Clone(n.Attributes)
 	if n.Weight <= 0 {
 		n.Weight = 1
@@ -253,44 +259,45 @@ func (s *Snapshot) SetNode(n Node) {
 		n.LeadWeight = n.Weight
 	}
 	class := s.class(n.Locality, n.Attributes)
-	moved := !held.known || held.class != class
-	before, inBalancePool := held.Node, held.inBalancePool()
-	if !held.known || before.DiskUsed != n.DiskUsed || before.DiskBytes != n.DiskBytes {
-		held.bytesAtReport = held.sum[dimBytes]
+	classChanged := !stored.known || stored.class != class
+	before, inBalancePool := stored.Node, stored.inBalancePool()
+	if !stored.known || before.DiskUsed != n.DiskUsed || before.DiskBytes != n.DiskBytes {
+		stored.bytesAtReport = stored.sum[dimBytes]
 	}
-	if moved {
+	if classChanged {
 		s.leaveClass(at)
 	}
-	held.Node, held.known, held.class, held.prefixes = n, true, class, s.classes[class].prefixes
-	if moved {
+	stored.Node, stored.known, stored.class, stored.prefixes = n, true, class, s.classes[class].prefixes
+	if classChanged {
 		c := &s.classes[class]
 		i, _ := slices.BinarySearch(c.nodes, at)
 		c.nodes = slices.Insert(c.nodes, i, at)
 	}
-	if s.refresh(at) || moved || before.differs(&n) {
+	if s.refresh(at) || classChanged || before.differs(&n) {
 		s.markNodeDirty(at)
 		s.version++
 	}
-	if moved || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight ||
-		!inBalancePool && held.inBalancePool() ||
+	if classChanged || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight ||
+		!inBalancePool && stored.inBalancePool() ||
 		before.ranksDiffer(&n) {
-		s.retryExhausted() // a node became available that was not before
+		s.retryExhausted() // the node may have become a useful target
 	}
 }
 
 // differs reports whether a goal may decide differently because of the change. refresh covers the remaining fields.
-func (n *Node) differs(now *Node) bool {
-	return n.State != now.State || n.Cordoned != now.Cordoned || n.Draining != now.Draining ||
-		(n.Slow == "") != (now.Slow == "") ||
-		n.Weight != now.Weight || n.LeadWeight != now.LeadWeight || n.ranksDiffer(now)
+func (n *Node) differs(updated *Node) bool {
+	return n.State != updated.State || n.Cordoned != updated.Cordoned || n.Draining != updated.Draining ||
+		(n.Slow == "") != (updated.Slow == "") ||
+		n.Weight != updated.Weight || n.LeadWeight != updated.LeadWeight || n.ranksDiffer(updated)
 }
 
 // ranksDiffer reports whether the change may make the node a better or a worse place for leaders.
-func (n *Node) ranksDiffer(now *Node) bool {
-	return n.Unsteady != now.Unsteady || !maps.Equal(n.Distances, now.Distances)
+func (n *Node) ranksDiffer(updated *Node) bool {
+	return n.Unsteady != updated.Unsteady || !maps.Equal(n.Distances, updated.Distances)
 }
 
-// class returns the class of such nodes, and makes the rules of all placements ready for it.
+// class returns the class of nodes with this locality and these attributes. If the class is new, it is added to the
+// rules of all placements.
 func (s *Snapshot) class(locality []Tier, attributes []string) int32 {
 	c, fresh := s.classOf(locality, attributes)
 	if fresh {
@@ -301,8 +308,8 @@ func (s *Snapshot) class(locality []Tier, attributes []string) int32 {
 	return c
 }
 
-// nowhere returns the class of nodes without a record.
-func (s *Snapshot) nowhere() int32 { return s.class(nil, nil) }
+// unknownClass returns the class of nodes without a record.
+func (s *Snapshot) unknownClass() int32 { return s.class(nil, nil) }
 
 // RemoveNode removes the record of a node. Replicas that are still listed there count as lost.
 func (s *Snapshot) RemoveNode(id base.NodeID) {
@@ -312,7 +319,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 	}
 	s.leaveClass(at)
 	n := &s.nodes[at]
-	n.Node, n.known, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.nowhere(), nil
+	n.Node, n.known, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil
 	s.refresh(at)
 	s.markNodeDirty(at)
 	s.retryExhausted()
@@ -322,10 +329,10 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 func (s *Snapshot) leaveClass(at slot) {
 	if n := &s.nodes[at]; n.known {
 		c := &s.classes[n.class]
-		if n.able {
-			c.able--
-			s.ableNodes--
-			n.able = false
+		if n.eligible {
+			c.eligible--
+			s.eligibleNodes--
+			n.eligible = false
 		}
 		if i, ok := slices.BinarySearch(c.nodes, at); ok {
 			c.nodes = slices.Delete(c.nodes, i, i+1)
@@ -371,8 +378,7 @@ func (s *Snapshot) slotOf(id base.NodeID) slot {
 		return at
 	}
 	at := slot(len(s.nodes))
-	// Without locality.
-	s.nodes = append(s.nodes, node{Node: Node{ID: id, Weight: 1, LeadWeight: 1}, class: s.nowhere()})
+	s.nodes = append(s.nodes, node{Node: Node{ID: id, Weight: 1, LeadWeight: 1}, class: s.unknownClass()})
 	s.byID[id] = at
 	s.refresh(at)
 	return at
@@ -389,26 +395,27 @@ func (s *Snapshot) refresh(at slot) bool {
 			}
 		}
 	}
-	able := n.known && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.toldFull()
-	steady := n.known && n.State == Active && !n.Draining && n.Slow == ""
-	long := n.Slow != "" && n.SlowFor >= s.policy.SlowAfter
-	changed := overdue != n.overdue || able != n.able || steady != n.steady ||
-		long != n.slowLong || n.isShedding() != n.shedding
-	if able != n.able {
-		by := 1
-		if !able {
-			by = -1
+	eligible := n.known && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.reportedFull()
+	healthy := n.known && n.State == Active && !n.Draining && n.Slow == ""
+	slowTooLong := n.Slow != "" && n.SlowFor >= s.policy.SlowAfter
+	changed := overdue != n.overdue || eligible != n.eligible || healthy != n.healthy ||
+		slowTooLong != n.slowTooLong || n.isShedding() != n.shedding
+	if eligible != n.eligible {
+		delta := 1
+		if !eligible {
+			delta = -1
 		}
-		s.classes[n.class].able += by
-		s.ableNodes += by
+		s.classes[n.class].eligible += delta
+		s.eligibleNodes += delta
 	}
-	n.overdue, n.able, n.steady, n.slowLong, n.shedding = overdue, able, steady, long, n.isShedding()
+	n.overdue, n.eligible, n.healthy = overdue, eligible, healthy
+	n.slowTooLong, n.shedding = slowTooLong, n.isShedding()
 	return changed
 }
 
-// DiskFull is the share of a disk above which its node receives no replica. Compactions and snapshots need the rest.
-// The node applies the same limit to reservations: with a lower one, the planner would keep choosing a node that
-// refuses.
+// DiskFull is the fraction of a disk above which its node receives no replica. Compactions and snapshots need the rest.
+// A node applies the same limit when it grants reservations. If its limit were lower, the planner would keep choosing a
+// node that refuses.
 const DiskFull = 0.9
 
 // full reports whether the disk would be full after receiving more bytes.
@@ -416,8 +423,8 @@ func (n *node) full(more int64) bool {
 	return n.DiskBytes > 0 && float64(max(n.DiskUsed+n.incoming, n.used())+more) > DiskFull*float64(n.DiskBytes)
 }
 
-// toldFull reports whether the disk was full according to the node's last report.
-func (n *node) toldFull() bool {
+// reportedFull reports whether the disk was full according to the node's last report.
+func (n *node) reportedFull() bool {
 	return n.DiskBytes > 0 && float64(n.DiskUsed) > DiskFull*float64(n.DiskBytes)
 }
 
@@ -434,16 +441,17 @@ func (n *node) lost(failedAfter time.Duration) bool {
 // Len returns the number of ranges.
 func (s *Snapshot) Len() int { return len(s.byRange) }
 
-// refreshTopology records which classes have eligible nodes. A new one may be a better place for any range.
+// refreshTopology records how many eligible nodes each class has. If a class has gained a node that could be a better
+// place for some range, all ranges are scheduled for classification.
 func (s *Snapshot) refreshTopology() {
 	key := make([]int32, len(s.classes))
-	most, classes, constrained := 0, 0, false
+	maxReplicas, classes, constrained := 0, 0, false
 	for i := range s.rules {
-		most = max(most, s.rules[i].Replicas)
+		maxReplicas = max(maxReplicas, s.rules[i].Replicas)
 		constrained = constrained || len(s.rules[i].Constraints) > 0
 	}
 	for i := range s.classes {
-		key[i] = int32(2 * min(s.classes[i].able, base.MaxReplicas))
+		key[i] = int32(2 * min(s.classes[i].eligible, base.MaxReplicas))
 		if key[i] > 0 {
 			classes++
 		}
@@ -454,18 +462,18 @@ func (s *Snapshot) refreshTopology() {
 	if slices.Equal(key, s.topoKey) {
 		return
 	}
-	// One more node of a class matters only to ranges with a replica on all other nodes of the class. If there are
-	// enough classes to put each replica into one of its own, no range has that, unless a constraint forces it.
-	matters := int32(1)
-	if constrained || classes < most || s.ableNodes <= smallCluster {
-		matters = int32(most)
+	// The first eligible node of a class may improve any range. A further node helps only a range that needs several
+	// replicas in that class, which happens if there are constraints, or fewer classes than replicas.
+	usefulPerClass := int32(1)
+	if constrained || classes < maxReplicas || s.eligibleNodes <= smallCluster {
+		usefulPerClass = int32(maxReplicas)
 	}
 	for i := range key {
-		was := int32(0)
+		oldKey := int32(0)
 		if i < len(s.topoKey) {
-			was = s.topoKey[i]
+			oldKey = s.topoKey[i]
 		}
-		if key[i]/2 > was/2 && was/2 < matters {
+		if key[i]/2 > oldKey/2 && oldKey/2 < usefulPerClass {
 			s.recheck.next, s.recheck.end = 0, row(len(s.entries))
 		}
 	}
@@ -473,8 +481,9 @@ func (s *Snapshot) refreshTopology() {
 	for n := range s.leastProximities {
 		s.leastProximities[n] = s.leastProximity(n)
 	}
-	clear(s.spread)
+	clear(s.spreadCache)
 }
 
-// smallCluster is the number of nodes up to which every range is checked when a place becomes available.
+// smallCluster is the number of nodes up to which refreshTopology always assumes that a range may need several replicas
+// in one class.
 const smallCluster = 32

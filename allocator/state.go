@@ -8,7 +8,7 @@ import (
 )
 
 // State is a copy of everything in a Snapshot that a decision depends on: the facts, and what the planner remembers
-// between passes. It survives encoding/json. Flight recorders store it, so fields are not renamed.
+// between passes. Flight recorders store it as JSON, so the JSON names of all its fields must not change.
 type State struct {
 	Policy Policy
 	Nodes  []nodeState  // by slot
@@ -20,20 +20,20 @@ type nodeState struct {
 	Node
 	Known, Dirty, Shedding bool
 	Held                   []row
-	Sorted                 int32
+	Classified             int32 `json:"Sorted"`
 	BytesAtReport          int64
 }
 
 type rangeState struct {
-	Range                       // ID is 0 in a free row
-	ExactLoad    int64          `json:",omitzero"`
-	Flags        uint8          `json:",omitzero"`
-	Goal         Goal           `json:",omitzero"`
-	Reason       reason         `json:",omitzero"`
-	Balanced     uint32         `json:",omitzero"`
-	Left         slot           `json:",omitzero"`
-	ArrivedRound uint16         `json:",omitzero"`
-	InFlight     *inFlightState `json:",omitzero"`
+	Range                          // ID is 0 in a free row
+	ExactLoad       int64          `json:",omitzero"`
+	Flags           uint8          `json:",omitzero"`
+	Goal            Goal           `json:",omitzero"`
+	Reason          reason         `json:",omitzero"`
+	LastBalanceMove uint32         `json:"Balanced,omitzero"`
+	MovedFrom       slot           `json:"Left,omitzero"`
+	ArrivedRound    uint16         `json:",omitzero"`
+	InFlight        *inFlightState `json:",omitzero"`
 }
 
 type inFlightState struct {
@@ -43,21 +43,21 @@ type inFlightState struct {
 	Uncertain             bool
 }
 
-// memory has the fields of Snapshot with the same names.
+// memory is what the planner remembers between passes. Snapshot documents the fields.
 type memory struct {
-	Classes                  []Node // the locality and attributes of each
+	Classes                  []Node // one Node per class, with only Locality and Attributes set
 	AllDirty, ReplicaArrived bool
 	Dirty                    []row
 	DirtyNodes               []slot
 	Recheck                  [2]row
-	Sorts, Visits            int
+	Sorts, Visits            int // Snapshot.effort
 	ResumeAt                 [buckets]int
 	Pending                  [buckets][]row
 	TopoKey                  []int32
 	LeastProximities         [base.MaxReplicas + 1]int64
-	Balanced                 uint32
+	BalanceMoves             uint32 `json:"Balanced"`
 	BalanceRound             uint16
-	Leveling                 [levels]leveling
+	Levels                   [levels]levelState `json:"Leveling"`
 }
 
 // Pass is a call of Decide, with its input and its result.
@@ -68,9 +68,10 @@ type Pass struct {
 	Decisions []Decision
 }
 
-// Replay runs the planner again. The same version of it returns p.Decisions. The error reports a damaged input.
+// Replay runs the planner on the recorded input. The version of Cairn that made the recording returns exactly
+// p.Decisions. An error means that the input is damaged.
 func (p *Pass) Replay() (decisions []Decision, err error) {
-	defer func() { // the input comes from a file, and is full of indexes
+	defer func() { // a damaged file can contain indexes that are out of range
 		if problem := recover(); problem != nil {
 			err = fmt.Errorf("invalid input of the planner: %v", problem)
 		}
@@ -95,9 +96,9 @@ func (s *Snapshot) State() *State {
 		ResumeAt:         s.resumeAt,
 		TopoKey:          s.topoKey,
 		LeastProximities: s.leastProximities,
-		Balanced:         s.balanced,
+		BalanceMoves:     s.balanceMoves,
 		BalanceRound:     s.balanceRound,
-		Leveling:         cloneLeveling(s.leveling),
+		Levels:           cloneLevels(s.levels),
 	}}
 	for _, c := range s.classes {
 		st.Memory.Classes = append(st.Memory.Classes, Node{Locality: c.locality, Attributes: c.attributes})
@@ -108,7 +109,7 @@ func (s *Snapshot) State() *State {
 	for i := range s.nodes {
 		n := &s.nodes[i]
 		st.Nodes = append(st.Nodes, nodeState{
-			n.Node, n.known, n.dirty, n.shedding, slices.Clone(n.held), n.sorted, n.bytesAtReport,
+			n.Node, n.known, n.dirty, n.shedding, slices.Clone(n.held), n.classified, n.bytesAtReport,
 		})
 	}
 	for i := range s.entries {
@@ -117,8 +118,8 @@ func (s *Snapshot) State() *State {
 			continue
 		}
 		r.Range, _ = s.Range(e.id)
-		r.ExactLoad, r.Goal, r.Reason, r.Balanced, r.Left, r.ArrivedRound = e.load,
-			e.goal, e.reason, e.balanced, e.left, e.arrivedRound
+		r.ExactLoad, r.Goal, r.Reason = e.load, e.goal, e.reason
+		r.LastBalanceMove, r.MovedFrom, r.ArrivedRound = e.lastBalanceMove, e.movedFrom, e.arrivedRound
 	}
 	for at, u := range s.inFlight {
 		x := u.effect
@@ -129,9 +130,9 @@ func (s *Snapshot) State() *State {
 	return st
 }
 
-// restore enters the facts as any caller would, which computes all that derives from them. Then it overwrites what
-// depends on their history. The result is fit only for Decide: its replicas do not know their places in the nodes'
-// lists.
+// restore rebuilds a Snapshot. It adds the policy, nodes and ranges through the usual methods, which compute the
+// derived fields. Then it overwrites the fields that depend on the order of past calls. The result may be passed to
+// Decide but must not be updated, because replicaRef.heldIndex does not match the restored node.held.
 func (st *State) restore() *Snapshot {
 	s, m := NewSnapshot(), &st.Memory
 	for _, c := range m.Classes {
@@ -148,20 +149,20 @@ func (st *State) restore() *Snapshot {
 	}
 	for i, from := range st.Nodes {
 		n := &s.nodes[i]
-		n.dirty, n.shedding, n.held, n.sorted, n.bytesAtReport = from.Dirty,
-			from.Shedding, from.Held, from.Sorted, from.BytesAtReport
+		n.dirty, n.held, n.classified = from.Dirty, from.Held, from.Classified
+		n.shedding, n.bytesAtReport = from.Shedding, from.BytesAtReport
 	}
 	for b, rows := range m.Pending {
 		for _, at := range rows {
-			s.pend(at, uint8(b))
+			s.enqueue(at, uint8(b))
 		}
 	}
 	s.dirtySet = dirtySet{allDirty: m.AllDirty, dirty: slices.Clone(m.Dirty), dirtyNodes: slices.Clone(m.DirtyNodes)}
 	s.recheck.next, s.recheck.end = m.Recheck[0], m.Recheck[1]
-	s.effort, s.resumeAt, s.topoKey, s.leastProximities = effort{m.Sorts, m.Visits},
-		m.ResumeAt, m.TopoKey, m.LeastProximities
-	s.balanced, s.balanceRound, s.replicaArrived, s.leveling = m.Balanced,
-		m.BalanceRound, m.ReplicaArrived, cloneLeveling(m.Leveling)
+	s.effort, s.resumeAt = effort{m.Sorts, m.Visits}, m.ResumeAt
+	s.topoKey, s.leastProximities = m.TopoKey, m.LeastProximities
+	s.balanceMoves, s.balanceRound, s.replicaArrived = m.BalanceMoves, m.BalanceRound, m.ReplicaArrived
+	s.levels = cloneLevels(m.Levels)
 	return s
 }
 
@@ -171,11 +172,11 @@ func (r *rangeState) restore(s *Snapshot, at row) {
 		return
 	}
 	s.Put(r.Range)
-	s.count(at, -1)
+	s.account(at, -1)
 	e := &s.entries[at]
-	e.load, e.flags, e.balanced, e.left, e.arrivedRound = r.ExactLoad,
-		r.Flags&^isInFlight, r.Balanced, r.Left, r.ArrivedRound
-	s.count(at, 1)
+	e.load, e.flags = r.ExactLoad, r.Flags&^isInFlight
+	e.lastBalanceMove, e.movedFrom, e.arrivedRound = r.LastBalanceMove, r.MovedFrom, r.ArrivedRound
+	s.account(at, 1)
 	s.setReason(at, r.Goal, r.Reason)
 	if u := r.InFlight; u != nil {
 		s.begin(at, inFlight{
@@ -195,7 +196,7 @@ func setOf(nodes []slot) (s set) {
 	return s
 }
 
-func cloneLeveling(l [levels]leveling) [levels]leveling {
+func cloneLevels(l [levels]levelState) [levels]levelState {
 	for i := range l {
 		l[i].Exhausted = slices.Clone(l[i].Exhausted)
 	}

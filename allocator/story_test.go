@@ -16,10 +16,15 @@ import (
 
 // TestStories runs the planner on the scenarios in testdata/stories. The commands are:
 //
-//	policy [moves=8] [per-node=2] [share=0.3] [tier=zone] [no-balance]   lines: keyspace (or default) factor=3 +zone=a:1 leaders=~zone=b
-//	put        lines: n1 zone=a,rack=1 ssd state=suspect for=40s cordoned draining slow=disk slow-for=20m overloaded=io weight=2 lead-weight=1 disk=90/100
-//	                  r1 ks=100 n1* n2 n3 n4l bytes=10 load=5 behind=n2,n3 busy=merge wanted=n1,n2 lead=n2 (* leads; l, i, o: learner …)
-//	                  r1..r9 and n1..n9 stand for several nodes or ranges with the same settings
+//	policy [moves=8] [per-node=2] [share=0.3] [tier=zone] [no-balance]
+//	           sets the policy. Each input line has a keyspace, or "default", and its placement:
+//	               default factor=3 +zone=a:1 leaders=~zone=b
+//	put        adds or updates nodes and ranges, one on each input line (the first example is wrapped):
+//	               n1 zone=a,rack=1 ssd state=suspect for=40s cordoned draining slow=disk slow-for=20m
+//	                  overloaded=io weight=2 lead-weight=1 disk=90/100
+//	               r1 ks=100 n1* n2 n3 n4l bytes=10 load=5 behind=n2,n3 busy=merge wanted=n1,n2 lead=n2
+//	           The suffix * marks the leader, and l, i and o mark learners, incoming and outgoing voters.
+//	           r1..r9 and n1..n9 stand for several ranges or nodes with the same settings.
 //	rm         removes nodes and ranges
 //	decide [limit=9] [seed=1] [begin]    prints the decisions; with begin, they are then in progress
 //	done, give-up                        completes or abandons all decisions in progress
@@ -305,7 +310,7 @@ func (s *story) decision(d allocator.Decision) {
 	fmt.Fprintf(&s.out, " because %s\n", d.Reason)
 }
 
-func (s *story) withheld(held []allocator.Withheld) {
+func (s *story) withheld(held []allocator.BlockedGoal) {
 	for _, h := range held {
 		fmt.Fprintf(&s.out, "withheld %s", goalName(h.Goal))
 		if h.Count > 0 {
@@ -351,7 +356,7 @@ func carriedOut(r allocator.Range, d allocator.Decision) allocator.Range {
 
 func (s *story) rest(t *testing.T) {
 	moves, transfers := map[allocator.Goal]int{}, map[allocator.Goal]int{}
-	var held []allocator.Withheld
+	var held []allocator.BlockedGoal
 	for round := 0; ; round++ {
 		var got []allocator.Decision
 		if got, held = allocator.Decide(s.snap, uint64(round), 1000); len(got) == 0 {
@@ -398,8 +403,8 @@ func (s *story) explain(id base.RangeID) {
 	}
 	s.withheld(x.Withheld)
 	for _, c := range x.Candidates {
-		if c.Against != "" {
-			fmt.Fprintf(&s.out, "  %s: %s\n", c.Node, c.Against)
+		if c.RejectReason != "" {
+			fmt.Fprintf(&s.out, "  %s: %s\n", c.Node, c.RejectReason)
 			continue
 		}
 		fmt.Fprintf(&s.out, "  %s: %.4f (%s)\n", c.Node, c.Score, c.Parts)

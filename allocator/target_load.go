@@ -2,18 +2,18 @@ package allocator
 
 import "slices"
 
-// Each node has a fair share of the load, by weight. The imbalance of the cluster is the sum of squared deviations from
-// it, over all nodes and dimensions. Every move for balance must lower that sum by a minimum, so balancing ends and
-// nothing moves back and forth.
+// In each dimension (replicas, bytes, leaders and load), a node has a fair share in proportion to its weight. The
+// imbalance of the cluster is the sum of the squared deviations from these shares, over all nodes and dimensions. Every
+// balancing move must lower that sum by minGain, so balancing terminates and nothing moves back and forth.
 
-// targetLoad is the fair share of a node of weight one, and the average size of an item.
+// targetLoad holds the fair shares for one pass. An item is the thing that moves: a replica or a leader.
 type targetLoad struct {
-	per            [dims]float64
-	localityFactor []float64 // by locality prefix: the factor on per for replicas and bytes; 0 means 1
-	tier           int       // the tier of those prefixes
-	piece          [dims]float64
-	pool           []slot  // nodes that take part in balancing
-	minGap         float64 // the least difference between two nodes that justifies a move, relative to their shares
+	unitShare      [dims]float64 // the fair share of a node of weight one
+	localityFactor []float64     // by locality prefix: scales the share of replicas and bytes; 0 means 1
+	tier           int           // the locality tier to which localityFactor applies
+	itemSize       [dims]float64 // what the average item adds to each dimension
+	pool           []slot        // nodes that take part in balancing
+	minGap         float64       // least relative difference between two nodes that justifies a move
 }
 
 // inBalancePool reports whether the node takes part in balancing.
@@ -34,7 +34,7 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 	var total, weight [dims]float64
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		comes, leads := true, true
+		countReplicas, countLeaders := true, true
 		switch {
 		case n.inBalancePool():
 			for d := range dims {
@@ -42,15 +42,15 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 			}
 			m.pool = append(m.pool, slot(i))
 		case n.known && n.State == Suspect, n.known && n.Cordoned && n.State == Active:
-			comes, leads = false, false
-		case n.known && n.State == Active && !n.slowLong: // draining or slow: its replicas stay
-			comes = false
+			countReplicas, countLeaders = false, false
+		case n.known && n.State == Active && !n.slowTooLong: // draining or slow: its replicas stay
+			countReplicas = false
 		}
-		if comes {
+		if countReplicas {
 			total[dimReplicas] += float64(n.sum[dimReplicas])
 			total[dimBytes] += float64(n.sum[dimBytes])
 		}
-		if leads {
+		if countLeaders {
 			total[dimLeaders] += float64(n.sum[dimLeaders])
 			total[dimLoad] += float64(n.sum[dimLoad])
 		}
@@ -59,15 +59,15 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 		return m
 	}
 	for d := range dims {
-		m.per[d] = total[d] / weight[d]
+		m.unitShare[d] = total[d] / weight[d]
 	}
 	m.minGap = s.policy.Imbalance * minGapShare
-	m.piece = [dims]float64{dimReplicas: 1, dimLeaders: 1}
+	m.itemSize = [dims]float64{dimReplicas: 1, dimLeaders: 1}
 	if total[dimReplicas] > 0 {
-		m.piece[dimBytes] = total[dimBytes] / total[dimReplicas]
+		m.itemSize[dimBytes] = total[dimBytes] / total[dimReplicas]
 	}
 	if total[dimLeaders] > 0 {
-		m.piece[dimLoad] = total[dimLoad] / total[dimLeaders]
+		m.itemSize[dimLoad] = total[dimLoad] / total[dimLeaders]
 	}
 	s.adjustForLocality(&m, total[dimReplicas])
 	return m
@@ -78,29 +78,29 @@ func (s *Snapshot) newTargetLoad() (m targetLoad) {
 // that it must and may have. What one zone cannot take goes to the others.
 func (s *Snapshot) adjustForLocality(m *targetLoad, total float64) {
 	weights := s.weights(m)
-	g := len(weights.at)
-	if g < 2 || total <= 0 {
+	zones := len(weights.prefixes)
+	if zones < 2 || total <= 0 {
 		return
 	}
 	lo, hi := 0.0, 0.0
 	for i := range s.rules {
 		n := s.rules[i].Replicas
-		lo += float64(s.rules[i].ranges * (n / g))
-		hi += float64(s.rules[i].ranges * ((n + g - 1) / g))
+		lo += float64(s.rules[i].ranges * (n / zones))
+		hi += float64(s.rules[i].ranges * ((n + zones - 1) / zones))
 	}
 	m.localityFactor = make([]float64, len(s.names))
 	rest, weight := total, 0.0
-	for _, p := range weights.at {
-		weight += weights.of[p]
+	for _, p := range weights.prefixes {
+		weight += weights.byPrefix[p]
 	}
 	fixed := map[int32]float64{}
-	for range weights.at { // each round limits one more value, or is the last
+	for range weights.prefixes { // each iteration clamps the share of one more zone to [lo, hi]
 		low, high := int32(-1), int32(-1)
-		for _, p := range weights.at {
+		for _, p := range weights.prefixes {
 			if _, ok := fixed[p]; ok {
 				continue
 			}
-			switch share := rest * weights.of[p] / weight; {
+			switch share := rest * weights.byPrefix[p] / weight; {
 			case share < lo-0.5 && low < 0:
 				low = p
 			case share > hi+0.5 && high < 0:
@@ -116,66 +116,66 @@ func (s *Snapshot) adjustForLocality(m *targetLoad, total float64) {
 		}
 		fixed[p] = share
 		rest -= share
-		weight -= weights.of[p]
+		weight -= weights.byPrefix[p]
 		if weight <= 0 || rest <= 0 {
 			break
 		}
 	}
-	for _, p := range weights.at {
+	for _, p := range weights.prefixes {
 		share, ok := fixed[p]
 		if !ok && weight > 0 {
-			share = max(0, rest) * weights.of[p] / weight
+			share = max(0, rest) * weights.byPrefix[p] / weight
 		}
-		m.localityFactor[p] = max(share/weights.of[p]/m.per[dimReplicas], 1e-3)
+		m.localityFactor[p] = max(share/weights.byPrefix[p]/m.unitShare[dimReplicas], 1e-3)
 	}
 }
 
-// byValue is the total weight of the nodes at each value of a tier.
-type byValue struct {
-	at []int32 // prefixes, ascending
-	of map[int32]float64
+// tierWeights holds the total weight of the nodes in each locality of one tier, such as each zone.
+type tierWeights struct {
+	prefixes []int32 // ascending
+	byPrefix map[int32]float64
 }
 
 // weights returns the weights for the outermost tier with more than one value, or nothing if a node lacks that tier.
-func (s *Snapshot) weights(m *targetLoad) byValue {
+func (s *Snapshot) weights(m *targetLoad) tierWeights {
 	for m.tier = 0; m.tier < maxTiers; m.tier++ {
-		w := byValue{of: map[int32]float64{}}
+		result := tierWeights{byPrefix: map[int32]float64{}}
 		for _, at := range m.pool {
 			c := &s.classes[s.nodes[at].class]
 			if len(c.prefixes) <= m.tier {
-				return byValue{}
+				return tierWeights{}
 			}
-			if w.of[c.prefixes[m.tier]] == 0 {
-				w.at = append(w.at, c.prefixes[m.tier])
+			if result.byPrefix[c.prefixes[m.tier]] == 0 {
+				result.prefixes = append(result.prefixes, c.prefixes[m.tier])
 			}
-			w.of[c.prefixes[m.tier]] += s.nodes[at].Weight
+			result.byPrefix[c.prefixes[m.tier]] += s.nodes[at].Weight
 		}
-		if len(w.at) != 1 {
-			slices.Sort(w.at)
-			return w
+		if len(result.prefixes) != 1 {
+			slices.Sort(result.prefixes)
+			return result
 		}
 	}
-	return byValue{}
+	return tierWeights{}
 }
 
 // mean returns the share of a node of weight one in n's locality.
 func (m *targetLoad) mean(n *node, d int) float64 {
 	if d < dimLeaders && m.localityFactor != nil && m.tier < len(n.prefixes) {
 		if f := m.localityFactor[n.prefixes[m.tier]]; f > 0 {
-			return m.per[d] * f
+			return m.unitShare[d] * f
 		}
 	}
-	return m.per[d]
+	return m.unitShare[d]
 }
 
 // delta returns the change of the imbalance if the node gets amount more in dimension d.
 func (m *targetLoad) delta(n *node, d int, amount float64) float64 {
-	per := m.mean(n, d)
-	if per <= 0 {
+	share := m.mean(n, d)
+	if share <= 0 {
 		return 0
 	}
-	u, y := amount/per, float64(n.sum[d])/per
-	return u*(2*y+u)/n.weight(d) - 2*u
+	added, current := amount/share, float64(n.sum[d])/share
+	return added*(2*current+added)/n.weight(d) - 2*added
 }
 
 // deltaAdd and deltaRemove return the change of the imbalance for a replica that arrives or leaves.
@@ -195,26 +195,29 @@ func (m *targetLoad) deltaRemoveLeader(n *node, load int64) float64 {
 	return m.delta(n, dimLeaders, -1) + m.delta(n, dimLoad, -float64(load))
 }
 
-// minGain returns by how much a move must reduce the imbalance. In one dimension, two nodes of weight one must differ
-// by more than 1.25 times the item, and by more than the item plus minGap. So nodes that are equally overloaded,
-// because the underloaded ones are busy, do not exchange replicas. from is a dimension, as in pressure.
-func (m *targetLoad) minGain(from int, count, amount float64) float64 {
-	t, u := 0.0, 0.0
+// minGain returns by how much a move must reduce the imbalance. firstDim selects a pair of dimensions, as in pressure.
+// For one dimension and two nodes of weight one, with all values relative to the share, the condition amounts to
+//
+//	source - target > max(1.25*item, item + minGap)
+//
+// So two similarly overloaded nodes do not exchange replicas while the underloaded nodes are busy.
+func (m *targetLoad) minGain(firstDim int, count, amount float64) float64 {
+	squares, sum := 0.0, 0.0
 	for i, a := range [2]float64{count, amount} {
-		if m.per[from+i] > 0 {
-			x := a / m.per[from+i]
-			t, u = t+x*x, u+x
+		if m.unitShare[firstDim+i] > 0 {
+			x := a / m.unitShare[firstDim+i]
+			squares, sum = squares+x*x, sum+x
 		}
 	}
-	return max(t/2, 2*m.minGap*u)
+	return max(squares/2, 2*m.minGap*sum)
 }
 
-// excess returns the node's deviation from its share in dimension d, relative to the share. It is 0 below the size of
-// one item.
+// excess returns the node's deviation from its share in dimension d, relative to the share. A deviation of less than
+// one average item counts as 0.
 func (m *targetLoad) excess(n *node, d int) float64 {
 	share := m.mean(n, d) * n.weight(d)
 	over := float64(n.sum[d]) - share
-	if share <= 0 || over < m.piece[d] && over > -m.piece[d] {
+	if share <= 0 || over < m.itemSize[d] && over > -m.itemSize[d] {
 		return 0
 	}
 	return over / share
@@ -228,27 +231,28 @@ func (m *targetLoad) relative(n *node, d int) float64 {
 	return 1
 }
 
-// pressure returns how far the node is above its share (0.1 is 10 %; negative is below), in the fuller of two
-// dimensions. from is the first of them: dimReplicas (0) for replicas and bytes, dimLeaders for leaders and load.
-func (m *targetLoad) pressure(n *node, from int) float64 {
-	return max(m.relative(n, from), m.relative(n, from+1)) - 1
+// pressure returns how far the node is above its share, in the fuller of two dimensions: 0.1 is 10 % above, and a
+// negative value is below. firstDim is dimReplicas for replicas and bytes, or dimLeaders for leaders and load.
+func (m *targetLoad) pressure(n *node, firstDim int) float64 {
+	return max(m.relative(n, firstDim), m.relative(n, firstDim+1)) - 1
 }
 
-// fit rates how well an item of this size suits the two nodes. Lower is better. Afterwards, sizes should deviate from
-// the share as much as numbers do, so that the same moves balance both.
+// fit rates how well moving an item of this size suits the two nodes. Lower is better. Ideally, each node ends up as
+// far from its share of bytes (or load) as from its share of items, so that the same further moves balance both.
 func (m *targetLoad) fit(level int, from, to *node, amount int64) float64 {
 	a := m.skew(level, from, -1, -float64(amount))
 	b := m.skew(level, to, 1, float64(amount))
 	return a*a + b*b
 }
 
-// skew returns the difference between the node's relative size and relative number, after adding count items of that
-// amount.
+// skew returns (total size / its share) - (number of items / its share) for the node, after adding count items with the
+// total size amount.
 func (m *targetLoad) skew(level int, n *node, count, amount float64) float64 {
 	number, sum := m.mean(n, countOf(level)), m.mean(n, sumOf(level))
 	if sum <= 0 {
 		return 0
 	}
-	return ((float64(n.sum[sumOf(level)])+amount)/sum - (float64(n.sum[countOf(level)])+count)/number) / n.weight(
-		sumOf(level))
+	relativeSum := (float64(n.sum[sumOf(level)]) + amount) / sum
+	relativeCount := (float64(n.sum[countOf(level)]) + count) / number
+	return (relativeSum - relativeCount) / n.weight(sumOf(level))
 }

@@ -15,7 +15,8 @@ const (
 	maxTiers = 8
 	// MaxConstraints limits the constraints of a placement. Each is a bit of a mask.
 	MaxConstraints = 16
-	// tierBits is the weight of a tier over the next inner one, in bits: more than all pairs of nine replicas.
+	// tierBits is the width of each tier's counter in a proximity. It counts the pairs of replicas that share the tier,
+	// and nine replicas form 36 pairs.
 	tierBits = 6
 )
 
@@ -23,9 +24,9 @@ const (
 type class struct {
 	locality   []Tier
 	attributes []string
-	prefixes   []int32 // one per tier; equal numbers mean equal localities down to that tier
+	prefixes   []int32 // prefixes[i] is the ID of locality[:i+1]
 	nodes      []slot  // its nodes, ascending
-	able       int     // nodes that could take a replica, ignoring short-lived limits
+	eligible   int     // nodes that could take a replica, ignoring short-lived limits
 }
 
 // topology interns classes and localities.
@@ -33,7 +34,7 @@ type topology struct {
 	classes  []class
 	byKey    map[string]int32
 	prefixes map[string]int32
-	names    []string // of the prefixes: region=eu,zone=a
+	names    []string // by prefix ID: its text, such as "region=eu,zone=a"
 }
 
 func newTopology() topology {
@@ -91,9 +92,9 @@ func (t *topology) proximity(a, b int32) (n int64) {
 	return n
 }
 
-// leastProximity returns a lower bound for the proximity of n replicas, summed over all pairs. It assumes that they are
-// spread evenly over the values of each tier. Values without an eligible node count too, because voters may be there
-// already.
+// leastProximity returns a lower bound for the proximity of n replicas, summed over all pairs. It assumes that the
+// replicas are spread evenly over the localities of each tier. Localities without an eligible node count too, because
+// they may already hold voters.
 func (t *topology) leastProximity(n int) (sum int64) {
 	for tier := range maxTiers {
 		values := map[int32]struct{}{}
@@ -103,7 +104,7 @@ func (t *topology) leastProximity(n int) (sum int64) {
 				continue
 			}
 			if len(c.prefixes) <= tier {
-				return sum // some classes share nothing at this tier
+				return sum // nodes that lack this tier share it with no other node
 			}
 			values[c.prefixes[tier]] = struct{}{}
 		}
@@ -125,16 +126,17 @@ func (c *class) matches(k Constraint) bool {
 	return slices.Contains(c.locality, Tier{Key: k.Key, Value: k.Value})
 }
 
-// rules is a placement with, for each class, a mask of the constraints that its nodes match.
+// rules is a Placement whose constraints are evaluated in advance for each class.
 type rules struct {
 	Placement
-	matched []uint32
-	leading []uint32
-	ranges  int // that it applies to
+	constraintMasks []uint32 // by class: bit i is set if the class matches Constraints[i]
+	leaderMasks     []uint32 // by class: bit i is set if the class matches Leaders[i]
+	ranges          int      // number of ranges that have this placement
 }
 
+// extend computes the masks of the classes that were added since the last call.
 func (r *rules) extend(t *topology) {
-	for i := len(r.matched); i < len(t.classes); i++ {
+	for i := len(r.constraintMasks); i < len(t.classes); i++ {
 		var m, l uint32
 		for b, k := range r.Constraints {
 			if t.classes[i].matches(k) {
@@ -146,7 +148,7 @@ func (r *rules) extend(t *topology) {
 				l |= 1 << b
 			}
 		}
-		r.matched, r.leading = append(r.matched, m), append(r.leading, l)
+		r.constraintMasks, r.leaderMasks = append(r.constraintMasks, m), append(r.leaderMasks, l)
 	}
 }
 
@@ -157,8 +159,9 @@ func (r *rules) atLeast() int {
 	return r.Replicas
 }
 
-// missed returns the number of replicas that violate the constraint, if matching of n nodes match it.
-func missed(k Constraint, matching, n int) int {
+// countMisplaced returns how many of a range's n replicas violate the constraint. matching is the number of replicas on
+// nodes that match it.
+func countMisplaced(k Constraint, matching, n int) int {
 	switch {
 	case k.Kind == Forbidden && k.Replicas == 0:
 		return matching
@@ -170,11 +173,11 @@ func missed(k Constraint, matching, n int) int {
 	return max(0, k.Replicas-matching)
 }
 
-// rank returns the index of the first leader preference that the class meets. Lower is better. A class that is
-// forbidden ranks behind one that meets none.
+// rank returns the index of the first leader preference that the class meets. Lower is better. A class that meets no
+// preference comes next, and a forbidden class comes last.
 func (r *rules) rank(c int32) int {
 	for i, k := range r.Leaders {
-		if met := r.leading[c]&(1<<i) != 0; met {
+		if met := r.leaderMasks[c]&(1<<i) != 0; met {
 			if k.Kind == Forbidden {
 				return len(r.Leaders) + 1
 			}
@@ -205,22 +208,22 @@ func (a cost) compare(b cost) int {
 func worstCost() cost { return cost{violations: math.MaxInt} }
 
 // cost returns the cost of voters on nodes of these classes.
-func (s *Snapshot) cost(r *rules, classes []int32) (w cost) {
+func (s *Snapshot) cost(r *rules, classes []int32) (total cost) {
 	for i, a := range classes {
 		for _, b := range classes[:i] {
-			w.proximity += s.proximity(a, b)
+			total.proximity += s.proximity(a, b)
 		}
 	}
 	for b, k := range r.Constraints {
 		matching := 0
 		for _, c := range classes {
-			matching += int(r.matched[c] >> b & 1)
+			matching += int(r.constraintMasks[c] >> b & 1)
 		}
 		if k.Kind == Preferred {
-			w.missedPreferences += missed(k, matching, len(classes))
+			total.missedPreferences += countMisplaced(k, matching, len(classes))
 		} else {
-			w.violations += missed(k, matching, len(classes))
+			total.violations += countMisplaced(k, matching, len(classes))
 		}
 	}
-	return w
+	return total
 }

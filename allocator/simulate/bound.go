@@ -3,90 +3,94 @@ package simulate
 import (
 	"math"
 	"slices"
+
+	"github.com/cairndb/cairn/allocator"
 )
 
 // The lower bound of moves. Given the initial placement, the current nodes and policies, and the balance that was
 // reached, no planner could have reached an equally good state with fewer moves:
 //
-//   - a range needs one new replica for each that it has gained on nodes where replicas may stay;
-//   - a range that lacked replicas required by a constraint needs these moved;
-//   - a node that held more replicas or bytes than the fullest one does now had to give replicas away, at least as many
-//     as its largest ones make up the difference; each is a new replica elsewhere, unless its range has fewer now;
-//   - a node that held fewer than the emptiest one does now had to receive the difference.
+//   - If a range now has more replicas on acceptable nodes than at the start, each additional replica took a move.
+//   - If a range now has more of the replicas that a constraint requires, each of them took a move.
+//   - A node that started with more replicas or bytes than the fullest node has now had to give away the difference,
+//     at best by giving away its largest replicas. Each took a move, unless its range now has fewer replicas.
+//   - A node that started with fewer replicas than the emptiest node has now had to receive the difference.
 //
 // The bound uses the balance that was reached, not the one that was requested. So it does not include work that the
 // planner left undone; that shows as imbalance or as under-replicated ranges.
 
-// boundState is shared by the parts of the bound.
+// boundState holds the intermediate results of bound.
 type boundState struct {
-	before [][]int32
-	stay   [][]bool // by keyspace and node: whether a replica may stay there
-	had    []int    // by node: initial replicas
-	count  []int    // by node: initial replicas that may stay
-	bytes  []int64
+	before       [][]int32 // by range: the nodes of its initial replicas
+	mayStay      [][]bool  // by keyspace and node: whether a replica may stay there
+	initialCount []int     // by node: initial replicas
+	keptCount    []int     // by node: initial replicas that may stay
+	keptBytes    []int64   // by node: total size of the initial replicas that may stay
 }
 
+// bound returns the least number of moves that leads from the placement before to a state as good as the current one.
 func (c *cluster) bound(before [][]int32) int {
 	b := &boundState{
-		before: before,
-		had:    make([]int, len(c.nodes)),
-		count:  make([]int, len(c.nodes)),
-		bytes:  make([]int64, len(c.nodes)),
+		before:       before,
+		initialCount: make([]int, len(c.nodes)),
+		keptCount:    make([]int, len(c.nodes)),
+		keptBytes:    make([]int64, len(c.nodes)),
 	}
 	for k := range c.keyspaces {
 		stay := make([]bool, len(c.nodes))
 		for i := range c.nodes {
 			n := &c.nodes[i]
-			lost := !n.alive && c.now-n.died >= c.s.Suspect+c.keyspaces[k].Placement.FailedAfter
+			lost := !n.alive && c.now-n.diedAt >= c.scenario.Suspect+c.keyspaces[k].Placement.FailedAfter
 			stay[i] = !n.mustVacate() && !lost && allowed(&n.Node, c.keyspaces[k].Placement.Constraints)
 		}
-		b.stay = append(b.stay, stay)
+		b.mayStay = append(b.mayStay, stay)
 	}
 	missing, misplaced, spare := 0, 0, 0
-	for i, was := range before {
-		m, x, s := c.boundOf(b, int32(i), was)
+	for i, initial := range before {
+		m, x, s := c.boundOf(b, int32(i), initial)
 		missing, misplaced, spare = missing+m, misplaced+x, spare+s
 	}
 	most, least, mostBytes := c.extremes()
-	excess, lack := 0, 0
+	excess, deficit := 0, 0
 	for i := range c.nodes {
 		n := &c.nodes[i]
 		if !n.inBalance() {
 			continue
 		}
-		give := max(0, b.count[i]-int(math.Floor(most*n.weight()+1e-6)))
-		if over := b.bytes[i] - int64(mostBytes*n.weight()) - 1; over > 0 {
-			give = max(give, c.largest(b, int32(i), over))
+		toGive := max(0, b.keptCount[i]-int(math.Floor(most*n.weight()+1e-6)))
+		if over := b.keptBytes[i] - int64(mostBytes*n.weight()) - 1; over > 0 {
+			toGive = max(toGive, c.replicasToFree(b, int32(i), over))
 		}
-		excess += give
-		lack += max(0, int(math.Ceil(least*n.weight()-1e-6))-b.had[i])
+		excess += toGive
+		deficit += max(0, int(math.Ceil(least*n.weight()-1e-6))-b.initialCount[i])
 	}
-	return max(missing+max(misplaced, excess-spare), lack)
+	return max(missing+max(misplaced, excess-spare), deficit)
 }
 
-// boundOf returns the needs of one range: missing replicas, misplaced ones, and the number that it has lost.
-func (c *cluster) boundOf(b *boundState, i int32, was []int32) (missing, misplaced, spare int) {
+// boundOf compares the initial and the current replicas of range i, and adds the initial ones to b. It returns how many
+// replicas the range had to gain, how many more had to move for constraints, and how many it has dropped.
+func (c *cluster) boundOf(b *boundState, i int32, initial []int32) (missing, misplaced, dropped int) {
 	g := &c.groups[i]
 	p := &c.keyspaces[g.keyspace].Placement
-	stay := b.stay[g.keyspace]
+	stay := b.mayStay[g.keyspace]
 	kept := func(replicas []int32) (n int) {
 		for _, r := range replicas {
 			n += boolInt(stay[r])
 		}
 		return n
 	}
-	good := kept(was)
-	for _, r := range was {
-		b.had[r]++
+	initialKept := kept(initial)
+	for _, r := range initial {
+		b.initialCount[r]++
 		if stay[r] {
-			b.count[r]++
-			b.bytes[r] += g.bytes
+			b.keptCount[r]++
+			b.keptBytes[r] += g.bytes
 		}
 	}
-	missing = max(0, min(p.Replicas, kept(g.replicas))-good)
-	spare = max(0, good-kept(g.replicas))
+	missing = max(0, min(p.Replicas, kept(g.replicas))-initialKept)
+	dropped = max(0, initialKept-kept(g.replicas))
 	for _, q := range p.Constraints {
-		if q.Replicas == 0 || q.Kind != 0 {
+		if q.Replicas == 0 || q.Kind != allocator.Required {
 			continue
 		}
 		met := func(replicas []int32) (n int) {
@@ -95,9 +99,9 @@ func (c *cluster) boundOf(b *boundState, i int32, was []int32) (missing, misplac
 			}
 			return n
 		}
-		misplaced = max(misplaced, min(q.Replicas, met(g.replicas))-met(was)-missing)
+		misplaced = max(misplaced, min(q.Replicas, met(g.replicas))-met(initial)-missing)
 	}
-	return missing, max(0, misplaced), spare
+	return missing, max(0, misplaced), dropped
 }
 
 // extremes returns the current maximum and minimum replica count, and the maximum bytes, of a node, divided by its
@@ -106,7 +110,7 @@ func (c *cluster) extremes() (most, least, mostBytes float64) {
 	least = math.Inf(1)
 	for i := range c.nodes {
 		if n := &c.nodes[i]; n.inBalance() {
-			most, least = max(most, float64(n.count)/n.weight()), min(least, float64(n.count)/n.weight())
+			most, least = max(most, float64(n.replicas)/n.weight()), min(least, float64(n.replicas)/n.weight())
 			mostBytes = max(mostBytes, float64(n.bytes)/n.weight())
 		}
 	}
@@ -116,18 +120,18 @@ func (c *cluster) extremes() (most, least, mostBytes float64) {
 	return most, least, mostBytes
 }
 
-// largest returns how many of the initial replicas of a node, largest first, add up to the given bytes.
-func (c *cluster) largest(b *boundState, n int32, over int64) int {
+// replicasToFree returns how many of the initial replicas of a node, largest first, add up to the given bytes.
+func (c *cluster) replicasToFree(b *boundState, n int32, bytes int64) int {
 	var sizes []int64
-	for i, was := range b.before {
-		if slices.Contains(was, n) && b.stay[c.groups[i].keyspace][n] {
+	for i, initial := range b.before {
+		if slices.Contains(initial, n) && b.mayStay[c.groups[i].keyspace][n] {
 			sizes = append(sizes, c.groups[i].bytes)
 		}
 	}
 	slices.Sort(sizes)
-	give := 0
-	for ; over > 0 && give < len(sizes); give++ {
-		over -= sizes[len(sizes)-1-give]
+	count := 0
+	for ; bytes > 0 && count < len(sizes); count++ {
+		bytes -= sizes[len(sizes)-1-count]
 	}
-	return give
+	return count
 }

@@ -24,7 +24,7 @@ func TestBoundIsNotAboveMoves(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.number()
+		s.assignNodeIDs()
 		c, err := newCluster(s, allocator.Decide)
 		if err != nil {
 			t.Fatal(err)
@@ -72,7 +72,7 @@ func TestBoundCountsNecessaryMoves(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.number()
+	s.assignNodeIDs()
 	c, err := newCluster(s, allocator.Decide)
 	if err != nil {
 		t.Fatal(err)

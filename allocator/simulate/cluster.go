@@ -12,15 +12,15 @@ import (
 // node is the state of a node, identified by its index in cluster.nodes.
 type node struct {
 	Node
-	alive bool
-	died  time.Duration // if it is not alive
-	back  time.Duration // when its replicas have caught up; in the past if they have
-	slow  string
+	alive      bool
+	diedAt     time.Duration // valid only while the node is not alive
+	caughtUpAt time.Duration // when its replicas catch up after a recovery
+	slow       string        // why the node is slow, or empty
 
-	count, leaders int
-	bytes          int64
-	load           float64 // served by its leaders
-	in, out        int     // replica copies in progress
+	replicas, leaders  int
+	bytes              int64
+	load               float64 // served by its leaders
+	incoming, outgoing int     // replica copies in progress
 }
 
 // inBalance reports whether the node takes part in balancing.
@@ -43,38 +43,38 @@ func (n *node) weight() float64 {
 // group is the state of a range. Its replicas are indexes of nodes. The slice is immutable and only ever replaced, so
 // older copies of it stay valid.
 type group struct {
-	id         base.RangeID
-	generation base.Generation
-	keyspace   int32
-	scheduler  int32
-	leader     int32 // -1: none
-	flags      flags
-	moving     bool
-	replicas   []int32
-	bytes      int64
-	base, hot  float64 // load without a hot spot, and the addition of a hot spot
-	load       float64 // current load
+	id                base.RangeID
+	generation        base.Generation
+	keyspace          int32
+	scheduler         int32
+	leader            int32 // -1: none
+	flags             flags
+	moving            bool
+	replicas          []int32
+	bytes             int64
+	baseLoad, hotLoad float64 // the normal load, and the extra load from a hot spot
+	load              float64 // current load
 }
 
 type flags uint8
 
 const (
-	violating   flags = 1 << iota // a constraint is violated
-	unavailable                   // no quorum of its replicas is alive
-	under                         // fewer replicas on live nodes than required
+	violating       flags = 1 << iota // the range violates a constraint
+	unavailable                       // no quorum of its replicas is alive
+	underReplicated                   // fewer replicas on live nodes than required
 )
 
 // Planner is the type of allocator.Decide. Tests and benchmarks wrap it.
-type Planner func(s *allocator.Snapshot, seed uint64, limit int) ([]allocator.Decision, []allocator.Withheld)
+type Planner func(s *allocator.Snapshot, seed uint64, limit int) ([]allocator.Decision, []allocator.BlockedGoal)
 
 // scheduler is one planner with its view of the cluster.
 type scheduler struct {
 	snapshot *allocator.Snapshot
-	withheld []allocator.Withheld
+	blocked  []allocator.BlockedGoal
 }
 
 type cluster struct {
-	s          *Scenario
+	scenario   *Scenario
 	planner    Planner
 	rand       *base.Rand
 	now        time.Duration
@@ -88,20 +88,20 @@ type cluster struct {
 	moves      []*move
 	running    []process // events in progress
 
-	violations, unavailable, under int // number of ranges with the flag
+	violations, unavailable, underReplicated int // numbers of ranges that have each flag
 
 	counters
-	phases     []*phase
-	samples    []Sample
-	every      time.Duration // interval between two samples
-	worst      Worst
-	removed    map[replicaPlace]time.Duration // when a replica was removed from a node
-	lastActive time.Duration                  // last time that work was in progress or started
-	lastChange time.Duration                  // last time that something happened that planners may have to act on
-	lastEvent  time.Duration
-	asked      uint64
-	scratch    allocator.Range
-	result     *Result
+	phases         []*phase
+	samples        []Sample
+	sampleInterval time.Duration // interval between two samples
+	worst          Worst
+	removed        map[replicaPlace]time.Duration // when a replica was removed from a node
+	lastActive     time.Duration                  // last time that work was in progress or started
+	lastChange     time.Duration                  // last time that something happened that planners may have to act on
+	lastEvent      time.Duration
+	plannerRuns    uint64
+	scratch        allocator.Range
+	result         *Result
 }
 
 // replicaPlace identifies a replica by range and node.
@@ -109,14 +109,16 @@ type replicaPlace struct{ group, node int32 }
 
 // counters hold totals since the start of the run.
 type counters struct {
-	moved, transfers, refused, pingpong, twice int
-	bytesMoved                                 int64
+	// pingpong counts replicas that returned to a node within Scenario.Window. movedTwice counts replicas that were
+	// added to a node and removed from it in the same phase.
+	moved, transfers, refused, pingpong, movedTwice int
+	bytesMoved                                      int64
 }
 
 // newCluster creates the initial state of a scenario: nodes, placed ranges, and planners that know them.
 func newCluster(s *Scenario, planner Planner) (*cluster, error) {
 	c := &cluster{
-		s:         s,
+		scenario:  s,
 		planner:   planner,
 		rand:      base.NewRand(s.Seed),
 		policy:    s.Policy,
@@ -184,7 +186,7 @@ func (c *cluster) loadRange(r *allocator.Range) error {
 		keyspace:   int32(k),
 		leader:     -1,
 		bytes:      r.Bytes,
-		base:       r.Load,
+		baseLoad:   r.Load,
 		load:       r.Load,
 	}
 	for _, p := range r.Replicas {
@@ -220,7 +222,7 @@ func (c *cluster) addGroup(g group) int32 {
 func (c *cluster) addUsage(i int32, sign int) {
 	g := &c.groups[i]
 	for _, n := range g.replicas {
-		c.nodes[n].count += sign
+		c.nodes[n].replicas += sign
 		c.nodes[n].bytes += int64(sign) * g.bytes
 	}
 	if g.leader >= 0 {
@@ -252,7 +254,7 @@ func (c *cluster) reportRange(i int32) {
 	}
 	for _, n := range g.replicas {
 		r.Replicas = append(r.Replicas, allocator.Replica{Node: c.nodes[n].ID, Role: allocator.Voter})
-		if !c.nodes[n].alive || c.nodes[n].back > c.now {
+		if !c.nodes[n].alive || c.nodes[n].caughtUpAt > c.now {
 			r.Behind = append(r.Behind, c.nodes[n].ID)
 		}
 	}
@@ -264,7 +266,7 @@ func (c *cluster) reportRange(i int32) {
 
 func (c *cluster) reportNode(i int32) {
 	n := &c.nodes[i]
-	told := allocator.Node{
+	report := allocator.Node{
 		ID:         n.ID,
 		Locality:   n.Locality,
 		Attributes: n.Attributes,
@@ -276,13 +278,13 @@ func (c *cluster) reportNode(i int32) {
 		DiskBytes:  n.Disk,
 	}
 	if n.Disk > 0 {
-		told.DiskUsed = n.bytes
+		report.DiskUsed = n.bytes
 	}
 	if n.State == allocator.Suspect || n.State == allocator.Failed {
-		told.Suspected = c.now - n.died - c.s.Suspect
+		report.Suspected = c.now - n.diedAt - c.scenario.Suspect
 	}
 	for d := range c.schedulers {
-		c.schedulers[d].snapshot.SetNode(told)
+		c.schedulers[d].snapshot.SetNode(report)
 	}
 }
 

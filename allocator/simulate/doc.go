@@ -12,7 +12,8 @@
 //
 //	seed 7                      of the random generator
 //	for 2h                      duration of the run; by default it ends when the cluster is idle after the last event
-//	schedulers 4                number of planners; each knows a share of the ranges, and of the others only their refused reservations
+//	schedulers 4                number of planners; each sees only its share of the ranges, and notices the other
+//	                            planners only when a node refuses a replica
 //	rate 64MB                   bytes per second that a node can send, and receive
 //	slots 4                     replicas that a node receives at once; it refuses further ones
 //	suspect 3s                  delay until a dead node is suspect

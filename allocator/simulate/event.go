@@ -17,9 +17,9 @@ func (c *cluster) applyEvent(e *Event) {
 			c.addNode(&e.Add[i])
 		}
 	case EventNodes:
-		c.changeNodes(e.Verb, c.selectNodes(e.Who))
+		c.changeNodes(e.Verb, c.selectNodes(e.Nodes))
 	case EventRolling:
-		c.running = append(c.running, &rolling{nodes: c.selectNodes(e.Who), down: e.Down})
+		c.running = append(c.running, &rollingRestart{nodes: c.selectNodes(e.Nodes), down: e.Down})
 	case EventHot:
 		h := &hotSpot{
 			keyspace: c.keyspace(e.Keyspace),
@@ -37,7 +37,7 @@ func (c *cluster) applyEvent(e *Event) {
 		k := c.keyspace(e.Keyspace)
 		for i := range c.groups {
 			if c.groups[i].keyspace == k {
-				c.change(int32(i), func(g *group) { g.base *= e.Factor; g.load *= e.Factor })
+				c.change(int32(i), func(g *group) { g.baseLoad *= e.Factor; g.load *= e.Factor })
 			}
 		}
 	case EventKeyspace:
@@ -49,7 +49,7 @@ func (c *cluster) applyEvent(e *Event) {
 		c.reportPolicy()
 		c.updateAllFlags()
 	case EventPolicy:
-		_ = applyPolicy(&c.policy, e.Set) // likewise
+		_ = applyPolicy(&c.policy, e.Set) // the parser has validated the settings
 		c.reportPolicy()
 	}
 }
@@ -60,11 +60,11 @@ func (c *cluster) keyspace(name string) int32 {
 
 // selectNodes returns the nodes that match any selector. Without selectors, it returns all nodes that take part in
 // balancing.
-func (c *cluster) selectNodes(who []Selector) (out []int32) {
+func (c *cluster) selectNodes(selection []Selector) (out []int32) {
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		if len(who) == 0 && n.inBalance() ||
-			slices.ContainsFunc(who, func(w Selector) bool { return w.selects(&n.Node) }) {
+		if len(selection) == 0 && n.inBalance() ||
+			slices.ContainsFunc(selection, func(w Selector) bool { return w.selects(&n.Node) }) {
 			out = append(out, int32(i))
 		}
 	}
@@ -76,9 +76,9 @@ func (c *cluster) changeNodes(verb NodeVerb, nodes []int32) {
 		n := &c.nodes[i]
 		switch verb {
 		case VerbFail:
-			n.alive, n.died = false, c.now
+			n.alive, n.diedAt = false, c.now
 		case VerbRecover:
-			n.alive, n.back = true, c.now+c.s.CatchUp
+			n.alive, n.caughtUpAt = true, c.now+c.scenario.CatchUp
 			if n.State == allocator.Suspect || n.State == allocator.Failed {
 				n.State = allocator.Active
 			}
@@ -121,7 +121,7 @@ func (c *cluster) stepProcesses() {
 		return p.step(c)
 	})
 	for k := range c.keyspaces {
-		if noise := c.keyspaces[k].Noise; noise > 0 && c.due(c.s.Sample) {
+		if noise := c.keyspaces[k].Noise; noise > 0 && c.due(c.scenario.Sample) {
 			c.varyLoad(int32(k), noise)
 		}
 	}
@@ -131,24 +131,25 @@ func (c *cluster) stepProcesses() {
 func (c *cluster) varyLoad(k int32, noise float64) {
 	for i := range c.groups {
 		if c.groups[i].keyspace == k {
-			factor := 1 + noise*(2*unit(c.rand)-1)
-			c.change(int32(i), func(g *group) { g.load = (g.base + g.hot) * factor })
+			factor := 1 + noise*(2*randomUnit(c.rand)-1)
+			c.change(int32(i), func(g *group) { g.load = (g.baseLoad + g.hotLoad) * factor })
 		}
 	}
 }
 
-// rolling restarts nodes one by one: it drains, stops and restarts a node, then waits until the node has caught up.
-type rolling struct {
+// rollingRestart restarts nodes one by one: it drains, stops and restarts a node, then waits until the node has caught
+// up.
+type rollingRestart struct {
 	nodes []int32
 	down  time.Duration
-	state int
-	since time.Duration
+	state int           // 0: about to drain nodes[0]; 1: draining; 2: stopped; 3: catching up
+	since time.Duration // when the state was entered
 }
 
 // drainWait is the maximum time that a node may take to transfer its leaders before it is stopped.
 const drainWait = time.Minute
 
-func (r *rolling) step(c *cluster) bool {
+func (r *rollingRestart) step(c *cluster) bool {
 	if len(r.nodes) == 0 {
 		return true
 	}
@@ -170,7 +171,7 @@ func (r *rolling) step(c *cluster) bool {
 			next()
 		}
 	case 3:
-		if c.now > n.back {
+		if c.now > n.caughtUpAt {
 			r.nodes, r.state = r.nodes[1:], 0
 		}
 	}
@@ -180,34 +181,34 @@ func (r *rolling) step(c *cluster) bool {
 // hotSpot adds load to one range for a while, then to another one.
 type hotSpot struct {
 	keyspace           int32
-	every, next, until time.Duration
-	share              float64
-	group              int32
+	every, next, until time.Duration // until is negative if the hot spot never ends
+	share              float64       // extra load, relative to the load of the keyspace
+	group              int32         // index of the hot range, or -1
 }
 
 func (h *hotSpot) step(c *cluster) bool {
-	over := h.until >= 0 && c.now >= h.until
-	if c.now < h.next && !over {
+	ended := h.until >= 0 && c.now >= h.until
+	if c.now < h.next && !ended {
 		return false
 	}
 	if h.group >= 0 {
-		c.change(h.group, func(g *group) { g.load, g.hot = g.base, 0 })
+		c.change(h.group, func(g *group) { g.load, g.hotLoad = g.baseLoad, 0 })
 	}
-	if over {
+	if ended {
 		return true
 	}
-	var of []int32
+	var candidates []int32
 	total := 0.0
 	for i := range c.groups {
 		if c.groups[i].keyspace == h.keyspace {
-			of = append(of, int32(i))
-			total += c.groups[i].base
+			candidates = append(candidates, int32(i))
+			total += c.groups[i].baseLoad
 		}
 	}
-	if len(of) == 0 {
+	if len(candidates) == 0 {
 		return true
 	}
-	h.group, h.next = of[c.rand.Int63n(int64(len(of)))], c.now+h.every
-	c.change(h.group, func(g *group) { g.hot = h.share * total; g.load = g.base + g.hot })
+	h.group, h.next = candidates[c.rand.Int63n(int64(len(candidates)))], c.now+h.every
+	c.change(h.group, func(g *group) { g.hotLoad = h.share * total; g.load = g.baseLoad + g.hotLoad })
 	return false
 }

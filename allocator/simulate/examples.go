@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// The examples are scenarios whose expectations must hold.
+// examples holds the built-in scenarios. Tests check that their expectations hold.
 //
 //go:embed examples/*.txt
 var examples embed.FS

@@ -5,10 +5,10 @@ import (
 	"strconv"
 )
 
-// expectAt checks the expectations for the current time, before its events.
+// expectAt checks the expectations that are due in the current step. It runs before the step's events.
 func (c *cluster) expectAt() {
-	for _, x := range c.s.Expects {
-		if x.At >= 0 && x.At > c.now-c.s.Step && x.At <= c.now {
+	for _, x := range c.scenario.Expects {
+		if x.At >= 0 && x.At > c.now-c.scenario.Step && x.At <= c.now {
 			c.result.Expected = append(c.result.Expected, c.checkOne(x))
 		}
 	}
@@ -16,8 +16,8 @@ func (c *cluster) expectAt() {
 
 // expectLast checks the expectations for the end of the run.
 func (c *cluster) expectLast() {
-	for _, x := range c.s.Expects {
-		if x.At > c.now || x.At < 0 && (!x.Then || x.Before == len(c.s.Events)) {
+	for _, x := range c.scenario.Expects {
+		if x.At > c.now || x.At < 0 && (!x.Then || x.Before == len(c.scenario.Events)) {
 			c.result.Expected = append(c.result.Expected, c.checkOne(x))
 		}
 	}
@@ -25,7 +25,7 @@ func (c *cluster) expectLast() {
 
 // expectBefore checks the expectations that precede an event.
 func (c *cluster) expectBefore(event int) {
-	for _, x := range c.s.Expects {
+	for _, x := range c.scenario.Expects {
 		if x.Then && x.Before == event {
 			c.result.Expected = append(c.result.Expected, c.checkOne(x))
 		}
@@ -40,7 +40,7 @@ func (c *cluster) checkOne(x Expect) Check {
 	if x.At >= 0 {
 		out.Text = fmt.Sprintf("at %s: %s", seconds(x.At.Seconds()), x.Text)
 	} else if x.Then && x.Before > 0 {
-		out.Text = fmt.Sprintf("after %s: %s", c.s.Events[x.Before-1].Text, x.Text)
+		out.Text = fmt.Sprintf("after %s: %s", c.scenario.Events[x.Before-1].Text, x.Text)
 	}
 	if out.Was = format(x, value); x.Bound {
 		bound := p.Bound
@@ -101,9 +101,9 @@ func (c *cluster) value(x Expect, p *Phase) float64 {
 	case "unavailable":
 		return either(worst, c.worst.Unavailable, c.unavailable)
 	case "under-replicated":
-		return either(worst, c.worst.Under, c.under)
+		return either(worst, c.worst.UnderReplicated, c.underReplicated)
 	case "undiverse":
-		return float64(c.undiverse(x.Arg))
+		return float64(c.countUndiverse(x.Arg))
 	case "fullness":
 		return c.fullness()
 	case "rest":
@@ -114,22 +114,22 @@ func (c *cluster) value(x Expect, p *Phase) float64 {
 		return float64(c.refused)
 	case "withheld":
 		n := 0
-		for _, h := range c.withheld() {
+		for _, h := range c.blockedGoals() {
 			n += h.Ranges * boolInt(h.Goal == x.Arg)
 		}
 		return float64(n)
 	case "replicas", "leaders":
-		id, _ := nodeID(x.Arg)
+		id, _ := parseNodeID(x.Arg)
 		if i, known := c.nodeIndex[id]; known {
-			return either(x.Metric == "leaders", c.nodes[i].leaders, c.nodes[i].count)
+			return either(x.Metric == "leaders", c.nodes[i].leaders, c.nodes[i].replicas)
 		}
 		return 0
 	}
-	return c.counted(x, p)
+	return c.counterValue(x, p)
 }
 
-// counted returns the value of a metric that is counted per phase or over the whole run.
-func (c *cluster) counted(x Expect, p *Phase) float64 {
+// counterValue returns the value of a metric that is counted per phase or over the whole run.
+func (c *cluster) counterValue(x Expect, p *Phase) float64 {
 	total := x.Scope == "total"
 	switch x.Metric {
 	case "moves":
@@ -137,7 +137,7 @@ func (c *cluster) counted(x Expect, p *Phase) float64 {
 	case "transfers":
 		return either(total, c.transfers, p.Transfers)
 	case "twice":
-		return either(total, c.twice, p.Twice)
+		return either(total, c.movedTwice, p.Twice)
 	}
 	return either(total, int(c.bytesMoved), int(p.Bytes))
 }

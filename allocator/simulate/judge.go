@@ -4,8 +4,8 @@ import (
 	"github.com/cairndb/cairn/allocator"
 )
 
-// Constraint checks are implemented here again, independently of the planner, so that a mistake in the planner's
-// evaluation of a constraint shows.
+// The simulator checks constraints with its own code and not with the planner's, so that it can detect a bug in the
+// planner's checks.
 
 // meets reports whether the node matches the constraint.
 func meets(n *Node, q allocator.Constraint) bool {
@@ -41,15 +41,15 @@ func (c *cluster) countViolations(replicas []int32, p *allocator.Placement) (n i
 				met++
 			}
 		}
-		about := q.Replicas
-		if about == 0 {
-			about = len(replicas)
+		covered := q.Replicas
+		if covered == 0 {
+			covered = len(replicas)
 		}
 		switch q.Kind {
 		case allocator.Required:
-			n += max(0, about-met)
-		case allocator.Forbidden: // so many must be elsewhere
-			n += max(0, met-max(0, len(replicas)-about))
+			n += max(0, covered-met)
+		case allocator.Forbidden: // at least `covered` replicas must be on nodes that do not match
+			n += max(0, met-max(0, len(replicas)-covered))
 		}
 	}
 	return n
@@ -80,12 +80,12 @@ func (c *cluster) updateFlags(i int32) {
 		f |= unavailable
 	}
 	if live < c.wantedReplicas(p) {
-		f |= under
+		f |= underReplicated
 	}
 	count := func(bit flags, n *int) { *n += boolInt(f&bit != 0) - boolInt(g.flags&bit != 0) }
 	count(violating, &c.violations)
 	count(unavailable, &c.unavailable)
-	count(under, &c.under)
+	count(underReplicated, &c.underReplicated)
 	g.flags = f
 }
 
@@ -110,8 +110,8 @@ func (c *cluster) updateAllFlags() {
 	}
 }
 
-// undiverse counts the ranges whose replicas are in fewer places of a tier than possible.
-func (c *cluster) undiverse(key string) (n int) {
+// countUndiverse counts the ranges that could be spread over more values of a locality tier, such as more zones.
+func (c *cluster) countUndiverse(key string) (n int) {
 	values := make([]string, len(c.nodes))
 	for i := range c.nodes {
 		for _, t := range c.nodes[i].Locality {

@@ -21,8 +21,8 @@ type Live struct {
 // which override those of the cluster. It must have no nodes or keyspaces.
 func (s *Scenario) Load(l Live) error {
 	if len(s.Nodes) > 0 || len(s.Keyspaces) > 0 {
-		return errors.New(
-			"initial nodes and keyspaces come from the live cluster: remove them from the scenario, or add nodes at a time, as in: at 1m add 3 nodes zone=d")
+		return errors.New("initial nodes and keyspaces come from the live cluster: " +
+			"remove them from the scenario, or add nodes at a time, as in: at 1m add 3 nodes zone=d")
 	}
 	if l.Policy != nil {
 		s.Policy = *l.Policy
@@ -32,8 +32,8 @@ func (s *Scenario) Load(l Live) error {
 	}
 	s.Nodes, s.Ranges = l.Nodes, l.Ranges
 	for id, name := range l.Names {
-		placement, own := s.Policy.Keyspaces[id]
-		if !own {
+		placement, ok := s.Policy.Keyspaces[id]
+		if !ok {
 			placement = s.Policy.Default
 		}
 		s.Keyspaces = append(s.Keyspaces, Keyspace{Name: name, ID: id, Placement: placement})

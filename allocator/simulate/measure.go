@@ -7,18 +7,18 @@ import (
 // phase is a Phase in progress, with the state at its start.
 type phase struct {
 	Phase
-	began  counters
-	before [][]int32             // replicas of each range, by its index
-	placed map[replicaPlace]bool // replicas that were moved to their node in this phase
+	atStart counters
+	before  [][]int32             // replicas of each range, by its index
+	placed  map[replicaPlace]bool // replicas that were moved to their node in this phase
 }
 
 // beginPhase ends the current phase and starts the next one.
 func (c *cluster) beginPhase(event string) {
 	c.endPhase()
 	p := &phase{
-		Phase:  Phase{Event: event, Seconds: c.now.Seconds()},
-		began:  c.counters,
-		placed: map[replicaPlace]bool{},
+		Phase:   Phase{Event: event, Seconds: c.now.Seconds()},
+		atStart: c.counters,
+		placed:  map[replicaPlace]bool{},
 	}
 	p.before = make([][]int32, len(c.groups))
 	for i := range c.groups {
@@ -39,16 +39,18 @@ func (c *cluster) endPhase() {
 
 // measure updates a phase to the current time.
 func (c *cluster) measure(p *phase) {
-	p.Moves, p.Transfers, p.Bytes = c.moved-p.began.moved,
-		c.transfers-p.began.transfers, c.bytesMoved-p.began.bytesMoved
-	p.Twice, p.Refused = c.twice-p.began.twice, c.refused-p.began.refused
+	p.Moves = c.moved - p.atStart.moved
+	p.Transfers = c.transfers - p.atStart.transfers
+	p.Bytes = c.bytesMoved - p.atStart.bytesMoved
+	p.Twice, p.Refused = c.movedTwice-p.atStart.movedTwice, c.refused-p.atStart.refused
 	p.Rest = max(0, c.lastActive.Seconds()-p.Seconds)
-	p.Resting = len(c.moves) == 0 && len(c.running) == 0 && c.idleTime() >= 3*c.s.Ask
+	p.Resting = len(c.moves) == 0 && len(c.running) == 0 && c.idleTime() >= 3*c.scenario.PlanInterval
 	p.Imbalance = c.imbalance()
 	p.Bound = c.bound(p.before)
 }
 
-// imbalance returns the maximum over the mean. Empty nodes are included, because they are to receive replicas.
+// imbalance returns, for each dimension, the usage of the fullest node divided by the mean usage. Empty nodes count for
+// the mean, because they should receive replicas.
 func (c *cluster) imbalance() Imbalance {
 	var largest, sum [4]float64
 	weights := 0.0
@@ -59,42 +61,42 @@ func (c *cluster) imbalance() Imbalance {
 		}
 		w := n.weight()
 		weights += w
-		for d, v := range [4]float64{float64(n.count), float64(n.bytes), n.load, float64(n.leaders)} {
+		for d, v := range [4]float64{float64(n.replicas), float64(n.bytes), n.load, float64(n.leaders)} {
 			largest[d] = max(largest[d], v/w)
 			sum[d] += v
 		}
 	}
-	over := func(d int) float64 {
+	maxToMean := func(d int) float64 {
 		if sum[d] <= 0 {
 			return 1
 		}
 		return largest[d] * weights / sum[d]
 	}
-	return Imbalance{Count: over(0), Bytes: over(1), Load: over(2), Leaders: over(3)}
+	return Imbalance{Count: maxToMean(0), Bytes: maxToMean(1), Load: maxToMean(2), Leaders: maxToMean(3)}
 }
 
 // currentSample returns a sample of the current state.
 func (c *cluster) currentSample() Sample {
 	s := Sample{
-		Seconds:     c.now.Seconds(),
-		Moves:       c.moved,
-		UnderWay:    len(c.moves),
-		Bytes:       c.bytesMoved,
-		Violations:  c.violations,
-		Unavailable: c.unavailable,
-		Under:       c.under,
-		Imbalance:   c.imbalance(),
-		Fullness:    c.fullness(),
+		Seconds:         c.now.Seconds(),
+		Moves:           c.moved,
+		UnderWay:        len(c.moves),
+		Bytes:           c.bytesMoved,
+		Violations:      c.violations,
+		Unavailable:     c.unavailable,
+		UnderReplicated: c.underReplicated,
+		Imbalance:       c.imbalance(),
+		Fullness:        c.fullness(),
 	}
 	s.PerNode = make([]NodeSample, len(c.nodes))
 	for i := range c.nodes {
 		n := &c.nodes[i]
 		s.PerNode[i] = NodeSample{
-			Count:   n.count,
-			Leaders: n.leaders,
-			Bytes:   n.bytes,
-			Load:    n.load,
-			Counts:  n.inBalance(),
+			Count:     n.replicas,
+			Leaders:   n.leaders,
+			Bytes:     n.bytes,
+			Load:      n.load,
+			InBalance: n.inBalance(),
 		}
 	}
 	return s
@@ -115,7 +117,7 @@ func (c *cluster) sample() {
 	if n := len(c.samples); n > 0 && c.samples[n-1].Seconds == s.Seconds {
 		return
 	}
-	if c.samples = append(c.samples, s); len(c.samples) < simSamples {
+	if c.samples = append(c.samples, s); len(c.samples) < maxSamples {
 		return
 	}
 	kept := c.samples[:0]
@@ -125,18 +127,19 @@ func (c *cluster) sample() {
 		}
 	}
 	c.samples = kept
-	c.every *= 2
+	c.sampleInterval *= 2
 }
 
 // recordWorst updates the worst values of the run.
 func (c *cluster) recordWorst() {
 	w := &c.worst
-	w.Violations, w.Unavailable, w.Under = max(w.Violations, c.violations), max(w.Unavailable,
-		c.unavailable), max(w.Under, c.under)
+	w.Violations = max(w.Violations, c.violations)
+	w.Unavailable = max(w.Unavailable, c.unavailable)
+	w.UnderReplicated = max(w.UnderReplicated, c.underReplicated)
 	i := c.imbalance()
 	w.Imbalance.Count, w.Imbalance.Bytes = max(w.Imbalance.Count, i.Count), max(w.Imbalance.Bytes, i.Bytes)
 	w.Imbalance.Load, w.Imbalance.Leaders = max(w.Imbalance.Load, i.Load), max(w.Imbalance.Leaders, i.Leaders)
 }
 
 // due reports whether a multiple of the interval falls into this step.
-func (c *cluster) due(every time.Duration) bool { return c.now%every < c.s.Step }
+func (c *cluster) due(every time.Duration) bool { return c.now%every < c.scenario.Step }

@@ -44,7 +44,7 @@ func (c *cluster) startDecision(d int32, x *allocator.Decision) error {
 		return err
 	}
 	for _, n := range m.adds {
-		if node := &c.nodes[n]; node.in >= c.s.Slots || node.Disk > 0 && node.bytes+g.bytes > node.Disk {
+		if node := &c.nodes[n]; node.incoming >= c.scenario.Slots || node.Disk > 0 && node.bytes+g.bytes > node.Disk {
 			c.refused++
 			return nil
 		}
@@ -52,7 +52,7 @@ func (c *cluster) startDecision(d int32, x *allocator.Decision) error {
 	c.schedulers[d].snapshot.Begin(*x)
 	g.moving, c.lastActive = true, c.now
 	for _, n := range m.adds {
-		c.nodes[n].in++
+		c.nodes[n].incoming++
 	}
 	c.moves = append(c.moves, m)
 	return nil
@@ -121,7 +121,7 @@ func (c *cluster) transfer(i int32, x *allocator.Decision) error {
 		return fmt.Errorf("the new leader n%d already leads", x.Leader)
 	}
 	if !c.nodes[n].alive || g.leader < 0 {
-		return nil // it had just died, and the planner did not know yet
+		return nil // a node has just died, and the planner does not know yet
 	}
 	c.transfers++
 	c.lastActive = c.now
@@ -134,21 +134,21 @@ func (c *cluster) stepMoves() error {
 	for _, m := range c.moves {
 		for k := range m.adds {
 			if source := c.groups[m.group].leader; source >= 0 && m.remaining[k] > 0 {
-				c.nodes[source].out++
+				c.nodes[source].outgoing++
 			}
 		}
 	}
-	step := float64(c.s.Rate) * c.s.Step.Seconds()
+	step := float64(c.scenario.Rate) * c.scenario.Step.Seconds()
 	for _, m := range c.moves {
 		source := c.groups[m.group].leader
 		for k, n := range m.adds {
 			if source >= 0 && c.nodes[n].alive && m.remaining[k] > 0 {
-				m.remaining[k] -= step / float64(max(c.nodes[source].out, c.nodes[n].in))
+				m.remaining[k] -= step / float64(max(c.nodes[source].outgoing, c.nodes[n].incoming))
 			}
 		}
 	}
 	for i := range c.nodes {
-		c.nodes[i].out = 0
+		c.nodes[i].outgoing = 0
 	}
 	kept := c.moves[:0]
 	for _, m := range c.moves {
@@ -173,7 +173,7 @@ func (c *cluster) releaseMove(m *move) {
 	g := &c.groups[m.group]
 	g.moving, c.lastActive = false, c.now
 	for _, n := range m.adds {
-		c.nodes[n].in--
+		c.nodes[n].incoming--
 	}
 	c.schedulers[g.scheduler].snapshot.End(g.id)
 }
@@ -181,11 +181,11 @@ func (c *cluster) releaseMove(m *move) {
 // cancelMovesTo cancels the moves to a node that became suspect.
 func (c *cluster) cancelMovesTo(n int32) {
 	c.moves = slices.DeleteFunc(c.moves, func(m *move) bool {
-		to := slices.Contains(m.adds, n)
-		if to {
+		isTarget := slices.Contains(m.adds, n)
+		if isTarget {
 			c.releaseMove(m)
 		}
-		return to
+		return isTarget
 	})
 }
 
@@ -196,7 +196,7 @@ func (c *cluster) completeMove(m *move) {
 	p := c.phases
 	for _, n := range m.adds {
 		at := replicaPlace{m.group, n}
-		if was, known := c.removed[at]; known && c.now-was <= c.s.Window {
+		if was, known := c.removed[at]; known && c.now-was <= c.scenario.Window {
 			c.pingpong++
 		}
 		if len(p) > 0 {
@@ -210,7 +210,7 @@ func (c *cluster) completeMove(m *move) {
 		at := replicaPlace{m.group, n}
 		c.removed[at] = c.now
 		if len(p) > 0 && p[len(p)-1].placed[at] {
-			c.twice++
+			c.movedTwice++
 		}
 	}
 	c.moved += len(m.adds)

@@ -14,49 +14,49 @@ import (
 // defaults returns the scenario before its first line is parsed.
 func defaults(name string) *Scenario {
 	return &Scenario{
-		Name:       name,
-		Seed:       1,
-		Step:       time.Second,
-		Ask:        time.Second,
-		Sample:     10 * time.Second,
-		Suspect:    3 * time.Second,
-		CatchUp:    5 * time.Second,
-		Window:     30 * time.Minute,
-		Schedulers: 1,
-		Rate:       base.SnapshotBytesPerSecond,
-		Slots:      4,
-		Limit:      1000,
-		Policy:     allocator.DefaultPolicy(),
+		Name:         name,
+		Seed:         1,
+		Step:         time.Second,
+		PlanInterval: time.Second,
+		Sample:       10 * time.Second,
+		Suspect:      3 * time.Second,
+		CatchUp:      5 * time.Second,
+		Window:       30 * time.Minute,
+		Schedulers:   1,
+		Rate:         base.SnapshotBytesPerSecond,
+		Slots:        4,
+		Limit:        1000,
+		Policy:       allocator.DefaultPolicy(),
 	}
 }
 
-// parseErrors is the maximum number of reported errors.
-const parseErrors = 20
+// maxParseErrors is the maximum number of reported errors.
+const maxParseErrors = 20
 
 // Parse parses a scenario. It reports every invalid line with its number. Errors that concern several lines, such as an
 // event for an unknown node, are found by Validate.
 func Parse(name, text string) (*Scenario, error) {
 	s := defaults(name)
-	var wrong []error
+	var errs []error
 	for i, line := range strings.Split(text, "\n") {
-		if i >= simStatements {
-			wrong = append(wrong, fmt.Errorf("line %d: a scenario has at most %d lines", i+1, simStatements))
+		if i >= maxStatements {
+			errs = append(errs, fmt.Errorf("line %d: a scenario has at most %d lines", i+1, maxStatements))
 			break
 		}
 		words, err := fields(line)
 		if err == nil && len(words) > 0 {
-			err = s.statement(words, i+1)
+			err = s.parseStatement(words, i+1)
 		}
 		if err == nil {
 			continue
 		}
-		if wrong = append(wrong, fmt.Errorf("line %d: %w", i+1, err)); len(wrong) == parseErrors {
-			wrong = append(wrong, errors.New("too many errors"))
+		if errs = append(errs, fmt.Errorf("line %d: %w", i+1, err)); len(errs) == maxParseErrors {
+			errs = append(errs, errors.New("too many errors"))
 			break
 		}
 	}
-	if len(wrong) > 0 {
-		return nil, errors.Join(wrong...)
+	if len(errs) > 0 {
+		return nil, errors.Join(errs...)
 	}
 	return s, nil
 }
@@ -64,33 +64,33 @@ func Parse(name, text string) (*Scenario, error) {
 // fields splits a line at blanks outside of quotes, and removes the quotes. # starts a comment.
 func fields(line string) (out []string, err error) {
 	var word strings.Builder
-	in, quoted := false, false
+	inWord, quoted := false, false
 	for _, c := range strings.TrimSuffix(line, "\r") {
 		switch {
 		case c == '"':
-			quoted, in = !quoted, true
+			quoted, inWord = !quoted, true
 		case quoted:
 			word.WriteRune(c)
 		case c == '#':
-			if in {
+			if inWord {
 				out = append(out, word.String())
 			}
 			return out, nil
 		case c == ' ' || c == '\t':
-			if in {
+			if inWord {
 				out = append(out, word.String())
 				word.Reset()
 			}
-			in = false
+			inWord = false
 		default:
 			word.WriteRune(c)
-			in = true
+			inWord = true
 		}
 	}
 	if quoted {
 		return nil, errors.New("unbalanced quote")
 	}
-	if in {
+	if inWord {
 		out = append(out, word.String())
 	}
 	return out, nil
@@ -101,7 +101,7 @@ func (s *Scenario) durations() map[string]*time.Duration {
 	return map[string]*time.Duration{
 		"for":     &s.For,
 		"step":    &s.Step,
-		"ask":     &s.Ask,
+		"ask":     &s.PlanInterval,
 		"sample":  &s.Sample,
 		"suspect": &s.Suspect,
 		"catchup": &s.CatchUp,
@@ -113,24 +113,24 @@ func (s *Scenario) numbers() map[string]*int {
 	return map[string]*int{"schedulers": &s.Schedulers, "slots": &s.Slots, "limit": &s.Limit}
 }
 
-func (s *Scenario) statement(words []string, line int) error {
+func (s *Scenario) parseStatement(words []string, line int) error {
 	word, rest := words[0], words[1:]
 	if d := s.durations()[word]; d != nil {
-		return one(rest, func(v string) (err error) { *d, err = positive(v); return err })
+		return setSingleValue(rest, func(v string) (err error) { *d, err = parsePositiveDuration(v); return err })
 	}
 	if n := s.numbers()[word]; n != nil {
-		return one(rest, func(v string) (err error) { *n, err = count(v, 1_000_000); return err })
+		return setSingleValue(rest, func(v string) (err error) { *n, err = parseCount(v, 1_000_000); return err })
 	}
 	switch word {
 	case "seed":
-		return one(rest, func(v string) (err error) {
+		return setSingleValue(rest, func(v string) (err error) {
 			s.Seed, err = strconv.ParseUint(v, 10, 64)
 			return err
 		})
 	case "rate":
-		return one(rest, func(v string) (err error) { s.Rate, err = size(v); return err })
+		return setSingleValue(rest, func(v string) (err error) { s.Rate, err = parseSize(v); return err })
 	case "policy":
-		set, err := settings(rest)
+		set, err := parseSettings(rest)
 		if err != nil {
 			return err
 		}
@@ -139,34 +139,33 @@ func (s *Scenario) statement(words []string, line int) error {
 	case "nodes":
 		nodes, err := parseNodes(rest)
 		s.Nodes = append(s.Nodes, nodes...)
-		if len(s.Nodes) > simNodes {
+		if len(s.Nodes) > maxNodes {
 			s.Nodes = nil
-			return fmt.Errorf("a scenario has at most %d nodes", simNodes)
+			return fmt.Errorf("a scenario has at most %d nodes", maxNodes)
 		}
 		return err
 	case "keyspace":
-		return s.keyspace(rest, line)
+		return s.parseKeyspace(rest, line)
 	case "at":
-		return s.at(rest, line)
+		return s.parseAt(rest, line)
 	case "then":
-		return s.then(rest, line)
+		return s.parseThen(rest, line)
 	case "expect":
-		return s.expect(rest, Expect{At: -1, line: line})
+		return s.parseExpect(rest, Expect{At: -1, line: line})
 	}
-	return fmt.Errorf(
-		"unknown statement %q (valid ones: nodes, keyspace, policy, at, then, expect, seed, for, schedulers, rate, slots, limit, "+
-			"suspect, catchup, ask, step, sample, window)", word)
+	return fmt.Errorf("unknown statement %q (valid ones: nodes, keyspace, policy, at, then, expect, seed, for, "+
+		"schedulers, rate, slots, limit, suspect, catchup, ask, step, sample, window)", word)
 }
 
-func one(rest []string, set func(string) error) error {
+func setSingleValue(rest []string, set func(string) error) error {
 	if len(rest) != 1 {
 		return fmt.Errorf("got %d values, want 1", len(rest))
 	}
 	return set(rest[0])
 }
 
-// settings parses key=value words.
-func settings(words []string) (out []setting, err error) {
+// parseSettings parses key=value words.
+func parseSettings(words []string) (out []setting, err error) {
 	for _, w := range words {
 		key, value, found := strings.Cut(w, "=")
 		if !found || key == "" || value == "" {
@@ -177,25 +176,25 @@ func settings(words []string) (out []setting, err error) {
 	return out, nil
 }
 
-// parseNodes parses N key=value,value ….
+// parseNodes parses a number of nodes and their settings, such as "3 zone=a,b,c disk=1TB".
 func parseNodes(words []string) ([]Node, error) {
 	if len(words) == 0 {
 		return nil, errors.New("missing number of nodes")
 	}
-	n, err := count(words[0], simNodes)
+	n, err := parseCount(words[0], maxNodes)
 	if err != nil {
 		return nil, err
 	}
 	if len(words) > 1 && (words[1] == "nodes" || words[1] == "node") {
-		words = words[1:] // add 3 nodes …
+		words = words[1:] // skip the noun in "add 3 nodes"
 	}
-	set, err := settings(words[1:])
+	set, err := parseSettings(words[1:])
 	if err != nil {
 		return nil, err
 	}
 	nodes := make([]Node, n)
 	for _, kv := range set {
-		values, err := list(kv.value)
+		values, err := parseList(kv.value)
 		if err != nil {
 			return nil, err
 		}
@@ -211,9 +210,9 @@ func parseNodes(words []string) ([]Node, error) {
 func (n *Node) set(key, value string) (err error) {
 	switch key {
 	case "disk":
-		n.Disk, err = size(value)
+		n.Disk, err = parseSize(value)
 	case "weight":
-		n.Weight, err = number(value)
+		n.Weight, err = parseNumber(value)
 		if err == nil && n.Weight <= 0 {
 			err = fmt.Errorf("weight=%s: must be above 0", value)
 		}
@@ -228,8 +227,8 @@ func (n *Node) set(key, value string) (err error) {
 	return err
 }
 
-// keyspace parses NAME key=value ….
-func (s *Scenario) keyspace(words []string, line int) error {
+// parseKeyspace parses the name and the settings of a keyspace, such as "k ranges=100".
+func (s *Scenario) parseKeyspace(words []string, line int) error {
 	if len(words) == 0 || strings.Contains(words[0], "=") {
 		return errors.New("missing keyspace name, as in: keyspace k ranges=100")
 	}
@@ -247,7 +246,7 @@ func (s *Scenario) keyspace(words []string, line int) error {
 		Size:      Distribution{A: 64 << 20},
 		Load:      Distribution{A: 10},
 	}
-	set, err := settings(words[1:])
+	set, err := parseSettings(words[1:])
 	if err != nil {
 		return err
 	}
@@ -260,8 +259,8 @@ func (s *Scenario) keyspace(words []string, line int) error {
 	for _, other := range s.Keyspaces {
 		total += other.Ranges
 	}
-	if total > simRanges {
-		return fmt.Errorf("a scenario has at most %d ranges", simRanges)
+	if total > maxRanges {
+		return fmt.Errorf("a scenario has at most %d ranges", maxRanges)
 	}
 	s.Keyspaces = append(s.Keyspaces, k)
 	return nil
@@ -270,21 +269,21 @@ func (s *Scenario) keyspace(words []string, line int) error {
 func (k *Keyspace) set(kv setting) (err error) {
 	switch kv.key {
 	case "ranges":
-		k.Ranges, err = count(kv.value, simRanges)
+		k.Ranges, err = parseCount(kv.value, maxRanges)
 	case "size":
-		k.Size, err = distribution(kv.value, func(v string) (float64, error) {
-			n, err := size(v)
+		k.Size, err = parseDistribution(kv.value, func(v string) (float64, error) {
+			n, err := parseSize(v)
 			return float64(n), err
 		})
 	case "load":
-		k.Load, err = distribution(kv.value, number)
+		k.Load, err = parseDistribution(kv.value, parseNumber)
 	case "noise":
-		if k.Noise, err = number(kv.value); err == nil && (k.Noise < 0 || k.Noise > 1) {
+		if k.Noise, err = parseNumber(kv.value); err == nil && (k.Noise < 0 || k.Noise > 1) {
 			err = fmt.Errorf("noise=%s: must be from 0 to 1", kv.value)
 		}
 	case "on":
 		for _, w := range strings.Split(kv.value, ",") {
-			id, err := nodeID(w)
+			id, err := parseNodeID(w)
 			if err != nil {
 				return err
 			}
@@ -300,17 +299,16 @@ func (k *Keyspace) set(kv setting) (err error) {
 func applyPlacement(p *allocator.Placement, kv setting) (err error) {
 	switch kv.key {
 	case "replicas":
-		p.Replicas, err = count(kv.value, base.MaxReplicas)
+		p.Replicas, err = parseCount(kv.value, base.MaxReplicas)
 	case "constraints":
-		p.Constraints, err = constraints(kv.value)
+		p.Constraints, err = parseConstraints(kv.value)
 	case "leaders":
-		p.Leaders, err = constraints(kv.value)
+		p.Leaders, err = parseConstraints(kv.value)
 	case "failed-after":
-		p.FailedAfter, err = positive(kv.value)
+		p.FailedAfter, err = parsePositiveDuration(kv.value)
 	default:
-		err = fmt.Errorf(
-			"unknown keyspace setting %q (valid ones: ranges, replicas, size, load, noise, on, constraints, leaders, failed-after)",
-			kv.key)
+		err = fmt.Errorf("unknown keyspace setting %q "+
+			"(valid ones: ranges, replicas, size, load, noise, on, constraints, leaders, failed-after)", kv.key)
 	}
 	return err
 }
@@ -320,26 +318,25 @@ func applyPolicy(p *allocator.Policy, set []setting) (err error) {
 	for _, kv := range set {
 		switch kv.key {
 		case "moves-per-node":
-			p.MovesPerNode, err = count(kv.value, 1_000_000)
+			p.MovesPerNode, err = parseCount(kv.value, 1_000_000)
 		case "moves":
-			p.Moves, err = count(kv.value, 1_000_000)
+			p.Moves, err = parseCount(kv.value, 1_000_000)
 		case "imbalance":
-			p.Imbalance, err = number(kv.value)
+			p.Imbalance, err = parseNumber(kv.value)
 		case "balance":
 			if kv.value != "on" && kv.value != "off" {
 				return fmt.Errorf("balance=%s: must be on or off", kv.value)
 			}
 			p.NoBalance = kv.value == "off"
 		case "failed-share":
-			p.FailedShare, err = number(kv.value)
+			p.FailedShare, err = parseNumber(kv.value)
 		case "failed-tier":
 			p.FailedTier = kv.value
 		case "replicas", "constraints", "leaders", "failed-after":
 			err = applyPlacement(&p.Default, kv)
 		default:
-			err = fmt.Errorf(
-				"unknown policy setting %q (valid ones: moves-per-node, moves, imbalance, balance, failed-share, failed-tier, "+
-					"failed-after, replicas, constraints, leaders)", kv.key)
+			err = fmt.Errorf("unknown policy setting %q (valid ones: moves-per-node, moves, imbalance, balance, "+
+				"failed-share, failed-tier, failed-after, replicas, constraints, leaders)", kv.key)
 		}
 		if err != nil {
 			return err

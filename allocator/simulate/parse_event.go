@@ -11,17 +11,17 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// at parses TIME expect … or TIME EVENT ….
-func (s *Scenario) at(words []string, line int) error {
+// parseAt parses the words after "at": a time, followed by an event or an expectation.
+func (s *Scenario) parseAt(words []string, line int) error {
 	if len(words) < 2 {
 		return errors.New("missing time or event, as in: at 10m fail n4")
 	}
-	at, err := duration(words[0])
+	at, err := parseDuration(words[0])
 	if err != nil {
 		return err
 	}
 	if words[1] == "expect" {
-		return s.expect(words[2:], Expect{At: at, line: line})
+		return s.parseExpect(words[2:], Expect{At: at, line: line})
 	}
 	e := Event{At: at, Text: strings.Join(words[1:], " "), line: line}
 	if err := e.parse(words[1], words[2:]); err != nil {
@@ -31,13 +31,13 @@ func (s *Scenario) at(words []string, line int) error {
 	return nil
 }
 
-// then parses EVENT … or expect …, which take place when the cluster is idle.
-func (s *Scenario) then(words []string, line int) error {
+// parseThen parses the words after "then": an event or an expectation that waits until the cluster is idle.
+func (s *Scenario) parseThen(words []string, line int) error {
 	if len(words) == 0 {
 		return errors.New("missing event, as in: then fail n4")
 	}
 	if words[0] == "expect" {
-		return s.expect(words[1:], Expect{At: -1, Then: true, Before: len(s.Events), line: line})
+		return s.parseExpect(words[1:], Expect{At: -1, Then: true, Before: len(s.Events), line: line})
 	}
 	e := Event{Then: true, Text: strings.Join(words, " "), line: line}
 	if err := e.parse(words[0], words[1:]); err != nil {
@@ -60,19 +60,19 @@ func (e *Event) parse(word string, rest []string) (err error) {
 		return err
 	case slices.Contains(nodeVerbs, NodeVerb(word)):
 		e.Kind, e.Verb = EventNodes, NodeVerb(word)
-		if e.Who, err = selectors(rest); err == nil && len(e.Who) == 0 {
+		if e.Nodes, err = parseSelectors(rest); err == nil && len(e.Nodes) == 0 {
 			err = fmt.Errorf("%s: missing nodes, such as n4 or zone=b", word)
 		}
 		return err
 	case word == "restart" && len(rest) > 0 && rest[0] == "rolling":
-		return e.rolling(rest[1:])
+		return e.parseRolling(rest[1:])
 	case word == "hot" && len(rest) > 1 && rest[0] == "spot" && rest[1] == "wanders":
-		return e.hot(rest[2:])
+		return e.parseHotSpot(rest[2:])
 	case word == "load":
-		return e.load(rest)
+		return e.parseLoad(rest)
 	case word == "keyspace" && len(rest) > 1:
 		e.Kind, e.Keyspace = EventKeyspace, rest[0]
-		if e.Set, err = settings(rest[1:]); err != nil {
+		if e.Set, err = parseSettings(rest[1:]); err != nil {
 			return err
 		}
 		for _, kv := range e.Set {
@@ -83,37 +83,37 @@ func (e *Event) parse(word string, rest []string) (err error) {
 		return nil
 	case word == "policy" && len(rest) > 0:
 		e.Kind = EventPolicy
-		if e.Set, err = settings(rest); err != nil {
+		if e.Set, err = parseSettings(rest); err != nil {
 			return err
 		}
 		return applyPolicy(&allocator.Policy{}, e.Set)
 	}
 	return fmt.Errorf(
-		"unknown event %q (valid ones: add, fail, recover, drain, undrain, cordon, uncordon, decommission, recommission, slow, well, "+
-			"restart rolling, hot spot wanders, load, keyspace, policy, expect)",
+		"unknown event %q (valid ones: add, fail, recover, drain, undrain, cordon, uncordon, decommission, "+
+			"recommission, slow, well, restart rolling, hot spot wanders, load, keyspace, policy, expect)",
 		strings.Join(append([]string{word}, rest...), " "))
 }
 
-func (e *Event) rolling(rest []string) (err error) {
+func (e *Event) parseRolling(rest []string) (err error) {
 	e.Kind, e.Down = EventRolling, 10*time.Second
 	for _, w := range rest {
 		if v, found := strings.CutPrefix(w, "down="); found {
-			if e.Down, err = positive(v); err != nil {
+			if e.Down, err = parsePositiveDuration(v); err != nil {
 				return err
 			}
 			continue
 		}
-		who, err := selectors([]string{w})
+		who, err := parseSelectors([]string{w})
 		if err != nil {
 			return err
 		}
-		e.Who = append(e.Who, who...)
+		e.Nodes = append(e.Nodes, who...)
 	}
 	return nil
 }
 
-// hot parses every 1m over keyspace k share=0.3 for 20m; share and for are optional.
-func (e *Event) hot(rest []string) (err error) {
+// parseHotSpot parses words such as "every 1m over keyspace k share=0.3 for 20m". "share" and "for" are optional.
+func (e *Event) parseHotSpot(rest []string) (err error) {
 	e.Kind, e.Share = EventHot, 0.2
 	for i := 0; i < len(rest) && err == nil; i++ {
 		w, next := rest[i], ""
@@ -122,16 +122,17 @@ func (e *Event) hot(rest []string) (err error) {
 		}
 		switch {
 		case w == "every":
-			e.Every, err = positive(next)
+			e.Every, err = parsePositiveDuration(next)
 			i++
 		case w == "for":
-			e.For, err = positive(next)
+			e.For, err = parsePositiveDuration(next)
 			i++
 		case w == "over" && next == "keyspace" && i+2 < len(rest):
 			e.Keyspace = rest[i+2]
 			i += 2
 		case strings.HasPrefix(w, "share="):
-			if e.Share, err = number(strings.TrimPrefix(w, "share=")); err == nil && (e.Share <= 0 || e.Share > 100) {
+			e.Share, err = parseNumber(strings.TrimPrefix(w, "share="))
+			if err == nil && (e.Share <= 0 || e.Share > 100) {
 				err = fmt.Errorf("%s: must be above 0 and at most 100, as a share of the keyspace's load", w)
 			}
 		default:
@@ -145,8 +146,8 @@ func (e *Event) hot(rest []string) (err error) {
 	return err
 }
 
-// load parses k doubles, k halves, k x 1.5.
-func (e *Event) load(rest []string) (err error) {
+// parseLoad parses "k doubles", "k halves" or "k x 1.5", where k is a keyspace.
+func (e *Event) parseLoad(rest []string) (err error) {
 	e.Kind = EventLoad
 	switch {
 	case len(rest) == 2 && rest[1] == "doubles":
@@ -154,7 +155,7 @@ func (e *Event) load(rest []string) (err error) {
 	case len(rest) == 2 && rest[1] == "halves":
 		e.Factor = 0.5
 	case len(rest) == 3 && rest[1] == "x":
-		e.Factor, err = number(rest[2])
+		e.Factor, err = parseNumber(rest[2])
 	default:
 		return errors.New("invalid load event; the forms are: load k doubles, load k halves, load k x 1.5")
 	}
@@ -164,15 +165,15 @@ func (e *Event) load(rest []string) (err error) {
 	return err
 }
 
-// selectors parses n4 and zone=b.
-func selectors(words []string) (out []Selector, err error) {
+// parseSelectors parses node selectors such as "n4" and "zone=b".
+func parseSelectors(words []string) (out []Selector, err error) {
 	for _, w := range words {
 		for _, w := range strings.Split(w, ",") {
 			if key, value, found := strings.Cut(w, "="); found && key != "" && value != "" {
 				out = append(out, Selector{Tier: allocator.Tier{Key: key, Value: value}})
 				continue
 			}
-			id, err := nodeID(w)
+			id, err := parseNodeID(w)
 			if err != nil {
 				return nil, err
 			}
@@ -204,8 +205,8 @@ var metrics = map[string]string{
 
 var dimensions = []string{"count", "bytes", "load", "leaders"}
 
-// expect parses [worst|total] METRIC [ARG] OP VALUE [x bound].
-func (s *Scenario) expect(words []string, x Expect) error {
+// parseExpect parses [worst|total] METRIC [ARG] OP VALUE [x bound].
+func (s *Scenario) parseExpect(words []string, x Expect) error {
 	x.Text = strings.Join(words, " ")
 	if len(words) > 0 && (words[0] == "worst" || words[0] == "total") {
 		x.Scope, words = words[0], words[1:]
@@ -215,9 +216,9 @@ func (s *Scenario) expect(words []string, x Expect) error {
 	}
 	arg, known := metrics[words[0]]
 	if !known {
-		return fmt.Errorf(
-			"unknown metric %q (valid ones: imbalance, violations, unavailable, under-replicated, undiverse, moves, transfers, bytes, "+
-				"rest, twice, pingpong, refused, fullness, replicas, leaders, withheld)", words[0])
+		return fmt.Errorf("unknown metric %q (valid ones: imbalance, violations, unavailable, under-replicated, "+
+			"undiverse, moves, transfers, bytes, rest, twice, pingpong, refused, fullness, replicas, leaders, "+
+			"withheld)", words[0])
 	}
 	x.Metric, words = words[0], words[1:]
 	if arg != "" {
@@ -240,29 +241,29 @@ func (s *Scenario) addExpect(x Expect, value string) (err error) {
 	switch x.Metric {
 	case "rest":
 		var d time.Duration
-		d, err = duration(value)
+		d, err = parseDuration(value)
 		x.Value = d.Seconds()
 	case "bytes":
 		var n int64
-		n, err = size(value)
+		n, err = parseSize(value)
 		x.Value = float64(n)
 	case "imbalance":
 		if !slices.Contains(dimensions, x.Arg) {
 			return fmt.Errorf("unknown dimension %q (valid ones: %s)", x.Arg, strings.Join(dimensions, ", "))
 		}
-		x.Value, err = number(value)
+		x.Value, err = parseNumber(value)
 	case "replicas", "leaders":
-		if _, err := nodeID(x.Arg); err != nil {
+		if _, err := parseNodeID(x.Arg); err != nil {
 			return err
 		}
-		x.Value, err = number(value)
+		x.Value, err = parseNumber(value)
 	case "withheld":
 		if _, known := goalNames[x.Arg]; !known {
 			return fmt.Errorf("unknown planner goal %q", x.Arg)
 		}
-		x.Value, err = number(value)
+		x.Value, err = parseNumber(value)
 	default:
-		x.Value, err = number(value)
+		x.Value, err = parseNumber(value)
 	}
 	if x.Scope == "worst" &&
 		!slices.Contains([]string{"imbalance", "violations", "unavailable", "under-replicated"}, x.Metric) {
@@ -302,24 +303,24 @@ func prefixed(prefix, s string) string {
 
 // Validate returns all errors that concern more than one line, joined.
 func (s *Scenario) Validate() error {
-	var wrong []error
-	bad := func(line int, format string, args ...any) {
-		wrong = append(wrong, fmt.Errorf("line %d: %s", line, fmt.Sprintf(format, args...)))
+	var errs []error
+	addError := func(line int, format string, args ...any) {
+		errs = append(errs, fmt.Errorf("line %d: %s", line, fmt.Sprintf(format, args...)))
 	}
 	nodes := slices.Clone(s.Nodes)
 	if len(nodes) == 0 {
-		wrong = append(wrong, errors.New("missing nodes, as in: nodes 3 zone=a,b,c"))
+		errs = append(errs, errors.New("missing nodes, as in: nodes 3 zone=a,b,c"))
 	}
 	if len(s.Keyspaces) == 0 && len(s.Ranges) == 0 {
-		wrong = append(wrong, errors.New("missing ranges, as in: keyspace k ranges=100"))
+		errs = append(errs, errors.New("missing ranges, as in: keyspace k ranges=100"))
 	}
-	if s.Step > s.Ask || s.Step > s.Sample {
-		wrong = append(wrong, errors.New("step must not be longer than ask or sample"))
+	if s.Step > s.PlanInterval || s.Step > s.Sample {
+		errs = append(errs, errors.New("step must not be longer than ask or sample"))
 	}
 	for _, k := range s.Keyspaces {
 		for _, id := range k.On {
 			if !slices.ContainsFunc(nodes, func(n Node) bool { return n.ID == id }) {
-				bad(k.line, "on=n%d: the node does not exist at the start", id)
+				addError(k.line, "on=n%d: the node does not exist at the start", id)
 			}
 		}
 	}
@@ -327,49 +328,49 @@ func (s *Scenario) Validate() error {
 	for i, e := range s.Events {
 		last = max(last, e.At)
 		if i > 0 && !e.Then && e.At < s.Events[i-1].At {
-			bad(e.line, "the event is earlier than the one in line %d: order events by time", s.Events[i-1].line)
+			addError(e.line, "the event is earlier than the one in line %d: order events by time", s.Events[i-1].line)
 		}
 		nodes = append(nodes, e.Add...)
-		for _, w := range e.Who {
+		for _, w := range e.Nodes {
 			if !slices.ContainsFunc(nodes, func(n Node) bool { return w.selects(&n) }) {
-				bad(e.line, "%s: no such node at that time", e.Text)
+				addError(e.line, "%s: no such node at that time", e.Text)
 			}
 		}
 		if e.Keyspace != "" &&
 			!slices.ContainsFunc(s.Keyspaces, func(k Keyspace) bool { return k.Name == e.Keyspace }) {
-			bad(e.line, "unknown keyspace %s", e.Keyspace)
+			addError(e.line, "unknown keyspace %s", e.Keyspace)
 		}
 	}
 	for _, x := range s.Expects {
 		if last = max(last, x.At); s.For > 0 && x.At > s.For {
-			bad(x.line, "the time is after the end of the run (%s)", s.For)
+			addError(x.line, "the time is after the end of the run (%s)", s.For)
 		}
 		if x.Metric == "replicas" || x.Metric == "leaders" {
-			if id, _ := nodeID(x.Arg); !slices.ContainsFunc(nodes, func(n Node) bool { return n.ID == id }) {
-				bad(x.line, "unknown node %s", x.Arg)
+			if id, _ := parseNodeID(x.Arg); !slices.ContainsFunc(nodes, func(n Node) bool { return n.ID == id }) {
+				addError(x.line, "unknown node %s", x.Arg)
 			}
 		}
 	}
-	if len(nodes) > simNodes {
-		wrong = append(wrong, fmt.Errorf("a scenario has at most %d nodes", simNodes))
+	if len(nodes) > maxNodes {
+		errs = append(errs, fmt.Errorf("a scenario has at most %d nodes", maxNodes))
 	}
-	thens := time.Duration(1)
+	idleWaits := time.Duration(1)
 	for _, e := range s.Events {
-		thens += time.Duration(boolInt(e.Then))
+		idleWaits += time.Duration(boolInt(e.Then))
 	}
-	if end := max(s.For, last+thens*simAfter); end/s.Step > simSteps {
-		wrong = append(wrong, fmt.Errorf("%s in steps of %s: a run must not exceed %d steps", end, s.Step, simSteps))
+	if end := max(s.For, last+idleWaits*settleTimeout); end/s.Step > maxSteps {
+		errs = append(errs, fmt.Errorf("%s in steps of %s: a run must not exceed %d steps", end, s.Step, maxSteps))
 	}
-	return errors.Join(wrong...)
+	return errors.Join(errs...)
 }
 
-// number assigns ids to the nodes. Nodes that are added later get the next ids.
-func (s *Scenario) number() {
+// assignNodeIDs assigns ids to the nodes. Nodes that are added later get the next ids.
+func (s *Scenario) assignNodeIDs() {
 	next := base.NodeID(1)
 	for _, n := range s.Nodes {
 		next = max(next, n.ID+1)
 	}
-	give := func(nodes []Node) {
+	assign := func(nodes []Node) {
 		for i := range nodes {
 			if nodes[i].ID == 0 {
 				nodes[i].ID = next
@@ -377,8 +378,8 @@ func (s *Scenario) number() {
 			}
 		}
 	}
-	give(s.Nodes)
+	assign(s.Nodes)
 	for i := range s.Events {
-		give(s.Events[i].Add)
+		assign(s.Events[i].Add)
 	}
 }

@@ -28,7 +28,7 @@ func FuzzParse(f *testing.F) {
 			}
 			return
 		}
-		s.number()
+		s.assignNodeIDs()
 		if s.Validate() != nil {
 			return
 		}
@@ -36,7 +36,7 @@ func FuzzParse(f *testing.F) {
 		for _, k := range s.Keyspaces {
 			ranges += k.Ranges
 		}
-		if len(s.Nodes) > simNodes || ranges > simRanges {
+		if len(s.Nodes) > maxNodes || ranges > maxRanges {
 			t.Errorf("Parse accepted %d nodes and %d ranges, which exceeds the limits", len(s.Nodes), ranges)
 		}
 		if len(s.Nodes) > 100 || ranges > 1000 || s.Schedulers > 10 {

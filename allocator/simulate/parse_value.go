@@ -12,26 +12,26 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// longest is the maximum of every duration in a scenario; Validate limits the number of steps.
-const longest = 366 * 24 * time.Hour
+// maxDuration is the maximum of every duration in a scenario; Validate limits the number of steps.
+const maxDuration = 366 * 24 * time.Hour
 
-func duration(v string) (time.Duration, error) {
+func parseDuration(v string) (time.Duration, error) {
 	d, err := time.ParseDuration(v)
-	if err != nil || d < 0 || d > longest {
+	if err != nil || d < 0 || d > maxDuration {
 		return 0, fmt.Errorf("invalid duration %q: use a form such as 90s, 10m or 1h30m", v)
 	}
 	return d, nil
 }
 
-func positive(v string) (time.Duration, error) {
-	d, err := duration(v)
+func parsePositiveDuration(v string) (time.Duration, error) {
+	d, err := parseDuration(v)
 	if err == nil && d < time.Millisecond {
 		err = fmt.Errorf("duration %q is too short", v)
 	}
 	return d, err
 }
 
-func number(v string) (float64, error) {
+func parseNumber(v string) (float64, error) {
 	f, err := strconv.ParseFloat(v, 64)
 	if err != nil || math.IsNaN(f) || math.IsInf(f, 0) || math.Abs(f) > 1e15 {
 		return 0, fmt.Errorf("invalid number %q", v)
@@ -39,7 +39,7 @@ func number(v string) (float64, error) {
 	return f, nil
 }
 
-func count(v string, most int) (int, error) {
+func parseCount(v string, most int) (int, error) {
 	n, err := strconv.Atoi(v)
 	if err != nil || n < 1 || n > most {
 		return 0, fmt.Errorf("%q is not a number from 1 to %d", v, most)
@@ -52,8 +52,8 @@ var units = []struct {
 	bytes  float64
 }{{"TB", 1 << 40}, {"GB", 1 << 30}, {"MB", 1 << 20}, {"kB", 1 << 10}, {"B", 1}, {"", 1}}
 
-// size parses 64MB; the units are powers of 1,024.
-func size(v string) (int64, error) {
+// parseSize parses a size such as "64MB". The units are powers of 1,024.
+func parseSize(v string) (int64, error) {
 	for _, u := range units {
 		digits, found := strings.CutSuffix(v, u.suffix)
 		if !found {
@@ -68,7 +68,7 @@ func size(v string) (int64, error) {
 	return 0, fmt.Errorf("invalid size %q: use a form such as 64MB, 1.5GB or 1TB", v)
 }
 
-func nodeID(v string) (base.NodeID, error) {
+func parseNodeID(v string) (base.NodeID, error) {
 	digits, found := strings.CutPrefix(v, "n")
 	n, err := strconv.ParseUint(digits, 10, 63)
 	if !found || err != nil || n == 0 {
@@ -77,11 +77,11 @@ func nodeID(v string) (base.NodeID, error) {
 	return base.NodeID(n), nil
 }
 
-// listLength is the maximum length of a..b.
-const listLength = 10_000
+// maxListLength limits the number of values in a list, after spans such as "z1..z9" are expanded.
+const maxListLength = 10_000
 
-// list parses a,b,c, which may contain a..c and z1..z3.
-func list(v string) (out []string, err error) {
+// parseList parses a comma-separated list, and expands spans such as "a..c" and "z1..z3".
+func parseList(v string) (out []string, err error) {
 	for _, w := range strings.Split(v, ",") {
 		from, to, found := strings.Cut(w, "..")
 		if !found {
@@ -91,19 +91,19 @@ func list(v string) (out []string, err error) {
 			out = append(out, w)
 			continue
 		}
-		values, err := span(from, to)
+		values, err := expandSpan(from, to)
 		if err != nil {
 			return nil, err
 		}
 		out = append(out, values...)
 	}
-	if len(out) > listLength {
-		return nil, fmt.Errorf("%q has more than %d values", v, listLength)
+	if len(out) > maxListLength {
+		return nil, fmt.Errorf("%q has more than %d values", v, maxListLength)
 	}
 	return out, nil
 }
 
-func span(from, to string) (out []string, err error) {
+func expandSpan(from, to string) (out []string, err error) {
 	if len(from) == 1 && len(to) == 1 && from[0] >= 'a' && to[0] <= 'z' && from[0] <= to[0] {
 		for c := from[0]; c <= to[0]; c++ {
 			out = append(out, string(rune(c)))
@@ -113,7 +113,7 @@ func span(from, to string) (out []string, err error) {
 	prefix := strings.TrimRight(from, "0123456789")
 	low, lowErr := strconv.Atoi(from[len(prefix):])
 	high, highErr := strconv.Atoi(strings.TrimPrefix(to, prefix))
-	if lowErr != nil || highErr != nil || high < low || high-low >= listLength {
+	if lowErr != nil || highErr != nil || high < low || high-low >= maxListLength {
 		return nil, fmt.Errorf("invalid list %q: use a form such as a..e or z1..z10", from+".."+to)
 	}
 	for i := low; i <= high; i++ {
@@ -122,8 +122,8 @@ func span(from, to string) (out []string, err error) {
 	return out, nil
 }
 
-// constraints parses "+region=eu:2 -zone=a ~ssd".
-func constraints(v string) (out []allocator.Constraint, err error) {
+// parseConstraints parses "+region=eu:2 -zone=a ~ssd".
+func parseConstraints(v string) (out []allocator.Constraint, err error) {
 	for _, w := range strings.FieldsFunc(v, func(r rune) bool { return r == ' ' || r == ';' }) {
 		c := allocator.Constraint{}
 		switch w[0] {
@@ -139,7 +139,7 @@ func constraints(v string) (out []allocator.Constraint, err error) {
 		}
 		what, replicas, counted := strings.Cut(w[1:], ":")
 		if counted {
-			if c.Replicas, err = count(replicas, base.MaxReplicas); err != nil {
+			if c.Replicas, err = parseCount(replicas, base.MaxReplicas); err != nil {
 				return nil, err
 			}
 		}
@@ -161,7 +161,7 @@ func constraints(v string) (out []allocator.Constraint, err error) {
 // Distribution is the random distribution of sizes or loads.
 type Distribution struct {
 	Kind distributionKind
-	A, B float64
+	A, B float64 // parameters, whose meaning depends on Kind
 }
 
 type distributionKind uint8
@@ -173,7 +173,7 @@ const (
 	zipf                              // total A, the i-th largest value proportional to 1/i^B
 )
 
-func distribution(v string, value func(string) (float64, error)) (d Distribution, err error) {
+func parseDistribution(v string, value func(string) (float64, error)) (d Distribution, err error) {
 	name, args, found := strings.Cut(strings.TrimSuffix(v, ")"), "(")
 	if !found {
 		if d.A, err = value(v); err == nil && d.A < 0 {
@@ -193,7 +193,7 @@ func distribution(v string, value func(string) (float64, error)) (d Distribution
 	}
 	if d.Kind == uniform {
 		d.B, err = value(second)
-	} else if d.B, err = number(second); err == nil && (d.B < 0 || d.B > 10) {
+	} else if d.B, err = parseNumber(second); err == nil && (d.B < 0 || d.B > 10) {
 		err = fmt.Errorf("%q: the second value must be from 0 to 10", v)
 	}
 	if err == nil && (d.A < 0 || d.Kind == uniform && d.B < d.A) {
@@ -209,9 +209,9 @@ func (d Distribution) draw(n int, r *base.Rand) []float64 {
 	for i := range out {
 		switch d.Kind {
 		case uniform:
-			out[i] = d.A + (d.B-d.A)*unit(r)
+			out[i] = d.A + (d.B-d.A)*randomUnit(r)
 		case lognormal:
-			out[i] = d.A * math.Exp(d.B*normal(r))
+			out[i] = d.A * math.Exp(d.B*randomNormal(r))
 		case zipf:
 			out[i] = math.Pow(float64(i+1), -d.B)
 			sum += out[i]
@@ -232,10 +232,10 @@ func (d Distribution) draw(n int, r *base.Rand) []float64 {
 	return out
 }
 
-// unit returns a uniform random value in [0, 1).
-func unit(r *base.Rand) float64 { return float64(r.Uint64()>>11) / (1 << 53) }
+// randomUnit returns a uniform random value in [0, 1).
+func randomUnit(r *base.Rand) float64 { return float64(r.Uint64()>>11) / (1 << 53) }
 
-// normal returns a standard normal random value (Box and Muller 1958).
-func normal(r *base.Rand) float64 {
-	return math.Sqrt(-2*math.Log(1-unit(r))) * math.Cos(2*math.Pi*unit(r))
+// randomNormal returns a standard normal random value (Box and Muller 1958).
+func randomNormal(r *base.Rand) float64 {
+	return math.Sqrt(-2*math.Log(1-randomUnit(r))) * math.Cos(2*math.Pi*randomUnit(r))
 }

@@ -21,7 +21,7 @@ func (c *cluster) createRanges(k int32) {
 		return
 	}
 	size, load := ks.Size.draw(ks.Ranges, c.rand), ks.Load.draw(ks.Ranges, c.rand)
-	open := c.eligible(ks.Placement, func(n *node) bool { return n.inBalance() && !n.Cordoned })
+	candidates := c.eligible(ks.Placement, func(n *node) bool { return n.inBalance() && !n.Cordoned })
 	for i := range ks.Ranges {
 		g := group{
 			id:         base.RangeID(base.FirstFreeID + len(c.groups)),
@@ -29,7 +29,7 @@ func (c *cluster) createRanges(k int32) {
 			keyspace:   k,
 			leader:     -1,
 			bytes:      int64(size[i]),
-			base:       load[i],
+			baseLoad:   load[i],
 			load:       load[i],
 		}
 		if len(ks.On) > 0 {
@@ -38,7 +38,7 @@ func (c *cluster) createRanges(k int32) {
 			}
 			g.leader = g.replicas[0]
 		} else {
-			g.replicas = c.choosePlacement(open, &ks.Placement)
+			g.replicas = c.choosePlacement(candidates, &ks.Placement)
 			g.leader = c.chooseLeader(g.replicas, &ks.Placement)
 		}
 		c.addGroup(g)
@@ -61,15 +61,15 @@ func (c *cluster) eligible(p allocator.Placement, f func(*node) bool) (out []int
 	return out
 }
 
-func (c *cluster) choosePlacement(open []int32, p *allocator.Placement) (out []int32) {
-	for len(out) < min(p.Replicas, len(open)) {
+func (c *cluster) choosePlacement(candidates []int32, p *allocator.Placement) (out []int32) {
+	for len(out) < min(p.Replicas, len(candidates)) {
 		best, bestScore := int32(-1), 0.0
-		for range min(placementCandidates, len(open)) {
-			n := open[0]
-			if len(open) <= placementCandidates {
-				open = append(open[1:], n) // compare each node once
+		for range min(placementCandidates, len(candidates)) {
+			n := candidates[0]
+			if len(candidates) <= placementCandidates {
+				candidates = append(candidates[1:], n) // compare each node once
 			} else {
-				n = open[c.rand.Int63n(int64(len(open)))]
+				n = candidates[c.rand.Int63n(int64(len(candidates)))]
 			}
 			if slices.Contains(out, n) {
 				continue
@@ -88,11 +88,11 @@ func (c *cluster) choosePlacement(open []int32, p *allocator.Placement) (out []i
 
 // placementCost is the cost of placing one more replica on a node. Unsatisfied constraints weigh most, then shared
 // locality tiers, then the node's usage.
-func (c *cluster) placementCost(have []int32, i int32, p *allocator.Placement) float64 {
+func (c *cluster) placementCost(replicas []int32, i int32, p *allocator.Placement) float64 {
 	n := &c.nodes[i]
-	score := float64(n.count) / n.weight() / float64(len(c.groups)+1)
+	score := float64(n.replicas) / n.weight() / float64(len(c.groups)+1)
 	for depth, t := range n.Locality {
-		for _, other := range have {
+		for _, other := range replicas {
 			if hasTier(&c.nodes[other].Node, t.Key, t.Value) {
 				score += 100 / float64(int(1)<<depth)
 			}
@@ -100,7 +100,7 @@ func (c *cluster) placementCost(have []int32, i int32, p *allocator.Placement) f
 	}
 	for _, q := range p.Constraints {
 		met := 0
-		for _, other := range have {
+		for _, other := range replicas {
 			if meets(&c.nodes[other].Node, q) {
 				met++
 			}
@@ -115,8 +115,7 @@ func (c *cluster) placementCost(have []int32, i int32, p *allocator.Placement) f
 	return score
 }
 
-// chooseLeader returns the leader: a replica that matches a leader preference, and of those the one with the least
-// load.
+// chooseLeader returns the least loaded of the replicas that match the first satisfiable leader preference.
 func (c *cluster) chooseLeader(replicas []int32, p *allocator.Placement) int32 {
 	for _, q := range p.Leaders {
 		var good []int32

@@ -14,27 +14,27 @@ import (
 
 // Result is the result of a run. Scripts rely on its JSON: fields may only be added.
 type Result struct {
-	Scenario   string    `json:"scenario"`
-	Seed       uint64    `json:"seed"`
-	Seconds    float64   `json:"seconds"` // simulated time
-	Nodes      int       `json:"nodes"`   // at the end, including nodes that have left
-	Ranges     int       `json:"ranges"`
-	Schedulers int       `json:"schedulers"`
-	Events     []Phase   `json:"events"` // the first is the start
-	Total      Totals    `json:"total"`
-	Worst      Worst     `json:"worst"`
-	Last       Sample    `json:"last"`
-	Withheld   []Held    `json:"withheld"` // goals that the planners could not reach at the end
-	Expected   []Check   `json:"expected"`
-	Names      []string  `json:"node_names"`
-	Weights    []float64 `json:"node_weights"`
-	Samples    []Sample  `json:"samples"`
+	Scenario   string        `json:"scenario"`
+	Seed       uint64        `json:"seed"`
+	Seconds    float64       `json:"seconds"` // simulated time
+	Nodes      int           `json:"nodes"`   // at the end, including nodes that have left
+	Ranges     int           `json:"ranges"`
+	Schedulers int           `json:"schedulers"`
+	Events     []Phase       `json:"events"` // the first phase begins at the start of the run
+	Total      Totals        `json:"total"`
+	Worst      Worst         `json:"worst"`
+	Last       Sample        `json:"last"`
+	Withheld   []BlockedGoal `json:"withheld"` // goals that the planners could not reach at the end
+	Expected   []Check       `json:"expected"`
+	Names      []string      `json:"node_names"`
+	Weights    []float64     `json:"node_weights"`
+	Samples    []Sample      `json:"samples"`
 }
 
 // Phase is the time from an event to the next one.
 type Phase struct {
 	Event     string    `json:"event"`
-	Seconds   float64   `json:"seconds"` // start
+	Seconds   float64   `json:"seconds"` // time of the event
 	Moves     int       `json:"moves"`   // replicas added to nodes
 	Bound     int       `json:"bound"`   // minimum that any planner would have needed to reach the same balance
 	Transfers int       `json:"transfers"`
@@ -46,7 +46,8 @@ type Phase struct {
 	Imbalance Imbalance `json:"imbalance"` // at the end
 }
 
-// Imbalance is the maximum over the mean, each node relative to its weight.
+// Imbalance is the usage of the fullest node divided by the mean usage, in each dimension. Usage is relative to a
+// node's weight, and 1 means perfect balance.
 type Imbalance struct {
 	Count   float64 `json:"count"`
 	Bytes   float64 `json:"bytes"`
@@ -71,37 +72,37 @@ type Totals struct {
 
 // Worst has the maximum of each value over all steps.
 type Worst struct {
-	Imbalance   Imbalance `json:"imbalance"`
-	Violations  int       `json:"violations"`
-	Unavailable int       `json:"unavailable"`
-	Under       int       `json:"under_replicated"`
+	Imbalance       Imbalance `json:"imbalance"`
+	Violations      int       `json:"violations"`
+	Unavailable     int       `json:"unavailable"`
+	UnderReplicated int       `json:"under_replicated"`
 }
 
 // Sample is the state of the cluster at a time.
 type Sample struct {
-	Seconds     float64      `json:"seconds"`
-	Moves       int          `json:"moves"` // so far
-	UnderWay    int          `json:"under_way"`
-	Bytes       int64        `json:"bytes"` // moved so far
-	Violations  int          `json:"violations"`
-	Unavailable int          `json:"unavailable"`
-	Under       int          `json:"under_replicated"`
-	Fullness    float64      `json:"fullness"` // of the fullest disk
-	Imbalance   Imbalance    `json:"imbalance"`
-	PerNode     []NodeSample `json:"per_node,omitempty"`
+	Seconds         float64      `json:"seconds"`
+	Moves           int          `json:"moves"` // so far
+	UnderWay        int          `json:"under_way"`
+	Bytes           int64        `json:"bytes"` // moved so far
+	Violations      int          `json:"violations"`
+	Unavailable     int          `json:"unavailable"`
+	UnderReplicated int          `json:"under_replicated"`
+	Fullness        float64      `json:"fullness"` // used fraction of the fullest disk
+	Imbalance       Imbalance    `json:"imbalance"`
+	PerNode         []NodeSample `json:"per_node,omitempty"`
 }
 
-// NodeSample is the usage of a node. For a dead node it is the usage by the replicas in the descriptors.
+// NodeSample is the usage of a node. The replicas of a dead node count until they are removed from their ranges.
 type NodeSample struct {
-	Count   int     `json:"count"`
-	Leaders int     `json:"leaders"`
-	Bytes   int64   `json:"bytes"`
-	Load    float64 `json:"load"`
-	Counts  bool    `json:"counts"` // whether the node takes part in balancing
+	Count     int     `json:"count"`
+	Leaders   int     `json:"leaders"`
+	Bytes     int64   `json:"bytes"`
+	Load      float64 `json:"load"`
+	InBalance bool    `json:"counts"` // whether the node takes part in balancing
 }
 
-// Held is a goal that a planner could not reach for some ranges.
-type Held struct {
+// BlockedGoal is a goal that a planner could not reach for some ranges.
+type BlockedGoal struct {
 	Goal   string `json:"goal"`
 	Reason string `json:"reason"`
 	Ranges int    `json:"ranges"`
@@ -124,16 +125,23 @@ func (r *Result) OK() bool {
 func (c *cluster) finish() *Result {
 	c.endPhase()
 	r := c.result
-	r.Scenario, r.Seed, r.Seconds = c.s.Name, c.s.Seed, c.now.Seconds()
+	r.Scenario, r.Seed, r.Seconds = c.scenario.Name, c.scenario.Seed, c.now.Seconds()
 	r.Nodes, r.Ranges, r.Schedulers = len(c.nodes), len(c.groups), len(c.schedulers)
 	for _, p := range c.phases {
 		r.Events = append(r.Events, p.Phase)
 		r.Total.Bound += p.Bound
 	}
-	r.Total = Totals{Moves: c.moved, Bound: r.Total.Bound, Transfers: c.transfers, Bytes: c.bytesMoved, Twice: c.twice,
-		PingPong: c.pingpong, Refused: c.refused}
+	r.Total = Totals{
+		Moves:     c.moved,
+		Bound:     r.Total.Bound,
+		Transfers: c.transfers,
+		Bytes:     c.bytesMoved,
+		Twice:     c.movedTwice,
+		PingPong:  c.pingpong,
+		Refused:   c.refused,
+	}
 	r.Worst, r.Samples, r.Last = c.worst, c.samples, c.currentSample()
-	r.Withheld = c.withheld()
+	r.Withheld = c.blockedGoals()
 	for i := range c.nodes {
 		r.Names = append(r.Names, nodeName(&c.nodes[i].Node))
 		r.Weights = append(r.Weights, c.nodes[i].weight())
@@ -141,14 +149,14 @@ func (c *cluster) finish() *Result {
 	return r
 }
 
-// withheld sums up what the planners withhold, by goal and reason.
-func (c *cluster) withheld() (out []Held) {
+// blockedGoals sums up the blocked goals of all planners, by goal and reason.
+func (c *cluster) blockedGoals() (out []BlockedGoal) {
 	for d := range c.schedulers {
-		for _, w := range c.schedulers[d].withheld {
+		for _, w := range c.schedulers[d].blocked {
 			goal := goalName(w.Goal)
-			i := slices.IndexFunc(out, func(h Held) bool { return h.Goal == goal && h.Reason == w.Reason })
+			i := slices.IndexFunc(out, func(h BlockedGoal) bool { return h.Goal == goal && h.Reason == w.Reason })
 			if i < 0 {
-				i, out = len(out), append(out, Held{Goal: goal, Reason: w.Reason})
+				i, out = len(out), append(out, BlockedGoal{Goal: goal, Reason: w.Reason})
 			}
 			out[i].Ranges += max(1, w.Count)
 		}
@@ -177,7 +185,7 @@ func nodeName(n *Node) string {
 // Print writes the result as text.
 func (r *Result) Print(w io.Writer) error {
 	fmt.Fprintf(w, "%s: %d nodes, %d ranges, %s, seed %d, %s\n\n", r.Scenario, r.Nodes, r.Ranges,
-		numbered(r.Schedulers, "scheduler"), r.Seed, seconds(r.Seconds))
+		pluralize(r.Schedulers, "scheduler"), r.Seed, seconds(r.Seconds))
 	tw := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(tw,
 		"AT\tEVENT\tMOVES\tBOUND\tRATIO\tBYTES\tLEADERS\tIDLE AFTER\tIMBALANCE count\tbytes\tload\tleaders")
@@ -195,12 +203,14 @@ func (r *Result) Print(w io.Writer) error {
 		return err
 	}
 	fmt.Fprintf(w,
-		"\nRanges that violate a constraint: %d (worst %d); without a quorum: %d (%d); with too few live replicas: %d (%d).\n",
-		r.Last.Violations, r.Worst.Violations, r.Last.Unavailable, r.Worst.Unavailable, r.Last.Under, r.Worst.Under)
-	fmt.Fprintf(w, "%s moved back, %d moved twice, %s refused.\n", numbered(r.Total.PingPong, "replica"), r.Total.Twice,
-		numbered(r.Total.Refused, "reservation"))
+		"\nRanges that violate a constraint: %d (worst %d); without a quorum: %d (%d); "+
+			"with too few live replicas: %d (%d).\n",
+		r.Last.Violations, r.Worst.Violations, r.Last.Unavailable, r.Worst.Unavailable,
+		r.Last.UnderReplicated, r.Worst.UnderReplicated)
+	fmt.Fprintf(w, "%s moved back, %d moved twice, %s refused.\n",
+		pluralize(r.Total.PingPong, "replica"), r.Total.Twice, pluralize(r.Total.Refused, "reservation"))
 	for _, h := range r.Withheld {
-		fmt.Fprintf(w, "Withheld (%s), %s: %s\n", h.Goal, numbered(h.Ranges, "range"), h.Reason)
+		fmt.Fprintf(w, "Withheld (%s), %s: %s\n", h.Goal, pluralize(h.Ranges, "range"), h.Reason)
 	}
 	if len(r.Expected) > 0 {
 		fmt.Fprintln(w)
@@ -215,7 +225,7 @@ func (r *Result) Print(w io.Writer) error {
 	return nil
 }
 
-func numbered(n int, what string) string {
+func pluralize(n int, what string) string {
 	if n == 1 {
 		return "1 " + what
 	}

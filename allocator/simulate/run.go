@@ -17,7 +17,7 @@ const (
 // Run simulates a scenario. If planner is nil, it uses allocator.Decide. It returns an error if the scenario is
 // invalid, or if the planner makes an invalid decision.
 func Run(s *Scenario, planner Planner) (*Result, error) {
-	s.number()
+	s.assignNodeIDs()
 	if err := s.Validate(); err != nil {
 		return nil, err
 	}
@@ -32,7 +32,7 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 		return nil, err
 	}
 	c.beginPhase("start")
-	c.every = s.Sample
+	c.sampleInterval = s.Sample
 	for event, over := 0, false; ; c.now += s.Step {
 		c.expectAt()
 		for event < len(s.Events) && c.eventDue(&s.Events[event]) {
@@ -40,18 +40,18 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 			c.applyEvent(&s.Events[event])
 			event++
 		}
-		c.health()
+		c.updateHealth()
 		c.stepProcesses()
 		if err := c.stepMoves(); err != nil {
 			return nil, err
 		}
-		if c.due(s.Ask) {
+		if c.due(s.PlanInterval) {
 			if err := c.runPlanners(); err != nil {
 				return nil, err
 			}
 		}
 		c.recordWorst()
-		if over = c.finished(event == len(s.Events)); over || c.due(c.every) {
+		if over = c.finished(event == len(s.Events)); over || c.due(c.sampleInterval) {
 			c.sample()
 		}
 		if over {
@@ -62,25 +62,25 @@ func Run(s *Scenario, planner Planner) (*Result, error) {
 	return c.finish(), nil
 }
 
-// eventDue reports whether an event is due. An event that waits for an idle cluster is due after simAfter at the
+// eventDue reports whether an event is due. An event that waits for an idle cluster is due after settleTimeout at the
 // latest.
 func (c *cluster) eventDue(e *Event) bool {
 	if e.Then {
-		return c.idle() || c.now >= c.lastEvent+simAfter
+		return c.idle() || c.now >= c.lastEvent+settleTimeout
 	}
 	return e.At <= c.now
 }
 
 // finished reports whether the run is complete.
-func (c *cluster) finished(events bool) bool {
-	if c.s.For > 0 {
-		return c.now >= c.s.For
+func (c *cluster) finished(eventsDone bool) bool {
+	if c.scenario.For > 0 {
+		return c.now >= c.scenario.For
 	}
 	last := c.lastEvent
-	for _, x := range c.s.Expects {
+	for _, x := range c.scenario.Expects {
 		last = max(last, x.At)
 	}
-	return events && c.now >= last && (c.idle() || c.now >= last+simAfter)
+	return eventsDone && c.now >= last && (c.idle() || c.now >= last+settleTimeout)
 }
 
 // idle reports whether no work is in progress, and planners have been idle for a while. It is false while a node is
@@ -91,13 +91,13 @@ func (c *cluster) idle() bool {
 			return false
 		}
 	}
-	return len(c.moves) == 0 && len(c.running) == 0 && c.now-max(c.lastActive, c.lastChange) >= simQuiet
+	return len(c.moves) == 0 && len(c.running) == 0 && c.now-max(c.lastActive, c.lastChange) >= quietPeriod
 }
 
 // converge runs the planners until they converge, before the simulation starts. It does nothing if the scenario defines
 // the placement.
 func (c *cluster) converge() error {
-	if len(c.s.Ranges) > 0 {
+	if len(c.scenario.Ranges) > 0 {
 		return nil
 	}
 	for _, k := range c.keyspaces {
@@ -131,16 +131,16 @@ func (c *cluster) converge() error {
 // runPlanners runs every planner, and starts the execution of its decisions.
 func (c *cluster) runPlanners() error {
 	for i := range c.nodes {
-		if n := &c.nodes[i]; n.State == allocator.Suspect || n.Disk > 0 && c.due(c.s.Sample) {
+		if n := &c.nodes[i]; n.State == allocator.Suspect || n.Disk > 0 && c.due(c.scenario.Sample) {
 			c.reportNode(int32(i)) // updates the suspect time or the disk usage
 		}
 	}
 	for d := range c.schedulers {
-		c.asked++
+		c.plannerRuns++
 		snap := c.schedulers[d].snapshot
 		unseen := snap.Unprocessed()
-		decisions, withheld := c.planner(snap, c.s.Seed+c.asked, c.s.Limit)
-		c.schedulers[d].withheld = withheld
+		decisions, withheld := c.planner(snap, c.scenario.Seed+c.plannerRuns, c.scenario.Limit)
+		c.schedulers[d].blocked = withheld
 		if left := snap.Unprocessed(); left > 0 && left < unseen {
 			c.lastActive = c.now // the planner examined only part of the changes
 		}
@@ -154,24 +154,24 @@ func (c *cluster) runPlanners() error {
 	return nil
 }
 
-// health marks dead nodes as suspect and then as failed, like the leader of `sys`.
-func (c *cluster) health() {
+// updateHealth marks dead nodes as suspect and then as failed, like the leader of `sys`.
+func (c *cluster) updateHealth() {
 	for i := range c.nodes {
 		n := &c.nodes[i]
-		dead := c.now - n.died
+		dead := c.now - n.diedAt
 		switch {
-		case n.alive && n.back > c.now-c.s.Step && n.back <= c.now && n.back > 0:
-			c.forRangesOn([]int32{int32(i)}, c.reportRange) // it has caught up
-		case n.alive || dead < c.s.Suspect:
+		case n.alive && n.caughtUpAt > c.now-c.scenario.Step && n.caughtUpAt <= c.now && n.caughtUpAt > 0:
+			c.forRangesOn([]int32{int32(i)}, c.reportRange) // the node has caught up in this step
+		case n.alive || dead < c.scenario.Suspect:
 		case n.State == allocator.Active:
 			n.State = allocator.Suspect
 			c.reportNode(int32(i))
 			c.cancelMovesTo(int32(i))
-		case n.State == allocator.Suspect && dead >= c.s.Suspect+c.policy.Default.FailedAfter:
+		case n.State == allocator.Suspect && dead >= c.scenario.Suspect+c.policy.Default.FailedAfter:
 			n.State, c.lastChange = allocator.Failed, c.now
 			c.reportNode(int32(i))
 		}
-		if n.State == allocator.Leaving && n.count == 0 && n.in == 0 {
+		if n.State == allocator.Leaving && n.replicas == 0 && n.incoming == 0 {
 			n.State = allocator.Left
 			c.reportNode(int32(i))
 		}

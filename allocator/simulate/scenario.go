@@ -12,13 +12,13 @@ type Scenario struct {
 	Name string
 	Seed uint64
 
-	For     time.Duration // 0: until the cluster is idle after the last event
-	Step    time.Duration // time step of the model
-	Ask     time.Duration // interval of planner runs
-	Sample  time.Duration
-	Suspect time.Duration // from a node's death until it is suspect
-	CatchUp time.Duration // from a node's recovery until its replicas have caught up
-	Window  time.Duration // for ping-pong
+	For          time.Duration // 0: until the cluster is idle after the last event
+	Step         time.Duration // time step of the model
+	PlanInterval time.Duration // interval of planner runs
+	Sample       time.Duration // interval between samples of the result
+	Suspect      time.Duration // from a node's death until it is suspect
+	CatchUp      time.Duration // from a node's recovery until its replicas have caught up
+	Window       time.Duration // a replica that returns to a node within this time counts as ping-pong
 
 	Schedulers int
 	Rate       int64 // bytes per second that a node can send, and receive
@@ -34,7 +34,7 @@ type Scenario struct {
 	// Ranges come from a live cluster, in addition to those of Keyspaces.
 	Ranges []allocator.Range
 
-	policySet []setting // policy settings of the text, which also apply to a live cluster
+	policySet []setting // the scenario's policy statements, which Load applies to a live cluster's policy
 }
 
 // Node is a node of the scenario. Nodes are numbered from 1, except those of a live cluster, which keep their ids.
@@ -43,7 +43,7 @@ type Node struct {
 	Locality   []allocator.Tier
 	Attributes []string
 	Disk       int64
-	Weight     float64 // 0: 1
+	Weight     float64 // defaults to 1
 	State      allocator.NodeState
 	Cordoned   bool
 	Draining   bool
@@ -56,8 +56,8 @@ type Keyspace struct {
 	Ranges int
 	Size   Distribution
 	Load   Distribution
-	Noise  float64 // relative amplitude of the random variation of reported load
-	On     []base.NodeID
+	Noise  float64       // relative amplitude of the random variation of reported load
+	On     []base.NodeID // if set, all ranges start on these nodes
 	// Placement starts as the default of the policy.
 	Placement allocator.Placement
 	line      int
@@ -97,20 +97,21 @@ const (
 // Event is an event of the run.
 type Event struct {
 	At   time.Duration
-	Then bool   // when the cluster is idle after the preceding event; At is not set
+	Then bool   // the event waits until the cluster is idle, and At is not set
 	Text string // as written, without the time
 	Kind EventKind
 
-	Add      []Node     // EventAdd
-	Verb     NodeVerb   // EventNodes
-	Who      []Selector // EventNodes, EventRolling; empty: all
-	Down     time.Duration
-	Keyspace string
-	Every    time.Duration
-	For      time.Duration
-	Share    float64 // additional load of a hot spot, relative to the load of its keyspace
-	Factor   float64
-	Set      []setting // EventKeyspace, EventPolicy
+	// Each of the following fields applies only to the kinds that its comment names.
+	Add      []Node        // EventAdd: the new nodes
+	Verb     NodeVerb      // EventNodes
+	Nodes    []Selector    // EventNodes, EventRolling: the nodes affected; empty selects all
+	Down     time.Duration // EventRolling: how long each node is stopped
+	Keyspace string        // EventHot, EventLoad, EventKeyspace
+	Every    time.Duration // EventHot: how often the hot spot moves
+	For      time.Duration // EventHot: how long it lasts; 0 means until the run ends
+	Share    float64       // EventHot: its extra load, relative to the load of the keyspace
+	Factor   float64       // EventLoad: multiplies the load
+	Set      []setting     // EventKeyspace, EventPolicy
 	line     int
 }
 
@@ -139,16 +140,16 @@ func hasTier(n *Node, key, value string) bool {
 // setting is one key=value.
 type setting struct{ key, value string }
 
-// Expect is an expectation.
+// Expect is an assertion about a metric, such as "imbalance count <= 1.05".
 type Expect struct {
-	At     time.Duration // negative: at the end
-	Then   bool          // before the event with index Before, or at the end if there is none
+	At     time.Duration // when to check; if negative and Then is not set, at the end of the run
+	Then   bool          // check before Events[Before], or at the end if there is no such event
 	Before int
 	Text   string
 	Scope  string // worst, total, or empty
 	Metric string
-	Arg    string
-	Op     string
+	Arg    string  // the metric's argument, such as a dimension or a node
+	Op     string  // the comparison, such as "<="
 	Value  float64 // durations in seconds
 	Bound  bool    // Value is a multiple of the lower bound
 	line   int

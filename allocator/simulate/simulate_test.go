@@ -34,7 +34,7 @@ func TestStories(t *testing.T) {
 			}
 			s, err := Parse(name, text)
 			if err == nil && d.Cmd == "parse" {
-				s.number()
+				s.assignNodeIDs()
 				err = s.Validate()
 			}
 			if err != nil {
@@ -126,7 +126,7 @@ func TestRunsAreReproducible(t *testing.T) {
 // TestCountersMatchFullCount: the counters that are updated incrementally match a full count.
 func TestCountersMatchFullCount(t *testing.T) {
 	s := parsed(t, small)
-	s.number()
+	s.assignNodeIDs()
 	c, err := newCluster(s, allocator.Decide)
 	if err != nil {
 		t.Fatal(err)
@@ -140,7 +140,7 @@ func TestCountersMatchFullCount(t *testing.T) {
 			c.applyEvent(&s.Events[event])
 			event++
 		}
-		c.health()
+		c.updateHealth()
 		c.stepProcesses()
 		if err := errors.Join(c.stepMoves(), c.runPlanners()); err != nil {
 			t.Fatal(err)
@@ -160,14 +160,14 @@ func TestCountersMatchFullCount(t *testing.T) {
 			lacking += boolInt(live < 3)
 		}
 		for i := range c.nodes {
-			if n := &c.nodes[i]; n.count != count[i] || n.leaders != leaders[i] || n.in < 0 {
+			if n := &c.nodes[i]; n.replicas != count[i] || n.leaders != leaders[i] || n.incoming < 0 {
 				t.Fatalf("at %s, n%d: got %d replicas and %d leaders, want %d and %d",
-					c.now, n.ID, n.count, n.leaders, count[i], leaders[i])
+					c.now, n.ID, n.replicas, n.leaders, count[i], leaders[i])
 			}
 		}
-		if noQuorum != c.unavailable || lacking != c.under {
+		if noQuorum != c.unavailable || lacking != c.underReplicated {
 			t.Fatalf("at %s: got %d ranges without a quorum and %d with too few replicas, want %d and %d",
-				c.now, c.unavailable, c.under, noQuorum, lacking)
+				c.now, c.unavailable, c.underReplicated, noQuorum, lacking)
 		}
 	}
 }
@@ -183,7 +183,7 @@ func TestInvalidDecisionsAreRejected(t *testing.T) {
 		"not a voter":     {Range: 100, Generation: 1, Leader: 4},
 	} {
 		s := parsed(t, "nodes 4\nkeyspace k ranges=1 on=n1,n2,n3")
-		_, err := Run(s, func(*allocator.Snapshot, uint64, int) ([]allocator.Decision, []allocator.Withheld) {
+		_, err := Run(s, func(*allocator.Snapshot, uint64, int) ([]allocator.Decision, []allocator.BlockedGoal) {
 			return []allocator.Decision{decision}, nil
 		})
 		if err == nil || !strings.Contains(err.Error(), name) {
@@ -195,11 +195,13 @@ func TestInvalidDecisionsAreRejected(t *testing.T) {
 // TestExpectationsFail: expectations fail for a planner that does nothing, and for one that moves a replica back and
 // forth.
 func TestExpectationsFail(t *testing.T) {
-	text := "nodes 4\nkeyspace k ranges=1 on=n1,n2,n3\nfor 2m\nexpect imbalance count <= 1.2\nexpect pingpong = 0\nexpect twice = 0\n" +
+	text := "nodes 4\nkeyspace k ranges=1 on=n1,n2,n3\nfor 2m\n" +
+		"expect imbalance count <= 1.2\nexpect pingpong = 0\nexpect twice = 0\n" +
 		"expect moves <= 1.05 x bound\nexpect moves = 0\nexpect rest <= 1m"
-	r, err := Run(parsed(t, text), func(*allocator.Snapshot, uint64, int) ([]allocator.Decision, []allocator.Withheld) {
-		return nil, nil
-	})
+	r, err := Run(parsed(t, text),
+		func(*allocator.Snapshot, uint64, int) ([]allocator.Decision, []allocator.BlockedGoal) {
+			return nil, nil
+		})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -208,7 +210,7 @@ func TestExpectationsFail(t *testing.T) {
 	}
 	there, generation := true, uint64(1)
 	r, err = Run(parsed(t, text),
-		func(s *allocator.Snapshot, _ uint64, _ int) ([]allocator.Decision, []allocator.Withheld) {
+		func(s *allocator.Snapshot, _ uint64, _ int) ([]allocator.Decision, []allocator.BlockedGoal) {
 			rg, _ := s.Range(100)
 			if uint64(rg.Generation) < generation {
 				return nil, nil // on its way

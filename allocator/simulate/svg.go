@@ -15,46 +15,46 @@ var svgTemplate string
 
 // Dimensions of the image, in units of its viewBox.
 const (
-	svgWidth  = 1200.0
-	svgLeft   = 84.0
-	svgRight  = 1180.0
-	svgPanel  = 92.0 // height of one panel
-	svgGap    = 24.0 // above a panel, for its name
-	svgEvents = 13.0 // height of one line of an event's text
-	svgRows   = 60   // maximum rows of the heat map; with more nodes, a row shows several
-	svgCells  = 240  // across
+	svgWidth       = 1200.0
+	svgLeft        = 84.0
+	svgRight       = 1180.0
+	svgPanelHeight = 92.0 // height of one panel
+	svgGap         = 24.0 // above a panel, for its name
+	svgEventHeight = 13.0 // height of one line of an event's text
+	svgRows        = 60   // maximum rows of the heat map; with more nodes, a row shows several
+	svgCells       = 240  // maximum columns of the heat map
 )
 
 // picture has the coordinates of all elements; the template only prints them.
 type picture struct {
 	Title                   string
 	Width, Height           float64
-	Left, Wide              float64
-	Scale, Beside           float64 // where labels end: left of the plots, and at their right edge
+	Left, PlotWidth         float64
+	ScaleX, SummaryX        float64 // x at which right-aligned labels end: left of a plot, and above its right edge
 	EventsTop, EventsBottom float64
 	TickBottom, TickText    float64
-	Panels                  []svgPanelOf
+	Panels                  []svgPlot
 	HeatName                string
-	HeatLabel               float64
-	RowTall, RowFont        float64
+	HeatLabelY              float64
+	RowHeight, RowFont      float64
 	Rows                    []svgRow
 	Cells                   []svgCell
 	Events                  []svgEvent
 	Ticks                   []svgTick
 }
 
-type svgPanelOf struct {
-	Name, Most, Last  string
-	Top, Tall, Bottom float64
-	Label, ScaleTop   float64
-	Band              string
-	Lines, Areas      []svgShape
+type svgPlot struct {
+	Name, ScaleMax, Summary string
+	Top, Height, Bottom     float64
+	Label, ScaleTop         float64
+	Band                    string // polygon between the lines of the maximum and the minimum
+	Lines, Areas            []svgShape
 }
 
 type svgShape struct{ Name, Points, Colour string }
 
 type svgRow struct {
-	Text         float64
+	TextY        float64
 	Label, Title string
 }
 
@@ -76,36 +76,38 @@ type svgTick struct {
 // SVG draws the run: a panel for each balanced dimension with the maximum, mean and minimum node; the moves; the
 // violations; and a heat map of the nodes relative to the mean.
 func (r *Result) SVG() ([]byte, error) {
-	d := drawing{r: r, end: max(1, r.Seconds), y: 48}
-	d.p = picture{Width: svgWidth, Left: svgLeft, Wide: svgRight - svgLeft, Scale: svgLeft - 6, Beside: svgRight,
+	d := drawing{result: r, end: max(1, r.Seconds), nextY: 48}
+	d.picture = picture{
+		Width:     svgWidth,
+		Left:      svgLeft,
+		PlotWidth: svgRight - svgLeft,
+		ScaleX:    svgLeft - 6,
+		SummaryX:  svgRight,
 		Title: fmt.Sprintf("%s: %s, %s, seed %d",
-			r.Scenario, numbered(r.Nodes, "node"), numbered(r.Ranges, "range"), r.Seed)}
+			r.Scenario, pluralize(r.Nodes, "node"), pluralize(r.Ranges, "range"), r.Seed),
+	}
 	d.events()
-	d.spread("replicas", func(n *NodeSample) float64 { return float64(n.Count) }, func(v float64) string {
-		return fmt.Sprintf("%.0f", v)
-	})
-	d.spread("bytes", func(n *NodeSample) float64 { return float64(n.Bytes) }, func(v float64) string {
-		return Bytes(int64(v))
-	})
-	d.spread("load of leaders, requests/s", func(n *NodeSample) float64 { return n.Load }, func(v float64) string {
-		return fmt.Sprintf("%.0f", v)
-	})
+	formatCount := func(v float64) string { return fmt.Sprintf("%.0f", v) }
+	formatBytes := func(v float64) string { return Bytes(int64(v)) }
+	d.spread("replicas", func(n *NodeSample) float64 { return float64(n.Count) }, formatCount)
+	d.spread("bytes", func(n *NodeSample) float64 { return float64(n.Bytes) }, formatBytes)
+	d.spread("load of leaders, requests/s", func(n *NodeSample) float64 { return n.Load }, formatCount)
 	d.areas("moves: in progress, and completed (scaled to the maximum)", []series{
 		{"completed", "#6a9a3b", scaled(r.Samples, func(s *Sample) float64 { return float64(s.Moves) })},
 		{"in progress", "#b4690e", scaled(r.Samples, func(s *Sample) float64 { return float64(s.UnderWay) })},
-	}, fmt.Sprintf("at most %s at once, %d completed", numbered(mostUnderWay(r.Samples), "move"), r.Total.Moves))
-	wrong := 1
+	}, fmt.Sprintf("at most %s at once, %d completed", pluralize(mostUnderWay(r.Samples), "move"), r.Total.Moves))
+	peak := 1
 	for _, s := range r.Samples {
-		wrong = max(wrong, s.Under, s.Violations, s.Unavailable)
+		peak = max(peak, s.UnderReplicated, s.Violations, s.Unavailable)
 	}
-	of := func(f func(s *Sample) int) func(i int) float64 {
-		return func(i int) float64 { return float64(f(&r.Samples[i])) / float64(wrong) }
+	scaledCount := func(f func(s *Sample) int) func(i int) float64 {
+		return func(i int) float64 { return float64(f(&r.Samples[i])) / float64(peak) }
 	}
 	d.areas("ranges with too few live replicas, with a violated constraint, without a quorum", []series{
-		{"too few live replicas", "#d08a2c", of(func(s *Sample) int { return s.Under })},
-		{"violated constraint", "#7b4fa3", of(func(s *Sample) int { return s.Violations })},
-		{"without a quorum", "#b3261e", of(func(s *Sample) int { return s.Unavailable })},
-	}, fmt.Sprintf("worst %d, %d, %d", r.Worst.Under, r.Worst.Violations, r.Worst.Unavailable))
+		{"too few live replicas", "#d08a2c", scaledCount(func(s *Sample) int { return s.UnderReplicated })},
+		{"violated constraint", "#7b4fa3", scaledCount(func(s *Sample) int { return s.Violations })},
+		{"without a quorum", "#b3261e", scaledCount(func(s *Sample) int { return s.Unavailable })},
+	}, fmt.Sprintf("worst %d, %d, %d", r.Worst.UnderReplicated, r.Worst.Violations, r.Worst.Unavailable))
 	d.heat()
 	d.ticks()
 	t, err := template.New("simulation").Parse(svgTemplate)
@@ -113,20 +115,20 @@ func (r *Result) SVG() ([]byte, error) {
 		return nil, err
 	}
 	var out bytes.Buffer
-	err = t.Execute(&out, &d.p)
+	err = t.Execute(&out, &d.picture)
 	return out.Bytes(), err
 }
 
 type drawing struct {
-	r   *Result
-	p   picture
-	end float64
-	y   float64 // next free coordinate
+	result  *Result
+	picture picture
+	end     float64 // length of the time axis, in seconds
+	nextY   float64 // where the next element is drawn
 }
 
 type series struct {
 	name, colour string
-	at           func(i int) float64 // from 0 to 1
+	value        func(i int) float64 // the value of sample i, scaled to [0, 1]
 }
 
 func scaled(samples []Sample, f func(*Sample) float64) func(int) float64 {
@@ -150,34 +152,38 @@ func (d *drawing) x(at float64) float64 {
 
 // events draws one line of text per event, so that simultaneous events stay readable.
 func (d *drawing) events() {
-	for _, e := range d.r.Events[1:] {
+	for _, e := range d.result.Events[1:] {
 		x := d.x(e.Seconds)
-		d.p.Events = append(d.p.Events, svgEvent{X: x, TextX: min(x+3, svgRight-200), TextY: d.y + svgEvents - 3,
-			Label: seconds(e.Seconds) + " " + e.Event})
-		d.y += svgEvents
+		d.picture.Events = append(d.picture.Events, svgEvent{
+			X:     x,
+			TextX: min(x+3, svgRight-200),
+			TextY: d.nextY + svgEventHeight - 3,
+			Label: seconds(e.Seconds) + " " + e.Event,
+		})
+		d.nextY += svgEventHeight
 	}
-	d.p.EventsTop = 48
+	d.picture.EventsTop = 48
 }
 
-func (d *drawing) panel(name, most, last string) *svgPanelOf {
-	top := d.y + svgGap
-	d.p.Panels = append(d.p.Panels, svgPanelOf{
+func (d *drawing) panel(name, scaleMax, summary string) *svgPlot {
+	top := d.nextY + svgGap
+	d.picture.Panels = append(d.picture.Panels, svgPlot{
 		Name:     name,
-		Most:     most,
-		Last:     last,
+		ScaleMax: scaleMax,
+		Summary:  summary,
 		Top:      top,
-		Tall:     svgPanel,
-		Bottom:   top + svgPanel,
+		Height:   svgPanelHeight,
+		Bottom:   top + svgPanelHeight,
 		Label:    top - 5,
 		ScaleTop: top + 9,
 	})
-	d.y = top + svgPanel
-	return &d.p.Panels[len(d.p.Panels)-1]
+	d.nextY = top + svgPanelHeight
+	return &d.picture.Panels[len(d.picture.Panels)-1]
 }
 
 // spread draws the maximum, mean and minimum node of one dimension.
-func (d *drawing) spread(name string, of func(*NodeSample) float64, text func(float64) string) {
-	samples := d.r.Samples
+func (d *drawing) spread(name string, value func(*NodeSample) float64, text func(float64) string) {
+	samples := d.result.Samples
 	largest, mean, least := make([]float64, len(samples)), make([]float64, len(samples)), make([]float64, len(samples))
 	top := 0.0
 	for i, s := range samples {
@@ -185,12 +191,12 @@ func (d *drawing) spread(name string, of func(*NodeSample) float64, text func(fl
 		least[i] = math.Inf(1)
 		for j := range s.PerNode {
 			n := &s.PerNode[j]
-			if !n.Counts {
+			if !n.InBalance {
 				continue
 			}
-			w := d.r.Weights[j]
-			sum, weights = sum+of(n), weights+w
-			largest[i], least[i] = max(largest[i], of(n)/w), min(least[i], of(n)/w)
+			w := d.result.Weights[j]
+			sum, weights = sum+value(n), weights+w
+			largest[i], least[i] = max(largest[i], value(n)/w), min(least[i], value(n)/w)
 		}
 		if weights > 0 {
 			mean[i] = sum / weights
@@ -215,67 +221,72 @@ func (d *drawing) spread(name string, of func(*NodeSample) float64, text func(fl
 	}
 }
 
-func (d *drawing) areas(name string, of []series, last string) {
-	p := d.panel(name, "", last)
-	for _, s := range of {
+func (d *drawing) areas(name string, allSeries []series, summary string) {
+	p := d.panel(name, "", summary)
+	for _, s := range allSeries {
 		first, end := d.x(0), d.x(d.end)
-		points := fmt.Sprintf("%g,%g %s %g,%g", first, p.Bottom, d.points(p, s.at), end, p.Bottom)
+		points := fmt.Sprintf("%g,%g %s %g,%g", first, p.Bottom, d.points(p, s.value), end, p.Bottom)
 		p.Areas = append(p.Areas, svgShape{s.name, points, s.colour})
 	}
 }
 
 // points returns the coordinates of a line of values from 0 to 1.
-func (d *drawing) points(p *svgPanelOf, at func(i int) float64) string {
+func (d *drawing) points(p *svgPlot, at func(i int) float64) string {
 	var out []string
-	for i := range d.r.Samples {
+	for i := range d.result.Samples {
 		out = append(out, d.point(p, i, at(i)))
 	}
 	return strings.Join(out, " ")
 }
 
-func (d *drawing) backwards(p *svgPanelOf, at func(i int) float64) string {
+func (d *drawing) backwards(p *svgPlot, at func(i int) float64) string {
 	var out []string
-	for i := len(d.r.Samples) - 1; i >= 0; i-- {
+	for i := len(d.result.Samples) - 1; i >= 0; i-- {
 		out = append(out, d.point(p, i, at(i)))
 	}
 	return strings.Join(out, " ")
 }
 
-func (d *drawing) point(p *svgPanelOf, i int, share float64) string {
-	return fmt.Sprintf("%g,%g", d.x(d.r.Samples[i].Seconds), round1(p.Bottom-share*(p.Tall-4)))
+func (d *drawing) point(p *svgPlot, i int, share float64) string {
+	return fmt.Sprintf("%g,%g", d.x(d.result.Samples[i].Seconds), round1(p.Bottom-share*(p.Height-4)))
 }
 
 // heat draws each node's replicas relative to the mean: blue is below, red is above, grey is dead or leaving.
 func (d *drawing) heat() {
-	samples, nodes := d.r.Samples, len(d.r.Names)
+	samples, nodes := d.result.Samples, len(d.result.Names)
 	if len(samples) == 0 || nodes == 0 {
 		return
 	}
-	each := (nodes + svgRows - 1) / svgRows
-	rows := (nodes + each - 1) / each
-	d.p.HeatName = "replicas of each node relative to the mean: blue below, white equal, red above; grey: dead or leaving"
-	d.p.HeatLabel = d.y + svgGap - 5
-	d.p.RowTall = min(14, max(5, round1(420/float64(rows))))
-	d.p.RowFont = min(10, d.p.RowTall)
-	top := d.y + svgGap
-	every := (len(samples) + svgCells - 1) / svgCells
+	nodesPerRow := (nodes + svgRows - 1) / svgRows
+	rows := (nodes + nodesPerRow - 1) / nodesPerRow
+	d.picture.HeatName = "replicas of each node relative to the mean: blue below, white equal, red above; " +
+		"grey: dead or leaving"
+	d.picture.HeatLabelY = d.nextY + svgGap - 5
+	d.picture.RowHeight = min(14, max(5, round1(420/float64(rows))))
+	d.picture.RowFont = min(10, d.picture.RowHeight)
+	top := d.nextY + svgGap
+	samplesPerCell := (len(samples) + svgCells - 1) / svgCells
 	for row := range rows {
-		y := round1(top + float64(row)*d.p.RowTall)
-		label, _, _ := strings.Cut(d.r.Names[row*each], " ")
-		d.p.Rows = append(d.p.Rows, svgRow{Text: y + d.p.RowTall - 1, Label: label, Title: d.r.Names[row*each]})
-		for i := 0; i < len(samples); i += every {
+		y := round1(top + float64(row)*d.picture.RowHeight)
+		label, _, _ := strings.Cut(d.result.Names[row*nodesPerRow], " ")
+		d.picture.Rows = append(d.picture.Rows, svgRow{
+			TextY: y + d.picture.RowHeight - 1,
+			Label: label,
+			Title: d.result.Names[row*nodesPerRow],
+		})
+		for i := 0; i < len(samples); i += samplesPerCell {
 			until := d.end
-			if i+every < len(samples) {
-				until = samples[i+every].Seconds
+			if i+samplesPerCell < len(samples) {
+				until = samples[i+samplesPerCell].Seconds
 			}
-			colour, there := d.colour(&samples[i], row*each, min(nodes, (row+1)*each))
-			x, n := d.x(samples[i].Seconds), len(d.p.Cells)-1
+			colour, exists := d.colour(&samples[i], row*nodesPerRow, min(nodes, (row+1)*nodesPerRow))
+			x, n := d.x(samples[i].Seconds), len(d.picture.Cells)-1
 			switch {
-			case !there:
-			case n >= 0 && d.p.Cells[n].Y == y && d.p.Cells[n].Colour == colour: // extend the previous cell
-				d.p.Cells[n].Width = round1(d.x(until) - d.p.Cells[n].X)
+			case !exists:
+			case n >= 0 && d.picture.Cells[n].Y == y && d.picture.Cells[n].Colour == colour: // extend the previous cell
+				d.picture.Cells[n].Width = round1(d.x(until) - d.picture.Cells[n].X)
 			default:
-				d.p.Cells = append(d.p.Cells, svgCell{
+				d.picture.Cells = append(d.picture.Cells, svgCell{
 					X:      x,
 					Y:      y,
 					Width:  max(0.5, round1(d.x(until)-x)),
@@ -284,45 +295,46 @@ func (d *drawing) heat() {
 			}
 		}
 	}
-	d.y = round1(top + float64(rows)*d.p.RowTall)
+	d.nextY = round1(top + float64(rows)*d.picture.RowHeight)
 }
 
-func (d *drawing) colour(s *Sample, from, to int) (colour string, there bool) {
-	sum, weights, own, ownWeights := 0.0, 0.0, 0.0, 0.0
+// colour returns the heat map's colour for the nodes [from, to), and whether any of them existed at the sample's time.
+func (d *drawing) colour(s *Sample, from, to int) (colour string, exists bool) {
+	sum, weights, rowSum, rowWeights := 0.0, 0.0, 0.0, 0.0
 	for i := range s.PerNode {
 		n := &s.PerNode[i]
 		if i >= from && i < to {
-			there = true
+			exists = true
 		}
-		if !n.Counts {
+		if !n.InBalance {
 			continue
 		}
-		sum, weights = sum+float64(n.Count), weights+d.r.Weights[i]
+		sum, weights = sum+float64(n.Count), weights+d.result.Weights[i]
 		if i >= from && i < to {
-			own, ownWeights = own+float64(n.Count), ownWeights+d.r.Weights[i]
+			rowSum, rowWeights = rowSum+float64(n.Count), rowWeights+d.result.Weights[i]
 		}
 	}
-	if ownWeights == 0 || sum == 0 {
-		return "#bdbdbd", there
+	if rowWeights == 0 || sum == 0 {
+		return "#bdbdbd", exists
 	}
-	off := own/ownWeights/(sum/weights) - 1 // -1: nothing
+	deviation := rowSum/rowWeights/(sum/weights) - 1 // -1 if the nodes are empty, 0 at the mean
 	shade := func(strength float64, r, g, b float64) string {
 		strength = min(1, strength)
 		mix := func(c float64) int { return int(255 + (c-255)*strength) }
 		return fmt.Sprintf("#%02x%02x%02x", mix(r), mix(g), mix(b))
 	}
-	if off < 0 {
-		return shade(-off, 20, 81, 140), there
+	if deviation < 0 {
+		return shade(-deviation, 20, 81, 140), exists
 	}
-	return shade(2*off, 179, 38, 30), there
+	return shade(2*deviation, 179, 38, 30), exists
 }
 
 func (d *drawing) ticks() {
-	d.p.EventsBottom = d.y
-	d.p.TickBottom, d.p.TickText, d.p.Height = d.y+5, d.y+18, d.y+28
+	d.picture.EventsBottom = d.nextY
+	d.picture.TickBottom, d.picture.TickText, d.picture.Height = d.nextY+5, d.nextY+18, d.nextY+28
 	step := d.tickStep()
 	for at := time.Duration(0); at.Seconds() <= d.end; at += step {
-		d.p.Ticks = append(d.p.Ticks, svgTick{d.x(at.Seconds()), seconds(at.Seconds())})
+		d.picture.Ticks = append(d.picture.Ticks, svgTick{d.x(at.Seconds()), seconds(at.Seconds())})
 	}
 }
 

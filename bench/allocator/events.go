@@ -39,7 +39,7 @@ func (s *Suite) events() error {
 		var full, took laps // the first pass of each planner covers all ranges
 		longest := ""
 		asked := map[*allocator.Snapshot]bool{}
-		r, err := simulate.Run(sc, func(sn *allocator.Snapshot, seed uint64, limit int) ([]allocator.Decision, []allocator.Withheld) {
+		r, err := simulate.Run(sc, func(sn *allocator.Snapshot, seed uint64, limit int) ([]allocator.Decision, []allocator.BlockedGoal) {
 			unseen := sn.Unprocessed()
 			watch := newStopwatch()
 			decisions, withheld := allocator.Decide(sn, seed, limit)

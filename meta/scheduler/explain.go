@@ -85,11 +85,11 @@ func candidate(m *metapb.RangeDescriptor, c *allocator.Score) *metapb.Candidate 
 	out := &metapb.Candidate{
 		NodeId:  uint64(c.Node),
 		Holds:   desc.ReplicaOn(m, c.Node) != nil,
-		Allowed: c.Against == "",
+		Allowed: c.RejectReason == "",
 		Score:   c.Score,
 	}
-	if c.Against != "" {
-		out.Against = []string{c.Against}
+	if c.RejectReason != "" {
+		out.Against = []string{c.RejectReason}
 	}
 	if c.Parts != "" {
 		out.InFavour = strings.Split(c.Parts, ", ")

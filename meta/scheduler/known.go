@@ -242,7 +242,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	case n.overloaded == 0:
 		n.overloaded = s.now
 	default:
-		v.OverloadLasts = s.now.Sub(n.overloaded) >= overloadPatience
+		v.PersistentlyOverloaded = s.now.Sub(n.overloaded) >= overloadPatience
 	}
 	if op := s.stopping[id]; op != 0 {
 		v.Cordoned = true // for urgent repairs, which accept an overloaded node
@@ -278,7 +278,8 @@ func equal(a, b allocator.Node) bool {
 		a.State == b.State && a.Cordoned == b.Cordoned &&
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor &&
 		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
-		a.OverloadLasts == b.OverloadLasts && a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes) &&
+		a.PersistentlyOverloaded == b.PersistentlyOverloaded && a.DiskBytes == b.DiskBytes &&
+		near(a.DiskUsed, b.DiskUsed, a.DiskBytes) &&
 		a.Unsteady == b.Unsteady && maps.Equal(a.Distances, b.Distances)
 }
 

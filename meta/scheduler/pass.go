@@ -16,7 +16,7 @@ func (s *Scheduler) TakePass() *allocator.Pass {
 
 // decide runs the planner. A pass changes the snapshot, so its input is copied before it is known whether the copy is
 // needed.
-func (s *Scheduler) decide() ([]allocator.Decision, []allocator.Withheld) {
+func (s *Scheduler) decide() ([]allocator.Decision, []allocator.BlockedGoal) {
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
 	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() && s.now >= s.nextKept && ranges <= keptPassRanges {
 		p.Input, s.nextKept = s.snap.State(), s.now.Add(time.Duration(ranges)*keptPassPause)

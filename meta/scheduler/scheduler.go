@@ -143,7 +143,7 @@ type Scheduler struct {
 	planned   base.Instant // time of the next pass
 	last      base.Instant // time of the last pass
 	idleSince base.Instant // when the last decision ended; 0 while there is work
-	withheld  []allocator.Withheld
+	withheld  []allocator.BlockedGoal
 	blocked   map[allocator.Goal]blockedGoal
 	queue     []Action // returned by the next Step
 	events    []Event

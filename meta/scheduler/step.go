@@ -246,4 +246,4 @@ func (s *Scheduler) Pending() (out []Entry) {
 }
 
 // Withheld returns the blocked goals of the last pass.
-func (s *Scheduler) Withheld() []allocator.Withheld { return s.withheld }
+func (s *Scheduler) Withheld() []allocator.BlockedGoal { return s.withheld }

@@ -95,8 +95,8 @@ func formatScores(scores []allocator.Score) string {
 		if i > 0 {
 			b.WriteString(", ")
 		}
-		if s.Against != "" {
-			fmt.Fprintf(&b, "%s rejected (%s)", s.Node, s.Against)
+		if s.RejectReason != "" {
+			fmt.Fprintf(&b, "%s rejected (%s)", s.Node, s.RejectReason)
 		} else {
 			fmt.Fprintf(&b, "%s %.3f", s.Node, s.Score)
 		}
