@@ -61,7 +61,7 @@ func checkScatter(t *testing.T, ranges base.RangeID) {
 	}
 }
 
-// Every third node is far away, and leads nothing. Only its peers know that.
+// Every third node is far away, and leads nothing. Only the nodes that share a range with it know the distance.
 func TestLoadDoesNotMoveToNodesOfUnknownDistance(t *testing.T) {
 	const far = 80 * time.Millisecond
 	s := NewSnapshot()

@@ -36,11 +36,11 @@ func newWorld(t *rapid.T) *world {
 		under:  map[base.RangeID]allocator.Decision{},
 	}
 	w.idle = 1
-	// For one pass: each looks at a few ranges, as at a large cluster's.
+	// Let each pass look at only a few of the ranges, as in a large cluster.
 	if rapid.IntRange(0, 2).Draw(t, "much to do") == 0 {
 		sorts := rapid.IntRange(1, 8).Draw(t, "sorts")
 		w.each(func(s *allocator.Snapshot) { s.Limit(sorts, 50) })
-		w.idle = 40 // a range of each list each time
+		w.idle = 40 // a pass may look at only one range of each bucket
 	}
 	w.setPolicy()
 	for range rapid.IntRange(1, 12).Draw(t, "nodes") {
@@ -299,7 +299,7 @@ func (w *world) check(d allocator.Decision) {
 		}
 	}
 	if d.Voters != nil {
-		w.checkWay(r, d)
+		w.checkSteps(r, d)
 	}
 	voters := d.Voters
 	if voters == nil {
@@ -336,9 +336,9 @@ func (w *world) checkGuard(d allocator.Decision) {
 	}
 }
 
-// checkWay simulates the decision as a sequence of single replica swaps in random order. It checks the quorum of each
+// checkSteps simulates the decision as a sequence of single replica swaps in random order. It checks the quorum of each
 // configuration, and the constraints of the result.
-func (w *world) checkWay(r allocator.Range, d allocator.Decision) {
+func (w *world) checkSteps(r allocator.Range, d allocator.Decision) {
 	if slices.ContainsFunc(r.Replicas, func(x allocator.Replica) bool {
 		return x.Role == allocator.Incoming || x.Role == allocator.Outgoing
 	}) {
@@ -494,8 +494,8 @@ func (w *world) underIDs() []base.RangeID {
 	return ids
 }
 
-// rest carries out decisions until there are none, and checks the resulting placement.
-func (w *world) rest() {
+// settle carries out decisions until there are none, and checks the resulting placement.
+func (w *world) settle() {
 	for round, idle := 0, 0; idle < w.idle; round++ {
 		for _, id := range w.underIDs() {
 			w.finish(id, true)
@@ -526,7 +526,7 @@ func (w *world) rest() {
 	}
 }
 
-// checkBest verifies a range without withheld goals: its voters are on healthy nodes and as many as possible, and no
+// checkBest verifies a range without blocked goals: its voters are on healthy nodes and as many as possible, and no
 // single exchange would violate fewer constraints or increase diversity.
 func (w *world) checkBest(r allocator.Range) {
 	voters := votersOf(r)
@@ -534,7 +534,7 @@ func (w *world) checkBest(r allocator.Range) {
 	if len(voters) > p.Replicas {
 		w.t.Fatalf("without decisions left: %d voters, want %d: %+v", len(voters), p.Replicas, r)
 	}
-	now := w.worth(r.Keyspace, voters)
+	now := w.cost(r.Keyspace, voters)
 	for i, v := range voters {
 		if s := w.nodes[v].State; s != allocator.Active && s != allocator.Joining {
 			w.t.Fatalf("without decisions left: a voter is on %+v: %+v", w.nodes[v], r)
@@ -548,7 +548,7 @@ func (w *world) checkBest(r allocator.Range) {
 			}
 			other := slices.Clone(voters)
 			other[i] = id
-			if after := w.worth(r.Keyspace, other); slices.Compare(after[:], now[:]) < 0 {
+			if after := w.cost(r.Keyspace, other); slices.Compare(after[:], now[:]) < 0 {
 				w.t.Fatalf(
 					"without decisions left: replacing %[2]s by %[1]s would improve the placement to %[3]v from %[4]v: %+[5]v",
 					id, v, after, now, r)
@@ -557,8 +557,8 @@ func (w *world) checkBest(r allocator.Range) {
 	}
 }
 
-// worth counts the replicas that violate constraints and preferences, and the pairs that share a zone or a rack.
-func (w *world) worth(ks base.KeyspaceID, voters []base.NodeID) (x [4]int) {
+// cost counts the replicas that violate constraints and preferences, and the pairs that share a zone or a rack.
+func (w *world) cost(ks base.KeyspaceID, voters []base.NodeID) (x [4]int) {
 	x[0] = w.missed(ks, voters)
 	for _, c := range w.placement(ks).Constraints {
 		if c.Kind == allocator.Preferred {
@@ -632,7 +632,7 @@ func TestDecisionInvariants(t *testing.T) {
 			"decide":      func() { w.decide() },
 			"done":        func() { w.finishOne(true) },
 			"given up":    func() { w.finishOne(false) },
-			"rest":        w.rest,
+			"rest":        w.settle,
 		}
 		names := []string{
 			"add node", "node", "node", "node", "node", "remove node", "range", "range", "policy",
@@ -641,7 +641,7 @@ func TestDecisionInvariants(t *testing.T) {
 		for range rapid.IntRange(1, 30).Draw(t, "steps") {
 			steps[rapid.SampledFrom(names).Draw(t, "step")]()
 		}
-		w.rest()
+		w.settle()
 	})
 }
 

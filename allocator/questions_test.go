@@ -75,7 +75,7 @@ func TestSafeToStopKeepsQuorums(t *testing.T) {
 func TestAllowedDecommissionEmptiesNodes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
-		w.rest()
+		w.settle()
 		away := w.some()
 		if found := allocator.CanDecommission(w.snap[0], away); len(found) > 0 {
 			return
@@ -85,7 +85,7 @@ func TestAllowedDecommissionEmptiesNodes(t *testing.T) {
 			n.State = allocator.Leaving
 			w.setNode(n)
 		}
-		w.rest()
+		w.settle()
 		for _, id := range away {
 			if h := w.snap[0].Holding(id); h.Replicas > 0 {
 				for _, r := range w.ranges {
@@ -110,7 +110,7 @@ func (w *world) checkReplay(p *allocator.Pass, quiet bool) {
 		return
 	}
 	stored := p
-	if p.Seed%8 == 0 { // encoding takes longer than all else
+	if p.Seed%8 == 0 { // only sometimes, because encoding is slow
 		text, err := json.Marshal(p)
 		if stored = new(allocator.Pass); err != nil || json.Unmarshal(text, stored) != nil {
 			w.t.Fatalf("a pass does not survive JSON: %v", err)
@@ -155,12 +155,12 @@ func TestSieveAgreesWithThePlanner(t *testing.T) {
 					delete(left, n)
 				}
 			}
-			// their nodes are given
+			// These goals do not search for a node.
 			searched := x.Decision.Goal != allocator.GoalJoint && x.Decision.Goal != allocator.GoalRequested
 			if d := x.Decision; len(d.Adds) == 1 && searched && !left[d.Adds[0]] {
 				t.Fatalf("the sieve excludes the choice %+v: %+v", d, x.Sieve)
 			}
-			// The planner seeks no place then, but a voter to drop.
+			// In this case the planner looks for a voter to remove, and not for a target node.
 			surplus := len(x.Range.Replicas) > w.placement(x.Range.Keyspace).Replicas
 			if x.Decision.Goal == allocator.GoalNone && !surplus &&
 				strings.Contains(x.Why, "constraints exclude every node") && (len(left) > 0 || !x.Stuck) {

@@ -13,7 +13,7 @@ type cluster struct {
 	snap   *allocator.Snapshot
 	nodes  int
 	ranges int
-	came   map[string]bool // replicas that were moved, by range and target
+	moved  map[string]bool // replicas that were moved, by range and target
 	twice  int             // of these, how many were moved again
 	moves  int
 }
@@ -25,7 +25,7 @@ func member(i int, state allocator.NodeState) allocator.Node {
 }
 
 func newCluster(nodes, ranges, perNode int) *cluster {
-	c := &cluster{snap: allocator.NewSnapshot(), nodes: nodes, ranges: ranges, came: map[string]bool{}}
+	c := &cluster{snap: allocator.NewSnapshot(), nodes: nodes, ranges: ranges, moved: map[string]bool{}}
 	p := allocator.DefaultPolicy()
 	p.MovesPerNode, p.Moves = perNode, nodes*perNode
 	c.snap.SetPolicy(p)
@@ -64,12 +64,12 @@ func (c *cluster) settle(limit int) (passes int) {
 			c.snap.End(d.Range)
 			c.moves += len(d.Adds)
 			for _, n := range d.Removes {
-				if c.came[fmt.Sprint(d.Range, n)] {
+				if c.moved[fmt.Sprint(d.Range, n)] {
 					c.twice++
 				}
 			}
 			for _, n := range d.Adds {
-				c.came[fmt.Sprint(d.Range, n)] = true
+				c.moved[fmt.Sprint(d.Range, n)] = true
 			}
 		}
 	}
@@ -132,7 +132,7 @@ func (c *cluster) verify(t *testing.T, what string, bound, perNode int) {
 		}
 	}
 	c.moves, c.twice = 0, 0
-	clear(c.came)
+	clear(c.moved)
 }
 
 // BenchmarkDecide measures a first pass over all ranges, a pass after the loss of a node, and a pass without changes.
@@ -166,7 +166,7 @@ func BenchmarkDecide(b *testing.B) {
 // TestPassesAreBoundedAfterZoneLoss: after many nodes of a zone start to leave, each pass examines a limited number of
 // ranges, balancing waits until all are examined, and equal histories give equal decisions.
 func TestPassesAreBoundedAfterZoneLoss(t *testing.T) {
-	// of the 30 nodes in a zone, which all have the same number of replicas
+	// A zone has 30 nodes, which all hold the same number of replicas.
 	const nodes, ranges, leave = 90, allocator.PlanSorts * 3 / 2, 26
 	var snaps [2]*allocator.Snapshot
 	for i := range snaps {

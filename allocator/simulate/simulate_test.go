@@ -213,7 +213,7 @@ func TestExpectationsFail(t *testing.T) {
 		func(s *allocator.Snapshot, _ uint64, _ int) ([]allocator.Decision, []allocator.BlockedGoal) {
 			rg, _ := s.Range(100)
 			if uint64(rg.Generation) < generation {
-				return nil, nil // on its way
+				return nil, nil // the previous move is still in progress
 			}
 			d := allocator.Decision{
 				Range:      100,

@@ -117,7 +117,7 @@ func (c *cluster) kill(nodes ...*node) {
 	cancel()
 	for _, n := range nodes {
 		if n.cairn != nil {
-			_ = n.cairn.Stop(now) // it may report that it had no time
+			_ = n.cairn.Stop(now) // Stop may fail, because its context has already ended
 			n.cairn = nil
 			n.stopStorage()
 		}

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// faulty is the sample database with faults in front of it.
+// faulty wraps the sample database, and injects faults into Cairn's calls.
 type faulty struct {
 	*shardkv.DB
 
@@ -28,10 +28,10 @@ type faults struct {
 	report  func(*shard.Status)
 	latency time.Duration
 
-	// What Cairn did.
+	// The following fields record Cairn's calls.
 	latest   shard.Copy
 	limit    int64
-	readings int // of the latency
+	readings int // number of calls of Latency
 }
 
 // with changes the faults if change is not nil, and returns them.
@@ -109,11 +109,11 @@ func (f *faulty) LimitCopying(_ context.Context, limit int64) error {
 // database is a cluster of faulty storages.
 type database struct {
 	*cluster
-	on map[*node]*faulty
+	storages map[*node]*faulty
 }
 
 func startDatabase(t *testing.T, size int) *database {
-	d := &database{on: map[*node]*faulty{}}
+	d := &database{storages: map[*node]*faulty{}}
 	d.cluster = newCluster(t, size, func(n *node) (shard.Storage, func()) {
 		db, err := shardkv.Open(filepath.Join(n.dir, "data"))
 		if err != nil {
@@ -124,8 +124,8 @@ func startDatabase(t *testing.T, size int) *database {
 			t.Fatal(err)
 		}
 		go db.Serve(l)
-		d.on[n] = &faulty{DB: db}
-		return d.on[n], func() { _ = db.Close() }
+		d.storages[n] = &faulty{DB: db}
+		return d.storages[n], func() { _ = db.Close() }
 	})
 	return d
 }

@@ -41,7 +41,7 @@ func TestBrokenSuccessorDoesNotLead(t *testing.T) {
 			before := d.shard()
 			_, followers, _ := d.roles()
 			broken := followers[0]
-			breakIt(d.on[broken])
+			breakIt(d.storages[broken])
 			ctx, cancel := context.WithCancel(d.ctx)
 			defer cancel()
 			go d.admin().TransferRange(ctx, &clusterpb.TransferRangeRequest{RangeId: before.RangeId, ToNode: broken.id})
@@ -59,7 +59,7 @@ func TestBrokenSuccessorDoesNotLead(t *testing.T) {
 func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
 	d := startDatabase(t, 3)
 	var failed atomic.Int32
-	for _, f := range d.on {
+	for _, f := range d.storages {
 		first := sync.OnceFunc(func() { failed.Add(1) })
 		f.with(func(f *faults) {
 			f.before = func(_ context.Context, call string) error {
@@ -75,7 +75,7 @@ func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
 	d.await("both followers have failed", func() bool { return failed.Load() >= 2 })
 	leader, _, _ := d.roles()
 	d.kill(leader)
-	for _, f := range d.on {
+	for _, f := range d.storages {
 		f.with(func(f *faults) { f.before = nil })
 	}
 	d.expect("")
@@ -84,7 +84,7 @@ func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
 func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	leader, _, _ := d.roles()
-	led := d.on[leader].with(func(f *faults) {
+	led := d.storages[leader].with(func(f *faults) {
 		f.report = func(s *shard.Status) { s.Failure = "server crashed" }
 	}).latest
 	led.Notify()
@@ -101,7 +101,7 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 	_, _, spares := d.roles()
 	var refuser atomic.Pointer[node] // the planner's first choice
 	for _, n := range spares {
-		d.on[n].with(func(f *faults) {
+		d.storages[n].with(func(f *faults) {
 			f.before = func(_ context.Context, call string) error {
 				if refuser.CompareAndSwap(nil, n); call == "Follow" && refuser.Load() == n {
 					return errors.New("tablespace is missing")
@@ -115,7 +115,7 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 	})
 	d.check(err)
 	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "tablespace is missing")
-	// At once, because a scheduler that takes over does not know it.
+	// Check the explanation at once, because a new scheduler would not know of the refusal.
 	d.awaitWhy("refused the copy: tablespace is missing")
 	d.awaitSpares(refuser.Load())
 	d.expect("first")
@@ -124,7 +124,7 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
 	d := newDatabase(t, 4, client.ShardGroupOptions{})
 	leader, followers, spares := d.roles()
-	for _, f := range d.on {
+	for _, f := range d.storages {
 		f.with(func(f *faults) {
 			f.latency = time.Millisecond
 			f.report = func(s *shard.Status) {
@@ -137,7 +137,7 @@ func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
 			}
 		})
 	}
-	source := d.on[leader]
+	source := d.storages[leader]
 	inUseUntil := func(condition string, holds func(faults) bool) {
 		t.Helper()
 		d.await(condition, func() bool { d.expect("first"); return holds(source.with(nil)) })
@@ -150,7 +150,7 @@ func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
 	inUseUntil("copying pauses", func(f faults) bool { return f.limit == 0 })
 	source.with(func(f *faults) { f.latency = time.Millisecond })
 	inUseUntil("copying resumes", func(f faults) bool { return f.limit > 0 })
-	for _, f := range d.on {
+	for _, f := range d.storages {
 		f.with(func(f *faults) { f.report = nil })
 	}
 	d.awaitSpares(followers[1])
@@ -204,7 +204,7 @@ func TestLostMajorityWaitsForOperator(t *testing.T) {
 func TestAsyncFailoverReportsPossibleLoss(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{Async: true})
 	leader, _, _ := d.roles()
-	if !d.on[leader].with(nil).latest.Async {
+	if !d.storages[leader].with(nil).latest.Async {
 		t.Error("the storage does not know that its group is async")
 	}
 	d.kill(leader)
@@ -216,17 +216,17 @@ func TestOnlyClaimedDataIsDeleted(t *testing.T) {
 	leader, followers, spares := d.roles()
 	n := followers[1]
 	const unknown = 77
-	stray := d.on[n].with(nil).latest
+	stray := d.storages[n].with(nil).latest
 	stray.ID = unknown
-	d.check(d.on[n].DB.Follow(d.ctx, stray))
-	d.on[n].fail("Drop", "not now")
+	d.check(d.storages[n].DB.Follow(d.ctx, stray))
+	d.storages[n].fail("Drop", "not now")
 	d.move(leader, followers[0], spares[0])
 	d.awaitSpares(n)
 	d.kill(n)
 	d.start(n)
 	d.awaitEvent(eventpb.Kind_KIND_COPY_UNKNOWN, "")
 	d.awaitEvent(eventpb.Kind_KIND_COPY_DELETED, "")
-	if left, err := d.on[n].Status(d.ctx); err != nil || len(left) != 1 || left[0].ID != unknown {
+	if left, err := d.storages[n].Status(d.ctx); err != nil || len(left) != 1 || left[0].ID != unknown {
 		t.Errorf("got copies %+v and error %v, want only shard %d", left, err, unknown)
 	}
 }
@@ -234,7 +234,7 @@ func TestOnlyClaimedDataIsDeleted(t *testing.T) {
 // A Fence claims data that is older than the group, so the advice to drop the group must not promise to keep it.
 func TestAdviceForSeveralDatabasesWarnsOfDeletion(t *testing.T) {
 	d := startDatabase(t, 3)
-	for _, f := range d.on {
+	for _, f := range d.storages {
 		d.check(f.DB.Follow(d.ctx, shard.Copy{Leader: shard.Member{Endpoint: "127.0.0.1:1"}}))
 		f.with(func(f *faults) { f.lie = func(h *shard.Held) { h.Position = shard.Position{Epoch: 1, Offset: 9} } })
 	}
@@ -249,7 +249,7 @@ func TestAdviceForSeveralDatabasesWarnsOfDeletion(t *testing.T) {
 	d.check(err)
 	d.await("a database is deleted", func() bool {
 		return slices.ContainsFunc(d.nodes, func(n *node) bool {
-			left, err := d.on[n].Status(d.ctx)
+			left, err := d.storages[n].Status(d.ctx)
 			return err == nil && len(left) == 0
 		})
 	})
@@ -260,7 +260,7 @@ func TestAdviceForSeveralDatabasesWarnsOfDeletion(t *testing.T) {
 
 func TestRecreatedGroupStartsEmpty(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{})
-	slow := d.on[d.nodes[0]]
+	slow := d.storages[d.nodes[0]]
 	slow.fail("Drop", "not now")
 	_, err := d.admin().DropKeyspace(d.ctx, &clusterpb.DropKeyspaceRequest{Name: group, Force: true})
 	d.check(err)

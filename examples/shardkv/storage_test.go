@@ -25,7 +25,7 @@ type copies struct {
 	dbs     [3]*shardkv.DB
 	goal    shard.Copy
 	leader  *shardkv.DB
-	expired atomic.Bool // the lease
+	expired atomic.Bool // the leader's lease has expired
 }
 
 func newCopies(t *testing.T) *copies {

@@ -14,7 +14,7 @@ import (
 
 // A membership change that was planned for another generation of the range is refused with the current descriptor.
 func TestStaleMembershipChangeIsRefused(t *testing.T) {
-	s := alone(t, founded(t), 1)
+	s := startSingleNode(t, bootstrappedEngine(t), 1)
 	defer s.Stop()
 	put(t, s, "a", "1") // so the range has a leader
 	cmd, err := proto.Marshal(&kvpb.Command{

@@ -24,7 +24,7 @@ func TestBulkDeletePauses(t *testing.T) {
 			Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: fmt.Appendf(nil, "k%02d", i)})},
 		}))
 	}
-	n.s.cfg.DeleteBytes = 1 // one key for each entry
+	n.store.cfg.DeleteBytes = 1 // one key for each entry
 	one := n.deletionTime("a", "b", 1)
 	if all := n.deletionTime("k", "l", keys); all < keys*one*3/2 {
 		t.Errorf("deleted %d keys in %s, and one in %s; want twice the time for each key", keys, all, one)
@@ -39,7 +39,7 @@ func (n *splitNode) deletionTime(start, end string, want int64) time.Duration {
 	}}
 	var resp proto.Message
 	began := n.now
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(n.t, cmd)},
+	n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(n.t, cmd)},
 		base.Never, func(m proto.Message, err error) {
 			must(n.t, err)
 			resp = m
@@ -49,13 +49,13 @@ func (n *splitNode) deletionTime(start, end string, want int64) time.Duration {
 			n.t.Fatal("the deletion takes more than a minute")
 		}
 		n.now = n.now.Add(time.Millisecond)
-		_, err := n.h.Pass(nil)
+		_, err := n.stepped.Pass(nil)
 		must(n.t, err)
-		for _, y := range n.h.Syncs() {
-			must(n.t, n.h.Synced(y))
+		for _, y := range n.stepped.Syncs() {
+			must(n.t, n.stepped.Synced(y))
 		}
-		n.h.Apply()
-		n.h.Expire()
+		n.stepped.Apply()
+		n.stepped.Expire()
 	}
 	if got := resp.(*pb.DeleteRangeResponse).Deleted; got != want {
 		n.t.Errorf("deleted %d keys, want %d", got, want)
@@ -66,7 +66,7 @@ func (n *splitNode) deletionTime(start, end string, want int64) time.Duration {
 // The deletion continues at the end of each pause, not at the next check of all deadlines, which would take 50 s for
 // 100 entries.
 func TestBulkDeleteContinuesAfterPause(t *testing.T) {
-	s := alone(t, founded(t), 1)
+	s := startSingleNode(t, bootstrappedEngine(t), 1)
 	defer s.Stop()
 	for i := range 101 {
 		put(t, s, fmt.Sprintf("k%03d", i), "v")

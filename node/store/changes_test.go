@@ -23,15 +23,15 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// onDisk starts the store of a cluster of one node, on Pebble.
-func onDisk(t *testing.T) *Store {
+// startOnPebble starts the store of a cluster of one node, on Pebble.
+func startOnPebble(t *testing.T) *Store {
 	t.Helper()
 	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: t.TempDir()})
 	must(t, err)
 	t.Cleanup(func() { must(t, eng.Close()) })
 	id := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: FormatVersion}
 	must(t, Bootstrap(eng, id, &metapb.NodeRecord{NodeId: 1}))
-	s := alone(t, eng, 1)
+	s := startSingleNode(t, eng, 1)
 	t.Cleanup(s.Stop)
 	return s
 }
@@ -40,7 +40,7 @@ func onDisk(t *testing.T) *Store {
 // a put of one of ten keys, so that a missing version is noticed.
 func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 	const writes, keys = 600, 10
-	s := onDisk(t)
+	s := startOnPebble(t)
 	key := func(rev int64) string { return fmt.Sprint("key", rev%keys) }
 	var written, mark, reads, pulls atomic.Int64
 	const first = 50 // before the first read
@@ -136,15 +136,15 @@ func TestRetainedRevisionsStayCompleteDuringCompaction(t *testing.T) {
 // store stops.
 func TestAwaitChanges(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
-	revision := int64(n.s.View(leftRange).Counters.Revision)
+	revision := int64(n.store.View(leftRange).Counters.Revision)
 	errPending := errors.New("pending")
 	await := func(id base.RangeID, from, known int64, deadline base.Instant) (result *error) {
 		result = new(errPending)
 		req := &rangepb.ChangesRequest{From: from, Known: known}
-		if v := n.s.View(id); v != nil { // a request for a part of the span would end at once
+		if v := n.store.View(id); v != nil { // a request for a part of the span would end at once
 			req.KeyspaceId, req.Start, req.End = v.Descriptor.KeyspaceId, v.Descriptor.Start, v.Descriptor.End
 		}
-		n.s.AwaitChanges(id, req, deadline, func(_ proto.Message, err error) { *result = err })
+		n.store.AwaitChanges(id, req, deadline, func(_ proto.Message, err error) { *result = err })
 		return result
 	}
 	expect := func(name string, result *error, pending bool) {
@@ -163,7 +163,7 @@ func TestAwaitChanges(t *testing.T) {
 	expect("next revision, after a write", next, false)
 	expect("distant revision, after a write", far, true)
 	n.now = n.now.Add(2 * time.Second)
-	n.h.Expire()
+	n.stepped.Expire()
 	if !errors.Is(*far, errDeadline) {
 		t.Errorf("after the deadline: got result %v, want %v", *far, errDeadline)
 	}
@@ -172,19 +172,19 @@ func TestAwaitChanges(t *testing.T) {
 	n.merge()
 	expect("after the replica was removed", right, false)
 	last := await(leftRange, 1<<60, 0, base.Never)
-	n.s.waiters.stop()
+	n.store.waiters.stop()
 	if !errors.Is(*last, base.ErrStopped) {
 		t.Errorf("after the store stopped: got result %v, want %v", *last, base.ErrStopped)
 	}
-	if n.s.polls.count.Load() != 0 || len(n.s.polls.byRange) != 0 {
-		t.Errorf("after the store stopped: got %d pending requests, want 0", n.s.polls.count.Load())
+	if n.store.polls.count.Load() != 0 || len(n.store.polls.byRange) != 0 {
+		t.Errorf("after the store stopped: got %d pending requests, want 0", n.store.polls.count.Load())
 	}
 }
 
 // A subscription to a hibernated replica reports its position without waking it. Later writes are reported as usual.
 func TestSubscribeToHibernatedReplica(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
-	r := n.s.replica(leftRange)
+	r := n.store.replica(leftRange)
 	for limit := n.now.Add(2 * HibernateAfter); r.view.Load() != nil; n.turn() { // the leader quiesces first
 		if n.now > limit {
 			t.Fatalf("replica does not hibernate within %s without activity", 2*HibernateAfter)
@@ -210,7 +210,7 @@ func TestSubscribeControlsEvents(t *testing.T) {
 	n.events.subscribe(leftRange, false)
 	n.turn()
 	must(t, n.propose(leftRange, putCommand(t, "b")))
-	n.s.Subscribe(watchhub.Subscription{Range: leftRange})
+	n.store.Subscribe(watchhub.Subscription{Range: leftRange})
 	n.turn()
 	must(t, n.propose(leftRange, putCommand(t, "c")))
 	if n.events.events != 1 {
@@ -225,7 +225,7 @@ func TestSubscribeControlsEvents(t *testing.T) {
 			"after a new subscription: got %d events, the last being %+v; want 2, the last with the previous version",
 			n.events.events, n.events.last.Events)
 	}
-	n.s.RemoveReplica(leftRange)
+	n.store.RemoveReplica(leftRange)
 	n.turn()
 	if !slices.Equal(n.events.removed, []base.RangeID{leftRange}) {
 		t.Errorf("removed replicas: got %v, want %v", n.events.removed, leftRange)

@@ -19,10 +19,10 @@ func TestChangesAreCached(t *testing.T) {
 	for i := range 60 {
 		must(t, n.propose(leftRange, putCommand(t, fmt.Sprint("k", i%7))))
 	}
-	v := n.s.View(leftRange)
+	v := n.store.View(leftRange)
 	changes := func(from int64, start string) *rangepb.ChangesResponse {
 		t.Helper()
-		resp, err := n.s.Changes(leftRange, &rangepb.ChangesRequest{
+		resp, err := n.store.Changes(leftRange, &rangepb.ChangesRequest{
 			KeyspaceId: uint64(splitSpace),
 			Start:      []byte(start),
 			From:       from,
@@ -36,19 +36,19 @@ func TestChangesAreCached(t *testing.T) {
 	var from []int64
 	for next := int64(1); next <= int64(v.Counters.Revision); {
 		resp := changes(next, "")
-		if kept := n.s.changesCache.pages; len(kept) > 0 && kept[len(kept)-1] != last {
+		if kept := n.store.changesCache.pages; len(kept) > 0 && kept[len(kept)-1] != last {
 			scans, last = scans+1, kept[len(kept)-1]
 		}
 		from, events, next = append(from, next), events+len(resp.Events), resp.Next
 	}
-	if events != 62 || len(from) < 3*scans || scans < 2 || len(n.s.changesCache.pages) > changesCacheScans {
+	if events != 62 || len(from) < 3*scans || scans < 2 || len(n.store.changesCache.pages) > changesCacheScans {
 		t.Errorf(
 			"got %d events on %d pages from %d scans, %d of them cached; want 62 events, and at least 3 pages from each scan",
-			events, len(from), scans, len(n.s.changesCache.pages))
+			events, len(from), scans, len(n.store.changesCache.pages))
 	}
 	at := int64(last.page.Next) - 2
-	kept := len(n.s.changesCache.pages)
-	if resp := changes(at, "k3"); len(n.s.changesCache.pages) != kept ||
+	kept := len(n.store.changesCache.pages)
+	if resp := changes(at, "k3"); len(n.store.changesCache.pages) != kept ||
 		resp.Next != int64(last.page.Next) || len(resp.Events) > 2 {
 		t.Errorf("part of a cached page: got %d events up to %d, want at most 2 up to %d, without a scan",
 			len(resp.Events), resp.Next, last.page.Next)
@@ -63,8 +63,8 @@ func TestChangesAreCached(t *testing.T) {
 		t.Errorf("changes from the compacted revision on: got %v, want some events", resp)
 	}
 	n.now = n.now.Add(changesCacheTime + time.Second)
-	n.h.Expire()
-	if len(n.s.changesCache.pages) != 0 {
-		t.Errorf("after %s: got %d cached pages, want none", changesCacheTime, len(n.s.changesCache.pages))
+	n.stepped.Expire()
+	if len(n.store.changesCache.pages) != 0 {
+		t.Errorf("after %s: got %d cached pages, want none", changesCacheTime, len(n.store.changesCache.pages))
 	}
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Otherwise, timers would wait until the clock has caught up.
+// The store's clock keeps advancing after the machine's clock steps back. Otherwise, timers would wait until the
+// machine's clock had caught up.
 func TestClockContinuesAfterStepBack(t *testing.T) {
 	shown := base.Instant(1000)
 	c := &steadyClock{read: func() base.Instant { return shown }}

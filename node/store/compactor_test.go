@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// alone starts the store of a cluster of one node.
-func alone(t *testing.T, eng engine.Engine, incarnation base.Incarnation) *Store {
+// startSingleNode starts the store of a cluster of one node.
+func startSingleNode(t *testing.T, eng engine.Engine, incarnation base.Incarnation) *Store {
 	t.Helper()
 	s, err := New(Config{Engine: eng, Node: 1, Incarnation: incarnation, OnFatal: func(err error) { t.Error(err) }})
 	if err != nil {
@@ -32,8 +32,8 @@ func alone(t *testing.T, eng engine.Engine, incarnation base.Incarnation) *Store
 	return s
 }
 
-// founded returns an engine with the first ranges of a cluster of one node.
-func founded(t testing.TB) *engine.Mem {
+// bootstrappedEngine returns an engine with the first ranges of a cluster of one node.
+func bootstrappedEngine(t testing.TB) *engine.Mem {
 	t.Helper()
 	eng := engine.NewMem()
 	id := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: FormatVersion}
@@ -96,15 +96,15 @@ func versions(t *testing.T, eng engine.Engine) int {
 
 // The compactor removes invisible versions in the background, also after a restart.
 func TestCompactionRemovesVersions(t *testing.T) {
-	eng := founded(t)
-	s := alone(t, eng, 1)
+	eng := bootstrappedEngine(t)
+	s := startSingleNode(t, eng, 1)
 	for i := range 50 {
 		put(t, s, fmt.Sprint("key", i%5), fmt.Sprint(i))
 	}
 	if n := versions(t, eng); n != 50 {
 		t.Fatalf("before the compaction: got %d versions, want 50", n)
 	}
-	s.compactor.cancel() // as if the process had ended before
+	s.compactor.cancel() // as if the process had ended before compacting
 	raw, err := proto.Marshal(&pb.CompactionRequest{Revision: 51})
 	if err != nil {
 		t.Fatal(err)
@@ -113,7 +113,7 @@ func TestCompactionRemovesVersions(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.Stop()
-	s = alone(t, eng, 2)
+	s = startSingleNode(t, eng, 2)
 	defer s.Stop()
 	deadline := time.NewTimer(20 * time.Second)
 	defer deadline.Stop()
@@ -136,11 +136,11 @@ func TestCompactionRemovesVersions(t *testing.T) {
 	}
 }
 
-// If a snapshot has replaced the state since a compaction step read it, the step writes nothing. It could delete a
-// tombstone of the snapshot, and not the older versions under it.
+// If a snapshot has replaced the state since a compaction step read it, the step writes nothing. Otherwise it could
+// delete a tombstone of the snapshot, and not the older versions under it.
 func TestCompactionStopsAfterSnapshot(t *testing.T) {
-	eng := founded(t)
-	s := alone(t, eng, 1)
+	eng := bootstrappedEngine(t)
+	s := startSingleNode(t, eng, 1)
 	defer s.Stop()
 	s.compactor.cancel() // only the test takes steps
 	put(t, s, "key", "old")

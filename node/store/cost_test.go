@@ -12,7 +12,7 @@ import (
 // putCost is what a put costs on three nodes together.
 type putCost struct{ messages, syncs, diskBytes, allocations, heapBytes float64 }
 
-func (c *handCluster) cost() putCost {
+func (c *steppedCluster) cost() putCost {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	total := putCost{messages: float64(c.messages), allocations: float64(m.Mallocs), heapBytes: float64(m.TotalAlloc)}
@@ -23,16 +23,16 @@ func (c *handCluster) cost() putCost {
 	return total
 }
 
-// The time of a put varies too much for a test, but its counts do not, with a fixed clock and 64 puts of 128 bytes at
-// once. The limits are 3 % above the counts, and 10 % for the heap, which depends on when pools are emptied. The bytes
-// on disk include the zeros with which new segments grow.
+// The duration of a put varies too much for a test. So this test counts the resources that puts use, which are stable
+// with a fixed clock and 64 concurrent puts of 128 bytes. The limits are 3 % above the counts, and 10 % for the heap,
+// which depends on when pools are emptied. The bytes on disk include the zeros with which new segments grow.
 func TestCostOfAPut(t *testing.T) {
 	const puts = 6400
 	for ranges, limit := range map[int]putCost{
 		1:   {messages: 0.098, syncs: 0.049, diskBytes: 2010, allocations: 46, heapBytes: 6800},
 		200: {messages: 5.39, syncs: 0.097, diskBytes: 2360, allocations: 320, heapBytes: 21_600},
 	} {
-		c := newHandCluster(t, ranges)
+		c := newSteppedCluster(t, ranges)
 		c.puts(puts/4, ranges)
 		before := c.cost()
 		c.puts(puts, ranges)

@@ -19,7 +19,7 @@ import (
 // order, and are the stored ones. It counts the gaps in them.
 type eventChecker struct {
 	t       testing.TB
-	s       *Store
+	store   *Store
 	ranges  map[base.RangeID]*reported // subscribed ranges with a local replica
 	events  int
 	gaps    int
@@ -35,20 +35,20 @@ type reported struct {
 
 // checkEvents checks the events that s reports. It is called before s starts.
 func checkEvents(t testing.TB, s *Store) *eventChecker {
-	c := &eventChecker{t: t, s: s, ranges: map[base.RangeID]*reported{}}
+	c := &eventChecker{t: t, store: s, ranges: map[base.RangeID]*reported{}}
 	s.Observe(Observers{Events: c})
 	return c
 }
 
 func (c *eventChecker) subscribe(id base.RangeID, prev bool) {
-	c.s.Subscribe(watchhub.Subscription{Range: id, Events: true, Prev: prev})
+	c.store.Subscribe(watchhub.Subscription{Range: id, Events: true, Prev: prev})
 }
 
 func (c *eventChecker) OnReplicaRemoved(id base.RangeID) {
 	if c.ranges[id] == nil {
 		c.t.Errorf("removal of the replica of %s reported; nothing was reported before", id)
 	}
-	if v := c.s.View(id); v != nil {
+	if v := c.store.View(id); v != nil {
 		c.t.Errorf("removal of the replica of %s reported; it still has the view %v", id, v)
 	}
 	delete(c.ranges, id)
@@ -71,7 +71,7 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 	case ap.From > r.next:
 		c.gaps++
 	}
-	v := c.s.View(ap.Range)
+	v := c.store.View(ap.Range)
 	if v == nil || v.Counters.Revision+1 != ap.Next || v.Counters.Compacted != ap.Compacted ||
 		!desc.Equal(v.Descriptor, ap.Descriptor) {
 		c.t.Errorf("%s: reported next revision %d, compacted %d, %v; the store has %v",
@@ -104,7 +104,7 @@ func (c *eventChecker) OnEvents(ap watchhub.Applied) {
 
 // stored reads all changes of a range from a revision on, in pages.
 func (c *eventChecker) stored(id base.RangeID, from base.Revision, prev bool) (all []*watchhub.Event) {
-	d := c.s.View(id).Descriptor
+	d := c.store.View(id).Descriptor
 	req := &rangepb.ChangesRequest{
 		KeyspaceId: d.KeyspaceId,
 		Start:      d.Start,
@@ -114,7 +114,7 @@ func (c *eventChecker) stored(id base.RangeID, from base.Revision, prev bool) (a
 		PrevKv:     prev,
 	}
 	for {
-		resp, err := c.s.Changes(id, req)
+		resp, err := c.store.Changes(id, req)
 		must(c.t, err)
 		page, err := watchhub.DecodePage(resp)
 		must(c.t, err)
@@ -137,7 +137,7 @@ func del(t *testing.T, key, end string) *kvpb.Command {
 	}
 }
 
-// Splits, merges and compactions run between the writes. The eventChecker compares.
+// Splits, merges and compactions run between the writes. The eventChecker compares the events with the engine.
 func TestEventsMatchStoredChanges(t *testing.T) {
 	events := 0
 	for seed := range uint64(30) {
@@ -168,8 +168,8 @@ func TestEventsMatchStoredChanges(t *testing.T) {
 				}
 				must(t, n.propose(id, del(t, from, to)))
 			case x < 16:
-				at := n.s.View(id).Counters.Revision - base.Revision(r.Int63n(3))
-				// It may be compacted.
+				at := n.store.View(id).Counters.Revision - base.Revision(r.Int63n(3))
+				// The compaction fails if the revision is already compacted.
 				_ = n.propose(id, &kvpb.Command{
 					Body: &kvpb.Command_Compaction{Compaction: body(t, &pb.CompactionRequest{Revision: int64(at)})},
 				})
@@ -179,7 +179,7 @@ func TestEventsMatchStoredChanges(t *testing.T) {
 					Body: &kvpb.Command_BumpRevision{
 						BumpRevision: &kvpb.BumpRevision{
 							Key:      []byte(key),
-							Revision: int64(n.s.View(id).Counters.Revision) + 5,
+							Revision: int64(n.store.View(id).Counters.Revision) + 5,
 						},
 					},
 				}))
@@ -195,7 +195,7 @@ func TestEventsMatchStoredChanges(t *testing.T) {
 			}
 		}
 		events += n.events.events
-		if got, want := n.events.ranges[leftRange].next, n.s.View(leftRange).Counters.Revision+1; got != want {
+		if got, want := n.events.ranges[leftRange].next, n.store.View(leftRange).Counters.Revision+1; got != want {
 			t.Errorf("seed %d: reports end before revision %d, want %d", seed, got, want)
 		}
 	}
@@ -213,12 +213,12 @@ func TestChangesFromZeroReturnsRange(t *testing.T) {
 	}))
 	must(t, n.propose(leftRange, &kvpb.Command{
 		Body: &kvpb.Command_Compaction{
-			Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.s.View(leftRange).Counters.Revision)}),
+			Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.store.View(leftRange).Counters.Revision)}),
 		},
 	}))
-	v := n.s.View(leftRange)
+	v := n.store.View(leftRange)
 	req := &rangepb.ChangesRequest{KeyspaceId: v.Descriptor.KeyspaceId, Start: []byte("a")}
-	resp, err := n.s.Changes(leftRange, req)
+	resp, err := n.store.Changes(leftRange, req)
 	must(t, err)
 	if resp.RangeId != uint64(leftRange) || resp.Next != int64(v.Counters.Revision)+1 || resp.Compacted > 0 ||
 		len(resp.Events) > 0 || !bytes.Equal(resp.End, v.Descriptor.End) {
@@ -229,7 +229,7 @@ func TestChangesFromZeroReturnsRange(t *testing.T) {
 		t.Error("request for future changes is ready, want it to wait")
 	}
 	n.split()
-	if v = n.s.View(leftRange); !pollIsReady(v, req) {
+	if v = n.store.View(leftRange); !pollIsReady(v, req) {
 		t.Errorf("request for the span before the split still waits; the range is now %v", v.Descriptor)
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// With their spans, the leases of a page would not fit into a message, or into a block of the file.
+// Exported leases omit their spans. Otherwise a page would not fit into a message, or into a block of the backup file.
 func TestExportOmitsSpansOfLeases(t *testing.T) {
 	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: t.TempDir()})
 	must(t, err)

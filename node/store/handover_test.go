@@ -75,7 +75,7 @@ func TestHandOverTransfersAllLeaderships(t *testing.T) {
 		eng := engine.NewMem()
 		batch := eng.NewBatch()
 		for id := range ranges {
-			must(t, WriteReplica(batch, handDescriptor(id), base.ReplicaID(n)))
+			must(t, WriteReplica(batch, singleKeyDescriptor(id), base.ReplicaID(n)))
 		}
 		must(t, commitSync(batch))
 		s, err := New(Config{

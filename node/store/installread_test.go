@@ -35,8 +35,8 @@ func readDuringInstall(t *testing.T, failure error, read func(*Store)) *Store {
 			Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1000)})},
 		}))
 	}
-	b := &behind{splitNode: n, ahead: newAhead(t)}
-	narrow := onBoth(n.s.View(leftRange).Descriptor)
+	b := &laggingNode{splitNode: n, ahead: newAhead(t)}
+	narrow := onBoth(n.store.View(leftRange).Descriptor)
 	narrow.End, narrow.Generation = []byte("m"), 9
 	span := keys.DataSpan(splitSpace, nil, narrow.End)
 	it, err := n.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
@@ -54,17 +54,17 @@ func readDuringInstall(t *testing.T, failure error, read func(*Store)) *Store {
 	h.after = func() error {
 		go func() {
 			defer close(done)
-			read(n.s)
+			read(n.store)
 		}()
 		synctest.Wait()
 		return failure
 	}
 	n.now = n.now.Add(time.Millisecond)
-	if _, err := n.h.Pass(nil); !errors.Is(err, failure) {
+	if _, err := n.stepped.Pass(nil); !errors.Is(err, failure) {
 		t.Fatalf("installation: got error %v, want %v", err, failure)
 	}
 	<-done
-	return n.s
+	return n.store
 }
 
 // A reader must not combine the view from before a snapshot with the snapshot's data.

@@ -17,23 +17,25 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// second sends puts and as many reads to a range within one LoadInterval, for keys that begin with the given letters.
+// sendLoad sends puts and as many reads to a range within one LoadInterval, for keys that begin with the given letters.
 // It returns the hot ranges.
-func (n *splitNode) second(id base.RangeID, puts int, threshold float64, letters string) []Hot {
+func (n *splitNode) sendLoad(id base.RangeID, puts int, threshold float64, letters string) []Hot {
 	n.t.Helper()
 	until := n.now.Add(LoadInterval)
 	answered := 0
 	for i := range puts {
 		key := fmt.Appendf(nil, "%c%02d", letters[i%len(letters)], i)
 		cmd := &kvpb.Command{Body: &kvpb.Command_Put{Put: body(n.t, &pb.PutRequest{Key: key, Value: []byte("v")})}}
-		n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(_ proto.Message, err error) {
-			must(n.t, err)
-			answered++
-		})
+		n.store.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)},
+			base.Never, func(_ proto.Message, err error) {
+				must(n.t, err)
+				answered++
+			})
 		if i%10 == 9 {
 			n.turn()
 		}
-		if served, err := n.s.ReadLeased(id, &pb.RangeRequest{Key: key}, &pb.RangeResponse{}); !served || err != nil {
+		if served, err := n.store.ReadLeased(id, &pb.RangeRequest{Key: key}, &pb.RangeResponse{}); !served ||
+			err != nil {
 			n.t.Fatalf("read: got served %t, error %v; want true", served, err)
 		}
 	}
@@ -42,7 +44,7 @@ func (n *splitNode) second(id base.RangeID, puts int, threshold float64, letters
 		n.t.Fatalf("got %d of %d responses, %s after the interval", answered, puts, n.now.Sub(until))
 	}
 	n.now = until
-	return n.s.Loads(threshold)
+	return n.store.Loads(threshold)
 }
 
 // A range above the threshold is reported as hot once per window, with a split key that spreads its puts and reads.
@@ -50,17 +52,17 @@ func (n *splitNode) second(id base.RangeID, puts int, threshold float64, letters
 func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	for range 20 {
-		if hot := n.second(leftRange, 50, 200, "abxy"); hot != nil {
+		if hot := n.sendLoad(leftRange, 50, 200, "abxy"); hot != nil {
 			t.Fatalf("half of the threshold: got hot ranges %v, want none", hot)
 		}
 	}
-	if r := n.s.Rate(leftRange); r < 85 || r > 101 {
+	if r := n.store.Rate(leftRange); r < 85 || r > 101 {
 		t.Fatalf("rate after 20 s with 100 requests/s: got %.1f", r)
 	}
 	var hot []Hot
 	seconds := 0
 	for ; hot == nil; seconds++ {
-		hot = n.second(leftRange, 100, 150, "abxy")
+		hot = n.sendLoad(leftRange, 100, 150, "abxy")
 	}
 	if len(hot) != 1 || !hot[0].Helps || string(hot[0].Best.Key) <= "b" ||
 		string(hot[0].Best.Key) > "y" || hot[0].Windows != 1 {
@@ -73,13 +75,13 @@ func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	must(t, err)
 	must(t, n.propose(leftRange, cmd))
 	n.now = n.now.Add(LoadInterval)
-	n.s.Loads(150)
-	if r := n.s.Rate(leftRange); r != 0 {
+	n.store.Loads(150)
+	if r := n.store.Rate(leftRange); r != 0 {
 		t.Fatalf("rate after the split: got %.1f requests/s, want 0", r)
 	}
 	quiet := int((load.LoadSettle + load.LoadWindow) / LoadInterval)
 	for i := range 2 * quiet {
-		hot = n.second(leftRange, 100, 50, "ab")
+		hot = n.sendLoad(leftRange, 100, 50, "ab")
 		if hot != nil && i < quiet-1 {
 			t.Fatalf("range is hot %d s after its split, want at least %d", i+1, quiet)
 		}
@@ -94,21 +96,21 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	found := 0
 	for range 30 {
-		for _, h := range n.second(leftRange, 1, 0, "a") {
+		for _, h := range n.sendLoad(leftRange, 1, 0, "a") {
 			t.Fatalf("without a threshold: got hot range %v, want none", h)
 		}
 	}
 	for range 20 {
 		until := n.now.Add(LoadInterval)
 		for range 200 {
-			if served, err := n.s.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("a")},
+			if served, err := n.store.ReadLeased(leftRange, &pb.RangeRequest{Key: []byte("a")},
 				&pb.RangeResponse{}); !served || err != nil {
 				t.Fatalf("read: got served %t, error %v; want true", served, err)
 			}
 		}
 		n.turn()
 		n.now = until
-		for _, h := range n.s.Loads(100) {
+		for _, h := range n.store.Loads(100) {
 			if found++; h.Helps || h.Windows != found {
 				t.Fatalf("window %d: got %+v, want a split not to help", found, h)
 			}
@@ -119,15 +121,15 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 	}
 }
 
-// Its range cannot be split. It still has a rate.
+// The range of a single keyspace cannot split, so it is never reported as hot. Its rate is still measured.
 func TestSingleKeyspaceIsNeverHot(t *testing.T) {
 	n := newSplitNode(t, func(b engine.Writer) { must(t, WriteReplica(b, FirstDescriptors(1)[3], 1)) })
 	for range 15 {
-		if hot := n.second(base.RangeDefault, 100, 1, "abxy"); hot != nil {
+		if hot := n.sendLoad(base.RangeDefault, 100, 1, "abxy"); hot != nil {
 			t.Fatalf("got hot ranges %+v, want none", hot)
 		}
 	}
-	if r := n.s.Rate(base.RangeDefault); r < 100 {
+	if r := n.store.Rate(base.RangeDefault); r < 100 {
 		t.Fatalf("rate: got %.1f requests/s, want at least 100", r)
 	}
 }
@@ -135,17 +137,17 @@ func TestSingleKeyspaceIsNeverHot(t *testing.T) {
 // The statistics of an idle range are dropped, by Loads or when it hibernates.
 func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
-	n.second(leftRange, 50, 0, "a")
-	r := n.s.replica(leftRange)
-	if n.s.Rate(leftRange) == 0 || r.load.Load() == nil {
+	n.sendLoad(leftRange, 50, 0, "a")
+	r := n.store.replica(leftRange)
+	if n.store.Rate(leftRange) == 0 || r.load.Load() == nil {
 		t.Fatal("range in use: got no rate")
 	}
 	for range 200 {
 		n.now = n.now.Add(LoadInterval)
-		n.s.Loads(1)
+		n.store.Loads(1)
 	}
-	if r.load.Load() != nil || len(n.s.loads.byRange) != 0 || n.s.Rate(leftRange) != 0 {
-		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.s.loads.byRange))
+	if r.load.Load() != nil || len(n.store.loads.byRange) != 0 || n.store.Rate(leftRange) != 0 {
+		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.store.loads.byRange))
 	}
 	must(t, n.propose(leftRange, &kvpb.Command{
 		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("v")})},
@@ -163,17 +165,17 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	if r.load.Load() != nil {
 		t.Fatal("the hibernated replica has statistics")
 	}
-	n.s.Loads(1)
-	if len(n.s.loads.byRange) != 0 {
+	n.store.Loads(1)
+	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("the store has statistics of a hibernated replica")
 	}
 	// A read does not wake a hibernated replica.
-	must(t, n.s.Read(leftRange, &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}))
+	must(t, n.store.Read(leftRange, &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}))
 	for range 200 {
 		n.now = n.now.Add(LoadInterval)
-		n.s.Loads(1)
+		n.store.Loads(1)
 	}
-	if len(n.s.loads.byRange) != 0 {
+	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("after one read of a hibernated replica: the store keeps its statistics")
 	}
 }

@@ -26,12 +26,12 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// ask proposes a command and returns its response.
-func (n *splitNode) ask(id base.RangeID, cmd *kvpb.Command) proto.Message {
+// execute proposes a command and returns its response.
+func (n *splitNode) execute(id base.RangeID, cmd *kvpb.Command) proto.Message {
 	n.t.Helper()
 	var m proto.Message
 	err := errors.New("no response")
-	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(got proto.Message, e error) {
+	n.store.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(got proto.Message, e error) {
 		m, err = got, e
 	})
 	n.turn()
@@ -43,23 +43,23 @@ func (n *splitNode) ask(id base.RangeID, cmd *kvpb.Command) proto.Message {
 func (n *splitNode) splitAndFreeze() *kvpb.FrozenRange {
 	n.t.Helper()
 	n.split()
-	left, right := n.s.View(leftRange).Descriptor, n.s.View(rightRange).Descriptor
+	left, right := n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor
 	cmd := merge.Begin(left, right).Next().Propose.Command
-	return n.ask(rightRange, cmd).(*kvpb.FreezeResponse).Right
+	return n.execute(rightRange, cmd).(*kvpb.FreezeResponse).Right
 }
 
 // merge merges the two ranges.
 func (n *splitNode) merge() {
 	n.t.Helper()
-	left, right := n.s.View(leftRange).Descriptor, n.s.View(rightRange).Descriptor
-	frozen := n.ask(rightRange, merge.Begin(left, right).Next().Propose.Command).(*kvpb.FreezeResponse).Right
-	n.ask(leftRange, n.mergeCommand(frozen))
+	left, right := n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor
+	frozen := n.execute(rightRange, merge.Begin(left, right).Next().Propose.Command).(*kvpb.FreezeResponse).Right
+	n.execute(leftRange, n.mergeCommand(frozen))
 }
 
 func (n *splitNode) mergeCommand(right *kvpb.FrozenRange) *kvpb.Command {
 	return &kvpb.Command{
 		Body: &kvpb.Command_Merge{
-			Merge: &kvpb.Merge{ExpectedGeneration: n.s.View(leftRange).Descriptor.Generation, Right: right},
+			Merge: &kvpb.Merge{ExpectedGeneration: n.store.View(leftRange).Descriptor.Generation, Right: right},
 		},
 	}
 }
@@ -68,8 +68,8 @@ func putCommand(t *testing.T, key string) *kvpb.Command {
 	return &kvpb.Command{Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte(key)})}}
 }
 
-// remains lists the keys that an engine has of a range, without the tombstone and the data.
-func remains(t *testing.T, r engine.Reader, id base.RangeID) (out []string) {
+// leftoverKeys lists the keys that an engine has of a range, without the tombstone and the data.
+func leftoverKeys(t *testing.T, r engine.Reader, id base.RangeID) (out []string) {
 	t.Helper()
 	spans := []keys.Span{keys.RangeLocalSpan(id), keys.UnreplicatedSpan(id)}
 	for _, s := range spans {
@@ -94,11 +94,11 @@ func (n *splitNode) expectMerged(want ...string) {
 	if all, ok := n.holds(leftRange); !ok || !slices.Equal(all, want) {
 		n.t.Errorf("merged range: got keys %v, want %v", all, want)
 	}
-	if _, ok := n.s.State(rightRange); ok || n.s.View(rightRange) != nil || n.s.isSubsumed(rightRange) ||
-		!slices.Equal(n.s.Ranges(), []base.RangeID{leftRange}) {
-		n.t.Errorf("after the merge: got ranges %v, want %s only", n.s.Ranges(), leftRange)
+	if _, ok := n.store.State(rightRange); ok || n.store.View(rightRange) != nil || n.store.isSubsumed(rightRange) ||
+		!slices.Equal(n.store.Ranges(), []base.RangeID{leftRange}) {
+		n.t.Errorf("after the merge: got ranges %v, want %s only", n.store.Ranges(), leftRange)
 	}
-	if rest := remains(n.t, n.eng, rightRange); len(rest) > 0 {
+	if rest := leftoverKeys(n.t, n.eng, rightRange); len(rest) > 0 {
 		n.t.Errorf("right range after the merge: got the keys %v, want none", rest)
 	}
 	if dead, err := readUint(n.eng, keys.RaftTombstone(rightRange)); err != nil ||
@@ -116,23 +116,23 @@ func TestMerge(t *testing.T) {
 		t.Errorf("write to a frozen range: got error %v, want Throttled", err)
 	}
 	read := &pb.RangeRequest{Key: []byte("x")}
-	if err := n.s.Read(rightRange, read, &pb.RangeResponse{}); !errors.As(err, &throttled) {
+	if err := n.store.Read(rightRange, read, &pb.RangeResponse{}); !errors.As(err, &throttled) {
 		t.Errorf("read of a frozen range: got error %v, want Throttled", err)
 	}
 	read.Serializable = true
-	must(t, n.s.Read(rightRange, read, &pb.RangeResponse{}))
-	n.ask(leftRange, n.mergeCommand(right))
+	must(t, n.store.Read(rightRange, read, &pb.RangeResponse{}))
+	n.execute(leftRange, n.mergeCommand(right))
 	n.expectMerged("a", "x")
 	must(t, n.propose(leftRange, putCommand(t, "y")))
-	if now := n.s.View(leftRange).Counters.Revision; int64(now) <= right.Revision {
+	if now := n.store.View(leftRange).Counters.Revision; int64(now) <= right.Revision {
 		t.Errorf("revision after the merge: got %d, want more than %d", now, right.Revision)
 	}
 	for _, ask := range []func(Done){
 		func(d Done) {
-			n.s.Enqueue(raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}, base.Never, d)
+			n.store.Enqueue(raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}, base.Never, d)
 		},
-		func(d Done) { n.s.ReadIndex(rightRange, base.Never, d) },
-		func(d Done) { n.s.AwaitGeneration(rightRange, 1, base.Never, d) },
+		func(d Done) { n.store.ReadIndex(rightRange, base.Never, d) },
+		func(d Done) { n.store.AwaitGeneration(rightRange, 1, base.Never, d) },
 	} {
 		answered, err := false, error(nil)
 		ask(func(_ proto.Message, e error) { answered, err = true, e })
@@ -146,10 +146,10 @@ func TestMerge(t *testing.T) {
 	// Another split at the same key creates a range with another id.
 	must(t, n.propose(leftRange, &kvpb.Command{
 		Body: &kvpb.Command_Subsumed{
-			Subsumed: &kvpb.Subsumed{ExpectedGeneration: n.s.View(leftRange).Descriptor.Generation},
+			Subsumed: &kvpb.Subsumed{ExpectedGeneration: n.store.View(leftRange).Descriptor.Generation},
 		},
 	}))
-	cmd, err := apply.Split(n.s.View(leftRange).Descriptor, []byte("m"), 32)
+	cmd, err := apply.Split(n.store.View(leftRange).Descriptor, []byte("m"), 32)
 	must(t, err)
 	must(t, n.propose(leftRange, cmd))
 	if found, ok := n.holds(32); !ok || !slices.Equal(found, []string{"x", "y"}) {
@@ -164,15 +164,15 @@ func TestMergeWithoutCompleteRightRangeStopsStore(t *testing.T) {
 	right := n.splitAndFreeze()
 	right.AppliedIndex += 5
 	var fatal error
-	n.s.cfg.OnFatal = func(err error) { fatal = err }
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+	n.store.cfg.OnFatal = func(err error) { fatal = err }
+	n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
 		base.Never, func(proto.Message, error) {})
 	n.turn()
 	var c *base.Corruption
 	if !errors.As(fatal, &c) {
 		t.Fatalf("got fatal error %v, want Corruption", fatal)
 	}
-	if rest := remains(t, n.eng, rightRange); len(rest) == 0 {
+	if rest := leftoverKeys(t, n.eng, rightRange); len(rest) == 0 {
 		t.Error("the right range was removed")
 	}
 }
@@ -180,21 +180,21 @@ func TestMergeWithoutCompleteRightRangeStopsStore(t *testing.T) {
 func TestMergeEndsRequestsToRightRange(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	right := n.splitAndFreeze()
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+	n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
 		base.Never, func(proto.Message, error) {})
 	var answers []error
 	done := func(_ proto.Message, err error) { answers = append(answers, err) }
-	for n.s.View(rightRange) != nil { // until it is applied
+	for n.store.View(rightRange) != nil { // until it is applied
 		n.now = n.now.Add(time.Millisecond)
-		_, err := n.h.Pass(nil)
+		_, err := n.stepped.Pass(nil)
 		must(t, err)
-		for _, y := range n.h.Syncs() {
-			must(t, n.h.Synced(y))
+		for _, y := range n.stepped.Syncs() {
+			must(t, n.stepped.Synced(y))
 		}
-		n.h.Apply()
+		n.stepped.Apply()
 	}
-	n.s.Enqueue(raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}, base.Never, done)
-	n.s.ReadIndex(rightRange, base.Never, done)
+	n.store.Enqueue(raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}, base.Never, done)
+	n.store.ReadIndex(rightRange, base.Never, done)
 	n.turn()
 	if len(answers) != 2 || answers[0] == nil || answers[1] == nil {
 		t.Errorf("requests during the merge: got results %v, want two errors", answers)
@@ -207,7 +207,7 @@ func restart(t *testing.T, eng engine.Engine) *splitNode {
 	t.Helper()
 	n := &splitNode{t: t, eng: eng, now: 1}
 	var err error
-	n.s, err = New(Config{
+	n.store, err = New(Config{
 		Engine:      eng,
 		Node:        1,
 		Incarnation: 2,
@@ -216,7 +216,7 @@ func restart(t *testing.T, eng engine.Engine) *splitNode {
 		OnFatal:     func(err error) { t.Errorf("store stopped: %v", err) },
 	})
 	must(t, err)
-	n.h, err = n.s.StartStepped(simTransport{})
+	n.stepped, err = n.store.StartStepped(simTransport{})
 	must(t, err)
 	return n
 }
@@ -226,11 +226,11 @@ func restart(t *testing.T, eng engine.Engine) *splitNode {
 func expectAtomicMerge(t *testing.T, eng engine.Engine) (merged bool) {
 	t.Helper()
 	n := restart(t, eng)
-	defer n.h.Stop()
+	defer n.stepped.Stop()
 	n.turn()
-	left, right := n.s.View(leftRange), n.s.View(rightRange)
+	left, right := n.store.View(leftRange), n.store.View(rightRange)
 	if left == nil || (len(left.Descriptor.End) == 0) != (right == nil) {
-		t.Fatalf("after a crash: got ranges %v, want either both or the merged one", n.s.Ranges())
+		t.Fatalf("after a crash: got ranges %v, want either both or the merged one", n.store.Ranges())
 	}
 	if right == nil {
 		n.expectMerged("a", "x")
@@ -242,7 +242,7 @@ func expectAtomicMerge(t *testing.T, eng engine.Engine) (merged bool) {
 			desc.Format(right.Descriptor), found)
 	}
 	out := &pb.RangeResponse{}
-	must(t, n.s.Read(rightRange, &pb.RangeRequest{Key: []byte("x"), Serializable: true}, out))
+	must(t, n.store.Read(rightRange, &pb.RangeRequest{Key: []byte("x"), Serializable: true}, out))
 	if len(out.Kvs) != 1 {
 		t.Error("before the merge: the right range lacks its key")
 	}
@@ -256,14 +256,15 @@ func TestMergeIsAtomic(t *testing.T) {
 	right := n.splitAndFreeze()
 	mem := n.eng.(*engine.Mem)
 	mem.SyncTo(mem.Unsynced())
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+	n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
 		base.Never, func(proto.Message, error) {})
 	outcomes := map[bool]int{}
 	halfway := 0
 	image := func() {
 		for keep := range mem.Unsynced() + 1 {
 			img := mem.Crash(keep)
-			if _, err := img.Get(keys.RangeDescriptor(rightRange)); err != nil && len(remains(t, img, rightRange)) > 0 {
+			if _, err := img.Get(keys.RangeDescriptor(rightRange)); err != nil &&
+				len(leftoverKeys(t, img, rightRange)) > 0 {
 				halfway++
 			}
 			outcomes[expectAtomicMerge(t, img)]++
@@ -271,14 +272,14 @@ func TestMergeIsAtomic(t *testing.T) {
 	}
 	for range 20 {
 		n.now = n.now.Add(time.Millisecond)
-		_, err := n.h.Pass(nil)
+		_, err := n.stepped.Pass(nil)
 		must(t, err)
 		image()
-		for _, y := range n.h.Syncs() {
-			must(t, n.h.Synced(y))
+		for _, y := range n.stepped.Syncs() {
+			must(t, n.stepped.Synced(y))
 			image()
 		}
-		n.h.Apply()
+		n.stepped.Apply()
 		image()
 	}
 	n.expectMerged("a", "x")
@@ -304,7 +305,7 @@ func TestMergeIsAtomicOnPebble(t *testing.T) {
 	n.turn()
 	var images []*enginetest.Disk
 	disk.Watch(func() { images = append(images, disk.Crash(0), disk.Crash(100)) })
-	n.ask(leftRange, n.mergeCommand(&kvpb.FrozenRange{
+	n.execute(leftRange, n.mergeCommand(&kvpb.FrozenRange{
 		Descriptor_:  right,
 		AppliedIndex: apply.InitialIndex,
 		Revision:     1,
@@ -313,7 +314,7 @@ func TestMergeIsAtomicOnPebble(t *testing.T) {
 	must(t, eng.Flush())
 	disk.Watch(nil)
 	images = append(images, disk.Crash(0))
-	n.h.Stop()
+	n.stepped.Stop()
 	must(t, eng.Close())
 	outcomes := map[bool]int{}
 	for _, d := range images {
@@ -321,15 +322,15 @@ func TestMergeIsAtomicOnPebble(t *testing.T) {
 		must(t, err)
 		n := restart(t, e)
 		n.turn()
-		r := n.s.View(rightRange)
+		r := n.store.View(rightRange)
 		outcomes[r == nil]++
-		if l := n.s.View(leftRange); (len(l.Descriptor.End) == 0) != (r == nil) {
-			t.Errorf("after a crash: got ranges %v, want either both or the merged one", n.s.Ranges())
+		if l := n.store.View(leftRange); (len(l.Descriptor.End) == 0) != (r == nil) {
+			t.Errorf("after a crash: got ranges %v, want either both or the merged one", n.store.Ranges())
 		}
-		if rest := remains(t, e, rightRange); r == nil && len(rest) > 0 {
+		if rest := leftoverKeys(t, e, rightRange); r == nil && len(rest) > 0 {
 			t.Errorf("right range after the merge: got the keys %v, want none", rest)
 		}
-		n.h.Stop()
+		n.stepped.Stop()
 		must(t, e.Close())
 	}
 	if outcomes[true] == 0 || outcomes[false] == 0 {
@@ -351,7 +352,7 @@ func TestConfirmedGenerationIsDurable(t *testing.T) {
 	right := n.splitAndFreeze()
 	confirm := func(generation uint64) (answered *bool, err *error) {
 		answered, err = new(bool), new(error)
-		n.s.AwaitGeneration(rightRange, base.Generation(generation), base.Never, func(_ proto.Message, e error) {
+		n.store.AwaitGeneration(rightRange, base.Generation(generation), base.Never, func(_ proto.Message, e error) {
 			*answered, *err = true, e
 		})
 		return answered, err
@@ -370,16 +371,16 @@ func TestConfirmedGenerationIsDurable(t *testing.T) {
 	var syncs []*Sync
 	for range 10 {
 		n.now = n.now.Add(time.Millisecond)
-		_, perr := n.h.Pass(nil)
+		_, perr := n.stepped.Pass(nil)
 		must(t, perr)
-		syncs = append(syncs, n.h.Syncs()...)
-		n.h.Apply()
+		syncs = append(syncs, n.stepped.Syncs()...)
+		n.stepped.Apply()
 		if *answered {
 			t.Fatal("generation was confirmed before it was durable")
 		}
 	}
 	for _, y := range syncs {
-		must(t, n.h.Synced(y))
+		must(t, n.stepped.Synced(y))
 	}
 	n.turn()
 	if !*answered || *err != nil {
@@ -398,7 +399,7 @@ func TestMergedRangeIsCompacted(t *testing.T) {
 	compact := func(id base.RangeID) {
 		cmd := &kvpb.Command{
 			Body: &kvpb.Command_Compaction{
-				Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.s.View(id).Counters.Revision)}),
+				Compaction: body(t, &pb.CompactionRequest{Revision: int64(n.store.View(id).Counters.Revision)}),
 			},
 		}
 		must(t, n.propose(id, cmd))
@@ -406,11 +407,12 @@ func TestMergedRangeIsCompacted(t *testing.T) {
 	n.split()
 	must(t, n.propose(leftRange, putCommand(t, "b")))
 	compact(leftRange)
-	n.h.Compact()
-	right := n.ask(rightRange, merge.Begin(n.s.View(leftRange).Descriptor, n.s.View(rightRange).Descriptor).Next().
-		Propose.Command).(*kvpb.FreezeResponse).Right
-	n.ask(leftRange, n.mergeCommand(right))
-	n.h.Compact()
+	n.stepped.Compact()
+	right := n.execute(rightRange,
+		merge.Begin(n.store.View(leftRange).Descriptor, n.store.View(rightRange).Descriptor).Next().
+			Propose.Command).(*kvpb.FreezeResponse).Right
+	n.execute(leftRange, n.mergeCommand(right))
+	n.stepped.Compact()
 	it, err := n.eng.NewIter(engine.IterOptions{
 		Lower: keys.DataSpan(splitSpace, []byte("m"), nil).Start,
 		Upper: keys.DataSpan(splitSpace, nil, nil).End,
@@ -426,8 +428,9 @@ func TestMergedRangeIsCompacted(t *testing.T) {
 	}
 }
 
-// behind is a node that has missed a merge: it has both ranges, each with one other voter. ahead is the other node.
-type behind struct {
+// laggingNode is a node that has missed a merge: it has both ranges, each with one other voter. ahead is the other
+// node.
+type laggingNode struct {
 	*splitNode
 	ahead *splitNode
 }
@@ -443,9 +446,9 @@ func onBoth(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	return d
 }
 
-func newBehind(t *testing.T, left, right *metapb.RangeDescriptor) *behind {
+func newLaggingNode(t *testing.T, left, right *metapb.RangeDescriptor) *laggingNode {
 	t.Helper()
-	b := &behind{splitNode: &splitNode{t: t, eng: engine.NewMem(), now: 1}, ahead: newAhead(t)}
+	b := &laggingNode{splitNode: &splitNode{t: t, eng: engine.NewMem(), now: 1}, ahead: newAhead(t)}
 	w := b.eng.NewBatch()
 	for _, d := range []*metapb.RangeDescriptor{left, right} {
 		must(t, WriteReplica(w, d, 1))
@@ -468,7 +471,7 @@ func newAhead(t *testing.T) *splitNode {
 func (n *splitNode) begin(node base.NodeID) {
 	n.t.Helper()
 	var err error
-	n.s, err = New(Config{
+	n.store, err = New(Config{
 		Engine:      n.eng,
 		Node:        node,
 		Incarnation: 1,
@@ -477,21 +480,21 @@ func (n *splitNode) begin(node base.NodeID) {
 		OnFatal:     func(err error) { n.t.Errorf("store stopped: %v", err) },
 	})
 	must(n.t, err)
-	n.h, err = n.s.StartStepped(nowhere{})
+	n.stepped, err = n.store.StartStepped(nullTransport{})
 	must(n.t, err)
-	n.t.Cleanup(n.h.Stop)
+	n.t.Cleanup(n.stepped.Stop)
 }
 
 // offer sends a snapshot of a range from the other node, at a higher index than this node's.
-func (b *behind) offer(d *metapb.RangeDescriptor) (*SnapshotPackage, error) {
+func (b *laggingNode) offer(d *metapb.RangeDescriptor) (*SnapshotPackage, error) {
 	b.t.Helper()
 	w := b.ahead.eng.NewBatch()
 	must(b.t, WriteReplica(w, d, 2))
 	must(b.t, w.Set(keys.RangeApplied(base.RangeID(d.RangeId)), uintBytes(uintBytes(nil, 50), 9)))
 	must(b.t, w.CommitNoSync())
 	must(b.t, w.Close())
-	must(b.t, b.ahead.s.load(base.RangeID(d.RangeId)))
-	p, err := b.ahead.h.Pack(raftgroup.Message{
+	must(b.t, b.ahead.store.load(base.RangeID(d.RangeId)))
+	p, err := b.ahead.stepped.Pack(raftgroup.Message{
 		Range: base.RangeID(d.RangeId), FromNode: 2, ToNode: 1, FromReplica: 2, ToReplica: 1,
 		Raft: &raftpb.Message{
 			Type: raftpb.MsgSnap.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(9)),
@@ -505,7 +508,7 @@ func (b *behind) offer(d *metapb.RangeDescriptor) (*SnapshotPackage, error) {
 		},
 	})
 	must(b.t, err)
-	return p, b.h.Deliver(p, p.Bytes(), 1<<20)
+	return p, b.stepped.Deliver(p, p.Bytes(), 1<<20)
 }
 
 // A snapshot from after a merge also replaces the right replica, which this node still has. The merged range may have
@@ -514,13 +517,13 @@ func TestSnapshotAfterMergeReplacesRightReplica(t *testing.T) {
 	for name, end := range map[string]string{"whole": "", "split again": "p"} {
 		t.Run(name, func(t *testing.T) {
 			left, right := mergePair()
-			b := newBehind(t, onBoth(left), onBoth(right))
+			b := newLaggingNode(t, onBoth(left), onBoth(right))
 			now := onBoth(left)
 			now.End, now.Generation = []byte(end), 9
 			_, err := b.offer(now)
 			must(t, err)
 			b.turn()
-			if v := b.s.View(leftRange); !desc.Equal(v.Descriptor, now) || v.AppliedIndex != 50 {
+			if v := b.store.View(leftRange); !desc.Equal(v.Descriptor, now) || v.AppliedIndex != 50 {
 				t.Fatalf("after the snapshot: got %s at index %d, want %s at 50",
 					desc.Format(v.Descriptor), v.AppliedIndex, desc.Format(now))
 			}
@@ -535,10 +538,10 @@ func TestSnapshotAfterMergeReplacesRightReplica(t *testing.T) {
 				t.Errorf("after the snapshot: got the old key %s, want none", keys.Pretty(it.Key()))
 			}
 			n := restart(t, b.eng.(*engine.Mem).Crash(1<<30))
-			defer n.h.Stop()
+			defer n.stepped.Stop()
 			n.turn()
-			if !slices.Equal(n.s.Ranges(), []base.RangeID{leftRange}) {
-				t.Errorf("after a restart: got ranges %v, want %s", n.s.Ranges(), leftRange)
+			if !slices.Equal(n.store.Ranges(), []base.RangeID{leftRange}) {
+				t.Errorf("after a restart: got ranges %v, want %s", n.store.Ranges(), leftRange)
 			}
 		})
 	}
@@ -557,14 +560,14 @@ func TestSnapshotOverOtherReplicaIsRefused(t *testing.T) {
 			now := onBoth(left)
 			now.End, now.Generation = nil, 9
 			spoil(left, right, now)
-			b := newBehind(t, onBoth(left), onBoth(right))
+			b := newLaggingNode(t, onBoth(left), onBoth(right))
 			if _, err := b.offer(now); err == nil || !strings.Contains(err.Error(), "r31") {
 				t.Fatalf("got error %v, want one that names r31", err)
 			}
 			b.turn()
-			if v := b.s.View(rightRange); v == nil || !desc.Equal(v.Descriptor, onBoth(right)) ||
-				b.s.View(leftRange).AppliedIndex != apply.InitialIndex {
-				t.Errorf("after the refusal: got ranges %v, want both unchanged", b.s.Ranges())
+			if v := b.store.View(rightRange); v == nil || !desc.Equal(v.Descriptor, onBoth(right)) ||
+				b.store.View(leftRange).AppliedIndex != apply.InitialIndex {
+				t.Errorf("after the refusal: got ranges %v, want both unchanged", b.store.Ranges())
 			}
 		})
 	}
@@ -577,26 +580,26 @@ func TestDelayedSnapshotOfRightRangeIsDropped(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			n := newSplitNode(t, func(engine.Writer) {})
 			right := n.splitAndFreeze()
-			b := &behind{splitNode: n, ahead: newAhead(t)}
-			n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+			b := &laggingNode{splitNode: n, ahead: newAhead(t)}
+			n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
 				base.Never, func(proto.Message, error) {})
-			for !n.h.Applies() {
+			for !n.stepped.Applies() {
 				n.now = n.now.Add(time.Millisecond)
-				_, err := n.h.Pass(nil)
+				_, err := n.stepped.Pass(nil)
 				must(t, err)
-				for _, y := range n.h.Syncs() {
-					must(t, n.h.Synced(y))
+				for _, y := range n.stepped.Syncs() {
+					must(t, n.stepped.Synced(y))
 				}
 			}
 			taken := 0
 			if early {
 				_, err := b.offer(onBoth(right.Descriptor_))
 				must(t, err)
-				_, err = n.h.Pass(func(eff *raftgroup.Effects) {
+				_, err = n.stepped.Pass(func(eff *raftgroup.Effects) {
 					for i := range eff.Appends {
 						if eff.Appends[i].Snapshot != nil {
 							taken++
-							n.s.worker(leftRange).applier.applyQueued()
+							n.store.worker(leftRange).applier.applyQueued()
 						}
 					}
 				})
@@ -611,16 +614,18 @@ func TestDelayedSnapshotOfRightRangeIsDropped(t *testing.T) {
 				_, _ = b.offer(onBoth(right.Descriptor_)) // refused, or received and dropped
 				n.turn()
 			}
-			if st := n.s.SnapshotStats(); st.Installed != 0 || len(n.s.snapshots.staged) > 0 {
+			if st := n.store.SnapshotStats(); st.Installed != 0 || len(n.store.snapshots.staged) > 0 {
 				t.Errorf("got %+v with %d staged snapshots, want none installed or staged",
-					st, len(n.s.snapshots.staged))
+					st, len(n.store.snapshots.staged))
 			}
 			n.expectMerged("a", "x")
 		})
 	}
 }
 
-// nowhere is a transport that reaches no node.
-type nowhere struct{ simTransport }
+// nullTransport is a transport that reaches no node.
+type nullTransport struct{ simTransport }
 
-func (nowhere) Send(base.NodeID, transport.Class, []byte) error { return transport.ErrUnreachable }
+func (nullTransport) Send(base.NodeID, transport.Class, []byte) error {
+	return transport.ErrUnreachable
+}

@@ -31,27 +31,27 @@ func (h *hookedEngine) Get(key []byte) ([]byte, error) {
 }
 
 // The right applier reloads a hibernated replica to apply an entry. Meanwhile, the left applier applies the merge, and
-// the replica is gone. That is no corruption, after which the store would stop.
+// the replica is gone. The store must not mistake that for corruption and stop.
 func TestMergeWhileRightReplicaWakes(t *testing.T) {
 	h := &hookedEngine{key: keys.RangeDescriptor(rightRange)}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(engine.Writer) {})
-	n.s.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
+	n.store.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
 	right := n.splitAndFreeze()
-	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
+	n.store.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))},
 		base.Never, func(proto.Message, error) {})
 	var answer error
 	put := raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}
-	n.s.Enqueue(put, base.Never, func(_ proto.Message, err error) { answer = err })
-	lefts, rights := n.s.worker(leftRange).applier, n.s.worker(rightRange).applier
+	n.store.Enqueue(put, base.Never, func(_ proto.Message, err error) { answer = err })
+	lefts, rights := n.store.worker(leftRange).applier, n.store.worker(rightRange).applier
 	for len(lefts.queue) == 0 || len(rights.queue) == 0 {
 		n.now = n.now.Add(time.Millisecond)
-		_, err := n.h.Pass(nil)
+		_, err := n.stepped.Pass(nil)
 		must(t, err)
-		for _, y := range n.h.Syncs() {
-			must(t, n.h.Synced(y))
+		for _, y := range n.stepped.Syncs() {
+			must(t, n.stepped.Synced(y))
 		}
 	}
-	n.s.hibernate(rightRange)
+	n.store.hibernate(rightRange)
 	h.hook = lefts.applyQueued
 	rights.applyQueued()
 	if h.hook != nil {
@@ -78,21 +78,21 @@ func (h *removeHook) RemoveAll(path string) error {
 	return h.Engine.RemoveAll(path)
 }
 
-// The left applier applies the merge right after a snapshot of the right range was ingested. That is no corruption
-// either.
+// The left applier applies the merge right after a snapshot of the right range was ingested. The store must not mistake
+// the missing replica for corruption.
 func TestMergeRightAfterSnapshotOfRightRange(t *testing.T) {
 	h := &removeHook{}
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(engine.Writer) {})
-	n.s.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
+	n.store.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
 	right := n.splitAndFreeze()
 	lefts := n.commitOnly(leftRange, n.mergeCommand(right))
-	_, err := (&behind{splitNode: n, ahead: newAhead(t)}).offer(right.Descriptor_)
+	_, err := (&laggingNode{splitNode: n, ahead: newAhead(t)}).offer(right.Descriptor_)
 	must(t, err)
 	h.hook = lefts.applyQueued
-	_, err = n.h.Pass(nil)
+	_, err = n.stepped.Pass(nil)
 	must(t, err)
-	if st := n.s.SnapshotStats(); st.Installed != 1 || n.s.Has(rightRange) {
-		t.Fatalf("got %+v, ranges %v; want the snapshot installed and its range merged", st, n.s.Ranges())
+	if st := n.store.SnapshotStats(); st.Installed != 1 || n.store.Has(rightRange) {
+		t.Fatalf("got %+v, ranges %v; want the snapshot installed and its range merged", st, n.store.Ranges())
 	}
 	n.turn()
 	n.expectMerged("a") // the snapshot is empty

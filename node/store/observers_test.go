@@ -5,7 +5,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// onReplicaChanged and onHibernated are observers that call themselves.
+// onReplicaChanged and onHibernated adapt functions to the observer interfaces.
 
 type onReplicaChanged func(raftgroup.StateChange)
 

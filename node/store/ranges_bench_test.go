@@ -16,10 +16,10 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// handCluster is three stepped stores on Pebble, whose frames arrive at once. It measures the cost of ranges without
+// steppedCluster is three stepped stores on Pebble, whose frames arrive at once. It measures the cost of ranges without
 // gRPC, goroutine switches and syncs.
-type handCluster struct {
-	b        testing.TB
+type steppedCluster struct {
+	tb       testing.TB
 	now      base.Instant
 	stores   [3]*Store
 	hands    [3]*Stepped
@@ -37,25 +37,25 @@ type handFrame struct {
 	frame    []byte
 }
 
-type handTransport struct {
+type steppedTransport struct {
 	simTransport
-	c    *handCluster
-	self base.NodeID
+	cluster *steppedCluster
+	self    base.NodeID
 }
 
-func (t handTransport) Send(to base.NodeID, class transport.Class, frame []byte) error {
-	t.c.wire = append(t.c.wire, handFrame{t.self, to, class, frame})
+func (t steppedTransport) Send(to base.NodeID, class transport.Class, frame []byte) error {
+	t.cluster.wire = append(t.cluster.wire, handFrame{t.self, to, class, frame})
 	return nil
 }
 
-func newHandCluster(b testing.TB, ranges int) *handCluster {
-	c := &handCluster{b: b, now: 1, leaders: map[base.RangeID]int{}}
+func newSteppedCluster(b testing.TB, ranges int) *steppedCluster {
+	c := &steppedCluster{tb: b, now: 1, leaders: map[base.RangeID]int{}}
 	for i := range c.stores {
 		eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: b.TempDir()})
 		must(b, err)
 		batch := eng.NewBatch()
 		for id := range ranges {
-			must(b, WriteReplica(batch, handDescriptor(id), base.ReplicaID(i+1)))
+			must(b, WriteReplica(batch, singleKeyDescriptor(id), base.ReplicaID(i+1)))
 		}
 		must(b, commitSync(batch))
 		c.stores[i], err = New(Config{
@@ -73,7 +73,7 @@ func newHandCluster(b testing.TB, ranges int) *handCluster {
 				c.leaders[ch.Range] = i
 			}
 		})}})
-		c.hands[i], err = c.stores[i].StartStepped(handTransport{c: c, self: base.NodeID(i + 1)})
+		c.hands[i], err = c.stores[i].StartStepped(steppedTransport{cluster: c, self: base.NodeID(i + 1)})
 		must(b, err)
 		b.Cleanup(func() {
 			c.hands[i].Stop()
@@ -94,15 +94,15 @@ const handSpace = 70
 
 func handKey(id int) []byte { return fmt.Appendf(nil, "key%06d", id) }
 
-// handDescriptor returns a range for a single key.
-func handDescriptor(id int) *metapb.RangeDescriptor {
+// singleKeyDescriptor returns a range for a single key.
+func singleKeyDescriptor(id int) *metapb.RangeDescriptor {
 	d := simDescriptor(1000 + base.RangeID(id))
 	d.KeyspaceId, d.Start, d.End = handSpace, handKey(id), handKey(id+1)
 	return d
 }
 
 // turn runs each node for a millisecond.
-func (c *handCluster) turn() {
+func (c *steppedCluster) turn() {
 	c.now = c.now.Add(time.Millisecond)
 	for i, h := range c.hands {
 		if base.NodeID(i+1) == c.down {
@@ -113,10 +113,10 @@ func (c *handCluster) turn() {
 		}
 		if !c.stalled && h.Due(c.now) {
 			_, err := h.Pass(func(eff *raftgroup.Effects) { c.messages += len(eff.Messages) })
-			must(c.b, err)
+			must(c.tb, err)
 		}
 		for _, y := range h.Syncs() {
-			must(c.b, h.Synced(y))
+			must(c.tb, h.Synced(y))
 		}
 		h.Apply()
 	}
@@ -127,15 +127,15 @@ func (c *handCluster) turn() {
 			continue
 		}
 		if f.class == transport.Support {
-			must(c.b, c.stores[f.to-1].HandleSupport(f.from, f.frame))
+			must(c.tb, c.stores[f.to-1].HandleSupport(f.from, f.frame))
 		} else {
-			must(c.b, c.stores[f.to-1].HandleRaft(f.from, f.frame))
+			must(c.tb, c.stores[f.to-1].HandleRaft(f.from, f.frame))
 		}
 	}
 }
 
 // puts sends n puts in total from 64 clients to random ranges, at a rate that three nodes on two cores can serve.
-func (c *handCluster) puts(n, ranges int) {
+func (c *steppedCluster) puts(n, ranges int) {
 	const clients = 64
 	const every = 14 * time.Millisecond // the time for 64 puts
 	rand := base.NewRand(1)
@@ -144,9 +144,9 @@ func (c *handCluster) puts(n, ranges int) {
 		for range clients {
 			at := int(rand.Int63n(int64(ranges)))
 			id := 1000 + base.RangeID(at)
-			c.stores[c.leaders[id]].Enqueue(raftgroup.Proposal{Range: id, Data: encodePut(c.b, handKey(at))},
+			c.stores[c.leaders[id]].Enqueue(raftgroup.Proposal{Range: id, Data: encodePut(c.tb, handKey(at))},
 				base.Never, func(_ proto.Message, err error) {
-					must(c.b, err)
+					must(c.tb, err)
 					left--
 				})
 		}
@@ -161,7 +161,7 @@ func (c *handCluster) puts(n, ranges int) {
 func BenchmarkPutsOverRanges(b *testing.B) {
 	for _, n := range []int{1, 10, 100, 1000} {
 		b.Run(fmt.Sprintf("ranges=%d", n), func(b *testing.B) {
-			c := newHandCluster(b, n)
+			c := newSteppedCluster(b, n)
 			c.puts(6400, n)
 			b.ReportAllocs()
 			b.ResetTimer()
@@ -177,7 +177,7 @@ func BenchmarkPutsOverRanges(b *testing.B) {
 // the loops busy for a fixed time, so the results are exact, and show what late messages do. Run it with -benchtime 1x.
 func BenchmarkMassFailover(b *testing.B) {
 	const ranges, messageCost = 10_000, 25 * time.Microsecond
-	c := newHandCluster(b, ranges)
+	c := newSteppedCluster(b, ranges)
 	victim := c.leaders[1000]
 	c.stores[victim].SetInUse(true)
 	for limit := c.now.Add(time.Second); c.now < limit; c.turn() {

@@ -9,7 +9,12 @@ import (
 
 // A node learns within milliseconds after its start which replicas were removed while it was down.
 func TestViewsSkipsRemovedReplica(t *testing.T) {
-	s, err := New(Config{Engine: founded(t), Node: 1, Incarnation: 1, OnFatal: func(err error) { t.Error(err) }})
+	s, err := New(Config{
+		Engine:      bootstrappedEngine(t),
+		Node:        1,
+		Incarnation: 1,
+		OnFatal:     func(err error) { t.Error(err) },
+	})
 	must(t, err)
 	t.Cleanup(s.Stop)
 	ids, err := s.open(nil)

@@ -25,8 +25,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// quiet returns a cluster with leaders and without faults.
-func quiet(t *testing.T, disk func(base.NodeID) simDisk) (*simCluster, *client) {
+// newHealthyCluster returns a cluster with leaders and without faults.
+func newHealthyCluster(t *testing.T, disk func(base.NodeID) simDisk) (*simCluster, *client) {
 	c := newSimCluster(t, 1, disk)
 	c.heal(3 * time.Second)
 	return c, newClient(c)
@@ -44,7 +44,7 @@ func (c *simCluster) others(l *simNode) (out []*simNode) {
 
 // Followers do not acknowledge entries before they are durable.
 func TestFollowerAcknowledgesDurableEntries(t *testing.T) {
-	c, cl := quiet(t, mem)
+	c, cl := newHealthyCluster(t, mem)
 	c.check = true
 	l := c.leader(base.RangeDefault)
 	f := c.others(l)
@@ -78,7 +78,7 @@ func TestFollowerAcknowledgesDurableEntries(t *testing.T) {
 
 // The leader does not count its own entries before they are durable.
 func TestLeaderCommitsDurableEntries(t *testing.T) {
-	c, cl := quiet(t, mem)
+	c, cl := newHealthyCluster(t, mem)
 	l := c.leader(base.RangeDefault)
 	l.holdSync = true
 	c.others(l)[0].holdSync = true
@@ -172,7 +172,7 @@ func TestAppendIsOneBatch(t *testing.T) {
 
 // After a crash during the installation of a snapshot, the replica has either the old state or that of the snapshot.
 func TestSnapshotInstallationIsAtomic(t *testing.T) {
-	c, cl := quiet(t, pebbleDisk(9))
+	c, cl := newHealthyCluster(t, pebbleDisk(9))
 	const id = base.RangeDefault
 	l := c.leader(id)
 	n := c.others(l)[0]
@@ -183,7 +183,7 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 		c.healOnly(l, c.others(l)[1])
 	}
 	n.start()
-	old, err := (&logStore{eng: n.eng, tails: n.worker().tails, cache: n.s.cache}).Load(id)
+	old, err := (&logStore{eng: n.eng, tails: n.worker().tails, cache: n.store.cache}).Load(id)
 	must(t, err)
 	disk := n.disk.(*pebbleOn).disk
 	var mu sync.Mutex // compactions write to the disk in the background
@@ -204,8 +204,8 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 	c.heal(3 * time.Second)
 	mu.Lock()
 	defer mu.Unlock()
-	if n.s.SnapshotStats().Installed == 0 || len(images) == 0 {
-		t.Fatalf("got %+v with %d crash images, want an installed snapshot", n.s.SnapshotStats(), len(images))
+	if n.store.SnapshotStats().Installed == 0 || len(images) == 0 {
+		t.Fatalf("got %+v with %d crash images, want an installed snapshot", n.store.SnapshotStats(), len(images))
 	}
 	seen := [2]int{}
 	for i, img := range images {
@@ -232,7 +232,7 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 		t.Errorf("got %d crash images with the old state and %d with that of the snapshot, want some of both",
 			seen[0], seen[1])
 	}
-	c.agree(cl)
+	c.checkConsistency(cl)
 }
 
 // healOnly runs only some of the nodes, without faults, for a while.
@@ -255,9 +255,9 @@ func (c *simCluster) change(l *simNode, to *metapb.RangeDescriptor, err error) {
 	c.t.Helper()
 	must(c.t, err)
 	id := base.RangeID(to.RangeId)
-	cmd, cc, err := apply.Change(l.s.View(id).Descriptor, to)
+	cmd, cc, err := apply.Change(l.store.View(id).Descriptor, to)
 	must(c.t, err)
-	l.s.Enqueue(raftgroup.Proposal{Range: id, Data: encode(c.t, cmd), Change: cc},
+	l.store.Enqueue(raftgroup.Proposal{Range: id, Data: encode(c.t, cmd), Change: cc},
 		c.now.Add(5*time.Second), func(_ proto.Message, err error) {
 			if err != nil {
 				c.t.Errorf("change to %s: %v", desc.Format(to), err)
@@ -267,11 +267,11 @@ func (c *simCluster) change(l *simNode, to *metapb.RangeDescriptor, err error) {
 
 // After a loss of power, the last voter must not wait for the vote of a replica that it has removed.
 func TestLastVoterRemembersRemoval(t *testing.T) {
-	c, _ := quiet(t, mem)
+	c, _ := newHealthyCluster(t, mem)
 	const id = base.RangeDefault
 	l := c.leader(id)
 	for _, n := range c.others(l) {
-		d := l.s.View(id).Descriptor
+		d := l.store.View(id).Descriptor
 		to, err := desc.RemoveVoter(d, base.ReplicaID(desc.ReplicaOn(d, n.id).ReplicaId))
 		c.change(l, to, err)
 		c.heal(time.Second)
@@ -281,21 +281,21 @@ func TestLastVoterRemembersRemoval(t *testing.T) {
 	l.stop()
 	c.heal(10 * time.Second)
 	if c.leader(id) != l {
-		t.Errorf("the range has no leader, and the replicas %s", desc.Format(l.s.View(id).Descriptor))
+		t.Errorf("the range has no leader, and the replicas %s", desc.Format(l.store.View(id).Descriptor))
 	}
 }
 
 // The batch that deletes a replica writes its tombstone. Messages for the old id then create no replica, even after a
 // crash. One with a new id can be created.
 func TestTombstonePreventsOldReplica(t *testing.T) {
-	c, cl := quiet(t, mem)
+	c, cl := newHealthyCluster(t, mem)
 	const id = base.RangeDefault
 	l := c.leader(id)
 	n := c.others(l)[0]
 	cl.put(l, id)
 	c.heal(time.Second)
-	old := base.ReplicaID(desc.ReplicaOn(l.s.View(id).Descriptor, n.id).ReplicaId)
-	to, err := desc.RemoveVoter(l.s.View(id).Descriptor, old)
+	old := base.ReplicaID(desc.ReplicaOn(l.store.View(id).Descriptor, n.id).ReplicaId)
+	to, err := desc.RemoveVoter(l.store.View(id).Descriptor, old)
 	c.change(l, to, err)
 	c.heal(5 * time.Second)
 	load := func(r engine.Engine) raftgroup.Loaded {
@@ -327,9 +327,9 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 			},
 		})
 		must(t, err)
-		must(t, n.s.HandleRaft(l.id, frame))
+		must(t, n.store.HandleRaft(l.id, frame))
 		n.step()
-		if ld := load(n.eng); ld.ReplicaID != 0 || ld.Tombstone <= old || n.s.View(id) != nil {
+		if ld := load(n.eng); ld.ReplicaID != 0 || ld.Tombstone <= old || n.store.View(id) != nil {
 			t.Fatalf("after a message for the removed replica: got %+v, want only a tombstone above %d", ld, old)
 		}
 		n.crash(false)
@@ -338,16 +338,16 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 	to, err = desc.AddLearner(to, n.id)
 	c.change(l, to, err)
 	c.heal(5 * time.Second)
-	if v := n.s.View(id); v == nil || !desc.Equal(v.Descriptor, to) || n.s.SnapshotStats().Installed != 1 {
+	if v := n.store.View(id); v == nil || !desc.Equal(v.Descriptor, to) || n.store.SnapshotStats().Installed != 1 {
 		t.Fatalf("new replica: got %+v, want %s from one snapshot", v, desc.Format(to))
 	}
-	c.agree(cl)
+	c.checkConsistency(cl)
 }
 
 // While a new replica replaces an old one, entries of the old one may still be waiting to be applied, including its own
 // removal. Their results do not affect the new replica.
 func TestReplacedReplicaDoesNotAffectNewOne(t *testing.T) {
-	c, cl := quiet(t, mem)
+	c, cl := newHealthyCluster(t, mem)
 	const id = base.RangeDefault
 	l := c.leader(id)
 	n := c.others(l)[0]
@@ -372,8 +372,8 @@ func TestReplacedReplicaDoesNotAffectNewOne(t *testing.T) {
 		}
 	}
 	pass(false)
-	to, err := desc.RemoveVoter(l.s.View(id).Descriptor,
-		base.ReplicaID(desc.ReplicaOn(l.s.View(id).Descriptor, n.id).ReplicaId))
+	to, err := desc.RemoveVoter(l.store.View(id).Descriptor,
+		base.ReplicaID(desc.ReplicaOn(l.store.View(id).Descriptor, n.id).ReplicaId))
 	c.change(l, to, err)
 	pass(true) // so that n does not learn of its removal
 	if len(n.worker().applier.queue) == 0 {
@@ -383,10 +383,10 @@ func TestReplacedReplicaDoesNotAffectNewOne(t *testing.T) {
 	c.change(l, to, err)
 	pass(false)
 	c.heal(3 * time.Second)
-	if v := n.s.View(id); v == nil || !desc.Equal(v.Descriptor, to) {
+	if v := n.store.View(id); v == nil || !desc.Equal(v.Descriptor, to) {
 		t.Fatalf("new replica: got %+v, want %s", v, desc.Format(to))
 	}
-	c.agree(cl)
+	c.checkConsistency(cl)
 }
 
 // A write that may still be applied ends with an ambiguous result, never with a definite error.
@@ -397,12 +397,12 @@ func TestUnfinishedWriteIsAmbiguous(t *testing.T) {
 		end  func(c *simCluster, n *simNode)
 		want error
 	}{
-		{"deadline", func(c *simCluster, n *simNode) { n.s.waiters.expire(c.now.Add(time.Minute)) }, errDeadline},
-		{"stop", func(_ *simCluster, n *simNode) { n.down = true; n.s.Stop() }, base.ErrStopped},
+		{"deadline", func(c *simCluster, n *simNode) { n.store.waiters.expire(c.now.Add(time.Minute)) }, errDeadline},
+		{"stop", func(_ *simCluster, n *simNode) { n.down = true; n.store.Stop() }, base.ErrStopped},
 	} {
 		for _, stage := range []string{"in the mailbox", "in the log", "sent to followers"} {
 			t.Run(x.name+" "+stage, func(t *testing.T) {
-				c, cl := quiet(t, mem)
+				c, cl := newHealthyCluster(t, mem)
 				l := c.leader(id)
 				l.holdSync = true
 				var got []error
@@ -418,7 +418,7 @@ func TestUnfinishedWriteIsAmbiguous(t *testing.T) {
 				}
 				reads := 0
 				if x.name == "stop" {
-					l.s.ReadIndex(id, c.now, func(_ proto.Message, err error) {
+					l.store.ReadIndex(id, c.now, func(_ proto.Message, err error) {
 						reads++
 						if !errors.Is(err, x.want) || errors.As(err, new(*base.Ambiguous)) {
 							t.Errorf("read: got error %v, want %v", err, x.want)
@@ -443,9 +443,9 @@ func TestUnfinishedWriteIsAmbiguous(t *testing.T) {
 	}
 }
 
-// The errors are definite, and name the leader if it is known.
+// A node that does not lead refuses with a definite error, which names the leader if it is known.
 func TestFollowerRefusesWrites(t *testing.T) {
-	c, cl := quiet(t, mem)
+	c, cl := newHealthyCluster(t, mem)
 	l := c.leader(base.RangeDefault)
 	n := c.others(l)[0]
 	var got error

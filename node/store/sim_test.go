@@ -21,7 +21,7 @@ import (
 
 // client writes and reads, and records the outcomes.
 type client struct {
-	c        *simCluster
+	cluster  *simCluster
 	seq      int
 	acked    map[base.RangeID]map[string]bool
 	refused  map[base.RangeID]map[string]bool
@@ -31,7 +31,7 @@ type client struct {
 
 func newClient(c *simCluster) *client {
 	cl := &client{
-		c:       c,
+		cluster: c,
 		acked:   map[base.RangeID]map[string]bool{},
 		refused: map[base.RangeID]map[string]bool{},
 		newest:  map[base.RangeID]int64{},
@@ -48,10 +48,10 @@ func (cl *client) put(n *simNode, id base.RangeID) (key string) {
 	key = fmt.Sprintf("key%06d", cl.seq)
 	cl.propose(n, id, &kvpb.Command{
 		Body: &kvpb.Command_Put{
-			Put: encode(cl.c.t, &pb.PutRequest{Key: []byte(key), Value: []byte(strings.Repeat(key, 3))}),
+			Put: encode(cl.cluster.t, &pb.PutRequest{Key: []byte(key), Value: []byte(strings.Repeat(key, 3))}),
 		},
 	}, func(m proto.Message, err error) {
-		cl.c.logf("%s: put %s: %v", n.id, key, err)
+		cl.cluster.logf("%s: put %s: %v", n.id, key, err)
 		var amb *base.Ambiguous
 		switch {
 		case err == nil:
@@ -70,41 +70,44 @@ func (cl *client) put(n *simNode, id base.RangeID) (key string) {
 
 // churn overwrites or deletes a shared key, or compacts.
 func (cl *client) churn(n *simNode, id base.RangeID) {
-	r := cl.c.rand
+	r := cl.cluster.rand
 	key := fmt.Appendf(nil, "shared%d", r.Int63n(5))
 	cmd := &kvpb.Command{}
 	switch r.Int63n(4) {
 	case 0:
-		cmd.Body = &kvpb.Command_DeleteRange{DeleteRange: encode(cl.c.t, &pb.DeleteRangeRequest{Key: key})}
+		cmd.Body = &kvpb.Command_DeleteRange{DeleteRange: encode(cl.cluster.t, &pb.DeleteRangeRequest{Key: key})}
 	case 1:
 		cmd.Body = &kvpb.Command_Compaction{
-			Compaction: encode(cl.c.t, &pb.CompactionRequest{Revision: cl.newest[id] / 2}),
+			Compaction: encode(cl.cluster.t, &pb.CompactionRequest{Revision: cl.newest[id] / 2}),
 		}
 	default:
-		cmd.Body = &kvpb.Command_Put{Put: encode(cl.c.t, &pb.PutRequest{Key: key, Value: fmt.Append(nil, cl.seq)})}
+		cmd.Body = &kvpb.Command_Put{
+			Put: encode(cl.cluster.t, &pb.PutRequest{Key: key, Value: fmt.Append(nil, cl.seq)}),
+		}
 	}
-	cl.propose(n, id, cmd, func(_ proto.Message, err error) { cl.c.logf("%s: churn: %v", n.id, err) })
+	cl.propose(n, id, cmd, func(_ proto.Message, err error) { cl.cluster.logf("%s: churn: %v", n.id, err) })
 }
 
 func (cl *client) propose(n *simNode, id base.RangeID, cmd *kvpb.Command, done Done) {
-	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: encode(cl.c.t, cmd)}, cl.c.now.Add(3*time.Second), done)
+	n.store.Enqueue(raftgroup.Proposal{Range: id, Data: encode(cl.cluster.t, cmd)},
+		cl.cluster.now.Add(3*time.Second), done)
 }
 
 // read checks that a read sees all writes that were acknowledged before it started.
 func (cl *client) read(n *simNode, id base.RangeID) {
 	want := cl.newest[id]
-	n.s.ReadIndex(id, cl.c.now.Add(3*time.Second), func(_ proto.Message, err error) {
+	n.store.ReadIndex(id, cl.cluster.now.Add(3*time.Second), func(_ proto.Message, err error) {
 		if err != nil {
-			cl.c.logf("%s: read: %v", n.id, err)
+			cl.cluster.logf("%s: read: %v", n.id, err)
 			return
 		}
 		n.ready = append(n.ready, func() {
 			out := &pb.RangeResponse{}
-			must(cl.c.t,
-				n.s.Read(id, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), CountOnly: true}, out))
-			cl.c.logf("%s: read %s: %d keys at %d", n.id, id, out.Count, out.Header.Revision)
+			must(cl.cluster.t,
+				n.store.Read(id, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), CountOnly: true}, out))
+			cl.cluster.logf("%s: read %s: %d keys at %d", n.id, id, out.Count, out.Header.Revision)
 			if out.Header.Revision < want {
-				cl.c.t.Fatalf("%s: read of %s: got revision %d, want at least %d, which was acknowledged before",
+				cl.cluster.t.Fatalf("%s: read of %s: got revision %d, want at least %d, which was acknowledged before",
 					n.id, id, out.Header.Revision, want)
 			}
 			cl.outcomes[3]++
@@ -119,9 +122,9 @@ func encode(t testing.TB, m proto.Message) []byte {
 	return raw
 }
 
-// turmoil runs steps with lost, delayed, repeated and reordered frames, stalled disks and crashes under load. With
-// lose, a crash loses unsynced batches.
-func (c *simCluster) turmoil(cl *client, steps int, lose bool) {
+// runWithFaults runs steps with lost, delayed, repeated and reordered frames, stalled disks and crashes under load.
+// With lose, a crash loses unsynced batches.
+func (c *simCluster) runWithFaults(cl *client, steps int, lose bool) {
 	r := c.rand
 	for range steps {
 		c.now = c.now.Add(time.Duration(r.Int63n(int64(20 * time.Millisecond))))
@@ -137,7 +140,7 @@ func (c *simCluster) turmoil(cl *client, steps int, lose bool) {
 			n.crash(!lose)
 			continue
 		case x < 450:
-			c.shake()
+			c.perturbFrames()
 		case x < 650:
 			if l := c.leader(id); l != nil && x < 600 {
 				n = l
@@ -154,9 +157,9 @@ func (c *simCluster) turmoil(cl *client, steps int, lose bool) {
 		case x < 840 && c.check:
 			n.checkImages()
 		case x < 845:
-			must(c.t, n.s.compactor.compact(id))
+			must(c.t, n.store.compactor.compact(id))
 		case x < 860:
-			n.s.waiters.expire(c.now)
+			n.store.waiters.expire(c.now)
 		}
 		n.sendSnapshots()
 		n.step()
@@ -166,15 +169,15 @@ func (c *simCluster) turmoil(cl *client, steps int, lose bool) {
 // leader returns a node that considers itself the leader of the range, or nil.
 func (c *simCluster) leader(id base.RangeID) *simNode {
 	for _, n := range c.nodes {
-		if st, ok := n.s.State(id); ok && !n.down && st.Role == raftgroup.Leader {
+		if st, ok := n.store.State(id); ok && !n.down && st.Role == raftgroup.Leader {
 			return n
 		}
 	}
 	return nil
 }
 
-// shake loses, repeats or delivers a few frames, out of order.
-func (c *simCluster) shake() {
+// perturbFrames loses, repeats or delivers a few frames, out of order.
+func (c *simCluster) perturbFrames() {
 	for range 8 {
 		if len(c.wire) == 0 {
 			return
@@ -219,15 +222,17 @@ func (c *simCluster) heal(d time.Duration) {
 	}
 }
 
-// agree checks, after heal, that acknowledged writes are present, refused ones are not, and all replicas are equal.
-func (c *simCluster) agree(cl *client) {
+// checkConsistency checks, after the faults have healed, that acknowledged writes are present, refused ones are not,
+// and all replicas are equal.
+func (c *simCluster) checkConsistency(cl *client) {
 	for _, id := range c.ranges {
 		var at []uint64
 		for _, n := range c.nodes {
-			at = append(at, n.s.View(id).AppliedIndex)
+			at = append(at, n.store.View(id).AppliedIndex)
 			n.compare(n.eng, id)
 			out := &pb.RangeResponse{}
-			must(c.t, n.s.Read(id, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), KeysOnly: true}, out))
+			must(c.t,
+				n.store.Read(id, &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez"), KeysOnly: true}, out))
 			found := map[string]bool{}
 			for _, kv := range out.Kvs {
 				found[string(kv.Key)] = true
@@ -247,7 +252,8 @@ func (c *simCluster) agree(cl *client) {
 	}
 }
 
-// runSim runs turmoil, heal, a write that must succeed, and the checks. It returns the trace.
+// runSim runs the cluster with faults and then without, makes a write that must succeed, and checks the replicas. It
+// returns the trace.
 func runSim(
 	t testing.TB, seed uint64, disk func(base.NodeID) simDisk, steps int, lose, check bool,
 ) (string, *client, *simCluster) {
@@ -255,7 +261,7 @@ func runSim(
 	c.check = check
 	cl := newClient(c)
 	c.heal(3 * time.Second) // the first leaders
-	c.turmoil(cl, steps, lose)
+	c.runWithFaults(cl, steps, lose)
 	c.heal(10 * time.Second)
 	for _, id := range c.ranges {
 		before := cl.outcomes[0]
@@ -268,7 +274,7 @@ func runSim(
 				seed, id, cl.outcomes[0]-before)
 		}
 	}
-	c.agree(cl)
+	c.checkConsistency(cl)
 	c.checkReports()
 	return c.trace.String(), cl, c
 }
@@ -283,7 +289,7 @@ func (c *simCluster) checkReports() {
 				continue
 			}
 			for _, id := range c.ranges {
-				if r, want := e.ranges[id], n.s.View(id).Counters.Revision+1; r == nil || r.next != want {
+				if r, want := e.ranges[id], n.store.View(id).Counters.Revision+1; r == nil || r.next != want {
 					c.t.Errorf("%s: reports for %s: got %+v, want next revision %d", n.id, id, r, want)
 				}
 			}

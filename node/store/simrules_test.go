@@ -16,14 +16,14 @@ import (
 // logsIn returns the Raft logs that a start would find in an image of the disk.
 func (n *simNode) logsIn(img engine.Engine) *logStore {
 	tails, err := ReadTails(img)
-	must(n.c.t, err)
+	must(n.cluster.t, err)
 	return &logStore{eng: img, tails: tails}
 }
 
 // checkSent checks that a response reports only durable state: the vote, the appended entries, the term and the replica
 // id.
 func (n *simNode) checkSent(frame []byte, to base.NodeID) {
-	t := n.c.t
+	t := n.cluster.t
 	ms, err := decodeRaftFrame(frame, n.id, to)
 	must(t, err)
 	var left *logStore // the state after a crash, read when it is needed
@@ -52,7 +52,7 @@ func (n *simNode) checkSent(frame []byte, to base.NodeID) {
 			t.Fatalf("%s acknowledged entries of %s up to %d, and has durable ones up to %d",
 				n.id, ms[i].Range, m.GetIndex(), l.LastIndex)
 		}
-		n.c.checked++
+		n.cluster.checked++
 	}
 }
 
@@ -62,14 +62,14 @@ func (n *simNode) checkImages() {
 	mem := n.disk.(*memDisk).eng
 	for k := range mem.Unsynced() + 1 {
 		img := mem.Crash(k)
-		for _, id := range n.c.ranges {
+		for _, id := range n.cluster.ranges {
 			n.checkImage(img, id)
 		}
 	}
 }
 
 func (n *simNode) checkImage(img engine.Engine, id base.RangeID) {
-	t := n.c.t
+	t := n.cluster.t
 	logs := n.logsIn(img)
 	l, err := logs.Load(id)
 	must(t, err)
@@ -90,11 +90,11 @@ func (n *simNode) checkImage(img engine.Engine, id base.RangeID) {
 	}
 	sum, err := apply.Checksum(img, &v)
 	must(t, err)
-	if want, ok := n.c.sums[appliedAt{id, v.AppliedIndex}]; ok && want != sum {
+	if want, ok := n.cluster.sums[appliedAt{id, v.AppliedIndex}]; ok && want != sum {
 		t.Fatalf("%s: after a crash, the data of %s differs from that of its applied index %d",
 			n.id, id, v.AppliedIndex)
 	} else if ok {
-		n.c.compared++
+		n.cluster.compared++
 	}
 	term := l.Truncated.Term
 	for i := l.Truncated.Index + 1; i <= l.LastIndex; i++ {

@@ -68,11 +68,11 @@ func (d *memDisk) crash(_ testing.TB, r *base.Rand, all bool) {
 }
 
 type simNode struct {
-	c                   *simCluster
+	cluster             *simCluster
 	id                  base.NodeID
 	disk                simDisk
 	eng                 engine.Engine
-	s                   *Store
+	store               *Store
 	incarnation         base.Incarnation
 	down                bool
 	holdSync, holdApply bool
@@ -83,7 +83,7 @@ type simNode struct {
 	watch               func(bool)      // called before (true) and after the installation of a snapshot
 }
 
-func (n *simNode) worker() *worker { return n.s.workers[0] }
+func (n *simNode) worker() *worker { return n.store.workers[0] }
 
 // newSimCluster starts a cluster with a replica of each range on each node.
 func newSimCluster(t testing.TB, seed uint64, disk func(base.NodeID) simDisk) *simCluster {
@@ -92,7 +92,7 @@ func newSimCluster(t testing.TB, seed uint64, disk func(base.NodeID) simDisk) *s
 		ranges: []base.RangeID{base.RangeSys, base.RangeDefault},
 	}
 	for id := base.NodeID(1); id <= 3; id++ {
-		c.nodes = append(c.nodes, &simNode{c: c, id: id, disk: disk(id)})
+		c.nodes = append(c.nodes, &simNode{cluster: c, id: id, disk: disk(id)})
 	}
 	for _, n := range c.nodes {
 		b := n.disk.open(t).NewBatch()
@@ -140,34 +140,34 @@ func (c *simCluster) close() {
 
 // start starts a node on its disk, like Store.Start, but without goroutines.
 func (n *simNode) start() {
-	t := n.c.t
+	t := n.cluster.t
 	n.incarnation++
 	n.eng = n.disk.open(t)
 	var err error
-	n.s, err = New(Config{
+	n.store, err = New(Config{
 		Engine: n.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1, SegmentBytes: 8192,
 		OnFatal: func(err error) { t.Errorf("%s: %v", n.id, err) },
 	})
 	must(t, err)
-	checker := checkEvents(t, n.s)
+	checker := checkEvents(t, n.store)
 	n.checkers = append(n.checkers, checker)
 	w := n.worker()
 	w.loop, err = raftgroup.NewLoop(raftgroup.Config{
-		Node: n.id, Incarnation: n.incarnation, Seed: n.c.rand.Uint64(),
-		Store:          &logStore{eng: n.eng, tails: w.tails, cache: n.s.cache},
+		Node: n.id, Incarnation: n.incarnation, Seed: n.cluster.rand.Uint64(),
+		Store:          &logStore{eng: n.eng, tails: w.tails, cache: n.store.cache},
 		LogKeepEntries: 6, LogKeepBytes: 1 << 20,
-	}, n.c.now)
+	}, n.cluster.now)
 	must(t, err)
-	ids, err := n.s.open(simTransport{n})
+	ids, err := n.store.open(simTransport{n})
 	must(t, err)
 	for _, id := range ids {
-		n.s.admin(id, raftgroup.Admin{Range: id, Start: true})
+		n.store.admin(id, raftgroup.Admin{Range: id, Start: true})
 	}
-	for _, id := range n.c.ranges {
+	for _, id := range n.cluster.ranges {
 		checker.subscribe(id, n.id == 1)
 	}
-	n.down, n.holdSync, n.holdApply, n.wake, n.sends, n.ready = false, false, false, n.c.now, nil, nil
-	n.c.logf("%s starts with %v", n.id, ids)
+	n.down, n.holdSync, n.holdApply, n.wake, n.sends, n.ready = false, false, false, n.cluster.now, nil, nil
+	n.cluster.logf("%s starts with %v", n.id, ids)
 }
 
 // stop ends the process: pending requests get no response.
@@ -178,22 +178,22 @@ func (n *simNode) stop() {
 			_ = p.wait() // the engine's batch; no callback runs
 		}
 	}
-	n.s.snapshots.stop()
-	n.s.compactor.cancel()
-	n.s.close()
+	n.store.snapshots.stop()
+	n.store.compactor.cancel()
+	n.store.close()
 }
 
 func (n *simNode) crash(all bool) {
-	n.c.logf("%s crashes", n.id)
-	if n.c.check {
+	n.cluster.logf("%s crashes", n.id)
+	if n.cluster.check {
 		n.checkImages()
 	}
 	if mem, ok := n.disk.(*memDisk); ok && !all {
-		mem.crash(n.c.t, n.c.rand, all) // before the waits, which would sync
+		mem.crash(n.cluster.t, n.cluster.rand, all) // before the waits, which would sync
 		n.stop()
 	} else {
 		n.stop()
-		n.disk.crash(n.c.t, n.c.rand, all)
+		n.disk.crash(n.cluster.t, n.cluster.rand, all)
 	}
 }
 
@@ -203,13 +203,13 @@ func (n *simNode) step() {
 	select {
 	case <-w.mailbox.signal:
 	default:
-		if n.wake > n.c.now {
+		if n.wake > n.cluster.now {
 			return
 		}
 	}
 	ev, calls := w.mailbox.take()
-	eff, err := w.loop.Step(n.c.now, ev)
-	must(n.c.t, err)
+	eff, err := w.loop.Step(n.cluster.now, ev)
+	must(n.cluster.t, err)
 	n.traceEffects(eff)
 	for i := range eff.SendSnapshot {
 		n.sends = append(n.sends, eff.SendSnapshot[i].Message)
@@ -225,7 +225,7 @@ func (n *simNode) step() {
 		}
 	}
 	n.wake = eff.Wake
-	must(n.c.t, w.carryOut(eff))
+	must(n.cluster.t, w.carryOut(eff))
 	for _, f := range calls {
 		f(w.loop)
 	}
@@ -244,13 +244,13 @@ func (n *simNode) step() {
 func (n *simNode) traceEffects(eff *raftgroup.Effects) {
 	for i := range eff.Appends {
 		a := &eff.Appends[i]
-		n.c.logf("%s appends %s id=%d %v entries=%v old=%d truncate=%v snapshot=%v destroy=%d",
+		n.cluster.logf("%s appends %s id=%d %v entries=%v old=%d truncate=%v snapshot=%v destroy=%d",
 			n.id, a.Range, a.ReplicaID,
 			bytesOf(a.HardState), indexes(a), a.OldLast, a.Truncate, a.Snapshot.GetIndex(), a.Destroy)
 	}
 	for i := range eff.Changes {
 		ch := &eff.Changes[i]
-		n.c.logf("%s %s role=%d term=%d leader=%d destroyed=%v",
+		n.cluster.logf("%s %s role=%d term=%d leader=%d destroyed=%v",
 			n.id, ch.Range, ch.Role, ch.Term, ch.Leader, ch.Destroyed)
 	}
 }
@@ -280,7 +280,7 @@ func (n *simNode) takeSyncs() []pendingSync {
 func (n *simNode) sync() {
 	for _, p := range n.takeSyncs() {
 		if p.wait != nil {
-			must(n.c.t, p.wait())
+			must(n.cluster.t, p.wait())
 		}
 		n.worker().mailbox.put(func(ev *raftgroup.Events) {
 			ev.Durable = append(ev.Durable, raftgroup.Durable{Seq: p.seq})
@@ -296,7 +296,7 @@ func (n *simNode) apply() {
 	a.queue, a.publisher.requests = nil, nil
 	a.mu.Unlock()
 	a.handleWatchRequests(requests)
-	must(n.c.t, a.apply(queue))
+	must(n.cluster.t, a.apply(queue))
 	for i := range queue {
 		n.compare(n.eng, queue[i].Range)
 	}
@@ -305,23 +305,24 @@ func (n *simNode) apply() {
 // compare compares the data of a replica with that of the others at the same index.
 func (n *simNode) compare(r engine.Reader, id base.RangeID) {
 	v, err := apply.ReadView(r, id)
-	must(n.c.t, err)
+	must(n.cluster.t, err)
 	sum, err := apply.Checksum(r, &v)
-	must(n.c.t, err)
+	must(n.cluster.t, err)
 	at := appliedAt{id, v.AppliedIndex}
-	if want, ok := n.c.sums[at]; !ok {
-		n.c.sums[at] = sum
+	if want, ok := n.cluster.sums[at]; !ok {
+		n.cluster.sums[at] = sum
 	} else if want != sum {
-		n.c.t.Fatalf("%s: the data of %s at index %d differs from that of another replica", n.id, id, v.AppliedIndex)
+		n.cluster.t.Fatalf("%s: the data of %s at index %d differs from that of another replica",
+			n.id, id, v.AppliedIndex)
 	}
-	n.c.logf("%s applied %s to %d/%d: %x", n.id, id, v.AppliedTerm, v.AppliedIndex, sum)
+	n.cluster.logf("%s applied %s to %d/%d: %x", n.id, id, v.AppliedTerm, v.AppliedIndex, sum)
 }
 
 // simTransport appends frames to the wire.
 type simTransport struct{ n *simNode }
 
 func (t simTransport) Send(to base.NodeID, class transport.Class, frame []byte) error {
-	c := t.n.c
+	c := t.n.cluster
 	c.logf("%s sends %s %d bytes %x", t.n.id, to, len(frame), xxhash.Sum64(frame))
 	if c.check {
 		t.n.checkSent(frame, to)
@@ -343,7 +344,7 @@ func (c *simCluster) deliver(i int, again bool) {
 		c.wire = append(c.wire[:i], c.wire[i+1:]...)
 	}
 	if to := c.nodes[f.to-1]; !to.down {
-		must(c.t, to.s.HandleRaft(f.from, bytes.Clone(f.frame)))
+		must(c.t, to.store.HandleRaft(f.from, bytes.Clone(f.frame)))
 	}
 }
 
@@ -351,8 +352,8 @@ func (c *simCluster) deliver(i int, again bool) {
 func (n *simNode) sendSnapshots() {
 	for _, m := range n.sends {
 		err := n.sendSnapshot(m)
-		n.c.logf("%s sends a snapshot of %s to %s: %v", n.id, m.Range, m.ToNode, err == nil)
-		n.s.admin(m.Range, raftgroup.Admin{
+		n.cluster.logf("%s sends a snapshot of %s to %s: %v", n.id, m.Range, m.ToNode, err == nil)
+		n.store.admin(m.Range, raftgroup.Admin{
 			Range: m.Range,
 			Sent:  &raftgroup.SnapshotSent{To: m.ToReplica, OK: err == nil},
 		})
@@ -361,35 +362,35 @@ func (n *simNode) sendSnapshots() {
 }
 
 func (n *simNode) sendSnapshot(m raftgroup.Message) error {
-	to := n.c.nodes[m.ToNode-1]
+	to := n.cluster.nodes[m.ToNode-1]
 	if to.down {
 		return transport.ErrUnreachable
 	}
-	token := fmt.Sprintf("%d-%d-%d", n.id, m.Range, n.s.nextID.Add(1))
+	token := fmt.Sprintf("%d-%d-%d", n.id, m.Range, n.store.nextID.Add(1))
 	dir := n.eng.StagingDir() + "/out-" + token
-	defer n.s.snapshots.remove(dir)
-	offer, files, err := n.s.snapshots.prepare(m, token, dir, n.eng.TableFormat())
+	defer n.store.snapshots.remove(dir)
+	offer, files, err := n.store.snapshots.prepare(m, token, dir, n.eng.TableFormat())
 	if err != nil {
 		return err
 	}
 	defer closeAll(files)
-	script := &scriptedStream{t: n.c.t}
+	script := &scriptedStream{t: n.cluster.t}
 	script.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: offer}})
 	script.addFiles(files)
-	return to.s.HandleSnapshot(context.Background(), n.id, script)
+	return to.store.HandleSnapshot(context.Background(), n.id, script)
 }
 
 // scriptedStream is a snapshot stream whose incoming messages are given in advance.
 type scriptedStream struct {
-	t    testing.TB
-	in   [][]byte
-	sent []*rangepb.SnapshotMessage
+	t        testing.TB
+	incoming [][]byte
+	sent     []*rangepb.SnapshotMessage
 }
 
 func (s *scriptedStream) add(m *rangepb.SnapshotMessage) {
 	raw, err := proto.Marshal(m)
 	must(s.t, err)
-	s.in = append(s.in, raw)
+	s.incoming = append(s.incoming, raw)
 }
 
 func (s *scriptedStream) addFiles(files []engine.File) {
@@ -419,11 +420,11 @@ func (s *scriptedStream) Send(raw []byte) error {
 }
 
 func (s *scriptedStream) Recv() ([]byte, error) {
-	if len(s.in) == 0 {
+	if len(s.incoming) == 0 {
 		return nil, io.EOF
 	}
-	raw := s.in[0]
-	s.in = s.in[1:]
+	raw := s.incoming[0]
+	s.incoming = s.incoming[1:]
 	return raw, nil
 }
 

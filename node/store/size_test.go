@@ -24,7 +24,7 @@ func TestSplitKeyIsShort(t *testing.T) {
 		"all have one long prefix": {[]string{long + "a", long + "b", long + "c", long + "d"}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := alone(t, founded(t), 1)
+			s := startSingleNode(t, bootstrappedEngine(t), 1)
 			defer s.Stop()
 			for _, key := range c.keys {
 				put(t, s, key, long)

@@ -34,7 +34,7 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l, n, m, b := snapshotPair(t, nil)
 				net := &peerNet{b, transport.PeerStatus{Node: n.id, Up: x.diesAt > 0}}
-				l.s.transport = net
+				l.store.transport = net
 				messages := 0
 				b.through = func(stream int, _ *rangepb.SnapshotMessage) error {
 					if messages++; messages < x.diesAt || x.sent && stream > 1 {
@@ -44,7 +44,7 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 					return errBroken
 				}
 				p := &sendProgress{}
-				err := l.s.snapshots.sendOne(context.Background(), m, p)
+				err := l.store.snapshots.sendOne(context.Background(), m, p)
 				if exported := p.size.Load() > 0; (err == nil) != x.sent ||
 					b.streams != x.streams || exported != (x.streams > 0) {
 					t.Errorf("got error %v after %d streams, exported %t; want success %t after %d",
@@ -58,13 +58,14 @@ func TestSnapshotToDeadNodeFreesItsSlot(t *testing.T) {
 // The replica is removed while its snapshot waits for a slot.
 func TestSnapshotForRemovedReplicaIsNotExported(t *testing.T) {
 	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-	v := *l.s.View(m.Range)
+	v := *l.store.View(m.Range)
 	v.Descriptor = desc.Clone(v.Descriptor)
 	desc.ReplicaOn(v.Descriptor, m.ToNode).ReplicaId = v.Descriptor.NextReplicaId
 	v.Descriptor.NextReplicaId++
-	l.s.replica(m.Range).view.Store(&v)
+	l.store.replica(m.Range).view.Store(&v)
 	p := &sendProgress{}
-	if err := l.s.snapshots.sendOne(context.Background(), m, p); err == nil || b.streams != 0 || p.size.Load() != 0 {
+	if err := l.store.snapshots.sendOne(context.Background(), m, p); err == nil ||
+		b.streams != 0 || p.size.Load() != 0 {
 		t.Errorf("got error %v after %d streams, %d bytes exported; want an error before the export",
 			err, b.streams, p.size.Load())
 	}
@@ -94,12 +95,12 @@ func TestSnapshotToHungNodeFreesItsSlot(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-				disk := &hungDisk{n.s.eng, atFlush, make(chan struct{})}
+				disk := &hungDisk{n.store.eng, atFlush, make(chan struct{})}
 				defer close(disk.resume)
-				n.s.eng = disk
+				n.store.eng = disk
 				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 				defer cancel()
-				if err := l.s.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil ||
+				if err := l.store.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil ||
 					errors.Is(err, context.DeadlineExceeded) || b.streams != 1 {
 					t.Errorf("got error %v after %d streams, want the sender to give up after 1", err, b.streams)
 				}
@@ -112,22 +113,23 @@ func TestSnapshotToHungNodeFreesItsSlot(t *testing.T) {
 func TestSlowSnapshotIsNotCanceled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-		l.s.exec = &goroutineExecutor{store: l.s}
-		l.s.LimitSnapshots(snapshotChunkBytes / 3600) // an hour for each chunk
-		l.s.snapshots.exportRate.SetLimit(rate.Inf)
-		if err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}); err != nil || b.streams != 1 {
+		l.store.exec = &goroutineExecutor{store: l.store}
+		l.store.LimitSnapshots(snapshotChunkBytes / 3600) // an hour for each chunk
+		l.store.snapshots.exportRate.SetLimit(rate.Inf)
+		if err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}); err != nil || b.streams != 1 {
 			t.Errorf("got error %v after %d streams, want success after 1", err, b.streams)
 		}
 	})
 }
 
-// Raft asks again with the next heartbeat, and each attempt exports the whole range.
+// The sender backs off after a failure, because Raft asks again with the next heartbeat, and each attempt exports the
+// whole range.
 func TestFailingSnapshotsBackOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 		m.ToReplica, m.Raft.To = 99, new(uint64(99)) // the receiver refuses it
 		for start := time.Now(); time.Since(start) < time.Minute && b.streams <= 15; {
-			if err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}); err == nil {
+			if err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}); err == nil {
 				t.Fatal("got no error, want a refusal")
 			}
 		}

@@ -30,15 +30,15 @@ import (
 // bulkNet connects the snapshot streams of a sender to a receiver. through is called with each message of the sender.
 // It may change the message, or return an error that breaks the stream.
 type bulkNet struct {
-	t       *testing.T
-	from    base.NodeID
-	to      *Store
-	through func(stream int, m *rangepb.SnapshotMessage) error
+	t        *testing.T
+	from     base.NodeID
+	receiver *Store
+	through  func(stream int, m *rangepb.SnapshotMessage) error
 
-	mu         sync.Mutex
-	streams    int
-	open, most uint64 // bytes sent and not acknowledged, now and at most
-	wg         sync.WaitGroup
+	mu                  sync.Mutex
+	streams             int
+	unacked, maxUnacked uint64 // bytes sent and not acknowledged, now and at most
+	wg                  sync.WaitGroup
 }
 
 var errBroken = errors.New("connection lost")
@@ -51,18 +51,18 @@ func (b *bulkNet) OpenStream(ctx context.Context, _ base.NodeID, _ transport.Str
 	b.mu.Lock()
 	b.streams++
 	n := b.streams
-	b.open = 0
+	b.unacked = 0
 	b.mu.Unlock()
 	ctx, cancel := context.WithCancelCause(ctx)
 	p := &pipe{up: make(chan []byte, 64), down: make(chan []byte, 64), ctx: ctx, cancel: cancel}
 	b.wg.Go(func() {
-		err := b.to.HandleSnapshot(ctx, b.from, receiving{p, b})
+		err := b.receiver.HandleSnapshot(ctx, b.from, receiverStream{p, b})
 		if err == nil {
 			err = io.EOF
 		}
 		p.cancel(err)
 	})
-	return sending{p, b, n}, nil
+	return senderStream{p, b, n}, nil
 }
 
 type pipe struct {
@@ -100,50 +100,50 @@ func (p *pipe) get(ch chan []byte) ([]byte, error) {
 	}
 }
 
-type sending struct {
+type senderStream struct {
 	*pipe
-	b *bulkNet
-	n int
+	net   *bulkNet
+	count int
 }
 
-func (s sending) Send(raw []byte) error {
+func (s senderStream) Send(raw []byte) error {
 	m := &rangepb.SnapshotMessage{}
-	must(s.b.t, proto.Unmarshal(raw, m))
-	if err := s.b.through(s.n, m); err != nil {
+	must(s.net.t, proto.Unmarshal(raw, m))
+	if err := s.net.through(s.count, m); err != nil {
 		s.cancel(err)
 		return err
 	}
-	s.b.mu.Lock()
-	s.b.open += uint64(len(m.GetChunk().GetData()))
-	s.b.most = max(s.b.most, s.b.open)
-	s.b.mu.Unlock()
-	return s.put(s.up, encode(s.b.t, m))
+	s.net.mu.Lock()
+	s.net.unacked += uint64(len(m.GetChunk().GetData()))
+	s.net.maxUnacked = max(s.net.maxUnacked, s.net.unacked)
+	s.net.mu.Unlock()
+	return s.put(s.up, encode(s.net.t, m))
 }
-func (s sending) Recv() ([]byte, error) { return s.get(s.down) }
-func (s sending) CloseSend() error      { return nil }
+func (s senderStream) Recv() ([]byte, error) { return s.get(s.down) }
+func (s senderStream) CloseSend() error      { return nil }
 
-type receiving struct {
+type receiverStream struct {
 	*pipe
-	b *bulkNet
+	net *bulkNet
 }
 
-func (r receiving) Send(raw []byte) error {
+func (r receiverStream) Send(raw []byte) error {
 	m := &rangepb.SnapshotMessage{}
-	must(r.b.t, proto.Unmarshal(raw, m))
-	r.b.mu.Lock()
-	r.b.open -= m.GetAck().GetCredits()
-	r.b.mu.Unlock()
+	must(r.net.t, proto.Unmarshal(raw, m))
+	r.net.mu.Lock()
+	r.net.unacked -= m.GetAck().GetCredits()
+	r.net.mu.Unlock()
 	return r.put(r.down, raw)
 }
-func (r receiving) Recv() ([]byte, error) { return r.get(r.up) }
-func (r receiving) CloseSend() error      { return nil }
+func (r receiverStream) Recv() ([]byte, error) { return r.get(r.up) }
+func (r receiverStream) CloseSend() error      { return nil }
 
 // snapshotPair returns a leader with some megabytes of data, a follower to receive them, and the Raft message that
 // starts the snapshot.
 func snapshotPair(
 	t *testing.T, through func(int, *rangepb.SnapshotMessage) error,
 ) (*simNode, *simNode, raftgroup.Message, *bulkNet) {
-	c, cl := quiet(t, mem)
+	c, cl := newHealthyCluster(t, mem)
 	const id = base.RangeDefault
 	l := c.leader(id)
 	n := c.others(l)[0]
@@ -153,7 +153,7 @@ func snapshotPair(
 		})}}, func(_ proto.Message, err error) { must(t, err) })
 		c.heal(50 * time.Millisecond)
 	}
-	v := l.s.View(id)
+	v := l.store.View(id)
 	m := raftgroup.Message{
 		Range: id, FromNode: l.id, ToNode: n.id, FromReplica: base.ReplicaID(l.id), ToReplica: base.ReplicaID(n.id),
 		Raft: &raftpb.Message{
@@ -170,9 +170,9 @@ func snapshotPair(
 			},
 		},
 	}
-	b := &bulkNet{t: t, from: l.id, to: n.s, through: through}
+	b := &bulkNet{t: t, from: l.id, receiver: n.store, through: through}
 	t.Cleanup(b.wg.Wait)
-	l.s.transport = b
+	l.store.transport = b
 	return l, n, m, b
 }
 
@@ -229,16 +229,16 @@ func TestSnapshotStreamResumes(t *testing.T) {
 			chunks = 0
 			l, n, m, b := snapshotPair(t, x.through)
 			p := &sendProgress{}
-			l.s.snapshots.sending[sendKey{m.Range, m.ToReplica}] = p
-			must(t, l.s.snapshots.sendOne(context.Background(), m, p))
+			l.store.snapshots.sending[sendKey{m.Range, m.ToReplica}] = p
+			must(t, l.store.snapshots.sendOne(context.Background(), m, p))
 			b.wg.Wait()
-			in, out := n.s.SnapshotStats(), l.s.SnapshotStats()
-			if len(n.s.snapshots.staged) != 1 {
-				t.Fatalf("got %d staged snapshots, want 1", len(n.s.snapshots.staged))
+			in, out := n.store.SnapshotStats(), l.store.SnapshotStats()
+			if len(n.store.snapshots.staged) != 1 {
+				t.Fatalf("got %d staged snapshots, want 1", len(n.store.snapshots.staged))
 			}
 			var st *staged
 			total := uint64(0)
-			for _, st = range n.s.snapshots.staged {
+			for _, st = range n.store.snapshots.staged {
 				for _, f := range st.offer.Files {
 					total += f.Size
 				}
@@ -254,53 +254,53 @@ func TestSnapshotStreamResumes(t *testing.T) {
 				t.Errorf("sent bytes: got %d, want at most %d, because only unacknowledged ones are repeated",
 					out.BytesSent, total+lost)
 			}
-			if sent, size := l.s.Sending(m.Range); sent != total || size != total {
+			if sent, size := l.store.Sending(m.Range); sent != total || size != total {
 				t.Errorf("Sending: got %d of %d bytes, want %d of as many", sent, size, total)
 			}
-			if held := n.s.Receiving(); len(held) != 1 || held[0] != m.Range {
+			if held := n.store.Receiving(); len(held) != 1 || held[0] != m.Range {
 				t.Errorf("Receiving: got %v, want %s, which is not installed yet", held, m.Range)
 			}
-			if b.most > snapshotCreditBytes {
-				t.Errorf("unacknowledged bytes: got %d, want at most %d", b.most, snapshotCreditBytes)
+			if b.maxUnacked > snapshotCreditBytes {
+				t.Errorf("unacknowledged bytes: got %d, want at most %d", b.maxUnacked, snapshotCreditBytes)
 			}
-			must(t, n.s.snapshots.verify(st))
+			must(t, n.store.snapshots.verify(st))
 			if _, err := l.eng.OpenFile(filepath.Join(l.eng.StagingDir(), "out-"+st.token, "000000.sst")); err == nil {
 				t.Error("the sender has not deleted its tables")
 			}
 			// The follower already has this state, so Raft ignores the snapshot.
 			n.step()
-			if _, err := n.eng.OpenFile(st.paths[0]); err == nil || len(n.s.snapshots.staged) != 0 ||
-				n.s.SnapshotStats().Installed != 0 {
+			if _, err := n.eng.OpenFile(st.paths[0]); err == nil || len(n.store.snapshots.staged) != 0 ||
+				n.store.SnapshotStats().Installed != 0 {
 				t.Errorf("ignored snapshot: got error %v for its file, %+v; want it deleted and not installed",
-					err, n.s.SnapshotStats())
+					err, n.store.SnapshotStats())
 			}
 		})
 	}
 }
 
-// flushes counts the flushes of an engine.
-type flushes struct {
+// flushCounter counts the flushes of an engine.
+type flushCounter struct {
 	engine.Engine
-	n int
+	count int
 }
 
-func (f *flushes) Flush() error {
-	f.n++
+func (f *flushCounter) Flush() error {
+	f.count++
 	return f.Engine.Flush()
 }
 
-// creations records for each new file whether it is a scratch file.
-type creations struct {
+// creationRecorder records for each new file whether it is a scratch file.
+type creationRecorder struct {
 	engine.Engine
 	scratch []bool
 }
 
-func (c *creations) CreateFile(path string) (engine.File, error) {
+func (c *creationRecorder) CreateFile(path string) (engine.File, error) {
 	c.scratch = append(c.scratch, false)
 	return c.Engine.CreateFile(path)
 }
 
-func (c *creations) CreateScratch(path string) (engine.File, error) {
+func (c *creationRecorder) CreateScratch(path string) (engine.File, error) {
 	c.scratch = append(c.scratch, true)
 	return c.Engine.CreateScratch(path)
 }
@@ -308,7 +308,7 @@ func (c *creations) CreateScratch(path string) (engine.File, error) {
 // The first tables of an outgoing snapshot are scratch files, which stay in the page cache. Those of a large snapshot
 // beyond the limit are written to disk.
 func TestExportMemoryIsLimited(t *testing.T) {
-	eng := &creations{Engine: engine.NewMem()}
+	eng := &creationRecorder{Engine: engine.NewMem()}
 	e := exporter{eng: eng, dir: filepath.Join(eng.StagingDir(), "out")}
 	const tables = snapshotScratchBytes / snapshotTableBytes
 	for range tables + 2 {
@@ -326,12 +326,12 @@ func TestExportMemoryIsLimited(t *testing.T) {
 // the node meanwhile.
 func TestMemtablesAreFlushedBeforeSnapshot(t *testing.T) {
 	l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-	count := &flushes{Engine: n.s.eng}
-	n.s.eng = count
-	must(t, l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}))
+	count := &flushCounter{Engine: n.store.eng}
+	n.store.eng = count
+	must(t, l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}))
 	b.wg.Wait()
-	if in := n.s.SnapshotStats(); count.n != 1 || in.Received != 1 || in.Installed != 0 {
-		t.Errorf("before the installation: got %d flushes, %+v; want 1", count.n, in)
+	if in := n.store.SnapshotStats(); count.count != 1 || in.Received != 1 || in.Installed != 0 {
+		t.Errorf("before the installation: got %d flushes, %+v; want 1", count.count, in)
 	}
 }
 
@@ -339,24 +339,24 @@ func TestMemtablesAreFlushedBeforeSnapshot(t *testing.T) {
 func TestFailedSnapshotIsNotRetried(t *testing.T) {
 	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 	m.ToReplica, m.Raft.To = 99, new(uint64(99))
-	err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{})
+	err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{})
 	if refused := (*refusedError)(nil); !errors.As(err, &refused) || b.streams != 1 ||
 		!strings.Contains(err.Error(), "replica 99") {
 		t.Errorf("refused snapshot: got error %v after %d streams, want a refusal after 1", err, b.streams)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	b.through = func(int, *rangepb.SnapshotMessage) error { cancel(); return errBroken }
-	if err := l.s.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil || b.streams != 2 {
+	if err := l.store.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil || b.streams != 2 {
 		t.Errorf("canceled snapshot: got error %v after %d streams, want one after 1 more", err, b.streams-1)
 	}
 	m.Raft.Snapshot.Metadata.Index = new(uint64(1 << 40))
-	if err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}); err == nil || b.streams != 2 {
+	if err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}); err == nil || b.streams != 2 {
 		t.Errorf("snapshot at a future index: got error %v, want one without a stream", err)
 	}
 }
 
 func goodOffer(t testing.TB, n *simNode) *rangepb.SnapshotOffer {
-	d := n.s.View(base.RangeDefault).Descriptor
+	d := n.store.View(base.RangeDefault).Descriptor
 	return &rangepb.SnapshotOffer{
 		Token: []byte("1-4-1"), RangeId: uint64(base.RangeDefault), FromReplica: 2, ToReplica: uint64(n.id),
 		Range: proto.CloneOf(d), Files: []*rangepb.SnapshotFile{{Size: 10, Checksum: 1}},
@@ -378,7 +378,7 @@ func goodOffer(t testing.TB, n *simNode) *rangepb.SnapshotOffer {
 
 func TestInvalidSnapshotOfferIsRefused(t *testing.T) {
 	n := newSimCluster(t, 1, mem).nodes[0]
-	if _, err := n.s.checkOffer(2, goodOffer(t, n)); err != nil {
+	if _, err := n.store.checkOffer(2, goodOffer(t, n)); err != nil {
 		t.Fatal(err)
 	}
 	raft := func(o *rangepb.SnapshotOffer, f func(*raftpb.Message)) {
@@ -425,10 +425,10 @@ func TestInvalidSnapshotOfferIsRefused(t *testing.T) {
 			spoil(o)
 			s := &scriptedStream{t: t}
 			s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: o}})
-			if err := n.s.HandleSnapshot(context.Background(), 2, s); err != nil {
+			if err := n.store.HandleSnapshot(context.Background(), 2, s); err != nil {
 				t.Fatal(err)
 			}
-			if len(s.sent) != 1 || s.sent[0].GetResume().GetRefused() == "" || len(n.s.snapshots.staged) != 0 {
+			if len(s.sent) != 1 || s.sent[0].GetResume().GetRefused() == "" || len(n.store.snapshots.staged) != 0 {
 				t.Errorf("got responses %v, want a refusal", s.sent)
 			}
 		})
@@ -450,19 +450,19 @@ func FuzzSnapshotStream(f *testing.F) {
 		}
 		s := &scriptedStream{t: t}
 		s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: o}})
-		s.in = append(s.in, raw)
+		s.incoming = append(s.incoming, raw)
 		s.add(&rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}}})
-		before := n.s.SnapshotStats().Received
-		err := n.s.HandleSnapshot(context.Background(), 2, s)
-		whole := n.s.SnapshotStats().Received > before
+		before := n.store.SnapshotStats().Received
+		err := n.store.HandleSnapshot(context.Background(), 2, s)
+		whole := n.store.SnapshotStats().Received > before
 		if whole && err != nil {
 			t.Fatalf("complete snapshot: got error %v", err)
 		}
-		for token, st := range n.s.snapshots.staged {
+		for token, st := range n.store.snapshots.staged {
 			if st.busy && !whole {
 				t.Fatal("snapshot is still busy after its stream has ended")
 			}
-			n.s.snapshots.drop(token)
+			n.store.snapshots.drop(token)
 		}
 	})
 }
@@ -471,16 +471,16 @@ func FuzzSnapshotStream(f *testing.F) {
 func TestSnapshotRateIsLimited(t *testing.T) {
 	l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
 	const burst = 2 << 20
-	l.s.snapshots.sendRate = rate.NewLimiter(0, burst)
+	l.store.snapshots.sendRate = rate.NewLimiter(0, burst)
 	dir := filepath.Join(l.eng.StagingDir(), "out-test")
-	offer, files, err := l.s.snapshots.prepare(m, "test", dir, l.eng.TableFormat())
+	offer, files, err := l.store.snapshots.prepare(m, "test", dir, l.eng.TableFormat())
 	must(t, err)
 	defer closeAll(files)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	err = l.s.snapshots.stream(ctx, m.ToNode, offer, files, &sendProgress{})
+	err = l.store.snapshots.stream(ctx, m.ToNode, offer, files, &sendProgress{})
 	b.wg.Wait()
-	if sent := l.s.SnapshotStats().BytesSent; err == nil || sent > burst || sent+snapshotChunkBytes <= burst {
+	if sent := l.store.SnapshotStats().BytesSent; err == nil || sent > burst || sent+snapshotChunkBytes <= burst {
 		t.Errorf("got %d sent bytes, error %v; want about %d", sent, err, burst)
 	}
 }
@@ -498,17 +498,17 @@ func TestAbandonedSnapshotIsRemoved(t *testing.T) {
 		}
 		return nil
 	})
-	if err := l.s.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil {
+	if err := l.store.snapshots.sendOne(ctx, m, &sendProgress{}); err == nil {
 		t.Fatal("broken stream: got no error")
 	}
 	b.wg.Wait()
 	var path string
 	var broken base.Instant
-	for _, st := range n.s.snapshots.staged {
+	for _, st := range n.store.snapshots.staged {
 		path, broken = st.paths[0], st.brokenAt
 	}
 	staged := func(after time.Duration) error {
-		n.s.snapshots.expire(broken.Add(after))
+		n.store.snapshots.expire(broken.Add(after))
 		f, err := n.eng.OpenFile(path)
 		if err == nil {
 			must(t, f.Close())
@@ -518,7 +518,7 @@ func TestAbandonedSnapshotIsRemoved(t *testing.T) {
 	if err := staged(snapshotResumeWithin - 1); err != nil {
 		t.Errorf("while the sender may resume: got error %v for the received file", err)
 	}
-	if err := staged(snapshotResumeWithin); err == nil || len(n.s.snapshots.staged) != 0 {
+	if err := staged(snapshotResumeWithin); err == nil || len(n.store.snapshots.staged) != 0 {
 		t.Error("after that: the received file still exists")
 	}
 }
@@ -550,10 +550,13 @@ func TestSnapshotTableFormat(t *testing.T) {
 		streams                int // for two snapshots
 	}{{7, 7, 7, 2}, {7, 6, 6, 3}, {6, 7, 6, 2}} {
 		l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-		from, to := &formatEngine{Engine: l.s.eng, newest: x.sender}, &formatEngine{Engine: n.s.eng, newest: x.receiver}
-		l.s.eng, n.s.eng = from, to
+		from, to := &formatEngine{
+			Engine: l.store.eng,
+			newest: x.sender,
+		}, &formatEngine{Engine: n.store.eng, newest: x.receiver}
+		l.store.eng, n.store.eng = from, to
 		for range 2 {
-			must(t, l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}))
+			must(t, l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}))
 			b.wg.Wait()
 			n.step()
 		}
@@ -568,17 +571,17 @@ func TestSnapshotTableFormat(t *testing.T) {
 // so the replica stays as it is.
 func TestRefusedTablesDoNotAffectReplica(t *testing.T) {
 	l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-	before := n.s.View(m.Range).AppliedIndex
-	n.s.eng = &formatEngine{Engine: n.s.eng, newest: 1, refuse: errors.New("unknown key schema")}
-	err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{})
+	before := n.store.View(m.Range).AppliedIndex
+	n.store.eng = &formatEngine{Engine: n.store.eng, newest: 1, refuse: errors.New("unknown key schema")}
+	err := l.store.snapshots.sendOne(context.Background(), m, &sendProgress{})
 	b.wg.Wait()
 	n.step()
 	if refused := (*refusedError)(nil); !errors.As(err, &refused) ||
 		!strings.Contains(err.Error(), "unknown key schema") || b.streams != 1 {
 		t.Errorf("sender: got error %v after %d streams, want the refusal after 1", err, b.streams)
 	}
-	if got := n.s.SnapshotStats(); got.Received != 0 || len(n.s.snapshots.staged) != 0 ||
-		n.s.View(m.Range).AppliedIndex != before {
+	if got := n.store.SnapshotStats(); got.Received != 0 || len(n.store.snapshots.staged) != 0 ||
+		n.store.View(m.Range).AppliedIndex != before {
 		t.Errorf("receiver: got %+v, want no snapshot and an unchanged replica", got)
 	}
 }

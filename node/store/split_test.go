@@ -27,11 +27,11 @@ const (
 
 // splitNode is a stepped store that has the only replica of a range of a sharded keyspace.
 type splitNode struct {
-	t   *testing.T
-	eng engine.Engine
-	s   *Store
-	h   *Stepped
-	now base.Instant
+	t       *testing.T
+	eng     engine.Engine
+	store   *Store
+	stepped *Stepped
+	now     base.Instant
 
 	events *eventChecker
 }
@@ -48,7 +48,7 @@ func newSplitNodeOn(t *testing.T, through func(engine.Engine) engine.Engine, pre
 	prepare(b)
 	must(t, b.CommitNoSync())
 	var err error
-	n.s, err = New(Config{
+	n.store, err = New(Config{
 		Engine:      through(n.eng),
 		Node:        1,
 		Incarnation: 1,
@@ -56,10 +56,10 @@ func newSplitNodeOn(t *testing.T, through func(engine.Engine) engine.Engine, pre
 		Clock:       func() base.Instant { return n.now },
 	})
 	must(t, err)
-	n.events = checkEvents(t, n.s)
-	n.h, err = n.s.StartStepped(simTransport{})
+	n.events = checkEvents(t, n.store)
+	n.stepped, err = n.store.StartStepped(simTransport{})
 	must(t, err)
-	t.Cleanup(n.h.Stop)
+	t.Cleanup(n.stepped.Stop)
 	n.turn()
 	n.propose(leftRange, &kvpb.Command{
 		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")})},
@@ -80,19 +80,19 @@ func body(t *testing.T, m proto.Message) []byte {
 func (n *splitNode) turn() {
 	for range 50 {
 		n.now = n.now.Add(time.Millisecond)
-		_, err := n.h.Pass(nil)
+		_, err := n.stepped.Pass(nil)
 		must(n.t, err)
-		for _, y := range n.h.Syncs() {
-			must(n.t, n.h.Synced(y))
+		for _, y := range n.stepped.Syncs() {
+			must(n.t, n.stepped.Synced(y))
 		}
-		n.h.Apply()
+		n.stepped.Apply()
 	}
 }
 
 func (n *splitNode) propose(id base.RangeID, cmd *kvpb.Command) (err error) {
 	n.t.Helper()
 	answered := false
-	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(_ proto.Message, e error) {
+	n.store.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(_ proto.Message, e error) {
 		answered, err = true, e
 	})
 	n.turn()
@@ -104,14 +104,14 @@ func (n *splitNode) propose(id base.RangeID, cmd *kvpb.Command) (err error) {
 
 func (n *splitNode) split() {
 	n.t.Helper()
-	cmd, err := apply.Split(n.s.View(leftRange).Descriptor, []byte("m"), rightRange)
+	cmd, err := apply.Split(n.store.View(leftRange).Descriptor, []byte("m"), rightRange)
 	must(n.t, err)
 	must(n.t, n.propose(leftRange, cmd))
 }
 
 // holds returns the keys of a range, or false if there is no replica.
 func (n *splitNode) holds(id base.RangeID) (found []string, ok bool) {
-	v := n.s.View(id)
+	v := n.store.View(id)
 	if v == nil {
 		return nil, false
 	}
@@ -123,7 +123,7 @@ func (n *splitNode) holds(id base.RangeID) (found []string, ok bool) {
 		req.RangeEnd = v.Descriptor.End
 	}
 	out := &pb.RangeResponse{}
-	must(n.t, n.s.Read(id, req, out))
+	must(n.t, n.store.Read(id, req, out))
 	for _, kv := range out.Kvs {
 		found = append(found, string(kv.Key))
 	}
@@ -133,20 +133,20 @@ func (n *splitNode) holds(id base.RangeID) (found []string, ok bool) {
 // Both parts serve their keys at once, and revisions continue to grow.
 func TestSplit(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
-	before := n.s.View(leftRange).Counters.Revision
+	before := n.store.View(leftRange).Counters.Revision
 	n.split()
 	left, _ := n.holds(leftRange)
 	right, ok := n.holds(rightRange)
 	if !ok || len(left) != 1 || left[0] != "a" || len(right) != 1 || right[0] != "x" {
 		t.Fatalf("keys: got %v and %v, want [a] and [x]", left, right)
 	}
-	if st, _ := n.s.State(rightRange); st.Role != raftgroup.Leader || st.Term <= apply.InitialTerm {
+	if st, _ := n.store.State(rightRange); st.Role != raftgroup.Leader || st.Term <= apply.InitialTerm {
 		t.Errorf("right part: got %+v, want a leader in a new term", st)
 	}
 	must(t, n.propose(rightRange, &kvpb.Command{
 		Body: &kvpb.Command_Put{Put: body(t, &pb.PutRequest{Key: []byte("y")})},
 	}))
-	if now := n.s.View(rightRange).Counters.Revision; now <= before {
+	if now := n.store.View(rightRange).Counters.Revision; now <= before {
 		t.Errorf("revision of the right part after a write: got %d, want more than %d", now, before)
 	}
 	if err := n.propose(leftRange, &kvpb.Command{
@@ -195,10 +195,10 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := newSplitNode(t, c.prepare)
-			n.s.cfg.OnFatal = func(err error) { t.Error(err) }
+			n.store.cfg.OnFatal = func(err error) { t.Error(err) }
 			right := raftgroup.Loaded{}
 			stored := n.eng
-			cmd, err := apply.Split(n.s.View(leftRange).Descriptor, []byte("m"), rightRange)
+			cmd, err := apply.Split(n.store.View(leftRange).Descriptor, []byte("m"), rightRange)
 			must(t, err)
 			must(t, n.propose(leftRange, cmd))
 			found, ok := n.holds(rightRange)
@@ -223,7 +223,10 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 				}
 				return
 			}
-			if right, err = (&logStore{eng: n.eng, tails: n.s.worker(rightRange).tails}).Load(rightRange); err != nil ||
+			if right, err = (&logStore{
+				eng:   n.eng,
+				tails: n.store.worker(rightRange).tails,
+			}).Load(rightRange); err != nil ||
 				right.HardState.GetTerm() < c.term || right.Applied < 10 {
 				t.Errorf("right replica: got %+v, error %v; want at least term %d", right, err, c.term)
 			}
@@ -250,7 +253,7 @@ func TestSnapshotAfterSplitReplacesOldSpan(t *testing.T) {
 	n := newSplitNode(t, func(engine.Writer) {})
 	narrow := desctest.First(leftRange, splitSpace)
 	narrow.End = []byte("m")
-	span, err := n.s.exciseSpan(narrow, nil)
+	span, err := n.store.exciseSpan(narrow, nil)
 	must(t, err)
 	if want := keys.DataSpan(splitSpace, nil, nil); string(span.Start) != string(want.Start) ||
 		string(span.End) != string(want.End) {
@@ -260,10 +263,10 @@ func TestSnapshotAfterSplitReplacesOldSpan(t *testing.T) {
 
 // A snapshot is refused if its span overlaps another incoming snapshot, or a replica of another range.
 func TestOverlappingSnapshotIsRefused(t *testing.T) {
-	c, _ := quiet(t, mem)
+	c, _ := newHealthyCluster(t, mem)
 	n := c.others(c.leader(base.RangeDefault))[0]
 	offer := goodOffer(t, n)
-	sn := n.s.snapshots
+	sn := n.store.snapshots
 	st, err := sn.stage(offer)
 	must(t, err)
 	other := proto.CloneOf(offer)

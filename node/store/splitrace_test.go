@@ -15,14 +15,14 @@ import (
 
 // commitOnly proposes a command, and runs the store until the range's applier has it.
 func (n *splitNode) commitOnly(id base.RangeID, cmd proto.Message) *applier {
-	n.s.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(proto.Message, error) {})
-	a := n.s.worker(id).applier
+	n.store.Enqueue(raftgroup.Proposal{Range: id, Data: body(n.t, cmd)}, base.Never, func(proto.Message, error) {})
+	a := n.store.worker(id).applier
 	for len(a.queue) == 0 {
 		n.now = n.now.Add(time.Millisecond)
-		_, err := n.h.Pass(nil)
+		_, err := n.stepped.Pass(nil)
 		must(n.t, err)
-		for _, y := range n.h.Syncs() {
-			must(n.t, n.h.Synced(y))
+		for _, y := range n.stepped.Syncs() {
+			must(n.t, n.stepped.Synced(y))
 		}
 	}
 	return a
@@ -35,24 +35,24 @@ func TestRightReplicaIsRemovedDuringSplit(t *testing.T) {
 	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(b engine.Writer) {
 		must(t, b.Set(keys.RaftReplicaID(rightRange), uintBytes(nil, 1)))
 	})
-	n.s.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
-	cmd, err := apply.Split(n.s.View(leftRange).Descriptor, []byte("m"), rightRange)
+	n.store.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
+	cmd, err := apply.Split(n.store.View(leftRange).Descriptor, []byte("m"), rightRange)
 	must(t, err)
-	lefts, w := n.commitOnly(leftRange, cmd), n.s.worker(rightRange)
+	lefts, w := n.commitOnly(leftRange, cmd), n.store.worker(rightRange)
 	passed := make(chan error, 1)
 	h.hook = func() { // the left applier holds lifecycleMu
-		n.s.Removed(rightRange, 1, 2)
+		n.store.Removed(rightRange, 1, 2)
 		<-w.mailbox.signal
 		go func() {
 			_, err := w.pass(nil)
 			passed <- err
 		}()
-		<-w.mailbox.signal // from retire
+		<-w.mailbox.signal // sent by dropAppliedEvents
 	}
 	lefts.applyQueued()
 	must(t, <-passed)
 	n.turn()
-	if rest := remains(t, n.eng, rightRange); len(rest) > 0 || n.s.Has(rightRange) {
-		t.Errorf("removed replica: got the keys %v, published %t; want neither", rest, n.s.Has(rightRange))
+	if rest := leftoverKeys(t, n.eng, rightRange); len(rest) > 0 || n.store.Has(rightRange) {
+		t.Errorf("removed replica: got the keys %v, published %t; want neither", rest, n.store.Has(rightRange))
 	}
 }

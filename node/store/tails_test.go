@@ -18,13 +18,13 @@ import (
 
 // logWorld makes the appends of a loop itself, and compares the stored logs with a model.
 type logWorld struct {
-	t    *testing.T
-	rand *base.Rand
-	eng  *engine.Mem
-	h    *Stepped
-	w    *worker
-	term uint64
-	logs [3]modelLog
+	t       *testing.T
+	rand    *base.Rand
+	eng     *engine.Mem
+	stepped *Stepped
+	worker  *worker
+	term    uint64
+	logs    [3]modelLog
 
 	segmentBytes int
 }
@@ -44,15 +44,15 @@ func (x *logWorld) start() {
 		OnFatal: func(err error) { x.t.Error(err) },
 	})
 	must(x.t, err)
-	x.h = &Stepped{store: s, wake: make([]base.Instant, 1)}
-	s.exec, x.w = x.h, s.workers[0]
+	x.stepped = &Stepped{store: s, wake: make([]base.Instant, 1)}
+	s.exec, x.worker = x.stepped, s.workers[0]
 	_, err = s.open(nil) // the loop stays empty, and so truncates nothing
 	must(x.t, err)
 	x.pass()
 }
 
 func (x *logWorld) pass() {
-	_, err := x.w.pass(nil)
+	_, err := x.worker.pass(nil)
 	must(x.t, err)
 }
 
@@ -77,13 +77,13 @@ func (x *logWorld) append(id base.RangeID, overwrite bool) {
 		})
 	}
 	m.since = append(m.since, maps.Clone(m.terms))
-	must(x.t, x.w.append(1, []raftgroup.Append{a}))
+	must(x.t, x.worker.append(1, []raftgroup.Append{a}))
 }
 
 func (x *logWorld) truncate(id base.RangeID) {
 	m := &x.logs[id]
 	if to := m.truncated + uint64(x.rand.Int63n(int64(m.synced-m.truncated+1))); to > m.truncated {
-		must(x.t, x.w.append(1, []raftgroup.Append{
+		must(x.t, x.worker.append(1, []raftgroup.Append{
 			{Range: id, OldFirst: m.truncated + 1, Truncate: &raftgroup.TruncatedState{Index: to, Term: m.terms[to]}},
 		}))
 		m.truncated = to
@@ -93,7 +93,7 @@ func (x *logWorld) truncate(id base.RangeID) {
 
 // replace destroys a replica, and creates one whose log starts at the same index as that of the first.
 func (x *logWorld) replace(id base.RangeID) {
-	must(x.t, x.w.append(1, []raftgroup.Append{{Range: id, Destroy: 1}}))
+	must(x.t, x.worker.append(1, []raftgroup.Append{{Range: id, Destroy: 1}}))
 	b := x.eng.NewBatch()
 	must(x.t, writeReplica(b, id, 1, apply.InitialIndex, apply.InitialTerm))
 	must(x.t, commitSync(b))
@@ -106,7 +106,7 @@ func (x *logWorld) replace(id base.RangeID) {
 }
 
 func (x *logWorld) sync() {
-	for _, y := range x.h.Syncs() {
+	for _, y := range x.stepped.Syncs() {
 		if y.wait != nil {
 			must(x.t, y.wait())
 		}
@@ -119,7 +119,7 @@ func (x *logWorld) sync() {
 
 // stored reads a whole log, and checks its entries against the HardState.
 func (x *logWorld) stored(id base.RangeID) (m modelLog) {
-	logs := &logStore{eng: x.eng, tails: x.w.tails}
+	logs := &logStore{eng: x.eng, tails: x.worker.tails}
 	l, err := logs.Load(id)
 	must(x.t, err)
 	entries, err := logs.readEntries(id, l.Truncated.Index+1, l.LastIndex+1, math.MaxUint64, 0, nil)
@@ -141,7 +141,7 @@ func (x *logWorld) stored(id base.RangeID) (m modelLog) {
 // crash checks that each log keeps its synced entries, and is a prefix of what it was at some time since the last sync.
 func (x *logWorld) crash() {
 	x.eng = x.eng.Crash(int(x.rand.Int63n(int64(x.eng.Unsynced() + 1))))
-	x.h.Stop()
+	x.stepped.Stop()
 	x.start()
 	for i, want := range x.logs {
 		got := x.stored(base.RangeID(i))
@@ -176,7 +176,7 @@ func TestLogsSurviveCrashes(t *testing.T) {
 		if files, _ := x.eng.Segments().List(); len(files) == 0 || files[0] <= 1 {
 			t.Fatalf("seed %d: got the segments %v, want that some were released", seed, files)
 		}
-		x.h.Stop()
+		x.stepped.Stop()
 	}
 }
 
@@ -191,7 +191,7 @@ func (x *logWorld) step() {
 	case n < 56:
 		x.sync()
 	case n < 60:
-		must(x.t, x.w.store.log.Sync(x.w.store.log.Durable()+1)) // as another loop's syncer would
+		must(x.t, x.worker.store.log.Sync(x.worker.store.log.Durable()+1)) // as another loop's syncer would
 	case n < 65:
 		x.crash()
 	case n < 68:
@@ -215,9 +215,11 @@ func TestFirstEntriesWaitForTheSplit(t *testing.T) {
 	must(t, writeReplica(b, 7, 1, apply.InitialIndex, apply.InitialTerm))
 	must(t, b.CommitNoSync())
 	first := &raftpb.Entry{Index: new(uint64(apply.InitialIndex + 1)), Term: new(uint64(apply.InitialTerm))}
-	must(t, x.w.append(1, []raftgroup.Append{{Range: 7, OldLast: apply.InitialIndex, Entries: []*raftpb.Entry{first}}}))
+	must(t, x.worker.append(1, []raftgroup.Append{
+		{Range: 7, OldLast: apply.InitialIndex, Entries: []*raftpb.Entry{first}},
+	}))
 	x.sync()
-	x.h.Stop()
+	x.stepped.Stop()
 	tails, err := ReadTails(x.eng.Crash(0))
 	must(t, err)
 	must(t, tails.Close())
