@@ -550,10 +550,8 @@ func TestSnapshotTableFormat(t *testing.T) {
 		streams                int // for two snapshots
 	}{{7, 7, 7, 2}, {7, 6, 6, 3}, {6, 7, 6, 2}} {
 		l, n, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
-		from, to := &formatEngine{
-			Engine: l.store.eng,
-			newest: x.sender,
-		}, &formatEngine{Engine: n.store.eng, newest: x.receiver}
+		from := &formatEngine{Engine: l.store.eng, newest: x.sender}
+		to := &formatEngine{Engine: n.store.eng, newest: x.receiver}
 		l.store.eng, n.store.eng = from, to
 		for range 2 {
 			must(t, l.store.snapshots.sendOne(context.Background(), m, &sendProgress{}))

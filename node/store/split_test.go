@@ -223,10 +223,8 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 				}
 				return
 			}
-			if right, err = (&logStore{
-				eng:   n.eng,
-				tails: n.store.worker(rightRange).tails,
-			}).Load(rightRange); err != nil ||
+			rightLog := &logStore{eng: n.eng, tails: n.store.worker(rightRange).tails}
+			if right, err = rightLog.Load(rightRange); err != nil ||
 				right.HardState.GetTerm() < c.term || right.Applied < 10 {
 				t.Errorf("right replica: got %+v, error %v; want at least term %d", right, err, c.term)
 			}
