@@ -37,11 +37,11 @@ type Replica struct {
 	desc     *metapb.RangeDescriptor
 	counters eval.Counters
 	applied  position
-	grants   int64 // sequence number of the last lease grant
-	bulk     *eval.BulkDeletes
-	intent   *kvpb.TxnIntent
-	records  *kvpb.TxnRecords     // nil if there are none
-	latest   *eval.LatestVersions // nil until UseCache or Apply
+	grants   int64                // sequence number of the last lease grant
+	bulk     *eval.BulkDeletes    // the unfinished bulk deletions, or nil
+	intent   *kvpb.TxnIntent      // the prepared transaction, or nil
+	records  *kvpb.TxnRecords     // the commit records of transactions anchored here, or nil
+	latest   *eval.LatestVersions // caches the latest version of keys; nil until UseCache or Apply
 
 	wantEvents, wantPrev bool
 }
@@ -112,19 +112,20 @@ func (r *Replica) UseCache(keys versioncache.Scope) { r.latest = eval.NewLatestV
 // Cache returns the scope that the replica uses. It requires an earlier call of UseCache or Apply.
 func (r *Replica) Cache() versioncache.Scope { return r.latest.Keys() }
 
-// Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of
-// a pass. Ranges can share a pass and its engine iterator, which accounts for most of the cost of a single command.
-// Only proposals of self get responses. After an error the batch must not be committed.
+// Apply applies entries, which must directly follow the entries applied before, and writes their effects to the indexed
+// batch of data. Several ranges can share data, and with it an engine iterator, whose creation accounts for most of the
+// cost of a single command. Only commands that the node self proposed get responses. After an error the batch must not
+// be committed.
 func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.NodeID, out *Result) error {
 	*out = Result{Applied: raftgroup.Applied{Range: r.id}, Outcomes: out.Outcomes[:0]}
 	before := *r
-	mine := desc.ReplicaOn(r.desc, self)
+	localReplica := desc.ReplicaOn(r.desc, self)
 	if r.latest == nil {
 		r.UseCache(versioncache.New(0, 0).NewScope())
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
 	data.Remember(r.latest)
-	err := p.entries(entries)
+	err := p.applyEntries(entries)
 	data.Remember(nil) // the cache belongs to this range
 	if err != nil {
 		return err
@@ -140,7 +141,7 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 		out.Applied.Descriptor = r.desc
 	}
 	// A replica that was removed and added again has a new id. The old one counts as removed.
-	out.Applied.Removed = mine == nil || desc.Replica(r.desc, base.ReplicaID(mine.ReplicaId)) == nil
+	out.Applied.Removed = localReplica == nil || desc.Replica(r.desc, base.ReplicaID(localReplica.ReplicaId)) == nil
 	return nil
 }
 
@@ -152,7 +153,7 @@ type pass struct {
 	self  base.NodeID
 	out   *Result
 
-	commands []raftgroup.Command // of the current entry
+	commands []raftgroup.Command // the commands of the current entry
 	written  []eval.Event        // events of the current command, if enabled
 }
 
@@ -163,13 +164,13 @@ func (p *pass) resetCaches() {
 	p.out.LeasesMoved = true
 }
 
-func (p *pass) entries(entries []*raftpb.Entry) error {
+func (p *pass) applyEntries(entries []*raftpb.Entry) error {
 	for _, e := range entries {
 		if e.GetIndex() != p.applied.index+1 || e.GetTerm() < p.applied.term {
 			return p.corrupt(e, fmt.Errorf("expected the entry after index %d, term %d",
 				p.applied.index, p.applied.term))
 		}
-		if err := p.entry(e); err != nil {
+		if err := p.applyEntry(e); err != nil {
 			return err
 		}
 		p.applied = position{e.GetIndex(), e.GetTerm()}
@@ -177,7 +178,7 @@ func (p *pass) entries(entries []*raftpb.Entry) error {
 	return nil
 }
 
-func (p *pass) entry(e *raftpb.Entry) error {
+func (p *pass) applyEntry(e *raftpb.Entry) error {
 	data := e.GetData()
 	var change *raftpb.ConfChangeV2
 	switch e.GetType() {
@@ -211,8 +212,8 @@ func (p *pass) proposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, c
 	if err := proto.Unmarshal(body, cmd); err != nil {
 		return p.corrupt(e, err)
 	}
-	mine := id.Node == p.self
-	res, err := p.command(cmd, change, mine)
+	proposedHere := id.Node == p.self
+	res, err := p.command(cmd, change, proposedHere)
 	if err != nil {
 		return fmt.Errorf("%s: entry %d of term %d: %w", p.id, e.GetIndex(), e.GetTerm(), err)
 	}
@@ -227,7 +228,7 @@ func (p *pass) proposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, c
 		res.deferred.ProposalNode, res.deferred.ProposalSeq = uint64(id.Node), id.Seq
 		return nil
 	}
-	if mine {
+	if proposedHere {
 		p.out.Outcomes = append(p.out.Outcomes, Outcome{ID: id, Response: res.response, Err: res.refusal})
 	}
 	return nil
@@ -241,18 +242,18 @@ type cmdResult struct {
 	deferred *kvpb.BulkDelete // the deletion whose completion answers the proposal
 }
 
-// refused returns an error to the command's client, and does not stop the store. It undoes nothing that the command has
-// written.
+// refused builds the result of a rejected command: the client receives the error, and the store keeps running. It does
+// not undo what the command has already written.
 func refused(why error) (cmdResult, error) { return cmdResult{refusal: why}, nil }
 
-// command executes a command. mine is set if this node proposed it, and so needs the response. An error stops the
-// store.
-func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool) (cmdResult, error) {
+// command executes a command. proposedHere is set if this node proposed the command, and so needs the response. An
+// error stops the store.
+func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposedHere bool) (cmdResult, error) {
 	if _, ok := cmd.Body.(*kvpb.Command_ChangeReplicas); ok != (change != nil) && cmd.Body != nil {
 		return refused(errConfChange)
 	}
 	if c := cmd.GetTxnPrepare(); c != nil {
-		return p.prepare(c, cmd, mine)
+		return p.prepare(c, cmd, proposedHere)
 	}
 	if _, unfreezes := cmd.Body.(*kvpb.Command_Unfreeze); desc.IsFrozen(p.desc) && !unfreezes {
 		return refused(desc.FrozenError(p.desc))
@@ -264,13 +265,13 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 			return refused(errManaged)
 		}
 	}
-	return p.dispatch(cmd, change, mine)
+	return p.dispatch(cmd, change, proposedHere)
 }
 
-func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool) (cmdResult, error) {
+func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposedHere bool) (cmdResult, error) {
 	switch body := cmd.Body.(type) {
 	case *kvpb.Command_Put, *kvpb.Command_DeleteRange, *kvpb.Command_Txn, *kvpb.Command_Compaction:
-		return p.evaluate(cmd, mine)
+		return p.evaluate(cmd, proposedHere)
 	case *kvpb.Command_ContinueDelete:
 		return p.continueDelete(cmd, body.ContinueDelete)
 	case *kvpb.Command_ChangeReplicas:
@@ -308,7 +309,7 @@ func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine boo
 	case *kvpb.Command_Convert:
 		return p.convert(body.Convert)
 	case *kvpb.Command_TxnResolve:
-		return p.resolve(body.TxnResolve, cmd, mine)
+		return p.resolve(body.TxnResolve, cmd, proposedHere)
 	case *kvpb.Command_TxnForget:
 		return p.forget(body.TxnForget)
 	case *kvpb.Command_SetShardLeader:

@@ -17,9 +17,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Bulk deletions (RFC 8): the log entry of a deletion records the tombstones it has not written, and kv/eval shows
-// readers the complete deletion. The range's leader then proposes ContinueDelete until all are written. The last of
-// these entries answers a DeleteRange, because it knows the number of deleted keys.
+// A bulk deletion is a deletion that is too large for one log entry (RFC 8). Its first entry records the span whose
+// tombstones are not yet written, and kv/eval hides that span from readers, so the deletion looks atomic. The range's
+// leader then proposes ContinueDelete until all tombstones are written. The client's DeleteRange is answered by the
+// last of these entries, because only then is the number of deleted keys known.
 
 var errContinued = errors.New("the deletion was continued by another entry")
 
@@ -66,11 +67,11 @@ func (p *pass) bulkBusy() error {
 	if p.bulk.Len() < maxBulkDeletes {
 		return nil
 	}
-	return p.deleting("range")
+	return p.bulkDeleteError("range")
 }
 
-// deleting returns the error for a command that has to wait for a bulk deletion.
-func (p *pass) deleting(what string) error {
+// bulkDeleteError returns the error for a command that has to wait for a bulk deletion.
+func (p *pass) bulkDeleteError(what string) error {
 	return &base.Throttled{
 		What:       what + " in " + p.id.String() + " during a bulk deletion",
 		RetryAfter: base.ThrottleRetry,

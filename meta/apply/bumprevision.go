@@ -10,19 +10,20 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// bumpRevision advances the range's revision to one read elsewhere in the keyspace. A read of several ranges returns
-// one revision for all. Repeating the read at that revision is consistent only if no later write gets a lower one.
+// bumpRevision raises the range's revision to a revision that was read in another range of the keyspace. A read of
+// several ranges returns a single revision. Repeating the read at that revision gives the same result only if every
+// later write to these ranges gets a higher revision.
 func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, error) {
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
 	case ks.Single() && !desc.Splits(p.desc):
 		return refused(fmt.Errorf("%s counts its revisions one by one", ks))
 	case !desc.Contains(p.desc, ks, c.GetKey()):
-		return refused(p.moved())
+		return refused(p.movedError())
 	case c.GetRevision() > nowMicros && c.GetRevision() > int64(p.counters.Revision):
 		return refused(rpctypes.ErrGRPCFutureRev)
 	case p.intent != nil && c.GetRevision() >= p.intent.Ceiling:
-		return refused(p.locked())
+		return refused(p.lockedError())
 	}
 	p.counters.Revision = max(p.counters.Revision, base.Revision(c.GetRevision()))
 	return cmdResult{response: &kvpb.BumpRevisionResponse{Revision: int64(p.counters.Revision)}}, nil

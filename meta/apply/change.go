@@ -15,7 +15,7 @@ import (
 // refused if the conf change does not match it, because the descriptor and Raft would diverge.
 func (p *pass) changeReplicas(c *kvpb.ChangeReplicas, change *raftpb.ConfChangeV2) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
-		return refused(p.stale())
+		return refused(p.staleError())
 	}
 	want, err := desc.Check(p.desc, c.GetDescriptor_())
 	if err != nil {

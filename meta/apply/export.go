@@ -10,8 +10,10 @@ import (
 
 // Exported is a page of versions in the format of a client data snapshot.
 type Exported struct {
-	Payload []byte // of a Versions block
-	Count   int
+	Payload []byte // the payload of an archive's Versions block
+	// Count is the number of versions in Payload.
+	Count int
+	// End reports that this is the last page.
 	End     bool
 	Reached Position // last version of the page; unset at the end
 }

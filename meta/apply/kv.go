@@ -14,17 +14,17 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// errResponseTooLarge answers a transaction that was applied. It is ambiguous, because the client cannot learn which
-// branch ran, and must not repeat it.
+// errResponseTooLarge is returned for a transaction that was applied, but whose response is too large to send. The
+// error is ambiguous, because the client cannot learn which branch ran, and must not repeat the transaction.
 var errResponseTooLarge = &base.Ambiguous{Cause: eval.ErrResponseTooLarge}
 
-// evaluate executes a command on the range's keys. It checks the span at this point and not at the proposal, because an
-// earlier log entry may have changed it.
-func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
+// evaluate executes a command on the range's keys. The keys are checked against the range's span now, and not when the
+// command is proposed, because an earlier log entry may have changed the span.
+func (p *pass) evaluate(cmd *kvpb.Command, proposedHere bool) (cmdResult, error) {
 	if refusal := p.bulkBusy(); refusal != nil && deletes(cmd) {
 		return refused(refusal)
 	}
-	env := p.env(cmd, mine)
+	env := p.env(cmd, proposedHere)
 	response, err := p.data.Apply(&env, cmd)
 	switch {
 	case err == nil:
@@ -35,17 +35,18 @@ func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
 		}
 		return cmdResult{response: response, deferred: env.Deferred}, nil
 	case errors.Is(err, eval.ErrOutOfSpan):
-		return refused(p.moved())
+		return refused(p.movedError())
 	case errors.Is(err, eval.ErrLocked):
-		return refused(p.locked())
+		return refused(p.lockedError())
 	case eval.Refused(err):
 		return refused(err)
 	}
 	return cmdResult{}, err
 }
 
-// recordIndexWrite reports a change to the range index by an ordinary write: dropping a keyspace deletes the index
-// entries of its ranges one by one. For other writes it only reports that any entry may have changed.
+// recordIndexWrite adds an IndexChange if an ordinary write has modified the range index. The deletion of a single key,
+// which is how a dropped keyspace leaves the index, is reported with that key. Any other write is reported without a
+// key, which means that any entry may have changed.
 func (p *pass) recordIndexWrite(cmd *kvpb.Command) {
 	if ks := base.KeyspaceID(p.desc.KeyspaceId); ks != base.KeyspaceMeta && ks != base.KeyspaceRoot {
 		return
@@ -64,7 +65,7 @@ func (p *pass) recordIndexWrite(cmd *kvpb.Command) {
 }
 
 // env returns the environment for a command. It collects events if they are enabled.
-func (p *pass) env(cmd *kvpb.Command, mine bool) eval.Env {
+func (p *pass) env(cmd *kvpb.Command, proposedHere bool) eval.Env {
 	env := eval.Env{
 		Range:        p.id,
 		Keyspace:     base.KeyspaceID(p.desc.KeyspaceId),
@@ -72,13 +73,13 @@ func (p *pass) env(cmd *kvpb.Command, mine bool) eval.Env {
 		End:          p.desc.End,
 		Counters:     p.counters,
 		NowMicros:    cmd.NowMicros,
-		WantResponse: mine,
+		WantResponse: proposedHere,
 		WantPrev:     p.wantPrev,
 		Bulk:         p.bulk,
 		Intent:       p.intent,
 		Converted:    desc.Converted(p.desc),
 	}
-	// Cairn's own keyspaces are small, and their readers expect every tombstone
+	// Cairn's own keyspaces use no bulk deletions: they are small, and their readers expect every tombstone.
 	if env.Keyspace >= base.KeyspaceDefault {
 		env.DeleteBytes = int(cmd.DeleteBytes)
 	}
@@ -88,6 +89,6 @@ func (p *pass) env(cmd *kvpb.Command, mine bool) eval.Env {
 	return env
 }
 
-func (p *pass) moved() error {
+func (p *pass) movedError() error {
 	return &base.RangeMoved{Range: p.id, Descriptors: []*metapb.RangeDescriptor{p.desc}}
 }

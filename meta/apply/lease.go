@@ -18,11 +18,15 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Commands of client leases (RFC 6; kv/eval/lease.go describes the stored state). The log of a lease's anchor range
-// orders its grant, attachments and revocation. The log of any other range with keys of the lease orders when the lease
-// is attached to it and detached. Three steps in this order prevent a key from outliving its lease: node/lease reads
-// the range's revision; the anchor range records the span (LeaseAddSpan), so that it knows the range; the range accepts
-// the lease (LeaseAttach), unless it was detached after that revision.
+// This file has the commands of client leases (RFC 6). kv/eval/lease.go describes the stored state.
+//
+// Each lease has an anchor range, which stores its record and whose log orders its grant and revocation. Any other
+// range accepts keys of the lease only while the lease is attached to that range. Attaching takes three steps, whose
+// order prevents a key from outliving its lease:
+//
+//   - node/lease reads the current revision of the range.
+//   - The anchor range records the range's span (LeaseAddSpan), so that a revocation will visit the span.
+//   - The range attaches the lease (LeaseAttach), unless it has detached the lease after the revision that was read.
 
 // LeaseChange is the state of a lease after a command. Removed reports that it was revoked.
 type LeaseChange struct {
@@ -32,11 +36,11 @@ type LeaseChange struct {
 
 var errNoLeases = errors.New("leases are not supported in Cairn's own keyspaces")
 
-// anchored returns a lease that is anchored in this range. refusal is set if another range is its anchor, or if there
-// is no lease with this id and grant number. A grant number of 0 matches any.
-func (p *pass) anchored(id, granted int64) (rec *kvpb.LeaseRecord, refusal, err error) {
+// readAnchoredLease returns a lease that is anchored in this range. refusal is set if another range is its anchor, or
+// if there is no lease with this id and grant number. A grant number of 0 matches any grant.
+func (p *pass) readAnchoredLease(id, granted int64) (rec *kvpb.LeaseRecord, refusal, err error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), eval.LeaseAnchor(id)) {
-		return nil, p.moved(), nil
+		return nil, p.movedError(), nil
 	}
 	rec, err = eval.ReadLease(p.batch, p.id, id)
 	if err != nil {
@@ -60,12 +64,12 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 	case c.Ttl > base.LeaseMaxTTL:
 		return refused(rpctypes.ErrGRPCLeaseTTLTooLarge)
 	}
-	_, refusal, err := p.anchored(c.Id, 0)
+	_, refusal, err := p.readAnchoredLease(c.Id, 0)
 	switch {
 	case err != nil:
 		return cmdResult{}, err
 	case p.bulk.OfLease(c.Id):
-		return refused(p.deleting("lease"))
+		return refused(p.bulkDeleteError("lease"))
 	case refusal == nil:
 		return refused(rpctypes.ErrGRPCLeaseExist)
 	case refusal != rpctypes.ErrGRPCLeaseNotFound:
@@ -79,13 +83,13 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 	return cmdResult{response: &kvpb.LeaseGrantResponse{Lease: rec, Revision: int64(p.counters.Revision)}}, nil
 }
 
-// leaseRevoke revokes a lease. If other ranges may have keys of it, it only marks the lease as ending until they have
-// detached it.
+// leaseRevoke revokes a lease. If other ranges may still have keys of the lease, leaseRevoke only marks the lease as
+// ending. The caller detaches the lease from those ranges, and then sends the command again.
 func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, error) {
 	if refusal := p.bulkBusy(); refusal != nil {
 		return refused(refusal)
 	}
-	rec, refusal, err := p.anchored(c.GetId(), c.GetGrantedRevision())
+	rec, refusal, err := p.readAnchoredLease(c.GetId(), c.GetGrantedRevision())
 	if rec == nil {
 		return cmdResult{refusal: refusal}, err
 	}
@@ -111,7 +115,7 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 		}, err
 	}
 	if p.bulk.OfLease(c.Id) { // detached before the anchor range merged into this range
-		return refused(p.deleting("lease"))
+		return refused(p.bulkDeleteError("lease"))
 	}
 	env := p.env(cmd, false)
 	deleted, err := p.data.DeleteLeased(&env, c.Id)
@@ -137,7 +141,7 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 // leaseAddSpan records in the anchor range a span that may have keys of the lease. The span stays until the lease is
 // revoked, because a range may use the attachment at any time after the response.
 func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
-	rec, refusal, err := p.anchored(c.GetId(), 0)
+	rec, refusal, err := p.readAnchoredLease(c.GetId(), 0)
 	switch {
 	case rec == nil:
 		return cmdResult{refusal: refusal}, err
@@ -160,13 +164,13 @@ func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
 // may have changed since and now cover more than that span.
 func (p *pass) leaseAttach(c *kvpb.LeaseAttach) (cmdResult, error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.GetKey()) {
-		return refused(p.moved())
+		return refused(p.movedError())
 	}
 	if p.bulk.OfLease(c.Id) {
-		return refused(p.deleting("lease"))
+		return refused(p.bulkDeleteError("lease"))
 	}
 	if (&eval.Env{Intent: p.intent}).Detaches(c.Id) {
-		return refused(p.locked())
+		return refused(p.lockedError())
 	}
 	attached, err := p.attach(c)
 	return cmdResult{response: &kvpb.LeaseAttachResponse{Attached: attached}}, err
@@ -203,9 +207,9 @@ func (p *pass) attach(c *kvpb.LeaseAttach) (bool, error) {
 	return true, p.setAttachment(p.id, c.Id, attachment)
 }
 
-// leaseDetach deletes the keys of an ending lease and stops accepting more. It always takes a revision, so that
-// revisions observed earlier are lower, and those observed later are not. It has no effect if it arrives late and a new
-// lease with the same id exists.
+// leaseDetach deletes the range's keys of an ending lease, and stops accepting new ones. It advances the revision even
+// if it deletes nothing, so that attach can tell from an observed revision whether the detachment came later. The
+// command has no effect if it arrives after a new lease with the same id was granted.
 func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, error) {
 	if refusal := p.bulkBusy(); refusal != nil {
 		return refused(refusal)
@@ -213,7 +217,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
 	case !desc.Contains(p.desc, ks, c.GetKey()), c.Within != nil && !p.covers(c.Within.Start, c.Within.End):
-		return refused(p.moved())
+		return refused(p.movedError())
 	case ks.Single() && !desc.Splits(p.desc):
 		return refused(fmt.Errorf("%s is a single range: leases are not detached from it", ks))
 	}
@@ -224,7 +228,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	}
 	if !late {
 		if p.bulk.OfLease(c.Id) { // a merge may have brought other keys of the lease since
-			return refused(p.deleting("lease"))
+			return refused(p.bulkDeleteError("lease"))
 		}
 		if refusal, err := p.leaseLocked(c.Id, cmd); refusal != nil || err != nil {
 			return cmdResult{refusal: refusal}, err
@@ -254,7 +258,7 @@ func (p *pass) leaseLocked(id int64, cmd *kvpb.Command) (refusal, err error) {
 	env := p.env(cmd, false)
 	locked, err := eval.LeaseLocked(p.batch, &env, id)
 	if locked {
-		refusal = p.locked()
+		refusal = p.lockedError()
 	}
 	return refusal, err
 }
@@ -280,7 +284,8 @@ func (p *pass) markDetached(id int64) error {
 	return p.batch.Set(keys.RangeLeaseDetached(p.id, leaseGroup(id)), numberBytes(uint64(p.counters.Revision)))
 }
 
-// leaseGroup distributes ids, sequential or random, over the groups whose latest LeaseDetach is stored.
+// leaseGroup hashes a lease id to a group. A range stores the revision of the latest LeaseDetach per group instead of
+// per lease, so that this state stays bounded.
 func leaseGroup(id int64) byte {
 	const golden = 0x9e3779b97f4a7c15 // 2^64 divided by the golden ratio: spreads adjacent ids
 	return byte(uint64(id) * golden >> 32 % leaseDetachGroups)

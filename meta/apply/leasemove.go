@@ -74,50 +74,50 @@ func (p *pass) clipAttachment(
 // they have keys there.
 func (p *pass) splitLeaseIndex(left, right *metapb.RangeDescriptor) error {
 	var id int64
-	var holds [2]bool // keys on the left, on the right
+	var hasKeys [2]bool // whether the lease has keys in the left part, and in the right part
 	err := scan(p.batch, keys.RangeLeaseKeysSpan(p.id), func(k, v []byte) error {
 		lease, key, _ := keys.LeaseOf(k)
 		if lease != id {
-			if err := p.splitAnchored(id, holds, left, right); err != nil {
+			if err := p.splitAnchored(id, hasKeys, left, right); err != nil {
 				return err
 			}
-			id, holds = lease, [2]bool{}
+			id, hasKeys = lease, [2]bool{}
 		}
 		if bytes.Compare(key, right.Start) < 0 {
-			holds[0] = true
+			hasKeys[0] = true
 			return nil
 		}
-		holds[1] = true
+		hasKeys[1] = true
 		return p.move(k, keys.RangeLeaseKey(base.RangeID(right.RangeId), lease, key), v)
 	})
 	if err != nil {
 		return err
 	}
-	return p.splitAnchored(id, holds, left, right)
+	return p.splitAnchored(id, hasKeys, left, right)
 }
 
 // splitAnchored attaches a lease anchored in the range to the part that loses the anchor, if it has keys there. The
 // lease is still stored under the id of the left part. An ending lease is not attached, because it accepts no more keys
 // and parts of the span may have detached it.
-func (p *pass) splitAnchored(id int64, holds [2]bool, left, right *metapb.RangeDescriptor) error {
-	away := right
+func (p *pass) splitAnchored(id int64, hasKeys [2]bool, left, right *metapb.RangeDescriptor) error {
+	nonAnchor := right
 	if bytes.Compare(eval.LeaseAnchor(id), right.Start) >= 0 {
-		away, holds[1] = left, holds[0]
+		nonAnchor, hasKeys[1] = left, hasKeys[0]
 	}
-	if !holds[1] {
+	if !hasKeys[1] {
 		return nil
 	}
 	rec, err := eval.ReadLease(p.batch, p.id, id)
 	if rec == nil || err != nil {
 		return err // anchored in another range, so it is attached already
 	}
-	span := &kvpb.LeaseSpan{Start: away.Start, End: away.End}
+	span := &kvpb.LeaseSpan{Start: nonAnchor.Start, End: nonAnchor.End}
 	rec.Spans = addSpan(rec.Spans, span, leaseSpans)
 	if err := writeLease(p.batch, p.id, rec); err != nil || rec.Ending {
 		return err
 	}
 	attachment := &kvpb.LeaseAttachment{GrantedRevision: rec.GrantedRevision, Spans: []*kvpb.LeaseSpan{span}}
-	return p.setAttachment(base.RangeID(away.RangeId), id, attachment)
+	return p.setAttachment(base.RangeID(nonAnchor.RangeId), id, attachment)
 }
 
 // mergeLeases takes over the lease state of a frozen range, which is the same on every replica.

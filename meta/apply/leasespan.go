@@ -12,9 +12,9 @@ import (
 // Span lists of a lease or attachment are sorted and have neither empty nor adjacent spans. An empty End means the end
 // of the keyspace.
 
-// addSpan returns the union of spans and add, without modifying either. If the result has more than most spans and most
-// is not 0, it joins two neighbors, including the gap between them.
-func addSpan(spans []*kvpb.LeaseSpan, add *kvpb.LeaseSpan, most int) []*kvpb.LeaseSpan {
+// addSpan returns the union of spans and add, without modifying either. If the result has more than limit spans, it
+// joins two neighbors, including the gap between them. A limit of 0 means no limit.
+func addSpan(spans []*kvpb.LeaseSpan, add *kvpb.LeaseSpan, limit int) []*kvpb.LeaseSpan {
 	add = &kvpb.LeaseSpan{Start: add.Start, End: add.End}
 	out := make([]*kvpb.LeaseSpan, 0, len(spans)+1)
 	at := 0 // insertion index of add
@@ -30,7 +30,7 @@ func addSpan(spans []*kvpb.LeaseSpan, add *kvpb.LeaseSpan, most int) []*kvpb.Lea
 		}
 	}
 	out = slices.Insert(out, at, add)
-	if most > 0 && len(out) > most {
+	if limit > 0 && len(out) > limit {
 		i := min(at, len(out)-2)
 		both := &kvpb.LeaseSpan{Start: out[i].Start, End: out[i+1].End}
 		out = slices.Replace(out, i, i+2, both)

@@ -2,14 +2,16 @@ package apply
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// DeleteBytes limits the keys and values deleted by one log entry: about 16,000 small ones, which take some tens of
-	// milliseconds. Larger deletions use several entries. maxBulkDeletes limits the unfinished ones of a range.
-	DeleteBytes    = 4 << 20
+	// DeleteBytes limits the size of the keys and values that one log entry deletes. It allows about 16,000 small keys,
+	// which take some tens of milliseconds. Larger deletions use several entries.
+	DeleteBytes = 4 << 20
+	// maxBulkDeletes limits the number of unfinished bulk deletions in a range.
 	maxBulkDeletes = 16
-	// leaseSpans limits the spans in a lease's record. Above that, two neighbouring spans are merged, which costs an
-	// extra detachment in each range between them. leaseDetachGroups is the number of lease groups for which a range
-	// stores the latest detachment. An attachment that races with a detachment in its group is repeated, so thousands
-	// of detachments per second delay few.
-	leaseSpans        = 64
+	// leaseSpans limits the number of spans in a lease's record. Above the limit, two neighboring spans are joined,
+	// which costs an extra detachment in each range between them.
+	leaseSpans = 64
+	// leaseDetachGroups is the number of groups into which leaseGroup hashes lease ids. An attachment must be retried
+	// if it races with a detachment in the same group. With this many groups, retries are rare even at thousands of
+	// detachments per second.
 	leaseDetachGroups = 256
 )

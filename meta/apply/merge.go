@@ -22,13 +22,13 @@ import (
 // freeze stops all changes to the range, so that its left neighbor can subsume it.
 func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
-		return refused(p.stale())
+		return refused(p.staleError())
 	}
 	if p.bulk != nil {
-		return refused(p.deleting("range"))
+		return refused(p.bulkDeleteError("range"))
 	}
 	if p.intent != nil {
-		return refused(p.locked())
+		return refused(p.lockedError())
 	}
 	next, err := desc.Freeze(c.GetLeft(), p.desc)
 	if err != nil {
@@ -44,7 +44,7 @@ func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {
 // unfreeze reverts freeze.
 func (p *pass) unfreeze(c *kvpb.Unfreeze) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
-		return refused(p.stale())
+		return refused(p.staleError())
 	}
 	next, err := desc.Unfreeze(p.desc, c.GetLeft())
 	if err != nil {
@@ -57,17 +57,17 @@ func (p *pass) unfreeze(c *kvpb.Unfreeze) (cmdResult, error) {
 // merge subsumes the right neighbor.
 func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
-		return refused(p.stale())
+		return refused(p.staleError())
 	}
-	if p.intent != nil { // the right range may have passed its ceiling
-		return refused(p.locked())
+	if p.intent != nil { // the right range's revision may be above the intent's ceiling
+		return refused(p.lockedError())
 	}
 	right := c.GetRight().GetDescriptor_()
 	next, err := desc.Merge(p.desc, right)
 	if err != nil {
 		return refused(fmt.Errorf("merge into %s: %w", p.id, err))
 	}
-	// reopens the iterator, to see what another loop has applied to the right range
+	// Close the iterator, so that the next read opens a new one and sees all that was applied to the right range.
 	if err := p.data.Close(); err != nil {
 		return cmdResult{}, err
 	}
@@ -77,8 +77,8 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 	if err := p.mergeRecords(base.RangeID(right.RangeId)); err != nil {
 		return cmdResult{}, err
 	}
-	own := keys.RangeLocalSpan(base.RangeID(right.RangeId))
-	if err := p.batch.DeleteRange(own.Start, own.End); err != nil {
+	localState := keys.RangeLocalSpan(base.RangeID(right.RangeId))
+	if err := p.batch.DeleteRange(localState.Start, localState.End); err != nil {
 		return cmdResult{}, err
 	}
 	p.desc = next
@@ -112,7 +112,7 @@ func (p *pass) advance(
 	expected uint64, step func(*metapb.RangeDescriptor) (*metapb.RangeDescriptor, error),
 ) (*metapb.RangeDescriptor, error) {
 	if expected != p.desc.Generation {
-		return nil, p.stale()
+		return nil, p.staleError()
 	}
 	next, err := step(p.desc)
 	if err != nil {
@@ -122,4 +122,4 @@ func (p *pass) advance(
 	return next, nil
 }
 
-func (p *pass) stale() error { return &base.StaleGeneration{Range: p.id, Current: p.desc} }
+func (p *pass) staleError() error { return &base.StaleGeneration{Range: p.id, Current: p.desc} }

@@ -20,15 +20,15 @@ func (p *pass) publish(c *kvpb.PublishDescriptor, cmd *kvpb.Command) (cmdResult,
 	if err := desc.Validate(d); err != nil {
 		return refused(fmt.Errorf("publish descriptor: %w", err))
 	}
-	here := base.KeyspaceID(p.desc.KeyspaceId)
-	if index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId)); !ok || index != here {
-		return refused(fmt.Errorf("ranges of %s are not indexed in %s", base.KeyspaceID(d.KeyspaceId), here))
+	keyspace := base.KeyspaceID(p.desc.KeyspaceId)
+	if index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId)); !ok || index != keyspace {
+		return refused(fmt.Errorf("ranges of %s are not indexed in %s", base.KeyspaceID(d.KeyspaceId), keyspace))
 	}
 	if !bytes.Equal(c.GetKey(), route.DescriptorKey(d)) {
 		return refused(fmt.Errorf("wrong index key %x for %s", c.GetKey(), desc.Format(d)))
 	}
-	if !desc.Contains(p.desc, here, c.Key) {
-		return refused(p.moved())
+	if !desc.Contains(p.desc, keyspace, c.Key) {
+		return refused(p.movedError())
 	}
 	env := p.env(cmd, false)
 	rec, ok, err := p.data.Newest(&env, c.Key)
@@ -83,9 +83,9 @@ func (p *pass) superseding(env *eval.Env, d *metapb.RangeDescriptor) (*metapb.Ra
 	if len(d.End) == 0 {
 		return nil, nil
 	}
-	here, ks := base.KeyspaceID(p.desc.KeyspaceId), base.KeyspaceID(d.KeyspaceId)
+	indexKeyspace, ks := base.KeyspaceID(p.desc.KeyspaceId), base.KeyspaceID(d.KeyspaceId)
 	from, _ := route.IndexSpan(ks, d.End)
-	if !desc.Contains(p.desc, here, from) {
+	if !desc.Contains(p.desc, indexKeyspace, from) {
 		return nil, nil
 	}
 	last := append(route.IndexKey(ks, nil), 0)
@@ -108,12 +108,12 @@ func (p *pass) superseding(env *eval.Env, d *metapb.RangeDescriptor) (*metapb.Ra
 
 // unpublish deletes an index entry that is older than the given generation, because its range has been subsumed.
 func (p *pass) unpublish(c *kvpb.UnpublishDescriptor, cmd *kvpb.Command) (cmdResult, error) {
-	here := base.KeyspaceID(p.desc.KeyspaceId)
-	if here != base.KeyspaceMeta && here != base.KeyspaceRoot {
-		return refused(fmt.Errorf("%s is not an index keyspace", here))
+	keyspace := base.KeyspaceID(p.desc.KeyspaceId)
+	if keyspace != base.KeyspaceMeta && keyspace != base.KeyspaceRoot {
+		return refused(fmt.Errorf("%s is not an index keyspace", keyspace))
 	}
-	if !desc.Contains(p.desc, here, c.GetKey()) {
-		return refused(p.moved())
+	if !desc.Contains(p.desc, keyspace, c.GetKey()) {
+		return refused(p.movedError())
 	}
 	env := p.env(cmd, false)
 	rec, ok, err := p.data.Newest(&env, c.Key)

@@ -11,17 +11,18 @@ import (
 	"github.com/cairndb/cairn/meta/leadership"
 )
 
-// setShardLeader begins or closes an epoch of a shard. Each epoch has one leader, and no replica leads at an epoch that
-// was closed. The leader is part of the descriptor, so that the index and all replicas learn of it like of any other
-// change.
+// setShardLeader opens or closes an epoch of a shard. Each epoch has one leader, and a closed epoch is never reopened.
+// The leader is recorded in the descriptor, so the index and all replicas learn of a new leader in the same way as of
+// any other descriptor change.
 func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
-	next, now := c.GetLeader(), p.desc.ShardLeader
+	next, current := c.GetLeader(), p.desc.ShardLeader
 	switch {
 	case !base.KeyspaceID(p.desc.KeyspaceId).Managed():
 		return refused(fmt.Errorf("%s does not stand for a shard", p.id))
-	case next.GetEpoch() == 0 || next.Epoch < now.GetEpoch():
-		return refused(fmt.Errorf("%s: epoch %d is over: the present one is %d", p.id, next.GetEpoch(), now.GetEpoch()))
-	case next.Epoch == now.GetEpoch() && (now.Closed || next.ReplicaId != now.ReplicaId):
+	case next.GetEpoch() == 0 || next.Epoch < current.GetEpoch():
+		return refused(fmt.Errorf("%s: epoch %d is over: the present one is %d",
+			p.id, next.GetEpoch(), current.GetEpoch()))
+	case next.Epoch == current.GetEpoch() && (current.Closed || next.ReplicaId != current.ReplicaId):
 		return refused(fmt.Errorf("%s: epoch %d has had its leader", p.id, next.Epoch))
 	}
 	p.desc = desc.WithShardLeader(p.desc, next)
@@ -36,7 +37,9 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if c.Paused != nil {
 		next.Paused = *c.Paused
 	}
-	if c.AcceptLoss != nil { // only while no leader can be chosen: otherwise it would accept a future loss
+	// Data loss can be accepted only while the current epoch has no leader. Otherwise the setting would apply to some
+	// future failover.
+	if c.AcceptLoss != nil {
 		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) &&
 			p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}

@@ -27,20 +27,21 @@ func Spans(d *metapb.RangeDescriptor) []engine.Span {
 // whatever their background compaction has removed: versions that are no longer readable do not count. The reader must
 // show a fixed state, with v as its ReadView.
 func Checksum(r engine.Reader, v *View) (uint64, error) {
-	h := hasher{h: xxhash.New(), compacted: v.Counters.Compacted, limit: math.MaxInt64}
+	h := hasher{digest: xxhash.New(), compacted: v.Counters.Compacted, limit: math.MaxInt64}
 	for _, span := range Spans(v.Descriptor) {
 		if err := h.span(r, span); err != nil {
 			return 0, err
 		}
 	}
-	return h.h.Sum64(), nil
+	return h.digest.Sum64(), nil
 }
 
+// hasher iterates over the versions that all replicas of a range must have, and hashes them.
 type hasher struct {
-	h         *xxhash.Digest
+	digest    *xxhash.Digest
 	compacted base.Revision
 	limit     base.Revision // higher versions are skipped
-	prefix    []byte        // of the current key, whose versions come latest first
+	prefix    []byte        // the encoded current key, whose versions are visited latest first
 	covered   bool          // a version of this key at or below compacted was seen, which hides the older ones
 }
 
@@ -97,6 +98,6 @@ func (h *hasher) pair(key, value []byte) error {
 func (h *hasher) field(b []byte) {
 	var n [8]byte
 	binary.BigEndian.PutUint64(n[:], uint64(len(b)))
-	_, _ = h.h.Write(n[:]) // a Digest does not fail
-	_, _ = h.h.Write(b)
+	_, _ = h.digest.Write(n[:]) // a Digest does not fail
+	_, _ = h.digest.Write(b)
 }

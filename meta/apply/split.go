@@ -18,16 +18,16 @@ import (
 // the store already knows about its replica (Result.Splits).
 func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
-		return refused(p.stale())
+		return refused(p.staleError())
 	}
 	if ks := base.KeyspaceID(p.desc.KeyspaceId); !desc.Splits(p.desc) {
 		return refused(fmt.Errorf("%s is always a single range and cannot be split", ks))
 	}
 	if p.bulk != nil {
-		return refused(p.deleting("range"))
+		return refused(p.bulkDeleteError("range"))
 	}
 	if p.intent != nil {
-		return refused(p.locked())
+		return refused(p.lockedError())
 	}
 	left, right, err := desc.Split(p.desc, c.GetKey(), base.RangeID(c.GetRightRangeId()))
 	if err != nil {

@@ -16,8 +16,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The initial state of a range counts as the result of log entries up to InitialIndex, in InitialTerm. So an empty
-// replica differs from one that has a complete young log: it is sent a snapshot, never the log from the start.
+// The initial state of a range counts as the result of log entries up to InitialIndex, in InitialTerm. These entries do
+// not exist. So Raft cannot catch up an empty replica by replaying the log, and must send it a snapshot, which includes
+// the initial state.
 const (
 	InitialIndex = 10
 	InitialTerm  = 5

@@ -14,15 +14,16 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The commands of transactions over several ranges (RFC 18). meta/txn sends them, and kv/eval evaluates the keys. For
-// mine, see pass.command.
+// This file has the commands of transactions over several ranges (RFC 18). meta/txn sends the commands, and kv/eval
+// evaluates their keys.
 
-// Locked reports that a command or read must wait until a range has resolved its intent. It had no effect. The store
-// waits, and tries again. It passes the error on only if that takes long, and then it counts as a *base.Throttled.
+// Locked reports that a command or read had no effect, and must wait until a range has resolved its intent. The store
+// waits and retries. If the wait is too long, the store returns the error, which unwraps to a *base.Throttled.
 type Locked struct {
 	Range base.RangeID
 	By    *kvpb.TxnID
-	// set if the command is a TxnPrepare that waits for its turn: only one of these can store the next intent
+	// Queued is the waiting transaction, if the command is a TxnPrepare. Such commands form a queue, because only one
+	// of them can store the next intent.
 	Queued *kvpb.TxnID
 }
 
@@ -36,7 +37,7 @@ func (e *Locked) Unwrap() error {
 	}
 }
 
-func (p *pass) locked() *Locked { return &Locked{Range: p.id, By: p.intent.Prepare.Id} }
+func (p *pass) lockedError() *Locked { return &Locked{Range: p.id, By: p.intent.Prepare.Id} }
 
 // covers reports whether the range contains all of [start, end).
 func (p *pass) covers(start, end []byte) bool {
@@ -48,36 +49,37 @@ func (p *pass) covers(start, end []byte) bool {
 // the router would try again: the coordinator must first release its other ranges, for which a merge or another
 // transaction may be waiting.
 //
-// If another transaction holds the range's intent, this one waits (Locked) only where that cannot deadlock:
+// If another transaction holds the range's intent, the new transaction waits (Locked) only in the two cases that cannot
+// deadlock:
 //
-//   - It locks its ranges in key order.
-//   - Both have the same anchor. This one holds the anchor's intent now, so the other is already decided, and waits for
-//     nothing.
+//   - The new transaction locks its ranges in key order.
+//   - Both have the same anchor range. The new transaction holds the anchor's intent now, so the other transaction is
+//     already decided, and waits for nothing.
 //
 // Otherwise the response is Busy, and the coordinator starts again in key order.
-func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (cmdResult, error) {
+func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere bool) (cmdResult, error) {
 	ks, holder := base.KeyspaceID(p.desc.KeyspaceId), p.intent.GetPrepare()
 	switch {
 	case ks < base.KeyspaceDefault || !desc.Splits(p.desc):
 		return refused(fmt.Errorf("%s has no transactions over several ranges", ks))
 	case !p.covers(c.Start, c.End):
-		return refused(p.moved())
+		return refused(p.movedError())
 	case desc.IsFrozen(p.desc), p.bulkBusy() != nil, c.Detach != nil && p.bulk.OfLease(c.Detach.Id):
 		return cmdResult{response: &kvpb.TxnPrepareResponse{}}, nil
 	case holder == nil:
-		return p.storeIntent(c, cmd, mine)
+		return p.storeIntent(c, cmd, proposedHere)
 	case proto.Equal(holder.Id, c.Id): // the ranges of two parts have merged
 		return cmdResult{response: &kvpb.TxnPrepareResponse{}}, nil
 	case c.InOrder:
 		return refused(&Locked{Range: p.id, By: holder.Id, Queued: c.Id})
 	case bytes.Equal(holder.Anchor, c.Anchor):
 		// The holder has left its anchor range to this transaction, so it is decided and waits for nothing.
-		return refused(p.locked())
+		return refused(p.lockedError())
 	}
 	return cmdResult{response: &kvpb.TxnPrepareResponse{Busy: true}}, nil
 }
 
-func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (_ cmdResult, err error) {
+func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere bool) (_ cmdResult, err error) {
 	var lease *kvpb.LeaseRecord
 	if c.Detach != nil {
 		var late bool
@@ -88,7 +90,7 @@ func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (_ 
 			c.Detach, lease = nil, nil
 		}
 	}
-	env := p.env(cmd, mine)
+	env := p.env(cmd, proposedHere)
 	resp, err := p.data.Prepare(&env, c)
 	if p.update(&env); resp == nil {
 		return cmdResult{}, err
@@ -97,11 +99,12 @@ func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (_ 
 	return cmdResult{response: resp}, nil
 }
 
-// resolve commits or aborts the range's intent, if it is that of the transaction's part that starts at the key.
-func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (cmdResult, error) {
+// resolve commits or aborts the range's intent, provided that the intent belongs to transaction c.Id, and to the part
+// of the transaction that starts at c.Key.
+func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, proposedHere bool) (cmdResult, error) {
 	// Another range may have the intent or the record.
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.Key) {
-		return refused(p.moved())
+		return refused(p.movedError())
 	}
 	holder := p.intent.GetPrepare() // after a merge it may be another part of the same transaction
 	resp := &kvpb.TxnResolveResponse{
@@ -116,7 +119,7 @@ func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (cmdRes
 		p.intent = nil
 	default:
 		var err error
-		if resp.Responses, err = p.commit(c, cmd, mine); err == errResponseTooLarge {
+		if resp.Responses, err = p.commit(c, cmd, proposedHere); err == errResponseTooLarge {
 			return refused(err) // the commit has taken effect: the error is ambiguous, and only replaces the response
 		} else if err != nil {
 			return cmdResult{}, err
@@ -125,8 +128,8 @@ func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (cmdRes
 	return cmdResult{response: resp}, nil
 }
 
-func (p *pass) commit(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (responses []byte, err error) {
-	detach, env := p.intent.Prepare.Detach, p.env(cmd, mine)
+func (p *pass) commit(c *kvpb.TxnResolve, cmd *kvpb.Command, proposedHere bool) (responses []byte, err error) {
+	detach, env := p.intent.Prepare.Detach, p.env(cmd, proposedHere)
 	resp, err := p.data.Commit(&env, c.Outcome)
 	if err != nil {
 		return nil, err
@@ -147,7 +150,7 @@ func (p *pass) commit(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (respons
 // forget deletes the record of a transaction.
 func (p *pass) forget(c *kvpb.TxnForget) (cmdResult, error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.Key) {
-		return refused(p.moved())
+		return refused(p.movedError())
 	}
 	if i := p.record(c.Id); i >= 0 {
 		p.records = newRecords(slices.Concat(p.records.Records[:i], p.records.Records[i+1:]))

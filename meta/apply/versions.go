@@ -31,7 +31,7 @@ type Page struct {
 	After, Until        *Position         // nil means the first and the last version
 	State               []byte            // hash state of the previous page; empty starts a new hash
 	Bytes               int               // approximate number of bytes to read
-	Bulk                *eval.BulkDeletes // of the range, in the reader's state
+	Bulk                *eval.BulkDeletes // the range's unfinished deletions, as the reader sees them
 }
 
 // Hashed is the result of a page.
@@ -50,9 +50,9 @@ type Hashed struct {
 func HashVersions(
 	r engine.Reader, d *metapb.RangeDescriptor, p Page, pace func(bytes int) error,
 ) (out Hashed, err error) {
-	h := hasher{h: xxhash.New(), compacted: p.Compacted, limit: p.Revision}
+	h := hasher{digest: xxhash.New(), compacted: p.Compacted, limit: p.Revision}
 	if len(p.State) > 0 {
-		if err := h.h.UnmarshalBinary(p.State); err != nil {
+		if err := h.digest.UnmarshalBinary(p.State); err != nil {
 			return out, fmt.Errorf("%w: %w", ErrState, err)
 		}
 	}
@@ -60,8 +60,8 @@ func HashVersions(
 	if err != nil {
 		return out, err
 	}
-	out.Sum = h.h.Sum64()
-	out.State, err = h.h.MarshalBinary()
+	out.Sum = h.digest.Sum64()
+	out.State, err = h.digest.MarshalBinary()
 	return out, err
 }
 
@@ -87,25 +87,25 @@ func (h *hasher) page(
 	ok := h.seek(it, ks, p.After)
 	out.End = true
 	var last []byte
-	for looked, paced := 0, 0; ok; ok = it.Next() {
+	for bytesRead, bytesPaced := 0, 0; ok; ok = it.Next() {
 		if until != nil && bytes.Compare(it.Key(), until) > 0 {
 			break
 		}
-		if looked >= p.Bytes {
+		if bytesRead >= p.Bytes {
 			out.End = false
 			break
 		}
-		if looked >= paced {
+		if bytesRead >= bytesPaced {
 			if err := pace(pacePart); err != nil {
 				return out, err
 			}
-			paced = looked + pacePart
+			bytesPaced = bytesRead + pacePart
 		}
 		n, included, err := h.visit(it, do)
 		if err != nil {
 			return out, err
 		}
-		looked += n
+		bytesRead += n
 		if included {
 			out.Versions, out.Bytes = out.Versions+1, out.Bytes+n
 		}

@@ -13,35 +13,36 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Assignment is what a scheduler has assigned to the leader of a range: the goal of its replicas. A node has one for
-// each range that it leads. It is not stored, and reads no clock.
+// Assignment is the goal that a scheduler has given to the leader of a range: where the replicas and the leadership
+// should be. A node has an Assignment for each range that it leads. It is not stored, and reads no clock.
 //
-// An assignment is valid while the range's descriptor is the one it was made for, or one that its own steps led to. Any
-// other change (a split, a merge, another scheduler's step) ends it, and the scheduler decides anew. It also expires
-// unless it is renewed. Among assignments of one scheduler, the newest counts. Among two schedulers, the first counts
-// as long as it is renewed. Without an assignment, the leader only leaves joint configurations.
+// An assignment is valid while the range has the descriptor for which the assignment was made, or a descriptor that the
+// assignment's own steps produced. Any other change (a split, a merge, another scheduler's step) ends it, and the
+// scheduler decides again. An assignment also expires unless it is renewed. A newer assignment from the same scheduler
+// replaces it, but another scheduler is refused until it is done or has expired. Without an assignment, the only step
+// that the leader takes is to leave a joint configuration.
 //
-// A scheduler withdraws what it abandons. From then on the leader takes no further step for it, but undoes nothing: a
-// proposed step may still commit, a joint configuration is completed, and a learner stays until a new decision. A
-// withdrawal also covers assignments that arrive after it.
+// A scheduler withdraws an assignment when it abandons the move. The leader then takes no further step, but undoes
+// nothing: a proposed step may still commit, a joint configuration is completed, and a learner stays until a new
+// decision. The leader remembers the withdrawal, to reject delayed copies of the assignment.
 type Assignment struct {
 	scheduler, seq uint64
 	goal           Goal
-	generation     uint64                  // valid at this generation: the initial one, or the result of its own step
-	replicas       []*metapb.Replica       // of that generation
-	proposed       *metapb.RangeDescriptor // by the last step
-	until          base.Instant
+	generation     uint64                  // the descriptor generation at which the assignment is valid
+	replicas       []*metapb.Replica       // the replicas at that generation
+	proposed       *metapb.RangeDescriptor // the descriptor that the last step proposed
+	expiry         base.Instant
 	active         bool
 	done           bool
-	doing          string // the last step taken
-	waiting        string // what the next step waits for
+	lastStep       string // the last step taken
+	waitingFor     string // what the next step waits for
 	withdrawn      withdrawal
 }
 
 // withdrawal rejects assignments of a scheduler up to seq, for as long as they may still arrive.
 type withdrawal struct {
 	scheduler, seq uint64
-	until          base.Instant
+	expiry         base.Instant
 }
 
 // Assign accepts, renews or withdraws an assignment. d is the descriptor as applied here. It returns the reason for
@@ -54,10 +55,10 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 	}
 	same := a.active && a.scheduler == m.Scheduler && a.seq == m.Seq
 	switch w := a.withdrawn; {
-	case w.scheduler == m.Scheduler && w.seq >= m.Seq && now < w.until:
+	case w.scheduler == m.Scheduler && w.seq >= m.Seq && now < w.expiry:
 		return fmt.Sprintf("stale: withdrawn by %s", base.NodeID(m.Scheduler))
 	case same:
-		a.until = now.Add(Timeout(m.TimeoutMicros))
+		a.expiry = now.Add(Timeout(m.TimeoutMicros))
 		return ""
 	case a.active && a.scheduler == m.Scheduler && a.seq > m.Seq:
 		return fmt.Sprintf("stale: %s has sent a newer assignment", base.NodeID(m.Scheduler))
@@ -71,7 +72,7 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 		seq:        m.Seq,
 		generation: d.Generation,
 		replicas:   d.Replicas,
-		until:      now.Add(Timeout(m.TimeoutMicros)),
+		expiry:     now.Add(Timeout(m.TimeoutMicros)),
 		active:     true,
 		withdrawn:  a.withdrawn,
 	}
@@ -83,19 +84,19 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 	return ""
 }
 
-// withdraw ends an assignment of that scheduler, unless it is newer than the withdrawal.
+// withdraw ends the current assignment if it comes from m's scheduler and is not newer than m.
 func (a *Assignment) withdraw(m *rangepb.Assignment, now base.Instant) {
 	if a.scheduler == m.Scheduler && a.seq <= m.Seq {
 		a.active = false
 	}
-	if w := a.withdrawn; w.scheduler == m.Scheduler && w.seq > m.Seq && now < w.until {
+	if w := a.withdrawn; w.scheduler == m.Scheduler && w.seq > m.Seq && now < w.expiry {
 		return
 	}
 	a.withdrawn = withdrawal{m.Scheduler, m.Seq, now.Add(AssignTimeout + DecideAskTimeout)}
 }
 
-// Next returns the next step, or true if there is none. It leads to the assigned goal, or out of a joint configuration
-// without one. The caller need not report the step: the descriptor will show it.
+// Next returns the next step towards the assigned goal, or done if no step remains. Without an assignment, it only
+// leaves a joint configuration. The caller need not report the outcome of the step: the descriptor will show it.
 func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instant) (step Step, done bool) {
 	a.expire(d, now)
 	if !a.active {
@@ -108,13 +109,13 @@ func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instan
 	step, a.done = Next(d, o, goal)
 	switch {
 	case a.done:
-		a.waiting = ""
+		a.waitingFor = ""
 	case step.Propose != nil:
-		a.doing, a.waiting, a.proposed = step.Reason, "", step.Propose
+		a.lastStep, a.waitingFor, a.proposed = step.Reason, "", step.Propose
 	case step.Transfer != 0:
-		a.doing, a.waiting = step.Reason, ""
+		a.lastStep, a.waitingFor = step.Reason, ""
 	default:
-		a.waiting = step.Reason
+		a.waitingFor = step.Reason
 	}
 	return step, a.done
 }
@@ -125,9 +126,9 @@ func (a *Assignment) Active(d *metapb.RangeDescriptor, now base.Instant) bool {
 	return a.active
 }
 
-// Ended reports whether nothing is in effect and nothing has to be remembered.
+// Ended reports whether the Assignment can be discarded: it is inactive, and its last withdrawal has expired.
 func (a *Assignment) Ended(d *metapb.RangeDescriptor, now base.Instant) bool {
-	return !a.Active(d, now) && now >= a.withdrawn.until
+	return !a.Active(d, now) && now >= a.withdrawn.expiry
 }
 
 // Response returns the response to m. refused is the result of Assign. The caller adds the progress of snapshots.
@@ -138,9 +139,9 @@ func (a *Assignment) Response(
 	switch {
 	case refused != "":
 	case !m.Withdraw:
-		resp.Done, resp.Doing, resp.Waiting = a.done, a.doing, a.waiting
+		resp.Done, resp.Doing, resp.Waiting = a.done, a.lastStep, a.waitingFor
 	case a.active || a.isStable(d, now):
-		// If one is active after a withdrawal, it is a newer one or another scheduler's.
+		// An assignment that is still active after the withdrawal is newer, or belongs to another scheduler.
 		resp.Withdrawn = true
 	default:
 		resp.Waiting = "a step is in flight"
@@ -151,7 +152,7 @@ func (a *Assignment) Response(
 // isStable reports whether the range stays as it is without an assignment: no step of it is in flight, and there is no
 // joint configuration to leave. A step that may have been lost counts until its assignment would have expired.
 func (a *Assignment) isStable(d *metapb.RangeDescriptor, now base.Instant) bool {
-	return !desc.Joint(d) && (now >= a.until || a.proposed.GetGeneration() <= d.Generation)
+	return !desc.Joint(d) && (now >= a.expiry || a.proposed.GetGeneration() <= d.Generation)
 }
 
 // expire ends an assignment that is no longer valid.
@@ -160,7 +161,7 @@ func (a *Assignment) expire(d *metapb.RangeDescriptor, now base.Instant) {
 		return
 	}
 	switch {
-	case now >= a.until:
+	case now >= a.expiry:
 		a.active = false
 	case d.Generation == a.generation:
 	case a.proposed != nil && proto.Equal(a.proposed, d):
@@ -173,7 +174,7 @@ func (a *Assignment) expire(d *metapb.RangeDescriptor, now base.Instant) {
 	}
 }
 
-// Voters returns the nodes, ascending, whose replicas vote and will continue to.
+// Voters returns the nodes of the voters in ascending order. In a joint configuration, these are the new voters.
 func Voters(d *metapb.RangeDescriptor) (nodes []base.NodeID) {
 	for _, r := range d.GetReplicas() {
 		if inNew, _ := desc.Votes(r.Role); inNew {

@@ -1,18 +1,19 @@
 // Package change moves a range's replicas towards a goal, one legal step at a time.
 //
 // Next derives the next step from the stored descriptor, the leader's observations and the goal. No list of steps is
-// kept: a lost step is derived again, and a repeated one is refused because the generation has changed. The goal is
-// only in the leader's memory (Assignment). A new leader gets one from the scheduler, and continues from the
-// descriptor.
+// kept: a lost step is derived again, and a repeated step is refused because the generation has changed. The goal
+// exists only in the leader's memory (Assignment). A new leader gets the goal from the scheduler again, and continues
+// from the descriptor.
 //
 // Order: leave a joint configuration; remove unwanted learners; add missing replicas one by one, each as a learner that
 // becomes a voter after it has caught up, in a swap if a voter has to go; remove the remaining unwanted voters;
 // transfer leadership. Leadership moves before the leader's replica is removed, and inside the joint configuration if
 // that replica is swapped out.
 //
-// Guarantees: if the live replicas are a quorum before a step, they are one after it; otherwise Next waits. A wanted
-// replica is never removed, unless an earlier goal has started to swap it out. Observations may be outdated. Then a
-// step may be useless but never unsafe, because Raft commits it only with the quorums of the configuration in force.
+// If the live replicas form a quorum before a step, they also form a quorum after it; otherwise Next waits. A replica
+// that the goal includes is never removed, unless an earlier goal has started to swap it out. Outdated observations may
+// make a step useless but never unsafe, because Raft commits the step only with the quorums of the configuration in
+// force.
 package change
 
 import (
@@ -34,7 +35,7 @@ const (
 
 // Observed is what the range's leader knows about its replicas.
 type Observed struct {
-	// Leader is the observing replica. Without one (0), nothing can be done.
+	// Leader is the observing replica, or 0 if that replica is not the leader. No step is taken without a leader.
 	Leader base.ReplicaID
 	// Last is the last index of the leader's log.
 	Last uint64
@@ -42,11 +43,12 @@ type Observed struct {
 	Progress []raftgroup.Progress
 	// Down lists the nodes that count as down, in any order.
 	Down []base.NodeID
-	// Lagging lists replicas that must not vote or lead yet, because of data outside the range: the copies of a shard.
+	// Lagging lists the replicas of a shard whose copy in the database has not caught up. They must not become voters
+	// or leaders yet.
 	Lagging []base.ReplicaID
 	// Obstacles has the reasons why replicas of a shard must not take over now. They may vote.
 	Obstacles map[base.ReplicaID]string
-	// Blocked is why the range's replicas and its leader cannot change now. Empty: they can.
+	// Blocked is the reason why the range's replicas and leader cannot change now, or empty if they can.
 	Blocked string
 }
 
@@ -59,7 +61,8 @@ func Observe(s *raftgroup.Status, down []base.NodeID) Observed {
 	return o
 }
 
-// Goal is where the range's voters should be. It names at least one. (allocator.Goal is the reason for a decision.)
+// Goal lists the nodes that should have the range's voters. It must name at least one node. It is unrelated to
+// allocator.Goal, which is the reason for a decision.
 type Goal struct {
 	Voters []base.NodeID // ascending
 	Leader base.NodeID   // the wanted leader; 0 if any voter may lead
@@ -72,7 +75,8 @@ func VotersOn(nodes ...base.NodeID) Goal {
 	return g
 }
 
-// Step is the next action. At most one of Propose and Transfer is set. If neither is, wait for what Reason says.
+// Step is the next action. At most one of Propose and Transfer is set. If neither is set, the leader must wait, and
+// Reason explains why.
 type Step struct {
 	// Propose is the descriptor after the change, one legal step (desc.Check) from the present one.
 	Propose *metapb.RangeDescriptor
@@ -84,7 +88,7 @@ type Step struct {
 
 // Next returns the next step from d to the goal, or true if the goal is reached.
 func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
-	s := state{d: d, o: o, g: g}
+	s := state{desc: d, observed: o, goal: g}
 	if len(g.Voters) == 0 {
 		return wait("the goal has no voters"), false
 	}
@@ -92,7 +96,7 @@ func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
 		return wait("the range has no leader"), false
 	}
 	for _, rule := range []func() (Step, bool){
-		s.leaveJoint, s.dropLearner, s.promote, s.addLearner, s.removeVoter, s.lead,
+		s.leaveJoint, s.dropLearner, s.promote, s.addLearner, s.removeVoter, s.transferToWantedLeader,
 	} {
 		if step, ok := rule(); ok {
 			return s.unlessBlocked(step), false
@@ -103,13 +107,13 @@ func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
 
 // unlessBlocked holds a step back while the data of a shard is not ready for it.
 func (s *state) unlessBlocked(step Step) Step {
-	if s.o.Blocked != "" {
-		return wait("%s", s.o.Blocked)
+	if s.observed.Blocked != "" {
+		return wait("%s", s.observed.Blocked)
 	}
-	if next := Voters(step.Propose); len(next) > 0 && (desc.Joint(s.d) || !slices.Equal(next, Voters(s.d))) {
+	if next := Voters(step.Propose); len(next) > 0 && (desc.Joint(s.desc) || !slices.Equal(next, Voters(s.desc))) {
 		complete := 0
 		for _, n := range next {
-			if !slices.Contains(s.o.Lagging, id(desc.ReplicaOn(s.d, n))) {
+			if !slices.Contains(s.observed.Lagging, id(desc.ReplicaOn(s.desc, n))) {
 				complete++
 			}
 		}
@@ -120,10 +124,10 @@ func (s *state) unlessBlocked(step Step) Step {
 	return step
 }
 
-// LeaveJoint returns the step out of a joint configuration, which a leader takes without an assignment, or true if
-// there is none.
+// LeaveJoint returns the next step out of a joint configuration, or true if the configuration is not joint. A leader
+// takes this step even without an assignment.
 func LeaveJoint(d *metapb.RangeDescriptor, o Observed) (Step, bool) {
-	s := state{d: d, o: o}
+	s := state{desc: d, observed: o}
 	if desc.Replica(d, o.Leader) == nil {
 		return wait("the range has no leader"), !desc.Joint(d)
 	}
@@ -131,74 +135,76 @@ func LeaveJoint(d *metapb.RangeDescriptor, o Observed) (Step, bool) {
 	return s.unlessBlocked(step), !ok
 }
 
-// state holds the arguments of Next. Each rule returns its step, and whether it has one.
+// state holds the arguments of Next. Its methods leaveJoint to transferToWantedLeader are the rules that Next tries in
+// order. A rule returns a step and true if it applies.
 type state struct {
-	d *metapb.RangeDescriptor
-	o Observed
-	g Goal
+	desc     *metapb.RangeDescriptor
+	observed Observed
+	goal     Goal
 }
 
 // leaveJoint completes a joint configuration, whatever its purpose.
 func (s *state) leaveJoint() (Step, bool) {
-	if !desc.Joint(s.d) {
+	if !desc.Joint(s.desc) {
 		return Step{}, false
 	}
-	if leader := desc.Replica(s.d, s.o.Leader); leader.Role == outgoing {
+	if leader := desc.Replica(s.desc, s.observed.Leader); leader.Role == outgoing {
 		return s.moveLeader("the leader is being replaced"), true
 	}
-	return propose("leave the joint configuration")(desc.LeaveJoint(s.d)), true
+	return propose("leave the joint configuration")(desc.LeaveJoint(s.desc)), true
 }
 
 // dropLearner removes a learner from a node that should have no replica.
 func (s *state) dropLearner() (Step, bool) {
-	for _, r := range s.d.Replicas {
+	for _, r := range s.desc.Replicas {
 		if r.Role == learner && !s.wanted(r) {
-			return propose("remove the replica on %s", node(r))(desc.RemoveLearner(s.d, id(r))), true
+			return propose("remove the replica on %s", node(r))(desc.RemoveLearner(s.desc, id(r))), true
 		}
 	}
 	return Step{}, false
 }
 
-// promote makes the first up-to-date learner a voter. It replaces an unwanted voter if that one is down or there are
-// enough voters.
+// promote makes the first up-to-date learner a voter. The learner replaces an unwanted voter if that voter is down, or
+// if the range already has enough voters.
 func (s *state) promote() (Step, bool) {
-	for _, r := range s.d.Replicas {
+	for _, r := range s.desc.Replicas {
 		if r.Role != learner || !s.caughtUp(r) {
 			continue
 		}
-		if out := s.leaving(); out != nil && (!s.alive(out) || s.voters() >= len(s.g.Voters)) {
+		if out := s.nextVoterToRemove(); out != nil && (!s.alive(out) || s.voters() >= len(s.goal.Voters)) {
 			return propose("replace the voter on %s with the one on %s",
-				node(out), node(r))(desc.BeginSwap(s.d, id(r), id(out))), true
+				node(out), node(r))(desc.BeginSwap(s.desc, id(r), id(out))), true
 		}
-		return propose("promote the learner on %s", node(r))(desc.Promote(s.d, id(r))), true
+		return propose("promote the learner on %s", node(r))(desc.Promote(s.desc, id(r))), true
 	}
 	return Step{}, false
 }
 
-// addLearner adds a missing replica, one snapshot at a time. A learner on a node that is down blocks no other one.
+// addLearner adds a missing replica as a learner. It waits for an existing learner to catch up first, so that only one
+// snapshot is sent at a time, unless that learner's node is down.
 func (s *state) addLearner() (Step, bool) {
-	var coming *metapb.Replica
-	for _, r := range s.d.Replicas {
-		if r.Role == learner && (coming == nil || s.down(coming)) {
-			coming = r
+	var pendingLearner *metapb.Replica
+	for _, r := range s.desc.Replicas {
+		if r.Role == learner && (pendingLearner == nil || s.down(pendingLearner)) {
+			pendingLearner = r
 		}
 	}
-	if coming != nil && !s.down(coming) {
-		return wait("%s has not caught up", node(coming)), true
+	if pendingLearner != nil && !s.down(pendingLearner) {
+		return wait("%s has not caught up", node(pendingLearner)), true
 	}
 	var missing base.NodeID
-	for _, n := range s.g.Voters {
-		if desc.ReplicaOn(s.d, n) != nil {
+	for _, n := range s.goal.Voters {
+		if desc.ReplicaOn(s.desc, n) != nil {
 			continue
 		}
-		if !slices.Contains(s.o.Down, n) {
-			return propose("add a learner on %s", n)(desc.AddLearner(s.d, n)), true
+		if !slices.Contains(s.observed.Down, n) {
+			return propose("add a learner on %s", n)(desc.AddLearner(s.desc, n)), true
 		}
 		missing = n
 	}
 	switch {
-	case coming != nil:
-		return wait("%s is down", node(coming)), true
+	case pendingLearner != nil:
+		return wait("%s is down", node(pendingLearner)), true
 	case missing != 0:
 		return wait("%s is down", missing), true
 	}
@@ -207,15 +213,15 @@ func (s *state) addLearner() (Step, bool) {
 
 // removeVoter removes an unwanted voter, if a quorum of the remaining ones is up to date.
 func (s *state) removeVoter() (Step, bool) {
-	r := s.leaving()
+	r := s.nextVoterToRemove()
 	if r == nil {
 		return Step{}, false
 	}
-	if id(r) == s.o.Leader {
+	if id(r) == s.observed.Leader {
 		return s.moveLeader("the leader's replica is being removed"), true
 	}
 	voters, alive := 0, 0
-	for _, v := range s.d.Replicas {
+	for _, v := range s.desc.Replicas {
 		if v.Role != voter || v == r {
 			continue
 		}
@@ -227,36 +233,37 @@ func (s *state) removeVoter() (Step, bool) {
 	if 2*alive <= voters {
 		return wait("without %s only %d of %d voters would be up to date", node(r), alive, voters), true
 	}
-	return propose("remove the replica on %s", node(r))(desc.RemoveVoter(s.d, id(r))), true
+	return propose("remove the replica on %s", node(r))(desc.RemoveVoter(s.desc, id(r))), true
 }
 
-// lead transfers leadership to the wanted leader, once it is up to date.
-func (s *state) lead() (Step, bool) {
-	r := desc.ReplicaOn(s.d, s.g.Leader)
+// transferToWantedLeader transfers leadership to the wanted leader, once it is up to date.
+func (s *state) transferToWantedLeader() (Step, bool) {
+	r := desc.ReplicaOn(s.desc, s.goal.Leader)
 	switch {
-	case s.g.Leader == 0 || r == nil || r.Role != voter || id(r) == s.o.Leader:
+	case s.goal.Leader == 0 || r == nil || r.Role != voter || id(r) == s.observed.Leader:
 		return Step{}, false
 	case !s.caughtUp(r):
 		return wait("%s should lead but has not caught up", node(r)), true
-	case s.o.Obstacles[id(r)] != "":
-		return wait("%s should lead but cannot take over: %s", node(r), s.o.Obstacles[id(r)]), true
+	case s.observed.Obstacles[id(r)] != "":
+		return wait("%s should lead but cannot take over: %s", node(r), s.observed.Obstacles[id(r)]), true
 	}
 	return Step{Transfer: id(r), Reason: fmt.Sprintf("transfer leadership to %s", node(r))}, true
 }
 
-// leaving returns the unwanted voter to remove next, or nil: first those that are down, last the leader.
-func (s *state) leaving() *metapb.Replica {
+// nextVoterToRemove returns the unwanted voter to remove next, or nil. Voters that are down come first, and the leader
+// last.
+func (s *state) nextVoterToRemove() *metapb.Replica {
 	var best *metapb.Replica
 	rank := func(r *metapb.Replica) int {
 		switch {
-		case id(r) == s.o.Leader:
+		case id(r) == s.observed.Leader:
 			return 2
 		case s.alive(r):
 			return 1
 		}
 		return 0
 	}
-	for _, r := range s.d.Replicas {
+	for _, r := range s.desc.Replicas {
 		if r.Role == voter && !s.wanted(r) && (best == nil || rank(r) < rank(best)) {
 			best = r
 		}
@@ -269,25 +276,25 @@ func (s *state) moveLeader(reason string) Step {
 	var best, unfit *metapb.Replica
 	rank := func(r *metapb.Replica) uint64 { // no log is longer than 1<<62, so wanted voters come first
 		switch {
-		case node(r) == s.g.Leader:
+		case node(r) == s.goal.Leader:
 			return 1 << 63
 		case s.wanted(r):
 			return s.progress(r).Match + 1<<62
 		}
 		return s.progress(r).Match
 	}
-	for _, r := range s.d.Replicas {
+	for _, r := range s.desc.Replicas {
 		inNew, _ := desc.Votes(r.Role)
 		switch {
-		case !inNew || id(r) == s.o.Leader || !s.caughtUp(r):
-		case s.o.Obstacles[id(r)] != "":
+		case !inNew || id(r) == s.observed.Leader || !s.caughtUp(r):
+		case s.observed.Obstacles[id(r)] != "":
 			unfit = r
 		case best == nil || rank(r) > rank(best):
 			best = r
 		}
 	}
 	if best == nil && unfit != nil {
-		return wait("%s, but %s cannot take over: %s", reason, node(unfit), s.o.Obstacles[id(unfit)])
+		return wait("%s, but %s cannot take over: %s", reason, node(unfit), s.observed.Obstacles[id(unfit)])
 	}
 	if best == nil {
 		return wait("%s, but no other voter is up to date", reason)
@@ -296,7 +303,7 @@ func (s *state) moveLeader(reason string) Step {
 }
 
 func (s *state) voters() (n int) {
-	for _, r := range s.d.Replicas {
+	for _, r := range s.desc.Replicas {
 		if r.Role == voter {
 			n++
 		}
@@ -304,11 +311,11 @@ func (s *state) voters() (n int) {
 	return n
 }
 
-func (s *state) wanted(r *metapb.Replica) bool { return slices.Contains(s.g.Voters, node(r)) }
-func (s *state) down(r *metapb.Replica) bool   { return slices.Contains(s.o.Down, node(r)) }
+func (s *state) wanted(r *metapb.Replica) bool { return slices.Contains(s.goal.Voters, node(r)) }
+func (s *state) down(r *metapb.Replica) bool   { return slices.Contains(s.observed.Down, node(r)) }
 
 func (s *state) progress(r *metapb.Replica) raftgroup.Progress {
-	for _, p := range s.o.Progress {
+	for _, p := range s.observed.Progress {
 		if p.Replica == id(r) {
 			return p
 		}
@@ -318,14 +325,14 @@ func (s *state) progress(r *metapb.Replica) raftgroup.Progress {
 
 // alive reports whether the replica takes part in the group, as far as the leader can see.
 func (s *state) alive(r *metapb.Replica) bool {
-	return id(r) == s.o.Leader || !s.down(r) && s.progress(r).Recent
+	return id(r) == s.observed.Leader || !s.down(r) && s.progress(r).Recent
 }
 
 // caughtUp reports whether the replica could vote or lead without delaying the range.
 func (s *state) caughtUp(r *metapb.Replica) bool {
 	p := s.progress(r)
-	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.o.Last &&
-		!slices.Contains(s.o.Lagging, id(r))
+	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.observed.Last &&
+		!slices.Contains(s.observed.Lagging, id(r))
 }
 
 func id(r *metapb.Replica) base.ReplicaID { return base.ReplicaID(r.ReplicaId) }
@@ -333,8 +340,8 @@ func node(r *metapb.Replica) base.NodeID  { return base.NodeID(r.NodeId) }
 
 func wait(reason string, args ...any) Step { return Step{Reason: fmt.Sprintf(reason, args...)} }
 
-// propose returns a step for the result of a function of desc. If the step is not legal now, such as too many replicas,
-// it waits.
+// propose returns a function that turns the results of a desc step, such as desc.AddLearner, into a Step. If desc
+// rejects the step, for example because the range has too many replicas, the Step waits.
 func propose(reason string, args ...any) func(*metapb.RangeDescriptor, error) Step {
 	return func(next *metapb.RangeDescriptor, err error) Step {
 		if err != nil {
@@ -346,7 +353,7 @@ func propose(reason string, args ...any) func(*metapb.RangeDescriptor, error) St
 
 // LaggingNodes returns the nodes, ascending, whose replica is down or too far behind to vote.
 func LaggingNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
-	s := state{d: d, o: o}
+	s := state{desc: d, observed: o}
 	for _, r := range d.GetReplicas() {
 		if !s.caughtUp(r) && id(r) != o.Leader {
 			nodes = append(nodes, node(r))

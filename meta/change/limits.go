@@ -4,15 +4,16 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// DecideAsks limits the concurrent requests of a scheduler. DecideAskTimeout limits each of them: longer than an
-	// election. A node that does not answer occupies one of them that long.
-	DecideAsks       = 64
+	// DecideAsks limits the number of concurrent requests that a scheduler sends to other nodes.
+	DecideAsks = 64
+	// DecideAskTimeout is the timeout of each such request. It is longer than an election.
 	DecideAskTimeout = 2 * time.Second
-	// CaughtUpEntries is the maximum lag of a learner, in log entries, at its promotion: a fraction of a second of
-	// writes at full load, so that commits that depend on it do not wait longer.
+	// CaughtUpEntries is the number of log entries by which a learner may lag when it is promoted. That is a fraction
+	// of a second at full load, which bounds the delay of commits that need the new voter.
 	CaughtUpEntries = 1000
 	// AssignTimeout is how long an assignment remains valid without renewal. It limits the influence of a failed
-	// scheduler, and is longer than an election of the range. AssignRenew leaves time for three attempts.
+	// scheduler, and is longer than an election of the range.
 	AssignTimeout = 5 * time.Second
-	AssignRenew   = 1500 * time.Millisecond
+	// AssignRenew is the interval between renewals. It allows three attempts within AssignTimeout.
+	AssignRenew = 1500 * time.Millisecond
 )

@@ -6,28 +6,29 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Orphaned reports whether a replica without a leader was removed from its range: the index lists a newer descriptor
-// without it. Replicas on its node with ids below `below` are then dead. The index may be outdated, so a negative
-// answer proves nothing.
+// Orphaned reports whether a replica without a leader was removed from its range, which is the case if the index lists
+// a newer descriptor without the replica. All replicas of the range on that node with an id less than minLiveID are
+// then removed too. The index may be outdated, so a negative answer proves nothing.
 //
-// A replica needs this if it was removed while it was down and all replicas that it knew have moved since. Otherwise
-// one of those, or their successors, tells it.
+// A removed replica normally learns of its removal from the nodes of the other replicas. It needs the index only if it
+// was down at the time, and all replicas that it knew have moved since.
 func Orphaned(
 	own *metapb.RangeDescriptor, replica base.ReplicaID, node base.NodeID, indexed *metapb.RangeDescriptor,
-) (below base.ReplicaID, ok bool) {
+) (minLiveID base.ReplicaID, ok bool) {
 	if indexed.GetRangeId() != own.GetRangeId() || indexed.GetGeneration() <= own.GetGeneration() ||
 		desc.Replica(indexed, replica) != nil {
 		return 0, false
 	}
 	if r := desc.ReplicaOn(indexed, node); r != nil {
-		return base.ReplicaID(r.ReplicaId), true // its successor on this node does not know of it
+		return base.ReplicaID(r.ReplicaId), true // the range has a newer replica on the same node
 	}
 	return base.ReplicaID(indexed.NextReplicaId), true
 }
 
 // IsSubsumed reports whether a replica without a leader is a leftover of a range that was merged into its neighbour.
-// Then its first key belongs to another range, which happens in no other way. left is this node's replica of the range
-// that it is frozen for, or nil. While that one may still apply the merge, this one is needed.
+// The index then assigns the replica's first key to another range, which only a merge can cause. left is the descriptor
+// of this node's replica of the left neighbour, or nil. The result is false while that replica may still apply the
+// merge, because it needs the right range's data to do so.
 func IsSubsumed(own, left, indexed *metapb.RangeDescriptor) bool {
 	if indexed == nil || indexed.RangeId == own.GetRangeId() || indexed.Generation <= own.GetGeneration() ||
 		!desc.Contains(indexed, base.KeyspaceID(own.KeyspaceId), own.Start) {

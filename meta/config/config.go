@@ -45,7 +45,8 @@ var namePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$`)
 func CheckName(name string) error {
 	if !namePattern.MatchString(name) {
 		return fmt.Errorf(
-			"invalid name %q: want up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit",
+			"invalid name %q: want up to 63 letters, digits, dots, hyphens and underscores, "+
+				"starting with a letter or digit",
 			name)
 	}
 	return nil
@@ -126,7 +127,7 @@ func selectors(node *metapb.NodeRecord, group string) []string {
 	return append(out, "node="+node.GetName())
 }
 
-// groups returns the shard groups of a node, and the empty one for receivers without a group.
+// groups returns the names of a node's shard groups, preceded by "", which stands for a database without a group.
 func groups(node *metapb.NodeRecord) []string {
 	out := []string{""}
 	for _, a := range node.GetAgents() {

@@ -2,11 +2,12 @@ package config
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// MaxBytes limits the text of a document, and that of its schema. Both are one record in `sys`.
+	// MaxBytes limits the size of a document's text, and the size of its schema. They are stored together in one record
+	// in `sys`.
 	MaxBytes = 256 << 10
 	// maxExpansion limits how much larger than MaxBytes YAML aliases may make a document.
 	maxExpansion = 4
-	// maxDepth limits the nesting of a document: far beyond any settings, and far below the limits of decoders.
+	// maxDepth limits the nesting of a document. Real settings nest far less, and decoders allow far more.
 	maxDepth = 64
 	// VersionsKept is the number of versions in the history of a document. Older ones are kept only while nodes may
 	// need them.

@@ -10,8 +10,9 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Validate checks against a JSON Schema the settings without overlays, which a new node may get, and those of every
-// given node. An empty schema allows everything. The schema may not refer to files or URLs.
+// Validate checks the document against a JSON Schema. It checks the resolved settings of every given node, and also the
+// settings without overlays, which a new node may get. An empty schema allows everything. The schema may not refer to
+// files or URLs.
 func (d *Document) Validate(schema string, nodes []*metapb.NodeRecord) error {
 	if schema == "" {
 		return nil

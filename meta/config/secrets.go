@@ -30,7 +30,8 @@ func (s Settings) WithSecrets(read func(name string) (string, error)) (settings 
 	return settings, secrets, err
 }
 
-// Hide removes the secrets from a message of the database, also in their quoted forms, and line by line.
+// Hide replaces the secrets in a message of the database with "(secret)". It also finds their quoted forms, and single
+// lines of a secret that has several lines.
 func (s Secrets) Hide(message string) string {
 	longestFirst := slices.Clone(s)
 	for _, secret := range s {

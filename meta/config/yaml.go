@@ -11,8 +11,8 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Values keep their text. Decoding into Go's types would turn the version 1.10 into 1.1, a date into a time, and a long
-// number into an approximation.
+// Scalars keep the text with which they were written. Decoding them into Go's types would turn the version 1.10 into
+// 1.1, a date into a time, and a long number into an approximation.
 
 var jsonNumber = regexp.MustCompile(`^-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?$`)
 
@@ -34,7 +34,8 @@ func decode(text string) (any, error) {
 	return d.value(root.Content[0], 0)
 }
 
-// decoder limits how far aliases expand, also those that contain themselves.
+// decoder converts YAML nodes to JSON values. budget is the number of bytes that it may still produce, which stops
+// aliases from expanding without bound.
 type decoder struct{ budget int }
 
 func (d *decoder) value(n *yaml.Node, depth int) (any, error) {

@@ -30,7 +30,8 @@ func Check(from, to *metapb.RangeDescriptor) (*raftpb.ConfChangeV2, error) {
 // diff lists the replicas that differ between two descriptors.
 type diff struct {
 	added, removed []*metapb.Replica
-	// With their previous roles: learners that became voters, and voters that are no longer ones.
+	// promoted lists the learners that became voters, and demoted the voters that became outgoing. The entries have
+	// their previous roles.
 	promoted, demoted []*metapb.Replica
 }
 
@@ -60,8 +61,7 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 		in, out := d.promoted[0].ReplicaId, d.demoted[0].ReplicaId
 		next, err := BeginSwap(from, base.ReplicaID(in), base.ReplicaID(out))
 		return next, &raftpb.ConfChangeV2{
-			// Explicit: Raft must not leave the joint configuration automatically, because leadership may have to move
-			// first.
+			// Raft must not leave the joint configuration automatically, because leadership may have to move first.
 			Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(),
 			Changes: []*raftpb.ConfChangeSingle{
 				single(raftpb.ConfChangeAddNode, in), single(raftpb.ConfChangeRemoveNode, out),
@@ -74,13 +74,13 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 func compare(from, to *metapb.RangeDescriptor) diff {
 	var d diff
 	for _, r := range from.GetReplicas() {
-		now := Replica(to, base.ReplicaID(r.ReplicaId))
+		after := Replica(to, base.ReplicaID(r.ReplicaId))
 		switch {
-		case now == nil:
+		case after == nil:
 			d.removed = append(d.removed, r)
-		case now.Role != r.Role && r.Role == learner:
+		case after.Role != r.Role && r.Role == learner:
 			d.promoted = append(d.promoted, r)
-		case now.Role != r.Role:
+		case after.Role != r.Role:
 			d.demoted = append(d.demoted, r)
 		}
 	}

@@ -7,16 +7,16 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A single keyspace becomes a sharded one in place (RFC 18). Its ID cannot change, because it is part of every stored
-// key, so its descriptors record the conversion.
+// A single keyspace is converted to a sharded keyspace in place (RFC 18). The kind of a keyspace is normally encoded in
+// its ID, but the ID cannot change, because it is part of every stored key. So the descriptors record the conversion.
 
 // Splits reports whether a range may split and merge. d may be nil.
 func Splits(d *metapb.RangeDescriptor) bool {
 	return d != nil && (base.KeyspaceID(d.KeyspaceId).Splits() || d.Conversion == metapb.Conversion_CONVERSION_FINISHED)
 }
 
-// Converted reports whether the conversion of a range's keyspace has started or finished. Its new revisions are times
-// then.
+// Converted reports whether the conversion of a range's keyspace has started or finished. From then on, the range's
+// revisions are timestamps instead of consecutive numbers.
 func Converted(d *metapb.RangeDescriptor) bool {
 	return d.GetConversion() != metapb.Conversion_CONVERSION_UNSPECIFIED
 }

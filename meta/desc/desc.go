@@ -36,21 +36,21 @@ func Validate(d *metapb.RangeDescriptor) error {
 		return errors.New("there is no descriptor")
 	}
 	var errs []error
-	wrong := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	report := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if d.RangeId == 0 {
-		wrong("the range id is 0")
+		report("the range id is 0")
 	}
 	if d.KeyspaceId == 0 {
-		wrong("the keyspace id is 0")
+		report("the keyspace id is 0")
 	}
 	if d.Generation == 0 {
-		wrong("the generation is 0")
+		report("the generation is 0")
 	}
 	if len(d.End) > 0 && bytes.Compare(d.Start, d.End) >= 0 {
-		wrong("the span [%q, %q) is empty", d.Start, d.End)
+		report("the span [%q, %q) is empty", d.Start, d.End)
 	}
 	if len(d.Replicas) > base.MaxReplicas {
-		wrong("%d replicas are more than %d", len(d.Replicas), base.MaxReplicas)
+		report("%d replicas are more than %d", len(d.Replicas), base.MaxReplicas)
 	}
 	errs = append(errs, validateReplicas(d)...)
 	errs = append(errs, validateFrozen(d))
@@ -58,37 +58,37 @@ func Validate(d *metapb.RangeDescriptor) error {
 }
 
 func validateReplicas(d *metapb.RangeDescriptor) (errs []error) {
-	wrong := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	report := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	count := map[metapb.ReplicaRole]int{}
 	nodes := map[uint64]bool{}
 	last := uint64(0)
 	for _, r := range d.Replicas {
 		if r == nil {
-			wrong("a replica is missing")
+			report("a replica is missing")
 			continue
 		}
 		switch r.Role {
 		case voter, learner, incoming, outgoing:
 			count[r.Role]++
 		default:
-			wrong("replica %d has the unknown role %d", r.ReplicaId, r.Role)
+			report("replica %d has the unknown role %d", r.ReplicaId, r.Role)
 		}
 		if r.ReplicaId <= last {
-			wrong("replica %d comes after %d", r.ReplicaId, last)
+			report("replica %d comes after %d", r.ReplicaId, last)
 		}
 		if r.ReplicaId >= d.NextReplicaId {
-			wrong("replica %d is not below the next replica id %d", r.ReplicaId, d.NextReplicaId)
+			report("replica %d is not below the next replica id %d", r.ReplicaId, d.NextReplicaId)
 		}
 		if r.NodeId == 0 || nodes[r.NodeId] {
-			wrong("replica %d is on node %d, which is none or has another", r.ReplicaId, r.NodeId)
+			report("replica %d is on node %d, which is none or has another", r.ReplicaId, r.NodeId)
 		}
 		last, nodes[r.NodeId] = r.ReplicaId, true
 	}
 	if count[voter]+count[incoming] == 0 {
-		wrong("no replica votes")
+		report("no replica votes")
 	}
 	if count[incoming] != count[outgoing] || count[incoming] > 1 {
-		wrong("%d voters come in and %d go out; a joint configuration swaps one", count[incoming], count[outgoing])
+		report("%d voters come in and %d go out; a joint configuration swaps one", count[incoming], count[outgoing])
 	}
 	return errs
 }
@@ -170,8 +170,8 @@ func Joint(d *metapb.RangeDescriptor) bool {
 	return false
 }
 
-// Votes reports whether a role votes in the new and in the old half of a joint configuration. Both are equal outside of
-// one.
+// Votes reports whether a role votes in the new and in the old half of a joint configuration. The results are equal if
+// the configuration is not joint.
 func Votes(role metapb.ReplicaRole) (inNew, inOld bool) {
 	return role == voter || role == incoming, role == voter || role == outgoing
 }

@@ -87,11 +87,12 @@ func AbortMerge(left *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	return successor(left), nil
 }
 
-// Unfreeze unfreezes a range. The descriptor now, which contains the left neighbour's first key, must prove that the
-// range will never be subsumed.
-func Unfreeze(right, now *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
-	if MergeOutcome(right, now) != Aborted {
-		return nil, fmt.Errorf("%s may still be merged, according to %s", base.RangeID(right.GetRangeId()), Format(now))
+// Unfreeze unfreezes the range right. current is the descriptor of the range that now contains the left neighbour's
+// first key. It must prove that right will never be subsumed.
+func Unfreeze(right, current *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
+	if MergeOutcome(right, current) != Aborted {
+		return nil, fmt.Errorf("%s may still be merged, according to %s",
+			base.RangeID(right.GetRangeId()), Format(current))
 	}
 	next := successor(right)
 	next.Frozen = nil
@@ -109,25 +110,26 @@ const (
 	Merged                   // the range was subsumed: this replica is obsolete
 )
 
-// MergeOutcome returns the outcome of a merge for the frozen range right. The descriptor now contains the left
-// neighbour's first key, and was read from that range's leader after the freeze. A range keeps its ID and first key
-// until it is subsumed itself, and its generation grows before that.
-func MergeOutcome(right, now *metapb.RangeDescriptor) Outcome {
+// MergeOutcome returns the outcome of a merge for the frozen range right. current is the descriptor of the range that
+// contains the left neighbour's first key, as read from that range's leader after the freeze. The comparison relies on
+// two facts: a range keeps its ID and first key until it is subsumed itself, and its generation grows before it is
+// subsumed.
+func MergeOutcome(right, current *metapb.RangeDescriptor) Outcome {
 	f, ks := right.GetFrozen(), base.KeyspaceID(right.GetKeyspaceId())
 	switch {
-	case f == nil || !Contains(now, ks, f.IntoStart) || now.RangeId == right.RangeId:
+	case f == nil || !Contains(current, ks, f.IntoStart) || current.RangeId == right.RangeId:
 		return Unknown
-	case Contains(now, ks, right.Start) && now.Generation > right.Generation:
+	case Contains(current, ks, right.Start) && current.Generation > right.Generation:
 		return Merged
-	case Contains(now, ks, right.Start):
+	case Contains(current, ks, right.Start):
 		return Unknown // from before right was split off
-	case now.RangeId == f.IntoRangeId && now.Generation < f.IntoGeneration:
+	case current.RangeId == f.IntoRangeId && current.Generation < f.IntoGeneration:
 		return Unknown // older than the freeze
-	case now.RangeId == f.IntoRangeId && now.Generation == f.IntoGeneration:
+	case current.RangeId == f.IntoRangeId && current.Generation == f.IntoGeneration:
 		return Undecided
 	}
-	// The left range has moved on without this one. (If it had subsumed this range and split again at the same key,
-	// most replicas of this range would be gone, and the remaining ones could commit nothing.)
+	// The left range has changed without subsuming right. (If it had subsumed right and split again at the same key,
+	// most replicas of right would be gone, and the rest could not commit an Unfreeze.)
 	return Aborted
 }
 

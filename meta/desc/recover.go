@@ -9,16 +9,16 @@ import (
 )
 
 // RecoveryStep is how far Recover advances the generation and the next replica ID. The lost replicas may have used
-// numbers that no surviving replica has seen, but fewer than this.
+// numbers that no surviving replica has seen, and the step is large enough to skip all of them.
 const RecoveryStep = 1_000_000
 
 // Recover replaces the configuration of a range that has permanently lost its quorum by a single voter on node. It
-// abandons any replica change or merge in progress. The range ends at end, in case a newer range covers the keys from
-// there on.
+// abandons any replica change or merge in progress. end is the new end key, which shortens the range if a newer range
+// covers the remaining keys.
 //
-// Unlike other steps, recovery is not a log entry, and its quorum does not intersect the previous one. The new
-// descriptor fences the previous replicas: it does not list them, and its NextReplicaId is above theirs, so nodes that
-// have it answer them that they were removed. The caller must know that the replicas are lost.
+// Unlike other steps, recovery is not a log entry, and the new quorum does not intersect the previous quorum. The
+// caller must know that the other replicas are lost. The new descriptor fences them: it does not list them, and its
+// NextReplicaId is above their IDs, so any node that has the descriptor treats them as removed.
 func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.RangeDescriptor, error) {
 	switch {
 	case node == 0:

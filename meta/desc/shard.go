@@ -7,7 +7,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ShardKey returns the key of a shard in its managed keyspace. The range of each shard but the first starts there.
+// ShardKey returns the key of a shard in its managed keyspace. The shard's range starts at this key, except that the
+// range of shard 0 starts at the empty key.
 func ShardKey(shard uint32) []byte { return binary.BigEndian.AppendUint32(nil, shard) }
 
 // ShardNumber returns the number of the shard that a range stands for.

@@ -10,11 +10,11 @@ import (
 
 // Election by the database
 //
-// A database with a consensus protocol needs no fence and no lease. The descriptor mirrors the leader that the database
-// reports, and the leadership of the range follows it. So the node that changes the range's replicas is the one that
-// can change the database's members.
+// A database with its own consensus protocol needs neither fencing nor a lease from Cairn. The descriptor records the
+// leader that the database reports, and the range's Raft leadership is transferred to the same node. So one node can
+// change both the range's replicas and the database's members.
 
-// Elected is the leader of a shard according to the local copy. The zero value means that it knows none.
+// Elected is the leader of a shard according to the local copy. It is zero if the copy knows no leader.
 type Elected struct {
 	Replica base.ReplicaID
 	Term    uint64
@@ -25,15 +25,15 @@ func DatabaseElects(d *metapb.RangeDescriptor) bool {
 	return d.GetShard().GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE
 }
 
-// OnMember records that the local copy knows the members of a generation. If the database elects its leaders, it
-// completes Follow.
-func (c *Copy) OnMember(generation uint64) { c.member = max(c.member, generation) }
+// OnMember records that the local copy has received the members of a descriptor generation. If the database elects its
+// leaders, this call completes a Follow step.
+func (c *Copy) OnMember(generation uint64) { c.memberGeneration = max(c.memberGeneration, generation) }
 
 // mirror returns the next step if the database elects its leaders. The elected replica proposes itself even if it does
 // not lead the range, because the storage of the range's leader may be down.
 func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
 	elected, leader := desc.Replica(f.Descriptor, f.Elected.Replica), base.ReplicaID(last.GetReplicaId())
-	elsewhere := f.Leads && leader != f.Replica && desc.Replica(f.Descriptor, leader) != nil
+	leaderIsRemote := f.Leads && leader != f.Replica && desc.Replica(f.Descriptor, leader) != nil
 	switch {
 	case elected != nil && f.Elected.Term > last.GetEpoch() && (f.Leads || f.Elected.Replica == f.Replica):
 		return Step{
@@ -41,15 +41,15 @@ func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
 			Epoch:  c.epoch,
 			Leader: &metapb.ShardLeader{Epoch: f.Elected.Term, ReplicaId: elected.ReplicaId, NodeId: elected.NodeId},
 		}
-	case c.member < f.Descriptor.Generation && (!elsewhere || slices.Contains(f.Down, leader)):
+	case c.memberGeneration < f.Descriptor.Generation && (!leaderIsRemote || slices.Contains(f.Down, leader)):
 		return Step{Action: Follow, Epoch: last.GetEpoch(), Leader: last}
-	case elsewhere:
+	case leaderIsRemote:
 		return c.transfer(f, leader, "the database has elected that copy")
 	case !c.elected(f):
 		return Step{}
-	case c.confirmed < f.Descriptor.Generation:
+	case c.confirmedGeneration < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: c.epoch}
-	case f.Successor != f.Replica && pinned(f.Descriptor) == 0 && desc.Replica(f.Descriptor, f.Successor) != nil:
+	case f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && desc.Replica(f.Descriptor, f.Successor) != nil:
 		return Step{Action: Yield, Epoch: c.epoch, To: f.Successor}
 	}
 	return Step{}

@@ -1,15 +1,15 @@
 // Package leadership decides which copy of a shard leads, when the data of the shard is in a database and only its
 // metadata is in the shard's range.
 //
-// The leader of the range opens the shard's copy on its own node. Its epoch is the Raft term, so each epoch has one
-// leader at most. The argument that no acknowledged write is lost is that of Raft (Ongaro 2014, section 3.6), with the
-// log kept by the database:
+// The leader of the range makes the copy on its own node the leader of the shard. The epoch is the Raft term, so each
+// epoch has at most one leader. No acknowledged write is lost, by the same argument as in Raft (Ongaro 2014, section
+// 3.6), applied to the database's log:
 //
-//  1. Fence: the leader asks the nodes of all voters for what they hold. Before a copy answers, it refuses all lower
-//     epochs, durably.
-//  2. Choose: once a majority has answered, the copy that holds most has every acknowledged write. If it is on another
-//     node, that node's replica becomes the leader, and starts again with a term of its own. A copy that is as safe and
-//     can serve sooner is preferred.
+//  1. Fence: the leader asks the copies of all voters for their log positions. Before a copy answers, it durably
+//     promises to refuse all lower epochs.
+//  2. Choose: once a majority has answered, the most advanced copy has every acknowledged write. If that copy is on
+//     another node, the range's leadership is transferred there, and the new leader starts again at step 1. A copy
+//     that is equally safe and can serve sooner is preferred.
 //  3. Open: the leader writes its epoch to the range's descriptor. The other replicas see it there, and their copies
 //     follow.
 //  4. Lead: the database writes a first record, and serves clients once a majority has it.
@@ -50,21 +50,23 @@ func (p Position) Compare(q Position) int {
 	return cmp.Or(cmp.Compare(p.Epoch, q.Epoch), cmp.Compare(p.Offset, q.Offset))
 }
 
-// Held is what a copy holds, determined after it has refused all lower epochs.
+// Held describes the data that a copy holds. The copy reports it after it has promised to refuse all lower epochs.
 type Held struct {
 	// Position is the end of the copy's log. A copy that is still being made reports what its source held when copying
 	// started.
 	Position Position
 	Whole    bool // false: the copy is still being made, and cannot lead
-	// highest leader number that the copy knows, such as PostgreSQL's timeline; see shard.Held.History
+	// History is the highest number that the copy has seen in the database's own count of leaders, such as PostgreSQL's
+	// timeline. See shard.Held.History.
 	History uint64
 	Heard   Position // latest position of its leader that the copy knows
 
 	LeadDelay time.Duration // estimate of the time that the copy needs before it can serve
 }
 
-// Check returns an error if no copy can hold h, given the descriptor of the range's leader. The answer of such a
-// storage must not count. A database may put its History into Position.Epoch, so either number can be the limit.
+// Check returns an error if h is impossible, given the descriptor of the range's leader. The caller must then ignore
+// the answer. A database may report its History as Position.Epoch, so the epoch may be as high as the larger of the two
+// numbers in the descriptor.
 func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
@@ -80,12 +82,12 @@ func (h Held) Check(d *metapb.RangeDescriptor) error {
 	return nil
 }
 
-// Facts are what a Copy decides on.
+// Facts are the inputs from which a Copy derives its next step.
 type Facts struct {
 	Descriptor *metapb.RangeDescriptor // as the local replica has applied it
 	Replica    base.ReplicaID          // the local replica
 	Term       uint64                  // its Raft term
-	Leads      bool                    // it leads in Term, and has applied an entry of it
+	Leads      bool                    // the replica leads in Term, and has applied an entry of that term
 	Successor  base.ReplicaID          // the replica that should take over; 0: none
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
@@ -115,24 +117,27 @@ type Step struct {
 	Leader   *metapb.ShardLeader
 	Replicas []base.ReplicaID
 	To       base.ReplicaID
-	Reason   string // for Rest and Fence: what the copy waits for, if anything; for Transfer: why
+	// Reason says what the copy waits for in a Rest or Fence step, and why leadership moves in a Transfer step.
+	Reason string
 }
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
-	// The state below, except for following, member and ended, belongs to this epoch; 0: the replica does not lead.
-	epoch      uint64
-	held       map[base.ReplicaID]Held
-	acceptLoss bool // as it was for the answers in held
-	ownFailed  bool // the local copy could not answer Fence
-	leading    bool
-	confirmed  uint64 // generation
-	yielded    *Position
-	transfers  int    // attempts since the epoch was closed, or its storage restarted
-	told       bool   // the copy was chosen to lead at epoch
-	following  uint64 // epoch that the copy follows
-	member     uint64 // generation that the copy knows, if the database elects its leaders
-	ended      uint64 // latest epoch at which the copy was told to lead before its storage restarted
+	// epoch is the epoch in which the replica leads the range, or 0 if it does not lead. The fields from held to chosen
+	// are reset when it changes.
+	epoch               uint64
+	held                map[base.ReplicaID]Held // the answers to Fence
+	acceptLoss          bool                    // the shard's AcceptLoss setting when those answers were given
+	ownFenceFailed      bool                    // the local copy could not answer Fence
+	leading             bool                    // the copy has completed Lead
+	confirmedGeneration uint64                  // the latest generation whose members acknowledge writes
+	yieldedAt           *Position               // where the copy stopped for a hand-over, or nil
+	transfers           int                     // transfer attempts since the epoch ended
+	chosen              bool                    // the copy was chosen to lead at epoch
+	followedEpoch       uint64                  // epoch that the copy follows
+	memberGeneration    uint64                  // generation that the copy knows, if the database elects its leaders
+	// latest epoch at which the copy was told to lead before its storage restarted
+	endedEpoch uint64
 }
 
 // Next returns the next step.
@@ -143,11 +148,11 @@ func (c *Copy) Next(f Facts) Step {
 	}
 	if c.epoch != epoch {
 		*c = Copy{
-			epoch:     epoch,
-			following: c.following,
-			member:    c.member,
-			ended:     c.ended,
-			held:      map[base.ReplicaID]Held{},
+			epoch:            epoch,
+			followedEpoch:    c.followedEpoch,
+			memberGeneration: c.memberGeneration,
+			endedEpoch:       c.endedEpoch,
+			held:             map[base.ReplicaID]Held{},
 		}
 	}
 	if accept := f.Descriptor.GetShard().GetAcceptLoss(); accept != c.acceptLoss {
@@ -160,32 +165,32 @@ func (c *Copy) Next(f Facts) Step {
 		return c.mirror(f, last)
 	case !f.Leads:
 		return c.follow(f, last)
-	case last.GetEpoch() < epoch && pinned(f.Descriptor) != 0 && pinned(f.Descriptor) != f.Replica:
-		return c.transfer(f, pinned(f.Descriptor), desc.ShardPaused)
+	case last.GetEpoch() < epoch && pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
+		return c.transfer(f, pinnedLeader(f.Descriptor), desc.ShardPaused)
 	case last.GetEpoch() < epoch:
 		return c.takeOver(f, last)
 	case last.Closed:
 		return c.handOver(f, "planned hand-over")
-	case epoch <= c.ended:
+	case epoch <= c.endedEpoch:
 		return c.handOver(f, "the storage has restarted")
 	case !c.leading:
-		c.told = true
+		c.chosen = true
 		return Step{Action: Lead, Epoch: epoch}
-	case c.yielded != nil:
-		return c.propose(f, &metapb.ShardLeader{Position: c.yielded.Proto(), History: last.History, Closed: true})
-	case c.confirmed < f.Descriptor.Generation:
+	case c.yieldedAt != nil:
+		return c.propose(f, &metapb.ShardLeader{Position: c.yieldedAt.Proto(), History: last.History, Closed: true})
+	case c.confirmedGeneration < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: epoch}
-	case f.Successor != 0 && f.Successor != f.Replica && pinned(f.Descriptor) == 0 &&
+	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 &&
 		desc.Replica(f.Descriptor, f.Successor) != nil:
 		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
 	}
 	return Step{}
 }
 
-// follow lets the copy follow the leader of the present term. An earlier leader may have been fenced by a copy that has
-// lost its disk since.
+// follow makes the copy follow the shard's leader, but only a leader of the current term. A leader of an earlier term
+// may have been fenced by this copy, which would have forgotten that promise if it has lost its disk since.
 func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
-	if last == nil || last.Closed || last.Epoch <= c.following || last.Epoch < Epoch(f.Descriptor, f.Term) ||
+	if last == nil || last.Closed || last.Epoch <= c.followedEpoch || last.Epoch < Epoch(f.Descriptor, f.Term) ||
 		last.ReplicaId == uint64(f.Replica) {
 		return Step{}
 	}
@@ -196,24 +201,24 @@ func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
 func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	own, answered := c.held[f.Replica]
 	if last.GetClosed() { // a planned hand-over
-		if !answered && !c.ownFailed {
+		if !answered && !c.ownFenceFailed {
 			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
 		}
 		if own.Whole && own.Position == PositionOf(last.Position) {
 			return c.open(f, own)
 		}
 	}
-	most, wait := c.choose(f)
-	best := c.prefer(f, most)
+	mostAdvanced, wait := c.choose(f)
+	best := c.prefer(f, mostAdvanced)
 	if reason := c.awaitAdoption(f); reason != "" {
 		best, wait = 0, reason
 	}
 	switch {
 	case best == f.Replica:
 		return c.open(f, own)
-	case best != 0 && pinned(f.Descriptor) != 0:
+	case best != 0 && pinnedLeader(f.Descriptor) != 0:
 		wait = desc.ShardPaused
-	case best != 0 && best != most:
+	case best != 0 && best != mostAdvanced:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy can serve sooner"}
 	case best != 0:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
@@ -230,20 +235,20 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
 }
 
-// choose returns the replica whose copy may lead, or what it waits for: the most advanced whole copy, once a majority
-// has reported no more than it holds. The local copy is preferred. An outgoing voter may lead too, because it may be
-// the only copy with some writes. wait is meaningless unless best is 0.
+// choose returns the replica whose copy may lead. That is the most advanced complete copy, provided that it covers a
+// majority of the voters. A voter is covered if it has reported a position at or below the copy's position. The local
+// copy wins a tie. An outgoing voter may lead too, because it may be the only copy with some writes. If no copy
+// qualifies, best is 0 and wait has the reason.
 //
-// The majority is needed in both halves of a joint configuration: the new voters (inNew), and the old ones. A voter is
-// covered if it holds no more than best.
+// In a joint configuration, both the new voters and the old voters must have such a majority.
 func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
-	var most Position
+	var highest Position
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
 		id := base.ReplicaID(r.ReplicaId)
 		h := c.held[id]
-		if order := h.Position.Compare(most); c.counts(f, id) && h.Whole &&
+		if order := h.Position.Compare(highest); c.counts(f, id) && h.Whole &&
 			(best == 0 || order > 0 || order == 0 && id == f.Replica) {
-			best, most = id, h.Position
+			best, highest = id, h.Position
 		}
 	}
 	for _, inNew := range []bool{true, false} {
@@ -256,7 +261,7 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 			voters++
 			if h, ok := c.held[base.ReplicaID(r.ReplicaId)]; ok {
 				answers++
-				if h.Position.Compare(most) <= 0 {
+				if h.Position.Compare(highest) <= 0 {
 					covered++
 				}
 			}
@@ -271,8 +276,9 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	return best, "the copies that hold most are not complete"
 }
 
-// awaitAdoption returns what the first leader waits for if a copy has data that is older than the shard. Such data was
-// never on a majority, so all copies must answer, and only one may have it.
+// awaitAdoption returns the reason why a shard cannot get its first leader yet, or "". It matters when the shard adopts
+// an existing database. That data was never replicated to a majority, so all copies must answer, and only one copy may
+// have data.
 func (c *Copy) awaitAdoption(f Facts) string {
 	withData := 0
 	for _, h := range c.held {
@@ -284,7 +290,8 @@ func (c *Copy) awaitAdoption(f Facts) string {
 	case f.Descriptor.ShardLeader != nil || f.Descriptor.Recovery > 0 || withData == 0:
 		return ""
 	case withData > 1:
-		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, and create it again with only one database"
+		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, " +
+			"and create it again with only one database"
 	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
 		return votes(r) && !c.counts(f, base.ReplicaID(r.ReplicaId))
 	}):
@@ -316,7 +323,7 @@ func (c *Copy) open(f Facts, own Held) Step {
 		}
 	}
 	l.History++
-	c.told = true // a storage that restarts from now on may no longer hold what it answered
+	c.chosen = true // a storage that restarts from now on may no longer hold what it answered
 	l.Heard = heard.Proto()
 	return c.propose(f, l)
 }
@@ -326,9 +333,8 @@ func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 	return Step{Action: Propose, Epoch: c.epoch, Leader: l}
 }
 
-// handOver transfers the leadership of the range after the epoch has ended: first to the successor, then to the other
-// voters in turn. Any of them leads as soon as it finds that it has everything. A replica without others starts a new
-// term.
+// handOver transfers the leadership of the range after the epoch has ended. It tries the successor first, and then the
+// other voters in turn. If no other voter is up, the replica transfers to itself, which starts a new term.
 func (c *Copy) handOver(f Facts, reason string) Step {
 	var voters []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
@@ -344,8 +350,8 @@ func (c *Copy) handOver(f Facts, reason string) Step {
 	return Step{Action: Transfer, Epoch: c.epoch, To: voters[at%len(voters)], Reason: reason}
 }
 
-// pinned returns the only replica that may lead a paused shard, or 0 if any may.
-func pinned(d *metapb.RangeDescriptor) base.ReplicaID {
+// pinnedLeader returns the only replica that may lead a paused shard, or 0 if any may.
+func pinnedLeader(d *metapb.RangeDescriptor) base.ReplicaID {
 	if !d.GetShard().GetPaused() || d.ShardLeader.GetClosed() {
 		return 0
 	}
@@ -375,11 +381,11 @@ func (c *Copy) OnHeld(epoch uint64, id base.ReplicaID, h Held) {
 	}
 }
 
-// OnOwnFenceFailed records that the local copy could not answer Fence. After a planned hand-over the others are asked
-// only then.
+// OnOwnFenceFailed records that the local copy could not answer Fence. After a planned hand-over, takeOver then stops
+// waiting for the local copy, and asks the other copies.
 func (c *Copy) OnOwnFenceFailed(epoch uint64) {
 	if epoch == c.epoch {
-		c.ownFailed = true
+		c.ownFenceFailed = true
 	}
 }
 
@@ -387,7 +393,7 @@ func (c *Copy) OnOwnFenceFailed(epoch uint64) {
 // all of its data.
 func (c *Copy) OnLeading(epoch, generation uint64) {
 	if epoch == c.epoch {
-		c.leading, c.confirmed, c.yielded = true, generation, nil
+		c.leading, c.confirmedGeneration, c.yieldedAt = true, generation, nil
 	}
 }
 
@@ -395,7 +401,7 @@ func (c *Copy) OnLeading(epoch, generation uint64) {
 // everything that was acknowledged before.
 func (c *Copy) OnConfirmed(epoch, generation uint64) {
 	if epoch == c.epoch {
-		c.confirmed = max(c.confirmed, generation)
+		c.confirmedGeneration = max(c.confirmedGeneration, generation)
 	}
 }
 
@@ -403,48 +409,48 @@ func (c *Copy) OnConfirmed(epoch, generation uint64) {
 // could not stop, p is nil, and it has to lead again.
 func (c *Copy) OnYielded(epoch uint64, p *Position) {
 	if epoch == c.epoch {
-		c.yielded, c.leading = p, p != nil
+		c.yieldedAt, c.leading = p, p != nil
 	}
 }
 
 // OnFollowing records that the local copy follows the leader of an epoch.
-func (c *Copy) OnFollowing(epoch uint64) { c.following = max(c.following, epoch) }
+func (c *Copy) OnFollowing(epoch uint64) { c.followedEpoch = max(c.followedEpoch, epoch) }
 
-// OnRestarted forgets what the local copy was told, after the storage has restarted without the node. A leader may have
-// lost records that it had sent to others before it synced them. So the copy never leads at the same epoch again: it
-// would use their positions for other records.
+// OnRestarted resets the state after the database has restarted while the node kept running. A leading copy may have
+// lost records that it had sent to other copies but not yet synced. So the copy never leads at the same epoch again,
+// because it would write different records at the same positions.
 func (c *Copy) OnRestarted() {
-	ended := c.ended
-	if c.told {
+	ended := c.endedEpoch
+	if c.chosen {
 		ended = c.epoch
 	}
-	*c = Copy{ended: ended}
+	*c = Copy{endedEpoch: ended}
 }
 
 // Serves reports whether the local copy may serve clients at its epoch, as long as the replica holds its lease.
 func (c *Copy) Serves(f Facts) bool {
 	l := f.Descriptor.GetShardLeader()
-	return f.Leads && c.leading && c.yielded == nil && l.GetEpoch() == c.epoch &&
+	return f.Leads && c.leading && c.yieldedAt == nil && l.GetEpoch() == c.epoch &&
 		c.epoch == Epoch(f.Descriptor, f.Term) && !l.Closed
 }
 
 // Confirmed reports whether the members of the present generation acknowledge writes, so that the next change of
 // members is safe.
 func (c *Copy) Confirmed(f Facts) bool {
-	return (c.Serves(f) || c.elected(f)) && c.confirmed >= f.Descriptor.Generation
+	return (c.Serves(f) || c.elected(f)) && c.confirmedGeneration >= f.Descriptor.Generation
 }
 
-// PossibleLoss describes the acknowledged writes that a new leader may lack, or returns "" if it has all. before is the
-// descriptor with its predecessor.
+// PossibleLoss describes the acknowledged writes that the new leader l may lack, or returns "" if it has all of them.
+// before is the descriptor that still names the previous leader.
 func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string {
-	last, has, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
+	last, position, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
 	var cause string
 	switch {
 	case last == nil || DatabaseElects(before):
 		return ""
 	case last.Epoch>>termBits < before.Recovery:
 		cause = "the range was recovered without a quorum"
-	case last.Closed && has == PositionOf(last.Position):
+	case last.Closed && position == PositionOf(last.Position):
 		return ""
 	case before.Shard.GetAcceptLoss():
 		cause = "an operator accepted the loss of copies"
@@ -453,12 +459,12 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 	default:
 		return ""
 	}
-	if heard.Compare(has) > 0 {
+	if heard.Compare(position) > 0 {
 		return fmt.Sprintf("%s: the new leader is at offset %d, and its predecessor had reached at least %d",
-			cause, has.Offset, heard.Offset)
+			cause, position.Offset, heard.Offset)
 	}
 	return fmt.Sprintf("%s: the new leader is at offset %d, and the position of its predecessor is unknown",
-		cause, has.Offset)
+		cause, position.Offset)
 }
 
 // PositionOf decodes a position.

@@ -13,13 +13,14 @@ import (
 // a transfer and a second round of fencing, and the estimates are rough.
 const delayMargin = 250 * time.Millisecond
 
-// prefer returns the replica that can serve first among those that may lead. most is the result of choose.
+// prefer returns the replica that can serve soonest among those that may lead. mostAdvanced is the result of choose.
 //
-// It repeats the choice as if the slower copies were not complete, so their positions still count, and the result is
-// as safe as that of choose. Replicas with the same answers agree on it, and do not pass the leadership back and forth.
-func (c *Copy) prefer(f Facts, most base.ReplicaID) base.ReplicaID {
-	if most == 0 || !f.WeighsDelays || pinned(f.Descriptor) != 0 {
-		return most
+// prefer repeats choose as if the slower copies were incomplete. They cannot be chosen then, but their positions still
+// count, so the result is equally safe. Replicas that have the same answers reach the same result, and so do not pass
+// the leadership back and forth.
+func (c *Copy) prefer(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
+	if mostAdvanced == 0 || !f.WeighsDelays || pinnedLeader(f.Descriptor) != 0 {
+		return mostAdvanced
 	}
 	var delays []time.Duration
 	for id, h := range c.held {
@@ -35,11 +36,11 @@ func (c *Copy) prefer(f Facts, most base.ReplicaID) base.ReplicaID {
 			quick.held[id] = h
 		}
 		best, _ := quick.choose(f)
-		if best != 0 && (majorityHasAllWrites(f.Descriptor) || c.held[best].Position == c.held[most].Position) {
+		if best != 0 && (majorityHasAllWrites(f.Descriptor) || c.held[best].Position == c.held[mostAdvanced].Position) {
 			return best
 		}
 	}
-	return most
+	return mostAdvanced
 }
 
 // majorityHasAllWrites reports whether each majority of the copies is known to include every acknowledged write.
@@ -52,6 +53,6 @@ func majorityHasAllWrites(d *metapb.RangeDescriptor) bool {
 // ChoiceIsSlow reports whether the answers so far select a copy that needs long to lead. A further answer may show
 // that a quicker copy is safe too.
 func (c *Copy) ChoiceIsSlow(f Facts) bool {
-	most, _ := c.choose(f)
-	return f.WeighsDelays && most != 0 && c.held[c.prefer(f, most)].LeadDelay > delayMargin
+	mostAdvanced, _ := c.choose(f)
+	return f.WeighsDelays && mostAdvanced != 0 && c.held[c.prefer(f, mostAdvanced)].LeadDelay > delayMargin
 }

@@ -1,8 +1,8 @@
 // Package lending decides which leases a node lends to a storage agent in another process, and until when.
 //
-// The agent cannot read the node's leases. It gets a set of shards that it may serve, and one deadline, at which none
-// of their leases has expired yet. Until the agent confirms that it has stopped, or the deadline passes, the node must
-// keep the promises behind these leases: see Lender.Lent.
+// The agent cannot read the node's leases. Instead it gets a set of shards that it may serve, and a single deadline
+// that is no later than the expiry of any of their leases. Until the agent confirms that it has stopped serving, or the
+// deadline passes, the node must not give up these leases early: see Lender.Lent.
 //
 // Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle
 // shards cost nothing.
@@ -39,26 +39,28 @@ type Lender struct {
 	cohorts map[string]*cohort
 	dirty   map[base.RangeID]bool // loans that may differ from what the agent was told
 
-	number uint64       // of the last request
-	last   base.Instant // deadline of the last request
-	until  base.Instant // latest deadline that the agent may hold
+	number       uint64       // sequence number of the last request
+	lastDeadline base.Instant // deadline of the last request
+	maxDeadline  base.Instant // latest deadline that the agent may hold
 
-	// Deadlines of ended rights that the agent may still use: recalled by a request that it has not answered yet, or
-	// abandoned with an earlier session.
+	// recalled and abandoned hold the deadlines of rights that have ended, but that the agent may still use. A right is
+	// recalled if the agent has not yet answered the request that ends it, and abandoned if it was granted in an
+	// earlier session.
 	recalled, abandoned map[base.RangeID]base.Instant
 }
 
+// loan is the state of one range's lease that is lent to the agent.
 type loan struct {
-	Right          // Epoch is 0 after Revoke
-	cohort *cohort // nil without a lease
-	sent   uint64  // epoch that the agent was told last
+	Right             // Epoch is 0 after Revoke
+	cohort    *cohort // nil without a lease
+	sentEpoch uint64  // epoch that the agent was told last
 }
 
 // cohort is a set of loans whose leases have the same basis.
 type cohort struct {
 	lease  Lease
 	ranges map[base.RangeID]bool
-	valid  bool // at the last request
+	valid  bool // the lease was long enough to lend at the last request
 }
 
 // New returns a Lender without loans.
@@ -112,7 +114,8 @@ func (l *Lender) OnLease(id base.RangeID, term uint64, lease Lease) {
 func (l *Lender) Due() bool { return len(l.dirty) > 0 }
 
 // Next returns the next request, and the time of the following renewal. The caller reports the outcome to OnAnswered or
-// OnDetached before it calls Next again. Requests continue without loans, to detect an agent that has stopped.
+// OnDetached before it calls Next again. Requests are sent even if there are no loans, to detect an agent that has
+// stopped.
 func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.LendRequest, renew base.Instant) {
 	maps.DeleteFunc(l.abandoned, func(_ base.RangeID, until base.Instant) bool { return until <= now })
 	maps.DeleteFunc(l.cohorts, func(_ string, c *cohort) bool { return len(c.ranges) == 0 })
@@ -132,13 +135,13 @@ func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.Lend
 	l.number++
 	req = &agentpb.LendRequest{Number: l.number, Until: uint64(deadline), Changes: l.changes()}
 	req.Leading = len(l.loans) > 0
-	l.last, l.until = deadline, max(l.until, deadline)
+	l.lastDeadline, l.maxDeadline = deadline, max(l.maxDeadline, deadline)
 	return req, now.Add(min(period, deadline.Sub(now)) / renewals)
 }
 
 // OnAnswered records that the agent has applied the last request.
 func (l *Lender) OnAnswered() {
-	l.until = l.last
+	l.maxDeadline = l.lastDeadline
 	clear(l.recalled)
 }
 
@@ -157,8 +160,8 @@ func (l *Lender) OnDetached() {
 // OnLease has reported the end of the lease.
 func (l *Lender) Lent(id base.RangeID) base.Instant {
 	until := max(l.recalled[id], l.abandoned[id])
-	if o := l.loans[id]; o != nil && o.sent != 0 {
-		until = max(until, l.until)
+	if o := l.loans[id]; o != nil && o.sentEpoch != 0 {
+		until = max(until, l.maxDeadline)
 	}
 	return until
 }
@@ -170,15 +173,16 @@ func (l *Lender) changes() (out []*agentpb.Right) {
 		if o.cohort != nil && o.cohort.valid {
 			epoch = o.Epoch
 		}
-		if epoch != o.sent {
+		if epoch != o.sentEpoch {
 			l.recalled[id] = l.Lent(id)
-			o.sent = epoch
+			o.sentEpoch = epoch
 			out = append(out, &agentpb.Right{Shard: o.Shard, Epoch: epoch})
 		}
 		if o.Epoch == 0 {
 			delete(l.loans, id)
 		}
 	}
-	l.dirty = map[base.RangeID]bool{} // not clear: a map that was large stays slow to iterate
+	// Allocate a new map, because a cleared map that was once large stays slow to iterate.
+	l.dirty = map[base.RangeID]bool{}
 	return out
 }

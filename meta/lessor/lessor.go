@@ -25,24 +25,25 @@ import (
 )
 
 // GrantTTL returns the TTL in seconds for a requested one, with etcd's limits.
-func GrantTTL(asked int64) (int64, error) {
-	if asked > base.LeaseMaxTTL {
+func GrantTTL(requested int64) (int64, error) {
+	if requested > base.LeaseMaxTTL {
 		return 0, rpctypes.ErrGRPCLeaseTTLTooLarge
 	}
-	return max(asked, base.LeaseMinTTL), nil
+	return max(requested, base.LeaseMinTTL), nil
 }
 
 // Lessor holds the leases of one range during one leadership. It is not safe for concurrent use.
 type Lessor struct {
 	leases map[int64]*lease
 
-	// elapsed is the counted time up to last. valid reports whether the leader lease held then.
-	elapsed time.Duration
-	last    base.Instant
-	valid   bool
+	// elapsed is the time that has counted against the leases, up to lastStep.
+	elapsed  time.Duration
+	lastStep base.Instant
+	// leaderLeaseHeld reports whether the range's leader lease held at lastStep.
+	leaderLeaseHeld bool
 
-	alive    queue // by the elapsed time at which to check them
-	timers   queue // by the instant at which they are due: pending revokes and delayed leases
+	alive    queue // live leases, ordered by the elapsed time of their next check
+	timers   queue // leases that are revoking or waiting, ordered by the instant at which they become due
 	due      []*lease
 	revoking int // number of pending revokes
 }
@@ -60,8 +61,8 @@ const (
 // lease is the state of a lease, about 100 bytes.
 type lease struct {
 	id, granted, ttl int64
-	deadline         time.Duration // in elapsed time
-	at               int64         // sort key in its queue; in Lessor.alive at most the deadline
+	deadline         time.Duration // the value of Lessor.elapsed at which the lease expires
+	sortKey          int64         // orders the lease in its queue; in Lessor.alive, sortKey <= deadline
 	index            int           // position in its queue
 	state            state
 	ending           bool // a revoke has started
@@ -72,7 +73,7 @@ type lease struct {
 type Revoke struct{ ID, Granted int64 }
 
 // New returns the lessor for a new leadership, after the leader has applied an entry of its own term. Load must follow.
-func New(now base.Instant) *Lessor { return &Lessor{leases: make(map[int64]*lease), last: now} }
+func New(now base.Instant) *Lessor { return &Lessor{leases: make(map[int64]*lease), lastStep: now} }
 
 // Len returns the number of leases.
 func (l *Lessor) Len() int { return len(l.leases) }
@@ -82,7 +83,7 @@ func (l *Lessor) Len() int { return len(l.leases) }
 func (l *Lessor) Load(leases []*kvpb.LeaseRecord, now base.Instant) {
 	for _, rec := range leases {
 		if e := l.update(rec, now); e != nil && e.ending {
-			l.delay(e, now) // the node that started the revoke may have failed, as the last leader has
+			l.delay(e, now) // finish the revoke now: the node that started it may have failed
 		}
 	}
 }
@@ -90,7 +91,7 @@ func (l *Lessor) Load(leases []*kvpb.LeaseRecord, now base.Instant) {
 // Put adds or updates a lease. It ignores old and known records.
 func (l *Lessor) Put(rec *kvpb.LeaseRecord, now base.Instant) { l.update(rec, now) }
 
-// update returns the lease if it is new.
+// update adds or updates a lease. It returns the lease if it was added, and nil otherwise.
 func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 	e := l.leases[rec.Id]
 	if e != nil && e.granted > rec.GrantedRevision {
@@ -105,7 +106,7 @@ func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 		e = &lease{id: rec.Id, granted: rec.GrantedRevision, ttl: rec.Ttl, state: alive}
 		l.leases[e.id] = e
 		l.extend(e, now)
-		e.at = int64(e.deadline)
+		e.sortKey = int64(e.deadline)
 		l.alive.push(e)
 	}
 	if rec.Ending && !e.ending {
@@ -128,9 +129,9 @@ func (l *Lessor) Remove(id, granted int64) {
 }
 
 // Retain removes the leases that are no longer anchored in the range after a split.
-func (l *Lessor) Retain(here func(id int64) bool) {
+func (l *Lessor) Retain(anchoredHere func(id int64) bool) {
 	for id, e := range l.leases {
-		if !here(id) {
+		if !anchoredHere(id) {
 			l.remove(e)
 		}
 	}
@@ -146,8 +147,8 @@ func (l *Lessor) KeepAlive(id int64, now base.Instant) (ttl int64, ending bool) 
 	case e.state != alive:
 		return 0, true
 	case e.deadline <= l.elapsedAt(now):
-		// The client now waits for the end of the lease, so revoke it even if the next step does not count this
-		// interval.
+		// The client will now wait for the lease to end. So revoke the lease even if the next Step decides that the
+		// time since the last Step does not count.
 		l.expire(e)
 		return 0, true
 	}
@@ -183,26 +184,26 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 	if len(l.leases) == 0 {
 		return nil, base.Never
 	}
-	if !l.valid {
+	if !l.leaderLeaseHeld {
 		return nil, now.Add(LessorInterval)
 	}
-	for len(l.timers) > 0 && l.timers[0].at <= int64(now) {
+	for len(l.timers) > 0 && l.timers[0].sortKey <= int64(now) {
 		l.expire(l.timers[0])
 	}
 	wake = now.Add(LessorInterval)
 	for checked := 0; l.revoking < LeaseRevokesAtOnce; {
 		e := l.nextDue()
 		if e == nil {
-			if len(l.alive) == 0 || l.alive[0].at > int64(l.elapsed) {
+			if len(l.alive) == 0 || l.alive[0].sortKey > int64(l.elapsed) {
 				break
 			}
-			if checked++; checked > lessorLooks {
+			if checked++; checked > maxChecksPerStep {
 				return revokes, now
 			}
 			l.check(l.alive[0])
 			continue
 		}
-		e.state, e.at = revoking, int64(now.Add(LeaseRevokePatience))
+		e.state, e.sortKey = revoking, int64(now.Add(LeaseRevokePatience))
 		l.timers.push(e)
 		l.revoking++
 		revokes = append(revokes, Revoke{e.id, e.granted})
@@ -212,25 +213,25 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 
 func (l *Lessor) wake(now, wake base.Instant) base.Instant {
 	if len(l.alive) > 0 && l.revoking < LeaseRevokesAtOnce {
-		wake = min(wake, now.Add(max(LessorSoonest, time.Duration(l.alive[0].at)-l.elapsed)))
+		wake = min(wake, now.Add(max(LessorSoonest, time.Duration(l.alive[0].sortKey)-l.elapsed)))
 	}
 	if len(l.timers) > 0 {
-		wake = min(wake, base.Instant(l.timers[0].at))
+		wake = min(wake, base.Instant(l.timers[0].sortKey))
 	}
 	return wake
 }
 
 // advance counts the time since the last step, if the leader lease held throughout.
 func (l *Lessor) advance(now base.Instant, valid bool) {
-	if l.valid && valid {
+	if l.leaderLeaseHeld && valid {
 		l.elapsed = l.elapsedAt(now)
 	}
-	l.last, l.valid = max(l.last, now), valid
+	l.lastStep, l.leaderLeaseHeld = max(l.lastStep, now), valid
 }
 
 // elapsedAt returns the counted time at an instant. It may turn out to be less if the leader lease does not hold.
 func (l *Lessor) elapsedAt(now base.Instant) time.Duration {
-	gap := max(0, now.Sub(l.last))
+	gap := max(0, now.Sub(l.lastStep))
 	if gap > LessorLate {
 		return l.elapsed
 	}
@@ -240,7 +241,7 @@ func (l *Lessor) elapsedAt(now base.Instant) time.Duration {
 func (l *Lessor) extend(e *lease, now base.Instant) {
 	elapsed, ttl := l.elapsedAt(now), time.Duration(e.ttl)*time.Second
 	if elapsed > math.MaxInt64-ttl {
-		elapsed = math.MaxInt64 - ttl // centuries
+		elapsed = math.MaxInt64 - ttl // avoid an overflow with a TTL of centuries
 	}
 	e.deadline = elapsed + ttl
 }
@@ -248,7 +249,7 @@ func (l *Lessor) extend(e *lease, now base.Instant) {
 // check handles a lease whose time to be checked has come: it has expired, or was renewed in the meantime.
 func (l *Lessor) check(e *lease) {
 	if e.deadline > l.elapsed {
-		e.at = int64(e.deadline)
+		e.sortKey = int64(e.deadline)
 		l.alive.fix(e)
 		return
 	}
@@ -265,7 +266,7 @@ func (l *Lessor) expire(e *lease) {
 // delay queues a lease for its revoke at a later time.
 func (l *Lessor) delay(e *lease, until base.Instant) {
 	l.dequeue(e)
-	e.state, e.at = waiting, int64(until)
+	e.state, e.sortKey = waiting, int64(until)
 	l.timers.push(e)
 }
 

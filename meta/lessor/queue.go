@@ -2,8 +2,8 @@ package lessor
 
 import "container/heap"
 
-// queue is a heap of leases by lease.at. A keep-alive does not move a lease: the lease moves when it reaches the top.
-// So keep-alives cost nothing here, and each lease moves at most once per TTL.
+// queue is a min-heap of leases, ordered by lease.sortKey. A keep-alive does not update the heap. Instead, a renewed
+// lease is moved when it reaches the top. So keep-alives cost nothing here, and each lease moves at most once per TTL.
 type queue []*lease
 
 func (q *queue) push(e *lease)   { heap.Push((*byTime)(q), e) }
@@ -14,7 +14,7 @@ func (q *queue) remove(e *lease) { heap.Remove((*byTime)(q), e.index) }
 type byTime []*lease
 
 func (q byTime) Len() int           { return len(q) }
-func (q byTime) Less(i, j int) bool { return q[i].at < q[j].at }
+func (q byTime) Less(i, j int) bool { return q[i].sortKey < q[j].sortKey }
 
 func (q byTime) Swap(i, j int) {
 	q[i], q[j] = q[j], q[i]

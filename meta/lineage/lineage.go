@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Extend returns the lineage of a store after another start. count is the store's own count of the starts before it,
-// which may include starts of versions without IDs.
+// Extend returns the lineage of a store after a new start with the given id. count is the number of the store's earlier
+// starts. It may exceed the lineage's count, because older versions of Cairn drew no IDs; such starts get the ID 0.
 func Extend(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
 	ids := l.GetIds()
 	if missing := count - min(count, l.GetCount()); len(ids) > 0 && missing > 0 {
@@ -34,8 +34,8 @@ func Newest(l *metapb.Lineage) *metapb.Start {
 	return s
 }
 
-// Recorded returns the start in a node's record, or start 0 without a record. Versions without IDs update the
-// incarnation but not the start, which is then ignored.
+// Recorded returns the latest start according to a node's record, or start 0 if r is nil. Older versions of Cairn
+// update only the record's incarnation. If that has happened, the result has the incarnation as its count, and no ID.
 func Recorded(r *metapb.NodeRecord) *metapb.Start {
 	if s := r.GetStart(); s != nil && s.Count == r.Incarnation {
 		return s
@@ -57,9 +57,9 @@ func (e *Missing) Error() string {
 		e.Start.Count, e.Start.Id, e.Own.Count, e.Own.Id)
 }
 
-// Check returns *Missing if recorded, a start of the node that others have seen, is not in the lineage of its store.
-// Starts older than the whole lineage pass, and so do starts without an ID whose count the store has reached. If the
-// node was declared lost, no store passes.
+// Check returns *Missing if recorded, a start of the node that other nodes have seen, is not in the lineage l of its
+// store. A start that cannot be compared, because it has no ID or is older than the whole lineage, is accepted if the
+// store has reached its count. If the node was declared lost, Check always fails.
 func Check(l *metapb.Lineage, recorded *metapb.Start) error {
 	if recorded.GetDeclaredLost() {
 		return &Missing{Start: recorded, Own: Newest(l)}

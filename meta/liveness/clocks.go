@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// WrongClocks returns, by node, how far a wall clock is ahead of the median of all, in whole seconds. The readings are
-// Unix microseconds, or 0 if unknown, and were all taken within the window. A clock is wrong if neither the window nor
-// clockTolerance explains its offset.
+// WrongClocks returns the nodes whose wall clocks are wrong, each with its offset from the median clock, rounded to
+// seconds. The readings are Unix microseconds, or 0 if unknown, and were all taken within the duration window. A clock
+// is wrong if |offset| > window + clockTolerance.
 //
 // The result is for operators only: no decision about a node depends on its wall clock.
 func WrongClocks(readings map[uint64]int64, window time.Duration) map[uint64]time.Duration {
@@ -18,8 +18,8 @@ func WrongClocks(readings map[uint64]int64, window time.Duration) map[uint64]tim
 		if t == 0 {
 			continue
 		}
-		if offset := time.UnixMicro(t).
-			Sub(time.UnixMicro(known[(len(known)-1)/2])); offset.Abs() > window+clockTolerance {
+		median := time.UnixMicro(known[(len(known)-1)/2])
+		if offset := time.UnixMicro(t).Sub(median); offset.Abs() > window+clockTolerance {
 			wrong[node] = offset.Round(time.Second)
 		}
 	}

@@ -25,8 +25,8 @@ func (o ClockOffset) near(other ClockOffset) bool {
 // ClockRound is a comparison of this node's clock with those of some other nodes.
 type ClockRound struct {
 	Own    ClockOffset
-	Others []ClockOffset // of the nodes that have answered
-	Agreed []ClockOffset // ClusterTime.Agreed of those that have one
+	Others []ClockOffset // the clocks of the nodes that have answered
+	Agreed []ClockOffset // ClusterTime.Agreed of those nodes, if they know a majority
 	Silent int           // the number of nodes that have not answered
 }
 
@@ -87,8 +87,9 @@ func (t ClusterTime) Now(unixMicros int64, now base.Instant) int64 {
 	return unixMicros
 }
 
-// Earliest is like Now, but errs towards the past while no majority is known, as far as 0. It is for decisions that
-// cannot be undone: a time that is too early only delays them.
+// Earliest is like Now, but errs towards the past while no majority is known: it returns the earliest of the disputed
+// clocks, or 0 before any node has answered. Use it for decisions that cannot be undone, which a time that is too early
+// only delays.
 func (t ClusterTime) Earliest(unixMicros int64, now base.Instant) int64 {
 	switch {
 	case t.state == timeUnknown:

@@ -19,9 +19,9 @@ import (
 func (t *Table) failovers(now base.Instant) map[uint64][]*metapb.Failover {
 	var all []*metapb.Failover
 	for _, n := range t.nodes {
-		for _, f := range n.beat.GetFailovers() {
+		for _, f := range n.heartbeat.GetFailovers() {
 			f = proto.CloneOf(f)
-			if f.AgeMicros += now.Sub(n.heard).Microseconds(); age(f) < FailoverMemory {
+			if f.AgeMicros += now.Sub(n.heardAt).Microseconds(); age(f) < FailoverMemory {
 				all = append(all, f)
 			}
 		}
@@ -40,15 +40,16 @@ func (t *Table) failovers(now base.Instant) map[uint64][]*metapb.Failover {
 
 func age(f *metapb.Failover) time.Duration { return time.Duration(f.AgeMicros) * time.Microsecond }
 
-// IsUnsteady reports whether a node has lost its leaders so recently that it should get none back yet. The wait doubles
-// with each recent failover, like the damping of flapping routes in BGP (RFC 2439). h may be nil.
+// IsUnsteady reports whether a node has lost its leaderships in a failover so recently that no leadership should be
+// moved back to it yet. The wait doubles with each recent failover, like the damping of flapping routes in BGP (RFC
+// 2439). h may be nil.
 func IsUnsteady(h *metapb.NodeHealth) bool {
 	all := h.GetFailovers()
 	return len(all) > 0 && age(all[0]) < steadyAfter<<min(len(all)-1, steadyDoublings)
 }
 
-// FrequentFailovers describes the failovers of a node if they need an operator, and what helps. The problem continues
-// a sentence that starts with the node's name. Otherwise both results are empty. h may be nil.
+// FrequentFailovers returns a problem and its remedy if a node has had so many failovers that an operator should act.
+// Otherwise both results are empty. The caller puts the node's name in front of the problem. h may be nil.
 func FrequentFailovers(h *metapb.NodeHealth) (problem, remedy string) {
 	all := h.GetFailovers()
 	if len(all) < frequentFailovers {

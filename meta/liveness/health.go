@@ -14,21 +14,27 @@ import (
 // Health returns what is known about every node besides its record, ordered by id, as of the last step.
 func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	out := make([]*metapb.NodeHealth, 0, len(t.nodes))
-	members, well := t.count(now)
+	members, healthy := t.count(now)
 	failovers := t.failovers(now)
 	for _, id := range slices.Sorted(maps.Keys(t.nodes)) {
 		n := t.nodes[id]
 		h := &metapb.NodeHealth{
-			NodeId: id, HeardMicros: -1, Reporters: n.reports.reporters, Supporters: n.reports.supporters,
-			Load: n.beat.GetLoad(), Hears: n.beat.GetHeard(), Slow: n.slow.reason(now), Failovers: failovers[id],
+			NodeId:      id,
+			HeardMicros: -1,
+			Reporters:   n.reports.reporters,
+			Supporters:  n.reports.supporters,
+			Load:        n.heartbeat.GetLoad(),
+			Hears:       n.heartbeat.GetHeard(),
+			Slow:        n.slow.reason(now),
+			Failovers:   failovers[id],
 		}
-		if n.beat != nil {
-			h.HeardMicros = now.Sub(n.heard).Microseconds()
+		if n.heartbeat != nil {
+			h.HeardMicros = now.Sub(n.heardAt).Microseconds()
 		}
-		if n.suspected != base.Never {
-			h.SuspectedMicros = max(1, now.Sub(n.suspected).Microseconds())
+		if n.suspectSince != base.Never {
+			h.SuspectedMicros = max(1, now.Sub(n.suspectSince).Microseconds())
 		}
-		h.Why = t.why(now, n, members, well)
+		h.Why = t.explain(now, n, members, healthy)
 		out = append(out, h)
 	}
 	return out
@@ -37,8 +43,8 @@ func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 // HasProblem reports whether all nodes need to know a node's health, and not only schedulers and operators.
 func HasProblem(h *metapb.NodeHealth) bool { return h.SuspectedMicros > 0 || h.Slow != "" }
 
-// why explains the node's state.
-func (t *Table) why(now base.Instant, n *node, members, well int) string {
+// explain explains the node's state.
+func (t *Table) explain(now base.Instant, n *node, members, healthy int) string {
 	switch n.record.State {
 	case metapb.NodeState_NODE_STATE_JOINING:
 		return "joined, but has not announced itself yet"
@@ -49,18 +55,18 @@ func (t *Table) why(now base.Instant, n *node, members, well int) string {
 	}
 	s := n.evidence(now)
 	switch {
-	case n.suspected == base.Never && n.against != base.Never:
-		s += fmt.Sprintf(", for %s: suspect after %s", formatDuration(now.Sub(n.against)), t.cfg.Window)
-	case n.suspected != base.Never:
-		s = fmt.Sprintf("suspect for %s: %s", formatDuration(now.Sub(n.suspected)), s)
-		if n.record.State == metapb.NodeState_NODE_STATE_LEAVING || n.against == base.Never {
+	case n.suspectSince == base.Never && n.unhealthySince != base.Never:
+		s += fmt.Sprintf(", for %s: suspect after %s", formatDuration(now.Sub(n.unhealthySince)), t.cfg.Window)
+	case n.suspectSince != base.Never:
+		s = fmt.Sprintf("suspect for %s: %s", formatDuration(now.Sub(n.suspectSince)), s)
+		if n.record.State == metapb.NodeState_NODE_STATE_LEAVING || n.unhealthySince == base.Never {
 			break
 		}
 		s += fmt.Sprintf("; counts as failed after %s", t.policy.FailedAfter)
-		if 2*well <= members {
+		if 2*healthy <= members {
 			s += fmt.Sprintf(
 				", but not while only %d of %d members are healthy: this side may be the one that is cut off",
-				well, members)
+				healthy, members)
 		}
 	}
 	if n.record.State == metapb.NodeState_NODE_STATE_LEAVING {
@@ -74,29 +80,30 @@ func (n *node) evidence(now base.Instant) string {
 	heartbeats := "heartbeats arrive"
 	if n.reports.silent {
 		heartbeats = "no heartbeat since the leader of sys was elected"
-		if n.beat != nil {
-			heartbeats = "last heartbeat " + formatDuration(now.Sub(n.heard)) + " ago"
+		if n.heartbeat != nil {
+			heartbeats = "last heartbeat " + formatDuration(now.Sub(n.heardAt)) + " ago"
 		}
 	}
-	all, yes := n.reports.reporters, n.reports.supporters
-	if len(all) == 0 {
+	reporters, supporters := n.reports.reporters, n.reports.supporters
+	if len(reporters) == 0 {
 		return heartbeats + ", and no reachable node shares a range with it"
 	}
-	if len(yes) == len(all) {
-		return fmt.Sprintf("supported by %d of %d nodes that share ranges with it; %s", len(yes), len(all), heartbeats)
+	if len(supporters) == len(reporters) {
+		return fmt.Sprintf("supported by %d of %d nodes that share ranges with it; %s",
+			len(supporters), len(reporters), heartbeats)
 	}
-	var no []string
-	for _, id := range all {
-		if !slices.Contains(yes, id) {
-			no = append(no, base.NodeID(id).String())
+	var nonSupporters []string
+	for _, id := range reporters {
+		if !slices.Contains(supporters, id) {
+			nonSupporters = append(nonSupporters, base.NodeID(id).String())
 		}
 	}
 	const named = 5
-	if len(no) > named {
-		no = append(no[:named], "…")
+	if len(nonSupporters) > named {
+		nonSupporters = append(nonSupporters[:named], "…")
 	}
 	return fmt.Sprintf("supported by %d of %d nodes that share ranges with it, not by %s; %s",
-		len(yes), len(all), strings.Join(no, ", "), heartbeats)
+		len(supporters), len(reporters), strings.Join(nonSupporters, ", "), heartbeats)
 }
 
 // formatDuration rounds a duration for display.

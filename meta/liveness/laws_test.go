@@ -71,7 +71,7 @@ func lawOfRecords(t *rapid.T) {
 		before := proto.CloneOf(r)
 		var after *metapb.NodeRecord
 		var err error
-		e := Event(rapid.IntRange(0, int(events)-1).Draw(t, "event"))
+		e := Event(rapid.IntRange(0, int(numEvents)-1).Draw(t, "event"))
 		if e == Announced {
 			said := proto.CloneOf(r)
 			said.Incarnation += rapid.Uint64Range(0, 1).Draw(t, "starts")
@@ -205,7 +205,7 @@ func TestTransitionsAreLegalUnderFaults(t *testing.T) {
 				_ = w.announce(who())
 			case 4:
 				id := who()
-				if r, err := Apply(w.records[id], Event(rapid.IntRange(int(Cordon), int(events)-1).Draw(t, "event")),
+				if r, err := Apply(w.records[id], Event(rapid.IntRange(int(Cordon), int(numEvents)-1).Draw(t, "event")),
 					"asked for", 1); err == nil {
 					w.records[id] = r
 					w.tell()

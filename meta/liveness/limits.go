@@ -4,18 +4,18 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// HeartbeatInterval is the interval of a node's heartbeats to the leader of `sys`. HeartbeatWindow is how long
-	// evidence must last before a node is suspect, and the maximum age of a heartbeat. Three may be lost, and a process
-	// that pauses for a second or restarts causes no moves.
+	// HeartbeatInterval is the interval of a node's heartbeats to the leader of `sys`.
 	HeartbeatInterval = time.Second
-	HeartbeatWindow   = 4 * time.Second
+	// HeartbeatWindow is how long evidence must last before a node is suspect, and the maximum age of a heartbeat. It
+	// tolerates three lost heartbeats, so a process that pauses for a second or restarts causes no moves.
+	HeartbeatWindow = 4 * time.Second
 	// failedAfter is how long a node is suspect before it counts as failed and its replicas are replaced: longer than a
 	// reboot.
 	failedAfter = 5 * time.Minute
 	// A node is slow if its syncs, writes or timers take at least slowFactor times the median of the other nodes, and
-	// at least slowSync, slowPut or slowLate, below which no client notices. That must last for slowAfter, because a
-	// single bad moment affects the measurements of ten seconds. The node recovers after slowClear with less than half
-	// of both.
+	// also at least slowSync, slowPut or slowLate respectively, below which no client notices. This must last for
+	// slowAfter, because a single bad moment affects the measurements for ten seconds. The node recovers when the value
+	// has been below half of that threshold for slowClear.
 	slowFactor = 8
 	slowSync   = 50 * time.Millisecond
 	slowPut    = 200 * time.Millisecond
@@ -23,16 +23,18 @@ const (
 	slowAfter  = 15 * time.Second
 	slowClear  = 30 * time.Second
 
-	// FailoverMemory is how long a failover counts against a node. Reports that are less than SameFailover apart are
-	// about the same one. frequentFailovers of them are a problem: one is an accident, and two may be its repair.
-	FailoverMemory    = 10 * time.Minute
-	SameFailover      = 5 * time.Second
+	// FailoverMemory is how long a failover counts against a node.
+	FailoverMemory = 10 * time.Minute
+	// SameFailover is the time within which two reports about a node count as the same failover.
+	SameFailover = 5 * time.Second
+	// frequentFailovers is the number of remembered failovers that is reported as a problem. One failover is an
+	// accident, and its repair may cause a second.
 	frequentFailovers = 3
-	// steadyAfter is how long a node gets no leaders back after a failover: more than a restart takes. It doubles up to
-	// steadyDoublings times, to about half of FailoverMemory.
+	// steadyAfter is how long no leadership is moved back to a node after a failover. It is longer than a restart. It
+	// doubles with each further failover, at most steadyDoublings times, to about half of FailoverMemory.
 	steadyAfter     = 10 * time.Second
 	steadyDoublings = 5
 
-	// clockTolerance is the offset of a wall clock that is neither corrected nor reported.
+	// clockTolerance is the largest offset of a wall clock that is neither corrected nor reported.
 	clockTolerance = 5 * time.Second
 )

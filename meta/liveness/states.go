@@ -31,24 +31,24 @@ type Event uint8
 
 // The events. The first five come from nodes and the Table, the others from operators and operations.
 const (
-	Announced    Event = iota // it started, or learned that it had been declared failed
-	Suspected                 // it may have failed
-	Cleared                   // it is healthy after all
-	Failed                    // it was suspect for too long
+	Announced    Event = iota // the node started, or learned that it had been declared failed
+	Suspected                 // the node may have failed
+	Cleared                   // the node is healthy after all
+	Failed                    // the node was suspect for too long
 	Replaced                  // another store took over its address
-	Left                      // it was leaving and holds nothing any more
-	Cordon                    // receive nothing new
-	Uncordon                  // may receive and lead again
-	Drain                     // lead nothing, receive nothing new
-	Undrain                   // may lead again; it stays cordoned
-	Leave                     // move everything off it
-	Recommission              // cancel leaving
-	Removed                   // it is dead and will never return
-	events
+	Left                      // the node was leaving, and has no replicas left
+	Cordon                    // place no new replicas or leaders on the node
+	Uncordon                  // end a cordon and a drain
+	Drain                     // cordon the node, and move its leaders away
+	Undrain                   // end a drain, but keep the cordon
+	Leave                     // start a decommission
+	Recommission              // cancel a decommission
+	Removed                   // the node is dead and will never return
+	numEvents
 )
 
 // verbs complete the sentence "n3 cannot be …".
-var verbs = [events]string{
+var verbs = [numEvents]string{
 	"announced", "suspected", "cleared", "declared failed", "replaced", "marked as left",
 	"cordoned", "uncordoned", "drained", "undrained", "decommissioned", "recommissioned", "removed",
 }
@@ -96,7 +96,7 @@ func (e Event) after(s metapb.NodeState) (to metapb.NodeState, ok bool) {
 	return s, false
 }
 
-// fences reports whether the state invalidates what the node was told before.
+// fences reports whether entering the state increments the node's epoch, which makes the node stop serving.
 func fences(s metapb.NodeState) bool {
 	switch s {
 	case metapb.NodeState_NODE_STATE_FAILED, metapb.NodeState_NODE_STATE_LEFT, metapb.NodeState_NODE_STATE_REPLACED:
@@ -146,7 +146,7 @@ func StateName(s metapb.NodeState) string {
 
 // PossibleEvents returns the events that an operator can cause in this state.
 func PossibleEvents(s metapb.NodeState) (out []Event) {
-	for e := Cordon; e < events; e++ {
+	for e := Cordon; e < numEvents; e++ {
 		to, ok := e.after(s)
 		if moves := e >= Leave; ok && (!moves || to != s) {
 			out = append(out, e)
@@ -188,27 +188,27 @@ func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*met
 }
 
 // Announce returns the record after the node announced itself with the properties in announced, or r itself if nothing
-// changes. Decisions of others, such as a cordon, stay. Only the announcement of a new start clears suspicion: reaching
-// one node does not prove that others hear it.
+// changes. Fields that operators set, such as a cordon, are kept. A suspect node becomes active only if it has
+// restarted, because reaching one node with an announcement does not prove that the other nodes hear it.
 func Announce(r, announced *metapb.NodeRecord, reason string, unixMicros int64) (*metapb.NodeRecord, error) {
-	own := proto.CloneOf(r)
-	own.Address, own.Locality, own.Version, own.Incarnation = announced.Address,
-		announced.Locality, announced.Version, announced.Incarnation
-	own.Attributes, own.Agents, own.DiskBytes, own.Cpus, own.Start = announced.Attributes,
-		announced.Agents, announced.DiskBytes, announced.Cpus, announced.Start
-	own.Name, own.NameChosen = announced.Name, announced.NameChosen
-	out, err := own, error(nil)
+	updated := proto.CloneOf(r)
+	updated.Address, updated.Locality = announced.Address, announced.Locality
+	updated.Version, updated.Incarnation, updated.Start = announced.Version, announced.Incarnation, announced.Start
+	updated.Attributes, updated.Agents = announced.Attributes, announced.Agents
+	updated.DiskBytes, updated.Cpus = announced.DiskBytes, announced.Cpus
+	updated.Name, updated.NameChosen = announced.Name, announced.NameChosen
+	out, err := updated, error(nil)
 	if r.State != metapb.NodeState_NODE_STATE_SUSPECT || announced.Incarnation > r.Incarnation {
-		out, err = Apply(own, Announced, reason, unixMicros)
+		out, err = Apply(updated, Announced, reason, unixMicros)
 	}
 	switch {
 	case err != nil:
 		return nil, err
-	case out != own:
+	case out != updated:
 		return out, nil
-	case proto.Equal(own, r):
+	case proto.Equal(updated, r):
 		return r, nil
 	}
-	own.Generation++
-	return own, nil
+	updated.Generation++
+	return updated, nil
 }

@@ -103,7 +103,7 @@ func recordLine(r *metapb.NodeRecord) string {
 }
 
 func (s *story) event(name string) Event {
-	for e := range events {
+	for e := range numEvents {
 		if strings.ReplaceAll(e.String(), " ", "-") == name {
 			return e
 		}

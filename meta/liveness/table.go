@@ -55,32 +55,33 @@ type Transition struct {
 // Table is the failure detector on the leader of `sys`. It starts empty with each leadership, and suspects no node
 // before a whole window has passed.
 //
-// Nodes judge each other. A node's reporters share a range with it. One is against the node if it does not support it,
-// because the node's requests for support do not arrive, or its disk has stalled (raftgroup/support). A node is suspect
-// when a majority of its reporters has been against it for a window. With only one reporter, that may be a broken link,
-// so the node's own heartbeats must be missing too. For a node that shares no range, only its heartbeats count.
+// The evidence about a node comes from its reporters, the nodes that share a range with it. A reporter stops supporting
+// the node when the node's requests for support do not arrive, or when the node's disk has stalled (raftgroup/support).
+// The node becomes suspect when a majority of its reporters has not supported it for a whole window. If there is only
+// one reporter, the cause may be a broken link, so the node's own heartbeats must be missing too. For a node without
+// reporters, only its heartbeats count.
 //
 // Suspect nodes cannot report. And no node is declared failed unless most members are healthy: the leader of `sys` may
 // be on the smaller side of a partition and must not give up the larger side.
 type Table struct {
-	cfg     Config
-	nodes   map[uint64]*node
-	policy  Policy       // of the last step
-	stepped base.Instant // time of the last step; 0 before the first
+	cfg      Config
+	nodes    map[uint64]*node
+	policy   Policy       // of the last step
+	lastStep base.Instant // time of the last step; 0 before the first
 }
 
 // node is a row of the table.
 type node struct {
-	record *metapb.NodeRecord
-	since  base.Instant // its silence counts from then on: when it was added, or restarted
-	beat   *metapb.HeartbeatRequest
-	heard  base.Instant // when beat arrived
+	record       *metapb.NodeRecord
+	watchedSince base.Instant // when the node was added or restarted; earlier silence does not count
+	heartbeat    *metapb.HeartbeatRequest
+	heardAt      base.Instant // when heartbeat arrived
 
-	reports   reports
-	against   base.Instant // since when a majority is against it; Never if none is
-	well      base.Instant // since when none is
-	suspected base.Instant // since when it is suspect; Never if it is not
-	slow      slowness
+	reports        reports
+	unhealthySince base.Instant // since when the reports justify suspicion; Never if they do not
+	healthySince   base.Instant // since when the reports do not justify suspicion
+	suspectSince   base.Instant // Never if the node is not suspect
+	slow           slowness
 }
 
 // reports are the nodes that could support a node, and those that do.
@@ -89,16 +90,16 @@ type reports struct {
 	silent                bool // its own heartbeats are missing
 }
 
-// against reports whether the reports justify suspicion.
-func (v *reports) against() bool {
-	no := len(v.reporters) - len(v.supporters)
+// justifySuspicion reports whether the reports justify suspicion.
+func (v *reports) justifySuspicion() bool {
+	nonSupporters := len(v.reporters) - len(v.supporters)
 	switch len(v.reporters) {
 	case 0:
 		return v.silent
 	case 1:
-		return no == 1 && v.silent
+		return nonSupporters == 1 && v.silent
 	}
-	return 2*no > len(v.reporters)
+	return 2*nonSupporters > len(v.reporters)
 }
 
 // New returns an empty table.
@@ -112,9 +113,9 @@ func New(cfg Config) (*Table, error) {
 
 // SetRecords replaces the records of all nodes. They must not be modified afterwards.
 func (t *Table) SetRecords(now base.Instant, records []*metapb.NodeRecord) {
-	there := make(map[uint64]bool, len(records))
+	listed := make(map[uint64]bool, len(records))
 	for _, r := range records {
-		there[r.NodeId] = true
+		listed[r.NodeId] = true
 		n := t.nodes[r.NodeId]
 		switch {
 		case n == nil:
@@ -123,33 +124,33 @@ func (t *Table) SetRecords(now base.Instant, records []*metapb.NodeRecord) {
 			n.restart(now)
 		case r.Generation < n.record.Generation:
 			continue
-		case r.Incarnation > n.record.Incarnation || !member(n.record) && member(r):
+		case r.Incarnation > n.record.Incarnation || !isMember(n.record) && isMember(r):
 			n.restart(now) // it announced itself: earlier evidence no longer counts
 		}
 		n.record = r
 		n.syncSuspicion(now)
 	}
-	maps.DeleteFunc(t.nodes, func(id uint64, _ *node) bool { return !there[id] })
+	maps.DeleteFunc(t.nodes, func(id uint64, _ *node) bool { return !listed[id] })
 }
 
 func (n *node) restart(now base.Instant) {
-	n.since, n.against, n.well, n.suspected = now, base.Never, now, base.Never
+	n.watchedSince, n.unhealthySince, n.healthySince, n.suspectSince = now, base.Never, now, base.Never
 }
 
-// syncSuspicion aligns the time of suspicion with the record. Leaving nodes have no suspect state; only the table
-// knows.
+// syncSuspicion updates suspectSince to match the record. It leaves a leaving node alone, because the record of such a
+// node cannot show suspicion, which only the table tracks.
 func (n *node) syncSuspicion(now base.Instant) {
 	switch n.record.State {
 	case metapb.NodeState_NODE_STATE_SUSPECT:
-		n.suspected = min(n.suspected, now)
+		n.suspectSince = min(n.suspectSince, now)
 	case metapb.NodeState_NODE_STATE_LEAVING:
 	default:
-		n.suspected = base.Never
+		n.suspectSince = base.Never
 	}
 }
 
-// member reports whether the node's silence matters.
-func member(r *metapb.NodeRecord) bool {
+// isMember reports whether the node is expected to run, so that the failure detector watches it.
+func isMember(r *metapb.NodeRecord) bool {
 	switch r.GetState() {
 	case metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_SUSPECT, metapb.NodeState_NODE_STATE_LEAVING:
 		return true
@@ -163,10 +164,11 @@ func (t *Table) Heartbeat(now base.Instant, h *metapb.HeartbeatRequest) {
 	if n == nil {
 		return
 	}
-	if b := n.beat; b != nil && (h.Incarnation < b.Incarnation || h.Incarnation == b.Incarnation && h.Seq <= b.Seq) {
+	if b := n.heartbeat; b != nil &&
+		(h.Incarnation < b.Incarnation || h.Incarnation == b.Incarnation && h.Seq <= b.Seq) {
 		return
 	}
-	n.beat, n.heard = h, now
+	n.heartbeat, n.heardAt = h, now
 }
 
 // Record returns the record of a node, or nil.
@@ -181,20 +183,20 @@ func (t *Table) Record(id uint64) *metapb.NodeRecord {
 // is returned again.
 func (t *Table) Step(now base.Instant, unixMicros int64, p Policy) (out []Transition) {
 	t.policy = p
-	if t.stepped != 0 && now.Sub(t.stepped) > t.cfg.Window/2 {
+	if t.lastStep != 0 && now.Sub(t.lastStep) > t.cfg.Window/2 {
 		t.restartWindows(now)
 	}
-	t.stepped = now
+	t.lastStep = now
 	ids := slices.Sorted(maps.Keys(t.nodes))
 	reports := t.collectReports(now)
 	for _, id := range ids {
 		t.nodes[id].update(now, reports[id])
 	}
 	t.updateSlow(now)
-	members, well := t.count(now)
+	members, healthy := t.count(now)
 	for _, id := range ids {
 		n := t.nodes[id]
-		e, reason, ok := t.transition(now, n, 2*well > members)
+		e, reason, ok := t.transition(now, n, 2*healthy > members)
 		if !ok {
 			continue
 		}
@@ -208,24 +210,25 @@ func (t *Table) Step(now base.Instant, unixMicros int64, p Policy) (out []Transi
 // restartWindows begins all windows anew, because this leader itself was paused and may have missed heartbeats.
 func (t *Table) restartWindows(now base.Instant) {
 	for _, n := range t.nodes {
-		suspected := n.suspected
+		suspected := n.suspectSince
 		n.restart(now)
-		n.suspected = suspected
+		n.suspectSince = suspected
 	}
 }
 
-// collectReports gathers the reports about every member. Suspect nodes, nodes without a recent heartbeat, and nodes
-// with an old epoch have no say.
+// collectReports gathers the reports about every member. It ignores the reports of suspect nodes, of nodes without a
+// recent heartbeat, and of nodes with an old epoch.
 func (t *Table) collectReports(now base.Instant) map[uint64]*reports {
 	out := make(map[uint64]*reports, len(t.nodes))
 	for id, n := range t.nodes {
-		out[id] = &reports{silent: !t.fresh(now, n)}
+		out[id] = &reports{silent: !t.hasRecentHeartbeat(now, n)}
 	}
 	for id, n := range t.nodes {
-		if !member(n.record) || n.suspected != base.Never || !t.fresh(now, n) || n.beat.Epoch < n.record.Epoch {
+		if !isMember(n.record) || n.suspectSince != base.Never || !t.hasRecentHeartbeat(now, n) ||
+			n.heartbeat.Epoch < n.record.Epoch {
 			continue
 		}
-		for _, h := range n.beat.Heard {
+		for _, h := range n.heartbeat.Heard {
 			v := out[h.NodeId]
 			if v == nil || h.NodeId == id {
 				continue
@@ -243,60 +246,62 @@ func (t *Table) collectReports(now base.Instant) map[uint64]*reports {
 	return out
 }
 
-func (t *Table) fresh(now base.Instant, n *node) bool {
-	return n.beat != nil && n.beat.Incarnation >= n.record.GetIncarnation() && now.Sub(n.heard) < t.cfg.Window
+func (t *Table) hasRecentHeartbeat(now base.Instant, n *node) bool {
+	return n.heartbeat != nil && n.heartbeat.Incarnation >= n.record.GetIncarnation() &&
+		now.Sub(n.heardAt) < t.cfg.Window
 }
 
-// update records since when the reports are against the node. Without reporters, silence counts from the last
-// heartbeat.
+// update stores the reports about the node, and tracks since when they justify suspicion. For a node without reporters,
+// that time is its last heartbeat.
 func (n *node) update(now base.Instant, v *reports) {
 	n.reports = *v
-	if !member(n.record) || !v.against() {
-		if n.against != base.Never {
-			n.against, n.well = base.Never, now
+	if !isMember(n.record) || !v.justifySuspicion() {
+		if n.unhealthySince != base.Never {
+			n.unhealthySince, n.healthySince = base.Never, now
 		}
 		return
 	}
 	since := now
 	if len(v.reporters) == 0 {
-		since = max(n.since, min(n.heard, now))
+		since = max(n.watchedSince, min(n.heardAt, now))
 	}
-	n.against = min(n.against, since)
+	n.unhealthySince = min(n.unhealthySince, since)
 }
 
 // count returns the number of members, and of healthy ones.
-func (t *Table) count(now base.Instant) (members, well int) {
+func (t *Table) count(now base.Instant) (members, healthy int) {
 	for _, n := range t.nodes {
-		if !member(n.record) {
+		if !isMember(n.record) {
 			continue
 		}
 		members++
-		if n.suspected == base.Never && n.against == base.Never && t.fresh(now, n) {
-			well++
+		if n.suspectSince == base.Never && n.unhealthySince == base.Never && t.hasRecentHeartbeat(now, n) {
+			healthy++
 		}
 	}
-	return members, well
+	return members, healthy
 }
 
 // transition returns the event that is due for the node, if any.
 func (t *Table) transition(now base.Instant, n *node, majority bool) (e Event, reason string, ok bool) {
-	if !member(n.record) {
+	if !isMember(n.record) {
 		return 0, "", false
 	}
-	held := n.against != base.Never && now.Sub(n.against) >= t.cfg.Window
-	calm := n.against == base.Never && now.Sub(n.well) >= t.cfg.Window
+	unhealthy := n.unhealthySince != base.Never && now.Sub(n.unhealthySince) >= t.cfg.Window
+	recovered := n.unhealthySince == base.Never && now.Sub(n.healthySince) >= t.cfg.Window
 	leaving := n.record.State == metapb.NodeState_NODE_STATE_LEAVING
 	switch {
-	case n.suspected == base.Never && held && leaving:
-		n.suspected = now
-	case n.suspected == base.Never && held:
+	case n.suspectSince == base.Never && unhealthy && leaving:
+		n.suspectSince = now
+	case n.suspectSince == base.Never && unhealthy:
 		return Suspected, n.evidence(now), true
-	case n.suspected != base.Never && calm && leaving:
-		n.suspected = base.Never
-	case n.suspected != base.Never && calm:
+	case n.suspectSince != base.Never && recovered && leaving:
+		n.suspectSince = base.Never
+	case n.suspectSince != base.Never && recovered:
 		return Cleared, n.evidence(now), true
-	case n.suspected != base.Never && held && !leaving && majority && now.Sub(n.suspected) >= t.policy.FailedAfter:
-		return Failed, fmt.Sprintf("suspect for %s: %s", formatDuration(now.Sub(n.suspected)), n.evidence(now)), true
+	case n.suspectSince != base.Never && unhealthy && !leaving && majority &&
+		now.Sub(n.suspectSince) >= t.policy.FailedAfter:
+		return Failed, fmt.Sprintf("suspect for %s: %s", formatDuration(now.Sub(n.suspectSince)), n.evidence(now)), true
 	}
 	return 0, "", false
 }

@@ -4,23 +4,25 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// LoadHalfLife is the half-life of a range's measured request rate. One second at three times the rate raises the
-	// measurement by a quarter.
+	// LoadHalfLife is the half-life of a range's measured request rate. A burst of one second at three times the usual
+	// rate raises the measurement by a quarter.
 	LoadHalfLife = 5 * time.Second
 	// LoadSettle is the minimum time after a split or leader change before a range may count as hot. LoadWindow is how
 	// long it must then be hot without interruption. So short peaks cause no split, and the parts do not split again
 	// before they have proved hot themselves.
 	LoadSettle = 5 * time.Second
 	LoadWindow = 5 * time.Second
-	// LoadTouchesPerSecond limits the sampled keys of a hot range: some microseconds of work per second.
+	// LoadTouchesPerSecond limits the rate at which a hot range samples requests. Sampling then costs some microseconds
+	// per second.
 	LoadTouchesPerSecond = 100
-	// LoadTouches is the minimum number of samples for a split decision. Half of them must have arrived after the
-	// chosen split key. The share of a half is then known to within 0.07 (one standard deviation of 50 samples).
+	// LoadTouches is the minimum number of samples for a split decision. A candidate key must have been compared with
+	// half as many. The share of the load on each side of the key is then known to within 0.07 (one standard deviation
+	// of 50 samples).
 	LoadTouches = 100
 	// loadCandidates is the number of candidate split keys. The best of 32 random ones is within 3 % of the middle.
 	loadCandidates = 32
-	// LoadKeyBytes limits the stored prefix of a sampled key, because a split key need not exist. With loadCandidates
-	// that is 16 KiB per range.
+	// LoadKeyBytes is the length to which a sampled key is truncated. A prefix suffices, because a split key need not
+	// exist. All candidates of a range then take at most 16 KiB.
 	LoadKeyBytes = 512
 	// LoadShare is the maximum share of the load that the busier part may keep. A split that moves less than a quarter
 	// is not worthwhile.

@@ -1,7 +1,7 @@
 // Package load measures how busy a range is, and finds the key at which to split it so that both halves share the load.
 //
-// A Meter receives the number of served requests once a second, and while the range is hot, the keys of a sample of
-// them. It is stepped: the caller provides time and random numbers.
+// Once a second, a Meter receives the number of served requests. While the range is hot, it also receives the keys of
+// some sampled requests. The caller provides the time and random numbers.
 //
 // The split key comes from a reservoir sample of the requested keys (Algorithm R: Vitter, Random Sampling with a
 // Reservoir, 1985). Each candidate counts the later requests to its left, to its right, and across it. CockroachDB's
@@ -15,18 +15,18 @@ import (
 
 // Meter measures one range. It is not safe for concurrent use.
 type Meter struct {
-	rate    Rate
-	rnd     *base.Rand
-	startAt base.Instant // the range counts as hot only from then on
+	rate      Rate
+	rnd       *base.Rand
+	settledAt base.Instant // the range counts as hot only from then on
 
-	sample  *Sample      // nil while the range is not hot
-	since   base.Instant // start of the sample
-	windows int          // windows without a useful split key since the range is hot
+	sample      *Sample      // nil while the range is not hot
+	sampleStart base.Instant // start of the sample
+	windows     int          // windows without a useful split key since the range is hot
 }
 
 // NewMeter returns a meter that starts now.
 func NewMeter(now base.Instant, rnd *base.Rand) *Meter {
-	return &Meter{rate: NewRate(now), rnd: rnd, startAt: now.Add(LoadSettle)}
+	return &Meter{rate: NewRate(now), rnd: rnd, settledAt: now.Add(LoadSettle)}
 }
 
 // Observation is the result of a window.
@@ -37,20 +37,20 @@ type Observation struct {
 	Helps   bool     // whether to split there
 }
 
-// Observe adds n served requests, and returns a split key at the end of each window in which the range was hot. The
-// average rate must reach the threshold and the latest rate half of it, so that the tail of a peak does not count.
-// Threshold 0 turns splitting by load off.
+// Observe adds n served requests, and returns a split key at the end of each window in which the range was hot. A range
+// is hot if its average rate is at least threshold, and its latest rate at least threshold/2. The second condition
+// excludes the time after a peak, while the average decays. A threshold of 0 turns splitting by load off.
 func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observation {
-	lately := m.rate.Add(now, n)
+	latestRate := m.rate.Add(now, n)
 	v := Observation{Rate: m.rate.PerSecond()}
-	if threshold <= 0 || v.Rate < threshold || lately < threshold/2 || now < m.startAt {
+	if threshold <= 0 || v.Rate < threshold || latestRate < threshold/2 || now < m.settledAt {
 		m.sample, m.windows = nil, 0
 		return v
 	}
 	if m.sample == nil {
 		m.begin(now)
 	}
-	if now.Sub(m.since) < LoadWindow || m.sample.Seen() < LoadTouches {
+	if now.Sub(m.sampleStart) < LoadWindow || m.sample.Seen() < LoadTouches {
 		return v
 	}
 	m.windows++
@@ -60,7 +60,7 @@ func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observati
 	return v
 }
 
-func (m *Meter) begin(now base.Instant) { m.sample, m.since = NewSample(m.rnd), now }
+func (m *Meter) begin(now base.Instant) { m.sample, m.sampleStart = NewSample(m.rnd), now }
 
 // Rate returns the requests per second at the last Observe.
 func (m *Meter) Rate() float64 { return m.rate.PerSecond() }
@@ -75,8 +75,8 @@ func (m *Meter) Touch(s Span) {
 	}
 }
 
-// Gap returns after how many requests to sample the next one. It is random, so that a client that cycles through a few
-// keys is not always sampled at the same one.
+// Gap returns the number of requests until the next sample. The gap is random, so that a client that cycles through a
+// few keys is not always sampled at the same key.
 func (m *Meter) Gap() uint64 {
 	mean := max(1, int64(m.rate.PerSecond()/LoadTouchesPerSecond))
 	return uint64(1 + m.rnd.Int63n(2*mean-1))

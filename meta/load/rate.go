@@ -10,26 +10,26 @@ import (
 // the last Add, so the result does not depend on how often Add is called.
 type Rate struct {
 	perSecond float64
-	at        base.Instant
-	pending   uint64 // added while no time had passed
+	lastAdd   base.Instant
+	pending   uint64 // requests that are not yet in perSecond, because the clock has not advanced
 }
 
 // NewRate returns a rate of 0.
-func NewRate(now base.Instant) Rate { return Rate{at: now} }
+func NewRate(now base.Instant) Rate { return Rate{lastAdd: now} }
 
-// Add counts n requests since the last Add, and returns the rate of that interval alone. If the clock did not advance,
-// they count with the next ones.
-func (r *Rate) Add(now base.Instant, n uint64) (lately float64) {
+// Add counts n requests since the last Add, and returns the rate of that interval alone. If the clock has not advanced,
+// the requests are carried over to the next call.
+func (r *Rate) Add(now base.Instant, n uint64) (latestRate float64) {
 	r.pending += n
-	dt := now.Sub(r.at).Seconds()
+	dt := now.Sub(r.lastAdd).Seconds()
 	if dt <= 0 {
 		return r.perSecond
 	}
-	lately = float64(r.pending) / dt
+	latestRate = float64(r.pending) / dt
 	kept := math.Exp2(-dt / LoadHalfLife.Seconds())
-	r.perSecond = r.perSecond*kept + lately*(1-kept)
-	r.at, r.pending = now, 0
-	return lately
+	r.perSecond = r.perSecond*kept + latestRate*(1-kept)
+	r.lastAdd, r.pending = now, 0
+	return latestRate
 }
 
 // PerSecond returns the average at the last Add.

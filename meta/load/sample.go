@@ -17,7 +17,7 @@ type Sample struct {
 
 // candidate is a possible split key.
 type candidate struct {
-	key                 []byte // at most LoadKeyBytes of it
+	key                 []byte // truncated to LoadKeyBytes
 	left, right, across uint64
 	splitsRequest       bool // after the split, a request would have needed two-phase commit
 }
@@ -28,7 +28,7 @@ func NewSample(rnd *base.Rand) *Sample { return &Sample{rnd: rnd} }
 // Seen returns the number of sampled requests.
 func (s *Sample) Seen() uint64 { return s.seen }
 
-// Touch adds a request: to the counts of all candidates, and as a new candidate.
+// Touch counts a request for every candidate, and may make the request's key a new candidate.
 func (s *Sample) Touch(sp Span) {
 	for i := range s.candidates {
 		s.candidates[i].count(sp)
@@ -70,8 +70,8 @@ type SplitKey struct {
 // cost returns the share of the busier half. Requests across the key cost both halves.
 func (c SplitKey) cost() float64 { return max(c.Left, c.Right) + loadAcrossWeight*c.Across }
 
-// Best returns the cheapest split, and whether to make it: the busier half must keep at most LoadShare, and no seen
-// request may be refused afterwards. Candidates with few later requests do not count.
+// Best returns the cheapest split, and whether it is worthwhile: the busier half must keep at most LoadShare, and no
+// sampled request may need two-phase commit after the split. Best ignores candidates that have seen too few requests.
 func (s *Sample) Best() (best SplitKey, helps bool) {
 	for i := range s.candidates {
 		c := &s.candidates[i]

@@ -74,8 +74,8 @@ func (s Span) endKey() []byte {
 	return append(slices.Clone(s.Start), 0)
 }
 
-// OfRead returns the keys that a read touched, for a limited one up to the last returned key. It returns false for
-// other messages.
+// OfRead returns the keys that a read touched. If the read reached its limit, the span ends after the last returned
+// key. OfRead returns false for messages other than reads.
 func OfRead(req, resp proto.Message) (Span, bool) {
 	switch req := req.(type) {
 	case *pb.RangeRequest:

@@ -1,6 +1,6 @@
-// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a stepped value: Next
-// returns what to do, the driver does it and reports the result, until Next returns Done. The node and the simulator
-// drive the same code.
+// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a state machine
+// without I/O: Next returns an action, and the driver performs the action and reports the result, until Next returns
+// Done. The node and the simulator drive the same code.
 //
 // docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin
 // freezes the right range, lets its nodes confirm that they have all of it on disk, and lets the left range subsume it.
@@ -64,21 +64,21 @@ type Done struct {
 // ErrAborted means that the merge was abandoned. Both ranges continue as before.
 var ErrAborted = errors.New("merge abandoned")
 
-// tries limits the lookups and proposals of a Run. Each step may lose a few races.
-const tries = 16
+// maxSteps limits the lookups and proposals of a Run. Each step may lose a few races.
+const maxSteps = 16
 
 // Run is a merge in progress.
 type Run struct {
 	left, right *metapb.RangeDescriptor // right is nil after Finish
 	frozen      *kvpb.FrozenRange
 	next        Step
-	why         error // why the merge is abandoned
+	abortReason error // why the merge is abandoned
 	budget      int   // remaining lookups and answers
 }
 
 // Begin merges right into left.
 func Begin(left, right *metapb.RangeDescriptor) *Run {
-	r := &Run{left: left, right: right, budget: tries}
+	r := &Run{left: left, right: right, budget: maxSteps}
 	if err := desc.Mergeable(left, right); err != nil {
 		return r.done(nil, err)
 	}
@@ -88,20 +88,20 @@ func Begin(left, right *metapb.RangeDescriptor) *Run {
 	return r
 }
 
-// Resume ends the merge that right is frozen for. It never proposes the merge: unless that has already happened, it
-// abandons it and unfreezes right.
+// Resume ends the merge for which right is frozen. It never proposes the merge itself. If the left range has not
+// subsumed right yet, Resume aborts the merge and unfreezes right.
 func Resume(right *metapb.RangeDescriptor) *Run {
-	r := &Run{right: right, budget: tries}
+	r := &Run{right: right, budget: maxSteps}
 	if !desc.IsFrozen(right) {
 		return r.done(nil, fmt.Errorf("%s is not frozen", base.RangeID(right.RangeId)))
 	}
-	r.look()
+	r.lookUpLeft()
 	return r
 }
 
 // Finish lets left change again after it has subsumed another range.
 func Finish(left *metapb.RangeDescriptor) *Run {
-	r := &Run{left: left, budget: tries}
+	r := &Run{left: left, budget: maxSteps}
 	if left.Absorbing == 0 {
 		return r.done(left, nil)
 	}
@@ -117,7 +117,7 @@ func (r *Run) Next() Step { return r.next }
 func (r *Run) Answered(m proto.Message, err error) {
 	var ambiguous *base.Ambiguous
 	if errors.As(err, &ambiguous) || r.budget <= 0 {
-		// It may have happened. The right range's leader finds out after the range has been frozen for a while.
+		// The proposal may have been applied. If the right range stays frozen, its leader calls Resume after a while.
 		r.done(nil, err)
 		return
 	}
@@ -125,7 +125,7 @@ func (r *Run) Answered(m proto.Message, err error) {
 	switch m := m.(type) {
 	case *kvpb.FreezeResponse:
 		if err == nil {
-			r.froze(m.Right)
+			r.onFrozen(m.Right)
 			return
 		}
 	case *kvpb.MergeResponse:
@@ -140,13 +140,13 @@ func (r *Run) Answered(m proto.Message, err error) {
 		}
 	case *kvpb.UnfreezeResponse:
 		if err == nil {
-			r.done(nil, r.givenUp())
+			r.done(nil, r.abortError())
 			return
 		}
 	}
 	var stale *base.StaleGeneration
 	if _, unfreeze := r.next.Propose.Command.Body.(*kvpb.Command_Unfreeze); unfreeze && errors.As(err, &stale) {
-		r.done(nil, r.givenUp()) // another Run has unfrozen it
+		r.done(nil, r.abortError()) // another Run has unfrozen it
 		return
 	}
 	r.refused(err)
@@ -158,14 +158,14 @@ func (r *Run) refused(err error) {
 	case r.frozen == nil && !desc.IsFrozen(r.right):
 		r.done(nil, err) // nothing has started
 	default:
-		if r.why == nil {
-			r.why = err
+		if r.abortReason == nil {
+			r.abortReason = err
 		}
-		r.look()
+		r.lookUpLeft()
 	}
 }
 
-func (r *Run) froze(f *kvpb.FrozenRange) {
+func (r *Run) onFrozen(f *kvpb.FrozenRange) {
 	r.frozen, r.right = f, f.Descriptor_
 	nodes := nodesOf(r.right)
 	r.confirm(r.right, nodes, len(nodes))
@@ -182,8 +182,8 @@ func (r *Run) Confirmed(n int) {
 			Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: r.left.Generation}},
 		})
 	case n < need:
-		r.why = fmt.Errorf("%d of %d nodes have not confirmed that their replicas are complete", need-n, need)
-		r.giveUp(r.left)
+		r.abortReason = fmt.Errorf("%d of %d nodes have not confirmed that their replicas are complete", need-n, need)
+		r.proposeAbort(r.left)
 	default:
 		r.propose(r.left, &kvpb.Command{
 			Body: &kvpb.Command_Merge{Merge: &kvpb.Merge{ExpectedGeneration: r.left.Generation, Right: r.frozen}},
@@ -192,19 +192,21 @@ func (r *Run) Confirmed(n int) {
 }
 
 // Found reports the range that now holds the left range's first key.
-func (r *Run) Found(now *metapb.RangeDescriptor, err error) {
+func (r *Run) Found(current *metapb.RangeDescriptor, err error) {
 	if r.budget--; err != nil || r.budget <= 0 {
 		r.done(nil, errors.Join(errNotResolved, err))
 		return
 	}
-	switch desc.MergeOutcome(r.right, now) {
+	switch desc.MergeOutcome(r.right, current) {
 	case desc.Merged:
-		r.done(now, nil)
+		r.done(current, nil)
 	case desc.Undecided:
-		r.giveUp(now)
+		r.proposeAbort(current)
 	case desc.Aborted:
 		r.propose(r.right, &kvpb.Command{
-			Body: &kvpb.Command_Unfreeze{Unfreeze: &kvpb.Unfreeze{ExpectedGeneration: r.right.Generation, Left: now}},
+			Body: &kvpb.Command_Unfreeze{
+				Unfreeze: &kvpb.Unfreeze{ExpectedGeneration: r.right.Generation, Left: current},
+			},
 		})
 	default:
 		r.done(nil, errNotResolved)
@@ -213,14 +215,14 @@ func (r *Run) Found(now *metapb.RangeDescriptor, err error) {
 
 var errNotResolved = errors.New("the outcome of the merge is not known yet")
 
-func (r *Run) givenUp() error {
-	if r.why == nil {
+func (r *Run) abortError() error {
+	if r.abortReason == nil {
 		return ErrAborted
 	}
-	return fmt.Errorf("%w: %w", ErrAborted, r.why)
+	return fmt.Errorf("%w: %w", ErrAborted, r.abortReason)
 }
 
-func (r *Run) giveUp(left *metapb.RangeDescriptor) {
+func (r *Run) proposeAbort(left *metapb.RangeDescriptor) {
 	r.propose(left, &kvpb.Command{
 		Body: &kvpb.Command_AbortMerge{AbortMerge: &kvpb.AbortMerge{ExpectedGeneration: left.Generation}},
 	})
@@ -236,7 +238,7 @@ func (r *Run) confirm(d *metapb.RangeDescriptor, nodes []base.NodeID, need int) 
 	}
 }
 
-func (r *Run) look() {
+func (r *Run) lookUpLeft() {
 	r.next = Step{
 		Lookup: &Lookup{Keyspace: base.KeyspaceID(r.right.KeyspaceId), Key: r.right.GetFrozen().GetIntoStart()},
 	}

@@ -5,9 +5,10 @@ const (
 	// multiRangeTries limits the attempts of a read over several ranges. An attempt fails if a barrier is lost, because
 	// the leader of its range changed or was slow.
 	multiRangeTries = 20
-	// raisesPerLock is the number of attempts whose barriers are granted and then lost, after which a read uses a
-	// transaction. One is usually a change of a leader; more show a link on which the barriers always expire.
+	// raisesPerLock is the number of attempts that may fail in the raise phase before a read chooses its revision with
+	// a transaction instead (Lock). A single failure is usually caused by a leader change. Repeated failures suggest a
+	// link so slow that the barriers always expire.
 	raisesPerLock = 2
-	// multiRangeRanges limits the ranges of such a read, which sends as many requests in parallel.
+	// multiRangeRanges limits the number of ranges in one read, which sends a request to each of them in parallel.
 	multiRangeRanges = 8192
 )

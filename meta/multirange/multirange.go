@@ -25,16 +25,23 @@ type Kind uint8
 
 // Request types.
 const (
-	// block writes to the range that contains Key, by its leader; retried like a read; answered with a Grant
+	// Block asks the leader of the range that contains Key for a write barrier. It is retried like a read, and answered
+	// with a Grant.
 	Block Kind = iota + 1
-	// raise the Grant's range to Revision through its barrier, on the node that granted it; never retried
+	// BumpBlocked raises the Grant's range to Revision through its barrier. It is sent to the node that granted the
+	// barrier, and is never retried.
 	BumpBlocked
-	Release      // release the Grant's barrier; not answered
-	BumpRevision // raise the range that contains Key to Revision, by an ordinary write
-	// send Request to the range that contains Key; the error is *base.SeveralRanges if one range does not cover it
+	// Release releases the Grant's barrier. It has no response.
+	Release
+	// BumpRevision raises the range that contains Key to Revision, by an ordinary write.
+	BumpRevision
+	// ReadPart sends Request to the range that contains Key. It fails with *base.SeveralRanges if that range does not
+	// cover the request's span.
 	ReadPart
-	Pause // wait for the duration For
-	// choose the revision for the span of Request by a transaction (txn.FixRevision); answered with Revision
+	// Pause waits for the duration For.
+	Pause
+	// Lock chooses the revision for the span of Request with a transaction (txn.FixRevision). It is answered with
+	// Revision.
 	Lock
 )
 
@@ -71,7 +78,7 @@ type Find func(key []byte) *metapb.RangeDescriptor
 
 // Read is a read over several ranges.
 type Read struct {
-	ks           base.KeyspaceID
+	keyspace     base.KeyspaceID
 	req          *pb.RangeRequest
 	id           raftgroup.BarrierID
 	tries        int
@@ -80,15 +87,16 @@ type Read struct {
 	revisionOnly bool // only choose the revision, without reading
 
 	pending      int      // number of unanswered requests
-	failed       error    // first failure of this attempt
+	attemptErr   error    // first failure of this attempt
 	grants       []*Grant // barriers granted in this attempt; they may have expired
 	barrierCount int      // barriers requested in this attempt
 	revision     int64
 
-	parts             parts
-	mustRaise, raised bool // the next part's range must be raised first, or has been
-	resp              *pb.RangeResponse
-	err               error
+	parts     parts
+	mustRaise bool // the next part's range must be raised before it is read
+	raised    bool // the next part's range has been raised
+	resp      *pb.RangeResponse
+	err       error
 }
 
 type phase uint8
@@ -105,11 +113,11 @@ const (
 // New returns a read of the requested keys. The ID must be unique among the reads of a node; it identifies the
 // barriers.
 func New(ks base.KeyspaceID, req *pb.RangeRequest, id raftgroup.BarrierID) *Read {
-	if len(req.RangeEnd) == 0 { // a single key, whose range was on this node a moment ago: treat it as a span
+	if len(req.RangeEnd) == 0 { // treat a single key as a span
 		req = proto.CloneOf(req)
 		req.RangeEnd = append(bytes.Clone(req.Key), 0)
 	}
-	r := &Read{ks: ks, req: req, id: id, phase: starting}
+	r := &Read{keyspace: ks, req: req, id: id, phase: starting}
 	if req.Revision > 0 {
 		r.phase, r.revision = reading, req.Revision
 		r.parts = newParts(req, req.Revision)
@@ -137,22 +145,22 @@ func (r *Read) Next(find Find) []Request {
 	if r.pending > 0 || r.phase == ended {
 		return nil
 	}
-	var asks []Request
+	var requests []Request
 	switch r.phase {
 	case starting, pausing:
-		r.phase, r.grants, r.barrierCount, r.failed = blocking, nil, 0, nil
+		r.phase, r.grants, r.barrierCount, r.attemptErr = blocking, nil, 0, nil
 		r.id.Try++
-		asks = r.block(find)
+		requests = r.block(find)
 	case blocking:
-		if asks = r.checkGrants(find); r.phase == ended { // too many ranges
-			return slices.DeleteFunc(asks, func(a Request) bool { return a.Kind != Release })
+		if requests = r.checkGrants(find); r.phase == ended { // too many ranges
+			return slices.DeleteFunc(requests, func(a Request) bool { return a.Kind != Release })
 		}
-		if r.failed != nil {
-			asks = r.retry()
+		if r.attemptErr != nil {
+			requests = r.retry()
 		}
 	case raising:
-		if r.failed != nil {
-			asks = r.retry()
+		if r.attemptErr != nil {
+			requests = r.retry()
 			break
 		}
 		if r.revisionOnly {
@@ -162,14 +170,14 @@ func (r *Read) Next(find Find) []Request {
 		r.phase, r.grants, r.parts = reading, nil, newParts(r.req, r.revision)
 		fallthrough
 	case reading:
-		asks = r.nextPart(find)
+		requests = r.nextPart(find)
 	}
-	for _, a := range asks {
+	for _, a := range requests {
 		if a.Kind != Release {
 			r.pending++
 		}
 	}
-	return asks
+	return requests
 }
 
 // Abandon ends a read whose caller is gone. It returns only Release requests.
@@ -178,50 +186,50 @@ func (r *Read) Abandon() []Request {
 	return r.release()
 }
 
-func (r *Read) release() (asks []Request) {
+func (r *Read) release() (requests []Request) {
 	for _, g := range r.grants {
-		asks = append(asks, Request{Kind: Release, ID: r.id, Grant: g})
+		requests = append(requests, Request{Kind: Release, ID: r.id, Grant: g})
 	}
 	r.grants = nil
-	return asks
+	return requests
 }
 
 // OnResponse handles the response to a request.
-func (r *Read) OnResponse(a Request, x Response) {
+func (r *Read) OnResponse(req Request, result Response) {
 	r.pending--
 	if r.phase == ended {
 		return
 	}
-	switch a.Kind {
+	switch req.Kind {
 	case Block:
-		if x.Err == nil {
-			r.addGrant(x.Grant)
+		if result.Err == nil {
+			r.addGrant(result.Grant)
 		}
-		r.fail(x.Err)
+		r.fail(result.Err)
 	case Lock:
-		r.revision = x.Revision
-		r.fail(x.Err)
+		r.revision = result.Revision
+		r.fail(result.Err)
 	case BumpBlocked:
-		r.fail(x.Err)
+		r.fail(result.Err)
 	case BumpRevision:
-		if r.mustRaise, r.raised = false, true; x.Err != nil {
-			r.end(nil, x.Err)
+		if r.mustRaise, r.raised = false, true; result.Err != nil {
+			r.end(nil, result.Err)
 		}
 	case ReadPart:
-		r.onPart(&a, &x)
+		r.onPart(&req, &result)
 	}
 }
 
 func (r *Read) fail(err error) {
-	if r.failed == nil {
-		r.failed = err
+	if r.attemptErr == nil {
+		r.attemptErr = err
 	}
 }
 
 // addGrant records a grant. Requests for two keys may reach the same range if the cache was stale.
 //
-// All barriers of an attempt have one ID, so a raise passes any of them. The attempt fails if a range may hold one at
-// another state than the recorded one.
+// All barriers of an attempt share one ID, so a range cannot tell for which grant a raise is meant. The attempt
+// therefore fails if a range may have granted a second barrier at a different state than the recorded grant.
 func (r *Read) addGrant(g *Grant) {
 	if g.Repeated {
 		r.fail(errBarrierReplaced())
@@ -244,26 +252,26 @@ func errBarrierReplaced() error {
 	}
 }
 
-// block requests barriers for the known ranges of the span. If one is unknown, its grant shows where the next range
-// begins.
+// block requests barriers for the cached ranges of the span, up to the first key that is not cached. The grant for that
+// key shows where the next range begins.
 func (r *Read) block(find Find) []Request {
 	return r.blockSpan(r.req.Key, r.req.RangeEnd, find)
 }
 
-func (r *Read) blockSpan(key, end []byte, find Find) (asks []Request) {
+func (r *Read) blockSpan(key, end []byte, find Find) (requests []Request) {
 	for {
-		asks = append(asks, Request{Kind: Block, ID: r.id, Key: key})
+		requests = append(requests, Request{Kind: Block, ID: r.id, Key: key})
 		if r.barrierCount++; r.barrierCount > multiRangeRanges {
 			r.fail(&base.Throttled{
 				What:       "read of too many ranges at once (read them in parts)",
 				RetryAfter: base.RetryMax,
 			})
-			r.end(nil, r.failed)
+			r.end(nil, r.attemptErr)
 			return r.release()
 		}
 		d := find(key)
 		if d == nil || reaches(d.End, end) {
-			return asks
+			return requests
 		}
 		key = d.End
 	}
@@ -281,7 +289,7 @@ func IsToEnd(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 // checkGrants requests the missing barriers if the grants do not cover the span. Otherwise it continues with the
 // raises.
 func (r *Read) checkGrants(find Find) []Request {
-	if r.failed != nil {
+	if r.attemptErr != nil {
 		return nil
 	}
 	if slices.ContainsFunc(r.grants, func(g *Grant) bool { return g.Locked }) {
@@ -292,13 +300,13 @@ func (r *Read) checkGrants(find Find) []Request {
 		return cmp.Or(bytes.Compare(a.Descriptor.Start, b.Descriptor.Start),
 			cmp.Compare(a.Descriptor.RangeId, b.Descriptor.RangeId))
 	})
-	var asks []Request
+	var requests []Request
 	key := r.req.Key
 	for _, g := range r.grants {
 		d := g.Descriptor
-		if bytes.Compare(d.Start, key) > 0 && !desc.Contains(d, r.ks, key) {
-			if asks = append(asks, r.blockSpan(key, d.Start, find)...); r.phase == ended {
-				return asks
+		if bytes.Compare(d.Start, key) > 0 && !desc.Contains(d, r.keyspace, key) {
+			if requests = append(requests, r.blockSpan(key, d.Start, find)...); r.phase == ended {
+				return requests
 			}
 			key = d.Start
 		}
@@ -311,22 +319,22 @@ func (r *Read) checkGrants(find Find) []Request {
 		}
 	}
 	if key != nil {
-		asks = append(asks, r.blockSpan(key, r.req.RangeEnd, find)...)
+		requests = append(requests, r.blockSpan(key, r.req.RangeEnd, find)...)
 	}
-	if len(asks) > 0 {
-		return asks
+	if len(requests) > 0 {
+		return requests
 	}
 	return r.raise()
 }
 
 // raise returns the requests that raise each range to the largest of their revisions.
-func (r *Read) raise() (asks []Request) {
+func (r *Read) raise() (requests []Request) {
 	r.phase, r.revision = raising, 0
 	for _, g := range r.grants {
 		r.revision = max(r.revision, g.Revision)
 	}
 	for _, g := range r.grants {
-		asks = append(asks, Request{
+		requests = append(requests, Request{
 			Kind:     BumpBlocked,
 			ID:       r.id,
 			Grant:    g,
@@ -334,40 +342,41 @@ func (r *Read) raise() (asks []Request) {
 			Revision: r.revision,
 		})
 	}
-	return asks
+	return requests
 }
 
 // retry releases the barriers and starts again after a pause, or ends the read with an error after too many attempts.
 func (r *Read) retry() []Request {
-	asks := r.release()
+	requests := r.release()
 	if r.phase == raising {
 		r.failedRaises++
 	}
 	var ambiguous *base.Ambiguous
 	switch r.tries++; {
 	case r.tries < multiRangeTries && r.phase == raising && r.failedRaises%raisesPerLock == 0:
-		r.failed = nil
-		return append(asks, Request{Kind: Lock, Request: r.req})
+		r.attemptErr = nil
+		return append(requests, Request{Kind: Lock, Request: r.req})
 	case r.tries < multiRangeTries:
-	case errors.As(r.failed, &ambiguous): // of a raise, which has no visible effect
+	case errors.As(r.attemptErr, &ambiguous): // only a raise is ambiguous, and a client cannot see its effect
 		r.end(nil, &base.Throttled{
 			What:       "read of several ranges during leader changes",
 			RetryAfter: base.ThrottleRetry,
 		})
-		return asks
+		return requests
 	default:
-		r.end(nil, r.failed)
-		return asks
+		r.end(nil, r.attemptErr)
+		return requests
 	}
 	r.phase = pausing
-	return append(asks, Request{Kind: Pause, For: min(base.RetryMin<<min(r.tries-1, 8), base.RetryMax)})
+	return append(requests, Request{Kind: Pause, For: min(base.RetryMin<<min(r.tries-1, 8), base.RetryMax)})
 }
 
 func (r *Read) end(resp *pb.RangeResponse, err error) { r.phase, r.resp, r.err = ended, resp, err }
 
-// Command returns the command that a BumpBlocked or BumpRevision proposes, with the given wall clock time. The revision
-// of a BumpBlocked comes from another range, so it counts as reached even if this node's clock is behind. That of a
-// BumpRevision comes from a client, and may be in the future.
+// Command returns the command that a BumpBlocked or BumpRevision proposes, with the given wall clock time. A range
+// refuses a revision that is ahead of that time. This check is meant for BumpRevision, whose revision comes from a
+// client. The revision of a BumpBlocked comes from another range, so the time is advanced to it if this node's clock is
+// behind.
 func (a *Request) Command(nowMicros int64) *kvpb.Command {
 	if a.Kind == BumpBlocked {
 		nowMicros = max(nowMicros, a.Revision)
@@ -383,5 +392,5 @@ func isEtcdError(err, etcd error) bool {
 }
 
 // IsFutureRevision reports whether a read was rejected because the range has not reached the requested revision. In a
-// sharded keyspace, another range may have.
+// sharded keyspace, the revision may still be valid, because another range may have reached it.
 func IsFutureRevision(err error) bool { return isEtcdError(err, rpctypes.ErrGRPCFutureRev) }

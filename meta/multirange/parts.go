@@ -16,18 +16,19 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// parts collects a read at one revision, which visits the ranges in key order.
+// parts accumulates the result of a read at a fixed revision. The read visits the ranges in key order, and a part is
+// its request to one range.
 type parts struct {
-	req      *pb.RangeRequest
-	revision int64
-	key      []byte // start of the next part
-	newest   int64
-	kvs      []*mvccpb.KeyValue
-	count    int64
+	req         *pb.RangeRequest
+	revision    int64
+	key         []byte // start of the next part
+	maxRevision int64
+	kvs         []*mvccpb.KeyValue
+	count       int64
 }
 
 func newParts(req *pb.RangeRequest, revision int64) parts {
-	return parts{req: req, revision: revision, key: req.Key, newest: revision}
+	return parts{req: req, revision: revision, key: req.Key, maxRevision: revision}
 }
 
 // nextPart returns the request for the next part.
@@ -43,8 +44,8 @@ func (r *Read) nextPart(find Find) []Request {
 	return []Request{{Kind: ReadPart, Key: p.key, Request: part}}
 }
 
-// next returns the read of the next range. A result in another order than by key is sorted and limited at the end, so
-// its parts have no limit.
+// next returns the request for the next range. If the client wants an order other than by key, the parts have no limit,
+// because the result can be sorted and limited only at the end.
 func (p *parts) next() *pb.RangeRequest {
 	part := proto.CloneOf(p.req)
 	part.Key, part.Revision, part.Serializable = p.key, p.revision, false
@@ -52,7 +53,7 @@ func (p *parts) next() *pb.RangeRequest {
 	case !eval.InKeyOrder(p.req):
 		part.Limit, part.SortOrder, part.SortTarget = 0, pb.RangeRequest_NONE, pb.RangeRequest_KEY
 		part.KeysOnly = part.KeysOnly && p.req.SortTarget != pb.RangeRequest_VALUE
-	case p.req.Limit > 0 && p.req.Limit < math.MaxInt64: // one more than that would overflow
+	case p.req.Limit > 0 && p.req.Limit < math.MaxInt64: // Limit+1 must not overflow
 		if part.Limit = p.req.Limit + 1 - int64(len(p.kvs)); part.Limit <= 0 {
 			part.Limit, part.CountOnly = 0, true // the remaining keys are only counted
 		}
@@ -61,33 +62,33 @@ func (p *parts) next() *pb.RangeRequest {
 }
 
 // onPart handles the response to a part.
-func (r *Read) onPart(a *Request, x *Response) {
+func (r *Read) onPart(req *Request, result *Response) {
 	var several *base.SeveralRanges
 	switch {
-	case errors.As(x.Err, &several):
+	case errors.As(result.Err, &several):
 		return // the range was split: the next request uses the updated cache
-	case IsFutureRevision(x.Err) && !r.raised && r.req.Revision > 0:
+	case IsFutureRevision(result.Err) && !r.raised && r.req.Revision > 0:
 		r.mustRaise = true
 		return
-	case isEtcdError(x.Err, rpctypes.ErrGRPCCompacted) && r.req.Revision == 0:
+	case isEtcdError(result.Err, rpctypes.ErrGRPCCompacted) && r.req.Revision == 0:
 		r.phase = raising // retry with a new revision: the chosen one was compacted in the meantime
-		r.fail(x.Err)
+		r.fail(result.Err)
 		return
-	case x.Err != nil:
-		r.end(nil, x.Err)
+	case result.Err != nil:
+		r.end(nil, result.Err)
 		return
 	}
 	p := &r.parts
 	r.raised = false
-	p.newest = max(p.newest, x.Response.Header.GetRevision())
-	p.kvs, p.count = append(p.kvs, x.Response.Kvs...), p.count+x.Response.Count
-	if !bytes.Equal(a.Request.RangeEnd, r.req.RangeEnd) {
-		p.key = a.Request.RangeEnd
+	p.maxRevision = max(p.maxRevision, result.Response.Header.GetRevision())
+	p.kvs, p.count = append(p.kvs, result.Response.Kvs...), p.count+result.Response.Count
+	if !bytes.Equal(req.Request.RangeEnd, r.req.RangeEnd) {
+		p.key = req.Request.RangeEnd
 		return
 	}
 	resp := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: p.revision}, Kvs: p.kvs, Count: p.count}
 	if r.req.Revision > 0 {
-		resp.Header.Revision = p.newest
+		resp.Header.Revision = p.maxRevision
 	}
 	eval.Arrange(r.req, resp)
 	r.end(resp, nil)

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Cancel ends an operation and removes its marks from the nodes. Cancelling twice is no error.
+// Cancel ends an operation and removes its marks (cordoned, draining or leaving) from the records of its nodes.
+// Cancelling twice is not an error.
 func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (Change, error) {
 	switch {
 	case op.State == cancelled:
@@ -29,7 +30,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	if op.Total > 0 {
 		outcome = fmt.Sprintf("cancelled with %d of %d left", op.Left, op.Total)
 	}
-	if out := left(op, nodes); len(out) > 0 {
+	if out := departedNodes(op, nodes); len(out) > 0 {
 		outcome += "; " + FormatNodes(out) + " had already left the cluster"
 	}
 	c.Op = Changed(op, nowMicros, func(op *metapb.Operation) {
@@ -38,7 +39,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	return c, nil
 }
 
-// Pause stops an operation until Resume. Its nodes keep what they have and still receive nothing new.
+// Pause stops an operation until Resume. Its nodes keep their remaining replicas and leaders, but stay cordoned.
 func Pause(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (Change, error) {
 	switch {
 	case !Active(op):
@@ -71,15 +72,15 @@ func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	case op.State == running:
 		return Change{}, nil
 	}
-	var still []uint64 // nodes that have left need nothing more
+	var remaining []uint64 // the nodes that have not left the cluster yet
 	for _, id := range op.Nodes {
-		if r := byID(nodes).find(id); r != nil && !gone(r) {
-			still = append(still, id)
+		if r := byID(nodes).find(id); r != nil && !hasLeft(r) {
+			remaining = append(remaining, id)
 		}
 	}
-	going := proto.CloneOf(op)
-	going.Nodes = still
-	marked, err := mark(going, &Known{NowMicros: nowMicros, Nodes: nodes})
+	resumed := proto.CloneOf(op)
+	resumed.Nodes = remaining
+	marked, err := mark(resumed, &Known{NowMicros: nowMicros, Nodes: nodes})
 	if err != nil {
 		return Change{}, err
 	}
@@ -89,33 +90,34 @@ func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	}, nil
 }
 
-// unmark removes the operation's marks. half is set for a pause, which cordons the nodes instead.
-func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, half bool) (c Change, err error) {
+// unmark removes the operation's marks from its nodes, except for marks that the nodes had before the operation. If
+// pausing is set, it leaves the nodes cordoned.
+func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, pausing bool) (c Change, err error) {
 	reason := fmt.Sprintf("operation %d was cancelled", op.OpId)
-	if half {
+	if pausing {
 		reason = fmt.Sprintf("operation %d is paused", op.OpId)
 	}
 	for _, id := range op.Nodes {
 		old := byID(nodes).find(id)
-		if old == nil || gone(old) {
+		if old == nil || hasLeft(old) {
 			continue
 		}
-		var undoes []liveness.Event
+		var events []liveness.Event
 		switch {
 		case op.Kind == decommission && old.State == metapb.NodeState_NODE_STATE_LEAVING:
-			// After a pause, the node may be suspect or failed.
-			undoes = append(undoes, liveness.Recommission)
+			// The state must be checked: the node of a paused operation is not leaving, and may be suspect or failed.
+			events = append(events, liveness.Recommission)
 		case op.Kind == drain && !slices.Contains(op.WereDraining, id):
-			undoes = append(undoes, liveness.Undrain)
+			events = append(events, liveness.Undrain)
 		}
 		switch {
 		case op.Kind != drain && op.Kind != decommission:
-		case half:
-			undoes = append(undoes, liveness.Cordon)
+		case pausing:
+			events = append(events, liveness.Cordon)
 		case !slices.Contains(op.WereCordoned, id):
-			undoes = append(undoes, liveness.Uncordon)
+			events = append(events, liveness.Uncordon)
 		}
-		next, err := undo(old, undoes, reason, nowMicros)
+		next, err := applyAll(old, events, reason, nowMicros)
 		if err != nil {
 			return Change{}, err
 		}
@@ -139,10 +141,10 @@ func Released(op *metapb.Operation, node uint64, nowMicros int64) *metapb.Operat
 	})
 }
 
-// left returns the operation's nodes that have left for good.
-func left(op *metapb.Operation, nodes []*metapb.NodeRecord) (out []uint64) {
+// departedNodes returns the operation's nodes that have left for good.
+func departedNodes(op *metapb.Operation, nodes []*metapb.NodeRecord) (out []uint64) {
 	for _, id := range op.Nodes {
-		if r := byID(nodes).find(id); r != nil && gone(r) {
+		if r := byID(nodes).find(id); r != nil && hasLeft(r) {
 			out = append(out, id)
 		}
 	}
@@ -171,7 +173,7 @@ func ChangeNode(r *metapb.NodeRecord, change clusterpb.NodeChange, nowMicros int
 	}
 	out, err := apply(r, event, "requested by an operator", nowMicros)
 	var refused *base.Refused
-	if event == liveness.Removed && errors.As(err, &refused) && !gone(r) {
+	if event == liveness.Removed && errors.As(err, &refused) && !hasLeft(r) {
 		refused.Instead = fmt.Sprintf("run cairn node decommission %s; or, if it is dead, wait until it is suspect",
 			base.NodeID(r.NodeId))
 	}
@@ -184,7 +186,7 @@ func ForceRemove(r *metapb.NodeRecord, nowMicros int64) (*metapb.NodeRecord, err
 	if r.State != metapb.NodeState_NODE_STATE_ACTIVE {
 		events = events[1:]
 	}
-	return undo(r, events, "forced by an operator", nowMicros)
+	return applyAll(r, events, "forced by an operator", nowMicros)
 }
 
 // IsUndone reports whether the node no longer has the operation's mark.
@@ -194,9 +196,9 @@ func IsUndone(op *metapb.Operation, r *metapb.NodeRecord) bool {
 	}
 	switch op.Kind {
 	case drain:
-		return !r.Draining && !gone(r)
+		return !r.Draining && !hasLeft(r)
 	case decommission:
-		return r.State != metapb.NodeState_NODE_STATE_LEAVING && !gone(r)
+		return r.State != metapb.NodeState_NODE_STATE_LEAVING && !hasLeft(r)
 	}
 	return false
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// apply is liveness.Apply with impossible events as *base.Refused.
+// apply calls liveness.Apply, and converts an *IllegalTransition to a *base.Refused.
 func apply(r *metapb.NodeRecord, e liveness.Event, reason string, nowMicros int64) (*metapb.NodeRecord, error) {
 	out, err := liveness.Apply(r, e, reason, nowMicros)
 	var illegal *liveness.IllegalTransition
@@ -18,8 +18,8 @@ func apply(r *metapb.NodeRecord, e liveness.Event, reason string, nowMicros int6
 	return out, err
 }
 
-// undo applies several events as one change of the record.
-func undo(
+// applyAll applies several events to a record, and increments its generation at most once.
+func applyAll(
 	r *metapb.NodeRecord, events []liveness.Event, reason string, nowMicros int64,
 ) (out *metapb.NodeRecord, err error) {
 	out = r

@@ -1,10 +1,11 @@
-// Package operation implements what operators ask for: drain, decommission, relocate, and hold, which reserves nodes
-// for a planned stop. Rollouts are in meta/rollout. The package is stepped and pure: stored records and facts about
-// nodes and ranges go in, records to write come out. The leader of `sys` runs it (node/operations). Its successor
-// continues from the records alone.
+// Package operation implements the long-running requests of operators: drain, decommission, relocate, and hold, which
+// reserves nodes for a planned stop. Rollouts are in meta/rollout. The package does no I/O: it takes stored records and
+// facts about nodes and ranges, and returns the records to write. The leader of `sys` runs it (node/operations). The
+// next leader continues from the records alone.
 //
-// An operation moves nothing itself. It marks nodes, and the schedulers read the marks and the operations
-// (meta/scheduler). It ends when the stored descriptors show that it is done, or when it is cancelled.
+// An operation moves nothing itself. It marks nodes as cordoned, draining or leaving, and the schedulers act on the
+// marks and the operations (meta/scheduler). An operation ends when the stored descriptors show that it is done, or
+// when it is cancelled.
 //
 // An operation and its marks on node records change in one transaction, so a crash never separates them.
 package operation
@@ -49,8 +50,8 @@ func (c Change) Nothing() bool { return c.Op == nil && len(c.Nodes) == 0 }
 // Active reports whether the operation has not ended.
 func Active(op *metapb.Operation) bool { return op.State == running || op.State == paused }
 
-// HoldTime returns the duration of a hold. Both times are from the same clock, and no other clock is compared with
-// them.
+// HoldTime returns the duration of a hold. Its start and end were read from the same clock, so the result does not
+// depend on clock skew.
 func HoldTime(op *metapb.Operation) time.Duration {
 	return time.Duration(op.UntilUnixMicros-op.CreatedUnixMicros) * time.Microsecond
 }
@@ -107,9 +108,10 @@ func NodesOnHold(ops []*metapb.Operation) []uint64 {
 
 func reserves(op *metapb.Operation) bool { return op.Kind == hold || op.Kind == rollout }
 
-// Stopping reports whether the operation's nodes may stop at any time. They receive nothing new, and are not replaced
-// while they are down. They keep their leaders: a node that stops transfers them itself. A batch that is baking has to
-// lead again, so that its gates see traffic.
+// Stopping reports whether the operation's nodes may stop at any time. Such nodes receive no new replicas or leaders,
+// and their replicas are not replaced while they are down. They keep their leaders, because a node transfers its
+// leaders itself when it stops. The result is false while a rollout observes its changed nodes (baking): they must lead
+// again, so that the health checks see traffic.
 func Stopping(op *metapb.Operation) bool {
 	return reserves(op) && Active(op) && op.Rollout.GetPhase() != metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 }
@@ -149,11 +151,11 @@ func (b byID) find(id uint64) *metapb.NodeRecord {
 	return nil
 }
 
-// there lists the nodes that have not left for good.
-func (b byID) there() string {
+// formatMembers lists the nodes that have not left for good.
+func (b byID) formatMembers() string {
 	var ids []uint64
 	for _, r := range b {
-		if !gone(r) {
+		if !hasLeft(r) {
 			ids = append(ids, r.NodeId)
 		}
 	}
@@ -161,4 +163,4 @@ func (b byID) there() string {
 	return FormatNodes(ids)
 }
 
-func gone(r *metapb.NodeRecord) bool { return liveness.IsFinal(r.State) }
+func hasLeft(r *metapb.NodeRecord) bool { return liveness.IsFinal(r.State) }

@@ -9,31 +9,31 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ReplicaCounts counts what nodes hold, from stored descriptors that are added one by one, so that a million of them
-// need not be in memory.
+// ReplicaCounts counts the replicas on each node. Descriptors are added one by one, so that they need not all be in
+// memory.
 type ReplicaCounts struct {
-	At     base.Instant // when reading them began
+	At     base.Instant // when the scan of the descriptors began
 	Ranges uint64
-	of     map[uint64]*Holding
+	byNode map[uint64]*Holding
 }
 
-// Holding is what a node holds.
+// Holding summarizes the replicas on one node.
 type Holding struct {
 	Replicas uint64
-	Some     []uint64 // the lowest range ids
+	Some     []uint64 // the lowest range IDs, as examples
 }
 
 // Add counts a range.
 func (t *ReplicaCounts) Add(d *metapb.RangeDescriptor) {
-	if t.of == nil {
-		t.of = make(map[uint64]*Holding)
+	if t.byNode == nil {
+		t.byNode = make(map[uint64]*Holding)
 	}
 	t.Ranges++
 	for _, r := range d.Replicas {
-		h := t.of[r.NodeId]
+		h := t.byNode[r.NodeId]
 		if h == nil {
 			h = &Holding{}
-			t.of[r.NodeId] = h
+			t.byNode[r.NodeId] = h
 		}
 		h.Replicas++
 		at, _ := slices.BinarySearch(h.Some, d.RangeId)
@@ -45,36 +45,36 @@ func (t *ReplicaCounts) Add(d *metapb.RangeDescriptor) {
 
 // Of returns what the node holds.
 func (t *ReplicaCounts) Of(node uint64) Holding {
-	if h := t.of[node]; h != nil {
+	if h := t.byNode[node]; h != nil {
 		return *h
 	}
 	return Holding{}
 }
 
-// Pace measures the progress of an operation by the monotonic clock of one node. It is not stored: each leader of `sys`
-// starts its own, and continues it when it leads again.
+// Pace measures the progress of an operation by the monotonic clock of one node. It is not stored: each node that
+// becomes the leader of `sys` starts its own measurement.
 type Pace struct {
-	since        base.Instant // start of the measurement; 0 if there is none yet
-	first, bytes uint64
-	left, rest   uint64       // at the last observation
-	moved        base.Instant // when progress was last seen
-	marked       map[uint64]sighting
+	since                      base.Instant // start of the measurement; 0 if there is none yet
+	initialCount, initialBytes uint64       // the replicas or leaders, and the bytes, left at that time
+	countLeft, bytesLeft       uint64       // the same at the last observation
+	lastProgress               base.Instant // when progress was last seen
+	marked                     map[uint64]sighting
 }
 
 // sighting is when a generation of a node's record was first seen.
 type sighting struct {
 	generation uint64
-	at         base.Instant
+	seenAt     base.Instant
 }
 
-// Marked returns when this generation of the record was first seen here. That is never before it was written, whatever
-// the clocks say.
+// Marked returns when this node first saw this generation of the record. Unlike a timestamp in the record, the result
+// is never earlier than the write, even if clocks differ.
 func (p *Pace) Marked(r *metapb.NodeRecord, now base.Instant) base.Instant {
 	if p.marked == nil {
 		p.marked = make(map[uint64]sighting)
 	}
 	if m, ok := p.marked[r.NodeId]; ok && m.generation == r.Generation {
-		return m.at
+		return m.seenAt
 	}
 	p.marked[r.NodeId] = sighting{r.Generation, now}
 	return now
@@ -87,19 +87,20 @@ func (p *Pace) HoldLeft(op *metapb.Operation, now base.Instant) time.Duration {
 	return HoldTime(op) - now.Sub(p.since)
 }
 
-// Observe records what is left. If it has grown, because ranges split or replicas arrived, the measurement starts anew.
+// Observe records how many replicas or leaders, and how many bytes, still have to move. If the count has grown, because
+// ranges split or replicas arrived, the measurement starts again.
 func (p *Pace) Observe(now base.Instant, left, bytes uint64) {
-	if p.since == 0 || left > p.left {
-		*p = Pace{since: now, first: left, bytes: bytes, moved: now, marked: p.marked}
-	} else if left < p.left || bytes < p.rest {
-		p.moved = now
+	if p.since == 0 || left > p.countLeft {
+		*p = Pace{since: now, initialCount: left, initialBytes: bytes, lastProgress: now, marked: p.marked}
+	} else if left < p.countLeft || bytes < p.bytesLeft {
+		p.lastProgress = now
 	}
-	p.left, p.rest = left, bytes
+	p.countLeft, p.bytesLeft = left, bytes
 }
 
 // Stalled reports whether there has been no progress for a while.
 func (p *Pace) Stalled(now base.Instant) bool {
-	return p.since != 0 && now.Sub(p.moved) >= OperationStalled
+	return p.since != 0 && now.Sub(p.lastProgress) >= OperationStalled
 }
 
 // Estimate returns the expected remaining time in microseconds, or 0 if unknown.
@@ -108,10 +109,11 @@ func (p *Pace) Estimate(now base.Instant) int64 {
 	switch {
 	case p.since == 0 || took <= 0 || p.Stalled(now):
 		return 0
-	case p.bytes > p.rest && p.rest > 0 && (p.bytes >= estimateBytes || p.first == p.left):
-		return int64(took * float64(p.rest) / float64(p.bytes-p.rest))
-	case p.first > p.left:
-		return int64(took * float64(p.left) / float64(p.first-p.left))
+	case p.initialBytes > p.bytesLeft && p.bytesLeft > 0 &&
+		(p.initialBytes >= estimateBytes || p.initialCount == p.countLeft):
+		return int64(took * float64(p.bytesLeft) / float64(p.initialBytes-p.bytesLeft))
+	case p.initialCount > p.countLeft:
+		return int64(took * float64(p.countLeft) / float64(p.initialCount-p.countLeft))
 	}
 	return 0
 }

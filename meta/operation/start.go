@@ -13,7 +13,7 @@ import (
 
 // Known holds the facts for starting an operation.
 type Known struct {
-	NowMicros  int64 // Unix
+	NowMicros  int64 // Unix time
 	Operations []*metapb.Operation
 	Nodes      []*metapb.NodeRecord
 	// Range is the range to relocate, or nil if it does not exist.
@@ -23,31 +23,31 @@ type Known struct {
 // Start returns the records that begin an operation with a new id. If the same operation is already active, it returns
 // that one. Errors are *base.Refused. Whether the operation is safe is not checked here: node/operations asks the
 // planner.
-func Start(asked *metapb.Operation, id uint64, k *Known) (Change, error) {
+func Start(request *metapb.Operation, id uint64, k *Known) (Change, error) {
 	op := &metapb.Operation{
 		OpId:              id,
 		Generation:        1,
-		Kind:              asked.Kind,
+		Kind:              request.Kind,
 		State:             running,
-		Nodes:             sorted(asked.Nodes),
-		RangeId:           asked.RangeId,
-		Voters:            sorted(asked.Voters),
-		Leader:            asked.Leader,
+		Nodes:             sorted(request.Nodes),
+		RangeId:           request.RangeId,
+		Voters:            sorted(request.Voters),
+		Leader:            request.Leader,
 		CreatedUnixMicros: k.NowMicros,
 		ChangedUnixMicros: k.NowMicros,
-		UntilUnixMicros:   asked.UntilUnixMicros,
+		UntilUnixMicros:   request.UntilUnixMicros,
 	}
-	if err := wellFormed(op, len(asked.Voters), k); err != nil {
+	if err := checkWellFormed(op, len(request.Voters), k); err != nil {
 		return Change{}, err
 	}
 	for _, other := range k.Operations {
 		if !Active(other) {
 			continue
 		}
-		if same(op, other) {
+		if sameRequest(op, other) {
 			return Change{Op: other}, nil
 		}
-		if why := fights(op, other); why != "" {
+		if why := conflict(op, other); why != "" {
 			return Change{}, &base.Refused{For: base.RefusedState, Reason: why,
 				Instead: fmt.Sprintf("wait for it (cairn op watch %d), or cancel it (cairn op cancel %[1]d)",
 					other.OpId)}
@@ -69,12 +69,12 @@ func Start(asked *metapb.Operation, id uint64, k *Known) (Change, error) {
 	return Change{Op: op, Nodes: nodes}, nil
 }
 
-// wellFormed returns an error if the operation lacks something, or names unknown nodes or ranges.
-func wellFormed(op *metapb.Operation, voters int, k *Known) error {
+// checkWellFormed returns an error if the operation lacks something, or names unknown nodes or ranges.
+func checkWellFormed(op *metapb.Operation, voters int, k *Known) error {
 	switch op.Kind {
 	case drain, decommission, hold:
 		if len(op.Nodes) == 0 {
-			return malformed("no nodes given", "name one or more: "+byID(k.Nodes).there())
+			return malformed("no nodes given", "name one or more: "+byID(k.Nodes).formatMembers())
 		}
 		if len(op.Nodes) > operationNodes {
 			return malformed(fmt.Sprintf("too many nodes: %d", len(op.Nodes)),
@@ -83,7 +83,7 @@ func wellFormed(op *metapb.Operation, voters int, k *Known) error {
 		if op.Kind == hold && op.UntilUnixMicros <= k.NowMicros {
 			return malformed("the end of the hold is in the past", "say how long the nodes will be down")
 		}
-		return exist(op.Nodes, k)
+		return checkMembers(op.Nodes, k)
 	case relocate:
 	default:
 		return malformed(fmt.Sprintf("unknown kind of operation: %d", op.Kind), "upgrade this node, or use another one")
@@ -96,7 +96,7 @@ func wellFormed(op *metapb.Operation, voters int, k *Known) error {
 			Instead: "see cairn range ls",
 		}
 	case len(op.Voters) == 0:
-		return malformed("no nodes given", "name all nodes that should hold the range: "+byID(k.Nodes).there())
+		return malformed("no nodes given", "name all nodes that should hold the range: "+byID(k.Nodes).formatMembers())
 	case len(op.Voters) != voters:
 		return malformed("a node is named twice", "name each node once")
 	case len(op.Voters) > base.MaxVoters:
@@ -106,16 +106,16 @@ func wellFormed(op *metapb.Operation, voters int, k *Known) error {
 		return malformed(fmt.Sprintf("%s cannot lead the range without holding it", base.NodeID(op.Leader)),
 			"choose the leader among "+FormatNodes(op.Voters))
 	}
-	if err := exist(op.Voters, k); err != nil {
+	if err := checkMembers(op.Voters, k); err != nil {
 		return err
 	}
 	for _, id := range op.Voters {
 		holds := slices.ContainsFunc(k.Range.Replicas, func(r *metapb.Replica) bool { return r.NodeId == id })
-		if why := takesNothing(byID(k.Nodes).find(id)); why != "" && !holds {
+		if why := whyNoNewReplicas(byID(k.Nodes).find(id)); why != "" && !holds {
 			return &base.Refused{
 				For:     base.RefusedState,
 				Reason:  fmt.Sprintf("%s accepts no replicas: %s", base.NodeID(id), why),
-				Instead: "choose others: " + takers(k),
+				Instead: "choose others: " + formatAcceptingNodes(k),
 			}
 		}
 	}
@@ -126,8 +126,8 @@ func malformed(reason, instead string) error {
 	return &base.Refused{For: base.RefusedMalformed, Reason: reason, Instead: instead}
 }
 
-// exist returns an error unless all nodes are members.
-func exist(ids []uint64, k *Known) error {
+// checkMembers returns an error unless all nodes are members.
+func checkMembers(ids []uint64, k *Known) error {
 	for _, id := range ids {
 		r := byID(k.Nodes).find(id)
 		switch {
@@ -135,21 +135,21 @@ func exist(ids []uint64, k *Known) error {
 			return &base.Refused{
 				For:     base.RefusedUnknown,
 				Reason:  fmt.Sprintf("unknown node %s", base.NodeID(id)),
-				Instead: "nodes of this cluster: " + byID(k.Nodes).there(),
+				Instead: "nodes of this cluster: " + byID(k.Nodes).formatMembers(),
 			}
-		case gone(r):
+		case hasLeft(r):
 			return &base.Refused{
 				For:     base.RefusedState,
 				Reason:  fmt.Sprintf("%s is %s, which is final", base.NodeID(id), liveness.StateName(r.State)),
-				Instead: "nodes of this cluster: " + byID(k.Nodes).there(),
+				Instead: "nodes of this cluster: " + byID(k.Nodes).formatMembers(),
 			}
 		}
 	}
 	return nil
 }
 
-// takesNothing returns the reason why the node receives no new replicas, or "".
-func takesNothing(r *metapb.NodeRecord) string {
+// whyNoNewReplicas returns the reason why the node receives no new replicas, or "".
+func whyNoNewReplicas(r *metapb.NodeRecord) string {
 	switch {
 	case r.State != metapb.NodeState_NODE_STATE_ACTIVE:
 		return "it is " + liveness.StateName(r.State)
@@ -161,11 +161,11 @@ func takesNothing(r *metapb.NodeRecord) string {
 	return ""
 }
 
-// takers lists the nodes that receive new replicas.
-func takers(k *Known) string {
+// formatAcceptingNodes lists the nodes that receive new replicas.
+func formatAcceptingNodes(k *Known) string {
 	var ids []uint64
 	for _, r := range k.Nodes {
-		if takesNothing(r) == "" {
+		if whyNoNewReplicas(r) == "" {
 			ids = append(ids, r.NodeId)
 		}
 	}
@@ -175,39 +175,41 @@ func takers(k *Known) string {
 	return FormatNodes(sorted(ids))
 }
 
-// same reports whether both operations ask for the same. Holds never do, because each has its own holder.
-func same(a, b *metapb.Operation) bool {
+// sameRequest reports whether two operations make the same request. Two holds never count as the same, because they may
+// belong to different operators.
+func sameRequest(a, b *metapb.Operation) bool {
 	return a.Kind == b.Kind && a.Kind != hold && slices.Equal(a.Nodes, b.Nodes) && a.RangeId == b.RangeId &&
 		slices.Equal(a.Voters, b.Voters) && a.Leader == b.Leader
 }
 
-// fights returns why the two operations cannot run at the same time, or "". They cannot if one would undo the other or
-// could never end. A hold may overlap with a drain or another hold; SafeToStop judges those together.
-func fights(op, other *metapb.Operation) string {
-	is := fmt.Sprintf("operation %d (%s) is active", other.OpId, Describe(other))
+// conflict returns why the two operations cannot run at the same time, or "". They conflict if one would undo the
+// other, or prevent it from ending. A hold may overlap with a drain or another hold, because SafeToStop considers all
+// their nodes together.
+func conflict(op, other *metapb.Operation) string {
+	prefix := fmt.Sprintf("operation %d (%s) is active", other.OpId, Describe(other))
 	switch {
 	case op.Kind == relocate && other.Kind == relocate:
 		if op.RangeId == other.RangeId {
-			return is + " and moves the range elsewhere"
+			return prefix + " and moves the range elsewhere"
 		}
 	case op.Kind == relocate:
 		if both := overlap(op.Voters, other.Nodes); len(both) > 0 &&
 			(other.Kind != drain || slices.Contains(both, op.Leader)) {
-			return fmt.Sprintf("%s, but %s should hold the range", is, FormatNodes(both))
+			return fmt.Sprintf("%s, but %s should hold the range", prefix, FormatNodes(both))
 		}
 	case other.Kind == relocate:
 		if both := overlap(op.Nodes, other.Voters); len(both) > 0 &&
 			(op.Kind == decommission || op.Kind == drain && slices.Contains(both, other.Leader)) {
-			return fmt.Sprintf("%s and moves the range to %s", is, FormatNodes(both))
+			return fmt.Sprintf("%s and moves the range to %s", prefix, FormatNodes(both))
 		}
 	case reserves(op) || reserves(other):
 		if both := overlap(op.Nodes, other.Nodes); len(both) > 0 &&
 			(op.Kind == decommission || other.Kind == decommission) {
-			return fmt.Sprintf("%s: nothing can move off %s while it is stopped", is, FormatNodes(both))
+			return fmt.Sprintf("%s: nothing can move off %s while it is stopped", prefix, FormatNodes(both))
 		}
 	default:
 		if both := overlap(op.Nodes, other.Nodes); len(both) > 0 {
-			return fmt.Sprintf("%s and also concerns %s", is, FormatNodes(both))
+			return fmt.Sprintf("%s and also concerns %s", prefix, FormatNodes(both))
 		}
 	}
 	return ""

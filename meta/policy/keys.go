@@ -189,7 +189,7 @@ func clusterOf(p *metapb.PolicyRecord) *metapb.ClusterPolicy {
 	return p.Cluster
 }
 
-// view returns a record with both parts for reading, without modifying p.
+// view returns a read-only version of p in which Placement and Cluster are not nil. It does not modify p.
 func view(p *metapb.PolicyRecord) *metapb.PolicyRecord {
 	if p.GetPlacement() != nil && p.GetCluster() != nil {
 		return p
@@ -200,20 +200,21 @@ func view(p *metapb.PolicyRecord) *metapb.PolicyRecord {
 	return out
 }
 
-// numeric completes a key with a numeric value. 0 means unset.
+// numeric adds the accessors to a key with a numeric value. field returns the address of the value in a record. The
+// value 0 means unset.
 func numeric[T uint32 | uint64](
-	k Key, at func(*metapb.PolicyRecord) *T, format func(uint64) string, parse func(string) (uint64, error),
+	k Key, field func(*metapb.PolicyRecord) *T, format func(uint64) string, parse func(string) (uint64, error),
 ) Key {
-	k.num = func(p *metapb.PolicyRecord) uint64 { return uint64(*at(view(p))) }
+	k.num = func(p *metapb.PolicyRecord) uint64 { return uint64(*field(view(p))) }
 	k.Get = func(p *metapb.PolicyRecord) string {
-		if n := *at(view(p)); n != 0 {
+		if n := *field(view(p)); n != 0 {
 			return format(uint64(n))
 		}
 		return unset
 	}
 	k.set = func(p *metapb.PolicyRecord, value string) error {
 		if value == unset {
-			*at(p) = 0
+			*field(p) = 0
 			return nil
 		}
 		n, err := parse(value)
@@ -225,15 +226,17 @@ func numeric[T uint32 | uint64](
 		case uint64(T(n)) != n:
 			return errors.New("too large")
 		}
-		*at(p) = T(n)
+		*field(p) = T(n)
 		return nil
 	}
 	return k
 }
 
-func number(name, about string, low, high int, own bool, at func(*metapb.PolicyRecord) *uint32) Key {
+func number(name, about string, low, high int, own bool, field func(*metapb.PolicyRecord) *uint32) Key {
 	k := Key{Name: name, About: about, Takes: "a number", Own: own, low: strconv.Itoa(low), high: strconv.Itoa(high)}
-	return numeric(k, at, func(n uint64) string { return strconv.FormatUint(n, 10) }, func(s string) (uint64, error) {
+	return numeric(k, field, func(n uint64) string {
+		return strconv.FormatUint(n, 10)
+	}, func(s string) (uint64, error) {
 		n, err := strconv.ParseUint(s, 10, 32)
 		if err != nil {
 			return 0, fmt.Errorf("it is not a number")
@@ -242,9 +245,9 @@ func number(name, about string, low, high int, own bool, at func(*metapb.PolicyR
 	})
 }
 
-func duration(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
+func duration(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a time such as 30s or 5m", low: "1s", high: "168h"}
-	return numeric(k, at, func(n uint64) string {
+	return numeric(k, field, func(n uint64) string {
 		return shortDuration(time.Duration(n) * time.Millisecond)
 	}, func(s string) (uint64, error) {
 		d, err := time.ParseDuration(s)
@@ -304,10 +307,10 @@ func shortDuration(d time.Duration) string {
 	return s
 }
 
-func share(name, about string, low, high uint64, at func(*metapb.PolicyRecord) *uint32) Key {
+func share(name, about string, low, high uint64, field func(*metapb.PolicyRecord) *uint32) Key {
 	format := func(n uint64) string { return strconv.FormatFloat(float64(n)/10, 'f', -1, 64) + "%" }
 	k := Key{Name: name, About: about, Takes: "a share such as 30%", low: format(low), high: format(high)}
-	return numeric(k, at, format, func(s string) (uint64, error) {
+	return numeric(k, field, format, func(s string) (uint64, error) {
 		number, percent := strings.CutSuffix(s, "%")
 		f, err := strconv.ParseFloat(number, 64)
 		if err != nil || !percent || f < 0 || f > math.MaxUint32/10 || math.Abs(f*10-math.Round(f*10)) > 1e-6 {
@@ -323,7 +326,7 @@ var units = []struct {
 	bytes uint64
 }{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}}
 
-func size(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
+func size(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a size such as 64MiB", low: "1MiB", high: "64GiB"}
 	format := func(n uint64) string {
 		for _, u := range units {
@@ -333,7 +336,7 @@ func size(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
 		}
 		return strconv.FormatUint(n, 10)
 	}
-	return numeric(k, at, format, func(s string) (uint64, error) {
+	return numeric(k, field, format, func(s string) (uint64, error) {
 		times := uint64(1)
 		for _, u := range units {
 			if digits, ok := strings.CutSuffix(s, u.name); ok {
@@ -349,10 +352,10 @@ func size(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
 	})
 }
 
-func text(name, about string, at func(*metapb.PolicyRecord) *string) Key {
+func text(name, about string, field func(*metapb.PolicyRecord) *string) Key {
 	return Key{Name: name, About: about, Takes: "the key of a locality tier such as zone",
 		Get: func(p *metapb.PolicyRecord) string {
-			if v := *at(view(p)); v != "" {
+			if v := *field(view(p)); v != "" {
 				return v
 			}
 			return unset
@@ -364,7 +367,7 @@ func text(name, about string, at func(*metapb.PolicyRecord) *string) Key {
 			if strings.ContainsAny(value, " =,:") {
 				return fmt.Errorf("it is not the key of a tier")
 			}
-			*at(p) = value
+			*field(p) = value
 			return nil
 		}}
 }
@@ -390,10 +393,10 @@ func onOff(name, about string, off func(*metapb.PolicyRecord) *bool) Key {
 		}}
 }
 
-func constraints(name, about string, at func(*metapb.PolicyRecord) *[]*metapb.Constraint) Key {
+func constraints(name, about string, field func(*metapb.PolicyRecord) *[]*metapb.Constraint) Key {
 	return Key{Name: name, About: about, Takes: "constraints such as +region=eu:2,-zone=a,~ssd", Own: true,
 		Get: func(p *metapb.PolicyRecord) string {
-			if cs := *at(view(p)); len(cs) > 0 {
+			if cs := *field(view(p)); len(cs) > 0 {
 				return allocator.FormatConstraints(constraintsFromProto(cs))
 			}
 			return unset
@@ -403,7 +406,7 @@ func constraints(name, about string, at func(*metapb.PolicyRecord) *[]*metapb.Co
 				value = ""
 			}
 			cs, err := allocator.ParseConstraints(value)
-			*at(p) = constraintsToProto(cs)
+			*field(p) = constraintsToProto(cs)
 			return err
 		}}
 }

@@ -4,12 +4,14 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// defaultFailoverAfter outlasts most pauses of a busy machine, and is about etcd's time to an election.
-	// serverFailoverAfter applies to a database whose server is restarted by a failover, which ends all its sessions.
-	// Beyond maxFailoverAfter, an operator is quicker, and Cairn's own ranges could not even store a correction.
+	// defaultFailoverAfter outlasts most pauses of a busy machine, and is close to etcd's election timeout.
 	defaultFailoverAfter = 1500 * time.Millisecond
-	serverFailoverAfter  = 5 * time.Second
-	maxFailoverAfter     = 5 * time.Minute
+	// serverFailoverAfter is the default for a database whose server is restarted by a failover. It is longer, because
+	// the restart ends all sessions.
+	serverFailoverAfter = 5 * time.Second
+	// maxFailoverAfter is the upper limit. With a longer wait an operator would react sooner than Cairn, but could not
+	// correct the setting while Cairn's own ranges wait for a leader.
+	maxFailoverAfter = 5 * time.Minute
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node
 	// reads periodically.
 	maxShardPolicies = 256

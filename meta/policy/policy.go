@@ -42,9 +42,11 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.PolicyRecord {
 	p := withParts(stored, ks)
 	full := scheduler.Policies([]*metapb.PolicyRecord{p, withParts(cluster, 0)}).Keyspaces[ks]
-	p.Placement.Replicas, p.Placement.Constraints, p.Placement.Leaders = uint32(full.Replicas),
-		constraintsToProto(full.Constraints), constraintsToProto(full.Leaders)
-	// The default of a shard group depends on its storage, which only its nodes know.
+	p.Placement.Replicas = uint32(full.Replicas)
+	p.Placement.Constraints = constraintsToProto(full.Constraints)
+	p.Placement.Leaders = constraintsToProto(full.Leaders)
+	// Leave the value unset if a shard group uses the default. That default depends on the group's kind of storage,
+	// which only its nodes know.
 	if limit := FailoverAfter(stored, cluster, false); !ks.Managed() || limit == FailoverAfter(stored, cluster, true) {
 		p.Placement.FailoverAfterMillis = new(millis(limit))
 	}
@@ -63,7 +65,8 @@ func FailoverAfter(stored, cluster *metapb.PolicyRecord, runsServers bool) time.
 	return defaultFailoverAfter
 }
 
-// withParts returns a copy of a record with no part missing. stored may be nil.
+// withParts returns a copy of a record in which Placement is not nil, and neither is Cluster if ks is 0. stored may be
+// nil.
 func withParts(stored *metapb.PolicyRecord, ks base.KeyspaceID) *metapb.PolicyRecord {
 	p := &metapb.PolicyRecord{}
 	if stored != nil {
@@ -127,19 +130,19 @@ func Check(p *metapb.PolicyRecord) error {
 		}
 	}
 	pl := p.GetPlacement()
-	if n := len(pl.GetConstraints()); n > allocator.MaxConstraints { // first, because the loop compares all pairs
+	if n := len(pl.GetConstraints()); n > allocator.MaxConstraints { // checked first, because the loop is quadratic
 		return refuse(fmt.Sprintf("%d constraints: at most %d", n, allocator.MaxConstraints),
 			"see cairn policy set --help")
 	}
-	per := map[string]uint32{}
+	requiredByKey := map[string]uint32{}
 	for _, c := range pl.GetConstraints() {
 		if _, err := allocator.ParseConstraint(constraintsFromProto([]*metapb.Constraint{c})[0].String()); err != nil {
 			return refuse(err.Error(), "")
 		}
 		text := c.Key + "=" + c.Value
 		if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED && c.Replicas > 0 {
-			per[c.Key] += c.Replicas
-			if n := pl.Replicas; n > 0 && c.Key != "" && per[c.Key] > n {
+			requiredByKey[c.Key] += c.Replicas
+			if n := pl.Replicas; n > 0 && c.Key != "" && requiredByKey[c.Key] > n {
 				return refuse(fmt.Sprintf("more than replicas=%d are asked for by the constraints on %s", n, c.Key),
 					"ask for fewer, or set replicas higher")
 			}

@@ -12,7 +12,7 @@ import (
 )
 
 // Shard returns the settings of one shard as a record, with the generation of its group's record. Settings that the
-// shard lacks are those of inherited, which may be nil.
+// shard does not override are taken from inherited, which may be nil.
 func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.PlacementPolicy) *metapb.PolicyRecord {
 	p := withParts(&metapb.PolicyRecord{
 		Generation: group.Generation,
@@ -31,8 +31,8 @@ func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.Placement
 	return p
 }
 
-// WithShard returns a copy of a group's record with another placement for one shard. An empty placement removes that of
-// the shard. The error is a *base.Refused.
+// WithShard returns a copy of a group's record in which the placement of one shard is replaced. An empty placement
+// removes the shard's override. The error is a *base.Refused.
 func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.PolicyRecord, error) {
 	if s.Placement.GetReplicas() != 0 {
 		return nil, &base.Refused{

@@ -1,9 +1,9 @@
-// Package recovery plans how ranges that lost their quorum for good get one again.
+// Package recovery plans how to restore the quorum of ranges that have lost it permanently.
 //
-// A plan is made from surveys of all surviving stores. For each range without a quorum it takes the surviving replica
-// with the most up-to-date log, by the rule that Raft elects by: that log holds every committed entry that any survivor
-// holds. This replica becomes the only voter (desc.Recover). Other survivors of the range are then removed like any
-// replica that the range no longer lists, and the allocator adds new ones.
+// A plan is made from surveys, which list the contents of each surviving store. For each range without a quorum, the
+// plan picks the surviving replica with the most up-to-date log, as a Raft election would. That log holds every
+// committed entry that any survivor holds. The replica becomes the only voter (desc.Recover). The range's other
+// survivors are then removed like any replica that the range no longer lists, and the allocator adds new replicas.
 //
 // Survivors may have seen different splits and merges. Where two ranges claim the same keys, the higher generation
 // wins, as it does in the index. Keys that no survivor holds go to an empty range. So the ranges tile each keyspace
@@ -71,7 +71,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 		}
 	}
 	for _, ks := range slices.Sorted(maps.Keys(keyspaces)) {
-		steps, err := p.keyspace(keyspaces[ks], p.dropping(ks))
+		steps, err := p.planKeyspace(keyspaces[ks], p.dropping(ks))
 		if err != nil {
 			return nil, fmt.Errorf("keyspace %s: %w", base.KeyspaceID(ks), err)
 		}
@@ -87,31 +87,31 @@ type planner struct {
 	surveys []*recoverypb.Survey
 	lost    []base.NodeID
 	ranges  map[uint64]*candidate
-	planned map[replicaKey]*metapb.RangeDescriptor // what the steps so far make of replicas
+	planned map[replicaKey]*metapb.RangeDescriptor // the descriptors of replicas after the steps so far
 }
 
 type replicaKey struct{ node, rangeID uint64 }
 
 // candidate is what is known of one range.
 type candidate struct {
-	newest    *metapb.RangeDescriptor // by generation, from a replica or the index
-	best      *recoverypb.Replica     // with the most up-to-date log; nil: no replica survived
-	node      base.NodeID             // that holds best
+	newest    *metapb.RangeDescriptor // the highest generation in any replica or in the index
+	best      *recoverypb.Replica     // the replica with the most up-to-date log; nil if none survived
+	node      base.NodeID             // the node of that replica
 	survivors uint64
-	quorum    bool
+	hasQuorum bool
 }
 
-// generation returns that of the descriptor with which the range continues.
+// generation returns the generation of the descriptor with which the range continues.
 func (c *candidate) generation() uint64 {
-	if c.quorum {
+	if c.hasQuorum {
 		return c.newest.Generation
 	}
 	return c.best.Descriptor_.Generation
 }
 
-// mayLoseQuorum reports whether a change in the log may make the range depend on a lost node once it is applied. That
-// takes a bare majority of survivors. A range with more must not be recovered either: the other survivors could
-// continue it beside the recovered replica.
+// mayLoseQuorum reports whether an unapplied membership change in the log may make the range depend on a lost node.
+// This can happen only if the survivors are a bare majority. A range with more survivors must not be recovered, because
+// the others could still form a quorum beside the recovered replica.
 func (c *candidate) mayLoseQuorum() bool {
 	voters := uint64(0)
 	for _, r := range c.newest.Replicas {
@@ -140,7 +140,7 @@ func (p *planner) collect() error {
 			return fmt.Errorf("%s was surveyed twice", node)
 		}
 		for _, r := range s.Replicas {
-			p.add(r.Descriptor_).take(node, r)
+			p.add(r.Descriptor_).addSurvivor(node, r)
 		}
 		for _, d := range s.Indexed {
 			p.add(d)
@@ -166,8 +166,9 @@ func (p *planner) collect() error {
 	return nil
 }
 
-// checkSystem refuses a plan if no survivor holds root, from which all ranges are found, or sys, which lists the
-// keyspaces: with an empty one every node would take the keyspaces for dropped and delete them.
+// checkSystem refuses a plan if no survivor has a replica of root, or none has a replica of sys. All ranges are found
+// through root. sys lists the keyspaces, so with an empty sys every node would assume that all keyspaces were dropped,
+// and delete them.
 func (p *planner) checkSystem() error {
 	for _, id := range []base.RangeID{base.RangeRoot, base.RangeSys} {
 		if c := p.ranges[uint64(id)]; c == nil || c.best == nil {
@@ -185,7 +186,8 @@ func systemName(id base.RangeID) string {
 	return base.KeyspaceSys.String()
 }
 
-const restoreInstead = "restore a snapshot, or save what the survivors hold (cairn snapshot save --local) and restore that"
+const restoreInstead = "restore a snapshot, " +
+	"or save what the survivors hold (cairn snapshot save --local) and restore that"
 
 func (p *planner) surveyed(node base.NodeID) bool {
 	return slices.ContainsFunc(p.surveys, func(s *recoverypb.Survey) bool { return base.NodeID(s.NodeId) == node })
@@ -202,7 +204,7 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 	return c
 }
 
-func (c *candidate) take(node base.NodeID, r *recoverypb.Replica) {
+func (c *candidate) addSurvivor(node base.NodeID, r *recoverypb.Replica) {
 	c.survivors++
 	if b := c.best; b == nil ||
 		cmp.Or(cmp.Compare(r.LastTerm, b.LastTerm), cmp.Compare(r.LastIndex, b.LastIndex),
@@ -248,36 +250,36 @@ func (p *planner) dropping(ks uint64) bool {
 	})
 }
 
-// keyspace plans the ranges of one keyspace.
-func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.Step, error) {
+// planKeyspace plans the ranges of one keyspace.
+func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoverypb.Step, error) {
 	slices.SortFunc(ranges, func(a, b *candidate) int {
 		return cmp.Or(cmp.Compare(b.newest.Generation, a.newest.Generation),
 			cmp.Compare(a.newest.RangeId, b.newest.RangeId))
 	})
-	var held, gone []*candidate // with and without a surviving replica
+	var surviving, lost []*candidate // with and without a surviving replica
 	broken := 0
 	for _, c := range ranges {
-		c.quorum = desc.HasQuorum(c.newest, p.surveyed) && (len(p.lost) == 0 || !c.mayLoseQuorum())
-		if !c.quorum {
+		c.hasQuorum = desc.HasQuorum(c.newest, p.surveyed) && (len(p.lost) == 0 || !c.mayLoseQuorum())
+		if !c.hasQuorum {
 			broken++
 		}
 		switch {
 		case c.best != nil:
-			held = append(held, c)
-		case !c.quorum: // else it is an outdated entry of the index
-			gone = append(gone, c)
+			surviving = append(surviving, c)
+		case !c.hasQuorum: // else it is an outdated entry of the index
+			lost = append(lost, c)
 		}
 	}
 	if broken == 0 {
 		return nil, nil
 	}
-	// The newest first: it holds the keys that an older one claims, too. That one may be merged into it, and only seem
-	// to have a quorum.
-	slices.SortStableFunc(held, func(a, b *candidate) int { return cmp.Compare(b.generation(), a.generation()) })
+	// Process the highest generation first, because the newer of two overlapping ranges keeps the keys. The older range
+	// may have been merged into the newer one, and only seem to have a quorum.
+	slices.SortStableFunc(surviving, func(a, b *candidate) int { return cmp.Compare(b.generation(), a.generation()) })
 	var taken tiles
 	var steps []*recoverypb.Step
-	for _, c := range held {
-		if c.quorum {
+	for _, c := range surviving {
+		if c.hasQuorum {
 			taken.add(c.newest)
 			continue
 		}
@@ -300,7 +302,7 @@ func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.St
 	}
 	var err error
 	if !dropping {
-		steps, err = p.fill(taken, gone, steps)
+		steps, err = p.fillGaps(taken, lost, steps)
 	}
 	slices.SortFunc(steps, func(a, b *recoverypb.Step) int {
 		return bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start)
@@ -308,22 +310,22 @@ func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.St
 	return steps, err
 }
 
-// fill adds an empty range for every gap, under the ID of the lost range that the index lists there.
-func (p *planner) fill(taken tiles, gone []*candidate, steps []*recoverypb.Step) ([]*recoverypb.Step, error) {
+// fillGaps adds an empty range for every gap, under the ID of the lost range that the index lists there.
+func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.Step) ([]*recoverypb.Step, error) {
 	for {
 		start, end, ok := taken.gap()
 		if !ok {
 			return steps, nil
 		}
-		i := slices.IndexFunc(gone, func(c *candidate) bool {
+		i := slices.IndexFunc(lost, func(c *candidate) bool {
 			return bytes.Compare(c.newest.Start, start) <= 0 && desc.EndAfter(c.newest.End, start)
 		})
 		if i < 0 {
 			return nil, fmt.Errorf("no survivor knows the range that held the keys from %q to %q: %s",
 				start, end, restoreInstead)
 		}
-		old := desc.Clone(gone[i].newest)
-		gone = slices.Delete(slices.Clone(gone), i, i+1)
+		old := desc.Clone(lost[i].newest)
+		lost = slices.Delete(slices.Clone(lost), i, i+1)
 		old.Start = start
 		if len(end) > 0 && desc.EndAfter(old.End, end) {
 			old.End = end
@@ -341,7 +343,7 @@ func (p *planner) fill(taken tiles, gone []*candidate, steps []*recoverypb.Step)
 	}
 }
 
-// host returns the node for an empty range: the first on which no replica overlaps it once the steps are taken.
+// host chooses the node for a new empty range: the first node on which no replica overlaps d after the planned steps.
 func (p *planner) host(d *metapb.RangeDescriptor) (base.NodeID, error) {
 	for _, s := range p.surveys {
 		overlaps := slices.ContainsFunc(s.Replicas, func(r *recoverypb.Replica) bool {

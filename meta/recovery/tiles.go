@@ -8,12 +8,13 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// tiles are the keys of one keyspace that already belong to a range: disjoint spans in order, with keys between them.
+// tiles is the set of keys in one keyspace that already belong to a range. Its spans are sorted, and neither overlap
+// nor touch.
 type tiles []tile
 
 type tile struct{ start, end []byte } // an empty end is the end of the keyspace
 
-// search returns the index of the first tile that starts behind key.
+// search returns the index of the first tile that starts after key.
 func (t tiles) search(key []byte) int {
 	i, found := slices.BinarySearchFunc(t, key, func(x tile, key []byte) int { return bytes.Compare(x.start, key) })
 	if found {
@@ -43,7 +44,8 @@ func (t *tiles) add(d *metapb.RangeDescriptor) {
 // reaches reports whether a span up to end touches or includes key.
 func reaches(end, key []byte) bool { return desc.EndAfter(end, key) || bytes.Equal(end, key) }
 
-// free returns how far [start, end) is free from start on; false if start itself is taken.
+// free returns the end of the longest prefix of [start, end) that no tile covers. It returns false if start itself is
+// covered.
 func (t tiles) free(start, end []byte) (until []byte, ok bool) {
 	i := t.search(start)
 	if i > 0 && desc.EndAfter(t[i-1].end, start) {

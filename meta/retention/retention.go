@@ -1,7 +1,7 @@
-// Package retention implements etcd's automatic compaction, with its modes and intervals, for ranges with revisions of
-// their own. It is stepped: the state of a node's ranges goes in, the compactions that are due come out. As in etcd,
-// every replica remembers past revisions in memory, so a node that has just started or received its replica keeps the
-// history for another whole period.
+// Package retention implements etcd's automatic compaction, with the same modes and intervals, separately for each
+// range. It does no I/O: it takes the state of a node's ranges, and returns the compactions that are due. As in etcd,
+// the times of past revisions are kept only in memory, so a node that has just started or received its replica keeps
+// the history for another whole period.
 package retention
 
 import (
@@ -72,13 +72,14 @@ func Parse(mode, retention string) (Policy, error) {
 type Range struct {
 	ID                  base.RangeID
 	Timed               bool // revisions are microseconds since the cluster was created
-	Follower            bool // another node leads it, so nothing is due
-	Converted           bool // only the newer revisions are, so the older ones do not tell their age
+	Follower            bool // another node leads the range, and compacts it
+	Converted           bool // the keyspace was converted: only its newer revisions are timestamps
 	Revision, Compacted base.Revision
 }
 
-// Ahead reports whether a revision that should be a time is later than micros, the time since the cluster was created.
-// The range then counts its revisions one by one until the time has caught up, and they do not tell their age.
+// Ahead reports whether a timestamp revision is well ahead of micros, the time since the cluster was created. The range
+// then increments its revision by one per write until the clock has caught up, so the age of a write cannot be derived
+// from its revision.
 func Ahead(rev base.Revision, micros int64) bool {
 	return int64(rev)-micros > aheadSlack.Microseconds()
 }
@@ -89,7 +90,7 @@ type Decision struct {
 	Revision base.Revision
 }
 
-// Keeper decides for the ranges of one node. Use New.
+// Keeper decides when to compact the ranges of one node. Create it with New.
 type Keeper struct {
 	policy Policy
 	ranges map[base.RangeID]*rangeState
@@ -98,17 +99,17 @@ type Keeper struct {
 // rangeState is the state of a range between steps.
 type rangeState struct {
 	since     base.Instant  // time of the last compaction, or of the first step
-	compacted bool          // compacted since then
-	samples   []sample      // of bySamples, oldest first; the first is at least a period old, if one is
-	due       base.Revision // the last decision; 0 if none
+	compacted bool          // a decision of this Keeper has been carried out
+	samples   []sample      // past revisions, oldest first, reaching back one period
+	due       base.Revision // the revision of the pending compaction; 0 if none
 	dueAt     base.Instant
 	visited   bool // seen in this step
 }
 
 // sample is the revision of a range at a time.
 type sample struct {
-	at  base.Instant
-	rev base.Revision
+	takenAt base.Instant
+	rev     base.Revision
 }
 
 // New returns a Keeper.
@@ -128,14 +129,14 @@ func (k *Keeper) Interval() time.Duration {
 	if k.policy.Mode == Revision {
 		return retentionRevisionInterval
 	}
-	return k.between() / stepsPerPeriod
+	return k.compactionInterval() / stepsPerPeriod
 }
 
-// between returns the time between two compactions of a range.
-func (k *Keeper) between() time.Duration { return min(k.policy.Period, time.Hour) }
+// compactionInterval returns the time between two compactions of a range.
+func (k *Keeper) compactionInterval() time.Duration { return min(k.policy.Period, time.Hour) }
 
-// Step returns the compactions that are due. micros is the time since the cluster was created. One that is not carried
-// out, or fails, is returned again by the next step.
+// Step returns the compactions that are due. micros is the time since the cluster was created. A compaction that fails
+// or is not carried out is returned again by the next step.
 func (k *Keeper) Step(now base.Instant, micros int64, ranges []Range) (due []Decision) {
 	for i := range ranges {
 		r := &ranges[i]
@@ -178,40 +179,41 @@ func (k *Keeper) observe(now base.Instant, r *Range) *rangeState {
 	return s
 }
 
-// byTime returns the revision to compact at, for a range whose revisions are times, or 0. The distance to the
-// compaction mark tells when it last moved, also to a new leader. If nothing was left to compact, the mark stands at
-// the last write, which may be much older. Then the remembered time counts.
+// byTime returns the revision at which to compact a range whose revisions are timestamps, or 0 if nothing is due. The
+// compacted revision shows when the range was last compacted, even to a new leader. The exception is an idle range,
+// whose compacted revision is that of its last write and may be much older. So byTime also checks the time of the last
+// compaction that it remembers.
 func (k *Keeper) byTime(now base.Instant, micros int64, r *Range) base.Revision {
 	s := k.observe(now, r)
 	s.samples = nil
 	horizon := base.Revision(micros - (k.policy.Period + time.Microsecond - 1).Microseconds())
-	if horizon-r.Compacted < base.Revision(k.between().Microseconds()) ||
-		s.compacted && now.Sub(s.since) < k.between() {
+	if horizon-r.Compacted < base.Revision(k.compactionInterval().Microseconds()) ||
+		s.compacted && now.Sub(s.since) < k.compactionInterval() {
 		return 0
 	}
-	rev := min(horizon, r.Revision) // nothing was written since: compact all of it
+	rev := min(horizon, r.Revision) // an idle range is compacted up to its last write
 	if rev > r.Compacted {
 		s.due, s.dueAt = rev, now
 	}
 	return rev
 }
 
-// bySamples returns the revision to compact at, for a range whose revisions count writes: the revision a period ago, or
-// 0.
+// bySamples returns the revision at which to compact a range whose revisions count writes, or 0 if nothing is due. That
+// is the revision that the range had one period ago.
 func (k *Keeper) bySamples(now base.Instant, r *Range) base.Revision {
 	s := k.observe(now, r)
 	wait := k.policy.Period
 	if s.compacted {
-		wait = k.between()
+		wait = k.compactionInterval()
 	}
 	s.samples = append(s.samples, sample{now, r.Revision})
 	old := 0
-	for old+1 < len(s.samples) && now.Sub(s.samples[old+1].at) >= k.policy.Period {
+	for old+1 < len(s.samples) && now.Sub(s.samples[old+1].takenAt) >= k.policy.Period {
 		old++
 	}
 	s.samples = s.samples[old:]
 	first := s.samples[0]
-	if now.Sub(s.since) < wait || now.Sub(first.at) < k.policy.Period || first.rev <= r.Compacted {
+	if now.Sub(s.since) < wait || now.Sub(first.takenAt) < k.policy.Period || first.rev <= r.Compacted {
 		return 0
 	}
 	s.due, s.dueAt = first.rev, now

@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// domains returns the failure domain of each member: its value of the outermost locality tier that has at least three,
-// such as "zone=a". If there is no such tier, or a node lacks it, the node is a domain by itself.
+// domains returns the failure domain of each member, such as "zone=a". It uses the outermost locality tier that has at
+// least three distinct values. If there is no such tier, or a node lacks it, the node forms its own domain.
 func (s *State) domains() map[uint64]string {
 	members := s.Members()
 	out := make(map[uint64]string, len(members))
@@ -48,9 +48,8 @@ func nextBatch(
 	for _, id := range r.Passed {
 		started[domains[id]] = true
 	}
-	domain := domains[candidates[max(0, slices.IndexFunc(candidates, func(id uint64) bool {
-		return started[domains[id]]
-	}))]]
+	inStartedDomain := slices.IndexFunc(candidates, func(id uint64) bool { return started[domains[id]] })
+	domain := domains[candidates[max(0, inStartedDomain)]]
 	inDomain := func(id uint64) bool { return domains[id] == domain }
 	batch = filter(candidates, inDomain)
 	limit, stage := maxBatch, "rollback"
@@ -65,8 +64,8 @@ func nextBatch(
 		}
 		sizes = append(sizes, len(r.Passed)+len(candidates))
 		at := slices.IndexFunc(sizes, func(size int) bool { return size > len(r.Passed) })
-		limit, stage = min(limit, sizes[at]-len(r.Passed)), fmt.Sprintf("%d/%d %s",
-			at+1, len(sizes), stageName(r.Policy.Stages, at))
+		limit = min(limit, sizes[at]-len(r.Passed))
+		stage = fmt.Sprintf("%d/%d %s", at+1, len(sizes), stageName(r.Policy.Stages, at))
 	}
 	return batch[:min(len(batch), limit)], stage
 }
@@ -104,9 +103,9 @@ func Plan(s *State, op *metapb.Operation, survey Survey) (steps []string) {
 	return steps
 }
 
-// away returns the nodes that may stop at any time for another reason than the given rollout: reserved, on hold, or
-// drained.
-func (s *State) away(except *metapb.Operation) []uint64 {
+// nodesThatMayStop returns the nodes that may stop at any time for another reason than the given rollout: reserved, on
+// hold, or drained.
+func (s *State) nodesThatMayStop(except *metapb.Operation) []uint64 {
 	ids := operation.NodesOnHold(slices.DeleteFunc(slices.Clone(s.Operations), func(op *metapb.Operation) bool {
 		return op == except
 	}))
@@ -118,8 +117,8 @@ func (s *State) away(except *metapb.Operation) []uint64 {
 	return ids
 }
 
-// Conflict returns why nodes cannot be reserved now, or "": an operation of one of the given kinds has reserved one of
-// them, or a node in another failure domain.
+// Conflict returns why nodes cannot be reserved now, or "". There is a conflict if an active operation of the given
+// kinds has reserved any of the nodes, or a node in a different failure domain.
 func (s *State) Conflict(nodes []uint64, kinds ...metapb.OperationKind) string {
 	domains := s.domains()
 	for _, op := range s.Operations {

@@ -10,21 +10,21 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Driver carries out the rollouts on the leader of `sys`. Use a new one for each term. All of its state may be lost:
-// its successor waits, measures and bakes again. It is not safe for concurrent use.
+// Driver carries out the rollouts on the leader of `sys`. Use a new Driver for each term. Its state is not stored: the
+// next leader repeats the waits and measurements of the current phase. It is not safe for concurrent use.
 type Driver struct {
-	state     *State // nil before the first SetState
-	heard     map[uint64]heartbeat
-	listening base.Instant // since when it has received heartbeats without a gap
-	last      base.Instant // of the last heartbeat from any node
-	rollouts  map[uint64]*memory
-	timers    map[string]timer // times to live, by document
-	upgraded  timer            // since when Finalize would succeed
+	state          *State // nil before the first SetState
+	heartbeats     map[uint64]heartbeat
+	listeningSince base.Instant // since when heartbeats have arrived without a gap
+	lastHeartbeat  base.Instant // when the last heartbeat of any node arrived
+	rollouts       map[uint64]*memory
+	timers         map[string]timer // times to live, by document
+	upgraded       timer            // since when Finalize would succeed
 }
 
 type heartbeat struct {
 	*metapb.HeartbeatRequest
-	at base.Instant
+	receivedAt base.Instant
 }
 
 // timer is the time since which a record has had a value.
@@ -42,21 +42,21 @@ func (t timer) update(value string, now base.Instant) timer {
 
 // memory is what the driver knows about one generation of a rollout's record.
 type memory struct {
-	generation uint64
-	revision   int64        // at which it read the record. Reports from before say nothing about it
-	since      base.Instant // when it read it, or the driver last stalled
-	progress   base.Instant // from which the deadline counts
-	inForce    int          // most nodes of the batch that had their target in force
-	asked      uint64       // the last node that got a permit
-	late       []uint64     // nodes of the batch that have missed the deadline of a rollback; sorted
-	notBefore  base.Instant // of the next reservation
-	permit     permit
-	window     window
-	scores     map[uint64]*score
-	waiting    string
+	generation    uint64
+	revision      int64        // the revision at which the record was read; older reports are ignored
+	since         base.Instant // when the record was read, or the driver last stalled
+	lastProgress  base.Instant // the policy's deadline counts from this time
+	inForce       int          // the highest number of the batch's nodes that had reached their target
+	lastPermitted uint64       // the last node that got a permit
+	lateNodes     []uint64     // nodes that have missed the deadline of a rollback; sorted
+	notBefore     base.Instant // no batch is reserved before this time
+	permit        permit
+	window        window
+	scores        map[uint64]*score
+	waiting       string
 }
 
-// permit allows one node to restart, for a moment after that was found safe.
+// permit allows one node to restart. It expires shortly after the check that found the restart safe.
 type permit struct {
 	node   uint64
 	target *metapb.RestartTarget
@@ -65,17 +65,20 @@ type permit struct {
 
 // NewDriver returns a driver that has heard from no node.
 func NewDriver(now base.Instant) *Driver {
-	return &Driver{heard: map[uint64]heartbeat{}, listening: now, last: now}
+	return &Driver{heartbeats: map[uint64]heartbeat{}, listeningSince: now, lastHeartbeat: now}
 }
 
 // SetState replaces the records. They must have been read linearizably, and later than the previous ones.
 func (d *Driver) SetState(now base.Instant, s *State) {
 	d.state = s
-	maps.DeleteFunc(d.heard, func(id uint64, _ heartbeat) bool { return s.member(id) == nil })
+	maps.DeleteFunc(d.heartbeats, func(id uint64, _ heartbeat) bool { return s.member(id) == nil })
 	for _, n := range s.Members() {
-		// It has just announced itself, or the driver is new.
-		if old, ok := d.heard[n.NodeId]; !ok || old.Incarnation < n.Incarnation {
-			d.heard[n.NodeId] = heartbeat{&metapb.HeartbeatRequest{NodeId: n.NodeId, Incarnation: n.Incarnation}, now}
+		// Count a node as heard from if it has just announced itself, or if the driver is new.
+		if old, ok := d.heartbeats[n.NodeId]; !ok || old.Incarnation < n.Incarnation {
+			d.heartbeats[n.NodeId] = heartbeat{
+				&metapb.HeartbeatRequest{NodeId: n.NodeId, Incarnation: n.Incarnation},
+				now,
+			}
 		}
 	}
 	rollouts := map[uint64]*memory{}
@@ -86,12 +89,12 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 		}
 		if m.generation != op.Generation {
 			*m = memory{
-				generation: op.Generation,
-				revision:   s.Revision,
-				since:      now,
-				progress:   now,
-				notBefore:  m.notBefore,
-				window:     newWindow(now),
+				generation:   op.Generation,
+				revision:     s.Revision,
+				since:        now,
+				lastProgress: now,
+				notBefore:    m.notBefore,
+				window:       newWindow(now),
 			}
 		}
 		rollouts[op.OpId] = m
@@ -110,46 +113,46 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 	}
 }
 
-// OnHeartbeat records a heartbeat, and returns the sender's targets, or nil if it does not know them yet. Neither may
-// be modified afterwards.
+// OnHeartbeat records a heartbeat, and returns the sender's targets, or nil if the driver does not know them yet.
+// Neither the heartbeat nor the targets may be modified afterwards.
 func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *metapb.Targets {
-	d.listen(now)
-	d.last = now
-	if old, ok := d.heard[h.NodeId]; !ok || h.Incarnation > old.Incarnation ||
+	d.detectStall(now)
+	d.lastHeartbeat = now
+	if old, ok := d.heartbeats[h.NodeId]; !ok || h.Incarnation > old.Incarnation ||
 		h.Incarnation == old.Incarnation && h.Seq > old.Seq {
-		d.heard[h.NodeId] = heartbeat{h, now}
+		d.heartbeats[h.NodeId] = heartbeat{h, now}
 		for _, m := range d.rollouts {
 			m.window.add(h)
 		}
 	}
-	// A node that has just started cannot recognize the targets of a deposed driver as old, and could get a version
-	// that was rolled back.
+	// During a rollout, answer a restarted node only once the records show its new start. This driver may be deposed.
+	// The node has no earlier targets to compare with, and would accept a version that was rolled back.
 	if d.state == nil || len(d.rollouts) > 0 && d.state.member(h.NodeId).GetIncarnation() < h.Incarnation {
 		return nil
 	}
 	return d.targets(now, h.NodeId)
 }
 
-// listen notices that the driver's own process has stalled or was cut off. Silence during that time says nothing about
-// the nodes.
-func (d *Driver) listen(now base.Instant) {
-	if now.Sub(d.last) > deafAfter {
-		d.listening = now
+// detectStall restarts all timeouts if no heartbeat at all has arrived for a while. The driver's own process has then
+// stalled or was cut off, so the silence says nothing about the other nodes.
+func (d *Driver) detectStall(now base.Instant) {
+	if now.Sub(d.lastHeartbeat) > staleAfter {
+		d.listeningSince = now
 		for _, m := range d.rollouts {
-			m.since, m.progress, m.window = now, now, newWindow(now)
+			m.since, m.lastProgress, m.window = now, now, newWindow(now)
 		}
 	}
 }
 
-// down reports whether a node has left, or has been silent for long.
-func (d *Driver) down(now base.Instant, id uint64) bool {
-	return d.state.member(id) == nil || now.Sub(max(d.heard[id].at, d.listening)) > downAfter
+// isDown reports whether a node has left, or has been silent for long.
+func (d *Driver) isDown(now base.Instant, id uint64) bool {
+	return d.state.member(id) == nil || now.Sub(max(d.heartbeats[id].receivedAt, d.listeningSince)) > downAfter
 }
 
 // report returns a node's last report if it is from its present start, and reflects the present generation of the
 // rollout; otherwise nil.
 func (d *Driver) report(m *memory, id uint64) *metapb.NodeReport {
-	h := d.heard[id]
+	h := d.heartbeats[id]
 	if n := d.state.member(id); n == nil || h.GetIncarnation() != n.Incarnation ||
 		h.GetReport().GetRevision() < m.revision {
 		return nil
@@ -174,16 +177,16 @@ func (d *Driver) targets(now base.Instant, id uint64) *metapb.Targets {
 			Generation: op.Generation,
 			Waiting:    m.waiting,
 		})
-		told := has(op.Nodes, id) && r.Phase != reserved
-		// Nodes that have passed, and the batch, get the new version. During a rollback the batch is among the passed
-		// nodes, and gets the stable one.
-		if r.Kind == config && has(r.Passed, id) != told {
+		inBatch := has(op.Nodes, id) && r.Phase != reserved
+		// A node gets the new version if it has passed, or is in the current batch. It is both only during a rollback,
+		// and then keeps the stable version.
+		if r.Kind == config && has(r.Passed, id) != inBatch {
 			doc := t.Documents[slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool {
 				return t.Name == r.Document
 			})]
 			doc.Version, doc.OpId = r.To, op.OpId
 		}
-		if told && r.Phase == baking {
+		if inBatch && r.Phase == baking {
 			t.Checks = r.Policy.Checks
 		}
 		if m.permit.node == id && now < m.permit.until {
@@ -213,11 +216,11 @@ func (d *Driver) NeedsSurvey(now base.Instant) bool {
 	})
 }
 
-// Timers is what has become due by the passing of time.
+// Timers lists the actions whose timers have expired.
 type Timers struct {
-	Expired  []*metapb.Rollout // to start, because a time to live has passed
-	Finalize bool
-	Next     time.Duration // until the next timer is due; 0: there is none
+	Expired  []*metapb.Rollout // rollouts to start, which revert documents whose time to live has passed
+	Finalize bool              // the cluster version should be finalized
+	Next     time.Duration     // until the next timer is due; 0: there is none
 }
 
 // Timers returns what is due. All timers are durations on this driver's monotonic clock, so no wall clock can shorten

@@ -12,11 +12,13 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Latency and error rate are compared twice: a node with the unreserved nodes at the same time, which cancels changes
-// of the load, and that ratio with its value before the change, which cancels differences between nodes. This is the
-// method of difference in differences.
+// The gates decide whether a changed node is still healthy. They use the method of difference in differences for
+// latency and error rate. First, the node's value is divided by that of a control group of nodes outside the batch,
+// which cancels changes in the load. Then this ratio is compared with the ratio before the change, which cancels
+// permanent differences between nodes.
 
-// window collects the heartbeats of all nodes for a while. Each covers about a second.
+// window collects the traffic that all nodes report during one period of observation. Each sample comes from one
+// heartbeat, and covers about a second.
 type window struct {
 	since   base.Instant
 	samples map[uint64][]traffic
@@ -29,15 +31,16 @@ type traffic struct {
 	errors   float64 // share of the requests
 }
 
-// score counts the windows of a node in the batch.
+// score counts the windows in which a node of the batch did well or badly.
 type score struct {
-	good, bad int
-	last      string // describes the last window
+	good, bad   int
+	lastVerdict string // describes the last window
 }
 
 func newWindow(now base.Instant) window { return window{now, map[uint64][]traffic{}} }
 
-// latency returns that of the database, or else that of Cairn's own writes; 0 if there were no requests.
+// latency returns the request latency of the node's database, or of Cairn's own writes if the node has no database. It
+// is 0 if there were no requests.
 func latency(l *metapb.NodeLoad) time.Duration {
 	micros := l.GetDatabaseMicros()
 	if !l.GetHasDatabase() {
@@ -55,10 +58,10 @@ func (w window) add(h *metapb.HeartbeatRequest) {
 	}
 }
 
-// of returns the traffic of a node in the window.
-func (w window) of(id uint64) traffic { return summarize(w.samples[id]) }
+// trafficOf returns the traffic of a node in the window.
+func (w window) trafficOf(id uint64) traffic { return summarize(w.samples[id]) }
 
-// summarize returns the sum of the requests, and the medians of the rest.
+// summarize returns the sum of the requests, the median latency and the median error rate.
 func summarize(all []traffic) (t traffic) {
 	if len(all) == 0 {
 		return t
@@ -83,12 +86,13 @@ func (t traffic) relativeTo(control traffic) (latency, errors float64) {
 		max(t.errors, errorFloor) / max(control.errors, errorFloor)
 }
 
-// chooseControl returns the busiest unreserved nodes, and their median traffic, to which their own is related.
+// chooseControl picks the busiest unreserved nodes as the control group, and also returns their median traffic. For
+// each node, it records the ratios of its latency and error rate to that median.
 func (s *step) chooseControl() (control []*metapb.BatchNode, median traffic) {
 	busy := map[uint64]traffic{}
-	ids := without(slices.Sorted(maps.Keys(s.m.window.samples)), operation.NodesOnHold(s.state.Operations))
+	ids := without(slices.Sorted(maps.Keys(s.memory.window.samples)), operation.NodesOnHold(s.state.Operations))
 	for _, id := range ids {
-		busy[id] = s.m.window.of(id)
+		busy[id] = s.memory.window.trafficOf(id)
 	}
 	slices.SortStableFunc(ids, func(a, b uint64) int { return cmp.Compare(busy[b].requests, busy[a].requests) })
 	var all []traffic
@@ -102,13 +106,13 @@ func (s *step) chooseControl() (control []*metapb.BatchNode, median traffic) {
 	return control, median
 }
 
-// control returns the traffic that the median node of the control group would have now. Each node is scaled by its
-// former ratio to that one. Otherwise the result would jump whenever a fast or a slow node fails or is reserved.
+// control returns the current median traffic of the control group. It first divides each node's values by the ratios
+// that chooseControl recorded. Otherwise the median would jump whenever a fast or a slow node fails or is reserved.
 func (s *step) control() traffic {
 	var all []traffic
 	away := operation.NodesOnHold(s.state.Operations)
-	for _, c := range s.r.Control {
-		if t := s.m.window.of(c.NodeId); t.latency > 0 && !has(away, c.NodeId) {
+	for _, c := range s.rollout.Control {
+		if t := s.memory.window.trafficOf(c.NodeId); t.latency > 0 && !has(away, c.NodeId) {
 			all = append(all, traffic{
 				t.requests,
 				time.Duration(float64(max(t.latency, latencyFloor)) / c.Latency),
@@ -122,7 +126,7 @@ func (s *step) control() traffic {
 // judge lets the batch pass when it has stayed healthy for the bake time, or fails the rollout.
 func (s *step) judge() *Change {
 	unknown := ""
-	for _, b := range s.r.Batch {
+	for _, b := range s.rollout.Batch {
 		why, known := s.unhealthy(b)
 		if why != "" && known {
 			return s.fail("%s %s", base.NodeID(b.NodeId), why)
@@ -131,39 +135,41 @@ func (s *step) judge() *Change {
 		}
 	}
 	if unknown != "" {
-		s.m.window = newWindow(s.now)
+		s.memory.window = newWindow(s.now)
 		return s.wait("%s", unknown)
 	}
-	unheard := func(id uint64) bool { return s.heard[id].at <= s.m.window.since } // it would seem to serve no requests
-	if s.now.Sub(s.m.window.since) >= millis(s.r.Policy.BakeMillis)/goodWindows &&
-		!slices.ContainsFunc(s.op.Nodes, unheard) {
+	// Keep the window open until every node has sent a heartbeat. Otherwise a node would seem to serve no requests.
+	unheard := func(id uint64) bool { return s.heartbeats[id].receivedAt <= s.memory.window.since }
+	if s.now.Sub(s.memory.window.since) >= millis(s.rollout.Policy.BakeMillis)/goodWindows &&
+		!slices.ContainsFunc(s.record.Nodes, unheard) {
 		s.closeWindow()
 	}
-	worst, at := &score{good: goodWindows + 1}, uint64(0)
-	for _, id := range s.op.Nodes {
-		if sc := cmp.Or(s.m.scores[id], &score{last: "no verdict yet"}); sc.bad >= badWindows {
-			return s.fail("%s %s", base.NodeID(id), sc.last)
+	worst, worstNode := &score{good: goodWindows + 1}, uint64(0)
+	for _, id := range s.record.Nodes {
+		if sc := cmp.Or(s.memory.scores[id], &score{lastVerdict: "no verdict yet"}); sc.bad >= badWindows {
+			return s.fail("%s %s", base.NodeID(id), sc.lastVerdict)
 		} else if sc.good < worst.good {
-			worst, at = sc, id
+			worst, worstNode = sc, id
 		}
 	}
 	if worst.good < goodWindows {
-		return s.wait("%s is baking, %d of %d windows passed: %s", base.NodeID(at), worst.good, goodWindows, worst.last)
+		return s.wait("%s is baking, %d of %d windows passed: %s",
+			base.NodeID(worstNode), worst.good, goodWindows, worst.lastVerdict)
 	}
 	verdict := fmt.Sprintf("%s passed: %s",
-		operation.FormatNodes(s.op.Nodes), s.m.scores[cmp.Or(at, s.op.Nodes[0])].last)
+		operation.FormatNodes(s.record.Nodes), s.memory.scores[cmp.Or(worstNode, s.record.Nodes[0])].lastVerdict)
 	return s.change(verdict, func(op *metapb.Operation) {
 		op.Rollout.Passed, op.Rollout.Verdict = union(op.Rollout.Passed, op.Nodes), verdict
 		release(op)
 	})
 }
 
-// unhealthy returns why a node cannot pass now, or "". If known is false, that is no failure, but the bake time does
-// not run.
+// unhealthy returns why a node cannot pass now, or "". If known is true, the node has failed. Otherwise its health is
+// still undetermined, and the bake time is suspended.
 func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
-	report := s.report(s.m, b.NodeId)
+	report := s.report(s.memory, b.NodeId)
 	switch {
-	case !s.up(b.NodeId):
+	case !s.isUp(b.NodeId):
 		return "went down", true
 	case s.state.member(b.NodeId).Incarnation != b.Incarnation:
 		return "restarted unexpectedly", true
@@ -172,7 +178,7 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 	case report.Problem != "" && report.Problem != b.Problem:
 		return "is not healthy: " + report.Problem, true
 	}
-	for _, check := range s.r.Policy.Checks {
+	for _, check := range s.rollout.Policy.Checks {
 		switch i := slices.IndexFunc(report.Checks, func(c *metapb.CheckResult) bool { return c.Check == check }); {
 		case i < 0:
 			return "has not run the check " + check, false
@@ -185,9 +191,10 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 	if why, refused := s.lacksDocument(b.NodeId); why != "" {
 		return why, refused || len(s.status(b.NodeId).GetDifferences()) > 0
 	}
-	// A restarted node has no clients until it leads again. The scheduler owes it no leader, so the wait is limited.
-	if s.r.Kind != config && b.Leaders > 0 && s.survey.Leaders(b.NodeId) == 0 &&
-		s.now.Sub(s.m.since) < millis(s.r.Policy.BakeMillis) {
+	// A restarted node has no clients until it leads again. The scheduler may never move a leader back to it, so the
+	// wait is limited.
+	if s.rollout.Kind != config && b.Leaders > 0 && s.survey.Leaders(b.NodeId) == 0 &&
+		s.now.Sub(s.memory.since) < millis(s.rollout.Policy.BakeMillis) {
 		return "does not lead again yet", false
 	}
 	return "", false
@@ -195,32 +202,32 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 
 // closeWindow scores the window for each node of the batch, and starts the next one.
 func (s *step) closeWindow() {
-	if s.m.scores == nil {
-		s.m.scores = map[uint64]*score{}
+	if s.memory.scores == nil {
+		s.memory.scores = map[uint64]*score{}
 	}
 	control := s.control()
-	for _, b := range s.r.Batch {
-		sc := cmp.Or(s.m.scores[b.NodeId], &score{})
+	for _, b := range s.rollout.Batch {
+		sc := cmp.Or(s.memory.scores[b.NodeId], &score{})
 		var bad bool
-		if sc.last, bad = s.compare(b, s.m.window.of(b.NodeId), control); bad {
+		if sc.lastVerdict, bad = s.compare(b, s.memory.window.trafficOf(b.NodeId), control); bad {
 			sc.bad++
 		} else {
 			sc.good++
 		}
-		s.m.scores[b.NodeId] = sc
+		s.memory.scores[b.NodeId] = sc
 	}
-	s.m.window = newWindow(s.now)
+	s.memory.window = newWindow(s.now)
 }
 
 // compare judges one window of a node.
 func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict string, bad bool) {
-	limit := s.r.Policy.MaxSlowdown
+	limit := s.rollout.Policy.MaxSlowdown
 	latency, errors := own.relativeTo(control)
 	switch {
 	case limit < 0:
 		return "healthy", false
 	case b.Latency > 0 && control.latency > 0 && own.latency == 0 &&
-		(s.r.Kind == config || s.survey.Leaders(b.NodeId) >= manyLeaders):
+		(s.rollout.Kind == config || s.survey.Leaders(b.NodeId) >= manyLeaders):
 		return "serves no requests any more, while other nodes do", true
 	case b.Latency == 0 || latency == 0:
 		return "healthy, too few requests to compare", false

@@ -10,7 +10,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Node decides which targets one start of a node acts on. It is not safe for concurrent use.
+// Node is a node's side of rollouts. It tracks the targets, the document versions and restarts that the driver asks
+// for, and decides which of them still need action. It lasts until the process restarts, and is not safe for concurrent
+// use.
 type Node struct {
 	incarnation base.Incarnation
 	targets     *metapb.Targets
@@ -30,21 +32,22 @@ func NewNode(incarnation base.Incarnation) *Node {
 	return &Node{incarnation: incarnation, applied: map[string]*metapb.DocumentTarget{}, failed: map[string]failure{}}
 }
 
-// Accept takes the targets from the answer to a heartbeat that was sent age ago. It ignores older ones than it has. It
-// returns a restart at most once; the caller must then hand over its leaders and stop.
+// Accept records the targets from the response to a heartbeat that was sent age ago. It ignores targets that are older
+// than the current targets. It returns a restart at most once; the caller must then hand over its leaders and stop.
 func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarget {
 	if t == nil || t.Revision < n.targets.GetRevision() {
 		return nil
 	}
 	n.targets = t
-	for name := range n.applied { // a document that is created again must not count as a rollback
+	// Forget deleted documents. If one is created again, its lower version must not look like a rollback.
+	for name := range n.applied {
 		if !slices.ContainsFunc(t.Documents, func(d *metapb.DocumentTarget) bool { return d.Name == name }) {
 			delete(n.applied, name)
 			delete(n.failed, name)
 		}
 	}
 	if n.restarting || t.Restart == nil || base.Incarnation(t.Restart.Incarnation) != n.incarnation ||
-		age > answerLasts {
+		age > maxAnswerAge {
 		return nil
 	}
 	n.restarting = true
@@ -61,11 +64,12 @@ func (n *Node) Restarting() bool { return n.restarting }
 // ordered again.
 func (n *Node) OnRestartFailed() { n.restarting = false }
 
-// Behind reports whether the node needs any of its targets.
+// Behind reports whether the node still has to apply any of its document targets.
 func (n *Node) Behind() bool { return slices.ContainsFunc(n.targets.GetDocuments(), n.Needs) }
 
-// Needs reports whether the node has to apply a target. After a failed attempt it does, whatever the target, because
-// some receivers may have taken that one.
+// Needs reports whether the node has to apply a target. After a failed attempt, some receivers of the document may have
+// the failed version. So the node then needs any target, even the version that it applied before, except for a target
+// that was refused.
 func (n *Node) Needs(t *metapb.DocumentTarget) bool {
 	if f, ok := n.failed[t.Name]; ok {
 		return !f.refused || !proto.Equal(f.target, t)
@@ -86,8 +90,8 @@ func (n *Node) OnFailed(t *metapb.DocumentTarget, reason string, refused bool) {
 	n.failed[t.Name] = failure{t, reason, refused}
 }
 
-// Retry makes the node try refused stable versions again. Other nodes have them, so the cause is probably local, and
-// may have passed.
+// Retry makes the node try again to apply stable versions that it has refused. Other nodes have accepted these
+// versions, so the cause is probably local, and may be gone.
 func (n *Node) Retry() {
 	for name, f := range n.failed {
 		f.refused = f.refused && f.target.OpId != 0

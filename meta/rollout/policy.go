@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// zoneStage is the stage that completes the failure domain of the first node.
+// zoneStage names the stage that changes the remaining nodes in the failure domain of the first changed node.
 const zoneStage = "zone"
 
 // WithDefaults returns a copy of a policy, which may be nil, with its zero values replaced.
@@ -60,7 +60,8 @@ func checkPolicy(r *metapb.Rollout) error {
 		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) ||
 			!IsURL(check) && document.CheckName(check) != nil {
 			return fmt.Errorf(
-				"invalid check %q: want an HTTP URL, or the name of a program in the directory checks of each node's store",
+				"invalid check %q: want an HTTP URL, "+
+					"or the name of a program in the directory checks of each node's store",
 				check)
 		}
 	}

@@ -1,15 +1,18 @@
-// Package rollout brings a change to the nodes of a cluster in stages: a version of a document (named settings), a
-// restart, or another binary. It is stepped and pure. docs/rfc/0012-rollouts.md explains each rule with the accident
-// that it prevents.
+// Package rollout brings a change to the nodes of a cluster in stages. The change is a new version of a document (a
+// named set of settings), a restart, or another binary. The package does no I/O and reads no clock.
+// docs/rfc/0012-rollouts.md explains each rule with the accident that it prevents.
 //
 // A rollout is an operation in `sys`. It takes one batch of nodes at a time, all from one failure domain:
 //
 //	no batch → reserved → applying → baking → no batch
 //
+// A reserved batch receives no new replicas. It then applies the change, and bakes: it must stay healthy for a while
+// before the next batch starts.
+//
 // The Driver runs on the leader of `sys`. Each of its steps is one transaction, valid only if no record of its State
 // has changed, so the next leader continues from the records. A node's targets are the versions that it should have,
-// and any restart that is due. They are not stored: the driver derives them for each heartbeat, and each Node reports
-// what it has in force.
+// and any restart that is due. Targets are not stored: the driver derives them for each heartbeat, and each Node
+// reports the versions that it runs.
 //
 //	start.go    requests of operators
 //	driver.go   heartbeats and targets
@@ -56,7 +59,7 @@ type State struct {
 	Operations []*metapb.Operation
 	Nodes      []*metapb.NodeRecord // sorted by id
 	Documents  []*metapb.Document
-	// FinalizeAfter is the policy for finalizing a version that all nodes run; 0: never.
+	// FinalizeAfter is how long all nodes must run a new version before it is finalized automatically; 0 means never.
 	FinalizeAfter time.Duration
 }
 
@@ -72,8 +75,9 @@ type Change struct {
 type Survey interface {
 	// Began returns when collecting began.
 	Began() base.Instant
-	// Unsafe returns why the nodes must not be away together, in addition to those that are down or behind, or "". stop
-	// is false for a change of settings; then it ignores ranges with too few voters to tolerate any failure.
+	// Unsafe returns why the nodes must not be unavailable at the same time, given the nodes that are already down or
+	// behind. It returns "" if that is safe. stop is false for a change of settings; Unsafe then ignores ranges with
+	// too few voters to tolerate any failure.
 	Unsafe(nodes []uint64, stop bool) string
 	// Behind returns why a node has not caught up, or "".
 	Behind(node uint64) string

@@ -13,19 +13,19 @@ import (
 
 // Start returns the record that begins a rollout with a new id, or the same rollout if it is already active. For a
 // document, the caller has checked the version, and has set Features and Exempt. Errors are *base.Refused.
-func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb.Operation, error) {
-	r := &metapb.Rollout{Kind: asked.Kind, Policy: WithDefaults(asked.Policy), Reason: asked.Reason}
+func Start(request *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb.Operation, error) {
+	r := &metapb.Rollout{Kind: request.Kind, Policy: WithDefaults(request.Policy), Reason: request.Reason}
 	var err error
 	switch r.Kind {
 	case config:
-		r.Document, r.From, r.To, r.TtlMillis = asked.Document,
-			s.Document(asked.Document).GetStable(), asked.To, asked.TtlMillis
-		r.Features, r.Exempt = asked.Features, union(asked.Exempt, nil)
+		r.Document, r.TtlMillis = request.Document, request.TtlMillis
+		r.From, r.To = s.Document(request.Document).GetStable(), request.To
+		r.Features, r.Exempt = request.Features, union(request.Exempt, nil)
 	case restart, upgrade:
 		if r.Kind == upgrade {
-			r.Binary = asked.Binary
+			r.Binary = request.Binary
 		}
-		r.Scope, err = s.requested(asked.Scope)
+		r.Scope, err = s.requested(request.Scope)
 	default:
 		err = malformed(fmt.Errorf("unknown kind of rollout: %d", r.Kind))
 	}
@@ -34,7 +34,7 @@ func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb
 	}
 	for _, other := range s.Rollouts() {
 		switch o := other.Rollout; {
-		case o.Document != r.Document: // restarts and upgrades have none, and exclude each other
+		case o.Document != r.Document: // no conflict; restarts and upgrades all have "", so they do conflict
 		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis &&
 			o.Binary == r.Binary && !o.Reverting && proto.Equal(o.Policy, r.Policy):
 			return other, nil
@@ -63,7 +63,7 @@ func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb
 	}, nil
 }
 
-// requested returns the given nodes, which must be members, or all.
+// requested returns the given nodes, which must be members. If ids is empty, it returns all members.
 func (s *State) requested(ids []uint64) ([]uint64, error) {
 	all := s.scope(&metapb.Rollout{Kind: config})
 	if len(ids) == 0 {
@@ -111,8 +111,8 @@ func (s *State) checkGoal(r *metapb.Rollout) error {
 	return nil
 }
 
-// Cancel makes a rollout return its nodes to what they had. It ends only after that. Like Pause and Resume, it returns
-// nil if there is nothing to change.
+// Cancel starts the rollback of a rollout. The operation ends only when the rollback is complete. Like Pause and
+// Resume, Cancel returns nil if there is nothing to change.
 func Cancel(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	if op.Rollout.Reverting {
 		return Resume(op, nowMicros)
@@ -120,8 +120,8 @@ func Cancel(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	return operation.Changed(op, nowMicros, revert)
 }
 
-// Pause stops a rollout until Resume. Nodes that already have their target stay reserved, because no gate has passed
-// them.
+// Pause stops a rollout until Resume. A batch that has already received the change stays reserved, because it has not
+// passed the health checks.
 func Pause(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	if op.State == paused {
 		return nil
@@ -143,7 +143,7 @@ func Resume(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 			op.Rollout.Failure = ""
 			for _, b := range op.Rollout.Batch {
 				if op.Rollout.Kind == config || op.Rollout.Phase == baking {
-					b.Incarnation = 0 // restarts up to now are forgiven, and none is due
+					b.Incarnation = 0 // ignore earlier restarts of the node, and do not restart it again
 				}
 			}
 			op.Rollout.Phase = min(op.Rollout.Phase, applying)
@@ -151,15 +151,15 @@ func Resume(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	})
 }
 
-// revert turns a rollout around. A batch that has the target keeps its reservation, so that no other failure domain is
-// touched beside it.
+// revert starts a rollback. A batch that has received the change keeps its reservation and is rolled back first, so
+// that no other failure domain is disturbed at the same time.
 func revert(op *metapb.Operation) {
 	r := op.Rollout
 	op.State, r.Reverting, r.Stage = running, true, "rollback"
 	switch {
 	case r.Phase == noBatch || r.Phase == reserved:
 		release(op)
-	case r.Kind == upgrade && r.Phase == baking: // replicas may be moving to it
+	case r.Kind == upgrade && r.Phase == baking: // settle again: replicas may be moving to the batch
 		r.Phase, r.Passed = reserved, union(r.Passed, op.Nodes)
 	default:
 		r.Phase, r.Passed = applying, union(r.Passed, op.Nodes)
@@ -173,12 +173,12 @@ func release(op *metapb.Operation) {
 // complete returns a document after a successful rollout.
 func complete(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
 	d = proto.CloneOf(d)
-	if d.TtlMillis == 0 { // a temporary version is nothing to return to
+	if d.TtlMillis == 0 { // never fall back to a version that had a time to live
 		d.Previous = d.Stable
 	}
 	d.Stable, d.TtlMillis, d.Policy = r.To, r.TtlMillis, proto.CloneOf(r.Policy)
-	d.Policy.Force = false      // it was meant for that moment
-	if d.Stable == d.Previous { // it would expire in favor of itself
+	d.Policy.Force = false      // --force applies to one rollout only
+	if d.Stable == d.Previous { // expiry would only restore the same version
 		d.TtlMillis = 0
 	}
 	d.Features = union(d.Features, r.Features)

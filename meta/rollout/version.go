@@ -7,8 +7,9 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Finalize returns the version that all members run. It goes by their records, so nodes that are down count with the
-// binary that they announced last. Store the result like a Change. Errors are *base.Refused.
+// Finalize returns the version that all members run, which can become the cluster version. It uses the nodes' records,
+// so a node that is down counts with the binary that it announced last. The caller must store the result only if no
+// record of s has changed. Errors are *base.Refused.
 func Finalize(s *State) (base.Version, error) {
 	for _, op := range s.Rollouts() {
 		if op.Rollout.Kind == upgrade {

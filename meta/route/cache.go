@@ -21,7 +21,7 @@ type Cache struct {
 	byStart *btree.BTreeG[*metapb.RangeDescriptor] // they do not overlap, so the order by end is the same
 	byID    map[base.RangeID]*list.Element         // elements of byUse
 	byUse   *list.List                             // descriptors, most recently used first
-	// cached ranges that seem to have no leader, and since when; see MarkSuspect
+	// suspect has the cached ranges that seem to have no leader, each with the time of its mark. See MarkSuspect.
 	suspect map[base.RangeID]base.Instant
 }
 
@@ -69,9 +69,9 @@ func (c *Cache) ByID(id base.RangeID) *metapb.RangeDescriptor {
 	return nil
 }
 
-// Put adds a descriptor and reports whether it was newer than the cached ones. It replaces the cached descriptors that
-// overlap d or have its ID, unless the generation of one of them is as high. Put ignores invalid descriptors. The
-// caller must not modify d afterwards.
+// Put adds a descriptor, replacing the cached descriptors that overlap d or have its ID. It does nothing and returns
+// false if d is invalid, or if any of those descriptors has a generation at or above d's. The caller must not modify d
+// afterwards.
 func (c *Cache) Put(d *metapb.RangeDescriptor) bool {
 	if desc.Validate(d) != nil {
 		return false
@@ -106,13 +106,13 @@ func (c *Cache) Drop(d *metapb.RangeDescriptor) {
 	}
 }
 
-// Moved updates the cache after a range rejected a request that was routed by the cached descriptor asked. It drops
-// asked and adds the descriptors from the response, except those of the same range that are not newer. Such a response
-// comes from a node that no longer has a replica but remembers the descriptor; the next lookup reads the index.
-func (c *Cache) Moved(asked *metapb.RangeDescriptor, known []*metapb.RangeDescriptor) {
-	c.Drop(asked)
+// Moved updates the cache after a range rejected a request. used is the cached descriptor by which the request was
+// routed. Moved drops it, and adds the descriptors from the response. It skips a descriptor of the same range that is
+// not newer, which comes from a node that no longer has a replica; the next lookup then reads the index.
+func (c *Cache) Moved(used *metapb.RangeDescriptor, known []*metapb.RangeDescriptor) {
+	c.Drop(used)
 	for _, d := range known {
-		if d.GetRangeId() != asked.GetRangeId() || d.GetGeneration() > asked.GetGeneration() {
+		if d.GetRangeId() != used.GetRangeId() || d.GetGeneration() > used.GetGeneration() {
 			c.Put(d)
 		}
 	}
@@ -150,12 +150,12 @@ func (c *Cache) markSuspect(d *metapb.RangeDescriptor, now base.Instant, atOnce 
 	if d == nil || c.ByID(id) != d {
 		return false // replaced in the meantime
 	}
-	since, before := c.suspect[id]
-	if before && now.Sub(since) < RefreshAfter {
+	since, wasSuspect := c.suspect[id]
+	if wasSuspect && now.Sub(since) < RefreshAfter {
 		return false
 	}
 	c.suspect[id] = now
-	return before || atOnce
+	return wasSuspect || atOnce
 }
 
 // ClearSuspect clears the mark of MarkSuspect, because one of the nodes answered for the range.

@@ -8,11 +8,11 @@ const (
 	RetryHints = 5
 	// LookupQuestions limits the requests of one lookup: three hops, and three more for stale descriptors.
 	LookupQuestions = 6
-	// RefreshAfter is how long no node listed in a cached descriptor may know a leader of the range before the
-	// descriptor is suspect, and the index is read. It is also the interval of further reads, and their timeout. It is
-	// longer than an election, so that ordinary ones cause no reads, and well below RequestTimeout.
+	// RefreshAfter is how long the nodes in a cached descriptor may report no leader before the index is asked for a
+	// newer descriptor. It is also the interval between further index reads, and their timeout. It is longer than an
+	// election, so that ordinary elections cause no reads, and well below RequestTimeout.
 	RefreshAfter = 2 * time.Second
-	// RetryTries limits the attempts of a request whose deadline never ends it. Pauses may end early whenever a new
-	// leader is known, so the limit is generous.
+	// RetryTries limits the attempts of a request, in case its deadline does not end it first. Pauses may end early
+	// whenever a new leader is known, so the limit is generous.
 	RetryTries = 1000
 )

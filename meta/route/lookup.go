@@ -13,14 +13,14 @@ import (
 // Question, and the caller passes the answer to Learn, Moved or NoLeader, until Next returns Found or Failed. Answers
 // go into the shared cache, where other lookups find them.
 type Lookup struct {
-	cache    *Cache
-	ks       base.KeyspaceID
-	key      []byte
-	suspect  *metapb.RangeDescriptor // cached descriptor that may be stale, and does not complete the lookup
-	asked    int
-	pending  Question // the last question
-	answered bool     // pending was answered, not rejected
-	from     []byte   // the index has no entry for the key below this index key; nil: nothing is known
+	cache     *Cache
+	keyspace  base.KeyspaceID
+	key       []byte
+	suspect   *metapb.RangeDescriptor // in a refresh, the cached descriptor that is to be replaced
+	questions int
+	pending   Question // the last question
+	answered  bool     // pending was answered, not rejected
+	resumeKey []byte   // the index key at which to continue after an empty read, or nil
 }
 
 // NoRange ends a lookup because an index lacks an entry, or after too many questions. The entry may be about to be
@@ -56,23 +56,23 @@ type IndexRead struct {
 
 // NewLookup returns a lookup of key in ks.
 func NewLookup(c *Cache, ks base.KeyspaceID, key []byte) *Lookup {
-	return &Lookup{cache: c, ks: ks, key: key}
+	return &Lookup{cache: c, keyspace: ks, key: key}
 }
 
 // NewRefresh returns a lookup for a descriptor newer than d, which is cached but may be stale. It reads the index once.
 // If the index has nothing newer, the lookup fails and the cache remains unchanged.
 func NewRefresh(c *Cache, d *metapb.RangeDescriptor, key []byte) *Lookup {
-	return &Lookup{cache: c, ks: base.KeyspaceID(d.KeyspaceId), key: key, suspect: d}
+	return &Lookup{cache: c, keyspace: base.KeyspaceID(d.KeyspaceId), key: key, suspect: d}
 }
 
 // Next returns the next question, or the result.
 func (l *Lookup) Next() Question {
-	if d := l.cache.Find(l.ks, l.key); d != nil && d != l.suspect {
+	if d := l.cache.Find(l.keyspace, l.key); d != nil && d != l.suspect {
 		return Question{Found: d}
 	}
-	q := l.question(l.ks, l.key)
-	if l.asked >= LookupQuestions || l.answered && q.same(l.pending) {
-		return Question{Failed: &NoRange{Keyspace: l.ks, Key: l.key, Asked: l.asked}}
+	q := l.question(l.keyspace, l.key)
+	if l.questions >= LookupQuestions || l.answered && q.same(l.pending) {
+		return Question{Failed: &NoRange{Keyspace: l.keyspace, Key: l.key, Asked: l.questions}}
 	}
 	l.pending, l.answered = q, false
 	return q
@@ -80,13 +80,14 @@ func (l *Lookup) Next() Question {
 
 // Learn answers the last question with the descriptors found, if any.
 func (l *Lookup) Learn(ds ...*metapb.RangeDescriptor) {
-	l.asked++
+	l.questions++
 	l.answered = true
 	if r := l.pending.Index; r != nil {
 		l.cache.ClearSuspect(r.Range)
-		index, _ := IndexKeyspace(l.ks)
-		if _, end := IndexSpan(l.ks, l.key); len(ds) == 0 && r.Keyspace == index && bytes.Compare(r.End, end) < 0 {
-			l.from = r.End // the read covered only a part of the span
+		index, _ := IndexKeyspace(l.keyspace)
+		if _, end := IndexSpan(l.keyspace, l.key); len(ds) == 0 && r.Keyspace == index &&
+			bytes.Compare(r.End, end) < 0 {
+			l.resumeKey = r.End // the read covered only a part of the span
 		}
 	}
 	for _, d := range ds {
@@ -96,7 +97,7 @@ func (l *Lookup) Learn(ds ...*metapb.RangeDescriptor) {
 
 // Moved answers the last question with the descriptors of a base.RangeMoved error.
 func (l *Lookup) Moved(known ...*metapb.RangeDescriptor) {
-	l.asked++
+	l.questions++
 	if l.pending.Index != nil {
 		l.cache.Moved(l.pending.Index.Range, known)
 	}
@@ -125,8 +126,8 @@ func (l *Lookup) question(ks base.KeyspaceID, key []byte) Question {
 		return Question{Root: true}
 	}
 	start, end := IndexSpan(ks, key)
-	if ks == l.ks && bytes.Compare(start, l.from) < 0 {
-		start = l.from
+	if ks == l.keyspace && bytes.Compare(start, l.resumeKey) < 0 {
+		start = l.resumeKey
 	}
 	if d := l.cache.Find(index, start); d != nil {
 		if desc.EndAfter(end, d.End) && len(d.End) > 0 {

@@ -12,10 +12,10 @@ import (
 // finds the range in the cache or with a Lookup, tries the node, and calls Succeeded or Failed.
 type Request struct {
 	Keyspace base.KeyspaceID
-	Key      []byte // its range serves the request
+	Key      []byte // the range that holds this key serves the request
 
 	retry   Retry
-	asked   *metapb.RangeDescriptor // of the last attempt; nil if the range was not known
+	used    *metapb.RangeDescriptor // the descriptor of the last attempt; nil if the range was not known
 	suspect bool                    // an earlier attempt suggested that the cached descriptor is stale
 }
 
@@ -32,45 +32,46 @@ type Next struct {
 
 // Node returns the node to try. d is the range that holds the key, and local its replica on this node.
 func (q *Request) Node(d *metapb.RangeDescriptor, local LocalReplica) base.NodeID {
-	q.asked = d
+	q.used = d
 	return q.retry.Target(d, local)
 }
 
 // Succeeded records that the target has served the request.
 func (q *Request) Succeeded(c *Cache) {
-	if q.suspect && q.asked != nil {
-		c.ClearSuspect(q.asked)
+	if q.suspect && q.used != nil {
+		c.ClearSuspect(q.used)
 	}
 }
 
 // Failed records the error of the last attempt, which is one of package base, or a *NoRange from a lookup. Any other
 // error is the request's own result.
 func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
-	asked := q.asked
-	q.asked = nil
+	used := q.used
+	q.used = nil
 	var moved *base.RangeMoved
-	if errors.As(err, &moved) && asked != nil {
-		if several := CheckSeveral(moved, asked, q.Keyspace, q.Key); several != nil {
+	if errors.As(err, &moved) && used != nil {
+		if several := CheckSeveral(moved, used, q.Keyspace, q.Key); several != nil {
 			for _, d := range moved.Descriptors {
 				c.Put(d)
 			}
 			several.Descriptors = c.WithNeighbors(several.Descriptors)
 			return Next{Err: several}
 		}
-		c.Moved(asked, moved.Descriptors)
+		c.Moved(used, moved.Descriptors)
 	}
 	retry, try := q.retry.After(err)
 	if q.retry = retry; try.GiveUp {
 		return Next{Err: err}
 	}
 	next.Wait = try.Wait
-	if try.Suspect && asked != nil {
+	if try.Suspect && used != nil {
 		q.suspect = true
-		// The first nodes cache the descriptor of sys while it has one or two replicas, and keep it for as long as
-		// those answer. They cannot elect a successor, so waiting for an election is pointless.
-		early := q.Keyspace == base.KeyspaceSys && len(asked.Replicas) < 3
-		if c.markSuspect(asked, now, early) {
-			next.Refresh = asked
+		// The first nodes of a cluster cache the descriptor of sys while it has only one or two replicas, and keep it
+		// for as long as those answer. So few replicas cannot elect a new leader, so refresh at once instead of waiting
+		// for an election.
+		early := q.Keyspace == base.KeyspaceSys && len(used.Replicas) < 3
+		if c.markSuspect(used, now, early) {
+			next.Refresh = used
 		}
 	}
 	return next

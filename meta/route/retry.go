@@ -23,22 +23,22 @@ type LocalReplica struct {
 // once and may know the leader), then voters, then learners. A local node without a replica is left out, unless the
 // descriptor lists no other node. Then it is the only result, and the caller must reject the request like any node
 // without a replica.
-func Order(d *metapb.RangeDescriptor, own LocalReplica) []base.NodeID {
+func Order(d *metapb.RangeDescriptor, local LocalReplica) []base.NodeID {
 	out := make([]base.NodeID, 0, len(d.GetReplicas()))
-	if own.Has && desc.ReplicaOn(d, own.Node) != nil {
-		out = append(out, own.Node)
+	if local.Has && desc.ReplicaOn(d, local.Node) != nil {
+		out = append(out, local.Node)
 	}
 	for _, learners := range []bool{false, true} {
 		for _, r := range d.GetReplicas() {
 			n := base.NodeID(r.NodeId)
 			if (r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER) == learners &&
-				n != own.Node && !slices.Contains(out, n) {
+				n != local.Node && !slices.Contains(out, n) {
 				out = append(out, n)
 			}
 		}
 	}
 	if len(out) == 0 {
-		out = append(out, own.Node)
+		out = append(out, local.Node)
 	}
 	return out
 }
@@ -46,25 +46,25 @@ func Order(d *metapb.RangeDescriptor, own LocalReplica) []base.NodeID {
 // Retry is the retry state of a request. It is a value: After returns the next state. The zero value is a request
 // before its first attempt. Only failures that certainly had no effect are retried.
 type Retry struct {
-	tries  int           // failed attempts
-	turn   int           // of these, those that moved on to the next node
-	direct int           // latest consecutive failures that were retried without a pause
-	pause  time.Duration // length of the last pause
-	hint   base.NodeID   // node suggested by the last response, or 0
-	busy   bool          // the last node was overloaded, which does not mean that it is the wrong one
+	tries            int           // failed attempts
+	turn             int           // the number of times that the request moved on to the next node
+	immediateRetries int           // consecutive retries without a pause
+	pause            time.Duration // length of the last pause
+	hint             base.NodeID   // node suggested by the last response, or 0
+	busy             bool          // the last node was overloaded, but may still be the leader
 }
 
 // Target returns the node to try now: the one suggested by the last response, the leader known to the local replica, or
 // the range's nodes in turn. The local replica may be wrong for a long time, so it alternates with the others. If the
 // target is the local node and has no replica, the attempt fails with base.RangeMoved, as on any node without one.
-func (r Retry) Target(d *metapb.RangeDescriptor, own LocalReplica) base.NodeID {
+func (r Retry) Target(d *metapb.RangeDescriptor, local LocalReplica) base.NodeID {
 	switch {
 	case r.hint != 0:
 		return r.hint
-	case own.Has && own.Leader != 0 && (r.busy || r.turn%(len(d.GetReplicas())+1) == 0):
-		return own.Leader
+	case local.Has && local.Leader != 0 && (r.busy || r.turn%(len(d.GetReplicas())+1) == 0):
+		return local.Leader
 	}
-	nodes := Order(d, own)
+	nodes := Order(d, local)
 	return nodes[r.turn%len(nodes)]
 }
 
@@ -74,9 +74,9 @@ type Try struct {
 	// Wait is the pause before the next attempt. It ends early if the missing leader or descriptor becomes known. 0
 	// means none.
 	Wait time.Duration
-	// Suspect is set if the node does not lead the range and knows no leader. That happens in every election. But it
-	// never ends if all nodes of the range left after its descriptor was cached, or are unreachable. Cache.MarkSuspect
-	// distinguishes the two.
+	// Suspect is set if the node does not lead the range and knows no leader. This is brief during an election, but
+	// permanent if the range has moved away from all nodes in the cached descriptor. Cache.MarkSuspect distinguishes
+	// the two cases by their duration.
 	Suspect bool
 }
 
@@ -95,7 +95,7 @@ func (r Retry) After(err error) (Retry, Try) {
 		return r, Try{GiveUp: true}
 	}
 	switch {
-	case errors.As(err, &ambiguous): // first, because it may wrap another
+	case errors.As(err, &ambiguous): // checked first, because it may wrap one of the other errors
 		return r, Try{GiveUp: true}
 	case errors.As(err, &notLeader):
 		next := Try{}
@@ -130,17 +130,17 @@ func (r Retry) nextTurn() Retry {
 
 // follow retries at once on the suggested node, unless too many suggestions in a row led nowhere.
 func (r Retry) follow(node base.NodeID) (Retry, Try) {
-	if r.direct >= RetryHints {
+	if r.immediateRetries >= RetryHints {
 		return r.nextTurn().wait(0)
 	}
-	r.direct++
+	r.immediateRetries++
 	r.hint = node
 	return r, Try{}
 }
 
 // wait doubles the previous pause, and waits for at least the given time.
-func (r Retry) wait(least time.Duration) (Retry, Try) {
-	r.direct = 0
+func (r Retry) wait(minWait time.Duration) (Retry, Try) {
+	r.immediateRetries = 0
 	r.pause = max(base.RetryMin, min(2*r.pause, base.RetryMax))
-	return r, Try{Wait: max(r.pause, least)}
+	return r, Try{Wait: max(r.pause, minWait)}
 }

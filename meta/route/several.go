@@ -6,25 +6,27 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// CheckSeveral returns an error if the request spans more than one range: the range contains the request's first key,
-// by which it was found, and rejected the request, so it lacks another key. CheckSeveral returns nil if there may be
-// another reason. A node without a replica rejects every key, and a range that has changed since the descriptor asked
-// may have lacked the first key then. The response may also list outdated or newer descriptors of other ranges; they do
-// not count.
+// CheckSeveral returns an error if a rejection proves that the request spans several ranges. used is the descriptor by
+// which the request was routed, and key is the request's first key. If the rejecting range contains that key, it must
+// lack another key of the request.
+//
+// CheckSeveral returns nil if the rejection may have another cause: the node has no replica, or the range is newer than
+// used and may have lacked the first key when it rejected the request. Descriptors of other ranges in the response are
+// ignored.
 func CheckSeveral(
-	moved *base.RangeMoved, asked *metapb.RangeDescriptor, ks base.KeyspaceID, key []byte,
+	moved *base.RangeMoved, used *metapb.RangeDescriptor, ks base.KeyspaceID, key []byte,
 ) *base.SeveralRanges {
 	if moved.Absent {
 		return nil
 	}
-	var own *metapb.RangeDescriptor
+	var rejecting *metapb.RangeDescriptor
 	for _, d := range moved.Descriptors {
-		if base.RangeID(d.RangeId) == moved.Range && d.Generation > own.GetGeneration() {
-			own = d
+		if base.RangeID(d.RangeId) == moved.Range && d.Generation > rejecting.GetGeneration() {
+			rejecting = d
 		}
 	}
-	if own == nil || own.Generation > asked.GetGeneration() || !desc.Contains(own, ks, key) {
+	if rejecting == nil || rejecting.Generation > used.GetGeneration() || !desc.Contains(rejecting, ks, key) {
 		return nil
 	}
-	return &base.SeveralRanges{Descriptors: []*metapb.RangeDescriptor{own}}
+	return &base.SeveralRanges{Descriptors: []*metapb.RangeDescriptor{rejecting}}
 }

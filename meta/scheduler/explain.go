@@ -12,9 +12,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// Answers for operators.
+// This file explains the scheduler's decisions to operators.
 
-// GoalName returns a short name for operators.
+// GoalName returns the short name under which operators see a goal.
 func GoalName(g allocator.Goal) string {
 	names := [...]string{
 		"", "complete changes", "protect quorums", "requested", "replace failed nodes",
@@ -37,7 +37,7 @@ func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanati
 			"ask again in a few seconds: the scheduler of this range has just started and lacks some facts")
 	}
 	if e := s.ledger[id]; e != nil {
-		out.UnderWay = s.say(e)
+		out.UnderWay = s.describeEntry(e)
 	}
 	return out
 }
@@ -100,16 +100,16 @@ func candidate(m *metapb.RangeDescriptor, c *allocator.Score) *metapb.Candidate 
 // Ready reports whether the Scheduler knows enough to decide.
 func (s *Scheduler) Ready() bool { return s.haveNodes && s.decided }
 
-// say describes an entry in one line.
-func (s *Scheduler) say(e *entry) string {
+// describeEntry describes an entry in one line.
+func (s *Scheduler) describeEntry(e *entry) string {
 	line := Describe(&e.decision)
-	if e.doing != "" {
-		line += "; " + e.doing
+	if e.lastStep != "" {
+		line += "; " + e.lastStep
 	}
-	if e.size > 0 {
-		line += "; " + fmt.Sprintf("sent %d of %d MiB", e.sent>>20, e.size>>20)
+	if e.bytesTotal > 0 {
+		line += "; " + fmt.Sprintf("sent %d of %d MiB", e.bytesSent>>20, e.bytesTotal>>20)
 	}
-	if w := s.waits(e); w != "" {
+	if w := s.waitReason(e); w != "" {
 		line += "; " + w
 	}
 	return line

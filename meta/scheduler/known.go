@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// The inputs of a Scheduler, converted for the planner.
+// This file receives the inputs of a Scheduler, and converts them for the planner.
 
 // rangeInfo is what is known of a range.
 type rangeInfo struct {
@@ -37,10 +37,10 @@ type rangeInfo struct {
 	provisionalUntil base.Instant // until then the report may be too low, because the leader is new
 }
 
-// pendingLoad is a range whose reported load counts from then on.
+// pendingLoad schedules the moment at which the load reported by a range's new leader can be trusted.
 type pendingLoad struct {
-	id base.RangeID
-	at base.Instant
+	id    base.RangeID
+	dueAt base.Instant
 }
 
 // node is what is known of a node.
@@ -49,13 +49,13 @@ type node struct {
 	health *metapb.NodeHealth
 	view   allocator.Node // as the planner knows it
 
-	slow        base.Instant // since when it has been slow; Never if it is not
-	overloaded  base.Instant // since when its load has been too high; 0 if it is not
-	nextReport  base.Instant // when to ask it for a report again
-	version     uint64       // of its last report; 0 requests a full one
-	incarnation uint64
-	silent      int // unanswered requests in a row
-	leads       map[base.RangeID]struct{}
+	slowSince       base.Instant // since when it has been slow; Never if it is not
+	overloadedSince base.Instant // since when its load has been too high; 0 if it is not
+	nextReport      base.Instant // when to ask it for a report again
+	version         uint64       // the version of its last report; 0 requests a full report
+	incarnation     uint64
+	missedReports   int // unanswered requests in a row
+	leads           map[base.RangeID]struct{}
 }
 
 // pause is a time for which a range is left alone.
@@ -83,7 +83,8 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 	case r == nil:
 		r = &rangeInfo{}
 		s.ranges[id] = r
-		for _, rep := range m.Replicas { // a leader may have reported it before the index listed it
+		// Ask for full reports: the leader may have reported the range before the index listed it.
+		for _, rep := range m.Replicas {
 			if n := s.nodes[base.NodeID(rep.NodeId)]; n != nil {
 				n.version = 0
 			}
@@ -187,7 +188,7 @@ func (s *Scheduler) SetNodes(records []*metapb.NodeRecord, health []*metapb.Node
 	for _, rec := range records {
 		id := base.NodeID(rec.GetNodeId())
 		if seen[id] = true; s.nodes[id] == nil {
-			s.nodes[id] = &node{slow: base.Never, leads: make(map[base.RangeID]struct{})}
+			s.nodes[id] = &node{slowSince: base.Never, leads: make(map[base.RangeID]struct{})}
 		}
 		s.nodes[id].record, s.nodes[id].health = rec, nil
 	}
@@ -215,9 +216,9 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	load := n.health.GetLoad()
 	switch {
 	case n.health.GetSlow() == "":
-		n.slow = base.Never
-	case s.now > 0: // there is no time before the first step
-		n.slow = min(n.slow, s.now)
+		n.slowSince = base.Never
+	case s.now > 0: // now is not set before the first step
+		n.slowSince = min(n.slowSince, s.now)
 	}
 	v := allocator.Node{
 		ID:         id,
@@ -227,7 +228,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		Draining:   n.record.Draining,
 		Suspected:  time.Duration(max(n.health.GetSuspectedMicros(), 0)) * time.Microsecond,
 		Slow:       n.health.GetSlow(),
-		Overloaded: s.busyThreshold.of(load),
+		Overloaded: s.busyThreshold.overloadReason(load),
 		Weight:     weight(n.record.DiskBytes, s.medianCapacity.disk),
 		LeadWeight: weight(uint64(n.record.Cpus), s.medianCapacity.cpus),
 		DiskBytes:  int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)),
@@ -238,11 +239,11 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight) // a node can lead only what it holds
 	switch {
 	case v.Overloaded == "":
-		n.overloaded = 0
-	case n.overloaded == 0:
-		n.overloaded = s.now
+		n.overloadedSince = 0
+	case n.overloadedSince == 0:
+		n.overloadedSince = s.now
 	default:
-		v.PersistentlyOverloaded = s.now.Sub(n.overloaded) >= overloadPatience
+		v.PersistentlyOverloaded = s.now.Sub(n.overloadedSince) >= overloadPatience
 	}
 	if op := s.stopping[id]; op != 0 {
 		v.Cordoned = true // for urgent repairs, which accept an overloaded node
@@ -252,8 +253,8 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 			v.State, v.Suspected = allocator.Suspect, 0
 		}
 	}
-	if n.slow != base.Never {
-		v.SlowFor = s.now.Sub(n.slow)
+	if n.slowSince != base.Never {
+		v.SlowFor = s.now.Sub(n.slowSince)
 	}
 	for _, t := range n.record.Locality {
 		v.Locality = append(v.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
@@ -271,7 +272,8 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	}
 }
 
-// equal reports whether the planner would treat both alike. Disk usage always changes; less than 1 % is ignored.
+// equal reports whether the planner would treat two nodes alike. Disk usage changes constantly, so a difference of up
+// to 1 % of the disk is ignored.
 func equal(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) &&
@@ -283,15 +285,16 @@ func equal(a, b allocator.Node) bool {
 		a.Unsteady == b.Unsteady && maps.Equal(a.Distances, b.Distances)
 }
 
-// distances returns the round trips that a node reports, without those within a site. It keeps a known value unless the
-// new one differs by more than noise, because each change makes the planner look at all ranges of the node.
+// distances returns the round-trip times from a node to its peers, omitting negligible times such as those within a
+// site. It keeps a known value unless the new value differs by more than noise, because each change makes the planner
+// examine all ranges of the node.
 func distances(known map[base.NodeID]time.Duration, h *metapb.NodeHealth) (out map[base.NodeID]time.Duration) {
-	if len(h.GetHears()) == 0 { // a new leader of `sys` has not heard from it yet
+	if len(h.GetHears()) == 0 { // a new leader of `sys` has not heard from the node yet
 		return known
 	}
 	for _, peer := range h.Hears {
-		id, d := base.NodeID(peer.NodeId),
-			(time.Duration(peer.DistanceMicros) * time.Microsecond).Round(time.Millisecond)
+		id := base.NodeID(peer.NodeId)
+		d := (time.Duration(peer.DistanceMicros) * time.Microsecond).Round(time.Millisecond)
 		if (d - known[id]).Abs() <= known[id]/10+distanceNoise {
 			d = known[id]
 		}
@@ -368,13 +371,13 @@ func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err erro
 	case n == nil:
 		return
 	case err != nil || m == nil:
-		if n.silent++; n.silent == silentReports {
+		if n.missedReports++; n.missedReports == silentReports {
 			n.version = 0
 			s.clearLeadersOn(id)
 		}
 		return
 	}
-	n.silent = 0
+	n.missedReports = 0
 	if m.All {
 		s.clearLeadersOn(id)
 	} else if m.Incarnation != n.incarnation || n.version == 0 || m.Version < n.version {
@@ -397,7 +400,7 @@ func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err erro
 	}
 }
 
-func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
+func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 	id := base.RangeID(m.GetDescriptor_().GetRangeId())
 	r := s.ranges[id]
 	if r == nil || m.Descriptor_.Generation < r.desc.Generation && r.leader != 0 {
@@ -408,31 +411,32 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 	}
 	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, ids(m.Behind), m.Busy
 	r.copyTime, r.unfit = time.Duration(m.CopyMicros)*time.Microsecond, ids(m.Unfit)
-	// reports usually carry only the generation
+	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {
 		r.desc = proto.CloneOf(m.Descriptor_)
 	}
-	if desc.ReplicaOn(r.desc, by) == nil {
-		by = 0
+	if desc.ReplicaOn(r.desc, reporter) == nil {
+		reporter = 0
 	}
-	if by != 0 && by != r.reporter {
+	if reporter != 0 && reporter != r.reporter {
 		if r.reporter != 0 {
-			r.provisionalUntil = s.now.Add(loadRises)
+			r.provisionalUntil = s.now.Add(loadWarmup)
 			s.pendingLoads = append(s.pendingLoads, pendingLoad{id, r.provisionalUntil})
 		}
-		r.reporter = by
+		r.reporter = reporter
 	}
 	if r.desc.Shard == nil {
 		r.updateLoad(s.now)
 	} else if r.bytes < ReserveSmallBytes {
 		r.bytes = 0 // reports omit changes this small, so the sizes are not comparable
 	}
-	s.setLeader(id, r, by)
+	s.setLeader(id, r, reporter)
 	s.updatePlanner(id)
 }
 
-// updateLoad takes over the reported load, unless it is lower than before and the leader is new. A new leader has
-// counted only for a moment; its node would seem idle, receive more leaders than its share, and give them back later.
+// updateLoad adopts the reported load, unless it is lower than before and the leader is new. A new leader has counted
+// requests only for a moment. Its node would seem idle, receive more than its share of leaders, and have to give them
+// back later.
 func (r *rangeInfo) updateLoad(now base.Instant) {
 	if now >= r.provisionalUntil || r.reportedLoad > r.load {
 		r.load = r.reportedLoad
@@ -442,7 +446,7 @@ func (r *rangeInfo) updateLoad(now base.Instant) {
 // applyPendingLoads takes over the reports of leaders that are no longer new.
 func (s *Scheduler) applyPendingLoads() {
 	n := 0
-	for ; n < len(s.pendingLoads) && s.pendingLoads[n].at <= s.now; n++ {
+	for ; n < len(s.pendingLoads) && s.pendingLoads[n].dueAt <= s.now; n++ {
 		if r := s.ranges[s.pendingLoads[n].id]; r != nil && r.desc.Shard == nil && r.load != r.reportedLoad {
 			r.updateLoad(s.now)
 			s.updatePlanner(s.pendingLoads[n].id)
@@ -453,17 +457,17 @@ func (s *Scheduler) applyPendingLoads() {
 
 func (r *rangeInfo) id() base.RangeID { return base.RangeID(r.desc.RangeId) }
 
-// setLeader records who leads a range.
-func (s *Scheduler) setLeader(id base.RangeID, r *rangeInfo, by base.NodeID) {
+// setLeader records which node leads a range; 0 means unknown.
+func (s *Scheduler) setLeader(id base.RangeID, r *rangeInfo, leader base.NodeID) {
 	if n := s.nodes[r.leader]; n != nil {
 		delete(n.leads, id)
 	}
-	if n := s.nodes[by]; n != nil {
+	if n := s.nodes[leader]; n != nil {
 		n.leads[id] = struct{}{}
 	} else {
-		by = 0
+		leader = 0
 	}
-	r.leader = by
+	r.leader = leader
 }
 
 // clearLeadersOn records that the leaders of the node's ranges are unknown.

@@ -15,45 +15,45 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// entry is a decision in flight. It is reserved on each node that receives a replica, then assigned to the range's
-// leader, then done or abandoned. An abandoned entry that was assigned is withdrawn first (withdraw.go). Nothing here
-// is stored.
+// entry tracks a decision in flight. The scheduler first obtains a reservation from each node that receives a replica,
+// and then assigns the decision to the range's leader. The entry ends when the decision is done or abandoned. If an
+// abandoned decision was already assigned, it is withdrawn first (withdraw.go). Entries exist only in memory.
 type entry struct {
-	id           base.RangeID
-	keyspace     base.KeyspaceID
-	seq          uint64
-	decision     allocator.Decision
-	op           uint64
-	since        base.Instant
-	progressAt   base.Instant             // time of the last progress
-	seen         uint64                   // the generation seen last
-	reservations map[base.NodeID]*request // by node that receives a replica
-	assignment   request                  // to the range's leader
-	to           base.NodeID              // receiver of the last assignment
-	accepted     bool                     // the leader follows it
-	acceptedAt   base.Instant             // when the leader first accepted it
-	leaderDone   bool                     // the leader reported it as done
-	doing        string                   // the last step that the leader took
-	waiting      string                   // what the leader waits for, or why it did not answer
-	sent         uint64                   // bytes of a snapshot in flight
-	size         uint64
-	abandoned    *abandonment // nil while the decision stands
+	id             base.RangeID
+	keyspace       base.KeyspaceID
+	seq            uint64
+	decision       allocator.Decision
+	operationID    uint64
+	since          base.Instant
+	progressAt     base.Instant             // time of the last progress
+	seenGeneration uint64                   // the range's generation at the last advance
+	reservations   map[base.NodeID]*request // by node that receives a replica
+	assignment     request                  // assignedTo the range's leader
+	assignedTo     base.NodeID              // receiver of the last assignment
+	accepted       bool                     // the leader has accepted the assignment
+	acceptedAt     base.Instant             // when the leader first accepted it
+	leaderDone     bool                     // the leader reported it as done
+	lastStep       string                   // the last step that the leader took
+	waitingFor     string                   // what the leader waits for, or why it did not answer
+	bytesSent      uint64                   // bytes of a snapshot in flight
+	bytesTotal     uint64
+	abandoned      *abandonment // nil while the decision stands
 }
 
 // request is a message that is renewed periodically.
 type request struct {
-	next    base.Instant // when to send it again
-	first   base.Instant // when the oldest unanswered one was sent; 0 if all are answered
-	last    base.Instant // when the newest one was sent
-	holds   base.Instant // end of what was granted, counted from the time of sending
-	refused string
+	nextSend        base.Instant // when to send the request again
+	firstUnanswered base.Instant // when the oldest unanswered copy was sent; 0 if all are answered
+	lastSent        base.Instant // when the newest copy was sent
+	grantedUntil    base.Instant // when the reservation expires, counted from the time of sending
+	refused         string
 }
 
-func (a *request) sent(now base.Instant, renew time.Duration) {
-	if a.first == 0 {
-		a.first = now
+func (a *request) markSent(now base.Instant, renew time.Duration) {
+	if a.firstUnanswered == 0 {
+		a.firstUnanswered = now
 	}
-	a.last, a.next = now, now.Add(renew)
+	a.lastSent, a.nextSend = now, now.Add(renew)
 }
 
 // open starts a decision. It returns nil if the range has changed meanwhile.
@@ -64,23 +64,24 @@ func (s *Scheduler) open(dec allocator.Decision) *entry {
 	}
 	s.seq++
 	e := &entry{
-		id:           dec.Range,
-		keyspace:     base.KeyspaceID(r.desc.KeyspaceId),
-		seq:          s.seq,
-		decision:     dec,
-		since:        s.now,
-		progressAt:   s.now,
-		seen:         r.desc.Generation,
-		reservations: make(map[base.NodeID]*request),
+		id:             dec.Range,
+		keyspace:       base.KeyspaceID(r.desc.KeyspaceId),
+		seq:            s.seq,
+		decision:       dec,
+		since:          s.now,
+		progressAt:     s.now,
+		seenGeneration: r.desc.Generation,
+		reservations:   make(map[base.NodeID]*request),
 	}
 	for _, n := range dec.Adds {
-		// The learner of a shard may still be copying, and may refuse.
+		// A shard needs a reservation even if its learner exists: the database may still be copying, and may yet refuse
+		// the copy.
 		if desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil {
 			e.reservations[n] = &request{}
 		}
 	}
 	if op := s.relocations[dec.Range]; op != nil && dec.Goal == allocator.GoalRequested {
-		e.op = op.OpId
+		e.operationID = op.OpId
 	}
 	s.ledger[dec.Range] = e
 	s.snap.Begin(dec)
@@ -96,7 +97,7 @@ func (s *Scheduler) end(e *entry, kind EventKind, what string) {
 
 func (s *Scheduler) close(e *entry) {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
-		if e.reservations[n].last != 0 {
+		if e.reservations[n].lastSent != 0 {
 			s.send(Action{
 				Node:  n,
 				Range: e.id,
@@ -164,7 +165,8 @@ func list(nodes []base.NodeID) string {
 	return strings.Join(names, " and ")
 }
 
-// achieved reports whether the descriptor shows the decision. A descriptor does not tell who leads.
+// achieved reports whether the descriptor has the replicas that the decision asks for. It cannot check the leader,
+// which a descriptor does not record.
 func achieved(m *metapb.RangeDescriptor, dec *allocator.Decision) bool {
 	if desc.Joint(m) {
 		return false
@@ -184,15 +186,15 @@ func (s *Scheduler) advance(e *entry) {
 		s.withdraw(e, r)
 		return
 	}
-	if r.desc.Generation != e.seen {
-		e.seen, e.progressAt = r.desc.Generation, s.now
+	if r.desc.Generation != e.seenGeneration {
+		e.seenGeneration, e.progressAt = r.desc.Generation, s.now
 	}
 	if achieved(r.desc, &e.decision) && (e.decision.Leader == 0 || e.leaderDone || r.leader == e.decision.Leader) {
 		s.end(e, Done, Describe(&e.decision))
 		return
 	}
-	if n := overtaken(e, r); n != 0 {
-		// The decision's own steps never remove a voter that it keeps. Another scheduler overtook it.
+	if n := lostVoter(e, r); n != 0 {
+		// The decision's own steps never remove a voter that the decision keeps, so another scheduler has removed it.
 		s.end(e, Abandoned, fmt.Sprintf("another scheduler changed the range: the replica on %s is gone", n))
 		return
 	}
@@ -205,12 +207,12 @@ func (s *Scheduler) advance(e *entry) {
 		return
 	}
 	s.reserve(e, r)
-	if e.accepted && r.leader != e.to && r.leader != 0 {
-		e.assignment.next = s.now // the new leader has not received it
+	if e.accepted && r.leader != e.assignedTo && r.leader != 0 {
+		e.assignment.nextSend = s.now // the new leader has not received the assignment
 	}
-	if s.unreserved(e, r) == "" && s.now >= e.assignment.next {
-		e.assignment.sent(s.now, change.AssignRenew)
-		e.to = r.leader
+	if s.missingReservation(e, r) == "" && s.now >= e.assignment.nextSend {
+		e.assignment.markSent(s.now, change.AssignRenew)
+		e.assignedTo = r.leader
 		s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &rangepb.Assignment{
 			Scheduler:          uint64(s.cfg.Node),
 			Seq:                e.seq,
@@ -219,7 +221,7 @@ func (s *Scheduler) advance(e *entry) {
 			Leader:             uint64(e.decision.Leader),
 			Reason:             e.decision.Reason,
 			TimeoutMicros:      uint64(change.AssignTimeout / time.Microsecond),
-			OpId:               e.op,
+			OpId:               e.operationID,
 		}})
 	}
 }
@@ -227,8 +229,8 @@ func (s *Scheduler) advance(e *entry) {
 // send queues an action for the next return of Step.
 func (s *Scheduler) send(a Action) { s.queue = append(s.queue, a) }
 
-// overtaken returns a node that should have kept its replica and lost it, or 0.
-func overtaken(e *entry, r *rangeInfo) base.NodeID {
+// lostVoter returns a node that should have kept its replica and lost it, or 0.
+func lostVoter(e *entry, r *rangeInfo) base.NodeID {
 	for _, n := range e.decision.Voters {
 		if e.reservations[n] == nil && desc.ReplicaOn(r.desc, n) == nil {
 			return n
@@ -253,41 +255,43 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 		return fmt.Sprintf("%s must not lead any more", e.decision.Leader)
 	}
 	switch patience := DecidePatience + 2*r.copyTime; {
-	case e.assignment.last == 0 && s.now.Sub(e.since) >= reservePatience:
-		return s.unreserved(e, r)
+	case e.assignment.lastSent == 0 && s.now.Sub(e.since) >= reservePatience:
+		return s.missingReservation(e, r)
 	case s.now.Sub(e.progressAt) >= patience:
-		return fmt.Sprintf("no progress for %s: %s", patience, s.waits(e))
+		return fmt.Sprintf("no progress for %s: %s", patience, s.waitReason(e))
 	}
 	return ""
 }
 
-// unfit returns the reason why a node can no longer take its replica, or "". fresh means that it has received nothing
-// yet.
-func (s *Scheduler) unfit(id base.NodeID, fresh bool) string {
+// unfit returns the reason why a node can no longer take its replica, or "". notStarted is set if the node has no
+// learner yet.
+func (s *Scheduler) unfit(id base.NodeID, notStarted bool) string {
 	n := s.nodes[id]
 	switch {
 	case n == nil:
 		return "is no longer a member"
 	case n.view.State != allocator.Active && n.view.State != allocator.Suspect:
 		return fmt.Sprintf("is no longer active: %s", n.record.Reason)
-	case fresh && n.view.State == allocator.Suspect:
+	case notStarted && n.view.State == allocator.Suspect:
 		return "is suspect"
-	case fresh && n.view.Cordoned:
+	case notStarted && n.view.Cordoned:
 		return "was cordoned"
 	}
 	return ""
 }
 
-// obsolete returns the reason why the decision is no longer needed, or "". After a replica was removed, the rest is
-// carried out anyway.
+// obsolete returns the reason why the decision is no longer needed, or "". A node that recovers does not make the
+// decision obsolete once the removal of a replica has started.
 func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
-	if op := s.relocations[e.id]; e.decision.Goal == allocator.GoalRequested && (op == nil || op.OpId != e.op) {
+	if op := s.relocations[e.id]; e.decision.Goal == allocator.GoalRequested &&
+		(op == nil || op.OpId != e.operationID) {
 		return "the operation ended"
 	}
 	if r.desc.Shard.GetPaused() {
 		return desc.ShardPaused
 	}
-	// A decision that also moves copies is kept: its copying would be lost, and a new copy may still become fit.
+	// Abandon only a pure leadership transfer for this reason. A decision that also moves copies would lose the data
+	// copied so far, and its new copy may yet become able to lead.
 	onlyHandsOver := len(e.decision.Adds)+len(e.decision.Removes) == 0
 	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && slices.Contains(r.unfit, e.decision.Leader) {
 		return fmt.Sprintf("%s cannot take over now", e.decision.Leader)
@@ -301,7 +305,7 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 		return ""
 	}
 	for _, id := range e.decision.Removes {
-		if n := s.nodes[id]; n == nil || !n.stays(e.decision.Goal) || !isVoter(r.desc, id) {
+		if n := s.nodes[id]; n == nil || !n.mayKeepReplicas(e.decision.Goal) || !isVoter(r.desc, id) {
 			return ""
 		}
 	}
@@ -311,8 +315,8 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 	return fmt.Sprintf("%s is back", list(e.decision.Removes))
 }
 
-// stays reports whether the goal has no more reason to take replicas off the node.
-func (n *node) stays(g allocator.Goal) bool {
+// mayKeepReplicas reports whether the goal has no more reason to take replicas off the node.
+func (n *node) mayKeepReplicas(g allocator.Goal) bool {
 	switch g {
 	case allocator.GoalQuorum, allocator.GoalReplace:
 		return n.view.State == allocator.Active
@@ -326,10 +330,10 @@ func (n *node) stays(g allocator.Goal) bool {
 func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 		a := e.reservations[n]
-		if s.now < a.next || isVoter(r.desc, n) {
+		if s.now < a.nextSend || isVoter(r.desc, n) {
 			continue
 		}
-		a.sent(s.now, reserveRenew)
+		a.markSent(s.now, reserveRenew)
 		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: &rangepb.ReserveRequest{
 			Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Bytes: uint64(e.decision.Bytes),
 			TimeoutMicros: uint64(ReserveTimeout / time.Microsecond), Urgent: urgent(e.decision.Goal),
@@ -337,8 +341,8 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 	}
 }
 
-// urgent reports whether the goal's reservations take precedence over those for better placement. Unlike isUrgent in
-// allocator, it includes relocations and drains.
+// urgent reports whether reservations for the goal take precedence over reservations that only improve placement.
+// Unlike the allocator's notion of urgency, this includes relocations and drains.
 func urgent(g allocator.Goal) bool { return g >= allocator.GoalJoint && g <= allocator.GoalFactor }
 
 // isVoter reports whether the replica on n votes, and is not being removed.
@@ -351,13 +355,13 @@ func isVoter(m *metapb.RangeDescriptor, n base.NodeID) bool {
 	return inNew
 }
 
-// unreserved returns which reservation is missing, or "" if the decision may be assigned. An existing replica needs
-// none.
-func (s *Scheduler) unreserved(e *entry, r *rangeInfo) string {
+// missingReservation describes a reservation that is still missing, or returns "" if the decision may be assigned. A
+// replica that already exists needs no reservation.
+func (s *Scheduler) missingReservation(e *entry, r *rangeInfo) string {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 		a := e.reservations[n]
 		switch {
-		case desc.ReplicaOn(r.desc, n) != nil || s.now < a.holds:
+		case desc.ReplicaOn(r.desc, n) != nil || s.now < a.grantedUntil:
 		case a.refused != "":
 			return fmt.Sprintf("%s %s", n, a.refused)
 		default:
@@ -367,17 +371,17 @@ func (s *Scheduler) unreserved(e *entry, r *rangeInfo) string {
 	return ""
 }
 
-// waits returns what the entry waits for, or "".
-func (s *Scheduler) waits(e *entry) string {
+// waitReason returns what the entry waits for, or "".
+func (s *Scheduler) waitReason(e *entry) string {
 	if e.abandoned != nil {
-		return fmt.Sprintf("abandoned: %s; waiting for the range's leader to confirm", e.abandoned.why)
+		return fmt.Sprintf("abandoned: %s; waiting for the range's leader to confirm", e.abandoned.reason)
 	}
-	if why := s.unreserved(e, s.ranges[e.id]); why != "" {
+	if why := s.missingReservation(e, s.ranges[e.id]); why != "" {
 		return "waiting because " + why
 	}
 	switch {
-	case e.waiting != "":
-		return "waiting because " + e.waiting
+	case e.waitingFor != "":
+		return "waiting because " + e.waitingFor
 	case !e.accepted:
 		return "waiting for the range's leader to answer"
 	}
@@ -394,21 +398,21 @@ func (s *Scheduler) OnReserved(
 		return
 	}
 	a := e.reservations[n]
-	first := a.first
-	a.first = 0
+	first := a.firstUnanswered
+	a.firstUnanswered = 0
 	switch {
 	case err != nil:
-		a.refused, a.next = fmt.Sprintf("does not answer: %v", err), now.Add(DecideRetry)
+		a.refused, a.nextSend = fmt.Sprintf("does not answer: %v", err), now.Add(DecideRetry)
 	case m.GetFinal():
 		s.onRefused(e, n, m.Refused)
 	case m.GetGranted():
 		if first != 0 {
-			a.holds = first.Add(ReserveTimeout)
+			a.grantedUntil = first.Add(ReserveTimeout)
 		}
 		a.refused = ""
 	default:
-		a.holds, a.refused = 0, m.GetRefused()
-		a.next = now.Add(max(time.Duration(m.GetRetryAfterMicros())*time.Microsecond, DecideRetry))
+		a.grantedUntil, a.refused = 0, m.GetRefused()
+		a.nextSend = now.Add(max(time.Duration(m.GetRetryAfterMicros())*time.Microsecond, DecideRetry))
 	}
 }
 
@@ -416,16 +420,17 @@ func (s *Scheduler) OnReserved(
 func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
 	reasons := map[base.NodeID]string{n: reason}
 	maps.Copy(reasons, s.refusals[e.id].reasons)
-	s.refusals[e.id] = refusals{s.now.Add(refusalLasts), reasons}
+	s.refusals[e.id] = refusals{s.now.Add(refusalTTL), reasons}
 	s.updatePlanner(e.id)
 	if e.abandoned == nil {
 		s.abandon(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0)
 	}
 }
 
-// OnAssigned handles the answer of node by to an Assign action. err is set if no leader was found or it did not answer.
+// OnAssigned handles a node's answer to an Assign action. err is set if no leader was found, or if the leader did not
+// answer.
 func (s *Scheduler) OnAssigned(
-	id base.RangeID, seq uint64, by base.NodeID, m *rangepb.AssignResponse, err error, now base.Instant,
+	id base.RangeID, seq uint64, responder base.NodeID, m *rangepb.AssignResponse, err error, now base.Instant,
 ) {
 	s.setDue(now)
 	if m.GetDescriptor_().GetRangeId() == uint64(id) && s.ranges[id] != nil {
@@ -436,28 +441,30 @@ func (s *Scheduler) OnAssigned(
 		return
 	}
 	if e.abandoned != nil {
-		s.withdrawn(e, by, m, err)
+		s.onWithdrawResponse(e, responder, m, err)
 		return
 	}
 	switch {
 	case err != nil:
-		e.waiting, e.assignment.next = fmt.Sprintf("the range's leader does not answer: %v", err), now.Add(DecideRetry)
+		e.waitingFor, e.assignment.nextSend = fmt.Sprintf("the range's leader does not answer: %v",
+			err), now.Add(DecideRetry)
 	case m.GetRefused() == "":
 		if !e.accepted {
 			e.accepted, e.acceptedAt = true, now
 			s.pollNewLeader(e)
-			s.event(e, Assigned, fmt.Sprintf("accepted by %s", by))
+			s.event(e, Assigned, fmt.Sprintf("accepted by %s", responder))
 		}
-		if m.BytesSent > e.sent {
+		if m.BytesSent > e.bytesSent {
 			e.progressAt = now
 		}
-		e.doing, e.waiting, e.leaderDone, e.sent, e.size = m.Doing, m.Waiting, m.Done, m.BytesSent, m.BytesTotal
-	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == by):
+		e.lastStep, e.waitingFor, e.leaderDone, e.bytesSent, e.bytesTotal = m.Doing,
+			m.Waiting, m.Done, m.BytesSent, m.BytesTotal
+	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == responder):
 		e.leaderDone = true // refused, but a former leader has already done the work
 	case m.GetDescriptor_().GetGeneration() > uint64(e.decision.Generation):
-		// No leader can follow it any more. The next pass decides anew.
-		s.end(e, Abandoned, fmt.Sprintf("%s: %s", by, m.Refused))
+		// The range has changed, so no leader will accept the assignment. The next pass decides again.
+		s.end(e, Abandoned, fmt.Sprintf("%s: %s", responder, m.Refused))
 	default:
-		e.accepted, e.waiting = false, fmt.Sprintf("%s: %s", by, m.Refused)
+		e.accepted, e.waitingFor = false, fmt.Sprintf("%s: %s", responder, m.Refused)
 	}
 }

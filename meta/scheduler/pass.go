@@ -6,16 +6,16 @@ import (
 	"github.com/cairndb/cairn/allocator"
 )
 
-// TakePass returns the latest pass that made a decision, once, or nil. With thousands of ranges only some passes are
-// kept: see keptPassPause.
+// TakePass returns and clears the record of the planner's latest pass that made a decision. It returns nil if there is
+// no such record. With thousands of ranges, only some passes are recorded: see keptPassPause.
 func (s *Scheduler) TakePass() *allocator.Pass {
 	p := s.pass
 	s.pass = nil
 	return p
 }
 
-// decide runs the planner. A pass changes the snapshot, so its input is copied before it is known whether the copy is
-// needed.
+// decide runs the planner, and records the pass if it made a decision. The planner modifies the snapshot, so the input
+// must be copied beforehand, even though the copy may not be needed.
 func (s *Scheduler) decide() ([]allocator.Decision, []allocator.BlockedGoal) {
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
 	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() && s.now >= s.nextKept && ranges <= keptPassRanges {

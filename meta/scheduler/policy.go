@@ -35,7 +35,7 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 	}
 	p.ScatterWidth = int(cmp.Or(c.GetScatterWidth(), defaultScatterWidth))
 	p.Default.FailedAfter = millis(c.GetFailedAfterMillis())
-	place(&p.Default, cluster.GetPlacement())
+	overridePlacement(&p.Default, cluster.GetPlacement())
 	for id := base.KeyspaceRoot; id <= base.KeyspaceSys; id++ {
 		own := allocator.Placement{
 			FailedAfter: millis(c.GetFailedAfterOwnMillis()),
@@ -49,7 +49,7 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		if !own {
 			placement = p.Default
 		}
-		place(&placement, r.Placement)
+		overridePlacement(&placement, r.Placement)
 		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
 	p.EnsureDefaults()
@@ -59,7 +59,7 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		}
 		for _, shard := range r.Shards {
 			placement := p.Keyspaces[id]
-			if place(&placement, shard.Placement); len(shard.Placement.GetConstraints()) > 0 {
+			if overridePlacement(&placement, shard.Placement); len(shard.Placement.GetConstraints()) > 0 {
 				placement = withAgent(placement, r.ShardGroup)
 			}
 			p.Ranges[base.RangeID(shard.RangeId)] = placement
@@ -79,8 +79,8 @@ func withAgent(p allocator.Placement, group string) allocator.Placement {
 	return p
 }
 
-// agentAttribute is the attribute of nodes with a storage agent for a shard group. Attributes of users contain no
-// colon.
+// agentAttribute returns the attribute of nodes with a storage agent for a shard group. It cannot collide with an
+// attribute that an operator sets, because those contain no colon.
 func agentAttribute(group string) string { return "agent:" + group }
 
 // Attributes returns what constraints match on a node: its attributes, and one for each of its storage agents.
@@ -102,7 +102,7 @@ func override[T comparable](to *T, v T) {
 
 func millis(n uint64) time.Duration { return time.Duration(n) * time.Millisecond }
 
-func place(p *allocator.Placement, m *metapb.PlacementPolicy) {
+func overridePlacement(p *allocator.Placement, m *metapb.PlacementPolicy) {
 	override(&p.Replicas, int(m.GetReplicas()))
 	if cs := constraints(m.GetConstraints()); cs != nil {
 		p.Constraints = cs
@@ -126,7 +126,7 @@ func constraints(in []*metapb.Constraint) (out []allocator.Constraint) {
 	return out
 }
 
-// busyThreshold is the write latency above which a node is overloaded.
+// busyThreshold is the write latency above which a node is overloaded, in thousandths of its normal latency.
 type busyThreshold struct{ permille int64 }
 
 func busyThresholdOf(records []*metapb.PolicyRecord) busyThreshold {
@@ -142,17 +142,17 @@ func busyThresholdOf(records []*metapb.PolicyRecord) busyThreshold {
 // Overloaded returns the reason why a node with this load is overloaded, or "". allocator.Node.Overloaded describes the
 // consequences.
 func Overloaded(records []*metapb.PolicyRecord, load *metapb.NodeLoad) string {
-	return busyThresholdOf(records).of(load)
+	return busyThresholdOf(records).overloadReason(load)
 }
 
-// of returns the reason with its figures, or "".
-func (s busyThreshold) of(load *metapb.NodeLoad) string {
+// overloadReason returns why a node with this load is overloaded, or "".
+func (s busyThreshold) overloadReason(load *metapb.NodeLoad) string {
 	micros := func(n int64) time.Duration {
 		return (time.Duration(n) * time.Microsecond).Round(100 * time.Microsecond)
 	}
 	put, normal, sync := micros(load.GetPutMicros()), micros(load.GetPutNormalMicros()), micros(load.GetSyncMicros())
 	switch {
-	case normal > 0 && put > overloadedPutLeast &&
+	case normal > 0 && put > overloadedPutFloor &&
 		int64(put/time.Microsecond)*1000 > int64(normal/time.Microsecond)*s.permille:
 		return fmt.Sprintf("its writes take %s instead of %s", put, normal)
 	case sync > overloadedSync:

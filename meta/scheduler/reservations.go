@@ -13,7 +13,8 @@ import (
 
 // Capacity is the capacity of a node that is asked to take a replica.
 type Capacity struct {
-	// Against is the reason why it takes none at all, such as being cordoned. Empty if it may.
+	// Against is the reason why the node accepts no replicas at all, such as a cordon. It is empty if the node accepts
+	// replicas.
 	Against string
 	// Moves is the policy's limit of replicas that arrive at once. 0 means one.
 	Moves int
@@ -27,8 +28,8 @@ type Capacity struct {
 // each other, from overloading it. A promise expires unless it is renewed. Nothing is stored: a restarted node has
 // promised nothing.
 //
-// Urgent replicas (repairs, relocations and drains) take precedence over better placement. While an urgent one was
-// refused and is still requested, only urgent ones are newly granted.
+// Urgent requests (repairs, relocations and drains) take precedence over requests that only improve placement. After
+// the node has refused an urgent request, it grants only urgent requests for as long as the scheduler keeps retrying.
 type Reservations struct {
 	promises      map[reservation]promise
 	refusedUrgent map[reservation]base.Instant // refused urgent requests, and until when they take precedence
@@ -54,9 +55,9 @@ func NewReservations() *Reservations {
 func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now base.Instant) *rangepb.ReserveResponse {
 	r.expire(now)
 	key := reservation{m.Scheduler, base.RangeID(m.RangeId)}
-	have, renewed := r.promises[key]
+	existing, renewed := r.promises[key]
 	switch {
-	case renewed && have.seq > m.Seq:
+	case renewed && existing.seq > m.Seq:
 		return refuse("superseded by a newer decision of the same scheduler")
 	case m.Release:
 		delete(r.promises, key)
@@ -71,7 +72,7 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 		r.promises[key] = promise{seq: m.Seq, bytes: int64(m.Bytes), until: now.Add(change.Timeout(m.TimeoutMicros))}
 		return &rangepb.ReserveResponse{Granted: true}
 	case m.Urgent && len(r.refusedUrgent) < maxRefusedUrgent:
-		r.refusedUrgent[key] = now.Add(3 * DecideRetry) // two retries, and the time on the way
+		r.refusedUrgent[key] = now.Add(3 * DecideRetry) // covers two retries and their network delay
 	}
 	return refuse(why)
 }
@@ -79,10 +80,10 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 // checkRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in
 // favour of others.
 func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed bool, room Capacity) string {
-	coming, load, ranges := bytes, share(bytes), map[base.RangeID]bool{}
+	incomingBytes, load, ranges := bytes, share(bytes), map[base.RangeID]bool{}
 	for k, h := range r.promises {
 		if k.id != id && !ranges[k.id] {
-			coming += h.bytes
+			incomingBytes += h.bytes
 			load += share(h.bytes)
 			ranges[k.id] = true
 		}
@@ -95,17 +96,17 @@ func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed b
 		return ""
 	case load+room.Snapshots*ReserveSmallShare > limit*ReserveSmallShare:
 		return fmt.Sprintf("is already receiving %d replicas; the limit is %d", n, limit)
-	case room.DiskBytes > 0 && float64(room.DiskUsed+coming) > allocator.DiskFull*float64(room.DiskBytes):
+	case room.DiskBytes > 0 && float64(room.DiskUsed+incomingBytes) > allocator.DiskFull*float64(room.DiskBytes):
 		return fmt.Sprintf("has too little disk space: %d of %d MiB are used, and %d MiB are arriving",
-			room.DiskUsed>>20, room.DiskBytes>>20, coming>>20)
+			room.DiskUsed>>20, room.DiskBytes>>20, incomingBytes>>20)
 	case !urgent && len(r.refusedUrgent) > 0:
 		return "is reserved for ranges that lack a replica"
 	}
 	return ""
 }
 
-// share returns how many parts of a slot a replica uses; a slot has ReserveSmallShare parts. Almost empty replicas
-// arrive within milliseconds, and a new cluster should receive them together.
+// share returns how much a replica counts against the limit of moves, where a full move is ReserveSmallShare. Almost
+// empty replicas count less, because they arrive within milliseconds, and a new cluster should receive them together.
 func share(bytes int64) int {
 	if bytes < ReserveSmallBytes {
 		return 1

@@ -6,12 +6,12 @@
 // renewed until the range's descriptor shows the change, or the decision is abandoned and the leader has stopped
 // following it.
 //
-// A Scheduler is stepped: it sends nothing itself and reads no clock. It runs on the leader of the index range
+// A Scheduler is a state machine that sends nothing itself and reads no clock. It runs on the leader of the index range
 // (node/placement) and stores nothing, so it may be lost at any time. Its successor starts empty.
 //
-// Two Schedulers may be active for one range at the same time. An assignment names the generation that it is valid for,
-// and the range's leader follows it only from there (change.Assignment). A reservation names its Scheduler, and the
-// node counts all of them (Reservations).
+// It is safe for two Schedulers to be active for one range at the same time. An assignment names a generation of the
+// descriptor, and the range's leader accepts it only at that generation (change.Assignment). A node counts the
+// reservations of all Schedulers against one limit (Reservations).
 //
 //	step.go          Step, and when to plan; start here
 //	pass.go          calls allocator.Decide, and keeps its input for the flight recorder
@@ -38,8 +38,8 @@ import (
 // Config configures a Scheduler.
 type Config struct {
 	Node base.NodeID
-	// Life is higher for each Scheduler that this node creates, across restarts: incarnation<<16 | count. It must be
-	// below 1<<40. Assignments and reservations of a lower one are superseded.
+	// Life orders the Schedulers that this node creates, across restarts: incarnation<<16 | count. It must be below
+	// 1<<40. A Scheduler's assignments and reservations supersede those made with a lower Life.
 	Life uint64
 	// Seed breaks ties between equally good nodes.
 	Seed uint64
@@ -73,10 +73,11 @@ type EventKind uint8
 // The kinds.
 const (
 	Decided   EventKind = iota // a decision was made
-	Assigned                   // the range's leader accepted it
-	Done                       // the descriptor shows it
-	Abandoned                  // it was abandoned; What has the reason
-	// It was abandoned, and the leader no longer follows it; What names the confirming node, or the expiry.
+	Assigned                   // the range's leader accepted the decision
+	Done                       // the descriptor shows the change
+	Abandoned                  // the decision was abandoned; What has the reason
+	// Withdrawn means that the leader has stopped following an abandoned decision. What names the node that confirmed
+	// this, or says that the assignment expired.
 	Withdrawn
 	Held  // a goal has been blocked for long, or because many nodes fail; What has the reason
 	Freed // a goal is no longer blocked
@@ -92,7 +93,7 @@ type Event struct {
 	Range      base.RangeID            // for Held: set if it concerns a single range
 	Descriptor *metapb.RangeDescriptor // of the range, if known; must not be modified
 	Seq        uint64
-	Generation base.Generation // that the decision was valid for
+	Generation base.Generation // the generation for which the decision was made
 	Goal       allocator.Goal
 	What       string // the change, or the reason for abandoning or blocking it
 	Reason     string
@@ -140,15 +141,15 @@ type Scheduler struct {
 	started   bool         // Step was called
 	decided   bool         // a first pass was made
 	due       bool         // Step has something to do
-	planned   base.Instant // time of the next pass
-	last      base.Instant // time of the last pass
+	nextPass  base.Instant // time of the next pass
+	lastPass  base.Instant // time of the last pass
 	idleSince base.Instant // when the last decision ended; 0 while there is work
 	withheld  []allocator.BlockedGoal
 	blocked   map[allocator.Goal]blockedGoal
 	queue     []Action // returned by the next Step
 	events    []Event
 	pass      *allocator.Pass // returned by TakePass
-	nextKept  base.Instant    // no pass is kept before
+	nextKept  base.Instant    // no pass is recorded before this time
 }
 
 // New returns an empty Scheduler. It decides nothing before SetNodes was called and DecideGrace has passed since the

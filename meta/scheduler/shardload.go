@@ -9,13 +9,13 @@ import (
 )
 
 // shardLoads holds back the reported loads of shards until they are steady, and then passes them to the planner
-// together. Nodes report at different times, so a load that rises or falls on all of them looks unbalanced meanwhile.
-// Each needless hand-over would pause a shard.
+// together. Nodes report at different times, so a load that rises or falls on all nodes looks unbalanced until all have
+// reported. The planner would move leaders needlessly, and each hand-over pauses a shard.
 type shardLoads struct {
 	pending map[base.RangeID]struct{}
-	since   base.Instant // of the oldest pending report
+	since   base.Instant // when the oldest pending report arrived
 	checkAt base.Instant
-	change  float64 // of the total since the last check, in requests per second
+	change  float64 // change in the total load since the last check, in requests per second
 }
 
 // holdShardLoad records that the reported load of a shard has changed by delta.

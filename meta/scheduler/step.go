@@ -10,17 +10,17 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Step makes a pass if one is due. It returns the messages to send and the events to log. Call it at Wake and after
-// every answer; additional calls do no harm.
+// Step advances the decisions in flight, and runs the planner if a pass is due. It returns the messages to send and the
+// events to log. Call it at the time that Wake returns, and after every answer; additional calls do no harm.
 func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	if s.now, s.due = now, false; !s.started {
-		s.started, s.planned = true, now.Add(DecideGrace)
+		s.started, s.nextPass = true, now.Add(DecideGrace)
 	}
 	s.requestReports()
 	s.applyPendingLoads()
 	s.applyShardLoads()
 	if !s.decided && s.cfg.First && s.allReported() {
-		s.planned = now
+		s.nextPass = now
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.pauses)) {
 		if now >= s.pauses[id].until {
@@ -37,8 +37,8 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
 		s.advance(s.ledger[id])
 	}
-	if s.haveNodes && now >= s.planned {
-		s.planned, s.last = now.Add(DecideInterval), now
+	if s.haveNodes && now >= s.nextPass {
+		s.nextPass, s.lastPass = now.Add(DecideInterval), now
 		s.plan()
 	}
 	out, s.queue = s.queue, nil
@@ -49,7 +49,7 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 // allReported reports whether every node has reported the ranges that it leads.
 func (s *Scheduler) allReported() bool {
 	for _, n := range s.nodes {
-		if n.version == 0 && !gone(n.record.State) {
+		if n.version == 0 && !isGone(n.record.State) {
 			return false
 		}
 	}
@@ -59,7 +59,7 @@ func (s *Scheduler) allReported() bool {
 // planSoon moves the next pass forward, because there may be more to decide.
 func (s *Scheduler) planSoon() {
 	if s.decided {
-		s.planned = min(s.planned, max(s.now, s.last.Add(decideSoon)))
+		s.nextPass = min(s.nextPass, max(s.now, s.lastPass.Add(decideSoon)))
 	}
 }
 
@@ -87,8 +87,8 @@ func (s *Scheduler) plan() {
 	}
 }
 
-// abandonOnMassFailure abandons decisions without a first step if so many nodes fail that the planner would no longer
-// make them.
+// abandonOnMassFailure abandons decisions that have not changed their range yet, if so many nodes have failed that the
+// planner would no longer make these decisions.
 func (s *Scheduler) abandonOnMassFailure() {
 	for _, w := range s.withheld {
 		if !w.Guard {
@@ -108,11 +108,11 @@ func (s *Scheduler) abandonOnMassFailure() {
 type blockedGoal struct {
 	since    base.Instant
 	why      string
-	reported bool // as an event
+	reported bool // a Held event was emitted
 }
 
-// reportBlocked adds an event when a goal has been blocked for long or because many nodes fail, and another when it is
-// no longer blocked. A wait shorter than heldAfter is no event.
+// reportBlocked emits a Held event when a goal has been blocked for heldAfter, or at once if the cause is a mass
+// failure. It emits a Freed event when such a goal is no longer blocked.
 func (s *Scheduler) reportBlocked() {
 	blocked := make(map[allocator.Goal]blockedGoal)
 	for _, w := range s.withheld {
@@ -141,7 +141,7 @@ func (s *Scheduler) reportBlocked() {
 func (s *Scheduler) requestReports() {
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
 		n := s.nodes[id]
-		if s.now < n.nextReport || gone(n.record.State) {
+		if s.now < n.nextReport || isGone(n.record.State) {
 			continue
 		}
 		n.nextReport = s.now.Add(ReportInterval)
@@ -156,8 +156,8 @@ func (s *Scheduler) requestReports() {
 	}
 }
 
-// pollNewLeader asks the node that should soon lead a range for a report. Descriptors do not tell, and the next regular
-// report may be far off. The interval grows with the time waited.
+// pollNewLeader requests an early report from the node that should soon lead a range. Descriptors do not record the
+// leader, and the next regular report may be seconds away. The interval grows with the time waited.
 func (s *Scheduler) pollNewLeader(e *entry) {
 	n, r := s.nodes[e.decision.Leader], s.ranges[e.id]
 	if n == nil || r == nil || !e.accepted || e.abandoned != nil || r.leader == e.decision.Leader {
@@ -166,15 +166,15 @@ func (s *Scheduler) pollNewLeader(e *entry) {
 	n.nextReport = min(n.nextReport, s.now.Add(max(reportSoon, s.now.Sub(e.acceptedAt)/2)))
 }
 
-// gone reports whether a node in this state leads nothing, whatever it reported.
-func gone(s metapb.NodeState) bool {
+// isGone reports whether a node in this state leads nothing, whatever it reported.
+func isGone(s metapb.NodeState) bool {
 	return s == metapb.NodeState_NODE_STATE_FAILED || s == metapb.NodeState_NODE_STATE_LEFT ||
 		s == metapb.NodeState_NODE_STATE_REPLACED
 }
 
 // Wake returns when to call Step if nothing happens before.
 func (s *Scheduler) Wake() base.Instant {
-	at := s.planned
+	at := s.nextPass
 	if !s.haveNodes {
 		at = base.Never // until SetNodes is called
 	}
@@ -182,21 +182,21 @@ func (s *Scheduler) Wake() base.Instant {
 		return s.now
 	}
 	for _, n := range s.nodes {
-		if !gone(n.record.State) {
+		if !isGone(n.record.State) {
 			at = min(at, n.nextReport)
 		}
 	}
 	for _, e := range s.ledger {
 		if e.abandoned != nil {
-			at = min(at, e.abandoned.next, e.assignment.last.Add(withdrawTimeout))
+			at = min(at, e.abandoned.nextSend, e.assignment.lastSent.Add(withdrawTimeout))
 			continue
 		}
-		if s.unreserved(e, s.ranges[e.id]) == "" {
-			at = min(at, e.assignment.next)
+		if s.missingReservation(e, s.ranges[e.id]) == "" {
+			at = min(at, e.assignment.nextSend)
 		}
 		for n, a := range e.reservations {
 			if !isVoter(s.ranges[e.id].desc, n) {
-				at = min(at, a.next)
+				at = min(at, a.nextSend)
 			}
 		}
 	}
@@ -204,7 +204,7 @@ func (s *Scheduler) Wake() base.Instant {
 		at = min(at, p.until)
 	}
 	if len(s.pendingLoads) > 0 {
-		at = min(at, s.pendingLoads[0].at)
+		at = min(at, s.pendingLoads[0].dueAt)
 	}
 	return at
 }
@@ -229,14 +229,14 @@ func (s *Scheduler) Pending() (out []Entry) {
 			Decision:  e.decision,
 			Since:     e.since,
 			Assigned:  e.accepted,
-			Doing:     e.doing,
-			Waiting:   s.waits(e),
-			Sent:      e.sent,
-			Size:      e.size,
-			Operation: e.op,
+			Doing:     e.lastStep,
+			Waiting:   s.waitReason(e),
+			Sent:      e.bytesSent,
+			Size:      e.bytesTotal,
+			Operation: e.operationID,
 		}
 		for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
-			if s.now < e.reservations[n].holds {
+			if s.now < e.reservations[n].grantedUntil {
 				shown.Reserved = append(shown.Reserved, n)
 			}
 		}

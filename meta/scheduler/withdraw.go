@@ -9,29 +9,31 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 )
 
-// An abandoned decision that was assigned is withdrawn: its range's leader is told until it confirms that it no longer
-// follows the decision and has no step in flight. Until then, nothing else is decided for the range, nothing is
-// balanced anywhere, and reservations stay, because replicas may still move. If the leader does not answer, the
-// assignment expires by itself.
+// If the scheduler abandons a decision that it has already assigned, it withdraws the assignment. It repeats the
+// withdrawal until the range's leader confirms that it no longer follows the decision and has no step in flight.
+// Replicas may still move until then, so the reservations stay, the range gets no new decision, and balancing pauses
+// for all ranges. If the leader does not answer, the assignment expires.
 //
-// A Scheduler that ends withdraws nothing. It may not know that it lost the index range. Its assignments expire,
-// usually during the successor's DecideGrace. One that lasts longer is safe: see the package comment.
+// A Scheduler withdraws nothing when it ends, and may not even know that its node no longer leads the index range. Its
+// assignments expire, usually during the next Scheduler's DecideGrace. An assignment that lasts longer is still safe:
+// see the package comment.
 
 // abandonment is the reason why an entry ends.
 type abandonment struct {
-	why  string
-	rest base.Instant // the range is left alone until then
-	next base.Instant // when to tell the leader again
+	reason     string
+	pauseUntil base.Instant // the range gets no new decision until then
+	nextSend   base.Instant // when to repeat the withdrawal
 }
 
 // withdrawTimeout is how long a leader may follow an assignment after it was sent, including the time for its delivery.
 const withdrawTimeout = change.AssignTimeout + change.DecideAskTimeout
 
-// abandon ends an entry, at once if no leader has received it, and leaves the range alone for a while.
-func (s *Scheduler) abandon(e *entry, why string, alone time.Duration) {
-	e.abandoned = &abandonment{why: why, rest: s.now.Add(alone), next: s.now}
+// abandon gives up a decision, and makes no new decision for the range during backoff. The entry ends at once if it was
+// never assigned, and otherwise after its withdrawal.
+func (s *Scheduler) abandon(e *entry, why string, backoff time.Duration) {
+	e.abandoned = &abandonment{reason: why, pauseUntil: s.now.Add(backoff), nextSend: s.now}
 	s.event(e, Abandoned, why)
-	if e.assignment.last == 0 {
+	if e.assignment.lastSent == 0 {
 		s.close(e)
 		s.pauseRange(e)
 		return
@@ -40,48 +42,48 @@ func (s *Scheduler) abandon(e *entry, why string, alone time.Duration) {
 	s.withdraw(e, s.ranges[e.id])
 }
 
-// withdraw tells the range's leader, unless the assignment has expired.
+// withdraw sends the withdrawal to the range's leader, or ends the entry if the assignment has expired.
 func (s *Scheduler) withdraw(e *entry, r *rangeInfo) {
-	if s.now >= e.assignment.last.Add(withdrawTimeout) {
+	if s.now >= e.assignment.lastSent.Add(withdrawTimeout) {
 		s.end(e, Withdrawn, fmt.Sprintf("the assignment expired after %s", withdrawTimeout))
 		s.pauseRange(e)
 		return
 	}
-	if s.now < e.abandoned.next {
+	if s.now < e.abandoned.nextSend {
 		return
 	}
-	e.abandoned.next = s.now.Add(change.AssignRenew)
+	e.abandoned.nextSend = s.now.Add(change.AssignRenew)
 	s.send(Action{Node: r.leader, Range: e.id, Seq: e.seq, Descriptor: r.desc, Assign: &rangepb.Assignment{
 		Scheduler:          uint64(s.cfg.Node),
 		Seq:                e.seq,
 		ExpectedGeneration: uint64(e.decision.Generation),
 		Voters:             numbers(e.decision.Voters),
 		Leader:             uint64(e.decision.Leader),
-		Reason:             e.abandoned.why,
-		OpId:               e.op,
+		Reason:             e.abandoned.reason,
+		OpId:               e.operationID,
 		Withdraw:           true,
 	}})
 }
 
-// withdrawn handles the answer to a withdrawal, or to an earlier assignment.
-func (s *Scheduler) withdrawn(e *entry, by base.NodeID, m *rangepb.AssignResponse, err error) {
+// onWithdrawResponse handles the answer to a withdrawal, or to an earlier assignment.
+func (s *Scheduler) onWithdrawResponse(e *entry, responder base.NodeID, m *rangepb.AssignResponse, err error) {
 	switch {
 	case err != nil:
-		e.abandoned.next = min(e.abandoned.next, s.now.Add(DecideRetry))
+		e.abandoned.nextSend = min(e.abandoned.nextSend, s.now.Add(DecideRetry))
 	case m.GetWithdrawn():
-		s.end(e, Withdrawn, fmt.Sprintf("confirmed by %s", by))
+		s.end(e, Withdrawn, fmt.Sprintf("confirmed by %s", responder))
 		s.pauseRange(e)
 	default: // a step is in flight, or the answer belongs to an earlier request
-		e.abandoned.next = min(e.abandoned.next, s.now.Add(decideSoon))
+		e.abandoned.nextSend = min(e.abandoned.nextSend, s.now.Add(decideSoon))
 	}
 }
 
 // pauseRange leaves the range alone for as long as the obstacle is expected to last.
 func (s *Scheduler) pauseRange(e *entry) {
-	if e.abandoned.rest > s.now {
+	if e.abandoned.pauseUntil > s.now {
 		s.pauses[e.id] = pause{
-			e.abandoned.rest,
-			fmt.Sprintf("%s was abandoned a moment ago: %s", Describe(&e.decision), e.abandoned.why),
+			e.abandoned.pauseUntil,
+			fmt.Sprintf("%s was abandoned a moment ago: %s", Describe(&e.decision), e.abandoned.reason),
 		}
 		s.updatePlanner(e.id)
 	}

@@ -22,10 +22,11 @@ import (
 type Executor interface {
 	// NewID returns an ID that is unique in the cluster.
 	NewID() *kvpb.TxnID
-	// Locate returns the descriptor of the range that holds key. It may be stale, until a command was refused for that.
+	// Locate returns the descriptor of the range that holds key. The result may be stale until a range refuses a
+	// command because of it.
 	Locate(key []byte) (*metapb.RangeDescriptor, error)
-	// ProposeAll sends commands in parallel, and returns their results in order. It repeats a command only if that had
-	// no effect.
+	// ProposeAll sends commands in parallel, and returns their results in order. It retries a command only if the
+	// earlier attempt had no effect.
 	ProposeAll([]Proposal) []Result
 	// Post sends a command, and does not wait for it.
 	Post(Proposal)
@@ -47,8 +48,8 @@ type Result struct {
 	Err      error
 }
 
-// Run executes a transaction that has passed eval.CheckTxn. After a *base.Ambiguous, all of it may have taken effect;
-// after any other error, none.
+// Run executes a transaction that has passed eval.CheckTxn. After a *base.Ambiguous, the transaction may or may not
+// have committed. After any other error, it had no effect.
 func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	p := newProgram(req)
 	if _, err := run(x, p, MaxRanges); err != nil {
@@ -58,22 +59,22 @@ func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 }
 
 // FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes
-// all writes completed before the call. Unlike the write barriers of meta/multirange, it waits for its turn among
-// transactions. Like them, it takes any number of ranges.
+// all writes completed before the call. Unlike the write barriers of meta/multirange, it queues behind other
+// transactions. MaxRanges does not apply to it.
 func FixRevision(x Executor, key, rangeEnd []byte) (int64, error) {
 	return run(x, newProgram(&pb.TxnRequest{Compare: []*pb.Compare{eval.Touch(key, rangeEnd)}}), math.MaxInt)
 }
 
-// work is what a transaction does.
+// work is the content of a transaction: a client's request (program), or the end of a lease (detachment).
 type work interface {
-	// spans returns the keys that it may access.
+	// spans returns the keys that the transaction may access.
 	spans() []span
-	// fill adds the part for the range of c.
+	// fill adds to c the part of the transaction that lies in c's range.
 	fill(c *kvpb.TxnPrepare) error
 	// decide returns the operations to execute, given the responses of all ranges.
 	decide([]*kvpb.TxnPrepareResponse) (ops []uint32, writes bool, err error)
-	// finish gets the responses of all ranges to the outcome. It returns errResponseLost if it needs one of a range
-	// that was resolved before.
+	// finish receives the responses of all ranges to the commit. It returns errResponseLost if it needs the response of
+	// a range whose intent was already resolved by Recover.
 	finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*kvpb.TxnResolveResponse) error
 }
 
@@ -98,7 +99,7 @@ type coordinator struct {
 // run attempts a transaction until it has an outcome, and returns its revision.
 func run(x Executor, w work, maxRanges int) (revision int64, err error) {
 	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, patience: Patience}
-	for try := range attempts {
+	for try := range maxAttempts {
 		pause := time.Duration(0)
 		if try > 1 {
 			pause = min(base.RetryMin<<(try-2), base.RetryMax)
@@ -144,12 +145,12 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	return outcome.Revision, c.commitReadOnly(outcome)
 }
 
-// prepare prepares the anchor range, and then the others. So a range that finds neither an intent nor a record in the
-// anchor range knows that none will come.
+// prepare prepares the anchor range first, and then the other ranges. So if recovery finds neither an intent nor a
+// commit record in the anchor range, the transaction can never commit.
 //
-// A prepare that is sent alone is InOrder: the transaction has locks only in earlier ranges, so it may queue behind
-// another one. Parallel prepares must not, or two transactions could deadlock. A range that declines responds with a
-// ceiling of 0.
+// A prepare that is sent alone is marked InOrder. The transaction then has locks only in earlier ranges, so it may
+// queue behind another transaction. Parallel prepares must not queue, or two transactions could deadlock. A range that
+// declines to prepare responds with a ceiling of 0.
 func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure error) {
 	for rest := c.parts; len(rest) > 0 && failure == nil; {
 		n := len(rest)
@@ -172,14 +173,14 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 			prepared, c.inOrder = append(prepared, resp), c.inOrder || resp.GetBusy()
 		}
 		if rest = rest[n:]; failure == nil && c.inOrder {
-			failure = c.Pause(0) // the client may have gone while this one waited
+			failure = c.Pause(0) // the client may have gone while the prepare was queued
 		}
 	}
 	return prepared, failure
 }
 
-// commit decides a transaction in its anchor range, and then resolves it in the others. It waits for all, so that the
-// client gets no smaller revision from any of them later.
+// commit commits a transaction in its anchor range, and then resolves it in the other ranges. It waits for all ranges,
+// so that none of them returns a smaller revision to the client later.
 func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 	if err := c.BeginCommit(); err != nil {
 		return err
@@ -194,12 +195,12 @@ func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 	first, _ := r.Response.(*kvpb.TxnResolveResponse)
 	switch {
 	case isAmbiguous(r.Err):
-		c.held = nil // only the anchor range knows: the others will ask it
+		c.held = nil // do not abort: the other ranges will ask the anchor range for the outcome
 		return r.Err
 	case r.Err != nil:
 		return r.Err
 	case !first.Resolved:
-		return c.overtaken()
+		return c.retryWithMorePatience()
 	}
 	c.held = nil
 	others, err := complete(c, record)
@@ -225,8 +226,8 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 		case r.Err == nil:
 			resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
 		case strings.HasSuffix(r.Err.Error(), eval.ErrResponseTooLarge.Error()):
-			// between nodes, only the text of an ambiguous error survives
-			// Nothing was written, and a retry would read as much.
+			// Do not retry: nothing was written, and the response would be as large again. The error is matched by its
+			// text, because the cause of an ambiguous error loses its type between nodes.
 			failure = addFailure(failure, eval.ErrResponseTooLarge)
 		default:
 			failure = addFailure(failure, r.Err)
@@ -237,20 +238,20 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 	}
 	c.held = nil
 	if slices.ContainsFunc(resolved, func(r *kvpb.TxnResolveResponse) bool { return !r.Resolved }) {
-		return c.overtaken()
+		return c.retryWithMorePatience()
 	}
 	return c.finish(outcome.Revision, c.parts, resolved)
 }
 
-// overtaken ends an attempt that a range has aborted for taking too long.
-func (c *coordinator) overtaken() error {
+// retryWithMorePatience ends an attempt that a range has aborted for taking too long.
+func (c *coordinator) retryWithMorePatience() error {
 	c.patience = min(2*c.patience, maxPatience)
 	return errRetry
 }
 
-// addFailure returns the failure of an attempt, given its failure so far and the error of another command that writes
-// no keys. A nil err means that a range has declined to prepare. That, a split, and an unknown outcome become errRetry.
-// The first error of any other kind prevails, and ends the transaction.
+// addFailure combines the failure of an attempt so far with the error of another command that writes no keys. A nil err
+// means that a range has declined to prepare. A declined prepare, a split and an unknown outcome all become errRetry.
+// The first error of any other kind takes precedence, and ends the transaction.
 func addFailure(failure, err error) error {
 	_, split := errors.AsType[*base.SeveralRanges](err)
 	switch {

@@ -35,7 +35,8 @@ func (d *detachment) fill(c *kvpb.TxnPrepare) error {
 	return nil
 }
 
-// decide starts again if a split of the lease's anchor range has moved keys to a new span.
+// decide retries the transaction if the lease's record has changed, because a split of its anchor range has added a
+// span.
 func (d *detachment) decide(prepared []*kvpb.TxnPrepareResponse) (ops []uint32, writes bool, err error) {
 	for _, r := range prepared {
 		if r.Lease != nil && !proto.Equal(r.Lease, d.lease) {
@@ -48,11 +49,13 @@ func (d *detachment) decide(prepared []*kvpb.TxnPrepareResponse) (ops []uint32, 
 
 func (*detachment) finish(int64, []*kvpb.TxnPrepare, []*kvpb.TxnResolveResponse) error { return nil }
 
-// GuardQueue returns a transaction that also locks the whole queue, if t enters the queue of a lock or election as
-// etcd's clients do: by a put of NAME/LEASE, with the lease in hex. Otherwise it returns t.
+// GuardQueue extends a transaction that joins the queue of a lock or election, so that it also locks all keys of the
+// queue. It recognizes the pattern of etcd's clients, a put of NAME/LEASE with the lease in hex. It returns any other
+// transaction unchanged.
 //
-// The oldest key of a queue owns it, so no two may have the same create revision. But puts in two ranges can get the
-// same revision, unless they are transactions over both.
+// The key with the lowest create revision owns the lock, so no two keys of a queue may have the same create revision.
+// But if the queue spans two ranges, a put in each range can get the same revision, unless both puts are transactions
+// over both ranges.
 func GuardQueue(t *pb.TxnRequest) *pb.TxnRequest {
 	if len(t.Compare) != 1 || t.Compare[0].Target != pb.Compare_CREATE || len(t.Success) == 0 {
 		return t

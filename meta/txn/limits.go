@@ -4,28 +4,29 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// MaxRanges limits the ranges of a transaction: 64 GiB of data. Under contention they are locked one after the
-	// other, which takes seconds for as many.
+	// MaxRanges limits the number of ranges in a transaction, and corresponds to 64 GiB of data. Under contention the
+	// ranges are locked one after the other, which takes seconds for this many.
 	MaxRanges = 1024
 	// wideBatch is the number of ranges that a transaction over more than MaxRanges prepares at once: enough to share
 	// syncs, and few enough to repeat if one of them is busy.
 	wideBatch = 512
-	// maxPartsBytes limits the parts of a transaction together. A comparison over many ranges is copied into each, so a
-	// request of one megabyte could put a gigabyte into the logs.
+	// maxPartsBytes limits the total size of a transaction's parts, of which there is one per range. A comparison over
+	// many ranges is copied into each part, so a request of one megabyte could put a gigabyte into the logs.
 	maxPartsBytes = 64 << 20
-	// attempts limits the attempts of a transaction. With the pauses between them, they outlast RequestTimeout.
-	attempts = 20
+	// maxAttempts limits the attempts of a transaction. With the pauses between them, they outlast RequestTimeout.
+	maxAttempts = 20
 	// Patience is the age of an intent at which its range suspects that the coordinator has failed: many times the
 	// duration of a transaction, and short enough to free the keys within a second. It doubles, up to maxPatience, for
 	// a transaction that was aborted for taking longer.
 	Patience    = 500 * time.Millisecond
 	maxPatience = 4 * time.Second
-	// AnswerTimeout is the time that a suspected coordinator has to confirm that it is active. With Patience and
-	// RecoveryInterval, it is below a second.
+	// AnswerTimeout is the time that a suspected coordinator has to confirm that it is active. Patience +
+	// RecoveryInterval + AnswerTimeout is less than a second.
 	AnswerTimeout = 200 * time.Millisecond
-	// RecordPatience is the age of a record at which the anchor range completes the transaction. A record holds nothing
-	// up.
+	// RecordPatience is the age of a commit record at which the anchor range completes the transaction without the
+	// coordinator. It can be long, because a record blocks no requests.
 	RecordPatience = 2 * time.Second
-	// RecoveryInterval is the interval at which a node looks for such intents and records, while it has any.
+	// RecoveryInterval is the interval at which a node checks the age of its intents and commit records, while it has
+	// any.
 	RecoveryInterval = 100 * time.Millisecond
 )

@@ -35,7 +35,7 @@ func (c *coordinator) plan() error {
 		return err
 	}
 	if len(ranges) > MaxRanges {
-		c.patience = maxPatience // it takes seconds, and each attempt holds up all writers
+		c.patience = maxPatience // avoid retries: each attempt blocks all writers for seconds
 	}
 	c.parts = nil
 	id, size := c.NewID(), 0
@@ -58,13 +58,13 @@ func (c *coordinator) plan() error {
 	return nil
 }
 
-// cover returns the spans of the ranges that overlap any of the given spans, in order. They do not overlap, even if
-// descriptors change meanwhile.
+// cover returns the spans of the ranges that overlap any of the given spans, in order. The returned spans are disjoint,
+// even if descriptors change during the call.
 func cover(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
 	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	var covered []byte // end of the last range
 	for _, s := range spans {
-		for key := later(s.start, covered); desc.EndAfter(s.end, key); key = covered {
+		for key := maxKey(s.start, covered); desc.EndAfter(s.end, key); key = covered {
 			if len(ranges) == maxRanges {
 				return nil, ErrTooManyRanges
 			}
@@ -72,7 +72,7 @@ func cover(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
 			if err != nil {
 				return nil, err
 			}
-			ranges = append(ranges, span{later(d.Start, covered), d.End})
+			ranges = append(ranges, span{maxKey(d.Start, covered), d.End})
 			if covered = d.End; len(covered) == 0 {
 				return ranges, nil
 			}
@@ -81,7 +81,7 @@ func cover(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
 	return ranges, nil
 }
 
-func later(a, b []byte) []byte {
+func maxKey(a, b []byte) []byte {
 	if bytes.Compare(a, b) > 0 {
 		return a
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// program is the work of a client's transaction. Ranges get its comparisons and operations as two lists. Only the
-// coordinator knows the branches.
+// program implements work for a client's transaction. The ranges receive the comparisons and operations as two flat
+// lists. Only the coordinator knows to which branch each belongs.
 type program struct {
 	req      *pb.TxnRequest
 	compares []*pb.Compare
@@ -24,7 +24,7 @@ type program struct {
 	// Set by decide.
 	response *pb.TxnResponse
 	chosen   []*pb.RequestOp
-	answers  []*pb.ResponseOp // within response, for each of chosen
+	answers  []*pb.ResponseOp // for each chosen operation, its place in response
 }
 
 func newProgram(req *pb.TxnRequest) *program {
@@ -69,8 +69,8 @@ func (p *program) spans() (spans []span) {
 	return spans
 }
 
-// fill cuts all comparisons and operations to the range of c. Those outside of it become empty placeholders, so that
-// positions are the same in all parts.
+// fill clips all comparisons and operations to the range of c. Those outside the range become empty placeholders, so
+// that their indexes are the same in all parts.
 func (p *program) fill(c *kvpb.TxnPrepare) (err error) {
 	part := &pb.TxnRequest{}
 	for _, whole := range p.compares {
@@ -102,7 +102,7 @@ func clip(c *kvpb.TxnPrepare, key, rangeEnd []byte) (_, _ []byte) {
 	if len(c.End) > 0 && desc.EndAfter(end, c.End) {
 		rangeEnd = c.End
 	}
-	return later(key, c.Start), rangeEnd
+	return maxKey(key, c.Start), rangeEnd
 }
 
 // clipOp returns an operation for those of its keys that belong to a part, or an empty one if none does.
@@ -135,7 +135,7 @@ func (p *program) decide(prepared []*kvpb.TxnPrepareResponse) (ops []uint32, wri
 		var result kvpb.CompareResult
 		i := slices.Index(p.compares, c)
 		for _, r := range prepared {
-			result = max(result, r.Compares[i]) // a failure in any range prevails, and then a success
+			result = max(result, r.Compares[i]) // a failure in any range outranks a success in another
 		}
 		return eval.Holds(c, result)
 	})

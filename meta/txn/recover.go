@@ -14,11 +14,12 @@ type Unfinished struct {
 	Record   *kvpb.TxnResolve
 }
 
-// Recover does the work of a coordinator that may have failed. It may run any number of times, on any node, and beside
-// the coordinator.
+// Recover finishes a transaction whose coordinator may have failed. It may run any number of times, on any node, and
+// concurrently with the coordinator.
 //
-// For an intent, it aborts the transaction in the anchor range. That has no effect if the transaction has committed,
-// and the response then has the outcome. For a record, it resolves the transaction in all ranges.
+// For an intent, Recover tries to abort the transaction in the anchor range. If the transaction has already committed,
+// the anchor range returns the outcome instead. Recover then resolves the intent accordingly. For a commit record, it
+// resolves the transaction in all ranges.
 func Recover(x Executor, u Unfinished) error {
 	if u.Record != nil {
 		_, err := complete(x, u.Record)

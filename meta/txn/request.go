@@ -24,7 +24,8 @@ func Exceeds(cmd *kvpb.Command, d *metapb.RangeDescriptor) bool {
 	return req != nil && !eval.Within(req, d.Start, d.End)
 }
 
-// Write is Run for the command of a transaction or a deletion. It returns the response that one range would.
+// Write calls Run for a command that holds a transaction or a deletion. The response has the same type as if a single
+// range had executed the command.
 func Write(x Executor, cmd *kvpb.Command) (proto.Message, error) {
 	req := requestOf(cmd)
 	if req == nil {

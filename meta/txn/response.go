@@ -58,8 +58,9 @@ func join(answer *pb.ResponseOp, op *pb.RequestOp, pieces []*pb.ResponseOp, head
 		all := &pb.RangeResponse{Header: header}
 		for _, piece := range pieces {
 			r := piece.GetResponseRange()
-			all.Kvs, all.Count, all.More = append(all.Kvs, r.GetKvs()...), all.Count+r.GetCount(), all.More ||
-				r.GetMore()
+			all.Kvs = append(all.Kvs, r.GetKvs()...)
+			all.Count += r.GetCount()
+			all.More = all.More || r.GetMore()
 		}
 		eval.Arrange(req.RequestRange, all)
 		answer.Response = &pb.ResponseOp_ResponseRange{ResponseRange: all}

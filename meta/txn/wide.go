@@ -6,11 +6,13 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 )
 
-// prepareWide is prepare for more than MaxRanges ranges, which only FixRevision may have. Locking so many one after the
-// other would hold up their writers for minutes, and among so many, one is nearly always busy.
+// prepareWide replaces prepare for more than MaxRanges ranges, which only FixRevision may have. Neither strategy of
+// prepare works at that size. Locking the ranges one after the other would block their writers for minutes, and locking
+// them all in parallel would nearly always find some range busy.
 //
-// So it prepares batches in key order. If a range is busy, it keeps the earlier ranges, releases the later ones, and
-// queues there. As in prepare, it thus waits only while all its locks are in earlier ranges.
+// So prepareWide locks batches of ranges in key order. If a range is busy, the transaction keeps its locks on the
+// earlier ranges, releases the later ranges, and queues at the busy range. As in prepare, it waits only while all its
+// locks are in earlier ranges, which prevents deadlocks.
 func (c *coordinator) prepareWide() (prepared []*kvpb.TxnPrepareResponse, err error) {
 	for n := 1; len(prepared) < len(c.parts); { // the anchor range is first, and alone
 		batch := c.parts[len(prepared):min(len(prepared)+n, len(c.parts))]
@@ -28,8 +30,8 @@ func (c *coordinator) prepareWide() (prepared []*kvpb.TxnPrepareResponse, err er
 	return prepared, nil
 }
 
-// prepareBatch prepares parts in parallel, and returns the responses before the first busy range. It releases the
-// others.
+// prepareBatch prepares parts in parallel, and returns the responses of the ranges before the first busy range. It
+// releases the locks on the ranges after the busy range.
 func (c *coordinator) prepareBatch(batch []*kvpb.TxnPrepare) (locked []*kvpb.TxnPrepareResponse, failure error) {
 	var round, releases []Proposal
 	for _, p := range batch {
@@ -57,7 +59,7 @@ func (c *coordinator) prepareBatch(batch []*kvpb.TxnPrepare) (locked []*kvpb.Txn
 		return locked, failure
 	}
 	for _, r := range c.ProposeAll(releases) {
-		if r.Err != nil { // a release that is still on its way could end the next intent of this attempt
+		if r.Err != nil { // start over: a delayed release could abort a later intent with the same ID
 			return nil, addFailure(nil, r.Err)
 		}
 	}

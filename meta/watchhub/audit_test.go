@@ -14,7 +14,7 @@ func audit(t fataler, h *Hub) {
 	seen := map[*cursor]bool{}
 	prevs := map[*source]int{}
 	check := func(p *part, attached bool, s *source, at int) {
-		if p.attached != attached || p.source != s || int(p.at) != at || p.cursor.gone {
+		if p.attached != attached || p.source != s || int(p.listIndex) != at || p.cursor.dropped {
 			t.Fatalf("a part of [%q, %q) is in the wrong place", p.start, p.end)
 		}
 		seen[p.cursor] = true
@@ -28,7 +28,7 @@ func audit(t fataler, h *Hub) {
 		}
 		n := 0
 		for _, p := range s.index.keys {
-			for ; p != nil; p = p.same {
+			for ; p != nil; p = p.nextSameBounds {
 				n++
 			}
 		}
@@ -44,11 +44,11 @@ func audit(t fataler, h *Hub) {
 		for i, p := range s.waiting {
 			check(p, false, s, i)
 		}
-		if prevs[s] != s.prevs {
-			t.Fatalf("got %[2]d parts that want previous versions, want %[1]d", prevs[s], s.prevs)
+		if prevs[s] != s.prevParts {
+			t.Fatalf("got %[2]d parts that want previous versions, want %[1]d", prevs[s], s.prevParts)
 		}
 		for i, c := range s.waiters {
-			if c.waits != s || int(c.waitsAt) != i || c.gone {
+			if c.blockedBy != s || int(c.waiterIndex) != i || c.dropped {
 				t.Fatalf("a cursor is in the wrong wait list")
 			}
 		}
@@ -71,13 +71,14 @@ func audit(t fataler, h *Hub) {
 				bytes += e.size()
 			}
 		}
-		if at != c.end || held != c.held || bytes != c.bytes || detached != int(c.detached) || len(c.watches) == 0 {
+		if at != c.end || held != c.heldEvents || bytes != c.heldBytes ||
+			detached != int(c.detached) || len(c.watches) == 0 {
 			t.Fatalf(
 				"[%q, %q): ends at %q, has %d events of %d bytes, %d misplaced parts, %d watches; counted %d, %d, %d",
-				c.start, c.end, at, held, bytes, detached, len(c.watches), c.held, c.bytes, c.detached)
+				c.start, c.end, at, held, bytes, detached, len(c.watches), c.heldEvents, c.heldBytes, c.detached)
 		}
 		for i, w := range c.watches {
-			if w.cursor != c || int(w.at) != i || w.flags&(parked|ended) != 0 {
+			if w.cursor != c || int(w.cursorIndex) != i || w.flags&(parked|ended) != 0 {
 				t.Fatalf("a watch is in the wrong place")
 			}
 		}
@@ -99,15 +100,15 @@ func audit(t fataler, h *Hub) {
 		if !st.full && st.owner == nil && len(st.parked) > 0 && !st.ready || st.ready && !slices.Contains(h.ready, st) {
 			t.Fatalf("s%d: inconsistent state: full %v, %d parked, ready %v", st.id, st.full, len(st.parked), st.ready)
 		}
-		for _, w := range st.list {
+		for _, w := range st.watches {
 			if w.flags&parked != 0 && !waits[w] {
 				t.Fatalf("s%d: w%d is parked, but not in the list of parked watches", st.id, w.id)
 			}
 		}
 	}
 	slots := 0
-	for _, q := range h.asks {
-		if q.slot {
+	for _, q := range h.requests {
+		if q.usesSlot {
 			slots++
 		}
 	}
@@ -121,7 +122,7 @@ func count(n *part) int {
 		return 0
 	}
 	k := count(n.left) + count(n.right)
-	for ; n != nil; n = n.same {
+	for ; n != nil; n = n.nextSameBounds {
 		k++
 	}
 	return k
@@ -135,14 +136,15 @@ func dump(h *Hub) string {
 		if c := p.cursor; !seen[c] {
 			seen[c] = true
 			fmt.Fprintf(&s, "[%q, %q) prev %v live %v fresh %v at %d goal %d held %d waits %v:",
-				c.start, c.end, c.prev, c.live, c.startsNow, c.pos(), c.goal, c.held, c.waits != nil)
+				c.start, c.end, c.prev, c.live, c.startsNow, c.pos(), c.goal, c.heldEvents, c.blockedBy != nil)
 			for p := &c.part; p != nil; p = p.sibling {
 				id := base.RangeID(0)
 				if p.source != nil {
 					id = p.source.id
 				}
 				fmt.Fprintf(&s, " [%q, %q) %s attached %v at %d ask %d queued %v paused %v quiet %v held %d",
-					p.start, p.end, id, p.attached, p.pos(), p.ask, p.queued, p.paused, p.quiet, len(p.held))
+					p.start, p.end, id, p.attached, p.pos(), p.requestID, p.queued,
+					p.paused, p.lastPullEmpty, len(p.held))
 			}
 			for _, w := range c.watches {
 				fmt.Fprintf(&s, " s%d w%d next %d", w.stream.id, w.id, w.next)
@@ -152,7 +154,7 @@ func dump(h *Hub) string {
 	}
 	for _, r := range h.layout {
 		fmt.Fprintf(&s, "r%d [%q, %q) next %d local %v reached %d pending %d ask %d closing %v blocked %v\n",
-			r.id, r.start, r.end, r.next, r.local, r.reached, len(r.pending), r.ask, r.closing, r.blocked)
+			r.id, r.start, r.end, r.next, r.local, r.reportedNext, len(r.pending), r.requestID, r.closing, r.blocked)
 		for _, p := range r.parts {
 			show(p)
 		}

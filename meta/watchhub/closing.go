@@ -6,40 +6,45 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A cursor over several ranges holds events back until all ranges have passed them. It waits at the source that is
-// furthest behind. If that source stands still, it is closed: its range's revision is raised through its log, to the
-// present, so that one entry covers all events until then, and at least to the events that wait for it. These may be
-// ahead of the present, if they were written under another clock. So one fast clock advances all ranges that are
-// watched together with its own, as a read over them does.
+// Closing idle ranges
 //
-// The hub asks for this only while cursors wait, for all quiet sources in one request, and the less often the more
-// there are. If a source has not moved since the last request, because its replica is cut off, the interval grows until
-// it moves.
+// A cursor over several ranges must deliver events in revision order, so it holds an event back until all its ranges
+// have passed the event's revision. The cursor waits for the source (the watched range) that is furthest behind. If
+// that range is idle, the hub closes it: a log entry raises the range's revision, which guarantees that no earlier
+// event can follow. This is similar to a closed timestamp in CockroachDB.
+//
+// The revision is raised to the current time, or to the revision of the waiting events if that is higher, because they
+// were written under a faster clock. So one fast clock advances all ranges that are watched together, as it does in a
+// read over these ranges.
+//
+// The hub closes ranges only while cursors wait. It sends one request for all idle sources of a keyspace, and the
+// interval between requests grows with their number. The interval also grows while a source does not advance, for
+// example because its replica is cut off.
 
-// wait registers a cursor with the source that blocks it, if it holds events back or has not passed its goal.
+// wait registers a cursor with the source that blocks it, if the cursor holds events back or has not passed its goal.
 func (h *Hub) wait(c *cursor) {
-	if c.gone || c.startsNow || c.held == 0 && (c.goal == 0 || c.pos() > c.goal) {
-		h.unwait(c)
+	if c.dropped || c.startsNow || c.heldEvents == 0 && (c.goal == 0 || c.pos() > c.goal) {
+		h.stopWaiting(c)
 		return
 	}
-	last, pos := &c.part, c.part.pos()
-	for p := last.sibling; p != nil; p = p.sibling {
+	slowest, pos := &c.part, c.part.pos()
+	for p := slowest.sibling; p != nil; p = p.sibling {
 		if r := p.pos(); r < pos {
-			last, pos = p, r
+			slowest, pos = p, r
 		}
 	}
-	s := last.source
-	if !last.attached {
-		h.unwait(c) // it is pulling, and the answer will show its range's position, after the poll time at the latest
+	s := slowest.source
+	if !slowest.attached {
+		h.stopWaiting(c) // the part is pulling, and learns its range's position within WatchPollTime
 		return
 	}
-	if c.waits == s {
+	if c.blockedBy == s {
 		return
 	}
-	h.unwait(c)
-	c.waits, c.waitsAt = s, int32(len(s.waiters))
+	h.stopWaiting(c)
+	c.blockedBy, c.waiterIndex = s, int32(len(s.waiters))
 	if s.waiters = append(s.waiters, c); len(s.waiters) == 1 {
-		h.stamp(s)
+		h.restartCloseDelay(s)
 	}
 	if !s.blocked {
 		s.blocked = true
@@ -47,37 +52,38 @@ func (h *Hub) wait(c *cursor) {
 	}
 }
 
-func (h *Hub) unwait(c *cursor) {
-	s := c.waits
+func (h *Hub) stopWaiting(c *cursor) {
+	s := c.blockedBy
 	if s == nil {
 		return
 	}
-	c.waits = nil
+	c.blockedBy = nil
 	last := s.waiters[len(s.waiters)-1]
-	s.waiters[c.waitsAt], last.waitsAt = last, c.waitsAt
+	s.waiters[c.waiterIndex], last.waiterIndex = last, c.waiterIndex
 	s.waiters[len(s.waiters)-1] = nil
 	s.waiters = s.waiters[:len(s.waiters)-1]
 }
 
-// stamp records, at the next step, that a source has moved or started to block cursors.
-func (h *Hub) stamp(s *source) {
-	if !s.stamped {
-		s.stamped = true
-		h.stamps = append(h.stamps, s)
+// restartCloseDelay restarts the delay before a source is closed, because the source has advanced or has started to
+// block cursors. The delay starts at the next step, when the time is known.
+func (h *Hub) restartCloseDelay(s *source) {
+	if !s.restartsDelay {
+		s.restartsDelay = true
+		h.delayRestarts = append(h.delayRestarts, s)
 	}
 }
 
-// due returns when a source that blocks cursors may be closed.
-func (s *source) due() base.Instant {
+// closeDue returns when a source that blocks cursors may be closed.
+func (s *source) closeDue() base.Instant {
 	next := s.closeNext
 	if s.next == s.closedAt {
 		next = s.closeAgain
 	}
-	return max(s.since.Add(watchCloseDelay), next)
+	return max(s.idleSince.Add(watchCloseDelay), next)
 }
 
-// awaited returns the highest revision that the source has to pass for its waiters.
-func (s *source) awaited() (r base.Revision) {
+// awaitedRevision returns the highest revision that the source has to pass for its waiters.
+func (s *source) awaitedRevision() (r base.Revision) {
 	for _, c := range s.waiters {
 		r = max(r, c.goal)
 		for p := &c.part; p != nil; p = p.sibling {
@@ -89,65 +95,66 @@ func (s *source) awaited() (r base.Revision) {
 	return r
 }
 
-// closeQuiet requests the closing of sources that have blocked cursors for long enough.
-func (h *Hub) closeQuiet() {
-	for _, s := range h.stamps {
-		s.stamped, s.since = false, h.now
-		h.closeAt = min(h.closeAt, s.due())
+// closeIdleSources requests the closing of sources that have blocked cursors for long enough.
+func (h *Hub) closeIdleSources() {
+	for _, s := range h.delayRestarts {
+		s.restartsDelay, s.idleSince = false, h.now
+		h.closeAt = min(h.closeAt, s.closeDue())
 	}
-	h.stamps = base.Emptied(h.stamps)
+	h.delayRestarts = base.Emptied(h.delayRestarts)
 	if h.now < h.closeAt {
 		return
 	}
 	h.closeAt = base.Never
-	var asks []Request
+	var requests []Request
 	var closing [][]*source
-	still := h.blocked[:0]
+	stillBlocked := h.blocked[:0]
 	for _, s := range h.blocked {
 		if s.gone || len(s.waiters) == 0 {
 			s.blocked = false
 			continue
 		}
-		still = append(still, s)
+		stillBlocked = append(stillBlocked, s)
 		if s.closing {
 			continue
 		}
-		if s.due() > h.now {
-			h.closeAt = min(h.closeAt, s.due())
+		if s.closeDue() > h.now {
+			h.closeAt = min(h.closeAt, s.closeDue())
 			continue
 		}
 		i := 0
-		for i < len(asks) && asks[i].Keyspace != s.ks {
+		for i < len(requests) && requests[i].Keyspace != s.keyspace {
 			i++
 		}
-		if i == len(asks) {
-			asks, closing = append(asks, Request{Kind: Close, Keyspace: s.ks}), append(closing, nil)
+		if i == len(requests) {
+			requests, closing = append(requests, Request{Kind: Close, Keyspace: s.keyspace}), append(closing, nil)
 		}
-		asks[i].Idle = append(asks[i].Idle, IdleSpan{Key: []byte(s.start), Above: s.awaited()})
+		requests[i].Idle = append(requests[i].Idle, IdleSpan{Key: []byte(s.start), Above: s.awaitedRevision()})
 		closing[i] = append(closing[i], s)
 		if s.closing = true; s.next != s.closedAt {
-			s.closedAt, s.unmoved = s.next, 0
+			s.closedAt, s.futileCloses = s.next, 0
 		}
 	}
-	clear(h.blocked[len(still):])
-	h.blocked = still
-	for i, a := range asks {
-		h.ask(a, asked{purpose: forClosing, closing: closing[i]})
+	clear(h.blocked[len(stillBlocked):])
+	h.blocked = stillBlocked
+	for i, a := range requests {
+		h.sendRequest(a, pendingRequest{purpose: forClosing, closing: closing[i]})
 	}
 }
 
-// onClosed handles the answer to a Close, successful or not. The new positions of the sources show when they are fed.
+// onClosed handles the answer to a Close, successful or not, by scheduling the next Close. The sources learn their new
+// revisions separately, in the same way as they receive events.
 func (h *Hub) onClosed(sources []*source) {
-	every := watchCloseInterval + time.Duration(len(sources))*watchClosePerRange
+	interval := watchCloseInterval + time.Duration(len(sources))*watchClosePerRange
 	h.timers.later(0, func() {
 		for _, s := range sources {
-			s.closing, s.closeNext = false, h.now.Add(every)
-			s.closeAgain = h.now.Add(min(every<<s.unmoved, watchCloseMost))
-			if every<<s.unmoved < watchCloseMost {
-				s.unmoved++
+			s.closing, s.closeNext = false, h.now.Add(interval)
+			s.closeAgain = h.now.Add(min(interval<<s.futileCloses, watchCloseMax))
+			if interval<<s.futileCloses < watchCloseMax {
+				s.futileCloses++
 			}
 			if s.blocked {
-				h.closeAt = min(h.closeAt, s.due())
+				h.closeAt = min(h.closeAt, s.closeDue())
 			}
 		}
 	})

@@ -7,35 +7,37 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// cursor is a position in a span of keys, with the watches at that position: those that are up to date (the span's live
-// cursor), or those that catch up from the same revision. Each of its parts lies in one range and has its own next
-// revision. Events below the smallest of these are delivered; the others are held back.
+// cursor is a position in a span of keys, shared by all watches at that position. The live cursor of a span has the
+// watches that are up to date. Any other cursor has watches that catch up from the same revision.
+//
+// A cursor has one part for each range of its span, and each part has its own next revision. The cursor delivers the
+// events below the smallest of these revisions, and holds later events back.
 type cursor struct {
 	span
 	watches []*watch
-	part    part // the first by key; sibling links the others
+	part    part // the first part in key order; part.sibling links the others
 
-	goal      base.Revision // it has to pass this revision, even if nothing is written
-	waits     *source       // the source that blocks it, which has it in waiters
-	held      int           // number of events that its parts hold back, and their bytes
-	bytes     int
-	shared    base.Revision // its revision in Hub.catching; 0: it is not there
-	ask       uint64        // for the present revision
-	waitsAt   int32
-	detached  int32 // number of parts that are not attached
-	fails     uint8
-	startsNow bool // starts at the present revision, which was asked for
-	live      bool // the first of its span at its source
-	gone      bool
-	settling  bool // settle is running
-	reader    bool // in stream.large
+	goal           base.Revision // a revision that the cursor must pass for a progress request
+	blockedBy      *source       // the source that blocks the cursor, or nil
+	heldEvents     int           // the number of events that the parts hold back
+	heldBytes      int           // the size of those events
+	sharedAt       base.Revision // the cursor's revision in Hub.catchingUp, or 0 if it is not listed
+	requestID      uint64        // the pending request for the current revision, or 0
+	waiterIndex    int32         // the cursor's index in blockedBy.waiters
+	detached       int32         // number of parts that are not attached
+	failures       uint8
+	startsNow      bool // the cursor starts at the current revision, which is not known yet
+	live           bool // this is the live cursor of its span
+	dropped        bool
+	settling       bool // settle is running
+	waitsForStream bool // the cursor is listed in stream.large
 }
 
 // span is a watched span of keys.
 type span struct {
-	ks         base.KeyspaceID
+	keyspace   base.KeyspaceID
 	start, end string
-	prev       bool // with previous versions
+	prev       bool // events include the previous version of the key
 }
 
 // part is the piece of a cursor's span that lies in one range.
@@ -43,36 +45,38 @@ type part struct {
 	cursor     *cursor
 	source     *source // nil while the range is unknown; the part is then in Hub.lost
 	start, end string
-	notIn      base.RangeID  // a pull showed that it does not lie in this range
-	next       base.Revision // it has everything below; if attached, its source's next counts if that is higher
-	rest       *Rest         // how much of the revision next was sent: see large.go
-	held       []*Event      // from the cursor's position on
+	notIn      base.RangeID  // a range that, according to a pull, does not hold the part
+	next       base.Revision // the part has all events below this revision; see pos
+	rest       *Rest         // how much of revision next was sent, if it is large: see large.go
+	held       []*Event      // events at or above the cursor's position, not yet delivered
 	sibling    *part
 
-	same, left, right, highest *part // links in the source's index
-	weight                     uint64
+	// These fields make the part a node of its source's index (index.go).
+	nextSameBounds, left, right, highest *part
+	priority                             uint64
 
-	ask      uint64
-	at       int32 // position in the list that holds it: source.parts, source.waiting or Hub.lost
-	attached bool  // gets events through its source's index
-	queued   bool  // for a pull
-	paused   bool  // the last ask failed
-	quiet    bool  // the last pull was empty: wait at the replica
-	touched  bool
-	fails    uint8
+	// requestID identifies the part's pending pull, or is 0.
+	requestID     uint64
+	listIndex     int32 // index in source.parts, source.waiting or Hub.lost
+	attached      bool  // gets events through its source's index
+	queued        bool  // waits in Hub.queued for a pull
+	paused        bool  // waits to retry a failed request
+	lastPullEmpty bool  // if set, the next pull long-polls
+	touched       bool  // is listed in Hub.touched
+	failures      uint8
 }
 
 // watch is a watch of a stream.
 type watch struct {
-	stream   *stream
-	cursor   *cursor // nil while parked, or while its create waits for earlier ones
-	id       int64
-	next     base.Revision // everything below was sent, nothing from here on
-	lastSent base.Revision // revision of the last response
-	at       int32         // in cursor.watches
-	place    int32         // in stream.list
-	turn     uint32        // position of its create among those of the stream, until it is answered
-	flags    flags
+	stream      *stream
+	cursor      *cursor // nil while parked, or while its create waits for earlier ones
+	id          int64
+	next        base.Revision // all events below this revision were sent, and no others
+	lastSent    base.Revision // revision of the last response
+	cursorIndex int32         // index in cursor.watches
+	streamIndex int32         // index in stream.watches
+	createSeq   uint32        // orders the watch's create request among those of the stream
+	flags       flags
 }
 
 // flags are the options and the state of a watch.
@@ -83,16 +87,16 @@ const (
 	noDelete
 	fragment
 	progress
-	created // the client was sent Created
-	parked  // waits until its stream has room
-	busy    // something was sent since the last tick of its stream
+	created       // the client was sent Created
+	parked        // waits until its stream has room
+	sentSinceTick // something was sent since the last tick of its stream
 	ended
-	open // the last response ended within a revision
+	fragmentPending // the last response ended within a revision
 )
 
 const filters = noPut | noDelete
 
-// pos returns the revision below which a part has everything.
+// pos returns the revision below which a part has all events.
 func (n *part) pos() base.Revision {
 	if n.attached {
 		return max(n.next, n.source.next)
@@ -111,29 +115,29 @@ func (c *cursor) pos() base.Revision {
 
 func (c *cursor) add(watches ...*watch) {
 	for _, w := range watches {
-		w.cursor, w.at = c, int32(len(c.watches))
+		w.cursor, w.cursorIndex = c, int32(len(c.watches))
 		c.watches = append(c.watches, w)
 	}
 }
 
 func (c *cursor) remove(w *watch) {
 	last := c.watches[len(c.watches)-1]
-	c.watches[w.at], last.at = last, w.at
+	c.watches[w.cursorIndex], last.cursorIndex = last, w.cursorIndex
 	c.watches[len(c.watches)-1] = nil
 	c.watches = c.watches[:len(c.watches)-1]
 	w.cursor = nil
 }
 
 // newCursor returns a cursor with one part, which is in no list yet.
-func newCursor(in span, next base.Revision) *cursor {
-	c := &cursor{span: in, detached: 1}
-	c.part = part{cursor: c, start: in.start, end: in.end, next: next, at: -1}
+func newCursor(watched span, next base.Revision) *cursor {
+	c := &cursor{span: watched, detached: 1}
+	c.part = part{cursor: c, start: watched.start, end: watched.end, next: next, listIndex: -1}
 	return c
 }
 
 // splitPart splits a part that is in no index. It returns the right half, which is in no list yet.
 func (c *cursor) splitPart(p *part, at string) *part {
-	rest := &part{cursor: c, start: at, end: p.end, next: p.next, sibling: p.sibling, at: -1}
+	rest := &part{cursor: c, start: at, end: p.end, next: p.next, sibling: p.sibling, listIndex: -1}
 	p.sibling, p.end = rest, at
 	c.detached++
 	var left []*Event
@@ -151,18 +155,18 @@ func (c *cursor) splitPart(p *part, at string) *part {
 // hold keeps an event until the cursor has passed it.
 func (n *part) hold(e *Event) {
 	n.held = append(n.held, e)
-	n.cursor.held++
-	n.cursor.bytes += e.size()
+	n.cursor.heldEvents++
+	n.cursor.heldBytes += e.size()
 }
 
 // take removes and returns the events that can be delivered: all below the cursor's position, in order.
 func (c *cursor) take() []*Event {
-	if c.held == 0 {
+	if c.heldEvents == 0 {
 		return nil
 	}
 	if c.part.sibling == nil {
 		events := c.part.held
-		c.part.held, c.held, c.bytes = nil, 0, 0
+		c.part.held, c.heldEvents, c.heldBytes = nil, 0, 0
 		return events
 	}
 	var events []*Event
@@ -175,9 +179,9 @@ func (c *cursor) take() []*Event {
 		p.held = base.Without(p.held, n)
 	}
 	for _, e := range events {
-		c.bytes -= e.size()
+		c.heldBytes -= e.size()
 	}
-	c.held -= len(events)
+	c.heldEvents -= len(events)
 	slices.SortStableFunc(events, func(a, b *Event) int { return cmp.Compare(a.Revision, b.Revision) })
 	return events
 }
@@ -185,52 +189,53 @@ func (c *cursor) take() []*Event {
 // settle updates a cursor after a change: it delivers events, attaches detached parts or has them pull, and registers
 // the cursor with the source that blocks it.
 func (h *Hub) settle(c *cursor) {
-	if c.gone || c.settling {
+	if c.dropped || c.settling {
 		return
 	}
 	c.settling = true
-	for again := true; again && !c.gone; {
+	for again := true; again && !c.dropped; {
 		if events := c.take(); len(events) > 0 {
 			h.deliver(c, events)
 		}
-		again = !c.gone && c.detached > 0 && h.feed(c)
+		again = !c.dropped && c.detached > 0 && h.feed(c)
 	}
 	c.settling = false
-	if c.gone || h.joinLive(c) {
+	if c.dropped || h.joinLive(c) {
 		return
 	}
-	if c.shared != 0 && c.shared != c.pos() {
+	if c.sharedAt != 0 && c.sharedAt != c.pos() {
 		h.unshare(c)
 	}
 	h.wait(c)
 }
 
-// feed attaches detached parts, or queues pulls for them. It reports whether one was attached. If too much is held
-// back, parts that are ahead wait.
+// feed attaches the detached parts of a cursor, or queues pulls for them. It reports whether it attached any part.
+// While the cursor holds back too many events, it skips the parts that are ahead.
 func (h *Hub) feed(c *cursor) bool {
 	if c.startsNow {
 		return false
 	}
 	more, pulls, pos := false, 0, c.pos()
 	for p := &c.part; p != nil; p = p.sibling {
-		if p.ask != 0 || p.queued {
+		if p.requestID != 0 || p.queued {
 			pulls++
 		}
 	}
-	if c.part.rest != nil && c.part.sibling != nil { // after a split it is unknown which part has the rest
+	if c.part.rest != nil && c.part.sibling != nil { // the range was split in the middle of a large revision
 		h.refuseLarge(c.watches[0], pos)
 		h.drop(c)
 		return false
 	}
 	for p := &c.part; p != nil; p = p.sibling {
-		if p.attached || p.source == nil || c.bytes >= h.cfg.MergeBytes && p.next > pos {
+		if p.attached || p.source == nil || c.heldBytes >= h.cfg.MergeBytes && p.next > pos {
 			continue
 		}
 		if h.attach(p) {
 			more = true
 			continue
 		}
-		if p.ask == 0 && !p.queued && !p.paused && !h.blockedByReader(c) && (pulls < watchMergePulls || p.next == pos) {
+		if p.requestID == 0 && !p.queued && !p.paused && !h.blockedByReader(c) &&
+			(pulls < watchMergePulls || p.next == pos) {
 			pulls++
 			h.queue(p)
 		}
@@ -239,7 +244,7 @@ func (h *Hub) feed(c *cursor) bool {
 }
 
 // joinLive moves the watches of a cursor that has caught up to the live cursor of its span, and reports whether it did.
-// If the cursor is itself the first of its span, it becomes the live one.
+// If the span has no other attached cursor, c becomes the live cursor instead.
 func (h *Hub) joinLive(c *cursor) bool {
 	if c.live || c.startsNow || c.part.source == nil || c.part.rest != nil {
 		return false
@@ -267,13 +272,13 @@ func (h *Hub) joinLive(c *cursor) bool {
 }
 
 // liveOf returns the live cursor of a span at the source of its first part, or nil.
-func (h *Hub) liveOf(s *source, in span) *cursor {
-	end := in.end
+func (h *Hub) liveOf(s *source, watched span) *cursor {
+	end := watched.end
 	if endsBefore(s.end, end) {
 		end = s.end
 	}
-	for p := s.index.first(in.start, end); p != nil; p = p.same {
-		if p.cursor.span == in {
+	for p := s.index.first(watched.start, end); p != nil; p = p.nextSameBounds {
+		if p.cursor.span == watched {
 			return p.cursor
 		}
 	}
@@ -282,10 +287,10 @@ func (h *Hub) liveOf(s *source, in span) *cursor {
 
 // drop removes a cursor without watches.
 func (h *Hub) drop(c *cursor) {
-	c.gone = true
+	c.dropped = true
 	h.unshare(c)
-	h.unwait(c)
-	h.cancelAsk(&c.ask)
+	h.stopWaiting(c)
+	h.cancelRequest(&c.requestID)
 	for p := &c.part; p != nil; p = p.sibling {
 		h.leave(p)
 	}

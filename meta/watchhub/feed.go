@@ -2,21 +2,21 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// OnApplied processes a report of a replica on this node. If it follows the last report, it feeds the range's source.
-// If events are missing between the two, because of a snapshot or because previous versions were not looked up, the
-// source pulls the gap and keeps later reports.
+// OnApplied processes a report of a replica on this node. If the report directly follows the previous report, its
+// events go to the range's source. Events may be missing between the two, because the replica applied a snapshot or did
+// not look up previous versions. The source then pulls the missing events, and buffers later reports until it has them.
 func (h *Hub) OnApplied(a *Applied) {
 	s := h.sources[a.Range]
 	if s == nil {
 		return
 	}
 	if !s.local {
-		s.local, s.reached = true, 0
-		h.cancelAsk(&s.ask)
+		s.local, s.reportedNext = true, 0
+		h.cancelRequest(&s.requestID)
 	}
 	s.compacted = max(s.compacted, a.Compacted)
 	start, end := s.start, s.end
-	// Otherwise the replica lags behind another one, and its span is outdated.
+	// Ignore the span of a replica that lags behind the source, because it may be outdated.
 	if d := a.Descriptor; d != nil && a.Next >= s.next {
 		start, end = string(d.Start), string(d.End)
 	}
@@ -30,14 +30,14 @@ func (h *Hub) OnApplied(a *Applied) {
 // feedOrKeep feeds a source with a report, or keeps the report until the gap before it is filled.
 func (h *Hub) feedOrKeep(s *source, a *Applied) {
 	if len(s.parts) == 0 { // no part needs the missing events
-		s.pending, s.pendingBytes, s.reached = nil, 0, 0
-		h.cancelAsk(&s.ask)
+		s.pending, s.pendingBytes, s.reportedNext = nil, 0, 0
+		h.cancelRequest(&s.requestID)
 		h.skip(s, a.From)
 		h.feedSource(s, a.Events, a.Next, a.Prev)
 		return
 	}
 	lacking := s.lacksPrev(a)
-	if !s.gap() && a.From <= s.next && !lacking {
+	if !s.hasGap() && a.From <= s.next && !lacking {
 		h.feedSource(s, a.Events, a.Next, a.Prev)
 		return
 	}
@@ -50,18 +50,18 @@ func (h *Hub) feedOrKeep(s *source, a *Applied) {
 	if !lacking {
 		s.pending = append(s.pending, a)
 	}
-	s.reached, s.quiet = max(s.reached, a.Next), false
+	s.reportedNext, s.lastPullEmpty = max(s.reportedNext, a.Next), false
 	h.feedPending(s)
 	h.pollLater(s)
 }
 
 // lacksPrev reports whether a part needs previous versions that the replica did not look up.
-func (s *source) lacksPrev(a *Applied) bool { return !a.Prev && s.prevs > 0 && len(a.Events) > 0 }
+func (s *source) lacksPrev(a *Applied) bool { return !a.Prev && s.prevParts > 0 && len(a.Events) > 0 }
 
-// gap reports whether events are missing between the source's position and the replica's next report, and a part needs
-// them.
-func (s *source) gap() bool {
-	to := s.reached
+// hasGap reports whether events are missing between the source's position and the replica's next report, and a part
+// needs them.
+func (s *source) hasGap() bool {
+	to := s.reportedNext
 	if len(s.pending) > 0 {
 		to = s.pending[0].From
 	}
@@ -73,7 +73,7 @@ func (h *Hub) feedPending(s *source) {
 	for len(s.pending) > 0 && s.pending[0].From <= s.next {
 		a := s.pending[0]
 		if s.lacksPrev(a) && a.Next > s.next {
-			s.pending = nil // everything up to reached will be pulled
+			s.pending = nil // everything up to reportedNext will be pulled
 			break
 		}
 		s.pending = base.Without(s.pending, 1)
@@ -88,13 +88,14 @@ func (h *Hub) feedPending(s *source) {
 // then on.
 func (h *Hub) OnReplicaRemoved(id base.RangeID) {
 	if s := h.sources[id]; s != nil && s.local {
-		s.local, s.pending, s.pendingBytes, s.reached = false, nil, 0, 0
-		h.cancelAsk(&s.ask)
+		s.local, s.pending, s.pendingBytes, s.reportedNext = false, nil, 0, 0
+		h.cancelRequest(&s.requestID)
 		h.pollLater(s)
 	}
 }
 
-// feedSource advances a source. events are all changes of its span from its next up to the new one.
+// feedSource advances a source to the revision next, and passes events to its parts. events must have all changes of
+// the source's span in [s.next, next).
 func (h *Hub) feedSource(s *source, events []*Event, next base.Revision, prev bool) {
 	var e *Event
 	touched := h.touched
@@ -116,14 +117,14 @@ func (h *Hub) feedSource(s *source, events []*Event, next base.Revision, prev bo
 	}
 	if next > s.next {
 		if s.next = next; !prev {
-			s.tail.prev = next
+			s.tail.prevFrom = next
 		}
 		s.tail.trim(h.tailBytes())
 	}
 	for _, p := range touched {
 		p.touched = false
-		if c := p.cursor; p.attached && c.part.sibling != nil && c.bytes > h.cfg.MergeBytes && p.pos() > c.pos() {
-			h.detach(p) // it continues from here once the other parts have caught up
+		if c := p.cursor; p.attached && c.part.sibling != nil && c.heldBytes > h.cfg.MergeBytes && p.pos() > c.pos() {
+			h.detach(p) // the part is too far ahead, and resumes when the other parts have caught up
 			h.enlist(p, s)
 		}
 		h.settle(p.cursor)
@@ -132,7 +133,7 @@ func (h *Hub) feedSource(s *source, events []*Event, next base.Revision, prev bo
 	h.unblock(s)
 }
 
-// skip advances a source past revisions whose events no part can get from it.
+// skip advances a source without events. Parts that need the skipped revisions cannot get them from the source.
 func (h *Hub) skip(s *source, to base.Revision) {
 	if to > s.next {
 		s.next = to
@@ -149,10 +150,10 @@ func (h *Hub) unblock(s *source) {
 	waiters := s.waiters
 	s.waiters = nil
 	for _, c := range waiters {
-		c.waits = nil
+		c.blockedBy = nil
 	}
 	for _, c := range waiters {
 		h.settle(c)
 	}
-	h.stamp(s)
+	h.restartCloseDelay(s)
 }

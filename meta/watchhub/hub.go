@@ -19,10 +19,10 @@ const (
 
 // Config configures a Hub.
 type Config struct {
-	ProgressInterval time.Duration // between progress notifications (Spec.Progress), plus up to a tenth
+	ProgressInterval time.Duration // between progress notifications, before up to 10 % of jitter
 	Rand             *base.Rand    // for jitter
-	// Limits. Zero fields get WatchStreamBytes, watchTailBytes, watchMergeBytes and WatchResponseBytes; a response is
-	// split at the last.
+	// These size limits default to WatchStreamBytes, watchTailBytes, watchMergeBytes and WatchResponseBytes, which
+	// describe them.
 	StreamBytes, TailBytes, MergeBytes, ResponseBytes int
 }
 
@@ -64,46 +64,50 @@ func (c *Config) Validate() error {
 type Hub struct {
 	cfg     Config
 	now     base.Instant
-	eff     Effects
-	outBuf  []Out // of the previous step, whose memory is reused
+	effects Effects
+	outBuf  []Out // Effects.Out of the previous step, whose memory is reused
 	timers  timers
 	streams map[StreamID]*stream
 	sources map[base.RangeID]*source
-	layout  []*source // by start key
+	layout  []*source // all sources, sorted by keyspace and start key
 
-	catching map[sharing]*cursor // cursors that are catching up, and that new watches may join
-	lost     []*part             // parts whose range is unknown
-	search   bool                // the ranges of lost parts may be known now
-	grown    []*source           // sources whose span has grown, so that waiting parts may attach
+	catchingUp map[catchUpKey]*cursor // cursors that are catching up, and that new watches may join
+	lost       []*part                // parts whose range is unknown
+	retryLost  bool                   // the ranges of lost parts may be known now
+	grown      []*source              // sources whose span has grown, so that waiting parts may attach
 
-	asks      map[uint64]asked
-	lastAsk   uint64
-	pulls     int       // in flight, as far as they count towards watchPulls
-	queued    []puller  // waiting for a pull
-	polls     []*source // sources that may have to pull
-	resolving []*part   // lost parts whose range was asked for
+	requests      map[uint64]pendingRequest
+	lastRequestID uint64
+	pulls         int       // the pulls in flight that count towards watchPulls
+	queued        []puller  // waiting for a pull
+	polls         []*source // sources that may have to pull
+	resolving     []*part   // lost parts whose range was asked for
 
-	unsent  int       // of all streams
+	unsent  int       // bytes queued in all streams
 	starved []*stream // streams that are full because of WatchQueuedBytes
 
-	ready  []*stream // streams with room and parked watches
-	looked int       // number of events examined for them in this step
-	group  []*watch  // buffer of resumeParked, as is parked
-	parked []parking
+	ready          []*stream // streams with room and parked watches
+	eventsExamined int       // cached events examined in this step; see watchStepEvents
+	group          []*watch  // scratch space for resumeParked
+	parked         []parking // scratch space for resumeParked
 
-	blocked []*source    // sources that block cursors, or did
-	stamps  []*source    // sources whose delay before closing restarts at the next step
-	closeAt base.Instant // when the next blocking source may be closed (closing.go)
-	asking  []*stream    // for progress
-	touched []*part      // buffer of feedSource
+	blocked          []*source    // sources that block cursors, or did so recently
+	delayRestarts    []*source    // sources whose delay before closing restarts at the next step
+	closeAt          base.Instant // when the next blocking source may be closed (closing.go)
+	awaitingProgress []*stream    // streams with an unanswered progress request
+	touched          []*part      // scratch space for feedSource
 }
 
 // NewHub returns a hub without watches.
 func NewHub(cfg Config) *Hub {
 	cfg.EnsureDefaults()
 	return &Hub{
-		cfg: cfg, streams: map[StreamID]*stream{}, sources: map[base.RangeID]*source{}, catching: map[sharing]*cursor{},
-		asks: map[uint64]asked{}, closeAt: base.Never,
+		cfg:        cfg,
+		streams:    map[StreamID]*stream{},
+		sources:    map[base.RangeID]*source{},
+		catchingUp: map[catchUpKey]*cursor{},
+		requests:   map[uint64]pendingRequest{},
+		closeAt:    base.Never,
 	}
 }
 
@@ -121,12 +125,12 @@ func (h *Hub) CloseStream(id StreamID) {
 	if st == nil {
 		return
 	}
-	st.gone = true
+	st.closed = true
 	delete(h.streams, id)
-	for _, w := range st.list {
+	for _, w := range st.watches {
 		h.abandon(w)
 	}
-	st.list, st.byID, st.parked, st.creating = nil, nil, nil, nil
+	st.watches, st.byID, st.parked, st.creating = nil, nil, nil, nil
 	h.free(st.unsent)
 }
 
@@ -137,11 +141,11 @@ func (h *Hub) Create(sid StreamID, id int64, spec Spec) {
 		return
 	}
 	h.limitDeferred(st)
-	in, reason := spanOf(spec)
+	watched, reason := spanOf(spec)
 	if id != 0 && st.watch(id) != nil && reason == "" {
 		reason = reasonDuplicate
 	}
-	s := h.find(in.ks, in.start)
+	s := h.findSource(watched.keyspace, watched.start)
 	if reason != "" {
 		o := Out{Kind: Canceled, Watch: -1, Reason: reason}
 		if s != nil {
@@ -150,7 +154,7 @@ func (h *Hub) Create(sid StreamID, id int64, spec Spec) {
 		h.refuse(st, o)
 		return
 	}
-	st.ks = in.ks
+	st.keyspace = watched.keyspace
 	for id == 0 && st.watch(st.nextID) != nil {
 		st.nextID++
 	}
@@ -163,9 +167,9 @@ func (h *Hub) Create(sid StreamID, id int64, spec Spec) {
 	if spec.Progress {
 		h.scheduleTick(st)
 	}
-	st.queueCreate(w, in)
-	if s == nil || !s.covers(in.start, in.end) {
-		c := newCursor(in, spec.From)
+	st.queueCreate(w, watched)
+	if s == nil || !s.covers(watched.start, watched.end) {
+		c := newCursor(watched, spec.From)
 		c.startsNow = spec.From == 0
 		c.add(w)
 		h.markLost(&c.part) // the next step looks for its range
@@ -174,38 +178,39 @@ func (h *Hub) Create(sid StreamID, id int64, spec Spec) {
 	if spec.From == 0 {
 		w.next = s.next
 	}
-	if h.answerCreate(w, s.next-1) && !h.refuseCompacted(w, in) {
-		h.assignCursor(in, w)
+	if h.answerCreate(w, s.next-1) && !h.refuseCompacted(w, watched) {
+		h.assignCursor(watched, w)
 	}
 }
 
 // refuseCompacted ends a new watch if its start revision is known to be compacted, even if the hub still has the
 // events.
-func (h *Hub) refuseCompacted(w *watch, in span) bool {
-	s := h.find(in.ks, in.start)
-	if s == nil || !s.covers(in.start, in.end) || w.next >= s.compacted {
+func (h *Hub) refuseCompacted(w *watch, watched span) bool {
+	s := h.findSource(watched.keyspace, watched.start)
+	if s == nil || !s.covers(watched.start, watched.end) || w.next >= s.compacted {
 		return false
 	}
 	h.endWatch(w, Out{Kind: Canceled, Revision: s.next - 1, Compacted: s.compacted})
 	return true
 }
 
-func spanOf(spec Spec) (in span, reason string) {
+func spanOf(spec Spec) (watched span, reason string) {
 	end := string(spec.End)
 	if len(spec.Start)+1 == len(end) && end[len(end)-1] == 0 && bytes.HasPrefix(spec.End, spec.Start) {
-		in = span{ks: spec.Keyspace, start: end[:len(spec.Start)], end: end, prev: spec.PrevKV} // one copy of the key
+		// The span is a single key, so start can share the memory of end.
+		watched = span{keyspace: spec.Keyspace, start: end[:len(spec.Start)], end: end, prev: spec.PrevKV}
 	} else {
-		in = span{ks: spec.Keyspace, start: string(spec.Start), end: end, prev: spec.PrevKV}
+		watched = span{keyspace: spec.Keyspace, start: string(spec.Start), end: end, prev: spec.PrevKV}
 	}
 	switch {
 	case spec.Refusal != "":
-		return in, spec.Refusal
+		return watched, spec.Refusal
 	case spec.From < 0:
-		return in, reasonCompacted
-	case !before(in.start, in.end):
-		return in, reasonEmpty
+		return watched, reasonCompacted
+	case !before(watched.start, watched.end):
+		return watched, reasonEmpty
 	}
-	return in, ""
+	return watched, ""
 }
 
 func flagsOf(spec Spec) (f flags) {
@@ -224,12 +229,12 @@ func (h *Hub) Cancel(sid StreamID, id int64) {
 		return
 	}
 	if w := st.watch(id); w != nil {
-		at := base.Revision(0)
+		revision := base.Revision(0)
 		if c := w.cursor; c != nil && !c.startsNow && c.part.source != nil {
-			at = c.part.source.next - 1
+			revision = c.part.source.next - 1
 		}
-		last := Out{Kind: Canceled, Watch: id, Revision: at}
-		if h.answerCreate(w, at) {
+		last := Out{Kind: Canceled, Watch: id, Revision: revision}
+		if h.answerCreate(w, revision) {
 			h.respond(w, last)
 		} else {
 			answer := st.creation(w)
@@ -246,18 +251,18 @@ func (h *Hub) endWatch(w *watch, last Out) {
 	h.remove(w)
 }
 
-// onKeyspaceDropped ends the streams of a dropped keyspace, not their watches one by one: etcd's client reports a
-// reason only if the stream ends with it, or if the revision was compacted.
+// onKeyspaceDropped ends all streams of a dropped keyspace. It does not cancel their watches one by one, because etcd's
+// client reports a reason other than compaction only if the whole stream ends.
 func (h *Hub) onKeyspaceDropped(why *base.KeyspaceDropped) {
 	for _, id := range slices.Sorted(maps.Keys(h.streams)) {
-		if h.streams[id].ks == why.Keyspace {
+		if h.streams[id].keyspace == why.Keyspace {
 			h.CloseStream(id)
-			h.eff.Ends = append(h.eff.Ends, End{Stream: id, Err: why})
+			h.effects.Ends = append(h.effects.Ends, End{Stream: id, Err: why})
 		}
 	}
 	for _, s := range slices.Clone(h.layout) {
-		if s.ks == why.Keyspace {
-			h.end(s)
+		if s.keyspace == why.Keyspace {
+			h.removeSource(s)
 		}
 	}
 }
@@ -276,7 +281,7 @@ func (h *Hub) abandon(w *watch) {
 	}
 }
 
-// withdraw removes a watch from its cursor, and drops the cursor if it was the last one.
+// withdraw removes a watch from its cursor, and drops the cursor if no watch remains.
 func (h *Hub) withdraw(w *watch) {
 	c := w.cursor
 	c.remove(w)
@@ -285,25 +290,26 @@ func (h *Hub) withdraw(w *watch) {
 	}
 }
 
-// Step does what is due. It returns the effects of that, and of all calls since the last step. The caller owns them,
-// Out only until the next step. Out and Subscriptions are in order; carry out Requests before Cancel.
+// Step does the work that is due, and returns all effects since the previous step. The caller owns the effects, except
+// that Out is valid only until the next step. It must process Out and Subscriptions in order, and Requests before
+// Cancel.
 func (h *Hub) Step(now base.Instant) Effects {
 	h.now = now
 	h.timers.run(now)
 	h.resolveLost()
 	h.unpark()
 	h.resolveLost()
-	h.issue()
+	h.issuePulls()
 	h.sendProgress()
-	h.closeQuiet()
-	h.timers.set(now)
-	eff := h.eff
-	h.eff, h.outBuf = Effects{Out: base.Emptied(h.outBuf)}, eff.Out
+	h.closeIdleSources()
+	h.timers.start(now)
+	eff := h.effects
+	h.effects, h.outBuf = Effects{Out: base.Emptied(h.outBuf)}, eff.Out
 	eff.Wake = h.timers.next()
 	if h.closeAt != base.Never && (eff.Wake == 0 || h.closeAt < eff.Wake) {
 		eff.Wake = h.closeAt
 	}
-	if len(h.ready) > 0 || h.search || len(h.polls) > 0 {
+	if len(h.ready) > 0 || h.retryLost || len(h.polls) > 0 {
 		eff.Wake = now
 	}
 	return eff

@@ -25,23 +25,23 @@ func before[K string | []byte](key K, end string) bool { return end == "" || str
 // endsBefore reports whether a is a lower end than b.
 func endsBefore(a, b string) bool { return a != "" && (b == "" || a < b) }
 
-// add inserts a part. The first part with its bounds stays the first: its cursor is live, and cursors that catch up
-// join it.
+// add inserts a part. If other parts have the same bounds, the oldest stays at the head of their chain, because liveOf
+// takes the first match as the live cursor.
 func (x *index) add(p *part) {
-	p.same, p.left, p.right, p.highest = nil, nil, nil, nil
+	p.nextSameBounds, p.left, p.right, p.highest = nil, nil, nil, nil
 	if oneKey(p.start, p.end) {
 		if at := x.keys[p.start]; at != nil {
-			p.same, at.same = at.same, p
+			p.nextSameBounds, at.nextSameBounds = at.nextSameBounds, p
 		} else {
 			x.keys[p.start] = p
 		}
 		return
 	}
 	if at := x.root.find(p.start, p.end); at != nil {
-		p.same, at.same = at.same, p
+		p.nextSameBounds, at.nextSameBounds = at.nextSameBounds, p
 		return
 	}
-	p.weight = x.rand.Uint64()
+	p.priority = x.rand.Uint64()
 	x.root = x.root.insert(p)
 }
 
@@ -59,7 +59,7 @@ func (x *index) remove(p *part) {
 	if first != at { // the node itself is removed; the next part with the same bounds replaces it, if any
 		x.root = x.root.delete(p)
 		if first != nil {
-			first.left, first.right, first.weight = nil, nil, p.weight
+			first.left, first.right, first.priority = nil, nil, p.priority
 			x.root = x.root.insert(first)
 		}
 	}
@@ -68,18 +68,18 @@ func (x *index) remove(p *part) {
 // without removes p from a chain and returns the new head.
 func without(first, p *part) *part {
 	if first == p {
-		return p.same
+		return p.nextSameBounds
 	}
-	for q := first; q != nil; q = q.same {
-		if q.same == p {
-			q.same = p.same
+	for q := first; q != nil; q = q.nextSameBounds {
+		if q.nextSameBounds == p {
+			q.nextSameBounds = p.nextSameBounds
 			break
 		}
 	}
 	return first
 }
 
-// first returns the first part with these bounds. The others are linked by same.
+// first returns the first part with these bounds. The others are linked by nextSameBounds.
 func (x *index) first(start, end string) *part {
 	if oneKey(start, end) {
 		return x.keys[start]
@@ -89,7 +89,7 @@ func (x *index) first(start, end string) *part {
 
 // match calls f for each part that contains the key.
 func (x *index) match(key []byte, f func(*part)) {
-	for p := x.keys[string(key)]; p != nil; p = p.same {
+	for p := x.keys[string(key)]; p != nil; p = p.nextSameBounds {
 		f(p)
 	}
 	x.root.match(key, f)
@@ -133,14 +133,14 @@ func (n *part) match(key []byte, f func(*part)) {
 		return
 	}
 	if before(key, n.end) {
-		for q := n; q != nil; q = q.same {
+		for q := n; q != nil; q = q.nextSameBounds {
 			f(q)
 		}
 	}
 	n.right.match(key, f)
 }
 
-// fix updates the part with the highest end below n.
+// fix recomputes n.highest, the part with the highest end in the subtree of n.
 func (n *part) fix() *part {
 	n.highest = n
 	for _, m := range [2]*part{n.left, n.right} {
@@ -155,7 +155,7 @@ func (n *part) insert(p *part) *part {
 	switch {
 	case n == nil:
 		return p.fix()
-	case p.weight > n.weight:
+	case p.priority > n.priority:
 		p.left, p.right = n.split(p.start, p.end)
 		return p.fix()
 	case cmpBounds(p.start, p.end, n.start, n.end) < 0:
@@ -198,7 +198,7 @@ func join(lower, higher *part) *part {
 		return higher
 	case higher == nil:
 		return lower
-	case lower.weight > higher.weight:
+	case lower.priority > higher.priority:
 		lower.right = join(lower.right, higher)
 		return lower.fix()
 	}

@@ -4,17 +4,20 @@ import "github.com/cairndb/cairn/internal/base"
 
 // Large revisions
 //
-// A bulk deletion can change more keys in one revision than fit in a node's memory (RFC 8). A pull answers with a part
-// of such a revision (Page.Rest). A source skips the revision, and each of its parts pulls it separately. A watch that
-// accepts fragments is sent one page at a time, and the next is pulled when its stream has room. It has its own cursor
-// meanwhile, and is not parked. A watch without fragments needs a revision in one response, and a watch over several
-// ranges merges them by revision: these are canceled as if the revision were compacted, so that their clients read the
-// keys again.
+// A bulk deletion can change more keys in one revision than fit in a node's memory (RFC 8). A pull then returns only a
+// piece of the revision (Page.Rest). The source skips such a revision, and each of its parts pulls the revision
+// separately.
 //
-// The fragments must be consecutive on their stream, because etcd's Go client has one buffer for them, and loses events
-// otherwise. So the watch owns the stream until its last page or its end. Meanwhile other watches are parked when they
-// get events, or wait in stream.large with a large revision. The remaining responses are deferred. These do not count
-// as unsent: the client could not make room by reading.
+// A watch that accepts fragments is sent one page at a time, and the next page is pulled when its stream has room.
+// Meanwhile the watch has its own cursor, and is not parked. Two kinds of watches cannot receive a large revision: a
+// watch without fragments needs it in one response, and a watch over several ranges can merge only whole revisions.
+// They are canceled as if the revision were compacted, so that their clients read the keys again.
+//
+// The fragments must be consecutive on their stream, because etcd's Go client has a single buffer for fragments, and
+// would lose events otherwise. So the watch owns the stream until its last page is sent or it ends. Meanwhile, other
+// watches are parked when they get events, or wait in stream.large if they have a large revision too. Responses without
+// events are deferred. Deferred responses do not count against the stream's queue, because the client could not free
+// that space by reading.
 
 // Rest is the position at which a page ended within a revision, as given by the replica. The zero value is the start of
 // a revision.
@@ -54,10 +57,10 @@ func (h *Hub) scatter(s *source, large base.Revision) {
 func (h *Hub) partOfRevision(p *part, page *Page) {
 	c, rev := p.cursor, page.Next
 	h.unshare(c)
-	p.quiet = false
+	p.lastPullEmpty = false
 	if one := c.watches[0]; len(c.watches) > 1 || one.next > rev || !c.wantsFragments() {
 		h.separate(c, p.source, rev)
-		if !c.gone {
+		if !c.dropped {
 			p.next, p.rest = rev+1, nil // the remaining watches start later
 			h.settle(c)
 		}
@@ -66,17 +69,17 @@ func (h *Hub) partOfRevision(p *part, page *Page) {
 	p.next = rev
 	w := c.watches[0]
 	if !w.acquire() {
-		p.rest = &Rest{} // it pulls this page again when it owns the stream
+		p.rest = &Rest{} // pull this page again when the watch owns the stream
 		h.settle(c)
 		return
 	}
 	if events := filtered(page.Events, w.flags&filters); len(events) > 0 {
 		o := Out{Kind: Events, Watch: w.id, Revision: rev, Events: events, Prev: c.prev, Fragment: true}
 		for _, e := range events {
-			o.Bytes += wire(e, c.prev)
+			o.Bytes += wireSize(e, c.prev)
 		}
-		w.flags |= open | busy
-		h.fragments(w, o)
+		w.flags |= fragmentPending | sentSinceTick
+		h.sendFragments(w, o)
 	}
 	p.rest = &page.Rest
 	h.settle(c)
@@ -85,12 +88,12 @@ func (h *Hub) partOfRevision(p *part, page *Page) {
 // separate removes the watches that need a large revision from a cursor. Each gets its own cursor, or ends if it cannot
 // get the revision in parts.
 func (h *Hub) separate(c *cursor, s *source, large base.Revision) {
-	parts := c.part.sibling == nil // several ranges would have to be merged within the revision
+	singleRange := c.part.sibling == nil // several ranges would have to be merged within the revision
 	for i := 0; i < len(c.watches); {
 		switch w := c.watches[i]; {
 		case w.next > large:
 			i++
-		case w.flags&fragment == 0 || !parts:
+		case w.flags&fragment == 0 || !singleRange:
 			h.refuseLarge(w, large)
 		default:
 			c.remove(w)
@@ -100,7 +103,7 @@ func (h *Hub) separate(c *cursor, s *source, large base.Revision) {
 			h.settle(own)
 		}
 	}
-	if len(c.watches) == 0 && !c.gone {
+	if len(c.watches) == 0 && !c.dropped {
 		h.drop(c)
 	}
 }
@@ -118,8 +121,8 @@ func (w *watch) acquire() bool {
 	return w.stream.owner == w
 }
 
-// release ends a watch's ownership of its stream, if it has it, and sends the deferred responses. The other watches
-// continue in the next step.
+// release ends a watch's ownership of its stream, and sends the deferred responses. The other watches continue in the
+// next step. It does nothing if w is not the owner.
 func (h *Hub) release(w *watch) {
 	st := w.stream
 	if st.owner != w {
@@ -133,22 +136,22 @@ func (h *Hub) release(w *watch) {
 	h.resume(st)
 }
 
-// limitDeferred ends the owner of a stream if the deferred responses would fill the stream's queue. Only creates can
-// add to them without limit.
+// limitDeferred cancels the watch that owns a stream if the deferred responses would fill the stream's queue. Only
+// Create calls it, because only create requests can add deferred responses without limit.
 func (h *Hub) limitDeferred(st *stream) {
 	if w := st.owner; w != nil && len(st.deferred)*outBytes >= h.cfg.StreamBytes {
 		h.refuseLarge(w, w.cursor.pos())
 	}
 }
 
-// blockedByReader reports whether the rest of a large revision has to wait for the reader of its watch, or for the
-// owner of the stream. If not, the watch is the owner.
+// blockedByReader reports whether the rest of a large revision has to wait, because the client's stream is full or
+// another watch owns it. If the rest can be sent, the cursor's watch becomes the owner.
 func (h *Hub) blockedByReader(c *cursor) bool {
 	if c.part.rest == nil || !c.watches[0].stream.full && c.watches[0].acquire() {
 		return false
 	}
-	if st := c.watches[0].stream; !c.reader {
-		c.reader = true
+	if st := c.watches[0].stream; !c.waitsForStream {
+		c.waitsForStream = true
 		st.large = append(st.large, c)
 	}
 	return true
@@ -159,7 +162,7 @@ func (h *Hub) continueLarge(st *stream) {
 	waited := st.large
 	st.large = nil
 	for _, c := range waited {
-		c.reader = false
+		c.waitsForStream = false
 		h.settle(c)
 	}
 }

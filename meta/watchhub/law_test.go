@@ -358,7 +358,7 @@ func (w *world) future(c *client) bool {
 
 // check verifies that a client has received everything.
 func (l *law) check(c *client) {
-	if st := l.w.hub.streams[c.id]; st.full || st.asking && !l.w.future(c) ||
+	if st := l.w.hub.streams[c.id]; st.full || st.progressPending && !l.w.future(c) ||
 		len(st.parked) > 0 || st.unsent != 0 || st.owner != nil {
 		l.t.Fatalf("stream %d has read everything, but is full or has unanswered requests: %+v", c.id, st)
 	}

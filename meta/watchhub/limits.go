@@ -14,12 +14,13 @@ const (
 	// WatchResponseBytes is the size at which a watch response ends, after a complete revision. Then the next watch of
 	// the stream has its turn.
 	WatchResponseBytes = 256 << 10
-	// WatchStreamBytes limits the queued data of a stream, in addition to one response. If the client is slower, the
-	// stream pauses until half is sent, and continues from memory or the engine. It equals 160 ms of the throughput of
-	// one of ten connections with 5,000 watches at full rate.
+	// WatchStreamBytes limits the queued data of a stream; one response may exceed the limit. A full stream pauses
+	// until half of its queue is sent, and then catches up from memory or from the engine. With 5,000 watches at full
+	// rate over ten connections, the limit is 160 ms of one connection's traffic.
 	WatchStreamBytes = 2 << 20
-	// WatchQueuedBytes limits the queued data of all streams; shared events count for each. Beyond it, a stream pauses
-	// at watchReducedBytes, which clients that keep up with small events do not reach, until a quarter is sent.
+	// WatchQueuedBytes limits the queued data of all streams together, where a shared event counts once per stream. At
+	// this limit, a stream pauses as soon as it has queued watchReducedBytes, and resumes when the total has fallen by
+	// a quarter. A client that keeps up with small events stays below watchReducedBytes.
 	WatchQueuedBytes  = 256 << 20
 	watchReducedBytes = 64 << 10
 	// watchTailBytes limits the recent events cached for one watched range, and watchTailsBytes those of all ranges:
@@ -38,28 +39,29 @@ const (
 	// watchMergePulls limits the pages that it requests in parallel; they may exceed the buffer.
 	watchMergeBytes = 4 << 20
 	watchMergePulls = 4
-	// watchRetry is the pause before a failed request is retried. It doubles up to watchRetryMost, minus a random part
+	// watchRetry is the pause before a failed request is retried. It doubles up to watchRetryMax, minus a random part
 	// of up to a half.
-	watchRetry     = 50 * time.Millisecond
-	watchRetryMost = 5 * time.Second
+	watchRetry    = 50 * time.Millisecond
+	watchRetryMax = 5 * time.Second
 	// watchLinger is how long a node continues to follow one of its own ranges after the last watch ended, because
 	// clients often return.
 	watchLinger = 30 * time.Second
-	// A range is closed by a log entry that advances its revision, so that events of other ranges need not wait for it.
-	// watchCloseDelay is how long events wait before an idle range is closed; an active one advances without it.
-	// watchCloseInterval is the minimum interval per range. It grows by watchClosePerRange for each range closed
-	// together with it, so that the watches of a node cause at most 1,000 entries per second, some tens of bytes each.
-	// The interval doubles up to watchCloseMost while this node sees no progress, so that a partitioned node does not
-	// fill the log.
-	watchCloseDelay    = 10 * time.Millisecond
+	// The hub closes an idle range with a log entry that advances the range's revision, so that events of other ranges
+	// need not wait for it (closing.go). watchCloseDelay is how long events wait first, in case a write advances the
+	// range anyway.
+	watchCloseDelay = 10 * time.Millisecond
+	// A range is closed at most once per watchCloseInterval + n × watchClosePerRange, where n ranges are closed
+	// together. So the watches of a node cause at most 1,000 log entries per second, of some tens of bytes each.
 	watchCloseInterval = 50 * time.Millisecond
 	watchClosePerRange = time.Millisecond
-	watchCloseMost     = 5 * time.Second
-	// watchStepEvents limits the cached events examined in one step for watches that resume after their streams were
-	// full, and watchStepWatches the number of those watches: some milliseconds. Up to watchStepGroup watches of one
-	// stream with the same position resume together before the next stream has its turn. More would rarely fit into the
-	// stream's queue.
+	// The interval doubles up to watchCloseMax while this node sees no progress, so that a partitioned node does not
+	// fill the log.
+	watchCloseMax = 5 * time.Second
+	// One step resumes at most watchStepWatches watches whose streams were full, and examines at most watchStepEvents
+	// cached events for them. That takes some milliseconds.
 	watchStepEvents  = 100_000
 	watchStepWatches = 10_000
-	watchStepGroup   = 64
+	// Up to watchStepGroup watches of one stream with the same position resume together, before the next stream has its
+	// turn. More would rarely fit into the stream's queue.
+	watchStepGroup = 64
 )

@@ -2,8 +2,9 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// resolveLost looks for the ranges of lost parts: among the sources, and by asking the range that holds the part's
-// first key. An answer creates a source, which may serve many parts.
+// resolveLost finds the ranges of lost parts, that is, of parts whose range is unknown. It first looks among the
+// existing sources. Otherwise it sends a request to the range that holds the part's first key. The answer creates a
+// source, which may serve many parts.
 func (h *Hub) resolveLost() {
 	for _, s := range h.grown {
 		s.inGrown = false
@@ -12,60 +13,61 @@ func (h *Hub) resolveLost() {
 		}
 	}
 	h.grown = base.Emptied(h.grown)
-	if !h.search {
+	if !h.retryLost {
 		return
 	}
-	h.search = false
+	h.retryLost = false
 	for i := 0; i < len(h.lost); {
 		p := h.lost[i]
-		if s := h.find(p.cursor.ks, p.start); s != nil && s.id != p.notIn {
+		if s := h.findSource(p.cursor.keyspace, p.start); s != nil && s.id != p.notIn {
 			h.assign(p, s, s.end, s.next)
 			continue // the last part took its slot
 		}
 		i++
-		if p.ask == 0 && !p.paused && len(h.resolving) < watchResolves && !h.isResolving(p) {
+		if p.requestID == 0 && !p.paused && len(h.resolving) < watchResolves && !h.isResolving(p) {
 			h.resolving = append(h.resolving, p)
-			p.ask = h.ask(Request{Kind: Pull, Keyspace: p.cursor.ks, Start: []byte(p.start)},
-				asked{purpose: forPlace, part: p})
+			p.requestID = h.sendRequest(Request{Kind: Pull, Keyspace: p.cursor.keyspace, Start: []byte(p.start)},
+				pendingRequest{purpose: forLookup, part: p})
 		}
 	}
 }
 
 func (h *Hub) isResolving(p *part) bool {
 	for _, q := range h.resolving {
-		if q.start == p.start && q.cursor.ks == p.cursor.ks {
+		if q.start == p.start && q.cursor.keyspace == p.cursor.keyspace {
 			return true
 		}
 	}
 	return false
 }
 
-// onRangeFound processes the answer to the question where a part lies.
+// onRangeFound processes the response that names the range of a lost part.
 func (h *Hub) onRangeFound(p *part, page *Page) {
-	s := h.ensure(p.cursor.ks, page.Range, p.start, string(page.End), page.Next)
+	s := h.ensureSource(p.cursor.keyspace, page.Range, p.start, string(page.End), page.Next)
 	h.assign(p, s, string(page.End), page.Next)
 }
 
-// assign assigns a part to the source of its range. The range is known to reach to end and to be at next.
+// assign assigns a part to the source of its range. end is the range's end key, and next is its next revision. If the
+// part extends beyond end, the remainder becomes a new lost part.
 func (h *Hub) assign(p *part, s *source, end string, next base.Revision) {
 	c := p.cursor
 	if endsBefore(end, p.end) {
 		h.markLost(c.splitPart(p, end))
 	}
-	h.cancelAsk(&p.ask)
+	h.cancelRequest(&p.requestID)
 	h.enlist(p, s)
-	p.paused, p.fails = false, 0
+	p.paused, p.failures = false, 0
 	switch {
 	case !c.startsNow:
 		h.answerCreates(c, s, next)
-		if c.gone {
+		if c.dropped {
 			return
 		}
 	case c.part.sibling != nil:
-		h.askPresent(c)
+		h.requestStartRevision(c)
 		return
 	default:
-		if h.startNow(c, next); c.gone {
+		if h.startNow(c, next); c.dropped {
 			return
 		}
 	}
@@ -75,8 +77,8 @@ func (h *Hub) assign(p *part, s *source, end string, next base.Revision) {
 	h.settle(c)
 }
 
-// answerCreates answers the creates of a cursor's watches, since their first range is known. A watch with a start
-// revision in the future waits at the range's present revision, like all others.
+// answerCreates answers the create requests of a cursor's watches, now that their first range is known. If a watch
+// starts at a future revision, its cursor still starts at the range's current revision, so that it can be shared.
 func (h *Hub) answerCreates(c *cursor, s *source, next base.Revision) {
 	for i := 0; i < len(c.watches); {
 		w := c.watches[i]
@@ -107,15 +109,21 @@ func (h *Hub) startNow(c *cursor, next base.Revision) {
 	}
 }
 
-// askPresent asks for the start revision of a cursor over several ranges, which none of them knows alone.
-func (h *Hub) askPresent(c *cursor) {
-	if c.ask == 0 && c.startsNow && !c.gone {
-		c.ask = h.ask(Request{Kind: Now, Keyspace: c.ks, Start: []byte(c.start), End: []byte(c.end)},
-			asked{purpose: forPresent, cursor: c})
+// requestStartRevision requests the current revision of a span over several ranges, which no single range knows. The
+// cursor starts after that revision.
+func (h *Hub) requestStartRevision(c *cursor) {
+	if c.requestID == 0 && c.startsNow && !c.dropped {
+		c.requestID = h.sendRequest(Request{
+			Kind:     Now,
+			Keyspace: c.keyspace,
+			Start:    []byte(c.start),
+			End:      []byte(c.end),
+		},
+			pendingRequest{purpose: forStartRevision, cursor: c})
 	}
 }
 
-func (h *Hub) onPresent(c *cursor, r base.Revision) {
+func (h *Hub) onStartRevision(c *cursor, r base.Revision) {
 	if !c.startsNow {
 		return
 	}
@@ -123,23 +131,23 @@ func (h *Hub) onPresent(c *cursor, r base.Revision) {
 	h.settle(c)
 }
 
-// assignCursor assigns watches with the same next revision to a cursor: the live one of their span, one that catches up
-// from the same revision, or a new one.
-func (h *Hub) assignCursor(in span, watches ...*watch) {
+// assignCursor assigns watches with the same next revision to a cursor. It prefers the live cursor of their span, then
+// a cursor that catches up from the same revision, and otherwise creates a cursor.
+func (h *Hub) assignCursor(watched span, watches ...*watch) {
 	next := watches[0].next
-	s := h.find(in.ks, in.start)
+	s := h.findSource(watched.keyspace, watched.start)
 	if s != nil {
-		if l := h.liveOf(s, in); l != nil && l.pos() <= next {
+		if l := h.liveOf(s, watched); l != nil && l.pos() <= next {
 			l.add(watches...)
 			return
 		}
 	}
-	key := sharing{in, next}
-	if c := h.catching[key]; c != nil {
+	key := catchUpKey{watched, next}
+	if c := h.catchingUp[key]; c != nil {
 		c.add(watches...)
 		return
 	}
-	c := newCursor(in, next)
+	c := newCursor(watched, next)
 	c.add(watches...)
 	if s == nil {
 		h.markLost(&c.part)
@@ -152,21 +160,21 @@ func (h *Hub) assignCursor(in span, watches ...*watch) {
 	}
 	h.enlist(&c.part, s)
 	h.settle(c)
-	if !c.gone && c.detached > 0 && c.pos() == next {
-		c.shared = next
-		h.catching[key] = c
+	if !c.dropped && c.detached > 0 && c.pos() == next {
+		c.sharedAt = next
+		h.catchingUp[key] = c
 	}
 }
 
-// sharing is the key by which cursors that catch up are found.
-type sharing struct {
+// catchUpKey is the key by which cursors that catch up are found.
+type catchUpKey struct {
 	span
 	next base.Revision
 }
 
 func (h *Hub) unshare(c *cursor) {
-	if c.shared != 0 {
-		delete(h.catching, sharing{c.span, c.shared})
-		c.shared = 0
+	if c.sharedAt != 0 {
+		delete(h.catchingUp, catchUpKey{c.span, c.sharedAt})
+		c.sharedAt = 0
 	}
 }

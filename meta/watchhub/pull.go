@@ -7,63 +7,63 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// purpose is the purpose of an ask.
+// purpose is the reason why the hub has sent a Request.
 type purpose uint8
 
 const (
-	forPart    purpose = iota + 1 // events that a part lacks
-	forPlace                      // the range of a lost part
-	forSource                     // the next events of a source
-	forPresent                    // the start revision of a cursor
+	forPart          purpose = iota + 1 // events that a part lacks
+	forLookup                           // the range of a lost part
+	forSource                           // the next events of a source
+	forStartRevision                    // the start revision of a cursor
 	forClosing
 )
 
-// asked is an unanswered ask.
-type asked struct {
-	purpose purpose
-	part    *part
-	source  *source
-	cursor  *cursor
-	closing []*source
-	from    base.Revision
-	prev    bool
-	slot    bool // it counts in Hub.pulls
+// pendingRequest is the hub's record of an unanswered Request.
+type pendingRequest struct {
+	purpose  purpose
+	part     *part
+	source   *source
+	cursor   *cursor
+	closing  []*source
+	from     base.Revision
+	prev     bool
+	usesSlot bool // the request counts in Hub.pulls
 }
 
-// ask issues an ask and returns its ID.
-func (h *Hub) ask(a Request, q asked) uint64 {
-	h.lastAsk++
-	a.ID, q.from, q.prev = h.lastAsk, a.From, a.Prev
-	q.slot = a.Kind == Pull && !a.Wait && q.purpose != forPlace
-	if q.slot {
+// sendRequest adds a request to the effects, and returns its ID.
+func (h *Hub) sendRequest(a Request, q pendingRequest) uint64 {
+	h.lastRequestID++
+	a.ID, q.from, q.prev = h.lastRequestID, a.From, a.Prev
+	q.usesSlot = a.Kind == Pull && !a.Wait && q.purpose != forLookup
+	if q.usesSlot {
 		h.pulls++
 	}
-	h.asks[a.ID] = q
-	h.eff.Requests = append(h.eff.Requests, a)
+	h.requests[a.ID] = q
+	h.effects.Requests = append(h.effects.Requests, a)
 	return a.ID
 }
 
-// forget removes an ask that was answered or is no longer wanted.
-func (h *Hub) forget(id uint64) (asked, bool) {
-	q, ok := h.asks[id]
+// forget removes the record of a request that was answered or is no longer wanted.
+func (h *Hub) forget(id uint64) (pendingRequest, bool) {
+	q, ok := h.requests[id]
 	if !ok {
 		return q, false
 	}
-	delete(h.asks, id)
-	if q.slot {
+	delete(h.requests, id)
+	if q.usesSlot {
 		h.pulls--
 	}
-	if q.purpose == forPlace {
+	if q.purpose == forLookup {
 		h.resolving = slices.DeleteFunc(h.resolving, func(p *part) bool { return p == q.part })
-		h.search = true
+		h.retryLost = true
 	}
 	return q, true
 }
 
-// cancelAsk cancels an ask, if there is one.
-func (h *Hub) cancelAsk(id *uint64) {
+// cancelRequest cancels the request *id, if it is pending, and sets *id to 0.
+func (h *Hub) cancelRequest(id *uint64) {
 	if _, ok := h.forget(*id); ok {
-		h.eff.Cancel = append(h.eff.Cancel, *id)
+		h.effects.Cancel = append(h.effects.Cancel, *id)
 	}
 	*id = 0
 }
@@ -80,8 +80,8 @@ type puller struct {
 	source *source
 }
 
-// issue polls the sources that may need it, and starts queued pulls, at most watchPulls at once.
-func (h *Hub) issue() {
+// issuePulls polls the sources that may need it, and starts queued pulls, at most watchPulls at once.
+func (h *Hub) issuePulls() {
 	for _, s := range h.polls {
 		s.polled = false
 		h.poll(s)
@@ -94,24 +94,24 @@ func (h *Hub) issue() {
 			p.queued = false
 			a := Request{
 				Kind:     Pull,
-				Keyspace: p.cursor.ks,
+				Keyspace: p.cursor.keyspace,
 				Start:    []byte(p.start),
 				End:      []byte(p.end),
 				From:     p.next,
 				Prev:     p.cursor.prev,
-				Wait:     p.quiet,
+				Wait:     p.lastPullEmpty,
 				Known:    p.next - 1,
 				Cut:      p.cursor.wantsFragments(),
 			}
 			if p.rest != nil {
 				a.Rest = *p.rest
 			}
-			p.ask = h.ask(a, asked{purpose: forPart, part: p})
+			p.requestID = h.sendRequest(a, pendingRequest{purpose: forPart, part: p})
 		}
 		if s := next.source; s != nil && s.queued {
 			s.queued = false
-			if !s.gone && s.ask == 0 && s.gap() {
-				h.pull(s, s.quiet)
+			if !s.gone && s.requestID == 0 && s.hasGap() {
+				h.pull(s, s.lastPullEmpty)
 			}
 		}
 	}
@@ -125,38 +125,39 @@ func (h *Hub) pollLater(s *source) {
 	}
 }
 
-// poll starts what a source needs: a pull that waits, if no replica on this node feeds it, or a pull that fills a gap.
+// poll starts a pull for a source that needs one. A source without a local replica long-polls for new events. A source
+// with a local replica pulls only to fill a gap.
 func (h *Hub) poll(s *source) {
 	switch {
-	case s.gone || s.ask != 0 || s.paused || s.queued:
+	case s.gone || s.requestID != 0 || s.paused || s.queued:
 	case !s.local:
 		h.pull(s, true)
-	case s.gap() && !s.quiet:
+	case s.hasGap() && !s.lastPullEmpty:
 		s.queued = true
 		h.queued = append(h.queued, puller{source: s})
-	case s.gap():
+	case s.hasGap():
 		h.pull(s, true)
 	}
 }
 
 // pull requests the next events of a source. If the range no longer covers the source's span, it answers at once.
 func (h *Hub) pull(s *source, wait bool) {
-	s.askPrev = s.prevs > 0
-	s.ask = h.ask(Request{
+	s.requestHasPrev = s.prevParts > 0
+	s.requestID = h.sendRequest(Request{
 		Kind:     Pull,
-		Keyspace: s.ks,
+		Keyspace: s.keyspace,
 		Start:    []byte(s.start),
 		End:      []byte(s.end),
 		From:     s.next,
-		Prev:     s.askPrev,
+		Prev:     s.requestHasPrev,
 		Wait:     wait,
 		Known:    s.next - 1,
 		Mark:     s.compacted + 1,
 		Cut:      true,
-	}, asked{purpose: forSource, source: s})
+	}, pendingRequest{purpose: forSource, source: s})
 }
 
-// OnResponse processes the answer to an ask. It ignores answers to cancelled asks.
+// OnResponse processes the response to a Request. It ignores responses to cancelled requests.
 func (h *Hub) OnResponse(id uint64, a Response) {
 	q, ok := h.forget(id)
 	if !ok {
@@ -168,36 +169,36 @@ func (h *Hub) OnResponse(id uint64, a Response) {
 		return
 	}
 	switch q.purpose {
-	case forPart, forPlace:
+	case forPart, forLookup:
 		p := q.part
-		p.ask = 0
+		p.requestID = 0
 		switch {
 		case a.Err != nil || a.Page == nil:
-			h.retryLater(&p.fails, &p.paused, func() {
-				h.search = true
+			h.retryLater(&p.failures, &p.paused, func() {
+				h.retryLost = true
 				h.settle(p.cursor)
 			})
-		case q.purpose == forPlace:
+		case q.purpose == forLookup:
 			h.onRangeFound(p, a.Page)
 		default:
-			p.fails = 0
+			p.failures = 0
 			h.partPage(p, q, a.Page)
 		}
 	case forSource:
-		q.source.ask = 0
+		q.source.requestID = 0
 		if a.Err != nil || a.Page == nil {
-			h.retryLater(&q.source.fails, &q.source.paused, func() { h.pollLater(q.source) })
+			h.retryLater(&q.source.failures, &q.source.paused, func() { h.pollLater(q.source) })
 			return
 		}
-		q.source.fails = 0
+		q.source.failures = 0
 		h.sourcePage(q.source, q, a.Page)
-	case forPresent:
-		q.cursor.ask = 0
+	case forStartRevision:
+		q.cursor.requestID = 0
 		if a.Err != nil {
-			h.retryLater(&q.cursor.fails, new(bool), func() { h.askPresent(q.cursor) })
+			h.retryLater(&q.cursor.failures, new(bool), func() { h.requestStartRevision(q.cursor) })
 			return
 		}
-		h.onPresent(q.cursor, a.Revision)
+		h.onStartRevision(q.cursor, a.Revision)
 	case forClosing:
 		h.onClosed(q.closing)
 	}
@@ -206,7 +207,7 @@ func (h *Hub) OnResponse(id uint64, a Response) {
 // retryLater calls do after a pause that grows with the number of consecutive failures.
 func (h *Hub) retryLater(fails *uint8, paused *bool, do func()) {
 	*paused = true
-	h.timers.later(h.pause(*fails), func() {
+	h.timers.later(h.backoff(*fails), func() {
 		*paused = false
 		do()
 	})
@@ -216,10 +217,10 @@ func (h *Hub) retryLater(fails *uint8, paused *bool, do func()) {
 }
 
 // partPage processes a page that a part has pulled.
-func (h *Hub) partPage(p *part, q asked, page *Page) {
+func (h *Hub) partPage(p *part, q pendingRequest, page *Page) {
 	c := p.cursor
 	if end := string(page.End); endsBefore(end, p.end) {
-		if p.rest != nil { // the rest belongs to a larger span
+		if p.rest != nil { // the range was split in the middle of a large revision
 			h.refuseLarge(c.watches[0], p.next)
 			return
 		}
@@ -239,14 +240,15 @@ func (h *Hub) partPage(p *part, q asked, page *Page) {
 			p.hold(e)
 		}
 	}
-	ended := p.rest != nil && page.Next > p.next // otherwise the replica lags behind the one that was asked before
+	// A large revision is complete once a page goes past it. A page from a lagging replica does not.
+	ended := p.rest != nil && page.Next > p.next
 	if ended {
 		p.rest = nil
 	}
-	waited := p.quiet
-	p.quiet = page.Next <= p.next
+	waited := p.lastPullEmpty
+	p.lastPullEmpty = page.Next <= p.next
 	if p.next = max(p.next, page.Next); ended {
-		if h.deliver(c, c.take()); c.gone {
+		if h.deliver(c, c.take()); c.dropped {
 			return
 		}
 	}
@@ -254,14 +256,14 @@ func (h *Hub) partPage(p *part, q asked, page *Page) {
 	case s.id != page.Range:
 		p.notIn = s.id
 		h.markLost(p)
-	case waited && p.quiet && !s.local && !s.covers(p.start, p.end):
+	case waited && p.lastPullEmpty && !s.local && !s.covers(p.start, p.end):
 		h.markLost(p) // the bounds of the range are asked for again
 	}
 	h.settle(c)
 }
 
 // sourcePage processes a page that a source has pulled.
-func (h *Hub) sourcePage(s *source, q asked, page *Page) {
+func (h *Hub) sourcePage(s *source, q pendingRequest, page *Page) {
 	if page.Range != s.id {
 		h.retire(s)
 		return
@@ -271,7 +273,7 @@ func (h *Hub) sourcePage(s *source, q asked, page *Page) {
 	s.compacted = max(s.compacted, page.Compacted)
 	if page.Compacted > q.from {
 		for _, p := range append([]*part(nil), s.parts...) {
-			if !p.cursor.gone {
+			if !p.cursor.dropped {
 				h.compact(p, page.Compacted)
 			}
 		}
@@ -284,7 +286,7 @@ func (h *Hub) sourcePage(s *source, q asked, page *Page) {
 		h.feedPending(s)
 		return
 	}
-	s.quiet = page.Next <= s.next
+	s.lastPullEmpty = page.Next <= s.next
 	h.feedSource(s, page.Events, page.Next, q.prev)
 	h.feedPending(s)
 }
@@ -300,7 +302,7 @@ func (h *Hub) compact(p *part, mark base.Revision) {
 			i++
 		}
 	}
-	if p.next = max(p.next, mark); len(c.watches) == 0 && !c.gone {
+	if p.next = max(p.next, mark); len(c.watches) == 0 && !c.dropped {
 		h.drop(c)
 	}
 }

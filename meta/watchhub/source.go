@@ -7,63 +7,66 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// source is a watched range: its position, its tail, and the parts that get its events. The range's replica on this
-// node feeds it, if there is one; otherwise pulls that wait at another replica. From next on it is complete for its
-// span. The span changes between two feedings; parts outside the new span continue elsewhere from their positions.
+// source is a watched range: its position, its recent events (tail), and the parts of cursors that receive its events.
+// The events come from the range's replica on this node, or else from long-polling pulls at another replica. The source
+// sees every event of its span from the revision next on. Its span changes only between two batches of events. Parts
+// outside the new span keep their positions, and move to another source.
 type source struct {
 	id         base.RangeID
-	ks         base.KeyspaceID
+	keyspace   base.KeyspaceID
 	start, end string
 	next       base.Revision
 	compacted  base.Revision
 	tail       tail
 	index      index
-	parts      []*part // attached
+	parts      []*part // the attached parts, which receive the events
 	waiting    []*part // not attached yet, but known to lie in this range
-	prevs      int     // number of parts in both lists that want previous versions
+	prevParts  int     // number of parts in both lists that want previous versions
 
-	local        bool          // a replica on this node feeds it
-	reached      base.Revision // the gap to be pulled ends here, if that is above next
-	pending      []*Applied    // reports of the replica behind the gap
-	pendingBytes int           // bytes of pending
-	ask          uint64
-	askPrev      bool
-	paused       bool
-	queued       bool
-	fails        uint8
-	wanted       Subscription // the last one that was sent
-	gone         bool
-	leaving      bool // a timer will check whether it is still needed
-	inGrown      bool // in Hub.grown
-	polled       bool // in Hub.polls
-	quiet        bool // the last pull of a gap was empty: wait at the replica
-	waiters      []*cursor
-	blocked      bool          // in Hub.blocked
-	stamped      bool          // in Hub.stamps
-	since        base.Instant  // it has blocked cursors without moving since then
-	closing      bool          // a Close for it is unanswered
-	closedAt     base.Revision // next at the last Close
-	unmoved      uint8         // number of consecutive Closes without a change of next
-	closeNext    base.Instant  // earliest time of the next Close, ...
-	closeAgain   base.Instant  // ... if next has not changed since the last one
+	local          bool          // a replica on this node feeds it
+	reportedNext   base.Revision // the local replica's next revision, as of the last gap
+	pending        []*Applied    // reports of the replica that wait until a gap is filled
+	pendingBytes   int
+	requestID      uint64 // the pending pull, or 0
+	requestHasPrev bool   // that pull asks for previous versions
+	paused         bool   // waits to retry a failed pull
+	queued         bool   // in Hub.queued
+	failures       uint8
+	subscription   Subscription // the last subscription that was sent
+	gone           bool
+	lingering      bool // a timer will check whether the source is still needed
+	inGrown        bool // in Hub.grown
+	polled         bool // in Hub.polls
+	lastPullEmpty  bool // if set, the next pull for a gap long-polls
+	// The remaining fields track the cursors that wait for this source to advance: see closing.go.
+	waiters       []*cursor
+	blocked       bool          // in Hub.blocked
+	restartsDelay bool          // in Hub.delayRestarts
+	idleSince     base.Instant  // since when the source has blocked cursors without advancing
+	closing       bool          // a Close request is unanswered
+	closedAt      base.Revision // next at the last Close
+	futileCloses  uint8         // number of consecutive Closes without a change of next
+	closeNext     base.Instant  // earliest time of the next Close if the source has advanced
+	closeAgain    base.Instant  // earliest time of the next Close if it has not
 }
 
 func (s *source) covers(start, end string) bool {
 	return start >= s.start && before(start, s.end) && !endsBefore(s.end, end)
 }
 
-// find returns the known source that holds a key, or nil.
-func (h *Hub) find(ks base.KeyspaceID, key string) *source {
+// findSource returns the known source that holds a key, or nil.
+func (h *Hub) findSource(ks base.KeyspaceID, key string) *source {
 	i, ok := slices.BinarySearchFunc(h.layout, key, func(s *source, key string) int {
-		if s.ks != ks {
-			return cmp.Compare(s.ks, ks)
+		if s.keyspace != ks {
+			return cmp.Compare(s.keyspace, ks)
 		}
 		return cmp.Compare(s.start, key)
 	})
 	if !ok {
 		i--
 	}
-	for ; i >= 0 && h.layout[i].ks == ks; i-- { // two start at the same key only if one of them is outdated
+	// Two sources start at the same key only if one of them is outdated.
+	for ; i >= 0 && h.layout[i].keyspace == ks; i-- {
 		if s := h.layout[i]; before(key, s.end) {
 			return s
 		} else if i == 0 || h.layout[i-1].start != s.start {
@@ -76,10 +79,10 @@ func (h *Hub) find(ks base.KeyspaceID, key string) *source {
 // addToLayout inserts a source into the layout.
 func (h *Hub) addToLayout(s *source) {
 	i, _ := slices.BinarySearchFunc(h.layout, s, func(a, b *source) int {
-		return cmp.Or(cmp.Compare(a.ks, b.ks), cmp.Compare(a.start, b.start), cmp.Compare(a.id, b.id))
+		return cmp.Or(cmp.Compare(a.keyspace, b.keyspace), cmp.Compare(a.start, b.start), cmp.Compare(a.id, b.id))
 	})
 	h.layout = slices.Insert(h.layout, i, s)
-	h.search = true
+	h.retryLost = true
 }
 
 func (h *Hub) removeFromLayout(s *source) {
@@ -88,29 +91,29 @@ func (h *Hub) removeFromLayout(s *source) {
 	}
 }
 
-// ensure returns the source of a range, and creates it if necessary. A replica of the range holds [start, end) and is
-// at next. An existing source grows to that span if the replica is as far as the source: no more writes can appear
-// there below the source's position.
-func (h *Hub) ensure(ks base.KeyspaceID, id base.RangeID, start, end string, next base.Revision) *source {
+// ensureSource returns the source of a range, and creates it if necessary. The caller has learned that a replica of the
+// range holds [start, end), and that its next revision is next. An existing source is widened to that span only if next
+// >= s.next, which guarantees that the added keys get no more writes below the source's position.
+func (h *Hub) ensureSource(ks base.KeyspaceID, id base.RangeID, start, end string, next base.Revision) *source {
 	if s := h.sources[id]; s != nil {
 		touches := start >= s.start || end == "" || end >= s.start // the start of a range never changes
 		if !s.local && next >= s.next && touches && (start < s.start || endsBefore(s.end, end)) {
 			if endsBefore(end, s.end) {
 				end = s.end
 			}
-			s.compacted = 0 // the mark is of the narrower span; the next pull returns the current one
+			s.compacted = 0 // the value applied to the narrower span; the next pull updates it
 			h.widen(s, min(start, s.start), end, s.next)
 		}
 		return s
 	}
-	s := &source{id: id, ks: ks, start: start, end: end, next: next, index: newIndex()}
+	s := &source{id: id, keyspace: ks, start: start, end: end, next: next, index: newIndex()}
 	s.tail.reset(next)
 	h.sources[id] = s
 	h.addToLayout(s)
 	for _, other := range h.layout {
 		other.tail.trim(h.tailBytes())
 	}
-	h.want(s)
+	h.updateSubscription(s)
 	return s
 }
 
@@ -118,28 +121,28 @@ func (h *Hub) tailBytes() int {
 	return min(h.cfg.TailBytes, watchTailsBytes/max(1, len(h.layout)))
 }
 
-// want updates the subscription of a source, and schedules a poll of it.
-func (h *Hub) want(s *source) {
-	if w := (Subscription{Range: s.id, Events: !s.gone, Prev: !s.gone && s.prevs > 0}); w != s.wanted {
-		s.wanted = w
-		h.eff.Subscriptions = append(h.eff.Subscriptions, w)
+// updateSubscription updates the subscription of a source, and schedules a poll of it.
+func (h *Hub) updateSubscription(s *source) {
+	if w := (Subscription{Range: s.id, Events: !s.gone, Prev: !s.gone && s.prevParts > 0}); w != s.subscription {
+		s.subscription = w
+		h.effects.Subscriptions = append(h.effects.Subscriptions, w)
 	}
-	if s.ask != 0 && s.prevs > 0 && !s.askPrev {
-		h.cancelAsk(&s.ask)
+	if s.requestID != 0 && s.prevParts > 0 && !s.requestHasPrev {
+		h.cancelRequest(&s.requestID)
 	}
 	h.pollLater(s)
 }
 
 // onGrown schedules another attempt to attach parts, after the span of a source has grown.
 func (h *Hub) onGrown(s *source) {
-	h.search = true
+	h.retryLost = true
 	if !s.inGrown {
 		s.inGrown = true
 		h.grown = append(h.grown, s)
 	}
 }
 
-// widen extends the span of a source. From revision from on the source will be complete for the new span.
+// widen extends the span of a source. The source has the events of the new span starting at the revision from.
 func (h *Hub) widen(s *source, start, end string, from base.Revision) {
 	if s.start != start {
 		h.removeFromLayout(s)
@@ -147,14 +150,14 @@ func (h *Hub) widen(s *source, start, end string, from base.Revision) {
 		h.addToLayout(s)
 	}
 	s.end, s.pending, s.pendingBytes = end, nil, 0
-	h.cancelAsk(&s.ask) // it covers only the old span
+	h.cancelRequest(&s.requestID) // the pending pull covers only the old span
 	s.tail.reset(from)
 	h.onGrown(s)
 	h.pollLater(s)
 }
 
-// narrow shrinks the span of a source. The parts outside continue elsewhere, from the source's current position. So
-// narrow it before it is fed.
+// narrow shrinks the span of a source. The parts outside the new span continue at another source, from this source's
+// current position. So call narrow before feedSource advances that position.
 func (h *Hub) narrow(s *source, start, end string) {
 	if s.start >= start && !endsBefore(end, s.end) {
 		return
@@ -167,7 +170,7 @@ func (h *Hub) narrow(s *source, start, end string) {
 	if endsBefore(end, s.end) {
 		s.end = end
 	}
-	h.search = true
+	h.retryLost = true
 	var cut []*cursor
 	for i := len(s.parts) - 1; i >= 0; i-- { // removing a part moves the last one into its slot
 		p := s.parts[i]
@@ -176,15 +179,15 @@ func (h *Hub) narrow(s *source, start, end string) {
 		}
 		cut = append(cut, p.cursor)
 		h.detach(p)
-		off := p
+		outside := p
 		if p.start >= s.start && before(p.start, s.end) {
-			off = p.cursor.splitPart(p, s.end)
+			outside = p.cursor.splitPart(p, s.end)
 			if p.cursor.prev {
-				s.prevs++
+				s.prevParts++
 			}
 			h.addAttached(p, s)
 		}
-		h.markLost(off)
+		h.markLost(outside)
 	}
 	for _, c := range cut {
 		h.settle(c)
@@ -203,34 +206,34 @@ func (h *Hub) retire(s *source) {
 	for len(s.waiting) > 0 {
 		h.markLost(s.waiting[len(s.waiting)-1])
 	}
-	h.end(s)
+	h.removeSource(s)
 }
 
-func (h *Hub) end(s *source) {
+func (h *Hub) removeSource(s *source) {
 	s.gone = true
 	delete(h.sources, s.id)
 	h.removeFromLayout(s)
-	h.cancelAsk(&s.ask)
-	h.want(s)
+	h.cancelRequest(&s.requestID)
+	h.updateSubscription(s)
 }
 
 // onPartLeft ends an unused source after watchLinger, since clients often return. It also stops requesting unused
 // previous versions.
 func (h *Hub) onPartLeft(s *source) {
 	unused := len(s.parts)+len(s.waiting) == 0
-	if s.gone || s.leaving || !unused && (s.prevs > 0 || !s.wanted.Prev) {
+	if s.gone || s.lingering || !unused && (s.prevParts > 0 || !s.subscription.Prev) {
 		return
 	}
-	s.leaving = true
+	s.lingering = true
 	h.timers.later(watchLinger, func() {
-		s.leaving = false
+		s.lingering = false
 		if s.gone {
 			return
 		}
 		if len(s.parts)+len(s.waiting) == 0 {
-			h.end(s)
+			h.removeSource(s)
 		} else {
-			h.want(s)
+			h.updateSubscription(s)
 		}
 	})
 }
@@ -238,24 +241,24 @@ func (h *Hub) onPartLeft(s *source) {
 // enlist adds a part to those that wait to be attached to a source.
 func (h *Hub) enlist(p *part, s *source) {
 	h.unlist(p)
-	p.source, p.at, p.notIn = s, int32(len(s.waiting)), 0
+	p.source, p.listIndex, p.notIn = s, int32(len(s.waiting)), 0
 	s.waiting = append(s.waiting, p)
 	if p.cursor.prev {
-		s.prevs++
-		h.want(s)
+		s.prevParts++
+		h.updateSubscription(s)
 	}
 }
 
 // swapRemove removes a part from the list that holds it, if any. The last part takes its slot.
 func swapRemove(list *[]*part, p *part) {
 	l := *list
-	if p.at < 0 || int(p.at) >= len(l) || l[p.at] != p {
+	if p.listIndex < 0 || int(p.listIndex) >= len(l) || l[p.listIndex] != p {
 		return
 	}
 	last := l[len(l)-1]
-	l[p.at], last.at = last, p.at
+	l[p.listIndex], last.listIndex = last, p.listIndex
 	l[len(l)-1] = nil
-	*list, p.at = l[:len(l)-1], -1
+	*list, p.listIndex = l[:len(l)-1], -1
 }
 
 // unlist removes a part that is not attached from the list where it waits.
@@ -268,18 +271,18 @@ func (h *Hub) unlist(p *part) {
 	swapRemove(&s.waiting, p)
 	p.source = nil
 	if p.cursor.prev {
-		s.prevs--
+		s.prevParts--
 	}
 	h.onPartLeft(s)
 }
 
 // markLost queues a part until its range is known.
 func (h *Hub) markLost(p *part) {
-	h.cancelAsk(&p.ask)
+	h.cancelRequest(&p.requestID)
 	h.unlist(p)
-	p.queued, p.quiet, p.at = false, false, int32(len(h.lost))
+	p.queued, p.lastPullEmpty, p.listIndex = false, false, int32(len(h.lost))
 	h.lost = append(h.lost, p)
-	h.search = true
+	h.retryLost = true
 }
 
 // attach connects a part to its source if no events are missing between the two, or if the tail has them.
@@ -293,19 +296,19 @@ func (h *Hub) attach(p *part) bool {
 			return false
 		}
 		for _, e := range s.tail.from(p.next) {
-			h.looked++
+			h.eventsExamined++
 			if string(e.Key) >= p.start && before(e.Key, p.end) {
 				p.hold(e.asOf(s.compacted))
 			}
 		}
 		p.next = s.next
 	}
-	h.cancelAsk(&p.ask)
+	h.cancelRequest(&p.requestID)
 	swapRemove(&s.waiting, p)
-	p.queued, p.quiet, p.fails = false, false, 0
+	p.queued, p.lastPullEmpty, p.failures = false, false, 0
 	h.addAttached(p, s)
-	if s.gap() {
-		h.pollLater(s) // it stopped pulling while it had no parts
+	if s.hasGap() {
+		h.pollLater(s) // the source stopped pulling while it had no parts
 	}
 	h.mergeParts(c)
 	return true
@@ -313,7 +316,7 @@ func (h *Hub) attach(p *part) bool {
 
 // addAttached adds a part that is in no list to those that get the events of a source.
 func (h *Hub) addAttached(p *part, s *source) {
-	p.source, p.attached, p.at = s, true, int32(len(s.parts))
+	p.source, p.attached, p.listIndex = s, true, int32(len(s.parts))
 	s.parts = append(s.parts, p)
 	s.index.add(p)
 	p.cursor.detached--
@@ -326,7 +329,7 @@ func (h *Hub) detach(p *part) {
 	s.index.remove(p)
 	swapRemove(&s.parts, p)
 	if p.cursor.prev {
-		s.prevs--
+		s.prevParts--
 	}
 	p.attached, p.source = false, nil
 	p.cursor.detached++
@@ -336,7 +339,7 @@ func (h *Hub) detach(p *part) {
 
 // leave removes a part from all lists, because its cursor is gone.
 func (h *Hub) leave(p *part) {
-	h.cancelAsk(&p.ask)
+	h.cancelRequest(&p.requestID)
 	p.queued = false
 	if p.attached {
 		h.detach(p)
@@ -359,7 +362,7 @@ func (h *Hub) mergeParts(c *cursor) {
 		slices.SortStableFunc(p.held, func(a, b *Event) int { return cmp.Compare(a.Revision, b.Revision) })
 		c.detached-- // the part that was merged away
 		if c.prev {
-			s.prevs++
+			s.prevParts++
 		}
 		h.addAttached(p, s)
 	}

@@ -6,49 +6,50 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// stream is a client's stream: its watches, and the size of its unsent responses. When that exceeds the limit, a watch
-// that gets events is parked: the hub keeps only its span and next revision. When half is sent, the parked watches
-// resume in FIFO order, from the tail or by pulls. While some are parked, a watch that gets events is parked behind
-// them. So a slow reader costs one queue, delays no other stream, and starves none of its own watches.
+// stream is a client's stream: its watches, and the size of its unsent responses. While that size exceeds the limit, a
+// watch that gets events is parked: the hub keeps only its span and next revision. When half of the queue is sent, the
+// parked watches resume in FIFO order, and catch up from cached events or by pulls. As long as any watch is parked,
+// other watches that get events are parked behind it. So a slow client costs one bounded queue, delays no other stream,
+// and starves none of its own watches.
 type stream struct {
-	id      StreamID
-	ks      base.KeyspaceID // of all its watches
-	list    []*watch
-	byID    map[int64]*watch // nil while there are few
-	nextID  int64
-	unsent  int
-	full    bool
-	parked  []parking // FIFO; some may have ended since
-	large   []*cursor // cursors that send a large revision and wait for room, or for the owner
-	ready   bool      // in Hub.ready
-	gone    bool
-	starved bool // in Hub.starved
+	id       StreamID
+	keyspace base.KeyspaceID // shared by all watches of the stream
+	watches  []*watch
+	byID     map[int64]*watch // nil until there are more than maxListed watches
+	nextID   int64
+	unsent   int
+	full     bool
+	parked   []parking // FIFO; some may have ended since
+	large    []*cursor // cursors that send a large revision and wait for room, or for the owner
+	ready    bool      // in Hub.ready
+	closed   bool
+	starved  bool // in Hub.starved
 
-	owner    *watch // it is being sent a large revision, and no other watch is sent anything: see large.go
+	owner    *watch // the watch that has the stream to itself for a large revision: see large.go
 	deferred []Out  // responses that wait for the owner; none has events
 
-	creating []creation // unanswered creates, in order
-	turn     uint32     // of the first of them; see watch.turn
+	creating       []creation // unanswered creates, in order
+	firstCreateSeq uint32     // the createSeq of creating[0]
 
-	wanted   base.Revision // progress up to here was requested
-	asking   bool          // the request is unanswered
-	askedNew bool          // there was a request since the last step, which wanted does not cover yet
-	notified base.Revision // revision of the last progress notification for all watches
-	seen     int           // the first watches of list that have passed wanted
-	ticking  bool
+	progressTarget  base.Revision // the revision that all watches must pass for a progress request
+	progressPending bool          // a progress request is unanswered
+	targetStale     bool          // progressTarget does not cover the latest request yet
+	notified        base.Revision // revision of the last progress notification for all watches
+	passedCount     int           // watches[:passedCount] have passed progressTarget
+	ticking         bool
 }
 
 const (
-	maxListed  = 8  // up to here, searching a list is faster than a map, and smaller
-	outBytes   = 48 // of a response without its events
-	eventBytes = 6  // of an event in addition to its encoding
+	maxListed  = 8  // for so few watches, a list is faster and smaller than a map
+	outBytes   = 48 // the size of a response without its events
+	eventBytes = 6  // the overhead of an event in a response
 )
 
 func (st *stream) watch(id int64) *watch {
 	if st.byID != nil {
 		return st.byID[id]
 	}
-	for _, w := range st.list {
+	for _, w := range st.watches {
 		if w.id == id {
 			return w
 		}
@@ -57,11 +58,11 @@ func (st *stream) watch(id int64) *watch {
 }
 
 func (st *stream) add(w *watch) {
-	w.place = int32(len(st.list))
-	st.list = append(st.list, w)
-	if st.byID == nil && len(st.list) > maxListed {
+	w.streamIndex = int32(len(st.watches))
+	st.watches = append(st.watches, w)
+	if st.byID == nil && len(st.watches) > maxListed {
 		st.byID = make(map[int64]*watch, 2*maxListed)
-		for _, w := range st.list {
+		for _, w := range st.watches {
 			st.byID[w.id] = w
 		}
 	}
@@ -71,12 +72,12 @@ func (st *stream) add(w *watch) {
 }
 
 func (st *stream) remove(w *watch) {
-	last := st.list[len(st.list)-1]
-	st.list[w.place], last.place = last, w.place
-	st.list[len(st.list)-1] = nil
-	st.list = st.list[:len(st.list)-1]
+	last := st.watches[len(st.watches)-1]
+	st.watches[w.streamIndex], last.streamIndex = last, w.streamIndex
+	st.watches[len(st.watches)-1] = nil
+	st.watches = st.watches[:len(st.watches)-1]
 	delete(st.byID, w.id)
-	st.seen = 0 // the order has changed
+	st.passedCount = 0 // the order has changed
 }
 
 // respond sends a response to a watch. Its revision is at least that of the last response.
@@ -95,11 +96,11 @@ func (h *Hub) emit(st *stream, o Out) {
 	o.Stream = st.id
 	o.Bytes += outBytes + len(o.Reason)
 	st.unsent += o.Bytes
-	if !st.gone {
+	if !st.closed {
 		h.unsent += o.Bytes
 	}
 	st.full = st.full || st.unsent >= h.cfg.StreamBytes
-	h.eff.Out = append(h.eff.Out, o)
+	h.effects.Out = append(h.effects.Out, o)
 }
 
 // Sent releases the queue space of responses that are on their way to the client.
@@ -119,7 +120,7 @@ func (h *Hub) Starved() bool { return len(h.starved) > 0 }
 
 // reopen continues a full stream, if it has room again.
 func (h *Hub) reopen(st *stream) {
-	if st.full && !st.starved && !st.gone && st.unsent <= h.cfg.StreamBytes/2 {
+	if st.full && !st.starved && !st.closed && st.unsent <= h.cfg.StreamBytes/2 {
 		st.full = false
 		h.continueLarge(st)
 		h.resume(st)
@@ -156,12 +157,12 @@ func (h *Hub) resume(st *stream) {
 
 // unpark resumes parked watches of streams that have room, some of each stream in turn. The next step resumes the rest.
 func (h *Hub) unpark() {
-	h.looked = 0
-	for n := 0; len(h.ready) > 0 && n < watchStepWatches && h.looked < watchStepEvents; {
+	h.eventsExamined = 0
+	for n := 0; len(h.ready) > 0 && n < watchStepWatches && h.eventsExamined < watchStepEvents; {
 		st := h.ready[0]
 		h.ready = base.Without(h.ready, 1)
 		st.ready = false
-		if st.gone || st.full {
+		if st.closed || st.full {
 			continue
 		}
 		if h.continueLarge(st); st.owner != nil {
@@ -174,29 +175,29 @@ func (h *Hub) unpark() {
 	}
 }
 
-// resumeParked resumes the first parked watch of a stream, and those behind it with the same span and next revision:
-// they share a cursor again and are sent the same slices. Those for which there is no room become the first again. It
-// returns the number of watches examined.
+// resumeParked resumes the first parked watch of a stream, together with the following watches that have the same span
+// and next revision. These watches share a cursor again. If the stream fills up, those that are parked again keep their
+// place at the front of the queue. It returns the number of watches examined.
 func (h *Hub) resumeParked(st *stream) (n int) {
 	list, group := st.parked, h.group[:0]
-	var in span
+	var watched span
 	for ; n < len(list) && n < watchStepGroup; n++ {
 		p := &list[n]
 		if p.watch.flags&ended != 0 {
 			continue
 		}
-		if len(group) > 0 && (p.watch.next != group[0].next || p.span != in) {
+		if len(group) > 0 && (p.watch.next != group[0].next || p.span != watched) {
 			break
 		}
-		in = p.span
+		watched = p.span
 		group = append(group, p.watch)
 		p.watch.flags &^= parked
 	}
 	st.parked = h.parked[:0]
 	if len(group) > 0 {
-		h.assignCursor(in, group...)
+		h.assignCursor(watched, group...)
 	}
-	left := n - len(st.parked) // only watches of the group can be there: no other was sent anything
+	left := n - len(st.parked) // st.parked now has only the watches of group that were parked again
 	copy(list[left:n], st.parked)
 	h.parked, h.group = base.Emptied(st.parked), base.Emptied(group)
 	st.parked = base.Without(list, left)
@@ -252,9 +253,9 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 	}
 }
 
-// sendBatches sends batches to a watch. If the stream has no room for one, it parks the watch there and returns false.
-// It also does so while other watches of the stream are parked: these come first, and sending more events at once costs
-// less.
+// sendBatches sends batches to a watch. If the stream has no room for a batch, it parks the watch at that batch and
+// returns false. It also parks the watch while other watches of the stream are parked, because they come first, and
+// because sending more events at once later is cheaper.
 func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revision) bool {
 	for i, b := range batches {
 		h.starve(w.stream, b.bytes)
@@ -267,27 +268,27 @@ func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revisi
 		if i == len(batches)-1 {
 			o.Revision = max(o.Revision, next-1)
 		}
-		w.flags = w.flags&^open | busy
-		h.fragments(w, o)
+		w.flags = w.flags&^fragmentPending | sentSinceTick
+		h.sendFragments(w, o)
 		h.release(w)
 	}
-	if w.flags&open != 0 && next > w.next { // nothing follows the last part of a revision
-		w.flags &^= open
-		h.fragments(w, Out{Kind: Events, Watch: w.id, Revision: next - 1, Prev: prev})
+	if w.flags&fragmentPending != 0 && next > w.next { // end a fragmented revision with an empty response
+		w.flags &^= fragmentPending
+		h.sendFragments(w, Out{Kind: Events, Watch: w.id, Revision: next - 1, Prev: prev})
 	}
 	h.release(w)
 	w.next = max(w.next, next)
 	return true
 }
 
-// fragments sends a response, in fragments if it is too large and the watch accepts them.
-func (h *Hub) fragments(w *watch, o Out) {
+// sendFragments sends a response, in fragments if it is too large and the watch accepts them.
+func (h *Hub) sendFragments(w *watch, o Out) {
 	if w.flags&fragment != 0 {
 		for o.Bytes > h.cfg.ResponseBytes && len(o.Events) > 1 {
 			piece, n := o, 0
 			piece.Bytes, piece.Fragment = 0, true
-			for n < len(o.Events)-1 && (n == 0 || piece.Bytes+wire(o.Events[n], o.Prev) <= h.cfg.ResponseBytes) {
-				piece.Bytes += wire(o.Events[n], o.Prev)
+			for n < len(o.Events)-1 && (n == 0 || piece.Bytes+wireSize(o.Events[n], o.Prev) <= h.cfg.ResponseBytes) {
+				piece.Bytes += wireSize(o.Events[n], o.Prev)
 				n++
 			}
 			piece.Events, o.Events = o.Events[:n:n], o.Events[n:]
@@ -298,8 +299,8 @@ func (h *Hub) fragments(w *watch, o Out) {
 	h.respond(w, o)
 }
 
-// wire returns the size of an event in a response, in bytes.
-func wire(e *Event, prev bool) int {
+// wireSize returns the size of an event in a response, in bytes.
+func wireSize(e *Event, prev bool) int {
 	if prev && e.WithPrev != nil {
 		return len(e.WithPrev) + eventBytes
 	}
@@ -316,16 +317,16 @@ func filtered(events []*Event, filter flags) []*Event {
 	})
 }
 
-// batches splits the events that pass a filter into responses. A response ends with the revision at which it reaches
-// most bytes.
-func batches(events []*Event, filter flags, prev bool, most int) []batch {
+// batches splits the events that pass a filter into responses. A response ends after the revision with which it reaches
+// maxBytes.
+func batches(events []*Event, filter flags, prev bool, maxBytes int) []batch {
 	events = filtered(events, filter)
 	var out []batch
 	for from, n := 0, 0; n < len(events); from = n {
 		b := batch{first: events[n].Revision}
-		for n < len(events) && b.bytes < most {
+		for n < len(events) && b.bytes < maxBytes {
 			for b.last = events[n].Revision; n < len(events) && events[n].Revision == b.last; n++ {
-				b.bytes += wire(events[n], prev)
+				b.bytes += wireSize(events[n], prev)
 			}
 		}
 		b.events = events[from:n:n]

@@ -7,13 +7,13 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// tail is the memory of a source: all events of its range from first on, up to the source's position. It is trimmed by
-// whole revisions, and reset when the range grows, because it lacks the earlier events of the new part.
+// tail caches the recent events of a source (a watched range): all events with revisions in [first, source.next). It is
+// trimmed by whole revisions. It is reset when the range grows, because it lacks the earlier events of the added keys.
 type tail struct {
-	events []*Event
-	bytes  int
-	first  base.Revision
-	prev   base.Revision // events from here on have their previous versions
+	events   []*Event
+	bytes    int
+	first    base.Revision
+	prevFrom base.Revision // events from this revision on include their previous versions
 }
 
 // asOf returns the event as it can be read from a range that is compacted at mark: the version before an event at or
@@ -34,10 +34,10 @@ func (t *tail) push(e *Event) {
 	t.bytes += e.size()
 }
 
-// trim removes the oldest revisions until at most most bytes are left.
-func (t *tail) trim(most int) {
+// trim removes the oldest revisions until at most maxBytes are left.
+func (t *tail) trim(maxBytes int) {
 	n, bytes := 0, t.bytes
-	for n < len(t.events) && bytes > most {
+	for n < len(t.events) && bytes > maxBytes {
 		for r := t.events[n].Revision; n < len(t.events) && t.events[n].Revision == r; n++ {
 			bytes -= t.events[n].size()
 		}
@@ -48,14 +48,14 @@ func (t *tail) trim(most int) {
 	}
 }
 
-// reset removes all events. The tail starts at a revision.
+// reset removes all events, and makes the tail start at the given revision.
 func (t *tail) reset(at base.Revision) {
-	*t = tail{first: at, prev: max(t.prev, at)}
+	*t = tail{first: at, prevFrom: max(t.prevFrom, at)}
 }
 
-// has reports whether the tail has everything from a revision on.
+// has reports whether the tail has all events from a revision on, including their previous versions if prev is set.
 func (t *tail) has(from base.Revision, prev bool) bool {
-	return from >= t.first && (!prev || from >= t.prev)
+	return from >= t.first && (!prev || from >= t.prevFrom)
 }
 
 // from returns the events from a revision on.

@@ -7,41 +7,41 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// timers runs functions later, in the order of their times, and those for the same instant in the order in which they
-// were set. A delay that is set between two steps starts at the next one, because only that knows the time.
+// timers runs functions after a delay. Functions that are due at the same instant run in the order in which they were
+// added. The hub learns the time only in Step, so a delay that is added between two steps starts at the next step.
 type timers struct {
-	heap  timerHeap
-	unset []timer
-	seq   uint64
+	heap      timerHeap
+	unstarted []timer
+	seq       uint64
 }
 
 type timer struct {
-	after time.Duration
-	at    base.Instant
-	seq   uint64
-	do    func()
+	delay    time.Duration
+	dueAt    base.Instant
+	seq      uint64
+	callback func()
 }
 
 func (t *timers) later(after time.Duration, do func()) {
 	t.seq++
-	t.unset = append(t.unset, timer{after: after, seq: t.seq, do: do})
+	t.unstarted = append(t.unstarted, timer{delay: after, seq: t.seq, callback: do})
 }
 
-func (t *timers) set(now base.Instant) {
-	for _, x := range t.unset {
-		x.at = now.Add(x.after)
+func (t *timers) start(now base.Instant) {
+	for _, x := range t.unstarted {
+		x.dueAt = now.Add(x.delay)
 		heap.Push(&t.heap, x)
 	}
-	t.unset = base.Emptied(t.unset)
+	t.unstarted = base.Emptied(t.unstarted)
 }
 
 // run calls the functions that are due.
 func (t *timers) run(now base.Instant) {
-	t.set(now)
-	for len(t.heap) > 0 && t.heap[0].at <= now {
-		heap.Pop(&t.heap).(timer).do()
+	t.start(now)
+	for len(t.heap) > 0 && t.heap[0].dueAt <= now {
+		heap.Pop(&t.heap).(timer).callback()
 	}
-	t.set(now)
+	t.start(now)
 }
 
 // next returns the time of the first timer, or 0.
@@ -49,14 +49,14 @@ func (t *timers) next() base.Instant {
 	if len(t.heap) == 0 {
 		return 0
 	}
-	return t.heap[0].at
+	return t.heap[0].dueAt
 }
 
 type timerHeap []timer
 
 func (h timerHeap) Len() int { return len(h) }
 func (h timerHeap) Less(i, j int) bool {
-	return h[i].at < h[j].at || h[i].at == h[j].at && h[i].seq < h[j].seq
+	return h[i].dueAt < h[j].dueAt || h[i].dueAt == h[j].dueAt && h[i].seq < h[j].seq
 }
 func (h timerHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
 func (h *timerHeap) Push(x any)   { *h = append(*h, x.(timer)) }
@@ -68,9 +68,9 @@ func (h *timerHeap) Pop() any {
 	return x
 }
 
-// pause returns the time to wait after n earlier failures in a row, with jitter.
-func (h *Hub) pause(n uint8) time.Duration {
-	d := time.Duration(watchRetryMost)
+// backoff returns the time to wait after n earlier failures in a row, with jitter.
+func (h *Hub) backoff(n uint8) time.Duration {
+	d := time.Duration(watchRetryMax)
 	if n < 16 {
 		d = min(d, watchRetry<<n)
 	}

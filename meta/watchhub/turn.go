@@ -2,11 +2,12 @@ package watchhub
 
 import "github.com/cairndb/cairn/internal/base"
 
-// The creates of a stream are answered in request order, as in etcd: a client that sends several at once matches the
-// answers by order. The range of a watch may have to be looked up first. Later creates of the stream that could be
-// answered wait for it, with their answers. Their watches then start like parked ones that resume.
+// The create requests of a stream are answered in request order, as in etcd, because a client that sends several at
+// once matches the answers by their order. A request may have to wait until its range is looked up. The answers to
+// later requests are then held back. When their turn comes, their watches start in the same way as parked watches
+// resume.
 
-// creation is an unanswered create.
+// creation is an unanswered create request.
 type creation struct {
 	watch *watch // nil if it was refused or canceled
 	span  span
@@ -14,26 +15,26 @@ type creation struct {
 }
 
 // queueCreate queues the create of a watch.
-func (st *stream) queueCreate(w *watch, in span) {
-	w.turn = st.turn + uint32(len(st.creating))
-	st.creating = append(st.creating, creation{watch: w, span: in})
+func (st *stream) queueCreate(w *watch, watched span) {
+	w.createSeq = st.firstCreateSeq + uint32(len(st.creating))
+	st.creating = append(st.creating, creation{watch: w, span: watched})
 }
 
 // creation returns the unanswered create of a watch.
-func (st *stream) creation(w *watch) *creation { return &st.creating[w.turn-st.turn] }
+func (st *stream) creation(w *watch) *creation { return &st.creating[w.createSeq-st.firstCreateSeq] }
 
 // answerCreate answers the create of a watch. It returns false if earlier creates are unanswered; until then the watch
 // has no cursor.
-func (h *Hub) answerCreate(w *watch, at base.Revision) bool {
+func (h *Hub) answerCreate(w *watch, revision base.Revision) bool {
 	if w.flags&created != 0 {
 		return true
 	}
-	st, out := w.stream, Out{Kind: Created, Watch: w.id, Revision: at}
-	if w.turn == st.turn {
+	st, out := w.stream, Out{Kind: Created, Watch: w.id, Revision: revision}
+	if w.createSeq == st.firstCreateSeq {
 		w.flags |= created
-		w.lastSent = at
+		w.lastSent = revision
 		h.emit(st, out)
-		h.completeCreates(st, at)
+		h.completeCreates(st, revision)
 		return true
 	}
 	if next := st.creation(w); len(next.outs) == 0 {
@@ -54,18 +55,18 @@ func (h *Hub) refuse(st *stream, o Out) {
 	st.creating = append(st.creating, creation{outs: []Out{o}})
 }
 
-// completeCreates completes the first create of a stream, which was answered at revision at, and those after it up to
-// the first whose answer is unknown.
-func (h *Hub) completeCreates(st *stream, at base.Revision) {
+// completeCreates removes the first create request of a stream, which was just answered at the given revision. It then
+// sends the held-back answers of the following requests, until it reaches a request without an answer.
+func (h *Hub) completeCreates(st *stream, revision base.Revision) {
 	for {
-		st.turn++
+		st.firstCreateSeq++
 		if st.creating = base.Without(st.creating, 1); len(st.creating) == 0 || len(st.creating[0].outs) == 0 {
 			return
 		}
 		next := st.creating[0]
 		for _, o := range next.outs {
-			if at = max(at, o.Revision); o.Kind == Canceled {
-				o.Revision = at // also if it was refused before any revision was known
+			if revision = max(revision, o.Revision); o.Kind == Canceled {
+				o.Revision = revision // the request may have been refused before any revision was known
 			}
 			h.emit(st, o)
 		}

@@ -37,9 +37,9 @@ type Event struct {
 type Applied struct {
 	Range      base.RangeID
 	Descriptor *metapb.RangeDescriptor // after the events
-	// Events has all changes from here, which is above everything reported before, ...
-	From base.Revision
-	// ... up to here, exclusive. A From above the last Next is a gap: the replica applied a snapshot
+	// Events has all changes with revisions in [From, Next). From is normally the Next of the previous report. A higher
+	// From means a gap, for example because the replica applied a snapshot.
+	From      base.Revision
 	Next      base.Revision
 	Prev      bool          // every event with a previous version has WithPrev
 	Events    []*Event      // by revision, and in write order within one
@@ -59,11 +59,14 @@ type RequestKind uint8
 
 // Kinds of a Request.
 const (
-	// changes of [Start, End) from From on, from the range that holds Start: a rangepb.ChangesRequest
+	// Pull asks the range that holds Start for the changes of [Start, End), beginning at the revision From. It is sent
+	// as a rangepb.ChangesRequest.
 	Pull RequestKind = iota + 1
-	// raise the revisions of the ranges in Idle, with one entry each; ranges that cannot be raised are skipped
+	// Close raises the revisions of the ranges in Idle, with one log entry each. Ranges that cannot be raised are
+	// skipped.
 	Close
-	// A revision of the span's ranges that is not below anything answered before the question.
+	// Now asks for the current revision of the span: at least the revision of every write that was acknowledged before
+	// the request.
 	Now
 )
 
@@ -74,14 +77,16 @@ type Request struct {
 	ID         uint64
 	Keyspace   base.KeyspaceID
 	Start, End []byte
-	// of Pull; 0: no events are wanted, only the range that holds Start, and a Next above its present revision
+	// From is the first revision that a Pull wants. With 0, the Pull wants no events, but only the range that holds
+	// Start and its next revision.
 	From base.Revision
 	Prev bool
-	// If there are no changes, wait for WatchPollTime at most, or until the range holds only a part of [Start, End).
+	// Wait makes a Pull long-poll if there are no changes. It then returns after WatchPollTime at the latest, or when
+	// the range no longer holds all of [Start, End).
 	Wait  bool
 	Known base.Revision // with Wait: answer also once the range is above this revision
 	Mark  base.Revision // with Wait, unless 0: answer also once the range is compacted at this revision or above
-	Idle  []IdleSpan    // of Close
+	Idle  []IdleSpan    // the ranges of a Close
 	Cut   bool          // the page may end within a revision that is larger than a page
 	Rest  Rest          // where in the revision From the wanted changes start
 }
@@ -107,8 +112,9 @@ type Page struct {
 // Response answers a Request.
 type Response struct {
 	Page     *Page
-	Revision base.Revision // of Now
-	// base.KeyspaceDropped ends the streams of the keyspace; after any other error the hub asks again after a pause
+	Revision base.Revision // the answer to Now
+	// Err is the failure of the request. A *base.KeyspaceDropped ends the streams of the keyspace. After any other
+	// error, the hub retries after a pause.
 	Err error
 }
 
@@ -118,11 +124,13 @@ type OutKind uint8
 // Kinds of an Out.
 const (
 	Created OutKind = iota + 1
-	// of one watch, at most WatchResponseBytes unless one revision is larger; Fragment: the rest of the revision
-	// follows
+	// Events carries events of one watch, about WatchResponseBytes at most unless a single revision is larger. If
+	// Fragment is set, the next response continues it.
 	Events
-	Progress // Watch is -1: for all watches of the stream
-	// The watch has ended; Watch is -1: it was never created, which etcd answers as created and canceled in one.
+	// Progress is a progress notification. If Watch is -1, it applies to all watches of the stream.
+	Progress
+	// Canceled reports that a watch has ended. If Watch is -1, the create request was refused, which etcd reports as
+	// created and canceled in one response.
 	Canceled
 )
 
@@ -131,12 +139,12 @@ type Out struct {
 	Kind      OutKind
 	Stream    StreamID
 	Watch     int64
-	Revision  base.Revision // of the header; never decreases for a watch
+	Revision  base.Revision // the revision in the header; never decreases for a watch
 	Events    []*Event
 	Prev      bool // the watch wants Event.WithPrev, where there is one
 	Fragment  bool
-	Compacted base.Revision // of Canceled: the lowest revision at which a watch can start
-	Reason    string        // of Canceled
+	Compacted base.Revision // for Canceled: the lowest revision at which a watch can start
+	Reason    string        // for Canceled
 	Bytes     int           // approximate size on the wire, to be passed to Sent
 }
 

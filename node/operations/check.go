@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// Requests that could not complete are rejected before they start, with the reason and an alternative. The error is a
-// *base.Refused.
+// This file checks an operator's request before it starts. A request that could not complete is rejected with a
+// *base.Refused, which has the reason and an alternative.
 
 func refuse(reason, instead string) error {
 	return &base.Refused{For: base.RefusedState, Reason: reason, Instead: instead}
@@ -50,15 +50,15 @@ func ids(nodes []uint64) []base.NodeID {
 	return out
 }
 
-// refuseFindings returns one error for all findings, or nil if there are none. The next step is that of the first
-// finding, or, if there are too few nodes, the commands that lower the number of replicas accordingly.
+// refuseFindings returns one error for all findings, or nil if there are none. The error's advice comes from the first
+// finding. If there are too few nodes, it lists the commands that lower the number of replicas instead.
 func (c *cluster) refuseFindings(what string, findings []allocator.Finding) error {
 	if len(findings) == 0 {
 		return nil
 	}
 	var reasons, commands []string
 	for _, f := range findings {
-		f.What = c.keyspacesIn(f.What)
+		f.What = c.withKeyspaceNames(f.What)
 		reasons = append(reasons, formatFinding(f))
 		if f.MaxReplicas > 0 {
 			commands = append(commands, c.lowerReplicas(f.Keyspace, f.MaxReplicas))
@@ -71,10 +71,10 @@ func (c *cluster) refuseFindings(what string, findings []allocator.Finding) erro
 	return refuse(what+": "+strings.Join(reasons, "; "), next)
 }
 
-// lowerReplicas returns the command that sets a keyspace's number of replicas. Cairn's own keyspaces, and those with
-// their own number, do not follow the cluster's policy.
+// lowerReplicas returns the command that sets a keyspace's number of replicas. The command must name the keyspace if
+// the cluster's policy does not apply: for Cairn's own keyspaces, and for keyspaces that override the number.
 func (c *cluster) lowerReplicas(ks base.KeyspaceID, replicas int) string {
-	if ks >= base.KeyspaceDefault && policy.Of(c.stored, ks).GetPlacement().GetReplicas() == 0 {
+	if ks >= base.KeyspaceDefault && policy.Of(c.policies, ks).GetPlacement().GetReplicas() == 0 {
 		return fmt.Sprintf("cairn policy set replicas=%d", replicas)
 	}
 	return fmt.Sprintf("cairn policy set --keyspace %s replicas=%d", c.name(ks), replicas)
@@ -82,8 +82,8 @@ func (c *cluster) lowerReplicas(ks base.KeyspaceID, replicas int) string {
 
 var keyspaceIDs = regexp.MustCompile(`\bks([0-9]+)([sm]?)\b`)
 
-// keyspacesIn replaces keyspace ids in the allocator's texts by names.
-func (c *cluster) keyspacesIn(text string) string {
+// withKeyspaceNames replaces keyspace ids in the allocator's texts by names.
+func (c *cluster) withKeyspaceNames(text string) string {
 	return keyspaceIDs.ReplaceAllStringFunc(text, func(s string) string {
 		m := keyspaceIDs.FindStringSubmatch(s)
 		number, err := strconv.ParseUint(m[1], 10, 64)
@@ -101,7 +101,7 @@ func (c *cluster) keyspacesIn(text string) string {
 	})
 }
 
-// formatFinding formats a finding: r104 and 3 others: …
+// formatFinding formats a finding, for example as "r104 and 3 others: …".
 func formatFinding(f allocator.Finding) string {
 	switch {
 	case f.Range == 0:
@@ -116,22 +116,22 @@ func formatFinding(f allocator.Finding) string {
 func (c *cluster) checkDrain(op *metapb.Operation) error {
 	for i := range c.ranges {
 		r := &c.ranges[i]
-		here, elsewhere := false, false
+		hasDrainedVoter, hasSuccessor := false, false
 		for _, p := range r.Replicas {
 			switch {
 			case p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER && p.Role != metapb.ReplicaRole_REPLICA_ROLE_INCOMING:
 			case slices.Contains(op.Nodes, p.NodeId):
-				here = true
+				hasDrainedVoter = true
 			case c.mayLead(p.NodeId) && !r.isUnfitSuccessor(p.NodeId, op.Nodes):
-				elsewhere = true
+				hasSuccessor = true
 			}
 		}
-		if here && !elsewhere && len(r.unfit) > 0 {
+		if hasDrainedVoter && !hasSuccessor && len(r.unfit) > 0 {
 			return refuse(fmt.Sprintf("no other copy of %s/%d could take over",
 				r.Shard.GetGroup(), desc.ShardNumber(r.RangeDescriptor)),
 				"correct the problems that cairn status names")
 		}
-		if here && !elsewhere {
+		if hasDrainedVoter && !hasSuccessor {
 			return refuse(fmt.Sprintf(
 				"%s of %s would have no leader, because no other voter is on a node that may lead",
 				base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId))),
@@ -216,49 +216,51 @@ func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
 // checkPolicy rejects required and forbidden constraints that the present nodes cannot satisfy. Preferences that they
 // cannot satisfy are warnings.
 func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnings []string, err error) {
-	full := c.policyWith(p)
-	want := full.Default
-	if own, ok := full.Keyspaces[scope.keyspace]; ok {
-		want = own
+	effective := c.policyWith(p)
+	placement := effective.Default
+	if own, ok := effective.Keyspaces[scope.keyspace]; ok {
+		placement = own
 	}
-	if own, ok := full.Ranges[scope.rangeID]; ok {
-		want = own
+	if own, ok := effective.Ranges[scope.rangeID]; ok {
+		placement = own
 	}
-	for _, shard := range p.Shards { // a shard's constraints may count more replicas than the group is to have
-		own := full.Ranges[base.RangeID(shard.RangeId)]
+	// A shard's constraints may require more replicas than the group has under the new policy.
+	for _, shard := range p.Shards {
+		own := effective.Ranges[base.RangeID(shard.RangeId)]
 		if err := own.Validate(); err != nil {
 			return nil, refuse(fmt.Sprintf("shard %s/%d: %v", p.ShardGroup, shard.Shard, err),
 				fmt.Sprintf("change it with cairn policy set --shard %s/%d", p.ShardGroup, shard.Shard))
 		}
 	}
 	if p.ShardGroup != "" {
-		if err := c.checkAgents(p.ShardGroup, want.Replicas); err != nil {
+		if err := c.checkAgents(p.ShardGroup, placement.Replicas); err != nil {
 			return nil, err
 		}
 	}
 	s := c.snapshot()
-	firm := want
-	firm.Leaders = nil
-	firm.Constraints = slices.DeleteFunc(slices.Clone(want.Constraints), func(k allocator.Constraint) bool {
+	required := placement
+	required.Leaders = nil
+	required.Constraints = slices.DeleteFunc(slices.Clone(placement.Constraints), func(k allocator.Constraint) bool {
 		return k.Kind == allocator.Preferred
 	})
-	free := firm
-	free.Constraints = nil
-	// Every cluster starts with too few nodes: no reason to reject the policy.
-	fewNodes := allocator.CheckPlacement(s, free)
-	wrong := slices.DeleteFunc(allocator.CheckPlacement(s, firm), func(w string) bool {
+	unconstrained := required
+	unconstrained.Constraints = nil
+	// Ignore the problems that exist even without constraints. They mean that there are too few nodes, which is true of
+	// every new cluster.
+	fewNodes := allocator.CheckPlacement(s, unconstrained)
+	violations := slices.DeleteFunc(allocator.CheckPlacement(s, required), func(w string) bool {
 		return slices.Contains(fewNodes, w)
 	})
-	if len(wrong) > 0 {
-		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(wrong, "; "),
+	if len(violations) > 0 {
+		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(violations, "; "),
 			"the nodes have "+c.localities()+"; add nodes first, require fewer replicas, or use a preference (~)")
 	}
-	return allocator.CheckPlacement(s, want), nil
+	return allocator.CheckPlacement(s, placement), nil
 }
 
 // policyWith returns the effective policy if p replaced the stored record of its keyspace.
 func (c *cluster) policyWith(p *metapb.PolicyRecord) allocator.Policy {
-	others := slices.DeleteFunc(slices.Clone(c.stored), func(o *metapb.PolicyRecord) bool {
+	others := slices.DeleteFunc(slices.Clone(c.policies), func(o *metapb.PolicyRecord) bool {
 		return o.KeyspaceId == p.KeyspaceId
 	})
 	return scheduler.Policies(append(others, p))
@@ -295,7 +297,7 @@ func (c *cluster) localities() string {
 	return strings.Join(parts, ", ")
 }
 
-// MayTransfer returns the range if node to can lead it.
+// MayTransfer checks that the leadership of a range can be transferred to a node, and returns the range's descriptor.
 func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.NodeID) (*metapb.RangeDescriptor, error) {
 	d, err := m.FindRange(ctx, id)
 	if err != nil {

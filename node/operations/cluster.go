@@ -60,8 +60,8 @@ func (c remoteCluster) Report(
 	return nodepb.NewRangesClient(c.Conn(node)).Report(ctx, req)
 }
 
-// Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists it, and that of
-// root on root's own leader.
+// Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists the range. No
+// index lists root, whose scheduler runs on its own leader.
 func (c remoteCluster) Explain(
 	ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID,
 ) (out *metapb.Explanation, by base.NodeID, err error) {
@@ -89,16 +89,19 @@ func (c remoteCluster) Explain(
 type Store interface {
 	State(base.RangeID) (raftgroup.StateChange, bool)
 	Has(base.RangeID) bool
-	// Transfer starts a transfer, unless clients would have to wait for the target. force overrides that for a shard.
+	// Transfer starts a leadership transfer, unless clients would have to wait for the target to catch up. For a shard,
+	// force starts it anyway.
 	Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool)
-	// Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "".
+	// Obstacle returns why the copy on the given node must not take over a shard now, or "". This node must lead the
+	// shard.
 	Obstacle(id base.RangeID, to base.NodeID) string
-	// Lags reports whether such a copy is known not to have caught up.
+	// Lags reports whether the copy on the given node is known not to have caught up.
 	Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool
 	Now() base.Instant
 }
 
-// CheckSuccessor is the dry run of Transfer. It refuses a copy of a shard that could not take over, or stays behind.
+// CheckSuccessor is the dry run of Transfer. It returns an error if the target's copy of a shard could not take over,
+// or does not catch up within catchUpPatience.
 func (m *Manager) CheckSuccessor(ctx context.Context, id base.RangeID, to base.NodeID) error {
 	if err := m.checkObstacle(id, to); err != nil {
 		return err
@@ -125,9 +128,9 @@ func (m *Manager) checkObstacle(id base.RangeID, to base.NodeID) error {
 	return nil
 }
 
-// Transfer transfers the leadership of a range that this node leads to another voter, and returns when that one leads.
-// Raft may drop a transfer, so it repeats the request until the target leads, a third node leads, or ctx ends.
-// Without force, it refuses a copy of a shard that could not take over.
+// Transfer transfers the leadership of a range that this node leads to another voter, and waits until that voter leads.
+// Raft may drop a transfer, so the request is repeated until the target leads, a third node leads, or ctx ends. Without
+// force, Transfer refuses a target whose copy of a shard could not take over.
 func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID, force bool) error {
 	tick := time.NewTicker(transferPoll)
 	defer tick.Stop()
@@ -135,7 +138,7 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		st, ok := m.cfg.Store.State(id)
 		switch {
 		case ok && st.LeaderNode == to:
-			// A shard's copy takes over after its replica.
+			// For a shard, also wait for the database's copy, which takes over after the Raft replica.
 			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) {
 				return nil
 			}
@@ -146,9 +149,8 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		case !ok || st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
 			return status.Errorf(codes.Aborted, "the leader of %s is now %s: try again", id, st.LeaderNode)
 		}
-		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool {
-			return base.NodeID(r.NodeId) == to
-		}); i >= 0 && st.LeaderNode != to {
+		onTarget := func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }
+		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), onTarget); i >= 0 && st.LeaderNode != to {
 			if err := m.checkObstacle(id, to); err != nil && !force {
 				return err
 			}
@@ -162,7 +164,8 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 					"hand-over to %s timed out for %s: see the reason with cairn shard show %[2]s", to, id)
 			}
 			return status.Errorf(codes.Unavailable,
-				"transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; check with cairn range why %[2]s",
+				"transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; "+
+					"check with cairn range why %[2]s",
 				to, id)
 		}
 	}

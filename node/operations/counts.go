@@ -2,8 +2,8 @@ package operations
 
 import "github.com/cairndb/cairn/api/metapb"
 
-// Counts counts operations. The node that leads `sys` counts the active ones, as of its latest pass. Ended ones are
-// counted by the node that ended them.
+// Counts has the number of operations in each state. Only the node that leads `sys` counts running and paused
+// operations. An operation that has ended is counted by the node that ended it.
 type Counts struct {
 	Running, Paused int
 	Done, Failed    uint64 // since the node's start

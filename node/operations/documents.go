@@ -70,7 +70,7 @@ func (m *Manager) SetConfig(
 			return false, nil
 		}
 		doc.Latest++
-		r.unchanged(t)
+		r.requireUnchanged(t)
 		t.PutMessage(sysrecords.DocumentKey(doc.Name), doc)
 		t.PutMessage(sysrecords.DocumentVersionKey(doc.Name, v.Version), v)
 		return !req.DryRun, m.pruneVersions(ctx, s, doc, t)
@@ -78,6 +78,7 @@ func (m *Manager) SetConfig(
 	return resp, err
 }
 
+// lastDeleted returns the last version of a deleted document with this name, so that version numbers are not reused.
 func (m *Manager) lastDeleted(ctx context.Context, name string) (uint64, error) {
 	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DeletedDocumentCounter(name))
 	if err != nil {
@@ -86,7 +87,7 @@ func (m *Manager) lastDeleted(ctx context.Context, name string) (uint64, error) 
 	return sysrecords.Counter(kv, 1)
 }
 
-// DeleteConfig deletes a document with all its versions. It needs force if nodes have one of them.
+// DeleteConfig deletes a document with all its versions. It needs force if any version has been rolled out.
 func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) error {
 	if _, err := m.document(ctx, name); err != nil {
 		return err
@@ -103,7 +104,7 @@ func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) err
 			return false, refuse(fmt.Sprintf("nodes have %s v%d, and would lose these settings when they restart",
 				name, doc.Stable), "add --force if nothing uses it any more")
 		}
-		r.unchanged(t)
+		r.requireUnchanged(t)
 		t.Delete(sysrecords.DocumentKey(name))
 		t.PutCounter(sysrecords.DeletedDocumentCounter(name), doc.Latest)
 		versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, name)
@@ -130,7 +131,8 @@ func malformed(err error) error {
 	return &base.Refused{For: base.RefusedMalformed, Reason: err.Error()}
 }
 
-// pruneVersions deletes old versions that no node can have or get.
+// pruneVersions deletes the versions beyond the history limit, except for the stable version, its predecessor, and a
+// version that is being rolled out.
 func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *metapb.Document, t *sysrecords.Txn) error {
 	versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, doc.Name)
 	for _, v := range versions {
@@ -171,11 +173,11 @@ func (m *Manager) ListConfigs(
 	if err != nil {
 		return nil, err
 	}
-	resp, sys := &clusterpb.ListConfigsResponse{
-		Documents: []*metapb.Document{doc},
-	}, &sysrecords.Snapshot{Reader: m.cfg.Cluster}
+	resp := &clusterpb.ListConfigsResponse{Documents: []*metapb.Document{doc}}
+	sys := &sysrecords.Snapshot{Reader: m.cfg.Cluster}
 	versions, err := sysrecords.DocumentVersions(ctx, sys, doc.Name)
-	for _, version := range versions { // one by one: together they may have 50 MiB
+	// Read the versions one by one, because together they may have 50 MiB.
+	for _, version := range versions {
 		v, err := sysrecords.DocumentVersion(ctx, sys, doc.Name, version)
 		if err != nil {
 			return nil, err
@@ -202,19 +204,23 @@ func (m *Manager) document(ctx context.Context, name string) (*metapb.Document, 
 	return doc, sysrecords.Decode(kv, doc)
 }
 
-// withDocument completes a requested rollout of a document from its versions. Nodes may have joined since the version
-// was stored, so it checks the schema again.
-func (m *Manager) withDocument(ctx context.Context, asked *metapb.Rollout, s *rollout.State) (*metapb.Rollout, error) {
-	doc, err := m.document(ctx, asked.Document)
+// withDocument returns a copy of a requested rollout with the document's features, and with the nodes that are exempt
+// because their settings do not change. Nodes may have joined since the version was stored, so it checks the schema
+// again.
+func (m *Manager) withDocument(
+	ctx context.Context, request *metapb.Rollout, s *rollout.State,
+) (*metapb.Rollout, error) {
+	doc, err := m.document(ctx, request.Document)
 	if err != nil {
 		return nil, err
 	}
-	next, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, asked.To)
+	next, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, request.To)
 	if err != nil {
 		return nil, err
 	}
-	if asked.Reason != "" {
-		next.Schema = "" // a temporary version expires even if a newer node violates the old schema
+	if request.Reason != "" {
+		// This rollout reverts an expired version. It must run even if a newer node violates the old schema.
+		next.Schema = ""
 	}
 	to, err := parse(doc.Name, next, s.Members())
 	if err != nil {
@@ -228,14 +234,15 @@ func (m *Manager) withDocument(ctx context.Context, asked *metapb.Rollout, s *ro
 	if err != nil {
 		return nil, err
 	}
-	r := proto.CloneOf(asked)
+	r := proto.CloneOf(request)
 	r.Features, r.Exempt = to.Features, nil
 	for _, n := range s.Members() {
 		if to.SameFor(from, n) {
 			r.Exempt = append(r.Exempt, n.NodeId)
 		}
 	}
-	if len(r.Exempt) == len(s.Members()) { // the nodes apply it again, which undoes changes by hand
+	// If no settings change at all, all nodes apply the document again, which undoes manual changes.
+	if len(r.Exempt) == len(s.Members()) {
 		r.Exempt = nil
 	}
 	return r, nil

@@ -49,30 +49,32 @@ func ofActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V {
 // run drives the operations on the node that leads `sys`, after each change of `sys` and periodically while an
 // operation is active.
 func (m *Manager) run() {
-	again := time.NewTimer(0)
-	defer again.Stop()
+	timer := time.NewTimer(0)
+	defer timer.Stop()
 	for {
 		select {
 		case <-m.ctx.Done():
 			return
 		case <-m.wake:
-		case <-again.C:
+		case <-timer.C:
 		}
-		again.Stop()
+		timer.Stop()
 		if !m.leads() {
-			// or short terms would restart every wait, and a decommission or hold would never end
-			m.drive = driver{pace: m.drive.pace}
+			// Keep the measurements. Otherwise frequent leader changes would restart every wait, and a decommission or
+			// hold might never end.
+			m.driver = driver{pace: m.driver.pace}
 			m.counts.running.Store(0)
 			m.counts.paused.Store(0)
 			continue // a role change wakes the loop
 		}
 		if wait, ok := m.stepAll(); ok {
-			again.Reset(wait)
+			timer.Reset(wait)
 		}
 	}
 }
 
-// stepAll steps all active operations. It returns the time until the next pass, or false if only a change requires one.
+// stepAll steps all active operations. It returns the time until the next pass, or false if no pass is needed until
+// `sys` changes.
 func (m *Manager) stepAll() (time.Duration, bool) {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
@@ -81,7 +83,7 @@ func (m *Manager) stepAll() (time.Duration, bool) {
 		m.cfg.Logger.Debug("cannot read the operations; trying again", "error", err)
 		return operationPoll, true
 	}
-	m.drive.retain(r.ops)
+	m.driver.retain(r.ops)
 	m.countActive(r.ops)
 	wait, timed := time.Duration(0), false
 	for _, op := range r.ops {
@@ -101,23 +103,23 @@ func (m *Manager) stepAll() (time.Duration, bool) {
 // nextStep returns the time until the next step of a running operation.
 func (m *Manager) nextStep(op *metapb.Operation) time.Duration {
 	if op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD {
-		return max(m.drive.pace[op.OpId].HoldLeft(op, m.cfg.Store.Now()), operationPoll)
+		return max(m.driver.pace[op.OpId].HoldLeft(op, m.cfg.Store.Now()), operationPoll)
 	}
 	return operationPoll
 }
 
-// step determines the progress of an operation and records it. If its record, or a node's, has changed meanwhile, the
-// next pass follows soon.
+// step determines the progress of an operation and records it. It writes nothing if the record of the operation or of a
+// node has changed meanwhile; that change triggers another pass.
 func (m *Manager) step(op *metapb.Operation, r *records) error {
-	pace := m.drive.pace[op.OpId]
+	pace := m.driver.pace[op.OpId]
 	if pace == nil {
 		pace = &operation.Pace{}
-		m.drive.pace[op.OpId] = pace
+		m.driver.pace[op.OpId] = pace
 	}
-	w := &operation.ClusterState{Nodes: r.nodes}
-	m.observe(op, w, pace)
-	w.Now, w.NowMicros = m.cfg.Store.Now(), m.cfg.UnixMicros()
-	c, err := operation.Next(op, w, pace)
+	state := &operation.ClusterState{Nodes: r.nodes}
+	m.observe(op, state, pace)
+	state.Now, state.NowMicros = m.cfg.Store.Now(), m.cfg.UnixMicros()
+	c, err := operation.Next(op, state, pace)
 	if err != nil || c.Nothing() {
 		return err
 	}
@@ -126,7 +128,7 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 		t.At(sysrecords.OperationKey(op.OpId), r.revision[string(sysrecords.OperationKey(op.OpId))])
 	}
 	r.add(&t, c)
-	// A new time-out, because observe may have used up the first.
+	// The commit gets its own timeout, because observe may have taken long.
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
 	written, err := t.Commit(ctx, m.cfg.Cluster)
@@ -164,54 +166,54 @@ func (m *Manager) record(op *metapb.Operation, what string) {
 }
 
 // observe collects the facts that determine an operation's progress.
-func (m *Manager) observe(op *metapb.Operation, w *operation.ClusterState, pace *operation.Pace) {
+func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, pace *operation.Pace) {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
 	stalled := pace.Stalled(m.cfg.Store.Now())
-	var some []uint64
+	var examples []uint64
 	switch op.Kind {
 	case metapb.OperationKind_OPERATION_KIND_DRAIN:
-		w.Leads = m.leaderships(ctx, op.Nodes, stalled)
-		for _, l := range w.Leads {
-			some = append(some, l.Some...)
+		state.Leads = m.leaderships(ctx, op.Nodes, stalled)
+		for _, l := range state.Leads {
+			examples = append(examples, l.Some...)
 		}
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
 		if err := m.scanIndex(); err != nil {
-			w.Unknown = err.Error()
+			state.Unknown = err.Error()
 			return
 		}
-		w.Replicas, w.Bytes = m.drive.replicas, make(map[uint64]uint64)
-		w.Copied = m.copiedBytes(ctx, op, w.Nodes)
+		state.Replicas, state.Bytes = m.driver.replicas, make(map[uint64]uint64)
+		state.Copied = m.copiedBytes(ctx, op, state.Nodes)
 		health, _, _ := m.cfg.Cluster.Health()
 		for _, h := range health {
-			w.Bytes[h.NodeId] = h.GetLoad().GetBytes()
+			state.Bytes[h.NodeId] = h.GetLoad().GetBytes()
 		}
 		for _, id := range op.Nodes {
-			some = append(some, w.Replicas.Of(id).Some...)
+			examples = append(examples, state.Replicas.Of(id).Some...)
 		}
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
-		if err := m.locate(ctx, op, w); err != nil {
-			w.Unknown = err.Error()
+		if err := m.locate(ctx, op, state); err != nil {
+			state.Unknown = err.Error()
 			return
 		}
-		some = []uint64{op.RangeId}
+		examples = []uint64{op.RangeId}
 	}
-	if stalled && len(some) > 0 {
-		w.Why = m.delayReason(ctx, slices.Min(some))
+	if stalled && len(examples) > 0 {
+		state.Why = m.delayReason(ctx, slices.Min(examples))
 	}
 }
 
 // scanIndex scans the index if a scan is due.
 func (m *Manager) scanIndex() error {
 	began := time.Now()
-	if m.drive.replicas != nil && began.Before(m.drive.nextScan) {
+	if m.driver.replicas != nil && began.Before(m.driver.nextScan) {
 		return nil
 	}
 	t := &operation.ReplicaCounts{At: m.cfg.Store.Now()}
 	err := m.eachRange(m.ctx, func(d *metapb.RangeDescriptor) bool { t.Add(d); return true })
-	m.drive.nextScan = time.Now().Add(scanPause(time.Since(began), t.Ranges))
+	m.driver.nextScan = time.Now().Add(scanPause(time.Since(began), t.Ranges))
 	if err == nil {
-		m.drive.replicas = t
+		m.driver.replicas = t
 	}
 	return err
 }
@@ -221,8 +223,9 @@ func scanPause(took time.Duration, ranges uint64) time.Duration {
 	return min(took, time.Duration(ranges)*operationScanRange) * operationScanShare
 }
 
-// leaderships returns the number of ranges that each node leads. If some is set, it also names a few of these ranges.
-func (m *Manager) leaderships(ctx context.Context, nodes []uint64, some bool) map[uint64]operation.Leads {
+// leaderships returns the number of ranges that each node leads. If withExamples is set, it also names a few of these
+// ranges.
+func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples bool) map[uint64]operation.Leads {
 	answers := make([]operation.Leads, len(nodes))
 	var g errgroup.Group
 	g.SetLimit(StatusFanout)
@@ -230,7 +233,7 @@ func (m *Manager) leaderships(ctx context.Context, nodes []uint64, some bool) ma
 		g.Go(func() error {
 			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
 			defer cancel()
-			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), some)
+			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), withExamples)
 			if err != nil {
 				answers[i].Silent = err.Error()
 				return nil
@@ -258,35 +261,35 @@ func leads(st *clusterpb.NodeStatusResponse) operation.Leads {
 }
 
 // locate finds the current replicas of a range being relocated, and whether the wanted node leads it.
-func (m *Manager) locate(ctx context.Context, op *metapb.Operation, w *operation.ClusterState) error {
-	last := m.drive.relocated[op.OpId]
+func (m *Manager) locate(ctx context.Context, op *metapb.Operation, state *operation.ClusterState) error {
+	last := m.driver.relocated[op.OpId]
 	if last == nil {
 		found, err := m.FindRange(ctx, base.RangeID(op.RangeId))
 		if err != nil || found == nil {
 			return err
 		}
 		last = found
-		m.drive.sizes[op.OpId] = m.rangeSize(ctx, found)
+		m.driver.sizes[op.OpId] = m.rangeSize(ctx, found)
 	}
-	now, err := m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(last.KeyspaceId), last.Start)
+	current, err := m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(last.KeyspaceId), last.Start)
 	switch {
 	case err != nil:
 		return fmt.Errorf("%s: cannot read the descriptor: %w", base.RangeID(op.RangeId), err)
-	case now.RangeId != op.RangeId:
+	case current.RangeId != op.RangeId:
 		return nil // another range begins there: the range is gone
 	}
-	w.Range, m.drive.relocated[op.OpId] = now, now
-	if now.Shard != nil {
-		w.Copied = m.copiedBytes(ctx, op, w.Nodes)
+	state.Range, m.driver.relocated[op.OpId] = current, current
+	if current.Shard != nil {
+		state.Copied = m.copiedBytes(ctx, op, state.Nodes)
 	}
-	w.Bytes = map[uint64]uint64{op.RangeId: uint64(m.drive.sizes[op.OpId])}
+	state.Bytes = map[uint64]uint64{op.RangeId: uint64(m.driver.sizes[op.OpId])}
 	if op.Leader == 0 {
 		return nil
 	}
 	if st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(op.Leader), true); err == nil {
 		for _, r := range st.Replicas {
 			if r.Leader && r.Descriptor_.GetRangeId() == op.RangeId {
-				w.Leader = op.Leader
+				state.Leader = op.Leader
 			}
 		}
 	}
@@ -321,8 +324,9 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 	return strings.TrimPrefix(e.Reason, "waiting because ")
 }
 
-// Explain returns what the range's scheduler would decide now, and the scheduler's node. See allocator.Explain for
-// from. The range needs no leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
+// Explain returns what the range's scheduler would decide now, and the scheduler's node. The parameter from is that of
+// allocator.Explain. Explain works even if the range has no leader. If ctx allows stale reads, this node runs the
+// planner itself, and returns node 0.
 func (m *Manager) Explain(
 	ctx context.Context, id base.RangeID, from base.NodeID,
 ) (*metapb.Explanation, base.NodeID, error) {

@@ -16,17 +16,17 @@ import (
 
 // SafeToStop reports whether nodes can be stopped together, in addition to those that are down or reserved.
 //
-// With hold, the answer stays valid for at least that time. The call then takes Config.Settle: it reserves the nodes,
-// waits until all schedulers have withdrawn their moves to them, and judges again. Otherwise a move that was decided
-// earlier could put a second voter on the nodes after the answer.
+// If hold is positive, the answer stays valid for at least that long. The call then takes Config.Settle: it reserves
+// the nodes, waits until all schedulers have withdrawn their moves to them, and checks again. Without the wait, a move
+// that was decided earlier could put a second voter of a range on the nodes after the answer.
 func (m *Manager) SafeToStop(
 	ctx context.Context, nodes []uint64, hold time.Duration,
 ) (*clusterpb.SafeToStopResponse, error) {
-	if hold > holdMost {
+	if hold > maxHold {
 		return nil, &base.Refused{
 			For:     base.RefusedMalformed,
 			Reason:  fmt.Sprintf("hold of %s is too long", hold),
-			Instead: fmt.Sprintf("hold for at most %s and repeat that, or decommission the nodes", holdMost),
+			Instead: fmt.Sprintf("hold for at most %s and repeat that, or decommission the nodes", maxHold),
 		}
 	}
 	first, err := m.judgeStop(ctx, nodes, hold)
@@ -42,28 +42,33 @@ func (m *Manager) SafeToStop(
 		resp.HoldOpId = first.HoldOpId
 		return resp, nil
 	}
-	releasing, cancel := context.WithTimeout(m.ctx, base.RequestTimeout) // also if the caller has gone
+	// Release the hold even if the caller's context has ended.
+	releaseCtx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
-	if _, err := m.Change(releasing, first.HoldOpId,
-		clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil {
+	const cancelHold = clusterpb.OperationChange_OPERATION_CHANGE_CANCEL
+	if _, err := m.Change(releaseCtx, first.HoldOpId, cancelHold, false); err != nil {
 		m.cfg.Logger.Warn("cannot release a hold that was not granted", "id", first.HoldOpId, "error", err)
 	}
 	return resp, err
 }
 
-// judgeStop judges the nodes, and with hold reserves them if they are safe to stop.
+// judgeStop checks once whether the nodes are safe to stop. If they are and hold is positive, it also reserves them.
 func (m *Manager) judgeStop(
 	ctx context.Context, nodes []uint64, hold time.Duration,
 ) (resp *clusterpb.SafeToStopResponse, err error) {
 	var state *cluster
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		now := m.cfg.UnixMicros()
-		asked := &metapb.Operation{
+		request := &metapb.Operation{
 			Kind:            metapb.OperationKind_OPERATION_KIND_HOLD,
 			Nodes:           nodes,
 			UntilUnixMicros: now + (hold + m.cfg.Settle).Microseconds(),
 		}
-		c, err := operation.Start(asked, r.last+1, &operation.Known{NowMicros: now, Operations: r.ops, Nodes: r.nodes})
+		c, err := operation.Start(request, r.lastOpID+1, &operation.Known{
+			NowMicros:  now,
+			Operations: r.ops,
+			Nodes:      r.nodes,
+		})
 		if err != nil {
 			return false, err
 		}
@@ -83,14 +88,15 @@ func (m *Manager) judgeStop(
 			return false, nil
 		}
 		resp.HoldOpId = c.Op.OpId
-		r.unchanged(t)
+		r.requireUnchanged(t)
 		r.begin(t, c)
 		return true, nil
 	})
 	return resp, err
 }
 
-func (c *cluster) safeToStop(nodes, asked []uint64) *clusterpb.SafeToStopResponse {
+// safeToStop checks whether nodes can stop together. nodes consists of the requested nodes and those already on hold.
+func (c *cluster) safeToStop(nodes, requested []uint64) *clusterpb.SafeToStopResponse {
 	findings := allocator.SafeToStop(c.snapshot(), ids(nodes))
 	resp := &clusterpb.SafeToStopResponse{Safe: len(findings) == 0, Ranges: uint64(len(c.ranges))}
 	keyspace := make(map[uint64]string, len(c.ranges))
@@ -98,7 +104,7 @@ func (c *cluster) safeToStop(nodes, asked []uint64) *clusterpb.SafeToStopRespons
 		keyspace[c.ranges[i].RangeId] = c.name(base.KeyspaceID(c.ranges[i].KeyspaceId))
 	}
 	for _, f := range findings {
-		what := c.keyspacesIn(f.What)
+		what := c.withKeyspaceNames(f.What)
 		if f.Count > 1 {
 			what += fmt.Sprintf(" (and %s)", plural(f.Count-1, "other range", "other ranges"))
 		}
@@ -109,9 +115,8 @@ func (c *cluster) safeToStop(nodes, asked []uint64) *clusterpb.SafeToStopRespons
 			Next:     f.Next,
 		})
 	}
-	if held := slices.DeleteFunc(slices.Clone(nodes), func(id uint64) bool {
-		return slices.Contains(asked, id)
-	}); len(held) > 0 {
+	held := slices.DeleteFunc(slices.Clone(nodes), func(id uint64) bool { return slices.Contains(requested, id) })
+	if len(held) > 0 {
 		for _, f := range resp.Findings {
 			f.What += fmt.Sprintf("; also counts %s as stopped because of a hold (cairn op ls)",
 				operation.FormatNodes(held))

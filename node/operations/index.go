@@ -15,9 +15,9 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// eachRange calls f with the stored descriptor of every range until f returns false: root's from the range itself, all
-// others from the range index. The result is not a consistent snapshot: a range that splits or merges meanwhile may
-// appear twice, with different bounds.
+// eachRange calls f with the stored descriptor of every range until f returns false. It reads the descriptor of root
+// from that range, and all others from the range index. The result is not a consistent snapshot: a range that splits or
+// merges meanwhile may appear twice, with different bounds.
 func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor) bool) error {
 	root, err := m.root(ctx)
 	if err != nil {
@@ -51,7 +51,8 @@ func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 	return nil
 }
 
-// root and page limit the wait for an unavailable range to that of a client. The error then names the range.
+// root reads the descriptor of the root range. Like page, it waits no longer for an unavailable range than a client
+// would, so that the caller gets an error that names the range.
 func (m *Manager) root(ctx context.Context) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
@@ -72,19 +73,19 @@ func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.Range
 		return nil, err
 	}
 	ks := base.KeyspaceID(indexed.KeyspaceId)
-	briefly, cancel := context.WithTimeout(ctx, leaderPatience)
+	shortCtx, cancel := context.WithTimeout(ctx, leaderPatience)
 	defer cancel()
-	now, err := m.cfg.Cluster.Descriptor(briefly, ks, indexed.Start)
+	current, err := m.cfg.Cluster.Descriptor(shortCtx, ks, indexed.Start)
 	if err != nil {
 		if err := m.checkQuorum(ctx, indexed); err != nil {
 			return nil, err
 		}
-		now, err = m.cfg.Cluster.Descriptor(ctx, ks, indexed.Start)
+		current, err = m.cfg.Cluster.Descriptor(ctx, ks, indexed.Start)
 	}
-	if err != nil || now.RangeId != indexed.RangeId { // the range may have been merged since
+	if err != nil || current.RangeId != indexed.RangeId { // the range may have been merged since
 		return nil, err
 	}
-	return now, nil
+	return current, nil
 }
 
 // findIndexed returns the descriptor of a range from the index, or nil. It works while the range has no leader.
@@ -101,8 +102,8 @@ func (m *Manager) findIndexed(ctx context.Context, id base.RangeID) (found *meta
 	return found, err
 }
 
-// findShard saves the scan of a large index if id is a shard, because the ranges of a group have consecutive ids.
-// It returns nil after any error.
+// findShard looks up the range of a shard without scanning the index. The ranges of a shard group have consecutive ids,
+// so the shard's key follows from id. It returns nil if id is not a shard, and after any error.
 func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeDescriptor {
 	if id < base.FirstFreeID {
 		return nil

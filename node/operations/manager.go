@@ -39,35 +39,35 @@ func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, 
 	return m.withProgress(op), err
 }
 
-// Begin starts an operation, unless the same one is already active: then it returns that. It rejects an operation that
-// could not complete. With dryRun it changes nothing. steps describes what will be done.
+// Begin starts an operation. If an identical operation is already active, Begin returns that operation instead. It
+// rejects an operation that could not complete. With dryRun it changes nothing. steps describes what will be done.
 func (m *Manager) Begin(
-	ctx context.Context, asked *metapb.Operation, dryRun bool,
+	ctx context.Context, request *metapb.Operation, dryRun bool,
 ) (op *metapb.Operation, steps []string, err error) {
-	if asked == nil {
+	if request == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing operation"}
 	}
-	if asked.Rollout != nil {
-		r := proto.CloneOf(asked.Rollout)
-		r.Reason = "" // only Cairn itself has one
+	if request.Rollout != nil {
+		r := proto.CloneOf(request.Rollout)
+		r.Reason = "" // reserved for rollouts that Cairn starts itself
 		return m.beginRollout(ctx, r, dryRun)
 	}
-	var state *cluster // read once: a conflict on the records does not change the index
+	var state *cluster // surveyed only once, even if the transaction is retried
 	var found *metapb.RangeDescriptor
-	fresh := false // not already active
-	if asked.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
-		if found, err = m.FindRange(ctx, base.RangeID(asked.RangeId)); err != nil {
+	isNew := false // no identical operation is active
+	if request.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
+		if found, err = m.FindRange(ctx, base.RangeID(request.RangeId)); err != nil {
 			return nil, nil, err
 		}
 	}
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
 		k := &operation.Known{NowMicros: m.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: found}
-		c, err := operation.Start(asked, r.last+1, k)
+		c, err := operation.Start(request, r.lastOpID+1, k)
 		if err != nil {
 			return false, err
 		}
 		op = c.Op
-		if fresh = op.OpId == r.last+1; !fresh {
+		if isNew = op.OpId == r.lastOpID+1; !isNew {
 			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
 			return false, nil
 		}
@@ -86,9 +86,9 @@ func (m *Manager) Begin(
 	if err != nil {
 		return nil, nil, err
 	}
-	if dryRun && fresh {
+	if dryRun && isNew {
 		op.OpId = 0 // no operation was created
-	} else if fresh {
+	} else if isNew {
 		m.record(op, "started")
 	}
 	m.cfg.Logger.Info("operation", "id", op.OpId, "what", operation.Describe(op), "dry_run", dryRun)
@@ -135,8 +135,8 @@ func (m *Manager) Change(
 	return op, err
 }
 
-// ChangeNode changes a node's record on behalf of an operator. Operations whose effect on the record it reverts are
-// ended.
+// ChangeNode changes a node's record on behalf of an operator. If the change undoes a drain or decommission, the node
+// is removed from that operation, which is cancelled if it has no other node.
 func (m *Manager) ChangeNode(
 	ctx context.Context, req *clusterpb.ChangeNodeRequest,
 ) (rec *metapb.NodeRecord, err error) {

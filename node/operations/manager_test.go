@@ -155,8 +155,8 @@ func TestScanPauseIgnoresWaiting(t *testing.T) {
 		w := newWorld(t, 5, three...)
 		m := w.manager(true)
 		w.onRead = func() { time.Sleep(5 * time.Second) } // in the bubble's time
-		if err := m.scanIndex(); err != nil || m.drive.replicas.Of(3).Replicas == 0 {
-			t.Fatalf("first scan: got %v, error %v; want replicas on n3", m.drive.replicas, err)
+		if err := m.scanIndex(); err != nil || m.driver.replicas.Of(3).Replicas == 0 {
+			t.Fatalf("first scan: got %v, error %v; want replicas on n3", m.driver.replicas, err)
 		}
 		w.onRead = nil
 		for _, r := range []string{
@@ -168,8 +168,8 @@ func TestScanPauseIgnoresWaiting(t *testing.T) {
 			w.put(t, r)
 		}
 		time.Sleep(operationPoll)
-		if err := m.scanIndex(); err != nil || m.drive.replicas.Of(3).Replicas != 0 {
-			t.Fatalf("second scan: got %d replicas on n3, error %v; want 0", m.drive.replicas.Of(3).Replicas, err)
+		if err := m.scanIndex(); err != nil || m.driver.replicas.Of(3).Replicas != 0 {
+			t.Fatalf("second scan: got %d replicas on n3, error %v; want 0", m.driver.replicas.Of(3).Replicas, err)
 		}
 	})
 }

@@ -36,8 +36,10 @@ type Config struct {
 	// Status returns the status of all nodes and their ranges.
 	Status func(context.Context) *clusterpb.StatusResponse
 	// Targets returns the last answer to this node's heartbeats, or nil.
-	Targets    func() *metapb.Targets
-	Settle     time.Duration   // between reserving nodes for a hold and judging them; 0: operation.OperationSettle
+	Targets func() *metapb.Targets
+	// Settle is the wait between reserving nodes for a hold and checking that they are safe to stop. It defaults to
+	// operation.OperationSettle.
+	Settle     time.Duration
 	Events     *events.Log     // nil: events are discarded
 	Tracer     *tracing.Tracer // nil: operations are not traced
 	UnixMicros func() int64    // wall clock
@@ -64,7 +66,7 @@ type Manager struct {
 		term   uint64
 	}
 
-	drive  driver // used only by run
+	driver driver // used only by run
 	counts struct{ running, paused, done, failed atomic.Int64 }
 }
 
@@ -159,7 +161,7 @@ func (m *Manager) Watch(ctx context.Context, id uint64, send func(*metapb.Operat
 			return &base.NotLeader{Range: base.RangeSys} // the replica was moved: the client asks another node
 		}
 		var poll <-chan time.Time
-		if op.Rollout != nil { // what it waits for changes without a write
+		if op.Rollout != nil { // a rollout's Waiting field changes without a write to `sys`
 			poll = time.After(rolloutPoll)
 		}
 		select {

@@ -72,15 +72,15 @@ func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (po
 
 // replace returns the record that results from setting p in this scope, with the generation of old.
 func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord, error) {
-	set := proto.CloneOf(p)
-	set.KeyspaceId, set.Generation, set.ShardGroup, set.Shards = uint64(s.keyspace),
-		old.Generation, old.ShardGroup, old.Shards
-	if err := policy.Check(set); err != nil || s.shard == nil {
-		return set, err
+	updated := proto.CloneOf(p)
+	updated.KeyspaceId = uint64(s.keyspace)
+	updated.Generation, updated.ShardGroup, updated.Shards = old.Generation, old.ShardGroup, old.Shards
+	if err := policy.Check(updated); err != nil || s.shard == nil {
+		return updated, err
 	}
-	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: set.Placement}
-	set.Placement, set.Cluster = old.Placement, nil
-	return policy.WithShard(set, own)
+	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: updated.Placement}
+	updated.Placement, updated.Cluster = old.Placement, nil
+	return policy.WithShard(updated, own)
 }
 
 // stored returns the scope's record, which is empty if there is none.
@@ -113,7 +113,7 @@ func (m *Manager) Policy(
 // nodes cannot satisfy, and returns warnings for one that they can satisfy only in part.
 func (m *Manager) SetPolicy(
 	ctx context.Context, req *clusterpb.SetPolicyRequest,
-) (set *metapb.PolicyRecord, warnings []string, err error) {
+) (updated *metapb.PolicyRecord, warnings []string, err error) {
 	if req.Policy == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
@@ -134,8 +134,9 @@ func (m *Manager) SetPolicy(
 		if err := sysrecords.Decode(kv, old); err != nil {
 			return false, err
 		}
-		if set, err = s.replace(old, req.Policy); err != nil || proto.Equal(set, old) {
-			return false, err // if it is set already, an earlier attempt may have had an ambiguous result
+		if updated, err = s.replace(old, req.Policy); err != nil || proto.Equal(updated, old) {
+			// An identical stored policy is a success: an earlier attempt with an ambiguous result may have written it.
+			return false, err
 		}
 		if req.Policy.Generation != old.Generation {
 			return false, &base.Refused{
@@ -146,40 +147,42 @@ func (m *Manager) SetPolicy(
 				Instead: "check it with cairn policy show, and set it again",
 			}
 		}
-		if !onlyPatienceDiffers(old, set) { // that must be possible while nodes are down, and the index has no leader
+		// Skip the survey if only failover_after changes. That change must be possible while nodes are down and the
+		// index has no leader.
+		if !onlyFailoverAfterDiffers(old, updated) {
 			state, err := m.survey(ctx, r)
 			if err != nil {
 				return false, err
 			}
-			if warnings, err = state.checkPolicy(s, set); err != nil {
+			if warnings, err = state.checkPolicy(s, updated); err != nil {
 				return false, err
 			}
 		}
-		set.Generation = old.Generation + 1
+		updated.Generation = old.Generation + 1
 		t.At(key, kv.ModRevision)
-		t.PutMessage(key, set)
+		t.PutMessage(key, updated)
 		return !req.DryRun, nil
 	})
 	if err != nil {
 		return nil, nil, err
 	}
 	if s.shard != nil {
-		set = policy.Shard(set, *s.shard, nil)
+		updated = policy.Shard(updated, *s.shard, nil)
 	}
 	if !req.DryRun {
 		m.cfg.Events.Record(&eventpb.Event{
 			Kind:    eventpb.Kind_KIND_OPERATION,
 			Group:   req.Keyspace,
 			Shard:   req.Shard,
-			Message: "policy set: " + cmp.Or(describe(set), "defaults"),
+			Message: "policy set: " + cmp.Or(describe(updated), "defaults"),
 		})
 	}
-	m.cfg.Logger.Info("policy set", "keyspace", req.Keyspace, "policy", describe(set), "dry_run", req.DryRun)
-	return set, warnings, nil
+	m.cfg.Logger.Info("policy set", "keyspace", req.Keyspace, "policy", describe(updated), "dry_run", req.DryRun)
+	return updated, warnings, nil
 }
 
-// onlyPatienceDiffers reports whether two records are equal, apart from failover_after.
-func onlyPatienceDiffers(a, b *metapb.PolicyRecord) bool {
+// onlyFailoverAfterDiffers reports whether two records are equal, apart from failover_after.
+func onlyFailoverAfterDiffers(a, b *metapb.PolicyRecord) bool {
 	differs := func(k policy.Key) bool { return k.Name != "failover_after" && k.Get(a) != k.Get(b) }
 	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }
 	return !slices.ContainsFunc(policy.Keys(), differs) && slices.EqualFunc(a.Shards, b.Shards, equal)

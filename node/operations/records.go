@@ -20,18 +20,18 @@ import (
 
 // records holds the records that a change is based on, with the revisions at which they were read.
 type records struct {
-	last     uint64 // highest id of an operation
-	counter  int64  // revision of the counter
-	ops      []*metapb.Operation
-	nodes    []*metapb.NodeRecord
-	revision map[string]int64 // by key
-	nodeKeys map[uint64][]byte
-	changed  []*metapb.Operation // added to a transaction
+	lastOpID        uint64 // the highest operation id so far
+	counterRevision int64  // the revision of the counter that stores lastOpID
+	ops             []*metapb.Operation
+	nodes           []*metapb.NodeRecord
+	revision        map[string]int64 // the mod revisions of the operations and nodes, by key
+	nodeKeys        map[uint64][]byte
+	changed         []*metapb.Operation // the operations that add has put into a transaction
 
-	at        int64 // revision of `sys` at which all of them were read
-	documents []*metapb.Document
-	version   base.Version
-	policy    *metapb.ClusterPolicy
+	readRevision int64 // the revision of `sys` at which all records were read
+	documents    []*metapb.Document
+	version      base.Version
+	policy       *metapb.ClusterPolicy
 }
 
 func (m *Manager) read(ctx context.Context) (*records, error) {
@@ -41,12 +41,12 @@ func (m *Manager) read(ctx context.Context) (*records, error) {
 		return nil, err
 	}
 	r := &records{
-		at:       c.Revision,
-		counter:  counter.ModRevision,
-		revision: make(map[string]int64),
-		nodeKeys: make(map[uint64][]byte),
+		readRevision:    c.Revision,
+		counterRevision: counter.ModRevision,
+		revision:        make(map[string]int64),
+		nodeKeys:        make(map[uint64][]byte),
 	}
-	if r.last, err = sysrecords.Counter(counter, 1); err != nil {
+	if r.lastOpID, err = sysrecords.Counter(counter, 1); err != nil {
 		return nil, err
 	}
 	list := func(start, end []byte) ([]*mvccpb.KeyValue, error) {
@@ -85,25 +85,31 @@ func (m *Manager) read(ctx context.Context) (*records, error) {
 }
 
 func (r *records) state() *rollout.State {
-	return &rollout.State{Revision: r.at, Version: r.version, Operations: r.ops, Nodes: r.nodes, Documents: r.documents,
-		FinalizeAfter: time.Duration(r.policy.GetFinalizeAfterMillis()) * time.Millisecond}
+	return &rollout.State{
+		Revision:      r.readRevision,
+		Version:       r.version,
+		Operations:    r.ops,
+		Nodes:         r.nodes,
+		Documents:     r.documents,
+		FinalizeAfter: time.Duration(r.policy.GetFinalizeAfterMillis()) * time.Millisecond,
+	}
 }
 
-// unchanged makes a transaction conditional on all records of the state: none may have been written or added since they
-// were read.
-func (r *records) unchanged(t *sysrecords.Txn) {
-	t.NoneAfter(r.at, sysrecords.ClusterVersionKey(), nil)
+// requireUnchanged makes a transaction fail if any operation, node, document or the cluster version was written since
+// the records were read.
+func (r *records) requireUnchanged(t *sysrecords.Txn) {
+	t.NoneAfter(r.readRevision, sysrecords.ClusterVersionKey(), nil)
 	for _, span := range []func() (start, end []byte){
 		sysrecords.OperationSpan, sysrecords.NodeSpan, sysrecords.DocumentSpan,
 	} {
 		start, end := span()
-		t.NoneAfter(r.at, start, end)
+		t.NoneAfter(r.readRevision, start, end)
 	}
 }
 
 // begin adds a new operation to a transaction.
 func (r *records) begin(t *sysrecords.Txn, c operation.Change) {
-	t.At(sysrecords.OperationCounter(), r.counter)
+	t.At(sysrecords.OperationCounter(), r.counterRevision)
 	t.PutCounter(sysrecords.OperationCounter(), c.Op.OpId)
 	r.add(t, c)
 	r.prune(t)
@@ -142,17 +148,17 @@ func noOperation(id uint64) error {
 }
 
 func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
-	var there []uint64
+	var known []uint64
 	for _, n := range r.nodes {
 		if n.NodeId == id {
 			return n, nil
 		}
-		there = append(there, n.NodeId)
+		known = append(known, n.NodeId)
 	}
 	return nil, &base.Refused{
 		For:     base.RefusedUnknown,
 		Reason:  fmt.Sprintf("unknown node %s", base.NodeID(id)),
-		Instead: "the cluster has " + operation.FormatNodes(there),
+		Instead: "the cluster has " + operation.FormatNodes(known),
 	}
 }
 
@@ -160,7 +166,7 @@ func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
 func (r *records) prune(t *sysrecords.Txn) {
 	ended := slices.DeleteFunc(slices.Clone(r.ops), operation.Active)
 	slices.SortFunc(ended, func(a, b *metapb.Operation) int { return cmp.Compare(a.OpId, b.OpId) })
-	// Each start adds one operation, so deleting two catches up.
+	// Each call comes with one new operation, so deleting up to two eventually removes any excess.
 	for i := 0; i < len(ended)-operationsKept && i < 2; i++ {
 		key := sysrecords.OperationKey(ended[i].OpId)
 		t.At(key, r.revision[string(key)])

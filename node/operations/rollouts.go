@@ -21,23 +21,23 @@ import (
 
 // beginRollout starts a rollout, and describes its stages.
 func (m *Manager) beginRollout(
-	ctx context.Context, asked *metapb.Rollout, dryRun bool,
+	ctx context.Context, request *metapb.Rollout, dryRun bool,
 ) (op *metapb.Operation, steps []string, err error) {
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
-		s, complete := r.state(), asked
-		if asked.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
+		s, complete := r.state(), request
+		if request.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
 			// Only the expiry of a time to live sets Reason.
-			if asked.Reason != "" && s.Document(asked.Document).GetStable() != asked.From {
+			if request.Reason != "" && s.Document(request.Document).GetStable() != request.From {
 				return false, refuse("another version has replaced the one that expired", "")
 			}
-			if complete, err = m.withDocument(ctx, asked, s); err != nil {
+			if complete, err = m.withDocument(ctx, request, s); err != nil {
 				return false, err
 			}
 		}
-		if op, err = rollout.Start(complete, r.last+1, s, m.cfg.UnixMicros()); err != nil {
+		if op, err = rollout.Start(complete, r.lastOpID+1, s, m.cfg.UnixMicros()); err != nil {
 			return false, err
 		}
-		if op.OpId <= r.last {
+		if op.OpId <= r.lastOpID {
 			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
 			return false, nil
 		}
@@ -49,7 +49,7 @@ func (m *Manager) beginRollout(
 			op.OpId = 0
 			return false, nil
 		}
-		r.unchanged(t)
+		r.requireUnchanged(t)
 		r.begin(t, operation.Change{Op: op})
 		return true, nil
 	})
@@ -80,7 +80,7 @@ func (m *Manager) Finalize(ctx context.Context, dryRun bool) (previous, version 
 	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
 		previous = r.version
 		version, err = rollout.Finalize(r.state())
-		r.unchanged(t)
+		r.requireUnchanged(t)
 		t.Put(sysrecords.ClusterVersionKey(), []byte(version.String()))
 		return version != previous && !dryRun, err
 	})
@@ -115,31 +115,32 @@ func (m *Manager) withDriver(f func(*rollout.Driver, base.Instant)) *rollout.Dri
 func (m *Manager) runRollouts() {
 	for m.ctx.Err() == nil {
 		changed := m.nextChange()
-		var again <-chan time.Time
+		var timer <-chan time.Time
 		if wait, err := m.stepRollouts(); err != nil {
 			m.cfg.Logger.Debug("cannot step the rollouts; trying again", "error", err)
-			again = time.After(operationPoll)
+			timer = time.After(operationPoll)
 		} else if wait > 0 {
-			again = time.After(wait)
+			timer = time.After(wait)
 		}
 		select {
 		case <-changed:
-		case <-again:
+		case <-timer:
 		case <-m.ctx.Done():
 		}
 	}
 }
 
-// stepRollouts takes at most one step. It returns the time until the next one, or 0 if only a change of `sys` requires
-// one.
+// stepRollouts takes at most one step. It returns the time until the next step, or 0 if no step is needed until `sys`
+// changes.
 func (m *Manager) stepRollouts() (wait time.Duration, err error) {
-	first := m.withDriver(func(*rollout.Driver, base.Instant) {})
-	if first == nil {
+	termDriver := m.withDriver(func(*rollout.Driver, base.Instant) {})
+	if termDriver == nil {
 		return 0, nil
 	}
-	inTerm := func(f func(now base.Instant)) { // records that were read in an earlier term may be outdated
+	// inTerm calls f only if the term is still the same, because records from an earlier term may be outdated.
+	inTerm := func(f func(now base.Instant)) {
 		m.withDriver(func(d *rollout.Driver, now base.Instant) {
-			if d == first {
+			if d == termDriver {
 				f(now)
 			}
 		})
@@ -152,15 +153,17 @@ func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 	}
 	state, survey, needed := r.state(), &rolloutSurvey{cluster: &cluster{}}, false
 	inTerm(func(now base.Instant) {
-		first.SetState(now, state)
-		survey.began, needed = now, first.NeedsSurvey(now)
+		termDriver.SetState(now, state)
+		survey.began, needed = now, termDriver.NeedsSurvey(now)
 	})
 	if needed {
 		survey.collect(ctx, m, r)
 	}
 	var step *rollout.Change
 	var timers rollout.Timers
-	inTerm(func(now base.Instant) { step, timers = first.Step(now, m.cfg.UnixMicros(), survey), first.Timers(now) })
+	inTerm(func(now base.Instant) {
+		step, timers = termDriver.Step(now, m.cfg.UnixMicros(), survey), termDriver.Timers(now)
+	})
 	if step != nil {
 		return rolloutPoll, m.commitStep(r, step)
 	}
@@ -181,7 +184,7 @@ func (m *Manager) stepRollouts() (wait time.Duration, err error) {
 
 func (m *Manager) commitStep(r *records, c *rollout.Change) error {
 	var t sysrecords.Txn
-	r.unchanged(&t)
+	r.requireUnchanged(&t)
 	r.add(&t, operation.Change{Op: c.Op})
 	if c.Document != nil {
 		t.PutMessage(sysrecords.DocumentKey(c.Document.Name), c.Document)
@@ -201,8 +204,8 @@ func (m *Manager) commitStep(r *records, c *rollout.Change) error {
 	return err
 }
 
-// withProgress adds to an active rollout what it waits for. That is not stored, but comes with the answers to this
-// node's heartbeats.
+// withProgress sets the Waiting field of an active rollout. The value is not stored, but arrives in the responses to
+// this node's heartbeats.
 func (m *Manager) withProgress(op *metapb.Operation) *metapb.Operation {
 	if op.Rollout == nil {
 		return op
@@ -215,7 +218,8 @@ func (m *Manager) withProgress(op *metapb.Operation) *metapb.Operation {
 	return op
 }
 
-// rolloutSurvey implements rollout.Survey. If the survey has failed, no node is safe to stop, but gates still work.
+// rolloutSurvey implements rollout.Survey. If the survey has failed, no node counts as safe to stop, but the health
+// checks of a changed batch still work.
 type rolloutSurvey struct {
 	*cluster
 	began   base.Instant
@@ -234,7 +238,8 @@ func (s *rolloutSurvey) collect(ctx context.Context, m *Manager, r *records) {
 // Began implements rollout.Survey.
 func (s *rolloutSurvey) Began() base.Instant { return s.began }
 
-// Unsafe implements rollout.Survey. Only quorums count: the nodes return before anything would be replaced.
+// Unsafe implements rollout.Survey. It reports only the loss of a quorum, because the nodes return before their
+// replicas would be replaced.
 func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	if s.failure != "" {
 		return s.failure
@@ -245,7 +250,8 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 			!slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return slices.Contains(nodes, p.NodeId) })
 	})
 	for i := 0; i < len(c.ranges) && !stop; i++ {
-		c.ranges[i].unfit = nil // a leader hands over for new settings only if its successor is fit
+		// Ignore copies that cannot take over: a change of settings never hands over to them.
+		c.ranges[i].unfit = nil
 	}
 	for _, f := range allocator.SafeToStop(c.snapshot(), ids(nodes)) {
 		if f.Quorum {
@@ -255,7 +261,7 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	return ""
 }
 
-// absent names the nodes that a range would lack.
+// absent describes the voters that a range would lack, as a suffix for a message.
 func (c *cluster) absent(stopped []uint64, id base.RangeID) (text string) {
 	r := &c.ranges[slices.IndexFunc(c.ranges, func(r rangeState) bool { return r.RangeId == uint64(id) })]
 	for _, n := range change.Voters(r.RangeDescriptor) {
@@ -266,7 +272,7 @@ func (c *cluster) absent(stopped []uint64, id base.RangeID) (text string) {
 			text += fmt.Sprintf("; %s is behind", n)
 		case slices.Contains(r.unfit, n):
 			text += fmt.Sprintf("; %s cannot take over", n)
-		case slices.Contains(stopped, uint64(n)) && (slices.Contains(c.held, uint64(n)) || !c.mayLead(uint64(n))):
+		case slices.Contains(stopped, uint64(n)) && (slices.Contains(c.onHold, uint64(n)) || !c.mayLead(uint64(n))):
 			text += fmt.Sprintf("; %s is reserved or drained", n)
 		}
 	}

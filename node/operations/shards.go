@@ -19,7 +19,8 @@ import (
 // CheckShardGroup returns an error if the nodes cannot hold a new shard group with the given placement. It first gives
 // nodes that are starting time to join. Nodes that are down count, because they get their copies when they return.
 //
-// It accepts a name that is in use. A database may create its group at each start, and must then learn that it exists.
+// It returns nil if the name is already in use. A database may try to create its group at each start, and must then get
+// the error that the group exists, not an error about placement.
 func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *metapb.PlacementPolicy) error {
 	ks := base.KeyspaceID(base.FirstFreeID).AsManaged() // any id of a group will do
 	p := &metapb.PolicyRecord{KeyspaceId: uint64(ks), Placement: placement, ShardGroup: name}
@@ -34,7 +35,7 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 		return err
 	}
 	for began := time.Now(); ; {
-		c := &cluster{stored: stored}
+		c := &cluster{policies: stored}
 		if c.nodes, err = sysrecords.Nodes(ctx, m.cfg.Cluster); err != nil {
 			return err
 		}
@@ -55,8 +56,9 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 	}
 }
 
-// mayStillJoin reports whether a request should continue to wait for more nodes. It waits longer for the founders of a
-// new cluster, which are known to be running, but leaves the time to tell the client why it has failed.
+// mayStillJoin reports whether a request should continue to wait for more nodes. It waits longer for the nodes that
+// created a new cluster, which are known to be running. It stops early enough for the refusal to reach the client
+// before its deadline.
 func (m *Manager) mayStillJoin(ctx context.Context, nodes []*metapb.NodeRecord, waited time.Duration) bool {
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < refusalTime {
 		return false
@@ -136,6 +138,6 @@ func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes [
 			return err
 		})
 	}
-	_ = g.Wait() // see above
+	_ = g.Wait() // nodes that fail count as 0
 	return sum.Load()
 }

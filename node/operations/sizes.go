@@ -10,8 +10,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// sizes returns the approximate sizes in bytes of the ranges in these indexes that these nodes lead, as reported by the
-// nodes. Nodes that do not answer in time are missing.
+// sizes asks nodes for the approximate sizes of the ranges that they lead, and returns the sizes in bytes by range ID.
+// It covers the ranges that are listed in the given index keyspaces. The ranges of a node that does not answer in time
+// are missing.
 func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.KeyspaceID) map[uint64]int64 {
 	out := make(map[uint64]int64)
 	var mu sync.Mutex
@@ -39,6 +40,6 @@ func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.Key
 			return nil
 		})
 	}
-	_ = g.Wait() // nodes that fail are missing
+	_ = g.Wait() // the goroutines return no errors
 	return out
 }

@@ -17,16 +17,16 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// cluster is an approximately consistent view of the cluster, by which requests are checked: stored descriptors, the
-// nodes' reports on their ranges, records and policies.
+// cluster is an approximately consistent view of the cluster, against which requests are checked. It combines the
+// stored descriptors, node records and policies with the nodes' reports on their ranges.
 type cluster struct {
 	nodes       []*metapb.NodeRecord
 	unreachable map[uint64]string // nodes that do not respond, with the reason
 	health      map[uint64]*metapb.NodeHealth
-	held        []uint64
+	onHold      []uint64
 	names       map[base.KeyspaceID]string
 	ranges      []rangeState
-	stored      []*metapb.PolicyRecord
+	policies    []*metapb.PolicyRecord
 }
 
 // rangeState is the state of a range.
@@ -39,9 +39,9 @@ type rangeState struct {
 	unfit  []base.NodeID // copies of a shard that could not take over
 }
 
-// survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over
-// or a range moves, and in a large cluster some always do. So a voter on a reachable node counts as behind only if it
-// is in every sample for catchUpPatience.
+// survey collects the state of the cluster. A healthy voter seems to be behind for a moment while a shard is handed
+// over or a range moves, and a large cluster always has such voters. So survey samples repeatedly for up to
+// catchUpPatience, and a voter on a reachable node counts as behind only if every sample shows it behind.
 func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
 	c, err := m.sample(ctx, r)
 	for deadline := time.Now().Add(catchUpPatience); err == nil && c.catchingUp() && time.Now().Before(deadline); {
@@ -98,10 +98,10 @@ func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 		unreachable: map[uint64]string{},
 		health:      map[uint64]*metapb.NodeHealth{},
 		names:       map[base.KeyspaceID]string{},
-		held:        operation.NodesOnHold(r.ops),
+		onHold:      operation.NodesOnHold(r.ops),
 	}
 	var err error
-	if c.stored, err = sysrecords.Policies(ctx, m.cfg.Cluster); err != nil {
+	if c.policies, err = sysrecords.Policies(ctx, m.cfg.Cluster); err != nil {
 		return nil, err
 	}
 	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
@@ -111,10 +111,11 @@ func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 	for _, k := range all {
 		c.names[base.KeyspaceID(k.KeyspaceId)] = k.Name
 	}
-	if err := m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
+	err = m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
 		c.ranges = append(c.ranges, rangeState{RangeDescriptor: d})
 		return true
-	}); err != nil {
+	})
+	if err != nil {
 		return nil, err
 	}
 	m.cfg.Cluster.WantAllHealth(base.HeartbeatTimeout)
@@ -154,14 +155,14 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 		}
 		e := reports[r.RangeId]
 		r.leader, r.rate = e.GetLeaderNode(), e.GetRate()
-		var top uint64
+		var highestMatch uint64
 		for _, p := range e.GetReplicas() {
-			if top = max(top, p.Match); p.Unfit {
+			if highestMatch = max(highestMatch, p.Match); p.Unfit {
 				r.unfit = append(r.unfit, base.NodeID(p.Node))
 			}
 		}
 		for _, p := range r.Replicas {
-			if c.behind(p.NodeId, e, top) {
+			if c.behind(p.NodeId, e, highestMatch) {
 				r.behind = append(r.behind, base.NodeID(p.NodeId))
 			}
 		}
@@ -170,13 +171,13 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 
 // behind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress,
 // every reachable replica counts as caught up.
-func (c *cluster) behind(node uint64, e *clusterpb.RangeEntry, top uint64) bool {
+func (c *cluster) behind(node uint64, e *clusterpb.RangeEntry, highestMatch uint64) bool {
 	if _, ok := c.unreachable[node]; ok || e == nil {
 		return true
 	}
 	i := slices.IndexFunc(e.Replicas, func(p *clusterpb.ReplicaEntry) bool { return p.Node == node })
 	return i < 0 || !e.Replicas[i].Reachable || e.Replicas[i].Copying ||
-		top > e.Replicas[i].Match+change.CaughtUpEntries
+		highestMatch > e.Replicas[i].Match+change.CaughtUpEntries
 }
 
 // meanBytes returns the mean size of a replica according to the nodes, or 0 if unknown.
@@ -192,7 +193,7 @@ func (c *cluster) meanBytes() int64 {
 // snapshot converts the cluster for the allocator.
 func (c *cluster) snapshot() *allocator.Snapshot {
 	s := allocator.NewSnapshot()
-	s.SetPolicy(scheduler.Policies(c.stored))
+	s.SetPolicy(scheduler.Policies(c.policies))
 	for _, r := range c.nodes {
 		s.SetNode(c.node(r))
 	}
@@ -222,14 +223,14 @@ func (r *rangeState) forPlanner() allocator.Range {
 	return out
 }
 
-// node converts a node for the allocator. A held node is cordoned.
+// node converts a node for the allocator. A node on hold counts as cordoned.
 func (c *cluster) node(r *metapb.NodeRecord) allocator.Node {
 	h := c.health[r.NodeId]
 	n := allocator.Node{
 		ID:         base.NodeID(r.NodeId),
 		Attributes: scheduler.Attributes(r),
 		State:      allocator.NodeState(min(max(r.State, 1), metapb.NodeState_NODE_STATE_LEFT) - 1),
-		Cordoned:   r.Cordoned || slices.Contains(c.held, r.NodeId),
+		Cordoned:   r.Cordoned || slices.Contains(c.onHold, r.NodeId),
 		Draining:   r.Draining,
 		Slow:       h.GetSlow(),
 		DiskBytes:  int64(h.GetLoad().GetDiskBytes()),
@@ -252,7 +253,7 @@ func (c *cluster) name(ks base.KeyspaceID) string {
 // steps describes what an operation will do.
 func (c *cluster) steps(op *metapb.Operation, marked []*metapb.NodeRecord) (out []string) {
 	replicas, leaders, bytes := 0, 0, int64(0)
-	var now []uint64
+	var currentNodes []uint64
 	for i := range c.ranges {
 		r := &c.ranges[i]
 		for _, p := range r.Replicas {
@@ -260,7 +261,7 @@ func (c *cluster) steps(op *metapb.Operation, marked []*metapb.NodeRecord) (out 
 				replicas, bytes = replicas+1, bytes+r.bytes
 			}
 			if r.RangeId == op.RangeId {
-				now = append(now, p.NodeId)
+				currentNodes = append(currentNodes, p.NodeId)
 			}
 		}
 		if slices.Contains(op.Nodes, r.leader) {
@@ -278,11 +279,11 @@ func (c *cluster) steps(op *metapb.Operation, marked []*metapb.NodeRecord) (out 
 			fmt.Sprintf("remove %s from the cluster", names))
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		for _, id := range op.Voters {
-			if !slices.Contains(now, id) {
+			if !slices.Contains(currentNodes, id) {
 				out = append(out, fmt.Sprintf("add a replica on %s", base.NodeID(id)))
 			}
 		}
-		for _, id := range now {
+		for _, id := range currentNodes {
 			if !slices.Contains(op.Voters, id) {
 				out = append(out, fmt.Sprintf("remove the replica on %s", base.NodeID(id)))
 			}

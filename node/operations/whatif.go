@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// WhatIf runs the planner on a copy of the cluster in which the request's assumptions hold. Questions are answered one
+// WhatIf runs the planner on a copy of the cluster in which the request's assumptions hold. Concurrent requests run one
 // at a time.
 func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*clusterpb.WhatIfResponse, error) {
 	select {
@@ -59,35 +59,35 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 	}, nil
 }
 
-// assumedPolicy returns the effective policy with the request's placement. Unlike SetPolicy it accepts one that the
-// nodes cannot satisfy.
+// assumedPolicy returns the effective policy with the request's placement. Unlike SetPolicy, it accepts a placement
+// that the nodes cannot satisfy.
 func (m *Manager) assumedPolicy(
 	ctx context.Context, c *cluster, req *clusterpb.WhatIfRequest,
 ) (allocator.Policy, error) {
 	if req.Placement == nil {
-		return scheduler.Policies(c.stored), nil
+		return scheduler.Policies(c.policies), nil
 	}
 	scope, err := m.scope(ctx, req.Keyspace, req.Shard)
 	if err != nil {
 		return allocator.Policy{}, err
 	}
-	old := scope.stored(c.stored)
-	set, err := scope.replace(old, &metapb.PolicyRecord{Placement: req.Placement, Cluster: old.Cluster})
+	old := scope.stored(c.policies)
+	updated, err := scope.replace(old, &metapb.PolicyRecord{Placement: req.Placement, Cluster: old.Cluster})
 	if err != nil {
 		return allocator.Policy{}, err
 	}
-	policy := c.policyWith(set)
+	policy := c.policyWith(updated)
 	if err := policy.Validate(); err != nil {
 		return policy, &base.Refused{
 			For:     base.RefusedMalformed,
-			Reason:  c.keyspacesIn(err.Error()),
+			Reason:  c.withKeyspaceNames(err.Error()),
 			Instead: "see cairn policy set --help",
 		}
 	}
 	return policy, nil
 }
 
-// assume returns the cluster as the planner would see it.
+// assume returns the cluster as the planner would see it if the request's assumptions held.
 func (c *cluster) assume(
 	req *clusterpb.WhatIfRequest, policy allocator.Policy, ops []*metapb.Operation,
 ) *allocator.Snapshot {
@@ -123,8 +123,8 @@ func (c *cluster) assume(
 func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.WhatIfResponse {
 	outcomes, finished := allocator.Forecast(s, more)
 	resp := &clusterpb.WhatIfResponse{Incomplete: !finished, RiskAfter: s.Risk()}
-	descriptors, replicas, leaders := map[base.RangeID]*metapb.RangeDescriptor{},
-		map[uint64]uint64{}, map[uint64]uint64{}
+	descriptors := map[base.RangeID]*metapb.RangeDescriptor{}
+	replicas, leaders := map[uint64]uint64{}, map[uint64]uint64{}
 	for _, r := range c.ranges {
 		descriptors[base.RangeID(r.RangeId)] = r.RangeDescriptor
 		leaders[r.leader]++
@@ -133,13 +133,13 @@ func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.W
 		}
 	}
 	for _, n := range s.Nodes() {
-		if id, then := uint64(n.ID), s.Holding(n.ID); n.State != allocator.Left {
+		if id, after := uint64(n.ID), s.Holding(n.ID); n.State != allocator.Left {
 			resp.Nodes = append(resp.Nodes, &clusterpb.NodeForecast{
 				NodeId:         id,
 				ReplicasBefore: replicas[id],
-				ReplicasAfter:  uint64(then.Replicas),
+				ReplicasAfter:  uint64(after.Replicas),
 				LeadersBefore:  leaders[id],
-				LeadersAfter:   uint64(then.Leaders),
+				LeadersAfter:   uint64(after.Leaders),
 			})
 		}
 	}

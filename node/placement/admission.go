@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// admission makes concurrent schedulers safe: each asks the node that is to receive a replica, and that node counts all
-// reservations. The rules are in meta/scheduler.
+// admission decides whether this node accepts another replica. Schedulers do not know of each other, so each asks the
+// receiving node for a reservation, and the node counts all reservations together. The rules are in meta/scheduler.
 type admission struct {
 	room func() room
 	now  func() base.Instant
@@ -70,8 +70,8 @@ func (p *Placement) room() room {
 	return r
 }
 
-// rejectReason returns why a node, judged by its record, accepts no replicas, or "" if it does. The text follows the
-// name of the node.
+// rejectReason returns why a node accepts no replicas according to its record, or "". Messages put the node's name in
+// front of the result.
 func rejectReason(n *metapb.NodeRecord) string {
 	switch {
 	case n.Cordoned:

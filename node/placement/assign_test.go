@@ -35,7 +35,7 @@ func newCluster(t *testing.T) (*routertest.Cluster, map[base.NodeID]*runner) {
 	runners := make(map[base.NodeID]*runner)
 	c := routertest.New(t, 2, func(n *routertest.Node) {
 		nodepb.RegisterRangesServer(&n.Services, ranges{node: n})
-		runners[n.ID] = &runner{p: &Placement{router: n.Router}}
+		runners[n.ID] = &runner{placement: &Placement{router: n.Router}}
 	})
 	return c, runners
 }

@@ -13,8 +13,8 @@ import (
 
 // log records the outcome of a decision with its reason, so that the log explains where each replica is.
 func (r *runner) log(e *scheduler.Event) {
-	r.p.events[e.Kind].Add(1)
-	log := r.p.cfg.Logger.With("index", r.index.id)
+	r.placement.events[e.Kind].Add(1)
+	log := r.placement.cfg.Logger.With("index", r.index.id)
 	if e.Range != 0 {
 		log = log.With("range", e.Range, "generation", uint64(e.Generation))
 	}
@@ -52,13 +52,13 @@ func (r *runner) record(e *scheduler.Event) {
 		out.Message += fmt.Sprintf(" (after %s)", e.Took.Round(time.Millisecond))
 	case scheduler.Held:
 		out.Message += " (" + scheduler.GoalName(e.Goal) + ")"
-	case scheduler.Freed: // its reason is the former one, and would read as if it still applied
+	case scheduler.Freed: // omit the reason, which would read as if it still applied
 		out.Message = "no longer blocked (" + scheduler.GoalName(e.Goal) + ")"
 	}
 	if shard := e.Descriptor.GetShard(); shard != nil {
 		out.Group, out.Shard = shard.Group, new(desc.ShardNumber(e.Descriptor))
 	}
-	r.p.cfg.Events.Record(out)
+	r.placement.cfg.Events.Record(out)
 }
 
 // Counts counts this node's decisions since its start, and those that are pending.
@@ -70,15 +70,15 @@ type Counts struct {
 
 // Counts returns the counters.
 func (p *Placement) Counts() Counts {
-	of := func(k scheduler.EventKind) uint64 { return p.events[k].Load() }
+	count := func(k scheduler.EventKind) uint64 { return p.events[k].Load() }
 	c := Counts{
-		Decided: of(scheduler.Decided),
-		Done:    of(scheduler.Done),
-		GivenUp: of(scheduler.Abandoned),
-		Held:    of(scheduler.Held),
+		Decided: count(scheduler.Decided),
+		Done:    count(scheduler.Done),
+		GivenUp: count(scheduler.Abandoned),
+		Held:    count(scheduler.Held),
 	}
 	for _, r := range p.allRunners() {
-		c.UnderWay += int(r.size.Load())
+		c.UnderWay += int(r.pending.Load())
 		c.Withheld += int(r.withheld.Load())
 	}
 	return c

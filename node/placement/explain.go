@@ -24,9 +24,10 @@ func (p *Placement) Explain(ctx context.Context, req *nodepb.ExplainRequest) (*n
 		return nil, &base.NotLeader{Range: index, HintNode: p.cfg.Node} // the scheduler is about to start
 	}
 	var out *metapb.Explanation
-	if !r.call(ctx, func(s *scheduler.Scheduler) {
+	explain := func(s *scheduler.Scheduler) {
 		out = s.Explain(base.RangeID(d.GetRangeId()), base.NodeID(req.FromNode))
-	}) {
+	}
+	if !r.call(ctx, explain) {
 		return nil, &base.NotLeader{Range: index}
 	}
 	if out == nil {

@@ -77,10 +77,10 @@ type replicaReader interface {
 }
 
 // update passes everything that changed since the previous call to the scheduler.
-func (x *index) update(s replicaReader, to descriptorSink) error {
+func (x *index) update(s replicaReader, sink descriptorSink) error {
 	changes, stale := x.take()
 	if stale {
-		if err := x.read(s, to); err != nil {
+		if err := x.read(s, sink); err != nil {
 			x.mu.Lock()
 			x.stale = true // without onChange: the caller decides when to try again
 			x.mu.Unlock()
@@ -89,18 +89,18 @@ func (x *index) update(s replicaReader, to descriptorSink) error {
 		return nil // older changes are included, and newer ones are queued for the next call
 	}
 	for _, c := range changes {
-		x.applyEntry(to, string(c.Key), c.Descriptor)
+		x.applyEntry(sink, string(c.Key), c.Descriptor)
 	}
 	return nil
 }
 
 // applyEntry applies one entry of the index. d is nil if it was deleted.
-func (x *index) applyEntry(to descriptorSink, key string, d *metapb.RangeDescriptor) {
+func (x *index) applyEntry(sink descriptorSink, key string, d *metapb.RangeDescriptor) {
 	id, before := base.RangeID(d.GetRangeId()), x.keys[key]
 	if d != nil {
 		x.keys[key] = id
 		x.entriesOf[id]++
-		to.Update(d)
+		sink.Update(d)
 	} else {
 		delete(x.keys, key)
 	}
@@ -109,12 +109,12 @@ func (x *index) applyEntry(to descriptorSink, key string, d *metapb.RangeDescrip
 	}
 	if x.entriesOf[before]--; x.entriesOf[before] == 0 {
 		delete(x.entriesOf, before)
-		to.Forget(before)
+		sink.Forget(before)
 	}
 }
 
 // read reads all entries and removes those that no longer exist.
-func (x *index) read(s replicaReader, to descriptorSink) error {
+func (x *index) read(s replicaReader, sink descriptorSink) error {
 	view := s.View(x.id)
 	if view == nil {
 		return &base.RangeMoved{Range: x.id}
@@ -142,7 +142,7 @@ func (x *index) read(s replicaReader, to descriptorSink) error {
 				return &base.Corruption{Where: "entry of the range index " + x.id.String(), Cause: err}
 			}
 			seen[string(kv.Key)] = struct{}{}
-			x.applyEntry(to, string(kv.Key), d)
+			x.applyEntry(sink, string(kv.Key), d)
 		}
 		if !page.More || len(page.Kvs) == 0 {
 			break
@@ -151,7 +151,7 @@ func (x *index) read(s replicaReader, to descriptorSink) error {
 	}
 	for key := range x.keys {
 		if _, ok := seen[key]; !ok {
-			x.applyEntry(to, key, nil)
+			x.applyEntry(sink, key, nil)
 		}
 	}
 	return nil

@@ -20,7 +20,8 @@ func DecodePass(record io.Reader) (*allocator.Pass, error) {
 	return pass, json.NewDecoder(io.LimitReader(text, maxPassBytes)).Decode(pass)
 }
 
-// recordPass stores a pass in the background, so that encoding does not delay its decisions.
+// recordPass stores the input and decisions of one pass of the planner. It works in the background, so that encoding
+// does not delay the decisions.
 func (p *Placement) recordPass(pass *allocator.Pass) {
 	now := p.cfg.UnixMicros()
 	p.wg.Go(func() {

@@ -26,7 +26,8 @@ import (
 type Config struct {
 	Node   base.NodeID
 	Events *events.Log // nil: events are discarded
-	// Passes keeps the planner's inputs and decisions, at times from UnixMicros. nil: they are not kept.
+	// Passes records the planner's inputs and decisions, with timestamps from UnixMicros. If it is nil, nothing is
+	// recorded.
 	Passes     *recorder.Recorder
 	UnixMicros func() int64
 	Logger     *slog.Logger
@@ -67,7 +68,7 @@ type Placement struct {
 
 	wake   chan struct{} // capacity 1; signals a leader change of an index range
 	sys    chan struct{} // capacity 1; signals a change of the records in sys
-	loaded chan struct{} // closed when they have been read for the first time
+	loaded chan struct{} // closed when those records have been read for the first time
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup

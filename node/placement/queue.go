@@ -25,7 +25,7 @@ func (q *actionQueue) push(actions []scheduler.Action) {
 	for _, a := range actions {
 		s := subject{a.Node, a.Range}
 		if a.Assign != nil {
-			s.node = 0 // only a hint
+			s.node = 0 // an assignment's node is only a hint at the leader
 		}
 		if _, queued := q.actions[s]; !queued {
 			q.order = append(q.order, s)

@@ -21,7 +21,7 @@ import (
 // runner runs the scheduler of one index range. One goroutine feeds and steps it, and a limited number of others send
 // its requests. All of them end when this node loses leadership of the index range.
 type runner struct {
-	p         *Placement
+	placement *Placement
 	index     *index
 	scheduler *scheduler.Scheduler
 
@@ -30,12 +30,13 @@ type runner struct {
 	cancel context.CancelFunc
 	ended  chan struct{}
 
-	size, withheld atomic.Int64 // of the scheduler, after its last step; for Counts
+	// The numbers of pending decisions and of blocked goals after the scheduler's last step, for Counts.
+	pending, withheld atomic.Int64
 
 	mu            sync.Mutex
-	own           *metapb.RangeDescriptor // of the index range
-	nodesChanged  bool                    // node records
-	storedChanged bool                    // policies or operations
+	descriptor    *metapb.RangeDescriptor // the descriptor of the index range
+	nodesChanged  bool                    // node records have changed
+	storedChanged bool                    // policies or operations have changed
 	calls         []func(*scheduler.Scheduler)
 
 	queue      actionQueue  // waiting to be sent; owned by run
@@ -43,13 +44,13 @@ type runner struct {
 	nodesSetAt base.Instant // last call of SetNodes; owned by run
 }
 
-func newRunner(p *Placement, own *metapb.RangeDescriptor, cfg scheduler.Config) *runner {
+func newRunner(p *Placement, descriptor *metapb.RangeDescriptor, cfg scheduler.Config) *runner {
 	ctx, cancel := context.WithCancel(p.ctx)
 	r := &runner{
-		p: p, scheduler: scheduler.New(cfg), own: own, nodesChanged: true, storedChanged: true,
+		placement: p, scheduler: scheduler.New(cfg), descriptor: descriptor, nodesChanged: true, storedChanged: true,
 		wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, ended: make(chan struct{}),
 	}
-	r.index = newIndex(base.RangeID(own.RangeId), func() { signal(r.wake) })
+	r.index = newIndex(base.RangeID(descriptor.RangeId), func() { signal(r.wake) })
 	return r
 }
 
@@ -68,13 +69,13 @@ func (r *runner) update(f func(*runner)) {
 }
 
 // setDescriptor sets the index range's descriptor. If its span has changed, the index is read again.
-func (r *runner) setDescriptor(own *metapb.RangeDescriptor) {
-	again := false
+func (r *runner) setDescriptor(descriptor *metapb.RangeDescriptor) {
+	spanChanged := false
 	r.update(func(r *runner) {
-		again = !desc.SameSpan(r.own, own)
-		r.own = own
+		spanChanged = !desc.SameSpan(r.descriptor, descriptor)
+		r.descriptor = descriptor
 	})
-	if again {
+	if spanChanged {
 		r.index.invalidate()
 	}
 }
@@ -94,7 +95,7 @@ func (r *runner) call(ctx context.Context, f func(*scheduler.Scheduler)) bool {
 
 func (r *runner) run() {
 	defer close(r.ended)
-	log := r.p.cfg.Logger.With("index", r.index.id)
+	log := r.placement.cfg.Logger.With("index", r.index.id)
 	log.Info("scheduler started")
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -112,23 +113,23 @@ func (r *runner) run() {
 			timer.Reset(base.ReconcileInterval)
 			continue
 		}
-		now := r.p.store.Now()
+		now := r.placement.store.Now()
 		actions, events := r.scheduler.Step(now)
 		if pass := r.scheduler.TakePass(); pass != nil {
-			r.p.recordPass(pass)
+			r.placement.recordPass(pass)
 		}
 		for i := range events {
 			r.log(&events[i])
 			r.record(&events[i])
 		}
-		r.size.Store(int64(r.scheduler.Size()))
+		r.pending.Store(int64(r.scheduler.Size()))
 		r.withheld.Store(int64(len(r.scheduler.Withheld())))
 		r.queue.push(actions)
 		r.send()
 		if next := r.scheduler.Wake(); next == base.Never {
 			timer.Stop()
 		} else {
-			timer.Reset(max(0, next.Sub(r.p.store.Now())))
+			timer.Reset(max(0, next.Sub(r.placement.store.Now())))
 		}
 	}
 }
@@ -136,27 +137,27 @@ func (r *runner) run() {
 // refresh passes all changes to the scheduler.
 func (r *runner) refresh() error {
 	r.mu.Lock()
-	own, nodes, storedChanged, calls := r.own, r.nodesChanged, r.storedChanged, r.calls
+	descriptor, nodes, storedChanged, calls := r.descriptor, r.nodesChanged, r.storedChanged, r.calls
 	r.nodesChanged, r.storedChanged, r.calls = false, false, nil
 	r.mu.Unlock()
 	if storedChanged {
-		r.p.mu.Lock()
-		stored := r.p.stored
-		r.p.mu.Unlock()
+		r.placement.mu.Lock()
+		stored := r.placement.stored
+		r.placement.mu.Unlock()
 		r.scheduler.SetPolicies(stored.policies)
 		r.scheduler.SetOperations(stored.operations)
 	}
 	// Node health is also refreshed periodically: its changes are not signaled, and the load changes all the time.
-	if now := r.p.store.Now(); nodes || now.Sub(r.nodesSetAt) >= liveness.HeartbeatInterval {
+	if now := r.placement.store.Now(); nodes || now.Sub(r.nodesSetAt) >= liveness.HeartbeatInterval {
 		r.nodesSetAt = now
-		r.p.members.WantAllHealth(base.HeartbeatTimeout) // only a new scheduler has to wait
-		health, _, _ := r.p.members.Health()
-		r.scheduler.SetNodes(r.p.members.Nodes(), health)
+		r.placement.members.WantAllHealth(base.HeartbeatTimeout) // only a new scheduler has to wait
+		health, _, _ := r.placement.members.Health()
+		r.scheduler.SetNodes(r.placement.members.Nodes(), health)
 	}
-	if base.KeyspaceID(own.KeyspaceId) == base.KeyspaceRoot {
-		r.scheduler.Update(own) // no index lists it
+	if base.KeyspaceID(descriptor.KeyspaceId) == base.KeyspaceRoot {
+		r.scheduler.Update(descriptor) // no index lists the root range
 	}
-	err := r.index.update(r.p.store, r.scheduler)
+	err := r.index.update(r.placement.store, r.scheduler)
 	for _, f := range calls {
 		f(r.scheduler)
 	}
@@ -189,18 +190,18 @@ func (r *runner) drain() {
 func (r *runner) carryOut(a scheduler.Action) {
 	ctx, cancel := context.WithTimeout(r.ctx, change.DecideAskTimeout)
 	defer cancel()
-	now := r.p.store.Now
+	now := r.placement.store.Now
 	var respond func(*scheduler.Scheduler)
 	switch {
 	case a.Reserve != nil:
-		resp, err := nodepb.NewSchedulerClient(r.p.router.Conn(a.Node)).Reserve(ctx, a.Reserve)
+		resp, err := nodepb.NewSchedulerClient(r.placement.router.Conn(a.Node)).Reserve(ctx, a.Reserve)
 		respond = func(s *scheduler.Scheduler) { s.OnReserved(a.Range, a.Node, a.Seq, resp, err, now()) }
 		if a.Reserve.Release {
 			respond = func(*scheduler.Scheduler) {}
 		}
 	case a.Assign != nil:
-		resp, by, err := r.assign(ctx, a.Descriptor, a.Assign)
-		respond = func(s *scheduler.Scheduler) { s.OnAssigned(a.Range, a.Seq, by, resp, err, now()) }
+		resp, leader, err := r.assign(ctx, a.Descriptor, a.Assign)
+		respond = func(s *scheduler.Scheduler) { s.OnAssigned(a.Range, a.Seq, leader, resp, err, now()) }
 	case a.Report != nil:
 		resp, err := r.report(ctx, a.Node, a.Report)
 		respond = func(s *scheduler.Scheduler) { s.OnReport(a.Node, resp, err, now()) }
@@ -217,36 +218,36 @@ func (r *runner) carryOut(a scheduler.Action) {
 // the range.
 func (r *runner) assign(
 	ctx context.Context, d *metapb.RangeDescriptor, a *rangepb.Assignment,
-) (resp *rangepb.AssignResponse, by base.NodeID, err error) {
-	r.p.router.Learn(d) // it comes from the index and is current
-	err = r.p.router.OnLeader(ctx, base.KeyspaceID(d.KeyspaceId),
-		d.Start, func(ctx context.Context, l router.Leader) (err error) {
-			by = l.Node
-			if l.Range.RangeId != d.RangeId {
-				resp = &rangepb.AssignResponse{
-					Refused:     "the range was merged into " + base.RangeID(l.Range.RangeId).String(),
-					Descriptor_: l.Range,
-				}
-				return nil
+) (resp *rangepb.AssignResponse, leader base.NodeID, err error) {
+	r.placement.router.Learn(d) // the descriptor comes from the index, and is current
+	keyspace := base.KeyspaceID(d.KeyspaceId)
+	err = r.placement.router.OnLeader(ctx, keyspace, d.Start, func(ctx context.Context, l router.Leader) (err error) {
+		leader = l.Node
+		if l.Range.RangeId != d.RangeId {
+			resp = &rangepb.AssignResponse{
+				Refused:     "the range was merged into " + base.RangeID(l.Range.RangeId).String(),
+				Descriptor_: l.Range,
 			}
-			resp, err = nodepb.NewRangesClient(l.Conn).Assign(ctx, &nodepb.AssignRequest{
-				RangeId:    d.RangeId,
-				Assignment: a,
-			})
-			return err
+			return nil
+		}
+		resp, err = nodepb.NewRangesClient(l.Conn).Assign(ctx, &nodepb.AssignRequest{
+			RangeId:    d.RangeId,
+			Assignment: a,
 		})
+		return err
+	})
 	if err != nil {
 		return nil, 0, err
 	}
-	return resp, by, nil
+	return resp, leader, nil
 }
 
-// report requests reports from a node, page by page, until ctx ends. If a later page fails, it returns what it has; the
-// next request continues there.
+// report requests a node's report, page by page, until ctx ends. If a later page fails, it returns the pages so far,
+// and the next request continues after them.
 func (r *runner) report(
 	ctx context.Context, node base.NodeID, req *rangepb.ReportRequest,
 ) (*rangepb.ReportResponse, error) {
-	client := nodepb.NewRangesClient(r.p.router.Conn(node))
+	client := nodepb.NewRangesClient(r.placement.router.Conn(node))
 	whole, err := client.Report(ctx, req)
 	for err == nil && whole.More {
 		page, err := client.Report(ctx, &rangepb.ReportRequest{
@@ -266,7 +267,8 @@ func (r *runner) report(
 	return whole, err
 }
 
-// mergePage appends the next page to a report. Ranges that ended in between are removed from the earlier pages.
+// mergePage appends the next page to a report. It removes the ranges that the node has stopped leading since the
+// earlier pages.
 func mergePage(whole, page *rangepb.ReportResponse) {
 	ended := make(map[uint64]bool, len(page.Ended))
 	for _, id := range page.Ended {

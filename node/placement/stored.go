@@ -19,11 +19,12 @@ import (
 type stored struct {
 	policies   []*metapb.PolicyRecord
 	operations []*metapb.Operation
-	policy     allocator.Policy // result of all policies
+	policy     allocator.Policy // the effective policy, derived from policies
 }
 
 // watchSys reads policies and operations when the local replica of sys signals a change, and periodically. A node
-// without a replica reads them more often while it runs a scheduler, because an operator may be waiting for it.
+// without a replica gets no signals. It polls more often while it runs a scheduler, because an operator may be waiting
+// for that scheduler to act.
 func (p *Placement) watchSys() {
 	loaded := sync.OnceFunc(func() { close(p.loaded) })
 	for {
@@ -33,15 +34,15 @@ func (p *Placement) watchSys() {
 		} else if p.ctx.Err() == nil {
 			p.cfg.Logger.Debug("cannot read policies and operations; trying again", "error", err)
 		}
-		again := base.NodesInterval
+		interval := base.NodesInterval
 		if _, local := p.store.State(base.RangeSys); err != nil || !local && len(p.allRunners()) > 0 {
-			again = scheduler.DecideInterval
+			interval = scheduler.DecideInterval
 		}
 		select {
 		case <-p.ctx.Done():
 			return
 		case <-p.sys:
-		case <-time.After(again):
+		case <-time.After(interval):
 		}
 	}
 }
@@ -60,12 +61,12 @@ func (p *Placement) readSys() error {
 	}
 	p.mu.Lock()
 	before := p.stored
-	now := &stored{policies: policies, operations: operations, policy: before.policy}
+	current := &stored{policies: policies, operations: operations, policy: before.policy}
 	samePolicies := before.policy.Moves > 0 && sameRecords(before.policies, policies)
 	if !samePolicies {
-		now.policy = scheduler.Policies(policies)
+		current.policy = scheduler.Policies(policies)
 	}
-	p.stored = now
+	p.stored = current
 	p.mu.Unlock()
 	if !samePolicies {
 		p.store.LimitSnapshots(clusterPolicy(policies).GetSnapshotBytesPerSecond())

@@ -22,9 +22,9 @@ func (p *Placement) throttle() {
 		}
 		writes.Look()
 		p99, n := writes.LatestP99()
-		now := p.store.SnapshotStats()
-		moving := now != before || now.Sending+now.Receiving > 0
-		before = now
+		current := p.store.SnapshotStats()
+		moving := current != before || current.Sending+current.Receiving > 0
+		before = current
 		p.mu.Lock()
 		policy := clusterPolicy(p.stored.policies)
 		p.mu.Unlock()

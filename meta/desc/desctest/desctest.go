@@ -15,7 +15,8 @@ import (
 )
 
 var line = regexp.MustCompile(
-	`^r(\d+) (\w+) \[(.*), (.*)\) gen (\d+):((?: \d+@n\d+(?:\(\w+\))?)*) next (\d+)(?: frozen for r(\d+) gen (\d+) at (.*?))?(?: subsuming r(\d+))?$`)
+	`^r(\d+) (\w+) \[(.*), (.*)\) gen (\d+):((?: \d+@n\d+(?:\(\w+\))?)*) next (\d+)` +
+		`(?: frozen for r(\d+) gen (\d+) at (.*?))?(?: subsuming r(\d+))?$`)
 
 // Parse is the inverse of desc.Format.
 func Parse(s string) (*metapb.RangeDescriptor, error) {
