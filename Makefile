@@ -46,6 +46,7 @@ etcdctl: ## build the unmodified etcdctl into bin/
 generate: ## regenerate all generated files that are committed (the last step, the console, needs Node.js 20)
 	$(BUF) generate
 	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
+	go test . ./node/rest -run 'TestLinkedPackagesAreListed|TestDocsPageIsUpToDate' -rewrite
 	$(MAKE) $(WEB)/node_modules
 	cd $(WEB) && npx tsc && node build.js
 

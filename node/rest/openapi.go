@@ -1,16 +1,13 @@
 package rest
 
 import (
-	"bytes"
 	"cmp"
 	_ "embed"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"html/template"
 	"maps"
 	"net/http"
-	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -30,8 +27,10 @@ var (
 	// additions is what the generator cannot know: the title, the format of errors, and routes for etcd's RPCs.
 	//go:embed additions.json
 	additions []byte
+	// docsPage is rendered by make generate. Executing its template here would keep the linker from removing unused
+	// methods from the programs that embed Cairn.
 	//go:embed docs.html
-	docsTemplate string
+	docsPage []byte
 )
 
 // object is a JSON object of the OpenAPI description.
@@ -43,7 +42,7 @@ func Routes() ([]Route, error) {
 	return routes, err
 }
 
-// NewDocs returns the handler of DocsPath and OpenAPIPath. It renders them on the first request.
+// NewDocs returns the handler of DocsPath and OpenAPIPath. It builds the description on the first request.
 func NewDocs() http.Handler {
 	render := sync.OnceValues(renderDocs)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -67,16 +66,7 @@ func renderDocs() (map[string][]byte, error) {
 		return nil, err
 	}
 	openAPI, err := json.MarshalIndent(doc, "", "  ")
-	if err != nil {
-		return nil, err
-	}
-	t, err := template.New("").Funcs(template.FuncMap{"upper": strings.ToUpper, "base": path.Base}).Parse(docsTemplate)
-	if err != nil {
-		return nil, err
-	}
-	var page bytes.Buffer
-	err = t.Execute(&page, doc)
-	return map[string][]byte{DocsPath: page.Bytes(), OpenAPIPath: openAPI}, err
+	return map[string][]byte{DocsPath: docsPage, OpenAPIPath: openAPI}, err
 }
 
 // describe returns the complete OpenAPI description, and the routes in it.
