@@ -206,9 +206,9 @@ func (g *placement) onAssign(id base.RangeID, m *rangepb.Assignment) (any, error
 func (g *placement) reserve(m *rangepb.ReserveRequest) *rangepb.ReserveResponse {
 	room := scheduler.Capacity{Moves: scheduler.Policies(g.p.n.w.sys.policy).MovesPerNode}
 	if own := g.p.n.w.sys.record(g.p.n.id); own == nil || !g.p.membership.serves() {
-		room.Against = "is not serving"
+		room.RejectReason = "is not serving"
 	} else if own.Cordoned {
-		room.Against = "is cordoned"
+		room.RejectReason = "is cordoned"
 	}
 	a := g.reservations.Reserve(m, room, g.p.store.Now())
 	if a.Granted {

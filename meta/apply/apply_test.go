@@ -38,8 +38,8 @@ func TestApplyIsDeterministic(t *testing.T) {
 		log := drawLog(t, d)
 		changesA, outcomesA := feed(t, a, log, true)
 		changesB, outcomesB := feed(t, b, log, false)
-		viewA, sumA := a.at(t)
-		viewB, sumB := b.at(t)
+		viewA, sumA := a.storedState(t)
+		viewB, sumB := b.storedState(t)
 		if !reflect.DeepEqual(changesA, changesB) {
 			t.Fatalf("conf changes differ: %v and %v", changesA, changesB)
 		}
@@ -115,7 +115,7 @@ func feed(
 			}
 			outcomes = append(outcomes, o.ID)
 		}
-		if r.out.Applied.Index != log[n-1].GetIndex() || r.sm.AppliedIndex() != log[n-1].GetIndex() {
+		if r.out.Applied.Index != log[n-1].GetIndex() || r.machine.AppliedIndex() != log[n-1].GetIndex() {
 			t.Fatalf("applied index: got %d, want %d", r.out.Applied.Index, log[n-1].GetIndex())
 		}
 		log = log[n:]
@@ -129,7 +129,7 @@ func feed(
 // dump lists everything in the range's spans.
 func (r *replica) dump(t fataler) string {
 	var b strings.Builder
-	for _, s := range apply.Spans(r.sm.Descriptor()) {
+	for _, s := range apply.Spans(r.machine.Descriptor()) {
 		it, err := r.eng.NewIter(engine.IterOptions{Lower: s.Start, Upper: s.End})
 		must(t, err)
 		for ok := it.First(); ok; ok = it.Next() {
@@ -144,7 +144,7 @@ func (r *replica) dump(t fataler) string {
 
 // compact deletes versions that no read can return, as the node does in the background.
 func (r *replica) compact(t fataler) {
-	v, _ := r.at(t)
+	v, _ := r.storedState(t)
 	span := keys.DataSpan(base.KeyspaceID(v.Descriptor.KeyspaceId), v.Descriptor.Start, v.Descriptor.End)
 	b := r.eng.NewBatch()
 	defer b.Close()
@@ -166,7 +166,7 @@ func TestSpansContainCompleteState(t *testing.T) {
 		entry(t, 12, raftgroup.ProposalID{}, put(t, "c\xff", "1"), nil)))
 	must(t, n.apply(t, false, entry(t, 11, raftgroup.ProposalID{}, put(t, "d", "1"), nil)))
 
-	view, sum := r.at(t)
+	view, sum := r.storedState(t)
 	b := to.NewBatch()
 	defer b.Close()
 	last, copied := []byte(nil), 0
@@ -191,12 +191,12 @@ func TestSpansContainCompleteState(t *testing.T) {
 	}
 	c := &replica{eng: to, node: 2}
 	c.load(t, 9)
-	if got, gotSum := c.at(t); gotSum != sum || got.AppliedIndex != 12 {
+	if got, gotSum := c.storedState(t); gotSum != sum || got.AppliedIndex != 12 {
 		t.Errorf("the copy has state %+v and checksum %x, want checksum %x", got, gotSum, sum)
 	}
 	// A different byte must change the checksum.
 	must(t, c.apply(t, false, entry(t, 13, raftgroup.ProposalID{}, put(t, "b", "2"), nil)))
-	if _, other := c.at(t); other == sum {
+	if _, other := c.storedState(t); other == sum {
 		t.Error("different data has the same checksum")
 	}
 }
@@ -234,7 +234,7 @@ func TestLoadReportsCorruption(t *testing.T) {
 		}
 		set(t, eng, key, whole)
 		if string(key) == string(keys.RangeDescriptor(4)) {
-			continue // without it, there is no replica
+			continue // without a descriptor, there is no replica
 		}
 		drop := eng.NewBatch()
 		must(t, drop.Delete(key))
@@ -294,10 +294,12 @@ func FuzzEntry(f *testing.F) {
 		defer b.Close()
 		p := eval.NewApplier(b)
 		defer p.Close()
-		err := r.sm.Apply(p, []*raftpb.Entry{rawEntry(apply.InitialIndex+1, raftpb.EntryType(typ), data)}, 1, &r.out)
-		if err == nil && (r.sm.AppliedIndex() != apply.InitialIndex+1 || desc.Validate(r.sm.Descriptor()) != nil) {
+		err := r.machine.Apply(p, []*raftpb.Entry{rawEntry(apply.InitialIndex+1, raftpb.EntryType(typ), data)},
+			1, &r.out)
+		if err == nil &&
+			(r.machine.AppliedIndex() != apply.InitialIndex+1 || desc.Validate(r.machine.Descriptor()) != nil) {
 			t.Fatalf("after an accepted entry: applied index %d, descriptor %s",
-				r.sm.AppliedIndex(), desc.Format(r.sm.Descriptor()))
+				r.machine.AppliedIndex(), desc.Format(r.machine.Descriptor()))
 		}
 	})
 }

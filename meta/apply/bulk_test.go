@@ -37,8 +37,8 @@ func newBulkWorldOf(t *testing.T, d string) *bulkWorld {
 	return &bulkWorld{T: t, replica: bootstrap(t, engine.NewMem(), 1, descriptor(t, d)), index: apply.InitialIndex}
 }
 
-// one applies a command and returns its response. It fails if the command is rejected.
-func (w *bulkWorld) one(cmd *kvpb.Command) proto.Message {
+// mustApply applies a command and returns its response. It fails if the command is rejected.
+func (w *bulkWorld) mustApply(cmd *kvpb.Command) proto.Message {
 	w.Helper()
 	out := w.do(cmd)
 	must(w, out[0].Err)
@@ -52,17 +52,17 @@ func (w *bulkWorld) do(cmd *kvpb.Command) []apply.Outcome {
 	defer b.Close()
 	p := eval.NewApplier(b)
 	e := entry(w, w.index, raftgroup.ProposalID{Node: 1, Seq: w.index}, cmd, nil)
-	must(w, w.sm.Apply(p, []*raftpb.Entry{e}, w.node, &w.out))
+	must(w, w.machine.Apply(p, []*raftpb.Entry{e}, w.node, &w.out))
 	must(w, p.Close())
 	w.largest = max(w.largest, b.Len())
 	must(w, b.CommitNoSync())
-	w.load(w, w.sm.ID()) // no result may depend on state in memory
+	w.load(w, w.machine.ID()) // no result may depend on state in memory
 	return w.out.Outcomes
 }
 
 func (w *bulkWorld) read(req *pb.RangeRequest) *pb.RangeResponse {
 	w.Helper()
-	v := w.sm.View()
+	v := w.machine.View()
 	resp, err := eval.Range(w.eng, v.Env(), req)
 	must(w, err)
 	return resp
@@ -70,7 +70,7 @@ func (w *bulkWorld) read(req *pb.RangeRequest) *pb.RangeResponse {
 
 func (w *bulkWorld) hash(rev base.Revision) uint64 {
 	w.Helper()
-	v := w.sm.View()
+	v := w.machine.View()
 	h, err := apply.HashVersions(w.eng, v.Descriptor,
 		apply.Page{Revision: rev, Compacted: -1, Bytes: 1 << 30, Bulk: v.Bulk}, func(int) error { return nil })
 	must(w, err)
@@ -104,16 +104,16 @@ func TestLargeDeletionIsBounded(t *testing.T) {
 			}
 			w.largest = 0
 			answers := w.do(cmd)
-			at := w.sm.Counters().Revision
+			at := w.machine.Counters().Revision
 			if n := w.read(all).Count; n != 0 {
 				t.Fatalf("after the first entry: got %d visible keys, want none", n)
 			}
 			sum := w.hash(at)
 			w.do(put(t, "k0001", "new"))
 			entries := 0
-			for w.sm.View().Bulk != nil {
+			for w.machine.View().Bulk != nil {
 				entries++
-				answers = append(answers, w.do(apply.ContinueDelete(w.sm.View().Bulk, deleteBytes))...)
+				answers = append(answers, w.do(apply.ContinueDelete(w.machine.View().Bulk, deleteBytes))...)
 				if n := w.read(all).Count; n != 1 {
 					t.Fatalf("after %[2]d entries: got %[1]d visible keys, want only the new one", n, entries)
 				}
@@ -142,9 +142,9 @@ func TestLargeDeletionIsBounded(t *testing.T) {
 // split splits the range at a key, and returns the right part.
 func (w *bulkWorld) split(key string, id base.RangeID) *bulkWorld {
 	w.Helper()
-	cmd, err := apply.Split(w.sm.Descriptor(), []byte(key), id)
+	cmd, err := apply.Split(w.machine.Descriptor(), []byte(key), id)
 	must(w, err)
-	w.one(cmd)
+	w.mustApply(cmd)
 	right := &bulkWorld{T: w.T, replica: &replica{eng: w.eng, node: 1}, index: apply.InitialIndex}
 	right.load(w, id)
 	return right
@@ -153,31 +153,31 @@ func (w *bulkWorld) split(key string, id base.RangeID) *bulkWorld {
 // merge merges the range with its right neighbour.
 func (w *bulkWorld) merge(right *bulkWorld) {
 	w.Helper()
-	frozen := right.one(freeze(right.sm.Descriptor(), w.sm.Descriptor())).(*kvpb.FreezeResponse).Right
-	w.one(merge(w.sm.Descriptor().Generation, frozen))
-	w.one(subsumed(w.sm.Descriptor().Generation))
+	frozen := right.mustApply(freeze(right.machine.Descriptor(), w.machine.Descriptor())).(*kvpb.FreezeResponse).Right
+	w.mustApply(merge(w.machine.Descriptor().Generation, frozen))
+	w.mustApply(subsumed(w.machine.Descriptor().Generation))
 }
 
 // admit attaches a lease to the range, and puts keys with it.
 func (w *bulkWorld) admit(home *bulkWorld, lease, granted int64, held ...string) {
 	w.Helper()
-	d := w.sm.Descriptor()
+	d := w.machine.Descriptor()
 	span := &kvpb.LeaseSpan{Start: d.Start, End: d.End}
-	home.one(leaseAddSpan(lease, span))
-	w.one(leaseAttach(&kvpb.LeaseAttach{
+	home.mustApply(leaseAddSpan(lease, span))
+	w.mustApply(leaseAttach(&kvpb.LeaseAttach{
 		Key:              []byte(held[0]),
 		Id:               lease,
 		GrantedRevision:  granted,
-		ObservedRevision: int64(w.sm.Counters().Revision),
+		ObservedRevision: int64(w.machine.Counters().Revision),
 		Span:             span,
 	}))
 	for _, key := range held {
-		w.one(leasePut(w, key, "v", lease, false))
+		w.mustApply(leasePut(w, key, "v", lease, false))
 	}
 }
 
-// patiently applies a command that deletes one key per entry, after pending bulk deletions.
-func (w *bulkWorld) patiently(cmd *kvpb.Command) proto.Message {
+// applyAfterDeletions applies a command that deletes one key per entry, after pending bulk deletions.
+func (w *bulkWorld) applyAfterDeletions(cmd *kvpb.Command) proto.Message {
 	w.Helper()
 	for {
 		again := proto.CloneOf(cmd)
@@ -188,7 +188,7 @@ func (w *bulkWorld) patiently(cmd *kvpb.Command) proto.Message {
 			must(w, out.Err)
 			return out.Response
 		}
-		w.do(apply.ContinueDelete(w.sm.View().Bulk, 1))
+		w.do(apply.ContinueDelete(w.machine.View().Bulk, 1))
 	}
 }
 
@@ -199,17 +199,17 @@ func TestDetachAfterMergeDuringBulkDelete(t *testing.T) {
 	right := left.split("d", 10)
 	home := right.split("p", 11)
 	lease := leaseAt("zzzzzzzz")
-	granted := home.one(leaseGrant(lease, 10)).(*kvpb.LeaseGrantResponse).Lease.GrantedRevision
+	granted := home.mustApply(leaseGrant(lease, 10)).(*kvpb.LeaseGrantResponse).Lease.GrantedRevision
 	left.admit(home, lease, granted, "a", "b")
 	right.admit(home, lease, granted, "e")
-	spans := home.one(leaseRevoke(&kvpb.LeaseRevoke{Id: lease})).(*kvpb.LeaseRevokeResponse).Lease.Spans
-	left.patiently(leaseDetach("a", lease, granted))
-	if left.sm.View().Bulk == nil {
+	spans := home.mustApply(leaseRevoke(&kvpb.LeaseRevoke{Id: lease})).(*kvpb.LeaseRevokeResponse).Lease.Spans
+	left.applyAfterDeletions(leaseDetach("a", lease, granted))
+	if left.machine.View().Bulk == nil {
 		t.Fatal("LeaseDetach completed in one entry, want a bulk deletion")
 	}
 	left.merge(right)
-	left.patiently(leaseDetach("d", lease, granted))
-	home.one(leaseRevoke(&kvpb.LeaseRevoke{Id: lease, GrantedRevision: granted, Detached: spans}))
+	left.applyAfterDeletions(leaseDetach("d", lease, granted))
+	home.mustApply(leaseRevoke(&kvpb.LeaseRevoke{Id: lease, GrantedRevision: granted, Detached: spans}))
 	if resp := left.read(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("f")}); len(resp.Kvs) > 0 {
 		t.Errorf("keys without a lease: %v", resp.Kvs)
 	}
@@ -221,23 +221,23 @@ func TestLeaseGrantedAgainDuringBulkDelete(t *testing.T) {
 	left := newBulkWorldOf(t, "r9 ks9 [-∞, +∞) gen 1: 1@n1 next 2")
 	home := left.split("d", 10)
 	lease := leaseAt("zzzzzzzz")
-	granted := home.one(leaseGrant(lease, 10)).(*kvpb.LeaseGrantResponse).Lease.GrantedRevision
+	granted := home.mustApply(leaseGrant(lease, 10)).(*kvpb.LeaseGrantResponse).Lease.GrantedRevision
 	left.admit(home, lease, granted, "a", "b", "c")
-	spans := home.one(leaseRevoke(&kvpb.LeaseRevoke{Id: lease})).(*kvpb.LeaseRevokeResponse).Lease.Spans
-	left.patiently(leaseDetach("a", lease, granted))
-	home.one(leaseRevoke(&kvpb.LeaseRevoke{Id: lease, GrantedRevision: granted, Detached: spans}))
-	home.one(leaseGrant(lease, 10))
+	spans := home.mustApply(leaseRevoke(&kvpb.LeaseRevoke{Id: lease})).(*kvpb.LeaseRevokeResponse).Lease.Spans
+	left.applyAfterDeletions(leaseDetach("a", lease, granted))
+	home.mustApply(leaseRevoke(&kvpb.LeaseRevoke{Id: lease, GrantedRevision: granted, Detached: spans}))
+	home.mustApply(leaseGrant(lease, 10))
 	left.merge(home)
-	left.one(leasePut(t, "b", "new", lease, false))
-	left.one(leasePut(t, "bb", "new", lease, false))
-	for left.sm.View().Bulk != nil {
-		left.do(apply.ContinueDelete(left.sm.View().Bulk, 1))
+	left.mustApply(leasePut(t, "b", "new", lease, false))
+	left.mustApply(leasePut(t, "bb", "new", lease, false))
+	for left.machine.View().Bulk != nil {
+		left.do(apply.ContinueDelete(left.machine.View().Bulk, 1))
 	}
 	all := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("d")}
 	if n := left.read(all).Count; n != 2 {
 		t.Errorf("got %d keys, want the 2 new ones", n)
 	}
-	left.patiently(leaseRevoke(&kvpb.LeaseRevoke{Id: lease}))
+	left.applyAfterDeletions(leaseRevoke(&kvpb.LeaseRevoke{Id: lease}))
 	if resp := left.read(all); len(resp.Kvs) > 0 {
 		t.Errorf("keys without a lease: %v", resp.Kvs)
 	}

@@ -43,7 +43,7 @@ func onLeased(b *testing.B, leases int, events bool, make func(*replica) *kvpb.C
 				entries = entries[:0]
 			}
 		}
-		r.sm.WantEvents(events, events)
+		r.machine.WantEvents(events, events)
 		last := do(make(r))
 		b.StartTimer()
 		must(b, r.apply(b, false, last))
@@ -68,7 +68,7 @@ func BenchmarkSplitLeased(b *testing.B) {
 	for _, leases := range []int{1, leasedKeys / 10} {
 		b.Run(fmt.Sprintf("leases=%d", leases), func(b *testing.B) {
 			onLeased(b, leases, false, func(r *replica) *kvpb.Command {
-				cmd, err := apply.Split(r.sm.Descriptor(), []byte("5"), 10)
+				cmd, err := apply.Split(r.machine.Descriptor(), []byte("5"), 10)
 				must(b, err)
 				return cmd
 			})

@@ -85,10 +85,10 @@ func engines(t *testing.T, rt *rapid.T) (open func() engine.Engine, closeAll fun
 		}
 }
 
-// of returns the range that contains a key.
-func (w *leaseWorld) of(key string) base.RangeID {
+// rangeOf returns the range that contains a key.
+func (w *leaseWorld) rangeOf(key string) base.RangeID {
 	for _, id := range w.ranges {
-		if desc.Contains(w.mine.replicas[id].sm.Descriptor(), 9, []byte(key)) {
+		if desc.Contains(w.mine.replicas[id].machine.Descriptor(), 9, []byte(key)) {
 			return id
 		}
 	}
@@ -97,13 +97,13 @@ func (w *leaseWorld) of(key string) base.RangeID {
 }
 
 func (w *leaseWorld) descriptor(id base.RangeID) *metapb.RangeDescriptor {
-	return w.mine.replicas[id].sm.Descriptor()
+	return w.mine.replicas[id].machine.Descriptor()
 }
 
 // propose applies a command to a range. It repeats the command while a bulk deletion delays it.
 func (w *leaseWorld) propose(id base.RangeID, cmd *kvpb.Command) (proto.Message, error) {
 	for {
-		resp, err := w.once(id, proto.CloneOf(cmd))
+		resp, err := w.applyOnce(id, proto.CloneOf(cmd))
 		var busy *base.Throttled
 		if !errors.As(err, &busy) {
 			return resp, err
@@ -114,21 +114,21 @@ func (w *leaseWorld) propose(id base.RangeID, cmd *kvpb.Command) (proto.Message,
 
 // continueDelete continues the oldest bulk deletion of a range, if there is one.
 func (w *leaseWorld) continueDelete(id base.RangeID) {
-	if cmd := apply.ContinueDelete(w.mine.replicas[id].sm.View().Bulk, w.deleteBytes); cmd != nil {
-		if _, err := w.once(id, cmd); err != nil {
+	if cmd := apply.ContinueDelete(w.mine.replicas[id].machine.View().Bulk, w.deleteBytes); cmd != nil {
+		if _, err := w.applyOnce(id, cmd); err != nil {
 			w.Fatal(err)
 		}
 	}
 }
 
-// once applies a command at a random time, possibly after a crash.
-func (w *leaseWorld) once(id base.RangeID, cmd *kvpb.Command) (proto.Message, error) {
+// applyOnce applies a command at a random time, possibly after a crash.
+func (w *leaseWorld) applyOnce(id base.RangeID, cmd *kvpb.Command) (proto.Message, error) {
 	cmd.DeleteBytes = w.deleteBytes
 	w.clock += rapid.Int64Range(0, 3).Draw(w.T, "clock")
 	cmd.NowMicros = max(1, w.clock-rapid.SampledFrom([]int64{0, 0, 5, 50}).Draw(w.T, "behind"))
 	w.seq++
 	r := w.mine.replicas[id]
-	e := entry(w.T, r.sm.AppliedIndex()+1, raftgroup.ProposalID{Node: 1, Seq: w.seq}, cmd, nil)
+	e := entry(w.T, r.machine.AppliedIndex()+1, raftgroup.ProposalID{Node: 1, Seq: w.seq}, cmd, nil)
 	if rapid.IntRange(0, 9).Draw(w.T, "crash") == 0 {
 		if err := r.apply(w.T, true, e); err != errDropped {
 			w.Fatal(err)
@@ -175,7 +175,7 @@ func (w *leaseWorld) begin(n *node, self base.NodeID, id base.RangeID) {
 
 func (w *leaseWorld) split() {
 	key := rapid.SampledFrom(lawCuts).Draw(w.T, "cut")
-	id := w.of(key)
+	id := w.rangeOf(key)
 	cmd, err := apply.Split(w.descriptor(id), []byte(key), w.next)
 	if err != nil {
 		return // already split there
@@ -243,14 +243,14 @@ func (w *leaseWorld) start(step action) {
 	w.actors = append(w.actors, &leaseActor{step})
 }
 
-// again records a command that may be repeated later, because its proposer does not know the outcome.
-func (w *leaseWorld) again(key string, cmd *kvpb.Command) {
+// mayRepeat records a command that may be repeated later, because its proposer does not know the outcome.
+func (w *leaseWorld) mayRepeat(key string, cmd *kvpb.Command) {
 	w.sent = append(w.sent, func() { w.onLease(key, proto.CloneOf(cmd)) })
 }
 
 // onLease proposes a lease command to the range that contains a key.
 func (w *leaseWorld) onLease(key string, cmd *kvpb.Command) (proto.Message, error) {
-	resp, err := w.propose(w.of(key), cmd)
+	resp, err := w.propose(w.rangeOf(key), cmd)
 	if evicted, ok := resp.(*kvpb.LeaseDetachResponse); ok && evicted.Deleted > 0 {
 		id := cmd.GetLeaseDetach().Id
 		if rec := w.record(id); rec == nil || !rec.Ending {
@@ -261,7 +261,7 @@ func (w *leaseWorld) onLease(key string, cmd *kvpb.Command) (proto.Message, erro
 }
 
 func (w *leaseWorld) record(id int64) *kvpb.LeaseRecord {
-	rec, err := eval.ReadLease(w.mine.eng, w.of(string(eval.LeaseAnchor(id))), id)
+	rec, err := eval.ReadLease(w.mine.eng, w.rangeOf(string(eval.LeaseAnchor(id))), id)
 	must(w.T, err)
 	return rec
 }
@@ -271,7 +271,7 @@ func (w *leaseWorld) put(key string, lease int64) action {
 	home := string(eval.LeaseAnchor(lease))
 	var try action
 	try = func() action {
-		_, err := w.propose(w.of(key), leasePut(w.T, key, "v", lease, false))
+		_, err := w.propose(w.rangeOf(key), leasePut(w.T, key, "v", lease, false))
 		if err == nil {
 			return nil
 		}
@@ -279,12 +279,12 @@ func (w *leaseWorld) put(key string, lease int64) action {
 			w.Fatal(err)
 		}
 		return func() action {
-			at := w.of(key)
-			ticket := int64(w.mine.replicas[at].sm.Counters().Revision)
+			at := w.rangeOf(key)
+			ticket := int64(w.mine.replicas[at].machine.Counters().Revision)
 			span := &kvpb.LeaseSpan{Start: w.descriptor(at).Start, End: w.descriptor(at).End}
 			return func() action {
 				cmd := leaseAddSpan(lease, span)
-				w.again(home, cmd)
+				w.mayRepeat(home, cmd)
 				resp, err := w.onLease(home, cmd)
 				if err != nil {
 					return nil // the lease does not exist
@@ -298,7 +298,7 @@ func (w *leaseWorld) put(key string, lease int64) action {
 						ObservedRevision: ticket,
 						Span:             span,
 					})
-					w.again(key, cmd)
+					w.mayRepeat(key, cmd)
 					if _, err := w.onLease(key, cmd); err != nil {
 						w.Fatal(err)
 					}
@@ -318,7 +318,7 @@ func (w *leaseWorld) revoke(lease, granted int64) action {
 	try = func() action {
 		cmd := leaseRevoke(&kvpb.LeaseRevoke{Id: lease, GrantedRevision: granted, Detached: evicted})
 		if granted != 0 {
-			w.again(home, cmd)
+			w.mayRepeat(home, cmd)
 		}
 		resp, err := w.onLease(home, cmd)
 		if err != nil || resp.(*kvpb.LeaseRevokeResponse).Ended {
@@ -340,7 +340,7 @@ func (w *leaseWorld) evict(rec *kvpb.LeaseRecord, spans []*kvpb.LeaseSpan, then 
 		}
 		s := spans[0]
 		cmd := leaseDetach(string(s.Start), rec.Id, rec.GrantedRevision)
-		w.again(string(s.Start), cmd)
+		w.mayRepeat(string(s.Start), cmd)
 		resp, err := w.onLease(string(s.Start), cmd)
 		if err != nil {
 			w.Fatal(err)
@@ -359,9 +359,9 @@ func (w *leaseWorld) act() {
 	key := rapid.SampledFrom(lawKeys).Draw(w.T, "key")
 	switch rapid.IntRange(0, 17).Draw(w.T, "act") {
 	case 16, 17:
-		w.continueDelete(w.of(key))
+		w.continueDelete(w.rangeOf(key))
 	case 0, 1:
-		if _, err := w.propose(w.of(string(eval.LeaseAnchor(lease))), leaseGrant(lease, 10)); err != nil &&
+		if _, err := w.propose(w.rangeOf(string(eval.LeaseAnchor(lease))), leaseGrant(lease, 10)); err != nil &&
 			err != rpctypes.ErrGRPCLeaseExist {
 			w.Fatal(err)
 		}
@@ -420,7 +420,7 @@ func (w *leaseWorld) write(key string) {
 			},
 		}
 	}
-	if _, err := w.propose(w.of(key), cmd); err != nil && err != rpctypes.ErrGRPCKeyNotFound {
+	if _, err := w.propose(w.rangeOf(key), cmd); err != nil && err != rpctypes.ErrGRPCKeyNotFound {
 		if _, moved := err.(*base.RangeMoved); !moved { // a deletion that covers a range boundary is rejected
 			w.Fatal(err)
 		}
@@ -486,7 +486,7 @@ func (w *leaseWorld) checkKnown(id base.RangeID, lease int64, key []byte) {
 	rec := w.record(lease)
 	guest, err := eval.ReadLeaseAttachment(w.mine.eng, id, lease)
 	must(w.T, err)
-	home := w.of(string(eval.LeaseAnchor(lease)))
+	home := w.rangeOf(string(eval.LeaseAnchor(lease)))
 	switch {
 	case rec == nil:
 		w.Fatalf("%s: the lease does not exist", what)
@@ -546,21 +546,22 @@ func TestNoKeyOutlivesItsLease(t *testing.T) {
 			}
 		}
 		for _, id := range w.ranges {
-			for w.mine.replicas[id].sm.View().Bulk != nil {
+			for w.mine.replicas[id].machine.View().Bulk != nil {
 				w.continueDelete(id)
 			}
 		}
 		w.check()
-		w.same()
+		w.checkNodesEqual()
 	})
 }
 
-// same compares the two nodes.
-func (w *leaseWorld) same() {
+// checkNodesEqual compares the two nodes.
+func (w *leaseWorld) checkNodesEqual() {
 	for _, id := range w.ranges {
 		w.catchUp(id)
-		mine, sum := w.mine.replicas[id].at(w.T)
-		if theirs, other := w.other.replicas[id].at(w.T); sum != other || mine.AppliedIndex != theirs.AppliedIndex {
+		mine, sum := w.mine.replicas[id].storedState(w.T)
+		if theirs, other := w.other.replicas[id].storedState(w.T); sum != other ||
+			mine.AppliedIndex != theirs.AppliedIndex {
 			w.Fatalf("nodes differ: %s\n%s\nand %s\n%s", desc.Format(mine.Descriptor), leases(w.T, w.mine.eng, id),
 				desc.Format(theirs.Descriptor), leases(w.T, w.other.eng, id))
 		}

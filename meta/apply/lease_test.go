@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// leaseAt returns the id of the lease whose anchor key is s, which has eight bytes.
+// leaseAt returns the id of the lease whose anchor key is home, which has eight bytes.
 func leaseAt(home string) int64 { return int64(binary.BigEndian.Uint64([]byte(home))) }
 
 func leasePut(t fataler, key, value string, lease int64, keep bool) *kvpb.Command {
@@ -58,10 +58,15 @@ func leaseDetach(key string, id, granted int64) *kvpb.Command {
 	}
 }
 
-// parseLease parses a lease command. Leases are named by their anchor key: grant <lease> <ttl> | revoke <lease> [begin
-// | <grant> [<start> <end> of the detached span]] | add-span <lease> <start> <end> | attach <key> <lease> <grant>
-// <observed revision> <start> <end> | detach <key> <lease> <grant> | put-leased <key> <value> <lease> | put-kept <key>
-// <value> (keeps the lease of the key). A dot stands for no bound.
+// parseLease parses a lease command. A lease is named by its anchor key, and a dot stands for no bound.
+//
+//	grant LEASE TTL
+//	revoke LEASE [begin | GRANT [DETACHED_START DETACHED_END]]
+//	add-span LEASE START END
+//	attach KEY LEASE GRANT OBSERVED_REVISION START END
+//	detach KEY LEASE GRANT
+//	put-leased KEY VALUE LEASE
+//	put-kept KEY VALUE  (keeps the lease of the key)
 func parseLease(t *testing.T, verb, arg string) *kvpb.Command {
 	args := strings.Fields(arg)
 	bound := func(i int) []byte { return []byte(strings.Trim(args[i], ".")) }

@@ -52,11 +52,19 @@ func subsumed(expected uint64) *kvpb.Command {
 	}
 }
 
-// parseMerge parses a step of a merge. Unless noted, the proposer knows the current descriptor: freeze <left
-// descriptor> | freeze-stale … (generation 1) | unfreeze <descriptor of the range with the left one's first key> |
-// unfreeze-stale … | merge (the range from the last freeze, at the generation planned then) | merge-now (the same, at
-// the current generation) | merge-of <right descriptor> | abort | abort-stale | subsumed | subsumed-stale | bump
-// <revision> | unpublish <generation> <descriptor> | unpublish-at <key> <generation>.
+// parseMerge parses a step of a merge. The proposer knows the current descriptor, except that the variants
+// freeze-stale, unfreeze-stale, abort-stale and subsumed-stale expect generation 1.
+//
+//	freeze DESCRIPTOR    freeze for this left range
+//	unfreeze DESCRIPTOR  unfreeze, given the range that has the left range's first key
+//	merge                subsume the range of the last freeze, at the generation planned then
+//	merge-now            the same, at the current generation
+//	merge-of DESCRIPTOR  subsume this right range
+//	abort
+//	subsumed
+//	bump REVISION
+//	unpublish GENERATION DESCRIPTOR
+//	unpublish-at KEY GENERATION
 func (s *story) parseMerge(
 	t *testing.T, verb, arg string, at *metapb.RangeDescriptor,
 ) (*kvpb.Command, *metapb.RangeDescriptor) {
@@ -198,9 +206,9 @@ func TestUncommittedMergeHasNoEffect(t *testing.T) {
 	eng := openEngine(t)
 	left := bootstrap(t, eng, 1, descriptor(t, "r9 ks9 [b, k) gen 5: 1@n1 next 2"))
 	right := bootstrap(t, eng, 1, descriptor(t, "r10 ks9 [k, p) gen 5: 1@n1 next 2 frozen for r9 gen 5 at b"))
-	before, _ := right.at(t)
+	before, _ := right.storedState(t)
 	cmd := merge(5, &kvpb.FrozenRange{
-		Descriptor_:  right.sm.Descriptor(),
+		Descriptor_:  right.machine.Descriptor(),
 		AppliedIndex: apply.InitialIndex,
 		Revision:     7,
 		Compacted:    -1,
@@ -209,10 +217,10 @@ func TestUncommittedMergeHasNoEffect(t *testing.T) {
 	if err := left.apply(t, true, e); err != errDropped {
 		t.Fatal(err)
 	}
-	if after, _ := right.at(t); !desc.Equal(after.Descriptor, before.Descriptor) ||
-		desc.Format(left.sm.Descriptor()) != "r9 ks9 [b, k) gen 5: 1@n1 next 2" {
+	if after, _ := right.storedState(t); !desc.Equal(after.Descriptor, before.Descriptor) ||
+		desc.Format(left.machine.Descriptor()) != "r9 ks9 [b, k) gen 5: 1@n1 next 2" {
 		t.Errorf("after an uncommitted merge: got %s and %s",
-			desc.Format(left.sm.Descriptor()), desc.Format(after.Descriptor))
+			desc.Format(left.machine.Descriptor()), desc.Format(after.Descriptor))
 	}
 	must(t, left.apply(t, false, e))
 	if _, err := apply.ReadView(eng, base.RangeID(10)); err == nil {

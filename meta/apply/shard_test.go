@@ -47,9 +47,9 @@ func acceptsLeader(t *testing.T, now, next *metapb.ShardLeader) bool {
 	if now != nil {
 		set(now)
 	}
-	before := r.sm.Descriptor().Generation
+	before := r.machine.Descriptor().Generation
 	set(next)
-	return r.sm.Descriptor().Generation > before
+	return r.machine.Descriptor().Generation > before
 }
 
 func TestManagedRangeHoldsNoKeys(t *testing.T) {

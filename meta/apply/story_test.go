@@ -23,10 +23,15 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: range (creates a range with a descriptor),
-// apply (one entry per line, see parse; with crash, the batch is dropped), get (key=), right (id=: prints the state of
-// a range created by a split), move-to (id=: continues with that range), leases (prints the range's lease state), index
-// (prints the index entry for the descriptor in the input).
+// TestStories runs the dialogues in testdata/stories. The commands are:
+//
+//	range          create a range with the descriptor in the input
+//	apply [crash]  apply one entry per line (see parse); with crash, drop the batch
+//	get key=       read a key
+//	right id=      print the state of a range that a split created
+//	move-to id=    continue with that range
+//	leases         print the range's lease state
+//	index          print the index entry for the descriptor in the input
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -34,7 +39,7 @@ func TestStories(t *testing.T) {
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			switch c.Cmd {
 			case "range":
-				s.r = bootstrap(t, eng, 1, descriptor(t, c.Input))
+				s.replica = bootstrap(t, eng, 1, descriptor(t, c.Input))
 				return ""
 			case "apply":
 				return s.apply(t, c.Input, c.HasArg("crash"))
@@ -51,7 +56,7 @@ func TestStories(t *testing.T) {
 				c.ScanArgs(t, "id", &id)
 				return s.moveTo(t, base.RangeID(id))
 			case "leases":
-				return leases(t, eng, s.r.sm.ID())
+				return leases(t, eng, s.replica.machine.ID())
 			case "index":
 				return s.index(t, descriptor(t, c.Input))
 			}
@@ -62,9 +67,9 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	r      *replica
-	seq    uint64
-	frozen *kvpb.FrozenRange // from the last FreezeResponse
+	replica *replica
+	seq     uint64
+	frozen  *kvpb.FrozenRange // from the last FreezeResponse
 }
 
 func descriptor(t *testing.T, s string) *metapb.RangeDescriptor {
@@ -75,14 +80,14 @@ func descriptor(t *testing.T, s string) *metapb.RangeDescriptor {
 
 func (s *story) apply(t *testing.T, input string, crash bool) string {
 	var entries []*raftpb.Entry
-	at := s.r.sm.Descriptor() // known to the proposer
+	at := s.replica.machine.Descriptor() // known to the proposer
 	for _, l := range strings.Split(input, "\n") {
-		index := s.r.sm.AppliedIndex() + uint64(len(entries)) + 1
+		index := s.replica.machine.AppliedIndex() + uint64(len(entries)) + 1
 		e, next := s.parse(t, index, l, at)
 		entries, at = append(entries, e), next
 	}
 	var b strings.Builder
-	if err := s.r.apply(t, crash, entries...); err != nil {
+	if err := s.replica.apply(t, crash, entries...); err != nil {
 		var c *base.Corruption
 		if errors.As(err, &c) {
 			fmt.Fprintf(&b, "corrupt: %s\n", c.Where) // the text of the cause is protobuf's and may vary
@@ -92,14 +97,14 @@ func (s *story) apply(t *testing.T, input string, crash bool) string {
 	} else {
 		s.print(&b)
 	}
-	v, _ := s.r.at(t)
+	v, _ := s.replica.storedState(t)
 	fmt.Fprintf(&b, "applied %d.%d, revision %d, compacted %d\n",
 		v.AppliedIndex, v.AppliedTerm, v.Counters.Revision, v.Counters.Compacted)
 	return b.String()
 }
 
 func (s *story) print(b *strings.Builder) {
-	for _, o := range s.r.out.Outcomes {
+	for _, o := range s.replica.out.Outcomes {
 		fmt.Fprintf(b, "%s/%d: ", o.ID.Node, o.ID.Seq)
 		switch r := o.Response.(type) {
 		case nil:
@@ -120,11 +125,11 @@ func (s *story) print(b *strings.Builder) {
 			s.printMerge(b, r)
 		}
 	}
-	for _, m := range s.r.out.Merges {
+	for _, m := range s.replica.out.Merges {
 		fmt.Fprintf(b, "subsumes %s\n", base.RangeID(m.Descriptor_.RangeId))
 	}
-	printLeases(b, &s.r.out)
-	a := s.r.out.Applied
+	printLeases(b, &s.replica.out)
+	a := s.replica.out.Applied
 	for _, c := range a.Changes {
 		fmt.Fprintf(b, "raft: %q\n", raftpb.ConfChangesToString(c.Changes))
 	}
@@ -136,12 +141,19 @@ func (s *story) print(b *strings.Builder) {
 	}
 }
 
-// parse parses one entry: [n<node>] put <key> <value> | del <key> | compact <revision> | change <descriptor> (from the
-// previous descriptor) | stale <descriptor> (with generation 1) | lying <descriptor> (the conf change differs from the
-// descriptor) | bare <descriptor> (without a conf change) | split <key> <right range id> | split-stale … (generation 1)
-// | publish <descriptor> | publish-at <key> <descriptor> | empty | garbage | anonymous (without a proposal id) |
-// unknown | v1 | confused (a conf change with a put) | gap. merge_test.go has the steps of a merge, lease_test.go the
-// commands of leases.
+// parse parses one log entry, which may start with its proposer, such as n2. merge_test.go has the steps of a merge,
+// and lease_test.go the commands of leases. The other entries are:
+//
+//	put KEY VALUE | del KEY | compact REVISION
+//	change DESCRIPTOR   change the replicas, starting from the previous descriptor
+//	stale DESCRIPTOR    the same, but expecting generation 1
+//	lying DESCRIPTOR    the same, with a conf change that differs from the descriptor
+//	bare DESCRIPTOR     the same, without a conf change
+//	split KEY RIGHT_ID  split the range; split-stale expects generation 1
+//	publish DESCRIPTOR | publish-at KEY DESCRIPTOR
+//	anonymous           an entry without a proposal id
+//	confused            a conf change that carries a put
+//	empty | garbage | unknown | v1 | gap
 func (s *story) parse(
 	t *testing.T, index uint64, line string, at *metapb.RangeDescriptor,
 ) (*raftpb.Entry, *metapb.RangeDescriptor) {
@@ -235,7 +247,7 @@ func publish(d *metapb.RangeDescriptor, key []byte) *kvpb.Command {
 }
 
 func (s *story) right(id base.RangeID) string {
-	v, err := apply.ReadView(s.r.eng, id)
+	v, err := apply.ReadView(s.replica.eng, id)
 	if err != nil {
 		return err.Error() + "\n"
 	}
@@ -244,15 +256,15 @@ func (s *story) right(id base.RangeID) string {
 }
 
 func (s *story) moveTo(t *testing.T, id base.RangeID) string {
-	sm, err := apply.Load(s.r.eng, id)
+	sm, err := apply.Load(s.replica.eng, id)
 	must(t, err)
-	s.r.sm = sm
+	s.replica.machine = sm
 	return ""
 }
 
 func (s *story) get(t *testing.T, key string) string {
-	v, _ := s.r.at(t)
-	resp, err := eval.Range(s.r.eng, v.Env(), &pb.RangeRequest{Key: []byte(key)})
+	v, _ := s.replica.storedState(t)
+	resp, err := eval.Range(s.replica.eng, v.Env(), &pb.RangeRequest{Key: []byte(key)})
 	if err != nil {
 		return err.Error() + "\n"
 	}
@@ -265,8 +277,8 @@ func (s *story) get(t *testing.T, key string) string {
 }
 
 func (s *story) index(t *testing.T, of *metapb.RangeDescriptor) string {
-	v, _ := s.r.at(t)
-	resp, err := eval.Range(s.r.eng, v.Env(), &pb.RangeRequest{Key: route.DescriptorKey(of)})
+	v, _ := s.replica.storedState(t)
+	resp, err := eval.Range(s.replica.eng, v.Env(), &pb.RangeRequest{Key: route.DescriptorKey(of)})
 	must(t, err)
 	if len(resp.Kvs) == 0 {
 		return "nothing\n"

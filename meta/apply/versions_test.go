@@ -24,7 +24,7 @@ func (r *replica) hashAll(t fataler, revision, mark base.Revision, sizes ...int)
 	p := apply.Page{Revision: revision, Compacted: mark}
 	for i := 0; ; i++ {
 		p.Bytes = sizes[i%len(sizes)]
-		h, err := apply.HashVersions(r.eng, r.sm.Descriptor(), p, free)
+		h, err := apply.HashVersions(r.eng, r.machine.Descriptor(), p, free)
 		must(t, err)
 		if h.End {
 			return h.Sum
@@ -62,8 +62,8 @@ func TestReplicasHaveEqualHashes(t *testing.T) {
 		if rapid.Bool().Draw(t, "removed") {
 			b.compact(t)
 		}
-		va, _ := a.at(t)
-		vb, _ := b.at(t)
+		va, _ := a.storedState(t)
+		vb, _ := b.storedState(t)
 		if va.Descriptor.Generation != vb.Descriptor.Generation || vb.Counters.Compacted > va.Counters.Revision {
 			return // the compared versions have changed
 		}
@@ -91,7 +91,7 @@ func TestReplicasHaveEqualHashes(t *testing.T) {
 // spoil changes the last byte of a version that is in the hash, or adds a version. It returns false if neither is
 // possible.
 func (r *replica) spoil(t fataler, revision, mark base.Revision) bool {
-	d := r.sm.Descriptor()
+	d := r.machine.Descriptor()
 	span := keys.DataSpan(base.KeyspaceID(d.KeyspaceId), d.Start, d.End)
 	it, err := r.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	must(t, err)
@@ -129,7 +129,7 @@ func TestHashPagesEndAtTheirLimit(t *testing.T) {
 		must(t, r.apply(t, false, entry(t, index, raftgroup.ProposalID{}, put(t, k, strings.Repeat(k, 100)), nil)))
 		index++
 	}
-	v, _ := r.at(t)
+	v, _ := r.storedState(t)
 	var seen []string
 	p := apply.Page{Revision: v.Counters.Revision, Bytes: 1}
 	for {

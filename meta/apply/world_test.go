@@ -42,10 +42,10 @@ func openEngine(t *testing.T) engine.Engine {
 
 // replica is a range on one node with its engine, driven like in node/store.
 type replica struct {
-	eng  engine.Engine
-	node base.NodeID
-	sm   *apply.Replica
-	out  apply.Result
+	eng     engine.Engine
+	node    base.NodeID
+	machine *apply.Replica
+	out     apply.Result
 }
 
 func bootstrap(t fataler, eng engine.Engine, node base.NodeID, d *metapb.RangeDescriptor) *replica {
@@ -66,7 +66,7 @@ func (r *replica) load(t fataler, id base.RangeID) {
 	if sm == nil {
 		t.Fatalf("%s does not exist", id)
 	}
-	r.sm = sm
+	r.machine = sm
 }
 
 var errDropped = errors.New("batch dropped")
@@ -77,13 +77,13 @@ func (r *replica) apply(t fataler, crash bool, entries ...*raftpb.Entry) error {
 	b := r.eng.NewIndexedBatch()
 	defer b.Close()
 	p := eval.NewApplier(b)
-	err := r.sm.Apply(p, entries, r.node, &r.out)
+	err := r.machine.Apply(p, entries, r.node, &r.out)
 	must(t, p.Close())
 	if err == nil && !crash {
 		must(t, b.CommitNoSync())
 		return nil
 	}
-	r.load(t, r.sm.ID())
+	r.load(t, r.machine.ID())
 	if err == nil {
 		err = errDropped
 	}
@@ -139,12 +139,12 @@ func marshal(t fataler, m proto.Message) []byte {
 	return raw
 }
 
-// at returns the range as stored in the engine, and its checksum.
-func (r *replica) at(t fataler) (apply.View, uint64) {
+// storedState returns the range as stored in the engine, and its checksum.
+func (r *replica) storedState(t fataler) (apply.View, uint64) {
 	t.Helper()
 	s := r.eng.NewSnapshot()
 	defer s.Close()
-	v, err := apply.ReadView(s, r.sm.ID())
+	v, err := apply.ReadView(s, r.machine.ID())
 	must(t, err)
 	sum, err := apply.Checksum(s, &v)
 	must(t, err)

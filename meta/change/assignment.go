@@ -92,7 +92,7 @@ func (a *Assignment) withdraw(m *rangepb.Assignment, now base.Instant) {
 	if w := a.withdrawn; w.scheduler == m.Scheduler && w.seq > m.Seq && now < w.expiry {
 		return
 	}
-	a.withdrawn = withdrawal{m.Scheduler, m.Seq, now.Add(AssignTimeout + DecideAskTimeout)}
+	a.withdrawn = withdrawal{m.Scheduler, m.Seq, now.Add(AssignTimeout + SchedulerRequestTimeout)}
 }
 
 // Next returns the next step towards the assigned goal, or done if no step remains. Without an assignment, it only

@@ -17,26 +17,32 @@ import (
 	"github.com/cairndb/cairn/meta/desc/desctest"
 )
 
-// TestAssignment runs the dialogues in testdata/assignment with an Assignment. The commands are: range (sets the
-// descriptor and the nodes that are down), assign (scheduler, seq, gen, voters=(…), lead), withdraw (scheduler, seq),
-// step (takes the next step), run (takes steps until there is none), late (determines the next step, but does not take
-// it), becomes (another change of the range), wait (for). Each prints the state of the assignment.
+// TestAssignment runs the dialogues in testdata/assignment. Each command prints the state of the Assignment:
+//
+//	range     set the descriptor and the nodes that are down
+//	assign    receive an assignment (scheduler, seq, gen, voters, lead)
+//	withdraw  receive a withdrawal (scheduler, seq)
+//	step      take the next step
+//	run       take steps until none is left
+//	late      determine the next step, but do not take it
+//	becomes   change the range independently of the assignment
+//	wait      let time pass (for)
 func TestAssignment(t *testing.T) {
 	datadriven.Walk(t, "testdata/assignment", func(t *testing.T, path string) {
-		s := &following{}
+		s := &assignmentStory{}
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			return s.verb(t, c) + s.says()
 		})
 	})
 }
 
-type following struct {
-	w   *world
-	f   change.Assignment
-	now base.Instant
+type assignmentStory struct {
+	world      *world
+	assignment change.Assignment
+	now        base.Instant
 }
 
-func (s *following) verb(t *testing.T, c *datadriven.TestData) string {
+func (s *assignmentStory) verb(t *testing.T, c *datadriven.TestData) string {
 	switch c.Cmd {
 	case "range", "becomes":
 		d, err := desctest.Parse(c.Input)
@@ -44,10 +50,10 @@ func (s *following) verb(t *testing.T, c *datadriven.TestData) string {
 			c.Fatalf(t, "%v", err)
 		}
 		if c.Cmd == "range" {
-			*s = following{w: newWorld(d, nodeArgs(c, "down")...)}
+			*s = assignmentStory{world: newWorld(d, nodeArgs(c, "down")...)}
 		}
-		s.w.d = d
-		s.w.elect()
+		s.world.desc = d
+		s.world.elect()
 	case "assign", "withdraw":
 		m := &rangepb.Assignment{TimeoutMicros: 5_000_000}
 		if c.Cmd == "withdraw" {
@@ -64,25 +70,25 @@ func (s *following) verb(t *testing.T, c *datadriven.TestData) string {
 		for _, n := range nodeArgs(c, "voters") {
 			m.Voters = append(m.Voters, uint64(n))
 		}
-		if refused := s.f.Assign(m, s.w.d, s.now); refused != "" {
+		if refused := s.assignment.Assign(m, s.world.desc, s.now); refused != "" {
 			return "refused: " + refused + "\n"
 		}
 		if m.Withdraw {
-			a := s.f.Response(m, s.w.d, "", s.now)
+			a := s.assignment.Response(m, s.world.desc, "", s.now)
 			return fmt.Sprintf("withdrawn=%v %s\n", a.Withdrawn, a.Waiting)
 		}
 	case "late":
-		return describe(s.f.Next(s.w.d, s.w.observe(), s.now))
+		return describe(s.assignment.Next(s.world.desc, s.world.observe(), s.now))
 	case "step":
-		step, done := s.f.Next(s.w.d, s.w.observe(), s.now)
-		s.w.do(step)
+		step, done := s.assignment.Next(s.world.desc, s.world.observe(), s.now)
+		s.world.do(step)
 		return describe(step, done)
 	case "run":
 		var b strings.Builder
 		for range maxSteps {
-			step, done := s.f.Next(s.w.d, s.w.observe(), s.now)
+			step, done := s.assignment.Next(s.world.desc, s.world.observe(), s.now)
 			b.WriteString(describe(step, done))
-			if done || !s.w.do(step) {
+			if done || !s.world.do(step) {
 				break
 			}
 		}
@@ -101,11 +107,11 @@ func (s *following) verb(t *testing.T, c *datadriven.TestData) string {
 	return ""
 }
 
-func (s *following) says() string {
-	if !s.f.Active(s.w.d, s.now) {
+func (s *assignmentStory) says() string {
+	if !s.assignment.Active(s.world.desc, s.now) {
 		return "no assignment\n"
 	}
-	a := s.f.Response(&rangepb.Assignment{}, s.w.d, "", s.now)
+	a := s.assignment.Response(&rangepb.Assignment{}, s.world.desc, "", s.now)
 	return fmt.Sprintf("assignment: done=%v doing=%q waiting=%q\n", a.Done, a.Doing, a.Waiting)
 }
 
@@ -133,10 +139,11 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 			switch rapid.IntRange(0, 5).Draw(t, "event") {
 			case 0: // a scheduler decides, possibly for an outdated descriptor
 				m := &rangepb.Assignment{
-					Scheduler:          rapid.Uint64Range(1, 2).Draw(t, "scheduler"),
-					Seq:                uint64(len(sent) + 1),
-					TimeoutMicros:      5_000_000,
-					ExpectedGeneration: w.d.Generation - rapid.Uint64Range(0, min(2, w.d.Generation)).Draw(t, "old"),
+					Scheduler:     rapid.Uint64Range(1, 2).Draw(t, "scheduler"),
+					Seq:           uint64(len(sent) + 1),
+					TimeoutMicros: 5_000_000,
+					ExpectedGeneration: w.desc.Generation - rapid.Uint64Range(0, min(2, w.desc.Generation)).Draw(t,
+						"old"),
 				}
 				m.Voters = []uint64{1, 2, rapid.Uint64Range(3, nodes).Draw(t, "to")}
 				sent = append(sent, m)
@@ -145,37 +152,38 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 					continue
 				}
 				m := rapid.SampledFrom(sent).Draw(t, "arrives")
-				if f.Assign(m, w.d, now) != "" {
+				if f.Assign(m, w.desc, now) != "" {
 					continue
 				}
 				if gone != nil && gone.Scheduler == m.Scheduler && gone.Seq >= m.Seq && now < over {
 					t.Fatalf("%v is in effect, although %v was withdrawn", m, gone)
 				}
-				if from != m || clean != w.d.Generation {
-					if m.ExpectedGeneration != w.d.Generation {
+				if from != m || clean != w.desc.Generation {
+					if m.ExpectedGeneration != w.desc.Generation {
 						t.Fatalf("assignment for generation %d is in effect at generation %d: %v",
-							m.ExpectedGeneration, w.d.Generation, m)
+							m.ExpectedGeneration, w.desc.Generation, m)
 					}
 				}
-				from, clean, until = m, w.d.Generation, now.Add(5*time.Second)
+				from, clean, until = m, w.desc.Generation, now.Add(5*time.Second)
 			case 2: // another change of the range, such as a split or merge
-				w.d = proto.CloneOf(w.d)
-				w.d.Generation += rapid.Uint64Range(1, 2).Draw(t, "by")
+				w.desc = proto.CloneOf(w.desc)
+				w.desc.Generation += rapid.Uint64Range(1, 2).Draw(t, "by")
 			case 3:
 				now = now.Add(time.Duration(rapid.IntRange(0, 6).Draw(t, "seconds")) * time.Second)
 			case 4:
-				step, _ := f.Next(w.d, w.observe(), now)
+				step, _ := f.Next(w.desc, w.observe(), now)
 				if step.Propose == nil && step.Transfer == 0 {
 					continue
 				}
-				assigned := from != nil && clean == w.d.Generation && now < until
-				if !assigned && !desc.Joint(w.d) {
+				assigned := from != nil && clean == w.desc.Generation && now < until
+				if !assigned && !desc.Joint(w.desc) {
 					t.Fatalf("unexpected step %s for %s at generation %d: %s; the last assignment was %v, until %d",
-						describe(step, false), desc.Format(w.d), w.d.Generation, describe(step, false), from, until)
+						describe(step, false), desc.Format(w.desc), w.desc.Generation,
+						describe(step, false), from, until)
 				}
 				w.do(step)
 				if assigned {
-					clean = w.d.Generation
+					clean = w.desc.Generation
 				}
 			case 5: // an assignment is withdrawn, possibly again
 				if len(sent) == 0 {
@@ -183,10 +191,10 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 				}
 				m := proto.CloneOf(rapid.SampledFrom(sent).Draw(t, "withdrawn"))
 				m.Withdraw, m.TimeoutMicros = true, 0
-				refused := f.Assign(m, w.d, now)
-				if a := f.Response(m, w.d, refused, now); refused != "" ||
-					a.Withdrawn == (desc.Joint(w.d) && !f.Active(w.d, now)) {
-					t.Fatalf("withdrawal %v at %s: got response %v", m, desc.Format(w.d), a)
+				refused := f.Assign(m, w.desc, now)
+				if a := f.Response(m, w.desc, refused, now); refused != "" ||
+					a.Withdrawn == (desc.Joint(w.desc) && !f.Active(w.desc, now)) {
+					t.Fatalf("withdrawal %v at %s: got response %v", m, desc.Format(w.desc), a)
 				}
 				if from != nil && from.Scheduler == m.Scheduler && from.Seq <= m.Seq {
 					from = nil

@@ -31,7 +31,7 @@ func TestStories(t *testing.T) {
 	})
 }
 
-type story struct{ w *world }
+type story struct{ world *world }
 
 func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 	switch c.Cmd {
@@ -43,29 +43,29 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 		if err := desc.Validate(d); err != nil {
 			return "", err
 		}
-		s.w = newWorld(d, nodeArgs(c, "down")...)
-		return fmt.Sprintf("leader %d\n", s.w.leader), nil
+		s.world = newWorld(d, nodeArgs(c, "down")...)
+		return fmt.Sprintf("leader %d\n", s.world.leader), nil
 	case "down":
-		s.w.down = nodeArgs(c, "nodes")
-		s.w.elect()
-		return fmt.Sprintf("leader %d\n", s.w.leader), nil
+		s.world.down = nodeArgs(c, "nodes")
+		s.world.elect()
+		return fmt.Sprintf("leader %d\n", s.world.leader), nil
 	case "leader":
 		var id uint64
 		c.ScanArgs(t, "id", &id)
-		s.w.leader = base.ReplicaID(id)
+		s.world.leader = base.ReplicaID(id)
 		return "", nil
 	case "lag":
 		var id, n uint64
 		c.ScanArgs(t, "id", &id)
 		c.ScanArgs(t, "entries", &n)
-		s.w.match[base.ReplicaID(id)] = s.w.last - n
+		s.world.match[base.ReplicaID(id)] = s.world.last - n
 		return "", nil
 	case "next":
-		return describe(change.Next(s.w.d, s.w.observe(), change.Goal{Voters: nodeArgs(c, "goal")})), nil
+		return describe(change.Next(s.world.desc, s.world.observe(), change.Goal{Voters: nodeArgs(c, "goal")})), nil
 	case "run":
 		return s.run(change.Goal{Voters: nodeArgs(c, "goal")}), nil
 	case "behind":
-		return fmt.Sprintln(change.LaggingNodes(s.w.d, s.w.observe())), nil
+		return fmt.Sprintln(change.LaggingNodes(s.world.desc, s.world.observe())), nil
 	}
 	return "", fmt.Errorf("unknown command %s", c.Cmd)
 }
@@ -74,9 +74,9 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 func (s *story) run(g change.Goal) string {
 	var b strings.Builder
 	for range maxSteps {
-		step, done := change.Next(s.w.d, s.w.observe(), g)
+		step, done := change.Next(s.world.desc, s.world.observe(), g)
 		b.WriteString(describe(step, done))
-		if done || !s.w.do(step) {
+		if done || !s.world.do(step) {
 			return b.String()
 		}
 	}
@@ -142,15 +142,15 @@ func TestStepsReachTheGoal(t *testing.T) {
 		}
 		lost, steps := 0, 0
 		for {
-			step, done := change.Next(w.d, w.observe(), goal)
-			if again, _ := change.Next(w.d, w.observe(), goal); describe(step, done) != describe(again, done) {
+			step, done := change.Next(w.desc, w.observe(), goal)
+			if again, _ := change.Next(w.desc, w.observe(), goal); describe(step, done) != describe(again, done) {
 				t.Fatalf("not deterministic: %s", describe(step, done))
 			}
 			if done {
 				break
 			}
 			if steps++; steps > maxSteps+lost {
-				t.Fatalf("goal not reached: %s; next step: %s", desc.Format(w.d), describe(step, done))
+				t.Fatalf("goal not reached: %s; next step: %s", desc.Format(w.desc), describe(step, done))
 			}
 			if lost < maxSteps && rapid.IntRange(0, 3).Draw(t, "lost") == 0 {
 				lost++
@@ -159,33 +159,33 @@ func TestStepsReachTheGoal(t *testing.T) {
 			}
 			take(t, w, step)
 		}
-		atGoal(t, w.d, goal)
+		atGoal(t, w.desc, goal)
 	})
 }
 
 // take carries out a step, and verifies that the range keeps a quorum and a leader.
 func take(t *rapid.T, w *world, step change.Step) {
-	before := w.d
+	before := w.desc
 	if !w.do(step) {
-		t.Fatalf("%s: the step waits forever: %s", desc.Format(w.d), step.Reason)
+		t.Fatalf("%s: the step waits forever: %s", desc.Format(w.desc), step.Reason)
 	}
 	if step.Propose != nil {
 		if _, err := desc.Check(before, step.Propose); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if r := desc.Replica(w.d, w.leader); r == nil || r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
-		t.Fatalf("%s has the leader %d, which cannot lead", desc.Format(w.d), w.leader)
+	if r := desc.Replica(w.desc, w.leader); r == nil || r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
+		t.Fatalf("%s has the leader %d, which cannot lead", desc.Format(w.desc), w.leader)
 	}
 	if !w.quorum() {
-		t.Fatalf("no quorum in %s with %v down", desc.Format(w.d), w.down)
+		t.Fatalf("no quorum in %s with %v down", desc.Format(w.desc), w.down)
 	}
 }
 
 // moveLeader transfers leadership to a random up-to-date voter of either half.
 func moveLeader(t *rapid.T, w *world) {
 	var able []base.ReplicaID
-	for _, r := range w.d.Replicas {
+	for _, r := range w.desc.Replicas {
 		inNew, inOld := desc.Votes(r.Role)
 		if (inNew || inOld) && !w.isDown(r) && w.match[base.ReplicaID(r.ReplicaId)] == w.last {
 			able = append(able, base.ReplicaID(r.ReplicaId))
@@ -231,14 +231,14 @@ func TestStepsKeepQuorum(t *testing.T) {
 			t.Skip("no replica can lead")
 		}
 		for range maxSteps {
-			step, done := change.Next(w.d, w.observe(), goal)
+			step, done := change.Next(w.desc, w.observe(), goal)
 			if done || !w.do(step) {
 				return
 			}
 			if !w.quorum() {
-				t.Fatalf("%s: no quorum in %s with %v down", describe(step, false), desc.Format(w.d), w.down)
+				t.Fatalf("%s: no quorum in %s with %v down", describe(step, false), desc.Format(w.desc), w.down)
 			}
 		}
-		t.Fatalf("steps do not end: %s, goal %v, down %v", desc.Format(w.d), goal.Voters, down)
+		t.Fatalf("steps do not end: %s, goal %v, down %v", desc.Format(w.desc), goal.Voters, down)
 	})
 }

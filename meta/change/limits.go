@@ -4,10 +4,10 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// DecideAsks limits the number of concurrent requests that a scheduler sends to other nodes.
-	DecideAsks = 64
-	// DecideAskTimeout is the timeout of each such request. It is longer than an election.
-	DecideAskTimeout = 2 * time.Second
+	// MaxSchedulerRequests limits the number of concurrent requests that a scheduler sends to other nodes.
+	MaxSchedulerRequests = 64
+	// SchedulerRequestTimeout is the timeout of each such request. It is longer than an election.
+	SchedulerRequestTimeout = 2 * time.Second
 	// CaughtUpEntries is the number of log entries by which a learner may lag when it is promoted. That is a fraction
 	// of a second at full load, which bounds the delay of commits that need the new voter.
 	CaughtUpEntries = 1000

@@ -12,7 +12,7 @@ import (
 
 // world simulates a range as its leader sees it, with enough of Raft to carry out steps.
 type world struct {
-	d      *metapb.RangeDescriptor
+	desc   *metapb.RangeDescriptor
 	leader base.ReplicaID
 	last   uint64
 	match  map[base.ReplicaID]uint64
@@ -20,7 +20,7 @@ type world struct {
 }
 
 func newWorld(d *metapb.RangeDescriptor, down ...base.NodeID) *world {
-	w := &world{d: d, last: 100_000, match: map[base.ReplicaID]uint64{}, down: down}
+	w := &world{desc: d, last: 100_000, match: map[base.ReplicaID]uint64{}, down: down}
 	for _, r := range d.Replicas {
 		if !w.isDown(r) {
 			w.match[base.ReplicaID(r.ReplicaId)] = w.last
@@ -34,11 +34,11 @@ func (w *world) isDown(r *metapb.Replica) bool { return slices.Contains(w.down, 
 
 // elect makes the first live voter the leader if the current one cannot lead.
 func (w *world) elect() {
-	if r := desc.Replica(w.d, w.leader); r != nil && !w.isDown(r) {
+	if r := desc.Replica(w.desc, w.leader); r != nil && !w.isDown(r) {
 		return
 	}
 	w.leader = 0
-	for _, r := range w.d.Replicas {
+	for _, r := range w.desc.Replicas {
 		if inNew, _ := desc.Votes(r.Role); inNew && !w.isDown(r) && w.match[base.ReplicaID(r.ReplicaId)] == w.last {
 			w.leader = base.ReplicaID(r.ReplicaId)
 			return
@@ -48,7 +48,7 @@ func (w *world) elect() {
 
 func (w *world) observe() change.Observed {
 	st := &raftgroup.Status{Role: raftgroup.Leader, Replica: w.leader, Last: w.last}
-	for _, r := range w.d.Replicas {
+	for _, r := range w.desc.Replicas {
 		p := raftgroup.Progress{
 			Replica: base.ReplicaID(r.ReplicaId),
 			Match:   w.match[base.ReplicaID(r.ReplicaId)],
@@ -71,12 +71,12 @@ func (w *world) observe() change.Observed {
 func (w *world) do(s change.Step) bool {
 	switch {
 	case s.Propose != nil:
-		w.d = s.Propose
+		w.desc = s.Propose
 	case s.Transfer != 0:
 		w.leader = s.Transfer
 	default:
 		moved := false
-		for _, r := range w.d.Replicas {
+		for _, r := range w.desc.Replicas {
 			if id := base.ReplicaID(r.ReplicaId); !w.isDown(r) && w.match[id] != w.last {
 				w.match[id], moved = w.last, true
 			}
@@ -90,7 +90,7 @@ func (w *world) do(s change.Step) bool {
 // quorum reports whether the live replicas are a quorum in both halves of the configuration.
 func (w *world) quorum() bool {
 	var n, up [2]int
-	for _, r := range w.d.Replicas {
+	for _, r := range w.desc.Replicas {
 		inNew, inOld := desc.Votes(r.Role)
 		for half, in := range []bool{inNew, inOld} {
 			if in {

@@ -49,7 +49,8 @@ overlays:
 }
 
 func TestValuesKeepTheirText(t *testing.T) {
-	const text = "day: \"2024-01-02\"\nlong: 123456789012345678901234567890\nodd: \"\\x7F\"\nports:\n    \"80\": a\nratio: 1.0\nversion: 1.10\n"
+	const text = "day: \"2024-01-02\"\nlong: 123456789012345678901234567890\n" +
+		"odd: \"\\x7F\"\nports:\n    \"80\": a\nratio: 1.0\nversion: 1.10\n"
 	got, err := ToYAML(mustParse(t,
 		strings.NewReplacer(`"2024-01-02"`, "2024-01-02", `"80"`, "80").Replace(text)).Resolve(nil, "").JSON())
 	if string(got) != text {
@@ -111,7 +112,7 @@ func TestDiffListsChangedSettings(t *testing.T) {
 	}
 }
 
-// Whatever parses gives a JSON object, also with any secret in it.
+// FuzzParse checks that any document that parses yields a JSON object, whatever value its secrets have.
 func FuzzParse(f *testing.F) {
 	f.Add("a: ${secret:x}\noverlays: {zone=a: {b: [1, {c: null}]}}", "\"\\\n")
 	f.Add("{$ref: '#'}", "")

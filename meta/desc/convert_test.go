@@ -14,7 +14,7 @@ func TestConversionIsRevertedOnlyBeforeItsEnd(t *testing.T) {
 	d := &metapb.RangeDescriptor{KeyspaceId: uint64(base.KeyspaceDefault)}
 	for i, step := range []struct {
 		to         metapb.Conversion
-		generation uint64 // afterwards; 0: refused
+		generation uint64 // the generation afterwards; 0 if the step is refused
 	}{
 		{finished, 0}, {started, 1}, {started, 1}, {none, 2}, {7, 0}, {started, 3},
 		{finished, 4}, {finished, 4}, {started, 0}, {none, 0},

@@ -50,20 +50,20 @@ const nodes = 5
 // model is a cluster with one shard. Raft is reduced to its guarantees: terms grow, one leader holds the lease, and
 // only the leader of the latest term changes the descriptor.
 type model struct {
-	r       *rand.Rand
-	seen    map[string]int
-	term    uint64
-	leader  base.NodeID
-	lease   bool // the leader of the latest term may hold it; an earlier one cannot
-	now     *metapb.RangeDescriptor
-	nodes   [nodes + 1]*modelNode
-	pending []func()      // calls and answers under way; any may come next
-	waits   []func() bool // calls of a leader's storage that wait for its followers
-	acked   []uint64
-	writes  uint64
-	goal    change.Goal
-	log     []string
-	failure string
+	rand      *rand.Rand
+	seen      map[string]int
+	term      uint64
+	leader    base.NodeID
+	lease     bool // the leader of the latest term may hold it; an earlier one cannot
+	committed *metapb.RangeDescriptor
+	nodes     [nodes + 1]*modelNode
+	pending   []func()      // calls and answers in flight, which run in random order
+	waits     []func() bool // calls of a leader's storage that wait for its followers
+	acked     []uint64
+	writes    uint64
+	goal      change.Goal
+	log       []string
+	failure   string
 }
 
 // modelNode is a node: what its replica knows, its Copy, and its storage.
@@ -82,13 +82,13 @@ type modelNode struct {
 
 // modelCopy is a copy of the shard in the database of a node. Its log is always synced.
 type modelCopy struct {
-	epoch    uint64 // accepted
+	epoch    uint64 // the highest epoch that the copy has accepted
 	exists   bool
 	lost     bool // replaces a lost copy
 	floor    *Position
 	log      []modelRecord
 	follows  base.NodeID
-	leads    bool // at epoch
+	leads    bool // the copy leads at epoch
 	open     bool
 	first    int // length of the log with the first record of the epoch
 	synced   map[base.ReplicaID]int
@@ -99,8 +99,8 @@ type modelCopy struct {
 type modelRecord struct{ epoch, write uint64 }
 
 func newModel(seed uint64, seen map[string]int) *model {
-	w := &model{r: rand.New(rand.NewPCG(seed, 0)), seen: seen, term: 1}
-	w.now = &metapb.RangeDescriptor{
+	w := &model{rand: rand.New(rand.NewPCG(seed, 0)), seen: seen, term: 1}
+	w.committed = &metapb.RangeDescriptor{
 		RangeId:       100,
 		KeyspaceId:    uint64(base.KeyspaceID(100).AsManaged()),
 		Generation:    1,
@@ -113,12 +113,12 @@ func newModel(seed uint64, seen map[string]int) *model {
 			hadCopy: map[base.ReplicaID]bool{},
 		}
 		if i < 3 {
-			w.now.Replicas = append(w.now.Replicas, &metapb.Replica{
+			w.committed.Replicas = append(w.committed.Replicas, &metapb.Replica{
 				ReplicaId: uint64(i + 1),
 				NodeId:    uint64(i + 1),
 				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
 			})
-			w.nodes[i+1].applied = w.now
+			w.nodes[i+1].applied = w.committed
 		}
 	}
 	return w
@@ -140,11 +140,11 @@ func (w *model) trace() (s string) {
 func (w *model) fail(format string, args ...any) { w.failure = fmt.Sprintf(format, args...) }
 
 func (w *model) step() {
-	n := w.nodes[1+w.r.IntN(nodes)]
-	if w.leader != 0 && w.r.IntN(3) == 0 {
+	n := w.nodes[1+w.rand.IntN(nodes)]
+	if w.leader != 0 && w.rand.IntN(3) == 0 {
 		n = w.nodes[w.leader]
 	}
-	switch at := w.r.IntN(500); {
+	switch at := w.rand.IntN(500); {
 	case at < 2:
 		w.elect(0)
 	case at < 4:
@@ -155,7 +155,7 @@ func (w *model) step() {
 		w.restartStorage(w.nodes[max(w.leader, 1)])
 	case at < 12:
 		if n.leads && n.applied != nil {
-			n.successor = base.ReplicaID(n.applied.Replicas[w.r.IntN(len(n.applied.Replicas))].ReplicaId)
+			n.successor = base.ReplicaID(n.applied.Replicas[w.rand.IntN(len(n.applied.Replicas))].ReplicaId)
 		}
 	case at < 100:
 		w.learn(n)
@@ -183,18 +183,18 @@ func (w *model) step() {
 // elect lets a voter win an election: the given one, or any.
 func (w *model) elect(to base.NodeID) {
 	var voters []base.NodeID
-	for _, r := range w.now.Replicas {
+	for _, r := range w.committed.Replicas {
 		if votes(r) {
 			voters = append(voters, base.NodeID(r.NodeId))
 		}
 	}
 	if !slices.Contains(voters, to) {
-		to = voters[w.r.IntN(len(voters))]
+		to = voters[w.rand.IntN(len(voters))]
 	}
 	w.term++
 	w.leader, w.lease = to, true
 	for _, id := range voters {
-		if id == to || w.r.IntN(3) > 0 {
+		if id == to || w.rand.IntN(3) > 0 {
 			w.nodes[id].term, w.nodes[id].leads = w.term, false
 		}
 	}
@@ -203,18 +203,19 @@ func (w *model) elect(to base.NodeID) {
 
 // learn lets a replica apply what is committed. The leader then leads.
 func (w *model) learn(n *modelNode) {
-	if desc.ReplicaOn(w.now, n.id) == nil {
+	if desc.ReplicaOn(w.committed, n.id) == nil {
 		if n.applied != nil { // its range has removed it
 			delete(n.copies, base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()))
 			n.applied, n.core, n.leads, n.busy = nil, Copy{}, false, false
 		}
 		return
 	}
-	if was := desc.ReplicaOn(n.applied, n.id); was != nil && was.ReplicaId != desc.ReplicaOn(w.now, n.id).ReplicaId {
+	if was := desc.ReplicaOn(n.applied, n.id); was != nil &&
+		was.ReplicaId != desc.ReplicaOn(w.committed, n.id).ReplicaId {
 		delete(n.copies, base.ReplicaID(was.ReplicaId))
 		n.core, n.busy = Copy{}, false
 	}
-	n.applied = w.now
+	n.applied = w.committed
 	n.term = w.term
 	n.leads = w.leader == n.id
 }
@@ -255,12 +256,12 @@ func (w *model) restartStorage(n *modelNode) {
 
 // lose deletes the storage of a node, if all other voters still have theirs.
 func (w *model) lose(n *modelNode) {
-	r := desc.ReplicaOn(w.now, n.id)
+	r := desc.ReplicaOn(w.committed, n.id)
 	c := n.copies[base.ReplicaID(r.GetReplicaId())]
 	if c == nil || !c.exists {
 		return
 	}
-	for _, o := range w.now.Replicas {
+	for _, o := range w.committed.Replicas {
 		if votes(o) && o != r {
 			if c := w.nodes[o.NodeId].copies[base.ReplicaID(o.ReplicaId)]; c == nil || !c.exists || c.lost {
 				return
@@ -287,21 +288,21 @@ func (n *modelNode) copy(id base.ReplicaID) *modelCopy {
 	return n.copies[id]
 }
 
-// later does something at any later time.
+// later schedules f to run at a random later time.
 func (w *model) later(f func()) { w.pending = append(w.pending, f) }
 
 func (w *model) deliver() {
 	if len(w.pending) == 0 {
 		return
 	}
-	i := w.r.IntN(len(w.pending))
+	i := w.rand.IntN(len(w.pending))
 	f := w.pending[i]
 	w.pending = slices.Delete(w.pending, i, i+1)
 	f()
 }
 
 // lost reports whether a message between nodes is lost.
-func (w *model) lost() bool { return w.r.IntN(10) == 0 }
+func (w *model) lost() bool { return w.rand.IntN(10) == 0 }
 
 // take starts the next step of a copy, when the previous one has ended.
 func (w *model) take(n *modelNode) {
@@ -341,12 +342,12 @@ func (w *model) take(n *modelNode) {
 		}
 	case Propose:
 		w.later(func() {
-			last := w.now.ShardLeader
+			last := w.committed.ShardLeader
 			l := next.Leader
 			if w.term == f.Term && !w.lost() && l.Epoch >= last.GetEpoch() &&
 				(l.Epoch > last.GetEpoch() || !last.Closed && l.ReplicaId == last.ReplicaId) {
-				w.now = desc.WithShardLeader(w.now, l)
-				w.note("n%d commits gen %d: %v", n.id, w.now.Generation, l)
+				w.committed = desc.WithShardLeader(w.committed, l)
+				w.note("n%d commits gen %d: %v", n.id, w.committed.Generation, l)
 			}
 			done(func() { w.learn(n) })
 		})
@@ -358,7 +359,7 @@ func (w *model) take(n *modelNode) {
 		n.core.OnTransfer(next.Epoch)
 		w.later(func() {
 			if w.term == f.Term && !w.lost() {
-				w.elect(base.NodeID(desc.Replica(w.now, next.To).GetNodeId()))
+				w.elect(base.NodeID(desc.Replica(w.committed, next.To).GetNodeId()))
 			}
 		})
 	case Follow:
@@ -422,7 +423,7 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 			})
 		case Yield:
 			c.open = false
-			if w.r.IntN(4) == 0 {
+			if w.rand.IntN(4) == 0 {
 				w.seen["yield failed"]++
 				done(func() { n.core.OnYielded(next.Epoch, nil); n.successor = 0 })
 				return
@@ -528,7 +529,7 @@ func (c *modelCopy) committed(own base.ReplicaID) int {
 	return out
 }
 
-// write lets a client write to a copy, if that one serves.
+// write lets a client write to a node's copy, if the copy serves clients.
 func (w *model) write(n *modelNode) {
 	r := desc.ReplicaOn(n.applied, n.id)
 	c := n.copies[base.ReplicaID(r.GetReplicaId())]
@@ -567,11 +568,11 @@ func (w *model) replicate(n *modelNode) {
 		c.floor = &p
 	}
 	same := 0
-	// The same position, so the same record.
+	// Records with the same offset and epoch are identical.
 	for same < len(c.log) && same < len(l.log) && c.log[same].epoch == l.log[same].epoch {
 		same++
 	}
-	more := min(len(l.log), same+1+w.r.IntN(4))
+	more := min(len(l.log), same+1+w.rand.IntN(4))
 	c.log = append(slices.Clone(l.log[:same]), l.log[same:more]...)
 	if c.lost && c.position().Compare(*c.floor) >= 0 {
 		c.lost, c.floor = false, nil
@@ -586,9 +587,9 @@ func (w *model) replicate(n *modelNode) {
 
 // move takes a step towards other nodes for the replicas, as node/ranges does.
 func (w *model) move() {
-	if len(w.goal.Voters) == 0 || w.r.IntN(20) == 0 {
+	if len(w.goal.Voters) == 0 || w.rand.IntN(20) == 0 {
 		var to []base.NodeID
-		for _, n := range w.r.Perm(nodes)[:2+w.r.IntN(3)] {
+		for _, n := range w.rand.Perm(nodes)[:2+w.rand.IntN(3)] {
 			to = append(to, base.NodeID(n+1))
 		}
 		w.goal = change.VotersOn(to...)
@@ -623,10 +624,10 @@ func (w *model) move() {
 	case step.Propose != nil:
 		w.checkChange(c, f.Descriptor, step.Propose)
 		w.later(func() {
-			if w.term == f.Term && w.now.Generation == f.Descriptor.Generation {
-				w.now = step.Propose
+			if w.term == f.Term && w.committed.Generation == f.Descriptor.Generation {
+				w.committed = step.Propose
 				w.seen["voters changed"]++
-				w.note("n%d: %s: %s", n.id, step.Reason, desc.Format(w.now))
+				w.note("n%d: %s: %s", n.id, step.Reason, desc.Format(w.committed))
 			}
 		})
 	}

@@ -77,7 +77,7 @@ func TestLoanLastsUntilAgentConfirms(t *testing.T) {
 		l := lend(&lease{until: 200 * ms})
 		sends(t, l, 0, "200 0:7")
 		end(l)
-		l.OnAnswered() // of the earlier request
+		l.OnAnswered() // this answers the earlier request
 		lent(t, l, 200*ms)
 		sends(t, l, 10*ms, "510 0:0")
 		lent(t, l, 200*ms)

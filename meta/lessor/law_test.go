@@ -18,41 +18,42 @@ import (
 // long clients could have renewed their leases.
 type world struct {
 	*rapid.T
-	l       *lessor.Lessor
+	lessor  *lessor.Lessor
 	now     base.Instant
 	began   base.Instant // start of the current leadership
 	steps   []step       // steps in the current leadership
 	until   base.Instant // end of the leader lease
 	grants  int64
-	leases  map[int64]*known
-	pending []asked // pending revokes
+	leases  map[int64]*modelLease
+	pending []pendingRevoke // pending revokes
 }
 
-type asked struct {
+type pendingRevoke struct {
 	lessor.Revoke
-	at base.Instant
+	requestedAt base.Instant
 }
 
 // step is a call of Step, and whether the leader lease held.
 type step struct {
-	at    base.Instant
+	time  base.Instant
 	valid bool
 }
 
-// known is an existing lease.
-type known struct {
-	rec   *kvpb.LeaseRecord
-	from  base.Instant // latest start of its TTL in this leadership
-	asked bool         // a revoke was requested in this leadership
-	lost  bool         // a keep-alive in this leadership returned that it has expired
+// modelLease is an existing lease.
+type modelLease struct {
+	rec             *kvpb.LeaseRecord
+	from            base.Instant // latest start of its TTL in this leadership
+	revokeRequested bool         // a revoke was requested in this leadership
+	lost            bool         // a keep-alive in this leadership returned that it has expired
 }
 
-// lived returns for how long since an instant clients could have renewed leases, as far as the lessor could know.
-func (w *world) lived(from base.Instant) (sum time.Duration) {
-	last := step{at: w.began}
+// renewableTime returns for how long since an instant clients could have renewed leases, as far as the lessor could
+// know.
+func (w *world) renewableTime(from base.Instant) (sum time.Duration) {
+	last := step{time: w.began}
 	for _, s := range w.steps {
-		if last.valid && s.valid && s.at.Sub(last.at) <= lessor.LessorLate && s.at > from {
-			sum += s.at.Sub(max(from, last.at))
+		if last.valid && s.valid && s.time.Sub(last.time) <= lessor.LessorLate && s.time > from {
+			sum += s.time.Sub(max(from, last.time))
 		}
 		last = s
 	}
@@ -60,15 +61,15 @@ func (w *world) lived(from base.Instant) (sum time.Duration) {
 }
 
 func (w *world) elect() {
-	w.l, w.began, w.steps, w.pending = lessor.New(w.now), w.now, nil, nil
+	w.lessor, w.began, w.steps, w.pending = lessor.New(w.now), w.now, nil, nil
 	var all []*kvpb.LeaseRecord
 	for id := int64(1); id <= 8; id++ {
 		if k := w.leases[id]; k != nil {
 			all = append(all, k.rec)
-			k.from, k.asked, k.lost = w.now, false, false
+			k.from, k.revokeRequested, k.lost = w.now, false, false
 		}
 	}
-	w.l.Load(all, w.now)
+	w.lessor.Load(all, w.now)
 }
 
 func (w *world) pass(d time.Duration) { w.now = w.now.Add(d) }
@@ -77,7 +78,7 @@ func (w *world) pass(d time.Duration) { w.now = w.now.Add(d) }
 func (w *world) step() {
 	valid := w.now < w.until
 	w.steps = append(w.steps, step{w.now, valid})
-	revokes, wake := w.l.Step(w.now, w.until)
+	revokes, wake := w.lessor.Step(w.now, w.until)
 	if len(revokes) > 0 && !valid {
 		w.Fatalf("Step returned the revokes %v without a leader lease", revokes)
 	}
@@ -89,23 +90,23 @@ func (w *world) step() {
 		switch {
 		case k == nil || k.rec.GrantedRevision != r.Granted:
 			w.Fatalf("Step returned a revoke of %v, which does not exist", r)
-		case !k.rec.Ending && w.lived(k.from) < time.Duration(k.rec.Ttl)*time.Second:
-			w.Fatalf("Step returned a revoke of %v after %s of %d s", r, w.lived(k.from), k.rec.Ttl)
+		case !k.rec.Ending && w.renewableTime(k.from) < time.Duration(k.rec.Ttl)*time.Second:
+			w.Fatalf("Step returned a revoke of %v after %s of %d s", r, w.renewableTime(k.from), k.rec.Ttl)
 		}
-		w.pending = slices.DeleteFunc(w.pending, func(a asked) bool {
-			if a.Revoke == r && w.now.Sub(a.at) < lessor.LeaseRevokePatience {
+		w.pending = slices.DeleteFunc(w.pending, func(a pendingRevoke) bool {
+			if a.Revoke == r && w.now.Sub(a.requestedAt) < lessor.LeaseRevokePatience {
 				w.Fatalf("Step returned %v, whose revoke is pending", r)
 			}
 			return a.Revoke == r
 		})
-		k.asked = true
-		w.pending = append(w.pending, asked{r, w.now})
+		k.revokeRequested = true
+		w.pending = append(w.pending, pendingRevoke{r, w.now})
 	}
 	if len(w.pending) > lessor.LeaseRevokesAtOnce {
 		w.Fatalf("%d revokes are pending, which exceeds the limit", len(w.pending))
 	}
-	if len(w.leases) != w.l.Len() {
-		w.Fatalf("Len: got %d, want %d", w.l.Len(), len(w.leases))
+	if len(w.leases) != w.lessor.Len() {
+		w.Fatalf("Len: got %d, want %d", w.lessor.Len(), len(w.leases))
 	}
 }
 
@@ -117,11 +118,11 @@ func (w *world) finish(done bool) {
 	r := w.pending[0].Revoke
 	w.pending = w.pending[1:]
 	if !done {
-		w.l.Failed(r, w.now)
+		w.lessor.Failed(r, w.now)
 		return
 	}
 	delete(w.leases, r.ID)
-	w.l.Remove(r.ID, r.Granted)
+	w.lessor.Remove(r.ID, r.Granted)
 }
 
 func (w *world) grant(id int64) {
@@ -134,13 +135,13 @@ func (w *world) grant(id int64) {
 		Ttl:             rapid.SampledFrom([]int64{2, 3, 5, 60, base.LeaseMaxTTL}).Draw(w.T, "ttl"),
 		GrantedRevision: w.grants,
 	}
-	w.leases[id] = &known{rec: rec, from: w.now}
-	w.l.Put(rec, w.now)
+	w.leases[id] = &modelLease{rec: rec, from: w.now}
+	w.lessor.Put(rec, w.now)
 }
 
 func (w *world) keepAlive(id int64) {
 	k := w.leases[id]
-	ttl, ending := w.l.KeepAlive(id, w.now)
+	ttl, ending := w.lessor.KeepAlive(id, w.now)
 	switch {
 	case ending != (k != nil && ttl == 0):
 		w.Fatalf("KeepAlive(%d): got ending %v; exists %v, TTL %d s", id, ending, k != nil, ttl)
@@ -149,17 +150,17 @@ func (w *world) keepAlive(id int64) {
 	case k == nil:
 	case ttl == 0:
 		// This is only allowed if the lease is being revoked, or has expired.
-		if !k.asked && !k.rec.Ending && !k.lost && w.now.Sub(k.from) < time.Duration(k.rec.Ttl)*time.Second {
+		if !k.revokeRequested && !k.rec.Ending && !k.lost && w.now.Sub(k.from) < time.Duration(k.rec.Ttl)*time.Second {
 			w.Fatalf("KeepAlive(%d): got ending after %s of %d s", id, w.now.Sub(k.from), k.rec.Ttl)
 		}
 		k.lost = true
 	case ttl != k.rec.Ttl:
 		w.Fatalf("KeepAlive(%d): got a TTL of %d s, want %d", id, ttl, k.rec.Ttl)
-	case k.asked || k.lost || k.rec.Ending:
+	case k.revokeRequested || k.lost || k.rec.Ending:
 		w.Fatalf("KeepAlive(%d) succeeded after it had returned that the lease is ending", id)
 	default:
 		k.from = w.now
-		if left, ok := w.l.Remaining(id, w.now); !ok || left != time.Duration(ttl)*time.Second {
+		if left, ok := w.lessor.Remaining(id, w.now); !ok || left != time.Duration(ttl)*time.Second {
 			w.Fatalf("Remaining(%d): got %s of %d s", id, left, ttl)
 		}
 	}
@@ -168,7 +169,7 @@ func (w *world) keepAlive(id int64) {
 func (w *world) mark(id int64) {
 	if k := w.leases[id]; k != nil && !k.rec.Ending {
 		k.rec = &kvpb.LeaseRecord{Id: id, Ttl: k.rec.Ttl, GrantedRevision: k.rec.GrantedRevision, Ending: true}
-		w.l.Put(k.rec, w.now)
+		w.lessor.Put(k.rec, w.now)
 	}
 }
 
@@ -206,19 +207,19 @@ func (w *world) act() {
 	case 12: // a delayed update
 		if k := w.leases[id]; k != nil {
 			old := &kvpb.LeaseRecord{Id: id, Ttl: k.rec.Ttl, GrantedRevision: k.rec.GrantedRevision - 1}
-			w.l.Put(old, w.now)
-			w.l.Remove(id, old.GrantedRevision)
-			w.l.Load([]*kvpb.LeaseRecord{k.rec}, w.now)
+			w.lessor.Put(old, w.now)
+			w.lessor.Remove(id, old.GrantedRevision)
+			w.lessor.Load([]*kvpb.LeaseRecord{k.rec}, w.now)
 		}
 	case 13:
 		for range rapid.IntRange(1, 30).Draw(w.T, "calm") {
-			w.calm()
+			w.runWithoutFaults()
 		}
 	}
 }
 
-// calm simulates a quarter of a second without faults.
-func (w *world) calm() {
+// runWithoutFaults simulates a quarter of a second without faults.
+func (w *world) runWithoutFaults() {
 	w.pass(lessor.LessorInterval)
 	w.until = w.now.Add(support.SupportDuration)
 	w.step()
@@ -232,7 +233,7 @@ func TestLeasesExpireEventuallyButNotEarly(t *testing.T) {
 		w := &world{
 			T:      rt,
 			now:    base.Instant(rapid.SampledFrom([]int64{0, 1 << 40, math.MaxInt64 / 1000}).Draw(rt, "now")),
-			leases: map[int64]*known{},
+			leases: map[int64]*modelLease{},
 		}
 		w.elect()
 		for range rapid.IntRange(1, 60).Draw(rt, "acts") {
@@ -240,7 +241,7 @@ func TestLeasesExpireEventuallyButNotEarly(t *testing.T) {
 		}
 		end := w.now.Add(60*time.Second + lessor.LeaseRevokePatience + 2*lessor.LeaseRevokeRetry)
 		for w.now < end {
-			w.calm()
+			w.runWithoutFaults()
 			for len(w.pending) > 0 {
 				w.finish(true)
 			}

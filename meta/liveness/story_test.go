@@ -15,8 +15,10 @@ import (
 // TestStories runs the scenarios in testdata. Each line is a command. `run` prints the transitions in that time,
 // `health` the health of every node, and `try` the effect of an event on a record in each state.
 //
-//	nodes N | run 10s | skip 10s (nothing happens at all) | kill N… | live N… | cut A B | heal A B | lead N | announce N
-//	alone N… | load N sync=210ms put=… late=… | policy failed_after=60s | lose on|off | do EVENT N | health | try EVENT
+//	nodes N | run 10s | skip 10s (nothing happens at all)
+//	kill N… | live N… | cut A B | heal A B | lead N | announce N | alone N…
+//	load N sync=210ms put=… late=… | policy failed_after=60s | lose on|off
+//	do EVENT N | health | try EVENT
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{t: t}
@@ -31,19 +33,19 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	t *testing.T
-	w *world
+	t     *testing.T
+	world *world
 }
 
 func (s *story) do(f []string) string {
 	if f[0] == "nodes" {
-		s.w = newWorld(s.t, s.ids(f[1:])[0])
+		s.world = newWorld(s.t, s.ids(f[1:])[0])
 		return ""
 	}
 	if f[0] == "try" {
 		return s.try(f[1])
 	}
-	w := s.w
+	w := s.world
 	switch f[0] {
 	case "run":
 		w.events = nil
@@ -113,12 +115,12 @@ func (s *story) event(name string) Event {
 }
 
 func (s *story) apply(event string, id uint64) string {
-	r, err := Apply(s.w.records[id], s.event(event), "requested by an operator", int64(s.w.now)/1000)
+	r, err := Apply(s.world.records[id], s.event(event), "requested by an operator", int64(s.world.now)/1000)
 	if err != nil {
 		return err.Error() + "\n"
 	}
-	s.w.records[id] = r
-	s.w.tell()
+	s.world.records[id] = r
+	s.world.tell()
 	return recordLine(r)
 }
 
@@ -141,8 +143,8 @@ func (s *story) try(event string) string {
 
 func (s *story) health() string {
 	var out strings.Builder
-	for _, h := range s.w.table.Health(s.w.now) {
-		fmt.Fprintf(&out, "n%d %s, heard %s, suspected %s: %s\n", h.NodeId, StateName(s.w.records[h.NodeId].State),
+	for _, h := range s.world.table.Health(s.world.now) {
+		fmt.Fprintf(&out, "n%d %s, heard %s, suspected %s: %s\n", h.NodeId, StateName(s.world.records[h.NodeId].State),
 			time.Duration(h.HeardMicros)*time.Microsecond, time.Duration(h.SuspectedMicros)*time.Microsecond, h.Why)
 		if h.Slow != "" {
 			fmt.Fprintf(&out, "  slow: %s\n", h.Slow)

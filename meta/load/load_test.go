@@ -13,10 +13,17 @@ import (
 	"github.com/cairndb/cairn/meta/load"
 )
 
-// TestStories runs the scenarios in testdata/stories. The commands are: meter (seed=, threshold=) creates a meter;
-// serve (seconds=, rate=) serves requests with the patterns in its input, each with a weight: key K; keys P N (P000 to
-// PN, evenly); append P (increasing keys); round P N (P000, P001, … in turn); scan P N W (W keys from a random one of N
-// on); scanall K; txn K L. It prints changes for every second.
+// TestStories runs the scenarios in testdata/stories. The command meter (seed=, threshold=) creates a meter. The
+// command serve (seconds=, rate=) serves requests, and prints what changes in each second. Its input lists request
+// patterns, each with a weight:
+//
+//	key K       the key K
+//	keys P N    the keys P000 to PN, evenly
+//	append P    increasing keys
+//	round P N   the keys P000, P001, … in turn
+//	scan P N W  W keys, starting at a random one of N keys
+//	scanall K
+//	txn K L
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		w := &world{}
@@ -46,7 +53,7 @@ func TestStories(t *testing.T) {
 
 // world drives a meter like node/store: it counts requests, samples some of them, and checks the meter once a second.
 type world struct {
-	m         *load.Meter
+	meter     *load.Meter
 	clients   *base.Rand
 	threshold float64
 	now       base.Instant
@@ -57,15 +64,15 @@ type world struct {
 }
 
 func newWorld(seed uint64, threshold float64) *world {
-	return &world{m: load.NewMeter(0, base.NewRand(seed)), clients: base.NewRand(^seed), threshold: threshold}
+	return &world{meter: load.NewMeter(0, base.NewRand(seed)), clients: base.NewRand(^seed), threshold: threshold}
 }
 
 type pattern struct {
-	weight int
-	verb   string
-	key    string
-	n, m   int
-	other  string
+	weight       int
+	verb         string
+	key          string
+	count, width int
+	other        string
 }
 
 func parsePatterns(text string) (ps []pattern, err error) {
@@ -77,10 +84,10 @@ func parsePatterns(text string) (ps []pattern, err error) {
 		}
 		if len(f) > 3 {
 			p.other = f[3]
-			p.n, _ = strconv.Atoi(f[3]) // the argument is a key for some patterns
+			p.count, _ = strconv.Atoi(f[3]) // the argument is a key for some patterns
 		}
 		if len(f) > 4 {
-			if p.m, err = strconv.Atoi(f[4]); err != nil {
+			if p.width, err = strconv.Atoi(f[4]); err != nil {
 				return nil, err
 			}
 		}
@@ -106,16 +113,16 @@ func (w *world) span(ps []pattern) load.Span {
 	case "key":
 		return load.Span{Start: []byte(p.key)}
 	case "keys":
-		return load.Span{Start: numbered(p.key, int(w.clients.Int63n(int64(p.n))))}
+		return load.Span{Start: numbered(p.key, int(w.clients.Int63n(int64(p.count))))}
 	case "append":
 		w.appended++
 		return load.Span{Start: numbered(p.key, w.appended)}
 	case "round":
 		w.round++
-		return load.Span{Start: numbered(p.key, w.round%p.n)}
+		return load.Span{Start: numbered(p.key, w.round%p.count)}
 	case "scan":
-		from := int(w.clients.Int63n(int64(p.n)))
-		return load.Span{Start: numbered(p.key, from), End: numbered(p.key, from+p.m)}
+		from := int(w.clients.Int63n(int64(p.count)))
+		return load.Span{Start: numbered(p.key, from), End: numbered(p.key, from+p.width)}
 	case "scanall":
 		return load.Span{Start: []byte(p.key), End: []byte{0}}
 	case "txn":
@@ -131,16 +138,16 @@ func (w *world) serve(seconds, rate int, ps []pattern) string {
 	for range seconds {
 		for n := range uint64(rate) {
 			s := w.span(ps)
-			if w.m.Hot() && n+1 >= next {
-				w.m.Touch(s)
-				next = n + 1 + w.m.Gap()
+			if w.meter.Hot() && n+1 >= next {
+				w.meter.Touch(s)
+				next = n + 1 + w.meter.Gap()
 			}
 		}
 		next -= min(next, uint64(rate))
 		w.now = w.now.Add(time.Second)
-		v := w.m.Observe(w.now, uint64(rate), w.threshold)
-		if w.m.Hot() != w.hot {
-			w.hot = w.m.Hot()
+		v := w.meter.Observe(w.now, uint64(rate), w.threshold)
+		if w.meter.Hot() != w.hot {
+			w.hot = w.meter.Hot()
 			fmt.Fprintf(&out, "%s: %.0f/s, hot: %t\n", w.at(), v.Rate, w.hot)
 		}
 		if v.Windows > 0 {

@@ -33,12 +33,12 @@ import (
 const lawSpace = base.KeyspaceID(9)
 
 type lawRange struct {
-	id      base.RangeID
-	sm      *apply.Replica
-	log     []lawEntry
-	was     []*metapb.RangeDescriptor // all previous descriptors
-	taken   bool                      // subsumed by a committed merge
-	applied map[base.NodeID]int       // number of applied entries, by nodes with a replica
+	id       base.RangeID
+	machine  *apply.Replica
+	log      []lawEntry
+	history  []*metapb.RangeDescriptor // all previous descriptors
+	subsumed bool                      // subsumed by a committed merge
+	applied  map[base.NodeID]int       // number of applied entries, by nodes with a replica
 }
 
 type lawEntry struct {
@@ -49,17 +49,17 @@ type lawEntry struct {
 }
 
 type law struct {
-	t      *testing.T
-	rand   *base.Rand
-	trace  bytes.Buffer
-	eng    engine.Engine
-	ranges map[base.RangeID]*lawRange
-	limbo  []*merge.Proposal // proposals that may still be committed
-	runs   []*merge.Run
-	nextID base.RangeID
-	merges int
-	thawed int
-	out    apply.Result
+	t         *testing.T
+	rand      *base.Rand
+	trace     bytes.Buffer
+	eng       engine.Engine
+	ranges    map[base.RangeID]*lawRange
+	undecided []*merge.Proposal // proposals that may still be committed
+	runs      []*merge.Run
+	nextID    base.RangeID
+	merges    int
+	thawed    int
+	out       apply.Result
 }
 
 var lawNodes = []base.NodeID{1, 2, 3}
@@ -107,8 +107,8 @@ func (l *law) load(id base.RangeID) *lawRange {
 	l.must(err)
 	l.ranges[id] = &lawRange{
 		id:      id,
-		sm:      sm,
-		was:     []*metapb.RangeDescriptor{sm.Descriptor()},
+		machine: sm,
+		history: []*metapb.RangeDescriptor{sm.Descriptor()},
 		applied: map[base.NodeID]int{},
 	}
 	return l.ranges[id]
@@ -117,7 +117,7 @@ func (l *law) load(id base.RangeID) *lawRange {
 // holders returns the ranges that would accept a request for a key, including subsumed ones.
 func (l *law) holders(key []byte) (out []*lawRange) {
 	for _, id := range slices.Sorted(maps.Keys(l.ranges)) {
-		if r := l.ranges[id]; desc.Contains(r.sm.Descriptor(), lawSpace, key) && len(r.applied) >= 2 {
+		if r := l.ranges[id]; desc.Contains(r.machine.Descriptor(), lawSpace, key) && len(r.applied) >= 2 {
 			out = append(out, r)
 		}
 	}
@@ -128,10 +128,10 @@ func (l *law) draw(n int) int { return int(l.rand.Int63n(int64(n))) }
 
 // commit commits a command in a range with a quorum, and checks the invariants.
 func (l *law) commit(r *lawRange, cmd *kvpb.Command) (proto.Message, error) {
-	before := r.sm.Descriptor()
+	before := r.machine.Descriptor()
 	raw, err := proto.Marshal(cmd)
 	l.must(err)
-	index := r.sm.AppliedIndex() + 1
+	index := r.machine.AppliedIndex() + 1
 	b := l.eng.NewIndexedBatch()
 	e := &raftpb.Entry{
 		Index: new(index),
@@ -139,18 +139,18 @@ func (l *law) commit(r *lawRange, cmd *kvpb.Command) (proto.Message, error) {
 		Type:  raftpb.EntryNormal.Enum(),
 		Data:  raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 1, Seq: index}, raw),
 	}
-	counters := r.sm.Counters()
+	counters := r.machine.Counters()
 	l.logf("%s, %s: %s", r.id, desc.Format(before), command(cmd))
 	data := eval.NewApplier(b)
-	l.must(r.sm.Apply(data, []*raftpb.Entry{e}, 1, &l.out))
+	l.must(r.machine.Apply(data, []*raftpb.Entry{e}, 1, &l.out))
 	l.must(data.Close())
-	now := r.sm.Descriptor()
-	if r.taken && (now != before || r.sm.Counters() != counters) {
+	now := r.machine.Descriptor()
+	if r.subsumed && (now != before || r.machine.Counters() != counters) {
 		l.fatalf("%s was subsumed, but continued as %s", desc.Format(before), desc.Format(now))
 	}
 	for _, m := range l.out.Merges {
 		l.merged(r, m)
-		if at := int64(r.sm.Counters().Revision); at < m.Revision || at < int64(counters.Revision) {
+		if at := int64(r.machine.Counters().Revision); at < m.Revision || at < int64(counters.Revision) {
 			l.fatalf("%s is at revision %d after it subsumed a range at %d", r.id, at, m.Revision)
 		}
 	}
@@ -167,7 +167,7 @@ func (l *law) commit(r *lawRange, cmd *kvpb.Command) (proto.Message, error) {
 	}
 	if now != before {
 		l.logf("\tis now %s", desc.Format(now))
-		r.was = append(r.was, now)
+		r.history = append(r.history, now)
 	}
 	return l.out.Outcomes[0].Response, l.out.Outcomes[0].Err
 }
@@ -176,20 +176,22 @@ func (l *law) commit(r *lawRange, cmd *kvpb.Command) (proto.Message, error) {
 func (l *law) merged(left *lawRange, m *kvpb.FrozenRange) {
 	right := l.ranges[base.RangeID(m.Descriptor_.RangeId)]
 	switch {
-	case right.taken:
+	case right.subsumed:
 		l.fatalf("%s was subsumed twice", right.id)
-	case !desc.Equal(right.sm.Descriptor(), m.Descriptor_):
+	case !desc.Equal(right.machine.Descriptor(), m.Descriptor_):
 		l.fatalf("%s was subsumed as %s, but has continued as %s",
-			right.id, desc.Format(m.Descriptor_), desc.Format(right.sm.Descriptor()))
-	case m.Revision != int64(right.sm.Counters().Revision) || m.Compacted != int64(right.sm.Counters().Compacted):
-		l.fatalf("%s was subsumed at revision %d, but is at %d", right.id, m.Revision, right.sm.Counters().Revision)
+			right.id, desc.Format(m.Descriptor_), desc.Format(right.machine.Descriptor()))
+	case m.Revision != int64(right.machine.Counters().Revision) ||
+		m.Compacted != int64(right.machine.Counters().Compacted):
+		l.fatalf("%s was subsumed at revision %d, but is at %d",
+			right.id, m.Revision, right.machine.Counters().Revision)
 	}
 	for _, n := range lawNodes {
 		if at, ok := right.applied[n]; !ok || at == 0 || right.log[at-1].index < m.AppliedIndex {
 			l.fatalf("%s subsumes %s, but %s has not applied all of its entries", left.id, right.id, n)
 		}
 	}
-	right.taken = true
+	right.subsumed = true
 	l.merges++
 }
 
@@ -235,7 +237,7 @@ func (l *law) step(run *merge.Run, fair bool) {
 			return
 		}
 		if luck == 2 {
-			l.limbo = append(l.limbo, step.Propose)
+			l.undecided = append(l.undecided, step.Propose)
 			run.Answered(nil, &base.Ambiguous{Cause: errLost})
 			return
 		}
@@ -265,19 +267,19 @@ func (l *law) step(run *merge.Run, fair bool) {
 			run.Found(nil, errLost)
 			return
 		}
-		run.Found(holders[l.draw(len(holders))].sm.Descriptor(), nil)
+		run.Found(holders[l.draw(len(holders))].machine.Descriptor(), nil)
 	}
 }
 
 // live returns the ranges that are not subsumed, in key order.
 func (l *law) live() (out []*lawRange) {
 	for _, r := range l.ranges {
-		if !r.taken {
+		if !r.subsumed {
 			out = append(out, r)
 		}
 	}
 	slices.SortFunc(out, func(a, b *lawRange) int {
-		return bytes.Compare(a.sm.Descriptor().Start, b.sm.Descriptor().Start)
+		return bytes.Compare(a.machine.Descriptor().Start, b.machine.Descriptor().Start)
 	})
 	return out
 }
@@ -287,9 +289,9 @@ func (l *law) begin() {
 	live := l.live()
 	known := func(r *lawRange) *metapb.RangeDescriptor {
 		if l.draw(4) == 0 {
-			return r.was[l.draw(len(r.was))]
+			return r.history[l.draw(len(r.history))]
 		}
-		return r.sm.Descriptor()
+		return r.machine.Descriptor()
 	}
 	if at := l.draw(len(live)); at+1 < len(live) {
 		l.runs = append(l.runs, merge.Begin(known(live[at]), known(live[at+1])))
@@ -304,23 +306,23 @@ func (l *law) act() {
 	case 0:
 		l.begin()
 	case 1: // a leader completes a frozen or merged range, possibly with an outdated descriptor
-		d := r.was[max(0, len(r.was)-1-l.draw(3))]
+		d := r.history[max(0, len(r.history)-1-l.draw(3))]
 		if desc.IsFrozen(d) {
 			l.runs = append(l.runs, merge.Resume(d))
 		} else if d.Absorbing != 0 {
 			l.runs = append(l.runs, merge.Finish(d))
 		}
 	case 2: // a delayed proposal is committed
-		if len(l.limbo) > 0 {
-			i := l.draw(len(l.limbo))
-			p := l.limbo[i]
-			l.limbo = slices.Delete(l.limbo, i, i+1)
+		if len(l.undecided) > 0 {
+			i := l.draw(len(l.undecided))
+			p := l.undecided[i]
+			l.undecided = slices.Delete(l.undecided, i, i+1)
 			if holders := l.holders(p.Key); len(holders) > 0 {
 				_, _ = l.commit(holders[l.draw(len(holders))], p.Command) // its proposer does not learn the outcome
 			}
 		}
 	case 3: // a range is split, possibly at a key where one started before
-		d := r.sm.Descriptor()
+		d := r.machine.Descriptor()
 		key := []byte([]string{"c", "f", "k"}[l.draw(3)])
 		if cmd, err := apply.Split(d, key, l.nextID); err == nil && len(r.applied) >= 2 {
 			l.nextID++
@@ -329,12 +331,12 @@ func (l *law) act() {
 		}
 	case 4: // a client writes
 		if len(r.applied) >= 2 {
-			key := slices.Concat(r.sm.Descriptor().Start, []byte{0})
+			key := slices.Concat(r.machine.Descriptor().Start, []byte{0})
 			raw, err := proto.Marshal(&pb.PutRequest{Key: key, Value: []byte("v")})
 			l.must(err)
 			_, err = l.commit(r, &kvpb.Command{NowMicros: 1000, Body: &kvpb.Command_Put{Put: raw}})
-			if (err == nil) == desc.IsFrozen(r.sm.Descriptor()) {
-				l.fatalf("write to %s: %v", desc.Format(r.sm.Descriptor()), err)
+			if (err == nil) == desc.IsFrozen(r.machine.Descriptor()) {
+				l.fatalf("write to %s: %v", desc.Format(r.machine.Descriptor()), err)
 			}
 		}
 	case 5, 6, 7: // nodes apply entries
@@ -376,7 +378,7 @@ func (l *law) settle() {
 		l.applyAll()
 		open := false
 		for _, r := range l.live() {
-			d := r.sm.Descriptor()
+			d := r.machine.Descriptor()
 			var run *merge.Run
 			switch {
 			case desc.IsFrozen(d):
@@ -397,7 +399,7 @@ func (l *law) settle() {
 		}
 	}
 	for _, r := range l.live() {
-		l.t.Logf("%s", desc.Format(r.sm.Descriptor()))
+		l.t.Logf("%s", desc.Format(r.machine.Descriptor()))
 	}
 	l.fatalf("a merge does not end")
 }
@@ -418,7 +420,7 @@ func TestConcurrentMergesKeepTiling(t *testing.T) {
 		end := []byte{}
 		live := l.live()
 		for i, r := range live {
-			d := r.sm.Descriptor()
+			d := r.machine.Descriptor()
 			if !bytes.Equal(d.Start, end) || (len(d.End) == 0) != (i == len(live)-1) {
 				l.fatalf("%s does not start at %q", desc.Format(d), end)
 			}

@@ -17,10 +17,18 @@ import (
 	"github.com/cairndb/cairn/meta/merge"
 )
 
-// TestStories runs the dialogues in testdata/stories with a Run. The commands are: begin (left and right range, one per
-// line), resume (right range), finish (left range). The others are outcomes of the requested step: done (the proposal
-// was applied), stale (the input is the current descriptor), ambiguous, refused (reason), confirmed (n=), found (a
-// descriptor, or nothing if the lookup failed). The next step is printed.
+// TestStories runs the dialogues in testdata/stories. The first three commands start a Run, and the others report the
+// outcome of its step. Each command prints the next step.
+//
+//	begin         the input has the left and the right range
+//	resume        the input has the right range
+//	finish        the input has the left range
+//	done          the proposal was applied
+//	stale         the proposal was stale; the input has the current descriptor
+//	ambiguous     the outcome of the proposal is unknown
+//	refused       the proposal was refused, with a reason
+//	confirmed n=  n nodes have confirmed
+//	found         the input has a descriptor, or nothing if the lookup failed
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}

@@ -26,7 +26,7 @@ import (
 //
 //	known               the ranges known to the reader, one per line: ID START END, "-" for no bound
 //	read KEY END [revision=N] [limit=N]
-//	1 grant ID START END REVISION [locked] response to request 1; only the response to the last open request prints something
+//	1 grant ID START END REVISION [locked] response to request 1; output follows once all requests are answered
 //	1 ok                                   success of a bump or pause
 //	1 kvs REVISION a b c                   keys of a part
 //	1 several | moved | compacted | future | throttled | ambiguous
@@ -39,11 +39,11 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	t     *testing.T
-	known []*metapb.RangeDescriptor
-	r     *Read
-	asks  map[int]Request
-	n     int
+	t          *testing.T
+	known      []*metapb.RangeDescriptor
+	reader     *Read
+	requests   map[int]Request
+	lastNumber int
 }
 
 const space = base.KeyspaceID(100)
@@ -108,24 +108,28 @@ func (s *story) do(d *datadriven.TestData) string {
 		if d.HasArg("limit") {
 			d.ScanArgs(s.t, "limit", &req.Limit)
 		}
-		s.r, s.asks, s.n = New(space, req, raftgroup.BarrierID{Began: 1, Node: 1, Seq: 1}), map[int]Request{}, 0
+		s.reader, s.requests, s.lastNumber = New(space, req, raftgroup.BarrierID{
+			Began: 1,
+			Node:  1,
+			Seq:   1,
+		}), map[int]Request{}, 0
 	case "abandon":
-		return s.show(s.r.Abandon())
+		return s.show(s.reader.Abandon())
 	case "answers":
 		for line := range strings.Lines(d.Input) {
 			s.answer(strings.Fields(line))
 		}
 	}
-	return s.show(s.r.Next(s.find))
+	return s.show(s.reader.Next(s.find))
 }
 
 func (s *story) answer(f []string) {
 	n := int(s.number(f[0]))
-	a, ok := s.asks[n]
+	a, ok := s.requests[n]
 	if !ok {
 		s.t.Fatalf("no open request %d", n)
 	}
-	delete(s.asks, n)
+	delete(s.requests, n)
 	refusals := map[string]error{
 		"several":   &base.SeveralRanges{},
 		"compacted": rpctypes.ErrGRPCCompacted,
@@ -151,7 +155,7 @@ func (s *story) answer(f []string) {
 			x.Response.Kvs = append(x.Response.Kvs, &mvccpb.KeyValue{Key: []byte(k)})
 		}
 	}
-	s.r.OnResponse(a, x)
+	s.reader.OnResponse(a, x)
 }
 
 // show prints and numbers the requests.
@@ -159,9 +163,9 @@ func (s *story) show(asks []Request) string {
 	var b strings.Builder
 	for _, a := range asks {
 		if a.Kind != Release {
-			s.n++
-			s.asks[s.n] = a
-			fmt.Fprintf(&b, "%d ", s.n)
+			s.lastNumber++
+			s.requests[s.lastNumber] = a
+			fmt.Fprintf(&b, "%d ", s.lastNumber)
 		}
 		switch a.Kind {
 		case Block:
@@ -189,7 +193,7 @@ func (s *story) show(asks []Request) string {
 			fmt.Fprintf(&b, "pause %s\n", a.For)
 		}
 	}
-	if resp, err, done := s.r.Result(); done && err != nil {
+	if resp, err, done := s.reader.Result(); done && err != nil {
 		fmt.Fprintf(&b, "failed: %v\n", err)
 	} else if done && resp != nil {
 		var keys []string

@@ -17,9 +17,9 @@ const (
 	// was cordoned, drained or marked as leaving. Assignments expire after a few seconds without renewal, and the index
 	// lags slightly.
 	OperationSettle = 10 * time.Second
-	// OperationSome is the number of remaining ranges that an operation lists as examples. It asks the schedulers why
+	// MaxExamples is the number of remaining ranges that an operation lists as examples. It asks the schedulers why
 	// these ranges have not moved.
-	OperationSome = 3
+	MaxExamples = 3
 	// operationNodes limits the nodes of an operation. One transaction updates their records together with the
 	// operation, so this is below MaxTxnOps.
 	operationNodes = 100

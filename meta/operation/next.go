@@ -37,9 +37,9 @@ type ClusterState struct {
 
 // Leads is a node's report of the ranges that it leads.
 type Leads struct {
-	Ranges uint64
-	Some   []uint64 // the IDs of a few of the ranges, as examples
-	Silent string   // why the node did not answer, or ""
+	Ranges   uint64
+	Examples []uint64 // the IDs of a few of the ranges, as examples
+	Silent   string   // why the node did not answer, or ""
 }
 
 // Next returns the records to write, which show the operation's progress or its end. The caller passes the same Pace to
@@ -94,7 +94,7 @@ func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
 			m.unknown = fmt.Sprintf("%s does not report its leaders: %s", base.NodeID(id), l.Silent)
 		}
 		m.left += l.Ranges
-		m.examples = append(m.examples, l.Some...)
+		m.examples = append(m.examples, l.Examples...)
 	}
 	if m.left == 0 && m.unknown == "" {
 		return end(op, cluster, done, "no leaders left on "+FormatNodes(op.Nodes)+"; drained until cairn node uncordon")
@@ -119,7 +119,7 @@ func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (
 		h, marked := cluster.Replicas.Of(id), pace.Marked(r, cluster.Now)
 		m.left += h.Replicas
 		m.bytes += cluster.Bytes[id]
-		m.examples = append(m.examples, h.Some...)
+		m.examples = append(m.examples, h.Examples...)
 		switch {
 		case h.Replicas > 0:
 		case cluster.Replicas.At < marked.Add(OperationSettle):

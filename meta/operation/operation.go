@@ -71,7 +71,7 @@ func Describe(op *metapb.Operation) string {
 		return fmt.Sprintf("roll out %s v%d", r.Document, r.To)
 	case r.GetKind() == metapb.RolloutKind_ROLLOUT_KIND_UPGRADE:
 		return "upgrade to " + r.Binary
-	case len(r.GetScope()) > OperationSome:
+	case len(r.GetScope()) > MaxExamples:
 		return fmt.Sprintf("restart %d nodes", len(r.Scope))
 	case r != nil:
 		return "restart " + FormatNodes(r.Scope)

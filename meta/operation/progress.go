@@ -20,7 +20,7 @@ type ReplicaCounts struct {
 // Holding summarizes the replicas on one node.
 type Holding struct {
 	Replicas uint64
-	Some     []uint64 // the lowest range IDs, as examples
+	Examples []uint64 // the lowest range IDs, as examples
 }
 
 // Add counts a range.
@@ -36,9 +36,9 @@ func (t *ReplicaCounts) Add(d *metapb.RangeDescriptor) {
 			t.byNode[r.NodeId] = h
 		}
 		h.Replicas++
-		at, _ := slices.BinarySearch(h.Some, d.RangeId)
-		if h.Some = slices.Insert(h.Some, at, d.RangeId); len(h.Some) > OperationSome {
-			h.Some = h.Some[:OperationSome]
+		at, _ := slices.BinarySearch(h.Examples, d.RangeId)
+		if h.Examples = slices.Insert(h.Examples, at, d.RangeId); len(h.Examples) > MaxExamples {
+			h.Examples = h.Examples[:MaxExamples]
 		}
 	}
 }

@@ -17,10 +17,16 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: nodes (number), state (node= is=), range (id=
-// on=(…)), start (kind= nodes=(…) range= voters=(…) leader= for=seconds), look (steps the operations; after=seconds,
-// leads=(node=count …), silent=node, why=, unknown=), cancel, pause and resume (id=), node (id= change=), held (prints
-// the nodes on hold).
+// TestStories runs the dialogues in testdata/stories. The commands, with their arguments, are:
+//
+//	nodes                  create a number of nodes
+//	state                  set the state of a node: node= is=
+//	range                  place a range: id= on=(…)
+//	start                  start an operation: kind= nodes=(…) range= voters=(…) leader= for=SECONDS
+//	look                   step the operations: after=SECONDS leads=(NODE=COUNT …) silent=NODE why= unknown=
+//	cancel, pause, resume  change an operation: id=
+//	node                   change a node: id= change=
+//	held                   print the nodes on hold
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{

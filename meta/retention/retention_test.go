@@ -42,10 +42,10 @@ func TestParse(t *testing.T) {
 
 // node is a single keyspace with one write per step, and its retention.
 type node struct {
-	t   *testing.T
-	k   *Keeper
-	now base.Instant
-	r   Range
+	t      *testing.T
+	keeper *Keeper
+	now    base.Instant
+	state  Range
 }
 
 func newNode(t *testing.T, p Policy) *node {
@@ -53,39 +53,39 @@ func newNode(t *testing.T, p Policy) *node {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return &node{t: t, k: k, r: Range{ID: 4, Revision: 1, Compacted: -1}}
+	return &node{t: t, keeper: k, state: Range{ID: 4, Revision: 1, Compacted: -1}}
 }
 
-// look performs a step, and the resulting compaction.
-func (n *node) look() base.Revision {
-	due := n.k.Step(n.now, 0, []Range{n.r})
-	n.now = n.now.Add(n.k.Interval())
-	n.r.Revision++
+// step performs a step, and the resulting compaction.
+func (n *node) step() base.Revision {
+	due := n.keeper.Step(n.now, 0, []Range{n.state})
+	n.now = n.now.Add(n.keeper.Interval())
+	n.state.Revision++
 	if len(due) == 0 {
 		return 0
 	}
-	n.r.Compacted = due[0].Revision
+	n.state.Compacted = due[0].Revision
 	return due[0].Revision
 }
 
-// TestLongPeriodIsCompactedHourly: with a period of ten hours, nothing is compacted for ten hours. Then, each hour,
-// revisions older than ten hours are, as documented by etcd.
+// TestLongPeriodIsCompactedHourly: with a period of ten hours, nothing is compacted for ten hours. After that,
+// revisions older than ten hours are compacted every hour, as etcd documents.
 func TestLongPeriodIsCompactedHourly(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Hour})
-	if n.k.Interval() != 6*time.Minute {
-		t.Fatalf("Interval: got %s", n.k.Interval())
+	if n.keeper.Interval() != 6*time.Minute {
+		t.Fatalf("Interval: got %s", n.keeper.Interval())
 	}
 	for i := range 100 {
-		if rev := n.look(); rev != 0 {
+		if rev := n.step(); rev != 0 {
 			t.Fatalf("compacted at revision %d after %d steps, want nothing yet", rev, i)
 		}
 	}
 	for hour := range 5 {
-		if rev, want := n.look(), base.Revision(1+10*hour); rev != want {
+		if rev, want := n.step(), base.Revision(1+10*hour); rev != want {
 			t.Fatalf("hour %d: compacted at revision %d, want %d", 10+hour, rev, want)
 		}
 		for i := range 9 {
-			if rev := n.look(); rev != 0 {
+			if rev := n.step(); rev != 0 {
 				t.Fatalf("compacted again at revision %d after %d steps", rev, i+1)
 			}
 		}
@@ -97,15 +97,15 @@ func TestLongPeriodIsCompactedHourly(t *testing.T) {
 func TestFailedCompactionIsRepeated(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Second})
 	for range 10 {
-		n.look()
+		n.step()
 	}
 	for i := range 3 {
-		due := n.k.Step(n.now, 0, []Range{n.r})
+		due := n.keeper.Step(n.now, 0, []Range{n.state})
 		if len(due) != 1 || due[0].Revision != base.Revision(1+i) {
 			t.Fatalf("try %d: got %v", i, due)
 		}
-		n.now = n.now.Add(n.k.Interval())
-		n.r.Revision++
+		n.now = n.now.Add(n.keeper.Interval())
+		n.state.Revision++
 	}
 }
 
@@ -113,15 +113,15 @@ func TestFailedCompactionIsRepeated(t *testing.T) {
 func TestNewReplicaKeepsWholePeriod(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Second})
 	for range 10 {
-		n.look()
+		n.step()
 	}
-	n.k.Step(n.now, 0, nil) // it has no replica
+	n.keeper.Step(n.now, 0, nil) // it has no replica
 	for i := range 10 {
-		if rev := n.look(); rev != 0 {
+		if rev := n.step(); rev != 0 {
 			t.Fatalf("compacted at revision %d after %d steps, want nothing yet", rev, i)
 		}
 	}
-	if rev := n.look(); rev == 0 {
+	if rev := n.step(); rev == 0 {
 		t.Fatal("no compaction after a whole period")
 	}
 }
@@ -130,12 +130,12 @@ func TestNewReplicaKeepsWholePeriod(t *testing.T) {
 func TestIdleRangeIsNotCompacted(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Second})
 	compactions := 0
-	n.r.Revision = 7
+	n.state.Revision = 7
 	for range 1000 {
-		if n.look() > 0 {
+		if n.step() > 0 {
 			compactions++
 		}
-		n.r.Revision = 7
+		n.state.Revision = 7
 	}
 	if compactions != 1 {
 		t.Fatalf("got %d compactions", compactions)
@@ -171,19 +171,19 @@ func TestCompactionIntervalAfterIdleTime(t *testing.T) {
 // compacted, because their revisions are times.
 func TestRevisionModeKeepsRevisions(t *testing.T) {
 	n := newNode(t, Policy{Mode: Revision, Revisions: 1000})
-	n.r.Revision = 1000
-	if rev := n.look(); rev != 0 {
+	n.state.Revision = 1000
+	if rev := n.step(); rev != 0 {
 		t.Fatalf("compacted at revision %d", rev)
 	}
-	n.r.Revision = 5000
-	if rev := n.look(); rev != 4000 {
+	n.state.Revision = 5000
+	if rev := n.step(); rev != 4000 {
 		t.Fatalf("compacted at revision %d", rev)
 	}
-	n.r.Revision = 5000
-	if rev := n.look(); rev != 0 {
+	n.state.Revision = 5000
+	if rev := n.step(); rev != 0 {
 		t.Fatalf("compacted again at revision %d", rev)
 	}
-	if due := n.k.Step(n.now, 1e12, []Range{{ID: 100, Timed: true, Revision: 1e12, Compacted: -1}}); due != nil {
+	if due := n.keeper.Step(n.now, 1e12, []Range{{ID: 100, Timed: true, Revision: 1e12, Compacted: -1}}); due != nil {
 		t.Fatalf("sharded keyspace: got %v, want no compaction", due)
 	}
 }
@@ -255,14 +255,14 @@ func TestPeriodicCompactionInvariants(t *testing.T) {
 	})
 }
 
-// TestRangeAheadOfTheTimeIsCompacted: revisions that are a year ahead do not tell their age, so samples do.
+// TestRangeAheadOfTheTimeIsCompacted: if revisions are a year ahead of the clock, their age is taken from samples.
 func TestRangeAheadOfTheTimeIsCompacted(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: time.Hour})
 	first := base.Revision((365 * 24 * time.Hour).Microseconds())
-	n.r.Timed, n.r.Revision = true, first
+	n.state.Timed, n.state.Revision = true, first
 	for step := range 2*stepsPerPeriod + 1 {
 		want := map[int]base.Revision{stepsPerPeriod: first, 2 * stepsPerPeriod: first + stepsPerPeriod}[step]
-		if got := n.look(); got != want {
+		if got := n.step(); got != want {
 			t.Errorf("step %d: got a compaction at %d, want %d", step, got, want)
 		}
 	}

@@ -87,7 +87,7 @@ func runWithFaults(seed uint64) *world {
 	return w
 }
 
-// fault injects the fault with a number; most numbers mean none.
+// fault injects the fault that a random number selects. Most numbers select no fault.
 func (w *world) fault(number int) {
 	n := w.nodes[w.rand.IntN(len(w.nodes))]
 	if reserved := operation.NodesOnHold(w.sys.Operations); len(reserved) > 0 && w.chance(4) {
@@ -120,7 +120,8 @@ func (w *world) fault(number int) {
 	}
 }
 
-// request makes the operator's request with a number; most numbers mean none. Many are refused.
+// request makes the operator's request that a random number selects. Most numbers select no request, and many requests
+// are refused.
 func (w *world) request(number int) {
 	flaw := []string{"slow", "shunned", "errors", "sick", "refused", "half", 13: ""}[w.rand.IntN(14)]
 	fresh := uint64(time.Duration(w.now) / time.Second)

@@ -44,7 +44,7 @@ func play(t *testing.T, w *world, actions ...[2]string) {
 	}
 }
 
-// The canary's last report shows the stable version, but only because it is from before the new one.
+// The canary's last report shows the stable version, but only because it was sent before the new version arrived.
 func TestOldReportDoesNotConfirmRollback(t *testing.T) {
 	w := newWorld(1, 3)
 	play(t, w, [2]string{"config", `document:"storage" to:2`},
@@ -59,7 +59,7 @@ func TestOldReportDoesNotConfirmRollback(t *testing.T) {
 	}
 }
 
-// A spare has the database's agent, but runs nothing that could refuse a version.
+// A node without shards is a poor canary: it has the database's agent, but runs nothing that could refuse a version.
 func TestCanaryHasShards(t *testing.T) {
 	w := newWorld(1, 4)
 	w.holders = []uint64{2, 3, 4}

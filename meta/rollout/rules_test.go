@@ -22,11 +22,11 @@ type rules struct {
 	steps     int                     // committed by drivers
 }
 
-// history is what they remember about a node.
+// history is what the invariants remember about a node.
 type history struct {
 	wellAt, troubledAt base.Instant
-	planned            bool // it has stopped as planned, and is not well yet
-	abandoned          bool // a rollback has given it up
+	planned            bool // the node has stopped as planned, and is not healthy yet
+	abandoned          bool // a rollback has given up on the node
 	// versions that have passed the gates here, or that the rollback could not take away
 	judged map[string]bool
 	stops  map[uint64]int // by operation
@@ -55,14 +55,14 @@ func (w *world) require(ok bool, format string, args ...any) {
 
 func (n *node) observe() {
 	if !n.well() || n.muted {
-		n.troubledAt = n.w.now
+		n.troubledAt = n.world.now
 	}
 	if n.well() {
-		n.wellAt, n.planned = n.w.now, false
+		n.wellAt, n.planned = n.world.now, false
 	}
 }
 
-func (n *node) member() bool { return !liveness.IsFinal(n.w.sys.Nodes[n.id-1].State) }
+func (n *node) member() bool { return !liveness.IsFinal(n.world.sys.Nodes[n.id-1].State) }
 
 // checkDomains checks that planned outages and unproven versions are confined to reserved nodes, and those to one zone.
 func (w *world) checkDomains() {
@@ -85,14 +85,14 @@ func (w *world) checkDomains() {
 }
 
 func (n *node) checkStop() {
-	w, op := n.w, n.w.sys.Operations[n.restart.OpId-1]
+	w, op := n.world, n.world.sys.Operations[n.restart.OpId-1]
 	n.stops[op.OpId]++
 	w.require(n.stops[op.OpId] == 1 || n.stops[op.OpId] == 2 && op.Rollout.Binary != "" && op.Rollout.Reverting,
 		"%s restarts again for operation %d", n, op.OpId)
 	if n.pausedUntil >= n.stopAt {
-		return // it was paused during its hand-over, so it is away already
+		return // the node was paused during its hand-over, so it is already unavailable
 	}
-	// A rollback may give it up while its answer is on the way.
+	// A rollback may give up on the node while the order to restart is in flight.
 	n.planned = !slices.Contains(op.Rollout.Unreverted, n.id)
 	w.require(slices.Contains(op.Nodes, n.id) || !n.planned, "%s stops, and is not reserved", n)
 	for i, voters := range w.ranges {
@@ -106,7 +106,7 @@ func (n *node) checkStop() {
 }
 
 func (n *node) checkCanary(version string) {
-	w := n.w
+	w := n.world
 	if w.canary[version] == nil {
 		w.canary[version] = n
 	}
@@ -114,12 +114,12 @@ func (n *node) checkCanary(version string) {
 		version, w.canary[version], n)
 }
 
-// checkAdmitted checks that finalizing has not locked a node out. The operator has to look after one that a rollback
-// has reported as given up.
+// checkAdmitted checks that finalizing has not locked a node out. It exempts a node that a rollback has reported as
+// given up, which the operator has to repair.
 func (n *node) checkAdmitted() {
-	if err := n.w.sys.Version.Admit(n.has[binary]); err != nil {
-		n.w.require(n.abandoned, "%s is locked out: %v", n, err)
-		n.has[binary] = n.w.sys.Nodes[n.id-1].Version
+	if err := n.world.sys.Version.Admit(n.has[binary]); err != nil {
+		n.world.require(n.abandoned, "%s is locked out: %v", n, err)
+		n.has[binary] = n.world.sys.Nodes[n.id-1].Version
 	}
 }
 

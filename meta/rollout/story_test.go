@@ -131,7 +131,7 @@ func (w *world) act(verb, rest string) error {
 
 // act carries out an action of the form VERB NODE [ARGUMENT].
 func (n *node) act(verb, argument string, duration time.Duration) error {
-	switch until := n.w.now.Add(duration); verb {
+	switch until := n.world.now.Add(duration); verb {
 	case "crash":
 		n.crash(until)
 	case "freeze":
@@ -145,8 +145,8 @@ func (n *node) act(verb, argument string, duration time.Duration) error {
 	case "supports":
 		n.features = append(n.features, argument)
 	case "hold":
-		if why := n.w.hold(n.id); why != "" {
-			n.w.logf("refused: %s", why)
+		if why := n.world.hold(n.id); why != "" {
+			n.world.logf("refused: %s", why)
 		}
 	default:
 		return fmt.Errorf("unknown action")

@@ -37,7 +37,8 @@ type world struct {
 	stopping  []uint64   // as the scheduler knows them
 	move      *move
 
-	// by version: slow, errors, shunned (by clients), refused (by the database or launcher), half (applied), sick
+	// flaws has the defect of each bad version: slow, errors, shunned (by clients), refused (by the database or
+	// launcher), half (partly applied), or sick.
 	flaws    map[string]string
 	binaries []string // installed on all nodes
 	load     float64  // factor of all latencies; 0: no requests
@@ -298,7 +299,7 @@ func except(ids, others []uint64) []uint64 {
 	return slices.DeleteFunc(slices.Clone(ids), func(id uint64) bool { return slices.Contains(others, id) })
 }
 
-// message is a heartbeat, or with targets its answer.
+// message is a heartbeat or, if targets is set, the response to a heartbeat.
 type message struct {
 	*metapb.HeartbeatRequest
 	sent    base.Instant
@@ -329,7 +330,7 @@ func (w *world) deliver() {
 
 // node is a machine with a database.
 type node struct {
-	w                *world
+	world            *world
 	id               uint64
 	core             *rollout.Node // nil while it is down
 	incarnation, seq uint64
@@ -348,12 +349,12 @@ type node struct {
 func (n *node) String() string { return base.NodeID(n.id).String() }
 func (n *node) zone() string   { return string(rune('a' + (n.id-1)%3)) }
 func (n *node) serves() bool {
-	return n.core != nil && n.core.Targets() != nil && n.w.now >= n.pausedUntil
+	return n.core != nil && n.core.Targets() != nil && n.world.now >= n.pausedUntil
 }
-func (n *node) well() bool { return n.serves() && n.w.now >= n.caughtUpAt }
+func (n *node) well() bool { return n.serves() && n.world.now >= n.caughtUpAt }
 
 func (w *world) join(release string) {
-	n := &node{w: w, id: uint64(len(w.nodes) + 1), has: map[string]string{binary: release}, history: newHistory()}
+	n := &node{world: w, id: uint64(len(w.nodes) + 1), has: map[string]string{binary: release}, history: newHistory()}
 	w.nodes = append(w.nodes, n)
 	w.write(func(s *rollout.State) {
 		s.Nodes = append(s.Nodes, &metapb.NodeRecord{
@@ -371,7 +372,7 @@ func (n *node) leave() {
 }
 
 func (n *node) update(f func(*metapb.NodeRecord)) {
-	n.w.write(func(s *rollout.State) {
+	n.world.write(func(s *rollout.State) {
 		s.Nodes[n.id-1] = proto.CloneOf(s.Nodes[n.id-1])
 		f(s.Nodes[n.id-1])
 	})
@@ -382,7 +383,7 @@ func (n *node) start() {
 	n.incarnation++
 	n.core, n.report, n.has = rollout.NewNode(base.Incarnation(n.incarnation)),
 		&metapb.NodeReport{}, map[string]string{binary: n.has[binary]}
-	n.caughtUpAt = max(n.caughtUpAt, n.w.in(3))
+	n.caughtUpAt = max(n.caughtUpAt, n.world.in(3))
 	n.update(func(r *metapb.NodeRecord) { r.State, r.Incarnation, r.Version = active, n.incarnation, n.has[binary] })
 }
 
@@ -393,9 +394,9 @@ func (n *node) crash(until base.Instant) {
 // stop carries out a restart. The launcher returns to the former binary if the new one does not come up.
 func (n *node) stop() {
 	t := n.restart
-	n.w.logf("%s restarts%s", n, strings.TrimSuffix(" with "+t.Binary, " with "))
+	n.world.logf("%s restarts%s", n, strings.TrimSuffix(" with "+t.Binary, " with "))
 	n.checkStop()
-	n.crash(n.w.in(4))
+	n.crash(n.world.in(4))
 	if n.failure = nil; t.Binary != "" && !n.install(binary, t.Binary) {
 		n.failure = &metapb.RestartFailure{OpId: t.OpId, Binary: t.Binary, Reason: "could not start " + t.Binary}
 	}
@@ -403,7 +404,7 @@ func (n *node) stop() {
 
 func (n *node) install(what, version string) bool {
 	n.checkCanary(version)
-	if n.w.flaws[version] == "refused" {
+	if n.world.flaws[version] == "refused" {
 		return false
 	}
 	n.has[what] = version
@@ -411,7 +412,7 @@ func (n *node) install(what, version string) bool {
 }
 
 func (n *node) tick() {
-	w := n.w
+	w := n.world
 	switch {
 	case w.now < n.pausedUntil:
 	case n.core == nil && w.now >= n.startAt:
@@ -429,10 +430,10 @@ func (n *node) tick() {
 func (n *node) heartbeat() *metapb.HeartbeatRequest {
 	n.seq++
 	r := &metapb.NodeReport{Revision: n.report.Revision, Documents: n.report.Documents, Checks: n.report.Checks,
-		CanRestart: true, Binaries: n.w.binaries, Restarting: n.core.Restarting(), RestartFailure: n.failure}
-	micros := n.w.load * math.Pow(3, float64(n.id%3)) * 2000 // the zones have different machines
+		CanRestart: true, Binaries: n.world.binaries, Restarting: n.core.Restarting(), RestartFailure: n.failure}
+	micros := n.world.load * math.Pow(3, float64(n.id%3)) * 2000 // the zones have different machines
 	for _, version := range n.has {
-		switch n.w.flaws[version] {
+		switch n.world.flaws[version] {
 		case "slow":
 			micros *= 5
 		case "shunned":
@@ -452,7 +453,7 @@ func (n *node) heartbeat() *metapb.HeartbeatRequest {
 
 // onAnswer does what node/configsync does.
 func (n *node) onAnswer(m message) {
-	w := n.w
+	w := n.world
 	if n.core == nil || m.Incarnation != n.incarnation || w.now < n.pausedUntil {
 		return
 	}

@@ -15,25 +15,25 @@ import (
 
 // layout divides a keyspace into ranges, and splits and merges them with increasing generations.
 type layout struct {
-	now  []*metapb.RangeDescriptor // ordered by span
-	past []*metapb.RangeDescriptor
-	next base.RangeID
+	current []*metapb.RangeDescriptor // ordered by span
+	past    []*metapb.RangeDescriptor
+	next    base.RangeID
 }
 
 func (l *layout) split(t *rapid.T) {
-	i := rapid.IntRange(0, len(l.now)-1).Draw(t, "range")
+	i := rapid.IntRange(0, len(l.current)-1).Draw(t, "range")
 	at := rapid.SliceOfN(rapid.ByteRange('a', 'e'), 1, 3).Draw(t, "at")
-	if !desc.Contains(l.now[i], base.KeyspaceDefault, at) || string(l.now[i].Start) == string(at) {
+	if !desc.Contains(l.current[i], base.KeyspaceDefault, at) || string(l.current[i].Start) == string(at) {
 		return
 	}
-	left, right := desc.Clone(l.now[i]), desc.Clone(l.now[i])
+	left, right := desc.Clone(l.current[i]), desc.Clone(l.current[i])
 	left.End, right.Start = at, at
 	left.Generation++
 	right.Generation++
 	right.RangeId = uint64(l.next)
 	l.next++
-	l.past = append(l.past, l.now[i])
-	l.now = append(l.now[:i:i], append([]*metapb.RangeDescriptor{left, right}, l.now[i+1:]...)...)
+	l.past = append(l.past, l.current[i])
+	l.current = append(l.current[:i:i], append([]*metapb.RangeDescriptor{left, right}, l.current[i+1:]...)...)
 }
 
 // TestCacheConverges: the cache receives current and outdated descriptors in any order. It never replaces a newer
@@ -41,7 +41,7 @@ func (l *layout) split(t *rapid.T) {
 // every key.
 func TestCacheConverges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		l := &layout{now: []*metapb.RangeDescriptor{desctest.First(10, base.KeyspaceDefault)}, next: 11}
+		l := &layout{current: []*metapb.RangeDescriptor{desctest.First(10, base.KeyspaceDefault)}, next: 11}
 		limit := rapid.IntRange(1, 30).Draw(t, "limit")
 		c := route.NewCache(limit)
 		for range rapid.IntRange(1, 30).Draw(t, "moves") {
@@ -53,7 +53,7 @@ func TestCacheConverges(t *testing.T) {
 					c.Put(rapid.SampledFrom(l.past).Draw(t, "past"))
 				}
 			case 2:
-				d := rapid.SampledFrom(l.now).Draw(t, "now")
+				d := rapid.SampledFrom(l.current).Draw(t, "now")
 				c.Put(d)
 				if got := c.Find(base.KeyspaceDefault, d.Start); !desc.Equal(got, d) {
 					t.Fatalf("after Put(%s): Find returned %s", desc.Format(d), desc.Format(got))
@@ -62,21 +62,21 @@ func TestCacheConverges(t *testing.T) {
 					t.Fatalf("after Put(%s): the cache has the older %s", desc.Format(d), desc.Format(got))
 				}
 			case 3:
-				c.Drop(rapid.SampledFrom(append(l.past, l.now...)).Draw(t, "dropped"))
+				c.Drop(rapid.SampledFrom(append(l.past, l.current...)).Draw(t, "dropped"))
 			}
 			sound(t, c, limit)
 		}
-		for _, d := range l.now {
+		for _, d := range l.current {
 			c.Put(d)
 		}
 		for _, d := range l.past {
-			if len(l.now) <= limit && c.Put(d) {
+			if len(l.current) <= limit && c.Put(d) {
 				t.Fatalf("the cache replaced a newer descriptor by %s", desc.Format(d))
 			}
 		}
 		sound(t, c, limit)
-		for _, d := range l.now {
-			if got := c.Find(base.KeyspaceDefault, d.Start); len(l.now) <= limit && !desc.Equal(got, d) {
+		for _, d := range l.current {
+			if got := c.Find(base.KeyspaceDefault, d.Start); len(l.current) <= limit && !desc.Equal(got, d) {
 				t.Fatalf("with all descriptors: got %s, want %s", desc.Format(got), desc.Format(d))
 			}
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// A node that joined early may still know sys only on the founder when the founder restarts.
+// A node that joined early may have cached a descriptor of sys that lists only the first node, which then restarts.
 func TestEarlyDescriptorOfSysIsRefreshedAtOnce(t *testing.T) {
 	for text, want := range map[string]bool{
 		"r9 sys [-∞, +∞) gen 1: 1@n1 next 2":           true,

@@ -19,14 +19,22 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// TestStories runs the dialogues in testdata/stories. The commands are: cache (creates a cache; limit=), put, drop,
-// find (ks= key=), show; index (the content of root and meta, one descriptor per line), ranges (the actual ranges),
-// unled (the ranges without a leader: r2 r3), lookup (ks= key= at=; with again, although a descriptor is cached); doubt
-// (marks a route as suspect; at=), trust (clears that); targets (self=, has, leader=: prints the targets of attempts
-// that are refused without a hint), retry (one error per line).
+// TestStories runs the dialogues in testdata/stories. The commands are:
+//
+//	cache limit=                 create a cache
+//	put, drop, show              change or print the cache
+//	find ks= key=                search the cache
+//	index                        set the content of root and meta, one descriptor per line
+//	ranges                       set the actual ranges
+//	unled                        set the ranges without a leader, such as r2 r3
+//	lookup ks= key= at= [again]  look up a key; with again, even if a descriptor is cached
+//	doubt at=                    mark a route as suspect
+//	trust                        clear that mark
+//	targets self= leader= [has]  print the targets of attempts that are refused without a hint
+//	retry                        retry after errors, one per line
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
-		s := &story{c: route.NewCache(100)}
+		s := &story{cache: route.NewCache(100)}
 		datadriven.RunTest(t, path, func(t *testing.T, c *datadriven.TestData) string {
 			out, err := s.verb(t, c)
 			if err != nil {
@@ -38,11 +46,11 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	c     *route.Cache
-	index map[string]*metapb.RangeDescriptor // by index keyspace and index key
-	real  []*metapb.RangeDescriptor
-	unled []string
-	at    base.Instant
+	cache      *route.Cache
+	index      map[string]*metapb.RangeDescriptor // by index keyspace and index key
+	real       []*metapb.RangeDescriptor
+	leaderless []string
+	now        base.Instant
 }
 
 func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
@@ -56,27 +64,27 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		s.at = base.Instant(d)
+		s.now = base.Instant(d)
 	}
 	var b strings.Builder
 	switch c.Cmd {
 	case "cache":
 		var limit int
 		c.ScanArgs(t, "limit", &limit)
-		s.c = route.NewCache(limit)
+		s.cache = route.NewCache(limit)
 	case "put":
 		for _, d := range ds {
-			fmt.Fprintln(&b, s.c.Put(d))
+			fmt.Fprintln(&b, s.cache.Put(d))
 		}
 	case "drop":
 		for _, d := range ds {
-			s.c.Drop(d)
+			s.cache.Drop(d)
 		}
 	case "find":
 		ks, key := place(t, c)
-		fmt.Fprintln(&b, desc.Format(s.c.Find(ks, key)))
+		fmt.Fprintln(&b, desc.Format(s.cache.Find(ks, key)))
 	case "show":
-		return s.c.String(), nil
+		return s.cache.String(), nil
 	case "index":
 		s.index = map[string]*metapb.RangeDescriptor{}
 		for _, d := range ds {
@@ -86,17 +94,17 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) (string, error) {
 	case "ranges":
 		s.real = ds
 	case "unled":
-		s.unled = strings.Fields(c.Input)
+		s.leaderless = strings.Fields(c.Input)
 	case "lookup":
 		ks, key := place(t, c)
 		if c.HasArg("again") {
-			return s.lookup(route.NewRefresh(s.c, s.c.Find(ks, key), key)), nil
+			return s.lookup(route.NewRefresh(s.cache, s.cache.Find(ks, key), key)), nil
 		}
-		return s.lookup(route.NewLookup(s.c, ks, key)), nil
+		return s.lookup(route.NewLookup(s.cache, ks, key)), nil
 	case "doubt":
-		fmt.Fprintln(&b, s.c.MarkSuspect(s.c.ByID(base.RangeID(ds[0].RangeId)), s.at))
+		fmt.Fprintln(&b, s.cache.MarkSuspect(s.cache.ByID(base.RangeID(ds[0].RangeId)), s.now))
 	case "trust":
-		s.c.ClearSuspect(ds[0])
+		s.cache.ClearSuspect(ds[0])
 	case "targets":
 		var self, leader uint64
 		c.ScanArgs(t, "self", &self)
@@ -144,8 +152,8 @@ func (s *story) lookup(l *route.Lookup) string {
 // read responds to an index read. It returns false if no range can.
 func (s *story) read(b *strings.Builder, l *route.Lookup, r *route.IndexRead) bool {
 	fmt.Fprintf(b, "%s: ", base.RangeID(r.Range.RangeId))
-	if slices.Contains(s.unled, base.RangeID(r.Range.RangeId).String()) {
-		fmt.Fprintf(b, "no leader; look it up again: %v\n", l.NoLeader(s.at))
+	if slices.Contains(s.leaderless, base.RangeID(r.Range.RangeId).String()) {
+		fmt.Fprintf(b, "no leader; look it up again: %v\n", l.NoLeader(s.now))
 		return false
 	}
 	if now := s.holder(r.Keyspace, r.Start); now == nil || now.RangeId != r.Range.RangeId {

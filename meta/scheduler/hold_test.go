@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 )
 
-// TestNodeOnHoldIsNotReplaced: the replicas of a node on hold are not replaced, however long it is down. They are when
-// the hold ends.
+// TestNodeOnHoldIsNotReplaced: the replicas of a node on hold are not replaced until the hold ends, however long the
+// node is down.
 func TestNodeOnHoldIsNotReplaced(t *testing.T) {
 	const hold = 60 * time.Second
 	w := newWorld(1, 4)

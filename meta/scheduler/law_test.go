@@ -20,37 +20,37 @@ import (
 // laws checks the actions of the schedulers and their effects.
 type laws struct {
 	t       *rapid.T
-	w       *world
+	world   *world
 	granted map[grant]base.Instant // until when, from the time of the request
 	sent    map[grant]base.Instant
-	last    map[decided]assigned
+	last    map[assignmentKey]lastAssignment
 }
 
 type grant struct {
-	by   int
-	id   base.RangeID
-	seq  uint64
-	node base.NodeID
+	scheduler int
+	id        base.RangeID
+	seq       uint64
+	node      base.NodeID
 }
 
-type decided struct {
-	by int
-	id base.RangeID
+type assignmentKey struct {
+	scheduler int
+	id        base.RangeID
 }
 
-type assigned struct {
-	seq uint64
-	at  base.Instant
-	end bool // done, or no longer followed by any leader
+type lastAssignment struct {
+	seq    uint64
+	sentAt base.Instant
+	end    bool // done, or no longer followed by any leader
 }
 
 func watchLaws(t *rapid.T, w *world) {
 	l := &laws{
 		t:       t,
-		w:       w,
+		world:   w,
 		granted: make(map[grant]base.Instant),
 		sent:    make(map[grant]base.Instant),
-		last:    make(map[decided]assigned),
+		last:    make(map[assignmentKey]lastAssignment),
 	}
 	w.watch = watch{action: l.action, event: l.event, answer: l.answer, step: l.step}
 }
@@ -58,23 +58,23 @@ func watchLaws(t *rapid.T, w *world) {
 func (l *laws) action(by int, a scheduler.Action) {
 	switch {
 	case a.Reserve != nil && !a.Reserve.Release:
-		l.sent[grant{by, a.Range, a.Seq, a.Node}] = l.w.now
+		l.sent[grant{by, a.Range, a.Seq, a.Node}] = l.world.now
 	case a.Assign != nil && a.Assign.Withdraw:
-		last := l.last[decided{by, a.Range}]
+		last := l.last[assignmentKey{by, a.Range}]
 		if last.seq != a.Seq {
 			l.t.Fatalf("%s: assignment %d is withdrawn, but the last one was %d", a.Range, a.Seq, last.seq)
 		}
 		last.end = false // until a leader confirms it
-		l.last[decided{by, a.Range}] = last
+		l.last[assignmentKey{by, a.Range}] = last
 	case a.Assign != nil:
 		l.reserved(by, a)
-		key := decided{by, a.Range}
+		key := assignmentKey{by, a.Range}
 		if last := l.last[key]; last.seq != 0 && last.seq != a.Seq && !last.end &&
-			l.w.now.Sub(last.at) < change.AssignTimeout {
+			l.world.now.Sub(last.sentAt) < change.AssignTimeout {
 			l.t.Fatalf("%s: assignment %d, while %d, sent %s ago, may still be followed",
-				a.Range, a.Seq, last.seq, l.w.now.Sub(last.at))
+				a.Range, a.Seq, last.seq, l.world.now.Sub(last.sentAt))
 		}
-		l.last[key] = assigned{seq: a.Seq, at: l.w.now}
+		l.last[key] = lastAssignment{seq: a.Seq, sentAt: l.world.now}
 	}
 }
 
@@ -84,7 +84,7 @@ func (l *laws) reserved(by int, a scheduler.Action) {
 		if desc.ReplicaOn(a.Descriptor, base.NodeID(n)) != nil {
 			continue
 		}
-		if until, ok := l.granted[grant{by, a.Range, a.Seq, base.NodeID(n)}]; !ok || l.w.now >= until {
+		if until, ok := l.granted[grant{by, a.Range, a.Seq, base.NodeID(n)}]; !ok || l.world.now >= until {
 			l.t.Fatalf("%s is assigned to n%d without a reservation: %v", a.Range, n, a.Assign)
 		}
 	}
@@ -98,9 +98,9 @@ func (l *laws) answer(by int, a scheduler.Action, m *rangepb.ReserveResponse) {
 }
 
 func (l *laws) event(by int, e scheduler.Event) {
-	key := decided{by, e.Range}
+	key := assignmentKey{by, e.Range}
 	last := l.last[key]
-	stale := l.w.ranges[e.Range] != nil && l.w.ranges[e.Range].desc.Generation > uint64(e.Generation)
+	stale := l.world.ranges[e.Range] != nil && l.world.ranges[e.Range].desc.Generation > uint64(e.Generation)
 	if last.seq == e.Seq &&
 		(e.Kind == scheduler.Done || e.Kind == scheduler.Withdrawn || e.Kind == scheduler.Abandoned && stale) {
 		last.end = true
@@ -109,8 +109,8 @@ func (l *laws) event(by int, e scheduler.Event) {
 }
 
 // step verifies that the live replicas keep a quorum in each configuration.
-func (l *laws) step(r *ranged, before *metapb.RangeDescriptor) {
-	if l.w.quorum(before) && !l.w.quorum(r.desc) {
+func (l *laws) step(r *modelRange, before *metapb.RangeDescriptor) {
+	if l.world.quorum(before) && !l.world.quorum(r.desc) {
 		l.t.Fatalf("%s had a quorum, %s has none", desc.Format(before), desc.Format(r.desc))
 	}
 	if _, err := desc.Check(before, r.desc); err != nil {
@@ -198,7 +198,7 @@ func (w *world) fault(t *rapid.T) {
 			h.set(func(r *metapb.NodeRecord) { r.State = metapb.NodeState_NODE_STATE_LEAVING })
 		}
 	case 5:
-		h.against = rapid.SampledFrom([]string{"", "its disk is full"}).Draw(t, "against")
+		h.rejectReason = rapid.SampledFrom([]string{"", "its disk is full"}).Draw(t, "against")
 	case 6: // another change of the range, such as a split or merge
 		r := w.ranges[base.RangeID(1000+rapid.IntRange(0, len(w.ranges)-1).Draw(t, "range"))]
 		r.desc = clone(r.desc)
@@ -233,7 +233,7 @@ func (h *host) set(f func(*metapb.NodeRecord)) {
 func (w *world) heal() {
 	w.loss, w.stale, w.ops, w.schedulers = 0, 0, nil, w.schedulers[:1]
 	for _, h := range w.nodes {
-		h.down, h.against = false, ""
+		h.down, h.rejectReason = false, ""
 		h.set(func(r *metapb.NodeRecord) { r.Cordoned = false })
 	}
 }

@@ -13,9 +13,9 @@ import (
 
 // Capacity is the capacity of a node that is asked to take a replica.
 type Capacity struct {
-	// Against is the reason why the node accepts no replicas at all, such as a cordon. It is empty if the node accepts
-	// replicas.
-	Against string
+	// RejectReason is the reason why the node accepts no replicas at all, such as a cordon. It is empty if the node
+	// accepts replicas.
+	RejectReason string
 	// Moves is the policy's limit of replicas that arrive at once. 0 means one.
 	Moves int
 	// Snapshots is the number of snapshots that arrive now without a reservation.
@@ -90,8 +90,8 @@ func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed b
 	}
 	limit := max(room.Moves, 1)
 	switch n := len(ranges) + room.Snapshots; {
-	case room.Against != "":
-		return room.Against
+	case room.RejectReason != "":
+		return room.RejectReason
 	case renewed:
 		return ""
 	case load+room.Snapshots*ReserveSmallShare > limit*ReserveSmallShare:

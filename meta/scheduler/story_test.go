@@ -19,13 +19,26 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// TestStories runs the dialogues in testdata/stories, without lost messages. The commands are: cluster (nodes=; one
-// descriptor per line), scheduler (at=: starts a scheduler), dies (at=), run (for=), down and up (node=), state (node=,
-// is=), cordon (node=), against (node=; the reason why it refuses reservations), relocate (range=, voters=(…), lead=),
-// becomes (another change of a range), slow (learners take a minute to catch up), load (node=; its NodeLoad), pause
-// (the last operation), deaf and hears (whether assignments reach the leaders), old (leaders do not know withdrawals),
-// reserve (node=; for a rollout), bake (the last rollout), why (range=), underway. The events of the schedulers and the
-// changed ranges are printed.
+// TestStories runs the dialogues in testdata/stories, without lost messages. It prints the events of the schedulers and
+// the changed ranges. The commands are:
+//
+//	cluster nodes=                 create a cluster, with one descriptor per line
+//	scheduler at=, dies at=        start or kill a scheduler
+//	run for=                       let time pass
+//	down node=, up node=           stop or start a node
+//	state node= is=, cordon node=  change a node's record
+//	against node=                  set the reason why a node refuses reservations
+//	load node=                     set a node's NodeLoad
+//	relocate range= voters= lead=  start a relocation
+//	pause                          pause the last operation
+//	reserve node=                  reserve a node for a rollout
+//	bake                           move the last rollout to its baking phase
+//	becomes                        change a range independently of the scheduler
+//	slow                           make learners take a minute to catch up
+//	deaf, hears                    drop or deliver assignments to the leaders
+//	old                            make the leaders behave like a version without withdrawals
+//	why range=                     explain a range's placement
+//	underway                       print the decisions in flight
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -34,7 +47,7 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	w     *world
+	world *world
 	shown map[base.RangeID]string
 }
 
@@ -43,20 +56,20 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 	for key, to := range map[string]*uint64{"node": &node, "range": &id, "at": &at, "lead": &lead} {
 		c.MaybeScanArgs(t, key, to)
 	}
-	h := func() *host { return s.w.nodes[base.NodeID(node)] }
+	h := func() *host { return s.world.nodes[base.NodeID(node)] }
 	switch c.Cmd {
 	case "cluster":
 		var nodes int
 		c.ScanArgs(t, "nodes", &nodes)
-		s.w, s.shown = newWorld(7, nodes), make(map[base.RangeID]string)
-		s.w.policy[0].Cluster.NoBalance = true
+		s.world, s.shown = newWorld(7, nodes), make(map[base.RangeID]string)
+		s.world.policy[0].Cluster.NoBalance = true
 		for _, l := range strings.Split(c.Input, "\n") {
-			s.w.addRange(parse(t, l))
+			s.world.addRange(parse(t, l))
 		}
 	case "scheduler":
-		s.w.scheduler(int(at) - 1)
+		s.world.scheduler(int(at) - 1)
 	case "dies":
-		s.w.schedulers[at-1] = nil
+		s.world.schedulers[at-1] = nil
 	case "run":
 		d := time.Second
 		for _, arg := range c.CmdArgs {
@@ -64,13 +77,13 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 				d = v
 			}
 		}
-		s.w.run(d)
+		s.world.run(d)
 	case "slow":
-		s.w.catchUp = time.Minute
+		s.world.catchUp = time.Minute
 	case "deaf", "hears":
-		s.w.deaf = c.Cmd == "deaf"
+		s.world.deaf = c.Cmd == "deaf"
 	case "old":
-		s.w.old = true
+		s.world.old = true
 	case "down", "up":
 		h().down = c.Cmd == "down"
 	case "state":
@@ -82,7 +95,7 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 	case "cordon":
 		h().set(func(r *metapb.NodeRecord) { r.Cordoned = true })
 	case "against":
-		h().against = c.Input
+		h().rejectReason = c.Input
 	case "load":
 		l := &metapb.NodeLoad{}
 		if err := prototext.Unmarshal([]byte(c.Input), l); err != nil {
@@ -91,7 +104,7 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 		h().health.Load = l
 	case "relocate":
 		op := &metapb.Operation{
-			OpId:    uint64(len(s.w.ops) + 1),
+			OpId:    uint64(len(s.world.ops) + 1),
 			Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
 			RangeId: id,
 			Leader:  lead,
@@ -105,30 +118,30 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 				}
 			}
 		}
-		s.w.ops = append(s.w.ops, op)
+		s.world.ops = append(s.world.ops, op)
 	case "pause":
-		s.w.ops[len(s.w.ops)-1].State = metapb.OperationState_OPERATION_STATE_PAUSED
+		s.world.ops[len(s.world.ops)-1].State = metapb.OperationState_OPERATION_STATE_PAUSED
 	case "reserve":
-		s.w.ops = append(s.w.ops, &metapb.Operation{
-			OpId:    uint64(len(s.w.ops) + 1),
+		s.world.ops = append(s.world.ops, &metapb.Operation{
+			OpId:    uint64(len(s.world.ops) + 1),
 			Kind:    metapb.OperationKind_OPERATION_KIND_ROLLOUT,
 			Nodes:   []uint64{node},
 			State:   metapb.OperationState_OPERATION_STATE_RUNNING,
 			Rollout: &metapb.Rollout{Phase: metapb.RolloutPhase_ROLLOUT_PHASE_RESERVED},
 		})
 	case "bake":
-		s.w.ops[len(s.w.ops)-1].Rollout.Phase = metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
+		s.world.ops[len(s.world.ops)-1].Rollout.Phase = metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 	case "becomes":
 		d := parse(t, c.Input)
-		s.w.ranges[base.RangeID(d.RangeId)].desc = d
+		s.world.ranges[base.RangeID(d.RangeId)].desc = d
 	case "why":
-		return explain(s.w.schedulers[0].Explain(base.RangeID(id), 0))
+		return explain(s.world.schedulers[0].Explain(base.RangeID(id), 0))
 	case "underway":
 		return s.underway()
 	default:
 		c.Fatalf(t, "unknown command %s", c.Cmd)
 	}
-	return s.says()
+	return s.output()
 }
 
 func parse(t *testing.T, s string) *metapb.RangeDescriptor {
@@ -139,12 +152,12 @@ func parse(t *testing.T, s string) *metapb.RangeDescriptor {
 	return d
 }
 
-// says prints the events since the last command, and the ranges that have changed.
-func (s *story) says() string {
-	out := s.w.log.String()
-	s.w.log.Reset()
-	for _, id := range slices.Sorted(maps.Keys(s.w.ranges)) {
-		r := s.w.ranges[id]
+// output prints the events since the last command, and the ranges that have changed.
+func (s *story) output() string {
+	out := s.world.log.String()
+	s.world.log.Reset()
+	for _, id := range slices.Sorted(maps.Keys(s.world.ranges)) {
+		r := s.world.ranges[id]
 		now := fmt.Sprintf("%s, led by %s\n", desc.Format(r.desc), r.leader)
 		if s.shown[id] != now {
 			s.shown[id] = now
@@ -155,7 +168,7 @@ func (s *story) says() string {
 }
 
 func (s *story) underway() (out string) {
-	for i, d := range s.w.schedulers {
+	for i, d := range s.world.schedulers {
 		if d == nil {
 			continue
 		}
@@ -193,7 +206,7 @@ func TestReservations(t *testing.T) {
 	datadriven.RunTest(t, "testdata/reservations", func(t *testing.T, c *datadriven.TestData) string {
 		switch c.Cmd {
 		case "room":
-			room = scheduler.Capacity{Moves: 2, Against: c.Input}
+			room = scheduler.Capacity{Moves: 2, RejectReason: c.Input}
 			c.MaybeScanArgs(t, "moves", &room.Moves)
 			c.MaybeScanArgs(t, "snapshots", &room.Snapshots)
 			c.MaybeScanArgs(t, "disk", &room.DiskBytes)

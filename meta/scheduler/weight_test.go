@@ -27,7 +27,7 @@ func fill(t *testing.T, nodes []*metapb.NodeRecord) (holds, leads map[base.NodeI
 	}
 	w.scheduler(0)
 	before := 0
-	w.watch.step = func(*ranged, *metapb.RangeDescriptor) { before++ }
+	w.watch.step = func(*modelRange, *metapb.RangeDescriptor) { before++ }
 	for range 40 {
 		if w.run(10 * time.Second); w.placed() == "" {
 			holds, leads = make(map[base.NodeID]int), make(map[base.NodeID]int)

@@ -26,7 +26,7 @@ type abandonment struct {
 }
 
 // withdrawTimeout is how long a leader may follow an assignment after it was sent, including the time for its delivery.
-const withdrawTimeout = change.AssignTimeout + change.DecideAskTimeout
+const withdrawTimeout = change.AssignTimeout + change.SchedulerRequestTimeout
 
 // abandon gives up a decision, and makes no new decision for the range during backoff. The entry ends at once if it was
 // never assigned, and otherwise after its withdrawal.

@@ -28,12 +28,12 @@ type world struct {
 	now        base.Instant
 	rand       *base.Rand
 	nodes      map[base.NodeID]*host
-	ranges     map[base.RangeID]*ranged
+	ranges     map[base.RangeID]*modelRange
 	schedulers []*scheduler.Scheduler // by position; nil: failed
 	policy     []*metapb.PolicyRecord
 	ops        []*metapb.Operation
 	life       uint64
-	queue      []letter
+	queue      []message
 	loss       int64 // percentage of lost messages, and of duplicated ones
 	log        strings.Builder
 	watch      watch
@@ -49,33 +49,33 @@ type watch struct {
 	action func(by int, a scheduler.Action)
 	event  func(by int, e scheduler.Event)
 	answer func(by int, a scheduler.Action, m *rangepb.ReserveResponse)
-	step   func(r *ranged, before *metapb.RangeDescriptor)
+	step   func(r *modelRange, before *metapb.RangeDescriptor)
 }
 
 type host struct {
-	record    *metapb.NodeRecord
-	health    *metapb.NodeHealth
-	down      bool
-	suspected base.Instant // 0: not suspect
-	promises  *scheduler.Reservations
-	against   string
+	record       *metapb.NodeRecord
+	health       *metapb.NodeHealth
+	down         bool
+	suspected    base.Instant // 0: not suspect
+	promises     *scheduler.Reservations
+	rejectReason string
 }
 
-type ranged struct {
-	desc   *metapb.RangeDescriptor
-	leader base.NodeID // 0: none
-	orphan base.Instant
-	follow *change.Assignment
-	joined map[uint64]base.Instant // time at which each replica was created
-	bytes  uint64
-	load   float64      // requests per second
-	by     base.NodeID  // leader at the last report
-	since  base.Instant // since when
+type modelRange struct {
+	desc     *metapb.RangeDescriptor
+	leader   base.NodeID // 0: none
+	orphan   base.Instant
+	follow   *change.Assignment
+	joined   map[uint64]base.Instant // time at which each replica was created
+	bytes    uint64
+	load     float64      // requests per second
+	reporter base.NodeID  // leader at the last report
+	since    base.Instant // since when
 }
 
-type letter struct {
-	at base.Instant
-	f  func()
+type message struct {
+	dueAt   base.Instant
+	deliver func()
 }
 
 const tick = 100 * time.Millisecond
@@ -85,7 +85,7 @@ func newWorld(seed uint64, nodes int) *world {
 		now:     base.Instant(time.Hour),
 		rand:    base.NewRand(seed),
 		nodes:   make(map[base.NodeID]*host),
-		ranges:  make(map[base.RangeID]*ranged),
+		ranges:  make(map[base.RangeID]*modelRange),
 		catchUp: 2 * time.Second,
 	}
 	for i := range nodes {
@@ -112,7 +112,7 @@ func (w *world) addNode(id base.NodeID) {
 }
 
 func (w *world) addRange(d *metapb.RangeDescriptor) {
-	r := &ranged{
+	r := &modelRange{
 		desc:   d,
 		follow: &change.Assignment{},
 		joined: make(map[uint64]base.Instant),
@@ -120,7 +120,7 @@ func (w *world) addRange(d *metapb.RangeDescriptor) {
 		load:   10,
 		leader: change.Voters(d)[0],
 	}
-	r.by = r.leader
+	r.reporter = r.leader
 	w.ranges[base.RangeID(d.RangeId)] = r
 }
 
@@ -141,8 +141,8 @@ func (w *world) scheduler(at int) {
 // run advances the time.
 func (w *world) run(d time.Duration) {
 	for end := w.now.Add(d); w.now < end; w.now = w.now.Add(tick) {
-		for len(w.queue) > 0 && w.queue[0].at <= w.now {
-			f := w.queue[0].f
+		for len(w.queue) > 0 && w.queue[0].dueAt <= w.now {
+			f := w.queue[0].deliver
 			w.queue = w.queue[1:]
 			f()
 		}
@@ -255,7 +255,7 @@ func (w *world) carry(by int, d *scheduler.Scheduler, a scheduler.Action) {
 				return nil, false
 			}
 			m := h.promises.Reserve(a.Reserve,
-				scheduler.Capacity{Against: h.against, Moves: 2, DiskBytes: 100 << 30}, w.now)
+				scheduler.Capacity{RejectReason: h.rejectReason, Moves: 2, DiskBytes: 100 << 30}, w.now)
 			return func() {
 				if w.watch.answer != nil {
 					w.watch.answer(by, a, m)
@@ -312,13 +312,13 @@ func (w *world) send(f func()) {
 		if w.loss > 0 {
 			at = at.Add(time.Duration(w.rand.Int63n(int64(time.Second))))
 		}
-		i, _ := slices.BinarySearchFunc(w.queue, at, func(l letter, at base.Instant) int {
-			if l.at <= at {
+		i, _ := slices.BinarySearchFunc(w.queue, at, func(l message, at base.Instant) int {
+			if l.dueAt <= at {
 				return -1
 			}
 			return 1
 		})
-		w.queue = slices.Insert(w.queue, i, letter{at, f})
+		w.queue = slices.Insert(w.queue, i, message{at, f})
 	}
 }
 
@@ -339,14 +339,14 @@ func (w *world) report(id base.NodeID) *rangepb.ReportResponse {
 }
 
 // measured returns the request rate of a range as its leader has measured it since its election.
-func (w *world) measured(r *ranged) float64 {
-	if r.by != r.leader {
-		r.by, r.since = r.leader, w.now
+func (w *world) measured(r *modelRange) float64 {
+	if r.reporter != r.leader {
+		r.reporter, r.since = r.leader, w.now
 	}
 	return r.load * (1 - math.Exp2(-w.now.Sub(r.since).Seconds()/load.LoadHalfLife.Seconds()))
 }
 
-func (w *world) observe(r *ranged) change.Observed {
+func (w *world) observe(r *modelRange) change.Observed {
 	st := &raftgroup.Status{
 		Role:    raftgroup.Leader,
 		Last:    100_000,
@@ -373,7 +373,7 @@ func (w *world) observe(r *ranged) change.Observed {
 }
 
 // lead simulates a range: with a quorum, it has a leader, which takes a step.
-func (w *world) lead(r *ranged) {
+func (w *world) lead(r *modelRange) {
 	if rep := desc.ReplicaOn(r.desc, r.leader); rep == nil || w.nodes[r.leader].down {
 		if r.leader != 0 {
 			r.leader, r.orphan = 0, w.now

@@ -14,21 +14,21 @@ import (
 
 // actor is a coordinator or a recovery in a coroutine. It implements txn.Executor.
 type actor struct {
-	m            *model
+	model        *model
 	resume, stop func()
 	suspend      func(struct{}) bool
 	dead         bool
 	known        []*metapb.RangeDescriptor
 
-	command  *kvpb.Command // its effect in the reference
-	want     txn.Result    // of the reference
-	refusal  error         // of the reference, when the last range was prepared
+	command  *kvpb.Command // the equivalent command for the reference keyspace
+	want     txn.Result    // the result in the reference keyspace
+	refusal  error         // the reference's refusal at the time when the last range was prepared
 	executed uint64        // the last attempt that the reference has executed, plus 1
 	wrote    bool
 }
 
 func (m *model) start(command *kvpb.Command, run func(*actor)) {
-	a := &actor{m: m, command: command}
+	a := &actor{model: m, command: command}
 	next, stop := iter.Pull(func(yield func(struct{}) bool) {
 		a.suspend = yield
 		run(a)
@@ -56,8 +56,8 @@ var errDead = errors.New("the coordinator is dead")
 
 // NewID implements txn.Executor.
 func (a *actor) NewID() *kvpb.TxnID {
-	a.m.owners = append(a.m.owners, a)
-	return &kvpb.TxnID{Node: 1, Seq: uint64(len(a.m.owners) - 1)}
+	a.model.owners = append(a.model.owners, a)
+	return &kvpb.TxnID{Node: 1, Seq: uint64(len(a.model.owners) - 1)}
 }
 
 // Locate implements txn.Executor.
@@ -75,12 +75,16 @@ func (a *actor) ProposeAll(all []txn.Proposal) []txn.Result {
 		if a.dead {
 			continue
 		}
-		a.m.messages = append(a.m.messages, &message{Proposal: p, slow: a.m.oneIn(8), answer: func(r txn.Result) {
-			results[i] = r
-			if open--; open == 0 {
-				a.resume()
-			}
-		}})
+		a.model.messages = append(a.model.messages, &message{
+			Proposal: p,
+			slow:     a.model.oneIn(8),
+			answer: func(r txn.Result) {
+				results[i] = r
+				if open--; open == 0 {
+					a.resume()
+				}
+			},
+		})
 	}
 	a.suspend(struct{}{})
 	return results
@@ -89,14 +93,14 @@ func (a *actor) ProposeAll(all []txn.Proposal) []txn.Result {
 // Post implements txn.Executor.
 func (a *actor) Post(p txn.Proposal) {
 	if !a.dead {
-		a.m.messages = append(a.m.messages, &message{Proposal: p})
+		a.model.messages = append(a.model.messages, &message{Proposal: p})
 	}
 }
 
 // Pause implements txn.Executor. The actor learns the current ranges.
 func (a *actor) Pause(time.Duration) error {
 	a.known = nil
-	for _, r := range a.m.real.ranges {
+	for _, r := range a.model.real.ranges {
 		a.known = append(a.known, r.Descriptor())
 	}
 	return a.BeginCommit()

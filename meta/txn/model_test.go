@@ -23,16 +23,19 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// The model of RFC 18. It runs the real coordinator and the real state machine, and replaces Raft and the network: a
-// range is a log that applies commands at once, in any order. Commands are lost or late, responses are lost,
-// coordinators die, and recovery starts at any time. Clocks jump. Ranges split, merge and restart, and leases end. The
-// laws:
+// TestModel checks the protocol of RFC 18. It runs the real coordinator and the real state machine, and replaces Raft
+// and the network: a range is a log that applies commands at once, in any order. Commands are lost or late, responses
+// are lost, coordinators die, and recovery starts at any time. Clocks jump. Ranges split, merge and restart, and leases
+// end. The invariants are:
 //
-//	order     every response is that of a reference keyspace with one range, which executes each request at the moment when it takes effect
-//	half      in the end both have the same keys
-//	watch     no range writes at or below a revision that it has reached, and all have reached that of a transaction when it is answered
-//	lease     no key outlives its lease
-//	stuck     everything ends, and leaves no intent or record. Without faults that needs no recovery, so there are no deadlocks
+//	order  Every response equals that of a reference keyspace with one range, which executes each request at the
+//	       moment when it takes effect.
+//	half   No transaction is half applied: in the end, both keyspaces have the same keys.
+//	watch  No range writes at or below a revision that it has reached. When a transaction is answered, all its
+//	       ranges have reached its revision.
+//	lease  No key outlives its lease.
+//	stuck  Everything ends, and leaves no intent or record. Without faults this needs no recovery, so there are no
+//	       deadlocks.
 
 var seeds = flag.Uint64("seeds", 500, "number of runs of the model")
 
@@ -408,7 +411,7 @@ func (m *model) deliver(at int) (delivered bool) {
 	if m.messages = slices.Delete(m.messages, at, at+1); msg.answer != nil {
 		msg.answer(txn.Result{Response: resp, Err: err})
 	}
-	// A record is rare and brief otherwise.
+	// Without this disturbance, commit records would be too rare and short-lived to be tested.
 	if len(msg.Command.GetTxnResolve().GetOthers()) > 0 && m.faults && m.oneIn(3) {
 		m.disturb()
 	}

@@ -28,8 +28,8 @@ import (
 // The clock stands still at 1000, so that equal revisions show.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
-		s := &story{k: newKeyspace(t)}
-		_, err := s.k.apply(0,
+		s := &story{keyspace: newKeyspace(t)}
+		_, err := s.keyspace.apply(0,
 			&kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: 1, Ttl: 1}}}, true)
 		must(t, err)
 		datadriven.RunTest(t, path, s.do)
@@ -59,9 +59,9 @@ func TestCommitNeedsIntentOfItsOwnPart(t *testing.T) {
 
 // newWideStory returns a story whose keyspace has one range more than a transaction may have.
 func newWideStory(t *testing.T) *story {
-	s := &story{k: newKeyspace(t), left: math.MaxInt}
+	s := &story{keyspace: newKeyspace(t), left: math.MaxInt}
 	for i := txn.MaxRanges; i > 0; i-- {
-		_, err := s.k.apply(0, s.k.split(fmt.Appendf(nil, "%04d", i)), true)
+		_, err := s.keyspace.apply(0, s.keyspace.split(fmt.Appendf(nil, "%04d", i)), true)
 		must(t, err)
 	}
 	return s
@@ -90,10 +90,10 @@ func TestLargeComparisonOverManyRangesIsRefused(t *testing.T) {
 
 // story implements txn.Executor, and prints what it does.
 type story struct {
-	k    *keyspace
-	out  strings.Builder
-	ids  uint64
-	left int // commands until the coordinator dies
+	keyspace *keyspace
+	out      strings.Builder
+	ids      uint64
+	left     int // commands until the coordinator dies
 }
 
 func (s *story) do(t *testing.T, d *datadriven.TestData) string {
@@ -102,7 +102,7 @@ func (s *story) do(t *testing.T, d *datadriven.TestData) string {
 	switch d.Cmd {
 	case "split":
 		for _, arg := range d.CmdArgs {
-			_, err := s.k.apply(s.k.find([]byte(arg.Key)), s.k.split([]byte(arg.Key)), true)
+			_, err := s.keyspace.apply(s.keyspace.find([]byte(arg.Key)), s.keyspace.split([]byte(arg.Key)), true)
 			fmt.Fprintf(&s.out, "%s: %v\n", arg.Key, err)
 		}
 	case "txn":
@@ -115,15 +115,15 @@ func (s *story) do(t *testing.T, d *datadriven.TestData) string {
 			fmt.Fprintln(&s.out, err)
 		}
 	case "recover":
-		v := s.k.ranges[s.k.find([]byte(d.CmdArgs[0].Key))].View()
+		v := s.keyspace.ranges[s.keyspace.find([]byte(d.CmdArgs[0].Key))].View()
 		u := txn.Unfinished{Intent: v.Intent.GetPrepare()}
 		if u.Intent == nil {
 			u.Record = v.Records.Records[0]
 		}
 		must(t, txn.Recover(s, u))
 	case "keys":
-		for _, kv := range s.k.dump().Kvs {
-			resp, _ := s.k.read(&pb.RangeRequest{Key: kv.Key, Serializable: true})
+		for _, kv := range s.keyspace.dump().Kvs {
+			resp, _ := s.keyspace.read(&pb.RangeRequest{Key: kv.Key, Serializable: true})
 			fmt.Fprintf(&s.out, "%s=%s at %d\n", kv.Key, kv.Value, resp.Kvs[0].ModRevision)
 		}
 	default:
@@ -138,7 +138,7 @@ func (s *story) NewID() *kvpb.TxnID {
 }
 
 func (s *story) Locate(key []byte) (*metapb.RangeDescriptor, error) {
-	return s.k.ranges[s.k.find(key)].Descriptor(), nil
+	return s.keyspace.ranges[s.keyspace.find(key)].Descriptor(), nil
 }
 
 func (s *story) ProposeAll(all []txn.Proposal) []txn.Result {
@@ -148,11 +148,11 @@ func (s *story) ProposeAll(all []txn.Proposal) []txn.Result {
 			results[i].Err = errDead
 			continue
 		}
-		at := s.k.find(p.Key)
+		at := s.keyspace.find(p.Key)
 		p.Command.NowMicros = 1000
-		results[i].Response, results[i].Err = s.k.apply(at, p.Command, true)
+		results[i].Response, results[i].Err = s.keyspace.apply(at, p.Command, true)
 		fmt.Fprintf(&s.out, "%s%s %s\n",
-			map[bool]string{true: "  and "}[i > 0], s.k.ranges[at].ID(), describe(p.Command, results[i]))
+			map[bool]string{true: "  and "}[i > 0], s.keyspace.ranges[at].ID(), describe(p.Command, results[i]))
 	}
 	return results
 }

@@ -104,7 +104,7 @@ func (k *keyspace) apply(i int, cmd *kvpb.Command, keep bool) (proto.Message, er
 	return k.out.Outcomes[0].Response, k.out.Outcomes[0].Err
 }
 
-// split returns the command that splits the range of key there, or nil if it starts there.
+// split returns the command that splits a range at key, or nil if a range already starts at key.
 func (k *keyspace) split(key []byte) *kvpb.Command {
 	k.lastID++
 	cmd, _ := apply.Split(k.ranges[k.find(key)].Descriptor(), key, k.lastID)

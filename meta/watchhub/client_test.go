@@ -12,33 +12,33 @@ import (
 // client reads a stream, and compares each response with the writes: events must be ordered, unique and atomic, none
 // may be missing up to a reported progress, and each end must have a reason.
 type client struct {
-	id      StreamID
-	watches map[int64]*watching
-	asked   []asking       // unanswered creates, in order
-	taken   map[int64]bool // ids of requested watches that must not end
-	unsent  []int          // sizes of the responses that it has not read
-	told    int            // number of progress responses for all watches
-	all     base.Revision  // revision of the last one
-	refused int
+	id               StreamID
+	watches          map[int64]*clientWatch
+	creates          []createRequest // unanswered creates, in order
+	taken            map[int64]bool  // ids of requested watches that must not end
+	unsent           []int           // sizes of the responses that it has not read
+	progressCount    int             // number of progress responses for all watches
+	progressRevision base.Revision   // revision of the last one
+	refused          int
 }
 
-// asking is a create request. watch is nil if the request must be rejected.
-type asking struct {
+// createRequest is a create request. watch is nil if the request must be rejected.
+type createRequest struct {
 	id    int64
-	watch *watching
+	watch *clientWatch
 }
 
-type watching struct {
-	spec      Spec
-	created   bool
-	ended     bool
-	cancelled bool          // by the client
-	open      bool          // the last response was a fragment
-	done      base.Revision // all events up to here were received
-	said      base.Revision // highest revision of a response
-	got       int
-	pending   []*Event                 // fragments
-	marks     map[string]base.Revision // compaction revisions of its keys, as known to the hub at the create request
+type clientWatch struct {
+	spec         Spec
+	created      bool
+	ended        bool
+	cancelled    bool          // by the client
+	open         bool          // the last response was a fragment
+	done         base.Revision // all events up to here were received
+	lastRevision base.Revision // highest revision of a response
+	got          int
+	pending      []*Event                 // fragments
+	marks        map[string]base.Revision // compaction revisions of its keys, as known to the hub at the create request
 }
 
 func (c *client) take(w *world, o Out) {
@@ -56,11 +56,11 @@ func (c *client) take(w *world, o Out) {
 		}
 	}
 	if o.Kind == Created || o.Kind == Canceled && o.Watch == -1 {
-		if len(c.asked) == 0 {
+		if len(c.creates) == 0 {
 			fail("no watch was requested")
 		}
-		next := c.asked[0]
-		c.asked = c.asked[1:]
+		next := c.creates[0]
+		c.creates = c.creates[1:]
 		if (next.watch == nil) != (o.Kind == Canceled) || next.watch != nil && next.id != o.Watch {
 			fail("w%d was requested before", next.id)
 		}
@@ -74,10 +74,10 @@ func (c *client) take(w *world, o Out) {
 		c.refused++
 		return
 	case o.Kind == Progress && o.Watch == -1:
-		if c.told++; o.Revision < c.all {
-			fail("progress decreases from %d", c.all)
+		if c.progressCount++; o.Revision < c.progressRevision {
+			fail("progress decreases from %d", c.progressRevision)
 		}
-		c.all = o.Revision
+		c.progressRevision = o.Revision
 		for id, x := range c.watches {
 			if x.created && !x.ended {
 				w.progress(x, o.Revision, func(format string, args ...any) {
@@ -92,11 +92,11 @@ func (c *client) take(w *world, o Out) {
 		if x.created {
 			fail("watch was created before")
 		}
-		x.created, x.said = true, o.Revision
+		x.created, x.lastRevision = true, o.Revision
 		if x.done = x.spec.From - 1; x.spec.From == 0 {
 			x.done = o.Revision
 			for _, r := range w.ranges {
-				if s := r.last(); !r.gone && overlaps(s.d, string(x.spec.Start), string(x.spec.End)) &&
+				if s := r.last(); !r.gone && overlaps(s.desc, string(x.spec.Start), string(x.spec.End)) &&
 					s.rev < o.Revision {
 					fail("r%d is at %d: events from now on would be missed", r.id, s.rev)
 				}
@@ -111,7 +111,7 @@ func (c *client) take(w *world, o Out) {
 	case o.Kind == Progress:
 		w.progress(x, o.Revision, fail)
 	case o.Kind == Canceled:
-		x.say(o.Revision, fail)
+		x.checkRevision(o.Revision, fail)
 		x.ended = true
 		if !x.cancelled {
 			delete(c.taken, o.Watch)
@@ -130,10 +130,10 @@ func (c *client) take(w *world, o Out) {
 }
 
 // compactedThere verifies that a range of the watch was compacted at the reported revision.
-func (w *world) compactedThere(x *watching, at base.Revision, fail func(string, ...any)) {
+func (w *world) compactedThere(x *clientWatch, at base.Revision, fail func(string, ...any)) {
 	for _, r := range w.ranges {
 		for _, s := range r.states {
-			if s.compacted >= at && overlaps(s.d, string(x.spec.Start), string(x.spec.End)) {
+			if s.compacted >= at && overlaps(s.desc, string(x.spec.Start), string(x.spec.End)) {
 				return
 			}
 		}
@@ -142,7 +142,7 @@ func (w *world) compactedThere(x *watching, at base.Revision, fail func(string, 
 }
 
 // due returns the versions that a watch must receive between two revisions.
-func (w *world) due(x *watching, from, to base.Revision) (out []*version) {
+func (w *world) due(x *clientWatch, from, to base.Revision) (out []*version) {
 	for _, v := range w.history(string(x.spec.Start), string(x.spec.End), from, to) {
 		if !(v.Delete && x.spec.NoDelete || !v.Delete && x.spec.NoPut) {
 			out = append(out, v)
@@ -151,11 +151,11 @@ func (w *world) due(x *watching, from, to base.Revision) (out []*version) {
 	return out
 }
 
-func (w *world) events(x *watching, o Out, fail func(string, ...any)) {
+func (w *world) events(x *clientWatch, o Out, fail func(string, ...any)) {
 	if len(o.Events) == 0 && (o.Fragment || !x.open) {
 		fail("empty response")
 	}
-	x.say(o.Revision, fail)
+	x.checkRevision(o.Revision, fail)
 	x.pending, x.open = append(x.pending, o.Events...), o.Fragment
 	last := x.pending[len(x.pending)-1].Revision // the last piece may be empty
 	if o.Revision < last {
@@ -181,7 +181,7 @@ func (w *world) events(x *watching, o Out, fail func(string, ...any)) {
 	ranges := 0
 	for _, r := range w.ranges {
 		if slices.ContainsFunc(r.states, func(s state) bool {
-			return overlaps(s.d, string(x.spec.Start), string(x.spec.End))
+			return overlaps(s.desc, string(x.spec.Start), string(x.spec.End))
 		}) {
 			ranges++
 		}
@@ -217,23 +217,23 @@ func (w *world) events(x *watching, o Out, fail func(string, ...any)) {
 func (w *world) compactedOnce(e *Event) bool {
 	return slices.ContainsFunc(w.ranges, func(r *rangeLog) bool {
 		return slices.ContainsFunc(r.states, func(s state) bool {
-			return within(s.d, e.Key) && e.Revision <= s.compacted
+			return within(s.desc, e.Key) && e.Revision <= s.compacted
 		})
 	})
 }
 
-// say verifies that the revisions of a watch's responses never decrease.
-func (x *watching) say(r base.Revision, fail func(string, ...any)) {
-	if r < x.said {
-		fail("the revision decreases from %d", x.said)
+// checkRevision verifies that the revisions of a watch's responses never decrease.
+func (x *clientWatch) checkRevision(r base.Revision, fail func(string, ...any)) {
+	if r < x.lastRevision {
+		fail("the revision decreases from %d", x.lastRevision)
 	}
-	x.said = r
+	x.lastRevision = r
 }
 
 // progress verifies a progress notification. It must not be below the received events, nor more than one below the
 // start revision. No event up to it may be missing, and later events must have higher revisions.
-func (w *world) progress(x *watching, r base.Revision, fail func(string, ...any)) {
-	x.say(r, fail)
+func (w *world) progress(x *clientWatch, r base.Revision, fail func(string, ...any)) {
+	x.checkRevision(r, fail)
 	switch {
 	case r < x.done:
 		fail("progress is below %d", x.done)
@@ -244,7 +244,7 @@ func (w *world) progress(x *watching, r base.Revision, fail func(string, ...any)
 		fail("event %s@%d is missing", due[0].Key, due[0].Revision)
 	}
 	for _, l := range w.ranges {
-		if s := l.last(); !l.gone && overlaps(s.d, string(x.spec.Start), string(x.spec.End)) && s.rev < r {
+		if s := l.last(); !l.gone && overlaps(s.desc, string(x.spec.Start), string(x.spec.End)) && s.rev < r {
 			fail("r%d is only at %d", l.id, s.rev)
 		}
 	}
@@ -256,27 +256,27 @@ func (w *world) create(c *client, id int64, spec Spec) {
 	spec.Keyspace = worldKS
 	w.log("s%d creates w%d [%q, %q) from %d prev %v noput %v nodelete %v",
 		c.id, id, spec.Start, spec.End, spec.From, spec.PrevKV, spec.NoPut, spec.NoDelete)
-	a := asking{id: id}
+	a := createRequest{id: id}
 	if id == 0 {
 		for c.taken[a.id] {
 			a.id++
 		}
 	}
 	if !c.taken[a.id] && before(string(spec.Start), string(spec.End)) && spec.From >= 0 {
-		a.watch = &watching{spec: spec, marks: map[string]base.Revision{}}
+		a.watch = &clientWatch{spec: spec, marks: map[string]base.Revision{}}
 		for _, v := range w.written {
 			a.watch.marks[string(v.Key)] = w.compactedAt(v.Key)
 		}
 		c.taken[a.id] = true
 	}
-	c.asked = append(c.asked, a)
+	c.creates = append(c.creates, a)
 	w.both(func(h *Hub) { h.Create(c.id, id, spec) })
 }
 
 // cancel cancels a watch of a client, whether or not it was created yet.
 func (w *world) cancel(c *client, id int64) {
 	delete(c.taken, id)
-	for _, a := range c.asked {
+	for _, a := range c.creates {
 		if a.id == id && a.watch != nil {
 			a.watch.cancelled = true
 		}
@@ -289,7 +289,7 @@ func (w *world) cancel(c *client, id int64) {
 
 func (w *world) open(id StreamID) *client {
 	w.both(func(h *Hub) { h.Open(id) })
-	w.clients[id] = &client{id: id, watches: map[int64]*watching{}, taken: map[int64]bool{}}
+	w.clients[id] = &client{id: id, watches: map[int64]*clientWatch{}, taken: map[int64]bool{}}
 	return w.clients[id]
 }
 

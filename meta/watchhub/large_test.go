@@ -113,9 +113,9 @@ func TestFragmentsAreConsecutive(t *testing.T) {
 					t.Errorf("w%d: got %d events, want %d; watch %+v", id, x.got, n, x)
 				}
 			}
-			if !c.watches[5].ended || c.refused != 1 || c.told != 1 {
+			if !c.watches[5].ended || c.refused != 1 || c.progressCount != 1 {
 				t.Errorf("got w5 ended %v, %d refusals and %d progress notifications, want true, 1 and 1",
-					c.watches[5].ended, c.refused, c.told)
+					c.watches[5].ended, c.refused, c.progressCount)
 			}
 		})
 	}

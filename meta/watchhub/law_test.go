@@ -18,7 +18,7 @@ func TestWatchesReceiveEveryEventOnce(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
 		w.log = t.Logf
-		l := &law{t: t, w: w, sizes: []int{10, 1000}}
+		l := &law{t: t, world: w, sizes: []int{10, 1000}}
 		if rapid.Bool().Draw(t, "large") {
 			l.sizes = []int{10, 100 << 10, 400 << 10}
 		}
@@ -38,7 +38,7 @@ func TestWatchesReceiveEveryEventOnce(t *testing.T) {
 
 type law struct {
 	t      *rapid.T
-	w      *world
+	world  *world
 	sizes  []int
 	stream StreamID
 }
@@ -58,7 +58,7 @@ func some[T any](l *law, list []T, what string) (x T, ok bool) {
 }
 
 func (l *law) live() (out []*rangeLog) {
-	for _, r := range l.w.ranges {
+	for _, r := range l.world.ranges {
 		if !r.gone {
 			out = append(out, r)
 		}
@@ -66,10 +66,10 @@ func (l *law) live() (out []*rangeLog) {
 	return out
 }
 
-// here returns the ids of the ranges with a local replica, in order.
-func (l *law) here() (out []base.RangeID) {
-	for _, r := range l.w.ranges {
-		if l.w.local[r.id] != nil {
+// localRanges returns the ids of the ranges with a local replica, in order.
+func (l *law) localRanges() (out []base.RangeID) {
+	for _, r := range l.world.ranges {
+		if l.world.local[r.id] != nil {
 			out = append(out, r.id)
 		}
 	}
@@ -78,7 +78,7 @@ func (l *law) here() (out []base.RangeID) {
 
 func (l *law) clients() (out []*client) {
 	for id := range l.stream {
-		if c := l.w.clients[id+1]; c != nil {
+		if c := l.world.clients[id+1]; c != nil {
 			out = append(out, c)
 		}
 	}
@@ -86,7 +86,7 @@ func (l *law) clients() (out []*client) {
 }
 
 func (l *law) move() {
-	w := l.w
+	w := l.world
 	if l.n(0, 2, "clock") == 0 {
 		w.clock += base.Revision(l.n(1, 5, "ticks"))
 	}
@@ -117,15 +117,15 @@ func (l *law) move() {
 		w.log("r%d is compacted at %d", r.id, mark)
 		r.entry(func(s *state) { s.compacted = mark })
 	case 10, 11, 12:
-		if id, ok := some(l, l.here(), "replica"); ok {
+		if id, ok := some(l, l.localRanges(), "replica"); ok {
 			l.behind(id, w.apply)
 		}
 	case 13:
-		if id, ok := some(l, l.here(), "replica"); ok {
+		if id, ok := some(l, l.localRanges(), "replica"); ok {
 			l.behind(id, w.snapshot)
 		}
 	case 14:
-		if id, ok := some(l, l.here(), "replica"); ok && l.n(0, 2, "really") == 0 {
+		if id, ok := some(l, l.localRanges(), "replica"); ok && l.n(0, 2, "really") == 0 {
 			w.remove(id)
 		}
 	case 15:
@@ -166,7 +166,7 @@ func (l *law) write(r *rangeLog) {
 	var keys []string
 	for range l.n(1, 3, "keys") {
 		k := l.key("key")
-		if within(r.last().d, []byte(k)) && !slices.Contains(keys, k) && !slices.Contains(keys, "-"+k) {
+		if within(r.last().desc, []byte(k)) && !slices.Contains(keys, k) && !slices.Contains(keys, "-"+k) {
 			if l.n(0, 3, "delete") == 0 {
 				k = "-" + k
 			}
@@ -175,25 +175,25 @@ func (l *law) write(r *rangeLog) {
 	}
 	if len(keys) > 0 {
 		size, _ := some(l, l.sizes, "size")
-		l.w.log("r%d writes %q", r.id, keys)
-		l.w.write(r, size, keys...)
+		l.world.log("r%d writes %q", r.id, keys)
+		l.world.write(r, size, keys...)
 	}
 }
 
 func (l *law) split() {
 	r, _ := some(l, l.live(), "range")
-	if at := l.key("at"); within(r.last().d, []byte(at)) && at != string(r.last().d.Start) {
-		l.w.log("r%d is split at %q", r.id, at)
-		l.w.split(r, at)
+	if at := l.key("at"); within(r.last().desc, []byte(at)) && at != string(r.last().desc.Start) {
+		l.world.log("r%d is split at %q", r.id, at)
+		l.world.split(r, at)
 	}
 }
 
 // behind lets a replica that lags apply more entries.
 func (l *law) behind(id base.RangeID, how func(base.RangeID, int)) {
-	at, last := l.w.local[id].at, len(l.w.byID(id).states)-1
+	at, last := l.world.local[id].stateIndex, len(l.world.byID(id).states)-1
 	if at < last {
 		to := l.n(at+1, last, "to")
-		l.w.log("r%d applies %d to %d", id, at, to)
+		l.world.log("r%d applies %d to %d", id, at, to)
 		how(id, to)
 	}
 }
@@ -202,7 +202,7 @@ func (l *law) create() {
 	clients := l.clients()
 	if len(clients) < 3 && l.n(0, 1, "open") == 0 || len(clients) == 0 {
 		l.stream++
-		clients = append(clients, l.w.open(l.stream))
+		clients = append(clients, l.world.open(l.stream))
 	}
 	c, _ := some(l, clients, "client")
 	spec := Spec{
@@ -223,53 +223,53 @@ func (l *law) create() {
 	}
 	switch l.n(0, 3, "from") {
 	case 0:
-		spec.From = base.Revision(l.n(90, int(l.w.clock)+20, "revision"))
+		spec.From = base.Revision(l.n(90, int(l.world.clock)+20, "revision"))
 	case 1:
-		spec.From = max(1, l.w.clock-base.Revision(l.n(0, 5, "ago")))
+		spec.From = max(1, l.world.clock-base.Revision(l.n(0, 5, "ago")))
 	case 2:
-		spec.From = l.w.holder(string(spec.Start)).last().compacted
+		spec.From = l.world.holder(string(spec.Start)).last().compacted
 	}
-	l.w.step(0) // the hub learns which of its watches have ended
+	l.world.step(0) // the hub learns which of its watches have ended
 	id := int64(l.n(1, 4, "watch"))
-	if c.taken[id] && slices.ContainsFunc(l.w.hub.streams[c.id].deferred, func(o Out) bool {
+	if c.taken[id] && slices.ContainsFunc(l.world.hub.streams[c.id].deferred, func(o Out) bool {
 		return o.Kind == Canceled && o.Watch == id
 	}) {
 		return // the client does not know yet that the ID is free, and would expect a refusal
 	}
-	l.w.create(c, id, spec)
+	l.world.create(c, id, spec)
 }
 
 // answers answers a request, with a success, an error, or late.
 func (l *law) answers() {
-	if len(l.w.asks) == 0 {
+	if len(l.world.asks) == 0 {
 		return
 	}
-	i := l.n(0, len(l.w.asks)-1, "ask")
-	switch a := l.w.asks[i]; {
+	i := l.n(0, len(l.world.asks)-1, "ask")
+	switch a := l.world.asks[i]; {
 	case l.n(0, 4, "lost") == 0:
-		l.w.answer(i, Response{Err: base.ErrStopped})
+		l.world.answer(i, Response{Err: base.ErrStopped})
 	case a.Kind == Pull && a.Wait && l.n(0, 3, "late") == 0:
 		s := l.server(a)
 		a.Wait = false
-		l.w.answer(i, Response{Page: l.w.page(a, s, l.n(1, 3, "most"))})
+		l.world.answer(i, Response{Page: l.world.page(a, s, l.n(1, 3, "most"))})
 	default:
-		l.w.serve(i, func(a Request) server { return l.server(a) }, l.n(1, 3, "most"))
+		l.world.serve(i, func(a Request) server { return l.server(a) }, l.n(1, 3, "most"))
 	}
 }
 
 func (l *law) server(a Request) server {
-	s, _ := some(l, l.w.servers(a.Start), "server")
+	s, _ := some(l, l.world.servers(a.Start), "server")
 	return s
 }
 
 // drop drops the keyspace: each stream must end, without further requests.
 func (l *law) drop() {
-	w := l.w
+	w := l.world
 	w.log("the keyspace is dropped")
 	w.both(func(h *Hub) { h.onKeyspaceDropped(&base.KeyspaceDropped{Keyspace: worldKS}) })
 	w.step(0)
 	for _, c := range l.clients() {
-		if len(c.taken) > 0 || len(c.asked) > 0 {
+		if len(c.taken) > 0 || len(c.creates) > 0 {
 			l.t.Fatalf("stream %d did not end", c.id)
 		}
 	}
@@ -291,17 +291,17 @@ func (l *law) drop() {
 
 // settle runs without faults until nothing is left to do.
 func (l *law) settle() {
-	w := l.w
+	w := l.world
 	w.log("no more faults")
 	for round, calm := 0, 0; calm < 6; round++ {
 		calm++
 		busy := false
 		w.clock++
-		for _, id := range l.here() {
+		for _, id := range l.localRanges() {
 			if r := w.byID(id); r.gone {
 				w.remove(id)
 				busy = true
-			} else if last := len(r.states) - 1; w.local[id].at < last {
+			} else if last := len(r.states) - 1; w.local[id].stateIndex < last {
 				w.apply(id, last)
 				busy = true
 			}
@@ -346,7 +346,7 @@ func (w *world) future(c *client) bool {
 	for _, x := range c.watches {
 		ahead := x.created && !x.ended
 		for _, r := range w.ranges {
-			ahead = ahead && (r.gone || !overlaps(r.last().d, string(x.spec.Start), string(x.spec.End)) ||
+			ahead = ahead && (r.gone || !overlaps(r.last().desc, string(x.spec.Start), string(x.spec.End)) ||
 				r.last().rev < x.spec.From-1)
 		}
 		if ahead {
@@ -358,15 +358,15 @@ func (w *world) future(c *client) bool {
 
 // check verifies that a client has received everything.
 func (l *law) check(c *client) {
-	if st := l.w.hub.streams[c.id]; st.full || st.progressPending && !l.w.future(c) ||
+	if st := l.world.hub.streams[c.id]; st.full || st.progressPending && !l.world.future(c) ||
 		len(st.parked) > 0 || st.unsent != 0 || st.owner != nil {
 		l.t.Fatalf("stream %d has read everything, but is full or has unanswered requests: %+v", c.id, st)
 	}
-	if len(c.asked) > 0 {
-		l.t.Fatalf("s%d w%d: the create request was not answered", c.id, c.asked[0].id)
+	if len(c.creates) > 0 {
+		l.t.Fatalf("s%d w%d: the create request was not answered", c.id, c.creates[0].id)
 	}
 	for id, x := range c.watches {
-		switch due := l.w.due(x, x.done+1, 1<<40); {
+		switch due := l.world.due(x, x.done+1, 1<<40); {
 		case x.ended:
 		case x.open:
 			l.t.Fatalf("s%d w%d ends within a revision", c.id, id)

@@ -6,42 +6,42 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// crowded is a hub with one stream that has many watches on one key, too many to send them an event at once.
-type crowded struct {
-	t    *testing.T
-	h    *Hub
-	next base.Revision
-	got  map[int64][]base.Revision
-	took map[int64]int // number of responses
-	outs []Out         // unread
+// crowdedHub is a hub with one stream that has many watches on one key, too many to send them an event at once.
+type crowdedHub struct {
+	t         *testing.T
+	hub       *Hub
+	next      base.Revision
+	got       map[int64][]base.Revision
+	responses map[int64]int // number of responses
+	outs      []Out         // unread
 }
 
-func newCrowded(t *testing.T, watches int) *crowded {
-	c := &crowded{
-		t:    t,
-		h:    NewHub(Config{Rand: base.NewRand(1), StreamBytes: 32 << 10}),
-		next: 101,
-		got:  map[int64][]base.Revision{},
-		took: map[int64]int{},
+func newCrowded(t *testing.T, watches int) *crowdedHub {
+	c := &crowdedHub{
+		t:         t,
+		hub:       NewHub(Config{Rand: base.NewRand(1), StreamBytes: 32 << 10}),
+		next:      101,
+		got:       map[int64][]base.Revision{},
+		responses: map[int64]int{},
 	}
-	c.h.Open(1)
+	c.hub.Open(1)
 	for i := range watches {
-		c.h.Create(1, int64(i+1), Spec{Keyspace: worldKS, Start: []byte("k"), End: []byte("k\x00")})
+		c.hub.Create(1, int64(i+1), Spec{Keyspace: worldKS, Start: []byte("k"), End: []byte("k\x00")})
 	}
-	ask := c.h.Step(0).Requests[0]
-	c.h.OnResponse(ask.ID, Response{Page: &Page{Range: 10, Start: ask.Start, Next: 101}})
-	c.h.OnApplied(&Applied{Range: 10, Descriptor: descriptor(10, "", "", 1), From: 101, Next: 101})
+	ask := c.hub.Step(0).Requests[0]
+	c.hub.OnResponse(ask.ID, Response{Page: &Page{Range: 10, Start: ask.Start, Next: 101}})
+	c.hub.OnApplied(&Applied{Range: 10, Descriptor: descriptor(10, "", "", 1), From: 101, Next: 101})
 	c.step()
 	c.read()
-	if n := len(c.h.layout[0].parts); n != 1 {
+	if n := len(c.hub.layout[0].parts); n != 1 {
 		t.Fatalf("got %d cursors for watches at the same position, want 1", n)
 	}
 	return c
 }
 
-func (c *crowded) write() {
+func (c *crowdedHub) write() {
 	e := &Event{Key: []byte("k"), Revision: c.next, Wire: make([]byte, 150)}
-	c.h.OnApplied(&Applied{
+	c.hub.OnApplied(&Applied{
 		Range:      10,
 		Descriptor: descriptor(10, "", "", 1),
 		From:       c.next,
@@ -52,26 +52,26 @@ func (c *crowded) write() {
 }
 
 // step steps the hub until it waits.
-func (c *crowded) step() {
+func (c *crowdedHub) step() {
 	c.t.Helper()
 	for again := true; again; {
-		eff := c.h.Step(1)
-		audit(c.t, c.h)
+		eff := c.hub.Step(1)
+		audit(c.t, c.hub)
 		c.outs = append(c.outs, eff.Out...)
 		again = eff.Wake == 1
 	}
 }
 
 // read reads all queued responses.
-func (c *crowded) read() {
+func (c *crowdedHub) read() {
 	for _, o := range c.outs {
 		for _, e := range o.Events {
 			c.got[o.Watch] = append(c.got[o.Watch], e.Revision)
 		}
 		if o.Kind == Events {
-			c.took[o.Watch]++
+			c.responses[o.Watch]++
 		}
-		c.h.Sent(1, o.Bytes)
+		c.hub.Sent(1, o.Bytes)
 	}
 	c.outs = nil
 }
@@ -128,7 +128,7 @@ func TestParkedWatchesContinueInOrder(t *testing.T) {
 			t.Fatalf("only %d of %d watches got an event", last, watches)
 		}
 		last = len(c.got)
-		for id, took := range c.took {
+		for id, took := range c.responses {
 			if took > 1 && last < watches {
 				t.Fatalf("w%d got a second response when %d of %d watches had one", id, last, watches)
 			}

@@ -22,7 +22,7 @@ func TestProgressRequestsShareOneScan(t *testing.T) {
 		t.Errorf("the watch was examined before the step: got goal %d, want 0", goal)
 	}
 	w.step(0)
-	if want := r.last().rev; c.told != 1 || c.all != want {
-		t.Errorf("got %d notifications up to revision %d, want 1 at %d", c.told, c.all, want)
+	if want := r.last().rev; c.progressCount != 1 || c.progressRevision != want {
+		t.Errorf("got %d notifications up to revision %d, want 1 at %d", c.progressCount, c.progressRevision, want)
 	}
 }

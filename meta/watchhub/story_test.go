@@ -18,14 +18,16 @@ import (
 //
 //	ranges a m …               splits there, into r10 r11 …
 //	replica r10 [AT] | apply r10 [AT] | snapshot r10 | remove r10
-//	open S | close S | create S ID|- START END|. from=N prev noput nodelete fragment progress | cancel S ID | progress S | read S N
+//	open S | close S | cancel S ID | progress S | read S N
+//	create S ID|- START END|. from=N prev noput nodelete fragment progress
 //	write r10 [size=N] k -k … | raise r10 N (bumps the revision) | split r10 k | merge r10 | compact r10 N
-//	answer N [r10 [AT]] [most=N] | fail N | dropped N | step [DURATION] | run (answers and steps until it is idle) | clock N
+//	answer N [r10 [AT]] [most=N] | fail N | dropped N
+//	step [DURATION] | run (answers and steps until the hub is idle) | clock N
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{t: t}
-		s.w = newWorld(t)
-		s.w.local[10] = &replica{}
+		s.world = newWorld(t)
+		s.world.local[10] = &replica{}
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
 			s.out.Reset()
 			for line := range strings.Lines(d.Input) {
@@ -37,9 +39,9 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	t   *testing.T
-	w   *world
-	out strings.Builder
+	t     *testing.T
+	world *world
+	out   strings.Builder
 }
 
 func (s *story) number(f string) int {
@@ -51,7 +53,7 @@ func (s *story) number(f string) int {
 }
 
 func (s *story) do(f []string) {
-	w := s.w
+	w := s.world
 	id := func() base.RangeID { return base.RangeID(s.number(f[1])) }
 	r := func() *rangeLog { return w.byID(id()) }
 	at := func(i int) int {
@@ -136,11 +138,11 @@ func (s *story) create(c *client, f []string) {
 	if f[0] != "-" {
 		id = s.number(f[0])
 	}
-	s.w.create(c, int64(id), spec)
+	s.world.create(c, int64(id), spec)
 }
 
 func (s *story) answers(f []string) {
-	w := s.w
+	w := s.world
 	find := func() int {
 		for i, a := range w.asks {
 			if a.ID == uint64(s.number(f[1])) {
@@ -194,7 +196,7 @@ func (s *story) answers(f []string) {
 				}
 			}
 			for _, r := range w.ranges {
-				if rep := w.local[r.id]; rep != nil && rep.at < len(r.states)-1 {
+				if rep := w.local[r.id]; rep != nil && rep.stateIndex < len(r.states)-1 {
 					w.apply(r.id, len(r.states)-1)
 					busy = true
 				}

@@ -49,7 +49,7 @@ type version struct {
 
 // state is the state of a range between two entries of its log.
 type state struct {
-	d         *metapb.RangeDescriptor
+	desc      *metapb.RangeDescriptor
 	rev       base.Revision
 	compacted base.Revision
 	events    []*version // of the entry before this state
@@ -67,9 +67,9 @@ func (r *rangeLog) last() *state { return &r.states[len(r.states)-1] }
 
 // replica is a local replica.
 type replica struct {
-	at   int           // index of its range's state
-	told base.Revision // revision up to which the hubs have its events
-	prev bool
+	stateIndex int           // index of its range's state
+	reported   base.Revision // revision up to which the hubs have its events
+	prev       bool
 }
 
 const worldKS base.KeyspaceID = 100
@@ -96,7 +96,7 @@ func worldConfig() Config { return Config{Rand: base.NewRand(1), ProgressInterva
 func (w *world) addRange(start, end string, rev, compacted base.Revision) *rangeLog {
 	r := &rangeLog{id: w.nextID}
 	w.nextID++
-	r.states = []state{{d: descriptor(r.id, start, end, 1), rev: rev, compacted: compacted}}
+	r.states = []state{{desc: descriptor(r.id, start, end, 1), rev: rev, compacted: compacted}}
 	w.ranges = append(w.ranges, r)
 	return r
 }
@@ -118,7 +118,7 @@ func within(d *metapb.RangeDescriptor, key []byte) bool {
 // holder returns the range that contains a key.
 func (w *world) holder(key string) *rangeLog {
 	for _, r := range w.ranges {
-		if !r.gone && within(r.last().d, []byte(key)) {
+		if !r.gone && within(r.last().desc, []byte(key)) {
 			return r
 		}
 	}
@@ -169,9 +169,9 @@ func (w *world) raise(r *rangeLog, to base.Revision) {
 
 func (w *world) split(r *rangeLog, at string) *rangeLog {
 	old := r.last()
-	right := w.addRange(at, string(old.d.End), old.rev, old.compacted)
+	right := w.addRange(at, string(old.desc.End), old.rev, old.compacted)
 	r.entry(func(s *state) {
-		s.d = descriptor(r.id, string(s.d.Start), at, s.d.Generation+1)
+		s.desc = descriptor(r.id, string(s.desc.Start), at, s.desc.Generation+1)
 		s.right = right.id
 	})
 	return right
@@ -179,13 +179,13 @@ func (w *world) split(r *rangeLog, at string) *rangeLog {
 
 // merge merges a range with its right neighbour, whose local replica then belongs to the merged range.
 func (w *world) merge(r *rangeLog) *rangeLog {
-	right := w.holder(string(r.last().d.End))
-	if len(r.last().d.End) == 0 || right == nil {
+	right := w.holder(string(r.last().desc.End))
+	if len(r.last().desc.End) == 0 || right == nil {
 		return nil
 	}
 	right.gone = true
 	r.entry(func(s *state) {
-		s.d = descriptor(r.id, string(s.d.Start), string(right.last().d.End), s.d.Generation+1)
+		s.desc = descriptor(r.id, string(s.desc.Start), string(right.last().desc.End), s.desc.Generation+1)
 		s.rev, s.compacted, s.merged = max(s.rev, right.last().rev), max(s.compacted, right.last().compacted), true
 	})
 	return right
@@ -202,23 +202,23 @@ func (v *version) event(prev bool) *Event {
 
 // place creates a local replica of a range.
 func (w *world) place(id base.RangeID, at int) {
-	w.local[id] = &replica{at: at}
-	w.stands(id)
+	w.local[id] = &replica{stateIndex: at}
+	w.reportPosition(id)
 }
 
-// stands reports the position of a local replica to the hubs if they have subscribed to it.
-func (w *world) stands(id base.RangeID) {
+// reportPosition reports the position of a local replica to the hubs if they have subscribed to it.
+func (w *world) reportPosition(id base.RangeID) {
 	rep, want := w.local[id], w.wants[id]
 	if rep == nil || !want.Events {
 		return
 	}
-	s := &w.byID(id).states[rep.at]
-	rep.told, rep.prev = s.rev+1, want.Prev
+	s := &w.byID(id).states[rep.stateIndex]
+	rep.reported, rep.prev = s.rev+1, want.Prev
 	w.mark(id, s.compacted)
 	w.both(func(h *Hub) {
 		h.OnApplied(&Applied{
 			Range:      id,
-			Descriptor: s.d,
+			Descriptor: s.desc,
 			From:       s.rev + 1,
 			Next:       s.rev + 1,
 			Prev:       want.Prev,
@@ -233,7 +233,7 @@ func (w *world) apply(id base.RangeID, to int) {
 	rep, r := w.local[id], w.byID(id)
 	var events []*Event
 	merged := false
-	for i := rep.at + 1; i <= to; i++ {
+	for i := rep.stateIndex + 1; i <= to; i++ {
 		for _, v := range r.states[i].events {
 			events = append(events, v.event(rep.prev))
 		}
@@ -242,15 +242,22 @@ func (w *world) apply(id base.RangeID, to int) {
 			w.place(right, 0)
 		}
 	}
-	rep.at = to
+	rep.stateIndex = to
 	s := &r.states[to]
-	a := &Applied{Range: id, Descriptor: s.d, From: rep.told, Next: s.rev + 1, Prev: rep.prev, Compacted: s.compacted}
+	a := &Applied{
+		Range:      id,
+		Descriptor: s.desc,
+		From:       rep.reported,
+		Next:       s.rev + 1,
+		Prev:       rep.prev,
+		Compacted:  s.compacted,
+	}
 	if merged {
 		a.From = a.Next
 	} else {
-		a.Events = slices.DeleteFunc(events, func(e *Event) bool { return !within(s.d, e.Key) })
+		a.Events = slices.DeleteFunc(events, func(e *Event) bool { return !within(s.desc, e.Key) })
 	}
-	if rep.told = a.Next; w.wants[id].Events {
+	if rep.reported = a.Next; w.wants[id].Events {
 		w.mark(id, s.compacted)
 		w.both(func(h *Hub) { h.OnApplied(a) })
 	}
@@ -265,7 +272,7 @@ func (w *world) compactedAt(key []byte) (mark base.Revision) {
 		mark = w.marks[r.id]
 	}
 	for id, rep := range w.local {
-		if within(w.byID(id).states[rep.at].d, key) {
+		if within(w.byID(id).states[rep.stateIndex].desc, key) {
 			mark = min(mark, w.marks[id])
 		}
 	}
@@ -274,8 +281,8 @@ func (w *world) compactedAt(key []byte) (mark base.Revision) {
 
 // snapshot moves the replica to a state without the events in between.
 func (w *world) snapshot(id base.RangeID, to int) {
-	w.local[id].at = to
-	w.stands(id)
+	w.local[id].stateIndex = to
+	w.reportPosition(id)
 }
 
 func (w *world) remove(id base.RangeID) {
@@ -316,7 +323,7 @@ func (w *world) step(d time.Duration) Effects {
 	for _, want := range eff.Subscriptions {
 		w.log("want %+v", want)
 		w.wants[want.Range] = want
-		w.stands(want.Range)
+		w.reportPosition(want.Range)
 	}
 	audit(w.t, w.hub)
 	return eff
@@ -324,21 +331,21 @@ func (w *world) step(d time.Duration) Effects {
 
 // server is a replica that can answer requests for a key.
 type server struct {
-	r  *rangeLog
-	at int
+	log        *rangeLog
+	stateIndex int
 }
 
 // servers returns the replicas that contain a key according to their own state: the local one if there is one,
 // otherwise all possible states of remote ones.
 func (w *world) servers(key []byte) (out []server) {
 	for _, r := range w.ranges {
-		if rep := w.local[r.id]; rep != nil && within(r.states[rep.at].d, key) {
-			return []server{{r, rep.at}}
+		if rep := w.local[r.id]; rep != nil && within(r.states[rep.stateIndex].desc, key) {
+			return []server{{r, rep.stateIndex}}
 		}
 	}
 	for _, r := range w.ranges {
 		for at := range r.states {
-			if within(r.states[at].d, key) {
+			if within(r.states[at].desc, key) {
 				out = append(out, server{r, at})
 			}
 		}
@@ -350,7 +357,7 @@ func (w *world) servers(key []byte) (out []server) {
 func (w *world) latest(key []byte) server {
 	all := w.servers(key)
 	slices.SortStableFunc(all, func(a, b server) int {
-		return cmp.Compare(a.r.states[a.at].d.Generation, b.r.states[b.at].d.Generation)
+		return cmp.Compare(a.log.states[a.stateIndex].desc.Generation, b.log.states[b.stateIndex].desc.Generation)
 	})
 	if r := w.holder(string(key)); len(all) > 1 {
 		return server{r, len(r.states) - 1}
@@ -360,11 +367,11 @@ func (w *world) latest(key []byte) server {
 
 // page answers a pull from a replica, with a limited number of revisions. It returns nil if the pull has to wait.
 func (w *world) page(a Request, s server, most int) *Page {
-	st := &s.r.states[s.at]
-	p := &Page{Range: s.r.id, Start: a.Start, End: a.End, Next: max(a.From, st.rev+1), Compacted: st.compacted}
+	st := &s.log.states[s.stateIndex]
+	p := &Page{Range: s.log.id, Start: a.Start, End: a.End, Next: max(a.From, st.rev+1), Compacted: st.compacted}
 	whole := true
-	if len(st.d.End) > 0 && (len(a.End) == 0 || bytes.Compare(st.d.End, a.End) < 0) {
-		whole, p.End = false, st.d.End
+	if len(st.desc.End) > 0 && (len(a.End) == 0 || bytes.Compare(st.desc.End, a.End) < 0) {
+		whole, p.End = false, st.desc.End
 	}
 	switch {
 	case a.From == 0:
@@ -459,7 +466,7 @@ func (w *world) serve(i int, from func(Request) server, most int) bool {
 			r = max(r, l.last().rev)
 		}
 		for _, l := range w.ranges {
-			if !l.gone && overlaps(l.last().d, string(a.Start), string(a.End)) && l.last().rev < r {
+			if !l.gone && overlaps(l.last().desc, string(a.Start), string(a.End)) && l.last().rev < r {
 				w.raise(l, r)
 			}
 		}

@@ -61,7 +61,7 @@ func TestSchemaStaysAttached(t *testing.T) {
 
 func TestAmbiguousSetStoresOneVersion(t *testing.T) {
 	w, m := finalizedWorld(t)
-	w.vague = 1
+	w.ambiguousWrites = 1
 	if resp := setConfig(t, m, "x: 1", nil); resp.Document.Latest != 1 {
 		t.Errorf("got %v, want v1", resp)
 	}

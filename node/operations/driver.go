@@ -175,7 +175,7 @@ func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, p
 	case metapb.OperationKind_OPERATION_KIND_DRAIN:
 		state.Leads = m.leaderships(ctx, op.Nodes, stalled)
 		for _, l := range state.Leads {
-			examples = append(examples, l.Some...)
+			examples = append(examples, l.Examples...)
 		}
 	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
 		if err := m.scanIndex(); err != nil {
@@ -189,7 +189,7 @@ func (m *Manager) observe(op *metapb.Operation, state *operation.ClusterState, p
 			state.Bytes[h.NodeId] = h.GetLoad().GetBytes()
 		}
 		for _, id := range op.Nodes {
-			examples = append(examples, state.Replicas.Of(id).Some...)
+			examples = append(examples, state.Replicas.Of(id).Examples...)
 		}
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		if err := m.locate(ctx, op, state); err != nil {
@@ -253,8 +253,8 @@ func (m *Manager) leaderships(ctx context.Context, nodes []uint64, withExamples 
 func leads(st *clusterpb.NodeStatusResponse) operation.Leads {
 	l := operation.Leads{Ranges: st.GetStore().GetLeaders()}
 	for _, r := range st.Replicas {
-		if r.Leader && len(l.Some) < operation.OperationSome {
-			l.Some = append(l.Some, r.Descriptor_.GetRangeId())
+		if r.Leader && len(l.Examples) < operation.MaxExamples {
+			l.Examples = append(l.Examples, r.Descriptor_.GetRangeId())
 		}
 	}
 	return l

@@ -120,7 +120,7 @@ func TestDecommissionEndsWithShortTerms(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 5, three...)
 		m, leader := w.manager(false), new(atomic.Bool)
-		m.cfg.Store = flappingStore{localStore{w: w}, leader}
+		m.cfg.Store = flappingStore{localStore{world: w}, leader}
 		if _, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{5}},
 			false); err != nil {
 			t.Fatal(err)
@@ -317,12 +317,12 @@ func TestOneOfTwoConflictingOperationsIsRefused(t *testing.T) {
 func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	m := w.manager(false)
-	w.vague = 1
+	w.ambiguousWrites = 1
 	op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false)
 	if err != nil || op.OpId != 1 {
 		t.Fatalf("Begin: got %v, error %v; want operation 1", op, err)
 	}
-	w.vague = 1
+	w.ambiguousWrites = 1
 	if op, err = m.Change(t.Context(), 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil ||
 		op.State != metapb.OperationState_OPERATION_STATE_CANCELLED {
 		t.Fatalf("Change: got %v, error %v; want CANCELLED", op, err)
@@ -335,7 +335,7 @@ func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 	if err := policy.Set(p, "moves=3"); err != nil {
 		t.Fatal(err)
 	}
-	w.vague = 1
+	w.ambiguousWrites = 1
 	if set, _, err := m.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{Policy: p}); err != nil ||
 		set.Generation != 1 {
 		t.Errorf("SetPolicy: got %v, error %v; want generation 1", set, err)

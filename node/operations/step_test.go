@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// The tests of meta/rollout assume this.
+// A step of a rollout commits only if no record has changed since it was read. The tests of meta/rollout assume this.
 func TestRolloutStepNeedsUnchangedRecords(t *testing.T) {
 	for name, key := range map[string][]byte{
 		"nothing":             nil,

@@ -31,18 +31,18 @@ import (
 
 // world implements Cluster: the keyspaces sys, root and meta as maps, and nodes that answer or are down.
 type world struct {
-	mu       sync.Mutex
-	now      int64 // Unix micros
-	revision int64
-	kvs      map[base.KeyspaceID]map[string]*mvccpb.KeyValue
-	ranges   map[base.RangeID]*metapb.RangeDescriptor
-	leader   map[base.RangeID]uint64
-	down     map[uint64]bool
-	size     map[base.RangeID]uint64
-	managers []*Manager
-	onWrite  func() // called before each write to sys, if set
-	onRead   func() // called before each read, if set
-	vague    int    // number of writes that will succeed with an ambiguous result
+	mu              sync.Mutex
+	now             int64 // Unix micros
+	revision        int64
+	kvs             map[base.KeyspaceID]map[string]*mvccpb.KeyValue
+	ranges          map[base.RangeID]*metapb.RangeDescriptor
+	leader          map[base.RangeID]uint64
+	down            map[uint64]bool
+	size            map[base.RangeID]uint64
+	managers        []*Manager
+	onWrite         func() // called before each write to sys, if set
+	onRead          func() // called before each read, if set
+	ambiguousWrites int    // number of writes that will succeed with an ambiguous result
 }
 
 func newWorld(t *testing.T, nodes int, ranges ...string) *world {
@@ -150,8 +150,8 @@ func (w *world) Write(_ context.Context, ks base.KeyspaceID, _ []byte, cmd *kvpb
 	for _, m := range w.managers {
 		m.OnApplied(store.Applied{Range: base.RangeSys})
 	}
-	if w.vague > 0 {
-		w.vague--
+	if w.ambiguousWrites > 0 {
+		w.ambiguousWrites--
 		return nil, &base.Ambiguous{Cause: errors.New("the answer was lost")}
 	}
 	return &pb.TxnResponse{Succeeded: true}, nil
@@ -248,7 +248,7 @@ func (w *world) NodeStatus(_ context.Context, node base.NodeID, ranges bool) (*c
 
 // localStore implements Store.
 type localStore struct {
-	w     *world
+	world *world
 	leads bool // leads sys
 }
 
@@ -268,7 +268,7 @@ func (localStore) Obstacle(base.RangeID, base.NodeID) string { return "" }
 
 func (localStore) Transfer(context.Context, base.RangeID, base.ReplicaID, bool) {}
 
-func (s localStore) Now() base.Instant { return base.Instant(s.w.unixMicros() * 1000) }
+func (s localStore) Now() base.Instant { return base.Instant(s.world.unixMicros() * 1000) }
 
 func (w *world) unixMicros() int64 {
 	w.mu.Lock()

@@ -40,8 +40,8 @@ func (a *admission) reserve(req *rangepb.ReserveRequest) *rangepb.ReserveRespons
 			r.Snapshots++
 		}
 	}
-	if r.Against == "" && !req.Urgent {
-		r.Against = r.busyReason
+	if r.RejectReason == "" && !req.Urgent {
+		r.RejectReason = r.busyReason
 	}
 	return a.reservations.Reserve(req, r.Capacity, now)
 }
@@ -59,12 +59,12 @@ func (p *Placement) room() room {
 		r.busyReason = "is overloaded: " + why
 	}
 	if err := p.members.MayTakeReplicas(); err != nil {
-		r.Against = "does not serve: " + err.Error()
+		r.RejectReason = "does not serve: " + err.Error()
 		return r
 	}
 	for _, n := range p.members.Nodes() {
 		if base.NodeID(n.NodeId) == p.cfg.Node {
-			r.Against = rejectReason(n)
+			r.RejectReason = rejectReason(n)
 		}
 	}
 	return r

@@ -42,7 +42,7 @@ func TestReserve(t *testing.T) {
 	state.busyReason = "its writes take long"
 	expect("busy node", 102, false, false)
 	expect("busy node, urgent replica", 102, true, true)
-	state.Against = "it is cordoned"
+	state.RejectReason = "it is cordoned"
 	expect("cordoned node, urgent replica", 103, true, false)
 }
 

@@ -69,7 +69,7 @@ func TestAssignmentReachesLeader(t *testing.T) {
 	}
 }
 
-// An assignment for a range that was merged into another one is refused, with the descriptor of that one.
+// An assignment for a range that was merged is refused, with the descriptor of the merged range.
 func TestAssignmentForMergedRangeIsRefused(t *testing.T) {
 	c, runners := newCluster(t)
 	merged := &metapb.RangeDescriptor{

@@ -14,7 +14,7 @@ import (
 
 // TestQueueIsBoundedWhileNodesDoNotAnswer: the scheduler requests reports faster than they time out.
 func TestQueueIsBoundedWhileNodesDoNotAnswer(t *testing.T) {
-	const nodes = 2 * change.DecideAsks
+	const nodes = 2 * change.MaxSchedulerRequests
 	var records []*metapb.NodeRecord
 	for id := range uint64(nodes) {
 		records = append(records, &metapb.NodeRecord{NodeId: id + 1, State: metapb.NodeState_NODE_STATE_ACTIVE})
@@ -28,8 +28,8 @@ func TestQueueIsBoundedWhileNodesDoNotAnswer(t *testing.T) {
 		if q.push(actions); q.len() > nodes {
 			t.Fatalf("got %d queued actions, want at most %d", q.len(), nodes)
 		}
-		now = now.Add(change.DecideAskTimeout)
-		for range change.DecideAsks {
+		now = now.Add(change.SchedulerRequestTimeout)
+		for range change.MaxSchedulerRequests {
 			a := q.pop()
 			asked[a.Node] = true
 			s.OnReport(a.Node, nil, context.DeadlineExceeded, now)

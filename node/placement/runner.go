@@ -166,7 +166,7 @@ func (r *runner) refresh() error {
 
 // send starts queued actions, up to the limit of concurrent ones.
 func (r *runner) send() {
-	for r.queue.len() > 0 && r.inFlight < change.DecideAsks {
+	for r.queue.len() > 0 && r.inFlight < change.MaxSchedulerRequests {
 		r.inFlight++
 		go r.carryOut(r.queue.pop())
 	}
@@ -188,7 +188,7 @@ func (r *runner) drain() {
 
 // carryOut sends one request and passes the response to the scheduler.
 func (r *runner) carryOut(a scheduler.Action) {
-	ctx, cancel := context.WithTimeout(r.ctx, change.DecideAskTimeout)
+	ctx, cancel := context.WithTimeout(r.ctx, change.SchedulerRequestTimeout)
 	defer cancel()
 	now := r.placement.store.Now
 	var respond func(*scheduler.Scheduler)
