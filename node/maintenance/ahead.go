@@ -13,12 +13,16 @@ func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
 	byKeyspace := map[base.KeyspaceID]*clusterpb.KeyspaceAhead{}
 	for _, id := range m.store.Ranges() {
 		st, ok := m.store.State(id)
-		ks := base.KeyspaceID(st.Descriptor.GetKeyspaceId())
-		if !ok || st.Role != raftgroup.Leader || !isClient(ks) || ks.Managed() || !desc.Splits(st.Descriptor) {
+		lead := int64(m.store.Revision(id)) - now
+		if !ok || st.Role != raftgroup.Leader || lead <= reportedLead.Microseconds() {
 			continue
 		}
 		v := m.store.View(id)
-		if v == nil || int64(v.Counters.Revision)-now <= reportedLead.Microseconds() {
+		if v == nil {
+			continue
+		}
+		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
+		if !isClient(ks) || ks.Managed() || !desc.Splits(v.Descriptor) {
 			continue
 		}
 		a := byKeyspace[ks]
@@ -27,7 +31,7 @@ func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
 			byKeyspace[ks], out = a, append(out, a)
 		}
 		a.Ranges++
-		if lead := int64(v.Counters.Revision) - now; lead > a.LeadMicros {
+		if lead > a.LeadMicros {
 			a.RangeId, a.LeadMicros = uint64(id), lead
 		}
 	}

@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -44,6 +45,8 @@ type localCopy struct {
 	handOver handOver
 	reported map[base.ReplicaID]obstacle // by the other copies
 	failover raftgroup.Failover          // that has ended the latest epoch, if this replica has taken part in it
+
+	hasLearner bool // the range has a learner; a hibernated replica would have to read the disk to tell
 
 	// The current step.
 	role     role
@@ -207,6 +210,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.removed = c.removed || ch.Destroyed && !c.retired
+	c.hasLearner = slices.ContainsFunc(ch.Descriptor.GetReplicas(), isLearner)
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
 		c.handOver.to = 0
 		c.setServing(nil)

@@ -3,7 +3,6 @@ package shards
 import (
 	"cmp"
 	"context"
-	"slices"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -49,16 +48,23 @@ func (s *Shards) Inspect(
 
 // Copying returns the progress of the new copies of the shards that this node leads.
 func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
-	isLearner := func(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER }
 	for _, c := range s.all() {
-		if st, _ := s.store.State(c.id); slices.ContainsFunc(st.Descriptor.GetReplicas(), isLearner) {
-			if sent, _ := s.Sending(st.Descriptor); sent > 0 {
-				out = append(out, &clusterpb.ShardCopying{Descriptor_: st.Descriptor, BytesSent: sent})
+		c.mu.Lock()
+		hasLearner := c.hasLearner
+		c.mu.Unlock()
+		if !hasLearner {
+			continue
+		}
+		if d := s.descriptorOf(c); d != nil {
+			if sent, _ := s.Sending(d); sent > 0 {
+				out = append(out, &clusterpb.ShardCopying{Descriptor_: d, BytesSent: sent})
 			}
 		}
 	}
 	return out
 }
+
+func isLearner(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER }
 
 // readStatus asks the storage about n shards. It asks about at least one, to find out whether the storage answers.
 func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*shard.Status, error) {

@@ -27,6 +27,7 @@ type replica struct {
 	// committed is the commit index that a leader with a lease knows: no follower can have applied more.
 	committed atomic.Uint64
 	load      atomic.Pointer[loadStats] // nil while the range is idle
+	revision  atomic.Int64              // of view, kept while the replica is hibernated
 	// replacing is set before a snapshot is ingested: from then on, view may not match the engine. The channel is
 	// closed when the next replica is published, or the installation has failed.
 	replacing atomic.Pointer[chan struct{}]
@@ -36,6 +37,7 @@ type replica struct {
 // compaction mark has moved or a bulk deletion has finished.
 func (r *replica) publish() (compactable bool) {
 	v := r.machine.View()
+	r.revision.Store(int64(v.Counters.Revision))
 	old := r.view.Swap(&v)
 	return old != nil && (old.Counters.Compacted != v.Counters.Compacted || old.Bulk.Len() > v.Bulk.Len())
 }
@@ -118,6 +120,14 @@ func (s *Store) View(id base.RangeID) *apply.View {
 		return s.viewOf(id, r)
 	}
 	return nil
+}
+
+// Revision returns the revision of a local replica, or 0 if there is none. Unlike View, it never reads the engine.
+func (s *Store) Revision(id base.RangeID) base.Revision {
+	if r := s.replica(id); r != nil {
+		return base.Revision(r.revision.Load())
+	}
+	return 0
 }
 
 // Has reports whether there is an initialized local replica of the range.
