@@ -80,7 +80,7 @@ func DecodeError(e *rangepb.Error) error {
 		}
 		return s
 	case rangepb.ErrorCode_ERROR_CODE_AMBIGUOUS:
-		return &base.Ambiguous{Cause: errors.New(e.Message)}
+		return &base.Ambiguous{Cause: ambiguousCause(e.Message)}
 	case rangepb.ErrorCode_ERROR_CODE_THROTTLED:
 		return &base.Throttled{What: e.Message, RetryAfter: time.Duration(e.RetryAfterMicros) * time.Microsecond}
 	case rangepb.ErrorCode_ERROR_CODE_REFUSED:
@@ -90,6 +90,15 @@ func DecodeError(e *rangepb.Error) error {
 		return status.Error(codes.Unknown, e.Message) // an error must not decode to success
 	}
 	return &base.Ambiguous{Cause: errors.New("unknown error code of a newer version: " + e.Message)}
+}
+
+// ambiguousCause restores the cause of an ambiguous error, which the protocol identifies by its message. Callers act on
+// only one cause: a response that is too large. All others stay opaque, so that none passes for a definite failure.
+func ambiguousCause(message string) error {
+	if message == rpctypes.ErrGRPCRequestTooLarge.Error() {
+		return rpctypes.ErrGRPCRequestTooLarge
+	}
+	return errors.New(message)
 }
 
 // toStatus converts an error for a unary call. fromStatus restores it at the caller.

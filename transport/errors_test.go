@@ -115,3 +115,14 @@ func TestUnknownErrorsAreAmbiguous(t *testing.T) {
 		t.Error("refusal with gRPC code OK: got no error")
 	}
 }
+
+func TestAmbiguousErrorKeepsOversizedResponseAsCause(t *testing.T) {
+	sent := &base.Ambiguous{Cause: rpctypes.ErrGRPCRequestTooLarge}
+	if got := travel(t, sent); !errors.Is(got, sent.Cause) || !errors.As(got, new(*base.Ambiguous)) {
+		t.Errorf("got %#v, want an ambiguous error that wraps %v", got, sent.Cause)
+	}
+	const want = "rpc error: code = InvalidArgument desc = etcdserver: request is too large"
+	if got := EncodeError(sent).Message; got != want {
+		t.Errorf("got the message %q, want %q, which version 0.2 sends and expects", got, want)
+	}
+}

@@ -197,7 +197,7 @@ func streamError(s grpc.ClientStream, err error) error {
 // explain converts the error of a call to a message with the cause and the next step.
 func (h *hostFlag) explain(what string, err error) error {
 	s := status.Convert(err)
-	if s.Message() == membership.ErrNotInitialised.Error() {
+	if errors.Is(err, membership.ErrGRPCNotInitialised) {
 		return fmt.Errorf(
 			"%s: the node at %s does not belong to a cluster yet: run cairn init --host %[2]s, or restart it with --join",
 			what, h.address)

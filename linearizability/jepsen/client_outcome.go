@@ -1,6 +1,8 @@
 package jepsen
 
 import (
+	"strings"
+
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -41,7 +43,7 @@ func hadNoEffect(err error) bool {
 		codes.Aborted, codes.OutOfRange, codes.Unauthenticated:
 		return true // never created by gRPC itself: a handler returned them before any write
 	case codes.Unavailable, codes.ResourceExhausted:
-		if membership.NotMember(s.Message()) {
+		if strings.HasPrefix(s.Message(), new(membership.Joining).Error()) {
 			return true
 		}
 		for _, e := range noEffectMessages() {
@@ -57,6 +59,7 @@ func hadNoEffect(err error) bool {
 func noEffectMessages() []string {
 	text := func(err error) string { return status.Convert(err).Message() }
 	return []string{
+		text(membership.ErrNotInitialised),
 		text(rpctypes.ErrGRPCNoLeader),      // not the leader, and no leader is known or reachable: not proposed
 		text(rpctypes.ErrGRPCLeaderChanged), // not the leader: not proposed
 		text(rpctypes.ErrGRPCUnhealthy),     // no range is known for the keys

@@ -386,11 +386,6 @@ func (a *Request) Command(nowMicros int64) *kvpb.Command {
 	}}
 }
 
-// isEtcdError reports whether err is the given error of etcd.
-func isEtcdError(err, etcd error) bool {
-	return err != nil && rpctypes.ErrorDesc(err) == rpctypes.ErrorDesc(etcd)
-}
-
 // IsFutureRevision reports whether a read was rejected because the range has not reached the requested revision. In a
 // sharded keyspace, the revision may still be valid, because another range may have reached it.
-func IsFutureRevision(err error) bool { return isEtcdError(err, rpctypes.ErrGRPCFutureRev) }
+func IsFutureRevision(err error) bool { return errors.Is(err, rpctypes.ErrGRPCFutureRev) }

@@ -70,7 +70,7 @@ func (r *Read) onPart(req *Request, result *Response) {
 	case IsFutureRevision(result.Err) && !r.raised && r.req.Revision > 0:
 		r.mustRaise = true
 		return
-	case isEtcdError(result.Err, rpctypes.ErrGRPCCompacted) && r.req.Revision == 0:
+	case errors.Is(result.Err, rpctypes.ErrGRPCCompacted) && r.req.Revision == 0:
 		r.phase = raising // retry with a new revision: the chosen one was compacted in the meantime
 		r.fail(result.Err)
 		return

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -225,9 +224,8 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 		switch {
 		case r.Err == nil:
 			resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
-		case strings.HasSuffix(r.Err.Error(), eval.ErrResponseTooLarge.Error()):
-			// Do not retry: nothing was written, and the response would be as large again. The error is matched by its
-			// text, because the cause of an ambiguous error loses its type between nodes.
+		case errors.Is(r.Err, eval.ErrResponseTooLarge):
+			// Do not retry: nothing was written, and the response would be as large again.
 			failure = addFailure(failure, eval.ErrResponseTooLarge)
 		default:
 			failure = addFailure(failure, r.Err)

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -12,12 +13,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
 
@@ -102,7 +105,7 @@ func isAudited(p *Pass) bool {
 // refused records the refusal of a request, unless it repeats a recent one or is part of a flood. The next record of
 // the same origin counts those.
 func (a *audit) refused(p *Pass, req any, err error) {
-	reason, _, _ := strings.Cut(strings.TrimPrefix(status.Convert(err).Message(), "etcdserver: "), ": ")
+	reason := refusalReason(err)
 	omitted, ok := a.admit(refusal{
 		origin{p.who(), caller.Network(p.Caller.Address)},
 		p.Method.Name,
@@ -118,6 +121,29 @@ func (a *audit) refused(p *Pass, req any, err error) {
 	}
 	a.write(p, req, slog.LevelWarn, reason)
 	a.record(p, req, eventpb.Kind_KIND_DENIED, reason)
+}
+
+// refusalReason returns the reason for the record. It omits the time to wait, which would make all refusals differ.
+func refusalReason(err error) string {
+	var (
+		denied    *deniedError
+		throttled *base.Throttled
+	)
+	switch {
+	case errors.As(err, &denied):
+		return denied.reason
+	case errors.As(err, &throttled):
+		return throttled.What
+	case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
+		return "permission denied"
+	case errors.Is(err, rpctypes.ErrGRPCUserEmpty):
+		return "user name is empty"
+	case errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken):
+		return "invalid auth token"
+	case errors.Is(err, rpctypes.ErrGRPCAuthFailed):
+		return "authentication failed, invalid user ID or password"
+	}
+	return status.Convert(err).Message()
 }
 
 // admit reports whether a refusal is recorded, and how many of its origin were omitted before.

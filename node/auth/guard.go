@@ -3,6 +3,7 @@ package auth
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -87,8 +88,22 @@ var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permi
 
 var errNotCurrent = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
 
-var errNoCertificate = status.Error(codes.Unauthenticated,
-	"this call needs a client certificate: an admin issues one with cairn user add")
+var errNoCertificate = &deniedError{
+	code:   codes.Unauthenticated,
+	reason: "this call needs a client certificate",
+	remedy: "an admin issues one with cairn user add",
+}
+
+// deniedError refuses a call. The caller gets the reason and the remedy, and the audit trail only the reason.
+type deniedError struct {
+	code           codes.Code
+	reason, remedy string
+}
+
+func (e *deniedError) Error() string { return e.reason + ": " + e.remedy }
+
+// GRPCStatus lets package status convert the error.
+func (e *deniedError) GRPCStatus() *status.Status { return status.New(e.code, e.Error()) }
 
 // NewGuard returns a guard that writes the audit trail to log. unixMicros is the wall clock, by which tokens expire.
 func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
@@ -203,13 +218,16 @@ func (p *Pass) denial() error {
 		return errNoCertificate
 	}
 	if role := p.neededRole(); role != "" {
-		if p.Caller.Kind == caller.User && !p.guard.current.Load() {
-			return status.Errorf(codes.PermissionDenied,
-				"%s does not have the role %s on this node, which has not read the cluster's users yet: "+
-					"run cairn status on its machine", p.Caller, role)
+		denied := &deniedError{
+			code:   codes.PermissionDenied,
+			reason: fmt.Sprintf("%s does not have the role %s", p.Caller, role),
+			remedy: "an admin grants it with cairn user grant",
 		}
-		return status.Errorf(codes.PermissionDenied,
-			"%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
+		if p.Caller.Kind == caller.User && !p.guard.current.Load() {
+			denied.reason += " on this node, which has not read the cluster's users yet"
+			denied.remedy = "run cairn status on its machine"
+		}
+		return denied
 	}
 	return status.Error(codes.PermissionDenied, "only nodes may make this call")
 }

@@ -357,3 +357,14 @@ func TestClientsWithoutTLSHaveDefaultLimits(t *testing.T) {
 		t.Errorf("call of another node: got %v, want no error", err)
 	}
 }
+
+func TestRefusalReasonOmitsOnlyTheRemedy(t *testing.T) {
+	for want, err := range map[string]error{
+		"user a: b lacks a role": &deniedError{reason: "user a: b lacks a role", remedy: "grant it"},
+		"limit of streams":       &base.Throttled{What: "limit of streams", RetryAfter: time.Second},
+	} {
+		if got := refusalReason(err); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -344,7 +343,8 @@ func (c Coordinator) eachRange(
 
 // NotFound reports whether a command was refused because a lease does not exist.
 func NotFound(err error) bool {
-	return err != nil && status.Convert(err).Message() == status.Convert(rpctypes.ErrGRPCLeaseNotFound).Message()
+	_, ambiguous := errors.AsType[*base.Ambiguous](err)
+	return !ambiguous && errors.Is(err, rpctypes.ErrGRPCLeaseNotFound)
 }
 
 // leasedPuts returns the puts of a write that attach keys to leases.

@@ -22,6 +22,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/router/routertest"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
 const sharded = routertest.Sharded
@@ -441,5 +443,16 @@ func TestLeasesAreListedByExpiry(t *testing.T) {
 	want := []int64{ids[1], ids[3], ids[4], ids[2], ids[0], ids[5]}
 	if got, _, err := c.leases[3].List(c.Context(), sharded); err != nil || !slices.Equal(got, want) {
 		t.Errorf("List() = %v, %v; want %v", got, err, want)
+	}
+}
+
+// Callers repeat a write after NotFound, so it must be false if the write may have taken effect.
+func TestNotFoundExcludesAmbiguousErrors(t *testing.T) {
+	err := fmt.Errorf("put: %w", rpctypes.ErrGRPCLeaseNotFound)
+	if !lease.NotFound(err) {
+		t.Errorf("NotFound(%v) = false, want true", err)
+	}
+	if err = (&base.Ambiguous{Cause: err}); lease.NotFound(err) {
+		t.Errorf("NotFound(%v) = true, want false", err)
 	}
 }

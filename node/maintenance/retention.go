@@ -3,12 +3,12 @@ package maintenance
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -189,8 +189,7 @@ func (r *Retention) compact(d retention.Decision) error {
 	_, err = r.cfg.Router.Write(ctx, base.KeyspaceID(v.Descriptor.KeyspaceId), v.Descriptor.Start, &kvpb.Command{
 		Body: &kvpb.Command_Compaction{Compaction: raw},
 	})
-	// may come from another node
-	if status.Convert(err).Message() == status.Convert(rpctypes.ErrGRPCCompacted).Message() {
+	if errors.Is(err, rpctypes.ErrGRPCCompacted) {
 		return nil // a client has compacted it
 	}
 	if err != nil {

@@ -3,7 +3,6 @@ package membership
 import (
 	"errors"
 	"fmt"
-	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -18,6 +17,10 @@ func (e *Refused) Error() string { return e.Reason }
 var ErrNotInitialised = errors.New(
 	"this node is not part of a cluster yet: run cairn init, or start it with --join")
 
+// ErrGRPCNotInitialised is ErrNotInitialised as a client receives it. Commands of other versions recognize its code and
+// its message, so neither may change.
+var ErrGRPCNotInitialised = status.Error(codes.Unavailable, ErrNotInitialised.Error())
+
 // Joining is returned for requests that only a member can serve, by a node that is looking for its cluster. A later
 // retry may succeed.
 type Joining struct{ Reason string }
@@ -29,11 +32,6 @@ func (e *Joining) Error() string { return joiningText + ": " + e.Reason }
 
 // Unwrap makes a Joining match ErrNotInitialised.
 func (e *Joining) Unwrap() error { return ErrNotInitialised }
-
-// NotMember reports whether text is the message of ErrNotInitialised or Joining.
-func NotMember(text string) bool {
-	return text == ErrNotInitialised.Error() || strings.HasPrefix(text, joiningText)
-}
 
 func refusef(format string, args ...any) error {
 	return &Refused{Reason: fmt.Sprintf(format, args...)}

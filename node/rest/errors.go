@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"encoding/json"
 	"net/http"
-	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/genproto/googleapis/rpc/code"
@@ -47,8 +46,10 @@ func Error(c codes.Code, message, next string) error {
 		return status.Error(c, message)
 	}
 	plain := status.New(c, message+": "+next)
-	// fails for invalid UTF-8
-	detailed, _ := plain.WithDetails(&errdetails.Help{Links: []*errdetails.Help_Link{{Description: next}}})
+	detailed, _ := plain.WithDetails( // fails for invalid UTF-8
+		&errdetails.Help{Links: []*errdetails.Help_Link{{Description: next}}},
+		&errdetails.LocalizedMessage{Locale: "en", Message: message},
+	)
 	return cmp.Or(detailed, plain).Err()
 }
 
@@ -77,7 +78,9 @@ func encodeError(err error) []byte {
 	for _, detail := range st.Details() {
 		if help, ok := detail.(*errdetails.Help); ok && len(help.Links) > 0 {
 			f.Next = help.Links[0].Description
-			f.Message = strings.TrimSuffix(f.Message, ": "+f.Next)
+		}
+		if cause, ok := detail.(*errdetails.LocalizedMessage); ok {
+			f.Message = cause.Message
 		}
 	}
 	var body bytes.Buffer

@@ -2,9 +2,9 @@ package router
 
 import (
 	"context"
+	"errors"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -40,7 +40,7 @@ func (r *Router) Compact(
 		switch {
 		case err == nil:
 			last = resp
-		case status.Convert(err).Message() == status.Convert(rpctypes.ErrGRPCCompacted).Message():
+		case errors.Is(err, rpctypes.ErrGRPCCompacted):
 			refusal = err
 		default:
 			return nil, err

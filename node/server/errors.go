@@ -97,7 +97,7 @@ func ToStatus(err error) error {
 func plainStatus(err error) error {
 	switch {
 	case errors.Is(err, membership.ErrNotInitialised):
-		return status.Error(codes.Unavailable, membership.ErrNotInitialised.Error())
+		return membership.ErrGRPCNotInitialised
 	case errors.Is(err, base.ErrStopped), errors.Is(err, transport.ErrClosed):
 		return rpctypes.ErrGRPCStopped
 	case errors.Is(err, transport.ErrUnreachable):

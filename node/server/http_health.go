@@ -204,7 +204,7 @@ func (k *checker) verdict(ctx context.Context, excluded []string, serializable b
 	switch {
 	case err == nil:
 		return verdict{Health: "true"}
-	case reason(err) == status.Convert(rpctypes.ErrGRPCNoLeader).Message():
+	case errors.Is(err, rpctypes.ErrGRPCNoLeader):
 		return verdict{"false", "RAFT NO LEADER"}
 	}
 	return verdict{"false", "RANGE ERROR:" + reason(err)}

@@ -2,9 +2,8 @@ package server
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
-
-	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -55,7 +54,7 @@ func grantLease(
 	}
 	for range leaseIDTries {
 		resp, err = leases.Grant(ctx, ks, 1+rand.Int64N(1<<63-1), ttl) // positive, as in etcd
-		if status.Convert(err).Message() != status.Convert(rpctypes.ErrGRPCLeaseExist).Message() {
+		if !errors.Is(err, rpctypes.ErrGRPCLeaseExist) {
 			break
 		}
 	}

@@ -14,16 +14,16 @@ import (
 type failures struct {
 	count       int
 	first, last time.Time
-	reason      string    // of the last one
+	cause       error     // of the last one
 	retryAt     time.Time // until then the copy neither follows nor takes part in choosing a leader
 }
 
-func (f *failures) add(reason string) {
+func (f *failures) add(cause error) {
 	now := time.Now()
 	if now.Sub(f.last) > failuresLast {
 		*f = failures{first: now}
 	}
-	f.count, f.last, f.reason = f.count+1, now, reason
+	f.count, f.last, f.cause = f.count+1, now, cause
 }
 
 // refusal returns the reason of the last failure if the storage keeps failing, or "". started reports that the copy has
@@ -31,13 +31,13 @@ func (f *failures) add(reason string) {
 // returned.
 func (f *failures) refusal(started bool) string {
 	failing := f.last.Sub(f.first)
-	if f.reason == errDetached.Error() && (started || failing < agentRestartTime) {
+	if errors.Is(f.cause, errDetached) && (started || failing < agentRestartTime) {
 		return ""
 	}
 	if f.count < refusalFailures || failing < refusalTime || time.Since(f.last) > refusalTime {
 		return ""
 	}
-	return f.reason
+	return reasonOf(f.cause)
 }
 
 // backoff returns the last failure while it is too early to use the copy again.
@@ -45,7 +45,7 @@ func (c *localCopy) backoff() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.failures.retryAt) {
-		return errors.New(c.failures.reason)
+		return errors.New(reasonOf(c.failures.cause))
 	}
 	return nil
 }
@@ -54,8 +54,8 @@ func (c *localCopy) backoff() error {
 // follower starts again.
 func (s *Shards) onFailed(c *localCopy, reason string) {
 	c.mu.Lock()
-	repeated := c.failures.reason == reason && time.Since(c.failures.last) <= failuresLast
-	c.failures.add(reason)
+	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failuresLast
+	c.failures.add(errors.New(reason))
 	c.failures.retryAt = time.Now().Add(min(base.RetryMin<<min(c.failures.count, 16), base.RetryMax))
 	c.mu.Unlock()
 	if !repeated {

@@ -59,7 +59,7 @@ func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) e
 	}
 	if err := s.callFollow(ctx, c, f); err != nil {
 		if ctx.Err() == nil {
-			c.update(func() { c.failures.add(reasonOf(err)) })
+			c.update(func() { c.failures.add(err) })
 		}
 		return err
 	}
