@@ -19,28 +19,47 @@ type Finding struct {
 	Quorum bool
 	What   string // describes the problem
 	Next   string // suggests the operator's next step
-	// Keyspace and MaxReplicas are set if too few nodes would remain for a keyspace. MaxReplicas is the number of
-	// replicas per range that the remaining nodes could hold.
-	Keyspace    base.KeyspaceID
+	// Keyspace is set if What describes a keyspace. What is then a predicate, such as "needs 3 nodes": see Describe.
+	Keyspace base.KeyspaceID
+	// MaxReplicas is set if there are too few nodes for Keyspace: it is the number of replicas that they can hold.
 	MaxReplicas int
+}
+
+// Describe returns the objection as a sentence. name returns the name of a keyspace.
+func (f Finding) Describe(name func(base.KeyspaceID) string) string {
+	if f.Keyspace == 0 {
+		return f.What
+	}
+	return "keyspace " + name(f.Keyspace) + " " + f.What
+}
+
+// Shortfall is a part of a placement that the present nodes cannot meet.
+type Shortfall struct {
+	What string
+	// Constraint is set if the constraints cause it, and not the number of nodes or a preference for leaders.
+	Constraint bool
 }
 
 // findings collects objections, and merges equal ones.
 type findings struct {
 	list  []Finding
-	index map[string]int // index in list, by Finding.What
-	last  int            // index in list of the finding that add has last touched
+	index map[Finding]int // index in list, by Keyspace and What
+	last  int             // index in list of the finding that add has last touched
 }
 
-func (f *findings) add(id base.RangeID, what, next string) {
-	if i, ok := f.index[what]; ok {
+func (f *findings) add(id base.RangeID, what, next string) { f.addAbout(0, id, what, next) }
+
+// addAbout adds a finding that describes a keyspace.
+func (f *findings) addAbout(keyspace base.KeyspaceID, id base.RangeID, what, next string) {
+	key := Finding{Keyspace: keyspace, What: what}
+	if i, ok := f.index[key]; ok {
 		f.list[i].Count++
 		f.last = i
 		return
 	}
 	f.last = len(f.list)
-	f.index[what] = f.last
-	f.list = append(f.list, Finding{Range: id, Count: 1, What: what, Next: next})
+	f.index[key] = f.last
+	f.list = append(f.list, Finding{Range: id, Count: 1, Keyspace: keyspace, What: what, Next: next})
 }
 
 // impact is the effect of losing a set of nodes.
@@ -52,7 +71,7 @@ type impact struct {
 }
 
 func (s *Snapshot) impactOf(nodes []base.NodeID) *impact {
-	a := &impact{snap: s, nodes: map[slot]bool{}, findings: findings{index: map[string]int{}}}
+	a := &impact{snap: s, nodes: map[slot]bool{}, findings: findings{index: map[Finding]int{}}}
 	s.refreshTopology()
 	for _, id := range nodes {
 		at, ok := s.byID[id]
@@ -214,8 +233,8 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 			need = min(v.rules.atLeast(), v.voters.size)
 		}
 		if matching < need {
-			a.findings.add(v.entry.id, fmt.Sprintf("constraint %s of keyspace %s needs %d nodes, and %d would remain",
-				k, v.entry.keyspace, need, matching),
+			a.findings.addAbout(v.entry.keyspace, v.entry.id,
+				fmt.Sprintf("needs %d nodes for its constraint %s, and %d would remain", need, k, matching),
 				"add matching nodes, or change the placement first")
 			return
 		}
@@ -235,8 +254,8 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 		}
 	}
 	if a.snap.leastViolations(v.rules, room, stay, v.voters.size) > a.snap.costOf(v, v.voters).violations {
-		a.findings.add(v.entry.id,
-			fmt.Sprintf("the remaining nodes could not meet all constraints of keyspace %s together", v.entry.keyspace),
+		a.findings.addAbout(v.entry.keyspace, v.entry.id,
+			"has constraints that the remaining nodes could not meet together",
 			"add matching nodes, or change the placement first")
 	}
 }
@@ -287,11 +306,10 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 			}
 		}
 		if need := v.rules.atLeast(); usableNodes < need {
-			a.findings.add(v.entry.id,
-				fmt.Sprintf("keyspace %s needs %d nodes, and %d would remain", v.entry.keyspace, need, usableNodes),
+			a.findings.addAbout(v.entry.keyspace, v.entry.id,
+				fmt.Sprintf("needs %d nodes, and %d would remain", need, usableNodes),
 				"add nodes, or lower the number of replicas in the policy first")
-			f := &a.findings.list[a.findings.last]
-			f.Keyspace, f.MaxReplicas = v.entry.keyspace, usableNodes
+			a.findings.list[a.findings.last].MaxReplicas = usableNodes
 			return
 		}
 		a.checkConstraints(v, spare)
@@ -303,17 +321,18 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 
 // CheckPlacement returns the parts of a placement that the present nodes cannot meet. Replicas defaults to the
 // policy's.
-func CheckPlacement(s *Snapshot, pl Placement) []string {
-	var out []string
+func CheckPlacement(s *Snapshot, pl Placement) []Shortfall {
+	var out []Shortfall
 	setDefault(&pl.Replicas, s.policy.Default.Replicas)
 	if err := pl.Validate(); err != nil {
-		return []string{err.Error()}
+		return []Shortfall{{What: err.Error(), Constraint: len(pl.Constraints) > 0}}
 	}
 	s.refreshTopology()
 	r := rules{Placement: pl}
 	r.extend(&s.topology)
 	if need := r.atLeast(); s.eligibleNodes < need {
-		out = append(out, fmt.Sprintf("%d voters need as many nodes, and %d are available", need, s.eligibleNodes))
+		what := fmt.Sprintf("%d voters need as many nodes, and %d are available", need, s.eligibleNodes)
+		out = append(out, Shortfall{What: what})
 	}
 	for b, k := range pl.Constraints {
 		matching, need := 0, max(1, k.Replicas)
@@ -326,18 +345,19 @@ func CheckPlacement(s *Snapshot, pl Placement) []string {
 			need = r.atLeast()
 		}
 		if matching < need {
-			out = append(out, fmt.Sprintf("constraint %s: %d available nodes match, and %d are needed",
-				k, matching, need))
+			what := fmt.Sprintf("constraint %s: %d available nodes match, and %d are needed", k, matching, need)
+			out = append(out, Shortfall{What: what, Constraint: true})
 		}
 	}
 	for b, k := range pl.Leaders {
 		if !slices.ContainsFunc(r.leaderMasks, func(m uint32) bool { return m>>b&1 != 0 }) && k.Kind != Forbidden {
-			out = append(out, fmt.Sprintf("leader preference %s: no node matches", k))
+			what := fmt.Sprintf("leader preference %s: no node matches", k)
+			out = append(out, Shortfall{What: what})
 		}
 	}
 	if missed := s.leastViolations(&r, s.impactOf(nil).spare(), nil, r.Replicas); len(out) == 0 && missed > 0 {
-		out = append(out,
-			fmt.Sprintf("the constraints contradict each other: at least %d voters would violate one", missed))
+		what := fmt.Sprintf("the constraints contradict each other: at least %d voters would violate one", missed)
+		out = append(out, Shortfall{What: what, Constraint: true})
 	}
 	return out
 }

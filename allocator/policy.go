@@ -73,6 +73,15 @@ func setDefault[T ~int | ~int64 | ~float64](v *T, otherwise T) {
 	}
 }
 
+// KeyspaceError reports that the placement of a keyspace is invalid.
+type KeyspaceError struct {
+	Keyspace base.KeyspaceID
+	Err      error
+}
+
+func (e *KeyspaceError) Error() string { return fmt.Sprintf("keyspace %s: %v", e.Keyspace, e.Err) }
+func (e *KeyspaceError) Unwrap() error { return e.Err }
+
 // Validate returns an error if the policy contradicts itself. CheckPlacement tests it against the nodes of a cluster.
 func (p *Policy) Validate() error {
 	switch {
@@ -88,7 +97,7 @@ func (p *Policy) Validate() error {
 	}
 	for k, v := range p.Keyspaces {
 		if err := v.Validate(); err != nil {
-			return fmt.Errorf("keyspace %s: %w", k, err)
+			return &KeyspaceError{Keyspace: k, Err: err}
 		}
 	}
 	for id, v := range p.Ranges {

@@ -81,11 +81,11 @@ func (s *story) run(t *testing.T, c *datadriven.TestData) string {
 			found = allocator.CanDecommission(s.snap, ids)
 		}
 		for _, f := range found {
-			fmt.Fprintf(&s.out, "%s, %d: %s; %s\n", f.Range, f.Count, f.What, f.Next)
+			fmt.Fprintf(&s.out, "%s, %d: %s; %s\n", f.Range, f.Count, f.Describe(base.KeyspaceID.String), f.Next)
 		}
 	case "check":
 		for _, w := range allocator.CheckPlacement(s.snap, placement(t, strings.Fields(c.Input))) {
-			fmt.Fprintln(&s.out, w)
+			fmt.Fprintln(&s.out, w.What)
 		}
 	default:
 		t.Fatalf("unknown command %s", c.Cmd)

@@ -3,9 +3,7 @@ package operations
 import (
 	"context"
 	"fmt"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -58,8 +56,7 @@ func (c *cluster) refuseFindings(what string, findings []allocator.Finding) erro
 	}
 	var reasons, commands []string
 	for _, f := range findings {
-		f.What = c.withKeyspaceNames(f.What)
-		reasons = append(reasons, formatFinding(f))
+		reasons = append(reasons, c.formatFinding(f))
 		if f.MaxReplicas > 0 {
 			commands = append(commands, c.lowerReplicas(f.Keyspace, f.MaxReplicas))
 		}
@@ -80,36 +77,16 @@ func (c *cluster) lowerReplicas(ks base.KeyspaceID, replicas int) string {
 	return fmt.Sprintf("cairn policy set --keyspace %s replicas=%d", c.name(ks), replicas)
 }
 
-var keyspaceIDs = regexp.MustCompile(`\bks([0-9]+)([sm]?)\b`)
-
-// withKeyspaceNames replaces keyspace ids in the allocator's texts by names.
-func (c *cluster) withKeyspaceNames(text string) string {
-	return keyspaceIDs.ReplaceAllStringFunc(text, func(s string) string {
-		m := keyspaceIDs.FindStringSubmatch(s)
-		number, err := strconv.ParseUint(m[1], 10, 64)
-		if err != nil {
-			return s
-		}
-		id := base.KeyspaceID(number)
-		switch m[2] {
-		case "s":
-			id = id.AsSingle()
-		case "m":
-			id = id.AsManaged()
-		}
-		return c.name(id)
-	})
-}
-
 // formatFinding formats a finding, for example as "r104 and 3 others: …".
-func formatFinding(f allocator.Finding) string {
+func (c *cluster) formatFinding(f allocator.Finding) string {
+	what := f.Describe(c.name)
 	switch {
 	case f.Range == 0:
-		return f.What
+		return what
 	case f.Count > 1:
-		return fmt.Sprintf("%s and %d others: %s", f.Range, f.Count-1, f.What)
+		return fmt.Sprintf("%s and %d others: %s", f.Range, f.Count-1, what)
 	}
-	return fmt.Sprintf("%s: %s", f.Range, f.What)
+	return fmt.Sprintf("%s: %s", f.Range, what)
 }
 
 // checkDrain requires that each range keeps a voter that can lead it.
@@ -243,19 +220,20 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 	required.Constraints = slices.DeleteFunc(slices.Clone(placement.Constraints), func(k allocator.Constraint) bool {
 		return k.Kind == allocator.Preferred
 	})
-	unconstrained := required
-	unconstrained.Constraints = nil
-	// Ignore the problems that exist even without constraints. They mean that there are too few nodes, which is true of
-	// every new cluster.
-	fewNodes := allocator.CheckPlacement(s, unconstrained)
-	violations := slices.DeleteFunc(allocator.CheckPlacement(s, required), func(w string) bool {
-		return slices.Contains(fewNodes, w)
-	})
+	var violations []string
+	for _, shortfall := range allocator.CheckPlacement(s, required) {
+		if shortfall.Constraint { // every cluster starts with too few nodes, which is no reason to reject the policy
+			violations = append(violations, shortfall.What)
+		}
+	}
 	if len(violations) > 0 {
 		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(violations, "; "),
 			"the nodes have "+c.localities()+"; add nodes first, require fewer replicas, or use a preference (~)")
 	}
-	return allocator.CheckPlacement(s, placement), nil
+	for _, shortfall := range allocator.CheckPlacement(s, placement) {
+		warnings = append(warnings, shortfall.What)
+	}
+	return warnings, nil
 }
 
 // policyWith returns the effective policy if p replaced the stored record of its keyspace.

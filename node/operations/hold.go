@@ -104,7 +104,7 @@ func (c *cluster) safeToStop(nodes, requested []uint64) *clusterpb.SafeToStopRes
 		keyspace[c.ranges[i].RangeId] = c.name(base.KeyspaceID(c.ranges[i].KeyspaceId))
 	}
 	for _, f := range findings {
-		what := c.withKeyspaceNames(f.What)
+		what := f.Describe(c.name)
 		if f.Count > 1 {
 			what += fmt.Sprintf(" (and %s)", plural(f.Count-1, "other range", "other ranges"))
 		}

@@ -255,7 +255,7 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	}
 	for _, f := range allocator.SafeToStop(c.snapshot(), ids(nodes)) {
 		if f.Quorum {
-			return formatFinding(f) + c.absent(nodes, f.Range)
+			return c.formatFinding(f) + c.absent(nodes, f.Range)
 		}
 	}
 	return ""

@@ -3,6 +3,8 @@ package operations
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -78,9 +80,12 @@ func (m *Manager) assumedPolicy(
 	}
 	policy := c.policyWith(updated)
 	if err := policy.Validate(); err != nil {
+		if invalid, ok := errors.AsType[*allocator.KeyspaceError](err); ok {
+			err = fmt.Errorf("keyspace %s: %w", c.name(invalid.Keyspace), invalid.Err)
+		}
 		return policy, &base.Refused{
 			For:     base.RefusedMalformed,
-			Reason:  c.withKeyspaceNames(err.Error()),
+			Reason:  err.Error(),
 			Instead: "see cairn policy set --help",
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -124,4 +125,17 @@ func TestShardPolicyAppliesToOneShard(t *testing.T) {
 	if err := set(one, 2, "constraints=default"); err != nil || strings.Contains(moves(), "+[4]") {
 		t.Errorf("after a reset: got %s, %v; want no move", moves(), err)
 	}
+}
+
+// The value of the constraint looks like the id of the keyspace, and must stay as it is.
+func TestRefusalsNameTheKeyspace(t *testing.T) {
+	w := shardWorld(t)
+	m := w.manager(false)
+	req := &clusterpb.WhatIfRequest{Keyspace: "orders", Placement: record(t, 0, "constraints=+rack=ks100:4").Placement}
+	if got, want := whatIf(t, m, req), "keyspace orders: constraint +rack=ks100:4"; !strings.HasPrefix(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	c := &cluster{names: map[base.KeyspaceID]string{100: "orders"}}
+	err := c.refuseFindings("cannot", []allocator.Finding{{Keyspace: 100, What: "needs +rack=ks100"}})
+	expectRefused(t, err, base.RefusedState, "keyspace orders needs +rack=ks100")
 }
