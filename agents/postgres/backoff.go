@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"regexp"
 	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // backoff spaces out attempts that cost the healthy copies something. The zero value allows an attempt at once.
@@ -69,13 +71,25 @@ func (s *standby) onCloneEnded(ctx context.Context, err error) error {
 		c.cause = errors.New("the last clone has not become complete, so the next attempt waits")
 		return nil
 	}
-	if m := unreadableFile.FindStringSubmatch(err.Error()); m != nil && s.leaderCannotRead(ctx, m[1]) {
-		c.unreadable, c.until = m[1], time.Now().Add(minBackoff)
+	if path := unreadablePath(err); s.leaderCannotRead(ctx, path) {
+		c.unreadable, c.until = path, time.Now().Add(minBackoff)
 		c.cause = refuse("%w; the next attempt starts when the primary can read that", err)
 	} else {
 		c.cause = s.blame(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, c.pause))
 	}
 	return c.cause
+}
+
+// unreadablePath returns the file that the primary could not read for pg_basebackup or for a query, or "".
+func unreadablePath(err error) string {
+	output := stderrOf(err)
+	if failed, ok := errors.AsType[*pgconn.PgError](err); ok {
+		output = failed.Severity + ": " + failed.Message
+	}
+	if m := unreadableFile.FindStringSubmatch(output); m != nil {
+		return m[1]
+	}
+	return ""
 }
 
 // leaderCannotRead reports whether the leader's server lacks the permission for a file or directory.

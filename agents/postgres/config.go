@@ -1,11 +1,10 @@
 package postgres
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
+	"maps"
 	"net"
 	"os"
 	"os/exec"
@@ -72,12 +71,20 @@ func ReadConfig(path string) (Config, error) {
 }
 
 func parseConfig(data []byte, dir string) (c Config, err error) {
-	d := yaml.NewDecoder(bytes.NewReader(data))
-	d.KnownFields(true)
-	if err := d.Decode(&c); err != nil && !errors.Is(err, io.EOF) {
-		return c, errors.New(strings.NewReplacer("field ", "key ",
-			"not found in type postgres.Config", "is unknown").Replace(err.Error()))
+	var file struct {
+		Config  `yaml:",inline"`
+		Unknown map[string]yaml.Node `yaml:",inline"`
 	}
+	if err := yaml.Unmarshal(data, &file); err != nil {
+		return c, err
+	}
+	for _, key := range slices.Sorted(maps.Keys(file.Unknown)) {
+		err = errors.Join(err, fmt.Errorf("line %d: key %s is unknown", file.Unknown[key].Line, key))
+	}
+	if err != nil {
+		return c, err
+	}
+	c = file.Config
 	resolve := func(path string) string {
 		if path == "" || path == "none" {
 			return path

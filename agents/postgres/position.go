@@ -214,7 +214,7 @@ func (s server) dumpRecords(ctx context.Context, start shard.Position, first, la
 		return parseLSN(m[1]), nil
 	case err == nil:
 		return 0, fmt.Errorf("pg_waldump prints no range for %s", first)
-	case noRecord.MatchString(err.Error()):
+	case noRecord.MatchString(stderrOf(err)):
 		return 0, nil
 	}
 	return 0, err
@@ -224,7 +224,7 @@ func (s server) dumpRecords(ctx context.Context, start shard.Position, first, la
 func (in *instance) parseConfigFiles(ctx context.Context) error {
 	args := append([]string{"-C", "port", "-D", in.server.data}, in.configOption()...)
 	_, err := in.server.run(ctx, "postgres", args...)
-	if problem := rejectedFiles.FindString(fmt.Sprint(err)); problem != "" {
+	if problem := rejectedFiles.FindString(stderrOf(err)); problem != "" {
 		return fmt.Errorf("no reload has an effect: %s", problem)
 	}
 	return nil

@@ -214,6 +214,24 @@ func (s server) rotateLog() error {
 	return errors.Join(copyFile(s.log, s.log+".1"), os.Truncate(s.log, 0))
 }
 
+// programError reports that one of PostgreSQL's programs has failed.
+type programError struct {
+	program string
+	cause   error
+	stderr  string // on one line
+}
+
+func (e *programError) Error() string { return fmt.Sprintf("%s: %v: %s", e.program, e.cause, e.stderr) }
+func (e *programError) Unwrap() error { return e.cause }
+
+// stderrOf returns what the program that caused err has printed, or "". The programs report their reasons only as text.
+func stderrOf(err error) string {
+	if failed, ok := errors.AsType[*programError](err); ok {
+		return failed.stderr
+	}
+	return ""
+}
+
 // run runs one of PostgreSQL's programs, and returns its output, also if it fails. The program ends with ctx, and
 // with the agent.
 func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
@@ -224,7 +242,7 @@ func (s server) run(ctx context.Context, program string, args ...string) (string
 	cmd.WaitDelay = queryTimeout
 	out, err := cmd.Output()
 	if err != nil {
-		return string(out), fmt.Errorf("%s: %w: %s", program, err, strings.Join(strings.Fields(stderr.String()), " "))
+		return string(out), &programError{program, err, strings.Join(strings.Fields(stderr.String()), " ")}
 	}
 	return string(out), nil
 }

@@ -149,7 +149,7 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 		}
 	}
 	if _, err := (server{bin: a.cfg.BinDir}).run(ctx, "postgres", "-C", "port", "-D", dir); err != nil {
-		if m := rejectedParameter.FindStringSubmatch(err.Error()); m != nil {
+		if m := rejectedParameter.FindStringSubmatch(stderrOf(err)); m != nil {
 			err = errors.New(m[1])
 		}
 		return fmt.Errorf("parameters: %w", err)

@@ -131,7 +131,7 @@ func (in *instance) parseSettings(ctx context.Context, conn *pgx.Conn) (string, 
 	if err := checkConfigFiles(ctx, conn); err != nil && !conn.IsClosed() { // it names the line
 		return err.Error(), nil
 	}
-	if m := rejectedParameter.FindStringSubmatch(err.Error()); m != nil {
+	if m := rejectedParameter.FindStringSubmatch(stderrOf(err)); m != nil {
 		return "the server would not start: " + m[1], nil
 	}
 	return "the server would not start: " + err.Error(), nil

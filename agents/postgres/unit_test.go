@@ -15,6 +15,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/shard"
+
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // Any standbys that satisfy the rule are, with the leader, a majority of both halves. With one standby fewer, some are
@@ -180,7 +182,7 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 	for config, want := range map[string]string{
 		validConfig:                  "",
 		"":                           "password_file: required",
-		validConfig + "lisen: x":     "key lisen is unknown",
+		validConfig + "lisen: x":     "line 5: key lisen is unknown",
 		"listen: 0.0.0.0:5432":       "at which other nodes reach this one",
 		"listen: db1:http":           "listen:",
 		"unresponsive_after: 10ms":   "less than 1s",
@@ -242,5 +244,15 @@ func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 	saved, _ := fs.Glob(os.DirFS(filepath.Join(s.dir, "set-aside", "3-401")), "*")
 	if !slices.Equal(saved, discarded) {
 		t.Errorf("saved %v, want %v", saved, discarded)
+	}
+}
+
+func TestUnreadablePathComesFromProgramsAndQueries(t *testing.T) {
+	const message = `could not open file "x": Permission denied`
+	_, failed := server{bin: "/bin"}.run(t.Context(), "sh", "-c", `echo "ERROR:  $0" >&2; exit 1`, message)
+	for _, err := range []error{failed, &pgconn.PgError{Severity: "ERROR", Message: message}} {
+		if got := unreadablePath(fmt.Errorf("clone: %w", err)); got != "x" {
+			t.Errorf("%v: got the path %q, want x", err, got)
+		}
 	}
 }
