@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"maps"
 	"net"
-	"regexp"
 	"slices"
 	"time"
 
@@ -194,7 +193,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		return &Node{n}, nil
 	case err = <-n.Fatal():
 	case <-ctx.Done():
-		err = fmt.Errorf("%w: %v", ctx.Err(), n.NotMember())
+		err = base.SettingErrorf("%w: %v", ctx.Err(), n.NotMember())
 	}
 	_ = n.Stop(context.Background()) // the first error counts
 	return nil, err
@@ -229,42 +228,39 @@ func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.
 // startError names the fields of Config, where the node's error names the flags of cairn start.
 type startError struct{ cause error }
 
-var (
-	flagPattern = regexp.MustCompile(`--[a-z-]+|CAIRN_TOKEN`)
-	fieldOfFlag = map[string]string{
-		"--store":                          "Store",
-		"--name":                           "Name",
-		"--listen":                         "Listen",
-		"--advertise":                      "Advertise",
-		"--join":                           "Join",
-		"--bootstrap-expect":               "BootstrapExpect",
-		"CAIRN_TOKEN":                      "Token",
-		"--insecure":                       "Insecure",
-		"--san":                            "Hosts",
-		"--cert":                           "CertFile",
-		"--key":                            "KeyFile",
-		"--client-ca":                      "ClientCAFile",
-		"--locality":                       "Locality",
-		"--attribute":                      "Attributes",
-		"--replace-lost":                   "ReplaceLost",
-		"--otlp-endpoint":                  "OTLPEndpoint",
-		"--support-interval":               "SupportInterval",
-		"--support-duration":               "SupportDuration",
-		"--split-qps":                      "SplitQPS",
-		"--quota-backend-bytes":            "QuotaBytes",
-		"--split-bytes":                    "SplitBytes",
-		"--watch-progress-notify-interval": "WatchProgressInterval",
-	}
-)
+var fieldOfSetting = map[string]string{
+	"store":                          "Store",
+	"name":                           "Name",
+	"listen":                         "Listen",
+	"advertise":                      "Advertise",
+	"join":                           "Join",
+	"bootstrap-expect":               "BootstrapExpect",
+	"token":                          "Token",
+	"insecure":                       "Insecure",
+	"san":                            "Hosts",
+	"cert":                           "CertFile",
+	"key":                            "KeyFile",
+	"client-ca":                      "ClientCAFile",
+	"locality":                       "Locality",
+	"attribute":                      "Attributes",
+	"replace-lost":                   "ReplaceLost",
+	"otlp-endpoint":                  "OTLPEndpoint",
+	"support-interval":               "SupportInterval",
+	"support-duration":               "SupportDuration",
+	"split-qps":                      "SplitQPS",
+	"quota-backend-bytes":            "QuotaBytes",
+	"split-bytes":                    "SplitBytes",
+	"watch-progress-notify-interval": "WatchProgressInterval",
+}
 
 func (e startError) Unwrap() error { return e.cause }
 
 func (e startError) Error() string {
-	return flagPattern.ReplaceAllStringFunc(e.cause.Error(), func(flag string) string {
-		if field, ok := fieldOfFlag[flag]; ok {
+	return base.DescribeError(e.cause, func(setting string) string {
+		if field, ok := fieldOfSetting[setting]; ok {
 			return "Config." + field
 		}
-		return flag
+		return base.FlagName(setting)
 	})
 }
 

@@ -37,6 +37,30 @@ func TestStartErrorNamesFields(t *testing.T) {
 	}
 }
 
+func TestStartErrorKeepsValuesThatLookLikeFlags(t *testing.T) {
+	cfg := cairn.Config{Store: t.TempDir(), Listen: freeport.Address(t), Attributes: []string{"--store"}}
+	const want = `Config.Attributes "--store"`
+	if _, err := cairn.Start(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got error %v, want %s", err, want)
+	}
+}
+
+func TestRefusalOfAnotherNodeNamesFields(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	first := cairn.Config{Store: t.TempDir(), Listen: freeport.Address(t), Name: "db"}
+	n, err := cairn.Start(ctx, first)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = n.Stop(ctx) }()
+	second := cairn.Config{Store: t.TempDir(), Listen: freeport.Address(t), Name: "db", Join: []string{first.Listen}}
+	const want = "with another Config.Name"
+	if _, err := cairn.Start(ctx, second); err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got error %v, want %q", err, want)
+	}
+}
+
 func TestProcessConnectsAsItsNode(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

@@ -116,22 +116,22 @@ func (c *Config) EnsureDefaults() {
 func (c *Config) Validate() error {
 	var errs []error
 	if c.StoreDir == "" {
-		errs = append(errs, base.Settings{"store"}.Errorf("missing store directory: set --store DIR"))
+		errs = append(errs, base.Settings{"store"}.Errorf("missing store directory: set {store} DIR"))
 	}
 	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
 		errs = append(errs, base.Settings{"listen"}.Errorf(
-			"invalid listen address %q: %w: set --listen HOST:PORT", c.Listen, err))
+			"invalid listen address %q: %w: set {listen} HOST:PORT", c.Listen, err))
 	}
 	if err := membership.CheckAddress(c.Advertise); err != nil {
 		errs = append(errs, base.Settings{"advertise", "listen"}.Errorf(
-			"invalid advertised address: %w: set --advertise to a HOST:PORT that other nodes can reach", err))
+			"invalid advertised address: %w: set {advertise} to a HOST:PORT that other nodes can reach", err))
 	}
 	if err := membership.CheckAdvertised(c.Advertise, c.Join); err != nil {
 		errs = append(errs, base.Settings{"advertise", "listen", "join"}.Wrap(err))
 	}
 	if c.Name != "" {
 		if err := membership.CheckName(c.Name); err != nil {
-			errs = append(errs, base.Settings{"name"}.Errorf("--name: %w", err))
+			errs = append(errs, base.Settings{"name"}.Errorf("{name}: %w", err))
 		}
 	}
 	errs = append(errs, membership.CheckSources(c.Join, c.BootstrapExpect)...)
@@ -143,13 +143,13 @@ func (c *Config) Validate() error {
 	for name, a := range c.ListenKeyspace {
 		if _, _, err := net.SplitHostPort(a); err != nil || name == "" {
 			errs = append(errs, base.Settings{"listen-keyspace"}.Errorf(
-				"--listen-keyspace %s=%s: want NAME=HOST:PORT", name, a))
+				"{listen-keyspace} %s=%s: want NAME=HOST:PORT", name, a))
 		}
 	}
 	for _, a := range c.Attributes {
 		if a == "" || strings.ContainsAny(a, "=,:+-~ \t") {
 			errs = append(errs, base.Settings{"attribute"}.Errorf(
-				"--attribute %q: want a word such as ssd, without = , : + - ~ or spaces", a))
+				"{attribute} %q: want a word such as ssd, without = , : + - ~ or spaces", a))
 		}
 	}
 	for _, err := range shards.CheckGroups(c.Shards) {
@@ -160,7 +160,7 @@ func (c *Config) Validate() error {
 	pace.EnsureDefaults()
 	if err := pace.Validate(); err != nil {
 		errs = append(errs, base.Settings{"support-interval", "support-duration"}.Errorf(
-			"--support-interval %s and --support-duration %s: %w", c.SupportInterval, c.SupportDuration, err))
+			"{support-interval} %s and {support-duration} %s: %w", c.SupportInterval, c.SupportDuration, err))
 	}
 	if err := platform.CheckNode(); err != nil {
 		errs = append(errs, err)
@@ -171,19 +171,19 @@ func (c *Config) Validate() error {
 func (c *Config) checkLimits() (errs []error) {
 	if c.QuotaBytes < 0 || c.QuotaBytes > 0 && c.QuotaBytes < quotaMin {
 		errs = append(errs, base.Settings{"quota-backend-bytes"}.Errorf(
-			"--quota-backend-bytes %d: want at least %d, because the logs alone take about as much, or 0 for no quota",
+			"{quota-backend-bytes} %d: want at least %d, because the logs alone take about as much, or 0 for no quota",
 			c.QuotaBytes, quotaMin))
 	}
 	if c.SplitBytes < 0 {
-		errs = append(errs, base.Settings{"split-bytes"}.Errorf("--split-bytes %d: must not be negative", c.SplitBytes))
+		errs = append(errs, base.Settings{"split-bytes"}.Errorf("{split-bytes} %d: must not be negative", c.SplitBytes))
 	}
 	if !(c.SplitQPS >= 0) {
 		errs = append(errs, base.Settings{"split-qps"}.Errorf(
-			"--split-qps %v: want a number of requests per second, or 0 to disable splits by load", c.SplitQPS))
+			"{split-qps} %v: want a number of requests per second, or 0 to disable splits by load", c.SplitQPS))
 	}
 	if c.WatchProgressInterval < 0 {
 		errs = append(errs, base.Settings{"watch-progress-notify-interval"}.Errorf(
-			"--watch-progress-notify-interval %s: must not be negative", c.WatchProgressInterval))
+			"{watch-progress-notify-interval} %s: must not be negative", c.WatchProgressInterval))
 	}
 	if c.OwnHistory < retention.RetentionMin {
 		errs = append(errs, fmt.Errorf("history of Cairn's own keyspaces of %s: want at least %s",
@@ -208,9 +208,9 @@ func ParseLocality(s string) ([]*metapb.LocalityTier, error) {
 		switch {
 		case !ok || key == "" || value == "" || strings.ContainsAny(part, " \t"):
 			errs = append(errs, base.Settings{"locality"}.Errorf(
-				"--locality: %q is not KEY=VALUE, such as zone=a", part))
+				"{locality}: %q is not KEY=VALUE, such as zone=a", part))
 		case seen[key]:
-			errs = append(errs, base.Settings{"locality"}.Errorf("--locality: duplicate tier %q", key))
+			errs = append(errs, base.Settings{"locality"}.Errorf("{locality}: duplicate tier %q", key))
 		}
 		seen[key] = true
 		tiers = append(tiers, &metapb.LocalityTier{Key: key, Value: value})

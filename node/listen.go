@@ -2,10 +2,11 @@ package node
 
 import (
 	"context"
-	"fmt"
 	"maps"
 	"net"
 	"slices"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // listen opens the listeners.
@@ -13,15 +14,16 @@ func (n *Node) listen(ctx context.Context) (err error) {
 	var lc net.ListenConfig
 	if n.listener = n.cfg.Listener; n.listener == nil {
 		if n.listener, err = lc.Listen(ctx, "tcp", n.cfg.Listen); err != nil {
-			return fmt.Errorf("cannot listen on %s: %w: give another --listen, or stop what uses it", n.cfg.Listen, err)
+			return base.SettingErrorf("cannot listen on %s: %w: give another {listen}, or stop what uses it",
+				n.cfg.Listen, err)
 		}
 	}
 	n.keyspaceByPort = make(map[int]string)
 	for _, name := range slices.Sorted(maps.Keys(n.cfg.ListenKeyspace)) {
 		l, err := lc.Listen(ctx, "tcp", n.cfg.ListenKeyspace[name])
 		if err != nil {
-			return fmt.Errorf(
-				"cannot listen on %s for the keyspace %s: %w: give another address with --listen-keyspace",
+			return base.SettingErrorf(
+				"cannot listen on %s for the keyspace %s: %w: give another address with {listen-keyspace}",
 				n.cfg.ListenKeyspace[name], name, err)
 		}
 		n.keyspaceListeners = append(n.keyspaceListeners, l)

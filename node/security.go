@@ -45,10 +45,9 @@ func (n *Node) openCredentials() (err error) {
 	cfg, known := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
 	isNew := n.disk.Node() == 0 || len(n.registry.Nodes()) == 0
 	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) && cfg.Security.Token == "" && cfg.others() > 0 {
-		return &membership.Refused{
-			Reason: "--join needs a join token: set CAIRN_TOKEN to the output of cairn token create (for a new cluster, of " +
-				"cairn token create --bootstrap), or use --insecure for a cluster without TLS",
-		}
+		return membership.Refusef(
+			"{join} needs a join token: set {token} to the output of cairn token create (for a new cluster, of " +
+				"cairn token create --bootstrap), or use {insecure} for a cluster without TLS")
 	}
 	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
 	n.creds, err = authn.Open(authn.Config{
@@ -69,24 +68,21 @@ func (n *Node) openCredentials() (err error) {
 	}
 	n.registry.OnChange(n.creds.OnNodesChanged)
 	if o := cfg.Security; (o.CertFile != "" || o.ClientCAFile != "") && !o.Insecure && !n.creds.Secure() {
-		return &membership.Refused{
-			Reason: "--cert, --key and --client-ca have no effect, because this store belongs to an insecure cluster: " +
-				"start the node with --insecure, and run cairn ca init",
-		}
+		return membership.Refusef(
+			"{cert}, {key} and {client-ca} have no effect, because this store belongs to an insecure cluster: " +
+				"start the node with {insecure}, and run cairn ca init")
 	}
 	if n.creds.Security() == clusterpb.Security_SECURITY_INSECURE {
 		const remedy = "secure the cluster with cairn ca init, then restart each node without --insecure"
 		wasPrivate := known != nil && membership.IsLoopback(known.Address) && !membership.IsLoopback(cfg.Advertise)
 		if !cfg.Security.Insecure && (wasPrivate || cfg.Security.Secure) {
-			return &membership.Refused{
-				Reason: "this store belongs to an insecure cluster: start the node with --insecure; then " + remedy,
-			}
+			return membership.Refusef(
+				"this store belongs to an insecure cluster: start the node with {insecure}; then %s", remedy)
 		}
 		cfg.Logger.Warn("insecure: anyone who can reach this node can read and change everything", "remedy", remedy)
 	} else if cfg.Security.Secure && !n.creds.Secure() {
-		return &membership.Refused{
-			Reason: "--secure: this store belongs to an insecure cluster: start the node without it, and run cairn ca init",
-		}
+		return membership.Refusef(
+			"{secure}: this store belongs to an insecure cluster: start the node without it, and run cairn ca init")
 	}
 	if !n.creds.Secure() {
 		return nil
@@ -180,7 +176,11 @@ type tokenMembers struct {
 func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error) {
 	err := m.authority.Admit(ctx, req.Node)
 	if refused := (*base.Refused)(nil); errors.As(err, &refused) {
-		return nil, &membership.Refused{Reason: refused.Error()}
+		if refused.Instead != "" {
+			return nil, membership.Refusef("%w", refused)
+		}
+		return nil, membership.Refusef(
+			"%s: start the node with {token} from cairn token create, and without {insecure}", refused.Reason)
 	} else if err != nil {
 		return nil, err
 	}

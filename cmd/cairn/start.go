@@ -232,7 +232,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	keep, err := retention.Parse(f.compactMode, f.compactKeep)
 	if err != nil {
 		problems = append(problems, base.Settings{"auto-compaction-mode", "auto-compaction-retention"}.Errorf(
-			"--auto-compaction-mode %s --auto-compaction-retention %s: %w", f.compactMode, f.compactKeep, err))
+			"{auto-compaction-mode} %s {auto-compaction-retention} %s: %w", f.compactMode, f.compactKeep, err))
 	}
 	cfg := node.Config{
 		StoreDir:              f.store,
@@ -265,7 +265,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	problems = append(problems, flatten(cfg.Security.CheckFiles())...)
 	if f.pprof != "" {
 		if _, _, err := net.SplitHostPort(f.pprof); err != nil {
-			problems = append(problems, base.Settings{"pprof"}.Errorf("--pprof: %q is not HOST:PORT: %w", f.pprof, err))
+			problems = append(problems, base.Settings{"pprof"}.Errorf("{pprof}: %q is not HOST:PORT: %w", f.pprof, err))
 		}
 	}
 	if len(problems) > 0 {
@@ -295,7 +295,7 @@ func newLogger(e env, level, format string) (*slog.Logger, error) {
 	}[level]
 	if !ok {
 		errs = append(errs, base.Settings{"log-level"}.Errorf(
-			"--log-level: unknown level %q (valid: debug, info, warn, error)", level))
+			"{log-level}: unknown level %q (valid: debug, info, warn, error)", level))
 	}
 	opts := &slog.HandlerOptions{Level: l}
 	var h slog.Handler
@@ -306,7 +306,7 @@ func newLogger(e env, level, format string) (*slog.Logger, error) {
 		h = slog.NewJSONHandler(e.err, opts)
 	default:
 		errs = append(errs, base.Settings{"log-format"}.Errorf(
-			"--log-format: unknown format %q (valid: text, json)", format))
+			"{log-format}: unknown format %q (valid: text, json)", format))
 	}
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
@@ -329,7 +329,7 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 			}[key]
 			if !ok || value == "" {
 				errs = append(errs, base.Settings{"agent"}.Errorf(
-					"--agent %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
+					"{agent} %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
 				continue
 			}
 			*to = value
@@ -356,7 +356,7 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 		}
 		if !known || f.Path == "" || config.CheckName(r.Document) != nil {
 			errs = append(errs, base.Settings{"document-file"}.Errorf(
-				"--document-file %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND; "+
+				"{document-file} %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND; "+
 					"for a file with the node's own settings, use --settings", s))
 		}
 		out = append(out, r)

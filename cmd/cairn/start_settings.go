@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -30,9 +31,10 @@ var otherVariables = regexp.MustCompile(`^CAIRN_(HOST|CERTS|LAUNCHED|FLAGS)$|_SE
 
 // assignment is the value that a variable or a key gives to a flag.
 type assignment struct {
-	flag   *pflag.Flag
-	values []string // as if the flag were repeated for each
-	source string   // "variable CAIRN_JOIN" or "node.yaml:3: key join"
+	flag     *pflag.Flag
+	values   []string // as if the flag were repeated for each
+	source   string   // "variable CAIRN_JOIN" or "node.yaml:3: key join"
+	variable string   // its name, or "" for a key
 }
 
 // settingSources records where the settings came from.
@@ -76,7 +78,7 @@ func readVariables(flags *pflag.FlagSet, getenv func(string) string) (found []as
 		if isList(f) {
 			values = strings.FieldsFunc(value, func(r rune) bool { return r == '\n' })
 		}
-		found = append(found, assignment{flag: f, values: values, source: "variable " + name})
+		found = append(found, assignment{flag: f, values: values, source: "variable " + name, variable: name})
 	})
 	return found
 }
@@ -115,7 +117,17 @@ func (s *settingSources) locate(err error) error {
 			sources = append(sources, source)
 		}
 	}
-	return fmt.Errorf("%s: %w", strings.Join(sources, " and "), err)
+	return fmt.Errorf("%s: %s", strings.Join(sources, " and "), base.DescribeError(err, s.name))
+}
+
+// name is the base.SettingNamer that names each setting as the user wrote it.
+func (s *settingSources) name(setting string) string {
+	for _, a := range s.applied {
+		if a.flag.Name == setting {
+			return cmp.Or(a.variable, setting)
+		}
+	}
+	return base.FlagName(setting)
 }
 
 // checkReadBy returns an error if a release would silently ignore a setting. Before 0.3, a node read only its flags

@@ -194,3 +194,19 @@ func FuzzSettingsFile(f *testing.F) {
 		}
 	})
 }
+
+func TestErrorsNameSettingsAsTheyWereGiven(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := os.WriteFile("node.yaml", []byte("secure: true"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	variables := map[string]string{"CAIRN_INSECURE": "true"}
+	for flag, want := range map[string]string{
+		"--secure":             ": CAIRN_INSECURE and --secure exclude each other",
+		"--settings=node.yaml": ": CAIRN_INSECURE and secure exclude each other",
+	} {
+		if _, stderr, _ := cairn(t, variables, "start", "--store", "data", flag); !strings.Contains(stderr, want) {
+			t.Errorf("%s: got %q, want %q", flag, stderr, want)
+		}
+	}
+}

@@ -1,25 +1,95 @@
 package base
 
-import "fmt"
+import (
+	"errors"
+	"fmt"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+)
 
 // Settings names settings of a node by their flags, without the dashes.
 type Settings []string
 
-// SettingError reports an invalid setting, or an invalid combination of settings. The caller that knows where the
-// settings came from can add the file, line or variable.
+// SettingNamer returns the name by which a user knows a setting: a flag, a variable, a key or a field.
+type SettingNamer func(setting string) string
+
+// SettingError is an error that refers to settings. Its format has a placeholder such as {store} for each. Error names
+// them as flags, and DescribeError as the caller chooses.
 type SettingError struct {
+	// Settings are those that are invalid, if any. The caller that knows their source can add the file and line.
 	Settings Settings
-	Err      error
+
+	format  string
+	args    []any
+	wrapped error // leads to the operands of %w
 }
 
-// Errorf is like fmt.Errorf, but returns a *SettingError about s.
+var (
+	settingPlaceholder = regexp.MustCompile(`\{[a-z-]+\}`)
+	joinedErrorType    = reflect.TypeOf(errors.Join(errors.ErrUnsupported))
+)
+
+// SettingErrorf is like fmt.Errorf, but the format may have placeholders for settings. Use it also to wrap an error
+// that has some, because fmt.Errorf fixes their names as flags.
+func SettingErrorf(format string, args ...any) error { return Settings{}.Errorf(format, args...) }
+
+// Errorf is like SettingErrorf, and reports that s is invalid.
 func (s Settings) Errorf(format string, args ...any) error {
-	return s.Wrap(fmt.Errorf(format, args...))
+	return &SettingError{Settings: s, format: format, args: args, wrapped: fmt.Errorf(format, args...)}
 }
 
 // Wrap returns a *SettingError about s. err must not be nil.
-func (s Settings) Wrap(err error) error { return &SettingError{Settings: s, Err: err} }
+func (s Settings) Wrap(err error) error { return s.Errorf("%w", err) }
 
-func (e *SettingError) Error() string { return e.Err.Error() }
+func (e *SettingError) Error() string { return e.Describe(FlagName) }
 
-func (e *SettingError) Unwrap() error { return e.Err }
+func (e *SettingError) Unwrap() error { return e.wrapped }
+
+// Describe returns the message with the given names of settings.
+func (e *SettingError) Describe(name SettingNamer) string {
+	format := settingPlaceholder.ReplaceAllStringFunc(e.format, func(placeholder string) string {
+		return name(strings.Trim(placeholder, "{}"))
+	})
+	args := slices.Clone(e.args)
+	for i, arg := range args {
+		if err, ok := arg.(error); ok {
+			args[i] = errors.New(DescribeError(err, name))
+		}
+	}
+	return fmt.Errorf(format, args...).Error()
+}
+
+// DescribeError returns the message of any error, or of joined errors, with the given names of settings.
+func DescribeError(err error, name SettingNamer) string {
+	if e, ok := err.(interface{ Describe(SettingNamer) string }); ok {
+		return e.Describe(name)
+	}
+	if reflect.TypeOf(err) != joinedErrorType { // other errors with several causes have a message of their own
+		return err.Error()
+	}
+	var lines []string
+	for _, part := range err.(interface{ Unwrap() []error }).Unwrap() {
+		lines = append(lines, DescribeError(part, name))
+	}
+	return strings.Join(lines, "\n")
+}
+
+// FlagName is the SettingNamer of the command line. The token is a secret, so it has a variable instead of a flag.
+func FlagName(setting string) string {
+	if setting == "token" {
+		return "CAIRN_TOKEN"
+	}
+	return "--" + setting
+}
+
+// ErrorTemplate returns the message of err with placeholders, so that another node can choose the names.
+func ErrorTemplate(err error) string {
+	return DescribeError(err, func(setting string) string { return "{" + setting + "}" })
+}
+
+// ErrorFromTemplate is the inverse of ErrorTemplate.
+func ErrorFromTemplate(template string) error {
+	return &SettingError{format: strings.ReplaceAll(template, "%", "%%")}
+}

@@ -42,7 +42,7 @@ func (o *Options) EnsureDefaults() { o.Lifetime = cmp.Or(o.Lifetime, NodeLifetim
 func (o *Options) Validate() error {
 	var errs []error
 	if o.Insecure && o.Secure {
-		errs = append(errs, base.Settings{"insecure", "secure"}.Errorf("--insecure and --secure exclude each other"))
+		errs = append(errs, base.Settings{"insecure", "secure"}.Errorf("{insecure} and {secure} exclude each other"))
 	}
 	if o.Token != "" {
 		if _, err := pki.ParseToken(o.Token); err != nil {
@@ -50,7 +50,7 @@ func (o *Options) Validate() error {
 		}
 	}
 	if (o.CertFile == "") != (o.KeyFile == "") {
-		errs = append(errs, base.Settings{"cert", "key"}.Errorf("--cert and --key must be given together"))
+		errs = append(errs, base.Settings{"cert", "key"}.Errorf("{cert} and {key} must be given together"))
 	}
 	for _, h := range o.Hosts {
 		if net.ParseIP(h) == nil &&
@@ -58,7 +58,7 @@ func (o *Options) Validate() error {
 				return r <= ' ' || r > unicode.MaxASCII || r == ':' || r == '/'
 			})) {
 			errs = append(errs, base.Settings{"san"}.Errorf(
-				"--san %q: want a host name or an IP address, without a port", h))
+				"{san} %q: want a host name or an IP address, without a port", h))
 		}
 	}
 	if o.Lifetime < 0 || o.Lifetime > NodeLifetime {

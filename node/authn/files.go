@@ -47,13 +47,13 @@ func readFiles(o *Options) (f files, err error) {
 	if o.CertFile != "" {
 		pair, err := tls.X509KeyPair([]byte(f.contents[0]), []byte(f.contents[1]))
 		if err != nil {
-			return f, base.Settings{"cert", "key"}.Errorf("--cert %s and --key %s: %w", o.CertFile, o.KeyFile, err)
+			return f, base.Settings{"cert", "key"}.Errorf("{cert} %s and {key} %s: %w", o.CertFile, o.KeyFile, err)
 		}
 		f.certificate = &pair
 	}
 	if o.ClientCAFile != "" {
 		if f.clientCAs, err = parseCertificates([]byte(f.contents[2])); err != nil {
-			return f, base.Settings{"client-ca"}.Errorf("--client-ca %s: %w", o.ClientCAFile, err)
+			return f, base.Settings{"client-ca"}.Errorf("{client-ca} %s: %w", o.ClientCAFile, err)
 		}
 	}
 	return f, nil

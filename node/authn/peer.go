@@ -255,7 +255,8 @@ func (d dialer) ClientHandshake(
 	conn := tls.Client(raw, v.peerConfig())
 	err := within(ctx, raw, func() error {
 		if err := conn.Handshake(); err != nil {
-			return fmt.Errorf("%w (if the cluster is insecure, start this node with --insecure and without a token)",
+			return base.SettingErrorf(
+				"TLS handshake: %w (if the cluster is insecure, start this node with {insecure} and without a token)",
 				err)
 		}
 		id, err := d.c.greet(conn, tokens)

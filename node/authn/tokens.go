@@ -89,11 +89,7 @@ func (a *Authority) openTokens(ctx context.Context) (open []*trustpb.TokenRecord
 // caller's token for each store.
 func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 	refuse := func(reason string) error {
-		return &base.Refused{
-			For:     base.RefusedState,
-			Reason:  reason,
-			Instead: "start the node with CAIRN_TOKEN from cairn token create, and without --insecure",
-		}
+		return &base.Refused{For: base.RefusedState, Reason: reason}
 	}
 	who := caller.FromContext(ctx)
 	switch {

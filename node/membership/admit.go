@@ -70,7 +70,7 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 	}
 	if old := t.byStore(n.node.StoreUuid); old != nil {
 		if !bytes.Equal(old.record.PublicKey, n.node.PublicKey) {
-			return nil, refusef(
+			return nil, Refusef(
 				"%s has joined with this store, but with another key: start with an empty store directory",
 				base.NodeID(old.record.NodeId))
 		}
@@ -94,7 +94,7 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, func(r versionedRecord) bool {
 		return bytes.Equal(r.record.PublicKey, n.node.PublicKey)
 	}) {
-		return nil, refusef("another node has this store's key: start with an empty store directory")
+		return nil, Refusef("another node has this store's key: start with an empty store directory")
 	}
 	former, err := n.takeAddress(t, 0)
 	if err != nil {
@@ -114,7 +114,7 @@ func announce(t *nodeTable, n *newcomer) (*change, error) {
 		return announceFounder(t, n)
 	}
 	if !bytes.Equal(old.record.StoreUuid, n.node.StoreUuid) {
-		return nil, refusef("%s has another store in this cluster (uuid %x; this one has %x): this store was "+
+		return nil, Refusef("%s has another store in this cluster (uuid %x; this one has %x): this store was "+
 			"restored from an old copy or belongs to another cluster; start with an empty store directory",
 			base.NodeID(n.node.NodeId), old.record.StoreUuid, n.node.StoreUuid)
 	}
@@ -136,7 +136,7 @@ func announce(t *nodeTable, n *newcomer) (*change, error) {
 	// Decisions by others (cordoned, draining, leaving, the epoch) survive the restart.
 	rec, err := liveness.Announce(old.record, n.node, announceReason(old.record, n.node), n.unixMicros)
 	if err != nil {
-		return nil, refusef("%v", err)
+		return nil, Refusef("%v", err)
 	}
 	return &change{
 		record:    rec,
@@ -185,7 +185,7 @@ func (n *newcomer) newRecord(id uint64, state metapb.NodeState, reason string) *
 // id.
 func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
 	if n.node.NodeId != sysrecords.FounderID {
-		return nil, refusef("%s has no record in this cluster, so its store belongs to another one: "+
+		return nil, Refusef("%s has no record in this cluster, so its store belongs to another one: "+
 			"start with an empty store directory", base.NodeID(n.node.NodeId))
 	}
 	former, err := n.takeAddress(t, sysrecords.FounderID)
@@ -214,13 +214,14 @@ func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
 func OldCopy(node base.NodeID, missing error, source string) error {
 	var m *lineage.Missing
 	if errors.As(missing, &m) && m.Start.DeclaredLost {
-		return refusef(
+		return Refusef(
 			"%s was declared lost, and ranges were recovered without it (recorded by %s): its store is outdated; start with "+
-				"an empty store directory and --replace-lost", node, source)
+				"an empty store directory and {replace-lost}", node, source)
 	}
-	return refusef(
+	return Refusef(
 		"this store is an older copy of the store of %s: %v (recorded by %s). It lacks votes and writes that %[1]s has "+
-			"acknowledged, and must not be used: start with the newest copy, or with an empty store directory and --replace-lost",
+			"acknowledged, and must not be used: start with the newest copy, "+
+			"or with an empty store directory and {replace-lost}",
 		node, missing, source)
 }
 
@@ -228,10 +229,10 @@ func OldCopy(node base.NodeID, missing error, source string) error {
 func Ended(rec *metapb.NodeRecord) error {
 	switch rec.State {
 	case metapb.NodeState_NODE_STATE_REPLACED:
-		return refusef("this store belonged to %s, which was replaced by a new store at %s and can never return: "+
+		return Refusef("this store belonged to %s, which was replaced by a new store at %s and can never return: "+
 			"start with an empty store directory", base.NodeID(rec.NodeId), rec.Address)
 	case metapb.NodeState_NODE_STATE_LEFT:
-		return refusef("%s was removed from the cluster (%s): start with an empty store directory",
+		return Refusef("%s was removed from the cluster (%s): start with an empty store directory",
 			base.NodeID(rec.NodeId), cmp.Or(rec.Reason, "decommissioned"))
 	}
 	return nil
@@ -251,7 +252,7 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 	}
 	if n.probeErr != nil {
 		return nil,
-			refusef("%s cannot reach the advertised address %s: %v: use --advertise with an address that every "+
+			Refusef("%s cannot reach the advertised address %s: %v: use {advertise} with an address that every "+
 				"node can reach", n.member, address, n.probeErr)
 	}
 	holder := t.byAddress(address)
@@ -259,20 +260,20 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 		holder = nil
 	}
 	if holder != nil && bytes.Equal(n.answer.StoreUuid, holder.record.StoreUuid) {
-		return nil, refusef("address %s is in use by %s: give each node a unique address (--advertise)",
+		return nil, Refusef("address %s is in use by %s: give each node a unique address ({advertise})",
 			address, base.NodeID(holder.record.NodeId))
 	}
 	if !bytes.Equal(n.answer.StoreUuid, n.node.StoreUuid) {
-		return nil, refusef("another node responds at address %s (store uuid %x): "+
-			"give each node a unique address (--advertise)", address, n.answer.StoreUuid)
+		return nil, Refusef("another node responds at address %s (store uuid %x): "+
+			"give each node a unique address ({advertise})", address, n.answer.StoreUuid)
 	}
 	if theirs, own := n.answer.StartId, n.node.Start.GetId(); theirs != 0 && own != 0 && theirs != own {
-		return nil, refusef(
+		return nil, Refusef(
 			"another process, which runs on a copy of this store, responds at address %s: stop one of the two, and "+
 				"delete its store directory", address)
 	}
 	if id := n.answer.ClusterId; id != 0 && id != n.cluster {
-		return nil, refusef("the store at %s belongs to cluster %x, not to cluster %x: "+
+		return nil, Refusef("the store at %s belongs to cluster %x, not to cluster %x: "+
 			"start it with an empty store directory", address, id, n.cluster)
 	}
 	switch {
@@ -284,15 +285,15 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 		former.Generation++
 		return former, nil
 	case !n.replaceLost:
-		return nil, refusef("%s had address %s with another store (uuid %x): if that store is lost, start "+
-			"this node with --replace-lost, which joins it as a new node and retires %[1]s; otherwise start it "+
-			"with its store directory, or with another --advertise",
+		return nil, Refusef("%s had address %s with another store (uuid %x): if that store is lost, start "+
+			"this node with {replace-lost}, which joins it as a new node and retires %[1]s; otherwise start it "+
+			"with its store directory, or with another {advertise}",
 			base.NodeID(holder.record.NodeId), address, holder.record.StoreUuid)
 	}
 	why := fmt.Sprintf("declared lost with --replace-lost; another store has taken over its address %s", address)
 	former, err = liveness.Apply(holder.record, liveness.Replaced, why, n.unixMicros)
 	if err != nil {
-		return nil, refusef("%v", err)
+		return nil, Refusef("%v", err)
 	}
 	return former, nil
 }

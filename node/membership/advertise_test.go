@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 )
@@ -35,7 +36,7 @@ func TestTwoNodesAdvertiseOneAddress(t *testing.T) {
 	ms[1].cfg.Self = ms[0].entry.self()
 	ms[1].start()
 	seen, err := ms[1].entry.probeAll(t.Context(), 0)
-	if err != nil || !strings.Contains(seen.conflict, "advertises "+ms[0].address+", like this one") {
+	if err != nil || !strings.Contains(fmt.Sprint(seen.conflict), "advertises "+ms[0].address+", like this one") {
 		t.Errorf("got %+v, error %v; want a conflict with %s", seen, err, ms[0].address)
 	}
 }

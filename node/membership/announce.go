@@ -90,7 +90,7 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 			j.cfg.Found(m.id)
 			continue
 		}
-		refusal := refusef("this store belongs to %s of cluster %x, but %s of --join belongs to cluster %x: "+
+		refusal := Refusef("this store belongs to %s of cluster %x, but %s of {join} belongs to cluster %x: "+
 			"start the node with the addresses of its own cluster, or with an empty store directory",
 			base.NodeID(id.NodeId), id.ClusterId, m.address, m.id.ClusterId)
 		if !m.resolved {
@@ -103,7 +103,7 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 		j.warnRejected.Do(func() {
 			j.cfg.Logger.Warn(
 				"the nodes of --join are not in this store's cluster: they belong to another one, or have not joined yet",
-				"cluster", fmt.Sprintf("%x", id.ClusterId), "reason", strings.Join(seen.rejected, ", "),
+				"cluster", fmt.Sprintf("%x", id.ClusterId), "reason", joinErrors(seen.rejected, ", "),
 				"remedy",
 				"if this store was created by mistake, stop the node, and start it with an empty store directory")
 		})

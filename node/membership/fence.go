@@ -131,7 +131,7 @@ func (f *Fence) Run(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		case errors.As(err, &refused):
-			f.end(refused.Reason, false)
+			f.end(refused, false)
 			return
 		case errors.As(err, &notYet):
 			f.postpone(notYet.Reason)
@@ -191,7 +191,7 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 		return
 	}
 	if liveness.IsFinal(r.State) {
-		f.end(Ended(r).Error(), r.Decommissioned)
+		f.end(Ended(r), r.Decommissioned)
 		return
 	}
 	f.mu.Lock()
@@ -242,7 +242,7 @@ func (f *Fence) requestAnnounce() {
 }
 
 // end stops serving permanently. With drain, a node that serves does so until its clients have gone elsewhere.
-func (f *Fence) end(reason string, drain bool) {
+func (f *Fence) end(reason error, drain bool) {
 	f.mu.Lock()
 	over := f.over
 	f.over = true
@@ -252,9 +252,9 @@ func (f *Fence) end(reason string, drain bool) {
 	}
 	finish := func() {
 		f.mu.Lock()
-		f.close(&barrier{why: &base.Fenced{Reason: reason}})
+		f.close(&barrier{why: &base.Fenced{Reason: reason.Error()}})
 		f.mu.Unlock()
-		f.cfg.Host.OnFinal(&Refused{Reason: reason})
+		f.cfg.Host.OnFinal(reason)
 	}
 	if drain && f.Check() == nil {
 		f.cfg.Host.DrainClients(finish)

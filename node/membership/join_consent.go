@@ -19,11 +19,11 @@ var errLostCandidacy = errors.New("this node consented to another candidate in t
 // the rules. Each consent is persisted before it is returned.
 func (j *Joiner) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error) {
 	if len(req.CandidateStoreUuid) != uuidLen {
-		return nil, refusef("candidate: store uuid has %d bytes, want %d",
+		return nil, Refusef("candidate: store uuid has %d bytes, want %d",
 			len(req.CandidateStoreUuid), uuidLen)
 	}
 	if err := CheckAddress(req.CandidateAddress); err != nil {
-		return nil, refusef("candidate: address: %v", err)
+		return nil, Refusef("candidate: address: %v", err)
 	}
 	reason, former, err := j.decide(req, nil)
 	if err == nil && former != nil {
@@ -109,28 +109,31 @@ func (j *Joiner) askRelease(ctx context.Context, former, req *clusterpb.ConsentR
 }
 
 // bootstrapExpected bootstraps the cluster if all expected nodes are present and this node is the best candidate.
-func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting string, err error) {
+func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting *Joining, err error) {
 	if n := len(seen.waiting) + 1; n < j.cfg.Expect {
-		return seen.describe(fmt.Sprintf("found %d of %d expected nodes", n, j.cfg.Expect)), nil
+		return seen.describe(fmt.Errorf("found %d of %d expected nodes", n, j.cfg.Expect)), nil
 	}
 	held, _, err := j.candidacy()
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	// A node that is already a candidate continues even if a better one appeared. The better one may lack some of its
 	// nodes, and takes over this node's consent once it has them.
 	if !j.isSelf(held) {
 		j.notifyCandidate(ctx, held, seen.waiting)
 		if len(seen.waiting) > 0 && seen.waiting[0].id.Address < j.cfg.Self.Address {
-			return "waiting for " + seen.waiting[0].id.Address + " to create the cluster", nil
+			return joiningf("waiting for %s to create the cluster", seen.waiting[0].id.Address), nil
 		}
 	}
 	reason, err := j.campaign(ctx, &clusterpb.ConsentRequest{
 		CandidateStoreUuid: j.uuid, CandidateAddress: j.cfg.Self.Address}, seen.waiting)
 	if errors.Is(err, errLostCandidacy) {
-		return err.Error(), nil
+		return joiningf("%w", err), nil
 	}
-	return reason, err
+	if err != nil || reason == "" {
+		return nil, err
+	}
+	return joiningf("%s", reason), nil
 }
 
 // notifyCandidate asks the candidate that has this node's consent to consent to itself. That candidate may have been

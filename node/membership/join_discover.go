@@ -67,25 +67,25 @@ func CheckSources(sources []string, expect int) (errs []error) {
 	for _, text := range sources {
 		s, err := parseSource(text)
 		if err != nil {
-			errs = append(errs, base.Settings{"join"}.Errorf("--join: %w", err))
+			errs = append(errs, base.Settings{"join"}.Errorf("{join}: %w", err))
 		}
 		names = names || s.name != ""
 	}
 	if len(sources) > joinAddresses {
 		errs = append(errs, base.Settings{"join"}.Errorf(
-			"--join has %d elements; must be at most %d", len(sources), joinAddresses))
+			"{join} has %d elements; must be at most %d", len(sources), joinAddresses))
 	}
 	switch {
 	case expect < 0 || expect > joinAddresses:
 		errs = append(errs, base.Settings{"bootstrap-expect"}.Errorf(
-			"--bootstrap-expect %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
+			"{bootstrap-expect} %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
 	case names && expect == 1:
 		errs = append(errs, base.Settings{"bootstrap-expect", "join"}.Errorf(
-			"--bootstrap-expect 1 with a DNS name in --join: each node that cannot resolve the name "+
+			"{bootstrap-expect} 1 with a DNS name in {join}: each node that cannot resolve the name "+
 				"would create a separate cluster: expect more than half of the started nodes, or omit the flag and run cairn init"))
 	case !names && expect > len(sources)+1:
 		errs = append(errs, base.Settings{"bootstrap-expect", "join"}.Errorf(
-			"--bootstrap-expect %d: --join has only %d addresses: list all expected nodes in --join",
+			"{bootstrap-expect} %d: {join} has only %d addresses: list all expected nodes in {join}",
 			expect, len(sources)))
 	}
 	return errs
@@ -107,9 +107,10 @@ func CheckAdvertised(advertise string, sources []string) error {
 			host, _, _ = net.SplitHostPort(s.text)
 		}
 		if !loopback(host) {
-			return fmt.Errorf(
-				"other machines such as %[2]s in --join cannot reach %[1]s: set --advertise to HOST:PORT with a name or address of this machine "+
-					"(and --listen :PORT)", advertise, text)
+			return base.SettingErrorf(
+				"other machines such as %[2]s in {join} cannot reach %[1]s: "+
+					"set {advertise} to HOST:PORT with a name or address of this machine "+
+					"(and {listen} :PORT)", advertise, text)
 		}
 	}
 	return nil
@@ -134,7 +135,7 @@ type place struct {
 
 // discover resolves --join to a list of distinct addresses. A name that does not resolve is reported in unreachable. If
 // there are too many resolved addresses to probe, it returns a random subset.
-func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []string) {
+func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []error) {
 	found := make([][]string, len(j.sources))
 	failed := make([]error, len(j.sources))
 	var g errgroup.Group
@@ -152,7 +153,7 @@ func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []st
 	var resolved []place
 	for i, s := range j.sources {
 		if err := failed[i]; err != nil {
-			unreachable = append(unreachable, fmt.Sprintf("%s: %v", s.text, err))
+			unreachable = append(unreachable, fmt.Errorf("%s: %w", s.text, err))
 		}
 		for _, a := range found[i] {
 			if p := (place{a, true}); !slices.Contains(resolved, p) && !slices.Contains(places, place{address: a}) {

@@ -234,7 +234,7 @@ func TestNameOfTwoClusters(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if waiting, err := e.round(t.Context()); err != nil || !strings.Contains(waiting, "nodes of two clusters") {
+	if waiting, err := e.round(t.Context()); err != nil || !strings.Contains(waiting.Reason, "nodes of two clusters") {
 		t.Fatalf("got reason %q, error %v; want one with %q", waiting, err, "nodes of two clusters")
 	}
 	_, err = e.Init(t.Context())
@@ -263,7 +263,8 @@ func TestNameOfThisNodeOnly(t *testing.T) {
 	d.service(serviceName, d.srv(m))
 	m.named(d, 3, "srv:"+serviceName)
 	m.start()
-	if waiting, err := m.entry.round(t.Context()); err != nil || !strings.Contains(waiting, "1 of 3 expected nodes") {
+	if waiting, err := m.entry.round(t.Context()); err != nil ||
+		!strings.Contains(waiting.Reason, "1 of 3 expected nodes") {
 		t.Fatalf("got reason %q, error %v; want one with %q", waiting, err, "1 of 3 expected nodes")
 	}
 }
@@ -300,13 +301,13 @@ func TestReasonToWaitIsStable(t *testing.T) {
 			var first string
 			for round := range 4 {
 				waiting, err := e.round(t.Context())
-				if err != nil || !strings.Contains(waiting, "no response from") {
+				if err != nil || !strings.Contains(waiting.Reason, "no response from") {
 					t.Fatalf("round %d: got reason %q, error %v; want one with %q",
 						round, waiting, err, "no response from")
 				}
 				if round == 0 {
-					first = waiting
-				} else if waiting != first {
+					first = waiting.Reason
+				} else if waiting.Reason != first {
 					t.Fatalf("round %d: got reason\n%s\nwant, as in the first round,\n%s", round, waiting, first)
 				}
 			}
@@ -354,7 +355,7 @@ func TestProbedAddressesAreLimited(t *testing.T) {
 			t.Fatalf("got %d addresses, the first being %v; want %d, beginning with the one that was given",
 				len(places), places[0], joinAddresses)
 		}
-		if len(silent) != 1 || !strings.Contains(silent[0], "some were malformed") {
+		if len(silent) != 1 || !strings.Contains(silent[0].Error(), "some were malformed") {
 			t.Fatalf("got failures %v, want the one of the SRV lookup", silent)
 		}
 		now := make(map[string]bool)

@@ -17,20 +17,20 @@ func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 	defer j.releaseTurn()
 	if j.isMember() {
 		id := j.outcome.Identity
-		return nil, refusef("%s is already %s of cluster %x: nothing to initialize",
+		return nil, Refusef("%s is already %s of cluster %x: nothing to initialize",
 			j.cfg.Self.Address, base.NodeID(id.NodeId), id.ClusterId)
 	}
 	seen, err := j.probeAll(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
-	if seen.conflict != "" {
-		return nil, refusef("%s", seen.conflict)
+	if seen.conflict != nil {
+		return nil, Refusef("%w", seen.conflict)
 	}
 	if len(seen.members) > 0 {
 		m := seen.members[0]
 		return nil,
-			refusef("%s of --join is already part of cluster %x, so this node joins that cluster automatically: "+
+			Refusef("%s of {join} is already part of cluster %x, so this node joins that cluster automatically: "+
 				"to create another cluster, start this node without that address",
 				m, m.id.ClusterId)
 	}
@@ -38,11 +38,11 @@ func (j *Joiner) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 		CandidateStoreUuid: j.uuid, CandidateAddress: j.cfg.Self.Address, Init: true}, seen.waiting)
 	switch {
 	case errors.Is(err, errLostCandidacy):
-		return nil, refusef("%v: see cairn status", err)
+		return nil, Refusef("%v: see cairn status", err)
 	case err != nil:
 		return nil, err
 	case refusal != "":
-		return nil, refusef("%s", refusal)
+		return nil, Refusef("%s", refusal)
 	}
 	id := j.outcome.Identity
 	return &clusterpb.InitResponse{ClusterId: id.ClusterId, NodeId: id.NodeId}, nil

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -24,13 +25,13 @@ type peer struct {
 
 // survey is the result of one round of probes.
 type survey struct {
-	members     []*peer  // members of a cluster, all of the same one unless conflict is set
-	waiting     []*peer  // members of no cluster, ordered by advertised address; without this node
-	unreachable []string // "address: reason" of each failed probe that is not in rejected
+	members     []*peer // members of a cluster, all of the same one unless conflict is set
+	waiting     []*peer // members of no cluster, ordered by advertised address; without this node
+	unreachable []error // "address: reason" of each failed probe that is not in rejected
 	// "address: reason" of each node that answered, but shares neither a cluster nor a token with this one
-	rejected []string
-	self     int    // number of addresses that lead to this node
-	conflict string // why no cluster can be chosen at the moment, for example because names resolve to two of them
+	rejected []error
+	self     int   // number of addresses that lead to this node
+	conflict error // why no cluster can be chosen at the moment, for example because names resolve to two of them
 }
 
 // probeAll probes all addresses of --join. After a reply from a member of cluster own, it waits only briefly for the
@@ -79,15 +80,15 @@ func (j *Joiner) probeAll(ctx context.Context, own uint64) (*survey, error) {
 func (j *Joiner) classify(s *survey, p *peer) error {
 	if bytes.Equal(p.id.StoreUuid, j.uuid) {
 		if p.id.Address != j.cfg.Self.Address {
-			return refusef("the node at %s has the same store as this one (uuid %x): one of "+
+			return Refusef("the node at %s has the same store as this one (uuid %x): one of "+
 				"the two is a copy: start this node with another store directory", p.id.Address, j.uuid)
 		}
 		s.self++
 		return nil
 	}
 	if p.id.ClusterId == 0 && p.id.Address == j.cfg.Self.Address {
-		s.conflict = fmt.Sprintf(
-			"the node at %s advertises %s, like this one: give each node a unique address (--advertise)",
+		s.conflict = base.SettingErrorf(
+			"the node at %s advertises %s, like this one: give each node a unique address ({advertise})",
 			p.address, p.id.Address)
 	}
 	list := &s.waiting
@@ -95,13 +96,13 @@ func (j *Joiner) classify(s *survey, p *peer) error {
 		list = &s.members
 		if len(s.members) > 0 && s.members[0].id.ClusterId != p.id.ClusterId {
 			m := s.members[0]
-			refusal := refusef("--join has nodes of two clusters: %s is part of cluster %x, and %s of cluster %x: "+
+			refusal := Refusef("{join} has nodes of two clusters: %s is part of cluster %x, and %s of cluster %x: "+
 				"remove the addresses of the wrong cluster",
 				m.address, m.id.ClusterId, p.address, p.id.ClusterId)
 			if !m.resolved && !p.resolved {
 				return refusal
 			}
-			s.conflict = refusal.Error()
+			s.conflict = refusal
 		}
 	}
 	for _, known := range *list {
@@ -113,32 +114,36 @@ func (j *Joiner) classify(s *survey, p *peer) error {
 	return nil
 }
 
-// addFailure adds a failed probe to the survey. It has to search the text of err, because gRPC keeps nothing else of a
-// failed handshake.
+// addFailure adds a failed probe to the survey.
 func (s *survey) addFailure(address string, err error) {
-	for _, reason := range []error{pki.ErrToken, pki.ErrUnknownPeer} {
-		if i := strings.Index(err.Error(), reason.Error()); i >= 0 {
-			s.rejected = append(s.rejected, address+": "+strings.TrimSuffix(err.Error()[i:], `"`))
-			return
-		}
+	err = base.SettingErrorf("%s: %w", address, err)
+	if errors.Is(err, pki.ErrToken) || errors.Is(err, pki.ErrUnknownPeer) {
+		s.rejected = append(s.rejected, err)
+	} else {
+		s.unreachable = append(s.unreachable, err)
 	}
-	s.unreachable = append(s.unreachable, fmt.Sprintf("%s: %v", address, err))
 }
 
-// describe appends the failed probes to what, which may be empty, for the log of a node that is not a member.
-func (s *survey) describe(what string) string {
-	var parts []string
-	if what != "" {
-		parts = append(parts, what)
-	}
+// describe returns why the node is not a member yet: the given reasons and the failed probes. There must be at least
+// one.
+func (s *survey) describe(reasons ...error) *Joining {
 	if len(s.rejected) > 0 {
-		parts = append(parts, "refused by "+strings.Join(s.rejected, ", ")+
-			" (if the cluster does not exist yet, all nodes need the same token, from cairn token create --bootstrap)")
+		reasons = append(reasons, base.SettingErrorf("refused by %w (if the cluster does not exist yet, "+
+			"all nodes need the same token, from cairn token create --bootstrap)", joinErrors(s.rejected, ", ")))
 	}
 	if len(s.unreachable) > 0 {
-		parts = append(parts, "no response from "+strings.Join(s.unreachable, ", "))
+		reasons = append(reasons, base.SettingErrorf("no response from %w", joinErrors(s.unreachable, ", ")))
 	}
-	return strings.Join(parts, "; ")
+	return joiningf("%w", joinErrors(reasons, "; "))
+}
+
+// joinErrors is like errors.Join, but with a separator. errs must not be empty.
+func joinErrors(errs []error, separator string) error {
+	args := make([]any, len(errs))
+	for i, err := range errs {
+		args[i] = err
+	}
+	return base.SettingErrorf("%w"+strings.Repeat(separator+"%w", len(errs)-1), args...)
 }
 
 func (p *peer) String() string {

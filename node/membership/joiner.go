@@ -2,11 +2,11 @@ package membership
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	mrand "math/rand/v2"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -42,9 +42,9 @@ type Joiner struct {
 	outcome *Outcome
 	entered chan struct{} // closed when outcome is set
 
-	waiting      atomic.Pointer[string] // why the last round did not make this node a member
-	announced    atomic.Bool            // the cluster has recorded this start
-	hasConsents  atomic.Bool            // since this start, other nodes have consented to this one as their founder
+	waiting      atomic.Pointer[Joining] // why the last round did not make this node a member
+	announced    atomic.Bool             // the cluster has recorded this start
+	hasConsents  atomic.Bool             // since this start, other nodes have consented to this one as their founder
 	warnRejected sync.Once
 }
 
@@ -97,18 +97,18 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 	for {
 		var again <-chan time.Time
 		if !idle {
-			reason, err := j.round(ctx)
+			waiting, err := j.round(ctx)
 			if err != nil {
 				return nil, err
 			}
-			j.waiting.Store(&reason)
-			if reason != "" && reason != logged {
+			j.waiting.Store(waiting)
+			if waiting != nil && waiting.Reason != logged {
 				level := slog.LevelInfo
-				if strings.Contains(reason, pki.ErrToken.Error()) {
+				if errors.Is(waiting.message, pki.ErrToken) {
 					level = slog.LevelWarn
 				}
-				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", reason)
-				logged = reason
+				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", waiting.Reason)
+				logged = waiting.Reason
 			}
 			again = time.After(pause.next())
 		}
@@ -131,55 +131,55 @@ func (j *Joiner) NotMember() error {
 	if j.idle() && !j.isMember() {
 		return ErrNotInitialised
 	}
-	reason := "the node has just started"
-	if r := j.waiting.Load(); r != nil && *r != "" {
-		reason = *r
+	if waiting := j.waiting.Load(); waiting != nil {
+		return waiting
 	}
-	return &Joining{Reason: reason}
+	return &Joining{Reason: "the node has just started"}
 }
 
 // round tries all addresses once. It returns why the node is not a member yet, or an error that further rounds cannot
 // fix.
-func (j *Joiner) round(ctx context.Context) (waiting string, err error) {
+func (j *Joiner) round(ctx context.Context) (waiting *Joining, err error) {
 	if err := j.acquireTurn(ctx); err != nil {
-		return "", err
+		return nil, err
 	}
 	defer j.releaseTurn()
 	if j.isMember() {
-		return "", nil
+		return nil, nil
 	}
 	seen, err := j.probeAll(ctx, 0)
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	switch {
-	case seen.conflict != "":
-		return seen.conflict, nil // names may resolve differently in the next round
+	case seen.conflict != nil:
+		return joiningf("%w", seen.conflict), nil // names may resolve differently in the next round
 	case len(seen.members) > 0:
 		return j.joinVia(ctx, seen.members)
 	case j.cfg.Expect != 1 && len(j.sources) > 0 && seen.self == len(j.sources) && !j.hasNames():
-		return "", refusef("all addresses of --join lead to this node: use the addresses of other nodes, "+
-			"or omit --join and run cairn init --host %s to create a new cluster", j.cfg.Self.Address)
+		return nil, Refusef("all addresses of {join} lead to this node: use the addresses of other nodes, "+
+			"or omit {join} and run cairn init --host %s to create a new cluster", j.cfg.Self.Address)
 	case j.cfg.Expect > 0:
 		return j.bootstrapExpected(ctx, seen)
 	case len(seen.waiting) == 0 && len(seen.rejected)+len(seen.unreachable) > 0:
-		return seen.describe(""), nil
+		return seen.describe(), nil
 	}
-	return seen.describe("no node of --join is part of a cluster yet (run cairn init on one of them)"), nil
+	return seen.describe(
+		base.SettingErrorf("no node of {join} is part of a cluster yet (run cairn init on one of them)")), nil
 }
 
 // joinVia asks the members in random order until one admits this node.
-func (j *Joiner) joinVia(ctx context.Context, members []*peer) (waiting string, err error) {
+func (j *Joiner) joinVia(ctx context.Context, members []*peer) (waiting *Joining, err error) {
 	mrand.Shuffle(len(members), func(i, j int) { members[i], members[j] = members[j], members[i] })
 	for _, m := range members {
 		resp, err := j.callJoin(ctx, m)
 		if err == nil {
-			return "", j.adopt(resp, m)
+			return nil, j.adopt(resp, m)
 		}
 		if isFinal(err) {
-			return "", err
+			return nil, err
 		}
-		waiting = fmt.Sprintf("%s (%s) did not admit this node: %v", m.address, base.NodeID(m.id.NodeId), err)
+		waiting = joiningf("%s (%s) did not admit this node: %w", m.address, base.NodeID(m.id.NodeId), err)
 	}
 	return waiting, nil
 }

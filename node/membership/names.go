@@ -60,7 +60,7 @@ func (n newcomer) named(t *nodeTable, self uint64, retired *metapb.NodeRecord) (
 		return &n, nil // from a version without names
 	}
 	if err := CheckName(node.Name); err != nil {
-		return nil, refusef("--name: %v", err)
+		return nil, Refusef("{name}: %v", err)
 	}
 	holder := func(name string) *metapb.NodeRecord {
 		for _, r := range t.records() {
@@ -74,7 +74,7 @@ func (n newcomer) named(t *nodeTable, self uint64, retired *metapb.NodeRecord) (
 	for i := 2; holder(node.Name) != nil; i++ {
 		if node.NameChosen {
 			h := holder(node.Name)
-			return nil, refusef("the name %s is in use by %s at %s: start this node with another --name",
+			return nil, Refusef("the name %s is in use by %s at %s: start this node with another {name}",
 				wanted, base.NodeID(h.NodeId), h.Address)
 		}
 		node.Name = fmt.Sprintf("%s-%d", wanted, i)

@@ -25,7 +25,8 @@ func Dial(address string) (*grpc.ClientConn, error) { return DialWith(address) }
 // DialerWith returns the Dialer that uses the given credentials.
 func DialerWith(creds credentials.TransportCredentials) Dialer {
 	return func(address string) (*grpc.ClientConn, error) {
-		return DialWith(address, grpc.WithTransportCredentials(creds))
+		observer := &handshakeObserver{TransportCredentials: creds}
+		return DialWith(address, grpc.WithTransportCredentials(observer), grpc.WithUnaryInterceptor(observer.addCause))
 	}
 }
 
@@ -98,7 +99,7 @@ func (j *Joiner) CheckAlone(ctx context.Context, former string) error {
 	if err != nil || !bytes.Equal(id.StoreUuid, j.uuid) || id.StartId == j.cfg.Self.Start.GetId() {
 		return nil
 	}
-	return refusef(
+	return Refusef(
 		"%s is already running at %s (start %d), so this store is a copy: stop one of the two and delete its store "+
 			"directory; start new nodes with an empty one", base.NodeID(id.NodeId), former, id.Incarnation)
 }

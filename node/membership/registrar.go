@@ -116,7 +116,7 @@ func (r *Registrar) Announce(ctx context.Context, req *clusterpb.AnnounceRequest
 		return nil, ErrNotInitialised
 	}
 	if req.ClusterId != own.ClusterId {
-		return nil, refusef("the store belongs to cluster %x, but this node (%s) belongs to cluster %x: "+
+		return nil, Refusef("the store belongs to cluster %x, but this node (%s) belongs to cluster %x: "+
 			"start it with the addresses of its own cluster, or with an empty store directory",
 			req.ClusterId, base.NodeID(own.NodeId), own.ClusterId)
 	}
@@ -145,10 +145,10 @@ func (r *Registrar) Announce(ctx context.Context, req *clusterpb.AnnounceRequest
 
 func (r *Registrar) checkNode(n *metapb.NodeRecord) error {
 	if len(n.GetStoreUuid()) != uuidLen {
-		return refusef("store uuid has %d bytes, want %d", len(n.GetStoreUuid()), uuidLen)
+		return Refusef("store uuid has %d bytes, want %d", len(n.GetStoreUuid()), uuidLen)
 	}
 	if err := CheckAddress(n.Address); err != nil {
-		return refusef("advertised address: %v: set it with --advertise", err)
+		return Refusef("advertised address: %v: set it with {advertise}", err)
 	}
 	return nil
 }
@@ -186,7 +186,7 @@ func (r *Registrar) update(
 			t.version, _ = base.ParseRelease(r.cfg.Version) // Validate has checked it
 		}
 		if err := t.version.Admit(asking.Version); err != nil {
-			return nil, refusef("%v", err)
+			return nil, Refusef("%v", err)
 		}
 		c, err := decide(t)
 		if err != nil {

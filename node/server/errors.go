@@ -82,7 +82,7 @@ func ToStatus(err error) error {
 	case errors.As(err, &corrupt):
 		return rpctypes.ErrGRPCCorrupt
 	case errors.As(err, &refused):
-		return status.Error(codes.FailedPrecondition, refused.Reason)
+		return refused.Status()
 	case errors.As(err, &joining):
 		return status.Error(codes.Unavailable, joining.Error())
 	case errors.As(err, &declined):

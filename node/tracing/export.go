@@ -65,7 +65,8 @@ func (o Options) Validate() error {
 	var errs []error
 	if u, err := url.Parse(o.Endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
 		errs = append(errs, base.Settings{"otlp-endpoint"}.Errorf(
-			"invalid OTLP endpoint %q: set --otlp-endpoint or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318",
+			"invalid OTLP endpoint %q: "+
+				"set {otlp-endpoint} or OTEL_EXPORTER_OTLP_ENDPOINT to a URL such as http://collector:4318",
 			o.Endpoint))
 	}
 	if o.Protocol != "" && o.Protocol != protocolHTTP && o.Protocol != protocolGRPC {
