@@ -3,6 +3,7 @@ package tidy
 import (
 	"io/fs"
 	"os"
+	"slices"
 	"testing"
 )
 
@@ -18,6 +19,7 @@ var rules = []struct {
 	{"core", textOnly(ruleCore)},
 	{"clock", textOnly(ruleClock)},
 	{"sleep", textOnly(ruleSleep)},
+	{"error text", textOnly(ruleErrorText)},
 	{"init", textOnly(ruleInit)},
 	{"unfinished", textOnly(ruleUnfinished)},
 	{"size", textOnly(ruleSize)},
@@ -53,7 +55,7 @@ func TestRepository(t *testing.T) {
 	}
 }
 
-// TestExceptions checks that every exception in clockAllowed has a reason and is still needed. It logs which numbers in
+// TestExceptions checks that every exception for a file has a reason and is still needed. It logs which numbers in
 // phrasesAllowed can be lowered.
 func TestExceptions(t *testing.T) {
 	root := os.DirFS("../..")
@@ -72,6 +74,12 @@ func TestExceptions(t *testing.T) {
 		}
 		if !used {
 			t.Errorf("clockAllowed[%q] is not needed: delete it", file)
+		}
+	}
+	for file := range errorTextAllowed {
+		needsIt := func(s *source) bool { return s.path == file && len(tree.errorTextMatches(s)) > 0 }
+		if !slices.ContainsFunc(tree.source, needsIt) {
+			t.Errorf("errorTextAllowed[%q] is not needed: delete it", file)
 		}
 	}
 	found := phrasesByEntry(tree)
