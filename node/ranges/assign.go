@@ -11,15 +11,16 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. Renewing it is
-// cheap.
+// assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. The scheduler
+// repeats the call to renew the assignment, which is cheap.
 func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.AssignResponse {
 	view := c.store.View(id)
 	if view == nil {
 		return &rangepb.AssignResponse{Refused: "this node has no replica of the range"}
 	}
-	// The scheduler may have decided before it heard of a failover. An operator's request is followed anyway.
-	if to := base.NodeID(req.Leader); req.OpId == 0 && !req.Withdraw && slices.Contains(c.justReplaced(), to) {
+	// Do not give leadership back to a node that has just lost it in a failover: the scheduler may have decided before
+	// it heard of the failover. An operator's request (OpId != 0) is followed anyway.
+	if to := base.NodeID(req.Leader); req.OpId == 0 && !req.Withdraw && slices.Contains(c.recentlyFailedOver(), to) {
 		refused := fmt.Sprintf("%s has just lost its leaders", to)
 		return &rangepb.AssignResponse{Refused: refused, Descriptor_: view.Descriptor}
 	}
@@ -34,7 +35,7 @@ func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.A
 	resp := a.Response(req, view.Descriptor, refused, now)
 	c.mu.Unlock()
 	if refused == "" && !resp.Done {
-		c.add(id)
+		c.enqueue(id)
 	}
 	resp.BytesSent, resp.BytesTotal = c.store.Sending(id)
 	if view.Descriptor.Shard != nil {
@@ -43,8 +44,9 @@ func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.A
 	return resp
 }
 
-// justReplaced returns the nodes that have lost their leaders so recently that the schedulers may not know it yet.
-func (c *Controller) justReplaced() (nodes []base.NodeID) {
+// recentlyFailedOver returns the nodes that have lost their leaders in a failover so recently that the schedulers may
+// not know of it yet.
+func (c *Controller) recentlyFailedOver() (nodes []base.NodeID) {
 	recent, _ := c.store.Failovers(failoverReportTime)
 	for _, f := range recent {
 		nodes = append(nodes, base.NodeID(f.NodeId))
@@ -53,7 +55,8 @@ func (c *Controller) justReplaced() (nodes []base.NodeID) {
 }
 
 // next returns the next step for a range that this node leads. An alignment with a neighbor comes first, then a
-// scheduler's assignment, and without either the range leaves its joint configuration.
+// scheduler's assignment, and without either the range only leaves its joint configuration, if it is in one. done and
+// busy are as in Controller.step.
 func (c *Controller) next(
 	st *raftgroup.Status, seen change.Observed, now base.Instant,
 ) (step change.Step, done bool, busy string) {
@@ -78,10 +81,10 @@ func (c *Controller) next(
 	return step, done, ""
 }
 
-func (c *Controller) setLagging(id base.RangeID, is bool) {
+func (c *Controller) setLagging(id base.RangeID, lagging bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if is {
+	if lagging {
 		c.lagging[id] = struct{}{}
 	} else {
 		delete(c.lagging, id)
@@ -89,7 +92,7 @@ func (c *Controller) setLagging(id base.RangeID, is bool) {
 }
 
 // watchLagging polls some of the ranges with a lagging replica, because no event reports that a replica has caught up.
-// In time it polls all of them.
+// It picks them at random, so it eventually polls all of them.
 func (c *Controller) watchLagging() {
 	tick := time.NewTicker(laggingInterval)
 	defer tick.Stop()
@@ -101,14 +104,14 @@ func (c *Controller) watchLagging() {
 		}
 		var ids []base.RangeID
 		c.mu.Lock()
-		for id := range c.lagging { // random order, so that each gets its turn
-			if ids = append(ids, id); len(ids) == laggingLooks {
+		for id := range c.lagging { // random order, so that each range gets its turn
+			if ids = append(ids, id); len(ids) == laggingBatch {
 				break
 			}
 		}
 		c.mu.Unlock()
 		for _, id := range ids {
-			c.add(id)
+			c.enqueue(id)
 		}
 	}
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard
-// a second time.
+// candidates implements KeyspacesConfig.Nodes. It prefers the nodes with the fewest replicas. The planner would correct
+// a poor initial placement later, but at the cost of copying the data again.
 func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID) {
 	unreachable, load := c.unreachable(), c.store.Replicas()
 	records := slices.DeleteFunc(slices.Clone(c.nodeRecords(ctx)), func(r *metapb.NodeRecord) bool {
@@ -31,7 +31,7 @@ func (c *Controller) candidates(ctx context.Context, keyspace string, copies int
 			stopped = append(stopped, r)
 		}
 	}
-	return firstPlaces(running, copies), firstPlaces(stopped, copies)
+	return placementOrder(running, copies), placementOrder(stopped, copies)
 }
 
 // nodeRecords reads the records of all nodes. If that fails, it returns the cached ones, which may be seconds old.
@@ -54,9 +54,10 @@ func withAgent(nodes []*metapb.NodeRecord, keyspace string) []*metapb.NodeRecord
 	return nodes
 }
 
-// firstPlaces chooses the nodes for the first replicas of a keyspace, with only as many cordoned ones as the copies
-// need. It keeps their order, except that neighbors in the result are in different localities where possible.
-func firstPlaces(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
+// placementOrder returns the nodes for the initial replicas of a keyspace. It leaves out cordoned and draining nodes,
+// unless fewer than copies nodes would remain. It keeps the order of the nodes, except that adjacent nodes of the
+// result are in different localities where possible.
+func placementOrder(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
 	nodes = slices.Clone(nodes)
 	for i := len(nodes) - 1; i >= 0 && len(nodes) > copies; i-- {
 		if nodes[i].Cordoned || nodes[i].Draining {
@@ -66,7 +67,7 @@ func firstPlaces(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
 
 	var chosen []*metapb.NodeRecord
 	closeness := func(r *metapb.NodeRecord) (tiers int) {
-		for _, neighbor := range chosen[max(0, len(chosen)-replicas+1):] {
+		for _, neighbor := range chosen[max(0, len(chosen)-defaultReplicas+1):] {
 			tiers += sharedTiers(r, neighbor)
 		}
 		return tiers

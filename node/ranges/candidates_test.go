@@ -35,7 +35,7 @@ func TestFirstPlaces(t *testing.T) {
 			}
 			nodes = append(nodes, r)
 		}
-		if got := fmt.Sprint(firstPlaces(withAgent(nodes, "orders"), int(text[0]-'0'))); got != want {
+		if got := fmt.Sprint(placementOrder(withAgent(nodes, "orders"), int(text[0]-'0'))); got != want {
 			t.Errorf("%s: got %s, want %s", text, got, want)
 		}
 	}

@@ -60,22 +60,23 @@ func (c cluster) AwaitGeneration(
 }
 
 // Align implements Cluster. The range's leader moves the replicas.
-func (c cluster) Align(ctx context.Context, d, with *metapb.RangeDescriptor) error {
+func (c cluster) Align(ctx context.Context, d, neighbor *metapb.RangeDescriptor) error {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	tick := time.NewTicker(alignPoll)
 	defer tick.Stop()
 	for {
-		if now, err := c.Descriptor(ctx, ks, d.Start); err != nil || desc.SameNodes(now, with) {
+		if current, err := c.Descriptor(ctx, ks, d.Start); err != nil || desc.SameNodes(current, neighbor) {
 			return err
 		}
-		// The neighbor may have moved away from a node that is gone, where no replica would ever catch up.
-		if now, err := c.Descriptor(ctx, ks, with.Start); err != nil || !desc.SameNodes(now, with) {
+		// Stop if the neighbor has moved. It may have left a node that is gone, and a new replica of d on that node
+		// would never catch up.
+		if current, err := c.Descriptor(ctx, ks, neighbor.Start); err != nil || !desc.SameNodes(current, neighbor) {
 			return err
 		}
 		err := c.OnLeader(ctx, ks, d.Start, func(ctx context.Context, l router.Leader) error {
 			_, err := nodepb.NewRangesClient(l.Conn).Align(ctx, &nodepb.AlignRequest{
 				RangeId: l.Range.RangeId,
-				With:    with,
+				With:    neighbor,
 			})
 			return err
 		})

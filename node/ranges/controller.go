@@ -7,9 +7,9 @@
 // The Controller also splits large and hot ranges, merges small ones, and removes replicas that no longer belong to
 // their range.
 //
-// A range is visited when it changes. While work remains it is polled too, because no event reports that a follower has
-// caught up. Ranges without work are not visited, so ten thousand of them cost nothing. A visit that hangs holds up no
-// other range (queue.go).
+// One such cycle is called a visit. A range is visited when it changes. While work remains, the range is also polled,
+// because no event reports that a follower has caught up. Ranges without work are not visited, so ten thousand of them
+// cost nothing. A visit that hangs holds up no other range (queue.go).
 package ranges
 
 import (
@@ -47,10 +47,11 @@ type Peers interface {
 
 // Shards knows the data of the ranges that stand for shards of a database. shards.Shards implements it.
 type Shards interface {
-	// MayChange returns the replicas whose data has not caught up, and why the range cannot change now, or "".
+	// MayChange returns the replicas whose data has not caught up. wait is the reason why the range's replicas must not
+	// change now, or "" if they may.
 	MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string)
-	// HandOver starts a planned change of the leader. It returns at once, and false if the range does not stand for a
-	// shard.
+	// HandOver starts a planned change of the leader. It does not wait for the result. It returns false if the range
+	// does not stand for a shard.
 	HandOver(base.RangeID, base.ReplicaID) bool
 	// Obstacles returns why replicas of a shard that this node leads must not take over now.
 	Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string
@@ -73,7 +74,7 @@ type Controller struct {
 	reports   *Reports
 	queue     *queue
 	publisher *publisher
-	splits    struct{ size, load atomic.Uint64 } // by reason
+	splits    struct{ size, load atomic.Uint64 } // numbers of automatic splits, by reason
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -81,32 +82,32 @@ type Controller struct {
 
 	mu          sync.Mutex
 	states      map[base.RangeID]*state
-	written     map[base.RangeID]struct{} // since the last size check
+	written     map[base.RangeID]struct{} // ranges written since the last size check
 	quietTicks  map[base.RangeID]int      // size checks since the last write
-	lagging     map[base.RangeID]struct{} // led here, with a lagging replica at the last visit
+	lagging     map[base.RangeID]struct{} // ranges led here that had a lagging replica at the last visit
 	alignments  map[base.RangeID]alignment
 	assignments map[base.RangeID]*change.Assignment
 }
 
-// state is what the controller remembers of a range between visits. Only the worker that visits the range uses it,
-// except for work.
+// state is what the controller remembers of a range between visits. Only the worker that visits the range uses the
+// state, except for the field work.
 type state struct {
-	published  uint64    // generation that the index has acknowledged
-	leaderless time.Time // since when the local replica has had no leader
-	frozen     frozenSince
-	lastStep   time.Time
-	failures   int // consecutive visits that failed
-	// unsplittable: the range is hot, no split would help, and that was logged.
-	unsplittable bool
+	publishedGeneration uint64    // generation that the index has acknowledged
+	leaderlessSince     time.Time // since when the local replica has had no leader
+	frozen              frozenSince
+	lastStep            time.Time
+	failures            int // consecutive visits that failed
+	// loggedUnsplittable is set once the log has said that the range is hot, but that no split would help.
+	loggedUnsplittable bool
 
 	work work // guarded by Controller.mu
 }
 
-// work is what a range is to be visited for, besides its regular steps.
+// work lists the extra tasks for the next visit of a range, besides its regular steps.
 type work struct {
-	size  bool       // it was written: check its size
-	merge bool       // it has been quiet: merge it with its neighbors if they are small
-	hot   *store.Hot // it serves many requests: split it
+	size  bool       // the range was written: check its size
+	merge bool       // the range has been quiet: merge it with its neighbors if they are small
+	hot   *store.Hot // the range serves many requests: split it
 }
 
 // New returns a Controller. Start runs it.
@@ -178,7 +179,7 @@ func (c *Controller) unreachable() (down []base.NodeID) {
 	return down
 }
 
-// Start starts the work.
+// Start starts the workers and the periodic checks.
 func (c *Controller) Start() {
 	c.visitAll()
 	c.wg.Go(func() { c.queue.run(c.visit) })
@@ -189,31 +190,31 @@ func (c *Controller) Start() {
 	c.wg.Go(c.watchTombstones)
 }
 
-// Stop stops the work. The next leader completes pending steps.
+// Stop stops the Controller and waits for its goroutines. The next leader of each range completes the pending steps.
 func (c *Controller) Stop() {
 	c.cancel()
 	c.queue.close()
 	c.wg.Wait()
 }
 
-// add schedules a visit of a range.
-func (c *Controller) add(id base.RangeID) {
+// enqueue schedules a visit of a range.
+func (c *Controller) enqueue(id base.RangeID) {
 	st, _ := c.store.State(id)
 	c.queue.add(id, isUrgent(st.Descriptor))
 }
 
-// isUrgent reports whether a range belongs to Cairn's own keyspaces: all others depend on them. d is nil if the replica
-// hibernates or has no snapshot yet.
+// isUrgent reports whether a range belongs to Cairn's own keyspaces, on which all other ranges depend. d is nil if the
+// replica hibernates or has no snapshot yet.
 func isUrgent(d *metapb.RangeDescriptor) bool {
 	return d != nil && base.KeyspaceID(d.KeyspaceId) < base.KeyspaceDefault
 }
 
-// addWork schedules a visit for a purpose.
+// addWork calls set to add a task to the work of a range, and schedules a visit.
 func (c *Controller) addWork(id base.RangeID, set func(*work)) {
 	c.mu.Lock()
 	set(&c.state(id).work)
 	c.mu.Unlock()
-	c.add(id)
+	c.enqueue(id)
 }
 
 // state returns the state of a range. c.mu is held.
@@ -229,7 +230,7 @@ func (c *Controller) state(id base.RangeID) *state {
 // visitAll schedules a visit of every range.
 func (c *Controller) visitAll() {
 	for _, id := range c.store.Ranges() {
-		c.add(id)
+		c.enqueue(id)
 	}
 }
 
@@ -247,7 +248,7 @@ func (c *Controller) OnApplied(a store.Applied) {
 }
 
 // OnShardChanged implements shards.Observer.
-func (c *Controller) OnShardChanged(id base.RangeID) { c.add(id) }
+func (c *Controller) OnShardChanged(id base.RangeID) { c.enqueue(id) }
 
 // OnShardSized implements shards.Observer.
 func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration) {
@@ -255,10 +256,11 @@ func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Du
 	c.reports.CopyTime(id, copyTime)
 }
 
-// PeerUp implements transport.PeerObserver: what failed because of the node can be tried again.
+// PeerUp implements transport.PeerObserver. It retries the steps that may have failed while the node was down.
 func (c *Controller) PeerUp(base.NodeID) { c.visitAll() }
 
-// PeerDown implements transport.PeerObserver. The ranges with a replica there are polled anyway, because it lags.
+// PeerDown implements transport.PeerObserver. It does nothing: the replicas on that node lag, so watchLagging polls
+// their ranges anyway.
 func (c *Controller) PeerDown(base.NodeID, error) {}
 
 // Splits returns how many ranges this node has split because of their size, because of their load, and on request,

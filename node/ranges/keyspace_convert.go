@@ -13,7 +13,7 @@ import (
 )
 
 // Convert takes a single keyspace to another stage of its conversion to a sharded one. It returns when the index shows
-// that, and is idempotent.
+// the new stage, and is idempotent.
 func (m *Keyspaces) Convert(ctx context.Context, name string, to metapb.Conversion) error {
 	ks, err := m.Find(ctx, name)
 	if err != nil {

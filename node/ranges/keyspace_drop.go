@@ -27,10 +27,12 @@ import (
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an
 // ambiguous result. Nodes that are down delete their replicas when they return.
 //
-// Such a replica can publish its range in the index again, and a majority of them can elect a leader. The index may
-// also lack a range that has just split off or moved. So Drop always writes a tombstone (see
-// Controller.watchTombstones). A missing record is no reason to delete a range that works, because a recovery of `sys`
-// can lose records. Such a keyspace has no name any more, so Drop accepts its ID instead, such as ks117s.
+// A replica that was down can publish its range in the index again when it returns, and a majority of such replicas can
+// elect a leader. The index may also lack a range that has just split off or moved. So Drop always writes a tombstone,
+// which makes the nodes delete these ranges later (see Controller.watchTombstones).
+//
+// The absence of the keyspace's record cannot replace the tombstone, because a recovery of `sys` can lose the record of
+// a keyspace that still works. A keyspace without a record has no name, so Drop also accepts its ID, such as ks117s.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := sysrecords.CheckKeyspaceName(name); err != nil {
 		return 0, err
@@ -53,11 +55,11 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
 		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
 			if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
-				m.endReplicas(ctx, d, slow)
+				m.removeReplicas(ctx, d, slow)
 			}
 		}
 	}
-	if err := m.dropIndexed(ctx, ks, gone, slow); err != nil { // those may have been published meanwhile
+	if err := m.dropIndexed(ctx, ks, gone, slow); err != nil { // initial ranges may have been published meanwhile
 		return len(gone), err
 	}
 	var t sysrecords.Txn
@@ -77,7 +79,9 @@ func (m *Keyspaces) dropUnrecorded(ctx context.Context, id string) (ranges int, 
 	if !ok || ks.Number() < base.FirstFreeID {
 		return 0, &base.NoKeyspace{Name: id}
 	}
-	indexed, err := m.indexed(ctx, ks) // before the records, because a creation writes the record first
+	// Read the index before the records. Create writes the record first, so a new keyspace is never mistaken for one
+	// without a record.
+	indexed, err := m.indexed(ctx, ks)
 	if err != nil {
 		return 0, err
 	}
@@ -107,7 +111,7 @@ func (m *Keyspaces) writeTombstone(ctx context.Context, ks base.KeyspaceID, name
 	return err
 }
 
-// slowNodes has the nodes that have missed majorityGrace during one drop as its keys.
+// slowNodes is the set of nodes that have not answered within majorityGrace during one Drop. Its keys are base.NodeIDs.
 type slowNodes = sync.Map
 
 // dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges
@@ -126,7 +130,7 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {
-				m.endReplicas(ctx, d, slow)
+				m.removeReplicas(ctx, d, slow)
 				return m.unpublish(ctx, d)
 			})
 		}
@@ -137,7 +141,7 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 }
 
 // markDropping marks the record, so that the name no longer resolves.
-func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, error) {
+func (m *Keyspaces) markDropping(ctx context.Context, name string) (*storedKeyspace, error) {
 	m.forget(name)
 	for {
 		rec, err := m.read(ctx, name)
@@ -158,21 +162,21 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, err
 	}
 }
 
-// endReplicas deletes the replicas of a range on all reachable nodes. Once the others are too few to elect a leader, it
-// waits at most majorityGrace, and not for a node that was slow before.
-func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, slow *slowNodes) {
+// removeReplicas deletes the replicas of a range on all reachable nodes. Once the remaining replicas are too few to
+// elect a leader, it waits for them for at most majorityGrace, and not at all for the nodes in slow.
+func (m *Keyspaces) removeReplicas(ctx context.Context, d *metapb.RangeDescriptor, slow *slowNodes) {
 	calls, cancel := context.WithCancel(ctx)
 	defer cancel()
-	left, answers := map[base.NodeID]error{}, make(chan nodeAnswer, len(d.Replicas))
+	results, answers := map[base.NodeID]error{}, make(chan nodeAnswer, len(d.Replicas))
 	for _, r := range d.Replicas {
 		n := base.NodeID(r.NodeId)
-		left[n] = errPending
+		results[n] = errPending
 		go func() { answers <- nodeAnswer{n, m.cfg.Cluster.RemoveReplica(calls, n, d)} }()
 	}
-	survives := func() bool { return desc.HasQuorum(d, func(n base.NodeID) bool { return left[n] != nil }) }
+	survives := func() bool { return desc.HasQuorum(d, func(n base.NodeID) bool { return results[n] != nil }) }
 	isAwaited := func(r *metapb.Replica) bool {
 		_, wasSlow := slow.Load(base.NodeID(r.NodeId))
-		return left[base.NodeID(r.NodeId)] == errPending && (!wasSlow || survives())
+		return results[base.NodeID(r.NodeId)] == errPending && (!wasSlow || survives())
 	}
 	var grace <-chan time.Time
 	for slices.ContainsFunc(d.Replicas, isAwaited) {
@@ -181,17 +185,17 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 		}
 		select {
 		case a := <-answers:
-			left[a.node] = a.err
+			results[a.node] = a.err
 		case <-grace:
-			for n, err := range left {
+			for n, err := range results {
 				if err == errPending {
 					slow.Store(n, true)
 				}
 			}
 		}
 	}
-	maps.DeleteFunc(left, func(_ base.NodeID, err error) bool { return err == nil })
-	for n, err := range left {
+	maps.DeleteFunc(results, func(_ base.NodeID, err error) bool { return err == nil })
+	for n, err := range results {
 		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later",
 			"range", desc.Format(d), "node", n, "error", err)
 	}

@@ -57,21 +57,21 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 func (m *Keyspaces) neighbors(
 	ctx context.Context, ks base.KeyspaceID, key []byte,
 ) (left, right *metapb.RangeDescriptor, err error) {
-	if left, err = m.stable(ctx, ks, key); err != nil {
+	if left, err = m.awaitStable(ctx, ks, key); err != nil {
 		return nil, nil, err
 	}
 	if len(left.End) == 0 {
 		return nil, nil, status.Errorf(codes.FailedPrecondition,
 			"%s is the last range of its keyspace and has no right neighbour to merge", base.RangeID(left.RangeId))
 	}
-	right, err = m.stable(ctx, ks, left.End)
+	right, err = m.awaitStable(ctx, ks, left.End)
 	return left, right, err
 }
 
-// stable returns the range that holds key once it has no merge and no replica change in progress. It finishes a merge
-// that is already decided. For an undecided one it waits as long as its driver may take, plus the time after which the
-// leader takes over. Most replica changes end sooner.
-func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
+// awaitStable returns the range that holds key once it has no merge and no replica change in progress. It finishes a
+// merge that is already decided. Otherwise it waits for up to 2*MergePatience: once for the node that runs the merge,
+// and once more for the range's leader to end an abandoned merge. Most replica changes end sooner.
+func (m *Keyspaces) awaitStable(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*MergePatience)
 	defer cancel()
 	tick := time.NewTicker(alignPoll)
@@ -99,7 +99,7 @@ func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) 
 	}
 }
 
-// MergeNow merges two neighbors at exactly these generations.
+// MergeNow merges two neighbors. It fails if either range no longer has the generation of the given descriptor.
 func (m *Keyspaces) MergeNow(
 	ctx context.Context, left, right *metapb.RangeDescriptor,
 ) (*metapb.RangeDescriptor, error) {
@@ -133,7 +133,8 @@ func (m *Keyspaces) drive(ctx context.Context, run *merge.Run) (*metapb.RangeDes
 	}
 }
 
-// confirm asks all nodes in parallel, and returns when enough have confirmed.
+// confirm asks c.Nodes in parallel whether they have applied c.Generation. It returns the number of confirmations, as
+// soon as there are c.Need of them, and at the latest after MergeConfirmTime.
 func (m *Keyspaces) confirm(ctx context.Context, c *merge.Confirm) int {
 	ctx, cancel := context.WithTimeout(ctx, MergeConfirmTime)
 	defer cancel()

@@ -20,14 +20,14 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// A new range starts with all the voters that its policy asks for, so its first write is as durable as any later one.
-// A majority of them suffices to create it. The others get their replicas from the range's leader.
+// A new range starts with all the voters that its policy asks for, so its first write is as durable as any later one. A
+// majority of the voters suffices to create the range. The other voters get their replicas from the range's leader.
 
 // firstNodes returns the nodes for a new keyspace, and the number of voters that each range starts with. It includes
 // nodes that are down only if there are too few others.
 //
-// A keyspace may have fewer voters than its policy asks for if the cluster is that small, like Cairn's own ranges.
-// A shard group may not.
+// If the cluster has too few nodes, a keyspace starts with fewer voters than its policy asks for, as Cairn's own ranges
+// do. A shard group is refused instead.
 func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) ([]base.NodeID, int, error) {
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	if err != nil {
@@ -35,7 +35,7 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 	}
 	own := &metapb.PolicyRecord{Placement: req.Placement}
 	want := int(policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0)).Placement.Replicas)
-	// This node may have just joined, and not have heard of the others.
+	// Retry for a while, because this node may have just joined and not have heard of the other nodes yet.
 	for deadline := time.Now().Add(nodesPatience); ; {
 		up, down := m.cfg.Nodes(ctx, req.Name, want)
 		members, voters := slices.Concat(up, down), want
@@ -59,9 +59,12 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 	}
 }
 
-// strides returns metapb.ShardGroup.Strides for a new group. With three copies and the strides 1, 2, 4, … 2^(k-1), a
-// node has 2(k+1) peers, which leaves two of the scatter width for other ranges. No such stride is a multiple of three,
-// so the copies are in different zones if three zones take turns.
+// strides returns metapb.ShardGroup.Strides for a new group: the number k of different strides, or 0 for no limit. A
+// stride is the distance between the copies of one shard in the group's list of nodes.
+//
+// With three copies and the strides 1, 2, 4, … 2^(k-1), a node shares shards with 2(k+1) other nodes. The policy's
+// scatter width limits the number of such peers, and k is chosen to leave room for two more, for other ranges. No
+// stride is a multiple of three, so the copies are in different zones if the list of nodes cycles through three zones.
 func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
 	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	width := policy.Cluster(policy.Of(stored, 0)).Cluster.ScatterWidth
@@ -76,8 +79,8 @@ func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
 }
 
 // initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node
-// derives the same ones. The copies of shards rotate over the nodes, so that all nodes get the same number. Without
-// a limit on the strides, each pair of nodes shares some.
+// derives the same descriptors. The copies of shards rotate over the nodes, so that all nodes get the same number.
+// Without a limit on the strides, each pair of nodes shares some shards.
 func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
 	g := rec.ShardGroup
 	if g == nil {
@@ -124,8 +127,9 @@ type nodeAnswer struct {
 // errPending stands for the answer of a node that has not answered yet.
 var errPending = errors.New("no answer yet")
 
-// placeReplicas creates the replicas of initialRanges, and returns when a majority of each range exists. It gives
-// slower nodes majorityGrace more, because a replica that is missing costs a snapshot.
+// placeReplicas creates the replicas of initialRanges, and returns when a majority of each range exists. It waits for
+// the slower nodes for another majorityGrace, because the leader would have to send a snapshot for each missing
+// replica.
 func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -10,14 +10,14 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// stored is a record in `sys` with its revision.
-type stored struct {
+// storedKeyspace is the record of a keyspace in `sys`, with the revision of its last modification.
+type storedKeyspace struct {
 	*metapb.KeyspaceRecord
 	revision int64
 }
 
 // read returns the record of a keyspace, or nil.
-func (m *Keyspaces) read(ctx context.Context, name string) (*stored, error) {
+func (m *Keyspaces) read(ctx context.Context, name string) (*storedKeyspace, error) {
 	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.KeyspaceKey(name))
 	if err != nil || kv.ModRevision == 0 {
 		return nil, err
@@ -25,9 +25,9 @@ func (m *Keyspaces) read(ctx context.Context, name string) (*stored, error) {
 	return decode(kv)
 }
 
-func decode(kv *mvccpb.KeyValue) (*stored, error) {
+func decode(kv *mvccpb.KeyValue) (*storedKeyspace, error) {
 	rec := &metapb.KeyspaceRecord{}
-	return &stored{rec, kv.ModRevision}, sysrecords.Decode(kv, rec)
+	return &storedKeyspace{rec, kv.ModRevision}, sysrecords.Decode(kv, rec)
 }
 
 // List returns all keyspaces created by users, sorted by name.

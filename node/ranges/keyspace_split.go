@@ -39,7 +39,7 @@ func (m *Keyspaces) Split(
 	}
 	var id uint64
 	for try := 1; ; try++ {
-		d, err := m.stable(ctx, ks, key)
+		d, err := m.awaitStable(ctx, ks, key)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -58,7 +58,7 @@ func (m *Keyspaces) Split(
 		left, right, err = m.splitAt(ctx, d, key, base.RangeID(id), true)
 		var stale *base.StaleGeneration
 		if errors.As(err, &stale) && try < splitTries {
-			continue // split at another key, or its replicas changed
+			continue // meanwhile the range was split at another key, or its replicas changed
 		}
 		if err == nil {
 			m.splits.Add(1)
@@ -67,7 +67,7 @@ func (m *Keyspaces) Split(
 	}
 }
 
-// SplitNow splits range d at key, at exactly this generation.
+// SplitNow splits range d at key. It fails if the range no longer has the generation of d.
 func (m *Keyspaces) SplitNow(ctx context.Context, d *metapb.RangeDescriptor, key []byte) error {
 	id, err := m.allocateIDs(ctx, sysrecords.RangeCounter(), 1)
 	if err == nil {
@@ -76,8 +76,8 @@ func (m *Keyspaces) SplitNow(ctx context.Context, d *metapb.RangeDescriptor, key
 	return err
 }
 
-// splitAt splits d at exactly this generation. A sticky split is not merged back automatically while its ranges are
-// small.
+// splitAt splits d at key, unless its generation has changed. A sticky split is not merged back automatically even if
+// its ranges are small.
 func (m *Keyspaces) splitAt(
 	ctx context.Context, d *metapb.RangeDescriptor, key []byte, right base.RangeID, sticky bool,
 ) (l, r *metapb.RangeDescriptor, err error) {

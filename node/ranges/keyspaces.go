@@ -22,7 +22,7 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// Cluster is the cluster as Keyspaces see it. It returns the errors of internal/base.
+// Cluster is what Keyspaces needs from the cluster. Its methods return the errors of internal/base.
 type Cluster interface {
 	sysrecords.KV
 	// CreateReplicas creates a node's replicas of initialRanges. RemoveReplica deletes a node's replica of a dropped
@@ -35,16 +35,16 @@ type Cluster interface {
 	Splits(ctx context.Context, ks base.KeyspaceID) (bool, error)
 	// AwaitGeneration returns once a node's replica has durably applied a generation of a range.
 	AwaitGeneration(ctx context.Context, node base.NodeID, id base.RangeID, generation base.Generation) error
-	// Align returns once range d has voters on the same nodes as range with, and no other replicas. It also returns
-	// if range with has moved.
-	Align(ctx context.Context, d, with *metapb.RangeDescriptor) error
+	// Align returns once range d has voters on the same nodes as range neighbor, and no other replicas. It also returns
+	// if the replicas of neighbor have moved.
+	Align(ctx context.Context, d, neighbor *metapb.RangeDescriptor) error
 }
 
 // KeyspacesConfig configures Keyspaces.
 type KeyspacesConfig struct {
 	Cluster Cluster
 	// Nodes returns the members that can hold a replica of a keyspace, preferred ones first: those that can take it
-	// now, and those that are down. Each range is to have the given number of copies.
+	// now, and those that are down. copies is the number of replicas that each range should have.
 	Nodes      func(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID)
 	UnixMicros func() int64
 	Logger     *slog.Logger
@@ -60,10 +60,11 @@ type KeyspacesConfig struct {
 //     replicas on the listed nodes, each of which checks the record first; once a leader answers, mark the record
 //     active.
 //   - Drop: mark the record (dropping), so that the name no longer resolves; delete the replicas of each indexed range;
-//     delete the index entries, then the record. A replica on a node that was down learns of it from the index and the
-//     records, like any replica that was removed from its range, or from a tombstone if its range still has a majority.
+//     delete the index entries, then the record. A replica on a node that was down learns of the drop from the index
+//     and the records, like any replica that was removed from its range. If its range still has a majority, it learns
+//     of the drop from the keyspace's tombstone.
 //
-// Keyspaces caches names and has no other state, so all nodes can use theirs at the same time. It is safe for
+// Keyspaces caches names and has no other state, so all nodes can handle requests at the same time. It is safe for
 // concurrent use.
 type Keyspaces struct {
 	cfg KeyspacesConfig
@@ -80,7 +81,7 @@ type cachedID struct {
 	until time.Time
 }
 
-// NewKeyspaces returns a manager.
+// NewKeyspaces returns a Keyspaces with an empty cache of names.
 func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
@@ -88,8 +89,8 @@ func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 	return &Keyspaces{cfg: cfg, names: make(map[string]cachedID)}
 }
 
-// replicas is the usual number of replicas, and the least that keeps a quorum when one fails.
-const replicas = 3
+// defaultReplicas is the usual number of replicas, and the least that keeps a quorum when one fails.
+const defaultReplicas = 3
 
 // Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name. A dry run
 // returns no record.
@@ -107,11 +108,12 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err = m.createRanges(ctx, rec.KeyspaceRecord); err == nil {
 		written, err = m.write(ctx, req.Name, rec.revision, active)
 	}
-	if !written { // another request may have finished or dropped it, after which nodes refuse to create replicas
-		switch now, unread := m.read(ctx, req.Name); {
-		case unread != nil || now != nil && now.revision == rec.revision:
-			return nil, cmp.Or(err, unread)
-		case now == nil || now.KeyspaceId != active.KeyspaceId || now.State != active.State:
+	if !written {
+		// Another request may have finished or dropped the keyspace, after which nodes refuse to create replicas.
+		switch current, readErr := m.read(ctx, req.Name); {
+		case readErr != nil || current != nil && current.revision == rec.revision:
+			return nil, cmp.Or(err, readErr)
+		case current == nil || current.KeyspaceId != active.KeyspaceId || current.State != active.State:
 			return nil, status.Errorf(codes.Aborted, "keyspace %s was dropped during its creation", req.Name)
 		}
 	}
@@ -147,10 +149,10 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 			return status.Error(codes.InvalidArgument,
 				"a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
 		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE &&
-			cmp.Or(req.Placement.GetReplicas(), replicas) < replicas:
+			cmp.Or(req.Placement.GetReplicas(), defaultReplicas) < defaultReplicas:
 			return status.Errorf(codes.InvalidArgument,
 				"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
-				replicas)
+				defaultReplicas)
 		}
 	}
 	if req.Placement == nil {
@@ -159,8 +161,8 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 	return policy.Check(&metapb.PolicyRecord{KeyspaceId: base.FirstFreeID, Placement: req.Placement})
 }
 
-// findOrCreate returns the record of a keyspace in creation, and writes it if there is none.
-func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*stored, error) {
+// findOrCreate returns the record of a keyspace that is being created. It writes the record if there is none.
+func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*storedKeyspace, error) {
 	for {
 		rec, err := m.read(ctx, req.Name)
 		if err != nil {
@@ -198,7 +200,7 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 	}
 }
 
-// checkResume returns an error unless a request has the settings of the keyspace in creation.
+// checkResume returns an error unless a request has the settings of the keyspace that is being created.
 func (m *Keyspaces) checkResume(
 	ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.CreateKeyspaceRequest,
 ) error {
@@ -236,7 +238,7 @@ func groupSettings(g *metapb.ShardGroup) *metapb.ShardGroup {
 }
 
 // newRecord returns the record of a new keyspace.
-func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*stored, error) {
+func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*storedKeyspace, error) {
 	nodes, want, err := m.firstNodes(ctx, req)
 	if err != nil {
 		return nil, err
@@ -284,7 +286,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
 		})
 	}
-	return &stored{KeyspaceRecord: rec}, nil
+	return &storedKeyspace{KeyspaceRecord: rec}, nil
 }
 
 func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, int(rec.ShardGroup.GetShards())) }
@@ -293,7 +295,7 @@ func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, int(rec.ShardGro
 func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	if rec.ShardGroup == nil {
-		// A response proves both.
+		// A successful read proves that the range has a leader and is indexed.
 		_, err := m.cfg.Cluster.Range(ctx, ks, &pb.RangeRequest{Key: []byte{0}, KeysOnly: true})
 		return err
 	}
@@ -314,6 +316,7 @@ func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord,
 	}
 }
 
+// pause waits for base.RetryMin. It returns an error if ctx ends first.
 func pause(ctx context.Context) error {
 	again := time.NewTimer(base.RetryMin)
 	defer again.Stop()
@@ -336,15 +339,15 @@ func inParallel(nodes []base.NodeID, f func(base.NodeID) error) []error {
 	return results
 }
 
-// CheckCreating returns an error unless rec is the record of a keyspace in creation. It prevents that a delayed request
-// creates a replica of a keyspace that was dropped meanwhile.
+// CheckCreating returns an error unless rec is the record of a keyspace that is being created. The check prevents a
+// delayed request from creating a replica of a keyspace that was dropped meanwhile.
 func (m *Keyspaces) CheckCreating(ctx context.Context, rec *metapb.KeyspaceRecord) error {
-	now, err := m.read(ctx, rec.GetName())
+	current, err := m.read(ctx, rec.GetName())
 	if err != nil {
 		return err
 	}
-	if now == nil || now.State != metapb.KeyspaceState_KEYSPACE_STATE_CREATING ||
-		!proto.Equal(now.KeyspaceRecord, rec) {
+	if current == nil || current.State != metapb.KeyspaceState_KEYSPACE_STATE_CREATING ||
+		!proto.Equal(current.KeyspaceRecord, rec) {
 		return status.Errorf(codes.FailedPrecondition, "keyspace %s is not in creation", rec.GetName())
 	}
 	return nil

@@ -184,15 +184,15 @@ func TestCreateFindDrop(t *testing.T) {
 	k := f.keyspaces(4)
 	rec, err := k.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"})
 	if err != nil || rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE ||
-		len(rec.First.Replicas) != replicas || rec.CreatedUnixMicros != 7 {
-		t.Fatalf("Create: got %v, error %v; want an active keyspace with %d replicas", rec, err, replicas)
+		len(rec.First.Replicas) != defaultReplicas || rec.CreatedUnixMicros != 7 {
+		t.Fatalf("Create: got %v, error %v; want an active keyspace with %d replicas", rec, err, defaultReplicas)
 	}
 	id, first := base.KeyspaceID(rec.KeyspaceId), base.RangeID(rec.First.RangeId)
 	if !id.Splits() {
 		t.Errorf("keyspace %s: got a single one, want a sharded one", id)
 	}
-	if n := len(f.created[first]); n != replicas {
-		t.Errorf("created replicas: got %d, want %d", n, replicas)
+	if n := len(f.created[first]); n != defaultReplicas {
+		t.Errorf("created replicas: got %d, want %d", n, defaultReplicas)
 	}
 	one, err := f.keyspaces(2).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "config", Single: true})
 	if err != nil || base.KeyspaceID(one.KeyspaceId).Splits() || len(one.First.Replicas) != 2 ||
@@ -221,8 +221,8 @@ func TestCreateFindDrop(t *testing.T) {
 	if n, err := k.Drop(ctx, "shards"); err != nil || n != 1 {
 		t.Errorf("Drop: got %d ranges, error %v; want 1", n, err)
 	}
-	if n := len(f.removed[first]); n != replicas {
-		t.Errorf("removed replicas: got %d, want %d", n, replicas)
+	if n := len(f.removed[first]); n != defaultReplicas {
+		t.Errorf("removed replicas: got %d, want %d", n, defaultReplicas)
 	}
 	if _, err := k.Find(ctx, "shards"); code(err) != codes.NotFound {
 		t.Errorf("Find after Drop: got error %v, want %s", err, codes.NotFound)
@@ -388,7 +388,8 @@ func TestStableWaitsForReplicaChange(t *testing.T) {
 		Role:      metapb.ReplicaRole_REPLICA_ROLE_OUTGOING,
 	})
 	c := &changingRange{next: []*metapb.RangeDescriptor{joint, joint, stable}}
-	if d, err := NewKeyspaces(KeyspacesConfig{Cluster: c}).stable(t.Context(), base.KeyspaceDefault, nil); err != nil ||
+	if d, err := NewKeyspaces(KeyspacesConfig{Cluster: c}).awaitStable(t.Context(),
+		base.KeyspaceDefault, nil); err != nil ||
 		d.GetGeneration() != 3 {
 		t.Errorf("got %v, error %v; want generation 3", d, err)
 	}

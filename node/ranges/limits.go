@@ -8,29 +8,30 @@ const (
 	// keyspace was dropped or created again.
 	keyspaceNameTTL = 2 * time.Second
 	// MergeConfirmTime limits how long all nodes may take to confirm that they have the complete right range of a
-	// merge, which takes no writes meanwhile: a few syncs and an election. After that the merge is aborted.
+	// merge. That range takes no writes meanwhile. The time allows for a few syncs and an election, and after it the
+	// merge is aborted.
 	MergeConfirmTime = 2 * time.Second
 	// alignTime is how long a request to align a range's replicas with those of another range remains valid. The
-	// requester checks the result and renews the request every alignPoll, so that it survives an election of the range
-	// and lasts until the merge. Nothing else moves the replicas meanwhile, so a request whose client is gone must
-	// expire, or it would delay repairs.
+	// requester checks the result and renews the request every alignPoll, so that the request survives an election of
+	// the range and lasts until the merge. Nothing else moves the replicas meanwhile, so a request whose client is gone
+	// must expire, or it would delay repairs.
 	alignTime = 5 * time.Second
 	alignPoll = 250 * time.Millisecond
 	// failoverReportTime is how long heartbeats may take to tell the schedulers of a failover. Until then, the new
-	// leaders report the node as unfit, so that it does not get them back at once.
+	// leaders report the former leader's node as unfit to lead, so that it does not get the leadership back at once.
 	failoverReportTime = 4 * time.Second
 	// alignTries limits how often a merge follows a neighbor that the planner moves meanwhile. The planner rarely moves
 	// a range twice in a row.
 	alignTries = 3
 	// MergePatience is how long a range may be frozen before its own leader determines the outcome of the merge and
-	// ends the freeze: longer than a merge may take.
+	// ends the freeze. It is longer than a merge may take.
 	MergePatience = 5 * time.Second
 	// Two neighbours merge if their total size is below 1/mergeFraction of base.SplitBytes, so that the merged range
-	// does not split again soon. Neither may have had writes during mergeCalm consecutive size checks, and the one led
-	// by this node at most mergeQuiet requests per second, because a merge briefly blocks both.
-	mergeFraction = 3
-	mergeCalm     = 2
-	mergeQuiet    = 10
+	// does not split again soon. Neither may have had writes during mergeIdleChecks consecutive size checks, and the
+	// one led by this node must serve fewer than mergeMaxRate requests per second, because a merge briefly blocks both.
+	mergeFraction   = 3
+	mergeIdleChecks = 2
+	mergeMaxRate    = 10
 	// sizeInterval is the interval at which a node measures the ranges that had writes.
 	sizeInterval = 5 * time.Second
 	// reportShare is the relative change of a range's size or rate above which the leader's node reports it to the
@@ -42,21 +43,22 @@ const (
 	// reportShardRate replaces reportRate for shards: a database spreads its load over so many that small errors add
 	// up.
 	reportShardRate = 0.2
-	// reportPage limits the ranges of one report, which takes some 40 bytes and one size lookup for each: tens of
-	// milliseconds. reportEnded limits the remembered ranges that a node no longer leads. If it forgets one, it must
-	// report all others again.
-	reportPage  = 2000
-	reportEnded = 10_000
-	// stepInterval is the interval for ranges with a replica change in the last stepSoon. A small replica catches up
-	// within milliseconds, so a new cluster is fully replicated within a second.
-	stepInterval = 25 * time.Millisecond
-	stepSoon     = time.Second
-	// laggingInterval is the interval for ranges with a lagging replica, and laggingLooks the number of them checked at
-	// once. The scheduler learns within seconds that a replica has caught up, and 10,000 ranges with an unavailable
-	// replica cost 100 checks per second.
+	// reportPage limits the ranges of one report. Each range takes some 40 bytes and one size lookup, so a full page
+	// takes tens of milliseconds. maxEndedRanges limits how many ranges a node remembers after it has stopped leading
+	// them. When the node forgets them, it must send a full report.
+	reportPage     = 2000
+	maxEndedRanges = 10_000
+	// stepInterval is the time between visits of a range whose replicas have changed within the last recentStepWindow.
+	// A small replica catches up within milliseconds, so a new cluster is fully replicated within a second.
+	stepInterval     = 25 * time.Millisecond
+	recentStepWindow = time.Second
+	// laggingInterval is the interval for polling ranges with a lagging replica, and laggingBatch the number of them
+	// checked at once. The scheduler learns within seconds that a replica has caught up, and 10,000 ranges with an
+	// unavailable replica cost 100 checks per second.
 	laggingInterval = 2 * time.Second
-	laggingLooks    = 200
-	// maxShards limits the shards of a group, whose descriptors some commands read as a whole: 20 MB.
+	laggingBatch    = 200
+	// maxShards limits the shards of a group. Some commands read all descriptors of a group at once, which is 20 MB at
+	// this limit.
 	maxShards = 100_000
 	// publishBatch limits the descriptors in one write to the index: about 100 KB.
 	publishBatch = 1000
@@ -69,7 +71,8 @@ const (
 	// call far below base.RequestTimeout, and limits the concurrent elections.
 	createPage = 1000
 	// majorityGrace is how long the creation or drop of ranges waits for the remaining nodes after a majority has
-	// answered. A healthy node needs a sync; one with a stalled disk must not use up the client's time.
+	// answered. A healthy node answers after one sync, and a node with a stalled disk must not use up the client's
+	// time.
 	majorityGrace = time.Second
 	// nodesPatience is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to
 	// nodes that have just started.
@@ -77,7 +80,7 @@ const (
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	dropsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was
-	// removed: ten election timeouts, so that an ordinary election causes no reads. It is also the interval at which
-	// the leader of `sys` retries the purge of dropped keyspaces.
+	// removed. It is ten election timeouts, so that an ordinary election causes no reads. It is also the interval at
+	// which the leader of `sys` retries the purge of dropped keyspaces.
 	OrphanAfter = 10 * time.Second
 )

@@ -28,19 +28,19 @@ func (c *Controller) watchLoads() {
 }
 
 // splitHot splits a hot range if that spreads its load. If the split fails, the range is judged again after the next
-// window. If no split would help, this is logged once, not in every window.
+// window of load measurement. If no split would help, this is logged once, not in every window.
 func (c *Controller) splitHot(ctx context.Context, s *state, hot store.Hot) {
 	id := base.RangeID(hot.Descriptor.RangeId)
 	log := c.cfg.Logger.With("range", id, "requests_per_second", int64(hot.Rate), "at", printable(hot.Best.Key),
 		"left", percent(hot.Best.Left), "right", percent(hot.Best.Right), "across", percent(hot.Best.Across))
 	if !hot.Helps {
-		if !s.unsplittable {
-			s.unsplittable = true
+		if !s.loggedUnsplittable {
+			s.loggedUnsplittable = true
 			log.Info("hot range not split: no split key spreads its load")
 		}
 		return
 	}
-	s.unsplittable = false
+	s.loggedUnsplittable = false
 	done, err := c.split(ctx, hot.Descriptor, hot.Best.Key)
 	switch {
 	case err != nil && c.ctx.Err() == nil:

@@ -17,9 +17,9 @@ import (
 )
 
 // finishMerge ends an interrupted merge, if the range is part of one: it abandons an undecided merge, and finishes an
-// applied one. It returns true if there is none. Merges normally freeze a range for a few round trips only, so
-// finishMerge leaves a frozen range alone for MergePatience.
-func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeDescriptor) (none bool) {
+// applied one. It returns true if the range is not part of a merge. Merges normally freeze a range for a few round
+// trips only, so finishMerge leaves a frozen range alone for MergePatience.
+func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeDescriptor) (noMerge bool) {
 	id := base.RangeID(d.RangeId)
 	end := c.keyspaces.ResumeMerge
 	switch {
@@ -32,7 +32,7 @@ func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeD
 	case s.frozen.generation != d.Generation:
 		s.frozen = frozenSince{d.Generation, time.Now()}
 		return false
-	case time.Since(s.frozen.at) < MergePatience:
+	case time.Since(s.frozen.firstSeen) < MergePatience:
 		return false
 	}
 	_, err := end(ctx, d)
@@ -47,7 +47,7 @@ func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeD
 // frozenSince records when this leader first saw its range frozen, and at which generation.
 type frozenSince struct {
 	generation uint64
-	at         time.Time
+	firstSeen  time.Time
 }
 
 // unpublishMerged deletes the index entries of ranges that were merged into d. The index already has d.
@@ -70,15 +70,15 @@ func (c *Controller) unpublishMerged(ctx context.Context, index base.KeyspaceID,
 
 // align moves the replicas of a range that this node leads to the nodes of another range. The request expires after
 // alignTime; another call extends it.
-func (c *Controller) align(id base.RangeID, with *metapb.RangeDescriptor) {
+func (c *Controller) align(id base.RangeID, neighbor *metapb.RangeDescriptor) {
 	var nodes []base.NodeID
-	for _, rep := range with.Replicas {
+	for _, rep := range neighbor.Replicas {
 		nodes = append(nodes, base.NodeID(rep.NodeId))
 	}
 	c.mu.Lock()
 	c.alignments[id] = alignment{change.VotersOn(nodes...), c.store.Now().Add(alignTime)}
 	c.mu.Unlock()
-	c.add(id)
+	c.enqueue(id)
 }
 
 // alignment is a temporary goal for the voters of a range.
@@ -87,8 +87,8 @@ type alignment struct {
 	until base.Instant
 }
 
-// merge merges a range led by this node with a neighbor, if both are small and idle. The merged range is then looked at
-// again.
+// merge merges a range led by this node with a neighbor, if both are small and idle. The merged range is then checked
+// for a further merge.
 func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	view := c.store.View(id)
 	if view == nil || !desc.Splits(view.Descriptor) {
@@ -128,7 +128,7 @@ func (c *Controller) retryMerge(id base.RangeID) {
 func (c *Controller) neighbors(ctx context.Context, d *metapb.RangeDescriptor) (left, right *metapb.RangeDescriptor) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	if len(d.Start) > 0 {
-		key := route.IndexKey(ks, d.Start) // of the range that ends at d.Start
+		key := route.IndexKey(ks, d.Start) // the index key of the range that ends at d.Start
 		left = c.findNeighbor(ctx, d, &pb.RangeRequest{Key: key}, func(n *metapb.RangeDescriptor) bool {
 			return desc.Adjacent(n, d)
 		})
@@ -141,10 +141,14 @@ func (c *Controller) neighbors(ctx context.Context, d *metapb.RangeDescriptor) (
 	return left, right
 }
 
-// findNeighbor returns the local descriptor of the neighbor in an index entry, or nil if it is on other nodes or
-// unknown.
+// findNeighbor reads an index entry, and returns the local descriptor of the range in it if isNeighbor accepts that
+// range. It returns nil if the neighbor has no replica on this node or is unknown. In the latter case it schedules
+// another attempt to merge d.
 func (c *Controller) findNeighbor(
-	ctx context.Context, d *metapb.RangeDescriptor, entry *pb.RangeRequest, neighbor func(*metapb.RangeDescriptor) bool,
+	ctx context.Context,
+	d *metapb.RangeDescriptor,
+	entry *pb.RangeRequest,
+	isNeighbor func(*metapb.RangeDescriptor) bool,
 ) *metapb.RangeDescriptor {
 	index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId))
 	if !ok {
@@ -156,11 +160,11 @@ func (c *Controller) findNeighbor(
 		indexed, err := desc.Decode(resp.Kvs[0].Value)
 		switch {
 		case err != nil:
-		case !neighbor(indexed): // the index does not show a recent split or merge yet
+		case !isNeighbor(indexed): // the index does not show a recent split or merge yet
 		case desc.ReplicaOn(indexed, c.cfg.Node) == nil:
 			return nil
 		default:
-			if v := c.store.View(base.RangeID(indexed.RangeId)); v != nil && neighbor(v.Descriptor) {
+			if v := c.store.View(base.RangeID(indexed.RangeId)); v != nil && isNeighbor(v.Descriptor) {
 				return v.Descriptor
 			}
 		}
@@ -180,7 +184,7 @@ func (c *Controller) mayMerge(ctx context.Context, left, right *metapb.RangeDesc
 		c.mu.Lock()
 		_, busy := c.quietTicks[id]
 		c.mu.Unlock()
-		if busy || c.store.Rate(id) >= mergeQuiet {
+		if busy || c.store.Rate(id) >= mergeMaxRate {
 			return false
 		}
 	}

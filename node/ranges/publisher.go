@@ -21,22 +21,22 @@ import (
 // writes, and reaches each watcher in few messages. Shards never split or merge, so no visit has to wait for the
 // result.
 type publisher struct {
-	index  sysrecords.KV
-	has    func(base.RangeID) bool // reports whether this node has a replica
-	logger *slog.Logger
-	added  chan struct{} // capacity 1
+	index      sysrecords.KV
+	hasReplica func(base.RangeID) bool // reports whether this node has a replica
+	logger     *slog.Logger
+	added      chan struct{} // wakes run; capacity 1
 
 	mu      sync.Mutex
-	pending map[uint64]*metapb.RangeDescriptor // the newest one of each range
+	pending map[uint64]*metapb.RangeDescriptor // the newest descriptor of each range, by range ID
 }
 
-func newPublisher(index sysrecords.KV, has func(base.RangeID) bool, logger *slog.Logger) *publisher {
+func newPublisher(index sysrecords.KV, hasReplica func(base.RangeID) bool, logger *slog.Logger) *publisher {
 	return &publisher{
-		index:   index,
-		has:     has,
-		logger:  logger,
-		added:   make(chan struct{}, 1),
-		pending: make(map[uint64]*metapb.RangeDescriptor),
+		index:      index,
+		hasReplica: hasReplica,
+		logger:     logger,
+		added:      make(chan struct{}, 1),
+		pending:    make(map[uint64]*metapb.RangeDescriptor),
 	}
 }
 
@@ -70,7 +70,8 @@ func (p *publisher) run(ctx context.Context) {
 	}
 }
 
-// flush publishes all pending descriptors, and returns the pause before the next flush. Those that fail stay pending.
+// flush publishes all pending descriptors, and returns the pause before the next flush. Descriptors that cannot be
+// written stay pending.
 func (p *publisher) flush(ctx context.Context) time.Duration {
 	p.mu.Lock()
 	taken := p.pending
@@ -81,9 +82,9 @@ func (p *publisher) flush(ctx context.Context) time.Duration {
 	})
 	pause := min(time.Duration(len(all))*publishPause, maxPublishPause)
 	for batch := range slices.Chunk(all, publishBatch) {
-		// The entries of a dropped group must not return.
+		// Skip the ranges without a local replica, so that a dropped group does not reappear in the index.
 		batch = slices.DeleteFunc(batch, func(d *metapb.RangeDescriptor) bool {
-			return !p.has(base.RangeID(d.RangeId))
+			return !p.hasReplica(base.RangeID(d.RangeId))
 		})
 		if err := p.write(ctx, batch); err != nil && ctx.Err() == nil {
 			p.logger.Info("cannot publish shards to the index; trying again", "shards", len(batch), "error", err)

@@ -8,7 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A few workers visit only urgent ranges, so that hanging visits of others cannot hold them up.
+// workers is the number of goroutines that visit ranges. Of these, urgentWorkers visit only urgent ranges (see
+// isUrgent), so that hanging visits of other ranges cannot delay an urgent range.
 const workers, urgentWorkers = 16, 4
 
 // queue holds the ranges to visit. A range is in it at most once, and one worker at a time visits it. Urgent ranges go
@@ -27,7 +28,7 @@ type item struct {
 	urgent   bool
 	queued   bool
 	visiting bool
-	again    bool        // added during the visit
+	revisit  bool        // the range was added again during the visit
 	pause    *time.Timer // nil unless pausing
 }
 
@@ -54,8 +55,8 @@ func (q *queue) run(visit func(base.RangeID) time.Duration) {
 	}
 }
 
-// add schedules a visit. If the range is being visited, another visit follows. If it pauses, the pause ends. Once
-// urgent, a range remains so until it has no work left.
+// add schedules a visit. If the range is being visited, another visit follows. If the range is pausing, the pause ends.
+// Once urgent, a range remains so until it has no work left.
 func (q *queue) add(id base.RangeID, urgent bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -74,7 +75,7 @@ func (q *queue) add(id base.RangeID, urgent bool) {
 	switch {
 	case q.closed || it.queued:
 	case it.visiting:
-		it.again = true
+		it.revisit = true
 	default:
 		q.push(id, it)
 	}
@@ -129,8 +130,8 @@ func (q *queue) done(id base.RangeID, pause time.Duration) {
 	it.visiting = false
 	switch {
 	case q.closed:
-	case it.again:
-		it.again = false
+	case it.revisit:
+		it.revisit = false
 		q.push(id, it)
 	case pause == noWork:
 		delete(q.items, id)

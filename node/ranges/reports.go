@@ -28,9 +28,10 @@ type Reports struct {
 	version    uint64
 	led        map[base.RangeID]ledRange
 	ended      map[base.RangeID]endedRange
-	log        []logEntry // by version; an entry is dead unless it is the latest of its range
-	minVersion uint64     // some ranges that ended up to this version are forgotten
-	withRate   map[base.RangeID]struct{}
+	log        []logEntry // sorted by version; an entry is dead unless it is the latest of its range
+	minVersion uint64     // a request for the changes since an older version gets a full report
+	// withRate has the ranges whose request rate is not 0.
+	withRate map[base.RangeID]struct{}
 }
 
 // ledRange is the latest report on a range that this node leads.
@@ -41,9 +42,9 @@ type ledRange struct {
 	bytes      int64 // unknownSize until the first request
 	copyTime   time.Duration
 	rate       float64
-	behind     []base.NodeID
-	unfit      []base.NodeID
-	busy       string
+	behind     []base.NodeID // nodes whose replica lags behind the leader
+	unfit      []base.NodeID // nodes whose replica could not take over as the leader
+	busy       string        // why the scheduler should leave the range alone now, or ""
 }
 
 // endedRange is a range that this node no longer leads.
@@ -76,18 +77,18 @@ func NewReports(inc base.Incarnation, measure func(base.RangeID) (*metapb.RangeD
 func (r *Reports) OnReplicaChanged(c raftgroup.StateChange) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	l, is := r.led[c.Range]
+	l, wasLeader := r.led[c.Range]
 	switch {
 	case c.Destroyed || c.Role != raftgroup.Leader:
-		if is {
+		if wasLeader {
 			r.end(c.Range, l)
 		}
 	case c.Descriptor == nil:
-	case !is:
+	case !wasLeader:
 		l = ledRange{bytes: unknownSize}
 		fallthrough
 	case l.generation != base.Generation(c.Descriptor.Generation):
-		if is && l.bytes != unknownSize {
+		if wasLeader && l.bytes != unknownSize {
 			l.bytes = unknownSize // it may have been split
 		}
 		l.keyspace, l.generation = base.KeyspaceID(c.Descriptor.KeyspaceId), base.Generation(c.Descriptor.Generation)
@@ -102,7 +103,7 @@ func (r *Reports) Sized(id base.RangeID, bytes int64) {
 	l, ok := r.led[id]
 	switch {
 	case !ok:
-	case l.bytes == unknownSize: // its version was not reported yet
+	case l.bytes == unknownSize: // the latest version was not reported yet, so it can carry the size
 		l.bytes = bytes
 		r.led[id] = l
 	case differs(float64(l.bytes), float64(bytes), reportBytes):
@@ -121,8 +122,8 @@ func (r *Reports) CopyTime(id base.RangeID, d time.Duration) {
 	}
 }
 
-// Replicas records which nodes have a replica that lags behind the leader or could not take over, and why nothing
-// should be decided for the range now.
+// Replicas records which nodes have a replica that lags behind the leader or could not take over, and why the scheduler
+// should leave the range alone now.
 func (r *Reports) Replicas(id base.RangeID, behind, unfit []base.NodeID, busy string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -133,26 +134,26 @@ func (r *Reports) Replicas(id base.RangeID, behind, unfit []base.NodeID, busy st
 }
 
 // Rates records the request rates of the active ranges. All others are idle.
-func (r *Reports) Rates(of map[base.RangeID]float64) {
+func (r *Reports) Rates(rates map[base.RangeID]float64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for id := range r.withRate {
-		if _, in := of[id]; !in {
-			r.rate(id, 0)
+		if _, active := rates[id]; !active {
+			r.setRate(id, 0)
 		}
 	}
-	for id, rate := range of {
-		r.rate(id, rate)
+	for id, rate := range rates {
+		r.setRate(id, rate)
 	}
 }
 
-func (r *Reports) rate(id base.RangeID, rate float64) {
+func (r *Reports) setRate(id base.RangeID, rate float64) {
 	l, ok := r.led[id]
-	least := reportRate
+	minRate := reportRate
 	if l.keyspace.Managed() {
-		least = reportShardRate
+		minRate = reportShardRate
 	}
-	if rate < least {
+	if rate < minRate {
 		rate = 0
 	}
 	if rate == 0 || !ok {
@@ -160,15 +161,15 @@ func (r *Reports) rate(id base.RangeID, rate float64) {
 	} else {
 		r.withRate[id] = struct{}{}
 	}
-	if ok && differs(l.rate, rate, least) {
+	if ok && differs(l.rate, rate, minRate) {
 		l.rate = rate
 		r.record(id, l)
 	}
 }
 
 // differs reports whether a figure has changed significantly.
-func differs(old, now, least float64) bool {
-	return math.Abs(now-old) >= max(least, reportShare*old)
+func differs(old, now, minChange float64) bool {
+	return math.Abs(now-old) >= max(minChange, reportShare*old)
 }
 
 // record stores a range that this node leads, with the next version.
@@ -180,20 +181,20 @@ func (r *Reports) record(id base.RangeID, l ledRange) {
 	r.appendLog(id)
 }
 
-// end removes a range. The journal remembers reportEnded ended ranges. Then it forgets them all, and schedulers that do
-// not know them yet get a full report.
+// end records that this node no longer leads a range. The journal remembers up to maxEndedRanges such ranges. Beyond
+// that it forgets them all, and the schedulers that have not heard of them yet get a full report.
 func (r *Reports) end(id base.RangeID, l ledRange) {
 	delete(r.led, id)
 	delete(r.withRate, id)
 	r.version++
 	r.ended[id] = endedRange{r.version, indexOf(l.keyspace)}
 	r.appendLog(id)
-	if len(r.ended) <= reportEnded {
+	if len(r.ended) <= maxEndedRanges {
 		return
 	}
 	clear(r.ended)
 	r.minVersion, r.log = r.version, r.log[:0]
-	// With versions above minVersion, so that a full report in several pages does not start over.
+	// Give all led ranges versions above minVersion. Otherwise a full report would start over after its first page.
 	for id, l := range r.led {
 		r.version++
 		l.version = r.version
@@ -206,11 +207,11 @@ func (r *Reports) end(id base.RangeID, l ledRange) {
 func (r *Reports) appendLog(id base.RangeID) {
 	r.log = append(r.log, logEntry{r.version, id})
 	if len(r.log) > 2*(len(r.led)+len(r.ended))+reportPage {
-		r.log = slices.DeleteFunc(r.log, func(e logEntry) bool { return !r.current(e) })
+		r.log = slices.DeleteFunc(r.log, func(e logEntry) bool { return !r.isLatest(e) })
 	}
 }
 
-func (r *Reports) current(e logEntry) bool {
+func (r *Reports) isLatest(e logEntry) bool {
 	return r.led[e.id].version == e.version || r.ended[e.id].version == e.version
 }
 
@@ -229,15 +230,15 @@ func (r *Reports) Report(req *rangepb.ReportRequest) *rangepb.ReportResponse {
 	r.mu.Lock()
 	out := &rangepb.ReportResponse{Version: upTo, Incarnation: uint64(r.incarnation), All: all, More: more}
 	for _, id := range page {
-		l, is := r.led[id]
-		now, looked := fresh[id]
-		if is && looked && l.bytes == unknownSize {
-			l.bytes = now.bytes
-			r.led[id] = l // it belongs to the version reported now
+		l, isLeader := r.led[id]
+		current, wasMeasured := fresh[id]
+		if isLeader && wasMeasured && l.bytes == unknownSize {
+			l.bytes = current.bytes
+			r.led[id] = l // no new version: the size belongs to the version reported now
 		}
 		switch {
-		case is:
-			out.Ranges = append(out.Ranges, l.report(id, now.descriptor))
+		case isLeader:
+			out.Ranges = append(out.Ranges, l.report(id, current.descriptor))
 		case !all:
 			out.Ended = append(out.Ended, uint64(id))
 		}
@@ -255,25 +256,25 @@ func (r *Reports) page(after uint64, index base.KeyspaceID) (ids []base.RangeID,
 			return ids, upTo, true
 		}
 		upTo = e.version
-		l, is := r.led[e.id]
+		l, isLeader := r.led[e.id]
 		switch {
-		case is && l.version == e.version && indexOf(l.keyspace) == index,
-			!is && r.ended[e.id].version == e.version && r.ended[e.id].index == index:
+		case isLeader && l.version == e.version && indexOf(l.keyspace) == index,
+			!isLeader && r.ended[e.id].version == e.version && r.ended[e.id].index == index:
 			ids = append(ids, e.id)
 		}
 	}
 	return ids, r.version, false
 }
 
-// measured is the current state of a range.
-type measured struct {
+// measurement is the current descriptor and size of a range.
+type measurement struct {
 	descriptor *metapb.RangeDescriptor
 	bytes      int64
 }
 
-// measureAll measures the ranges of a page whose size is unknown, because they were gained or changed since the last
-// report.
-func (r *Reports) measureAll(page []base.RangeID) map[base.RangeID]measured {
+// measureAll measures the ranges of a page whose size is unknown, because they have changed or this node has become
+// their leader since the last report.
+func (r *Reports) measureAll(page []base.RangeID) map[base.RangeID]measurement {
 	var wanted []base.RangeID
 	r.mu.Lock()
 	for _, id := range page {
@@ -282,16 +283,17 @@ func (r *Reports) measureAll(page []base.RangeID) map[base.RangeID]measured {
 		}
 	}
 	r.mu.Unlock()
-	out := make(map[base.RangeID]measured, len(wanted))
+	out := make(map[base.RangeID]measurement, len(wanted))
 	for _, id := range wanted {
 		if d, bytes, ok := r.measure(id); ok {
-			out[id] = measured{d, bytes}
+			out[id] = measurement{d, bytes}
 		}
 	}
 	return out
 }
 
-// report builds the report on a range. Without d, it only identifies the descriptor, which the index has.
+// report builds the report on a range. If d is nil, the report has only the IDs and the generation of the descriptor,
+// and the scheduler finds the rest in the index.
 func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.RangeReport {
 	if d == nil {
 		d = &metapb.RangeDescriptor{

@@ -149,7 +149,7 @@ func TestReportsInPages(t *testing.T) {
 	if len(a.known) != n || a.received != n {
 		t.Fatalf("first update: got %d reports on %d ranges, want %d on as many", a.received, len(a.known), n)
 	}
-	for id := base.RangeID(n + 1); id <= n+reportEnded+1; id++ {
+	for id := base.RangeID(n + 1); id <= n+maxEndedRanges+1; id++ {
 		r.OnReplicaChanged(stateChange(id, base.FirstFreeID, 1, raftgroup.Leader))
 		r.OnReplicaChanged(stateChange(id, base.FirstFreeID, 1, raftgroup.Follower))
 	}
@@ -159,9 +159,9 @@ func TestReportsInPages(t *testing.T) {
 		t.Fatalf("update after many ranges ended: got %d reports on %d ranges, want %d on as many",
 			a.received, len(a.known), n)
 	}
-	if len(r.log) > 2*n+2*reportPage || len(r.ended) > reportEnded {
+	if len(r.log) > 2*n+2*reportPage || len(r.ended) > maxEndedRanges {
 		t.Fatalf("got %d log entries and %d ended ranges, want at most %d and %d",
-			len(r.log), len(r.ended), 2*n+2*reportPage, reportEnded)
+			len(r.log), len(r.ended), 2*n+2*reportPage, maxEndedRanges)
 	}
 }
 

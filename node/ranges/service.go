@@ -15,16 +15,17 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// The service Ranges, for other nodes.
+// This file implements the gRPC service Ranges, which other nodes call.
 
 var _ nodepb.RangesServer = (*Controller)(nil)
 
-// CreateReplicas implements nodepb.RangesServer. It accepts only keyspaces in creation.
+// CreateReplicas implements nodepb.RangesServer. It accepts only keyspaces that are being created.
 func (c *Controller) CreateReplicas(
 	ctx context.Context, req *nodepb.CreateReplicasRequest,
 ) (*nodepb.CreateReplicasResponse, error) {
 	drainsThisNode := func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == c.cfg.Node && r.Draining }
-	draining := slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode) // first, so that no wait follows the check
+	// Read the node records first. A wait after CheckCreating would leave more time for the keyspace to be dropped.
+	draining := slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode)
 	if err := c.keyspaces.CheckCreating(ctx, req.GetKeyspace()); err != nil {
 		return nil, err
 	}

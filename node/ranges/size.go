@@ -44,11 +44,11 @@ func (c *Controller) writtenAndQuiet() (written, quiet []base.RangeID) {
 		c.quietTicks[id] = 0
 	}
 	for _, id := range slices.Sorted(maps.Keys(c.quietTicks)) {
-		if _, now := c.written[id]; now {
+		if _, justWritten := c.written[id]; justWritten {
 			continue
 		}
-		if c.quietTicks[id]++; c.quietTicks[id] < mergeCalm || c.store.Rate(id) >= mergeQuiet {
-			continue // if it is being read, check again at the next tick
+		if c.quietTicks[id]++; c.quietTicks[id] < mergeIdleChecks || c.store.Rate(id) >= mergeMaxRate {
+			continue // if the range is being read, check again at the next tick
 		}
 		delete(c.quietTicks, id)
 		quiet = append(quiet, id)
@@ -100,11 +100,11 @@ func (c *Controller) split(ctx context.Context, d *metapb.RangeDescriptor, key [
 
 // printable formats a key for the log.
 func printable(key []byte) string {
-	if len(key) > loggedKey {
-		return strconv.Quote(string(key[:loggedKey])) + "…"
+	if len(key) > maxLoggedKeyBytes {
+		return strconv.Quote(string(key[:maxLoggedKeyBytes])) + "…"
 	}
 	return strconv.Quote(string(key))
 }
 
-// loggedKey is the maximum length of a key in the log.
-const loggedKey = 64
+// maxLoggedKeyBytes is the maximum length of a key in the log.
+const maxLoggedKeyBytes = 64

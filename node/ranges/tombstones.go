@@ -21,26 +21,28 @@ import (
 
 // A range can survive the drop of its keyspace if a replica was down, or not in the index yet. So the keyspace gets a
 // tombstone in `sys`. The leader of `sys` asks the members to purge such a keyspace, and deletes the tombstone when all
-// of them have confirmed that they hold no replica. So a tombstone stays while any member is down; a node that was
-// removed cannot return. The copy of a shard needs no tombstone: a node deletes each copy whose replica is gone
-// (node/shards).
+// of them have confirmed that they hold no replica. So a tombstone stays while any member is down. Removed nodes do not
+// count, because they cannot return. The copy of a shard needs no tombstone: a node deletes each copy whose replica is
+// gone (node/shards).
 
-// purged has, for each keyspace with a tombstone, the nodes that have reported that they hold no replica of it. They
-// are not asked again until all have, because a node must read the descriptors of all its replicas to answer.
-type purged map[base.KeyspaceID]map[base.NodeID]bool
+// purgeReports has, for each keyspace with a tombstone, the nodes that have reported that they hold no replica of it.
+// These nodes are not asked again until all nodes have reported that, because a node must read the descriptors of all
+// its replicas to answer.
+type purgeReports map[base.KeyspaceID]map[base.NodeID]bool
 
-// watchTombstones collects tombstones while this node leads `sys`. Otherwise it purges the local store: after the
-// start, without waiting to be asked, and for as long as the leader may be of a release that does not ask.
+// watchTombstones runs collectTombstones periodically while this node leads `sys`. On other nodes it purges the local
+// store once after the start, without waiting for the leader's request. It repeats that purge for as long as the leader
+// may run an older release, which sends no such requests.
 func (c *Controller) watchTombstones() {
 	tick := time.NewTicker(OrphanAfter)
 	defer tick.Stop()
-	clean, settled := purged{}, false
+	clean, leaderAsks := purgeReports{}, false
 	for {
 		var err error
 		if st, _ := c.store.State(base.RangeSys); st.Role == raftgroup.Leader {
 			err = c.collectTombstones(clean)
-		} else if !settled {
-			settled, err = c.purgeSelf(clean)
+		} else if !leaderAsks {
+			leaderAsks, err = c.purgeSelf(clean)
 		}
 		if err != nil && c.ctx.Err() == nil {
 			c.cfg.Logger.Debug("cannot purge dropped keyspaces; trying again", "error", err)
@@ -53,8 +55,8 @@ func (c *Controller) watchTombstones() {
 	}
 }
 
-// purgeSelf purges the local store. settled reports that the leader of `sys` will ask for any further purge.
-func (c *Controller) purgeSelf(clean purged) (settled bool, err error) {
+// purgeSelf purges the local store. leaderAsks reports that the leader of `sys` will ask for any further purge.
+func (c *Controller) purgeSelf(clean purgeReports) (leaderAsks bool, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	if err := c.readTombstones(ctx, clean); err != nil {
@@ -68,43 +70,45 @@ func (c *Controller) purgeSelf(clean purged) (settled bool, err error) {
 }
 
 // collectTombstones purges all members and the index, and deletes the tombstones that are no longer needed.
-func (c *Controller) collectTombstones(clean purged) error {
+func (c *Controller) collectTombstones(clean purgeReports) error {
 	members, err := c.tombstoneMembers(clean)
 	if err != nil || len(clean) == 0 {
 		return err
 	}
 	err = c.purge(clean, members)
-	// A surviving range may have moved a replica to a node after that node's report. So all must report once more, at
-	// the same time.
-	final := purged{}
+	// A surviving range may have moved a replica to a node after that node's report. So all nodes must report once
+	// more, at the same time.
+	final := purgeReports{}
 	for ks := range clean {
 		indexed, indexErr := c.purgeIndex(ks)
-		if err = errors.Join(err, indexErr); indexErr == nil && !indexed && clean.all(ks, members) {
+		if err = errors.Join(err, indexErr); indexErr == nil && !indexed && clean.allClean(ks, members) {
 			final[ks] = map[base.NodeID]bool{}
 		}
 	}
 	err = errors.Join(err, c.purge(final, members))
 	for ks := range final {
-		if clean[ks] = final[ks]; final.all(ks, members) {
+		if clean[ks] = final[ks]; final.allClean(ks, members) {
 			err = errors.Join(err, c.deleteTombstone(ks))
 		}
 	}
 	return err
 }
 
-func (p purged) all(ks base.KeyspaceID, nodes []base.NodeID) bool {
+// allClean reports whether each of nodes has reported that it holds no replica of ks.
+func (p purgeReports) allClean(ks base.KeyspaceID, nodes []base.NodeID) bool {
 	return !slices.ContainsFunc(nodes, func(n base.NodeID) bool { return !p[ks][n] })
 }
 
 // tombstoneMembers reads the tombstones into clean. If there are any, it returns the nodes that run or may return.
-func (c *Controller) tombstoneMembers(clean purged) (members []base.NodeID, err error) {
+func (c *Controller) tombstoneMembers(clean purgeReports) (members []base.NodeID, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	if err := c.readTombstones(ctx, clean); err != nil || len(clean) == 0 {
 		return nil, err
 	}
 	records, err := sysrecords.Nodes(ctx, c.router)
-	members = []base.NodeID{c.cfg.Node} // a founder writes its record after its start
+	// Always include this node: a node that founds the cluster writes its record only after it has started.
+	members = []base.NodeID{c.cfg.Node}
 	for _, n := range records {
 		if id := base.NodeID(n.NodeId); id != c.cfg.Node && !liveness.IsFinal(n.State) {
 			members = append(members, id)
@@ -113,8 +117,8 @@ func (c *Controller) tombstoneMembers(clean purged) (members []base.NodeID, err 
 	return members, err
 }
 
-// readTombstones makes the keyspaces in clean those that have a tombstone.
-func (c *Controller) readTombstones(ctx context.Context, clean purged) error {
+// readTombstones updates clean so that its keys are exactly the keyspaces with a tombstone.
+func (c *Controller) readTombstones(ctx context.Context, clean purgeReports) error {
 	dropped, err := sysrecords.Tombstones(ctx, c.router)
 	if err != nil {
 		return err
@@ -131,7 +135,7 @@ func (c *Controller) readTombstones(ctx context.Context, clean purged) error {
 }
 
 // purge asks nodes in parallel to purge the keyspaces for which they are not clean yet, and records their reports.
-func (c *Controller) purge(clean purged, nodes []base.NodeID) error {
+func (c *Controller) purge(clean purgeReports, nodes []base.NodeID) error {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	requests, errs := make([]nodepb.PurgeKeyspacesRequest, len(nodes)), make([]error, len(nodes))
@@ -165,7 +169,8 @@ func (c *Controller) purge(clean purged, nodes []base.NodeID) error {
 	return errors.Join(errs...)
 }
 
-// PurgeKeyspaces implements nodepb.RangesServer. A keyspace that it does not report stays absent after a crash.
+// PurgeKeyspaces implements nodepb.RangesServer. The response lists the keyspaces that still had a replica here. The
+// removal of all other requested keyspaces is durable, so a crash cannot bring their replicas back.
 func (c *Controller) PurgeKeyspaces(
 	ctx context.Context, req *nodepb.PurgeKeyspacesRequest,
 ) (*nodepb.PurgeKeyspacesResponse, error) {
@@ -180,7 +185,7 @@ func (c *Controller) PurgeKeyspaces(
 			c.cfg.Logger.Info("removing replica", "range", id, "reason", "keyspace dropped",
 				"keyspace", base.KeyspaceID(ks))
 			c.router.Forget(v.Descriptor)
-			c.store.RemoveReplica(id) // later, and without effect on a replica that has not started yet
+			c.store.RemoveReplica(id) // asynchronous, and without effect on a replica that has not started yet
 			held[ks] = true
 		}
 	}

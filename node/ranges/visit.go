@@ -36,24 +36,24 @@ func (c *Controller) visit(id base.RangeID) time.Duration {
 	st, ok := c.store.State(id)
 	switch {
 	case ok && st.Role == raftgroup.Leader:
-		s.leaderless = time.Time{}
+		s.leaderlessSince = time.Time{}
 		done, err := c.visitLed(ctx, id, s, todo)
-		if err != nil { // do it at the next visit
+		if err != nil { // retry the extra tasks at the next visit
 			c.mu.Lock()
 			s.work.size, s.work.merge = s.work.size || todo.size, s.work.merge || todo.merge
 			c.mu.Unlock()
 		}
 		return c.pause(id, s, done, err)
 	case ok && st.Leader == 0:
-		s.published = 0
+		s.publishedGeneration = 0
 		return c.visitLeaderless(ctx, id, st.Replica, s)
 	}
 	c.onLostLeadership(id)
 	return noWork
 }
 
-// pause returns the pause after a visit to a range that this node leads. A replica catches up within milliseconds of a
-// step, and no event reports it. A range whose visits fail pauses for longer and longer.
+// pause returns the pause after a visit to a range that this node leads. The pause is short after a step, because a
+// replica may catch up within milliseconds, and no event reports that. It grows exponentially while visits fail.
 func (c *Controller) pause(id base.RangeID, s *state, done bool, err error) time.Duration {
 	if err != nil && c.ctx.Err() == nil {
 		s.failures++
@@ -65,7 +65,7 @@ func (c *Controller) pause(id base.RangeID, s *state, done bool, err error) time
 	case done:
 		s.lastStep = time.Time{}
 		return noWork
-	case time.Since(s.lastStep) < stepSoon:
+	case time.Since(s.lastStep) < recentStepWindow:
 		return stepInterval
 	}
 	return base.ReconcileInterval
@@ -85,19 +85,19 @@ func (c *Controller) onLostLeadership(id base.RangeID) {
 func (c *Controller) visitLeaderless(
 	ctx context.Context, id base.RangeID, replica base.ReplicaID, s *state,
 ) time.Duration {
-	if s.leaderless.IsZero() {
-		s.leaderless = time.Now()
+	if s.leaderlessSince.IsZero() {
+		s.leaderlessSince = time.Now()
 	}
-	if left := OrphanAfter - time.Since(s.leaderless); left > 0 {
+	if left := OrphanAfter - time.Since(s.leaderlessSince); left > 0 {
 		return left
 	}
-	s.leaderless = time.Now()
+	s.leaderlessSince = time.Now()
 	c.checkMembership(ctx, id, replica)
 	return OrphanAfter
 }
 
-// checkMembership removes a replica if its range has removed it, was merged, or was dropped. No index lists the root
-// range.
+// checkMembership removes a replica if its range has removed it, was merged, or was dropped. It consults the index, so
+// it skips the root range, which no index lists.
 func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, replica base.ReplicaID) {
 	view := c.store.View(id)
 	if view == nil {
@@ -113,7 +113,7 @@ func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, repli
 	start, end := route.IndexSpan(ks, own.Start)
 	resp, err := c.router.Range(ctx, index, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1})
 	if err != nil {
-		return // probably as unreachable as the leader
+		return // the index is probably as unreachable as the leader
 	}
 	log := c.cfg.Logger.With("range", id, "replica", replica)
 	if len(resp.Kvs) == 0 { // not published yet, or deleted
@@ -143,23 +143,25 @@ func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, repli
 func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, todo work) (done bool, err error) {
 	st, ok, err := c.store.Status(ctx, id)
 	if err != nil || !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
-		return false, err // a change of leader is reported
+		return false, err // a change of leader requeues the range
 	}
 	seen := c.observe(ctx, &st)
-	stepsDone, busy, err := c.step(ctx, s, &st, seen) // first, because it needs no other range
+	// Take the step before publishing, because the step does not depend on any other range being available.
+	stepsDone, busy, err := c.step(ctx, s, &st, seen)
 	lagging := change.LaggingNodes(st.Descriptor, seen)
 	unfit := change.UnfitNodes(st.Descriptor, seen)
-	for _, n := range c.justReplaced() {
+	for _, n := range c.recentlyFailedOver() {
 		if desc.ReplicaOn(st.Descriptor, n) != nil && !slices.Contains(unfit, n) {
 			unfit = append(unfit, n)
 		}
 	}
-	c.setLagging(id, len(lagging)+len(unfit) > 0) // an obstacle may expire without an event
+	// Also poll a range with an unfit replica, because the replica may become fit without an event.
+	c.setLagging(id, len(lagging)+len(unfit) > 0)
 	c.reports.Replicas(id, lagging, unfit, busy)
 	d := st.Descriptor
 	if !stepsDone {
 		if v := c.store.View(id); v != nil && v.Descriptor.Generation > d.Generation {
-			d = v.Descriptor // the step has changed it
+			d = v.Descriptor // the step has changed the descriptor
 		}
 	}
 	if publishErr := c.publish(ctx, s, d); publishErr == nil {
@@ -191,7 +193,7 @@ func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.O
 // publish publishes the descriptor to the index of its keyspace, unless the index already has it.
 func (c *Controller) publish(ctx context.Context, s *state, d *metapb.RangeDescriptor) error {
 	index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId))
-	if !ok || s.published >= d.Generation {
+	if !ok || s.publishedGeneration >= d.Generation {
 		return nil
 	}
 	if base.KeyspaceID(d.KeyspaceId).Managed() {
@@ -208,7 +210,7 @@ func (c *Controller) publish(ctx context.Context, s *state, d *metapb.RangeDescr
 			return err
 		}
 	}
-	s.published = d.Generation
+	s.publishedGeneration = d.Generation
 	return nil
 }
 
@@ -226,8 +228,8 @@ func (c *Controller) inIndex(ctx context.Context, index base.KeyspaceID, d *meta
 		indexed.Generation >= d.Generation
 }
 
-// step takes the next step of the range's replica change. done reports that no work remains. busy is the reason why
-// nothing else should be decided for the range now, or "".
+// step takes the next step of the range's replica change. done reports that no work remains. busy is the reason why the
+// scheduler should leave the range alone now, or "".
 func (c *Controller) step(
 	ctx context.Context, s *state, st *raftgroup.Status, seen change.Observed,
 ) (done bool, busy string, err error) {
@@ -238,7 +240,7 @@ func (c *Controller) step(
 	case step.Transfer != 0:
 		c.cfg.Logger.Info("transferring leadership", "range", st.Range, "to", step.Transfer, "reason", step.Reason)
 		c.store.Transfer(st.Range, step.Transfer)
-	case step.Propose != nil: // else the step waits, for the reason that it states
+	case step.Propose != nil: // a step without a transfer or a proposal only waits
 		err = c.propose(ctx, s, st, &step)
 	}
 	return done, busy, err

@@ -228,7 +228,7 @@ func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 		_, err := txn.Commit(t.Context(), w.c.router)
 		must(t, err)
 	}
-	clean := purged{}
+	clean := purgeReports{}
 	collect := func(when string, want int) {
 		t.Helper()
 		collectErr := w.c.collectTombstones(clean)

@@ -32,20 +32,21 @@ type agent struct {
 	conn    *grpc.ClientConn
 	client  agentpb.AgentClient
 	session atomic.Pointer[session] // nil while detached
-	flush   chan chan struct{}      // requests a Lend; the channel is closed after the answer
+	flush   chan chan struct{}      // requests a call of Lend; the channel that is sent is closed after the answer
 
 	supervises atomic.Bool // the agent of the latest session has agentwire.FeatureSupervise
 
-	// A mutex; unlike a wait for a sync.Mutex, a wait for it lets the clock of testing/synctest advance.
+	// configuring is a mutex that guards config and serializes the calls of Configure and Verify. It is a semaphore
+	// because a wait for a sync.Mutex would stop the clock of testing/synctest.
 	configuring *semaphore.Weighted
-	config      *agentpb.Config // of the last call of Configure
+	config      *agentpb.Config // the settings from the last call of Configure
 }
 
 // session lasts from an Attach until a Lend or the Watch fails.
 type session struct {
 	id       uint64
 	ctx      context.Context
-	features []string // that the agent supports
+	features []string // the optional features that the agent supports
 }
 
 func noAnswer(limit time.Duration) error { return fmt.Errorf("no answer within %s", limit) }
@@ -70,7 +71,8 @@ func newAgent(g *Group, s *store.Store) (a *agent, err error) {
 	return a, nil
 }
 
-// setServing sets the right of a copy to serve clients, or ends it for nil.
+// setServing sets the right of a copy to serve clients, or revokes the right if v is nil. If the storage is an agent,
+// the lender passes the change on.
 func (c *localCopy) setServing(v *serving) {
 	if c.serving.Swap(v) == v {
 		return
@@ -85,13 +87,13 @@ func (c *localCopy) setServing(v *serving) {
 // run keeps the agent attached until the node stops.
 func (a *agent) run(s *Shards) {
 	defer a.conn.Close()
-	silent := time.AfterFunc(lending.Timeout, func() {
+	silenceTimer := time.AfterFunc(lending.Timeout, func() {
 		a.report(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.Timeout))
 	})
 	for refusal := ""; s.ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
 		next, err := a.attach(s)
-		silent.Stop()
+		silenceTimer.Stop()
 		if err == nil {
 			refusal = ""
 			a.report(s, eventpb.Kind_KIND_AGENT_DETACHED, a.serve(s, next))
@@ -104,7 +106,7 @@ func (a *agent) run(s *Shards) {
 		case <-s.ctx.Done():
 		}
 	}
-	silent.Stop()
+	silenceTimer.Stop()
 }
 
 // attach waits until the agent answers, and checks that it is compatible.
@@ -131,8 +133,8 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	return &session{id: sent, features: resp.Features}, nil
 }
 
-// serve runs a session, and returns the reason for its end. The epochs of its leaders end with it, because the database
-// may have restarted.
+// serve runs a session, and returns the reason for its end. The epochs in which the agent's copies lead end with the
+// session, because the database may have restarted.
 func (a *agent) serve(s *Shards, current *session) error {
 	ctx, end := context.WithCancelCause(s.ctx)
 	current.ctx = ctx
@@ -204,6 +206,8 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 	}
 }
 
+// lend sends one request of the lender, and counts the client requests that the agent reports in its answer. stopping
+// reports that the database is shutting down.
 func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
 	failoverAfter := s.failoverAfter(a.group)
 	req.FailoverAfter = uint64(failoverAfter)

@@ -43,8 +43,8 @@ func (a *agent) Confirm(ctx context.Context, c shard.Copy) error {
 	return err
 }
 
-// Yield implements shard.Storage. The caller has revoked the loan. Yield first waits until a Lend has told the agent,
-// because a lent lease blocks the transfer of leadership.
+// Yield implements shard.Storage. The caller has revoked the loan of the range's lease to the agent. Yield first waits
+// until a call of Lend has told the agent so, because a lent lease blocks the transfer of leadership.
 func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	flushed := make(chan struct{})
 	select {
@@ -120,7 +120,7 @@ func (a *agent) lacks(feature string) bool {
 	return s != nil && !slices.Contains(s.features, feature)
 }
 
-// inSession makes a call in the current session, and cancels it when the session ends.
+// inSession is a gRPC interceptor that makes a call in the current session, and cancels it when the session ends.
 func (a *agent) inSession(
 	ctx context.Context,
 	method string,

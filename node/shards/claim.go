@@ -11,10 +11,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// A range claims its shard in the node's store before its first call of the storage, and releases the claim after the
-// storage has deleted the data. So:
+// A claim is a record in the node's store which says that the data of a shard belongs to a range. A range claims its
+// shard before its first call of the storage, and releases the claim after the storage has deleted the data. This gives
+// three guarantees:
 //
-//   - Data is deleted only if a replica of this store has used it and was removed, also if the node stops in between. A
+//   - Data is deleted only if a replica of this store has used it and was removed, even if the node stops in between. A
 //     Fence counts as use, even of data that is older than the group. Any other data is reported and kept.
 //   - A group that is created again under the same name never sees the data of its predecessor.
 //   - A copy that is missing although its replica had one is known to be lost.
@@ -40,7 +41,8 @@ func (s *Shards) owner(n name) *localCopy {
 	return s.owners[n]
 }
 
-// claim stores the claim of a range, with the replica that has a copy, or 0. c.recordLock is held.
+// claim stores the claim of a range. replica is the ID of the replica that has a copy, or 0 if there is no copy yet.
+// c.recordLock is held.
 func (s *Shards) claim(c *localCopy, replica uint64) error {
 	if c.group == nil {
 		return errNoStorage
@@ -65,7 +67,7 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 }
 
 // markCopy records that the copy of a replica may acknowledge writes from now on, and reports whether it could before.
-func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.ReplicaID) (had bool, err error) {
+func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.ReplicaID) (hadCopy bool, err error) {
 	if err := c.recordLock.Acquire(ctx, 1); err != nil {
 		return false, err
 	}
@@ -73,19 +75,19 @@ func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.Replic
 	if c.record.GetReplicaId() != uint64(replica) {
 		c.update(func() { c.creating = true })
 	}
-	return c.had(replica), s.claim(c, uint64(replica))
+	return c.mayHaveAcked(replica), s.claim(c, uint64(replica))
 }
 
-// had reports whether the copy of a replica may have acknowledged writes, so that it is lost if it is missing.
-// c.recordLock is held.
-func (c *localCopy) had(replica base.ReplicaID) bool {
+// mayHaveAcked reports whether the copy of a replica may have acknowledged writes. If such a copy is missing, it was
+// lost. c.recordLock is held.
+func (c *localCopy) mayHaveAcked(replica base.ReplicaID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.record.GetReplicaId() == uint64(replica) && !c.creating
 }
 
-// drop deletes the data of a replica that was removed. Without a storage the claim remains, and a later start deletes
-// the data.
+// drop deletes the data of a replica that was removed. If the node has no storage for the group, the claim remains, and
+// the next start with a storage deletes the data.
 func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
 	defer cancel()

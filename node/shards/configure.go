@@ -54,7 +54,7 @@ func (s *Shards) Problem() (problem string) {
 	}
 	for _, c := range s.all() {
 		if failure := s.latestStatus(c.id).Failure; failure != "" {
-			problem = max(problem, fmt.Sprintf("%s: %s", c.name, failure)) // the same one each time
+			problem = max(problem, fmt.Sprintf("%s: %s", c.name, failure)) // max makes the choice deterministic
 		}
 	}
 	return problem
@@ -68,28 +68,31 @@ func (s *Shards) HandOverForRestart(
 ) {
 	for _, id := range ids {
 		if c := s.owner(name{group, id}); c != nil {
-			s.startHandOver(ctx, c, func(able []*metapb.Replica, others int) []*metapb.Replica {
-				return restartSuccessors(able, others, preferred)
+			s.startHandOver(ctx, c, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
+				return restartSuccessors(candidates, others, preferred)
 			})
 		}
 	}
 }
 
-func restartSuccessors(able []*metapb.Replica, others int, preferred func(node uint64) bool) []*metapb.Replica {
-	if len(able) < others {
+func restartSuccessors(
+	candidates []*metapb.Replica, otherVoters int, preferred func(node uint64) bool,
+) []*metapb.Replica {
+	if len(candidates) < otherVoters {
 		return nil
 	}
-	if best := slices.DeleteFunc(slices.Clone(able), func(r *metapb.Replica) bool {
-		return !preferred(r.NodeId)
-	}); len(best) > 0 {
+	notPreferred := func(r *metapb.Replica) bool { return !preferred(r.NodeId) }
+	if best := slices.DeleteFunc(slices.Clone(candidates), notPreferred); len(best) > 0 {
 		return best
 	}
-	return able
+	return candidates
 }
 
 // Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
 func (a *agent) Configure(ctx context.Context, c shard.Config) error {
-	waited := !a.configuring.TryAcquire(1) // for reconfigure, which may use up the time of this call
+	// reconfigure may hold the lock until the deadline of this call has passed. The agent then counts as busy, not
+	// failed.
+	waited := !a.configuring.TryAcquire(1)
 	if waited {
 		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	}
@@ -132,7 +135,7 @@ func (a *agent) publish(s *Shards, current *session) {
 	defer a.configuring.Release(1)
 	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
 		retry, err := a.reconfigure(current)
-		if err != nil { // its text may contain secrets
+		if err != nil { // the error is not logged, because its text may contain secrets
 			s.cfg.Logger.Warn("cannot configure the storage agent again",
 				"group", a.group.Name, "version", config.Version, "retry", retry)
 		}
@@ -172,5 +175,6 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 	}
 }
 
-// beforeSession marks a call that names its session itself.
+// beforeSession marks a call whose context already has the session header, so that inSession passes it through. Such a
+// call can be made before its session has become the current one.
 type beforeSession struct{ grpc.EmptyCallOption }

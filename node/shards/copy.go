@@ -26,29 +26,32 @@ type localCopy struct {
 	serving atomic.Pointer[serving] // nil unless the copy leads
 	woken   chan struct{}           // capacity 1: something has changed since the current step started
 
-	recordLock *semaphore.Weighted // a mutex whose wait can be cancelled: guards record, and orders Fence and Drop
-	record     *metapb.ShardCopy   // as stored; nil: the storage has no data of this range
+	// recordLock guards record, and serializes Fence and Drop. It is a semaphore so that a wait for it can be
+	// cancelled.
+	recordLock *semaphore.Weighted
+	record     *metapb.ShardCopy // the stored claim (see claim.go); nil if the storage has no data of this range
 
-	mu       sync.Mutex
-	core     leadership.Copy
-	running  bool // a goroutine takes steps
-	removed  bool // the replica was removed: delete its data
-	retired  bool // its data is deleted, and a new replica gets a new localCopy
-	waiting  string
-	status   shard.Status // latest reading
-	statusAt time.Time    // when it was requested
-	started  bool         // Follow or Lead has succeeded, and the storage has reported no failure since
-	// From the first Follow until one succeeds or the storage restarts; meanwhile a missing copy is new, not lost.
-	creating bool
-	paused   *bool // what the storage was told; nil: nothing yet
-	failures failures
-	handOver handOver
-	reported map[base.ReplicaID]obstacle // by the other copies
-	failover raftgroup.Failover          // that has ended the latest epoch, if this replica has taken part in it
+	mu         sync.Mutex
+	core       leadership.Copy
+	running    bool         // a goroutine takes steps
+	removed    bool         // the replica was removed: delete its data
+	retired    bool         // its data is deleted, and a new replica gets a new localCopy
+	waitReason string       // why the latest step could not complete, or ""
+	status     shard.Status // the latest status that the storage has reported
+	statusAt   time.Time    // when that status was requested
+	started    bool         // Follow or Lead has succeeded, and the storage has reported no failure since
+	// creating is set from the first call of Follow until a call succeeds or the storage restarts. During that time a
+	// missing copy is new, not lost.
+	creating      bool
+	paused        *bool // the value last passed to SetPaused; nil before the first call
+	failures      failures
+	handOver      handOver
+	peerObstacles map[base.ReplicaID]obstacle // the obstacles that the other copies have reported
+	failover      raftgroup.Failover          // the failover that ended the latest epoch, if this replica took part
 
 	hasLearner bool // the range has a learner; a hibernated replica would have to read the disk to tell
 
-	// The current step.
+	// The remaining fields describe the current step.
 	role     role
 	cancel   context.CancelFunc
 	obsolete bool // the storage has restarted since the step started
@@ -106,8 +109,8 @@ func (s *Shards) run(c *localCopy) {
 		}
 		done, err := s.step(c)
 		c.mu.Lock()
-		if c.waiting = ""; err != nil {
-			c.waiting = reasonOf(err)
+		if c.waitReason = ""; err != nil {
+			c.waitReason = reasonOf(err)
 		}
 		done = done && err == nil && len(c.woken) == 0
 		c.running = !done
@@ -137,7 +140,7 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	defer cancel()
 	view := s.store.View(c.id)
 	c.mu.Lock()
-	// under the lock, so that onReplicaChanged cancels the step if the role changes from now on
+	// Read the state under the lock, so that onReplicaChanged cancels the step if the role changes from now on.
 	st, ok := s.store.State(c.id)
 	if removed := c.removed; removed || c.retired || !ok || view == nil {
 		c.mu.Unlock()
@@ -153,7 +156,7 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		c.setServing(nil)
 	}
 	c.mu.Unlock()
-	// An agent that attaches wakes its copies.
+	// A detached agent needs no retry, because it wakes its copies when it attaches.
 	if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) {
 		return false, err
 	}
@@ -212,7 +215,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	c.removed = c.removed || ch.Destroyed && !c.retired
 	c.hasLearner = slices.ContainsFunc(ch.Descriptor.GetReplicas(), isLearner)
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
-		c.handOver.to = 0
+		c.handOver.target = 0
 		c.setServing(nil)
 	}
 	if ch.Failover.Node != 0 {

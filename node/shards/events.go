@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// record records an event about a copy. It also logs the problems among them.
+// record records an event about a copy. It also logs the event if it indicates a problem.
 func (s *Shards) record(n name, e *eventpb.Event) {
 	if e.Kind != eventpb.Kind_KIND_LEADER_CHANGED && e.Kind != eventpb.Kind_KIND_COPY_DELETED {
 		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
@@ -21,7 +21,7 @@ func (s *Shards) record(n name, e *eventpb.Event) {
 }
 
 // recordLeader records a new epoch, and the writes that it may have lost. before is the descriptor with the previous
-// one.
+// epoch.
 func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
 	c.mu.Lock()
 	failover := c.failover
@@ -37,7 +37,7 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = "planned hand-over"
 	case failover.Node != 0:
 		cause = "failover: " + store.FailoverEvidence(failover)
-	default: // its storage has failed, or this node has not seen the end of the epoch
+	default: // the former leader's storage has failed, or this node has not seen the end of the epoch
 		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
 			base.NodeID(previous.NodeId))
 	}

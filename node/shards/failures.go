@@ -14,21 +14,23 @@ import (
 type failures struct {
 	count       int
 	first, last time.Time
-	cause       error     // of the last one
+	cause       error     // the cause of the last failure
 	retryAt     time.Time // until then the copy neither follows nor takes part in choosing a leader
 }
 
 func (f *failures) add(cause error) {
 	now := time.Now()
-	if now.Sub(f.last) > failuresLast {
+	if now.Sub(f.last) > failureTTL {
 		*f = failures{first: now}
 	}
 	f.count, f.last, f.cause = f.count+1, now, cause
 }
 
-// refusal returns the reason of the last failure if the storage keeps failing, or "". started reports that the copy has
-// started since. That does not help if it fails in the background again and again, but it shows that an agent has
-// returned.
+// refusal returns the reason for the last failure if the storage keeps failing, or "".
+//
+// started reports that the copy has started since that failure. This ends the refusal only if the failure was a
+// detached agent, which has evidently returned. After any other failure, a copy may start and then fail in the
+// background again and again.
 func (f *failures) refusal(started bool) string {
 	failing := f.last.Sub(f.first)
 	if errors.Is(f.cause, errDetached) && (started || failing < agentRestartTime) {
@@ -54,7 +56,7 @@ func (c *localCopy) backoff() error {
 // follower starts again.
 func (s *Shards) onFailed(c *localCopy, reason string) {
 	c.mu.Lock()
-	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failuresLast
+	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failureTTL
 	c.failures.add(errors.New(reason))
 	c.failures.retryAt = time.Now().Add(min(base.RetryMin<<min(c.failures.count, 16), base.RetryMax))
 	c.mu.Unlock()

@@ -25,8 +25,8 @@ type fenceAnswer struct {
 	err     error
 }
 
-// fence asks the nodes of several replicas what they hold, until the answers suffice for the next step. If a loss was
-// accepted, any majority may lack writes, so it waits for all of them.
+// fence asks the nodes of several replicas what they hold, until the answers suffice for the next step. If an operator
+// has accepted the loss of copies, any majority may lack writes, so fence waits for all replicas.
 func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	answers := make(chan fenceAnswer, len(step.Replicas))
 	for _, id := range step.Replicas {
@@ -64,7 +64,9 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 			grace = time.After(slowChoiceGrace)
 		case !slices.Contains(pending, f.Replica):
 			return nil
-		case grace == nil: // another copy could lead, but the local one usually holds as much, which saves a transfer
+		case grace == nil:
+			// Another copy could lead now. Wait briefly for the local copy: it usually holds as much data, and choosing
+			// it saves a transfer of leadership.
 			grace = time.After(ownFenceGrace)
 		}
 	}
@@ -116,13 +118,13 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	switch {
 	case !ok || view == nil || st.Replica != replica:
 		return nil, fmt.Errorf("replica %s is not on this node", replica)
-	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling one
+	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling leader
 		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
 	}
 	held, err := s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
 	switch {
 	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):
-		// The operator accepted its loss: the copy counts as empty.
+		// The operator accepted the loss of this copy, so it counts as empty.
 		return &nodepb.FenceResponse{}, nil
 	case err != nil:
 		return nil, err
@@ -145,10 +147,10 @@ func (s *Shards) fenceStorage(
 	switch {
 	case err != nil || !held.Missing:
 		return held, err
-	case c.had(replica):
+	case c.mayHaveAcked(replica):
 		return held, errLost
 	}
-	return shard.Held{Whole: !held.CannotCreate}, nil // a new copy holds everything up to the start of the log
+	return shard.Held{Whole: !held.CannotCreate}, nil // a new copy is empty, but has no gaps
 }
 
 func positionOf(p shard.Position) leadership.Position {

@@ -18,24 +18,24 @@ import (
 
 // handOver is a requested change of the leader.
 type handOver struct {
-	to      base.ReplicaID
+	target  base.ReplicaID
 	until   time.Time // when the request expires
-	forced  bool      // obstacles do not end it
-	release func()    // of its slot in Shards.handOvers; idempotent
-	refusal string    // of the last PrepareYield; used only by the copy's steps
+	forced  bool      // the hand-over proceeds even if the successor has an obstacle
+	release func()    // releases the slot in Shards.handOvers; idempotent
+	refusal string    // the error of the last PrepareYield; used only by the copy's steps
 }
 
 // successor returns the replica that should lead, or 0.
 func (h *handOver) successor() base.ReplicaID {
-	if h.to == 0 || time.Now().After(h.until) {
+	if h.target == 0 || time.Now().After(h.until) {
 		return 0
 	}
-	return h.to
+	return h.target
 }
 
 // HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds
-// everything. It returns at once, and false if the range does not stand for a shard. The leader continues if the
-// hand-over does not succeed in time.
+// everything. It does not wait for the result. It returns false if the range does not stand for a shard. The leader
+// continues if the hand-over does not succeed in time.
 func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 	return s.requestHandOver(id, to, false)
 }
@@ -65,7 +65,7 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 	st, _ := s.store.State(id)
 	start := st.Role == raftgroup.Leader && c.handOver.successor() == 0
 	if start {
-		c.handOver.to, c.handOver.until, c.handOver.forced = to, time.Now().Add(handOverTimeout), forced
+		c.handOver.target, c.handOver.until, c.handOver.forced = to, time.Now().Add(handOverTimeout), forced
 	}
 	c.mu.Unlock()
 	if start {
@@ -74,14 +74,14 @@ func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool
 	return true
 }
 
-// yield stops a copy for its successor.
+// yield stops the leading copy, so that its successor can take over.
 func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	epoch, to := shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To))
 	// An obstacle may also appear during the preparation, which can take a minute.
 	if s.refuseUnfit(c, f, step.To) || !s.prepareYield(ctx, c, epoch, to) || s.refuseUnfit(c, f, step.To) {
 		return nil
 	}
-	s.store.KeepAwake(c.id) // before clients have to wait for it
+	s.store.KeepAwake(c.id) // wake the range now, while the copy still serves clients
 	if !s.acquireSlot(ctx, c) {
 		return nil
 	}
@@ -95,11 +95,12 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	}
 	c.update(func() {
 		if err != nil || leadership.DatabaseElects(f.Descriptor) {
-			c.handOver.to = 0
+			c.handOver.target = 0
 			c.core.OnYielded(step.Epoch, nil)
 			return
 		}
-		c.handOver.until = time.Now().Add(handOverTimeout) // only the successor is known to hold everything
+		// Extend the request, because only the chosen successor is known to hold all writes.
+		c.handOver.until = time.Now().Add(handOverTimeout)
 		c.core.OnYielded(step.Epoch, new(positionOf(at)))
 	})
 	return nil
@@ -113,13 +114,13 @@ func (s *Shards) refuseUnfit(c *localCopy, f leadership.Facts, to base.ReplicaID
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.handOver.forced {
-		c.handOver.to = 0
+		c.handOver.target = 0
 	}
 	return !c.handOver.forced
 }
 
-// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. If the
-// storage refuses, the request ends after a pause, because its sender repeats it at once.
+// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the deadline of the
+// hand-over. If the storage refuses, the request ends after a pause, because the requester would repeat it at once.
 func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, to shard.Member) (ok bool) {
 	supervisor, ok := c.group.Storage.(shard.Supervisor)
 	if !ok {
@@ -143,13 +144,13 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.handOver.until = time.Now().Add(handOverTimeout); err != nil {
-		c.handOver.to = 0
+		c.handOver.target = 0
 	}
 	return err == nil
 }
 
-// acquireSlot waits until few other copies have stopped for a hand-over, so that each pause is short. It returns false
-// if the request has expired.
+// acquireSlot waits until few other copies have stopped for a hand-over, so that the clients of each shard wait only
+// briefly. It returns false if the request has expired.
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
 	if s.store.Rate(c.id) > 0 {
@@ -184,11 +185,11 @@ func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.all) }
 
 func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 	for ctx.Err() == nil {
-		left := false
+		inProgress := false
 		for _, c := range copies() {
-			left = s.startHandOver(ctx, c, nil) || left
+			inProgress = s.startHandOver(ctx, c, nil) || inProgress
 		}
-		if !left {
+		if !inProgress {
 			return
 		}
 		select {
@@ -199,10 +200,10 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 }
 
 // startHandOver hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
-// hand-over is in progress. The choice spreads the shards of a node over the others. narrow, unless it is nil, selects
-// among those voters; it also gets the number of all other voters.
+// hand-over is in progress. The choice spreads the shards of a node over the other nodes. narrow, unless it is nil,
+// selects among those voters; it also gets the number of all other voters.
 func (s *Shards) startHandOver(
-	ctx context.Context, c *localCopy, narrow func(able []*metapb.Replica, others int) []*metapb.Replica,
+	ctx context.Context, c *localCopy, narrow func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
 ) bool {
 	st, _ := s.store.State(c.id)
 	if st.Role != raftgroup.Leader {
@@ -222,20 +223,20 @@ func (s *Shards) startHandOver(
 	if err != nil {
 		return false
 	}
-	var able []*metapb.Replica
-	others, obstacles := 0, s.Obstacles(view.Descriptor)
+	var candidates []*metapb.Replica
+	otherVoters, obstacles := 0, s.Obstacles(view.Descriptor)
 	for _, r := range view.Descriptor.Replicas {
 		id := base.ReplicaID(r.ReplicaId)
 		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica {
 			continue
 		}
-		if others++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
+		if otherVoters++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
 			obstacles[id] == "" {
-			able = append(able, r)
+			candidates = append(candidates, r)
 		}
 	}
 	if narrow != nil {
-		able = narrow(able, others)
+		candidates = narrow(candidates, otherVoters)
 	}
-	return len(able) > 0 && s.HandOver(c.id, base.ReplicaID(able[int(c.shard)%len(able)].ReplicaId))
+	return len(candidates) > 0 && s.HandOver(c.id, base.ReplicaID(candidates[int(c.shard)%len(candidates)].ReplicaId))
 }

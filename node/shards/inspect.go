@@ -85,15 +85,14 @@ func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*s
 // inspectCopy describes a copy. st is nil if the storage was not asked about the copy, or has not reported it.
 func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
-	latest, waiting := c.status, c.waiting
+	latest, waiting := c.status, c.waitReason
 	c.mu.Unlock()
 	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
 	if st != nil && !st.Held.Missing {
 		latest = *st
-		out.Position, out.Whole = &metapb.ShardPosition{
-			Epoch:  uint64(st.Held.Position.Epoch),
-			Offset: st.Held.Position.Offset,
-		}, st.Held.Whole
+		position := st.Held.Position
+		out.Position = &metapb.ShardPosition{Epoch: uint64(position.Epoch), Offset: position.Offset}
+		out.Whole = st.Held.Whole
 		for _, f := range st.Followers {
 			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{
 				ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0)),
@@ -115,8 +114,8 @@ func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *cl
 	return out
 }
 
-// descriptorOf returns nil if the replica is gone. For a hibernated replica it reads the disk, so a summary of many
-// shards must avoid it.
+// descriptorOf returns the descriptor of a copy's range, or nil if the replica is gone. For a hibernated replica it
+// reads the disk, so a summary of many shards must not call it.
 func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
 	if view := s.store.View(c.id); view != nil {
 		return view.Descriptor
@@ -124,7 +123,7 @@ func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
 	return nil
 }
 
-// GroupCounts sums up this node's copies of a shard group, as of their latest readings.
+// GroupCounts sums up this node's copies of a shard group, as of the latest status of each.
 type GroupCounts struct {
 	Group                   string
 	Attached                bool // the storage is in this process, or its agent is connected

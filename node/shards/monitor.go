@@ -19,26 +19,26 @@ import (
 // monitor reads the status of one storage's copies, and paces their copying. It reads a copy when the storage asks for
 // that, regularly while the copy is in use, and rarely otherwise.
 type monitor struct {
-	s        *Shards
+	shards   *Shards
 	group    *Group
-	notified chan struct{} // capacity 1
+	notified chan struct{} // wakes run; capacity 1
 
-	// Only run uses these.
+	// Only the goroutine of run uses these fields.
 	surveyed bool         // the storage has listed all its copies
-	sweep    []*localCopy // the rest of the current round over all copies
+	sweep    []*localCopy // the copies not yet read in the current round over all copies
 	pacer    scheduler.Pacer
-	limit    int64 // that the storage has accepted
+	limit    int64 // the limit for copying, in bytes per second, that the storage has accepted
 
-	mu      sync.Mutex
-	stale   map[shard.ID]bool  // copies to read
-	copying map[shard.ID]int64 // sizes of the copies that send or receive existing data
-	paused  string             // reason why copying is paused
-	latency time.Duration      // of the last second
+	mu          sync.Mutex
+	stale       map[shard.ID]bool  // copies to read
+	copying     map[shard.ID]int64 // sizes of the copies that send or receive existing data
+	pauseReason string             // reason why copying is paused
+	latency     time.Duration      // the storage's latency during the last second
 }
 
 func newMonitor(s *Shards, g *Group) *monitor {
 	return &monitor{
-		s:        s,
+		shards:   s,
 		group:    g,
 		notified: make(chan struct{}, 1),
 		stale:    make(map[shard.ID]bool),
@@ -70,7 +70,7 @@ func (m *monitor) run() {
 		case <-tick.C:
 			m.onTick(ticks%sweepTicks == 0)
 			ticks++
-		case <-m.s.ctx.Done():
+		case <-m.shards.ctx.Done():
 			return
 		}
 		m.readStale()
@@ -79,15 +79,15 @@ func (m *monitor) run() {
 
 func (m *monitor) onTick(sweep bool) {
 	var active []shard.ID
-	inUse := false // by any group
-	for id := range m.s.store.Rates() {
-		if c := m.s.copy(id); c != nil {
+	inUse := false // some shard on this node serves requests, in any group
+	for id := range m.shards.store.Rates() {
+		if c := m.shards.copy(id); c != nil {
 			if inUse = true; c.group == m.group {
 				active = append(active, c.shard)
 			}
 		}
 	}
-	m.s.store.SetInUse(inUse)
+	m.shards.store.SetInUse(inUse)
 	m.pace(len(active) > 0, m.readCopying())
 	if !sweep {
 		return
@@ -96,7 +96,7 @@ func (m *monitor) onTick(sweep bool) {
 		m.survey()
 	}
 	if len(m.sweep) == 0 {
-		m.sweep = m.s.ofGroup(m.group)
+		m.sweep = m.shards.ofGroup(m.group)
 	}
 	n := min(len(m.sweep), sweepCopies)
 	for _, c := range m.sweep[:n] {
@@ -130,21 +130,21 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	if !ok {
 		return
 	}
-	ctx, cancel := context.WithTimeout(m.s.ctx, statusTimeout)
+	ctx, cancel := context.WithTimeout(m.shards.ctx, statusTimeout)
 	defer cancel()
 	var latency time.Duration
 	if inUse {
 		latency, _ = t.Latency(ctx) // without a reading there is no reason to pause
 	}
-	policy := policy.Of(*m.s.policies.Load(), 0).GetCluster()
+	policy := policy.Of(*m.shards.policies.Load(), 0).GetCluster()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
-	m.paused, m.latency = reason, latency
+	m.pauseReason, m.latency = reason, latency
 	m.mu.Unlock()
 	limit := int64(cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond))
 	if reason != "" {
 		if limit = 0; m.limit != 0 {
-			m.s.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
+			m.shards.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
 		}
 	}
 	if (len(copying) > 0 || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
@@ -154,11 +154,11 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 
 // survey reports the copies that no range of this node has claimed.
 func (m *monitor) survey() {
-	all, err := m.read(m.s.ctx)
+	all, err := m.read(m.shards.ctx)
 	m.surveyed = err == nil
 	for i := range all {
-		if n := (name{m.group.Name, all[i].ID}); m.s.owner(n) == nil && !all[i].Held.Missing {
-			m.s.record(n, &eventpb.Event{
+		if n := (name{m.group.Name, all[i].ID}); m.shards.owner(n) == nil && !all[i].Held.Missing {
+			m.shards.record(n, &eventpb.Event{
 				Kind:    eventpb.Kind_KIND_COPY_UNKNOWN,
 				Message: "the storage has a copy that this node never requested; it is kept",
 			})
@@ -170,12 +170,12 @@ func (m *monitor) readStale() {
 	m.mu.Lock()
 	ids := slices.Collect(maps.Keys(m.stale))
 	if len(ids) > 0 {
-		m.stale = make(map[shard.ID]bool) // not clear: a map that was large stays slow to iterate
+		m.stale = make(map[shard.ID]bool) // replace the map: a large map that was cleared stays slow to iterate
 	}
 	m.mu.Unlock()
 	for len(ids) > 0 {
 		n := min(len(ids), statusBatch)
-		if _, err := m.read(m.s.ctx, ids[:n]...); err != nil {
+		if _, err := m.read(m.shards.ctx, ids[:n]...); err != nil {
 			m.markStale(ids...) // for the next tick
 			return
 		}
@@ -187,16 +187,16 @@ func (m *monitor) readStale() {
 func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	asked := time.Now()
+	requestedAt := time.Now()
 	all, err := m.group.Storage.Status(ctx, ids...)
 	if err != nil {
 		return nil, err
 	}
 	copying := map[shard.ID]int64{}
 	for i := range all {
-		if c := m.s.owner(name{m.group.Name, all[i].ID}); c != nil {
-			m.s.onStatus(c, all[i], asked)
-			if m.s.isCopying(c, &all[i]) {
+		if c := m.shards.owner(name{m.group.Name, all[i].ID}); c != nil {
+			m.shards.onStatus(c, all[i], requestedAt)
+			if m.shards.isCopying(c, &all[i]) {
 				copying[c.shard] = all[i].Bytes
 			}
 		}
@@ -217,16 +217,18 @@ func (s *Shards) isCopying(c *localCopy, st *shard.Status) bool {
 		slices.ContainsFunc(st.Followers, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 })
 }
 
-// onStatus acts on the differences between a reading of a copy and the previous one.
-func (s *Shards) onStatus(c *localCopy, st shard.Status, asked time.Time) {
+// onStatus acts on the differences between the status of a copy and its previous status. requestedAt is when the
+// storage was asked; an answer that was overtaken by a later one is ignored.
+func (s *Shards) onStatus(c *localCopy, st shard.Status, requestedAt time.Time) {
 	st.Bytes = max(st.Bytes, 0)
 	c.mu.Lock()
-	if c.retired || asked.Before(c.statusAt) {
+	if c.retired || requestedAt.Before(c.statusAt) {
 		c.mu.Unlock()
 		return
 	}
-	old, first, failed, leads := c.status, c.statusAt.IsZero(), c.started && st.Failure != "", c.role.leads
-	c.status, c.statusAt, c.started = st, asked, c.started && !failed
+	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
+	failed := c.started && st.Failure != ""
+	c.status, c.statusAt, c.started = st, requestedAt, c.started && !failed
 	s.bytes.Add(st.Bytes - old.Bytes)
 	c.mu.Unlock()
 	if failed {

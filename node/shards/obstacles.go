@@ -17,10 +17,11 @@ import (
 
 // Obstacles
 //
-// Only a copy's own storage knows whether the copy could take over (shard.Status.Obstacle). Its node tells the nodes of
-// all other replicas, so that any leader knows it before it plans a hand-over. Healthy copies cause no messages.
+// An obstacle is a reason why a copy could not take over as the leader. Only the copy's own storage knows it
+// (shard.Status.Obstacle). The copy's node tells the nodes of all other replicas, so that any leader knows the obstacle
+// before it plans a hand-over. Healthy copies cause no messages.
 
-// obstacle is what another copy has reported.
+// obstacle is an obstacle that another copy has reported, with the time at which the report expires.
 type obstacle struct {
 	reason string
 	until  time.Time
@@ -34,8 +35,8 @@ func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string 
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	maps.DeleteFunc(c.reported, func(_ base.ReplicaID, o obstacle) bool { return time.Now().After(o.until) })
-	if len(c.reported) == 0 && c.status.Obstacle == "" {
+	maps.DeleteFunc(c.peerObstacles, func(_ base.ReplicaID, o obstacle) bool { return time.Now().After(o.until) })
+	if len(c.peerObstacles) == 0 && c.status.Obstacle == "" {
 		return nil
 	}
 	f := s.facts(c, d, base.ReplicaID(own.ReplicaId), role{leads: true})
@@ -46,7 +47,7 @@ func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string 
 		}
 	}
 	reasons := map[base.ReplicaID]string{f.Replica: c.status.Obstacle}
-	for id, o := range c.reported {
+	for id, o := range c.peerObstacles {
 		reasons[id] = o.reason
 	}
 	return leadership.Obstacles(f, reasons)
@@ -71,12 +72,12 @@ func (s *Shards) ReportObstacles(
 			continue
 		}
 		c.mu.Lock()
-		changed := c.reported[id].reason != o.Reason && c.role.leads
-		if c.reported == nil {
-			c.reported = map[base.ReplicaID]obstacle{}
+		changed := c.peerObstacles[id].reason != o.Reason && c.role.leads
+		if c.peerObstacles == nil {
+			c.peerObstacles = map[base.ReplicaID]obstacle{}
 		}
-		if c.reported[id] = (obstacle{o.Reason, time.Now().Add(obstacleLasts)}); o.Reason == "" {
-			delete(c.reported, id)
+		if c.peerObstacles[id] = (obstacle{o.Reason, time.Now().Add(obstacleTTL)}); o.Reason == "" {
+			delete(c.peerObstacles, id)
 		}
 		c.mu.Unlock()
 		if changed {

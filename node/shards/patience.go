@@ -10,8 +10,9 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// SetPolicies applies the stored policies: the limits of copying, and failover_after. The default of the latter depends
-// on the storage, so it passes through here for all keyspaces. The records must not be modified afterwards.
+// SetPolicies applies the stored policies: the limits of copying, and failover_after. The default of failover_after
+// depends on the kind of storage, so this package computes the setting for all keyspaces. The records must not be
+// modified afterwards.
 func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
 	s.policies.Store(&records)
 	s.applyFailoverAfter()
@@ -19,7 +20,8 @@ func (s *Shards) SetPolicies(records []*metapb.PolicyRecord) {
 
 // applyFailoverAfter tells the store how long each keyspace waits for a silent leader.
 func (s *Shards) applyFailoverAfter() {
-	s.mu.Lock() // so that the call with the latest inputs ends last
+	// Read the inputs under the lock, so that a concurrent call cannot overwrite the result with an outdated one.
+	s.mu.Lock()
 	defer s.mu.Unlock()
 	records := *s.policies.Load()
 	cluster := policy.Of(records, 0)

@@ -104,7 +104,7 @@ type Shards struct {
 	monitors   map[*Group]*monitor // immutable
 	handOvers  *semaphore.Weighted
 	policies   atomic.Pointer[[]*metapb.PolicyRecord]
-	bytes      atomic.Int64 // of all copies
+	bytes      atomic.Int64 // total size of all copies
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -116,7 +116,7 @@ type Shards struct {
 	owners  map[name]*localCopy // the copies that have data in a storage (see claim)
 
 	obstructed      map[*localCopy]bool // copies whose obstacle, or its end, has to be reported; guarded by mu
-	obstacleChanged chan struct{}       // capacity 1
+	obstacleChanged chan struct{}       // wakes reportObstacles; capacity 1
 }
 
 // name identifies a shard for its storage and for users.
@@ -144,10 +144,18 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	sh := &Shards{
-		cfg: cfg, store: s, router: rt, nodes: n, ctx: ctx, cancel: cancel, monitors: make(map[*Group]*monitor),
-		handOvers: semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
-		copies:    make(map[base.RangeID]*localCopy), owners: make(map[name]*localCopy),
-		obstructed: make(map[*localCopy]bool), obstacleChanged: make(chan struct{}, 1),
+		cfg:             cfg,
+		store:           s,
+		router:          rt,
+		nodes:           n,
+		ctx:             ctx,
+		cancel:          cancel,
+		monitors:        make(map[*Group]*monitor),
+		handOvers:       semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
+		copies:          make(map[base.RangeID]*localCopy),
+		owners:          make(map[name]*localCopy),
+		obstructed:      make(map[*localCopy]bool),
+		obstacleChanged: make(chan struct{}, 1),
 	}
 	for i := range cfg.Groups {
 		sh.monitors[&cfg.Groups[i]] = newMonitor(sh, &cfg.Groups[i])
@@ -183,8 +191,8 @@ func (s *Shards) Start() {
 	}
 }
 
-// Stop stops all work. Calls of the storage are cancelled. No copy in this process leads afterwards, and those of an
-// agent stop at their deadline.
+// Stop stops all work. Calls of the storage are cancelled. No copy in this process leads afterwards, and the copies of
+// an agent stop leading when their loan of the lease expires.
 func (s *Shards) Stop() {
 	s.mu.Lock()
 	s.running = false

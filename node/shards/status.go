@@ -22,7 +22,7 @@ func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging [
 		return nil, notReady
 	}
 	c.mu.Lock()
-	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{st.Term, true})), c.waiting
+	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{st.Term, true})), c.waitReason
 	c.mu.Unlock()
 	switch {
 	case !confirmed && waiting != "":
@@ -62,7 +62,8 @@ func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []
 	return out, nil
 }
 
-// follower returns what a leader knows of another copy. One that it does not know lacks everything.
+// follower returns what a leader knows of another copy. A copy that the leader does not know is assumed to lack all
+// data.
 func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
 	for _, f := range st.Followers {
 		if f.Replica == r.ReplicaId {
@@ -72,7 +73,7 @@ func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
 	return shard.Follower{BytesLeft: st.Bytes}
 }
 
-// Bytes returns the size of a local copy, as of its latest reading.
+// Bytes returns the size of a local copy, as of its latest status.
 func (s *Shards) Bytes(id base.RangeID) int64 { return s.latestStatus(id).Bytes }
 
 // Sending returns the progress of the copies that the learners of a shard receive from this node.
@@ -102,7 +103,7 @@ func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 	l.Bytes += uint64(s.bytes.Load())
 	for _, m := range s.monitors {
 		m.mu.Lock()
-		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.paused)
+		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.pauseReason)
 		l.HasDatabase, l.DatabaseMicros = true, max(l.DatabaseMicros, m.latency.Microseconds())
 		m.mu.Unlock()
 	}

@@ -28,11 +28,11 @@ func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, 
 	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}}
 	if !f.Leads { // the database has elected this copy
 		s.router.Learn(f.Descriptor)
-		if _, err := s.router.Write(ctx, base.KeyspaceID(f.Descriptor.KeyspaceId),
-			desc.ShardKey(uint32(c.shard)), cmd); err != nil {
+		keyspace, key := base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard))
+		if _, err := s.router.Write(ctx, keyspace, key, cmd); err != nil {
 			return err
 		}
-		select { // until the local replica has applied it
+		select { // wait until the local replica has applied the command
 		case <-c.woken:
 		case <-ctx.Done():
 		}
@@ -75,7 +75,7 @@ func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) e
 func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	had, err := s.markCopy(ctx, c, f.Replica)
+	hadCopy, err := s.markCopy(ctx, c, f.Replica)
 	if err != nil {
 		return err
 	}
@@ -83,7 +83,7 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 	if err != nil {
 		return err
 	}
-	if had {
+	if hadCopy {
 		all, err := c.group.Storage.Status(ctx, c.shard)
 		if err != nil {
 			return err
@@ -124,7 +124,8 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 		}
 		return err
 	}
-	if _, err := s.markCopy(ctx, c, f.Replica); err != nil { // not earlier: a copy that was never created is not lost
+	// Mark the copy only after Lead has succeeded. Otherwise a copy that was never created would count as lost.
+	if _, err := s.markCopy(ctx, c, f.Replica); err != nil {
 		return err
 	}
 	c.update(func() {
@@ -147,9 +148,10 @@ func awaitStall(ctx context.Context, read func() []shard.Follower) {
 			return
 		}
 		current := read()
-		if !slices.ContainsFunc(current, func(f shard.Follower) bool {
+		madeProgress := func(f shard.Follower) bool {
 			return !f.CaughtUp && f.BytesLeft > 0 && !slices.Contains(previous, f)
-		}) {
+		}
+		if !slices.ContainsFunc(current, madeProgress) {
 			return
 		}
 		previous = current
@@ -162,7 +164,7 @@ func (s *Shards) readFollowers(ctx context.Context, c *localCopy) []shard.Follow
 	return s.latestStatus(c.id).Followers
 }
 
-// confirm makes the leader use the current members.
+// confirm tells the storage of the leading copy the shard's current members, and waits until the storage uses them.
 func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	goal, err := s.goal(c, f)
 	if err != nil {
@@ -178,7 +180,7 @@ func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, 
 	return nil
 }
 
-// setPaused tells a storage that runs servers whether the shard is paused, unless it knows.
+// setPaused tells a shard.Supervisor whether the shard is paused, unless it was already told.
 func (c *localCopy) setPaused(ctx context.Context, paused bool) error {
 	if c.group == nil {
 		return nil
@@ -210,7 +212,7 @@ func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Ste
 	}
 }
 
-// goal translates the descriptor for the storage.
+// goal translates the range's descriptor into the shard.Copy that the storage should run.
 func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	d, leader := f.Descriptor, f.Descriptor.ShardLeader
 	goal := shard.Copy{
