@@ -1,6 +1,9 @@
-// Package configsync brings this node to its targets, and reports what it has in force. It hands configuration
-// documents to their receivers, reads them back, runs the checks of a rollout, and asks the process to restart.
-// meta/rollout decides the targets, which arrive in the answers to heartbeats.
+// Package configsync brings this node to its targets, and reports which settings are in effect. The targets say which
+// version of each configuration document the node should use, and whether it should restart. meta/rollout decides them,
+// and they arrive in the answers to heartbeats.
+//
+// The package hands documents to their receivers (a database or a file), reads the settings back, runs the checks of a
+// rollout, and asks the process to restart.
 //
 //	delivery.go   the loop; start here
 //	documents.go  applying a document, and watching it
@@ -30,10 +33,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Receiver takes the settings of a document. It may return errors.ErrUnsupported if it turns out to take none.
+// Receiver takes the settings of a document. It may return errors.ErrUnsupported if it turns out not to support
+// settings.
 type Receiver struct {
 	Document string
-	Group    string // selects an overlay; may be empty
+	Group    string // the shard group, which selects the document's overlay for that group; may be empty
 	shard.Configurable
 	// HandOver starts to hand over shards of the group, if possible to preferred nodes. It is nil for a receiver
 	// without shards.
@@ -74,43 +78,45 @@ type Config struct {
 	Logger    *slog.Logger
 }
 
-// Delivery is safe for concurrent use. It calls its receivers from one goroutine.
+// Delivery delivers configuration documents to the receivers on this node. It is safe for concurrent use. It calls its
+// receivers from one goroutine.
 type Delivery struct {
 	cfg    Config
-	wake   chan struct{} // capacity 1
+	wake   chan struct{} // wakes run; capacity 1
 	ready  chan struct{}
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
-	given    map[int]shard.Config       // what each receiver has accepted last; used only by run
-	counters map[int]shard.Verification // the last one of each receiver; used only by run
-	secrets  config.Secrets             // of all receivers at the last inspection; used only by run
+	// Only the goroutine of run uses these fields. The keys of the maps are indexes into cfg.Receivers.
+	lastAccepted     map[int]shard.Config       // the configuration that each receiver has accepted last
+	lastVerification map[int]shard.Verification // each receiver's last result of Verify
+	secrets          config.Secrets             // the secrets of all receivers at the last inspection
 
 	mu             sync.Mutex
 	core           *rollout.Node
 	report         *metapb.NodeReport
 	restartFailure *metapb.RestartFailure
-	documents      map[string]*version // that the receivers have
+	documents      map[string]*version // the versions that the receivers have, by document name
 	changed        chan struct{}       // closed when documents changes
 }
 
 // New returns a Delivery. Start runs it.
 func New(cfg Config) *Delivery {
 	d := &Delivery{
-		cfg:       cfg,
-		wake:      make(chan struct{}, 1),
-		ready:     make(chan struct{}),
-		counters:  map[int]shard.Verification{},
-		core:      rollout.NewNode(cfg.Incarnation),
-		given:     map[int]shard.Config{},
-		report:    &metapb.NodeReport{},
-		documents: map[string]*version{},
-		changed:   make(chan struct{}),
+		cfg:              cfg,
+		wake:             make(chan struct{}, 1),
+		ready:            make(chan struct{}),
+		lastVerification: map[int]shard.Verification{},
+		core:             rollout.NewNode(cfg.Incarnation),
+		lastAccepted:     map[int]shard.Config{},
+		report:           &metapb.NodeReport{},
+		documents:        map[string]*version{},
+		changed:          make(chan struct{}),
 	}
 	for _, r := range cfg.Receivers {
 		if f, ok := r.Configurable.(*File); ok {
-			f.state = d.path(r.Document, fmt.Sprintf("file-%x", sha256.Sum256([]byte(f.Path))))
+			f.statePrefix = d.path(r.Document, fmt.Sprintf("file-%x", sha256.Sum256([]byte(f.Path))))
 		}
 	}
 	if cfg.Process != nil {
@@ -123,14 +129,14 @@ func New(cfg Config) *Delivery {
 // Start starts the loop.
 func (d *Delivery) Start() { d.wg.Go(d.run) }
 
-// Stop stops it, and cancels the calls of receivers.
+// Stop stops the loop, and cancels the calls of receivers.
 func (d *Delivery) Stop() {
 	d.cancel()
 	d.wg.Wait()
 }
 
 // Ready returns a channel that is closed when the receivers have been given their settings for the first time. A
-// database should not serve before.
+// database should not serve clients until then.
 func (d *Delivery) Ready() <-chan struct{} { return d.ready }
 
 // OnTargets implements membership.Reporter.

@@ -377,7 +377,11 @@ func TestReportedTextHasNoControlCharacters(t *testing.T) {
 func TestFileKeepsModeAndLinkAndReturnsToOriginal(t *testing.T) {
 	dir := t.TempDir()
 	path, reloads := filepath.Join(dir, "real"), filepath.Join(dir, "reloads")
-	f := &File{Path: filepath.Join(dir, "db.json"), Reload: "printf x >>" + reloads, state: filepath.Join(dir, "state")}
+	f := &File{
+		Path:        filepath.Join(dir, "db.json"),
+		Reload:      "printf x >>" + reloads,
+		statePrefix: filepath.Join(dir, "state"),
+	}
 	if err := errors.Join(os.WriteFile(path, []byte("by hand"), 0o640),
 		os.Chmod(path, 0o640), os.Symlink(path, f.Path)); err != nil {
 		t.Fatal(err)
@@ -408,7 +412,7 @@ func TestFileKeepsModeAndLinkAndReturnsToOriginal(t *testing.T) {
 
 func TestRollbackRemovesFileThatDidNotExist(t *testing.T) {
 	dir := t.TempDir()
-	f := &File{Path: filepath.Join(dir, "db.yaml"), state: filepath.Join(dir, "state")}
+	f := &File{Path: filepath.Join(dir, "db.yaml"), statePrefix: filepath.Join(dir, "state")}
 	for _, version := range []uint64{1, 0} {
 		if err := f.Configure(t.Context(), shard.Config{Version: version, Settings: []byte("{}")}); err != nil ||
 			exists(f.Path) != (version == 1) {

@@ -41,8 +41,8 @@ func (d *Delivery) current(name string) *version {
 	return noVersion()
 }
 
-// apply gives a target to all receivers of its document. If one of them refuses it, all return to the one that they
-// had.
+// apply gives a target to all receivers of its document. If one of them refuses it, all receivers return to their
+// previous version.
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
@@ -68,8 +68,8 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	}
 	refused, reason := !errors.Is(err, shard.ErrBusy), clip(err.Error())
 	previous, running := d.fallback(t.Name), d.current(t.Name).Number > 0
-	// After a start, the copies lead even if the target fails, so the receivers get the stored version. Not if one is
-	// only busy: the others have the target.
+	// After a start, the copies of shards lead even if the target cannot be applied, so give the receivers the stored
+	// version. Do not do that if a receiver is only busy, because the other receivers already have the target.
 	useStored := !running && previous.Number > 0 && previous.Number != t.Version &&
 		(refused || !fetched) && d.ctx.Err() == nil
 	if useStored || refused && (t.OpId != 0 || running) {
@@ -108,24 +108,25 @@ func (d *Delivery) fetch(t *metapb.DocumentTarget) (v *version, err error) {
 	defer cancel()
 	record, err := sysrecords.DocumentVersion(ctx, d.cfg.Sys, t.Name, t.Version)
 	if err != nil {
-		return nil, busy{fmt.Errorf("cannot read it: %w", err)}
+		return nil, busyError{fmt.Errorf("cannot read it: %w", err)}
 	}
 	v = &version{Number: t.Version, Text: record.Text, Features: t.Features}
 	v.parsed, err = config.Parse(v.Text)
 	return v, err
 }
 
-// busy is an error after which the node tries again.
-type busy struct{ error }
+// busyError is an error after which the node tries again.
+type busyError struct{ error }
 
-func (busy) Is(target error) bool { return target == shard.ErrBusy }
+func (busyError) Is(target error) bool { return target == shard.ErrBusy }
 
-// configure calls the receivers of a document. Outside a trial it skips those whose settings stay the same, because
-// many nodes may get such a version at once. A refusal takes precedence over a receiver that is busy.
+// configure calls the receivers of a document. trial is set while a rollout tries the version out. Otherwise configure
+// skips the receivers whose settings stay the same, because many nodes may get such a version at once. A refusal takes
+// precedence over a receiver that is busy.
 func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
 	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
 		if err := writeState(d.path(name, deliveredFile), nil); err != nil {
-			return busy{err}
+			return busyError{err}
 		}
 	}
 	for i, r := range d.cfg.Receivers {
@@ -133,34 +134,34 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 			continue
 		}
 		c, secrets, err := d.resolve(v, r)
-		last := d.given[i]
+		last := d.lastAccepted[i]
 		if err == nil && (trial || c.Version == 0 || !bytes.Equal(c.Settings, last.Settings) ||
 			!slices.Equal(c.Features, last.Features)) {
 			ctx, cancel := context.WithTimeout(d.ctx, configureTimeout)
 			err = r.Configure(ctx, c)
 			cancel()
 		}
-		if delete(d.given, i); err == nil && c.Version > 0 {
-			d.given[i] = c
+		if delete(d.lastAccepted, i); err == nil && c.Version > 0 {
+			d.lastAccepted[i] = c
 		}
 		switch {
 		case err == nil || errors.Is(err, errors.ErrUnsupported):
 		case errors.Is(err, shard.ErrBusy) || d.ctx.Err() != nil:
-			result = busy{errors.New(secrets.Hide(err.Error()))}
+			result = busyError{errors.New(secrets.Hide(err.Error()))}
 		default:
 			return errors.New(secrets.Hide(err.Error()))
 		}
 	}
 	if v.Number == 0 && result == nil {
-		_ = os.Remove(d.path(name, deliveredFile)) // otherwise it is undone once more
+		_ = os.Remove(d.path(name, deliveredFile)) // if this fails, the rollback is merely repeated
 	}
 	return result
 }
 
 // resolve returns the configuration of a receiver, and the secrets in it.
 func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, config.Secrets, error) {
-	settings, secrets, err := v.parsed.Resolve(d.cfg.Host.OwnRecord(),
-		r.Group).WithSecrets(func(name string) (string, error) {
+	resolved := v.parsed.Resolve(d.cfg.Host.OwnRecord(), r.Group)
+	settings, secrets, err := resolved.WithSecrets(func(name string) (string, error) {
 		value, err := os.ReadFile(filepath.Join(d.cfg.StoreDir, "secrets", name))
 		if err != nil {
 			return "", fmt.Errorf("cannot read the secret %s: %w", name, err)
@@ -187,11 +188,8 @@ func (d *Delivery) Watch(
 		d.update(func() { changed = d.changed }) // before reading, so as not to miss a change
 		if v := d.current(name); sent == nil || v.Number != sent.Number || !slices.Equal(v.Features, sent.Features) {
 			settings := v.parsed.Resolve(d.cfg.Host.OwnRecord(), group)
-			if err := send(&clusterpb.WatchConfigResponse{
-				Version:  v.Number,
-				Settings: settings.JSON(),
-				Features: v.Features,
-			}); err != nil {
+			resp := &clusterpb.WatchConfigResponse{Version: v.Number, Settings: settings.JSON(), Features: v.Features}
+			if err := send(resp); err != nil {
 				return err
 			}
 			sent = v

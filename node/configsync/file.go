@@ -26,13 +26,13 @@ type File struct {
 	// It runs only if the file has changed. If it fails, the version is refused.
 	Reload string
 
-	state string // prefix of its files in the store; set by New
+	statePrefix string // path prefix of the File's state files in the store; set by New
 }
 
 // Suffixes of the files in which a File keeps its state.
 const (
 	originalSuffix = ".original" // a copy of the file from before the first version
-	absentSuffix   = ".absent"   // instead of that, if there was no file
+	absentSuffix   = ".absent"   // exists instead of that copy if there was no file
 	reloadSuffix   = ".reload"   // exists from a change until Reload has succeeded
 )
 
@@ -54,43 +54,43 @@ func (f *File) Configure(ctx context.Context, c shard.Config) error {
 		return err
 	}
 	if !bytes.Equal(content, old) {
-		if err = writeState(f.state+reloadSuffix, nil); err == nil && content == nil {
+		if err = writeState(f.statePrefix+reloadSuffix, nil); err == nil && content == nil {
 			err = os.Remove(path)
 		} else if err == nil {
 			err = platform.ReplaceFile(path, content)
 		}
 	}
-	if err == nil && f.Reload != "" && exists(f.state+reloadSuffix) {
+	if err == nil && f.Reload != "" && exists(f.statePrefix+reloadSuffix) {
 		if out, failure := output(exec.CommandContext(ctx, "/bin/sh", "-c", f.Reload)); failure != nil {
 			err = fmt.Errorf("%s: %w: %s", f.Reload, failure, out)
 		}
 	}
-	if err == nil && c.Version == 0 { // the file is the operator's again
-		err = errors.Join(os.RemoveAll(f.state+originalSuffix), os.RemoveAll(f.state+absentSuffix))
+	if err == nil && c.Version == 0 { // Cairn no longer manages the file
+		err = errors.Join(os.RemoveAll(f.statePrefix+originalSuffix), os.RemoveAll(f.statePrefix+absentSuffix))
 	}
 	if err != nil {
 		return err
 	}
-	return os.RemoveAll(f.state + reloadSuffix)
+	return os.RemoveAll(f.statePrefix + reloadSuffix)
 }
 
 func (f *File) keepOriginal(content []byte, present bool) error {
 	switch {
-	case exists(f.state+originalSuffix) || exists(f.state+absentSuffix):
+	case exists(f.statePrefix+originalSuffix) || exists(f.statePrefix+absentSuffix):
 		return nil
 	case present:
-		return writeState(f.state+originalSuffix, content)
+		return writeState(f.statePrefix+originalSuffix, content)
 	}
-	return writeState(f.state+absentSuffix, nil)
+	return writeState(f.statePrefix+absentSuffix, nil)
 }
 
 // content returns what the file should contain, or nil if it should not exist.
 func (f *File) content(c shard.Config) ([]byte, error) {
 	switch {
-	case c.Version == 0 && exists(f.state+absentSuffix):
+	case c.Version == 0 && exists(f.statePrefix+absentSuffix):
 		return nil, nil
 	case c.Version == 0:
-		return os.ReadFile(f.state + originalSuffix)
+		return os.ReadFile(f.statePrefix + originalSuffix)
 	case filepath.Ext(f.Path) == ".json":
 		var b bytes.Buffer
 		err := json.Indent(&b, c.Settings, "", "  ")

@@ -10,7 +10,7 @@ import (
 )
 
 // handOver hands over shards whose leaders need a restart for a version, if a rollout waits for that. It prefers
-// successors that have the version, because any other would have to hand over again.
+// successors that have the version, because any other successor would have to hand over again.
 func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids []shard.ID) {
 	if r.HandOver == nil || len(t.Rollouts) == 0 {
 		return
@@ -27,7 +27,8 @@ func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids [
 	}
 }
 
-// waitsFor reports whether an operation has reserved a node, and waits until that has a version of a document in force.
+// waitsFor reports whether an operation has reserved a node, and waits until a version of a document is in effect on
+// that node.
 func waitsFor(op *metapb.Operation, node uint64, document string, version uint64) bool {
 	r := op.GetRollout()
 	target := r.GetTo()

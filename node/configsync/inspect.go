@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// inspect returns what the node has in force, after it has acted on the targets.
+// inspect returns a report of the settings that are in effect, after the node has acted on the targets.
 func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	report := &metapb.NodeReport{Revision: t.Revision, Checks: make([]*metapb.CheckResult, len(t.Checks))}
 	var checks sync.WaitGroup
@@ -94,7 +94,7 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 	}
 	status.Differences = clipAll(status.Differences, maxItems)
 	for _, target := range t.Documents {
-		// Only a version that is being tried out can be the cause.
+		// Report a refusal only while a rollout tries the version out, because only then can the version be its cause.
 		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 {
 			status.Refusal = cmp.Or(status.Refusal, clip(secrets.Hide(got.Refusal)))
 		}
@@ -103,14 +103,15 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 		d.handOver(r, t, v.Number, got.HandOver)
 	}
 	report.Problem = cmp.Or(report.Problem, got.Problem)
-	if last, ok := d.counters[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
+	if last, ok := d.lastVerification[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
 		report.ErrorRate = max(report.ErrorRate,
 			min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
 	}
-	d.counters[i] = got
+	d.lastVerification[i] = got
 }
 
-// check runs a check of the operator. A program has answered if it exits, and a URL if it returns any status.
+// check runs a health check that the operator has named for a rollout. The result counts as answered if a program
+// exits, or if a URL returns any HTTP status.
 func (d *Delivery) check(check string) *metapb.CheckResult {
 	ctx, cancel := context.WithTimeout(d.ctx, inspectTimeout)
 	defer cancel()
@@ -169,7 +170,7 @@ func output(cmd *exec.Cmd) (string, error) {
 	}()
 	err := cmd.Run()
 	_ = w.Close()
-	if errors.Is(err, exec.ErrWaitDelay) { // it succeeded, and left a daemon with its output open
+	if errors.Is(err, exec.ErrWaitDelay) { // the command succeeded, and left a daemon with its output open
 		err = nil
 	}
 	return strings.TrimSpace(string(<-printed)), err

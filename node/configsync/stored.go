@@ -16,8 +16,8 @@ import (
 // Each document has a directory in the store, config/NAME, with these files and the state of its File receivers.
 const (
 	stableFile = "stable.json" // the last stable version, for a start without `sys`
-	// deliveredFile exists while the receivers may have a version. Those in other processes keep it when the node
-	// restarts.
+	// deliveredFile exists while the receivers may have a version. Receivers in other processes keep their version when
+	// the node restarts.
 	deliveredFile = "delivered"
 )
 

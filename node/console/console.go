@@ -2,8 +2,8 @@
 // its changes (docs/rfc/0016-console.md). The pages are in the directory web, and call the REST API for everything
 // else.
 //
-// One goroutine computes the view and encodes its changes, however many pages are open. While none is, it reads only
-// this node's memory and replicas, every ten seconds.
+// One goroutine computes the view and encodes its changes, however many pages are open. While no page is open, it reads
+// only this node's memory and replicas, every ten seconds.
 package console
 
 import (
@@ -25,7 +25,7 @@ import (
 // Config configures a Console. All fields are required.
 type Config struct {
 	Node   base.NodeID
-	Path   string // of the file with the history
+	Path   string // the file with the history
 	Router Router
 	Store  Store
 	// Members returns the nodes and their health from this node's memory.
@@ -36,7 +36,7 @@ type Config struct {
 	AskAll func(
 		context.Context, *clusterpb.NodeStatusRequest,
 	) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string)
-	// Explain asks the scheduler of a range.
+	// Explain asks the scheduler of a range to explain the range's placement.
 	Explain    func(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	UnixMicros func() int64
 	Logger     *slog.Logger
@@ -64,9 +64,9 @@ type Console struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
-	mu      sync.Mutex
-	streams int
-	closed  time.Time // end of the latest stream
+	mu         sync.Mutex
+	streams    int
+	lastClosed time.Time // end of the latest stream
 }
 
 // New returns a console. Its view stays empty until Start.
@@ -102,14 +102,14 @@ func (c *Console) open() (done func()) {
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.streams, c.closed = c.streams-1, time.Now()
+		c.streams, c.lastClosed = c.streams-1, time.Now()
 	}
 }
 
 func (c *Console) isOpen() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.streams > 0 || time.Since(c.closed) < linger
+	return c.streams > 0 || time.Since(c.lastClosed) < linger
 }
 
 func (c *Console) now() time.Time { return time.UnixMicro(c.cfg.UnixMicros()) }

@@ -265,7 +265,7 @@ func TestSurveyAddsCauses(t *testing.T) {
 			},
 		},
 	}
-	s := &sample{self: 1, members: &clusterpb.ListNodesResponse{}, survey: c.takeSurvey(t.Context(), question{})}
+	s := &sample{self: 1, members: &clusterpb.ListNodesResponse{}, survey: c.takeSurvey(t.Context(), surveyRequest{})}
 	if got := s.describeNode(&metapb.NodeRecord{NodeId: 3}, nil).ClockSeconds; got != 7200 {
 		t.Errorf("clock of n3: got %v s ahead, want 7200", got)
 	}

@@ -16,7 +16,8 @@ import (
 //go:embed dist
 var files embed.FS
 
-// contentTypes does not depend on the machine's table, because browsers run a script only if its type is right.
+// contentTypes replaces the machine's table of MIME types, which may be wrong. Browsers run a script only if its type
+// is right.
 var contentTypes = map[string]string{
 	".html":  "text/html; charset=utf-8",
 	".js":    "text/javascript; charset=utf-8",
@@ -28,7 +29,7 @@ var contentTypes = map[string]string{
 // ServeFile serves the file with the path value "name", or the page itself if there is none. The files hold nothing
 // about the cluster.
 func ServeFile(w http.ResponseWriter, r *http.Request) {
-	secure(w.Header())
+	setSecurityHeaders(w.Header())
 	name := cmp.Or(r.PathValue("name"), "index.html")
 	content, err := files.ReadFile("dist/" + name)
 	if err != nil {
@@ -41,11 +42,12 @@ func ServeFile(w http.ResponseWriter, r *http.Request) {
 	http.ServeContent(w, r, name, time.Time{}, bytes.NewReader(content))
 }
 
-// secure sets the headers that confine a page to this origin, and keep other pages from embedding it.
-func secure(h http.Header) {
+// setSecurityHeaders sets the headers that confine a page to this origin, and keep other pages from embedding it.
+func setSecurityHeaders(h http.Header) {
 	h.Set("Content-Security-Policy",
-		"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self'; "+
-			"worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types worker")
+		"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; "+
+			"connect-src 'self'; worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "+
+			"require-trusted-types-for 'script'; trusted-types worker")
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("X-Frame-Options", "DENY")
 	h.Set("Referrer-Policy", "no-referrer")

@@ -12,10 +12,10 @@ type frame struct {
 	Time int64 `json:"time"`
 	// Whole is set if the frame replaces all entries.
 	Whole bool `json:"whole,omitempty"`
-	// Set has the new entries by key. JSON's null deletes one.
+	// Set has the new entries by key. JSON's null deletes an entry.
 	Set     map[string]json.RawMessage `json:"set,omitempty"`
 	Events  []event                    `json:"events,omitempty"`
-	Omitted uint64                     `json:"omitted,omitempty"` // events
+	Omitted uint64                     `json:"omitted,omitempty"` // number of events that were left out
 }
 
 // encodedFrame is a frame as JSON. It is encoded once, for all streams.
@@ -38,7 +38,7 @@ func newHistory() *history {
 	return &history{base: frame{Whole: true, Set: map[string]json.RawMessage{}}, changed: make(chan struct{})}
 }
 
-// add appends a frame, and folds those that exceed the limits into the base.
+// add appends a frame, and merges the oldest frames into h.base while the history exceeds historyBytes or historySpan.
 func (h *history) add(f encodedFrame) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -69,7 +69,7 @@ func (h *history) since(next uint64) (frames []encodedFrame, more <-chan struct{
 	return slices.Clip(h.frames[next-h.first:]), h.changed, true
 }
 
-// apply changes the entries of a whole frame by an encoded one.
+// apply applies the changes of an encoded frame to f, which must be a whole frame.
 func (f *frame) apply(encoded []byte) {
 	var change frame
 	if json.Unmarshal(encoded, &change) != nil {

@@ -22,11 +22,12 @@ const (
 	surveyInterval = 2 * time.Second
 	surveyPerNode  = 20 * time.Millisecond
 	surveyPerRange = 500 * time.Microsecond
-	// calmSurveys is how many times longer a survey waits while nothing changes.
-	calmSurveys = 5
+	// calmSurveyFactor multiplies the time between two surveys while the view does not change.
+	calmSurveyFactor = 5
 
-	// measureInterval is the least time between two updates of measurements, which differ every time. With
-	// measurePerNode and measurePerRange, those of nodes and those of ranges each take at most 5 MB of the history.
+	// measureInterval is the least time between two updates of measurements, such as request rates, which differ in
+	// every sample. The interval grows by measurePerNode and measurePerRange, so that the measurements of nodes and
+	// those of ranges each take at most 5 MB of the history.
 	measureInterval = 5 * time.Second
 	measurePerNode  = 100 * time.Millisecond
 	measurePerRange = 30 * time.Millisecond
@@ -46,7 +47,7 @@ const (
 	maxPeerLists = 48
 	// maxEndedOperations limits the ended operations in the view.
 	maxEndedOperations = 30
-	// maxKeyBytes limits the start of a range in the view, which only helps to recognize it.
+	// maxKeyBytes limits the start key of a range in the view. The key only helps the user to recognize the range.
 	maxKeyBytes = 64
 	// indexPage is the number of index entries that one request reads: about 500 kB.
 	indexPage = 5000
@@ -63,7 +64,7 @@ const (
 	// wholeInterval is the time between two frames with all entries. A restart reads this much more than the history.
 	wholeInterval = 30 * time.Minute
 
-	// keepAlive is the longest silence of a stream. A page takes three times as much for a lost connection.
+	// keepAlive is the longest silence of a stream. A page considers its connection lost after three times as long.
 	keepAlive = 5 * time.Second
 	// writeTimeout ends the stream of a browser that does not read.
 	writeTimeout = time.Minute

@@ -68,7 +68,7 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 	n.addStatus(status)
 	peers := h.GetHears()
 	if s.members.ToldBy == 0 {
-		// Without a report, a node counts as up only if this one has heard from it.
+		// Without a report from the leader of `sys`, a node counts as up only if this node has heard from it.
 		supports := status.GetSupports()
 		if r.NodeId == s.self {
 			supports = s.supports
@@ -145,8 +145,8 @@ func describeLoad(h *metapb.NodeHealth, down bool) loadEntry {
 	return l
 }
 
-// round keeps two significant digits, and at most two decimals, so that noise causes few changes. Values that JSON
-// lacks become 0.
+// round keeps two significant digits, and at most two decimals, so that noise causes few changes. NaN and infinities,
+// which JSON cannot represent, become 0.
 func round(x float64) float64 {
 	if math.IsNaN(x) || math.IsInf(x, 0) {
 		return 0

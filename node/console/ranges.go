@@ -12,11 +12,11 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 )
 
-// keyspace is what the entries of a keyspace's ranges need.
+// keyspace holds the facts about a keyspace that are needed to describe its ranges.
 type keyspace struct {
-	name        string
-	constraints []*metapb.Constraint
-	ofShards    map[uint64][]*metapb.Constraint // by range; they replace the others
+	name             string
+	constraints      []*metapb.Constraint
+	shardConstraints map[uint64][]*metapb.Constraint // by range ID; these replace the keyspace's constraints
 }
 
 // addKeyspaces adds the keyspaces, and returns them by id.
@@ -24,12 +24,12 @@ func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
 	all := map[uint64]keyspace{}
 	add := func(id base.KeyspaceID, name string, shards uint32) {
 		stored := policy.Of(r.policies, id)
-		// Without the name of the group, which would add a constraint for its agent.
-		p := policy.Keyspace(id, &metapb.PolicyRecord{Placement: stored.GetPlacement()},
-			policy.Of(r.policies, 0)).Placement
-		k := keyspace{name: name, constraints: p.Constraints, ofShards: map[uint64][]*metapb.Constraint{}}
+		// Leave out the name of the shard group, which would add an implicit constraint for the group's agent.
+		placementOnly := &metapb.PolicyRecord{Placement: stored.GetPlacement()}
+		p := policy.Keyspace(id, placementOnly, policy.Of(r.policies, 0)).Placement
+		k := keyspace{name: name, constraints: p.Constraints, shardConstraints: map[uint64][]*metapb.Constraint{}}
 		for _, own := range stored.GetShards() {
-			k.ofShards[own.RangeId] = own.Placement.GetConstraints()
+			k.shardConstraints[own.RangeId] = own.Placement.GetConstraints()
 		}
 		all[uint64(id)], s.mostShards = k, max(s.mostShards, shards)
 		s.view["keyspace/"+name] = keyspaceEntry{Constraints: formatConstraints(p.Constraints)}
@@ -88,7 +88,9 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 	if base.KeyspaceID(d.KeyspaceId).Managed() {
 		e.Shard = new(desc.ShardNumber(d))
 		e.Leader = d.ShardLeader.GetNodeId()
-		if s.members.ToldBy == 0 { // shards still fail over, but the index cannot record it
+		// Without a leader of `sys`, the cluster may have lost its majority. Shards then still fail over, but the index
+		// cannot record their new leaders.
+		if s.members.ToldBy == 0 {
 			e.Leader = cmp.Or(s.survey.serving[d.RangeId], e.Leader)
 		}
 	} else {
@@ -98,7 +100,7 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 		}
 	}
 	constraints := k.constraints
-	if own := k.ofShards[d.RangeId]; len(own) > 0 {
+	if own := k.shardConstraints[d.RangeId]; len(own) > 0 {
 		e.Constraints, constraints = formatConstraints(own), own
 	}
 	if i := slices.IndexFunc(constraints, func(c *metapb.Constraint) bool { return s.violates(e.Voters, c) }); i >= 0 {
@@ -107,7 +109,7 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 	return e
 }
 
-// misplaced reports whether a range has to move, and does not.
+// misplaced reports whether a range has to move, but no move is under way.
 func (s *sample) misplaced(e *rangeEntry) bool {
 	return len(e.Learners) == 0 && (e.Violates != "" || slices.ContainsFunc(e.Voters, func(id uint64) bool {
 		n, member := s.nodes[id]

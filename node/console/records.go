@@ -23,7 +23,7 @@ type records struct {
 	ranges     []*metapb.RangeDescriptor
 }
 
-// These errors refuse reads that are made only while a page is open.
+// A recordReader returns these errors for reads that cost too much while no page is open.
 var (
 	errCostly  = errors.New("reading the records costs too much")
 	errTooMany = fmt.Errorf("%w: too many ranges", errCostly)
@@ -43,7 +43,7 @@ func (r recordReader) read(ctx context.Context) (*records, error) {
 	if root := r.Where(base.KeyspaceRoot, nil).Range; root != nil {
 		out.ranges = append(out.ranges, root)
 	}
-	// Each index range is read by itself. A read over several would fix a revision, which takes a quorum.
+	// Each index range is read separately. A read over several ranges would fix a revision, which takes a quorum.
 	for i := 0; i < len(out.ranges); i++ {
 		if ks := base.KeyspaceID(out.ranges[i].KeyspaceId); ks != base.KeyspaceRoot && ks != base.KeyspaceMeta {
 			break
@@ -82,8 +82,8 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 		if r.idle && !r.Where(ks, key).Local {
 			return errCostly
 		}
-		reading, cancel := context.WithTimeout(ctx, readTimeout)
-		page, next, err := r.Page(reading, ks, &pb.RangeRequest{
+		readCtx, cancel := context.WithTimeout(ctx, readTimeout)
+		page, next, err := r.Page(readCtx, ks, &pb.RangeRequest{
 			Key:          key,
 			RangeEnd:     orZero(index.End),
 			Limit:        indexPage,
@@ -93,7 +93,7 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 			return err
 		}
 		for _, kv := range page.Kvs {
-			if d, err := desc.Decode(kv.Value); err == nil { // cairn check reports the others
+			if d, err := desc.Decode(kv.Value); err == nil { // cairn check reports entries that cannot be decoded
 				out.ranges = append(out.ranges, d)
 			}
 		}
@@ -104,7 +104,7 @@ func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescript
 	return nil
 }
 
-// orZero returns the bound of a span as etcd's requests write it: an open one is a zero byte.
+// orZero returns the bound of a span as etcd's requests write it: an open bound is a zero byte.
 func orZero(bound []byte) []byte {
 	if len(bound) == 0 {
 		return []byte{0}

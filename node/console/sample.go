@@ -21,7 +21,7 @@ type sample struct {
 	self     uint64
 	previous view
 	members  *clusterpb.ListNodesResponse
-	supports []*clusterpb.SupportEntry // of this node
+	supports []*clusterpb.SupportEntry // the support between this node and its peers
 	leaderOf func(base.RangeID) base.NodeID
 	survey   *survey
 
@@ -37,19 +37,19 @@ type sampler struct {
 	archive    archive
 	last       *sample
 	records    *records // nil: not read
-	ranges     int      // in the last records that were read
+	rangeCount int      // number of ranges in the last records that were read
 	staleSince int64
 
 	nodesMeasured, rangesMeasured time.Time
 
-	survey    *survey
-	surveyed  time.Time         // start of the last survey
-	unsettled bool              // the view has changed since then
-	cursors   map[uint64]uint64 // in the nodes' events
-	explained int               // ranges so far, to take turns
+	survey      *survey
+	lastSurvey  time.Time         // start of the last survey
+	viewChanged bool              // the view has changed since then
+	cursors     map[uint64]uint64 // by node: the position of the last event that was read
+	explained   int               // number of ranges explained so far; the next survey continues from there
 }
 
-// run samples until the console stops. A survey runs next to it, because it waits for nodes that are down.
+// run samples until the console stops. A survey runs in another goroutine, because it waits for nodes that are down.
 func (s *sampler) run(ctx context.Context) {
 	s.archive.file = recorder.Open(recorder.Config{Path: s.cfg.Path, MaxBytes: archiveBytes, Logger: s.cfg.Logger})
 	defer s.archive.file.Close()
@@ -73,9 +73,9 @@ func (s *sampler) run(ctx context.Context) {
 			timer.Reset(s.idleInterval())
 			continue
 		}
-		timer.Reset(sampleInterval + time.Duration(s.ranges)*samplePerRange)
+		timer.Reset(sampleInterval + time.Duration(s.rangeCount)*samplePerRange)
 		if !surveying && s.surveyDue() {
-			q := s.ask()
+			q := s.nextSurveyRequest()
 			surveying = true
 			s.running.Go(func() { surveys <- s.takeSurvey(ctx, q) })
 		}
@@ -86,7 +86,7 @@ func (s *sampler) idleInterval() time.Duration {
 	if s.records == nil {
 		return idleInterval
 	}
-	return idleInterval + time.Duration(s.ranges)*idlePerRange
+	return idleInterval + time.Duration(s.rangeCount)*idlePerRange
 }
 
 // take builds the current view. Unless a page is open, it sends nothing to other nodes.
@@ -119,7 +119,7 @@ func (s *sampler) take(ctx context.Context, open bool) *sample {
 	cluster.Surveyed, cluster.Alarms = s.survey.nodes != nil, s.survey.nodes[x.self].GetAlarms()
 	if r := s.records; r != nil {
 		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0)).Cluster.FailedAfterMillis
-		x.addRanges(r, due(&s.rangesMeasured, x.now, time.Duration(s.ranges)*measurePerRange))
+		x.addRanges(r, due(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}
 	x.view["cluster"] = cluster
@@ -129,16 +129,16 @@ func (s *sampler) take(ctx context.Context, open bool) *sample {
 func (s *sampler) readRecords(ctx context.Context, open bool) {
 	var r *records
 	err := errCostly
-	if open || s.ranges <= maxIdleRanges {
+	if open || s.rangeCount <= maxIdleRanges {
 		r, err = recordReader{s.cfg.Router, !open}.read(ctx)
 	}
 	switch {
 	case err == nil:
-		s.records, s.ranges, s.staleSince = r, len(r.ranges), 0
+		s.records, s.rangeCount, s.staleSince = r, len(r.ranges), 0
 	case errors.Is(err, errCostly):
 		s.records, s.staleSince = nil, 0
 		if errors.Is(err, errTooMany) {
-			s.ranges = maxIdleRanges + 1
+			s.rangeCount = maxIdleRanges + 1
 		}
 	case s.staleSince == 0:
 		s.staleSince = s.now().UnixMilli()
@@ -161,7 +161,7 @@ func (s *sampler) publish(f frame, x *sample) {
 	for name, entry := range x.view {
 		if f.Whole || !reflect.DeepEqual(entry, x.previous[name]) {
 			f.Set[name] = encode(entry)
-			s.unsettled = s.unsettled || !strings.HasPrefix(name, "load/") && !strings.HasPrefix(name, "usage/")
+			s.viewChanged = s.viewChanged || !strings.HasPrefix(name, "load/") && !strings.HasPrefix(name, "usage/")
 		}
 	}
 	for name := range x.previous {
@@ -177,18 +177,18 @@ func (s *sampler) publish(f frame, x *sample) {
 
 func (s *sampler) surveyDue() bool {
 	interval := surveyInterval + time.Duration(len(s.last.nodes))*surveyPerNode +
-		time.Duration(min(s.ranges, maxSurveyedRanges))*surveyPerRange
-	if !s.unsettled && s.survey.nodes != nil {
-		interval *= calmSurveys
+		time.Duration(min(s.rangeCount, maxSurveyedRanges))*surveyPerRange
+	if !s.viewChanged && s.survey.nodes != nil {
+		interval *= calmSurveyFactor
 	}
-	return time.Since(s.surveyed) >= interval
+	return time.Since(s.lastSurvey) >= interval
 }
 
-// ask returns the question of the next survey.
-func (s *sampler) ask() question {
-	s.surveyed, s.unsettled = time.Now(), false
-	q := question{
-		replicas: s.ranges <= maxSurveyedRanges,
+// nextSurveyRequest returns the request for the next survey.
+func (s *sampler) nextSurveyRequest() surveyRequest {
+	s.lastSurvey, s.viewChanged = time.Now(), false
+	q := surveyRequest{
+		replicas: s.rangeCount <= maxSurveyedRanges,
 		shards:   s.last.mostShards,
 		after:    s.cursors,
 		since:    s.now().Add(-historySpan),

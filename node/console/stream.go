@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// Viewer is the caller of a stream. The page uses it to lock actions; the REST API checks each of them itself.
+// Viewer is the caller of a stream. The page uses it to disable the actions that the caller may not take. The REST API
+// checks each action independently.
 type Viewer struct {
 	Name       string `json:"name"`
 	MayOperate bool   `json:"mayOperate"`
@@ -17,7 +18,7 @@ type Viewer struct {
 // the view: first those of the history, then new ones. "time" has the node's clock, and says that the page is up to
 // date. A request that does not accept events gets only the viewer.
 func (c *Console) Stream(w http.ResponseWriter, r *http.Request, v Viewer) {
-	secure(w.Header())
+	setSecurityHeaders(w.Header())
 	w.Header().Set("Cache-Control", "no-store")
 	if r.Header.Get("Accept") != "text/event-stream" {
 		w.Header().Set("Content-Type", "application/json")
@@ -29,7 +30,7 @@ func (c *Console) Stream(w http.ResponseWriter, r *http.Request, v Viewer) {
 	defer c.open()()
 
 	out := http.NewResponseController(w)
-	// Flush returns the error
+	// send ignores write errors, because Flush returns them.
 	send := func(name string, data []byte) { _, _ = fmt.Fprintf(w, "event: %s\ndata: %s\n\n", name, data) }
 	quiet := time.NewTimer(keepAlive)
 	defer quiet.Stop()

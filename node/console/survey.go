@@ -15,30 +15,31 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// question is what a survey asks.
-type question struct {
-	replicas  bool
-	shards    uint32            // of the largest group
-	after     map[uint64]uint64 // positions in the nodes' events
-	since     time.Time         // of the oldest event
+// surveyRequest is what a survey asks.
+type surveyRequest struct {
+	replicas  bool              // ask about each replica
+	shards    uint32            // number of shards of the largest group
+	after     map[uint64]uint64 // by node: the position of the last event that was read
+	since     time.Time         // time of the oldest event to return
 	misplaced []uint64          // ranges to explain
 }
 
-// survey is what only the nodes and the schedulers know. It is taken only while a page is open, and is immutable.
+// survey is the result of asking all nodes and the schedulers for the facts that no record has. A survey is taken only
+// while a page is open, and is immutable.
 type survey struct {
-	nodes    map[uint64]*clusterpb.NodeStatusResponse // of those that have answered
-	failures map[uint64]string                        // why the others have not
-	clocks   map[uint64]time.Duration                 // offsets of the wrong ones
+	nodes    map[uint64]*clusterpb.NodeStatusResponse // by node: its answer
+	failures map[uint64]string                        // by node: why it has not answered
+	clocks   map[uint64]time.Duration                 // by node: the offset of its clock, if the clock is wrong
 	serving  map[uint64]uint64                        // by shard: the node whose copy serves
-	leaders  map[uint64]uint64                        // by range
+	leaders  map[uint64]uint64                        // by range: the leader's node
 	usage    map[uint64]usageEntry                    // by range
-	stuck    map[uint64]string                        // by explained range; empty: it is not
+	stuck    map[uint64]string                        // by explained range: why it cannot move, or ""
 	events   []event
-	omitted  uint64
-	next     map[uint64]uint64 // for question.after
+	omitted  uint64            // number of events that were left out
+	next     map[uint64]uint64 // surveyRequest.after for the next survey
 }
 
-func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
+func (c *Console) takeSurvey(ctx context.Context, q surveyRequest) *survey {
 	req := &clusterpb.NodeStatusRequest{
 		Ranges: q.replicas,
 		Shards: &clusterpb.ListShardsRequest{},
@@ -74,8 +75,8 @@ func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
 	return s
 }
 
-// whyStuck returns the planner's reason, and the constraint if that has excluded the last node. It is empty unless the
-// range is stuck.
+// whyStuck returns why the planner cannot move a range, or "" if the range is not stuck. If a constraint has excluded
+// the last candidate nodes, the reason names that constraint.
 func whyStuck(x *metapb.Explanation) string {
 	if !x.Stuck {
 		return ""

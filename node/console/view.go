@@ -8,17 +8,17 @@ type view map[string]any
 // clusterEntry has the key "cluster".
 type clusterEntry struct {
 	Self uint64 `json:"self"`
-	// Reporter is the leader of `sys`, which reports the health of all nodes. 0: this node hears none, and reports what
-	// it knows itself.
+	// Reporter is the leader of `sys`, which reports the health of all nodes. It is 0 if this node hears from no such
+	// leader. The node then reports what it knows itself.
 	Reporter          uint64 `json:"reporter,omitempty"`
 	FailedAfterMillis uint64 `json:"failedAfter,omitempty"`
-	// StaleSince is set while the records cannot be read. The view then has the last ones.
+	// StaleSince is set while the records cannot be read. The view then has the last records that were read.
 	StaleSince int64 `json:"staleSince,omitempty"`
 	// Partial is set if the view has only nodes, because reading the rest costs too much while no page is open.
 	Partial bool `json:"partial,omitempty"`
 	// Surveyed is set if the nodes have been asked. Otherwise the view lacks alarms and the problems of databases.
 	Surveyed bool `json:"surveyed,omitempty"`
-	// Alarms refuse writes: NOSPACE, CORRUPT.
+	// Alarms lists the raised alarms that refuse writes: NOSPACE, CORRUPT.
 	Alarms []string `json:"alarms,omitempty"`
 }
 
@@ -35,18 +35,18 @@ type nodeEntry struct {
 	Draining   bool     `json:"draining,omitempty"`
 	Down       bool     `json:"down,omitempty"`
 	Slow       bool     `json:"slow,omitempty"`
-	Since      int64    `json:"since,omitempty"` // of being down or slow
+	Since      int64    `json:"since,omitempty"` // when it became down or slow
 	Hears      []uint64 `json:"hears,omitempty"` // peers that it supports
 	Deaf       []uint64 `json:"deaf,omitempty"`  // peers that it does not support
 
 	Unreachable string `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
-	// how far its clock is ahead, if that is wrong; two significant digits
+	// ClockSeconds is how far the node's clock is ahead, to two significant digits. It is 0 unless the clock is wrong.
 	ClockSeconds float64 `json:"clock,omitempty"`
 
-	Failovers string `json:"failovers,omitempty"` // describes them, if they are frequent
-	Remedy    string `json:"remedy,omitempty"`    // for those
+	Failovers string `json:"failovers,omitempty"` // describes the node's failovers, if they are frequent
+	Remedy    string `json:"remedy,omitempty"`    // what to do about the frequent failovers
 
-	Problem   string          `json:"problem,omitempty"` // of its database
+	Problem   string          `json:"problem,omitempty"` // what is wrong with its database
 	Documents []documentState `json:"documents,omitempty"`
 }
 
@@ -60,15 +60,16 @@ type documentState struct {
 
 // loadEntry has the key "load/NODE". Its numbers have two significant digits.
 type loadEntry struct {
-	Evidence    string  `json:"evidence,omitempty"` // for being down or slow
+	Evidence    string  `json:"evidence,omitempty"` // why the node counts as down or slow
 	Rate        float64 `json:"rate"`               // requests per second
 	SyncMillis  float64 `json:"sync"`
 	LateMillis  float64 `json:"late"`
-	TripMillis  float64 `json:"trip"` // median over its peers
+	TripMillis  float64 `json:"trip"` // median round trip to its peers
 	DiskPercent float64 `json:"disk"`
 }
 
-// keyspaceEntry has the key "keyspace/NAME". Its id would be too large for JavaScript.
+// keyspaceEntry has the key "keyspace/NAME". The key has the name because a keyspace's id can be too large for a
+// JavaScript number.
 type keyspaceEntry struct {
 	Constraints string `json:"constraints,omitempty"`
 }
@@ -80,11 +81,11 @@ type rangeEntry struct {
 	Start       string   `json:"start,omitempty"`
 	Voters      []uint64 `json:"voters"`
 	Learners    []uint64 `json:"learners,omitempty"`
-	Leader      uint64   `json:"leader,omitempty"` // 0: a shard has none; that of another range may be unknown
+	Leader      uint64   `json:"leader,omitempty"` // 0: a shard has no leader, or a range's leader is unknown
 	Epoch       uint64   `json:"epoch,omitempty"`
 	Paused      bool     `json:"paused,omitempty"`
-	Constraints string   `json:"constraints,omitempty"` // of this shard alone
-	Violates    string   `json:"violates,omitempty"`    // a constraint
+	Constraints string   `json:"constraints,omitempty"` // constraints that apply only to this shard
+	Violates    string   `json:"violates,omitempty"`    // a constraint that the voters violate
 	Stuck       string   `json:"stuck,omitempty"`       // why the planner cannot move it
 }
 

@@ -20,7 +20,7 @@ import (
 
 // Config configures a Log. All fields are required.
 type Config struct {
-	Path        string // of the first track's file; the others add a suffix
+	Path        string // the file of the first track; the other tracks add a suffix
 	Node        base.NodeID
 	Incarnation base.Incarnation
 	UnixMicros  func() int64
@@ -30,24 +30,26 @@ type Config struct {
 // Log holds the latest MaxEvents events of each track. It is safe for concurrent use.
 type Log struct {
 	cfg     Config
-	files   [tracks]file
+	files   [trackCount]file
 	pending chan struct{} // capacity 1; wakes the writer
 	ctx     context.Context
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
-	mu     sync.Mutex
-	events [tracks][]*eventpb.Event // by Seq. Elements are never overwritten, so readers use the slice without the lock
+	mu sync.Mutex
+	// events has the events of each track, sorted by Seq. Elements are never overwritten, so readers use the slices
+	// without the lock.
+	events [trackCount][]*eventpb.Event
 	seq    uint64
 }
 
-// A track keeps some kinds of events, so that a flood of others does not displace them. Older versions know only the
-// first.
+// A track is a separate list and file for some kinds of events, so that a flood of other kinds does not displace them.
+// Older releases know only the first track.
 const (
 	auditTrack = iota // also the events of shards and rollouts
 	healthTrack
 	rangeTrack
-	tracks
+	trackCount
 )
 
 func trackOf(k eventpb.Kind) int {
@@ -66,7 +68,7 @@ func Open(cfg Config) *Log {
 	// Readers may have seen events that a crash has lost. Their numbers must not be reused.
 	l := &Log{cfg: cfg, pending: make(chan struct{}, 1), seq: uint64(cfg.Incarnation) << 32}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
-	for i, suffix := range [tracks]string{healthTrack: "-health", rangeTrack: "-ranges"} {
+	for i, suffix := range [trackCount]string{healthTrack: "-health", rangeTrack: "-ranges"} {
 		f := &l.files[i]
 		f.path = cfg.Path + suffix
 		events, err := f.load()
@@ -131,7 +133,7 @@ func (l *Log) Bytes() (n int64) {
 	return n
 }
 
-func (l *Log) all() [tracks][]*eventpb.Event {
+func (l *Log) all() [trackCount][]*eventpb.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.events

@@ -20,11 +20,11 @@ const headerBytes = 8
 type file struct {
 	path    string
 	records int
-	seq     uint64 // of the last record
-	damaged bool   // it may end in a partial record, which would hide all records after it
+	seq     uint64 // sequence number of the last record
+	damaged bool   // the file may end in a partial record, which would hide all records after it
 }
 
-// load returns the events before the first damaged record, also with an error.
+// load returns the events before the first damaged record. They are valid even if it also returns an error.
 func (f *file) load() (events []*eventpb.Event, err error) {
 	data, err := os.ReadFile(f.path)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -7,14 +7,15 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Ahead returns the keyspaces in which this node leads ranges whose revisions are far ahead of the time.
+// Ahead returns the keyspaces in which this node leads ranges whose revisions are ahead of the clock by more than
+// maxUnreportedLead. In a sharded keyspace, revisions normally follow the microseconds since the cluster was created.
 func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
 	now := m.cfg.UnixMicros() - m.cfg.Identity.ClusterCreatedUnixMicros
 	byKeyspace := map[base.KeyspaceID]*clusterpb.KeyspaceAhead{}
 	for _, id := range m.store.Ranges() {
 		st, ok := m.store.State(id)
 		lead := int64(m.store.Revision(id)) - now
-		if !ok || st.Role != raftgroup.Leader || lead <= reportedLead.Microseconds() {
+		if !ok || st.Role != raftgroup.Leader || lead <= maxUnreportedLead.Microseconds() {
 			continue
 		}
 		v := m.store.View(id)

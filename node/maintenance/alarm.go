@@ -20,9 +20,9 @@ import (
 )
 
 // Alarms implements etcd's alarms. They are records in `sys`, one per member and type. Every node learns of changes
-// with the response to its heartbeat, within about a second. Before it rejects a request, it confirms that the alarm is
-// still raised. Each node monitors the size of its own store, and raises NOSPACE for itself above the quota. An
-// operator clears an alarm; it is raised again if its cause persists.
+// with the response to its heartbeat, within about a second. Before a node rejects a request, it confirms that the
+// alarm is still raised. Each node monitors the size of its own store, and raises NOSPACE for itself above the quota.
+// An operator clears an alarm; it is raised again if its cause persists.
 
 // AlarmList holds alarms. membership.Members implements it.
 type AlarmList interface {
@@ -48,7 +48,7 @@ func (l *alarmList) Alarms() []*pb.AlarmMember {
 type AlarmsConfig struct {
 	Node    base.NodeID
 	Cluster sysrecords.KV
-	// List holds the latest known alarms. Heartbeats update it too. The default is a list of its own.
+	// List holds the latest known alarms. Heartbeats update it too. If it is nil, NewAlarms creates a private list.
 	List AlarmList
 	// Quota is the maximum size of the store on disk in bytes; 0 is unlimited. Used returns the current size.
 	Quota  int64
@@ -60,7 +60,8 @@ type AlarmsConfig struct {
 type Alarms struct {
 	cfg       AlarmsConfig
 	overQuota atomic.Bool // this node's store is above its quota
-	// lastRead has the alarms of the last read of `sys`. The response to a heartbeat may be older, and replace List.
+	// lastRead has the alarms of the last read of `sys`. They are kept apart from cfg.List, which the response to a
+	// heartbeat may overwrite with older alarms.
 	lastRead alarmList
 
 	ctx    context.Context
@@ -98,8 +99,8 @@ func (a *Alarms) Stop() {
 func (a *Alarms) Raised() []*pb.AlarmMember { return a.cfg.List.Alarms() }
 
 // Admit returns an error if an alarm forbids a client's write, as in etcd. grows is set if the write adds data. Before
-// it returns one, it reads the alarms again if ctx allows that, so that writes succeed on all nodes as soon as an alarm
-// is cleared.
+// Admit rejects a write, it reads the alarms again if ctx allows that, so that writes succeed on all nodes as soon as
+// an alarm is cleared.
 func (a *Alarms) Admit(ctx context.Context, grows bool) error {
 	refusal := cmp.Or(a.refusal(a.Raised(), grows), a.refusal(a.lastRead.Alarms(), grows))
 	if refusal == nil || ctx.Err() != nil {
@@ -147,9 +148,9 @@ func (a *Alarms) Alarm(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMe
 
 // get returns the alarms from `sys`, or the latest known ones if `sys` is unavailable, since monitoring relies on them.
 func (a *Alarms) get(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMember, error) {
-	asking, cancel := context.WithTimeout(ctx, base.HeartbeatTimeout)
+	readCtx, cancel := context.WithTimeout(ctx, base.HeartbeatTimeout)
 	defer cancel()
-	all, err := a.read(asking)
+	all, err := a.read(readCtx)
 	if err != nil {
 		if ctx.Err() != nil {
 			return nil, err
@@ -159,7 +160,8 @@ func (a *Alarms) get(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMemb
 	return matching(req, all), nil
 }
 
-// matching returns a new list of the alarms that a request concerns. Without a member it concerns those of all members.
+// matching returns a new list of the alarms that a request concerns. A request without a member concerns the alarms of
+// all members.
 func matching(req *pb.AlarmRequest, all []*pb.AlarmMember) (out []*pb.AlarmMember) {
 	for _, m := range all {
 		if (req.MemberID == 0 || req.MemberID == m.MemberID) &&
@@ -170,7 +172,7 @@ func matching(req *pb.AlarmRequest, all []*pb.AlarmMember) (out []*pb.AlarmMembe
 	return out
 }
 
-// read returns the alarms in `sys`, and makes them the known ones. The list is shared, and must not be modified.
+// read returns the alarms in `sys`, and caches them. The list is shared, and must not be modified.
 func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
 	start, end := sysrecords.AlarmSpan()
 	kvs, err := sysrecords.List(ctx, a.cfg.Cluster, start, end)
@@ -266,7 +268,7 @@ func (a *Alarms) checkQuota() error {
 	err := a.raise(ctx, own)
 	var ambiguous *base.Ambiguous
 	if errors.As(err, &ambiguous) {
-		return nil // the next check resolves it
+		return nil // the next check shows whether the alarm was stored
 	}
 	return err
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// CheckCluster is the cluster as a check sees it. It returns the errors of internal/base.
+// CheckCluster is what a check needs from the cluster. Its methods return the errors of internal/base.
 type CheckCluster interface {
 	Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error)
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
@@ -67,18 +67,18 @@ func Check(
 ) error {
 	cfg.EnsureDefaults()
 	c := &checker{
-		cfg:  cfg,
-		only: req.Keyspace,
-		send: send,
-		away: map[base.NodeID]*clusterpb.CheckUnseen{},
-		down: map[base.NodeID]string{},
+		cfg:             cfg,
+		onlyKeyspace:    req.Keyspace,
+		send:            send,
+		uncheckedByNode: map[base.NodeID]*clusterpb.CheckUnseen{},
+		down:            map[base.NodeID]string{},
 	}
 	started := time.Now()
 	first, err := c.takeSnapshot(ctx)
 	if err != nil {
 		return err
 	}
-	if len(first.spaces) == 0 {
+	if len(first.keyspaces) == 0 {
 		return status.Errorf(codes.NotFound, "keyspace %s does not exist: list keyspaces with cairn keyspace ls",
 			req.Keyspace)
 	}
@@ -93,37 +93,36 @@ func Check(
 	if err := c.checkGenerations(ctx, first); err != nil {
 		return err
 	}
-	for _, n := range c.absent { // ranges known only to them were not checked
-		if id := base.NodeID(n.Node.NodeId); c.away[id] == nil {
-			c.away[id] = &clusterpb.CheckUnseen{NodeId: n.Node.NodeId, Reason: n.Error}
+	for _, n := range c.absent { // ranges known only to these nodes were not checked
+		if id := base.NodeID(n.Node.NodeId); c.uncheckedByNode[id] == nil {
+			c.uncheckedByNode[id] = &clusterpb.CheckUnseen{NodeId: n.Node.NodeId, Reason: n.Error}
 		}
 	}
-	for _, n := range slices.SortedFunc(maps.Values(c.away), func(a, b *clusterpb.CheckUnseen) int {
-		return cmp.Compare(a.NodeId, b.NodeId)
-	}) {
-		c.unseen(n)
+	byNode := func(a, b *clusterpb.CheckUnseen) int { return cmp.Compare(a.NodeId, b.NodeId) }
+	for _, n := range slices.SortedFunc(maps.Values(c.uncheckedByNode), byNode) {
+		c.reportUnchecked(n)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.sum.Micros = uint64(time.Since(started).Microseconds())
+	c.summary.Micros = uint64(time.Since(started).Microseconds())
 	if err := cmp.Or(c.sendErr, ctx.Err()); err != nil {
 		return err
 	}
-	return send(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Summary{Summary: &c.sum}})
+	return send(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Summary{Summary: &c.summary}})
 }
 
 // checker is a running check.
 type checker struct {
-	cfg  CheckConfig
-	only string // keyspace to check; empty: all
+	cfg          CheckConfig
+	onlyKeyspace string // keyspace to check; empty: all
 
-	mu      sync.Mutex
-	send    func(*clusterpb.CheckResponse) error
-	sendErr error
-	sum     clusterpb.CheckSummary
-	absent  []*clusterpb.NodeEntry                 // members that do not respond
-	down    map[base.NodeID]string                 // nodes that do not respond, with the reason
-	away    map[base.NodeID]*clusterpb.CheckUnseen // what could not be checked on each node
+	mu              sync.Mutex
+	send            func(*clusterpb.CheckResponse) error
+	sendErr         error
+	summary         clusterpb.CheckSummary
+	absent          []*clusterpb.NodeEntry                 // members that do not respond
+	down            map[base.NodeID]string                 // nodes that do not respond, with the reason
+	uncheckedByNode map[base.NodeID]*clusterpb.CheckUnseen // what could not be checked on each node
 }
 
 func (c *checker) emit(r *clusterpb.CheckResponse) {
@@ -134,9 +133,9 @@ func (c *checker) emit(r *clusterpb.CheckResponse) {
 	}
 }
 
-func (c *checker) found(f *clusterpb.CheckFinding) {
+func (c *checker) reportFinding(f *clusterpb.CheckFinding) {
 	c.mu.Lock()
-	c.sum.Findings++
+	c.summary.Findings++
 	c.mu.Unlock()
 	c.cfg.Logger.Error("consistency check found a problem",
 		"part", f.Part, "keyspace", f.Keyspace, "range", base.RangeID(f.RangeId),
@@ -144,30 +143,30 @@ func (c *checker) found(f *clusterpb.CheckFinding) {
 	c.emit(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Finding{Finding: f}})
 }
 
-func (c *checker) unseen(u *clusterpb.CheckUnseen) {
+func (c *checker) reportUnchecked(u *clusterpb.CheckUnseen) {
 	c.mu.Lock()
-	c.sum.Unseen++
+	c.summary.Unseen++
 	c.mu.Unlock()
 	c.emit(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Unseen{Unseen: u}})
 }
 
-func (c *checker) progress(doing string, done, of int) {
+func (c *checker) progress(activity string, done, total int) {
 	c.emit(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Progress{
-		Progress: &clusterpb.CheckProgress{Doing: doing, Done: uint64(done), Of: uint64(of)}}})
+		Progress: &clusterpb.CheckProgress{Doing: activity, Done: uint64(done), Of: uint64(total)}}})
 }
 
-// missed records a replica that could not be checked because of its node.
-func (c *checker) missed(node base.NodeID, reason string) {
+// recordMissed records a replica that could not be checked because of its node.
+func (c *checker) recordMissed(node base.NodeID, reason string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.away[node] == nil {
-		c.away[node] = &clusterpb.CheckUnseen{NodeId: uint64(node), Reason: reason}
+	if c.uncheckedByNode[node] == nil {
+		c.uncheckedByNode[node] = &clusterpb.CheckUnseen{NodeId: uint64(node), Reason: reason}
 	}
-	c.away[node].Replicas++
+	c.uncheckedByNode[node].Replicas++
 }
 
-// isDown returns the reason why a node does not respond, or an empty string if it does.
-func (c *checker) isDown(node base.NodeID) string {
+// downReason returns the reason why a node does not respond, or an empty string if it does.
+func (c *checker) downReason(node base.NodeID) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.down[node]
@@ -176,8 +175,8 @@ func (c *checker) isDown(node base.NodeID) string {
 func (c *checker) count(snap *snapshot) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.sum.Keyspaces, c.sum.Ranges = uint64(len(snap.spaces)), uint64(len(snap.own))
-	for _, s := range snap.spaces {
-		c.sum.IndexEntries += uint64(len(snap.entries[s.id]))
+	c.summary.Keyspaces, c.summary.Ranges = uint64(len(snap.keyspaces)), uint64(len(snap.fromRanges))
+	for _, s := range snap.keyspaces {
+		c.summary.IndexEntries += uint64(len(snap.entries[s.id]))
 	}
 }

@@ -15,10 +15,10 @@ import (
 // confirm takes further snapshots while there are problems, and reports those that persist for as long as the index may
 // lag. It returns the last snapshot.
 func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, error) {
-	snap, left := first, c.problems(first)
-	for n := 1; n < checkSnapshots && (len(left) > 0 || len(snap.unseen) > 0); n++ {
+	snap, unresolved := first, c.problems(first)
+	for n := 1; n < checkSnapshots && (len(unresolved) > 0 || len(snap.unavailable) > 0); n++ {
 		c.progress(fmt.Sprintf("rechecking %d differences and %d ranges that did not respond",
-			len(left), len(snap.unseen)), n, checkSnapshots)
+			len(unresolved), len(snap.unavailable)), n, checkSnapshots)
 		select {
 		case <-time.After(c.cfg.SnapshotPause):
 		case <-ctx.Done():
@@ -28,28 +28,28 @@ func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, erro
 		if err != nil {
 			return nil, err
 		}
-		now := map[string]problem{}
+		current := map[string]problem{}
 		for _, p := range c.problems(next) {
-			now[p.key] = p
+			current[p.key] = p
 		}
-		still := left[:0]
-		for _, p := range left {
-			if again, ok := now[p.key]; ok {
-				still = append(still, again)
+		persisting := unresolved[:0]
+		for _, p := range unresolved {
+			if again, ok := current[p.key]; ok {
+				persisting = append(persisting, again)
 			}
 		}
-		c.sum.Settled += uint64(len(left) - len(still))
-		snap, left = next, still
+		c.summary.Settled += uint64(len(unresolved) - len(persisting))
+		snap, unresolved = next, persisting
 	}
-	slices.SortStableFunc(left, func(a, b problem) int {
+	slices.SortStableFunc(unresolved, func(a, b problem) int {
 		return int(a.finding.Part) - int(b.finding.Part)
 	})
-	for _, p := range left {
-		c.found(p.finding)
+	for _, p := range unresolved {
+		c.reportFinding(p.finding)
 	}
-	for id, u := range snap.unseen {
-		c.unseen(&clusterpb.CheckUnseen{
-			Keyspace: snap.name(base.KeyspaceID(u.last.KeyspaceId)),
+	for id, u := range snap.unavailable {
+		c.reportUnchecked(&clusterpb.CheckUnseen{
+			Keyspace: snap.name(base.KeyspaceID(u.lastKnown.KeyspaceId)),
 			RangeId:  uint64(id),
 			Reason:   u.err.Error(),
 		})
@@ -60,27 +60,27 @@ func (c *checker) confirm(ctx context.Context, first *snapshot) (*snapshot, erro
 // checkGenerations reads the index again, and reports ranges whose generation there has decreased since the first
 // snapshot.
 func (c *checker) checkGenerations(ctx context.Context, first *snapshot) error {
-	now := &snapshot{entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{}}
+	latest := &snapshot{entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{}}
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
-		if err := c.readIndex(ctx, now, index); err != nil {
+		if err := c.readIndex(ctx, latest, index); err != nil {
 			return fmt.Errorf("cannot read the range index in %s: %w", index, err)
 		}
 	}
-	for _, s := range first.spaces {
-		was := map[uint64]*metapb.RangeDescriptor{}
+	for _, s := range first.keyspaces {
+		earlier := map[uint64]*metapb.RangeDescriptor{}
 		for _, e := range first.entries[s.id] {
-			was[e.RangeId] = e
+			earlier[e.RangeId] = e
 		}
-		for _, e := range now.entries[s.id] {
-			if old, ok := was[e.RangeId]; ok && e.Generation < old.Generation {
-				c.found(&clusterpb.CheckFinding{
+		for _, e := range latest.entries[s.id] {
+			if old, ok := earlier[e.RangeId]; ok && e.Generation < old.Generation {
+				c.reportFinding(&clusterpb.CheckFinding{
 					Part:     partIndex,
 					Keyspace: s.name,
 					RangeId:  e.RangeId,
 					What:     "the generation in the index has decreased during the check",
 					Here:     "before: " + desc.Format(old),
 					There:    "now: " + desc.Format(e),
-					Next:     nextAhead,
+					Next:     adviceAhead,
 				})
 			}
 		}
@@ -90,7 +90,7 @@ func (c *checker) checkGenerations(ctx context.Context, first *snapshot) error {
 
 // name returns the name of a keyspace.
 func (snap *snapshot) name(ks base.KeyspaceID) string {
-	for _, s := range snap.spaces {
+	for _, s := range snap.keyspaces {
 		if s.id == ks {
 			return s.name
 		}

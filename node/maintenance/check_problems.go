@@ -15,9 +15,9 @@ import (
 
 // problem is an inconsistency in a snapshot. It is reported if all snapshots have a problem with the same key.
 type problem struct {
-	key     string
-	finding *clusterpb.CheckFinding
-	of      base.KeyspaceID // for a broken entry
+	key      string
+	finding  *clusterpb.CheckFinding
+	keyspace base.KeyspaceID // set only for a broken or misplaced index entry
 }
 
 const (
@@ -26,26 +26,30 @@ const (
 	partReplicas = clusterpb.CheckPart_CHECK_PART_REPLICAS
 )
 
-// Next steps. None is automatic, because the cause must be found first.
+// These texts tell the operator what to do about a finding. Cairn repairs nothing automatically, because the cause must
+// be found first.
 const (
-	nextIndex  = "the range's leader should have published its descriptor: look for \"cannot reconcile range\" in the log of its node, and restart the node. Requests still find the range"
-	nextAhead  = "preserve all stores and report the problem: a range is older than its published descriptor"
-	nextTiling = "preserve all stores and report the problem with the output of cairn range ls and cairn status --ranges. Reads and writes of these keys may be wrong"
-	nextGone   = "the entry only delays requests, and disappears when the range that contains its end key publishes its descriptor again: restart the node that leads this range, and report the problem"
+	adviceIndex = "the range's leader should have published its descriptor: look for \"cannot reconcile range\" " +
+		"in the log of its node, and restart the node. Requests still find the range"
+	adviceAhead  = "preserve all stores and report the problem: a range is older than its published descriptor"
+	adviceTiling = "preserve all stores and report the problem with the output of cairn range ls and " +
+		"cairn status --ranges. Reads and writes of these keys may be wrong"
+	adviceGone = "the entry only delays requests, and disappears when the range that contains its end key " +
+		"publishes its descriptor again: restart the node that leads this range, and report the problem"
 
-	nextUnknown = "cairn recover can lose the record of a new keyspace. After a recovery, delete the rest with " +
+	adviceUnknown = "cairn recover can lose the record of a new keyspace. After a recovery, delete the rest with " +
 		"cairn keyspace drop %[1]s --yes-delete-all-of %[1]s. Otherwise, report the problem"
 )
 
 func (c *checker) problems(snap *snapshot) []problem {
 	var out []problem
 	for _, p := range snap.badEntries {
-		if name := snap.name(p.of); c.only == "" || c.only == name {
+		if name := snap.name(p.keyspace); c.onlyKeyspace == "" || c.onlyKeyspace == name {
 			p.finding.Keyspace = name
 			out = append(out, p)
 		}
 	}
-	for _, s := range snap.spaces {
+	for _, s := range snap.keyspaces {
 		indexed, own := snap.descriptors(s.id)
 		if _, ok := route.IndexKeyspace(s.id); ok {
 			out = append(out, checkTiling(s, "in the index", indexed)...)
@@ -53,7 +57,7 @@ func (c *checker) problems(snap *snapshot) []problem {
 		}
 		out = append(out, checkTiling(s, "according to the ranges", own)...)
 	}
-	if c.only == "" {
+	if c.onlyKeyspace == "" {
 		for ks, es := range snap.entries {
 			if !snap.known[ks] {
 				out = append(out, problem{key: fmt.Sprint("unknown ", uint64(ks)), finding: &clusterpb.CheckFinding{
@@ -62,7 +66,7 @@ func (c *checker) problems(snap *snapshot) []problem {
 					What:     fmt.Sprintf("the index lists %d ranges of an unknown keyspace", len(es)),
 					Here:     desc.Format(es[0]),
 					There:    "no keyspace record",
-					Next:     fmt.Sprintf(nextUnknown, ks),
+					Next:     fmt.Sprintf(adviceUnknown, ks),
 				}})
 			}
 		}
@@ -74,14 +78,14 @@ func (c *checker) problems(snap *snapshot) []problem {
 // reported elsewhere; here their last known descriptor is used.
 func (snap *snapshot) descriptors(ks base.KeyspaceID) (indexed, own []*metapb.RangeDescriptor) {
 	indexed = slices.Clone(snap.entries[ks])
-	for _, d := range snap.own {
+	for _, d := range snap.fromRanges {
 		if base.KeyspaceID(d.KeyspaceId) == ks {
 			own = append(own, d)
 		}
 	}
-	for _, u := range snap.unseen {
-		if base.KeyspaceID(u.last.KeyspaceId) == ks {
-			own = append(own, u.last)
+	for _, u := range snap.unavailable {
+		if base.KeyspaceID(u.lastKnown.KeyspaceId) == ks {
+			own = append(own, u.lastKnown)
 		}
 	}
 	for _, ds := range [][]*metapb.RangeDescriptor{indexed, own} {
@@ -92,50 +96,51 @@ func (snap *snapshot) descriptors(ks base.KeyspaceID) (indexed, own []*metapb.Ra
 	return indexed, own
 }
 
-// checkTiling reports where descriptors, sorted by start key, do not cover the keyspace exactly once.
-func checkTiling(s space, whose string, ds []*metapb.RangeDescriptor) (out []problem) {
-	wrong := func(id uint64, here, there, what string, args ...any) {
-		out = append(out, problem{key: whose + what + here + there, finding: &clusterpb.CheckFinding{
+// checkTiling reports where descriptors, sorted by start key, do not cover the keyspace exactly once. source says in
+// the findings where the descriptors come from.
+func checkTiling(s namedKeyspace, source string, ds []*metapb.RangeDescriptor) (out []problem) {
+	report := func(id uint64, here, there, what string, args ...any) {
+		out = append(out, problem{key: source + what + here + there, finding: &clusterpb.CheckFinding{
 			Part:     partTiling,
 			Keyspace: s.name,
 			RangeId:  id,
 			What:     fmt.Sprintf(what, args...),
 			Here:     here,
 			There:    there,
-			Next:     nextTiling,
+			Next:     adviceTiling,
 		}})
 	}
 	if len(ds) == 0 {
-		wrong(0, "no range", "-", "%s, no range contains any key", whose)
+		report(0, "no range", "-", "%s, no range contains any key", source)
 		return out
 	}
 	if first := ds[0]; len(first.Start) > 0 {
-		wrong(first.RangeId, desc.Format(first), "-", "%s, no range contains the keys before %q", whose, first.Start)
+		report(first.RangeId, desc.Format(first), "-", "%s, no range contains the keys before %q", source, first.Start)
 	}
-	last := ds[0] // the one with the highest end so far
+	last := ds[0] // the range with the highest end so far
 	for _, d := range ds[1:] {
 		switch {
 		case desc.Overlap(last, d):
-			wrong(d.RangeId, desc.Format(last), desc.Format(d), "%s, two ranges contain the keys from %q",
-				whose, d.Start)
+			report(d.RangeId, desc.Format(last), desc.Format(d), "%s, two ranges contain the keys from %q",
+				source, d.Start)
 		case !bytes.Equal(last.End, d.Start):
-			wrong(d.RangeId, desc.Format(last), desc.Format(d), "%s, no range contains the keys from %q to %q",
-				whose, last.End, d.Start)
+			report(d.RangeId, desc.Format(last), desc.Format(d), "%s, no range contains the keys from %q to %q",
+				source, last.End, d.Start)
 		}
 		if len(last.End) > 0 && (len(d.End) == 0 || bytes.Compare(d.End, last.End) > 0) {
 			last = d
 		}
 	}
 	if len(last.End) > 0 {
-		wrong(last.RangeId, desc.Format(last), "-", "%s, no range contains the keys from %q to the end",
-			whose, last.End)
+		report(last.RangeId, desc.Format(last), "-", "%s, no range contains the keys from %q to the end",
+			source, last.End)
 	}
 	return out
 }
 
 // compareWithRanges compares the index entries with the ranges.
-func (snap *snapshot) compareWithRanges(s space) (out []problem) {
-	wrong := func(id uint64, kind string, here, there *metapb.RangeDescriptor, what, next string) {
+func (snap *snapshot) compareWithRanges(s namedKeyspace) (out []problem) {
+	report := func(id uint64, kind string, here, there *metapb.RangeDescriptor, what, next string) {
 		f := &clusterpb.CheckFinding{
 			Part:     partIndex,
 			Keyspace: s.name,
@@ -151,32 +156,33 @@ func (snap *snapshot) compareWithRanges(s space) (out []problem) {
 		if there != nil {
 			f.There = "range: " + desc.Format(there)
 		}
-		// The range may continue to change. The problem persists if the entry does not change.
+		// The key contains only the generation of the index entry. So the problem counts as persistent while the entry
+		// stays the same, even if the range continues to change.
 		out = append(out, problem{key: fmt.Sprint("index ", id, " ", kind, " ", here.GetGeneration()), finding: f})
 	}
 	listed := map[base.RangeID]bool{}
 	for _, e := range snap.entries[s.id] {
 		id := base.RangeID(e.RangeId)
 		listed[id] = true
-		own, holder := snap.own[id], snap.missing[id]
+		own, holder := snap.fromRanges[id], snap.missing[id]
 		switch {
 		case holder != nil:
-			wrong(e.RangeId, "gone", e, holder,
+			report(e.RangeId, "gone", e, holder,
 				fmt.Sprintf("the index lists a range that no longer exists: %s contains its keys",
-					base.RangeID(holder.RangeId)), nextGone)
+					base.RangeID(holder.RangeId)), adviceGone)
 		case own == nil: // did not respond
 		case e.Generation > own.Generation:
-			wrong(e.RangeId, "ahead", e, own, "the index is ahead of the range", nextAhead)
+			report(e.RangeId, "ahead", e, own, "the index is ahead of the range", adviceAhead)
 		case e.Generation < own.Generation:
-			wrong(e.RangeId, "behind", e, own, "the index is behind the range", nextIndex)
+			report(e.RangeId, "behind", e, own, "the index is behind the range", adviceIndex)
 		case !desc.Equal(e, own):
-			wrong(e.RangeId, "differs", e, own,
-				"the index and the range have different descriptors with the same generation", nextAhead)
+			report(e.RangeId, "differs", e, own,
+				"the index and the range have different descriptors with the same generation", adviceAhead)
 		}
 	}
-	for id, own := range snap.own {
+	for id, own := range snap.fromRanges {
 		if base.KeyspaceID(own.KeyspaceId) == s.id && !listed[id] {
-			wrong(own.RangeId, "unlisted", nil, own, "the index does not list this range", nextIndex)
+			report(own.RangeId, "unlisted", nil, own, "the index does not list this range", adviceIndex)
 		}
 	}
 	return out
@@ -187,21 +193,21 @@ func brokenEntry(in base.KeyspaceID, key []byte, err error) problem {
 	if err != nil {
 		here = err.Error()
 	}
-	return problem{of: in, key: "broken " + string(key), finding: &clusterpb.CheckFinding{Part: partIndex,
-		What: fmt.Sprintf("cannot decode the index entry %q", key), Here: here, There: "-", Next: nextTiling}}
+	return problem{keyspace: in, key: "broken " + string(key), finding: &clusterpb.CheckFinding{Part: partIndex,
+		What: fmt.Sprintf("cannot decode the index entry %q", key), Here: here, There: "-", Next: adviceTiling}}
 }
 
 func misplacedEntry(ks base.KeyspaceID, end []byte, d *metapb.RangeDescriptor) problem {
 	return problem{
-		of:  ks,
-		key: fmt.Sprintf("misplaced %d %q", ks, end),
+		keyspace: ks,
+		key:      fmt.Sprintf("misplaced %d %q", ks, end),
 		finding: &clusterpb.CheckFinding{
 			Part:    partIndex,
 			RangeId: d.RangeId,
 			What:    fmt.Sprintf("the index lists a range under the end key %q, which is not the range's end", end),
 			Here:    desc.Format(d),
 			There:   "-",
-			Next:    nextTiling,
+			Next:    adviceTiling,
 		},
 	}
 }

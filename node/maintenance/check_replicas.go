@@ -26,18 +26,17 @@ import (
 // compareAll compares the replicas of all ranges, several ranges in parallel.
 func (c *checker) compareAll(ctx context.Context, snap *snapshot) {
 	var g errgroup.Group
-	g.SetLimit(checkRanges)
+	g.SetLimit(checkParallelRanges)
 	var mu sync.Mutex
 	done := 0
-	for _, d := range slices.SortedFunc(maps.Values(snap.own), func(a, b *metapb.RangeDescriptor) int {
-		return cmp.Compare(a.RangeId, b.RangeId)
-	}) {
+	byRange := func(a, b *metapb.RangeDescriptor) int { return cmp.Compare(a.RangeId, b.RangeId) }
+	for _, d := range slices.SortedFunc(maps.Values(snap.fromRanges), byRange) {
 		g.Go(func() error {
 			c.compare(ctx, snap.name(base.KeyspaceID(d.KeyspaceId)), d)
 			mu.Lock()
 			defer mu.Unlock()
 			done++
-			c.progress("comparing replicas", done, len(snap.own))
+			c.progress("comparing replicas", done, len(snap.fromRanges))
 			return nil
 		})
 	}
@@ -49,8 +48,8 @@ func (c *checker) compareAll(ctx context.Context, snap *snapshot) {
 var errChanged = errors.New(
 	"the range changed during every attempt, because it is constantly compacted, split or moved")
 
-// errFound means that a finding leaves nothing to compare.
-var errFound = errors.New("found")
+// errReported ends a comparison after it has reported a finding that leaves nothing to compare.
+var errReported = errors.New("found")
 
 var errNoReplica = errors.New("the node has no initialized replica of the range")
 
@@ -59,11 +58,16 @@ func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeD
 	var err error
 	missed := map[base.NodeID]string{}
 	for range checkTries {
-		r := &comparison{c: c, keyspace: keyspace, missed: missed, sums: map[base.NodeID]*rangepb.ChecksumResponse{}}
+		r := &comparison{
+			checker:  c,
+			keyspace: keyspace,
+			missed:   missed,
+			sums:     map[base.NodeID]*rangepb.ChecksumResponse{},
+		}
 		if err = r.begin(ctx, d); err == nil {
 			err = r.pages(ctx)
 		}
-		if err == nil || errors.Is(err, errFound) {
+		if err == nil || errors.Is(err, errReported) {
 			r.finish()
 			return
 		}
@@ -71,37 +75,38 @@ func (c *checker) compare(ctx context.Context, keyspace string, d *metapb.RangeD
 			break
 		}
 		c.mu.Lock()
-		c.sum.Redone++
+		c.summary.Redone++
 		c.mu.Unlock()
-		if r.d != nil {
-			d = r.d
+		if r.descriptor != nil {
+			d = r.descriptor
 		}
 	}
-	c.unseen(&clusterpb.CheckUnseen{Keyspace: keyspace, RangeId: d.RangeId, Reason: err.Error()})
+	c.reportUnchecked(&clusterpb.CheckUnseen{Keyspace: keyspace, RangeId: d.RangeId, Reason: err.Error()})
 }
 
 // comparison compares the replicas of a range at one revision.
 type comparison struct {
-	c        *checker
-	keyspace string
-	d        *metapb.RangeDescriptor
-	revision int64
-	mark     int64 // compacted revision
-	// With the replicas being compared; the first determines where pages end.
+	checker    *checker
+	keyspace   string
+	descriptor *metapb.RangeDescriptor
+	revision   int64
+	compacted  int64 // compacted revision
+	// nodes hold the replicas that are being compared. The first node determines where the pages end.
 	nodes []base.NodeID
-	// reasons for leaving nodes out; empty if reported already, or if there is nothing to compare
+	// missed has the nodes that are left out, with the reason. The reason is empty if the problem was reported already,
+	// or if the node has nothing to compare.
 	missed   map[base.NodeID]string
-	sums     map[base.NodeID]*rangepb.ChecksumResponse // of the current page
+	sums     map[base.NodeID]*rangepb.ChecksumResponse // the checksums of the current page
 	versions uint64
 	bytes    uint64
 }
 
 // begin chooses the revision and the nodes.
 func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error {
-	r.d = d
+	r.descriptor = d
 	for _, rep := range d.Replicas {
 		node := base.NodeID(rep.NodeId)
-		if why := r.c.isDown(node); why != "" {
+		if why := r.checker.downReason(node); why != "" {
 			r.missed[node] = why
 		}
 		if _, missed := r.missed[node]; !missed {
@@ -115,13 +120,12 @@ func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error
 			r.exclude(node, err)
 			continue
 		}
-		r.revision, r.mark = resp.Revision, resp.Compacted
+		r.revision, r.compacted = resp.Revision, resp.Compacted
 		return r.checkDescriptor(node, resp.Descriptor_)
 	}
-	if !slices.ContainsFunc(d.Replicas, func(rep *metapb.Replica) bool {
-		return r.missed[base.NodeID(rep.NodeId)] != ""
-	}) {
-		return errFound // each problem was reported already
+	isUnavailable := func(rep *metapb.Replica) bool { return r.missed[base.NodeID(rep.NodeId)] != "" }
+	if !slices.ContainsFunc(d.Replicas, isUnavailable) {
+		return errReported // each problem was reported already
 	}
 	why := "no node of the range is available"
 	for _, rep := range d.Replicas {
@@ -134,17 +138,17 @@ func (r *comparison) begin(ctx context.Context, d *metapb.RangeDescriptor) error
 // checkDescriptor verifies the descriptor of a replica that has applied all committed entries.
 func (r *comparison) checkDescriptor(node base.NodeID, own *metapb.RangeDescriptor) error {
 	switch {
-	case own.Generation > r.d.Generation:
-		r.d = own // the replicas may have changed
+	case own.Generation > r.descriptor.Generation:
+		r.descriptor = own // the replicas may have changed
 		return errChanged
-	case own.Generation < r.d.Generation:
-		r.found(node, "an up-to-date replica has an older generation than the range had before",
-			desc.Format(own), desc.Format(r.d), nextAhead)
-		return errFound
-	case !desc.Equal(own, r.d):
-		r.found(node, "replicas have different descriptors with the same generation",
-			desc.Format(own), desc.Format(r.d), nextAhead)
-		return errFound
+	case own.Generation < r.descriptor.Generation:
+		r.reportFinding(node, "an up-to-date replica has an older generation than the range had before",
+			desc.Format(own), desc.Format(r.descriptor), adviceAhead)
+		return errReported
+	case !desc.Equal(own, r.descriptor):
+		r.reportFinding(node, "replicas have different descriptors with the same generation",
+			desc.Format(own), desc.Format(r.descriptor), adviceAhead)
+		return errReported
 	}
 	return nil
 }
@@ -152,12 +156,13 @@ func (r *comparison) checkDescriptor(node base.NodeID, own *metapb.RangeDescript
 // exclude excludes a node from the comparison. A learner without data yet does not count as missed.
 func (r *comparison) exclude(node base.NodeID, err error) {
 	r.nodes = slices.DeleteFunc(r.nodes, func(n base.NodeID) bool { return n == node })
-	learns := desc.ReplicaOn(r.d, node).GetRole() == metapb.ReplicaRole_REPLICA_ROLE_LEARNER
+	isLearner := desc.ReplicaOn(r.descriptor, node).GetRole() == metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	switch {
 	case isCorrupt(err):
 		r.missed[node] = ""
-		r.found(node, fmt.Sprintf("the replica on %s has corrupt data", node), err.Error(), "-", nextReplace(node))
-	case learns && errors.Is(err, errNoReplica):
+		r.reportFinding(node, fmt.Sprintf("the replica on %s has corrupt data", node),
+			err.Error(), "-", adviceReplace(node))
+	case isLearner && errors.Is(err, errNoReplica):
 		r.missed[node] = ""
 	default:
 		r.missed[node] = err.Error()
@@ -205,14 +210,14 @@ func (r *comparison) page(
 	clear(r.sums)
 	req := &rangepb.ChecksumRequest{
 		Revision:   r.revision,
-		Compacted:  r.mark,
-		Generation: r.d.Generation,
+		Compacted:  r.compacted,
+		Generation: r.descriptor.Generation,
 		After:      after,
 		Limit:      limit,
 	}
 	first, err := r.hash(ctx, r.nodes[0], req)
 	if err != nil {
-		if !errors.Is(err, errChanged) && !errors.Is(err, errFound) {
+		if !errors.Is(err, errChanged) && !errors.Is(err, errReported) {
 			r.exclude(r.nodes[0], err) // continue with another first node
 			err = errChanged
 		}
@@ -229,7 +234,7 @@ func (r *comparison) page(
 	for i, node := range others {
 		var own *metapb.RangeDescriptor
 		switch err := errs[i]; {
-		case errors.Is(err, errChanged), errors.Is(err, errFound):
+		case errors.Is(err, errChanged), errors.Is(err, errReported):
 			return nil, err
 		case err != nil:
 			r.exclude(node, err)
@@ -244,8 +249,8 @@ func (r *comparison) page(
 	return first, nil
 }
 
-// hashUntil hashes a replica up to the position that the first one reached. That may take several requests, because the
-// replica may still hold versions that others have removed after a compaction.
+// hashUntil hashes a replica up to the position that the first replica reached. That may take several requests, because
+// the replica may still hold versions that others have removed after a compaction.
 func (r *comparison) hashUntil(
 	ctx context.Context, node base.NodeID, page *rangepb.ChecksumRequest, until *rangepb.VersionPosition,
 ) (*rangepb.ChecksumResponse, error) {
@@ -274,7 +279,7 @@ func (r *comparison) hash(
 		return nil, err
 	case resp.Hashed:
 		return resp, nil
-	case resp.Descriptor_.Generation < r.d.Generation:
+	case resp.Descriptor_.Generation < r.descriptor.Generation:
 		return nil, cmp.Or(r.checkDescriptor(node, resp.Descriptor_), errChanged)
 	}
 	return nil, errChanged // split, moved or compacted further
@@ -289,8 +294,8 @@ func (r *comparison) ask(
 	for try := range checkTries {
 		var resp *rangepb.ChecksumResponse
 		callCtx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
-		resp, err = r.c.cfg.Cluster.ChecksumAt(callCtx, node, base.RangeID(r.d.RangeId), req)
-		late := callCtx.Err() != nil
+		resp, err = r.checker.cfg.Cluster.ChecksumAt(callCtx, node, base.RangeID(r.descriptor.RangeId), req)
+		timedOut := callCtx.Err() != nil
 		cancel()
 		if err == nil {
 			return resp, nil
@@ -302,7 +307,7 @@ func (r *comparison) ask(
 		if isCorrupt(err) || status.Code(err) == codes.Unimplemented || status.Code(err) == codes.InvalidArgument {
 			return nil, err
 		}
-		if late || try == checkTries-1 {
+		if timedOut || try == checkTries-1 {
 			break
 		}
 		select {
@@ -326,7 +331,8 @@ func (r *comparison) sumsEqual() bool {
 	return true
 }
 
-// reportDifference reports the replicas that differ from the majority; without a majority, all of them.
+// reportDifference reports the replicas that differ from the majority. If there is no majority, it reports all
+// replicas.
 func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *rangepb.ChecksumResponse) {
 	where := "after its last version"
 	if after != nil {
@@ -335,7 +341,7 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 	if first.Reached != nil {
 		where = fmt.Sprintf("at key %q, revision %d", first.Reached.Key, first.Reached.Revision)
 	}
-	say := func(n base.NodeID) string {
+	describe := func(n base.NodeID) string {
 		s := r.sums[n]
 		return fmt.Sprintf("%s: checksum %016x of %d versions, generation %d",
 			n, s.Sum, s.Versions, s.Descriptor_.GetGeneration())
@@ -352,28 +358,27 @@ func (r *comparison) reportDifference(after *rangepb.VersionPosition, first *ran
 			var others []string
 			for _, o := range r.nodes {
 				if r.sums[o].Sum != r.sums[n].Sum {
-					others = append(others, say(o))
+					others = append(others, describe(o))
 				}
 			}
-			r.found(n,
+			r.reportFinding(n,
 				fmt.Sprintf("the replica on %s differs from the others at revision %d, first %s", n, r.revision, where),
-				say(n), strings.Join(others, "; "),
-				nextReplace(n))
+				describe(n), strings.Join(others, "; "),
+				adviceReplace(n))
 		}
 	}
 }
 
-func nextReplace(n base.NodeID) string {
-	return fmt.Sprintf(
-		"stop %s, preserve its store for a report, and start it with an empty store and --replace-lost, so that it gets new replicas from the other nodes",
-		n)
+func adviceReplace(n base.NodeID) string {
+	return fmt.Sprintf("stop %s, preserve its store for a report, and start it with an empty store and "+
+		"--replace-lost, so that it gets new replicas from the other nodes", n)
 }
 
-func (r *comparison) found(node base.NodeID, what, here, there, next string) {
-	r.c.found(&clusterpb.CheckFinding{
+func (r *comparison) reportFinding(node base.NodeID, what, here, there, next string) {
+	r.checker.reportFinding(&clusterpb.CheckFinding{
 		Part:     partReplicas,
 		Keyspace: r.keyspace,
-		RangeId:  r.d.RangeId,
+		RangeId:  r.descriptor.RangeId,
 		NodeId:   uint64(node),
 		What:     what,
 		Here:     here,
@@ -386,12 +391,12 @@ func (r *comparison) found(node base.NodeID, what, here, there, next string) {
 func (r *comparison) finish() {
 	for node, why := range r.missed {
 		if why != "" {
-			r.c.missed(node, why)
+			r.checker.recordMissed(node, why)
 		}
 	}
-	r.c.mu.Lock()
-	defer r.c.mu.Unlock()
-	r.c.sum.Replicas += uint64(len(r.nodes))
-	r.c.sum.Versions += r.versions
-	r.c.sum.Bytes += r.bytes
+	r.checker.mu.Lock()
+	defer r.checker.mu.Unlock()
+	r.checker.summary.Replicas += uint64(len(r.nodes))
+	r.checker.summary.Versions += r.versions
+	r.checker.summary.Bytes += r.bytes
 }

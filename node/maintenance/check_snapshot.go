@@ -20,35 +20,35 @@ import (
 // snapshot is the state of the index and of the ranges at about the same time. The index is read first: it may lag
 // behind the ranges, but never be ahead.
 type snapshot struct {
-	spaces     []space
-	known      map[base.KeyspaceID]bool                      // including those being created or dropped
-	entries    map[base.KeyspaceID][]*metapb.RangeDescriptor // of the index
+	keyspaces  []namedKeyspace
+	known      map[base.KeyspaceID]bool                      // all keyspaces, even while being created or dropped
+	entries    map[base.KeyspaceID][]*metapb.RangeDescriptor // descriptors from the index
 	badEntries []problem
-	own        map[base.RangeID]*metapb.RangeDescriptor // descriptors from the ranges themselves
-	// ranges that do not exist, with the range that holds their first key
-	missing map[base.RangeID]*metapb.RangeDescriptor
-	unseen  map[base.RangeID]unavailable
+	fromRanges map[base.RangeID]*metapb.RangeDescriptor // descriptors from the ranges themselves
+	// missing maps each range that no longer exists to the range that now holds its first key.
+	missing     map[base.RangeID]*metapb.RangeDescriptor
+	unavailable map[base.RangeID]unavailableRange
 }
 
-// space is a keyspace.
-type space struct {
+// namedKeyspace is a keyspace to check.
+type namedKeyspace struct {
 	id   base.KeyspaceID
 	name string
 }
 
-// unavailable is a range that does not respond.
-type unavailable struct {
-	last *metapb.RangeDescriptor
-	err  error
+// unavailableRange is a range that does not respond.
+type unavailableRange struct {
+	lastKnown *metapb.RangeDescriptor
+	err       error
 }
 
 func (c *checker) takeSnapshot(ctx context.Context) (*snapshot, error) {
 	snap := &snapshot{
-		known:   map[base.KeyspaceID]bool{},
-		entries: map[base.KeyspaceID][]*metapb.RangeDescriptor{},
-		own:     map[base.RangeID]*metapb.RangeDescriptor{},
-		missing: map[base.RangeID]*metapb.RangeDescriptor{},
-		unseen:  map[base.RangeID]unavailable{},
+		known:       map[base.KeyspaceID]bool{},
+		entries:     map[base.KeyspaceID][]*metapb.RangeDescriptor{},
+		fromRanges:  map[base.RangeID]*metapb.RangeDescriptor{},
+		missing:     map[base.RangeID]*metapb.RangeDescriptor{},
+		unavailable: map[base.RangeID]unavailableRange{},
 	}
 	// Read the index before the records, so that a keyspace created meanwhile has no entries yet.
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
@@ -65,8 +65,8 @@ func (c *checker) takeSnapshot(ctx context.Context) (*snapshot, error) {
 
 func (c *checker) readSpaces(ctx context.Context, snap *snapshot) error {
 	add := func(id base.KeyspaceID, name string) {
-		if c.only == "" || c.only == name {
-			snap.spaces = append(snap.spaces, space{id, name})
+		if c.onlyKeyspace == "" || c.onlyKeyspace == name {
+			snap.keyspaces = append(snap.keyspaces, namedKeyspace{id, name})
 		}
 	}
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
@@ -117,7 +117,7 @@ func (c *checker) readIndex(ctx context.Context, snap *snapshot, index base.Keys
 func (c *checker) candidates(ctx context.Context, snap *snapshot) map[base.RangeID]*metapb.RangeDescriptor {
 	out := map[base.RangeID]*metapb.RangeDescriptor{}
 	wanted := map[uint64]bool{}
-	for _, s := range snap.spaces {
+	for _, s := range snap.keyspaces {
 		wanted[uint64(s.id)] = true
 		for _, e := range snap.entries[s.id] {
 			out[base.RangeID(e.RangeId)] = e
@@ -151,7 +151,7 @@ func (c *checker) candidates(ctx context.Context, snap *snapshot) map[base.Range
 func (c *checker) askAll(ctx context.Context, snap *snapshot, all map[base.RangeID]*metapb.RangeDescriptor) {
 	var mu sync.Mutex
 	var g errgroup.Group
-	g.SetLimit(checkAsks)
+	g.SetLimit(checkParallelRequests)
 	done := 0
 	for id, d := range all {
 		g.Go(func() error {
@@ -160,11 +160,11 @@ func (c *checker) askAll(ctx context.Context, snap *snapshot, all map[base.Range
 			defer mu.Unlock()
 			switch {
 			case err != nil:
-				snap.unseen[id] = unavailable{d, err}
+				snap.unavailable[id] = unavailableRange{d, err}
 			case base.RangeID(own.RangeId) != id:
 				snap.missing[id] = own
 			default:
-				snap.own[id] = own
+				snap.fromRanges[id] = own
 			}
 			done++
 			c.progress("reading descriptors of ranges", done, len(all))
@@ -174,8 +174,8 @@ func (c *checker) askAll(ctx context.Context, snap *snapshot, all map[base.Range
 	_ = g.Wait() // each range carries its own error
 }
 
-// askRange returns the descriptor from the range itself or, if no node has the range, the one of the range that holds
-// its first key.
+// askRange returns the descriptor from the range itself or, if no node has the range, the descriptor of the range that
+// holds its first key.
 func (c *checker) askRange(ctx context.Context, d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	var errs []error
 	for tried := map[base.NodeID]bool{}; ; {
@@ -184,7 +184,7 @@ func (c *checker) askRange(ctx context.Context, d *metapb.RangeDescriptor) (*met
 			break
 		}
 		tried[node] = true
-		if why := c.isDown(node); why != "" {
+		if why := c.downReason(node); why != "" {
 			errs = append(errs, fmt.Errorf("%s: %s", node, why))
 			continue
 		}

@@ -21,8 +21,8 @@ import (
 // reads from a store snapshot pinned at the start, which compactions do not affect. Other nodes read their current
 // state.
 
-// Fix returns the newest revision of a keyspace. All writes up to it are complete, and no later write gets a revision
-// up to it.
+// Fix returns the newest revision of a keyspace. All writes up to it are complete, and every later write gets a higher
+// revision.
 func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
 	if splits, err := r.Splits(ctx, ks); err != nil {
 		return 0, err
@@ -43,7 +43,7 @@ func (r *Replicas) ExportPage(
 	for {
 		resp, err := r.export(ctx, ks, key, pin, req)
 		switch {
-		case status.Code(err) == codes.OutOfRange && r.splits(ctx, ks):
+		case status.Code(err) == codes.OutOfRange && r.knownToSplit(ctx, ks):
 			if err = r.BumpRevision(ctx, ks, key, req.Revision); err != nil {
 				return nil, err
 			}
@@ -65,8 +65,8 @@ func (r *Replicas) ExportPage(
 	}
 }
 
-// splits is Splits after an error, which stands if the answer is not known.
-func (r *Replicas) splits(ctx context.Context, ks base.KeyspaceID) bool {
+// knownToSplit is like Splits, but returns false if the answer is unknown. The caller then returns its original error.
+func (r *Replicas) knownToSplit(ctx context.Context, ks base.KeyspaceID) bool {
 	splits, _ := r.Splits(ctx, ks)
 	return splits
 }
@@ -75,13 +75,14 @@ func (r *Replicas) splits(ctx context.Context, ks base.KeyspaceID) bool {
 type Compacted struct{ Revision, Mark int64 }
 
 func (e *Compacted) Error() string {
-	return "the keyspace was compacted during the snapshot: repeat it on a node that has replicas of the keyspace, or keep history for longer"
+	return "the keyspace was compacted during the snapshot: " +
+		"repeat it on a node that has replicas of the keyspace, or keep history for longer"
 }
 
 // GRPCStatus returns Aborted, because a new snapshot can succeed.
 func (e *Compacted) GRPCStatus() *status.Status { return status.New(codes.Aborted, e.Error()) }
 
-// export requests a page from the range that holds key. It uses the pinned store if that has the range with the same
+// export requests a page from the range that holds key. It uses the pinned store if the pin has the range with the same
 // bounds.
 func (r *Replicas) export(
 	ctx context.Context, ks base.KeyspaceID, key []byte, pin *store.Pin, req *archivepb.ExportRequest,
@@ -89,12 +90,12 @@ func (r *Replicas) export(
 	err = r.OnLeader(ctx, ks, key, func(ctx context.Context, l router.Leader) (err error) {
 		req.RangeId, req.Generation = l.Range.RangeId, l.Range.Generation
 		if pin != nil {
-			if resp, err = pin.Export(base.RangeID(l.Range.RangeId), req, r.exports.pace(ctx)); err == nil &&
-				resp.Exported {
+			resp, err = pin.Export(base.RangeID(l.Range.RangeId), req, r.exports.pace(ctx))
+			if err == nil && resp.Exported {
 				return nil
 			}
 		}
-		resp, err = nodepb.NewReplicasClient(r.Conn(r.local(l))).Export(ctx, req)
+		resp, err = nodepb.NewReplicasClient(r.Conn(r.preferLocal(l))).Export(ctx, req)
 		return err
 	})
 	return resp, err

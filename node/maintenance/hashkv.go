@@ -26,8 +26,8 @@ func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int6
 	if err != nil {
 		return nil, err
 	}
-	h := &keyspaceHash{r: r, ks: ks, splits: splits, asked: max(revision, 0)}
-	for h.restart(); !h.end; {
+	h := &keyspaceHash{replicas: r, keyspace: ks, splits: splits, requested: max(revision, 0)}
+	for h.restart(); !h.done; {
 		if err := h.page(ctx); err != nil {
 			return nil, err
 		}
@@ -40,32 +40,33 @@ func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int6
 
 // keyspaceHash is a hash in progress.
 type keyspaceHash struct {
-	r      *Replicas
-	ks     base.KeyspaceID
-	splits bool
-	asked  int64 // 0: the newest
+	replicas  *Replicas
+	keyspace  base.KeyspaceID
+	splits    bool
+	requested int64 // revision that the client asked for; 0: the newest
 
-	revision int64 // revision of the hash; 0: not chosen yet
-	mark     int64 // highest compaction mark of a range
-	latest   int64 // highest revision seen
+	revision  int64 // revision of the hash; 0: not chosen yet
+	compacted int64 // highest compacted revision of any range
+	latest    int64 // highest revision seen
 
 	after *rangepb.VersionPosition // last version included; nil: none
 	state []byte
 	sum   uint64
-	end   bool
+	done  bool
 }
 
 // answer returns the response once the hash is complete.
 func (h *keyspaceHash) answer() *pb.HashKVResponse {
 	return &pb.HashKVResponse{
 		Header: &pb.ResponseHeader{Revision: h.latest}, Hash: uint32(h.sum>>32) ^ uint32(h.sum),
-		CompactRevision: h.mark, HashRevision: h.revision,
+		CompactRevision: h.compacted, HashRevision: h.revision,
 	}
 }
 
-// restart restarts the hash. It also drops a revision that was chosen here, because a compaction may have passed it.
+// restart restarts the hash. Unless the client asked for a specific revision, the revision is chosen again, because a
+// compaction may have passed it.
 func (h *keyspaceHash) restart() {
-	h.revision, h.after, h.state, h.sum = h.asked, nil, nil, 0
+	h.revision, h.after, h.state, h.sum = h.requested, nil, nil, 0
 }
 
 // page hashes one page, or determines the revision first. Each page has the timeout of a request; the whole hash is
@@ -74,44 +75,51 @@ func (h *keyspaceHash) page(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	if h.revision == 0 && h.splits { // choose a revision that all ranges have reached
-		fixed, err := h.r.FixKeyspace(ctx, h.ks)
+		fixed, err := h.replicas.FixKeyspace(ctx, h.keyspace)
 		if err != nil {
 			return err
 		}
 		h.revision = fixed
 	}
 	var resp *rangepb.ChecksumResponse
-	err := h.r.OnLeader(ctx, h.ks, h.after.GetKey(), func(ctx context.Context, l router.Leader) (err error) {
-		resp, err = h.r.ChecksumAt(ctx, h.r.local(l), base.RangeID(l.Range.RangeId), &rangepb.ChecksumRequest{
-			Revision: h.revision, Compacted: h.revision, Generation: l.Range.Generation, After: h.after, State: h.state,
+	err := h.replicas.OnLeader(ctx, h.keyspace,
+		h.after.GetKey(), func(ctx context.Context, l router.Leader) (err error) {
+			resp, err = h.replicas.ChecksumAt(ctx, h.replicas.preferLocal(l),
+				base.RangeID(l.Range.RangeId), &rangepb.ChecksumRequest{
+					Revision:   h.revision,
+					Compacted:  h.revision,
+					Generation: l.Range.Generation,
+					After:      h.after,
+					State:      h.state,
+				})
+			return err
 		})
-		return err
-	})
 	switch {
 	case err == nil:
-		return h.take(resp)
+		return h.onResponse(resp)
 	case status.Code(err) == codes.OutOfRange && h.splits:
-		return h.r.BumpRevision(ctx, h.ks, h.after.GetKey(), h.revision) // refused if the revision is in the future
+		// refused if the revision is in the future
+		return h.replicas.BumpRevision(ctx, h.keyspace, h.after.GetKey(), h.revision)
 	case status.Code(err) == codes.OutOfRange:
 		return rpctypes.ErrGRPCFutureRev
 	}
 	return err
 }
 
-// take processes a replica's response.
-func (h *keyspaceHash) take(resp *rangepb.ChecksumResponse) error {
-	h.latest, h.mark = max(h.latest, resp.Revision), max(h.mark, resp.Compacted)
+// onResponse processes a replica's response.
+func (h *keyspaceHash) onResponse(resp *rangepb.ChecksumResponse) error {
+	h.latest, h.compacted = max(h.latest, resp.Revision), max(h.compacted, resp.Compacted)
 	switch {
 	case resp.Hashed && !resp.End:
 		h.state, h.sum, h.after = resp.State, resp.Sum, resp.Reached
 	case resp.Hashed:
 		next := resp.Descriptor_.GetEnd()
-		h.state, h.sum, h.end = resp.State, resp.Sum, len(next) == 0
+		h.state, h.sum, h.done = resp.State, resp.Sum, len(next) == 0
 		h.after = &rangepb.VersionPosition{Key: next, Revision: math.MaxInt64} // before the first version of that key
 	case h.revision > 0 && resp.Compacted <= h.revision:
-		h.r.Learn(resp.Descriptor_) // the range was split or merged
+		h.replicas.Learn(resp.Descriptor_) // the range was split or merged
 	default:
-		if h.asked > 0 && h.asked < h.mark {
+		if h.requested > 0 && h.requested < h.compacted {
 			return rpctypes.ErrGRPCCompacted
 		}
 		if h.restart(); h.revision == 0 && !h.splits {

@@ -23,17 +23,19 @@ import (
 // them for a recovery plan (meta/recovery), and ApplyRecovery carries out the steps of a plan in the store of a stopped
 // node.
 
-// Held is what one store holds at one instant. What it returns may be outdated.
+// Held reads the replicas that one store holds, as of one instant. It asks no other node, so its results may be
+// outdated.
 type Held struct {
-	r        engine.Reader
+	reader   engine.Reader
 	replicas map[base.KeyspaceID][]*recoverypb.Replica
 }
 
 var _ sysrecords.Reader = (*Held)(nil)
 
-// Hold reads the states of all replicas. r must show one instant. createdMicros is when the cluster was created.
+// Hold reads the states of all replicas. r must be a consistent snapshot of the store. createdMicros is when the
+// cluster was created.
 func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, error) {
-	h := &Held{r: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
+	h := &Held{reader: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
 	err := store.Replicas(r, tails, createdMicros, func(rep *recoverypb.Replica) error {
 		ks := base.KeyspaceID(rep.Descriptor_.KeyspaceId)
 		h.replicas[ks] = append(h.replicas[ks], rep)
@@ -76,11 +78,11 @@ func (h *Held) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeRequest
 				continue
 			}
 		}
-		view, err := apply.ReadView(h.r, base.RangeID(d.RangeId))
+		view, err := apply.ReadView(h.reader, base.RangeID(d.RangeId))
 		if err != nil {
 			return nil, err
 		}
-		resp, err := eval.Range(h.r, view.Env(), part)
+		resp, err := eval.Range(h.reader, view.Env(), part)
 		if err != nil {
 			return nil, err
 		}
@@ -89,7 +91,8 @@ func (h *Held) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeRequest
 	return out, nil
 }
 
-// toEnd returns the end of a span as descriptors have it: a request says "to the last key" with one zero byte.
+// toEnd converts the end key of a request to that of a descriptor. An open end is a single zero byte in a request, and
+// nil in a descriptor.
 func toEnd(end []byte) []byte {
 	if bytes.Equal(end, []byte{0}) {
 		return nil

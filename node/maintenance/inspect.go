@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// Contents describes an intact file.
+// Contents describes an intact snapshot file.
 type Contents struct {
 	archive.Summary
 	Beginning *archivepb.Beginning
@@ -19,7 +19,7 @@ type Contents struct {
 	Keyspaces []Space
 }
 
-// Space describes a keyspace of a file.
+// Space describes a keyspace of a snapshot file.
 type Space struct {
 	*archivepb.Keyspace
 	*archivepb.KeyspaceEnd
@@ -62,7 +62,7 @@ func Inspect(path string) (*Contents, error) {
 
 func inspect(f io.Reader) (*Contents, error) {
 	out := &Contents{}
-	var last []byte // latest key, whose newest version comes first
+	var last []byte // the previous key; the file lists the newest version of each key first
 	var err error
 	out.Summary, err = archive.Read(f, &archive.Visitor{
 		Beginning: func(b *archivepb.Beginning) error { out.Beginning = b; return nil },

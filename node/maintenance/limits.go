@@ -8,28 +8,29 @@ const (
 	// and the longest reader, which pages through the index at one revision, needs minutes for a million ranges. The
 	// value is higher because each compaction scans the whole range.
 	OwnHistory = time.Hour
-	// checkRanges is the number of ranges that a consistency check compares in parallel. A node may have to serve as
-	// many pages at once.
-	checkRanges = 4
-	// checkAsks limits the parallel requests of a check while it reads the descriptors of ranges.
-	checkAsks = 16
+	// checkParallelRanges is the number of ranges that a consistency check compares in parallel. A node may have to
+	// serve as many pages at once.
+	checkParallelRanges = 4
+	// checkParallelRequests limits the parallel requests of a check while it reads the descriptors of ranges.
+	checkParallelRequests = 16
 	// checkSnapshots is the number of times a difference must be seen before it is reported, and checkSnapshotPause the
 	// pause in between. The index lags by moments, or by seconds if the leader of a range fails.
 	checkSnapshots     = 6
 	checkSnapshotPause = time.Second
-	// checkProbeTimeout limits a request for the state of a range: longer than an election.
+	// checkProbeTimeout limits a request for the state of a range. It is longer than an election.
 	checkProbeTimeout = 3 * time.Second
 	// checkTries limits how often a check repeats a request, and how often it restarts a range that was compacted,
 	// split or moved during the comparison.
 	checkTries = 8
 	// saveAttempts limits the attempts of one step of a snapshot. They outlast an election, but not an outage.
 	saveAttempts = 3
-	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader: well below
-	// etcdctl's time-out of 5 s.
+	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader. It is well
+	// below etcdctl's time-out of 5 s.
 	defragmentCatchUp = time.Second
 	// quotaInterval is the interval at which a store's size is checked. Writes of one interval may exceed the quota.
 	quotaInterval = 250 * time.Millisecond
-	// reportedLead is how far the revisions of a range may be ahead of the time without a report. A restore with the
-	// recommended --bump-revision adds up to 17 minutes, and such a lead ends before an operator could act.
-	reportedLead = 20 * time.Minute
+	// maxUnreportedLead is how far the revisions of a range may be ahead of the clock before Ahead reports the range. A
+	// restore with the recommended --bump-revision puts them up to 17 minutes ahead, and the clock catches up with such
+	// a lead before an operator could act.
+	maxUnreportedLead = 20 * time.Minute
 )

@@ -24,7 +24,7 @@ type Config struct {
 	Identity   *metapb.StoreIdentity
 	Engine     engine.Engine
 	Quota      int64            // maximum size of the store on disk in bytes; 0: unlimited
-	Retention  retention.Policy // of clients' history
+	Retention  retention.Policy // retention of clients' history
 	OwnHistory time.Duration    // retention of Cairn's own history; 0: OwnHistory
 	Version    string
 	UnixMicros func() int64 // wall clock
@@ -80,7 +80,7 @@ func (m *Maintenance) Start() {
 	m.retention.Start()
 }
 
-// Stop stops it.
+// Stop stops the background work.
 func (m *Maintenance) Stop() {
 	m.retention.Stop()
 	m.Alarms.Stop()
@@ -108,7 +108,7 @@ func (m *Maintenance) catchUp(ctx context.Context, ks base.KeyspaceID) {
 			return
 		}
 		if base.KeyspaceID(view.Descriptor.KeyspaceId) == ks {
-			_ = m.store.AwaitRead(ctx, id) // defragmentation needs no quorum
+			_ = m.store.AwaitRead(ctx, id) // errors are ignored: defragmentation must work without a quorum
 		}
 	}
 }
@@ -120,8 +120,8 @@ func (m *Maintenance) Check(
 	status func(context.Context) *clusterpb.StatusResponse,
 	send func(*clusterpb.CheckResponse) error,
 ) error {
-	return Check(ctx, CheckConfig{Cluster: m.Replicas, Keyspaces: m.keyspaces, Status: status, Logger: m.cfg.Logger},
-		req, send)
+	cfg := CheckConfig{Cluster: m.Replicas, Keyspaces: m.keyspaces, Status: status, Logger: m.cfg.Logger}
+	return Check(ctx, cfg, req, send)
 }
 
 func (m *Maintenance) keyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, error) {
@@ -130,8 +130,8 @@ func (m *Maintenance) keyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, 
 
 // Snapshot writes a snapshot of the clients' data in the whole cluster.
 func (m *Maintenance) Snapshot(ctx context.Context, w io.Writer) error {
-	return Save(ctx, &Source{Cluster: m.Replicas, Keyspaces: m.keyspaces, Pin: m.store.Pin, Beginning: m.beginning()},
-		w)
+	src := &Source{Cluster: m.Replicas, Keyspaces: m.keyspaces, Pin: m.store.Pin, Beginning: m.beginning()}
+	return Save(ctx, src, w)
 }
 
 func (m *Maintenance) beginning() *archivepb.Beginning {

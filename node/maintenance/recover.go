@@ -33,7 +33,7 @@ type RecoveryApplied struct {
 // the store rejects the lost nodes. Each step is atomic and durable, so ApplyRecovery can be repeated after a crash. A
 // dry run checks the steps and writes nothing.
 func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
-	if err := CheckStoreVersion(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped explains others
+	if err := CheckStoreVersion(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped reports all other errors
 		return nil, err
 	}
 	eng, id, err := OpenStopped(dir, dryRun, log)
@@ -74,13 +74,13 @@ func applySteps(
 		if step.NodeId != id.NodeId {
 			continue
 		}
-		also := raiseCounters
+		extraWrites := raiseCounters
 		if base.RangeID(step.Descriptor_.RangeId) != base.RangeSys {
-			also = func(b engine.Batch) error {
+			extraWrites = func(b engine.Batch) error {
 				return skipRevisions(b, step, time.Now().UnixMicro()-id.ClusterCreatedUnixMicros)
 			}
 		}
-		changed, err := store.Recover(eng, tails, step, also, dryRun)
+		changed, err := store.Recover(eng, tails, step, extraWrites, dryRun)
 		switch {
 		case err != nil:
 			return out, fmt.Errorf("recover %s: %w", base.RangeID(step.Descriptor_.RangeId), err)
@@ -93,9 +93,9 @@ func applySteps(
 	return out, nil
 }
 
-// skipRevisions advances the revision of a clients' range above any that the lost replicas may have reached, and marks
-// all history as compacted. So no revision that a client has seen gets a second meaning, and a watch from before is
-// told to read everything again.
+// skipRevisions advances the revision of a range with client data above any revision that the lost replicas may have
+// reached, and marks all history as compacted. So no revision that a client has seen is used again for another write,
+// and a watch from before the recovery fails, which makes its client read everything again.
 func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error {
 	d := step.Descriptor_
 	ks := base.KeyspaceID(d.KeyspaceId)
@@ -111,8 +111,8 @@ func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error
 	if step.Source == nil { // the lost replicas have also skipped revisions in each earlier recovery
 		c.Revision += base.Revision(d.Recovery-1) * desc.RecoveryStep
 	}
-	// In a sharded keyspace, revisions are times. If no replica is left to tell, assume that there was at most one
-	// write per microsecond.
+	// In a sharded keyspace, revisions are times. If no replica has survived to show the last revision, assume that
+	// there was at most one write per microsecond.
 	if ks.Splits() || desc.Converted(d) || step.Source == nil {
 		c.Revision = max(c.Revision, base.Revision(nowMicros))
 	}
@@ -121,8 +121,9 @@ func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error
 }
 
 // skippedIDs is the number of keyspace and range IDs that are skipped after a recovery of `sys`, and skippedNodes that
-// of node IDs. The lost replicas may have allocated some that the surviving one does not know of. Other survivors know
-// these nodes, and would take a new one with the same ID for a copy of its store.
+// of node IDs. The lost replicas may have allocated IDs that the surviving replica does not know of. Other surviving
+// nodes may know the nodes with these IDs, and would mistake a new node with the same ID for a copy of the old node's
+// store.
 const (
 	skippedIDs   = 1000
 	skippedNodes = 100
@@ -135,7 +136,7 @@ func raiseCounters(b engine.Batch) error {
 		return err
 	}
 	env := view.Env()
-	pass := eval.NewApplier(b)
+	applier := eval.NewApplier(b)
 	raise := func(key []byte, first, by uint64) error {
 		resp, err := eval.Range(b, env, &pb.RangeRequest{Key: key})
 		if err != nil {
@@ -147,7 +148,7 @@ func raiseCounters(b engine.Batch) error {
 				return err
 			}
 		}
-		_, err = pass.Put(env, key, binary.BigEndian.AppendUint64(nil, last+by))
+		_, err = applier.Put(env, key, binary.BigEndian.AppendUint64(nil, last+by))
 		return err
 	}
 	for _, key := range [][]byte{sysrecords.KeyspaceCounter(), sysrecords.RangeCounter()} {
@@ -158,7 +159,7 @@ func raiseCounters(b engine.Batch) error {
 	if err := raise(sysrecords.NodeCounter(), sysrecords.FounderID+1, skippedNodes); err != nil {
 		return err
 	}
-	if err := pass.Close(); err != nil {
+	if err := applier.Close(); err != nil {
 		return err
 	}
 	return b.Set(keys.RangeCounters(base.RangeSys), env.Counters.Marshal())

@@ -41,7 +41,7 @@ func NewReplicas(node base.NodeID, s *store.Store, rt *router.Router) *Replicas 
 
 // limits limits the resources that a node spends on one purpose.
 type limits struct {
-	busy  *base.Throttled // the error if a request would time out first
+	busy  *base.Throttled // returned if a request would time out while it waits
 	slots chan struct{}
 	rate  *rate.Limiter
 }
@@ -123,8 +123,8 @@ func (r *Replicas) Export(ctx context.Context, req *archivepb.ExportRequest) (*a
 	return r.store.Export(id, req, r.exports.pace(ctx))
 }
 
-// local returns this node if it has a replica of the range that can catch up, and otherwise the range's leader.
-func (r *Replicas) local(l router.Leader) base.NodeID {
+// preferLocal returns this node if it has a replica of the range that can catch up, and otherwise the range's leader.
+func (r *Replicas) preferLocal(l router.Leader) base.NodeID {
 	if r.store.Has(base.RangeID(l.Range.RangeId)) && !r.store.DiskStalled() {
 		return r.node
 	}

@@ -251,11 +251,11 @@ func TestHashKVOfSeveralRanges(t *testing.T) {
 // A hash continues after a split, and after a compaction up to its revision. It restarts after a compaction above.
 func TestHashKVRestartsOnlyAfterCompaction(t *testing.T) {
 	c := newCluster(t, 1)
-	h := &keyspaceHash{r: c.replicas[1], ks: base.KeyspaceDefault}
+	h := &keyspaceHash{replicas: c.replicas[1], keyspace: base.KeyspaceDefault}
 	take := func(resp *rangepb.ChecksumResponse) {
 		t.Helper()
 		resp.Descriptor_ = routertest.FirstRange(base.RangeDefault)
-		must(t, h.take(resp))
+		must(t, h.onResponse(resp))
 	}
 	take(&rangepb.ChecksumResponse{Revision: 9})
 	take(&rangepb.ChecksumResponse{
@@ -273,11 +273,11 @@ func TestHashKVRestartsOnlyAfterCompaction(t *testing.T) {
 		t.Errorf("after a change of the generation: %+v, want it to continue after key k", h)
 	}
 	take(&rangepb.ChecksumResponse{Revision: 11, Compacted: 10})
-	if h.after != nil || h.state != nil || h.mark != 10 || h.revision != 11 {
+	if h.after != nil || h.state != nil || h.compacted != 10 || h.revision != 11 {
 		t.Errorf("after a compaction above the revision: %+v, want a restart at revision 11", h)
 	}
-	h.asked, h.revision = 8, 8
-	err := h.take(&rangepb.ChecksumResponse{
+	h.requested, h.revision = 8, 8
+	err := h.onResponse(&rangepb.ChecksumResponse{
 		Descriptor_: routertest.FirstRange(base.RangeDefault),
 		Revision:    11,
 		Compacted:   9,
@@ -302,9 +302,9 @@ func TestHashKVContinuesAfterMerge(t *testing.T) {
 	left.Descriptor_ = desc.Clone(left.Descriptor_)
 	left.Descriptor_.End = []byte("k3")
 	for from, r := range c.replicas {
-		h := &keyspaceHash{r: r, ks: base.KeyspaceDefault, asked: 41, revision: 41}
-		must(t, h.take(left))
-		for !h.end {
+		h := &keyspaceHash{replicas: r, keyspace: base.KeyspaceDefault, requested: 41, revision: 41}
+		must(t, h.onResponse(left))
+		for !h.done {
 			must(t, h.page(c.Context()))
 		}
 		if got := h.answer(); got.Hash != whole.Hash {

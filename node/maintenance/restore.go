@@ -32,9 +32,9 @@ import (
 // RestoreConfig configures Restore.
 type RestoreConfig struct {
 	File string
-	Dir  string // of the store; must not exist or be empty
+	Dir  string // directory of the new store; must be absent or empty
 	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients
-	// of the first cluster saw after the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a
+	// of the original cluster saw after the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a
 	// watch from one of them fails instead of missing events. Both are as in etcdutl, except that a sharded or
 	// converted keyspace continues at the wall clock if that is higher.
 	BumpRevision  int64
@@ -78,7 +78,7 @@ type Restored struct {
 }
 
 // Restore creates the store of a new cluster's first node. It reads the file twice, and creates nothing from a damaged
-// one. A crash leaves no store, only a work directory next to its path.
+// file. A crash leaves no store, only a work directory next to cfg.Dir.
 func Restore(cfg RestoreConfig) (*Restored, error) {
 	cfg.EnsureDefaults()
 	if err := cfg.Validate(); err != nil {
@@ -96,7 +96,7 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 		return nil, err
 	}
 	mode := fs.FileMode(0o755)
-	if empty, err := os.Stat(cfg.Dir); err == nil { // the finished store takes its place
+	if empty, err := os.Stat(cfg.Dir); err == nil { // the finished store replaces the empty directory
 		mode = empty.Mode().Perm()
 		if err := syscall.Rmdir(cfg.Dir); err != nil {
 			return nil, &base.Refused{
@@ -147,7 +147,7 @@ func PlaceSnapshot(work, path string) error {
 	return platform.SyncDir(filepath.Dir(filepath.Clean(path)))
 }
 
-// fill writes the store. The identity, which makes it valid, is written last.
+// fill writes the store. The identity, which makes the store valid, is written last.
 func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err error) {
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
 		Dir:        dir,
@@ -167,20 +167,16 @@ func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err 
 	if err != nil {
 		return nil, err
 	}
-	id.ClusterId, id.NodeId, id.ClusterCreatedUnixMicros = store.RandomID(),
-		sysrecords.FounderID, contents.Beginning.ClusterCreatedUnixMicros
+	id.ClusterId, id.NodeId = store.RandomID(), sysrecords.FounderID
+	id.ClusterCreatedUnixMicros = contents.Beginning.ClusterCreatedUnixMicros
 	r := &restorer{cfg: cfg, eng: eng, id: id, lastID: base.FirstFreeID - 1}
 	f, err := os.Open(cfg.File)
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
-	if _, err := archive.Read(f, &archive.Visitor{
-		Keyspace:    r.keyspace,
-		Leases:      r.leases,
-		Version:     r.version,
-		KeyspaceEnd: r.endKeyspace,
-	}); err != nil {
+	visitor := &archive.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}
+	if _, err := archive.Read(f, visitor); err != nil {
 		return nil, err
 	}
 	return &Restored{ClusterID: id.ClusterId, File: contents, Ahead: r.ahead}, r.finish()
@@ -193,45 +189,49 @@ type restorer struct {
 	id     *metapb.StoreIdentity
 	lastID uint64 // highest keyspace id
 
-	space    base.KeyspaceID
-	current  *archivepb.Keyspace
-	maxGrant int64 // highest grant revision of a lease in this keyspace
-	batch    engine.Batch
-	key      []byte // scratch
+	keyspaceID base.KeyspaceID
+	current    *archivepb.Keyspace
+	maxGrant   int64 // highest grant revision of a lease in this keyspace
+	batch      engine.Batch
+	key        []byte // scratch
 
-	hasLast   bool // a key was read
-	last      []byte
-	lastLease int64 // lease checked last
-	ranges    []store.NewRange
-	keyspaces []*metapb.KeyspaceRecord
-	ahead     []string
+	hasLastKey bool // a key of the current keyspace was read
+	lastKey    []byte
+	lastLease  int64 // lease checked last
+	ranges     []store.NewRange
+	keyspaces  []*metapb.KeyspaceRecord
+	ahead      []string // see Restored.Ahead
 }
 
 func (r *restorer) keyspace(k *archivepb.Keyspace) error {
-	r.current, r.space = k, base.KeyspaceDefault
-	r.maxGrant, r.hasLast, r.lastLease = 0, false, 0
+	r.current, r.keyspaceID = k, base.KeyspaceDefault
+	r.maxGrant, r.hasLastKey, r.lastLease = 0, false, 0
 	if k.Name == base.KeyspaceDefault.String() {
 		return nil
 	}
 	if err := sysrecords.CheckKeyspaceName(k.Name); err != nil {
 		return err
 	}
-	r.space = base.KeyspaceID(k.KeyspaceId)
+	r.keyspaceID = base.KeyspaceID(k.KeyspaceId)
 	if err := r.checkID(k); err != nil {
 		return err
 	}
+	rangeID := base.RangeID(base.FirstFreeID + len(r.keyspaces))
 	r.keyspaces = append(r.keyspaces, &metapb.KeyspaceRecord{
-		KeyspaceId: uint64(r.space), Name: k.Name, Single: k.Single, State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
-		First: store.FirstDescriptor(base.RangeID(base.FirstFreeID+len(r.keyspaces)), r.space,
-			base.NodeID(r.id.NodeId)), CreatedUnixMicros: r.cfg.UnixMicros(),
+		KeyspaceId:        uint64(r.keyspaceID),
+		Name:              k.Name,
+		Single:            k.Single,
+		State:             metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
+		First:             store.FirstDescriptor(rangeID, r.keyspaceID, base.NodeID(r.id.NodeId)),
+		CreatedUnixMicros: r.cfg.UnixMicros(),
 	})
 	return nil
 }
 
 // checkID validates a keyspace's id. Keyspaces keep their ids, which clients that hash their data may depend on.
 func (r *restorer) checkID(k *archivepb.Keyspace) error {
-	number := r.space.Number()
-	if number < base.FirstFreeID || r.space.Single() != k.Single ||
+	number := r.keyspaceID.Number()
+	if number < base.FirstFreeID || r.keyspaceID.Single() != k.Single ||
 		slices.ContainsFunc(r.keyspaces, func(m *metapb.KeyspaceRecord) bool { return m.KeyspaceId == k.KeyspaceId }) {
 		return fmt.Errorf("keyspace %s has the invalid or duplicate id %x", k.Name, k.KeyspaceId)
 	}
@@ -241,13 +241,13 @@ func (r *restorer) checkID(k *archivepb.Keyspace) error {
 
 // rangeID returns the keyspace's only range.
 func (r *restorer) rangeID() base.RangeID {
-	if r.space == base.KeyspaceDefault {
+	if r.keyspaceID == base.KeyspaceDefault {
 		return base.RangeDefault
 	}
 	return base.RangeID(base.FirstFreeID - 1 + len(r.keyspaces))
 }
 
-// leases writes leases to the keyspace's only range, where they can hold keys anywhere.
+// leases writes leases to the keyspace's only range. It clears their spans, because that range holds all their keys.
 func (r *restorer) leases(l *archivepb.Leases) error {
 	for _, rec := range l.Leases {
 		rec.Spans = nil
@@ -255,7 +255,7 @@ func (r *restorer) leases(l *archivepb.Leases) error {
 			return err
 		}
 	}
-	return r.commit() // attachKey looks them up
+	return r.commit() // attachKey reads the leases from the engine
 }
 
 func (r *restorer) writeLease(rec *kvpb.LeaseRecord) error {
@@ -268,16 +268,16 @@ func (r *restorer) writeLease(rec *kvpb.LeaseRecord) error {
 }
 
 func (r *restorer) version(v *archive.Version, rec *eval.Record) error {
-	newest := !r.hasLast || !bytes.Equal(v.Key, r.last)
+	newest := !r.hasLastKey || !bytes.Equal(v.Key, r.lastKey)
 	if newest {
-		r.hasLast, r.last = true, append(r.last[:0], v.Key...)
+		r.hasLastKey, r.lastKey = true, append(r.lastKey[:0], v.Key...)
 	}
 	if newest && rec.Lease != 0 {
 		if err := r.attachKey(rec.Lease, v.Key); err != nil {
 			return err
 		}
 	}
-	r.key = keys.Data(r.key[:0], r.space, v.Key, v.Revision)
+	r.key = keys.Data(r.key[:0], r.keyspaceID, v.Key, v.Revision)
 	return r.set(r.key, v.Record)
 }
 
@@ -297,12 +297,8 @@ func (r *restorer) attachKey(id int64, key []byte) error {
 	if r.lastLease = id; known != nil {
 		return nil
 	}
-	if err := r.writeLease(&kvpb.LeaseRecord{
-		Id:              id,
-		Ttl:             1,
-		GrantedRevision: r.maxGrant + 1,
-		Ending:          true,
-	}); err != nil {
+	ending := &kvpb.LeaseRecord{Id: id, Ttl: 1, GrantedRevision: r.maxGrant + 1, Ending: true}
+	if err := r.writeLease(ending); err != nil {
 		return err
 	}
 	return r.commit()
@@ -331,13 +327,14 @@ func (r *restorer) commit() error {
 }
 
 func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
-	d := store.FirstDescriptor(r.rangeID(), r.space, base.NodeID(r.id.NodeId))
+	d := store.FirstDescriptor(r.rangeID(), r.keyspaceID, base.NodeID(r.id.NodeId))
 	d.Conversion = r.current.Conversion
 	c := eval.Counters{Revision: base.Revision(r.current.Revision), Compacted: base.Revision(e.Compacted)}
 	if r.cfg.BumpRevision > 0 {
 		c.Revision += base.Revision(r.cfg.BumpRevision)
-		if r.space.Splits() || desc.Converted(d) {
-			// The first cluster has continued with the time, or one by one if it was ahead of the time.
+		if r.keyspaceID.Splits() || desc.Converted(d) {
+			// After the snapshot, the revisions of the original cluster have followed the clock. If they were ahead of
+			// the clock, they have grown by one per write, which only BumpRevision covers.
 			now := r.cfg.UnixMicros() - r.id.ClusterCreatedUnixMicros
 			c.Revision = max(c.Revision, base.Revision(now))
 			if r.current.Revision > now {
@@ -380,17 +377,17 @@ func (r *restorer) records() (eval.Counters, error) {
 	}
 	b := r.eng.NewIndexedBatch()
 	defer b.Close()
-	pass := eval.NewApplier(b)
+	applier := eval.NewApplier(b)
 	recs, err := sysrecords.KeyspaceRecords(r.keyspaces, r.lastID)
 	if err != nil {
 		return env.Counters, err
 	}
 	for _, rec := range recs {
-		if _, err := pass.Put(&env, rec.Key, rec.Value); err != nil {
-			return env.Counters, errors.Join(err, pass.Close())
+		if _, err := applier.Put(&env, rec.Key, rec.Value); err != nil {
+			return env.Counters, errors.Join(err, applier.Close())
 		}
 	}
-	if err := pass.Close(); err != nil {
+	if err := applier.Close(); err != nil {
 		return env.Counters, err
 	}
 	return env.Counters, b.CommitNoSync()

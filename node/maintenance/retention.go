@@ -22,9 +22,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Retention compacts the history of the ranges that its node leads, as decided by meta/retention: that of clients'
-// keyspaces if a policy is set, and always that of Cairn's own. Each replica removes the compacted versions in the
-// background (node/store).
+// Retention compacts the history of the ranges that its node leads, as decided by meta/retention. Clients' keyspaces
+// are compacted only if a policy is set, and Cairn's own keyspaces always. Each replica removes the compacted versions
+// in the background (node/store).
 
 // Store provides the state of this node's replicas.
 type Store interface {
@@ -89,12 +89,12 @@ func NewRetention(cfg RetentionConfig) (*Retention, error) {
 	return r, r.addPolicy(cfg.Policy, isClient)
 }
 
-func (r *Retention) addPolicy(p retention.Policy, of func(base.KeyspaceID) bool) error {
+func (r *Retention) addPolicy(p retention.Policy, includes func(base.KeyspaceID) bool) error {
 	k, err := retention.New(p)
 	if err != nil {
 		return fmt.Errorf("retention policy %+v: %w", p, err)
 	}
-	r.histories = append(r.histories, history{k, of})
+	r.histories = append(r.histories, history{k, includes})
 	return nil
 }
 
@@ -129,14 +129,14 @@ func (r *Retention) run(h history) {
 	}
 }
 
-// ranges returns the ranges of the selected keyspaces that this node leads. It adds its other replicas whose
-// revisions do not tell their age: if only leaders remembered them, nothing would be compacted while the leader changes
-// once per period.
-func (r *Retention) ranges(of func(base.KeyspaceID) bool, micros int64) (out []retention.Range) {
+// ranges returns the ranges of the selected keyspaces that this node leads. It also returns the followers whose
+// revisions are not timestamps, because the keeper has to remember when such a range reached each revision. If only
+// leaders remembered that, a range whose leader changes once per retention period would never be compacted.
+func (r *Retention) ranges(includes func(base.KeyspaceID) bool, micros int64) (out []retention.Range) {
 	for _, id := range r.cfg.Store.Ranges() {
 		st, ok := r.cfg.Store.State(id)
 		follower, known := st.LeaderNode != r.cfg.Node, base.KeyspaceID(st.Descriptor.GetKeyspaceId())
-		if !ok || follower && (!of(known) || known.Managed()) {
+		if !ok || follower && (!includes(known) || known.Managed()) {
 			continue
 		}
 		v := r.cfg.Store.View(id)
@@ -144,7 +144,7 @@ func (r *Retention) ranges(of func(base.KeyspaceID) bool, micros int64) (out []r
 			continue
 		}
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
-		if of(ks) && !ks.Managed() && (!follower || ks.Single() || retention.Ahead(v.Counters.Revision, micros)) {
+		if includes(ks) && !ks.Managed() && (!follower || ks.Single() || retention.Ahead(v.Counters.Revision, micros)) {
 			out = append(out, retention.Range{
 				ID: id, Follower: follower, Timed: !ks.Single(), Converted: desc.Converted(v.Descriptor),
 				Revision: v.Counters.Revision, Compacted: v.Counters.Compacted,
@@ -190,7 +190,7 @@ func (r *Retention) compact(d retention.Decision) error {
 		Body: &kvpb.Command_Compaction{Compaction: raw},
 	})
 	if errors.Is(err, rpctypes.ErrGRPCCompacted) {
-		return nil // a client has compacted it
+		return nil // a client has compacted the range already
 	}
 	if err != nil {
 		return fmt.Errorf("compact: %w", err)

@@ -49,14 +49,14 @@ type keyspaceAt struct {
 // Save writes a snapshot of the clients' data in a whole cluster to a stream, in the format of kv/archive. It uses
 // memory for a few pages, whatever the size of the data. restore.go creates the store of a new cluster from a snapshot.
 //
-// A snapshot contains `default` and every keyspace created by users, each at one revision: all versions readable there
-// back to the last compaction, and the leases. It contains nothing of Cairn's own: no nodes, policies, operations or
+// A snapshot contains `default` and every keyspace created by users, each at one revision: all versions from the last
+// compaction up to that revision, and the leases. It contains nothing of Cairn's own: no nodes, policies, operations or
 // range bounds. A cluster restored from it has one node, and a single range per keyspace. Other nodes join it, and
 // large ranges split, as in any new cluster.
 //
 // Revisions, versions and lease ids are preserved, so that clients can continue with those they remember. Revisions of
-// sharded keyspaces are based on the time since the first cluster was created, and stay so. A lease gets its full TTL
-// again once the new cluster has a leader.
+// sharded keyspaces are based on the time since the original cluster was created, also in the restored cluster. A lease
+// gets its full TTL again once the new cluster has a leader.
 func Save(ctx context.Context, src *Source, w io.Writer) error {
 	spaces, err := fixRevisions(ctx, src)
 	if err != nil {
@@ -79,16 +79,16 @@ func Save(ctx context.Context, src *Source, w io.Writer) error {
 // fixRevisions fixes the revisions of all keyspaces, at about the same time.
 func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	spaces := []keyspaceAt{{id: base.KeyspaceDefault, name: base.KeyspaceDefault.String()}}
-	var made []*metapb.KeyspaceRecord
+	var records []*metapb.KeyspaceRecord
 	err := runStep(ctx, func(ctx context.Context) (err error) {
-		made, err = src.Keyspaces(ctx)
+		records, err = src.Keyspaces(ctx)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	for _, r := range made {
-		// The data of shards is in the database.
+	for _, r := range records {
+		// Skip shard groups, whose data is in the user's database.
 		if r.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE && r.ShardGroup == nil {
 			spaces = append(spaces, keyspaceAt{id: base.KeyspaceID(r.KeyspaceId), name: r.Name})
 		}
@@ -139,7 +139,7 @@ func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, o
 	if err != nil {
 		return err
 	}
-	x := &keyspaceSaver{c: c, k: k, pin: pin, out: out, compacted: -1}
+	x := &keyspaceSaver{cluster: c, keyspace: k, pin: pin, out: out, compacted: -1}
 	if err := x.leases(ctx); err != nil {
 		return err
 	}
@@ -151,23 +151,23 @@ func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, o
 
 // keyspaceSaver is the state while a keyspace is written.
 type keyspaceSaver struct {
-	c         BackupCluster
-	k         *keyspaceAt
+	cluster   BackupCluster
+	keyspace  *keyspaceAt
 	pin       *store.Pin
 	out       *archive.Writer
 	compacted int64 // highest compacted revision seen
 }
 
-// page reads a page. It sets the position, so that a page that ends within a range can continue there.
+// page reads the page after req.After, or the first page if req.After is nil.
 func (x *keyspaceSaver) page(
 	ctx context.Context, req *archivepb.ExportRequest,
 ) (page *archivepb.ExportResponse, err error) {
-	req.Revision = x.k.revision
+	req.Revision = x.keyspace.revision
 	if req.After == nil {
 		req.After = &rangepb.VersionPosition{Revision: math.MaxInt64} // sorts before the first version of the first key
 	}
 	err = runStep(ctx, func(ctx context.Context) (err error) {
-		page, err = x.c.ExportPage(ctx, x.k.id, x.pin, req)
+		page, err = x.cluster.ExportPage(ctx, x.keyspace.id, x.pin, req)
 		return err
 	})
 	x.compacted = max(x.compacted, page.GetCompacted())
@@ -175,8 +175,8 @@ func (x *keyspaceSaver) page(
 }
 
 // leases writes the leases of all ranges, each once: they are read in order of their ids, by which they are stored. A
-// lease granted or revoked after the revision may or may not be included. It holds no keys, or is about to lose them
-// (restore.go).
+// lease granted or revoked after the revision may or may not be included. Both are safe: a newer lease has no keys in
+// the snapshot, and restorer.attachKey handles the keys of a missing lease.
 func (x *keyspaceSaver) leases(ctx context.Context) error {
 	req := &archivepb.ExportRequest{Leases: true}
 	for {

@@ -38,9 +38,10 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 	}
 	for _, k := range spaces {
 		replicas := held.Replicas(base.KeyspaceID(k.KeyspaceId))
-		for _, rep := range replicas { // the file lacks the writes that are only in the log
-			if rep.LastWriteUnixMicros, err = store.LastAppliedWrite(r, tails,
-				rep, b.ClusterCreatedUnixMicros); err != nil {
+		// The file lacks the writes that are only in the Raft log, so record the time of the last applied write.
+		for _, rep := range replicas {
+			rep.LastWriteUnixMicros, err = store.LastAppliedWrite(r, tails, rep, b.ClusterCreatedUnixMicros)
+			if err != nil {
 				return err
 			}
 		}
@@ -69,7 +70,7 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 }
 
 // heldKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so
-// that the file shows them as missing. Names are stored in `sys`. If the store has no replica of that, only keyspaces
+// that the file shows them as missing. Names are stored in `sys`. If the store has no replica of `sys`, only keyspaces
 // with a replica are known, and get a name derived from their id.
 func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, error) {
 	spaces := []*archivepb.Keyspace{

@@ -33,8 +33,9 @@ func CheckStoreVersion(dir string) error {
 	return ErrStoreTooOld
 }
 
-// isTooOld judges a store without log segments. Version 0.1 recorded no cluster version in the identity. But a store
-// also lacks it after a restore, and in release 0.2 for about a second after its node has founded or joined a cluster.
+// isTooOld reports whether a store without log segments is too old. Version 0.1 recorded no cluster version in the
+// identity. But a store also lacks the version after a restore, and in release 0.2 for about a second after its node
+// has founded or joined a cluster.
 func isTooOld(r engine.Reader) (bool, error) {
 	id, err := store.ReadIdentity(r)
 	if err != nil || id.GetClusterId() == 0 || id.ClusterVersion != "" {

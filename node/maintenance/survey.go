@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// TakeSurvey reports what a store holds. r must show one instant of it; nodes are the others that the node knows.
+// TakeSurvey reports what a store holds. r must be a consistent snapshot of the store. nodes are the other nodes that
+// the store's node knows.
 func TakeSurvey(
 	ctx context.Context, r engine.Reader, tails *store.Tails, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord,
 ) (*recoverypb.Survey, error) {
@@ -50,7 +51,8 @@ func TakeSurvey(
 		return nil, err
 	}
 	dropped, err := sysrecords.Tombstones(ctx, held)
-	for _, ks := range dropped { // some of its ranges may have survived, as during the drop
+	// Report a keyspace with a tombstone as being dropped, because some of its ranges may have survived.
+	for _, ks := range dropped {
 		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{
 			KeyspaceId: uint64(ks),
 			Name:       ks.String(),

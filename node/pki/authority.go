@@ -28,8 +28,8 @@ type Authority struct {
 // NewKey returns a new private key.
 func NewKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
 
-// NewAuthority returns a new CA of a cluster. The number is part of its name, because OpenSSL takes a certificate that
-// one CA signs for another of the same name for a self-signed one.
+// NewAuthority returns a new CA of a cluster. The number is part of its name, so that successive CAs have different
+// names. With equal names, OpenSSL would mistake the result of CrossSign for a self-signed certificate.
 func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, error) {
 	key, err := NewKey()
 	if err != nil {
@@ -37,7 +37,8 @@ func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, err
 	}
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: fmt.Sprintf("Cairn cluster %x CA %d", cluster, number)},
-		// It is valid from the start: if the clock is ahead, leaves are renewed once it is corrected, but a CA is not.
+		// The CA is valid from 1970, in case this node's clock is ahead. Leaf certificates are renewed once the clock
+		// is corrected, but a CA is not.
 		NotBefore: time.Unix(0, 0), NotAfter: now.Add(AuthorityLifetime),
 		KeyUsage: x509.KeyUsageCertSign, IsCA: true, BasicConstraintsValid: true,
 	}
@@ -49,8 +50,8 @@ func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, err
 	return &Authority{certificate, key}, err
 }
 
-// CrossSign returns a certificate with the name and key of next, signed by a. With it, a peer that trusts only a
-// accepts the certificates of next.
+// CrossSign returns a certificate with the name and key of next, signed by this CA. With it, a peer that trusts only
+// this CA accepts the certificates of next.
 func (a *Authority) CrossSign(next *Authority) ([]byte, error) {
 	template := *next.Certificate
 	template.SerialNumber = nil

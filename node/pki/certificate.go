@@ -58,7 +58,7 @@ func CheckUser(name string) error {
 	return nil
 }
 
-// SelfSigned returns a certificate that only shows a key. A node uses it until its cluster has signed one.
+// SelfSigned returns a certificate that only presents a public key. A node uses it until its cluster has signed one.
 func SelfSigned(key *ecdsa.PrivateKey, now time.Time) ([]byte, error) {
 	template := leaf("Cairn node without a cluster", x509.ExtKeyUsageServerAuth, now, AuthorityLifetime)
 	return x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
@@ -73,11 +73,8 @@ func VerifyNode(chain []*x509.Certificate, roots *x509.CertPool, cluster uint64,
 	if roots == nil {
 		roots = x509.NewCertPool() // nil stands for the roots of the operating system
 	}
-	if _, err := chain[0].Verify(x509.VerifyOptions{
-		Roots:         roots,
-		Intermediates: intermediates,
-		CurrentTime:   now,
-	}); err != nil {
+	options := x509.VerifyOptions{Roots: roots, Intermediates: intermediates, CurrentTime: now}
+	if _, err := chain[0].Verify(options); err != nil {
 		return 0, err
 	}
 	for _, u := range chain[0].URIs {

@@ -16,8 +16,8 @@ type Token struct {
 	Secret []byte
 }
 
-// Side is an end of a connection. Each end makes a different proof, so that a peer cannot return the one that it
-// received.
+// Side is an end of a connection. Each end makes a different proof, so that a peer cannot simply send back the proof
+// that it received.
 type Side string
 
 // Sides of a connection.
@@ -54,7 +54,7 @@ func (t Token) Text() string { return tokenPrefix + t.ID + "." + hex.EncodeToStr
 func (t Token) String() string { return t.ID }
 
 // Prove returns a proof that one side of a TLS session knows the secret. session is keying material exported from that
-// session: it differs in every other one, so the proof can be neither relayed nor replayed.
+// session: it differs in every other session, so the proof can be neither relayed nor replayed.
 func (t Token) Prove(side Side, session []byte) []byte {
 	mac := hmac.New(sha256.New, t.Secret)
 	mac.Write([]byte(side))

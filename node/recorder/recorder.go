@@ -22,8 +22,9 @@ type Config struct {
 	// Path is the file of the latest records. When it is full, it replaces the file of the earlier ones, which has the
 	// suffix ".old".
 	Path string
-	// MaxBytes limits both files together. At least the latest quarter of it is kept, and nearly half if records are
-	// small. A quarter is also the limit for one record, and for all that wait for the disk.
+	// MaxBytes limits both files together. At least the latest MaxBytes/4 bytes are kept, and nearly MaxBytes/2 if
+	// records are small. MaxBytes/4 is also the limit for one record, and for the total of the records that wait for
+	// the disk.
 	MaxBytes int64
 	Logger   *slog.Logger
 }
@@ -42,13 +43,13 @@ type Recorder struct {
 
 	mu      sync.Mutex // never held during I/O
 	queue   []byte     // encoded records
-	queued  uint64     // their number
+	queued  uint64     // number of records in queue
 	writing bool       // a goroutine will write the queue
 	closed  bool
 
-	disk    sync.Mutex // held during I/O; taken before mu
-	size    int64      // of the intact records in the file at Path
-	failing bool
+	diskMu  sync.Mutex // held during I/O; taken before mu
+	size    int64      // total size of the intact records in the file at Path
+	failing bool       // the last write has failed, and that was logged
 }
 
 // Open continues the file of an earlier run, after its last intact record. It only logs errors: a node must run without
@@ -93,7 +94,7 @@ func (r *Recorder) Read(from, to int64) iter.Seq[Record] {
 	return func(yield func(Record) bool) {
 		files := r.openFiles()
 		for _, f := range files {
-			defer func() { _ = f.Close() }() // only read
+			defer func() { _ = f.Close() }() // the file was only read
 		}
 		for _, f := range files {
 			for record := range decode(f, r.maxRecord()) {
@@ -124,9 +125,9 @@ func (r *Recorder) oldPath() string { return r.cfg.Path + ".old" }
 // write runs until the queue is empty.
 func (r *Recorder) write() {
 	for more := true; more; {
-		r.disk.Lock()
+		r.diskMu.Lock()
 		r.flush()
-		r.disk.Unlock()
+		r.diskMu.Unlock()
 		r.mu.Lock()
 		more = r.queued > 0
 		r.writing = more
@@ -134,7 +135,7 @@ func (r *Recorder) write() {
 	}
 }
 
-// flush writes the queue, or drops it. r.disk is held.
+// flush writes the queue, or drops it if the write fails. r.diskMu is held.
 func (r *Recorder) flush() {
 	r.mu.Lock()
 	data, records := r.queue, r.queued
@@ -176,8 +177,8 @@ func (r *Recorder) store(data []byte) error {
 
 // openFiles returns the files that can be read, the older one first, with all records that were appended before.
 func (r *Recorder) openFiles() (files []*os.File) {
-	r.disk.Lock()
-	defer r.disk.Unlock()
+	r.diskMu.Lock()
+	defer r.diskMu.Unlock()
 	r.flush()
 	for _, path := range []string{r.oldPath(), r.cfg.Path} {
 		if f, err := os.Open(path); err == nil {

@@ -74,11 +74,11 @@ func TestFilesAreBoundedAndKeepTheLatest(t *testing.T) {
 
 func TestAppendDropsWhileTheDiskHangs(t *testing.T) {
 	r := open(filepath.Join(t.TempDir(), "f"))
-	r.disk.Lock()
+	r.diskMu.Lock()
 	for range 10_000 {
 		r.Append(0, []byte("a"))
 	}
-	r.disk.Unlock()
+	r.diskMu.Unlock()
 	r.Close()
 	const fit = testBytes / 4 / (headerBytes + 1)
 	if kept := len(read(r, 0, 0)); kept != fit || r.Dropped() != 10_000-fit {

@@ -64,8 +64,8 @@ func DocumentVersions(ctx context.Context, r Reader, name string) (versions []ui
 	return versions, err
 }
 
-// DeletedDocumentCounter returns the key of the last version of a deleted document. A new one with its name continues
-// from there, because nodes tell versions apart by their numbers.
+// DeletedDocumentCounter returns the key of the last version of a deleted document. A new document with the same name
+// continues from that number, because nodes tell versions apart by their numbers.
 func DeletedDocumentCounter(name string) []byte { return []byte("counter/config/" + name) }
 
 // ClusterVersionKey returns the key of the finalized version, which base.ClusterVersion decodes.

@@ -38,7 +38,7 @@ func OperationKey(id uint64) []byte {
 }
 
 // OperationCounter returns the key of the highest allocated operation id. Every transaction that starts an operation
-// writes it, so that concurrent ones conflict.
+// writes it, so that concurrent transactions conflict.
 func OperationCounter() []byte { return []byte("counter/op") }
 
 // Policies returns all stored policies, sorted by keyspace.

@@ -26,9 +26,8 @@ func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }
 // tombstonePrefix is the prefix of the tombstones of keyspaces: dropped/<keyspace id>.
 const tombstonePrefix = "dropped/"
 
-// TombstoneKey returns the key that marks a keyspace as dropped, while some of its ranges may survive. The value is its
-// name, for operators.
-// It is deleted when no member has a replica of the keyspace.
+// TombstoneKey returns the key that marks a keyspace as dropped, while some of its ranges may survive. The value is the
+// keyspace's name, for operators. The tombstone is deleted when no member has a replica of the keyspace.
 func TombstoneKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(tombstonePrefix), uint64(ks))
 }
@@ -52,7 +51,8 @@ var validName = regexp.MustCompile(`^[a-z][a-z0-9_-]{0,62}$`)
 func CheckKeyspaceName(name string) error {
 	if !validName.MatchString(name) {
 		return status.Errorf(codes.InvalidArgument,
-			"invalid keyspace name %q: use a lower-case letter, followed by at most 62 lower-case letters, digits, - or _",
+			"invalid keyspace name %q: use a lower-case letter, "+
+				"followed by at most 62 lower-case letters, digits, - or _",
 			name)
 	}
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {

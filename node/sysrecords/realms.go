@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// realmPrefix is the prefix of the users and roles of each keyspace: ~realm/<keyspace id>.
+// realmPrefix is the prefix of the realms, each of which holds the users and roles of a keyspace: ~realm/<keyspace id>.
 const realmPrefix = SecretPrefix + "realm/"
 
 // extensionsPrefix is the prefix of the login tokens in use on each node: ~logins/<node id>.
@@ -21,8 +21,8 @@ func RealmKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(realmPrefix), uint64(ks))
 }
 
-// RealmsChanged returns the key that every change of a realm writes, so that one small read finds out about all. It has
-// no value.
+// RealmsChanged returns the key that every change of a realm writes, so that one read detects a change to any realm.
+// The key has no value.
 func RealmsChanged() []byte { return []byte(SecretPrefix + "realms-changed") }
 
 // Realms returns all realms, sorted by keyspace, and the revision at which they were read.

@@ -95,7 +95,7 @@ func (s serializable) Range(ctx context.Context, ks base.KeyspaceID, req *pb.Ran
 	return s.Reader.Range(ctx, ks, req)
 }
 
-// Snapshot is a Reader that makes all reads at the revision of its first one. It is not safe for concurrent use.
+// Snapshot is a Reader that makes all reads at the revision of its first read. It is not safe for concurrent use.
 type Snapshot struct {
 	Reader
 	Revision int64

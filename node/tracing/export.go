@@ -25,7 +25,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Protocols of OTLP, and the path of traces in the first.
+// The protocols of OTLP, and the standard URL path for traces over HTTP.
 const (
 	protocolHTTP = "http/protobuf"
 	protocolGRPC = "grpc"
@@ -35,14 +35,15 @@ const (
 // Options selects the collector. The SDK reads all else from the standard OTEL_* variables: headers, certificates,
 // sampler, batches and resource.
 type Options struct {
-	// Endpoint is the URL of the collector. Without a path, it gets the standard one. Empty: tracing is off.
+	// Endpoint is the URL of the collector. If the URL has no path, tracesPath is added. An empty Endpoint turns
+	// tracing off.
 	Endpoint string
 	// Protocol is http/protobuf (the default) or grpc.
 	Protocol string
 }
 
-// FromEnvironment returns the options that the standard variables select. An endpoint that is not empty replaces
-// theirs.
+// FromEnvironment returns the options that the standard variables select. If endpoint is not empty, it overrides the
+// endpoint of the variables.
 func FromEnvironment(getenv func(string) string, endpoint string) Options {
 	if endpoint == "" && !strings.EqualFold(getenv("OTEL_SDK_DISABLED"), "true") &&
 		getenv("OTEL_TRACES_EXPORTER") != "none" {
@@ -113,16 +114,16 @@ func (t *Tracer) Stop() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), flushTimeout)
 	defer cancel()
-	_ = t.provider.Shutdown(ctx) // the spans are lost
+	_ = t.provider.Shutdown(ctx) // after an error, the remaining spans are lost
 	_ = t.exporter.Shutdown(ctx) // aborts an export that is still retrying
 }
 
-// closingClient closes its connections when it stops. The OTLP client for HTTP leaves each open for 90 seconds, with
-// two goroutines.
+// closingClient closes its connections when it stops. The OTLP client for HTTP leaves each connection open for 90
+// seconds, with two goroutines.
 type closingClient struct {
 	otlptrace.Client
-	own  *http.Client             // nil with TLS, because only the library's client reads the OTEL_* certificates
-	conn atomic.Pointer[net.Conn] // of the last export; exports do not overlap
+	httpClient *http.Client             // nil with TLS, because only the library's client reads the OTEL_* certificates
+	conn       atomic.Pointer[net.Conn] // connection of the last export; exports do not overlap
 }
 
 // exportTimeout is the library's default limit of an export.
@@ -133,8 +134,11 @@ func newClosingClient(endpoint string) *closingClient {
 	// Naming the default proxy gives the library's client its own connections, instead of a pool of the process.
 	transport := otlptracehttp.WithProxy(http.ProxyFromEnvironment)
 	if strings.HasPrefix(endpoint, "http:") {
-		c.own = &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment}, Timeout: exportTimeout}
-		transport = otlptracehttp.WithHTTPClient(c.own)
+		c.httpClient = &http.Client{
+			Transport: &http.Transport{Proxy: http.ProxyFromEnvironment},
+			Timeout:   exportTimeout,
+		}
+		transport = otlptracehttp.WithHTTPClient(c.httpClient)
 	}
 	c.Client = otlptracehttp.NewClient(otlptracehttp.WithEndpointURL(endpoint), transport)
 	return c
@@ -149,8 +153,8 @@ func (c *closingClient) UploadTraces(ctx context.Context, spans []*otlp.Resource
 // Stop implements otlptrace.Client.
 func (c *closingClient) Stop(ctx context.Context) error {
 	err := c.Client.Stop(ctx)
-	if c.own != nil { // an export that has timed out may have left another connection
-		c.own.CloseIdleConnections()
+	if c.httpClient != nil { // an export that has timed out may have left another connection
+		c.httpClient.CloseIdleConnections()
 	}
 	if conn := c.conn.Load(); conn != nil {
 		_ = (*conn).Close() // the collector may have closed it

@@ -17,12 +17,12 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Operation records a committed change of an operation. old is nil for a new one. The span in ctx, if any, gets a link
-// to the operation's trace.
+// Operation records a committed change of an operation. old is nil for a new operation. The span in ctx, if any, gets a
+// link to the operation's trace.
 //
 // An operation outlives requests and leaders, so no process can keep its span open. Instead, each version of its record
-// becomes a span when it is replaced, and the root span follows with the last. The ids of the root are a hash of the
-// record, so all nodes add to the same trace without storing anything.
+// becomes a span when it is replaced, and the root span is emitted when the operation ends. The ids of the root span
+// are a hash of the operation's id and creation time, so all nodes add to the same trace without storing anything.
 func (t *Tracer) Operation(ctx context.Context, old, op *metapb.Operation) {
 	if t == nil {
 		return
@@ -30,14 +30,14 @@ func (t *Tracer) Operation(ctx context.Context, old, op *metapb.Operation) {
 	tracer := t.provider.Tracer(scope)
 	seed := sha256.Sum256(fmt.Append(nil, op.OpId, op.CreatedUnixMicros))
 	inRoot, root := tracer.Start(context.WithValue(context.Background(), seedKey{}, seed[:]),
-		"operation "+operation.Kind(op.Kind), at(op.CreatedUnixMicros))
+		"operation "+operation.Kind(op.Kind), withTimestamp(op.CreatedUnixMicros))
 	trace.SpanFromContext(ctx).AddLink(trace.Link{SpanContext: root.SpanContext()})
 	if old != nil {
-		_, step := tracer.Start(inRoot, stepName(old), at(old.ChangedUnixMicros), trace.WithAttributes(
+		_, step := tracer.Start(inRoot, stepName(old), withTimestamp(old.ChangedUnixMicros), trace.WithAttributes(
 			attribute.Int64("cairn.operation.left", int64(old.Left)),
 			attribute.String("cairn.operation.waiting", old.Waiting),
 			attribute.String("cairn.operation.stage", old.Rollout.GetStage())))
-		step.End(at(op.ChangedUnixMicros))
+		step.End(withTimestamp(op.ChangedUnixMicros))
 	}
 	if operation.Active(op) {
 		return // a span that does not end is not exported
@@ -48,10 +48,10 @@ func (t *Tracer) Operation(ctx context.Context, old, op *metapb.Operation) {
 	if op.State == metapb.OperationState_OPERATION_STATE_FAILED {
 		root.SetStatus(codes.Error, fmt.Sprint("see cairn op show ", op.OpId))
 	}
-	root.End(at(op.ChangedUnixMicros))
+	root.End(withTimestamp(op.ChangedUnixMicros))
 }
 
-func at(unixMicros int64) trace.SpanEventOption {
+func withTimestamp(unixMicros int64) trace.SpanEventOption {
 	return trace.WithTimestamp(time.UnixMicro(unixMicros))
 }
 

@@ -89,7 +89,7 @@ func (s Span) Parent() string {
 	return header[ParentHeader]
 }
 
-// TraceID returns the id of the span's trace in hexadecimal, or "" if that is not exported.
+// TraceID returns the id of the span's trace in hexadecimal, or "" if the trace is not exported.
 func (s Span) TraceID() string {
 	if s.span == nil || !s.span.SpanContext().IsSampled() {
 		return ""
@@ -97,7 +97,7 @@ func (s Span) TraceID() string {
 	return s.span.SpanContext().TraceID().String()
 }
 
-// End ends the span. Of err it records the gRPC code or the type, because the text may quote a key.
+// End ends the span. It records only the gRPC code or the type of err, because the error's text may quote a key.
 func (s Span) End(err error) {
 	if s.span == nil {
 		return
