@@ -22,7 +22,7 @@ import (
 // newcomer is a node that requests a record or a change of its record, with all inputs of the decision.
 type newcomer struct {
 	node        *metapb.NodeRecord
-	lineage     *metapb.Lineage // of its store; only the count if the node has no ids
+	lineage     *metapb.Lineage // the starts of its store; only their count if the node has sent no lineage
 	replaceLost bool
 	member      base.NodeID // the member that decides
 	cluster     uint64      // the cluster of that member
@@ -37,12 +37,12 @@ type newcomer struct {
 
 // change is the outcome of a decision: the records to write.
 type change struct {
-	record *metapb.NodeRecord // the current or the new record
-	writes bool               // false if the record is already up to date
-	// addresses is set if the change assigns an id, a name or an address. All such changes are totally ordered.
-	addresses bool
-	// former is the record that held the address before, to be written too: retired if its store was lost, otherwise
-	// without an address.
+	record     *metapb.NodeRecord // the current or the new record
+	needsWrite bool               // false if the record is already up to date
+	// assignsIdentity is set if the change assigns an id, a name or an address. All such changes are totally ordered.
+	assignsIdentity bool
+	// former is the record that held the address before, and has to be written too. It is marked as replaced if its
+	// store was lost, and otherwise has its address cleared.
 	former *metapb.NodeRecord
 }
 
@@ -60,12 +60,14 @@ func newNewcomer(node *metapb.NodeRecord, l *metapb.Lineage, member *metapb.Stor
 	}
 }
 
-// alive reports whether the node may return under its record.
-func alive(n *metapb.NodeRecord) bool { return !liveness.IsFinal(n.State) }
+// mayReturn reports whether the node may run again under its record, because it has neither left nor been replaced.
+func mayReturn(n *metapb.NodeRecord) bool { return !liveness.IsFinal(n.State) }
 
 // admit decides on a node that requests an id. It is a pure function.
 func admit(t *nodeTable, n *newcomer) (*change, error) {
-	if t.byID(uint64(n.member)) == nil { // the new node would not learn this node's key, and could never connect to it
+	// Admit no node until this member has its own record. The new node would not learn this member's key, and could
+	// never connect to it.
+	if t.byID(uint64(n.member)) == nil {
 		return nil, &Joining{Reason: "it has created the cluster, but has no record in it yet"}
 	}
 	if old := t.byStore(n.node.StoreUuid); old != nil {
@@ -86,25 +88,24 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 		}
 		rec := proto.CloneOf(old.record)
 		rec.Address, rec.Locality, rec.Version = n.node.Address, n.node.Locality, n.node.Version
-		rec.Attributes, rec.Agents, rec.DiskBytes, rec.Cpus = n.node.Attributes,
-			n.node.Agents, n.node.DiskBytes, n.node.Cpus
+		rec.Attributes, rec.Agents = n.node.Attributes, n.node.Agents
+		rec.DiskBytes, rec.Cpus = n.node.DiskBytes, n.node.Cpus
 		rec.Generation++
-		return &change{record: rec, writes: true, addresses: true, former: former}, nil
+		return &change{record: rec, needsWrite: true, assignsIdentity: true, former: former}, nil
 	}
-	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, func(r versionedRecord) bool {
-		return bytes.Equal(r.record.PublicKey, n.node.PublicKey)
-	}) {
+	hasSameKey := func(r versionedRecord) bool { return bytes.Equal(r.record.PublicKey, n.node.PublicKey) }
+	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, hasSameKey) {
 		return nil, Refusef("another node has this store's key: start with an empty store directory")
 	}
 	former, err := n.takeAddress(t, 0)
 	if err != nil {
 		return nil, err
 	}
-	if n, err = n.named(t, 0, former); err != nil {
+	if n, err = n.withFinalName(t, 0, former); err != nil {
 		return nil, err
 	}
 	rec := n.newRecord(t.nextID(), metapb.NodeState_NODE_STATE_JOINING, fmt.Sprintf("admitted by %s", n.member))
-	return &change{record: rec, writes: true, addresses: true, former: former}, nil
+	return &change{record: rec, needsWrite: true, assignsIdentity: true, former: former}, nil
 }
 
 // announce decides on a member that announces itself. It is a pure function.
@@ -129,7 +130,7 @@ func announce(t *nodeTable, n *newcomer) (*change, error) {
 			return nil, err
 		}
 	}
-	n, err := n.named(t, n.node.NodeId, nil)
+	n, err := n.withFinalName(t, n.node.NodeId, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -139,10 +140,10 @@ func announce(t *nodeTable, n *newcomer) (*change, error) {
 		return nil, Refusef("%v", err)
 	}
 	return &change{
-		record:    rec,
-		writes:    rec != old.record,
-		addresses: moved || rec.Name != old.record.Name,
-		former:    former,
+		record:          rec,
+		needsWrite:      rec != old.record,
+		assignsIdentity: moved || rec.Name != old.record.Name,
+		former:          former,
 	}, nil
 }
 
@@ -181,8 +182,8 @@ func (n *newcomer) newRecord(id uint64, state metapb.NodeState, reason string) *
 	}
 }
 
-// announceFounder creates the record of the node that bootstrapped the cluster. All other nodes got theirs with their
-// id.
+// announceFounder creates the record of the node that bootstrapped the cluster. All other nodes got their record
+// together with their id.
 func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
 	if n.node.NodeId != sysrecords.FounderID {
 		return nil, Refusef("%s has no record in this cluster, so its store belongs to another one: "+
@@ -192,16 +193,16 @@ func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
 	if err != nil {
 		return nil, err
 	}
-	if n, err = n.named(t, sysrecords.FounderID, nil); err != nil {
+	if n, err = n.withFinalName(t, sysrecords.FounderID, nil); err != nil {
 		return nil, err
 	}
 	rec := n.newRecord(sysrecords.FounderID, metapb.NodeState_NODE_STATE_ACTIVE, "created the cluster")
-	return &change{record: rec, writes: true, addresses: true, former: former}, nil
+	return &change{record: rec, needsWrite: true, assignsIdentity: true, former: former}, nil
 }
 
 // checkReturn returns an error if the node has left or was replaced, or runs on an outdated copy of its store.
 func (n *newcomer) checkReturn(rec *metapb.NodeRecord) error {
-	if !alive(rec) {
+	if !mayReturn(rec) {
 		return Ended(rec)
 	}
 	if err := lineage.Check(n.lineage, lineage.Recorded(rec)); err != nil {
@@ -215,13 +216,13 @@ func OldCopy(node base.NodeID, missing error, source string) error {
 	var m *lineage.Missing
 	if errors.As(missing, &m) && m.Start.DeclaredLost {
 		return Refusef(
-			"%s was declared lost, and ranges were recovered without it (recorded by %s): its store is outdated; start with "+
-				"an empty store directory and {replace-lost}", node, source)
+			"%s was declared lost, and ranges were recovered without it (recorded by %s): its store is outdated; "+
+				"start with an empty store directory and {replace-lost}", node, source)
 	}
 	return Refusef(
-		"this store is an older copy of the store of %s: %v (recorded by %s). It lacks votes and writes that %[1]s has "+
-			"acknowledged, and must not be used: start with the newest copy, "+
-			"or with an empty store directory and {replace-lost}",
+		"this store is an older copy of the store of %s: %v (recorded by %s). "+
+			"It lacks votes and writes that %[1]s has acknowledged, and must not be used: "+
+			"start with the newest copy, or with an empty store directory and {replace-lost}",
 		node, missing, source)
 }
 
@@ -251,9 +252,8 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 			"check --advertise and the firewall", n.member, address, n.probeErr)
 	}
 	if n.probeErr != nil {
-		return nil,
-			Refusef("%s cannot reach the advertised address %s: %v: use {advertise} with an address that every "+
-				"node can reach", n.member, address, n.probeErr)
+		return nil, Refusef("%s cannot reach the advertised address %s: %v: "+
+			"use {advertise} with an address that every node can reach", n.member, address, n.probeErr)
 	}
 	holder := t.byAddress(address)
 	if holder != nil && holder.record.NodeId == self {

@@ -32,7 +32,7 @@ func (j *Joiner) AnnounceSelf(
 	}
 	id := j.outcome.Identity
 	found, err := j.findMembers(ctx)
-	// once the cluster has accepted this start, a wrong address in --join must not stop the node
+	// Once the cluster has accepted this start, a wrong address in --join must not stop the node.
 	if err != nil && !j.announced.Load() {
 		return nil, err
 	}
@@ -114,17 +114,17 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 // announceTo returns the addresses to try: first those where members were just found, then those of the address book,
 // each in random order.
 func (j *Joiner) announceTo(found []string, book []*metapb.NodeRecord) []string {
-	var had []string
+	var fromBook []string
 	for _, n := range book {
-		if alive(n) && !bytes.Equal(n.StoreUuid, j.uuid) && !slices.Contains(found, n.Address) {
-			had = append(had, n.Address)
+		if mayReturn(n) && !bytes.Equal(n.StoreUuid, j.uuid) && !slices.Contains(found, n.Address) {
+			fromBook = append(fromBook, n.Address)
 		}
 	}
 	found = slices.Clone(found)
-	for _, list := range [][]string{found, had} {
+	for _, list := range [][]string{found, fromBook} {
 		mrand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
 	}
-	return slices.DeleteFunc(append(found, had...), func(a string) bool { return a == j.cfg.Self.Address })
+	return slices.DeleteFunc(append(found, fromBook...), func(a string) bool { return a == j.cfg.Self.Address })
 }
 
 // announceRound tries the addresses in order until one responds. A refusal is final, because it comes from this
@@ -151,7 +151,7 @@ func (j *Joiner) announceRound(
 	if resp, err := try("this node", local); resp != nil || err != nil {
 		return resp, err
 	}
-	// In the same order, the same reasons are logged only once.
+	// Sort the errors, so that the same failures give the same text, which AnnounceSelf logs only once.
 	slices.SortFunc(errs, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
 	return nil, errors.Join(errs...)
 }

@@ -9,7 +9,7 @@ import (
 // way, so that nodes that were started together do not stay synchronized.
 type backoff struct{ wait, max time.Duration }
 
-func newBackoff(first, most time.Duration) *backoff { return &backoff{wait: first, max: most} }
+func newBackoff(first, limit time.Duration) *backoff { return &backoff{wait: first, max: limit} }
 
 func (b *backoff) next() time.Duration {
 	w := b.wait

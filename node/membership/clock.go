@@ -17,38 +17,39 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Clock is the node's wall clock, corrected by those of the other nodes, which Members reads. It is safe for
-// concurrent use.
+// Clock is the node's wall clock, corrected by the clocks of the other nodes. Members reads those clocks periodically.
+// It is safe for concurrent use.
 type Clock struct {
-	machine func() int64 // in Unix microseconds
-	now     func() base.Instant
-	known   atomic.Pointer[liveness.ClusterTime]
-	mu      sync.Mutex // held while known is replaced
+	machine     func() int64 // in Unix microseconds
+	now         func() base.Instant
+	clusterTime atomic.Pointer[liveness.ClusterTime]
+	mu          sync.Mutex // held while known is replaced
 }
 
 // NewClock returns a Clock for the machine's wall clock and its monotonic one.
 func NewClock(unixMicros func() int64, now func() base.Instant) *Clock {
 	c := &Clock{machine: unixMicros, now: now}
-	c.known.Store(&liveness.ClusterTime{})
+	c.clusterTime.Store(&liveness.ClusterTime{})
 	return c
 }
 
 // UnixMicros returns the time: see liveness.ClusterTime.Now.
-func (c *Clock) UnixMicros() int64 { return c.known.Load().Now(c.machine(), c.now()) }
+func (c *Clock) UnixMicros() int64 { return c.clusterTime.Load().Now(c.machine(), c.now()) }
 
 // EarliestMicros returns a time that has certainly been reached: see liveness.ClusterTime.Earliest.
-func (c *Clock) EarliestMicros() int64 { return c.known.Load().Earliest(c.machine(), c.now()) }
+func (c *Clock) EarliestMicros() int64 { return c.clusterTime.Load().Earliest(c.machine(), c.now()) }
 
 // Offset returns how far the machine's clock is ahead of the majority's, or 0 if it is close enough to be used.
 func (c *Clock) Offset() time.Duration {
 	machine := c.machine()
-	return time.UnixMicro(machine).Sub(time.UnixMicro(c.known.Load().Now(machine, c.now())))
+	return time.UnixMicro(machine).Sub(time.UnixMicro(c.clusterTime.Load().Now(machine, c.now())))
 }
 
-// Read returns the answer to another node. It has the uncorrected clock, so that a majority does not confirm itself.
+// Read returns the answer to another node's ReadClock. UnixMicros is the machine's uncorrected clock, because corrected
+// clocks would only repeat the majority's time instead of checking it.
 func (c *Clock) Read() *nodepb.ReadClockResponse {
 	resp := &nodepb.ReadClockResponse{UnixMicros: c.machine()}
-	if offset, ok := c.known.Load().Agreed(); ok {
+	if offset, ok := c.clusterTime.Load().Agreed(); ok {
 		resp.AgreedUnixMicros = offset.At(c.now())
 	}
 	return resp
@@ -58,7 +59,7 @@ func (c *Clock) observe(r liveness.ClockRound) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r.Own = liveness.OffsetOf(c.machine(), c.now())
-	c.known.Store(new(c.known.Load().Observe(r)))
+	c.clusterTime.Store(new(c.clusterTime.Load().Observe(r)))
 }
 
 // ReadClock implements nodepb.MembershipServer.
@@ -76,7 +77,7 @@ func (m *Members) watchClocks() {
 			logClock(m.cfg.Logger, offset)
 		}
 		pause, changed := retry, m.nodesChanged
-		if _, agreed := m.cfg.Clock.known.Load().Agreed(); agreed {
+		if _, agreed := m.cfg.Clock.clusterTime.Load().Agreed(); agreed {
 			pause, changed = clockInterval, nil
 		}
 		select {
@@ -97,10 +98,10 @@ func logClock(log *slog.Logger, offset time.Duration) {
 	log.Warn("this machine's clock is wrong: using the time of the other nodes", "ahead", offset.Round(time.Second))
 }
 
-// settleClock ends the time in which the node knows of no other clock. It is called when the cluster has a quorum, and
+// settleClock makes sure that the node has a time that it can rely on. It is called when the cluster has a quorum, and
 // before clients are served. If no node answers even then, this node is the quorum, and must rely on its own clock.
 func (m *Members) settleClock(ctx context.Context) {
-	known := &m.cfg.Clock.known
+	known := &m.cfg.Clock.clusterTime
 	if !known.Load().Known() {
 		m.compareClocks(ctx, true)
 	}
@@ -109,7 +110,8 @@ func (m *Members) settleClock(ctx context.Context) {
 	}
 }
 
-// compareClocks reads the clocks of some other nodes. With untilKnown, it returns at the first result.
+// compareClocks reads the clocks of some other nodes. With untilKnown, it returns as soon as the cluster's time is
+// known.
 func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 	type answer struct {
 		resp *nodepb.ReadClockResponse
@@ -132,19 +134,22 @@ func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 	round := liveness.ClockRound{Silent: len(peers)}
 	clock.observe(round)
 	for range peers {
-		if untilKnown && clock.known.Load().Known() {
+		if untilKnown && clock.clusterTime.Load().Known() {
 			return
 		}
 		switch a := <-answers; {
 		case a.at.Sub(began) > clockTimeout, a.err != nil && status.Code(a.err) != codes.Unimplemented:
 			continue
-		case a.err == nil: // taken as the time of its arrival, a delayed answer errs towards the past
+		case a.err == nil:
+			// Assume that the clock was read when the answer arrived. A delay then makes the peer's clock seem
+			// behind, never ahead.
 			round.Others = append(round.Others, liveness.OffsetOf(a.resp.UnixMicros, a.at))
 			if a.resp.AgreedUnixMicros != 0 {
 				round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.at))
 			}
 		}
-		round.Silent-- // a node of release 0.2 has no vote
+		// This also leaves out a node of release 0.2, which answers Unimplemented and does not count for the majority.
+		round.Silent--
 		clock.observe(round)
 	}
 }

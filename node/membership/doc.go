@@ -27,9 +27,9 @@
 // nodes agree on the order, so if all expected nodes are reachable, exactly one candidate collects every consent.
 //
 // Faults: a crash loses no consent, because consents are persisted first. An unreachable node delays the bootstrap but
-// never causes a second one. If a candidate loses its store, the nodes that consented to it keep their consent, report
-// it, and name the remedy. Two operators who each init a node that cannot reach the other create two clusters. Nothing
-// can prevent that; the first node that sees both refuses to choose.
+// never causes a second one. If a candidate loses its store, the nodes that consented to it keep their consent, and
+// report the problem with its remedy. Two operators who each init a node that cannot reach the other create two
+// clusters. Nothing can prevent that; the first node that sees both refuses to choose.
 //
 // # Names in DNS
 //
@@ -43,8 +43,8 @@
 // started without --bootstrap-expect.
 //
 // An address that was resolved from a name may meanwhile belong to another cluster. So a node that finds two clusters
-// through names waits and retries, whereas it refuses configured addresses of two clusters; and a member does not stop
-// because of it.
+// through names waits and retries, whereas it refuses to start if configured addresses lead to two clusters. A node
+// that is already a member does not stop because a name leads to another cluster.
 //
 // # One id, one store, one address
 //

@@ -15,20 +15,20 @@ func (m *Monitor) record(node uint64, what, reason string) {
 	m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, PeerNodeId: node, Message: message})
 }
 
-// recordSlow records the nodes that have become slow or have recovered, and returns now.
-func (m *Monitor) recordSlow(before, now []*metapb.NodeHealth) []*metapb.NodeHealth {
+// recordSlow records the nodes that have become slow or have recovered, and returns current.
+func (m *Monitor) recordSlow(before, current []*metapb.NodeHealth) []*metapb.NodeHealth {
 	wasSlow := map[uint64]bool{}
 	for _, h := range before {
 		if h.Slow != "" {
 			wasSlow[h.NodeId] = true
 		}
 	}
-	for _, h := range now {
+	for _, h := range current {
 		if slow := h.Slow != ""; slow && !wasSlow[h.NodeId] {
 			m.record(h.NodeId, "is slow", h.Slow)
 		} else if !slow && wasSlow[h.NodeId] {
 			m.record(h.NodeId, "is no longer slow", "")
 		}
 	}
-	return now
+	return current
 }

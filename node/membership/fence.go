@@ -16,33 +16,33 @@ import (
 
 // Fence decides whether this node may serve clients. A node does not serve before the cluster has registered its start.
 // If it learns of a higher epoch than its own, it stops serving until it has announced itself again. A node that was
-// removed or replaced never serves again. Its replicas continue meanwhile: what Raft allows them to do is safe, and
-// they are removed like any others.
+// removed or replaced never serves again. The replicas of a fenced node keep running: what Raft allows them to do is
+// safe, and they are removed like any others.
 //
 // The clients are those of Cairn's API. The database's shards do not consult the Fence: their leaders depend only on
 // their leases.
 //
 // The node stores an epoch before it serves under it, so a restarted process knows the epoch.
 type Fence struct {
-	cfg    FenceConfig
-	closed atomic.Pointer[barrier] // nil: the node serves
-	again  chan struct{}           // capacity 1: the node has to announce itself
-	force  atomic.Bool             // it has to announce itself even if it serves
+	cfg            FenceConfig
+	closed         atomic.Pointer[barrier] // nil: the node serves
+	announceNeeded chan struct{}           // capacity 1: the node has to announce itself
+	forceAnnounce  atomic.Bool             // the node has to announce itself even if it serves
 
-	mu    sync.Mutex
-	epoch uint64 // under which it serves, or did last
-	heard uint64 // the highest epoch that it has learned of
-	over  bool   // it never serves again
+	mu           sync.Mutex
+	epoch        uint64 // the epoch under which the node serves, or has served last
+	highestEpoch uint64 // the highest epoch that the node has learned of
+	ended        bool   // the node never serves again
 }
 
 // barrier is the reason why a node does not serve. Clients wait on it.
 type barrier struct {
-	why  *base.Fenced
-	gone chan struct{} // closed when this reason no longer applies; nil: it is permanent
+	err    *base.Fenced
+	lifted chan struct{} // closed when this reason no longer applies; nil: it is permanent
 }
 
 func newBarrier(reason string) *barrier {
-	return &barrier{why: &base.Fenced{Reason: reason}, gone: make(chan struct{})}
+	return &barrier{err: &base.Fenced{Reason: reason}, lifted: make(chan struct{})}
 }
 
 // FenceHost is the node that a Fence belongs to. Members implements it.
@@ -64,24 +64,24 @@ type FenceHost interface {
 // FenceConfig configures a Fence.
 type FenceConfig struct {
 	Node   base.NodeID
-	Epoch  uint64 // as stored
+	Epoch  uint64 // the epoch that the store has recorded
 	Host   FenceHost
 	Logger *slog.Logger
 }
 
 // NewFence returns a closed fence, because the node has just started.
 func NewFence(cfg FenceConfig) *Fence {
-	f := &Fence{cfg: cfg, again: make(chan struct{}, 1), epoch: cfg.Epoch, heard: cfg.Epoch}
+	f := &Fence{cfg: cfg, announceNeeded: make(chan struct{}, 1), epoch: cfg.Epoch, highestEpoch: cfg.Epoch}
 	f.closed.Store(newBarrier(
 		fmt.Sprintf("%s has just started: it does not serve until a quorum of sys has recorded the start", cfg.Node)))
-	f.again <- struct{}{}
+	f.announceNeeded <- struct{}{}
 	return f
 }
 
 // Check returns nil if the node may serve, and a *base.Fenced otherwise.
 func (f *Fence) Check() error {
 	if b := f.closed.Load(); b != nil {
-		return b.why
+		return b.err
 	}
 	return nil
 }
@@ -94,18 +94,18 @@ func (f *Fence) Await(ctx context.Context) error {
 		if b == nil {
 			return nil
 		}
-		if b.gone == nil {
-			return b.why
+		if b.lifted == nil {
+			return b.err
 		}
 		select {
-		case <-b.gone:
+		case <-b.lifted:
 		case <-ctx.Done():
-			return b.why
+			return b.err
 		}
 	}
 }
 
-// Epoch returns the epoch under which the node serves, or did last.
+// Epoch returns the epoch under which the node serves, or has served last.
 func (f *Fence) Epoch() uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -119,10 +119,10 @@ func (f *Fence) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-f.again:
+		case <-f.announceNeeded:
 		}
-		if !f.force.Swap(false) && f.Check() == nil {
-			continue // it was admitted meanwhile
+		if !f.forceAnnounce.Swap(false) && f.Check() == nil {
+			continue // the node was admitted meanwhile
 		}
 		record, err := f.cfg.Host.AnnounceSelf(ctx)
 		var refused *Refused
@@ -137,7 +137,7 @@ func (f *Fence) Run(ctx context.Context) {
 			f.postpone(notYet.Reason)
 			continue
 		case err == nil:
-			err = f.admitted(record)
+			err = f.onAdmitted(record)
 		}
 		if err != nil {
 			f.cfg.Host.OnFinal(err) // the cluster or the store is unusable
@@ -150,19 +150,19 @@ func (f *Fence) Run(ctx context.Context) {
 func (f *Fence) postpone(reason string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if b := f.closed.Load(); b != nil && !f.over && b.why.Reason != reason {
+	if b := f.closed.Load(); b != nil && !f.ended && b.err.Reason != reason {
 		f.replace(newBarrier(reason))
 		f.cfg.Logger.Warn("node does not serve yet", "node", f.cfg.Node, "reason", reason)
 	}
 	f.requestAnnounce()
 }
 
-// admitted processes the record that the cluster has after the announcement, and lets the node serve under its epoch.
-func (f *Fence) admitted(r *metapb.NodeRecord) error {
+// onAdmitted processes the record that the cluster has after the announcement, and lets the node serve under its epoch.
+func (f *Fence) onAdmitted(r *metapb.NodeRecord) error {
 	f.mu.Lock()
-	epoch, over := f.epoch, f.over
+	epoch, ended := f.epoch, f.ended
 	f.mu.Unlock()
-	if over {
+	if ended {
 		return nil
 	}
 	if r.GetEpoch() > epoch {
@@ -173,12 +173,12 @@ func (f *Fence) admitted(r *metapb.NodeRecord) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.epoch = max(f.epoch, r.GetEpoch())
-	if f.heard > f.epoch || f.over {
-		f.requestAnnounce() // it was declared failed again meanwhile
+	if f.highestEpoch > f.epoch || f.ended {
+		f.requestAnnounce() // the node was declared failed again meanwhile
 		return nil
 	}
 	if !f.replace(nil) {
-		return nil // it was serving already
+		return nil // the node was serving already
 	}
 	f.cfg.Host.OnServing(true)
 	f.cfg.Logger.Info("node is serving", "node", f.cfg.Node, "epoch", f.epoch)
@@ -196,15 +196,16 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.over || r.Epoch <= max(f.heard, f.epoch) {
+	if f.ended || r.Epoch <= max(f.highestEpoch, f.epoch) {
 		return
 	}
-	f.heard = r.Epoch
+	f.highestEpoch = r.Epoch
 	reason := fmt.Sprintf("%s was declared failed at %s (%s): it does not serve until it has announced itself again",
 		f.cfg.Node, time.UnixMicro(r.SinceUnixMicros).UTC().Format(time.RFC3339), r.Reason)
 	if r.State != metapb.NodeState_NODE_STATE_FAILED {
 		reason = fmt.Sprintf(
-			"%s was declared failed, which raised its epoch to %d: it does not serve until it has announced itself again",
+			"%s was declared failed, which raised its epoch to %d: "+
+				"it does not serve until it has announced itself again",
 			f.cfg.Node, r.Epoch)
 	}
 	f.close(newBarrier(reason))
@@ -214,7 +215,7 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 // Reannounce makes the node announce itself while it continues to serve. It is called when no node answers, because
 // this node may have been removed.
 func (f *Fence) Reannounce() {
-	f.force.Store(true)
+	f.forceAnnounce.Store(true)
 	f.requestAnnounce()
 }
 
@@ -222,21 +223,21 @@ func (f *Fence) Reannounce() {
 func (f *Fence) close(b *barrier) {
 	f.replace(b)
 	f.cfg.Host.OnServing(false)
-	f.cfg.Logger.Warn("node stopped serving", "node", f.cfg.Node, "reason", b.why.Reason)
+	f.cfg.Logger.Warn("node stopped serving", "node", f.cfg.Node, "reason", b.err.Reason)
 }
 
 // replace replaces the barrier, which may be nil, and reports whether there was one before. mu must be held.
 func (f *Fence) replace(b *barrier) bool {
 	before := f.closed.Swap(b)
-	if before != nil && before.gone != nil {
-		close(before.gone)
+	if before != nil && before.lifted != nil {
+		close(before.lifted)
 	}
 	return before != nil
 }
 
 func (f *Fence) requestAnnounce() {
 	select {
-	case f.again <- struct{}{}:
+	case f.announceNeeded <- struct{}{}:
 	default:
 	}
 }
@@ -244,15 +245,15 @@ func (f *Fence) requestAnnounce() {
 // end stops serving permanently. With drain, a node that serves does so until its clients have gone elsewhere.
 func (f *Fence) end(reason error, drain bool) {
 	f.mu.Lock()
-	over := f.over
-	f.over = true
+	alreadyEnded := f.ended
+	f.ended = true
 	f.mu.Unlock()
-	if over {
+	if alreadyEnded {
 		return
 	}
 	finish := func() {
 		f.mu.Lock()
-		f.close(&barrier{why: &base.Fenced{Reason: reason.Error()}})
+		f.close(&barrier{err: &base.Fenced{Reason: reason.Error()}})
 		f.mu.Unlock()
 		f.cfg.Host.OnFinal(reason)
 	}

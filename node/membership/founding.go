@@ -12,10 +12,10 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// One node creates a cluster, and at first holds its only replicas. An operator who asked for several nodes has not
-// agreed to writes that one lost disk takes away. So the founders, which are the nodes that consented to the creation,
-// serve only once each of the first ranges has a second voter. Two voters keep a write on as many disks as three do,
-// and the third founder may have failed.
+// One node creates a cluster, and at first holds its only replicas. An operator who asked for several nodes does not
+// expect the loss of one disk to lose writes. So the founders, which are the nodes that consented to the creation,
+// serve only once each of the first ranges has a second voter. They do not wait for a third voter: a quorum is two
+// disks in both cases, and the third founder may have failed.
 
 // awaitSecondVoters returns nil if this node may serve, or a *base.Fenced after foundingPatience. Only Run calls it.
 func (m *Members) awaitSecondVoters(ctx context.Context) error {
@@ -46,7 +46,7 @@ func (m *Members) awaitSecondVoters(ctx context.Context) error {
 	return nil
 }
 
-// foundedWithOthers reports whether this node is one of several founders. After a restart it goes by
+// foundedWithOthers reports whether this node is one of several founders. After a restart it infers that from
 // --bootstrap-expect.
 func (j *Joiner) foundedWithOthers() (bool, error) {
 	consent, err := j.cfg.Store.Consent()
@@ -56,8 +56,9 @@ func (j *Joiner) foundedWithOthers() (bool, error) {
 	return j.cfg.Expect > 1 || !j.wasMember && (!j.isSelf(consent) || j.hasConsents.Load()), nil
 }
 
-// lacksSecondVoter reports whether the first range of a keyspace is known to have a single voter that no operator has
-// asked for. A range that does not answer acknowledges no writes, and must not keep the node from serving the others.
+// lacksSecondVoter reports whether the first range of a keyspace is known to have a single voter although its policy
+// asks for more. A range that does not answer acknowledges no writes, and must not keep the node from serving the other
+// ranges.
 func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool {
 	if d := m.router.Where(ks, nil).Range; d != nil && !hasOnlyFirstVoter(d) {
 		return false
@@ -67,7 +68,7 @@ func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool
 	if d, err := m.router.Descriptor(ctx, ks, nil); err != nil || !hasOnlyFirstVoter(d) {
 		return false
 	}
-	stored, _ := sysrecords.Policies(ctx, m.router) // without them, the defaults ask for more voters
+	stored, _ := sysrecords.Policies(ctx, m.router) // after an error, the defaults ask for more voters
 	policies := scheduler.Policies(stored)
 	placement, ok := policies.Keyspaces[ks]
 	if !ok {

@@ -21,19 +21,19 @@ type Gauges struct {
 	syncs *histogram.Window
 	puts  *histogram.Window
 
-	at        base.Instant // of the last reading
-	cpu       time.Duration
-	snapshots uint64       // bytes sent and received
-	lates     [lates]int64 // microseconds, of the last readings
-	next      int          // of lates
-	normal    normal
-	sized     base.Instant  // when the sizes were read; 0: never
-	bytes     uint64        // of the replicas' data
-	disk      platform.Disk // of the store's file system
+	lastReading base.Instant // time of the last reading
+	cpu         time.Duration
+	snapshots   uint64               // bytes sent and received
+	timerDelays [delayReadings]int64 // ring buffer: the timer's delay at the last readings, in microseconds
+	next        int                  // next index in timerDelays
+	normal      normalLatency
+	sizesReadAt base.Instant  // when the sizes were read; 0: never
+	bytes       uint64        // size of the replicas' data
+	disk        platform.Disk // usage of the store's file system
 }
 
-// lates is the number of readings in which a delay counts, a few seconds.
-const lates = 5
+// delayReadings is the number of readings over which the longest timer delay is reported. They span a few seconds.
+const delayReadings = 5
 
 // GaugesConfig configures Gauges.
 type GaugesConfig struct {
@@ -47,19 +47,20 @@ type GaugesConfig struct {
 // NewGauges returns Gauges that measure from now on.
 func NewGauges(cfg GaugesConfig) *Gauges {
 	return &Gauges{
-		cfg:   cfg,
-		syncs: histogram.NewWindow(cfg.Store.Syncs()),
-		puts:  histogram.NewWindow(cfg.Puts),
-		at:    cfg.Store.Now(),
-		cpu:   platform.CPUTime(),
+		cfg:         cfg,
+		syncs:       histogram.NewWindow(cfg.Store.Syncs()),
+		puts:        histogram.NewWindow(cfg.Puts),
+		lastReading: cfg.Store.Now(),
+		cpu:         platform.CPUTime(),
 	}
 }
 
-// Load reads all gauges. late is how late the caller's own timer was.
+// Load reads all gauges. late is how late the caller's timer has fired, which shows whether the process is short of CPU
+// time.
 func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	now := g.cfg.Store.Now()
-	elapsed := max(now.Sub(g.at), time.Millisecond)
-	g.at = now
+	elapsed := max(now.Sub(g.lastReading), time.Millisecond)
+	g.lastReading = now
 	leaders, _ := g.cfg.Store.Leaders()
 	sn := g.cfg.Store.SnapshotStats()
 	moved := sn.BytesSent + sn.BytesReceived
@@ -76,17 +77,17 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	l.CpuPermille = uint32(1000 * (cpu - g.cpu) / elapsed / time.Duration(runtime.NumCPU()))
 	g.cpu = cpu
 
-	g.lates[g.next] = late.Microseconds()
-	g.next = (g.next + 1) % lates
-	for _, us := range g.lates {
+	g.timerDelays[g.next] = late.Microseconds()
+	g.next = (g.next + 1) % delayReadings
+	for _, us := range g.timerDelays {
 		l.LateMicros = max(l.LateMicros, us)
 	}
 	g.syncs.Look()
 	g.puts.Look()
 	sync, _ := g.syncs.P99()
-	put, of := g.puts.P99()
+	put, putCount := g.puts.P99()
 	l.SyncMicros, l.PutMicros = sync.Microseconds(), put.Microseconds()
-	if of > 0 && sn.Sending+sn.Receiving == 0 {
+	if putCount > 0 && sn.Sending+sn.Receiving == 0 {
 		g.normal.learn(float64(put.Microseconds()), elapsed)
 	}
 	l.PutNormalMicros = int64(g.normal.micros)
@@ -95,13 +96,13 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	return l
 }
 
-// readSizes reads the sizes from the engine and the file system now and then. After an error the old value remains; 0
-// means unknown.
+// readSizes reads the sizes from the engine and the file system every loadSizesInterval. After an error the old value
+// remains; 0 means unknown.
 func (g *Gauges) readSizes(now base.Instant) {
-	if g.sized != 0 && now.Sub(g.sized) < loadSizesInterval {
+	if g.sizesReadAt != 0 && now.Sub(g.sizesReadAt) < loadSizesInterval {
 		return
 	}
-	g.sized = now
+	g.sizesReadAt = now
 	all := engine.Span{Start: keys.KeyspaceSpan(0).Start, End: keys.KeyspaceSpan(math.MaxUint64).End}
 	if n, err := g.cfg.Engine.Size(all); err == nil {
 		g.bytes = n

@@ -27,7 +27,7 @@ type GossipHost interface {
 	OwnRecord() *metapb.NodeRecord
 	// OnNodeInfo is called with what another node reported about itself; record may be nil.
 	OnNodeInfo(id base.NodeID, inc base.Incarnation, address string, record *metapb.NodeRecord)
-	// Seek looks for addresses of nodes elsewhere, after none was heard. It may block.
+	// Seek looks for addresses of nodes elsewhere, after no gossip has arrived for a while. It may block.
 	Seek(context.Context)
 }
 
@@ -43,13 +43,14 @@ type GossipConfig struct {
 	Seed   uint64
 	Logger *slog.Logger
 
-	Interval, Hurry, Silence time.Duration
+	// These durations default to gossipInterval, gossipUrgentInterval and gossipSilence, which describe them.
+	Interval, UrgentInterval, Silence time.Duration
 }
 
 // EnsureDefaults sets fields that are zero.
 func (c *GossipConfig) EnsureDefaults() {
 	c.Interval = cmp.Or(c.Interval, gossipInterval)
-	c.Hurry = cmp.Or(c.Hurry, gossipHurry)
+	c.UrgentInterval = cmp.Or(c.UrgentInterval, gossipUrgentInterval)
 	c.Silence = cmp.Or(c.Silence, gossipSilence)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -77,10 +78,10 @@ func (c *GossipConfig) Validate() error {
 //
 // The messages, and the answers to them:
 //
-//	a checksum of all versions, and recent changes    →  if the checksum differs: a digest of versions
-//	a digest                                          →  entries that it lacks, and the IDs of those that the receiver lacks
-//	IDs of entries                                    →  those entries
-//	entries                                           →  nothing
+//	a checksum of all versions, and recent changes  →  if the checksum differs: a digest of versions
+//	a digest                                        →  entries that the sender lacks, IDs that the receiver lacks
+//	IDs of entries                                  →  those entries
+//	entries                                         →  nothing
 //
 // So two nodes with the same entries send one small frame every few seconds, and no chain of answers is longer than
 // three. The size of a frame is limited: a later checksum shows that entries which did not fit are missing. A lost
@@ -100,15 +101,15 @@ type Gossip struct {
 	cfg   GossipConfig
 	inbox chan received
 	meet  chan base.NodeID
-	wake  chan struct{} // capacity 1
+	wake  chan struct{} // signals that the node records have changed; capacity 1
 
 	mu    sync.Mutex
 	state *state
 
-	// These fields belong to the goroutine.
-	rand  *base.Rand
-	heard time.Time // time of the last frame, or of the last call of Seek
-	seeks chan struct{}
+	// These fields belong to the goroutine of run.
+	rand      *base.Rand
+	lastHeard time.Time     // time of the last frame, or of the last call of Seek
+	seeks     chan struct{} // capacity 1; full while a call of Seek runs
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -116,8 +117,8 @@ type Gossip struct {
 }
 
 type received struct {
-	from base.NodeID
-	g    *rangepb.Gossip
+	from  base.NodeID
+	frame *rangepb.Gossip
 }
 
 // NewGossip returns the gossip of a node. Start runs it.
@@ -160,7 +161,7 @@ func (g *Gossip) Wake() {
 func (g *Gossip) Meet(id base.NodeID) {
 	select {
 	case g.meet <- id:
-	default: // one of the many nodes that were found will report the others
+	default: // the queue is full; gossip with the queued nodes will reach that node too
 	}
 }
 
@@ -177,7 +178,7 @@ func (g *Gossip) Handle(from base.NodeID, frame *rangepb.Gossip) error {
 }
 
 func (g *Gossip) run() {
-	g.heard = time.Now()
+	g.lastHeard = time.Now()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -186,11 +187,11 @@ func (g *Gossip) run() {
 			timer.Reset(g.round())
 		case <-g.wake:
 			if g.refresh() {
-				timer.Reset(g.cfg.Hurry)
+				timer.Reset(g.cfg.UrgentInterval)
 			}
 		case r := <-g.inbox:
 			if g.receive(r) {
-				timer.Reset(g.cfg.Hurry)
+				timer.Reset(g.cfg.UrgentInterval)
 			}
 		case id := <-g.meet:
 			g.open(id, false)
@@ -205,7 +206,7 @@ func (g *Gossip) refresh() (urgent bool) {
 	nodes, record := g.cfg.Host.Nodes(), g.cfg.Host.OwnRecord()
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	before := g.state.urgent
+	before := g.state.urgentFrames
 	for _, r := range nodes {
 		if liveness.IsFinal(r.State) {
 			g.state.forget(base.NodeID(r.NodeId))
@@ -214,10 +215,10 @@ func (g *Gossip) refresh() (urgent bool) {
 	g.state.updateOwn(func(e *rangepb.GossipEntry) {
 		e.Address, e.Binary, e.Record = g.cfg.Address, g.cfg.Version, record
 		if proto.Size(e) > gossipEntryBytes-versionBytes {
-			e.Record = nil // its address matters more, and `sys` has the record
+			e.Record = nil // the address matters more, and `sys` has the record
 		}
 	})
-	return g.state.urgent > before
+	return g.state.urgentFrames > before
 }
 
 // versionBytes is an upper bound for the size of a version in an entry.
@@ -227,30 +228,30 @@ const versionBytes = 64
 func (g *Gossip) round() time.Duration {
 	g.refresh()
 	g.mu.Lock()
-	hurry := g.state.urgent > 0
+	urgent := g.state.urgentFrames > 0
 	g.mu.Unlock()
-	well, all := g.others()
-	for _, id := range draw(g.rand, partners(g.cfg.Node, well), gossipFanout) {
-		if !g.open(id, hurry) && len(all) > 0 {
-			g.open(draw(g.rand, all, 1)[0], hurry)
+	live, all := g.others()
+	for _, id := range draw(g.rand, partners(g.cfg.Node, live), gossipFanout) {
+		if !g.open(id, urgent) && len(all) > 0 {
+			g.open(draw(g.rand, all, 1)[0], urgent)
 		}
 	}
-	if len(well) == 0 && len(all) > 0 {
-		g.open(draw(g.rand, all, 1)[0], hurry)
+	if len(live) == 0 && len(all) > 0 {
+		g.open(draw(g.rand, all, 1)[0], urgent)
 	}
-	if len(all) > 0 && time.Since(g.heard) > g.cfg.Silence {
+	if len(all) > 0 && time.Since(g.lastHeard) > g.cfg.Silence {
 		g.seek()
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.state.urgent > 0 {
-		return g.cfg.Hurry
+	if g.state.urgentFrames > 0 {
+		return g.cfg.UrgentInterval
 	}
 	return g.cfg.Interval*3/4 + time.Duration(g.rand.Int63n(int64(g.cfg.Interval/2)+1))
 }
 
 // others returns the other nodes, ascending: those that should be running, and all that may return.
-func (g *Gossip) others() (well, all []base.NodeID) {
+func (g *Gossip) others() (live, all []base.NodeID) {
 	for _, r := range g.cfg.Host.Nodes() {
 		id := base.NodeID(r.NodeId)
 		if id == g.cfg.Node || liveness.IsFinal(r.State) {
@@ -258,17 +259,17 @@ func (g *Gossip) others() (well, all []base.NodeID) {
 		}
 		all = append(all, id)
 		if r.State != metapb.NodeState_NODE_STATE_FAILED {
-			well = append(well, id)
+			live = append(live, id)
 		}
 	}
-	slices.Sort(well)
-	return well, all
+	slices.Sort(live)
+	return live, all
 }
 
 // open starts an exchange with a node. It returns false if the transport knows that the node cannot be reached.
-func (g *Gossip) open(id base.NodeID, hurry bool) (reached bool) {
+func (g *Gossip) open(id base.NodeID, urgent bool) (reached bool) {
 	g.mu.Lock()
-	frame := g.state.open(hurry)
+	frame := g.state.open(urgent)
 	g.mu.Unlock()
 	if !g.send(id, frame) {
 		return false
@@ -290,11 +291,11 @@ func (g *Gossip) send(to base.NodeID, frame *rangepb.Gossip) (sent bool) {
 
 // receive processes a frame and answers it. It reports whether others should hear of a change at once.
 func (g *Gossip) receive(r received) (urgent bool) {
-	g.heard = time.Now()
+	g.lastHeard = time.Now()
 	g.mu.Lock()
-	before := g.state.urgent
-	answer, news := g.state.receive(r.g)
-	urgent = g.state.urgent > before
+	before := g.state.urgentFrames
+	answer, news := g.state.receive(r.frame)
+	urgent = g.state.urgentFrames > before
 	g.mu.Unlock()
 	if answer != nil {
 		g.send(r.from, answer)
@@ -313,7 +314,7 @@ func (g *Gossip) seek() {
 	default:
 		return
 	}
-	g.heard = time.Now() // so that the next call is a silence later
+	g.lastHeard = time.Now() // so that the next call comes only after another cfg.Silence
 	g.cfg.Logger.Debug("no gossip received for a while: probing the addresses of --join")
 	g.wg.Go(func() {
 		defer func() { <-g.seeks }()

@@ -11,7 +11,7 @@ import (
 func partners(self base.NodeID, nodes []base.NodeID) (out []base.NodeID) {
 	at, _ := slices.BinarySearch(nodes, self)
 	n := len(nodes) + 1
-	place := func(i int) base.NodeID { // on the ring with self at 0
+	place := func(i int) base.NodeID { // returns the node at position i of the ring, where self is at 0
 		return nodes[(at+i-1)%len(nodes)]
 	}
 	for d := 1; d < n; d *= 2 {

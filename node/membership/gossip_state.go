@@ -13,18 +13,19 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// state has what a node has heard, and decides what it sends. It is stepped: it has no clock, I/O or randomness of its
-// own.
+// state holds the entries that a node has heard, and decides what the node sends. It is a pure state machine, without a
+// clock, I/O or randomness.
 type state struct {
 	self    base.NodeID
 	own     *rangepb.GossipEntry
 	entries map[base.NodeID]*rangepb.GossipEntry // including own
 	gone    map[base.NodeID]bool                 // nodes that can never return: their entries are dropped
 	news    map[base.NodeID]int                  // number of frames that still have to carry the entry unasked
-	// number of frames that should not wait: a node is new, has moved or has changed
-	urgent int
-	page   base.NodeID // start of the next digest, if not all versions fit into one
-	sum    uint64      // checksum of the versions of entries
+	// urgentFrames is the number of frames that are still to be sent at the short interval, because a node is new, has
+	// moved or has changed.
+	urgentFrames int
+	page         base.NodeID // start of the next digest, if not all versions fit into one
+	sum          uint64      // checksum of the versions of entries
 }
 
 func newState(self base.NodeID, inc base.Incarnation) *state {
@@ -37,7 +38,8 @@ func newState(self base.NodeID, inc base.Incarnation) *state {
 	}
 }
 
-// updateOwn changes this node's entry. It never modifies an entry that was handed out, which may be on its way.
+// updateOwn changes this node's entry. It modifies a copy, because a frame that is being sent may still refer to the
+// old entry.
 func (s *state) updateOwn(change func(*rangepb.GossipEntry)) {
 	e := proto.CloneOf(s.own)
 	change(e)
@@ -54,14 +56,15 @@ func (s *state) put(e *rangepb.GossipEntry) {
 	id := base.NodeID(e.Version.NodeId)
 	old := s.entries[id]
 	if old != nil {
-		s.sum ^= digest(old.Version)
+		s.sum ^= hashVersion(old.Version)
 	}
 	s.entries[id] = e
-	s.sum ^= digest(e.Version)
-	// Each node that hears it tells as many others. That reaches nearly all nodes, and the checksums reach the rest.
+	s.sum ^= hashVersion(e.Version)
+	// Each node that hears of the entry passes it to about log2(n) of the n nodes. That reaches nearly all nodes, and
+	// the checksums reach the rest.
 	s.news[id] = 1 + bits.Len(uint(len(s.entries)))
 	if old == nil || old.Address != e.Address || old.Binary != e.Binary || !proto.Equal(old.Record, e.Record) {
-		s.urgent = s.news[id]
+		s.urgentFrames = s.news[id]
 	}
 }
 
@@ -72,20 +75,20 @@ func (s *state) forget(id base.NodeID) {
 	}
 	s.gone[id] = true
 	if e := s.entries[id]; e != nil {
-		s.sum ^= digest(e.Version)
+		s.sum ^= hashVersion(e.Version)
 		delete(s.entries, id)
 		delete(s.news, id)
 	}
 }
 
-// open returns the first frame of an exchange; call markSent if it was sent. In a hurry it has changes only, because
-// the checksums of all nodes differ then.
-func (s *state) open(hurry bool) *rangepb.Gossip {
+// open returns the first frame of an exchange; call markSent if it was sent. If urgent is set, the frame has the
+// changed entries but no checksum, because the checksums of all nodes differ while a change spreads.
+func (s *state) open(urgent bool) *rangepb.Gossip {
 	g := &rangepb.Gossip{}
-	if !hurry {
+	if !urgent {
 		g.Sum = s.sum
 	}
-	s.urgent = max(0, s.urgent-1)
+	s.urgentFrames = max(0, s.urgentFrames-1)
 	size := 0
 	for _, id := range slices.Sorted(maps.Keys(s.news)) {
 		if !add(g, s.entries[id], &size) {
@@ -140,7 +143,7 @@ func (s *state) isNews(e *rangepb.GossipEntry) bool {
 	if old == nil {
 		return len(s.entries) < gossipNodes
 	}
-	return order(e.Version, old.Version) > 0
+	return compareVersions(e.Version, old.Version) > 0
 }
 
 // compare answers a digest with the entries that its sender lacks, and the IDs of those that are missing here.
@@ -153,7 +156,7 @@ func (s *state) compare(g, answer *rangepb.Gossip, size *int) {
 		id := base.NodeID(v.NodeId)
 		theirs[id] = v
 		have := s.entries[id]
-		if id != s.self && !s.gone[id] && (have == nil || order(v, have.Version) > 0) {
+		if id != s.self && !s.gone[id] && (have == nil || compareVersions(v, have.Version) > 0) {
 			answer.Wants = append(answer.Wants, v.NodeId)
 		}
 	}
@@ -162,7 +165,7 @@ func (s *state) compare(g, answer *rangepb.Gossip, size *int) {
 		if uint64(id) < g.DigestFrom || uint64(id) > g.DigestTo {
 			continue
 		}
-		if v := theirs[id]; (v == nil || order(e.Version, v) > 0) && !add(answer, e, size) {
+		if v := theirs[id]; (v == nil || compareVersions(e.Version, v) > 0) && !add(answer, e, size) {
 			return
 		}
 	}
@@ -202,13 +205,13 @@ func add(g *rangepb.Gossip, e *rangepb.GossipEntry, size *int) bool {
 	return true
 }
 
-func order(a, b *rangepb.GossipVersion) int {
+func compareVersions(a, b *rangepb.GossipVersion) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Seq, b.Seq))
 }
 
-// digest returns a hash that is almost certainly unique to a version. The XOR over a set of versions identifies the
-// set.
-func digest(v *rangepb.GossipVersion) uint64 {
+// hashVersion returns a hash that is almost certainly unique to a version. The XOR over a set of versions identifies
+// the set.
+func hashVersion(v *rangepb.GossipVersion) uint64 {
 	r := base.NewRand(v.NodeId)
 	r = base.NewRand(r.Uint64() ^ v.Incarnation)
 	r = base.NewRand(r.Uint64() ^ v.Seq)

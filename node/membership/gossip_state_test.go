@@ -53,7 +53,7 @@ func checkFrame(t interface{ Fatalf(string, ...any) }, g *rangepb.Gossip) {
 func (s *state) checkInvariants(t interface{ Fatalf(string, ...any) }) {
 	sum := uint64(0)
 	for _, e := range s.entries {
-		sum ^= digest(e.Version)
+		sum ^= hashVersion(e.Version)
 	}
 	if sum != s.sum {
 		t.Fatalf("n%d: got checksum %x, want %x", s.self, s.sum, sum)

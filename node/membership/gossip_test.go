@@ -64,7 +64,7 @@ func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnatio
 	must(t, err)
 	m.g, err = NewGossip(GossipConfig{
 		Node: id, Incarnation: inc, Address: m.address, Version: "1.0.0", Transport: tr, Host: m, Seed: uint64(id),
-		Interval: 20 * time.Millisecond, Hurry: 5 * time.Millisecond, Silence: time.Second,
+		Interval: 20 * time.Millisecond, UrgentInterval: 5 * time.Millisecond, Silence: time.Second,
 	})
 	must(t, err)
 	tr.Handle(m)

@@ -61,21 +61,27 @@ func (m *Monitor) sendHeartbeat(seq uint64, load *metapb.NodeLoad) error {
 	ctx, cancel := context.WithTimeout(m.ctx, max(base.HeartbeatTimeout, min(2*m.lastBeatTook, m.cfg.Table.Window)))
 	defer cancel()
 	defer func(start base.Instant) { m.lastBeatTook = m.cfg.Now().Sub(start) }(m.cfg.Now())
-	answer, by, err := m.cfg.Cluster.Heartbeat(ctx, &metapb.HeartbeatRequest{
-		NodeId: uint64(m.cfg.Node), Incarnation: uint64(m.cfg.Incarnation), Epoch: m.cfg.Host.Epoch(), Seq: seq,
-		Address: m.cfg.Address, Version: m.cfg.Version, Load: load, Heard: m.cfg.Host.PeerReports(),
-		Brief: int64(m.cfg.Now()) >= m.wantsAllUntil.Load(),
+	answer, leader, err := m.cfg.Cluster.Heartbeat(ctx, &metapb.HeartbeatRequest{
+		NodeId:      uint64(m.cfg.Node),
+		Incarnation: uint64(m.cfg.Incarnation),
+		Epoch:       m.cfg.Host.Epoch(),
+		Seq:         seq,
+		Address:     m.cfg.Address,
+		Version:     m.cfg.Version,
+		Load:        load,
+		Heard:       m.cfg.Host.PeerReports(),
+		Brief:       int64(m.cfg.Now()) >= m.wantsAllUntil.Load(),
 	})
 	if err != nil {
 		return err
 	}
 	if len(answer.Nodes) > 0 || answer.Brief {
 		next := &report{
-			nodes:    answer.Nodes,
-			brief:    answer.Brief,
-			by:       by,
-			at:       m.cfg.Now(),
-			replaced: make(chan struct{}),
+			nodes:      answer.Nodes,
+			brief:      answer.Brief,
+			reporter:   leader,
+			receivedAt: m.cfg.Now(),
+			replaced:   make(chan struct{}),
 		}
 		if previous := m.last.Swap(next); previous != nil {
 			close(previous.replaced)

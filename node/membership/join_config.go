@@ -21,7 +21,7 @@ type Store interface {
 	// Consent returns the candidate that this node has consented to, or nil.
 	Consent() (*clusterpb.ConsentRequest, error)
 	SetConsent(*clusterpb.ConsentRequest) error
-	// Found writes the identity and the initial ranges of a new cluster whose only member is self.
+	// Found founds a new cluster whose only member is self: it writes the identity and the initial ranges.
 	Found(id *metapb.StoreIdentity, self *metapb.NodeRecord) error
 	// Adopt writes the identity and the address book that a member returned when it admitted this node.
 	Adopt(id *metapb.StoreIdentity, book *metapb.AddressBook) error

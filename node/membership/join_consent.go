@@ -73,30 +73,30 @@ func (j *Joiner) decide(
 	if err := j.cfg.Store.SetConsent(req); err != nil {
 		return "", nil, fmt.Errorf("join: write the consent: %w", err)
 	}
-	j.changes++
+	j.consentWrites++
 	return "", nil, nil
 }
 
-// askRelease asks the former candidate to consent to the better one, after which it can no longer bootstrap. It returns
-// the reason if that fails.
+// askRelease asks the former candidate to consent to the better candidate req, after which the former candidate can no
+// longer bootstrap. askRelease returns the reason if that fails.
 func (j *Joiner) askRelease(ctx context.Context, former, req *clusterpb.ConsentRequest) (reason string) {
 	ctx, cancel := context.WithTimeout(ctx, j.cfg.ProbeTimeout)
 	defer cancel()
 	stuck := fmt.Sprintf("%s has consented to %s as the founder of the cluster",
 		j.cfg.Self.Address, former.CandidateAddress)
-	wayOut := fmt.Sprintf("if it never returns, delete the store directory of %s, which has no data yet, "+
+	remedy := fmt.Sprintf("if it never returns, delete the store directory of %s, which has no data yet, "+
 		"and restart the node", j.cfg.Self.Address)
 	conn, err := j.cfg.Dial(former.CandidateAddress)
 	if err != nil {
-		return fmt.Sprintf("%s, which is unreachable: %v: %s", stuck, err, wayOut)
+		return fmt.Sprintf("%s, which is unreachable: %v: %s", stuck, err, remedy)
 	}
 	defer func() { _ = conn.Close() }()
 	id, err := identify(ctx, conn)
 	if err != nil {
-		return fmt.Sprintf("%s, which is unreachable: %v: %s", stuck, err, wayOut)
+		return fmt.Sprintf("%s, which is unreachable: %v: %s", stuck, err, remedy)
 	}
 	if !bytes.Equal(id.StoreUuid, former.CandidateStoreUuid) {
-		return fmt.Sprintf("%s, but another store is at that address now: %s", stuck, wayOut)
+		return fmt.Sprintf("%s, but another store is at that address now: %s", stuck, remedy)
 	}
 	resp, err := clusterpb.NewClusterClient(conn).Consent(ctx, req)
 	if err != nil {
@@ -117,8 +117,8 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting *
 	if err != nil {
 		return nil, err
 	}
-	// A node that is already a candidate continues even if a better one appeared. The better one may lack some of its
-	// nodes, and takes over this node's consent once it has them.
+	// A node that is already a candidate continues even if a better one appeared. The better candidate may not have
+	// found all expected nodes yet. Once it has, it takes over this node's consent.
 	if !j.isSelf(held) {
 		j.notifyCandidate(ctx, held, seen.waiting)
 		if len(seen.waiting) > 0 && seen.waiting[0].id.Address < j.cfg.Self.Address {
@@ -137,8 +137,8 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting *
 }
 
 // notifyCandidate asks the candidate that has this node's consent to consent to itself. That candidate may have been
-// refused, or have crashed, after this node released it and before it stored its own consent. It would then wait for a
-// node with a lower address, which waits for it.
+// refused, or have crashed, after this node consented to it and before it stored its own consent. Without this call,
+// that candidate and a node with a lower address would wait for each other.
 func (j *Joiner) notifyCandidate(ctx context.Context, held *clusterpb.ConsentRequest, waiting []*peer) {
 	for _, p := range waiting {
 		if held != nil && bytes.Equal(p.id.StoreUuid, held.CandidateStoreUuid) {
@@ -155,9 +155,10 @@ func (j *Joiner) campaign(
 	if err != nil || !own.Granted {
 		return own.GetReason(), err
 	}
-	// An earlier init by an operator still counts. This node refuses candidates without one, so it must campaign with
-	// it; otherwise no candidate would ever collect every consent.
-	me, changes, err := j.candidacy()
+	// Campaign with the stored consent, which has Init set if an operator has run init here earlier. This node then
+	// refuses all candidates without Init, so if its own request lacked Init, no candidate would ever collect every
+	// consent.
+	me, consentWrites, err := j.candidacy()
 	if err != nil || !j.isSelf(me) {
 		return errLostCandidacy.Error(), err
 	}
@@ -176,12 +177,13 @@ func (j *Joiner) campaign(
 		}
 	}
 	j.hasConsents.Store(len(others) > 0)
-	// Revisions count from the creation. An origin in the past is harmless, but one in the future would stay wrong.
+	// Use the earliest clock as the cluster's creation time, from which revisions count. A creation time in the past is
+	// harmless, but one in the future would stay wrong.
 	created := j.cfg.UnixMicros()
 	for _, clock := range clocks {
 		created = min(created, cmp.Or(clock, created))
 	}
-	return "", j.createCluster(changes, created)
+	return "", j.createCluster(consentWrites, created)
 }
 
 // askConsent requests the consent of a node, and returns the reason if it is not granted. Otherwise it returns the
@@ -210,13 +212,13 @@ func (j *Joiner) isSelf(c *clusterpb.ConsentRequest) bool {
 }
 
 // candidacy returns the current consent, and the number of consents written since the start.
-func (j *Joiner) candidacy() (held *clusterpb.ConsentRequest, changes uint64, err error) {
+func (j *Joiner) candidacy() (held *clusterpb.ConsentRequest, consentWrites uint64, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if held, err = j.cfg.Store.Consent(); err != nil {
 		return nil, 0, fmt.Errorf("join: read the consent: %w", err)
 	}
-	return held, j.changes, nil
+	return held, j.consentWrites, nil
 }
 
 func sameCandidate(a, b *clusterpb.ConsentRequest) bool {

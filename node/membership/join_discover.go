@@ -71,18 +71,19 @@ func CheckSources(sources []string, expect int) (errs []error) {
 		}
 		names = names || s.name != ""
 	}
-	if len(sources) > joinAddresses {
+	if len(sources) > maxJoinAddresses {
 		errs = append(errs, base.Settings{"join"}.Errorf(
-			"{join} has %d elements; must be at most %d", len(sources), joinAddresses))
+			"{join} has %d elements; must be at most %d", len(sources), maxJoinAddresses))
 	}
 	switch {
-	case expect < 0 || expect > joinAddresses:
+	case expect < 0 || expect > maxJoinAddresses:
 		errs = append(errs, base.Settings{"bootstrap-expect"}.Errorf(
-			"{bootstrap-expect} %d: must be the initial number of nodes, at most %d", expect, joinAddresses))
+			"{bootstrap-expect} %d: must be the initial number of nodes, at most %d", expect, maxJoinAddresses))
 	case names && expect == 1:
 		errs = append(errs, base.Settings{"bootstrap-expect", "join"}.Errorf(
 			"{bootstrap-expect} 1 with a DNS name in {join}: each node that cannot resolve the name "+
-				"would create a separate cluster: expect more than half of the started nodes, or omit the flag and run cairn init"))
+				"would create a separate cluster: "+
+				"expect more than half of the started nodes, or omit the flag and run cairn init"))
 	case !names && expect > len(sources)+1:
 		errs = append(errs, base.Settings{"bootstrap-expect", "join"}.Errorf(
 			"{bootstrap-expect} %d: {join} has only %d addresses: list all expected nodes in {join}",
@@ -162,7 +163,7 @@ func (j *Joiner) discover(ctx context.Context) (places []place, unreachable []er
 		}
 	}
 	mrand.Shuffle(len(resolved), func(i, j int) { resolved[i], resolved[j] = resolved[j], resolved[i] })
-	resolved = resolved[:min(len(resolved), max(0, joinAddresses-len(places)))]
+	resolved = resolved[:min(len(resolved), max(0, maxJoinAddresses-len(places)))]
 	slices.SortFunc(resolved, func(p, q place) int { return cmp.Compare(p.address, q.address) })
 	return append(places, resolved...), unreachable
 }
@@ -217,7 +218,7 @@ func lookupService(ctx context.Context, r Resolver, name string) (addresses []st
 	})
 	records = slices.CompactFunc(records, func(a, b *net.SRV) bool { return a.Target == b.Target && a.Port == b.Port })
 	mrand.Shuffle(len(records), func(i, j int) { records[i], records[j] = records[j], records[i] })
-	records = records[:min(len(records), joinAddresses)]
+	records = records[:min(len(records), maxJoinAddresses)]
 	var mu sync.Mutex
 	errs := []error{normalizeDNSError(err)}
 	var g errgroup.Group

@@ -63,8 +63,8 @@ func TestCheckSources(t *testing.T) {
 		{[]string{"a:1", "dns:db:7400"}, 1, "would create a separate cluster"},
 		{[]string{"srv:_cairn._tcp.db"}, 1, "would create a separate cluster"},
 		{[]string{"a:1"}, 3, "--join has only 1 addresses"},
-		{[]string{"dns:db:7400"}, joinAddresses + 1, "at most 64"},
-		{slices.Repeat([]string{"dns:db:7400"}, joinAddresses+1), 0, "at most 64"},
+		{[]string{"dns:db:7400"}, maxJoinAddresses + 1, "at most 64"},
+		{slices.Repeat([]string{"dns:db:7400"}, maxJoinAddresses+1), 0, "at most 64"},
 	} {
 		err := errors.Join(CheckSources(c.sources, c.expect)...)
 		if c.err == "" && err != nil || c.err != "" && (err == nil || !strings.Contains(err.Error(), c.err)) {
@@ -351,9 +351,9 @@ func TestProbedAddressesAreLimited(t *testing.T) {
 	drawn := make(map[string]bool)
 	for range 20 {
 		places, silent := e.discover(t.Context())
-		if len(places) != joinAddresses || places[0] != (place{address: "10.0.0.7:7400"}) {
+		if len(places) != maxJoinAddresses || places[0] != (place{address: "10.0.0.7:7400"}) {
 			t.Fatalf("got %d addresses, the first being %v; want %d, beginning with the one that was given",
-				len(places), places[0], joinAddresses)
+				len(places), places[0], maxJoinAddresses)
 		}
 		if len(silent) != 1 || !strings.Contains(silent[0].Error(), "some were malformed") {
 			t.Fatalf("got failures %v, want the one of the SRV lookup", silent)

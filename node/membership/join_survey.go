@@ -28,15 +28,15 @@ type survey struct {
 	members     []*peer // members of a cluster, all of the same one unless conflict is set
 	waiting     []*peer // members of no cluster, ordered by advertised address; without this node
 	unreachable []error // "address: reason" of each failed probe that is not in rejected
-	// "address: reason" of each node that answered, but shares neither a cluster nor a token with this one
+	// rejected has "address: reason" for each node that shares neither a cluster nor a token with this node.
 	rejected []error
 	self     int   // number of addresses that lead to this node
 	conflict error // why no cluster can be chosen at the moment, for example because names resolve to two of them
 }
 
-// probeAll probes all addresses of --join. After a reply from a member of cluster own, it waits only briefly for the
-// others. If own is 0, it waits for all of them.
-func (j *Joiner) probeAll(ctx context.Context, own uint64) (*survey, error) {
+// probeAll probes all addresses of --join. After a reply from a member of ownCluster, it waits only briefly for the
+// others. If ownCluster is 0, it waits for all of them.
+func (j *Joiner) probeAll(ctx context.Context, ownCluster uint64) (*survey, error) {
 	type answer struct {
 		id  *clusterpb.IdentityResponse
 		err error
@@ -52,8 +52,8 @@ func (j *Joiner) probeAll(ctx context.Context, own uint64) (*survey, error) {
 			defer cancel()
 			id, err := probe(ctx, j.cfg.Dial, p.address)
 			answers[i] = answer{id, err}
-			if err == nil && own != 0 && id.ClusterId == own && !bytes.Equal(id.StoreUuid, j.uuid) {
-				time.AfterFunc(joinRest, cancelProbes)
+			if err == nil && ownCluster != 0 && id.ClusterId == ownCluster && !bytes.Equal(id.StoreUuid, j.uuid) {
+				time.AfterFunc(joinProbeGrace, cancelProbes)
 			}
 			return nil
 		})

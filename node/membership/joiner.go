@@ -36,11 +36,11 @@ type Joiner struct {
 	// mu makes reads of the store's consent and identity atomic with the writes that depend on them. It is never held
 	// during a call to another node.
 	mu sync.Mutex
-	// changes counts the consents written since the start. If it changes while a candidate collects consents, the
-	// candidate has lost its own.
-	changes uint64
-	outcome *Outcome
-	entered chan struct{} // closed when outcome is set
+	// consentWrites counts the consents written since the start. If it changes while a candidate collects consents, the
+	// candidate has lost its own consent.
+	consentWrites uint64
+	outcome       *Outcome
+	entered       chan struct{} // closed when outcome is set
 
 	waiting      atomic.Pointer[Joining] // why the last round did not make this node a member
 	announced    atomic.Bool             // the cluster has recorded this start
@@ -51,7 +51,7 @@ type Joiner struct {
 // Outcome describes the membership of a node.
 type Outcome struct {
 	Identity *metapb.StoreIdentity
-	// Nodes and Root come from the member that admitted this node. Nodes of a new cluster is this node.
+	// Nodes and Root come from the member that admitted this node. In a new cluster, Nodes has only this node.
 	Nodes []*metapb.NodeRecord
 	Root  *metapb.RangeDescriptor
 }
@@ -90,7 +90,8 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 		j.cfg.Logger.Warn("--replace-lost is ignored, because the store is not empty",
 			"cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId,
 			"remedy",
-			"if the node has already replaced the lost one, omit the flag; otherwise stop it, and start it with an empty store directory")
+			"if the node has already replaced the lost one, omit the flag; "+
+				"otherwise stop it, and start it with an empty store directory")
 	case !j.wasMember && idle:
 		j.cfg.Logger.Info("no --join: waiting for cairn init to create a cluster", "host", j.cfg.Self.Address)
 	}
@@ -224,9 +225,9 @@ func (j *Joiner) adopt(resp *clusterpb.JoinResponse, via *peer) error {
 	return nil
 }
 
-// createCluster creates a new cluster if this node still consents to itself, and has written no consent since changes
-// was read.
-func (j *Joiner) createCluster(changes uint64, unixMicros int64) error {
+// createCluster creates a new cluster if this node still consents to itself, and has written no consent since
+// j.consentWrites had the value consentWrites.
+func (j *Joiner) createCluster(consentWrites uint64, unixMicros int64) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	id := proto.CloneOf(j.cfg.Store.Identity())
@@ -237,7 +238,7 @@ func (j *Joiner) createCluster(changes uint64, unixMicros int64) error {
 	if err != nil {
 		return fmt.Errorf("join: read the consent: %w", err)
 	}
-	if j.changes != changes || !j.isSelf(own) {
+	if j.consentWrites != consentWrites || !j.isSelf(own) {
 		return errLostCandidacy
 	}
 	id.ClusterId, id.NodeId = store.RandomID(), sysrecords.FounderID

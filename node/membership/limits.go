@@ -8,14 +8,15 @@ import (
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// joinAddresses limits the addresses in --join, which are all contacted in each round.
-	joinAddresses = 64
+	// maxJoinAddresses limits the addresses in --join, which are all contacted in each round.
+	maxJoinAddresses = 64
 	// joinProbeTimeout limits a request to another node while joining. A lost SYN is retransmitted after 1 s and again
 	// after 3 s. A node that takes longer than that to identify itself is unusable.
 	joinProbeTimeout = 5 * time.Second
-	// joinRest is how long a restarting member waits for the remaining addresses after the first response from its
-	// cluster. Reachable nodes respond within some round trips, and an unreachable address does not delay the start.
-	joinRest = 250 * time.Millisecond
+	// joinProbeGrace is how long a restarting member waits for the remaining addresses after the first response from
+	// its cluster. Reachable nodes respond within some round trips, and an unreachable address does not delay the
+	// start.
+	joinProbeGrace = 250 * time.Millisecond
 	// joinCallTimeout limits a Join or Announce call, in which the member probes the address and commits to `sys`.
 	joinCallTimeout = joinProbeTimeout + base.RequestTimeout
 	// joinRetryMin and joinRetryMax limit the pause between rounds over the join list. A new cluster starts quickly,
@@ -40,19 +41,19 @@ const (
 	// next round.
 	lookupTimeout = 3 * time.Second
 	// gossipInterval is the interval at which a node compares its state with gossipFanout peers. An idle cluster of
-	// three sends two small frames per second for that, in addition to some thirty for support. gossipHurry is the
-	// interval after a node has joined or moved.
-	gossipInterval = 3 * time.Second
-	gossipHurry    = 100 * time.Millisecond
-	gossipFanout   = 2
+	// three sends two small frames per second for that, in addition to some thirty for support. gossipUrgentInterval is
+	// the interval after a node has joined or moved.
+	gossipInterval       = 3 * time.Second
+	gossipUrgentInterval = 100 * time.Millisecond
+	gossipFanout         = 2
 	// gossipSilence is how long a node may receive no gossip before it contacts the addresses in --join again: five
 	// intervals.
 	gossipSilence = 15 * time.Second
 	// maxStatusBytes limits a response to an operator's request. The status of 100,000 shards takes about 30 MB.
 	maxStatusBytes = 256 << 20
-	// gossipFrameBytes limits the entries in a frame: half a millisecond at 1 Gbit/s, which delays support messages.
-	// gossipEntryBytes limits an entry, which usually has some hundred bytes. gossipDigest limits the versions in a
-	// frame, about 15 bytes each.
+	// gossipFrameBytes limits the entries in a frame. A full frame delays the support messages behind it by half a
+	// millisecond at 1 Gbit/s. gossipEntryBytes limits an entry, which usually has some hundred bytes. gossipDigest
+	// limits the versions in a frame, about 15 bytes each.
 	gossipFrameBytes = 64 << 10
 	gossipEntryBytes = 32 << 10
 	gossipDigest     = 2000
@@ -66,17 +67,18 @@ const (
 	fullHealthFor = 15 * time.Second
 	// loadSizesInterval is the interval at which a node measures the size of its data and its disk usage.
 	loadSizesInterval = 10 * time.Second
-	// normalHalfLife is the half-life of the normal write latency, to which the current one is compared: many times the
-	// duration of a move.
+	// normalHalfLife is the half-life of the moving average of the normal write latency, to which the current latency
+	// is compared. It is many times the duration of a move.
 	normalHalfLife = 10 * time.Minute
 	// normalWindow is the window that limits the normal write latency: it is never above the slowest measurement of
 	// that time.
 	normalWindow = time.Minute
 	// HealthStep is the interval at which the leader of `sys` evaluates heartbeats: a quarter of their interval.
 	HealthStep = 250 * time.Millisecond
-	// clockInterval separates the comparisons of clocks. A jump of the own clock needs none to be noticed. While no
-	// majority is known, the pause starts at clockRetry. clockTimeout limits the error of a reading to less than the
-	// tolerated difference. With maxClockPeers, a node outvotes three wrong clocks in a cluster of any size.
+	// clockInterval is the time between two comparisons of clocks. A node notices a jump of its own clock without a
+	// comparison. While no majority of clocks agrees, the pause starts at clockRetry instead. clockTimeout limits a
+	// request, and so keeps the error of a reading below the tolerated difference between clocks. maxClockPeers limits
+	// the nodes that are asked, and suffices to outvote three wrong clocks in a cluster of any size.
 	clockInterval = 5 * time.Second
 	clockRetry    = 50 * time.Millisecond
 	clockTimeout  = 3 * time.Second

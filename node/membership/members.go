@@ -39,7 +39,7 @@ type Config struct {
 	// block.
 	OnServing func(bool)
 	OnFinal   func(error)
-	// Drain returns when the clients of this node have finished their requests. Default: at once.
+	// Drain returns when the clients of this node have finished their requests. It may be nil.
 	Drain    func(context.Context)
 	Database Database
 	Events   *events.Log // nil: events are discarded
@@ -53,9 +53,9 @@ type Database interface {
 	AddLoad(*metapb.NodeLoad)
 }
 
-// Reporter is this node's side of rollouts. delivery.Delivery implements it. Its methods must not block.
+// Reporter is this node's side of rollouts. configsync.Delivery implements it. Its methods must not block.
 type Reporter interface {
-	// Report returns what the node has in force.
+	// Report returns the settings that are in effect on the node.
 	Report() *metapb.NodeReport
 	// OnTargets is called with the answer to a heartbeat that was sent age ago. t may be nil.
 	OnTargets(t *metapb.Targets, age time.Duration)
@@ -108,8 +108,17 @@ var (
 func New(
 	cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt *router.Router, t *transport.GRPC,
 ) (*Members, error) {
-	m := &Members{Registry: reg, cfg: cfg, joiner: j, disk: d, store: s, router: rt, sysChanged: make(chan struct{}, 1)}
-	m.transport, m.nodesChanged = t, make(chan struct{}, 1)
+	m := &Members{
+		Registry:     reg,
+		cfg:          cfg,
+		joiner:       j,
+		disk:         d,
+		store:        s,
+		router:       rt,
+		transport:    t,
+		sysChanged:   make(chan struct{}, 1),
+		nodesChanged: make(chan struct{}, 1),
+	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.gauges = NewGauges(GaugesConfig{
 		Node:     d.Node(),
@@ -176,7 +185,7 @@ func (m *Members) Start() {
 	m.monitor.Start()
 }
 
-// Stop stops it.
+// Stop stops the background work.
 func (m *Members) Stop() {
 	m.cancel()
 	m.monitor.Stop()
@@ -230,13 +239,13 @@ func (m *Members) watchRecords() {
 	}
 }
 
-// readRecords reads the records that have changed after the revision known, and advances it.
-func (m *Members) readRecords(known *int64) error {
+// readRecords reads the records that have changed after *knownRevision, and advances that revision.
+func (m *Members) readRecords(knownRevision *int64) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
-	records, revision, err := sysrecords.NodesChangedAfter(ctx, sysrecords.Serializable(m.router), *known)
+	records, revision, err := sysrecords.NodesChangedAfter(ctx, sysrecords.Serializable(m.router), *knownRevision)
 	if err == nil {
-		*known = revision
+		*knownRevision = revision
 		m.LearnRecords(records...)
 	}
 	return err
@@ -267,9 +276,9 @@ func (m *Members) IsFounding() bool { return m.founding.Load() }
 // AwaitService waits until MayServe returns nil, or ctx ends.
 func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await(ctx) }
 
-// Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. by is 0
-// before the first report.
-func (m *Members) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
+// Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. reporter
+// is 0 before the first report.
+func (m *Members) Health() (nodes []*metapb.NodeHealth, reporter base.NodeID, age time.Duration) {
 	return m.monitor.Health()
 }
 
@@ -281,8 +290,8 @@ func (m *Members) Down(id base.NodeID) bool {
 	if id == m.disk.Node() {
 		return false
 	}
-	if state := m.Record(id).GetState(); state == metapb.NodeState_NODE_STATE_SUSPECT ||
-		state == metapb.NodeState_NODE_STATE_FAILED {
+	state := m.Record(id).GetState()
+	if state == metapb.NodeState_NODE_STATE_SUSPECT || state == metapb.NodeState_NODE_STATE_FAILED {
 		return true
 	}
 	health, _, _ := m.Health() // the record of a leaving node never becomes suspect
@@ -352,34 +361,34 @@ type heartbeatCluster struct{ *router.Router }
 // Heartbeat implements HeartbeatCluster.
 func (c heartbeatCluster) Heartbeat(
 	ctx context.Context, h *metapb.HeartbeatRequest,
-) (resp *metapb.HeartbeatResponse, by base.NodeID, err error) {
+) (resp *metapb.HeartbeatResponse, leader base.NodeID, err error) {
 	err = c.OnLeader(ctx, base.KeyspaceSys, nil, func(ctx context.Context, l router.Leader) (err error) {
-		by = l.Node
+		leader = l.Node
 		resp, err = nodepb.NewMembershipClient(l.Conn).Heartbeat(ctx, h)
 		return err
 	})
 	if err != nil {
 		return nil, 0, err
 	}
-	return resp, by, nil
+	return resp, leader, nil
 }
 
 // reportingCluster adds the node's report to each heartbeat, and passes on the targets in the answer.
 type reportingCluster struct {
 	heartbeatCluster
-	m *Members
+	members *Members
 }
 
 // Heartbeat implements HeartbeatCluster.
 func (c reportingCluster) Heartbeat(
 	ctx context.Context, h *metapb.HeartbeatRequest,
 ) (*metapb.HeartbeatResponse, base.NodeID, error) {
-	sent := c.m.store.Now()
-	h.Report = c.m.reporter.Report()
-	h.Failovers, _ = c.m.store.Failovers(liveness.FailoverMemory)
-	resp, by, err := c.heartbeatCluster.Heartbeat(ctx, h)
-	c.m.reporter.OnTargets(resp.GetTargets(), c.m.store.Now().Sub(sent))
-	return resp, by, err
+	sent := c.members.store.Now()
+	h.Report = c.members.reporter.Report()
+	h.Failovers, _ = c.members.store.Failovers(liveness.FailoverMemory)
+	resp, leader, err := c.heartbeatCluster.Heartbeat(ctx, h)
+	c.members.reporter.OnTargets(resp.GetTargets(), c.members.store.Now().Sub(sent))
+	return resp, leader, err
 }
 
 // NodeStatus requests the status of another node.
@@ -479,7 +488,8 @@ func (m *Members) OnFinal(err error) { m.cfg.OnFinal(err) }
 
 // DrainClients implements FenceHost.
 func (m *Members) DrainClients(done func()) {
-	go func() { // ends with m.ctx; a caller may be outside the goroutines that Stop waits for
+	// The goroutine ends with m.ctx. It is not added to m.wg, because the caller may run while Stop already waits.
+	go func() {
 		defer done()
 		if m.cfg.Drain != nil {
 			m.cfg.Drain(m.ctx)

@@ -27,10 +27,10 @@ import (
 // HeartbeatCluster gives a Monitor access to the cluster.
 type HeartbeatCluster interface {
 	sysrecords.KV
-	// Heartbeat sends a heartbeat to the leader of `sys`; by is that leader.
+	// Heartbeat sends a heartbeat to the leader of `sys`, and returns the answer and the leader's ID.
 	Heartbeat(
 		ctx context.Context, h *metapb.HeartbeatRequest,
-	) (resp *metapb.HeartbeatResponse, by base.NodeID, err error)
+	) (resp *metapb.HeartbeatResponse, leader base.NodeID, err error)
 }
 
 // Host is the node that a Monitor runs on. Members implements it.
@@ -46,8 +46,8 @@ type Host interface {
 	// OnHeartbeat is called with the node's own record and the raised alarms, as the leader of `sys` has them. own may
 	// be nil.
 	OnHeartbeat(own *metapb.NodeRecord, alarms []*pb.AlarmMember)
-	// OnUnanswered is called when no heartbeat was answered for a window, and again after each further one: the others
-	// may have no address for this node any more, so it has to find out in another way.
+	// OnUnanswered is called when no heartbeat was answered for MonitorConfig.Table.Window, and again after each
+	// further such period. The cluster may have removed this node, which then has to find that out in another way.
 	OnUnanswered()
 }
 
@@ -113,14 +113,14 @@ type Monitor struct {
 	load atomic.Pointer[metapb.NodeLoad]
 
 	wantsAllUntil atomic.Int64  // a base.Instant; see WantAllHealth
-	beatNow       chan struct{} // capacity 1
+	beatNow       chan struct{} // requests an immediate heartbeat; capacity 1
 
 	lastBeatTook time.Duration // only sendHeartbeat uses it
 	beats        struct{ answered, unanswered atomic.Uint64 }
 
 	dirty atomic.Bool // `sys` may have changed since the table read it
 	mu    sync.Mutex
-	lead  *leading // nil: this node does not lead `sys`
+	lead  *leaderState // nil: this node does not lead `sys`
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -129,11 +129,11 @@ type Monitor struct {
 
 // report is the last report of the leader of `sys` about all nodes.
 type report struct {
-	nodes    []*metapb.NodeHealth
-	by       base.NodeID
-	at       base.Instant
-	brief    bool          // nodes lacks those without a problem
-	replaced chan struct{} // closed when there is a later report
+	nodes      []*metapb.NodeHealth
+	reporter   base.NodeID
+	receivedAt base.Instant
+	brief      bool          // the report lists only the nodes with a problem
+	replaced   chan struct{} // closed when there is a later report
 }
 
 // NewMonitor returns a monitor. Start runs it.
@@ -176,13 +176,13 @@ func (m *Monitor) Beats() (answered, unanswered uint64) {
 }
 
 // Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. The
-// messages must not be modified. by is 0 before the first report.
-func (m *Monitor) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
+// messages must not be modified. reporter is 0 before the first report.
+func (m *Monitor) Health() (nodes []*metapb.NodeHealth, reporter base.NodeID, age time.Duration) {
 	t := m.last.Load()
 	if t == nil {
 		return nil, 0, 0
 	}
-	return t.nodes, t.by, m.cfg.Now().Sub(t.at)
+	return t.nodes, t.reporter, m.cfg.Now().Sub(t.receivedAt)
 }
 
 // WantAllHealth makes the next reports cover all nodes. Otherwise, in a large cluster, they cover only the nodes with a
@@ -198,8 +198,10 @@ func (m *Monitor) WantAllHealth(wait time.Duration) {
 		}
 	}
 	timeout := time.After(wait)
-	for last := m.last.Load(); last != nil && last.brief &&
-		now.Sub(last.at) < m.cfg.Table.Window; last = m.last.Load() {
+	isRecentAndBrief := func(r *report) bool {
+		return r != nil && r.brief && now.Sub(r.receivedAt) < m.cfg.Table.Window
+	}
+	for last := m.last.Load(); isRecentAndBrief(last); last = m.last.Load() {
 		select {
 		case <-last.replaced:
 		case <-timeout:

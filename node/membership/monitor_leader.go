@@ -14,15 +14,15 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// leading is the state of the leader of `sys` in one term.
-type leading struct {
-	term    uint64
-	table   *liveness.Table
-	policy  liveness.Policy
-	read    bool // the records were read at least once
-	alarms  [][]byte
-	health  []*metapb.NodeHealth
-	writing bool // transitions of an earlier step are still being written
+// leaderState is the state of the leader of `sys` in one term.
+type leaderState struct {
+	term        uint64
+	table       *liveness.Table
+	policy      liveness.Policy
+	recordsRead bool // the records were read at least once
+	alarms      [][]byte
+	health      []*metapb.NodeHealth
+	writing     bool // transitions of an earlier step are still being written
 }
 
 // Heartbeat processes the heartbeat of a node, on the leader of `sys`.
@@ -35,7 +35,8 @@ func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatRespon
 	}
 	l.table.Heartbeat(m.cfg.Now(), h)
 	answer := &metapb.HeartbeatResponse{Own: l.table.Record(h.NodeId), Alarms: l.alarms}
-	// Nodes of version 0.2 never ask for less, and expect all nodes only in some answers.
+	// Nodes of version 0.2 never ask for a brief answer. In a large cluster, they get the health of all nodes only in
+	// some of the answers, as they expect.
 	version, err := base.ParseRelease(h.Version)
 	if every := uint64(len(l.health)/64 + 1); err != nil || !version.Less(base.VersionCopysets) || h.Seq%every == 0 {
 		answer.Nodes = l.health
@@ -53,7 +54,7 @@ func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatRespon
 
 // table returns the state of this term, and creates it if necessary. It returns base.NotLeader if this node does not
 // lead `sys`. mu must be held.
-func (m *Monitor) table() (*leading, error) {
+func (m *Monitor) table() (*leaderState, error) {
 	term, leads := m.cfg.Host.LeadsSys()
 	if !leads {
 		m.lead = nil
@@ -64,12 +65,12 @@ func (m *Monitor) table() (*leading, error) {
 		if err != nil {
 			return nil, err
 		}
-		m.lead = &leading{term: term, table: table, policy: liveness.PolicyOf(nil)}
+		m.lead = &leaderState{term: term, table: table, policy: liveness.PolicyOf(nil)}
 		m.dirty.Store(true)
 		m.cfg.Logger.Info("failure detector started", "term", term, "window", m.cfg.Table.Window)
 	}
 	l := m.lead
-	if m.dirty.Swap(false) || !l.read {
+	if m.dirty.Swap(false) || !l.recordsRead {
 		if err := m.readSys(l); err != nil {
 			m.dirty.Store(true)
 			return nil, err
@@ -80,7 +81,7 @@ func (m *Monitor) table() (*leading, error) {
 
 // readSys reads the records from this node's own replica into the table. Records that are not applied here yet are read
 // later; until then, a write that is based on an old record fails.
-func (m *Monitor) readSys(l *leading) error {
+func (m *Monitor) readSys(l *leaderState) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.HeartbeatTimeout)
 	defer cancel()
 	local := sysrecords.Serializable(m.cfg.Cluster)
@@ -102,7 +103,7 @@ func (m *Monitor) readSys(l *leading) error {
 		l.alarms = append(l.alarms, kv.Value)
 	}
 	l.table.SetRecords(m.cfg.Now(), records)
-	l.policy, l.read = liveness.PolicyOf(policy), true
+	l.policy, l.recordsRead = liveness.PolicyOf(policy), true
 	if l.health == nil {
 		l.health = l.table.Health(m.cfg.Now())
 	}
@@ -173,7 +174,7 @@ func (m *Monitor) step() (leads bool, err error) {
 	return true, nil
 }
 
-var errMoved = errors.New("the record has changed")
+var errRecordChanged = errors.New("the record has changed")
 
 // write writes one transition, if the record has not changed since it was decided.
 func (m *Monitor) write(t *liveness.Transition) {
@@ -185,12 +186,12 @@ func (m *Monitor) write(t *liveness.Transition) {
 		case proto.Equal(r, t.After):
 			return r, nil
 		case !proto.Equal(r, t.Before):
-			return nil, errMoved
+			return nil, errRecordChanged
 		}
 		return t.After, nil
 	})
 	switch {
-	case errors.Is(err, errMoved) || m.ctx.Err() != nil:
+	case errors.Is(err, errRecordChanged) || m.ctx.Err() != nil:
 	case err != nil:
 		m.cfg.Logger.Info("cannot write the state of a node; trying again",
 			"node", id, "state", liveness.StateName(t.After.State), "error", err)
@@ -199,8 +200,8 @@ func (m *Monitor) write(t *liveness.Transition) {
 		if t.Event == liveness.Suspected || t.Event == liveness.Failed {
 			level = slog.LevelWarn
 		}
-		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event, "from",
-			liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
+		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event,
+			"from", liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
 			"reason", t.Reason, "generation", after.Generation, "epoch", after.Epoch)
 		m.record(after.NodeId, "is "+liveness.StateName(after.State), t.Reason)
 	}

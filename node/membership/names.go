@@ -26,7 +26,8 @@ func CheckName(name string) error {
 			name, strings.TrimPrefix(name, "n"))
 	case !nodeName.MatchString(name):
 		return fmt.Errorf(
-			"invalid node name %q: use up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit",
+			"invalid node name %q: use up to 63 letters, digits, dots, hyphens and underscores, "+
+				"starting with a letter or digit",
 			name)
 	}
 	return nil
@@ -46,10 +47,10 @@ func DefaultName(host, advertise string) string {
 	return name
 }
 
-// named returns a copy of n with its final name. self is the node's id, or 0 if it has none yet. retired, if not nil,
-// is a record whose name becomes free. A node without a configured name keeps its recorded one; a default name that is
-// taken gets a numeric suffix.
-func (n newcomer) named(t *nodeTable, self uint64, retired *metapb.NodeRecord) (*newcomer, error) {
+// withFinalName returns a copy of n with its final name. self is the node's id, or 0 if it has none yet. retired, if
+// not nil, is a record whose name becomes free. A node without a configured name keeps its recorded one; a default name
+// that is taken gets a numeric suffix.
+func (n newcomer) withFinalName(t *nodeTable, self uint64, retired *metapb.NodeRecord) (*newcomer, error) {
 	node := proto.CloneOf(n.node)
 	n.node = node
 	if old := t.byID(self); old != nil && old.record.Name != "" && !node.NameChosen {
@@ -64,7 +65,7 @@ func (n newcomer) named(t *nodeTable, self uint64, retired *metapb.NodeRecord) (
 	}
 	holder := func(name string) *metapb.NodeRecord {
 		for _, r := range t.records() {
-			if r.Name == name && r.NodeId != self && alive(r) && (retired == nil || r.NodeId != retired.NodeId) {
+			if r.Name == name && r.NodeId != self && mayReturn(r) && (retired == nil || r.NodeId != retired.NodeId) {
 				return r
 			}
 		}

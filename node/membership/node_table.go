@@ -82,7 +82,7 @@ func (t *nodeTable) byStore(uuid []byte) *versionedRecord {
 // byAddress returns the node that holds the address and may return to it, or nil.
 func (t *nodeTable) byAddress(address string) *versionedRecord {
 	for i := range t.nodes {
-		if r := t.nodes[i].record; r.Address == address && alive(r) {
+		if r := t.nodes[i].record; r.Address == address && mayReturn(r) {
 			return &t.nodes[i]
 		}
 	}
@@ -132,7 +132,7 @@ func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (do
 		txn.At(sysrecords.NodeKey(rec.NodeId), rev)
 		txn.PutMessage(sysrecords.NodeKey(rec.NodeId), rec)
 	}
-	if c.addresses {
+	if c.assignsIdentity {
 		txn.At(sysrecords.NodeCounter(), t.counterRev)
 		txn.PutCounter(sysrecords.NodeCounter(), max(t.last, c.record.NodeId))
 	}

@@ -12,14 +12,14 @@ import (
 )
 
 // after passes the readings of a period in which writes take put.
-func (n *normal) after(d time.Duration, put time.Duration) {
+func (n *normalLatency) after(d time.Duration, put time.Duration) {
 	for range int(d / liveness.HeartbeatInterval) {
 		n.learn(float64(put.Microseconds()), liveness.HeartbeatInterval)
 	}
 }
 
 // overloaded reports whether moves wait while writes take put, by the default policy.
-func (n *normal) overloaded(put time.Duration) bool {
+func (n *normalLatency) overloaded(put time.Duration) bool {
 	return scheduler.Overloaded(nil, &metapb.NodeLoad{
 		PutMicros:       put.Microseconds(),
 		PutNormalMicros: int64(n.micros),
@@ -28,7 +28,7 @@ func (n *normal) overloaded(put time.Duration) bool {
 
 // While a store is filled, writes are far slower. Soon after that, the threshold follows the usual latency again.
 func TestOverloadAfterBulkLoad(t *testing.T) {
-	var n normal
+	var n normalLatency
 	n.after(2*time.Minute, 500*time.Millisecond)
 	n.after(normalWindow, 15*time.Millisecond)
 	if n.overloaded(29 * time.Millisecond) {
@@ -41,7 +41,7 @@ func TestOverloadAfterBulkLoad(t *testing.T) {
 
 // Slow writes become normal only if they stay slow.
 func TestNormalFollowsLastingChange(t *testing.T) {
-	var n normal
+	var n normalLatency
 	n.after(5*time.Minute, 15*time.Millisecond)
 	n.after(time.Minute, 60*time.Millisecond)
 	if !n.overloaded(60 * time.Millisecond) {
@@ -56,7 +56,7 @@ func TestNormalFollowsLastingChange(t *testing.T) {
 // The normal latency lies between the lowest and the highest reading, and not above the highest of the last minute.
 func TestNormalIsBounded(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		var n normal
+		var n normalLatency
 		readings := rapid.SliceOfN(rapid.Float64Range(1, 1e6), 1, 4*normalReadings).Draw(t, "readings")
 		least, most := readings[0], 0.0
 		for i, r := range readings {

@@ -32,10 +32,13 @@ func DialerWith(creds credentials.TransportCredentials) Dialer {
 
 // DialWith is like Dial, with additional options, which may replace the credentials.
 func DialWith(address string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	return grpc.NewClient(address,
-		append([]grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
-			grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
-			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes))}, opts...)...)
+	defaults := []grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithNoProxy(),
+		grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes)),
+	}
+	return grpc.NewClient(address, append(defaults, opts...)...)
 }
 
 // uuidLen is the length of a store's uuid in bytes.
@@ -87,13 +90,13 @@ func probe(
 }
 
 // CheckAlone returns *Refused if another process runs this node at its former address: then one of the two runs on a
-// copy of the other's store. It returns nil if nothing answers, or if this process does, which may have another name
-// for the same address now.
+// copy of the other's store. It returns nil if nothing answers, or if this process answers, as it does when the former
+// and the current address are two names of one endpoint.
 func (j *Joiner) CheckAlone(ctx context.Context, former string) error {
 	if former == "" || former == j.cfg.Self.Address {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, joinRest)
+	ctx, cancel := context.WithTimeout(ctx, joinProbeGrace)
 	defer cancel()
 	id, err := probe(ctx, j.cfg.Dial, former)
 	if err != nil || !bytes.Equal(id.StoreUuid, j.uuid) || id.StartId == j.cfg.Self.Start.GetId() {

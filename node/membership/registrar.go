@@ -175,7 +175,7 @@ var errSilent = errors.New("no answer")
 // returns the resulting records. decide recognizes the writes of earlier attempts, so a retry resolves an ambiguous
 // commit.
 func (r *Registrar) update(
-	ctx context.Context, asking *metapb.NodeRecord, decide func(*nodeTable) (*change, error),
+	ctx context.Context, requester *metapb.NodeRecord, decide func(*nodeTable) (*change, error),
 ) ([]*metapb.NodeRecord, error) {
 	for range registrarTries {
 		t, err := readNodeTable(ctx, r.cfg.Cluster)
@@ -185,14 +185,14 @@ func (r *Registrar) update(
 		if t.isNew() {
 			t.version, _ = base.ParseRelease(r.cfg.Version) // Validate has checked it
 		}
-		if err := t.version.Admit(asking.Version); err != nil {
+		if err := t.version.Admit(requester.Version); err != nil {
 			return nil, Refusef("%v", err)
 		}
 		c, err := decide(t)
 		if err != nil {
 			return nil, err
 		}
-		if !c.writes {
+		if !c.needsWrite {
 			return t.records(), nil
 		}
 		done, err := t.commit(ctx, r.cfg.Cluster, c)

@@ -22,12 +22,13 @@ type Registry struct {
 	eng    engine.Engine
 	logger *slog.Logger
 
-	mu      sync.RWMutex
-	nodes   map[base.NodeID]nodeInfo
-	merged  map[base.NodeID]*metapb.NodeRecord // the result of merging, for each of nodes
-	changed []func()                           // called after each change
+	mu        sync.RWMutex
+	nodes     map[base.NodeID]nodeInfo
+	merged    map[base.NodeID]*metapb.NodeRecord // the result of merging, for each of nodes
+	observers []func()                           // called after each change
 }
 
+// OpenRegistry returns a Registry with the contents of the store's address book.
 func OpenRegistry(eng engine.Engine, logger *slog.Logger) (*Registry, error) {
 	stored, err := store.ReadAddressBook(eng)
 	if err != nil {
@@ -64,7 +65,7 @@ func (reg *Registry) Address(id base.NodeID) (string, bool) {
 // OnChange adds a function that is called after each change. f must not block.
 func (reg *Registry) OnChange(f func()) {
 	reg.mu.Lock()
-	reg.changed = append(reg.changed, f)
+	reg.observers = append(reg.observers, f)
 	reg.mu.Unlock()
 }
 
@@ -97,13 +98,13 @@ func (reg *Registry) OnNodeInfo(id base.NodeID, inc base.Incarnation, address st
 	})
 }
 
-// update calls add. If that reports a change, it persists the registry and calls changed.
+// update calls add. If add reports a change, update persists the registry and calls the functions of OnChange.
 func (reg *Registry) update(add func() (fresh bool)) {
 	reg.mu.Lock()
 	var changed []func()
 	if add() {
 		reg.save()
-		changed = reg.changed
+		changed = reg.observers
 	}
 	reg.mu.Unlock()
 	for _, f := range changed {

@@ -10,14 +10,14 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Witness compares starts for the transport: with those of the nodes that connected to this one, and with the records
-// of `sys`. It keeps this node from running on an older copy of its store, and others from talking to one
-// (docs/rfc/0007-store-copies.md).
+// Witness detects, for the transport, a node that runs on an older copy of its store. Such a store lacks a start of the
+// node that others have seen: either on a connection to this node, or in the node's record in `sys`. Witness stops this
+// node if its own store is such a copy, and refuses peers whose store is one (docs/rfc/0007-store-copies.md).
 type Witness struct {
-	disk     *store.Disk
-	registry *Registry
-	outdated func(error) // called if this node runs on an older copy of its store
-	logger   *slog.Logger
+	disk       *store.Disk
+	registry   *Registry
+	onOutdated func(error) // called if this node runs on an older copy of its store
+	logger     *slog.Logger
 }
 
 var _ transport.Witness = (*Witness)(nil)
@@ -44,17 +44,17 @@ func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 	return w.disk.Starts.Admit(id, l)
 }
 
-// Judge implements transport.Witness. A node that runs on an older copy of its store falls silent at once and ends. Its
-// store is marked, since the peer that recognized it may be down at the next start.
-func (w *Witness) Judge(by base.NodeID, recorded *metapb.Start) error {
+// Judge implements transport.Witness. A node that runs on an older copy of its store stops sending at once and shuts
+// down. Its store is marked as outdated, since the peer that recognized it may be down at the next start.
+func (w *Witness) Judge(peer base.NodeID, recorded *metapb.Start) error {
 	err := lineage.Check(w.disk.Lineage(), recorded)
 	if err == nil {
 		return nil
 	}
-	refused := OldCopy(w.disk.Node(), err, by.String())
+	refused := OldCopy(w.disk.Node(), err, peer.String())
 	if err := store.MarkOutdated(w.disk.Engine, refused.Error()); err != nil {
 		w.logger.Error("cannot mark the store as an outdated copy", "error", err)
 	}
-	w.outdated(refused)
+	w.onOutdated(refused)
 	return refused
 }
