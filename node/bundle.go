@@ -11,12 +11,12 @@ import (
 	"github.com/cairndb/cairn/node/server"
 )
 
-// bundleFiles implements server.Parts.Bundle. Secrets stay out because files and fields are listed one by one, not
-// because they are recognized.
+// bundleFiles implements server.Parts.Bundle. It keeps secrets out of the support bundle by listing each file and field
+// that may go in. It does not try to recognize secrets.
 func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, data []byte) error) error {
 	return func(since int64, add func(string, []byte) error) error {
 		var goroutines bytes.Buffer
-		// This format has no arguments of calls, and hardly pauses the process.
+		// This format omits the arguments of calls, which may be secret, and hardly pauses the process.
 		_ = pprof.Lookup("goroutine").WriteTo(&goroutines, 1)
 		config, err := json.MarshalIndent(n.cfg.public(), "", "  ")
 		if err != nil {
@@ -48,7 +48,7 @@ func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, da
 	}
 }
 
-// public returns the settings that may leave the node.
+// public returns the settings that are safe to include in a support bundle.
 func (c *Config) public() map[string]any {
 	groups := map[string]string{}
 	for _, g := range c.Shards {

@@ -1,5 +1,5 @@
 // Package node runs a Cairn node: it opens the store, joins a cluster, and creates, connects and stops the parts of the
-// node. Start reading at node.go.
+// node. Start reading at node.go, and continue with member.go.
 package node
 
 import (
@@ -56,13 +56,14 @@ type Config struct {
 	Shards []shards.Group
 	// Receivers take the settings of configuration documents, in addition to the storages of Shards.
 	Receivers []configsync.Receiver
-	// Process restarts the node for rolling restarts and upgrades. nil: they fail before they change anything.
+	// Process restarts the node for rolling restarts and upgrades. If it is nil, these operations fail before they
+	// change anything.
 	Process configsync.Process
 	// Tracing selects the collector of traces. The zero value turns tracing off.
 	Tracing tracing.Options
 	// Version is the semantic version of the binary.
 	Version string
-	// Logger is called from a queue, so it may block.
+	// Logger receives the node's log. A queue decouples it from the node, so its handler may block.
 	Logger *slog.Logger
 	// MaxRequestBytes and MaxTxnOps limit requests of the etcd API. Default: etcd's limits.
 	MaxRequestBytes, MaxTxnOps int
@@ -72,16 +73,16 @@ type Config struct {
 	SplitBytes int64
 	// SplitQPS is the number of requests per second at which a range of a sharded keyspace is split. 0: never.
 	SplitQPS float64
-	// ListenKeyspace maps keyspaces to further listen addresses. It applies to clients that connect there and name no
-	// keyspace.
+	// ListenKeyspace maps keyspaces to further listen addresses. A client that connects to such an address and names no
+	// keyspace gets that keyspace.
 	ListenKeyspace map[string]string
 	// QuotaBytes is the size of the node's store on disk at which the cluster stops accepting data. 0: unlimited.
 	QuotaBytes int64
-	// Retention limits the history of clients' keyspaces. The zero value keeps all.
+	// Retention limits the history of clients' keyspaces. The zero value keeps all history.
 	Retention retention.Policy
 	// OwnHistory is how long the history of Cairn's own keyspaces is kept. 0: maintenance.OwnHistory.
 	OwnHistory time.Duration
-	// UnsafeTesting lets any client inject disk and clock faults. Only for tests, on data of their own.
+	// UnsafeTesting lets any client inject disk and clock faults. Use it only in tests, with disposable data.
 	UnsafeTesting bool
 	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration how long a
 	// promise lasts. 0: the defaults of package support. Failover takes about SupportDuration.
@@ -156,9 +157,9 @@ func (c *Config) Validate() error {
 		errs = append(errs, base.Settings{"agent", "postgres"}.Wrap(err))
 	}
 	errs = append(errs, c.checkLimits()...)
-	pace := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}
-	pace.EnsureDefaults()
-	if err := pace.Validate(); err != nil {
+	supportConfig := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}
+	supportConfig.EnsureDefaults()
+	if err := supportConfig.Validate(); err != nil {
 		errs = append(errs, base.Settings{"support-interval", "support-duration"}.Errorf(
 			"{support-interval} %s and {support-duration} %s: %w", c.SupportInterval, c.SupportDuration, err))
 	}

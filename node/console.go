@@ -6,7 +6,8 @@ import (
 	"github.com/cairndb/cairn/node/console"
 )
 
-// newConsole connects the console to the parts that it reads. It must start after the server has them.
+// newConsole connects the console to the parts that it reads. The console must start after these parts were provided to
+// the server.
 func (n *Node) newConsole(m *member) *console.Console {
 	return console.New(console.Config{
 		Node:       n.disk.Node(),

@@ -18,9 +18,9 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// faults injects disk and clock faults on request, for tests of real processes: libraries that fake a clock do not
-// reach Go programs. Without Config.UnsafeTesting it refuses all requests, and the node uses the disk and the clock of
-// the machine directly.
+// faults injects disk and clock faults on request, for tests of real processes. (Libraries such as libfaketime have no
+// effect on Go programs.) Without Config.UnsafeTesting it refuses all requests, and the node uses the disk and the
+// clock of the machine directly.
 //
 // Clock drift affects all that reads the store's clock: support, leases, elections, heartbeats and request deadlines.
 // Clock steps affect the wall clock. Runtime timers are accurate: they wake a loop on time, which then reads the faulty
@@ -29,9 +29,9 @@ type faults struct {
 	faultpb.UnimplementedFaultsServer
 	logger *slog.Logger
 	disk   *engine.DiskFaults          // nil: all requests are refused
-	clock  func() base.Instant         // of the store
-	skew   skew                        // of the store's clock
-	wall   skew                        // of the wall clock
+	clock  func() base.Instant         // the store's clock
+	skew   skew                        // the deviation of the store's clock
+	wall   skew                        // the deviation of the wall clock
 	store  atomic.Pointer[store.Store] // nil before the node has joined a cluster
 }
 
@@ -68,7 +68,7 @@ func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*f
 	return &faultpb.SetFaultsResponse{ClockNanos: int64(f.skew.now())}, nil
 }
 
-// maxNewRanges limits a request.
+// maxNewRanges limits the ranges of one call of CreateRanges.
 const maxNewRanges = 1000
 
 // CreateRanges implements faultpb.FaultsServer.
@@ -96,7 +96,7 @@ func (f *faults) CreateRanges(
 			NextReplicaId: uint64(len(req.Nodes) + 1),
 		}
 		for i := range req.Nodes {
-			n := req.Nodes[(id+uint64(i))%uint64(len(req.Nodes))] // in turn, because the first replica leads
+			n := req.Nodes[(id+uint64(i))%uint64(len(req.Nodes))] // rotate the nodes, because the first replica leads
 			d.Replicas = append(d.Replicas, &metapb.Replica{
 				ReplicaId: uint64(i + 1),
 				NodeId:    n,
@@ -122,11 +122,11 @@ func (f *faults) unixMicros() int64 {
 
 // skew is a clock that deviates from the machine's.
 type skew struct {
-	mu        sync.Mutex
-	changedAt base.Instant // machine's clock at the last change
-	shownThen base.Instant // this clock at the last change
-	drift     int64        // parts in a million
-	frozen    bool
+	mu            sync.Mutex
+	changedAt     base.Instant // machine's clock at the last change
+	valueAtChange base.Instant // this clock at the last change
+	drift         int64        // parts in a million
+	frozen        bool
 }
 
 func (s *skew) now() base.Instant {
@@ -137,16 +137,16 @@ func (s *skew) now() base.Instant {
 
 func (s *skew) read(machine base.Instant) base.Instant {
 	if s.frozen {
-		return s.shownThen
+		return s.valueAtChange
 	}
 	d := int64(machine - s.changedAt)
-	return s.shownThen + base.Instant(d+d/1_000_000*s.drift+d%1_000_000*s.drift/1_000_000)
+	return s.valueAtChange + base.Instant(d+d/1_000_000*s.drift+d%1_000_000*s.drift/1_000_000)
 }
 
 func (s *skew) set(step time.Duration, drift int64, frozen bool) {
 	machine := store.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.shownThen, s.changedAt = s.read(machine).Add(step), machine
+	s.valueAtChange, s.changedAt = s.read(machine).Add(step), machine
 	s.drift, s.frozen = drift, frozen
 }

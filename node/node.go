@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -30,21 +29,12 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/configsync"
-	"github.com/cairndb/cairn/node/console"
-	"github.com/cairndb/cairn/node/events"
-	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/operations"
-	"github.com/cairndb/cairn/node/placement"
-	"github.com/cairndb/cairn/node/ranges"
-	"github.com/cairndb/cairn/node/recorder"
-	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
-	"github.com/cairndb/cairn/node/watch"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -53,7 +43,7 @@ import (
 // node serves nothing.
 type Node struct {
 	cfg               Config
-	log               *logqueue.Handler // of cfg.Logger
+	log               *logqueue.Handler // the queue behind cfg.Logger
 	listener          net.Listener
 	adminListener     net.Listener   // nil on an insecure node
 	keyspaceListeners []net.Listener // one per entry of Config.ListenKeyspace
@@ -61,7 +51,7 @@ type Node struct {
 
 	engine    *engine.Pebble
 	disk      *store.Disk
-	lockedAt  base.Instant // when this process locked the store; the previous one had ended by then
+	lockedAt  base.Instant // when this process locked the store; the previous process had ended by then
 	diskBytes uint64       // size of the store's file system at the start; 0 if unknown
 	registry  *membership.Registry
 	creds     *authn.Credentials
@@ -84,28 +74,6 @@ type Node struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-}
-
-// member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each is built
-// from earlier ones; startMember registers the callbacks in the other direction.
-type member struct {
-	events      *events.Log
-	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
-	transport   *transport.GRPC
-	store       *store.Store
-	router      *router.Router
-	shards      *shards.Shards
-	members     *membership.Members
-	authority   *authn.Authority
-	users       *auth.Store
-	leases      *lease.Leases
-	watches     *watch.Watches
-	ranges      *ranges.Controller
-	placement   *placement.Placement
-	delivery    *configsync.Delivery
-	ops         *operations.Manager
-	maintenance *maintenance.Maintenance
-	console     *console.Console
 }
 
 // New returns a node with a validated configuration. It opens nothing.
@@ -142,8 +110,8 @@ func (n *Node) Start(ctx context.Context) error {
 	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support
 	// for MaxLoan. Without support the node would lose any leadership that it got, so it stays unreachable for that
 	// time.
-	if n.disk.Incarnation() > 1 &&
-		slices.ContainsFunc(n.cfg.Shards, func(g shards.Group) bool { return g.Socket != "" }) {
+	usesAgent := func(g shards.Group) bool { return g.Socket != "" }
+	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, usesAgent) {
 		<-time.After(n.lockedAt.Add(lending.MaxLoan).Sub(n.faults.clock()))
 	}
 	n.running.Go(func() { n.creds.Run(n.ctx) })
@@ -251,7 +219,7 @@ func (n *Node) open() (err error) {
 // run waits until the node is in a cluster, then runs it as a member. Clients are served once the cluster has recorded
 // this start; the node's replicas run before that.
 func (n *Node) run() error {
-	joined, err := n.joiner.Run(n.ctx) // at once if the store already belongs to a cluster
+	joined, err := n.joiner.Run(n.ctx) // returns at once if the store already belongs to a cluster
 	if err != nil {
 		return err
 	}
@@ -278,212 +246,6 @@ func (n *Node) run() error {
 	return nil
 }
 
-// newMember creates the parts. Nothing runs yet.
-func (n *Node) newMember() (*member, error) {
-	m, id, log, micros := &member{}, n.disk.Identity(), n.cfg.Logger, n.clock.UnixMicros
-	self := n.disk.Node()
-	// This store is an old copy: stop it before it sends anything else.
-	outdated := func(err error) { m.store.Fatal(err) }
-	var err error
-	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
-		ClusterID:   id.ClusterId,
-		Node:        self,
-		Incarnation: n.disk.Incarnation(),
-		Address:     n.cfg.Advertise,
-		Lineage:     n.disk.Lineage(),
-		Witness:     membership.NewWitness(n.disk, n.registry, outdated, log),
-		Resolver:    n.registry,
-		Credentials: n.creds.ToMembers(),
-		Logger:      log,
-		OnRefused:   func(peer base.NodeID) { m.store.OnRefused(peer) },
-	})
-	if err != nil {
-		return nil, err
-	}
-	m.store, err = store.New(store.Config{
-		Engine:          n.disk.Engine,
-		Node:            self,
-		Incarnation:     n.disk.Incarnation(),
-		Seed:            n.disk.Start().Id,
-		Loops:           n.cfg.Loops,
-		Clock:           n.faults.clock,
-		Locked:          n.lockedAt,
-		SupportInterval: n.cfg.SupportInterval,
-		SupportDuration: n.cfg.SupportDuration,
-		ClusterVersion:  base.ClusterVersion(id.ClusterVersion),
-		OnFatal:         n.fail,
-		Logger:          log,
-	})
-	if err != nil {
-		return nil, err
-	}
-	m.router = router.New(router.Config{
-		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
-		Tracer: n.tracer, Logger: log,
-	}, m.store, m.transport, n.registry)
-	m.events = events.Open(events.Config{
-		Path:        filepath.Join(n.cfg.StoreDir, "events"),
-		Node:        self,
-		Incarnation: n.disk.Incarnation(),
-		UnixMicros:  micros,
-		Logger:      log,
-	})
-	m.passes = recorder.Open(recorder.Config{
-		Path:     filepath.Join(n.cfg.StoreDir, "passes"),
-		MaxBytes: passesBytes,
-		Logger:   log,
-	})
-	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log},
-		m.store, m.router, n.registry); err != nil {
-		return nil, err
-	}
-	m.members, err = membership.New(membership.Config{
-		Address:    n.cfg.Advertise,
-		Version:    n.cfg.Version,
-		StoreDir:   n.cfg.StoreDir,
-		Clock:      n.clock,
-		OnServing:  n.recordServing(m.events),
-		OnFinal:    n.fail,
-		Drain:      n.drainClients,
-		Database:   m.shards,
-		Events:     m.events,
-		Dial:       n.dialMembers(),
-		DialJoiner: membership.DialerWith(n.creds.ToJoiners()),
-		Logger:     log,
-	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
-	if err != nil {
-		return nil, err
-	}
-	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
-	m.users = auth.NewStore(auth.StoreConfig{
-		Node:      self,
-		Guard:     n.guard,
-		Sys:       m.router,
-		Conn:      m.transport.Conn,
-		Down:      m.members.Down,
-		RolesFile: filepath.Join(n.cfg.StoreDir, "roles"),
-		Logger:    log,
-	})
-	m.leases = lease.New(m.store, m.router, log)
-	m.watches, err = watch.New(watch.Config{
-		Ranges:           m.router,
-		Subscribe:        m.store.Subscribe,
-		Now:              m.store.Now,
-		Seed:             n.disk.Start().Id,
-		ProgressInterval: n.cfg.WatchProgressInterval,
-		Logger:           log,
-	})
-	if err != nil {
-		return nil, err
-	}
-	m.ranges = ranges.New(ranges.Config{
-		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
-	}, m.store, m.router, m.transport, n.registry, m.shards)
-	m.placement = placement.New(placement.Config{
-		Node:       self,
-		Events:     m.events,
-		Passes:     m.passes,
-		UnixMicros: micros,
-		Logger:     log,
-	}, m.store, m.router, m.members, m.shards)
-	m.delivery = n.newDelivery(m)
-	m.ops = operations.New(operations.Config{
-		Node:       self,
-		Cluster:    operations.NewCluster(m.router, nodeStatus{m.members, m, self}),
-		Store:      opsStore{m.store, m.shards, m.transport.Peers},
-		Status:     n.server.Status,
-		Targets:    m.delivery.Targets,
-		Tracer:     n.tracer,
-		Events:     m.events,
-		UnixMicros: micros,
-		Logger:     log,
-		Founders:   n.cfg.BootstrapExpect,
-	})
-	m.console = n.newConsole(m)
-	m.maintenance, err = maintenance.New(maintenance.Config{
-		Identity:   id,
-		Engine:     n.disk.Engine,
-		Quota:      n.cfg.QuotaBytes,
-		Retention:  n.cfg.Retention,
-		OwnHistory: n.cfg.OwnHistory,
-		Version:    n.cfg.Version,
-		UnixMicros: micros,
-		Logger:     log,
-	}, m.store, m.router, m.members)
-	return m, err
-}
-
-// startMember connects the parts, starts them, and lets the server use them.
-func (n *Node) startMember(m *member) error {
-	defer n.member.Store(m) // last, so that Stop does not stop parts that are being started
-	observer := newEventObserver(m.events)
-	// Callbacks from lower layers to higher ones. They are registered here, because all parts must exist first.
-	m.transport.Handle(&transport.Handlers{
-		Raft:      m.store.HandleRaft,
-		Support:   m.store.HandleSupport,
-		Snapshots: m.store.HandleSnapshot,
-		Requests:  m.router.ServeRequests,
-		Address:   n.registry.LearnAddress,
-		Peers:     []transport.PeerObserver{m.store, m.ranges, observer},
-		Logger:    n.cfg.Logger,
-	})
-	m.store.Observe(store.Observers{
-		Replicas: []store.ReplicaObserver{
-			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer,
-		},
-		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
-		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router,
-	})
-	n.registry.OnChange(m.placement.OnNodesChanged)
-	m.shards.Observe(m.ranges)
-	m.shards.LeadAfter(m.delivery.Ready())
-	m.members.CarryRollouts(m.delivery, m.ops)
-	nodepb.RegisterMembershipServer(m.transport, m.members)
-	nodepb.RegisterRangesServer(m.transport, m.ranges)
-	nodepb.RegisterSchedulerServer(m.transport, m.placement)
-	nodepb.RegisterLeasesServer(m.transport, m.leases)
-	nodepb.RegisterReplicasServer(m.transport, m.maintenance)
-	nodepb.RegisterShardsServer(m.transport, m.shards)
-	trustpb.RegisterSignerServer(m.transport, m.authority)
-	accesspb.RegisterEnforcementServer(m.transport, m.users)
-	n.guard.RecordEvents(m.events.Record)
-	n.faults.store.Store(m.store)
-	if err := m.store.Start(m.transport); err != nil {
-		return err
-	}
-	for _, view := range m.store.Views() {
-		m.router.Learn(view.Descriptor)
-	}
-	for _, part := range []interface{ Start() }{
-		m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members,
-		m.authority, m.users, m.maintenance, m.placement, m.delivery,
-	} {
-		part.Start()
-	}
-	m.transport.Serve(n.server.Late()) // after the store has started; until then it would report its replicas as absent
-	trustpb.RegisterTrustServer(n.server.Late(), trustService{m.authority, m.users})
-	n.server.Provide(server.Parts{
-		Router:      m.router,
-		Leases:      m.leases,
-		Watches:     m.watches,
-		Keyspaces:   m.ranges.Keyspaces(),
-		Members:     tokenMembers{m.members, m.authority},
-		Maintenance: m.maintenance,
-		Operations:  m.ops,
-		Store:       nodeStore{m.store, m, n.disk},
-		Shards:      m.shards,
-		Events:      m.events,
-		Users:       m.users,
-		Delivery:    m.delivery,
-		Console:     m.console,
-		RoundTrip:   m.store.RoundTrip,
-		Bundle:      n.bundleFiles(m),
-	})
-	m.ops.Start() // it asks the server for the status of the cluster
-	m.console.Start()
-	return nil
-}
-
 // setServing starts or stops serving clients. The first start closes n.serving. A node that is stopping does not start
 // again.
 func (n *Node) setServing(ok bool) {
@@ -502,7 +264,7 @@ func (n *Node) leaving() bool {
 	return state == metapb.NodeState_NODE_STATE_LEAVING || state == metapb.NodeState_NODE_STATE_LEFT
 }
 
-// awaitReady closes n.ready when the node serves, and clients can verify it.
+// awaitReady closes n.ready when the node serves, and clients can verify its certificate.
 func (n *Node) awaitReady() {
 	for _, event := range []<-chan struct{}{n.serving, n.creds.Certified()} {
 		select {
@@ -514,7 +276,8 @@ func (n *Node) awaitReady() {
 	close(n.ready)
 }
 
-// checkFiles lets the engine notice missing files while it is idle, and keeps the credentials on the disk.
+// checkFiles periodically checks that the store's files still exist, which an idle engine would not notice. It also
+// restores the file with the node's credentials if that was deleted.
 func (n *Node) checkFiles() {
 	for {
 		select {
@@ -534,7 +297,7 @@ func (n *Node) Ready() <-chan struct{} { return n.ready }
 // NotMember returns why the node has not joined its cluster yet. Call it only after Start, and before Ready.
 func (n *Node) NotMember() error { return n.joiner.NotMember() }
 
-// Delivery returns the settings of this node. Call it only after Ready.
+// Delivery returns the part that delivers configuration documents on this node. Call it only after Ready.
 func (n *Node) Delivery() *configsync.Delivery { return n.member.Load().delivery }
 
 // Fatal returns a channel that receives at most one error. After it the node serves nothing and should be stopped.
@@ -542,7 +305,9 @@ func (n *Node) Fatal() <-chan error { return n.fatal }
 
 func (n *Node) fail(err error) {
 	n.fatalOnce.Do(func() {
-		go func() { // the caller must not wait for the log, and the receiver may exit at once
+		// Flush the log first, because the receiver of the error may exit at once. Do that in a goroutine, because the
+		// caller must not wait for the log.
+		go func() {
 			n.log.Flush()
 			n.fatal <- err
 		}()

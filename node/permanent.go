@@ -18,7 +18,7 @@ import (
 // err says what to do.
 func IsPermanent(err error) bool {
 	var (
-		refused       *membership.Refused // by the cluster: removed, replaced, or of another cluster
+		refused       *membership.Refused // the node was removed or replaced, or belongs to another cluster
 		corrupt       *base.Corruption
 		outdated      *store.OutdatedError
 		contradiction *raftgroup.Contradiction

@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// eventObserver records the events of the store and the transport, which are below the event log. It is safe for
-// concurrent use.
+// eventObserver records the events of the store and the transport, which cannot do so themselves, because their layers
+// are below node/events. It is safe for concurrent use.
 type eventObserver struct {
 	events *events.Log
 
@@ -71,7 +71,7 @@ func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
 	}
 }
 
-// recordServing returns setServing, with an event for each call.
+// recordServing returns a function that records an event and then calls setServing.
 func (n *Node) recordServing(l *events.Log) func(bool) {
 	return func(ok bool) {
 		message := "stopped serving clients"

@@ -35,8 +35,8 @@ func (c *Config) exposed() bool {
 	return slices.ContainsFunc(addresses, func(a string) bool { return !membership.IsLoopback(a) })
 }
 
-// others returns the number of elements of Join besides this node.
-func (c *Config) others() int {
+// joinPeers returns the number of elements of Join besides this node.
+func (c *Config) joinPeers() int {
 	return len(slices.DeleteFunc(slices.Clone(c.Join), func(a string) bool { return a == c.Advertise }))
 }
 
@@ -44,7 +44,7 @@ func (c *Config) others() int {
 func (n *Node) openCredentials() (err error) {
 	cfg, known := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
 	isNew := n.disk.Node() == 0 || len(n.registry.Nodes()) == 0
-	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) && cfg.Security.Token == "" && cfg.others() > 0 {
+	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) && cfg.Security.Token == "" && cfg.joinPeers() > 0 {
 		return membership.Refusef(
 			"{join} needs a join token: set {token} to the output of cairn token create (for a new cluster, of " +
 				"cairn token create --bootstrap), or use {insecure} for a cluster without TLS")
@@ -87,7 +87,7 @@ func (n *Node) openCredentials() (err error) {
 	if !n.creds.Secure() {
 		return nil
 	}
-	// `sys` holds the secrets of open tokens.
+	// Make the store private, because `sys` holds the secrets of the valid join tokens.
 	if err := os.Chmod(cfg.StoreDir, 0o700); err != nil {
 		cfg.Logger.Warn("cannot make the store directory private", "error", err)
 	}
@@ -113,7 +113,7 @@ func (n *Node) onRemoved(own *metapb.NodeRecord) {
 }
 
 // Credentials returns gRPC credentials with which this process connects to the cluster as this node, with all rights.
-// They are plain in an insecure cluster. Start must have succeeded.
+// They use no TLS in an insecure cluster. Start must have succeeded.
 func (n *Node) Credentials() credentials.TransportCredentials { return n.creds.ToMembers() }
 
 // AdminSocket is the Unix socket in the store directory of a secure node. Its callers are admins; only the node's user
@@ -187,8 +187,8 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 	return m.Members.Join(ctx, req)
 }
 
-// trustService implements trustpb.TrustServer. An emergency rotation also ends the tokens of logins, whose keys are on
-// the same disks as the CA's.
+// trustService implements trustpb.TrustServer. An emergency rotation also revokes all login tokens, because their keys
+// are on the same disks as the CA's key.
 type trustService struct {
 	*authn.Authority
 	users *auth.Store

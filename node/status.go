@@ -26,15 +26,15 @@ import (
 // bootstrap implements server.Bootstrap.
 type bootstrap struct {
 	*membership.Joiner
-	n *Node
+	node *Node
 }
 
 // Identity implements server.Bootstrap.
 func (b bootstrap) Identity() server.Identity {
-	d, id := b.n.disk, b.n.disk.Identity()
+	d, id := b.node.disk, b.node.disk.Identity()
 	return server.Identity{
-		ClusterID: id.ClusterId, NodeID: base.NodeID(id.NodeId), StoreUUID: id.StoreUuid, Address: b.n.cfg.Advertise,
-		Version: b.n.cfg.Version, Incarnation: d.Incarnation(), StartID: d.Start().Id,
+		ClusterID: id.ClusterId, NodeID: base.NodeID(id.NodeId), StoreUUID: id.StoreUuid, Address: b.node.cfg.Advertise,
+		Version: b.node.cfg.Version, Incarnation: d.Incarnation(), StartID: d.Start().Id,
 	}
 }
 
@@ -45,9 +45,9 @@ func (b bootstrap) Init(ctx context.Context) (*clusterpb.InitResponse, error) {
 		return nil, err
 	}
 	select {
-	case <-b.n.ready:
+	case <-b.node.ready:
 		return resp, nil
-	case <-b.n.ctx.Done():
+	case <-b.node.ctx.Done():
 		return nil, base.ErrStopped
 	case <-ctx.Done():
 		return nil, ctx.Err()
@@ -93,8 +93,8 @@ type opsStore struct {
 }
 
 // Transfer implements operations.Store. It does nothing while the replica's node is unreachable, because clients would
-// wait until the transfer times out. The same holds for a copy of a shard that lags, unless its storage waits for it
-// before the leader stops.
+// wait until the transfer times out. The same holds for a copy of a shard that lags, unless its storage waits for the
+// copy to catch up before the leader stops.
 func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool) {
 	st, _ := s.State(id)
 	node := base.NodeID(desc.Replica(st.Descriptor, to).GetNodeId())
@@ -127,8 +127,8 @@ func (s opsStore) Lags(ctx context.Context, id base.RangeID, to base.NodeID) boo
 // nodeStore implements server.Store.
 type nodeStore struct {
 	*store.Store
-	m    *member
-	disk *store.Disk
+	member *member
+	disk   *store.Disk
 }
 
 // LocalReplicas implements server.Store. The storage of a shard's leader reports which copies are not complete.
@@ -138,8 +138,8 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 		if !r.Leader || !base.KeyspaceID(r.Descriptor_.GetKeyspaceId()).Managed() {
 			continue
 		}
-		lagging, err := s.m.shards.Lagging(ctx, r.Descriptor_)
-		obstacles := s.m.shards.Obstacles(r.Descriptor_)
+		lagging, err := s.member.shards.Lagging(ctx, r.Descriptor_)
+		obstacles := s.member.shards.Obstacles(r.Descriptor_)
 		for _, p := range r.Progress {
 			p.Unfit = obstacles[base.ReplicaID(p.ReplicaId)] != ""
 			p.Copying = p.ReplicaId != r.ReplicaId &&
@@ -150,11 +150,11 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 }
 
 // Metrics implements server.Store.
-func (s nodeStore) Metrics() *clusterpb.StoreMetrics { return s.m.storeMetrics(s.disk) }
+func (s nodeStore) Metrics() *clusterpb.StoreMetrics { return s.member.storeMetrics(s.disk) }
 
 func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 	e, sn := d.Metrics(), m.store.SnapshotStats()
-	leaders, resting := m.store.Leaders()
+	leaders, quiescent := m.store.Leaders()
 	var frames uint64
 	for _, p := range m.transport.Peers() {
 		frames += p.Sent
@@ -169,7 +169,7 @@ func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 		Compactions:        e.Compactions,
 		Passes:             m.store.Passes(),
 		Leaders:            uint64(leaders),
-		LeadersResting:     uint64(resting),
+		LeadersResting:     uint64(quiescent),
 		FramesSent:         frames,
 		LeasesLost:         m.store.SupportsLost(),
 		SnapshotsSent:      sn.Sent,
@@ -185,8 +185,8 @@ func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 // nodeStatus implements operations.Members. The status of this node needs no call.
 type nodeStatus struct {
 	*membership.Members
-	m    *member
-	self base.NodeID
+	member *member
+	self   base.NodeID
 }
 
 // NodeStatus implements operations.Members.
@@ -196,14 +196,14 @@ func (s nodeStatus) NodeStatus(
 	if node != s.self {
 		return s.Members.NodeStatus(ctx, node, ranges)
 	}
-	leaders, _ := s.m.store.Leaders()
+	leaders, _ := s.member.store.Leaders()
 	out := &clusterpb.NodeStatusResponse{
 		Store:   &clusterpb.StoreMetrics{Leaders: uint64(leaders)},
-		Copying: s.m.shards.Copying(),
+		Copying: s.member.shards.Copying(),
 	}
 	var err error
 	if ranges {
-		out.Replicas, err = s.m.store.LocalReplicas(ctx, 0)
+		out.Replicas, err = s.member.store.LocalReplicas(ctx, 0)
 	}
 	return out, err
 }
@@ -246,14 +246,14 @@ func (n *Node) reading() *server.Reading {
 	out.VersionCacheBytes, out.EntryCacheBytes = m.store.CacheBytes()
 	out.EventBytes = m.events.Bytes()
 	proposals := m.store.Proposals()
-	out.Committed, out.Applied, out.Failed, out.Pending = proposals.Committed,
-		proposals.Applied, proposals.Failed, proposals.Pending
+	out.Committed, out.Applied = proposals.Committed, proposals.Applied
+	out.Failed, out.Pending = proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()
 	out.ClientLeases, out.LeasesExpired, out.LeasesKept = leases.Leases, leases.Expired, leases.Kept
 	out.Answered, out.Missed = m.members.Beats()
 	_, out.Failovers = m.store.Failovers(0)
-	health, by, age := m.members.Health()
-	out.Reported, out.ReportAge = by != 0, age
+	health, reporter, age := m.members.Health()
+	out.Reported, out.ReportAge = reporter != 0, age
 	for _, h := range health {
 		if h.Slow != "" {
 			out.Slow++
@@ -272,14 +272,14 @@ func (n *Node) reading() *server.Reading {
 		})
 	}
 	d := m.placement.Counts()
-	out.Decided, out.Done, out.GivenUp, out.Held, out.UnderWay, out.Withheld = d.Decided,
-		d.Done, d.GivenUp, d.Held, d.UnderWay, d.Withheld
+	out.Decided, out.Done, out.GivenUp = d.Decided, d.Done, d.GivenUp
+	out.Held, out.UnderWay, out.Withheld = d.Held, d.UnderWay, d.Withheld
 	op := m.ops.Counts()
-	out.OperationsRunning, out.OperationsPaused, out.OperationsDone, out.OperationsFailed = op.Running,
-		op.Paused, op.Done, op.Failed
+	out.OperationsRunning, out.OperationsPaused = op.Running, op.Paused
+	out.OperationsDone, out.OperationsFailed = op.Done, op.Failed
 	ws := m.watches.Counts()
-	out.WatchStreams, out.Watches, out.WatchesBehind, out.WatchEvents, out.WatchResponses = ws.Streams,
-		ws.Watches, ws.Behind, ws.Events, ws.Responses
+	out.WatchStreams, out.Watches, out.WatchesBehind = ws.Streams, ws.Watches, ws.Behind
+	out.WatchEvents, out.WatchResponses = ws.Events, ws.Responses
 	out.WatchPulls, out.WatchCloses, out.WatchFailed = ws.Pulls, ws.Closes, ws.Failed
 	for _, g := range m.shards.Counts() {
 		out.Groups = append(out.Groups, server.Group(g))
@@ -333,23 +333,24 @@ func (n *Node) newDelivery(m *member) *configsync.Delivery {
 // deliveryHost implements configsync.Host.
 type deliveryHost struct {
 	*shards.Shards
-	n     *Node
+	node  *Node
 	store *store.Store
 }
 
-// OwnRecord implements configsync.Host. The configuration is newer than the stored record, but the cluster has the last
-// word on a default name.
+// OwnRecord implements configsync.Host. It builds the record from the configuration, which is newer than the stored
+// record. Only a default name comes from the stored record, because the cluster may have changed that name to make it
+// unique.
 func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
-	r := h.n.record()
+	r := h.node.record()
 	if !r.NameChosen {
-		r.Name = cmp.Or(h.n.registry.Record(h.n.disk.Node()).GetName(), r.Name)
+		r.Name = cmp.Or(h.node.registry.Record(h.node.disk.Node()).GetName(), r.Name)
 	}
 	return r
 }
 
 // SetClusterVersion implements configsync.Host.
 func (h deliveryHost) SetClusterVersion(v base.Version) error {
-	err := h.n.disk.SetClusterVersion(v)
+	err := h.node.disk.SetClusterVersion(v)
 	if err == nil {
 		h.store.SetClusterVersion(v)
 	}

@@ -1,0 +1,281 @@
+package node
+
+import (
+	"path/filepath"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/node/configsync"
+	"github.com/cairndb/cairn/node/console"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/lease"
+	"github.com/cairndb/cairn/node/maintenance"
+	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/operations"
+	"github.com/cairndb/cairn/node/placement"
+	"github.com/cairndb/cairn/node/ranges"
+	"github.com/cairndb/cairn/node/recorder"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/server"
+	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/watch"
+	"github.com/cairndb/cairn/transport"
+)
+
+// member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each part is
+// built from the parts before it. startMember registers the callbacks in the other direction.
+type member struct {
+	events      *events.Log
+	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
+	transport   *transport.GRPC
+	store       *store.Store
+	router      *router.Router
+	shards      *shards.Shards
+	members     *membership.Members
+	authority   *authn.Authority
+	users       *auth.Store
+	leases      *lease.Leases
+	watches     *watch.Watches
+	ranges      *ranges.Controller
+	placement   *placement.Placement
+	delivery    *configsync.Delivery
+	ops         *operations.Manager
+	maintenance *maintenance.Maintenance
+	console     *console.Console
+}
+
+// newMember creates the parts, from the lowest layer to the highest. Nothing runs yet.
+func (n *Node) newMember() (*member, error) {
+	m := &member{}
+	if err := n.addReplicationParts(m); err != nil {
+		return nil, err
+	}
+	if err := n.addServingParts(m); err != nil {
+		return nil, err
+	}
+	if err := n.addManagementParts(m); err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
+// addReplicationParts creates the parts that run the node's replicas and reach the replicas of other nodes.
+func (n *Node) addReplicationParts(m *member) error {
+	id, self, log := n.disk.Identity(), n.disk.Node(), n.cfg.Logger
+	// If the store turns out to be an old copy, stop it before it sends anything else.
+	outdated := func(err error) { m.store.Fatal(err) }
+	var err error
+	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
+		ClusterID:   id.ClusterId,
+		Node:        self,
+		Incarnation: n.disk.Incarnation(),
+		Address:     n.cfg.Advertise,
+		Lineage:     n.disk.Lineage(),
+		Witness:     membership.NewWitness(n.disk, n.registry, outdated, log),
+		Resolver:    n.registry,
+		Credentials: n.creds.ToMembers(),
+		Logger:      log,
+		OnRefused:   func(peer base.NodeID) { m.store.OnRefused(peer) },
+	})
+	if err != nil {
+		return err
+	}
+	m.store, err = store.New(store.Config{
+		Engine:          n.disk.Engine,
+		Node:            self,
+		Incarnation:     n.disk.Incarnation(),
+		Seed:            n.disk.Start().Id,
+		Loops:           n.cfg.Loops,
+		Clock:           n.faults.clock,
+		Locked:          n.lockedAt,
+		SupportInterval: n.cfg.SupportInterval,
+		SupportDuration: n.cfg.SupportDuration,
+		ClusterVersion:  base.ClusterVersion(id.ClusterVersion),
+		OnFatal:         n.fail,
+		Logger:          log,
+	})
+	if err != nil {
+		return err
+	}
+	m.router = router.New(router.Config{
+		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
+		Tracer: n.tracer, Logger: log,
+	}, m.store, m.transport, n.registry)
+	return nil
+}
+
+// addServingParts creates the event logs, and the parts that make the node a member that serves clients and shards.
+func (n *Node) addServingParts(m *member) (err error) {
+	self, log := n.disk.Node(), n.cfg.Logger
+	m.events = events.Open(events.Config{
+		Path:        filepath.Join(n.cfg.StoreDir, "events"),
+		Node:        self,
+		Incarnation: n.disk.Incarnation(),
+		UnixMicros:  n.clock.UnixMicros,
+		Logger:      log,
+	})
+	m.passes = recorder.Open(recorder.Config{
+		Path:     filepath.Join(n.cfg.StoreDir, "passes"),
+		MaxBytes: passesBytes,
+		Logger:   log,
+	})
+	shardsConfig := shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}
+	if m.shards, err = shards.New(shardsConfig, m.store, m.router, n.registry); err != nil {
+		return err
+	}
+	m.members, err = membership.New(membership.Config{
+		Address:    n.cfg.Advertise,
+		Version:    n.cfg.Version,
+		StoreDir:   n.cfg.StoreDir,
+		Clock:      n.clock,
+		OnServing:  n.recordServing(m.events),
+		OnFinal:    n.fail,
+		Drain:      n.drainClients,
+		Database:   m.shards,
+		Events:     m.events,
+		Dial:       n.dialMembers(),
+		DialJoiner: membership.DialerWith(n.creds.ToJoiners()),
+		Logger:     log,
+	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
+	if err != nil {
+		return err
+	}
+	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.joinPeers()))
+	m.users = auth.NewStore(auth.StoreConfig{
+		Node:      self,
+		Guard:     n.guard,
+		Sys:       m.router,
+		Conn:      m.transport.Conn,
+		Down:      m.members.Down,
+		RolesFile: filepath.Join(n.cfg.StoreDir, "roles"),
+		Logger:    log,
+	})
+	m.leases = lease.New(m.store, m.router, log)
+	m.watches, err = watch.New(watch.Config{
+		Ranges:           m.router,
+		Subscribe:        m.store.Subscribe,
+		Now:              m.store.Now,
+		Seed:             n.disk.Start().Id,
+		ProgressInterval: n.cfg.WatchProgressInterval,
+		Logger:           log,
+	})
+	return err
+}
+
+// addManagementParts creates the parts that place ranges, run operations, and maintain and show the cluster.
+func (n *Node) addManagementParts(m *member) (err error) {
+	self, log, micros := n.disk.Node(), n.cfg.Logger, n.clock.UnixMicros
+	m.ranges = ranges.New(ranges.Config{
+		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
+	}, m.store, m.router, m.transport, n.registry, m.shards)
+	m.placement = placement.New(placement.Config{
+		Node:       self,
+		Events:     m.events,
+		Passes:     m.passes,
+		UnixMicros: micros,
+		Logger:     log,
+	}, m.store, m.router, m.members, m.shards)
+	m.delivery = n.newDelivery(m)
+	m.ops = operations.New(operations.Config{
+		Node:       self,
+		Cluster:    operations.NewCluster(m.router, nodeStatus{m.members, m, self}),
+		Store:      opsStore{m.store, m.shards, m.transport.Peers},
+		Status:     n.server.Status,
+		Targets:    m.delivery.Targets,
+		Tracer:     n.tracer,
+		Events:     m.events,
+		UnixMicros: micros,
+		Logger:     log,
+		Founders:   n.cfg.BootstrapExpect,
+	})
+	m.console = n.newConsole(m)
+	m.maintenance, err = maintenance.New(maintenance.Config{
+		Identity:   n.disk.Identity(),
+		Engine:     n.disk.Engine,
+		Quota:      n.cfg.QuotaBytes,
+		Retention:  n.cfg.Retention,
+		OwnHistory: n.cfg.OwnHistory,
+		Version:    n.cfg.Version,
+		UnixMicros: micros,
+		Logger:     log,
+	}, m.store, m.router, m.members)
+	return err
+}
+
+// startMember connects the parts, starts them, and lets the server use them.
+func (n *Node) startMember(m *member) error {
+	// Publish m last, so that Stop does not stop parts that are still being started.
+	defer n.member.Store(m)
+	observer := newEventObserver(m.events)
+	// Callbacks from lower layers to higher ones. They are registered here, because all parts must exist first.
+	m.transport.Handle(&transport.Handlers{
+		Raft:      m.store.HandleRaft,
+		Support:   m.store.HandleSupport,
+		Snapshots: m.store.HandleSnapshot,
+		Requests:  m.router.ServeRequests,
+		Address:   n.registry.LearnAddress,
+		Peers:     []transport.PeerObserver{m.store, m.ranges, observer},
+		Logger:    n.cfg.Logger,
+	})
+	m.store.Observe(store.Observers{
+		Replicas: []store.ReplicaObserver{
+			m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer,
+		},
+		Applies: []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
+		Events:  m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router,
+	})
+	n.registry.OnChange(m.placement.OnNodesChanged)
+	m.shards.Observe(m.ranges)
+	m.shards.LeadAfter(m.delivery.Ready())
+	m.members.CarryRollouts(m.delivery, m.ops)
+	nodepb.RegisterMembershipServer(m.transport, m.members)
+	nodepb.RegisterRangesServer(m.transport, m.ranges)
+	nodepb.RegisterSchedulerServer(m.transport, m.placement)
+	nodepb.RegisterLeasesServer(m.transport, m.leases)
+	nodepb.RegisterReplicasServer(m.transport, m.maintenance)
+	nodepb.RegisterShardsServer(m.transport, m.shards)
+	trustpb.RegisterSignerServer(m.transport, m.authority)
+	accesspb.RegisterEnforcementServer(m.transport, m.users)
+	n.guard.RecordEvents(m.events.Record)
+	n.faults.store.Store(m.store)
+	if err := m.store.Start(m.transport); err != nil {
+		return err
+	}
+	for _, view := range m.store.Views() {
+		m.router.Learn(view.Descriptor)
+	}
+	for _, part := range []interface{ Start() }{
+		m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members,
+		m.authority, m.users, m.maintenance, m.placement, m.delivery,
+	} {
+		part.Start()
+	}
+	// Serve other nodes only after the store has started. Until then the store would report its replicas as absent.
+	m.transport.Serve(n.server.Late())
+	trustpb.RegisterTrustServer(n.server.Late(), trustService{m.authority, m.users})
+	n.server.Provide(server.Parts{
+		Router:      m.router,
+		Leases:      m.leases,
+		Watches:     m.watches,
+		Keyspaces:   m.ranges.Keyspaces(),
+		Members:     tokenMembers{m.members, m.authority},
+		Maintenance: m.maintenance,
+		Operations:  m.ops,
+		Store:       nodeStore{m.store, m, n.disk},
+		Shards:      m.shards,
+		Events:      m.events,
+		Users:       m.users,
+		Delivery:    m.delivery,
+		Console:     m.console,
+		RoundTrip:   m.store.RoundTrip,
+		Bundle:      n.bundleFiles(m),
+	})
+	m.ops.Start() // after Provide, because it asks the server for the status of the cluster
+	m.console.Start()
+	return nil
+}
