@@ -35,7 +35,7 @@ The history of a killed run is truncated. Its readable part is checked, and the 
 			}
 			switch {
 			case len(got.Violations) > 0:
-				result = errNotPassed // takes precedence over damage
+				result = errNotPassed // a violation takes precedence over a damaged file
 			case got.Damage != "" && result == nil:
 				result = fmt.Errorf("%s: %s: the rest was not checked", name, got.Damage)
 			}
@@ -59,7 +59,7 @@ func checkFile(name string) (*jepsen.CheckResult, error) {
 	if err != nil {
 		return nil, &usageError{err}
 	}
-	defer func() { _ = f.Close() }() // it was only read
+	defer func() { _ = f.Close() }() // nothing was written, so Close cannot lose data
 	got, err := jepsen.Check(f)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)

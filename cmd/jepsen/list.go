@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
-// listed is the output of list. In its JSON encoding, fields are only added.
-type listed struct {
+// listing is the output of jepsen list. Scripts read its JSON encoding, so fields may be added but not removed.
+type listing struct {
 	Nemeses   []listedNemesis  `json:"nemeses"`
 	Workloads []listedWorkload `json:"workloads"`
 	Chores    []listedWorkload `json:"chores"`
@@ -23,11 +23,11 @@ type listed struct {
 }
 
 type listedNemesis struct {
-	Name  string   `json:"name"`
-	Class string   `json:"class"`
-	About string   `json:"about"`
-	Needs []string `json:"needs"`
-	Able  bool     `json:"able"` // whether this machine can run it
+	Name      string   `json:"name"`
+	Class     string   `json:"class"`
+	About     string   `json:"about"`
+	Needs     []string `json:"needs"`
+	Supported bool     `json:"able"` // whether this machine can run the nemesis
 }
 
 type listedWorkload struct {
@@ -62,18 +62,18 @@ func newList(out io.Writer) *cobra.Command {
 	return c
 }
 
-func list(missing map[jepsen.Capability]string) *listed {
-	l := &listed{}
+func list(missing map[jepsen.Capability]string) *listing {
+	l := &listing{}
 	listedBefore := make(map[jepsen.Capability]bool)
 	for _, n := range jepsen.AllNemeses() {
-		row := listedNemesis{Name: n.Name, Class: n.Class, About: n.About, Able: true}
+		row := listedNemesis{Name: n.Name, Class: n.Class, About: n.About, Supported: true}
 		for _, need := range n.Needs {
 			row.Needs = append(row.Needs, string(need))
 			why, lacks := missing[need]
 			if !lacks {
 				continue
 			}
-			row.Able = false
+			row.Supported = false
 			if !listedBefore[need] {
 				listedBefore[need] = true
 				l.Missing = append(l.Missing, listedMissing{string(need), why})
@@ -90,12 +90,12 @@ func list(missing map[jepsen.Capability]string) *listed {
 	return l
 }
 
-func (l *listed) print(out io.Writer) error {
+func (l *listing) print(out io.Writer) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "NEMESIS\tCLASS\tSUPPORTED\tDESCRIPTION")
 	for _, n := range l.Nemeses {
 		supported := "yes"
-		if !n.Able {
+		if !n.Supported {
 			supported = "no: " + strings.Join(n.Needs, ", ")
 		}
 		fmt.Fprintf(w, "%s\t%s\t%s\t%s\n", n.Name, n.Class, supported, n.About)

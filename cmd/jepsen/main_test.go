@@ -45,7 +45,7 @@ func TestUsage(t *testing.T) {
 
 func TestList(t *testing.T) {
 	out, said, code := jepsenRun(t, "list", "-o", "json")
-	var l listed
+	var l listing
 	if err := json.Unmarshal([]byte(out), &l); err != nil || code != exitOK {
 		t.Fatalf("exit %d, %v, %s", code, err, said)
 	}

@@ -38,8 +38,8 @@ type runFlags struct {
 	report, output           string
 	binary, database         string
 	flaw                     string
-	rate, quiet              float64
-	recovery                 time.Duration
+	minRate, minQuietRate    float64
+	maxRecovery              time.Duration
 	logger                   *slog.Logger
 	reportRoot, started      string
 }
@@ -50,8 +50,9 @@ func newRun(out, errOut io.Writer) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "run",
 		Short: "Run a cluster under faults, check its history, and write a report",
-		Long: `Start a cluster of real processes, each in its own network namespace, and run clients: first without faults,
-then under each nemesis in turn. The history of each stage is checked. Nemeses that this machine cannot run are skipped.`,
+		Long: `Start a cluster of real processes, each in its own network namespace, and run clients:
+first without faults, then under each nemesis in turn. The history of each stage is checked.
+Nemeses that this machine cannot run are skipped.`,
 		Example: `  jepsen run --for 10m --nemesis all
   jepsen run --for 5m --nemesis F01,F03 --mix --workload append,bank
   jepsen run --for 1m --loopback --nemesis kill-leader`,
@@ -72,15 +73,18 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.DurationVar(&f.length, "for", 10*time.Minute, "`LENGTH` of the run, excluding checks and slow recoveries")
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
 	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"},
-		"`NAMES` or classes (F01) of nemeses, all, or none; with PostgreSQL, all is the same as postgres: the nemeses pg-*")
+		"`NAMES` or classes (F01) of nemeses, all, or none; "+
+			"with PostgreSQL, all is the same as postgres: the nemeses pg-*")
 	fs.StringVar(&f.database, "database", "",
-		"run the spread workloads on the shards of a database; `MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
+		"run the spread workloads on the shards of a database; "+
+			"`MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
 		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes beside the faults")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.BoolVar(&f.endurance, "endurance", false,
-		"measure memory, files and latency after each stage, and fail if one keeps growing; uses the nemeses that can spare two nodes")
+		"measure memory, files and latency after each stage, and fail if one keeps growing; "+
+			"uses the nemeses that can spare two nodes")
 	fs.DurationVar(&f.pause, "pause", 0, "pause of each client after each request, which limits the load")
 	fs.Uint64Var(&f.seed, "seed", 0,
 		"`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
@@ -88,11 +92,12 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.StringVar(&f.binary, "binary", "", "`FILE` of the cairn binary to run (default: built from this module)")
 	fs.BoolVar(&f.loopback, "loopback", false,
 		"run nodes on the loopback interface: needs no root, but skips nemeses that need namespaces")
-	fs.Float64Var(&f.rate, "min-rate", limits.Rate, "minimum operations per second without faults")
-	fs.Float64Var(&f.quiet, "min-quiet-rate", limits.QuietRate, "minimum operations per second between faults")
+	fs.Float64Var(&f.minRate, "min-rate", limits.Rate, "minimum operations per second without faults")
+	fs.Float64Var(&f.minQuietRate, "min-quiet-rate", limits.QuietRate, "minimum operations per second between faults")
 	fs.IntVar(&f.minOK, "min-operations", 0,
 		"minimum number of successful operations; the stages are repeated up to twice to reach it")
-	fs.DurationVar(&f.recovery, "max-recovery", limits.Recovery, "maximum time after a fault until all clients succeed")
+	fs.DurationVar(&f.maxRecovery, "max-recovery", limits.Recovery,
+		"maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
 	return c
 }
@@ -121,7 +126,8 @@ func kinds(asked []string) ([]linearizability.Kind, error) {
 	return out, nil
 }
 
-// check returns all errors of the flags.
+// check validates the flags, expands "all" where its meaning depends on the database, and returns the selected
+// workloads. The error lists every invalid flag.
 func (f *runFlags) check() ([]linearizability.Kind, error) {
 	var problems []error
 	if f.nodes < minNodes || f.nodes > maxNodes {
@@ -131,7 +137,7 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 		problems = append(problems,
 			fmt.Errorf("--for %s is out of range: use a positive duration up to %s", f.length, maxLength))
 	}
-	if f.rate <= 0 || f.quiet <= 0 || f.recovery <= 0 {
+	if f.minRate <= 0 || f.minQuietRate <= 0 || f.maxRecovery <= 0 {
 		problems = append(problems,
 			errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
 	}
@@ -153,9 +159,8 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	}
 	if f.endurance &&
 		(f.mix || f.minOK > 0 || database != "" && database != jepsen.Agent || !slices.Contains(f.workloads, "all")) {
-		problems = append(problems,
-			errors.New(
-				"--endurance runs all workloads, without --mix and --min-operations, and with no --database other than agent"))
+		problems = append(problems, errors.New("--endurance runs all workloads, without --mix and --min-operations, "+
+			"and with no --database other than agent"))
 	}
 	onlyShards := f.database != "" && !f.endurance
 	if onlyShards && slices.Contains(f.workloads, "all") {
@@ -246,7 +251,7 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 		Seed:      f.seed,
 		MinOK:     f.minOK,
 		Logger:    f.logger,
-		Limits:    jepsen.Limits{Rate: f.rate, QuietRate: f.quiet, Recovery: f.recovery},
+		Limits:    jepsen.Limits{Rate: f.minRate, QuietRate: f.minQuietRate, Recovery: f.maxRecovery},
 	})
 	if err != nil {
 		return err
@@ -298,8 +303,8 @@ func summary(out io.Writer, dir string, r *jepsen.Report) error {
 		result = "FAILED"
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b,
-		"%s: seed %d: %d operations (%d ok, %d failed, %d unknown) in %d stages, %d checked in %.0f s, %d nemeses skipped\n",
+	fmt.Fprintf(&b, "%s: seed %d: %d operations (%d ok, %d failed, %d unknown) in %d stages, "+
+		"%d checked in %.0f s, %d nemeses skipped\n",
 		result, r.Seed, r.Operations.Total(), r.Operations.OK, r.Operations.Failed, r.Operations.Unknown, len(r.Stages),
 		r.Checked, r.CheckSeconds, len(r.Skipped))
 	if r.Events > 0 {

@@ -23,7 +23,7 @@ import (
 // buildFlags select the binary that plays scenarios.
 type buildFlags struct {
 	dir   string
-	plant []string
+	plant []string // names of the bugs from linearizability/mutants to build into the nodes
 	cover bool
 }
 
@@ -164,7 +164,8 @@ func printUnreached(out io.Writer, sum *jepsen.Summary) error {
 	return err
 }
 
-// scenarios returns the scenarios of the search. Each has another seed.
+// scenarios returns the scenarios of the search, with consecutive seeds. If files are given, the scenarios cycle
+// through them. Otherwise each scenario is drawn from its seed.
 func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], error) {
 	var given []jepsen.Scenario
 	for _, file := range files {

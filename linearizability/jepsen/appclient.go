@@ -21,12 +21,12 @@ import (
 // operations, such as a drain, must not cause any error. After unplanned faults the errors must end soon.
 
 const (
-	appKeyspaceName = "application" // name of its own keyspace
+	appKeyspaceName = "application" // the keyspace that application clients use
 	appTimeout      = time.Second
 	appWorkers      = 4
 	appPause        = 10 * time.Millisecond
-	appLeaseShare   = 4 // one of so many calls grants a lease
-	maxAppErrors    = 5 // number of errors in a report
+	appLeaseShare   = 4 // one call in appLeaseShare grants a lease
+	maxAppErrors    = 5 // maximum number of errors that a report quotes
 )
 
 // appClient is a running application client.
@@ -34,18 +34,18 @@ type appClient struct {
 	dialer
 	client *goclient.Client
 	group  *shardGroup   // if set, every other worker writes to its shards
-	pause  time.Duration // of each worker after each call
+	pause  time.Duration // how long each worker waits between calls
 	stop   context.CancelFunc
 	wg     sync.WaitGroup
 	calls  atomic.Int64
 
-	ownsGroup bool // it closes the connections of group
+	ownsGroup bool // group has connections that only this client uses, and must close
 
-	mu      sync.Mutex
-	failed  int
-	errors  []string
-	longest time.Duration
-	last    [appWorkers]time.Time // by worker: start of the last successful call
+	mu          sync.Mutex
+	failed      int
+	errors      []string
+	longest     time.Duration
+	lastSuccess [appWorkers]time.Time // by worker: start of the last successful call
 }
 
 // newClient returns a Go client of the cluster.
@@ -76,43 +76,44 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 		return nil, err
 	}
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
-	k := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: stop}
-	if c.group != nil && c.sql == nil { // an old connection may still lead to a machine that has lost its power
+	app := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: stop}
+	// Use new connections to the shards: an existing connection may still lead to a machine that has lost power.
+	if c.group != nil && c.sql == nil {
 		own := *c.group
 		own.kv = newShardkvClient(own.routes)
-		k.group, k.ownsGroup = &own, true
+		app.group, app.ownsGroup = &own, true
 	}
 	for i := range appWorkers {
-		k.wg.Go(func() { k.work(running, i) })
+		app.wg.Go(func() { app.work(running, i) })
 	}
 	if c.machines != nil {
-		k.wg.Go(func() { k.runScripts(running, c) })
+		app.wg.Go(func() { app.runScripts(running, c) })
 	}
-	if err := k.waitForAll(ctx, time.Now()); err != nil {
-		k.end()
+	if err := app.waitForAll(ctx, time.Now()); err != nil {
+		app.end()
 		return nil, err
 	}
-	k.mu.Lock() // ignore errors from before the first success
-	k.failed, k.errors, k.longest = 0, nil, 0
-	k.mu.Unlock()
-	return k, nil
+	app.mu.Lock() // ignore errors from before the first success
+	app.failed, app.errors, app.longest = 0, nil, 0
+	app.mu.Unlock()
+	return app, nil
 }
 
-func (k *appClient) work(ctx context.Context, i int) {
+func (app *appClient) work(ctx context.Context, i int) {
 	key := fmt.Sprint(appKeyspaceName, "/", i)
-	for n := 0; pause(ctx, nil, k.pause); n++ {
+	for n := 0; pause(ctx, nil, app.pause); n++ {
 		start := time.Now()
-		call, done := k.withTimeout(context.WithoutCancel(ctx), appTimeout)
+		call, done := app.withTimeout(context.WithoutCancel(ctx), appTimeout)
 		what, err := "a write to a shard", error(nil)
-		if k.group != nil && i%2 == 1 {
-			err = k.group.probe(call, k.group.shards[n%len(k.group.shards)])
+		if app.group != nil && i%2 == 1 {
+			err = app.group.probe(call, app.group.shards[n%len(app.group.shards)])
 		} else {
-			what, err = appRequest(call, k.client, key, n)
+			what, err = appRequest(call, app.client, key, n)
 		}
-		if done(); k.note(start, what, err) {
-			k.mu.Lock()
-			k.last[i] = start
-			k.mu.Unlock()
+		if done(); app.recordCall(start, what, err) {
+			app.mu.Lock()
+			app.lastSuccess[i] = start
+			app.mu.Unlock()
 		}
 	}
 }
@@ -131,7 +132,7 @@ func appRequest(ctx context.Context, client *goclient.Client, key string, n int)
 
 // runScripts sends a request with a new client whenever a node logs something. Unlike the workers, such a client does
 // not know which nodes to avoid.
-func (k *appClient) runScripts(ctx context.Context, c *Cluster) {
+func (app *appClient) runScripts(ctx context.Context, c *Cluster) {
 	for n := 0; c.awaitStep(ctx, func(e virtual.Event) bool { return e.Output != "" }) != nil; n++ {
 		start := time.Now()
 		client, err := c.newClient(ctx, appKeyspaceName, dialTimeout)
@@ -140,37 +141,37 @@ func (k *appClient) runScripts(ctx context.Context, c *Cluster) {
 			what, err = appRequest(context.WithoutCancel(ctx), client, "script", n)
 			err = errors.Join(err, client.Close())
 		}
-		k.note(start, what+" of a script", err)
+		app.recordCall(start, what+" of a script", err)
 	}
 }
 
-// note counts a call, and reports whether it has succeeded.
-func (k *appClient) note(start time.Time, what string, err error) bool {
-	k.calls.Add(1)
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.longest = max(k.longest, time.Since(start))
+// recordCall counts a call, and reports whether it succeeded.
+func (app *appClient) recordCall(start time.Time, what string, err error) bool {
+	app.calls.Add(1)
+	app.mu.Lock()
+	defer app.mu.Unlock()
+	app.longest = max(app.longest, time.Since(start))
 	if err == nil {
 		return true
 	}
-	if k.failed++; len(k.errors) < maxAppErrors {
-		k.errors = append(k.errors, fmt.Sprintf("%s at %s failed after %s: %v",
+	if app.failed++; len(app.errors) < maxAppErrors {
+		app.errors = append(app.errors, fmt.Sprintf("%s at %s failed after %s: %v",
 			what, start.UTC().Format("15:04:05.000"), time.Since(start).Round(time.Millisecond), err))
 	}
 	return false
 }
 
 // waitForAll waits until each worker has succeeded in a call that started after since.
-func (k *appClient) waitForAll(ctx context.Context, since time.Time) error {
+func (app *appClient) waitForAll(ctx context.Context, since time.Time) error {
 	for {
-		k.mu.Lock()
+		app.mu.Lock()
 		late := 0
-		for _, at := range k.last {
+		for _, at := range app.lastSuccess {
 			if !at.After(since) {
 				late++
 			}
 		}
-		k.mu.Unlock()
+		app.mu.Unlock()
 		if late == 0 {
 			return nil
 		}
@@ -181,30 +182,32 @@ func (k *appClient) waitForAll(ctx context.Context, since time.Time) error {
 	}
 }
 
-func (k *appClient) end() {
-	k.stop()
-	k.wg.Wait()
-	_ = k.client.Close() // no call is in progress
-	if k.ownsGroup {
-		k.group.kv.Close()
+func (app *appClient) end() {
+	app.stop()
+	app.wg.Wait()
+	_ = app.client.Close() // no call is in progress
+	if app.ownsGroup {
+		app.group.kv.Close()
 	}
 }
 
 // stopAppClient stops the client, and reports its errors as a violation unless other nemeses were active.
-func (c *Cluster) stopAppClient(k *appClient, under string) {
-	k.end()
-	if k.failed > 0 && c.onlyNemesis() {
+func (c *Cluster) stopAppClient(app *appClient, nemesis string) {
+	app.end()
+	if app.failed > 0 && c.onlyNemesis() {
 		c.violated("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v",
-			under, k.failed, k.calls.Load(), appTimeout, k.errors)
+			nemesis, app.failed, app.calls.Load(), appTimeout, app.errors)
 	}
 	c.logger.Info("application client stopped",
-		"nemesis", under, "calls", k.calls.Load(), "failed", k.failed, "longest", k.longest.Round(time.Millisecond))
+		"nemesis", nemesis, "calls", app.calls.Load(), "failed", app.failed,
+		"longest", app.longest.Round(time.Millisecond))
 }
 
-// planned wraps a nemesis that applications must not notice: an application client runs until it is healed.
+// planned wraps a nemesis that applications must not notice. An application client runs from before the fault until
+// after the heal, and none of its calls may fail.
 func planned(name string, begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-		k, err := c.newAppClient(ctx)
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+		app, err := c.newAppClient(ctx)
 		if err != nil {
 			return "", nil, fmt.Errorf("start the application client: %w", err)
 		}
@@ -213,7 +216,7 @@ func planned(name string, begin beginFunc) beginFunc {
 			if heal != nil {
 				err = heal(ctx)
 			}
-			c.stopAppClient(k, name)
+			c.stopAppClient(app, name)
 			return err
 		}, err
 	}

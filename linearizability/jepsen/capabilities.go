@@ -9,7 +9,8 @@ import (
 	"strings"
 )
 
-// Namespaces is the support for network namespaces, one per node, connected by a bridge. Partitions need it.
+// Namespaces is the capability to create one network namespace per node, connected by a bridge. The nemeses that
+// partition the network need it.
 const Namespaces Capability = "namespaces"
 
 // AllNemeses returns all nemeses.

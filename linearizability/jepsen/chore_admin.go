@@ -17,15 +17,16 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// fileDocument is the document that nodes started with cairn start write to Node.configFile.
+// fileDocument names the configuration document that each node started with cairn start writes to Node.configFile.
 const fileDocument = "app"
 
 func (n *Node) configFile() string { return n.Dir + ".yaml" }
 
-// completeSettings matches each version of fileDocument as a node writes it.
+// completeSettings matches any version of fileDocument, provided that the file was written completely.
 var completeSettings = regexp.MustCompile(`(?s)first: \w+\n.*last: \w+\n$`)
 
-// rollOut stores a new version of a document, and rolls it out. It may pause, cancel or revert that.
+// rollOut stores a new version of a configuration document, and rolls it out. At random, it pauses, cancels or reverts
+// the rollout.
 func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
 	name, file, bad := c.newName("settings"), c.newPath("settings"), false
 	document, text := fileDocument, "first: "+name+"\nlast: "+name+"\noverlays: {zone=z2: {last: other}}\n"
@@ -42,8 +43,8 @@ func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
 		return err
 	}
 	line := "config rollout " + document + oneOf(r, "", "", " --stages 1", " --ttl 20s")
-	if check := oneOf(r, "", "", healthyPath, illPath); check != "" && c.machines != nil {
-		line, bad = line+" --check http://"+webAddress+check, bad || check == illPath
+	if check := oneOf(r, "", "", healthyPath, unhealthyPath); check != "" && c.machines != nil {
+		line, bad = line+" --check http://"+webAddress+check, bad || check == unhealthyPath
 	}
 	op, undisturbed, err := c.followRollout(ctx, r, line)
 	switch done := op.GetState() == metapb.OperationState_OPERATION_STATE_DONE; {
@@ -59,7 +60,7 @@ func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return errors.Join(c.awaitSettings(ctx, r, document), c.draftSettings(ctx, r, file))
 }
 
-// draftSettings stores a document that no node gets, reads it, and deletes it.
+// draftSettings stores a document without rolling it out, reads it, and deletes it.
 func (c *Cluster) draftSettings(ctx context.Context, r *base.Rand, file string) error {
 	name := c.newName("draft")
 	read := oneOf(r, "ls", "history "+name, "get "+name)
@@ -71,7 +72,8 @@ func (c *Cluster) draftSettings(ctx context.Context, r *base.Rand, file string) 
 	return nil
 }
 
-// followRollout starts a rollout, and waits for its end. undisturbed is false if it has canceled the rollout.
+// followRollout starts a rollout with the given command line, may pause or cancel it, and waits until it ends.
+// undisturbed is false if followRollout tried to cancel the rollout.
 func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) (
 	op *metapb.Operation, undisturbed bool, err error) {
 	var started struct{ ID uint64 }
@@ -84,7 +86,7 @@ func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) 
 	}
 	pause(ctx, nil, time.Duration(r.Int63n(int64(10*time.Second))))
 	change := oneOf(r, "show", "show", "pause", "cancel")
-	_, _ = c.operate(ctx, r, "op %s %d", change, started.ID) // it may have ended
+	_, _ = c.operate(ctx, r, "op %s %d", change, started.ID) // the rollout may have ended already
 	if change == "pause" && pause(ctx, nil, 3*time.Second) {
 		_, _ = c.operate(ctx, r, "op resume %d", started.ID)
 	}
@@ -96,7 +98,8 @@ func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) 
 	return op, change != "cancel", err
 }
 
-// awaitSettings waits until all nodes have the stable version of a document. A file is never incomplete.
+// awaitSettings checks that no node has a partly written configuration file, and then waits until all nodes have the
+// stable version of a document.
 func (c *Cluster) awaitSettings(ctx context.Context, r *base.Rand, document string) error {
 	for _, n := range c.Nodes {
 		if text, err := os.ReadFile(n.configFile()); err == nil && !completeSettings.Match(text) {
@@ -105,10 +108,11 @@ func (c *Cluster) awaitSettings(ctx context.Context, r *base.Rand, document stri
 	}
 	ctx, cancel := c.withTimeout(ctx, time.Minute)
 	defer cancel()
-	return c.insist(ctx, r, "config status %s", document)
+	return c.retryCommand(ctx, r, "config status %s", document)
 }
 
-// manageUsers creates a user of one keyspace, and checks what it may do before and after its rights end.
+// manageUsers creates a user with access to one keyspace, and checks what the user may do before and after that access
+// is revoked.
 func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
 		user, dir, keyspace := c.newName("user"), c.newPath("certs"), m.kv.Name()
@@ -143,9 +147,12 @@ func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
 			return err
 		}
 		pause(ctx, nil, c.stretch(2*time.Second))
-		soon, cancel := c.withTimeout(ctx, requestTimeout) // without a valid certificate, the client tries until then
+		// Without a valid certificate, the client retries until the timeout.
+		soon, cancel := c.withTimeout(ctx, requestTimeout)
 		defer cancel()
-		if onlyError(client.Put(soon, "key", nil)) == nil { // a node that is cut off from sys learns of it late
+		// A success is not a wrongResult, because a node that is cut off from the sys keyspace learns of the revocation
+		// late.
+		if onlyError(client.Put(soon, "key", nil)) == nil {
 			return fmt.Errorf("%s can still write after cairn %s", user, end)
 		}
 		return nil
@@ -166,7 +173,8 @@ func useRole(ctx context.Context, client *goclient.Client) error {
 	return errors.Join(err, onlyError(client.TimeToLive(ctx, s.Lease().ID, true)), s.Close(ctx))
 }
 
-// usePassword gives a user with a password some keys of a keyspace, through etcd's API.
+// usePassword creates a user with a password and access to a span of keys, through etcd's Auth API. It checks that the
+// user can write inside the span but not outside.
 func usePassword(ctx context.Context, c *Cluster, keyspace string) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
@@ -204,7 +212,7 @@ func usePassword(ctx context.Context, c *Cluster, keyspace string) error {
 	)
 }
 
-// rotateCA revokes a token, replaces the CA, and gets a certificate of the new one.
+// rotateCA creates and revokes a join token, rotates the CA, and gives the harness a certificate from the new CA.
 func rotateCA(ctx context.Context, c *Cluster, r *base.Rand) error {
 	var token struct{ ID string }
 	if err := c.operateJSON(ctx, r, &token, "token create --ttl 10m"); err != nil {
@@ -223,7 +231,7 @@ func rotateCA(ctx context.Context, c *Cluster, r *base.Rand) error {
 // maxRotations limits the rotations of a run, because each previous CA stays trusted for a month.
 const maxRotations = 3
 
-// replaceCA ends all certificates. With new ones, the cluster must be healthy.
+// replaceCA invalidates all certificates at once. After the harness has logged in again, the cluster must be healthy.
 func replaceCA(ctx context.Context, c *Cluster, _ *base.Rand) error {
 	if _, err := c.operateLocally(ctx, "ca", "rotate", "--now"); err != nil {
 		return err

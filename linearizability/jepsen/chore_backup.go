@@ -35,15 +35,17 @@ func backUp(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
+// restore restores a snapshot file into a new one-node cluster on the spare machine, and checks that the keyspace has
+// the mirror's keys and leases.
 func (m *mirror) restore(ctx context.Context, file string) error {
-	c := m.c
+	c := m.cluster
 	address := net.JoinHostPort(c.spare.IP, fmt.Sprint(8000+c.lastName.Add(1)))
 	n := c.newSoloNode(c.spare.Index, address, c.newPath("restored"))
 	if c.config.Secure { // a snapshot has no certificates
 		n.args = append(n.args, "--insecure")
 	}
 	line := "snapshot restore " + file + " --store " + n.store +
-		oneOf(m.r, "", " --bump-revision 1000000000 --mark-compacted")
+		oneOf(m.rand, "", " --bump-revision 1000000000 --mark-compacted")
 	if _, err := c.command(ctx, strings.Fields(line)...); err != nil {
 		return err
 	}
@@ -66,7 +68,7 @@ func (m *mirror) restore(ctx context.Context, file string) error {
 
 // saveLocally saves the replicas of one node. If the node has a replica of sys, the snapshot must list every keyspace.
 func (m *mirror) saveLocally(ctx context.Context, file string) error {
-	c, n := m.c, oneOf(m.r, m.c.Nodes...)
+	c, n := m.cluster, oneOf(m.rand, m.cluster.Nodes...)
 	hasSys := func() bool {
 		st, err := c.status(ctx, n.Index)
 		if err != nil {
@@ -83,35 +85,36 @@ func (m *mirror) saveLocally(ctx context.Context, file string) error {
 	if err != nil {
 		return wrongf("%v", err)
 	}
-	if !strings.Contains(out, m.kv.Name()+" ") && before && hasSys() { // during a fault, its replica may be behind
+	// This is not a wrongResult, because the node's replica of sys may lag behind during a fault.
+	if !strings.Contains(out, m.kv.Name()+" ") && before && hasSys() {
 		return fmt.Errorf("the snapshot of %s does not list %s:\n%s", n.Name, m.kv.Name(), out)
 	}
 	return nil
 }
 
-// AllFinales returns the chores that cannot run beside workloads, because they lose data, lock clients out, or cost too
-// much to be repeated.
+// AllFinales returns the finales: chores that run only once, at the end of a scenario. They cannot run concurrently
+// with workloads, because they lose data, lock clients out, or cost too much to be repeated.
 func AllFinales() []Chore {
 	return []Chore{
 		{Name: "extremes", About: "uses the longest keys and values, and backs them up", Do: useExtremes, Percent: 12},
 		{Name: "outage", About: "uses some ranges while others have no quorum", Do: surviveOutage,
 			Needs: []Capability{Virtual}, Percent: 12},
 		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
-			Needs: []Capability{Virtual, Alone}, Percent: 45},
+			Needs: []Capability{Virtual, NoDatabase}, Percent: 45},
 		{Name: "replace-ca", About: "ends all certificates with cairn ca rotate --now", Do: replaceCA,
 			Needs: []Capability{Secure}, Percent: 30},
 	}
 }
 
-// Alone is a cluster without a database.
-const Alone Capability = "alone"
+// NoDatabase is the capability of a cluster whose nodes run only Cairn, without a database.
+const NoDatabase Capability = "alone"
 
 // recoverCluster loses a majority of the machines once or twice, while clients write.
 func recoverCluster(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, true, func(single *mirror) error {
 		return withMirror(ctx, c, r, false, func(sharded *mirror) error {
 			for range oneOf(r, 1, 2, 2) {
-				d := &disaster{c: c, r: r, mirrors: []*mirror{single, sharded}}
+				d := &disaster{cluster: c, rand: r, mirrors: []*mirror{single, sharded}}
 				if err := d.play(ctx); err != nil {
 					return err
 				}
@@ -121,17 +124,17 @@ func recoverCluster(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
-// disaster is the loss of a majority, and the recovery.
+// disaster is the state of one permanent loss of a majority of the nodes, and of the recovery with cairn recover.
 type disaster struct {
-	c        *Cluster
-	r        *base.Rand
+	cluster  *Cluster
+	rand     *base.Rand
 	mirrors  []*mirror
-	dropped  string // a keyspace
-	lost     []int
-	survivor int // one of the others
+	dropped  string // name of a keyspace that was dropped shortly before the loss
+	lost     []int  // indexes of the lost nodes
+	survivor int    // index of one of the surviving nodes
 	lostIDs  []string
 	byID     map[uint64]*Node
-	plan     string // path of the file
+	plan     string // path of the recovery plan
 	steps    []struct {
 		Keyspace        string
 		Node, Survivors uint64
@@ -140,10 +143,10 @@ type disaster struct {
 
 func (d *disaster) play(ctx context.Context) error {
 	steps := []func(context.Context) error{
-		d.prepare, d.strike, d.makePlan, d.apply, d.replaceLost, d.dropNameless, d.heal, d.verify,
+		d.prepare, d.loseMajority, d.makePlan, d.apply, d.replaceLost, d.dropNameless, d.heal, d.verify,
 	}
-	if oneIn(d.r, 4) {
-		steps = []func(context.Context) error{d.prepare, d.strike, d.makePlan, d.falseAlarm, d.verify}
+	if oneIn(d.rand, 4) {
+		steps = []func(context.Context) error{d.prepare, d.loseMajority, d.makePlan, d.falseAlarm, d.verify}
 	}
 	for _, step := range steps {
 		if err := step(ctx); err != nil {
@@ -155,8 +158,8 @@ func (d *disaster) play(ctx context.Context) error {
 
 // prepare changes the mirrors, and chooses the nodes to lose. Sometimes a survivor misses the drop of a keyspace.
 func (d *disaster) prepare(ctx context.Context) error {
-	c := d.c
-	err := withMirror(ctx, c, d.r, false, func(doomed *mirror) error {
+	c := d.cluster
+	err := withMirror(ctx, c, d.rand, false, func(doomed *mirror) error {
 		d.dropped = doomed.kv.Name()
 		if err := doomed.split(ctx); err != nil {
 			return err
@@ -167,14 +170,14 @@ func (d *disaster) prepare(ctx context.Context) error {
 			}
 		}
 		for _, m := range append(d.mirrors, doomed) { // with one replica, a range can be lost even among three nodes
-			if err := m.setReplicas(ctx, oneOf(d.r, "1", "1", "default")); err != nil {
+			if err := m.setReplicas(ctx, oneOf(d.rand, "1", "1", "default")); err != nil {
 				return err
 			}
 		}
 		if err := c.awaitQuiet(ctx); err != nil { // every replica has the content of the mirrors
 			return err
 		}
-		if err := d.chooseLost(ctx); err != nil || oneIn(d.r, 3) {
+		if err := d.chooseLost(ctx); err != nil || oneIn(d.rand, 3) {
 			return err
 		}
 		return c.Kill(d.survivor)
@@ -183,7 +186,7 @@ func (d *disaster) prepare(ctx context.Context) error {
 }
 
 func (m *mirror) setReplicas(ctx context.Context, n string) error {
-	return m.c.insist(ctx, m.r, "policy set --keyspace %s replicas=%s", m.kv.Name(), n)
+	return m.cluster.retryCommand(ctx, m.rand, "policy set --keyspace %s replicas=%s", m.kv.Name(), n)
 }
 
 // heal gives the mirrors their replicas back, and waits until the cluster is healthy.
@@ -193,12 +196,12 @@ func (d *disaster) heal(ctx context.Context) error {
 			return err
 		}
 	}
-	return errors.Join(d.drop(ctx, d.dropped), d.c.awaitHealth(ctx)) // the survivor may have missed the drop
+	return errors.Join(d.drop(ctx, d.dropped), d.cluster.awaitHealth(ctx)) // the survivor may have missed the drop
 }
 
-// strike cuts the power of all machines while a client writes, and restarts a minority.
-func (d *disaster) strike(ctx context.Context) (err error) {
-	c := d.c
+// loseMajority cuts the power of all machines while clients write, and restarts only the survivors.
+func (d *disaster) loseMajority(ctx context.Context) (err error) {
+	c := d.cluster
 	d.byID = make(map[uint64]*Node)
 	for i, n := range c.Nodes {
 		record, err := c.nodeRecord(ctx, n)
@@ -212,9 +215,10 @@ func (d *disaster) strike(ctx context.Context) (err error) {
 	writing, stop := context.WithCancel(ctx)
 	var clients sync.WaitGroup
 	clients.Go(func() { countUp(writing, d.mirrors[0].client.KV) })
-	r := base.NewRand(d.r.Uint64())
-	clients.Go(func() { _ = liveKeyspace(writing, c, r) }) // it leaves a keyspace in any stage of its life
-	pause(ctx, nil, time.Duration(d.r.Int63n(int64(c.stretch(oneOf(d.r, time.Second, 4*time.Second))))))
+	r := base.NewRand(d.rand.Uint64())
+	// This chore is interrupted, so it leaves a keyspace at a random point between its creation and its drop.
+	clients.Go(func() { _ = keyspaceLifecycle(writing, c, r) })
+	pause(ctx, nil, time.Duration(d.rand.Int63n(int64(c.stretch(oneOf(d.rand, time.Second, 4*time.Second))))))
 	for i := range c.Nodes {
 		err = errors.Join(err, c.losePower(i))
 	}
@@ -229,17 +233,17 @@ func (d *disaster) strike(ctx context.Context) (err error) {
 	return err
 }
 
-// chooseLost chooses a majority of the nodes. It spares a replica of each of Cairn's own ranges, because otherwise only
-// a restore helps.
+// chooseLost chooses the majority of nodes to lose. It spares a replica of each of Cairn's own ranges, because the
+// cluster could otherwise only be restored from a backup.
 func (d *disaster) chooseLost(ctx context.Context) error {
-	c := d.c
+	c := d.cluster
 	st, err := c.status(ctx, 0)
 	if err != nil {
 		return err
 	}
 	const draws = 100
 	for range draws {
-		d.lost = drawNodes(c, d.r, c.Len()/2+1)
+		d.lost = drawNodes(c, d.rand, c.Len()/2+1)
 		survivors := without(c.Len(), d.lost)
 		isLost := func(r *clusterpb.RangeEntry) bool {
 			holds := func(i int) bool { return hasReplicaAt(st.Nodes, r.Descriptor_, c.Nodes[i].ClientAddr) }
@@ -253,7 +257,8 @@ func (d *disaster) chooseLost(ctx context.Context) error {
 	return errors.New("no minority of the nodes has a replica of each of Cairn's own ranges")
 }
 
-// countUp writes n to the key first with a comparison, and then to the key second, for growing n.
+// countUp writes a growing counter to the key "first", with a compare-and-swap, and then to the key "second". So in any
+// prefix of these writes, first >= second.
 func countUp(ctx context.Context, kv goclient.KV) {
 	revision, err := kv.Put(ctx, "first", nil)
 	for n := 0; err == nil && pause(ctx, nil, appPause); n++ {
@@ -270,11 +275,12 @@ func countUp(ctx context.Context, kv goclient.KV) {
 	}
 }
 
+// makePlan runs cairn recover plan, either on the stores of the stopped survivors or against a running survivor.
 func (d *disaster) makePlan(ctx context.Context) error {
-	c, survivors := d.c, without(d.c.Len(), d.lost)
+	c, survivors := d.cluster, without(d.cluster.Len(), d.lost)
 	d.plan = c.newPath("plan")
 	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
-	if host := c.Nodes[d.survivor]; oneIn(d.r, 2) {
+	if host := c.Nodes[d.survivor]; oneIn(d.rand, 2) {
 		for _, i := range survivors {
 			if line = append(line, "--store", c.Nodes[i].store); c.Kill(i) != nil {
 				return fmt.Errorf("cannot kill %s", c.Nodes[i].Name)
@@ -296,7 +302,7 @@ func (d *disaster) applyAt(ctx context.Context, n *Node) error {
 	if err := n.stop(); err != nil {
 		return err
 	}
-	_, err := d.c.command(ctx, "recover", "apply", d.plan, "--store", n.store)
+	_, err := d.cluster.command(ctx, "recover", "apply", d.plan, "--store", n.store)
 	return err
 }
 
@@ -307,14 +313,14 @@ func (d *disaster) apply(ctx context.Context) (err error) {
 			applied[step.Node], err = true, errors.Join(err, d.applyAt(ctx, d.byID[step.Node]))
 		}
 	}
-	for _, i := range without(d.c.Len(), d.lost) {
-		err = errors.Join(err, d.c.Restart(ctx, i))
+	for _, i := range without(d.cluster.Len(), d.lost) {
+		err = errors.Join(err, d.cluster.Restart(ctx, i))
 	}
 	return err
 }
 
 func (d *disaster) replaceLost(ctx context.Context) error {
-	c := d.c
+	c := d.cluster
 	for _, i := range d.lost {
 		if err := c.removeStore(c.Nodes[i]); err != nil {
 			return err
@@ -338,8 +344,8 @@ func (d *disaster) replaceLost(ctx context.Context) error {
 	return nil
 }
 
-// dropNameless deletes the keyspaces that the plan lists by their IDs, as the docs advise. The cluster refuses that for
-// those whose record has survived.
+// dropNameless drops the keyspaces that the plan lists by ID instead of by name, as the documentation advises. The
+// cluster refuses to drop a keyspace by ID if the record with its name has survived.
 func (d *disaster) dropNameless(ctx context.Context) error {
 	for _, step := range d.steps {
 		if ks, isID := base.ParseKeyspaceID(step.Keyspace); isID && ks.Number() >= base.FirstFreeID {
@@ -353,7 +359,7 @@ func (d *disaster) dropNameless(ctx context.Context) error {
 
 // drop deletes a keyspace if it exists.
 func (d *disaster) drop(ctx context.Context, keyspace string) error {
-	m := &mirror{c: d.c}
+	m := &mirror{cluster: d.cluster}
 	if err := m.connect(ctx, keyspace); err != nil {
 		return err
 	}
@@ -363,12 +369,12 @@ func (d *disaster) drop(ctx context.Context, keyspace string) error {
 // falseAlarm brings the lost machines back after the plan. Once clients have written again, the plan must be refused,
 // and do no harm.
 func (d *disaster) falseAlarm(ctx context.Context) (err error) {
-	for i := range d.c.Nodes {
-		err = errors.Join(err, d.c.Restart(ctx, i))
+	for i := range d.cluster.Nodes {
+		err = errors.Join(err, d.cluster.Restart(ctx, i))
 	}
 	steps := d.steps
 	d.steps = nil
-	if err = errors.Join(err, d.heal(ctx), d.mirrors[0].put(ctx), d.c.awaitQuiet(ctx)); err != nil {
+	if err = errors.Join(err, d.heal(ctx), d.mirrors[0].put(ctx), d.cluster.awaitQuiet(ctx)); err != nil {
 		return err
 	}
 	for _, step := range steps {
@@ -376,7 +382,7 @@ func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 			if d.applyAt(ctx, n) == nil {
 				return wrongf("%s accepts a plan although %s was written since", n.Name, step.Keyspace)
 			}
-			return errors.Join(n.start(), d.c.awaitHealth(ctx))
+			return errors.Join(n.start(), d.cluster.awaitHealth(ctx))
 		}
 	}
 	return nil
@@ -413,15 +419,15 @@ func (d *disaster) verifyMirror(ctx context.Context, m *mirror) error {
 		if _, err := m.kv.DeleteRange(ctx, goclient.All()); err != nil { // start again from a known content
 			return err
 		}
-		m.keys, m.leases = make(map[string]mirrored), nil
+		m.keys, m.leases = make(map[string]keyVersion), nil
 	}
 	if err := m.try(ctx, "read after the recovery", func() error { return m.compare(ctx, m.kv) }); err != nil {
 		return err
 	}
-	before := m.written
-	if m.written = 0; m.put(ctx) == nil && m.written <= before {
+	before := m.lastRevision
+	if m.lastRevision = 0; m.put(ctx) == nil && m.lastRevision <= before {
 		return wrongf("after the recovery, a write of %s has revision %d, but one before had %d",
-			m.kv.Name(), m.written, before)
+			m.kv.Name(), m.lastRevision, before)
 	}
 	return nil
 }

@@ -22,27 +22,28 @@ import (
 
 // contest is a lock for which the sessions of several Go clients compete.
 type contest struct {
-	c        *Cluster
+	cluster  *Cluster
 	name     string
 	election bool
 
 	mu    sync.Mutex
 	owner *goclient.Session // nil after the owner has started to release the lock
-	token int64             // of the last owner
+	token int64             // fencing token of the latest owner
 }
 
-// compete lets clients take turns with a lock or a leadership. They are impatient, so calls end at any step.
+// compete lets clients take turns holding a lock or winning an election. Their timeouts are random and often short, so
+// calls are canceled at every step of the protocol.
 func compete(ctx context.Context, c *Cluster, r *base.Rand) error {
 	if _, err := c.CreateKeyspace(ctx, appKeyspaceName); err != nil {
 		return err
 	}
-	k := &contest{c: c, name: c.newName("lock"), election: oneIn(r, 3)}
-	return together(r, 3, func(r *base.Rand) error { return k.compete(ctx, r) })
+	k := &contest{cluster: c, name: c.newName("lock"), election: oneIn(r, 3)}
+	return concurrently(r, 3, func(r *base.Rand) error { return k.compete(ctx, r) })
 }
 
-// compete uses several sessions of one client, one after the other, beside one that lasts.
+// compete competes with several sessions of one client, one after the other. A further session stays open throughout.
 func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
-	client, err := k.c.newClient(ctx, appKeyspaceName, dialTimeout)
+	client, err := k.cluster.newClient(ctx, appKeyspaceName, dialTimeout)
 	if err != nil {
 		return err
 	}
@@ -51,7 +52,7 @@ func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
 		return err
 	}
 	for range 4 {
-		s, failure := client.NewSession(ctx, k.c.stretch(oneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
+		s, failure := client.NewSession(ctx, k.cluster.stretch(oneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
 		for turn := 0; turn < 4 && failure == nil; turn++ {
 			failure = errors.Join(k.takeTurn(ctx, client, s, r), s.Err())
 		}
@@ -71,14 +72,14 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 		held, release = election.Held, election.Resign
 	}
 	impatient := func() (context.Context, context.CancelFunc) {
-		return k.c.withTimeout(ctx, time.Millisecond<<r.Int63n(14))
+		return k.cluster.withTimeout(ctx, time.Millisecond<<r.Int63n(14))
 	}
 	waiting, cancel := impatient()
 	token, err := acquire(waiting)
 	if cancel(); err != nil {
-		return nil // the session leaves the queue by itself, or the others would wait in vain
+		return nil // the session must leave the queue in the background, or it would block the other clients
 	}
-	if err := k.acquired(s, token); err != nil {
+	if err := k.recordOwner(s, token); err != nil {
 		return err
 	}
 	pause(ctx, nil, time.Millisecond<<r.Int63n(13)) // sometimes longer than the lease
@@ -94,11 +95,12 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 	k.mu.Unlock()
 	waiting, cancel = impatient()
 	defer cancel()
-	_ = release(waiting) // after an error, the session releases it in the background
+	_ = release(waiting) // after an error, the session releases the lock in the background
 	return err
 }
 
-func (k *contest) acquired(s *goclient.Session, token int64) error {
+// recordOwner records that a session has acquired the lock. It checks mutual exclusion, and that tokens increase.
+func (k *contest) recordOwner(s *goclient.Session, token int64) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	switch ownerLives := k.owner != nil && k.owner.Err() == nil; {
@@ -118,7 +120,7 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 	inKeyspace := func(ctx context.Context) context.Context {
 		return metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, keyspace)
 	}
-	cfg.Endpoints, _ = c.reachable(ctx) // this client uses no other addresses
+	cfg.Endpoints, _ = c.reachable(ctx) // etcd's client dials only these addresses, so it needs no firewall
 	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.stretch(statusTimeout)
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
@@ -139,7 +141,8 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 	return clientv3.New(cfg)
 }
 
-// useEtcdClient takes a lock with a session, watches its key come and go, and asks a node about its state.
+// useEtcdClient takes a lock with etcd's client, abandons the session, and watches the lock's key being created and
+// deleted. Then it sends maintenance requests to a node.
 func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
@@ -169,7 +172,8 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 				kinds += e.Type.String() + " "
 			}
 			if kinds == "PUT DELETE " { // the lease has expired
-				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(zones))) // only the leader of a single keyspace accepts
+				// The request may fail: only the leader of a single-range keyspace accepts it.
+				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(zones)))
 				return maintain(ctx, client, oneOf(r, c.Nodes...).ClientAddr)
 			}
 			err = update.Err()
@@ -200,7 +204,8 @@ var httpRequests = []struct{ path, body string }{
 // eventStreams are the paths that send events for as long as a client reads.
 var eventStreams = []string{"/console/stream", "/api/v1/events"}
 
-// readEvents reads a stream of events for some seconds. The node must send something, and must not end it.
+// readEvents reads a stream of server-sent events for the given time. The node must send an event, and must keep the
+// stream open.
 func readEvents(ctx context.Context, client *http.Client, url string, length time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, length)
 	defer cancel()

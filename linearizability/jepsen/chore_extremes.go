@@ -34,7 +34,7 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 			if err := m.grant(ctx); err != nil {
 				return err
 			}
-			version := mirrored{value: c.newName("v"), lease: m.leases[len(m.leases)-1]}
+			version := keyVersion{value: c.newName("v"), lease: m.leases[len(m.leases)-1]}
 			if err := m.putVersion(ctx, c.newName(drawKey(r)), version); err != nil {
 				return err
 			}
@@ -52,17 +52,18 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
-// surviveOutage takes the quorum from some ranges of a keyspace. That must not affect the clients of its other ranges.
+// surviveOutage makes some ranges of a keyspace lose their quorum. Clients of the other ranges must not be affected.
 func surviveOutage(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, false, func(m *mirror) error {
-		fragile := oneOf(r, "1", "2", "2") // replicas, so that the loss of any takes the quorum
-		err := errors.Join(m.split(ctx), m.change(ctx, 8), m.setReplicas(ctx, fragile), c.awaitQuiet(ctx))
+		// With one or two replicas, the loss of any replica costs the quorum.
+		replicas := oneOf(r, "1", "2", "2")
+		err := errors.Join(m.split(ctx), m.change(ctx, 8), m.setReplicas(ctx, replicas), c.awaitQuiet(ctx))
 		if err != nil {
 			return err
 		}
 		nodes := drawNodes(c, r, 2)
 		victim, gateway := c.Nodes[nodes[0]], c.Nodes[nodes[1]]
-		err = m.useDuringOutage(through(ctx, gateway), victim)
+		err = m.useDuringOutage(withGateway(ctx, gateway), victim)
 		if err = errors.Join(err, c.Restart(ctx, victim.Index)); err != nil {
 			return err
 		}
@@ -70,9 +71,10 @@ func surviveOutage(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
-// useDuringOutage reads and watches all keys, and kills a node. It continues with the keys that other nodes hold.
+// useDuringOutage watches all keys, and kills the victim. Writes and watches must then still work for the keys whose
+// range has no replica on the victim.
 func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
-	c := m.c
+	c := m.cluster
 	ctx, cancel := c.withTimeout(clientv3.WithRequireLeader(ctx), watchTimeout)
 	defer cancel()
 	st, err := c.status(ctx, victim.Index)
@@ -105,8 +107,8 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 	}
 	pause(ctx, nil, c.stretch(lastingFault))
 	for key, updates := range spared {
-		version := mirrored{value: c.newName("v")}
-		err := m.write(ctx, "put beside a lost range", map[string]mirrored{key: version}, func() (int64, error) {
+		version := keyVersion{value: c.newName("v")}
+		err := m.write(ctx, "put beside a lost range", map[string]keyVersion{key: version}, func() (int64, error) {
 			return 0, onlyError(client.Put(ctx, key, version.value))
 		})
 		if err != nil {
@@ -122,25 +124,25 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 // hibernationTime is the time after which the replicas of an idle range have left memory.
 const hibernationTime = 25 * time.Second
 
-// wakeUp lets the ranges of a mirror hibernate. Then it reads all of them while it changes one.
+// wakeUp lets the ranges of a mirror hibernate. Then it wakes them with concurrent reads and a call of reshape.
 func (m *mirror) wakeUp(ctx context.Context) error {
 	pause(ctx, nil, hibernationTime)
-	read, r := make(chan error, 1), base.NewRand(m.r.Uint64())
+	read, r := make(chan error, 1), base.NewRand(m.rand.Uint64())
 	go func() {
-		read <- together(r, 4, func(r *base.Rand) error {
-			pause(ctx, nil, time.Duration(r.Int63n(int64(m.c.stretch(100*time.Millisecond)))))
-			reader := &mirror{r: r, keys: m.keys}
+		read <- concurrently(r, 4, func(r *base.Rand) error {
+			pause(ctx, nil, time.Duration(r.Int63n(int64(m.cluster.stretch(100*time.Millisecond)))))
+			reader := &mirror{rand: r, keys: m.keys}
 			return reader.compare(ctx, m.kv)
 		})
 	}()
 	return errors.Join(m.reshape(ctx), <-read)
 }
 
-// replaySlowly watches the whole history of a mirror several times on one stream, which it reads late. The client
-// libraries would hide that from the node, because they queue responses.
+// replaySlowly opens several watches of a mirror's whole history on one stream, and waits before it reads the stream.
+// It uses gRPC directly: the client libraries queue responses, so the node would not see a slow consumer.
 func (m *mirror) replaySlowly(ctx context.Context, first int64) error {
 	const watches = 3
-	client, err := m.c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	client, err := m.cluster.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
 	if err != nil {
 		return err
 	}
@@ -158,7 +160,7 @@ func (m *mirror) replaySlowly(ctx context.Context, first int64) error {
 	for reached := make(map[int64]int64); missing > 0 && err == nil; {
 		var resp *pb.WatchResponse
 		if resp, err = stream.Recv(); resp.GetCompactRevision() > 0 {
-			return nil // the cluster compacts by itself
+			return nil // automatic compaction has removed part of the history
 		}
 		before := reached[resp.GetWatchId()]
 		for _, e := range resp.GetEvents() {

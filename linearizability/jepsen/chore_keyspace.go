@@ -19,25 +19,25 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// mirror is a keyspace with a single writer for each key, and a map that must have the same content. After an error
-// of a write, its content is unknown, and it can only be dropped.
+// mirror pairs a keyspace with an in-memory map of its expected content. Each key has a single writer. After a write
+// has failed, the content of the keyspace is unknown, and the mirror can only be dropped.
 type mirror struct {
-	c       *Cluster
-	r       *base.Rand
-	client  *goclient.Client
-	kv      goclient.KV
-	sharded bool
-	leases  []int64
-	keys    map[string]mirrored
-	written int64 // the highest revision of a write
+	cluster      *Cluster
+	rand         *base.Rand
+	client       *goclient.Client
+	kv           goclient.KV
+	sharded      bool
+	leases       []int64
+	keys         map[string]keyVersion
+	lastRevision int64 // the highest revision of a write
 
 	mu      sync.Mutex
-	unseen  map[string][]mirrored // by key: the changes that the watch has not returned yet
-	changes []int                 // by write: the number of keys that it changes
+	unseen  map[string][]keyVersion // by key: the changes that the watch has not returned yet
+	changes []int                   // by write: the number of keys that it changes
 }
 
-// mirrored is a version of a key.
-type mirrored struct {
+// keyVersion is the state of a key after a write.
+type keyVersion struct {
 	value string // empty after a deletion
 	lease int64
 	write int // index in mirror.changes
@@ -48,7 +48,13 @@ const mirrorTTL = 10 * time.Hour
 
 // withMirror creates a keyspace, calls use, and drops the keyspace.
 func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use func(*mirror) error) error {
-	m := &mirror{c: c, r: r, sharded: !single, keys: make(map[string]mirrored), unseen: make(map[string][]mirrored)}
+	m := &mirror{
+		cluster: c,
+		rand:    r,
+		sharded: !single,
+		keys:    make(map[string]keyVersion),
+		unseen:  make(map[string][]keyVersion),
+	}
 	if err := m.connect(ctx, c.newName("mirror")); err != nil {
 		return err
 	}
@@ -61,8 +67,8 @@ func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use 
 
 // create creates the keyspace, sometimes with overlapping requests, as the processes of a starting application do.
 func (m *mirror) create(ctx context.Context) error {
-	return together(m.r, oneOf(m.r, 1, 3), func(r *base.Rand) error {
-		pause(ctx, nil, time.Duration(r.Int63n(int64(m.c.stretch(50*time.Millisecond)))))
+	return concurrently(m.rand, oneOf(m.rand, 1, 3), func(r *base.Rand) error {
+		pause(ctx, nil, time.Duration(r.Int63n(int64(m.cluster.stretch(50*time.Millisecond)))))
 		_, err := m.client.CreateKeyspace(ctx, m.kv.Name(), !m.sharded)
 		if status.Code(err) == codes.AlreadyExists {
 			return nil
@@ -72,7 +78,7 @@ func (m *mirror) create(ctx context.Context) error {
 }
 
 func (m *mirror) connect(ctx context.Context, keyspace string) error {
-	client, err := m.c.newClient(ctx, "", dialTimeout)
+	client, err := m.cluster.newClient(ctx, "", dialTimeout)
 	if err == nil {
 		m.client, m.kv = client, client.Keyspace(keyspace)
 	}
@@ -89,7 +95,8 @@ func (m *mirror) drop(ctx context.Context) error {
 	})
 }
 
-// try repeats a call while it has no effect. It turns errors that no fault explains into a wrong result.
+// try repeats a call while it fails with Unavailable, which means that the call had no effect. It turns errors that no
+// fault can explain into a wrongResult.
 func (m *mirror) try(ctx context.Context, what string, call func() error) error {
 	err := call()
 	for _, again := errors.AsType[*goclient.Unavailable](err); again && pause(ctx, nil, time.Second); {
@@ -108,9 +115,10 @@ func (m *mirror) try(ctx context.Context, what string, call func() error) error 
 	return nil
 }
 
-// write notes changes of keys, and then makes them with one atomic call, which returns its revision if it knows it.
+// write records the expected changes in the mirror, and then runs call. call must apply the changes atomically, and
+// return their revision, or 0 if the revision is unknown.
 func (m *mirror) write(
-	ctx context.Context, what string, changes map[string]mirrored, call func() (int64, error),
+	ctx context.Context, what string, changes map[string]keyVersion, call func() (int64, error),
 ) error {
 	m.mu.Lock()
 	for key, version := range changes {
@@ -126,17 +134,17 @@ func (m *mirror) write(
 		revision, err := call()
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.written = max(m.written, revision)
+		m.lastRevision = max(m.lastRevision, revision)
 		return err
 	})
 }
 
 // deletions returns the changes that delete the keys for which gone returns true.
-func (m *mirror) deletions(gone func(key string, version mirrored) bool) map[string]mirrored {
-	changes := make(map[string]mirrored)
+func (m *mirror) deletions(gone func(key string, version keyVersion) bool) map[string]keyVersion {
+	changes := make(map[string]keyVersion)
 	for key, version := range m.keys {
 		if gone(key, version) {
-			changes[key] = mirrored{}
+			changes[key] = keyVersion{}
 		}
 	}
 	return changes
@@ -148,10 +156,10 @@ const mirrorKeys = "abcdefghijkl"
 func drawKey(r *base.Rand) string { return string(oneOf(r, []byte(mirrorKeys)...)) }
 
 func (m *mirror) drawValue() string {
-	if oneIn(m.r, 40) {
-		return m.c.newName(strings.Repeat("large", int(m.r.Int63n(140_000))))
+	if oneIn(m.rand, 40) {
+		return m.cluster.newName(strings.Repeat("large", int(m.rand.Int63n(140_000))))
 	}
-	return m.c.newName("v")
+	return m.cluster.newName("v")
 }
 
 // change makes n random changes of keys, leases and ranges.
@@ -161,7 +169,7 @@ func (m *mirror) change(ctx context.Context, n int) error {
 		m.reshape, m.reshapeUnderLoad, m.verify, m.readStale,
 	}
 	for range n {
-		if err := oneOf(m.r, steps...)(ctx); err != nil {
+		if err := oneOf(m.rand, steps...)(ctx); err != nil {
 			return err
 		}
 	}
@@ -171,7 +179,7 @@ func (m *mirror) change(ctx context.Context, n int) error {
 // fill makes the keyspace so large that ranges may split by size, and that a deletion needs several log entries.
 func (m *mirror) fill(ctx context.Context) error {
 	for key := 'a'; key < 'h'; key++ {
-		if err := m.putValue(ctx, string(key), m.c.newName(strings.Repeat("large", 140_000))); err != nil {
+		if err := m.putValue(ctx, string(key), m.cluster.newName(strings.Repeat("large", 140_000))); err != nil {
 			return err
 		}
 	}
@@ -181,25 +189,30 @@ func (m *mirror) fill(ctx context.Context) error {
 	return m.deleteSpan(ctx, goclient.Span{Start: "a", End: "h"})
 }
 
-func (m *mirror) put(ctx context.Context) error { return m.putValue(ctx, drawKey(m.r), m.drawValue()) }
-
-func (m *mirror) putValue(ctx context.Context, key, value string) error {
-	return m.putVersion(ctx, key, mirrored{value: value, lease: oneOf(m.r, append(m.leases, 0)...)})
+func (m *mirror) put(ctx context.Context) error {
+	return m.putValue(ctx, drawKey(m.rand), m.drawValue())
 }
 
-func (m *mirror) putVersion(ctx context.Context, key string, version mirrored) error {
-	return m.write(ctx, "put", map[string]mirrored{key: version}, func() (int64, error) {
+func (m *mirror) putValue(ctx context.Context, key, value string) error {
+	return m.putVersion(ctx, key, keyVersion{value: value, lease: oneOf(m.rand, append(m.leases, 0)...)})
+}
+
+func (m *mirror) putVersion(ctx context.Context, key string, version keyVersion) error {
+	return m.write(ctx, "put", map[string]keyVersion{key: version}, func() (int64, error) {
 		return m.kv.PutLeased(ctx, key, []byte(version.value), version.lease)
 	})
 }
 
 func (m *mirror) txn(ctx context.Context) error {
-	compared, txn, changes := drawKey(m.r), goclient.Txn{}, make(map[string]mirrored)
+	compared, txn, changes := drawKey(m.rand), goclient.Txn{}, make(map[string]keyVersion)
 	if txn.If = goclient.If(goclient.Absent(compared)); m.keys[compared].value != "" {
 		txn.If = goclient.If(goclient.Present(compared))
 	}
 	for range 3 {
-		changes[drawKey(m.r)] = mirrored{value: m.c.newName("t"), lease: oneOf(m.r, append(m.leases, 0)...)}
+		changes[drawKey(m.rand)] = keyVersion{
+			value: m.cluster.newName("t"),
+			lease: oneOf(m.rand, append(m.leases, 0)...),
+		}
 	}
 	for key, version := range changes {
 		txn.Then = append(txn.Then, goclient.PutLeasedOp(key, []byte(version.value), version.lease))
@@ -217,12 +230,12 @@ func (m *mirror) txn(ctx context.Context) error {
 }
 
 func (m *mirror) deleteRange(ctx context.Context) error {
-	start := drawKey(m.r)
-	return m.deleteSpan(ctx, goclient.Span{Start: start, End: string(rune(int64(start[0]) + 1 + m.r.Int63n(4)))})
+	start := drawKey(m.rand)
+	return m.deleteSpan(ctx, goclient.Span{Start: start, End: string(rune(int64(start[0]) + 1 + m.rand.Int63n(4)))})
 }
 
 func (m *mirror) deleteSpan(ctx context.Context, span goclient.Span) error {
-	changes := m.deletions(func(key string, _ mirrored) bool { return span.Start <= key && key < span.End })
+	changes := m.deletions(func(key string, _ keyVersion) bool { return span.Start <= key && key < span.End })
 	return m.write(ctx, "deletion", changes, func() (int64, error) {
 		deleted, err := m.kv.DeleteRange(ctx, span)
 		if err == nil && int(deleted) != len(changes) {
@@ -247,7 +260,7 @@ func (m *mirror) revoke(ctx context.Context) error {
 		return nil
 	}
 	id := m.leases[0]
-	changes := m.deletions(func(_ string, version mirrored) bool { return version.lease == id })
+	changes := m.deletions(func(_ string, version keyVersion) bool { return version.lease == id })
 	err := m.try(ctx, "time to live", func() error {
 		state, err := m.kv.TimeToLive(ctx, id, true)
 		want := slices.Sorted(maps.Keys(changes))
@@ -264,7 +277,7 @@ func (m *mirror) revoke(ctx context.Context) error {
 
 // split gives a new sharded keyspace two to four ranges.
 func (m *mirror) split(ctx context.Context) error {
-	for _, key := range some(m.r, []string{"c", "e", "g", "j"}, 1+m.r.Int63n(3)) {
+	for _, key := range sample(m.rand, []string{"c", "e", "g", "j"}, 1+m.rand.Int63n(3)) {
 		if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key); err != nil {
 			return err
 		}
@@ -275,26 +288,27 @@ func (m *mirror) split(ctx context.Context) error {
 // reshape splits or merges ranges, or converts the keyspace. The cluster may refuse, and the content stays the same.
 func (m *mirror) reshape(ctx context.Context) error {
 	switch {
-	case m.sharded && oneIn(m.r, 3):
-		_, _ = m.client.MergeRange(ctx, m.kv.Name(), drawKey(m.r))
+	case m.sharded && oneIn(m.rand, 3):
+		_, _ = m.client.MergeRange(ctx, m.kv.Name(), drawKey(m.rand))
 	case m.sharded:
-		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), drawKey(m.r))
+		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), drawKey(m.rand))
 	default:
-		step := oneOf(m.r, "--sharded --yes", "--single", "--finish --yes")
-		_, err := m.c.operate(ctx, m.r, "keyspace convert %s %s", m.kv.Name(), step)
+		step := oneOf(m.rand, "--sharded --yes", "--single", "--finish --yes")
+		_, err := m.cluster.operate(ctx, m.rand, "keyspace convert %s %s", m.kv.Name(), step)
 		m.sharded = err == nil && step == "--finish --yes"
 	}
 	return nil
 }
 
-// reshapeUnderLoad calls reshape while several keys are written at once, so that all of it shares batches.
+// reshapeUnderLoad calls reshape while several keys are written concurrently, so that the change of the ranges shares
+// batches with writes.
 func (m *mirror) reshapeUnderLoad(ctx context.Context) error {
 	const writesPerKey = 5
 	var writers errgroup.Group
-	for _, key := range some(m.r, strings.Split(mirrorKeys, ""), 4) {
+	for _, key := range sample(m.rand, strings.Split(mirrorKeys, ""), 4) {
 		writers.Go(func() (err error) {
 			for i := 0; i < writesPerKey && err == nil; i++ {
-				err = m.putVersion(ctx, key, mirrored{value: m.c.newName("v")})
+				err = m.putVersion(ctx, key, keyVersion{value: m.cluster.newName("v")})
 			}
 			return err
 		})
@@ -310,7 +324,7 @@ func (m *mirror) verify(ctx context.Context) error {
 // compare checks that a keyspace has the content of the map.
 func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 	var got []goclient.KeyValue
-	if oneIn(m.r, 2) {
+	if oneIn(m.rand, 2) {
 		for found, err := range kv.Scan(ctx, goclient.ScanOptions{Span: goclient.All()}) {
 			if err != nil {
 				return err
@@ -318,7 +332,7 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 			got = append(got, found)
 		}
 	} else {
-		for query := (goclient.Query{Limit: 1 + m.r.Int63n(8)}); ; query.Start = got[len(got)-1].Key + "\x00" {
+		for query := (goclient.Query{Limit: 1 + m.rand.Int63n(8)}); ; query.Start = got[len(got)-1].Key + "\x00" {
 			page, err := kv.GetRange(ctx, query)
 			if err != nil {
 				return err
@@ -343,9 +357,9 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 
 // readStale reads from any replica, at a revision that the cluster has returned. Only a fault keeps a replica behind.
 func (m *mirror) readStale(ctx context.Context) error {
-	pause(ctx, nil, m.c.stretch(time.Second))
+	pause(ctx, nil, m.cluster.stretch(time.Second))
 	for range 4 {
-		query := goclient.Query{Span: goclient.Key(drawKey(m.r)), Revision: m.written, Stale: true}
+		query := goclient.Query{Span: goclient.Key(drawKey(m.rand)), Revision: m.lastRevision, Stale: true}
 		if _, err := m.kv.GetRange(ctx, query); err != nil {
 			return err
 		}
@@ -357,7 +371,7 @@ func (m *mirror) readStale(ctx context.Context) error {
 func (m *mirror) follow(ctx context.Context, from int64, slowness time.Duration) error {
 	for update, err := range m.kv.Watch(ctx, goclient.WatchOptions{From: from, PrevKV: true, Progress: true}) {
 		if err == nil {
-			err = m.noteUpdate(update)
+			err = m.checkUpdate(update)
 		}
 		if err != nil {
 			return err
@@ -367,7 +381,8 @@ func (m *mirror) follow(ctx context.Context, from int64, slowness time.Duration)
 	return ctx.Err()
 }
 
-func (m *mirror) noteUpdate(u goclient.Update) error {
+// checkUpdate checks that an update of a watch has the next change of each key, and contains only whole writes.
+func (m *mirror) checkUpdate(u goclient.Update) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	seen := make(map[int]int)
@@ -394,8 +409,8 @@ func (m *mirror) noteUpdate(u goclient.Update) error {
 // watchTimeout limits the time until a watch has caught up, or has noticed the drop of its keyspace.
 const watchTimeout = time.Minute
 
-// liveKeyspace changes a keyspace while it watches it, and then compacts and drops it.
-func liveKeyspace(ctx context.Context, c *Cluster, r *base.Rand) error {
+// keyspaceLifecycle creates a keyspace, changes it while a watch follows the changes, and then compacts and drops it.
+func keyspaceLifecycle(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, oneIn(r, 3), func(m *mirror) error {
 		_, start, err := m.kv.Count(ctx, goclient.All())
 		if err != nil {
@@ -411,7 +426,7 @@ func liveKeyspace(ctx context.Context, c *Cluster, r *base.Rand) error {
 			err = m.wakeUp(ctx)
 		}
 		if err == nil {
-			err = m.endLife(ctx, start+1, ended)
+			err = m.compactAndDrop(ctx, start+1, ended)
 		}
 		stop()
 		if _, wrong := errors.AsType[*wrongResult](err); !wrong && len(ended) > 0 {
@@ -421,9 +436,10 @@ func liveKeyspace(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
-// endLife waits for the watch of a mirror, compacts the keyspace, and drops it, which must end the watch.
-func (m *mirror) endLife(ctx context.Context, first int64, ended <-chan error) error {
-	ctx, cancel := m.c.withTimeout(ctx, watchTimeout)
+// compactAndDrop waits until the watch of a mirror has caught up, compacts the keyspace, and drops it. The drop must
+// end the watch, whose result arrives on ended. first is the revision at which the watch started.
+func (m *mirror) compactAndDrop(ctx context.Context, first int64, ended <-chan error) error {
+	ctx, cancel := m.cluster.withTimeout(ctx, watchTimeout)
 	defer cancel()
 	err := eventually(ctx, func(context.Context) error {
 		m.mu.Lock()
@@ -436,8 +452,8 @@ func (m *mirror) endLife(ctx context.Context, first int64, ended <-chan error) e
 	if err != nil || len(ended) > 0 {
 		return err
 	}
-	if m.written > first {
-		err := errors.Join(m.replaySlowly(ctx, first), m.cancelWatch(ctx, first), m.kv.Compact(ctx, m.written))
+	if m.lastRevision > first {
+		err := errors.Join(m.replaySlowly(ctx, first), m.cancelWatch(ctx, first), m.kv.Compact(ctx, m.lastRevision))
 		if err != nil {
 			return err
 		}

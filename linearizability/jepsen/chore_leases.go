@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// together calls do in n goroutines, each with its own random numbers.
-func together(r *base.Rand, n int, do func(r *base.Rand) error) error {
+// concurrently calls do in n goroutines, each with its own random numbers.
+func concurrently(r *base.Rand, n int, do func(r *base.Rand) error) error {
 	errs := make([]error, n)
 	var all sync.WaitGroup
 	for i := range errs {
@@ -34,26 +34,28 @@ func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
 		if err := m.split(ctx); err != nil {
 			return err
 		}
-		// A range admits one transaction over several ranges at a time, and each takes some round trips.
+		// A range admits only one cross-range transaction at a time, and each takes several round trips. So slow links
+		// get fewer clients.
 		clients := max(1, 24/(1+int(c.roundTrip/(4*time.Millisecond))))
-		return together(r, clients, func(r *base.Rand) (err error) {
+		return concurrently(r, clients, func(r *base.Rand) (err error) {
 			for turn := 0; turn < 2 && err == nil; turn++ {
-				err = m.liveLease(ctx, r)
+				err = m.leaseLifecycle(ctx, r)
 			}
 			return err
 		})
 	})
 }
 
-// liveLease attaches keys to a new lease, and revokes it. No read may see only some of the keys go.
-func (m *mirror) liveLease(ctx context.Context, r *base.Rand) error {
+// leaseLifecycle attaches keys to a new lease, and revokes the lease. A concurrent read must see all of the keys or
+// none.
+func (m *mirror) leaseLifecycle(ctx context.Context, r *base.Rand) error {
 	lease, err := m.kv.Grant(ctx, mirrorTTL)
 	if err != nil {
 		return err
 	}
 	var reads []*pb.RequestOp
 	for range 1 + r.Int63n(3) {
-		key := m.c.newName(drawKey(r))
+		key := m.cluster.newName(drawKey(r))
 		put := func() error { return onlyError(m.kv.PutLeased(ctx, key, nil, lease.ID)) }
 		if err := m.try(ctx, "put", put); err != nil {
 			return err
@@ -83,16 +85,16 @@ func (m *mirror) liveLease(ctx context.Context, r *base.Rand) error {
 
 // servedLock is a lock of etcd's Lock service, or a leadership of its Election service.
 type servedLock struct {
-	c      *Cluster
-	client *clientv3.Client
-	name   []byte
+	cluster *Cluster
+	client  *clientv3.Client
+	name    []byte
 
 	mu    sync.Mutex
 	held  bool
-	token int64 // of the last owner
+	token int64 // fencing token of the latest owner
 }
 
-// useServices lets impatient clients take turns with a servedLock. Their leases outlast the chore.
+// useServices lets clients with short timeouts take turns holding a servedLock. Their leases outlast the chore.
 func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
@@ -102,9 +104,9 @@ func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 			return err
 		}
 		defer client.Close()
-		l := &servedLock{c: c, client: client, name: []byte("lock")}
+		l := &servedLock{cluster: c, client: client, name: []byte("lock")}
 		turn := oneOf(r, l.lock, l.lead)
-		return together(r, 3, func(r *base.Rand) error {
+		return concurrently(r, 3, func(r *base.Rand) error {
 			lease, err := client.Grant(ctx, int64(mirrorTTL.Seconds()))
 			for i := 0; i < 3 && err == nil; i++ {
 				err = turn(ctx, r, int64(lease.ID))
@@ -114,16 +116,16 @@ func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 	})
 }
 
-// insist repeats a call, which it often gives up on too early, until it succeeds.
-func (l *servedLock) insist(ctx context.Context, r *base.Rand, call func(context.Context) error) error {
+// retry repeats a call until it succeeds. Each attempt has a random timeout, which is often too short on purpose.
+func (l *servedLock) retry(ctx context.Context, r *base.Rand, call func(context.Context) error) error {
 	return eventually(ctx, func(ctx context.Context) error {
-		ctx, cancel := l.c.withTimeout(ctx, 4*time.Millisecond<<r.Int63n(12))
+		ctx, cancel := l.cluster.withTimeout(ctx, 4*time.Millisecond<<r.Int63n(12))
 		defer cancel()
 		return call(ctx)
 	})
 }
 
-// hold checks that the caller is the only owner, for a while.
+// hold checks that the lock has no other owner and that the token has increased. Then it keeps the lock for a while.
 func (l *servedLock) hold(ctx context.Context, r *base.Rand, token int64) error {
 	l.mu.Lock()
 	held, previous := l.held, l.token
@@ -142,7 +144,7 @@ func (l *servedLock) hold(ctx context.Context, r *base.Rand, token int64) error 
 func (l *servedLock) lock(ctx context.Context, r *base.Rand, lease int64) error {
 	service := lockpb.NewLockClient(l.client.ActiveConnection())
 	var got *lockpb.LockResponse
-	err := l.insist(ctx, r, func(ctx context.Context) (err error) {
+	err := l.retry(ctx, r, func(ctx context.Context) (err error) {
 		got, err = service.Lock(ctx, &lockpb.LockRequest{Name: l.name, Lease: lease})
 		return err
 	})
@@ -152,7 +154,7 @@ func (l *servedLock) lock(ctx context.Context, r *base.Rand, lease int64) error 
 	if err != nil {
 		return err
 	}
-	return l.insist(ctx, r, func(ctx context.Context) error {
+	return l.retry(ctx, r, func(ctx context.Context) error {
 		return onlyError(service.Unlock(ctx, &lockpb.UnlockRequest{Key: got.Key, Rev: got.Rev}))
 	})
 }
@@ -160,7 +162,7 @@ func (l *servedLock) lock(ctx context.Context, r *base.Rand, lease int64) error 
 func (l *servedLock) lead(ctx context.Context, r *base.Rand, lease int64) error {
 	service := electionpb.NewElectionClient(l.client.ActiveConnection())
 	var got *electionpb.CampaignResponse
-	err := l.insist(ctx, r, func(ctx context.Context) (err error) {
+	err := l.retry(ctx, r, func(ctx context.Context) (err error) {
 		got, err = service.Campaign(ctx, &electionpb.CampaignRequest{Name: l.name, Lease: lease})
 		return err
 	})
@@ -170,16 +172,16 @@ func (l *servedLock) lead(ctx context.Context, r *base.Rand, lease int64) error 
 	if err != nil {
 		return err
 	}
-	return l.insist(ctx, r, func(ctx context.Context) error {
+	return l.retry(ctx, r, func(ctx context.Context) error {
 		return onlyError(service.Resign(ctx, &electionpb.ResignRequest{Leader: got.Leader}))
 	})
 }
 
-// proclaim publishes a value as the leader. Those who ask or observe must get that leader.
+// proclaim publishes a value as the leader. The calls Leader and Observe must then both report this leader.
 func (l *servedLock) proclaim(ctx context.Context, s electionpb.ElectionClient, leader *electionpb.LeaderKey) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	question, value := &electionpb.LeaderRequest{Name: l.name}, []byte(l.c.newName("value"))
+	question, value := &electionpb.LeaderRequest{Name: l.name}, []byte(l.cluster.newName("value"))
 	observed, err := s.Observe(ctx, question)
 	if err != nil {
 		return err

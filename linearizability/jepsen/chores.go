@@ -22,13 +22,14 @@ type Chore struct {
 	Name  string
 	About string // one line
 	Needs []Capability
-	// Percent is the share of the scenarios for which a finale is a candidate.
+	// Percent applies only to finales (see AllFinales). It is the percentage of scenarios that may draw the chore.
 	Percent int64
-	// Do returns a *wrongResult if the cluster has broken a promise, and any other error if it gave up.
+	// Do returns a *wrongResult if the cluster has violated a guarantee, and any other error if the chore could not
+	// finish.
 	Do func(ctx context.Context, c *Cluster, r *base.Rand) error
 }
 
-// Secure is a cluster with TLS and users.
+// Secure is the capability of a cluster that uses TLS and has users.
 const Secure Capability = "secure"
 
 // AllChores returns the chores that can run beside workloads.
@@ -36,7 +37,7 @@ func AllChores() []Chore {
 	secure := []Capability{Secure}
 	return []Chore{
 		{Name: "inspect", About: "runs the commands that only read", Do: inspect},
-		{Name: "keyspace", About: "creates, uses and drops a keyspace, with the Go client", Do: liveKeyspace},
+		{Name: "keyspace", About: "creates, uses and drops a keyspace, with the Go client", Do: keyspaceLifecycle},
 		{Name: "backup", About: "saves snapshots, and restores them into new clusters", Do: backUp},
 		{Name: "sessions", About: "competes for locks and leaderships, with the Go client", Do: compete},
 		{Name: "etcd", About: "uses watches, leases, locks and maintenance with etcd's client", Do: useEtcdClient},
@@ -49,7 +50,7 @@ func AllChores() []Chore {
 	}
 }
 
-// wrongResult is a broken promise, which no fault can excuse.
+// wrongResult is the error for a violated guarantee. Unlike other errors, it fails the run even during a fault.
 type wrongResult struct{ what string }
 
 func (e *wrongResult) Error() string { return e.what }
@@ -57,15 +58,15 @@ func (e *wrongResult) Error() string { return e.what }
 func wrongf(format string, args ...any) error { return &wrongResult{fmt.Sprintf(format, args...)} }
 
 const (
-	// choreInterval is the longest pause before the first run of a chore. It grows by as much with each run, so that a
-	// long wait for an operation is not filled with repetitions.
+	// choreInterval scales the random pause between runs of a chore: before run n, the pause is below n*choreInterval.
+	// The pauses grow so that a long wait for an operation is not filled with repetitions.
 	choreInterval = 2 * time.Second
 	// choreTimeout limits one run of a chore.
 	choreTimeout = 10 * time.Minute
 )
 
-// startChores repeats each chore until stop is called, which waits for the current runs. In virtual time, a chore
-// starts when a node makes a rare step, and often talks only to that node.
+// startChores repeats each chore until stop is called. stop waits for the current runs. In virtual time, a chore starts
+// when a node does something unusual (see awaitRareStep), and often talks only to that node.
 func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 	idle, stopped := context.WithCancel(ctx)
 	var all sync.WaitGroup
@@ -78,7 +79,7 @@ func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 					gateway = oneOf(rand, nil, c.awaitRareStep(idle, rand))
 				}
 				if idle.Err() == nil {
-					_ = c.doChore(through(ctx, gateway), chore, rand) // a fault may be the cause
+					_ = c.doChore(withGateway(ctx, gateway), chore, rand) // a chore may fail during a fault
 				}
 			}
 		})
@@ -91,8 +92,9 @@ func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 
 type gatewayKey struct{}
 
-// through returns a context in which new clients can reach only one node; all if it is nil.
-func through(ctx context.Context, gateway *Node) context.Context {
+// withGateway returns a context in which new clients can reach only the gateway. If gateway is nil, they reach all
+// nodes.
+func withGateway(ctx context.Context, gateway *Node) context.Context {
 	return context.WithValue(ctx, gatewayKey{}, gateway)
 }
 

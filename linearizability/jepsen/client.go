@@ -18,36 +18,36 @@ import (
 // stageWorkload is a workload of a stage. Its methods are safe for concurrent use.
 type stageWorkload struct {
 	name, prefix string
-	observer     bool // it only observes the cluster and writes nothing
-	usesLeases   bool // its clients have leases, so their idle turns are longer
+	observer     bool // the workload only observes the cluster and writes nothing
+	usesLeases   bool // the clients hold leases, and wait for pauseLease when they have no request
 	keyspace     keyspace
 	splitKey     func(key []byte) []byte // as in linearizability.Kind
 
-	mu sync.Mutex
-	w  linearizability.Workload
+	mu       sync.Mutex
+	workload linearizability.Workload
 }
 
 func (w *stageWorkload) next(client int, r *base.Rand) proto.Message {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.w.Next(client, r)
+	return w.workload.Next(client, r)
 }
 
 func (w *stageWorkload) ended(op *linearizability.Op) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.w.Ended(op)
+	w.workload.Ended(op)
 }
 
 // clientPool contains the clients of a stage and their shared state.
 type clientPool struct {
 	dialer
 	endpoints func() []string // addresses of the nodes, read again for each new connection
-	record    *recorder
-	meter     *meter
-	calls     *meter        // of this stage, and without watches, which last as long as the client chooses
-	pause     time.Duration // after each request
-	ids       *atomic.Int64 // last client number; numbers are unique in the run
+	recorder  *recorder
+	meter     *meter        // counts all operations of the run
+	calls     *meter        // counts this stage's operations, except watches, whose duration is no latency
+	pause     time.Duration // how long each client waits after a request
+	lastID    *atomic.Int64 // last client number; numbers are unique in the run
 	workloads []*stageWorkload
 	streams   streams // watch streams shared by several clients
 
@@ -62,17 +62,24 @@ const (
 	pauseNoConnection = 50 * time.Millisecond
 	pauseRefused      = 10 * time.Millisecond
 	pauseIdle         = 2 * time.Millisecond
-	// pauseLease is the length of an idle turn for a client with a lease. A few dozen idle turns exceed the TTL.
+	// pauseLease is how long a client with a lease waits when its workload has no request for it. A few dozen such
+	// pauses exceed the TTL.
 	pauseLease = 100 * time.Millisecond
 )
 
 // run runs clients until stop is closed, and waits for their current requests. If ctx ends, it cancels these requests.
-func (l *clientPool) run(ctx context.Context, stop <-chan struct{}, clients int, r *base.Rand) {
+func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients int, r *base.Rand) {
 	var wg sync.WaitGroup
 	for slot := range clients {
-		w := l.workloads[slot%len(l.workloads)]
-		c := &client{load: l, slot: slot, work: w, caller: l.caller(slot, w.keyspace), rand: base.NewRand(r.Uint64())}
-		c.caller.slot = slot / len(l.workloads)
+		w := pool.workloads[slot%len(pool.workloads)]
+		c := &client{
+			pool:     pool,
+			slot:     slot,
+			workload: w,
+			caller:   pool.caller(slot, w.keyspace),
+			rand:     base.NewRand(r.Uint64()),
+		}
+		c.caller.slot = slot / len(pool.workloads)
 		c.caller.newNumber()
 		wg.Go(func() { c.run(ctx, stop) })
 	}
@@ -80,76 +87,76 @@ func (l *clientPool) run(ctx context.Context, stop <-chan struct{}, clients int,
 }
 
 // succeeded records that a client has succeeded in an operation which started at start.
-func (l *clientPool) succeeded(slot int, start time.Time) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.done == nil || start.Before(l.since) {
+func (pool *clientPool) succeeded(slot int, start time.Time) {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	if pool.done == nil || start.Before(pool.since) {
 		return
 	}
-	if delete(l.waiting, slot); len(l.waiting) == 0 {
-		close(l.done)
-		l.done = nil
+	if delete(pool.waiting, slot); len(pool.waiting) == 0 {
+		close(pool.done)
+		pool.done = nil
 	}
 }
 
 // recovered returns a channel that is closed when each client has succeeded in an operation that starts after the call.
 // Only one goroutine may wait at a time.
-func (l *clientPool) recovered(clients int) <-chan struct{} {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.since, l.waiting, l.done = time.Now(), make(map[int]struct{}), make(chan struct{})
+func (pool *clientPool) recovered(clients int) <-chan struct{} {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	pool.since, pool.waiting, pool.done = time.Now(), make(map[int]struct{}), make(chan struct{})
 	for slot := range clients {
-		l.waiting[slot] = struct{}{}
+		pool.waiting[slot] = struct{}{}
 	}
-	return l.done
+	return pool.done
 }
 
 // notRecovered returns the number of clients that have not recovered yet.
-func (l *clientPool) notRecovered() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return len(l.waiting)
+func (pool *clientPool) notRecovered() int {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	return len(pool.waiting)
 }
 
 // client is a goroutine that executes the requests of a workload one at a time.
 type client struct {
-	load   *clientPool
-	slot   int // index among the clients of the stage
-	work   *stageWorkload
-	caller *caller
-	rand   *base.Rand
+	pool     *clientPool
+	slot     int // index among the clients of the stage
+	workload *stageWorkload
+	caller   *caller
+	rand     *base.Rand
 }
 
 func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 	defer c.caller.close()
-	for open(ctx, stop) {
+	for shouldContinue(ctx, stop) {
 		if err := c.caller.connect(ctx); err != nil {
 			c.caller.nextNode()
 			pause(ctx, stop, pauseNoConnection)
 			continue
 		}
-		req := c.work.next(c.caller.id, c.rand)
+		req := c.workload.next(c.caller.id, c.rand)
 		if req == nil {
 			idle := pauseIdle
-			if c.work.usesLeases {
+			if c.workload.usesLeases {
 				idle = pauseLease
 			}
-			pause(ctx, stop, max(idle, c.load.pause/10))
+			pause(ctx, stop, max(idle, c.pool.pause/10))
 			continue
 		}
 		start := time.Now()
 		op, err := c.caller.do(ctx, req, false)
 		ended := time.Now()
-		c.load.meter.note(ended, ended.Sub(start), op.Outcome)
-		if _, watch := req.(*followpb.FollowRequest); !watch && c.load.calls != nil {
-			c.load.calls.note(ended, ended.Sub(start), op.Outcome)
+		c.pool.meter.note(ended, ended.Sub(start), op.Outcome)
+		if _, watch := req.(*followpb.FollowRequest); !watch && c.pool.calls != nil {
+			c.pool.calls.note(ended, ended.Sub(start), op.Outcome)
 		}
-		c.work.ended(op)
+		c.workload.ended(op)
 		switch {
 		case op.Outcome == linearizability.OK && streamBroke(op.Response):
 			c.caller.nextNode()
 		case op.Outcome == linearizability.OK:
-			c.load.succeeded(c.slot, start)
+			c.pool.succeeded(c.slot, start)
 		case op.Outcome == linearizability.Unknown:
 			c.caller.newNumber() // after an unknown outcome, a client must continue as a new process
 			c.caller.nextNode()
@@ -157,15 +164,15 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			c.caller.nextNode()
 			pause(ctx, stop, pauseRefused)
 		}
-		if c.load.pause > 0 {
-			pause(ctx, stop, c.load.pause)
+		if c.pool.pause > 0 {
+			pause(ctx, stop, c.pool.pause)
 		}
 	}
 }
 
 // caller is a connection to a node, with the client number for the history. It is not safe for concurrent use.
 type caller struct {
-	load     *clientPool
+	pool     *clientPool
 	keyspace keyspace
 	id       int // number in the history
 	slot     int // constant index among the clients of the workload
@@ -174,8 +181,8 @@ type caller struct {
 }
 
 // caller returns a caller for a keyspace that starts at a node.
-func (l *clientPool) caller(node int, ks keyspace) *caller {
-	c := &caller{load: l, keyspace: ks, node: node}
+func (pool *clientPool) caller(node int, ks keyspace) *caller {
+	c := &caller{pool: pool, keyspace: ks, node: node}
 	c.newNumber()
 	return c
 }
@@ -185,23 +192,23 @@ func (c *caller) connect(ctx context.Context) (err error) {
 	if c.conn != nil || c.keyspace.group != nil {
 		return nil
 	}
-	all := c.load.endpoints()
-	c.conn, err = c.load.dial(ctx, all[c.node%len(all)], c.keyspace)
+	all := c.pool.endpoints()
+	c.conn, err = c.pool.dial(ctx, all[c.node%len(all)], c.keyspace)
 	return err
 }
 
 // do executes a request over the open connection, and records it.
 func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
-	op := c.load.record.invoke(c.id, c.keyspace.id, req, final)
+	op := c.pool.recorder.invoke(c.id, c.keyspace.id, req, final)
 	resp, err := c.execute(ctx, req)
-	if said, ok := resp.(*askpb.AskResponse); ok && final && !said.Served {
-		resp, err = nil, fmt.Errorf("%w: node %d: %s", errNotServed, said.NodeId, said.Refusal)
+	if answer, ok := resp.(*askpb.AskResponse); ok && final && !answer.Served {
+		resp, err = nil, fmt.Errorf("%w: node %d: %s", errNotServed, answer.NodeId, answer.Refusal)
 	}
 	text := ""
 	if err != nil {
 		text = err.Error()
 	}
-	c.load.record.ended(op, outcomeOf(req, err), resp, text)
+	c.pool.recorder.ended(op, outcomeOf(req, err), resp, text)
 	return op, err
 }
 
@@ -210,7 +217,7 @@ func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message,
 		return result(c.follow(ctx, f))
 	}
 	if g := c.keyspace.group; g != nil {
-		return g.call(ctx, c.load.splitKey(firstKey(req)), req)
+		return g.call(ctx, c.pool.splitKey(firstKey(req)), req)
 	}
 	return c.conn.call(ctx, req)
 }
@@ -227,9 +234,9 @@ func (c *caller) nextNode() {
 	c.node++
 }
 
-// newNumber assigns a new client number. Its remainder modulo clientSlots stays the same and identifies the client for
-// the workload.
-func (c *caller) newNumber() { c.id = int(c.load.ids.Add(1))*clientSlots + c.slot }
+// newNumber gives the caller a new client number for the history. Invariant: id % clientSlots == slot, which lets the
+// workload recognize the client.
+func (c *caller) newNumber() { c.id = int(c.pool.lastID.Add(1))*clientSlots + c.slot }
 
 // clientSlots is larger than the number of clients of a workload.
 const clientSlots = 1 << 10
@@ -241,7 +248,8 @@ func (c *caller) close() {
 	}
 }
 
-func open(ctx context.Context, stop <-chan struct{}) bool {
+// shouldContinue reports whether ctx is still live and stop is still open.
+func shouldContinue(ctx context.Context, stop <-chan struct{}) bool {
 	select {
 	case <-ctx.Done():
 		return false

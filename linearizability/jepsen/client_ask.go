@@ -20,27 +20,28 @@ import (
 // errAnotherProcess means that the node was restarted during the request.
 var errAnotherProcess = errors.New("the process changed during the request")
 
-// errNotServed means that a node has refused a final request, which is then retried.
+// errNotServed means that a node has refused a request in the final phase of a stage. The caller retries the request.
 var errNotServed = errors.New("request refused")
 
-// askNode executes an AskRequest over its own connection. An error from the node itself is part of the response.
-// Network errors are returned.
+// askNode sends a read to the node that an AskRequest names, over a new connection, and reports whether the node served
+// the read. A refusal by the node is part of the response. Network errors are returned as errors.
 func (d dialer) askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskResponse, error) {
-	l, err := d.dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
+	conn, err := d.dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
 	if err != nil {
 		return nil, err
 	}
-	defer l.close()
-	cluster := clusterpb.NewClusterClient(l.conn)
-	who, err := cluster.Identity(ctx, &clusterpb.IdentityRequest{})
+	defer conn.close()
+	cluster := clusterpb.NewClusterClient(conn.conn)
+	before, err := cluster.Identity(ctx, &clusterpb.IdentityRequest{})
 	if err != nil {
 		return nil, err
 	}
-	resp := &askpb.AskResponse{NodeId: who.NodeId, Incarnation: who.Incarnation}
+	resp := &askpb.AskResponse{NodeId: before.NodeId, Incarnation: before.Incarnation}
 	var trailer metadata.MD
 	asking := metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, req.Keyspace,
 		base.RouteHeader, fmt.Sprintf("%d.%d", req.RangeId, req.Generation))
-	_, err = l.kv.Range(asking, &pb.RangeRequest{Key: req.Key, Serializable: req.Serializable}, grpc.Trailer(&trailer))
+	_, err = conn.kv.Range(asking, &pb.RangeRequest{Key: req.Key, Serializable: req.Serializable},
+		grpc.Trailer(&trailer))
 	if resp.Served = err == nil; !resp.Served {
 		f := failureIn(err)
 		if f == nil {
@@ -54,11 +55,11 @@ func (d dialer) askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskR
 			return nil, err
 		}
 	}
-	still, err := cluster.Identity(ctx, &clusterpb.IdentityRequest{})
+	after, err := cluster.Identity(ctx, &clusterpb.IdentityRequest{})
 	if err != nil {
 		return nil, err
 	}
-	if still.NodeId != who.NodeId || still.Incarnation != who.Incarnation {
+	if after.NodeId != before.NodeId || after.Incarnation != before.Incarnation {
 		return nil, errAnotherProcess
 	}
 	return resp, nil
@@ -75,15 +76,15 @@ func failureIn(err error) *clusterpb.Failure {
 }
 
 // callCluster executes requests to the Cluster service, and AskRequests.
-func (l *nodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Message, error) {
-	cluster := clusterpb.NewClusterClient(l.conn)
+func (c *nodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Message, error) {
+	cluster := clusterpb.NewClusterClient(c.conn)
 	switch r := req.(type) {
 	case *clusterpb.ListNodesRequest:
 		return result(cluster.ListNodes(ctx, r))
 	case *clusterpb.ListRangesRequest:
 		return result(cluster.ListRanges(ctx, r))
 	case *askpb.AskRequest:
-		return result(l.askNode(ctx, r))
+		return result(c.askNode(ctx, r))
 	}
-	return l.callLease(ctx, req)
+	return c.callLease(ctx, req)
 }

@@ -39,7 +39,7 @@ type dialer struct {
 	roundTrip   time.Duration                    // between zones
 }
 
-// stretch adapts a timeout to the cluster: each 100 ms of a round trip add the timeout once more.
+// stretch scales a timeout to the latency of the cluster: timeout * (1 + roundTrip/100ms).
 func (d dialer) stretch(timeout time.Duration) time.Duration {
 	return timeout + timeout/100*time.Duration(d.roundTrip.Milliseconds())
 }
@@ -87,34 +87,34 @@ func (d dialer) dial(ctx context.Context, address string, ks keyspace) (*nodeCon
 		case state == connectivity.Ready:
 			return &nodeConn{d, address, conn, pb.NewKVClient(conn), ks}, nil
 		case state == connectivity.TransientFailure || !conn.WaitForStateChange(ctx, state):
-			_ = conn.Close() // nothing was sent on it
+			_ = conn.Close() // no request was sent on the connection
 			return nil, fmt.Errorf("%w to %s", errNoConnection, address)
 		}
 	}
 }
 
-func (l *nodeConn) close() { _ = l.conn.Close() } // pending calls end with an error
+func (c *nodeConn) close() { _ = c.conn.Close() } // pending calls end with an error
 
 // call sends a request once, and returns the response.
-func (l *nodeConn) call(ctx context.Context, req proto.Message) (proto.Message, error) {
-	ctx, cancel := l.withTimeout(ctx, requestTimeout)
+func (c *nodeConn) call(ctx context.Context, req proto.Message) (proto.Message, error) {
+	ctx, cancel := c.withTimeout(ctx, requestTimeout)
 	defer cancel()
-	if l.keyspace.name != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, l.keyspace.name)
+	if c.keyspace.name != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, c.keyspace.name)
 	}
 	switch r := req.(type) {
 	case *pb.RangeRequest:
-		return result(l.kv.Range(ctx, r))
+		return result(c.kv.Range(ctx, r))
 	case *pb.PutRequest:
-		return result(l.kv.Put(ctx, r))
+		return result(c.kv.Put(ctx, r))
 	case *pb.DeleteRangeRequest:
-		return result(l.kv.DeleteRange(ctx, r))
+		return result(c.kv.DeleteRange(ctx, r))
 	case *pb.TxnRequest:
-		return result(l.kv.Txn(ctx, r))
+		return result(c.kv.Txn(ctx, r))
 	case *pb.CompactionRequest:
-		return result(l.kv.Compact(ctx, r))
+		return result(c.kv.Compact(ctx, r))
 	}
-	return l.callCluster(ctx, req)
+	return c.callCluster(ctx, req)
 }
 
 // result converts the response of a typed call. It avoids a non-nil interface with a nil pointer.

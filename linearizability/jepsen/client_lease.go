@@ -9,10 +9,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// callLease executes a request to the Lease service. Each keep-alive uses its own stream, which identifies its
-// response.
-func (l *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Message, error) {
-	leases := pb.NewLeaseClient(l.conn)
+// callLease executes a request to the Lease service. Each keep-alive uses a new stream, so that its response cannot be
+// confused with that of another keep-alive.
+func (c *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Message, error) {
+	leases := pb.NewLeaseClient(c.conn)
 	switch r := req.(type) {
 	case *pb.LeaseGrantRequest:
 		return result(leases.LeaseGrant(ctx, r))
@@ -29,7 +29,7 @@ func (l *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Mess
 		if err != nil {
 			return nil, err
 		}
-		_ = in.Send(r) // Recv returns the reason
+		_ = in.Send(r) // if Send fails, Recv returns the error
 		return result(in.Recv())
 	}
 	return nil, fmt.Errorf("unsupported request: %T", req)

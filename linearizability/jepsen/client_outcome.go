@@ -17,15 +17,17 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// outcomeOf returns the outcome of a request with an error. A read without a response has failed. A write has failed
-// only if the node states that it had no effect and never will. Errors created by gRPC itself, such as a broken
-// connection or a timeout, leave the outcome unknown. Too many unknown outcomes hide errors, and too few cause false
-// ones, so messages are compared, not just codes.
+// outcomeOf classifies the result of a request for the history. A read without a response has failed. A write has
+// failed only if the node states that the write had no effect and never will. Errors created by gRPC itself, such as a
+// broken connection or a timeout, leave the outcome unknown.
+//
+// Too many unknown outcomes would hide violations, and too few would cause false alarms. So the classification compares
+// error messages as well as codes.
 func outcomeOf(req proto.Message, err error) linearizability.Outcome {
 	switch {
 	case err == nil:
 		return linearizability.OK
-	case reads(req), hadNoEffect(err):
+	case isReadOnly(req), hadNoEffect(err):
 		return linearizability.Failed
 	}
 	return linearizability.Unknown
@@ -55,7 +57,8 @@ func hadNoEffect(err error) bool {
 	return false
 }
 
-// noEffectMessages returns the messages of such errors with codes that gRPC uses as well.
+// noEffectMessages returns the messages of the errors that guarantee that a request had no effect. They must be
+// recognized by their text, because gRPC uses their codes too.
 func noEffectMessages() []string {
 	text := func(err error) string { return status.Convert(err).Message() }
 	return []string{
@@ -79,13 +82,13 @@ func retryElsewhere(err error) bool {
 	return true
 }
 
-// reads reports whether a request is read-only.
-func reads(req proto.Message) bool {
+// isReadOnly reports whether a request is read-only.
+func isReadOnly(req proto.Message) bool {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
 		return true
 	case *pb.TxnRequest:
-		return readsOnly(r.Success) && readsOnly(r.Failure)
+		return allReadOnly(r.Success) && allReadOnly(r.Failure)
 	case *clusterpb.ListNodesRequest, *clusterpb.ListRangesRequest, *askpb.AskRequest:
 		return true
 	case *followpb.FollowRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
@@ -94,12 +97,12 @@ func reads(req proto.Message) bool {
 	return false
 }
 
-func readsOnly(ops []*pb.RequestOp) bool {
+func allReadOnly(ops []*pb.RequestOp) bool {
 	for _, op := range ops {
 		switch r := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
 		case *pb.RequestOp_RequestTxn:
-			if !reads(r.RequestTxn) {
+			if !isReadOnly(r.RequestTxn) {
 				return false
 			}
 		default:

@@ -155,8 +155,13 @@ func newLoad(t *testing.T, fakes []*fakeNode, w linearizability.Workload) *clien
 			t.Error(err)
 		}
 	})
-	return &clientPool{endpoints: endpointsOf(fakes), record: rec, meter: newMeter(time.Now()), ids: new(atomic.Int64),
-		workloads: []*stageWorkload{{name: "counting", prefix: "s000/counting/", w: w}}}
+	return &clientPool{
+		endpoints: endpointsOf(fakes),
+		recorder:  rec,
+		meter:     newMeter(time.Now()),
+		lastID:    new(atomic.Int64),
+		workloads: []*stageWorkload{{name: "counting", prefix: "s000/counting/", workload: w}},
+	}
 }
 
 // Clients switch to other nodes if a node returns errors or does not respond. An error is recorded as Failed. A missing
@@ -190,7 +195,7 @@ func TestClientsSwitchNodesAfterErrors(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	got := count(l.record.history.Ops)
+	got := count(l.recorder.history.Ops)
 	if w.next != w.ended || w.outcomes.Unknown == 0 || w.outcomes.Failed == 0 || w.outcomes.OK == 0 {
 		t.Errorf("got %d requests, %d ended, outcomes %+v; want all ended, and some of each outcome",
 			w.next, w.ended, w.outcomes)
@@ -208,11 +213,11 @@ func TestClientsSwitchNodesAfterErrors(t *testing.T) {
 	if asked > int64(got.Total()) {
 		t.Errorf("got %d operations, but nodes received %d requests", got.Total(), asked)
 	}
-	last := l.record.history.Ops[got.Total()-1]
+	last := l.recorder.history.Ops[got.Total()-1]
 	if !last.Final || last.Outcome != linearizability.OK {
 		t.Errorf("got last operation %+v, want a successful final read", last)
 	}
-	if open := l.record.unfinished(); len(open) != w.outcomes.Unknown || written(open).has("probe") {
+	if open := l.recorder.unfinished(); len(open) != w.outcomes.Unknown || writtenKeys(open).has("probe") {
 		t.Errorf("got %d unfinished operations, want the %d with an unknown outcome", len(open), w.outcomes.Unknown)
 	}
 }
@@ -237,7 +242,7 @@ func TestClientsRecordNothingWithoutConnection(t *testing.T) {
 		t.Error("setup without a running node succeeded")
 	}
 	l.run(ctx, nil, 2, base.NewRand(1))
-	if n := len(l.record.history.Ops); n != 0 {
+	if n := len(l.recorder.history.Ops); n != 0 {
 		t.Errorf("got %d recorded operations, want 0", n)
 	}
 }

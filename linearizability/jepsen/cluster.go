@@ -46,7 +46,7 @@ type Config struct {
 	Logger    *slog.Logger
 
 	failoverMillis *uint64 // the policy failover_after; nil: the default
-	formation      round   // injected while the nodes start
+	formation      round   // faults that are injected while the nodes start
 	firstChores    []Chore // each runs once, as soon as some node serves
 }
 
@@ -58,7 +58,7 @@ type Cluster struct {
 	binary      string
 	network     *network           // nil on the loopback interface, and in virtual time
 	links       links              // nil on the loopback interface
-	machines    []*virtual.Machine // of all nodes; nil unless time is virtual
+	machines    []*virtual.Machine // by node index; nil unless time is virtual
 	certs       string             // directory with the credentials of the harness; empty without TLS
 	steps       map[string]int     // how often simulated nodes have made each step, see stepName
 	logger      *slog.Logger
@@ -70,16 +70,16 @@ type Cluster struct {
 	sockets     string         // directory with short links to the nodes' directories
 	spare       *Node          // joins only in the nemesis join-one
 	concurrent  atomic.Bool    // concurrent nemeses are active
-	calmSince   atomic.Int64   // Unix nanoseconds at which the heal of the only fault began; 0 after that of several
+	calmSince   atomic.Int64   // Unix nanoseconds at which the heal began; 0 during a fault, or if faults overlapped
 	clockFaults atomic.Bool    // a nemesis has changed a clock, which then stays wrong
 	forming     atomic.Bool    // the nemeses of Config.formation are being injected
-	rotations   atomic.Int64   // of the CA
-	lastName    atomic.Int64   // of the keyspaces, users and files of chores
+	rotations   atomic.Int64   // number of attempts to rotate the CA
+	lastName    atomic.Int64   // counter from which newName makes unique names
 	appKeyspace atomic.Uint64  // keyspace of application clients; 0 if not created yet
 
 	choresStarted, choresEnded atomic.Int64
 
-	clocksWereWrong atomic.Bool // they are correct again, but revisions may stay ahead of them
+	clocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
 
 	mu         sync.Mutex
 	operations operationCounts
@@ -111,7 +111,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 			return nil, err
 		}
 	}
-	started := c // the deferred function runs when c is nil
+	started := c // a return with an error sets c to nil before the deferred function runs
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, started.Close())
@@ -201,11 +201,11 @@ func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int)
 	if loopback {
 		return freeport.Reserve(nodes)
 	}
-	swept, err := removeStale()
+	removed, err := removeStale()
 	if err != nil {
 		return nil, fmt.Errorf("remove the network of an earlier run: %w", err)
 	}
-	for _, name := range swept {
+	for _, name := range removed {
 		c.logger.Info("removed the network of a killed run", "name", name)
 	}
 	c.network = newNetwork("")
@@ -237,7 +237,8 @@ func (c *Cluster) node(i int, address, dir string, all []string) (*Node, error) 
 		return nil, fmt.Errorf("cluster: %s exists: use an empty directory", n.Dir)
 	}
 	if c.network != nil {
-		n.enter = []string{"ip", "netns", "exec", c.network.namespace(i)} // exec replaces this command by the binary
+		// exec replaces this command by the binary
+		n.commandPrefix = []string{"ip", "netns", "exec", c.network.namespace(i)}
 	}
 	if c.machines != nil {
 		n.env = []string{c.machines[i].Env()}
@@ -259,7 +260,7 @@ func (c *Cluster) waitReady(ctx context.Context) error {
 	for {
 		st, err := c.status(ctx, 0)
 		if err == nil {
-			err = replicated(st, want)
+			err = checkReplicated(st, want)
 		}
 		if err == nil {
 			return nil
@@ -271,7 +272,7 @@ func (c *Cluster) waitReady(ctx context.Context) error {
 	}
 }
 
-func replicated(st *clusterpb.StatusResponse, want int) error {
+func checkReplicated(st *clusterpb.StatusResponse, want int) error {
 	if len(st.Ranges) == 0 {
 		return errors.New("no ranges yet")
 	}

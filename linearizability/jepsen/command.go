@@ -22,18 +22,20 @@ import (
 // The harness runs the command cairn as an operator would. Whatever happens to the cluster, a command must end.
 
 const (
-	// commandTimeout is the time after which a command hangs. Those that wait get a shorter --timeout.
+	// commandTimeout is the time after which a command counts as hung. Commands that wait for an operation get a
+	// shorter --timeout.
 	commandTimeout = 3 * time.Minute
 	// interruptTimeout is the time in which a command must end after Ctrl-C.
 	interruptTimeout = 15 * time.Second
 )
 
-const adminSocket = "admin.sock" // in the store of a secure node
+// adminSocket is the name of the admin socket in the store of a secure node.
+const adminSocket = "admin.sock"
 
 // Exit codes of cairn. See docs/reference/exit-codes.md.
 const (
 	exitUsage        = 2
-	exitInconsistent = 3 // of cairn debug check
+	exitInconsistent = 3 // cairn debug check has found an inconsistency
 )
 
 // commandError is the failure of a command.
@@ -73,7 +75,8 @@ func (c *Cluster) command(ctx context.Context, args ...string) (string, error) {
 	switch status := cmd.ProcessState.Sys().(syscall.WaitStatus); {
 	case !hangs.Stop(), status.Signaled() && status.Signal() == syscall.SIGKILL:
 		c.violated("commands end", "%v", failure)
-	case failure.code == exitUsage && !strings.Contains(failure.output, "unknown node"): // it may have left
+	// An unknown node is no mistake in the arguments, because the node may have left the cluster.
+	case failure.code == exitUsage && !strings.Contains(failure.output, "unknown node"):
 		c.violated("commands accept valid arguments", "%v", failure)
 	case failure.code == 0:
 		return out.String(), nil
@@ -111,7 +114,7 @@ func (c *Cluster) operateJSON(ctx context.Context, r *base.Rand, v any, format s
 	return json.Unmarshal([]byte(out), v)
 }
 
-// operateLocally runs a command through the admin socket of one node after the other, until it succeeds.
+// operateLocally tries a command on the admin socket of each node in turn, until the command succeeds.
 func (c *Cluster) operateLocally(ctx context.Context, args ...string) (out string, err error) {
 	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
@@ -148,7 +151,8 @@ func (c *Cluster) logIn(ctx context.Context) error {
 		}
 		pair, err := tls.LoadX509KeyPair(filepath.Join(dir, goclient.CertFile), filepath.Join(dir, goclient.KeyFile))
 		if err == nil && pair.Leaf.NotBefore.After(time.Now()) {
-			return errors.New("the certificate is not valid yet") // nodes follow corrected clocks only after seconds
+			// After a clock is corrected, nodes take a few seconds to use the new time.
+			return errors.New("the certificate is not valid yet")
 		}
 		return err
 	})

@@ -18,17 +18,17 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// An endurance run (Config.Endurance) repeats short stages. After each it removes what the stage before has left, in
-// the cluster and in the harness, and measures the nodes. Whatever grows nevertheless is a leak.
+// An endurance run (Config.Endurance) repeats short stages. After each stage, it removes the data of the previous stage
+// from the cluster and from the harness, and measures the nodes. A quantity that keeps growing nevertheless is a leak.
 
 const (
-	// survivors is the number of nodes whose processes are never ended, since a restart would hide their leaks. They
-	// are the first ones.
+	// survivors is the number of nodes that are never restarted, because a restart would hide their leaks. They are the
+	// nodes with the lowest indexes.
 	survivors = 2
 	// enduranceStage is the length of a stage, and so the time between two measurements.
 	enduranceStage = 20 * time.Second
-	// enduranceHistory is the retention of automatic compaction. It exceeds a stage with a slow recovery, because
-	// checkers need its revisions.
+	// enduranceHistory is the retention of automatic compaction. It is longer than a stage with a slow recovery,
+	// because the checkers need all revisions of the stage.
 	enduranceHistory = 3 * time.Minute
 	// enduranceSplits is how long ranges are split at the start of a stage, so that its transactions cross ranges.
 	enduranceSplits = time.Second
@@ -50,16 +50,16 @@ func (c *Cluster) addEnduranceFlags() error {
 	return nil
 }
 
-// enduranceNemeses returns those of the given nemeses that end no node, and variants of the others that spare the
-// survivors. Planned changes run without their limit on the latency of each call, which a long run on a shared machine
-// would exceed by chance.
+// enduranceNemeses adapts the requested nemeses to an endurance run. It keeps some that stop no node, replaces others
+// by variants that spare the survivors, and drops the rest. Planned changes run without an application client, whose
+// timeout a long run on a shared machine would exceed by chance.
 func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
-	mortal := func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
+	nonSurvivor := func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 		return []int{survivors + int(r.Int63n(int64(c.Len()-survivors)))}, nil
 	}
 	variants := map[string]beginFunc{
-		"kill-one": kill(mortal), "stop-one": stop(mortal), "replace-one": replace(mortal),
-		"join-one": joinOne, "decommission-one": decommission("decommission-one", mortal),
+		"kill-one": kill(nonSurvivor), "stop-one": stop(nonSurvivor), "replace-one": replace(nonSurvivor),
+		"join-one": joinOne, "decommission-one": decommission("decommission-one", nonSurvivor),
 	}
 	harmless := []string{
 		"pause-one", "pause-leader", "isolate-leader", "halves", "deaf-one", "clients-unanswered",
@@ -88,18 +88,18 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 		}
 		s.Number = i
 		s.Rounds = slices.Insert(s.Rounds, 0, round{
-			Quiet:   time.Second,
-			Nemeses: rangeNemeses()[:1],
-			Hold:    enduranceSplits,
-			Prelude: true,
+			Quiet:        time.Second,
+			Nemeses:      rangeNemeses()[:1],
+			Hold:         enduranceSplits,
+			SkipRecovery: true,
 		})
 		stages = append(stages, s)
 	}
 	return stages
 }
 
-// endure runs stages until the time is over or one fails to recover. It returns the number of completed stages, and of
-// those that were started.
+// endure runs stages until the time is over or the cluster fails to recover. It returns the numbers of completed and of
+// started stages.
 func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 	r.gauges = newGauges()
 	r.report.Growth = r.gauges.all()
@@ -107,13 +107,13 @@ func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 		if time.Since(r.start) >= r.Length {
 			break
 		}
-		earlier := r.unknown
+		earlier := r.unknownWrites
 		if !r.stage(ctx, s) {
 			return ran, ran + 1
 		}
-		err := r.within(ctx, func(ctx context.Context) error { return r.forget(ctx, s.Number, earlier) })
+		err := r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return r.cleanUp(ctx, s.Number, earlier) })
 		if err == nil {
-			err = r.within(ctx, r.measure)
+			err = r.withinRecoveryLimit(ctx, r.measure)
 		}
 		if err != nil {
 			r.report.fail(s.Number, "endurance", "%v", err)
@@ -129,27 +129,27 @@ func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 	return ran, ran
 }
 
-// forget checks and deletes the data of the stage before the given one, merges its ranges, and drops earlier, its
-// writes with an unknown outcome. It deletes the files of the given stage if that has passed.
-func (r *run) forget(ctx context.Context, number int, earlier []*linearizability.Op) error {
-	r.unknown = slices.DeleteFunc(r.unknown, func(op *linearizability.Op) bool {
+// cleanUp runs after the stage with the given number. It checks and deletes the data of the previous stage, and merges
+// that stage's ranges. It also forgets earlier, the previous stage's writes with an unknown outcome. If the given stage
+// has passed, cleanUp deletes its history file and pictures.
+func (r *run) cleanUp(ctx context.Context, number int, earlier []*linearizability.Op) error {
+	r.unknownWrites = slices.DeleteFunc(r.unknownWrites, func(op *linearizability.Op) bool {
 		return slices.ContainsFunc(earlier, func(e *linearizability.Op) bool { return e.Request == op.Request })
 	})
-	for _, k := range r.savedData {
-		if k.stage == number {
-			r.allowCompaction(k)
+	for _, data := range r.savedData {
+		if data.stage == number {
+			r.allowCompaction(data)
 			continue
 		}
-		if err := k.checkUnchanged(ctx, r); err != nil {
-			r.report.fail(k.stage, "data of earlier stages", "%v", err)
+		if err := data.checkUnchanged(ctx, r); err != nil {
+			r.report.fail(data.stage, "data of earlier stages", "%v", err)
 		}
-		if err := eventually(ctx, func(ctx context.Context) error {
-			return k.remove(ctx, r.endpoints()[0])
-		}); err != nil {
-			return fmt.Errorf("deleting the data of stage %d: %w", k.stage, err)
+		remove := func(ctx context.Context) error { return data.remove(ctx, r.endpoints()[0]) }
+		if err := eventually(ctx, remove); err != nil {
+			return fmt.Errorf("deleting the data of stage %d: %w", data.stage, err)
 		}
 	}
-	r.savedData = slices.DeleteFunc(r.savedData, func(k stageData) bool { return k.stage != number })
+	r.savedData = slices.DeleteFunc(r.savedData, func(data stageData) bool { return data.stage != number })
 	if rep := &r.report.Stages[number]; !r.report.failed(number) {
 		for _, name := range append(rep.Pictures, rep.History) {
 			if err := os.Remove(filepath.Join(r.Dir, name)); err != nil {
@@ -161,20 +161,24 @@ func (r *run) forget(ctx context.Context, number int, earlier []*linearizability
 	return eventually(ctx, func(ctx context.Context) error { return r.mergeExcept(ctx, stagePrefix(number)) })
 }
 
-// allowCompaction tells the checkers of the next stage that automatic compaction may reach the end of this one.
-func (r *run) allowCompaction(k stageData) {
-	if k.keyspace.group == nil {
-		compact := &pb.CompactionRequest{Revision: k.content.revision}
-		r.unknown = append(r.unknown, &linearizability.Op{Keyspace: uint64(k.keyspace.id), Request: compact})
+// allowCompaction tells the checkers of the next stage that automatic compaction may reach the last revision of the
+// given stage. It does so by adding a compaction with an unknown outcome to the history.
+func (r *run) allowCompaction(data stageData) {
+	if data.keyspace.group == nil {
+		compact := &pb.CompactionRequest{Revision: data.content.revision}
+		r.unknownWrites = append(r.unknownWrites, &linearizability.Op{
+			Keyspace: uint64(data.keyspace.id),
+			Request:  compact,
+		})
 	}
 }
 
 // remove deletes the data of a stage.
-func (k stageData) remove(ctx context.Context, address string) error {
-	from, to := []byte(k.prefix), prefixEnd(k.prefix)
-	g := k.keyspace.group
+func (data stageData) remove(ctx context.Context, address string) error {
+	from, to := []byte(data.prefix), prefixEnd(data.prefix)
+	g := data.keyspace.group
 	if g == nil {
-		conn, err := dialer{}.dial(ctx, address, k.keyspace)
+		conn, err := dialer{}.dial(ctx, address, data.keyspace)
 		if err != nil {
 			return err
 		}
@@ -198,22 +202,23 @@ func (k stageData) remove(ctx context.Context, address string) error {
 	return nil
 }
 
-// mergeExcept removes the boundaries in the keyspace with many ranges, except those with a prefix.
+// mergeExcept merges the ranges of manyRangesKeyspace, and keeps only the boundaries that start with prefix.
 func (r *run) mergeExcept(ctx context.Context, prefix string) error {
 	all, err := r.waitCovered(ctx)
-	for _, rg := range slices.Backward(all) { // so that each range still has the end that was listed
+	// Go backward, so that each range still has its listed end key when it is merged.
+	for _, rg := range slices.Backward(all) {
 		d := rg.Descriptor_
 		if rg.Keyspace != manyRangesKeyspace || len(d.End) == 0 || strings.HasPrefix(string(d.End), prefix) {
 			continue
 		}
-		err = errors.Join(err, r.cluster.callNode(ctx,
-			0, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-				did, err := merge(ctx, cl, d.Start)
-				if err == nil {
-					r.report.Stages[len(r.report.Stages)-1].Changes.add(did)
-				}
-				return err
-			}))
+		mergeWithNext := func(ctx context.Context, cl clusterpb.ClusterClient) error {
+			outcome, err := merge(ctx, cl, d.Start)
+			if err == nil {
+				r.report.Stages[len(r.report.Stages)-1].Changes.add(outcome)
+			}
+			return err
+		}
+		err = errors.Join(err, r.cluster.callNode(ctx, 0, changeTimeout, mergeWithNext))
 	}
 	return err
 }

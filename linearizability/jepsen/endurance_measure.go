@@ -27,7 +27,7 @@ type gauges struct {
 	ranges, harness, median, tail, rate, machineLoad growth.Quantity
 	cpu, versions, entries, keptEvents               growth.Quantity
 
-	cpuSeconds [survivors]float64 // at the previous measurement
+	cpuSeconds [survivors]float64 // CPU time that each survivor had used at the previous measurement
 }
 
 func newGauges() *gauges {
@@ -36,14 +36,14 @@ func newGauges() *gauges {
 		heap:     growth.Quantity{Name: "live heap without caches, MiB", Noise: 1},
 		versions: growth.Quantity{Name: "version cache, MiB", Limit: 32},
 		entries:  growth.Quantity{Name: "entry cache, MiB", Limit: 8},
-		// three tracks of 20,000, at 300 bytes each
+		// A node keeps three lists of 20,000 events, at about 300 bytes per event.
 		keptEvents:  growth.Quantity{Name: "events in memory, MiB", Limit: 18},
 		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
 		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
 		series:      growth.Quantity{Name: "metric series", Noise: 3},
 		tables:      growth.Quantity{Name: "Pebble's tables, MiB", Noise: 1},
 		wal:         growth.Quantity{Name: "Pebble's WAL, MiB", Limit: 64},
-		// six full ones, the current one and a spare, each somewhat over 8 MiB
+		// The limit allows six full segments, the current segment and a spare, each slightly over 8 MiB.
 		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 72},
 		recorder:    growth.Quantity{Name: "flight recorder, MiB", Limit: 80},
 		events:      growth.Quantity{Name: "events and audit, MiB", Limit: 32},
@@ -99,12 +99,12 @@ func (r *run) measure(ctx context.Context) error {
 	return errors.Join(err, r.report.writeCurves(r.Dir))
 }
 
-// measureNode adds a point to each curve of a node, or to none. It keeps the latest profiles of a survivor, which show
-// what has leaked.
+// measureNode adds a point to each curve of a node, or adds nothing if it fails. For a node that is never restarted, it
+// also saves the latest profiles, which show what has leaked.
 func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	// Each heap profile collects garbage, and a sync.Pool takes two collections to empty.
 	for _, profile := range []string{"goroutine", "heap", "heap"} {
-		raw, err := get(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1")
+		raw, err := httpGet(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1")
 		if err == nil && n.Index < survivors {
 			err = os.WriteFile(filepath.Join(r.Dir, n.Name+"-"+profile+".pprof"), raw, 0o644)
 		}
@@ -112,7 +112,7 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 			return err
 		}
 	}
-	text, err := get(ctx, n.ClientAddr+"/metrics")
+	text, err := httpGet(ctx, n.ClientAddr+"/metrics")
 	if err != nil {
 		return err
 	}
@@ -124,23 +124,25 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	if err != nil {
 		return err
 	}
-	// The caches and the events have limits, but may take hours to fill.
-	versions, entries, events := metrics["cairn_store_version_cache_bytes"],
-		metrics["cairn_store_entry_cache_bytes"], metrics["cairn_events_bytes"]
+	// Subtract the caches and the events from the heap: they are bounded, but may take hours to fill.
+	versions := metrics["cairn_store_version_cache_bytes"]
+	entries := metrics["cairn_store_entry_cache_bytes"]
+	events := metrics["cairn_events_bytes"]
 	caches := versions + entries + events + metrics["cairn_store_memtable_bytes"] +
 		metrics["cairn_store_block_cache_bytes"]
 	values[&g.versions], values[&g.entries], values[&g.keptEvents] = versions/mib, entries/mib, events/mib
-	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib,
-		(metrics["go_gc_heap_live_bytes"]-caches)/mib
+	values[&g.resident] = metrics["process_resident_memory_bytes"] / mib
+	values[&g.heap] = (metrics["go_gc_heap_live_bytes"] - caches) / mib
 	if metrics["go_gc_heap_live_bytes"] == 0 {
 		return errors.New("the metric go_gc_heap_live_bytes is missing")
 	}
-	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"],
-		metrics["process_open_fds"], float64(len(metrics))
-	// unlike latency, it hardly depends on other programs
+	values[&g.goroutines] = metrics["go_goroutines"]
+	values[&g.descriptors] = metrics["process_open_fds"]
+	values[&g.series] = float64(len(metrics))
+	// Unlike latency, the CPU time per request hardly depends on other programs on the machine.
 	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors {
-		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(max(1,
-			r.report.Stages[len(r.report.Stages)-1].Checked))
+		requests := max(1, r.report.Stages[len(r.report.Stages)-1].Checked)
+		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(requests)
 		g.cpuSeconds[n.Index] = used
 	}
 	for q, v := range values {
@@ -149,7 +151,8 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	return nil
 }
 
-// diskUsage measures the files of a store. Those of no other kind count as tables, so that none can grow unnoticed.
+// diskUsage measures the files of a store, by kind. Files of an unknown kind count as tables, so that no file can grow
+// unnoticed.
 func (g *gauges) diskUsage(store string) (map[*growth.Quantity]float64, error) {
 	usage := map[*growth.Quantity]float64{&g.tables: 0, &g.wal: 0, &g.segments: 0, &g.recorder: 0, &g.events: 0}
 	return usage, filepath.WalkDir(store, func(_ string, d fs.DirEntry, err error) error {
@@ -182,14 +185,15 @@ func parseMetrics(text string) map[string]float64 {
 	out := make(map[string]float64)
 	for line := range strings.Lines(text) {
 		if i := strings.LastIndexByte(line, ' '); i > 0 && line[0] != '#' {
-			out[line[:i]], _ = strconv.ParseFloat(strings.TrimSpace(line[i:]), 64) // the node's library wrote it
+			out[line[:i]], _ = strconv.ParseFloat(strings.TrimSpace(line[i:]), 64) // Prometheus writes valid numbers
 		}
 	}
 	return out
 }
 
-// get returns the body at a URL without its scheme. It leaves no connection open, which would count as the node's.
-func get(ctx context.Context, url string) ([]byte, error) {
+// httpGet returns the body at a URL, which is given without "http://". It closes the connection, which would otherwise
+// count among the node's open sockets.
+func httpGet(ctx context.Context, url string) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+url, nil)
 	if err != nil {
 		return nil, err
@@ -198,7 +202,7 @@ func get(ctx context.Context, url string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = resp.Body.Close() }() // it was only read
+	defer func() { _ = resp.Body.Close() }() // nothing was written, so Close cannot lose data
 	if resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("%s: %s", url, resp.Status)
 	}
@@ -207,8 +211,8 @@ func get(ctx context.Context, url string) ([]byte, error) {
 
 // writeCurves draws the quantities of an endurance run.
 func (r *Report) writeCurves(dir string) error {
-	caption := fmt.Sprintf(
-		"%d nodes, %d workloads, %d stages. Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
+	caption := fmt.Sprintf("%d nodes, %d workloads, %d stages. "+
+		"Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
 		r.Nodes, len(r.Workloads), len(r.Stages), survivors)
 	return os.WriteFile(filepath.Join(dir, curvesFile), growth.SVG(caption, r.Growth), 0o644)
 }

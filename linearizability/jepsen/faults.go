@@ -28,18 +28,19 @@ func diskNemeses() []Nemesis {
 		}
 	}
 	return []Nemesis{
-		row("disk-stall", "a node's syncs block", one, &faultpb.Disk{StallSyncs: true}),
+		row("disk-stall", "a node's syncs block", anyNode, &faultpb.Disk{StallSyncs: true}),
 		row("disk-stall-leader", "the syncs of the clients' leader block", leader, &faultpb.Disk{StallSyncs: true}),
-		row("disk-slow", "each write and sync of a node takes 30 ms longer", one, &faultpb.Disk{SlowMicros: 30_000}),
+		row("disk-slow", "each write and sync of a node takes 30 ms longer",
+			anyNode, &faultpb.Disk{SlowMicros: 30_000}),
 		row("disk-slow-all", "each write and sync of every node takes 5 ms longer",
 			everyNode, &faultpb.Disk{SlowMicros: 5_000}),
 		row("disk-error-sync", "the syncs of the leader fail: it must stop", leader, &faultpb.Disk{FailSyncs: true}),
 		row("disk-error-write", "a node's writes fail: it must stop", leader, &faultpb.Disk{FailWrites: true}),
-		row("disk-full", "a node's disk is full: it must stop", one, &faultpb.Disk{Full: true}),
+		row("disk-full", "a node's disk is full: it must stop", anyNode, &faultpb.Disk{Full: true}),
 	}
 }
 
-// clockNemeses change the clocks of nodes through the same service.
+// clockNemeses change the clocks of nodes through the Faults service.
 func clockNemeses() []Nemesis {
 	row := func(name, about string, choose chooseNodes, draw func(r *base.Rand) *faultpb.Clock) Nemesis {
 		return Nemesis{
@@ -62,13 +63,16 @@ func clockNemeses() []Nemesis {
 		}
 	}
 	drift := func(r *base.Rand) *faultpb.Clock { return &faultpb.Clock{DriftMillionths: r.Int63n(100_000) - 50_000} }
-	hours := row("clock-step-hours", "a node's wall clock jumps by up to two days", one, step(time.Hour, 48*time.Hour))
+	hours := row("clock-step-hours", "a node's wall clock jumps by up to two days",
+		anyNode, step(time.Hour, 48*time.Hour))
 	hours.Needs = []Capability{Virtual} // the clock stays wrong, which would affect all later stages of a long run
 	return []Nemesis{
-		row("clock-step", "a node's wall clock jumps by 10 ms to 3 s", one, step(10*time.Millisecond, 3*time.Second)),
+		row("clock-step", "a node's wall clock jumps by 10 ms to 3 s", anyNode,
+			step(10*time.Millisecond, 3*time.Second)),
 		row("clock-step-leader", "the leader's wall clock jumps by 10 ms to 3 s",
 			leader, step(10*time.Millisecond, 3*time.Second)),
-		row("clock-step-far", "a node's wall clock jumps by up to ten minutes", one, step(time.Minute, 10*time.Minute)),
+		row("clock-step-far", "a node's wall clock jumps by up to ten minutes",
+			anyNode, step(time.Minute, 10*time.Minute)),
 		hours,
 		row("clock-drift", "every clock runs up to 5 % fast or slow, as far as leases allow", everyNode, drift),
 		row("clock-freeze", "a node's wall clock stops", leader, func(*base.Rand) *faultpb.Clock {
@@ -79,10 +83,8 @@ func clockNemeses() []Nemesis {
 
 // nodeFaults returns a nemesis that injects faults at the chosen nodes. The heal removes them, and restarts nodes that
 // have stopped.
-func nodeFaults(
-	choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsRequest, string),
-) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsRequest, string)) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -125,7 +127,7 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRe
 	return err
 }
 
-// endsNode reports whether a node must exit when it meets the faults of a disk.
+// endsNode reports whether the given disk faults force a node to exit.
 func endsNode(d *faultpb.Disk) bool {
 	return d.GetFailReads() || d.GetFailWrites() || d.GetFailSyncs() || d.GetFull()
 }

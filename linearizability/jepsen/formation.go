@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
-// The first seconds of a cluster run code that never runs again. In virtual time, they get faults, clients and an
-// operator's mistakes, too.
+// The formation of a cluster, in its first seconds, runs code that never runs again. In virtual time, the harness
+// therefore injects faults and runs chores during the formation too.
 
 // formationNemeses are the nemeses that need no working cluster.
 var formationNemeses = []string{
@@ -28,7 +28,8 @@ var formationNemeses = []string{
 // formationMessages is about the number of messages that a node logs until it has joined.
 const formationMessages = 8
 
-// form starts the first nodes at random times, beside Config.formation and Config.firstChores.
+// form starts the initial nodes at random times. Meanwhile it injects the faults of Config.formation, and runs
+// Config.firstChores.
 func (c *Cluster) form(ctx context.Context) error {
 	var all errgroup.Group
 	for _, n := range c.allNodes() {
@@ -51,7 +52,7 @@ func (c *Cluster) form(ctx context.Context) error {
 			r := base.NewRand(rand.Uint64())
 			machine := oneOf(r, c.machines[:c.Len()]...)
 			serves := func(e virtual.Event) bool { return e.Machine == machine && stepName(e) == "node is serving" }
-			_ = c.doChore(through(ctx, c.awaitStep(limit, serves)), chore, r) // a fault may be the cause
+			_ = c.doChore(withGateway(ctx, c.awaitStep(limit, serves)), chore, r) // a chore may fail during a fault
 			return nil
 		})
 	}
@@ -75,14 +76,14 @@ func (c *Cluster) disturbFormation(ctx context.Context, r *base.Rand) (err error
 	return err
 }
 
-// rehearseGroup creates the shard group with other settings while some nodes are cordoned, and drops it again. So the
-// real group has a predecessor with its name.
+// rehearseGroup creates the shard group with other settings while some nodes are cordoned, and drops it again. The
+// group that the workloads use later thus reuses the name of a dropped group.
 func (c *Cluster) rehearseGroup(ctx context.Context, client *goclient.Client, r *base.Rand) error {
 	var cordoned []uint64
 	for _, i := range drawNodes(c, r, int(r.Int63n(3))) {
 		record, err := c.nodeRecord(ctx, c.Nodes[i])
 		if err == nil {
-			err = c.insist(ctx, r, "node cordon n%d", record.NodeId)
+			err = c.retryCommand(ctx, r, "node cordon n%d", record.NodeId)
 		}
 		if cordoned = append(cordoned, record.GetNodeId()); err != nil {
 			return err
@@ -108,9 +109,9 @@ func (c *Cluster) rehearseGroup(ctx context.Context, client *goclient.Client, r 
 		}
 	}
 	pause(ctx, nil, time.Millisecond<<r.Int63n(12))
-	err = c.insist(ctx, r, "shard-group drop %[1]s --yes-delete-all-of %[1]s --force", groupName)
+	err = c.retryCommand(ctx, r, "shard-group drop %[1]s --yes-delete-all-of %[1]s --force", groupName)
 	for _, id := range cordoned {
-		err = errors.Join(err, c.insist(ctx, r, "node uncordon n%d", id))
+		err = errors.Join(err, c.retryCommand(ctx, r, "node uncordon n%d", id))
 	}
 	return err
 }

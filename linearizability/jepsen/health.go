@@ -30,16 +30,18 @@ func (c *Cluster) healthConditions() []condition {
 	}
 }
 
-// checkHealthy waits for each of these conditions, and reports those that are not met within the recovery limit.
+// checkHealthy waits for each health condition, and reports the conditions that are not met within the recovery limit.
 func (r *run) checkHealthy(ctx context.Context) {
 	for _, p := range r.cluster.healthConditions() {
-		if err := r.within(ctx, func(limit context.Context) error { return eventually(limit, p.holds) }); err != nil {
+		if err := r.withinRecoveryLimit(ctx, func(limit context.Context) error {
+			return eventually(limit, p.holds)
+		}); err != nil {
 			r.report.fail(-1, p.name, "%v", err)
 		}
 	}
 }
 
-// awaitHealth waits until all conditions hold, and returns the first that does not.
+// awaitHealth waits until all health conditions hold. After a timeout, the error names the first unmet condition.
 func (c *Cluster) awaitHealth(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
@@ -55,9 +57,9 @@ func (c *Cluster) awaitHealth(ctx context.Context) error {
 func eventually(limit context.Context, try func(context.Context) error) error {
 	err := try(limit)
 	for err != nil && pause(limit, nil, pollInterval) {
-		// ignore the result of a call that was interrupted by the limit
-		if now := try(limit); now == nil || limit.Err() == nil {
-			err = now
+		// If the deadline interrupted the call, keep the previous error, which is more informative.
+		if latest := try(limit); latest == nil || limit.Err() == nil {
+			err = latest
 		}
 	}
 	return err
@@ -126,9 +128,9 @@ func (c *Cluster) noStuckOperation(ctx context.Context) error {
 
 // debugCheck runs the checks of `cairn debug check`.
 func (c *Cluster) debugCheck(ctx context.Context) error {
-	var wrong []error
+	var findings []error
 	err := c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		wrong = nil
+		findings = nil
 		in, err := cl.Check(ctx, &clusterpb.CheckRequest{})
 		if err != nil {
 			return err
@@ -142,13 +144,14 @@ func (c *Cluster) debugCheck(ctx context.Context) error {
 				return err
 			}
 			if f := resp.GetFinding(); f != nil {
-				wrong = append(wrong, fmt.Errorf("%s: range %d on n%d: %s: %s against %s",
+				findings = append(findings, fmt.Errorf("%s: range %d on n%d: %s: %s against %s",
 					f.Part, f.RangeId, f.NodeId, f.What, f.Here, f.There))
 			}
 			if u := resp.GetUnseen(); u != nil {
-				wrong = append(wrong, fmt.Errorf("range %d on n%d was not checked: %s", u.RangeId, u.NodeId, u.Reason))
+				findings = append(findings, fmt.Errorf("range %d on n%d was not checked: %s",
+					u.RangeId, u.NodeId, u.Reason))
 			}
 		}
 	})
-	return errors.Join(append(wrong, err)...)
+	return errors.Join(append(findings, err)...)
 }

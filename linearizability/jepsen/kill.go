@@ -10,7 +10,7 @@ import (
 // killNemeses kill processes with SIGKILL. The heal restarts them on their stores.
 func killNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "kill-one", Class: "F01", About: "kills a node, and restarts it on its store", Begin: kill(one)},
+		{Name: "kill-one", Class: "F01", About: "kills a node, and restarts it on its store", Begin: kill(anyNode)},
 		{Name: "kill-leader", Class: "F01", About: "kills the leader of the clients' range", Begin: kill(leader)},
 		{Name: "kill-minority", Class: "F01", About: "kills a minority of the nodes", Begin: kill(minority)},
 		{Name: "kill-all", Class: "F01", About: "kills all nodes at once", Begin: kill(everyNode)},
@@ -20,10 +20,12 @@ func killNemeses() []Nemesis {
 // chooseNodes returns the indexes of the nodes that a nemesis affects.
 type chooseNodes func(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error)
 
-func one(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) { return drawNodes(c, r, 1), nil }
+func anyNode(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
+	return drawNodes(c, r, 1), nil
+}
 
-// leader chooses the leader of the clients' range. If there is none, because another nemesis is active, it chooses any
-// node. With a database, it chooses the node that leads the most shards.
+// leader chooses the node that leads the range of the default keyspace. If another fault has left that range without a
+// leader, it chooses any node. With a database, it chooses the node that leads the most shards.
 func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	if c.group != nil {
 		return []int{c.busiest(drawNodes(c, r, c.Len()))}, nil
@@ -32,7 +34,7 @@ func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	defer cancel()
 	i, err := c.Leader(ask, base.KeyspaceDefault)
 	if err != nil {
-		return one(ctx, c, r)
+		return anyNode(ctx, c, r)
 	}
 	return []int{i}, nil
 }
@@ -62,20 +64,18 @@ func drawNodes(c *Cluster, r *base.Rand, n int) []int {
 	return all[:n]
 }
 
-func kill(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+func kill(choose chooseNodes) beginFunc {
 	return applyTo("killed", choose, (*Cluster).Kill, func(ctx context.Context, c *Cluster, i int) error {
 		return c.Restart(ctx, i)
 	})
 }
 
-// applyTo returns a nemesis that calls do for each chosen node, and undo for each of them to heal it, even if do has
-// failed.
-func applyTo(verb string,
-	choose chooseNodes,
-	do func(*Cluster, int) error,
-	undo func(context.Context, *Cluster, int) error,
-) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// applyTo returns a nemesis that calls do for each chosen node. The heal calls undo for each of these nodes, even if do
+// has failed. verb starts the description of the fault.
+func applyTo(
+	verb string, choose chooseNodes, do func(*Cluster, int) error, undo func(context.Context, *Cluster, int) error,
+) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err

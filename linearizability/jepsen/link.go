@@ -16,21 +16,23 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Tap is the support for tap interfaces. Slow and lossy links need it. (tc netem is not available on every machine.)
+// Tap is the capability to create tap interfaces. Slow and lossy links are built on them, because tc netem is not
+// available on every machine.
 const Tap Capability = "tap"
 
 // LinkRule describes one direction of a link. The zero value is a healthy link.
 type LinkRule struct {
 	Delay, Jitter  time.Duration // the delay of a packet is Delay plus up to Jitter
-	Loss, Double   int64         // percentage of lost, duplicated packets
+	Loss, Double   int64         // percentages of packets that are lost and that are duplicated
 	BytesPerSecond int64         // 0 means no limit
 }
 
-// shaper forwards the packets of shaped links, with delay, loss and a bandwidth limit. It is a station on the bridge.
-// The sender's neighbor table has its link-layer address instead of the receiver's.
+// shaper forwards the packets of shaped links, with delay, loss and a bandwidth limit. It is attached to the bridge
+// through a tap interface. To divert a link, the sender's neighbor table maps the receiver's IP address to the shaper's
+// MAC address.
 type shaper struct {
-	file     *os.File
-	stations map[int]net.HardwareAddr
+	file         *os.File
+	macAddresses map[int]net.HardwareAddr // by node index
 
 	mu        sync.Mutex
 	rand      *base.Rand
@@ -75,7 +77,7 @@ func tryTap() error {
 	return f.Close()
 }
 
-// shape sends the packets of a direction through the shaper.
+// shape sends the packets from one node to another through the shaper.
 func (n *network) shape(from, to int, rule LinkRule) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -89,12 +91,12 @@ func (n *network) shape(from, to int, rule LinkRule) error {
 	n.shaper.set([2]int{from, to}, &rule)
 	n.shapes[[2]int{from, to}] = true
 	if n.cuts[[2]int{from, to}] {
-		return nil // mend applies it
+		return nil // the rule takes effect when mend ends the cut
 	}
-	return ips(n.restoreCommand(from, to))
+	return runIP(n.restoreCommand(from, to))
 }
 
-// unshape restores a direction. A cut remains.
+// unshape undoes shape. A link that is also cut stays cut.
 func (n *network) unshape(from, to int) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -106,15 +108,15 @@ func (n *network) unshape(from, to int) error {
 		return nil
 	}
 	// Delayed packets still arrive. TCP ignores them as duplicates.
-	return ips(n.restoreCommand(from, to))
+	return runIP(n.restoreCommand(from, to))
 }
 
 func (n *network) newShaper() (*shaper, error) {
 	s := &shaper{
-		stations:  map[int]net.HardwareAddr{},
-		rules:     map[[2]int]LinkRule{},
-		busyUntil: map[[2]int]time.Time{},
-		rand:      base.NewRand(uint64(os.Getpid())),
+		macAddresses: map[int]net.HardwareAddr{},
+		rules:        map[[2]int]LinkRule{},
+		busyUntil:    map[[2]int]time.Time{},
+		rand:         base.NewRand(uint64(os.Getpid())),
 	}
 	for i := range n.size {
 		out, err := ipOutput("-n " + n.namespace(i) + " -o link show eth0")
@@ -126,13 +128,13 @@ func (n *network) newShaper() (*shaper, error) {
 		if err != nil {
 			return nil, fmt.Errorf("the address of %s: %w", n.namespace(i), err)
 		}
-		s.stations[i] = mac
+		s.macAddresses[i] = mac
 	}
 	var err error
 	if s.file, err = openTap(n.name + "t"); err != nil {
 		return nil, err
 	}
-	if err := ips("link set "+n.name+"t master "+n.bridge(), "link set "+n.name+"t up"); err != nil {
+	if err := runIP("link set "+n.name+"t master "+n.bridge(), "link set "+n.name+"t up"); err != nil {
 		return nil, errors.Join(err, s.file.Close())
 	}
 	go s.run()
@@ -166,7 +168,7 @@ func (s *shaper) forward(p []byte) {
 		return
 	}
 	link := [2]int{int(p[29]) - 1, int(p[33]) - 1} // the last bytes of the IPv4 addresses
-	to, ok := s.stations[link[1]]
+	to, ok := s.macAddresses[link[1]]
 	if !ok {
 		return
 	}
@@ -232,13 +234,13 @@ func linkNemeses() []Nemesis {
 		row("delay-all", "every link has a delay of 10 to 100 ms", everyNode, func(r *base.Rand) LinkRule {
 			return LinkRule{Delay: time.Duration(between(r, 10, 100)) * time.Millisecond, Jitter: 5 * time.Millisecond}
 		}),
-		row("loss", "the links of a node lose 1 to 30 % of their packets", one, func(r *base.Rand) LinkRule {
+		row("loss", "the links of a node lose 1 to 30 % of their packets", anyNode, func(r *base.Rand) LinkRule {
 			return LinkRule{Loss: between(r, 1, 30)}
 		}),
 		row("loss-all", "every link loses 1 to 5 % of its packets", everyNode, func(r *base.Rand) LinkRule {
 			return LinkRule{Loss: between(r, 1, 5)}
 		}),
-		row("double", "the links of a node duplicate and reorder packets", one, func(r *base.Rand) LinkRule {
+		row("double", "the links of a node duplicate and reorder packets", anyNode, func(r *base.Rand) LinkRule {
 			return LinkRule{Double: between(r, 1, 30), Jitter: 5 * time.Millisecond}
 		}),
 		row("narrow", "the leader's links have a bandwidth of 1 Mbit/s", leader, func(*base.Rand) LinkRule {
@@ -255,10 +257,8 @@ func linkNemeses() []Nemesis {
 }
 
 // shapeLinks returns a nemesis that shapes the links between the chosen nodes and all others, in both directions.
-func shapeLinks(
-	choose chooseNodes, draw func(*base.Rand) LinkRule,
-) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func shapeLinks(choose chooseNodes, draw func(*base.Rand) LinkRule) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -286,8 +286,8 @@ func shapeLinks(
 }
 
 // flap repeatedly isolates a node and reconnects it.
-func flap(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-	chosen, err := one(ctx, c, r)
+func flap(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+	chosen, err := anyNode(ctx, c, r)
 	if err != nil {
 		return "", nil, err
 	}

@@ -18,7 +18,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
-// Virtual is a cluster on simulated machines, which can lose their power, and tell what they are doing.
+// Virtual is the capability of a cluster on simulated machines. The harness can cut their power, and observe their
+// steps. A step is a log message of a node, or the creation, renaming or removal of a file.
 const Virtual Capability = "virtual"
 
 const needsVirtual = "needs virtual time: see jepsen search"
@@ -31,7 +32,7 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 	}
 	c.links = virtualLinks{c}
 	c.countSteps()
-	c.watchVerdicts()
+	c.detectFalseFailures()
 	for from := range nodes {
 		for to := range nodes {
 			_ = c.Unshape(from, to) // sets the latency, and never fails
@@ -40,8 +41,8 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 	return addresses
 }
 
-// probePause is the pause between the calls of a client that looks for any failed request. In virtual time, a sync of
-// the disk and a failover take as long as in reality, but calls cost much more.
+// probePause returns the pause between the calls of a client that checks that no request fails. It is longer in virtual
+// time, where an outage lasts as long as in reality, but each call costs much more to simulate.
 func (c *Cluster) probePause() time.Duration {
 	if c.machines != nil {
 		return 20 * appPause
@@ -49,15 +50,15 @@ func (c *Cluster) probePause() time.Duration {
 	return appPause
 }
 
-// virtualLinks implements links for simulated machines. Clients are close to every zone.
-type virtualLinks struct{ c *Cluster }
+// virtualLinks implements links for simulated machines. The latency between zones does not apply to clients.
+type virtualLinks struct{ cluster *Cluster }
 
 func (v virtualLinks) link(from, to int) *virtual.Link {
 	machine := func(i int) *virtual.Machine {
 		if i == Clients {
-			return v.c.config.World.Home()
+			return v.cluster.config.World.Home()
 		}
-		return v.c.machines[i]
+		return v.cluster.machines[i]
 	}
 	return machine(from).LinkTo(machine(to))
 }
@@ -74,7 +75,7 @@ func (v virtualLinks) mend(from, to int) error {
 
 func (v virtualLinks) shape(from, to int, rule LinkRule) error {
 	if from != Clients && to != Clients && zone(from) != zone(to) {
-		rule.Delay += v.c.roundTrip / 2
+		rule.Delay += v.cluster.roundTrip / 2
 	}
 	l := v.link(from, to)
 	l.Delay, l.Jitter, l.Loss, l.BytesPerSecond = rule.Delay, rule.Jitter, rule.Loss, rule.BytesPerSecond
@@ -89,27 +90,29 @@ func machineNemeses() []Nemesis {
 		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Virtual}, Begin: begin}
 	}
 	return []Nemesis{
-		row("power-one", "F02", "a machine loses its power and its unsynced writes", cutPower(one)),
-		row("power-own-leader", "F02", "the leader of one of Cairn's own ranges loses power", cutPower(ownLeader)),
+		row("power-one", "F02", "a machine loses its power and its unsynced writes", cutPower(anyNode)),
+		row("power-own-leader", "F02", "the leader of one of Cairn's own ranges loses power", cutPower(systemLeader)),
 		row("power-majority", "F02", "a majority of the machines loses power", cutPower(majority)),
 		row("power-all", "F02", "all machines lose power", cutPower(everyNode)),
 		row("power-at-step", "F02", "a machine loses power in the middle of a rare step", cutPower(atRareStep)),
 		row("kill-at-step", "F01", "kills a node in the middle of a rare step", kill(atRareStep)),
-		row("pause-at-step", "F03", "pauses a node in the middle of a rare step", hold(atRareStep)),
-		row("pause-own-leader", "F03", "pauses the leader of one of Cairn's own ranges", hold(ownLeader)),
-		row("starve-one", "F03", "a machine is overloaded", starve(one)),
+		row("pause-at-step", "F03", "pauses a node in the middle of a rare step", pauseNodes(atRareStep)),
+		row("pause-own-leader", "F03", "pauses the leader of one of Cairn's own ranges", pauseNodes(systemLeader)),
+		row("starve-one", "F03", "a machine is overloaded", starve(anyNode)),
 		row("starve-at-step", "F03", "a machine is overloaded from the middle of a rare step", starve(atRareStep)),
 		row("starve-all", "F03", "all machines are overloaded", starve(everyNode)),
 		row("isolate-at-step", "F04", "isolates a node in the middle of a rare step", cut(isolated(atRareStep))),
-		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges", cut(isolated(ownLeader))),
+		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges",
+			cut(isolated(systemLeader))),
 		row("reset-connections", "F06", "all connections of a machine break", resetConnections),
 		row("firewall-leader", "F04", "isolates the leader, and resets the connections to it as if it had died",
 			firewall),
 		row(lateClients, "F06", "connections of clients break, and their last requests arrive late", breakLate(false)),
 		row("late-peers", "F06", "the same for the connections between nodes", breakLate(true)),
-		row("machine-clock", "F08", "a machine's clock is wrong by up to two days, until NTP sets it", setClocks(one)),
+		row("machine-clock", "F08", "a machine's clock is wrong by up to two days, until NTP sets it",
+			setClocks(anyNode)),
 		row(wrongClocks, "F11", "the same for all machines, which may agree on the wrong time", setClocks(everyNode)),
-		row("machine-disk-stall", "F09", "all syncs of a machine block", stallDisk(one)),
+		row("machine-disk-stall", "F09", "all syncs of a machine block", stallDisk(anyNode)),
 		row("machine-disk-stall-at-step", "F09", "the same, in the middle of a rare step", stallDisk(atRareStep)),
 		{Name: "reset-agent", Class: "F06", About: "a node loses its connection to the database, which does not notice",
 			Needs: []Capability{Virtual, Agents}, Begin: resetAgent},
@@ -118,11 +121,11 @@ func machineNemeses() []Nemesis {
 			Class: "F11",
 			About: "deletes the keys of a running node, and later cuts its power",
 			Needs: []Capability{Virtual, Secure},
-			Begin: alone(deleteCredentials),
+			Begin: exclusive(deleteCredentials),
 		},
 		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
 		{Name: "machine-disk-full", Class: "F09", About: "no file of a machine can grow",
-			Needs: []Capability{Virtual, Alone}, Begin: fillMachineDisk},
+			Needs: []Capability{Virtual, NoDatabase}, Begin: fillMachineDisk},
 	}
 }
 
@@ -165,14 +168,15 @@ func stallDisk(choose chooseNodes) beginFunc {
 	return onMachines("stalled the disk of", choose, (*virtual.Machine).StallDisk)
 }
 
-func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	chosen := drawNodes(c, r, 1)
 	c.machines[chosen[0]].ResetConnections()
 	return "reset the connections of " + c.names(chosen), nil, nil
 }
 
-// firewall lets the other nodes replace a leader at once, while the leader itself still waits for them.
-func firewall(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// firewall isolates the leader and resets all connections. The other nodes can then replace the leader at once, as if
+// it had died, while the leader still waits for their responses.
+func firewall(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	what, heal, err := cut(isolated(leader))(ctx, c, r)
 	for _, m := range c.machines {
 		m.ResetConnections()
@@ -180,9 +184,9 @@ func firewall(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	return what + ", with resets", heal, err
 }
 
-func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	var cut *virtual.Machine
-	what, heal, err := apart("reset the connection to the agent of", func(n *Node) error {
+	what, heal, err := disturbOneProcess("reset the connection to the agent of", func(n *Node) error {
 		cut = c.machines[n.Index]
 		cut.RefuseUnixConnections(oneIn(r, 2))
 		cut.ResetUnixConnections()
@@ -194,8 +198,9 @@ func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 	}, err
 }
 
-// deleteCredentials checks that a node writes its keys again, durably, so that it can still start.
-func deleteCredentials(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// deleteCredentials deletes the TLS files of a running node, and later cuts its power. The node must have rewritten and
+// synced the files by then, or it cannot restart.
+func deleteCredentials(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := oneOf(r, c.Nodes...)
 	err := os.RemoveAll(filepath.Join(n.store, "tls"))
 	pause(ctx, nil, lastingFault)
@@ -207,7 +212,7 @@ const wrongClocks = "machine-clocks"
 
 // setClocks returns a nemesis that sets the wall clocks of machines to a wrong time. The heal corrects them.
 func setClocks(choose chooseNodes) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		const most = 48 * time.Hour
 		var wrongBy []time.Duration
@@ -234,9 +239,10 @@ func setClocks(choose chooseNodes) beginFunc {
 
 const lateClients = "late-clients"
 
-// breakLate sets virtual.Link.Breaks for the links from clients, or from nodes, to all nodes.
+// breakLate returns a nemesis under which some writes break their connection, but still arrive late (see
+// virtual.Link.Breaks). It affects the links between nodes if fromNodes is set, and otherwise the links from clients.
 func breakLate(fromNodes bool) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		senders, percent := []*virtual.Machine{c.config.World.Home()}, oneOf[int64](r, 2, 5, 10)
 		if fromNodes {
 			senders, percent = c.machines, oneOf[int64](r, 1, 2)
@@ -260,7 +266,7 @@ func breakLate(fromNodes bool) beginFunc {
 }
 
 // fillMachineDisk fills a disk. The node may exit, and the heal restarts it.
-func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	i := c.randomNode(r)
 	c.Nodes[i].expectExit(true)
 	c.Nodes[i].diskFull.Store(true)
@@ -272,31 +278,33 @@ func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(
 	}, nil
 }
 
-// ownLeader chooses the leader of the index or of sys, or any node if there is none.
-func ownLeader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
+// systemLeader chooses the leader of the range index or of the sys keyspace, or any node if there is no leader.
+func systemLeader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	if i, err := c.Leader(ctx, oneOf(r, base.KeyspaceMeta, base.KeyspaceSys)); err == nil {
 		return []int{i}, nil
 	}
-	return one(ctx, c, r)
+	return anyNode(ctx, c, r)
 }
 
 // stepTimeout limits the wait for a rare step.
 const stepTimeout = 8 * time.Second
 
-// atRareStep chooses a node at once when it makes a rare step. If none does, it chooses any node.
+// atRareStep chooses a node at the moment at which it makes a rare step. After stepTimeout, it chooses any node.
 func atRareStep(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	if n := c.awaitRareStep(ctx, r); n != nil {
 		return []int{n.Index}, nil
 	}
-	return one(ctx, c, r)
+	return anyNode(ctx, c, r)
 }
 
-// awaitRareStep waits until a node logs a message or changes a directory. The more often the same has happened in this
-// run, the more likely it waits for another step. It returns nil after stepTimeout.
+// awaitRareStep waits until a node logs a message or changes a directory, and returns that node. It favors rare steps:
+// a step that has occurred n times in this run is chosen with probability 1/(2+n/2). It returns nil after stepTimeout.
 func (c *Cluster) awaitRareStep(ctx context.Context, r *base.Rand) *Node {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	if c.forming.Load() { // every step is new, so the first would always be chosen
+	// While the cluster forms, all steps are rare, and an early step would always win. Skip a random number of messages
+	// instead.
+	if c.forming.Load() {
 		left := r.Int63n(formationMessages * int64(c.Len()))
 		return c.awaitStep(ctx, func(e virtual.Event) bool {
 			if e.Output != "" {
@@ -308,12 +316,12 @@ func (c *Cluster) awaitRareStep(ctx context.Context, r *base.Rand) *Node {
 	return c.awaitStep(ctx, func(e virtual.Event) bool { return r.Int63n(int64(2+c.steps[stepName(e)]/2)) == 0 })
 }
 
-// awaitStep returns the first node that makes a step for which is returns true; nil if ctx ends before. is must neither
-// block nor take a lock.
-func (c *Cluster) awaitStep(ctx context.Context, is func(virtual.Event) bool) (chosen *Node) {
+// awaitStep returns the first node that makes a step for which matches returns true, or nil if ctx ends first. matches
+// must neither block nor take a lock.
+func (c *Cluster) awaitStep(ctx context.Context, matches func(virtual.Event) bool) (chosen *Node) {
 	found, waiting := make(chan struct{}), true
 	c.config.World.Observe(func(e virtual.Event) bool {
-		if i := slices.Index(c.machines[:c.Len()], e.Machine); waiting && i >= 0 && is(e) {
+		if i := slices.Index(c.machines[:c.Len()], e.Machine); waiting && i >= 0 && matches(e) {
 			chosen, waiting = c.Nodes[i], false
 			close(found)
 		}
@@ -352,7 +360,7 @@ func stepName(e virtual.Event) string {
 	return message
 }
 
-func oneOf[T any](r *base.Rand, of ...T) T { return of[r.Int63n(int64(len(of)))] }
+func oneOf[T any](r *base.Rand, choices ...T) T { return choices[r.Int63n(int64(len(choices)))] }
 
 // oneIn returns true with a probability of 1/n.
 func oneIn(r *base.Rand, n int64) bool { return r.Int63n(n) == 0 }

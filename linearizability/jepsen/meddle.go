@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// operatorNemeses are operators who change the cluster.
+// operatorNemeses imitate operators who change the cluster.
 func operatorNemeses() []Nemesis {
 	needs := []Capability{Virtual}
 	return []Nemesis{
@@ -27,7 +27,7 @@ func operatorNemeses() []Nemesis {
 			About: "runs cairn restart --all"},
 		{Name: "alarm", Class: "F11", Needs: needs, Begin: raiseAlarm,
 			About: "raises the alarm NOSPACE, and disarms it"},
-		{Name: "foreign-node", Class: "F11", Needs: needs, Begin: alone(foreignNode),
+		{Name: "foreign-node", Class: "F11", Needs: needs, Begin: exclusive(foreignNode),
 			About: "a node of another cluster takes the address of a stopped node"},
 	}
 }
@@ -37,15 +37,15 @@ const quickRollout = "--bake 3s --settle 1s --deadline 1m"
 
 // meddler is the state of the nemesis meddle.
 type meddler struct {
-	c *Cluster
+	cluster *Cluster
 	// victim is the only node that may be decommissioned or removed, so that the others keep all data.
 	victim   *Node
 	victimID uint64
 }
 
 // meddle runs random commands until the heal, which undoes them. The commands may fail, but must do no lasting harm.
-func meddle(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-	m := &meddler{c: c, victim: oneOf(r, c.Nodes...)}
+func meddle(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+	m := &meddler{cluster: c, victim: oneOf(r, c.Nodes...)}
 	record, err := c.nodeRecord(ctx, m.victim)
 	if err != nil {
 		return "", nil, err
@@ -58,13 +58,14 @@ func meddle(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context
 		r := base.NewRand(r.Uint64())
 		operators.Go(func() {
 			for pause(work, nil, time.Duration(r.Int63n(int64(time.Second)))) {
-				patience, interrupt := context.WithTimeout(work, 10*time.Millisecond<<r.Int63n(12))
-				_, _ = c.operate(patience, r, "%s", m.drawCommand(work, r)) // the cluster refuses many
+				commandCtx, interrupt := context.WithTimeout(work, 10*time.Millisecond<<r.Int63n(12))
+				_, _ = c.operate(commandCtx, r, "%s", m.drawCommand(work, r)) // many commands are refused
 				interrupt()
 			}
 		})
 	}
-	pause(ctx, nil, time.Duration(r.Int63n(int64(4*time.Second)))) // the next fault finds operations in progress
+	// Wait a moment, so that the next fault hits operations that are in progress.
+	pause(ctx, nil, time.Duration(r.Int63n(int64(4*time.Second))))
 	finish := oneIn(r, 2)
 	return "operators run random commands; " + m.victim.Name + " may leave", func(ctx context.Context) error {
 		stop()
@@ -91,7 +92,7 @@ var meddledPolicies = map[string][]string{
 }
 
 func (m *meddler) drawCommand(ctx context.Context, r *base.Rand) string {
-	c, victim := m.c, fmt.Sprint("n", m.victimID)
+	c, victim := m.cluster, fmt.Sprint("n", m.victimID)
 	three := strings.ReplaceAll(c.names(drawNodes(c, r, zones)), " ", "")
 	node, _, _ := strings.Cut(three, ",")
 	key := oneOf(r, policyKeys()...)
@@ -116,7 +117,8 @@ func (m *meddler) drawCommand(ctx context.Context, r *base.Rand) string {
 	}
 	soon, cancel := c.withTimeout(ctx, time.Second)
 	defer cancel()
-	if ops, _ := c.runningOperations(soon); len(ops) > 0 && oneIn(r, 3) { // without an answer, there is none to change
+	// If the operations cannot be listed, fall back to the other commands.
+	if ops, _ := c.runningOperations(soon); len(ops) > 0 && oneIn(r, 3) {
 		return fmt.Sprint("op ", oneOf(r, "pause", "resume", "resume", "cancel", "show"), " ", oneOf(r, ops...).OpId)
 	}
 	return oneOf(r, lines...)
@@ -125,12 +127,14 @@ func (m *meddler) drawCommand(ctx context.Context, r *base.Rand) string {
 // finishTimeout is the time that operations get to end, before the heal of meddle cancels them.
 const finishTimeout = 20 * time.Second
 
-// undo ends all operations, resets the policies, and makes all nodes ordinary members again.
+// undo ends all operations, resets the policies, and makes all nodes ordinary members again. If finish is set, the
+// operations get some time to complete before they are canceled.
 func (m *meddler) undo(ctx context.Context, finish bool) error {
-	c, r := m.c, base.NewRand(m.victimID)
+	c, r := m.cluster, base.NewRand(m.victimID)
 	if finish {
 		soon, cancel := c.withTimeout(ctx, finishTimeout)
-		_ = eventually(soon, func(ctx context.Context) error { return c.endOperations(ctx, resume) }) // some cannot end
+		// Some operations can never complete. They are canceled below.
+		_ = eventually(soon, func(ctx context.Context) error { return c.endOperations(ctx, resume) })
 		cancel()
 	}
 	lines := []string{"policy set " + strings.Join(policyKeys(), "=default ") + "=default"}
@@ -139,10 +143,10 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 			lines = append(lines, fmt.Sprint("shard resume ", groupName, "/", id))
 		}
 	}
-	// An interrupted command may still take effect, for as long as a node works on a request.
+	// Undo everything twice: an interrupted command may still take effect for as long as a node works on its request.
 	for pass := 0; pass < 2 && pause(ctx, nil, time.Duration(pass)*c.stretch(changeTimeout)); pass++ {
 		for _, line := range lines {
-			if err := c.insist(ctx, r, "%s", line); err != nil {
+			if err := c.retryCommand(ctx, r, "%s", line); err != nil {
 				return err
 			}
 		}
@@ -159,8 +163,8 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 
 func policyKeys() []string { return slices.Sorted(maps.Keys(meddledPolicies)) }
 
-// insist repeats a command until it succeeds.
-func (c *Cluster) insist(ctx context.Context, r *base.Rand, format string, args ...any) error {
+// retryCommand repeats a command until it succeeds.
+func (c *Cluster) retryCommand(ctx context.Context, r *base.Rand, format string, args ...any) error {
 	for {
 		_, err := c.operate(ctx, r, format, args...)
 		if err == nil || exitCode(err) == exitUsage || !pause(ctx, nil, time.Second) {
@@ -174,7 +178,8 @@ const (
 	cancelled = clusterpb.OperationChange_OPERATION_CHANGE_CANCEL
 )
 
-// endOperations applies a change to each active operation. It returns an error unless there was none.
+// endOperations resumes or cancels each active operation. It returns nil only if no operation was active, so that
+// callers can retry until all have ended.
 func (c *Cluster) endOperations(ctx context.Context, change clusterpb.OperationChange) error {
 	ops, err := c.runningOperations(ctx)
 	for _, op := range slices.DeleteFunc(ops, operationEnded) {
@@ -192,14 +197,14 @@ func (c *Cluster) endOperations(ctx context.Context, change clusterpb.OperationC
 
 // restoreNodes recommissions and uncordons all nodes. If the victim has left, a new node takes its place.
 func (m *meddler) restoreNodes(ctx context.Context) error {
-	c := m.c
+	c := m.cluster
 	for _, n := range c.Nodes {
-		var no *refusal
+		var refused *refusal
 		record, err := c.nodeRecord(ctx, n)
 		if err == nil && record.State == metapb.NodeState_NODE_STATE_LEAVING {
 			err = c.changeNode(ctx, record.NodeId, clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION)
-			if errors.As(err, &no) {
-				record, err = c.nodeRecord(ctx, n) // it may have just left
+			if errors.As(err, &refused) {
+				record, err = c.nodeRecord(ctx, n) // the node may have just left
 			}
 		}
 		if err == nil {
@@ -223,7 +228,7 @@ func (c *Cluster) hasLeft(ctx context.Context, node uint64) bool {
 }
 
 // restartAll starts a rolling restart. The heal waits for its end.
-func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	var op struct{ ID uint64 }
 	earlierChores := c.choresEnded.Load()
 	err := c.operateJSON(ctx, r, &op, "restart --all %s", quickRollout)
@@ -233,12 +238,14 @@ func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 			return eventually(ctx, func(ctx context.Context) error { return c.endOperations(ctx, cancelled) })
 		}, err
 	}
-	_, _ = c.countOperation("restart-all", nil) // returns nothing for a success
+	_, _ = c.countOperation("restart-all", nil) // counting a success cannot fail
 	return "started a rolling restart", func(ctx context.Context) error {
-		ctx, cancel := c.withTimeout(context.WithoutCancel(ctx), choreTimeout) // it takes turns with a chore's rollouts
+		// The timeout is long, because the restart may have to wait for the rollouts of a chore.
+		ctx, cancel := c.withTimeout(context.WithoutCancel(ctx), choreTimeout)
 		defer cancel()
 		got, err := c.watchOperation(ctx, op.ID, operationEnded)
-		// The burst of a chore can make one node slower than the others, and then the gate is right to stop.
+		// The load of a chore can make one node slower than the others. The rollout's health gate is then right to stop
+		// the restart.
 		slowedByChore := c.choresStarted.Load() > earlierChores && strings.Contains(got.GetOutcome(), "former latency")
 		done := got.GetState() == metapb.OperationState_OPERATION_STATE_DONE
 		if err == nil && !done && !slowedByChore && c.onlyNemesis() {
@@ -249,7 +256,7 @@ func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 }
 
 // raiseAlarm raises NOSPACE. After the disarm has returned, no node may refuse a write for that reason.
-func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	record, err := c.nodeRecord(ctx, oneOf(r, c.Nodes...))
 	if err != nil {
 		return "", nil, err
@@ -264,7 +271,7 @@ func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 		})
 	}
 	err = change(ctx, pb.AlarmRequest_ACTIVATE)
-	pause(ctx, nil, 2*time.Second) // all nodes learn of it
+	pause(ctx, nil, 2*time.Second) // let all nodes learn of the alarm
 	return "raised NOSPACE", func(ctx context.Context) error {
 		if err := change(ctx, pb.AlarmRequest_DEACTIVATE); err != nil {
 			return err
@@ -296,7 +303,7 @@ func (c *Cluster) callKV(ctx context.Context, n *Node, do func(context.Context, 
 
 // foreignNode stops a node, and starts a cluster of one node at its address. Clients are cut off from it, because they
 // could not tell the clusters apart. The other nodes must ignore it, even while they have no quorum.
-func foreignNode(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func foreignNode(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	order := drawNodes(c, r, c.Len())
 	n, paused := c.Nodes[order[0]], order[1:1+oneOf(r, 0, c.Len()/2, c.Len()/2)]
 	foreign := c.newSoloNode(n.Index, n.ClientAddr, c.newPath("foreign"))
@@ -316,18 +323,18 @@ func foreignNode(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 	}, err
 }
 
-// newSoloNode returns a node that does not belong to the cluster, on the machine of one that does.
+// newSoloNode returns a node that does not belong to the cluster. It runs on the machine with the given index.
 func (c *Cluster) newSoloNode(machine int, address, store string) *Node {
 	host := c.allNodes()[machine]
 	return &Node{
-		Name:       host.Name + "-solo",
-		ClientAddr: address,
-		Dir:        store,
-		Log:        store + ".log",
-		binary:     c.binary,
-		store:      store,
-		env:        host.env,
-		enter:      host.enter,
-		args:       append([]string{"start", "--store", store, "--advertise", address}, c.securityFlags()...),
+		Name:          host.Name + "-solo",
+		ClientAddr:    address,
+		Dir:           store,
+		Log:           store + ".log",
+		binary:        c.binary,
+		store:         store,
+		env:           host.env,
+		commandPrefix: host.commandPrefix,
+		args:          append([]string{"start", "--store", store, "--advertise", address}, c.securityFlags()...),
 	}
 }

@@ -16,7 +16,7 @@ import (
 // membershipNemeses stop, replace, add and remove nodes.
 func membershipNemeses() []Nemesis {
 	return []Nemesis{
-		{Name: "stop-one", Class: "F11", About: "stops a node gracefully, and restarts it", Begin: stop(one)},
+		{Name: "stop-one", Class: "F11", About: "stops a node gracefully, and restarts it", Begin: stop(anyNode)},
 		{
 			Name:  "stop-leader",
 			Class: "F11",
@@ -33,7 +33,7 @@ func membershipNemeses() []Nemesis {
 			Name:  "replace-one",
 			Class: "F11",
 			About: "deletes a node's store; a new node joins in its place",
-			Begin: replace(one),
+			Begin: replace(anyNode),
 		},
 		{
 			Name:  "replace-leader",
@@ -51,7 +51,7 @@ func membershipNemeses() []Nemesis {
 			Name:  "decommission-one",
 			Class: "F11",
 			About: "decommissions a node; a new one takes its place",
-			Begin: planned("decommission-one", decommission("decommission-one", one)),
+			Begin: planned("decommission-one", decommission("decommission-one", anyNode)),
 		},
 		{
 			Name:  "decommission-leader",
@@ -98,20 +98,18 @@ func membershipNemeses() []Nemesis {
 	}
 }
 
-func stop(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+func stop(choose chooseNodes) beginFunc {
 	return applyTo("stopped", choose, (*Cluster).Stop, func(ctx context.Context, c *Cluster, i int) error {
 		return c.Restart(ctx, i)
 	})
 }
 
-// replace returns a nemesis that deletes the stores of nodes. It does nothing unless all ranges have their replicas on
-// current stores. Every recovery waits for that, but another active nemesis may prevent it.
-func replace(
-	choose chooseNodes,
-) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+// replace returns a nemesis that deletes the stores of nodes. To avoid a loss of data, it does nothing unless all
+// ranges are fully replicated. That is the case after every recovery, but not always while another nemesis is active.
+func replace(choose chooseNodes) beginFunc {
 	admit := func(ctx context.Context, c *Cluster, i int) error { return c.admit(ctx, c.Nodes[i]) }
 	lose := applyTo("deleted the stores of", choose, (*Cluster).Lose, admit)
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		soon, cancel := c.withTimeout(ctx, statusTimeout)
 		defer cancel()
 		if err := c.waitReplicated(soon); err != nil {
@@ -191,7 +189,7 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 		for i := range c.Nodes { // some nodes may be down or have old information
 			st, err := c.status(ctx, i)
 			if err == nil {
-				err = errors.Join(replicated(st, want), copiesComplete(st))
+				err = errors.Join(checkReplicated(st, want), copiesComplete(st))
 			}
 			if err == nil {
 				err = c.allVotersOnMembers(ctx, st)

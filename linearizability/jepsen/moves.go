@@ -16,21 +16,21 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Relocations of ranges to random nodes, and leadership transfers.
+// This file contains the nemesis that relocates ranges to random nodes and transfers their leaderships.
 
 const (
 	// moveWorkers is the number of workers. Each waits for its relocation, or cancels it.
 	moveWorkers = 2
-	// moveTime is the time after which a worker cancels a relocation.
-	moveTime = 20 * time.Second
-	// moveRest is the time for which the heal waits for active relocations before it cancels them. Stages of short runs
-	// are hardly longer than a relocation, and a run must complete some.
-	moveRest = 5 * time.Second
+	// moveTimeout is the time after which a worker cancels a relocation.
+	moveTimeout = 20 * time.Second
+	// moveGracePeriod is the time for which the heal waits for active relocations before it cancels them. Stages of
+	// short runs are hardly longer than a relocation, and a run must complete some.
+	moveGracePeriod = 5 * time.Second
 )
 
 // moves relocates ranges and transfers leaderships until the heal, which waits for active relocations and finally
 // cancels them.
-func moves(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func moves(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	work, end := context.WithCancel(context.WithoutCancel(ctx)) // the workers run until the heal
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
@@ -48,7 +48,7 @@ func moves(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.
 	}
 	heal := func(ctx context.Context) error {
 		close(stop)
-		late := time.AfterFunc(moveRest, end)
+		late := time.AfterFunc(moveGracePeriod, end)
 		wg.Wait()
 		late.Stop()
 		end()
@@ -68,7 +68,7 @@ func (c *Cluster) cancelMoves(ctx context.Context) error {
 	return err
 }
 
-// drawRange returns a random range of the clients, from the index.
+// drawRange returns a random range from the index, excluding Cairn's own ranges. It returns nil if there is none.
 func (c *Cluster) drawRange(ctx context.Context, r *base.Rand) (*metapb.RangeDescriptor, error) {
 	var all []*clusterpb.IndexedRange
 	err := c.callNode(ctx, c.randomNode(r), changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
@@ -99,28 +99,28 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	if err != nil {
 		return
 	}
-	var able []uint64
+	var candidates []uint64
 	for _, m := range all {
 		if active(m.Record) && !m.Record.Cordoned {
-			able = append(able, m.Record.NodeId)
+			candidates = append(candidates, m.Record.NodeId)
 		}
 	}
-	if len(able) < zones {
+	if len(candidates) < zones {
 		return
 	}
 	for i := range zones { // shuffle the first three
-		j := i + int(r.Int63n(int64(len(able)-i)))
-		able[i], able[j] = able[j], able[i]
+		j := i + int(r.Int63n(int64(len(candidates)-i)))
+		candidates[i], candidates[j] = candidates[j], candidates[i]
 	}
 	op := &metapb.Operation{
 		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
 		RangeId: d.GetRangeId(),
-		Voters:  able[:zones],
+		Voters:  candidates[:zones],
 	}
 	if r.Int63n(2) == 0 {
-		op.Leader = able[r.Int63n(zones)]
+		op.Leader = candidates[r.Int63n(zones)]
 	}
-	wait, cancel := c.withTimeout(ctx, moveTime)
+	wait, cancel := c.withTimeout(ctx, moveTimeout)
 	defer cancel()
 	id, err := c.startOperation(wait, op)
 	if err == nil && r.Int63n(5) == 0 { // the operation may be active or not started yet
@@ -138,31 +138,30 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	if err != nil && id != 0 && ctx.Err() == nil {
 		undo, cancel := c.withTimeout(ctx, changeTimeout)
 		defer cancel()
-		_ = c.cancelOperation(undo, id) // otherwise the heal cancels it
+		_ = c.cancelOperation(undo, id) // if this fails, the heal cancels the operation
 	}
 }
 
 // checkMoved checks that a completed relocation has moved the range. A later decision may have moved it again, so only
 // a descriptor without any of the requested nodes is a violation.
 func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.Operation) {
-	var now *metapb.RangeDescriptor
+	var current *metapb.RangeDescriptor
 	err := c.callNode(ctx, 0, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 		for _, r := range resp.GetRanges() {
 			if r.Descriptor_.GetRangeId() == id {
-				now = r.Descriptor_
+				current = r.Descriptor_
 			}
 		}
 		return err
 	})
-	if err != nil || now == nil {
+	if err != nil || current == nil {
 		return // no response, or the range was merged
 	}
-	if !slices.ContainsFunc(now.Replicas, func(r *metapb.Replica) bool {
-		return slices.Contains(want.Voters, r.NodeId)
-	}) {
+	isRequested := func(r *metapb.Replica) bool { return slices.Contains(want.Voters, r.NodeId) }
+	if !slices.ContainsFunc(current.Replicas, isRequested) {
 		c.violated("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v",
-			id, want.Voters, got.Outcome, now.Replicas)
+			id, want.Voters, got.Outcome, current.Replicas)
 	}
 }
 
@@ -182,10 +181,10 @@ func (c *Cluster) transferOnce(ctx context.Context, r *base.Rand) {
 
 // countChange counts a change by its outcome.
 func (c *Cluster) countChange(done Changes, err error) {
-	var no *refusal
+	var refused *refusal
 	switch code := status.Code(err); {
 	case err == nil:
-	case errors.As(err, &no), code == codes.FailedPrecondition, code == codes.Aborted,
+	case errors.As(err, &refused), code == codes.FailedPrecondition, code == codes.Aborted,
 		code == codes.InvalidArgument, code == codes.NotFound:
 		done = Changes{Refused: 1}
 	default:

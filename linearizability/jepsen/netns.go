@@ -17,16 +17,16 @@ import (
 // process, on the same bridge. All names contain the process id, so that a later process can remove the network of a
 // killed one.
 //
-// To cut a direction, the sender's neighbor table gets the link-layer address of a station that does not exist. Packets
-// are lost silently, as with a broken cable. This needs no packet filter, and affects open connections too.
+// To cut one direction of a link, the sender's neighbor table maps the receiver to a MAC address that does not exist.
+// Packets are lost silently, as with a broken cable. This needs no packet filter, and affects open connections too.
 type network struct {
 	name  string // prefix of all names; at most 10 bytes, because interface names are short
 	octet int    // third byte of the addresses 10.213.x.0/24
 
 	mu     sync.Mutex
 	size   int
-	cuts   map[[2]int]bool // from, to
-	shapes map[[2]int]bool // from, to
+	cuts   map[[2]int]bool // the cut links, as {from, to}
+	shapes map[[2]int]bool // the shaped links, as {from, to}
 	shaper *shaper         // nil until a link is shaped
 }
 
@@ -34,10 +34,10 @@ type network struct {
 const Clients = -1
 
 const (
-	netPrefix  = "cj"
-	netHost    = 254 // the clients' address
-	deadLink   = "02:00:00:00:00:fe"
-	netCommand = 10 * time.Second
+	netPrefix = "cj"
+	netHost   = 254 // last byte of the clients' address
+	unusedMAC = "02:00:00:00:00:fe"
+	ipTimeout = 10 * time.Second
 )
 
 func newNetwork(suffix string) *network {
@@ -65,7 +65,7 @@ func (n *network) address(i int) string {
 // make creates the bridge and the namespaces. The caller must call remove even after an error.
 func (n *network) make(nodes int) error {
 	n.size = nodes
-	if err := ips(
+	if err := runIP(
 		"link add "+n.bridge()+" type bridge",
 		"addr add "+n.address(Clients)+"/24 dev "+n.bridge(),
 		"link set "+n.bridge()+" up",
@@ -74,7 +74,7 @@ func (n *network) make(nodes int) error {
 	}
 	for i := range nodes {
 		ns := n.namespace(i)
-		if err := ips(
+		if err := runIP(
 			"netns add "+ns,
 			"link add "+n.link(i)+" type veth peer name eth0 netns "+ns,
 			"link set "+n.link(i)+" master "+n.bridge()+" up",
@@ -96,11 +96,11 @@ func (n *network) remove() error {
 	}
 	for i := range n.size {
 		if _, err := os.Stat("/run/netns/" + n.namespace(i)); err == nil {
-			errs = append(errs, ips("netns del "+n.namespace(i)))
+			errs = append(errs, runIP("netns del "+n.namespace(i)))
 		}
 	}
 	if _, err := os.Stat("/sys/class/net/" + n.bridge()); err == nil {
-		errs = append(errs, ips("link del "+n.bridge()))
+		errs = append(errs, runIP("link del "+n.bridge()))
 	}
 	return errors.Join(errs...)
 }
@@ -112,8 +112,8 @@ func (n *network) cut(from, to int) error {
 	if n.cuts[[2]int{from, to}] {
 		return nil
 	}
-	if err := ips(n.neighborCommand(from,
-		"neigh replace "+n.address(to)+" lladdr "+deadLink+" nud permanent")); err != nil {
+	divert := n.neighborCommand(from, "neigh replace "+n.address(to)+" lladdr "+unusedMAC+" nud permanent")
+	if err := runIP(divert); err != nil {
 		return err
 	}
 	n.cuts[[2]int{from, to}] = true
@@ -127,14 +127,15 @@ func (n *network) mend(from, to int) error {
 	if !n.cuts[[2]int{from, to}] {
 		return nil
 	}
-	if err := ips(n.restoreCommand(from, to)); err != nil {
+	if err := runIP(n.restoreCommand(from, to)); err != nil {
 		return err
 	}
 	delete(n.cuts, [2]int{from, to})
 	return nil
 }
 
-// restoreCommand returns the command that ends a cut: directly, or through the shaper.
+// restoreCommand returns the command that lets the packets of a link arrive: through the shaper if the link is shaped,
+// and otherwise directly.
 func (n *network) restoreCommand(from, to int) string {
 	if n.shapes[[2]int{from, to}] {
 		return n.neighborCommand(from, "neigh replace "+n.address(to)+" lladdr "+shaperAddress+" nud permanent")
@@ -150,10 +151,10 @@ func (n *network) neighborCommand(end int, command string) string {
 	return "-n " + n.namespace(end) + " " + command + " dev eth0"
 }
 
-// ips runs commands of iproute2 until one fails.
-func ips(commands ...string) error {
+// runIP runs commands of iproute2 until one fails.
+func runIP(commands ...string) error {
 	for _, c := range commands {
-		ctx, cancel := context.WithTimeout(context.Background(), netCommand)
+		ctx, cancel := context.WithTimeout(context.Background(), ipTimeout)
 		cmd := exec.CommandContext(ctx, "ip", strings.Fields(c)...)
 		out, err := cmd.CombinedOutput()
 		cancel()
@@ -166,7 +167,7 @@ func ips(commands ...string) error {
 
 // ipOutput runs a command of iproute2 and returns its output.
 func ipOutput(command string) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), netCommand)
+	ctx, cancel := context.WithTimeout(context.Background(), ipTimeout)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, "ip", strings.Fields(command)...).CombinedOutput()
 	if err != nil {
@@ -176,7 +177,7 @@ func ipOutput(command string) (string, error) {
 }
 
 // removeStale removes the networks of processes that no longer exist, and returns their names.
-func removeStale() (swept []string, err error) {
+func removeStale() (removed []string, err error) {
 	found := make(map[string]*network)
 	for _, dir := range []string{"/run/netns", "/sys/class/net"} {
 		entries, err := os.ReadDir(dir)
@@ -198,11 +199,11 @@ func removeStale() (swept []string, err error) {
 			continue // the process is running, or its id was reused
 		}
 		if err := n.remove(); err != nil {
-			return swept, err
+			return removed, err
 		}
-		swept = append(swept, name)
+		removed = append(removed, name)
 	}
-	return swept, nil
+	return removed, nil
 }
 
 // parseName splits the name of a bridge (…b) or a namespace (…n3) into the name of the network and the number of the

@@ -38,14 +38,14 @@ func TestPartitionEdges(t *testing.T) {
 		c.Nodes = append(c.Nodes, &Node{Name: fmt.Sprintf("node%d", i+1)})
 	}
 	for name, want := range map[string]struct {
-		draw  shape
+		draw  drawPartition
 		edges int
 	}{
-		"one of five":        {isolated(one), 8},
+		"one of five":        {isolated(anyNode), 8},
 		"two and three":      {halves, 12},
 		"two, one, two":      {bridge, 8},
 		"one pair":           {pairOnly, 2},
-		"four to one":        {oneWay(one, true), 4},
+		"four to one":        {oneWay(anyNode, true), 4},
 		"clients and one":    {clientsOff, 2},
 		"a majority and few": {isolated(majority), 12},
 		"all, from none":     {isolated(everyNode), 0},

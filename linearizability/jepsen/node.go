@@ -23,26 +23,26 @@ type Node struct {
 	Dir        string // directory of the store
 	Log        string // log file of all its processes
 
-	binary string
-	args   []string
-	env    []string // added to the environment
-	token  string   // with which it joins a secure cluster
-	store  string   // directory of Cairn's store, which may be below Dir
-	enter  []string // command that runs the binary in the node's namespace; empty on the loopback interface
+	binary        string
+	args          []string
+	env           []string // added to the environment
+	token         string   // join token for a secure cluster
+	store         string   // directory of Cairn's store, which may be below Dir
+	commandPrefix []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
 	pprof    string   // address of the profiles; empty except in an endurance run
-	endpoint string   // of the database; empty without one
-	agent    *Node    // the database's process, if it has its own
+	endpoint string   // address of the node's database; empty without a database
+	agent    *Node    // the database's process; nil unless shardkv runs as a separate process
 	machine  *machine // nil without PostgreSQL
 
-	diskFull atomic.Bool // any process that is started may exit
+	diskFull atomic.Bool // the disk is full, so a newly started process may exit too
 
 	mu            sync.Mutex
 	cmd           *exec.Cmd
 	done          chan struct{} // closed when the process has ended
 	exitRequested bool          // the harness has ended the process
 	exitExpected  bool          // a fault may end the process
-	leaving       bool          // the node may be removed from the cluster, which ends any of its processes
+	leaving       bool          // the node may be removed from the cluster, so it may exit even after a restart
 	paused        bool
 	retired       bool    // the store is lost or has left the cluster, so no process may be started on it
 	findings      []error // unexpected exits
@@ -87,7 +87,7 @@ func (n *Node) start() error {
 		return fmt.Errorf("%s: %w", n.Name, err)
 	}
 	defer func() { _ = log.Close() }() // the process has its own file descriptor
-	line := append(append([]string{}, n.enter...), append([]string{n.binary}, n.args...)...)
+	line := append(append([]string{}, n.commandPrefix...), append([]string{n.binary}, n.args...)...)
 	cmd := exec.Command(line[0], line[1:]...)
 	cmd.Env = slices.Concat(os.Environ(), n.env, []string{"CAIRN_TOKEN=" + n.token})
 	cmd.Stdout, cmd.Stderr = log, log
@@ -209,18 +209,19 @@ func indicatesBug(line string) bool {
 	return false
 }
 
-const maxBugsPerLog = 5 // per log: the others usually follow from the first
+// maxBugsPerLog limits the lines that are reported from one log. Later lines are usually consequences of the first.
+const maxBugsPerLog = 5
 
 // bugsInLog returns the log lines that indicate a bug.
 func bugsInLog(name, path string) (found []error) {
 	f, err := os.Open(path)
 	if errors.Is(err, os.ErrNotExist) {
-		return nil // it was never started
+		return nil // the node was never started
 	}
 	if err != nil {
 		return []error{err}
 	}
-	defer func() { _ = f.Close() }() // it was only read
+	defer func() { _ = f.Close() }() // nothing was written, so Close cannot lose data
 	lines := bufio.NewScanner(f)
 	lines.Buffer(nil, 1<<20)
 	for lines.Scan() && len(found) < maxBugsPerLog {

@@ -15,13 +15,14 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Requests of an operator, sent to the Cluster service of any available node.
+// This file contains the requests of an operator, which are sent to the Cluster service of any available node.
 
 const (
 	// failedAfter is the time after which a suspect node is marked as failed. It is longer than a restart on a busy
 	// machine.
 	failedAfter = 8 * time.Second
-	// failedShare is the maximum share of failed nodes that are replaced. It allows one of three.
+	// failedShare is the largest share of the nodes that may fail and still have their replicas replaced. It is high
+	// enough for the failure of one node in three.
 	failedShare = 0.67
 	// pauseLatency pauses moves only when writes take 20 times as long as usual. All nodes and clients share one
 	// machine, so slow writes do not indicate too many moves.
@@ -36,14 +37,15 @@ type refusal struct{ why string }
 func (e *refusal) Error() string { return "refused: " + e.why }
 
 // callAny sends a request to all nodes in turn until one of them responds or refuses it.
-func (c *Cluster) callAny(ctx context.Context, what func(context.Context, clusterpb.ClusterClient) error) (err error) {
+func (c *Cluster) callAny(ctx context.Context, call func(context.Context, clusterpb.ClusterClient) error) (err error) {
 	for {
 		for i, n := range c.Nodes {
-			if c.machines != nil && !n.Running() { // a machine without power would use up the time of the others
+			// Skip stopped nodes: a call to a machine without power would hang, and leave no time for the other nodes.
+			if c.machines != nil && !n.Running() {
 				err = cmp.Or(err, fmt.Errorf("%s is not running", n.Name))
 				continue
 			}
-			err = c.callNode(ctx, i, changeTimeout, what)
+			err = c.callNode(ctx, i, changeTimeout, call)
 			switch status.Code(err) {
 			case codes.OK:
 				return nil
@@ -62,16 +64,16 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	err := c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		now, err := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{})
+		current, err := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{})
 		if err != nil {
 			return err
 		}
-		p := now.Stored
+		p := current.Stored
 		if p.Cluster == nil {
 			p.Cluster = &metapb.ClusterPolicy{}
 		}
-		p.Cluster.FailedAfterMillis, p.Cluster.FailedAfterOwnMillis = uint64(failedAfter.Milliseconds()),
-			uint64(failedAfter.Milliseconds())
+		p.Cluster.FailedAfterMillis = uint64(failedAfter.Milliseconds())
+		p.Cluster.FailedAfterOwnMillis = uint64(failedAfter.Milliseconds())
 		p.Placement = cmp.Or(p.Placement, &metapb.PlacementPolicy{})
 		p.Placement.FailoverAfterMillis = c.config.failoverMillis
 		p.Cluster.PauseLatencyPermille = pauseLatency
@@ -85,15 +87,15 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 	return nil
 }
 
-// errRemembered means that a node could not read the records, and returned remembered ones.
-var errRemembered = errors.New("node records are not available")
+// errCachedRecords means that a node could not read the node records, and returned a cached copy.
+var errCachedRecords = errors.New("node records are not available")
 
 // nodeRecords returns the node records from `sys`.
 func (c *Cluster) nodeRecords(ctx context.Context) (nodes []*clusterpb.NodeInfo, err error) {
 	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{})
 		if err == nil && resp.Remembered {
-			return errRemembered
+			return errCachedRecords
 		}
 		nodes = resp.GetNodes()
 		return err
@@ -122,13 +124,14 @@ func isFinal(r *metapb.NodeRecord) bool {
 
 func active(r *metapb.NodeRecord) bool { return r.State == metapb.NodeState_NODE_STATE_ACTIVE }
 
-// waitForRecord waits until is returns true for the record of a node.
+// waitForRecord waits until matches returns true for the record of a node. what describes the awaited state in the
+// error.
 func (c *Cluster) waitForRecord(
-	ctx context.Context, n *Node, what string, is func(*metapb.NodeRecord) bool,
+	ctx context.Context, n *Node, what string, matches func(*metapb.NodeRecord) bool,
 ) (*metapb.NodeRecord, error) {
 	for {
 		r, err := c.nodeRecord(ctx, n)
-		if err == nil && is(r) {
+		if err == nil && matches(r) {
 			return r, nil
 		}
 		if !pause(ctx, nil, pollInterval) {
@@ -158,10 +161,10 @@ func (c *Cluster) runningOperations(ctx context.Context) (ops []*metapb.Operatio
 	return ops, err
 }
 
-// watchOperation watches an operation until enough returns true or the operation has ended. If a stream breaks, it
-// continues at another node.
+// watchOperation watches an operation until reached returns true or the operation has ended. If the stream breaks, the
+// watch continues at another node.
 func (c *Cluster) watchOperation(
-	ctx context.Context, id uint64, enough func(*metapb.Operation) bool,
+	ctx context.Context, id uint64, reached func(*metapb.Operation) bool,
 ) (op *metapb.Operation, err error) {
 	for {
 		for i := range c.Nodes {
@@ -175,12 +178,12 @@ func (c *Cluster) watchOperation(
 					if err != nil {
 						return err // including io.EOF at the end
 					}
-					if op = resp.Operation; enough(op) || operationEnded(op) {
+					if op = resp.Operation; reached(op) || operationEnded(op) {
 						return nil
 					}
 				}
 			})
-			if op != nil && (enough(op) || operationEnded(op)) {
+			if op != nil && (reached(op) || operationEnded(op)) {
 				return op, nil
 			}
 		}
@@ -232,9 +235,9 @@ func (c *Cluster) cancelOperation(ctx context.Context, id uint64) error {
 		})
 		return err
 	})
-	var no *refusal
-	if errors.As(err, &no) {
-		return nil // it has ended
+	var refused *refusal
+	if errors.As(err, &refused) {
+		return nil // the operation has already ended
 	}
 	return err
 }
@@ -265,11 +268,11 @@ func (c *Cluster) waitSafeToStop(ctx context.Context, node uint64) error {
 	}
 }
 
-// rangesOn returns the ranges in the index that have a replica on a node, and at most most replicas in total.
-func (c *Cluster) rangesOn(ctx context.Context, node uint64, most int) (ids []uint64, err error) {
+// rangesOn returns the ranges in the index that have a replica on a node, and at most maxReplicas replicas in total.
+func (c *Cluster) rangesOn(ctx context.Context, node uint64, maxReplicas int) (ids []uint64, err error) {
 	all, err := c.waitCovered(ctx)
 	for _, r := range all {
-		if len(r.Descriptor_.GetReplicas()) <= most &&
+		if len(r.Descriptor_.GetReplicas()) <= maxReplicas &&
 			slices.ContainsFunc(r.Descriptor_.GetReplicas(), func(x *metapb.Replica) bool { return x.NodeId == node }) {
 			ids = append(ids, r.Descriptor_.GetRangeId())
 		}
@@ -277,8 +280,8 @@ func (c *Cluster) rangesOn(ctx context.Context, node uint64, most int) (ids []ui
 	return ids, err
 }
 
-// waitVacated waits until a node has no replica that could be moved. A range with replicas on all other nodes cannot
-// move one there.
+// waitVacated waits until all replicas have left a node. It ignores ranges with a replica on every node, because their
+// replicas have nowhere to go.
 func (c *Cluster) waitVacated(ctx context.Context, node uint64) error {
 	for {
 		left, err := c.rangesOn(ctx, node, len(c.Nodes)-1)
@@ -313,17 +316,17 @@ func (c *Cluster) countOperation(nemesis string, err error) (what string, failed
 		a = &OperationCounts{}
 		c.operations[nemesis] = a
 	}
-	var no *refusal
+	var refused *refusal
 	switch {
 	case err == nil:
 		a.Done++
 		return "", nil
-	case errors.As(err, &no):
+	case errors.As(err, &refused):
 		if c.onlyNemesis() { // otherwise the other nemesis may be the reason
 			a.Refused++
-			a.Last = no.why
+			a.Last = refused.why
 		}
-		return "nothing: " + no.Error(), nil
+		return "nothing: " + refused.Error(), nil
 	}
 	return "", err
 }

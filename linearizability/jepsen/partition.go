@@ -12,111 +12,43 @@ import (
 
 // partitionNemeses cut links. A cut drops packets silently, so neither end gets an error.
 func partitionNemeses() []Nemesis {
-	needs := []Capability{Namespaces}
+	row := func(name, class, about string, begin beginFunc) Nemesis {
+		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Namespaces}, Begin: begin}
+	}
 	return []Nemesis{
-		{
-			Name:  "isolate-one",
-			Class: "F04",
-			About: "cuts one node off from all other nodes",
-			Needs: needs,
-			Begin: cut(isolated(one)),
-		},
-		{
-			Name:  "isolate-leader",
-			Class: "F04",
-			About: "cuts the leader of the clients' range off from all other nodes, but not from clients",
-			Needs: needs,
-			Begin: cut(isolated(leader)),
-		},
-		{
-			Name:  "halves",
-			Class: "F04",
-			About: "splits the nodes into a majority and a minority",
-			Needs: needs,
-			Begin: cut(halves),
-		},
-		{
-			Name:  "majorities-ring",
-			Class: "F04",
-			About: "lets each node reach a different majority",
-			Needs: needs,
-			Begin: cut(ring),
-		},
-		{
-			Name:  "bridge",
-			Class: "F04",
-			About: "splits the nodes into two halves that only one node connects",
-			Needs: needs,
-			Begin: cut(bridge),
-		},
-		{Name: "one-pair", Class: "F05", About: "cuts the link between two nodes", Needs: needs, Begin: cut(pairOnly)},
-		{
-			Name:  "deaf-leader",
-			Class: "F06",
-			About: "the leader receives nothing from other nodes, but can send",
-			Needs: needs,
-			Begin: cut(oneWay(leader, true)),
-		},
-		{
-			Name:  "mute-leader",
-			Class: "F06",
-			About: "the leader's messages to other nodes are lost, but it receives theirs",
-			Needs: needs,
-			Begin: cut(oneWay(leader, false)),
-		},
-		{
-			Name:  "deaf-one",
-			Class: "F06",
-			About: "one node receives nothing from other nodes, but can send",
-			Needs: needs,
-			Begin: cut(oneWay(one, true)),
-		},
-		{
-			Name:  "mute-one",
-			Class: "F06",
-			About: "one node's messages to other nodes are lost, but it receives theirs",
-			Needs: needs,
-			Begin: cut(oneWay(one, false)),
-		},
-		{
-			Name:  "one-way-pair",
-			Class: "F06",
-			About: "cuts one direction of the link between two nodes",
-			Needs: needs,
-			Begin: cut(oneWayPair),
-		},
-		{
-			Name:  "half-open",
-			Class: "F06",
-			About: "restarts a node while its links are cut: the others keep connections to a dead process",
-			Needs: needs,
-			Begin: halfOpen,
-		},
-		{
-			Name:  "clients-off",
-			Class: "F06",
-			About: "cuts clients off from one node, which other nodes still reach",
-			Needs: needs,
-			Begin: cut(clientsOff),
-		},
-		{
-			Name:  "clients-unanswered",
-			Class: "F06",
-			About: "one node receives requests, but its responses to clients are lost",
-			Needs: needs,
-			Begin: cut(clientsUnanswered),
-		},
+		row("isolate-one", "F04", "cuts one node off from all other nodes", cut(isolated(anyNode))),
+		row("isolate-leader", "F04",
+			"cuts the leader of the clients' range off from all other nodes, but not from clients",
+			cut(isolated(leader))),
+		row("halves", "F04", "splits the nodes into a majority and a minority", cut(halves)),
+		row("majorities-ring", "F04", "lets each node reach a different majority", cut(ring)),
+		row("bridge", "F04", "splits the nodes into two halves that only one node connects", cut(bridge)),
+		row("one-pair", "F05", "cuts the link between two nodes", cut(pairOnly)),
+		row("deaf-leader", "F06", "the leader receives nothing from other nodes, but can send",
+			cut(oneWay(leader, true))),
+		row("mute-leader", "F06", "the leader's messages to other nodes are lost, but it receives theirs",
+			cut(oneWay(leader, false))),
+		row("deaf-one", "F06", "one node receives nothing from other nodes, but can send", cut(oneWay(anyNode, true))),
+		row("mute-one", "F06", "one node's messages to other nodes are lost, but it receives theirs",
+			cut(oneWay(anyNode, false))),
+		row("one-way-pair", "F06", "cuts one direction of the link between two nodes", cut(oneWayPair)),
+		row("half-open", "F06",
+			"restarts a node while its links are cut: the others keep connections to a dead process", halfOpen),
+		row("clients-off", "F06", "cuts clients off from one node, which other nodes still reach", cut(clientsOff)),
+		row("clients-unanswered", "F06", "one node receives requests, but its responses to clients are lost",
+			cut(clientsUnanswered)),
 	}
 }
 
 // edges are directed links, as pairs of from and to.
 type edges [][2]int
 
-// shape draws the links to cut, and returns them with a description.
-type shape func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error)
+// drawPartition draws the links to cut, and returns them with a description.
+type drawPartition func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error)
 
-func cut(draw shape) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// cut returns a nemesis that cuts the drawn links until the heal.
+func cut(draw drawPartition) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		lost, what, err := draw(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -153,7 +85,7 @@ func without(n int, excluded []int) (out []int) {
 	return out
 }
 
-func isolated(choose chooseNodes) shape {
+func isolated(choose chooseNodes) drawPartition {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 		chosen, err := choose(ctx, c, r)
 		return between(chosen, without(c.Len(), chosen)), "isolated " + c.names(chosen), err
@@ -171,11 +103,11 @@ func ring(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	return ringEdges(circle), "ring: " + c.names(circle), nil
 }
 
-// ringEdges returns the links to cut so that each node of a ring reaches only its nearest neighbors: enough for a
-// majority with it or, for an even number of nodes, one more.
+// ringEdges returns the links to cut so that each node of a ring reaches only its nearest neighbors. Each node keeps
+// the same number of neighbors on both sides: the fewest with which it forms a majority.
 func ringEdges(circle []int) (out edges) {
 	n := len(circle)
-	reach := (n/2 + 1) / 2 // on each side
+	reach := (n/2 + 1) / 2 // number of reachable neighbors on each side
 	for i := range circle {
 		for j := i + 1; j < n; j++ {
 			if d := min(j-i, n-(j-i)); d > reach {
@@ -190,8 +122,8 @@ func bridge(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) 
 	all := drawNodes(c, r, c.Len())
 	middle, rest := all[0], all[1:]
 	left, right := rest[:len(rest)/2], rest[len(rest)/2:]
-	return between(left, right), fmt.Sprintf("%s | %s, connected by %s",
-		c.names(left), c.names(right), c.Nodes[middle].Name), nil
+	what := fmt.Sprintf("%s | %s, connected by %s", c.names(left), c.names(right), c.Nodes[middle].Name)
+	return between(left, right), what, nil
 }
 
 func pairOnly(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
@@ -201,12 +133,12 @@ func pairOnly(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error
 
 func oneWayPair(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	two := drawNodes(c, r, 2)
-	return edges{{two[0], two[1]}}, fmt.Sprintf("%s receives nothing from %s",
-		c.Nodes[two[1]].Name, c.Nodes[two[0]].Name), nil
+	what := fmt.Sprintf("%s receives nothing from %s", c.Nodes[two[1]].Name, c.Nodes[two[0]].Name)
+	return edges{{two[0], two[1]}}, what, nil
 }
 
-// oneWay cuts all links to a node (deaf) or from it.
-func oneWay(choose chooseNodes, deaf bool) shape {
+// oneWay cuts the links from all other nodes to the chosen node if deaf is set, and otherwise the opposite direction.
+func oneWay(choose chooseNodes, deaf bool) drawPartition {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
@@ -239,16 +171,15 @@ func clientsUnanswered(_ context.Context, c *Cluster, r *base.Rand) (edges, stri
 
 // halfOpen restarts a node while its links are cut. The resets of its connections are lost, so the other nodes and the
 // clients continue to use connections to the old process until the links are mended or the connections time out.
-func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	chosen := drawNodes(c, r, 1)
 	lost := between(chosen, append(without(c.Len(), chosen), Clients))
 	err := lost.each(c.Cut)
 	if err == nil {
 		err = errors.Join(c.Kill(chosen[0]), c.Nodes[chosen[0]].start())
 	}
-	return "restarted " + c.names(chosen) + " behind cut links", func(context.Context) error {
-		return lost.each(c.Mend)
-	}, err
+	heal := func(context.Context) error { return lost.each(c.Mend) }
+	return "restarted " + c.names(chosen) + " behind cut links", heal, err
 }
 
 // names returns the names of nodes.

@@ -12,10 +12,10 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Planned membership changes, as made by an operator.
+// This file contains the nemeses that make planned membership changes, as an operator would.
 
 // joinOne starts the spare node, which joins the cluster. The heal decommissions it.
-func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, func(context.Context) error, error) {
+func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
 	n := c.spare
 	if err := c.admit(ctx, n); err != nil {
 		return "", nil, err
@@ -59,7 +59,7 @@ func (c *Cluster) waitForReplica(ctx context.Context, node uint64) int {
 
 // decommission decommissions a node. The heal starts a new node in its place.
 func decommission(name string, choose chooseNodes) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -73,7 +73,8 @@ func decommission(name string, choose chooseNodes) beginFunc {
 	}
 }
 
-// decommissionNode decommissions a node and ends its process. If the cluster refuses, what describes the refusal.
+// decommissionNode decommissions a node and ends its process. If the cluster refuses, it returns a description of the
+// refusal and no error.
 func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node) (what string, err error) {
 	ctx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
@@ -140,7 +141,7 @@ func (n *Node) retire() {
 }
 
 // recommission starts to decommission a node, and cancels that when the first replica has moved.
-func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[drawNodes(c, r, 1)[0]]
 	rec, err := c.nodeRecord(ctx, n)
 	if err != nil {
@@ -155,22 +156,21 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, func(c
 	}
 	n.expectExit(true)
 	moved := func(op *metapb.Operation) bool { return op.Total > 0 && op.Left < op.Total }
-	some, cancel := c.withTimeout(ctx, operationTimeout)
+	waitCtx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
-	op, err := c.watchOperation(some, id, moved)
+	op, err := c.watchOperation(waitCtx, id, moved)
 	if err != nil {
 		return "", nil, err
 	}
 	if err := c.changeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION); err != nil {
-		var no *refusal
-		if !errors.As(err, &no) {
+		var refused *refusal
+		if !errors.As(err, &refused) {
 			return "", nil, err
 		}
 		// The node has already left.
 		n.retire()
-		return n.Name + " left before the decommission could be canceled", func(ctx context.Context) error {
-			return c.rejoin(ctx, n)
-		}, nil
+		rejoin := func(ctx context.Context) error { return c.rejoin(ctx, n) }
+		return n.Name + " left before the decommission could be canceled", rejoin, nil
 	}
 	n.revokeExpectedExit()
 	heal := func(ctx context.Context) error {
@@ -182,12 +182,12 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, func(c
 		}
 		return err
 	}
-	return fmt.Sprintf("canceled the decommission of %s with %d of %d replicas left",
-		n.Name, op.Left, op.Total), heal, nil
+	what := fmt.Sprintf("canceled the decommission of %s with %d of %d replicas left", n.Name, op.Left, op.Total)
+	return what, heal, nil
 }
 
 // drainOne drains a node and stops it. The heal starts and uncordons it.
-func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[drawNodes(c, r, 1)[0]]
 	rec, what, err := c.drain(ctx, "drain-one", n)
 	if err != nil || what != "" {
@@ -197,7 +197,8 @@ func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	return "drained and stopped " + n.Name, heal, n.stop()
 }
 
-// drain transfers all leaderships away from a node. If the cluster refuses, what describes the refusal.
+// drain transfers all leaderships away from a node. If the cluster refuses, it returns a description of the refusal and
+// no error.
 func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *metapb.NodeRecord, what string, err error) {
 	if rec, err = c.nodeRecord(ctx, n); err != nil {
 		return nil, "", err
@@ -226,18 +227,18 @@ func (c *Cluster) drain(ctx context.Context, nemesis string, n *Node) (rec *meta
 }
 
 // restartDrained starts a drained node and uncordons it.
-func (c *Cluster) restartDrained(ctx context.Context, n *Node, was *metapb.NodeRecord) error {
+func (c *Cluster) restartDrained(ctx context.Context, n *Node, previous *metapb.NodeRecord) error {
 	if err := n.start(); err != nil {
 		return err
 	}
 	_, err := c.waitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
-		return active(r) && r.NodeId == was.NodeId && r.Incarnation > was.Incarnation
+		return active(r) && r.NodeId == previous.NodeId && r.Incarnation > previous.Incarnation
 	})
-	return errors.Join(err, c.changeNode(ctx, was.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON))
+	return errors.Join(err, c.changeNode(ctx, previous.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON))
 }
 
 // rolling restarts every node, one after the other, each when the cluster reports that it is safe to stop.
-func rolling(ctx context.Context, c *Cluster, _ *base.Rand) (string, func(context.Context) error, error) {
+func rolling(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
 	start := time.Now()
 	for _, n := range c.Nodes {
 		rec, err := c.nodeRecord(ctx, n)

@@ -23,7 +23,7 @@ import (
 const (
 	scenarioFile = "scenario.json"
 	outcomeFile  = "outcome.json"
-	logFile      = "merged.log" // of all nodes, commands and faults, in the order of time
+	logFile      = "merged.log" // the output of all nodes, commands and nemeses, in chronological order
 	crashFile    = "crash.txt"  // the standard error of the process
 )
 
@@ -36,7 +36,7 @@ type Outcome struct {
 	Reached  []string      `json:"reached"` // the messages that processes have logged
 }
 
-// Play runs the scenario in the working directory, in this process, which must be built by Build.
+// Play runs the scenario file of the working directory in this process. The binary must have been built by Build.
 func Play() error {
 	s, err := ReadScenario(scenarioFile)
 	if err != nil {

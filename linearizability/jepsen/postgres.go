@@ -33,13 +33,14 @@ const (
 )
 
 const (
-	postgresShards = 2    // so that most faults of a primary also affect a standby
-	postgresPort   = 5432 // of shard 0
+	postgresShards = 2    // with two shards, a fault on a primary's machine usually hits a standby too
+	postgresPort   = 5432 // shard n listens on postgresPort+n
 	diskBytes      = 1 << 30
 )
 
-// postgresConfig is the agent's file. Small WAL limits keep the disk from filling without a nemesis. Predicate locks
-// stay on rows, so that transactions on different groups of keys do not conflict.
+// postgresConfig is the template of the agent's configuration file. Small WAL limits keep the disk from filling without
+// a nemesis. Predicate locks are not promoted from rows to pages, so that transactions on different groups of keys do
+// not conflict.
 const postgresConfig = `group: %s
 directory: %q
 listen: %s
@@ -78,9 +79,11 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 	}
 	if cfg.Flaw == NoModule {
 		module = "none"
-	} else if out, err := exec.CommandContext(ctx, agent, "install-module",
-		"--output", module).CombinedOutput(); err != nil {
-		return fmt.Errorf("compile the fencing module: %w\n%s", err, out)
+	} else {
+		install := exec.CommandContext(ctx, agent, "install-module", "--output", module)
+		if out, err := install.CombinedOutput(); err != nil {
+			return fmt.Errorf("compile the fencing module: %w\n%s", err, out)
+		}
 	}
 	if cfg.BusyAdmin {
 		c.admin = newAdministrator(c)
@@ -94,8 +97,8 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 			n.args = append(n.args, "--support-duration", adminLease.String())
 		}
 		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
-		if err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755),
-			m.mount(0, diskBytes)); err != nil {
+		err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0, diskBytes))
+		if err != nil {
 			return err
 		}
 	}
@@ -113,9 +116,8 @@ func (c *Cluster) connectPostgres(ctx context.Context, flaw Flaw) (err error) {
 	}
 	c.group.kv = c.sql
 	for _, id := range c.group.shards {
-		if err := eventually(ctx, func(ctx context.Context) error {
-			return c.sql.exec(ctx, id, createTable)
-		}); err != nil {
+		create := func(ctx context.Context) error { return c.sql.exec(ctx, id, createTable) }
+		if err := eventually(ctx, create); err != nil {
 			return fmt.Errorf("create the table in shard %d: %w; end of an agent's log:\n%s",
 				id, err, lastLines(c.Nodes[0].postgresLogs()[0].Log, 10))
 		}
@@ -158,10 +160,11 @@ func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStat
 func (c *Cluster) standbysStream(ctx context.Context) error {
 	shards, err := c.listShards(ctx)
 	for _, s := range shards {
-		if !slices.ContainsFunc(s.Copies, func(p *clusterpb.CopyStatus) bool {
+		isHealthyPrimary := func(p *clusterpb.CopyStatus) bool {
 			behind := slices.ContainsFunc(p.Followers, func(f *clusterpb.FollowerStatus) bool { return !f.CaughtUp })
 			return p.Serves && !behind && len(p.Followers) == len(s.Descriptor_.GetReplicas())-1
-		}) {
+		}
+		if !slices.ContainsFunc(s.Copies, isHealthyPrimary) {
 			err = errors.Join(err,
 				fmt.Errorf("shard %d has no primary, or a standby has not caught up: %v", s.Shard, s.Copies))
 		}

@@ -15,16 +15,18 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// The busy administrator works on each shard of PostgreSQL while the clients run. Its chores are not faults: they must
-// cause no failover, and must not delay one. A chore that is in progress continues during a fault. The next one starts
-// after the recovery, so that a new lock is not mistaken for a missing leader.
+// The busy administrator imitates a database administrator who works on each PostgreSQL shard while the clients run.
+// Its chores, such as locking a catalog, are not faults: they must neither cause nor delay a failover. A chore that is
+// in progress continues during a fault. The next chore starts only after the recovery, so that clients who wait for a
+// new lock are not mistaken for a shard without a primary.
 
 const (
 	// choreTime is how long a chore lasts. It exceeds the agent's unresponsive_after.
 	choreTime = 7 * time.Second
 	// chorePause separates two chores, so that clients get their turn.
 	chorePause = 500 * time.Millisecond
-	// leaderLimit is the time after which a shard must accept writes, from the moment at which a copy could lead.
+	// leaderLimit is the time within which a shard must accept writes again, once one of its copies is able to become
+	// the primary.
 	leaderLimit = 10 * time.Second
 	// adminLease replaces the default lease. A machine that runs all nodes can stall for longer than the default, and
 	// the check would blame the administrator for the failover.
@@ -35,36 +37,37 @@ const (
 
 // AdminReport describes the work of the busy administrator.
 type AdminReport struct {
-	Chores        map[string]int `json:"chores"`         // those that had their effect, by name
-	LeaderSeconds []float64      `json:"leader_seconds"` // for each fault: until all shards accepted writes
+	Chores        map[string]int `json:"chores"`         // number of successful runs, by name of the chore
+	LeaderSeconds []float64      `json:"leader_seconds"` // for each fault, the time until all shards accepted writes
 }
 
-// administrator is safe for concurrent use.
+// administrator runs the chores, and checks the failovers. It is safe for concurrent use.
 type administrator struct {
-	c           *Cluster
-	paused      atomic.Bool // no chore starts
-	failingOver atomic.Bool // from a fault until all shards accept writes
+	cluster     *Cluster
+	paused      atomic.Bool // while set, no new chore starts
+	failingOver atomic.Bool // set from a fault until all shards accept writes
 
 	mu       sync.Mutex
 	report   AdminReport
 	failures map[string][]error        // by chore
-	started  [postgresShards]int       // number of chores
+	started  [postgresShards]int       // number of chores started on each shard
 	repaired [postgresShards]time.Time // when a postgresql.conf was last corrected
 }
 
 func newAdministrator(c *Cluster) *administrator {
-	return &administrator{c: c, report: AdminReport{Chores: map[string]int{}}, failures: map[string][]error{}}
+	return &administrator{cluster: c, report: AdminReport{Chores: map[string]int{}}, failures: map[string][]error{}}
 }
 
-// start starts the chores. The result ends them, and returns when their effects are undone.
+// start starts the chores. stop ends them, and returns when their effects are undone.
 func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
-	for _, id := range a.c.group.shards {
+	for _, id := range a.cluster.group.shards {
 		r := base.NewRand(r.Uint64())
 		wg.Go(func() {
 			for pause(ctx, nil, chorePause) {
-				if a.repairFiles(id); !a.paused.Load() { // a clone or rewind may have kept a bad line
+				// Repair the files each time, because a clone or a rewind may have copied badLine.
+				if a.repairFiles(id); !a.paused.Load() {
 					a.work(ctx, id, r)
 				}
 			}
@@ -76,19 +79,19 @@ func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
 	}
 }
 
-// work does the next chore on a shard. The shards start at different places of the list, and each goes through it.
+// work does the next chore on a shard. Each shard cycles through the list of chores, from a different starting point.
 func (a *administrator) work(ctx context.Context, id shard.ID, r *base.Rand) {
-	all := chores()
+	all := adminChores()
 	a.mu.Lock()
 	chore := all[(a.started[id]+int(id)*len(all)/postgresShards)%len(all)]
 	a.started[id]++
 	a.mu.Unlock()
-	primary, standbys := a.c.copiesOf(id)
+	primary, standbys := a.cluster.copiesOf(id)
 	if primary == nil || len(standbys) == 0 {
 		return
 	}
-	w := workplace{administrator: a, id: id, rand: r, primary: primary, standby: pick(r, standbys)}
-	a.c.logger.Info("chore started", "shard", id, "chore", chore.name,
+	w := choreTarget{administrator: a, id: id, rand: r, primary: primary, standby: pick(r, standbys)}
+	a.cluster.logger.Info("chore started", "shard", id, "chore", chore.name,
 		"primary", primary.Name, "standby", w.standby.Name)
 	limit, cancel := context.WithTimeout(ctx, choreTime)
 	defer cancel()
@@ -129,14 +132,14 @@ func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 	}
 	took := make([]time.Duration, postgresShards)
 	var wg sync.WaitGroup
-	for _, id := range a.c.group.shards {
+	for _, id := range a.cluster.group.shards {
 		wg.Go(func() {
-			err := a.c.group.waitServing(ctx, []shard.ID{id})
+			err := a.cluster.group.waitServing(ctx, []shard.ID{id})
 			a.mu.Lock()
 			took[id] = min(time.Since(injected), time.Since(a.repaired[id]))
 			a.mu.Unlock()
 			if err != nil || took[id] > leaderLimit {
-				a.c.violated("a leader soon after a fault",
+				a.cluster.violated("a leader soon after a fault",
 					"%s; shard %d accepted no write for %.1f s, want at most %s: %v",
 					fault, id, took[id].Seconds(), leaderLimit, err)
 			}
@@ -152,7 +155,7 @@ func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, quiet []interval) error {
 	filter := &eventpb.Filter{Group: groupName, Kinds: []eventpb.Kind{eventpb.Kind_KIND_LEADER_CHANGED}}
 	var resp *clusterpb.ListEventsResponse
-	err := a.c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+	err := a.cluster.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
 		resp, err = cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter})
 		return err
 	})
@@ -163,7 +166,8 @@ func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, qu
 		at := time.UnixMicro(e.UnixMicros).Sub(start)
 		isQuiet := slices.ContainsFunc(quiet, func(i interval) bool { return i.from <= at && at < i.to })
 		if isQuiet && e.Message != "planned hand-over" {
-			a.c.violated("no failover without a fault", "shard %d at %.1f s: %s", e.GetShard(), at.Seconds(), e.Message)
+			a.cluster.violated("no failover without a fault", "shard %d at %.1f s: %s",
+				e.GetShard(), at.Seconds(), e.Message)
 		}
 	}
 	return nil

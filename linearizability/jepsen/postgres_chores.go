@@ -18,15 +18,15 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// chore is a piece of an administrator's work. do lasts until ctx ends, and then undoes its effect. It returns an error
-// if it had none.
-type chore struct {
+// adminChore is a task of the busy administrator. do disturbs a shard until ctx ends, and then undoes the disturbance.
+// It returns an error if it could not disturb the shard.
+type adminChore struct {
 	name string
-	do   func(workplace, context.Context) error
+	do   func(choreTarget, context.Context) error
 }
 
-// workplace is a shard at the start of a chore.
-type workplace struct {
+// choreTarget is the shard on which a chore works, with its primary and a standby as of the start of the chore.
+type choreTarget struct {
 	*administrator
 	id               shard.ID
 	rand             *base.Rand
@@ -34,7 +34,7 @@ type workplace struct {
 }
 
 const (
-	// badLine is an error in postgresql.conf, and in pg_hba.conf.
+	// badLine is misspelled on purpose. It is invalid both in postgresql.conf and in pg_hba.conf.
 	badLine = "wrok_mem = 8MB\n"
 	// endAgentSessions makes the agent log in again. It reads no catalog that a chore locks.
 	endAgentSessions = `SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity(NULL)
@@ -42,33 +42,33 @@ const (
 	tooManyConnections = "53300"
 )
 
-func chores() []chore {
-	repeat := func(statements ...string) func(workplace, context.Context) error {
-		return func(w workplace, ctx context.Context) error { return w.repeat(ctx, statements) }
+func adminChores() []adminChore {
+	repeat := func(statements ...string) func(choreTarget, context.Context) error {
+		return func(w choreTarget, ctx context.Context) error { return w.repeat(ctx, statements) }
 	}
-	lock := func(table string) func(workplace, context.Context) error {
-		return func(w workplace, ctx context.Context) error { return w.lock(ctx, table) }
+	lock := func(table string) func(choreTarget, context.Context) error {
+		return func(w choreTarget, ctx context.Context) error { return w.lock(ctx, table) }
 	}
-	spoil := func(file string) func(workplace, context.Context) error {
-		return func(w workplace, ctx context.Context) error { return w.spoil(ctx, file) }
+	breakConfig := func(file string) func(choreTarget, context.Context) error {
+		return func(w choreTarget, ctx context.Context) error { return w.breakConfig(ctx, file) }
 	}
-	return []chore{
+	return []adminChore{
 		{"lock pg_authid", lock("pg_authid")},
-		{"stop the startup process", workplace.stopReplay},
+		{"stop the startup process", choreTarget.stopReplay},
 		{"vacuum full", repeat("VACUUM FULL pg_class", "VACUUM FULL pg_authid", "VACUUM FULL pg_database")},
-		{"exhaust connections", workplace.exhaustConnections},
-		{"reload a bad postgresql.conf", spoil("postgresql.conf")},
+		{"exhaust connections", choreTarget.exhaustConnections},
+		{"reload a bad postgresql.conf", breakConfig("postgresql.conf")},
 		{"lock pg_class", lock("pg_class")},
-		{"stop an auxiliary process", workplace.stopAuxiliary},
+		{"stop an auxiliary process", choreTarget.stopAuxiliary},
 		{"reindex", repeat("REINDEX TABLE pg_class", "REINDEX TABLE pg_authid", "REINDEX TABLE pg_attribute")},
-		{"reload a bad pg_hba.conf", spoil("pg_hba.conf")},
+		{"reload a bad pg_hba.conf", breakConfig("pg_hba.conf")},
 	}
 }
 
-func (w workplace) anyCopy() *Node { return pick(w.rand, []*Node{w.primary, w.standby}) }
+func (w choreTarget) anyCopy() *Node { return pick(w.rand, []*Node{w.primary, w.standby}) }
 
 // connect returns a session that is closed when ctx ends.
-func (w workplace) connect(ctx context.Context, n *Node) (*pgx.Conn, error) {
+func (w choreTarget) connect(ctx context.Context, n *Node) (*pgx.Conn, error) {
 	conn, err := pgx.Connect(ctx, "postgres://postgres@"+serverAddress(n.IP, w.id)+"/postgres?sslmode=disable")
 	if err == nil {
 		context.AfterFunc(ctx, func() { _ = conn.PgConn().Conn().Close() }) // the server ends the session
@@ -77,7 +77,7 @@ func (w workplace) connect(ctx context.Context, n *Node) (*pgx.Conn, error) {
 }
 
 // repeat runs statements on the primary in turn. Some may fail, because they deadlock with clients.
-func (w workplace) repeat(ctx context.Context, statements []string) error {
+func (w choreTarget) repeat(ctx context.Context, statements []string) error {
 	conn, err := w.connect(ctx, w.primary)
 	if err != nil {
 		return err
@@ -94,7 +94,7 @@ func (w workplace) repeat(ctx context.Context, statements []string) error {
 }
 
 // lock holds an exclusive lock on the primary, which the standbys replay.
-func (w workplace) lock(ctx context.Context, table string) error {
+func (w choreTarget) lock(ctx context.Context, table string) error {
 	conn, err := w.connect(ctx, w.primary)
 	if err == nil {
 		_, err = conn.Exec(ctx, "BEGIN; LOCK "+table+"; "+endAgentSessions)
@@ -106,7 +106,7 @@ func (w workplace) lock(ctx context.Context, table string) error {
 }
 
 // exhaustConnections takes all connection slots of a server, including those of its agent and of superusers.
-func (w workplace) exhaustConnections(ctx context.Context) error {
+func (w choreTarget) exhaustConnections(ctx context.Context) error {
 	n := w.anyCopy()
 	first, err := w.connect(ctx, n)
 	for full := false; err == nil; {
@@ -123,8 +123,8 @@ func (w workplace) exhaustConnections(ctx context.Context) error {
 	return err
 }
 
-// spoil appends a bad line to a file of a server, and reloads it.
-func (w workplace) spoil(ctx context.Context, file string) error {
+// breakConfig appends badLine to a configuration file of a server, and makes the server reload the file.
+func (w choreTarget) breakConfig(ctx context.Context, file string) error {
 	n := w.anyCopy()
 	f, err := os.OpenFile(filepath.Join(n.machine.dataDir(w.id), file), os.O_WRONLY|os.O_APPEND, 0)
 	if err != nil {
@@ -141,10 +141,10 @@ func (w workplace) spoil(ctx context.Context, file string) error {
 
 // repairFiles removes the bad line from the files of all copies of a shard. It truncates, which works on a full disk.
 func (a *administrator) repairFiles(id shard.ID) {
-	for _, n := range a.c.Nodes {
+	for _, n := range a.cluster.Nodes {
 		for _, file := range []string{"postgresql.conf", "pg_hba.conf"} {
 			path := filepath.Join(n.machine.dataDir(id), file)
-			text, _ := os.ReadFile(path) // a nemesis may have deleted it
+			text, _ := os.ReadFile(path) // a nemesis may have deleted the file
 			if !bytes.HasSuffix(text, []byte(badLine)) || os.Truncate(path, int64(len(text)-len(badLine))) != nil {
 				continue
 			}
@@ -157,9 +157,10 @@ func (a *administrator) repairFiles(id shard.ID) {
 	}
 }
 
-// stopReplay stops the startup process of a standby. If a fault occurs, that lasts until the failover is over.
-func (w workplace) stopReplay(ctx context.Context) error {
-	return w.stop(w.standby, "startup", func() {
+// stopReplay pauses the startup process of a standby, which replays the WAL. If a fault occurs meanwhile, the process
+// stays paused until the failover is over.
+func (w choreTarget) stopReplay(ctx context.Context) error {
+	return w.suspend(w.standby, "startup", func() {
 		<-ctx.Done()
 		for w.failingOver.Load() {
 			<-time.After(pollInterval)
@@ -167,20 +168,20 @@ func (w workplace) stopReplay(ctx context.Context) error {
 	})
 }
 
-func (w workplace) stopAuxiliary(ctx context.Context) error {
+func (w choreTarget) stopAuxiliary(ctx context.Context) error {
 	n := w.primary
 	titles := []string{"checkpointer", "background writer", "walwriter", "autovacuum launcher", "walsender"}
 	if w.anyCopy() == w.standby {
 		n, titles = w.standby, []string{"checkpointer", "background writer", "walreceiver"}
 	}
-	return w.stop(n, pick(w.rand, titles), func() { <-ctx.Done() })
+	return w.suspend(n, pick(w.rand, titles), func() { <-ctx.Done() })
 }
 
-// stop stops a process of a server until wait returns.
-func (w workplace) stop(n *Node, title string, wait func()) error {
+// suspend pauses the server process with the given title until wait returns.
+func (w choreTarget) suspend(n *Node, title string, wait func()) error {
 	pids := n.machine.serverPIDs(w.id, roleBackend)
 	i := slices.IndexFunc(pids, func(pid int) bool {
-		line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty after the exit
+		line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty if the process has exited
 		return strings.HasPrefix(string(line), "postgres: "+title)
 	})
 	if i < 0 {

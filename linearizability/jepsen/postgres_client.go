@@ -21,15 +21,18 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file runs the transactions of workloads in SQL. Each one reads a group of keys, whose revision is that of its
-// newest row, and may then write some of them. All are serializable. A standby refuses that level, so only a server
-// that considers itself a primary answers.
+// This file runs the transactions of workloads in SQL. Each transaction reads a group of keys, and may then write some
+// of them. The revision of a group is the revision of its newest row. All transactions are serializable. A standby
+// refuses that isolation level, so only a server that considers itself a primary answers.
 
 const (
-	createTable = `CREATE TABLE IF NOT EXISTS items (key bytea PRIMARY KEY, value bytea, created bigint, modified bigint, version bigint)`
+	createTable = `CREATE TABLE IF NOT EXISTS items ` +
+		`(key bytea PRIMARY KEY, value bytea, created bigint, modified bigint, version bigint)`
 	selectItems = `SELECT key, value, created, modified, version FROM items WHERE key >= $1 AND key < $2 ORDER BY key`
-	upsertItem  = `INSERT INTO items VALUES ($1, $2, $3, $3, 1) ON CONFLICT (key) DO UPDATE SET value = $2, modified = $3, version = items.version + 1`
-	digestItems = `SELECT count(*) || ' rows, ' || md5(coalesce(string_agg(items::text, '' ORDER BY key), '')) FROM items`
+	upsertItem  = `INSERT INTO items VALUES ($1, $2, $3, $3, 1) ` +
+		`ON CONFLICT (key) DO UPDATE SET value = $2, modified = $3, version = items.version + 1`
+	digestItems = `SELECT count(*) || ' rows, ' || md5(coalesce(string_agg(items::text, '' ORDER BY key), '')) ` +
+		`FROM items`
 )
 
 // SQLSTATE codes.
@@ -44,8 +47,8 @@ const (
 	// cancelAfter is the time after which a client cancels a commit. It is shorter than a lease, so a primary that is
 	// cut off still serves reads then.
 	cancelAfter = 100 * time.Millisecond
-	// staleSessions is the number of sessions that are kept open for doStale. A paused server costs one per
-	// attemptTimeout, and some must remain until it continues.
+	// staleSessions is the number of sessions that are kept open for doStale. While a server is paused, one session is
+	// lost every attemptTimeout, and some sessions must be left when the server resumes.
 	staleSessions = 8
 	maxSessions   = 40 // per pool; two pools fit into the default max_connections
 )
@@ -87,14 +90,14 @@ func newPool(address string, minSessions int32, flaw Flaw) (*pgxpool.Pool, error
 	if err != nil {
 		return nil, err
 	}
-	cfg.MinConns, cfg.MaxConns, cfg.HealthCheckPeriod, cfg.ConnConfig.ConnectTimeout = minSessions,
-		maxSessions, time.Second, dialTimeout
-	// The request itself must reach a server that wakes up.
+	cfg.MinConns, cfg.MaxConns = minSessions, maxSessions
+	cfg.HealthCheckPeriod, cfg.ConnConfig.ConnectTimeout = time.Second, dialTimeout
+	// Do not ping before a request: the request itself must be waiting when a paused server resumes.
 	cfg.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false }
 	cfg.ConnConfig.RuntimeParams = map[string]string{
 		"default_transaction_isolation": "serializable",
 		"enable_seqscan":                "off", // a scan would conflict with all writes
-		"jit":                           "off", // the cost of a disabled scan would trigger it
+		"jit":                           "off", // the high cost estimate of a disabled scan would trigger JIT
 		"log_min_messages":              "log", // errors of statements are in the history
 	}
 	if flaw == LocalCommit {
@@ -137,7 +140,7 @@ func (c *sqlClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result 
 // doStale implements databaseClient. It uses a session that may be older than the last failover.
 func (c *sqlClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	s := c.servers[id][rand.IntN(len(c.hosts))]
-	// A setup must not end with an unknown outcome.
+	// Unconditional writes belong to the setup of a workload, which must not risk an unknown outcome.
 	if len(txn.Puts) > 0 && len(txn.Conditions) == 0 || !s.staleBusy.TryLock() {
 		return nil, errNoConnection
 	}
@@ -218,15 +221,15 @@ func execute(ctx context.Context, conn *pgxpool.Conn, txn *kvpb.Txn) (*kvpb.Resu
 	return result, conn.SendBatch(ctx, &batch).Close()
 }
 
-// commit commits, and cancels the statement if it takes long. PostgreSQL by itself then reports success without waiting
-// for a standby, and applications ignore its warning. So does this client.
+// commit commits, and cancels the COMMIT statement after cancelAfter. Plain PostgreSQL then reports success with a
+// warning, without waiting for a standby. This client ignores the warning, as applications do.
 func (c *sqlClient) commit(ctx context.Context, conn *pgxpool.Conn) error {
 	session := conn.Conn().PgConn()
-	impatient := time.AfterFunc(cancelAfter, func() {
+	cancelTimer := time.AfterFunc(cancelAfter, func() {
 		c.cancels.Add(1)
 		_ = session.CancelRequest(ctx) // the server may be unreachable
 	})
-	defer impatient.Stop()
+	defer cancelTimer.Stop()
 	_, err := conn.Exec(ctx, "COMMIT")
 	if e := serverError(err); err == nil || e.SeverityUnlocalized == "ERROR" || e.Code == cannotConnectNow {
 		return err
@@ -257,9 +260,7 @@ func (c *sqlClient) digest(ctx context.Context, id shard.ID, host string) (diges
 	if i < 0 {
 		return "", fmt.Errorf("unknown host %q", host)
 	}
-	err = pgx.BeginTxFunc(ctx, c.servers[id][i].current,
-		pgx.TxOptions{IsoLevel: pgx.RepeatableRead}, func(tx pgx.Tx) error {
-			return tx.QueryRow(ctx, digestItems).Scan(&digest)
-		})
+	query := func(tx pgx.Tx) error { return tx.QueryRow(ctx, digestItems).Scan(&digest) }
+	err = pgx.BeginTxFunc(ctx, c.servers[id][i].current, pgx.TxOptions{IsoLevel: pgx.RepeatableRead}, query)
 	return digest, err
 }

@@ -18,7 +18,13 @@ import (
 // heal.
 func postgresNemeses() []Nemesis {
 	row := func(name, class, about string, begin beginFunc) Nemesis {
-		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Servers}, Begin: survived(begin)}
+		return Nemesis{
+			Name:  name,
+			Class: class,
+			About: about,
+			Needs: []Capability{Servers},
+			Begin: awaitingFailover(begin),
+		}
 	}
 	return []Nemesis{
 		row("pg-kill-postmaster", "F01", "kills a primary's postmaster, but not its children",
@@ -39,8 +45,8 @@ func postgresNemeses() []Nemesis {
 			disturb("paused the agent of", leader, pauseRoles(roleAgent))),
 		row("pg-pause-node", "F03", "pauses a primary's Cairn node",
 			disturb("paused only the node of", leader, func(n *Node) error { return n.pauseProcess(true) })),
-		row("pg-pause-machine", "F03", "pauses a primary's server, agent and node", hold(leader)),
-		row("pg-pause-standby", "F03", "pauses a standby's server, agent and node", hold(standby)),
+		row("pg-pause-machine", "F03", "pauses a primary's server, agent and node", pauseNodes(leader)),
+		row("pg-pause-standby", "F03", "pauses a standby's server, agent and node", pauseNodes(standby)),
 		row("pg-isolate", "F04", "cuts a primary off from all other nodes, but not from clients",
 			cut(isolated(leader))),
 		row("pg-unplug", "F04", "cuts a primary off from all other nodes and from clients", cut(unplugged)),
@@ -50,20 +56,21 @@ func postgresNemeses() []Nemesis {
 			cut(oneWay(leader, false))),
 		row("pg-disk-full", "F09", "fills a primary's disk, and writes WAL until the server fails", fillDisk),
 		row("pg-delete-data", "F11", "kills a primary's server and deletes its data directory",
-			alone(disturb("deleted the data directories of", leader, deleteData))),
+			exclusive(disturb("deleted the data directories of", leader, deleteData))),
 		row("pg-replace-disk", "F11", "restarts a primary's machine without data and without the agent's state",
-			alone(disturb("replaced the disk of", leader, emptyDisk))),
+			exclusive(disturb("replaced the disk of", leader, emptyDisk))),
 		row("pg-transfer", rangeClass, "transfers each shard to a standby", transferPrimaries),
 	}
 }
 
-// leaseTime exceeds a lease. Until then, a write may succeed at a primary that has lost its node.
+// leaseTime is longer than a primary's lease. For this long, a write may still succeed at a primary that has lost its
+// Cairn node.
 const leaseTime = 600 * time.Millisecond
 
-// survived wraps a nemesis, and waits until all shards accept writes. So a former primary has stale data by the time of
-// the heal.
-func survived(begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// awaitingFailover wraps a nemesis so that it waits until all shards accept writes again. A former primary therefore
+// has stale data by the time of the heal.
+func awaitingFailover(begin beginFunc) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		what, heal, err := begin(ctx, c, r)
 		switch {
 		case err != nil || !c.onlyNemesis():
@@ -76,21 +83,22 @@ func survived(begin beginFunc) beginFunc {
 	}
 }
 
-// standby chooses a node that follows in shard 0.
+// standby chooses a node with a standby of shard 0, or any node if there is none.
 func standby(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	route := c.group.routes.Route(0)
 	for _, i := range drawNodes(c, r, c.Len()) {
-		if slices.ContainsFunc(route.Copies, func(m shard.Member) bool {
+		isStandby := func(m shard.Member) bool {
 			return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node
-		}) {
+		}
+		if slices.ContainsFunc(route.Copies, isStandby) {
 			return []int{i}, nil
 		}
 	}
-	return one(ctx, c, r)
+	return anyNode(ctx, c, r)
 }
 
-// disturb returns a nemesis that calls do for a node. The heal continues its processes and starts Cairn, which must
-// restore the rest.
+// disturb returns a nemesis that calls do for the chosen node. The heal resumes the node's processes and starts Cairn,
+// which must bring the agent and the servers back.
 func disturb(verb string, choose chooseNodes, do func(*Node) error) beginFunc {
 	return applyTo(verb, choose, func(c *Cluster, i int) error { return do(c.Nodes[i]) },
 		func(ctx context.Context, c *Cluster, i int) error { return errors.Join(c.Resume(i), c.Restart(ctx, i)) })
@@ -107,17 +115,19 @@ func pauseRoles(roles role) func(*Node) error {
 	return func(n *Node) error { return n.machine.pause(roles, true) }
 }
 
-// killMachine pauses all processes first, so that none reacts to the death of another.
+// killMachine kills all processes of a node. It pauses them first, so that none reacts to the death of another.
 func killMachine(n *Node) error { return errors.Join(n.pause(true), n.end(syscall.SIGKILL)) }
 
-// deleteData pauses the agent meanwhile, so that it does not start a server on half of a directory.
+// deleteData kills the servers of a node and deletes their data. It pauses the agent meanwhile, so that the agent does
+// not start a server on a half-deleted directory.
 func deleteData(n *Node) error {
 	m := n.machine
 	return errors.Join(m.pause(roleAgent, true), m.end(roleServer, syscall.SIGKILL),
 		m.remove("*/data"), m.pause(roleAgent, false))
 }
 
-// emptyDisk restarts the machine at once, so that its empty copies take part in the choice of the next primaries.
+// emptyDisk deletes the files of a machine's shards. It restarts the machine at once, so that the empty copies take
+// part in the choice of the next primaries.
 func emptyDisk(n *Node) error { return errors.Join(killMachine(n), n.machine.remove("*/*"), n.start()) }
 
 func unplugged(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
@@ -130,7 +140,7 @@ const maxSpareSegments = 16
 
 // fillDisk fills the disk of a primary. The server notices only when it has used its spare WAL segments, so the nemesis
 // skips to the next segment until a postmaster has exited.
-func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return n.machine.free() }
 	before, err := n.machine.pids(rolePostmaster)
@@ -139,7 +149,7 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	}
 	for range maxSpareSegments {
 		for _, id := range c.group.shards {
-			// It is meant to fail.
+			// The statement is expected to fail once the spare segments are used up.
 			_ = c.sql.exec(ctx, id, "SELECT pg_logical_emit_message(true, 'jepsen', ''), pg_switch_wal()")
 		}
 		now, err := n.machine.pids(rolePostmaster)
@@ -147,10 +157,9 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 			return what, heal, err
 		}
 	}
-	// else Cairn was just moving it
-	if slices.ContainsFunc(c.group.shards, func(id shard.ID) bool {
-		return c.group.routes.Route(id).Leader.Endpoint == n.endpoint
-	}) {
+	// A server should have failed, unless Cairn has just moved the primaries to other nodes.
+	isPrimaryHere := func(id shard.ID) bool { return c.group.routes.Route(id).Leader.Endpoint == n.endpoint }
+	if slices.ContainsFunc(c.group.shards, isPrimaryHere) {
 		c.violated("nemeses have an effect", "%s, but no server failed within %d WAL segments", what, maxSpareSegments)
 	}
 	return what, heal, nil
@@ -158,7 +167,7 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 
 // transferPrimaries transfers each shard to a random standby, as cairn shard transfer does. Only another nemesis may
 // make that fail.
-func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	ctx, cancel := context.WithTimeout(ctx, zoneTimeout)
 	defer cancel()
 	shards, err := c.listShards(ctx)

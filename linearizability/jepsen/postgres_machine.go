@@ -33,8 +33,8 @@ const (
 
 const agentProgram = "cairn-postgres"
 
-// sharedDir returns the directory of the files that the user postgres needs. The directory of a report may be closed to
-// that user, or too long for a socket.
+// sharedDir returns the directory for the files that the user postgres needs. The report directory will not do: that
+// user may lack access to it, and its path may be too long for a Unix socket.
 func (n *network) sharedDir() string { return filepath.Join(os.TempDir(), n.name+"-postgres") }
 
 func (n *network) machine(i int) *machine {
@@ -49,7 +49,8 @@ func (n *network) removeMachines() (err error) {
 	for i := range n.size {
 		m := n.machine(i)
 		err = errors.Join(err, m.end(roleAny, syscall.SIGKILL))
-		_ = syscall.Unmount(m.disk, syscall.MNT_DETACH) // it may not be mounted; if it still is, RemoveAll fails
+		// The disk may not be mounted. If it stays mounted, RemoveAll reports an error.
+		_ = syscall.Unmount(m.disk, syscall.MNT_DETACH)
 	}
 	return errors.Join(err, os.RemoveAll(n.sharedDir()))
 }
@@ -68,9 +69,10 @@ func (m *machine) pids(roles role) (pids []int, err error) {
 	return pids, nil
 }
 
-// roleOf returns the role of a process; 0 for Cairn, for commands of the harness, and after its exit.
+// roleOf returns the role of a process. It returns 0 for Cairn, for commands of the harness, and for a process that has
+// exited.
 func roleOf(pid int) role {
-	line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty after the exit
+	line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty if the process has exited
 	program, _, _ := strings.Cut(string(line), "\x00")
 	switch name := filepath.Base(program); {
 	case strings.HasPrefix(program, "postgres: "), strings.HasPrefix(name, "pg_"), name == "initdb":

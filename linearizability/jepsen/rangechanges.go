@@ -65,11 +65,9 @@ func merge(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (Changes
 	return Changes{Merges: 1}, err
 }
 
-// changeRanges returns a nemesis that applies random changes until the heal, which waits for active ones.
-func changeRanges(
-	of ...change,
-) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// changeRanges returns a nemesis that makes random changes of the given kinds. The heal waits for changes in progress.
+func changeRanges(kinds ...change) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		work := context.WithoutCancel(ctx) // the workers run until the heal
 		stop := make(chan struct{})
 		var wg sync.WaitGroup
@@ -77,7 +75,7 @@ func changeRanges(
 			r := base.NewRand(r.Uint64())
 			wg.Go(func() {
 				for pause(work, stop, changePause) {
-					c.changeOnce(work, of[r.Int63n(int64(len(of)))], r)
+					c.changeOnce(work, kinds[r.Int63n(int64(len(kinds)))], r)
 				}
 			})
 		}
@@ -96,18 +94,18 @@ func (c *Cluster) changeOnce(ctx context.Context, do change, r *base.Rand) {
 	if len(key) == 0 {
 		return
 	}
-	var did Changes
-	err := c.callNode(ctx, int(r.Int63n(int64(len(c.Nodes)))),
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
-			did, err = do(ctx, cl, key)
-			return err
-		})
+	var outcome Changes
+	node := c.randomNode(r)
+	err := c.callNode(ctx, node, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+		outcome, err = do(ctx, cl, key)
+		return err
+	})
 	switch status.Code(err) {
 	case codes.OK:
 	case codes.FailedPrecondition, codes.Aborted, codes.InvalidArgument:
-		did = Changes{Refused: 1}
+		outcome = Changes{Refused: 1}
 	default:
-		did = Changes{Unanswered: 1}
+		outcome = Changes{Unanswered: 1}
 	}
-	c.splits.add(did)
+	c.splits.add(outcome)
 }

@@ -20,7 +20,7 @@ import (
 // A run has two keyspaces for clients: default, with a single range, and one with many ranges for the workloads that
 // support splits. Nemeses split and merge the ranges of the latter.
 
-// Ranges is the presence of a workload that supports splits. Nemeses that split and merge ranges need it.
+// Ranges is the capability of a run with a workload that supports splits. Nemeses that split and merge ranges need it.
 const Ranges Capability = "ranges"
 
 // keyspace identifies a keyspace of a run.
@@ -39,7 +39,7 @@ const manyRangesKeyspace = "ranges"
 type splitState struct {
 	mu      sync.Mutex
 	drawKey func(*base.Rand) []byte // returns a split key next to a key in use; nil if there is none
-	done    Changes
+	changes Changes
 }
 
 // Changes counts the range changes made by nemeses.
@@ -59,28 +59,28 @@ func (c *Changes) add(o Changes) {
 }
 
 // reset sets the function that draws split keys, and returns the changes since the previous call.
-func (s *splitState) reset(cut func(*base.Rand) []byte) Changes {
+func (s *splitState) reset(drawKey func(*base.Rand) []byte) Changes {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	was := s.done
-	s.drawKey, s.done = cut, Changes{}
-	return was
+	previous := s.changes
+	s.drawKey, s.changes = drawKey, Changes{}
+	return previous
 }
 
 func (s *splitState) splitKey(r *base.Rand) []byte {
 	s.mu.Lock()
-	cut := s.drawKey
+	drawKey := s.drawKey
 	s.mu.Unlock()
-	if cut == nil {
+	if drawKey == nil {
 		return nil
 	}
-	return cut(r)
+	return drawKey(r)
 }
 
 func (s *splitState) add(c Changes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.done.add(c)
+	s.changes.add(c)
 }
 
 // CreateKeyspace creates a keyspace with many ranges.
@@ -119,7 +119,7 @@ func findKeyspace(ctx context.Context, cl clusterpb.ClusterClient, name string) 
 
 // callNode sends a request to the Cluster service of a node, with a timeout.
 func (c *Cluster) callNode(
-	ctx context.Context, i int, limit time.Duration, what func(context.Context, clusterpb.ClusterClient) error,
+	ctx context.Context, i int, limit time.Duration, call func(context.Context, clusterpb.ClusterClient) error,
 ) error {
 	ctx, cancel := c.withTimeout(ctx, limit)
 	defer cancel()
@@ -128,7 +128,7 @@ func (c *Cluster) callNode(
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	return what(ctx, clusterpb.NewClusterClient(conn))
+	return call(ctx, clusterpb.NewClusterClient(conn))
 }
 
 // waitCovered waits until the ranges in the index cover each keyspace once, and returns them. The index may lag behind

@@ -55,7 +55,7 @@ func TestDrawSplitKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	spread := keyspace{id: 9, name: manyRangesKeyspace}
-	l := &clientPool{record: rec}
+	l := &clientPool{recorder: rec}
 	for _, name := range []string{"register", "spread", "spread-append"} {
 		k, _ := workloads.Named(name)
 		l.workloads = append(l.workloads, newStageWorkload(k, stagePrefix(0)+name+"/", spread))

@@ -41,7 +41,7 @@ type Report struct {
 	Stages            []StageReport               `json:"stages"`
 	Skipped           []Skip                      `json:"skipped"`
 
-	Growth []*growth.Quantity `json:"growth,omitempty"` // of an endurance run
+	Growth []*growth.Quantity `json:"growth,omitempty"` // the measurements of an endurance run
 	Admin  *AdminReport       `json:"busy_admin,omitempty"`
 
 	Bands   []Band       `json:"bands"`
@@ -97,7 +97,7 @@ type Band struct {
 	What string  `json:"what"`
 }
 
-// LeaderMark records that a node became the leader of the clients' range. Node is -1 if the leader is unknown.
+// LeaderMark records that a node became the leader of the default keyspace. Node is -1 if the leader is unknown.
 type LeaderMark struct {
 	At   float64 `json:"at"`
 	Node int     `json:"node"`
@@ -107,7 +107,7 @@ type LeaderMark struct {
 type Limits struct {
 	// Rate is the minimum number of successful operations per second in stage 0, which has no faults.
 	Rate float64 `json:"rate"`
-	// QuietRate is the same for the other stages, outside of rounds.
+	// QuietRate is the minimum number of successful operations per second between the faults of the other stages.
 	QuietRate float64 `json:"quiet_rate"`
 	// Recovery is the maximum time from the end of a fault until all clients and all nodes work again.
 	Recovery time.Duration `json:"recovery"`

@@ -26,7 +26,7 @@ type Options struct {
 	Skipped   []Skip // requested nemeses that this machine cannot run
 	Mix       bool   // inject pairs of nemeses
 	Clients   int
-	Pause     time.Duration // of each client after each request
+	Pause     time.Duration // how long each client waits after a request
 	Length    time.Duration
 	Seed      uint64
 	Limits    Limits
@@ -58,14 +58,14 @@ type run struct {
 	shards         keyspace // shard group of the database, if there is one
 	gauges         *gauges  // nil except in an endurance run
 
-	report      *Report
-	start       time.Time
-	meter       *meter
-	marks       *leaderLog
-	ids         atomic.Int64
-	unknown     []*linearizability.Op // writes of previous stages with an unknown outcome
-	unrecovered bool                  // the last round did not wait for the recovery
-	savedData   []stageData           // data of previous stages, which must not change
+	report        *Report
+	start         time.Time
+	meter         *meter
+	leaders       *leaderLog
+	lastClientID  atomic.Int64
+	unknownWrites []*linearizability.Op // writes of previous stages with an unknown outcome
+	unrecovered   bool                  // the last round did not wait for the recovery
+	savedData     []stageData           // data of previous stages, which must not change
 }
 
 // Run runs all stages on a started cluster and writes the report, which contains the result. It returns an error if
@@ -96,7 +96,7 @@ func newRun(c *Cluster, o Options) *run {
 		waitCovered:    c.waitCovered,
 		start:          time.Now(),
 	}
-	r.meter, r.marks = newMeter(r.start), newMarks(r.start)
+	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
 	r.report = &Report{
 		Version: ReportVersion, Name: o.Name, Seed: o.Seed, Started: r.start.Round(time.Second), Nodes: c.Len(),
 		Clients: o.Clients, Limits: o.Limits, Skipped: o.Skipped,
@@ -115,9 +115,8 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 	if g := r.cluster.group; g != nil {
 		r.shards = keyspace{id: g.id, name: groupName, group: g}
 	}
-	if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool {
-		return k.SplitKey != nil && !r.onShards(k)
-	}) {
+	needsManyRanges := func(k linearizability.Kind) bool { return k.SplitKey != nil && !r.onShards(k) }
+	if slices.ContainsFunc(r.Workloads, needsManyRanges) {
 		id, err := r.cluster.CreateKeyspace(ctx, manyRangesKeyspace)
 		if err != nil {
 			return nil, err
@@ -129,7 +128,7 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 	go func() {
 		defer close(watched)
 		if r.cluster.machines == nil { // in virtual time, polling would cost more than the workloads
-			r.marks.watch(watchCtx, func(ctx context.Context) (int, error) {
+			r.leaders.watch(watchCtx, func(ctx context.Context) (int, error) {
 				return r.cluster.Leader(ctx, base.KeyspaceDefault)
 			})
 		}
@@ -151,8 +150,8 @@ func (r *run) onShards(k linearizability.Kind) bool {
 	return r.shards.group != nil && slices.Contains(r.shards.group.workloads, k.Name)
 }
 
-// repeat runs the stages, and repeats them to reach Options.MinOK. It returns the number of completed stages, and of
-// those that were due.
+// repeat runs the stages, and repeats them to reach Options.MinOK. It returns the number of completed stages, and the
+// number of stages that should have run.
 func (r *run) repeat(ctx context.Context, stages []stage) (ran, due int) {
 	planned, ok := len(stages), 0
 	for ran < len(stages) && r.stage(ctx, stages[ran]) {
@@ -186,7 +185,7 @@ func (r *run) finish() {
 	rep.Passed = len(rep.Failures) == 0
 	rep.Seconds = r.now()
 	rep.Points = r.meter.points(maxPoints)
-	rep.Leaders = r.marks.all()
+	rep.Leaders = r.leaders.all()
 }
 
 // maxPoints is the maximum number of points in the timeline.
@@ -209,7 +208,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		}
 	}
 	if ran == stages {
-		r.ranges(ctx)
+		r.checkRanges(ctx)
 		r.checkHealthy(ctx)
 		r.checkOperations()
 		r.finishChores(ctx)
@@ -223,7 +222,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	for _, n := range r.cluster.processes() {
 		name := n.Name + ".log"
 		if _, err := os.Stat(n.Log); errors.Is(err, os.ErrNotExist) {
-			continue // it was never started
+			continue // the process was never started
 		}
 		if err := copyFile(filepath.Join(r.Dir, name), n.Log); err != nil {
 			r.report.fail(-1, "logs", "%v", err)
@@ -233,8 +232,8 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	}
 }
 
-// ranges checks that ranges cover each keyspace once, and that nemeses have changed ranges if they were active.
-func (r *run) ranges(ctx context.Context) {
+// checkRanges checks that ranges cover each keyspace once, and that nemeses have changed ranges if they were active.
+func (r *run) checkRanges(ctx context.Context) {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	all, err := r.waitCovered(limit)
@@ -242,15 +241,15 @@ func (r *run) ranges(ctx context.Context) {
 		r.report.fail(-1, "ranges cover each keyspace once", "%v", err)
 	}
 	r.report.Ranges = len(all)
-	var did Changes
-	cut, moved := false, false
+	var total Changes
+	wantSplits, wantMoves := false, false
 	for _, s := range r.report.Stages {
-		did.add(s.Changes)
-		cut = cut || strings.Contains(s.Name, "splits")
-		moved = moved || strings.Contains(s.Name, "moves")
+		total.add(s.Changes)
+		wantSplits = wantSplits || strings.Contains(s.Name, "splits")
+		wantMoves = wantMoves || strings.Contains(s.Name, "moves")
 	}
-	if cut && did.Splits == 0 || moved && did.Moves == 0 {
-		r.report.fail(-1, "ranges", "nemeses changed no ranges: %+v", did)
+	if wantSplits && total.Splits == 0 || wantMoves && total.Moves == 0 {
+		r.report.fail(-1, "ranges", "nemeses changed no ranges: %+v", total)
 	}
 }
 

@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// check runs the checkers on the history of a stage. The first carried operations are from earlier stages.
+// check runs the checkers on the history of a stage. h.Ops[:carried] are operations carried over from earlier stages.
 func (r *run) check(number int, works []*stageWorkload, h *linearizability.History, carried int, rep *StageReport) {
 	start := time.Now()
 	found := violations(works, h)
@@ -28,7 +28,7 @@ func (r *run) check(number int, works []*stageWorkload, h *linearizability.Histo
 	if rep.Pictures, err = r.pictures(number, h, found); err != nil {
 		r.report.fail(number, "harness", "porcupine visualization: %v", err)
 	}
-	own := h.Ops[carried:] // the others were counted in their own stage
+	own := h.Ops[carried:] // the carried operations were counted in their own stage
 	rep.Checked = len(own)
 	rep.Operations = count(own)
 	rep.Events = events(own)
@@ -51,18 +51,18 @@ func violations(works []*stageWorkload, h *linearizability.History) (out []linea
 		checker linearizability.Checker
 		history *linearizability.History
 	}
-	of := make(map[base.KeyspaceID]*linearizability.History)
+	byKeyspace := make(map[base.KeyspaceID]*linearizability.History)
 	for _, op := range h.Ops {
 		id := base.KeyspaceID(op.Keyspace)
-		if of[id] == nil {
-			of[id] = &linearizability.History{}
+		if byKeyspace[id] == nil {
+			byKeyspace[id] = &linearizability.History{}
 		}
-		of[id].Ops = append(of[id].Ops, op)
+		byKeyspace[id].Ops = append(byKeyspace[id].Ops, op)
 	}
 	var all []task
 	for _, w := range works {
-		for _, c := range w.w.Checkers() {
-			if own := of[w.keyspace.id]; own != nil {
+		for _, c := range w.workload.Checkers() {
+			if own := byKeyspace[w.keyspace.id]; own != nil {
 				all = append(all, task{c, own})
 			}
 		}
@@ -77,10 +77,10 @@ func violations(works []*stageWorkload, h *linearizability.History) (out []linea
 		})
 	}
 	_ = g.Wait() // checkers report violations, not errors
-	said := make(map[[2]string]bool)
+	reported := make(map[[2]string]bool)
 	for _, v := range slices.Concat(found...) {
-		if words := [2]string{v.Checker, v.What}; !said[words] {
-			said[words] = true
+		if key := [2]string{v.Checker, v.What}; !reported[key] {
+			reported[key] = true
 			out = append(out, v)
 		}
 	}
@@ -116,7 +116,7 @@ func copyFile(to, from string) (err error) {
 	if err != nil {
 		return err
 	}
-	defer func() { _ = in.Close() }() // it was only read
+	defer func() { _ = in.Close() }() // nothing was written, so Close cannot lose data
 	out, err := os.Create(to)
 	if err != nil {
 		return err

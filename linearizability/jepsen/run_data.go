@@ -20,12 +20,12 @@ import (
 
 // setup executes the setup requests, and retries failed ones. An unknown outcome ends the stage, because the request
 // may take effect later and, for example, change a balance.
-func (l *clientPool) setup(limit context.Context) error {
-	for _, w := range l.workloads {
-		c := l.caller(0, w.keyspace)
+func (pool *clientPool) setup(limit context.Context) error {
+	for _, w := range pool.workloads {
+		c := pool.caller(0, w.keyspace)
 		defer c.close()
-		for _, req := range w.w.Setup() {
-			op, err := c.until(limit, req, false)
+		for _, req := range w.workload.Setup() {
+			op, err := c.doWithRetries(limit, req, false)
 			if err != nil {
 				return fmt.Errorf("setup of %s: %w", w.name, err)
 			}
@@ -37,20 +37,21 @@ func (l *clientPool) setup(limit context.Context) error {
 	return nil
 }
 
-// final executes the requests of the final phase, some at each node.
-func (l *clientPool) final(limit context.Context) error {
-	for n, w := range l.workloads {
-		c := l.caller(n, w.keyspace)
+// final executes the final reads of each workload, after the last fault. It spreads them over the nodes.
+func (pool *clientPool) final(limit context.Context) error {
+	for n, w := range pool.workloads {
+		c := pool.caller(n, w.keyspace)
 		defer c.close()
-		if w.observer { // its last view may list a node that has left
-			op, err := c.until(limit, w.w.Final()[0], false)
+		// Refresh the workload's view of the cluster first, because the view may list a node that has left.
+		if w.observer {
+			op, err := c.doWithRetries(limit, w.workload.Final()[0], false)
 			if err != nil {
 				return fmt.Errorf("final view of %s: %w", w.name, err)
 			}
 			w.ended(op)
 		}
-		for i, req := range w.w.Final() {
-			if _, err := c.until(limit, req, true); err != nil {
+		for i, req := range w.workload.Final() {
+			if _, err := c.doWithRetries(limit, req, true); err != nil {
 				return fmt.Errorf("final read of %s: %w", w.name, err)
 			}
 			if i%finalReads == finalReads-1 {
@@ -66,8 +67,8 @@ const finalReads = 20
 
 // waitServes waits until a node serves a linearizable read of a key. The read is part of the history, so that checkers
 // see its revision.
-func (l *clientPool) waitServes(limit context.Context, node int, ks keyspace, key []byte) error {
-	c := l.caller(node, ks)
+func (pool *clientPool) waitServes(limit context.Context, node int, ks keyspace, key []byte) error {
+	c := pool.caller(node, ks)
 	defer c.close()
 	for {
 		err := c.connect(limit)
@@ -86,8 +87,8 @@ func (l *clientPool) waitServes(limit context.Context, node int, ks keyspace, ke
 // probeKey sorts before every stage's prefix and is never written.
 const probeKey = "probe"
 
-// until executes a request until its outcome is not Failed. After each failure it switches to the next node.
-func (c *caller) until(limit context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
+// doWithRetries executes a request until its outcome is not Failed. After each failure it switches to the next node.
+func (c *caller) doWithRetries(limit context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
 	for {
 		err := c.connect(limit)
 		if err == nil {
@@ -170,44 +171,50 @@ type stageData struct {
 	keyspace keyspace
 	prefix   string
 	content  *snapshot
-	// maybe contains the keys of writes with an unknown outcome, which may still take effect.
-	maybe keySet
+	// mayChange contains the keys with a lease, and the keys of writes with an unknown outcome, which may still take
+	// effect.
+	mayChange keySet
 }
 
 // saveData reads the data of a stage from each node at the same revision, and compares the results.
-func (r *run) saveData(ctx context.Context, number int, l *clientPool, ks keyspace) (stageData, error) {
+func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks keyspace) (stageData, error) {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
-	k := stageData{stage: number, keyspace: ks, prefix: stagePrefix(number), maybe: written(l.record.unfinished())}
-	for i, address := range l.endpoints() {
-		own, err := r.readFrom(limit, address, ks, k.prefix, k.content)
+	data := stageData{
+		stage:     number,
+		keyspace:  ks,
+		prefix:    stagePrefix(number),
+		mayChange: writtenKeys(pool.recorder.unfinished()),
+	}
+	for i, address := range pool.endpoints() {
+		own, err := r.readFrom(limit, address, ks, data.prefix, data.content)
 		if err != nil {
-			return k, fmt.Errorf("reading all keys from node %d: %w", i+1, err)
+			return data, fmt.Errorf("reading all keys from node %d: %w", i+1, err)
 		}
-		if k.content == nil {
-			k.content = own
+		if data.content == nil {
+			data.content = own
 			if ks.group != nil {
 				break // only the leaders of shards serve reads
 			}
 			continue
 		}
-		if d := k.content.diff(own, keySet{}); d != "" {
+		if d := data.content.diff(own, keySet{}); d != "" {
 			r.report.fail(number, "replicas are identical", "nodes 1 and %d at revision %d: %s", i+1, own.revision, d)
 		}
 	}
-	for _, key := range k.content.leased {
-		k.maybe.keys[key] = struct{}{} // the key is deleted when its lease expires
+	for _, key := range data.content.leased {
+		data.mayChange.keys[key] = struct{}{} // the key is deleted when its lease expires
 	}
-	return k, nil
+	return data, nil
 }
 
-// readFrom reads a prefix from one node, and retries until it succeeds. If like is not nil, it waits until the replica
-// has caught up, and then reads from it at the revision of like.
+// readFrom reads a prefix from one node, and retries until it succeeds. If reference is not nil, it waits until the
+// node's replica has caught up, and then reads from that replica at the revision of reference.
 func (d dialer) readFrom(
-	limit context.Context, address string, ks keyspace, prefix string, like *snapshot,
+	limit context.Context, address string, ks keyspace, prefix string, reference *snapshot,
 ) (*snapshot, error) {
 	for {
-		got, err := d.readOnce(limit, address, ks, prefix, like)
+		got, err := d.readOnce(limit, address, ks, prefix, reference)
 		if err == nil {
 			return got, nil
 		}
@@ -218,7 +225,7 @@ func (d dialer) readFrom(
 }
 
 func (d dialer) readOnce(
-	ctx context.Context, address string, ks keyspace, prefix string, like *snapshot,
+	ctx context.Context, address string, ks keyspace, prefix string, reference *snapshot,
 ) (*snapshot, error) {
 	if ks.group != nil {
 		return ks.group.read(ctx, prefix)
@@ -228,30 +235,30 @@ func (d dialer) readOnce(
 		return nil, err
 	}
 	defer k.close()
-	if like == nil {
+	if reference == nil {
 		return read(ctx, k, prefix, 0, false)
 	}
 	if _, err := k.call(ctx, &pb.RangeRequest{Key: []byte(probeKey)}); err != nil {
 		return nil, err
 	}
-	return read(ctx, k, prefix, like.revision, true)
+	return read(ctx, k, prefix, reference.revision, true)
 }
 
-// diff describes the keys that differ, except those in maybe; "" if there are none.
-func (c *snapshot) diff(o *snapshot, maybe keySet) string {
+// diff describes the keys that differ between two snapshots, except the ignored keys. It returns "" if none differs.
+func (c *snapshot) diff(o *snapshot, ignored keySet) string {
 	var out []string
-	for key, print := range c.keys {
-		other, there := o.keys[key]
+	for key, hash := range c.keys {
+		other, exists := o.keys[key]
 		switch {
-		case there && other == print || maybe.has(key):
-		case there:
+		case exists && other == hash || ignored.has(key):
+		case exists:
 			out = append(out, key+" differs")
 		default:
 			out = append(out, key+" is missing")
 		}
 	}
 	for key := range o.keys {
-		if _, there := c.keys[key]; !there && !maybe.has(key) {
+		if _, exists := c.keys[key]; !exists && !ignored.has(key) {
 			out = append(out, key+" is new")
 		}
 	}
@@ -266,17 +273,17 @@ func (c *snapshot) diff(o *snapshot, maybe keySet) string {
 const maxNamed = 10
 
 // checkUnchanged compares the data of a stage with its current state.
-func (k stageData) checkUnchanged(ctx context.Context, r *run) error {
+func (data stageData) checkUnchanged(ctx context.Context, r *run) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	all := r.endpoints()
-	now, err := r.readFrom(limit, all[k.stage%len(all)], k.keyspace, k.prefix, nil)
+	now, err := r.readFrom(limit, all[data.stage%len(all)], data.keyspace, data.prefix, nil)
 	if err != nil {
 		return err
 	}
-	if d := k.content.diff(now, k.maybe); d != "" {
+	if d := data.content.diff(now, data.mayChange); d != "" {
 		return fmt.Errorf("data changed between revisions %d and %d without a writer: %s",
-			k.content.revision, now.revision, d)
+			data.content.revision, now.revision, d)
 	}
 	return nil
 }
@@ -294,8 +301,8 @@ func (s keySet) has(key string) bool {
 	return slices.ContainsFunc(s.ranges, func(r [2]string) bool { return r[0] <= key && key < r[1] })
 }
 
-// written returns all keys and spans that the given operations may write.
-func written(ops []*linearizability.Op) keySet {
+// writtenKeys returns all keys and spans that the given operations may write.
+func writtenKeys(ops []*linearizability.Op) keySet {
 	s := keySet{keys: make(map[string]struct{})}
 	for _, op := range ops {
 		s.add(op.Request)

@@ -51,7 +51,7 @@ func TestSnapshotDiff(t *testing.T) {
 		}
 	}
 	inner := &etcdserverpb.TxnRequest{Failure: []*etcdserverpb.RequestOp{put("b")}}
-	maybe := written([]*linearizability.Op{
+	maybe := writtenKeys([]*linearizability.Op{
 		{Request: &etcdserverpb.PutRequest{Key: []byte("e")}},
 		{Request: &etcdserverpb.DeleteRangeRequest{Key: []byte("c"), RangeEnd: []byte("d")}},
 		{Request: &etcdserverpb.TxnRequest{Success: []*etcdserverpb.RequestOp{

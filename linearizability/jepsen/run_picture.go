@@ -26,10 +26,10 @@ const (
 	pictureTime = 10 * time.Second
 )
 
-// pictures visualizes the operations on a key of a violation or, for a successful stage, on a busy key. There is no
-// picture if all keys have too many operations.
+// pictures writes porcupine's visualization of the operations on one key, and returns the names of the files. It picks
+// a key that is involved in a violation, or else a busy key. There is no picture if all keys have too many operations.
 func (r *run) pictures(number int, h *linearizability.History, found []linearizability.Violation) ([]string, error) {
-	if virtual.Available() { // pictureTime would never pass while porcupine computes
+	if virtual.Available() { // virtual time stands still during a computation, so the search would never time out
 		return nil, nil
 	}
 	keys := make(map[string][]*linearizability.Op)
@@ -61,8 +61,8 @@ func (r *run) pictures(number int, h *linearizability.History, found []lineariza
 	return []string{name}, visualize(keys[key], filepath.Join(r.Dir, name))
 }
 
-// isOrdered reports whether an operation is part of the linearizable order: it has a response or may have had an
-// effect, and must not be stale.
+// isOrdered reports whether an operation is part of the linearizable order, because it succeeded or may have had an
+// effect. Serializable reads and watches are not, since they may be stale.
 func isOrdered(op *linearizability.Op) bool {
 	switch r := op.Request.(type) {
 	case *pb.RangeRequest:
@@ -72,7 +72,7 @@ func isOrdered(op *linearizability.Op) bool {
 	case *followpb.FollowRequest:
 		return false
 	}
-	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !reads(op.Request)
+	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !isReadOnly(op.Request)
 }
 
 // attachesLease reports whether a request attaches a key to a lease.

@@ -25,13 +25,13 @@ type CheckResult struct {
 	Workloads  []string `json:"workloads"`
 	Operations Counts   `json:"operations"`
 	Seconds    float64  `json:"seconds"`
-	// error at which the reading of the file ended; empty if it was read completely
+	// Damage is the error that ended the reading of the file. It is empty if the file was read completely.
 	Damage     string    `json:"damage"`
 	Violations []Failure `json:"violations"`
 }
 
-// Check runs the checkers on a history file. The keys in the file determine the workloads. Of a truncated or corrupt
-// file it checks the readable part. It returns an error if nothing was checked.
+// Check runs the checkers on a history file. The keys in the file determine the workloads. If the file is truncated or
+// corrupt, Check uses the readable part. It returns an error if nothing was checked.
 func Check(in io.Reader) (*CheckResult, error) {
 	h, damage := linearizability.ReadHistory(in)
 	if h == nil {
@@ -64,11 +64,11 @@ var errNoWorkload = errors.New("no key belongs to a workload: this is not the hi
 // unknown outcome.
 func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int, err error) {
 	stage = -1
-	var found, watchers []string
-	at := make(map[string]keyspace) // by workload
+	var found, observers []string
+	keyspaceOf := make(map[string]keyspace) // by workload
 	for _, op := range h.Ops {
-		if name := observerOf(op.Request); name != "" && !slices.Contains(watchers, name) {
-			watchers = append(watchers, name)
+		if name := observerOf(op.Request); name != "" && !slices.Contains(observers, name) {
+			observers = append(observers, name)
 		}
 		key := firstKey(op.Request)
 		var number int
@@ -85,10 +85,10 @@ func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int,
 		if !slices.Contains(found, name) {
 			found = append(found, name)
 		}
-		at[name] = keyspace{id: base.KeyspaceID(op.Keyspace)}
+		keyspaceOf[name] = keyspace{id: base.KeyspaceID(op.Keyspace)}
 	}
-	for _, name := range watchers {
-		found, at[name] = append(found, name), keyspace{id: base.KeyspaceSys}
+	for _, name := range observers {
+		found, keyspaceOf[name] = append(found, name), keyspace{id: base.KeyspaceSys}
 	}
 	if len(found) == 0 {
 		return nil, 0, errNoWorkload
@@ -101,7 +101,12 @@ func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int,
 				stage, name)
 		}
 		prefix := stagePrefix(stage) + name + "/"
-		works = append(works, &stageWorkload{name: name, prefix: prefix, keyspace: at[name], w: kind.New(prefix, 0)})
+		works = append(works, &stageWorkload{
+			name:     name,
+			prefix:   prefix,
+			keyspace: keyspaceOf[name],
+			workload: kind.New(prefix, 0),
+		})
 	}
 	return works, stage, nil
 }

@@ -75,15 +75,15 @@ func (r *recorder) keepError(err error) {
 	}
 }
 
-// recent is the number of operations that count as recent.
-const recent = 500
+// recentOps is the number of operations that count as recent.
+const recentOps = 500
 
 // recentRequest returns a random recent request to a keyspace; nil if it finds none.
 func (r *recorder) recentRequest(ks base.KeyspaceID, rand *base.Rand) proto.Message {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	ops := r.history.Ops
-	ops = ops[max(0, len(ops)-recent):]
+	ops = ops[max(0, len(ops)-recentOps):]
 	for from := len(ops); from > 0; {
 		from = int(rand.Int63n(int64(from)))
 		if base.KeyspaceID(ops[from].Keyspace) == ks {
@@ -115,8 +115,9 @@ func (r *recorder) unfinished() []*linearizability.Op {
 	compacted := make(map[uint64]*linearizability.Op)
 	for _, op := range r.history.Ops {
 		if c, ok := op.Request.(*pb.CompactionRequest); ok {
-			if last := compacted[op.Keyspace]; op.Outcome != linearizability.Failed &&
-				(last == nil || last.Request.(*pb.CompactionRequest).Revision < c.Revision) {
+			last := compacted[op.Keyspace]
+			isHighest := last == nil || last.Request.(*pb.CompactionRequest).Revision < c.Revision
+			if op.Outcome != linearizability.Failed && isHighest {
 				compacted[op.Keyspace] = op
 			}
 			continue

@@ -28,26 +28,26 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 		History: fmt.Sprintf("history-%03d", s.Number),
 	}
 	r.Logger.Info("stage started", "number", s.Number, "name", s.Name, "rounds", len(s.Rounds))
-	record, err := newRecorder(filepath.Join(r.Dir, rep.History),
-		func() time.Duration { return time.Since(r.start) }, r.unknown)
+	clock := func() time.Duration { return time.Since(r.start) }
+	record, err := newRecorder(filepath.Join(r.Dir, rep.History), clock, r.unknownWrites)
 	if err != nil {
 		r.report.fail(s.Number, "harness", "%v", err)
 		return false
 	}
-	l := &clientPool{
+	pool := &clientPool{
 		dialer:    r.dialer,
 		endpoints: r.endpoints,
-		record:    record,
+		recorder:  record,
 		meter:     r.meter,
 		calls:     newMeter(time.Now()),
 		pause:     r.Pause,
-		ids:       &r.ids,
+		lastID:    &r.lastClientID,
 		workloads: r.workloads(s.Number),
 	}
 	if r.cluster != nil {
-		r.cluster.splits.reset(func(rand *base.Rand) []byte { return l.drawSplitKey(r.manyRanges.id, rand) })
+		r.cluster.splits.reset(func(rand *base.Rand) []byte { return pool.drawSplitKey(r.manyRanges.id, rand) })
 	}
-	err = r.drive(ctx, s, l, &rep)
+	err = r.drive(ctx, s, pool, &rep)
 	if r.cluster != nil {
 		rep.Changes = r.cluster.splits.reset(nil)
 		for _, f := range r.cluster.takeViolations() {
@@ -62,9 +62,9 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 		r.report.fail(s.Number, "harness", "%v", e)
 	}
 	rep.To = r.now()
-	carried := len(r.unknown)
-	r.unknown = record.unfinished()
-	r.check(s.Number, l.workloads, &record.history, carried, &rep)
+	carried := len(r.unknownWrites)
+	r.unknownWrites = record.unfinished()
+	r.check(s.Number, pool.workloads, &record.history, carried, &rep)
 	r.report.Stages = append(r.report.Stages, rep)
 	r.Logger.Info("stage ended",
 		"number", s.Number, "name", s.Name, "ok", rep.Operations.OK, "failed", rep.Operations.Failed,
@@ -96,7 +96,7 @@ func newStageWorkload(k linearizability.Kind, prefix string, spread keyspace) *s
 		prefix:     prefix,
 		keyspace:   defaultKeyspace(),
 		splitKey:   k.SplitKey,
-		w:          k.New(prefix, 0),
+		workload:   k.New(prefix, 0),
 		observer:   k.ObservesCluster,
 		usesLeases: k.UsesLeases,
 	}
@@ -121,14 +121,14 @@ func keyspaces(works []*stageWorkload) (out []keyspace) {
 
 // drawSplitKey returns a split key for the keyspace with many ranges, next to a recently used key; nil if there is
 // none.
-func (l *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []byte {
-	return l.splitKey(firstKey(l.record.recentRequest(spread, rand)))
+func (pool *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []byte {
+	return pool.splitKey(firstKey(pool.recorder.recentRequest(spread, rand)))
 }
 
-// splitKey returns the first of the keys that a workload needs together with key; nil if the workload does not support
-// splits.
-func (l *clientPool) splitKey(key string) []byte {
-	for _, w := range l.workloads {
+// splitKey returns the first key of key's group, where a group is a set of keys that a workload uses together. It
+// returns nil if the workload does not support splits.
+func (pool *clientPool) splitKey(key string) []byte {
+	for _, w := range pool.workloads {
 		if w.splitKey != nil && len(key) > len(w.prefix) && strings.HasPrefix(key, w.prefix) {
 			return w.splitKey([]byte(key))
 		}
@@ -140,43 +140,43 @@ func stagePrefix(number int) string { return fmt.Sprintf("s%03d/", number) }
 
 // drive runs the setup, the clients, the faults and the final requests of a stage. An error means that the cluster did
 // not recover.
-func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageReport) error {
-	defer l.streams.close()
-	if err := r.within(ctx, l.setup); err != nil {
+func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageReport) error {
+	defer pool.streams.close()
+	if err := r.withinRecoveryLimit(ctx, pool.setup); err != nil {
 		return err
 	}
 	stop, ended := make(chan struct{}), make(chan struct{})
 	rand := base.NewRand(r.Seed ^ uint64(s.Number+1)<<32)
 	clients := base.NewRand(rand.Uint64())
 	go func() {
-		l.run(ctx, stop, r.Clients, clients)
+		pool.run(ctx, stop, r.Clients, clients)
 		close(ended)
 	}()
 	var p phases
 	stopChores := r.startChores(ctx, rand)
-	err := r.withAdmin(ctx, rand, &p, func() error { return r.rounds(ctx, s, l, rand, rep, &p) })
+	err := r.withAdmin(ctx, rand, &p, func() error { return r.rounds(ctx, s, pool, rand, rep, &p) })
 	stopChores()
 	close(stop)
 	<-ended
 	r.rates(s, rep, p)
 	if r.gauges != nil {
-		r.gauges.noteLatency(r.now(), l.calls.during(r.start, p.quiet))
+		r.gauges.noteLatency(r.now(), pool.calls.during(r.start, p.quiet))
 	}
 	if err != nil {
 		return err
 	}
-	if err := r.within(ctx, l.final); err != nil {
+	if err := r.withinRecoveryLimit(ctx, pool.final); err != nil {
 		return err
 	}
-	for _, ks := range keyspaces(l.workloads) {
-		k, err := r.saveData(ctx, s.Number, l, ks)
+	for _, ks := range keyspaces(pool.workloads) {
+		k, err := r.saveData(ctx, s.Number, pool, ks)
 		if err != nil {
 			return err
 		}
 		r.savedData = append(r.savedData, k)
 	}
 	if c := r.cluster; c != nil && c.sql != nil {
-		return r.within(ctx, func(ctx context.Context) error { return eventually(ctx, c.copiesIdentical) })
+		return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return eventually(ctx, c.copiesIdentical) })
 	}
 	return nil
 }
@@ -192,24 +192,26 @@ func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds 
 		return err
 	}
 	check := func(ctx context.Context) error { return r.cluster.admin.checkNoFailover(ctx, r.start, p.quiet) }
-	return r.within(ctx, func(ctx context.Context) error { return eventually(ctx, check) })
+	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return eventually(ctx, check) })
 }
 
-// within runs a phase without faults, with the recovery limit as its timeout.
-func (r *run) within(ctx context.Context, phase func(context.Context) error) error {
+// withinRecoveryLimit runs a phase without faults, with the recovery limit as its timeout.
+func (r *run) withinRecoveryLimit(ctx context.Context, phase func(context.Context) error) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	return phase(limit)
 }
 
 // rounds runs the rounds of a stage.
-func (r *run) rounds(ctx context.Context, s stage, l *clientPool, rand *base.Rand, rep *StageReport, p *phases) error {
+func (r *run) rounds(
+	ctx context.Context, s stage, pool *clientPool, rand *base.Rand, rep *StageReport, p *phases,
+) error {
 	start := time.Now()
 	for _, rd := range s.Rounds {
 		if err := r.quiet(ctx, rd.Quiet, p); err != nil {
 			return err
 		}
-		if err := r.round(ctx, rd, l, rand, rep, p); err != nil {
+		if err := r.round(ctx, rd, pool, rand, rep, p); err != nil {
 			return err
 		}
 	}
@@ -226,7 +228,9 @@ func (r *run) quiet(ctx context.Context, d time.Duration, p *phases) error {
 }
 
 // round injects faults, waits, heals them, and waits for the recovery.
-func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Rand, rep *StageReport, p *phases) error {
+func (r *run) round(
+	ctx context.Context, rd round, pool *clientPool, rand *base.Rand, rep *StageReport, p *phases,
+) error {
 	out := RoundReport{Begin: r.now()}
 	from := time.Since(r.start)
 	var what []string
@@ -246,13 +250,13 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	}
 	for _, n := range rd.Nemeses {
 		at := r.now()
-		did, heal, err := r.begin(ctx, n, rand)
+		description, heal, err := r.begin(ctx, n, rand)
 		if heal != nil {
 			heals = append(heals, heal)
-			active = append(active, Band{From: at, Name: n.Name, What: did})
+			active = append(active, Band{From: at, Name: n.Name, What: description})
 		}
-		what = append(what, did)
-		r.Logger.Info("fault injected", "nemesis", n.Name, "what", did)
+		what = append(what, description)
+		r.Logger.Info("fault injected", "nemesis", n.Name, "what", description)
 		if err != nil {
 			failed = errors.Join(failed, fmt.Errorf("cannot inject %s: %w", n.Name, err))
 		}
@@ -268,7 +272,7 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	}
 	out.Heal = r.now()
 	for i, heal := range slices.Backward(heals) {
-		if err := r.healed(ctx, heal); err != nil {
+		if err := r.runHeal(ctx, heal); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("cannot heal %s: %w", active[i].Name, err))
 		}
 		active[i].To = r.now()
@@ -277,8 +281,8 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	out.Healed = r.now()
 	p.fault = append(p.fault, interval{from, time.Since(r.start)})
 	r.Logger.Info("fault healed", "nemesis", names(rd.Nemeses))
-	if r.unrecovered = rd.Prelude; failed == nil && !rd.Prelude {
-		failed = r.recover(ctx, l)
+	if r.unrecovered = rd.SkipRecovery; failed == nil && !rd.SkipRecovery {
+		failed = r.recover(ctx, pool)
 	}
 	out.Recovered = r.now()
 	out.Rate = r.meter.between(from, seconds(out.Healed))
@@ -287,15 +291,15 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	return failed
 }
 
-// begin and healed call a nemesis with a timeout. healed also runs after an interruption, so that no fault remains on
-// this machine.
-func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, func(context.Context) error, error) {
+// begin injects the fault of a nemesis, with a timeout.
+func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, healFunc, error) {
 	ctx, cancel := r.withTimeout(ctx, nemesisTimeout)
 	defer cancel()
 	return n.Begin(ctx, r.cluster, rand)
 }
 
-func (r *run) healed(ctx context.Context, heal func(context.Context) error) error {
+// runHeal heals a fault, with a timeout. It runs even after an interruption, so that no fault remains on this machine.
+func (r *run) runHeal(ctx context.Context, heal func(context.Context) error) error {
 	ctx, cancel := r.withTimeout(context.WithoutCancel(ctx), nemesisTimeout)
 	defer cancel()
 	return heal(ctx)
@@ -303,25 +307,25 @@ func (r *run) healed(ctx context.Context, heal func(context.Context) error) erro
 
 // recover waits until each client has succeeded in an operation that started after the heal, each node serves, and each
 // range has its replicas.
-func (r *run) recover(ctx context.Context, l *clientPool) error {
+func (r *run) recover(ctx context.Context, pool *clientPool) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	select {
-	case <-l.recovered(r.Clients):
+	case <-pool.recovered(r.Clients):
 	case <-limit.Done():
 		if ctx.Err() != nil {
 			return errInterrupted
 		}
 		return fmt.Errorf("%s after the heal, %d of %d clients have not succeeded",
-			r.Limits.Recovery, l.notRecovered(), r.Clients)
+			r.Limits.Recovery, pool.notRecovered(), r.Clients)
 	}
-	for i := range l.endpoints() {
-		if err := l.waitServes(limit, i, defaultKeyspace(), []byte(probeKey)); err != nil {
+	for i := range pool.endpoints() {
+		if err := pool.waitServes(limit, i, defaultKeyspace(), []byte(probeKey)); err != nil {
 			return fmt.Errorf("%s after the heal, node %d does not serve linearizable reads: %w",
 				r.Limits.Recovery, i+1, err)
 		}
 	}
-	if err := r.rangesServe(limit, l); err != nil {
+	if err := r.rangesServe(limit, pool); err != nil {
 		return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
 	}
 	if err := r.waitReplicated(limit); err != nil {
@@ -332,7 +336,7 @@ func (r *run) recover(ctx context.Context, l *clientPool) error {
 
 // rangesServe waits until ranges cover each keyspace once, and each range of the keyspace with many ranges serves a
 // linearizable read.
-func (r *run) rangesServe(limit context.Context, l *clientPool) error {
+func (r *run) rangesServe(limit context.Context, pool *clientPool) error {
 	all, err := r.waitCovered(limit)
 	if err != nil {
 		return fmt.Errorf("ranges do not cover their keyspaces: %w", err)
@@ -351,11 +355,13 @@ func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 		if len(key) == 0 {
 			key = []byte(probeKey)
 		}
-		// A split within a group, whose revisions the checkers compare: those of two ranges are not ordered.
+		// A start key that ends with a zero byte comes from a split within a workload's group of keys. Read a key
+		// outside the group: the checkers compare the revisions within a group, but revisions of two ranges are not
+		// ordered.
 		if key[len(key)-1] == 0 {
 			key = fmt.Appendf(nil, "%s/", key)
 		}
-		if err := l.waitServes(limit, i, r.manyRanges, key); err != nil {
+		if err := pool.waitServes(limit, i, r.manyRanges, key); err != nil {
 			return fmt.Errorf("range %d does not serve linearizable reads of %q: %w", d.GetRangeId(), key, err)
 		}
 	}
@@ -375,9 +381,9 @@ func (r *run) rates(s stage, rep *StageReport, p phases) {
 	}
 }
 
-func (r *run) rate(of []interval) float64 {
+func (r *run) rate(intervals []interval) float64 {
 	var ok, length float64
-	for _, s := range of {
+	for _, s := range intervals {
 		d := (s.to - s.from).Seconds()
 		ok += r.meter.between(s.from, s.to) * d
 		length += d

@@ -33,7 +33,7 @@ func newFakeRun(t *testing.T, fakes []*fakeNode) (*run, *counting) {
 		start:          time.Now(),
 		report:         &Report{},
 	}
-	r.meter, r.marks = newMeter(r.start), newMarks(r.start)
+	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
 	return r, w
 }
 
@@ -47,7 +47,7 @@ func silence(fakes []*fakeNode, healError error, heals bool) Nemesis {
 	return Nemesis{
 		Name:  "mute",
 		Class: "F06",
-		Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+		Begin: func(context.Context, *Cluster, *base.Rand) (string, healFunc, error) {
 			set(behaveSilent)
 			return "silenced some", func(context.Context) error {
 				if heals {
@@ -90,7 +90,7 @@ func TestStagePassesIfOneNodeIsSilent(t *testing.T) {
 		t.Errorf("data of the stage: %v", err)
 	}
 	// A missing key is a failure, unless a write with an unknown outcome may have deleted it.
-	r.savedData[0].maybe = keySet{}
+	r.savedData[0].mayChange = keySet{}
 	delete(fakes[0].data.keys, "s000/counting/3")
 	if err := r.savedData[0].checkUnchanged(t.Context(), r); err == nil ||
 		!strings.Contains(err.Error(), "s000/counting/3 is missing") {
@@ -113,7 +113,7 @@ func TestStageReportsFailures(t *testing.T) {
 			r.Limits.Recovery = 3 * time.Second
 			return Nemesis{
 				Name: "stop",
-				Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+				Begin: func(context.Context, *Cluster, *base.Rand) (string, healFunc, error) {
 					f[1].server.Stop()
 					return "stopped one", func(context.Context) error { return nil }, nil
 				},
@@ -126,7 +126,7 @@ func TestStageReportsFailures(t *testing.T) {
 		{"injection fails", func(*run, []*fakeNode) Nemesis {
 			return Nemesis{
 				Name: "broken",
-				Begin: func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
+				Begin: func(context.Context, *Cluster, *base.Rand) (string, healFunc, error) {
 					return "", nil, errors.New("no such link")
 				},
 			}
@@ -164,7 +164,7 @@ func TestInterruptedStageHealsFaults(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	n := silence(fakes, nil, true)
 	begin := n.Begin
-	n.Begin = func(ctx context.Context, c *Cluster, rand *base.Rand) (string, func(context.Context) error, error) {
+	n.Begin = func(ctx context.Context, c *Cluster, rand *base.Rand) (string, healFunc, error) {
 		cancel()
 		return begin(ctx, c, rand)
 	}

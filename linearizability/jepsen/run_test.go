@@ -47,12 +47,12 @@ func TestRun(t *testing.T) {
 	})
 	leaderDies, ranges := killNemeses()[1], rangeNemeses()[1]
 	change := ranges.Begin
-	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		what, heal, err := change(ctx, c, r)
 		// On a busy machine, none may succeed once the leader is dead.
 		for split := false; !split && pause(ctx, nil, changePause); {
 			c.splits.mu.Lock()
-			split = c.splits.done.Splits > 0
+			split = c.splits.changes.Splits > 0
 			c.splits.mu.Unlock()
 		}
 		return what, heal, err

@@ -26,10 +26,10 @@ type Scenario struct {
 	Nodes           int      `json:"nodes"`
 	Secure          bool     `json:"secure,omitempty"`
 	Database        Database `json:"database,omitempty"`
-	RoundTripMillis int64    `json:"round_trip_ms,omitempty"`     // between zones
-	Flags           []string `json:"flags,omitempty"`             // of cairn start
+	RoundTripMillis int64    `json:"round_trip_ms,omitempty"`     // latency between zones
+	Flags           []string `json:"flags,omitempty"`             // additional flags of cairn start
 	FailoverMillis  *uint64  `json:"failover_after_ms,omitempty"` // nil: the default
-	Formation       Round    `json:"formation,omitzero"`          // injected while the nodes start
+	Formation       Round    `json:"formation,omitzero"`          // faults injected while the nodes start
 	FirstChores     []string `json:"first_chores,omitempty"`      // each runs once, as soon as some node serves
 	Workloads       []string `json:"workloads"`
 	Chores          []string `json:"chores,omitempty"`
@@ -47,8 +47,8 @@ type Round struct {
 
 // The harness has a web server. It discards the traces of nodes, and answers the checks of rollouts.
 const (
-	webAddress           = "10.0.255.1:4318"
-	healthyPath, illPath = "/healthy", "/ill"
+	webAddress                 = "10.0.255.1:4318"
+	healthyPath, unhealthyPath = "/healthy", "/ill"
 )
 
 // Draw returns the scenario of a seed. If nodes is 0, it draws their number, too. Each scenario uses only some of the
@@ -65,7 +65,7 @@ func Draw(seed uint64, nodes int) Scenario {
 	if nodes > 0 {
 		s.Nodes = nodes
 	}
-	for _, k := range some(r, workloads.Kinds(), 1+r.Int63n(2)) {
+	for _, k := range sample(r, workloads.Kinds(), 1+r.Int63n(2)) {
 		s.Workloads = append(s.Workloads, k.Name)
 	}
 	if onShards := oneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
@@ -98,8 +98,8 @@ func (s *Scenario) drawFormation(r *base.Rand) {
 	}
 }
 
-// drawSize returns a number of nodes. The cost grows with its square, and three nodes suffice for most failures
-// (Yuan et al., Simple Testing Can Prevent Most Critical Failures, 2014).
+// drawSize draws the number of nodes, which is usually small. The cost of a run grows with the square of that number,
+// and three nodes suffice for most failures (Yuan et al., Simple Testing Can Prevent Most Critical Failures, 2014).
 func drawSize(r *base.Rand) int {
 	if oneIn(r, 25) {
 		return 6 + int(r.Int63n(4))
@@ -107,11 +107,11 @@ func drawSize(r *base.Rand) int {
 	return oneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
 }
 
-// some returns n random elements, or all.
-func some[T any](r *base.Rand, of []T, n int64) (out []T) {
-	for of = slices.Clone(of); int64(len(out)) < n && len(of) > 0; {
-		i := int(r.Int63n(int64(len(of))))
-		out, of = append(out, of[i]), slices.Delete(of, i, i+1)
+// sample returns n random elements of a slice, or all elements if it has fewer.
+func sample[T any](r *base.Rand, items []T, n int64) (out []T) {
+	for items = slices.Clone(items); int64(len(out)) < n && len(items) > 0; {
+		i := int(r.Int63n(int64(len(items))))
+		out, items = append(out, items[i]), slices.Delete(items, i, i+1)
 	}
 	return out
 }
@@ -121,21 +121,23 @@ func (s *Scenario) drawFlags(r *base.Rand) {
 		"--log-level=debug", "--otlp-endpoint=http://" + webAddress, "--watch-progress-notify-interval=1s",
 		"--support-duration=1s", "--quota-backend-bytes=8000000000", "--attribute=ssd",
 	}
-	// The checkers of other workloads must know where ranges split, and which revisions are compacted.
-	if !slices.ContainsFunc(s.Workloads, func(w string) bool { return !slices.Contains(undemanding, w) }) {
+	// Automatic splits and compactions are possible only if every workload tolerates them.
+	if !slices.ContainsFunc(s.Workloads, func(w string) bool { return !slices.Contains(tolerantWorkloads, w) }) {
 		flags = append(flags, "--split-qps=5", "--split-bytes=1048576", "--auto-compaction-retention=1m")
 	}
-	s.Flags = some(r, flags, r.Int63n(4))
+	s.Flags = sample(r, flags, r.Int63n(4))
 }
 
-var undemanding = []string{"register", "spread", "set", "bank", "placement", "liveness"}
+// tolerantWorkloads are the workloads whose checkers need not know where ranges split, or which revisions are
+// compacted.
+var tolerantWorkloads = []string{"register", "spread", "set", "bank", "placement", "liveness"}
 
 func (s *Scenario) drawChores(r *base.Rand, all []Chore, n int64) (names []string) {
 	missing := s.missing()
 	all = slices.DeleteFunc(all, func(c Chore) bool {
 		return slices.ContainsFunc(c.Needs, func(need Capability) bool { return missing[need] != "" })
 	})
-	for _, c := range some(r, all, n) {
+	for _, c := range sample(r, all, n) {
 		names = append(names, c.Name)
 	}
 	return names
@@ -146,15 +148,15 @@ func needsHealth(n Nemesis) bool { return n.Class == "F11" || n.Class == rangeCl
 
 func (s *Scenario) drawRounds(r *base.Rand) {
 	all, _ := runnable(AllNemeses(), s.missing())
-	faults := some(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(4))
+	faults := sample(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(4))
 	changes := slices.DeleteFunc(slices.Clone(all), func(n Nemesis) bool { return !needsHealth(n) })
-	changes = some(r, changes, 1+r.Int63n(2))
+	changes = sample(r, changes, 1+r.Int63n(2))
 	changes = append(changes, oneOf(r, operatorNemeses()...))
-	if oneIn(r, 3) { // no other fault affects the retries of clients
+	if oneIn(r, 3) { // favor this fault, because no other fault tests the retries of clients
 		faults = append(faults, Nemesis{Name: lateClients})
 	}
 	ofAgents := slices.DeleteFunc(all, func(n Nemesis) bool { return !slices.Contains(n.Needs, Agents) })
-	faults = append(faults, some(r, ofAgents, 2)...) // few scenarios can run them
+	faults = append(faults, sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
 	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
 		round := Round{HoldMillis: 100 << r.Int63n(7), Hurried: i < rounds-1 && oneIn(r, 4)}
@@ -165,7 +167,7 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 		if recovered && oneIn(r, 3) {
 			round.Nemeses, count = []string{oneOf(r, changes...).Name}, count-r.Int63n(2)
 		}
-		for _, n := range some(r, faults, count) {
+		for _, n := range sample(r, faults, count) {
 			round.Nemeses = append(round.Nemeses, n.Name)
 		}
 		s.Rounds, recovered = append(s.Rounds, round), !round.Hurried
@@ -177,10 +179,10 @@ func (s *Scenario) missing() map[Capability]string {
 	const why = "not in this scenario"
 	missing := map[Capability]string{Servers: why}
 	for capability, has := range map[Capability]bool{
-		Secure: s.Secure,
-		Alone:  s.Database == "",
-		Shards: s.Database != "",
-		Agents: s.Database == Agent || s.Database == Mixed,
+		Secure:     s.Secure,
+		NoDatabase: s.Database == "",
+		Shards:     s.Database != "",
+		Agents:     s.Database == Agent || s.Database == Mixed,
 		Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
 			k, _ := workloads.Named(name)
 			return k.SplitKey != nil && (s.Database == "" || !slices.Contains(s.Database.Workloads(), name))
@@ -193,8 +195,11 @@ func (s *Scenario) missing() map[Capability]string {
 	return missing
 }
 
-// named returns the elements of all with the given names. The cluster must have what they need.
-func named[T any](s *Scenario, all []T, names []string, describe func(T) (string, []Capability)) (out []T, _ error) {
+// lookUpByName returns the elements of all with the given names. It fails if a name is unknown, or if the scenario
+// lacks a capability that an element needs.
+func lookUpByName[T any](
+	s *Scenario, all []T, names []string, describe func(T) (string, []Capability),
+) (out []T, _ error) {
 	for _, name := range names {
 		i := slices.IndexFunc(all, func(x T) bool { own, _ := describe(x); return own == name })
 		if i < 0 {
@@ -234,15 +239,15 @@ func (s *Scenario) config() (cfg Config, err error) {
 	if s.Secure && len(s.FirstChores) > 0 {
 		return cfg, errors.New("a secure cluster cannot have first chores, because clients have no certificate yet")
 	}
-	if cfg.formation.Nemeses, err = named(s, AllNemeses(), s.Formation.Nemeses, describeNemesis); err == nil {
-		cfg.firstChores, err = named(s, AllChores(), s.FirstChores, describeChore)
+	if cfg.formation.Nemeses, err = lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis); err == nil {
+		cfg.firstChores, err = lookUpByName(s, AllChores(), s.FirstChores, describeChore)
 	}
 	return cfg, err
 }
 
 // plan returns the options and the only stage of a scenario, or the reason why it is invalid.
 func (s *Scenario) plan() (o Options, only stage, err error) {
-	const maxNodes = 200 // each needs an address
+	const maxNodes = 200 // each node needs an address in 10.0.0.0/24
 	if s.Nodes < zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
 		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", zones, maxNodes)
 	}
@@ -250,25 +255,25 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		return o, only, fmt.Errorf("unknown database %q: use embedded, agent or mixed", s.Database)
 	}
 	describeKind := func(k linearizability.Kind) (string, []Capability) { return k.Name, nil }
-	if o.Workloads, err = named(s, workloads.Kinds(), s.Workloads, describeKind); err != nil {
+	if o.Workloads, err = lookUpByName(s, workloads.Kinds(), s.Workloads, describeKind); err != nil {
 		return o, only, err
 	}
-	if o.Chores, err = named(s, AllChores(), s.Chores, describeChore); err != nil {
+	if o.Chores, err = lookUpByName(s, AllChores(), s.Chores, describeChore); err != nil {
 		return o, only, err
 	}
-	if o.Finale, err = named(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore); err != nil {
+	if o.Finale, err = lookUpByName(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore); err != nil {
 		return o, only, err
 	}
 	only = stage{Name: "scenario", Rest: time.Second, Length: 40 * time.Second}
 	for i, rd := range s.Rounds {
-		nemeses, err := named(s, AllNemeses(), rd.Nemeses, describeNemesis)
+		nemeses, err := lookUpByName(s, AllNemeses(), rd.Nemeses, describeNemesis)
 		if err != nil || len(nemeses) == 0 {
 			return o, only, cmp.Or(err, fmt.Errorf("round %d has no nemesis", i+1))
 		}
 		next := round{Nemeses: nemeses, Hold: time.Duration(rd.HoldMillis) * time.Millisecond, Quiet: time.Second}
-		if next.Prelude = rd.Hurried && i < len(s.Rounds)-1; i > 0 && s.Rounds[i-1].Hurried {
+		if next.SkipRecovery = rd.Hurried && i < len(s.Rounds)-1; i > 0 && s.Rounds[i-1].Hurried {
 			next.Quiet = next.Hold / 16
-			only.Rounds[i-1].Prelude = !slices.ContainsFunc(nemeses, needsHealth)
+			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, needsHealth)
 		}
 		only.Rounds = append(only.Rounds, next)
 	}
@@ -295,7 +300,7 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 		return nil, err
 	}
 	go http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if _, _ = io.Copy(io.Discard, r.Body); r.URL.Path == illPath {
+		if _, _ = io.Copy(io.Discard, r.Body); r.URL.Path == unhealthyPath {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	}))
@@ -310,7 +315,8 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	return newRun(c, o).runStages(ctx, []stage{only})
 }
 
-// virtualRecovery limits the recovery after a round. After a cut of half a minute, TCP may wait as long again.
+// virtualRecovery limits the recovery after a round. After a partition of half a minute, TCP may back off for another
+// half minute.
 const virtualRecovery = time.Minute
 
 // String describes a scenario in a few lines.

@@ -14,7 +14,7 @@ import (
 type stage struct {
 	Number int
 	Name   string // none, a nemesis, or mix
-	Class  string // F01 … F16, joined by +; empty without faults
+	Class  string // the classes of the nemeses (see Nemesis.Class), joined by +; empty without faults
 	Rounds []round
 	Rest   time.Duration // minimum time without faults after the last recovery; without rounds, the whole stage
 	Length time.Duration // total length: a fast recovery leaves more time without faults
@@ -23,19 +23,19 @@ type stage struct {
 // round is a time without faults, followed by nemeses that are injected one after the other, held, and
 // healed in the reverse order.
 type round struct {
-	Quiet   time.Duration
-	Nemeses []Nemesis
-	Hold    time.Duration
-	Prelude bool // it only prepares the next round, so the recovery is not awaited
+	Quiet        time.Duration
+	Nemeses      []Nemesis
+	Hold         time.Duration
+	SkipRecovery bool // the next round starts without waiting for the cluster to recover
 }
 
-// Limits of a stage. The shortest leaves time for elections and timeouts. The longest keeps histories small.
+// Limits of a stage and of its faults. minStage leaves time for elections and timeouts. maxStage keeps histories small.
 const (
 	minStage = 10 * time.Second
 	maxStage = time.Minute
 	minHold  = 500 * time.Millisecond
 	maxHold  = 12 * time.Second
-	// quietShare is the divisor for the time without faults before the faults of a stage, and after them.
+	// The first 1/quietShare of each round and the last 1/quietShare of each stage have no faults.
 	quietShare = 5
 	// maxRound is the longest round. Longer stages have several.
 	maxRound = 12 * time.Second
@@ -45,32 +45,32 @@ const (
 // pairs. With mix, all stages have pairs. plan also returns the nemeses that do not fit into length.
 func plan(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stages []stage, skipped []Skip) {
 	r := base.NewRand(seed)
-	shares := time.Duration(len(nemeses) + 2) // plus the stage without faults and one with a pair
+	shares := time.Duration(len(nemeses) + 2) // one stage per nemesis, one without faults, and one with a pair
 	if len(nemeses) == 0 {
 		shares = 1
 	}
-	each := min(maxStage, max(minStage, length/shares))
-	stages = []stage{{Name: nemesisNone, Rest: each}}
-	left := length - each
+	stageLength := min(maxStage, max(minStage, length/shares))
+	stages = []stage{{Name: nemesisNone, Rest: stageLength}}
+	left := length - stageLength
 	if !mix {
 		for _, n := range shuffled(r, nemeses) {
-			if left < each {
+			if left < stageLength {
 				skipped = append(skipped, Skip{
 					n.Name,
-					fmt.Sprintf("no time: a run with all nemeses takes %s", each*shares),
+					fmt.Sprintf("no time: a run with all nemeses takes %s", stageLength*shares),
 				})
 				continue
 			}
-			stages = append(stages, draw(r, []Nemesis{n}, each))
-			left -= each
+			stages = append(stages, draw(r, []Nemesis{n}, stageLength))
+			left -= stageLength
 		}
 	}
-	for ; left >= each; left -= each {
+	for ; left >= stageLength; left -= stageLength {
 		if len(nemeses) == 0 {
-			stages = append(stages, stage{Name: nemesisNone, Rest: each, Length: each})
+			stages = append(stages, stage{Name: nemesisNone, Rest: stageLength, Length: stageLength})
 			continue
 		}
-		stages = append(stages, draw(r, pair(r, nemeses), each))
+		stages = append(stages, draw(r, pair(r, nemeses), stageLength))
 	}
 	for i := range stages {
 		stages[i].Number = i
@@ -83,19 +83,19 @@ func draw(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 	s := stage{Name: names(nemeses), Class: classes(nemeses), Length: length}
 	rest := length / quietShare
 	count := max(1, int((length-rest)/maxRound))
-	per := (length - rest) / time.Duration(count)
+	roundLength := (length - rest) / time.Duration(count)
 	for range count {
-		quiet := per / quietShare
+		quiet := roundLength / quietShare
 		// At least half of the time is for the recovery.
-		most := min(maxHold, max(minHold, (per-quiet)/2))
-		hold := minHold + time.Duration(r.Int63n(int64(most-minHold)+1))
+		longestHold := min(maxHold, max(minHold, (roundLength-quiet)/2))
+		hold := minHold + time.Duration(r.Int63n(int64(longestHold-minHold)+1))
 		s.Rounds = append(s.Rounds, round{Quiet: quiet, Nemeses: nemeses, Hold: hold})
 	}
 	s.Rest = rest
 	return s
 }
 
-// pair returns two nemeses of different classes; one nemesis if there are no such two.
+// pair returns two random nemeses of different classes, or a single nemesis if all have the same class.
 func pair(r *base.Rand, nemeses []Nemesis) []Nemesis {
 	order := shuffled(r, nemeses)
 	for _, other := range order[1:] {
@@ -137,8 +137,8 @@ type Skip struct {
 	Why     string `json:"why"`
 }
 
-// choose returns the nemeses with the given names, classes or needs, all for "all", and none for "none". For an unknown
-// name, the error lists the valid ones.
+// choose returns the nemeses whose name, class or needed capability is in asked. "all" selects every nemesis, and
+// "none" selects nothing. For an unknown name, the error lists the valid names.
 func choose(all []Nemesis, asked []string) ([]Nemesis, error) {
 	var out []Nemesis
 	var unknown []string
@@ -180,7 +180,7 @@ func knownNames(all []Nemesis) []string {
 
 // runnable separates the nemeses that this machine can run from the others. missing contains the reasons for missing
 // capabilities.
-func runnable(asked []Nemesis, missing map[Capability]string) (can []Nemesis, skipped []Skip) {
+func runnable(asked []Nemesis, missing map[Capability]string) (supported []Nemesis, skipped []Skip) {
 	for _, n := range asked {
 		var why []string
 		for _, c := range n.Needs {
@@ -192,7 +192,7 @@ func runnable(asked []Nemesis, missing map[Capability]string) (can []Nemesis, sk
 			skipped = append(skipped, Skip{n.Name, strings.Join(why, "; ")})
 			continue
 		}
-		can = append(can, n)
+		supported = append(supported, n)
 	}
-	return can, skipped
+	return supported, skipped
 }

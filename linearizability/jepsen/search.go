@@ -22,7 +22,7 @@ type Search struct {
 	Player  *Player
 	Dir     string // keeps the reports of failed scenarios, each in a folder with the name of its seed
 	Workers int
-	// Twice plays each scenario again, with another rhythm of the garbage collector. Different hashes are a failure.
+	// Twice plays each scenario a second time with a different GOGC, and fails the scenario if the two hashes differ.
 	Twice bool
 	// Played is called after each scenario, by one goroutine at a time. If it returns false, no further
 	// scenario starts.
@@ -103,8 +103,8 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 var logCall = regexp.MustCompile(`(?i:log|logger)\.(?:Debug|Info|Warn|Error)\("([^"\\]+)"[,)]`)
 
 // Unreached returns the log messages of package node and below that no scenario has logged, each with its position, and
-// the number of all messages. A node logs where something rare has happened, so each message is an assertion that must
-// sometimes be reached. root is the directory of the module.
+// the number of all messages. A node logs when something rare has happened, so an unreached message points to a
+// situation that the search has not tested. root is the directory of the module.
 func (sum *Summary) Unreached(root string) (unreached []string, all int, err error) {
 	tree := os.DirFS(root)
 	err = fs.WalkDir(tree, "node", func(path string, _ fs.DirEntry, err error) error {
@@ -128,8 +128,8 @@ func (sum *Summary) Unreached(root string) (unreached []string, all int, err err
 // schedule, so a bug may need several tries to show again.
 const shrinkSeeds = 3
 
-// Shrink returns the smallest scenario that it finds in which a checker still fails, and calls found for each step.
-// dir is its scratch space. When ctx ends, it returns what it has.
+// Shrink searches for the smallest scenario in which the named checker still fails, and calls found for each smaller
+// scenario on the way. dir is a scratch directory. When ctx ends, Shrink returns the smallest scenario so far.
 func (p *Player) Shrink(ctx context.Context, s Scenario, checker, dir string, found func(Scenario)) Scenario {
 	fails := func(smaller Scenario) bool {
 		for try := range uint64(shrinkSeeds) {
@@ -192,4 +192,4 @@ func (s Scenario) reductions() (all []Scenario) {
 }
 
 // except returns a copy of a slice without one element.
-func except[T any](of []T, i int) []T { return slices.Delete(slices.Clone(of), i, i+1) }
+func except[T any](items []T, i int) []T { return slices.Delete(slices.Clone(items), i, i+1) }

@@ -27,8 +27,8 @@ type Database string
 // Three ways to run shardkv, and PostgreSQL.
 const (
 	Embedded Database = "embedded" // the Cairn node is in the database's process
-	Agent    Database = "agent"    // each has its own process
-	Mixed    Database = "mixed"    // nodes alternate between the two
+	Agent    Database = "agent"    // the Cairn node and the database are separate processes
+	Mixed    Database = "mixed"    // nodes alternate between Embedded and Agent
 	Postgres Database = "postgres"
 )
 
@@ -40,7 +40,7 @@ const (
 
 const (
 	groupName    = "orders"
-	groupShards  = 12 // few enough that each has a busy history, and enough that each node leads some
+	groupShards  = 12 // few enough that each shard is busy, and enough that each node leads some shards
 	databasePort = "7500"
 )
 
@@ -53,7 +53,7 @@ type shardGroup struct {
 	shards []shard.ID
 	kv     databaseClient
 
-	workloads []string // those that can run on it
+	workloads []string // names of the workloads that can run on the group
 }
 
 // addDatabases builds the database, and makes all nodes run it.
@@ -74,7 +74,7 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	}
 	for i, n := range c.allNodes() {
 		c.addDatabase(n, cfg.Database, binary, addresses[i])
-		// The files beside the socket belong to the machine.
+		// Link to the node's directory, so that the files next to the socket are deleted or moved with the node's data.
 		if err := os.Symlink(n.Dir, filepath.Join(c.sockets, n.Name)); err != nil {
 			return err
 		}
@@ -98,17 +98,17 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	n.args[slices.Index(n.args, n.Dir)] = n.store
 	n.args = append(n.args, "--agent", fmt.Sprintf("group=%s,socket=%s,endpoint=%s", groupName, socket, endpoint))
 	n.agent = &Node{
-		Name:   n.Name + "-agent",
-		Log:    n.Dir + "-agent.log",
-		binary: binary,
-		args:   append(serve, "--socket", socket),
-		enter:  n.enter,
+		Name:          n.Name + "-agent",
+		Log:           n.Dir + "-agent.log",
+		binary:        binary,
+		args:          append(serve, "--socket", socket),
+		commandPrefix: n.commandPrefix,
 	}
 	n.agent.env = n.env
 }
 
-// otherAddresses returns a further address of each node. On the loopback interface, it has a free port instead of the
-// given one.
+// otherAddresses returns an additional address for each node, with the given port. On the loopback interface, it uses
+// free ports instead.
 func (c *Cluster) otherAddresses(port string) (out []string, err error) {
 	nodes := c.allNodes()
 	if c.links == nil {

@@ -43,10 +43,10 @@ type databaseClient interface {
 }
 
 const (
-	// One of staleShare requests starts at a random copy. With a current map alone, no client would notice a former
-	// leader that still serves.
+	// One request in staleShare is first sent to a random copy. If all clients followed the current shard map, none
+	// would notice a former leader that still serves.
 	staleShare = 8
-	// staleTimeout limits that attempt in shardkv, because the copy may be unreachable.
+	// staleTimeout limits such an attempt at a random copy of shardkv, because the copy may be unreachable.
 	staleTimeout = 50 * time.Millisecond
 )
 
@@ -60,7 +60,7 @@ func newShardkvClient(routes *goclient.ShardMap) shardkvClient {
 	return shardkvClient{shardkv.NewClient(routes), shardkv.NewClient(&staleRoutes{ShardMap: routes})}
 }
 
-// doStale implements databaseClient for reads. With its short timeout, too many writes would have an unknown outcome.
+// doStale implements databaseClient. It refuses writes: with the short timeout, too many would have an unknown outcome.
 func (c shardkvClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	if len(txn.Puts)+len(txn.Deletes) > 0 {
 		return nil, errNoConnection
@@ -99,20 +99,20 @@ func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (p
 	if rand.IntN(staleShare) == 0 {
 		result, err = g.kv.doStale(ctx, id, txn)
 	}
-	if err != nil && (reads(req) || !errors.Is(err, shardkv.ErrUnknown)) {
+	if err != nil && (isReadOnly(req) || !errors.Is(err, shardkv.ErrUnknown)) {
 		result, err = g.kv.Do(ctx, id, txn)
 	}
 	switch {
 	case errors.Is(err, shardkv.ErrUnknown):
 		return nil, status.Error(codes.Unknown, err.Error())
 	case err != nil:
-		return nil, status.Error(codes.Aborted, err.Error()) // it had no effect, see hadNoEffect
+		return nil, status.Error(codes.Aborted, err.Error()) // hadNoEffect treats Aborted as a definite failure
 	}
 	return response(req, result), nil
 }
 
-// translate adds a request to a transaction. The transactions of Database.Workloads put keys if they succeed, and
-// otherwise read once.
+// translate adds an etcd request to a shardkv transaction. It supports only the transactions that Database.Workloads
+// send: puts in the success branch, and one read in the failure branch.
 func translate(txn *kvpb.Txn, req proto.Message) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:

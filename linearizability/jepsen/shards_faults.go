@@ -18,68 +18,71 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// shardNemeses disturb a database apart from its node. Those that destroy data share the class of replace-one, so that
-// no pair destroys two copies.
+// shardNemeses disturb a database and its Cairn node separately. The nemeses that destroy data have the same class as
+// replace-one. Nemeses of one class are never paired, so two copies are never destroyed at once.
 func shardNemeses() []Nemesis {
 	shards, agents := []Capability{Shards}, []Capability{Agents}
 	return []Nemesis{
 		{Name: "kill-agent", Class: "F01", About: "kills a database while its node lives", Needs: agents,
-			Begin: apart("killed the agent of", func(n *Node) error { return n.agent.end(syscall.SIGKILL) })},
+			Begin: disturbOneProcess("killed the agent of", func(n *Node) error {
+				return n.agent.end(syscall.SIGKILL)
+			})},
 		{
 			Name:  "restart-agent",
 			Class: "F01",
 			About: "kills a database and restarts it at once, within its lease",
 			Needs: agents,
-			Begin: apart("restarted the agent of", func(n *Node) error {
+			Begin: disturbOneProcess("restarted the agent of", func(n *Node) error {
 				return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start())
 			}),
 		},
 		{Name: "stop-agent", Class: "F01", About: "stops a database gracefully while its node lives", Needs: agents,
-			Begin: apart("stopped the agent of", func(n *Node) error { return n.agent.stop() })},
+			Begin: disturbOneProcess("stopped the agent of", func(n *Node) error { return n.agent.stop() })},
 		{Name: "pause-agent", Class: "F03", About: "pauses a database while its node runs", Needs: agents,
-			Begin: apart("paused the agent of", func(n *Node) error { return n.agent.pause(true) })},
+			Begin: disturbOneProcess("paused the agent of", func(n *Node) error { return n.agent.pause(true) })},
 		{Name: "kill-node-only", Class: "F01", About: "kills a node while its database lives", Needs: agents,
-			Begin: apart("killed only the node of", func(n *Node) error { return n.endProcess(syscall.SIGKILL) })},
+			Begin: disturbOneProcess("killed only the node of", func(n *Node) error {
+				return n.endProcess(syscall.SIGKILL)
+			})},
 		{Name: "pause-node-only", Class: "F03", About: "pauses a node while its database runs", Needs: agents,
-			Begin: apart("paused only the node of", func(n *Node) error { return n.pauseProcess(true) })},
+			Begin: disturbOneProcess("paused only the node of", func(n *Node) error { return n.pauseProcess(true) })},
 		{
 			Name:  "old-agent-state",
 			Class: "F11",
 			About: "restarts a database on a backup of its data",
 			Needs: shards,
-			Begin: alone(restoreDatabase),
+			Begin: exclusive(restoreDatabase),
 		},
 		{
 			Name:  "replace-database-disk",
 			Class: "F11",
 			About: "restarts a database without its data; its node keeps its store",
 			Needs: shards,
-			Begin: alone(replaceDisk),
+			Begin: exclusive(replaceDisk),
 		},
 		{
 			Name:  "break-copy",
 			Class: "F11",
 			About: "kills the source or the target of a copy halfway; the move must still complete",
 			Needs: shards,
-			Begin: alone(breakCopy),
+			Begin: exclusive(breakCopy),
 		},
 		{
 			Name:  "lose-index",
 			Class: "F11",
 			About: "kills a majority of the index range for a minute: shards with a majority must serve",
 			Needs: shards,
-			Begin: alone(loseIndex),
+			Begin: exclusive(loseIndex),
 		},
 	}
 }
 
-// apart returns a nemesis that disturbs one of the two processes of the busiest node that has two. All shards must
-// serve meanwhile.
-func apart(verb string, do func(*Node) error) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool {
-			return c.Nodes[i].agent == nil
-		}))]
+// disturbOneProcess returns a nemesis that disturbs either a Cairn node or its database. Among the nodes whose database
+// is a separate process, it picks the node that leads the most shards. All shards must serve during the fault.
+func disturbOneProcess(verb string, do func(*Node) error) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+		hasNoAgent := func(i int) bool { return c.Nodes[i].agent == nil }
+		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), hasNoAgent))]
 		what, err := verb+" "+n.Name, do(n)
 		if err == nil && c.onlyNemesis() {
 			c.checkFailover(ctx, what, c.group.shards)
@@ -100,23 +103,25 @@ func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.I
 const (
 	// fencingShards is the number of shards that checkFencing uses: enough that most nodes lead one of them.
 	fencingShards = 6
-	// fencingTime is longer than a failover.
+	// fencingTime is how long checkFencing runs. It is longer than a failover.
 	fencingTime = 2 * time.Second
-	// fencingStep is much shorter than a lease.
+	// fencingStep scales the pauses and timeouts of checkFencing. It is much shorter than a lease.
 	fencingStep = 30 * time.Millisecond
 )
 
-// checkFencing writes to some shards for a moment, and after each write reads from random copies. A former leader that
-// still serves returns an older state. The workloads are too sparse to notice that. wait returns after the end.
+// checkFencing writes to some shards in the background, and reads from random copies after each write. A former leader
+// that still serves would return an older state, which the workloads send too few requests to notice. wait blocks until
+// the check has ended.
 func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) {
 	ctx, cancel := c.withTimeout(ctx, fencingTime)
 	var all sync.WaitGroup
-	for _, id := range some(r, c.group.shards, fencingShards) {
+	for _, id := range sample(r, c.group.shards, fencingShards) {
 		r := base.NewRand(r.Uint64())
 		all.Go(func() {
 			// The pauses grow, because a former leader is most likely to serve just after the fault.
 			for turn := int64(1); pause(ctx, nil, time.Duration(r.Int63n(turn*int64(c.stretch(fencingStep))))); turn++ {
-				soon, cancel := c.withTimeout(ctx, 2*fencingStep) // a write at a former leader waits until it stops
+				// Use a short timeout, because a write at a former leader blocks until that copy stops leading.
+				soon, cancel := c.withTimeout(ctx, 2*fencingStep)
 				written, err := c.group.kv.Do(soon, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
 				cancel()
 				for i := 0; i < 2 && err == nil; i++ {
@@ -135,9 +140,10 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 	}
 }
 
-// alone wraps a nemesis that starts from complete copies, and needs control of all processes.
-func alone(begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// exclusive wraps a nemesis that needs control of all processes. The result does nothing if another fault is active,
+// and otherwise first waits until all ranges and shards are fully replicated.
+func exclusive(begin beginFunc) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 		if !c.onlyNemesis() {
 			return "nothing: another fault is active", nil, nil
 		}
@@ -148,17 +154,18 @@ func alone(begin beginFunc) beginFunc {
 	}
 }
 
-// replaceDisk restarts the database at once, so that its empty copies take part in the choice of the next leaders.
-func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// replaceDisk deletes the data of a database. It restarts the database at once, so that the empty copies take part in
+// the choice of the next leaders.
+func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
-	return "deleted the data of " + n.database().Name, nil, errors.Join(n.database().end(syscall.SIGKILL),
-		os.RemoveAll(n.databaseDir()), n.start())
+	err := errors.Join(n.database().end(syscall.SIGKILL), os.RemoveAll(n.databaseDir()), n.start())
+	return "deleted the data of " + n.database().Name, nil, err
 }
 
 // restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the
-// restart each shard has to accept a write: old data is safe only if all other voters have what it forgot (see
-// docs/how-to/agents.md).
-func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// restart, each shard has to accept a write: a restore is safe only if all other voters have the writes that the backup
+// lacks (see docs/how-to/agents.md).
+func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	db, dir := n.database(), n.databaseDir()
 	backup := dir + ".backup"
@@ -171,12 +178,12 @@ func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, fun
 	return "restored a backup of the data of " + db.Name, nil, err
 }
 
-// A shard with ballast takes long enough to copy that the harness can interrupt it.
+// Ballast is filler data. It makes copying a shard take long enough for the harness to interrupt the copy.
 const ballastItems, ballastBytes = 32, 512 << 10
 
 // breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has received
 // a part.
-func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	const id = 0
 	unload := &kvpb.Txn{}
 	for i := range ballastItems {
@@ -221,8 +228,8 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 		if err := victim.start(); err != nil {
 			return err
 		}
-		if got, err := c.watchOperation(ctx, op, operationEnded); err != nil ||
-			got.State != metapb.OperationState_OPERATION_STATE_DONE {
+		got, err := c.watchOperation(ctx, op, operationEnded)
+		if err != nil || got.State != metapb.OperationState_OPERATION_STATE_DONE {
 			return errors.Join(err, fmt.Errorf("the move did not complete: %s", opText(got)))
 		}
 		result, err := c.group.kv.Do(ctx, id, unload)

@@ -14,13 +14,14 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// indexOutage is longer than every timeout of a node that depends on Cairn's own ranges.
+// indexOutage is how long loseIndex keeps the range index unavailable. It exceeds every timeout with which a node waits
+// for Cairn's own ranges.
 const indexOutage = time.Minute
 
-// loseIndex kills a majority of the index range. Shards that keep a majority must fail over, and then accept every
-// write. Halfway it kills and restarts another node. With seven nodes or more, some shard fails over from that node,
-// too.
-func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// loseIndex kills a majority of the nodes that hold the index range. Shards that keep a majority must fail over, and
+// then accept every write. Halfway through the outage, loseIndex kills and restarts one more node. With seven nodes or
+// more, some shard has to fail over from that node too.
+func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	st, err := c.status(ctx, 0)
 	if err != nil {
 		return "", nil, err
@@ -31,14 +32,13 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 		})
 	}
 	shards, index := descriptorsOf(st, c.group.id), holders(descriptorsOf(st, base.KeyspaceMeta)[0])
-	spared := holders(shards[0]) // killed last
+	spared := holders(shards[0]) // the nodes of shard 0 are sorted last, so that they survive if possible
 	slices.SortStableFunc(index, func(a, b int) int { return slices.Index(spared, a) - slices.Index(spared, b) })
 	lost := index[:len(index)/2+1]
 	withMajority := func() (ids []shard.ID) {
 		for id, d := range shards {
-			if 2*len(slices.DeleteFunc(holders(d), func(i int) bool {
-				return !c.Nodes[i].Running()
-			})) > len(d.Replicas) {
+			running := slices.DeleteFunc(holders(d), func(i int) bool { return !c.Nodes[i].Running() })
+			if 2*len(running) > len(d.Replicas) {
 				ids = append(ids, shard.ID(id))
 			}
 		}
@@ -77,7 +77,7 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 		c.names(lost), len(serving), len(fewer), name), heal, err
 }
 
-// checkServing records a violation unless the shards serve soon, and then without an error for half of indexOutage.
+// checkServing records a violation unless the shards serve soon, and then accept every write for half of indexOutage.
 func (c *Cluster) checkServing(ctx context.Context, after string, ids []shard.ID) {
 	c.checkFailover(ctx, after, ids)
 	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && pause(ctx, nil, c.probePause()); i++ {

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
-// cairn status must report a problem if, and only if, one lasts. And without faults and clients, a cluster must become
-// idle.
+// This file checks two properties. cairn status must report a problem during a lasting fault, and none after the
+// recovery. And a cluster without faults and clients must become idle.
 
 // problems returns the problems that cairn status reports at a node.
 func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err error) {
@@ -33,7 +33,7 @@ func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err e
 
 // noProblem checks that no node reports a problem.
 func (c *Cluster) noProblem(ctx context.Context) error {
-	if c.machines == nil { // real nodes that share a busy machine may be slow, and rightly say so
+	if c.machines == nil { // real nodes that share a busy machine may be slow, and are right to report that
 		return nil
 	}
 	for _, n := range c.Nodes {
@@ -42,7 +42,8 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 			return err
 		}
 		causes = slices.DeleteFunc(causes, func(cause string) bool {
-			if strings.Contains(cause, "has lost its leaders") { // it reports the last minutes, which had faults
+			// This problem refers to the last minutes, which had faults.
+			if strings.Contains(cause, "has lost its leaders") {
 				return true
 			}
 			if strings.Contains(cause, "ahead of the time") {
@@ -51,16 +52,19 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 			return c.clockFaults.Load() && strings.Contains(cause, "the clock of")
 		})
 		if len(causes) > 0 {
-			pause(ctx, nil, time.Second) // a process for each poll would cost too much
+			pause(ctx, nil, time.Second) // poll less often, because each poll starts a process
 			return fmt.Errorf("%s reports: %s", n.Name, strings.Join(causes, "; "))
 		}
 	}
 	return nil
 }
 
-// watchVerdicts checks that a process which was started after the last fault, and has served, is not declared failed.
-func (c *Cluster) watchVerdicts() {
-	started, served := make(map[*virtual.Machine]int64), make(map[*virtual.Machine]int64) // values of calmSince
+// detectFalseFailures records a violation if a node is declared failed although its process started after the last
+// fault and has served since.
+func (c *Cluster) detectFalseFailures() {
+	// For each machine, these hold the value of calmSince at the start of its process. served is 0 until the process
+	// serves.
+	started, served := make(map[*virtual.Machine]int64), make(map[*virtual.Machine]int64)
 	c.config.World.Observe(func(e virtual.Event) bool {
 		switch calm, m := c.calmSince.Load(), e.Machine; stepName(e) {
 		case "node started":

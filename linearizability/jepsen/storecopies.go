@@ -35,15 +35,15 @@ func copyNemeses() []Nemesis {
 const (
 	// refusalTimeout limits the time until a node with a stale copy exits.
 	refusalTimeout = 30 * time.Second
-	// copiedKey sorts before every stage's prefix. Only restoreCopy writes it.
-	copiedKey = "copied"
+	// markerKey sorts before every stage's prefix. Only restoreCopy writes it.
+	markerKey = "copied"
 )
 
 // restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the
 // clients' range is down. Finally the store is replaced by the copy. Together with the replica that was down, the node
 // would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
 // docs/how-to/troubleshoot/store-lost.md.
-func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	if !c.onlyNemesis() {
 		return "nothing: another fault may stop the nodes that would detect the copy", nil, nil
 	}
@@ -73,7 +73,7 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 			})
 		}
 		if err == nil {
-			err = c.hasCopied(ctx, client, value)
+			err = c.checkMarker(ctx, client, value)
 		}
 		return err
 	}
@@ -90,7 +90,7 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 		err = errors.Join(c.waitReplicated(ctx), c.Kill(down))
 	}
 	if err == nil {
-		err = writeCopied(ctx, client, value)
+		err = writeMarker(ctx, client, value)
 	}
 	if err == nil {
 		err = errors.Join(c.Kill(two[0]), restore(), n.start(), c.Restart(ctx, down))
@@ -110,16 +110,16 @@ func (n *Node) copyStore() (restore func() error, err error) {
 		return nil, err
 	}
 	backup := n.Dir + ".copy"
-	socket := filepath.Join(n.store, adminSocket) // it cannot be copied
+	socket := filepath.Join(n.store, adminSocket) // a socket cannot be copied
 	if err := errors.Join(os.RemoveAll(backup), os.RemoveAll(socket), os.CopyFS(backup, os.DirFS(n.Dir))); err != nil {
 		return nil, err
 	}
 	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, nil
 }
 
-// waitRefused waits for the exit of a process that must not run. It returns an error if the process continues, or does
-// not log why.
-func (n *Node) waitRefused(ctx context.Context, why string) error {
+// waitRefused waits for the exit of a process that must refuse to run. It returns an error if the process keeps
+// running, or if the end of its log lacks the given reason.
+func (n *Node) waitRefused(ctx context.Context, reason string) error {
 	n.expectExit(true)
 	n.mu.Lock()
 	done := n.done
@@ -131,16 +131,16 @@ func (n *Node) waitRefused(ctx context.Context, why string) error {
 	case <-ctx.Done():
 		return fmt.Errorf("%s is still running after %s", n.Name, refusalTimeout)
 	}
-	if last := lastLines(n.Log, 5); !strings.Contains(last, why) {
-		return fmt.Errorf("%s ended without saying %q:\n%s", n.Name, why, last)
+	if last := lastLines(n.Log, 5); !strings.Contains(last, reason) {
+		return fmt.Errorf("%s ended without saying %q:\n%s", n.Name, reason, last)
 	}
 	return nil
 }
 
-// writeCopied writes a value, and retries until the write is acknowledged.
-func writeCopied(ctx context.Context, client *goclient.Client, value []byte) error {
+// writeMarker writes a value, and retries until the write is acknowledged.
+func writeMarker(ctx context.Context, client *goclient.Client, value []byte) error {
 	for {
-		_, err := client.Put(ctx, copiedKey, value)
+		_, err := client.Put(ctx, markerKey, value)
 		var ambiguous *goclient.Ambiguous
 		if err == nil || !errors.As(err, &ambiguous) || !pause(ctx, nil, pollInterval) {
 			return err
@@ -148,19 +148,19 @@ func writeCopied(ctx context.Context, client *goclient.Client, value []byte) err
 	}
 }
 
-// hasCopied checks that the acknowledged write still exists.
-func (c *Cluster) hasCopied(ctx context.Context, client *goclient.Client, value []byte) error {
-	kv, _, err := client.Get(ctx, copiedKey)
+// checkMarker checks that the acknowledged write still exists.
+func (c *Cluster) checkMarker(ctx context.Context, client *goclient.Client, value []byte) error {
+	kv, _, err := client.Get(ctx, markerKey)
 	if err == nil && string(kv.Value) != string(value) {
 		c.violated("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q",
-			copiedKey, value, kv.Value)
+			markerKey, value, kv.Value)
 	}
 	return err
 }
 
 // swapAddresses exchanges the stores of two nodes. Each store is then at the address of the other, as with restarted
 // containers.
-func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	if !c.onlyNemesis() {
 		return "nothing: another fault may start a node while its store is moved", nil, nil
 	}
@@ -175,20 +175,21 @@ func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, func(
 		return "", nil, err
 	}
 	heal := func(ctx context.Context) error {
-		at := func(n *Node, was *metapb.NodeRecord) error {
-			_, err := c.waitForRecord(ctx, n, fmt.Sprintf("node n%d", was.NodeId), func(now *metapb.NodeRecord) bool {
-				return active(now) && now.NodeId == was.NodeId && now.Incarnation > was.Incarnation
-			})
+		awaitNodeAt := func(n *Node, previous *metapb.NodeRecord) error {
+			_, err := c.waitForRecord(ctx, n,
+				fmt.Sprintf("node n%d", previous.NodeId), func(now *metapb.NodeRecord) bool {
+					return active(now) && now.NodeId == previous.NodeId && now.Incarnation > previous.Incarnation
+				})
 			return err
 		}
-		return errors.Join(at(a, recB), at(b, recA))
+		return errors.Join(awaitNodeAt(a, recB), awaitNodeAt(b, recA))
 	}
 	err = errors.Join(a.stop(), b.stop())
 	if err == nil {
 		err = swapStores(a, b)
 	}
-	return fmt.Sprintf("exchanged the stores of n%d and n%d: %s, %s",
-		recA.NodeId, recB.NodeId, a.Name, b.Name), heal, errors.Join(err, a.start(), b.start())
+	what := fmt.Sprintf("exchanged the stores of n%d and n%d: %s, %s", recA.NodeId, recB.NodeId, a.Name, b.Name)
+	return what, heal, errors.Join(err, a.start(), b.start())
 }
 
 func swapStores(a, b *Node) error {

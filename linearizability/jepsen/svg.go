@@ -55,7 +55,7 @@ type svgLaneLabel struct {
 type svgMark struct{ X, Y, Width, Height float64 }
 
 // timeline returns an SVG image: faults as bands, operations per second and their 99th percentile latency as lines, and
-// below them a lane for each node that shows when it led the clients' range.
+// below them a lane for each node that shows when it led the default keyspace.
 func (r *Report) timeline() ([]byte, error) {
 	end := max(r.Seconds, 1)
 	x := func(at float64) float64 {

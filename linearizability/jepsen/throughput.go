@@ -9,8 +9,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// meter counts client operations over time. It is safe for concurrent use. It takes a few hundred bytes for each half
-// second.
+// meter counts client operations over time. It is safe for concurrent use. It uses a few hundred bytes of memory per
+// bucket.
 type meter struct {
 	start time.Time
 
@@ -27,10 +27,11 @@ type bucket struct {
 	latency [latencySteps]uint32 // successful operations, by latency
 }
 
-// A latency step is the fourth root of two, so a percentile is at most 19 % too high.
+// Latencies are counted in a histogram whose steps grow by a factor of 2^(1/4), so a percentile is at most 19 % too
+// high.
 const (
 	latencySteps  = 88
-	latencyLeast  = 20 * time.Microsecond // with 88 steps, the maximum is above a minute
+	minLatency    = 20 * time.Microsecond // with 88 steps, the maximum is above a minute
 	latencyFactor = 4                     // steps per factor of two
 )
 
@@ -79,15 +80,15 @@ func (m *meter) note(at time.Time, took time.Duration, o linearizability.Outcome
 }
 
 func latencyStep(d time.Duration) int {
-	if d <= latencyLeast {
+	if d <= minLatency {
 		return 0
 	}
-	return min(latencySteps-1, int(math.Ceil(latencyFactor*math.Log2(float64(d)/float64(latencyLeast)))))
+	return min(latencySteps-1, int(math.Ceil(latencyFactor*math.Log2(float64(d)/float64(minLatency)))))
 }
 
 // latencyOf returns the upper limit of a step.
 func latencyOf(step int) time.Duration {
-	return time.Duration(float64(latencyLeast) * math.Exp2(float64(step)/latencyFactor))
+	return time.Duration(float64(minLatency) * math.Exp2(float64(step)/latencyFactor))
 }
 
 // between returns the rate of successful operations in [from, to). Buckets at the edges count in proportion to their
@@ -111,21 +112,21 @@ func (m *meter) between(from, to time.Duration) (rate float64) {
 
 // Point is a point of the timeline.
 type Point struct {
-	At   float64 `json:"at"` // middle of the step, in seconds since the start of the run
+	At   float64 `json:"at"` // middle of the point's interval, in seconds since the start of the run
 	Rate float64 `json:"rate"`
 	// P99 is the latency of successful operations in milliseconds; 0 if there were none.
 	P99 float64 `json:"p99_ms"`
 }
 
-// points returns the timeline with at most most points.
-func (m *meter) points(most int) []Point {
+// points returns the timeline. It merges adjacent buckets so that there are at most limit points.
+func (m *meter) points(limit int) []Point {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	per := (len(m.buckets) + most - 1) / most
+	bucketsPerPoint := (len(m.buckets) + limit - 1) / limit
 	var out []Point
-	for i := 0; i < len(m.buckets); i += per {
+	for i := 0; i < len(m.buckets); i += bucketsPerPoint {
 		var sum bucket
-		n := min(per, len(m.buckets)-i)
+		n := min(bucketsPerPoint, len(m.buckets)-i)
 		for _, b := range m.buckets[i : i+n] {
 			sum.add(&b)
 		}
@@ -140,13 +141,13 @@ func (m *meter) points(most int) []Point {
 }
 
 // during returns the sum of the buckets that lie within one of the intervals, which are relative to origin.
-func (m *meter) during(origin time.Time, of []interval) *bucket {
+func (m *meter) during(origin time.Time, intervals []interval) *bucket {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var sum bucket
 	for i := range m.buckets {
 		from := m.start.Sub(origin) + time.Duration(i)*bucketWidth
-		if slices.ContainsFunc(of, func(s interval) bool { return s.from <= from && from+bucketWidth <= s.to }) {
+		if slices.ContainsFunc(intervals, func(s interval) bool { return s.from <= from && from+bucketWidth <= s.to }) {
 			sum.add(&m.buckets[i])
 		}
 	}

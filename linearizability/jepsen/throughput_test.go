@@ -55,7 +55,7 @@ func TestMeter(t *testing.T) {
 func TestLatencySteps(t *testing.T) {
 	for d := time.Microsecond; d < time.Minute; d = d*5/4 + 1 {
 		s := latencyStep(d)
-		if up := latencyOf(s); up < d || d > latencyLeast && float64(up) > 1.2*float64(d) {
+		if up := latencyOf(s); up < d || d > minLatency && float64(up) > 1.2*float64(d) {
 			t.Errorf("latency %s: got step %s", d, up)
 		}
 	}

@@ -6,30 +6,30 @@ import (
 	"time"
 )
 
-// leaderLog records the leader of the clients' range over time. It is safe for concurrent use.
+// leaderLog records which node leads the default keyspace over time. It is safe for concurrent use.
 type leaderLog struct {
 	start time.Time
 
-	mu  sync.Mutex
-	row []LeaderMark
+	mu    sync.Mutex
+	marks []LeaderMark
 }
 
 const (
-	// leaderEvery is the polling interval, which is short enough to show an election.
-	leaderEvery = 500 * time.Millisecond
-	// leaderWait limits a request. During a fault the leader may be unknown.
-	leaderWait = time.Second
+	// leaderPollInterval is the polling interval, which is short enough to show an election.
+	leaderPollInterval = 500 * time.Millisecond
+	// leaderPollTimeout limits a request. During a fault the leader may be unknown.
+	leaderPollTimeout = time.Second
 )
 
-func newMarks(start time.Time) *leaderLog { return &leaderLog{start: start} }
+func newLeaderLog(start time.Time) *leaderLog { return &leaderLog{start: start} }
 
-// watch polls the leader until ctx ends. An error of leader means that the leader is unknown.
-func (m *leaderLog) watch(ctx context.Context, leader func(context.Context) (int, error)) {
-	tick := time.NewTicker(leaderEvery)
+// watch calls findLeader periodically until ctx ends. If a call fails, the leader is recorded as unknown.
+func (m *leaderLog) watch(ctx context.Context, findLeader func(context.Context) (int, error)) {
+	tick := time.NewTicker(leaderPollInterval)
 	defer tick.Stop()
 	for {
-		ask, cancel := context.WithTimeout(ctx, leaderWait)
-		node, err := leader(ask)
+		ask, cancel := context.WithTimeout(ctx, leaderPollTimeout)
+		node, err := findLeader(ask)
 		cancel()
 		if ctx.Err() != nil {
 			return
@@ -50,13 +50,13 @@ func (m *leaderLog) watch(ctx context.Context, leader func(context.Context) (int
 func (m *leaderLog) note(at time.Time, node int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if n := len(m.row); n == 0 || m.row[n-1].Node != node {
-		m.row = append(m.row, LeaderMark{At: at.Sub(m.start).Seconds(), Node: node})
+	if n := len(m.marks); n == 0 || m.marks[n-1].Node != node {
+		m.marks = append(m.marks, LeaderMark{At: at.Sub(m.start).Seconds(), Node: node})
 	}
 }
 
 func (m *leaderLog) all() []LeaderMark {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return append([]LeaderMark{}, m.row...)
+	return append([]LeaderMark{}, m.marks...)
 }

@@ -11,11 +11,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Unplanned losses: of a node, of a zone, and of a majority of a range.
+// This file contains the nemeses for unplanned losses: of a node, of a zone, and of a majority of a range's replicas.
 
 // failOne kills a node, and waits until the cluster has marked it as failed and replaced its replicas. The heal
-// restarts it. It must then rejoin before it serves.
-func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+// restarts the node, which must rejoin before it serves.
+func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
 	i := drawNodes(c, r, 1)[0]
 	n := c.Nodes[i]
 	rec, err := c.nodeRecord(ctx, n)
@@ -53,10 +53,10 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(contex
 // election.
 const zoneTimeout = 15 * time.Second
 
-// loseZone waits until no range has half of its voters in one zone, and kills all nodes of this zone. It prefers the
-// zone with the leader of an application client's range. Service must return within zoneTimeout.
-func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-	k, err := c.newAppClient(ctx)
+// loseZone picks a zone, waits until every range has a majority outside of it, and kills all nodes of the zone. It
+// prefers the zone with the leader of the application client's range. Service must return within zoneTimeout.
+func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+	app, err := c.newAppClient(ctx)
 	if err != nil {
 		return "", nil, err
 	}
@@ -74,11 +74,11 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	err = c.waitSpread(wait, lost)
 	cancel()
 	if what, err := c.countOperation("lose-zone", err); err != nil || what != "" {
-		k.end()
+		app.end()
 		return what, nil, err
 	}
 	heal := func(ctx context.Context) (err error) {
-		k.end()
+		app.end()
 		for _, i := range lost {
 			if e := c.Restart(ctx, i); err == nil {
 				err = e
@@ -94,9 +94,9 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 	killed := time.Now()
 	soon, cancel := c.withTimeout(ctx, zoneTimeout)
 	defer cancel()
-	if err := k.waitForAll(soon, killed); err != nil && c.onlyNemesis() {
+	if err := app.waitForAll(soon, killed); err != nil && c.onlyNemesis() {
 		c.violated("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v",
-			zoneTimeout, z, err, k.errors)
+			zoneTimeout, z, err, app.errors)
 	}
 	c.logger.Info("service recovered from the loss of a zone",
 		"zone", z, "recovery", time.Since(killed).Round(time.Millisecond))
@@ -104,7 +104,7 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 }
 
 // waitSpread waits until each range has a majority of its voters outside of the given nodes.
-func (c *Cluster) waitSpread(ctx context.Context, on []int) error {
+func (c *Cluster) waitSpread(ctx context.Context, nodes []int) error {
 	for {
 		all, err := c.nodeRecords(ctx)
 		if err != nil {
@@ -112,7 +112,7 @@ func (c *Cluster) waitSpread(ctx context.Context, on []int) error {
 		}
 		var ids []uint64
 		for _, m := range all {
-			for _, i := range on {
+			for _, i := range nodes {
 				if m.Record.Address == c.Nodes[i].ClientAddr && !isFinal(m.Record) {
 					ids = append(ids, m.Record.NodeId)
 				}
@@ -125,13 +125,13 @@ func (c *Cluster) waitSpread(ctx context.Context, on []int) error {
 		var crowded []uint64
 		for _, r := range ranges {
 			replicas := r.Descriptor_.GetReplicas()
-			there := 0
+			onNodes := 0
 			for _, x := range replicas {
 				if slices.Contains(ids, x.NodeId) {
-					there++
+					onNodes++
 				}
 			}
-			if 2*there >= len(replicas) {
+			if 2*onNodes >= len(replicas) {
 				crowded = append(crowded, r.Descriptor_.GetRangeId())
 			}
 		}
@@ -139,12 +139,13 @@ func (c *Cluster) waitSpread(ctx context.Context, on []int) error {
 			return nil
 		}
 		if !pause(ctx, nil, pollInterval) {
-			return fmt.Errorf("ranges %v have half of their voters or more on %s: %w", crowded, c.names(on), ctx.Err())
+			return fmt.Errorf("ranges %v have half of their voters or more on %s: %w",
+				crowded, c.names(nodes), ctx.Err())
 		}
 	}
 }
 
-// twoOfThree chooses two nodes with a replica of the clients' range, or any two nodes if the replicas are unknown.
+// twoOfThree chooses two nodes with a replica of the default keyspace, or any two nodes if the replicas are unknown.
 func twoOfThree(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	ask, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()

@@ -30,10 +30,10 @@ const readAhead = 4
 
 // watchStream is a stream of watches to one node.
 type watchStream struct {
-	link    *nodeConn // connection to close with the stream; nil if the caller owns it
-	in      pb.Watch_WatchClient
-	cancel  context.CancelFunc
-	sending sync.Mutex // held during Send
+	ownedConn *nodeConn // connection to close with the stream; nil if the caller owns it
+	stream    pb.Watch_WatchClient
+	cancel    context.CancelFunc
+	sendMu    sync.Mutex // held during Send
 
 	mu      sync.Mutex
 	watches map[int64]*activeWatch
@@ -50,24 +50,25 @@ type activeWatch struct {
 	stopped   chan struct{}          // closed by stopWatch
 }
 
-// openStream opens a stream on a connection. If own is not nil, it is closed with the stream.
-func openStream(k *nodeConn, own *nodeConn) (*watchStream, error) {
+// openStream opens a stream on conn. If ownedConn is not nil, it is closed with the stream.
+func openStream(conn *nodeConn, ownedConn *nodeConn) (*watchStream, error) {
 	ctx, cancel := context.WithCancel(context.Background())
-	if k.keyspace.name != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, k.keyspace.name)
+	if conn.keyspace.name != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, conn.keyspace.name)
 	}
-	in, err := pb.NewWatchClient(k.conn).Watch(ctx)
+	in, err := pb.NewWatchClient(conn.conn).Watch(ctx)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	s := &watchStream{link: own, in: in, cancel: cancel, watches: make(map[int64]*activeWatch)}
+	s := &watchStream{ownedConn: ownedConn, stream: in, cancel: cancel, watches: make(map[int64]*activeWatch)}
 	go s.receive()
 	return s, nil
 }
 
-// watch requests a watch. If chosen is set, the client chooses its id, otherwise the node does. etcd's clients do both.
-func (s *watchStream) watch(req *followpb.FollowRequest, chosen bool) (*activeWatch, error) {
+// watch requests a watch. The client chooses the watch ID if chooseID is set, and otherwise the node does. etcd's
+// clients use both ways.
+func (s *watchStream) watch(req *followpb.FollowRequest, chooseID bool) (*activeWatch, error) {
 	f := &activeWatch{responses: make(chan *pb.WatchResponse, readAhead), stopped: make(chan struct{})}
 	create := &pb.WatchCreateRequest{
 		Key:            req.Key,
@@ -83,22 +84,21 @@ func (s *watchStream) watch(req *followpb.FollowRequest, chosen bool) (*activeWa
 	if req.NoDelete {
 		create.Filters = append(create.Filters, pb.WatchCreateRequest_NODELETE)
 	}
-	s.sending.Lock() // during Send too, so that pending has the order of the requests
-	defer s.sending.Unlock()
+	s.sendMu.Lock() // held until after Send, so that pending has the order of the requests
+	defer s.sendMu.Unlock()
 	s.mu.Lock()
 	if s.ended {
 		s.mu.Unlock()
 		return nil, io.EOF
 	}
-	if chosen {
+	if chooseID {
 		s.lastID++
 		f.id, create.WatchId = s.lastID, s.lastID
 	}
 	s.pending = append(s.pending, f)
 	s.mu.Unlock()
-	if err := s.in.Send(&pb.WatchRequest{
-		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create},
-	}); err != nil {
+	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
+	if err := s.stream.Send(request); err != nil {
 		s.stopWatch(f)
 		return nil, err
 	}
@@ -106,10 +106,10 @@ func (s *watchStream) watch(req *followpb.FollowRequest, chosen bool) (*activeWa
 }
 
 func (s *watchStream) requestProgress() {
-	s.sending.Lock()
-	defer s.sending.Unlock()
-	// receive handles a broken stream
-	_ = s.in.Send(&pb.WatchRequest{
+	s.sendMu.Lock()
+	defer s.sendMu.Unlock()
+	// If Send fails, the stream is broken, which receive handles.
+	_ = s.stream.Send(&pb.WatchRequest{
 		RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
 	})
 }
@@ -130,10 +130,10 @@ func (s *watchStream) stopWatch(f *activeWatch) {
 }
 
 func (s *watchStream) cancelWatch(id int64) {
-	s.sending.Lock()
-	defer s.sending.Unlock()
-	// receive handles a broken stream
-	_ = s.in.Send(&pb.WatchRequest{
+	s.sendMu.Lock()
+	defer s.sendMu.Unlock()
+	// If Send fails, the stream is broken, which receive handles.
+	_ = s.stream.Send(&pb.WatchRequest{
 		RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
 	})
 }
@@ -141,7 +141,7 @@ func (s *watchStream) cancelWatch(id int64) {
 // receive distributes responses in order until the stream breaks.
 func (s *watchStream) receive() {
 	for {
-		r, err := s.in.Recv()
+		r, err := s.stream.Recv()
 		if err != nil {
 			s.onBroken()
 			return
@@ -158,8 +158,8 @@ func (s *watchStream) receive() {
 	}
 }
 
-// targets returns the watches that a response is for: one or, for a progress notification without an id, all created
-// ones.
+// targets returns the watches that a response is for. A progress notification without an ID is for all created watches,
+// and any other response is for at most one watch.
 func (s *watchStream) targets(r *pb.WatchResponse) (out []*activeWatch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -199,8 +199,8 @@ func (s *watchStream) onBroken() {
 	}
 	s.pending, s.watches = nil, nil
 	s.cancel()
-	if s.link != nil {
-		s.link.close()
+	if s.ownedConn != nil {
+		s.ownedConn.close()
 	}
 }
 
@@ -255,7 +255,7 @@ func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*foll
 		err error
 	)
 	if req.Shared {
-		s, err = c.load.streams.get(ctx, c.load.dialer, c.conn.address, c.keyspace)
+		s, err = c.pool.streams.get(ctx, c.pool.dialer, c.conn.address, c.keyspace)
 	} else if s, err = openStream(c.conn, nil); err == nil {
 		defer s.cancel()
 	}
@@ -268,7 +268,7 @@ func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*foll
 	}
 	defer s.stopWatch(f)
 	log := linearizability.NewWatchRecorder(req.StartRevision)
-	if err := c.load.recordWatch(ctx, s, f, req, log); err != nil {
+	if err := c.pool.recordWatch(ctx, s, f, req, log); err != nil {
 		return nil, err
 	}
 	return log.Response(), nil
@@ -276,23 +276,23 @@ func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*foll
 
 // recordWatch records the responses of a watch until an end condition of the request holds. It returns an error if the
 // watch was not created.
-func (l *clientPool) recordWatch(
+func (pool *clientPool) recordWatch(
 	ctx context.Context,
 	s *watchStream,
 	f *activeWatch,
 	req *followpb.FollowRequest,
 	log *linearizability.WatchRecorder,
 ) error {
-	limit := time.NewTimer(l.stretch(requestTimeout))
+	limit := time.NewTimer(pool.stretch(requestTimeout))
 	if req.ForMicros > 0 {
 		limit.Reset(micros(req.ForMicros))
 	}
 	defer limit.Stop()
-	var ask <-chan time.Time
+	var progressTicks <-chan time.Time
 	if req.ProgressMicros > 0 {
 		t := time.NewTicker(micros(req.ProgressMicros))
 		defer t.Stop()
-		ask = t.C
+		progressTicks = t.C
 	}
 	created := false
 	for {
@@ -309,13 +309,13 @@ func (l *clientPool) recordWatch(
 				return fmt.Errorf("%w: %s", errNeverCreated, r.CancelReason)
 			}
 			created = created || r.Created
-			if l.recordResponse(r, log) || log.Reached(req) {
+			if pool.recordResponse(r, log) || log.Reached(req) {
 				return nil
 			}
 			if req.PauseMicros > 0 {
 				pause(ctx, nil, micros(req.PauseMicros))
 			}
-		case <-ask:
+		case <-progressTicks:
 			s.requestProgress()
 		case <-limit.C:
 			if !created {
@@ -334,8 +334,8 @@ func (l *clientPool) recordWatch(
 func micros(n int64) time.Duration { return time.Duration(n) * time.Microsecond }
 
 // recordResponse records a response, and reports whether it has ended the watch.
-func (l *clientPool) recordResponse(r *pb.WatchResponse, log *linearizability.WatchRecorder) (ended bool) {
-	at, revision := l.record.clock(), r.Header.GetRevision()
+func (pool *clientPool) recordResponse(r *pb.WatchResponse, log *linearizability.WatchRecorder) (ended bool) {
+	at, revision := pool.recorder.clock(), r.Header.GetRevision()
 	switch {
 	case r.Canceled && r.CompactRevision > 0:
 		log.Compacted(at, r.CompactRevision, r.CancelReason)

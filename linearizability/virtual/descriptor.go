@@ -18,23 +18,23 @@ type stream interface {
 	close()
 }
 
-// descriptor is the reference of a process to a stream.
+// descriptor is a file descriptor: the reference of a process to a stream.
 type descriptor struct {
 	stream
 	references *int // number of descriptors of the stream
 	owner      *process
 
 	// The state of Go's poller.
-	evicted         bool
-	readBy, writeBy time.Time
+	evicted                     bool
+	readDeadline, writeDeadline time.Time
 }
 
 func descriptorCalls() map[uintptr]systemCall {
-	second := [2]uint8{2}
+	secondIsPointer := [2]uint8{2}
 	return map[uintptr]systemCall{
-		unix.SYS_READ:            {second, onDescriptor(sysRead)},
-		unix.SYS_WRITE:           {second, onDescriptor(sysWrite)},
-		unix.SYS_WRITEV:          {second, onDescriptor(sysWritev)},
+		unix.SYS_READ:            {secondIsPointer, onDescriptor(sysRead)},
+		unix.SYS_WRITE:           {secondIsPointer, onDescriptor(sysWrite)},
+		unix.SYS_WRITEV:          {secondIsPointer, onDescriptor(sysWritev)},
 		unix.SYS_CLOSE:           {do: onDescriptor(sysClose)},
 		unix.SYS_FCNTL:           {do: returns(0)}, // sets flags that make no difference here
 		unix.SYS_IOCTL:           {do: returns(unix.ENOTTY)},
@@ -77,7 +77,7 @@ func (k *kernel) descriptor(p *process, fd int) (*descriptor, unix.Errno) {
 // onDescriptor implements a system call whose first argument is a descriptor.
 func onDescriptor(do func(*kernel, call, *descriptor) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
 	return func(k *kernel, c call) (int, unix.Errno) {
-		d, err := k.descriptor(c.self, c.int(0))
+		d, err := k.descriptor(c.process, c.int(0))
 		if err != 0 {
 			return 0, err
 		}
@@ -85,8 +85,8 @@ func onDescriptor(do func(*kernel, call, *descriptor) (int, unix.Errno)) func(*k
 	}
 }
 
-// on implements a system call whose first argument is the descriptor of one kind of stream.
-func on[S stream](do func(S, call) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
+// onStream implements a system call whose first argument is the descriptor of one kind of stream.
+func onStream[S stream](do func(S, call) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
 	return onDescriptor(func(_ *kernel, c call, d *descriptor) (int, unix.Errno) {
 		s, ok := d.stream.(S)
 		if !ok {
@@ -102,20 +102,20 @@ func sysRead(_ *kernel, c call, d *descriptor) (int, unix.Errno) {
 		if err != unix.EAGAIN || c.int(0) >= firstDescriptor {
 			return n, err
 		}
-		<-d.stream.(*socket).readable.next() // the standard input blocks
+		<-d.stream.(*socket).readable.next() // unlike other descriptors, the standard input is blocking
 	}
 }
 
 func sysWrite(k *kernel, c call, d *descriptor) (int, unix.Errno) {
 	if c.int(0) < firstDescriptor {
-		k.output(c.self, c.buffer())
+		k.output(c.process, c.buffer())
 	}
 	return d.write(c.buffer())
 }
 
 func sysWritev(_ *kernel, c call, d *descriptor) (int, unix.Errno) {
 	var joined []byte
-	for _, v := range unsafe.Slice((*unix.Iovec)(c.p), c.args[2]) {
+	for _, v := range unsafe.Slice((*unix.Iovec)(c.ptr1), c.args[2]) {
 		joined = append(joined, unsafe.Slice(v.Base, v.Len)...)
 	}
 	return d.write(joined)
@@ -137,9 +137,13 @@ const (
 	pollUnsupported
 )
 
-// Poll replaces Go's network poller. The operations are to open, to evict before a close, to set a deadline in timeout
-// nanoseconds, to prepare a system call, and to wait after EAGAIN. mode is 'r', 'w', or their sum. A wait may end
-// early.
+// Poll replaces Go's network poller. mode is 'r', 'w', or their sum. op selects the operation:
+//
+//   - 'o' opens the descriptor for polling, which only checks that it is a socket.
+//   - 'e' evicts the waiting goroutines before a close.
+//   - 'd' sets a deadline, timeout nanoseconds from now.
+//   - 'p' prepares a system call.
+//   - 'w' waits after EAGAIN. The wait may end before the descriptor is ready.
 func (k *kernel) Poll(op byte, fd uintptr, mode int, timeout int64) int {
 	d, err := k.descriptor(k.current(), int(fd))
 	if err != 0 {
@@ -172,20 +176,20 @@ func (d *descriptor) setDeadline(s *socket, mode int, timeout int64) {
 		at = time.Now().Add(time.Duration(timeout))
 	}
 	if mode != 'w' {
-		d.readBy = at
+		d.readDeadline = at
 		s.readable.fire()
 	}
 	if mode != 'r' {
-		d.writeBy = at
+		d.writeDeadline = at
 		s.writable.fire()
 	}
 }
 
 func (d *descriptor) deadline(mode int) time.Time {
 	if mode == 'r' {
-		return d.readBy
+		return d.readDeadline
 	}
-	return d.writeBy
+	return d.writeDeadline
 }
 
 func (d *descriptor) pollResult(mode int) int {
@@ -199,7 +203,8 @@ func (d *descriptor) pollResult(mode int) int {
 }
 
 func (d *descriptor) wait(s *socket, mode int) {
-	// Only between connect and its wait can a goroutine be descheduled, and miss the event.
+	// The goroutine may have been descheduled between connect and this wait, and so have missed the outcome. That
+	// cannot happen after any other system call.
 	if s.dialing && (s.connected || s.err != 0) {
 		s.dialing = false
 		return

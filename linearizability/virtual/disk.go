@@ -6,12 +6,13 @@ import (
 	"time"
 )
 
-// A change of a file is visible at once, and records how to undo it until it is durable. A loss of power undoes some of
-// those records. The guarantees are those that common file systems of Linux share:
+// A change of a file is visible at once. Until the change is durable, the disk keeps a record of how to undo it. A loss
+// of power undoes some of these changes. The disk guarantees only what all common Linux file systems guarantee:
 //
 //   - A sync of a file makes its content durable, but not its name. Before that, any suffix of the writes can be lost,
 //     the last write can be torn, and any page that was overwritten can have its old content.
-//   - Changes of directories become durable in order. A sync of a directory makes those up to its last change durable.
+//   - Changes of directories become durable in order. A sync of a directory makes its last change durable, together
+//     with all earlier changes of any directory.
 
 // disk contains the changes of one machine that are not durable yet.
 type disk struct {
@@ -19,24 +20,24 @@ type disk struct {
 	journal []*directoryChange
 
 	stalled, full bool
-	continued     event // the stall has ended
+	stallEnded    event // fires when a stall ends
 }
 
 // overwrite records how to undo a write or a truncation.
 type overwrite struct {
-	number uint64 // of the write, within its file
+	number uint64 // sequence number of the write within its file
 	size   int    // previous size of the file
 	offset int
 	old    []byte // previous content at the offset
 }
 
 // directoryChange is an atomic change of one or two entries.
-type directoryChange struct{ previous []place }
+type directoryChange struct{ previous []dirEntry }
 
 const sectorBytes, pageBytes = 512, 4096
 
-// record notes that the bytes in [from, to) of a file are about to change, or to be cut off. A nil disk is that of the
-// caller of Run, on which all changes are durable at once.
+// record notes that the bytes in [from, to) of a file are about to be overwritten or truncated. The caller of Run has a
+// nil disk, on which all changes are durable at once.
 func (d *disk) record(n *inode, from, to int) {
 	if d == nil {
 		return
@@ -49,11 +50,11 @@ func (d *disk) record(n *inode, from, to int) {
 	n.unsynced = append(n.unsynced, overwrite{n.writes, len(n.data), from, slices.Clone(n.data[from:to])})
 }
 
-// link sets directory entries atomically. A place without an inode removes its entry.
-func (d *disk) link(entries ...place) {
+// link sets directory entries atomically. An entry without an inode is removed.
+func (d *disk) link(entries ...dirEntry) {
 	change := &directoryChange{}
 	for _, e := range entries {
-		change.previous = append(change.previous, place{e.dir, e.name, e.dir.entries[e.name]})
+		change.previous = append(change.previous, dirEntry{e.dir, e.name, e.dir.entries[e.name]})
 		e.set()
 	}
 	if d != nil {
@@ -61,21 +62,22 @@ func (d *disk) link(entries ...place) {
 	}
 }
 
-// sync takes up to longest, and makes the changes of a file or a directory durable that were made before the call.
-func (d *disk) sync(n *inode, longest time.Duration) {
+// sync sleeps for a random time of up to maxDelay. Then it makes the changes of a file or directory durable, except
+// those that were made during the call.
+func (d *disk) sync(n *inode, maxDelay time.Duration) {
 	if d == nil {
 		return
 	}
 	var last *directoryChange
 	for _, c := range d.journal {
-		if slices.ContainsFunc(c.previous, func(e place) bool { return e.dir == n }) {
+		if slices.ContainsFunc(c.previous, func(e dirEntry) bool { return e.dir == n }) {
 			last = c
 		}
 	}
 	writes := n.writes
-	time.Sleep(1 + rand.N(longest))
+	time.Sleep(1 + rand.N(maxDelay))
 	for d.stalled {
-		<-d.continued.next()
+		<-d.stallEnded.next()
 	}
 	d.journal = d.journal[slices.Index(d.journal, last)+1:]
 	n.unsynced = slices.DeleteFunc(n.unsynced, func(w overwrite) bool { return w.number <= writes })
@@ -112,7 +114,8 @@ func (d *disk) loseUnsynced() {
 	d.writeBack()
 }
 
-// keepWrites undoes all but the first count unsynced writes of a file. It may damage those, too.
+// keepWrites undoes all but the first count unsynced writes of a file. It may also tear the last kept write, and revert
+// single pages to their synced content.
 func (n *inode) keepWrites(count int) {
 	n.data = undo(n.data, n.unsynced[count:])
 	if count == 0 {

@@ -59,10 +59,10 @@ func TestRenameIsAtomicButDurableOnlyAfterASyncOfTheDirectory(t *testing.T) {
 		for range crashes {
 			k, d := &kernel{}, &disk{}
 			dir, old, next := k.newInode(unix.S_IFDIR), k.newInode(unix.S_IFREG), k.newInode(unix.S_IFREG)
-			place{dir, "state", old}.set()
-			d.link(place{dir, "state.new", next})
+			dirEntry{dir, "state", old}.set()
+			d.link(dirEntry{dir, "state.new", next})
 			d.sync(next, time.Nanosecond)
-			if d.link(place{dir, "state", next}, place{dir, "state.new", nil}); syncDirectory {
+			if d.link(dirEntry{dir, "state", next}, dirEntry{dir, "state.new", nil}); syncDirectory {
 				d.sync(dir, time.Nanosecond)
 			}
 			d.loseUnsynced()

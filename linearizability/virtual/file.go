@@ -14,32 +14,32 @@ import (
 // file is an open file or directory.
 type file struct {
 	inode   *inode
-	disk    *disk // of the process that has opened it
+	disk    *disk // the disk of the process that opened the file
 	flags   int
 	offset  int
 	listing []string // names that remain to be read from a directory; nil before the first read
 }
 
 func fileCalls() map[uintptr]systemCall {
-	second := [2]uint8{2}
+	secondIsPointer := [2]uint8{2}
 	ignored := systemCall{do: returns(0)}
 	return map[uintptr]systemCall{
-		unix.SYS_PREAD64:         {second, on((*file).pread)},
-		unix.SYS_PWRITE64:        {second, on((*file).pwrite)},
-		unix.SYS_GETDENTS64:      {second, on((*file).getdents)},
-		unix.SYS_FSTAT:           {second, on((*file).fstat)},
+		unix.SYS_PREAD64:         {secondIsPointer, onStream((*file).pread)},
+		unix.SYS_PWRITE64:        {secondIsPointer, onStream((*file).pwrite)},
+		unix.SYS_GETDENTS64:      {secondIsPointer, onStream((*file).getdents)},
+		unix.SYS_FSTAT:           {secondIsPointer, onStream((*file).fstat)},
 		unix.SYS_FSTATFS:         {[2]uint8{0, 2}, sysStatfs},
-		unix.SYS_LSEEK:           {do: on((*file).lseek)},
-		unix.SYS_FTRUNCATE:       {do: on((*file).ftruncate)},
-		unix.SYS_FALLOCATE:       {do: on((*file).fallocate)},
-		unix.SYS_FCHMOD:          {do: on((*file).fchmod)},
-		unix.SYS_FSYNC:           {do: on((*file).fsync)},
-		unix.SYS_FDATASYNC:       {do: on((*file).fsync)},
-		unix.SYS_FLOCK:           {do: on((*file).flock)},
+		unix.SYS_LSEEK:           {do: onStream((*file).lseek)},
+		unix.SYS_FTRUNCATE:       {do: onStream((*file).ftruncate)},
+		unix.SYS_FALLOCATE:       {do: onStream((*file).fallocate)},
+		unix.SYS_FCHMOD:          {do: onStream((*file).fchmod)},
+		unix.SYS_FSYNC:           {do: onStream((*file).fsync)},
+		unix.SYS_FDATASYNC:       {do: onStream((*file).fsync)},
+		unix.SYS_FLOCK:           {do: onStream((*file).flock)},
 		unix.SYS_MMAP:            {do: sysMmap},
 		unix.SYS_MUNMAP:          ignored,
 		unix.SYS_FCHOWN:          ignored,
-		unix.SYS_SYNC_FILE_RANGE: ignored, // it promises nothing
+		unix.SYS_SYNC_FILE_RANGE: ignored, // this call does not guarantee durability
 		unix.SYS_FADVISE64:       ignored,
 		unix.SYS_READAHEAD:       ignored,
 	}
@@ -95,7 +95,7 @@ func (f *file) truncate(size int) {
 
 func (f *file) pread(c call) (int, unix.Errno)  { return f.readAt(c.buffer(), int(c.args[3])) }
 func (f *file) pwrite(c call) (int, unix.Errno) { return f.writeAt(c.buffer(), int(c.args[3])) }
-func (f *file) fstat(c call) (int, unix.Errno)  { return f.inode.stat(c.p) }
+func (f *file) fstat(c call) (int, unix.Errno)  { return f.inode.stat(c.ptr1) }
 
 func (f *file) lseek(c call) (int, unix.Errno) {
 	origins := [...]int{io.SeekStart: 0, io.SeekCurrent: f.offset, io.SeekEnd: len(f.inode.data)}
@@ -124,7 +124,7 @@ func (f *file) fchmod(c call) (int, unix.Errno) {
 }
 
 func (f *file) fsync(c call) (int, unix.Errno) {
-	f.disk.sync(f.inode, c.self.machine.k.timing.sync)
+	f.disk.sync(f.inode, c.process.machine.kernel.timing.sync)
 	return 0, 0
 }
 
@@ -172,7 +172,7 @@ func (f *file) getdents(c call) (int, unix.Errno) {
 
 // sysMmap maps a file, which must not grow afterwards. Writes through the mapping are durable at once.
 func sysMmap(k *kernel, c call) (int, unix.Errno) {
-	d, err := k.descriptor(c.self, c.int(4))
+	d, err := k.descriptor(c.process, c.int(4))
 	if err != 0 {
 		return 0, err
 	}

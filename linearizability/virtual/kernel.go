@@ -20,33 +20,35 @@ type kernel struct {
 	booted      time.Time
 	machines    []*Machine
 	processes   []*process    // by id
-	descriptors []*descriptor // by number, from firstDescriptor; nil after the close
-	root, hosts *inode
-	inodes      uint64 // last inode number
+	descriptors []*descriptor // indexed by number - firstDescriptor; nil once closed
+	root, hosts *inode        // the root directory and /etc/hosts
+	lastInode   uint64        // last inode number
 	hash        *xxhash.Digest
 	log         io.Writer
 	observers   []func(Event) bool
 	leaks       []string
-	resting     chan func() // the work of atRest
+	idleWork    chan func() // functions that whenIdle has queued
 }
 
 // systemCall is the implementation of a system call.
 type systemCall struct {
-	pointers [2]uint8 // positions of the arguments that are passed as call.p and call.q, counted from 1
+	// pointers contains the positions of the arguments that are passed as call.ptr1 and call.ptr2. Positions count from
+	// 1, and 0 means none.
+	pointers [2]uint8
 	do       func(*kernel, call) (int, unix.Errno)
 }
 
 // call contains the arguments of a system call.
 type call struct {
-	self *process
-	args [6]uintptr
-	p, q unsafe.Pointer // they may point into a stack, so they must not be stored
+	process    *process
+	args       [6]uintptr
+	ptr1, ptr2 unsafe.Pointer // the pointer arguments; they may point into a stack, so must not be stored
 }
 
 func (c call) int(i int) int { return int(int32(c.args[i])) }
 
 // buffer returns the buffer of a call such as read, whose third argument is its length.
-func (c call) buffer() []byte { return unsafe.Slice((*byte)(c.p), c.args[2]) }
+func (c call) buffer() []byte { return unsafe.Slice((*byte)(c.ptr1), c.args[2]) }
 
 // realKernel is returned instead of an error to pass a call on to the real kernel.
 const realKernel = unix.Errno(1 << 20)
@@ -62,9 +64,10 @@ func newKernel(log io.Writer) *kernel {
 	return k
 }
 
-// boot creates the files that programs expect, and the first two processes: that of the kernel, and that of the caller.
+// boot creates the files that programs expect, and the first two processes: one for the kernel, and one for the caller
+// of Run.
 func (k *kernel) boot() {
-	k.timing, k.resting = drawTiming(), make(chan func())
+	k.timing, k.idleWork = drawTiming(), make(chan func())
 	k.root = k.newInode(unix.S_IFDIR | 0o755)
 	k.root.parent = k.root
 	k.install("/tmp", unix.S_IFDIR|0o777, "")
@@ -77,21 +80,22 @@ func (k *kernel) boot() {
 	patched.enter(&k.newProcess(home).schedule)
 	k.booted = time.Now()
 	go func() {
-		for f := range k.resting {
+		for f := range k.idleWork {
 			patched.wait()
 			f()
 		}
 	}()
 	first := k.newProcess(home)
 	first.env = []string{"PATH=" + BinDir, "HOME=/tmp", "USER=operator"}
-	first.disturb(k.timing)
+	first.applyTiming(k.timing)
 	patched.enter(&first.schedule)
 }
 
-// atRest calls f when all other goroutines are blocked. None of them then holds the lock of a package variable.
-func (k *kernel) atRest(f func()) {
+// whenIdle calls f when all other goroutines are blocked, and waits for it. That is the moment to stop a process: all
+// processes share package variables, and no goroutine then holds the lock of such a variable.
+func (k *kernel) whenIdle(f func()) {
 	done := make(chan struct{})
-	k.resting <- func() {
+	k.idleWork <- func() {
 		f()
 		close(done)
 	}
@@ -137,7 +141,7 @@ func (k *kernel) output(p *process, text []byte) {
 
 func (k *kernel) logLine(p *process, line string) {
 	prefix := epoch.Add(time.Since(k.booted)).Format("15:04:05.000 ") + p.machine.Name + " " + p.name + ": "
-	_, _ = io.WriteString(k.log, prefix+line+"\n") // the log only explains a result
+	_, _ = io.WriteString(k.log, prefix+line+"\n") // the result of a run does not depend on the log
 }
 
 func (k *kernel) notify(e Event) {
@@ -145,18 +149,18 @@ func (k *kernel) notify(e Event) {
 }
 
 // event wakes all goroutines that wait for it. The zero value is ready for use.
-type event struct{ c chan struct{} }
+type event struct{ fired chan struct{} }
 
 func (e *event) next() <-chan struct{} {
-	if e.c == nil {
-		e.c = make(chan struct{})
+	if e.fired == nil {
+		e.fired = make(chan struct{})
 	}
-	return e.c
+	return e.fired
 }
 
 func (e *event) fire() {
-	if e.c != nil {
-		close(e.c)
-		e.c = nil
+	if e.fired != nil {
+		close(e.fired)
+		e.fired = nil
 	}
 }

@@ -62,16 +62,16 @@ type segment struct {
 // sender delivers the segments of a socket in order. While a link is cut, it retransmits with an exponential backoff,
 // so a connection does not continue at the moment at which its link is mended.
 type sender struct {
-	target      *Machine // nil at the accepting end, which has a peer from the start
+	target      *Machine // the machine that was dialed; nil at the accepting end, which knows its peer
 	queue       []segment
 	queuedBytes int
 	timer       *time.Timer
 	userTimeout time.Duration // TCP_USER_TIMEOUT
 
-	late           bool          // the connection has broken, but the queue is still delivered
+	deliversLate   bool          // the connection has broken, but the queue is still delivered
 	unacknowledged bool          // a segment has arrived, but its acknowledgement was dropped
-	blockedSince   time.Time     // of the first segment
-	backoff        time.Duration // 0 unless the first segment is blocked
+	blockedSince   time.Time     // when the first segment of the queue was first dropped
+	backoff        time.Duration // retransmission interval; 0 unless the first segment is being retransmitted
 }
 
 func (s *socket) destination() *Machine {
@@ -82,7 +82,7 @@ func (s *socket) destination() *Machine {
 }
 
 func (s *socket) send(seg segment) {
-	k, now := s.machine.k, time.Now()
+	k, now := s.machine.kernel, time.Now()
 	if s.family == unix.AF_UNIX {
 		s.peer.receive(seg)
 		return
@@ -104,8 +104,9 @@ func (s *socket) send(seg segment) {
 	s.machine.SentSegments++
 	s.machine.SentBytes += len(seg.payload)
 	delay := minDelay + l.Delay + rand.N(l.Jitter+k.timing.jitter)
-	for again := minRetransmission; l.Loss > 0 && again < maxRetransmission && rand.Int64N(100) < l.Loss; again *= 2 {
-		delay += again
+	for backoff := minRetransmission; l.Loss > 0 && backoff < maxRetransmission &&
+		rand.Int64N(100) < l.Loss; backoff *= 2 {
+		delay += backoff
 	}
 	seg.arrives = now.Add(delay)
 	s.queue, s.queuedBytes = append(s.queue, seg), s.queuedBytes+len(seg.payload)
@@ -125,7 +126,8 @@ func (s *socket) deliver() {
 			return
 		}
 		ackDropped := to.LinkTo(from).Cut
-		if from.LinkTo(to).Cut || from.off || to.off || ackDropped && (s.unacknowledged || seg.kind == syn) {
+		if from.LinkTo(to).Cut || from.poweredOff || to.poweredOff ||
+			ackDropped && (s.unacknowledged || seg.kind == syn) {
 			s.retransmit(seg)
 			return
 		}
@@ -150,7 +152,7 @@ func (s *socket) retransmit(seg segment) {
 	}
 	left := cmp.Or(s.userTimeout, giveUpTimeout) - time.Since(s.blockedSince)
 	if left <= 0 {
-		s.late = false
+		s.deliversLate = false
 		s.abandon(unix.ETIMEDOUT)
 		return
 	}
@@ -184,7 +186,7 @@ func (s *socket) receive(seg segment) {
 		s.writable.fire()
 	default:
 		s.received.Write(seg.payload)
-		s.finished = seg.kind == fin
+		s.finReceived = seg.kind == fin
 		s.readable.fire()
 	}
 }
@@ -195,15 +197,15 @@ func (s *socket) fail(err unix.Errno) {
 	s.wake()
 }
 
-// abandon ends a connection without telling the peer, which learns of it from its next segment or keep-alive probe.
+// abandon ends a connection without telling the peer. The peer notices when it sends a segment or a keep-alive probe.
 func (s *socket) abandon(err unix.Errno) {
 	if s.fail(err); s.connected {
-		s.machine.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+		s.machine.kernel.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
 	}
 }
 
 func (s *socket) dropQueue() {
-	if !s.late {
+	if !s.deliversLate {
 		s.queue, s.queuedBytes = nil, 0
 	}
 }
@@ -212,6 +214,6 @@ func (s *socket) dropQueue() {
 func (s *socket) breakLate() {
 	last := &s.queue[len(s.queue)-1]
 	last.arrives = last.arrives.Add(rand.N(10 * time.Millisecond << rand.IntN(10)))
-	s.queue, s.late = append(s.queue, segment{kind: rst, arrives: last.arrives.Add(time.Second)}), true
+	s.queue, s.deliversLate = append(s.queue, segment{kind: rst, arrives: last.arrives.Add(time.Second)}), true
 	s.fail(unix.ECONNRESET)
 }

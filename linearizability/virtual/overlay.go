@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
-// supportedGo is the release of Go for which the overlay was reviewed. docs/contributing/virtual-clusters.md lists the
-// steps of a review.
+// supportedGo is the release of Go for which the overlay was reviewed. The overlay is the set of changed source files
+// that Build passes to go build -overlay. docs/contributing/virtual-clusters.md lists the steps of a review.
 const supportedGo = "go1.26"
 
 //go:embed overlay
@@ -31,9 +31,12 @@ var addedToGo = map[string]string{
 	"syscall/sim.go":         "syscall",
 }
 
-// insertion adds a line to a file of the standard library, after the only line on which the anchor ends.
+// insertion adds a line to a file of the standard library. The text anchor must occur exactly once in the file. The new
+// line follows the line on which the anchor ends.
 type insertion struct{ file, anchor, line string }
 
+// Fragments that several insertions use. The bubble is the group of goroutines that run in virtual time, as in package
+// testing/synctest.
 const (
 	inBubble    = "if getg().bubble != nil "
 	inProcess   = "if syscall.Simulated() "
@@ -133,7 +136,7 @@ var insertions = []insertion{
 	{pollFile, "defer fd.decref()", "if fd.pd.simulated { return fd.pd.simPoll('d', mode, d, false) }"},
 }
 
-// substitution replaces all occurrences of a text in the files that match a pattern. There must be at least one.
+// substitution replaces all occurrences of a text in the files that match a pattern. The text must occur at least once.
 type substitution struct{ pattern, old, replacement string }
 
 var substitutions = []substitution{
@@ -179,8 +182,8 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, arg
 	}
 	overlay, err := mutants.WriteOverlay(filepath.Join(dir, "overlay"), files)
 	if err == nil {
-		_, err = goCommand(slices.Insert(args, 1, "-trimpath", "-buildvcs=false",
-			"-ldflags=-w", "-overlay", overlay)...)
+		args = slices.Insert(args, 1, "-trimpath", "-buildvcs=false", "-ldflags=-w", "-overlay", overlay)
+		_, err = goCommand(args...)
 	}
 	return err
 }

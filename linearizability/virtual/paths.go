@@ -16,10 +16,10 @@ type inode struct {
 	mode     uint32
 	modified time.Time
 	data     []byte            // content of a file, or target of a link
-	entries  map[string]*inode // of a directory
-	parent   *inode            // of a directory
+	entries  map[string]*inode // the children of a directory, by name
+	parent   *inode            // the target of ".." in a directory
 	listener *socket
-	locker   *file // holder of the lock of flock
+	locker   *file // the open file that holds the flock, if any
 
 	writes   uint64 // number of the last write
 	unsynced []overwrite
@@ -27,16 +27,16 @@ type inode struct {
 
 func (n *inode) is(kind uint32) bool { return n != nil && n.mode&unix.S_IFMT == kind }
 
-// place is an entry of a directory. Its inode is nil if the entry does not exist.
-type place struct {
+// dirEntry is an entry of a directory. Its inode is nil if the entry does not exist.
+type dirEntry struct {
 	dir   *inode
 	name  string
 	inode *inode
 }
 
-func (p place) with(n *inode) place { return place{p.dir, p.name, n} }
+func (p dirEntry) with(n *inode) dirEntry { return dirEntry{p.dir, p.name, n} }
 
-func (p place) set() {
+func (p dirEntry) set() {
 	if p.inode == nil {
 		delete(p.dir.entries, p.name)
 		return
@@ -45,27 +45,27 @@ func (p place) set() {
 }
 
 func pathCalls() map[uintptr]systemCall {
-	first, second := [2]uint8{1}, [2]uint8{2}
+	firstIsPointer, secondIsPointer := [2]uint8{1}, [2]uint8{2}
 	return map[uintptr]systemCall{
-		unix.SYS_OPENAT:     {second, onPath(true, sysOpenat)},
-		unix.SYS_MKDIRAT:    {second, onPath(false, sysMkdirat)},
-		unix.SYS_UNLINKAT:   {second, onPath(false, sysUnlinkat)},
+		unix.SYS_OPENAT:     {secondIsPointer, onPath(true, sysOpenat)},
+		unix.SYS_MKDIRAT:    {secondIsPointer, onPath(false, sysMkdirat)},
+		unix.SYS_UNLINKAT:   {secondIsPointer, onPath(false, sysUnlinkat)},
 		unix.SYS_RENAMEAT:   {[2]uint8{2, 4}, onPath(false, sysRenameat)},
 		unix.SYS_LINKAT:     {[2]uint8{2, 4}, onPath(false, sysLinkat)},
-		unix.SYS_FCHMODAT:   {second, onPath(true, sysFchmodat)},
-		unix.SYS_FACCESSAT2: {second, onPath(true, sysFaccessat)},
+		unix.SYS_FCHMODAT:   {secondIsPointer, onPath(true, sysFchmodat)},
+		unix.SYS_FACCESSAT2: {secondIsPointer, onPath(true, sysFaccessat)},
 		unix.SYS_NEWFSTATAT: {[2]uint8{2, 3}, sysFstatat},
 		unix.SYS_SYMLINKAT:  {[2]uint8{1, 3}, sysSymlinkat},
 		unix.SYS_READLINKAT: {[2]uint8{2, 3}, sysReadlinkat},
-		unix.SYS_GETCWD:     {first, sysGetcwd},
+		unix.SYS_GETCWD:     {firstIsPointer, sysGetcwd},
 		unix.SYS_STATFS:     {[2]uint8{1, 2}, sysStatfs},
 		unix.SYS_FCHOWNAT:   {do: returns(0)},
 	}
 }
 
 func (k *kernel) newInode(mode uint32) *inode {
-	k.inodes++
-	n := &inode{number: k.inodes, mode: mode, modified: time.Now()}
+	k.lastInode++
+	n := &inode{number: k.lastInode, mode: mode, modified: time.Now()}
 	if n.is(unix.S_IFDIR) {
 		n.entries = make(map[string]*inode)
 	}
@@ -83,55 +83,55 @@ func (k *kernel) install(name string, mode uint32, content string) *inode {
 	}
 	n := k.newInode(mode)
 	n.data = []byte(content)
-	place{dir, path.Base(name), n}.set()
+	dirEntry{dir, path.Base(name), n}.set()
 	return n
 }
 
-func text(p unsafe.Pointer) string { return unix.BytePtrToString((*byte)(p)) }
+func cString(p unsafe.Pointer) string { return unix.BytePtrToString((*byte)(p)) }
 
 // resolve returns the entry that a path names, relative to a directory's descriptor. The entry need not exist. With
 // follow, a symbolic link at the end of the path is followed.
-func (k *kernel) resolve(p *process, dirfd int, name string, follow bool) (place, unix.Errno) {
+func (k *kernel) resolve(p *process, dirfd int, name string, follow bool) (dirEntry, unix.Errno) {
 	switch {
 	case name == "":
-		return place{}, unix.ENOENT
+		return dirEntry{}, unix.ENOENT
 	case path.IsAbs(name):
 		return k.walk(k.root, name, follow, 0)
 	case dirfd == unix.AT_FDCWD && p.ID == callerID:
-		return place{}, realKernel
+		return dirEntry{}, realKernel
 	case dirfd == unix.AT_FDCWD:
 		return k.walk(k.root, p.dir+"/"+name, follow, 0)
 	}
 	d, err := k.descriptor(p, dirfd)
 	if err != 0 {
-		return place{}, err
+		return dirEntry{}, err
 	}
 	return k.walk(d.stream.(*file).inode, name, follow, 0)
 }
 
-func (k *kernel) walk(from *inode, name string, follow bool, links int) (at place, err unix.Errno) {
+func (k *kernel) walk(from *inode, name string, follow bool, links int) (at dirEntry, err unix.Errno) {
 	const maxLinks = 40
 	if links > maxLinks {
-		return place{}, unix.ELOOP
+		return dirEntry{}, unix.ELOOP
 	}
-	if at = (place{from, ".", from}); path.IsAbs(name) {
-		at = place{k.root, ".", k.root}
+	if at = (dirEntry{from, ".", from}); path.IsAbs(name) {
+		at = dirEntry{k.root, ".", k.root}
 	}
 	parts := strings.FieldsFunc(name, func(r rune) bool { return r == '/' })
 	for i, part := range parts {
 		switch dir := at.inode; {
 		case dir == nil:
-			return place{}, unix.ENOENT
+			return dirEntry{}, unix.ENOENT
 		case !dir.is(unix.S_IFDIR):
-			return place{}, unix.ENOTDIR
+			return dirEntry{}, unix.ENOTDIR
 		case part == "..":
-			at = place{dir, part, dir.parent}
+			at = dirEntry{dir, part, dir.parent}
 		case part != ".":
-			at = place{dir, part, dir.entries[part]}
+			at = dirEntry{dir, part, dir.entries[part]}
 		}
 		if at.inode.is(unix.S_IFLNK) && (follow || i < len(parts)-1) {
 			if at, err = k.walk(at.dir, string(at.inode.data), true, links+1); err != 0 {
-				return place{}, err
+				return dirEntry{}, err
 			}
 		}
 	}
@@ -139,9 +139,9 @@ func (k *kernel) walk(from *inode, name string, follow bool, links int) (at plac
 }
 
 // onPath implements a system call whose first arguments are the descriptor of a directory and a path.
-func onPath(follow bool, do func(*kernel, call, place) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
+func onPath(follow bool, do func(*kernel, call, dirEntry) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
 	return func(k *kernel, c call) (int, unix.Errno) {
-		at, err := k.resolve(c.self, c.int(0), text(c.p), follow)
+		at, err := k.resolve(c.process, c.int(0), cString(c.ptr1), follow)
 		if err != 0 {
 			return 0, err
 		}
@@ -158,13 +158,13 @@ func (p *process) disk() *disk {
 }
 
 // link changes directory entries for a process.
-func (k *kernel) link(p *process, entries ...place) {
+func (k *kernel) link(p *process, entries ...dirEntry) {
 	if p.disk().link(entries...); p.ID != callerID {
 		k.notify(Event{Machine: p.machine, File: entries[0].name})
 		return
 	}
-	// The caller may be moving the files of a stopped machine to another one. A later loss of power on the first must
-	// not change them.
+	// The caller of Run may be moving the files of a stopped machine to another machine. A later loss of power on the
+	// stopped machine must not change these files, so a rename makes the writes of all stopped machines durable.
 	running := make(map[*Machine]bool)
 	for _, other := range k.processes {
 		running[other.machine] = running[other.machine] || !other.hasEnded()
@@ -177,7 +177,7 @@ func (k *kernel) link(p *process, entries ...place) {
 }
 
 // create adds an entry, unless it exists.
-func (k *kernel) create(p *process, at place, n *inode) (int, unix.Errno) {
+func (k *kernel) create(p *process, at dirEntry, n *inode) (int, unix.Errno) {
 	if at.inode != nil {
 		return 0, unix.EEXIST
 	}
@@ -185,14 +185,14 @@ func (k *kernel) create(p *process, at place, n *inode) (int, unix.Errno) {
 	return 0, 0
 }
 
-func sysOpenat(k *kernel, c call, at place) (int, unix.Errno) {
+func sysOpenat(k *kernel, c call, at dirEntry) (int, unix.Errno) {
 	flags, n := c.int(2), at.inode
 	switch {
 	case n == nil && flags&unix.O_CREAT == 0:
 		return 0, unix.ENOENT
 	case n == nil:
 		n = k.newInode(unix.S_IFREG | uint32(c.int(3))&0o755)
-		k.link(c.self, at.with(n))
+		k.link(c.process, at.with(n))
 	case flags&unix.O_EXCL != 0:
 		return 0, unix.EEXIST
 	case flags&unix.O_DIRECTORY != 0 && !n.is(unix.S_IFDIR):
@@ -200,18 +200,18 @@ func sysOpenat(k *kernel, c call, at place) (int, unix.Errno) {
 	case flags&unix.O_ACCMODE != unix.O_RDONLY && n.is(unix.S_IFDIR):
 		return 0, unix.EISDIR
 	}
-	f := &file{inode: n, disk: c.self.disk(), flags: flags}
+	f := &file{inode: n, disk: c.process.disk(), flags: flags}
 	if flags&unix.O_TRUNC != 0 && len(n.data) > 0 {
 		f.truncate(0)
 	}
-	return k.open(c.self, f), 0
+	return k.open(c.process, f), 0
 }
 
-func sysMkdirat(k *kernel, c call, at place) (int, unix.Errno) {
-	return k.create(c.self, at, k.newInode(unix.S_IFDIR|uint32(c.int(2))&0o755))
+func sysMkdirat(k *kernel, c call, at dirEntry) (int, unix.Errno) {
+	return k.create(c.process, at, k.newInode(unix.S_IFDIR|uint32(c.int(2))&0o755))
 }
 
-func sysUnlinkat(k *kernel, c call, at place) (int, unix.Errno) {
+func sysUnlinkat(k *kernel, c call, at dirEntry) (int, unix.Errno) {
 	switch wantDir := c.int(2)&unix.AT_REMOVEDIR != 0; {
 	case at.inode == nil:
 		return 0, unix.ENOENT
@@ -222,47 +222,47 @@ func sysUnlinkat(k *kernel, c call, at place) (int, unix.Errno) {
 	case len(at.inode.entries) > 0:
 		return 0, unix.ENOTEMPTY
 	}
-	k.link(c.self, at.with(nil))
+	k.link(c.process, at.with(nil))
 	return 0, 0
 }
 
-func sysRenameat(k *kernel, c call, from place) (int, unix.Errno) {
-	to, err := k.resolve(c.self, c.int(2), text(c.q), false)
+func sysRenameat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
+	to, err := k.resolve(c.process, c.int(2), cString(c.ptr2), false)
 	switch {
 	case err != 0 || from.inode == nil:
 		return 0, cmp.Or(err, unix.ENOENT)
 	case to.inode != nil && len(to.inode.entries) > 0:
 		return 0, unix.ENOTEMPTY
 	case to.inode != from.inode:
-		k.link(c.self, to.with(from.inode), from.with(nil))
+		k.link(c.process, to.with(from.inode), from.with(nil))
 	}
 	return 0, 0
 }
 
-func sysLinkat(k *kernel, c call, from place) (int, unix.Errno) {
-	to, err := k.resolve(c.self, c.int(2), text(c.q), false)
+func sysLinkat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
+	to, err := k.resolve(c.process, c.int(2), cString(c.ptr2), false)
 	if err != 0 || from.inode == nil {
 		return 0, cmp.Or(err, unix.ENOENT)
 	}
-	return k.create(c.self, to, from.inode)
+	return k.create(c.process, to, from.inode)
 }
 
 func sysSymlinkat(k *kernel, c call) (int, unix.Errno) {
-	at, err := k.resolve(c.self, c.int(1), text(c.q), false)
+	at, err := k.resolve(c.process, c.int(1), cString(c.ptr2), false)
 	if err != 0 {
 		return 0, err
 	}
 	n := k.newInode(unix.S_IFLNK | 0o777)
-	n.data = []byte(text(c.p))
-	return k.create(c.self, at, n)
+	n.data = []byte(cString(c.ptr1))
+	return k.create(c.process, at, n)
 }
 
 func sysReadlinkat(k *kernel, c call) (int, unix.Errno) {
-	out := unsafe.Slice((*byte)(c.q), c.args[3])
-	if text(c.p) == "/proc/self/exe" {
-		return copy(out, c.self.path), 0
+	out := unsafe.Slice((*byte)(c.ptr2), c.args[3])
+	if cString(c.ptr1) == "/proc/self/exe" {
+		return copy(out, c.process.path), 0
 	}
-	at, err := k.resolve(c.self, c.int(0), text(c.p), false)
+	at, err := k.resolve(c.process, c.int(0), cString(c.ptr1), false)
 	switch {
 	case err != 0 || at.inode == nil:
 		return 0, cmp.Or(err, unix.ENOENT)
@@ -273,11 +273,11 @@ func sysReadlinkat(k *kernel, c call) (int, unix.Errno) {
 }
 
 func sysFstatat(k *kernel, c call) (int, unix.Errno) {
-	at, err := k.resolve(c.self, c.int(0), text(c.p), c.int(3)&unix.AT_SYMLINK_NOFOLLOW == 0)
+	at, err := k.resolve(c.process, c.int(0), cString(c.ptr1), c.int(3)&unix.AT_SYMLINK_NOFOLLOW == 0)
 	if err != 0 || at.inode == nil {
 		return 0, cmp.Or(err, unix.ENOENT)
 	}
-	return at.inode.stat(c.q)
+	return at.inode.stat(c.ptr2)
 }
 
 func (n *inode) stat(out unsafe.Pointer) (int, unix.Errno) {
@@ -292,7 +292,7 @@ func (n *inode) stat(out unsafe.Pointer) (int, unix.Errno) {
 	return 0, 0
 }
 
-func sysFchmodat(_ *kernel, c call, at place) (int, unix.Errno) {
+func sysFchmodat(_ *kernel, c call, at dirEntry) (int, unix.Errno) {
 	if at.inode == nil {
 		return 0, unix.ENOENT
 	}
@@ -300,7 +300,7 @@ func sysFchmodat(_ *kernel, c call, at place) (int, unix.Errno) {
 	return 0, 0
 }
 
-func sysFaccessat(_ *kernel, _ call, at place) (int, unix.Errno) {
+func sysFaccessat(_ *kernel, _ call, at dirEntry) (int, unix.Errno) {
 	if at.inode == nil {
 		return 0, unix.ENOENT
 	}
@@ -308,16 +308,16 @@ func sysFaccessat(_ *kernel, _ call, at place) (int, unix.Errno) {
 }
 
 func sysGetcwd(_ *kernel, c call) (int, unix.Errno) {
-	return copy(unsafe.Slice((*byte)(c.p), c.args[1]), c.self.dir+"\x00"), 0
+	return copy(unsafe.Slice((*byte)(c.ptr1), c.args[1]), c.process.dir+"\x00"), 0
 }
 
 func sysStatfs(_ *kernel, c call) (int, unix.Errno) {
 	const pages = 64 << 30 / pageBytes
 	free := uint64(pages / 2)
-	if c.self.machine.disk.full {
+	if c.process.machine.disk.full {
 		free = 0
 	}
-	*(*unix.Statfs_t)(c.q) = unix.Statfs_t{
+	*(*unix.Statfs_t)(c.ptr2) = unix.Statfs_t{
 		Bsize: pageBytes, Frsize: pageBytes, Blocks: pages, Bfree: free, Bavail: free,
 	}
 	return 0, 0

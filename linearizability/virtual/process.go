@@ -12,21 +12,23 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// schedule is what the runtime knows about a process.
+// schedule is the state of a process that the patched Go runtime uses. Its fields must match runtime.SimProcess of the
+// overlay.
 type schedule struct {
 	ID, CPUs int
-	Frozen   bool // its goroutines do not run
-	// Before one of Yield locks, sends and selects, a goroutine lets others run. Before one of Stall, it sleeps for up
-	// to StallNanos. 0 means never.
+	Frozen   bool // the goroutines of the process do not run
+	// Before each lock, send and select, a goroutine lets others run with probability 1/Yield, and sleeps for up to
+	// StallNanos with probability 1/Stall. 0 means never.
 	Yield, Stall uint32
-	// Stall hits mostly the hottest code. Linger favors the rest: at a place that was passed n times before, a
-	// goroutine sleeps with a probability of 1/(Linger+n).
+	// Stall mostly delays code that runs often. Linger adds delays to code that runs rarely: at a place that was passed
+	// n times before, a goroutine sleeps with probability 1/(Linger+n).
 	Linger     uint32
 	StallNanos int64
-	ClockNanos int64 // the error of its wall clock
+	ClockNanos int64 // offset of the process's wall clock from the true time
 }
 
-// The first two processes. That of the kernel delivers segments, and ends other processes.
+// The IDs of the first two processes. The kernel's process delivers TCP segments and ends other processes. The second
+// process is the caller of Run.
 const (
 	kernelID = iota
 	callerID
@@ -36,16 +38,16 @@ const (
 type process struct {
 	schedule
 	machine    *Machine
-	name, path string // of the program
+	name, path string // name and path of the program
 	args, env  []string
 	dir        string
 	stdio      [3]*descriptor
-	logger     any // the default of package slog
+	logger     any // the process's default logger of package slog
 
 	handlers    []handler
-	terminated  bool       // it has received SIGTERM
-	dependents  []*process // children that are killed when it ends
-	successor   *process   // the program that it has executed in its place
+	terminated  bool       // the process has handled SIGTERM
+	dependents  []*process // children that are killed when this process ends
+	successor   *process   // the process that replaced this one through Exec
 	partialLine []byte     // output without a line break yet
 
 	ended  chan struct{}
@@ -54,7 +56,7 @@ type process struct {
 
 // handler is a channel of signal.Notify.
 type handler struct {
-	c       chan<- os.Signal
+	channel chan<- os.Signal
 	signals []os.Signal // empty means all
 }
 
@@ -77,15 +79,15 @@ func (k *kernel) newProcess(m *Machine) *process {
 	return p
 }
 
-// disturb sets how often the goroutines of a process are interrupted.
-func (p *process) disturb(t timing) {
+// applyTiming sets how often the goroutines of a process are interrupted.
+func (p *process) applyTiming(t timing) {
 	const starvedStall = 20
 	p.Yield, p.Stall, p.Linger, p.StallNanos = t.yield, t.stall, t.linger, int64(t.stallFor)
-	if p.machine == p.machine.k.machines[0] {
-		p.Linger = 0 // the harness and the commands are not worth the cost
+	if p.machine == p.machine.kernel.machines[0] {
+		p.Linger = 0 // delaying the harness and its commands is not worth the cost
 	}
-	if p.machine.starved > 0 {
-		p.Stall, p.StallNanos = starvedStall, int64(p.machine.starved)
+	if p.machine.maxStarveSleep > 0 {
+		p.Stall, p.StallNanos = starvedStall, int64(p.machine.maxStarveSleep)
 	}
 }
 
@@ -121,11 +123,11 @@ func (k *kernel) Spawn(path string, args []string, attr *syscall.ProcAttr) (pid 
 	return p.ID, nil
 }
 
-// Exec replaces the calling process. It returns only an error.
+// Exec replaces the calling process. It returns only if it fails.
 func (k *kernel) Exec(path string, args, env []string) error {
 	p := k.current()
 	var err error
-	k.atRest(func() {
+	k.whenIdle(func() {
 		if p.hasEnded() {
 			return
 		}
@@ -151,12 +153,12 @@ func (k *kernel) start(parent *process, path string, args, env []string, stdio [
 			m = other
 		}
 	}
-	if m.off {
-		m.off, m.booted = false, time.Now()
+	if m.poweredOff {
+		m.poweredOff, m.booted = false, time.Now()
 	}
 	p := k.newProcess(m)
 	p.name, p.path, p.args, p.env, p.dir = string(at.inode.data), path, args, env, parent.dir
-	p.disturb(k.timing)
+	p.applyTiming(k.timing)
 	for i, d := range stdio {
 		p.stdio[i] = d.shareWith(p)
 	}
@@ -187,13 +189,13 @@ func (k *kernel) Exit(code int) {
 			}
 		}
 	}
-	k.atRest(func() { k.end(p, unix.WaitStatus(code<<8)) })
+	k.whenIdle(func() { k.end(p, unix.WaitStatus(code<<8)) })
 }
 
 func killedBy(s unix.Signal) unix.WaitStatus { return unix.WaitStatus(s) }
 
 // end stops the goroutines of a process forever, and closes its descriptors. No deferred function runs. It must be
-// called at rest.
+// called through whenIdle.
 func (k *kernel) end(p *process, status unix.WaitStatus) {
 	if p.hasEnded() {
 		return
@@ -201,7 +203,7 @@ func (k *kernel) end(p *process, status unix.WaitStatus) {
 	p.Frozen, p.status = true, status
 	close(p.ended)
 	switch {
-	case p.machine.off:
+	case p.machine.poweredOff:
 		k.logLine(p, "loss of power")
 	case status.Signaled():
 		k.logLine(p, "signal: "+status.Signal().String())
@@ -222,7 +224,7 @@ func (k *kernel) end(p *process, status unix.WaitStatus) {
 	}
 }
 
-// stacks returns the stacks of the goroutines of a process. The caller's comes first.
+// stacks returns the stacks of the goroutines of a process. The stack of the calling goroutine comes first.
 func (p *process) stacks() []string {
 	all := make([]byte, 64<<20)
 	all = all[:runtime.Stack(all, true)]
@@ -248,7 +250,7 @@ func sysKill(k *kernel, c call) (int, unix.Errno) {
 	if k.find(pid) == nil {
 		return 0, unix.ESRCH
 	}
-	k.atRest(func() {
+	k.whenIdle(func() {
 		if p := k.find(pid); !p.hasEnded() {
 			k.signal(p, signal)
 		}
@@ -271,7 +273,7 @@ func (k *kernel) signal(p *process, s unix.Signal) {
 		if s != unix.SIGKILL && (len(h.signals) == 0 || slices.Contains(h.signals, os.Signal(s))) {
 			handled = true
 			select {
-			case h.c <- s:
+			case h.channel <- s:
 			default:
 			}
 		}
@@ -296,21 +298,21 @@ func sysWait4(k *kernel, c call) (int, unix.Errno) {
 	for !k.find(c.int(0)).hasEnded() {
 		<-k.find(c.int(0)).ended
 	}
-	*(*unix.WaitStatus)(c.p) = k.find(c.int(0)).status
+	*(*unix.WaitStatus)(c.ptr1) = k.find(c.int(0)).status
 	return c.int(0), 0
 }
 
 func sysUname(_ *kernel, c call) (int, unix.Errno) {
-	copy((*unix.Utsname)(c.p).Nodename[:], c.self.machine.Name)
+	copy((*unix.Utsname)(c.ptr1).Nodename[:], c.process.machine.Name)
 	return 0, 0
 }
 
 func sysClockGettime(_ *kernel, c call) (int, unix.Errno) {
-	nanos := int64(time.Since(c.self.machine.booted))
+	nanos := int64(time.Since(c.process.machine.booted))
 	if c.int(0) == unix.CLOCK_REALTIME {
 		nanos = time.Now().UnixNano()
 	}
-	*(*unix.Timespec)(c.p) = unix.NsecToTimespec(nanos)
+	*(*unix.Timespec)(c.ptr1) = unix.NsecToTimespec(nanos)
 	return 0, 0
 }
 
@@ -318,7 +320,7 @@ func sysClockGettime(_ *kernel, c call) (int, unix.Errno) {
 func (k *kernel) Notify(channel, signals any) {
 	p, c := k.current(), channel.(chan<- os.Signal)
 	if signals == nil {
-		p.handlers = slices.DeleteFunc(p.handlers, func(h handler) bool { return h.c == c })
+		p.handlers = slices.DeleteFunc(p.handlers, func(h handler) bool { return h.channel == c })
 		return
 	}
 	p.handlers = append(p.handlers, handler{c, signals.([]os.Signal)})
@@ -330,5 +332,5 @@ func (k *kernel) Args() []string { return k.current().args }
 // Environ returns the environment of the calling process.
 func (k *kernel) Environ() []string { return k.current().env }
 
-// Logger returns the place of the calling process's default logger.
+// Logger returns a pointer to the variable that holds the calling process's default logger.
 func (k *kernel) Logger() *any { return &k.current().logger }

@@ -18,20 +18,20 @@ type socket struct {
 	machine       *Machine
 	family, kind  int
 	local, remote netip.AddrPort
-	path          string // of a Unix socket
-	pipe          bool   // its buffer has no limit, so that the standard streams never block
+	path          string // the path to which a Unix socket is bound
+	pipe          bool   // a pipe's buffer has no limit, so writes to the standard streams never block
 
 	listening bool
 	backlog   []*socket
 
-	peer      *socket
-	dialing   bool // it has not waited for the outcome of connect yet
-	connected bool
-	received  bytes.Buffer
-	finished  bool       // the peer sends nothing more
-	shut      bool       // this end sends nothing more
-	closed    bool       // by its process
-	err       unix.Errno // why the connection was refused or has broken
+	peer        *socket
+	dialing     bool // connect was called, and the caller has not waited for the outcome yet
+	connected   bool
+	received    bytes.Buffer
+	finReceived bool       // the peer sends nothing more
+	finSent     bool       // this end sends nothing more
+	closed      bool       // the process has closed the socket
+	err         unix.Errno // why the connection was refused or has broken
 	sender
 
 	readable, writable event
@@ -41,20 +41,20 @@ type socket struct {
 const socketBytes = 2 << 20
 
 func socketCalls() map[uintptr]systemCall {
-	second := [2]uint8{2}
+	secondIsPointer := [2]uint8{2}
 	return map[uintptr]systemCall{
 		unix.SYS_SOCKET:      {do: sysSocket},
 		unix.SYS_PIPE2:       {[2]uint8{1}, sysPipe},
-		unix.SYS_BIND:        {second, on((*socket).bind)},
-		unix.SYS_LISTEN:      {do: on((*socket).listen)},
-		unix.SYS_ACCEPT4:     {[2]uint8{2, 3}, on((*socket).accept)},
-		unix.SYS_CONNECT:     {second, on((*socket).connect)},
-		unix.SYS_GETSOCKNAME: {[2]uint8{2, 3}, on((*socket).getsockname)},
-		unix.SYS_GETPEERNAME: {[2]uint8{2, 3}, on((*socket).getpeername)},
-		unix.SYS_GETSOCKOPT:  {[2]uint8{4}, on((*socket).getsockopt)},
-		unix.SYS_SETSOCKOPT:  {[2]uint8{4}, on((*socket).setsockopt)},
-		unix.SYS_RECVFROM:    {second, on((*socket).recvfrom)},
-		unix.SYS_SHUTDOWN:    {do: on((*socket).shutdown)},
+		unix.SYS_BIND:        {secondIsPointer, onStream((*socket).bind)},
+		unix.SYS_LISTEN:      {do: onStream((*socket).listen)},
+		unix.SYS_ACCEPT4:     {[2]uint8{2, 3}, onStream((*socket).accept)},
+		unix.SYS_CONNECT:     {secondIsPointer, onStream((*socket).connect)},
+		unix.SYS_GETSOCKNAME: {[2]uint8{2, 3}, onStream((*socket).getsockname)},
+		unix.SYS_GETPEERNAME: {[2]uint8{2, 3}, onStream((*socket).getpeername)},
+		unix.SYS_GETSOCKOPT:  {[2]uint8{4}, onStream((*socket).getsockopt)},
+		unix.SYS_SETSOCKOPT:  {[2]uint8{4}, onStream((*socket).setsockopt)},
+		unix.SYS_RECVFROM:    {secondIsPointer, onStream((*socket).recvfrom)},
+		unix.SYS_SHUTDOWN:    {do: onStream((*socket).shutdown)},
 	}
 }
 
@@ -66,13 +66,13 @@ func sysSocket(k *kernel, c call) (int, unix.Errno) {
 	if protocol == unix.IPPROTO_MPTCP {
 		return 0, unix.EPROTONOSUPPORT
 	}
-	return k.open(c.self, &socket{machine: c.self.machine, family: family, kind: kind}), 0
+	return k.open(c.process, &socket{machine: c.process.machine, family: family, kind: kind}), 0
 }
 
 func sysPipe(k *kernel, c call) (int, unix.Errno) {
-	in := &socket{machine: c.self.machine, family: unix.AF_UNIX, pipe: true, connected: true}
+	in := &socket{machine: c.process.machine, family: unix.AF_UNIX, pipe: true, connected: true}
 	out := in.newPeer(in.machine)
-	*(*[2]int32)(c.p) = [2]int32{int32(k.open(c.self, in)), int32(k.open(c.self, out))}
+	*(*[2]int32)(c.ptr1) = [2]int32{int32(k.open(c.process, in)), int32(k.open(c.process, out))}
 	return 0, 0
 }
 
@@ -94,17 +94,19 @@ func inetAddress(p unsafe.Pointer) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4(raw.Addr), port)
 }
 
-func unixPath(p unsafe.Pointer) string { return text(unsafe.Pointer(&(*unix.RawSockaddrUnix)(p).Path)) }
+func unixPath(p unsafe.Pointer) string {
+	return cString(unsafe.Pointer(&(*unix.RawSockaddrUnix)(p).Path))
+}
 
-// putAddress returns an address from a call such as getsockname.
+// putAddress writes an address to the result argument of a call such as getsockname.
 func (s *socket) putAddress(c call, at netip.AddrPort) {
 	if s.family == unix.AF_UNIX {
-		raw := (*unix.RawSockaddrUnix)(c.p)
+		raw := (*unix.RawSockaddrUnix)(c.ptr1)
 		raw.Family = unix.AF_UNIX
 		copy(unsafe.Slice((*byte)(unsafe.Pointer(&raw.Path)), len(raw.Path)), s.path)
 		return
 	}
-	raw := (*unix.RawSockaddrInet4)(c.p)
+	raw := (*unix.RawSockaddrInet4)(c.ptr1)
 	raw.Family, raw.Addr = unix.AF_INET, cmp.Or(at.Addr(), netip.IPv4Unspecified()).As4()
 	binary.BigEndian.PutUint16((*[2]byte)(unsafe.Pointer(&raw.Port))[:], at.Port())
 }
@@ -112,16 +114,16 @@ func (s *socket) putAddress(c call, at netip.AddrPort) {
 func (s *socket) bind(c call) (int, unix.Errno) {
 	m := s.machine
 	if s.family == unix.AF_UNIX {
-		s.path = unixPath(c.p)
-		at, err := m.k.resolve(c.self, unix.AT_FDCWD, s.path, false)
+		s.path = unixPath(c.ptr1)
+		at, err := m.kernel.resolve(c.process, unix.AT_FDCWD, s.path, false)
 		if err != 0 || at.inode != nil {
 			return 0, cmp.Or(err, unix.EADDRINUSE)
 		}
-		n := m.k.newInode(unix.S_IFSOCK | 0o755)
+		n := m.kernel.newInode(unix.S_IFSOCK | 0o755)
 		n.listener = s
-		return m.k.create(c.self, at, n)
+		return m.kernel.create(c.process, at, n)
 	}
-	at := inetAddress(c.p)
+	at := inetAddress(c.ptr1)
 	switch ip := at.Addr(); {
 	case ip != m.IP && !ip.IsLoopback() && !ip.IsUnspecified():
 		return 0, unix.EADDRNOTAVAIL
@@ -136,8 +138,8 @@ func (s *socket) bind(c call) (int, unix.Errno) {
 
 func (m *Machine) ephemeralPort() uint16 {
 	const first, count = 32768, 28232
-	m.port = (m.port + 1) % count
-	return first + m.port
+	m.lastPort = (m.lastPort + 1) % count
+	return first + m.lastPort
 }
 
 // boundTo returns the socket that receives packets for an address; nil if there is none.
@@ -169,16 +171,16 @@ func (s *socket) accept(c call) (int, unix.Errno) {
 	accepted := s.backlog[0]
 	s.backlog = s.backlog[1:]
 	accepted.putAddress(c, accepted.remote)
-	return s.machine.k.open(c.self, accepted), 0
+	return s.machine.kernel.open(c.process, accepted), 0
 }
 
 func (s *socket) connect(c call) (int, unix.Errno) {
-	k := s.machine.k
+	k := s.machine.kernel
 	if s.kind != unix.SOCK_STREAM {
 		return 0, unix.ENETUNREACH
 	}
 	if s.family == unix.AF_UNIX {
-		at, err := k.resolve(c.self, unix.AT_FDCWD, unixPath(c.p), true)
+		at, err := k.resolve(c.process, unix.AT_FDCWD, unixPath(c.ptr1), true)
 		if err != 0 || at.inode == nil {
 			return 0, cmp.Or(err, unix.ENOENT)
 		}
@@ -190,7 +192,7 @@ func (s *socket) connect(c call) (int, unix.Errno) {
 		l.enqueue(s.newPeer(l.machine))
 		return 0, 0
 	}
-	s.remote = inetAddress(c.p)
+	s.remote = inetAddress(c.ptr1)
 	source := s.machine.IP
 	if ip := s.remote.Addr(); ip.IsLoopback() || ip.IsUnspecified() {
 		source, s.target = netip.AddrFrom4([4]byte{127, 0, 0, 1}), s.machine
@@ -222,13 +224,13 @@ func (s *socket) getsockopt(c call) (int, unix.Errno) {
 	if c.int(1) != unix.SOL_SOCKET || c.int(2) != unix.SO_ERROR {
 		return 0, unix.ENOPROTOOPT
 	}
-	*(*int32)(c.p) = int32(s.err)
+	*(*int32)(c.ptr1) = int32(s.err)
 	return 0, 0
 }
 
 func (s *socket) setsockopt(c call) (int, unix.Errno) {
 	if c.int(1) == unix.IPPROTO_TCP && c.int(2) == unix.TCP_USER_TIMEOUT {
-		s.userTimeout = time.Duration(*(*int32)(c.p)) * time.Millisecond
+		s.userTimeout = time.Duration(*(*int32)(c.ptr1)) * time.Millisecond
 	}
 	return 0, 0
 }
@@ -246,7 +248,7 @@ func (s *socket) read(p []byte) (int, unix.Errno) {
 		n, _ := s.received.Read(p) // the buffer is not empty
 		s.peer.writable.fire()
 		return n, 0
-	case s.finished:
+	case s.finReceived:
 		return 0, 0
 	}
 	return 0, cmp.Or(s.err, unix.EAGAIN)
@@ -256,7 +258,7 @@ func (s *socket) write(p []byte) (int, unix.Errno) {
 	switch {
 	case s.err == unix.ETIMEDOUT:
 		return 0, s.err
-	case s.err != 0 || s.shut || !s.connected:
+	case s.err != 0 || s.finSent || !s.connected:
 		return 0, unix.EPIPE
 	case !s.pipe && s.queuedBytes+s.peer.received.Len() >= socketBytes:
 		return 0, unix.EAGAIN
@@ -269,8 +271,8 @@ func (s *socket) write(p []byte) (int, unix.Errno) {
 }
 
 func (s *socket) shutdown(c call) (int, unix.Errno) {
-	if c.int(1) != unix.SHUT_RD && !s.shut {
-		s.shut = true
+	if c.int(1) != unix.SHUT_RD && !s.finSent {
+		s.finSent = true
 		s.send(segment{kind: fin})
 	}
 	return 0, 0
@@ -286,12 +288,12 @@ func (s *socket) close() {
 	switch {
 	case s.peer == nil || s.err != 0:
 		s.dropQueue()
-	case m.off && s.family == unix.AF_INET:
+	case m.poweredOff && s.family == unix.AF_INET:
 		s.dropQueue()
-		m.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+		m.kernel.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
 	case s.received.Len() > 0 && s.family == unix.AF_INET:
 		s.send(segment{kind: rst})
-	case !s.shut:
+	case !s.finSent:
 		s.send(segment{kind: fin})
 	}
 	s.backlog, s.received = nil, bytes.Buffer{}

@@ -14,14 +14,16 @@ import (
 // BinDir is the directory that contains the programs cairn and shardkv.
 const BinDir = "/usr/bin"
 
-// epoch is the time at which a simulation starts. It is later than any time that a library has noted at its start.
+// epoch is the time at which a simulation starts. It is later than any real time that a library may have recorded
+// during its initialization.
 var epoch = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
 
 // patchedGo contains the functions that the overlay adds to Go.
 type patchedGo struct {
-	run        func(k *kernel, seed uint64, now int64, f func())
-	wait       func() // until all other goroutines are blocked
-	thaw       func() // continues the goroutines of processes that are no longer frozen
+	run  func(k *kernel, seed uint64, now int64, f func())
+	wait func() // waits until all other goroutines are blocked
+	thaw func() // continues the goroutines of processes that are no longer frozen
+	// enter makes the calling goroutine part of a process.
 	enter      func(*schedule)
 	current    func() *schedule
 	goroutines func(*schedule) int
@@ -36,7 +38,7 @@ func Available() bool { return patched != nil }
 
 // World is a set of machines and their network. Its methods, and those of its machines, may be called by any goroutine
 // under Run.
-type World struct{ k *kernel }
+type World struct{ kernel *kernel }
 
 // Run calls main in virtual time, as the first process of the machine Home. It draws how eagerly goroutines switch and
 // how slow disks and links are, from the seed. The output of all other processes is merged into log, which must not
@@ -61,7 +63,7 @@ func Run(seed uint64, log io.Writer, main func(*World)) error {
 		patched.run(k, seed, epoch.UnixNano(), func() {
 			k.boot()
 			main(&World{k})
-			k.atRest(func() {
+			k.whenIdle(func() {
 				for _, p := range k.processes {
 					p.Frozen = true
 				}
@@ -82,7 +84,7 @@ func Environ() []string {
 const (
 	cpuLimit    = 2 * time.Minute
 	memoryLimit = 6 << 30
-	idleLimit   = 20 * cpuLimit // of real time, for a process that is stuck without using the CPU
+	idleLimit   = 20 * cpuLimit // real time; catches a process that is stuck without using the CPU
 )
 
 // EnforceLimits crashes the process, with the stacks of all goroutines, when it hangs, spins or uses too much memory.
@@ -102,47 +104,48 @@ func EnforceLimits(factor int64) {
 	}
 }
 
-// Calm replaces what Run has drawn by the timing of an idle machine with an ordinary disk, for tests that assert times.
-// The seed still decides the order of goroutines. It must be called before the first process is started.
+// Calm replaces the random timing of the run by the timing of an idle machine with an ordinary disk, for tests that
+// assert times. The seed still decides the order of goroutines. Calm must be called before the first process is
+// started.
 func (w *World) Calm() {
-	w.k.timing = timing{yield: 64, sync: 8 * time.Millisecond, jitter: 2 * time.Millisecond}
-	w.k.processes[callerID].disturb(w.k.timing)
+	w.kernel.timing = timing{yield: 64, sync: 8 * time.Millisecond, jitter: 2 * time.Millisecond}
+	w.kernel.processes[callerID].applyTiming(w.kernel.timing)
 }
 
 // Home returns the machine of the caller of Run. Its address is 10.0.255.1, and it never fails.
-func (w *World) Home() *Machine { return w.k.machines[0] }
+func (w *World) Home() *Machine { return w.kernel.machines[0] }
 
 // AddMachine adds a machine with a host name and an IPv4 address.
-func (w *World) AddMachine(name string, ip netip.Addr) *Machine { return w.k.addMachine(name, ip) }
+func (w *World) AddMachine(name string, ip netip.Addr) *Machine { return w.kernel.addMachine(name, ip) }
 
-// Hash returns a hash of all data that was sent over the network, with the times. Two runs with the same hash have
-// done the same.
-func (w *World) Hash() uint64 { return w.k.hash.Sum64() }
+// Hash returns a hash of all data that was sent over the network, and of when it was sent. Two runs with the same hash
+// have behaved identically.
+func (w *World) Hash() uint64 { return w.kernel.hash.Sum64() }
 
 // Elapsed returns the virtual time since the start.
-func (w *World) Elapsed() time.Duration { return time.Since(w.k.booted) }
+func (w *World) Elapsed() time.Duration { return time.Since(w.kernel.booted) }
 
 // Leaks returns the stacks of goroutines that were left when a process had stopped gracefully after SIGTERM.
-func (w *World) Leaks() []string { return w.k.leaks }
+func (w *World) Leaks() []string { return w.kernel.leaks }
 
-// String describes what Run has drawn.
+// String describes the timing that Run has drawn.
 func (w *World) String() string {
-	t := w.k.timing
+	t := w.kernel.timing
 	return fmt.Sprintf("yield 1/%d, stall 1/%d and linger 1/%d for %s, sync %s, jitter %s",
 		t.yield, t.stall, t.linger, t.stallFor, t.sync, t.jitter)
 }
 
 // Observe calls f for each Event from now on, until f returns false. f must neither block nor take a lock.
-func (w *World) Observe(f func(Event) bool) { w.k.observers = append(w.k.observers, f) }
+func (w *World) Observe(f func(Event) bool) { w.kernel.observers = append(w.kernel.observers, f) }
 
 // Event is a step of a process at which a fault is likely to find a bug.
 type Event struct {
 	Machine *Machine
-	Output  string // a line of its standard output or error
-	File    string // the name of a file that it has created, renamed or removed, without the directory
+	Output  string // a line that the process wrote to its standard output or error
+	File    string // the base name of a file that the process created, renamed or removed
 }
 
-// timing is the speed of the machines. Each run draws its own, because each hides other bugs.
+// timing is the speed of the machines. Each run draws a new timing, because any fixed timing would hide some bugs.
 type timing struct {
 	yield, stall uint32 // as in schedule
 	linger       uint32
@@ -162,4 +165,4 @@ func drawTiming() timing {
 	}
 }
 
-func oneOf[T any](of ...T) T { return of[rand.IntN(len(of))] }
+func oneOf[T any](choices ...T) T { return choices[rand.IntN(len(choices))] }
