@@ -6,21 +6,21 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A write barrier freezes a range while a reader freezes other ranges too, for a consistent read
-// across ranges. Proposals that arrive meanwhile are deferred. Several readers can hold barriers on one range. A
-// barrier is granted when the leader has applied everything that was proposed before it. It ends with one proposal that
-// passes through it (an increment of the range's revision), with a release, after BarrierDuration, or with the
-// leadership.
+// A write barrier holds back the writes of a range, so that a reader who holds barriers on several ranges sees one
+// consistent state of all of them. Proposals that arrive meanwhile are deferred. Several readers can hold barriers on
+// one range. A barrier is granted when the leader has applied everything that was proposed before the barrier. It ends
+// when the reader sends its own proposal through it (an increment of the range's revision), when the reader releases
+// it, after BarrierDuration, or when the leadership ends.
 //
 // Correctness does not depend on that duration, nor on clocks or leases. The reader's own proposal is appended directly
 // after the state at which the barrier was granted, except for proposals of other barriers, or it is not appended at
 // all. meta/multirange explains why this suffices.
 //
 // No request starves. While proposals are deferred, new barriers queue behind them, so overlapping readers cannot block
-// writers. To prevent a deadlock of two readers that each hold a range where the other one queues, a barrier joins at
-// once if it is older than one of the holders. Then only the younger reader waits. Age is determined by the readers'
-// clocks, and a reader with a slow clock would always be older. So no barrier joins once a proposal has waited for
-// BarrierDuration, which limits its wait to twice that time.
+// writers. Two readers could then deadlock, if each held a range at which the other is queued. To prevent that, a
+// barrier skips the queue if it is older than one of the holders, so only the younger reader waits. Age is determined
+// by the readers' clocks, and a reader with a slow clock would always be older. So no barrier skips the queue once a
+// proposal has waited for BarrierDuration. A proposal therefore waits for at most 2 * BarrierDuration.
 
 // writeBarriers is the state of a range with at least one write barrier.
 type writeBarriers struct {
@@ -31,7 +31,8 @@ type writeBarriers struct {
 	deferredSince base.Instant
 }
 
-// barrierHolder is a write barrier in force. A reader may hold several on one range, if it mistook the range for two.
+// barrierHolder is a write barrier in force. A reader may hold several barriers on one range, if its stale routes show
+// the range as two ranges.
 type barrierHolder struct {
 	id      BarrierID
 	waiter  ReadID
@@ -116,7 +117,7 @@ func (l *Loop) grantBarriers(g *group) {
 		}
 		if !h.granted && g.applied >= h.index && g.ownTermApplied() {
 			h.granted = true
-			l.eff.Blocked = append(l.eff.Blocked, BarrierReady{Range: g.id, ID: h.id, Waiter: h.waiter})
+			l.effects.Blocked = append(l.effects.Blocked, BarrierReady{Range: g.id, ID: h.id, Waiter: h.waiter})
 		}
 	}
 }
@@ -148,8 +149,8 @@ func (l *Loop) proposeThroughBarrier(g *group, p *Proposal) {
 	l.releaseBarrier(g, *p.Barrier, 0)
 }
 
-// holdsBarrier reports whether a barrier was granted and is still in force. It asks Raft, which may have stepped down
-// in this step.
+// holdsBarrier reports whether a barrier was granted and is still in force. It takes the role from Raft instead of
+// g.role, because the leader may have stepped down in this step.
 func (l *Loop) holdsBarrier(g *group, id BarrierID) bool {
 	if g.barriers == nil {
 		return false
@@ -163,7 +164,8 @@ func (l *Loop) holdsBarrier(g *group, id BarrierID) bool {
 	return false
 }
 
-// releaseBarrier releases a reader's barriers, in force or queued: that of the given waiter, or all if waiter is 0.
+// releaseBarrier releases the barrier of the given waiter, whether it is in force or queued. If waiter is 0, it
+// releases all barriers with this ID.
 func (l *Loop) releaseBarrier(g *group, id BarrierID, waiter ReadID) {
 	if g.barriers == nil {
 		return
@@ -192,13 +194,13 @@ func errBarrierReleased(g *group) error {
 	}
 }
 
-// removeHolders removes the matching barriers. After the last one, it proposes the deferred proposals and then puts the
-// queued barriers in force.
-func (l *Loop) removeHolders(g *group, which func(*barrierHolder) bool) {
+// removeHolders removes the matching barriers. If no barrier remains, it proposes the deferred proposals and then puts
+// the queued barriers in force.
+func (l *Loop) removeHolders(g *group, matches func(*barrierHolder) bool) {
 	s := g.barriers
 	remaining := s.holders[:0]
 	for _, h := range s.holders {
-		if !which(&h) {
+		if !matches(&h) {
 			remaining = append(remaining, h)
 		} else if !h.granted {
 			l.rejectBarrier(&Barrier{Range: g.id, ID: h.id, Waiter: h.waiter}, errBarrierReleased(g))
@@ -241,7 +243,7 @@ func (l *Loop) failBarriers(g *group, why error) {
 }
 
 func (l *Loop) rejectBarrier(x *Barrier, err error) {
-	l.eff.Blocked = append(l.eff.Blocked, BarrierReady{Range: x.Range, ID: x.ID, Waiter: x.Waiter, Err: err})
+	l.effects.Blocked = append(l.effects.Blocked, BarrierReady{Range: x.Range, ID: x.ID, Waiter: x.Waiter, Err: err})
 }
 
 // updateBarrierExpiry sets the timer for the first barrier that expires.

@@ -42,16 +42,16 @@ func TestBarrierHoldsBackWrites(t *testing.T) {
 				w.propose(n, testRange, fmt.Sprintf("w%03d", i), nil)
 			case 3:
 				asked++
-				n.ev.Barriers = append(n.ev.Barriers, Barrier{Range: testRange, ID: id, Waiter: ReadID(asked)})
+				n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: id, Waiter: ReadID(asked)})
 			case 4:
 				if granted[who] > 0 {
 					proposed++
 					cmd := fmt.Sprintf("r%03d", i)
 					w.propose(n, testRange, cmd, nil)
-					n.ev.Proposals[len(n.ev.Proposals)-1].Barrier, raised[cmd] = &who, who
+					n.events.Proposals[len(n.events.Proposals)-1].Barrier, raised[cmd] = &who, who
 				}
 			case 5:
-				n.ev.Barriers = append(n.ev.Barriers, Barrier{Range: testRange, ID: who, End: true})
+				n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: who, End: true})
 			case 6:
 				n.holdApply = !n.holdApply
 			default:

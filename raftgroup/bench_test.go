@@ -8,21 +8,21 @@ import (
 )
 
 // ranges returns a loop that leads n ranges with a single voter each.
-func ranges(tb testing.TB, n int) *lone {
+func ranges(tb testing.TB, n int) *loneLoop {
 	w := newWorld(1)
-	l := &lone{t: tb, w: w, n: w.addNode(1)}
+	l := &loneLoop{t: tb, world: w, node: w.addNode(1)}
 	for id := range base.RangeID(n) {
 		w.place(descriptor(id+1, 1))
 	}
-	w.start(l.n)
+	w.start(l.node)
 	for id := range base.RangeID(n) {
-		l.n.ev.Admin = append(l.n.ev.Admin, Admin{Range: id + 1, Campaign: true})
+		l.node.events.Admin = append(l.node.events.Admin, Admin{Range: id + 1, Campaign: true})
 	}
-	for !empty(&l.n.ev) {
-		w.step(l.n)
+	for !empty(&l.node.events) {
+		w.step(l.node)
 	}
 	for id := range base.RangeID(n) {
-		if st, ok := l.n.loop.Status(id + 1); !ok || st.Role != Leader || st.Applied != 11 {
+		if st, ok := l.node.loop.Status(id + 1); !ok || st.Role != Leader || st.Applied != 11 {
 			tb.Fatalf("%s is not led: %+v", id+1, st)
 		}
 	}
@@ -33,7 +33,7 @@ func ranges(tb testing.TB, n int) *lone {
 func TestIdleStepAllocatesNothing(t *testing.T) {
 	l := ranges(t, 48)
 	var ev Events
-	if n := testing.AllocsPerRun(100, func() { l.n.loop.Step(l.w.now, &ev) }); n != 0 {
+	if n := testing.AllocsPerRun(100, func() { l.node.loop.Step(l.world.now, &ev) }); n != 0 {
 		t.Errorf("got %v allocations, want 0", n)
 	}
 }
@@ -46,14 +46,14 @@ func BenchmarkIdle(b *testing.B) {
 		b.Run(fmt.Sprintf("nothing/ranges=%d", n), func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				l.n.loop.Step(l.w.now, &ev)
+				l.node.loop.Step(l.world.now, &ev)
 			}
 		})
 		b.Run(fmt.Sprintf("tick/ranges=%d", n), func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				l.w.now = l.w.now.Add(TickInterval)
-				l.n.loop.Step(l.w.now, &ev)
+				l.world.now = l.world.now.Add(TickInterval)
+				l.node.loop.Step(l.world.now, &ev)
 			}
 			b.ReportMetric(float64(n)*float64(b.N)/b.Elapsed().Seconds(), "ticks/s")
 		})
@@ -78,7 +78,7 @@ func benchPropose(b *testing.B, n, per int) {
 	steps := 0
 	step := func() *Effects {
 		steps++
-		eff, err := l.n.loop.Step(l.w.now, &ev)
+		eff, err := l.node.loop.Step(l.world.now, &ev)
 		if err != nil {
 			b.Fatal(err)
 		}

@@ -8,13 +8,13 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// If many ranges lose their leader at once (at cluster start, or when a node with many leaders fails), and all campaign
-// at once on every node, messages are so late that candidates retry before an election ends, and no range gets a
-// leader. So only candidatesPerLoop replicas of a loop campaign at a time. The others queue, and
-// while they do, the time that a candidate waits for its votes follows the time that answers take.
+// Many ranges lose their leader at once when the cluster starts, or when a node with many leaders fails. If all of them
+// campaigned at once, messages would be so late that candidates retry before their election ends, and no range would
+// get a leader. So only candidatesPerLoop replicas of a loop campaign at a time, and the others queue. While replicas
+// are queued, a candidate's timeout grows with the measured round trip of vote requests.
 
-// campaignOrQueue campaigns, or queues the replica if too many others campaign. The ranges that all others depend on
-// never queue.
+// campaignOrQueue campaigns, or queues the replica if too many others campaign. The system ranges never queue, because
+// all other ranges depend on them.
 func (l *Loop) campaignOrQueue(g *group) {
 	if l.candidates >= candidatesPerLoop && g.id > base.RangeSys {
 		g.electionAt = base.Never
@@ -36,7 +36,7 @@ func (l *Loop) campaignOrQueue(g *group) {
 	}
 	retry := max(l.campaignRetry(g, g.failedElections), wait)
 	g.campaignRetryAt = l.now.Add(retry + time.Duration(l.rand.Int63n(int64(retry))))
-	// A candidate without an answer frees its slot before it may retry.
+	// A candidate that gets no answer frees its slot at electionAt, which may be before its next attempt is due.
 	g.electionAt = min(g.campaignRetryAt, l.now.Add(wait))
 	l.updateDeadline(g)
 }
@@ -71,12 +71,13 @@ func (l *Loop) admitCandidates() {
 	l.campaignQueue = base.Without(l.campaignQueue, n)
 }
 
-// takeoverStep is the head start of each possible successor of a lost leader over the next one in the takeover order.
-// Half a round trip is for the request, and half for the difference between the times at which they lose the leader.
+// takeoverStep returns the delay between the campaigns of two consecutive replicas in the takeover order (see
+// replaceLeader). The delay includes one round trip: half for the vote request to arrive, and half because the replicas
+// notice the loss of the leader at different times.
 func (l *Loop) takeoverStep(g *group) time.Duration { return l.cfg.SupportDuration/4 + l.roundTrip(g) }
 
-// campaignRetry returns the minimum pause before a candidate campaigns again after its n-th failed election. It covers
-// the round trips of the pre-vote, the vote, and the new leader's first message.
+// campaignRetry returns the minimum pause before a candidate campaigns again, after tries failed elections. The pause
+// covers the round trips of the pre-vote, the vote, and the new leader's first message.
 func (l *Loop) campaignRetry(g *group, tries int) time.Duration {
 	if l.cfg.Supports == nil || l.cfg.SupportDuration == 0 {
 		return l.cfg.electionTimeout()

@@ -19,7 +19,7 @@ func TestConcurrentCandidatesAreLimited(t *testing.T) {
 			w.placeOn(n, descriptor(1000+id, 1, 2, 3))
 		}
 		for id := range base.RangeID(many) {
-			n.ev.Admin = append(n.ev.Admin, Admin{Range: 1000 + id, Start: true})
+			n.events.Admin = append(n.events.Admin, Admin{Range: 1000 + id, Start: true})
 		}
 		w.run(2 * time.Second) // alone, each candidate fails repeatedly
 	}
@@ -58,7 +58,7 @@ func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
 		for _, n := range w.sorted() {
 			w.placeOn(n, descriptor(id, 1, 2, 3))
 			if n.id != 3 {
-				n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true})
+				n.events.Admin = append(n.events.Admin, Admin{Range: id, Start: true})
 			}
 		}
 	}
@@ -74,7 +74,7 @@ func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
 			}
 		}
 		for _, n := range w.sorted() {
-			n.ev.Durable = append(n.ev.Durable, Durable{}) // so that it steps
+			n.events.Durable = append(n.events.Durable, Durable{}) // so that it steps
 		}
 	}
 	if preVotes >= 2*many {

@@ -9,13 +9,13 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// The data of an entry contains one command, or several. Raft, the log and the network then handle them at the cost of
-// one.
+// The data of an entry contains one command or a batch of commands. With a batch, Raft, the log and the network pay
+// their cost per entry only once. The two encodings are:
 //
-//	one       node (8 bytes), sequence number (8 bytes), command
-//	several   batchMark, and for each: node (varint), sequence number (varint), length (varint), command
+//	single   node (8 bytes), sequence number (8 bytes), command
+//	batch    batchMark, then per command: node (varint), sequence number (varint), length (varint), command
 
-// batchMark takes the place of a node ID that is never assigned.
+// batchMark starts a batch. It cannot be mistaken for the start of a single command, because no node has this ID.
 var batchMark = bytes.Repeat([]byte{0xFF}, 8)
 
 // Command is a command in an entry.
@@ -46,8 +46,8 @@ func decodeProposal(data []byte) (id ProposalID, command []byte, ok bool) {
 	return id, data[proposalHeader:], true
 }
 
-// encodeCommands encodes the first proposals, as many as fit into limit bytes and at least one. It returns their
-// number.
+// encodeCommands encodes the longest prefix of ps that fits into limit bytes, but at least one proposal. n is the
+// number of encoded proposals.
 func encodeCommands(ps []Proposal, limit int) (data []byte, n int) {
 	const overhead = 3 * binary.MaxVarintLen64
 	size := len(batchMark)

@@ -16,9 +16,9 @@ type Config struct {
 	Store       LogStore
 	Seed        uint64 // seed of the election timers
 
-	// Supports, if not nil, is the store-level support for this node, and leaders hold leases. SupportDuration is the
-	// length of a support promise; it paces elections. For SilenceLimit after NewLoop, replicas neither vote nor
-	// campaign, because an earlier process of the node may have promised support.
+	// Supports provides the store-level support for this node. If it is nil, leaders hold no leases. SupportDuration is
+	// the length of a support promise, from which election delays are derived. For SilenceLimit after NewLoop, replicas
+	// neither vote nor campaign, because an earlier process of the node may have promised support.
 	Supports                      Supports
 	SupportDuration, SilenceLimit time.Duration
 	// HibernateAfter is the idle time after which a replica hibernates; 0 disables hibernation.
@@ -33,6 +33,7 @@ type Config struct {
 	// MaxBatchBytes limits an entry with several commands.
 	MaxBatchBytes uint64
 
+	// These limits are explained with their defaults in limits.go.
 	MaxMessageBytes, MaxApplyBytes, MaxUncommittedBytes, MaxInflightBytes uint64
 	MaxInflightMessages                                                   int
 	LogKeepEntries, LogKeepBytes                                          uint64

@@ -18,10 +18,10 @@ type Contradiction struct {
 }
 
 func (e *Contradiction) Error() string {
-	return fmt.Sprintf(
-		"%s: the committed log here contradicts that of the leader, %s: %s. One of the two nodes runs on an older copy of "+
-			"its store, or its disk has lost writes. This node has stopped to keep what it holds: do not delete its store before you know "+
-			"which one is older (docs/how-to/troubleshoot/store-restored.md)", e.Range, e.Leader, e.What)
+	return fmt.Sprintf("%s: the committed log here contradicts that of the leader, %s: %s. "+
+		"One of the two nodes runs on an older copy of its store, or its disk has lost writes. "+
+		"This node has stopped to keep what it holds: do not delete its store before you know which one is older "+
+		"(docs/how-to/troubleshoot/store-restored.md)", e.Range, e.Leader, e.What)
 }
 
 // raftPanic is the value of a panic by Raft's logger, which means that Raft found its state corrupt.
@@ -56,7 +56,7 @@ func (g *group) contradicted(m *raftpb.Message) string {
 		return ""
 	}
 	index, term := m.GetIndex(), m.GetLogTerm()
-	committed := g.log.hard.GetCommit()
+	committed := g.log.hardState.GetCommit()
 	for _, e := range m.GetEntries() {
 		if e.GetIndex() > committed {
 			break

@@ -9,10 +9,11 @@
 // The Loop tracks which Raft responses wait for which batch to be durable, and for which entries to be applied. The
 // duties of the driver are numbered at Effects.
 //
-// Elections. Only leaders are ticked. A follower that has fortified its leader has no election timer: it campaigns
-// after its node has withdrawn support from the leader's node, or the leader has stepped down (fortify.go). For other
-// followers, the Loop keeps election timers and draws them from its own seed; Raft's random numbers are never used. A
-// replica that campaigns first forgets its leader, which lets it grant votes. PreVote and CheckQuorum are on.
+// Elections. Only leaders are ticked. A follower fortifies its leader by promising not to vote for other replicas while
+// its node supports the leader's node (see package support). Such a follower has no election timer: it campaigns after
+// its node has withdrawn the support, or the leader has stepped down (fortify.go). For other followers, the Loop keeps
+// election timers and draws their timeouts from its own seed; Raft's random numbers are never used. A replica that
+// campaigns first forgets its leader, which lets it grant votes. PreVote and CheckQuorum are on.
 //
 // Reads. A leader publishes its lease, and readers use it without the Loop (LeaseView). Other linearizable reads use
 // ReadIndex. All reads of a step share one request, and the number of outstanding requests per group is bounded. A read
@@ -20,6 +21,6 @@
 // after it has applied an entry of its own term, because until then it does not know the commit index.
 //
 // Replica lifecycle. A ReplicaID is never reused. Messages to a replica ID below that of the local replica, or below
-// the tombstone, are dropped. Peers that have applied the removal of a replica tell it so (StaleReplica); it then
-// destroys itself and leaves a tombstone.
+// the tombstone, are dropped. Peers that have applied the removal of a replica notify it (StaleReplica). The removed
+// replica then destroys itself and leaves a tombstone.
 package raftgroup

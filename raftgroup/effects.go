@@ -81,10 +81,11 @@ type BarrierID struct {
 
 // Barrier acquires or releases a write barrier on a range (see barrier.go).
 type Barrier struct {
-	Range  base.RangeID
-	ID     BarrierID
-	Waiter ReadID // receives the result; with End: 0 releases all barriers of the reader on this range
-	End    bool   // release
+	Range base.RangeID
+	ID    BarrierID
+	// Waiter receives the result. If End is set, a Waiter of 0 releases all barriers of the reader on this range.
+	Waiter ReadID
+	End    bool // release the barrier instead of acquiring it
 }
 
 // Read is a linearizable read. It completes when the local replica is recent enough to answer it.
@@ -115,14 +116,15 @@ type Admin struct {
 	Range base.RangeID
 	// Start loads a replica from the LogStore: when the node starts, and after bootstrap.
 	Start bool
-	// Initialized loads a replica that a split of another local range has just created. It replaces an uninitialized
-	// replica that a message of the leader created earlier. With Campaign, which is set if this node leads the other
-	// range, it campaigns at once.
+	// Initialized loads a replica that a local split has just created. It replaces an uninitialized replica that a
+	// message of the leader created earlier. If this node leads the range that was split, Campaign is set too, and the
+	// new replica campaigns at once.
 	Initialized bool
 	// Subsumed destroys a replica whose range was subsumed by a merge.
 	Subsumed *Subsumed
-	// Received is a MsgSnap whose data was received completely. Only now is it stepped. Token names the staged data. It
-	// returns in the Append effect that installs the snapshot, or in DropStaged if Raft rejects it.
+	// Received is a MsgSnap whose data was received completely. Only now is the message passed to Raft. Its Token names
+	// the staged data. The Loop returns the token in the Append that installs the snapshot, or in DropStaged if Raft
+	// rejects the snapshot.
 	Received *ReceivedSnapshot
 	// Sent reports the result of a SendSnapshot effect.
 	Sent *SnapshotSent
@@ -134,8 +136,8 @@ type Admin struct {
 	// KeepAwake delays hibernation as if the replica had been used, without waking a quiescent leader. It wakes a
 	// hibernated replica, so that state which only a leader has, such as its lease, can be queried.
 	KeepAwake bool
-	// Truncate truncates the log up to this index, as far as it is applied and, on a leader, as far as all followers
-	// have it. It wakes nothing.
+	// Truncate truncates the log up to this index. It keeps unapplied entries and, on a leader, entries that a follower
+	// still lacks. It wakes neither a quiescent nor a hibernated replica.
 	Truncate uint64
 }
 
@@ -160,7 +162,8 @@ type SnapshotSent struct {
 // Effects are the outputs of a step. The driver owns the slices and what they point to until the next Step. Its duties:
 //
 //  1. Write Appends, in order, as one batch, start the sync, and report Seq in Durable when the batch is on disk. A
-//     crash may keep the rest of a batch without its entries, but not the reverse, and no commit index without them.
+//     crash may lose a batch's entries and keep its other writes, but not the reverse. A commit index must never be
+//     durable without the entries that it covers.
 //     Batches become durable in the order of Seq, and must be readable through the LogStore before the next Step.
 //     Do not act on an Append with Snapshot or Destroy before it is durable, and finish the range's pending Applies
 //     before writing one. After installing a snapshot, report Applied with its index and the new descriptor, before the
@@ -214,7 +217,7 @@ type Append struct {
 	// and HardState. Entries is empty in that case.
 	Snapshot *raftpb.SnapshotMetadata
 	Token    string
-	// HardState, if not nil, has a new term or vote. The commit index is only written along with those.
+	// HardState, if not nil, has a new term or vote. A new commit index alone is not written (see ballot).
 	HardState *raftpb.HardState
 	// Entries are appended. Existing entries from Entries[0].Index to OldLast are deleted.
 	Entries []*raftpb.Entry

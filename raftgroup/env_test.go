@@ -58,7 +58,7 @@ type testNode struct {
 	id          base.NodeID
 	loop        *Loop
 	disk        *disk
-	ev          Events
+	events      Events
 	wake        base.Instant
 	incarnation base.Incarnation
 	unsynced    []uint64 // sequence numbers of unsynced writes
@@ -125,7 +125,7 @@ func (w *world) placeOn(n *testNode, d *metapb.RangeDescriptor) {
 // start starts or restarts a node's loop with the content of its disk.
 func (w *world) start(n *testNode) {
 	n.incarnation++
-	n.stopped, n.ev, n.applies, n.unsynced, n.snapshots = false, Events{}, nil, nil, nil
+	n.stopped, n.events, n.applies, n.unsynced, n.snapshots = false, Events{}, nil, nil, nil
 	n.staged, n.lastChange = map[string]*diskReplica{}, map[base.RangeID]StateChange{}
 	cfg := Config{
 		Node:        n.id,
@@ -141,7 +141,7 @@ func (w *world) start(n *testNode) {
 		panic(err)
 	}
 	for _, id := range slices.Sorted(maps.Keys(n.disk.written)) {
-		n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true})
+		n.events.Admin = append(n.events.Admin, Admin{Range: id, Start: true})
 	}
 	n.wake = w.now
 }
@@ -197,8 +197,8 @@ func (d *disk) Term(id base.RangeID, index uint64) (uint64, error) {
 
 // step steps a node and carries out the effects.
 func (w *world) step(n *testNode) {
-	ev := n.ev
-	n.ev = Events{}
+	ev := n.events
+	n.events = Events{}
 	eff, err := n.loop.Step(w.now, &ev)
 	if err != nil {
 		if !errors.As(err, new(*Contradiction)) {
@@ -281,7 +281,7 @@ func (w *world) write(n *testNode, a *Append) {
 		n.disk.tombstones[id] = a.Destroy
 		// Pending results for the old replica are not reported to the new one.
 		n.applies = slices.DeleteFunc(n.applies, func(x Apply) bool { return x.Range == id })
-		n.ev.Applied = slices.DeleteFunc(n.ev.Applied, func(x Applied) bool { return x.Range == id })
+		n.events.Applied = slices.DeleteFunc(n.events.Applied, func(x Applied) bool { return x.Range == id })
 		return
 	}
 	r := n.disk.written[id]
@@ -304,7 +304,7 @@ func (w *world) write(n *testNode, a *Append) {
 		}
 		n.disk.synced[id] = r.clone()
 		w.logf("n%d %s: installs a snapshot of index %d", n.id, id, a.Snapshot.GetIndex())
-		n.ev.Applied = append(n.ev.Applied, Applied{Range: id, Index: r.applied, Descriptor: r.desc})
+		n.events.Applied = append(n.events.Applied, Applied{Range: id, Index: r.applied, Descriptor: r.desc})
 		return
 	}
 	if a.ReplicaID != 0 {
@@ -331,7 +331,7 @@ func (w *world) sync(n *testNode) {
 		n.disk.synced[id] = r.clone()
 	}
 	for _, seq := range n.unsynced {
-		n.ev.Durable = append(n.ev.Durable, Durable{seq})
+		n.events.Durable = append(n.events.Durable, Durable{seq})
 	}
 	n.unsynced = nil
 }
@@ -360,7 +360,7 @@ func (w *world) apply(n *testNode) {
 				return base.ReplicaID(x.ReplicaId) == r.id
 			})
 		}
-		n.ev.Applied = append(n.ev.Applied, out)
+		n.events.Applied = append(n.events.Applied, out)
 	}
 	n.applies = nil
 }
@@ -407,12 +407,12 @@ func (w *world) sendSnapshots(n *testNode) {
 			w.seq++
 			token := fmt.Sprintf("s%d", w.seq)
 			to.staged[token] = r.clone()
-			to.ev.Admin = append(to.ev.Admin, Admin{
+			to.events.Admin = append(to.events.Admin, Admin{
 				Range:    m.Range,
 				Received: &ReceivedSnapshot{Message: m, Token: token},
 			})
 		}
-		n.ev.Admin = append(n.ev.Admin, Admin{
+		n.events.Admin = append(n.events.Admin, Admin{
 			Range: s.Message.Range,
 			Sent:  &SnapshotSent{To: s.Message.ToReplica, OK: ok},
 		})
@@ -423,7 +423,7 @@ func (w *world) sendSnapshots(n *testNode) {
 // propose proposes a command on a node, and returns its number.
 func (w *world) propose(n *testNode, id base.RangeID, cmd string, change *raftpb.ConfChangeV2) uint64 {
 	w.seq++
-	n.ev.Proposals = append(n.ev.Proposals, Proposal{
+	n.events.Proposals = append(n.events.Proposals, Proposal{
 		Range: id, ID: ProposalID{Node: n.id, Seq: w.seq}, Data: []byte(cmd), Change: change,
 	})
 	return w.seq
@@ -469,7 +469,7 @@ func (w *world) settle() bool {
 	w.wire = nil
 	for i := range wire {
 		if to := w.nodes[wire[i].ToNode]; to != nil && !to.stopped && !w.cut[[2]base.NodeID{wire[i].FromNode, to.id}] {
-			to.ev.Messages = append(to.ev.Messages, copyMessage(wire[i]))
+			to.events.Messages = append(to.events.Messages, copyMessage(wire[i]))
 		}
 	}
 	for _, n := range w.sorted() {
@@ -477,7 +477,7 @@ func (w *world) settle() bool {
 			continue
 		}
 		w.sendSnapshots(n)
-		if !empty(&n.ev) {
+		if !empty(&n.events) {
 			w.step(n)
 			busy = true
 		}

@@ -15,20 +15,20 @@ import (
 // This file is the follower's side of a lease: the promise to its leader, the votes that it withholds, and the order in
 // which followers campaign when the promise ends.
 
-// Promised reports a change of this node's support for another node: it began under a new token, or ended.
+// Promised reports that this node's support for another node began under a new token, or ended.
 type Promised struct {
 	Node        base.NodeID
 	Incarnation base.Incarnation // of the supported node
 	Token       support.Token    // of this node's support
 	Live        bool             // false if the support was withdrawn, or ended because the supported node restarted
 
-	// Unless Live is set: see support.Ended.
+	// Cause and SilentSince are only set if Live is false. They are explained at support.Ended.
 	Cause       support.Cause
 	SilentSince base.Instant
 }
 
-// fortification is a follower's promise to its leader: it neither votes for another replica nor campaigns while its
-// node supports the leader's node, nor while it waits for that node's return (patience.go).
+// fortification is a follower's promise to its leader. The follower neither votes for another replica nor campaigns
+// while its node supports the leader's node, nor while it waits for that node to return (patience.go).
 type fortification struct {
 	live    bool
 	term    uint64
@@ -42,10 +42,10 @@ const deferredVoteTTL = time.Second
 
 // leaderlessReplica is a hibernated follower that must wake because its leader is lost.
 type leaderlessReplica struct {
-	id      base.RangeID
-	term    uint64
-	why     Failover
-	backlog time.Duration
+	id       base.RangeID
+	term     uint64
+	failover Failover
+	backlog  time.Duration // see replaceLeader
 }
 
 // wakesPerStep limits how many replicas wake in one step. This many keep the step below about ten milliseconds.
@@ -57,7 +57,7 @@ func (l *Loop) wakeHibernated() {
 	n := min(len(l.leaderless), wakesPerStep)
 	for _, w := range l.leaderless[:n] {
 		if g := l.group(w.id); g != nil && !g.leading && !g.fortification.live && g.term == w.term {
-			l.replaceLeader(g, w.why, 0, w.backlog)
+			l.replaceLeader(g, w.failover, 0, w.backlog)
 		}
 	}
 	l.leaderless = base.Without(l.leaderless, n)
@@ -89,7 +89,7 @@ func (l *Loop) onFortifyRequest(g *group, m *Message) {
 	l.emitFortifyMessage(g, m.FromReplica, m.FromNode, FortifyMessage{Kind: FortifyGrant, Term: g.term, Token: p.Token})
 }
 
-// bind makes a follower withhold its votes for the sake of the leader of its term.
+// bind records a follower's promise to the leader of its term, and stops the follower's election timer.
 func (l *Loop) bind(g *group, node base.NodeID, leader base.ReplicaID) {
 	if f := &g.fortification; !f.live || f.term != g.term {
 		*f = fortification{live: true, term: g.term, node: node, replica: leader}
@@ -115,14 +115,14 @@ func (l *Loop) onFortifyRelease(g *group, m *Message) {
 
 // ackRelease acknowledges a release, whether or not the replica exists here, so that it is not resent.
 func (l *Loop) ackRelease(m *Message) {
-	l.eff.Messages = append(l.eff.Messages, Message{
+	l.effects.Messages = append(l.effects.Messages, Message{
 		Range: m.Range, FromNode: l.cfg.Node, ToNode: m.FromNode, FromReplica: m.ToReplica, ToReplica: m.FromReplica,
 		Fortify: &FortifyMessage{Kind: FortifyReleaseAck, Term: m.Fortify.Term},
 	})
 }
 
-// onFortifyQuery handles the question of a follower that withholds a vote for this replica's sake. If the replica still
-// leads, the follower stays bound. If it does not, or does not exist here, the response is a release.
+// onFortifyQuery answers a follower that withholds a vote because it has fortified this replica. If the replica still
+// leads, the promise stays in force. If the replica no longer leads, or does not exist here, the response is a release.
 func (l *Loop) onFortifyQuery(g *group, m *Message) {
 	if g != nil && g.replica == m.ToReplica && g.role == raft.StateLeader && g.term == m.Fortify.Term {
 		l.markReady(g)
@@ -131,7 +131,7 @@ func (l *Loop) onFortifyQuery(g *group, m *Message) {
 	if g != nil && g.idNotDurable || l.lent(m.Range) {
 		return
 	}
-	l.eff.Messages = append(l.eff.Messages, Message{
+	l.effects.Messages = append(l.effects.Messages, Message{
 		Range: m.Range, FromNode: l.cfg.Node, ToNode: m.FromNode, FromReplica: m.ToReplica, ToReplica: m.FromReplica,
 		Fortify: &FortifyMessage{Kind: FortifyRelease, Term: m.Fortify.Term},
 	})
@@ -148,7 +148,7 @@ func (l *Loop) defortify(g *group, forget bool) {
 	if m := g.deferredVote; m != nil {
 		g.deferredVote = nil
 		if l.now.Sub(g.deferredVoteAt) < deferredVoteTTL {
-			_ = g.rawNode.Step(m) // the candidate still waits, or ignores the response
+			_ = g.rawNode.Step(m) // a candidate that no longer waits ignores the response
 		}
 	}
 }
@@ -160,8 +160,8 @@ func (l *Loop) maybePromised(g *group) bool {
 }
 
 // withholdsVote reports whether to drop a vote request because of a promise. A candidate that campaigns at the leader's
-// request gets the vote, because that leader has relinquished its lease. A replica whose own lease is lent, or may be,
-// votes for no candidate (lent.go).
+// request gets the vote, because that leader has relinquished its lease. A replica votes for no candidate while its own
+// lease is lent to a storage agent, or could be lent at any moment (lent.go).
 func (l *Loop) withholdsVote(g *group, m *Message) bool {
 	if g.lendable() || l.lent(g.id) {
 		return true
@@ -196,7 +196,7 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 		return
 	}
 	if m.Fortify.Kind == FortifyRelease {
-		// This also counts if the sender was removed from the range; often that is why it no longer leads.
+		// A release is valid even if its sender was removed from the range. Often the removal is why it stepped down.
 		if g = l.groupOrLoad(m.Range); g != nil && g.replica == m.ToReplica {
 			l.notifyRemoved(g, m)
 			l.onFortifyRelease(g, m)
@@ -212,9 +212,9 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 	}
 }
 
-// onFortifyGrant handles a follower's promise. If this replica no longer leads, or the follower was removed, then
-// the earlier release may not have covered this promise. So it enqueues another one: a fortified follower has no
-// election timer.
+// onFortifyGrant handles a follower's promise. If this replica no longer leads, or the follower was removed, then the
+// earlier release may not have covered this promise, so another release is enqueued. Without it the follower could wait
+// forever, because a fortified follower has no election timer.
 func (l *Loop) onFortifyGrant(g *group, m *Message) {
 	if g == nil {
 		g = l.groupOrLoad(m.Range)
@@ -230,10 +230,14 @@ func (l *Loop) onFortifyGrant(g *group, m *Message) {
 	}
 }
 
-// replaceLeader frees a follower from its lost leader, and sets the time at which it campaigns. Replicas campaign in a
-// fixed order to avoid split votes, each with a head start in which its request reaches the next one. The first in the
-// order depends on the range ID, which spreads the leaders of a failed node. If a replica's log is outdated, a voter
-// that rejects it campaigns in its place (campaignInstead).
+// replaceLeader ends a follower's promise to its lost leader, and sets the time at which the follower campaigns.
+//
+// To avoid split votes, replicas campaign in a fixed order, the takeover order. Each has a head start in which its vote
+// request can reach the next replica. The order depends on the range ID, which spreads the leaders of a failed node
+// over the other nodes. If a candidate's log is outdated, a voter that rejects it campaigns in its place
+// (campaignInstead).
+//
+// When many ranges lose their leader at once, wait delays the whole election, and backlog extends each head start.
 func (l *Loop) replaceLeader(g *group, why Failover, wait, backlog time.Duration) {
 	g.failover = why
 	l.defortify(g, true)

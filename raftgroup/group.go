@@ -22,23 +22,23 @@ type group struct {
 	logger   *raftLogger
 	instance uint64 // distinguishes this group from earlier groups of the same replica
 
-	// Raft's state as of the last Ready. RawNode.Status allocates.
+	// Raft's state as of the last Ready. It is cached here because RawNode.Status allocates.
 	role raft.StateType
 	term uint64
 	lead base.ReplicaID
 
-	ballot   ballot // of the last HardState that was emitted
+	ballot   ballot // term and vote of the last HardState that was emitted
 	applied  uint64 // last index that the driver reported as applied
 	emitted  uint64 // last index emitted in an Apply effect
 	applying []pendingApply
 	reported StateChange // the last reported StateChange
 
-	lease           lease         // of a leader
-	fortification   fortification // of a follower
-	failover        Failover      // why it gave up on its leader, until it knows the next one
+	lease           lease         // used while the replica leads
+	fortification   fortification // used while the replica follows
+	failover        Failover      // why the replica gave up on its leader; reset once the next leader is known
 	deferredVote    *raftpb.Message
 	deferredVoteAt  base.Instant // when deferredVote, a vote request, arrived
-	noPriorPromises bool         // the replica was created by this process, so no earlier one made promises for it
+	noPriorPromises bool         // created by this process, so no earlier process made promises for the replica
 	failedElections int          // consecutive campaigns after which no leader was known
 	campaigning     bool         // counted in Loop.candidates
 	queued          bool         // in Loop.campaignQueue
@@ -53,13 +53,13 @@ type group struct {
 
 	heapIndex        int          // index in the heap of deadlines, or -1
 	deadline         base.Instant // when the next timer fires; see updateDeadline
-	nextTick         base.Instant // on a leader
-	electionAt       base.Instant // on other replicas
+	nextTick         base.Instant // only set on a leader
+	electionAt       base.Instant // when the election timer fires; not set on a leader
 	campaignedAt     base.Instant // start of the last campaign after an election timeout
 	campaignRetryAt  base.Instant // earliest time of the next campaign after a failed one
 	readsExpireAt    base.Instant // when the oldest read times out
 	barrierExpiresAt base.Instant // when the first write barrier expires
-	lastHeard        base.Instant // last message of the leader
+	lastHeard        base.Instant // when the last message from the leader arrived
 	lastVote         base.Instant // last granted vote or pre-vote; the candidate has one timeout from then to win
 
 	lastBatch    uint64 // sequence number of the last batch with appends of this group
@@ -68,13 +68,13 @@ type group struct {
 	idUnwritten  bool // the ReplicaID was not emitted yet
 	idNotDurable bool // the ReplicaID may not be durable yet: send nothing
 
-	nodes       map[base.ReplicaID]base.NodeID  // nodes of senders that the descriptor does not list
-	lastContact map[base.ReplicaID]base.Instant // on a leader: last message of each replica
-	sending     []base.ReplicaID                // replicas to which a snapshot is being sent
-	proposals   proposals
-	reads       reads
-	barriers    *writeBarriers    // nil unless a reader holds a write barrier
-	staged      *ReceivedSnapshot // snapshot that was stepped in this step
+	nodes           map[base.ReplicaID]base.NodeID  // nodes of senders that the descriptor does not list
+	lastContact     map[base.ReplicaID]base.Instant // on a leader: last message of each replica
+	snapshotTargets []base.ReplicaID                // replicas to which a snapshot is being sent
+	proposals       proposals
+	reads           reads
+	barriers        *writeBarriers    // nil unless a reader holds a write barrier
+	staged          *ReceivedSnapshot // snapshot that was stepped in this step
 }
 
 // ballot is the part of a HardState that must be durable. The commit index can be recovered from the applied index and
@@ -131,7 +131,7 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *gr
 		terms = loadTerms(ld.Truncated.Index+1, ld.LastIndex, func(i uint64) uint64 { return l.store.term(id, i) })
 	}
 	g.log = logView{
-		store: l.store, id: id, truncated: ld.Truncated, last: ld.LastIndex, terms: terms, hard: hard,
+		store: l.store, id: id, truncated: ld.Truncated, last: ld.LastIndex, terms: terms, hardState: hard,
 		desc: ld.Descriptor, applied: ld.Applied,
 	}
 	g.term = hard.GetTerm()
@@ -153,8 +153,8 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *gr
 	return g
 }
 
-// termChanged reports whether a message of this step has raised the term, which g.term shows only afterwards. The
-// replica may have voted in the new term.
+// termChanged reports whether a message of this step has raised the term. g.term is only updated at the end of the
+// step, and the replica may already have voted in the new term.
 func (g *group) termChanged() bool { return g.rawNode.BasicStatus().GetTerm() != g.term }
 
 // voter reports whether this replica is a voter in the applied configuration.
@@ -193,8 +193,9 @@ func (g *group) notLeader() error {
 	return e
 }
 
-// inTouch reports whether the leader heard from a replica, or a quiescent leader has support from its node, within an
-// election timeout. Raft's RecentActive is less precise, because each CheckQuorum resets it.
+// inTouch reports whether the leader has heard from a replica within an election timeout. A quiescent leader gets no
+// messages, so a valid fortification counts too. Raft's RecentActive is less precise, because each CheckQuorum resets
+// it.
 func (l *Loop) inTouch(g *group, id base.ReplicaID) bool {
 	at, ok := g.lastContact[id]
 	return id == g.replica || ok && l.now.Sub(at) < l.cfg.electionTimeout() ||
@@ -236,12 +237,12 @@ func (l *Loop) collectReady(g *group) {
 		if !raft.IsEmptyHardState(rd.HardState) {
 			if rd.HardState.GetTerm() != g.term {
 				g.term = rd.HardState.GetTerm()
-				l.failRounds(g) // Raft dropped them with the term
+				l.failRounds(g) // Raft drops pending ReadIndex requests when the term changes
 			}
-			if rd.HardState.GetCommit() != g.log.hard.GetCommit() {
+			if rd.HardState.GetCommit() != g.log.hardState.GetCommit() {
 				g.lastActivity = l.now // followers must learn the commit index before the leader quiesces
 			}
-			g.log.hard = rd.HardState
+			g.log.hardState = rd.HardState
 		}
 		for _, m := range rd.Messages {
 			switch m.GetType() {
@@ -256,7 +257,7 @@ func (l *Loop) collectReady(g *group) {
 		for i := range rd.ReadStates {
 			l.readState(g, &rd.ReadStates[i])
 		}
-		more = more || g.ready || g.emitted < g.log.hard.GetCommit()
+		more = more || g.ready || g.emitted < g.log.hardState.GetCommit()
 	}
 	if invariants.Enabled && !g.destroyed {
 		invariants.Check(!g.rawNode.HasReady(), "%s: Raft has a Ready that no step processes", g.id)
@@ -271,7 +272,8 @@ func (l *Loop) collectReady(g *group) {
 // emitAppend converts a MsgStorageAppend to Append effects, and keeps the responses that wait for the write.
 func (l *Loop) emitAppend(g *group, m *raftpb.Message) {
 	for _, resp := range m.GetResponses() {
-		l.recordVote(g, resp) // at once, not when durable: the follower's promise to its leader may end before that
+		// Record a vote before it is durable, because the follower's promise to its leader may end in the meantime.
+		l.recordVote(g, resp)
 	}
 	a := Append{Range: g.id}
 	if m.Term != nil && (ballot{m.GetTerm(), m.GetVote()} != g.ballot || m.GetSnapshot() != nil) {
@@ -293,7 +295,7 @@ func (l *Loop) emitAppend(g *group, m *raftpb.Message) {
 		a.ReplicaID, g.idUnwritten = g.replica, false
 	}
 	if a.Entries != nil || a.HardState != nil || a.ReplicaID != 0 {
-		l.eff.Appends = append(l.eff.Appends, a)
+		l.effects.Appends = append(l.effects.Appends, a)
 	} else if !installed {
 		l.deferResponses(g, m.GetResponses())
 		return
@@ -302,8 +304,8 @@ func (l *Loop) emitAppend(g *group, m *raftpb.Message) {
 	l.batch.responses = append(l.batch.responses, responses{g, m.GetResponses()})
 }
 
-// deferResponses holds back responses that need no write themselves until the pending appends of the group are durable,
-// since they may refer to them. Without pending appends, it delivers them at once.
+// deferResponses handles responses that need no write themselves. They may still refer to pending appends of the group,
+// so they are held back until those appends are durable. Without pending appends, they are delivered at once.
 func (l *Loop) deferResponses(g *group, ms []*raftpb.Message) {
 	if b := l.unsyncedBatch(g); b != nil && len(ms) > 0 {
 		b.responses = append(b.responses, responses{g, ms})
@@ -320,12 +322,12 @@ func (l *Loop) emitApply(g *group, m *raftpb.Message) {
 		g.id, first.GetIndex(), g.emitted)
 	g.emitted = last.GetIndex()
 	g.applying = append(g.applying, pendingApply{index: last.GetIndex(), resp: m.GetResponses()})
-	l.eff.Applies = append(l.eff.Applies, Apply{Range: g.id, Entries: entries})
-	l.eff.Failed = g.proposals.onCommitted(last.GetIndex(), g.log.Term, g.notLeader, l.eff.Failed)
-	l.eff.Failed = g.proposals.onTermCommitted(last.GetTerm(), g.notLeader, l.eff.Failed)
+	l.effects.Applies = append(l.effects.Applies, Apply{Range: g.id, Entries: entries})
+	l.effects.Failed = g.proposals.onCommitted(last.GetIndex(), g.log.Term, g.notLeader, l.effects.Failed)
+	l.effects.Failed = g.proposals.onTermCommitted(last.GetTerm(), g.notLeader, l.effects.Failed)
 }
 
-// emitMessage emits a message to another replica. The driver builds snapshots.
+// emitMessage emits a message to another replica. A MsgSnap becomes a request that the driver send a snapshot.
 func (l *Loop) emitMessage(g *group, m *raftpb.Message) {
 	to := base.ReplicaID(m.GetTo())
 	out := Message{
@@ -340,12 +342,12 @@ func (l *Loop) emitMessage(g *group, m *raftpb.Message) {
 	case out.ToNode == 0 || g.idNotDurable:
 		return // unknown address, or an ID that is not durable yet; Raft retries
 	case m.GetFrom() != uint64(g.replica):
-		return // a forwarded request: its sender retries, and no replica speaks for others
+		return // Raft wants to forward another replica's request; the original sender retries instead
 	case wantsNoResponse(m):
 		return
 	}
 	g.tagHeartbeat(m)
-	l.eff.Messages = append(l.eff.Messages, out)
+	l.effects.Messages = append(l.effects.Messages, out)
 }
 
 // recordVote notes the time of a granted vote or pre-vote, which gives the candidate time to win.
@@ -398,25 +400,28 @@ func (l *Loop) roleChanged(g *group) {
 
 // reportChange emits a StateChange if the role, term, leader or descriptor changed.
 func (l *Loop) reportChange(g *group) {
-	now := StateChange{
+	change := StateChange{
 		Range: g.id, Replica: g.replica, Role: g.roleNow(), Term: g.term, Leader: g.lead, LeaderNode: g.nodeOf(g.lead),
 		Descriptor: g.log.desc,
 	}
-	if g.destroyed || now.Role == g.reported.Role && now.Term == g.reported.Term && now.Leader == g.reported.Leader &&
-		now.LeaderNode == g.reported.LeaderNode && now.Descriptor == g.reported.Descriptor {
+	unchanged := change.Role == g.reported.Role && change.Term == g.reported.Term &&
+		change.Leader == g.reported.Leader &&
+		change.LeaderNode == g.reported.LeaderNode && change.Descriptor == g.reported.Descriptor
+	if g.destroyed || unchanged {
 		return
 	}
-	g.reported = now
-	now.Woken, g.woken = g.woken, false
+	g.reported = change
+	change.Woken, g.woken = g.woken, false
 	if g.lead != 0 && g.term > g.fortification.term {
-		// A replica that has not voted may have been the one that was cut off.
-		if g.log.hard.GetVote() == uint64(g.lead) && now.LeaderNode != g.failover.Node {
-			now.Failover = g.failover
+		// Report a failover only if this replica voted for the new leader. Otherwise this replica, and not the old
+		// leader, may have been cut off.
+		if g.log.hardState.GetVote() == uint64(g.lead) && change.LeaderNode != g.failover.Node {
+			change.Failover = g.failover
 		}
 		g.failover = Failover{}
 	}
-	now.Reason = g.logger.take()
-	l.eff.Changes = append(l.eff.Changes, now)
+	change.Reason = g.logger.take()
+	l.effects.Changes = append(l.effects.Changes, change)
 }
 
 func (g *group) roleNow() Role {

@@ -13,16 +13,17 @@ import (
 
 // Hibernation
 //
-// A replica that was idle for long hibernates: its group is dropped from memory, and a hibernatedReplica keeps the
-// state that is not in the store: its leader, the promises it made, and those made to it. Any event that concerns the
-// replica wakes it, that is, recreates the group.
+// A replica that has been idle for long hibernates: its group is dropped from memory. A hibernatedReplica keeps the
+// state that is not in the store, which is the leader's identity and the fortifications that the replica gave or
+// received. Any event that concerns the replica wakes it, that is, recreates the group.
 //
 // A leader wakes in its old term. Raft cannot start as a leader, so the group repeats the election that it has already
 // won: it campaigns in the same term, for which its vote for itself is durable, and receives the same votes. Like any
 // new leader, it then appends an empty entry. So each wake of a leader costs one write.
 //
-// The leader of a shard keeps its lease while it hibernates, because the database serves under it. That is safe: the
-// promises behind the lease last, and everything that ends a lease early wakes the leader first.
+// The leader of a range that stands for a database shard keeps its lease while it hibernates, because the database
+// serves under that lease. This is safe: the followers' promises stay in force, and every event that ends a lease early
+// wakes the leader first.
 
 // hibernatedReplica is the in-memory state of a hibernated replica.
 type hibernatedReplica struct {
@@ -34,7 +35,7 @@ type hibernatedReplica struct {
 	leaseVisible    bool // readers still have the leader's lease
 	noPriorPromises bool
 	fortification   fortification
-	fortifications  []replicaFortification // of a leader
+	fortifications  []replicaFortification // promises that a leader has received
 	nodes           []base.NodeID          // nodes of the range's other replicas
 
 	// The stored log, which is fully applied.
@@ -89,8 +90,8 @@ func (l *Loop) canHibernate(g *group) bool {
 		return false
 	}
 	idle := len(g.reads.waiting)+len(g.reads.rounds)+len(g.proposals.appended)+
-		len(g.proposals.unappended)+len(g.sending)+len(g.applying) == 0
-	return idle && g.applied == g.log.last && g.log.hard.GetCommit() == g.log.last && l.unsyncedBatch(g) == nil
+		len(g.proposals.unappended)+len(g.snapshotTargets)+len(g.applying) == 0
+	return idle && g.applied == g.log.last && g.log.hardState.GetCommit() == g.log.last && l.unsyncedBatch(g) == nil
 }
 
 func (l *Loop) hibernate(g *group) {
@@ -101,7 +102,7 @@ func (l *Loop) hibernate(g *group) {
 		leading:         g.leading,
 		noPriorPromises: g.noPriorPromises,
 		fortification:   g.fortification,
-		vote:            g.log.hard.GetVote(),
+		vote:            g.log.hardState.GetVote(),
 		last:            g.log.last,
 		truncated:       g.log.truncated,
 		terms:           g.log.terms.clip(),
@@ -128,7 +129,7 @@ func (l *Loop) hibernate(g *group) {
 		l.leaders++
 	}
 	l.hibernated[g.id] = r
-	l.eff.Hibernated = append(l.eff.Hibernated, g.id)
+	l.effects.Hibernated = append(l.effects.Hibernated, g.id)
 }
 
 // wake recreates the group of a hibernated replica.
@@ -180,7 +181,11 @@ func (l *Loop) resumeLeading(g *group, r *hibernatedReplica) {
 			repeatVote(g.rawNode, g.replica, id, r.term)
 		}
 	}
-	g.log.hard = &raftpb.HardState{Term: new(r.term), Vote: new(uint64(g.replica)), Commit: new(g.log.hard.GetCommit())}
+	g.log.hardState = &raftpb.HardState{
+		Term:   new(r.term),
+		Vote:   new(uint64(g.replica)),
+		Commit: new(g.log.hardState.GetCommit()),
+	}
 	g.term, g.role, g.lead, g.ballot = r.term, raft.StateLeader, g.replica, ballot{r.term, uint64(g.replica)}
 	l.roleChanged(g)
 	for _, f := range r.fortifications {
@@ -188,15 +193,15 @@ func (l *Loop) resumeLeading(g *group, r *hibernatedReplica) {
 	}
 	for _, rep := range g.log.desc.GetReplicas() {
 		if id := base.ReplicaID(rep.ReplicaId); id != g.replica {
-			g.lease.asked[id] = base.NodeID(rep.NodeId) // any of them was asked before this leader hibernated
+			g.lease.asked[id] = base.NodeID(rep.NodeId) // assume that every follower was asked before hibernation
 		}
 	}
 	g.lease.everValid, g.lease.visible = true, r.leaseVisible
 }
 
-// discardReadies discards the output of a group while it is recreated, because all of it was sent or written before
-// hibernation. It stops when the group leads, since the leader's output is new. With a single voter, that is as soon as
-// its own vote counts.
+// discardReadies discards the output of a group while it is recreated, because all of that output was sent or written
+// before hibernation. It stops when the group becomes the leader, since the leader's output is new. A sole voter
+// becomes the leader as soon as its own vote is counted.
 func (l *Loop) discardReadies(g *group) {
 	for g.rawNode.HasReady() && g.rawNode.BasicStatus().RaftState != raft.StateLeader {
 		rd := g.rawNode.Ready()
@@ -204,7 +209,7 @@ func (l *Loop) discardReadies(g *group) {
 			g.role, g.lead = rd.RaftState, base.ReplicaID(rd.Lead)
 		}
 		if !raft.IsEmptyHardState(rd.HardState) {
-			g.term, g.log.hard = rd.HardState.GetTerm(), rd.HardState
+			g.term, g.log.hardState = rd.HardState.GetTerm(), rd.HardState
 		}
 		for _, m := range rd.Messages {
 			if m.GetType() != raftpb.MsgStorageAppend {
@@ -253,9 +258,10 @@ func (l *Loop) hibernatedStatus(id base.RangeID, r *hibernatedReplica) Status {
 	}
 	if !r.leading {
 		s.Role, s.Fortified = Follower, r.fortification.node
-		if d := ld.Descriptor; d != nil && slices.ContainsFunc(d.Replicas, func(x *metapb.Replica) bool {
+		isLocalLearner := func(x *metapb.Replica) bool {
 			return base.ReplicaID(x.ReplicaId) == r.replica && x.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER
-		}) {
+		}
+		if slices.ContainsFunc(ld.Descriptor.GetReplicas(), isLocalLearner) {
 			s.Role = Learner
 		}
 		return s

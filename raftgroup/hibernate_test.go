@@ -14,7 +14,7 @@ func TestShardKeepsItsLeaseWhileHibernated(t *testing.T) {
 	d.KeyspaceId = uint64(base.KeyspaceID(base.FirstFreeID).AsManaged())
 	w.place(d)
 	for _, n := range w.sorted() {
-		n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true})
+		n.events.Admin = append(n.events.Admin, Admin{Range: id, Start: true})
 	}
 	w.run(10 * time.Second)
 	l := w.leader(id)
@@ -22,7 +22,7 @@ func TestShardKeepsItsLeaseWhileHibernated(t *testing.T) {
 		t.Fatalf("got hibernated %t and lease %v, want both", l.loop.hibernated[id] != nil, l.gates[id])
 	}
 	to := w.others(l)[0]
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: id, Transfer: base.ReplicaID(to.id)})
+	l.events.Admin = append(l.events.Admin, Admin{Range: id, Transfer: base.ReplicaID(to.id)})
 	w.run(time.Second)
 	if w.leader(id) != to || l.gates[id] != nil {
 		t.Errorf("after a transfer to n%d: n%d leads, and the former leader has lease %v",

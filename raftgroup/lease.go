@@ -12,55 +12,57 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// This file is the leader's side of a lease: it requests fortification from followers, publishes the lease to readers,
-// relinquishes it before a leadership transfer, and steps down without it. The follower's side is in fortify.go, the
-// safety argument in doc.go of raftgroup/support. Ticks and changes of support call checkLease from quiesce.go.
+// This file is the leader's side of a lease. The leader requests fortification from its followers, publishes the lease
+// to readers, relinquishes the lease before a leadership transfer, and steps down if it has no lease for too long. The
+// follower's side is in fortify.go, and the safety argument is in raftgroup/support/doc.go.
 
 // FortifyKind is the type of a FortifyMessage.
 type FortifyKind uint8
 
 // Kinds of FortifyMessage.
 const (
-	// leader to follower: fortify me, that is, vote for no other replica while your node supports mine
+	// FortifyRequest asks a follower to vote for no other replica while its node supports the leader's node.
 	FortifyRequest FortifyKind = iota + 1
-	FortifyGrant               // follower to leader: fortified, under this token
-	// former leader to follower: I do not lead in that term, and never will again
+	// FortifyGrant is the follower's promise. It holds under the token in the message.
+	FortifyGrant
+	// FortifyRelease tells a follower that the sender does not lead in the term, and never will again.
 	FortifyRelease
-	// follower to leader: I withhold a vote for you; do you still lead in that term?
+	// FortifyQuery asks a leader whether it still leads in the term. A follower sends it when it withholds a vote.
 	FortifyQuery
-	FortifyReleaseAck // follower to former leader: acknowledges FortifyRelease
+	// FortifyReleaseAck acknowledges a FortifyRelease.
+	FortifyReleaseAck
 )
 
 // FortifyMessage is a message between a leader and a follower about the lease of their range.
 type FortifyMessage struct {
 	Kind        FortifyKind
 	Term        uint64
-	Incarnation base.Incarnation // FortifyRequest: of the leader's node
-	Token       support.Token    // FortifyGrant: of the follower's node
+	Incarnation base.Incarnation // in a FortifyRequest: the incarnation of the leader's node
+	Token       support.Token    // in a FortifyGrant: the support token of the follower's node
 }
 
 // lease is the leader's state of its own lease.
 type lease struct {
 	fortifications map[base.ReplicaID]Fortification // nil unless the replica is the leader
-	// followers that were asked to fortify; they may have done so even if no response arrived
+	// asked holds the followers that were sent a FortifyRequest. They may have promised even if no response arrived.
 	asked        map[base.ReplicaID]base.NodeID
 	relinquished bool // no more lease reads in this term
-	everValid    bool // the lease was valid since `since`
-	// The current view is published; requires an applied entry of this term.
+	everValid    bool // the lease has been valid at some time after startedAt
+	// published is set once readers have the current view, which requires an applied entry of this term.
 	published   bool
 	visible     bool // readers have a view, current or older
 	stale       bool // view is outdated
 	needFortify bool // send fortify requests at the end of the step
-	// start of this leadership, or of the configuration that ended the lease
-	since           base.Instant
+	// startedAt is when this leadership began, or when a configuration change last invalidated the lease.
+	startedAt       base.Instant
 	relinquishedAt  base.Instant // when the lease was relinquished
 	view            *LeaseView
 	publishedCommit uint64 // the last commit index that was published to readers
 
-	// See patience.go.
-	lapse        lapse
-	lastRaftTick base.Instant
-	unanswered   time.Duration // of the ticks that were hidden from Raft since a quorum last responded
+	// The following fields let a leader outlast a short loss of support (patience.go).
+	lapse          lapse
+	lastRaftTick   base.Instant
+	hiddenTickTime time.Duration // total length of the ticks hidden from Raft since a quorum last responded
 }
 
 // startLease initializes the lease of a new leader.
@@ -70,7 +72,7 @@ func (l *Loop) startLease(g *group) {
 		asked:          make(map[base.ReplicaID]base.NodeID),
 		stale:          true,
 		needFortify:    true,
-		since:          l.now,
+		startedAt:      l.now,
 	}
 	l.defortify(g, false)
 }
@@ -103,7 +105,7 @@ func (l *Loop) emitFortifyMessage(g *group, to base.ReplicaID, node base.NodeID,
 	if node == 0 || node == l.cfg.Node || g.idNotDurable {
 		return
 	}
-	l.eff.Messages = append(l.eff.Messages, Message{
+	l.effects.Messages = append(l.effects.Messages, Message{
 		Range: g.id, FromNode: l.cfg.Node, ToNode: node, FromReplica: g.replica, ToReplica: to, Fortify: &f,
 	})
 }
@@ -182,26 +184,26 @@ func (l *Loop) publishLeaseView(g *group) {
 	}
 	if (!g.lease.everValid || g.lease.lapse.active || g.lease.view == nil || g.lease.stale) && l.leaseUntil(g) > l.now {
 		g.lease.everValid = true
-		l.eff.LeaseReturned = l.eff.LeaseReturned || g.lease.lapse.active
+		l.effects.LeaseReturned = l.effects.LeaseReturned || g.lease.lapse.active
 		g.lease.lapse.end(l.now)
 	}
 	if g.lease.relinquished || !g.lease.published && !g.ownTermApplied() {
 		return
 	}
-	if commit := g.log.hard.GetCommit(); !g.lease.published || commit != g.lease.publishedCommit {
+	if commit := g.log.hardState.GetCommit(); !g.lease.published || commit != g.lease.publishedCommit {
 		g.lease.publishedCommit = commit
-		l.eff.Commits = append(l.eff.Commits, Commit{g.id, commit})
+		l.effects.Commits = append(l.effects.Commits, Commit{g.id, commit})
 	}
 	if !g.lease.published {
 		g.lease.published, g.lease.visible = true, true
-		l.eff.Leases = append(l.eff.Leases, LeaseChange{g.id, g.lease.view})
+		l.effects.Leases = append(l.effects.Leases, LeaseChange{g.id, g.lease.view})
 	}
 }
 
 // revokeLeaseView revokes the lease from readers. The driver does so before it sends the step's messages.
 func (l *Loop) revokeLeaseView(g *group) {
 	if g.lease.visible {
-		l.eff.Leases = append(l.eff.Leases, LeaseChange{g.id, nil})
+		l.effects.Leases = append(l.effects.Leases, LeaseChange{g.id, nil})
 	}
 	g.lease.published, g.lease.visible, g.lease.view = false, false, nil
 }
@@ -225,7 +227,8 @@ func (l *Loop) checkLease(g *group) (steppedDown bool) {
 		return false
 	}
 	if g.soleVoter() {
-		// The transfer target is no voter any more, and no replica can be elected without this replica's vote.
+		// The target of a pending transfer is no longer a voter, and no replica can be elected without this replica's
+		// vote. So the leader can take back a relinquished lease.
 		if g.lease.relinquished {
 			g.lease.relinquished, g.lease.stale = false, true
 			l.markReady(g)
@@ -241,7 +244,7 @@ func (l *Loop) checkLease(g *group) (steppedDown bool) {
 		g.lease.everValid = true
 	case g.lease.everValid:
 		return !l.awaitsSupport(g) && l.stepDown(g, "lost the support of a quorum")
-	case l.now.Sub(g.lease.since) >= 2*l.cfg.electionTimeout()+l.failoverAfter(g) &&
+	case l.now.Sub(g.lease.startedAt) >= 2*l.cfg.electionTimeout()+l.failoverAfter(g) &&
 		(l.everSupported(g) || !l.requestsSupport(g)):
 		return l.stepDown(g, "no support of a quorum since the election")
 	}

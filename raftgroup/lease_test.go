@@ -28,33 +28,33 @@ type leaseWorld struct {
 
 // supports is the support of other nodes for one node.
 type supports struct {
-	w  *leaseWorld
-	of base.NodeID
+	world *leaseWorld
+	node  base.NodeID
 }
 
 func (s supports) Support(from base.NodeID) (support.Token, base.Instant) {
-	k := [2]base.NodeID{from, s.of}
-	if s.w.epoch[k] == 0 {
+	k := [2]base.NodeID{from, s.node}
+	if s.world.epoch[k] == 0 {
 		return support.Token{}, 0
 	}
-	token := support.Token{Incarnation: s.w.nodes[from].incarnation, Epoch: s.w.epoch[k]}
-	if !s.w.live[k] {
-		return token, s.w.now
+	token := support.Token{Incarnation: s.world.nodes[from].incarnation, Epoch: s.world.epoch[k]}
+	if !s.world.live[k] {
+		return token, s.world.now
 	}
-	return token, s.w.now.Add(200 * time.Millisecond)
+	return token, s.world.now.Add(200 * time.Millisecond)
 }
 
-func (s supports) Asks() bool { return !s.w.mute[s.of] }
+func (s supports) Asks() bool { return !s.world.mute[s.node] }
 
 func (s supports) RoundTrip(base.NodeID) time.Duration { return 0 }
 
-func (s supports) FailoverAfter(base.KeyspaceID) time.Duration { return s.w.failoverAfter }
+func (s supports) FailoverAfter(base.KeyspaceID) time.Duration { return s.world.failoverAfter }
 
-func (s supports) Lent(base.RangeID) base.Instant { return s.w.lent[s.of] }
+func (s supports) Lent(base.RangeID) base.Instant { return s.world.lent[s.node] }
 
 func (s supports) EndLease(base.RangeID) {}
 
-func (s supports) Detached(string) bool { return s.w.detached == s.of }
+func (s supports) Detached(string) bool { return s.world.detached == s.node }
 
 const leaseRange = base.RangeID(7)
 
@@ -107,13 +107,13 @@ func (w *leaseWorld) support(from, of base.NodeID) {
 	w.epoch[k]++
 	w.live[k] = true
 	token := support.Token{Incarnation: w.nodes[from].incarnation, Epoch: w.epoch[k]}
-	w.nodes[from].ev.Promised = append(w.nodes[from].ev.Promised, Promised{
+	w.nodes[from].events.Promised = append(w.nodes[from].events.Promised, Promised{
 		Node:        of,
 		Incarnation: w.nodes[of].incarnation,
 		Token:       token,
 		Live:        true,
 	})
-	w.nodes[of].ev.Supported = append(w.nodes[of].ev.Supported, from)
+	w.nodes[of].events.Supported = append(w.nodes[of].events.Supported, from)
 }
 
 // withdraw ends the support. The requester's reliance on it ends slightly earlier.
@@ -121,8 +121,12 @@ func (w *leaseWorld) withdraw(from, of base.NodeID) {
 	k := [2]base.NodeID{from, of}
 	w.live[k] = false
 	token := support.Token{Incarnation: w.nodes[from].incarnation, Epoch: w.epoch[k]}
-	w.nodes[of].ev.SupportLost = append(w.nodes[of].ev.SupportLost, from)
-	w.nodes[from].ev.Promised = append(w.nodes[from].ev.Promised, Promised{Node: of, Token: token, SilentSince: w.now})
+	w.nodes[of].events.SupportLost = append(w.nodes[of].events.SupportLost, from)
+	w.nodes[from].events.Promised = append(w.nodes[from].events.Promised, Promised{
+		Node:        of,
+		Token:       token,
+		SilentSince: w.now,
+	})
 }
 
 // leased reports whether readers on a node see a valid lease.
@@ -188,7 +192,7 @@ func TestLeaderWithoutSupportReleasesFollowers(t *testing.T) {
 	// As with a stalled disk: the node requests no support, while the others' promises still last.
 	for _, n := range w.others(l) {
 		w.live[[2]base.NodeID{n.id, l.id}] = false
-		l.ev.SupportLost = append(l.ev.SupportLost, n.id)
+		l.events.SupportLost = append(l.events.SupportLost, n.id)
 	}
 	w.run(150 * time.Millisecond)
 	if now := w.leader(leaseRange); now == l || now == nil || !strings.Contains(w.trace.String(), "released at term") {
@@ -222,7 +226,7 @@ func TestTransferGivesUpLease(t *testing.T) {
 	w := newLeaseWorld(t, nil)
 	l := w.leader(leaseRange)
 	to := w.others(l)[0]
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
+	l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
 	w.step(l)
 	if w.leased(l) {
 		t.Fatal("the leader has a lease after it asked another replica to campaign")
@@ -239,7 +243,7 @@ func TestFailedTransferEndsTerm(t *testing.T) {
 	term := l.lastChange[leaseRange].Term
 	to := w.others(l)[0]
 	w.cut[[2]base.NodeID{l.id, to.id}] = true
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
+	l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
 	w.run(200 * time.Millisecond)
 	delete(w.cut, [2]base.NodeID{l.id, to.id})
 	w.run(6 * time.Second)
@@ -286,7 +290,7 @@ func TestNodeWithStalledDiskDoesNotLead(t *testing.T) {
 	w.epoch[[2]base.NodeID{l.id, stuck.id}], w.epoch[[2]base.NodeID{other.id, stuck.id}] = 0, 0
 	transfer := func() {
 		l = w.leader(leaseRange)
-		l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(stuck.id)})
+		l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(stuck.id)})
 		w.run(200 * time.Millisecond)
 	}
 	transfer() // at the leader's request, which a replica follows without further checks
@@ -329,7 +333,7 @@ func TestHibernatedRangeWakes(t *testing.T) {
 		len(st.Supporters) != 2 || st.Leader != st.Replica {
 		t.Errorf("hibernated leader: got status %+v", st)
 	}
-	l.ev.Reads = append(l.ev.Reads, Read{leaseRange, 99})
+	l.events.Reads = append(l.events.Reads, Read{leaseRange, 99})
 	w.run(50 * time.Millisecond)
 	seq := w.propose(l, leaseRange, "after hibernation", nil)
 	w.run(2 * time.Second)
@@ -351,7 +355,7 @@ func TestHibernatedRangeWakes(t *testing.T) {
 func TestRangeKeptAwakeDoesNotHibernate(t *testing.T) {
 	w := newLeaseWorld(t, func(c *Config) { c.HibernateAfter = 3 * time.Second })
 	l := w.leader(leaseRange)
-	warm := func() { l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, KeepAwake: true}) }
+	warm := func() { l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, KeepAwake: true}) }
 	for range 10 {
 		warm()
 		w.run(time.Second)
@@ -377,14 +381,14 @@ func TestHibernatedRangeWithOneVoterWakes(t *testing.T) {
 	const id = leaseRange + 1
 	n := w.sorted()[0]
 	w.place(descriptor(id, n.id))
-	n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true}, Admin{Range: id, Campaign: true})
+	n.events.Admin = append(n.events.Admin, Admin{Range: id, Start: true}, Admin{Range: id, Campaign: true})
 	w.run(5 * time.Second)
 	if w.leader(id) != n || n.cold == 0 {
 		t.Fatalf("the node does not lead, or the range did not hibernate:\n%s", w.trace.String())
 	}
 	for i := range 3 {
 		cold := n.cold
-		n.ev.Reads = append(n.ev.Reads, Read{id, ReadID(90 + i)})
+		n.events.Reads = append(n.events.Reads, Read{id, ReadID(90 + i)})
 		w.run(50 * time.Millisecond)
 		seq := w.propose(n, id, "after hibernation", nil)
 		w.run(5 * time.Second)
@@ -410,7 +414,7 @@ func TestReleaseOfRemovedLeaderCounts(t *testing.T) {
 	d := proto.CloneOf(g.log.desc)
 	d.Replicas = slices.DeleteFunc(d.Replicas, func(r *metapb.Replica) bool { return r.NodeId == uint64(l.id) })
 	g.log.desc = d
-	f.ev.Messages = append(f.ev.Messages, Message{
+	f.events.Messages = append(f.events.Messages, Message{
 		Range: leaseRange, FromNode: l.id, ToNode: f.id, FromReplica: old.replica, ToReplica: g.replica,
 		Fortify: &FortifyMessage{Kind: FortifyRelease, Term: old.term},
 	})
@@ -425,28 +429,32 @@ func TestReleaseOfRemovedLeaderCounts(t *testing.T) {
 func TestLateGrantIsReleased(t *testing.T) {
 	w := newLeaseWorld(t, nil)
 	l := w.leader(leaseRange)
-	was, f := w.others(l)[0], w.others(l)[1] // was led in an earlier term, in which f granted its fortification
+	former, f := w.others(l)[0], w.others(l)[1] // former led in an earlier term, in which f fortified it
 	g := f.loop.group(leaseRange)
 	g.fortification = fortification{
 		live:    true,
 		term:    g.term - 1,
-		node:    was.id,
-		replica: was.loop.group(leaseRange).replica,
+		node:    former.id,
+		replica: former.loop.group(leaseRange).replica,
 	}
 	g.electionAt = base.Never
-	token, _ := supports{w, was.id}.Support(f.id)
-	w.cut[[2]base.NodeID{was.id, f.id}] = true // the first releases are lost
-	was.ev.Messages = append(was.ev.Messages, Message{
-		Range: leaseRange, FromNode: f.id, ToNode: was.id, FromReplica: g.replica, ToReplica: g.fortification.replica,
-		Fortify: &FortifyMessage{Kind: FortifyGrant, Term: g.fortification.term, Token: token},
+	token, _ := supports{w, former.id}.Support(f.id)
+	w.cut[[2]base.NodeID{former.id, f.id}] = true // the first releases are lost
+	former.events.Messages = append(former.events.Messages, Message{
+		Range:       leaseRange,
+		FromNode:    f.id,
+		ToNode:      former.id,
+		FromReplica: g.replica,
+		ToReplica:   g.fortification.replica,
+		Fortify:     &FortifyMessage{Kind: FortifyGrant, Term: g.fortification.term, Token: token},
 	})
 	w.run(250 * time.Millisecond)
 	if !g.fortification.live {
 		t.Fatalf("no release arrived, but n%d is free", f.id)
 	}
-	delete(w.cut, [2]base.NodeID{was.id, f.id})
+	delete(w.cut, [2]base.NodeID{former.id, f.id})
 	w.run(time.Second)
-	if g.fortification.live && g.fortification.node == was.id {
+	if g.fortification.live && g.fortification.node == former.id {
 		t.Errorf("n%d is still fortified for a former leader:\n%s", f.id, w.trace.String())
 	}
 }
@@ -459,7 +467,7 @@ func TestLeaseViewIsRevokedOnStepDown(t *testing.T) {
 	l := w.leader(leaseRange)
 	for _, n := range w.others(l) {
 		w.live[[2]base.NodeID{n.id, l.id}] = false
-		l.ev.SupportLost = append(l.ev.SupportLost, n.id)
+		l.events.SupportLost = append(l.events.SupportLost, n.id)
 	}
 	l.loop.group(leaseRange).lease.stale = true // a new promise or replica
 	w.step(l)
@@ -477,9 +485,9 @@ func TestSoleVoterKeepsLease(t *testing.T) {
 	d.Replicas[1].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	w.place(d)
 	for _, o := range w.sorted()[:2] {
-		o.ev.Admin = append(o.ev.Admin, Admin{Range: id, Start: true})
+		o.events.Admin = append(o.events.Admin, Admin{Range: id, Start: true})
 	}
-	n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Campaign: true})
+	n.events.Admin = append(n.events.Admin, Admin{Range: id, Campaign: true})
 	w.run(time.Second)
 	keeps := func(what string) {
 		t.Helper()
@@ -490,11 +498,11 @@ func TestSoleVoterKeepsLease(t *testing.T) {
 	}
 	keeps("elected")
 	for _, to := range []uint64{2, 1, 9} {
-		n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Transfer: base.ReplicaID(to)})
+		n.events.Admin = append(n.events.Admin, Admin{Range: id, Transfer: base.ReplicaID(to)})
 		keeps("transfer to " + itoa(to))
 	}
 	n.loop.relinquishLease(n.loop.group(id)) // to a voter that was removed since
-	n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Campaign: true})
+	n.events.Admin = append(n.events.Admin, Admin{Range: id, Campaign: true})
 	keeps("transfer to a removed replica")
 }
 
@@ -555,7 +563,7 @@ func TestReplicaWithPendingVoteDoesNotCampaign(t *testing.T) {
 		to, slow := w.others(l)[i], w.others(l)[1-i]
 		slow.holdSync = true
 		w.trace.Reset()
-		l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
+		l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
 		w.run(60 * time.Millisecond)
 		if got := w.trace.String(); !strings.Contains(got, "released at term") || strings.Contains(got, "MsgPreVote") {
 			t.Errorf("n%d campaigns against n%d, although it was about to vote for it:\n%s", slow.id, to.id, got)

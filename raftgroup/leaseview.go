@@ -15,7 +15,7 @@ import (
 // node's clock until which the support certainly lasts. A Loop calls it during steps; readers call it between steps.
 type Supports interface {
 	Support(base.NodeID) (support.Token, base.Instant)
-	// Asks reports whether this node requests support. It does not while its disk is stalled.
+	// Asks reports whether this node requests support. A node stops requesting it while its disk is stalled.
 	Asks() bool
 	// RoundTrip returns the recent average round trip to a node, or 0 if it is unknown.
 	RoundTrip(base.NodeID) time.Duration

@@ -2,9 +2,11 @@ package raftgroup
 
 import "github.com/cairndb/cairn/internal/base"
 
-// The lease of a shard's range may be lent to a storage agent in another process (meta/lending). The loop cannot revoke
-// such a lease at once, as it does for readers. So it keeps the promises behind the lease until the loan has ended.
+// The lease of a range that stands for a database shard may be lent to a storage agent in another process
+// (meta/lending). The loop can revoke a lease from local readers at once, but not from an agent. So until the loan has
+// ended, the loop does nothing that would let another replica be elected.
 
+// managed reports whether the range stands for a database shard. Only the leases of such ranges are lent.
 func (g *group) managed() bool { return g.keyspace().Managed() }
 
 // endLending prevents further loans of the lease.
@@ -23,9 +25,9 @@ func (l *Loop) lent(id base.RangeID) bool {
 // lendable reports whether a loan may start at any moment, even during this step.
 func (g *group) lendable() bool { return g.lease.visible && g.managed() }
 
-// lentBeyondLease reports whether a loan may rest on an earlier configuration. The leader must not propose the next one
-// then: only the quorums of consecutive configurations intersect. Until the current view is published, loans are still
-// renewed from the previous one.
+// lentBeyondLease reports whether a loan may still rely on a quorum of the previous configuration. If so, the leader
+// must not propose another configuration change, because only the quorums of consecutive configurations intersect.
+// Until the current LeaseView is published, loans are still renewed from the previous view.
 func (l *Loop) lentBeyondLease(g *group) bool {
 	if !g.managed() || !l.lent(g.id) {
 		return false
@@ -33,8 +35,8 @@ func (l *Loop) lentBeyondLease(g *group) bool {
 	return l.cfg.Supports.Lent(g.id) > l.leaseUntil(g) || !g.lease.published
 }
 
-// deferCampaign gives the other voters an election timeout to win, if this node's agent is detached. It reports whether
-// it did.
+// deferCampaign postpones the replica's first campaign by an election timeout if this node's storage agent is
+// unreachable, so that another voter can win. It reports whether it postponed the campaign.
 func (l *Loop) deferCampaign(g *group) bool {
 	if g.failedElections > 0 || !g.managed() || g.soleVoter() || l.cfg.Supports == nil ||
 		!l.cfg.Supports.Detached(g.log.desc.GetShard().GetGroup()) {

@@ -24,7 +24,7 @@ func TestLentLeaseIsNotTransferred(t *testing.T) {
 	w.lent[l.id] = w.now.Add(100 * time.Millisecond)
 	to := w.others(l)[0]
 	for _, want := range []*testNode{l, to} {
-		l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
+		l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(to.id)})
 		w.run(200 * time.Millisecond)
 		w.mustLead(t, want)
 	}
@@ -62,7 +62,7 @@ func TestLoanBeyondLeaseDelaysChangeOfVoters(t *testing.T) {
 		voters int
 	}{{time.Second, 3}, {0, 2}} {
 		w.lent[l.id] = l.gates[leaseRange].Until(supports{w, l.id}).Add(step.beyond)
-		w.propose(l, leaseRange, string(data), c.cc)
+		w.propose(l, leaseRange, string(data), c.confChange)
 		w.run(100 * time.Millisecond)
 		if got := len(l.loop.groups[leaseRange].log.desc.Replicas); got != step.voters {
 			t.Fatalf("loan ends %s after the lease: got %d voters, want %d", step.beyond, got, step.voters)
@@ -89,7 +89,7 @@ func TestSoleVoterStartsNewTerm(t *testing.T) {
 	w := newLeaseWorldWith(t, nil, descriptor(leaseRange, 1))
 	l := w.leader(leaseRange)
 	before := l.gates[leaseRange].Term
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: 1})
+	l.events.Admin = append(l.events.Admin, Admin{Range: leaseRange, Transfer: 1})
 	w.run(3 * time.Second)
 	if w.mustLead(t, l); l.gates[leaseRange].Term == before {
 		t.Errorf("got term %d, want a later one", before)

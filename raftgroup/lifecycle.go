@@ -15,8 +15,9 @@ var (
 	errReplaced  = errors.New("the replica's state was replaced by a snapshot")
 )
 
-// load creates the group of a stored replica, or returns nil if there is none. If the node stopped after applying the
-// removal of a replica but before destroying it, load destroys it: no replica contacts it any more.
+// load creates the group of a stored replica, or returns nil if there is none. The node may have stopped after it
+// applied the removal of the replica, but before it destroyed the replica. In that case load destroys it, because no
+// other replica will contact it again.
 func (l *Loop) load(id base.RangeID) *group {
 	if l.hibernated[id] != nil {
 		return nil // about to be subsumed (see subsume.go)
@@ -72,10 +73,10 @@ func (l *Loop) receive(m *Message) {
 		l.ackRelease(m)
 	}
 	if m.StaleReplica != 0 {
-		// A replica of a subsumed range with data is destroyed by the merge, through the left neighbour's log, which
-		// may still need the data (subsume.go).
-		ended := m.StaleReplica == MergedTombstone && m.FromNode != l.cfg.Node && g != nil && g.log.desc != nil
-		if g != nil && g.replica == m.ToReplica && g.replica < m.StaleReplica && !ended {
+		// An initialized replica of a subsumed range ignores this message from other nodes. Its left neighbour may
+		// still need its data, and destroys it when applying the merge (subsume.go).
+		awaitsMerge := m.StaleReplica == MergedTombstone && m.FromNode != l.cfg.Node && g != nil && g.log.desc != nil
+		if g != nil && g.replica == m.ToReplica && g.replica < m.StaleReplica && !awaitsMerge {
 			l.destroy(g, m.StaleReplica, "removed from the range, according to "+m.FromNode.String())
 		}
 		return
@@ -85,7 +86,7 @@ func (l *Loop) receive(m *Message) {
 		return
 	}
 	if m.Raft == nil || m.Raft.GetType() == raftpb.MsgSnap {
-		return // stepped when its data has arrived (Admin.Received)
+		return // a snapshot is passed to Raft only when its data has arrived (Admin.Received)
 	}
 	if g = l.resolve(g, m); g == nil {
 		return
@@ -132,14 +133,14 @@ func (g *group) withoutResponse(m *raftpb.Message) *raftpb.Message {
 		return m
 	}
 	to := min(m.GetCommit(), m.GetIndex())
-	if t, err := g.log.Term(m.GetIndex()); err != nil || t != m.GetLogTerm() || to <= g.log.hard.GetCommit() {
+	if t, err := g.log.Term(m.GetIndex()); err != nil || t != m.GetLogTerm() || to <= g.log.hardState.GetCommit() {
 		return m
 	}
 	return commitHeartbeat(m, to)
 }
 
-// resolve returns the replica that a message is addressed to. It may create it. It returns nil if the sender or the
-// receiver is dead.
+// resolve returns the replica that a message is addressed to, and creates the replica if necessary. It returns nil if
+// the sender or the receiver was removed from the range.
 func (l *Loop) resolve(g *group, m *Message) *group {
 	if g == nil {
 		if g = l.load(m.Range); g == nil {
@@ -162,14 +163,14 @@ func (l *Loop) resolve(g *group, m *Message) *group {
 	return g
 }
 
-// notifyRemoved tells the sender if it was removed from the range, and reports whether it was. The message may be
-// addressed to an earlier replica on this node that was removed too: perhaps all replicas that the sender knows are
-// gone, and no other replica would tell it.
+// notifyRemoved reports whether the sender was removed from the range, and if so, notifies the sender. It does this
+// even if the message is addressed to an earlier replica on this node. All replicas that the sender knows may have been
+// removed too, and then it could not learn of its removal in any other way.
 func (l *Loop) notifyRemoved(g *group, m *Message) bool {
 	if g.idNotDurable || !removed(g.log.desc, m.FromReplica) {
 		return false
 	}
-	l.eff.Messages = append(l.eff.Messages, Message{
+	l.effects.Messages = append(l.effects.Messages, Message{
 		Range: m.Range, FromNode: l.cfg.Node, ToNode: m.FromNode, FromReplica: g.replica, ToReplica: m.FromReplica,
 		StaleReplica: deadBelow(g.log.desc, m.FromNode),
 	})
@@ -189,8 +190,8 @@ func removed(d *metapb.RangeDescriptor, id base.ReplicaID) bool {
 	return true
 }
 
-// deadBelow returns the ID below which all replicas of the range on a node are dead: that of the current replica there,
-// or the next unused ID.
+// deadBelow returns the ID below which all replicas of the range on a node have been removed. That is the ID of the
+// node's current replica, or the next unused ID if the node has no replica.
 func deadBelow(d *metapb.RangeDescriptor, node base.NodeID) base.ReplicaID {
 	for _, r := range d.Replicas {
 		if base.NodeID(r.NodeId) == node {
@@ -240,7 +241,7 @@ func (l *Loop) recordContact(g *group, m *Message) {
 			g.lastHeard = l.now
 		}
 	case m.Raft.GetType() == raftpb.MsgPreVote, m.Raft.GetType() == raftpb.MsgVote:
-		// Raft rejects vote requests while it knows a leader, because followers are never ticked.
+		// Followers are never ticked, so Raft never times out their leader, and would reject vote requests forever.
 		lost := l.supportWithdrawn(g) || l.now.Sub(g.lastHeard) >= l.cfg.electionTimeout()
 		if g.role != raft.StateLeader && g.lead != 0 && lost && !g.fortification.live {
 			_ = g.rawNode.ForgetLeader()
@@ -257,13 +258,13 @@ func (l *Loop) destroy(g *group, tombstone base.ReplicaID, why string) {
 	l.updateDeadline(g)
 	delete(l.groups, g.id)
 	l.tombstones[g.id] = tombstone
-	l.eff.Failed = g.proposals.failAmbiguous(errDestroyed, l.eff.Failed)
+	l.effects.Failed = g.proposals.failAmbiguous(errDestroyed, l.effects.Failed)
 	l.failReads(g, func(*round) bool { return true }, true)
 	l.dropStaged(g)
 	l.endLease(g, g.term)
 	l.failBarriers(g, &base.RangeMoved{Range: g.id})
-	l.eff.Appends = append(l.eff.Appends, Append{Range: g.id, Destroy: tombstone})
-	l.eff.Changes = append(l.eff.Changes, StateChange{
+	l.effects.Appends = append(l.effects.Appends, Append{Range: g.id, Destroy: tombstone})
+	l.effects.Changes = append(l.effects.Changes, StateChange{
 		Range: g.id, Replica: g.replica, Destroyed: true, Descriptor: g.log.desc, Reason: why,
 	})
 }

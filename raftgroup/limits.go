@@ -12,10 +12,11 @@ const (
 	// readRounds limits the pending ReadIndex rounds of a range. New reads rarely wait for an older round, and a loaded
 	// leader still answers many reads with each heartbeat.
 	readRounds = 4
-	// maxMessageBytes limits the entries in one MsgApp: more than a maximum request, far less than a frame.
+	// maxMessageBytes limits the size of the entries in one MsgApp. It is far below the size limit of a transport
+	// frame.
 	maxMessageBytes = 1 << 20
-	// maxBatchBytes limits an entry with several commands. Its fixed cost is then below 1 %, and the limits that count
-	// entries keep a meaning.
+	// maxBatchBytes limits an entry with several commands. At this size, the overhead per entry is below 1 %. Larger
+	// entries would defeat the limits that count entries instead of bytes.
 	maxBatchBytes = 64 << 10
 	// maxApplyBytes limits the entries of one apply batch, so that a single range cannot occupy an applier for long.
 	maxApplyBytes = 4 << 20
@@ -27,8 +28,8 @@ const (
 	maxInflightBytes    = 16 << 20
 	// logKeepEntries and logKeepBytes limit the applied entries that remain in the log, so that a follower that was
 	// briefly away catches up from the log instead of a snapshot. The number of entries is etcd's default
-	// (SnapshotCatchUpEntries). The size is a sixth of the log segments, so that most entries are truncated before they
-	// reach the engine.
+	// (SnapshotCatchUpEntries). The size is a sixth of the capacity of the log segments (kv/segments), so that most
+	// entries are truncated before they would have to be moved to the storage engine.
 	logKeepEntries = 5_000
 	logKeepBytes   = 8 << 20
 	// recentEntriesBytes limits the applied entries that a range caches for followers that are slightly behind: some
@@ -37,16 +38,16 @@ const (
 	// candidatesPerLoop limits the concurrent elections of one loop's replicas: enough to fill a disk batch and a
 	// network frame, few enough that the votes arrive before the candidates retry.
 	candidatesPerLoop = 256
-	// electionTrips is the number of round trips for which a candidate waits while others queue: one each for the
-	// pre-vote and the vote, and as much again for their syncs and a growing load.
+	// electionTrips is the number of round trips for which a candidate waits while other replicas queue to campaign.
+	// The pre-vote and the vote need one each. Two more allow for disk syncs and for a growing load.
 	electionTrips = 4
 	// BarrierDuration is the maximum lifetime of a barrier, in case its reader fails: many times the time needed to ask
 	// all ranges of a span, and short enough to go unnoticed by clients.
 	BarrierDuration = 500 * time.Millisecond
 	// barriersPerRange limits the active and waiting barriers of a range. Further ones are throttled.
 	barriersPerRange = 256
-	// blockedProposals and blockedBytes limit the proposals that wait for the barriers of a range: those of a fully
-	// loaded leader during the normal lifetime of a barrier, some milliseconds.
+	// blockedProposals and blockedBytes limit the proposals that wait for the barriers of a range. They cover what a
+	// fully loaded leader receives during the normal lifetime of a barrier, which is a few milliseconds.
 	blockedProposals = 4096
 	blockedBytes     = 8 << 20
 	// earlyVotes limits the vote requests that a loop keeps for ranges that it does not have yet: one for each range

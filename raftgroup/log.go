@@ -17,14 +17,14 @@ type logView struct {
 	truncated TruncatedState
 	last      uint64
 	terms     Terms
-	hard      *raftpb.HardState // the latest; emitted for writing if its term or vote is new
+	hardState *raftpb.HardState // the latest HardState; only written if its term or vote is new
 	desc      *metapb.RangeDescriptor
 	applied   uint64
 
 	recent recent
 
 	bytes uint64    // size of the entries that were appended since the replica was loaded, less the truncated ones
-	marks []logMark // approximate positions of these bytes
+	marks []logMark // how these bytes are distributed over the log, for truncation by size
 }
 
 // logMark records the size of the entries between the previous mark and index (inclusive).
@@ -37,7 +37,7 @@ const markBytes = 64 << 10
 
 // InitialState implements raft.Storage.
 func (l *logView) InitialState() (*raftpb.HardState, *raftpb.ConfState, error) {
-	return l.hard, ConfState(l.desc), nil
+	return l.hardState, ConfState(l.desc), nil
 }
 
 // Entries implements raft.Storage.

@@ -11,43 +11,43 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// lone is a single loop whose peers are simulated by the test, which decides what they send, what is durable, and what
-// is applied, and checks each effect. The replica is number 1 of three, on node 1. Its log is empty after index 10,
-// term 5.
-type lone struct {
-	t   testing.TB
-	w   *world
-	n   *testNode
-	seq uint64 // of the latest batch
+// loneLoop is a single loop whose peers are simulated by the test. The test decides what the peers send, what is
+// durable, and what is applied, and checks each effect. The replica is number 1 of three, on node 1. Its log is empty
+// after index 10, term 5.
+type loneLoop struct {
+	t     testing.TB
+	world *world
+	node  *testNode
+	seq   uint64 // of the latest batch
 }
 
-func newLone(t testing.TB, config func(*Config)) *lone {
+func newLone(t testing.TB, config func(*Config)) *loneLoop {
 	w := newWorld(1)
 	w.config = config
 	for id := range base.NodeID(3) {
 		w.addNode(id + 1).stopped = true
 	}
 	w.place(descriptor(testRange, 1, 2, 3))
-	l := &lone{t: t, w: w, n: w.nodes[1]}
+	l := &loneLoop{t: t, world: w, node: w.nodes[1]}
 	l.restart()
 	return l
 }
 
 // restart starts a new loop with the content of the disk.
-func (l *lone) restart() {
-	l.w.start(l.n)
-	l.n.ev = Events{}
+func (l *loneLoop) restart() {
+	l.world.start(l.node)
+	l.node.events = Events{}
 	l.step(Events{Admin: []Admin{{Range: testRange, Start: true}}})
 }
 
 // step writes the loop's appends so that its store can read them, and carries out no other effects.
-func (l *lone) step(ev Events) *Effects {
-	eff, err := l.n.loop.Step(l.w.now, &ev)
+func (l *loneLoop) step(ev Events) *Effects {
+	eff, err := l.node.loop.Step(l.world.now, &ev)
 	if err != nil {
 		l.t.Fatal(err)
 	}
 	for i := range eff.Appends {
-		l.w.write(l.n, &eff.Appends[i])
+		l.world.write(l.node, &eff.Appends[i])
 	}
 	if eff.Seq != 0 {
 		l.seq = eff.Seq
@@ -56,21 +56,21 @@ func (l *lone) step(ev Events) *Effects {
 }
 
 // durable returns events that make all batches durable.
-func (l *lone) durable() Events { return Events{Durable: []Durable{{l.seq}}} }
+func (l *loneLoop) durable() Events { return Events{Durable: []Durable{{l.seq}}} }
 
 // lead makes the replica the leader in term 6. Its first entry, 11, is committed with replica 2, and applied.
-func (l *lone) lead() {
+func (l *loneLoop) lead() {
 	l.t.Helper()
 	l.elect()
 	l.step(Events{Messages: []Message{message(2, msgAppResp(6, 11))}})
 	l.step(Events{Applied: []Applied{{Range: testRange, Index: 11}}})
-	if st, _ := l.n.loop.Status(testRange); st.Role != Leader || st.Term != 6 || st.Applied != 11 {
+	if st, _ := l.node.loop.Status(testRange); st.Role != Leader || st.Term != 6 || st.Applied != 11 {
 		l.t.Fatalf("not the leader: %+v", st)
 	}
 }
 
 // elect makes the replica the leader in term 6. Nothing is committed in that term yet.
-func (l *lone) elect() {
+func (l *loneLoop) elect() {
 	l.step(Events{Admin: []Admin{{Range: testRange, Campaign: true}}})
 	l.step(Events{
 		Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgPreVoteResp.Enum(), Term: new(uint64(6))})},
@@ -83,20 +83,20 @@ func (l *lone) elect() {
 }
 
 // propose proposes a command with the given number.
-func (l *lone) propose(seq uint64) *Effects {
+func (l *loneLoop) propose(seq uint64) *Effects {
 	return l.step(Events{Proposals: []Proposal{{Range: testRange, ID: ProposalID{1, seq}, Data: fmt.Append(nil, seq)}}})
 }
 
 // commit acknowledges the log up to an index for replica 2, and reports it as applied.
-func (l *lone) commit(index uint64) *Effects {
+func (l *loneLoop) commit(index uint64) *Effects {
 	l.step(l.durable())
 	l.step(Events{Messages: []Message{message(2, msgAppResp(6, index))}})
 	return l.step(Events{Applied: []Applied{{Range: testRange, Index: index}}})
 }
 
 // addLearner returns a change that adds a learner, the next replica, on a node.
-func (l *lone) addLearner(node uint64) (*metapb.RangeDescriptor, *raftpb.ConfChangeV2) {
-	next := proto.CloneOf(l.n.disk.written[testRange].desc)
+func (l *loneLoop) addLearner(node uint64) (*metapb.RangeDescriptor, *raftpb.ConfChangeV2) {
+	next := proto.CloneOf(l.node.disk.written[testRange].desc)
 	next.Generation++
 	next.Replicas = append(next.Replicas, &metapb.Replica{
 		ReplicaId: next.NextReplicaId, NodeId: node, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
@@ -109,9 +109,9 @@ func (l *lone) addLearner(node uint64) (*metapb.RangeDescriptor, *raftpb.ConfCha
 }
 
 // snapshot stages a snapshot at (index, term) on node 1, and reports it as received.
-func (l *lone) snapshot(term, index uint64) Admin {
+func (l *loneLoop) snapshot(term, index uint64) Admin {
 	d := descriptor(testRange, 1, 2, 3)
-	l.n.staged["s"] = &diskReplica{applied: index, term: term, desc: d}
+	l.node.staged["s"] = &diskReplica{applied: index, term: term, desc: d}
 	return Admin{Range: testRange, Received: &ReceivedSnapshot{Token: "s", Message: message(2, &raftpb.Message{
 		Type: raftpb.MsgSnap.Enum(), Term: new(term), Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
 			Index: new(index), Term: new(term), ConfState: ConfState(d),
@@ -164,8 +164,8 @@ func msgHeartbeat(term uint64) *raftpb.Message {
 	return &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(term), Commit: new(uint64(10))}
 }
 
-// said lists the sent messages, in order.
-func said(eff *Effects) (out []string) {
+// sentMessages lists the sent messages, in order.
+func sentMessages(eff *Effects) (out []string) {
 	for _, m := range eff.Messages {
 		if m.StaleReplica != 0 {
 			out = append(out, fmt.Sprintf("removed to %d", m.ToReplica))

@@ -21,10 +21,10 @@ type Loop struct {
 	rand       *base.Rand
 	now        base.Instant
 	groups     map[base.RangeID]*group             // iterate in sorted order if the order can reach an effect
-	hibernated map[base.RangeID]*hibernatedReplica // likewise
+	hibernated map[base.RangeID]*hibernatedReplica // the same rule for iteration applies
 	timers     timers
 	ready      []*group // groups whose Ready is due in this step, in the order of events
-	eff        Effects
+	effects    Effects
 
 	lastSeq        uint64  // sequence number of the last batch
 	batch          batch   // the batch of this step
@@ -41,14 +41,14 @@ type Loop struct {
 	leaderless    []leaderlessReplica            // hibernated followers that lost their leader
 	leaseRechecks []base.RangeID                 // hibernated leaders whose lease must be rechecked
 	promises      map[base.NodeID]Promised       // support promised by this node to others
-	silentUntil   base.Instant
+	silentUntil   base.Instant                   // end of Config.SilenceLimit
 
 	nextLapseCheck base.Instant // when a follower may give up on a silent leader
 
 	earlyVotes map[base.RangeID]earlyVote      // vote requests for ranges that do not exist here yet
 	proposing  []*group                        // groups with proposals of this step
 	tombstones map[base.RangeID]base.ReplicaID // tombstones of this step, not yet visible in the store
-	commands   []Command                       // scratch
+	commands   []Command                       // reusable buffer for decoding entries
 }
 
 // batch holds the Raft responses that wait for a batch of appends to be durable.
@@ -57,9 +57,10 @@ type batch struct {
 	responses []responses
 }
 
+// responses are the Raft messages of one group that wait for a batch.
 type responses struct {
-	g    *group
-	msgs []*raftpb.Message
+	group *group
+	msgs  []*raftpb.Message
 }
 
 // NewLoop returns a Loop without groups.
@@ -86,7 +87,7 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 	}
 	defer l.store.rescue(&err)
 	l.now = max(now, l.now)
-	l.eff.reset()
+	l.effects.reset()
 	clear(l.tombstones)
 	l.onDurable(ev.Durable)
 	for i := range ev.Promised {
@@ -124,20 +125,20 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 	l.admitCandidates()
 	l.collectReadies()
 	l.sendReleases()
-	if len(l.eff.Appends) > 0 {
+	if len(l.effects.Appends) > 0 {
 		l.lastSeq++
-		l.batch.seq, l.eff.Seq = l.lastSeq, l.lastSeq
+		l.batch.seq, l.effects.Seq = l.lastSeq, l.lastSeq
 		l.inflight = append(l.inflight, l.batch)
 		l.batch = batch{}
 	}
-	l.eff.Wake, l.eff.Leaders, l.eff.Awake = min(l.timers.next(), l.nextLapseCheck), l.leaders, l.awake
+	l.effects.Wake, l.effects.Leaders, l.effects.Awake = min(l.timers.next(), l.nextLapseCheck), l.leaders, l.awake
 	if len(l.releases) > 0 {
-		l.eff.Wake = min(l.eff.Wake, l.nextReleaseAt)
+		l.effects.Wake = min(l.effects.Wake, l.nextReleaseAt)
 	}
 	if len(l.leaderless)+len(l.leaseRechecks) > 0 || len(l.campaignQueue) > 0 && l.candidates < candidatesPerLoop {
-		l.eff.Wake = l.now
+		l.effects.Wake = l.now
 	}
-	return &l.eff, nil
+	return &l.effects, nil
 }
 
 // collectReadies processes the Ready of every marked group. This may mark more groups.
@@ -192,8 +193,8 @@ func (l *Loop) onDurable(ds []Durable) {
 		n := 0
 		for ; n < len(l.inflight) && l.inflight[n].seq <= d.Seq; n++ {
 			for _, a := range l.inflight[n].responses {
-				a.g.idNotDurable = false // its first batch contained the ReplicaID
-				l.deliverResponses(a.g, a.msgs)
+				a.group.idNotDurable = false // its first batch contained the ReplicaID
+				l.deliverResponses(a.group, a.msgs)
 			}
 		}
 		l.inflight = slices.Delete(l.inflight, 0, n)
@@ -208,9 +209,10 @@ func (l *Loop) onApplied(a *Applied) {
 	}
 	invariants.Check(a.Index <= g.emitted || a.Index == g.log.truncated.Index,
 		"%s: index %d reported as applied, but only %d emitted", g.id, a.Index, g.emitted)
+	// Skip changes that a later snapshot already contains, because Raft has the configuration of that snapshot.
 	if a.Index >= g.log.truncated.Index {
 		l.applyConfChanges(g, a)
-	} // else a later snapshot already contains these changes, and Raft has its configuration
+	}
 	g.applied, g.log.applied = a.Index, a.Index
 	g.log.recent.shrink(a.Index)
 	g.emitted = max(g.emitted, a.Index)
@@ -245,8 +247,8 @@ func (l *Loop) applyConfChanges(g *group, a *Applied) {
 	g.log.desc = a.Descriptor
 	g.lease.stale, g.lease.needFortify = g.leading, g.leading
 	if hadLease && l.leaseUntil(g) <= l.now {
-		// It needs the support of a new voter, and has as long to get it as a new leader.
-		g.lease.everValid, g.lease.since = false, l.now
+		// The leader now needs the support of a new voter. It gets as much time for that as a newly elected leader.
+		g.lease.everValid, g.lease.startedAt = false, l.now
 	}
 	clear(g.nodes)
 	maps.DeleteFunc(g.lastContact, func(id base.ReplicaID, _ base.Instant) bool { return removed(a.Descriptor, id) })
@@ -293,7 +295,9 @@ func (l *Loop) admin(a *Admin) {
 	case a.Transfer != 0:
 		if g.role == raft.StateLeader && g.mayLead(a.Transfer) && !l.lent(g.id) {
 			l.relinquishLease(g)
-			if !l.lent(g.id) { // else it was lent just now, and the leader steps down after a while
+			// A loan may have started just before the lease was relinquished. In that case there is no transfer, and
+			// checkLease makes the leader step down after a while.
+			if !l.lent(g.id) {
 				g.rawNode.TransferLeader(uint64(a.Transfer))
 			}
 		}
@@ -306,8 +310,8 @@ func (l *Loop) admin(a *Admin) {
 func (e *Effects) reset() {
 	e.Seq, e.LeaseReturned = 0, false
 	e.Appends, e.Messages, e.Applies = base.Emptied(e.Appends), base.Emptied(e.Messages), base.Emptied(e.Applies)
-	e.ReadsReady, e.Failed, e.SendSnapshot = base.Emptied(e.ReadsReady),
-		base.Emptied(e.Failed), base.Emptied(e.SendSnapshot)
+	e.ReadsReady, e.Failed = base.Emptied(e.ReadsReady), base.Emptied(e.Failed)
+	e.SendSnapshot = base.Emptied(e.SendSnapshot)
 	e.DropStaged, e.Changes, e.Leases = base.Emptied(e.DropStaged), base.Emptied(e.Changes), base.Emptied(e.Leases)
 	e.Commits, e.Hibernated, e.Blocked = base.Emptied(e.Commits), base.Emptied(e.Hibernated), base.Emptied(e.Blocked)
 }

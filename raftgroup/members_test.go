@@ -34,8 +34,8 @@ func (n *testNode) checkSent(m *Message) {
 
 // change is a membership change: the resulting descriptor and the conf change.
 type change struct {
-	next *metapb.RangeDescriptor
-	cc   *raftpb.ConfChangeV2
+	next       *metapb.RangeDescriptor
+	confChange *raftpb.ConfChangeV2
 }
 
 func newChange(d *metapb.RangeDescriptor) *change {
@@ -45,7 +45,7 @@ func newChange(d *metapb.RangeDescriptor) *change {
 }
 
 func (c *change) add(kind raftpb.ConfChangeType, id uint64) *change {
-	c.cc.Changes = append(c.cc.Changes, &raftpb.ConfChangeSingle{Type: kind.Enum(), NodeId: new(id)})
+	c.confChange.Changes = append(c.confChange.Changes, &raftpb.ConfChangeSingle{Type: kind.Enum(), NodeId: new(id)})
 	return c
 }
 
@@ -106,7 +106,7 @@ func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
 		in, out := pick(learners), pick(voters)
 		c := newChange(d).role(in, metapb.ReplicaRole_REPLICA_ROLE_INCOMING).role(out,
 			metapb.ReplicaRole_REPLICA_ROLE_OUTGOING)
-		c.cc.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
+		c.confChange.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
 		return c.add(raftpb.ConfChangeAddNode, in).add(raftpb.ConfChangeRemoveNode, out)
 	case x < 8 && len(learners) > 0 && len(voters) < 4:
 		in := pick(learners)
@@ -156,7 +156,7 @@ func move(t *testing.T, seed uint64) string {
 		case x < 700:
 			w.proposeChange(n, r)
 		case x < 705:
-			n.ev.Admin = append(n.ev.Admin, Admin{Range: testRange, Transfer: base.ReplicaID(1 + r.Int63n(8))})
+			n.events.Admin = append(n.events.Admin, Admin{Range: testRange, Transfer: base.ReplicaID(1 + r.Int63n(8))})
 		case x < 750:
 			n.holdSync = !n.holdSync
 		case x < 800:
@@ -193,7 +193,7 @@ func (w *world) proposeChange(n *testNode, r *base.Rand) {
 	if err != nil {
 		panic(err)
 	}
-	w.propose(n, testRange, string(data), c.cc)
+	w.propose(n, testRange, string(data), c.confChange)
 }
 
 // drive lets a node do everything that is not held back.
@@ -205,7 +205,7 @@ func (w *world) drive(n *testNode) {
 		w.apply(n)
 	}
 	w.sendSnapshots(n)
-	if !empty(&n.ev) || n.wake <= w.now {
+	if !empty(&n.events) || n.wake <= w.now {
 		w.step(n)
 	}
 }
@@ -239,7 +239,7 @@ func (w *world) settleMembers(t *testing.T, seed uint64) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			w.propose(l, testRange, string(data), c.cc)
+			w.propose(l, testRange, string(data), c.confChange)
 			w.run(10 * time.Second)
 			continue
 		}
@@ -264,7 +264,8 @@ func (w *world) judge(t *testing.T, seed uint64, sent map[uint64]string) {
 			return x.NodeId == uint64(n.id)
 		})
 		switch {
-		case member < 0 && rep != nil && rep.desc != nil: // an uninitialized replica is only an id, and campaigns never
+		case member < 0 && rep != nil && rep.desc != nil:
+			// An uninitialized replica has only an ID, and never campaigns.
 			t.Errorf("seed %d: %s is not a member, but has replica %d\n%s", seed, n.id, rep.id, w.states())
 		case member >= 0 && (rep == nil || rep.id != base.ReplicaID(truth.desc.Replicas[member].ReplicaId)):
 			t.Errorf("seed %d: %s has %v, want %v\n%s", seed, n.id, rep, truth.desc.Replicas[member], w.states())
@@ -335,7 +336,7 @@ func TestLeaderKeepsLeadingWhenItGetsSecondVoter(t *testing.T) {
 	w.withdraw(2, 1)
 	d := descriptor(id, 1)
 	w.placeOn(l, d)
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: id, Start: true}, Admin{Range: id, Campaign: true})
+	l.events.Admin = append(l.events.Admin, Admin{Range: id, Start: true}, Admin{Range: id, Campaign: true})
 	w.run(3 * TickInterval)
 	before, _ := l.loop.Status(id)
 
@@ -352,7 +353,7 @@ func TestLeaderKeepsLeadingWhenItGetsSecondVoter(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.propose(l, id, string(data), c.cc)
+		w.propose(l, id, string(data), c.confChange)
 		w.run(TickInterval / 4)
 	}
 	w.run(5 * TickInterval)
@@ -376,9 +377,9 @@ func TestLeaderKeepsLeadingWhenOneOfTwoVotersIsReplaced(t *testing.T) {
 	d := descriptor(id, 1, 2)
 	for _, n := range []*testNode{l, w.nodes[2]} {
 		w.placeOn(n, d)
-		n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true})
+		n.events.Admin = append(n.events.Admin, Admin{Range: id, Start: true})
 	}
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: id, Campaign: true})
+	l.events.Admin = append(l.events.Admin, Admin{Range: id, Campaign: true})
 	w.run(5 * TickInterval)
 	before, _ := l.loop.Status(id)
 
@@ -392,13 +393,13 @@ func TestLeaderKeepsLeadingWhenOneOfTwoVotersIsReplaced(t *testing.T) {
 	swap := newChange(learner.next).role(2, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING).role(3,
 		metapb.ReplicaRole_REPLICA_ROLE_INCOMING)
 	swap.add(raftpb.ConfChangeAddNode, 3).add(raftpb.ConfChangeRemoveNode,
-		2).cc.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
+		2).confChange.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
 	for _, c := range []*change{learner, swap} {
 		data, err := proto.Marshal(c.next)
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.propose(l, id, string(data), c.cc)
+		w.propose(l, id, string(data), c.confChange)
 		w.run(TickInterval)
 	}
 	w.run(5 * TickInterval)

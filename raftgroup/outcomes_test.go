@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// ends returns the outcome of each proposal, in order.
-func ends(failed []Failed) (out []string) {
+// proposalOutcomes returns the outcome of each proposal, in order.
+func proposalOutcomes(failed []Failed) (out []string) {
 	for _, f := range failed {
 		kind := "?"
 		switch {
@@ -35,7 +35,7 @@ func ends(failed []Failed) (out []string) {
 // outcome is not. Otherwise, an applied write could be reported as failed and be repeated, or a failed one could never
 // be retried.
 func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
-	led := func(t *testing.T) *lone {
+	led := func(t *testing.T) *loneLoop {
 		l := newLone(t, nil)
 		l.lead()
 		for seq := uint64(12); seq <= 14; seq++ {
@@ -48,20 +48,20 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 	t.Run("another entry is committed at the same index", func(t *testing.T) {
 		l := led(t)
 		eff := l.step(Events{Messages: []Message{message(3, msgHeartbeat(7))}})
-		if st, _ := l.n.loop.Status(testRange); st.Role != Follower || len(eff.Failed) > 0 {
-			t.Fatalf("got outcomes %v after the loss of leadership, want none yet", ends(eff.Failed))
+		if st, _ := l.node.loop.Status(testRange); st.Role != Follower || len(eff.Failed) > 0 {
+			t.Fatalf("got outcomes %v after the loss of leadership, want none yet", proposalOutcomes(eff.Failed))
 		}
 		// The new leader has entry 12, and other entries at 13 and 14.
 		eff = l.step(Events{Messages: []Message{message(3, msgApp(7, 6, 12, 14, 12))}})
 		if len(eff.Failed) > 0 {
-			t.Fatalf("got outcomes %v after overwriting the entries here, want none yet", ends(eff.Failed))
+			t.Fatalf("got outcomes %v after overwriting the entries here, want none yet", proposalOutcomes(eff.Failed))
 		}
 		eff = l.step(l.durable()) // 12 is committed; its response follows when it is applied
 		if len(eff.Applies) != 1 || len(eff.Failed) > 0 {
-			t.Fatalf("got %d entries to apply, outcomes %v", len(eff.Applies), ends(eff.Failed))
+			t.Fatalf("got %d entries to apply, outcomes %v", len(eff.Applies), proposalOutcomes(eff.Failed))
 		}
 		eff = l.step(Events{Messages: []Message{message(3, msgApp(7, 7, 14, 14, 14))}})
-		if got := ends(eff.Failed); !slices.Equal(got, []string{"13 not leader", "14 not leader"}) {
+		if got := proposalOutcomes(eff.Failed); !slices.Equal(got, []string{"13 not leader", "14 not leader"}) {
 			t.Fatalf("got outcomes %v after other entries were committed", got)
 		}
 		var nl *base.NotLeader
@@ -72,7 +72,7 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 	t.Run("an entry of a later term is committed before the index", func(t *testing.T) {
 		l := led(t)
 		eff := l.step(Events{Messages: []Message{message(3, msgApp(7, 6, 12, 13, 13))}}) // the log now ends at 13
-		got := append(ends(eff.Failed), ends(l.step(l.durable()).Failed)...)
+		got := append(proposalOutcomes(eff.Failed), proposalOutcomes(l.step(l.durable()).Failed)...)
 		if !slices.Equal(got, []string{"13 not leader", "14 not leader"}) {
 			t.Fatalf("got outcomes %v, want 13 and 14 to fail", got)
 		}
@@ -80,7 +80,9 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 	t.Run("a snapshot replaces the entries", func(t *testing.T) {
 		l := led(t)
 		eff := l.step(Events{Admin: []Admin{l.snapshot(7, 100)}})
-		if got := ends(eff.Failed); !slices.Equal(got, []string{"12 ambiguous", "13 ambiguous", "14 ambiguous"}) {
+		if got := proposalOutcomes(eff.Failed); !slices.Equal(got, []string{
+			"12 ambiguous", "13 ambiguous", "14 ambiguous",
+		}) {
 			t.Fatal(got)
 		}
 	})
@@ -89,14 +91,16 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 		eff := l.step(Events{
 			Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}},
 		})
-		if got := ends(eff.Failed); !slices.Equal(got, []string{"12 ambiguous", "13 ambiguous", "14 ambiguous"}) {
+		if got := proposalOutcomes(eff.Failed); !slices.Equal(got, []string{
+			"12 ambiguous", "13 ambiguous", "14 ambiguous",
+		}) {
 			t.Fatal(got)
 		}
 	})
 	t.Run("leadership is being transferred", func(t *testing.T) {
 		l := led(t)
 		l.step(Events{Admin: []Admin{{Range: testRange, Transfer: 2}}})
-		if got := ends(l.propose(15).Failed); !slices.Equal(got, []string{"15 throttled"}) {
+		if got := proposalOutcomes(l.propose(15).Failed); !slices.Equal(got, []string{"15 throttled"}) {
 			t.Fatal(got)
 		}
 	})
@@ -105,13 +109,13 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 		l.lead()
 		var all []string
 		for seq := range uint64(10) {
-			all = append(all, ends(l.propose(seq).Failed)...)
+			all = append(all, proposalOutcomes(l.propose(seq).Failed)...)
 		}
 		if len(all) == 0 || len(all) == 10 || all[len(all)-1] != "9 throttled" {
 			t.Fatal(all)
 		}
 		l.commit(11 + uint64(10-len(all)))
-		if got := ends(l.propose(10).Failed); len(got) > 0 {
+		if got := proposalOutcomes(l.propose(10).Failed); len(got) > 0 {
 			t.Fatalf("got outcomes %v although there is space again", got)
 		}
 	})
@@ -120,7 +124,7 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 		eff := l.step(Events{
 			Proposals: []Proposal{{Range: 99, ID: ProposalID{1, 1}}, {Range: testRange, ID: ProposalID{1, 2}}},
 		})
-		if got := ends(eff.Failed); !slices.Equal(got, []string{"1 moved", "2 not leader"}) {
+		if got := proposalOutcomes(eff.Failed); !slices.Equal(got, []string{"1 moved", "2 not leader"}) {
 			t.Fatal(got)
 		}
 	})
@@ -132,7 +136,7 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 			{Range: testRange, ID: ProposalID{1, 21}, Change: leave},
 			{Range: testRange, ID: ProposalID{1, 22}},
 		}})
-		if got := ends(eff.Failed); !slices.Equal(got, []string{"21 throttled"}) {
+		if got := proposalOutcomes(eff.Failed); !slices.Equal(got, []string{"21 throttled"}) {
 			t.Fatal(got)
 		}
 	})
@@ -153,10 +157,11 @@ func TestProposalsSurviveLossOfLeadership(t *testing.T) {
 	refused := func() error { return &base.NotLeader{} }
 	terms := map[uint64]uint64{10: 5, 11: 8, 12: 8}
 	at := func(i uint64) (uint64, error) { return terms[i], nil }
-	if got := ends(p.onCommitted(11, at, refused, nil)); !slices.Equal(got, []string{"2 not leader", "4 not leader"}) {
+	if got := proposalOutcomes(p.onCommitted(11, at, refused, nil)); !slices.Equal(got,
+		[]string{"2 not leader", "4 not leader"}) {
 		t.Errorf("committed up to 11: got outcomes %v", got)
 	}
-	if got := ends(p.onCommitted(12, at, refused, nil)); !slices.Equal(got, []string{"3 not leader"}) ||
+	if got := proposalOutcomes(p.onCommitted(12, at, refused, nil)); !slices.Equal(got, []string{"3 not leader"}) ||
 		len(p.appended) > 0 {
 		t.Errorf("committed up to 12: got outcomes %v; left: %v", got, p.appended)
 	}
@@ -171,8 +176,9 @@ func TestProposalsOfStepAreOneAppend(t *testing.T) {
 		ps = append(ps, Proposal{Range: testRange, ID: ProposalID{1, i}, Data: []byte{byte(i)}})
 	}
 	eff := l.step(Events{Proposals: ps})
-	if len(eff.Appends) != 1 || len(eff.Appends[0].Entries) != 1 || !slices.Equal(said(eff), []string{"MsgApp to 2"}) {
-		t.Fatalf("got %d appends, and messages %v", len(eff.Appends), said(eff))
+	if len(eff.Appends) != 1 || len(eff.Appends[0].Entries) != 1 ||
+		!slices.Equal(sentMessages(eff), []string{"MsgApp to 2"}) {
+		t.Fatalf("got %d appends, and messages %v", len(eff.Appends), sentMessages(eff))
 	}
 	commands := commandsOf(eff.Appends[0].Entries[0], nil)
 	if len(commands) != len(ps) {
@@ -193,7 +199,7 @@ func read(ids ...ReadID) (ev Events) {
 }
 
 // answers returns the outcome of each read.
-func (l *lone) answers(eff *Effects) (out []string) {
+func (l *loneLoop) answers(eff *Effects) (out []string) {
 	for _, r := range eff.ReadsReady {
 		end := "ready"
 		if r.Err != nil {
@@ -248,7 +254,7 @@ func TestNewLeaderReadsAfterItsFirstEntry(t *testing.T) {
 	eff := l.step(read(1))
 	for _, m := range eff.Messages {
 		if m.Raft.GetType() == raftpb.MsgHeartbeat {
-			t.Fatalf("got messages %v before the first entry is applied", said(eff))
+			t.Fatalf("got messages %v before the first entry is applied", sentMessages(eff))
 		}
 	}
 	l.step(Events{Messages: []Message{message(2, msgAppResp(6, 11))}})
@@ -258,7 +264,7 @@ func TestNewLeaderReadsAfterItsFirstEntry(t *testing.T) {
 	}
 	// With a single voter, Raft would respond at once. The read has to wait as well.
 	l = newLone(t, nil)
-	l.n.disk.written[testRange].desc = descriptor(testRange, 1)
+	l.node.disk.written[testRange].desc = descriptor(testRange, 1)
 	l.restart()
 	l.step(Events{Admin: []Admin{{Range: testRange, Campaign: true}}})
 	l.step(l.durable())
@@ -269,7 +275,7 @@ func TestNewLeaderReadsAfterItsFirstEntry(t *testing.T) {
 	ev := read(1)
 	ev.Messages = []Message{ask}
 	if eff = l.step(ev); len(eff.ReadsReady)+len(eff.Messages) > 0 {
-		t.Fatalf("before the first entry is applied: got responses %v, messages %v", l.answers(eff), said(eff))
+		t.Fatalf("before the first entry is applied: got responses %v, messages %v", l.answers(eff), sentMessages(eff))
 	}
 	l.step(l.durable())
 	if eff = l.step(Events{
@@ -306,33 +312,33 @@ func TestReadsShareConfirmations(t *testing.T) {
 // TestEveryReadEnds: every read ends: when the term or the leader changes, when there is no response, when its index is
 // not applied in time, and when its replica is removed.
 func TestEveryReadEnds(t *testing.T) {
-	follower := func(t *testing.T) *lone {
+	follower := func(t *testing.T) *loneLoop {
 		l := newLone(t, nil)
 		l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))}})
 		l.step(l.durable())
 		return l
 	}
 	refused := []string{"1 refused"}
-	for name, do := range map[string]func(l *lone) *Effects{
-		"no leader": func(l *lone) *Effects { l.restart(); return l.step(read(1)) },
-		"other leader": func(l *lone) *Effects {
+	for name, do := range map[string]func(l *loneLoop) *Effects{
+		"no leader": func(l *loneLoop) *Effects { l.restart(); return l.step(read(1)) },
+		"other leader": func(l *loneLoop) *Effects {
 			l.step(read(1))
 			return l.step(Events{Messages: []Message{message(3, msgHeartbeat(7))}})
 		},
-		"leader is forgotten": func(l *lone) *Effects {
-			l.w.now = l.w.now.Add(time.Second)
+		"leader is forgotten": func(l *loneLoop) *Effects {
+			l.world.now = l.world.now.Add(time.Second)
 			l.step(read(1))
 			return l.step(Events{Messages: []Message{message(3, msgPreVote(7, 6, 11))}})
 		},
-		"no response": func(l *lone) *Effects {
+		"no response": func(l *loneLoop) *Effects {
 			eff := l.step(read(1))
-			for end := l.w.now.Add(2 * time.Second); len(eff.ReadsReady) == 0 && l.w.now < end; {
-				l.w.now = l.w.now.Add(TickInterval)
+			for end := l.world.now.Add(2 * time.Second); len(eff.ReadsReady) == 0 && l.world.now < end; {
+				l.world.now = l.world.now.Add(TickInterval)
 				eff = l.step(Events{Messages: []Message{message(2, msgHeartbeat(6))}})
 			}
 			return eff
 		},
-		"not applied": func(l *lone) *Effects {
+		"not applied": func(l *loneLoop) *Effects {
 			eff := l.step(read(1))
 			l.step(Events{Messages: []Message{message(2, &raftpb.Message{
 				Type:    raftpb.MsgReadIndexResp.Enum(),
@@ -340,14 +346,14 @@ func TestEveryReadEnds(t *testing.T) {
 				Index:   new(uint64(11)),
 				Entries: eff.Messages[0].Raft.Entries,
 			})}})
-			l.w.now = l.w.now.Add(base.RequestTimeout - TickInterval)
+			l.world.now = l.world.now.Add(base.RequestTimeout - TickInterval)
 			if eff = l.step(Events{Messages: []Message{message(2, msgHeartbeat(6))}}); len(eff.ReadsReady) > 0 {
 				l.t.Fatal("the read ended too early")
 			}
-			l.w.now = l.w.now.Add(2 * TickInterval)
+			l.world.now = l.world.now.Add(2 * TickInterval)
 			return l.step(Events{})
 		},
-		"replica is removed": func(l *lone) *Effects {
+		"replica is removed": func(l *loneLoop) *Effects {
 			l.step(read(1))
 			return l.step(Events{
 				Messages: []Message{{Range: testRange, FromNode: 2, FromReplica: 2, ToReplica: 1, StaleReplica: 5}},
@@ -359,7 +365,7 @@ func TestEveryReadEnds(t *testing.T) {
 			if got := l.answers(do(l)); !slices.Equal(got, refused) {
 				t.Errorf("got outcomes %v", got)
 			}
-			if g := l.n.loop.groups[testRange]; g != nil && len(g.reads.rounds)+len(g.reads.waiting) > 0 {
+			if g := l.node.loop.groups[testRange]; g != nil && len(g.reads.rounds)+len(g.reads.waiting) > 0 {
 				t.Errorf("got reads %+v left, want none", g.reads)
 			}
 		})
@@ -373,14 +379,14 @@ func TestFollowerVotesOnlyWithoutLeader(t *testing.T) {
 	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))}})
 	l.step(l.durable())
 	ask := Events{Messages: []Message{message(3, msgPreVote(7, 6, 11))}}
-	l.w.now = l.w.now.Add(time.Second - 1)
+	l.world.now = l.world.now.Add(time.Second - 1)
 	if eff := l.step(ask); len(eff.Messages) > 0 {
-		t.Fatalf("got messages %v shortly after a heartbeat", said(eff))
+		t.Fatalf("got messages %v shortly after a heartbeat", sentMessages(eff))
 	}
-	l.w.now++
-	if eff := l.step(ask); !slices.Equal(said(eff), []string{"MsgPreVoteResp to 3"}) ||
+	l.world.now++
+	if eff := l.step(ask); !slices.Equal(sentMessages(eff), []string{"MsgPreVoteResp to 3"}) ||
 		eff.Messages[0].Raft.GetReject() {
-		t.Fatalf("got messages %v a second after the last heartbeat", said(eff))
+		t.Fatalf("got messages %v a second after the last heartbeat", sentMessages(eff))
 	}
 }
 
@@ -388,23 +394,23 @@ func TestFollowerVotesOnlyWithoutLeader(t *testing.T) {
 // campaigns against the leader that it has just elected.
 func TestReplicaWaitsAfterGrantingVote(t *testing.T) {
 	l := newLone(t, nil)
-	l.w.now = l.n.loop.timers.next() - 1
+	l.world.now = l.node.loop.timers.next() - 1
 	l.step(Events{Messages: []Message{message(2, msgVote(6, 5, 10))}})
-	if eff := l.step(l.durable()); !slices.Equal(said(eff), []string{"MsgVoteResp to 2"}) {
-		t.Fatal(said(eff))
+	if eff := l.step(l.durable()); !slices.Equal(sentMessages(eff), []string{"MsgVoteResp to 2"}) {
+		t.Fatal(sentMessages(eff))
 	}
-	granted := l.w.now
-	for l.w.now < granted.Add(time.Second) {
+	granted := l.world.now
+	for l.world.now < granted.Add(time.Second) {
 		eff := l.step(Events{})
 		if len(eff.Messages) > 0 {
-			t.Fatalf("got messages %[2]v only %[1]s after the vote", l.w.now.Sub(granted), said(eff))
+			t.Fatalf("got messages %[2]v only %[1]s after the vote", l.world.now.Sub(granted), sentMessages(eff))
 		}
-		l.w.now = eff.Wake
+		l.world.now = eff.Wake
 	}
-	if l.w.now >= granted.Add(2*time.Second) {
-		t.Errorf("waited %s", l.w.now.Sub(granted))
+	if l.world.now >= granted.Add(2*time.Second) {
+		t.Errorf("waited %s", l.world.now.Sub(granted))
 	}
-	if eff := l.step(Events{}); !slices.Equal(said(eff), []string{"MsgPreVote to 2", "MsgPreVote to 3"}) {
-		t.Errorf("got messages %v after the timeout", said(eff))
+	if eff := l.step(Events{}); !slices.Equal(sentMessages(eff), []string{"MsgPreVote to 2", "MsgPreVote to 3"}) {
+		t.Errorf("got messages %v after the timeout", sentMessages(eff))
 	}
 }

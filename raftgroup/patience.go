@@ -11,13 +11,13 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// Patience
+// Waiting for a silent leader
 //
-// A lease ends a fraction of a second after its node falls silent, but the leadership need not. For
-// Supports.FailoverAfter, the followers stay bound to their leader, and the leader keeps its term without serving. If
-// the support returns in time, the leader fortifies its followers under the new tokens, and so has a lease again.
-// Followers do not wait if there is evidence that the leader is gone: its release, or a support.Cause other than
-// silence.
+// A lease ends a fraction of a second after its node falls silent, but the leadership need not end with it. For the
+// duration Supports.FailoverAfter, the followers keep withholding their votes, and the leader keeps its term without
+// serving requests. If the support returns in time, the followers fortify the leader under the new tokens, and it has a
+// lease again. Followers do not wait if there is evidence that the leader is gone: a FortifyRelease, or a support.Cause
+// other than silence.
 //
 // Safety does not depend on any of this. A follower that waits only withholds its vote for longer than it has promised,
 // and a lease never counts a fortification under an old token. So the nodes may disagree about the setting.
@@ -25,16 +25,16 @@ import (
 
 // Failover is the reason why a replica has given up on its leader.
 type Failover struct {
-	Node  base.NodeID // of the former leader; 0 if there was no failover
+	Node  base.NodeID // the former leader's node; 0 if there was no failover
 	Cause support.Cause
-	// Silence is how long the node had been silent, including recent silences that were not forgiven yet. Limit is the
-	// setting failover_after.
+	// Silence is how long the node had been silent, including recent silences that still count (see lapse). Limit is
+	// the setting failover_after.
 	Silence, Limit time.Duration
 }
 
-// lapse measures how long the support behind a lease has been missing. Each second of support forgives one second of
-// earlier lapses. So a leader that is absent for more than half of the time exhausts any patience, however short each
-// absence is.
+// lapse measures how long the support behind a lease has been missing. It works like a leaky bucket: the total grows
+// while support is missing, and each second with support takes off ("forgives") one second. So a leader that is absent
+// for more than half of the time eventually exceeds any limit, however short each absence is.
 type lapse struct {
 	active     bool
 	since      base.Instant // if active: the start, moved back by the time that was not forgiven yet
@@ -62,8 +62,8 @@ func (l *Loop) failoverAfter(g *group) time.Duration {
 
 func (g *group) keyspace() base.KeyspaceID { return base.KeyspaceID(g.log.desc.GetKeyspaceId()) }
 
-// onPromised handles a change of this node's support for another node. When it ends, the replicas that follow a leader
-// on that node start to wait for it.
+// onPromised handles a change of this node's support for another node. When the support ends, the replicas that follow
+// a leader on that node start to wait for its return.
 func (l *Loop) onPromised(p *Promised) {
 	if known, ok := l.promises[p.Node]; !p.Live && (!ok || known.Token != p.Token) {
 		return
@@ -78,7 +78,7 @@ func (l *Loop) onPromised(p *Promised) {
 	}
 	for _, g := range l.groups {
 		f := &g.fortification
-		if !g.leading && !f.live && g.lead != 0 && g.nodeOf(g.lead) == p.Node { // it was elected just now
+		if !g.leading && !f.live && g.lead != 0 && g.nodeOf(g.lead) == p.Node { // a new leader, not fortified yet
 			l.bind(g, p.Node, g.lead)
 		}
 		if f.live && f.node == p.Node {
@@ -103,7 +103,7 @@ func (l *Loop) replaceLostLeaders() {
 			lost[id] = why
 		}
 	}
-	// The second replica in the takeover order waits until the first could campaign in all ranges.
+	// The second replica in the takeover order waits until the first has had time to campaign in all of these ranges.
 	backlog := 2 * min(time.Duration(len(lost))*takeoverSpacing, takeoverWindow)
 	wait := time.Duration(0)
 	for _, id := range slices.Sorted(maps.Keys(lost)) {
@@ -156,9 +156,9 @@ func (l *Loop) awaitsSupport(g *group) bool {
 func (l *Loop) tickRaft(g *group) {
 	switch {
 	case g.heardQuorumSince(g.lease.lastRaftTick):
-		g.lease.unanswered = 0
-	case g.lease.unanswered < l.failoverAfter(g) && !g.lease.relinquished:
-		g.lease.unanswered += l.cfg.TickInterval
+		g.lease.hiddenTickTime = 0
+	case g.lease.hiddenTickTime < l.failoverAfter(g) && !g.lease.relinquished:
+		g.lease.hiddenTickTime += l.cfg.TickInterval
 		sendHeartbeats(g.rawNode)
 		return
 	}
@@ -182,9 +182,9 @@ func (g *group) heardQuorumSince(t base.Instant) bool {
 	return 2*heard > voters
 }
 
-// roundTrip returns the longest recent round trip to the other nodes of a range, at most an election timeout. It
-// includes the queues of overloaded nodes, so elections slow down under load instead of repeating. Nodes without
-// support take no part in an election, and count only if all are in that state.
+// roundTrip returns the longest recent round trip to the other nodes of a range, at most an election timeout. A round
+// trip includes the time in the queues of overloaded nodes, so elections slow down under load instead of repeating.
+// Nodes that do not support this node take no part in an election. They are ignored, unless no node supports it.
 func (l *Loop) roundTrip(g *group) time.Duration {
 	if l.cfg.Supports == nil {
 		return 0

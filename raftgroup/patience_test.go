@@ -62,12 +62,13 @@ func TestSilentLeaderIsReplacedAfterFailoverAfter(t *testing.T) {
 	}
 }
 
-// A firewall resets the connections of a leader that lives. It still waits when the nodes support it again.
+// A firewall resets the connections of a leader that is still running. That leader still waits in its old term when the
+// nodes support it again.
 func TestNewSupportAloneReturnsNoLease(t *testing.T) {
 	w, l := newPatientWorld(t, false)
 	w.silence(l, true)
 	for _, n := range w.others(l) {
-		n.ev.Promised[0].Cause = support.Refused
+		n.events.Promised[0].Cause = support.Refused
 	}
 	if w.run(200 * time.Millisecond); w.leader(leaseRange) == l {
 		t.Fatalf("the followers wait despite the resets:\n%s", w.trace.String())
@@ -123,7 +124,7 @@ func TestVoteTakesEffectWithinItsStep(t *testing.T) {
 			Term: new(g.term + 1), LogTerm: new(g.term), Index: new(g.log.last), Context: []byte("CampaignTransfer"),
 		}
 		late.Fortify = &FortifyMessage{Kind: kind, Term: g.term, Incarnation: l.incarnation}
-		voter.ev.Messages = append(voter.ev.Messages, vote, late)
+		voter.events.Messages = append(voter.events.Messages, vote, late)
 		w.step(voter)
 		if slices.ContainsFunc(w.wire, func(m Message) bool {
 			return m.Fortify != nil && m.Fortify.Kind == FortifyGrant

@@ -18,7 +18,7 @@ type proposals struct {
 	appended       []appendedProposal // sorted by index
 	dropped        []ProposalID       // Raft appended something else in their place
 	lastConfChange uint64             // upper bound for the index of an unapplied conf change
-	committedTerm  uint64             // appended has no proposal of an earlier term
+	committedTerm  uint64             // term of the last committed entry; appended has no older proposal
 }
 
 type appendedProposal struct {
@@ -85,8 +85,9 @@ func (p *proposals) onCommitted(
 	return failed
 }
 
-// onTermCommitted fails the proposals of earlier terms that onCommitted has left, because terms never decrease along a
-// log. An idle range may never reach their indexes.
+// onTermCommitted fails the remaining proposals of earlier terms once an entry of term is committed. They can never
+// commit, because terms never decrease along a log. onCommitted alone would not do: the commit index of an idle range
+// may never reach their indexes.
 func (p *proposals) onTermCommitted(term uint64, refusal func() error, failed []Failed) []Failed {
 	if term == p.committedTerm {
 		return failed
@@ -125,7 +126,7 @@ func (p *proposals) failAmbiguous(cause error, failed []Failed) []Failed {
 	return failed
 }
 
-// failAll fails all proposals, which must definitely have no effect.
+// failAll fails all proposals with a definite error. The caller must know that none of them can take effect.
 func (p *proposals) failAll(why error, failed []Failed) []Failed {
 	for _, x := range p.appended {
 		failed = append(failed, Failed{x.id, why})
@@ -160,7 +161,8 @@ func (l *Loop) propose(p *Proposal) {
 	case g.role != raft.StateLeader:
 		l.fail(p.ID, g.notLeader())
 		return
-	case g.lease.lapse.active: // if the term ends, the outcome of an entry would be unknown, while this can be retried
+	case g.lease.lapse.active:
+		// The term may end soon, which would leave the outcome of a new entry unknown. A rejection is safe to retry.
 		l.fail(p.ID, g.notLeader())
 		return
 	case p.Barrier != nil:
@@ -184,22 +186,22 @@ func (l *Loop) enqueueProposal(g *group, p *Proposal) {
 // flushProposals passes the pending proposals to Raft in order. A conf change is proposed on its own.
 func (l *Loop) flushProposals() {
 	for _, g := range l.proposing {
-		fresh := g.proposals.pending
-		for from := 0; from < len(fresh); {
-			if fresh[from].Change != nil {
-				l.stepChange(g, &fresh[from])
+		pending := g.proposals.pending
+		for from := 0; from < len(pending); {
+			if pending[from].Change != nil {
+				l.stepChange(g, &pending[from])
 				from++
 				continue
 			}
 			to := from
-			for to < len(fresh) && fresh[to].Change == nil {
+			for to < len(pending) && pending[to].Change == nil {
 				to++
 			}
-			l.stepCommands(g, fresh[from:to])
+			l.stepCommands(g, pending[from:to])
 			from = to
 		}
-		clear(fresh)
-		g.proposals.pending = fresh[:0]
+		clear(pending)
+		g.proposals.pending = pending[:0]
 		l.markReady(g)
 	}
 	clear(l.proposing)
@@ -268,4 +270,6 @@ func (l *Loop) stepEntries(g *group, entries []*raftpb.Entry, ps []Proposal) {
 	}
 }
 
-func (l *Loop) fail(id ProposalID, err error) { l.eff.Failed = append(l.eff.Failed, Failed{id, err}) }
+func (l *Loop) fail(id ProposalID, err error) {
+	l.effects.Failed = append(l.effects.Failed, Failed{id, err})
+}

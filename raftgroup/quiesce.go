@@ -31,7 +31,7 @@ func (g *group) quiescent() bool { return g.leading && g.nextTick == base.Never 
 // messages, so it is skipped if the followers are up to date. With 1,000 active ranges and a few writes per second on
 // each, heartbeats were half of all messages.
 func (l *Loop) tick(g *group) {
-	if l.canSkipHeartbeat(g) { // includes a valid lease, fortified by all reachable followers
+	if l.canSkipHeartbeat(g) { // implies a valid lease, fortified by all reachable followers
 		g.nextTick = l.now.Add(l.cfg.TickInterval)
 		return
 	}
@@ -58,10 +58,10 @@ func (l *Loop) canQuiesce(g *group) bool {
 }
 
 // canSkipHeartbeat reports whether a tick of an active range needs no heartbeat, because every reachable follower has
-// the whole log. At most the last commit index was lost, and the next entry or heartbeat repeats it.
+// the whole log. At worst a follower has missed the last commit index, which the next entry or heartbeat repeats.
 //
-// Reads through one follower keep the range active for as long as they last, without a message to the others. So every
-// follower must have been heard from lately, or it would no longer count as in touch.
+// Reads through one follower can keep the range active indefinitely without any message to the other followers. So a
+// heartbeat is also needed if a follower has not been heard from lately. Otherwise inTouch would turn false for it.
 func (l *Loop) canSkipHeartbeat(g *group) bool {
 	return l.now.Sub(g.lastActivity) < (quiesceAfterTicks-1)*l.cfg.TickInterval &&
 		l.followersCaughtUp(g, l.now.Add(-l.cfg.electionTimeout()/2))
@@ -71,7 +71,7 @@ func (l *Loop) canSkipHeartbeat(g *group) bool {
 // leader, and was heard from at or after since.
 func (l *Loop) followersCaughtUp(g *group, since base.Instant) bool {
 	if l.cfg.Supports == nil || g.applied != g.log.last || g.lease.lapse.active ||
-		len(g.reads.waiting)+len(g.reads.rounds)+len(g.proposals.appended)+len(g.sending) > 0 ||
+		len(g.reads.waiting)+len(g.reads.rounds)+len(g.proposals.appended)+len(g.snapshotTargets) > 0 ||
 		!l.hasLease(g) || l.unsyncedBatch(g) != nil || g.barriers != nil {
 		return false
 	}
@@ -97,8 +97,8 @@ func (l *Loop) fortificationHolds(g *group, id base.ReplicaID) bool {
 	return up && token == f.Token
 }
 
-// onSupportGained makes the leaders with a replica on one of nodes fortify it again, because the node may have
-// restarted.
+// onSupportGained makes the leaders that have a follower on one of nodes request fortification again, because the node
+// may have restarted.
 func (l *Loop) onSupportGained(nodes []base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
 		if r := l.hibernated[id]; r.leading && r.hasReplicaOn(nodes) {
@@ -112,8 +112,8 @@ func (l *Loop) onSupportGained(nodes []base.NodeID) {
 	}
 }
 
-// onSupportLost handles the end of support from nodes. Leaders that lost their lease with it wait or step down
-// (checkLease). The others stay quiescent.
+// onSupportLost handles the end of support from nodes. Leaders that are left without a lease wait or step down
+// (checkLease). The other leaders stay quiescent.
 func (l *Loop) onSupportLost(nodes []base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
 		if r := l.hibernated[id]; r.leading && r.hasReplicaOn(nodes) && !l.hasQuorumSupport(r) {
@@ -133,14 +133,15 @@ func (g *group) hasReplicaOn(nodes []base.NodeID) bool {
 	})
 }
 
-// recheckLease makes the leader step down if it has given up. Otherwise it fortifies its followers again.
+// recheckLease makes the leader step down if it has been without a lease for too long. Otherwise the leader requests
+// fortification from its followers again.
 func (l *Loop) recheckLease(g *group) {
 	if l.checkLease(g) {
 		return
 	}
 	l.markReady(g)
 	g.lease.needFortify = true
-	g.nextTick = l.now // a restarted follower knows no leader
+	g.nextTick = l.now // send heartbeats at once, because a restarted follower knows no leader
 	l.updateDeadline(g)
 }
 

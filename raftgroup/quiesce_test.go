@@ -196,6 +196,6 @@ func TestReadsThroughOneFollowerDoNotHideCommit(t *testing.T) {
 
 // readThrough reads through a follower, and lets less time pass than a leader waits before it considers the range idle.
 func (w *leaseWorld) readThrough(n *testNode, id int) {
-	n.ev.Reads = append(n.ev.Reads, Read{Range: leaseRange, ID: ReadID(1000 + id)})
+	n.events.Reads = append(n.events.Reads, Read{Range: leaseRange, ID: ReadID(1000 + id)})
 	w.run(3 * TickInterval / 4)
 }

@@ -14,7 +14,7 @@ import (
 // It was written for version 3.7.0. Each assumption is stated at the code that needs it, and has a test in
 // raftinternals_test.go that runs against the library. So if an upgrade breaks one, the test names it.
 //
-// Some assumptions have no code of their own:
+// Some assumptions are made by code in other files:
 //
 //   - A MsgStorageAppend has a term only if it contains a new HardState (Loop.emitAppend).
 //   - Raft replaces a conf change that it refuses by an empty entry, and reports no error (Loop.rejectUnappended).
@@ -69,7 +69,8 @@ func follow(rn *raft.RawNode, self, leader base.ReplicaID, term uint64) {
 	})
 }
 
-// repeatCampaign makes a new RawNode in the previous term a candidate in term. Then repeatVote makes it the leader.
+// repeatCampaign makes a new RawNode, which must be in term-1, a candidate in term. repeatVote then makes it the
+// leader.
 //
 // Assumption: MsgTimeoutNow from the append thread starts an election in the next term, without a PreVote.
 func repeatCampaign(rn *raft.RawNode, term uint64) {
@@ -109,10 +110,10 @@ func wantsNoResponse(m *raftpb.Message) bool {
 	return m.GetType() == raftpb.MsgHeartbeatResp && bytes.Equal(m.GetContext(), noResponse)
 }
 
-// A leader numbers its ReadIndex requests from one in each leadership, and heartbeat responses confirm all requests up
-// to a number. A leader that wakes from hibernation keeps its term but starts again from one. A late response from
-// before could confirm a request that was never sent, or make Raft panic on an unknown number. So heartbeats are tagged
-// with the group instance.
+// A leader numbers its ReadIndex requests from 1 in each leadership, and a heartbeat response confirms all requests up
+// to a number. A leader that wakes from hibernation keeps its term but numbers from 1 again. A late response from
+// before the hibernation could confirm a request that was never sent, or make Raft panic on an unknown number. So
+// heartbeats are tagged with group.instance.
 //
 // Assumption: the context of a heartbeat and of its response is only used to confirm ReadIndex requests. A response
 // without a context confirms none.
@@ -158,7 +159,7 @@ func readIndexResponse(request *raftpb.Message, from, to base.ReplicaID, term, i
 // Assumption: Raft defers requests until then, except on a leader that is the only voter.
 func (g *group) answersReadIndexTooEarly() bool { return g.soleVoter() && !g.ownTermApplied() }
 
-// membershipProbe returns a message that does no harm, whatever the sender and the receiver are.
+// membershipProbe returns a message that is harmless in any role of the sender and the receiver (see probeMembership).
 //
 // Assumption: to a leader, an unexpected heartbeat response is only a sign of life. Other replicas ignore it. Its term
 // must be at least 1, because term 0 marks local messages.

@@ -13,15 +13,16 @@ import (
 // progress. A round serves all reads that arrived before it started.
 type reads struct {
 	waiting []ReadID
-	since   base.Instant // when the oldest of waiting arrived
+	since   base.Instant // when the oldest waiting read arrived
 	rounds  []round
 }
 
+// round is one ReadIndex request, with the reads that it serves.
 type round struct {
-	seq   uint64
-	ids   []ReadID
-	at    base.Instant // when its oldest read arrived
-	index uint64       // the read index, or 0 while unknown
+	seq       uint64
+	ids       []ReadID
+	arrivedAt base.Instant // when its oldest read arrived
+	index     uint64       // the read index, or 0 while unknown
 }
 
 // roundContext returns a ReadIndex context that is unique across replicas and restarts. This way, a replica ignores
@@ -57,10 +58,10 @@ func (l *Loop) startRounds(g *group) {
 	if len(rs.waiting) > 0 && l.hasLease(g) {
 		l.lastRound++
 		rs.rounds = append(rs.rounds, round{
-			seq:   l.lastRound,
-			ids:   rs.waiting,
-			at:    rs.since,
-			index: g.log.hard.GetCommit(),
+			seq:       l.lastRound,
+			ids:       rs.waiting,
+			arrivedAt: rs.since,
+			index:     g.log.hardState.GetCommit(),
 		})
 		rs.waiting = nil
 		l.finishReads(g)
@@ -72,7 +73,7 @@ func (l *Loop) startRounds(g *group) {
 		return
 	}
 	l.lastRound++
-	rs.rounds = append(rs.rounds, round{seq: l.lastRound, ids: rs.waiting, at: rs.since})
+	rs.rounds = append(rs.rounds, round{seq: l.lastRound, ids: rs.waiting, arrivedAt: rs.since})
 	rs.waiting = nil
 	g.rawNode.ReadIndex(l.roundContext(g, l.lastRound))
 	l.updateReadExpiry(g)
@@ -81,7 +82,7 @@ func (l *Loop) startRounds(g *group) {
 // answerReadIndex answers another replica's ReadIndex request under this leader's lease, with the commit index. No
 // reader can have seen anything newer.
 func (l *Loop) answerReadIndex(g *group, m *Message) {
-	l.emitMessage(g, readIndexResponse(m.Raft, g.replica, m.FromReplica, g.term, g.log.hard.GetCommit()))
+	l.emitMessage(g, readIndexResponse(m.Raft, g.replica, m.FromReplica, g.term, g.log.hardState.GetCommit()))
 }
 
 // unansweredRounds returns the number of rounds without a read index.
@@ -147,15 +148,16 @@ func (l *Loop) roundTimeout(r *round) time.Duration {
 
 // expireReads fails the reads that timed out.
 func (l *Loop) expireReads(g *group) {
-	which := func(r *round) bool { return l.now.Sub(r.at) >= l.roundTimeout(r) }
-	l.failReads(g, which, l.now.Sub(g.reads.since) >= l.cfg.electionTimeout())
+	timedOut := func(r *round) bool { return l.now.Sub(r.arrivedAt) >= l.roundTimeout(r) }
+	l.failReads(g, timedOut, l.now.Sub(g.reads.since) >= l.cfg.electionTimeout())
 	l.updateReadExpiry(g)
 }
 
-func (l *Loop) failReads(g *group, which func(*round) bool, waiting bool) {
+// failReads fails the matching rounds. If waiting is set, it also fails the reads that wait for the next round.
+func (l *Loop) failReads(g *group, matches func(*round) bool, waiting bool) {
 	rounds := g.reads.rounds[:0]
 	for _, r := range g.reads.rounds {
-		if !which(&r) {
+		if !matches(&r) {
 			rounds = append(rounds, r)
 			continue
 		}
@@ -178,7 +180,7 @@ func (l *Loop) updateReadExpiry(g *group) {
 	at := base.Never
 	for i := range g.reads.rounds {
 		r := &g.reads.rounds[i]
-		at = min(at, r.at.Add(l.roundTimeout(r)))
+		at = min(at, r.arrivedAt.Add(l.roundTimeout(r)))
 	}
 	if len(g.reads.waiting) > 0 {
 		at = min(at, g.reads.since.Add(l.cfg.electionTimeout()))
@@ -195,5 +197,5 @@ func (l *Loop) updateReadExpiry(g *group) {
 }
 
 func (l *Loop) readDone(id ReadID, err error) {
-	l.eff.ReadsReady = append(l.eff.ReadsReady, ReadReady{id, err})
+	l.effects.ReadsReady = append(l.effects.ReadsReady, ReadReady{id, err})
 }

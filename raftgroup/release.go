@@ -9,26 +9,27 @@ import (
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
-// Releases of follower promises must arrive: a fortified replica has no election timer, and a removed one, or one that
-// a later leader does not know, hears from no other leader. So the loop resends each release until it is acknowledged,
-// even if the former leader's replica no longer exists. A new token does not replace the acknowledgement, because a
-// follower outlasts a lapse of support (patience.go).
+// A release tells a follower that its promise to a former leader has ended. Releases must be delivered reliably,
+// because a fortified follower has no election timer. If it was removed, or the next leader does not know it, then no
+// other message ends its promise. So the loop resends each release until it is acknowledged, even if the former
+// leader's replica no longer exists. A new support token of the follower's node does not count as an acknowledgement,
+// because a follower keeps its promise through a short gap in support (patience.go).
 
 type releaseKey struct {
-	id   base.RangeID
-	to   base.ReplicaID
-	node base.NodeID
+	id      base.RangeID
+	replica base.ReplicaID
+	node    base.NodeID
 }
 
 type pendingRelease struct {
-	from     base.ReplicaID
-	term     uint64
-	tooOld   base.ReplicaID // set if the replica was removed: lower IDs are dead
-	nextSend base.Instant
-	backoff  time.Duration
+	from         base.ReplicaID
+	term         uint64
+	staleReplica base.ReplicaID // sent as Message.StaleReplica; 0 unless the follower was removed
+	nextSend     base.Instant
+	backoff      time.Duration
 }
 
-// Backoff between sends of a release. It starts at the maximum time of a response and doubles each time.
+// Backoff between sends of a release. It starts at the time that a response should take at most, and then doubles.
 const (
 	minReleaseRetry = 100 * time.Millisecond
 	maxReleaseRetry = 5 * time.Second
@@ -36,18 +37,20 @@ const (
 
 // enqueueRelease schedules a message that releases a follower from its promise.
 func (l *Loop) enqueueRelease(
-	id base.RangeID, from, to base.ReplicaID, f Fortification, term uint64, tooOld base.ReplicaID,
+	id base.RangeID, from, to base.ReplicaID, f Fortification, term uint64, staleReplica base.ReplicaID,
 ) {
 	if f.Node == 0 || f.Token == (support.Token{}) {
 		return
 	}
 	k := releaseKey{id, to, f.Node}
-	o := &pendingRelease{from: from, term: term, tooOld: tooOld, nextSend: l.now, backoff: minReleaseRetry}
-	if tooOld == 0 { // else the replica was removed, and its vote does not count
+	o := &pendingRelease{from: from, term: term, staleReplica: staleReplica, nextSend: l.now, backoff: minReleaseRetry}
+	// While the lease is lent, the follower must keep its promise (lent.go). A removed replica need not, because its
+	// vote does not count.
+	if staleReplica == 0 {
 		o.nextSend = max(l.now, l.cfg.Supports.Lent(id))
 	}
 	if old := l.releases[k]; old != nil {
-		o.term, o.tooOld = max(o.term, old.term), max(o.tooOld, old.tooOld)
+		o.term, o.staleReplica = max(o.term, old.term), max(o.staleReplica, old.staleReplica)
 	}
 	l.releases[k] = o
 	l.nextReleaseAt = l.now
@@ -63,19 +66,19 @@ func (l *Loop) sendReleases() {
 		keys = append(keys, k)
 	}
 	slices.SortFunc(keys, func(a, b releaseKey) int {
-		return cmp.Or(cmp.Compare(a.id, b.id), cmp.Compare(a.to, b.to), cmp.Compare(a.node, b.node))
+		return cmp.Or(cmp.Compare(a.id, b.id), cmp.Compare(a.replica, b.replica), cmp.Compare(a.node, b.node))
 	})
 	l.nextReleaseAt = base.Never
 	for _, k := range keys {
 		o := l.releases[k]
 		if o.nextSend <= l.now {
-			l.eff.Messages = append(l.eff.Messages, Message{
+			l.effects.Messages = append(l.effects.Messages, Message{
 				Range:        k.id,
 				FromNode:     l.cfg.Node,
 				ToNode:       k.node,
 				FromReplica:  o.from,
-				ToReplica:    k.to,
-				StaleReplica: o.tooOld,
+				ToReplica:    k.replica,
+				StaleReplica: o.staleReplica,
 				Fortify:      &FortifyMessage{Kind: FortifyRelease, Term: o.term},
 			})
 			o.nextSend, o.backoff = l.now.Add(o.backoff), min(2*o.backoff, maxReleaseRetry)

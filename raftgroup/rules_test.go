@@ -37,12 +37,12 @@ func TestMessagesWaitForDurability(t *testing.T) {
 		t.Fatalf("got batches %d, %d, %d; sent: %v", vote, first, second, eff.Messages)
 	}
 	eff = l.step(Events{Durable: []Durable{{vote}}})
-	if got := said(eff); !slices.Equal(got, []string{"MsgVoteResp to 2"}) {
+	if got := sentMessages(eff); !slices.Equal(got, []string{"MsgVoteResp to 2"}) {
 		t.Fatalf("after the vote is durable: got messages %v", got)
 	}
 	// A durable batch implies that earlier ones are durable.
 	eff = l.step(Events{Durable: []Durable{{second}}})
-	if got := said(eff); !slices.Equal(got, []string{"MsgAppResp to 2", "MsgAppResp to 2"}) ||
+	if got := sentMessages(eff); !slices.Equal(got, []string{"MsgAppResp to 2", "MsgAppResp to 2"}) ||
 		eff.Messages[1].Raft.GetIndex() != 13 {
 		t.Fatalf("after the entries are durable: got messages %v", got)
 	}
@@ -56,15 +56,15 @@ func TestResponsesWaitForPendingWrites(t *testing.T) {
 	seq := l.seq
 	eff := l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 12, 10))}})
 	if len(eff.Appends) > 0 || len(eff.Messages) > 0 {
-		t.Fatalf("duplicate append: got writes %v, messages %v", eff.Appends, said(eff))
+		t.Fatalf("duplicate append: got writes %v, messages %v", eff.Appends, sentMessages(eff))
 	}
 	if eff = l.step(Events{Durable: []Durable{{seq}}}); len(eff.Messages) != 2 {
-		t.Fatalf("after both are durable: got messages %v", said(eff))
+		t.Fatalf("after both are durable: got messages %v", sentMessages(eff))
 	}
 	// Without pending writes, the response follows at once.
 	if eff = l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 12, 10))}}); len(eff.Appends) > 0 ||
 		len(eff.Messages) != 1 {
-		t.Fatalf("third append: got writes %v, messages %v", eff.Appends, said(eff))
+		t.Fatalf("third append: got writes %v, messages %v", eff.Appends, sentMessages(eff))
 	}
 }
 
@@ -109,8 +109,9 @@ func TestTombstonePreventsRecreation(t *testing.T) {
 		Messages: []Message{heartbeat(1), heartbeat(4)},
 		Admin:    []Admin{{Range: testRange, Start: true}},
 	})
-	if len(eff.Appends) > 0 || len(l.n.loop.Ranges()) > 0 {
-		t.Fatalf("message to a replica below the tombstone: got appends %+v, ranges %v", eff.Appends, l.n.loop.Ranges())
+	if len(eff.Appends) > 0 || len(l.node.loop.Ranges()) > 0 {
+		t.Fatalf("message to a replica below the tombstone: got appends %+v, ranges %v",
+			eff.Appends, l.node.loop.Ranges())
 	}
 	eff = l.step(Events{Messages: []Message{heartbeat(5)}})
 	if a := eff.Appends; len(a) != 1 || a[0].ReplicaID != 5 {
@@ -125,7 +126,7 @@ func TestNewerReplicaReplacesOlder(t *testing.T) {
 	vote := message(2, msgVote(6, 5, 10))
 	vote.ToReplica = 4
 	if eff := l.step(Events{Messages: []Message{vote}}); len(eff.Appends) > 0 || len(eff.Messages) > 0 {
-		t.Fatalf("vote request for a newer replica: got appends %+v, messages %v", eff.Appends, said(eff))
+		t.Fatalf("vote request for a newer replica: got appends %+v, messages %v", eff.Appends, sentMessages(eff))
 	}
 	app := message(2, msgApp(6, 5, 10, 11, 10))
 	app.ToReplica, app.Raft.To = 4, new(uint64(4))
@@ -140,9 +141,9 @@ func TestNewerReplicaReplacesOlder(t *testing.T) {
 // the notification, a removed replica would disturb elections forever.
 func TestOnlyRemovedReplicasAreNotified(t *testing.T) {
 	l := newLone(t, nil)
-	d := proto.CloneOf(l.n.disk.written[testRange].desc)
+	d := proto.CloneOf(l.node.disk.written[testRange].desc)
 	d.Replicas = d.Replicas[:2] // replica 3 is removed
-	l.n.disk.written[testRange].desc = d
+	l.node.disk.written[testRange].desc = d
 	l.restart()
 	eff := l.step(Events{Messages: []Message{message(3, msgVote(6, 9, 99))}})
 	if len(eff.Messages) != 1 || eff.Messages[0].StaleReplica != 4 ||
@@ -165,10 +166,10 @@ func TestOnlyRemovedReplicasAreNotified(t *testing.T) {
 // node. Otherwise, the new replica could never be created, although the descriptor lists it.
 func TestTombstoneExcludesSuccessor(t *testing.T) {
 	d := descriptor(testRange, 1, 2, 3)
-	// replica 3 was on node 3, which now has replica 5; replica 6 was added and removed
+	// Replica 3 was on node 3, which now has replica 5. Replica 6 was added and removed.
 	d.Replicas[2].ReplicaId, d.NextReplicaId = 5, 7
 	l := newLone(t, nil)
-	l.n.disk.written[testRange].desc = d
+	l.node.disk.written[testRange].desc = d
 	l.restart()
 	eff := l.step(Events{Messages: []Message{message(3, msgVote(6, 9, 99))}})
 	if len(eff.Messages) != 1 || eff.Messages[0].StaleReplica != 5 {
@@ -191,13 +192,13 @@ func TestTombstoneExcludesSuccessor(t *testing.T) {
 	}
 }
 
-// TestSuccessorNotifiesRemovedReplica: replica 3 was removed while it was away, like all replicas that it knows. It
-// sends to one that was on this node, and the successor of that one notifies it.
+// TestSuccessorNotifiesRemovedReplica: replica 3 was removed while it was down, and so were all replicas that it knows.
+// It sends a message to a former replica on this node, and the node's current replica notifies it of its removal.
 func TestSuccessorNotifiesRemovedReplica(t *testing.T) {
 	d := descriptor(testRange, 1, 2, 4)
 	d.Replicas[0].ReplicaId, d.Replicas[1].ReplicaId, d.Replicas[2].ReplicaId, d.NextReplicaId = 5, 6, 7, 8
 	l := newLone(t, nil)
-	r := l.n.disk.written[testRange]
+	r := l.node.disk.written[testRange]
 	r.id, r.desc = 5, d
 	l.restart()
 	from := message(3, msgVote(6, 9, 99)) // to replica 1
@@ -287,9 +288,9 @@ func TestMembershipChangeTakesEffectWhenApplied(t *testing.T) {
 	l.step(l.durable())
 	eff := l.step(Events{Messages: []Message{message(2, msgAppResp(6, 12))}})
 	if len(eff.Applies) != 1 || heard(eff) {
-		t.Fatalf("after the commit: got messages %v, entries to apply %v", said(eff), eff.Applies)
+		t.Fatalf("after the commit: got messages %v, entries to apply %v", sentMessages(eff), eff.Applies)
 	}
-	l.w.now = l.w.now.Add(time.Second)
+	l.world.now = l.world.now.Add(time.Second)
 	if heard(l.step(Events{})) {
 		t.Fatal("the change takes effect when it is committed")
 	}
@@ -355,13 +356,13 @@ func TestOnlyVotersCampaign(t *testing.T) {
 	learner.Replicas[0].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	for _, d := range []*metapb.RangeDescriptor{learner, nil} {
 		l := newLone(t, nil)
-		r := l.n.disk.written[testRange]
+		r := l.node.disk.written[testRange]
 		if r.desc = d; d == nil {
 			*r = diskReplica{id: 1, hard: &raftpb.HardState{}}
 		}
 		l.restart()
 		for range 20 {
-			l.w.now = l.w.now.Add(time.Second)
+			l.world.now = l.world.now.Add(time.Second)
 			eff := l.step(Events{Admin: []Admin{{Range: testRange, Campaign: true}}})
 			for _, m := range eff.Messages {
 				if m.Raft.GetType() != raftpb.MsgHeartbeatResp || m.Raft.GetTerm() != 5 {
@@ -379,21 +380,21 @@ func TestOnlyVotersCampaign(t *testing.T) {
 // hears no leader, and is notified. Otherwise, it would stay forever. While it hears a leader, it is silent.
 func TestRemovedLearnerAsksOthers(t *testing.T) {
 	l := newLone(t, nil)
-	l.n.disk.written[testRange].desc.Replicas[0].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
+	l.node.disk.written[testRange].desc.Replicas[0].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	l.restart()
 	for range 50 {
-		l.w.now = l.w.now.Add(TickInterval)
+		l.world.now = l.world.now.Add(TickInterval)
 		eff := l.step(Events{Messages: []Message{message(2, msgHeartbeat(6))}})
-		if got := said(eff); !slices.Equal(got, []string{"MsgHeartbeatResp to 2"}) {
+		if got := sentMessages(eff); !slices.Equal(got, []string{"MsgHeartbeatResp to 2"}) {
 			t.Fatalf("with a leader: got messages %v", got)
 		}
 	}
 	eff := &Effects{}
-	for end := l.w.now.Add(3 * time.Second); len(eff.Messages) == 0 &&
-		l.w.now < end; l.w.now = l.w.now.Add(TickInterval) {
+	for end := l.world.now.Add(3 * time.Second); len(eff.Messages) == 0 &&
+		l.world.now < end; l.world.now = l.world.now.Add(TickInterval) {
 		eff = l.step(Events{})
 	}
-	if got := said(eff); !slices.Equal(got, []string{"MsgHeartbeatResp to 2", "MsgHeartbeatResp to 3"}) {
+	if got := sentMessages(eff); !slices.Equal(got, []string{"MsgHeartbeatResp to 2", "MsgHeartbeatResp to 3"}) {
 		t.Fatalf("without a leader: got messages %v", got)
 	}
 }
@@ -412,7 +413,8 @@ func TestRemovedUninitializedReplicaAsksLeader(t *testing.T) {
 	l.step(Events{Messages: []Message{heartbeat}})
 	l.step(l.durable())
 	var asked *Message
-	for end := l.w.now.Add(5 * time.Second); asked == nil && l.w.now < end; l.w.now = l.w.now.Add(TickInterval) {
+	for end := l.world.now.Add(5 * time.Second); asked == nil &&
+		l.world.now < end; l.world.now = l.world.now.Add(TickInterval) {
 		for _, m := range l.step(Events{}).Messages {
 			if m.Range == 99 && m.ToReplica == 2 {
 				asked = &m
@@ -422,7 +424,7 @@ func TestRemovedUninitializedReplicaAsksLeader(t *testing.T) {
 	if asked == nil {
 		t.Fatal("the replica contacts no other one")
 	}
-	if st, _ := l.n.loop.Status(99); st.Leader != 0 {
+	if st, _ := l.node.loop.Status(99); st.Leader != 0 {
 		t.Errorf("the replica still has the leader %d", st.Leader)
 	}
 	eff := l.step(Events{
@@ -440,15 +442,15 @@ func TestRemovedReplicaIsDestroyedAfterRestart(t *testing.T) {
 	l := newLone(t, nil)
 	d := descriptor(testRange, 1, 2, 3)
 	d.Replicas = d.Replicas[1:]
-	l.n.disk.written[testRange].desc = d
-	l.w.start(l.n)
+	l.node.disk.written[testRange].desc = d
+	l.world.start(l.node)
 	eff := l.step(Events{Admin: []Admin{{Range: testRange, Start: true}}})
 	if a := eff.Appends; len(a) != 1 || a[0].Destroy != 4 || len(eff.Messages) > 0 {
-		t.Fatalf("got appends %+v, messages %v", a, said(eff))
+		t.Fatalf("got appends %+v, messages %v", a, sentMessages(eff))
 	}
 	if eff = l.step(Events{
 		Messages: []Message{message(2, msgApp(6, 5, 10, 11, 10))},
 	}); len(eff.Appends)+len(eff.Messages) > 0 {
-		t.Fatalf("the replica was recreated: %+v, %v", eff.Appends, said(eff))
+		t.Fatalf("the replica was recreated: %+v, %v", eff.Appends, sentMessages(eff))
 	}
 }

@@ -43,9 +43,9 @@ func TestElectionProposalAndReads(t *testing.T) {
 			t.Errorf("n%d has applied %v", n.id, got)
 		}
 	}
-	l.ev.Reads = append(l.ev.Reads, Read{testRange, 1})
+	l.events.Reads = append(l.events.Reads, Read{testRange, 1})
 	f := w.nodes[l.id%3+1]
-	f.ev.Reads = append(f.ev.Reads, Read{testRange, 2})
+	f.events.Reads = append(f.events.Reads, Read{testRange, 2})
 	w.run(100 * time.Millisecond)
 	if !slices.Contains(l.outcomes, "read 1: ready") || !slices.Contains(f.outcomes, "read 2: ready") {
 		t.Errorf("outcomes: leader %v, follower %v", l.outcomes, f.outcomes)
@@ -90,7 +90,7 @@ func chaos(t *testing.T, seed uint64) string {
 			w.apply(n)
 		}
 		w.sendSnapshots(n)
-		if !empty(&n.ev) || n.wake <= w.now {
+		if !empty(&n.events) || n.wake <= w.now {
 			w.step(n)
 		}
 		if c := n.lastChange[testRange]; c.Role == Leader {
@@ -162,8 +162,8 @@ func (w *world) chaosWire(r *base.Rand) {
 			w.wire = slices.Delete(w.wire, i, i+1)
 		}
 		if to := w.nodes[m.ToNode]; to != nil && !to.stopped {
-			to.ev.Messages = append(to.ev.Messages, copyMessage(m))
-			if !empty(&to.ev) {
+			to.events.Messages = append(to.events.Messages, copyMessage(m))
+			if !empty(&to.events) {
 				w.step(to)
 			}
 		}

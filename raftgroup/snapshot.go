@@ -16,7 +16,7 @@ func (l *Loop) stepSnapshot(r *ReceivedSnapshot) {
 	m := &r.Message
 	g := l.resolve(l.group(m.Range), m)
 	if g == nil || g.staged != nil || m.Raft.GetType() != raftpb.MsgSnap {
-		l.eff.DropStaged = append(l.eff.DropStaged, r.Token)
+		l.effects.DropStaged = append(l.effects.DropStaged, r.Token)
 		return
 	}
 	l.recordContact(g, m)
@@ -33,38 +33,38 @@ func (l *Loop) emitInstall(g *group, snap *raftpb.Snapshot, hard *raftpb.HardSta
 	invariants.Check(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
 		"%s: raft installs a snapshot at %d that was not received", g.id, meta.GetIndex())
 	if hard == nil {
-		hard = g.log.hard
+		hard = g.log.hardState
 	}
 	if hard.GetCommit() > meta.GetIndex() {
 		rest = hard
 		hard = &raftpb.HardState{Term: hard.Term, Vote: hard.Vote, Commit: new(meta.GetIndex())}
 	}
-	l.eff.Appends = append(l.eff.Appends, Append{
+	l.effects.Appends = append(l.effects.Appends, Append{
 		Range: g.id, ReplicaID: g.replica, Snapshot: meta, Token: g.staged.Token, HardState: hard,
 	})
 	g.idUnwritten, g.staged = false, nil
 	g.log.reset(meta)
-	l.eff.Failed = g.proposals.failAmbiguous(errReplaced, l.eff.Failed)
+	l.effects.Failed = g.proposals.failAmbiguous(errReplaced, l.effects.Failed)
 	return rest
 }
 
-// emitSnapshot requests a snapshot for a replica, unless one is in progress. Raft does not prevent that, since a
-// reelected leader forgets the snapshots of its earlier term.
+// emitSnapshot requests a snapshot for a replica, unless one is in progress. Raft can ask for a second snapshot, since
+// a reelected leader forgets the snapshots of its earlier term.
 func (l *Loop) emitSnapshot(g *group, m Message) {
 	if m.ToNode == 0 {
 		g.rawNode.ReportSnapshot(uint64(m.ToReplica), raft.SnapshotFailure)
 		return
 	}
-	if slices.Contains(g.sending, m.ToReplica) {
-		return // the result of the snapshot in progress counts for both
+	if slices.Contains(g.snapshotTargets, m.ToReplica) {
+		return // the result of the snapshot in progress answers this request too
 	}
-	g.sending = append(g.sending, m.ToReplica)
-	l.eff.SendSnapshot = append(l.eff.SendSnapshot, SendSnapshot{m})
+	g.snapshotTargets = append(g.snapshotTargets, m.ToReplica)
+	l.effects.SendSnapshot = append(l.effects.SendSnapshot, SendSnapshot{m})
 }
 
 // snapshotSent reports the result of a SendSnapshot to Raft.
 func (l *Loop) snapshotSent(g *group, s *SnapshotSent) {
-	g.sending = slices.DeleteFunc(g.sending, func(id base.ReplicaID) bool { return id == s.To })
+	g.snapshotTargets = slices.DeleteFunc(g.snapshotTargets, func(id base.ReplicaID) bool { return id == s.To })
 	status := raft.SnapshotFailure
 	if s.OK {
 		status = raft.SnapshotFinish
@@ -75,7 +75,7 @@ func (l *Loop) snapshotSent(g *group, s *SnapshotSent) {
 // dropStaged drops the data of a snapshot that Raft rejected.
 func (l *Loop) dropStaged(g *group) {
 	if g.staged != nil {
-		l.eff.DropStaged = append(l.eff.DropStaged, g.staged.Token)
+		l.effects.DropStaged = append(l.effects.DropStaged, g.staged.Token)
 		g.staged = nil
 	}
 }
@@ -97,11 +97,11 @@ func (l *Loop) truncate(g *group) {
 			if base.ReplicaID(id) == g.replica || !l.inTouch(g, base.ReplicaID(id)) {
 				return
 			}
-			has := p.Match
+			match := p.Match
 			if p.State == tracker.StateSnapshot {
-				has = max(has, p.PendingSnapshot)
+				match = max(match, p.PendingSnapshot)
 			}
-			to = min(to, has)
+			to = min(to, match)
 		})
 		to = max(to, floor)
 	}
@@ -121,6 +121,10 @@ func (l *Loop) truncateEarly(g *group, to uint64) {
 
 func (l *Loop) emitTruncate(g *group, to uint64) {
 	if first := g.log.truncated.Index + 1; to >= first {
-		l.eff.Appends = append(l.eff.Appends, Append{Range: g.id, Truncate: new(g.log.truncate(to)), OldFirst: first})
+		l.effects.Appends = append(l.effects.Appends, Append{
+			Range:    g.id,
+			Truncate: new(g.log.truncate(to)),
+			OldFirst: first,
+		})
 	}
 }

@@ -15,14 +15,14 @@ func TestSnapshotInstallationIsOneAppend(t *testing.T) {
 	l.step(Events{Messages: []Message{message(2, msgApp(6, 5, 10, 15, 10))}})
 	eff := l.step(Events{Admin: []Admin{l.snapshot(7, 100)}})
 	if len(eff.Appends) != 1 || len(eff.DropStaged) > 0 || len(eff.Messages) > 0 {
-		t.Fatalf("got appends %+v, dropped snapshots %v, messages %v", eff.Appends, eff.DropStaged, said(eff))
+		t.Fatalf("got appends %+v, dropped snapshots %v, messages %v", eff.Appends, eff.DropStaged, sentMessages(eff))
 	}
 	a := eff.Appends[0]
 	if a.Token != "s" || a.Snapshot.GetIndex() != 100 || a.ReplicaID != 1 || a.HardState.GetTerm() != 7 ||
 		a.HardState.GetCommit() != 100 || a.Entries != nil {
 		t.Fatalf("got append %+v", a)
 	}
-	if st, _ := l.n.loop.Status(testRange); st.First != 101 || st.Last != 100 {
+	if st, _ := l.node.loop.Status(testRange); st.First != 101 || st.Last != 100 {
 		t.Errorf("got log %d..%d", st.First, st.Last)
 	}
 }
@@ -47,14 +47,14 @@ func TestEntriesAfterSnapshotAreWritten(t *testing.T) {
 		t.Errorf("the entries after it have commit index %d, want 102", c)
 	}
 	if len(eff.Messages) > 0 {
-		t.Errorf("sent before it is durable: %v", said(eff))
+		t.Errorf("sent before it is durable: %v", sentMessages(eff))
 	}
-	l.step(Events{Applied: []Applied{{Range: testRange, Index: 100, Descriptor: l.n.disk.written[testRange].desc}}})
+	l.step(Events{Applied: []Applied{{Range: testRange, Index: 100, Descriptor: l.node.disk.written[testRange].desc}}})
 	eff = l.step(l.durable())
 	if len(eff.Applies) != 1 || len(eff.Applies[0].Entries) != 2 {
 		t.Errorf("got entries to apply %+v, want 101 and 102", eff.Applies)
 	}
-	if st, _ := l.n.loop.Status(testRange); st.First != 101 || st.Last != 103 {
+	if st, _ := l.node.loop.Status(testRange); st.First != 101 || st.Last != 103 {
 		t.Errorf("got log %d..%d", st.First, st.Last)
 	}
 }
@@ -74,15 +74,15 @@ func TestChangesBeforeSnapshotAreNotAppliedAgain(t *testing.T) {
 	a := l.snapshot(6, 100)
 	over := descriptor(testRange, 1, 2, 3) // the learner was added and removed
 	over.Generation, over.NextReplicaId = 3, 5
-	l.n.staged["s"].desc = over
+	l.node.staged["s"].desc = over
 	l.step(Events{Admin: []Admin{a}})
 	l.step(Events{Applied: []Applied{
 		{Range: testRange, Index: 11, Descriptor: next, Changes: []*raftpb.ConfChangeV2{cc}},
 		{Range: testRange, Index: 100, Descriptor: over},
 	}})
 	l.step(l.durable())
-	st, _ := l.n.loop.Status(testRange)
-	if cs := l.n.loop.groups[testRange].rawNode.Status().Config; st.Applied != 100 ||
+	st, _ := l.node.loop.Status(testRange)
+	if cs := l.node.loop.groups[testRange].rawNode.Status().Config; st.Applied != 100 ||
 		st.Descriptor != over || len(cs.Learners) > 0 {
 		t.Fatalf("got status %+v, configuration %s", st, cs)
 	}
@@ -91,21 +91,21 @@ func TestChangesBeforeSnapshotAreNotAppliedAgain(t *testing.T) {
 // TestUnwantedSnapshotsAreDropped: snapshots that Raft does not install are dropped: one below the commit index, one of
 // a former leader, a second one in the same step, and one for a removed replica.
 func TestUnwantedSnapshotsAreDropped(t *testing.T) {
-	for name, make := range map[string]func(l *lone) []Admin{
-		"behind": func(l *lone) []Admin { return []Admin{l.snapshot(6, 10)} },
-		"of a former leader": func(l *lone) []Admin {
+	for name, make := range map[string]func(l *loneLoop) []Admin{
+		"behind": func(l *loneLoop) []Admin { return []Admin{l.snapshot(6, 10)} },
+		"of a former leader": func(l *loneLoop) []Admin {
 			l.step(Events{Messages: []Message{message(3, msgHeartbeat(8))}})
 			return []Admin{l.snapshot(7, 100)}
 		},
-		"for an older replica": func(l *lone) []Admin {
+		"for an older replica": func(l *loneLoop) []Admin {
 			a := l.snapshot(6, 100)
 			a.Received.Message.ToReplica = 0
 			return []Admin{a}
 		},
-		"of a replica that was removed": func(l *lone) []Admin {
+		"of a replica that was removed": func(l *loneLoop) []Admin {
 			d := descriptor(testRange, 1, 3)
 			d.NextReplicaId, d.Replicas[1].ReplicaId = 4, 3
-			l.n.disk.written[testRange].desc = d
+			l.node.disk.written[testRange].desc = d
 			l.restart()
 			return []Admin{l.snapshot(6, 100)}
 		},
@@ -136,13 +136,13 @@ func TestUnwantedSnapshotsAreDropped(t *testing.T) {
 		l := newLone(t, nil)
 		m := l.snapshot(6, 100).Received.Message
 		if eff := l.step(Events{Messages: []Message{m}}); len(eff.Appends)+len(eff.Messages)+len(eff.DropStaged) > 0 {
-			t.Errorf("MsgSnap without data: got appends %+v, messages %v", eff.Appends, said(eff))
+			t.Errorf("MsgSnap without data: got appends %+v, messages %v", eff.Appends, sentMessages(eff))
 		}
 	})
 }
 
 // behind makes replica 2 reject the entries after prev. Its log ends before this one's start, so it needs a snapshot.
-func (l *lone) behind(term, prev uint64) *Effects {
+func (l *loneLoop) behind(term, prev uint64) *Effects {
 	return l.step(Events{Messages: []Message{message(2, &raftpb.Message{
 		Type:       raftpb.MsgAppResp.Enum(),
 		Term:       new(term),
@@ -163,7 +163,7 @@ func TestOneSnapshotAtATimePerReplica(t *testing.T) {
 	eff := l.behind(6, 10)
 	if len(eff.SendSnapshot) != 1 || len(eff.Messages) > 0 ||
 		eff.SendSnapshot[0].Message.Raft.GetSnapshot().GetMetadata().GetIndex() != 11 {
-		t.Fatalf("got snapshots to send %+v, messages %v", eff.SendSnapshot, said(eff))
+		t.Fatalf("got snapshots to send %+v, messages %v", eff.SendSnapshot, sentMessages(eff))
 	}
 	if eff = l.behind(6, 10); len(eff.SendSnapshot) > 0 {
 		t.Fatalf("while one is being sent: got snapshots to send %+v", eff.SendSnapshot)
@@ -188,12 +188,13 @@ func TestOneSnapshotAtATimePerReplica(t *testing.T) {
 		Messages: []Message{message(2, &raftpb.Message{Type: raftpb.MsgHeartbeatResp.Enum(), Term: new(uint64(8))})},
 	})
 	if len(eff.SendSnapshot) != 1 {
-		t.Fatalf("after the first one has ended: got snapshots to send %+v, messages %v", eff.SendSnapshot, said(eff))
+		t.Fatalf("after the first one has ended: got snapshots to send %+v, messages %v",
+			eff.SendSnapshot, sentMessages(eff))
 	}
 }
 
 // keeping returns a leader that keeps 4 applied entries. Its log ends at the given index, committed with replica 2.
-func keeping(t *testing.T, last uint64) (*lone, *TruncatedState) {
+func keeping(t *testing.T, last uint64) (*loneLoop, *TruncatedState) {
 	l := newLone(t, func(c *Config) { c.LogKeepEntries, c.LogKeepBytes = 4, 1<<30 })
 	l.lead()
 	for i := uint64(12); i <= last; i++ {
@@ -228,7 +229,7 @@ func TestLogIsTruncatedOnlyUpToAppliedIndex(t *testing.T) {
 			t.Fatalf("got truncation %+v with applied index %d", tr, applied)
 		}
 	}
-	if st, _ := l.n.loop.Status(testRange); st.First <= 11 || st.First > 41 {
+	if st, _ := l.node.loop.Status(testRange); st.First <= 11 || st.First > 41 {
 		t.Fatalf("the log starts at %d", st.First)
 	}
 }
@@ -242,7 +243,7 @@ func TestTruncationWaitsForFollowers(t *testing.T) {
 	l, _ := keeping(t, 11)
 	l.step(Events{Messages: []Message{message(3, msgAppResp(6, 11))}})
 	more := func(last uint64) *TruncatedState {
-		st, _ := l.n.loop.Status(testRange)
+		st, _ := l.node.loop.Status(testRange)
 		for i := st.Last + 1; i <= last; i++ {
 			l.propose(i)
 		}
@@ -258,19 +259,19 @@ func TestTruncationWaitsForFollowers(t *testing.T) {
 	// is still reachable.
 	l, _ = keeping(t, 11)
 	for range 2 * ElectionTicks {
-		l.w.now = l.w.now.Add(TickInterval)
+		l.world.now = l.world.now.Add(TickInterval)
 		resp := &raftpb.Message{Type: raftpb.MsgHeartbeatResp.Enum(), Term: new(uint64(6))}
 		l.step(Events{
 			Messages: []Message{message(3, resp), message(2, &raftpb.Message{Type: resp.Type, Term: resp.Term})},
 		})
-		st, _ := l.n.loop.Status(testRange)
+		st, _ := l.node.loop.Status(testRange)
 		if len(st.Progress) != 3 || !st.Progress[2].Recent {
 			t.Fatalf("a responding replica is not reachable: %+v", st.Progress)
 		}
 	}
-	l.w.now = l.w.now.Add(2 * time.Second)
+	l.world.now = l.world.now.Add(2 * time.Second)
 	l.step(Events{Messages: []Message{message(2, msgAppResp(6, 11))}})
-	if st, _ := l.n.loop.Status(testRange); st.Progress[2].Recent {
+	if st, _ := l.node.loop.Status(testRange); st.Progress[2].Recent {
 		t.Errorf("a silent replica is reachable: %+v", st.Progress)
 	}
 }

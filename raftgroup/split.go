@@ -19,12 +19,13 @@ import (
 // earlyVote is a vote request for a range that does not exist here yet.
 type earlyVote struct {
 	msg   Message
-	last  base.Instant
+	last  base.Instant // arrival of msg
 	first base.Instant // start of an uninterrupted series of requests
 }
 
-// A node creates the replica after vote requests for earlyVoteTimeouts election timeouts. Before that, it expects the
-// split. Requests that are more than earlyVoteMaxGap election timeouts apart start a new series.
+// A node creates the uninitialized replica once it has received vote requests for earlyVoteTimeouts election timeouts.
+// Until then, it expects to apply the split. Requests that are more than earlyVoteMaxGap election timeouts apart start
+// a new series.
 const (
 	earlyVoteTimeouts = 3
 	earlyVoteMaxGap   = 5
@@ -87,9 +88,9 @@ func (l *Loop) onSplitApplied(a *Admin) {
 	l.markReady(g)
 }
 
-// reinitialize replaces an uninitialized group by one with the stored state. Everything that the old group said is in
-// the store or in a pending write, so the new one continues from there. It inherits the promises and contacts of the
-// old one.
+// reinitialize replaces an uninitialized group by a new group with the stored state. The old group's term and vote are
+// in the store or in a pending write, so the new group cannot contradict its messages. The new group inherits the
+// fortification, and the addresses and contact times of the peers.
 func (l *Loop) reinitialize(old *group) *group {
 	ld := l.loadReplica(old.id)
 	if ld.Descriptor == nil || ld.ReplicaID != old.replica {
@@ -100,7 +101,7 @@ func (l *Loop) reinitialize(old *group) *group {
 	l.timers.set(old, base.Never)
 	l.updateDeadline(old)
 	delete(l.groups, old.id)
-	l.eff.Failed = old.proposals.failAmbiguous(old.notLeader(), l.eff.Failed)
+	l.effects.Failed = old.proposals.failAmbiguous(old.notLeader(), l.effects.Failed)
 	l.failReads(old, func(*round) bool { return true }, true)
 	l.dropStaged(old)
 	l.failBarriers(old, old.notLeader())

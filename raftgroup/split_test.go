@@ -13,16 +13,15 @@ import (
 
 const bornRange = base.RangeID(40)
 
-// bear creates a node's replica of a range after a split, like applying the split: it keeps an existing HardState.
-// there.
-func (w *world) bear(n *testNode, campaign bool) {
+// applySplit creates a node's replica of a range as a split would. It keeps an existing HardState.
+func (w *world) applySplit(n *testNode, campaign bool) {
 	d := descriptor(bornRange, 1, 2, 3)
 	before := n.disk.written[bornRange]
 	w.placeOn(n, d)
 	if before != nil {
 		n.disk.written[bornRange].hard = before.hard
 	}
-	n.ev.Admin = append(n.ev.Admin, Admin{Range: bornRange, Initialized: true, Campaign: campaign})
+	n.events.Admin = append(n.events.Admin, Admin{Range: bornRange, Initialized: true, Campaign: campaign})
 }
 
 // TestSplitRangeElectsLeaderAtOnce: the new range of a split has a leader as soon as a second node has applied the
@@ -32,18 +31,18 @@ func TestSplitRangeElectsLeaderAtOnce(t *testing.T) {
 	for id := range base.NodeID(3) {
 		w.start(w.addNode(id + 1))
 	}
-	w.bear(w.nodes[1], true)
+	w.applySplit(w.nodes[1], true)
 	w.run(time.Millisecond)
 	if l := w.leader(bornRange); l != nil {
 		t.Fatalf("n%d leads, although no other node has the range", l.id)
 	}
 	w.run(20 * time.Millisecond)
-	w.bear(w.nodes[2], false)
+	w.applySplit(w.nodes[2], false)
 	w.run(time.Millisecond)
 	if l := w.leader(bornRange); l == nil || l.id != 1 {
 		t.Errorf("no leader:\n%s", w.trace.String())
 	}
-	w.bear(w.nodes[3], false)
+	w.applySplit(w.nodes[3], false)
 	w.run(time.Second)
 	if st, ok := w.nodes[3].loop.Status(bornRange); !ok || st.Leader != 1 {
 		t.Errorf("third replica: %+v\n%s", st, w.trace.String())
@@ -58,7 +57,7 @@ func TestSplitRangeIsLedIfOthersSkippedSplit(t *testing.T) {
 	for id := range base.NodeID(3) {
 		w.start(w.addNode(id + 1))
 	}
-	w.bear(w.nodes[1], true)
+	w.applySplit(w.nodes[1], true)
 	w.run(2 * time.Second)
 	if l := w.leader(bornRange); l != nil {
 		t.Fatalf("n%d leads before the others had time to apply the split", l.id)
@@ -91,12 +90,12 @@ func TestEarlyVoteRequestsAreLimited(t *testing.T) {
 	for i := range earlyVotes + 10 {
 		ask(100 + base.RangeID(i))
 	}
-	if n := len(l.n.loop.earlyVotes); n != earlyVotes {
+	if n := len(l.node.loop.earlyVotes); n != earlyVotes {
 		t.Errorf("got %d kept vote requests", n)
 	}
-	l.w.now = l.w.now.Add(deferredVoteTTL)
+	l.world.now = l.world.now.Add(deferredVoteTTL)
 	ask(9000)
-	if n := len(l.n.loop.earlyVotes); n != 1 {
+	if n := len(l.node.loop.earlyVotes); n != 1 {
 		t.Errorf("got %d kept vote requests after a second, want none", n)
 	}
 }
@@ -111,7 +110,7 @@ func TestSplitReplacesUninitializedReplica(t *testing.T) {
 	w.addNode(3).stopped = true
 	n := w.addNode(1)
 	w.start(n)
-	l := &lone{t: t, w: w, n: n}
+	l := &loneLoop{t: t, world: w, node: n}
 	heartbeat := message(2, &raftpb.Message{
 		Type:   raftpb.MsgHeartbeat.Enum(),
 		Term:   new(uint64(7)),
@@ -123,9 +122,9 @@ func TestSplitReplacesUninitializedReplica(t *testing.T) {
 	if old == nil || old.log.desc != nil || old.term != 7 {
 		t.Fatalf("no uninitialized replica: %+v", old)
 	}
-	w.bear(n, false)
-	eff := l.step(n.ev)
-	n.ev = Events{}
+	w.applySplit(n, false)
+	eff := l.step(n.events)
+	n.events = Events{}
 	g := n.loop.groups[bornRange]
 	if g == old || g.log.desc == nil || g.term != 7 || g.applied != 10 ||
 		g.nodes[2] != 2 || !old.destroyed || len(eff.Failed) > 0 {
@@ -135,7 +134,7 @@ func TestSplitReplacesUninitializedReplica(t *testing.T) {
 	vote.Range = bornRange
 	g.rawNode.ForgetLeader()
 	if eff = l.step(Events{Messages: []Message{vote}}); len(eff.Messages) > 0 {
-		t.Errorf("sent before it is durable: %v", said(eff))
+		t.Errorf("sent before it is durable: %v", sentMessages(eff))
 	}
 	if eff = l.step(l.durable()); len(eff.Messages) == 0 {
 		t.Error("no message after it is durable")
@@ -152,7 +151,7 @@ func TestSplitKeepsNewerReplica(t *testing.T) {
 	w.addNode(2).stopped = true
 	n := w.addNode(1)
 	w.start(n)
-	l := &lone{t: t, w: w, n: n}
+	l := &loneLoop{t: t, world: w, node: n}
 	heartbeat := message(2, &raftpb.Message{
 		Type:   raftpb.MsgHeartbeat.Enum(),
 		Term:   new(uint64(7)),

@@ -54,7 +54,7 @@ func TestStepReturnsStoreError(t *testing.T) {
 		store := &failingStore{}
 		l := newLone(t, func(c *Config) { store.LogStore = c.Store; c.Store = store })
 		store.err = errDisk
-		wantFailed(t, l.n.loop, l.w.now, Events{Admin: []Admin{{Range: testRange + 1, Start: true}}})
+		wantFailed(t, l.node.loop, l.world.now, Events{Admin: []Admin{{Range: testRange + 1, Start: true}}})
 	})
 	t.Run("read committed entries", func(t *testing.T) {
 		store := &failingStore{}
@@ -69,7 +69,7 @@ func TestStepReturnsStoreError(t *testing.T) {
 			Term:   new(uint64(7)),
 			Commit: new(uint64(12)),
 		})
-		wantFailed(t, l.n.loop, l.w.now, Events{Messages: []Message{heartbeat}})
+		wantFailed(t, l.node.loop, l.world.now, Events{Messages: []Message{heartbeat}})
 	})
 	for name, wake := range map[string]func(*Loop) Events{
 		"wake a hibernated replica": func(*Loop) Events { return Events{Reads: []Read{{leaseRange, 1}}} },

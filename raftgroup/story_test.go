@@ -18,7 +18,7 @@ import (
 // TestStories runs the scenarios in testdata. Each command has an effect on a small cluster, and its trace is printed,
 // without heartbeats.
 //
-//	cluster nodes=3 [of=2] [keep=4]   nodes 1..3; replicas 1..of on them (default: on all); logs keep that many entries
+//	cluster nodes=3 [of=2] [keep=4]   3 nodes; replicas on the first 2 (default: on all); logs keep 4 entries
 //	run 1s                            advances the time
 //	propose node=1 [term=6] x y z     proposes commands to the replica on node 1, optionally for one term only
 //	read node=2                       a linearizable read on node 2
@@ -29,7 +29,8 @@ import (
 //	hold sync=1 / release sync=1      the disk of node 1 stalls, and continues (also apply=)
 //	cut 1 2 / heal                    messages between the nodes are lost in both directions
 //	transfer node=1 to=2              node 1 transfers leadership to replica 2
-//	change node=1 learner=4           proposes a membership change: learner=NODE, promote=REPLICA, swap=IN,OUT, leave, remove=REPLICA
+//	change node=1 learner=4           proposes a membership change: learner=NODE, promote=REPLICA, swap=IN,OUT,
+//	                                  leave, remove=REPLICA
 //	campaign node=1                   starts an election
 //	say from=1 to=3 node=3            a delayed heartbeat of replica 1 to replica 3 arrives at node 3
 //	state                             prints the state of all replicas
@@ -41,7 +42,7 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	w     *world
+	world *world
 	reads uint64
 	shown int // printed part of the trace
 }
@@ -62,7 +63,7 @@ func (s *story) do(t *testing.T, d *datadriven.TestData) string {
 	}
 	verb(t, d)
 	if d.Cmd != "hold" && d.Cmd != "cut" && d.Cmd != "crash" {
-		for s.w.settle() {
+		for s.world.settle() {
 		}
 	}
 	return s.news()
@@ -70,7 +71,7 @@ func (s *story) do(t *testing.T, d *datadriven.TestData) string {
 
 // news returns the trace since the last command, without heartbeats.
 func (s *story) news() string {
-	all := s.w.trace.String()
+	all := s.world.trace.String()
 	fresh := all[s.shown:]
 	s.shown = len(all)
 	var b strings.Builder
@@ -94,7 +95,7 @@ func arg[T any](t *testing.T, d *datadriven.TestData, name string, or T) T {
 }
 
 func (s *story) node(t *testing.T, d *datadriven.TestData) *testNode {
-	n := s.w.nodes[base.NodeID(arg(t, d, "node", 0))]
+	n := s.world.nodes[base.NodeID(arg(t, d, "node", 0))]
 	if n == nil {
 		d.Fatalf(t, "missing node")
 	}
@@ -104,19 +105,20 @@ func (s *story) node(t *testing.T, d *datadriven.TestData) *testNode {
 func (s *story) cluster(t *testing.T, d *datadriven.TestData) {
 	nodes, keep := arg(t, d, "nodes", 3), arg(t, d, "keep", 1000)
 	of := arg(t, d, "of", nodes)
-	s.w = newWorld(7)
-	s.w.cut = map[[2]base.NodeID]bool{}
-	s.w.config = func(c *Config) { c.LogKeepEntries, c.MaxBatchBytes = uint64(keep), 1 } // one entry for each command
+	s.world = newWorld(7)
+	s.world.cut = map[[2]base.NodeID]bool{}
+	// One entry for each command.
+	s.world.config = func(c *Config) { c.LogKeepEntries, c.MaxBatchBytes = uint64(keep), 1 }
 	var replicas []base.NodeID
 	for id := 1; id <= nodes; id++ {
-		s.w.addNode(base.NodeID(id))
+		s.world.addNode(base.NodeID(id))
 		if id <= of {
 			replicas = append(replicas, base.NodeID(id))
 		}
 	}
-	s.w.place(descriptor(testRange, replicas...))
-	for _, n := range s.w.sorted() {
-		s.w.start(n)
+	s.world.place(descriptor(testRange, replicas...))
+	for _, n := range s.world.sorted() {
+		s.world.start(n)
 	}
 }
 
@@ -125,7 +127,7 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) {
 	if err != nil {
 		d.Fatalf(t, "%v", err)
 	}
-	s.w.run(dur)
+	s.world.run(dur)
 }
 
 func (s *story) propose(t *testing.T, d *datadriven.TestData) {
@@ -135,15 +137,15 @@ func (s *story) propose(t *testing.T, d *datadriven.TestData) {
 			a.Scan(t, 0, &term)
 			continue
 		}
-		s.w.propose(n, testRange, a.Key, nil)
-		n.ev.Proposals[len(n.ev.Proposals)-1].Term = term
+		s.world.propose(n, testRange, a.Key, nil)
+		n.events.Proposals[len(n.events.Proposals)-1].Term = term
 	}
 }
 
 func (s *story) read(t *testing.T, d *datadriven.TestData) {
 	s.reads++
 	n := s.node(t, d)
-	n.ev.Reads = append(n.ev.Reads, Read{Range: testRange, ID: ReadID(s.reads)})
+	n.events.Reads = append(n.events.Reads, Read{Range: testRange, ID: ReadID(s.reads)})
 }
 
 func (s *story) barrierID(t *testing.T, d *datadriven.TestData) BarrierID {
@@ -153,43 +155,47 @@ func (s *story) barrierID(t *testing.T, d *datadriven.TestData) BarrierID {
 func (s *story) block(t *testing.T, d *datadriven.TestData) {
 	s.reads++
 	n := s.node(t, d)
-	n.ev.Barriers = append(n.ev.Barriers, Barrier{Range: testRange, ID: s.barrierID(t, d), Waiter: ReadID(s.reads)})
+	n.events.Barriers = append(n.events.Barriers, Barrier{
+		Range:  testRange,
+		ID:     s.barrierID(t, d),
+		Waiter: ReadID(s.reads),
+	})
 }
 
 func (s *story) unblock(t *testing.T, d *datadriven.TestData) {
 	n := s.node(t, d)
-	n.ev.Barriers = append(n.ev.Barriers, Barrier{Range: testRange, ID: s.barrierID(t, d), End: true})
+	n.events.Barriers = append(n.events.Barriers, Barrier{Range: testRange, ID: s.barrierID(t, d), End: true})
 }
 
 func (s *story) bump(t *testing.T, d *datadriven.TestData) {
 	n, id := s.node(t, d), s.barrierID(t, d)
-	s.w.propose(n, testRange, d.CmdArgs[2].Key, nil)
-	n.ev.Proposals[len(n.ev.Proposals)-1].Barrier = &id
+	s.world.propose(n, testRange, d.CmdArgs[2].Key, nil)
+	n.events.Proposals[len(n.events.Proposals)-1].Barrier = &id
 }
 
-func (s *story) crash(t *testing.T, d *datadriven.TestData) { s.w.crash(s.node(t, d)) }
-func (s *story) start(t *testing.T, d *datadriven.TestData) { s.w.start(s.node(t, d)) }
+func (s *story) crash(t *testing.T, d *datadriven.TestData) { s.world.crash(s.node(t, d)) }
+func (s *story) start(t *testing.T, d *datadriven.TestData) { s.world.start(s.node(t, d)) }
 
 func (s *story) hold(t *testing.T, d *datadriven.TestData) { s.setHold(t, d, true) }
 
 func (s *story) release(t *testing.T, d *datadriven.TestData) {
 	s.setHold(t, d, false)
-	for _, n := range s.w.sorted() {
+	for _, n := range s.world.sorted() {
 		if !n.stopped && !n.holdSync {
-			s.w.sync(n)
+			s.world.sync(n)
 		}
 		if !n.stopped && !n.holdApply {
-			s.w.apply(n)
+			s.world.apply(n)
 		}
 	}
 }
 
 func (s *story) setHold(t *testing.T, d *datadriven.TestData, on bool) {
 	if id := arg(t, d, "sync", 0); id != 0 {
-		s.w.nodes[base.NodeID(id)].holdSync = on
+		s.world.nodes[base.NodeID(id)].holdSync = on
 	}
 	if id := arg(t, d, "apply", 0); id != 0 {
-		s.w.nodes[base.NodeID(id)].holdApply = on
+		s.world.nodes[base.NodeID(id)].holdApply = on
 	}
 }
 
@@ -200,24 +206,24 @@ func (s *story) cut(t *testing.T, d *datadriven.TestData) {
 			d.Fatalf(t, "%v", err)
 		}
 	}
-	s.w.cut[ids], s.w.cut[[2]base.NodeID{ids[1], ids[0]}] = true, true
+	s.world.cut[ids], s.world.cut[[2]base.NodeID{ids[1], ids[0]}] = true, true
 }
 
-func (s *story) heal(*testing.T, *datadriven.TestData) { clear(s.w.cut) }
+func (s *story) heal(*testing.T, *datadriven.TestData) { clear(s.world.cut) }
 
 func (s *story) transfer(t *testing.T, d *datadriven.TestData) {
 	n := s.node(t, d)
-	n.ev.Admin = append(n.ev.Admin, Admin{Range: testRange, Transfer: base.ReplicaID(arg(t, d, "to", 0))})
+	n.events.Admin = append(n.events.Admin, Admin{Range: testRange, Transfer: base.ReplicaID(arg(t, d, "to", 0))})
 }
 
 func (s *story) campaign(t *testing.T, d *datadriven.TestData) {
 	n := s.node(t, d)
-	n.ev.Admin = append(n.ev.Admin, Admin{Range: testRange, Campaign: true})
+	n.events.Admin = append(n.events.Admin, Admin{Range: testRange, Campaign: true})
 }
 
 func (s *story) say(t *testing.T, d *datadriven.TestData) {
 	n, from, to := s.node(t, d), arg(t, d, "from", uint64(0)), arg(t, d, "to", uint64(0))
-	n.ev.Messages = append(n.ev.Messages, Message{
+	n.events.Messages = append(n.events.Messages, Message{
 		Range:       testRange,
 		FromNode:    base.NodeID(from),
 		ToNode:      n.id,
@@ -291,12 +297,12 @@ func (s *story) change(t *testing.T, d *datadriven.TestData) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.w.propose(n, testRange, string(data), cc)
+	s.world.propose(n, testRange, string(data), cc)
 }
 
 func (s *story) state() string {
 	var b strings.Builder
-	for _, n := range s.w.sorted() {
+	for _, n := range s.world.sorted() {
 		st, ok := n.loop.Status(testRange)
 		switch tomb := n.disk.tombstones[testRange]; {
 		case n.stopped:

@@ -20,7 +20,7 @@ func (l *Loop) notifyMerged(m *Message, tombstone base.ReplicaID) {
 	if tombstone != MergedTombstone {
 		return
 	}
-	l.eff.Messages = append(l.eff.Messages, Message{
+	l.effects.Messages = append(l.effects.Messages, Message{
 		Range:        m.Range,
 		FromNode:     l.cfg.Node,
 		ToNode:       m.FromNode,
@@ -36,7 +36,7 @@ func (l *Loop) subsume(id base.RangeID, d *metapb.RangeDescriptor, tombstone bas
 	if g := l.groups[id]; g != nil {
 		// Entries committed before the merge froze the range are applied and answered. Later ones have no effect, so
 		// clients can retry on the neighbour.
-		l.eff.Failed = g.proposals.failAll(&base.RangeMoved{Range: id, Absent: true}, l.eff.Failed)
+		l.effects.Failed = g.proposals.failAll(&base.RangeMoved{Range: id, Absent: true}, l.effects.Failed)
 		l.destroy(g, tombstone, why)
 		return
 	}
@@ -49,8 +49,8 @@ func (l *Loop) subsume(id base.RangeID, d *metapb.RangeDescriptor, tombstone bas
 		l.leaders--
 	}
 	l.writeTombstone(id, tombstone)
-	// Observers do not know the descriptor of a hibernated replica.
-	known := StateChange{
+	// Observers do not know the descriptor of a hibernated replica, so report the replica as woken before destroyed.
+	woken := StateChange{
 		Range:      id,
 		Replica:    r.replica,
 		Term:       r.term,
@@ -59,12 +59,12 @@ func (l *Loop) subsume(id base.RangeID, d *metapb.RangeDescriptor, tombstone bas
 		Descriptor: d,
 		Woken:      true,
 	}
-	gone := StateChange{Range: id, Replica: r.replica, Destroyed: true, Descriptor: d, Reason: why}
-	l.eff.Changes = append(l.eff.Changes, known, gone)
+	destroyed := StateChange{Range: id, Replica: r.replica, Destroyed: true, Descriptor: d, Reason: why}
+	l.effects.Changes = append(l.effects.Changes, woken, destroyed)
 }
 
 // writeTombstone deletes the stored state of a replica that has no group.
 func (l *Loop) writeTombstone(id base.RangeID, tombstone base.ReplicaID) {
 	l.tombstones[id] = tombstone
-	l.eff.Appends = append(l.eff.Appends, Append{Range: id, Destroy: tombstone})
+	l.effects.Appends = append(l.effects.Appends, Append{Range: id, Destroy: tombstone})
 }

@@ -25,8 +25,8 @@ func takeOver(n *testNode, id base.RangeID) Admin {
 	return Admin{Range: id, Subsumed: &Subsumed{Descriptor: d, Tombstone: takenTombstone}}
 }
 
-// knock sends all messages that create or wake a replica. None may be created.
-func (l *lone) knock() {
+// sendWakingMessages sends all kinds of messages that create or wake a replica. No replica may be created.
+func (l *loneLoop) sendWakingMessages() {
 	l.t.Helper()
 	for _, m := range []*raftpb.Message{
 		msgHeartbeat(9),
@@ -36,7 +36,7 @@ func (l *lone) knock() {
 		{Type: raftpb.MsgTimeoutNow.Enum(), Term: new(uint64(9))},
 	} {
 		eff := l.step(Events{Messages: []Message{message(3, m)}})
-		if l.n.loop.groups[testRange] != nil || len(eff.Appends) > 0 {
+		if l.node.loop.groups[testRange] != nil || len(eff.Appends) > 0 {
 			l.t.Fatalf("%s creates a replica: %+v", m.GetType(), eff.Appends)
 		}
 		for _, out := range eff.Messages {
@@ -58,17 +58,17 @@ func (l *lone) knock() {
 		Proposals: []Proposal{{Range: testRange, ID: ProposalID{1, 99}, Data: []byte("x")}},
 		Reads:     []Read{{Range: testRange, ID: 99}},
 	})
-	if l.n.loop.groups[testRange] != nil || len(eff.Failed) != 1 ||
+	if l.node.loop.groups[testRange] != nil || len(eff.Failed) != 1 ||
 		len(eff.ReadsReady) != 1 || eff.ReadsReady[0].Err == nil {
 		l.t.Fatalf("the loop accepts requests for a subsumed replica: failed %v, read %v", eff.Failed, eff.ReadsReady)
 	}
-	if ids := l.n.loop.Ranges(); len(ids) > 0 {
+	if ids := l.node.loop.Ranges(); len(ids) > 0 {
 		l.t.Fatalf("got ranges %v in the loop, want none", ids)
 	}
 }
 
-// gone verifies the effects of a replica's end.
-func gone(t *testing.T, eff *Effects) {
+// checkDestroyed verifies the effects of a replica's destruction.
+func checkDestroyed(t *testing.T, eff *Effects) {
 	t.Helper()
 	if len(eff.Appends) != 1 || eff.Appends[0].Destroy != takenTombstone || eff.Appends[0].Range != testRange {
 		t.Errorf("got appends %+v, want none", eff.Appends)
@@ -92,15 +92,15 @@ func TestSubsumedReplicaIsDestroyed(t *testing.T) {
 			l.step(l.durable())
 		}
 		l.step(Events{Reads: []Read{{Range: testRange, ID: 7}}})
-		eff := l.step(Events{Admin: []Admin{takeOver(l.n, testRange)}})
-		gone(t, eff)
-		if got := ends(eff.Failed); leading && !slices.Equal(got, []string{"12 moved"}) {
+		eff := l.step(Events{Admin: []Admin{takeOver(l.node, testRange)}})
+		checkDestroyed(t, eff)
+		if got := proposalOutcomes(eff.Failed); leading && !slices.Equal(got, []string{"12 moved"}) {
 			t.Errorf("got outcomes of proposals %v", got)
 		}
 		if len(eff.ReadsReady) != 1 || eff.ReadsReady[0].ID != 7 || eff.ReadsReady[0].Err == nil {
 			t.Errorf("leading %v: got outcomes of reads %+v", leading, eff.ReadsReady)
 		}
-		l.knock()
+		l.sendWakingMessages()
 		if eff := l.step(Events{
 			Admin: []Admin{
 				{
@@ -119,12 +119,12 @@ func TestSubsumedReplicaIsDestroyed(t *testing.T) {
 func TestSubsumedReplicaIsNotRecreatedInSameStep(t *testing.T) {
 	l := newLone(t, nil)
 	l.lead()
-	end := takeOver(l.n, testRange)
-	delete(l.n.disk.tombstones, testRange) // as if the store lags
+	end := takeOver(l.node, testRange)
+	delete(l.node.disk.tombstones, testRange) // as if the store lags
 	ev := Events{Admin: []Admin{end, {Range: testRange, Start: true}}, Messages: []Message{message(3, msgHeartbeat(9))}}
 	eff := l.step(ev)
-	gone(t, eff)
-	if l.n.loop.groups[testRange] != nil {
+	checkDestroyed(t, eff)
+	if l.node.loop.groups[testRange] != nil {
 		t.Error("the replica was created again")
 	}
 }
@@ -135,32 +135,32 @@ func TestSubsumedReplicaIsNotRecreatedInSameStep(t *testing.T) {
 func TestSubsumedReplicaIsDeletedAtStart(t *testing.T) {
 	l := newLone(t, nil)
 	l.lead()
-	takeOver(l.n, testRange)
-	l.w.start(l.n)
-	l.n.ev = Events{}
+	takeOver(l.node, testRange)
+	l.world.start(l.node)
+	l.node.events = Events{}
 	eff := l.step(Events{Admin: []Admin{{Range: testRange, Start: true}}})
 	if len(eff.Appends) != 1 || eff.Appends[0].Destroy != takenTombstone ||
-		len(l.n.loop.Ranges()) > 0 || len(eff.Messages) > 0 {
-		t.Fatalf("got appends %+v and ranges %v in the loop", eff.Appends, l.n.loop.Ranges())
+		len(l.node.loop.Ranges()) > 0 || len(eff.Messages) > 0 {
+		t.Fatalf("got appends %+v and ranges %v in the loop", eff.Appends, l.node.loop.Ranges())
 	}
-	if l.n.disk.written[testRange] != nil {
+	if l.node.disk.written[testRange] != nil {
 		t.Error("Raft state is left on the disk")
 	}
-	l.knock()
+	l.sendWakingMessages()
 }
 
 // TestSubsumedReplicaIsDeletedByMessage: a message that arrives before the replica is started has the same
 // effect.
 func TestSubsumedReplicaIsDeletedByMessage(t *testing.T) {
 	l := newLone(t, nil)
-	takeOver(l.n, testRange)
-	l.w.start(l.n)
-	l.n.ev = Events{}
+	takeOver(l.node, testRange)
+	l.world.start(l.node)
+	l.node.events = Events{}
 	eff := l.step(Events{Messages: []Message{message(3, msgHeartbeat(9))}})
-	if len(eff.Appends) != 1 || eff.Appends[0].Destroy != takenTombstone || len(l.n.loop.Ranges()) > 0 {
-		t.Fatalf("got appends %+v and ranges %v in the loop", eff.Appends, l.n.loop.Ranges())
+	if len(eff.Appends) != 1 || eff.Appends[0].Destroy != takenTombstone || len(l.node.loop.Ranges()) > 0 {
+		t.Fatalf("got appends %+v and ranges %v in the loop", eff.Appends, l.node.loop.Ranges())
 	}
-	l.knock()
+	l.sendWakingMessages()
 }
 
 // TestSubsumedHibernatedReplicaIsDestroyed: hibernated replicas are destroyed as well, on the leader's node and on
@@ -186,15 +186,15 @@ func TestSubsumedHibernatedReplicaIsDestroyed(t *testing.T) {
 		for _, raft := range []*raftpb.Message{msgHeartbeat(99), msgVote(99, 99, 99)} {
 			m.Raft = raft
 			m.Raft.From, m.Raft.To = new(uint64(9)), new(uint64(m.ToReplica))
-			n.ev.Messages = append(n.ev.Messages, m)
+			n.events.Messages = append(n.events.Messages, m)
 		}
 		w.propose(n, leaseRange, "late", nil)
-		n.ev.Reads = append(n.ev.Reads, Read{Range: leaseRange, ID: 5})
+		n.events.Reads = append(n.events.Reads, Read{Range: leaseRange, ID: 5})
 		w.step(n)
 		if n.loop.groups[leaseRange] != nil {
 			t.Fatalf("n%d: the replica is awake", n.id)
 		}
-		n.ev.Admin = append(n.ev.Admin, end)
+		n.events.Admin = append(n.events.Admin, end)
 		w.step(n)
 		if _, ok := n.loop.Status(leaseRange); ok || len(n.loop.Ranges()) > 0 || n.disk.written[leaseRange] != nil {
 			t.Errorf("n%d: got ranges %v in the loop, want none", n.id, n.loop.Ranges())

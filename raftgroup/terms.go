@@ -58,9 +58,9 @@ func (t *Terms) truncate(index uint64) {
 func loadTerms(first, last uint64, term func(uint64) uint64) Terms {
 	var t Terms
 	for at := first; at <= last; {
-		now := term(at)
-		t.runs = append(t.runs, termRun{at, now})
-		at += 1 + uint64(sort.Search(int(last-at), func(i int) bool { return term(at+1+uint64(i)) != now }))
+		runTerm := term(at)
+		t.runs = append(t.runs, termRun{at, runTerm})
+		at += 1 + uint64(sort.Search(int(last-at), func(i int) bool { return term(at+1+uint64(i)) != runTerm }))
 	}
 	return t
 }

@@ -83,17 +83,21 @@ func (l *Loop) updateDeadline(g *group) {
 }
 
 // updateCounts updates the numbers of leaders and of awake leaders.
-func (l *Loop) updateCounts(g *group, here bool) {
-	if leader := here && g.leading; leader != g.countedLeader {
+func (l *Loop) updateCounts(g *group, inMemory bool) {
+	if leader := inMemory && g.leading; leader != g.countedLeader {
 		g.countedLeader = leader
-		if l.leaders--; leader {
-			l.leaders += 2
+		if leader {
+			l.leaders++
+		} else {
+			l.leaders--
 		}
 	}
-	if awake := here && g.leading && g.nextTick != base.Never; awake != g.countedAwake {
+	if awake := inMemory && g.leading && g.nextTick != base.Never; awake != g.countedAwake {
 		g.countedAwake = awake
-		if l.awake--; awake {
-			l.awake += 2
+		if awake {
+			l.awake++
+		} else {
+			l.awake--
 		}
 	}
 }
@@ -172,9 +176,10 @@ func (l *Loop) onElectionTimeout(g *group) {
 	}
 }
 
-// probeMembership detects that this replica was removed but missed the message that says so. Such a replica hears from
-// nobody, and a learner may not campaign. So it sends a harmless message to all known replicas. Those that have applied
-// the removal answer with StaleReplica. Without a snapshot, the replica only knows the replicas that contacted it.
+// probeMembership finds out whether this replica was removed but missed the notification. Such a replica receives no
+// messages, and if it is a learner, it sends no vote requests either. So it sends a harmless message to all replicas
+// that it knows, and those that have applied the removal answer with StaleReplica. Before its first snapshot, a replica
+// only knows the replicas that have contacted it.
 func (l *Loop) probeMembership(g *group) {
 	_ = g.rawNode.ForgetLeader()
 	others := slices.Sorted(maps.Keys(g.nodes))
@@ -190,8 +195,8 @@ func (l *Loop) probeMembership(g *group) {
 }
 
 // campaign starts an election, and reports whether it did. Only voters of the applied configuration campaign. A node
-// with a stalled disk does not: the others' votes and logs suffice to elect it and to commit entries, but it would
-// apply nothing and have no support. The replica first forgets its leader, so that it can grant and receive votes.
+// with a stalled disk does not campaign. The other replicas could elect it and commit its entries, but it would apply
+// nothing and have no support. The replica first forgets its leader, so that it can grant and receive votes.
 func (l *Loop) campaign(g *group) (started bool) {
 	if g.role == raft.StateLeader || !g.voter() || g.fortification.live ||
 		l.maybePromised(g) || !l.requestsSupport(g) || l.lent(g.id) {

@@ -23,8 +23,8 @@ type Config struct {
 	// IdleInterval and IdleDuration apply while the node leads no active range. Its failure may then be detected later,
 	// because no client waits for it.
 	IdleInterval, IdleDuration time.Duration
-	// MaxDuration is the maximum length of a promise, and the time for which a node is silent after a start. All nodes
-	// must use the same value.
+	// MaxDuration is the maximum length of a promise, and the time after a start for which a node neither votes nor
+	// campaigns. All nodes must use the same value.
 	MaxDuration time.Duration
 	// DiskLimit is the time without a completed disk write after which the node stops requesting support. On an idle
 	// node it is at least IdleDuration, because an idle disk must be written to just to check it.
@@ -63,14 +63,13 @@ func (c *Config) Validate() error {
 		errs = append(errs, fmt.Errorf("invalid support interval %s", c.Interval))
 	}
 	if c.Duration < 2*c.Interval {
-		errs = append(errs,
-			fmt.Errorf(
-				"support duration %s is too short: must be at least twice the interval %s, so that one message may be lost",
-				c.Duration, c.Interval))
+		errs = append(errs, fmt.Errorf(
+			"support duration %s is too short: must be at least twice the interval %s, so that one message may be lost",
+			c.Duration, c.Interval))
 	}
 	if c.IdleInterval < c.Interval || c.IdleDuration < 2*c.IdleInterval || c.IdleDuration > c.MaxDuration {
-		errs = append(errs, fmt.Errorf(
-			"idle interval %s or duration %s is invalid: the interval must be at least %s, the duration from twice the idle interval to %s",
+		errs = append(errs, fmt.Errorf("idle interval %s or duration %s is invalid: "+
+			"the interval must be at least %s, the duration from twice the idle interval to %s",
 			c.IdleInterval, c.IdleDuration, c.Interval, c.MaxDuration))
 	}
 	if c.DiskLimit <= 0 {

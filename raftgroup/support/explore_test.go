@@ -19,10 +19,10 @@ import (
 
 // pairState is a state of the exploration. Times are on the clocks of the two nodes.
 type pairState struct {
-	r      Requester
-	s      Supporter
-	clocks [2]base.Instant
-	inc    [2]base.Incarnation
+	requester Requester
+	supporter Supporter
+	clocks    [2]base.Instant
+	inc       [2]base.Incarnation
 
 	asks    []Request
 	answers []Answer
@@ -37,20 +37,20 @@ type pairState struct {
 
 func (p *pairState) clone() *pairState {
 	c := *p
-	c.r.peers = map[base.NodeID]*peer{}
-	for id, q := range p.r.peers {
+	c.requester.peers = map[base.NodeID]*peer{}
+	for id, q := range p.requester.peers {
 		x := *q
 		x.inflight = slices.Clone(q.inflight)
-		c.r.peers[id] = &x
+		c.requester.peers[id] = &x
 	}
-	rand := *p.r.rand
-	c.r.rand = &rand
-	c.s.promises = map[base.NodeID]*promise{}
-	for id, q := range p.s.promises {
+	rand := *p.requester.rand
+	c.requester.rand = &rand
+	c.supporter.promises = map[base.NodeID]*promise{}
+	for id, q := range p.supporter.promises {
 		x := *q
-		c.s.promises[id] = &x
+		c.supporter.promises[id] = &x
 	}
-	c.s.order, c.r.order = slices.Clone(p.s.order), slices.Clone(p.r.order)
+	c.supporter.order, c.requester.order = slices.Clone(p.supporter.order), slices.Clone(p.requester.order)
 	c.asks, c.answers, c.given = slices.Clone(p.asks), slices.Clone(p.answers), slices.Clone(p.given)
 	return &c
 }
@@ -58,7 +58,7 @@ func (p *pairState) clone() *pairState {
 // key identifies a state: equal keys have the same future. Only differences between times matter.
 func (p *pairState) key() string {
 	var q peer
-	if x := p.r.peers[2]; x != nil {
+	if x := p.requester.peers[2]; x != nil {
 		q = *x
 	}
 	var flying []string
@@ -66,7 +66,7 @@ func (p *pairState) key() string {
 		flying = append(flying, fmt.Sprint(f.seq, p.clocks[0]-f.sent))
 	}
 	prom := promise{}
-	if x := p.s.promises[1]; x != nil {
+	if x := p.supporter.promises[1]; x != nil {
 		prom = *x
 	}
 	left := func(until, now base.Instant) base.Instant { return max(until-now, -1) }
@@ -78,7 +78,7 @@ func (p *pairState) key() string {
 	}
 	return fmt.Sprint(q.token, left(q.until, p.clocks[0]), flying, prom.incarnation,
 		prom.epoch, prom.live, left(prom.until, p.clocks[1]),
-		min(p.clocks[1]-p.s.started, base.Instant(p.s.cfg.MaxDuration)+1), p.inc, p.asks, p.answers,
+		min(p.clocks[1]-p.supporter.started, base.Instant(p.supporter.cfg.MaxDuration)+1), p.inc, p.asks, p.answers,
 		p.leads, p.released, tok(p.fort), tok(p.counted), p.given, p.voted)
 }
 
@@ -108,7 +108,7 @@ func (p *pairState) startRequester() {
 		panic(err)
 	}
 	r.SetPeers(p.clocks[0], []base.NodeID{2})
-	p.r = *r
+	p.requester = *r
 }
 
 func (p *pairState) startSupporter() {
@@ -117,7 +117,7 @@ func (p *pairState) startSupporter() {
 	if err != nil {
 		panic(err)
 	}
-	p.s, p.fort = *s, nil
+	p.supporter, p.fort = *s, nil
 }
 
 // leased reports whether the leader counts on the follower.
@@ -125,7 +125,7 @@ func (p *pairState) leased() bool {
 	if !p.leads || p.counted == nil {
 		return false
 	}
-	token, until := p.r.Support(2)
+	token, until := p.requester.Support(2)
 	return token == *p.counted && p.clocks[0] < until
 }
 
@@ -146,9 +146,9 @@ func (p *pairState) next(drift base.Instant) (out []*pairState) {
 	}
 	if len(p.asks) < 2 {
 		do(func(c *pairState) {
-			c.r.nextRequestAt = c.clocks[0]
-			c.r.Synced(c.clocks[0])
-			asks, _ := c.r.Due(c.clocks[0])
+			c.requester.nextRequestAt = c.clocks[0]
+			c.requester.Synced(c.clocks[0])
+			asks, _ := c.requester.Due(c.clocks[0])
 			c.asks = append(c.asks, asks[0].Request)
 		})
 	}
@@ -162,7 +162,7 @@ func (p *pairState) next(drift base.Instant) (out []*pairState) {
 	}
 	for i := range p.answers {
 		do(func(c *pairState) {
-			c.r.Answered(c.clocks[0], 2, c.answers[i])
+			c.requester.Answered(c.clocks[0], 2, c.answers[i])
 			c.answers = slices.Delete(c.answers, i, i+1)
 		})
 	}
@@ -188,14 +188,14 @@ func (p *pairState) next(drift base.Instant) (out []*pairState) {
 	if p.released && p.fort != nil {
 		do(func(c *pairState) { c.fort = nil })
 	}
-	if !p.voted && p.fort == nil && !p.s.Silent(p.clocks[1]) {
+	if !p.voted && p.fort == nil && !p.supporter.Silent(p.clocks[1]) {
 		do(func(c *pairState) { c.voted = true })
 	}
 	return out
 }
 
 func (p *pairState) deliverAsk(i int, keep bool) {
-	a, ended, err := p.s.Requested(p.clocks[1], 1, p.asks[i])
+	a, ended, err := p.supporter.Requested(p.clocks[1], 1, p.asks[i])
 	p.end(ended)
 	if err == nil && len(p.answers) < 2 {
 		p.answers = append(p.answers, a)
@@ -207,7 +207,7 @@ func (p *pairState) deliverAsk(i int, keep bool) {
 
 // fortify delivers a FortifyRequest at once. A late one has the same effect as one that is sent late, or is refused.
 func (p *pairState) fortify() {
-	token, inc, ok := p.s.Supports(1)
+	token, inc, ok := p.supporter.Supports(1)
 	if !ok || inc != p.inc[0] || p.voted {
 		return
 	}
@@ -217,7 +217,7 @@ func (p *pairState) fortify() {
 	}
 }
 
-func (p *pairState) withdraw() { p.end(p.s.Withdraw(p.clocks[1])) }
+func (p *pairState) withdraw() { p.end(p.supporter.Withdraw(p.clocks[1])) }
 
 func (p *pairState) end(ended []Ended) {
 	for _, e := range ended {
@@ -232,7 +232,7 @@ func explore(depth int, drift base.Instant) (states int, wrong string) {
 	first := &pairState{clocks: [2]base.Instant{100_000 * ms, 7_000 * ms}, leads: true}
 	first.startRequester()
 	first.startSupporter()
-	first.s.started -= base.Instant(exploreMax) + 1
+	first.supporter.started -= base.Instant(exploreMax) + 1
 	seen := map[string]bool{first.key(): true}
 	level := []*pairState{first}
 	for range depth {

@@ -14,27 +14,28 @@ type Requester struct {
 	peers     map[base.NodeID]*peer
 	order     []base.NodeID // keys of peers, sorted, so that requests do not depend on map order
 	seq       uint64
-	busy      bool
+	busy      bool          // the node leads an active range
 	interval  time.Duration // between the last requests and the next ones, without jitter
 	slowUntil base.Instant  // until then, requests ask for longer support because messages were slow
-	// One time for all peers: they also withdraw together, and then elect without waiting for each other.
+	// All peers are asked at the same time. If this node fails, they then withdraw their support together, and can
+	// elect new leaders without waiting for each other.
 	nextRequestAt base.Instant
 	lastSync      base.Instant // start of the latest synced write that this node's disk has completed
 
 	slowSync      time.Duration // duration of the slowest recent sync
-	slowSyncUntil base.Instant  // when a quicker one may replace it
+	slowSyncUntil base.Instant  // from then on, a quicker sync may replace slowSync
 }
 
 // peer is the state of one supporter.
 type peer struct {
-	token     Token
-	until     base.Instant  // end of the support under token, on this node's clock
-	valid     bool          // the support had not expired at the last call of Lost
-	connected base.Instant  // arrival of the first answer of the peer's current process
-	roundTrip time.Duration // smoothed round-trip time of requests; 0 if unknown
-	inflight  []inflight    // unanswered requests, oldest first; at most maxInflight
+	token       Token
+	until       base.Instant  // end of the support under token, on this node's clock
+	valid       bool          // the support had not expired at the last call of Lost
+	connectedAt base.Instant  // arrival of the first answer of the peer's current process
+	roundTrip   time.Duration // smoothed round-trip time of requests; 0 if unknown
+	inflight    []inflight    // unanswered requests, oldest first; at most maxInflight
 
-	// The shortest round trips of the present and the previous distanceWindow, and the end of the present one.
+	// The shortest round trips of the current and the previous distanceWindow, and the end of the current window.
 	shortest, shortestBefore time.Duration
 	windowEnd                base.Instant
 }
@@ -51,8 +52,8 @@ const maxInflight = 16
 // slowFor is how long a node requests longer support after a late request or answer. On an overloaded machine or a slow
 // network, short promises would expire, and the resulting elections would add load.
 //
-// The delays of a start predict nothing, and do not count: the first request waits for the store to open and for
-// loans to end, and those before a peer's first answer wait for its connection.
+// Delays during startup say nothing about load, and do not count. The first request waits for the store to open and for
+// lent leases to end, and the requests before a peer's first answer wait for the connection to that peer.
 const slowFor = 5 * time.Second
 
 // Ask is a request to send to a node.
@@ -98,7 +99,7 @@ func (r *Requester) SetPeers(now base.Instant, nodes []base.NodeID) {
 	slices.Sort(r.order)
 }
 
-// Busy sets whether this node leads an active range. If it newly does, the next requests are due at once.
+// Busy sets whether this node leads an active range. When the node becomes busy, the next requests are due at once.
 func (r *Requester) Busy(now base.Instant, busy bool) {
 	if busy && !r.busy {
 		r.nextRequestAt = min(r.nextRequestAt, now)
@@ -106,9 +107,9 @@ func (r *Requester) Busy(now base.Instant, busy bool) {
 	r.busy = busy
 }
 
-// Join is called with each request of a peer, and reports whether it made this node's requests due. An idle node sends
-// them together with those of an idle peer if at least half of its interval has passed. So idle nodes fall into step,
-// and each wakes up once per interval, instead of once for itself and once for every peer.
+// Join is called with each request of a peer, and reports whether this node's own requests are now due. An idle node
+// sends its requests early, together with those of an idle peer, if at least half of its interval has passed. So idle
+// nodes synchronize, and each wakes up once per interval, instead of once for itself and once for every peer.
 func (r *Requester) Join(now base.Instant, q Request) (due bool) {
 	if due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.interval/2; due {
 		r.nextRequestAt = min(r.nextRequestAt, now)
@@ -119,8 +120,8 @@ func (r *Requester) Join(now base.Instant, q Request) (due bool) {
 // Synced records the completion of a synced write that started at began.
 func (r *Requester) Synced(began base.Instant) { r.lastSync = max(r.lastSync, began) }
 
-// SyncTook records the duration of a sync. A disk that is slow, but completes its syncs, is not stale: if it were, a
-// backup on all machines would leave no node that may lead.
+// SyncTook records the duration of a sync. A disk that is slow, but completes its syncs, does not count as stale.
+// Otherwise a backup that runs on all machines at once would leave no node that may lead.
 func (r *Requester) SyncTook(now base.Instant, d time.Duration) {
 	if d >= r.slowSync || now >= r.slowSyncUntil {
 		r.slowSync, r.slowSyncUntil = min(d, maxSlowSync), now.Add(slowFor)
@@ -130,12 +131,13 @@ func (r *Requester) SyncTook(now base.Instant, d time.Duration) {
 // DiskStale reports whether the disk has completed no write for so long that the node must not request support, because
 // a node that cannot write must not lead. The caller should then make a small synced write and report it with Synced.
 func (r *Requester) DiskStale(now base.Instant) bool {
-	return now.Sub(r.lastSync) >= r.diskLimit()+2*r.slowSync // lastSync is the start of one sync, and the next must end
+	// lastSync is the start of a sync, and only advances when the next sync ends. So allow for two slow syncs.
+	return now.Sub(r.lastSync) >= r.diskLimit()+2*r.slowSync
 }
 
-// Probe reports whether to write to the disk now, because there were no other writes, and otherwise when to ask again.
-// This is early enough to keep an idle disk from becoming stale. An idle node does not wake up for it: its next
-// requests are due within half of the limit.
+// Probe reports whether the caller should write to the disk now, so that an unused disk does not become stale. If not,
+// next is when to call again. On an idle node next is Never: the node wakes up for its next requests anyway, within
+// half of the disk limit.
 func (r *Requester) Probe(now base.Instant) (due bool, next base.Instant) {
 	at := r.lastSync.Add(r.diskLimit() / 2)
 	if at <= now || !r.busy {
@@ -184,7 +186,8 @@ func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
 }
 
 // pace returns the time until the next requests, and the duration to ask for. When messages are slow, a busy node asks
-// for longer and less often, so that it adds less to an overload. Any node asks early enough for its farthest peer.
+// less often and for longer support, so that it adds less to an overload. An idle node shortens its interval by the
+// round trip to its farthest peer, so that the answer arrives in time.
 func (r *Requester) pace(now base.Instant) (interval, duration time.Duration) {
 	slowInterval := max(r.cfg.Interval, r.cfg.IdleInterval/2)
 	switch {
@@ -226,13 +229,13 @@ func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fres
 	f := p.inflight[i]
 	p.inflight = slices.Delete(p.inflight, i, i+1)
 	if p.token.Incarnation < a.Token.Incarnation {
-		p.connected = now
+		p.connectedAt = now
 	}
 	if p.token.Less(a.Token) {
 		p.token, p.until, p.valid = a.Token, 0, false
 	}
 	p.recordRoundTrip(now, now.Sub(f.sent))
-	if f.sent >= p.connected && now.Sub(f.sent) > r.cfg.Duration/4 {
+	if f.sent >= p.connectedAt && now.Sub(f.sent) > r.cfg.Duration/4 {
 		r.slowUntil = now.Add(slowFor)
 	}
 	p.until = max(p.until, f.sent.Add(relianceOf(f.duration)))

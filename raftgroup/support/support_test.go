@@ -115,7 +115,7 @@ func TestIncarnations(t *testing.T) {
 	}
 }
 
-func TestForgedAndSenseless(t *testing.T) {
+func TestInvalidMessagesAreRejected(t *testing.T) {
 	r, s := pair(t, 0)
 	for _, q := range []Request{{0, 1, time.Millisecond}, {1, 1, 0}, {1, 1, -1}, {1, 1, time.Hour}} {
 		if _, _, err := s.Requested(0, 1, q); err == nil {
@@ -178,16 +178,16 @@ func TestSilentAfterStart(t *testing.T) {
 // world has a requester and a supporter whose clocks run at different rates, and an unreliable network between them.
 // Times are in true time; drift is in thousandths.
 type world struct {
-	rand    *base.Rand
-	now     time.Duration
-	drift   [2]int64
-	offset  [2]base.Instant
-	r       *Requester
-	s       *Supporter
-	inc     [2]base.Incarnation
-	asks    []Request
-	answers []Answer
-	relied  int
+	rand      *base.Rand
+	now       time.Duration
+	drift     [2]int64
+	offset    [2]base.Instant
+	requester *Requester
+	supporter *Supporter
+	inc       [2]base.Incarnation
+	asks      []Request
+	answers   []Answer
+	relied    int
 }
 
 func (w *world) clock(i int) base.Instant {
@@ -197,24 +197,24 @@ func (w *world) clock(i int) base.Instant {
 func (w *world) start(t testing.TB, i int) {
 	w.inc[i]++
 	if i == 0 {
-		w.r = must[*Requester](t)(NewRequester(config(1, w.inc[0]), w.clock(0)))
-		w.r.SetPeers(w.clock(0), []base.NodeID{2})
+		w.requester = must[*Requester](t)(NewRequester(config(1, w.inc[0]), w.clock(0)))
+		w.requester.SetPeers(w.clock(0), []base.NodeID{2})
 	} else {
-		w.s = must[*Supporter](t)(NewSupporter(config(2, w.inc[1]), w.clock(1)))
+		w.supporter = must[*Supporter](t)(NewSupporter(config(2, w.inc[1]), w.clock(1)))
 	}
 }
 
 // broken returns how the promise that the requester relies on is violated, or an empty string.
 func (w *world) broken() string {
-	token, until := w.r.Support(2)
+	token, until := w.requester.Support(2)
 	if until <= w.clock(0) {
 		return ""
 	}
 	w.relied++
-	if w.s.Silent(w.clock(1)) && token.Incarnation < w.inc[1] {
+	if w.supporter.Silent(w.clock(1)) && token.Incarnation < w.inc[1] {
 		return "" // it does not know the promise, and does not act against it
 	}
-	held, inc, ok := w.s.Supports(1)
+	held, inc, ok := w.supporter.Supports(1)
 	if ok && held == token && inc == w.inc[0] {
 		return ""
 	}
@@ -233,14 +233,14 @@ func (w *world) step(t testing.TB) {
 	case x < 10:
 		w.start(t, 1)
 	case x < 400:
-		w.r.Synced(w.clock(0))
-		asks, _ := w.r.Due(w.clock(0))
+		w.requester.Synced(w.clock(0))
+		asks, _ := w.requester.Due(w.clock(0))
 		for _, a := range asks {
 			w.asks = append(w.asks, a.Request)
 		}
 	case x < 700 && len(w.asks) > 0:
 		i := int(w.rand.Int63n(int64(len(w.asks))))
-		if a, _, err := w.s.Requested(w.clock(1), 1, w.asks[i]); err == nil && w.rand.Int63n(10) > 0 {
+		if a, _, err := w.supporter.Requested(w.clock(1), 1, w.asks[i]); err == nil && w.rand.Int63n(10) > 0 {
 			w.answers = append(w.answers, a)
 		}
 		if w.rand.Int63n(10) > 0 { // otherwise it is delivered again
@@ -248,10 +248,10 @@ func (w *world) step(t testing.TB) {
 		}
 	case x < 900 && len(w.answers) > 0:
 		i := int(w.rand.Int63n(int64(len(w.answers))))
-		w.r.Answered(w.clock(0), 2, w.answers[i])
+		w.requester.Answered(w.clock(0), 2, w.answers[i])
 		w.answers = append(w.answers[:i], w.answers[i+1:]...)
 	default:
-		w.s.Withdraw(w.clock(1))
+		w.supporter.Withdraw(w.clock(1))
 	}
 }
 
@@ -265,10 +265,10 @@ func chaos(t testing.TB, seed uint64, drift int64) (string, int) {
 	w.drift[w.rand.Int63n(2)] = drift // the worst case is frequent
 	w.start(t, 0)
 	w.start(t, 1)
-	w.s.started -= 2 * base.Instant(time.Second)
+	w.supporter.started -= 2 * base.Instant(time.Second)
 	for range 400 {
 		w.step(t)
-		w.s.Withdraw(w.clock(1)) // as early as allowed
+		w.supporter.Withdraw(w.clock(1)) // as early as allowed
 		if what := w.broken(); what != "" {
 			return what, w.relied
 		}
@@ -418,7 +418,8 @@ func TestSlowDiskIsNotStale(t *testing.T) {
 	}
 }
 
-// Otherwise two distant idle nodes answer each request with one of their own, and three multiply them.
+// Joining that early would make two distant idle nodes answer each request with a request. With three nodes, the
+// requests would multiply.
 func TestDistantIdleNodeDoesNotJoinRightAfterItsRequests(t *testing.T) {
 	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 1}, 0))
 	r.SetPeers(0, []base.NodeID{2})

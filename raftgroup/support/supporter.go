@@ -23,29 +23,30 @@ type promise struct {
 	until       base.Instant // on this node's clock
 	live        bool         // not withdrawn
 
-	duration    time.Duration // of the last request
+	duration    time.Duration // length of support that the last request asked for
 	refused     bool          // a connection was refused or reset since the last request
-	silentSince base.Instant  // set when it is withdrawn
+	silentSince base.Instant  // set when the support is withdrawn; see Ended.SilentSince
 }
 
 // Cause is the evidence that a leader is gone.
 type Cause uint8
 
-// Causes. Only Silent leaves hope that the leader continues.
+// Causes. Followers wait for their leader to return only if the cause is Silent.
 const (
 	Silent    Cause = iota // no request has arrived: the node may be paused, overloaded, cut off or dead
-	Refused                // besides, its machine has refused or reset a connection
+	Refused                // the node is silent, and its machine has refused or reset a connection
 	Restarted              // a new incarnation has sent a request
 	Released               // the leader of one range has stepped down; a Supporter never reports this
 )
 
-// Ended reports the end of a period of support. Fortifications for that node under that token are void. The same end
-// is reported again when there is more evidence than silence.
+// Ended reports the end of a period of support. Fortifications for that node under that token are void. An end with the
+// cause Silent is reported a second time if a more definite cause becomes known.
 type Ended struct {
 	Node  base.NodeID
 	Token Token
 	Cause Cause
-	// SilentSince is the time by which the next request was due, plus the time for which the caller itself was late.
+	// SilentSince is when the requester's next request was due. If this node calls Withdraw late, SilentSince is later
+	// by the same amount, so that a local pause does not count against the requester.
 	SilentSince base.Instant
 }
 
@@ -99,15 +100,17 @@ func (s *Supporter) Withdraw(now base.Instant) (ended []Ended) {
 	for _, id := range s.order {
 		p := s.promises[id]
 		if p.live && p.until < now {
-			p.live, p.silentSince = false, now.Add(-p.duration/2) // a duration has at least two intervals
+			// The next request was due after half of the duration at the latest (see Config.Validate).
+			p.live, p.silentSince = false, now.Add(-p.duration/2)
 			ended = append(ended, s.ended(id, p))
 		}
 	}
 	return ended
 }
 
-// Refused records that the machine of a node has refused or reset a connection, and returns the support whose end has a
-// new cause. It never shortens a promise, because a firewall may answer for a node that lives.
+// Refused records that the machine of a node has refused or reset a connection. If the support for that node has
+// already ended, Refused returns that end again with the new cause. It never shortens a promise, because a firewall may
+// refuse connections to a node that is still running.
 func (s *Supporter) Refused(id base.NodeID) []Ended {
 	p := s.promises[id]
 	if p == nil || p.refused {
@@ -150,6 +153,7 @@ func (s *Supporter) Supports(id base.NodeID) (Token, base.Incarnation, bool) {
 	return s.token(p), p.incarnation, true
 }
 
-// Silent reports whether promises of earlier processes of this node may still be in force, so that it must neither vote
-// nor campaign. It states the rule for this package's model; raftgroup.Config.SilenceLimit enforces it.
+// Silent reports whether promises of earlier processes of this node may still be in force, so that the node must
+// neither vote nor campaign. This package's model test uses it. In a node, raftgroup.Config.SilenceLimit enforces the
+// same rule.
 func (s *Supporter) Silent(now base.Instant) bool { return now.Sub(s.started) <= s.cfg.MaxDuration }
