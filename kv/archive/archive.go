@@ -13,8 +13,9 @@
 //	checksum  8 bytes, xxhash64 of the block's offset in the file, its kind, its length and its payload
 //	payload
 //
-// Because the checksum covers the offset, a missing, duplicate or misplaced block is detected at once. The file's
-// length and final hash are those of an etcd snapshot: etcd's client checks the length to detect an incomplete file.
+// Because the checksum covers the offset, a missing, duplicate or misplaced block is detected at once. The padding and
+// the final hash follow the format of etcd's snapshots, because etcd's client checks the length to detect an incomplete
+// file.
 //
 // The package only knows versions of client keys, not ranges or stores.
 package archive

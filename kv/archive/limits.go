@@ -2,12 +2,13 @@ package archive
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// ArchivePageBytes limits the data examined by one request for a snapshot of client data. archiveBlockBytes limits
-	// a block of the snapshot file: a page and one pair of maximum size, far less than a frame. ArchiveBytesPerSecond
-	// limits the total rate at which a node reads for snapshots, and ArchivePagesAtOnce the pages that it reads in
-	// parallel for others, as for checksums.
-	ArchivePageBytes      = 1 << 20
-	archiveBlockBytes     = 4 << 20
+	// ArchivePageBytes limits the data that one request for a page of a snapshot examines.
+	ArchivePageBytes = 1 << 20
+	// archiveBlockBytes limits a block of the file. A block must hold a page plus one key and value of maximum size,
+	// and fit into a transport frame.
+	archiveBlockBytes = 4 << 20
+	// ArchiveBytesPerSecond limits the total rate at which a node reads for snapshots.
 	ArchiveBytesPerSecond = 64 << 20
-	ArchivePagesAtOnce    = 2
+	// ArchivePagesAtOnce limits the pages that a node reads concurrently on behalf of other nodes.
+	ArchivePagesAtOnce = 2
 )

@@ -32,15 +32,15 @@ type Summary struct {
 	SHA256 [sha256.Size]byte // the file's final hash
 }
 
-// Read reads and verifies a whole file, and nothing after it. It returns a *Damaged or a *Foreign for a corrupt file.
-// The visitor has received the contents before the corruption by then, so a caller that acts on them should verify the
-// file with a first pass.
+// Read reads and verifies a whole file, after which r must end. It returns a *Damaged error for a corrupt file, and a
+// *Foreign error for a file of another format. The visitor receives everything that precedes a corruption, so a caller
+// that acts on the contents should verify the file in a first pass.
 func Read(r io.Reader, v *Visitor) (Summary, error) {
-	f := &reader{r: r, sum: sha256.New(), v: v}
+	f := &reader{input: r, sum: sha256.New(), visitor: v}
 	if err := f.readMagic(); err != nil {
 		return Summary{}, err
 	}
-	for f.last != Ending {
+	for f.lastKind != Ending {
 		if err := f.block(); err != nil {
 			return Summary{}, err
 		}
@@ -50,19 +50,19 @@ func Read(r io.Reader, v *Visitor) (Summary, error) {
 
 // reader is the state of Read.
 type reader struct {
-	r   io.Reader
-	v   *Visitor
-	sum hash.Hash
-	at  int64
-	buf []byte
+	input   io.Reader
+	visitor *Visitor
+	sum     hash.Hash
+	offset  int64
+	buf     []byte
 
-	last    Kind
-	space   *archivepb.Keyspace
-	names   map[string]bool
-	current archivepb.KeyspaceEnd
-	total   archivepb.Ending
-	order   order
-	lease   uint64 // id of the last one
+	lastKind  Kind
+	keyspace  *archivepb.Keyspace
+	names     map[string]bool
+	current   archivepb.KeyspaceEnd
+	total     archivepb.Ending
+	order     order
+	lastLease uint64 // ID of the previous lease; IDs must ascend
 }
 
 // readBytes reads n bytes, which are valid until the next call.
@@ -71,10 +71,10 @@ func (f *reader) readBytes(n int) ([]byte, error) {
 		f.buf = make([]byte, n)
 	}
 	b := f.buf[:n]
-	got, err := io.ReadFull(f.r, b)
-	f.at += int64(got)
+	got, err := io.ReadFull(f.input, b)
+	f.offset += int64(got)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return nil, &Damaged{f.at, "unexpected end of file"}
+		return nil, &Damaged{f.offset, "unexpected end of file"}
 	}
 	return b, err
 }
@@ -103,7 +103,7 @@ const boltMagic = 0xED0CDAED
 
 // block reads a block.
 func (f *reader) block() error {
-	at := f.at
+	at := f.offset
 	h, err := f.readBytes(headerLen)
 	if err != nil {
 		return err
@@ -121,10 +121,10 @@ func (f *reader) block() error {
 	if checksum(at, k, payload) != want {
 		return &Damaged{at, "block checksum mismatch"}
 	}
-	if !follows(k, f.last) {
+	if !follows(k, f.lastKind) {
 		return &Damaged{at, fmt.Sprintf("unexpected block of type %s", k)}
 	}
-	f.last = k
+	f.lastKind = k
 	return f.dispatch(at, k, payload)
 }
 
@@ -147,26 +147,27 @@ func follows(k, last Kind) bool {
 func (f *reader) dispatch(at int64, k Kind, payload []byte) error {
 	switch k {
 	case Beginning:
-		return decodeBlock(at, payload, &archivepb.Beginning{}, nil, f.v.Beginning)
+		return decodeBlock(at, payload, &archivepb.Beginning{}, nil, f.visitor.Beginning)
 	case Keyspace:
-		return decodeBlock(at, payload, &archivepb.Keyspace{}, f.beginKeyspace, f.v.Keyspace)
+		return decodeBlock(at, payload, &archivepb.Keyspace{}, f.beginKeyspace, f.visitor.Keyspace)
 	case Versions:
 		return f.versions(at, payload)
 	case Leases:
-		return decodeBlock(at, payload, &archivepb.Leases{}, f.leases, f.v.Leases)
+		return decodeBlock(at, payload, &archivepb.Leases{}, f.leases, f.visitor.Leases)
 	case KeyspaceEnd:
-		return decodeBlock(at, payload, &archivepb.KeyspaceEnd{}, f.endKeyspace, f.v.KeyspaceEnd)
+		return decodeBlock(at, payload, &archivepb.KeyspaceEnd{}, f.endKeyspace, f.visitor.KeyspaceEnd)
 	}
 	return decodeBlock(at, payload, &archivepb.Ending{}, func(e *archivepb.Ending) string {
 		if e.Keyspaces != f.total.Keyspaces || e.Versions != f.total.Versions || e.Leases != f.total.Leases {
 			return "wrong number of keyspaces, versions or leases"
 		}
 		return ""
-	}, f.v.Ending)
+	}, f.visitor.Ending)
 }
 
-// decodeBlock decodes the message of a block, checks it, and passes it to the visitor's function to.
-func decodeBlock[M proto.Message](at int64, payload []byte, m M, check func(M) string, to func(M) error) error {
+// decodeBlock decodes the message of a block, checks it, and passes it to visit. check returns a description of the
+// problem, or "". Both functions may be nil.
+func decodeBlock[M proto.Message](at int64, payload []byte, m M, check func(M) string, visit func(M) error) error {
 	if err := proto.Unmarshal(payload, m); err != nil {
 		return &Damaged{at, err.Error()}
 	}
@@ -175,10 +176,10 @@ func decodeBlock[M proto.Message](at int64, payload []byte, m M, check func(M) s
 			return &Damaged{at, why}
 		}
 	}
-	if to == nil {
+	if visit == nil {
 		return nil
 	}
-	return to(m)
+	return visit(m)
 }
 
 func (f *reader) beginKeyspace(k *archivepb.Keyspace) string {
@@ -189,16 +190,16 @@ func (f *reader) beginKeyspace(k *archivepb.Keyspace) string {
 		return fmt.Sprintf("invalid keyspace %q at revision %d", k.Name, k.Revision)
 	}
 	f.names[k.Name] = true
-	f.space, f.current, f.order, f.lease = k, archivepb.KeyspaceEnd{}, order{}, 0
+	f.keyspace, f.current, f.order, f.lastLease = k, archivepb.KeyspaceEnd{}, order{}, 0
 	return ""
 }
 
 func (f *reader) endKeyspace(e *archivepb.KeyspaceEnd) string {
 	switch {
 	case e.Versions != f.current.Versions || e.Leases != f.current.Leases:
-		return fmt.Sprintf("keyspace %s: wrong number of versions or leases", f.space.Name)
-	case e.Compacted < -1 || e.Compacted > f.space.Revision:
-		return fmt.Sprintf("keyspace %s: invalid compaction revision %d", f.space.Name, e.Compacted)
+		return fmt.Sprintf("keyspace %s: wrong number of versions or leases", f.keyspace.Name)
+	case e.Compacted < -1 || e.Compacted > f.keyspace.Revision:
+		return fmt.Sprintf("keyspace %s: invalid compaction revision %d", f.keyspace.Name, e.Compacted)
 	}
 	f.total.Keyspaces++
 	f.total.Versions += e.Versions
@@ -208,10 +209,10 @@ func (f *reader) endKeyspace(e *archivepb.KeyspaceEnd) string {
 
 func (f *reader) leases(l *archivepb.Leases) string {
 	for _, rec := range l.Leases {
-		if uint64(rec.GetId()) <= f.lease || rec.GetTtl() < 1 {
+		if uint64(rec.GetId()) <= f.lastLease || rec.GetTtl() < 1 {
 			return fmt.Sprintf("invalid or misplaced lease %x with a TTL of %d s", rec.GetId(), rec.GetTtl())
 		}
-		f.lease = uint64(rec.GetId())
+		f.lastLease = uint64(rec.GetId())
 		f.current.Leases++
 	}
 	return ""
@@ -219,18 +220,18 @@ func (f *reader) leases(l *archivepb.Leases) string {
 
 func (f *reader) versions(at int64, payload []byte) error {
 	err := EachVersion(payload, func(v *Version) error {
-		if !f.order.next(v) || int64(v.Revision) > f.space.Revision {
+		if !f.order.next(v) || int64(v.Revision) > f.keyspace.Revision {
 			return &Damaged{at, fmt.Sprintf("misplaced version %d of key %q", v.Revision, v.Key)}
 		}
 		f.current.Versions++
-		if f.v.Version == nil {
+		if f.visitor.Version == nil {
 			return nil
 		}
 		rec, err := eval.DecodeRecord(v.Revision, v.Record)
 		if err != nil {
 			return err
 		}
-		return f.v.Version(v, &rec)
+		return f.visitor.Version(v, &rec)
 	})
 	if errors.Is(err, errVersions) {
 		return &Damaged{at, err.Error()}
@@ -240,7 +241,7 @@ func (f *reader) versions(at int64, payload []byte) error {
 
 // tail reads and checks the padding and the final hash.
 func (f *reader) tail() (Summary, error) {
-	at := f.at
+	at := f.offset
 	zeros, err := f.readBytes(int(padding(at)))
 	if err != nil {
 		return Summary{}, err
@@ -249,20 +250,20 @@ func (f *reader) tail() (Summary, error) {
 	if bytes.Count(zeros, []byte{0}) != len(zeros) {
 		return Summary{}, &Damaged{at, "padding is not zero"}
 	}
-	at = f.at
+	at = f.offset
 	sum, err := f.readBytes(sha256.Size)
 	if err != nil {
 		return Summary{}, err
 	}
-	s := Summary{Bytes: f.at, SHA256: [sha256.Size]byte(sum)}
+	s := Summary{Bytes: f.offset, SHA256: [sha256.Size]byte(sum)}
 	if !bytes.Equal(f.sum.Sum(nil), sum) {
 		return Summary{}, &Damaged{at, "file checksum mismatch"}
 	}
-	if _, err := io.ReadFull(f.r, f.buf[:1]); !errors.Is(err, io.EOF) {
+	if _, err := io.ReadFull(f.input, f.buf[:1]); !errors.Is(err, io.EOF) {
 		if err != nil {
 			return Summary{}, err
 		}
-		return Summary{}, &Damaged{f.at, "data after the end of the snapshot"}
+		return Summary{}, &Damaged{f.offset, "data after the end of the snapshot"}
 	}
 	return s, nil
 }

@@ -22,7 +22,7 @@ import (
 // Encoder encodes the payload of a Versions block.
 type Encoder struct {
 	out   []byte
-	key   []byte // of the previous version
+	key   []byte // the key of the previous version
 	count int
 }
 

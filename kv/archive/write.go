@@ -18,9 +18,9 @@ import (
 // Writer writes a file to a stream. The caller must write the blocks in the order of the format, and must stop after an
 // error.
 type Writer struct {
-	w   io.Writer
-	sum hash.Hash
-	at  int64
+	output io.Writer
+	sum    hash.Hash
+	offset int64
 
 	current *archivepb.KeyspaceEnd // totals of the current keyspace
 	total   archivepb.Ending
@@ -28,7 +28,7 @@ type Writer struct {
 
 // NewWriter starts a file.
 func NewWriter(w io.Writer, b *archivepb.Beginning) (*Writer, error) {
-	f := &Writer{w: w, sum: sha256.New()}
+	f := &Writer{output: w, sum: sha256.New()}
 	if err := f.write([]byte(magic)); err != nil {
 		return nil, err
 	}
@@ -66,10 +66,10 @@ func (f *Writer) Close() error {
 	if err := f.message(Ending, &f.total); err != nil {
 		return err
 	}
-	if err := f.write(make([]byte, padding(f.at))); err != nil {
+	if err := f.write(make([]byte, padding(f.offset))); err != nil {
 		return err
 	}
-	_, err := f.w.Write(f.sum.Sum(nil))
+	_, err := f.output.Write(f.sum.Sum(nil))
 	return err
 }
 
@@ -88,7 +88,7 @@ func (f *Writer) block(k Kind, payload []byte) error {
 	if len(payload) > archiveBlockBytes {
 		return fmt.Errorf("archive: block of %d bytes exceeds the maximum size", len(payload))
 	}
-	h := appendHeader(make([]byte, 0, headerLen), f.at, k, payload)
+	h := appendHeader(make([]byte, 0, headerLen), f.offset, k, payload)
 	if err := f.write(h); err != nil {
 		return err
 	}
@@ -97,8 +97,8 @@ func (f *Writer) block(k Kind, payload []byte) error {
 
 func (f *Writer) write(b []byte) error {
 	_, _ = f.sum.Write(b) // a hash does not fail
-	n, err := f.w.Write(b)
-	f.at += int64(n)
+	n, err := f.output.Write(b)
+	f.offset += int64(n)
 	return err
 }
 

@@ -64,7 +64,7 @@ func TestCompactReclaimsSpace(t *testing.T) {
 
 // TestDiskErrorStopsCompaction: a disk error ends the compaction and stops the store.
 func TestDiskErrorStopsCompaction(t *testing.T) {
-	p, fatal := fills(t, errorfs.OpCreate, ".sst")
+	p, fatal := openFilling(t, errorfs.OpCreate, ".sst")
 	if err := p.Compact(t.Context(), engine.Span{
 		Start: []byte("a"),
 		End:   []byte("b"),

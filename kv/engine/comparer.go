@@ -23,8 +23,8 @@ var comparer = func() *pebble.Comparer {
 	return &c
 }()
 
-// immediateSuccessor appends the smallest prefix that is greater than the prefix a. No other prefix starts with a
-// terminated prefix, so its last byte is incremented. For other prefixes the successor has an additional zero byte.
+// immediateSuccessor appends the smallest prefix that is greater than the prefix a. If a ends with the terminator of a
+// user key, no other prefix can start with a, so its last byte is incremented. Otherwise a zero byte is appended.
 func immediateSuccessor(dst, a []byte) []byte {
 	dst = append(dst, a...)
 	if keys.EndsAtPrefix(a) {
@@ -63,24 +63,25 @@ func newRevisionCollector() pebble.BlockPropertyCollector {
 	return sstable.NewBlockIntervalCollector(revisionProperty, revisionMapper{}, nil)
 }
 
-// revisionFilter accepts blocks with revisions in [least, *below). It belongs to one iterator and is called on the
-// goroutine that moves it. Lowering *below is safe, because blocks accepted earlier only contain surplus keys.
+// revisionFilter accepts blocks with revisions in [minRevision, *below). It belongs to one iterator, and is called on
+// the goroutine that moves the iterator. Lowering *below is safe: at worst, blocks that were accepted earlier return
+// keys that are no longer needed.
 type revisionFilter struct {
 	sstable.BlockIntervalFilter
-	least uint64
-	below *base.Revision
+	minRevision uint64
+	below       *base.Revision
 }
 
-func newRevisionFilter(least base.Revision, below *base.Revision) pebble.BlockPropertyFilter {
-	f := &revisionFilter{least: uint64(max(0, least)), below: below}
-	f.Init(revisionProperty, f.least, 1<<64-1, nil)
+func newRevisionFilter(minRevision base.Revision, below *base.Revision) pebble.BlockPropertyFilter {
+	f := &revisionFilter{minRevision: uint64(max(0, minRevision)), below: below}
+	f.Init(revisionProperty, f.minRevision, 1<<64-1, nil)
 	return f
 }
 
 // Intersects implements pebble.BlockPropertyFilter.
 func (f *revisionFilter) Intersects(prop []byte) (bool, error) {
 	if f.below != nil {
-		f.SetInterval(f.least, uint64(max(0, *f.below)))
+		f.SetInterval(f.minRevision, uint64(max(0, *f.below)))
 	}
 	return f.BlockIntervalFilter.Intersects(prop)
 }

@@ -151,7 +151,8 @@ func TestCheckFilesFindsMissingFiles(t *testing.T) {
 	} {
 		t.Run(pattern, func(t *testing.T) {
 			p, dir, _ := usedStore(t)
-			check(t, p.Compact(t.Context(), engine.Span{Start: []byte("a"), End: []byte("z")})) // to idle the store
+			// So that no background work is left.
+			check(t, p.Compact(t.Context(), engine.Span{Start: []byte("a"), End: []byte("z")}))
 			check(t, os.RemoveAll(newest(t, dir, pattern)))
 			p.CheckFiles()
 			if _, err := p.Get([]byte("synced")); errors.Is(err, engine.ErrFileGone) != needed {
@@ -183,7 +184,7 @@ func TestCrashIsNotDamage(t *testing.T) {
 func TestStoreStaysLockedWithoutItsLockFile(t *testing.T) {
 	first, dir, _ := usedStore(t)
 	check(t, os.Remove(filepath.Join(dir, "LOCK")))
-	link := filepath.Join(t.TempDir(), "link") // within a process, Pebble knows the locked paths
+	link := filepath.Join(t.TempDir(), "link") // Pebble would recognize a path that this process has locked
 	check(t, os.Symlink(dir, link))
 	cfg := engine.PebbleConfig{Dir: link, ReadOnly: true, MustExist: true, OnFatal: func(error) {}}
 	if second, err := engine.OpenPebble(cfg); err == nil {

@@ -21,9 +21,10 @@ type DiskFaults struct {
 type DiskState struct {
 	StallSyncs bool          // syncs block until this is cleared
 	Slow       time.Duration // additional duration of each write and sync
-	FailReads, FailWrites,
-	FailSyncs bool // with EIO
-	Full bool // writes fail with ENOSPC
+	FailReads  bool          // reads fail with EIO
+	FailWrites bool          // writes fail with EIO
+	FailSyncs  bool          // syncs fail with EIO
+	Full       bool          // writes fail with ENOSPC
 }
 
 // NewDiskFaults returns a DiskFaults without any fault.

@@ -23,7 +23,7 @@ var ErrNotFound = errors.New("not found")
 // Span is [Start, End) of engine keys. Both must be set.
 type Span = keys.Span
 
-// Reader reads either a fixed or the current state, depending on its type.
+// Reader reads keys. A Snapshot shows a fixed state, while an Engine and a Batch show the current state.
 type Reader interface {
 	// Get returns a copy of the value, or ErrNotFound.
 	Get(key []byte) ([]byte, error)
@@ -106,9 +106,9 @@ type Engine interface {
 	NewIndexedBatch() Batch
 	NewSnapshot() Snapshot
 
-	// NewTable starts a table: sorted keys, and range deletions that apply below them. It can be ingested into this or
-	// another store. Keys must be added in ascending order. The table has the given format, or the store's own if that
-	// is older or format is 0.
+	// NewTable starts a table, which holds sorted keys, and range deletions that only affect older data. The table can
+	// be ingested into this or another store. Keys must be added in ascending order. If format is 0, or newer than the
+	// store's own format, the table gets the store's format.
 	NewTable(w io.WriteCloser, format TableFormat) (TableWriter, error)
 	// TableFormat returns the newest table format that this store reads.
 	TableFormat() TableFormat
@@ -131,12 +131,13 @@ type Engine interface {
 	OpenFile(path string) (File, error)
 	RemoveAll(path string) error
 
-	// Segments returns the directory of the log segments, on the engine's file system. A crash treats its files
-	// independently of the batches.
+	// Segments returns the directory of the Raft log's segments (kv/segments), on the engine's file system. Writes to
+	// segments and batches become durable independently, so a crash may keep either without the other.
 	Segments() SegmentDir
 
-	// Flush writes the memtables to disk. Size estimates the disk usage of a span in bytes.
+	// Flush writes the memtables to disk.
 	Flush() error
+	// Size estimates the disk usage of a span in bytes.
 	Size(Span) (uint64, error)
 	// Compact rewrites a span to reclaim the disk space of overwritten and deleted keys, and waits until this is done.
 	// It does not block reads or writes. If ctx ends, Compact returns, and the compactions that have started finish in
@@ -173,9 +174,9 @@ type TableWriter interface {
 // Metrics are the engine's counters since it was opened. They are for operators; replicated logic must not depend on
 // them.
 type Metrics struct {
-	Syncs           uint64 // of the write-ahead log and the log segments
-	BytesWritten    uint64 // to both, and to tables
-	DiskBytes       uint64 // without the log segments, whose size is bounded
+	Syncs           uint64 // syncs of the write-ahead log and the log segments
+	BytesWritten    uint64 // bytes written to the write-ahead log, the log segments and tables
+	DiskBytes       uint64 // disk usage without the log segments, whose size is bounded
 	LiveBytes       uint64 // part of DiskBytes: estimated size without overwritten and deleted data
 	MemtableBytes   uint64
 	BlockCacheBytes uint64

@@ -45,9 +45,9 @@ func wantEnded(t *testing.T, p *engine.Pebble) {
 	}
 }
 
-// fills opens a store with data in its memtable. Operations of this kind then fail with ENOSPC for files with this
-// suffix.
-func fills(t *testing.T, kind errorfs.OpKind, suffix string) (*engine.Pebble, chan error) {
+// openFilling opens a store with data in its memtable. Operations of the given kind then fail with ENOSPC on files with
+// the given suffix.
+func openFilling(t *testing.T, kind errorfs.OpKind, suffix string) (*engine.Pebble, chan error) {
 	t.Helper()
 	full := errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == kind && strings.HasSuffix(op.Path, suffix) {
@@ -66,7 +66,7 @@ func fills(t *testing.T, kind errorfs.OpKind, suffix string) (*engine.Pebble, ch
 
 // TestFullDiskStopsStore: a full disk during a flush stops the store. Pebble alone would retry forever.
 func TestFullDiskStopsStore(t *testing.T) {
-	p, fatal := fills(t, errorfs.OpCreate, ".sst")
+	p, fatal := openFilling(t, errorfs.OpCreate, ".sst")
 	if err := p.Flush(); !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("Flush: got error %v, want ENOSPC", err)
 	}
@@ -81,7 +81,7 @@ func TestFullDiskStopsStore(t *testing.T) {
 func TestFailedWALRotationStopsStore(t *testing.T) {
 	for name, kind := range map[string]errorfs.OpKind{"begin": errorfs.OpCreate, "write": errorfs.OpFileWrite} {
 		t.Run(name, func(t *testing.T) {
-			p, fatal := fills(t, kind, ".log")
+			p, fatal := openFilling(t, kind, ".log")
 			if err := p.Flush(); !errors.Is(err, syscall.ENOSPC) {
 				t.Errorf("Flush: got error %v, want ENOSPC", err)
 			}
@@ -95,7 +95,7 @@ func TestFailedWALRotationStopsStore(t *testing.T) {
 
 // Pebble writes unsynced batches in the background, and panics in the commit that follows a failed write.
 func TestFailedWALWriteStopsStore(t *testing.T) {
-	p, fatal := fills(t, errorfs.OpFileWrite, ".log")
+	p, fatal := openFilling(t, errorfs.OpFileWrite, ".log")
 	go func() { // it may never return: see PebbleConfig.OnFatal
 		for err := error(nil); err == nil; runtime.Gosched() {
 			b := p.NewBatch()

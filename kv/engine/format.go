@@ -9,16 +9,17 @@ import (
 )
 
 // storeFormat is the Pebble format of every store. Older binaries cannot open a store once its format is raised, and
-// Pebble never lowers it. It is therefore a constant and not pebble.FormatNewest, so that a Pebble upgrade does not
-// raise it. It is the newest format of Pebble v2.1.7, because stores were written in it before it was pinned. To use a
-// newer one, keep opening stores in this format, and ratchet them in store.Disk.SetClusterVersion, which is called when
-// no node can return to an older binary. make e2e SUITE=rollouts fails otherwise.
+// Pebble never lowers a format. So this is a fixed value instead of pebble.FormatNewest, which a Pebble upgrade would
+// raise. The value is the newest format of Pebble v2.1.7, which existing stores already have.
+//
+// To adopt a newer format, keep opening stores in this format, and ratchet them in store.Disk.SetClusterVersion, which
+// is called when no node can return to an older binary. Otherwise `make e2e SUITE=rollouts` fails.
 const storeFormat = pebble.FormatValueSeparation
 
 // TableFormat is a version of the format of table files. A store reads all formats up to its own; 0 means unknown.
 type TableFormat uint32
 
-// tableFormatOffset is the difference between Pebble's constants for table formats and its names for them.
+// tableFormatOffset converts between Pebble's constants and TableFormat: sstable.TableFormatPebblev1 is format 1.
 const tableFormatOffset = sstable.TableFormatPebblev1 - 1
 
 // TableFormat implements Engine.
@@ -38,17 +39,17 @@ func (p *Pebble) CheckTable(path string) error {
 	}
 	readable, err := sstable.NewSimpleReadable(f)
 	if err != nil {
-		_ = f.Close() // only read from
+		_ = f.Close()
 		return err
 	}
 	o := p.options()
 	o.EnsureDefaults()
 	r, err := sstable.NewReader(context.Background(), readable, o.MakeReaderOptions())
 	if err != nil {
-		_ = readable.Close() // only read from
+		_ = readable.Close()
 		return fmt.Errorf("read table: %w", err)
 	}
-	defer func() { _ = r.Close() }() // only read from
+	defer func() { _ = r.Close() }() // the file was only read, so an error loses nothing
 	format, err := r.TableFormat()
 	if err != nil {
 		return fmt.Errorf("read table: %w", err)

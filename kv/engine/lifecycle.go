@@ -13,10 +13,10 @@ type lifecycle struct {
 	views atomic.Int64 // open iterators and snapshots
 	ended atomic.Bool  // new calls are refused
 
-	idle   chan struct{} // closed when ended is set and no call is active
-	drain  sync.Once
-	up     atomic.Bool // opened was called
-	closed atomic.Bool
+	idle      chan struct{} // closed when ended is set and no call is active
+	idleOnce  sync.Once
+	wasOpened atomic.Bool // opened was called
+	closed    atomic.Bool
 
 	failure sync.Once     // runs for the first fatal error
 	failed  chan struct{} // closed after onFatal has returned
@@ -41,7 +41,7 @@ func (l *lifecycle) enter() error {
 
 func (l *lifecycle) leave() {
 	if l.calls.Add(-1) == 0 && l.ended.Load() {
-		l.drain.Do(func() { close(l.idle) })
+		l.idleOnce.Do(func() { close(l.idle) })
 	}
 }
 
@@ -53,16 +53,16 @@ func (l *lifecycle) closedError() error {
 	return ErrClosed
 }
 
-// end stops new calls and waits for those that have entered. It reports whether the caller must close Pebble: once,
-// only if no iterator or snapshot is open, and never after a fatal error.
-func (l *lifecycle) end() (closes bool, err error) {
+// end refuses new calls and waits for the active calls. It reports whether the caller must close Pebble. It returns
+// true at most once, only if no iterator or snapshot is open, and never after a fatal error.
+func (l *lifecycle) end() (mustClose bool, err error) {
 	l.ended.Store(true)
 	if l.calls.Load() == 0 {
-		l.drain.Do(func() { close(l.idle) })
+		l.idleOnce.Do(func() { close(l.idle) })
 	}
 	select {
 	case <-l.idle:
-	case <-l.failed: // calls may hang in Pebble
+	case <-l.failed: // after a fatal error, active calls may never return
 	}
 	if l.cause() != nil {
 		return false, nil
@@ -78,15 +78,15 @@ func (l *lifecycle) opened(onFatal func(error)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.onFatal = onFatal
-	l.up.Store(true)
+	l.wasOpened.Store(true)
 	return l.err
 }
 
 // running reports whether the engine is open and is not being closed.
-func (l *lifecycle) running() bool { return l.up.Load() && !l.closed.Load() }
+func (l *lifecycle) running() bool { return l.wasOpened.Load() && !l.closed.Load() }
 
-// fail stops the engine for good. Only the first error counts: it is reported to onFatal before any caller can see that
-// the engine has stopped, so no consequence of it is reported earlier.
+// fail stops the engine permanently. Only the first error counts. It is passed to onFatal before any caller can see
+// that the engine has stopped, so that the root cause is reported before any error that follows from it.
 func (l *lifecycle) fail(err error) {
 	l.failure.Do(func() {
 		l.mu.Lock()

@@ -40,10 +40,10 @@ const (
 	opDeleteRange
 )
 
-// op is a write. b is the value or the end of the span.
+// op is a write. For opDeleteRange, key and value are the start and the end of the span.
 type op struct {
-	kind opKind
-	a, b []byte
+	kind       opKind
+	key, value []byte
 }
 
 func newTree() *btree.BTreeG[item] {
@@ -61,8 +61,9 @@ func NewMem() *Mem {
 	}
 }
 
-// Crash returns an engine with the state after a crash that kept the first keep unsynced batches. keep also determines
-// how unsynced writes to log segments are torn; with 0 they are lost. m is unchanged.
+// Crash returns a new engine with the state after a crash, in which the first keep unsynced batches survived. The
+// lowest two bits of keep also select which parts of unsynced writes to log segments survive (see memSegment.crash). m
+// is unchanged.
 func (m *Mem) Crash(keep int) *Mem {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -103,13 +104,13 @@ func applyOps(t *btree.BTreeG[item], ops []op) {
 	for _, o := range ops {
 		switch o.kind {
 		case opSet:
-			t.Set(item{o.a, o.b})
+			t.Set(item{o.key, o.value})
 		case opDelete:
-			t.Delete(item{key: o.a})
+			t.Delete(item{key: o.key})
 		case opDeleteRange:
 			var gone []item
-			t.Ascend(item{key: o.a}, func(i item) bool {
-				if bytes.Compare(i.key, o.b) >= 0 {
+			t.Ascend(item{key: o.key}, func(i item) bool {
+				if bytes.Compare(i.key, o.value) >= 0 {
 					return false
 				}
 				gone = append(gone, i)
@@ -174,16 +175,17 @@ func (m *Mem) view() (*btree.BTreeG[item], error) {
 	return m.shared, nil
 }
 
-// writableCopy returns a copy of the visible state that the caller may modify, and its version. If old, a copy of
-// version at, is still current, it returns old, including the caller's modifications.
-func (m *Mem) writableCopy(old *btree.BTreeG[item], at uint64) (*btree.BTreeG[item], uint64, error) {
+// writableCopy returns a copy of the visible state that the caller may modify, and the version of that state. old and
+// oldVersion are the results of an earlier call, if any. If the state has not changed since, writableCopy returns old,
+// including the caller's modifications.
+func (m *Mem) writableCopy(old *btree.BTreeG[item], oldVersion uint64) (*btree.BTreeG[item], uint64, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
 	case m.closed:
 		return nil, 0, ErrClosed
-	case old != nil && at == m.version:
-		return old, at, nil
+	case old != nil && oldVersion == m.version:
+		return old, oldVersion, nil
 	}
 	return m.visible.Copy(), m.version, nil
 }
@@ -222,33 +224,33 @@ func (m *Mem) NewSnapshot() Snapshot {
 }
 
 type memSnapshot struct {
-	m *Mem
-	t *btree.BTreeG[item] // nil if the snapshot is closed, or the engine was closed when it was made
+	engine *Mem
+	tree   *btree.BTreeG[item] // nil if the snapshot is closed, or the engine was closed when it was made
 }
 
 // open reports whether neither the snapshot nor its engine is closed.
 func (s *memSnapshot) open() bool {
-	s.m.mu.Lock()
-	defer s.m.mu.Unlock()
-	return s.t != nil && !s.m.closed
+	s.engine.mu.Lock()
+	defer s.engine.mu.Unlock()
+	return s.tree != nil && !s.engine.closed
 }
 
 func (s *memSnapshot) Get(key []byte) ([]byte, error) {
 	if !s.open() {
 		return nil, ErrClosed
 	}
-	return treeGet(s.t, key)
+	return treeGet(s.tree, key)
 }
 
 func (s *memSnapshot) NewIter(o IterOptions) (Iterator, error) {
 	if !s.open() {
 		return nil, ErrClosed
 	}
-	return newMemIter(s.t, o), nil
+	return newMemIter(s.tree, o), nil
 }
 
 func (s *memSnapshot) Close() error {
-	s.t = nil
+	s.tree = nil
 	return nil
 }
 

@@ -12,23 +12,23 @@ var errBatchDone = errors.New("batch already committed or closed")
 
 // memBatch collects operations.
 type memBatch struct {
-	m       *Mem
+	engine  *Mem
 	indexed bool
 	ops     []op
 	size    int
 	done    bool
 
-	// view is the state that readers of an indexed batch see: version at of m, with the first applied ops.
-	view    *btree.BTreeG[item]
-	at      uint64
-	applied int
+	// view is the state that readers of an indexed batch see: the engine's state at viewVersion, plus ops[:applied].
+	view        *btree.BTreeG[item]
+	viewVersion uint64
+	applied     int
 }
 
 // NewBatch implements Engine.
-func (m *Mem) NewBatch() Batch { return &memBatch{m: m} }
+func (m *Mem) NewBatch() Batch { return &memBatch{engine: m} }
 
 // NewIndexedBatch implements Engine.
-func (m *Mem) NewIndexedBatch() Batch { return &memBatch{m: m, indexed: true} }
+func (m *Mem) NewIndexedBatch() Batch { return &memBatch{engine: m, indexed: true} }
 
 func (b *memBatch) add(kind opKind, x, y []byte) error {
 	b.ops = append(b.ops, op{kind, append([]byte{}, x...), append([]byte{}, y...)})
@@ -53,12 +53,12 @@ func (b *memBatch) merged() (*btree.BTreeG[item], error) {
 	if !b.indexed {
 		panic("engine: read from a batch that is not indexed")
 	}
-	t, at, err := b.m.writableCopy(b.view, b.at)
+	t, at, err := b.engine.writableCopy(b.view, b.viewVersion)
 	if err != nil {
 		return nil, err
 	}
 	if t != b.view {
-		b.view, b.at, b.applied = t, at, 0
+		b.view, b.viewVersion, b.applied = t, at, 0
 	}
 	applyOps(b.view, b.ops[b.applied:])
 	b.applied = len(b.ops)
@@ -86,7 +86,7 @@ func (b *memBatch) commit() (number uint64, err error) {
 	if b.done {
 		return 0, errBatchDone
 	}
-	number, err = b.m.commit(b.ops, b.size)
+	number, err = b.engine.commit(b.ops, b.size)
 	if err == nil {
 		b.done, b.view = true, nil
 	}
@@ -103,7 +103,7 @@ func (b *memBatch) CommitSync() (func() error, error) {
 	if err != nil {
 		return nil, err
 	}
-	return func() error { b.m.syncThrough(number); return nil }, nil
+	return func() error { b.engine.syncThrough(number); return nil }, nil
 }
 
 func (b *memBatch) Close() error {

@@ -11,11 +11,11 @@ import (
 
 // memIter iterates over an immutable tree.
 type memIter struct {
-	it     btree.IterG[item]
-	o      IterOptions
-	prefix []byte // set by SeekPrefixGE, otherwise nil
-	at     memPosition
-	err    error
+	iter     btree.IterG[item]
+	opts     IterOptions
+	prefix   []byte // set by SeekPrefixGE, otherwise nil
+	position memPosition
+	err      error
 }
 
 var (
@@ -32,34 +32,36 @@ const (
 	afterAll
 )
 
-func newMemIter(t *btree.BTreeG[item], o IterOptions) *memIter { return &memIter{it: t.Iter(), o: o} }
+func newMemIter(t *btree.BTreeG[item], o IterOptions) *memIter {
+	return &memIter{iter: t.Iter(), opts: o}
+}
 
 // forward updates the position after a move to higher keys, and reports whether the iterator is valid.
 func (i *memIter) forward(found bool) bool {
-	i.at = afterAll
+	i.position = afterAll
 	if found {
-		k := i.it.Item().key
-		if bytes.Compare(k, i.o.Upper) < 0 && (i.prefix == nil || bytes.Equal(k[:keys.Split(k)], i.prefix)) {
-			i.at = onKey
+		k := i.iter.Item().key
+		if bytes.Compare(k, i.opts.Upper) < 0 && (i.prefix == nil || bytes.Equal(k[:keys.Split(k)], i.prefix)) {
+			i.position = onKey
 		}
 	}
-	return i.at == onKey
+	return i.position == onKey
 }
 
 // backward updates the position after a move to lower keys, and reports whether the iterator is valid.
 func (i *memIter) backward(found bool) bool {
-	i.at = beforeAll
-	if found && bytes.Compare(i.it.Item().key, i.o.Lower) >= 0 {
-		i.at = onKey
+	i.position = beforeAll
+	if found && bytes.Compare(i.iter.Item().key, i.opts.Lower) >= 0 {
+		i.position = onKey
 	}
-	return i.at == onKey
+	return i.position == onKey
 }
 
 func (i *memIter) seekGE(key []byte) bool {
-	if bytes.Compare(key, i.o.Lower) < 0 {
-		key = i.o.Lower
+	if bytes.Compare(key, i.opts.Lower) < 0 {
+		key = i.opts.Lower
 	}
-	return i.forward(i.it.Seek(item{key: key}))
+	return i.forward(i.iter.Seek(item{key: key}))
 }
 
 func (i *memIter) SeekGE(key []byte) bool {
@@ -69,9 +71,10 @@ func (i *memIter) SeekGE(key []byte) bool {
 
 func (i *memIter) SeekPrefixGE(key []byte) bool {
 	i.prefix = append([]byte{}, key[:keys.Split(key)]...)
-	has := func(bound []byte) bool { return bytes.Equal(bound[:keys.Split(bound)], i.prefix) }
-	if bytes.Compare(key, i.o.Lower) < 0 && !has(i.o.Lower) || bytes.Compare(key, i.o.Upper) > 0 && !has(i.o.Upper) {
-		i.err, i.at = errOutOfBounds, afterAll
+	hasPrefix := func(bound []byte) bool { return bytes.Equal(bound[:keys.Split(bound)], i.prefix) }
+	if bytes.Compare(key, i.opts.Lower) < 0 && !hasPrefix(i.opts.Lower) ||
+		bytes.Compare(key, i.opts.Upper) > 0 && !hasPrefix(i.opts.Upper) {
+		i.err, i.position = errOutOfBounds, afterAll
 		return false
 	}
 	return i.seekGE(key)
@@ -79,22 +82,22 @@ func (i *memIter) SeekPrefixGE(key []byte) bool {
 
 func (i *memIter) SeekLT(key []byte) bool {
 	i.prefix = nil
-	if bytes.Compare(key, i.o.Upper) > 0 {
-		key = i.o.Upper
+	if bytes.Compare(key, i.opts.Upper) > 0 {
+		key = i.opts.Upper
 	}
-	if i.it.Seek(item{key: key}) {
-		return i.backward(i.it.Prev())
+	if i.iter.Seek(item{key: key}) {
+		return i.backward(i.iter.Prev())
 	}
-	return i.backward(i.it.Last())
+	return i.backward(i.iter.Last())
 }
 
-func (i *memIter) First() bool { return i.SeekGE(i.o.Lower) }
-func (i *memIter) Last() bool  { return i.SeekLT(i.o.Upper) }
+func (i *memIter) First() bool { return i.SeekGE(i.opts.Lower) }
+func (i *memIter) Last() bool  { return i.SeekLT(i.opts.Upper) }
 
 func (i *memIter) Next() bool {
-	switch i.at {
+	switch i.position {
 	case onKey:
-		return i.forward(i.it.Next())
+		return i.forward(i.iter.Next())
 	case beforeAll:
 		return i.First()
 	}
@@ -102,9 +105,9 @@ func (i *memIter) Next() bool {
 }
 
 func (i *memIter) Prev() bool {
-	switch i.at {
+	switch i.position {
 	case onKey:
-		return i.backward(i.it.Prev())
+		return i.backward(i.iter.Prev())
 	case afterAll:
 		return i.Last()
 	}
@@ -113,23 +116,23 @@ func (i *memIter) Prev() bool {
 
 func (i *memIter) NextPrefix() bool {
 	switch {
-	case keys.Split(i.o.Upper) != len(i.o.Upper):
-		i.err, i.at = errSplitUpper, afterAll
+	case keys.Split(i.opts.Upper) != len(i.opts.Upper):
+		i.err, i.position = errSplitUpper, afterAll
 		return false
-	case i.at != onKey:
+	case i.position != onKey:
 		return i.Next()
 	}
-	k := i.it.Item().key
+	k := i.iter.Item().key
 	return i.seekGE(immediateSuccessor(nil, k[:keys.Split(k)]))
 }
 
-func (i *memIter) Valid() bool            { return i.at == onKey }
-func (i *memIter) Key() []byte            { return i.it.Item().key }
-func (i *memIter) Value() ([]byte, error) { return i.it.Item().value, nil }
+func (i *memIter) Valid() bool            { return i.position == onKey }
+func (i *memIter) Key() []byte            { return i.iter.Item().key }
+func (i *memIter) Value() ([]byte, error) { return i.iter.Item().value, nil }
 func (i *memIter) Error() error           { return i.err }
 
 // Close implements Iterator. A closed iterator is not valid.
 func (i *memIter) Close() error {
-	i.at = unpositioned
+	i.position = unpositioned
 	return nil
 }

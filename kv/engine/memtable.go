@@ -17,7 +17,7 @@ import (
 
 // NewTable implements Engine. A table of Mem is a list of operations with length-prefixed arguments.
 func (m *Mem) NewTable(w io.WriteCloser, _ TableFormat) (TableWriter, error) {
-	return &memTable{w: w}, nil
+	return &memTable{output: w}, nil
 }
 
 // TableFormat implements Engine. Mem has a single format.
@@ -32,10 +32,10 @@ func (m *Mem) CheckTable(path string) error {
 }
 
 type memTable struct {
-	w    io.WriteCloser
-	last []byte // previous key, or nil
-	size uint64
-	err  error
+	output io.WriteCloser
+	last   []byte // previous key, or nil
+	size   uint64
+	err    error
 }
 
 func (t *memTable) add(kind opKind, a, b []byte) error {
@@ -46,7 +46,7 @@ func (t *memTable) add(kind opKind, a, b []byte) error {
 	rec = append(binary.AppendUvarint(rec, uint64(len(a))), a...)
 	rec = append(binary.AppendUvarint(rec, uint64(len(b))), b...)
 	t.size += uint64(len(rec))
-	_, t.err = t.w.Write(rec)
+	_, t.err = t.output.Write(rec)
 	return t.err
 }
 
@@ -61,7 +61,7 @@ func (t *memTable) Set(key, value []byte) error {
 }
 
 func (t *memTable) Size() uint64 { return t.size }
-func (t *memTable) Close() error { return errors.Join(t.err, t.w.Close()) }
+func (t *memTable) Close() error { return errors.Join(t.err, t.output.Close()) }
 
 func readTable(b []byte) ([]op, error) {
 	var ops []op
@@ -90,12 +90,12 @@ func readTable(b []byte) ([]op, error) {
 // tableBounds returns the span covered by a table's writes.
 func tableBounds(ops []op) (s Span) {
 	for _, o := range ops {
-		end := o.b
+		end := o.value
 		if o.kind == opSet {
-			end = append(o.a[:len(o.a):len(o.a)], 0)
+			end = append(o.key[:len(o.key):len(o.key)], 0)
 		}
-		if s.Start == nil || bytes.Compare(o.a, s.Start) < 0 {
-			s.Start = o.a
+		if s.Start == nil || bytes.Compare(o.key, s.Start) < 0 {
+			s.Start = o.key
 		}
 		if bytes.Compare(end, s.End) > 0 {
 			s.End = end

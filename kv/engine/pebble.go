@@ -90,8 +90,8 @@ type Pebble struct {
 
 var _ Engine = (*Pebble)(nil)
 
-// The engine's share of the node's 120 MB is limited by the block cache, because Pebble subtracts its memtables from
-// it. Smaller memtables would produce tables that are too small for the levels below.
+// Pebble subtracts its memtables from the block cache, so the size of the cache bounds the memory of both. A smaller
+// memtableBytes would produce tables that are too small for the lower levels of the LSM tree.
 //
 // memtables is the number of full memtables at which commits block until a flush: one being filled, one being flushed,
 // and one for each snapshot being ingested (SnapshotsInFlight), because an ingestion starts a new memtable even if the
@@ -168,7 +168,7 @@ func (p *Pebble) lockDir() (err error) {
 }
 
 // flockDir locks the directory itself, because Pebble's lock ends when someone deletes the file LOCK. It fails only if
-// the directory is locked: not every file system can do that.
+// the directory is already locked. Other errors are ignored, because not every file system can lock a directory.
 func (p *Pebble) flockDir() error {
 	if !p.logs.onDisk {
 		return nil
@@ -186,8 +186,9 @@ func (p *Pebble) flockDir() error {
 
 func (p *Pebble) funlockDir() {
 	if p.dir != nil {
-		_ = platform.Unlock(p.dir) // a child process that is starting shares the descriptor
-		_ = p.dir.Close()          // it was only read
+		// Close alone would not release the lock while a newly forked child process shares the descriptor.
+		_ = platform.Unlock(p.dir)
+		_ = p.dir.Close()
 	}
 }
 
@@ -200,7 +201,7 @@ func (p *Pebble) unlock() error {
 // refers to them: Pebble links a table into the store, durably, before it logs the ingestion.
 func (p *Pebble) freeStagedSpace() {
 	if store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS); err == nil && store.Exists {
-		_ = p.cfg.FS.RemoveAll(p.StagingDir()) // OpenPebble repeats it, and returns the error
+		_ = p.cfg.FS.RemoveAll(p.StagingDir()) // OpenPebble repeats the removal, and reports its error
 	}
 }
 
@@ -227,7 +228,7 @@ func (p *Pebble) openDB() error {
 
 func (p *Pebble) options() *pebble.Options {
 	opts := &pebble.Options{
-		FS:                      &logFS{FS: p.cfg.FS, p: p},
+		FS:                      &logFS{FS: p.cfg.FS, engine: p},
 		Comparer:                comparer,
 		Cache:                   p.cache,
 		MaxOpenFiles:            min(openTablesMax, platform.MaxOpenFiles()/openfiles.StoreShare),
@@ -325,7 +326,7 @@ func (p *Pebble) Metrics() Metrics {
 			total.TableBytesCompacted + total.TableBytesIngested,
 		DiskBytes:       disk,
 		LiveBytes:       disk - min(disk, garbage),
-		MemtableBytes:   m.MemTable.Size + m.MemTable.ZombieSize, // a flushed one is kept for reuse
+		MemtableBytes:   m.MemTable.Size + m.MemTable.ZombieSize, // Pebble keeps a flushed memtable for reuse
 		BlockCacheBytes: uint64(m.BlockCache.Size),
 		Compactions:     uint64(m.Compact.Count),
 	}
@@ -335,8 +336,8 @@ func (p *Pebble) Metrics() Metrics {
 // anything while iterators or snapshots are open, and may be called again. After a fatal error it closes nothing
 // either, because background work may be blocked; the process is expected to exit.
 func (p *Pebble) Close() error {
-	closes, err := p.life.end()
-	if !closes {
+	mustClose, err := p.life.end()
+	if !mustClose {
 		return err
 	}
 	err = p.db.Close()

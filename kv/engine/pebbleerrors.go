@@ -34,7 +34,8 @@ func isNewerFormat(err error) bool {
 }
 
 // markDamage converts an error of pebble.Open to a *base.Corruption if its cause is the content of the directory.
-// Pebble marks only some of these. An error of the operating system may be transient, unless it reports a missing file.
+// Pebble itself marks only some such errors as corruption. An error of the operating system may be transient, so it is
+// left as it is, unless it reports a missing file.
 func markDamage(dir string, err error) error {
 	_, system := errors.AsType[syscall.Errno](err)
 	if err == nil || system && !isAbsent(err) || isNewerFormat(err) || errors.Is(err, pebble.ErrDBDoesNotExist) {
@@ -43,8 +44,8 @@ func markDamage(dir string, err error) error {
 	return &base.Corruption{Where: dir, Cause: err}
 }
 
-// wrap converts an error of Pebble: corruption to a *base.Corruption, and a full disk to an error with the next step.
-// It is cheap if err is nil.
+// wrap converts an error of Pebble. Corruption becomes a *base.Corruption, and a full disk becomes an error that tells
+// the operator what to do. wrap is cheap if err is nil.
 func wrap(where string, err error) error {
 	switch {
 	case err == nil:
@@ -103,14 +104,14 @@ func (p *Pebble) stop(err error) {
 }
 
 // pebbleLogger writes Pebble's messages to the node's log. Pebble requires that Fatalf does not return.
-type pebbleLogger struct{ p *Pebble }
+type pebbleLogger struct{ engine *Pebble }
 
 func (l pebbleLogger) Infof(format string, args ...any) {
-	l.p.cfg.Logger.Debug("pebble: " + fmt.Sprintf(format, args...))
+	l.engine.cfg.Logger.Debug("pebble: " + fmt.Sprintf(format, args...))
 }
 
 func (l pebbleLogger) Errorf(format string, args ...any) {
-	l.p.cfg.Logger.Error("pebble: " + fmt.Sprintf(format, args...))
+	l.engine.cfg.Logger.Error("pebble: " + fmt.Sprintf(format, args...))
 }
 
 func (l pebbleLogger) Fatalf(format string, args ...any) {
@@ -120,11 +121,11 @@ func (l pebbleLogger) Fatalf(format string, args ...any) {
 			err.cause = cause
 		}
 	}
-	l.p.stop(err)
+	l.engine.stop(err)
 }
 
-// fatalError is a message of Pebble with the error among its arguments, if any, because Pebble's formats do not wrap
-// errors.
+// fatalError is a fatal log message of Pebble. If an argument of the message is an error, fatalError wraps it, which
+// Pebble's format strings do not.
 type fatalError struct {
 	message string
 	cause   error

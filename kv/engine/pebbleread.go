@@ -31,7 +31,7 @@ func (p *Pebble) newIter(r pebble.Reader, o IterOptions) (Iterator, error) {
 	}
 	defer p.life.leave()
 	it := &pebbleIter{
-		p: p, opts: pebble.IterOptions{LowerBound: o.Lower, UpperBound: o.Upper, UseL6Filters: o.Prefix},
+		engine: p, opts: pebble.IterOptions{LowerBound: o.Lower, UpperBound: o.Upper, UseL6Filters: o.Prefix},
 	}
 	if o.MinRevision > 0 || o.BelowRevision != nil {
 		it.opts.PointKeyFilters = []pebble.BlockPropertyFilter{newRevisionFilter(o.MinRevision, o.BelowRevision)}
@@ -48,7 +48,7 @@ func (p *Pebble) newIter(r pebble.Reader, o IterOptions) (Iterator, error) {
 // second Close is harmless.
 type pebbleIter struct {
 	*pebble.Iterator // nil once closed
-	p                *Pebble
+	engine           *Pebble
 	opts             pebble.IterOptions
 }
 
@@ -68,7 +68,7 @@ func (it *pebbleIter) Close() error {
 	}
 	err := it.Iterator.Close()
 	it.Iterator = nil
-	it.p.life.views.Add(-1)
+	it.engine.life.views.Add(-1)
 	return wrap("store", err)
 }
 
@@ -76,100 +76,105 @@ func (it *pebbleIter) Close() error {
 // before an excision in its protected span, which is everything here, it starts to reference the existing tables.
 func (p *Pebble) NewSnapshot() Snapshot {
 	if p.life.enter() != nil {
-		return &pebbleSnapshot{p: p}
+		return &pebbleSnapshot{engine: p}
 	}
 	defer p.life.leave()
 	p.excising.RLock()
 	defer p.excising.RUnlock()
 	p.life.views.Add(1)
 	return &pebbleSnapshot{
-		p: p,
-		s: p.db.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: []byte{0}, End: []byte{0xFF}}}),
+		engine:   p,
+		snapshot: p.db.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: []byte{0}, End: []byte{0xFF}}}),
 	}
 }
 
 type pebbleSnapshot struct {
-	p *Pebble
-	s *pebble.EventuallyFileOnlySnapshot // nil if the snapshot is closed, or the engine was closed when it was made
+	engine *Pebble
+	// nil if the snapshot is closed, or the engine was closed when it was made
+	snapshot *pebble.EventuallyFileOnlySnapshot
 }
 
 func (s *pebbleSnapshot) Get(key []byte) ([]byte, error) {
-	if s.s == nil {
+	if s.snapshot == nil {
 		return nil, ErrClosed
 	}
-	return s.p.get(s.s, key)
+	return s.engine.get(s.snapshot, key)
 }
 
 func (s *pebbleSnapshot) NewIter(o IterOptions) (Iterator, error) {
-	if s.s == nil {
+	if s.snapshot == nil {
 		return nil, ErrClosed
 	}
-	return s.p.newIter(s.s, o)
+	return s.engine.newIter(s.snapshot, o)
 }
 
 func (s *pebbleSnapshot) Close() error {
-	if s.s == nil {
+	if s.snapshot == nil {
 		return nil
 	}
-	err := s.s.Close()
-	s.s = nil
-	s.p.life.views.Add(-1)
+	err := s.snapshot.Close()
+	s.snapshot = nil
+	s.engine.life.views.Add(-1)
 	return wrap("store", err)
 }
 
 // NewBatch implements Engine.
-func (p *Pebble) NewBatch() Batch { return &pebbleBatch{p: p, b: p.db.NewBatch()} }
+func (p *Pebble) NewBatch() Batch { return &pebbleBatch{engine: p, batch: p.db.NewBatch()} }
 
 // NewIndexedBatch implements Engine.
 func (p *Pebble) NewIndexedBatch() Batch {
-	return &pebbleBatch{p: p, b: p.db.NewIndexedBatch(), indexed: true}
+	return &pebbleBatch{engine: p, batch: p.db.NewIndexedBatch(), indexed: true}
 }
 
 type pebbleBatch struct {
-	p       *Pebble
-	b       *pebble.Batch // nil once closed, when it returns to Pebble's pool
+	engine  *Pebble
+	batch   *pebble.Batch // nil once closed, when it returns to Pebble's pool
 	indexed bool
 }
 
-func (b *pebbleBatch) Get(key []byte) ([]byte, error)          { return b.p.get(b.reader(), key) }
-func (b *pebbleBatch) NewIter(o IterOptions) (Iterator, error) { return b.p.newIter(b.reader(), o) }
-func (b *pebbleBatch) Set(key, value []byte) error             { return b.b.Set(key, value, nil) }
-func (b *pebbleBatch) Delete(key []byte) error                 { return b.b.Delete(key, nil) }
-func (b *pebbleBatch) DeleteRange(start, end []byte) error     { return b.b.DeleteRange(start, end, nil) }
-func (b *pebbleBatch) Len() int                                { return b.b.Len() }
-func (b *pebbleBatch) Empty() bool                             { return b.b.Empty() }
+func (b *pebbleBatch) Get(key []byte) ([]byte, error) { return b.engine.get(b.reader(), key) }
+func (b *pebbleBatch) NewIter(o IterOptions) (Iterator, error) {
+	return b.engine.newIter(b.reader(), o)
+}
+func (b *pebbleBatch) Set(key, value []byte) error { return b.batch.Set(key, value, nil) }
+func (b *pebbleBatch) Delete(key []byte) error     { return b.batch.Delete(key, nil) }
+func (b *pebbleBatch) DeleteRange(start, end []byte) error {
+	return b.batch.DeleteRange(start, end, nil)
+}
+func (b *pebbleBatch) Len() int    { return b.batch.Len() }
+func (b *pebbleBatch) Empty() bool { return b.batch.Empty() }
 
 func (b *pebbleBatch) reader() pebble.Reader {
 	if !b.indexed {
 		panic("engine: read from a batch that is not indexed")
 	}
-	return b.b
+	return b.batch
 }
 
 // CommitNoSync implements Batch.
 func (b *pebbleBatch) CommitNoSync() error {
-	if err := b.p.life.enter(); err != nil {
+	if err := b.engine.life.enter(); err != nil {
 		return err
 	}
-	defer b.p.life.leave()
-	defer b.p.stopOnWALPanic()
-	return wrap("store", b.b.Commit(pebble.NoSync))
+	defer b.engine.life.leave()
+	defer b.engine.stopOnWALPanic()
+	return wrap("store", b.batch.Commit(pebble.NoSync))
 }
 
 // CommitSync implements Batch.
 func (b *pebbleBatch) CommitSync() (func() error, error) {
-	if err := b.p.life.enter(); err != nil {
+	if err := b.engine.life.enter(); err != nil {
 		return nil, err
 	}
-	defer b.p.life.leave()
-	defer b.p.stopOnWALPanic()
-	if b.b.Empty() {
+	defer b.engine.life.leave()
+	defer b.engine.stopOnWALPanic()
+	if b.batch.Empty() {
 		// Earlier batches may not be durable yet. An empty log record is synced after them.
-		if err := b.b.LogData(nil, nil); err != nil {
+		if err := b.batch.LogData(nil, nil); err != nil {
 			return nil, err
 		}
 	}
-	if err := b.p.db.ApplyNoSyncWait(b.b, pebble.Sync); err != nil {
+	if err := b.engine.db.ApplyNoSyncWait(b.batch, pebble.Sync); err != nil {
 		return nil, wrap("store", err)
 	}
 	return b.wait, nil
@@ -178,19 +183,19 @@ func (b *pebbleBatch) CommitSync() (func() error, error) {
 // wait blocks until the batch is durable. A failed sync stops the engine, because it is unknown which part of the log
 // is on disk.
 func (b *pebbleBatch) wait() error {
-	err := b.b.SyncWait()
+	err := b.batch.SyncWait()
 	if err != nil {
-		b.p.fail(err)
+		b.engine.fail(err)
 	}
 	return wrap("store", errors.Join(err, b.Close()))
 }
 
 // Close implements Batch.
 func (b *pebbleBatch) Close() error {
-	if b.b == nil {
+	if b.batch == nil {
 		return nil
 	}
-	err := b.b.Close()
-	b.b = nil
+	err := b.batch.Close()
+	b.batch = nil
 	return err
 }

@@ -29,15 +29,15 @@ func (p *Pebble) NewTable(w io.WriteCloser, format TableFormat) (TableWriter, er
 		format = p.TableFormat()
 	}
 	wo := o.MakeWriterOptions(6, sstable.TableFormat(format)+tableFormatOffset)
-	return &pebbleTable{w: sstable.NewWriter(objstorageprovider.NewFileWritable(f), wo)}, nil
+	return &pebbleTable{writer: sstable.NewWriter(objstorageprovider.NewFileWritable(f), wo)}, nil
 }
 
-type pebbleTable struct{ w *sstable.Writer }
+type pebbleTable struct{ writer *sstable.Writer }
 
-func (t *pebbleTable) DeleteRange(start, end []byte) error { return t.w.DeleteRange(start, end) }
-func (t *pebbleTable) Set(key, value []byte) error         { return t.w.Set(key, value) }
-func (t *pebbleTable) Size() uint64                        { return t.w.Raw().EstimatedSize() }
-func (t *pebbleTable) Close() error                        { return t.w.Close() }
+func (t *pebbleTable) DeleteRange(start, end []byte) error { return t.writer.DeleteRange(start, end) }
+func (t *pebbleTable) Set(key, value []byte) error         { return t.writer.Set(key, value) }
+func (t *pebbleTable) Size() uint64                        { return t.writer.Raw().EstimatedSize() }
+func (t *pebbleTable) Close() error                        { return t.writer.Close() }
 
 // Ingest implements Engine. It syncs the log first. Pebble does not do so for tables that overlap no memtable, so a
 // crash could keep the tables and lose earlier batches.
@@ -55,16 +55,15 @@ func (p *Pebble) Ingest(paths []string, excise Span) error {
 	if err := p.db.Delete(excisionMark, pebble.Sync); err != nil {
 		return wrap("store", err)
 	}
-	_, err := p.db.IngestAndExcise(context.Background(), paths, nil, nil, pebble.KeyRange{
-		Start: excise.Start,
-		End:   excise.End,
-	})
+	span := pebble.KeyRange{Start: excise.Start, End: excise.End}
+	_, err := p.db.IngestAndExcise(context.Background(), paths, nil, nil, span)
 	return wrap("ingested table", err)
 }
 
-// excisionMark is a key that is never set. When Pebble flushes a memtable with keys in a snapshot's protected span, the
-// snapshot starts to reference tables. Pebble does that before an excision, but if no memtable has such keys, it does
-// not flush, and panics. Deleting this key ensures that there is one.
+// excisionMark is a key that is never set. It works around a panic in Pebble. Before an excision, each affected
+// snapshot must switch to referencing tables, which happens when Pebble flushes a memtable with keys in the snapshot's
+// span. If no memtable has such a key, Pebble does not flush, and then panics. Ingest deletes excisionMark, so that the
+// memtable always has such a key.
 var excisionMark = []byte{0x01, 0x00}
 
 // StagingDir implements Engine.
@@ -74,8 +73,8 @@ func (p *Pebble) StagingDir() string { return filepath.Join(p.cfg.Dir, "staging"
 // of concurrent writes.
 type stagedFile struct {
 	vfs.File
-	end, out int64 // end offset of the last write, and of the last write-back
-	scratch  bool  // the file need not be durable
+	end, writtenBack int64 // end offset of the last write, and of the last write-back
+	scratch          bool  // the file need not be durable
 }
 
 // Sync implements File.
@@ -105,11 +104,11 @@ func (f *stagedFile) WriteAt(p []byte, off int64) (int, error) {
 }
 
 func (f *stagedFile) writeOut(end int64) error {
-	if f.end = end; f.scratch || end-f.out < StagedWriteOut {
+	if f.end = end; f.scratch || end-f.writtenBack < StagedWriteOut {
 		return nil
 	}
-	f.out = end
-	_, err := f.File.SyncTo(end) // it waits only for the previous write-back
+	f.writtenBack = end
+	_, err := f.File.SyncTo(end) // SyncTo waits only for the previous write-back
 	return err
 }
 

@@ -12,7 +12,8 @@ import (
 )
 
 // Writes and syncs of an open file still succeed after the file was deleted, or its directory was renamed or unmounted.
-// A restart would not find them. So each sync of a log checks afterwards that the file's path still leads to the file.
+// A restart would not find the written data. So each sync of a log checks afterwards that the file's path still leads
+// to the file.
 
 // ErrFileGone stops an engine whose files are no longer in its directory.
 var ErrFileGone = errors.New("a file of the store was deleted, moved or replaced while the store was open")
@@ -28,7 +29,7 @@ type openLog struct {
 	set  *openLogs
 	info fs.FileInfo
 
-	mu   sync.Mutex // held during a check, so that the engine's own changes do not fail it
+	mu   sync.Mutex // held during a check, so that a rename or close by the engine does not look like a loss
 	path string     // empty after the file was closed
 }
 
@@ -39,14 +40,14 @@ func (s *openLogs) add(path string) *openLog {
 	}
 	info, err := os.Stat(path)
 	if err != nil && !isAbsent(err) {
-		return nil // without its identity, a check could stop a healthy store
+		return nil // without the file's identity, a check could stop a healthy store
 	}
 	l := &openLog{set: s, info: info, path: path}
 	s.files.Store(l, nil)
 	return l
 }
 
-// rename calls do, which renames a file.
+// rename renames a file by calling do. If the file is in the set, its path is updated, and no check runs in between.
 func (s *openLogs) rename(from, to string, do func(from, to string) error) error {
 	for key := range s.files.Range {
 		l := key.(*openLog)
@@ -120,7 +121,8 @@ func (p *Pebble) CheckFiles() bool {
 			return false
 		}
 	}
-	// Pebble may replace a file during one search, but not the same file during two.
+	// A file can appear to be missing because Pebble replaces it during the search. That cannot happen twice to the
+	// same file, so only a file that two searches miss counts.
 	if path := p.missingFile(); path != "" && path == p.missingFile() {
 		p.fail(fmt.Errorf("%w: %s", ErrFileGone, path))
 		return false

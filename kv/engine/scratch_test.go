@@ -28,13 +28,13 @@ func (d *stagedDisk) Create(name string, c vfs.DiskWriteCategory) (vfs.File, err
 
 type stagedDiskFile struct {
 	vfs.File
-	of *stagedDisk
+	owner *stagedDisk
 }
 
-func (f *stagedDiskFile) Sync() error     { f.of.asked.Add(1); return f.File.Sync() }
-func (f *stagedDiskFile) SyncData() error { f.of.asked.Add(1); return f.File.SyncData() }
+func (f *stagedDiskFile) Sync() error     { f.owner.asked.Add(1); return f.File.Sync() }
+func (f *stagedDiskFile) SyncData() error { f.owner.asked.Add(1); return f.File.SyncData() }
 func (f *stagedDiskFile) SyncTo(n int64) (bool, error) {
-	f.of.asked.Add(1)
+	f.owner.asked.Add(1)
 	return f.File.SyncTo(n)
 }
 

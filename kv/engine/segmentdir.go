@@ -40,13 +40,13 @@ func LacksSegments(dir string) bool {
 
 // Segments implements Engine.
 func (p *Pebble) Segments() SegmentDir {
-	return &pebbleSegments{p: p, fs: p.cfg.FS, dir: p.cfg.FS.PathJoin(p.cfg.Dir, segmentDirName)}
+	return &pebbleSegments{engine: p, fs: p.cfg.FS, dir: p.cfg.FS.PathJoin(p.cfg.Dir, segmentDirName)}
 }
 
 type pebbleSegments struct {
-	p   *Pebble
-	fs  vfs.FS
-	dir string
+	engine *Pebble
+	fs     vfs.FS
+	dir    string
 }
 
 func segmentName(n uint64) string { return fmt.Sprintf("%06d.seg", n) }
@@ -73,7 +73,7 @@ func (d *pebbleSegments) Open(n uint64) (File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &segmentFile{f, d.p, nil}, nil
+	return &segmentFile{f, d.engine, nil}, nil
 }
 
 func (d *pebbleSegments) OpenWritable(n uint64) (File, error) {
@@ -84,15 +84,15 @@ func (d *pebbleSegments) OpenWritable(n uint64) (File, error) {
 	if err != nil {
 		return nil, wrap("store", err)
 	}
-	return &segmentFile{f, d.p, d.p.logs.add(d.path(n))}, nil
+	return &segmentFile{f, d.engine, d.engine.logs.add(d.path(n))}, nil
 }
 
 func (d *pebbleSegments) Rename(from, to uint64) error {
-	return wrap("store", d.p.logs.rename(d.path(from), d.path(to), d.fs.Rename))
+	return wrap("store", d.engine.logs.rename(d.path(from), d.path(to), d.fs.Rename))
 }
 
 func (d *pebbleSegments) Sync() error {
-	for _, path := range []string{d.dir, d.p.cfg.Dir} { // the directory itself may be new
+	for _, path := range []string{d.dir, d.engine.cfg.Dir} { // the directory itself may be new
 		dir, err := d.fs.OpenDir(path)
 		if err == nil {
 			err = errors.Join(dir.Sync(), dir.Close())
@@ -109,26 +109,26 @@ func (d *pebbleSegments) Remove(n uint64) error { return d.fs.Remove(d.path(n)) 
 // segmentFile counts its writes and syncs in the engine's metrics.
 type segmentFile struct {
 	vfs.File
-	p    *Pebble
-	open *openLog // nil if the file is only read
+	engine  *Pebble
+	openLog *openLog // nil if the file is only read
 }
 
 func (f *segmentFile) WriteAt(b []byte, off int64) (int, error) {
 	n, err := f.File.WriteAt(b, off)
-	f.p.segmentBytes.Add(uint64(max(n, 0)))
+	f.engine.segmentBytes.Add(uint64(max(n, 0)))
 	return n, wrap("store", err)
 }
 
 func (f *segmentFile) Sync() error {
-	f.p.syncs.Add(1)
+	f.engine.syncs.Add(1)
 	if err := f.SyncData(); err != nil {
 		return wrap("store", err)
 	}
-	return f.p.checkSynced(f.open)
+	return f.engine.checkSynced(f.openLog)
 }
 
 func (f *segmentFile) Close() error {
-	f.open.remove()
+	f.openLog.remove()
 	return f.File.Close()
 }
 
@@ -143,44 +143,44 @@ func (f *segmentFile) Size() (int64, error) {
 // Segments implements Engine.
 func (m *Mem) Segments() SegmentDir { return memSegments{m} }
 
-type memSegments struct{ m *Mem }
+type memSegments struct{ engine *Mem }
 
 func (d memSegments) List() ([]uint64, error) {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	return slices.Sorted(maps.Keys(d.m.segments)), nil
+	d.engine.mu.Lock()
+	defer d.engine.mu.Unlock()
+	return slices.Sorted(maps.Keys(d.engine.segments)), nil
 }
 
 func (d memSegments) Open(n uint64) (File, error) {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	if f := d.m.segments[n]; f != nil {
+	d.engine.mu.Lock()
+	defer d.engine.mu.Unlock()
+	if f := d.engine.segments[n]; f != nil {
 		return f, nil
 	}
 	return nil, &fs.PathError{Op: "open", Path: segmentName(n), Err: fs.ErrNotExist}
 }
 
 func (d memSegments) OpenWritable(n uint64) (File, error) {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	if d.m.segments[n] == nil {
-		d.m.segments[n] = &memSegment{m: d.m}
+	d.engine.mu.Lock()
+	defer d.engine.mu.Unlock()
+	if d.engine.segments[n] == nil {
+		d.engine.segments[n] = &memSegment{engine: d.engine}
 	}
-	return d.m.segments[n], nil
+	return d.engine.segments[n], nil
 }
 
 func (d memSegments) Rename(from, to uint64) error {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	d.m.segments[to] = d.m.segments[from]
-	delete(d.m.segments, from)
+	d.engine.mu.Lock()
+	defer d.engine.mu.Unlock()
+	d.engine.segments[to] = d.engine.segments[from]
+	delete(d.engine.segments, from)
 	return nil
 }
 
 func (d memSegments) Remove(n uint64) error {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	delete(d.m.segments, n)
+	d.engine.mu.Lock()
+	defer d.engine.mu.Unlock()
+	delete(d.engine.segments, n)
 	return nil
 }
 
@@ -189,8 +189,8 @@ func (memSegments) Sync() error { return nil }
 // memSegment is a file whose writes are readable only after a sync, so that a missing sync shows at once.
 type memSegment struct {
 	memFile
-	m        *Mem
-	unsynced []memWrite // guarded by m.mu
+	engine   *Mem
+	unsynced []memWrite // guarded by engine.mu
 }
 
 type memWrite struct {
@@ -199,28 +199,28 @@ type memWrite struct {
 }
 
 func (f *memSegment) WriteAt(b []byte, off int64) (int, error) {
-	f.m.mu.Lock()
-	defer f.m.mu.Unlock()
+	f.engine.mu.Lock()
+	defer f.engine.mu.Unlock()
 	f.unsynced = append(f.unsynced, memWrite{slices.Clone(b), off})
-	f.m.bytes += uint64(len(b))
+	f.engine.bytes += uint64(len(b))
 	return len(b), nil
 }
 
 func (f *memSegment) Sync() error {
-	f.m.mu.Lock()
-	defer f.m.mu.Unlock()
+	f.engine.mu.Lock()
+	defer f.engine.mu.Unlock()
 	for _, w := range f.unsynced {
 		_, _ = f.memFile.WriteAt(w.data, w.off) // cannot fail
 	}
 	f.unsynced = nil
-	f.m.syncs++
+	f.engine.syncs++
 	return nil
 }
 
-// crash returns a copy for the engine m. Of each unsynced write it has the first half if bit 0 of halves is set, and
-// the second if bit 1 is.
+// crash returns a copy of the file for the engine m, with torn writes. The first half of each unsynced write survives
+// if bit 0 of halves is set, and the second half survives if bit 1 is set.
 func (f *memSegment) crash(m *Mem, halves int) *memSegment {
-	c := &memSegment{m: m}
+	c := &memSegment{engine: m}
 	c.data = slices.Clone(f.content())
 	for _, w := range f.unsynced {
 		mid := len(w.data) / 2

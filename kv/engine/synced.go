@@ -18,32 +18,33 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Pebble takes a damaged record of its manifest for a torn write, a missing WAL file for an empty one, and a directory
-// without a marker for a new store. In each case it opens without some of the data, and deletes the tables that it no
-// longer knows. To tell damage from a crash, the file syncedName records what has been synced.
+// Pebble mistakes a damaged record of its manifest for a torn write, a missing WAL file for an empty log, and a
+// directory without a marker file for a new store. In each case it opens without some of the data, and deletes the
+// tables that it no longer knows. To tell such damage from a crash, the file SYNCED records what has been synced.
 //
-// That file is itself never synced. It is written after the syncs that it describes, so a stale one demands less, and
-// one that is torn, missing, or about another manifest is ignored. Release 0.2 neither reads nor writes it.
+// SYNCED itself is never synced. It is written after the syncs that it describes, so stale contents only make the check
+// weaker. The file is ignored if it is torn, missing, or describes another manifest. Release 0.2 neither reads nor
+// writes it.
 
 const (
 	syncedName     = "SYNCED"
 	manifestMarker = "marker.manifest.*"
 	formatMarker   = "marker.format-version.*"
-	// Pebble's names of files, as formats of their numbers.
+	// Format strings that turn a file number into the name that Pebble gives the file.
 	manifestName = "MANIFEST-%06d"
 	walName      = "%06d.log"
 	tableName    = "%06d.sst"
 )
 
-// syncedState is the content of the file, in big-endian order, followed by its CRC-32.
+// syncedState is the content of SYNCED. It is stored in big-endian order, followed by its CRC-32.
 type syncedState struct {
 	Manifest uint64 // number of the manifest
-	Length   int64  // of its synced part
-	CRC      uint32 // of that part
+	Length   int64  // length of the synced part of the manifest
+	CRC      uint32 // checksum of the synced part
 	WAL      uint64 // number of the newest WAL file that was synced; 0: none since the store was opened
 }
 
-// syncedFile writes the file. It is safe for concurrent use. The zero value writes nothing.
+// syncedFile writes SYNCED. It is safe for concurrent use. The zero value writes nothing.
 type syncedFile struct {
 	path string
 
@@ -60,7 +61,7 @@ func (f *syncedFile) update(change func(*syncedState)) {
 		return
 	}
 	if out, err := os.OpenFile(f.path, os.O_WRONLY|os.O_CREATE, 0o644); err == nil {
-		data, _ := binary.Append(nil, binary.BigEndian, f.state) // its size is fixed
+		data, _ := binary.Append(nil, binary.BigEndian, f.state) // cannot fail for a type of fixed size
 		_, _ = out.Write(binary.BigEndian.AppendUint32(data, crc32.ChecksumIEEE(data)))
 		_ = out.Close()
 	}
@@ -85,10 +86,10 @@ func (p *Pebble) checkBeforeOpen() error {
 	if err != nil {
 		return err
 	}
-	has := func(format string, least uint64) bool {
-		return slices.ContainsFunc(names, func(name string) bool { return fileNumber(name, format) >= least })
+	hasFile := func(format string, minNumber uint64) bool {
+		return slices.ContainsFunc(names, func(name string) bool { return fileNumber(name, format) >= minNumber })
 	}
-	if !store.Exists && (has(walName, 1) || has(tableName, 1)) {
+	if !store.Exists && (hasFile(walName, 1) || hasFile(tableName, 1)) {
 		return &base.Corruption{Where: p.cfg.Dir, Cause: fmt.Errorf("the file %s is missing", manifestMarker)}
 	}
 	path := filepath.Join(p.cfg.Dir, syncedName)
@@ -98,7 +99,7 @@ func (p *Pebble) checkBeforeOpen() error {
 		if err := checkManifest(store.ManifestFilename, state); err != nil {
 			return err
 		}
-		if state.WAL > 0 && !has(walName, state.WAL) {
+		if state.WAL > 0 && !hasFile(walName, state.WAL) {
 			return &base.Corruption{Where: p.cfg.Dir, Cause: fmt.Errorf("the file "+walName+" is missing", state.WAL)}
 		}
 	}
@@ -108,7 +109,7 @@ func (p *Pebble) checkBeforeOpen() error {
 	p.synced.path = path
 	if current {
 		p.synced.state, p.synced.state.WAL = state, 0 // opening deletes the old WAL files before it creates a new one
-	} else if err := os.Remove(path); !isAbsent(err) { // a later manifest may get the number that the file names
+	} else if err := os.Remove(path); !isAbsent(err) { // a stale SYNCED could match the number of a later manifest
 		return err
 	}
 	return nil
@@ -152,7 +153,8 @@ type manifestFile struct {
 
 // Write implements vfs.File.
 func (f *manifestFile) Write(b []byte) (int, error) {
-	f.length, f.crc = f.length+int64(len(b)), crc32.Update(f.crc, crc32.IEEETable, b) // Write may modify b
+	// Compute the checksum first, because File.Write may modify b.
+	f.length, f.crc = f.length+int64(len(b)), crc32.Update(f.crc, crc32.IEEETable, b)
 	return f.File.Write(b)
 }
 

@@ -20,12 +20,12 @@ import (
 // twins applies the same operations to both engines. All reads must return the same, and a crash of Pebble must leave
 // the same data as a crash of Mem with some number of its unsynced batches.
 type twins struct {
-	disk   *vfs.MemFS
-	p      *engine.Pebble
-	m      *engine.Mem
-	snaps  []snapPair
-	ps     []func() error // waits of Pebble's pending synced batches, and those of Mem
-	tables int
+	disk         *vfs.MemFS
+	pebble       *engine.Pebble
+	mem          *engine.Mem
+	snaps        []snapPair
+	pendingSyncs []func() error // the wait functions of the pending synced batches of both engines
+	tables       int
 }
 
 type snapPair struct{ p, m engine.Snapshot }
@@ -37,7 +37,7 @@ func (w *twins) open(t *rapid.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.p = p
+	w.pebble = p
 }
 
 func drawKey(t *rapid.T, label string) []byte {
@@ -107,34 +107,34 @@ func (w *twins) commit(t *rapid.T, a, b engine.Batch) {
 	if err := errors.Join(erra, errb); err != nil {
 		t.Fatal(err)
 	}
-	w.ps = append(w.ps, func() error { return errors.Join(wa(), wb()) })
+	w.pendingSyncs = append(w.pendingSyncs, func() error { return errors.Join(wa(), wb()) })
 }
 
 // wait waits for pending syncs. Until then, Mem counts the batch as unsynced, and Pebble may not.
 func (w *twins) wait(t *rapid.T) {
-	for _, f := range w.ps {
+	for _, f := range w.pendingSyncs {
 		if err := f(); err != nil {
 			t.Fatal(err)
 		}
 	}
-	w.ps = nil
+	w.pendingSyncs = nil
 }
 
 func (w *twins) batch(t *rapid.T) {
-	a, b := w.p.NewBatch(), w.m.NewBatch()
+	a, b := w.pebble.NewBatch(), w.mem.NewBatch()
 	fill(t, 6, a, b)
 	w.commit(t, a, b)
 }
 
 // indexed reads an indexed batch between its writes, and after a write to the engine.
 func (w *twins) indexed(t *rapid.T) {
-	a, b := w.p.NewIndexedBatch(), w.m.NewIndexedBatch()
+	a, b := w.pebble.NewIndexedBatch(), w.mem.NewIndexedBatch()
 	for i := range rapid.IntRange(1, 3).Draw(t, "rounds") {
 		fill(t, 4, a, b)
 		if i == 1 {
 			w.batch(t)
 		}
-		same(t, a, b)
+		compare(t, a, b)
 		k := drawKey(t, "get")
 		va, erra := a.Get(k)
 		vb, errb := b.Get(k)
@@ -149,8 +149,8 @@ func (w *twins) indexed(t *rapid.T) {
 	}
 }
 
-// same compares the contents of two readers.
-func same(t *rapid.T, a, b engine.Reader) {
+// compare compares the contents of two readers.
+func compare(t *rapid.T, a, b engine.Reader) {
 	if x, y := content(t, a), content(t, b); x != y {
 		t.Fatalf("Pebble has\n%sMem has\n%s", x, y)
 	}
@@ -160,8 +160,8 @@ func same(t *rapid.T, a, b engine.Reader) {
 func (w *twins) walk(t *rapid.T) {
 	span := drawSpan(t, drawKey)
 	o := engine.IterOptions{Lower: span.Start, Upper: span.End, Prefix: rapid.Bool().Draw(t, "prefix")}
-	a, erra := w.p.NewIter(o)
-	b, errb := w.m.NewIter(o)
+	a, erra := w.pebble.NewIter(o)
+	b, errb := w.mem.NewIter(o)
 	if err := errors.Join(erra, errb); err != nil {
 		t.Fatal(err)
 	}
@@ -231,7 +231,7 @@ func move(it engine.Iterator, how string, k []byte) bool {
 func (w *twins) newer(t *rapid.T) {
 	least := base.Revision(rapid.IntRange(1, 6).Draw(t, "least"))
 	var got [2]string
-	for i, r := range []engine.Reader{w.p, w.m} {
+	for i, r := range []engine.Reader{w.pebble, w.mem} {
 		o := everything
 		o.MinRevision = least
 		it, err := r.NewIter(o)
@@ -254,13 +254,13 @@ func (w *twins) newer(t *rapid.T) {
 
 func (w *twins) snapshot(t *rapid.T) {
 	if len(w.snaps) > 2 {
-		same(t, w.snaps[0].p, w.snaps[0].m)
+		compare(t, w.snaps[0].p, w.snaps[0].m)
 		if err := errors.Join(w.snaps[0].p.Close(), w.snaps[0].m.Close()); err != nil {
 			t.Fatal(err)
 		}
 		w.snaps = w.snaps[1:]
 	}
-	w.snaps = append(w.snaps, snapPair{w.p.NewSnapshot(), w.m.NewSnapshot()})
+	w.snaps = append(w.snaps, snapPair{w.pebble.NewSnapshot(), w.mem.NewSnapshot()})
 }
 
 // ingest ingests up to three tables with disjoint spans, and excises another span.
@@ -291,15 +291,15 @@ func (w *twins) ingest(t *rapid.T) {
 		slices.SortFunc(sets, bytes.Compare)
 		sets = slices.CompactFunc(sets, bytes.Equal)
 		w.tables++
-		pp, mp = append(pp, writeTable(t, w.p, w.tables, dels, sets)), append(mp,
-			writeTable(t, w.m, w.tables, dels, sets))
+		pp, mp = append(pp, writeTable(t, w.pebble, w.tables, dels, sets)), append(mp,
+			writeTable(t, w.mem, w.tables, dels, sets))
 	}
 	excise := drawSpan(t, drawPrefix)
 	excise.End = excise.End[:keys.Split(excise.End)]
 	if bytes.Compare(excise.Start, excise.End) >= 0 {
 		excise = engine.Span{Start: []byte{1}, End: []byte{2}}
 	}
-	if err := errors.Join(w.p.Ingest(pp, excise), w.m.Ingest(mp, excise)); err != nil {
+	if err := errors.Join(w.pebble.Ingest(pp, excise), w.mem.Ingest(mp, excise)); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -324,14 +324,14 @@ func writeTable(t *rapid.T, e engine.Engine, n int, dels []engine.Span, sets [][
 }
 
 func (w *twins) flush(t *rapid.T) {
-	if err := errors.Join(w.p.Flush(), w.m.Flush()); err != nil {
+	if err := errors.Join(w.pebble.Flush(), w.mem.Flush()); err != nil {
 		t.Fatal(err)
 	}
 }
 
 func (w *twins) closeViews(t *rapid.T) {
 	for _, s := range w.snaps {
-		same(t, s.p, s.m)
+		compare(t, s.p, s.m)
 		if err := errors.Join(s.p.Close(), s.m.Close()); err != nil {
 			t.Fatal(err)
 		}
@@ -343,52 +343,52 @@ func (w *twins) closeViews(t *rapid.T) {
 func (w *twins) reopen(t *rapid.T) {
 	w.closeViews(t)
 	w.wait(t)
-	if err := w.p.Close(); err != nil {
+	if err := w.pebble.Close(); err != nil {
 		t.Fatal(err)
 	}
 	w.open(t)
-	w.m.SyncTo(w.m.Unsynced())
-	w.m = w.m.Crash(0)
+	w.mem.SyncTo(w.mem.Unsynced())
+	w.mem = w.mem.Crash(0)
 }
 
 // crash loses the unsynced data, except what Pebble has written by itself.
 func (w *twins) crash(t *rapid.T) {
 	image := w.disk.CrashClone(vfs.CrashCloneCfg{})
 	w.closeViews(t)
-	w.ps = nil // whether they were synced is unknown
-	if err := w.p.Close(); err != nil {
+	w.pendingSyncs = nil // whether they were synced is unknown
+	if err := w.pebble.Close(); err != nil {
 		t.Fatal(err)
 	}
 	w.disk = image
 	w.open(t)
-	got := content(t, w.p)
-	for keep := range w.m.Unsynced() + 1 {
-		if m := w.m.Crash(keep); content(t, m) == got {
-			w.m = m
+	got := content(t, w.pebble)
+	for keep := range w.mem.Unsynced() + 1 {
+		if m := w.mem.Crash(keep); content(t, m) == got {
+			w.mem = m
 			return
 		}
 	}
 	t.Fatalf("after a crash, Pebble has\n%swhich is not a prefix of the commits; synced data:\n%s",
-		got, content(t, w.m.Crash(0)))
+		got, content(t, w.mem.Crash(0)))
 }
 
 func (w *twins) check(t *rapid.T) {
-	same(t, w.p, w.m)
+	compare(t, w.pebble, w.mem)
 	for _, s := range w.snaps {
-		same(t, s.p, s.m)
+		compare(t, s.p, s.m)
 	}
 }
 
 // TestPebbleAndMemAreEquivalent: the same operations on both engines have the same results.
 func TestPebbleAndMemAreEquivalent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		w := &twins{disk: vfs.NewCrashableMem(), m: engine.NewMem()}
+		w := &twins{disk: vfs.NewCrashableMem(), mem: engine.NewMem()}
 		w.open(rt)
 		defer func() {
 			for _, s := range w.snaps {
 				_ = s.p.Close()
 			}
-			_ = w.p.Close()
+			_ = w.pebble.Close()
 		}()
 		rt.Repeat(map[string]func(*rapid.T){
 			"batch":        w.batch,

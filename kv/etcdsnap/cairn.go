@@ -51,7 +51,8 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 				return nil
 			}
 			newest := len(d.versions) == 0 || !bytes.Equal(v.Key, d.versions[len(d.versions)-1].key)
-			// revoked during the snapshot; etcd would never delete the key of an unknown lease
+			// The key's lease was revoked while the snapshot was taken. etcd would never delete a key with an unknown
+			// lease, so add a lease that expires after a second.
 			if newest && rec.Lease != 0 && !leases[rec.Lease] {
 				d.leases, leases[rec.Lease] = append(d.leases, &kvpb.LeaseRecord{Id: rec.Lease, Ttl: 1}), true
 			}
@@ -75,8 +76,8 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 
 // WriteCairn writes a Cairn snapshot with the single keyspace `default`. writer is the version of this binary.
 func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
-	// The revisions of a sharded keyspace are the microseconds since the cluster was created. With this origin, they
-	// are not ahead of the clock.
+	// The revisions of a sharded keyspace are the microseconds since the cluster was created. Backdate the creation, so
+	// that the imported revisions are not ahead of the clock if the keyspace is sharded later.
 	created := now.UnixMicro() - int64(d.Revision)
 	f, err := archive.NewWriter(w, &archivepb.Beginning{
 		Writer:                   writer,
@@ -130,8 +131,8 @@ func (d *Data) writeVersions(f *archive.Writer) error {
 		}
 		record := eval.AppendRecord(nil, &v.Record)
 		block.Add(&archive.Version{Key: v.key, Revision: v.Mod, Record: record})
-		if size += len(v.key) + len(record) + versionOverheadBytes; size < archive.ArchivePageBytes &&
-			i < len(d.versions)-1 {
+		size += len(v.key) + len(record) + versionOverheadBytes
+		if size < archive.ArchivePageBytes && i < len(d.versions)-1 {
 			continue
 		}
 		count := uint64(block.Count())

@@ -22,8 +22,8 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// ReadEtcd reads a file of etcdctl snapshot save, or member/snap/db of a stopped member. Only the former has a
-// checksum.
+// ReadEtcd reads a file written by `etcdctl snapshot save`, or the file member/snap/db of a stopped member. Only the
+// former has a checksum.
 func ReadEtcd(path string) (*Data, error) {
 	size, err := verify(path)
 	if err != nil {
@@ -41,8 +41,9 @@ func ReadEtcd(path string) (*Data, error) {
 		if tx.Size() > size {
 			return fmt.Errorf("the etcd snapshot is truncated: it has %d of %d bytes", size, tx.Size())
 		}
-		keys, leases, meta := tx.Bucket([]byte(keyBucket)),
-			tx.Bucket([]byte(leaseBucket)), tx.Bucket([]byte(metaBucket))
+		keys := tx.Bucket([]byte(keyBucket))
+		leases := tx.Bucket([]byte(leaseBucket))
+		meta := tx.Bucket([]byte(metaBucket))
 		if keys == nil || leases == nil || meta == nil {
 			return errors.New("the file is a bbolt database, but not one of etcd")
 		}
@@ -150,8 +151,8 @@ func (d *Data) WriteEtcd(f *os.File) error {
 	return err
 }
 
-// putVersions renumbers the writes of each revision: in Cairn, those of one deletion or of different ranges may share a
-// number.
+// putVersions writes all versions to etcd's key bucket. It assigns new sub-revisions, because etcd needs them to be
+// unique. In Cairn, the tombstones of one deletion, and writes in different ranges, may share a sub-revision.
 func (d *Data) putVersions(b *bbolt.Bucket) error {
 	slices.SortFunc(d.versions, func(a, b version) int {
 		return cmp.Or(cmp.Compare(a.Mod, b.Mod), cmp.Compare(a.Sub, b.Sub), bytes.Compare(a.key, b.key))
@@ -165,8 +166,8 @@ func (d *Data) putVersions(b *bbolt.Bucket) error {
 		if v.Tombstone {
 			at = append(at, tombstoneMark)
 		} else {
-			kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease, kv.Value = int64(v.Create),
-				int64(v.Mod), v.Version, v.Lease, v.Value
+			kv.CreateRevision, kv.ModRevision = int64(v.Create), int64(v.Mod)
+			kv.Version, kv.Lease, kv.Value = v.Version, v.Lease, v.Value
 		}
 		if err := put(b, at, kv); err != nil {
 			return err
@@ -175,15 +176,16 @@ func (d *Data) putVersions(b *bbolt.Bucket) error {
 	if last == d.Revision {
 		return nil
 	}
-	// etcd continues after its last version, but clients of a sharded keyspace have seen later revisions, and their
-	// watches would miss the writes until then. No client can read or watch the empty key.
+	// etcd takes its current revision from its last version. Clients of a sharded keyspace may have seen a later
+	// revision, and watches that resume there would miss etcd's next writes. So raise the revision with a tombstone for
+	// the empty key, which no client can read or watch.
 	return put(b, append(position(d.Revision, 0), tombstoneMark), &mvccpb.KeyValue{})
 }
 
 func (d *Data) putLeases(b *bbolt.Bucket) error {
 	for _, l := range d.leases {
-		if err := put(b, binary.BigEndian.AppendUint64(nil, uint64(l.Id)),
-			&etcdLease{ID: l.Id, Remaining_TTL: l.Ttl}); err != nil {
+		key := binary.BigEndian.AppendUint64(nil, uint64(l.Id))
+		if err := put(b, key, &etcdLease{ID: l.Id, Remaining_TTL: l.Ttl}); err != nil {
 			return err
 		}
 	}

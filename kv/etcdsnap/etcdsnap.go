@@ -23,7 +23,7 @@ import (
 // Data is the content of an etcd cluster, or of one keyspace.
 type Data struct {
 	Revision  base.Revision
-	compacted base.Revision // -1: never
+	compacted base.Revision // -1 if there was no compaction
 	versions  []version
 	leases    []*kvpb.LeaseRecord
 }
@@ -33,8 +33,8 @@ type version struct {
 	eval.Record
 }
 
-// etcdLease has the field numbers of etcd's stored lease, whose type is in the module of its server. Remaining_TTL is
-// the granted TTL.
+// etcdLease stands in for the type in which etcd stores a lease, to avoid a dependency on etcd's server module. The two
+// types have the same field numbers. Despite its name, Remaining_TTL holds the granted TTL.
 type etcdLease = pb.LeaseCheckpoint
 
 // Names in etcd's database.

@@ -6,8 +6,8 @@ import "time"
 const (
 	// lockTimeout limits the wait for the lock on a database, which etcd holds for as long as it runs.
 	lockTimeout = time.Second
-	// mappedBytes is the address space for a new database, twice the size that etcd recommends at most. bbolt copies
-	// all that a transaction has written whenever it needs more.
+	// mappedBytes is the initial size of the memory map of a new database: twice the largest size that etcd recommends.
+	// Each time the map must grow, bbolt copies everything that the transaction has written.
 	mappedBytes = 16 << 30
 	// leasesPerBlock keeps a block of leases far below the limit of kv/archive: a lease has at most 40 bytes.
 	leasesPerBlock = 10_000

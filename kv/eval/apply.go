@@ -19,24 +19,24 @@ import (
 // all data written to the batch must go through it. Close it before the batch is committed or closed. It is not safe
 // for concurrent use.
 type Applier struct {
-	b        engine.Batch
-	find     finder
-	heads    *LatestVersions // latest-version cache; nil disables it
+	batch    engine.Batch
+	finder   finder
+	latest   *LatestVersions // latest-version cache; nil disables it
 	key, val []byte          // scratch
 }
 
 // NewApplier returns an Applier for an indexed batch. The caller keeps ownership of the batch.
-func NewApplier(b engine.Batch) *Applier { return &Applier{b: b, find: finder{r: b}} }
+func NewApplier(b engine.Batch) *Applier { return &Applier{batch: b, finder: finder{reader: b}} }
 
 // Batch returns the batch to which the Applier writes.
-func (p *Applier) Batch() engine.Batch { return p.b }
+func (p *Applier) Batch() engine.Batch { return p.batch }
 
-// Remember makes the Applier consult heads before the batch, and keep heads up to date. If the batch is not committed,
-// the caller must discard heads.
-func (p *Applier) Remember(heads *LatestVersions) { p.heads = heads }
+// Remember makes the Applier consult the cache before the batch, and keep the cache up to date. If the batch is not
+// committed, the caller must discard the cache.
+func (p *Applier) Remember(cache *LatestVersions) { p.latest = cache }
 
 // Close releases the iterator. It does not close the batch.
-func (p *Applier) Close() error { return p.find.close() }
+func (p *Applier) Close() error { return p.finder.close() }
 
 // Apply applies a single command with its own Applier.
 func Apply(b engine.Batch, env *Env, cmd *kvpb.Command) (proto.Message, error) {
@@ -148,7 +148,7 @@ func (p *Applier) applyTxn(env *Env, req *pb.TxnRequest) (*pb.TxnResponse, error
 func (p *Applier) execute(env *Env, run func(*execution) (*pb.TxnResponse, error)) (*pb.TxnResponse, error) {
 	w := p.begin(env)
 	w.respondNow = true
-	x := execution{view: &w.view, env: env, w: w}
+	x := execution{view: &w.view, env: env, write: w}
 	first := 0
 	if env.Events != nil {
 		first = len(*env.Events)
@@ -170,7 +170,7 @@ func applyCompaction(env *Env, req *pb.CompactionRequest) (*pb.CompactionRespons
 		return nil, rpctypes.ErrGRPCCompacted
 	case rev > env.Counters.Revision:
 		return nil, rpctypes.ErrGRPCFutureRev
-	case env.Intent != nil: // it may read at an older revision
+	case env.Intent != nil: // the prepared transaction may read at an older revision
 		return nil, ErrLocked
 	}
 	env.Counters.Compacted = rev
@@ -204,7 +204,7 @@ func (p *Applier) Delete(env *Env, key []byte) error {
 
 // First returns the latest value of the first live key in a span, if any.
 func (p *Applier) First(env *Env, start, end []byte) (rec Record, ok bool, err error) {
-	s, err := newScanner(p.b, env.Bulk, keys.DataSpan(env.Keyspace, start, end), newest)
+	s, err := newScanner(p.batch, env.Bulk, keys.DataSpan(env.Keyspace, start, end), newest)
 	if err != nil {
 		return Record{}, false, err
 	}
@@ -220,6 +220,6 @@ func (p *Applier) First(env *Env, start, end []byte) (rec Record, ok bool, err e
 
 // Newest returns the latest value of a key, and whether the key exists. The value is valid until the next call.
 func (p *Applier) Newest(env *Env, key []byte) (Record, bool, error) {
-	p.find.setBulk(env.Bulk)
-	return p.find.findLive(env.Keyspace, key, newest)
+	p.finder.setBulk(env.Bulk)
+	return p.finder.findLive(env.Keyspace, key, newest)
 }

@@ -14,10 +14,10 @@ import (
 
 // Bulk deletions
 //
-// A deletion that exceeds Env.DeleteBytes writes the first of its tombstones and a kvpb.BulkDelete for the rest (RFC
-// 8). The whole deletion has taken effect then: every read of the range's data goes through a versionIterator, which
-// adds the missing tombstones. Later log entries write them, a bounded number each (Applier.ContinueDelete). This
-// changes nothing that a read, a hash or a watch can observe.
+// A deletion that exceeds Env.DeleteBytes writes tombstones for its first keys only, and records the rest of its span
+// in a kvpb.BulkDelete (RFC 8). The whole deletion still takes effect at once, because every read of the range's data
+// goes through a versionIterator, which synthesizes the missing tombstones. Later log entries write those tombstones in
+// bounded batches (Applier.ContinueDelete). No read, hash or watch can observe the difference.
 //
 // All tombstones of one deletion have the same Record.Sub, so that a synthesized tombstone equals the written one.
 
@@ -28,11 +28,12 @@ type BulkDeletes struct {
 
 type bulkDelete struct {
 	*kvpb.BulkDelete
-	span      engine.Span // of data
-	tombstone []byte      // stored value
+	span      engine.Span // the engine keys that remain to be deleted
+	tombstone []byte      // the encoded Record of all tombstones of this deletion
 }
 
-// NewBulkDeletes returns nil if list is empty. It keeps the messages, which must not be changed any more.
+// NewBulkDeletes wraps a list of deletions, or returns nil if the list is empty. The caller must not modify the
+// deletions afterwards.
 func NewBulkDeletes(ks base.KeyspaceID, list []*kvpb.BulkDelete) *BulkDeletes {
 	if len(list) == 0 {
 		return nil
@@ -55,7 +56,7 @@ func (b *BulkDeletes) Len() int {
 	return len(b.list)
 }
 
-// All returns the messages. They must not be changed.
+// All returns the unfinished deletions. The caller must not modify them.
 func (b *BulkDeletes) All() (out []*kvpb.BulkDelete) {
 	if b != nil {
 		for i := range b.list {
@@ -97,7 +98,7 @@ func (b *BulkDeletes) newIter(r engine.Reader, o engine.IterOptions) (VersionIte
 	if err != nil {
 		return nil, err
 	}
-	return &versionIterator{it: it, bulk: b}, nil
+	return &versionIterator{iter: it, bulk: b}, nil
 }
 
 // VersionIterator is the part of engine.Iterator that reads of versions need.
@@ -114,8 +115,7 @@ type VersionIterator interface {
 	Close() error
 }
 
-// Versions returns an iterator over the versions of a range's keys. The reader and bulk must show the range at one
-// instant, or the reader a later one.
+// Versions returns an iterator over the versions of a range's keys. The reader's state must be at least as new as bulk.
 func Versions(r engine.Reader, bulk *BulkDeletes, span engine.Span) (VersionIterator, error) {
 	return bulk.newIter(r, engine.IterOptions{Lower: span.Start, Upper: span.End})
 }
@@ -124,30 +124,32 @@ func Versions(r engine.Reader, bulk *BulkDeletes, span engine.Span) (VersionIter
 // key if the key's newest version below R is a value. The tombstone comes right before that version, unless the
 // iterator is already past R.
 type versionIterator struct {
-	it        engine.Iterator
-	bulk      *BulkDeletes
-	synthetic *bulkDelete // the deletion whose synthesized tombstone is current; it is at the version that this deletes
-	key       []byte      // of the tombstone; scratch otherwise
+	iter engine.Iterator
+	bulk *BulkDeletes
+	// synthetic is set while the current entry is a synthesized tombstone of this deletion. iter is then at the version
+	// that the tombstone deletes.
+	synthetic *bulkDelete
+	key       []byte // engine key of the synthesized tombstone; otherwise a scratch buffer
 	err       error
 }
 
-func (v *versionIterator) First() bool { return v.synthesize(v.it.First(), math.MaxInt64) }
+func (v *versionIterator) First() bool { return v.synthesize(v.iter.First(), math.MaxInt64) }
 
-func (v *versionIterator) SeekGE(key []byte) bool { return v.afterSeek(v.it.SeekGE(key), key) }
+func (v *versionIterator) SeekGE(key []byte) bool { return v.afterSeek(v.iter.SeekGE(key), key) }
 
 func (v *versionIterator) SeekPrefixGE(key []byte) bool {
-	return v.afterSeek(v.it.SeekPrefixGE(key), key)
+	return v.afterSeek(v.iter.SeekPrefixGE(key), key)
 }
 
-// afterSeek is synthesize after a seek, which may have landed between two versions of a key.
+// afterSeek calls synthesize after a seek. A seek to a specific version must not return a newer tombstone of that key.
 func (v *versionIterator) afterSeek(ok bool, key []byte) bool {
-	most := base.Revision(math.MaxInt64)
+	maxRevision := base.Revision(math.MaxInt64)
 	if ok {
-		if rev, isVersion := keys.DataRevision(key); isVersion && samePrefix(key, v.it.Key()) {
-			most = rev
+		if rev, isVersion := keys.DataRevision(key); isVersion && samePrefix(key, v.iter.Key()) {
+			maxRevision = rev
 		}
 	}
-	return v.synthesize(ok, most)
+	return v.synthesize(ok, maxRevision)
 }
 
 func (v *versionIterator) Next() bool {
@@ -155,25 +157,25 @@ func (v *versionIterator) Next() bool {
 		v.synthetic = nil
 		return true
 	}
-	v.key = append(v.key[:0], v.it.Key()...)
-	ok := v.it.Next()
-	if ok && samePrefix(v.key, v.it.Key()) {
+	v.key = append(v.key[:0], v.iter.Key()...)
+	ok := v.iter.Next()
+	if ok && samePrefix(v.key, v.iter.Key()) {
 		rev, _ := keys.DataRevision(v.key)
 		return v.synthesize(true, rev-1)
 	}
 	return v.synthesize(ok, math.MaxInt64)
 }
 
-func (v *versionIterator) NextPrefix() bool { return v.synthesize(v.it.NextPrefix(), math.MaxInt64) }
+func (v *versionIterator) NextPrefix() bool { return v.synthesize(v.iter.NextPrefix(), math.MaxInt64) }
 
-// synthesize moves to the missing tombstone that precedes the engine iterator's current version, if there is one with a
-// revision of at most most.
-func (v *versionIterator) synthesize(ok bool, most base.Revision) bool {
+// synthesize moves to the missing tombstone that precedes the engine iterator's current version, if there is such a
+// tombstone at or below maxRevision. ok is the result of the engine iterator's last move.
+func (v *versionIterator) synthesize(ok bool, maxRevision base.Revision) bool {
 	v.synthetic = nil
 	if !ok {
 		return false
 	}
-	k := v.it.Key()
+	k := v.iter.Key()
 	for i := range v.bulk.list {
 		d := &v.bulk.list[i]
 		if bytes.Compare(k, d.span.Start) < 0 || bytes.Compare(k, d.span.End) >= 0 {
@@ -187,10 +189,10 @@ func (v *versionIterator) synthesize(ok bool, most base.Revision) bool {
 		if base.Revision(d.Revision) <= mod {
 			continue
 		}
-		if base.Revision(d.Revision) > most {
+		if base.Revision(d.Revision) > maxRevision {
 			return true
 		}
-		value, err := v.it.Value()
+		value, err := v.iter.Value()
 		if err != nil {
 			v.err = err
 			return false
@@ -208,32 +210,32 @@ func (v *versionIterator) synthesize(ok bool, most base.Revision) bool {
 	return true
 }
 
-func (v *versionIterator) Valid() bool { return v.err == nil && v.it.Valid() }
+func (v *versionIterator) Valid() bool { return v.err == nil && v.iter.Valid() }
 
 func (v *versionIterator) Key() []byte {
 	if v.synthetic != nil {
 		return v.key
 	}
-	return v.it.Key()
+	return v.iter.Key()
 }
 
 func (v *versionIterator) Value() ([]byte, error) {
 	if v.synthetic != nil {
 		return v.synthetic.tombstone, nil
 	}
-	return v.it.Value()
+	return v.iter.Value()
 }
 
 func (v *versionIterator) Error() error {
 	if v.err != nil {
 		return v.err
 	}
-	return v.it.Error()
+	return v.iter.Error()
 }
 
-func (v *versionIterator) Close() error { return v.it.Close() }
+func (v *versionIterator) Close() error { return v.iter.Close() }
 
-// samePrefix reports whether two keys are versions of one key. a is a version.
+// samePrefix reports whether two engine keys are versions of the same user key. a must be the key of a version.
 func samePrefix(a, b []byte) bool {
 	n := len(a) - keys.RevisionLen
 	return len(a) == len(b) && bytes.Equal(a[:n], b[:n])
@@ -264,25 +266,25 @@ func (w *write) deferRest(start, end []byte, lease, deleted int64) {
 		Lease:    lease,
 		Deleted:  deleted,
 	}
-	w.env.Bulk = NewBulkDeletes(w.ks, append(w.env.Bulk.All(), d))
+	w.env.Bulk = NewBulkDeletes(w.keyspace, append(w.env.Bulk.All(), d))
 	w.env.EventsOmitted = true
 	if !w.respondNow {
 		w.env.Deferred = d
 	}
 	w.current = w.next
-	w.p.heads.forgetKeys()
-	w.find.setBulk(w.env.Bulk)
+	w.applier.latest.forgetKeys()
+	w.finder.setBulk(w.env.Bulk)
 }
 
 // ContinueDelete writes the next missing tombstones of the oldest bulk deletion, as many as Env.DeleteBytes allows. It
-// updates Env.Bulk, and returns the deletion as it is now: Env.Bulk no longer has it if it is finished.
+// returns the updated deletion. It also updates Env.Bulk, from which a finished deletion is removed.
 func (p *Applier) ContinueDelete(env *Env) (*kvpb.BulkDelete, error) {
 	old := env.Bulk.list[0]
 	d := &kvpb.BulkDelete{
 		Revision: old.Revision, Sub: old.Sub, End: old.End, Lease: old.Lease, Deleted: old.Deleted,
 		ProposalNode: old.ProposalNode, ProposalSeq: old.ProposalSeq,
 	}
-	c := continuation{p: p, env: env, d: d, tombstone: old.tombstone}
+	c := continuation{applier: p, env: env, deletion: d, tombstone: old.tombstone}
 	var err error
 	if d.Lease != 0 {
 		err = c.leased(old.Start)
@@ -297,17 +299,17 @@ func (p *Applier) ContinueDelete(env *Env) (*kvpb.BulkDelete, error) {
 		rest = append([]*kvpb.BulkDelete{d}, rest...)
 	}
 	env.Bulk = NewBulkDeletes(env.Keyspace, rest)
-	// The iterator does not see the new tombstones, whichever range it was opened for.
-	p.find.bulk, p.find.stale = env.Bulk, true
+	// The finder's open iterator does not see the new tombstones, so make the finder reopen it.
+	p.finder.bulk, p.finder.stale = env.Bulk, true
 	return d, nil
 }
 
-// continuation writes tombstones of a bulk deletion. It reads what is stored: older deletions are finished, and later
-// ones do not matter.
+// continuation writes the next tombstones of a bulk deletion. It reads the stored versions without a versionIterator,
+// because older deletions are finished, and later deletions do not affect this one.
 type continuation struct {
-	p         *Applier
+	applier   *Applier
 	env       *Env
-	d         *kvpb.BulkDelete // Start is set when the budget is spent
+	deletion  *kvpb.BulkDelete // Start is set when the budget is spent
 	tombstone []byte
 	spent     int
 	key       []byte // scratch
@@ -317,18 +319,18 @@ func (c *continuation) full() bool { return c.env.DeleteBytes > 0 && c.spent >= 
 
 func (c *continuation) write(prefix, key, value []byte) error {
 	c.spent += deleteCost(key, value)
-	c.d.Deleted++
-	c.key = binary.BigEndian.AppendUint64(append(c.key[:0], prefix...), ^uint64(c.d.Revision))
-	return c.p.b.Set(c.key, c.tombstone)
+	c.deletion.Deleted++
+	c.key = binary.BigEndian.AppendUint64(append(c.key[:0], prefix...), ^uint64(c.deletion.Revision))
+	return c.applier.batch.Set(c.key, c.tombstone)
 }
 
 // span continues a deletion of all keys of a span.
 func (c *continuation) span(s engine.Span) (err error) {
-	it, err := c.p.b.NewIter(engine.IterOptions{Lower: s.Start, Upper: s.End})
+	it, err := c.applier.batch.NewIter(engine.IterOptions{Lower: s.Start, Upper: s.End})
 	if err != nil {
 		return err
 	}
-	for ok := it.First(); ok && err == nil && c.d.Start == nil; {
+	for ok := it.First(); ok && err == nil && c.deletion.Start == nil; {
 		ok, err = c.spanKey(it)
 	}
 	if err == nil {
@@ -340,9 +342,10 @@ func (c *continuation) span(s engine.Span) (err error) {
 	return err
 }
 
-// spanKey deletes the iterator's current key, at its latest version, and moves to the next key.
+// spanKey writes the tombstone of the iterator's current key, if the key existed just before the deletion, and moves to
+// the next key. The iterator must be at the key's latest version.
 func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
-	at := base.Revision(c.d.Revision)
+	at := base.Revision(c.deletion.Revision)
 	prefix, mod, err := splitVersion(it.Key())
 	if err != nil {
 		return false, err
@@ -351,7 +354,7 @@ func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	holder := leaseOf(mod, value) // of the newest version
+	latestLease := leaseOf(mod, value)
 	if mod > at {
 		c.key = binary.BigEndian.AppendUint64(append(c.key[:0], prefix...), ^uint64(at))
 		if !it.SeekGE(c.key) {
@@ -367,7 +370,7 @@ func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
 			return false, err
 		}
 	} else {
-		holder = 0
+		latestLease = 0
 	}
 	if mod == at || isTombstone(value) {
 		return it.NextPrefix(), nil
@@ -377,12 +380,12 @@ func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
 		return false, corruptRecord(it.Key(), errNotData)
 	}
 	if c.full() {
-		c.d.Start = key
+		c.deletion.Start = key
 		return false, nil
 	}
 	// The lease index still lists the key for this version, unless the latest version has the same lease.
-	if lease := leaseOf(mod, value); lease != 0 && lease != holder {
-		if err := c.p.b.Delete(keys.RangeLeaseKey(c.env.Range, lease, key)); err != nil {
+	if lease := leaseOf(mod, value); lease != 0 && lease != latestLease {
+		if err := c.applier.batch.Delete(keys.RangeLeaseKey(c.env.Range, lease, key)); err != nil {
 			return false, err
 		}
 	}
@@ -392,39 +395,39 @@ func (c *continuation) spanKey(it engine.Iterator) (more bool, err error) {
 	return it.NextPrefix(), nil
 }
 
-// leased continues a deletion of the keys of a lease, from a key on.
+// leased continues the deletion of a lease's keys, beginning at start.
 func (c *continuation) leased(start []byte) error {
-	f := finder{r: c.p.b} // it does not see writes made meanwhile, which are of other keys
-	span := keys.RangeLeaseKeySpan(c.env.Range, c.d.Lease, start)
-	err := walk(c.p.b, span, func(it engine.Iterator) (more bool, err error) {
+	f := finder{reader: c.applier.batch} // need not see the tombstones written below, because each key is visited once
+	span := keys.RangeLeaseKeySpan(c.env.Range, c.deletion.Lease, start)
+	err := walk(c.applier.batch, span, func(it engine.Iterator) (more bool, err error) {
 		_, key, _ := keys.LeaseOf(it.Key())
-		if len(c.d.End) > 0 && bytes.Compare(key, c.d.End) >= 0 {
-			return false, nil // keys from a later merge
+		if len(c.deletion.End) > 0 && bytes.Compare(key, c.deletion.End) >= 0 {
+			return false, nil // these keys joined the range in a merge after the deletion
 		}
 		if c.full() {
-			c.d.Start = bytes.Clone(key)
+			c.deletion.Start = bytes.Clone(key)
 			return false, nil
 		}
 		rec, ok, err := f.findLive(c.env.Keyspace, key, newest)
 		if err != nil {
 			return false, err
 		}
-		held := false // by a lease of the same id that was granted since
-		if at := base.Revision(c.d.Revision); rec.Mod > at {
-			held = ok && rec.Lease == c.d.Lease
+		reattached := false // the key now belongs to a new lease with the same ID
+		if at := base.Revision(c.deletion.Revision); rec.Mod > at {
+			reattached = ok && rec.Lease == c.deletion.Lease
 			if rec, ok, err = f.findLive(c.env.Keyspace, key, at); err != nil {
 				return false, err
 			}
 		}
-		if ok && rec.Lease == c.d.Lease {
+		if ok && rec.Lease == c.deletion.Lease {
 			if err := c.write(f.key[:len(f.key)-keys.RevisionLen], key, rec.Value); err != nil {
 				return false, err
 			}
 		}
-		if held {
+		if reattached {
 			return true, nil
 		}
-		return true, c.p.b.Delete(it.Key())
+		return true, c.applier.batch.Delete(it.Key())
 	})
 	if cerr := f.close(); err == nil {
 		err = cerr

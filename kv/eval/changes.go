@@ -20,11 +20,11 @@ type ChangesRequest struct {
 	// FromSub and FromKey continue within the revision From. ChangesPage.Continue sets them.
 	FromSub uint32
 	FromKey []byte
-	// MostBytes is the approximate size of a page (EventBytes). A page has at least one change. It ends between
-	// revisions, however large one is, unless Cut allows it to end within one.
+	// MostBytes is the approximate size limit of a page, as counted by EventBytes. A page has at least one change.
 	MostBytes int
-	Cut       bool
-	// Prev requests the previous versions, where a read at the preceding revision could show them.
+	// Cut allows a page to end within a revision. Otherwise a page holds whole revisions, however large they are.
+	Cut bool
+	// Prev requests the previous version of each changed key, unless that version was compacted.
 	Prev bool
 }
 
@@ -43,10 +43,10 @@ func (p *ChangesPage) Continue(req *ChangesRequest) {
 	req.From, req.FromSub, req.FromKey = p.Next, p.NextSub, p.NextKey
 }
 
-// Answers reports whether req starts on the page, which was read for the request made.
-func (p *ChangesPage) Answers(made, req *ChangesRequest) bool {
+// Answers reports whether req starts within the page. original is the request for which the page was read.
+func (p *ChangesPage) Answers(original, req *ChangesRequest) bool {
 	at := req.position()
-	return at.compare(made.position()) >= 0 && at.compare(position{p.Next, p.NextSub, p.NextKey}) < 0
+	return at.compare(original.position()) >= 0 && at.compare(position{p.Next, p.NextSub, p.NextKey}) < 0
 }
 
 func (r *ChangesRequest) position() position { return position{r.From, r.FromSub, r.FromKey} }
@@ -63,14 +63,14 @@ func EventBytes(ev *Event) int {
 // Changes returns a page of changes. At the end, its Next is the revision after the range's last. It refuses a From
 // below the compacted revision, because versions may be missing there. See Range for the requirements on the reader.
 //
-// Versions are stored by key and not by revision, so a page takes an iteration over the whole span. The engine skips
-// blocks without any version that is new enough and, once the page is full, without any that is old enough. For other
-// versions that are too new only the key is read. If keys ascend with time, the cost is proportional to the page. For
-// other keys, larger pages are worthwhile.
+// Versions are stored by key and not by revision, so each page needs an iteration over the whole span. The engine skips
+// blocks whose versions are all too old and, once the page is full, blocks whose versions are all too new. If keys
+// ascend with time, the cost is therefore proportional to the size of the page. With other keys few blocks are skipped,
+// and larger pages are more efficient.
 func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error) {
 	switch {
-	case bytes.Compare(req.Start, env.Start) < 0, len(env.End) > 0 &&
-		(len(req.End) == 0 || bytes.Compare(req.End, env.End) > 0):
+	case bytes.Compare(req.Start, env.Start) < 0,
+		len(env.End) > 0 && (len(req.End) == 0 || bytes.Compare(req.End, env.End) > 0):
 		return ChangesPage{}, ErrOutOfSpan
 	case req.From < env.Counters.Compacted:
 		return ChangesPage{}, rpctypes.ErrGRPCCompacted
@@ -78,17 +78,17 @@ func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error)
 		return ChangesPage{Next: max(req.From, env.Counters.Revision+1)}, nil
 	}
 	g := collector{
-		from:   position{max(req.From, 1), req.FromSub, req.FromKey},
-		most:   max(1, req.MostBytes),
-		cutAt:  2 * max(1, req.MostBytes),
-		within: req.Cut,
-		next:   position{rev: env.Counters.Revision + 1},
+		from:     position{max(req.From, 1), req.FromSub, req.FromKey},
+		maxBytes: max(1, req.MostBytes),
+		cutAt:    2 * max(1, req.MostBytes),
+		maySplit: req.Cut,
+		next:     position{rev: env.Counters.Revision + 1},
 	}
 	if len(g.from.key) > 0 {
 		// The changes of one operation are ordered by key. So a large deletion is read without iterating over the whole
 		// span for each page.
 		last := g.next
-		g.next, g.within, g.inOrder = position{rev: g.from.rev, sub: g.from.sub + 1}, true, true
+		g.next, g.maySplit, g.inOrder = position{rev: g.from.rev, sub: g.from.sub + 1}, true, true
 		err := g.read(r, env, slices.MaxFunc([][]byte{req.Start, g.from.key}, bytes.Compare), req.End)
 		if err != nil {
 			return ChangesPage{}, err
@@ -116,7 +116,7 @@ func Changes(r engine.Reader, env *Env, req ChangesRequest) (ChangesPage, error)
 // read collects the changes of a span.
 func (g *collector) read(r engine.Reader, env *Env, start, end []byte) error {
 	span := keys.DataSpan(env.Keyspace, start, end)
-	if g.below = g.next.rev; g.next.within() {
+	if g.below = g.next.rev; g.next.midRevision() {
 		g.below++
 	}
 	it, err := env.Bulk.newIter(r, engine.IterOptions{
@@ -135,8 +135,8 @@ func (g *collector) read(r engine.Reader, env *Env, start, end []byte) error {
 	return err
 }
 
-// normalizeEnd moves the end of a page to the start of the revision in which it ends, if the page has no change of that
-// revision and does not start in it.
+// normalizeEnd turns an end within a revision into an end just before that revision, if the two are equivalent. They
+// are if the page has no change of the revision and does not start in it.
 func (p *ChangesPage) normalizeEnd(from base.Revision) {
 	if n := len(p.Events); p.Next != from && (n == 0 || p.Events[n-1].Record.Mod != p.Next) {
 		p.NextSub, p.NextKey = 0, nil
@@ -150,8 +150,8 @@ type position struct {
 	key []byte
 }
 
-// within reports whether changes of the position's revision may come before it.
-func (p position) within() bool { return p.sub > 0 || len(p.key) > 0 }
+// midRevision reports whether changes of the position's revision may come before the position.
+func (p position) midRevision() bool { return p.sub > 0 || len(p.key) > 0 }
 
 func (p position) compare(o position) int {
 	if c := cmp.Compare(p.rev, o.rev); c != 0 {
@@ -168,12 +168,12 @@ func (e *Event) position() position { return position{e.Record.Mod, e.Record.Sub
 // collector collects the earliest changes of a span, up to the size of a page.
 type collector struct {
 	from, next position      // bounds of the page; next decreases when the page overflows
-	below      base.Revision // versions at or above this revision are not needed: for the engine
-	within     bool          // the page may end within a revision
+	below      base.Revision // tells the engine that versions at or above this revision are not needed
+	maySplit   bool          // the page may end within a revision
 	inOrder    bool          // changes arrive in order, so the iteration can stop when the page is full
 	events     []Event       // with copied keys and values
 	bytes      int
-	most       int
+	maxBytes   int
 	cutAt      int    // size at which events are sorted and truncated
 	seek       []byte // scratch
 	key        []byte // scratch
@@ -186,16 +186,16 @@ func (g *collector) walk(it VersionIterator) error {
 		switch {
 		case err != nil:
 			return err
-		case rev < g.from.rev: // and so are the key's older versions
+		case rev < g.from.rev: // too old, and so are the key's remaining versions
 			tooNew, ok = 0, it.NextPrefix()
 			continue
-		case rev > g.next.rev || rev == g.next.rev && !g.next.within():
+		case rev > g.next.rev || rev == g.next.rev && !g.next.midRevision():
 			if tooNew++; tooNew <= stepsBeforeSeek {
 				ok = it.Next()
 				continue
 			}
 			highest := g.next.rev
-			if !g.next.within() {
+			if !g.next.midRevision() {
 				highest--
 			}
 			g.seek = binary.BigEndian.AppendUint64(append(g.seek[:0], prefix...), ^uint64(highest))
@@ -214,7 +214,7 @@ func (g *collector) walk(it VersionIterator) error {
 // in which it starts, or because changes arrive in order.
 func (g *collector) complete() bool {
 	return len(g.next.key) > 0 && g.next.rev == g.from.rev && g.next.sub == g.from.sub ||
-		g.inOrder && g.bytes > g.most && len(g.events) > 1
+		g.inOrder && g.bytes > g.maxBytes && len(g.events) > 1
 }
 
 // add copies the iterator's current version if it is within the page's bounds.
@@ -243,8 +243,8 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 	g.events = append(g.events, Event{Key: key, Record: rec})
 	if g.bytes += EventBytes(&g.events[len(g.events)-1]); g.bytes >= g.cutAt {
 		g.cut()
-		g.cutAt = g.bytes + g.most // avoids repeated sorting if a revision is larger than a page
-		if g.below = g.next.rev; g.next.within() {
+		g.cutAt = g.bytes + g.maxBytes // avoids repeated sorting if a revision is larger than a page
+		if g.below = g.next.rev; g.next.midRevision() {
 			g.below++
 		}
 	}
@@ -254,7 +254,7 @@ func (g *collector) add(it VersionIterator, rev base.Revision) error {
 // cut sorts the events and drops those that exceed the page.
 func (g *collector) cut() {
 	slices.SortFunc(g.events, func(a, b Event) int { return a.position().compare(b.position()) })
-	n, size, next := fits(g.events, g.most, g.within)
+	n, size, next := fits(g.events, g.maxBytes, g.maySplit)
 	if g.bytes = size; n < len(g.events) {
 		clear(g.events[n:])
 		g.events, g.next = g.events[:n], next
@@ -262,19 +262,19 @@ func (g *collector) cut() {
 }
 
 // fits returns how many of the ordered events fit on a page, their size, and where the page ends if some do not fit.
-func fits(events []Event, most int, within bool) (n, size int, next position) {
-	begin, before := 0, 0 // start of the last part that is not cut, and the size before it
+func fits(events []Event, maxBytes int, maySplit bool) (n, size int, next position) {
+	begin, before := 0, 0 // the last index at which the page may end, and the size up to there
 	for i := range events {
 		ev := &events[i]
-		if i == 0 || ev.Record.Mod != events[i-1].Record.Mod || within {
+		if i == 0 || ev.Record.Mod != events[i-1].Record.Mod || maySplit {
 			begin, before = i, size
 		}
 		size += EventBytes(ev)
-		if size <= most || begin == 0 {
+		if size <= maxBytes || begin == 0 {
 			continue
 		}
 		next = events[begin].position()
-		if !within {
+		if !maySplit {
 			next.sub, next.key = 0, nil
 		}
 		return begin, before, next
@@ -289,9 +289,10 @@ func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 	i, _ := slices.BinarySearchFunc(p.Events, from, func(ev Event, at position) int {
 		return ev.position().compare(at)
 	})
-	most := max(1, req.MostBytes)
+	maxBytes := max(1, req.MostBytes)
 	var events []Event
-	for size := 0; i < len(p.Events) && (size <= 2*most || p.Events[i].Record.Mod == p.Events[i-1].Record.Mod); i++ {
+	for size := 0; i < len(p.Events) &&
+		(size <= 2*maxBytes || p.Events[i].Record.Mod == p.Events[i-1].Record.Mod); i++ {
 		ev := &p.Events[i]
 		if bytes.Compare(ev.Key, req.Start) < 0 || len(req.End) > 0 && bytes.Compare(ev.Key, req.End) >= 0 {
 			continue
@@ -300,7 +301,7 @@ func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 		size += EventBytes(ev)
 	}
 	out := ChangesPage{Events: events, Next: p.Next, NextSub: p.NextSub, NextKey: p.NextKey}
-	n, _, next := fits(events, most, req.Cut)
+	n, _, next := fits(events, maxBytes, req.Cut)
 	if n < len(events) {
 		out.Events, out.Next, out.NextSub, out.NextKey = events[:n], next.rev, next.sub, next.key
 	} else if i < len(p.Events) {
@@ -313,7 +314,7 @@ func (p *ChangesPage) Part(req ChangesRequest) ChangesPage {
 // loadPrevious adds the previous version of each change, as a read at the preceding revision shows it. This takes
 // lookups, because the iteration skipped blocks that only have old versions.
 func (g *collector) loadPrevious(r engine.Reader, env *Env) error {
-	f := finder{r: r, bulk: env.Bulk}
+	f := finder{reader: r, bulk: env.Bulk}
 	for i := range g.events {
 		ev := &g.events[i]
 		if ev.Record.Version == 1 || ev.Record.Mod-1 < env.Counters.Compacted {

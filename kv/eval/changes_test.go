@@ -47,7 +47,7 @@ func (r *randomRun) sameEvents(got []eval.Event, want []*mvccpb.Event, prev bool
 func (r *randomRun) changes() {
 	req := eval.ChangesRequest{
 		From: base.Revision(rapid.SampledFrom([]int64{
-			r.m.compacted, 0, r.draw.rev(r.m, "from"),
+			r.model.compacted, 0, r.draw.rev(r.model, "from"),
 		}).Draw(r.T, "from")),
 		MostBytes: rapid.IntRange(0, 700).Draw(r.T, "page bytes"), Cut: rapid.Bool().Draw(r.T, "within revisions"),
 		Prev: rapid.Bool().Draw(r.T, "prev"),
@@ -58,16 +58,16 @@ func (r *randomRun) changes() {
 	if bytes.Equal(req.End, []byte{0}) {
 		req.End = nil
 	}
-	if req.From < base.Revision(r.m.compacted) {
-		if _, err := eval.Changes(r.e, r.env, req); err != rpctypes.ErrGRPCCompacted {
-			r.Fatalf("changes from revision %d, compacted at %d: got error %v", req.From, r.m.compacted, err)
+	if req.From < base.Revision(r.model.compacted) {
+		if _, err := eval.Changes(r.engine, r.env, req); err != rpctypes.ErrGRPCCompacted {
+			r.Fatalf("changes from revision %d, compacted at %d: got error %v", req.From, r.model.compacted, err)
 		}
 		return
 	}
-	want := r.m.changes(req.Start, req.End, int64(req.From), req.Prev)
+	want := r.model.changes(req.Start, req.End, int64(req.From), req.Prev)
 	var got []eval.Event
 	for {
-		page, err := eval.Changes(r.e, r.env, req)
+		page, err := eval.Changes(r.engine, r.env, req)
 		noError(r, err)
 		r.page(&req, &page)
 		r.part(req, &page)
@@ -124,7 +124,7 @@ func (r *randomRun) page(req *eval.ChangesRequest, page *eval.ChangesPage) {
 func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 	larger := req
 	larger.MostBytes *= rapid.IntRange(1, 4).Draw(r.T, "larger")
-	run, err := eval.Changes(r.e, r.env, larger)
+	run, err := eval.Changes(r.engine, r.env, larger)
 	noError(r, err)
 	same := func(got eval.ChangesPage, want *eval.ChangesPage) {
 		if !reflect.DeepEqual(got.Events, want.Events) && len(got.Events)+len(want.Events) > 0 ||
@@ -143,7 +143,7 @@ func (r *randomRun) part(req eval.ChangesRequest, page *eval.ChangesPage) {
 			return
 		}
 	}
-	want, err := eval.Changes(r.e, r.env, later)
+	want, err := eval.Changes(r.engine, r.env, later)
 	noError(r, err)
 	if endOf(&want).compare(endOf(&run)) < 0 {
 		same(run.Part(later), &want)

@@ -19,7 +19,7 @@ func DefaultLimits() Limits {
 }
 
 // The checks below validate a request independently of stored data. A request is checked once, before it is routed or
-// proposed. Evaluation relies on this to give etcd's answers, not for its own safety.
+// proposed. Evaluating an unchecked request is safe, but the response may differ from etcd's.
 
 // CheckRange checks a read.
 func CheckRange(r *pb.RangeRequest) error {
@@ -95,10 +95,11 @@ func checkDeleteRange(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn subtracts the longest of a transaction's three lists from most. Nested transactions share the rest.
-func checkTxn(r *pb.TxnRequest, most int) error {
-	most -= max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
-	if most < 0 {
+// checkTxn checks a transaction against a budget of operations, as etcd does. The longest of its three lists
+// (comparisons, success, failure) counts against the budget, and each nested transaction gets the remainder.
+func checkTxn(r *pb.TxnRequest, budget int) error {
+	budget -= max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
+	if budget < 0 {
 		return rpctypes.ErrGRPCTooManyOps
 	}
 	for _, c := range r.GetCompare() {
@@ -108,7 +109,7 @@ func checkTxn(r *pb.TxnRequest, most int) error {
 	}
 	for _, ops := range [][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
 		for _, op := range ops {
-			if err := checkOp(op, most); err != nil {
+			if err := checkOp(op, budget); err != nil {
 				return err
 			}
 		}
@@ -136,7 +137,7 @@ func countScans(r *pb.TxnRequest) (n int) {
 	return n
 }
 
-func checkOp(op *pb.RequestOp, most int) error {
+func checkOp(op *pb.RequestOp, budget int) error {
 	switch r := op.GetRequest().(type) {
 	case *pb.RequestOp_RequestRange:
 		return CheckRange(r.RequestRange)
@@ -145,9 +146,9 @@ func checkOp(op *pb.RequestOp, most int) error {
 	case *pb.RequestOp_RequestDeleteRange:
 		return checkDeleteRange(r.RequestDeleteRange)
 	case *pb.RequestOp_RequestTxn:
-		return checkTxn(r.RequestTxn, most)
+		return checkTxn(r.RequestTxn, budget)
 	}
-	return rpctypes.ErrGRPCKeyNotFound // empty operation: etcd's answer
+	return rpctypes.ErrGRPCKeyNotFound // etcd returns this error for an empty operation
 }
 
 // FirstKey returns the first key of a transaction, or nil if it has none. It is used to find the range. Evaluation

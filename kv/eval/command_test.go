@@ -19,18 +19,19 @@ import (
 //
 //	put KEY [VALUE] [lease=N] [prev] [ignore-value] [ignore-lease]
 //	del KEY [END] [prev]
-//	range KEY [END] [rev=N] [limit=N] [order=ascend|descend] [target=version|create|mod|value] [keys-only] [count-only]
-//	      [min-mod=N] [max-mod=N] [min-create=N] [max-create=N]
+//	range KEY [END] [rev=N] [limit=N] [order=ascend|descend] [target=version|create|mod|value] [keys-only]
+//	      [count-only] [min-mod=N] [max-mod=N] [min-create=N] [max-create=N]
 //	compact REV
 //	txn
 //	  if version|create|mod|value|lease KEY [END] =|!=|<|> VALUE
 //	  then COMMAND
 //	  else COMMAND
 //
-// Deeper indentation marks the lines of a nested txn. In keys and values, \0 is the byte 0, and ” is the empty string.
+// Deeper indentation marks the lines of a nested txn. In keys and values, \0 is the byte 0, and two single quotes are
+// the empty string.
 type parser struct {
 	lines []string
-	at    int
+	index int
 	bad   func(format string, args ...any)
 }
 
@@ -72,7 +73,7 @@ func (p *parser) number(options map[string]string, name string) int64 {
 	return n
 }
 
-// request parses a command. Its first line is s, from the line at p.at.
+// request parses a command. s is its first line, which is at p.index.
 func (p *parser) request(s string) proto.Message {
 	plain, opt := p.words(s)
 	arg := func(i int) []byte {
@@ -81,8 +82,8 @@ func (p *parser) request(s string) proto.Message {
 		}
 		return unquote(plain[i])
 	}
-	deep := indent(p.lines[p.at])
-	p.at++
+	deep := indent(p.lines[p.index])
+	p.index++
 	switch plain[0] {
 	case "put":
 		return &pb.PutRequest{
@@ -130,12 +131,12 @@ func (p *parser) enum(name string, values map[string]int32) int32 {
 // txn parses the lines that are indented deeper than the transaction.
 func (p *parser) txn(deep int) *pb.TxnRequest {
 	t := &pb.TxnRequest{}
-	for p.at < len(p.lines) && indent(p.lines[p.at]) > deep {
-		word, rest, _ := strings.Cut(strings.TrimSpace(p.lines[p.at]), " ")
+	for p.index < len(p.lines) && indent(p.lines[p.index]) > deep {
+		word, rest, _ := strings.Cut(strings.TrimSpace(p.lines[p.index]), " ")
 		switch word {
 		case "if":
 			t.Compare = append(t.Compare, p.compare(rest))
-			p.at++
+			p.index++
 		case "then":
 			t.Success = append(t.Success, p.op(rest))
 		case "else":
@@ -149,7 +150,7 @@ func (p *parser) txn(deep int) *pb.TxnRequest {
 
 func (p *parser) op(s string) *pb.RequestOp {
 	if s == "nothing" {
-		p.at++
+		p.index++
 		return &pb.RequestOp{}
 	}
 	switch r := p.request(s).(type) {

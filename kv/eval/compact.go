@@ -29,12 +29,12 @@ func CompactStep(
 	if compacted < 1 {
 		return Progress{Done: true}, nil // no version is that old, and a negative revision means no compaction
 	}
-	c := compaction{w: w, compacted: compacted, budget: max(budget, 1)}
+	c := compaction{writer: w, compacted: compacted, budget: max(budget, 1)}
 	it, err := r.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
 		return Progress{}, err
 	}
-	c.it = it
+	c.iter = it
 	if cursor == nil {
 		it.First()
 	} else {
@@ -63,8 +63,8 @@ func CompactStep(
 }
 
 type compaction struct {
-	it        engine.Iterator
-	w         engine.Writer
+	iter      engine.Iterator
+	writer    engine.Writer
 	compacted base.Revision
 	budget    int
 	progress  Progress
@@ -75,7 +75,7 @@ type compaction struct {
 
 // compactKey processes the versions of the iterator's current key and moves to the next key.
 func (c *compaction) compactKey() error {
-	prefix, rev, err := splitVersion(c.it.Key())
+	prefix, rev, err := splitVersion(c.iter.Key())
 	if err != nil {
 		return err
 	}
@@ -84,45 +84,45 @@ func (c *compaction) compactKey() error {
 	prefix = c.seek[:len(prefix):len(prefix)]
 	if rev > c.compacted {
 		c.seek = binary.BigEndian.AppendUint64(c.seek, ^uint64(c.compacted))
-		if !c.it.SeekGE(c.seek) || !c.atPrefix(prefix) {
+		if !c.iter.SeekGE(c.seek) || !c.atPrefix(prefix) {
 			return nil
 		}
-		if _, rev, err = splitVersion(c.it.Key()); err != nil {
+		if _, rev, err = splitVersion(c.iter.Key()); err != nil {
 			return err
 		}
 		c.progress.Seen++
 	}
 	// This is the latest version at or below compacted. Older ones are removed first.
-	c.first = append(c.first[:0], c.it.Key()...)
-	value, err := c.it.Value()
+	c.first = append(c.first[:0], c.iter.Key()...)
+	value, err := c.iter.Value()
 	if err != nil {
 		return err
 	}
 	obsolete := isTombstone(value) && rev < c.compacted
-	for c.it.Next() && c.atPrefix(prefix) {
-		// Without progress the next step would get here again.
+	for c.iter.Next() && c.atPrefix(prefix) {
+		// Stop only after removing a version. Otherwise every step would stop at this same place.
 		if c.progress.Seen >= c.budget && c.progress.Dropped > 0 {
 			c.resumeAt = bytes.Clone(c.first)
 			return nil
 		}
-		if err := c.drop(c.it.Key()); err != nil {
+		if err := c.drop(c.iter.Key()); err != nil {
 			return err
 		}
 		c.progress.Seen++
 	}
-	if !obsolete || c.it.Error() != nil {
-		return c.it.Error()
+	if !obsolete || c.iter.Error() != nil {
+		return c.iter.Error()
 	}
 	return c.drop(c.first)
 }
 
 func (c *compaction) drop(k []byte) error {
 	c.progress.Dropped++
-	return c.w.Delete(k)
+	return c.writer.Delete(k)
 }
 
 // atPrefix reports whether the iterator is at a version of the key with this prefix.
 func (c *compaction) atPrefix(prefix []byte) bool {
-	p, _, err := splitVersion(c.it.Key())
+	p, _, err := splitVersion(c.iter.Key())
 	return err == nil && bytes.Equal(p, prefix)
 }

@@ -15,7 +15,7 @@ func Touch(key, rangeEnd []byte) *pb.Compare {
 	return &pb.Compare{Key: key, RangeEnd: rangeEnd, Target: pb.Compare_VERSION, Result: resultAlways}
 }
 
-// resultAlways is a result that etcd does not know, so it always holds.
+// resultAlways is a comparison operator that etcd does not define. As in etcd, an unknown operator always holds.
 const resultAlways pb.Compare_CompareResult = 100
 
 // compareAll evaluates comparisons until one fails.
@@ -40,7 +40,7 @@ func (v *view) compareKeys(c *pb.Compare) (result kvpb.CompareResult, err error)
 		return resultOf(true), nil
 	}
 	if len(c.GetRangeEnd()) == 0 {
-		rec, ok, err := v.find.findLive(v.ks, c.GetKey(), v.current)
+		rec, ok, err := v.finder.findLive(v.keyspace, c.GetKey(), v.current)
 		if err != nil || !ok {
 			return result, err
 		}

@@ -28,7 +28,7 @@ var ErrOutOfSpan = errors.New("the command touches keys outside of the range")
 
 // Counters are a range's revisions, part of its replicated state (keys.RangeCounters).
 type Counters struct {
-	Revision base.Revision // of the last write
+	Revision base.Revision // revision of the last write
 	// Compacted is the lowest readable revision. It is negative before the first compaction.
 	Compacted base.Revision
 }
@@ -73,7 +73,8 @@ func (c *Counters) Unmarshal(b []byte) error {
 type Env struct {
 	Range    base.RangeID // the range whose leases are used; not needed by commands without a lease
 	Keyspace base.KeyspaceID
-	// Keyspace was created as a single one, but is being or has been converted to a sharded one: revisions are times
+	// Converted is set if Keyspace was created as a single-range keyspace, and is being or has been converted to a
+	// sharded keyspace. Its revisions are then derived from the time.
 	Converted  bool
 	Start, End []byte // the range's span of user keys; an empty End means the end of the keyspace
 
@@ -116,8 +117,8 @@ type Event struct {
 	Prev   *Record // the previous version, if requested and if it existed
 }
 
-// NextRevision returns the revision for the command's writes. It ignores the time under an intent, whose ceiling leaves
-// room for few revisions.
+// NextRevision returns the revision for the command's writes. In a sharded keyspace, that is at least the command's
+// time. The time is ignored while the range has an intent, because revisions must then stay below Intent.Ceiling.
 func (e *Env) NextRevision() base.Revision {
 	next := e.Counters.Revision + 1
 	if (!e.Keyspace.Single() || e.Converted) && e.Intent == nil {

@@ -169,7 +169,7 @@ func TestCorruptVersionsAreReported(t *testing.T) {
 			noError(t, b.Set(damage.key, damage.value))
 			noError(t, b.CommitNoSync())
 			noError(t, b.Close())
-			for name, err := range meet(t, e, env) {
+			for name, err := range accessAll(t, e, env) {
 				if corruption := (*base.Corruption)(nil); !errors.As(err, &corruption) || eval.Refused(err) {
 					t.Errorf("%s: %s with corrupt %s: got error %v, want *base.Corruption", kind.name, name, what, err)
 				}
@@ -178,8 +178,8 @@ func TestCorruptVersionsAreReported(t *testing.T) {
 	}
 }
 
-// meet runs each kind of read and write on "k", and returns the errors.
-func meet(t *testing.T, e engine.Engine, env *eval.Env) map[string]error {
+// accessAll runs each kind of read and write on "k", and returns the errors.
+func accessAll(t *testing.T, e engine.Engine, env *eval.Env) map[string]error {
 	key, end := []byte("k"), []byte("l")
 	compare := func(c *pb.Compare) *pb.TxnRequest { return &pb.TxnRequest{Compare: []*pb.Compare{c}} }
 	got := map[string]error{}
@@ -364,7 +364,7 @@ func TestRangesShareAPass(t *testing.T) {
 					resp, err := p.Apply(envs[at],
 						command(&pb.PutRequest{Key: fmt.Appendf(nil, "k%d", i%2), PrevKv: true}, 0))
 					noError(t, err)
-					// version of the key in this range before this put; six pairs take turns
+					// Six pairs of range and key take turns, which determines the key's version before this put.
 					want := int64(5*round + i/6)
 					if got := resp.(*pb.PutResponse).PrevKv.GetVersion(); got != want {
 						t.Fatalf("round %d, put %d: got previous version %d, want %d", round, i, got, want)

@@ -19,11 +19,11 @@ const newest base.Revision = math.MaxInt64
 // lookup. If the reader is a batch, each write to it must be reported with recordWrite: the iterator does not see later
 // writes, so the finder reopens it to look up a key that may have been written since.
 type finder struct {
-	r     engine.Reader
-	bulk  *BulkDeletes
-	it    VersionIterator
-	stale bool   // the iterator was opened for other bulk deletions
-	key   []byte // scratch
+	reader engine.Reader
+	bulk   *BulkDeletes
+	iter   VersionIterator
+	stale  bool   // the bulk deletions have changed since the iterator was opened
+	key    []byte // scratch
 	// written holds the hashes of the keys written since the iterator was opened. A collision only costs a new
 	// iterator, so the choice of hash does not affect results.
 	written map[uint64]struct{}
@@ -41,37 +41,34 @@ func (f *finder) find(ks base.KeyspaceID, key []byte, rev base.Revision) (Record
 			return Record{}, false, err
 		}
 	}
-	if f.it != nil && len(f.written) > 0 {
+	if f.iter != nil && len(f.written) > 0 {
 		if _, hit := f.written[xxhash.Sum64(f.key[:len(f.key)-keys.RevisionLen])]; hit {
 			if err := f.close(); err != nil {
 				return Record{}, false, err
 			}
 		}
 	}
-	if f.it == nil {
+	if f.iter == nil {
 		var err error
-		if f.it, err = f.bulk.newIter(f.r, engine.IterOptions{
-			Lower:  allData.Start,
-			Upper:  allData.End,
-			Prefix: true,
-		}); err != nil {
+		opts := engine.IterOptions{Lower: allData.Start, Upper: allData.End, Prefix: true}
+		if f.iter, err = f.bulk.newIter(f.reader, opts); err != nil {
 			return Record{}, false, err
 		}
 	}
-	if !f.it.SeekPrefixGE(f.key) {
-		return Record{}, false, f.it.Error()
+	if !f.iter.SeekPrefixGE(f.key) {
+		return Record{}, false, f.iter.Error()
 	}
-	_, mod, err := splitVersion(f.it.Key())
+	_, mod, err := splitVersion(f.iter.Key())
 	if err != nil {
 		return Record{}, false, err
 	}
-	v, err := f.it.Value()
+	v, err := f.iter.Value()
 	if err != nil {
 		return Record{}, false, err
 	}
 	rec, err := DecodeRecord(mod, v)
 	if err != nil {
-		return Record{}, false, corruptRecord(f.it.Key(), err)
+		return Record{}, false, corruptRecord(f.iter.Key(), err)
 	}
 	return rec, true, nil
 }
@@ -92,7 +89,7 @@ func (f *finder) setBulk(bulk *BulkDeletes) {
 // recordWrite reports that a version of the key with this prefix was written to the reader.
 func (f *finder) recordWrite(prefix []byte) error {
 	switch {
-	case f.it == nil:
+	case f.iter == nil:
 		return nil
 	case len(f.written) >= maxWritten:
 		return f.close()
@@ -106,11 +103,11 @@ func (f *finder) recordWrite(prefix []byte) error {
 func (f *finder) close() error {
 	clear(f.written)
 	f.stale = false
-	if f.it == nil {
+	if f.iter == nil {
 		return nil
 	}
-	it := f.it
-	f.it = nil
+	it := f.iter
+	f.iter = nil
 	return it.Close()
 }
 
@@ -121,12 +118,13 @@ var allData = engine.Span{Start: keys.KeyspaceSpan(0).Start, End: keys.KeyspaceS
 
 // scanner iterates over the live keys of a span at a revision, in order.
 type scanner struct {
-	it      VersionIterator
+	iter    VersionIterator
 	rev     base.Revision
 	seek    []byte // scratch
 	started bool
 
-	// The current version, which is no tombstone: its engine key, stored value and revision. Valid until next.
+	// The engine key, stored value and revision of the current version, which is never a tombstone. They are valid
+	// until the next call of next.
 	key, value []byte
 	mod        base.Revision
 	err        error
@@ -137,45 +135,46 @@ func newScanner(r engine.Reader, bulk *BulkDeletes, s engine.Span, rev base.Revi
 	if err != nil {
 		return nil, err
 	}
-	return &scanner{it: it, rev: rev}, nil
+	return &scanner{iter: it, rev: rev}, nil
 }
 
-// stepsBeforeSeek is the number of too new versions to step over before a seek is cheaper.
+// stepsBeforeSeek is how many versions above the wanted revision an iterator steps over. Beyond that, a seek is
+// cheaper.
 const stepsBeforeSeek = 4
 
 // next advances to the next key. It returns false at the end and on an error.
 func (s *scanner) next() bool {
 	var ok bool
 	if s.started {
-		ok = s.it.NextPrefix()
+		ok = s.iter.NextPrefix()
 	} else {
-		s.started, ok = true, s.it.First()
+		s.started, ok = true, s.iter.First()
 	}
 	for newer := 0; ok; {
-		k := s.it.Key()
+		k := s.iter.Key()
 		var prefix []byte
 		if prefix, s.mod, s.err = splitVersion(k); s.err != nil {
 			return false
 		}
 		if s.mod > s.rev {
 			if newer++; newer <= stepsBeforeSeek {
-				ok = s.it.Next()
+				ok = s.iter.Next()
 				continue
 			}
 			s.seek = binary.BigEndian.AppendUint64(append(s.seek[:0], prefix...), ^uint64(s.rev))
-			ok = s.it.SeekGE(s.seek)
+			ok = s.iter.SeekGE(s.seek)
 			continue
 		}
-		if s.value, s.err = s.it.Value(); s.err != nil {
+		if s.value, s.err = s.iter.Value(); s.err != nil {
 			return false
 		}
 		if !isTombstone(s.value) {
 			s.key = k
 			return true
 		}
-		newer, ok = 0, s.it.NextPrefix()
+		newer, ok = 0, s.iter.NextPrefix()
 	}
-	s.err = s.it.Error()
+	s.err = s.iter.Error()
 	return false
 }
 
@@ -199,7 +198,7 @@ func (s *scanner) userKey(dst []byte) ([]byte, error) {
 
 // close closes the iterator and returns the first error of the scan.
 func (s *scanner) close() error {
-	err := s.it.Close()
+	err := s.iter.Close()
 	if s.err != nil {
 		return s.err
 	}

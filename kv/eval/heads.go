@@ -2,9 +2,9 @@ package eval
 
 import "github.com/cairndb/cairn/kv/versioncache"
 
-// LatestVersions caches the latest versions of a range's keys, and the scopes of its leases. It reflects the engine's
-// state including the batches of its Appliers. It therefore lives as long as the state machine of the range, and must
-// be discarded if a batch is not committed.
+// LatestVersions caches the latest versions of a range's keys, and which keys each lease may be attached to
+// (leaseScope). The cache includes the writes in the uncommitted batches of its Appliers, so it must be discarded if a
+// batch is not committed. Otherwise it lives as long as the range's state machine. A nil cache is always empty.
 type LatestVersions struct {
 	keys   versioncache.Scope
 	leases map[int64]leaseScope
@@ -13,10 +13,10 @@ type LatestVersions struct {
 // head is the latest version of a key.
 type head = versioncache.Latest
 
-// NewLatestVersions returns a cache without leases that keeps its keys in a scope.
+// NewLatestVersions returns a cache that stores its keys in the given part of the node's shared version cache.
 func NewLatestVersions(keys versioncache.Scope) *LatestVersions { return &LatestVersions{keys: keys} }
 
-// Keys returns the current scope of the keys.
+// Keys returns the part of the shared version cache that currently holds the keys.
 func (h *LatestVersions) Keys() versioncache.Scope { return h.keys }
 
 func (h *LatestVersions) get(prefix []byte) (head, bool) {

@@ -18,12 +18,12 @@ import (
 
 // Client leases and writes (RFC 6)
 //
-// Replicated state next to the data records the leases whose keys a range accepts: those anchored in the range
-// (keys.RangeLease), and attachments of leases of other ranges (keys.RangeLeaseAttachment). An index
-// (keys.RangeLeaseKey) has the keys of each lease. Every write maintains it: a key is listed for exactly the lease of
-// its latest version. A write without a lease, before or after, touches none of this.
+// Each lease has one anchor range, which stores its record (keys.RangeLease). Any other range accepts keys for the
+// lease only if it has an attachment for that lease (keys.RangeLeaseAttachment). Each range also has an index of the
+// keys of each lease (keys.RangeLeaseKey). Every write maintains the index, so that a key is listed under exactly the
+// lease of its latest version. If neither the old nor the new version has a lease, a write touches none of this state.
 //
-// The commands of leases write the records themselves (meta/apply/lease.go).
+// Records and attachments are written by the lease commands in meta/apply/lease.go.
 
 // LeaseAnchor returns the user key that determines the anchor range of a lease, which stores its record.
 func LeaseAnchor(id int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(id)) }
@@ -51,13 +51,13 @@ func (p *Applier) checkLease(env *Env, id int64, key []byte) error {
 	if id == 0 {
 		return nil
 	}
-	h, ok := p.heads.lease(id)
+	h, ok := p.latest.lease(id)
 	if !ok {
 		var err error
 		if h, err = p.readLeaseScope(env.Range, id); err != nil {
 			return err
 		}
-		p.heads.putLease(id, h)
+		p.latest.putLease(id, h)
 	}
 	if !h.has(key) {
 		return rpctypes.ErrGRPCLeaseNotFound
@@ -66,31 +66,31 @@ func (p *Applier) checkLease(env *Env, id int64, key []byte) error {
 }
 
 func (p *Applier) readLeaseScope(r base.RangeID, id int64) (leaseScope, error) {
-	rec, err := ReadLease(p.b, r, id)
+	rec, err := ReadLease(p.batch, r, id)
 	if err != nil || rec != nil {
 		return leaseScope{anchored: rec != nil && !rec.Ending}, err
 	}
-	attachment, err := ReadLeaseAttachment(p.b, r, id)
+	attachment, err := ReadLeaseAttachment(p.batch, r, id)
 	return leaseScope{spans: attachment.GetSpans()}, err
 }
 
 // LeaseChanged invalidates the cached scope of a lease, after its record or its attachment to the range was written.
-func (p *Applier) LeaseChanged(id int64) { p.heads.dropLease(id) }
+func (p *Applier) LeaseChanged(id int64) { p.latest.dropLease(id) }
 
 // updateLeaseIndex moves a key in the index from the lease of its previous version to that of the latest.
-func (w *write) updateLeaseIndex(key []byte, was, is int64) error {
-	if was == is {
+func (w *write) updateLeaseIndex(key []byte, oldLease, newLease int64) error {
+	if oldLease == newLease {
 		return nil
 	}
-	if was != 0 {
-		if err := w.p.b.Delete(keys.RangeLeaseKey(w.env.Range, was, key)); err != nil {
+	if oldLease != 0 {
+		if err := w.applier.batch.Delete(keys.RangeLeaseKey(w.env.Range, oldLease, key)); err != nil {
 			return err
 		}
 	}
-	if is == 0 {
+	if newLease == 0 {
 		return nil
 	}
-	return w.p.b.Set(keys.RangeLeaseKey(w.env.Range, is, key), nil)
+	return w.applier.batch.Set(keys.RangeLeaseKey(w.env.Range, newLease, key), nil)
 }
 
 // ReadLease returns the record of a lease that is anchored in the range, or nil if it has none.
@@ -197,11 +197,11 @@ var errNoLease = errors.New("the key does not belong to a lease")
 // next is the start of the following page, or nil at the end.
 func ReadLeaseKeys(
 	r engine.Reader, env *Env, lease int64, from []byte, limit int,
-) (held [][]byte, next []byte, err error) {
-	f := finder{r: r, bulk: env.Bulk}
+) (attached [][]byte, next []byte, err error) {
+	f := finder{reader: r, bulk: env.Bulk}
 	err = walk(r, keys.RangeLeaseKeySpan(env.Range, lease, from), func(it engine.Iterator) (more bool, err error) {
 		_, key, _ := keys.LeaseOf(it.Key())
-		if len(held) >= limit {
+		if len(attached) >= limit {
 			next = bytes.Clone(key)
 			return false, nil
 		}
@@ -210,13 +210,13 @@ func ReadLeaseKeys(
 				return err == nil, err
 			}
 		}
-		held = append(held, bytes.Clone(key))
+		attached = append(attached, bytes.Clone(key))
 		return true, nil
 	})
 	if cerr := f.close(); err == nil {
 		err = cerr
 	}
-	return held, next, err
+	return attached, next, err
 }
 
 // walk calls visit for each pair of a span in order, until visit returns false or an error.

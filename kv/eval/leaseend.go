@@ -26,7 +26,7 @@ func (p *Applier) DeleteLeased(env *Env, id int64) (deleted int, err error) {
 	w.respondNow = true
 	span := keys.RangeLeaseKeySpan(env.Range, id, nil)
 	// The iterator does not see writes made meanwhile.
-	err = walk(p.b, span, func(it engine.Iterator) (more bool, err error) {
+	err = walk(p.batch, span, func(it engine.Iterator) (more bool, err error) {
 		if w.full() {
 			span.End = bytes.Clone(it.Key())
 			_, key, _ := keys.LeaseOf(span.End)
@@ -38,18 +38,18 @@ func (p *Applier) DeleteLeased(env *Env, id int64) (deleted int, err error) {
 				return false, err
 			}
 		}
-		held, err := w.deleteLeasedKey(it.Key(), id)
-		if held {
+		existed, err := w.deleteLeasedKey(it.Key(), id)
+		if existed {
 			deleted++
 		}
 		return true, err
 	})
 	if w.ordered != nil {
-		if cerr := w.ordered.it.Close(); err == nil {
+		if cerr := w.ordered.iter.Close(); err == nil {
 			err = cerr
 		}
 		if err == nil {
-			err = p.b.DeleteRange(span.Start, span.End)
+			err = p.batch.DeleteRange(span.Start, span.End)
 		}
 	}
 	w.end()
@@ -58,15 +58,15 @@ func (p *Applier) DeleteLeased(env *Env, id int64) (deleted int, err error) {
 
 // useOrderedFinder switches the rest of the command to lookups in key order.
 func (w *write) useOrderedFinder() error {
-	if err := w.find.close(); err != nil { // so that writes need not be reported to it
+	if err := w.finder.close(); err != nil { // a closed finder need not track the following writes
 		return err
 	}
-	span := keys.DataSpan(w.ks, w.env.Start, w.env.End)
-	it, err := w.find.bulk.newIter(w.p.b, engine.IterOptions{Lower: span.Start, Upper: span.End})
+	span := keys.DataSpan(w.keyspace, w.env.Start, w.env.End)
+	it, err := w.finder.bulk.newIter(w.applier.batch, engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
 		return err
 	}
-	w.ordered = &orderedFinder{it: it}
+	w.ordered = &orderedFinder{iter: it}
 	return nil
 }
 
@@ -74,7 +74,7 @@ var errStaleLeaseEntry = errors.New("the lease index contains a key that is not 
 
 // deleteLeasedKey deletes the key of an index entry. It returns false if a bulk deletion has deleted the key and will
 // remove the entry.
-func (w *write) deleteLeasedKey(entry []byte, id int64) (held bool, err error) {
+func (w *write) deleteLeasedKey(entry []byte, id int64) (existed bool, err error) {
 	_, key, _ := keys.LeaseOf(entry)
 	prev, prefix, err := w.findLeased(key)
 	switch {
@@ -85,11 +85,11 @@ func (w *write) deleteLeasedKey(entry []byte, id int64) (held bool, err error) {
 	case prev.Lease != id:
 		return false, &base.Corruption{Where: keys.Pretty(entry), Cause: errStaleLeaseEntry}
 	}
-	w.deleted += deleteCost(key, prev.Value)
+	w.deletedBytes += deleteCost(key, prev.Value)
 	if w.wantsPrev() {
 		prev.Value = bytes.Clone(prev.Value)
 	}
-	if w.env.Events != nil || w.ordered == nil { // otherwise nothing retains it
+	if w.env.Events != nil || w.ordered == nil { // otherwise nothing retains the key
 		key = bytes.Clone(key)
 	}
 	return true, w.writeTombstone(key, prefix, &prev)
@@ -99,19 +99,19 @@ func (w *write) deleteLeasedKey(entry []byte, id int64) (held bool, err error) {
 // version.
 func (w *write) findLeased(key []byte) (rec Record, prefix []byte, err error) {
 	if w.ordered != nil {
-		rec, err = w.ordered.find(w.ks, key)
+		rec, err = w.ordered.find(w.keyspace, key)
 		return rec, w.ordered.prefix(), err
 	}
-	rec, _, err = w.find.findLive(w.ks, key, newest)
-	return rec, w.find.key[:len(w.find.key)-keys.RevisionLen], err
+	rec, _, err = w.finder.findLive(w.keyspace, key, newest)
+	return rec, w.finder.key[:len(w.finder.key)-keys.RevisionLen], err
 }
 
 // orderedFinder finds the latest versions of keys that are looked up in ascending order. Adjacent keys cost one
 // iterator step each.
 type orderedFinder struct {
-	it      VersionIterator
+	iter    VersionIterator
 	key     []byte // scratch: the engine key being looked up
-	seeks   int    // lookups that still seek before the next attempt to step
+	seeks   int    // number of lookups that will seek before stepping is tried again
 	started bool
 }
 
@@ -128,32 +128,32 @@ func (a *orderedFinder) find(ks base.KeyspaceID, key []byte) (Record, error) {
 	found := false
 	if a.seeks > 0 {
 		a.seeks--
-	} else if a.started && a.it.NextPrefix() {
+	} else if a.started && a.iter.NextPrefix() {
 		if found = a.atKey(); !found {
 			a.seeks = seeksBeforeStep
 		}
 	}
 	a.started = true
-	if !found && (!a.it.SeekGE(a.key) || !a.atKey()) {
-		return Record{}, a.it.Error()
+	if !found && (!a.iter.SeekGE(a.key) || !a.atKey()) {
+		return Record{}, a.iter.Error()
 	}
-	_, mod, err := splitVersion(a.it.Key())
+	_, mod, err := splitVersion(a.iter.Key())
 	if err != nil {
 		return Record{}, err
 	}
-	v, err := a.it.Value()
+	v, err := a.iter.Value()
 	if err != nil {
 		return Record{}, err
 	}
 	rec, err := DecodeRecord(mod, v)
 	if err != nil {
-		return Record{}, corruptRecord(a.it.Key(), err)
+		return Record{}, corruptRecord(a.iter.Key(), err)
 	}
 	return rec, nil
 }
 
 // atKey reports whether the iterator is at a version of the key.
 func (a *orderedFinder) atKey() bool {
-	k := a.it.Key()
+	k := a.iter.Key()
 	return len(k) == len(a.key) && bytes.Equal(k[:len(k)-keys.RevisionLen], a.prefix())
 }

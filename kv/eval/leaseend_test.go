@@ -25,11 +25,11 @@ func TestDeleteLeasedMatchesDeletionOfEachKey(t *testing.T) {
 			e := kind.open(t)
 			rapid.Check(t, func(t *rapid.T) {
 				wipe(t, e)
-				m := &many{
+				m := &leasedKeys{
 					T:       t,
-					e:       e,
+					engine:  e,
 					env:     newEnv(base.KeyspaceDefault),
-					of:      map[string]int64{},
+					leaseOf: map[string]int64{},
 					version: map[string]int64{},
 				}
 				m.fill()
@@ -39,40 +39,40 @@ func TestDeleteLeasedMatchesDeletionOfEachKey(t *testing.T) {
 	}
 }
 
-type many struct {
+type leasedKeys struct {
 	*rapid.T
-	e   engine.Engine
-	env *eval.Env
-	p   *eval.Applier
-	// of has the lease of each key, or 0, and version the number of puts since its creation.
-	of, version map[string]int64
+	engine  engine.Engine
+	env     *eval.Env
+	applier *eval.Applier
+	// leaseOf has the lease of each key, or 0. version has the number of puts since the key's creation.
+	leaseOf, version map[string]int64
 }
 
-func (m *many) begin() engine.Batch {
-	b := m.e.NewIndexedBatch()
-	m.p = eval.NewApplier(b)
+func (m *leasedKeys) begin() engine.Batch {
+	b := m.engine.NewIndexedBatch()
+	m.applier = eval.NewApplier(b)
 	return b
 }
 
-func (m *many) commit(b engine.Batch) {
-	noError(m, m.p.Close())
+func (m *leasedKeys) commit(b engine.Batch) {
+	noError(m, m.applier.Close())
 	noError(m, b.CommitNoSync())
 	noError(m, b.Close())
 }
 
-func (m *many) put(key string, lease int64) {
+func (m *leasedKeys) put(key string, lease int64) {
 	raw, err := proto.Marshal(&pb.PutRequest{Key: []byte(key), Value: []byte("of " + key), Lease: lease})
 	noError(m, err)
-	_, err = m.p.Apply(m.env, &kvpb.Command{Body: &kvpb.Command_Put{Put: raw}})
+	_, err = m.applier.Apply(m.env, &kvpb.Command{Body: &kvpb.Command_Put{Put: raw}})
 	noError(m, err)
-	m.of[key] = lease
+	m.leaseOf[key] = lease
 	m.version[key]++
 }
 
 // fill puts keys. A run of them has many or few keys of lease 3, and some keys are put several times.
-func (m *many) fill() {
-	grant(m, m.e, 3)
-	grant(m, m.e, 4)
+func (m *leasedKeys) fill() {
+	grant(m, m.engine, 3)
+	grant(m, m.engine, 4)
 	b := m.begin()
 	at := 0
 	for range rapid.IntRange(1, 4).Draw(m.T, "runs") {
@@ -96,20 +96,20 @@ func (m *many) fill() {
 }
 
 // end ends lease 3.
-func (m *many) end() {
+func (m *leasedKeys) end() {
 	var events []eval.Event
 	m.env.Events, m.env.WantPrev = &events, rapid.Bool().Draw(m.T, "prev")
 	heads := eval.NewLatestVersions(versioncache.New(0, 0).NewScope())
 	b := m.begin()
-	m.p.Remember(heads)
+	m.applier.Remember(heads)
 	m.put("k00000", 3)
 	m.put("zz", 3)
 	events = nil
 	before := m.env.Counters.Revision
-	n, err := m.p.DeleteLeased(m.env, 3)
+	n, err := m.applier.DeleteLeased(m.env, 3)
 	noError(m, err)
 	want := 0
-	for _, lease := range m.of {
+	for _, lease := range m.leaseOf {
 		if lease == 3 {
 			want++
 		}
@@ -119,22 +119,23 @@ func (m *many) end() {
 			n, len(events), want, m.env.Counters.Revision, before)
 	}
 	for i, ev := range events {
-		ok := ev.Record.Tombstone && ev.Record.Mod == before+1 && ev.Record.Sub == 0 && m.of[string(ev.Key)] == 3 &&
+		ok := ev.Record.Tombstone && ev.Record.Mod == before+1 && ev.Record.Sub == 0 &&
+			m.leaseOf[string(ev.Key)] == 3 &&
 			(i == 0 || string(events[i-1].Key) < string(ev.Key)) && (ev.Prev != nil) == m.env.WantPrev
 		if !ok || ev.Prev != nil && (string(ev.Prev.Value) != "of "+string(ev.Key) || ev.Prev.Lease != 3) {
 			m.Fatalf("event %d: got %+v, previous version %+v", i, ev, ev.Prev)
 		}
 	}
 	m.env.Events = nil
-	m.check(b, len(m.of)-want)
-	m.again()
-	m.check(b, len(m.of))
+	m.check(b, len(m.leaseOf)-want)
+	m.putAgain()
+	m.check(b, len(m.leaseOf))
 	m.commit(b)
-	m.check(m.e, len(m.of))
+	m.check(m.engine, len(m.leaseOf))
 }
 
 // check compares all keys with the expected ones.
-func (m *many) check(r engine.Reader, want int) {
+func (m *leasedKeys) check(r engine.Reader, want int) {
 	checkIndex(m, r, m.env)
 	resp, err := eval.Range(r, m.env, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	noError(m, err)
@@ -142,16 +143,16 @@ func (m *many) check(r engine.Reader, want int) {
 		m.Fatalf("got %d keys, want %d", len(resp.Kvs), want)
 	}
 	for _, kv := range resp.Kvs {
-		if k := string(kv.Key); kv.Lease != m.of[k] || kv.Version != m.version[k] {
+		if k := string(kv.Key); kv.Lease != m.leaseOf[k] || kv.Version != m.version[k] {
 			m.Fatalf("key %q: got lease %d, version %d; want lease %d, version %d",
-				k, kv.Lease, kv.Version, m.of[k], m.version[k])
+				k, kv.Lease, kv.Version, m.leaseOf[k], m.version[k])
 		}
 	}
 }
 
-// again puts every deleted key, which starts at version 1.
-func (m *many) again() {
-	for key, lease := range m.of {
+// putAgain puts every deleted key, which starts at version 1.
+func (m *leasedKeys) putAgain() {
+	for key, lease := range m.leaseOf {
 		if lease == 3 {
 			m.version[key] = 0
 			m.put(key, lease)

@@ -12,13 +12,14 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// The locks of a range's intent (RFC 18). A write waits for every lock on its keys, and a read of the latest state for
-// write locks.
+// An intent is a range's part of a prepared transaction over several ranges (RFC 18). It holds read locks and write
+// locks. A write must wait for any lock on its keys. A read of the latest state must wait only for write locks.
 
 // ErrLocked means that a command or read must wait until the range's intent is resolved. It has no effect.
 var ErrLocked = errors.New("a transaction over several ranges has locked the keys")
 
-// AtCeiling reports whether the range's intent leaves no revision for another write.
+// AtCeiling reports whether no revision is left for another write. While a range has an intent, its revision must stay
+// below the intent's ceiling, so that the transaction can commit at a higher revision.
 func (e *Env) AtCeiling() bool {
 	return e.Intent != nil && int64(e.NextRevision()) >= e.Intent.Ceiling
 }
@@ -34,8 +35,8 @@ func (e *Env) locked(key, rangeEnd []byte, write bool) bool {
 // before reports whether key lies before the end of a span.
 func before(key, end []byte) bool { return len(end) == 0 || bytes.Compare(key, end) < 0 }
 
-// readLocked reports whether a read must wait. One at a given revision need not: the range has reached it, so it is
-// below the transaction's.
+// readLocked reports whether a read must wait. A read at an explicit revision need not wait, because the transaction
+// will commit above every revision that the range has reached.
 func (e *Env) readLocked(req *pb.RangeRequest) bool {
 	return e.Intent != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), false)
 }
@@ -66,7 +67,7 @@ func (e *Env) txnLocked(t *pb.TxnRequest) bool {
 	})
 }
 
-// LeaseLocked reports whether the end of a lease must wait for the range's intent.
+// LeaseLocked reports whether the revocation of a lease must wait for the range's intent.
 func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error) {
 	if env.Intent == nil {
 		return false, nil
@@ -76,12 +77,12 @@ func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error
 		if locked || err != nil {
 			break
 		}
-		err = walk(r,
-			keys.RangeLeaseKeySpan(env.Range, lease, l.Start), func(it engine.Iterator) (more bool, err error) {
-				_, key, _ := keys.LeaseOf(it.Key())
-				locked = before(key, l.End)
-				return false, nil
-			})
+		span := keys.RangeLeaseKeySpan(env.Range, lease, l.Start)
+		err = walk(r, span, func(it engine.Iterator) (more bool, err error) {
+			_, key, _ := keys.LeaseOf(it.Key())
+			locked = before(key, l.End)
+			return false, nil
+		})
 	}
 	return locked, err
 }
@@ -113,8 +114,8 @@ func lock(intent *kvpb.TxnIntent, part *pb.TxnRequest) {
 
 // lockLease adds write locks on the keys of a lease to an intent.
 func lockLease(r engine.Reader, env *Env, intent *kvpb.TxnIntent, lease int64) error {
-	held, next, err := ReadLeaseKeys(r, env, lease, nil, leaseLocks)
-	for _, key := range held {
+	attached, next, err := ReadLeaseKeys(r, env, lease, nil, leaseLocks)
+	for _, key := range attached {
 		start, end := Bounds(key, nil)
 		intent.Locks = append(intent.Locks, &kvpb.TxnLock{Start: start, End: end, Write: true})
 	}

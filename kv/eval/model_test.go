@@ -48,7 +48,7 @@ func (m *model) at(rev int64) state {
 
 // modelTxn is the state of a command that is being applied.
 type modelTxn struct {
-	m       *model
+	model   *model
 	begin   state
 	now     state
 	rev     int64
@@ -61,19 +61,19 @@ func (m *model) begin(micros int64) *modelTxn {
 	if !m.single && micros > rev {
 		rev = micros
 	}
-	return &modelTxn{m: m, begin: m.at(m.current()), now: maps.Clone(m.at(m.current())), rev: rev}
+	return &modelTxn{model: m, begin: m.at(m.current()), now: maps.Clone(m.at(m.current())), rev: rev}
 }
 
 func (t *modelTxn) current() int64 {
 	if t.changes > 0 {
 		return t.rev
 	}
-	return t.m.current()
+	return t.model.current()
 }
 
 func (t *modelTxn) end() {
 	if t.changes > 0 {
-		t.m.revs, t.m.states = append(t.m.revs, t.rev), append(t.m.states, t.now)
+		t.model.revs, t.model.states = append(t.model.revs, t.rev), append(t.model.states, t.now)
 	}
 	for i, key := range t.touched {
 		if slices.Contains(t.touched[i+1:], key) {
@@ -86,7 +86,7 @@ func (t *modelTxn) end() {
 		if ev.Kv.Version == 1 {
 			ev.PrevKv = nil
 		}
-		t.m.events = append(t.m.events, ev)
+		t.model.events = append(t.model.events, ev)
 	}
 }
 
@@ -217,11 +217,11 @@ func (t *modelTxn) read(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	}
 	s := t.now
 	if r.Revision > 0 {
-		if r.Revision < t.m.compacted {
+		if r.Revision < t.model.compacted {
 			return nil, rpctypes.ErrGRPCCompacted
 		}
-		if r.Revision <= t.m.current() {
-			s = t.m.at(r.Revision)
+		if r.Revision <= t.model.current() {
+			s = t.model.at(r.Revision)
 		}
 	}
 	kvs := s.list(r.Key, r.RangeEnd)
@@ -309,10 +309,10 @@ func (t *modelTxn) check(ops []*pb.RequestOp) error {
 	deleted := state{}
 	for _, op := range ops {
 		if r := op.GetRequestRange(); r != nil && r.Revision != 0 {
-			if r.Revision > t.m.current() {
+			if r.Revision > t.model.current() {
 				return rpctypes.ErrGRPCFutureRev
 			}
-			if r.Revision < t.m.compacted {
+			if r.Revision < t.model.compacted {
 				return rpctypes.ErrGRPCCompacted
 			}
 		}
@@ -322,7 +322,7 @@ func (t *modelTxn) check(ops []*pb.RequestOp) error {
 			}
 		}
 		if r := op.GetRequestPut(); r != nil {
-			if r.Lease != 0 && !t.m.leases[r.Lease] {
+			if r.Lease != 0 && !t.model.leases[r.Lease] {
 				return rpctypes.ErrGRPCLeaseNotFound
 			}
 			if (r.IgnoreLease || r.IgnoreValue) && (t.begin[string(r.Key)] == nil || deleted[string(r.Key)] != nil) {

@@ -15,14 +15,15 @@ import (
 // A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks,
 // and Commit executes. The locks keep the results of the first step valid, so the second is never refused.
 //
-// A part is a TxnRequest without branches: Success lists the operations of all of them. The coordinator chooses the
-// branches, and the outcome names the operations to execute by their positions.
+// A part is a flattened TxnRequest: its Success lists the operations of all branches of the transaction. The
+// coordinator chooses the branches, and its outcome names the operations to execute by their positions in that list.
 
-// Prepare sets env.Intent, and raises the range's revision to the present. The response is nil if env does not want
-// one.
+// Prepare sets env.Intent, and raises the range's revision to the command's time. The response is nil unless
+// env.WantResponse is set.
 //
-// It also raises it to the revision of each read in the part, unless that is more than RevisionLead ahead of the clock.
-// The client may have got that revision from another range, so this one must not refuse it as a future revision.
+// If the part reads at a higher revision, Prepare raises the range's revision that far, up to RevisionLead ahead of the
+// clock. The client may have got that revision from another range, so this range must not refuse it as a future
+// revision.
 func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {
 	part := &pb.TxnRequest{}
 	if err := decode(c.Part, part); err != nil {
@@ -38,7 +39,7 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 	env.Intent = &kvpb.TxnIntent{Prepare: c, Ceiling: max(revision+minHeadroom, env.NowMicros+RevisionLead)}
 	lock(env.Intent, part)
 	if c.Detach != nil {
-		if err := lockLease(p.b, env, env.Intent, c.Detach.Id); err != nil {
+		if err := lockLease(p.batch, env, env.Intent, c.Detach.Id); err != nil {
 			return nil, err
 		}
 	}
@@ -46,7 +47,7 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 		return nil, nil
 	}
 	w := p.begin(env)
-	return (&execution{view: &w.view, env: env, w: w}).prepare(part)
+	return (&execution{view: &w.view, env: env, write: w}).prepare(part)
 }
 
 // prepare evaluates all comparisons of a part, and checks each operation on its own.
@@ -100,7 +101,7 @@ func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnRespon
 		}
 		chosen.ops = append(chosen.ops, part.Success[i])
 	}
-	// So that NextRevision returns the outcome's.
+	// Set up env so that NextRevision returns the outcome's revision.
 	env.Intent, env.NowMicros, env.Counters.Revision = nil, 0, base.Revision(outcome.Revision-1)
 	if c.Detach != nil {
 		_, err = p.DeleteLeased(env, c.Detach.Id)

@@ -37,14 +37,14 @@ func TestEvalMatchesModel(t *testing.T) {
 // randomRun is one run of TestEvalMatchesModel.
 type randomRun struct {
 	*rapid.T
-	e, other engine.Engine
-	env, oth *eval.Env
-	m        *model
-	now      int64
-	draw     generator
-	heads    *eval.LatestVersions // of the first replica; the second has none
-	events   []eval.Event
-	deleted  map[int64]int64 // by revision: number of keys that an unfinished deletion will delete
+	engine, other engine.Engine
+	env, oth      *eval.Env
+	model         *model
+	now           int64
+	draw          generator
+	heads         *eval.LatestVersions // of the first replica; the second has none
+	events        []eval.Event
+	deleted       map[int64]int64 // by revision: number of keys that an unfinished deletion will delete
 }
 
 func newRun(t *rapid.T, e, other engine.Engine) *randomRun {
@@ -53,13 +53,13 @@ func newRun(t *rapid.T, e, other engine.Engine) *randomRun {
 		ks = 77
 	}
 	r := &randomRun{
-		T:     t,
-		e:     e,
-		other: other,
-		env:   newEnv(ks),
-		oth:   newEnv(ks),
-		m:     newModel(ks.Single(), 3),
-		draw:  generator{t},
+		T:      t,
+		engine: e,
+		other:  other,
+		env:    newEnv(ks),
+		oth:    newEnv(ks),
+		model:  newModel(ks.Single(), 3),
+		draw:   generator{t},
 	}
 	grant(t, e, 3)
 	grant(t, other, 3)
@@ -81,7 +81,7 @@ func (r *randomRun) all() {
 			r.changes()
 		}
 	}
-	b := r.e.NewIndexedBatch()
+	b := r.engine.NewIndexedBatch()
 	p := eval.NewApplier(b)
 	for r.env.Bulk != nil {
 		r.continueDelete(p)
@@ -89,10 +89,10 @@ func (r *randomRun) all() {
 	noError(r, p.Close())
 	noError(r, b.CommitNoSync())
 	noError(r, b.Close())
-	checkIndex(r, r.e, r.env)
+	checkIndex(r, r.engine, r.env)
 	checkIndex(r, r.other, r.oth)
-	mine, others := contents(r, r.e, r.env.Keyspace), contents(r, r.other, r.env.Keyspace)
-	if r.m.compacted < 0 && len(mine) != len(others) {
+	mine, others := contents(r, r.engine, r.env.Keyspace), contents(r, r.other, r.env.Keyspace)
+	if r.model.compacted < 0 && len(mine) != len(others) {
 		r.Fatalf("got %d versions, and %d on the other replica", len(mine), len(others))
 	}
 	theirs := map[string]string{}
@@ -111,7 +111,7 @@ func (r *randomRun) all() {
 
 // pass applies some commands, and then deletes compacted versions.
 func (r *randomRun) pass() {
-	b := r.e.NewIndexedBatch()
+	b := r.engine.NewIndexedBatch()
 	p := eval.NewApplier(b)
 	p.Remember(r.heads)
 	for range rapid.IntRange(1, 8).Draw(r.T, "commands") {
@@ -130,13 +130,13 @@ func (r *randomRun) pass() {
 	noError(r, p.Close())
 	noError(r, b.CommitNoSync())
 	noError(r, b.Close())
-	if rapid.Bool().Draw(r.T, "remove") && !r.env.Bulk.Below(base.Revision(r.m.compacted)) {
+	if rapid.Bool().Draw(r.T, "remove") && !r.env.Bulk.Below(base.Revision(r.model.compacted)) {
 		r.remove()
 	}
 }
 
 func (r *randomRun) command(p *eval.Applier) {
-	req := r.draw.write(r.m)
+	req := r.draw.write(r.model)
 	if txn, ok := req.(*pb.TxnRequest); ok {
 		_, _, bad1 := overlaps(txn.Success)
 		_, _, bad2 := overlaps(txn.Failure)
@@ -149,19 +149,19 @@ func (r *randomRun) command(p *eval.Applier) {
 	}
 	cmd := command(req, r.now)
 	r.events, r.env.Deferred, r.env.EventsOmitted = nil, nil, false
-	before := len(r.m.events)
+	before := len(r.model.events)
 	got, err := p.Apply(r.env, cmd)
-	want, wantErr := r.m.apply(req, r.now)
+	want, wantErr := r.model.apply(req, r.now)
 	if !r.env.EventsOmitted {
-		r.sameEvents(r.events, slices.Clone(r.m.events[before:]), r.env.WantPrev)
+		r.sameEvents(r.events, slices.Clone(r.model.events[before:]), r.env.WantPrev)
 	}
 	if d := r.env.Deferred; d != nil {
 		r.deleted[d.Revision] = want.(*pb.DeleteRangeResponse).Deleted
 		got.(*pb.DeleteRangeResponse).Deleted = r.deleted[d.Revision] // the last continuation returns this number
 	}
 	r.same(req, got, err, want, wantErr)
-	if rev := int64(r.env.Counters.Revision); rev != r.m.current() {
-		r.Fatalf("got revision %d after\n%v\nwant %d", rev, req, r.m.current())
+	if rev := int64(r.env.Counters.Revision); rev != r.model.current() {
+		r.Fatalf("got revision %d after\n%v\nwant %d", rev, req, r.model.current())
 	}
 
 	b := r.other.NewIndexedBatch()
@@ -176,27 +176,28 @@ func (r *randomRun) command(p *eval.Applier) {
 // endLease deletes the keys of a lease.
 func (r *randomRun) endLease(p *eval.Applier, id int64) {
 	r.env.NowMicros, r.oth.NowMicros = r.now, r.now
-	before := len(r.m.events)
-	want := r.m.endLease(id, r.now)
+	before := len(r.model.events)
+	want := r.model.endLease(id, r.now)
 	r.events = nil
 	b := r.other.NewIndexedBatch()
 	other := eval.NewApplier(b)
 	for env, p := range map[*eval.Env]*eval.Applier{r.env: p, r.oth: other} {
 		n, err := p.DeleteLeased(env, id)
 		noError(r, err)
-		if n != want && !env.EventsOmitted || int64(env.Counters.Revision) != r.m.current() {
-			r.Fatalf("got %d deleted keys at revision %d, want %d at %d", n, env.Counters.Revision, want, r.m.current())
+		if n != want && !env.EventsOmitted || int64(env.Counters.Revision) != r.model.current() {
+			r.Fatalf("got %d deleted keys at revision %d, want %d at %d",
+				n, env.Counters.Revision, want, r.model.current())
 		}
 	}
 	if !r.env.EventsOmitted {
-		r.sameEvents(r.events, slices.Clone(r.m.events[before:]), r.env.WantPrev)
+		r.sameEvents(r.events, slices.Clone(r.model.events[before:]), r.env.WantPrev)
 	} else {
-		r.deleted[r.m.current()] = int64(want)
+		r.deleted[r.model.current()] = int64(want)
 	}
 	noError(r, other.Close())
 	noError(r, b.CommitNoSync())
 	noError(r, b.Close())
-	for r.env.Bulk.OfLease(id) { // no keys can be attached to a lease with this id before
+	for r.env.Bulk.OfLease(id) { // the deletion must finish before keys are attached to this ID again
 		r.continueDelete(p)
 	}
 }
@@ -222,11 +223,11 @@ func (r *randomRun) continueDelete(p *eval.Applier) {
 
 // remove deletes compacted versions on the first replica, possibly not all of them.
 func (r *randomRun) remove() {
-	compacted := base.Revision(r.m.compacted)
+	compacted := base.Revision(r.model.compacted)
 	for p := (eval.Progress{}); !p.Done; {
-		b := r.e.NewBatch()
+		b := r.engine.NewBatch()
 		var err error
-		p, err = eval.CompactStep(r.e, b, keys.KeyspaceSpan(r.env.Keyspace), compacted,
+		p, err = eval.CompactStep(r.engine, b, keys.KeyspaceSpan(r.env.Keyspace), compacted,
 			p.Cursor, rapid.IntRange(1, 9).Draw(r.T, "budget"))
 		noError(r, err)
 		noError(r, b.CommitNoSync())
@@ -235,13 +236,13 @@ func (r *randomRun) remove() {
 			return
 		}
 	}
-	r.removed(compacted)
+	r.checkRemoved(compacted)
 }
 
-// removed verifies that all versions that no read can return are deleted.
-func (r *randomRun) removed(compacted base.Revision) {
+// checkRemoved verifies that all versions that no read can return are deleted.
+func (r *randomRun) checkRemoved(compacted base.Revision) {
 	covered := ""
-	for _, p := range contents(r, r.e, r.env.Keyspace) {
+	for _, p := range contents(r, r.engine, r.env.Keyspace) {
 		prefix := p.key[:keys.Split([]byte(p.key))]
 		rev, _ := keys.DataRevision([]byte(p.key))
 		rec, err := eval.DecodeRecord(rev, []byte(p.value))
@@ -258,15 +259,15 @@ func (r *randomRun) removed(compacted base.Revision) {
 
 func (r *randomRun) read() {
 	if rapid.Bool().Draw(r.T, "txn") {
-		req := r.draw.txn(r.m, 2, true)
-		got, err := eval.ReadTxn(r.e, r.env, req)
-		want, wantErr := r.m.apply(req, r.now)
+		req := r.draw.txn(r.model, 2, true)
+		got, err := eval.ReadTxn(r.engine, r.env, req)
+		want, wantErr := r.model.apply(req, r.now)
 		r.same(req, got, err, want, wantErr)
 		return
 	}
-	req := r.draw.read(r.m)
-	got, err := eval.Range(r.e, r.env, req)
-	want, wantErr := r.m.read(req)
+	req := r.draw.read(r.model)
+	got, err := eval.Range(r.engine, r.env, req)
+	want, wantErr := r.model.read(req)
 	r.same(req, got, err, want, wantErr)
 	if wantErr == nil && eval.InKeyOrder(req) && !req.CountOnly {
 		r.pages(req)
@@ -277,12 +278,12 @@ func (r *randomRun) read() {
 func (r *randomRun) pages(req *pb.RangeRequest) {
 	whole := proto.CloneOf(req)
 	whole.Limit = 0
-	want, err := r.m.read(whole)
+	want, err := r.model.read(whole)
 	noError(r, err)
 	page, most := proto.CloneOf(req), rapid.IntRange(0, 400).Draw(r.T, "page bytes")
 	got := &pb.RangeResponse{Header: want.Header}
 	for {
-		resp, err := eval.Page(r.e, r.env, page, most)
+		resp, err := eval.Page(r.engine, r.env, page, most)
 		noError(r, err)
 		got.Kvs, got.Count = append(got.Kvs, resp.Kvs...), got.Count+resp.Count
 		size := 0

@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// Range evaluates a read. The caller chooses between serializable and linearizable with the reader. The reader's state
-// may be newer than env.Counters, but must still have every version that they allow to read (see CompactStep).
+// Range evaluates a read. Whether the read is linearizable depends on how recent the reader is, which is up to the
+// caller. The reader's state may be newer than env.Counters, but must still have every version that is visible at or
+// above env.Counters.Compacted (see CompactStep).
 func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
@@ -26,7 +27,7 @@ func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, 
 	}
 	v := newView(r, env)
 	resp, err := v.readRange(req)
-	if cerr := v.find.close(); err == nil && cerr != nil {
+	if cerr := v.finder.close(); err == nil && cerr != nil {
 		return nil, cerr
 	}
 	return resp, err
@@ -45,7 +46,7 @@ func Page(r engine.Reader, env *Env, req *pb.RangeRequest, mostBytes int) (*pb.R
 	v := newView(r, env)
 	v.pageBytes = max(1, mostBytes)
 	resp, err := v.readRange(req)
-	if cerr := v.find.close(); err == nil && cerr != nil {
+	if cerr := v.finder.close(); err == nil && cerr != nil {
 		return nil, cerr
 	}
 	return resp, err
@@ -67,8 +68,8 @@ const pairOverhead = 112
 
 // view is the state of a keyspace as an operation sees it.
 type view struct {
-	find      *finder
-	ks        base.KeyspaceID
+	finder    *finder
+	keyspace  base.KeyspaceID
 	current   base.Revision // the latest visible revision
 	compacted base.Revision
 	pageBytes int // size limit of a page; 0 if the read is not paged
@@ -76,8 +77,8 @@ type view struct {
 
 func newView(r engine.Reader, env *Env) view {
 	return view{
-		find:      &finder{r: r, bulk: env.Bulk},
-		ks:        env.Keyspace,
+		finder:    &finder{reader: r, bulk: env.Bulk},
+		keyspace:  env.Keyspace,
 		current:   env.Counters.Revision,
 		compacted: env.Counters.Compacted,
 	}
@@ -85,7 +86,7 @@ func newView(r engine.Reader, env *Env) view {
 
 // scan returns a scanner over the live keys of a request's span. end must not be empty.
 func (v *view) scan(key, end []byte, rev base.Revision) (*scanner, error) {
-	return newScanner(v.find.r, v.find.bulk, keys.DataSpan(v.ks, key, upperBound(end)), rev)
+	return newScanner(v.finder.reader, v.finder.bulk, keys.DataSpan(v.keyspace, key, upperBound(end)), rev)
 }
 
 // readRange evaluates a plain read, for which any revision below 1 means the latest.
@@ -121,7 +122,7 @@ func (v *view) readRange(req *pb.RangeRequest) (*pb.RangeResponse, error) {
 }
 
 func (v *view) readPoint(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeResponse) error {
-	rec, ok, err := v.find.findLive(v.ks, req.GetKey(), rev)
+	rec, ok, err := v.finder.findLive(v.keyspace, req.GetKey(), rev)
 	if err != nil || !ok {
 		return err
 	}
@@ -141,11 +142,11 @@ func (v *view) readSpan(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	if err != nil {
 		return err
 	}
-	most := collectLimit(req)
+	limit := collectLimit(req)
 	var found kvList
 	for err == nil && s.next() {
 		resp.Count++
-		if len(found.kvs) < most {
+		if len(found.kvs) < limit {
 			err = found.add(s, req)
 		}
 	}
@@ -170,9 +171,9 @@ func (v *view) readPage(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	size := 0
 	for err == nil && !resp.More && s.next() {
 		resp.Count++
-		had := len(found.kvs)
-		if err = found.add(s, req); err == nil && len(found.kvs) > had {
-			size += PairBytes(found.kvs[had])
+		index := len(found.kvs)
+		if err = found.add(s, req); err == nil && len(found.kvs) > index {
+			size += PairBytes(found.kvs[index])
 			resp.More = size >= v.pageBytes || int64(len(found.kvs)) == req.GetLimit()
 		}
 	}
@@ -203,8 +204,8 @@ func InKeyOrder(req *pb.RangeRequest) bool {
 		req.GetSortTarget() == pb.RangeRequest_KEY && req.GetSortOrder() != pb.RangeRequest_DESCEND
 }
 
-// collectLimit returns how many pairs to collect before sorting and truncating: one above the limit, to detect more, or
-// all if the order is only known at the end.
+// collectLimit returns how many pairs to collect before sorting and truncating. That is the request's limit plus one,
+// which shows whether to set More. If the request needs another order than the scan's, all pairs are collected.
 func collectLimit(req *pb.RangeRequest) int {
 	limit := req.GetLimit()
 	ordered := req.GetSortOrder() != pb.RangeRequest_NONE &&
@@ -214,13 +215,13 @@ func collectLimit(req *pb.RangeRequest) int {
 		return 0
 	case limit <= 0 || limit == math.MaxInt64 || ordered:
 		return math.MaxInt
-	case filters(req) && req.GetSortTarget() != pb.RangeRequest_KEY:
+	case hasFilters(req) && req.GetSortTarget() != pb.RangeRequest_KEY:
 		return math.MaxInt // without filters etcd truncates first and then sorts, see the package documentation
 	}
 	return int(limit) + 1
 }
 
-func filters(req *pb.RangeRequest) bool {
+func hasFilters(req *pb.RangeRequest) bool {
 	return req.GetMinModRevision() != 0 || req.GetMaxModRevision() != 0 ||
 		req.GetMinCreateRevision() != 0 || req.GetMaxCreateRevision() != 0
 }
@@ -281,9 +282,10 @@ type kvList struct {
 	mem  []byte
 }
 
+// The smallest and largest allocations of a kvList.
 const (
-	slabFirst, slabMost = 4, 128         // structures
-	memFirst, memMost   = 256, 64 * 1024 // bytes
+	minSlab, maxSlab = 4, 128         // structures
+	minMem, maxMem   = 256, 64 * 1024 // bytes
 )
 
 // add appends the scanner's current version if it passes the request's filters.
@@ -301,7 +303,7 @@ func (l *kvList) add(s *scanner, req *pb.RangeRequest) error {
 func (l *kvList) append(s *scanner, rec *Record) error {
 	// The user's key is at most as long as the engine key.
 	if need := len(s.key) + len(rec.Value); cap(l.mem)-len(l.mem) < need {
-		l.mem = make([]byte, 0, max(need, min(max(memFirst, 2*cap(l.mem)), memMost)))
+		l.mem = make([]byte, 0, max(need, min(max(minMem, 2*cap(l.mem)), maxMem)))
 	}
 	n := len(l.mem)
 	key, err := s.userKey(l.mem[n:n:cap(l.mem)])
@@ -314,7 +316,7 @@ func (l *kvList) append(s *scanner, rec *Record) error {
 	}
 	l.mem = l.mem[:n+len(key)+len(rec.Value)]
 	if len(l.slab) == 0 {
-		l.slab = make([]mvccpb.KeyValue, min(max(slabFirst, len(l.kvs)), slabMost))
+		l.slab = make([]mvccpb.KeyValue, min(max(minSlab, len(l.kvs)), maxSlab))
 	}
 	kv := &l.slab[0]
 	l.slab = l.slab[1:]

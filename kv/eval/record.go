@@ -23,7 +23,7 @@ import (
 // Each record has exactly one encoding, so that replicas can be compared byte by byte.
 type Record struct {
 	Create  base.Revision // revision at which the key was last created
-	Mod     base.Revision // of this write
+	Mod     base.Revision // revision of this write
 	Version int64         // number of writes since creation, from 1
 	Lease   int64         // 0: none
 	// Sub orders the writes of one revision, from 0.
@@ -87,7 +87,7 @@ func DecodeRecord(mod base.Revision, b []byte) (Record, error) {
 	}
 	flags := b[0]
 	r := Record{Mod: mod, Tombstone: flags&flagTombstone != 0}
-	d := recordDecoder{b: b[1:]}
+	d := recordDecoder{rest: b[1:]}
 	switch {
 	case r.Tombstone:
 		if flags&(flagFirst|flagLease) != 0 {
@@ -111,27 +111,27 @@ func DecodeRecord(mod base.Revision, b []byte) (Record, error) {
 	if d.bad {
 		return Record{}, errRecordNumber
 	}
-	if r.Tombstone && len(d.b) != 0 {
+	if r.Tombstone && len(d.rest) != 0 {
 		return Record{}, errRecordTail
 	}
 	if !r.Tombstone {
-		r.Value = d.b
+		r.Value = d.rest
 	}
 	return r, nil
 }
 
 type recordDecoder struct {
-	b   []byte
-	bad bool
+	rest []byte
+	bad  bool
 }
 
 func (d *recordDecoder) number(least, most uint64) uint64 {
-	v, n := binary.Uvarint(d.b)
-	if n <= 0 || v < least || v > most || n > 1 && d.b[n-1] == 0 {
-		d.bad, d.b = true, nil
+	v, n := binary.Uvarint(d.rest)
+	if n <= 0 || v < least || v > most || n > 1 && d.rest[n-1] == 0 {
+		d.bad, d.rest = true, nil
 		return 0
 	}
-	d.b = d.b[n:]
+	d.rest = d.rest[n:]
 	return v
 }
 

@@ -39,8 +39,8 @@ func Within(t *pb.TxnRequest, start, end []byte) bool {
 	return (&Env{Start: start, End: end}).containsTxn(t)
 }
 
-// Bounds returns the keys of a request as [start, end), where an empty end is the end of the keyspace. An inverted span
-// belongs to its key.
+// Bounds returns the keys of a request as [start, end), where an empty end is the end of the keyspace. An inverted
+// span, whose rangeEnd is not above key, is treated as key alone.
 func Bounds(key, rangeEnd []byte) (start, end []byte) {
 	if isUnbounded(rangeEnd) || bytes.Compare(key, rangeEnd) < 0 {
 		return key, upperBound(rangeEnd)

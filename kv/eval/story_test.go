@@ -27,7 +27,7 @@ func TestStories(t *testing.T) {
 	for _, kind := range engineKinds {
 		t.Run(kind.name, func(t *testing.T) {
 			datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
-				s := &story{e: kind.open(t), env: newEnv(base.KeyspaceDefault)}
+				s := &story{engine: kind.open(t), env: newEnv(base.KeyspaceDefault)}
 				datadriven.RunTest(t, path, s.directive)
 			})
 		})
@@ -35,8 +35,8 @@ func TestStories(t *testing.T) {
 }
 
 type story struct {
-	e   engine.Engine
-	env *eval.Env
+	engine engine.Engine
+	env    *eval.Env
 }
 
 func (s *story) directive(t *testing.T, d *datadriven.TestData) string {
@@ -57,7 +57,7 @@ func (s *story) directive(t *testing.T, d *datadriven.TestData) string {
 }
 
 func (s *story) fresh(t *testing.T, d *datadriven.TestData) string {
-	wipe(t, s.e)
+	wipe(t, s.engine)
 	s.env = newEnv(base.KeyspaceDefault)
 	if d.HasArg("sharded") {
 		s.env = newEnv(100)
@@ -75,7 +75,7 @@ func (s *story) fresh(t *testing.T, d *datadriven.TestData) string {
 	if d.HasArg("leases") {
 		var id int64
 		d.ScanArgs(t, "leases", &id)
-		grant(t, s.e, id)
+		grant(t, s.engine, id)
 	}
 	return ""
 }
@@ -90,16 +90,16 @@ func (s *story) run(t *testing.T, d *datadriven.TestData) string {
 	if d.HasArg("events") {
 		s.env.Events = &events
 	}
-	b := s.e.NewIndexedBatch()
+	b := s.engine.NewIndexedBatch()
 	pass := eval.NewApplier(b)
 	var out strings.Builder
 	p := &parser{
 		lines: strings.Split(d.Input, "\n"),
 		bad:   func(format string, args ...any) { d.Fatalf(t, format, args...) },
 	}
-	for p.at < len(p.lines) {
-		word := strings.Fields(p.lines[p.at])[0]
-		req := p.request(p.lines[p.at])
+	for p.index < len(p.lines) {
+		word := strings.Fields(p.lines[p.index])[0]
+		req := p.request(p.lines[p.index])
 		resp, err := s.serve(b, pass, req, now)
 		if err != nil {
 			fmt.Fprintf(&out, "%s: %v\n", word, err)
@@ -140,9 +140,10 @@ func (s *story) steps(t *testing.T, d *datadriven.TestData) string {
 	d.ScanArgs(t, "budget", &budget)
 	var out strings.Builder
 	for p := (eval.Progress{}); !p.Done; {
-		b := s.e.NewBatch()
+		b := s.engine.NewBatch()
 		var err error
-		p, err = eval.CompactStep(s.e, b, keys.KeyspaceSpan(s.env.Keyspace), s.env.Counters.Compacted, p.Cursor, budget)
+		p, err = eval.CompactStep(s.engine, b, keys.KeyspaceSpan(s.env.Keyspace),
+			s.env.Counters.Compacted, p.Cursor, budget)
 		noError(t, err)
 		noError(t, b.CommitNoSync())
 		noError(t, b.Close())
@@ -176,7 +177,7 @@ func (s *story) changes(t *testing.T, d *datadriven.TestData) string {
 	}
 	var out strings.Builder
 	for {
-		page, err := eval.Changes(s.e, s.env, req)
+		page, err := eval.Changes(s.engine, s.env, req)
 		if err != nil {
 			return out.String() + err.Error() + "\n"
 		}
@@ -196,7 +197,7 @@ func (s *story) changes(t *testing.T, d *datadriven.TestData) string {
 
 func (s *story) dump(t *testing.T) string {
 	var out strings.Builder
-	for _, p := range contents(t, s.e, s.env.Keyspace) {
+	for _, p := range contents(t, s.engine, s.env.Keyspace) {
 		rev, _ := keys.DataRevision([]byte(p.key))
 		rec, err := eval.DecodeRecord(rev, []byte(p.value))
 		noError(t, err)

@@ -15,8 +15,8 @@ import (
 // errNotReadOnly reports a bug in the caller: a transaction that may write must go through the log.
 var errNotReadOnly = errors.New("a transaction that may write was given to ReadTxn")
 
-// ErrResponseTooLarge is the error of a read-only transaction whose reads exceed MaxTxnReadBytes. etcd has none for
-// responses.
+// ErrResponseTooLarge is the error of a read-only transaction whose reads exceed MaxTxnReadBytes. etcd has no error for
+// a response that is too large, so this is its error for requests.
 var ErrResponseTooLarge = rpctypes.ErrGRPCRequestTooLarge
 
 // ReadTxn evaluates a read-only transaction. See Range for the requirements on the reader.
@@ -33,7 +33,7 @@ func ReadTxn(r engine.Reader, env *Env, req *pb.TxnRequest) (*pb.TxnResponse, er
 	v := newView(r, env)
 	x := execution{view: &v, env: env}
 	resp, err := x.txn(req, true)
-	if cerr := v.find.close(); err == nil && cerr != nil {
+	if cerr := v.finder.close(); err == nil && cerr != nil {
 		return nil, cerr
 	}
 	return resp, err
@@ -67,10 +67,10 @@ func DeletesSpan(t *pb.TxnRequest) bool {
 	return anyOp(t, func(op *pb.RequestOp) bool { return len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 })
 }
 
-func anyOp(t *pb.TxnRequest, what func(*pb.RequestOp) bool) bool {
+func anyOp(t *pb.TxnRequest, matches func(*pb.RequestOp) bool) bool {
 	found := func(op *pb.RequestOp) bool {
 		nested := op.GetRequestTxn()
-		return what(op) || nested != nil && anyOp(nested, what)
+		return matches(op) || nested != nil && anyOp(nested, matches)
 	}
 	return slices.ContainsFunc(t.GetSuccess(), found) || slices.ContainsFunc(t.GetFailure(), found)
 }
@@ -87,8 +87,8 @@ type branch struct {
 type execution struct {
 	*view
 	env       *Env
-	w         *write // nil for a read-only transaction
-	readBytes int    // of the pairs that its reads have collected
+	write     *write // nil for a read-only transaction
+	readBytes int    // size of the keys and values that its reads have collected
 }
 
 func (x *execution) txn(req *pb.TxnRequest, respond bool) (*pb.TxnResponse, error) {
@@ -159,7 +159,7 @@ func (x *execution) check(b *branch, deleted []span) ([]span, error) {
 			}
 		case *pb.RequestOp_RequestDeleteRange:
 			deleted = append(deleted, span{r.RequestDeleteRange.GetKey(), r.RequestDeleteRange.GetRangeEnd()})
-			err = x.w.checkPrevious(r.RequestDeleteRange)
+			err = x.write.checkPrevious(r.RequestDeleteRange)
 		case *pb.RequestOp_RequestTxn:
 			deleted, err = x.check(nested[0], deleted)
 			nested = nested[1:]
@@ -185,10 +185,10 @@ func (x *execution) checkRevision(req *pb.RangeRequest) error {
 }
 
 func (x *execution) checkPut(req *pb.PutRequest) error {
-	if err := x.w.p.checkLease(x.env, req.GetLease(), req.GetKey()); err != nil || !needsPrevious(req) {
+	if err := x.write.applier.checkLease(x.env, req.GetLease(), req.GetKey()); err != nil || !needsPrevious(req) {
 		return err
 	}
-	_, ok, err := x.find.findLive(x.ks, req.GetKey(), newest)
+	_, ok, err := x.finder.findLive(x.keyspace, req.GetKey(), newest)
 	if err == nil && !ok {
 		err = rpctypes.ErrGRPCKeyNotFound
 	}
@@ -217,11 +217,11 @@ func (x *execution) execute(b *branch, respond bool) (*pb.TxnResponse, error) {
 			}
 		case *pb.RequestOp_RequestPut:
 			var a *pb.PutResponse
-			a, err = x.w.put(r.RequestPut, respond)
+			a, err = x.write.put(r.RequestPut, respond)
 			answer.Response = &pb.ResponseOp_ResponsePut{ResponsePut: a}
 		case *pb.RequestOp_RequestDeleteRange:
 			var a *pb.DeleteRangeResponse
-			a, err = x.w.deleteRange(r.RequestDeleteRange, respond)
+			a, err = x.write.deleteRange(r.RequestDeleteRange, respond)
 			answer.Response = &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: a}
 		case *pb.RequestOp_RequestTxn:
 			var a *pb.TxnResponse
@@ -239,11 +239,11 @@ func (x *execution) execute(b *branch, respond bool) (*pb.TxnResponse, error) {
 	return resp, nil
 }
 
-// read executes a read. Above MaxTxnReadBytes a read-only transaction fails. Any other must continue, as it does on the
-// replicas that build no response.
+// read executes a read. Above MaxTxnReadBytes a read-only transaction fails. A transaction with writes must continue,
+// because the other replicas build no response, do not notice the limit, and apply the writes.
 func (x *execution) read(req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if x.readBytes > MaxTxnReadBytes {
-		if x.w == nil {
+		if x.write == nil {
 			return nil, ErrResponseTooLarge
 		}
 		x.env.ResponseTooLarge = true

@@ -17,24 +17,31 @@ import (
 // then includes the command's own writes.
 type write struct {
 	view
-	p    *Applier
-	env  *Env
-	next base.Revision // revision of all writes of the command
-	subs uint32        // number of puts and deletions so far
+	applier *Applier
+	env     *Env
+	next    base.Revision // revision of all writes of the command
+	subs    uint32        // number of puts and deletions so far
 
-	deleted    int  // bytes deleted so far: deleteCost
-	prevBytes  int  // size of the previous values in the response
-	respondNow bool // the response is sent at once, not by a bulk deletion
+	deletedBytes int  // sum of deleteCost over the versions deleted so far
+	prevBytes    int  // size of the previous values in the response
+	respondNow   bool // the response does not wait for a bulk deletion to finish
 
-	ordered *orderedFinder // finds the keys of a lease that holds many; nil otherwise
+	ordered *orderedFinder // only set while deleting the keys of a lease that has many keys
 }
 
 func (p *Applier) begin(env *Env) *write {
-	p.find.setBulk(env.Bulk)
+	p.finder.setBulk(env.Bulk)
 	env.Deferred, env.EventsOmitted, env.ResponseTooLarge = nil, false, false
 	return &write{
-		view: view{find: &p.find, ks: env.Keyspace, current: env.Counters.Revision, compacted: env.Counters.Compacted},
-		p:    p, env: env, next: env.NextRevision(),
+		view: view{
+			finder:    &p.finder,
+			keyspace:  env.Keyspace,
+			current:   env.Counters.Revision,
+			compacted: env.Counters.Compacted,
+		},
+		applier: p,
+		env:     env,
+		next:    env.NextRevision(),
 	}
 }
 
@@ -44,22 +51,22 @@ func (w *write) end() { w.env.Counters.Revision = w.current }
 // set writes a version. prefix is the prefix of its engine key.
 func (w *write) set(prefix []byte, rec *Record) error {
 	rec.Mod, rec.Sub = w.next, w.subs
-	p := w.p
+	p := w.applier
 	p.key = binary.BigEndian.AppendUint64(append(p.key[:0], prefix...), ^uint64(w.next))
 	p.val = AppendRecord(p.val[:0], rec)
-	if err := p.b.Set(p.key, p.val); err != nil {
+	if err := p.batch.Set(p.key, p.val); err != nil {
 		return err
 	}
 	w.current = w.next
 	switch {
 	case w.ordered != nil:
-		p.heads.drop(prefix)
+		p.latest.drop(prefix)
 	case rec.Tombstone:
-		p.heads.put(prefix, head{})
+		p.latest.put(prefix, head{})
 	default:
-		p.heads.put(prefix, head{Create: rec.Create, Version: rec.Version, Lease: rec.Lease})
+		p.latest.put(prefix, head{Create: rec.Create, Version: rec.Version, Lease: rec.Lease})
 	}
-	return w.find.recordWrite(prefix)
+	return w.finder.recordWrite(prefix)
 }
 
 // event appends an event for a write, if events are requested. prev is the previous version, whose value must be a copy
@@ -85,25 +92,26 @@ func finalEvents(events []Event) []Event {
 	if len(events) < 2 {
 		return events
 	}
-	at := make(map[string]int, len(events))
-	again := false
+	lastIndex := make(map[string]int, len(events))
+	hasDuplicates := false
 	for i := range events {
 		ev := &events[i]
-		if before, ok := at[string(ev.Key)]; ok {
+		if before, ok := lastIndex[string(ev.Key)]; ok {
 			if ev.Prev = nil; ev.Record.Version != 1 {
 				ev.Prev = events[before].Prev
 			}
-			events[before].Record.Mod, again = 0, true
+			events[before].Record.Mod, hasDuplicates = 0, true
 		}
-		at[string(ev.Key)] = i
+		lastIndex[string(ev.Key)] = i
 	}
-	if !again {
+	if !hasDuplicates {
 		return events
 	}
 	return slices.DeleteFunc(events, func(ev Event) bool { return ev.Record.Mod == 0 })
 }
 
-// put fails with ErrGRPCKeyNotFound if it has to keep a value or lease of a missing key. The lease was checked before.
+// put writes a new version of a key. It fails with ErrGRPCKeyNotFound if the request sets ignore_value or ignore_lease
+// and the key does not exist. The caller must have checked the lease.
 func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 	prev, existed, err := w.previous(req, respond)
 	if err != nil {
@@ -129,8 +137,8 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 	if respond && req.GetPrevKv() && existed {
 		prevKV = prev.KeyValue(req.GetKey())
 	}
-	n := len(w.find.key) - keys.RevisionLen // previous encoded the key
-	if err := w.set(w.find.key[:n], &rec); err != nil {
+	n := len(w.finder.key) - keys.RevisionLen // w.previous has left the engine key in the finder
+	if err := w.set(w.finder.key[:n], &rec); err != nil {
 		return nil, err
 	}
 	w.subs++
@@ -153,20 +161,20 @@ func (w *write) put(req *pb.PutRequest, respond bool) (*pb.PutResponse, error) {
 // previous returns the version that a put replaces, without its value if nothing needs it. It leaves the put's engine
 // key in the finder.
 func (w *write) previous(req *pb.PutRequest, respond bool) (Record, bool, error) {
-	f := w.find
-	f.key = keys.Data(f.key[:0], w.ks, req.GetKey(), newest)
+	f := w.finder
+	f.key = keys.Data(f.key[:0], w.keyspace, req.GetKey(), newest)
 	prefix := f.key[:len(f.key)-keys.RevisionLen]
 	if !req.GetIgnoreValue() && !(respond && req.GetPrevKv()) && !w.wantsPrev() {
-		if h, ok := w.p.heads.get(prefix); ok {
+		if h, ok := w.applier.latest.get(prefix); ok {
 			return Record{Create: h.Create, Version: h.Version, Lease: h.Lease}, h.Version != 0, nil
 		}
 	}
-	rec, existed, err := f.findLive(w.ks, req.GetKey(), newest)
+	rec, existed, err := f.findLive(w.keyspace, req.GetKey(), newest)
 	switch {
 	case err != nil:
 		return Record{}, false, err
 	case !existed:
-		rec = Record{} // the next incarnation of the key does not continue the tombstone's numbers
+		rec = Record{} // a key that is created again starts at version 1
 	}
 	return rec, existed, nil
 }
@@ -211,10 +219,10 @@ func (w *write) checkPrevious(req *pb.DeleteRangeRequest) error {
 }
 
 // full reports whether the rest of a deletion has to be deferred.
-func (w *write) full() bool { return w.env.DeleteBytes > 0 && w.deleted >= w.env.DeleteBytes }
+func (w *write) full() bool { return w.env.DeleteBytes > 0 && w.deletedBytes >= w.env.DeleteBytes }
 
 func (w *write) deletePoint(key []byte, previous bool, resp *pb.DeleteRangeResponse) error {
-	prev, existed, err := w.find.findLive(w.ks, key, newest)
+	prev, existed, err := w.finder.findLive(w.keyspace, key, newest)
 	if err != nil || !existed {
 		return err
 	}
@@ -225,7 +233,7 @@ func (w *write) deletePoint(key []byte, previous bool, resp *pb.DeleteRangeRespo
 		resp.PrevKvs = []*mvccpb.KeyValue{prev.KeyValue(key)}
 	}
 	resp.Deleted = 1
-	return w.writeTombstone(key, w.find.key[:len(w.find.key)-keys.RevisionLen], &prev)
+	return w.writeTombstone(key, w.finder.key[:len(w.finder.key)-keys.RevisionLen], &prev)
 }
 
 // writeTombstone deletes an existing key. prefix is the prefix of its engine key. prev must have the key's lease, and
@@ -260,7 +268,7 @@ func (w *write) deleteSpan(req *pb.DeleteRangeRequest, previous bool, resp *pb.D
 		}
 		switch {
 		case !deferred || s.mod == w.next: // a bulk deletion spares keys that this command has put
-			w.deleted += deleteCost(s.key, s.value)
+			w.deletedBytes += deleteCost(s.key, s.value)
 			err = w.deleteScanned(s, previous, &found)
 		case previous:
 			var rec Record

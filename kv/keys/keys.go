@@ -57,13 +57,13 @@ func StoreIncarnation() []byte { return []byte{prefixStore, storeIncarnation} }
 // StoreAddressBook is the key of the store's metapb.AddressBook.
 func StoreAddressBook() []byte { return []byte{prefixStore, storeAddressBook} }
 
-// StoreConsent is the key of the consent that the node gave before it joined a cluster.
+// StoreConsent is the key of the request to found a cluster to which this node has consented.
 func StoreConsent() []byte { return []byte{prefixStore, storeConsent} }
 
 // StoreLineage is the key of the store's metapb.Lineage.
 func StoreLineage() []byte { return []byte{prefixStore, storeLineage} }
 
-// StoreOutdated is the key of the reason why the store must not be used: it is an old copy.
+// StoreOutdated is the key that marks the store as an old copy, which must not be used. Its value is the reason.
 func StoreOutdated() []byte { return []byte{prefixStore, storeOutdated} }
 
 // StoreSegments is the key of the numbers of the first and the last log segment.

@@ -68,7 +68,8 @@ func LeaseOf(k []byte) (lease int64, key []byte, ok bool) {
 	return int64(binary.BigEndian.Uint64(k[10:])), k[leaseKeyLen:], true
 }
 
-// RangeLeaseDetached is the key of the revision of the latest LeaseDetach in a group of leases.
+// RangeLeaseDetached is the key of the revision at which the range last detached a lease of a group. Leases are divided
+// into groups by their IDs (leaseGroup in meta/apply), so that this state has a bounded size.
 func RangeLeaseDetached(r base.RangeID, group byte) []byte {
 	return append(rangeKey(r, 2), rangeLeaseDetached, group)
 }

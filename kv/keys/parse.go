@@ -23,9 +23,10 @@ func Parse(s string) ([]byte, error) {
 	case "store":
 		if b, ok := byteNamed(storeName, rest); ok {
 			k = []byte{prefixStore, b}
-		} else if n, err := strconv.ParseUint(strings.TrimPrefix(rest, "seen/"), 10, 64); err == nil &&
-			strings.HasPrefix(rest, "seen/") {
-			k = StoreSeen(base.NodeID(n))
+		} else if digits, ok := strings.CutPrefix(rest, "seen/"); ok {
+			if n, err := strconv.ParseUint(digits, 10, 64); err == nil {
+				k = StoreSeen(base.NodeID(n))
+			}
 		}
 	case "raft":
 		k = parseRaft(rest)
@@ -53,47 +54,47 @@ func byteNamed(name func(byte) string, s string) (byte, bool) {
 }
 
 func parseRaft(s string) []byte {
-	id, what, some := strings.Cut(s, "/")
+	id, name, hasSuffix := strings.Cut(s, "/")
 	n, err := strconv.ParseUint(id, 10, 64)
 	if err != nil {
 		return nil
 	}
 	r := base.RangeID(n)
 	switch {
-	case !some:
+	case !hasSuffix:
 		return raftKey(raftLocal, r, 0)
-	case what == "replica":
+	case name == "replica":
 		return RaftReplicaID(r)
-	case what == "discarded":
+	case name == "discarded":
 		return RaftDiscarded(r)
-	case what == "shardcopy":
+	case name == "shardcopy":
 		return RaftShardCopy(r)
-	case what == "tombstone":
+	case name == "tombstone":
 		return RaftTombstone(r)
 	}
-	if index, ok := strings.CutPrefix(what, "log/"); ok {
+	if index, ok := strings.CutPrefix(name, "log/"); ok {
 		if i, err := strconv.ParseUint(index, 10, 64); err == nil {
 			return RaftLogEntry(r, i)
 		}
 		return nil
 	}
-	if b, ok := byteNamed(localName, what); ok {
+	if b, ok := byteNamed(localName, name); ok {
 		return append(raftKey(raftLocal, r, 1), b)
 	}
 	return nil
 }
 
 func parseRange(s string) []byte {
-	id, what, some := strings.Cut(s, "/")
+	id, name, hasSuffix := strings.Cut(s, "/")
 	r, err := strconv.ParseUint(id, 10, 64)
 	if err != nil {
 		return nil
 	}
-	if !some {
+	if !hasSuffix {
 		return rangeKey(base.RangeID(r), 0)
 	}
-	what, rest, more := strings.Cut(what, "/")
-	b, ok := byteNamed(rangeName, what)
+	name, rest, more := strings.Cut(name, "/")
+	b, ok := byteNamed(rangeName, name)
 	switch {
 	case !ok:
 		return nil
@@ -111,9 +112,9 @@ func parseLease(r base.RangeID, sub byte, s string) []byte {
 		}
 		return RangeLeaseDetached(r, byte(group))
 	}
-	digits, quoted, some := strings.Cut(s, "/")
+	digits, quoted, hasKey := strings.Cut(s, "/")
 	id, err := strconv.ParseUint(digits, 16, 64)
-	if err != nil || some != (sub == rangeLeaseKey) {
+	if err != nil || hasKey != (sub == rangeLeaseKey) {
 		return nil
 	}
 	switch sub {
@@ -128,12 +129,12 @@ func parseLease(r base.RangeID, sub byte, s string) []byte {
 }
 
 func parseData(s string) []byte {
-	name, rest, some := strings.Cut(s, "/")
+	name, rest, hasKey := strings.Cut(s, "/")
 	ks, ok := base.ParseKeyspaceID(name)
 	if !ok {
 		return nil
 	}
-	if !some {
+	if !hasKey {
 		return dataStart(nil, ks)
 	}
 	quoted, err := strconv.QuotedPrefix(rest)

@@ -70,7 +70,7 @@ func decodeHeader(b []byte) (h header, ok bool) {
 	return h, bytes.HasPrefix(b, h.encode())
 }
 
-// sealFrame fills in the header, for which frame begins with frameHeaderLen unused bytes.
+// sealFrame fills in the header of a frame. The first frameHeaderLen bytes of frame must be reserved for the header.
 func sealFrame(frame []byte, salt uint64) {
 	order.PutUint64(frame, salt)
 	order.PutUint32(frame[12:], uint32(len(frame)-frameHeaderLen))
@@ -102,8 +102,8 @@ func containsFrame(b []byte, salt uint64) bool {
 	}
 }
 
-// scanFrames visits the records of the frames with which b begins. b is at the position from. It returns the length of
-// these frames.
+// scanFrames visits the records of the consecutive valid frames at the start of b, and returns the total length of
+// those frames. from is the position of b in the log.
 func scanFrames(b []byte, from Position, salt uint64, visit func(Ref, []byte) error) (end int, err error) {
 	for n := frameLen(b, salt); n > 0; n = frameLen(b[end:], salt) {
 		at := end + frameHeaderLen
@@ -132,8 +132,8 @@ func readFile(f engine.File, buf []byte) ([]byte, error) {
 	return buf, err
 }
 
-// Follow visits the records after a position in whatever files there are, and returns the position from which to
-// continue. It does not look for damage. The simulator uses it to see what a disk holds.
+// Follow visits the records after a position in all existing segments, and returns the position from which to continue.
+// It does not look for damage or missing files. The simulator uses it to see what a disk holds.
 func Follow(dir engine.SegmentDir, from Position, visit func(Ref, []byte) error) (Position, error) {
 	numbers, err := dir.List()
 	for _, n := range numbers {
@@ -166,7 +166,8 @@ func corrupt(segment uint64, format string, args ...any) error {
 	}
 }
 
-// bounds are the numbers of the segments that must exist. Later ones may exist too. Files with lower numbers are free.
+// bounds are the numbers of the first and the last segment that must exist. Later segments may exist too. Files with
+// lower numbers were released, and can be reused.
 type bounds struct{ first, last uint64 }
 
 func readBounds(r engine.Reader) (bounds, error) {

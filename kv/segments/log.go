@@ -30,30 +30,30 @@ type Log struct {
 	first   atomic.Uint64 // number of the oldest segment
 	durable atomic.Uint64 // the Position up to which records are on disk
 
-	mu      sync.Mutex
-	end     Position       // of the next record
-	pending []frame        // appended, and not written yet
-	after   []func() error // to call before pending is written
-	spare   []byte
-	files   map[uint64]engine.File
+	mu            sync.Mutex
+	end           Position       // position after the last appended record
+	pending       []frame        // appended, and not written yet
+	prerequisites []func() error // must have returned before the pending frames are written
+	spare         []byte         // buffer for the next frame
+	files         map[uint64]engine.File
 
-	// writing is held during all writes. It is locked before mu.
-	writing sync.Mutex
+	// writeMu is held during all writes to the disk. It is locked before mu.
+	writeMu sync.Mutex
 	active  activeSegment
 	free    []uint64 // released files
 	err     error
 }
 
 type frame struct {
-	at   Position
-	data []byte
+	position Position
+	data     []byte
 }
 
 // activeSegment is the newest segment. It has no file if an earlier process wrote it.
 type activeSegment struct {
 	header
 	file      engine.File
-	end, size int // offsets after the last frame, and of the end of the file
+	end, size int // the offset after the last frame, and the size of the file
 }
 
 // Open reads the log and calls visit for each record, in order. The record is valid only during the call. Open returns
@@ -99,8 +99,8 @@ func (l *Log) load(visit func(Ref, []byte) error) error {
 	if l.cfg.ReadOnly || len(l.files) == 0 {
 		return nil
 	}
-	// A killed process may have left its last frame, or the name of its last file, in the page cache. From now on they
-	// count as durable.
+	// A killed process may have left its last frame, or the name of its last file, only in the page cache. Sync both,
+	// because from now on they count as durable.
 	last, err := l.dir.OpenWritable(l.active.number)
 	if err != nil {
 		return err
@@ -133,13 +133,13 @@ func (l *Log) loadSegment(n uint64, buf []byte, visit func(Ref, []byte) error) (
 	return buf, err
 }
 
-// Append copies a record of less than 1 GiB to the end of the log. It does not wait for the disk. If after is not nil,
-// neither this record nor a later one is written before after has returned without an error.
-func (l *Log) Append(record []byte, after func() error) Ref {
+// Append copies a record of less than 1 GiB to the end of the log. It does not wait for the disk. If prerequisite is
+// not nil, it must return without an error before this record or any later record is written.
+func (l *Log) Append(record []byte, prerequisite func() error) Ref {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if after != nil {
-		l.after = append(l.after, after)
+	if prerequisite != nil {
+		l.prerequisites = append(l.prerequisites, prerequisite)
 	}
 	full := l.end.offset() >= l.cfg.SegmentBytes
 	if full {
@@ -164,27 +164,27 @@ func (l *Log) Sync(upTo Position) error {
 	if l.Durable() >= upTo {
 		return nil
 	}
-	l.writing.Lock()
-	defer l.writing.Unlock()
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	if l.err == nil && l.Durable() < upTo {
 		l.err = l.flush()
 	}
 	return l.err
 }
 
-// flush writes and syncs all pending frames. The caller holds l.writing.
+// flush writes and syncs all pending frames. The caller holds l.writeMu.
 func (l *Log) flush() error {
 	l.mu.Lock()
-	frames, after := l.pending, l.after
-	l.pending, l.after = nil, nil
+	frames, prerequisites := l.pending, l.prerequisites
+	l.pending, l.prerequisites = nil, nil
 	l.mu.Unlock()
-	for _, wait := range after {
+	for _, wait := range prerequisites {
 		if err := wait(); err != nil {
 			return err
 		}
 	}
 	for _, f := range frames {
-		if n := f.at.Segment(); n != l.active.number {
+		if n := f.position.Segment(); n != l.active.number {
 			if err := l.begin(n); err != nil {
 				return err
 			}
@@ -207,8 +207,8 @@ func (l *Log) write(frame []byte) error {
 	sealFrame(frame, a.salt)
 	at := a.end
 	if a.end += len(frame); a.end > a.size {
-		// One page at a time. For a larger write the kernel would use a larger unit of its cache, and count all of that
-		// as dirty after each frame.
+		// Extend the file with zeros, one page at a time. For a larger write the kernel would use a larger unit of its
+		// page cache, and count that whole unit as dirty after each frame.
 		page := make([]byte, min(pageBytes, l.cfg.SegmentBytes))
 		for a.size < a.end+min(growBytes, l.cfg.SegmentBytes/4) {
 			if _, err := a.file.WriteAt(page, int64(a.size)); err != nil {
@@ -258,7 +258,7 @@ func (l *Log) begin(n uint64) error {
 	return wait()
 }
 
-// commitBounds stores which segments must exist. The caller holds l.writing.
+// commitBounds stores which segments must exist. The caller holds l.writeMu.
 func (l *Log) commitBounds() (wait func() error, err error) {
 	b := l.cfg.Engine.NewBatch()
 	if err = (bounds{l.first.Load(), l.active.number}).write(b); err == nil {
@@ -314,8 +314,8 @@ func (l *Log) Release() error {
 	if err == nil {
 		err = wait()
 	}
-	l.writing.Lock()
-	defer l.writing.Unlock()
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	if err == nil {
 		err = l.recycle(n)
 	}
@@ -325,8 +325,8 @@ func (l *Log) Release() error {
 
 // advance commits the bounds without the oldest segment, whose number it returns.
 func (l *Log) advance() (n uint64, wait func() error, err error) {
-	l.writing.Lock()
-	defer l.writing.Unlock()
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	if l.err == nil {
 		l.err = l.flush()
 	}
@@ -354,8 +354,8 @@ func (l *Log) recycle(n uint64) error {
 
 // Close closes the files. Records that were not synced are lost.
 func (l *Log) Close() (err error) {
-	l.writing.Lock()
-	defer l.writing.Unlock()
+	l.writeMu.Lock()
+	defer l.writeMu.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, f := range l.files {

@@ -45,7 +45,7 @@ func open(eng engine.Engine, seed uint64) (l *Log, numbers []int, err error) {
 func TestPowerFailureKeepsSyncedRecords(t *testing.T) {
 	type image struct {
 		disk         *enginetest.Disk
-		kept, synced int // the log must have all records after kept, up to synced
+		kept, synced int // the log must have the records (kept, synced]
 	}
 	var (
 		mu     sync.Mutex
@@ -86,7 +86,7 @@ func TestPowerFailureKeepsSyncedRecords(t *testing.T) {
 	}
 }
 
-// checkImage checks that a log has the records after kept up to synced, and that it can be continued.
+// checkImage checks that a log has the records (kept, synced], and that it accepts further records.
 func checkImage(t *testing.T, disk *enginetest.Disk, kept, synced int) {
 	for start := range uint64(2) {
 		eng, err := disk.Open()
@@ -172,7 +172,7 @@ func TestMissingFileIsNoticed(t *testing.T) {
 	}
 }
 
-func TestNothingIsWrittenUnlessAfterSucceeds(t *testing.T) {
+func TestNothingIsWrittenUnlessPrerequisiteSucceeds(t *testing.T) {
 	eng, l, _ := filled(t)
 	before, failed := eng.Metrics().BytesWritten, errors.New("the engine's sync failed")
 	l.Append([]byte("first"), func() error { return failed })
@@ -221,7 +221,7 @@ func TestConcurrentAppends(t *testing.T) {
 	wg.Wait()
 }
 
-// The input is sealed, because a fuzzer would not find a valid checksum.
+// The test adds a valid frame header to the input, because a fuzzer would not find a valid checksum.
 func FuzzSegment(f *testing.F) {
 	f.Add([]byte("\x00\x00\x00\x02ab\x00\x00\x00\x00"), []byte("rest"))
 	f.Fuzz(func(t *testing.T, records, rest []byte) {

@@ -1,6 +1,6 @@
 // Package versioncache remembers the latest version of recently written keys, without their values, so that the next
-// put of such a key needs no lookup in the engine. All ranges of a node share one cache, and so its memory goes to
-// those that are in use.
+// put of such a key needs no lookup in the engine. All ranges of a node share one cache, so its memory goes to the
+// ranges that are in use.
 //
 // A key takes 32 bytes whatever its length, and the cache has no pointers for the garbage collector to follow. It
 // identifies a key by 101 bits of a salted SHA-256. With a million keys, a lookup finds a wrong one with a probability
@@ -28,7 +28,7 @@ type Latest struct {
 type Cache struct {
 	salt       uint64
 	scopes     atomic.Uint64
-	maxBuckets int // of a shard
+	maxBuckets int // per shard
 	shards     [shards]shard
 }
 
@@ -41,7 +41,7 @@ const (
 
 type shard struct {
 	mu      sync.Mutex
-	buckets []bucket // a power of two
+	buckets []bucket // the length is a power of two
 	used    int
 	evicted int // counts evictions, to choose the next victim
 }
@@ -57,8 +57,8 @@ type entry struct {
 	lease          int64
 }
 
-// New returns a cache that takes at most the given memory, but 16 KiB in any case. salt should be random; it never
-// affects what Get returns for a key that is cached.
+// New returns a cache that grows to at most max(bytes, 16 KiB). salt should be random; it never affects what Get
+// returns for a key that is cached.
 func New(bytes int, salt uint64) *Cache {
 	return &Cache{salt: salt, maxBuckets: max(1, bytes/shards/bucketBytes)}
 }
@@ -74,29 +74,29 @@ func (c *Cache) Bytes() (n int64) {
 	return n
 }
 
-// Scope is a part of a cache with keys of its own. The entries of a scope that is no longer used are evicted in time.
+// Scope is a namespace within a cache. The entries of a scope that is no longer used are eventually evicted.
 type Scope struct {
-	c  *Cache
-	id uint64
+	cache *Cache
+	id    uint64
 }
 
 // NewScope returns an empty scope.
 func (c *Cache) NewScope() Scope { return Scope{c, c.scopes.Add(1)} }
 
 // Renewed returns an empty scope of the same cache.
-func (s Scope) Renewed() Scope { return s.c.NewScope() }
+func (s Scope) Renewed() Scope { return s.cache.NewScope() }
 
 // lock returns the locked shard of a key, and the two parts of the key's hash.
 func (s Scope) lock(key []byte) (sh *shard, tag uint64, check uint32) {
 	var buf [128]byte
 	order := binary.LittleEndian
-	sum := sha256.Sum256(append(order.AppendUint64(order.AppendUint64(buf[:0], s.c.salt), s.id), key...))
-	sh = &s.c.shards[sum[12]%shards]
+	sum := sha256.Sum256(append(order.AppendUint64(order.AppendUint64(buf[:0], s.cache.salt), s.id), key...))
+	sh = &s.cache.shards[sum[12]%shards]
 	sh.mu.Lock()
 	return sh, order.Uint64(sum[:]) | 1<<63, order.Uint32(sum[8:])
 }
 
-// find returns the bucket of a hash, and its place there or -1.
+// find returns the bucket of a hash, and the index of the hash in that bucket, or -1 if it is absent.
 func (sh *shard) find(tag uint64, check uint32) (*bucket, int) {
 	if len(sh.buckets) == 0 {
 		sh.buckets = make([]bucket, 1)
@@ -130,7 +130,7 @@ func (s Scope) Put(key []byte, v Latest) {
 	}
 	sh, tag, check := s.lock(key)
 	defer sh.mu.Unlock()
-	if sh.used > len(sh.buckets)*ways/2 && 2*len(sh.buckets) <= s.c.maxBuckets {
+	if sh.used > len(sh.buckets)*ways/2 && 2*len(sh.buckets) <= s.cache.maxBuckets {
 		sh.grow()
 	}
 	sh.put(tag, entry{check, uint32(v.Version), v.Create, v.Lease})

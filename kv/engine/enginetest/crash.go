@@ -23,7 +23,7 @@ type Image func() (engine.Engine, error)
 // after one of the steps: not older than the last step that was reported as durable, and not newer than the last one
 // that was started.
 func RunCrash(t *testing.T, open func(t *testing.T, crash func(take func() Image)) CrashStore) {
-	s := &crashStory{}
+	s := &crashRun{}
 	c := open(t, s.crash)
 	s.run(t, c)
 	must(t, c.Engine.Close())
@@ -46,7 +46,7 @@ func RunCrash(t *testing.T, open func(t *testing.T, crash func(take func() Image
 	t.Logf("%d images of %d steps", len(s.images), len(s.states)-1)
 }
 
-type crashStory struct {
+type crashRun struct {
 	states []string // state after each step; the first is empty
 
 	mu      sync.Mutex
@@ -60,15 +60,15 @@ type crashImage struct {
 	durable, started int
 }
 
-// crash takes an image, while durable and started cannot change.
-func (s *crashStory) crash(take func() Image) {
+// crash takes an image. It holds the lock meanwhile, so that the image matches the recorded step numbers.
+func (s *crashRun) crash(take func() Image) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.images = append(s.images, crashImage{take(), s.durable, s.started})
 }
 
 // holds reports whether content is the state after one of the steps in [from, to].
-func (s *crashStory) holds(content string, from, to int) bool {
+func (s *crashRun) holds(content string, from, to int) bool {
 	for _, state := range s.states[from : to+1] {
 		if state == content {
 			return true
@@ -77,7 +77,7 @@ func (s *crashStory) holds(content string, from, to int) bool {
 	return false
 }
 
-func (s *crashStory) run(t *testing.T, c CrashStore) {
+func (s *crashRun) run(t *testing.T, c CrashStore) {
 	const rounds = 3
 	s.states = []string{""}
 	step := func(durable bool, f func()) {
@@ -103,10 +103,8 @@ func (s *crashStory) run(t *testing.T, c CrashStore) {
 		step(false, func() { write(t, c.Engine, false, "a=4."+n, "-[m,m0)") })
 		// An ingestion that does not overlap the memtable, and later one that does.
 		step(true, func() {
-			must(t, c.Engine.Ingest([]string{table(t, c.Engine, "q"+n, "q=5."+n, "r=5")}, engine.Span{
-				Start: []byte("q"),
-				End:   []byte("s"),
-			}))
+			paths := []string{table(t, c.Engine, "q"+n, "q=5."+n, "r=5")}
+			must(t, c.Engine.Ingest(paths, engine.Span{Start: []byte("q"), End: []byte("s")}))
 		})
 		step(false, func() { write(t, c.Engine, false, "a=6."+n, "-z") })
 		step(true, func() {

@@ -56,7 +56,8 @@ func (d *Disk) Crash(percent int) *Disk {
 	return &Disk{fs: fs, rng: rand.New(rand.NewPCG(d.rng.Uint64(), 1))}
 }
 
-// linkFS keeps links and crashes apart. MemFS.Link takes a read lock twice, and deadlocks if a crash comes in between.
+// linkFS prevents a simulated crash during a call of Link. MemFS.Link takes a read lock twice, and deadlocks if a crash
+// requests the write lock in between.
 type linkFS struct {
 	vfs.FS
 	mu *sync.Mutex

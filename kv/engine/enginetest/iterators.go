@@ -111,7 +111,7 @@ func testMinRevision(t *testing.T, e engine.Engine) {
 	for ok := it.First(); ok; ok = it.Next() {
 		if rev, ok := keys.DataRevision(it.Key()); ok && rev >= 300 && rev < below {
 			if within++; within == 100 {
-				below = 500 // applies to the rest
+				below = 500 // lower the bound during the iteration
 			}
 		}
 	}
@@ -136,7 +136,7 @@ func testSnapshot(t *testing.T, e engine.Engine) {
 	wantDump(t, e, "a=9 c=3")
 }
 
-func testTurns(t *testing.T, e engine.Engine) {
+func testReverseAtBounds(t *testing.T, e engine.Engine) {
 	write(t, e, true, "a=1", "b=2", "c=3", "d=4")
 	it, err := e.NewIter(engine.IterOptions{Lower: []byte("b"), Upper: []byte("d")})
 	must(t, err)

@@ -24,22 +24,22 @@ func Run(t *testing.T, open func(t *testing.T) engine.Engine) {
 		{"an indexed batch reads its own writes", testIndexedBatch},
 		{"a batch that is not indexed cannot be read", testPlainBatch},
 		{"iterators in both directions within bounds", testIterators},
-		{"an iterator that ran off an end comes back", testTurns},
+		{"an iterator can reverse after passing a bound", testReverseAtBounds},
 		{"prefix seeks and next prefix", testPrefix},
 		{"the filter by revision hides nothing newer", testMinRevision},
 		{"a snapshot and an iterator see one instant", testSnapshot},
 		{"a compaction of a span changes nothing", testCompact},
-		{"tables replace spans as one", testTables},
+		{"an ingestion replaces spans atomically", testTables},
 		{"an excision without tables", testExciseOnly},
-		{"an ingestion does not reach views from before it", testIngestUnderViews},
+		{"an ingestion does not affect older snapshots and iterators", testIngestUnderViews},
 		{"snapshots during ingestions", testSnapshotsDuringIngests},
-		{"snapshots where nothing is in memory", testSnapshotsOfTables},
+		{"snapshots with an empty memtable", testSnapshotsOfTables},
 		{"an ingestion that fails changes nothing", testBadTable},
 		{"tables that overlap are refused", testOverlap},
 		{"a table out of order is refused", testDisorder},
 		{"staged files", testFiles},
 		{"a closed engine answers with an error", testClosed},
-		{"what is closed twice is closed once", testCloseTwice},
+		{"a second Close has no effect", testCloseTwice},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			e := open(t)
@@ -119,7 +119,7 @@ func testBasics(t *testing.T, e engine.Engine) {
 	}
 	v, err := e.Get([]byte("a"))
 	must(t, err)
-	v[0] = 'x' // it is a copy
+	v[0] = 'x' // Get returns a copy, so this must not affect the engine
 	write(t, e, false, "-[a,d)", "b=6")
 	wantDump(t, e, "b=6 d=4")
 	b := e.NewBatch()
@@ -219,7 +219,7 @@ func testClosed(t *testing.T, e engine.Engine) {
 	must(t, x.Close())
 	must(t, e.NewSnapshot().Close())
 	must(t, e.Close())
-	_ = e.Metrics() // answers, whatever
+	_ = e.Metrics() // must not panic
 }
 
 func testCompact(t *testing.T, e engine.Engine) {

@@ -61,10 +61,8 @@ func testBadTable(t *testing.T, e engine.Engine) {
 	if err := e.Ingest([]string{good, bad}, engine.Span{Start: []byte("a"), End: []byte("z")}); err == nil {
 		t.Error("Ingest accepted a file that is not a table")
 	}
-	if err := e.Ingest([]string{good, filepath.Join(e.StagingDir(), "test", "absent")}, engine.Span{
-		Start: []byte("a"),
-		End:   []byte("z"),
-	}); err == nil {
+	missing := filepath.Join(e.StagingDir(), "test", "absent")
+	if err := e.Ingest([]string{good, missing}, engine.Span{Start: []byte("a"), End: []byte("z")}); err == nil {
 		t.Error("Ingest accepted a missing file")
 	}
 	wantDump(t, e, "a=1 b=2")
@@ -203,15 +201,13 @@ func testSnapshotsDuringIngests(t *testing.T, e engine.Engine) {
 				if _, err := s.Get([]byte("b")); err != nil {
 					t.Errorf("a snapshot lacks a key that always exists: %v", err)
 				}
-				_ = s.Close() // without further reads
+				_ = s.Close()
 			}
 		})
 	}
 	for i := range 100 {
-		must(t, e.Ingest([]string{table(t, e, "t", fmt.Sprintf("b=%d", i))}, engine.Span{
-			Start: []byte("b"),
-			End:   []byte("c"),
-		}))
+		path := table(t, e, "t", fmt.Sprintf("b=%d", i))
+		must(t, e.Ingest([]string{path}, engine.Span{Start: []byte("b"), End: []byte("c")}))
 		write(t, e, false, fmt.Sprintf("b1=%d", i))
 	}
 	close(stop)
