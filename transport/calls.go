@@ -90,8 +90,8 @@ func (t *GRPC) Serve(r grpc.ServiceRegistrar) {
 	}
 }
 
-// checked returns a method that only nodes of this cluster can call. It replaces the server's interceptors, which are
-// for clients.
+// checked wraps a method, so that only nodes of this cluster can call it. The wrapper bypasses the server's
+// interceptors, which are meant for clients.
 func (t *GRPC) checked(m grpc.MethodDesc) grpc.MethodDesc {
 	return grpc.MethodDesc{
 		MethodName: m.MethodName,
@@ -126,13 +126,13 @@ func (t *GRPC) Conn(to base.NodeID) grpc.ClientConnInterface {
 }
 
 type nodeConn struct {
-	t  *GRPC
-	to base.NodeID
+	transport *GRPC
+	to        base.NodeID
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (c nodeConn) Invoke(ctx context.Context, name string, args, reply any, opts ...grpc.CallOption) error {
-	p, err := c.t.peer(c.to)
+	p, err := c.transport.peer(c.to)
 	if err != nil {
 		return err
 	}
@@ -140,12 +140,12 @@ func (c nodeConn) Invoke(ctx context.Context, name string, args, reply any, opts
 	if err != nil {
 		return err
 	}
-	hello, err := proto.Marshal(c.t.hello(c.to, 0))
+	hello, err := proto.Marshal(c.transport.hello(c.to, 0))
 	if err != nil {
 		return err
 	}
 	err = conn.Invoke(metadata.AppendToOutgoingContext(ctx, helloHeader, string(hello)), name, args, reply, opts...)
-	if status.Code(err) == codes.Unavailable && !typed(err) {
+	if status.Code(err) == codes.Unavailable && !hasTypedError(err) {
 		return fmt.Errorf("%w: %s: %s", ErrUnreachable, c.to, status.Convert(err).Message())
 	}
 	if ctx.Err() != nil && err != nil {

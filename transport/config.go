@@ -23,12 +23,13 @@ type GRPCConfig struct {
 	Node        base.NodeID
 	Incarnation base.Incarnation
 	Address     string          // advertised address of this node
-	Lineage     *metapb.Lineage // of this node's store
-	Witness     Witness         // if nil, stale copies are not detected
+	Lineage     *metapb.Lineage // the history of the starts of this node's store
+	Witness     Witness         // if nil, stale copies of stores are not detected
 	Resolver    Resolver
 	// Credentials secure the connections to other nodes. Default: none.
 	Credentials credentials.TransportCredentials
-	// OnRefused is called whenever the machine of a node refuses or resets a connection for support. It must not block.
+	// OnRefused is called whenever the machine of a node refuses or resets the connection of the class Support. It must
+	// not block.
 	OnRefused func(base.NodeID)
 	Logger    *slog.Logger
 }

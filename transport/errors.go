@@ -121,8 +121,8 @@ func fromStatus(err error) error {
 	return err
 }
 
-// typed reports whether a status holds an error of EncodeError.
-func typed(err error) bool { return detail(err) != nil }
+// hasTypedError reports whether a status holds an error of EncodeError.
+func hasTypedError(err error) bool { return detail(err) != nil }
 
 func detail(err error) *rangepb.Error {
 	for _, d := range status.Convert(err).Details() {

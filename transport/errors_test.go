@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// travel encodes and decodes an error, as on a stream and in a unary call.
-func travel(t *testing.T, err error) error {
+// roundTrip encodes and decodes an error, as on a stream and in a unary call.
+func roundTrip(t *testing.T, err error) error {
 	t.Helper()
 	raw, mErr := proto.Marshal(EncodeError(err))
 	e := &rangepb.Error{}
@@ -48,12 +48,12 @@ func TestErrorsKeepTheirTypes(t *testing.T) {
 		if want == nil {
 			want = x.err
 		}
-		if got := travel(t, x.err); !reflect.DeepEqual(got, want) {
+		if got := roundTrip(t, x.err); !reflect.DeepEqual(got, want) {
 			t.Errorf("%#v: got %#v, want %#v", x.err, got, want)
 		}
 	}
 	var moved *base.RangeMoved
-	if err := travel(t, &base.RangeMoved{
+	if err := roundTrip(t, &base.RangeMoved{
 		Range:       4,
 		Descriptors: []*metapb.RangeDescriptor{d, d},
 	}); !errors.As(err, &moved) ||
@@ -61,7 +61,7 @@ func TestErrorsKeepTheirTypes(t *testing.T) {
 		t.Errorf("got %v, want RangeMoved of r4 with 2 descriptors", err)
 	}
 	var stale *base.StaleGeneration
-	if err := travel(t, &base.StaleGeneration{Range: 4, Current: d}); !errors.As(err, &stale) ||
+	if err := roundTrip(t, &base.StaleGeneration{Range: 4, Current: d}); !errors.As(err, &stale) ||
 		!proto.Equal(stale.Current, d) {
 		t.Errorf("got %v, want StaleGeneration with the current descriptor", err)
 	}
@@ -69,7 +69,7 @@ func TestErrorsKeepTheirTypes(t *testing.T) {
 	for _, cause := range []error{
 		errors.New("x"), base.ErrStopped, &base.NotLeader{Range: 4}, context.DeadlineExceeded,
 	} {
-		err := travel(t, &base.Ambiguous{Cause: cause})
+		err := roundTrip(t, &base.Ambiguous{Cause: cause})
 		if !errors.As(err, new(*base.Ambiguous)) || errors.As(err, new(*base.NotLeader)) {
 			t.Errorf("Ambiguous with cause %v: got %v", cause, err)
 		}
@@ -84,7 +84,7 @@ func TestFinalErrorsKeepTheirStatus(t *testing.T) {
 		rpctypes.ErrGRPCRequestTooLarge, rpctypes.ErrGRPCNoSpace,
 		status.Error(codes.InvalidArgument, "why"),
 	} {
-		got := travel(t, err)
+		got := roundTrip(t, err)
 		if status.Code(got) != status.Code(err) || status.Convert(got).Message() != status.Convert(err).Message() {
 			t.Errorf("got %v, want %v", got, err)
 		}
@@ -97,7 +97,7 @@ func TestFinalErrorsKeepTheirStatus(t *testing.T) {
 		{fmt.Errorf("wrapped: %w", context.DeadlineExceeded), codes.DeadlineExceeded},
 		{errors.New("plain"), codes.Unknown},
 	} {
-		if got := travel(t, x.err); status.Code(got) != x.code {
+		if got := roundTrip(t, x.err); status.Code(got) != x.code {
 			t.Errorf("%v: got %v, want code %v", x.err, got, x.code)
 		}
 	}

@@ -219,8 +219,8 @@ func (t *GRPC) Stream(s grpc.BidiStreamingServer[transportpb.StreamMessage, tran
 	return t.handler.HandleStream(ctx, from, StreamKind(first.GetHello().GetClass()), serverStream{s})
 }
 
-// enter registers an incoming stream. A newer start of the sender ends the streams of the older one. Streams of older
-// starts are rejected.
+// enter checks and registers an incoming stream. A stream from a newer incarnation of the sender ends the streams of
+// its older incarnation. New streams from an older incarnation are rejected.
 func (t *GRPC) enter(ctx context.Context, h *transportpb.Hello) (context.Context, base.NodeID, func(), error) {
 	from, inc := base.NodeID(h.GetFromNode()), base.Incarnation(h.GetFromIncarnation())
 	if err := t.admit(from, inc, h); err != nil {
@@ -230,7 +230,7 @@ func (t *GRPC) enter(ctx context.Context, h *transportpb.Hello) (context.Context
 	if err != nil {
 		return nil, 0, nil, err
 	}
-	// Without the lock, because it may write to the disk, and every Send takes the lock.
+	// Call the handler without the lock, because the handler may write to the disk, and every Send takes the lock.
 	t.handler.PeerAddress(from, inc, h.FromAddress)
 	return ctx, from, leave, nil
 }
@@ -238,7 +238,7 @@ func (t *GRPC) enter(ctx context.Context, h *transportpb.Hello) (context.Context
 // register adds a stream to those of its sender. The caller calls leave when the stream ends.
 func (t *GRPC) register(
 	ctx context.Context, from base.NodeID, inc base.Incarnation,
-) (within context.Context, leave func(), err error) {
+) (streamCtx context.Context, leave func(), err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
@@ -277,8 +277,9 @@ func (t *GRPC) register(
 	}, nil
 }
 
-// admit checks that a stream is for this node, and that neither end runs on a stale copy of its store. The error for a
-// stale copy contains the start that the copy lacks.
+// admit checks that a stream is meant for this node, and that neither end runs on a stale copy of its store (see
+// Witness). If the sender does, the error contains the latest start of the sender that this node has recorded, as
+// proof.
 func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hello) error {
 	switch {
 	case h == nil || from == 0 || inc == 0:
@@ -307,8 +308,8 @@ func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hell
 		}
 		return s.Err()
 	}
-	// Judge only after Admit: the records of a stale copy prove nothing, since it may belong to a clone of the whole
-	// cluster.
+	// Check this node's own store only after the sender was admitted. The records of a stale sender prove nothing,
+	// since the sender may belong to a clone of the whole cluster.
 	if err := w.Judge(from, h.Known); err != nil {
 		return status.Errorf(codes.Unavailable, "%s is stopping: %v", t.cfg.Node, err)
 	}
@@ -316,26 +317,30 @@ func (t *GRPC) admit(from base.NodeID, inc base.Incarnation, h *transportpb.Hell
 }
 
 type clientStream struct {
-	s grpc.BidiStreamingClient[transportpb.StreamMessage, transportpb.StreamMessage]
+	stream grpc.BidiStreamingClient[transportpb.StreamMessage, transportpb.StreamMessage]
 }
 
-func (b clientStream) Send(m []byte) error { return b.s.Send(&transportpb.StreamMessage{Payload: m}) }
+func (b clientStream) Send(m []byte) error {
+	return b.stream.Send(&transportpb.StreamMessage{Payload: m})
+}
 
 func (b clientStream) Recv() ([]byte, error) {
-	m, err := b.s.Recv()
+	m, err := b.stream.Recv()
 	return m.GetPayload(), err
 }
 
-func (b clientStream) CloseSend() error { return b.s.CloseSend() }
+func (b clientStream) CloseSend() error { return b.stream.CloseSend() }
 
 type serverStream struct {
-	s grpc.BidiStreamingServer[transportpb.StreamMessage, transportpb.StreamMessage]
+	stream grpc.BidiStreamingServer[transportpb.StreamMessage, transportpb.StreamMessage]
 }
 
-func (b serverStream) Send(m []byte) error { return b.s.Send(&transportpb.StreamMessage{Payload: m}) }
+func (b serverStream) Send(m []byte) error {
+	return b.stream.Send(&transportpb.StreamMessage{Payload: m})
+}
 
 func (b serverStream) Recv() ([]byte, error) {
-	m, err := b.s.Recv()
+	m, err := b.stream.Recv()
 	return m.GetPayload(), err
 }
 

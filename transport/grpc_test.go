@@ -30,29 +30,29 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // addresses is a mutable resolver.
 type addresses struct {
-	mu sync.Mutex
-	m  map[base.NodeID]string
+	mu     sync.Mutex
+	byNode map[base.NodeID]string
 }
 
 func (a *addresses) Address(id base.NodeID) (string, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s, ok := a.m[id]
+	s, ok := a.byNode[id]
 	return s, ok
 }
 
 // member is one node: a transport behind a server.
 type member struct {
-	t      *transport.GRPC
-	server *grpc.Server
+	transport *transport.GRPC
+	server    *grpc.Server
 }
 
 // set changes the address of a node. An empty address removes it.
 func (a *addresses) set(id base.NodeID, address string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.m[id] = address; address == "" {
-		delete(a.m, id)
+	if a.byNode[id] = address; address == "" {
+		delete(a.byNode, id)
 	}
 }
 
@@ -75,8 +75,8 @@ func startWith(t *testing.T, book *addresses, cfg transport.GRPCConfig, h transp
 		t.Fatal(err)
 	}
 	m := &member{
-		t:      tr,
-		server: grpc.NewServer(grpc.MaxRecvMsgSize(base.MaxFrameBytes + transport.RequestOverheadBytes)),
+		transport: tr,
+		server:    grpc.NewServer(grpc.MaxRecvMsgSize(base.MaxFrameBytes + transport.RequestOverheadBytes)),
 	}
 	tr.Handle(h)
 	nodepb.RegisterMembershipServer(tr, echo{})
@@ -95,7 +95,7 @@ func startWith(t *testing.T, book *addresses, cfg transport.GRPCConfig, h transp
 
 func (m *member) stop() {
 	m.server.Stop()
-	m.t.Close()
+	m.transport.Close()
 }
 
 // echo responds to heartbeats with their node id, and refuses those of node 0.
@@ -112,13 +112,13 @@ func (echo) Heartbeat(_ context.Context, h *metapb.HeartbeatRequest) (*metapb.He
 
 // Unary calls reach the intended node, which may be the caller itself. Errors keep their types.
 func TestUnaryCalls(t *testing.T) {
-	book := &addresses{m: make(map[base.NodeID]string)}
+	book := &addresses{byNode: make(map[base.NodeID]string)}
 	a := start(t, book, 1, 1, transporttest.NewRecorder())
 	b := start(t, book, 2, 1, transporttest.NewRecorder())
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	for _, to := range []base.NodeID{1, 2} {
-		client := nodepb.NewMembershipClient(a.t.Conn(to))
+		client := nodepb.NewMembershipClient(a.transport.Conn(to))
 		resp, err := client.Heartbeat(ctx, &metapb.HeartbeatRequest{NodeId: 5})
 		if err != nil || resp.GetOwn().GetNodeId() != 5 {
 			t.Errorf("call to %s: got %v, %v, want node 5", to, resp, err)
@@ -129,13 +129,13 @@ func TestUnaryCalls(t *testing.T) {
 			t.Errorf("refused call to %s: got %v, want a *base.NotLeader with a hint", to, err)
 		}
 	}
-	book.set(3, book.m[2]) // another node has this address now
-	if _, err := nodepb.NewMembershipClient(a.t.Conn(3)).Heartbeat(ctx,
+	book.set(3, book.byNode[2]) // another node has this address now
+	if _, err := nodepb.NewMembershipClient(a.transport.Conn(3)).Heartbeat(ctx,
 		&metapb.HeartbeatRequest{NodeId: 5}); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("call to another node: got %v, want FailedPrecondition", err)
 	}
 	b.stop()
-	if _, err := nodepb.NewMembershipClient(a.t.Conn(2)).Heartbeat(ctx,
+	if _, err := nodepb.NewMembershipClient(a.transport.Conn(2)).Heartbeat(ctx,
 		&metapb.HeartbeatRequest{NodeId: 5}); !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("call to a stopped node: got %v, want ErrUnreachable", err)
 	}
@@ -143,10 +143,10 @@ func TestUnaryCalls(t *testing.T) {
 
 func TestConformance(t *testing.T) {
 	transporttest.Run(t, func(t *testing.T, one, two transport.Handler) *transporttest.Cluster {
-		book := &addresses{m: make(map[base.NodeID]string)}
+		book := &addresses{byNode: make(map[base.NodeID]string)}
 		a, b := start(t, book, 1, 1, one), start(t, book, 2, 1, two)
 		return &transporttest.Cluster{
-			Nodes:   [2]transport.Transport{a.t, b.t},
+			Nodes:   [2]transport.Transport{a.transport, b.transport},
 			Pump:    func() {},
 			Stop:    b.stop,
 			Restart: func(h transport.Handler) { start(t, book, 2, 2, h) }, // at a new address
@@ -157,14 +157,14 @@ func TestConformance(t *testing.T) {
 // The response to a large read fits into a stream of requests.
 func TestLargeResponse(t *testing.T) {
 	const size = 3 * base.MaxFrameBytes
-	book := &addresses{m: make(map[base.NodeID]string)}
+	book := &addresses{byNode: make(map[base.NodeID]string)}
 	two := transporttest.NewRecorder()
 	two.Bulk = func(_ context.Context, _ base.NodeID, s transport.Stream) error { return s.Send(make([]byte, size)) }
 	a := start(t, book, 1, 1, transporttest.NewRecorder())
 	start(t, book, 2, 1, two)
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
-	s, err := a.t.OpenStream(ctx, 2, transport.Requests)
+	s, err := a.transport.OpenStream(ctx, 2, transport.Requests)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -175,10 +175,10 @@ func TestLargeResponse(t *testing.T) {
 
 // The sender of a stream must belong to this cluster, address this node, and be the latest start of its node.
 func TestInvalidHelloIsRejected(t *testing.T) {
-	book := &addresses{m: make(map[base.NodeID]string)}
+	book := &addresses{byNode: make(map[base.NodeID]string)}
 	h := transporttest.NewRecorder()
 	start(t, book, 2, 1, h)
-	conn, err := grpc.NewClient(book.m[2], grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient(book.byNode[2], grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -284,12 +284,12 @@ func TestPeerDownReasonIsFromReceiver(t *testing.T) {
 		server.Stop()
 		<-served
 	}()
-	book := &addresses{m: map[base.NodeID]string{2: l.Addr().String()}}
+	book := &addresses{byNode: map[base.NodeID]string{2: l.Addr().String()}}
 	for range 50 {
 		d := downs{Handler: transporttest.NewRecorder(), why: make(chan error, 1)}
 		m := start(t, book, 1, 1, d)
 		for down := false; !down; {
-			_ = m.t.Send(2, transport.Raft, make([]byte, 1000)) // fails after the stream has ended
+			_ = m.transport.Send(2, transport.Raft, make([]byte, 1000)) // fails after the stream has ended
 			select {
 			case err := <-d.why:
 				down = true
@@ -305,7 +305,7 @@ func TestPeerDownReasonIsFromReceiver(t *testing.T) {
 
 // The handler writes a new address to the disk. Meanwhile, frames to other nodes must not wait.
 func TestSendDoesNotWaitForPeerAddress(t *testing.T) {
-	book := &addresses{m: map[base.NodeID]string{}}
+	book := &addresses{byNode: map[base.NodeID]string{}}
 	called, release := make(chan struct{}), make(chan struct{})
 	ignore := func(base.NodeID, []byte) error { return nil }
 	h := &transport.Handlers{
@@ -321,12 +321,12 @@ func TestSendDoesNotWaitForPeerAddress(t *testing.T) {
 	}
 	a, b := start(t, book, 1, 1, &blocked), start(t, book, 2, 1, h)
 	defer close(release)
-	if err := b.t.Send(1, transport.Raft, []byte("x")); err != nil {
+	if err := b.transport.Send(1, transport.Raft, []byte("x")); err != nil {
 		t.Fatal(err)
 	}
 	<-called
 	sent := make(chan error, 1)
-	go func() { sent <- a.t.Send(2, transport.Raft, []byte("y")) }()
+	go func() { sent <- a.transport.Send(2, transport.Raft, []byte("y")) }()
 	select {
 	case err := <-sent:
 		if err != nil {
@@ -349,7 +349,7 @@ func (a arrivals) HandleFrame(base.NodeID, transport.Class, []byte) { a.arrived 
 // is several MiB for each stream.
 func TestSentFramesAreNotKept(t *testing.T) {
 	const batches, perBatch = 50, 100
-	book, h := &addresses{m: map[base.NodeID]string{}}, arrivals{
+	book, h := &addresses{byNode: map[base.NodeID]string{}}, arrivals{
 		transporttest.NewRecorder(), make(chan struct{}, perBatch),
 	}
 	sender := start(t, book, 1, 1, transporttest.NewRecorder())
@@ -357,7 +357,7 @@ func TestSentFramesAreNotKept(t *testing.T) {
 	objectsAfter := func(batches int) int {
 		for range batches {
 			for range perBatch {
-				if err := sender.t.Send(2, transport.Support, []byte{1}); err != nil {
+				if err := sender.transport.Send(2, transport.Support, []byte{1}); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -12,12 +12,11 @@ const (
 	// maxResponseBytes limits what a node accepts from another one on a stream of requests: as much as etcd's client
 	// accepts. A lower limit would break the stream, with all requests on it, when a client reads many keys at once.
 	maxResponseBytes = math.MaxInt32
-	// FrameQueueBytes limits the queue for one peer and class. Above that, Raft frames are dropped and control frames
-	// rejected.
+	// FrameQueueBytes limits the queue for one peer and class. Above the limit, Send rejects frames.
 	FrameQueueBytes = 32 << 20
 	// FrameQueueLen limits the number of frames in that queue.
 	FrameQueueLen = 4096
-	// idleAfter closes the connections to former peers and partners in gossip, which would otherwise add up until each
-	// node is connected to all others.
+	// idleAfter is the time without frames after which the connections to a node are closed. Otherwise connections to
+	// former peers and gossip partners would accumulate, until each node is connected to all others.
 	idleAfter = 30 * time.Second
 )

@@ -27,8 +27,8 @@ var errNoAddress = errors.New("unknown address")
 // backoff. A sender exits if the node has no address, for example after its removal, or if the node has got no frame of
 // any class for idleAfter. The next Send starts a new sender.
 type peer struct {
-	t  *GRPC
-	id base.NodeID
+	transport *GRPC
+	id        base.NodeID
 
 	mu       sync.Mutex
 	queues   [Support + 1]*queue
@@ -52,7 +52,7 @@ type queue struct {
 	sentBefore uint64 // peer.sent at the last check for idleness
 }
 
-func newPeer(t *GRPC, id base.NodeID) *peer { return &peer{t: t, id: id} }
+func newPeer(t *GRPC, id base.NodeID) *peer { return &peer{transport: t, id: id} }
 
 // send queues a frame. The first frame of a class starts its sender.
 func (p *peer) send(class Class, frame []byte) error {
@@ -66,7 +66,7 @@ func (p *peer) send(class Class, frame []byte) error {
 	if q == nil {
 		q = &queue{class: class, signal: make(chan struct{}, 1)}
 		p.queues[class] = q
-		p.t.wg.Go(func() { p.run(q) })
+		p.transport.wg.Go(func() { p.run(q) })
 	}
 	if len(q.frames) >= FrameQueueLen || q.bytes+len(frame) > FrameQueueBytes {
 		p.dropped++
@@ -84,10 +84,10 @@ func (p *peer) send(class Class, frame []byte) error {
 // run is the sender of one class. It connects, sends frames until the stream breaks, and connects again.
 func (p *peer) run(q *queue) {
 	pause := base.ReconnectMin
-	for p.t.ctx.Err() == nil {
+	for p.transport.ctx.Err() == nil {
 		began := time.Now()
 		err := p.connectAndSend(q)
-		if err == nil || p.t.ctx.Err() != nil {
+		if err == nil || p.transport.ctx.Err() != nil {
 			return
 		}
 		p.checkRejection(err)
@@ -101,28 +101,28 @@ func (p *peer) run(q *queue) {
 		timer := time.NewTimer(pause/2 + rand.N(pause/2+1))
 		select {
 		case <-timer.C:
-		case <-p.t.ctx.Done():
+		case <-p.transport.ctx.Done():
 			timer.Stop()
 		}
 		pause = min(2*pause, base.ReconnectMax)
 	}
 }
 
-// checkRejection handles a peer that considers this store a stale copy. It passes the start in the peer's error to the
-// witness.
+// checkRejection handles the error of a peer that considers this node's store a stale copy. The error contains the
+// latest start of this node that the peer has recorded, which the Witness compares with the store's own history.
 func (p *peer) checkRejection(refusal error) {
-	if p.t.cfg.Witness == nil {
+	if p.transport.cfg.Witness == nil {
 		return
 	}
 	for _, d := range status.Convert(refusal).Details() {
 		if recorded, ok := d.(*metapb.Start); ok {
-			_ = p.t.cfg.Witness.Judge(p.id, recorded) // the witness stops the node
+			_ = p.transport.cfg.Witness.Judge(p.id, recorded) // if the store is stale, the Witness stops the node
 		}
 	}
 }
 
 func (p *peer) hasAddress() bool {
-	_, ok := p.t.cfg.Resolver.Address(p.id)
+	_, ok := p.transport.cfg.Resolver.Address(p.id)
 	return ok
 }
 
@@ -152,29 +152,29 @@ func (p *peer) retireIfIdle(q *queue) bool {
 
 // connectAndSend opens a stream, sends frames, and returns the error that ended the stream, or nil if it was idle.
 func (p *peer) connectAndSend(q *queue) error {
-	address, ok := p.t.cfg.Resolver.Address(p.id)
+	address, ok := p.transport.cfg.Resolver.Address(p.id)
 	if !ok {
 		return errNoAddress
 	}
 	var options []grpc.DialOption
-	if q.class == Support && p.t.cfg.OnRefused != nil {
+	if q.class == Support && p.transport.cfg.OnRefused != nil {
 		options = p.reportRefusals()
 	}
-	conn, err := p.t.dial(address, options...)
+	conn, err := p.transport.dial(address, options...)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithCancel(p.t.ctx)
+	ctx, cancel := context.WithCancel(p.transport.ctx)
 	defer cancel()
-	// Otherwise gRPC keeps sent frames until a response arrives.
+	// Disable gRPC's retry buffer, which would keep sent frames until a response arrives.
 	s, err := transportpb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0))
 	if err != nil {
 		return err
 	}
-	// The receiver responds only when it ends the stream. No later frame arrives.
+	// The receiver responds only when it ends the stream, so any response means that later frames would be lost.
 	ended := make(chan error, 1)
-	p.t.wg.Go(func() {
+	p.transport.wg.Go(func() {
 		err := s.RecvMsg(&transportpb.FramesDone{})
 		if err == nil {
 			err = fmt.Errorf("%s ended the stream", p.id)
@@ -188,7 +188,7 @@ func (p *peer) connectAndSend(q *queue) error {
 		}
 		return err
 	}
-	if err := send(&transportpb.Frame{Hello: p.t.hello(p.id, uint32(q.class))}); err != nil {
+	if err := send(&transportpb.Frame{Hello: p.transport.hello(p.id, uint32(q.class))}); err != nil {
 		return err
 	}
 	p.markUp()
@@ -214,8 +214,8 @@ func (p *peer) connectAndSend(q *queue) error {
 	}
 }
 
-// dial returns a connection that connects with its first stream. gRPC's reconnect backoff is short, because the breaker
-// adds its own.
+// dial returns a connection, which is established when its first stream is opened. gRPC's reconnect backoff is short,
+// because peer.run adds its own backoff.
 func (t *GRPC) dial(address string, overrides ...grpc.DialOption) (*grpc.ClientConn, error) {
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(t.cfg.Credentials),
@@ -247,24 +247,24 @@ func (p *peer) takeAll(q *queue) [][]byte {
 // markUp closes the breaker.
 func (p *peer) markUp() {
 	p.mu.Lock()
-	was := p.up
+	wasUp := p.up
 	p.up, p.tried, p.err = true, true, nil
 	p.mu.Unlock()
-	if !was {
-		p.t.handler.PeerUp(p.id)
+	if !wasUp {
+		p.transport.handler.PeerUp(p.id)
 	}
 }
 
 // markDown opens the breaker and drops the queue of the class whose stream broke.
 func (p *peer) markDown(q *queue, err error) {
 	p.mu.Lock()
-	was := p.up || !p.tried
+	wasUp := p.up || !p.tried
 	p.up, p.tried, p.err = false, true, err
 	p.dropped += uint64(len(q.frames))
 	q.frames, q.bytes = nil, 0
 	p.mu.Unlock()
-	if was {
-		p.t.handler.PeerDown(p.id, err)
+	if wasUp {
+		p.transport.handler.PeerDown(p.id, err)
 	}
 }
 
@@ -276,7 +276,7 @@ type connection struct {
 
 // connection returns the connection for streams of one kind. It reconnects if the node's address has changed.
 func (p *peer) connection(kind StreamKind) (*grpc.ClientConn, error) {
-	address, ok := p.t.cfg.Resolver.Address(p.id)
+	address, ok := p.transport.cfg.Resolver.Address(p.id)
 	if !ok {
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnreachable, p.id, errNoAddress)
 	}
@@ -286,7 +286,7 @@ func (p *peer) connection(kind StreamKind) (*grpc.ClientConn, error) {
 	if c.ClientConn != nil && c.address == address {
 		return c.ClientConn, nil
 	}
-	conn, err := p.t.dial(address)
+	conn, err := p.transport.dial(address)
 	if err != nil {
 		return nil, err
 	}
@@ -297,7 +297,7 @@ func (p *peer) connection(kind StreamKind) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// status returns the peer's status. ok is false for a peer without address and senders.
+// status returns the peer's status. ok is false if the peer has neither an address nor a running sender.
 func (p *peer) status() (s PeerStatus, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -309,7 +309,7 @@ func (p *peer) status() (s PeerStatus, ok bool) {
 		ReceivedBytes: p.received.Load(),
 		Dropped:       p.dropped,
 	}
-	_, ok = p.t.cfg.Resolver.Address(p.id)
+	_, ok = p.transport.cfg.Resolver.Address(p.id)
 	for _, q := range p.queues {
 		if q != nil {
 			s.Queued += uint64(len(q.frames))

@@ -18,7 +18,7 @@ import (
 func (p *peer) reportRefusals() []grpc.DialOption {
 	observe := func(err error) {
 		if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.ECONNREFUSED) {
-			p.t.cfg.OnRefused(p.id)
+			p.transport.cfg.OnRefused(p.id)
 		}
 	}
 	dial := func(ctx context.Context, address string) (net.Conn, error) {
@@ -28,7 +28,7 @@ func (p *peer) reportRefusals() []grpc.DialOption {
 	}
 	return []grpc.DialOption{
 		grpc.WithContextDialer(dial),
-		grpc.WithTransportCredentials(observedCredentials{p.t.cfg.Credentials, observe}),
+		grpc.WithTransportCredentials(observedCredentials{p.transport.cfg.Credentials, observe}),
 	}
 }
 
@@ -46,7 +46,7 @@ func (c observedCredentials) ClientHandshake(
 	return c.TransportCredentials.ClientHandshake(ctx, authority, &observedConn{conn, c.observe})
 }
 
-// observedConn reports the errors of its reads. gRPC always has one pending.
+// observedConn reports the errors of its reads. gRPC always has a read pending, so a reset is noticed at once.
 type observedConn struct {
 	net.Conn
 	observe func(error)

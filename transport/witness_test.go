@@ -51,7 +51,7 @@ func until(t *testing.T, what string, ok func() bool) {
 // A node on a stale copy must learn the start that it lacks from the peer's stream, and from the rejection of its own
 // stream. None of its frames may be handled.
 func TestStaleCopyLearnsMissingStart(t *testing.T) {
-	book := &addresses{m: make(map[base.NodeID]string)}
+	book := &addresses{byNode: make(map[base.NodeID]string)}
 	received := transporttest.NewRecorder()
 	stale, current := oneStart{77, make(chan uint64, 100)}, oneStart{77, make(chan uint64, 100)}
 	a := startWith(t, book, transport.GRPCConfig{
@@ -64,7 +64,7 @@ func TestStaleCopyLearnsMissingStart(t *testing.T) {
 		from *member
 		to   base.NodeID
 	}{{a, 2}, {b, 1}} {
-		if err := send.from.t.Send(send.to, transport.Raft, []byte("vote")); err != nil {
+		if err := send.from.transport.Send(send.to, transport.Raft, []byte("vote")); err != nil {
 			t.Fatal(err)
 		}
 		select {
@@ -84,7 +84,7 @@ func TestStaleCopyLearnsMissingStart(t *testing.T) {
 // A clone of the whole cluster has recorded starts that happened only there. A node that rejects the clone must not
 // consider itself a stale copy.
 func TestRecordsOfStaleCopyAreIgnored(t *testing.T) {
-	book := &addresses{m: make(map[base.NodeID]string)}
+	book := &addresses{byNode: make(map[base.NodeID]string)}
 	clone, original := oneStart{88, make(chan uint64, 100)}, oneStart{77, make(chan uint64, 100)}
 	a := startWith(t, book, transport.GRPCConfig{
 		Node: 1, Incarnation: 5, Witness: clone, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{66}},
@@ -92,7 +92,7 @@ func TestRecordsOfStaleCopyAreIgnored(t *testing.T) {
 	startWith(t, book, transport.GRPCConfig{
 		Node: 2, Incarnation: 5, Witness: original, Lineage: &metapb.Lineage{Count: 5, Ids: []uint64{77}},
 	}, transporttest.NewRecorder())
-	if err := a.t.Send(2, transport.Raft, []byte("vote")); err != nil {
+	if err := a.transport.Send(2, transport.Raft, []byte("vote")); err != nil {
 		t.Fatal(err)
 	}
 	select {
@@ -107,18 +107,18 @@ func TestRecordsOfStaleCopyAreIgnored(t *testing.T) {
 
 // The sender of a removed node must exit, and start again if the node gets an address again.
 func TestPeerWithoutAddressIsForgotten(t *testing.T) {
-	book := &addresses{m: make(map[base.NodeID]string)}
+	book := &addresses{byNode: make(map[base.NodeID]string)}
 	two := transporttest.NewRecorder()
 	a, b := start(t, book, 1, 1, transporttest.NewRecorder()), start(t, book, 2, 1, two)
-	send := func() error { return a.t.Send(2, transport.Raft, []byte("x")) }
+	send := func() error { return a.transport.Send(2, transport.Raft, []byte("x")) }
 	if err := send(); err != nil {
 		t.Fatal(err)
 	}
 	until(t, "wait for the frame", func() bool { return two.Frames(transport.Raft) == 1 })
-	address := book.m[2]
+	address := book.byNode[2]
 	book.set(2, "")
 	b.stop()
-	until(t, "forget the peer", func() bool { return len(a.t.Peers()) == 0 })
+	until(t, "forget the peer", func() bool { return len(a.transport.Peers()) == 0 })
 	if err := send(); !errors.Is(err, transport.ErrUnreachable) || !strings.Contains(err.Error(), "unknown address") {
 		t.Errorf("got %v, want ErrUnreachable with an unknown address", err)
 	}

@@ -39,23 +39,23 @@ func New() *Network {
 
 // Node is the transport of one node.
 type Node struct {
-	net    *Network
-	id     base.NodeID
-	h      transport.Handler
-	closed bool
-	down   map[base.NodeID]bool // peers whose failure was reported to the handler
-	known  map[base.NodeID]bool
-	status map[base.NodeID]*transport.PeerStatus
+	net     *Network
+	id      base.NodeID
+	handler transport.Handler
+	closed  bool
+	down    map[base.NodeID]bool // peers whose failure was reported to the handler
+	known   map[base.NodeID]bool
+	status  map[base.NodeID]*transport.PeerStatus
 }
 
 var _ transport.Transport = (*Node)(nil)
 
-// Join adds a node, or a closed node again.
+// Join adds a node to the network. It also restarts a node that was closed.
 func (n *Network) Join(id base.NodeID, h transport.Handler) *Node {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	node := &Node{
-		net: n, id: id, h: h, down: make(map[base.NodeID]bool), known: make(map[base.NodeID]bool),
+		net: n, id: id, handler: h, down: make(map[base.NodeID]bool), known: make(map[base.NodeID]bool),
 		status: make(map[base.NodeID]*transport.PeerStatus),
 	}
 	n.nodes[id] = node
@@ -103,7 +103,7 @@ func (n *Network) Deliver(limit int) int {
 		lost := n.cut[f.link] || to == nil || to.closed
 		n.mu.Unlock()
 		if !lost {
-			to.h.HandleFrame(f.from, f.class, f.bytes)
+			to.handler.HandleFrame(f.from, f.class, f.bytes)
 		}
 		done++
 	}
@@ -135,7 +135,7 @@ func (t *Node) Send(to base.NodeID, class transport.Class, bytes []byte) error {
 		n.mu.Unlock()
 		err := fmt.Errorf("%w: %s: %s", transport.ErrUnreachable, to, reason)
 		if notify {
-			t.h.PeerDown(to, err)
+			t.handler.PeerDown(to, err)
 		}
 		return err
 	}
@@ -153,7 +153,7 @@ func (t *Node) Send(to base.NodeID, class transport.Class, bytes []byte) error {
 	t.down[to], t.known[to] = false, true
 	n.mu.Unlock()
 	if notify {
-		t.h.PeerUp(to)
+		t.handler.PeerUp(to)
 	}
 	return nil
 }
@@ -201,7 +201,7 @@ func (t *Node) OpenStream(ctx context.Context, to base.NodeID, kind transport.St
 	}
 	there, back := make(chan []byte, streamBuffer), make(chan []byte, streamBuffer)
 	s := &stream{ctx: ctx, out: there, in: back, ended: make(chan struct{})}
-	h, id := n.nodes[to].h, t.id
+	h, id := n.nodes[to].handler, t.id
 	go func() {
 		s.err = h.HandleStream(ctx, id, kind, &stream{ctx: ctx, out: back, in: there, server: true, ended: s.ended})
 		close(s.ended)

@@ -59,7 +59,7 @@ type Recorder struct {
 	up     int
 	signal chan struct{} // capacity 1: something was recorded
 
-	// HandleFrame for a class blocks until its channel is closed
+	// Block makes HandleFrame for a class wait until the channel of that class is closed.
 	Block map[transport.Class]chan struct{}
 	Bulk  func(context.Context, base.NodeID, transport.Stream) error // serves streams
 }
@@ -223,8 +223,8 @@ func testUnknown(t *testing.T, c *Cluster, one, _ *Recorder) {
 	if err := c.Nodes[0].Send(99, transport.Support, []byte("x")); !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("Send to an unknown node: got %v, want ErrUnreachable", err)
 	}
-	if _, err := c.Nodes[0].OpenStream(context.Background(), 99,
-		transport.Snapshots); !errors.Is(err, transport.ErrUnreachable) {
+	_, err := c.Nodes[0].OpenStream(context.Background(), 99, transport.Snapshots)
+	if !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("OpenStream to an unknown node: got %v, want ErrUnreachable", err)
 	}
 }
@@ -372,8 +372,8 @@ func testClosed(t *testing.T, c *Cluster, _, _ *Recorder) {
 	if err := c.Nodes[0].Send(2, transport.Raft, []byte("x")); !errors.Is(err, transport.ErrClosed) {
 		t.Errorf("Send: got %v, want ErrClosed", err)
 	}
-	if _, err := c.Nodes[0].OpenStream(context.Background(), 2,
-		transport.Snapshots); !errors.Is(err, transport.ErrClosed) {
+	_, err := c.Nodes[0].OpenStream(context.Background(), 2, transport.Snapshots)
+	if !errors.Is(err, transport.ErrClosed) {
 		t.Errorf("OpenStream: got %v, want ErrClosed", err)
 	}
 	c.Nodes[0].Close()
