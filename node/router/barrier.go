@@ -31,14 +31,14 @@ func (r *Router) blockWrites(
 	if err != nil {
 		return nil, err
 	}
-	granted, at := &rangepb.BlockWritesResponse{}, base.NodeID(0)
+	granted, node := &rangepb.BlockWritesResponse{}, base.NodeID(0)
 	var refused *base.Throttled
 	repeated := false
-	err = r.each(ctx, ks, a.Key, func(to target) error {
+	err = r.withRetries(ctx, ks, a.Key, func(to target) error {
 		var err error
-		if at = to.node; at != r.cfg.Node {
+		if node = to.node; node != r.cfg.Node {
 			var unanswered bool
-			unanswered, err = r.stream(at).exchange(ctx, to.id,
+			unanswered, err = r.stream(node).exchange(ctx, to.id,
 				rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
 			repeated = repeated || unanswered
 		} else {
@@ -62,7 +62,7 @@ func (r *Router) blockWrites(
 		return nil, err
 	}
 	return &multirange.Grant{
-		Node:       at,
+		Node:       node,
 		Descriptor: granted.Descriptor_,
 		Revision:   granted.Revision,
 		Locked:     granted.Locked,
@@ -70,8 +70,8 @@ func (r *Router) blockWrites(
 	}, nil
 }
 
-// bumpBlocked raises the revision of a range through its barrier, and removes that. Only the node that granted the
-// barrier can do it.
+// bumpBlocked raises the revision of a range with a proposal that passes through the write barrier and releases it.
+// Only the node that granted the barrier can make this proposal.
 func (r *Router) bumpBlocked(ctx context.Context, a *multirange.Request) error {
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	cmd, err := proto.Marshal(a.Command(r.SinceCreation()))
@@ -117,11 +117,10 @@ func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *range
 		done(nil, unreadable(err))
 		return
 	}
-	s.r.store.BlockWrites(id, decodeBarrier(s.from, req.Id), base.KeyspaceID(req.KeyspaceId), req.Key, until, done)
+	s.router.store.BlockWrites(id, decodeBarrier(s.from, req.Id), base.KeyspaceID(req.KeyspaceId), req.Key, until, done)
 }
 
-// unblockWrites removes a barrier of the other node. The request may contain a command to raise the revision, but no
-// other one.
+// unblockWrites removes a barrier of the other node. The request may contain a command, which must be a BumpRevision.
 func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *rangepb.Request, done store.Done) {
 	req, cmd := &rangepb.UnblockWritesRequest{}, &kvpb.Command{}
 	if err := proto.Unmarshal(q.Body, req); err != nil {
@@ -130,7 +129,7 @@ func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *ran
 	}
 	barrier := decodeBarrier(s.from, req.Id)
 	if len(req.Command) == 0 {
-		s.r.store.UnblockWrites(id, barrier)
+		s.router.store.UnblockWrites(id, barrier)
 		done(&emptypb.Empty{}, nil)
 		return
 	}
@@ -143,5 +142,6 @@ func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *ran
 		return
 	}
 	// Clone the command, because the log entry would keep the memory of the whole frame alive.
-	s.r.store.Enqueue(raftgroup.Proposal{Range: id, Data: bytes.Clone(req.Command), Barrier: &barrier}, until, done)
+	proposal := raftgroup.Proposal{Range: id, Data: bytes.Clone(req.Command), Barrier: &barrier}
+	s.router.store.Enqueue(proposal, until, done)
 }

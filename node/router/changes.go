@@ -19,8 +19,11 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Requests of a node's watches (RFC 5): the changes in a span, which any replica can serve up to its applied revision;
-// closing idle ranges, which advances their revision; and the current revision.
+// This file serves the three kinds of requests that a node's watches make (RFC 5):
+//
+//   - Changes reads the changes in a span. Any replica can serve them, up to its applied revision.
+//   - Close advances the revision of idle ranges, so that they do not hold back the events of other ranges.
+//   - Now returns the current revision of a span.
 
 // Changes returns a page of the changes in that part of the request's span which lies in one range. It reads from the
 // local replica, or else from another one. Unless the request permits pages that end within a revision, it joins the
@@ -28,15 +31,15 @@ import (
 func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(req.WaitMicros)*time.Microsecond+base.RequestTimeout)
 	defer cancel()
-	ask := proto.CloneOf(req)
-	ask.Cut = true
+	pageReq := proto.CloneOf(req)
+	pageReq.Cut = true
 	var whole *rangepb.ChangesResponse
 	for size := 0; ; {
-		page, err := r.changesPage(ctx, ask)
+		page, err := r.changesPage(ctx, pageReq)
 		if err != nil {
 			return nil, err
 		}
-		if page.Compacted > ask.From {
+		if page.Compacted > pageReq.From {
 			return page, nil // compacted between two pieces of a revision
 		}
 		for _, ev := range page.Events {
@@ -51,8 +54,8 @@ func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*ran
 		if page.NextSub == 0 && page.NextKey == nil || req.Cut || size > watchRevisionBytes {
 			return page, nil
 		}
-		whole, ask = page, proto.CloneOf(ask)
-		ask.From, ask.FromSub, ask.FromKey, ask.WaitMicros = page.Next, page.NextSub, page.NextKey, 0
+		whole, pageReq = page, proto.CloneOf(pageReq)
+		pageReq.From, pageReq.FromSub, pageReq.FromKey, pageReq.WaitMicros = page.Next, page.NextSub, page.NextKey, 0
 	}
 }
 
@@ -60,7 +63,7 @@ func (r *Router) Changes(ctx context.Context, req *rangepb.ChangesRequest) (*ran
 func (r *Router) changesPage(
 	ctx context.Context, req *rangepb.ChangesRequest,
 ) (out *rangepb.ChangesResponse, err error) {
-	err = r.each(ctx, base.KeyspaceID(req.KeyspaceId), req.Start, func(to target) (err error) {
+	err = r.withRetries(ctx, base.KeyspaceID(req.KeyspaceId), req.Start, func(to target) (err error) {
 		if r.store.Has(to.id) {
 			out, err = r.changesHere(ctx, to.id, req)
 			return err
@@ -118,19 +121,19 @@ func (s *servedStream) changes(
 		return
 	}
 	wait := req.WaitMicros > 0
-	deadline := min(until, s.r.pollUntil(req))
+	deadline := min(until, s.router.pollUntil(req))
 	read := func() {
 		s.async(timeout, done, func(ctx context.Context) (proto.Message, error) {
 			now := proto.CloneOf(req)
 			now.WaitMicros = 0
-			return s.r.changesHere(ctx, id, now)
+			return s.router.changesHere(ctx, id, now)
 		})
 	}
 	if !wait {
 		read()
 		return
 	}
-	s.r.store.AwaitChanges(id, req, deadline, func(_ proto.Message, err error) {
+	s.router.store.AwaitChanges(id, req, deadline, func(_ proto.Message, err error) {
 		if errors.Is(err, base.ErrStopped) {
 			done(nil, err)
 			return
@@ -139,11 +142,12 @@ func (s *servedStream) changes(
 	})
 }
 
-// Close advances the revision of idle ranges to the current time, or to the requested minimum if a faster clock wrote
-// it, so that all later writes there have higher revisions. Each range gets one log entry. Ranges that fail are
-// skipped; Close returns one of their errors if all failed. It closes revisions for watches (meta/watchhub/closing.go),
-// not the Router: Stop does that.
-func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error {
+// Close advances the revision of idle ranges, so that all later writes there have higher revisions. The new revision is
+// the current time, or IdleSpan.Above if a node with a faster clock has already written at that revision. Each range
+// gets one log entry. Ranges that fail are skipped, and Close returns an error only if all of them failed.
+//
+// Close closes revisions for watches (meta/watchhub/closing.go). To shut down the Router, call Stop.
+func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, idle []watchhub.IdleSpan) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	if splits, err := r.Splits(ctx, ks); !splits {
@@ -167,7 +171,7 @@ func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub
 		}
 	}
 	raises := map[uint64]*multirange.Request{} // by range, because one range may hold several of the keys
-	for _, q := range quiet {
+	for _, q := range idle {
 		d, err := r.descriptor(ctx, ks, q.Key)
 		if err != nil {
 			ended(err)
@@ -195,8 +199,8 @@ func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub
 	return failed
 }
 
-// Now returns a revision that is not below any response sent before the call in [start, end), and below all writes
-// after the call. An empty end means the end of the keyspace.
+// Now returns the current revision of the span [start, end). No response for the span before the call had a higher
+// revision, and all writes after the call get a higher revision. An empty end means the end of the keyspace.
 func (r *Router) Now(ctx context.Context, ks base.KeyspaceID, start, end []byte) (base.Revision, error) {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
@@ -208,18 +212,18 @@ func (r *Router) Now(ctx context.Context, ks base.KeyspaceID, start, end []byte)
 		req.RangeEnd = []byte{0}
 	}
 	for {
-		ask, err := pageRequest(req, 1)
+		pageReq, err := pageRequest(req, 1)
 		if err != nil {
 			return 0, err
 		}
-		ask.RevisionOnly = true
+		pageReq.RevisionOnly = true
 		out := &pb.RangeResponse{}
-		across := false
-		err = r.each(ctx, ks, req.Key, func(to target) error {
-			if across = endsWithin(to.desc, req.RangeEnd); across {
+		multiRange := false
+		err = r.withRetries(ctx, ks, req.Key, func(to target) error {
+			if multiRange = endsWithin(to.desc, req.RangeEnd); multiRange {
 				return nil
 			}
-			return r.readAt(ctx, r.preferLocal(to), ask, out)
+			return r.readAt(ctx, r.preferLocal(to), pageReq, out)
 		})
 		var several *base.SeveralRanges
 		switch {
@@ -227,7 +231,7 @@ func (r *Router) Now(ctx context.Context, ks base.KeyspaceID, start, end []byte)
 			continue // the range was split; its new descriptor is in the cache
 		case err != nil:
 			return 0, err
-		case !across:
+		case !multiRange:
 			return base.Revision(out.GetHeader().GetRevision()), nil
 		}
 		rev, err := r.FixRevision(ctx, ks, req)

@@ -133,7 +133,7 @@ func TestChangesAreAwaited(t *testing.T) {
 		select {
 		case r := <-results:
 			t.Fatalf("%s did not wait: %v", id, r.resp)
-		case <-time.After(50 * time.Millisecond): // that it waits can only be seen in that it does not end
+		case <-time.After(50 * time.Millisecond): // no event shows that the request is waiting
 		}
 		key := fmt.Sprint("b", id)
 		revision = put(t, c, c.Nodes[1], sharded, key, "x")
@@ -187,8 +187,8 @@ func TestChangesOfAnotherReplica(t *testing.T) {
 	d := proto.CloneOf(c.Nodes[1].Store.View(routertest.ShardedRange).Descriptor)
 	d.Generation++
 	d.Replicas = append([]*metapb.Replica{
-		{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}, // it has none
-		{ReplicaId: 3, NodeId: 3, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}, // it cannot be reached
+		{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}, // node 2 has no replica
+		{ReplicaId: 3, NodeId: 3, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}, // node 3 is unreachable
 	}, d.Replicas...)
 	c.Disconnect(3)
 	c.Nodes[4].Learn(d)

@@ -55,8 +55,8 @@ func (r *Router) Compact(
 	return last, nil
 }
 
-// compactRange compacts the range that holds key. The client may allow more time for all ranges than one of them may
-// take.
+// compactRange compacts the range that holds key. It has its own timeout, because the client's deadline is meant for
+// all ranges together.
 func (r *Router) compactRange(
 	ctx context.Context, ks base.KeyspaceID, key []byte, revision int64, req []byte,
 ) (*pb.CompactionResponse, error) {
@@ -73,12 +73,13 @@ func (r *Router) compactRange(
 	return resp, err
 }
 
-// mayBeBehind reports whether a range has refused a revision as a future one that another range may have reached.
+// mayBeBehind reports whether refusal is a "future revision" error in a sharded keyspace. The revision may then be
+// valid, because another range of the keyspace may have reached it.
 func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
 	if !multirange.IsFutureRevision(refusal) {
 		return false
 	}
-	splits, _ := r.Splits(ctx, ks) // if that is not known, the refusal stands
+	splits, _ := r.Splits(ctx, ks) // after an error splits is false, and the refusal stands
 	return splits
 }
 
@@ -93,8 +94,9 @@ func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byt
 	return err
 }
 
-// reached reports whether any range of a keyspace is known to have reached a revision. Only that tells the revision of
-// a range that is ahead of the time from one that a client has made up. It reads each range once, and changes none.
+// reached reports whether any range of a keyspace is known to have reached a revision. For a revision that is ahead of
+// the clock, this is the only way to tell whether it is real or made up by a client. reached reads each range once, and
+// writes nothing.
 func (r *Router) reached(ctx context.Context, ks base.KeyspaceID, revision int64) bool {
 	for key := []byte{0}; len(key) > 0; {
 		d, err := r.Descriptor(ctx, ks, key)

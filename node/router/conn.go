@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Leader is the node that leads a range, as far as the router knows. Its services refuse the call if it does not.
+// Leader is the node that leads a range, as far as the router knows. If the node does not lead the range, it refuses
+// the call.
 type Leader struct {
 	Range *metapb.RangeDescriptor
 	Node  base.NodeID
@@ -24,7 +25,7 @@ type Leader struct {
 func (r *Router) OnLeader(
 	ctx context.Context, ks base.KeyspaceID, key []byte, call func(context.Context, Leader) error,
 ) error {
-	return r.each(ctx, ks, key, func(to target) error {
+	return r.withRetries(ctx, ks, key, func(to target) error {
 		return call(ctx, Leader{to.desc, to.node, nodeConn{r.peers.Conn(to.node), r, to.node, to.id}})
 	})
 }
@@ -35,24 +36,25 @@ func (r *Router) Conn(node base.NodeID) grpc.ClientConnInterface {
 	return nodeConn{r.peers.Conn(node), r, node, 0}
 }
 
-// nodeConn ends calls that should be made elsewhere.
+// nodeConn is a connection that cancels a call when its node falls silent or stops leading the range, so that the
+// caller can retry on another node.
 type nodeConn struct {
 	grpc.ClientConnInterface
-	r  *Router
-	to base.NodeID
-	id base.RangeID // the node is asked as the leader of this range; 0: of none
+	router  *Router
+	node    base.NodeID
+	rangeID base.RangeID // the range that the node is expected to lead; 0 if there is none
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (c nodeConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, &base.NotLeader{Range: c.id})
+	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, &base.NotLeader{Range: c.rangeID})
 	defer cancel()
-	if c.to == c.r.cfg.Node {
+	if c.node == c.router.cfg.Node {
 		return c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...)
 	}
-	if !c.r.answers(c.to) {
-		c.r.ping(c.to)
-		return &base.NotLeader{Range: c.id}
+	if !c.router.responsive(c.node) {
+		c.router.ping(c.node)
+		return &base.NotLeader{Range: c.rangeID}
 	}
 	ctx, end := context.WithCancelCause(ctx)
 	watched := make(chan struct{})
@@ -66,11 +68,11 @@ func (c nodeConn) Invoke(ctx context.Context, method string, args, reply any, op
 	var notLeader *base.NotLeader
 	switch {
 	case errors.Is(err, transport.ErrUnreachable):
-		return &base.NotLeader{Range: c.id}
+		return &base.NotLeader{Range: c.rangeID}
 	case errors.As(err, &notLeader) && notLeader.Range == 0:
-		return &base.NotLeader{Range: c.id, HintNode: notLeader.HintNode, HintReplica: notLeader.HintReplica}
+		return &base.NotLeader{Range: c.rangeID, HintNode: notLeader.HintNode, HintReplica: notLeader.HintReplica}
 	case err == nil:
-		c.r.answered(c.to)
+		c.router.answered(c.node)
 	}
 	return err
 }
@@ -81,27 +83,28 @@ func (c nodeConn) watch(ctx context.Context) error {
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
 	for {
-		changed := c.r.changes()
-		if err := c.r.superseded(c.to, c.id, c.id != 0, pingTimeout); err != nil {
+		changed := c.router.changes()
+		if err := c.router.superseded(c.node, c.rangeID, c.rangeID != 0, pingTimeout); err != nil {
 			return err
 		}
 		select {
 		case <-changed:
 		case <-tick.C:
-			c.r.ping(c.to)
+			c.router.ping(c.node)
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// superseded returns a *base.NotLeader if a pending repeatable request to a range should be sent elsewhere: the node
-// has been silent for the given time, or it must lead the range and the local replica knows another leader.
-func (r *Router) superseded(to base.NodeID, id base.RangeID, leads bool, limit time.Duration) error {
-	if !r.answersWithin(to, limit) {
+// superseded returns a *base.NotLeader if a pending repeatable request should be sent to another node. That is the case
+// if the node has been silent for longer than limit, or if needsLeader is set and the local replica knows another
+// leader.
+func (r *Router) superseded(to base.NodeID, id base.RangeID, needsLeader bool, limit time.Duration) error {
+	if !r.responsiveWithin(to, limit) {
 		return &base.NotLeader{Range: id}
 	}
-	if !leads {
+	if !needsLeader {
 		return nil
 	}
 	if local := r.localReplica(id); local.Leader != 0 && local.Leader != to {

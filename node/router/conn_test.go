@@ -48,7 +48,7 @@ func assign(ctx context.Context, n *routertest.Node) (by base.NodeID, err error)
 	return by, err
 }
 
-// A call to a node reaches that one, also if it is the caller itself. A refusal is final, and is not taken for silence.
+// A call reaches its node, even if that is the caller's own node. A refusal is final, and is not mistaken for silence.
 func TestConn(t *testing.T) {
 	c := newRangesCluster(t, 2)
 	for to := range c.Nodes {

@@ -29,7 +29,7 @@ type counter struct {
 	ambiguous int  // number of ambiguous increments
 }
 
-// increment writes the next value if the key still has this one.
+// increment writes the next value if the key still has the counter's current value.
 func (k *counter) increment(ctx context.Context, n *routertest.Node) error {
 	next := k.value + 1
 	txn := &pb.TxnRequest{
@@ -54,7 +54,7 @@ func (k *counter) increment(ctx context.Context, n *routertest.Node) error {
 	case !m.(*pb.TxnResponse).Succeeded && !k.unsettled:
 		return fmt.Errorf("%s is not %d: the write was applied twice, or an earlier one was lost", k.key, k.value)
 	}
-	// by this increment or by an ambiguous one, and the other one cannot succeed any more
+	// Either this increment or an earlier ambiguous one has taken effect, and the other can no longer succeed.
 	k.value, k.unsettled = next, false
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 
 const (
 	PingTimeout    = pingTimeout
-	LeaderPatience = leaderPatience
+	LeaderPatience = noLeaderTimeout
 )
 
 // Call sends a single request to a node.

@@ -27,7 +27,7 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 	for _, x := range []struct {
 		name string
 		via  base.NodeID
-		key  string // that the transaction writes after its reads; empty: none
+		key  string // the key that the transaction writes after its reads, if any
 	}{
 		{"read on the leader", leader.ID, ""},
 		{"write on the leader", leader.ID, "0a"},

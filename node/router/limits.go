@@ -17,12 +17,13 @@ const (
 	indexPage = 1000
 	// subsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
 	subsumedRanges = 10_000
-	// leaderPatience is how long a node may reach no leader of a range before it rejects requests to it: enough to
-	// discover that the range, its index range and the index range above have all moved (RefreshAfter each).
-	// isolatedPatience applies instead if most of the range's voters do not respond to this node. It covers the moment
-	// after a pause of the process, when no peer has been heard from.
-	leaderPatience   = 3*route.RefreshAfter + time.Second/2
-	isolatedPatience = 500 * time.Millisecond
+	// noLeaderTimeout is how long a node tries to reach a leader of a range before it rejects requests to that range.
+	// It is long enough to discover that the range and both levels of the index have moved, which takes RefreshAfter
+	// each.
+	noLeaderTimeout = 3*route.RefreshAfter + time.Second/2
+	// isolatedTimeout applies instead if most of the range's voters do not respond to this node. It is not zero,
+	// because a process that resumes after a pause has not heard from any peer yet.
+	isolatedTimeout = 500 * time.Millisecond
 	// refusalDelay delays such a rejection. etcd's client retries a request 100 times, with a pause of 25 ms after
 	// every second node. With this delay, it survives an outage of the whole cluster of about RequestTimeout.
 	refusalDelay = 50 * time.Millisecond
@@ -31,8 +32,8 @@ const (
 	// the shortest lease.
 	pingInterval = 250 * time.Millisecond
 	pingTimeout  = 750 * time.Millisecond
-	// largeAnswerTimeout is pingTimeout for requests with large answers. On a slow link the answers to pings travel
-	// behind them: this is the time for MaxFrameBytes at 4 MB/s.
+	// largeAnswerTimeout replaces pingTimeout for requests with large responses. On a slow link, the answers to pings
+	// queue behind such a response. This is the time to transfer MaxFrameBytes at 4 MB/s.
 	largeAnswerTimeout = 2 * time.Second
 	// watchRevisionBytes limits a single revision for watches that must receive it in one response: some 70,000 deleted
 	// keys.

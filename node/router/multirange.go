@@ -48,7 +48,8 @@ func (r *Router) FixKeyspace(ctx context.Context, ks base.KeyspaceID) (int64, er
 	revision, err := coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) {
 		return txn.FixRevision(x, all.Key, all.RangeEnd)
 	})
-	if err != nil && ctx.Err() != nil { // it does not wrap err, because a retry would hold up writers for as long again
+	// Do not wrap err, so that the caller does not retry. A retry would hold up writers for just as long again.
+	if err != nil && ctx.Err() != nil {
 		return 0, fmt.Errorf("cannot lock the %d ranges of %s in time: %v", ranges, ks, err)
 	}
 	return revision, err
@@ -92,7 +93,7 @@ func (r *Router) runMultiRange(
 		ask    multirange.Request
 		answer multirange.Response
 	}
-	asking, cancel := context.WithCancel(ctx)
+	requestCtx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
@@ -104,10 +105,10 @@ func (r *Router) runMultiRange(
 				continue
 			}
 			wg.Go(func() {
-				x := r.execute(asking, ks, &a)
+				x := r.execute(requestCtx, ks, &a)
 				select {
 				case answers <- answered{a, x}:
-				case <-asking.Done():
+				case <-requestCtx.Done():
 				}
 			})
 		}

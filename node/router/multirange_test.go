@@ -237,7 +237,7 @@ func TestRemovedBarrierDelaysNoWrite(t *testing.T) {
 	}
 }
 
-// Through a barrier passes only a BumpRevision, and only one of the node that set it.
+// Only a BumpRevision passes through a barrier, and only if it comes from the node that set the barrier.
 func TestOnlyOwnBumpPassesBarrier(t *testing.T) {
 	const unblock = rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES
 	c := routertest.New(t, 3, nil)

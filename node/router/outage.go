@@ -24,10 +24,10 @@ type outage struct {
 	seen  base.Instant // last time that no leader was reached
 }
 
-// record records that no leader of a range was reached, and returns since when. watched means that the local replica
-// has had no leader in the meantime; without a replica, the time between two requests does not count if they are far
-// apart.
-func (o *outages) record(id base.RangeID, now base.Instant, watched bool) base.Instant {
+// record notes that no leader of a range was reached, and returns the start of the outage. continuous means that the
+// local replica has had no leader since the previous call. Without that knowledge, a long gap between two calls starts
+// a new outage.
+func (o *outages) record(id base.RangeID, now base.Instant, continuous bool) base.Instant {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	p := o.ranges[id]
@@ -38,7 +38,7 @@ func (o *outages) record(id base.RangeID, now base.Instant, watched bool) base.I
 		p = &outage{since: now}
 		o.ranges[id] = p
 		o.count.Store(int64(len(o.ranges)))
-	} else if !watched && now.Sub(p.seen) > 2*base.RetryMax {
+	} else if !continuous && now.Sub(p.seen) > 2*base.RetryMax {
 		p.since = now
 	}
 	p.seen = now
@@ -82,17 +82,17 @@ func (r *Router) leaderOverdue(err error) bool {
 	if r.isolated(id) {
 		local := r.localReplica(id)
 		gaveUp := local.Has && local.Leader == 0
-		if gaveUp { // the replica has waited already
+		if gaveUp { // the replica has already waited for failover_after
 			failoverAfter = 0
 		}
-		return now.Sub(r.outages.record(id, now, gaveUp)) >= isolatedPatience+failoverAfter
+		return now.Sub(r.outages.record(id, now, gaveUp)) >= isolatedTimeout+failoverAfter
 	}
-	return now.Sub(r.outages.record(id, now, false)) >= max(leaderPatience, isolatedPatience+failoverAfter)
+	return now.Sub(r.outages.record(id, now, false)) >= max(noLeaderTimeout, isolatedTimeout+failoverAfter)
 }
 
-// isolated reports whether this node is cut off: most voters of the range do not answer it, and most of the root range
-// do not either. If only those of the range are silent, or the root range is not known, the range may have moved: the
-// index knows.
+// isolated reports whether this node is cut off: most voters of the range do not answer it, and neither do most voters
+// of the root range. If only the range's voters are silent, or the root range is unknown, the range may just have
+// moved, which a lookup in the index will show.
 func (r *Router) isolated(id base.RangeID) bool {
 	if !r.silent(r.routes.known(id)) {
 		return false
@@ -100,7 +100,7 @@ func (r *Router) isolated(id base.RangeID) bool {
 	root := r.routes.known(base.RangeRoot)
 	for _, replica := range root.GetReplicas() {
 		if n := base.NodeID(replica.NodeId); n != r.cfg.Node {
-			r.ping(n) // nothing else may have been sent to it
+			r.ping(n) // this node may have no other traffic that would show the silence
 		}
 	}
 	return r.silent(root)
@@ -114,7 +114,7 @@ func (r *Router) silent(d *metapb.RangeDescriptor) bool {
 			continue
 		}
 		voters++
-		if n := base.NodeID(replica.NodeId); n == r.cfg.Node || r.answers(n) {
+		if n := base.NodeID(replica.NodeId); n == r.cfg.Node || r.responsive(n) {
 			reached++
 		}
 	}

@@ -16,10 +16,10 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// A long read consists of pages. A page lies in one range and costs only what it returns. The first page fixes the
-// revision for all pages, across all ranges of the span (multirange.go), and the caller passes it for the next pages. A
-// range that has not reached the revision is raised to it first, so that nothing is written at or below it later.
-// Splits and merges in the meantime only change where pages end.
+// A long read is split into pages. A page lies in one range, and its cost is proportional to its size. The first page
+// determines one revision for all ranges of the span (multirange.go), and the caller passes that revision for the next
+// pages. A range that has not reached the revision is raised to it first, so that no later write falls into the
+// snapshot. Splits and merges in the meantime only change where pages end.
 
 // Page reads the start of a span in key order, and returns the start of the next page, or nil after the last one. If
 // the request has no revision, the response header has the one that was used. The count covers only the keys up to the
@@ -29,7 +29,7 @@ func (r *Router) Page(
 ) (*pb.RangeResponse, []byte, error) {
 	fixed := int64(0)
 	for {
-		page := &onePage{r: r, ks: ks, req: req}
+		page := &onePage{router: r, keyspace: ks, req: req}
 		err := page.read(ctx)
 		var several *base.SeveralRanges
 		switch {
@@ -57,9 +57,9 @@ var errNotFixed = errors.New("no revision")
 
 // onePage is the state of reading one page.
 type onePage struct {
-	r   *Router
-	ks  base.KeyspaceID
-	req *pb.RangeRequest
+	router   *Router
+	keyspace base.KeyspaceID
+	req      *pb.RangeRequest
 
 	out   *pb.RangeResponse
 	after []byte // end of the range's part of the span, if the span continues after it
@@ -67,8 +67,8 @@ type onePage struct {
 
 func (p *onePage) read(ctx context.Context) error {
 	err := p.attempt(ctx)
-	if p.req.Revision > 0 && p.r.mayBeBehind(ctx, p.ks, err) {
-		if err = p.r.BumpRevision(ctx, p.ks, p.req.Key, p.req.Revision); err == nil {
+	if p.req.Revision > 0 && p.router.mayBeBehind(ctx, p.keyspace, err) {
+		if err = p.router.BumpRevision(ctx, p.keyspace, p.req.Key, p.req.Revision); err == nil {
 			err = p.attempt(ctx)
 		}
 	}
@@ -77,39 +77,39 @@ func (p *onePage) read(ctx context.Context) error {
 
 func (p *onePage) attempt(ctx context.Context) error {
 	if p.req.Serializable {
-		if id, ok := p.r.localRange(p.ks, p.req.Key); ok {
-			if served, err := p.here(id); served {
+		if id, ok := p.router.localRange(p.keyspace, p.req.Key); ok {
+			if served, err := p.readLocal(id); served {
 				return err
 			}
 		}
 	}
-	return p.r.each(ctx, p.ks, p.req.Key, func(to target) error {
-		ask, err := p.within(to.desc)
+	return p.router.withRetries(ctx, p.keyspace, p.req.Key, func(to target) error {
+		pageReq, err := p.requestFor(to.desc)
 		if err != nil {
 			return err
 		}
-		return p.r.readAt(ctx, p.r.preferLocal(to), ask, p.out)
+		return p.router.readAt(ctx, p.router.preferLocal(to), pageReq, p.out)
 	})
 }
 
-// here reads from the local replica without ReadIndex. It returns false if the replica has other bounds than cached, or
-// has not reached the revision.
-func (p *onePage) here(id base.RangeID) (bool, error) {
-	desc := p.r.routes.find(p.ks, p.req.Key)
+// readLocal reads from the local replica without ReadIndex. It returns false if the replica's bounds differ from the
+// cached descriptor, or if the replica has not reached the revision.
+func (p *onePage) readLocal(id base.RangeID) (bool, error) {
+	desc := p.router.routes.find(p.keyspace, p.req.Key)
 	if desc == nil || base.RangeID(desc.RangeId) != id {
 		return false, nil
 	}
-	ask, err := p.within(desc)
+	pageReq, err := p.requestFor(desc)
 	if err != nil {
 		return true, err
 	}
-	err = p.r.store.Read(id, ask, p.out)
+	err = p.router.store.Read(id, pageReq, p.out)
 	var moved *base.RangeMoved
 	return !errors.As(err, &moved) && !multirange.IsFutureRevision(err), err
 }
 
-// within returns the request for that part of the span which lies in the range.
-func (p *onePage) within(desc *metapb.RangeDescriptor) (*rangepb.PageRequest, error) {
+// requestFor returns the request for that part of the span which lies in the range.
+func (p *onePage) requestFor(desc *metapb.RangeDescriptor) (*rangepb.PageRequest, error) {
 	part := proto.CloneOf(p.req)
 	p.out, p.after = &pb.RangeResponse{}, nil
 	if endsWithin(desc, part.RangeEnd) {
@@ -126,9 +126,9 @@ func endsWithin(desc *metapb.RangeDescriptor, end []byte) bool {
 	return len(desc.End) > 0 && len(end) > 0 && (multirange.IsToEnd(end) || bytes.Compare(desc.End, end) < 0)
 }
 
-func pageRequest(req *pb.RangeRequest, most uint64) (*rangepb.PageRequest, error) {
+func pageRequest(req *pb.RangeRequest, maxBytes uint64) (*rangepb.PageRequest, error) {
 	raw, err := proto.Marshal(req)
-	return &rangepb.PageRequest{Range: raw, MostBytes: most}, err
+	return &rangepb.PageRequest{Range: raw, MostBytes: maxBytes}, err
 }
 
 // next returns the start of the next page.

@@ -19,11 +19,11 @@ type ping struct {
 	first, last base.Instant
 }
 
-// answers reports whether a peer has answered lately, or is not known to be silent.
-func (r *Router) answers(node base.NodeID) bool { return r.answersWithin(node, pingTimeout) }
+// responsive reports whether a peer has answered lately, or at least is not known to be silent.
+func (r *Router) responsive(node base.NodeID) bool { return r.responsiveWithin(node, pingTimeout) }
 
-// answersWithin is answers for a peer that may leave pings unanswered for the given time.
-func (r *Router) answersWithin(node base.NodeID, limit time.Duration) bool {
+// responsiveWithin is like responsive, but lets the peer leave pings unanswered for the given time.
+func (r *Router) responsiveWithin(node base.NodeID, limit time.Duration) bool {
 	if answers, known := r.store.Answers(node); known {
 		return answers
 	}

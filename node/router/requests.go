@@ -22,17 +22,17 @@ import (
 // requestStream carries requests to one node, and their responses. It opens a stream when it has a request and none is
 // open. Everything that was queued while a batch was being sent goes into the next one, so batches grow with the load.
 //
-// When the stream breaks, the fate of each request is known: one that was not sent had no effect, and a write that was
-// sent is ambiguous. Planned restarts cause no such writes. A new stream carries only a ping until the node has
-// answered, because a node that starts or stops may refuse the stream. A node that stops ends its open streams itself,
-// after it has answered all writes that it accepted. Its last frame has the ID of the last accepted request.
+// When the stream breaks, a request that was not sent had no effect, and a write that was sent is ambiguous. Two rules
+// keep planned restarts from causing ambiguous writes. First, a new stream carries only a ping until the node has
+// answered, because a node that is starting or stopping may refuse the stream. Second, a stopping node ends its streams
+// itself, after it has answered all writes that it accepted. Its last frame has the ID of the last accepted request.
 type requestStream struct {
-	r  *Router
-	to base.NodeID
+	router *Router
+	node   base.NodeID
 
 	mu      sync.Mutex
 	queue   []*rangepb.Request // not sent yet
-	bytes   int                // of the queue
+	bytes   int                // total size of the queued requests
 	lastID  uint64
 	pending map[uint64]*call // queued, or sent and not answered
 	running bool
@@ -41,11 +41,11 @@ type requestStream struct {
 
 // call is a request that waits for its response.
 type call struct {
-	id   uint64
-	kind rangepb.RequestKind
-	rng  base.RangeID
-	sent bool // guarded by requestStream.mu
-	done chan answer
+	id      uint64
+	kind    rangepb.RequestKind
+	rangeID base.RangeID
+	sent    bool // guarded by requestStream.mu
+	done    chan answer
 
 	unanswered bool // sent, and ended without a response; set by finish
 }
@@ -61,7 +61,7 @@ func (r *Router) stream(to base.NodeID) *requestStream {
 	defer r.mu.Unlock()
 	s := r.streams[to]
 	if s == nil {
-		s = &requestStream{r: r, to: to, pending: make(map[uint64]*call), wake: make(chan struct{}, 1)}
+		s = &requestStream{router: r, node: to, pending: make(map[uint64]*call), wake: make(chan struct{}, 1)}
 		r.streams[to] = s
 	}
 	return s
@@ -72,8 +72,9 @@ func repeatable(kind rangepb.RequestKind) bool {
 	return kind != rangepb.RequestKind_REQUEST_KIND_PROPOSE && kind != rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES
 }
 
-// patience returns how long a node may be silent while it serves a request. Large responses delay those to pings.
-func patience(kind rangepb.RequestKind) time.Duration {
+// silenceLimit returns how long a node may be silent while it serves a request. A large response delays the answers to
+// pings.
+func silenceLimit(kind rangepb.RequestKind) time.Duration {
 	switch kind {
 	case rangepb.RequestKind_REQUEST_KIND_READ, rangepb.RequestKind_REQUEST_KIND_READ_TXN,
 		rangepb.RequestKind_REQUEST_KIND_PAGE,
@@ -83,8 +84,8 @@ func patience(kind rangepb.RequestKind) time.Duration {
 	return pingTimeout
 }
 
-// call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may
-// be repeated, and the node does not answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
+// call sends a request, waits for the response and decodes it into out. If the node does not answer, and the request
+// certainly had no effect or may be repeated, call returns a *base.NotLeader, so that the caller tries another node.
 func (s *requestStream) call(
 	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
 ) error {
@@ -98,7 +99,7 @@ func (s *requestStream) exchange(
 	ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message,
 ) (unanswered bool, err error) {
 	_, span := tracing.Start(ctx, "router.forward")
-	span.SetPeer(s.to)
+	span.SetPeer(s.node)
 	defer func() { span.End(err) }()
 	timeout := base.RequestTimeout
 	if t, ok := ctx.Deadline(); ok {
@@ -117,39 +118,39 @@ func (s *requestStream) exchange(
 // start sends a request. After an error, nothing was sent.
 func (s *requestStream) start(req *rangepb.Request, timeout time.Duration) (*call, error) {
 	id := base.RangeID(req.RangeId)
-	if s.to == s.r.cfg.Node {
+	if s.node == s.router.cfg.Node {
 		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
 	}
 	if len(req.Body) > base.MaxFrameBytes {
 		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d",
 			len(req.Body), base.MaxFrameBytes)
 	}
-	if !s.r.answers(s.to) {
-		s.r.ping(s.to)
+	if !s.router.responsive(s.node) {
+		s.router.ping(s.node)
 		return nil, &base.NotLeader{Range: id}
 	}
-	c := &call{rng: id, kind: req.Kind, done: make(chan answer, 1)}
+	c := &call{rangeID: id, kind: req.Kind, done: make(chan answer, 1)}
 	req.TimeoutMicros = uint64(timeout.Microseconds())
 	return c, s.send(c, req)
 }
 
 // finish waits for the response to c, and decodes it into out.
 func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) error {
-	a, id := s.await(ctx, c), c.rng
+	a, id := s.await(ctx, c), c.rangeID
 	if a.resp == nil {
 		s.mu.Lock()
 		c.unanswered = c.sent
 		s.mu.Unlock()
 	}
-	if a.resp.GetTerm() > 0 && !s.r.store.Has(id) {
-		s.r.routes.term(id, a.resp.Term)
+	if a.resp.GetTerm() > 0 && !s.router.store.Has(id) {
+		s.router.routes.term(id, a.resp.Term)
 	}
 	if a.err == nil && a.resp.Error != nil {
 		a.err = transport.DecodeError(a.resp.Error)
 	}
 	if a.err == nil {
 		if err := proto.Unmarshal(a.resp.Body, out); err != nil {
-			a.err = &base.Ambiguous{Cause: fmt.Errorf("answer of %s: %w", s.to, err)}
+			a.err = &base.Ambiguous{Cause: fmt.Errorf("answer of %s: %w", s.node, err)}
 		}
 	}
 	if _, ambiguous := errors.AsType[*base.Ambiguous](a.err); ambiguous && repeatable(c.kind) && ctx.Err() == nil {
@@ -160,8 +161,8 @@ func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) 
 
 // post sends a request without waiting for a response.
 func (s *requestStream) post(id base.RangeID, kind rangepb.RequestKind, body []byte) {
-	c := &call{rng: id, kind: kind, done: make(chan answer, 1)}
-	_ = s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body}) // its loss has no consequences
+	c := &call{rangeID: id, kind: kind, done: make(chan answer, 1)}
+	_ = s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body}) // the request may be lost anyway
 }
 
 // await waits for the response, and pings the node meanwhile.
@@ -171,10 +172,11 @@ func (s *requestStream) await(ctx context.Context, c *call) answer {
 	for {
 		var changed <-chan struct{}
 		if repeatable(c.kind) {
-			changed = s.r.changes()
+			changed = s.router.changes()
 		}
-		if err := s.r.superseded(s.to, c.rng, c.kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES,
-			patience(c.kind)); err != nil && s.withdraw(c) {
+		needsLeader := c.kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES
+		err := s.router.superseded(s.node, c.rangeID, needsLeader, silenceLimit(c.kind))
+		if err != nil && s.withdraw(c) {
 			return answer{err: err}
 		}
 		select {
@@ -182,10 +184,10 @@ func (s *requestStream) await(ctx context.Context, c *call) answer {
 			return a
 		case <-changed:
 		case <-tick.C:
-			s.r.ping(s.to)
+			s.router.ping(s.node)
 		case <-ctx.Done():
 			return s.abandon(c, ctx.Err())
-		case <-s.r.ctx.Done():
+		case <-s.router.ctx.Done():
 			return s.abandon(c, base.ErrStopped)
 		}
 	}
@@ -232,10 +234,10 @@ func (s *requestStream) send(c *call, req *rangepb.Request) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.bytes > transport.FrameQueueBytes {
-		return &base.Throttled{What: "requests to " + s.to.String(), RetryAfter: base.ThrottleRetry}
+		return &base.Throttled{What: "requests to " + s.node.String(), RetryAfter: base.ThrottleRetry}
 	}
 	if !s.running {
-		if !s.r.start(s.run) {
+		if !s.router.start(s.run) {
 			return base.ErrStopped
 		}
 		s.running = true
@@ -254,15 +256,15 @@ func (s *requestStream) send(c *call, req *rangepb.Request) error {
 
 // run opens a stream, and sends requests until it ends.
 func (s *requestStream) run() {
-	ctx, cancel := context.WithCancel(s.r.ctx)
+	ctx, cancel := context.WithCancel(s.router.ctx)
 	defer cancel()
-	stream, err := s.r.peers.OpenStream(ctx, s.to, transport.Requests)
+	stream, err := s.router.peers.OpenStream(ctx, s.node, transport.Requests)
 	if err != nil {
-		s.end(ending{cause: err})
+		s.end(streamEnd{cause: err})
 		return
 	}
-	ended, accepted := make(chan ending, 1), make(chan struct{})
-	s.r.wg.Go(func() { ended <- s.receive(stream, sync.OnceFunc(func() { close(accepted) })) })
+	ended, accepted := make(chan streamEnd, 1), make(chan struct{})
+	s.router.wg.Go(func() { ended <- s.receive(stream, sync.OnceFunc(func() { close(accepted) })) })
 	err = sendFrame(stream, &rangepb.RequestFrame{
 		Requests: []*rangepb.Request{{Kind: rangepb.RequestKind_REQUEST_KIND_PING}},
 	})
@@ -293,11 +295,12 @@ func (s *requestStream) sendQueued(stream transport.Stream) error {
 	}
 }
 
-// ending is how a stream ended. A node that stops has served all requests up to the last one, and none after it.
-type ending struct {
+// streamEnd describes how a stream ended. If stopped is set, the other node has accepted exactly the requests with IDs
+// up to lastID.
+type streamEnd struct {
 	cause   error
 	stopped bool
-	last    uint64
+	lastID  uint64
 }
 
 func sendFrame(s transport.Stream, m proto.Message) error {
@@ -324,8 +327,8 @@ func (s *requestStream) take() []*rangepb.Request {
 	return batch
 }
 
-// frameLen returns how many of the first messages form the next frame: at least one, and others up to half the size
-// limit.
+// frameLen returns how many of the first messages form the next frame: as many as fit into half of MaxFrameBytes, but
+// at least one.
 func frameLen[M interface{ GetBody() []byte }](ms []M) int {
 	n, size := 0, 0
 	for n < len(ms) && (n == 0 || size+len(ms[n].GetBody()) < base.MaxFrameBytes/2) {
@@ -336,24 +339,24 @@ func frameLen[M interface{ GetBody() []byte }](ms []M) int {
 }
 
 // receive delivers responses until the stream ends. It calls accepted after each frame but the last.
-func (s *requestStream) receive(stream transport.Stream, accepted func()) ending {
+func (s *requestStream) receive(stream transport.Stream, accepted func()) streamEnd {
 	for {
 		raw, err := stream.Recv()
 		if err != nil {
-			return ending{cause: err}
+			return streamEnd{cause: err}
 		}
 		f := &rangepb.ResponseFrame{}
 		if err := proto.Unmarshal(raw, f); err != nil {
-			return ending{cause: fmt.Errorf("cannot decode responses: %w", err)}
+			return streamEnd{cause: fmt.Errorf("cannot decode responses: %w", err)}
 		}
-		s.r.answered(s.to)
+		s.router.answered(s.node)
 		for _, resp := range f.Responses {
 			if c := s.answered(resp.Id); c != nil {
 				c.done <- answer{resp: resp}
 			}
 		}
 		if f.Closing {
-			return ending{errors.New("the node is stopping"), true, f.LastId}
+			return streamEnd{errors.New("the node is stopping"), true, f.LastId}
 		}
 		accepted()
 	}
@@ -372,16 +375,16 @@ func (s *requestStream) answered(id uint64) *call {
 }
 
 // end ends all pending requests.
-func (s *requestStream) end(how ending) {
+func (s *requestStream) end(how streamEnd) {
 	s.mu.Lock()
 	calls := s.pending
 	s.pending, s.queue, s.bytes, s.running = make(map[uint64]*call), nil, 0, false
 	s.mu.Unlock()
 	for _, c := range calls {
-		if !c.sent || how.stopped && c.id > how.last {
-			c.done <- answer{err: &base.NotLeader{Range: c.rng}}
+		if !c.sent || how.stopped && c.id > how.lastID {
+			c.done <- answer{err: &base.NotLeader{Range: c.rangeID}}
 		} else {
-			c.done <- answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}}
+			c.done <- answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.node, how.cause)}}
 		}
 	}
 }

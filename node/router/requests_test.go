@@ -58,8 +58,8 @@ func newGate(t *testing.T) gate {
 	return g
 }
 
-// newSupported returns a cluster and its node 2. That shares a range with node 1, so it does not take node 1 for silent
-// when a test holds requests back.
+// newSupported returns a cluster and its node 2. Node 2 shares a range with node 1, so it gets support from node 1, and
+// does not consider it silent when a test holds requests back.
 func newSupported(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	c, _ := newReplicated(t)
 	n := c.Nodes[2]
@@ -246,8 +246,8 @@ func TestTooLargeRequestIsRefused(t *testing.T) {
 	}
 }
 
-// A node that stops answering is left long before the request's deadline, though its connections stand. Later writes
-// are not even sent to it.
+// A request gives up on a node that stops answering long before its deadline, although the connections stay open. Later
+// writes are not even sent to that node.
 func TestSilentNodeIsLeft(t *testing.T) {
 	for name, request := range map[string]func(context.Context, *routertest.Node) error{
 		"read": func(ctx context.Context, n *routertest.Node) error {
@@ -391,7 +391,7 @@ func TestResponseToUnsentRequestIsIgnored(t *testing.T) {
 		case m.Responses != nil && first != 0 && second == 0:
 			close(answering)
 			<-answered.opened
-			// First, so that it has been handled when the read is answered.
+			// The early response comes first, so that it has been handled when the read is answered.
 			m.Responses.Responses = slices.Insert(m.Responses.Responses, 0, &rangepb.Response{
 				Id:   second + 1,
 				Body: []byte{0xff},

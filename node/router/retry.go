@@ -12,13 +12,14 @@ import (
 	"github.com/cairndb/cairn/node/tracing"
 )
 
-// request is a request on its way. route.Request decides where it goes; next looks ranges up and waits.
+// request is the retry state of a request. The embedded route.Request decides which node to try, and Router.next does
+// the lookups and the waiting.
 type request struct {
 	route.Request
-	err            error           // of the last attempt
+	err            error           // error of the last attempt
 	changed        <-chan struct{} // closed when a leader or a descriptor changed since the last attempt began
 	checkedDropped bool            // the keyspace was checked for having been dropped
-	refuseAt       base.Instant    // 0: no refusal is due
+	refuseAt       base.Instant    // when to give up for lack of a leader (see refusalDelay); 0 if not set
 }
 
 // target is where a request goes.
@@ -32,8 +33,8 @@ func newRequest(ks base.KeyspaceID, key []byte) *request {
 	return &request{Request: route.Request{Keyspace: ks, Key: key}}
 }
 
-// next returns where a request goes now. If the last attempt failed, it pauses first, unless the failure shows the way.
-// Its error ends the request.
+// next returns the target of a request's next attempt. If the last attempt failed, next backs off first, unless the
+// error names a better target. An error of next is final.
 func (r *Router) next(ctx context.Context, q *request) (target, error) {
 	for {
 		if q.err != nil {
@@ -64,9 +65,9 @@ func (r *Router) choose(q *request, d *metapb.RangeDescriptor) (target, error) {
 	return target{d, id, node}, nil
 }
 
-// afterFailure pauses as meta/route decides, until a leader or a descriptor changes here. It returns the error that
-// ends the request. It gives up early, with a *base.NotLeader, if this node has reached no leader for longer than an
-// election takes (outage.go).
+// afterFailure backs off for the time that meta/route chooses, or until this node learns of a new leader or descriptor.
+// It returns an error if the request must not be retried. It gives up early, with a *base.NotLeader, if this node has
+// reached no leader for longer than an election takes (outage.go).
 func (r *Router) afterFailure(ctx context.Context, q *request) error {
 	err := q.err
 	r.routes.mu.Lock()
@@ -115,8 +116,8 @@ func (r *Router) succeeded(q *request, to target) {
 	r.outages.ended(to.id)
 }
 
-// each tries a request until it succeeds or cannot be repeated.
-func (r *Router) each(ctx context.Context, ks base.KeyspaceID, key []byte, try func(target) error) error {
+// withRetries calls try with the current target for a key, until try succeeds or fails in a way that allows no retry.
+func (r *Router) withRetries(ctx context.Context, ks base.KeyspaceID, key []byte, try func(target) error) error {
 	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q)
 		if err != nil {

@@ -34,8 +34,8 @@ func addUninitialized(t *testing.T, c *routertest.Cluster, n *routertest.Node, i
 	}
 }
 
-// A node may know only that a range was once here alone, and have a replica that waits for its first snapshot. It must
-// not keep asking itself, neither for the range nor for the range of the index.
+// A node's cached descriptor may list only the node itself, while its replica still waits for its first snapshot. The
+// node must not keep sending requests to itself, whether for a data range or for a range of the index.
 func TestUninitializedReplicaIsNotAsked(t *testing.T) {
 	for name, ids := range map[string][]base.RangeID{
 		"range":           {base.RangeDefault},
@@ -126,8 +126,8 @@ func TestElectionDoesNotOverloadIndex(t *testing.T) {
 	}
 }
 
-// A node that reaches none of a range's voters refuses requests soon, and the later ones at once. It sends none of
-// them. It serves again when the voters do.
+// A node that reaches none of a range's voters refuses the first request soon, and later requests at once, without
+// sending them. It serves requests again when the voters answer.
 func TestIsolatedNodeRefuses(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	n := c.Nodes[2]

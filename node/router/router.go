@@ -34,8 +34,8 @@ type Config struct {
 	Node base.NodeID
 	// CreatedMicros is the creation time of the cluster, the origin of the revisions of sharded keyspaces.
 	CreatedMicros int64
-	// UnixMicros is the wall clock that stamps commands. It may be behind, but a time that is ahead stays in the
-	// revisions. Default: the clock of the machine.
+	// UnixMicros is the wall clock that stamps commands. A clock that is behind does no harm. A clock that is ahead
+	// raises revisions, which never decrease again. The default is the clock of the machine.
 	UnixMicros func() int64
 	Tracer     *tracing.Tracer // nil: forwarded requests get no spans
 	Logger     *slog.Logger
@@ -64,8 +64,8 @@ type Router struct {
 	outages     outages
 	changeSlots chan struct{} // limits concurrent reads of change pages
 	nextReplica atomic.Uint64 // round-robin counter for the node that is asked for changes
-	nextID      atomic.Uint64 // of write barriers and transactions
-	attempts    sync.Map      // the *txnExecutor of each attempt that this node coordinates, by its sequence number
+	nextID      atomic.Uint64 // last ID given to a write barrier or a transaction
+	attempts    sync.Map      // sequence number → *txnExecutor, for the transaction attempts coordinated here
 
 	mu       sync.Mutex
 	streams  map[base.NodeID]*requestStream
@@ -107,7 +107,7 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 	return r
 }
 
-// Start starts the recovery of transactions. Requests are served without it.
+// Start starts the background recovery of transactions. The Router serves requests even before Start.
 func (r *Router) Start() { r.start(r.recoverTxns) }
 
 // Stop cancels pending requests and waits for all goroutines.
@@ -176,7 +176,7 @@ func (r *Router) changes() <-chan struct{} {
 // keyspaces are based on it.
 func (r *Router) SinceCreation() int64 { return r.cfg.UnixMicros() - r.cfg.CreatedMicros }
 
-// Write brings a command to the leader of the range that holds key, and returns its response when it is applied there.
+// Write sends a command to the leader of the range that holds key, and returns its response when it is applied there.
 // A transaction or a deletion may have keys in other ranges too.
 func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	data, err := r.encode(cmd)
@@ -188,7 +188,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		// This precedes the check of err, which may be a range's refusal of a command that needs several ranges.
-		if r.exceeds(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
+		if r.spansRanges(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
 			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) {
 				return txn.Write(x, cmd)
 			})
@@ -206,7 +206,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 			r.succeeded(q, to)
 			return resp, nil
 		}
-		q.err = err // decides whether, when and where next tries again; an ambiguous write ends
+		q.err = err // r.next decides from the error whether to retry; it never retries an ambiguous write
 	}
 }
 
@@ -271,7 +271,7 @@ func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnReq
 func (r *Router) read(ctx context.Context, ks base.KeyspaceID, key []byte, req, out proto.Message) error {
 	ctx, span := tracing.Start(ctx, "router.read")
 	defer span.End(nil)
-	return r.each(ctx, ks, key, func(to target) error { return r.readAt(ctx, r.preferLocal(to), req, out) })
+	return r.withRetries(ctx, ks, key, func(to target) error { return r.readAt(ctx, r.preferLocal(to), req, out) })
 }
 
 // readAt reads at one node.
@@ -303,9 +303,8 @@ func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.M
 		if !ok {
 			return err
 		}
-		if _, err := r.store.Wait(ctx, func(until base.Instant, done store.Done) {
-			r.store.AwaitUnlocked(locked, until, done)
-		}); err != nil {
+		awaitUnlocked := func(until base.Instant, done store.Done) { r.store.AwaitUnlocked(locked, until, done) }
+		if _, err := r.store.Wait(ctx, awaitUnlocked); err != nil {
 			return err
 		}
 		err = r.store.Read(id, req, out)

@@ -80,7 +80,7 @@ func TestStaleDescriptorIsReplaced(t *testing.T) {
 	n := c.Nodes[2]
 	n.Learn(routertest.RangeOn(base.RangeDefault, 1, 3))
 	put(t, c, n, base.KeyspaceDefault, "a", "1")
-	// newer than the index entry, and dropped as well
+	// This descriptor is newer than the index entry, but must be dropped as well.
 	n.Learn(routertest.RangeOn(base.RangeDefault, routertest.Generation+4, 3))
 	expectValue(t, c, n, "a", "1")
 }

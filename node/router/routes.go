@@ -23,14 +23,14 @@ type routes struct {
 	mu       sync.Mutex
 	cache    *route.Cache
 	subsumed map[base.RangeID]subsumedRange // ranges that were subsumed by others
-	// highest Raft terms reported by other nodes, for ranges without a local replica
+	// terms holds the highest Raft terms that other nodes have reported for ranges without a local replica.
 	terms map[base.RangeID]uint64
 }
 
 // subsumedRange is the keyspace and start key of a subsumed range.
 type subsumedRange struct {
-	ks    base.KeyspaceID
-	start []byte
+	keyspace base.KeyspaceID
+	start    []byte
 }
 
 func newRoutes() *routes {
@@ -61,7 +61,7 @@ func (r *routes) replacement(id base.RangeID) []*metapb.RangeDescriptor {
 	defer r.mu.Unlock()
 	d := r.cache.ByID(id)
 	if t, ok := r.subsumed[id]; ok {
-		d = r.cache.Find(t.ks, t.start)
+		d = r.cache.Find(t.keyspace, t.start)
 	}
 	if d == nil {
 		return nil
@@ -74,7 +74,7 @@ func (r *routes) recordSubsumed(d *metapb.RangeDescriptor) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.subsumed) >= subsumedRanges {
-		clear(r.subsumed) // the index has them too
+		clear(r.subsumed) // a lookup in the index finds the same information
 	}
 	r.subsumed[base.RangeID(d.RangeId)] = subsumedRange{base.KeyspaceID(d.KeyspaceId), d.Start}
 	r.cache.Drop(d)
@@ -195,9 +195,9 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 			found, err = r.readIndex(ctx, q.Index)
 		}
 		var (
-			moved     *base.RangeMoved
-			notLeader *base.NotLeader
-			doubt     bool
+			moved      *base.RangeMoved
+			notLeader  *base.NotLeader
+			staleRoute bool
 		)
 		r.routes.mu.Lock()
 		switch {
@@ -207,10 +207,10 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 			lookup.Moved(moved.Descriptors...)
 			err = nil
 		case errors.As(err, &notLeader):
-			doubt = lookup.NoLeader(r.store.Now())
+			staleRoute = lookup.NoLeader(r.store.Now())
 		}
 		r.routes.mu.Unlock()
-		if doubt {
+		if staleRoute {
 			r.refreshRoute(q.Index.Range, q.Index.Start)
 		}
 		if err != nil {
@@ -283,8 +283,8 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 		}
 	}
 	var out *metapb.RangeDescriptor
-	err := r.each(ctx, ks, key, func(to target) error {
-		// new for each attempt, because the previous one may be referenced by the cache or a replica
+	err := r.withRetries(ctx, ks, key, func(to target) error {
+		// Allocate a descriptor for each attempt, because the cache or a replica may refer to the previous one.
 		out = &metapb.RangeDescriptor{}
 		if to.node == r.cfg.Node {
 			found, err := r.descriptorHere(ctx, to.id)
@@ -292,9 +292,11 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 				return err
 			}
 			out = found.(*metapb.RangeDescriptor)
-		} else if err := r.stream(to.node).call(ctx, to.id,
-			rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, out); err != nil {
-			return err
+		} else {
+			err := r.stream(to.node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_DESCRIPTOR, nil, out)
+			if err != nil {
+				return err
+			}
 		}
 		if !desc.Contains(out, ks, key) {
 			return &base.RangeMoved{Range: to.id, Descriptors: r.routes.withNeighbours([]*metapb.RangeDescriptor{out})}
@@ -304,8 +306,8 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 	return out, err
 }
 
-// Splits reports whether the ranges of a keyspace may split. For a single keyspace it asks the first range, unless the
-// conversion is known to be finished.
+// Splits reports whether the ranges of a keyspace may split. A keyspace that was created with a single range may have
+// been converted to a sharded keyspace since. So Splits asks its first range, unless the cache shows the conversion.
 func (r *Router) Splits(ctx context.Context, ks base.KeyspaceID) (bool, error) {
 	if !ks.Single() {
 		return ks.Splits(), nil

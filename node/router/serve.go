@@ -22,16 +22,16 @@ import (
 
 // servedStream serves the requests of one node (requests.go is the other end).
 type servedStream struct {
-	r    *Router
-	from base.NodeID
-	ctx  context.Context
+	router *Router
+	from   base.NodeID
+	ctx    context.Context
 
-	spans sync.Map // of traced requests that are not answered yet
+	spans sync.Map // the tracing spans of unanswered requests, by request
 
 	mu        sync.Mutex
 	responses []*rangepb.Response
-	writes    int    // accepted and not answered
-	lastID    uint64 // of the accepted requests
+	writes    int    // number of writes that were accepted and not answered yet
+	lastID    uint64 // ID of the last accepted request
 	closing   bool   // no further request is accepted
 	ended     error  // why the other end sends no more
 
@@ -43,7 +43,7 @@ func (r *Router) ServeRequests(ctx context.Context, from base.NodeID, stream tra
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(r.ctx, cancel)()
-	s := &servedStream{r: r, from: from, ctx: ctx, wake: make(chan struct{}, 1)}
+	s := &servedStream{router: r, from: from, ctx: ctx, wake: make(chan struct{}, 1)}
 	r.mu.Lock()
 	if s.closing = r.draining; !s.closing {
 		r.serving[s] = struct{}{}
@@ -138,7 +138,7 @@ func (s *servedStream) signal() {
 
 // Drain ends the streams of other nodes' requests, as soon as all writes that came on them are answered. Call it after
 // this node has handed its leaderships over and before its connections close: the other nodes then send their requests
-// elsewhere, and no write is left with an unknown outcome. Drain returns when all streams have ended, or with ctx.
+// elsewhere, and no write is left with an unknown outcome. Drain returns when all streams have ended, or when ctx ends.
 func (r *Router) Drain(ctx context.Context) {
 	r.mu.Lock()
 	r.draining = true
@@ -169,7 +169,7 @@ func (s *servedStream) serve(q *rangepb.Request) {
 	if q.Traceparent != "" {
 		s.startSpan(q)
 	}
-	r, id := s.r, base.RangeID(q.RangeId)
+	r, id := s.router, base.RangeID(q.RangeId)
 	timeout := time.Duration(min(q.TimeoutMicros, uint64(base.RequestTimeout.Microseconds()))) * time.Microsecond
 	until := r.store.Now().Add(timeout)
 	done := func(m proto.Message, err error) { s.respond(q, m, err) }
@@ -190,7 +190,7 @@ func (s *servedStream) serve(q *rangepb.Request) {
 			done(nil, err)
 			return
 		}
-		// decoding has copied it out of the frame
+		// q.Body needs no clone, because decoding has copied it out of the frame.
 		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: q.Body}, until, done)
 	case rangepb.RequestKind_REQUEST_KIND_READ:
 		s.read(id, timeout, q, &pb.RangeRequest{}, &pb.RangeResponse{})
@@ -216,7 +216,7 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 	if q.Traceparent != "" {
 		s.endSpan(q, err)
 	}
-	st, _ := s.r.store.State(base.RangeID(q.RangeId))
+	st, _ := s.router.store.State(base.RangeID(q.RangeId))
 	resp := &rangepb.Response{Id: q.Id, Term: st.Term}
 	if err == nil {
 		resp.Body, err = proto.Marshal(m)
@@ -224,7 +224,7 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 	if moved, ok := errors.AsType[*base.RangeMoved](err); ok {
 		err = &base.RangeMoved{
 			Range:       moved.Range,
-			Descriptors: s.r.routes.withNeighbours(moved.Descriptors),
+			Descriptors: s.router.routes.withNeighbours(moved.Descriptors),
 			Absent:      moved.Absent,
 		}
 	}
@@ -248,7 +248,7 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 func (s *servedStream) async(
 	timeout time.Duration, done func(proto.Message, error), f func(context.Context) (proto.Message, error),
 ) {
-	started := s.r.start(func() {
+	started := s.router.start(func() {
 		ctx, cancel := context.WithTimeout(s.ctx, timeout)
 		defer cancel()
 		done(f(ctx))
@@ -266,7 +266,7 @@ func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *rangepb.R
 		return
 	}
 	s.async(timeout, done, func(ctx context.Context) (proto.Message, error) {
-		return out, s.r.readHere(ctx, id, req, out)
+		return out, s.router.readHere(ctx, id, req, out)
 	})
 }
 

@@ -10,8 +10,8 @@ import (
 
 // startSpan starts the span of a request that another node has forwarded within a trace. endSpan must follow.
 func (s *servedStream) startSpan(q *rangepb.Request) {
-	_, span := s.r.cfg.Tracer.Serve(s.ctx,
-		"store."+strings.ToLower(strings.TrimPrefix(q.Kind.String(), "REQUEST_KIND_")), q.Traceparent, "")
+	name := "store." + strings.ToLower(strings.TrimPrefix(q.Kind.String(), "REQUEST_KIND_"))
+	_, span := s.router.cfg.Tracer.Serve(s.ctx, name, q.Traceparent, "")
 	span.SetRange(base.RangeID(q.RangeId))
 	span.SetPeer(s.from)
 	s.spans.Store(q, span)

@@ -18,7 +18,7 @@ import (
 )
 
 // Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers
-// transactions whose coordinator has failed. A client's request gets here from Router.write or Router.ReadTxn, which
+// transactions whose coordinator has failed. A client's request gets here from Router.Write or Router.ReadTxn, which
 // call coordinate if its keys lie in several ranges.
 
 // Detach deletes all keys of an ending lease at one revision, which it returns.
@@ -26,9 +26,9 @@ func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.Lea
 	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.Detach(x, lease) })
 }
 
-// exceeds reports whether a command must run as a transaction over several ranges, judging by the range of its first
-// key, which may be nil.
-func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
+// spansRanges reports whether a command must run as a transaction over several ranges. first is the range of the
+// command's first key, or nil if that is unknown.
+func (r *Router) spansRanges(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
 	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault &&
 		txn.Exceeds(cmd, first)
 }
@@ -49,7 +49,7 @@ func coordinate[T any](
 ) (none T, err error) {
 	ctx, span := tracing.Start(ctx, "router.transaction")
 	defer func() { span.End(err) }()
-	x := &txnExecutor{r: r, ks: ks, client: ctx}
+	x := &txnExecutor{router: r, keyspace: ks, client: ctx}
 	var result T
 	ended := make(chan error, 1)
 	started := r.start(func() {
@@ -76,28 +76,28 @@ func coordinate[T any](
 
 // txnExecutor implements txn.Executor.
 type txnExecutor struct {
-	r      *Router
-	ks     base.KeyspaceID
-	client context.Context
-	seq    uint64 // of the current attempt
+	router   *Router
+	keyspace base.KeyspaceID
+	client   context.Context
+	seq      uint64 // sequence number of the current attempt
 
 	mu         sync.Mutex
 	committing bool
-	roundBegan base.Instant // of the last call of ProposeAll
-	queuesAt   base.NodeID  // where that round may wait for other transactions; 0: nowhere
+	roundBegan base.Instant // time of the last call of ProposeAll
+	queuesAt   base.NodeID  // the node at which that call may queue behind other transactions, or 0
 }
 
 // NewID implements txn.Executor.
 func (x *txnExecutor) NewID() *kvpb.TxnID {
-	x.r.attempts.Delete(x.seq)
-	x.seq = x.r.nextID.Add(1)
-	x.r.attempts.Store(x.seq, x)
-	return &kvpb.TxnID{Node: uint64(x.r.cfg.Node), Seq: x.seq}
+	x.router.attempts.Delete(x.seq)
+	x.seq = x.router.nextID.Add(1)
+	x.router.attempts.Store(x.seq, x)
+	return &kvpb.TxnID{Node: uint64(x.router.cfg.Node), Seq: x.seq}
 }
 
 // Locate implements txn.Executor.
 func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
-	to, err := x.r.next(x.client, newRequest(x.ks, key))
+	to, err := x.router.next(x.client, newRequest(x.keyspace, key))
 	return to.desc, err
 }
 
@@ -106,19 +106,21 @@ func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 	var queue target
 	if p := all[0]; p.Command.GetTxnPrepare().GetInOrder() {
 		// After an error, txnActive does not count this round as queued.
-		queue, _ = x.r.next(x.client, newRequest(x.ks, p.Key))
+		queue, _ = x.router.next(x.client, newRequest(x.keyspace, p.Key))
 	}
 	x.mu.Lock()
-	x.roundBegan, x.queuesAt = x.r.store.Now(), queue.node
+	x.roundBegan, x.queuesAt = x.router.store.Now(), queue.node
 	x.mu.Unlock()
 	return x.send(all)
 }
 
 func (x *txnExecutor) send(all []txn.Proposal) []txn.Result {
-	ctx, cancel := context.WithTimeout(x.r.ctx, base.RequestTimeout)
+	ctx, cancel := context.WithTimeout(x.router.ctx, base.RequestTimeout)
 	defer cancel()
 	results := make([]txn.Result, len(all))
-	propose := func(i int) { results[i].Response, results[i].Err = x.r.Write(ctx, x.ks, all[i].Key, all[i].Command) }
+	propose := func(i int) {
+		results[i].Response, results[i].Err = x.router.Write(ctx, x.keyspace, all[i].Key, all[i].Command)
+	}
 	var wg sync.WaitGroup
 	for i := range all[1:] {
 		wg.Go(func() { propose(i + 1) })
@@ -130,12 +132,12 @@ func (x *txnExecutor) send(all []txn.Proposal) []txn.Result {
 
 // Post implements txn.Executor. Recovery makes up for a command that fails.
 func (x *txnExecutor) Post(p txn.Proposal) {
-	x.r.start(func() { x.send([]txn.Proposal{p}) })
+	x.router.start(func() { x.send([]txn.Proposal{p}) })
 }
 
 // Pause implements txn.Executor.
 func (x *txnExecutor) Pause(d time.Duration) error {
-	if x.r.pause(x.client, d, nil); x.r.ctx.Err() != nil {
+	if x.router.pause(x.client, d, nil); x.router.ctx.Err() != nil {
 		return base.ErrStopped
 	}
 	return x.client.Err()
@@ -150,8 +152,8 @@ func (x *txnExecutor) BeginCommit() error {
 	return err
 }
 
-// txnActive reports whether this node coordinates an attempt that makes progress, or waits for its turn at a node that
-// answers. One that waits for anything else, such as a range without a leader, should not keep its locks.
+// txnActive reports whether this node coordinates an attempt that makes progress, or that is queued at a responsive
+// node. An attempt that waits for anything else, such as a range without a leader, should not keep its locks.
 func (r *Router) txnActive(id *kvpb.TxnID) bool {
 	found, ok := r.attempts.Load(id.Seq)
 	if !ok {
@@ -160,8 +162,9 @@ func (r *Router) txnActive(id *kvpb.TxnID) bool {
 	x := found.(*txnExecutor)
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	progresses := r.store.Now().Sub(x.roundBegan) < txn.Patience+2*r.hop() // to the leader, and its replication
-	return progresses || x.queuesAt != 0 && x.client.Err() == nil && r.answers(x.queuesAt)
+	// Allow one round trip to the leader, and one for the leader's replication.
+	progresses := r.store.Now().Sub(x.roundBegan) < txn.Patience+2*r.hop()
+	return progresses || x.queuesAt != 0 && x.client.Err() == nil && r.responsive(x.queuesAt)
 }
 
 // hop returns the time to allow for one round trip. It is twice the average, because some nodes are farther away.
@@ -191,8 +194,8 @@ func (r *Router) askTxnActive(id *kvpb.TxnID) (bool, error) {
 	return active.Value, err
 }
 
-// recoverTxn finishes an overdue transaction, unless its coordinator is active. Only progress depends on that answer:
-// recovery is safe at any time.
+// recoverTxn finishes an overdue transaction, unless its coordinator is still active. Recovery is safe at any time. The
+// check only avoids aborting a transaction that would have succeeded.
 func (r *Router) recoverTxn(u txn.Unfinished) {
 	if u.Intent != nil {
 		if active, err := r.askTxnActive(u.Intent.Id); err != nil {
@@ -201,7 +204,7 @@ func (r *Router) recoverTxn(u txn.Unfinished) {
 			return
 		}
 	}
-	if err := txn.Recover(&txnExecutor{r: r, ks: u.Keyspace, client: r.ctx}, u); err != nil {
+	if err := txn.Recover(&txnExecutor{router: r, keyspace: u.Keyspace, client: r.ctx}, u); err != nil {
 		r.cfg.Logger.Debug("cannot recover a transaction; trying again", "keyspace", u.Keyspace, "error", err)
 	}
 }

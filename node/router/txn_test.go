@@ -179,8 +179,8 @@ func TestTxnOverTooManyRangesIsRefused(t *testing.T) {
 	}
 }
 
-// Transactions that name the same ranges in opposite orders all end, and neither they nor readers nor writers of a
-// single key starve or see half of one.
+// Transactions that name the same ranges in opposite orders all finish. No transaction, reader or writer of a single
+// key starves, or sees half of a transaction.
 func TestContendedTxnsMakeProgress(t *testing.T) {
 	c, _ := newTxnCluster(t)
 	orders := [][]string{{"0a", "1a", "2a"}, {"2a", "1a", "0a"}, {"2b", "1b"}, {"0c", "2c"}}
@@ -268,8 +268,8 @@ func TestOnlyLockedKeysWait(t *testing.T) {
 	wg.Wait()
 }
 
-// A transaction has committed in its anchor range. A read of other ranges must have it too, although none of them has
-// reached its revision.
+// A transaction has committed in its anchor range. A read of its other ranges must include its writes, although none of
+// those ranges has reached its revision.
 func TestReadOverRangesWaitsForIntent(t *testing.T) {
 	c, n := newTxnCluster(t)
 	id, anchor, other := &kvpb.TxnID{Node: 9, Seq: 1}, []byte("0"), []byte("1")

@@ -1,5 +1,5 @@
-// Package routertest runs the routers and stores of a few nodes in one process, for tests of what brings requests from
-// node to node. An in-memory network connects them. Tests can count, delay and lose what it carries, and break it.
+// Package routertest runs the routers and stores of a few nodes in one process, for tests of requests between nodes. An
+// in-memory network connects the nodes. Tests can count, delay and drop its messages, and break its streams.
 package routertest
 
 import (
@@ -29,10 +29,12 @@ import (
 	"github.com/cairndb/cairn/transport"
 )
 
-// Generation is that of the first ranges. So a test can make nodes know older and newer descriptors than the real one.
+// Generation is the generation of the initial ranges. It is above 1, so that a test can give nodes descriptors that are
+// older than the real ones, as well as newer.
 const Generation = 5
 
-// Cluster is a few nodes. Node 1 holds the first ranges alone. The others hold nothing and know only the root range.
+// Cluster is a few nodes. Node 1 has the only replicas of the initial ranges. The other nodes have no replicas, and
+// know only the descriptor of the root range.
 type Cluster struct {
 	Nodes map[base.NodeID]*Node
 
@@ -47,19 +49,19 @@ type Node struct {
 	ID       base.NodeID
 	Store    *store.Store
 	Engine   engine.Engine
-	Services transport.Services // for unary calls of all nodes
+	Services transport.Services // the gRPC services that this node offers to all nodes
 
 	// ClockSkew is the difference of the wall clock to that of the machine, in microseconds.
 	ClockSkew atomic.Int64
-	// Observers are those of the store, besides the router. The function passed to New sets them.
+	// Observers are the store's observers, in addition to the router. The function passed to New may set them.
 	Observers store.Observers
 
 	link *link
 	stop func()
 }
 
-// New starts a cluster that ends with the test. add, if not nil, adds parts to each node before its store starts. They
-// stop with t.Cleanup, before the store does.
+// New starts a cluster that ends with the test. add, if not nil, is called for each node before its store starts, and
+// may add components. If add stops them in a t.Cleanup function, they stop before the store does.
 func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
 	t.Helper()
 	c := &Cluster{Nodes: make(map[base.NodeID]*Node), t: t, network: newNetwork()}
@@ -103,7 +105,7 @@ func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
 }
 
 func (c *Cluster) newNode(id base.NodeID) *Node {
-	n := &Node{ID: id, Engine: engine.NewMem(), link: &link{n: c.network, from: id}}
+	n := &Node{ID: id, Engine: engine.NewMem(), link: &link{network: c.network, from: id}}
 	if id == 1 {
 		var ranges []store.NewRange
 		for _, d := range firstRanges() {
@@ -121,7 +123,7 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 	began, origin := time.Now(), store.Now()
 	n.Store, err = store.New(store.Config{
 		Engine: n.Engine, Node: id, Incarnation: 1, Seed: uint64(id), OnFatal: func(err error) { c.t.Error(err) },
-		// Go's clock, which testing/synctest can replace
+		// Use Go's clock, which testing/synctest can replace.
 		Clock: func() base.Instant { return origin.Add(time.Since(began)) },
 	})
 	c.must(err)
@@ -158,7 +160,7 @@ func (c *Cluster) must(err error) {
 	}
 }
 
-// Context returns a context with a timeout that only a test that hangs reaches.
+// Context returns a context with a generous timeout, which only expires if the test hangs.
 func (c *Cluster) Context() context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	c.t.Cleanup(cancel)
@@ -227,7 +229,7 @@ func (c *Cluster) Publish(ds ...*metapb.RangeDescriptor) {
 	}
 }
 
-// Split splits the range that holds key there, and publishes both parts. The new range is the right one.
+// Split splits a range at key, and publishes both halves. The right half is a new range with the ID right.
 func (c *Cluster) Split(ks base.KeyspaceID, key string, right base.RangeID) (left *metapb.RangeDescriptor) {
 	c.t.Helper()
 	n := c.Nodes[1]

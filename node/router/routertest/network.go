@@ -24,7 +24,7 @@ type Message struct {
 	Requests  []*rangepb.Request
 	Responses *rangepb.ResponseFrame
 
-	Method   string // of a unary call, without its service
+	Method   string // method name of a unary call, without the service
 	Call     proto.Message
 	Response proto.Message
 }
@@ -50,26 +50,26 @@ type network struct {
 	mem  *memnet.Network
 	wake chan struct{} // capacity 1; signals frames of Raft or support
 
-	mu        sync.Mutex
-	intercept func(Message) Fate
-	round     int // number of calls of Intercept
-	requests  map[rangepb.RequestKind]int
-	calls     map[string]int
-	away      map[base.NodeID]bool
-	nodes     map[base.NodeID]*Node
-	streams   map[*stream]struct{}
-	silent    []func() // break the streams and calls that have lost a message
+	mu            sync.Mutex
+	intercept     func(Message) Fate
+	round         int // number of calls of Intercept
+	requests      map[rangepb.RequestKind]int
+	calls         map[string]int
+	disconnected  map[base.NodeID]bool
+	nodes         map[base.NodeID]*Node
+	streams       map[*stream]struct{}
+	pendingBreaks []func() // break the streams and calls that have lost a message
 }
 
 func newNetwork() *network {
 	return &network{
-		mem:      memnet.New(),
-		wake:     make(chan struct{}, 1),
-		requests: make(map[rangepb.RequestKind]int),
-		calls:    make(map[string]int),
-		away:     make(map[base.NodeID]bool),
-		nodes:    make(map[base.NodeID]*Node),
-		streams:  make(map[*stream]struct{}),
+		mem:          memnet.New(),
+		wake:         make(chan struct{}, 1),
+		requests:     make(map[rangepb.RequestKind]int),
+		calls:        make(map[string]int),
+		disconnected: make(map[base.NodeID]bool),
+		nodes:        make(map[base.NodeID]*Node),
+		streams:      make(map[*stream]struct{}),
 	}
 }
 
@@ -86,7 +86,8 @@ func (n *network) run(stop <-chan struct{}) {
 	}
 }
 
-// pass counts a message and returns its fate. If that is Lose, the next call of Intercept calls end.
+// pass counts a message and returns its fate. If the message is lost, the next call of Intercept calls end, which must
+// break the message's stream or call.
 func (n *network) pass(m Message, end func()) Fate {
 	n.mu.Lock()
 	for _, q := range m.Requests {
@@ -105,7 +106,7 @@ func (n *network) pass(m Message, end func()) Fate {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if n.round == round {
-			n.silent = append(n.silent, end)
+			n.pendingBreaks = append(n.pendingBreaks, end)
 		} else { // the test has already reacted to this message
 			end()
 		}
@@ -116,14 +117,14 @@ func (n *network) pass(m Message, end func()) Fate {
 func (n *network) reachable(from, to base.NodeID) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.nodes[to] != nil && !n.away[from] && !n.away[to]
+	return n.nodes[to] != nil && !n.disconnected[from] && !n.disconnected[to]
 }
 
 // disconnect cuts a node off.
 func (n *network) disconnect(id base.NodeID) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.away[id] = true
+	n.disconnected[id] = true
 	for other := range n.nodes {
 		n.mem.Partition(id, other)
 		n.mem.Partition(other, id)
@@ -138,21 +139,21 @@ func (n *network) disconnect(id base.NodeID) {
 // link is the transport of one node.
 type link struct {
 	*memnet.Node
-	n    *network
-	from base.NodeID
+	network *network
+	from    base.NodeID
 }
 
 // Send implements transport.Transport.
 func (l *link) Send(to base.NodeID, class transport.Class, frame []byte) error {
 	err := l.Node.Send(to, class, frame)
 	select {
-	case l.n.wake <- struct{}{}:
+	case l.network.wake <- struct{}{}:
 	default:
 	}
 	return err
 }
 
-// OpenStream implements transport.Transport. Tests see what streams of requests carry.
+// OpenStream implements transport.Transport. Streams of requests are wrapped, so that tests can intercept them.
 func (l *link) OpenStream(ctx context.Context, to base.NodeID, kind transport.StreamKind) (transport.Stream, error) {
 	if kind != transport.Requests {
 		return l.Node.OpenStream(ctx, to, kind)
@@ -163,14 +164,14 @@ func (l *link) OpenStream(ctx context.Context, to base.NodeID, kind transport.St
 		cancel()
 		return nil, err
 	}
-	s := &stream{Stream: inner, n: l.n, from: l.from, to: to, cancel: cancel}
-	l.n.mu.Lock()
-	l.n.streams[s] = struct{}{}
-	l.n.mu.Unlock()
+	s := &stream{Stream: inner, network: l.network, from: l.from, to: to, cancel: cancel}
+	l.network.mu.Lock()
+	l.network.streams[s] = struct{}{}
+	l.network.mu.Unlock()
 	context.AfterFunc(ctx, func() {
-		l.n.mu.Lock()
-		delete(l.n.streams, s)
-		l.n.mu.Unlock()
+		l.network.mu.Lock()
+		delete(l.network.streams, s)
+		l.network.mu.Unlock()
 	})
 	return s, nil
 }
@@ -178,13 +179,13 @@ func (l *link) OpenStream(ctx context.Context, to base.NodeID, kind transport.St
 // stream is the opening end of a stream of requests.
 type stream struct {
 	transport.Stream
-	n        *network
+	network  *network
 	from, to base.NodeID
 	cancel   context.CancelFunc
 
-	mu                  sync.Mutex
-	lostThere, lostBack bool // the direction has lost a message
-	broken              bool // nothing is sent or received any more
+	mu                        sync.Mutex
+	requestLost, responseLost bool // a message was lost in this direction
+	broken                    bool // nothing is sent or received any more
 }
 
 // Send implements transport.Stream.
@@ -196,11 +197,11 @@ func (s *stream) Send(raw []byte) error {
 	if proto.Unmarshal(raw, f) != nil {
 		return s.Stream.Send(raw)
 	}
-	switch fate := s.n.pass(Message{From: s.from, To: s.to, Requests: f.Requests}, s.cancel); {
-	case s.has(&s.lostThere):
+	switch fate := s.network.pass(Message{From: s.from, To: s.to, Requests: f.Requests}, s.cancel); {
+	case s.has(&s.requestLost):
 		return nil
 	case fate == Lose:
-		s.set(&s.lostThere)
+		s.set(&s.requestLost)
 		return nil
 	case fate == Break:
 		s.cancel()
@@ -225,12 +226,12 @@ func (s *stream) Recv() ([]byte, error) {
 		if err := proto.Unmarshal(raw, f); err != nil {
 			return nil, err
 		}
-		if s.has(&s.lostBack) || s.has(&s.broken) {
+		if s.has(&s.responseLost) || s.has(&s.broken) {
 			continue
 		}
-		switch s.n.pass(Message{From: s.to, To: s.from, Responses: f}, s.cancel) {
+		switch s.network.pass(Message{From: s.to, To: s.from, Responses: f}, s.cancel) {
 		case Lose:
-			s.set(&s.lostBack)
+			s.set(&s.responseLost)
 		case Break:
 			s.cancel()
 			return nil, io.ErrUnexpectedEOF
@@ -258,19 +259,19 @@ func (s *stream) set(flag *bool) {
 // Conn returns a connection for unary calls, with the errors of transport.GRPC.
 func (l *link) Conn(to base.NodeID) grpc.ClientConnInterface {
 	if to == l.from {
-		return &l.n.nodes[to].Services
+		return &l.network.nodes[to].Services
 	}
 	return conn{l, to}
 }
 
 type conn struct {
-	l  *link
-	to base.NodeID
+	link *link
+	to   base.NodeID
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (c conn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	n, from := c.l.n, c.l.from
+	n, from := c.link.network, c.link.from
 	unreachable := fmt.Errorf("%w: %s", transport.ErrUnreachable, c.to)
 	if !n.reachable(from, c.to) {
 		return unreachable
@@ -317,8 +318,8 @@ func (c *Cluster) Intercept(f func(Message) Fate) {
 	n.mu.Lock()
 	n.intercept = f
 	n.round++
-	silent := n.silent
-	n.silent = nil
+	silent := n.pendingBreaks
+	n.pendingBreaks = nil
 	n.mu.Unlock()
 	for _, end := range silent {
 		end()
