@@ -18,21 +18,22 @@ import (
 
 // leadership is one term in which this node leads a range.
 type leadership struct {
-	id   base.RangeID
-	ks   base.KeyspaceID
-	term uint64
+	id       base.RangeID
+	keyspace base.KeyspaceID
+	term     uint64
 
 	state atomic.Int32 // elected, leading or ended
 
 	mu             sync.Mutex
 	core           *lessor.Lessor // nil until the leases were read
-	reading        bool           // the leases are being read: changes reported meanwhile may be newer
+	reading        bool           // the leases are being read; changes reported meanwhile may be newer
 	pendingChanges []apply.LeaseChange
-	moved          bool          // the leases have to be read again
+	needsReload    bool          // a split or merge has moved leases, so all must be read again
 	keptAwake      base.Instant  // last call of KeepAwake
-	end            chan struct{} // closed at the next end of a lease; nil if no request waits for it
+	leaseEnded     chan struct{} // closed when the next lease ends; nil if no request waits for that
 }
 
+// States of a leadership.
 const (
 	elected int32 = iota // has not applied an entry of its term yet
 	leading
@@ -52,21 +53,21 @@ func (h *leadership) len() int {
 func (h *leadership) idle() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.state.Load() == ended || h.core != nil && h.core.Len() == 0 && !h.moved
+	return h.state.Load() == ended || h.core != nil && h.core.Len() == 0 && !h.needsReload
 }
 
 // onChanges processes changes, and reports whether an idle leadership has to be stepped again.
 func (h *leadership) onChanges(changes []apply.LeaseChange, moved bool, now base.Instant) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.moved = h.moved || moved; moved {
+	if h.needsReload = h.needsReload || moved; moved {
 		h.notifyEnd()
 	}
 	if h.core == nil || h.reading {
 		h.pendingChanges = append(h.pendingChanges, changes...)
 	}
 	if h.core == nil {
-		return false // it is being stepped
+		return false // a leadership whose leases were not read yet is never idle
 	}
 	before := h.core.Len()
 	h.applyChanges(changes, now)
@@ -93,27 +94,27 @@ func (l *Lessor) nextEnd(id base.RangeID) <-chan struct{} {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.end == nil {
-		h.end = make(chan struct{})
+	if h.leaseEnded == nil {
+		h.leaseEnded = make(chan struct{})
 	}
-	return h.end
+	return h.leaseEnded
 }
 
 // notifyEnd wakes the requests that wait for the end of a lease. h.mu must be held.
 func (h *leadership) notifyEnd() {
-	if h.end != nil {
-		close(h.end)
-		h.end = nil
+	if h.leaseEnded != nil {
+		close(h.leaseEnded)
+		h.leaseEnded = nil
 	}
 }
 
 // finish ends the leadership and returns its previous state.
-func (h *leadership) finish() (was int32) {
-	was = h.state.Swap(ended)
+func (h *leadership) finish() (previous int32) {
+	previous = h.state.Swap(ended)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.notifyEnd()
-	return was
+	return previous
 }
 
 // stepLeadership steps a leadership. It returns the time of the next step, if no change is reported before.
@@ -125,7 +126,7 @@ func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 		}
 	}
 	h.mu.Lock()
-	read := h.core == nil || h.moved
+	read := h.core == nil || h.needsReload
 	h.mu.Unlock()
 	if read {
 		if err := l.read(h); err != nil {
@@ -142,11 +143,11 @@ func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 	return l.revokeExpired(h)
 }
 
-// read reads the leases of a range. Changes that are reported meanwhile are applied again afterwards: applying them
-// twice, in order, has the same result.
+// read loads the leases of a range from the store. Changes that are reported meanwhile are applied again afterwards.
+// That is safe, because applying the changes twice, in order, has the same result as applying them once.
 func (l *Lessor) read(h *leadership) error {
 	h.mu.Lock()
-	h.reading, h.moved = true, false
+	h.reading, h.needsReload = true, false
 	core := h.core
 	h.mu.Unlock()
 	if core == nil {
@@ -156,13 +157,14 @@ func (l *Lessor) read(h *leadership) error {
 		page, next, err := l.cfg.Store.ClientLeases(h.id, from, leaseQueryIDs)
 		if err != nil {
 			h.mu.Lock()
-			h.moved = true
+			h.needsReload = true
 			h.mu.Unlock()
 			return err
 		}
 		h.mu.Lock()
 		core.Load(page, l.cfg.Store.Now())
-		if h.core != nil { // queries see the page at once, and it may have a lease that was revoked since
+		// Queries see the page at once, and it may contain a lease that was revoked after the page was read.
+		if h.core != nil {
 			h.applyChanges(h.pendingChanges, l.cfg.Store.Now())
 		}
 		h.mu.Unlock()
@@ -176,14 +178,16 @@ func (l *Lessor) read(h *leadership) error {
 	h.applyChanges(h.pendingChanges, l.cfg.Store.Now())
 	h.pendingChanges, h.reading = nil, false
 	if view := l.cfg.Store.View(h.id); view != nil {
-		core.Retain(func(id int64) bool { return desc.Contains(view.Descriptor, h.ks, eval.LeaseAnchor(id)) })
+		core.Retain(func(id int64) bool { return desc.Contains(view.Descriptor, h.keyspace, eval.LeaseAnchor(id)) })
 	}
 	return nil
 }
 
 // revokeExpired revokes the expired leases of a range. It returns the time of the next step.
 func (l *Lessor) revokeExpired(h *leadership) base.Instant {
-	var until base.Instant // 0 while keep-alives are refused: that time does not count
+	// until is the end of the leader lease. It stays 0 while keep-alives are refused, so that this time does not count
+	// against the client leases.
+	var until base.Instant
 	lease, held := l.cfg.Store.Lease(h.id)
 	if held = held && lease.Term() == h.term; held {
 		if view := l.cfg.Store.View(h.id); view != nil && !desc.IsFrozen(view.Descriptor) {
@@ -228,7 +232,7 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 	p := raftgroup.Proposal{Range: h.id, Data: data, Term: h.term}
 	l.cfg.Store.Enqueue(p, l.cfg.Store.Now().Add(base.RequestTimeout), func(m proto.Message, err error) {
 		switch {
-		case NotFound(err): // it was known here but does not exist: another request has ended it
+		case NotFound(err): // another request has already revoked the lease
 			h.mu.Lock()
 			h.core.Remove(r.ID, r.Granted)
 			h.notifyEnd()
@@ -248,7 +252,7 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 // end finishes the revocation of a lease that may hold keys in several ranges.
 func (l *Lessor) end(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeResponse) {
 	if l.cfg.End != nil {
-		l.cfg.End(h.ks, ending, func(err error) {
+		l.cfg.End(h.keyspace, ending, func(err error) {
 			if err != nil {
 				l.failed(h, r, err)
 			}
@@ -257,7 +261,8 @@ func (l *Lessor) end(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeRes
 		return
 	}
 	l.start(func() {
-		ctx, cancel := context.WithTimeout(l.ctx, lessor.LeaseRevokePatience) // then it is due again
+		// The revocation is retried after this time.
+		ctx, cancel := context.WithTimeout(l.ctx, lessor.LeaseRevokePatience)
 		defer cancel()
 		select {
 		case l.enders <- struct{}{}:
@@ -265,7 +270,7 @@ func (l *Lessor) end(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeRes
 		case <-ctx.Done():
 			return
 		}
-		if _, err := l.cfg.Cluster.EndLease(ctx, h.ks, ending); err != nil && l.ctx.Err() == nil {
+		if _, err := l.cfg.Cluster.EndLease(ctx, h.keyspace, ending); err != nil && l.ctx.Err() == nil {
 			l.failed(h, r, err)
 		}
 		l.signal()

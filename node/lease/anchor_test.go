@@ -49,7 +49,7 @@ func TestRereadDoesNotReviveRevokedLease(t *testing.T) {
 		must(t, merged.Close())
 
 		eng.pausing.Store(true)
-		w.l.OnApplied(store.Applied{Range: base.RangeDefault, LeasesMoved: true})
+		w.lessor.OnApplied(store.Applied{Range: base.RangeDefault, LeasesMoved: true})
 		synctest.Wait() // the first page has lease 1
 		must(t, w.propose(&kvpb.Command{Body: &kvpb.Command_LeaseRevoke{LeaseRevoke: &kvpb.LeaseRevoke{Id: 1}}}))
 		synctest.Wait()

@@ -20,25 +20,25 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// A Coordinator manages a client lease that is anchored in one range and holds keys in others (RFC 6). A gateway
-// attaches the lease to another range when a write there needs it, and detaches it from all ranges when it ends. The
-// stored state changes only by commands in the logs of these ranges. Each step may be repeated, and the leader of the
-// anchor range continues a sequence that was interrupted.
+// A Coordinator manages a client lease that is anchored in one range and holds keys in others (RFC 6). The node that
+// serves a client attaches the lease to another range when a write there needs it, and detaches the lease from all
+// ranges when it ends. The stored state changes only by commands in the logs of these ranges. Each step may be
+// repeated, and the leader of the anchor range continues a sequence that was interrupted.
 //
-// An Executor carries out the steps: Leases does so with the router, and the simulator can crash a node between two
-// steps.
+// An Executor carries out the steps. In a node it uses the router. The simulator has its own Executor, which can crash
+// a node between two steps.
 
 // Executor carries out the steps of a Coordinator.
 type Executor interface {
 	// Propose sends a command to the range that holds key, and returns its response.
 	Propose(key []byte, cmd *kvpb.Command) (proto.Message, error)
-	// Query sends a request to the leader of that range.
+	// Query sends a request to the leader of the range that holds key.
 	Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error)
 	// Revision returns a revision that the range had after the call began.
 	Revision(key []byte) (int64, error)
-	// Descriptor returns the range's own descriptor.
+	// Descriptor returns the range's descriptor, read from a replica and not from a cache.
 	Descriptor(key []byte) (*metapb.RangeDescriptor, error)
-	// DetachAll runs txn.Detach.
+	// DetachAll deletes the keys of a lease in all of its ranges, in one transaction (txn.Detach).
 	DetachAll(*kvpb.LeaseRecord) (revision int64, err error)
 	// Each calls do for 0 <= i < n, and waits for the calls. They may run in parallel, and so may their steps.
 	Each(n int, do func(i int))
@@ -78,9 +78,10 @@ func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, e
 	return msg.(*kvpb.LeaseRevokeResponse), nil
 }
 
-// End finishes a lease that is ending. It can no longer be attached to a range. But its anchor range may split
-// meanwhile, and the half without the lease becomes one of its spans. If the lease no longer exists, another request
-// has ended it.
+// End completes the revocation of a lease that is marked as ending: it deletes the lease's keys, and then the lease. An
+// ending lease cannot be attached to further ranges. However, if its anchor range splits meanwhile, the half without
+// the lease record is added to the lease's spans, and End needs another round. If the lease no longer exists, another
+// request has ended it.
 func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err error) {
 	for {
 		l := ending.Lease
@@ -153,9 +154,9 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 	}
 }
 
-// Write proposes a client's write. A range knows the leases that are anchored in it or attached to it. One that it does
-// not know may be anchored elsewhere. Only the simulator calls Write: node/server proposes the write itself, and calls
-// Leases.WriteAttached after a refusal.
+// Write proposes a client's write. A range knows only the leases that are anchored in it or attached to it. If it
+// refuses a lease as unknown, Write attaches the lease and tries again. Only the simulator calls Write: node/server
+// proposes the write itself, and calls Leases.WriteAttached after a refusal.
 func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	msg, err := c.Propose(key, cmd)
 	if !c.Keyspace.Splits() || !NotFound(err) {
@@ -169,11 +170,11 @@ func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error)
 func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Message, err error) {
 	puts := leasedPuts(cmd)
 	for tries, refusals := 0, 0; tries < leaseAttachTries; {
-		there, refused, err := c.attachAll(puts)
+		anyExists, refused, err := c.attachAll(puts)
 		if err != nil {
 			return nil, err
 		}
-		if !there {
+		if !anyExists {
 			return nil, rpctypes.ErrGRPCLeaseNotFound
 		}
 		if msg, err = c.Propose(key, cmd); !NotFound(err) {
@@ -188,10 +189,10 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 	return nil, rpctypes.ErrGRPCLeaseNotFound
 }
 
-// attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. If
-// one does not, a transaction may still take the branch that does not use it. refused reports that a range refused a
-// lease that its anchor range had just confirmed.
-func (c Coordinator) attachAll(puts []*pb.PutRequest) (there, refused bool, err error) {
+// attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. A
+// missing lease is not an error, because a transaction may take the branch that does not use it. refused reports that a
+// range refused to attach a lease, although the lease's anchor range had just confirmed it.
+func (c Coordinator) attachAll(puts []*pb.PutRequest) (anyExists, refused bool, err error) {
 	all, err := c.planAttachments(puts)
 	if err != nil {
 		return false, false, err
@@ -205,10 +206,10 @@ func (c Coordinator) attachAll(puts []*pb.PutRequest) (there, refused bool, err 
 			return false, false, a.err
 		}
 		if a.err == nil {
-			there, refused = true, refused || !a.attached
+			anyExists, refused = true, refused || !a.attached
 		}
 	}
-	return there, refused, nil
+	return anyExists, refused, nil
 }
 
 // attachment contains the arguments and the results of a call of attach.
@@ -242,20 +243,20 @@ func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, e
 }
 
 // attach attaches a lease to r, the range of key. observed is a revision of that range from before the call.
-// GrantedRevision is no revision, but a counter that distinguishes leases with the same ID.
+// Despite its name, GrantedRevision is a counter that distinguishes leases with the same ID.
 func (c Coordinator) attach(
 	key []byte, id int64, r *metapb.RangeDescriptor, observed int64,
 ) (attached bool, err error) {
 	if desc.Contains(r, c.Keyspace, eval.LeaseAnchor(id)) {
-		return true, nil // its anchor range, which knows whether it exists
+		return true, nil // the anchor range needs no attachment, and knows whether the lease exists
 	}
 	span := &kvpb.LeaseSpan{Start: r.Start, End: r.End}
 	lease, err := c.addSpan(id, span)
 	if err != nil {
 		return false, err
 	}
-	// If the range does not accept it, a lease of its group was detached since: the write is refused again, and its
-	// anchor range decides about the next attempt.
+	// The range refuses the attachment if it may have detached this lease after the revision observed. The write then
+	// fails again, and the next attempt learns from the anchor range whether the lease still exists.
 	msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
 		Key: key, Id: id, GrantedRevision: lease.GrantedRevision, ObservedRevision: observed, Span: span,
 	}}})
@@ -280,22 +281,21 @@ func (c Coordinator) TimeToLive(id int64) (*rangepb.QueryLeasesResponse, error) 
 	return c.Query(eval.LeaseAnchor(id), &rangepb.QueryLeasesRequest{TimeToLive: id})
 }
 
-// Keys returns the keys that a lease holds, in order. Each range is read at its own time.
+// Keys returns the keys that a lease holds, in order. The ranges are read one after another, not as one snapshot.
 func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 	anchor := eval.LeaseAnchor(l.Id)
 	spans := append([]*kvpb.LeaseSpan{{Start: anchor, End: append(anchor[:len(anchor):len(anchor)], 0)}}, l.Spans...)
-	asked := make(map[string]struct{}) // a range may overlap two of the spans
+	seen := make(map[string]struct{}) // a range may overlap two of the spans
+	collect := func(a *rangepb.QueryLeasesResponse) {
+		for _, key := range a.Keys {
+			if _, twice := seen[string(key)]; !twice {
+				seen[string(key)] = struct{}{}
+				keys = append(keys, key)
+			}
+		}
+	}
 	for _, span := range spans {
-		err := c.eachRange(span.Start, span.End,
-			&rangepb.QueryLeasesRequest{KeysOf: l.Id}, func(a *rangepb.QueryLeasesResponse) {
-				for _, key := range a.Keys {
-					if _, twice := asked[string(key)]; !twice {
-						asked[string(key)] = struct{}{}
-						keys = append(keys, key)
-					}
-				}
-			})
-		if err != nil {
+		if err := c.eachRange(span.Start, span.End, &rangepb.QueryLeasesRequest{KeysOf: l.Id}, collect); err != nil {
 			return nil, err
 		}
 	}
@@ -303,8 +303,8 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 	return keys, nil
 }
 
-// List returns all leases of the keyspace; the one that expires first comes first, as in etcd. The order of leases from
-// different pages is only as precise as the pages were read at the same time.
+// List returns all leases of the keyspace in the order of their expiry, as in etcd. Pages are read at slightly
+// different times, so the order of leases from different pages is approximate.
 func (c Coordinator) List() (ids []int64, revision int64, err error) {
 	left := make(map[int64]int64)
 	err = c.eachRange(nil, nil, &rangepb.QueryLeasesRequest{List: true}, func(a *rangepb.QueryLeasesResponse) {

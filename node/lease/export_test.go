@@ -15,7 +15,7 @@ func (l *Leases) Coordinator(ctx context.Context, ks base.KeyspaceID) Coordinato
 func (l *Leases) QueuedKeepAlives(ks base.KeyspaceID, id base.RangeID) int {
 	l.keepAlives.mu.Lock()
 	defer l.keepAlives.mu.Unlock()
-	if q := l.keepAlives.queues[queueKey{ks: ks, rng: id}]; q != nil {
+	if q := l.keepAlives.queues[queueKey{keyspace: ks, rangeID: id}]; q != nil {
 		return len(*q)
 	}
 	return 0

@@ -20,71 +20,71 @@ import (
 // leases.
 //
 // An expired lease exists until its keys are deleted (RFC 6), and clients must not be told earlier that it is gone.
-// Such ending leases are requested separately, and their anchor range's leader holds the request until one of them has
-// ended, so they delay no other lease.
+// Clients wait for such ending leases in separate requests, so that they delay no other lease. The leader of the anchor
+// range holds such a request until one of its leases has ended.
 
 // Kept is the result of a keep-alive.
 type Kept struct {
 	TTL      int64 // seconds; 0: the lease does not exist
-	Revision int64 // revision of the lease's anchor range, at most that at the time of the keep-alive
+	Revision int64 // a revision that the lease's anchor range had reached at the time of the keep-alive
 	Ending   bool  // the lease has expired, but its keys may still exist: AwaitEnd waits for the outcome
 }
 
 // keepAlives holds the keep-alives that wait for a request.
 type keepAlives struct {
 	mu     sync.Mutex
-	queues map[queueKey]*[]keepAsk // an entry exists while a request is pending
+	queues map[queueKey]*[]renewal // an entry exists while a request is pending
 }
 
-// queueKey identifies a batch. rng is 0 while the range is unknown.
+// queueKey identifies a batch. rangeID is 0 while the range is unknown.
 type queueKey struct {
-	ks     base.KeyspaceID
-	rng    base.RangeID
-	ending bool
+	keyspace base.KeyspaceID
+	rangeID  base.RangeID
+	ending   bool
 }
 
-// keepAsk is one lease of a call.
-type keepAsk struct {
-	id   int64
-	call *keepCall
-	at   int // index in the call
+// renewal is the request to keep one lease alive.
+type renewal struct {
+	id    int64
+	call  *keepCall
+	index int // position of the lease in the call
 }
 
-// keepCall is a pending call.
+// keepCall is a pending call of KeepAlive or AwaitEnd.
 type keepCall struct {
-	answers chan keepAnswer // with room for all
-	over    <-chan struct{} // closed when the call no longer waits
+	answers chan keepAnswer // buffered for all leases of the call
+	done    <-chan struct{} // closed when the call no longer waits
 }
 
 type keepAnswer struct {
-	at   int // in the call
-	kept Kept
-	err  error
+	index int // position of the lease in the call
+	kept  Kept
+	err   error
 }
 
 func newKeepCall(ctx context.Context, leases int) *keepCall {
-	return &keepCall{answers: make(chan keepAnswer, leases), over: ctx.Done()}
+	return &keepCall{answers: make(chan keepAnswer, leases), done: ctx.Done()}
 }
 
-func (a *keepAsk) answer(k Kept, err error) { a.call.answers <- keepAnswer{a.at, k, err} }
+func (a *renewal) answer(k Kept, err error) { a.call.answers <- keepAnswer{a.index, k, err} }
 
-// KeepAlive renews leases for their whole TTL. It calls answered for each of them as soon as the leader of its range
-// answers, and does not wait for those that are ending. A range without a leader fails its own leases only: KeepAlive
-// returns the first error at the end.
+// KeepAlive renews leases for their whole TTL. It calls answered for each lease, with its index in ids, as soon as the
+// leader of its range answers. It does not wait for ending leases to end. If a range has no leader, only its own leases
+// fail. KeepAlive returns the first error after all other leases are answered.
 func (l *Leases) KeepAlive(
 	ctx context.Context, ks base.KeyspaceID, ids []int64, answered func(at int, k Kept) error,
 ) error {
 	call := newKeepCall(ctx, len(ids))
-	groups := make(map[base.RangeID][]keepAsk)
+	groups := make(map[base.RangeID][]renewal)
 	for i, id := range ids {
 		rng := l.anchor(ks, id)
-		groups[rng] = append(groups[rng], keepAsk{id, call, i})
+		groups[rng] = append(groups[rng], renewal{id, call, i})
 	}
-	for rng, asks := range groups {
-		if l.keepHere(ctx, ks, rng, asks) {
+	for rng, renewals := range groups {
+		if l.keepHere(ctx, ks, rng, renewals) {
 			continue
 		}
-		if err := l.enqueueKeepAlives(queueKey{ks: ks, rng: rng}, asks); err != nil {
+		if err := l.enqueueKeepAlives(queueKey{keyspace: ks, rangeID: rng}, renewals); err != nil {
 			return err
 		}
 	}
@@ -93,7 +93,7 @@ func (l *Leases) KeepAlive(
 		select {
 		case a := <-call.answers:
 			if a.err == nil {
-				a.err = answered(a.at, a.kept)
+				a.err = answered(a.index, a.kept)
 			}
 			if failed == nil {
 				failed = a.err
@@ -105,11 +105,12 @@ func (l *Leases) KeepAlive(
 	return failed
 }
 
-// AwaitEnd waits for the outcome of an ending lease. Usually it ends, after which no read returns a key of it. If the
-// leader of its anchor range changed before the end was applied, the lease has its full TTL again and is kept alive.
+// AwaitEnd waits for the outcome of an ending lease. Usually the lease ends, and no later read returns any of its keys.
+// If the leader of its anchor range changed before the end was applied, the lease has its full TTL again and is kept
+// alive.
 func (l *Leases) AwaitEnd(ctx context.Context, ks base.KeyspaceID, id int64) (Kept, error) {
 	call := newKeepCall(ctx, 1)
-	if err := l.enqueueKeepAlives(queueKey{ks, l.anchor(ks, id), true}, []keepAsk{{id, call, 0}}); err != nil {
+	if err := l.enqueueKeepAlives(queueKey{ks, l.anchor(ks, id), true}, []renewal{{id, call, 0}}); err != nil {
 		return Kept{}, err
 	}
 	select {
@@ -126,48 +127,53 @@ func (l *Leases) anchor(ks base.KeyspaceID, id int64) base.RangeID {
 }
 
 // keepHere handles the leases at once if this node leads the range, and otherwise returns false.
-func (l *Leases) keepHere(ctx context.Context, ks base.KeyspaceID, rng base.RangeID, asks []keepAsk) bool {
+func (l *Leases) keepHere(ctx context.Context, ks base.KeyspaceID, rng base.RangeID, renewals []renewal) bool {
 	if rng == 0 {
 		return false
 	}
-	q := keepAliveQuery(ks, asks, false)
+	q := keepAliveQuery(ks, renewals, false)
 	q.RangeId = uint64(rng)
 	a, err := l.QueryLeases(ctx, q)
 	if err != nil {
 		return false
 	}
-	_, err = answerAll(asks, a, false)
+	_, err = answerAll(renewals, a, false)
 	return err == nil
 }
 
-func keepAliveQuery(ks base.KeyspaceID, asks []keepAsk, awaitEnd bool) *rangepb.QueryLeasesRequest {
-	q := &rangepb.QueryLeasesRequest{KeyspaceId: uint64(ks), KeepAlive: make([]int64, len(asks)), AwaitEnd: awaitEnd}
-	for i := range asks {
-		q.KeepAlive[i] = asks[i].id
+func keepAliveQuery(ks base.KeyspaceID, renewals []renewal, awaitEnd bool) *rangepb.QueryLeasesRequest {
+	q := &rangepb.QueryLeasesRequest{
+		KeyspaceId: uint64(ks),
+		KeepAlive:  make([]int64, len(renewals)),
+		AwaitEnd:   awaitEnd,
+	}
+	for i := range renewals {
+		q.KeepAlive[i] = renewals[i].id
 	}
 	return q
 }
 
 // answerAll answers the calls. With awaitEnd it leaves out leases that are still ending, and returns them.
-func answerAll(asks []keepAsk, a *rangepb.QueryLeasesResponse, awaitEnd bool) (ending []keepAsk, err error) {
-	if len(a.KeptTtl) != len(asks) {
-		return nil, fmt.Errorf("keep-alive: response has %d leases, want %d", len(a.KeptTtl), len(asks))
+func answerAll(renewals []renewal, a *rangepb.QueryLeasesResponse, awaitEnd bool) (ending []renewal, err error) {
+	if len(a.KeptTtl) != len(renewals) {
+		return nil, fmt.Errorf("keep-alive: response has %d leases, want %d", len(a.KeptTtl), len(renewals))
 	}
-	kept := make([]Kept, len(asks))
+	kept := make([]Kept, len(renewals))
 	for i := range kept {
 		kept[i] = Kept{TTL: a.KeptTtl[i], Revision: a.Revision}
 	}
 	for _, i := range a.Ending {
 		if int(i) >= len(kept) {
-			return nil, fmt.Errorf("keep-alive: invalid index %d of an ending lease, want less than %d", i, len(asks))
+			return nil, fmt.Errorf("keep-alive: invalid index %d of an ending lease, want less than %d",
+				i, len(renewals))
 		}
 		kept[i].Ending = true
 	}
-	for i := range asks {
+	for i := range renewals {
 		if awaitEnd && kept[i].Ending {
-			ending = append(ending, asks[i])
+			ending = append(ending, renewals[i])
 		} else {
-			asks[i].answer(kept[i], nil)
+			renewals[i].answer(kept[i], nil)
 		}
 	}
 	return ending, nil
@@ -175,18 +181,18 @@ func answerAll(asks []keepAsk, a *rangepb.QueryLeasesResponse, awaitEnd bool) (e
 
 // enqueueKeepAlives queues leases for the next request to the range, and starts a goroutine that sends requests unless
 // one runs.
-func (l *Leases) enqueueKeepAlives(key queueKey, asks []keepAsk) error {
+func (l *Leases) enqueueKeepAlives(key queueKey, renewals []renewal) error {
 	l.keepAlives.mu.Lock()
 	defer l.keepAlives.mu.Unlock()
 	if q := l.keepAlives.queues[key]; q != nil {
-		if len(*q)+len(asks) > leaseKeepAliveQueue {
+		if len(*q)+len(renewals) > leaseKeepAliveQueue {
 			return &base.Throttled{What: "keep-alives", RetryAfter: base.ThrottleRetry}
 		}
-		*q = append(*q, asks...)
+		*q = append(*q, renewals...)
 		return nil
 	}
 	started := l.start(func() {
-		for batch := asks; len(batch) > 0; {
+		for batch := renewals; len(batch) > 0; {
 			batch = l.keepAlives.next(key, l.sendKeepAlives(key, batch))
 		}
 	})
@@ -194,18 +200,18 @@ func (l *Leases) enqueueKeepAlives(key queueKey, asks []keepAsk) error {
 		return base.ErrStopped
 	}
 	if l.keepAlives.queues == nil {
-		l.keepAlives.queues = make(map[queueKey]*[]keepAsk)
+		l.keepAlives.queues = make(map[queueKey]*[]renewal)
 	}
-	l.keepAlives.queues[key] = &[]keepAsk{}
+	l.keepAlives.queues[key] = &[]renewal{}
 	return nil
 }
 
-// next returns the next batch: the leases of again that are still waited for, and queued ones. If there are none, it
-// removes the queue.
-func (k *keepAlives) next(key queueKey, again []keepAsk) []keepAsk {
-	again = slices.DeleteFunc(again, func(a keepAsk) bool {
+// next returns the next batch: the retries whose callers still wait, followed by queued renewals. If the batch would be
+// empty, next removes the queue.
+func (k *keepAlives) next(key queueKey, retries []renewal) []renewal {
+	retries = slices.DeleteFunc(retries, func(a renewal) bool {
 		select {
-		case <-a.call.over:
+		case <-a.call.done:
 			return true
 		default:
 			return false
@@ -215,44 +221,45 @@ func (k *keepAlives) next(key queueKey, again []keepAsk) []keepAsk {
 	defer k.mu.Unlock()
 	q := k.queues[key]
 	batch := *q
-	if len(batch)+len(again) == 0 {
+	if len(batch)+len(retries) == 0 {
 		delete(k.queues, key)
 		return nil
 	}
-	n := min(len(batch), leaseQueryIDs-len(again))
+	n := min(len(batch), leaseQueryIDs-len(retries))
 	*q = batch[n:]
-	return append(again, batch[:n]...)
+	return append(retries, batch[:n]...)
 }
 
 // sendKeepAlives sends the requests for a batch. Its leases were in one range when they were looked up; if the range
-// was split since, each part gets its own request. It returns the leases whose end is awaited and has not come.
-func (l *Leases) sendKeepAlives(key queueKey, batch []keepAsk) (ending []keepAsk) {
-	ks := key.ks
+// was split since, each part gets its own request. It returns the leases that are still ending, if their callers wait
+// for the end.
+func (l *Leases) sendKeepAlives(key queueKey, batch []renewal) (ending []renewal) {
+	ks := key.keyspace
 	ctx, cancel := context.WithTimeout(l.ctx, base.RequestTimeout)
 	defer cancel()
-	for several := 0; len(batch) > 0; {
-		var mine, rest []keepAsk
-		a, err := l.query(ctx,
-			ks, eval.LeaseAnchor(batch[0].id), func(r *metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
-				mine, rest = partition(r, ks, batch)
-				return keepAliveQuery(ks, mine, key.ending)
-			})
-		var cut *base.SeveralRanges
-		if errors.As(err, &cut) && several < leaseAttachTries {
-			several++ // the range was split; its new descriptor is in the cache
+	for splits := 0; len(batch) > 0; {
+		var inRange, rest []renewal
+		newQuery := func(r *metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
+			inRange, rest = partition(r, ks, batch)
+			return keepAliveQuery(ks, inRange, key.ending)
+		}
+		a, err := l.query(ctx, ks, eval.LeaseAnchor(batch[0].id), newQuery)
+		var severalRanges *base.SeveralRanges
+		if errors.As(err, &severalRanges) && splits < leaseAttachTries {
+			splits++ // the range was split; its new descriptor is in the cache
 			continue
 		}
 		if err == nil {
-			var left []keepAsk
-			left, err = answerAll(mine, a, key.ending)
+			var left []renewal
+			left, err = answerAll(inRange, a, key.ending)
 			ending = append(ending, left...)
 		}
 		if err != nil {
-			if len(mine) == 0 { // the range was not found
-				mine, rest = batch, nil
+			if len(inRange) == 0 { // the range was not found
+				inRange, rest = batch, nil
 			}
-			for i := range mine {
-				mine[i].answer(Kept{}, err)
+			for i := range inRange {
+				inRange[i].answer(Kept{}, err)
 			}
 		}
 		batch = rest
@@ -261,13 +268,13 @@ func (l *Leases) sendKeepAlives(key queueKey, batch []keepAsk) (ending []keepAsk
 }
 
 // partition separates the leases anchored in range r from the others.
-func partition(r *metapb.RangeDescriptor, ks base.KeyspaceID, batch []keepAsk) (mine, rest []keepAsk) {
+func partition(r *metapb.RangeDescriptor, ks base.KeyspaceID, batch []renewal) (inRange, rest []renewal) {
 	for _, a := range batch {
 		if desc.Contains(r, ks, eval.LeaseAnchor(a.id)) {
-			mine = append(mine, a)
+			inRange = append(inRange, a)
 		} else {
 			rest = append(rest, a)
 		}
 	}
-	return mine, rest
+	return inRange, rest
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// Leases grants, keeps, attaches and ends the leases of this node's clients, and serves other nodes for the ranges led
-// here. It is safe for concurrent use.
+// Leases grants, renews, attaches and revokes the leases of this node's clients. It also answers other nodes' queries
+// about the ranges that this node leads. It is safe for concurrent use.
 type Leases struct {
 	*Lessor
 	nodepb.UnimplementedLeasesServer
@@ -64,9 +64,9 @@ func (l *Leases) query(
 
 // steps executes the steps of a Coordinator with the router.
 type steps struct {
-	l   *Leases
-	ctx context.Context
-	ks  base.KeyspaceID
+	leases   *Leases
+	ctx      context.Context
+	keyspace base.KeyspaceID
 }
 
 var _ Executor = steps{}
@@ -77,24 +77,26 @@ func (l *Leases) coordinator(ctx context.Context, ks base.KeyspaceID) Coordinato
 
 // Propose implements Executor.
 func (s steps) Propose(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	cmd.NowMicros = 0 // a repeated command has the time of its last attempt; the router replaces 0 with the present
-	return s.l.router.Write(s.ctx, s.ks, key, cmd)
+	cmd.NowMicros = 0 // the router then sets the current time, instead of keeping that of an earlier attempt
+	return s.leases.router.Write(s.ctx, s.keyspace, key, cmd)
 }
 
 // Query implements Executor.
 func (s steps) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
-	return s.l.query(s.ctx, s.ks, key, func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest { return q })
+	return s.leases.query(s.ctx, s.keyspace, key, func(*metapb.RangeDescriptor) *rangepb.QueryLeasesRequest {
+		return q
+	})
 }
 
 // Revision implements Executor.
 func (s steps) Revision(key []byte) (int64, error) {
-	resp, err := s.l.router.Range(s.ctx, s.ks, &pb.RangeRequest{Key: key, CountOnly: true})
+	resp, err := s.leases.router.Range(s.ctx, s.keyspace, &pb.RangeRequest{Key: key, CountOnly: true})
 	return resp.GetHeader().GetRevision(), err
 }
 
 // Descriptor implements Executor.
 func (s steps) Descriptor(key []byte) (*metapb.RangeDescriptor, error) {
-	return s.l.router.Descriptor(s.ctx, s.ks, key)
+	return s.leases.router.Descriptor(s.ctx, s.keyspace, key)
 }
 
 // Each implements Executor.
@@ -112,7 +114,7 @@ func (steps) Each(n int, do func(i int)) {
 
 // DetachAll implements Executor.
 func (s steps) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
-	return s.l.router.Detach(s.ctx, s.ks, l)
+	return s.leases.router.Detach(s.ctx, s.keyspace, l)
 }
 
 // WriteAttached repeats a write that its range refused because it does not know a lease of the write. It attaches the

@@ -173,7 +173,7 @@ func (c *cluster) loseFirstQuery() <-chan struct{} {
 	return lost
 }
 
-// A lease is kept alive although the leader of another one, which the same call renews, does not answer.
+// One call renews two leases. One lease is kept alive although the leader of the other lease's range does not answer.
 func TestSilentLeaderDelaysOnlyItsLeases(t *testing.T) {
 	c := newCluster(t, 2, 2)
 	silent, led := anchoredIn(0, 1), anchoredIn(1, 1) // node 2 leads the range of the second one
@@ -249,7 +249,7 @@ func TestKeepAliveIsRepeated(t *testing.T) {
 	}
 }
 
-// A keep-alive leaves a silent node long before its deadline, although the node's connections stand.
+// A keep-alive gives up on a silent node long before its deadline, although the node's connections stay open.
 func TestKeepAliveLeavesSilentNode(t *testing.T) {
 	c := newCluster(t, 3, 1)
 	_, err := c.leases[1].Grant(c.Context(), base.KeyspaceDefault, 7, 60)
@@ -342,7 +342,7 @@ func TestKeepAliveIsAnsweredWhenTheKeysAreGone(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range waiters {
 		wg.Go(func() {
-			// node 2 leads its range
+			// Node 2 leads the range of this lease.
 			kept, err := c.leases[base.NodeID(1+2*(i%2))].AwaitEnd(c.Context(), sharded, expired)
 			if err != nil || kept.TTL != 0 || kept.Ending {
 				t.Errorf("AwaitEnd() = %+v, %v; want the end", kept, err)

@@ -1,15 +1,18 @@
-// Package lease grants, keeps, attaches and expires clients' leases (RFC 6). Leases serves this node's clients.
-// Coordinator has the order of the steps that involve several ranges. Lessor runs the leases in the ranges that this
-// node leads: it answers what only their leader knows, such as the remaining time of a lease, and revokes expired
-// leases.
+// Package lease implements etcd's client leases (RFC 6). The record of a lease is stored in one range, its anchor
+// range, and the lease is attached to every other range in which it has keys. The package has three parts:
 //
-// meta/lessor makes the decisions; the Lessor steps it. A leadership becomes active once the range has applied an entry
-// of its term. By then the store has everything that earlier leaders acknowledged, and it reports later changes. A
-// revoke enters the log in the term in which it was decided, or not at all. Queries are answered, and leases expire,
-// only while this node holds the range's leader lease.
+//   - Leases serves this node's clients.
+//   - Coordinator sequences the steps of operations that involve several ranges.
+//   - Lessor tracks the leases of the ranges that this node leads. It answers what only a leader knows, such as the
+//     remaining time of a lease, and revokes expired leases.
 //
-// A range without client leases costs nothing. A range with some is stepped a few times a second and kept from
-// hibernating: its deadlines are in memory, and its leader lease must be valid when one of them passes.
+// The Lessor drives a state machine of meta/lessor for each range, which makes the decisions. It starts once the range
+// has applied an entry of the leader's term. By then the store has everything that earlier leaders acknowledged, and
+// reports all later changes. A revocation enters the log in the term in which it was decided, or not at all. Queries
+// are answered, and leases expire, only while this node holds the range's leader lease.
+//
+// A range without client leases costs nothing. A range with client leases is stepped a few times a second, and does not
+// hibernate, because its leader lease must be valid when a client lease expires.
 package lease
 
 import (
@@ -57,7 +60,7 @@ func (c *Config) EnsureDefaults() {
 	}
 }
 
-// Lessor runs the leases of clients. Its methods may be called from any goroutine.
+// Lessor tracks and expires the client leases of the ranges that this node leads. It is safe for concurrent use.
 type Lessor struct {
 	cfg    Config
 	wake   chan struct{} // capacity 1
@@ -68,7 +71,7 @@ type Lessor struct {
 
 	mu          sync.RWMutex
 	leaderships map[base.RangeID]*leadership // by range, for all ranges led here
-	busy        map[base.RangeID]*leadership // those that have leases, or whose leases have to be read
+	busy        map[base.RangeID]*leadership // the leaderships that have leases, or have yet to read them
 	stopped     bool
 	elected     atomic.Int64 // number of leaderships that wait for the first entry of their term
 
@@ -110,7 +113,7 @@ func (l *Lessor) start(f func()) bool {
 
 // Counts has statistics about the client leases of the ranges led here.
 type Counts struct {
-	Leases        int    // in these ranges now
+	Leases        int    // current number of leases
 	Expired, Kept uint64 // since the start: expired leases, and keep-alives
 }
 
@@ -177,7 +180,7 @@ func (l *Lessor) OnReplicaChanged(c raftgroup.StateChange) {
 		delete(l.busy, c.Range)
 	}
 	if leads && base.KeyspaceID(c.Descriptor.GetKeyspaceId()) >= base.KeyspaceDefault {
-		h = &leadership{id: c.Range, ks: base.KeyspaceID(c.Descriptor.GetKeyspaceId()), term: c.Term}
+		h = &leadership{id: c.Range, keyspace: base.KeyspaceID(c.Descriptor.GetKeyspaceId()), term: c.Term}
 		l.leaderships[h.id], l.busy[h.id] = h, h
 		l.elected.Add(1)
 		l.signal()
@@ -193,7 +196,7 @@ func (l *Lessor) OnApplied(a store.Applied) {
 	}
 	h := l.leadership(a.Range)
 	switch {
-	case h == nil: // the next leader reads them
+	case h == nil: // this node does not lead the range, and would read the leases after an election
 	case changed && h.onChanges(a.Leases, a.LeasesMoved, l.cfg.Store.Now()):
 		l.markBusy(h)
 	case h.state.Load() == elected:
@@ -208,8 +211,8 @@ func (l *Lessor) signal() {
 	}
 }
 
-// Step steps the leaderships. It returns the time of the next step, if no change is reported before (Due). Callers that
-// step the Lessor themselves, as they do the store, use it in place of Start.
+// Step does the work that is due for all leaderships. It returns the time of the next step, unless Due reports a change
+// earlier. A caller without goroutines, such as the simulator, calls Step instead of Start.
 func (l *Lessor) Step() base.Instant {
 	next := base.Never
 	for _, h := range l.work() {

@@ -24,7 +24,7 @@ import (
 type world struct {
 	t            *testing.T
 	store        *store.Store
-	l            *Lessor
+	lessor       *Lessor
 	hibernations atomic.Int64 // of the default range
 
 	mu      sync.Mutex
@@ -70,15 +70,15 @@ func newWorldOn(t *testing.T, eng engine.Engine, hibernateAfter time.Duration) *
 		Engine: eng, Node: 1, Incarnation: 1, HibernateAfter: hibernateAfter, OnFatal: func(err error) { t.Error(err) },
 	})
 	must(t, err)
-	w.l = NewLessor(Config{Store: w.store, Cluster: w, HibernateAfter: hibernateAfter})
+	w.lessor = NewLessor(Config{Store: w.store, Cluster: w, HibernateAfter: hibernateAfter})
 	w.store.Observe(store.Observers{
-		Replicas:   []store.ReplicaObserver{w.l},
-		Applies:    []store.ApplyObserver{w.l, w},
+		Replicas:   []store.ReplicaObserver{w.lessor},
+		Applies:    []store.ApplyObserver{w.lessor, w},
 		Hibernated: w,
 	})
-	w.l.Start()
+	w.lessor.Start()
 	must(t, w.store.Start(nil))
-	t.Cleanup(func() { w.l.Stop(); w.store.Stop() })
+	t.Cleanup(func() { w.lessor.Stop(); w.store.Stop() })
 	return w
 }
 
@@ -120,7 +120,7 @@ func (w *world) grant(id, ttl int64) {
 
 func (w *world) query(q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
 	q.KeyspaceId = uint64(base.KeyspaceDefault)
-	return w.l.AnswerWithin(w.t.Context(), base.RangeDefault, q)
+	return w.lessor.AnswerWithin(w.t.Context(), base.RangeDefault, q)
 }
 
 // awaitLeadership waits until the Lessor answers for the default range.
@@ -135,7 +135,7 @@ func (w *world) awaitLeadership() {
 func TestAnswerQueries(t *testing.T) {
 	w := newWorld(t, 0)
 	var nl *base.NotLeader
-	if _, err := w.l.Answer(99, &rangepb.QueryLeasesRequest{TimeToLive: 1}); !errors.As(err, &nl) {
+	if _, err := w.lessor.Answer(99, &rangepb.QueryLeasesRequest{TimeToLive: 1}); !errors.As(err, &nl) {
 		t.Errorf("query for a range that is not led here: got error %v, want NotLeader", err)
 	}
 	w.awaitLeadership()
@@ -164,13 +164,13 @@ func TestAnswerQueries(t *testing.T) {
 		t.Errorf("list from lease 3 on: got %v, error %v; want %v", a.GetLeases(), err, want)
 	}
 	var moved *base.RangeMoved
-	if _, err := w.l.Answer(base.RangeDefault, &rangepb.QueryLeasesRequest{
+	if _, err := w.lessor.Answer(base.RangeDefault, &rangepb.QueryLeasesRequest{
 		KeyspaceId: 77,
 		List:       true,
 	}); !errors.As(err, &moved) {
 		t.Errorf("query for another keyspace: got error %v, want RangeMoved", err)
 	}
-	if c, want := w.l.Counts(), (Counts{Leases: 3, Kept: 2}); c != want {
+	if c, want := w.lessor.Counts(), (Counts{Leases: 3, Kept: 2}); c != want {
 		t.Errorf("counts: got %+v, want %+v", c, want)
 	}
 }
@@ -179,20 +179,20 @@ func TestAnswerQueries(t *testing.T) {
 func TestLeaseExpires(t *testing.T) {
 	w := newWorld(t, 0)
 	w.awaitLeadership()
-	w.until("no range is stepped before a lease exists", func() bool { return len(w.l.work()) == 0 })
+	w.until("no range is stepped before a lease exists", func() bool { return len(w.lessor.work()) == 0 })
 	began := time.Now()
 	w.grant(1, base.LeaseMinTTL)
-	if n := len(w.l.work()); n != 1 {
+	if n := len(w.lessor.work()); n != 1 {
 		t.Errorf("ranges to step with one lease: got %d, want 1", n)
 	}
-	w.until("the lease expires", func() bool { return w.l.Counts().Expired == 1 })
+	w.until("the lease expires", func() bool { return w.lessor.Counts().Expired == 1 })
 	if took := time.Since(began); took < base.LeaseMinTTL*time.Second {
 		t.Errorf("lease expired after %s, want at least %d s", took, base.LeaseMinTTL)
 	}
 	if rec, err := w.store.ClientLease(base.RangeDefault, 1); rec != nil || err != nil {
 		t.Errorf("expired lease: the range has %v, error %v; want none", rec, err)
 	}
-	w.until("no range is stepped after the last lease expired", func() bool { return len(w.l.work()) == 0 })
+	w.until("no range is stepped after the last lease expired", func() bool { return len(w.lessor.work()) == 0 })
 }
 
 // A lease that is ending exists until its end is applied. Until then it has no time left, and is not reported as ended.
@@ -247,10 +247,10 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 		}
 	}()
 	w.until("a request awaits the end", func() bool {
-		h := w.l.leadership(base.RangeDefault)
+		h := w.lessor.leadership(base.RangeDefault)
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		return h.end != nil
+		return h.leaseEnded != nil
 	})
 	rec, err := w.store.ClientLease(base.RangeDefault, 1)
 	must(t, err)
@@ -264,16 +264,20 @@ func TestEndingLeaseIsNotEnded(t *testing.T) {
 	}
 }
 
-// Another node knows about the leases then.
+// Waiting requests end with the leadership, because only the new leader knows the state of the leases.
 func TestLostLeadershipEndsAwaitingRequests(t *testing.T) {
 	w := newWorld(t, 0)
 	w.awaitLeadership()
-	end := w.l.nextEnd(base.RangeDefault)
+	end := w.lessor.nextEnd(base.RangeDefault)
 	st, ok := w.store.State(base.RangeDefault)
 	if !ok {
 		t.Fatal("the store has no default range")
 	}
-	w.l.OnReplicaChanged(raftgroup.StateChange{Range: base.RangeDefault, Term: st.Term + 1, Role: raftgroup.Follower})
+	w.lessor.OnReplicaChanged(raftgroup.StateChange{
+		Range: base.RangeDefault,
+		Term:  st.Term + 1,
+		Role:  raftgroup.Follower,
+	})
 	select {
 	case <-end:
 	default:
@@ -327,7 +331,7 @@ func TestNoLeaseExpiresEarly(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	w.until("all leases have expired", func() bool { return w.l.Counts().Leases == 0 })
+	w.until("all leases have expired", func() bool { return w.lessor.Counts().Leases == 0 })
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var latest time.Duration

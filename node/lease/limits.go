@@ -10,8 +10,9 @@ const (
 	leaseAttachTries = 4
 	// stepsAtOnce limits the parallel attachments of one write. Few transactions name more leases or ranges.
 	stepsAtOnce = 16
-	// leaseAttachRefusals limits the further attempts after a range refused an attachment, because it had just detached
-	// a lease of the same group. Above the limit, the write fails with a *base.Throttled, which clients may retry.
+	// leaseAttachRefusals limits the retries after a range refused an attachment. A range tracks detachments by groups
+	// of lease IDs, so it also refuses if it has just detached another lease of the same group. Above the limit, the
+	// write fails with a *base.Throttled, which clients may retry.
 	leaseAttachRefusals = 16
 	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of
 	// a lease's keys: some 100 KB, which the leader handles within milliseconds.
@@ -25,11 +26,11 @@ const (
 	// LeaseAwait is how long the leader of a range holds a request about leases that are ending. Most end within
 	// milliseconds. Requests that arrive at the gateway meanwhile wait at most this long.
 	LeaseAwait = 250 * time.Millisecond
-	// leaseKeepAliveQueue limits the keep-alives that wait on a node for the leader of one range: those that 300,000
-	// clients with a TTL of ten seconds send within a second. Clients above the limit are told to retry, and do so
-	// within half a second.
+	// leaseKeepAliveQueue limits the keep-alives that wait on a node for the leader of one range. 300,000 clients with
+	// a TTL of ten seconds send this many within a second. Clients above the limit are told to retry, and do so within
+	// half a second.
 	leaseKeepAliveQueue = 100_000
-	// leaseEnders limits the leases attached to several ranges that a node ends in parallel. Each waits for one commit
-	// after the other, so they keep the logs of as many ranges busy.
+	// leaseEnders limits how many leases with keys in several ranges a node revokes in parallel. Each revocation is a
+	// sequence of commits, so this many can keep the logs of as many ranges busy.
 	leaseEnders = 64
 )

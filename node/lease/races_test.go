@@ -51,7 +51,8 @@ func (c *cluster) freezeFor(d time.Duration) {
 	c.propose("1", &kvpb.Command{Body: &kvpb.Command_Unfreeze{Unfreeze: unfreeze}})
 }
 
-// A frozen range refuses keep-alives, so that time does not count. The time between freezes does.
+// A range that is frozen for a merge refuses keep-alives, so that time does not count against a lease's TTL. The time
+// between freezes does count.
 func TestLeaseOutlastsAbortedMerge(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const ttl = 3
@@ -73,7 +74,7 @@ func TestLeaseOutlastsAbortedMerge(t *testing.T) {
 	})
 }
 
-// interleaved calls before ahead of each command and query of a coordinator. cmd is nil for a query.
+// interleaved is an Executor that calls a hook before each command and query. The hook's cmd is nil for a query.
 type interleaved struct {
 	lease.Executor
 	before func(key []byte, cmd *kvpb.Command)

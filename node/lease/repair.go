@@ -15,19 +15,19 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// A lease finds its keys because its record covers all of its attachments. `cairn recover` can break that invariant,
-// since each range loses its own last writes: the anchor range a grant or a span, and another range a detachment. Such
-// keys would never be deleted. So the leader of a recovered range compares all attachments of the keyspace with their
-// leases.
+// Revoking a lease finds all of its keys because the spans in the lease's record cover all of its attachments. `cairn
+// recover` can break that invariant, since each range may lose its last writes independently. The anchor range may lose
+// a grant or a span, and another range may lose a detachment. The affected keys would never be deleted. So the leader
+// of a recovered range compares all attachments of the keyspace with their leases.
 //
 // The repair is safe at any time, and changes nothing while the invariant holds. So its completion is not stored: a
 // node repairs a keyspace once after each start, when it first leads a range that was ever recovered.
 
-// recovery identifies the recoveries that one repair covers. A node that applies a plan restarts, and has forgotten
-// them.
+// recovery is the key of Leases.repairs: one repair covers all ranges of a keyspace with the same recovery count. A
+// later recovery with the same count is not missed, because a node restarts to apply a recovery plan.
 type recovery struct {
-	ks    base.KeyspaceID
-	count uint64
+	keyspace base.KeyspaceID
+	count    uint64
 }
 
 var errOldLeader = errors.New("the leader of the range runs a release before 0.3: upgrade it")
@@ -99,7 +99,7 @@ func (l *Leases) repairRange(ks base.KeyspaceID, start []byte) (end []byte, err 
 			}
 		}
 		if from == nil || reaches(end, page.End) {
-			end = page.End // the lowest one, if the range splits or merges between pages
+			end = page.End // keep the lowest end, in case the range splits or merges between pages
 		}
 		if from = page.Next; len(from) == 0 {
 			return end, nil
@@ -114,8 +114,9 @@ func (l *Leases) dropped(ks base.KeyspaceID) bool {
 	return err == nil && dropped
 }
 
-// repairAttachment adds the spans of an attachment to its lease if they are missing there. If the lease no longer
-// exists, it deletes the attachment and its keys, but only after the log of the anchor range has confirmed that.
+// repairAttachment adds the spans of an attachment to the lease's record if they are missing there. If the lease no
+// longer exists, it deletes the attachment and its keys. It does so only after a command in the anchor range's log has
+// confirmed that the lease is gone.
 func (c Coordinator) repairAttachment(a *kvpb.LeaseRecord) error {
 	info, err := c.TimeToLive(a.Id)
 	if err != nil {

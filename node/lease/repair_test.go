@@ -41,7 +41,7 @@ func (c *cluster) putUnrecorded(key string, id, granted int64) {
 	must(c.t, c.put(1, key, id))
 }
 
-// The range with the keys is intact. Other ranges have lost a lease, or its record of that range.
+// The range with the keys is intact. The anchor ranges have lost either the lease, or the span that lists that range.
 func TestNoKeyOutlivesItsLeaseAfterRecovery(t *testing.T) {
 	c := newCluster(t, 3, 0)
 	c.addRange(0, 0)
