@@ -7,14 +7,14 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// ask executes a request of the hub in a new goroutine. The hub limits the number of pending requests.
-func (w *Watches) ask(a *watchhub.Request) {
+// startRequest executes a request of the hub in a new goroutine. The hub limits the number of pending requests.
+func (w *Watches) startRequest(a *watchhub.Request) {
 	ctx, cancel := context.WithCancel(w.ctx)
-	w.asks[a.ID] = cancel
+	w.pending[a.ID] = cancel
 	w.wg.Go(func() {
 		defer cancel()
 		answer := w.answer(ctx, a)
-		w.in.do(func(h *watchhub.Hub) {
+		w.mailbox.do(func(h *watchhub.Hub) {
 			w.forget(a.ID)
 			h.OnResponse(a.ID, answer)
 		})
@@ -23,9 +23,9 @@ func (w *Watches) ask(a *watchhub.Request) {
 
 // forget cancels a request that was answered, or whose answer is no longer needed.
 func (w *Watches) forget(id uint64) {
-	if cancel := w.asks[id]; cancel != nil {
+	if cancel := w.pending[id]; cancel != nil {
 		cancel()
-		delete(w.asks, id)
+		delete(w.pending, id)
 	}
 }
 

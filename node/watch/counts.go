@@ -14,7 +14,7 @@ type Counts struct {
 	Behind            int    // streams whose clients read too slowly
 	Events, Responses uint64 // queued for clients
 	Pulls             uint64 // pages of changes that were read, or waited for
-	Closes            uint64 // requests to close a range
+	Closes            uint64 // requests to advance the revision of an idle range
 	Failed            uint64 // requests that had to be repeated
 }
 

@@ -4,24 +4,27 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// watchMailboxBytes limits the events queued for the hub: some seconds of writes at full load. The rest is read
-	// from the engine. watchMailboxAsks limits the queued client requests: some milliseconds of work. Further ones
-	// wait.
+	// watchMailboxBytes limits the events queued for the hub to some seconds of writes at full load. Further events are
+	// dropped, and the hub reads them from the store later.
 	watchMailboxBytes = 32 << 20
-	watchMailboxAsks  = 4096
-	// WatchSentBytes is the amount of sent data after which a stream notifies the hub. Each notification is a message.
+	// maxMailboxRequests limits the queued client requests to some milliseconds of work. Further requests block.
+	maxMailboxRequests = 4096
+	// WatchSentBytes is how much a stream must have sent before the hub is woken to account for it. Waking the hub for
+	// every response would be too expensive.
 	WatchSentBytes = 64 << 10
-	// watchStall is how long a stream may send nothing while others wait for its memory. It exceeds the time for which
-	// the server lets stalled connections delay a stream. watchStallCheck is how often that is checked meanwhile.
+	// watchStall is how long a stream may send nothing while other streams wait for the memory of its queue. It is
+	// longer than the server lets a stalled connection delay a healthy stream. watchStallCheck is the interval of the
+	// check for stalled streams while memory is short.
 	watchStall      = 5 * time.Second
 	watchStallCheck = time.Second
-	// watchSendCost is the approximate cost of a response on its own stream, measured with a hundred connections. The
-	// hub delays its next step by the cost of sending the events of a step individually. watchPauseMost limits the
-	// delay, and thereby the latency that it adds on a busy node. There is no delay below watchPauseLeast, because
-	// timers are often a millisecond late. Each stream counts with at most watchPauseEvents events: a stream with more
-	// is catching up, which must not delay others.
-	watchSendCost    = 12 * time.Microsecond
-	watchPauseLeast  = 500 * time.Microsecond
-	watchPauseMost   = 6 * time.Millisecond
+	// watchSendCost is the approximate CPU time for sending one response, measured with a hundred connections. The
+	// pause between two steps is computed from it (pace.go).
+	watchSendCost = 12 * time.Microsecond
+	// minPause is the shortest pause. Shorter pauses are skipped, because timers are often a millisecond late.
+	minPause = 500 * time.Microsecond
+	// maxPause limits the pause, and thereby the latency that it adds on a busy node.
+	maxPause = 6 * time.Millisecond
+	// watchPauseEvents limits how many events of one stream count towards the pause. A stream with more events is
+	// catching up, which must not delay the other streams.
 	watchPauseEvents = 32
 )

@@ -19,16 +19,16 @@ func (w *Watches) run() {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	var p pace
-	var nextCheck base.Instant // for stalled streams
+	var nextCheck base.Instant // when to check for stalled streams
 	for {
 		select {
-		case <-w.in.signal:
+		case <-w.mailbox.signal:
 		case <-timer.C:
 		case <-w.ctx.Done():
 			w.endStreams()
 			return
 		}
-		mail := w.in.take()
+		mail := w.mailbox.take()
 		for _, it := range mail.items {
 			if it.applied != nil {
 				w.hub.OnApplied(it.applied)
@@ -39,7 +39,7 @@ func (w *Watches) run() {
 		now := w.cfg.Now()
 		for id, bytes := range mail.sent {
 			w.hub.Sent(id, bytes)
-			w.sent(id, bytes, now)
+			w.onSent(id, bytes, now)
 		}
 		eff := w.hub.Step(now)
 		wake, open := p.next(now, w.carryOut(&eff), eff.Wake)
@@ -51,7 +51,7 @@ func (w *Watches) run() {
 			wake = min(cmp.Or(wake, nextCheck), nextCheck)
 		}
 		if open {
-			w.in.open()
+			w.mailbox.open()
 		}
 		if wake == 0 {
 			timer.Stop()
@@ -73,7 +73,7 @@ func (w *Watches) carryOut(eff *watchhub.Effects) (unbatched int) {
 		w.cfg.Subscribe(sub)
 	}
 	for i := range eff.Requests {
-		w.ask(&eff.Requests[i])
+		w.startRequest(&eff.Requests[i])
 	}
 	for _, id := range eff.Cancel {
 		w.forget(id)
@@ -81,8 +81,8 @@ func (w *Watches) carryOut(eff *watchhub.Effects) (unbatched int) {
 	return unbatched
 }
 
-// send passes each stream its responses, all at once. It returns how many responses it would have been if each stream
-// had been sent its events one by one.
+// send passes each stream its responses, all at once. It returns the number of responses that would have been needed
+// without batching, that is, with one event each. The pause after the step depends on this number (pace.go).
 func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 	events, now := 0, w.cfg.Now()
 	for i := range outs {
@@ -114,15 +114,15 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 			}
 		}
 		s.batch = append(s.batch, *o)
-		s.most = max(s.most, len(o.Events))
+		s.maxEvents = max(s.maxEvents, len(o.Events))
 	}
-	w.counts.events.Add(uint64(events)) // before any client can have received them
+	w.counts.events.Add(uint64(events)) // count the events before any client can receive them
 	w.counts.responses.Add(uint64(len(outs)))
 	for _, s := range w.touched {
 		s.sink.Outs(s.batch)
 		w.spare = append(w.spare, base.Emptied(s.batch))
-		unbatched += min(s.most, watchPauseEvents)
-		s.batch, s.most = nil, 0
+		unbatched += min(s.maxEvents, watchPauseEvents)
+		s.batch, s.maxEvents = nil, 0
 	}
 	w.touched = base.Emptied(w.touched)
 	if len(w.spare) > spareBatches {
@@ -132,8 +132,8 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 	return unbatched
 }
 
-// sent updates which streams are behind, by the same rule as the hub.
-func (w *Watches) sent(id watchhub.StreamID, bytes int, now base.Instant) {
+// onSent records that a stream has sent some bytes, and updates whether it is behind, by the same rule as the hub.
+func (w *Watches) onSent(id watchhub.StreamID, bytes int, now base.Instant) {
 	s := w.streams[id]
 	if s == nil {
 		return
@@ -151,7 +151,7 @@ func (w *Watches) endStalled(now base.Instant) {
 	for _, s := range w.streams {
 		if s.unsent > 0 && now.Sub(s.progress) >= watchStall {
 			s.sink.End(errStalled)
-			s.progress = now // it is closed soon
+			s.progress = now // do not end the stream again while it closes
 			ended++
 		}
 	}
@@ -168,15 +168,15 @@ const spareBatches = 128
 
 // endStreams ends all streams when the node stops. The mailbox is closed by then.
 func (w *Watches) endStreams() {
-	for _, it := range w.in.take().items {
+	for _, it := range w.mailbox.take().items {
 		if it.do != nil {
-			it.do(w.hub) // it may open a stream
+			it.do(w.hub) // a pending request may open a stream, which must be ended too
 		}
 	}
 	for _, s := range w.streams {
 		s.sink.End(base.ErrStopped)
 	}
-	for id := range w.asks {
+	for id := range w.pending {
 		w.forget(id)
 	}
 }

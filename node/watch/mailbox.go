@@ -12,15 +12,15 @@ import (
 // range are merged, so that many writes are one step. If the loop is so far behind that the mailbox exceeds its limit,
 // events are dropped: the hub sees a gap, and reads them from the store.
 type mailbox struct {
-	mu     sync.Mutex
-	room   sync.Cond
-	mail   mail
-	spare  mail
-	bytes  int  // of its events
-	asked  int  // number of client requests in it
-	held   bool // applied changes and sent bytes do not wake the loop: it is running, or takes them after its pause
-	due    bool // such input has arrived meanwhile
-	closed bool
+	mu       sync.Mutex
+	room     sync.Cond
+	mail     mail
+	spare    mail
+	bytes    int  // size of the queued events
+	requests int  // number of queued client requests
+	held     bool // the loop is running or pausing, so applied changes and sent bytes do not wake it
+	due      bool // applied changes or sent bytes have arrived since the last take
+	closed   bool
 
 	signal chan struct{} // capacity 1: there is mail
 }
@@ -60,16 +60,17 @@ func (m *mailbox) applied(a *watchhub.Applied) {
 		size += watchhub.WatchEventBytes + len(e.Key) + len(e.Wire) + len(e.WithPrev)
 	}
 	m.wakeUnlessHeld()
-	i, before := m.mail.last[a.Range]
+	i, hasPrevious := m.mail.last[a.Range]
 	if m.bytes+size > watchMailboxBytes && size > 0 {
 		a.From, a.Events, size = a.Next, nil, 0
-		if before {
-			m.mail.items[i].applied = a // its events are before the gap, and can be read from the store as well
+		if hasPrevious {
+			// Replace the range's previous report. Its events precede the gap, and can be read from the store too.
+			m.mail.items[i].applied = a
 			return
 		}
 	}
 	m.bytes += size
-	if before && follows(m.mail.items[i].applied, a) {
+	if hasPrevious && follows(m.mail.items[i].applied, a) {
 		old := m.mail.items[i].applied
 		old.Events, old.Next, old.Compacted = append(old.Events, a.Events...), a.Next, a.Compacted
 		return
@@ -85,8 +86,8 @@ func follows(old, a *watchhub.Applied) bool {
 		desc.SameSpan(a.Descriptor, old.Descriptor)
 }
 
-// gone adds the removal of a range's replica.
-func (m *mailbox) gone(id base.RangeID) {
+// replicaRemoved adds the removal of a range's replica.
+func (m *mailbox) replicaRemoved(id base.RangeID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -101,7 +102,7 @@ func (m *mailbox) gone(id base.RangeID) {
 func (m *mailbox) waitForRoom() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for m.asked >= watchMailboxAsks && !m.closed {
+	for m.requests >= maxMailboxRequests && !m.closed {
 		m.room.Wait()
 	}
 	return !m.closed
@@ -114,7 +115,7 @@ func (m *mailbox) do(f func(*watchhub.Hub)) bool {
 	if m.closed {
 		return false
 	}
-	m.asked++
+	m.requests++
 	m.mail.items = append(m.mail.items, item{do: f})
 	m.wake()
 	return true
@@ -148,22 +149,22 @@ func (m *mailbox) wake() {
 	}
 }
 
-// take returns the mail, which belongs to the loop until the next take. Until open, applied changes and sent bytes do
-// not wake the loop.
+// take returns the mail, which belongs to the loop until the next take. Until the loop calls open, applied changes and
+// sent bytes do not wake it.
 func (m *mailbox) take() mail {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	took := m.mail
+	taken := m.mail
 	select {
-	case <-m.signal: // for the mail that is taken now
+	case <-m.signal: // consume the signal for the mail that is taken now
 	default:
 	}
 	m.spare.items = base.Emptied(m.spare.items)
 	clear(m.spare.last)
 	clear(m.spare.sent)
-	m.mail, m.spare, m.bytes, m.asked, m.held, m.due = m.spare, took, 0, 0, true, false
+	m.mail, m.spare, m.bytes, m.requests, m.held, m.due = m.spare, taken, 0, 0, true, false
 	m.room.Broadcast()
-	return took
+	return taken
 }
 
 // open lets all input wake the loop again. Input that has arrived meanwhile wakes it at once.

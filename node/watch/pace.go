@@ -6,30 +6,32 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A response costs a node about the same with one event as with thirty: a sender, gRPC's writer of the connection, a
-// system call. So after a step that sent to many streams, the loop pauses for as long as it would take to send each of
-// them its events one by one, and sends what is applied meanwhile in one response. With few watches or few writes, that
-// is shorter than the shortest pause, and events are sent at once. If events arrive faster than they could be sent one
-// by one, each pause gathers more than the one before, up to a limit. Requests of clients and their answers do not wait
-// for a pause.
+// A response costs a node about the same with one event as with thirty, because most of the cost is in waking the
+// sending goroutine and gRPC's writer, and in a system call. So the loop batches events under load. After each step, it
+// pauses for as long as it would take to send the step's events in one response each. Events that are applied during
+// the pause then share a response.
+//
+// With few watches or few writes, the pause is below minPause and is skipped, so events are sent at once. If events
+// arrive faster than they could be sent individually, each pause is longer than the previous one, up to maxPause.
+// Client requests and their responses never wait for a pause.
 
 // pace decides when the loop pauses.
 type pace struct {
 	until base.Instant
 }
 
-// next returns, after a step at now, when to step again (0: no timer), and whether applied changes wake the loop
-// earlier. unbatched is the number of responses if the events of the step had been sent one by one, and hub is when the
-// hub wants to be stepped.
-func (p *pace) next(now base.Instant, unbatched int, hub base.Instant) (wake base.Instant, open bool) {
-	if d := time.Duration(unbatched) * watchSendCost; d >= watchPauseLeast {
-		p.until = max(p.until, now.Add(min(d, watchPauseMost)))
+// next is called after each step. It returns when to step again, or 0 if no timer is needed, and whether applied
+// changes may wake the loop earlier. unbatched is the result of Watches.send, and hubWake is when the hub wants its
+// next step.
+func (p *pace) next(now base.Instant, unbatched int, hubWake base.Instant) (wake base.Instant, open bool) {
+	if d := time.Duration(unbatched) * watchSendCost; d >= minPause {
+		p.until = max(p.until, now.Add(min(d, maxPause)))
 	}
 	switch {
 	case p.until <= now:
-		return hub, true
-	case hub == 0 || p.until < hub:
+		return hubWake, true
+	case hubWake == 0 || p.until < hubWake:
 		return p.until, false
 	}
-	return hub, false
+	return hubWake, false
 }

@@ -15,7 +15,7 @@ func unbatched(d time.Duration) int { return int(d / watchSendCost) }
 func TestPauseDependsOnResponses(t *testing.T) {
 	const (
 		start = base.Instant(time.Hour)
-		most  = watchPauseMost
+		most  = maxPause
 		half  = most / 2
 	)
 	var p pace
@@ -28,7 +28,7 @@ func TestPauseDependsOnResponses(t *testing.T) {
 		open      bool
 	}{
 		{"no pause after one response", 0, 1, 0, 0, true},
-		{"no pause after a few responses", 0, unbatched(watchPauseLeast) - 1, 0, 0, true},
+		{"no pause after a few responses", 0, unbatched(minPause) - 1, 0, 0, true},
 		{"no pause: the hub is stepped when it is due", 0, 1, half, half, true},
 		{"pause after many responses", 0, unbatched(half), 0, half, false},
 		{"pause continues after a client request", time.Millisecond, 0, 0, half, false},
@@ -88,7 +88,7 @@ func TestMailboxDuringPause(t *testing.T) {
 	apply()
 	m.sent(1, WatchSentBytes)
 	expectWoken("applied events and sent bytes, in a pause", false)
-	m.gone(theRange)
+	m.replicaRemoved(theRange)
 	expectWoken("removed replica, in a pause", true)
 	m.do(func(*watchhub.Hub) {})
 	expectWoken("client request, in a pause", true)
@@ -113,8 +113,8 @@ func TestMailboxDuringPause(t *testing.T) {
 func TestManyStreamsGetAllEvents(t *testing.T) {
 	w := start(t)
 	const n = 200
-	streams := unbatched(watchPauseLeast) + 1
-	w.r.write("first")
+	streams := unbatched(minPause) + 1
+	w.fakeRange.write("first")
 	var sinks []*sink
 	for range streams {
 		s, to := w.open(t, 1)
@@ -128,7 +128,7 @@ func TestManyStreamsGetAllEvents(t *testing.T) {
 	defer wg.Wait()
 	wg.Go(func() {
 		for range n {
-			w.OnEvents(applied(w.r.write("k")))
+			w.OnEvents(applied(w.fakeRange.write("k")))
 		}
 	})
 	s, late := w.open(t, 1) // while events arrive
@@ -148,10 +148,10 @@ func TestManyStreamsGetAllEvents(t *testing.T) {
 	wg.Wait()
 
 	const rounds = 20
-	least := time.Duration(streams) * watchSendCost // of the pause after each round
+	least := time.Duration(streams) * watchSendCost // minimum pause after each round
 	began := time.Now()
 	for i := range rounds {
-		w.OnEvents(applied(w.r.write("k")))
+		w.OnEvents(applied(w.fakeRange.write("k")))
 		for _, to := range sinks {
 			check(to, n+2+i, 1)
 		}

@@ -32,7 +32,7 @@ func TestQueuesOfAllStreamsAreLimited(t *testing.T) {
 		w.OnEvents(position(1))
 		synctest.Wait()
 		for range events {
-			w.OnEvents(applied(w.r.write(strings.Repeat("k", eventBytes))))
+			w.OnEvents(applied(w.fakeRange.write(strings.Repeat("k", eventBytes))))
 		}
 		time.Sleep(watchStall / 2)
 		total := 0

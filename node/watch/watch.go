@@ -1,6 +1,6 @@
-// Package watch runs the watches of a node (docs/rfc/0005-watch.md). The stepped hub of meta/watchhub makes the
-// decisions. This package adds the goroutine that steps it (loop.go), a mailbox that never blocks the replicas that
-// apply entries (mailbox.go), goroutines that answer the hub's requests (ask.go), and the streams of clients.
+// Package watch runs the watches of a node (docs/rfc/0005-watch.md). The hub, a state machine in meta/watchhub, makes
+// the decisions. This package adds the goroutine that steps the hub (loop.go), a mailbox that never blocks the replicas
+// that apply entries (mailbox.go), goroutines that answer the hub's requests (ask.go), and the streams of clients.
 package watch
 
 import (
@@ -30,7 +30,7 @@ type Ranges interface {
 // Config configures Watches.
 type Config struct {
 	Ranges Ranges
-	// Subscribe starts or ends the reports of this node's replica of a range. It must not block.
+	// Subscribe tells this node's replica of a range to start or stop reporting its events. It must not block.
 	Subscribe func(watchhub.Subscription)
 	Now       func() base.Instant
 	Seed      uint64
@@ -58,15 +58,15 @@ type Sink interface {
 
 // Watches runs all watches of a node.
 type Watches struct {
-	cfg Config
-	in  *mailbox
-	ids atomic.Uint64 // of streams
+	cfg          Config
+	mailbox      *mailbox
+	lastStreamID atomic.Uint64
 
 	hub     *watchhub.Hub // this and the following fields belong to the loop
 	streams map[watchhub.StreamID]*stream
-	asks    map[uint64]context.CancelFunc
-	touched []*stream
-	spare   [][]watchhub.Out
+	pending map[uint64]context.CancelFunc
+	touched []*stream        // streams with responses in the current step
+	spare   [][]watchhub.Out // empty batches, for reuse
 
 	counts counts
 	ctx    context.Context
@@ -84,8 +84,8 @@ func New(cfg Config) (*Watches, error) {
 		return nil, fmt.Errorf("watch: %w", err)
 	}
 	w := &Watches{
-		cfg: cfg, in: newMailbox(), hub: watchhub.NewHub(hc), streams: make(map[watchhub.StreamID]*stream),
-		asks: make(map[uint64]context.CancelFunc),
+		cfg: cfg, mailbox: newMailbox(), hub: watchhub.NewHub(hc), streams: make(map[watchhub.StreamID]*stream),
+		pending: make(map[uint64]context.CancelFunc),
 	}
 	w.ctx, w.cancel = context.WithCancel(context.Background())
 	return w, nil
@@ -96,16 +96,16 @@ func (w *Watches) Start() { w.wg.Go(w.run) }
 
 // Stop ends all streams and waits for all goroutines.
 func (w *Watches) Stop() {
-	w.in.close()
+	w.mailbox.close()
 	w.cancel()
 	w.wg.Wait()
 }
 
 // OnEvents reports what this node's replica of a range has applied. It does not block.
-func (w *Watches) OnEvents(a watchhub.Applied) { w.in.applied(&a) }
+func (w *Watches) OnEvents(a watchhub.Applied) { w.mailbox.applied(&a) }
 
 // OnReplicaRemoved reports that this node's replica of a range was removed.
-func (w *Watches) OnReplicaRemoved(id base.RangeID) { w.in.gone(id) }
+func (w *Watches) OnReplicaRemoved(id base.RangeID) { w.mailbox.replicaRemoved(id) }
 
 // Stream is a stream of watches. Its methods may be called from any goroutine. Create, Cancel and Progress block while
 // too many requests are pending on the node, so a Sink must not call them.
@@ -120,23 +120,23 @@ type Stream interface {
 
 // stream implements Stream.
 type stream struct {
-	w    *Watches
-	id   watchhub.StreamID
-	sink Sink
+	owner *Watches
+	id    watchhub.StreamID
+	sink  Sink
 
-	batch   []watchhub.Out // responses of the current step; this and the following fields belong to the loop
-	most    int            // highest number of events in a response of the batch
-	watches int64
-	unsent  int  // bytes that were not reported as sent
-	behind  bool // unsent has exceeded the limit
+	batch     []watchhub.Out // responses of the current step; this and the following fields belong to the loop
+	maxEvents int            // highest number of events in a response of the batch
+	watches   int64
+	unsent    int  // bytes that were not reported as sent
+	behind    bool // unsent has exceeded the limit
 
 	progress base.Instant // when bytes were last reported as sent, or there were none to send
 }
 
 // Open creates a stream. It returns base.ErrStopped when the node stops.
 func (w *Watches) Open(sink Sink) (Stream, error) {
-	s := &stream{w: w, id: watchhub.StreamID(w.ids.Add(1)), sink: sink}
-	ok := w.in.do(func(h *watchhub.Hub) {
+	s := &stream{owner: w, id: watchhub.StreamID(w.lastStreamID.Add(1)), sink: sink}
+	ok := w.mailbox.do(func(h *watchhub.Hub) {
 		w.streams[s.id] = s
 		w.counts.streams.Add(1)
 		h.Open(s.id)
@@ -164,26 +164,26 @@ func (s *stream) Progress() {
 
 // request passes a client's request to the hub, once the mailbox has room.
 func (s *stream) request(f func(*watchhub.Hub)) {
-	if s.w.in.waitForRoom() {
-		s.w.in.do(f)
+	if s.owner.mailbox.waitForRoom() {
+		s.owner.mailbox.do(f)
 	}
 }
 
-// Sent reports that bytes of the responses that the sink got are on their way to the client.
-func (s *stream) Sent(bytes int) { s.w.in.sent(s.id, bytes) }
+// Sent reports that the sink has passed this many bytes of responses on to the client.
+func (s *stream) Sent(bytes int) { s.owner.mailbox.sent(s.id, bytes) }
 
 // Close ends the stream. The sink may still get responses, which it can discard.
 func (s *stream) Close() {
-	s.w.in.do(func(h *watchhub.Hub) {
-		if s.w.streams[s.id] == nil {
+	s.owner.mailbox.do(func(h *watchhub.Hub) {
+		if s.owner.streams[s.id] == nil {
 			return
 		}
 		h.CloseStream(s.id)
-		delete(s.w.streams, s.id)
-		s.w.counts.streams.Add(-1)
-		s.w.counts.watches.Add(-s.watches)
+		delete(s.owner.streams, s.id)
+		s.owner.counts.streams.Add(-1)
+		s.owner.counts.watches.Add(-s.watches)
 		if s.behind {
-			s.w.counts.behind.Add(-1)
+			s.owner.counts.behind.Add(-1)
 		}
 	})
 }

@@ -163,20 +163,20 @@ func (s *sink) events(t *testing.T, n int) (revs []base.Revision) {
 
 type world struct {
 	*Watches
-	r             *fakeRange
+	fakeRange     *fakeRange
 	subscriptions chan watchhub.Subscription
 }
 
 func start(t *testing.T) *world {
 	t.Helper()
 	w := &world{
-		r:             &fakeRange{more: make(chan struct{}), failed: make(chan struct{}, 1)},
+		fakeRange:     &fakeRange{more: make(chan struct{}), failed: make(chan struct{}, 1)},
 		subscriptions: make(chan watchhub.Subscription, 100),
 	}
 	began := time.Now()
 	var err error
 	w.Watches, err = New(Config{
-		Ranges:    w.r,
+		Ranges:    w.fakeRange,
 		Subscribe: func(x watchhub.Subscription) { w.subscriptions <- x },
 		Now:       func() base.Instant { return base.Instant(time.Since(began)) + 1 },
 		Seed:      1,
@@ -196,7 +196,7 @@ func (w *world) settle(t *testing.T) {
 	t.Helper()
 	for range 2 {
 		done := make(chan struct{})
-		if !w.in.do(func(*watchhub.Hub) { close(done) }) {
+		if !w.mailbox.do(func(*watchhub.Hub) { close(done) }) {
 			t.Fatal("the loop has stopped")
 		}
 		<-done
@@ -232,8 +232,8 @@ func (w *world) checkCounts(t *testing.T, streams, watches int) {
 // is removed.
 func TestWatchSwitchesSources(t *testing.T) {
 	w := start(t)
-	w.r.write("a")
-	w.r.write("b")
+	w.fakeRange.write("a")
+	w.fakeRange.write("b")
 	s, to := w.open(t, 1)
 	expect := func(source string, want ...base.Revision) {
 		t.Helper()
@@ -246,10 +246,10 @@ func TestWatchSwitchesSources(t *testing.T) {
 		t.Errorf("got subscription %+v, want one for the events of %s", x, theRange)
 	}
 	w.OnEvents(position(3))
-	w.OnEvents(applied(w.r.write("c")))
+	w.OnEvents(applied(w.fakeRange.write("c")))
 	expect("the local replica", 3)
 	w.OnReplicaRemoved(theRange)
-	w.r.write("d")
+	w.fakeRange.write("d")
 	expect("a remote replica", 4)
 	w.checkCounts(t, 1, 1)
 	if c := w.Counts(); c.Events != 4 || c.Pulls == 0 {
@@ -266,16 +266,16 @@ func TestWatchSwitchesSources(t *testing.T) {
 
 func TestFailedRequestIsRetried(t *testing.T) {
 	w := start(t)
-	w.r.write("a")
-	w.r.setErr(errors.New("the range has no leader"))
+	w.fakeRange.write("a")
+	w.fakeRange.setErr(errors.New("the range has no leader"))
 	to := newSink()
 	s, err := w.Open(to)
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.Create(7, watchhub.Spec{Keyspace: theKeyspace, From: 1})
-	<-w.r.failed
-	w.r.setErr(nil)
+	<-w.fakeRange.failed
+	w.fakeRange.setErr(nil)
 	if o := to.next(t); o.Kind != watchhub.Created || o.Watch != 7 {
 		t.Errorf("got response %+v, want Created for watch 7", o)
 	}
@@ -286,8 +286,8 @@ func TestStreamEndsWhenKeyspaceIsDropped(t *testing.T) {
 	w := start(t)
 	s, to := w.open(t, 0)
 	dropped := &base.KeyspaceDropped{Keyspace: theKeyspace}
-	w.r.setErr(fmt.Errorf("read changes: %w", dropped))
-	w.r.write("a") // ends the pending pull
+	w.fakeRange.setErr(fmt.Errorf("read changes: %w", dropped))
+	w.fakeRange.write("a") // ends the pending pull
 	if err := <-to.ended; !errors.Is(err, dropped) {
 		t.Errorf("stream ended with %v, want %v", err, dropped)
 	}
@@ -315,7 +315,7 @@ func TestStopEndsStreams(t *testing.T) {
 	s.Progress()
 	s.Sent(1)
 	s.Close()
-	w.OnEvents(applied(w.r.write("a")))
+	w.OnEvents(applied(w.fakeRange.write("a")))
 	w.OnReplicaRemoved(theRange)
 	if _, err := w.Open(newSink()); !errors.Is(err, base.ErrStopped) {
 		t.Errorf("Open after Stop: got error %v, want %v", err, base.ErrStopped)
@@ -330,7 +330,7 @@ func TestSlowStreamIsBehind(t *testing.T) {
 	large := string(make([]byte, watchhub.WatchResponseBytes))
 	bytes := 0
 	for range watchhub.WatchStreamBytes / watchhub.WatchResponseBytes {
-		w.OnEvents(applied(w.r.write(large)))
+		w.OnEvents(applied(w.fakeRange.write(large)))
 		bytes += to.next(t).Bytes
 	}
 	expectBehind := func(want int) {
@@ -344,7 +344,7 @@ func TestSlowStreamIsBehind(t *testing.T) {
 	s.Sent(bytes/2 - watchhub.WatchResponseBytes)
 	s.Sent(2 * watchhub.WatchResponseBytes)
 	expectBehind(0)
-	w.OnEvents(applied(w.r.write(large)))
+	w.OnEvents(applied(w.fakeRange.write(large)))
 	to.events(t, 1)
 	s.Close()
 }
@@ -353,23 +353,23 @@ func TestSlowStreamIsBehind(t *testing.T) {
 // later. The watch still gets each event once, in order.
 func TestFullMailboxDropsEvents(t *testing.T) {
 	w := start(t)
-	w.r.write("a")
+	w.fakeRange.write("a")
 	_, to := w.open(t, 1)
 	to.events(t, 1)
 	w.OnEvents(position(2))
 	release := make(chan struct{})
-	w.in.do(func(*watchhub.Hub) { <-release }) // blocks the loop
+	w.mailbox.do(func(*watchhub.Hub) { <-release }) // blocks the loop
 	const n = 5000
 	most := 0
 	for range n {
-		e := w.r.write("k")
-		w.in.mu.Lock()
-		w.in.bytes += watchMailboxBytes / 1000 // pretend that the event is large
-		w.in.mu.Unlock()
+		e := w.fakeRange.write("k")
+		w.mailbox.mu.Lock()
+		w.mailbox.bytes += watchMailboxBytes / 1000 // pretend that the event is large
+		w.mailbox.mu.Unlock()
 		w.OnEvents(applied(e))
-		w.in.mu.Lock()
-		most = max(most, len(w.in.mail.items))
-		w.in.mu.Unlock()
+		w.mailbox.mu.Lock()
+		most = max(most, len(w.mailbox.mail.items))
+		w.mailbox.mu.Unlock()
 	}
 	pulls := w.Counts().Pulls
 	close(release)
@@ -396,15 +396,15 @@ func TestRequestsWaitForRoom(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := &stream{w: &Watches{in: newMailbox()}}
+				s := &stream{owner: &Watches{mailbox: newMailbox()}}
 				go func() {
-					for range watchMailboxAsks + 1 {
+					for range maxMailboxRequests + 1 {
 						request(s)
 					}
 				}()
-				for _, want := range []int{watchMailboxAsks, 1} {
+				for _, want := range []int{maxMailboxRequests, 1} {
 					synctest.Wait()
-					if got := len(s.w.in.take().items); got != want {
+					if got := len(s.owner.mailbox.take().items); got != want {
 						t.Errorf("got %d requests in the mailbox, want %d", got, want)
 					}
 				}
