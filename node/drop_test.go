@@ -29,7 +29,7 @@ func TestDroppedRangeDoesNotReturn(t *testing.T) {
 			Name:      "jobs",
 			Placement: &metapb.PlacementPolicy{Replicas: 1},
 		})
-		if status.Code(err) == codes.AlreadyExists { // by an attempt with an ambiguous result
+		if status.Code(err) == codes.AlreadyExists { // created by an earlier attempt with an ambiguous result
 			return nil
 		}
 		return err

@@ -60,7 +60,7 @@ func TestKeyspaceIsCreatedWithAllReplicasWhileOneNodeFails(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), base.RequestTimeout)
 			defer cancel()
 			_, err := keyspaces.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name})
-			if status.Code(err) == codes.AlreadyExists { // by an attempt with an ambiguous result
+			if status.Code(err) == codes.AlreadyExists { // created by an earlier attempt with an ambiguous result
 				return nil
 			}
 			return err

@@ -91,7 +91,7 @@ func TestRESTFollowsEvents(t *testing.T) {
 	c := newTestCluster(t, 1, Config{StopTimeout: time.Minute})
 	c.startAll()
 	follow := func(lastID string) *bufio.Reader {
-		// needs no quorum
+		// This request needs no quorum, so it is not retried.
 		resp := c.openREST("GET events?filter.kinds=KIND_CALLED", "", "Accept",
 			"text/event-stream", "Last-Event-ID", lastID)
 		t.Cleanup(func() { _ = resp.Body.Close() })

@@ -153,7 +153,7 @@ func (c *testCluster) load(
 		wg.Go(func() {
 			for {
 				var answer metadata.MD
-				// As etcd's client does.
+				// Wait until the connection is ready, as etcd's client does.
 				certificate, err := put(ctx, conn, grpc.Trailer(&answer), grpc.WaitForReady(true))
 				switch {
 				case ctx.Err() != nil:
@@ -295,7 +295,7 @@ func (c *testCluster) wantWaiting(i int, text string) {
 func TestJoinByToken(t *testing.T) {
 	t.Parallel()
 	c := newTestCluster(t, 1, Config{Security: authn.Options{Secure: true}})
-	// too long for the address of a socket
+	// Make the store's path too long for the address of a Unix socket.
 	c.cfgs[0].StoreDir = filepath.Join(c.cfgs[0].StoreDir, strings.Repeat("long", 30))
 	c.startAll()
 	for name, want := range map[string]fs.FileMode{

@@ -109,7 +109,7 @@ func TestTraces(t *testing.T) {
 	admin := clusterpb.NewClusterClient(c.dial(0, insecure.NewCredentials()))
 	drain := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DRAIN, Nodes: []uint64{1}}
 	c.eventually("the spans of an operation", func() error {
-		// refused until the ranges have their replicas
+		// The operation is refused until the ranges have their replicas.
 		_, _ = admin.StartOperation(t.Context(), &clusterpb.StartOperationRequest{Operation: drain})
 		return spans.find("", "operation drain > running")
 	})

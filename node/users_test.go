@@ -339,7 +339,7 @@ func TestAuthEnableOnPlainConnections(t *testing.T) {
 	}
 	open, kept, lost := watch(nameless, "a"), watch(app, "a"), watch(app, "b")
 
-	// After an attempt that timed out.
+	// ErrUserEmpty means that an earlier attempt has enabled authentication, although it timed out.
 	if err := errorOf(ctx, c, a.AuthEnable, &pb.AuthEnableRequest{}); err != rpctypes.ErrUserEmpty {
 		check(t, err)
 	}
@@ -539,7 +539,7 @@ func TestLimitsAndAudit(t *testing.T) {
 	})
 
 	limit(&accesspb.Limits{BytesPerSecond: proto.Uint64(1)})
-	// takes the bytes of three hours, whether or not it is repeated
+	// This write uses up the budget of three hours, whether or not it is repeated.
 	_ = c.do(app, clientv3.OpPut("k", strings.Repeat("secret value", 1000)))
 	wantError(t, c.do(app, clientv3.OpGet("k")), "too many requests")
 	c.awaitPut(alice)

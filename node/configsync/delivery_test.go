@@ -29,7 +29,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// database takes any settings that do not contain its word.
+// database is a receiver that accepts all settings except those that contain the string refuses.
 type database struct {
 	refuses string
 
@@ -68,18 +68,18 @@ func (db *database) set(f func()) {
 // node is a Delivery with two databases, in a cluster whose document "db" has the given versions.
 type node struct {
 	*Delivery
-	t        *testing.T
-	versions []string
-	a, b     *database
-	revision int64
+	t                 *testing.T
+	versions          []string
+	firstDB, secondDB *database
+	revision          int64
 }
 
 func startNode(t *testing.T, dir string, versions ...string) *node {
-	n := &node{t: t, versions: versions, a: &database{}, b: &database{refuses: "bad"}}
+	n := &node{t: t, versions: versions, firstDB: &database{}, secondDB: &database{refuses: "bad"}}
 	n.Delivery = New(Config{Incarnation: 1, StoreDir: dir, Host: n, Sys: n, Logger: slog.New(slog.DiscardHandler),
 		Receivers: []Receiver{
-			{Document: "db", Group: "a", Configurable: n.a},
-			{Document: "db", Group: "b", Configurable: n.b},
+			{Document: "db", Group: "a", Configurable: n.firstDB},
+			{Document: "db", Group: "b", Configurable: n.secondDB},
 		}})
 	n.Start()
 	t.Cleanup(n.Stop)
@@ -113,10 +113,10 @@ func (n *node) tell(version, op uint64) *metapb.DocumentStatus {
 
 func (n *node) want(a, b string) {
 	n.t.Helper()
-	n.a.set(func() {
-		n.b.set(func() {
-			if n.a.settings != a || n.b.settings != b {
-				n.t.Errorf("settings: got %s and %s, want %s and %s", n.a.settings, n.b.settings, a, b)
+	n.firstDB.set(func() {
+		n.secondDB.set(func() {
+			if n.firstDB.settings != a || n.secondDB.settings != b {
+				n.t.Errorf("settings: got %s and %s, want %s and %s", n.firstDB.settings, n.secondDB.settings, a, b)
 			}
 		})
 	})
@@ -130,9 +130,9 @@ func TestRefusedVersionIsNotHalfApplied(t *testing.T) {
 			t.Errorf("got %v, want v1 and a refusal", s)
 		}
 		n.want(`{"x":1}`, `{"x":2}`)
-		calls := n.b.calls
-		if time.Sleep(time.Minute); n.tell(2, 7).Refusal == "" || n.b.calls != calls {
-			t.Errorf("got %d more calls, want the refusal to stand", n.b.calls-calls)
+		calls := n.secondDB.calls
+		if time.Sleep(time.Minute); n.tell(2, 7).Refusal == "" || n.secondDB.calls != calls {
+			t.Errorf("got %d more calls, want the refusal to stand", n.secondDB.calls-calls)
 		}
 		if s := n.tell(1, 0); s.Version != 1 || s.Refusal+s.Pending != "" {
 			t.Errorf("after the rollback: got %v, want v1", s)
@@ -144,11 +144,11 @@ func TestRollbackReachesDatabaseThatWasAhead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, t.TempDir(), "x: 1", "x: 2")
 		n.tell(1, 0)
-		n.b.set(func() { n.b.busy = true })
+		n.secondDB.set(func() { n.secondDB.busy = true })
 		if s := n.tell(2, 7); s.Version != 1 || s.Pending == "" || s.Refusal != "" {
 			t.Errorf("got %v, want v1 with v2 pending", s)
 		}
-		n.b.set(func() { n.b.busy = false })
+		n.secondDB.set(func() { n.secondDB.busy = false })
 		n.tell(1, 0)
 		n.want(`{"x":1}`, `{"x":1}`)
 	})
@@ -162,7 +162,7 @@ func TestFirstVersionIsRolledBackAfterRestart(t *testing.T) {
 		first.tell(1, 7)
 		first.Stop()
 		n := startNode(t, dir, "x: 1")
-		n.a.set(func() { n.a.settings = first.a.settings })
+		n.firstDB.set(func() { n.firstDB.settings = first.firstDB.settings })
 		n.tell(0, 0)
 		n.want("{}", "{}")
 	})
@@ -171,7 +171,7 @@ func TestFirstVersionIsRolledBackAfterRestart(t *testing.T) {
 func TestRefusalOfRunningDatabaseConcernsOnlyRollout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, t.TempDir(), "x: 1", "x: 2")
-		n.a.set(func() { n.a.verdict.Refusal = "does not start" })
+		n.firstDB.set(func() { n.firstDB.verdict.Refusal = "does not start" })
 		if s := n.tell(2, 7); s.Refusal != "does not start" {
 			t.Errorf("got %v, want the refusal", s)
 		}
@@ -212,8 +212,8 @@ func TestStartWithSysSkipsStoredVersion(t *testing.T) {
 		n.tell(1, 0)
 		n.Stop()
 		n = startNode(t, dir, "x: 1", "x: 2")
-		if n.tell(2, 0); n.a.calls != 1 {
-			t.Errorf("got %d calls, want only the one for v2", n.a.calls)
+		if n.tell(2, 0); n.firstDB.calls != 1 {
+			t.Errorf("got %d calls, want only the one for v2", n.firstDB.calls)
 		}
 	})
 }
@@ -264,8 +264,8 @@ func TestReportsHideSecrets(t *testing.T) {
 		time.Sleep(inspectInterval + time.Second) // a stable version is tried again
 		n.want(`{"key":"hun\"ter2"}`, `{"key":"hun\"ter2"}`)
 
-		n.a.set(func() {
-			n.a.verdict = shard.Verification{
+		n.firstDB.set(func() {
+			n.firstDB.verdict = shard.Verification{
 				Differences: map[string]string{"key": "older password"},
 				Problem:     `hun"ter2 is wrong`,
 			}
@@ -281,10 +281,12 @@ func TestReportsHideSecrets(t *testing.T) {
 func TestReportHasCommonFeaturesAndErrorRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, t.TempDir(), "x: 1")
-		n.a.set(func() { n.a.verdict = shard.Verification{Features: []string{"f", "g"}, Requests: 1000, Errors: 500} })
-		n.b.set(func() { n.b.verdict.Features = []string{"g", "h"} })
+		n.firstDB.set(func() {
+			n.firstDB.verdict = shard.Verification{Features: []string{"f", "g"}, Requests: 1000, Errors: 500}
+		})
+		n.secondDB.set(func() { n.secondDB.verdict.Features = []string{"g", "h"} })
 		n.tell(1, 0)
-		n.a.set(func() { n.a.verdict.Requests, n.a.verdict.Errors = 1100, 510 })
+		n.firstDB.set(func() { n.firstDB.verdict.Requests, n.firstDB.verdict.Errors = 1100, 510 })
 		if s := n.tell(1, 0); fmt.Sprint(s.Features) != "[g]" || n.Report().ErrorRate != 0.1 {
 			t.Errorf("got %v, want the feature g, and an error rate of 0.1", n.Report())
 		}
@@ -426,8 +428,8 @@ func TestStableVersionWithSameSettingsCallsNoReceiver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, t.TempDir(), "x: 1", "{x: 1, overlays: {node=db2: {x: 2}}}")
 		n.tell(1, 0)
-		if s := n.tell(2, 0); s.Version != 2 || n.a.calls != 1 {
-			t.Errorf("got %v after %d calls, want v2 after one", s, n.a.calls)
+		if s := n.tell(2, 0); s.Version != 2 || n.firstDB.calls != 1 {
+			t.Errorf("got %v after %d calls, want v2 after one", s, n.firstDB.calls)
 		}
 	})
 }

@@ -33,8 +33,8 @@ import (
 type world struct {
 	reads, surveys atomic.Int64
 	failing        atomic.Bool  // reads fail
-	draining       atomic.Bool  // the node's record
-	events         atomic.Int64 // new in each survey
+	draining       atomic.Bool  // the node's record says that it is draining
+	events         atomic.Int64 // number of new events in each survey
 }
 
 func (w *world) Range(context.Context, base.KeyspaceID, *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -167,7 +167,7 @@ func TestHistorySurvivesRestart(t *testing.T) {
 		time.Sleep(time.Second)
 		c = w.start(dir)
 		defer c.Stop()
-		synctest.Wait() // for the history; an earlier page would have to connect again
+		synctest.Wait() // wait until the history is restored; a page opened earlier would have to connect again
 		frames := watch(t, c, time.Second)
 		for at, want := range map[time.Time]string{
 			before.Add(-45 * time.Minute): "active",

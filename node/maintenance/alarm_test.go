@@ -96,7 +96,7 @@ func expectAlarms(t *testing.T, name string, a *Alarms, req *pb.AlarmRequest, wa
 	}
 }
 
-// expectAdmit checks whether the node admits writes that add data, and others.
+// expectAdmit checks whether the node admits writes that add data, and writes that do not.
 func expectAdmit(t *testing.T, name string, a *Alarms, growing, other error) {
 	t.Helper()
 	if got := a.Admit(t.Context(), true); got != growing {
@@ -137,7 +137,7 @@ func TestAlarmRequests(t *testing.T) {
 }
 
 // Heartbeats bring the alarms late, and may bring them after a newer read.
-func TestOutdatedAlarmsDecideNothing(t *testing.T) {
+func TestAdmitIgnoresOutdatedAlarms(t *testing.T) {
 	s, list := &sys{}, &alarmList{}
 	a := NewAlarms(AlarmsConfig{Node: 1, Cluster: s, List: list})
 	list.SetAlarms([]*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}})
@@ -179,7 +179,7 @@ func TestReturningAlarmFailureIsLogged(t *testing.T) {
 		a.Start()
 		for range 2 {
 			s.fail(errors.New("no leader"))
-			time.Sleep(4 * quotaInterval) // in the bubble's time
+			time.Sleep(4 * quotaInterval) // on the simulated clock of synctest
 			synctest.Wait()
 			s.fail(nil)
 			time.Sleep(2 * quotaInterval)
@@ -203,7 +203,7 @@ func TestQuotaRaisesAlarm(t *testing.T) {
 		a.Start()
 		defer a.Stop()
 		nextCheck := func() {
-			time.Sleep(2 * quotaInterval) // in the bubble's time
+			time.Sleep(2 * quotaInterval) // on the simulated clock of synctest
 			synctest.Wait()
 		}
 		used.Store(100)

@@ -45,7 +45,7 @@ func TestCheckFindsDamage(t *testing.T) {
 	}
 	for name, c := range map[string]struct {
 		damage   func(*checkWorld)
-		findings []string // their beginnings, in order
+		findings []string // prefixes of the expected findings, in order
 	}{
 		"missing index entry": {func(w *checkWorld) { w.unlist(101) }, []string{
 			"INDEX shards r101 n0: the index does not list this range",
@@ -60,7 +60,7 @@ func TestCheckFindsDamage(t *testing.T) {
 			`TILING shards r101 n0: in the index, no range contains the keys from "p" to the end`,
 		}},
 		"index entry of an unknown range": {func(w *checkWorld) {
-			d := desc.Clone(w.of(101))
+			d := desc.Clone(w.descriptorOf(101))
 			d.RangeId, d.Start, d.End = 77, []byte("h"), []byte("k")
 			w.list(d)
 		}, []string{
@@ -68,25 +68,25 @@ func TestCheckFindsDamage(t *testing.T) {
 			`TILING shards r77 n0: in the index, two ranges contain the keys from "h"`,
 		}},
 		"outdated index entry": {func(w *checkWorld) {
-			w.become(101, func(d *metapb.RangeDescriptor) { d.Generation++ })
+			w.setDescriptor(101, func(d *metapb.RangeDescriptor) { d.Generation++ })
 		},
 			[]string{"INDEX shards r101 n0: the index is behind the range"}},
 		"index entry ahead of its range": {func(w *checkWorld) {
-			w.become(4, func(d *metapb.RangeDescriptor) { d.Generation-- })
+			w.setDescriptor(4, func(d *metapb.RangeDescriptor) { d.Generation-- })
 		},
 			[]string{"INDEX default r4 n0: the index is ahead of the range"}},
 		"outdated index entry of meta": {func(w *checkWorld) {
-			w.become(2, func(d *metapb.RangeDescriptor) { d.Generation++ })
+			w.setDescriptor(2, func(d *metapb.RangeDescriptor) { d.Generation++ })
 		},
 			[]string{"INDEX meta r2 n0: the index is behind the range"}},
 		"different descriptors at one generation": {func(w *checkWorld) {
-			w.become(101, func(d *metapb.RangeDescriptor) { d.NextReplicaId++ })
+			w.setDescriptor(101, func(d *metapb.RangeDescriptor) { d.NextReplicaId++ })
 		},
 			[]string{
 				"INDEX shards r101 n0: the index and the range have different descriptors with the same generation",
 			}},
 		"index entry of an unknown keyspace": {func(w *checkWorld) {
-			d := desc.Clone(w.of(101))
+			d := desc.Clone(w.descriptorOf(101))
 			d.RangeId, d.KeyspaceId = 77, 150
 			w.list(d)
 		}, []string{"INDEX ks150 r0 n0: the index lists 1 ranges of an unknown keyspace"}},
@@ -94,24 +94,26 @@ func TestCheckFindsDamage(t *testing.T) {
 			w.index[base.KeyspaceMeta][string(route.IndexKey(shards, []byte("c")))] = []byte{0xff}
 		}, []string{`INDEX meta r0 n0: cannot decode the index entry `}},
 		"index entry under another key": {func(w *checkWorld) {
-			k := string(route.DescriptorKey(w.of(101)))
+			k := string(route.DescriptorKey(w.descriptorOf(101)))
 			w.index[base.KeyspaceMeta][string(route.IndexKey(shards, []byte("o")))] = w.index[base.KeyspaceMeta][k]
 			delete(w.index[base.KeyspaceMeta], k)
 		}, []string{`INDEX shards r101 n0: the index lists a range under the end key "o"`}},
-		"gap between ranges": {func(w *checkWorld) { w.list(w.become(101, endAt("o"))); w.unlistEnd("p") }, []string{
-			`TILING shards r102 n0: according to the ranges, no range contains the keys from "o" to "p"`,
-			`TILING shards r102 n0: in the index, no range contains the keys from "o" to "p"`,
-		}},
-		"overlapping ranges": {func(w *checkWorld) { w.list(w.become(101, endAt("q"))); w.unlistEnd("p") }, []string{
-			`TILING shards r102 n0: according to the ranges, two ranges contain the keys from "p"`,
-			`TILING shards r102 n0: in the index, two ranges contain the keys from "p"`,
-		}},
+		"gap between ranges": {func(w *checkWorld) { w.list(w.setDescriptor(101, endAt("o"))); w.unlistEnd("p") },
+			[]string{
+				`TILING shards r102 n0: according to the ranges, no range contains the keys from "o" to "p"`,
+				`TILING shards r102 n0: in the index, no range contains the keys from "o" to "p"`,
+			}},
+		"overlapping ranges": {func(w *checkWorld) { w.list(w.setDescriptor(101, endAt("q"))); w.unlistEnd("p") },
+			[]string{
+				`TILING shards r102 n0: according to the ranges, two ranges contain the keys from "p"`,
+				`TILING shards r102 n0: in the index, two ranges contain the keys from "p"`,
+			}},
 		"unlisted range that overlaps another": {func(w *checkWorld) { w.add(99, shards, "h", "k"); w.unlist(99) },
 			[]string{
 				"INDEX shards r99 n0: the index does not list this range",
 				`TILING shards r99 n0: according to the ranges, two ranges contain the keys from "h"`,
 			}},
-		"root ends too early": {func(w *checkWorld) { w.become(1, endAt("x")) },
+		"root ends too early": {func(w *checkWorld) { w.setDescriptor(1, endAt("x")) },
 			[]string{`TILING root r1 n0: according to the ranges, no range contains the keys from "x" to the end`}},
 		"changed byte": {func(w *checkWorld) { w.write(101, 2, "gb", 7, "new valuf of b") },
 			[]string{
@@ -133,12 +135,12 @@ func TestCheckFindsDamage(t *testing.T) {
 			[]string{
 				"REPLICAS default r4 n1: ", "REPLICAS default r4 n2: ", "REPLICAS default r4 n3: "}},
 		"replica with an older generation": {func(w *checkWorld) {
-			old := desc.Clone(w.of(101))
+			old := desc.Clone(w.descriptorOf(101))
 			old.Generation--
 			w.ranges[101][3].desc = old
 		}, []string{"REPLICAS shards r101 n3: an up-to-date replica has an older generation"}},
 		"replica with another descriptor": {func(w *checkWorld) {
-			other := desc.Clone(w.of(101))
+			other := desc.Clone(w.descriptorOf(101))
 			other.NextReplicaId++
 			w.ranges[101][3].desc = other
 		}, []string{"REPLICAS shards r101 n3: replicas have different descriptors"}},
@@ -170,13 +172,13 @@ func (w *checkWorld) unlistEnd(end string) {
 // A split appears in the index a little later. The check reads the index again before it reports a difference.
 func TestCheckWaitsForIndex(t *testing.T) {
 	w := newCheckWorld(t)
-	left := w.become(101, func(d *metapb.RangeDescriptor) { d.End = []byte("k"); d.Generation++ })
+	left := w.setDescriptor(101, func(d *metapb.RangeDescriptor) { d.End = []byte("k"); d.Generation++ })
 	w.add(103, shards, "k", "p")
-	right := w.of(103)
+	right := w.descriptorOf(103)
 	old := desc.Clone(left)
 	old.End, old.Generation = []byte("p"), 3
 	w.list(old)
-	w.onLook = func(n int) {
+	w.onIndexRead = func(n int) {
 		if n == checkSnapshots-1 {
 			w.list(left)
 			w.list(right)
@@ -190,9 +192,9 @@ func TestCheckWaitsForIndex(t *testing.T) {
 
 func TestCheckFindsDecreasingGeneration(t *testing.T) {
 	w := newCheckWorld(t)
-	w.onLook = func(n int) {
+	w.onIndexRead = func(n int) {
 		if n == 2 {
-			d := desc.Clone(w.of(102))
+			d := desc.Clone(w.descriptorOf(102))
 			d.Generation--
 			w.list(d)
 		}
@@ -206,11 +208,11 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 	for name, change := range map[string]func(w *checkWorld){
 		"compacted": func(w *checkWorld) {
 			for _, c := range w.ranges[101] {
-				c.mark = 2
+				c.compacted = 2
 			}
 		},
 		"new descriptor": func(w *checkWorld) {
-			w.list(w.become(101, func(d *metapb.RangeDescriptor) { d.NextReplicaId++; d.Generation++ }))
+			w.list(w.setDescriptor(101, func(d *metapb.RangeDescriptor) { d.NextReplicaId++; d.Generation++ }))
 		},
 	} {
 		w := newCheckWorld(t)
@@ -235,7 +237,7 @@ func TestCheckComparesChangedRangeAgain(t *testing.T) {
 	w := newCheckWorld(t)
 	w.onChecksum = func(n base.NodeID, id base.RangeID, req *rangepb.ChecksumRequest) error {
 		if id == 101 && req.Revision > 0 {
-			w.list(w.become(101, func(d *metapb.RangeDescriptor) { d.Generation++ }))
+			w.list(w.setDescriptor(101, func(d *metapb.RangeDescriptor) { d.Generation++ }))
 		}
 		return nil
 	}
@@ -265,7 +267,7 @@ func TestCheckReportsUnreachableReplicas(t *testing.T) {
 	delete(w.ranges[101], 3)
 	w.expectCheck("a voter without a replica", &clusterpb.CheckRequest{},
 		"UNSEEN  r0 n3, 1 replicas: "+errNoReplica.Error())
-	w.list(w.become(101, func(d *metapb.RangeDescriptor) {
+	w.list(w.setDescriptor(101, func(d *metapb.RangeDescriptor) {
 		d.Replicas[2].Role = metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 		d.Generation++
 	}))

@@ -36,21 +36,21 @@ type checkWorld struct {
 	t       *testing.T
 	records []*metapb.KeyspaceRecord
 
-	mu     sync.Mutex
-	index  map[base.KeyspaceID]map[string][]byte // by the keyspace that holds it
-	ranges map[base.RangeID]map[base.NodeID]*copied
-	down   map[base.NodeID]string // unreachable nodes, with the reason
-	looks  int                    // number of reads of the index
+	mu         sync.Mutex
+	index      map[base.KeyspaceID]map[string][]byte // by the keyspace that holds it
+	ranges     map[base.RangeID]map[base.NodeID]*testReplica
+	down       map[base.NodeID]string // unreachable nodes, with the reason
+	indexReads int                    // number of reads of the index
 
-	onLook     func(look int)                                                  // called before each read of the index
-	onChecksum func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error // called before a replica answers
+	onIndexRead func(look int)                                                  // called before each read of the index
+	onChecksum  func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error // called before a replica answers
 }
 
-// copied is a replica.
-type copied struct {
-	desc           *metapb.RangeDescriptor
-	revision, mark int64
-	eng            engine.Engine
+// testReplica is one replica of a checkWorld.
+type testReplica struct {
+	desc                *metapb.RangeDescriptor
+	revision, compacted int64
+	eng                 engine.Engine
 }
 
 const shards = base.KeyspaceID(100)
@@ -58,12 +58,12 @@ const shards = base.KeyspaceID(100)
 // newCheckWorld returns a healthy cluster with the keyspaces of every cluster and "shards", which is split at g and p.
 func newCheckWorld(t *testing.T) *checkWorld {
 	w := &checkWorld{
-		t:          t,
-		index:      map[base.KeyspaceID]map[string][]byte{base.KeyspaceRoot: {}, base.KeyspaceMeta: {}},
-		ranges:     map[base.RangeID]map[base.NodeID]*copied{},
-		down:       map[base.NodeID]string{},
-		onLook:     func(int) {},
-		onChecksum: func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error { return nil },
+		t:           t,
+		index:       map[base.KeyspaceID]map[string][]byte{base.KeyspaceRoot: {}, base.KeyspaceMeta: {}},
+		ranges:      map[base.RangeID]map[base.NodeID]*testReplica{},
+		down:        map[base.NodeID]string{},
+		onIndexRead: func(int) {},
+		onChecksum:  func(base.NodeID, base.RangeID, *rangepb.ChecksumRequest) error { return nil },
 		records: []*metapb.KeyspaceRecord{
 			{KeyspaceId: uint64(shards), Name: "shards", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE},
 			{KeyspaceId: 101, Name: "half", State: metapb.KeyspaceState_KEYSPACE_STATE_CREATING},
@@ -95,9 +95,9 @@ func (w *checkWorld) add(id base.RangeID, ks base.KeyspaceID, start, end string)
 			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
 		})
 	}
-	w.ranges[id] = map[base.NodeID]*copied{}
+	w.ranges[id] = map[base.NodeID]*testReplica{}
 	for n := base.NodeID(1); n <= 3; n++ {
-		w.ranges[id][n] = &copied{desc: d, revision: 10, eng: engine.NewMem()}
+		w.ranges[id][n] = &testReplica{desc: d, revision: 10, eng: engine.NewMem()}
 		for i, k := range []string{"a", "b", "c"} {
 			w.write(id, n, start+k, int64(i+2), "value of "+k)
 			w.write(id, n, start+k, int64(i+6), "new value of "+k)
@@ -129,17 +129,19 @@ func (w *checkWorld) list(d *metapb.RangeDescriptor) {
 }
 
 func (w *checkWorld) unlist(id base.RangeID) {
-	d := w.of(id)
+	d := w.descriptorOf(id)
 	in, _ := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId))
 	delete(w.index[in], string(route.DescriptorKey(d)))
 }
 
-// of returns the descriptor of a range.
-func (w *checkWorld) of(id base.RangeID) *metapb.RangeDescriptor { return w.ranges[id][1].desc }
+// descriptorOf returns the descriptor of a range.
+func (w *checkWorld) descriptorOf(id base.RangeID) *metapb.RangeDescriptor {
+	return w.ranges[id][1].desc
+}
 
-// become changes the descriptor of all replicas of a range, but not its index entry.
-func (w *checkWorld) become(id base.RangeID, change func(*metapb.RangeDescriptor)) *metapb.RangeDescriptor {
-	d := desc.Clone(w.of(id))
+// setDescriptor changes the descriptor of all replicas of a range, but not its index entry.
+func (w *checkWorld) setDescriptor(id base.RangeID, change func(*metapb.RangeDescriptor)) *metapb.RangeDescriptor {
+	d := desc.Clone(w.descriptorOf(id))
 	change(d)
 	for _, c := range w.ranges[id] {
 		c.desc = d
@@ -151,8 +153,8 @@ func (w *checkWorld) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeR
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if ks == base.KeyspaceRoot {
-		w.looks++
-		w.onLook(w.looks)
+		w.indexReads++
+		w.onIndexRead(w.indexReads)
 	}
 	resp := &pb.RangeResponse{}
 	for k, v := range w.index[ks] {
@@ -195,8 +197,8 @@ func (w *checkWorld) ChecksumAt(
 	if c == nil {
 		return nil, &base.RangeMoved{Range: id}
 	}
-	resp := &rangepb.ChecksumResponse{Descriptor_: c.desc, Revision: c.revision, Compacted: c.mark}
-	if req.Revision == 0 || req.Generation != c.desc.Generation || req.Compacted < c.mark {
+	resp := &rangepb.ChecksumResponse{Descriptor_: c.desc, Revision: c.revision, Compacted: c.compacted}
+	if req.Revision == 0 || req.Generation != c.desc.Generation || req.Compacted < c.compacted {
 		return resp, nil
 	}
 	p := apply.Page{

@@ -340,7 +340,8 @@ func putAfter(t *testing.T, key, other string, revision int64) *kvpb.Command {
 	})}}
 }
 
-// Otherwise, the plan would not recreate a lost range that the recovered index lists.
+// Without the index entries that are only in the log, the plan would not recreate a lost range that the recovered index
+// lists.
 func TestSurveyListsUnappliedIndexEntries(t *testing.T) {
 	dir := t.TempDir()
 	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir})
@@ -407,7 +408,8 @@ func TestRecoveryAppliesTheLogBeforeItSkipsRevisions(t *testing.T) {
 	}
 }
 
-// The commit of such an intent would return the range to a revision that the recovery has marked as compacted.
+// The commit of an intent that is left after a rejected split would return the range to a revision that the recovery
+// has marked as compacted.
 func TestRecoveryDiscardsIntentAfterRejectedSplit(t *testing.T) {
 	dir := stoppedStore(t)
 	split, err := apply.Split(surveyed(t, dir).Replicas[1].Descriptor_, []byte("k"), 101)

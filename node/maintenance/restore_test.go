@@ -168,7 +168,6 @@ x at 4000000
 	}
 }
 
-// Revisions continue above those that clients may have seen. The revisions between are marked as compacted.
 func TestRestoreIntoEmptyDirectory(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "store")
 	must(t, os.Mkdir(dir, 0o700))
@@ -179,6 +178,7 @@ func TestRestoreIntoEmptyDirectory(t *testing.T) {
 	}
 }
 
+// Revisions continue above those that clients may have seen. The skipped revisions are marked as compacted.
 func TestRestoreBumpsRevisions(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "store")
 	// The snapshot's revision is 5,000,000, and ahead of the first of these clocks.

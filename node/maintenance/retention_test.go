@@ -100,7 +100,7 @@ func (w *retentionWorld) expectCompactions(when string, want ...string) {
 	w.requested = nil
 }
 
-// pass lets d pass in the bubble's time.
+// pass advances the simulated clock of synctest by d.
 func pass(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()

@@ -53,7 +53,8 @@ func (c *cluster) shardWidely(ranges int) {
 	c.Until("all ranges have a leader", func() bool { leaders, _ := n.Store.Leaders(); return leaders == ranges+4 })
 }
 
-// count calls write with 1, 2, 3 and so on, until the returned function is called. It returns after the first call.
+// count calls write with 1, 2, 3 and so on, until the returned function is called. count returns once the first write
+// has succeeded.
 func (c *cluster) count(write func(value string) error) (stop func()) {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	must(c.t, write("1"))

@@ -115,8 +115,8 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 	}
 }
 
-// A new node of a secure cluster trusts only the keys in the records that it receives when it joins. Without that of
-// the founder, it reaches nobody.
+// A new node of a secure cluster trusts only the keys in the records that it receives when it joins. Without the
+// founder's record, it cannot reach any node.
 func TestNoNodeJoinsBeforeFounderHasRecord(t *testing.T) {
 	node := &metapb.NodeRecord{Address: "db2:7400", StoreUuid: make([]byte, uuidLen)}
 	n := newNewcomer(node, nil, &metapb.StoreIdentity{ClusterId: 1, NodeId: sysrecords.FounderID}, 1)

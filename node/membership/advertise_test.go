@@ -27,15 +27,15 @@ func TestCheckAdvertised(t *testing.T) {
 	}
 }
 
-// Without this check, each of the two would wait for the other.
+// Without this check, each of the two nodes would wait for the other.
 func TestTwoNodesAdvertiseOneAddress(t *testing.T) {
 	ms := newWorld(t).machines(2)
 	ms[0].cfg = JoinConfig{Addresses: addresses(ms), Expect: 2}
 	ms[0].start()
 	ms[1].cfg = JoinConfig{Addresses: addresses(ms), Expect: 2}
-	ms[1].cfg.Self = ms[0].entry.self()
+	ms[1].cfg.Self = ms[0].joiner.self()
 	ms[1].start()
-	seen, err := ms[1].entry.probeAll(t.Context(), 0)
+	seen, err := ms[1].joiner.probeAll(t.Context(), 0)
 	if err != nil || !strings.Contains(fmt.Sprint(seen.conflict), "advertises "+ms[0].address+", like this one") {
 		t.Errorf("got %+v, error %v; want a conflict with %s", seen, err, ms[0].address)
 	}

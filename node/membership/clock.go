@@ -114,9 +114,9 @@ func (m *Members) settleClock(ctx context.Context) {
 // known.
 func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 	type answer struct {
-		resp *nodepb.ReadClockResponse
-		err  error
-		at   base.Instant
+		resp    *nodepb.ReadClockResponse
+		err     error
+		arrival base.Instant
 	}
 	clock, peers := m.cfg.Clock, m.clockPeers()
 	answers := make(chan answer, len(peers))
@@ -138,14 +138,14 @@ func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 			return
 		}
 		switch a := <-answers; {
-		case a.at.Sub(began) > clockTimeout, a.err != nil && status.Code(a.err) != codes.Unimplemented:
+		case a.arrival.Sub(began) > clockTimeout, a.err != nil && status.Code(a.err) != codes.Unimplemented:
 			continue
 		case a.err == nil:
 			// Assume that the clock was read when the answer arrived. A delay then makes the peer's clock seem
 			// behind, never ahead.
-			round.Others = append(round.Others, liveness.OffsetOf(a.resp.UnixMicros, a.at))
+			round.Others = append(round.Others, liveness.OffsetOf(a.resp.UnixMicros, a.arrival))
 			if a.resp.AgreedUnixMicros != 0 {
-				round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.at))
+				round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.arrival))
 			}
 		}
 		// This also leaves out a node of release 0.2, which answers Unimplemented and does not count for the majority.

@@ -46,7 +46,8 @@ func TestOlderCopyIsRefused(t *testing.T) {
 	}
 }
 
-// A start that was never announced, or whose acknowledgement was lost, does not look like one of a copy.
+// A start that was never announced, or whose acknowledgement was lost, does not look like the start of a copy of the
+// store.
 func TestUnacknowledgedStartsAreKnown(t *testing.T) {
 	ms := newWorld(t).cluster(2)
 	m := ms[1]
@@ -55,7 +56,7 @@ func TestUnacknowledgedStartsAreKnown(t *testing.T) {
 		m.start()
 		m.mustEnter()
 	}
-	lost := &clusterpb.AnnounceRequest{ClusterId: m.store.id.ClusterId, Node: m.entry.self(), Lineage: m.lineage}
+	lost := &clusterpb.AnnounceRequest{ClusterId: m.store.id.ClusterId, Node: m.joiner.self(), Lineage: m.lineage}
 	lost.Node.NodeId = 2
 	if _, err := ms[0].registrar.Announce(t.Context(), lost); err != nil {
 		t.Fatal(err)
@@ -146,16 +147,16 @@ func TestCheckAlone(t *testing.T) {
 	m.stop()
 	m.cfg.Self = &metapb.NodeRecord{Address: "localhost:" + port, Version: "0.1.0"}
 	m.start()
-	if err := m.entry.CheckAlone(t.Context(), former); err != nil {
+	if err := m.joiner.CheckAlone(t.Context(), former); err != nil {
 		t.Errorf("only the node itself at its former address: got error %v", err)
 	}
 	second := &machine{world: m.world, store: m.store.clone(), lineage: m.lineage}
 	second.store.id.StoreUuid = m.store.id.StoreUuid
 	relisten(t, second)
 	second.start()
-	wantRefused(t, second.entry.CheckAlone(t.Context(), former), "n2 is already running at "+former)
+	wantRefused(t, second.joiner.CheckAlone(t.Context(), former), "n2 is already running at "+former)
 	m.stop()
-	if err := second.entry.CheckAlone(t.Context(), former); err != nil {
+	if err := second.joiner.CheckAlone(t.Context(), former); err != nil {
 		t.Errorf("no node at the former address: got error %v", err)
 	}
 }

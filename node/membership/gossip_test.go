@@ -27,7 +27,7 @@ type member struct {
 	t       *testing.T
 	id      base.NodeID
 	address string
-	g       *Gossip
+	gossip  *Gossip
 	stop    func()
 
 	mu      sync.Mutex
@@ -62,7 +62,7 @@ func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnatio
 		Resolver:    m,
 	})
 	must(t, err)
-	m.g, err = NewGossip(GossipConfig{
+	m.gossip, err = NewGossip(GossipConfig{
 		Node: id, Incarnation: inc, Address: m.address, Version: "1.0.0", Transport: tr, Host: m, Seed: uint64(id),
 		Interval: 20 * time.Millisecond, UrgentInterval: 5 * time.Millisecond, Silence: time.Second,
 	})
@@ -75,9 +75,9 @@ func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnatio
 		defer close(served)
 		_ = s.Serve(l) // returns after Stop
 	}()
-	m.g.Start()
+	m.gossip.Start()
 	m.stop = sync.OnceFunc(func() {
-		m.g.Stop()
+		m.gossip.Stop()
 		s.Stop()
 		tr.Close()
 		<-served
@@ -111,7 +111,7 @@ func (m *member) OnNodeInfo(id base.NodeID, inc base.Incarnation, address string
 	case m.changed <- struct{}{}:
 	default:
 	}
-	m.g.Wake()
+	m.gossip.Wake()
 }
 
 // Seek implements GossipHost.
@@ -154,7 +154,7 @@ func (m *member) HandleFrame(from base.NodeID, class transport.Class, frame []by
 		m.t.Errorf("frame from %s: got class %d, error %v; want class %d", from, class, err, transport.Support)
 		return
 	}
-	if err := m.g.Handle(from, f.Gossip); err != nil {
+	if err := m.gossip.Handle(from, f.Gossip); err != nil {
 		m.t.Error(err)
 	}
 }
@@ -217,7 +217,7 @@ func TestGossipOfAnotherClusterIsRefused(t *testing.T) {
 }
 
 // A node that hears no other looks for addresses elsewhere, repeatedly.
-func TestSilentClusterIsSought(t *testing.T) {
+func TestGossipSeeksAddressesAfterSilence(t *testing.T) {
 	down := &member{id: 2, address: "127.0.0.1:1"}
 	alone := newMember(t, 1, 1, 1, down)
 	await(t, alone.seeks)

@@ -113,7 +113,7 @@ func TestNodeJoinsWhenNamesAppear(t *testing.T) {
 				founder := w.cluster(1)[0]
 				member := founder
 				if kind == "AAAA" {
-					member = w.at("[::1]:0", founder.address)
+					member = w.startAt("[::1]:0", founder.address)
 				}
 				d := newDNS(t)
 				queried := d.set(first)
@@ -136,9 +136,9 @@ func TestNodeJoinsWhenNamesAppear(t *testing.T) {
 	}
 }
 
-// at starts a node that listens at an address, and joins the cluster of the node at via. It skips the test if the
+// startAt starts a node that listens at an address, and joins the cluster of the node at via. It skips the test if the
 // address is not available.
-func (w *world) at(listen, via string) *machine {
+func (w *world) startAt(listen, via string) *machine {
 	l, err := net.Listen("tcp", listen)
 	if err != nil {
 		w.t.Skipf("%s: %v", listen, err)
@@ -210,7 +210,7 @@ func TestInconsistentDNSFoundsOneCluster(t *testing.T) {
 				show(i, r.IntN(len(ms)+1))
 				select {
 				case <-queried:
-				case <-ms[i].entry.entered: // it sends no more queries
+				case <-ms[i].joiner.entered: // it sends no more queries
 				}
 			}
 			for i := range ms {
@@ -263,7 +263,7 @@ func TestNameOfThisNodeOnly(t *testing.T) {
 	d.service(serviceName, d.srv(m))
 	m.named(d, 3, "srv:"+serviceName)
 	m.start()
-	if waiting, err := m.entry.round(t.Context()); err != nil ||
+	if waiting, err := m.joiner.round(t.Context()); err != nil ||
 		!strings.Contains(waiting.Reason, "1 of 3 expected nodes") {
 		t.Fatalf("got reason %q, error %v; want one with %q", waiting, err, "1 of 3 expected nodes")
 	}

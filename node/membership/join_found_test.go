@@ -193,7 +193,7 @@ func consentTo(m *machine, init bool) *clusterpb.ConsentRequest {
 
 func requestConsent(t *testing.T, of *machine, c *clusterpb.ConsentRequest, granted bool, reason string) {
 	t.Helper()
-	resp, err := of.entry.Consent(t.Context(), c)
+	resp, err := of.joiner.Consent(t.Context(), c)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -246,7 +246,7 @@ func TestConsentIsStoredBeforeItIsGranted(t *testing.T) {
 	ms := newWorld(t).machines(2)
 	ms[0].store.failAt = 1
 	ms[0].start()
-	if resp, err := ms[0].entry.Consent(t.Context(), consentTo(ms[1], false)); err == nil {
+	if resp, err := ms[0].joiner.Consent(t.Context(), consentTo(ms[1], false)); err == nil {
 		t.Errorf("consent that cannot be stored: got %v, want an error", resp)
 	}
 }

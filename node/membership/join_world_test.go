@@ -175,7 +175,7 @@ type machine struct {
 	cfg     JoinConfig // for the next start; address and store are added
 	lineage *metapb.Lineage
 
-	entry     *Joiner
+	joiner    *Joiner
 	registrar *Registrar
 	server    *grpc.Server
 	listener  net.Listener
@@ -225,7 +225,7 @@ func (m *machine) start() {
 	cfg.Self = proto.CloneOf(cfg.Self)
 	cfg.Self.Incarnation, cfg.Self.Start = m.lineage.Count, lineage.Newest(m.lineage)
 	var err error
-	if m.entry, err = NewJoiner(cfg); err != nil {
+	if m.joiner, err = NewJoiner(cfg); err != nil {
 		m.t.Fatal(err)
 	}
 	m.registrar, err = NewRegistrar(RegistrarConfig{Cluster: m, Identity: m.store.Identity,
@@ -239,7 +239,7 @@ func (m *machine) start() {
 		}
 	}
 	m.server = grpc.NewServer(grpc.UnaryInterceptor(testErrors))
-	clusterpb.RegisterClusterServer(m.server, &service{m: m, self: cfg.Self})
+	clusterpb.RegisterClusterServer(m.server, &service{machine: m, self: cfg.Self})
 	m.served = make(chan struct{})
 	go func(s *grpc.Server, l net.Listener, served chan<- struct{}) {
 		defer close(served)
@@ -250,12 +250,12 @@ func (m *machine) start() {
 	m.outcome = make(chan result, 1)
 	go func(e *Joiner, r *Registrar, out chan<- result) {
 		o, err := e.Run(ctx)
-		// Until then, it admits no node.
+		// The founder admits no node until it has announced itself.
 		if err == nil && o.Identity.NodeId == sysrecords.FounderID && unrecorded(ctx, m) {
 			_, err = e.AnnounceSelf(ctx, func() []*metapb.NodeRecord { return nil }, r.Announce)
 		}
 		out <- result{o, err}
-	}(m.entry, m.registrar, m.outcome)
+	}(m.joiner, m.registrar, m.outcome)
 	m.t.Cleanup(m.stop)
 }
 
@@ -295,13 +295,13 @@ func (m *machine) mustEnter() *metapb.StoreIdentity {
 func (m *machine) announce() (*clusterpb.AnnounceResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	return m.entry.AnnounceSelf(ctx, func() []*metapb.NodeRecord { return nil }, m.registrar.Announce)
+	return m.joiner.AnnounceSelf(ctx, func() []*metapb.NodeRecord { return nil }, m.registrar.Announce)
 }
 
 func (m *machine) init() (*clusterpb.InitResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	return m.entry.Init(ctx)
+	return m.joiner.Init(ctx)
 }
 
 // Write writes to the `sys` of the cluster to which the store belongs.
@@ -320,12 +320,12 @@ func (m *machine) Root(ctx context.Context) (*metapb.RangeDescriptor, error) {
 // service is the Cluster service, as node/server implements it.
 type service struct {
 	clusterpb.UnimplementedClusterServer
-	m    *machine
-	self *metapb.NodeRecord
+	machine *machine
+	self    *metapb.NodeRecord
 }
 
 func (s *service) Identity(context.Context, *clusterpb.IdentityRequest) (*clusterpb.IdentityResponse, error) {
-	id := s.m.store.Identity()
+	id := s.machine.store.Identity()
 	return &clusterpb.IdentityResponse{
 		ClusterId:   id.ClusterId,
 		NodeId:      id.NodeId,
@@ -338,15 +338,15 @@ func (s *service) Identity(context.Context, *clusterpb.IdentityRequest) (*cluste
 }
 
 func (s *service) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error) {
-	return s.m.entry.Consent(ctx, req)
+	return s.machine.joiner.Consent(ctx, req)
 }
 
 func (s *service) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error) {
-	return s.m.registrar.Join(ctx, req)
+	return s.machine.registrar.Join(ctx, req)
 }
 
 func (s *service) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
-	return s.m.registrar.Announce(ctx, req)
+	return s.machine.registrar.Announce(ctx, req)
 }
 
 // testErrors converts errors as node/server does, which has a test for it.

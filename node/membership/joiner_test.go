@@ -134,9 +134,9 @@ func TestStoreOfAnotherClusterIsRefused(t *testing.T) {
 
 	// A member of the other cluster refuses the node, too.
 	_, err = b.registrar.Announce(t.Context(), &clusterpb.AnnounceRequest{ClusterId: a[0].store.id.ClusterId,
-		Node: a[1].entry.self()})
+		Node: a[1].joiner.self()})
 	wantRefused(t, err, "the store belongs to cluster")
-	_, err = b.registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: a[1].entry.self()})
+	_, err = b.registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: a[1].joiner.self()})
 	wantRefused(t, err, "belongs to cluster")
 }
 
@@ -151,12 +151,12 @@ func TestServingNodeIgnoresAnotherCluster(t *testing.T) {
 	a[1].start()
 	a[1].mustEnter()
 	book := func() []*metapb.NodeRecord { return []*metapb.NodeRecord{a[0].record(t, 1)} }
-	if _, err := a[1].entry.AnnounceSelf(t.Context(), book, a[1].registrar.Announce); err != nil {
+	if _, err := a[1].joiner.AnnounceSelf(t.Context(), book, a[1].registrar.Announce); err != nil {
 		t.Fatal(err)
 	}
 	b.start()
 	b.mustEnter()
-	if _, err := a[1].entry.AnnounceSelf(t.Context(), book, a[1].registrar.Announce); err != nil {
+	if _, err := a[1].joiner.AnnounceSelf(t.Context(), book, a[1].registrar.Announce); err != nil {
 		t.Errorf("second announcement: got %v, want no error", err)
 	}
 }
@@ -182,7 +182,7 @@ func TestRestartDoesNotWaitForSilentAddress(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	if _, err := a[1].entry.AnnounceSelf(ctx, known, a[1].registrar.Announce); err != nil {
+	if _, err := a[1].joiner.AnnounceSelf(ctx, known, a[1].registrar.Announce); err != nil {
 		t.Fatalf("announcement with a silent address: got error %v", err)
 	}
 	// A node of another cluster that answers is still an error.
@@ -351,7 +351,7 @@ func TestAnnounceRefusals(t *testing.T) {
 	w := newWorld(t)
 	ms := w.cluster(2)
 	announce := func(change func(*clusterpb.AnnounceRequest)) error {
-		node := ms[1].entry.self()
+		node := ms[1].joiner.self()
 		node.NodeId, node.Incarnation = 2, 5
 		req := &clusterpb.AnnounceRequest{ClusterId: ms[0].store.id.ClusterId, Node: node}
 		change(req)
@@ -378,7 +378,7 @@ func TestOnlyMembersAdmitNodes(t *testing.T) {
 		m.start()
 	}
 	if _, err := ms[0].registrar.Join(t.Context(), &clusterpb.JoinRequest{
-		Node: ms[1].entry.self(),
+		Node: ms[1].joiner.self(),
 	}); err != ErrNotInitialised {
 		t.Errorf("Join: got error %v, want %v", err, ErrNotInitialised)
 	}

@@ -112,20 +112,20 @@ func (w *healthWorld) clock() base.Instant {
 
 // host implements Host for one of the nodes.
 type host struct {
-	w  *healthWorld
-	id uint64
+	world *healthWorld
+	id    uint64
 }
 
 func (h host) LeadsSys() (term uint64, leads bool) {
-	st, ok := h.w.store.State(base.RangeSys)
-	return h.w.term, h.id == 1 && h.w.term > 0 && ok && st.Role == raftgroup.Leader
+	st, ok := h.world.store.State(base.RangeSys)
+	return h.world.term, h.id == 1 && h.world.term > 0 && ok && st.Role == raftgroup.Leader
 }
 
 // PeerReports reports on all other nodes. Silent ones have no support.
 func (h host) PeerReports() (out []*metapb.PeerReport) {
-	for other := range h.w.monitors {
+	for other := range h.world.monitors {
 		if other != h.id {
-			out = append(out, &metapb.PeerReport{NodeId: other, Supports: !h.w.silent[other]})
+			out = append(out, &metapb.PeerReport{NodeId: other, Supports: !h.world.silent[other]})
 		}
 	}
 	return out
@@ -135,9 +135,9 @@ func (h host) MeasureLoad(late time.Duration) *metapb.NodeLoad {
 	return &metapb.NodeLoad{LateMicros: late.Microseconds()}
 }
 
-func (h host) Epoch() uint64 { return h.w.epochs[h.id] }
+func (h host) Epoch() uint64 { return h.world.epochs[h.id] }
 
-func (h host) OnHeartbeat(own *metapb.NodeRecord, _ []*pb.AlarmMember) { h.w.own[h.id] = own }
+func (h host) OnHeartbeat(own *metapb.NodeRecord, _ []*pb.AlarmMember) { h.world.own[h.id] = own }
 
 func (h host) OnUnanswered() {}
 

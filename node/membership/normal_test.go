@@ -11,14 +11,14 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// after passes the readings of a period in which writes take put.
+// after adds the readings of a period in which the latency of writes is put.
 func (n *normalLatency) after(d time.Duration, put time.Duration) {
 	for range int(d / liveness.HeartbeatInterval) {
 		n.learn(float64(put.Microseconds()), liveness.HeartbeatInterval)
 	}
 }
 
-// overloaded reports whether moves wait while writes take put, by the default policy.
+// overloaded reports whether moves wait while the latency of writes is put, under the default policy.
 func (n *normalLatency) overloaded(put time.Duration) bool {
 	return scheduler.Overloaded(nil, &metapb.NodeLoad{
 		PutMicros:       put.Microseconds(),

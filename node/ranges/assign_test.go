@@ -14,7 +14,7 @@ import (
 
 // assign assigns voters to the default range, at its current generation.
 func (w *world) assign(scheduler, seq uint64, timeout time.Duration, voters ...uint64) *rangepb.AssignResponse {
-	return w.c.assign(base.RangeDefault, &rangepb.Assignment{
+	return w.controller.assign(base.RangeDefault, &rangepb.Assignment{
 		Scheduler:          scheduler,
 		Seq:                seq,
 		ExpectedGeneration: w.descriptor(base.RangeDefault).Generation,
@@ -25,7 +25,7 @@ func (w *world) assign(scheduler, seq uint64, timeout time.Duration, voters ...u
 
 // renew renews an assignment, and returns its progress.
 func (w *world) renew(seq uint64, timeout time.Duration) *rangepb.AssignResponse {
-	return w.c.assign(base.RangeDefault, &rangepb.Assignment{
+	return w.controller.assign(base.RangeDefault, &rangepb.Assignment{
 		Scheduler:     1,
 		Seq:           seq,
 		TimeoutMicros: uint64(timeout.Microseconds()),
@@ -42,7 +42,7 @@ func TestAssign(t *testing.T) {
 	w := newWorld(t)
 	first := w.descriptor(base.RangeDefault)
 
-	stale := w.c.assign(base.RangeDefault, &rangepb.Assignment{
+	stale := w.controller.assign(base.RangeDefault, &rangepb.Assignment{
 		Scheduler:          1,
 		Seq:                1,
 		ExpectedGeneration: 9,
@@ -53,7 +53,7 @@ func TestAssign(t *testing.T) {
 		t.Errorf("assignment for another generation: got %v, want a refusal with the descriptor %s",
 			stale, desc.Format(first))
 	}
-	if resp := w.c.assign(77, &rangepb.Assignment{}); resp.Refused == "" {
+	if resp := w.controller.assign(77, &rangepb.Assignment{}); resp.Refused == "" {
 		t.Errorf("assignment for a range without a local replica: got %v, want a refusal", resp)
 	}
 
@@ -96,7 +96,7 @@ func TestWithdrawAssignment(t *testing.T) {
 			TimeoutMicros:      uint64(timeout.Microseconds()),
 		}
 	}
-	if resp := w.c.assign(base.RangeDefault, assignment(time.Hour)); resp.Refused != "" {
+	if resp := w.controller.assign(base.RangeDefault, assignment(time.Hour)); resp.Refused != "" {
 		t.Fatalf("first assignment: got refusal %q", resp.Refused)
 	}
 	w.until("n2 has a learner", func() bool { return w.hasReplicaOn(2) })
@@ -104,14 +104,14 @@ func TestWithdrawAssignment(t *testing.T) {
 	w.until("the assignment is withdrawn", func() bool {
 		withdrawal := assignment(0)
 		withdrawal.Withdraw = true
-		return w.c.assign(base.RangeDefault, withdrawal).Withdrawn
+		return w.controller.assign(base.RangeDefault, withdrawal).Withdrawn
 	})
-	if resp := w.c.assign(base.RangeDefault, assignment(time.Hour)); resp.Refused == "" {
+	if resp := w.controller.assign(base.RangeDefault, assignment(time.Hour)); resp.Refused == "" {
 		t.Errorf("withdrawn assignment: got %v, want a refusal", resp)
 	}
-	st, _, err := w.s.Status(t.Context(), base.RangeDefault)
+	st, _, err := w.store.Status(t.Context(), base.RangeDefault)
 	must(t, err)
-	if step, done, _ := w.c.next(&st, change.Observe(&st, nil), w.s.Now()); !done {
+	if step, done, _ := w.controller.next(&st, change.Observe(&st, nil), w.store.Now()); !done {
 		t.Errorf("after the withdrawal: got step %+v, want none", step)
 	}
 	if now := w.descriptor(base.RangeDefault); !desc.Equal(now, before) {
@@ -127,17 +127,17 @@ func TestWithdrawAssignment(t *testing.T) {
 // not delay repairs.
 func TestAlignmentExpires(t *testing.T) {
 	w := newWorld(t)
-	st, _, err := w.s.Status(t.Context(), base.RangeDefault)
+	st, _, err := w.store.Status(t.Context(), base.RangeDefault)
 	must(t, err)
-	w.c.align(base.RangeDefault, w.descriptor(base.RangeDefault)) // it already has these nodes
+	w.controller.align(base.RangeDefault, w.descriptor(base.RangeDefault)) // the range is already on these nodes
 	if resp := w.assign(1, 1, time.Minute, 2); resp.Refused != "" {
 		t.Fatalf("assignment during an alignment: got refusal %q", resp.Refused)
 	}
-	if step, done, busy := w.c.next(&st, change.Observe(&st, nil), w.s.Now()); !done || busy == "" {
+	if step, done, busy := w.controller.next(&st, change.Observe(&st, nil), w.store.Now()); !done || busy == "" {
 		t.Errorf("during an alignment: got step %+v, busy %q; want no step, and a reason", step, busy)
 	}
-	if step, _, busy := w.c.next(&st, change.Observe(&st, nil),
-		w.s.Now().Add(change.AssignTimeout+time.Second)); step.Propose == nil || busy != "" {
+	if step, _, busy := w.controller.next(&st, change.Observe(&st, nil),
+		w.store.Now().Add(change.AssignTimeout+time.Second)); step.Propose == nil || busy != "" {
 		t.Errorf("after an alignment: got step %+v, busy %q; want a step of the assignment", step, busy)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-func TestFirstPlaces(t *testing.T) {
+func TestPlacementOrder(t *testing.T) {
 	// Each node is given by its zone, with ! if it is cordoned, and with - if it has no agent. The number of copies
 	// comes first.
 	for text, want := range map[string]string{

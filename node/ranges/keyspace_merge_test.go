@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// movingNeighbors is a keyspace of two ranges. The left one has the next of its descriptors each time it is read.
+// movingNeighbors is a keyspace of two ranges. Each read of the left range returns the next descriptor of a list.
 type movingNeighbors struct {
 	Cluster
 	left    []*metapb.RangeDescriptor
@@ -44,7 +44,8 @@ func (m *movingNeighbors) Write(context.Context, base.KeyspaceID, []byte, *kvpb.
 	return nil, &base.Refused{Reason: "the test ends before the merge"}
 }
 
-// No range can have the same voters as one with a learner, so a merge that aimed at those would wait forever.
+// No range can be aligned with a neighbor that has a learner, so a merge must wait for the neighbor's move, and follow
+// it.
 func TestMergeFollowsMovingNeighbor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		on := func(node uint64) *metapb.RangeDescriptor {

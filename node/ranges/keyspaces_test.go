@@ -49,7 +49,7 @@ func newFakeCluster() *fakeCluster {
 // keyspaces returns the Keyspaces of a node in a cluster of this size.
 func (f *fakeCluster) keyspaces(nodes int) *Keyspaces { return f.keyspacesWithDown(nodes, 0) }
 
-// keyspacesWithDown returns the Keyspaces of a node that knows so many nodes that are up, and so many that are down.
+// keyspacesWithDown returns the Keyspaces of a node that knows the given numbers of nodes that are up and down.
 func (f *fakeCluster) keyspacesWithDown(up, down int) *Keyspaces {
 	var all []base.NodeID
 	for n := range up + down {
@@ -374,7 +374,7 @@ func (c *changingRange) Descriptor(context.Context, base.KeyspaceID, []byte) (*m
 }
 
 // A range is split and merged only after it has left its joint configuration.
-func TestStableWaitsForReplicaChange(t *testing.T) {
+func TestAwaitStableWaitsForReplicaChange(t *testing.T) {
 	stable := &metapb.RangeDescriptor{
 		RangeId:    5,
 		Generation: 3,
@@ -396,7 +396,7 @@ func TestStableWaitsForReplicaChange(t *testing.T) {
 }
 
 // TestShardGroupIsSpread checks that the first copies of a group's shards are spread evenly, that each pair of nodes
-// shares some, and that the policy requires storage for the group.
+// shares some shards, and that the policy requires storage for the group.
 func TestShardGroupIsSpread(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
 	rec, err := f.keyspaces(5).Create(ctx, &clusterpb.CreateKeyspaceRequest{

@@ -68,13 +68,13 @@ func (v *visits) expect(t *testing.T, when string, id base.RangeID, want int) {
 	}
 }
 
-// Whatever is added while the workers visit: a range has at most one visit at a time, and a visit starts after each
-// add. After all that, only ranges that pause stay in the queue.
+// Whichever ranges are added while the workers run, a range has at most one visit at a time, and a visit starts after
+// each add. At the end, only ranges that pause stay in the queue.
 func TestQueueVisitsEachAddedRange(t *testing.T) {
 	type add struct {
-		after  time.Duration // the previous add
+		after  time.Duration // time since the previous add
 		id     base.RangeID
-		urgent bool // what the caller knows: a range that is urgent may be added as another
+		urgent bool // the caller may not know that a range is urgent
 	}
 	type visit struct{ takes, pause time.Duration }
 	rapid.Check(t, func(rt *rapid.T) {
@@ -101,7 +101,7 @@ func TestQueueVisitsEachAddedRange(t *testing.T) {
 		v := newVisits()
 		synctest.Test(t, func(*testing.T) {
 			q := newQueue()
-			var next int // visit of the plan; after the adds, the ranges have no work left
+			var next int // index into plan; after the adds, the ranges have no work left
 			var draining bool
 			var ended sync.WaitGroup
 			ended.Go(func() {
@@ -146,7 +146,7 @@ func TestQueueVisitsEachAddedRange(t *testing.T) {
 	})
 }
 
-// Stuck ranges hold up no others while a worker is free, and never urgent ones.
+// Hanging visits delay no other range while a worker is free, and never delay an urgent range.
 func TestHangingVisitsDoNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const sys, other, firstStuck = base.RangeID(3), base.RangeID(4), base.RangeID(100)

@@ -60,7 +60,7 @@ func withoutMajority(d *metapb.RangeDescriptor) {
 	}
 }
 
-// After a split, the sizes of both parts are checked. After a failed one, the range pauses first.
+// After a split, the sizes of both parts are checked. After a failed split, the range pauses first.
 func TestSplitLargeRange(t *testing.T) {
 	const id = base.RangeID(200)
 	for name, sysIsUp := range map[string]bool{"sys is up": true, "sys has no leader": false} {
@@ -70,7 +70,10 @@ func TestSplitLargeRange(t *testing.T) {
 				withoutMajority(ranges[2])
 			}
 			w := newStoppedWorld(t, Config{SplitBytes: 1}, ranges...)
-			w.until("n1 leads the range", func() bool { st, _ := w.s.State(id); return st.Role == raftgroup.Leader })
+			w.until("n1 leads the range", func() bool {
+				st, _ := w.store.State(id)
+				return st.Role == raftgroup.Leader
+			})
 			for _, key := range []string{"a", "b", "c", "d"} {
 				w.put(id, key, string(make([]byte, 100_000)))
 			}
@@ -80,11 +83,11 @@ func TestSplitLargeRange(t *testing.T) {
 				defer cancel()
 				ctx = short
 			}
-			w.c.queue = newQueue() // without the changes so far
-			err := w.c.checkSize(ctx, id)
-			w.c.queue.mu.Lock()
-			queued := w.c.queue.items[id] != nil
-			w.c.queue.mu.Unlock()
+			w.controller.queue = newQueue() // discard the visits that are queued so far
+			err := w.controller.checkSize(ctx, id)
+			w.controller.queue.mu.Lock()
+			queued := w.controller.queue.items[id] != nil
+			w.controller.queue.mu.Unlock()
 			if queued != sysIsUp || (err == nil) != sysIsUp {
 				t.Errorf("got error %v, queued %t; want success %t, queued %[3]t", err, queued, sysIsUp)
 			}
@@ -95,7 +98,8 @@ func TestSplitLargeRange(t *testing.T) {
 	}
 }
 
-// The visit of the first hot window may have failed or been replaced.
+// The message must appear even if splitHot never sees the first hot window, whose visit may have failed or been
+// replaced by a later one.
 func TestUnsplittableHotRangeIsLoggedOnce(t *testing.T) {
 	var out strings.Builder
 	c := &Controller{cfg: Config{Logger: slog.New(slog.NewTextHandler(&out, nil))}, ctx: t.Context()}
@@ -119,14 +123,14 @@ func TestSysIsRepairedWhileOtherVisitsHang(t *testing.T) {
 		ranges = append(ranges, store.FirstDescriptor(first+id, base.FirstFreeID+base.KeyspaceID(id), 1))
 	}
 	w := newStoppedWorld(t, Config{}, ranges...)
-	w.until("n1 leads all ranges", func() bool { n, _ := w.s.Leaders(); return n == len(ranges) })
+	w.until("n1 leads all ranges", func() bool { n, _ := w.store.Leaders(); return n == len(ranges) })
 	w.start()
 	w.until("all ranges are published", func() bool { return w.visits(func(*item) bool { return true }) == 0 })
 	w.addVoter(base.RangeMeta, 2)
 
 	assign := func(id base.RangeID) {
 		t.Helper()
-		resp := w.c.assign(id, &rangepb.Assignment{
+		resp := w.controller.assign(id, &rangepb.Assignment{
 			Scheduler:          1,
 			Seq:                1,
 			ExpectedGeneration: w.descriptor(id).Generation,
@@ -151,9 +155,9 @@ func TestSysIsRepairedWhileOtherVisitsHang(t *testing.T) {
 
 // visits counts the ranges in the Controller's queue for which f returns true.
 func (w *world) visits(f func(*item) bool) (n int) {
-	w.c.queue.mu.Lock()
-	defer w.c.queue.mu.Unlock()
-	for _, it := range w.c.queue.items {
+	w.controller.queue.mu.Lock()
+	defer w.controller.queue.mu.Unlock()
+	for _, it := range w.controller.queue.items {
 		if f(it) {
 			n++
 		}
@@ -174,7 +178,7 @@ func (w *world) addVoter(id base.RangeID, node base.NodeID) {
 		must(w.t, err)
 		data, err := proto.Marshal(cmd)
 		must(w.t, err)
-		_, err = w.s.Propose(w.t.Context(), raftgroup.Proposal{Range: id, Data: data, Change: conf})
+		_, err = w.store.Propose(w.t.Context(), raftgroup.Proposal{Range: id, Data: data, Change: conf})
 		must(w.t, err)
 	}
 	change(func(d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) { return desc.AddLearner(d, node) })
@@ -183,70 +187,70 @@ func (w *world) addVoter(id base.RangeID, node base.NodeID) {
 	})
 }
 
-// Over months a node leads very many ranges.
+// A node leads very many ranges over the months, so state that is kept for removed ranges would leak.
 func TestControllerForgetsRemovedRanges(t *testing.T) {
 	w := newWorld(t)
 	if resp := w.assign(1, 1, time.Hour, 1, 2); resp.Refused != "" {
 		t.Fatalf("assignment: got refusal %q", resp.Refused)
 	}
 	w.until("a replica lags", func() bool {
-		w.c.mu.Lock()
-		defer w.c.mu.Unlock()
-		_, ok := w.c.lagging[base.RangeDefault]
+		w.controller.mu.Lock()
+		defer w.controller.mu.Unlock()
+		_, ok := w.controller.lagging[base.RangeDefault]
 		return ok
 	})
-	w.c.align(base.RangeDefault, w.descriptor(base.RangeDefault))
-	w.s.RemoveReplica(base.RangeDefault)
+	w.controller.align(base.RangeDefault, w.descriptor(base.RangeDefault))
+	w.store.RemoveReplica(base.RangeDefault)
 	w.until("nothing is left of the range", func() bool {
-		w.c.mu.Lock()
-		defer w.c.mu.Unlock()
-		_, state := w.c.states[base.RangeDefault]
-		_, lagging := w.c.lagging[base.RangeDefault]
-		_, aligned := w.c.alignments[base.RangeDefault]
-		_, assigned := w.c.assignments[base.RangeDefault]
+		w.controller.mu.Lock()
+		defer w.controller.mu.Unlock()
+		_, state := w.controller.states[base.RangeDefault]
+		_, lagging := w.controller.lagging[base.RangeDefault]
+		_, aligned := w.controller.alignments[base.RangeDefault]
+		_, assigned := w.controller.assignments[base.RangeDefault]
 		return !state && !lagging && !aligned && !assigned
 	})
 }
 
-// A range that was only cut off keeps its leader, and does not publish itself again. A keyspace without a record is not
-// deleted.
+// A range that was cut off during the drop keeps its leader and does not publish itself again, so only the tombstone
+// can delete it. A keyspace that merely lacks a record must not be deleted.
 func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 	const dropped, other = base.RangeID(200), base.RangeID(201)
 	w := newStoppedWorld(t, Config{}, append(store.FirstDescriptors(1),
 		store.FirstDescriptor(dropped, 100, 1), store.FirstDescriptor(other, 101, 1))...)
-	w.until("n1 leads all ranges", func() bool { leaders, _ := w.s.Leaders(); return leaders == 6 })
+	w.until("n1 leads all ranges", func() bool { leaders, _ := w.store.Leaders(); return leaders == 6 })
 	for _, d := range store.FirstDescriptors(1) {
-		must(t, w.c.publish(t.Context(), &state{}, d))
+		must(t, w.controller.publish(t.Context(), &state{}, d))
 	}
 	var txn sysrecords.Txn
 	txn.Put(sysrecords.TombstoneKey(100), nil)
-	_, err := txn.Commit(t.Context(), w.c.router)
+	_, err := txn.Commit(t.Context(), w.controller.router)
 	must(t, err)
 	setNode := func(state metapb.NodeState) { // n2 never answers
 		var txn sysrecords.Txn
 		txn.PutMessage(sysrecords.NodeKey(2), &metapb.NodeRecord{NodeId: 2, State: state})
-		_, err := txn.Commit(t.Context(), w.c.router)
+		_, err := txn.Commit(t.Context(), w.controller.router)
 		must(t, err)
 	}
 	clean := purgeReports{}
 	collect := func(when string, want int) {
 		t.Helper()
-		collectErr := w.c.collectTombstones(clean)
-		if got, err := sysrecords.Tombstones(t.Context(), w.c.router); err != nil || len(got) != want {
+		collectErr := w.controller.collectTombstones(clean)
+		if got, err := sysrecords.Tombstones(t.Context(), w.controller.router); err != nil || len(got) != want {
 			t.Fatalf("%s: got tombstones %v, errors %v and %v; want %d", when, got, collectErr, err, want)
 		}
 	}
 	collect("before the replica is known to be gone", 1)
-	w.until("the replica is removed", func() bool { return !w.s.Has(dropped) })
+	w.until("the replica is removed", func() bool { return !w.store.Has(dropped) })
 	setNode(metapb.NodeState_NODE_STATE_FAILED)
 	collect("while a member is down", 1)
 
 	const late = base.RangeID(202)
-	must(t, w.s.CreateReplicas(store.FirstDescriptor(late, 100, 1)))
-	w.until("the late replica runs", func() bool { _, ok := w.s.State(late); return ok })
+	must(t, w.store.CreateReplicas(store.FirstDescriptor(late, 100, 1)))
+	w.until("the late replica runs", func() bool { _, ok := w.store.State(late); return ok })
 	setNode(metapb.NodeState_NODE_STATE_LEFT)
 	collect("after a replica has arrived at a node that was clean", 1)
-	w.until("the late replica is removed", func() bool { return !w.s.Has(late) })
+	w.until("the late replica is removed", func() bool { return !w.store.Has(late) })
 	collect("when no member has a replica", 0)
 	w.put(other, "still", "here")
 }

@@ -50,10 +50,10 @@ func (isolated) Close()                        {}
 
 // world is n1 with its Controller. Nothing that n1 sends arrives.
 type world struct {
-	t       *testing.T
-	s       *store.Store
-	c       *Controller
-	changed chan struct{} // capacity 1: a replica has changed
+	t          *testing.T
+	store      *store.Store
+	controller *Controller
+	changed    chan struct{} // capacity 1: a replica has changed
 }
 
 // newWorld returns a running node with the first ranges of a cluster, on which all tests of one range work.
@@ -61,7 +61,7 @@ func newWorld(t *testing.T) *world {
 	w := newStoppedWorld(t, Config{}, store.FirstDescriptors(1)...)
 	w.start()
 	w.until("n1 leads the default range", func() bool {
-		st, ok := w.s.State(base.RangeDefault)
+		st, ok := w.store.State(base.RangeDefault)
 		return ok && st.Role == raftgroup.Leader
 	})
 	return w
@@ -78,27 +78,32 @@ func newStoppedWorld(t *testing.T, cfg Config, ranges ...*metapb.RangeDescriptor
 	id := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: store.FormatVersion}
 	must(t, store.BootstrapRanges(eng, id, nil, held))
 	var err error
-	w.s, err = store.New(store.Config{Engine: eng, Node: 1, Incarnation: 1, OnFatal: func(err error) { t.Error(err) }})
+	w.store, err = store.New(store.Config{
+		Engine:      eng,
+		Node:        1,
+		Incarnation: 1,
+		OnFatal:     func(err error) { t.Error(err) },
+	})
 	must(t, err)
-	rt := router.New(router.Config{Node: 1}, w.s, isolated{}, isolated{})
+	rt := router.New(router.Config{Node: 1}, w.store, isolated{}, isolated{})
 	rt.Learn(ranges...)
 	cfg.Node, cfg.UnixMicros = 1, func() int64 { return time.Now().UnixMicro() }
-	w.c = New(cfg, w.s, rt, isolated{}, isolated{}, noShards{})
-	w.s.Observe(store.Observers{
-		Replicas:   []store.ReplicaObserver{rt, w.c, w},
-		Applies:    []store.ApplyObserver{w.c},
+	w.controller = New(cfg, w.store, rt, isolated{}, isolated{}, noShards{})
+	w.store.Observe(store.Observers{
+		Replicas:   []store.ReplicaObserver{rt, w.controller, w},
+		Applies:    []store.ApplyObserver{w.controller},
 		Hibernated: rt,
 	})
-	must(t, w.s.Start(isolated{}))
+	must(t, w.store.Start(isolated{}))
 	t.Cleanup(func() {
-		w.c.Stop()
-		w.s.Stop()
+		w.controller.Stop()
+		w.store.Stop()
 		rt.Stop()
 	})
 	return w
 }
 
-func (w *world) start() { w.c.Start() }
+func (w *world) start() { w.controller.Start() }
 
 // OnReplicaChanged implements store.ReplicaObserver.
 func (w *world) OnReplicaChanged(raftgroup.StateChange) {
@@ -126,12 +131,14 @@ func (w *world) until(condition string, f func() bool) {
 	}
 }
 
-func (w *world) descriptor(id base.RangeID) *metapb.RangeDescriptor { return w.s.View(id).Descriptor }
+func (w *world) descriptor(id base.RangeID) *metapb.RangeDescriptor {
+	return w.store.View(id).Descriptor
+}
 
 // lagging returns the nodes whose replica of a range is reported as lagging.
 func (w *world) lagging(id base.RangeID) []uint64 {
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
-		for _, r := range w.c.reports.Report(&rangepb.ReportRequest{KeyspaceId: uint64(index)}).Ranges {
+		for _, r := range w.controller.reports.Report(&rangepb.ReportRequest{KeyspaceId: uint64(index)}).Ranges {
 			if r.Descriptor_.RangeId == uint64(id) {
 				return r.Behind
 			}
@@ -146,7 +153,7 @@ func (w *world) put(id base.RangeID, key, value string) {
 	must(w.t, err)
 	data, err := proto.Marshal(&kvpb.Command{Body: &kvpb.Command_Put{Put: put}})
 	must(w.t, err)
-	_, err = w.s.Propose(w.t.Context(), raftgroup.Proposal{Range: id, Data: data})
+	_, err = w.store.Propose(w.t.Context(), raftgroup.Proposal{Range: id, Data: data})
 	must(w.t, err)
 }
 

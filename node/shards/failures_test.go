@@ -26,7 +26,7 @@ func TestRestartOfAgentIsNoRefusal(t *testing.T) {
 			var f failures
 			for range c.failing / time.Second {
 				f.add(c.cause)
-				time.Sleep(time.Second) // in the bubble's time
+				time.Sleep(time.Second) // on the simulated clock of synctest
 			}
 			if got := f.refusal(c.started); got != c.want {
 				t.Errorf("%s: got refusal %q, want %q", name, got, c.want)

@@ -10,7 +10,7 @@ import (
 
 func TestLeadWaitsWhileCopyProgresses(t *testing.T) {
 	for name, c := range map[string]struct {
-		left []int64 // at each reading; the last one repeats
+		left []int64 // bytes left to copy at each reading; the last value repeats
 		want time.Duration
 	}{
 		"no copy":       {[]int64{0}, longCallTimeout},
