@@ -157,8 +157,8 @@ func TestProposalsSurviveLossOfLeadership(t *testing.T) {
 	refused := func() error { return &base.NotLeader{} }
 	terms := map[uint64]uint64{10: 5, 11: 8, 12: 8}
 	at := func(i uint64) (uint64, error) { return terms[i], nil }
-	if got := proposalOutcomes(p.onCommitted(11, at, refused, nil)); !slices.Equal(got,
-		[]string{"2 not leader", "4 not leader"}) {
+	got := proposalOutcomes(p.onCommitted(11, at, refused, nil))
+	if !slices.Equal(got, []string{"2 not leader", "4 not leader"}) {
 		t.Errorf("committed up to 11: got outcomes %v", got)
 	}
 	if got := proposalOutcomes(p.onCommitted(12, at, refused, nil)); !slices.Equal(got, []string{"3 not leader"}) ||

@@ -118,7 +118,7 @@ func TestUnknownErrorsAreAmbiguous(t *testing.T) {
 
 func TestAmbiguousErrorKeepsOversizedResponseAsCause(t *testing.T) {
 	sent := &base.Ambiguous{Cause: rpctypes.ErrGRPCRequestTooLarge}
-	if got := travel(t, sent); !errors.Is(got, sent.Cause) || !errors.As(got, new(*base.Ambiguous)) {
+	if got := roundTrip(t, sent); !errors.Is(got, sent.Cause) || !errors.As(got, new(*base.Ambiguous)) {
 		t.Errorf("got %#v, want an ambiguous error that wraps %v", got, sent.Cause)
 	}
 	const want = "rpc error: code = InvalidArgument desc = etcdserver: request is too large"

@@ -130,13 +130,13 @@ func TestUnaryCalls(t *testing.T) {
 		}
 	}
 	book.set(3, book.byNode[2]) // another node has this address now
-	if _, err := nodepb.NewMembershipClient(a.transport.Conn(3)).Heartbeat(ctx,
-		&metapb.HeartbeatRequest{NodeId: 5}); status.Code(err) != codes.FailedPrecondition {
+	_, err := nodepb.NewMembershipClient(a.transport.Conn(3)).Heartbeat(ctx, &metapb.HeartbeatRequest{NodeId: 5})
+	if status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("call to another node: got %v, want FailedPrecondition", err)
 	}
 	b.stop()
-	if _, err := nodepb.NewMembershipClient(a.transport.Conn(2)).Heartbeat(ctx,
-		&metapb.HeartbeatRequest{NodeId: 5}); !errors.Is(err, transport.ErrUnreachable) {
+	_, err = nodepb.NewMembershipClient(a.transport.Conn(2)).Heartbeat(ctx, &metapb.HeartbeatRequest{NodeId: 5})
+	if !errors.Is(err, transport.ErrUnreachable) {
 		t.Errorf("call to a stopped node: got %v, want ErrUnreachable", err)
 	}
 }

@@ -20,8 +20,8 @@ func loaded(b *testing.B, n int) engine.Engine {
 	b.Cleanup(func() { e.Close() })
 	batch := e.NewBatch()
 	for i := range n {
-		if err := batch.Set(keys.Data(nil, base.KeyspaceDefault, numberedKey(nil, i), 5),
-			make([]byte, 128)); err != nil {
+		err := batch.Set(keys.Data(nil, base.KeyspaceDefault, numberedKey(nil, i), 5), make([]byte, 128))
+		if err != nil {
 			b.Fatal(err)
 		}
 	}

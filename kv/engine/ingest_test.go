@@ -64,8 +64,8 @@ func TestIngestAfterFlushCreatesNoWAL(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(tw.DeleteRange([]byte("a"), []byte("c")),
-			tw.Set([]byte("a"), []byte("new")), tw.Close()); err != nil {
+		err = errors.Join(tw.DeleteRange([]byte("a"), []byte("c")), tw.Set([]byte("a"), []byte("new")), tw.Close())
+		if err != nil {
 			t.Fatal(err)
 		}
 		before := disk.begun.Load()

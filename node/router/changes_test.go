@@ -144,15 +144,15 @@ func TestChangesAreAwaited(t *testing.T) {
 			resp.Next != revision+1 || resp.Revision != revision {
 			t.Errorf("%s: after the time, %q of %v; want no changes up to revision %d", id, keys, resp, revision)
 		}
-		if resp, _ := readChanges(t, c, n,
-			request(revision+100, revision-1, watchhub.WatchPollTime)); resp.Revision != revision {
+		outdated := request(revision+100, revision-1, watchhub.WatchPollTime)
+		if resp, _ := readChanges(t, c, n, outdated); resp.Revision != revision {
 			t.Errorf("%s: the range is at revision %d, want %d, which the request did not know",
 				id, resp.Revision, revision)
 		}
 		ctx, cancel := context.WithCancel(c.Context())
 		go cancel()
-		if _, err := n.Changes(ctx, request(revision+1, revision, watchhub.WatchPollTime)); !errors.Is(err,
-			context.Canceled) {
+		_, err := n.Changes(ctx, request(revision+1, revision, watchhub.WatchPollTime))
+		if !errors.Is(err, context.Canceled) {
 			t.Errorf("%s: cancelled request = %v, want %v", id, err, context.Canceled)
 		}
 	}

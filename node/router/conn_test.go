@@ -62,8 +62,8 @@ func TestConn(t *testing.T) {
 	}
 	c.Disconnect(2)
 	var notLeader *base.NotLeader
-	if _, err := nodepb.NewRangesClient(c.Nodes[1].Conn(2)).Report(c.Context(),
-		&rangepb.ReportRequest{}); !errors.As(err, &notLeader) {
+	_, err := nodepb.NewRangesClient(c.Nodes[1].Conn(2)).Report(c.Context(), &rangepb.ReportRequest{})
+	if !errors.As(err, &notLeader) {
 		t.Errorf("call to an unreachable node = %v, want a NotLeader", err)
 	}
 }

@@ -66,8 +66,8 @@ func TestSnapshotsAreConsistentUnderWrites(t *testing.T) {
 		wg.Go(func() {
 			for n := 1; ctx.Err() == nil; n++ {
 				for r := range ranges {
-					if _, err := node(i).Put(c.Context(), sharded, fmt.Sprintf("%d/%d", r, i),
-						strconv.Itoa(n)); err != nil {
+					_, err := node(i).Put(c.Context(), sharded, fmt.Sprintf("%d/%d", r, i), strconv.Itoa(n))
+					if err != nil {
 						t.Errorf("writer %d: %v", i, err)
 						return
 					}
@@ -112,8 +112,8 @@ func TestSnapshotDoesNotChange(t *testing.T) {
 	kvs := first.Kvs
 	for more, page := true, 0; more; page++ {
 		for i := range ranges {
-			if revision := put(t, c, node(i+page), sharded, fmt.Sprintf("%d/%d", i, page%keys),
-				"new"); revision <= first.Header.Revision {
+			revision := put(t, c, node(i+page), sharded, fmt.Sprintf("%d/%d", i, page%keys), "new")
+			if revision <= first.Header.Revision {
 				t.Fatalf("a write after the snapshot of revision %d has revision %d", first.Header.Revision, revision)
 			}
 		}

@@ -63,12 +63,12 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 			t.Errorf("%s with an invalid body = %v, want InvalidArgument", kind, err)
 		}
 	}
-	if err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, 77, nil,
-		&pb.RangeResponse{}); status.Code(err) != codes.Unimplemented {
+	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, 77, nil, &pb.RangeResponse{})
+	if status.Code(err) != codes.Unimplemented {
 		t.Errorf("a request of unknown kind = %v, want Unimplemented", err)
 	}
 	var moved *base.RangeMoved
-	err := c.Nodes[2].Call(c.Context(), 1, 9999, propose,
+	err = c.Nodes[2].Call(c.Context(), 1, 9999, propose,
 		routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
 	if !errors.As(err, &moved) || !moved.Absent {
 		t.Errorf("a write to a range without a replica = %v, want a RangeMoved", err)

@@ -192,8 +192,8 @@ func TestContendedTxnsMakeProgress(t *testing.T) {
 	for i := range 2 * len(orders) {
 		wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
-				if _, err := transact(ctx, c.Nodes[base.NodeID(1+i%4)],
-					putAll(fmt.Sprint(i, n), orders[i/2]...)); err == nil {
+				_, err := transact(ctx, c.Nodes[base.NodeID(1+i%4)], putAll(fmt.Sprint(i, n), orders[i/2]...))
+				if err == nil {
 					done[i/2].Add(1)
 				}
 			}

@@ -162,8 +162,9 @@ func testOrder(t *testing.T, c *Cluster, _, two *Recorder) {
 func testClasses(t *testing.T, c *Cluster, _, two *Recorder) {
 	block := make(chan struct{})
 	two.Block[transport.Raft] = block
-	if err := errors.Join(c.Nodes[0].Send(2, transport.Raft, []byte("stuck")),
-		c.Nodes[0].Send(2, transport.Support, []byte("through"))); err != nil {
+	err := errors.Join(c.Nodes[0].Send(2, transport.Raft, []byte("stuck")),
+		c.Nodes[0].Send(2, transport.Support, []byte("through")))
+	if err != nil {
 		t.Fatal(err)
 	}
 	done := make(chan struct{})
