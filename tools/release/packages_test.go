@@ -7,8 +7,9 @@ import (
 )
 
 const (
-	// dpkgCommand skips the index of man pages, which is slow, and ignores the exclusions of a minimal system.
-	dpkgCommand = "dpkg --no-triggers --path-include='*' "
+	// dpkgCommand skips the index of man pages, which is slow, and overrides the host's settings that would exclude
+	// files or answer questions about configuration files.
+	dpkgCommand = "dpkg --no-triggers --path-include='*' --refuse-confold,confnew,confdef "
 	// rpmCommand ignores dependencies, because rpm does not know the packages of the Debian system that runs the test.
 	rpmCommand = "rpm --dbpath /var/lib/rpm --nodeps "
 )
