@@ -47,6 +47,7 @@ generate: ## regenerate all generated files that are committed (the last step, t
 	$(BUF) generate
 	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
 	go test . ./node/rest -run 'TestLinkedPackagesAreListed|TestDocsPageIsUpToDate' -rewrite
+	go test ./linearizability/mutants -rewrite
 	$(MAKE) $(WEB)/node_modules
 	cd $(WEB) && npx tsc && node build.js
 
@@ -88,25 +89,21 @@ cross: ## check that the code compiles for macOS, and the client and the cairn c
 	GOOS=windows GOARCH=amd64 go build -buildvcs=false -o /dev/null ./client ./cmd/cairn
 
 test.default = go test $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
-# The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make race.
+# The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make test SUITE=race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
 	./linearizability/sim
 # This suite simulates four weeks of churn, and fails if a kind of key, a map or a slice keeps growing.
 test.endurance = mkdir -p out/sim && go test -count=1 -timeout 1h -v ./linearizability/sim -run TestEndurance \
 	-days 28 -curves $(CURDIR)/out/sim/endurance.svg
-
-.PHONY: test
-test: ## test all packages except node/e2e; SUITE=invariants adds assertions, SUITE=endurance finds leaks
-	$(suite)
-
 # The race detector skips node/e2e, which tests the released binary, and the packages that start no goroutines.
 RACE_PACKAGES = $$(go list ./... | grep -vE \
 	-e '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys)$$' \
 	-e '/linearizability(/(sim|workloads|models|checkers|mutants))?$$')
+test.race = CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(RACE_PACKAGES))
 
-.PHONY: race
-race: ## run the tests, or those of PACKAGES, under the race detector (15 minutes; needs a C compiler)
-	CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(RACE_PACKAGES))
+.PHONY: test
+test: ## test all packages except node/e2e; SUITE=race, invariants or endurance runs a slower check
+	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
 E2E = go test -count=1 -timeout 25m ./node/e2e $(E2E_FLAGS)

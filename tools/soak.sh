@@ -40,7 +40,7 @@ e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
 invariants test SUITE=invariants
 mutants mutants MUTANT_FLAGS=--tests
-race race
+race test SUITE=race
 fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed
 rollouts e2e SUITE=rollouts
