@@ -35,8 +35,9 @@ const (
 
 // Fields of a record, in protobuf's wire format, so that new fields can be added.
 const (
-	fieldInvoked  protowire.Number = iota + 1 // in all records: identifies the operation
-	fieldReturned                             // only in the record of a return
+	// fieldInvoked is present in all records, and identifies the operation.
+	fieldInvoked  protowire.Number = iota + 1
+	fieldReturned                  // only in the record of a return
 	fieldClient
 	fieldKeyspace
 	fieldFinal
@@ -79,13 +80,13 @@ func kindNumber(req proto.Message) (uint64, error) {
 	case *pb.LeaseTimeToLiveRequest:
 		return 13, nil
 	case *pb.LeaseLeasesRequest:
-		return kinds, nil
+		return maxKind, nil
 	}
 	return 0, fmt.Errorf("history: requests of type %T are not supported", req)
 }
 
-// kinds is the highest request type.
-const kinds = 14
+// maxKind is the highest number of a request type.
+const maxKind = 14
 
 // newMessages returns an empty request of a type, and an empty response to it.
 func newMessages(kind uint64) (req, resp proto.Message, err error) {
@@ -116,18 +117,18 @@ func newMessages(kind uint64) (req, resp proto.Message, err error) {
 		return &pb.LeaseKeepAliveRequest{}, &pb.LeaseKeepAliveResponse{}, nil
 	case 13:
 		return &pb.LeaseTimeToLiveRequest{}, &pb.LeaseTimeToLiveResponse{}, nil
-	case kinds:
+	case maxKind:
 		return &pb.LeaseLeasesRequest{}, &pb.LeaseLeasesResponse{}, nil
 	}
 	return nil, nil, fmt.Errorf("unknown kind of request: %d", kind)
 }
 
-// Writer writes a history file event by event. It is not safe for concurrent use. After an error the file contains the
-// events before it.
+// Writer writes a history file event by event. It is not safe for concurrent use. After an error the file still
+// contains all events that were written before the error.
 type Writer struct {
-	to     io.Writer
-	record []byte // reused
-	frame  []byte // reused
+	out    io.Writer
+	record []byte // buffer for the current record
+	frame  []byte // buffer for the record with its length and checksum
 }
 
 // NewWriter writes the header of a file.
@@ -135,7 +136,7 @@ func NewWriter(to io.Writer) (*Writer, error) {
 	if _, err := to.Write(append([]byte(fileMagic), FileVersion)); err != nil {
 		return nil, fmt.Errorf("history: %w", err)
 	}
-	return &Writer{to: to}, nil
+	return &Writer{out: to}, nil
 }
 
 // Invoke writes the invocation of an operation.
@@ -144,23 +145,23 @@ func (w *Writer) Invoke(op *Op) error {
 	if err != nil {
 		return err
 	}
-	b := w.varint(w.record[:0], fieldInvoked, uint64(op.Invoked))
-	b = w.varint(b, fieldClient, uint64(op.Client))
-	b = w.varint(b, fieldKeyspace, op.Keyspace)
-	b = w.varint(b, fieldKind, kind)
-	b = w.time(b, op.Began)
+	b := w.appendVarint(w.record[:0], fieldInvoked, uint64(op.Invoked))
+	b = w.appendVarint(b, fieldClient, uint64(op.Client))
+	b = w.appendVarint(b, fieldKeyspace, op.Keyspace)
+	b = w.appendVarint(b, fieldKind, kind)
+	b = w.appendTime(b, op.Began)
 	if op.Final {
-		b = w.varint(b, fieldFinal, 1)
+		b = w.appendVarint(b, fieldFinal, 1)
 	}
-	return w.message(b, fieldRequest, op.Request)
+	return w.finishWithMessage(b, fieldRequest, op.Request)
 }
 
 // Return writes the outcome of an operation.
 func (w *Writer) Return(op *Op) error {
-	b := w.varint(w.record[:0], fieldInvoked, uint64(op.Invoked))
-	b = w.varint(b, fieldReturned, uint64(op.Returned))
-	b = w.varint(b, fieldOutcome, uint64(op.Outcome)+1)
-	b = w.time(b, op.Ended)
+	b := w.appendVarint(w.record[:0], fieldInvoked, uint64(op.Invoked))
+	b = w.appendVarint(b, fieldReturned, uint64(op.Returned))
+	b = w.appendVarint(b, fieldOutcome, uint64(op.Outcome)+1)
+	b = w.appendTime(b, op.Ended)
 	if op.Err != "" {
 		b = protowire.AppendTag(b, fieldError, protowire.BytesType)
 		b = protowire.AppendString(b, op.Err)
@@ -169,7 +170,7 @@ func (w *Writer) Return(op *Op) error {
 		w.record = b
 		return w.flush()
 	}
-	return w.message(b, fieldResponse, op.Response)
+	return w.finishWithMessage(b, fieldResponse, op.Response)
 }
 
 // End marks the file as complete.
@@ -178,19 +179,19 @@ func (w *Writer) End() error {
 	return w.flush()
 }
 
-func (w *Writer) varint(b []byte, field protowire.Number, v uint64) []byte {
+func (w *Writer) appendVarint(b []byte, field protowire.Number, v uint64) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), v)
 }
 
-// time appends a time unless it is 0, which means that the history has no clock.
-func (w *Writer) time(b []byte, t time.Duration) []byte {
+// appendTime appends a time unless it is 0, which means that the history has no clock.
+func (w *Writer) appendTime(b []byte, t time.Duration) []byte {
 	if t == 0 {
 		return b
 	}
-	return w.varint(b, fieldTime, uint64(t))
+	return w.appendVarint(b, fieldTime, uint64(t))
 }
 
-func (w *Writer) message(b []byte, field protowire.Number, m proto.Message) (err error) {
+func (w *Writer) finishWithMessage(b []byte, field protowire.Number, m proto.Message) (err error) {
 	b = protowire.AppendTag(b, field, protowire.BytesType)
 	b = protowire.AppendVarint(b, uint64(proto.Size(m)))
 	if w.record, err = (proto.MarshalOptions{UseCachedSize: true}).MarshalAppend(b, m); err != nil {
@@ -203,7 +204,7 @@ func (w *Writer) flush() error {
 	w.frame = binary.AppendUvarint(w.frame[:0], uint64(len(w.record)))
 	w.frame = append(w.frame, w.record...)
 	w.frame = binary.LittleEndian.AppendUint32(w.frame, crc32.Checksum(w.record, castagnoli()))
-	if _, err := w.to.Write(w.frame); err != nil {
+	if _, err := w.out.Write(w.frame); err != nil {
 		return fmt.Errorf("history: %w", err)
 	}
 	return nil
@@ -211,8 +212,8 @@ func (w *Writer) flush() error {
 
 func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) } // cached by the library
 
-// FormatError is returned for a file that is not a history, or has an unknown version.
-type FormatError struct{ Version int } // -1: not a history file
+// FormatError is returned for a file of an unknown version. Version is -1 if the file is not a history at all.
+type FormatError struct{ Version int }
 
 func (e *FormatError) Error() string {
 	if e.Version < 0 {
@@ -221,7 +222,8 @@ func (e *FormatError) Error() string {
 	return fmt.Sprintf("history file has version %d; this program reads version %d", e.Version, FileVersion)
 }
 
-// TruncatedError is returned for a file without an end marker. The run was killed.
+// TruncatedError is returned for a file without an end marker. This means that the run was killed while it wrote the
+// file.
 type TruncatedError struct {
 	Records int   // records read
 	Offset  int64 // size of the readable part
@@ -278,8 +280,8 @@ type reader struct {
 	pending map[int64]*Op // operations without a return
 	records int
 	offset  int64
-	buffer  []byte // reused
-	fields  fields // of the current record
+	buffer  []byte // holds the current record
+	fields  fields // the parsed fields of the current record
 }
 
 var errChecksum = errors.New("checksum mismatch")
@@ -353,14 +355,14 @@ func (r *reader) apply(record []byte) error {
 	}
 	invoked := int64(f.number[fieldInvoked])
 	if f.present[fieldReturned] {
-		return r.returned(invoked, f)
+		return r.applyReturn(invoked, f)
 	}
 	req, _, err := newMessages(f.number[fieldKind])
 	if err != nil {
 		return err
 	}
-	if invoked <= r.history.clock {
-		return fmt.Errorf("event %d is out of order after event %d", invoked, r.history.clock)
+	if invoked <= r.history.lastEvent {
+		return fmt.Errorf("event %d is out of order after event %d", invoked, r.history.lastEvent)
 	}
 	op := &Op{
 		Client: int(f.number[fieldClient]), Keyspace: f.number[fieldKeyspace], Invoked: invoked,
@@ -369,13 +371,13 @@ func (r *reader) apply(record []byte) error {
 	if err := proto.Unmarshal(f.bytes[fieldRequest], op.Request); err != nil {
 		return err
 	}
-	r.history.clock = invoked
+	r.history.lastEvent = invoked
 	r.history.Ops = append(r.history.Ops, op)
 	r.pending[invoked] = op
 	return nil
 }
 
-func (r *reader) returned(invoked int64, f *fields) error {
+func (r *reader) applyReturn(invoked int64, f *fields) error {
 	op := r.pending[invoked]
 	if op == nil {
 		return fmt.Errorf("operation %d returns without an invocation", invoked)
@@ -388,9 +390,9 @@ func (r *reader) returned(invoked int64, f *fields) error {
 	op.Outcome = Outcome(outcome - 1)
 	if op.Outcome == Unknown {
 		at = 0 // as in History.Return
-		r.history.clock++
-	} else if at <= r.history.clock {
-		return fmt.Errorf("event %d is out of order after event %d", at, r.history.clock)
+		r.history.lastEvent++
+	} else if at <= r.history.lastEvent {
+		return fmt.Errorf("event %d is out of order after event %d", at, r.history.lastEvent)
 	}
 	if op.Outcome == OK {
 		kind, err := kindNumber(op.Request)
@@ -405,7 +407,7 @@ func (r *reader) returned(invoked int64, f *fields) error {
 		}
 	}
 	op.Returned, op.Err, op.Ended = at, string(f.bytes[fieldError]), time.Duration(f.number[fieldTime])
-	r.history.clock = max(r.history.clock, at)
+	r.history.lastEvent = max(r.history.lastEvent, at)
 	delete(r.pending, invoked)
 	return nil
 }

@@ -38,7 +38,7 @@ func drawHistory(t *rapid.T) (*History, []byte) {
 			}
 			continue
 		}
-		req, _, err := newMessages(rapid.Uint64Range(1, kinds).Draw(t, "kind"))
+		req, _, err := newMessages(rapid.Uint64Range(1, maxKind).Draw(t, "kind"))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -20,11 +20,15 @@ type FollowKind uint8
 
 // Kinds of responses.
 const (
-	Created FollowKind = iota + 1 // Revision is that of the header
-	// Revision is that of the header; if Fragment is set, the last revision continues in the next response
+	// Created confirms the creation of the watch. Revision is the revision in the response header.
+	Created FollowKind = iota + 1
+	// Events carries events. Revision is the revision in the response header. If Fragment is set, the events of the
+	// last revision continue in the next response.
 	Events
-	Progress  // all events up to Revision were sent
-	Compacted // the watch was canceled by a compaction; Revision is the lowest available one
+	// Progress reports that all events up to Revision were sent.
+	Progress
+	// Compacted reports that a compaction canceled the watch. Revision is the lowest revision that is still available.
+	Compacted
 )
 
 // FollowMessage is one response to a watch.
@@ -53,25 +57,25 @@ type FollowVersion struct {
 // WatchRecorder records what one watch receives. A driver creates one for each FollowRequest, reports every response in
 // order, and finally calls Response. It is not safe for concurrent use.
 type WatchRecorder struct {
-	from    int64
-	log     []byte
-	keys    map[string]uint64
-	resp    followpb.FollowResponse
-	at      time.Duration
-	rev     int64 // the previous revision: the next one is encoded as a difference
-	partial int64 // revision of which only a fragment was received; 0 if none
+	startRevision int64
+	log           []byte
+	keys          map[string]uint64
+	resp          followpb.FollowResponse
+	lastTime      time.Duration
+	rev           int64 // the previous revision: the next one is encoded as a difference
+	partial       int64 // revision of which only a fragment was received; 0 if none
 }
 
 // NewWatchRecorder returns a recorder for a request with start revision from.
 func NewWatchRecorder(from int64) *WatchRecorder {
-	return &WatchRecorder{from: from, keys: make(map[string]uint64)}
+	return &WatchRecorder{startRevision: from, keys: make(map[string]uint64)}
 }
 
 // Created records that the watch was created.
 func (f *WatchRecorder) Created(at time.Duration, revision int64) {
 	f.begin(Created, at, revision)
-	f.resp.Next = f.from
-	if f.from == 0 {
+	f.resp.Next = f.startRevision
+	if f.startRevision == 0 {
 		f.resp.Next = revision + 1
 	}
 }
@@ -98,10 +102,10 @@ func (f *WatchRecorder) Events(at time.Duration, revision int64, events []*mvccp
 	if fragment {
 		flag = 1
 	}
-	f.uint(flag)
-	f.uint(uint64(len(events)))
+	f.writeUint(flag)
+	f.writeUint(uint64(len(events)))
 	for _, e := range events {
-		f.event(e)
+		f.writeEvent(e)
 	}
 	if f.partial = 0; len(events) > 0 {
 		if last := events[len(events)-1].Kv.GetModRevision(); fragment {
@@ -138,18 +142,18 @@ func (f *WatchRecorder) Response() *followpb.FollowResponse {
 }
 
 func (f *WatchRecorder) begin(kind FollowKind, at time.Duration, revision int64) {
-	f.uint(uint64(kind))
+	f.writeUint(uint64(kind))
 	micros := at / time.Microsecond * time.Microsecond
-	f.int(int64((micros - f.at) / time.Microsecond))
-	f.at = micros
-	f.revision(revision)
+	f.writeInt(int64((micros - f.lastTime) / time.Microsecond))
+	f.lastTime = micros
+	f.writeRevision(revision)
 }
 
-func (f *WatchRecorder) uint(v uint64) { f.log = binary.AppendUvarint(f.log, v) }
-func (f *WatchRecorder) int(v int64)   { f.log = binary.AppendVarint(f.log, v) }
+func (f *WatchRecorder) writeUint(v uint64) { f.log = binary.AppendUvarint(f.log, v) }
+func (f *WatchRecorder) writeInt(v int64)   { f.log = binary.AppendVarint(f.log, v) }
 
-func (f *WatchRecorder) revision(rev int64) {
-	f.int(rev - f.rev)
+func (f *WatchRecorder) writeRevision(rev int64) {
+	f.writeInt(rev - f.rev)
 	f.rev = rev
 }
 
@@ -161,7 +165,7 @@ const (
 	flagPrevLease
 )
 
-func (f *WatchRecorder) event(e *mvccpb.Event) {
+func (f *WatchRecorder) writeEvent(e *mvccpb.Event) {
 	key := string(e.Kv.GetKey())
 	i, ok := f.keys[key]
 	if !ok {
@@ -181,24 +185,24 @@ func (f *WatchRecorder) event(e *mvccpb.Event) {
 	if e.PrevKv.GetLease() != 0 {
 		flags |= flagPrevLease
 	}
-	f.uint(i)
-	f.uint(flags)
-	f.revision(e.Kv.GetModRevision())
-	f.version(e.Kv, e.Kv.GetModRevision(), flags&flagLease != 0)
+	f.writeUint(i)
+	f.writeUint(flags)
+	f.writeRevision(e.Kv.GetModRevision())
+	f.writeVersion(e.Kv, e.Kv.GetModRevision(), flags&flagLease != 0)
 	if e.PrevKv != nil {
-		f.int(e.Kv.GetModRevision() - e.PrevKv.ModRevision)
-		f.version(e.PrevKv, e.PrevKv.ModRevision, flags&flagPrevLease != 0)
+		f.writeInt(e.Kv.GetModRevision() - e.PrevKv.ModRevision)
+		f.writeVersion(e.PrevKv, e.PrevKv.ModRevision, flags&flagPrevLease != 0)
 	}
 }
 
-// version writes the fields of a version other than its revision.
-func (f *WatchRecorder) version(kv *mvccpb.KeyValue, rev int64, lease bool) {
-	f.int(rev - kv.GetCreateRevision())
-	f.int(kv.GetVersion())
+// writeVersion writes the fields of a version other than its revision.
+func (f *WatchRecorder) writeVersion(kv *mvccpb.KeyValue, rev int64, lease bool) {
+	f.writeInt(rev - kv.GetCreateRevision())
+	f.writeInt(kv.GetVersion())
 	if lease {
-		f.int(kv.GetLease())
+		f.writeInt(kv.GetLease())
 	}
-	f.uint(uint64(len(kv.GetValue())))
+	f.writeUint(uint64(len(kv.GetValue())))
 	f.log = append(f.log, kv.GetValue()...)
 }
 
@@ -219,11 +223,11 @@ func FollowMessages(resp *followpb.FollowResponse) ([]FollowMessage, error) {
 }
 
 type followReader struct {
-	log  []byte
-	keys []string
-	at   time.Duration
-	rev  int64
-	err  error
+	log      []byte
+	keys     []string
+	lastTime time.Duration
+	rev      int64
+	err      error
 }
 
 var errFollowLog = errors.New("invalid log of a watch")
@@ -257,8 +261,8 @@ func (r *followReader) revision() int64 {
 
 func (r *followReader) message() FollowMessage {
 	m := FollowMessage{Kind: FollowKind(r.uint())}
-	r.at += time.Duration(r.int()) * time.Microsecond
-	m.At, m.Revision = r.at, r.revision()
+	r.lastTime += time.Duration(r.int()) * time.Microsecond
+	m.At, m.Revision = r.lastTime, r.revision()
 	switch m.Kind {
 	case Created, Progress, Compacted:
 	case Events:

@@ -9,7 +9,7 @@ import (
 // Outcome is what a client knows about the effect of its request.
 type Outcome uint8
 
-// Outcomes. The zero value is the weakest statement.
+// Outcomes. The zero value is Unknown, which claims nothing about the request.
 const (
 	Unknown Outcome = iota // may have taken effect, may still do so, or may never do so
 	OK                     // the client received a response
@@ -27,9 +27,9 @@ func (o Outcome) String() string {
 	}
 }
 
-// Op is a request of a client and its outcome. Request and Response are messages of etcd's KV and Lease services, of
-// followpb for a watch or, for workloads that observe the cluster, ListNodes, ListRanges and Ask. They must not be
-// modified after they were added to a history.
+// Op is a request of a client and its outcome. Request and Response are usually messages of etcd's KV and Lease
+// services. A watch uses the messages of followpb, and workloads that observe the cluster use ListNodes, ListRanges and
+// Ask. The messages must not be modified after they were added to a history.
 type Op struct {
 	Client   int    // a client has one request at a time; after an unknown outcome, models treat it as a new process
 	Keyspace uint64 // keys and revisions of different keyspaces are unrelated
@@ -43,8 +43,9 @@ type Op struct {
 	Outcome      Outcome
 	Response     proto.Message // nil unless the outcome is OK
 	Err          string        // error received by the client
-	// Position is the position of a write among all writes of its keyspace, if the driver knows it; -1 if the write had
-	// no effect, 0 if unknown. It only speeds up the search for a valid order.
+	// Position is the position of a write among all writes of its keyspace. It is -1 if the write had no effect, and 0
+	// if the driver (the simulator or the Jepsen harness) does not know. It only speeds up the search for a valid
+	// order.
 	Position int64
 	// Final marks a request of the final phase. Faults are healed then, and every request must succeed.
 	Final bool
@@ -55,14 +56,14 @@ type Op struct {
 type History struct {
 	Ops []*Op
 	// Clock returns the time since the start of the run. It may be nil.
-	Clock func() time.Duration
-	clock int64
+	Clock     func() time.Duration
+	lastEvent int64 // number of the latest invocation or return
 }
 
 // Invoke adds a request of a client. The caller must complete the operation with Return.
 func (h *History) Invoke(client int, keyspace uint64, req proto.Message) *Op {
-	h.clock++
-	op := &Op{Client: client, Keyspace: keyspace, Request: req, Invoked: h.clock}
+	h.lastEvent++
+	op := &Op{Client: client, Keyspace: keyspace, Request: req, Invoked: h.lastEvent}
 	if h.Clock != nil {
 		op.Began = h.Clock()
 	}
@@ -72,8 +73,8 @@ func (h *History) Invoke(client int, keyspace uint64, req proto.Message) *Op {
 
 // Return completes an operation. resp must be nil unless outcome is OK.
 func (h *History) Return(op *Op, outcome Outcome, resp proto.Message, errText string) {
-	h.clock++
-	op.Returned, op.Outcome, op.Response, op.Err = h.clock, outcome, resp, errText
+	h.lastEvent++
+	op.Returned, op.Outcome, op.Response, op.Err = h.lastEvent, outcome, resp, errText
 	if h.Clock != nil {
 		op.Ended = h.Clock()
 	}

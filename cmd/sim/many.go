@@ -18,13 +18,15 @@ import (
 func newMany() *cobra.Command {
 	m := &sim.Many{}
 	var (
-		keep, summary, output string
-		shrink                int
-		requireAll            bool
+		seedDir, summaryPath, output string
+		shrinkBudget                 int
+		requireAll                   bool
 	)
 	c := &cobra.Command{
 		Use: "many", Short: "Run many seeds in parallel processes", Args: cobra.NoArgs,
-		Example: "  sim many --seeds 10000\n  sim many --first 10001 --for 10m --summary part2.json\n  sim many --seeds 500 --class F01,F02",
+		Example: "  sim many --seeds 10000\n" +
+			"  sim many --first 10001 --for 10m --summary part2.json\n" +
+			"  sim many --seeds 500 --class F01,F02",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			self, err := os.Executable()
 			if err != nil {
@@ -37,7 +39,7 @@ func newMany() *cobra.Command {
 				}
 				w := exec.Command(self, args...)
 				w.Stderr = os.Stderr
-				w.Env = append(os.Environ(), "GOGC=400") // a worker's garbage is small, so collect it less often
+				w.Env = append(os.Environ(), "GOGC=400") // a worker's heap is small: trade memory for speed
 				return w
 			}
 			m.Progress = progress(cmd.ErrOrStderr())
@@ -45,7 +47,7 @@ func newMany() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return report(cmd, m, sum, keep, summary, output, shrink, requireAll)
+			return report(cmd, m, sum, seedDir, summaryPath, output, shrinkBudget, requireAll)
 		},
 	}
 	f := c.Flags()
@@ -57,9 +59,9 @@ func newMany() *cobra.Command {
 	f.StringSliceVar(&m.Only.Classes, "class", nil, "only faults of these classes, such as F01,F09")
 	f.BoolVar(&m.Only.Shards, "shards", false, "add shards to every seed")
 	f.BoolVar(&m.Only.Txns, "txns", false, "add transactions over ranges to every seed")
-	f.StringVar(&keep, "keep", "out/sim", "directory for shrunk failing seeds")
-	f.IntVar(&shrink, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
-	f.StringVar(&summary, "summary", "", "write statistics to this file, for sim merge")
+	f.StringVar(&seedDir, "keep", "out/sim", "directory for shrunk failing seeds")
+	f.IntVar(&shrinkBudget, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
+	f.StringVar(&summaryPath, "summary", "", "write statistics to this file, for sim merge")
 	f.BoolVar(&requireAll, "require-all", false,
 		"fail if a kind of fault never had an effect, or if a required situation never occurred")
 	f.StringVarP(&output, "output", "o", "table", "table or json")
@@ -83,8 +85,15 @@ func progress(to io.Writer) func(*sim.Summary) {
 	}
 }
 
+// report prints the summary of a run, and shrinks and saves the first failing seeds. It returns errFailed if a seed
+// failed, or if requireAll is set and some fault or situation never occurred.
 func report(
-	cmd *cobra.Command, m *sim.Many, sum *sim.Summary, keep, summary, output string, shrink int, requireAll bool,
+	cmd *cobra.Command,
+	m *sim.Many,
+	sum *sim.Summary,
+	seedDir, summaryPath, output string,
+	shrinkBudget int,
+	requireAll bool,
 ) error {
 	out := cmd.OutOrStdout()
 	if output == "json" {
@@ -94,25 +103,25 @@ func report(
 	} else {
 		fmt.Fprint(out, sum)
 	}
-	if summary != "" {
+	if summaryPath != "" {
 		raw, err := json.Marshal(sum)
 		if err == nil {
-			err = os.WriteFile(summary, raw, 0o644)
+			err = os.WriteFile(summaryPath, raw, 0o644)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	for i, b := range sum.Failures {
+	for i, failure := range sum.Failures {
 		if i == 5 {
 			fmt.Fprintf(cmd.ErrOrStderr(), "%d more seeds failed, and were not shrunk\n", len(sum.Failures)-i)
 			break
 		}
-		path, err := keepSmaller(sim.Draw(b.Seed, m.Only), shrink, keep)
+		path, err := shrinkAndSave(sim.Draw(failure.Seed, m.Only), shrinkBudget, seedDir)
 		if err != nil {
 			return err
 		}
-		fmt.Fprintf(cmd.ErrOrStderr(), "seed %d: written to %s\n", b.Seed, path)
+		fmt.Fprintf(cmd.ErrOrStderr(), "seed %d: written to %s\n", failure.Seed, path)
 	}
 	missing := sum.UnfiredFaults(m.Only)
 	if len(missing) > 0 {
@@ -131,8 +140,8 @@ func report(
 	return nil
 }
 
-// keepSmaller shrinks a failing plan and writes it to a file.
-func keepSmaller(p *sim.Plan, budget int, dir string) (string, error) {
+// shrinkAndSave shrinks a failing plan and writes it to a file.
+func shrinkAndSave(p *sim.Plan, budget int, dir string) (string, error) {
 	small, r := sim.Shrink(p, budget, sim.RunSafely, nil)
 	if r.Passed() {
 		return "", fmt.Errorf("seed %d failed before, but passes now: the simulation is not deterministic", p.Seed)

@@ -67,7 +67,8 @@ func newMutants() *cobra.Command {
 	return c
 }
 
-// hunt configures the search for a planted bug.
+// hunt configures the search for a planted bug. One hunt runs consecutive seeds until a seed fails. Several hunts, each
+// from a different first seed, show how many seeds it typically takes to find the bug.
 type hunt struct {
 	first, seeds uint64
 	hunts        int
@@ -87,35 +88,36 @@ func (h *hunt) run(ctx context.Context, out io.Writer, root string, all []*mutan
 		if err != nil {
 			return err
 		}
-		var took []int
-		last := ""
+		var seedsNeeded []int
+		lastFailure := ""
 		for n := range h.hunts {
-			sum, err := h.once(ctx, worker, h.first+uint64(n)*h.seeds)
+			sum, err := h.runUntilFailure(ctx, worker, h.first+uint64(n)*h.seeds)
 			if err != nil {
 				return err
 			}
 			if len(sum.Failures) > 0 {
-				b := sum.Failures[0]
-				took, last = append(took, sum.Seeds), fmt.Sprintf("seed %d: %s: %s", b.Seed, b.Checker, b.What)
+				failure := sum.Failures[0]
+				seedsNeeded = append(seedsNeeded, sum.Seeds)
+				lastFailure = fmt.Sprintf("seed %d: %s: %s", failure.Seed, failure.Checker, failure.What)
 			}
 		}
-		if len(took) == 0 {
+		if len(seedsNeeded) == 0 {
 			survived++
 			fmt.Fprintf(out, "%-28s SURVIVED %d seeds\n", m.Name, h.seeds*uint64(h.hunts))
 			continue
 		}
-		slices.Sort(took)
-		last, _, _ = strings.Cut(last, "\n")
+		slices.Sort(seedsNeeded)
+		lastFailure, _, _ = strings.Cut(lastFailure, "\n")
 		fmt.Fprintf(out, "%-28s found in %d of %d hunts, median %d seeds: %.160s\n",
-			m.Name, len(took), h.hunts, took[len(took)/2], last)
+			m.Name, len(seedsNeeded), h.hunts, seedsNeeded[len(seedsNeeded)/2], lastFailure)
 	}
 	return conclude(out, len(all), survived)
 }
 
-// once runs seeds in parallel until one fails.
-func (h *hunt) once(ctx context.Context, worker string, first uint64) (*sim.Summary, error) {
-	ctx, found := context.WithCancel(ctx)
-	defer found()
+// runUntilFailure runs seeds in parallel until one fails.
+func (h *hunt) runUntilFailure(ctx context.Context, worker string, first uint64) (*sim.Summary, error) {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
 	m := &sim.Many{
 		First: first, Seeds: h.seeds, Workers: runtime.NumCPU(), Limit: 5 * time.Minute,
 		Command: func() *exec.Cmd {
@@ -123,7 +125,7 @@ func (h *hunt) once(ctx context.Context, worker string, first uint64) (*sim.Summ
 		},
 		Progress: func(s *sim.Summary) {
 			if len(s.Failures) > 0 {
-				found()
+				stop()
 			}
 		},
 	}
@@ -148,8 +150,8 @@ func build(m *mutants.Mutant, root, dir string) (string, error) {
 // runTests runs the tests that the patches name. Each test must fail.
 func runTests(out io.Writer, root string, all []*mutants.Mutant) error {
 	type job struct {
-		m    *mutants.Mutant
-		args []string
+		mutant *mutants.Mutant
+		args   []string
 	}
 	jobs := make(chan job)
 	var (
@@ -162,17 +164,18 @@ func runTests(out io.Writer, root string, all []*mutants.Mutant) error {
 		wg.Go(func() {
 			for j := range jobs {
 				began := time.Now()
-				found, text, err := j.m.Test(root, j.args)
+				found, text, err := j.mutant.Test(root, j.args)
 				mu.Lock()
 				total++
 				if firstErr == nil {
 					firstErr = err
 				}
 				if what := strings.Join(j.args, " "); found {
-					fmt.Fprintf(out, "%-28s found after %4.1fs by %s\n", j.m.Name, time.Since(began).Seconds(), what)
+					fmt.Fprintf(out, "%-28s found after %4.1fs by %s\n",
+						j.mutant.Name, time.Since(began).Seconds(), what)
 				} else if err == nil {
 					survived++
-					fmt.Fprintf(out, "%-28s SURVIVED %s\n%s", j.m.Name, what, text)
+					fmt.Fprintf(out, "%-28s SURVIVED %s\n%s", j.mutant.Name, what, text)
 				}
 				mu.Unlock()
 			}
@@ -191,6 +194,7 @@ func runTests(out io.Writer, root string, all []*mutants.Mutant) error {
 	return conclude(out, total, survived)
 }
 
+// conclude prints how many planted bugs were found, and returns errFailed if any survived.
 func conclude(out io.Writer, total, survived int) error {
 	fmt.Fprintf(out, "%d of %d found\n", total-survived, total)
 	if survived > 0 {

@@ -21,7 +21,10 @@ func newRun() *cobra.Command {
 	)
 	c := &cobra.Command{
 		Use: "run", Short: "Simulate one seed or a seed file, and write its trace", Args: cobra.NoArgs,
-		Example: "  sim run --seed 1046\n  sim run --seed 1046 --trace -\n  sim run --file linearizability/sim/testdata/seeds/removed-by-all.json --twice\n  sim run --seed 7 --plan",
+		Example: "  sim run --seed 1046\n" +
+			"  sim run --seed 1046 --trace -\n" +
+			"  sim run --file linearizability/sim/testdata/seeds/removed-by-all.json --twice\n" +
+			"  sim run --seed 7 --plan",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			p := sim.Draw(seed, only)
 			if file != "" {

@@ -19,7 +19,7 @@ func newShrink() *cobra.Command {
 		Use: "shrink", Short: "Shrink a failing seed and write it to a file", Args: cobra.NoArgs,
 		Example: "  sim shrink --seed 1046 --to linearizability/sim/testdata/seeds",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			path, err := keepSmaller(sim.Draw(seed, only), budget, dir)
+			path, err := shrinkAndSave(sim.Draw(seed, only), budget, dir)
 			if err == nil {
 				fmt.Fprintln(cmd.OutOrStdout(), path)
 			}

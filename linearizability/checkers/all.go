@@ -13,8 +13,9 @@ func All(prefix string) []linearizability.Checker {
 	return []linearizability.Checker{Revisions(prefix), PhantomWrites(prefix), LostWrites(prefix)}
 }
 
-// AllMultiRange is All for a keyspace with many ranges. Revisions are ordered only within a key or, unless perKey is
-// set, within a group: the keys that are equal up to the last slash.
+// AllMultiRange is like All, for a keyspace with many ranges, whose revisions are independent. If perKey is set, only
+// revisions of the same key are compared. Otherwise revisions are compared within each group, which consists of the
+// keys that are equal up to the last slash.
 func AllMultiRange(prefix string, perKey bool) []linearizability.Checker {
 	return []linearizability.Checker{RevisionsMultiRange(prefix, perKey), PhantomWrites(prefix), LostWrites(prefix)}
 }

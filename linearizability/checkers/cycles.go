@@ -10,10 +10,15 @@ import (
 )
 
 // Cycles checks that operations on lists are strictly serializable, in nearly linear time. Appends, reads and real time
-// determine which operation precedes which. These dependencies must have no cycle. Cycles are classified as by Adya: G0
-// consists of writes only, G1c of writes and reads of them, G-single has one read that missed a write, G2 several; the
-// suffix -realtime marks cycles that include real time. The checker also finds reads of failed writes (G1a), reads of a
-// part of an operation's appends (G1b), and lost updates.
+// determine which operation precedes which. These dependencies must have no cycle. Cycles are named as in Adya's thesis
+// (Weak Consistency, 1999):
+//   - G0 has only write-write dependencies.
+//   - G1c also has write-read dependencies.
+//   - G-single has exactly one read that missed a write, and G2 has several.
+//   - The suffix -realtime marks a cycle that includes a real-time dependency.
+//
+// The checker also finds reads of failed writes (G1a), reads of a part of an operation's appends (G1b), and lost
+// updates.
 //
 // An operation without a response has no end, even if its effect was seen. Reads that may be stale are not ordered by
 // real time. Use Lists as well: this checker ignores reads that contradict each other.
@@ -33,7 +38,7 @@ const (
 	maxCyclesReported = 10
 )
 
-// cycles also returns the number of steps, for tests of the complexity.
+// cycles implements Cycles. It also returns the number of steps that it took, so that tests can check its complexity.
 func cycles(h *linearizability.History, prefix string) (found []linearizability.Violation, work int) {
 	a := gatherLists(h, prefix)
 	if a.deletes != nil {
@@ -47,14 +52,14 @@ func cycles(h *linearizability.History, prefix string) (found []linearizability.
 	}
 	found = a.directAnomalies()
 	g := a.graph()
-	of, circles := g.components()
-	slices.SortFunc(circles, func(x, y []int32) int { return cmp.Compare(slices.Min(x), slices.Min(y)) })
-	s := newSearch(g, of)
-	for i, c := range circles {
+	componentOf, cyclic := g.components()
+	slices.SortFunc(cyclic, func(x, y []int32) int { return cmp.Compare(slices.Min(x), slices.Min(y)) })
+	s := newSearch(g, componentOf)
+	for i, c := range cyclic {
 		if i == maxCyclesReported {
 			found = append(found, linearizability.Violation{
 				Checker: cyclesName,
-				What:    fmt.Sprintf("and %d more cycles of other operations", len(circles)-i),
+				What:    fmt.Sprintf("and %d more cycles of other operations", len(cyclic)-i),
 			})
 			break
 		}
@@ -73,9 +78,9 @@ func (a *listHistory) directAnomalies() (found []linearizability.Violation) {
 	}
 	for _, l := range a.lists {
 		for _, e := range l.order {
-			if who, ok := l.owner[e]; ok && a.txns[who].op.Outcome == linearizability.Failed {
+			if appender, ok := l.owner[e]; ok && a.txns[appender].op.Outcome == linearizability.Failed {
 				add(fmt.Sprintf("G1a: %q is in the list %q, but its append failed", e, l.name),
-					a.txns[who].op, a.txns[l.longestOp].op)
+					a.txns[appender].op, a.txns[l.longestOp].op)
 			}
 		}
 	}
@@ -87,10 +92,11 @@ func (a *listHistory) directAnomalies() (found []linearizability.Violation) {
 		for _, v := range t.observations {
 			l := a.lists[v.list]
 			_, e := cutLast(v.value)
-			if who, ok := l.owner[string(e)]; ok && int(who) != i && a.txns[who].op.Outcome != linearizability.Failed &&
-				!a.txns[who].endsWith(v.list, e) {
+			if appender, ok := l.owner[string(e)]; ok && int(appender) != i &&
+				a.txns[appender].op.Outcome != linearizability.Failed &&
+				!a.txns[appender].endsWith(v.list, e) {
 				add(fmt.Sprintf("G1b: %q is read up to %q, which is not the last element of its operation", l.name, e),
-					a.txns[who].op, t.op)
+					a.txns[appender].op, t.op)
 			}
 		}
 		for _, p := range t.puts {
@@ -121,9 +127,9 @@ func (a *listHistory) graph() *digraph {
 		}
 	}
 	for i, l := range a.lists {
-		for p, who := range l.appenders {
-			if next := l.nextKnown[p]; who >= 0 && next > 0 {
-				add(depWW, who, l.appenders[next], int32(i), next)
+		for p, appender := range l.appenders {
+			if next := l.nextKnown[p]; appender >= 0 && next > 0 {
+				add(depWW, appender, l.appenders[next], int32(i), next)
 			}
 		}
 	}
@@ -195,11 +201,11 @@ func (a *listHistory) realTime(g *digraph) {
 	}
 }
 
-// cycleKinds lists the kinds of cycles, worst first. A cycle has an edge of kind has, and otherwise edges of the kinds
-// in via.
+// cycleKinds lists the kinds of cycles, worst first. A cycle of a kind has one edge of the required type, and all its
+// other edges have allowed types.
 var cycleKinds = []struct {
-	name     string
-	has, via dep
+	name              string
+	required, allowed dep
 }{
 	{"G0", depWW, depWW},
 	{"G1c", depWR, depWW | depWR},
@@ -225,19 +231,19 @@ const searchFactor = 64
 func (s *search) smallest(component []int32) (best dependencyCycle) {
 	size := 0
 	for _, n := range component {
-		size += len(s.g.from(n))
+		size += len(s.graph.edgesFrom(n))
 	}
 	for _, k := range cycleKinds {
-		most, until := len(component)+1, s.g.work+searchFactor*size
+		limit, maxWork := len(component)+1, s.graph.work+searchFactor*size
 		for _, n := range component {
-			for _, i := range s.g.from(n) {
-				e := &s.g.edges[i]
-				if e.kind != k.has || s.component[e.to] != s.component[n] || s.g.work > until {
+			for _, i := range s.graph.edgesFrom(n) {
+				e := &s.graph.edges[i]
+				if e.kind != k.required || s.component[e.to] != s.component[n] || s.graph.work > maxWork {
 					continue
 				}
-				if back := s.path(e.to, e.from, k.via, most); back != nil {
+				if back := s.path(e.to, e.from, k.allowed, limit); back != nil {
 					best = dependencyCycle{k.name, append([]int32{i}, back...)}
-					most = s.g.length(best.edges)
+					limit = s.graph.length(best.edges)
 				}
 			}
 		}

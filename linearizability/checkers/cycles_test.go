@@ -17,11 +17,11 @@ import (
 
 // listStore is a linearizable store of lists in groups. Requests of clients overlap.
 type listStore struct {
-	h      linearizability.History
-	r      *base.Rand
-	rev    int64
-	groups [listGroups]int // the current generation of each group's lists
-	kvs    map[string]*mvccpb.KeyValue
+	history linearizability.History
+	rand    *base.Rand
+	rev     int64
+	groups  [listGroups]int // the current generation of each group's lists
+	kvs     map[string]*mvccpb.KeyValue
 }
 
 const (
@@ -35,34 +35,34 @@ const (
 func (s *listStore) run(ops int) *linearizability.History {
 	s.kvs = make(map[string]*mvccpb.KeyValue)
 	var open [listClients]*linearizability.Op
-	for len(s.h.Ops) < ops {
-		c := int(s.r.Int63n(listClients))
+	for len(s.history.Ops) < ops {
+		c := int(s.rand.Int63n(listClients))
 		if open[c] == nil {
-			open[c] = s.h.Invoke(c, 1, s.request(len(s.h.Ops)))
+			open[c] = s.history.Invoke(c, 1, s.request(len(s.history.Ops)))
 			continue
 		}
 		resp := s.do(open[c].Request)
-		switch s.r.Int63n(50) {
+		switch s.rand.Int63n(50) {
 		case 0:
-			s.h.Return(open[c], linearizability.Unknown, nil, "lost")
+			s.history.Return(open[c], linearizability.Unknown, nil, "lost")
 		default:
-			s.h.Return(open[c], linearizability.OK, resp, "")
+			s.history.Return(open[c], linearizability.OK, resp, "")
 		}
 		open[c] = nil
 	}
-	return &s.h
+	return &s.history
 }
 
 // request returns a read of a group, or a transaction that appends to some of its lists if they have not changed.
 func (s *listStore) request(n int) proto.Message {
-	g := s.r.Int63n(listGroups)
+	g := s.rand.Int63n(listGroups)
 	group := fmt.Sprintf("k/%d.%d/", g, s.groups[g])
-	if s.r.Int63n(2) == 0 {
+	if s.rand.Int63n(2) == 0 {
 		return &pb.RangeRequest{Key: []byte(group), RangeEnd: []byte(strings.TrimSuffix(group, "/") + "0")}
 	}
 	t := &pb.TxnRequest{}
 	for i := range listsPerGroup {
-		if s.r.Int63n(2) == 0 {
+		if s.rand.Int63n(2) == 0 {
 			continue
 		}
 		key := fmt.Sprint(group, i)
@@ -72,7 +72,7 @@ func (s *listStore) request(n int) proto.Message {
 			mod, value = kv.ModRevision, kv.Value
 		}
 		t.Compare = append(t.Compare, compare([]byte(key), mod))
-		if s.r.Int63n(3) > 0 {
+		if s.rand.Int63n(3) > 0 {
 			t.Success = append(t.Success, putOp([]byte(key), fmt.Appendf(nil, "%s %d", value, n)))
 		}
 		if strings.Count(string(value), " ") == maxListLength {
@@ -116,7 +116,7 @@ func (s *listStore) do(req proto.Message) proto.Message {
 func TestCyclesFindsStaleReads(t *testing.T) {
 	stale := 0
 	for seed := range uint64(200) {
-		h := (&listStore{r: base.NewRand(seed)}).run(300)
+		h := (&listStore{rand: base.NewRand(seed)}).run(300)
 		if found, _ := cycles(h, "k/"); len(found) > 0 {
 			t.Fatalf("seed %d: %s", seed, found[0].What)
 		}
@@ -168,7 +168,7 @@ func findStaleRead(h *linearizability.History) (old, now *linearizability.Op) {
 // The number of steps grows linearly with the history, even if a wrong read connects all operations in one cycle.
 func TestCyclesIsLinear(t *testing.T) {
 	steps := func(ops int, wrong bool) float64 {
-		h := (&listStore{r: base.NewRand(1)}).run(ops)
+		h := (&listStore{rand: base.NewRand(1)}).run(ops)
 		if wrong {
 			for i, first := 0, (*linearizability.Op)(nil); first == nil; i++ {
 				if r, ok := h.Ops[i].Request.(*pb.RangeRequest); ok {
@@ -206,7 +206,7 @@ func lastRead(h *linearizability.History) *linearizability.Op {
 
 // BenchmarkCycles checks a history with a million operations.
 func BenchmarkCycles(b *testing.B) {
-	h := (&listStore{r: base.NewRand(1)}).run(1_000_000)
+	h := (&listStore{rand: base.NewRand(1)}).run(1_000_000)
 	b.ReportAllocs()
 	for b.Loop() {
 		found, work := cycles(h, "k/")

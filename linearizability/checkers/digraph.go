@@ -8,22 +8,22 @@ package checkers
 type dep uint8
 
 const (
-	depWW   dep = 1 << iota // from appended the element before that of to
-	depWR                   // to read an element appended by from
-	depRW                   // from did not read an element appended by to
-	depTime                 // from ended before to started
+	depWW   dep = 1 << iota // write-write: the target appended the next element after the source's
+	depWR                   // write-read: the target read an element that the source appended
+	depRW                   // read-write: the source did not see an element that the target appended
+	depTime                 // real time: the source ended before the target started
 )
 
-// edge is a dependency: from precedes to. list and position identify the element that proves it: for depWW and depRW
-// the one appended by to, for depWR the one appended by from.
+// edge is a dependency: the source operation (from) precedes the target (to). list and position identify the element
+// that proves the dependency. For depWW and depRW the target appended that element, and for depWR the source did.
 type edge struct {
 	from, to       int32
 	list, position int32
 	kind           dep
 }
 
-// digraph is a set of edges between nodes. Nodes from ops on are moments (see realTime), which do not count for the
-// length of a path.
+// digraph is a directed graph. The nodes in [0, ops) are operations. The nodes in [ops, nodes) are moments, which stand
+// for points in real time (see listHistory.realTime) and do not count towards the length of a path.
 type digraph struct {
 	ops, nodes int
 	edges      []edge
@@ -51,23 +51,23 @@ func (g *digraph) index() {
 	g.work += g.nodes + 2*len(g.edges)
 }
 
-func (g *digraph) from(n int32) []int32 { return g.out[g.first[n]:g.first[n+1]] }
+func (g *digraph) edgesFrom(n int32) []int32 { return g.out[g.first[n]:g.first[n+1]] }
 
 // components returns the component of each node, and the components with more than one node.
-func (g *digraph) components() (of []int32, circles [][]int32) {
-	of = make([]int32, g.nodes)
+func (g *digraph) components() (componentOf []int32, cyclic [][]int32) {
+	componentOf = make([]int32, g.nodes)
 	var (
-		order = make([]int32, g.nodes) // order of discovery, from 1; 0 if undiscovered
-		low   = make([]int32, g.nodes)
-		next  = append([]int32{}, g.first[:g.nodes]...)
-		met   int32
-		count int32
-		stack []int32 // nodes without a component
-		path  []int32 // path from the root to the current node: an explicit stack instead of recursion
+		order      = make([]int32, g.nodes) // order of discovery, from 1; 0 if undiscovered
+		low        = make([]int32, g.nodes)
+		next       = append([]int32{}, g.first[:g.nodes]...)
+		discovered int32
+		count      int32
+		stack      []int32 // nodes without a component
+		path       []int32 // path from the root to the current node: an explicit stack instead of recursion
 	)
 	enter := func(n int32) {
-		met++
-		order[n], low[n] = met, met
+		discovered++
+		order[n], low[n] = discovered, discovered
 		stack, path = append(stack, n), append(path, n)
 	}
 	for root := range int32(g.nodes) {
@@ -81,15 +81,15 @@ func (g *digraph) components() (of []int32, circles [][]int32) {
 				next[n]++
 				if order[to] == 0 {
 					enter(to)
-				} else if of[to] == 0 {
+				} else if componentOf[to] == 0 {
 					low[n] = min(low[n], order[to])
 				}
 				continue
 			}
 			path = path[:len(path)-1]
 			if len(path) > 0 {
-				up := path[len(path)-1]
-				low[up] = min(low[up], low[n])
+				parent := path[len(path)-1]
+				low[parent] = min(low[parent], low[n])
 			}
 			if low[n] != order[n] {
 				continue
@@ -100,52 +100,52 @@ func (g *digraph) components() (of []int32, circles [][]int32) {
 				at--
 			}
 			for _, m := range stack[at:] {
-				of[m] = count
+				componentOf[m] = count
 			}
 			if len(stack)-at > 1 {
-				circles = append(circles, append([]int32{}, stack[at:]...))
+				cyclic = append(cyclic, append([]int32{}, stack[at:]...))
 			}
 			stack = stack[:at]
 		}
 	}
-	return of, circles
+	return componentOf, cyclic
 }
 
 // search finds shortest paths within a component. Its memory is reused.
 type search struct {
-	g         *digraph
-	component []int32
-	reachedBy []int32 // edge by which each node was reached
-	round     []int32 // the round in which each node was reached
-	now       int32
+	graph        *digraph
+	component    []int32
+	reachedBy    []int32 // edge by which each node was reached
+	round        []int32 // the round in which each node was reached
+	currentRound int32
 }
 
-func newSearch(g *digraph, of []int32) *search {
-	return &search{g: g, component: of, reachedBy: make([]int32, g.nodes), round: make([]int32, g.nodes)}
+func newSearch(g *digraph, componentOf []int32) *search {
+	return &search{graph: g, component: componentOf, reachedBy: make([]int32, g.nodes), round: make([]int32, g.nodes)}
 }
 
-// path returns a shortest path from one node to another of its component, using edges of some kinds; nil if the cycle
-// through both would have most operations or more. It is a breadth-first search by number of operations. Moments do not
-// count.
-func (s *search) path(from, to int32, kinds dep, most int) []int32 {
-	s.now++
-	s.round[from] = s.now
+// path returns the edges of a shortest path between two nodes of a component, using only edges of the given kinds. The
+// search is breadth-first, and counts operations but not moments. It returns nil unless a path has fewer than limit
+// operations, including both ends.
+func (s *search) path(from, to int32, kinds dep, limit int) []int32 {
+	s.currentRound++
+	s.round[from] = s.currentRound
 	level, next := []int32{from}, []int32(nil)
-	for met := 2; len(level) > 0 && met < most; met++ {
+	for length := 2; len(level) > 0 && length < limit; length++ {
 		for len(level) > 0 {
 			n := level[len(level)-1]
 			level = level[:len(level)-1]
-			for _, i := range s.g.from(n) {
-				s.g.work++
-				e := &s.g.edges[i]
-				if e.kind&kinds == 0 || s.round[e.to] == s.now || s.component[e.to] != s.component[from] {
+			for _, i := range s.graph.edgesFrom(n) {
+				s.graph.work++
+				e := &s.graph.edges[i]
+				if e.kind&kinds == 0 || s.round[e.to] == s.currentRound || s.component[e.to] != s.component[from] {
 					continue
 				}
-				s.round[e.to], s.reachedBy[e.to] = s.now, i
+				s.round[e.to], s.reachedBy[e.to] = s.currentRound, i
 				switch {
 				case e.to == to:
-					return s.back(from, to)
-				case int(e.to) >= s.g.ops:
+					return s.tracePath(from, to)
+				case int(e.to) >= s.graph.ops:
 					level = append(level, e.to)
 				default:
 					next = append(next, e.to)
@@ -157,9 +157,9 @@ func (s *search) path(from, to int32, kinds dep, most int) []int32 {
 	return nil
 }
 
-// back returns the path to a node that the search has reached.
-func (s *search) back(from, to int32) (path []int32) {
-	for n := to; n != from; n = s.g.edges[s.reachedBy[n]].from {
+// tracePath returns the path to a node that the search has reached.
+func (s *search) tracePath(from, to int32) (path []int32) {
+	for n := to; n != from; n = s.graph.edges[s.reachedBy[n]].from {
 		path = append(path, s.reachedBy[n])
 	}
 	for i, j := 0, len(path)-1; i < j; i, j = i+1, j-1 {
@@ -169,8 +169,8 @@ func (s *search) back(from, to int32) (path []int32) {
 }
 
 // length returns the number of operations on a cycle.
-func (g *digraph) length(circle []int32) (n int) {
-	for _, i := range circle {
+func (g *digraph) length(cycle []int32) (n int) {
+	for _, i := range cycle {
 		if int(g.edges[i].from) < g.ops {
 			n++
 		}

@@ -15,14 +15,15 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// facts is what a history proves: certain writes with their revisions, possible writes, and reads.
+// facts is what a history proves about reads and writes. A write is certain if it was acknowledged, and possible if its
+// outcome is unknown.
 type facts struct {
-	writes []write            // certain writes, by revision
-	byKey  map[string][]write // certain writes, by key and revision
-	maybe  map[string][]write // writes with an unknown outcome, by key
-	failed map[string][]write // writes that had no effect, by key
-	spans  []write            // deletions of spans, certain or possible
-	reads  []readResult
+	writes   []write            // certain writes, by revision
+	byKey    map[string][]write // certain writes, by key and revision
+	possible map[string][]write // writes with an unknown outcome, by key
+	failed   map[string][]write // writes that had no effect, by key
+	spans    []write            // deletions of spans, certain or possible
+	reads    []readResult
 }
 
 // write is a change of one key. Without a response, both branches of a transaction are possible writes.
@@ -46,13 +47,13 @@ type readResult struct {
 
 // gather collects the facts about keys with a prefix.
 func gather(h *linearizability.History, prefix string) *facts {
-	f := &facts{byKey: map[string][]write{}, maybe: map[string][]write{}, failed: map[string][]write{}}
+	f := &facts{byKey: map[string][]write{}, possible: map[string][]write{}, failed: map[string][]write{}}
 	for _, op := range h.Ops {
 		if op.Outcome == linearizability.OK {
 			f.addAnswered(op, prefix)
 			continue
 		}
-		into := f.maybe
+		into := f.possible
 		if op.Outcome == linearizability.Failed {
 			into = f.failed
 		}
@@ -185,7 +186,7 @@ func (s *readResult) contains(key string) bool {
 	return key >= s.key && (key < s.end || s.end == "\x00")
 }
 
-// revisionOf returns the revision in the header of a response; 0 if there is none.
+// revisionOf returns the revision in the header of a response, or 0 if there is none.
 func revisionOf(op *linearizability.Op) int64 {
 	if h, ok := op.Response.(interface{ GetHeader() *pb.ResponseHeader }); ok && op.Response != nil {
 		return h.GetHeader().GetRevision()
@@ -203,8 +204,8 @@ func (f *facts) latestWrite(key string, rev int64) (write, bool) {
 	return ws[i-1], true
 }
 
-// changed reports whether an operation with a response has created a new revision.
-func changed(op *linearizability.Op) bool {
+// createdRevision reports whether an operation with a response has created a new revision.
+func createdRevision(op *linearizability.Op) bool {
 	switch r := op.Request.(type) {
 	case *pb.PutRequest:
 		return true

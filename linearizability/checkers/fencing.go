@@ -28,7 +28,7 @@ func tokenOf(value []byte) (int64, bool) {
 	return n, ok && err == nil
 }
 
-// Fencing checks locks and fencing tokens (I11). A lock is a directory of keys below a prefix. Its oldest key belongs
+// Fencing checks locks and fencing tokens. A lock is a directory of keys below a prefix. Its oldest key belongs
 // to the owner, and the create revision of this key is the owner's token. Each owner must have a larger token than the
 // previous one, a token must belong to one owner, and no register may accept a smaller token after a larger one.
 func Fencing(locks, registers string) linearizability.Checker {
@@ -130,8 +130,8 @@ func (f *fencing) addOwner(s oldestKey) {
 			last.op, s.op)
 	}
 	g.observe(uint64(token), key, s.op)
-	if was, ok := f.owners[token]; ok && was.key != key && strings.HasPrefix(was.key, s.dir) {
-		f.add(fmt.Sprintf("token %d belongs to both %q and %q", token, was.key, key), was.op, s.op)
+	if earlier, ok := f.owners[token]; ok && earlier.key != key && strings.HasPrefix(earlier.key, s.dir) {
+		f.add(fmt.Sprintf("token %d belongs to both %q and %q", token, earlier.key, key), earlier.op, s.op)
 	}
 	f.owners[token] = lockOwner{key, s.op}
 }

@@ -15,9 +15,9 @@ import (
 
 // graph orders operations by given reasons and by real time. A valid order exists if the graph has no cycle.
 type graph struct {
-	ops  []*linearizability.Op
-	at   map[*linearizability.Op]int
-	next [][]dependency // of each operation, then of each moment (see addRealTime)
+	ops    []*linearizability.Op
+	nodeOf map[*linearizability.Op]int
+	next   [][]dependency // outgoing edges by node: first the operations, then the moments (see addRealTime)
 }
 
 type dependency struct {
@@ -25,18 +25,19 @@ type dependency struct {
 	why string
 }
 
-func newGraph() *graph { return &graph{at: map[*linearizability.Op]int{}} }
+func newGraph() *graph { return &graph{nodeOf: map[*linearizability.Op]int{}} }
 
 func (g *graph) node(op *linearizability.Op) int {
-	i, ok := g.at[op]
+	i, ok := g.nodeOf[op]
 	if !ok {
 		i = len(g.ops)
-		g.at[op], g.ops, g.next = i, append(g.ops, op), append(g.next, nil)
+		g.nodeOf[op], g.ops, g.next = i, append(g.ops, op), append(g.next, nil)
 	}
 	return i
 }
 
-// addEdge records that one operation precedes another. why continues the text "before X,".
+// addEdge records that one operation precedes another. why completes the message "A precedes B, ...", for example with
+// "which started after its response".
 func (g *graph) addEdge(before, after *linearizability.Op, why string) {
 	if before != after {
 		a, b := g.node(before), g.node(after)
@@ -114,81 +115,81 @@ func describeOp(op *linearizability.Op) string {
 // findCycle returns a short cycle, or nil if there is none.
 func (g *graph) findCycle() *orderCycle {
 	g.addRealTime()
-	left := g.cyclicNodes()
-	if left == nil {
+	remaining := g.cyclicNodes()
+	if remaining == nil {
 		return nil
 	}
 	// Every remaining node has a remaining successor, so following successors leads to a cycle.
-	at := slices.Index(left, true)
+	at := slices.Index(remaining, true)
 	for seen := make([]bool, len(g.next)); !seen[at] || at >= len(g.ops); {
 		seen[at] = true
-		at = g.next[at][slices.IndexFunc(g.next[at], func(a dependency) bool { return left[a.to] })].to
+		at = g.next[at][slices.IndexFunc(g.next[at], func(a dependency) bool { return remaining[a.to] })].to
 	}
-	return g.shortest(at, left)
+	return g.shortest(at, remaining)
 }
 
 // cyclicNodes returns the nodes on cycles or between two cycles; nil if there are none. It repeatedly removes nodes
 // without predecessors and nodes without successors.
 func (g *graph) cyclicNodes() []bool {
-	back := make([][]dependency, len(g.next))
-	for i, arrows := range g.next {
-		for _, a := range arrows {
-			back[a.to] = append(back[a.to], dependency{to: i})
+	reversed := make([][]dependency, len(g.next))
+	for i, edges := range g.next {
+		for _, a := range edges {
+			reversed[a.to] = append(reversed[a.to], dependency{to: i})
 		}
 	}
-	left, n := make([]bool, len(g.next)), len(g.next)
-	for i := range left {
-		left[i] = true
+	remaining, n := make([]bool, len(g.next)), len(g.next)
+	for i := range remaining {
+		remaining[i] = true
 	}
 	strip := func(from, to [][]dependency) {
-		degree, free := make([]int, len(from)), []int{}
+		degree, removable := make([]int, len(from)), []int{}
 		for i := range from {
 			for _, a := range from[i] {
-				if left[a.to] && left[i] {
+				if remaining[a.to] && remaining[i] {
 					degree[i]++
 				}
 			}
-			if left[i] && degree[i] == 0 {
-				free = append(free, i)
+			if remaining[i] && degree[i] == 0 {
+				removable = append(removable, i)
 			}
 		}
-		for len(free) > 0 {
-			i := free[len(free)-1]
-			free = free[:len(free)-1]
-			left[i], n = false, n-1
+		for len(removable) > 0 {
+			i := removable[len(removable)-1]
+			removable = removable[:len(removable)-1]
+			remaining[i], n = false, n-1
 			for _, a := range to[i] {
-				if degree[a.to]--; left[a.to] && degree[a.to] == 0 {
-					free = append(free, a.to)
+				if degree[a.to]--; remaining[a.to] && degree[a.to] == 0 {
+					removable = append(removable, a.to)
 				}
 			}
 		}
 	}
-	strip(back, g.next)
-	strip(g.next, back)
+	strip(reversed, g.next)
+	strip(g.next, reversed)
 	if n == 0 {
 		return nil
 	}
-	return left
+	return remaining
 }
 
 // shortest returns the shortest cycle through a node.
-func (g *graph) shortest(start int, left []bool) *orderCycle {
+func (g *graph) shortest(start int, remaining []bool) *orderCycle {
 	type step struct {
 		from int
 		why  string
 	}
-	came := map[int]step{}
+	reachedBy := map[int]step{}
 	for queue := []int{start}; len(queue) > 0; queue = queue[1:] {
 		for _, a := range g.next[queue[0]] {
-			if _, seen := came[a.to]; !seen && left[a.to] {
-				came[a.to] = step{queue[0], a.why}
+			if _, seen := reachedBy[a.to]; !seen && remaining[a.to] {
+				reachedBy[a.to] = step{queue[0], a.why}
 				queue = append(queue, a.to)
 			}
 		}
 	}
 	c := &orderCycle{}
 	for at, why := start, ""; ; {
-		s := came[at]
+		s := reachedBy[at]
 		if at = s.from; s.why != "" {
 			why = s.why
 		}

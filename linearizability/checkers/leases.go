@@ -20,12 +20,12 @@ import (
 //     keys earlier; existing ones are deleted within detachTimeout.
 //
 // manyRanges must be set for a keyspace with many ranges. Without a clock the first guarantee is not checked.
-func Leases(prefix string, many bool) linearizability.Checker {
+func Leases(prefix string, manyRanges bool) linearizability.Checker {
 	return linearizability.Checker{Name: "leases", Check: func(h *linearizability.History) []linearizability.Violation {
 		l := &leases{
 			findings:   findings{checker: "leases"},
 			prefix:     prefix,
-			manyRanges: many,
+			manyRanges: manyRanges,
 			byID:       map[int64]*lease{},
 			keys:       map[string][]*attachedKey{},
 			deletions:  map[string][]*linearizability.Op{},
@@ -50,9 +50,9 @@ func Leases(prefix string, many bool) linearizability.Checker {
 }
 
 const (
-	// clockRate is the maximum difference in rate between the clocks of a node and the driver, in percent: what Cairn's
-	// leases allow, rounded up.
-	clockRate = 6
+	// maxDriftPercent is the largest difference in rate between the clocks of a node and the test driver. It is the
+	// drift that Cairn's leases tolerate, rounded up.
+	maxDriftPercent = 6
 	// detachTimeout is the time limit, without faults, for deleting keys in other ranges after their lease has ended.
 	detachTimeout = 30 * time.Second
 )
@@ -68,30 +68,30 @@ type leases struct {
 
 // lease is what the history proves about a lease.
 type lease struct {
-	id      int64
-	granted *linearizability.Op
-	alive   []*linearizability.Op // responses that prove that the lease existed: grants and keep-alives
-	until   time.Duration         // earliest possible expiry, proved by the operation in by
-	by      *linearizability.Op
-	dead    []*linearizability.Op // responses that prove that the lease has ended
-	revokes []*linearizability.Op // successful revocations, and those with an unknown outcome
+	id             int64
+	granted        *linearizability.Op
+	alive          []*linearizability.Op // responses that prove that the lease existed: grants and keep-alives
+	earliestExpiry time.Duration         // the lease must exist until this time
+	renewedBy      *linearizability.Op   // the grant or keep-alive that determines earliestExpiry
+	dead           []*linearizability.Op // responses that prove that the lease has ended
+	revokes        []*linearizability.Op // successful revocations, and those with an unknown outcome
 }
 
 // attachedKey is one incarnation of a key that is attached to a lease.
 type attachedKey struct {
-	lease  *lease
-	put    *linearizability.Op
-	create int64
+	lease          *lease
+	put            *linearizability.Op
+	createRevision int64
 }
 
-// addGrant adds a successful grant. Other leases are not checked.
+// addGrant adds a successful grant. Leases without an acknowledged grant are not checked.
 func (l *leases) addGrant(op *linearizability.Op) {
 	resp, ok := op.Response.(*pb.LeaseGrantResponse)
 	if !ok || op.Outcome != linearizability.OK {
 		return
 	}
-	if was := l.byID[resp.ID]; was != nil {
-		l.add(fmt.Sprintf("lease %x was granted twice", resp.ID), was.granted, op)
+	if earlier := l.byID[resp.ID]; earlier != nil {
+		l.add(fmt.Sprintf("lease %x was granted twice", resp.ID), earlier.granted, op)
 		return
 	}
 	x := &lease{id: resp.ID, granted: op}
@@ -102,8 +102,9 @@ func (l *leases) addGrant(op *linearizability.Op) {
 // addAlive records that a lease existed at some time during an operation, with its full TTL.
 func (x *lease) addAlive(op *linearizability.Op, ttl int64) {
 	x.alive = append(x.alive, op)
-	if until := op.Began + time.Duration(ttl)*time.Second*(100-clockRate)/100; op.Began > 0 && until > x.until {
-		x.until, x.by = until, op
+	if until := op.Began + time.Duration(ttl)*time.Second*(100-maxDriftPercent)/100; op.Began > 0 &&
+		until > x.earliestExpiry {
+		x.earliestExpiry, x.renewedBy = until, op
 	}
 }
 
@@ -182,16 +183,16 @@ func (l *leases) checkReads(op *linearizability.Op) {
 
 func (l *leases) addAttachedKey(op *linearizability.Op, p *pb.PutRequest, x *lease) {
 	key := string(p.Key)
-	l.keys[key] = append(l.keys[key], &attachedKey{lease: x, put: op, create: revisionOf(op)})
+	l.keys[key] = append(l.keys[key], &attachedKey{lease: x, put: op, createRevision: revisionOf(op)})
 	if dead := x.endedBefore(op, l.manyRanges); dead != nil {
 		l.add(fmt.Sprintf("%q was attached to lease %x after its end", key, x.id), dead, op)
 	}
 }
 
 // endedBefore returns an operation, completed before op started, which proves that a lease and all its keys are gone.
-// In a keyspace with many ranges only the lease's own range can prove that (RFC 6); a rejected write or a missing key
-// does not.
-func (x *lease) endedBefore(op *linearizability.Op, many bool) *linearizability.Op {
+// In a keyspace with many ranges only the lease's own range can prove that (RFC 6 in docs/rfc); a rejected write or a
+// missing key does not.
+func (x *lease) endedBefore(op *linearizability.Op, manyRanges bool) *linearizability.Op {
 	for _, r := range x.revokes {
 		if r.Outcome == linearizability.OK && r.Returned < op.Invoked {
 			return r
@@ -199,7 +200,7 @@ func (x *lease) endedBefore(op *linearizability.Op, many bool) *linearizability.
 	}
 	for _, d := range x.dead {
 		if d.Returned < op.Invoked &&
-			(!many || fromLeaseRange(d) || op.Final && d.Ended > 0 && d.Ended+detachTimeout < op.Began) {
+			(!manyRanges || fromLeaseRange(d) || op.Final && d.Ended > 0 && d.Ended+detachTimeout < op.Began) {
 			return d
 		}
 	}
@@ -217,10 +218,10 @@ func fromLeaseRange(op *linearizability.Op) bool {
 
 // checkRead checks a read for keys that outlive their lease, and for keys that are missing too early.
 func (l *leases) checkRead(op *linearizability.Op, r rangeRead) {
-	there := map[string]int64{}
+	createRevisions := map[string]int64{}
 	first := int64(0) // lowest create revision in the response
 	for _, kv := range r.resp.GetKvs() {
-		there[string(kv.Key)] = kv.CreateRevision
+		createRevisions[string(kv.Key)] = kv.CreateRevision
 		if first == 0 || kv.CreateRevision < first {
 			first = kv.CreateRevision
 		}
@@ -231,14 +232,14 @@ func (l *leases) checkRead(op *linearizability.Op, r rangeRead) {
 		}
 	}
 	begin, end := string(r.req.Key), spanEnd(r.req.Key, r.req.RangeEnd)
-	for key, lives := range l.keys {
+	for key, incarnations := range l.keys {
 		if key < begin || end != "" && key >= end {
 			continue
 		}
-		for _, k := range lives {
+		for _, k := range incarnations {
 			// Only the oldest key was requested, and another one is older.
-			hidden := r.resp.GetMore() && k.create > first
-			if k.put.Returned < op.Invoked && there[key] != k.create && !hidden {
+			hidden := r.resp.GetMore() && k.createRevision > first
+			if k.put.Returned < op.Invoked && createRevisions[key] != k.createRevision && !hidden {
 				l.addMissingKey(k, key, op)
 			}
 		}
@@ -263,9 +264,10 @@ func (l *leases) checkLifetime(x *lease) {
 		if slices.ContainsFunc(x.revokes, func(r *linearizability.Op) bool { return r.Invoked < d.Returned }) {
 			continue
 		}
-		if d.Ended > 0 && d.Ended < x.until {
-			l.add(fmt.Sprintf("lease %x ended at %s at the latest, want not before %s", x.id, d.Ended, x.until),
-				x.by, d)
+		if d.Ended > 0 && d.Ended < x.earliestExpiry {
+			l.add(fmt.Sprintf("lease %x ended at %s at the latest, want not before %s",
+				x.id, d.Ended, x.earliestExpiry),
+				x.renewedBy, d)
 			break
 		}
 	}

@@ -59,32 +59,33 @@ type partition struct {
 	inLogOrder []porcupine.Operation // operations with the log positions reported by the driver; nil if there are none
 }
 
-// search first tries the order of revisions, then the order reported by the driver. Then it searches without the unseen
-// writes: if a valid order exists, they may have taken effect last, or never. Otherwise it adds one, two and three of
-// them, and finally all at once, which takes long if there are many.
+// search looks for a valid order, trying the cheap ways first: the order of revisions, then the log order that the
+// driver reported. Next it searches without the unseen writes, which is sound because they may have taken effect last,
+// or never. If that fails, it includes every subset of one, two and three unseen writes, and finally all of them, which
+// is slow if there are many.
 func (p *partition) search() porcupine.CheckResult {
 	if p.explainedByRevisions() {
 		return porcupine.Ok
 	}
-	with := func(timeout time.Duration, guessed ...porcupine.Operation) porcupine.CheckResult {
+	searchWith := func(timeout time.Duration, guessed ...porcupine.Operation) porcupine.CheckResult {
 		return porcupine.CheckOperationsTimeout(models.KV(), slices.Concat(p.ops, guessed), timeout)
 	}
 	if p.inLogOrder != nil &&
 		porcupine.CheckOperationsTimeout(models.KV(), p.inLogOrder, linearTimeout) == porcupine.Ok {
 		return porcupine.Ok // any order that explains all answers is a proof
 	}
-	result := with(linearTimeout)
+	result := searchWith(linearTimeout)
 	if result == porcupine.Ok || len(p.unseen) == 0 {
 		return result
 	}
 	for i := range p.unseen {
-		if with(subsetTimeout, p.unseen[i]) == porcupine.Ok {
+		if searchWith(subsetTimeout, p.unseen[i]) == porcupine.Ok {
 			return porcupine.Ok
 		}
 	}
 	for i := range p.unseen {
 		for j := range i {
-			if with(subsetTimeout, p.unseen[i], p.unseen[j]) == porcupine.Ok {
+			if searchWith(subsetTimeout, p.unseen[i], p.unseen[j]) == porcupine.Ok {
 				return porcupine.Ok
 			}
 		}
@@ -92,13 +93,13 @@ func (p *partition) search() porcupine.CheckResult {
 	for i := range p.unseen {
 		for j := range i {
 			for k := range j {
-				if with(subsetTimeout, p.unseen[i], p.unseen[j], p.unseen[k]) == porcupine.Ok {
+				if searchWith(subsetTimeout, p.unseen[i], p.unseen[j], p.unseen[k]) == porcupine.Ok {
 					return porcupine.Ok
 				}
 			}
 		}
 	}
-	return with(linearTimeout, p.unseen...)
+	return searchWith(linearTimeout, p.unseen...)
 }
 
 // explainedByRevisions reports whether the order of revisions explains all responses: each write, then the reads of its
@@ -114,7 +115,7 @@ func (p *partition) explainedByRevisions() bool {
 		in := o.Input.(models.Input)
 		at := place{op: o, rev: in.SeenRevision}
 		if in.Op.Outcome == linearizability.OK {
-			at.rev, at.reads = revisionOf(in.Op), !changed(in.Op)
+			at.rev, at.reads = revisionOf(in.Op), !createdRevision(in.Op)
 		}
 		order = append(order, at)
 	}

@@ -33,8 +33,8 @@ type listHistory struct {
 // list is one key. Positions count elements from 1; position 0 is the empty or missing list.
 type list struct {
 	name string
-	puts []listPut // of all operations
-	// operation that appended each element: of all puts with the element, the one with the shortest list
+	puts []listPut // every put to this list, whatever its outcome
+	// owner maps each element to the operation that appended it. See findOwners.
 	owner     map[string]int32
 	mods      map[int64][]byte // known values of the list, by revision
 	longest   []byte           // longest list in a read or a successful write
@@ -48,18 +48,19 @@ type list struct {
 // txn is one operation on lists.
 type txn struct {
 	op           *linearizability.Op
-	executed     bool // it has a response, or another operation saw its effect
-	current      bool // it must return the newest state, so real time orders it
+	executed     bool // the operation has a response, or another operation saw its effect
+	current      bool // the operation must see the newest state, so real time orders it
 	observations []observation
 	spans        []span
 	puts         []listPut
 }
 
-// observation is the value of a list in a response or, for a successful comparison, its revision.
+// observation is a state of a list that an operation saw. A read gives the value. A successful comparison may give only
+// the mod revision.
 type observation struct {
 	list  int32
 	value []byte
-	mod   int64 // if above 0, value is the list at this revision
+	mod   int64 // if above 0, the value must be looked up in list.mods
 }
 
 // span is a read of all lists in [key, end). Lists without an observation did not exist.
@@ -108,7 +109,7 @@ func (a *listHistory) addOp(op *linearizability.Op) {
 	case *pb.PutRequest, *pb.DeleteRangeRequest:
 		a.addRequest(&t, r, op.Response)
 	case *pb.TxnRequest:
-		a.transaction(&t, r)
+		a.addTransaction(&t, r)
 	}
 	if len(t.observations)+len(t.spans)+len(t.puts) == 0 {
 		return
@@ -132,16 +133,17 @@ func (a *listHistory) addOp(op *linearizability.Op) {
 	a.txns = append(a.txns, t)
 }
 
-// transaction adds the requests of the executed branch or, without a response, the puts of both branches.
-func (a *listHistory) transaction(t *txn, r *pb.TxnRequest) {
+// addTransaction adds the requests of the executed branch or, without a response, the puts of both branches.
+func (a *listHistory) addTransaction(t *txn, r *pb.TxnRequest) {
 	resp, _ := t.op.Response.(*pb.TxnResponse)
-	branches, held := [][]*pb.RequestOp{r.Success, r.Failure}, false
+	branches, comparesHeld := [][]*pb.RequestOp{r.Success, r.Failure}, false
 	switch {
 	case !t.executed:
-		// If an element of it is seen later, and only the success branch has puts, the comparisons succeeded.
-		held = !slices.ContainsFunc(r.Failure, func(o *pb.RequestOp) bool { return o.GetRequestPut() != nil })
+		// The transaction counts only if one of its elements is seen later. If only the success branch has puts, that
+		// also proves that the comparisons succeeded.
+		comparesHeld = !slices.ContainsFunc(r.Failure, func(o *pb.RequestOp) bool { return o.GetRequestPut() != nil })
 	case resp.Succeeded:
-		branches, held = branches[:1], true
+		branches, comparesHeld = branches[:1], true
 	default:
 		branches = branches[1:]
 	}
@@ -164,7 +166,7 @@ func (a *listHistory) transaction(t *txn, r *pb.TxnRequest) {
 	for _, c := range r.Compare {
 		l := a.list(c.Key)
 		switch {
-		case !held || l < 0 || c.Result != pb.Compare_EQUAL:
+		case !comparesHeld || l < 0 || c.Result != pb.Compare_EQUAL:
 		case c.Target == pb.Compare_MOD:
 			t.observations = append(t.observations, observation{list: l, mod: c.GetModRevision()})
 		case c.Target == pb.Compare_VALUE:
@@ -187,13 +189,13 @@ func (a *listHistory) addRequest(t *txn, req, resp proto.Message) {
 	case *pb.RangeRequest:
 		if got, ok := resp.(*pb.RangeResponse); ok && got != nil && !r.CountOnly &&
 			!r.KeysOnly && bytes.HasPrefix(r.Key, []byte(a.prefix)) {
-			a.read(t, r, got)
+			a.addRead(t, r, got)
 		}
 	}
 }
 
-// read adds the result of a read.
-func (a *listHistory) read(t *txn, r *pb.RangeRequest, got *pb.RangeResponse) {
+// addRead adds the result of a read.
+func (a *listHistory) addRead(t *txn, r *pb.RangeRequest, got *pb.RangeResponse) {
 	from := len(t.observations)
 	for _, kv := range got.Kvs {
 		if i := a.list(kv.Key); i >= 0 {
@@ -230,18 +232,18 @@ func (a *listHistory) list(key []byte) int32 {
 	return i
 }
 
-// findOwners finds the operation that appended each element. An operation that appends to another's element has seen it
-// in a shorter list. So in the shortest list that was put with an element, the operation has appended this element and
-// those after it.
+// findOwners finds the operation that appended each element. A put writes the whole list, including the elements that
+// other operations appended earlier. The owner of an element is therefore the operation that put the shortest list
+// containing the element.
 func (a *listHistory) findOwners(i int32, l *list) {
 	slices.SortStableFunc(l.puts, func(x, y listPut) int { return cmp.Compare(len(x.value), len(y.value)) })
 	for _, p := range l.puts {
 		rest, e := cutLast(p.value)
-		if who, ok := l.owner[string(e)]; ok && who != p.txn {
+		if appender, ok := l.owner[string(e)]; ok && appender != p.txn {
 			a.duplicates = append(a.duplicates, duplicate{
 				i,
 				string(e),
-				[2]*linearizability.Op{a.txns[who].op, a.txns[p.txn].op},
+				[2]*linearizability.Op{a.txns[appender].op, a.txns[p.txn].op},
 			})
 		}
 		for ; len(e) > 0; rest, e = cutLast(rest) {
@@ -280,19 +282,19 @@ func (a *listHistory) addMissing() {
 		order[i] = int32(i)
 	}
 	slices.SortFunc(order, func(x, y int32) int { return strings.Compare(a.lists[x].name, a.lists[y].name) })
-	there := make([]int, len(a.lists)) // number of the last span that contained the list
-	now := 0
+	lastSpan := make([]int, len(a.lists)) // number of the last span that contained the list
+	spanNumber := 0
 	for i := range a.txns {
 		t := &a.txns[i]
 		for _, s := range t.spans {
-			now++
+			spanNumber++
 			for _, l := range t.observations[s.from:s.to] {
-				there[l.list] = now
+				lastSpan[l.list] = spanNumber
 			}
 			at := sort.Search(len(order), func(i int) bool { return a.lists[order[i]].name >= string(s.key) })
 			for ; at < len(order) && (string(s.end) == "\x00" || a.lists[order[at]].name < string(s.end)); at++ {
 				a.work++
-				if there[order[at]] != now {
+				if lastSpan[order[at]] != spanNumber {
 					t.observations = append(t.observations, observation{list: order[at]})
 				}
 			}
@@ -308,13 +310,13 @@ func (l *list) assignPositions(txns []txn) {
 	l.appenders[0] = -1
 	for i, e := range l.order {
 		l.positions[e] = int32(i + 1)
-		who, ok := l.owner[e]
-		if !ok || txns[who].op.Outcome == linearizability.Failed {
-			who = -1
+		appender, ok := l.owner[e]
+		if !ok || txns[appender].op.Outcome == linearizability.Failed {
+			appender = -1
 		} else {
-			txns[who].executed = true
+			txns[appender].executed = true
 		}
-		l.appenders[i+1] = who
+		l.appenders[i+1] = appender
 	}
 	next := int32(0)
 	for i := len(l.order); i >= 0; i-- {

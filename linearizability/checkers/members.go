@@ -14,7 +14,7 @@ import (
 )
 
 // Members checks node records and the responses of nodes:
-//   - Generation, epoch and incarnation of a record never decrease. A generation has one content.
+//   - Generation, epoch and incarnation of a record never decrease. Records of the same generation are equal.
 //   - A node that has failed or left has a higher epoch than before, and a node that has left never returns.
 //   - Two nodes that have not left never have the same address.
 //   - A node serves only after its start was recorded.
@@ -34,7 +34,7 @@ func Members() linearizability.Checker {
 			for _, op := range answered(h) {
 				switch resp := op.Response.(type) {
 				case *clusterpb.ListNodesResponse:
-					if !resp.Remembered { // remembered records may be outdated
+					if !resp.Remembered { // a response from the node's cache may be outdated
 						m.addNodes(op, resp)
 					}
 				case *askpb.AskResponse:
@@ -48,9 +48,9 @@ func Members() linearizability.Checker {
 
 type members struct {
 	findings
-	records      map[uint64]*monotonicValue[*metapb.NodeRecord] // by generation
+	records      map[uint64]*monotonicValue[*metapb.NodeRecord] // by node id; the number is the generation
 	byGeneration map[recordName]seenRecord
-	served       map[uint64]*monotonicValue[struct{}] // by incarnation
+	served       map[uint64]*monotonicValue[struct{}] // by node id; the number is the incarnation
 	fenced       map[processName][]*linearizability.Op
 	pending      map[uint64][]suspicion
 }
@@ -62,8 +62,8 @@ type (
 		record *metapb.NodeRecord
 		op     *linearizability.Op
 	}
-	// suspicion is a process that has served after it had refused a request under the same record, unless that has
-	// changed in between.
+	// suspicion records that a process refused a request because it was fenced, and later served one. This is a
+	// violation if a later read shows that the node's record still has the same generation.
 	suspicion struct {
 		generation uint64
 		refused    *linearizability.Op
@@ -72,11 +72,11 @@ type (
 )
 
 func (m *members) addNodes(op *linearizability.Op, resp *clusterpb.ListNodesResponse) {
-	there := map[uint64]bool{}
+	listed := map[uint64]bool{}
 	addresses := map[string]uint64{}
 	for _, n := range resp.Nodes {
 		r := n.Record
-		there[r.NodeId] = true
+		listed[r.NodeId] = true
 		m.addRecord(op, r)
 		if isFinal(r) {
 			continue
@@ -88,7 +88,7 @@ func (m *members) addNodes(op *linearizability.Op, resp *clusterpb.ListNodesResp
 		addresses[r.Address] = r.NodeId
 	}
 	for node, g := range m.records {
-		if last, ok := g.newestBefore(op.Invoked); ok && !there[node] {
+		if last, ok := g.newestBefore(op.Invoked); ok && !listed[node] {
 			m.add(fmt.Sprintf("the record of %s is missing; it was at generation %d", base.NodeID(node), last.number),
 				last.op, op)
 		}
@@ -130,7 +130,8 @@ func (m *members) addRecord(op *linearizability.Op, r *metapb.NodeRecord) {
 	for _, s := range m.pending[r.NodeId] {
 		if s.generation == r.Generation && s.served.Returned < op.Invoked {
 			m.add(fmt.Sprintf(
-				"%s, which is %s, refused a request because it was fenced, and then served under the same record (generation %d)",
+				"%s, which is %s, refused a request because it was fenced, "+
+					"and then served under the same record (generation %d)",
 				id, stateText(r), r.Generation), s.refused, s.served, op)
 		}
 	}
@@ -149,25 +150,25 @@ func nodeText(r *metapb.NodeRecord) string {
 func (m *members) checkSuccessor(
 	op *linearizability.Op, before observedValue[*metapb.NodeRecord], r *metapb.NodeRecord,
 ) {
-	id, old := base.NodeID(r.NodeId), before.of
-	wrong := func(format string, args ...any) {
+	id, old := base.NodeID(r.NodeId), before.value
+	report := func(format string, args ...any) {
 		m.add(fmt.Sprintf("%s: generation %d to %d: %s",
 			id, old.Generation, r.Generation, fmt.Sprintf(format, args...)), before.op, op)
 	}
 	if string(old.StoreUuid) != string(r.StoreUuid) {
-		wrong("the store changed")
+		report("the store changed")
 	}
 	if r.Epoch < old.Epoch {
-		wrong("the epoch changed from %d to %d", old.Epoch, r.Epoch)
+		report("the epoch changed from %d to %d", old.Epoch, r.Epoch)
 	}
 	if r.Incarnation < old.Incarnation {
-		wrong("the incarnation changed from %d to %d", old.Incarnation, r.Incarnation)
+		report("the incarnation changed from %d to %d", old.Incarnation, r.Incarnation)
 	}
 	if isFinal(old) && r.State != old.State {
-		wrong("it returned from %s, which is final, to %s", stateText(old), stateText(r))
+		report("it returned from %s, which is final, to %s", stateText(old), stateText(r))
 	}
 	if mustNotServe(r) && r.State != old.State && r.Epoch == old.Epoch {
-		wrong("it became %s without a higher epoch than %d", stateText(r), r.Epoch)
+		report("it became %s without a higher epoch than %d", stateText(r), r.Epoch)
 	}
 }
 
@@ -183,7 +184,7 @@ func (m *members) addAnswer(op *linearizability.Op, resp *askpb.AskResponse) {
 	}
 	valueOf(m.served, resp.NodeId).observe(resp.Incarnation, struct{}{}, op)
 	record, ok := m.records[resp.NodeId].newestBefore(op.Invoked)
-	if !ok || !mustNotServe(record.of) {
+	if !ok || !mustNotServe(record.value) {
 		return
 	}
 	for _, refused := range m.fenced[name] {

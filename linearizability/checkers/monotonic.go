@@ -14,7 +14,7 @@ func Monotonic(prefix string) linearizability.Checker {
 	return linearizability.Checker{
 		Name: "monotonic",
 		Check: func(h *linearizability.History) (found []linearizability.Violation) {
-			type who struct {
+			type clientKey struct {
 				client int
 				key    string
 			}
@@ -30,11 +30,11 @@ func Monotonic(prefix string) linearizability.Checker {
 				})
 			}
 			seen := gather(h, prefix).reads
-			clients := map[who]last{}
+			clients := map[clientKey]last{}
 			for _, s := range seen {
 				for _, kv := range s.kvs {
 					n, _ := Balance(kv.Value)
-					w := who{s.op.Client, string(kv.Key)}
+					w := clientKey{s.op.Client, string(kv.Key)}
 					if before := clients[w]; s.current && n < before.count {
 						add(fmt.Sprintf("client %d reads %q as %d after %d", s.op.Client, kv.Key, n, before.count),
 							before.op, s.op)

@@ -7,8 +7,8 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Numbers that never decrease, such as generations: a read that starts after the end of another must not return a lower
-// number.
+// This file helps to check numbers that never decrease, such as generations. A read that starts after the end of
+// another must not return a lower number.
 
 // monotonicValue contains the responses with a higher number than all previous ones, in order of their returns.
 type monotonicValue[T any] struct {
@@ -17,32 +17,32 @@ type monotonicValue[T any] struct {
 
 type observedValue[T any] struct {
 	number uint64
-	of     T
+	value  T
 	op     *linearizability.Op
 }
 
 // observe adds a response. Responses must be added in order of their returns.
-func (g *monotonicValue[T]) observe(number uint64, of T, op *linearizability.Op) {
+func (g *monotonicValue[T]) observe(number uint64, value T, op *linearizability.Op) {
 	if n := len(g.increases); n == 0 || g.increases[n-1].number < number {
-		g.increases = append(g.increases, observedValue[T]{number, of, op})
+		g.increases = append(g.increases, observedValue[T]{number, value, op})
 	}
 }
 
 // newestBefore returns the largest number in a response before a moment.
-func (g *monotonicValue[T]) newestBefore(moment int64) (most observedValue[T], ok bool) {
+func (g *monotonicValue[T]) newestBefore(moment int64) (newest observedValue[T], ok bool) {
 	if g == nil {
-		return most, false
+		return newest, false
 	}
 	i, _ := slices.BinarySearchFunc(g.increases, moment, func(s observedValue[T], m int64) int {
 		return cmp.Compare(s.op.Returned, m)
 	})
 	if i == 0 {
-		return most, false
+		return newest, false
 	}
 	return g.increases[i-1], true
 }
 
-// valueOf returns the value of a key, which it creates if necessary.
+// valueOf returns all[key], and creates the entry if it is missing.
 func valueOf[K comparable, T any](all map[K]*monotonicValue[T], key K) *monotonicValue[T] {
 	if all[key] == nil {
 		all[key] = &monotonicValue[T]{}

@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Placement checks what the index and the nodes report about ranges:
+// Placement checks what the range index (the meta ranges) and the nodes report about ranges:
 //   - A generation of a range has one span and one set of replicas.
 //   - The generation of a range in the index never decreases.
 //   - A replica id belongs to one node, and is below the next replica id.
@@ -161,7 +161,7 @@ func contains(d *metapb.RangeDescriptor, key []byte) bool {
 	return bytes.Compare(d.GetStart(), key) <= 0 && (len(d.GetEnd()) == 0 || bytes.Compare(key, d.GetEnd()) < 0)
 }
 
-// CoverageErrors describes gaps and overlaps of ranges; "" if there are none.
+// CoverageErrors describes gaps and overlaps of ranges. It returns "" if there are none.
 func CoverageErrors(all []*clusterpb.IndexedRange) string {
 	if len(all) == 0 {
 		return "no ranges"
@@ -173,21 +173,20 @@ func CoverageErrors(all []*clusterpb.IndexedRange) string {
 			cmp.Compare(x.GetRangeId(), y.GetRangeId()))
 	})
 	var out []string
-	wrong := func(where string, r *clusterpb.IndexedRange) {
+	report := func(where string, r *clusterpb.IndexedRange) {
 		out = append(out, fmt.Sprintf("keyspace %s: gap or overlap %s range %d at %q",
 			r.Keyspace, where, r.Descriptor_.GetRangeId(), r.Descriptor_.GetStart()))
 	}
 	for i, r := range all {
 		d := r.Descriptor_
 		first := i == 0 || all[i-1].Descriptor_.GetKeyspaceId() != d.GetKeyspaceId()
-		switch {
-		case first && len(d.GetStart()) > 0, !first &&
-			(len(d.GetStart()) == 0 || !bytes.Equal(all[i-1].Descriptor_.GetEnd(), d.GetStart())):
-			wrong("before", r)
+		if first && len(d.GetStart()) > 0 ||
+			!first && (len(d.GetStart()) == 0 || !bytes.Equal(all[i-1].Descriptor_.GetEnd(), d.GetStart())) {
+			report("before", r)
 		}
 		last := i == len(all)-1 || all[i+1].Descriptor_.GetKeyspaceId() != d.GetKeyspaceId()
 		if last && len(d.GetEnd()) > 0 {
-			wrong("after", r)
+			report("after", r)
 		}
 	}
 	return strings.Join(out, "\n")

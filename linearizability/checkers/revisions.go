@@ -13,20 +13,20 @@ import (
 )
 
 // Revisions compares the revisions of a workload's keys, all in one range, with real time, in O(n log n). Every write
-// must have its own revision. An operation that starts after the end of another must have at least its revision, and a
-// higher one if it writes. This is the strongest of the fast checks: it finds reads from a lagging replica or a deposed
-// leader, whatever they returned. Serializable reads may be stale, and are skipped.
+// must have its own revision. If operation B starts after A has ended, then revision(B) >= revision(A), and the
+// inequality is strict if B writes. This is the strongest of the fast checks: it finds reads from a lagging replica or
+// a deposed leader, whatever they returned. Serializable reads may be stale, and are skipped.
 func Revisions(prefix string) linearizability.Checker {
 	return linearizability.Checker{
 		Name: "revisions",
 		Check: func(h *linearizability.History) []linearizability.Violation {
-			mine := &linearizability.History{}
+			filtered := &linearizability.History{}
 			for _, op := range h.Ops {
 				if strings.HasPrefix(firstKey(op.Request), prefix) {
-					mine.Ops = append(mine.Ops, op)
+					filtered.Ops = append(filtered.Ops, op)
 				}
 			}
-			return revisions(mine)
+			return revisions(filtered)
 		},
 	}
 }
@@ -76,7 +76,7 @@ func revisions(h *linearizability.History) (found []linearizability.Violation) {
 	}
 	writers := map[int64]*linearizability.Op{}
 	for _, op := range ops {
-		if !changed(op) {
+		if !createdRevision(op) {
 			continue
 		}
 		rev := revisionOf(op)
@@ -99,12 +99,12 @@ func revisions(h *linearizability.History) (found []linearizability.Violation) {
 		if newest == nil {
 			continue
 		}
-		switch was, is := revisionOf(newest), revisionOf(op); {
-		case is < was:
+		switch earlierRev, rev := revisionOf(newest), revisionOf(op); {
+		case rev < earlierRev:
 			add(fmt.Sprintf("response at revision %d, although a response at revision %d preceded the request",
-				is, was), newest, op)
-		case is == was && changed(op):
-			add(fmt.Sprintf("write at revision %d, although a response at that revision preceded the request", is),
+				rev, earlierRev), newest, op)
+		case rev == earlierRev && createdRevision(op):
+			add(fmt.Sprintf("write at revision %d, although a response at that revision preceded the request", rev),
 				newest, op)
 		}
 	}

@@ -26,10 +26,10 @@ func Set(prefix string) linearizability.Checker {
 			}
 			f := gather(h, prefix)
 			for _, s := range f.reads {
-				in := map[string]bool{}
+				present := map[string]bool{}
 				for _, kv := range s.kvs {
 					key := string(kv.Key)
-					in[key] = true
+					present[key] = true
 					switch a := adds[key]; {
 					case a == nil:
 						add(fmt.Sprintf("%q is in the set, but was never added", key), s.op)
@@ -43,7 +43,8 @@ func Set(prefix string) linearizability.Checker {
 					continue
 				}
 				for key, a := range adds {
-					if s.contains(key) && a.Outcome == linearizability.OK && a.Returned < s.op.Invoked && !in[key] {
+					if s.contains(key) && a.Outcome == linearizability.OK &&
+						a.Returned < s.op.Invoked && !present[key] {
 						add(fmt.Sprintf("%q is missing from the set after its addition was acknowledged", key), a, s.op)
 					}
 				}

@@ -26,14 +26,14 @@ func Snapshots(prefix string) linearizability.Checker {
 	return linearizability.Checker{
 		Name: "snapshots",
 		Check: func(h *linearizability.History) []linearizability.Violation {
-			s := &snapshots{f: gather(h, prefix), graph: newGraph(), versions: map[string][]write{}}
+			s := &snapshots{facts: gather(h, prefix), graph: newGraph(), versions: map[string][]write{}}
 			s.addWrites()
 			s.checkComparisons()
 			s.addReads()
 			s.checkKnownRevisions(h)
 			s.found = append(s.found, revisionsPerKey(h, prefix)...)
-			if circle := s.graph.findCycle(); circle != nil {
-				s.add(circle.String(), circle.ops...)
+			if cycle := s.graph.findCycle(); cycle != nil {
+				s.add(cycle.String(), cycle.ops...)
 			}
 			return s.found
 		},
@@ -41,7 +41,7 @@ func Snapshots(prefix string) linearizability.Checker {
 }
 
 type snapshots struct {
-	f        *facts
+	facts    *facts
 	graph    *graph
 	versions map[string][]write // by key and revision: certain writes, and possible writes whose effect was seen
 	found    []linearizability.Violation
@@ -54,21 +54,21 @@ func (s *snapshots) add(what string, ops ...*linearizability.Op) {
 // addWrites orders the writes of each key by revision.
 func (s *snapshots) addWrites() {
 	known := map[revisionKey]bool{}
-	for key, ws := range s.f.byKey {
+	for key, ws := range s.facts.byKey {
 		s.versions[key] = slices.Clone(ws)
 		for _, w := range ws {
 			known[revisionKey{w.rev, key}] = true
 		}
 	}
-	for i := range s.f.reads {
-		for _, kv := range s.f.reads[i].kvs {
+	for i := range s.facts.reads {
+		for _, kv := range s.facts.reads[i].kvs {
 			key := string(kv.Key)
 			if at := (revisionKey{kv.ModRevision, key}); known[at] {
 				continue
 			} else {
 				known[at] = true
 			}
-			for _, w := range s.f.maybe[key] {
+			for _, w := range s.facts.possible[key] {
 				if w.value == string(kv.Value) {
 					w.rev = kv.ModRevision
 					s.versions[key] = append(s.versions[key], w)
@@ -122,22 +122,23 @@ type revisionKey struct {
 }
 
 // addReads orders each read after the writes that it has seen, and before those that it has missed, and compares reads
-// at the same revision.
+// at the same revision. A read at an older revision, such as a later page, is ordered as a part of the read that first
+// returned that revision.
 func (s *snapshots) addReads() {
-	at := map[revisionKey]keyVersion{}
-	bases := map[int64][]*readResult{}
-	for i := range s.f.reads {
-		x := &s.f.reads[i]
-		of := x.op
+	versionsRead := map[revisionKey]keyVersion{}
+	currentReads := map[int64][]*readResult{}
+	for i := range s.facts.reads {
+		x := &s.facts.reads[i]
+		origin := x.op
 		switch {
 		case x.current:
-			bases[x.rev] = append(bases[x.rev], x)
+			currentReads[x.rev] = append(currentReads[x.rev], x)
 			s.graph.node(x.op)
 		default:
-			of = nil
-			for _, b := range bases[x.rev] {
+			origin = nil
+			for _, b := range currentReads[x.rev] {
 				if b.contains(x.key) && (x.end == "" || b.end == x.end || b.contains(x.end) || b.end == "\x00") {
-					of = b.op
+					origin = b.op
 					break
 				}
 			}
@@ -148,19 +149,20 @@ func (s *snapshots) addReads() {
 		covered := s.shownVersions(x)
 		for _, key := range sortedNames(covered) {
 			mod := covered[key]
-			was, again := at[revisionKey{x.rev, key}]
-			if again && was.mod != mod {
+			earlier, readBefore := versionsRead[revisionKey{x.rev, key}]
+			if readBefore && earlier.mod != mod {
 				s.add(fmt.Sprintf("at revision %d, %q is read with revision %d and with revision %d",
-					x.rev, key, was.mod, mod), was.op, x.op)
+					x.rev, key, earlier.mod, mod), earlier.op, x.op)
 			}
-			if at[revisionKey{x.rev, key}] = (keyVersion{mod, x.op}); of != nil {
-				s.addDependencies(of, key, mod)
+			if versionsRead[revisionKey{x.rev, key}] = (keyVersion{mod, x.op}); origin != nil {
+				s.addDependencies(origin, key, mod)
 			}
 		}
 	}
 }
 
-// shownVersions returns the mod revision in a read of each key that was ever written; 0 if the key was missing.
+// shownVersions returns the mod revision that a read shows for each key that it covers. A key that was written at some
+// time, but is missing from the read, has revision 0.
 func (s *snapshots) shownVersions(x *readResult) map[string]int64 {
 	out := map[string]int64{}
 	for key := range s.versions {
@@ -202,10 +204,10 @@ func (s *snapshots) checkKnownRevisions(h *linearizability.History) {
 // revisionsPerKey compares the revisions of each key's operations with real time. They never decrease, and after a
 // multi-range read all of its ranges have at least its revision. Reads at older revisions are skipped.
 func revisionsPerKey(h *linearizability.History, prefix string) (found []linearizability.Violation) {
-	of := map[string]*linearizability.History{}
+	byKey := map[string]*linearizability.History{}
 	for _, op := range h.Ops {
 		if key := firstKey(op.Request); strings.HasPrefix(key, prefix) {
-			of[key] = &linearizability.History{}
+			byKey[key] = &linearizability.History{}
 		}
 	}
 	for _, op := range h.Ops {
@@ -215,14 +217,14 @@ func revisionsPerKey(h *linearizability.History, prefix string) (found []lineari
 				continue
 			}
 		}
-		for key, mine := range of {
+		for key, keyHistory := range byKey {
 			if x.contains(key) {
-				mine.Ops = append(mine.Ops, op)
+				keyHistory.Ops = append(keyHistory.Ops, op)
 			}
 		}
 	}
-	for _, key := range slices.Sorted(maps.Keys(of)) {
-		found = append(found, revisions(of[key])...)
+	for _, key := range slices.Sorted(maps.Keys(byKey)) {
+		found = append(found, revisions(byKey[key])...)
 	}
 	return found
 }

@@ -13,13 +13,14 @@ import (
 // Requests of workloads that observe the cluster, for TestStories:
 //
 //	> 1 nodes                      read the node records
-//	< 1 ok 0 2:active,7,1,3,addr   record of node 2: state, generation, epoch, incarnation, address; "remembered" may follow
+//	< 1 ok 0 2:active,7,1,3,addr   record of node 2: state, generation, epoch, incarnation, address; "remembered" may
+//	                               follow
 //	> 1 index                      read the ranges in the index; "final" may follow
-//	< 1 ok 0 7@3,a,c,1.2+4.3,9     range 7 at generation 3, [a, c), with replica 1 on node 2 and replica 4 on node 3; the next replica id
-//	                               is 9; _ is an empty key
+//	< 1 ok 0 7@3,a,c,1.2+4.3,9     range 7 at generation 3, [a, c), with replica 1 on node 2 and replica 4 on node 3;
+//	                               the next replica id is 9; _ is an empty key
 //	> 1 ask b                      read key b at one node; "fresh" for a linearizable read, "final" may follow
-//	< 1 ok 0 served 2.3            node 2 with incarnation 3 served; or "fenced 2.3", "refused 2.3"; the descriptor of the key's range
-//	                               may follow, and "leads" if the node leads it
+//	< 1 ok 0 served 2.3            node 2 with incarnation 3 served; or "fenced 2.3", "refused 2.3"; the descriptor of
+//	                               the key's range may follow, and "leads" if the node leads it
 const watchedKeyspace = 100
 
 // watchRequest creates the request of an observer. It returns false if the words are another request.

@@ -26,8 +26,9 @@ import (
 //	> 1 del k/a              a deletion, or one of a span: del k/ k0
 //	> 1 cas k/a 3 v          a transaction: if k/a has revision 3, put v, else read k/a
 //	> 1 txn k/a@3 k/b=v k/c  a transaction: if k/a has revision 3, put v to k/b and read k/c
-//	< 1 ok 5 k/a=v@4,3,2     response to client 1 at revision 5: a key with mod revision, create revision and version. For the first
-//	                         value of a key the revision is sufficient. k/a=v@4~7 is attached to lease 7.
+//	< 1 ok 5 k/a=v@4,3,2     response to client 1 at revision 5: a key with mod revision, create revision and version.
+//	                         For the first value of a key the revision is sufficient. k/a=v@4~7 is attached to lease
+//	                         7.
 //	< 1 ok 5 yes             response to a cas that succeeded; "no" and a key if it did not
 //	< 1 ok 5 deleted=1       response to a deletion
 //	< 1 ok 5 k/a=v@4 more    more keys follow

@@ -15,16 +15,18 @@ import (
 
 // Watches and leases, for TestStories:
 //
-//	> 1 watch k/a from=5           watch a key from a revision on, or from the current one. "noput", "nodelete", "prev", "fragment",
-//	                               "final", and "until=9" for a final revision may follow
+//	> 1 watch k/a from=5           watch a key from a revision on, or from the current one. "noput", "nodelete",
+//	                               "prev", "fragment", "final", and "until=9" for a final revision may follow
 //	> 1 watch k/ k0                watch a span
 //	< 1 ok 0 created@4 k/a=v@5;k/b!@5 progress@9 compacted@12
-//	                               one word per response. Several events in a response are separated by semicolons; ! is a deletion; the
-//	                               previous version follows after <, as in k/a=w@7,5,2<v@5; + marks a fragment
+//	                               one word per response. Several events in a response are separated by semicolons; !
+//	                               is a deletion; the previous version follows after <, as in k/a=w@7,5,2<v@5; + marks
+//	                               a fragment
 //	> 1 grant 7 3                  grant lease 7 with a TTL of 3 s
 //	> 1 alive 7                    keep lease 7 alive; or "revoke 7", or "left 7" to read its TTL
 //	< 1 ok 0 3                     response to grant, alive and left: the TTL
-//	> 1 lock k/a 7                 if k/a does not exist, put it with lease 7; in any case read the oldest key of its directory
+//	> 1 lock k/a 7                 if k/a does not exist, put it with lease 7; in any case read the oldest key of its
+//	                               directory
 //	< 1 ok 5 yes k/a=x@5           response to a lock: the oldest key
 func followRequest(op *linearizability.Op, f []string) bool {
 	if f[0] != "watch" {

@@ -12,8 +12,8 @@ import (
 type watchCheck struct {
 	*watches
 	*watchLog
-	from          int64               // first revision of the watch; 0 if unknown
-	last          int64               // highest revision of an event
+	startRevision int64               // first revision of the watch; 0 if unknown
+	lastRevision  int64               // highest revision of an event
 	partial       bool                // the last response was a fragment of revision lastRevision
 	progress      int64               // highest revision of a progress notification
 	header        int64               // highest revision of a response
@@ -28,10 +28,10 @@ type change struct {
 	rev int64
 }
 
-func (o *watchCheck) report(way, format string, args ...any) {
-	if !o.reportedKinds[way] {
-		o.reportedKinds[way] = true
-		o.add(way+": "+fmt.Sprintf(format, args...), o.op)
+func (o *watchCheck) report(kind, format string, args ...any) {
+	if !o.reportedKinds[kind] {
+		o.reportedKinds[kind] = true
+		o.add(kind+": "+fmt.Sprintf(format, args...), o.op)
 	}
 }
 
@@ -40,7 +40,7 @@ func (w *watches) checkWatch(f *watchLog) {
 	o := &watchCheck{
 		watches:       w,
 		watchLog:      f,
-		from:          f.req.StartRevision,
+		startRevision: f.req.StartRevision,
 		received:      map[change]bool{},
 		current:       map[change]struct{}{},
 		reportedKinds: map[string]bool{},
@@ -56,7 +56,7 @@ func (w *watches) checkWatch(f *watchLog) {
 		case linearizability.Progress:
 			if o.partial {
 				o.report("not atomic", "a progress notification of revision %d interrupts revision %d",
-					m.Revision, o.last)
+					m.Revision, o.lastRevision)
 			}
 			o.progress = max(o.progress, m.Revision)
 		case linearizability.Compacted:
@@ -79,7 +79,7 @@ func (o *watchCheck) checkMonotonic(m *linearizability.FollowMessage) {
 		o.report("revision decreases", "a response at revision %d follows one at %d", m.Revision, o.header)
 	}
 	o.header = max(o.header, m.Revision)
-	if at := max(o.last, o.from-1); m.Kind == linearizability.Progress && m.Revision < at {
+	if at := max(o.lastRevision, o.startRevision-1); m.Kind == linearizability.Progress && m.Revision < at {
 		o.report("progress decreases", "a notification of revision %d follows revision %d", m.Revision, at)
 	}
 }
@@ -95,8 +95,8 @@ func (o *watchCheck) checkCreated(i int, m *linearizability.FollowMessage) {
 	if i > 0 {
 		o.report("created twice", "at revision %d", m.Revision)
 	}
-	if o.from == 0 {
-		o.from = m.Revision + 1
+	if o.startRevision == 0 {
+		o.startRevision = m.Revision + 1
 	}
 }
 
@@ -107,8 +107,8 @@ func (o *watchCheck) checkResponse(m *linearizability.FollowMessage) {
 		o.checkOrder(e, i == 0)
 		o.checkEvent(e)
 	}
-	if len(m.Events) > 0 && m.Revision < o.last {
-		o.report("header behind", "a response at revision %d has an event of revision %d", m.Revision, o.last)
+	if len(m.Events) > 0 && m.Revision < o.lastRevision {
+		o.report("header behind", "a response at revision %d has an event of revision %d", m.Revision, o.lastRevision)
 	}
 	if m.Fragment && !o.req.Fragment {
 		o.report("not requested", "a fragment")
@@ -120,19 +120,19 @@ func (o *watchCheck) checkResponse(m *linearizability.FollowMessage) {
 func (o *watchCheck) checkOrder(e *linearizability.FollowEvent, first bool) {
 	c := change{e.Key, e.Revision}
 	switch _, twice := o.current[c]; {
-	case e.Revision < o.from:
-		o.report("not resumable", "started at revision %d, but received %v", o.from, e)
+	case e.Revision < o.startRevision:
+		o.report("not resumable", "started at revision %d, but received %v", o.startRevision, e)
 	case twice || o.received[c]:
 		o.report("not unique", "%v was received twice", e)
 	case e.Revision <= o.progress:
 		o.report("early progress", "%v was received after a progress notification of revision %d", e, o.progress)
-	case e.Revision < o.last:
-		o.report("not ordered", "%v was received after revision %d", e, o.last)
-	case e.Revision == o.last && first && !o.partial:
+	case e.Revision < o.lastRevision:
+		o.report("not ordered", "%v was received after revision %d", e, o.lastRevision)
+	case e.Revision == o.lastRevision && first && !o.partial:
 		o.report("not atomic", "%v was sent in another response than earlier events of its revision", e)
 	}
-	if e.Revision > o.last {
-		o.last = e.Revision
+	if e.Revision > o.lastRevision {
+		o.lastRevision = e.Revision
 		clear(o.current)
 	}
 	o.current[c] = struct{}{}
@@ -141,7 +141,7 @@ func (o *watchCheck) checkOrder(e *linearizability.FollowEvent, first bool) {
 // checkEvent checks the content of an event.
 func (o *watchCheck) checkEvent(e *linearizability.FollowEvent) {
 	switch {
-	case !o.holds(e.Key):
+	case !o.containsKey(e.Key):
 		o.report("outside of the span", "%v", e)
 	case o.filtered(e.Deleted):
 		o.report("not filtered", "%v", e)
@@ -178,34 +178,35 @@ func (o *watchCheck) checkPrevKV(e *linearizability.FollowEvent, i int) {
 	if !o.req.PrevKv {
 		return
 	}
-	var was *seenVersion
+	var previous *seenVersion
 	if i > 0 {
-		was = &o.versions[e.Key][i-1]
+		previous = &o.versions[e.Key][i-1]
 	}
-	fresh := !e.Deleted && e.Version == 1
+	createsKey := !e.Deleted && e.Version == 1
 	switch {
-	case e.Prev != nil && fresh:
+	case e.Prev != nil && createsKey:
 		o.report("prev_kv", "%v created the key, but has a previous version", e)
 	case e.Prev != nil && e.Prev.Revision >= e.Revision:
 		o.report("prev_kv", "%v has a newer version as the previous one", e)
-	case e.Prev != nil && (was == nil || was.rev != e.Prev.Revision || was.deleted || was.value != e.Prev.Value):
-		o.report("prev_kv", "%v: the previous version was %v", e, was)
+	case e.Prev != nil &&
+		(previous == nil || previous.rev != e.Prev.Revision || previous.deleted || previous.value != e.Prev.Value):
+		o.report("prev_kv", "%v: the previous version was %v", e, previous)
 	case e.Prev != nil || o.compacted(e.Revision, o.op): // the previous version may have been compacted
-	case !fresh:
+	case !createsKey:
 		o.report("prev_kv", "%v has no previous version", e)
-	case was != nil && !was.deleted && !o.mayHaveDeleted(e.Key, 0, o.op):
-		o.report("prev_kv", "%v was sent as a creation, but the previous version was %v", e, was)
+	case previous != nil && !previous.deleted && !o.mayHaveDeleted(e.Key, 0, o.op):
+		o.report("prev_kv", "%v was sent as a creation, but the previous version was %v", e, previous)
 	}
 }
 
 // checkCompacted checks the cancelation of a watch because of a compaction.
 func (o *watchCheck) checkCompacted(m *linearizability.FollowMessage) {
-	at := max(o.from, o.last, o.progress+1)
+	at := max(o.startRevision, o.lastRevision, o.progress+1)
 	switch {
 	case !o.compacted(m.Revision, o.op):
 		o.report("not compacted", "history before revision %d was reported as compacted, but no client compacted it",
 			m.Revision)
-	case at >= m.Revision && o.from > 0:
+	case at >= m.Revision && o.startRevision > 0:
 		o.report("not compacted", "history before revision %d was reported as compacted, but the watch is at %d",
 			m.Revision, at)
 	}
@@ -213,44 +214,44 @@ func (o *watchCheck) checkCompacted(m *linearizability.FollowMessage) {
 
 // checkMissing reports events that the watch should have received.
 func (o *watchCheck) checkMissing() {
-	end := max(o.last, o.progress)
+	end := max(o.lastRevision, o.progress)
 	if o.partial {
-		end = max(o.last-1, o.progress) // the rest of the revision was not received
+		end = max(o.lastRevision-1, o.progress) // the rest of the revision was not received
 	}
-	if o.from == 0 || end < o.from {
+	if o.startRevision == 0 || end < o.startRevision {
 		return
 	}
 	first, _ := slices.BinarySearch(o.keys, string(o.req.Key))
 	for _, key := range o.keys[first:] {
-		if !o.holds(key) {
+		if !o.containsKey(key) {
 			break
 		}
-		i, _ := o.version(key, o.from)
+		i, _ := o.version(key, o.startRevision)
 		for _, v := range o.versions[key][i:] {
 			if v.rev > end {
 				break
 			}
 			if !o.filtered(v.deleted) && !o.received[change{key, v.rev}] {
-				way := "not reliable"
-				if v.rev > o.last {
-					way = "early progress"
+				kind := "not reliable"
+				if v.rev > o.lastRevision {
+					kind = "early progress"
 				}
-				o.reportMissing(way, v, "reached revision %d from %d without %q: %v", end, o.from, key, v)
+				o.reportMissing(kind, v, "reached revision %d from %d without %q: %v", end, o.startRevision, key, v)
 			}
 		}
 	}
 }
 
 // reportMissing reports a missing event together with its write.
-func (o *watchCheck) reportMissing(way string, v seenVersion, format string, args ...any) {
-	if !o.reportedKinds[way] {
-		o.reportedKinds[way] = true
-		o.add(way+": "+fmt.Sprintf(format, args...), v.op, o.op)
+func (o *watchCheck) reportMissing(kind string, v seenVersion, format string, args ...any) {
+	if !o.reportedKinds[kind] {
+		o.reportedKinds[kind] = true
+		o.add(kind+": "+fmt.Sprintf(format, args...), v.op, o.op)
 	}
 }
 
-// holds reports whether the watch's span contains a key.
-func (o *watchCheck) holds(key string) bool {
+// containsKey reports whether the watch's span contains a key.
+func (o *watchCheck) containsKey(key string) bool {
 	end := spanEnd(o.req.Key, o.req.RangeEnd)
 	return key >= string(o.req.Key) && (end == "" || key < end)
 }

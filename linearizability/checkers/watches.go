@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Watches compares every watch of a history with the writes (I9):
+// Watches compares every watch of a history with the writes. It checks these guarantees:
 //   - ordered: revisions increase, within a response and between responses;
 //   - unique: no event is received twice, or from before the start of the watch;
 //   - atomic: the events of a revision are received in one response, or in marked fragments;
@@ -43,7 +43,7 @@ func Watches(prefix string) linearizability.Checker {
 				prefix:   prefix,
 				versions: map[string][]seenVersion{},
 				values:   map[keyValue]int64{},
-				maybe:    map[keyValue]*linearizability.Op{},
+				possible: map[keyValue]*linearizability.Op{},
 				failed:   map[keyValue]*linearizability.Op{},
 			}
 			w.gather(h)
@@ -65,7 +65,7 @@ type watches struct {
 	keys        []string                 // keys of versions, sorted
 	versions    map[string][]seenVersion // by key and revision
 	values      map[keyValue]int64       // revision of each value; values are unique
-	maybe       map[keyValue]*linearizability.Op
+	possible    map[keyValue]*linearizability.Op
 	failed      map[keyValue]*linearizability.Op
 	deletions   []write // deletions with an unknown outcome or unknown keys
 	compactions []*linearizability.Op
@@ -108,7 +108,7 @@ func (w *watches) gather(h *linearizability.History) {
 		}
 	}
 	for key, all := range seen {
-		// With the same revision, the version of the writer comes first.
+		// The sort is stable, so the writer's version of a revision is kept, rather than a watch's.
 		slices.SortStableFunc(all, func(a, b seenVersion) int { return cmp.Compare(a.rev, b.rev) })
 		w.versions[key] = slices.CompactFunc(all, func(a, b seenVersion) bool { return a.rev == b.rev })
 		w.keys = append(w.keys, key)
@@ -133,7 +133,7 @@ func (w *watches) addWatch(op *linearizability.Op, req *followpb.FollowRequest) 
 // addWrites adds the certain and possible writes of an operation.
 func (w *watches) addWrites(op *linearizability.Op, into map[string][]seenVersion) {
 	if op.Outcome != linearizability.OK {
-		values := w.maybe
+		values := w.possible
 		if op.Outcome == linearizability.Failed {
 			values = w.failed
 		}
@@ -161,10 +161,10 @@ func (w *watches) addWrites(op *linearizability.Op, into map[string][]seenVersio
 	}
 }
 
-// certainWrites returns the writes of an operation with a response. A deletion without the deleted keys is returned as
-// one of a span.
+// certainWrites returns the writes of an operation with a response. If the response to a deletion does not list the
+// deleted keys, the result has one write for the whole span.
 func certainWrites(op *linearizability.Op) (out []write) {
-	one := func(req, resp proto.Message) {
+	addRequest := func(req, resp proto.Message) {
 		switch r := req.(type) {
 		case *pb.PutRequest:
 			out = append(out, write{key: string(r.Key), value: string(r.Value), rev: revisionOf(op), op: op})
@@ -186,7 +186,7 @@ func certainWrites(op *linearizability.Op) (out []write) {
 	}
 	t, ok := op.Request.(*pb.TxnRequest)
 	if !ok {
-		one(op.Request, op.Response)
+		addRequest(op.Request, op.Response)
 		return out
 	}
 	resp := op.Response.(*pb.TxnResponse)
@@ -198,9 +198,9 @@ func certainWrites(op *linearizability.Op) (out []write) {
 		switch {
 		case i >= len(resp.Responses):
 		case o.GetRequestPut() != nil:
-			one(o.GetRequestPut(), nil)
+			addRequest(o.GetRequestPut(), nil)
 		case o.GetRequestDeleteRange() != nil:
-			one(o.GetRequestDeleteRange(), resp.Responses[i].GetResponseDeleteRange())
+			addRequest(o.GetRequestDeleteRange(), resp.Responses[i].GetResponseDeleteRange())
 		}
 	}
 	return out
@@ -248,7 +248,7 @@ func (w *watches) checkSources() {
 			case written:
 				w.add(fmt.Sprintf("a watch received %q of %q with revision %d, but it was put at %d",
 					v.value, key, v.rev, rev), v.op)
-			case w.maybe[name] != nil && w.maybe[name].Invoked < returnedAt(v.op):
+			case w.possible[name] != nil && w.possible[name].Invoked < returnedAt(v.op):
 				w.values[name] = v.rev
 			case w.failed[name] != nil:
 				w.add(fmt.Sprintf("a watch received %q of %q at revision %d, but its write failed",
@@ -261,7 +261,7 @@ func (w *watches) checkSources() {
 	}
 }
 
-// returnedAt returns the return of an operation as a counter value; the maximum if there was no response.
+// returnedAt returns op.Returned, or a value after all events if the operation had no response.
 func returnedAt(op *linearizability.Op) int64 {
 	if op.Returned == 0 {
 		return 1 << 62
@@ -274,7 +274,7 @@ func returnedAt(op *linearizability.Op) int64 {
 func (w *watches) mayHaveDeleted(key string, rev int64, seen *linearizability.Op) bool {
 	return slices.ContainsFunc(w.deletions, func(x write) bool {
 		end := x.end
-		if x.rev == 0 { // the end as in the request
+		if x.rev == 0 { // without a response, x.end is still the request's raw RangeEnd
 			end = spanEnd([]byte(x.key), []byte(x.end))
 		}
 		return key >= x.key && (end == "" || key < end) && x.op.Invoked < returnedAt(seen) &&

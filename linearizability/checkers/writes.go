@@ -27,13 +27,13 @@ func PhantomWrites(prefix string) linearizability.Checker {
 					key, value := string(kv.Key), string(kv.Value)
 					ws, known := certain[[2]string{key, value}]
 					switch {
-					case known && !hasRevision(ws, kv.ModRevision) && !containsValue(f.maybe[key], value):
+					case known && !hasRevision(ws, kv.ModRevision) && !containsValue(f.possible[key], value):
 						add(fmt.Sprintf("%q of %q was written at revision %d, but read with revision %d",
 							value, key, ws[0].rev, kv.ModRevision), ws[0].op, s.op)
-					case !known && containsValue(f.failed[key], value) && !containsValue(f.maybe[key], value):
+					case !known && containsValue(f.failed[key], value) && !containsValue(f.possible[key], value):
 						add(fmt.Sprintf("%q of %q is read, but its write failed", value, key),
 							f.failed[key][0].op, s.op)
-					case !known && !containsValue(f.maybe[key], value):
+					case !known && !containsValue(f.possible[key], value):
 						add(fmt.Sprintf("%q of %q is read, but no client wrote it", value, key), s.op)
 					case kv.ModRevision > s.rev:
 						add(fmt.Sprintf("%q with revision %d is read in the state of revision %d",
@@ -84,15 +84,15 @@ func LostWrites(prefix string) linearizability.Checker {
 					if !ok {
 						return
 					}
-					mod, there := shown[key]
+					mod, present := shown[key]
 					switch {
-					case there && mod >= w.rev, !there && w.deleted:
-					case !there && (mayDelete(f.maybe[key], s.op) || f.mayBeDeleted(key, w.rev, &s)),
-						there && w.deleted && mayPut(f.maybe[key], s.op):
+					case present && mod >= w.rev, !present && w.deleted:
+					case !present && (mayDelete(f.possible[key], s.op) || f.mayBeDeleted(key, w.rev, &s)),
+						present && w.deleted && mayPut(f.possible[key], s.op):
 					default:
 						what := fmt.Sprintf("a read at revision %d misses the write of %q at revision %d",
 							s.rev, key, w.rev)
-						if there {
+						if present {
 							what += fmt.Sprintf(", but one of revision %d", mod)
 						}
 						found = append(found, linearizability.Violation{

@@ -1,5 +1,5 @@
-// Package growth decides whether a measured quantity stays bounded, and draws its curves. The endurance runs of both
-// harnesses use it.
+// Package growth decides whether a measured quantity stays bounded, and draws its curves. The endurance runs of the
+// simulator and of the Jepsen harness use it.
 package growth
 
 import (
@@ -25,8 +25,8 @@ type Curve struct {
 // Quantity is something that must stay bounded. Its methods are not safe for concurrent use.
 type Quantity struct {
 	Name string `json:"name"` // with the unit
-	// Limit is the size of a buffer that may take longer than a run to fill. If it is set, the only rule is that no
-	// value exceeds it.
+	// Limit is an upper bound, for a quantity such as a buffer that may take longer than a run to fill. If Limit is
+	// set, the quantity may grow, but no value may exceed Limit.
 	Limit float64 `json:"limit,omitempty"`
 	// Noise is the rise that does not count as growth, in addition to noiseShare.
 	Noise  float64  `json:"noise,omitempty"`
@@ -36,8 +36,8 @@ type Quantity struct {
 const (
 	// MinPoints is the number of points that Check needs: three for each quarter.
 	MinPoints = 12
-	// noiseShare is the relative rise that does not count as growth. A leak that starts from nothing rises by 50 % or
-	// more.
+	// noiseShare is the relative rise that does not count as growth. For comparison, a steady leak that starts at zero
+	// rises by 50% or more between the quarters that Check compares.
 	noiseShare = 0.03
 )
 
@@ -54,9 +54,10 @@ func (q *Quantity) Add(name string, at, value float64) *Curve {
 
 // Check returns an error for each curve that keeps growing, exceeds the limit, or is too short to tell.
 //
-// A curve keeps growing if its floor, the lowest value of a quarter, rises by more than the noise from the second
-// quarter to the third, and again to the fourth. The first quarter is for warming up. Floors ignore peaks and the teeth
-// of a saw, and two rises are needed so that a single step passes.
+// Check divides a curve into four quarters, and calls the lowest value in a quarter its floor. The curve keeps growing
+// if the floor rises by more than the noise from the second quarter to the third, and again to the fourth. The first
+// quarter is for warming up. Comparing floors ignores spikes and sawtooth patterns. Requiring two rises tolerates a
+// one-time increase.
 func (q *Quantity) Check() (err error) {
 	for _, c := range q.Curves {
 		if c.Exempt {

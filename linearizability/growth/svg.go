@@ -11,14 +11,14 @@ import (
 
 // Dimensions of the picture, in units of its viewBox.
 const (
-	columns                 = 3
-	cellWidth, cellHeight   = 240, 124
-	plotLeft, plotTop       = 40, 24
-	plotWidth, plotHeight   = 188, 76
-	captionHeight           = 28
-	maxDrawn                = 200 // points of a curve: about one per unit
-	checkedColor, restColor = "#14518c", "#b5b5b5"
-	failedColor             = "#b3261e"
+	columns                   = 3
+	cellWidth, cellHeight     = 240, 124
+	plotLeft, plotTop         = 40, 24
+	plotWidth, plotHeight     = 188, 76
+	captionHeight             = 28
+	maxDrawnPoints            = 200 // per curve, which is about one point per unit of width
+	checkedColor, exemptColor = "#14518c", "#b5b5b5"
+	failedColor               = "#b3261e"
 )
 
 // SVG draws a chart for each quantity, from zero to its highest value. Exempt curves are gray, and those of a quantity
@@ -59,17 +59,17 @@ func (q *Quantity) draw(b *bytes.Buffer) {
 	fmt.Fprintf(b,
 		`<g text-anchor="end"><text x="-4" y="7">%.6g</text><text x="-4" y="%d">0</text><text x="%d" y="%d">%s</text></g>`,
 		top, plotHeight, plotWidth, plotHeight+12, timeLabel(end))
-	for _, exempt := range []bool{true, false} { // checked curves on top
+	for _, exempt := range []bool{true, false} { // draw the checked curves last, so that they are on top
 		for _, c := range q.Curves {
 			if c.Exempt != exempt {
 				continue
 			}
 			stroke := color
 			if exempt {
-				stroke = restColor
+				stroke = exemptColor
 			}
 			fmt.Fprintf(b, "\n"+`<polyline fill="none" stroke="%s" points="`, stroke)
-			for part := range slices.Chunk(c.Points, (len(c.Points)+maxDrawn-1)/maxDrawn) {
+			for part := range slices.Chunk(c.Points, (len(c.Points)+maxDrawnPoints-1)/maxDrawnPoints) {
 				fmt.Fprintf(b, "%.0f,%.1f ", part[0].At/end*plotWidth, plotHeight*(1-slices.Max(values(part))/top))
 			}
 			fmt.Fprintf(b, `"><title>%s</title></polyline>`, html.EscapeString(c.Name))

@@ -19,12 +19,12 @@ import (
 // MaxKeys is the maximum number of keys in a group. The state of a group is an array, so that states are comparable.
 const MaxKeys = 6
 
-// state is the content of a group of keys. rev is the lowest possible revision of the keyspace, since writes to other
-// groups increase it too. The revision of a key written by a request without a response is 0 until a read returns it.
+// state is the content of a group of keys, which porcupine checks independently of other groups. If a key was written
+// by a request without a response, its revision is unknown, and is stored as 0 until a read reveals it.
 type state struct {
-	rev      int64
-	position int64 // of the last write with a known position
-	n        int
+	rev      int64 // lower bound of the keyspace's revision, which writes to other groups also increase
+	position int64 // log position of the last write whose position is known
+	numKeys  int
 	keys     [MaxKeys]entry // sorted
 }
 
@@ -34,18 +34,20 @@ type entry struct {
 }
 
 func (s *state) find(key string) (int, bool) {
-	return slices.BinarySearchFunc(s.keys[:s.n], key, func(e entry, k string) int { return cmp.Compare(e.key, k) })
+	return slices.BinarySearchFunc(s.keys[:s.numKeys], key, func(e entry, k string) int {
+		return cmp.Compare(e.key, k)
+	})
 }
 
 func (s *state) put(key, value string, rev int64) bool {
 	i, ok := s.find(key)
 	if !ok {
-		if s.n == MaxKeys {
+		if s.numKeys == MaxKeys {
 			return false
 		}
-		copy(s.keys[i+1:s.n+1], s.keys[i:s.n])
+		copy(s.keys[i+1:s.numKeys+1], s.keys[i:s.numKeys])
 		s.keys[i] = entry{key: key, create: rev}
-		s.n++
+		s.numKeys++
 	}
 	s.keys[i].value, s.keys[i].mod = value, rev
 	s.keys[i].version++
@@ -54,7 +56,7 @@ func (s *state) put(key, value string, rev int64) bool {
 
 func (s *state) deleteSpan(key, end string) (deleted int64) {
 	kept := 0
-	for i := range s.n {
+	for i := range s.numKeys {
 		if inSpan(s.keys[i].key, key, end) {
 			deleted++
 			continue
@@ -62,10 +64,10 @@ func (s *state) deleteSpan(key, end string) (deleted int64) {
 		s.keys[kept] = s.keys[i]
 		kept++
 	}
-	for i := kept; i < s.n; i++ {
+	for i := kept; i < s.numKeys; i++ {
 		s.keys[i] = entry{}
 	}
-	s.n = kept
+	s.numKeys = kept
 	return deleted
 }
 
@@ -135,12 +137,12 @@ func stepUnanswered(s state, req proto.Message, rev int64) []interface{} {
 		s.deleteSpan(string(r.Key), string(r.RangeEnd))
 	case *pb.TxnRequest:
 		var out []interface{}
-		yes, no := compareAll(&s, r.Compare)
+		canSucceed, canFail := compareAll(&s, r.Compare)
 		for _, b := range []struct {
-			may bool
-			ops []*pb.RequestOp
-		}{{yes, r.Success}, {no, r.Failure}} {
-			if next := s; b.may && writeBranch(&next, b.ops, rev) {
+			possible bool
+			ops      []*pb.RequestOp
+		}{{canSucceed, r.Success}, {canFail, r.Failure}} {
+			if next := s; b.possible && writeBranch(&next, b.ops, rev) {
 				out = append(out, next)
 			}
 		}
@@ -163,16 +165,16 @@ func writeBranch(s *state, ops []*pb.RequestOp, rev int64) bool {
 }
 
 // compareAll reports whether the comparisons can succeed, and whether they can fail. An unknown revision allows both.
-func compareAll(s *state, cs []*pb.Compare) (yes, no bool) {
-	yes = true
+func compareAll(s *state, cs []*pb.Compare) (canSucceed, canFail bool) {
+	canSucceed = true
 	for _, c := range cs {
 		y, n := compareOne(s, c)
-		yes, no = yes && y, no || n
+		canSucceed, canFail = canSucceed && y, canFail || n
 	}
-	return yes, no
+	return canSucceed, canFail
 }
 
-func compareOne(s *state, c *pb.Compare) (yes, no bool) {
+func compareOne(s *state, c *pb.Compare) (canSucceed, canFail bool) {
 	var e entry
 	if i, ok := s.find(string(c.Key)); ok {
 		e = s.keys[i]
@@ -232,12 +234,12 @@ func stepAnswered(s state, req, resp proto.Message) []interface{} {
 
 // txn reports whether the response to a transaction is possible in this state, and applies the transaction.
 func (s *state) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
-	yes, no := compareAll(s, r.Compare)
+	canSucceed, canFail := compareAll(s, r.Compare)
 	branch := r.Failure
 	if resp.Succeeded {
 		branch = r.Success
 	}
-	if resp.Succeeded && !yes || !resp.Succeeded && !no || len(resp.Responses) != len(branch) {
+	if resp.Succeeded && !canSucceed || !resp.Succeeded && !canFail || len(resp.Responses) != len(branch) {
 		return false
 	}
 	before, wrote := s.rev, false
@@ -263,34 +265,34 @@ func (s *state) txn(r *pb.TxnRequest, resp *pb.TxnResponse, rev int64) bool {
 	return rev > before || !wrote && rev == before
 }
 
-// matchRead reports whether the response to a read is possible in this state, and sets unknown revisions from it. Every
-// response to a read at an older revision is possible.
+// matchRead reports whether the response to a read is possible in this state, and sets unknown revisions from it. The
+// model keeps no history, so it accepts any response to a serializable read or a read at an older revision.
 func (s *state) matchRead(r *pb.RangeRequest, resp *pb.RangeResponse, rev int64) bool {
 	if r.Revision > 0 && r.Revision < rev || r.Serializable {
 		return true
 	}
-	var in []int
-	for i := range s.n {
+	var indexes []int
+	for i := range s.numKeys {
 		if inSpan(s.keys[i].key, string(r.Key), string(r.RangeEnd)) {
-			in = append(in, i)
+			indexes = append(indexes, i)
 		}
 	}
-	if resp.Count != int64(len(in)) {
+	if resp.Count != int64(len(indexes)) {
 		return false
 	}
 	if r.CountOnly {
 		return true
 	}
-	if len(resp.Kvs) != len(in) {
+	if len(resp.Kvs) != len(indexes) {
 		return r.Limit > 0 && int64(len(resp.Kvs)) == r.Limit && resp.More &&
-			s.matchKeys(in[:len(resp.Kvs)], resp.Kvs, r.KeysOnly, rev)
+			s.matchKeys(indexes[:len(resp.Kvs)], resp.Kvs, r.KeysOnly, rev)
 	}
-	return s.matchKeys(in, resp.Kvs, r.KeysOnly, rev)
+	return s.matchKeys(indexes, resp.Kvs, r.KeysOnly, rev)
 }
 
-func (s *state) matchKeys(in []int, kvs []*mvccpb.KeyValue, keysOnly bool, rev int64) bool {
+func (s *state) matchKeys(indexes []int, kvs []*mvccpb.KeyValue, keysOnly bool, rev int64) bool {
 	for j, kv := range kvs {
-		e := &s.keys[in[j]]
+		e := &s.keys[indexes[j]]
 		if string(kv.Key) != e.key || !keysOnly && string(kv.Value) != e.value ||
 			kv.Version != e.version || kv.ModRevision > rev {
 			return false

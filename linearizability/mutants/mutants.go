@@ -8,8 +8,9 @@
 //	Reproduces: the bug of this or another system that it stands for
 //	Test: arguments of go test that find it, such as ./meta/apply -run ^TestStories$
 //
-// followed by a unified diff. Test is optional and may be repeated. The simulator finds mutants without it, unless they
-// have the line "Search: virtual": those are for jepsen search --plant.
+// followed by a unified diff. Test is optional and may be repeated. A mutant without a Test line must be found by the
+// simulator. The exception is a mutant with the line "Search: virtual", which changes code that the simulator does not
+// run. "jepsen search --plant" must find such a mutant.
 package mutants
 
 import (
@@ -30,9 +31,9 @@ const Dir = "linearizability/mutants"
 type Mutant struct {
 	Name       string
 	Effect     string     // what goes wrong
-	Reproduces string     // the bug that it stands for
+	Reproduces string     // the real bug that the mutant imitates
 	Tests      [][]string // arguments of go test that find it
-	Virtual    bool       // the simulator does not run its code
+	Virtual    bool       // the patch has the line "Search: virtual"
 	Files      []Patch
 }
 
@@ -106,7 +107,7 @@ func WriteOverlay(dir string, sources map[string]string) (string, error) {
 	}
 	replace := make(map[string]string)
 	for path, text := range sources {
-		// With another extension, the copies are not part of a package themselves.
+		// The extension .txt keeps the Go command from treating the copies as a package.
 		replace[path] = filepath.Join(dir, strings.ReplaceAll(path, "/", "_")+".txt")
 		if err := os.WriteFile(replace[path], []byte(text), 0o644); err != nil {
 			return "", err

@@ -160,7 +160,7 @@ func load(t *testing.T) (root string, all []*Mutant) {
 	return root, all
 }
 
-// loosen removes context lines that no longer match, as long as the place stays clear.
+// loosen removes context lines that no longer match, as long as the hunk still matches in only one place.
 func (p *Patch) loosen(file string) {
 	for i, h := range p.hunks {
 		first := slices.IndexFunc(h, func(l string) bool { return l[0] != ' ' })
@@ -284,7 +284,7 @@ func newChecker(t *testing.T, root string, all []*Mutant) *checker {
 	for line := range strings.Lines(string(out)) {
 		f := strings.Fields(line)
 		if len(f) < 3 {
-			continue // unsafe
+			continue // package unsafe
 		}
 		export[f[0]] = f[1]
 		if dir, err := filepath.Rel(root, f[2]); err == nil {

@@ -11,36 +11,38 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// This file runs the database of a machine: inside the node's process, or as a storage agent to which the product's
-// lender lends leases.
+// This file runs the database of a machine: either inside the node's process, or in a separate process, the storage
+// agent. The node's store.Lender sends the agent rights, each of which allows it to serve one shard while the node
+// holds that shard's lease.
 
 // storage is the part of a machine that belongs to the database.
 type storage struct {
-	db     *database // nil if down
-	disks  []shardDisk
-	claims []shardClaim
-	rights agentwire.Rights // the lease file, which outlives the agent
-	cuts   int              // number of active faults that cut its replication
+	database        *database   // nil while the database is down
+	disks           []shardDisk // indexed by shard number, as is claims
+	claims          []shardClaim
+	rights          agentwire.Rights // the lease file, which outlives the agent
+	replicationCuts int              // number of active faults that cut the database's replication
 }
 
-// database is one run of the database.
+// database is one run of the database, from its start until it is killed.
 type database struct {
-	n       *node
-	copies  []*shardCopy
-	session *agentSession
-	pauses  int
-	frozen  []func()
+	node           *node
+	copies         []*shardCopy
+	session        *agentSession
+	pauses         int      // number of active faults that pause the agent
+	deferredEvents []func() // events that arrived while the agent was paused
 }
 
 // agentLink is the node's end of the agent protocol.
 type agentLink struct {
-	p       *process
+	process *process
 	lender  *store.Lender
 	session *agentSession // nil while detached
 }
 
+// agentSession is one connection between a node and its agent.
 type agentSession struct {
-	db       *database
+	database *database
 	requests int
 	pending  bool // the last request has no answer yet
 }
@@ -52,25 +54,25 @@ var errDetached = errors.New("the agent is not attached")
 
 // startDatabase starts the database, unless it runs.
 func (n *node) startDatabase() {
-	if n.db != nil {
+	if n.database != nil {
 		return
 	}
 	n.rights.Clear()
-	n.db = &database{n: n}
-	for i, s := range n.w.shards {
-		n.db.copies = append(n.db.copies, &shardCopy{
+	n.database = &database{node: n}
+	for i, s := range n.world.shards {
+		n.database.copies = append(n.database.copies, &shardCopy{
 			shardDisk: &n.disks[i],
-			db:        n.db,
+			database:  n.database,
 			shard:     s,
 			pulls:     map[uint64]pull{},
 		})
-		s.checkStored(n.db.copies[i], n.disks[i].epoch)
+		s.checkStored(n.database.copies[i], n.disks[i].epoch)
 	}
 }
 
 // killDatabase ends the database, which loses its unsynced records.
 func (n *node) killDatabase() {
-	n.db = nil
+	n.database = nil
 	for i := range n.disks {
 		d := &n.disks[i]
 		d.log = slices.Clip(d.log[:d.synced])
@@ -81,42 +83,46 @@ func (n *node) killDatabase() {
 	}
 }
 
-// do is process.do for the database.
+// do runs f as an event of the database. It drops f if the database has ended, and delays f while the database is
+// paused.
 func (db *database) do(f func()) {
 	switch {
-	case db == nil || db.n.db != db:
-	case !db.n.w.plan.Agents:
-		db.n.process.do(f)
+	case db == nil || db.node.database != db:
+	case !db.node.world.plan.Agents:
+		db.node.process.do(f)
 	case db.pauses > 0:
-		db.frozen = append(db.frozen, f)
+		db.deferredEvents = append(db.deferredEvents, f)
 	default:
 		f()
 	}
 }
 
 func (db *database) later(d time.Duration, f func()) {
-	db.n.w.queue.put(db.n.w.now+d, func() { db.do(f) })
+	db.node.world.queue.put(db.node.world.now+d, func() { db.do(f) })
 }
 
 // sync calls f after a sync of the machine's disk.
 func (db *database) sync(f func()) {
-	n := db.n
+	n := db.node
 	if n.slow.syncStalls > 0 {
 		db.later(pullRetry, func() { db.sync(f) })
 		return
 	}
-	db.later((n.w.plan.Disk.Sync+exponential(n.rand, n.w.plan.Disk.Jitter))*n.slow.factor(), f)
+	db.later((n.world.plan.Disk.Sync+exponential(n.rand, n.world.plan.Disk.Jitter))*n.slow.factor(), f)
 }
 
 // send sends a replication message.
 func (db *database) send(to *node, arrive func(*database)) {
-	if db.n.cuts+to.cuts == 0 {
-		db.n.w.net.send(db.n.i, to.i, classBulk, 64, func() { to.db.do(func() { arrive(to.db) }) })
+	if db.node.replicationCuts+to.replicationCuts == 0 {
+		db.node.world.net.send(db.node.index, to.index, classBulk, 64, func() {
+			to.database.do(func() { arrive(to.database) })
+		})
 	}
 }
 
-// call calls the database from its node, and done once with the result.
-func (p *process) call(timeout time.Duration, at func(db *database, reply func(error)), done func(error)) {
+// call runs handle in the database on the node's machine. It then calls done once in the node's process, with the reply
+// or with a timeout error.
+func (p *process) call(timeout time.Duration, handle func(db *database, reply func(error)), done func(error)) {
 	ended := false
 	end := func(err error) {
 		if !ended {
@@ -124,36 +130,36 @@ func (p *process) call(timeout time.Duration, at func(db *database, reply func(e
 			done(err)
 		}
 	}
-	db, session := p.n.db, (*agentSession)(nil)
+	db, session := p.node.database, (*agentSession)(nil)
 	if p.agent != nil {
 		if session = p.agent.session; session == nil {
 			p.later(0, func() { end(errDetached) })
 			return
 		}
-		db = session.db
+		db = session.database
 	}
-	p.n.w.queue.put(p.n.w.now+timeout, func() {
+	p.node.world.queue.put(p.node.world.now+timeout, func() {
 		if !ended {
 			p.do(func() { end(errDeadline) })
 		}
 	})
 	db.later(socketDelay, func() {
 		if db.session == session {
-			at(db, func(err error) { p.later(exponential(p.n.rand, socketDelay), func() { end(err) }) })
+			handle(db, func(err error) { p.later(exponential(p.node.rand, socketDelay), func() { end(err) }) })
 		}
 	})
 }
 
 // attach starts a session as soon as the agent runs.
 func (a *agentLink) attach() {
-	db := a.p.n.db
+	db := a.process.node.database
 	if db == nil || db.pauses > 0 {
-		a.p.later(2*base.RetryMin, a.attach)
+		a.process.later(2*base.RetryMin, a.attach)
 		return
 	}
-	a.session = &agentSession{db: db}
+	a.session = &agentSession{database: db}
 	db.session = a.session
-	db.n.rights.Clear()
+	db.node.rights.Clear()
 	a.lender.OnAttached()
 	a.lend()
 }
@@ -162,14 +168,14 @@ func (a *agentLink) detach(s *agentSession) {
 	if s == nil || a.session != s {
 		return
 	}
-	a.p.n.w.count("agents detached")
-	a.p.n.w.tracef("%s detaches its agent", a.p.n.id)
+	a.process.node.world.count("agents detached")
+	a.process.node.world.tracef("%s detaches its agent", a.process.node.id)
 	a.session = nil
 	a.lender.OnDetached()
-	for _, s := range a.p.shards {
+	for _, s := range a.process.shards {
 		s.onStorageEnded()
 	}
-	a.p.later(base.RetryMin, a.attach)
+	a.process.later(base.RetryMin, a.attach)
 }
 
 // lendIfDue sends changes of the rights without waiting for the next renewal.
@@ -180,16 +186,17 @@ func (a *agentLink) lendIfDue() {
 	}
 }
 
+// lend sends the current rights to the agent, and schedules their renewal. A failed request detaches the agent.
 func (a *agentLink) lend() {
-	s, w := a.session, a.p.n.w
+	s, w := a.session, a.process.node.world
 	req, renewIn := a.lender.Next()
 	s.requests++
 	s.pending = true
 	number, renewAt := s.requests, w.now+renewIn
-	a.p.call(lending.Timeout, func(db *database, reply func(error)) {
-		db.n.rights.Apply(req)
+	a.process.call(lending.Timeout, func(db *database, reply func(error)) {
+		db.node.rights.Apply(req)
 		for _, s := range w.shards {
-			s.checkEntitled(db.n)
+			s.checkRightEnded(db.node)
 		}
 		reply(nil)
 	}, func(err error) {
@@ -199,7 +206,7 @@ func (a *agentLink) lend() {
 		}
 		s.pending = false
 		a.lender.OnAnswered()
-		a.p.later(max(0, renewAt-w.now), func() {
+		a.process.later(max(0, renewAt-w.now), func() {
 			if a.session == s && s.requests == number {
 				a.lend()
 			}

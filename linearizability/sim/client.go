@@ -14,13 +14,13 @@ import (
 
 // client executes the requests of a workload one at a time. It uses one node, and may switch to another after an error.
 type client struct {
-	w     *world
-	r     *rangeInfo
-	i     int // number in the history
-	rand  *base.Rand
-	to    int // current node
-	route int // of a shard: the node to try next
-	ended bool
+	world          *world
+	rangeInfo      *rangeInfo
+	number         int // identifies the client in the history
+	rand           *base.Rand
+	nodeIndex      int // the node that receives the client's requests
+	shardNodeIndex int // for a client of a shard, the node to try next
+	ended          bool
 }
 
 // clientTimeout is the timeout of a request, at the client and at the node.
@@ -28,22 +28,22 @@ const clientTimeout = 4 * time.Second
 
 // next schedules the client's next request.
 func (c *client) next() {
-	w := c.w
-	w.queue.put(c.pause(), func() {
+	w := c.world
+	w.queue.put(c.nextRequestTime(), func() {
 		if w.clientsStopped || w.opsLeft <= 0 {
 			c.ended = true
 			return
 		}
-		req := c.r.workload.Next(c.i, c.rand)
+		req := c.rangeInfo.workload.Next(c.number, c.rand)
 		if req == nil {
 			c.next()
 			return
 		}
 		w.opsLeft--
 		c.do(req, false, func(op *linearizability.Op) {
-			c.r.workload.Ended(op)
+			c.rangeInfo.workload.Ended(op)
 			if op.Outcome != linearizability.OK {
-				c.to = w.servingNode(int(c.rand.Int63n(int64(len(w.nodes)))))
+				c.nodeIndex = w.servingNode(int(c.rand.Int63n(int64(len(w.nodes)))))
 			}
 			c.next()
 		})
@@ -53,13 +53,13 @@ func (c *client) next() {
 // actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges
 // overlap.
 func (r *rangeInfo) actsInBursts() bool {
-	return r.workloadName == snapshot || r.crossesRanges && !r.usesLeases
+	return r.workloadName == snapshotWorkload || r.crossesRanges && !r.usesLeases
 }
 
-// pause returns the time of the next request.
-func (c *client) pause() time.Duration {
-	w := c.w
-	if !c.r.actsInBursts() {
+// nextRequestTime returns the time of the next request.
+func (c *client) nextRequestTime() time.Duration {
+	w := c.world
+	if !c.rangeInfo.actsInBursts() {
 		return w.now + exponential(c.rand, w.plan.Think) + time.Microsecond
 	}
 	if burst := 10 * w.plan.Think; c.rand.Int63n(10) == 0 {
@@ -70,12 +70,12 @@ func (c *client) pause() time.Duration {
 
 // do executes a request, and calls done once with the completed operation.
 func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op)) {
-	w := c.w
-	op := c.r.history.Invoke(c.i, uint64(c.r.ks), req)
+	w := c.world
+	op := c.rangeInfo.history.Invoke(c.number, uint64(c.rangeInfo.keyspace), req)
 	op.Final = final
-	w.note(noteInvoke, uint64(c.i), uint64(op.Invoked))
+	w.note(noteInvoke, uint64(c.number), uint64(op.Invoked))
 	if w.tracing() {
-		w.tracef("client %d of %s to node %d: %v", c.i, c.r.id, c.to+1, req)
+		w.tracef("client %d of %s to node %d: %v", c.number, c.rangeInfo.id, c.nodeIndex+1, req)
 	}
 	ended := false
 	end := func(outcome linearizability.Outcome, m proto.Message, text string) {
@@ -83,10 +83,10 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 			return
 		}
 		ended = true
-		c.r.history.Return(op, outcome, m, text)
-		w.note(noteReturn, uint64(c.i), uint64(op.Invoked), uint64(outcome))
+		c.rangeInfo.history.Return(op, outcome, m, text)
+		w.note(noteReturn, uint64(c.number), uint64(op.Invoked), uint64(outcome))
 		if w.tracing() {
-			w.tracef("client %d of %s: %s %s %v", c.i, c.r.id, outcome, text, m)
+			w.tracef("client %d of %s: %s %s %v", c.number, c.rangeInfo.id, outcome, text, m)
 		}
 		switch outcome {
 		case linearizability.OK:
@@ -98,7 +98,7 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		}
 		done(op)
 	}
-	writes := !reads(req)
+	writes := !isReadOnly(req)
 	answer := func(m proto.Message, err error) {
 		switch outcome := outcomeOf(writes, err); outcome {
 		case linearizability.OK:
@@ -108,7 +108,7 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		}
 	}
 	w.queue.put(w.now+clientTimeout, func() { answer(nil, &base.Ambiguous{Cause: errDeadline}) })
-	if c.r.shard != nil {
+	if c.rangeInfo.shard != nil {
 		c.sendToShard(op, w.now+clientTimeout*3/4, answer)
 		return
 	}
@@ -117,7 +117,7 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 
 // send sends a request to the client's node. answer may be called several times.
 func (c *client) send(op *linearizability.Op, answer func(proto.Message, error)) {
-	w, to := c.w, c.to
+	w, to := c.world, c.nodeIndex
 	me := w.net.clients()
 	reply := func(m proto.Message, err error) {
 		w.net.send(to, me, classControl, 64, func() { answer(m, err) })
@@ -128,7 +128,7 @@ func (c *client) send(op *linearizability.Op, answer func(proto.Message, error))
 			reply(nil, errRefused)
 			return
 		}
-		p.do(func() { p.gateway.serve(c.r.ks, op, clientTimeout, reply) })
+		p.do(func() { p.gateway.serve(c.rangeInfo.keyspace, op, clientTimeout, reply) })
 		if w.nodes[to].process == p && w.nodes[to].pauses > 0 {
 			w.count("requests to a paused node")
 		}
@@ -138,13 +138,13 @@ func (c *client) send(op *linearizability.Op, answer func(proto.Message, error))
 // errRefused is the error if no process is listening: the request had no effect.
 var errRefused = errors.New("connection refused")
 
-// reads reports whether a request is read-only.
-func reads(req proto.Message) bool {
+// isReadOnly reports whether a request is read-only.
+func isReadOnly(req proto.Message) bool {
 	switch r := req.(type) {
 	case *pb.RangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
 		return true
 	case *pb.TxnRequest:
-		return readsOnly(r)
+		return isReadOnlyTxn(r)
 	}
 	return false
 }

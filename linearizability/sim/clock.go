@@ -14,11 +14,11 @@ const maxDrift = support.MaxDrift * 1000
 // clock is a clock of a node. The monotonic clock, used for leases, is never set; faults change its rate within
 // maxDrift. The wall clock can also jump and stop.
 type clock struct {
-	at     time.Duration // true time of the last change
-	local  base.Instant  // reading at that time
-	drift  int           // parts per million
-	bound  int           // limit of drift; 0 means none
-	frozen int           // number of active faults that stop it
+	changedAt time.Duration // true time of the last change
+	local     base.Instant  // reading at that time
+	drift     int           // parts per million
+	bound     int           // limit of drift; 0 means none
+	frozen    int           // number of active faults that stop the clock
 }
 
 func newClock(p ClockPlan) clock {
@@ -31,7 +31,7 @@ func (c *clock) read(now time.Duration) base.Instant {
 	if c.frozen > 0 {
 		return c.local
 	}
-	d, drift := now-c.at, time.Duration(c.drift)
+	d, drift := now-c.changedAt, time.Duration(c.drift)
 	if c.bound > 0 {
 		drift = max(min(drift, time.Duration(c.bound)), -time.Duration(c.bound))
 	}
@@ -40,7 +40,7 @@ func (c *clock) read(now time.Duration) base.Instant {
 
 // change applies f to the clock at the current true time.
 func (c *clock) change(now time.Duration, f func(*clock)) {
-	c.local, c.at = c.read(now), now
+	c.local, c.changedAt = c.read(now), now
 	f(c)
 	c.local = max(c.local, 1)
 }

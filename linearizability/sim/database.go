@@ -21,7 +21,7 @@ import (
 // This file is a database that keeps the contract of shard.Storage. Each shard is a replicated log of etcd requests, so
 // the usual workloads run on it.
 
-// shardLog is immutable up to its length, so copies and messages share it.
+// shardLog is the log of a shard. Existing elements are never modified, so copies and messages can share the slice.
 type shardLog []*shardRecord
 
 type shardRecord struct {
@@ -31,30 +31,33 @@ type shardRecord struct {
 
 // shardDisk is the stored state of a copy.
 type shardDisk struct {
-	epoch   uint64 // accepted
+	epoch   uint64 // highest epoch that the copy has accepted
 	exists  bool
-	partial bool
-	source  *leadership.Position // of a partial copy: what its leader held; nil until it has answered
-	log     shardLog
-	synced  int // records that survive a crash
+	partial bool // the copy is being built, and does not have all data yet
+	// source is the leader's synced position when this partial copy began to receive data. It is nil until the leader
+	// has answered.
+	source *leadership.Position
+	log    shardLog
+	synced int // number of records that survive a crash
 }
 
 // shardCopy is a copy in a running database.
 type shardCopy struct {
 	*shardDisk
-	db      *database
-	shard   *shardInfo
-	goal    shard.Copy
-	leader  *shardLeader    // nil unless it leads at the accepted epoch
-	pulls   map[uint64]pull // unanswered, by replica
-	pulled  int             // number of its own latest pull; other answers are ignored
-	staging shardLog        // a new copy that is being received
+	database *database
+	shard    *shardInfo
+	goal     shard.Copy      // the role and members that the node last assigned
+	leader   *shardLeader    // nil unless the copy leads at the accepted epoch
+	pulls    map[uint64]pull // the followers' unanswered pulls, by replica id
+	lastPull int             // number of this copy's latest pull; answers to earlier pulls are ignored
+	staging  shardLog        // a new copy that is being received
 }
 
+// shardLeader is the state that a copy keeps while it leads.
 type shardLeader struct {
-	open               bool
-	first              int            // length of the log with the first record of the epoch
-	acked              map[uint64]int // by replica
+	open               bool           // the leader accepts client requests
+	epochStart         int            // length of the log after the epoch's first record
+	acked              map[uint64]int // number of records that each replica has acknowledged
 	committed, applied int
 	data               *engine.Mem
 	env                eval.Env
@@ -76,12 +79,13 @@ type pull struct {
 }
 
 const (
-	// records per message; a follower that lacks more than two messages is copied again
+	// shardBatch is the number of records per message. A follower that lags by more than two messages gets a full copy.
 	shardBatch = 8
 	copyBatch  = 4 * shardBatch // records per message of a new copy
-	// followers are copied again in every so many epochs, as in a database that cannot rewind
+	// recopyEpochs imitates a database that cannot rewind: in every epoch that is a multiple of it, the followers get a
+	// full copy.
 	recopyEpochs = 4
-	pullRetry    = 400 * time.Millisecond // after a lost message
+	pullRetry    = 400 * time.Millisecond // time after which an unanswered pull is sent again
 )
 
 var (
@@ -97,8 +101,8 @@ func (l shardLog) position() leadership.Position {
 	return leadership.Position{Epoch: l[len(l)-1].epoch, Offset: uint64(len(l))}
 }
 
-// common returns the length of the common prefix. Like a real database, it compares only positions.
-func (l shardLog) common(o shardLog) int {
+// commonPrefix returns the length of the common prefix. Like a real database, it compares only positions.
+func (l shardLog) commonPrefix(o shardLog) int {
 	n := min(len(l), len(o))
 	for n > 0 && l[n-1].epoch != o[n-1].epoch {
 		n--
@@ -106,7 +110,7 @@ func (l shardLog) common(o shardLog) int {
 	return n
 }
 
-// accept durably refuses lower epochs, and ends their replication.
+// accept durably records epoch, so that the copy refuses lower epochs, and stops their replication.
 func (c *shardCopy) accept(epoch uint64) error {
 	if epoch < c.epoch {
 		return errEpoch
@@ -119,7 +123,7 @@ func (c *shardCopy) accept(epoch uint64) error {
 }
 
 func (c *shardCopy) stop() {
-	c.pulled++
+	c.lastPull++
 	l := c.leader
 	if c.leader, c.staging = nil, nil; l != nil {
 		for _, w := range l.waiters {
@@ -128,12 +132,13 @@ func (c *shardCopy) stop() {
 	}
 }
 
-// fence returns what the copy holds. had reports that its replica has had a copy.
-func (c *shardCopy) fence(epoch uint64, had bool) (leadership.Held, error) {
+// fence accepts epoch, and returns the position of the copy. hadCopy means that the replica has had data before, so a
+// missing copy is lost rather than new.
+func (c *shardCopy) fence(epoch uint64, hadCopy bool) (leadership.Held, error) {
 	switch err := c.accept(epoch); {
 	case err != nil:
 		return leadership.Held{}, err
-	case !c.exists && had, c.partial && c.source == nil:
+	case !c.exists && hadCopy, c.partial && c.source == nil:
 		return leadership.Held{}, errCopyLost
 	case c.partial:
 		return leadership.Held{Position: *c.source}, nil
@@ -159,25 +164,26 @@ func (c *shardCopy) lead(goal shard.Copy, done func(error)) {
 	c.goal, c.exists = goal, true
 	if c.leader == nil {
 		c.leader = &shardLeader{
-			first:     len(c.log) + 1,
-			acked:     map[uint64]int{},
-			responses: map[*shardRecord]proto.Message{},
-			data:      engine.NewMem(),
-			env:       eval.Env{Keyspace: base.KeyspaceDefault, Counters: eval.FirstCounters(), WantResponse: true},
+			epochStart: len(c.log) + 1,
+			acked:      map[uint64]int{},
+			responses:  map[*shardRecord]proto.Message{},
+			data:       engine.NewMem(),
+			env:        eval.Env{Keyspace: base.KeyspaceDefault, Counters: eval.FirstCounters(), WantResponse: true},
 		}
 		c.apply(len(c.log))
 		c.append(nil)
 	}
 	l := c.leader
-	before := max(l.first, l.committed)
+	before := max(l.epochStart, l.committed)
 	c.await(func() bool { return c.quorum() >= before }, func(err error) {
 		if l.open = err == nil; l.open {
-			c.shard.onAcknowledged(c.log[:l.applied]) // any read would return it
+			c.shard.onAcknowledged(c.log[:l.applied]) // from now on, reads may return these records
 		}
 		done(err)
 	})
 }
 
+// confirm adopts the members of goal, and calls done when a quorum of them has all committed records.
 func (c *shardCopy) confirm(goal shard.Copy, done func(error)) {
 	if c.leader == nil || c.goal.Epoch != goal.Epoch || c.goal.Generation > goal.Generation {
 		done(errEpoch)
@@ -188,14 +194,15 @@ func (c *shardCopy) confirm(goal shard.Copy, done func(error)) {
 	c.await(func() bool { return c.quorum() >= before }, done)
 }
 
-func (c *shardCopy) yield(epoch, to uint64, done func(error)) {
+// yield stops serving, and calls done when the whole log is committed and the successor has acknowledged it.
+func (c *shardCopy) yield(epoch, successor uint64, done func(error)) {
 	l := c.leader
 	if l == nil || c.epoch != epoch {
 		done(errEpoch)
 		return
 	}
 	l.open = false
-	c.await(func() bool { return min(l.acked[to], l.committed) == len(c.log) }, done)
+	c.await(func() bool { return min(l.acked[successor], l.committed) == len(c.log) }, done)
 }
 
 func (c *shardCopy) serves() bool { return c.leader != nil && c.leader.open && c.goal.Leads() }
@@ -209,7 +216,7 @@ func (c *shardCopy) serve(op *linearizability.Op, reply func(proto.Message, erro
 	l := c.leader
 	c.shard.checkServing(c)
 	if req, ok := op.Request.(*pb.RangeRequest); ok {
-		c.db.later(c.db.n.descheduledFor(), func() {
+		c.database.later(c.database.node.descheduledFor(), func() {
 			if c.leader != l || !c.serves() {
 				reply(nil, errNotServed)
 				return
@@ -234,7 +241,7 @@ func (c *shardCopy) append(op *linearizability.Op) {
 	c.log = append(c.log, &shardRecord{c.epoch, op})
 	c.shard.checkAppend(c)
 	l, end := c.leader, len(c.log)
-	c.db.sync(func() {
+	c.database.sync(func() {
 		if c.leader == l {
 			c.synced = max(c.synced, end)
 			c.advance()
@@ -289,14 +296,14 @@ func (c *shardCopy) apply(end int) {
 }
 
 func (c *shardCopy) pull() {
-	c.pulled++
-	p, replica := pull{c, uint64(c.goal.Epoch), c.pulled, c.log}, c.goal.Replica
-	c.db.later(pullRetry+4*c.db.n.w.plan.Network.Delay, func() {
-		if c.pulled == p.number {
+	c.lastPull++
+	p, replica := pull{c, uint64(c.goal.Epoch), c.lastPull, c.log}, c.goal.Replica
+	c.database.later(pullRetry+4*c.database.node.world.plan.Network.Delay, func() {
+		if c.lastPull == p.number {
 			c.pull()
 		}
 	})
-	c.db.send(c.db.n.w.node(base.NodeID(c.goal.Leader.Node)), func(db *database) {
+	c.database.send(c.database.node.world.node(base.NodeID(c.goal.Leader.Node)), func(db *database) {
 		leader := db.copies[c.shard.number]
 		leader.pulls[replica] = p
 		leader.answerPulls()
@@ -312,9 +319,11 @@ func (c *shardCopy) answerPulls() {
 		if p.epoch != c.epoch {
 			continue
 		}
-		if c.leader.acked[replica] = log.common(p.log); c.leader.acked[replica] < len(log) {
+		if c.leader.acked[replica] = log.commonPrefix(p.log); c.leader.acked[replica] < len(log) {
 			delete(c.pulls, replica)
-			c.db.send(p.from.db.n, func(*database) { p.from.db.sync(func() { p.from.receive(p, log, source) }) })
+			c.database.send(p.from.database.node, func(*database) {
+				p.from.database.sync(func() { p.from.receive(p, log, source) })
+			})
 		}
 	}
 	c.advance()
@@ -322,10 +331,10 @@ func (c *shardCopy) answerPulls() {
 
 // receive stores the next part of the leader's log. source is the leader's synced position.
 func (c *shardCopy) receive(p pull, log shardLog, source leadership.Position) {
-	if c.pulled != p.number {
+	if c.lastPull != p.number {
 		return
 	}
-	w, common := c.db.n.w, log.common(c.log)
+	w, common := c.database.node.world, log.commonPrefix(c.log)
 	switch {
 	case c.staging != nil && w.copyFailures > 0:
 		w.count("shard copies failed halfway")

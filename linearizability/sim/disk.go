@@ -25,7 +25,7 @@ type disk interface {
 // mapDisk is an ordered map that tracks unsynced data.
 type mapDisk struct {
 	eng *engine.Mem
-	// logged has the entries in the log segments, up to the position scanned.
+	// logged indexes the entries in the log segments. The segments have been read up to the position in scanned.
 	logged  map[rangeIndex]loggedEntry
 	scanned segments.Position
 }
@@ -38,7 +38,7 @@ func (d *mapDisk) inSegments(at rangeIndex) (term uint64) {
 		d.logged = make(map[rangeIndex]loggedEntry)
 	}
 	dir := d.eng.Segments()
-	// An error leaves entries out, and so fails the rule that asks for them.
+	// The error can be ignored: it leaves entries out of the index, so the check that needs them fails.
 	d.scanned, _ = segments.Follow(dir, d.scanned, func(ref segments.Ref, raw []byte) error {
 		id, entries, err := store.DecodeRecord(raw)
 		for _, e := range entries {
@@ -111,16 +111,18 @@ func syncNow(eng engine.Engine) error {
 	return wait()
 }
 
-// faultyEngine wraps an engine for a process: syncs take simulated time, and operations fail with err unless that is
-// nil. It calls point at each crash point.
+// faultyEngine wraps the engine of a process to inject faults. Syncs take simulated time, and writes fail while err is
+// set. It calls reachPoint at each crash point, which is a named place where a fault can crash the process.
 type faultyEngine struct {
 	engine.Engine
-	deferSync        bool // sync when the returned function is called, not at the commit
-	err              error
-	point, count     func(name string)
-	onReplicaCreated func(id base.RangeID, replica uint64)
-	onHardState      func(id base.RangeID, hard []byte)
+	deferSync         bool // sync when the returned function is called, not at the commit
+	err               error
+	reachPoint, count func(name string)
+	onReplicaCreated  func(id base.RangeID, replica uint64)
+	onHardState       func(id base.RangeID, hard []byte)
 }
+
+var _ engine.Engine = (*faultyEngine)(nil)
 
 var errDisk = errors.New("input/output error (simulated)")
 
@@ -163,29 +165,29 @@ type faultySegment struct {
 
 // WriteAt implements engine.File. A crash after it tears the write.
 func (f faultySegment) WriteAt(b []byte, off int64) (int, error) {
-	f.engine.point("before append")
+	f.engine.reachPoint("before append")
 	if f.engine.err != nil {
 		return 0, f.engine.err
 	}
-	defer f.engine.point("after append")
+	defer f.engine.reachPoint("after append")
 	return f.File.WriteAt(b, off)
 }
 
 // Ingest implements engine.Engine.
 func (f *faultyEngine) Ingest(paths []string, excise engine.Span) error {
-	f.point("before ingest")
+	f.reachPoint("before ingest")
 	if f.err != nil {
 		return f.err
 	}
 	err := f.Engine.Ingest(paths, excise)
-	f.point("after ingest")
+	f.reachPoint("after ingest")
 	return err
 }
 
 type faultyBatch struct {
 	engine.Batch
 	engine   *faultyEngine
-	applies  bool
+	applies  bool // the batch applies committed entries
 	splits   bool // applies a split, which creates a replica
 	merges   bool // applies a merge, which subsumes a replica
 	newRange base.RangeID
@@ -206,36 +208,36 @@ func (b *faultyBatch) Set(key, value []byte) error {
 
 // CommitNoSync implements engine.Batch.
 func (b *faultyBatch) CommitNoSync() error {
-	b.engine.point("before apply")
+	b.engine.reachPoint("before apply")
 	if b.splits {
-		b.engine.point("before split")
+		b.engine.reachPoint("before split")
 	}
 	if b.merges {
-		b.engine.point("before merge")
+		b.engine.reachPoint("before merge")
 	}
 	if b.engine.err != nil {
 		return b.engine.err
 	}
 	err := b.Batch.CommitNoSync()
-	b.engine.point("after apply")
+	b.engine.reachPoint("after apply")
 	if b.splits {
-		b.engine.point("after split")
+		b.engine.reachPoint("after split")
 	}
 	if b.merges {
-		b.engine.point("after merge")
+		b.engine.reachPoint("after merge")
 	}
 	return err
 }
 
 // CommitSync implements engine.Batch.
 func (b *faultyBatch) CommitSync() (func() error, error) {
-	b.engine.point("before append")
+	b.engine.reachPoint("before append")
 	if b.engine.err != nil {
 		return nil, b.engine.err
 	}
 	if !b.engine.deferSync {
 		wait, err := b.Batch.CommitSync()
-		b.engine.point("after append")
+		b.engine.reachPoint("after append")
 		return wait, err
 	}
 	if err := b.Batch.CommitNoSync(); err != nil {

@@ -9,12 +9,12 @@ import (
 
 // Only restricts the plans that Draw returns.
 type Only struct {
-	Classes []string // of faults, such as F01; none means all
+	Classes []string // fault classes to draw from, such as F01; empty means all
 	Shards  bool     // every plan has shards
 	Txns    bool     // every plan has transactions over several ranges
 }
 
-// Draw returns the plan of a seed.
+// Draw generates the random plan for a seed. The same arguments always give the same plan.
 func Draw(seed uint64, only Only) *Plan {
 	r := base.NewRand(mix(seed))
 	p := &Plan{
@@ -44,8 +44,9 @@ func Draw(seed uint64, only Only) *Plan {
 		p.Network.Delay = between(r, 2*time.Millisecond, 40*time.Millisecond)
 	}
 	if r.Int63n(2) == 0 {
-		p.Network.Loss, p.Network.Duplicate, p.Network.Reorder = int(r.Int63n(20_000)),
-			int(r.Int63n(20_000)), int(r.Int63n(50_000))
+		p.Network.Loss = int(r.Int63n(20_000))
+		p.Network.Duplicate = int(r.Int63n(20_000))
+		p.Network.Reorder = int(r.Int63n(50_000))
 	}
 	p.Disk = DiskPlan{
 		Sync:   between(r, 50*time.Microsecond, 3*time.Millisecond),
@@ -56,12 +57,13 @@ func Draw(seed uint64, only Only) *Plan {
 		p.Clock = append(p.Clock, ClockPlan{Offset: between(r, 0, time.Hour), Drift: int(r.Int63n(2000) - 1000)})
 	}
 	var pool []*kind
-	// of four
-	share := 1 + r.Int63n(4)
-	// The others are drawn below.
-	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-
-		len(targetedKinds)-len(copyKinds)-len(shardKinds)-len(txnKinds)] {
-		if only.allows(kinds[i].Class) && r.Int63n(4) < share {
+	// Each kind of fault joins the pool with a probability of quarters/4.
+	quarters := 1 + r.Int63n(4)
+	// The kinds at the end of the table have their own draw functions, which are called below.
+	specialKinds := len(splitKinds) + len(mergeKinds) + len(placeKinds) + len(targetedKinds) +
+		len(copyKinds) + len(shardKinds) + len(txnKinds)
+	for i := range kinds[:len(kinds)-specialKinds] {
+		if only.allows(kinds[i].Class) && r.Int63n(4) < quarters {
 			pool = append(pool, &kinds[i])
 		}
 	}
@@ -100,7 +102,7 @@ func Draw(seed uint64, only Only) *Plan {
 }
 
 // drawSegmentsAndUpgrade draws the size of log segments, and lets some plans finalize an upgrade in the middle of the
-// run. It draws from a stream of its own.
+// run. It uses a separate random stream, so that it does not affect the rest of the plan.
 func drawSegmentsAndUpgrade(p *Plan) {
 	r := base.NewRand(mix(p.Seed + 1<<40))
 	p.SegmentBytes = []int{128, 128, 128, 512, 512, 2048, 2048, 8192}[r.Int63n(8)]
@@ -111,7 +113,8 @@ func drawSegmentsAndUpgrade(p *Plan) {
 
 // clusterVersion returns the finalized version that the node knows of.
 func (n *node) clusterVersion() base.Version {
-	if plan := n.w.plan; plan.FailoverAfter == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
+	if plan := n.world.plan; plan.FailoverAfter == 0 ||
+		n.world.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.index) {
 		return base.VersionOldest
 	}
 	return base.VersionPatience
@@ -120,17 +123,17 @@ func (n *node) clusterVersion() base.Version {
 // drawLocks replaces some workloads by locks.
 func drawLocks(r *base.Rand, p *Plan, only Only) {
 	for i, name := range p.Workload {
-		into, cut := "lock", name == spread || name == snapshot
-		if cut {
-			into = "spread-lock"
+		lockWorkload, splittable := "lock", name == spreadWorkload || name == snapshotWorkload
+		if splittable {
+			lockWorkload = "spread-lock"
 		}
 		if r.Int63n(4) > 0 {
 			continue
 		}
-		p.Workload[i] = into
+		p.Workload[i] = lockWorkload
 		for range 4 { // so that the locks are soon in several ranges
 			f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/3)}
-			if drawSplit(r, p, &f); cut && only.allows("W12") {
+			if drawSplit(r, p, &f); splittable && only.allows("W12") {
 				p.Faults = append(p.Faults, f)
 			}
 		}

@@ -29,8 +29,8 @@ const (
 	// workingDay is the part of a day that is simulated, apart from the recovery. The rest is skipped, as if all
 	// machines were suspended.
 	workingDay = 10 * time.Second
-	// survivors is the number of nodes that are never restarted or removed. They are the first ones. Two more are
-	// members at a time.
+	// survivors is the number of nodes that are never restarted or removed. They have the lowest ids. At any time, the
+	// cluster has two other members.
 	survivors = 3
 )
 
@@ -57,12 +57,12 @@ func TestEndurance(t *testing.T) {
 	for _, n := range w.nodes {
 		n.start()
 	}
-	if w.await("elect the first leaders", firstLimit, w.allLed) && w.setup() {
-		w.sys.stepOperations()
+	if w.await("elect the first leaders", firstElectionLimit, w.allHaveLeaders) && w.setup() {
+		w.system.stepOperations()
 	}
 	var sizes []map[string]float64
 	var simulated time.Duration
-	for r := w.stream("days"); len(sizes) < days && w.result.Passed(); {
+	for r := w.randomStream("days"); len(sizes) < days && w.result.Passed(); {
 		w.workDay(len(sizes), r)
 		simulated += w.now % (24 * time.Hour)
 		sizes = append(sizes, w.sizes())
@@ -113,11 +113,11 @@ func (w *world) workDay(day int, r *base.Rand) {
 	}
 	faults := newInjector(w)
 	faults.schedule()
-	w.until(w.now+workingDay, func() bool { return false })
+	w.runUntil(w.now+workingDay, func() bool { return false })
 	w.clientsStopped = true
 	w.await("end the clients' requests", w.recoveryLimit(), w.clientsIdle)
 	for tries := 0; tries < 300 && faults.merge(&Fault{Range: tries}); tries++ {
-		w.until(w.now+time.Second, func() bool { return false })
+		w.runUntil(w.now+time.Second, func() bool { return false })
 	}
 	faults.heal()
 	w.await("become idle", w.recoveryLimit(), func() bool { return w.converged() && w.noClientLeases() })
@@ -168,11 +168,12 @@ type sizeWalk struct {
 }
 
 type visit struct {
-	at uintptr
-	of reflect.Type
+	address   uintptr
+	valueType reflect.Type
 }
 
-// walk visits a value in a field. The field is "" if it is the simulator's.
+// walk counts the elements that v reaches. field names the struct field that holds v. It is "" for the simulator's own
+// fields, which are not counted.
 func (s *sizeWalk) walk(v reflect.Value, field string) {
 	switch v.Kind() {
 	case reflect.Pointer, reflect.Map:
@@ -234,15 +235,15 @@ func (s *sizeWalk) count(field string, n int) {
 	}
 }
 
-// perNode are prefixes of the sizes that include a little of each node that was ever a member.
+// perNode lists the name prefixes of the sizes that grow slightly with each node that was ever a member.
 var perNode = []string{
 	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.",
 	"memory: raftgroup.Loop.promises", "memory: liveness.",
 	"memory: scheduler.Scheduler.nodes", "memory: allocator.",
 }
 
-// quantityOf returns the quantity that a size counts toward, without curves. Sizes that are known to grow have a limit,
-// which follows the churn if they do.
+// quantityOf returns an empty quantity for the named size. A size that is known to grow gets a limit, which depends on
+// the number of ranges or nodes that have ever existed.
 func (w *world) quantityOf(name string) growth.Quantity {
 	switch {
 	case name == "disk: raft/tombstone", name == "disk: raft/discarded":
@@ -254,7 +255,7 @@ func (w *world) quantityOf(name string) growth.Quantity {
 	return growth.Quantity{Name: name}
 }
 
-// checkSizes checks each size, and draws some.
+// checkSizes checks that no size keeps growing, and plots a selection if the -curves flag is set.
 func (w *world) checkSizes(t *testing.T, days []map[string]float64) {
 	highest := make(map[string]float64)
 	for _, day := range days {

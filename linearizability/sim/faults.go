@@ -13,7 +13,7 @@ import (
 // fired is false if the fault had no effect.
 type kind struct {
 	Kind  FaultKind
-	Class string
+	Class string // id of a group of related faults, such as F01, by which Only selects them
 	About string
 	draw  func(r *base.Rand, p *Plan, f *Fault)
 	begin func(in *injector, f *Fault) (end func(), fired bool)
@@ -33,8 +33,8 @@ func between(r *base.Rand, lo, hi time.Duration) time.Duration {
 	return lo + time.Duration(r.Int63n(int64(hi-lo)+1))
 }
 
-// someNode draws the target node of a fault, which is a leader with a probability of one third.
-func someNode(r *base.Rand, p *Plan, f *Fault) {
+// drawTarget draws the target node of a fault, which is a leader with a probability of one third.
+func drawTarget(r *base.Rand, p *Plan, f *Fault) {
 	f.Node = int(r.Int63n(int64(p.Nodes)))
 	f.Range = int(r.Int63n(int64(p.Ranges + 1)))
 	if r.Int63n(3) == 0 {
@@ -49,14 +49,14 @@ func crash(lose bool, n int) func(in *injector, f *Fault) (func(), bool) {
 		if first == nil {
 			return nil, false
 		}
-		var hit []*node
-		for i := range in.w.nodes {
-			v := in.w.nodes[(first.i+i)%len(in.w.nodes)]
-			if len(hit) < n && v.process != nil {
-				hit = append(hit, v)
+		var victims []*node
+		for i := range in.world.nodes {
+			v := in.world.nodes[(first.index+i)%len(in.world.nodes)]
+			if len(victims) < n && v.process != nil {
+				victims = append(victims, v)
 			}
 		}
-		for _, v := range hit {
+		for _, v := range victims {
 			if lose {
 				v.crash(f.Amount)
 				v.killDatabase()
@@ -65,10 +65,10 @@ func crash(lose bool, n int) func(in *injector, f *Fault) (func(), bool) {
 			}
 		}
 		return func() {
-			for _, v := range hit {
+			for _, v := range victims {
 				restart(v)
 			}
-		}, len(hit) > 0
+		}, len(victims) > 0
 	}
 }
 
@@ -78,19 +78,19 @@ func pauseSome(n int) func(in *injector, f *Fault) (func(), bool) {
 		if first == nil {
 			return nil, false
 		}
-		var hit []*node
-		for i := range in.w.nodes {
-			v := in.w.nodes[(first.i+i)%len(in.w.nodes)]
-			if len(hit) < n && v.process != nil {
-				hit = append(hit, v)
+		var victims []*node
+		for i := range in.world.nodes {
+			v := in.world.nodes[(first.index+i)%len(in.world.nodes)]
+			if len(victims) < n && v.process != nil {
+				victims = append(victims, v)
 				v.pause()
 			}
 		}
 		return func() {
-			for _, v := range hit {
+			for _, v := range victims {
 				v.resume()
 			}
-		}, len(hit) > 0
+		}, len(victims) > 0
 	}
 }
 
@@ -100,11 +100,11 @@ type edge struct{ from, to int }
 
 func (in *injector) cutEdges(edges []edge, cs ...class) func() {
 	for _, e := range edges {
-		in.w.net.cut(e.from, e.to, cs...)
+		in.world.net.cut(e.from, e.to, cs...)
 	}
 	return func() {
 		for _, e := range edges {
-			in.w.net.mend(e.from, e.to, cs...)
+			in.world.net.mend(e.from, e.to, cs...)
 		}
 	}
 }
@@ -113,17 +113,17 @@ func bothWays(a, b int) []edge { return []edge{{a, b}, {b, a}} }
 
 // partitionLinks returns the links to cut for a partition.
 func (in *injector) partitionLinks(f *Fault) (edges []edge, ok bool) {
-	w := in.w
+	w := in.world
 	n := len(w.nodes)
 	first := in.node(f)
 	if first == nil {
 		return nil, false
 	}
-	at := func(i int) int { return (first.i + i) % n }
+	at := func(i int) int { return (first.index + i) % n }
 	switch f.Amount % 4 {
 	case 0: // isolate one node
 		for i := 1; i < n; i++ {
-			edges = append(edges, bothWays(first.i, at(i))...)
+			edges = append(edges, bothWays(first.index, at(i))...)
 		}
 	case 1: // halves
 		for i := range n {
@@ -154,22 +154,24 @@ func (in *injector) partitionLinks(f *Fault) (edges []edge, ok bool) {
 }
 
 func (in *injector) linksOf(i int, f func(*link)) {
-	for k := range in.w.net.links {
+	for k := range in.world.net.links {
 		if k != i {
-			f(&in.w.net.links[i][k])
-			f(&in.w.net.links[k][i])
+			f(&in.world.net.links[i][k])
+			f(&in.world.net.links[k][i])
 		}
 	}
 }
 
+// linkFault returns a fault that changes all links of a node. It calls set with sign 1 when it begins, and -1 when it
+// ends.
 func linkFault(set func(l *link, f *Fault, sign int)) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
 		if n == nil {
 			return nil, false
 		}
-		in.linksOf(n.i, func(l *link) { set(l, f, 1) })
-		return func() { in.linksOf(n.i, func(l *link) { set(l, f, -1) }) }, true
+		in.linksOf(n.index, func(l *link) { set(l, f, 1) })
+		return func() { in.linksOf(n.index, func(l *link) { set(l, f, -1) }) }, true
 	}
 }
 
@@ -188,37 +190,38 @@ var crashPoints = []string{
 	"before apply", "after apply", "before ingest", "after ingest",
 }
 
+// kinds lists all kinds of faults. Draw depends on their order.
 var kinds = append([]kind{
 	{"kill", "F01", "kill a process", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 100*time.Millisecond, 5*time.Second)
 	}, crash(false, 1)},
 	{"kill-minority", "F01", "kill the largest possible minority", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 100*time.Millisecond, 4*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) { return crash(false, (len(in.w.nodes)-1)/2)(in, f) }},
+	}, func(in *injector, f *Fault) (func(), bool) { return crash(false, (len(in.world.nodes)-1)/2)(in, f) }},
 	{"kill-all", "F01", "kill all processes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For = between(r, 100*time.Millisecond, 2*time.Second)
 	}, crash(false, 9)},
 	{"kill-unsynced", "F02", "power failure of a machine: unsynced data is lost",
 		func(r *base.Rand, p *Plan, f *Fault) {
-			someNode(r, p, f)
+			drawTarget(r, p, f)
 			f.For, f.Amount = between(r, 100*time.Millisecond, 5*time.Second), r.Int63n(101)
 		}, crash(true, 1)},
 	{"kill-all-unsynced", "F02", "power failure of all machines", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For, f.Amount = between(r, 100*time.Millisecond, 2*time.Second), r.Int63n(101)
 	}, crash(true, 9)},
 	{"pause", "F03", "pause a process (SIGSTOP)", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 12*time.Second)
 	}, pauseSome(1)},
 	{"pause-majority", "F03", "pause a majority of the processes", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 4*time.Second)
-	}, func(in *injector, f *Fault) (func(), bool) { return pauseSome(len(in.w.nodes)/2+1)(in, f) }},
+	}, func(in *injector, f *Fault) (func(), bool) { return pauseSome(len(in.world.nodes)/2+1)(in, f) }},
 	{"partition", "F04", "network partition: isolated node, halves, ring or bridge",
 		func(r *base.Rand, p *Plan, f *Fault) {
-			someNode(r, p, f)
+			drawTarget(r, p, f)
 			f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), r.Int63n(4)
 		}, func(in *injector, f *Fault) (func(), bool) {
 			edges, ok := in.partitionLinks(f)
@@ -228,17 +231,17 @@ var kinds = append([]kind{
 			return in.cutEdges(edges, allClasses...), true
 		}},
 	{"cut-pair", "F05", "cut the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Peers = between(r, 500*time.Millisecond, 12*time.Second), []int{int(r.Int63n(int64(p.Nodes)))}
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
-		if n == nil || n.i == f.Peers[0] {
+		if n == nil || n.index == f.Peers[0] {
 			return nil, false
 		}
-		return in.cutEdges(bothWays(n.i, f.Peers[0]), allClasses...), true
+		return in.cutEdges(bothWays(n.index, f.Peers[0]), allClasses...), true
 	}},
 	{"delay", "F07", "delay the frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), 10+r.Int63n(490)
 	}, linkFault(func(l *link, f *Fault, sign int) {
 		d := time.Duration(f.Amount) * time.Millisecond * time.Duration(sign)
@@ -246,45 +249,45 @@ var kinds = append([]kind{
 		l.jitter += d / 2
 	})},
 	{"loss", "F07", "drop some frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), 10_000+r.Int63n(290_000)
 	}, linkFault(func(l *link, f *Fault, sign int) { l.loss += int(f.Amount) * sign })},
 	{"double", "F07", "duplicate and reorder some frames of a node", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), 10_000+r.Int63n(290_000)
 	}, linkFault(func(l *link, f *Fault, sign int) {
 		l.duplicate += int(f.Amount) * sign
 		l.reorder += int(f.Amount) * sign
 	})},
 	{"hold", "F07", "hold back all frames of a node, and deliver them at once", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 200*time.Millisecond, 6*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
 		if n == nil {
 			return nil, false
 		}
-		os := in.others(n.i)
+		os := in.others(n.index)
 		for _, o := range os {
-			in.w.net.hold(n.i, o)
-			in.w.net.hold(o, n.i)
+			in.world.net.hold(n.index, o)
+			in.world.net.hold(o, n.index)
 		}
 		return func() {
 			for _, o := range os {
-				in.w.net.release(n.i, o)
-				in.w.net.release(o, n.i)
+				in.world.net.release(n.index, o)
+				in.world.net.release(o, n.index)
 			}
 		}, true
 	}},
 	{"flap", "F07", "isolate a node repeatedly", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 2*time.Second, 10*time.Second), 100+r.Int63n(2000)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
 		if n == nil {
 			return nil, false
 		}
-		edges, over := in.linksTo(n.i), false
+		edges, over := in.linksTo(n.index), false
 		var mend func()
 		var flip func()
 		flip = func() {
@@ -297,7 +300,7 @@ var kinds = append([]kind{
 			} else {
 				mend = in.cutEdges(edges, allClasses...)
 			}
-			in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, flip)
+			in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, flip)
 		}
 		flip()
 		return func() {
@@ -308,7 +311,7 @@ var kinds = append([]kind{
 		}, true
 	}},
 	{"clock-step", "F08", "wall clock jump", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.Amount = int64(between(r, 10*time.Millisecond, 10*time.Minute) / time.Millisecond)
 		if r.Int63n(2) == 0 {
 			f.Amount = 10 + r.Int63n(3000)
@@ -317,25 +320,27 @@ var kinds = append([]kind{
 			f.Amount = -f.Amount
 		}
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
-		n.wall.change(in.w.now, func(c *clock) { c.local = c.local.Add(time.Duration(f.Amount) * time.Millisecond) })
+		n.wall.change(in.world.now, func(c *clock) {
+			c.local = c.local.Add(time.Duration(f.Amount) * time.Millisecond)
+		})
 		return nil
 	})},
 	{"clock-drift", "F08", "clock drift within the limits for leases", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 2*time.Second, 20*time.Second), r.Int63n(100_000)-50_000
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
-		n.clock.change(in.w.now, func(c *clock) { c.drift += int(f.Amount) })
-		return func() { n.clock.change(in.w.now, func(c *clock) { c.drift -= int(f.Amount) }) }
+		n.clock.change(in.world.now, func(c *clock) { c.drift += int(f.Amount) })
+		return func() { n.clock.change(in.world.now, func(c *clock) { c.drift -= int(f.Amount) }) }
 	})},
 	{"clock-freeze", "F08", "stop a wall clock", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 8*time.Second)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
-		n.wall.change(in.w.now, func(c *clock) { c.frozen++ })
-		return func() { n.wall.change(in.w.now, func(c *clock) { c.frozen-- }) }
+		n.wall.change(in.world.now, func(c *clock) { c.frozen++ })
+		return func() { n.wall.change(in.world.now, func(c *clock) { c.frozen-- }) }
 	})},
 	{"clock-strobe", "F08", "wall clock jumps back and forth", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 2*time.Second, 8*time.Second), 50+r.Int63n(2000)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
 		over := false
@@ -345,27 +350,27 @@ var kinds = append([]kind{
 			if over {
 				return
 			}
-			n.wall.change(in.w.now, func(c *clock) { c.local = c.local.Add(d) })
+			n.wall.change(in.world.now, func(c *clock) { c.local = c.local.Add(d) })
 			d = -d
-			in.w.queue.put(in.w.now+150*time.Millisecond, step)
+			in.world.queue.put(in.world.now+150*time.Millisecond, step)
 		}
 		step()
 		return func() { over = true }
 	})},
 	{"sync-stall", "F09", "block the syncs of a disk", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = []time.Duration{time.Second, 4 * time.Second, 25 * time.Second, 0}[r.Int63n(4)]
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
-		n.slow.stall(in.w.now)
+		n.slow.stall(in.world.now)
 		return func() {
-			n.slow.resume(in.w.now)
+			n.slow.resume(in.world.now)
 			if p := n.process; p != nil {
-				p.do(func() {})
+				p.wake()
 			}
 		}
 	})},
 	{"sync-slow", "F09", "slow down the syncs of a disk up to 100 times", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, time.Second, 15*time.Second), 2+r.Int63n(100)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
 		n.slow.factors = append(n.slow.factors, f.Amount) // several faults may be active
@@ -375,7 +380,7 @@ var kinds = append([]kind{
 		}
 	})},
 	{"disk-error", "F09", "I/O errors of a disk, which stop the process", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 100*time.Millisecond, 4*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
@@ -404,13 +409,13 @@ var kinds = append([]kind{
 		for _, i := range f.Peers {
 			on = append(on, base.NodeID(i+1))
 		}
-		in.w.relocate(in.w.ranges[f.Range%len(in.w.ranges)], on...)
+		in.world.relocate(in.world.ranges[f.Range%len(in.world.ranges)], on...)
 		return nil, true
 	}},
 	{"churn", "F12", "move ranges continuously", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For, f.Amount = between(r, 5*time.Second, 20*time.Second), 300+r.Int63n(3000)
 	}, func(in *injector, f *Fault) (func(), bool) {
-		if len(in.w.nodes) == 3 {
+		if len(in.world.nodes) == 3 {
 			return nil, false
 		}
 		over := false
@@ -419,8 +424,8 @@ var kinds = append([]kind{
 			if over {
 				return
 			}
-			in.scatter(in.w.ranges[in.rand.Int63n(int64(len(in.w.ranges)))])
-			in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, again)
+			in.scatter(in.world.ranges[in.rand.Int63n(int64(len(in.world.ranges)))])
+			in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, again)
 		}
 		again()
 		return func() { over = true }, true
@@ -428,14 +433,14 @@ var kinds = append([]kind{
 	{"transfer", "F12", "transfer the leadership of a range", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Range, f.Node = int(r.Int63n(int64(p.Ranges+1))), int(r.Int63n(int64(p.Nodes)))
 	}, func(in *injector, f *Fault) (func(), bool) {
-		r := in.w.ranges[f.Range%len(in.w.ranges)]
-		l := in.w.leader(r)
+		r := in.world.ranges[f.Range%len(in.world.ranges)]
+		l := in.world.leader(r)
 		if l == nil || l.pauses > 0 {
 			return nil, false
 		}
 		st, _ := l.process.driver.Status(r.id)
-		to := desc.ReplicaOn(st.Descriptor, in.w.nodes[f.Node].id)
-		if to == nil || l.i == f.Node {
+		to := desc.ReplicaOn(st.Descriptor, in.world.nodes[f.Node].id)
+		if to == nil || l.index == f.Node {
 			return nil, false
 		}
 		l.process.do(func() { l.process.store.Transfer(r.id, base.ReplicaID(to.ReplicaId)) })
@@ -444,28 +449,28 @@ var kinds = append([]kind{
 	{"snapshot-cut", "F12", "break snapshot streams", func(r *base.Rand, p *Plan, f *Fault) {
 		f.For = between(r, 500*time.Millisecond, 6*time.Second)
 	}, func(in *injector, f *Fault) (func(), bool) {
-		in.w.snapshotCuts++
-		return func() { in.w.snapshotCuts-- }, true
+		in.world.snapshotCuts++
+		return func() { in.world.snapshotCuts-- }, true
 	}},
 	{"apply-stall", "F13", "block the applies of a node", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For = between(r, 500*time.Millisecond, 8*time.Second)
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
 		n.slow.applyStalls++
 		return func() {
 			n.slow.applyStalls--
 			if p := n.process; p != nil {
-				p.do(func() {})
+				p.wake()
 			}
 		}
 	})},
 	{"crash-ingest", "F16", "crash nodes before or after they ingest a snapshot",
 		func(r *base.Rand, p *Plan, f *Fault) {
-			f.Range, f.For, f.Amount = int(r.Int63n(int64(p.Ranges+1))), between(r,
-				3*time.Second, 12*time.Second), r.Int63n(1000)
+			f.Range = int(r.Int63n(int64(p.Ranges + 1)))
+			f.For, f.Amount = between(r, 3*time.Second, 12*time.Second), r.Int63n(1000)
 		}, armIngest},
 	{"crash-at", "F16", "crash a node at a crash point", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 4*time.Second), r.Int63n(int64(len(crashPoints))*1000)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
@@ -488,33 +493,33 @@ var kinds = append([]kind{
 func (in *injector) scatter(r *rangeInfo) {
 	on := map[int]bool{}
 	for len(on) < 3 {
-		on[int(in.rand.Int63n(int64(len(in.w.nodes))))] = true
+		on[int(in.rand.Int63n(int64(len(in.world.nodes))))] = true
 	}
 	var nodes []base.NodeID
 	for _, i := range sortedKeys(on) {
 		nodes = append(nodes, base.NodeID(i+1))
 	}
-	in.w.relocate(r, nodes...)
+	in.world.relocate(r, nodes...)
 }
 
 // armIngest moves a range, and lets nodes crash when they ingest a snapshot.
 func armIngest(in *injector, f *Fault) (func(), bool) {
-	if len(in.w.nodes) == 3 {
+	if len(in.world.nodes) == 3 {
 		return nil, false
 	}
 	point := "before ingest"
 	if f.Amount%2 == 1 {
 		point = "after ingest"
 	}
-	in.scatter(in.w.ranges[f.Range%len(in.w.ranges)])
+	in.scatter(in.world.ranges[f.Range%len(in.world.ranges)])
 	armed := false
-	for _, n := range in.w.nodes {
+	for _, n := range in.world.nodes {
 		if p := n.process; p != nil && p.crashPoint == "" {
 			p.crashPoint, p.crashCountdown, p.crashLoss, armed = point, 1, f.Amount%101, true
 		}
 	}
 	return func() {
-		for _, n := range in.w.nodes {
+		for _, n := range in.world.nodes {
 			if n.process == nil {
 				n.start()
 			} else if n.process.crashPoint == point {

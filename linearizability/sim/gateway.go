@@ -11,35 +11,32 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/linearizability"
-	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// gateway replaces node/server and node/router: it sends requests to the node that can serve them. It uses the
-// product's meta/route for all decisions, and callbacks where the router blocks goroutines. The Jepsen tests cover the
-// router itself.
+// gateway stands in for node/server and node/router: it sends each request to a node that can serve it. The product's
+// meta/route makes all decisions. Where the real router blocks a goroutine, the gateway uses a callback. The Jepsen
+// tests cover the real router.
 type gateway struct {
-	p           *process
+	process     *process
 	cache       *route.Cache
 	waiting     []*call // calls that wait for a leader or a descriptor, in order
 	remoteCalls map[uint64]*call
 	nextID      uint64
 	clientCalls []*call               // unanswered calls from clients, in order
-	recovering  bool                  // a look for overdue transactions is queued
-	coroutines  map[*coroutine]func() // with the function that stops each
+	recovering  bool                  // a scan for overdue transactions is queued
+	coroutines  map[*coroutine]func() // maps each running coroutine to its stop function
 }
 
 // call is a request in progress.
 type call struct {
-	ks          base.KeyspaceID
+	keyspace    base.KeyspaceID
 	key         []byte // key that determines the range
 	req         proto.Message
 	write       bool
@@ -66,12 +63,12 @@ var errDeadline = errors.New("deadline exceeded")
 
 func newGateway(p *process) *gateway {
 	g := &gateway{
-		p:           p,
+		process:     p,
 		cache:       route.NewCache(base.DescriptorCache),
 		remoteCalls: make(map[uint64]*call),
 		coroutines:  make(map[*coroutine]func()),
 	}
-	for _, r := range p.n.w.ranges {
+	for _, r := range p.node.world.ranges {
 		if r.id < firstSplitRange {
 			g.cache.Put(r.initial) // as if learned from other nodes
 		}
@@ -83,16 +80,16 @@ func newGateway(p *process) *gateway {
 func (g *gateway) serve(
 	ks base.KeyspaceID, op *linearizability.Op, timeout time.Duration, done func(proto.Message, error),
 ) {
-	if w := g.p.n.w; w.sys != nil {
-		if !g.p.membership.serves() {
+	if w := g.process.node.world; w.system != nil {
+		if !g.process.membership.serves() {
 			w.count("requests to a fenced node")
 			done(nil, errFenced)
 			return
 		}
-		done = w.sys.checkServes(g.p.n, done)
+		done = w.system.checkServes(g.process.node, done)
 	}
 	c := &call{
-		ks:         ks,
+		keyspace:   ks,
 		key:        keyOf(op.Request),
 		req:        op.Request,
 		done:       done,
@@ -101,15 +98,15 @@ func (g *gateway) serve(
 	}
 	c.data, c.write = encodeCommand(op.Request, g.micros())
 	if c.write {
-		g.p.n.w.commands[op] = xxhash.Sum64(c.data)
+		g.process.node.world.commands[op] = xxhash.Sum64(c.data)
 	}
 	g.clientCalls = append(g.clientCalls, c)
 	switch req := op.Request.(type) {
 	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest, *pb.LeaseKeepAliveRequest,
 		*pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
-		c.write = !reads(req)
+		c.write = !isReadOnly(req)
 		g.setDeadline(c)
-		g.leases(c)
+		g.serveLeaseRequest(c)
 		return
 	case *pb.CompactionRequest:
 		if ks.Splits() {
@@ -125,13 +122,14 @@ func (g *gateway) serve(
 	g.begin(c)
 }
 
-// compact compacts all ranges from a key on, like the router. last is the response of the previous range, refusal the
-// error of a range that was already compacted.
+// compact compacts the range that contains key and all later ranges, one by one, as the router does. last is the latest
+// successful response. refusal is the latest error from a range that was already compacted, which the client gets only
+// if no range succeeds.
 func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error) {
-	d := g.cache.Find(c.ks, key)
+	d := g.cache.Find(c.keyspace, key)
 	if d == nil {
-		g.refreshDescriptor(&call{ks: c.ks, key: key})
-		g.p.later(10*g.p.n.w.plan.Network.Delay, func() {
+		g.refreshDescriptor(&call{keyspace: c.keyspace, key: key})
+		g.process.later(10*g.process.node.world.plan.Network.Delay, func() {
 			if !c.ended {
 				g.compact(c, key, last, refusal)
 			}
@@ -139,7 +137,7 @@ func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error
 		return
 	}
 	propose := func(done func(proto.Message, error)) {
-		g.begin(&call{ks: c.ks, key: d.Start, write: true, data: c.data, deadline: c.deadline, done: done})
+		g.begin(&call{keyspace: c.keyspace, key: d.Start, write: true, data: c.data, deadline: c.deadline, done: done})
 	}
 	var answered func(m proto.Message, err error)
 	bumped := false
@@ -152,7 +150,7 @@ func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error
 				Key:      d.Start,
 				Revision: c.req.(*pb.CompactionRequest).Revision,
 			}
-			g.propose(c.ks, d.Start, a.Command(0), func(_ proto.Message, err error) {
+			g.propose(c.keyspace, d.Start, a.Command(0), func(_ proto.Message, err error) {
 				if err != nil {
 					g.end(c, nil, err)
 					return
@@ -187,7 +185,7 @@ func (g *gateway) begin(c *call) {
 
 // setDeadline ends a call at its deadline.
 func (g *gateway) setDeadline(c *call) {
-	g.p.later(c.deadline.Sub(g.now()), func() {
+	g.process.later(c.deadline.Sub(g.now()), func() {
 		if c.ended {
 			return
 		}
@@ -200,12 +198,14 @@ func (g *gateway) setDeadline(c *call) {
 	})
 }
 
-func (g *gateway) now() base.Instant { return g.p.store.Now() }
+func (g *gateway) now() base.Instant { return g.process.store.Now() }
 
 // micros returns the node's wall clock in microseconds.
-func (g *gateway) micros() int64 { return int64(g.p.n.wall.read(g.p.n.w.now)) / 1000 }
+func (g *gateway) micros() int64 {
+	return int64(g.process.node.wall.read(g.process.node.world.now)) / 1000
+}
 
-// encodeCommand returns the log command for a write; false for a read.
+// encodeCommand returns the log command for a write. For a read, it returns false.
 func encodeCommand(req proto.Message, micros int64) ([]byte, bool) {
 	raw, err := proto.Marshal(req)
 	if err != nil {
@@ -220,7 +220,7 @@ func encodeCommand(req proto.Message, micros int64) ([]byte, bool) {
 	case *pb.CompactionRequest:
 		cmd.Body = &kvpb.Command_Compaction{Compaction: raw}
 	case *pb.TxnRequest:
-		if readsOnly(req) {
+		if isReadOnlyTxn(req) {
 			return nil, false
 		}
 		cmd.Body = &kvpb.Command_Txn{Txn: raw}
@@ -244,11 +244,11 @@ func keyOf(req proto.Message) []byte {
 	return nil
 }
 
-// readsOnly reports whether neither branch of a transaction writes.
-func readsOnly(t *pb.TxnRequest) bool {
+// isReadOnlyTxn reports whether neither branch of a transaction writes.
+func isReadOnlyTxn(t *pb.TxnRequest) bool {
 	for _, branch := range [][]*pb.RequestOp{t.Success, t.Failure} {
 		for _, op := range branch {
-			if inner := op.GetRequestTxn(); op.GetRequestRange() == nil && (inner == nil || !readsOnly(inner)) {
+			if inner := op.GetRequestTxn(); op.GetRequestRange() == nil && (inner == nil || !isReadOnlyTxn(inner)) {
 				return false
 			}
 		}
@@ -262,22 +262,22 @@ func (g *gateway) try(c *call) {
 		return
 	}
 	c.waiting = false
-	d := g.cache.Find(c.ks, c.key)
+	d := g.cache.Find(c.keyspace, c.key)
 	if d == nil {
-		g.onError(c, &route.NoRange{Keyspace: c.ks})
+		g.onError(c, &route.NoRange{Keyspace: c.keyspace})
 		return
 	}
 	id := base.RangeID(d.RangeId)
-	here := g.p.n.id
-	c.route.Keyspace, c.route.Key = c.ks, c.key
+	here := g.process.node.id
+	c.route.Keyspace, c.route.Key = c.keyspace, c.key
 	to := c.route.Node(d, g.localReplica(id))
-	_, leads := c.req.(*rangepb.QueryLeasesRequest)
-	if !c.write && !leads && c.multi.barrier == nil && g.p.store.View(id) != nil {
+	_, needsLeader := c.req.(*rangepb.QueryLeasesRequest)
+	if !c.write && !needsLeader && c.multi.barrier == nil && g.process.store.View(id) != nil {
 		to = here
 	}
 	c.tries++
 	c.multi.lastNode = to
-	failed := func(m proto.Message, err error) {
+	onResult := func(m proto.Message, err error) {
 		if err != nil {
 			g.onError(c, err)
 			return
@@ -286,146 +286,29 @@ func (g *gateway) try(c *call) {
 		g.end(c, m, nil)
 	}
 	if to == here {
-		g.serveLocal(id, c, c.deadline, failed)
+		g.serveLocal(id, c, c.deadline, onResult)
 		return
 	}
-	g.forward(c, to, id, failed)
+	g.forward(c, to, id, onResult)
 }
 
 // localReplica returns what this node knows about the range, like the router.
 func (g *gateway) localReplica(id base.RangeID) route.LocalReplica {
-	own := route.LocalReplica{Node: g.p.n.id, Has: g.p.store.View(id) != nil}
+	own := route.LocalReplica{Node: g.process.node.id, Has: g.process.store.View(id) != nil}
 	if own.Has {
-		st, _ := g.p.store.State(id)
+		st, _ := g.process.store.State(id)
 		own.Leader = st.LeaderNode
 	}
 	return own
 }
 
-// serveLocal serves a call from this node's replica. It calls done after the store has returned.
-func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, done func(proto.Message, error)) {
-	p := g.p
-	if p.store.View(id) == nil {
-		var known []*metapb.RangeDescriptor
-		if d := g.cache.ByID(id); d != nil {
-			known = append(known, d)
-		}
-		done(nil, &base.RangeMoved{Range: id, Descriptors: known, Absent: true})
-		return
-	}
-	if c.multi.barrier != nil {
-		p.store.BlockWrites(id, *c.multi.barrier, c.ks, c.key, deadline, func(m proto.Message, err error) {
-			p.callbacks = append(p.callbacks, func() { done(m, err) })
-		})
-		return
-	}
-	if c.write {
-		p.store.Enqueue(raftgroup.Proposal{Range: id, Data: c.data, Barrier: c.multi.throughBarrier},
-			deadline, func(m proto.Message, err error) {
-				p.callbacks = append(p.callbacks, func() { done(m, err) })
-			})
-		return
-	}
-	if c.descriptor {
-		g.readAtIndex(id, c, deadline, done)
-		return
-	}
-	if req, ok := c.req.(*rangepb.QueryLeasesRequest); ok {
-		done(g.answerLeaseQuery(id, req))
-		return
-	}
-	if r, ok := c.req.(*pb.RangeRequest); ok && r.Serializable {
-		done(g.read(id, c.req))
-		return
-	}
-	done = g.awaitingLocks(id, c, deadline, done)
-	if lease, ok := p.store.Lease(id); ok && lease.CaughtUp() {
-		g.readUnderLease(id, c, deadline, lease, done)
-		return
-	}
-	g.readAtIndex(id, c, deadline, done)
-}
-
-// readUnderLease reads under a lease, like store.ReadLeased. Other events may run between its two checks of the lease.
-func (g *gateway) readUnderLease(
-	id base.RangeID, c *call, deadline base.Instant, lease store.Lease, done func(proto.Message, error),
-) {
-	p := g.p
-	check := p.n.w.rules.checkFreshRead(p, id)
-	p.later(p.n.descheduledFor(), func() {
-		check()
-		m, err := g.read(id, c.req)
-		p.later(p.n.descheduledFor(), func() {
-			if !lease.Valid() {
-				p.n.w.count("leases lost during a read")
-				g.readAtIndex(id, c, deadline, done)
-				return
-			}
-			p.n.w.count("reads under a lease")
-			done(m, err)
-		})
-	})
-}
-
-// descheduledFor draws the time for which a goroutine is descheduled between two steps of a read: usually microseconds,
-// sometimes longer than a lease.
-func (n *node) descheduledFor() time.Duration {
-	// After the faults, never longer than the clients' timeout.
-	if away := chance(n.rand, 20_000); away && !n.w.clientsStopped {
-		return exponential(n.rand, 400*time.Millisecond)
-	}
-	return exponential(n.rand, 20*time.Microsecond)
-}
-
-// readAtIndex serves a read after waiting for a read index.
-func (g *gateway) readAtIndex(id base.RangeID, c *call, deadline base.Instant, done func(proto.Message, error)) {
-	p := g.p
-	check := p.n.w.rules.checkFreshRead(p, id)
-	p.store.ReadIndex(id, deadline, func(_ proto.Message, err error) {
-		p.callbacks = append(p.callbacks, func() {
-			if err != nil {
-				done(nil, err)
-				return
-			}
-			check()
-			if c.descriptor {
-				done(g.descriptor(id, c))
-				return
-			}
-			done(g.read(id, c.req))
-		})
-	})
-}
-
-// descriptor returns the range's own descriptor if it contains the key.
-func (g *gateway) descriptor(id base.RangeID, c *call) (proto.Message, error) {
-	v := g.p.store.View(id)
-	switch {
-	case v == nil:
-		return nil, &base.RangeMoved{Range: id}
-	case !desc.Contains(v.Descriptor, c.ks, c.key):
-		return nil, &base.RangeMoved{Range: id, Descriptors: []*metapb.RangeDescriptor{v.Descriptor}}
-	}
-	return v.Descriptor, nil
-}
-
-// read evaluates a read on the current state of the local replica.
-func (g *gateway) read(id base.RangeID, req proto.Message) (proto.Message, error) {
-	if t, ok := req.(*pb.TxnRequest); ok {
-		out := &pb.TxnResponse{}
-		return out, g.p.store.Read(id, t, out)
-	}
-	out := &pb.RangeResponse{}
-	return out, g.p.store.Read(id, req, out)
-}
-
 // forward sends a call to another node. Without a response, the outcome of a write is unknown, and a read is retried
 // elsewhere.
 func (g *gateway) forward(c *call, to base.NodeID, id base.RangeID, done func(proto.Message, error)) {
-	p := g.p
-	n, w := p.n, p.n.w
+	p := g.process
+	n, w := p.node, p.node.world
 	target := w.node(to)
-	if target == nil || p.peers.down[target.i] {
+	if target == nil || p.peers.down[target.index] {
 		done(nil, &base.NotLeader{Range: id}) // nothing was sent
 		return
 	}
@@ -434,16 +317,16 @@ func (g *gateway) forward(c *call, to base.NodeID, id base.RangeID, done func(pr
 	c.remoteID, c.node, c.incarnation = rid, to, target.incarnation
 	g.remoteCalls[rid] = c
 	w.tracef("%s forwards a request for %[3]s to %[2]s (try %[4]d)", n.id, to, id, c.tries)
-	left := c.deadline.Sub(g.now())
-	w.net.send(n.i, target.i, classControl, len(c.data), func() {
+	timeout := c.deadline.Sub(g.now())
+	w.net.send(n.index, target.index, classControl, len(c.data), func() {
 		q := target.process
 		if q == nil {
 			return // the caller notices that the peer is down
 		}
 		q.do(func() {
-			q.heardFrom(n.i)
-			q.gateway.serveRemote(id, c, left, func(m proto.Message, err error) {
-				w.net.send(target.i, n.i, classControl, 64, func() {
+			q.heardFrom(n.index)
+			q.gateway.serveRemote(id, c, timeout, func(m proto.Message, err error) {
+				w.net.send(target.index, n.index, classControl, 64, func() {
 					p.do(func() {
 						if g.remoteCalls[rid] != c {
 							return
@@ -469,7 +352,7 @@ func (g *gateway) serveRemote(id base.RangeID, c *call, timeout time.Duration, d
 				Absent:      moved.Absent,
 			}
 		}
-		if !g.p.crashed {
+		if !g.process.crashed {
 			done(m, err)
 		}
 	}
@@ -483,13 +366,13 @@ func (g *gateway) onError(c *call, err error) {
 	}
 	var moved *base.RangeMoved
 	var busy *base.Throttled
-	elsewhere, frozen := errors.As(err, &moved), errors.As(err, &busy)
-	if c.write && (elsewhere || frozen) {
-		g.p.n.w.rules.refused[xxhash.Sum64(c.data)] = true
+	isMoved, frozen := errors.As(err, &moved), errors.As(err, &busy)
+	if c.write && (isMoved || frozen) {
+		g.process.node.world.rules.refused[xxhash.Sum64(c.data)] = true
 	}
-	g.p.n.w.tracef("%s: request failed: %v", g.p.n.id, err)
+	g.process.node.world.tracef("%s: request failed: %v", g.process.node.id, err)
 	if c.multi.barrier != nil && frozen {
-		g.end(c, nil, err) // a blocked write barrier would block other calls
+		g.end(c, nil, err) // do not retry: the read's barriers on other ranges would block writes meanwhile
 		return
 	}
 	next := c.route.Failed(g.cache, err, g.now())
@@ -501,12 +384,12 @@ func (g *gateway) onError(c *call, err error) {
 		g.end(c, nil, next.Err)
 		return
 	}
-	if g.cache.Find(c.ks, c.key) == nil {
+	if g.cache.Find(c.keyspace, c.key) == nil {
 		g.refreshDescriptor(c)
 	}
 	if next.Refresh != nil {
 		g.refreshDescriptor(c)
-		g.p.n.w.count("descriptors refreshed because no leader was found")
+		g.process.node.world.count("descriptors refreshed because no leader was found")
 	}
 	if next.Wait == 0 {
 		g.try(c)
@@ -515,20 +398,20 @@ func (g *gateway) onError(c *call, err error) {
 	c.waiting = true
 	g.waiting = append(g.waiting, c)
 	tries := c.tries
-	g.p.later(next.Wait, func() {
+	g.process.later(next.Wait, func() {
 		if c.waiting && c.tries == tries {
 			g.try(c)
 		}
 	})
 }
 
-// refreshDescriptor replaces the lookup in root and meta. After two round trips it caches the descriptor of the newest
-// replica.
+// refreshDescriptor stands in for a lookup in the root and meta ranges. After the time of two round trips, it caches
+// the newest descriptor that any replica had applied.
 func (g *gateway) refreshDescriptor(c *call) {
-	w := g.p.n.w
-	found := w.descriptor(c.ks, c.key)
+	w := g.process.node.world
+	found := w.descriptor(c.keyspace, c.key)
 	w.count("lookups")
-	g.p.later(4*w.plan.Network.Delay, func() { g.cache.Put(found) })
+	g.process.later(4*w.plan.Network.Delay, func() { g.cache.Put(found) })
 }
 
 // onStateChange retries the calls that wait for a leader.
@@ -547,10 +430,10 @@ func (g *gateway) onStateChange(ch *raftgroup.StateChange) {
 
 // onPeerDown ends the calls to an unreachable node. The outcome of writes is unknown. incarnation 0 means all
 // incarnations.
-func (g *gateway) onPeerDown(to base.NodeID, life base.Incarnation) {
+func (g *gateway) onPeerDown(to base.NodeID, incarnation base.Incarnation) {
 	for _, rid := range sortedKeys(g.remoteCalls) {
 		c, ok := g.remoteCalls[rid]
-		if !ok || c.node != to || life != 0 && c.incarnation != life {
+		if !ok || c.node != to || incarnation != 0 && c.incarnation != incarnation {
 			continue
 		}
 		delete(g.remoteCalls, rid)
@@ -565,7 +448,7 @@ func (g *gateway) onPeerDown(to base.NodeID, life base.Incarnation) {
 }
 
 func (g *gateway) end(c *call, m proto.Message, err error) {
-	if c.ended || g.p.crashed {
+	if c.ended || g.process.crashed {
 		return
 	}
 	c.ended, c.waiting = true, false
@@ -587,7 +470,7 @@ var errDied = &base.Ambiguous{Cause: errors.New("connection reset")}
 // resetClients resets the connections of all clients.
 func (g *gateway) resetClients() {
 	for co := range g.coroutines {
-		g.p.n.w.count(co.name + " interrupted by a crash")
+		g.process.node.world.count(co.name + " interrupted by a crash")
 	}
 	g.stopCoroutines()
 	open := g.clientCalls

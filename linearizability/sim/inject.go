@@ -8,7 +8,7 @@ import (
 
 // injector starts and ends the faults of a plan.
 type injector struct {
-	w      *world
+	world  *world
 	rand   *base.Rand
 	active []*activeFault // in order of their start
 	healed bool
@@ -20,19 +20,19 @@ type activeFault struct {
 	end   func()
 }
 
-func newInjector(w *world) *injector { return &injector{w: w, rand: w.stream("faults")} }
+func newInjector(w *world) *injector { return &injector{world: w, rand: w.randomStream("faults")} }
 
 // schedule queues the faults of the plan, relative to the current time.
 func (in *injector) schedule() {
-	for i := range in.w.plan.Faults {
-		f := &in.w.plan.Faults[i]
-		in.w.queue.put(in.w.now+f.At, func() { in.begin(f) })
+	for i := range in.world.plan.Faults {
+		f := &in.world.plan.Faults[i]
+		in.world.queue.put(in.world.now+f.At, func() { in.begin(f) })
 	}
 }
 
 // begin starts a fault.
 func (in *injector) begin(f *Fault) {
-	w := in.w
+	w := in.world
 	k, ok := kindNamed(f.Kind)
 	if !ok {
 		w.violate("plan", "unknown fault %q", f.Kind)
@@ -64,7 +64,7 @@ func (in *injector) end(u *activeFault) {
 		return // ended by heal
 	}
 	in.active = slices.Delete(in.active, i, i+1)
-	in.w.tracef("FAULT ends: %s node %d", u.fault.Kind, u.fault.Node+1)
+	in.world.tracef("FAULT ends: %s node %d", u.fault.Kind, u.fault.Node+1)
 	u.end()
 }
 
@@ -74,22 +74,22 @@ func (in *injector) heal() {
 	for len(in.active) > 0 {
 		in.end(in.active[0])
 	}
-	for _, n := range in.w.nodes {
+	for _, n := range in.world.nodes {
 		if n.process == nil {
 			n.start()
 		} else {
 			n.process.crashPoint = ""
 		}
 	}
-	in.w.tracef("HEALED")
+	in.world.tracef("HEALED")
 }
 
-// node returns the target of a fault; nil if the target is a leader and there is none.
+// node returns the target of a fault. It returns nil if the fault targets the leader of a range that has none.
 func (in *injector) node(f *Fault) *node {
 	if f.Node == Leader {
-		return in.w.leader(in.w.ranges[f.Range%len(in.w.ranges)])
+		return in.world.leader(in.world.ranges[f.Range%len(in.world.ranges)])
 	}
-	return in.w.nodes[f.Node%len(in.w.nodes)]
+	return in.world.nodes[f.Node%len(in.world.nodes)]
 }
 
 // restart starts a node unless it is running.
@@ -109,8 +109,8 @@ func (n *node) resume() {
 	if n.pauses--; n.pauses > 0 {
 		return
 	}
-	frozen := n.frozen
-	n.frozen = nil
+	frozen := n.deferredEvents
+	n.deferredEvents = nil
 	for _, f := range frozen {
 		f()
 	}
@@ -118,7 +118,7 @@ func (n *node) resume() {
 
 // others returns the indexes of all nodes except i.
 func (in *injector) others(i int) (out []int) {
-	for k := range in.w.nodes {
+	for k := range in.world.nodes {
 		if k != i {
 			out = append(out, k)
 		}

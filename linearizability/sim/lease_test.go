@@ -8,7 +8,7 @@ import (
 // Clocks that drift much more than leases allow cause two valid leases of one range. The check must detect this.
 func TestDetectsTwoValidLeases(t *testing.T) {
 	for seed := range uint64(40) {
-		p := plain(seed + 1)
+		p := faultFreePlan(seed + 1)
 		p.Length, p.Ops = 30*time.Second, 4000
 		w := newWorld(p, nil)
 		for i, n := range w.nodes {
@@ -17,18 +17,18 @@ func TestDetectsTwoValidLeases(t *testing.T) {
 		for _, n := range w.nodes {
 			n.start()
 		}
-		w.await("the first leaders", firstLimit, w.allLed)
+		w.await("the first leaders", firstElectionLimit, w.allHaveLeaders)
 		for _, r := range w.ranges {
 			if l := w.leader(r); l != nil && l.id != 1 {
 				l.process.store.Transfer(r.id, 1) // replica 1 is on node 1, whose clock is slow
 			}
 		}
-		w.until(w.now+3*time.Second, func() bool { return false })
+		w.runUntil(w.now+3*time.Second, func() bool { return false })
 		for i := range w.nodes[1:] {
 			w.net.cut(0, i+1, allClasses...)
 			w.net.cut(i+1, 0, allClasses...)
 		}
-		w.until(w.now+5*time.Second, func() bool { return false })
+		w.runUntil(w.now+5*time.Second, func() bool { return false })
 		w.close()
 		for _, v := range w.result.Violations {
 			if v.Checker == "one lease per range" {

@@ -18,10 +18,10 @@ import (
 // leaseExecutor implements lease.Executor for a call of a client or of the lessor.
 type leaseExecutor struct {
 	*coroutine
-	write *kvpb.Command // the command of caller
+	write *kvpb.Command // the client's command, or nil if the call is not a write
 }
 
-// coordinateLease runs do as a coroutine, and then the function that do returns, unless the process ends first.
+// coordinateLease is like startCoroutine, but passes a lease coordinator to do.
 func (g *gateway) coordinateLease(
 	ks base.KeyspaceID, c *call, write *kvpb.Command, do func(lease.Coordinator) (then func()),
 ) {
@@ -36,7 +36,7 @@ func (g *gateway) writeWithLeases(c *call) {
 	if err := proto.Unmarshal(c.data, cmd); err != nil {
 		panic(err) // created by encodeCommand
 	}
-	g.coordinateLease(c.ks, c, cmd, func(lc lease.Coordinator) func() {
+	g.coordinateLease(c.keyspace, c, cmd, func(lc lease.Coordinator) func() {
 		m, err := lc.Write(c.key, cmd)
 		return func() { g.end(c, m, err) }
 	})
@@ -44,8 +44,8 @@ func (g *gateway) writeWithLeases(c *call) {
 
 // do executes a call and returns its response. It uses the deadline of the caller.
 func (s *leaseExecutor) do(x *call) (m proto.Message, err error) {
-	now := s.g.now()
-	x.ks = s.ks
+	now := s.gateway.now()
+	x.keyspace = s.keyspace
 	if s.caller == nil {
 		x.deadline = now.Add(base.RequestTimeout)
 	} else if x.deadline = s.caller.deadline; s.caller.ended || now >= x.deadline {
@@ -56,7 +56,7 @@ func (s *leaseExecutor) do(x *call) (m proto.Message, err error) {
 			m, err = response, failure
 			resume()
 		}
-		s.g.begin(x)
+		s.gateway.begin(x)
 	}) {
 		return nil, errDied
 	}
@@ -69,7 +69,7 @@ func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 		return s.proposeWrite(key, cmd)
 	}
 	s.count(cmd)
-	cmd.NowMicros, cmd.DeleteBytes = s.g.micros(), deleteBytes
+	cmd.NowMicros, cmd.DeleteBytes = s.gateway.micros(), deleteBytes
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		return nil, err
@@ -77,19 +77,20 @@ func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 	return s.do(&call{key: key, write: true, data: data})
 }
 
-// proposeWrite proposes the client's command, as a transaction over several ranges if the router would.
+// proposeWrite proposes the client's command. Like the router, it runs the command as a distributed transaction if the
+// keys lie in several ranges.
 func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	may := txn.Supports(cmd)
-	if d := s.g.cache.Find(s.ks, key); !may || d == nil || !txn.Exceeds(cmd, d) {
-		// The bytes that were recorded for the client.
+	canUseTxn := txn.Supports(cmd)
+	if d := s.gateway.cache.Find(s.keyspace, key); !canUseTxn || d == nil || !txn.Exceeds(cmd, d) {
+		// Propose the original bytes, because world.commands identifies the write by their hash.
 		m, err := s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data})
-		if !may || !isSeveral(err) {
+		if !canUseTxn || !isSeveralRanges(err) {
 			return m, err
 		}
 	}
 	s.name = "transactions"
 	m, err := txn.Write(txnExecutor{s.coroutine}, cmd)
-	s.g.countTxn(err)
+	s.gateway.countTxn(err)
 	return m, err
 }
 
@@ -102,13 +103,13 @@ func (*leaseExecutor) Each(n int, do func(i int)) {
 
 // DetachAll implements lease.Executor.
 func (s *leaseExecutor) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
-	s.g.p.n.w.count("leases ended by a transaction")
+	s.gateway.process.node.world.count("leases ended by a transaction")
 	return txn.Detach(txnExecutor{s.coroutine}, l)
 }
 
-// count counts the steps of client leases.
+// count records the kind of a lease command in Result.Seen.
 func (s *leaseExecutor) count(cmd *kvpb.Command) {
-	w := s.g.p.n.w
+	w := s.gateway.process.node.world
 	switch {
 	case cmd.GetLeaseGrant() != nil:
 		w.count("leases granted")
@@ -123,7 +124,7 @@ func (s *leaseExecutor) count(cmd *kvpb.Command) {
 
 // Query implements lease.Executor.
 func (s *leaseExecutor) Query(key []byte, q *rangepb.QueryLeasesRequest) (*rangepb.QueryLeasesResponse, error) {
-	q.KeyspaceId = uint64(s.ks)
+	q.KeyspaceId = uint64(s.keyspace)
 	m, err := s.do(&call{key: key, req: q})
 	if err != nil {
 		return nil, err

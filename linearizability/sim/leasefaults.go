@@ -11,7 +11,7 @@ import (
 // lease is still valid.
 var leaseKinds = []kind{
 	{"bounce", "F01", "restart processes before their support promises expire", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, time.Millisecond, 150*time.Millisecond), 1+r.Int63n(int64(p.Nodes))
 	}, bounce},
 	{"bounce-cut", "F06", "isolate a leader while its followers restart", func(r *base.Rand, p *Plan, f *Fault) {
@@ -22,7 +22,7 @@ var leaseKinds = []kind{
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.Range, f.Node = int(r.Int63n(int64(p.Ranges+1))), int(r.Int63n(int64(p.Nodes)))
 			f.For, f.Amount = between(r, 500*time.Millisecond, 3*time.Second), r.Int63n(10)
-		}, transferDeaf},
+		}, transferAndCut},
 }
 
 // bounce kills Amount nodes, followers first, and restarts them after a moment.
@@ -31,21 +31,21 @@ func bounce(in *injector, f *Fault) (func(), bool) {
 	if first == nil {
 		return nil, false
 	}
-	var hit []*node
-	for i := range in.w.nodes {
-		v := in.w.nodes[(first.i+1+i)%len(in.w.nodes)]
-		if int64(len(hit)) < f.Amount && v.process != nil {
-			hit = append(hit, v)
+	var victims []*node
+	for i := range in.world.nodes {
+		v := in.world.nodes[(first.index+1+i)%len(in.world.nodes)]
+		if int64(len(victims)) < f.Amount && v.process != nil {
+			victims = append(victims, v)
 		}
 	}
-	for _, v := range hit {
+	for _, v := range victims {
 		v.crash(0)
 	}
 	return func() {
-		for _, v := range hit {
+		for _, v := range victims {
 			restart(v)
 		}
-	}, len(hit) > 0
+	}, len(victims) > 0
 }
 
 // bounceCut isolates the leader, kills the other nodes, and restarts them after Amount milliseconds.
@@ -55,56 +55,56 @@ func bounceCut(in *injector, f *Fault) (func(), bool) {
 		return nil, false
 	}
 	var edges []edge
-	var hit []*node
-	for _, v := range in.w.nodes {
+	var victims []*node
+	for _, v := range in.world.nodes {
 		if v == l {
 			continue
 		}
-		edges = append(edges, bothWays(l.i, v.i)...)
+		edges = append(edges, bothWays(l.index, v.index)...)
 		if v.process != nil {
-			hit = append(hit, v)
+			victims = append(victims, v)
 		}
 	}
 	mend := in.cutEdges(edges, allClasses...)
-	for _, v := range hit {
+	for _, v := range victims {
 		v.crash(0)
 	}
-	in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, func() {
-		for _, v := range hit {
+	in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, func() {
+		for _, v := range victims {
 			restart(v)
 		}
 	})
 	return mend, true
 }
 
-// transferDeaf transfers leadership and, after Amount milliseconds, cuts all links to the former leader.
-func transferDeaf(in *injector, f *Fault) (func(), bool) {
-	r := in.w.ranges[f.Range%len(in.w.ranges)]
-	l := in.w.leader(r)
+// transferAndCut transfers leadership and, after Amount milliseconds, cuts all links to the former leader.
+func transferAndCut(in *injector, f *Fault) (func(), bool) {
+	r := in.world.ranges[f.Range%len(in.world.ranges)]
+	l := in.world.leader(r)
 	if l == nil || l.pauses > 0 {
 		return nil, false
 	}
 	st, _ := l.process.driver.Status(r.id)
-	to := desc.ReplicaOn(st.Descriptor, in.w.nodes[f.Node%len(in.w.nodes)].id)
+	to := desc.ReplicaOn(st.Descriptor, in.world.nodes[f.Node%len(in.world.nodes)].id)
 	if to == nil || base.NodeID(to.NodeId) == l.id {
 		return nil, false
 	}
 	l.process.do(func() { l.process.store.Transfer(r.id, base.ReplicaID(to.ReplicaId)) })
 	var edges []edge
-	for i := range in.w.nodes {
-		if i != l.i {
-			edges = append(edges, edge{i, l.i})
+	for i := range in.world.nodes {
+		if i != l.index {
+			edges = append(edges, edge{i, l.index})
 		}
 	}
-	over := false
+	ended := false
 	var mend func()
-	in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, func() {
-		if !over {
+	in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, func() {
+		if !ended {
 			mend = in.cutEdges(edges, allClasses...)
 		}
 	})
 	return func() {
-		if over = true; mend != nil {
+		if ended = true; mend != nil {
 			mend()
 		}
 	}, true

@@ -11,25 +11,26 @@ import (
 // checkLeases checks that at most one node holds a valid lease of a range at any moment of true time. It runs after
 // every event of a node, since only an event can start a lease.
 func (r *rules) checkLeases(p *process) {
-	for _, info := range r.w.ranges {
+	for _, info := range r.world.ranges {
 		_, ok := p.store.Lease(info.id)
 		r.checkLeaderLease(p, info.id, ok)
 		if !ok {
 			continue
 		}
-		r.w.count("range leases checked")
+		r.world.count("range leases checked")
 		r.checkStalledDisk(p, info.id)
-		if r.leaseHolders[info.id] == p.n.id {
+		if r.leaseHolders[info.id] == p.node.id {
 			continue
 		}
-		r.leaseHolders[info.id] = p.n.id
-		r.w.count("range leases acquired")
-		for _, o := range r.w.nodes {
-			if o == p.n || o.process == nil || o.process.crashed {
+		r.leaseHolders[info.id] = p.node.id
+		r.world.count("range leases acquired")
+		for _, o := range r.world.nodes {
+			if o == p.node || o.process == nil || o.process.crashed {
 				continue
 			}
-			if _, both := o.process.store.Lease(info.id); both {
-				r.w.violate("one lease per range", "%s and %s both hold a valid lease of %s", o.id, p.n.id, info.id)
+			if _, alsoHolds := o.process.store.Lease(info.id); alsoHolds {
+				r.world.violate("one lease per range", "%s and %s both hold a valid lease of %s",
+					o.id, p.node.id, info.id)
 			}
 		}
 	}
@@ -44,28 +45,28 @@ type leaselessLeader struct{ since, last time.Duration }
 
 // checkLeaderLease checks that a leader without the support of a quorum steps down.
 func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
-	k := nodeRange{p.n.id, id}
+	k := nodeRange{p.node.id, id}
 	st, ok := p.store.State(id)
 	// If only support frames are lost, a leader continues without a lease.
-	net, nodes := r.w.net, len(r.w.nodes)
-	mute := !net.connected(p.n.i, nodes, classSupport) && net.connected(p.n.i, nodes, classRaft)
-	if !ok || leased || mute || st.Role != raftgroup.Leader {
-		delete(r.leaderless, k)
+	net, nodes := r.world.net, len(r.world.nodes)
+	onlySupportCut := !net.connected(p.node.index, nodes, classSupport) && net.connected(p.node.index, nodes, classRaft)
+	if !ok || leased || onlySupportCut || st.Role != raftgroup.Leader {
+		delete(r.leaseless, k)
 		return
 	}
-	w, known := r.leaderless[k]
-	if !known || r.w.now-w.last > 500*time.Millisecond { // or the process was paused
-		w.since = r.w.now
+	period, known := r.leaseless[k]
+	if !known || r.world.now-period.last > 500*time.Millisecond { // after a pause of the process, start over
+		period.since = r.world.now
 	}
-	w.last = r.w.now
-	r.leaderless[k] = w
+	period.last = r.world.now
+	r.leaseless[k] = period
 	if full, ok := p.driver.Status(id); ok && (full.LeaseLeft > 0 || full.LeasePermanent) {
-		delete(r.leaderless, k) // a hibernated leader publishes no lease
+		delete(r.leaseless, k) // a hibernated leader publishes no lease
 		return
 	}
-	if w.since+noLeaseGrace < r.w.now {
-		r.w.violate("leaders hold a lease", "%s leads %s at term %d without a lease for %s",
-			p.n.id, id, st.Term, r.w.now-w.since)
+	if period.since+noLeaseGrace < r.world.now {
+		r.world.violate("leaders hold a lease", "%s leads %s at term %d without a lease for %s",
+			p.node.id, id, st.Term, r.world.now-period.since)
 	}
 }
 
@@ -73,7 +74,8 @@ func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
 // remaining support, and the clock error.
 const stalledDiskGrace = 2*support.SupportIdleDuration + support.SupportIdleInterval + 100*time.Millisecond
 
-// A disk that has just completed a slow sync gets time for two more of them: see support.Requester.SyncTook.
+// For slowSyncMemory after a slow sync, the grace period grows by twice the duration of that sync, which counts as at
+// most maxSlowSync. See support.Requester.SyncTook.
 const (
 	slowSyncMemory = 5 * time.Second
 	maxSlowSync    = 2 * time.Second
@@ -81,15 +83,15 @@ const (
 
 // checkStalledDisk checks that a node whose disk has stalled does not lead.
 func (r *rules) checkStalledDisk(p *process, id base.RangeID) {
-	s, grace := p.n.slow, stalledDiskGrace
+	s, grace := p.node.slow, stalledDiskGrace
 	if s.stalledSince-s.resumedAt < slowSyncMemory {
 		grace += 2 * min(s.lastStall, maxSlowSync)
 	}
-	if s.syncStalls == 0 || r.w.now-s.stalledSince <= grace {
+	if s.syncStalls == 0 || r.world.now-s.stalledSince <= grace {
 		return
 	}
-	if st, _ := p.driver.Status(id); !st.LeasePermanent { // otherwise no other node could lead
-		r.w.violate("no leader with a stalled disk", "%s holds a lease of %s, but its disk has been stalled for %s",
-			p.n.id, id, r.w.now-s.stalledSince)
+	if st, _ := p.driver.Status(id); !st.LeasePermanent { // a permanent lease means that no other node could lead
+		r.world.violate("no leader with a stalled disk", "%s holds a lease of %s, but its disk has been stalled for %s",
+			p.node.id, id, r.world.now-s.stalledSince)
 	}
 }

@@ -20,19 +20,19 @@ import (
 
 // leaseServer steps the lessor of a process.
 type leaseServer struct {
-	p          *process
+	process    *process
 	lessor     *lease.Lessor
 	stepQueued bool   // a step is queued
 	expired    uint64 // number of expired leases at the last step
-	timer      uint64
+	timer      uint64 // number of the current timer; earlier timers do nothing when they fire
 }
 
 func newLeaseServer(p *process) *leaseServer {
-	l := &leaseServer{p: p}
+	l := &leaseServer{process: p}
 	l.lessor = lease.NewLessor(lease.Config{
 		Store:          p.store,
 		Cluster:        l,
-		HibernateAfter: p.n.w.plan.HibernateAfter,
+		HibernateAfter: p.node.world.plan.HibernateAfter,
 		End: func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error)) {
 			p.callbacks = append(p.callbacks, func() {
 				p.gateway.coordinateLease(ks, nil, nil, func(lc lease.Coordinator) func() {
@@ -49,7 +49,7 @@ func newLeaseServer(p *process) *leaseServer {
 func (l *leaseServer) schedule() {
 	if !l.stepQueued && l.lessor.Due() {
 		l.stepQueued = true
-		l.p.later(passDelay, l.step)
+		l.process.later(passDelay, l.step)
 	}
 }
 
@@ -57,7 +57,7 @@ func (l *leaseServer) step() {
 	l.stepQueued = false
 	next := l.lessor.Step()
 	expired := l.lessor.Counts().Expired
-	l.p.n.w.result.Seen["leases expired"] += int(expired - l.expired)
+	l.process.node.world.result.Seen["leases expired"] += int(expired - l.expired)
 	l.expired = expired
 	l.timer++
 	if next != base.Never {
@@ -66,10 +66,10 @@ func (l *leaseServer) step() {
 }
 
 func (l *leaseServer) stepAt(timer uint64, at base.Instant) {
-	l.p.later(max(at.Sub(l.p.store.Now()), passDelay), func() {
+	l.process.later(max(at.Sub(l.process.store.Now()), passDelay), func() {
 		switch {
 		case l.timer != timer || l.stepQueued:
-		case l.p.store.Now() < at:
+		case l.process.store.Now() < at:
 			l.stepAt(timer, at)
 		default:
 			l.step()
@@ -87,7 +87,14 @@ func (g *gateway) propose(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, don
 	if err != nil {
 		panic(err)
 	}
-	g.begin(&call{ks: ks, key: key, write: true, data: data, deadline: g.now().Add(base.RequestTimeout), done: done})
+	g.begin(&call{
+		keyspace: ks,
+		key:      key,
+		write:    true,
+		data:     data,
+		deadline: g.now().Add(base.RequestTimeout),
+		done:     done,
+	})
 }
 
 // queryLeases sends a query to the leader of the range that contains key.
@@ -95,15 +102,15 @@ func (g *gateway) queryLeases(
 	ks base.KeyspaceID, key []byte, q *rangepb.QueryLeasesRequest, done func(proto.Message, error),
 ) {
 	q.KeyspaceId = uint64(ks)
-	g.begin(&call{ks: ks, key: key, req: q, deadline: g.now().Add(base.RequestTimeout), done: done})
+	g.begin(&call{keyspace: ks, key: key, req: q, deadline: g.now().Add(base.RequestTimeout), done: done})
 }
 
 // answerLeaseQuery answers a query for a range led here.
 func (g *gateway) answerLeaseQuery(id base.RangeID, q *rangepb.QueryLeasesRequest) (proto.Message, error) {
-	if st, ok := g.p.store.State(id); !ok || st.LeaderNode != g.p.n.id {
+	if st, ok := g.process.store.State(id); !ok || st.LeaderNode != g.process.node.id {
 		return nil, &base.NotLeader{Range: id, HintNode: st.LeaderNode, HintReplica: st.Leader}
 	}
-	a, err := g.p.leaseServer.lessor.Answer(id, q)
+	a, err := g.process.leaseServer.lessor.Answer(id, q)
 	if err != nil {
 		g.keepAwakeUntilRetry(id)
 		return nil, err
@@ -111,19 +118,19 @@ func (g *gateway) answerLeaseQuery(id base.RangeID, q *rangepb.QueryLeasesReques
 	return a, nil
 }
 
-// keepAwakeUntilRetry keeps a range awake for a refused query. The lessor wakes a hibernated range, and relies on it
-// being awake at the retry. In the product it stays so for 20 seconds, but some plans hibernate sooner than a retry
-// comes.
+// keepAwakeUntilRetry keeps a range from hibernating until a refused query is retried. The lessor wakes a hibernated
+// range, and expects the range to be still awake at the retry. In the product a range stays awake for 20 seconds, but
+// some plans set HibernateAfter below the retry interval.
 func (g *gateway) keepAwakeUntilRetry(id base.RangeID) {
-	if idle := g.p.n.w.plan.HibernateAfter; idle > 0 && idle < base.RetryMax {
+	if idle := g.process.node.world.plan.HibernateAfter; idle > 0 && idle < base.RetryMax {
 		for d := idle / 2; d <= base.RetryMax+idle; d += idle / 2 {
-			g.p.later(d, func() { g.p.store.KeepAwake(id) })
+			g.process.later(d, func() { g.process.store.KeepAwake(id) })
 		}
 	}
 }
 
-// leases executes a client's request to the Lease service. It returns false for other requests.
-func (g *gateway) leases(c *call) bool {
+// serveLeaseRequest executes a client's request to the Lease service. It returns false for other requests.
+func (g *gateway) serveLeaseRequest(c *call) bool {
 	end := func(m proto.Message, err error) {
 		if err != nil {
 			m = nil
@@ -131,7 +138,7 @@ func (g *gateway) leases(c *call) bool {
 		g.end(c, m, err)
 	}
 	coordinate := func(do func(lease.Coordinator) (proto.Message, error)) {
-		g.coordinateLease(c.ks, c, nil, func(lc lease.Coordinator) func() {
+		g.coordinateLease(c.keyspace, c, nil, func(lc lease.Coordinator) func() {
 			m, err := do(lc)
 			return func() { end(m, err) }
 		})
@@ -183,24 +190,24 @@ func (g *gateway) leases(c *call) bool {
 // keepAlive executes a keep-alive for one lease. The router waits at the leader for the end of an expiring lease; here
 // the request is repeated until the client's deadline.
 func (g *gateway) keepAlive(c *call, id int64, done func(ttl int64, err error)) {
-	g.queryLeases(c.ks, eval.LeaseAnchor(id),
-		&rangepb.QueryLeasesRequest{KeepAlive: []int64{id}}, func(m proto.Message, err error) {
-			if c.ended || err != nil {
-				done(0, err)
-				return
-			}
-			switch a := m.(*rangepb.QueryLeasesResponse); {
-			case len(a.Ending) > 0:
-				g.p.n.w.count("keep-alives of expiring leases")
-				g.p.later(10*g.p.n.w.plan.Network.Delay, func() {
-					if !c.ended {
-						g.keepAlive(c, id, done)
-					}
-				})
-			default:
-				done(a.KeptTtl[0], nil)
-			}
-		})
+	query := &rangepb.QueryLeasesRequest{KeepAlive: []int64{id}}
+	g.queryLeases(c.keyspace, eval.LeaseAnchor(id), query, func(m proto.Message, err error) {
+		if c.ended || err != nil {
+			done(0, err)
+			return
+		}
+		switch a := m.(*rangepb.QueryLeasesResponse); {
+		case len(a.Ending) > 0:
+			g.process.node.world.count("keep-alives of expiring leases")
+			g.process.later(10*g.process.node.world.plan.Network.Delay, func() {
+				if !c.ended {
+					g.keepAlive(c, id, done)
+				}
+			})
+		default:
+			done(a.KeptTtl[0], nil)
+		}
+	})
 }
 
 // EndLease implements lease.Cluster. The stepped lessor does not call it.
@@ -209,4 +216,4 @@ func (l *leaseServer) EndLease(context.Context, base.KeyspaceID, *kvpb.LeaseRevo
 }
 
 // SinceCreation implements lease.Cluster.
-func (l *leaseServer) SinceCreation() int64 { return l.p.gateway.micros() }
+func (l *leaseServer) SinceCreation() int64 { return l.process.gateway.micros() }

@@ -14,7 +14,7 @@ import (
 
 // Many runs many seeds in worker processes.
 type Many struct {
-	First, Seeds uint64
+	First, Seeds uint64        // the first seed, and the number of seeds
 	For          time.Duration // no seed starts after this time; 0 means no limit
 	Workers      int
 	Only         Only
@@ -41,7 +41,7 @@ type Outcome struct {
 type Summary struct {
 	From, To            uint64 // first and last seed, inclusive
 	Seeds               int
-	Wall, Busy          time.Duration // wall time, sum of the workers' times
+	Wall, Busy          time.Duration // elapsed time, and the sum of the workers' running times
 	Simulated           time.Duration
 	Events              int64
 	OK, Failed, Unknown int
@@ -96,11 +96,11 @@ func (m *Many) Run(ctx context.Context) (*Summary, error) {
 	var wg sync.WaitGroup
 	for range max(m.Workers, 1) {
 		wg.Go(func() {
-			w := &worker{m: m}
+			w := &worker{config: m}
 			defer w.end()
 			for seed := range seeds {
 				start := time.Now()
-				o, err := w.ask(ctx, seed)
+				o, err := w.runSeed(ctx, seed)
 				mu.Lock()
 				if err != nil {
 					if firstErr == nil && ctx.Err() == nil {
@@ -120,8 +120,8 @@ func (m *Many) Run(ctx context.Context) (*Summary, error) {
 			}
 		})
 	}
-	for seed := m.First; seed-m.First < m.Seeds && ctx.Err() == nil &&
-		(m.For == 0 || time.Since(began) < m.For); seed++ {
+	hasTimeLeft := func() bool { return m.For == 0 || time.Since(began) < m.For }
+	for seed := m.First; seed-m.First < m.Seeds && ctx.Err() == nil && hasTimeLeft(); seed++ {
 		select {
 		case seeds <- seed:
 		case <-ctx.Done():
@@ -136,15 +136,15 @@ func (m *Many) Run(ctx context.Context) (*Summary, error) {
 
 // worker is a worker process.
 type worker struct {
-	m   *Many
-	cmd *exec.Cmd
-	in  io.WriteCloser
-	out *json.Decoder
+	config *Many
+	cmd    *exec.Cmd
+	stdin  io.WriteCloser
+	stdout *json.Decoder
 }
 
-// ask runs a seed in the process. If the process dies or exceeds the limit, the seed counts as failed, and the next
+// runSeed runs a seed in the process. If the process dies or exceeds the limit, the seed counts as failed, and the next
 // call starts a new process.
-func (w *worker) ask(ctx context.Context, seed uint64) (Outcome, error) {
+func (w *worker) runSeed(ctx context.Context, seed uint64) (Outcome, error) {
 	if w.cmd == nil {
 		if err := w.start(); err != nil {
 			return Outcome{}, fmt.Errorf("start a worker: %w", err)
@@ -157,12 +157,12 @@ func (w *worker) ask(ctx context.Context, seed uint64) (Outcome, error) {
 	ch := make(chan answer, 1)
 	go func() {
 		var a answer
-		if _, a.err = fmt.Fprintln(w.in, seed); a.err == nil {
-			a.err = w.out.Decode(&a.o)
+		if _, a.err = fmt.Fprintln(w.stdin, seed); a.err == nil {
+			a.err = w.stdout.Decode(&a.o)
 		}
 		ch <- a
 	}()
-	limit := time.NewTimer(w.m.Limit)
+	limit := time.NewTimer(w.config.Limit)
 	defer limit.Stop()
 	failed := Outcome{Seed: seed, Checker: "termination"}
 	select {
@@ -172,7 +172,7 @@ func (w *worker) ask(ctx context.Context, seed uint64) (Outcome, error) {
 		}
 		failed.What = fmt.Sprintf("worker process died: %v", a.err)
 	case <-limit.C:
-		failed.What = fmt.Sprintf("not done within %s", w.m.Limit)
+		failed.What = fmt.Sprintf("not done within %s", w.config.Limit)
 		w.end()
 		<-ch
 	case <-ctx.Done():
@@ -185,7 +185,7 @@ func (w *worker) ask(ctx context.Context, seed uint64) (Outcome, error) {
 }
 
 func (w *worker) start() error {
-	cmd := w.m.Command()
+	cmd := w.config.Command()
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		return err
@@ -197,7 +197,7 @@ func (w *worker) start() error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	w.cmd, w.in, w.out = cmd, in, json.NewDecoder(out)
+	w.cmd, w.stdin, w.stdout = cmd, in, json.NewDecoder(out)
 	return nil
 }
 
@@ -205,7 +205,7 @@ func (w *worker) end() {
 	if w.cmd == nil {
 		return
 	}
-	_ = w.in.Close()
+	_ = w.stdin.Close()
 	_ = w.cmd.Process.Kill()
 	_ = w.cmd.Wait() // it was killed
 	w.cmd = nil
@@ -231,8 +231,11 @@ func (s *Summary) add(o *Outcome) {
 // Merge adds another summary to s.
 func (s *Summary) Merge(o *Summary) {
 	s.From, s.To = min(s.From, o.From), max(s.To, o.To)
-	s.Seeds, s.Wall, s.Busy, s.Simulated, s.Events = s.Seeds+o.Seeds, s.Wall+
-		o.Wall, s.Busy+o.Busy, s.Simulated+o.Simulated, s.Events+o.Events
+	s.Seeds += o.Seeds
+	s.Wall += o.Wall
+	s.Busy += o.Busy
+	s.Simulated += o.Simulated
+	s.Events += o.Events
 	s.OK, s.Failed, s.Unknown = s.OK+o.OK, s.Failed+o.Failed, s.Unknown+o.Unknown
 	for k, n := range o.Fired {
 		s.Fired[k] += n
@@ -243,7 +246,8 @@ func (s *Summary) Merge(o *Summary) {
 	s.Failures = append(s.Failures, o.Failures...)
 }
 
-// requiredSituations are the situations of leases and shards that every large run must reach.
+// requiredSituations are the counters in Summary.Seen that must not be zero after a large run. A zero means that the
+// simulator no longer exercises that code.
 var requiredSituations = [...]string{
 	"leases granted", "leases attached to another range", "leases expired", "leases expired in several ranges",
 	"shard requests served", "shard hand-overs", "shard copies built", "shard copies failed halfway",

@@ -15,32 +15,32 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Membership and health (W9). The product's health table, meta/liveness, runs on the leader of the index range, which
-// replaces the system range here. The world stores the records. Heartbeats are ordinary messages, subject to all
-// faults.
+// This file simulates membership and health. The product's health table, meta/liveness, runs on the leader of the index
+// range, which holds the range descriptors and here also stands in for the system range. The node records are not
+// replicated: all nodes share one systemTable. Heartbeats are ordinary messages, subject to all faults.
 
 // systemTable holds the node records, operations and policies of the cluster.
 type systemTable struct {
-	w          *world
+	world      *world
 	records    []*metapb.NodeRecord // by node id
 	ops        []*metapb.Operation
 	policy     []*metapb.PolicyRecord
-	lastChange time.Duration // time of the last change that may cause a scheduler to move replicas
-	fenced     map[base.NodeID]bool
+	lastChange time.Duration        // time of the last change that may cause a scheduler to move replicas
+	fenced     map[base.NodeID]bool // nodes whose process has learned that it was declared failed or removed
 }
 
-// failedAfter is the time after which a suspect node is replaced. It is short, like the runs.
+// failedAfter is the time after which a suspect node is replaced. It is short, because a run lasts less than a minute.
 const failedAfter = 3 * time.Second
 
 func newSystemTable(w *world) *systemTable {
-	s := &systemTable{w: w, fenced: make(map[base.NodeID]bool)}
+	s := &systemTable{world: w, fenced: make(map[base.NodeID]bool)}
 	s.policy = []*metapb.PolicyRecord{{Cluster: &metapb.ClusterPolicy{
 		FailedAfterMillis:    uint64(failedAfter / time.Millisecond),
 		FailedAfterOwnMillis: uint64(failedAfter / time.Millisecond),
 		FailedSharePermille:  500,
 		FailedTier:           "none", // a zone of two nodes often fails as a whole, and its replicas must be replaced
 	}}}
-	if w.stream("policy").Int63n(3) == 0 { // exclude the first keyspace from one zone
+	if w.randomStream("policy").Int63n(3) == 0 { // exclude the first keyspace from one zone
 		s.policy = append(s.policy, &metapb.PolicyRecord{
 			KeyspaceId: uint64(base.KeyspaceDefault),
 			Placement: &metapb.PlacementPolicy{
@@ -62,7 +62,7 @@ func (s *systemTable) newRecord(i int) *metapb.NodeRecord {
 		Locality: []*metapb.LocalityTier{{Key: "zone", Value: zones[i%len(zones)]}}}
 }
 
-// record returns the record of a node; nil if it is not a member.
+// record returns the record of a node, or nil if the node is not a member.
 func (s *systemTable) record(id base.NodeID) *metapb.NodeRecord {
 	if id == 0 || int(id) > len(s.records) {
 		return nil
@@ -76,7 +76,7 @@ func (s *systemTable) applyEvent(id base.NodeID, e liveness.Event, reason string
 	if before == nil {
 		return fmt.Errorf("%s is not a member", id)
 	}
-	after, err := liveness.Apply(before, e, reason, int64(s.w.now/time.Microsecond))
+	after, err := liveness.Apply(before, e, reason, int64(s.world.now/time.Microsecond))
 	if err == nil {
 		s.compareAndSet(before, after)
 	}
@@ -89,7 +89,7 @@ func (s *systemTable) compareAndSet(before, after *metapb.NodeRecord) {
 	if s.record(id) != before || before == after {
 		return
 	}
-	w := s.w
+	w := s.world
 	if after.Epoch < before.Epoch || after.Generation != before.Generation+1 {
 		w.violate("epochs are monotonic", "%s: record changed from epoch %d, generation %d to epoch %d, generation %d",
 			id, before.Epoch, before.Generation, after.Epoch, after.Generation)
@@ -104,7 +104,7 @@ func (s *systemTable) compareAndSet(before, after *metapb.NodeRecord) {
 
 // replicasOn returns the number of replicas on a node in the committed descriptors.
 func (s *systemTable) replicasOn(id base.NodeID) (n int) {
-	for _, d := range s.w.rules.tiling.committed {
+	for _, d := range s.world.rules.tiling.committed {
 		for _, r := range d.Replicas {
 			if base.NodeID(r.NodeId) == id {
 				n++
@@ -116,10 +116,10 @@ func (s *systemTable) replicasOn(id base.NodeID) (n int) {
 
 // membership sends the heartbeats of a process and, on the leader of the index, evaluates those of all nodes.
 type membership struct {
-	p          *process
+	process    *process
 	table      *liveness.Table // nil unless this node leads the index
 	seq        uint64
-	leaderHint base.NodeID // believed leader of the index
+	leaderHint base.NodeID // the node that probably leads the index range
 	epoch      uint64      // epoch of the node's own record; 0 if unknown
 	fenced     bool        // the record has a higher epoch, and the node has not rejoined yet
 	removed    bool        // the node was removed for good
@@ -127,19 +127,19 @@ type membership struct {
 	records    []*metapb.NodeRecord
 }
 
-func newMembership(p *process) *membership { return &membership{p: p} }
+func newMembership(p *process) *membership { return &membership{process: p} }
 
 // tick sends heartbeats and, on the leader, steps the health table.
 func (m *membership) tick() {
 	m.heartbeat()
-	m.p.later(liveness.HeartbeatInterval, m.tick)
+	m.process.later(liveness.HeartbeatInterval, m.tick)
 }
 
 func (m *membership) heartbeat() {
-	p, w := m.p, m.p.n.w
+	p, w := m.process, m.process.node.world
 	m.seq++
 	h := &metapb.HeartbeatRequest{
-		NodeId: uint64(p.n.id), Incarnation: uint64(p.n.incarnation), Epoch: m.epoch, Seq: m.seq, Load: m.load(),
+		NodeId: uint64(p.node.id), Incarnation: uint64(p.node.incarnation), Epoch: m.epoch, Seq: m.seq, Load: m.load(),
 	}
 	for _, s := range p.store.Supports() {
 		h.Heard = append(h.Heard, peerReport(s))
@@ -149,9 +149,9 @@ func (m *membership) heartbeat() {
 	}, func(a any, err error) {
 		if err != nil {
 			w.count("heartbeats lost")
-			elsewhere, _ := err.(*base.NotLeader)
-			if m.leaderHint = 0; elsewhere != nil {
-				m.leaderHint = elsewhere.HintNode
+			notLeader, _ := err.(*base.NotLeader)
+			if m.leaderHint = 0; notLeader != nil {
+				m.leaderHint = notLeader.HintNode
 			}
 			return
 		}
@@ -166,22 +166,23 @@ func peerReport(s store.SupportStatus) *metapb.PeerReport {
 // load returns the node's load.
 func (m *membership) load() *metapb.NodeLoad {
 	l := &metapb.NodeLoad{PutMicros: 2000, PutNormalMicros: 2000, SyncMicros: 1000}
-	if m.p.n.slow.slowWrites > 0 {
+	if m.process.node.slow.slowWrites > 0 {
 		l.PutMicros = 200_000
 	}
 	return l
 }
 
-// indexLeader returns the believed leader of the index, or each node in turn.
+// indexLeader returns the node that probably leads the index range. If no leader is known, each heartbeat tries another
+// node.
 func (m *membership) indexLeader() base.NodeID {
-	w := m.p.n.w
+	w := m.process.node.world
 	if m.leaderHint != 0 {
 		return m.leaderHint
 	}
-	if st, ok := m.p.store.State(w.meta.id); ok && st.LeaderNode != 0 && m.p.store.View(w.meta.id) != nil {
+	if st, ok := m.process.store.State(w.meta.id); ok && st.LeaderNode != 0 && m.process.store.View(w.meta.id) != nil {
 		return st.LeaderNode
 	}
-	d := m.p.gateway.cache.Find(w.meta.ks, nil)
+	d := m.process.gateway.cache.Find(w.meta.keyspace, nil)
 	if d == nil {
 		return base.NodeID(m.seq%uint64(len(w.nodes)) + 1)
 	}
@@ -190,16 +191,16 @@ func (m *membership) indexLeader() base.NodeID {
 
 // onHeartbeat handles a heartbeat at the leader of the index.
 func (m *membership) onHeartbeat(h *metapb.HeartbeatRequest) (any, error) {
-	p, w := m.p, m.p.n.w
+	p, w := m.process, m.process.node.world
 	if m.table == nil {
-		if st, ok := p.store.State(w.meta.id); ok && st.LeaderNode != 0 && st.LeaderNode != p.n.id {
+		if st, ok := p.store.State(w.meta.id); ok && st.LeaderNode != 0 && st.LeaderNode != p.node.id {
 			return nil, &base.NotLeader{Range: w.meta.id, HintNode: st.LeaderNode}
 		}
 		return nil, &base.NotLeader{Range: w.meta.id}
 	}
 	m.table.Heartbeat(p.store.Now(), h)
 	return &metapb.HeartbeatResponse{
-		Own:   w.sys.record(base.NodeID(h.NodeId)),
+		Own:   w.system.record(base.NodeID(h.NodeId)),
 		Nodes: m.table.Health(p.store.Now()),
 	}, nil
 }
@@ -207,19 +208,19 @@ func (m *membership) onHeartbeat(h *metapb.HeartbeatRequest) (any, error) {
 // onHeartbeatResponse handles the response to a heartbeat. A node announces itself after its start, and when its record
 // has a higher epoch. Until then it does not serve clients.
 func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
-	p, w := m.p, m.p.n.w
+	p, w := m.process, m.process.node.world
 	m.health = a.Nodes
 	own := a.Own
 	if own == nil {
 		return // not a member yet
 	}
 	if own.State == metapb.NodeState_NODE_STATE_FAILED || liveness.IsFinal(own.State) {
-		w.sys.fenced[p.n.id] = true // the process now knows it, see checkServes
+		w.system.fenced[p.node.id] = true // from now on, checkServes forbids the node to serve
 	}
 	if m.epoch != 0 && own.Epoch <= m.epoch {
 		return
 	}
-	m.fenced = m.epoch != 0 || w.sys.fenced[p.n.id]
+	m.fenced = m.epoch != 0 || w.system.fenced[p.node.id]
 	if liveness.IsFinal(own.State) {
 		m.removed = true
 		return
@@ -228,7 +229,7 @@ func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
 		if q.membership.table == nil {
 			return nil, &base.NotLeader{Range: w.meta.id}
 		}
-		return w.sys.announce(p.n)
+		return w.system.announce(p.node)
 	}, func(a any, err error) {
 		if err != nil {
 			return // the next heartbeat retries it
@@ -237,7 +238,7 @@ func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
 			w.count("fenced nodes rejoined")
 		}
 		m.epoch, m.fenced = a.(*metapb.NodeRecord).Epoch, false
-		delete(w.sys.fenced, p.n.id)
+		delete(w.system.fenced, p.node.id)
 	})
 }
 
@@ -245,7 +246,7 @@ func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
 func (s *systemTable) announce(n *node) (any, error) {
 	before := s.record(n.id)
 	announced := &metapb.NodeRecord{Locality: before.Locality, Incarnation: uint64(n.incarnation)}
-	after, err := liveness.Announce(before, announced, "announced", int64(s.w.now/time.Microsecond))
+	after, err := liveness.Announce(before, announced, "announced", int64(s.world.now/time.Microsecond))
 	if err != nil {
 		return nil, err
 	}
@@ -255,7 +256,7 @@ func (s *systemTable) announce(n *node) (any, error) {
 
 // serves reports whether the node may serve clients.
 func (m *membership) serves() bool {
-	return m.p.n.w.sys.record(m.p.n.id) != nil && !m.fenced && !m.removed
+	return m.process.node.world.system.record(m.process.node.id) != nil && !m.fenced && !m.removed
 }
 
 // checkServes checks that a node which knows that it is fenced does not serve clients before it has rejoined.
@@ -263,7 +264,7 @@ func (s *systemTable) checkServes(n *node, done func(proto.Message, error)) func
 	fenced := s.fenced[n.id]
 	return func(m proto.Message, err error) {
 		if err == nil && fenced {
-			s.w.violate("fenced nodes do not serve",
+			s.world.violate("fenced nodes do not serve",
 				"%s has served a request that arrived after it learned that it was fenced", n.id)
 		}
 		done(m, err)
@@ -274,7 +275,7 @@ var errFenced = errors.New("node is fenced")
 
 // stepHealth steps the health table on the leader.
 func (m *membership) stepHealth() {
-	p, w := m.p, m.p.n.w
+	p, w := m.process, m.process.node.world
 	st, ok := p.driver.Status(w.meta.id)
 	if !ok || st.Role != raftgroup.Leader {
 		m.table = nil
@@ -284,24 +285,26 @@ func (m *membership) stepHealth() {
 		m.table, _ = liveness.New(liveness.Config{}) // an empty configuration is valid
 	}
 	now := p.store.Now()
-	m.table.SetRecords(now, w.sys.records)
-	for _, t := range m.table.Step(now, int64(w.now/time.Microsecond), liveness.PolicyOf(w.sys.policy[0])) {
-		if w.leader(w.meta) == p.n { // a deposed leader could not commit it
-			w.sys.compareAndSet(t.Before, t.After)
+	m.table.SetRecords(now, w.system.records)
+	for _, t := range m.table.Step(now, int64(w.now/time.Microsecond), liveness.PolicyOf(w.system.policy[0])) {
+		if w.leader(w.meta) == p.node { // a deposed leader could not commit it
+			w.system.compareAndSet(t.Before, t.After)
 		}
 	}
-	m.health, m.records = m.table.Health(now), slices.Clone(w.sys.records)
+	m.health, m.records = m.table.Health(now), slices.Clone(w.system.records)
 }
 
 // rpc calls handle in the process of a node, which may be this one. It calls done once, unless this process ends first.
-func (p *process) rpc(to base.NodeID, timeout time.Duration, at func(*process) (any, error), answer func(any, error)) {
-	n, w := p.n, p.n.w
+func (p *process) rpc(
+	to base.NodeID, timeout time.Duration, handle func(*process) (any, error), done func(any, error),
+) {
+	n, w := p.node, p.node.world
 	target := w.node(to)
 	ended := false
 	end := func(a any, err error) {
 		if !ended {
 			ended = true
-			answer(a, err)
+			done(a, err)
 		}
 	}
 	if target == nil {
@@ -310,21 +313,21 @@ func (p *process) rpc(to base.NodeID, timeout time.Duration, at func(*process) (
 	}
 	p.later(timeout, func() { end(nil, errDeadline) })
 	if target == n {
-		p.later(0, func() { end(at(p)) })
+		p.later(0, func() { end(handle(p)) })
 		return
 	}
-	w.net.send(n.i, target.i, classControl, 128, func() {
+	w.net.send(n.index, target.index, classControl, 128, func() {
 		q := target.process
 		if q == nil {
 			return
 		}
 		q.do(func() {
-			q.heardFrom(n.i)
-			a, err := at(q)
+			q.heardFrom(n.index)
+			a, err := handle(q)
 			if q.crashed {
 				return
 			}
-			w.net.send(target.i, n.i, classControl, 128, func() { p.do(func() { end(a, err) }) })
+			w.net.send(target.index, n.index, classControl, 128, func() { p.do(func() { end(a, err) }) })
 		})
 	})
 }

@@ -45,7 +45,7 @@ var mergeKinds = []kind{
 		}, mergeApart},
 	{"merge-and-cut", "W12", "merge two ranges, and split them again at the same key",
 		drawMerge, func(in *injector, f *Fault) (func(), bool) {
-			in.w.onSubsumed = append(in.w.onSubsumed, func(left *rangeInfo, at []byte) bool {
+			in.world.onSubsumed = append(in.world.onSubsumed, func(left *rangeInfo, at []byte) bool {
 				return in.splitAgain(left, at)
 			})
 			return nil, in.merge(f)
@@ -75,15 +75,16 @@ func drawMerges(r *base.Rand, p *Plan, only Only) {
 	}
 }
 
-// armCrashes arms a crash point on some nodes, chosen by amount.
+// armCrashes makes about half of the nodes crash when they next reach a crash point. The random bits of amount select
+// the nodes, and how much unsynced data they lose.
 func (in *injector) armCrashes(point string, amount int64) (disarm func()) {
-	for i, n := range in.w.nodes {
+	for i, n := range in.world.nodes {
 		if p := n.process; p != nil && p.crashPoint == "" && amount>>(8+i)%2 == 0 {
 			p.crashPoint, p.crashCountdown, p.crashLoss = point, 1, amount>>20%101
 		}
 	}
 	return func() {
-		for _, n := range in.w.nodes {
+		for _, n := range in.world.nodes {
 			if n.process == nil {
 				n.start()
 			} else if n.process.crashPoint == point {
@@ -93,44 +94,45 @@ func (in *injector) armCrashes(point string, amount int64) (disarm func()) {
 	}
 }
 
-// mergeBehind merges two ranges while a node is isolated or does not apply, and sometimes moves the merged range. So
-// the node learns last of the merge, of a later snapshot, or of its removal.
+// mergeBehind merges two ranges while a node is isolated or does not apply, and sometimes moves the merged range. The
+// lagging node must then catch up by applying the merge late, by installing a later snapshot, or by learning that its
+// replica was removed.
 func mergeBehind(in *injector, f *Fault) (func(), bool) {
 	if !in.merge(f) {
 		return nil, false
 	}
-	n := in.w.nodes[f.Node%len(in.w.nodes)]
-	var over bool
+	n := in.world.nodes[f.Node%len(in.world.nodes)]
+	var ended bool
 	var undo func()
-	in.w.queue.put(in.w.now+time.Duration(f.Amount>>10%30)*time.Millisecond, func() {
+	in.world.queue.put(in.world.now+time.Duration(f.Amount>>10%30)*time.Millisecond, func() {
 		switch {
-		case over:
+		case ended:
 		case f.Amount>>30%2 == 0:
 			n.slow.applyStalls++
 			undo = func() {
 				n.slow.applyStalls--
 				if p := n.process; p != nil {
-					p.do(func() {})
+					p.wake()
 				}
 			}
 		default:
 			var edges []edge
-			for i := range in.w.nodes {
-				if i != n.i {
-					edges = append(edges, bothWays(n.i, i)...)
+			for i := range in.world.nodes {
+				if i != n.index {
+					edges = append(edges, bothWays(n.index, i)...)
 				}
 			}
 			undo = in.cutEdges(edges, classRaft, classBulk)
 		}
 	})
-	if f.Amount>>31%2 == 0 && len(in.w.nodes) > 3 {
-		in.w.onSubsumed = append(in.w.onSubsumed, func(left *rangeInfo, _ []byte) bool {
+	if f.Amount>>31%2 == 0 && len(in.world.nodes) > 3 {
+		in.world.onSubsumed = append(in.world.onSubsumed, func(left *rangeInfo, _ []byte) bool {
 			in.scatter(left)
 			return true
 		})
 	}
 	return func() {
-		over = true
+		ended = true
 		if undo != nil {
 			undo()
 		}
@@ -140,16 +142,16 @@ func mergeBehind(in *injector, f *Fault) (func(), bool) {
 // mergeApart merges two ranges with different leaders, and then blocks the applies of the right range's leader. Clients
 // may still send requests to this frozen replica.
 func mergeApart(in *injector, f *Fault) (func(), bool) {
-	pairs := in.w.adjacentRanges()
+	pairs := in.world.adjacentRanges()
 	if len(pairs) == 0 {
 		return nil, false
 	}
 	left, right := pairs[f.Range%len(pairs)][0], pairs[f.Range%len(pairs)][1]
-	stalled, over := (*node)(nil), false
-	in.w.retry(func() bool {
-		l, r := in.w.leader(left), in.w.leader(right)
+	stalled, ended := (*node)(nil), false
+	in.world.retry(func() bool {
+		l, r := in.world.leader(left), in.world.leader(right)
 		switch {
-		case over || in.healed || in.w.merged[left.id] || in.w.merged[right.id]:
+		case ended || in.healed || in.world.merged[left.id] || in.world.merged[right.id]:
 			return true
 		case l == nil || r == nil || r.pauses > 0:
 			return false
@@ -164,8 +166,8 @@ func mergeApart(in *injector, f *Fault) (func(), bool) {
 			return false
 		}
 		in.mergePair(left, right, 0)
-		in.w.queue.put(in.w.now+time.Duration(f.Amount>>10%40)*time.Millisecond, func() {
-			if !over {
+		in.world.queue.put(in.world.now+time.Duration(f.Amount>>10%40)*time.Millisecond, func() {
+			if !ended {
 				stalled = r
 				r.slow.applyStalls++
 			}
@@ -173,11 +175,11 @@ func mergeApart(in *injector, f *Fault) (func(), bool) {
 		return true
 	}, 50)
 	return func() {
-		over = true
+		ended = true
 		if stalled != nil {
 			stalled.slow.applyStalls--
 			if p := stalled.process; p != nil {
-				p.do(func() {})
+				p.wake()
 			}
 		}
 	}, true
@@ -186,7 +188,7 @@ func mergeApart(in *injector, f *Fault) (func(), bool) {
 // merge merges two adjacent ranges. The leader of the left one drives the merge. If necessary, it first moves the
 // replicas to the same nodes.
 func (in *injector) merge(f *Fault) bool {
-	pairs := in.w.adjacentRanges()
+	pairs := in.world.adjacentRanges()
 	if len(pairs) == 0 {
 		return false
 	}
@@ -195,9 +197,9 @@ func (in *injector) merge(f *Fault) bool {
 	return true
 }
 
-func (in *injector) mergePair(left, right *rangeInfo, more int) {
-	w := in.w
-	l, r := w.newest(left), w.newest(right)
+func (in *injector) mergePair(left, right *rangeInfo, retries int) {
+	w := in.world
+	l, r := w.newestDescriptor(left), w.newestDescriptor(right)
 	if in.healed || w.merged[left.id] || w.merged[right.id] || !desc.Adjacent(l, r) {
 		return
 	}
@@ -210,12 +212,12 @@ func (in *injector) mergePair(left, right *rangeInfo, more int) {
 		for _, rep := range l.Replicas {
 			on = append(on, base.NodeID(rep.NodeId))
 		}
-		if len(on) == 3 || w.sys != nil {
+		if len(on) == 3 || w.system != nil {
 			w.collocate(left, right, on)
 		}
 	}
-	if more > 0 {
-		w.queue.put(w.now+time.Second, func() { in.mergePair(left, right, more-1) })
+	if retries > 0 {
+		w.queue.put(w.now+time.Second, func() { in.mergePair(left, right, retries-1) })
 	}
 }
 
@@ -223,7 +225,7 @@ func (in *injector) mergePair(left, right *rangeInfo, more int) {
 func (w *world) adjacentRanges() (out [][2]*rangeInfo) {
 	for _, l := range w.ranges {
 		for _, r := range w.ranges {
-			if l.ks.Splits() && l != w.meta && desc.Adjacent(w.newest(l), w.newest(r)) {
+			if l.keyspace.Splits() && l != w.meta && desc.Adjacent(w.newestDescriptor(l), w.newestDescriptor(r)) {
 				out = append(out, [2]*rangeInfo{l, r})
 			}
 		}
@@ -233,7 +235,7 @@ func (w *world) adjacentRanges() (out [][2]*rangeInfo) {
 
 // splitAgain splits a range at the start key of the range that it has subsumed.
 func (in *injector) splitAgain(left *rangeInfo, at []byte) bool {
-	n := in.w.leader(left)
+	n := in.world.leader(left)
 	if n == nil || n.pauses > 0 || in.healed {
 		return in.healed
 	}
@@ -249,48 +251,48 @@ func (w *world) recordSubsumed(id base.RangeID, by *metapb.RangeDescriptor, at [
 		return
 	}
 	w.merged[id] = true
-	if w.sys != nil {
-		w.sys.lastChange = w.now
+	if w.system != nil {
+		w.system.lastChange = w.now
 	}
 	w.ranges = slices.DeleteFunc(w.ranges, func(o *rangeInfo) bool { return o == r })
 	w.subsumed = append(w.subsumed, r)
 	w.count("ranges merged")
 	w.tracef("%s was subsumed by %s", id, desc.Format(by))
 	left := w.byID[base.RangeID(by.RangeId)]
-	taken := w.onSubsumed
+	callbacks := w.onSubsumed
 	w.onSubsumed = nil
-	for _, f := range taken {
+	for _, f := range callbacks {
 		w.retry(func() bool { return f(left, at) }, 20)
 	}
 }
 
-// retry calls f until it returns true, at most more times again.
-func (w *world) retry(f func() bool, more int) { w.retryEvery(20*time.Millisecond, f, more) }
+// retry calls f now and then every 20 ms, until f returns true or the retries are used up.
+func (w *world) retry(f func() bool, retries int) { w.retryEvery(20*time.Millisecond, f, retries) }
 
-func (w *world) retryEvery(d time.Duration, f func() bool, more int) {
-	if !f() && more > 0 {
-		w.queue.put(w.now+d, func() { w.retryEvery(d, f, more-1) })
+func (w *world) retryEvery(d time.Duration, f func() bool, retries int) {
+	if !f() && retries > 0 {
+		w.queue.put(w.now+d, func() { w.retryEvery(d, f, retries-1) })
 	}
 }
 
 // merge executes the steps of a merge until it ends or the process ends.
 func (m *rangeController) merge(run *merge.Run, done func(*merge.Done)) {
 	step := run.Next()
-	if wait := m.p.n.w.mergeStepDelay(&step); wait > 0 {
-		m.p.later(wait, func() { m.mergeStep(run, &step, done) })
+	if wait := m.process.node.world.mergeStepDelay(&step); wait > 0 {
+		m.process.later(wait, func() { m.mergeStep(run, &step, done) })
 		return
 	}
 	m.mergeStep(run, &step, done)
 }
 
 func (m *rangeController) mergeStep(run *merge.Run, step *merge.Step, done func(*merge.Done)) {
-	w := m.p.n.w
+	w := m.process.node.world
 	switch {
 	case step.Propose != nil:
-		w.tracef("%s proposes %T", m.p.n.id, step.Propose.Command.Body)
+		w.tracef("%s proposes %T", m.process.node.id, step.Propose.Command.Body)
 		m.proposeCommand(step.Propose.Keyspace, step.Propose.Key,
 			step.Propose.Command, func(msg proto.Message, err error) {
-				w.tracef("%s: result of %T: %v", m.p.n.id, step.Propose.Command.Body, err)
+				w.tracef("%s: result of %T: %v", m.process.node.id, step.Propose.Command.Body, err)
 				run.Answered(msg, err)
 				m.merge(run, done)
 			})
@@ -301,24 +303,24 @@ func (m *rangeController) mergeStep(run *merge.Run, step *merge.Step, done func(
 		})
 	case step.Lookup != nil:
 		c := &call{
-			ks:         step.Lookup.Keyspace,
+			keyspace:   step.Lookup.Keyspace,
 			key:        step.Lookup.Key,
 			descriptor: true,
-			deadline:   m.p.gateway.now().Add(base.RequestTimeout),
+			deadline:   m.process.gateway.now().Add(base.RequestTimeout),
 		}
 		c.done = func(msg proto.Message, err error) {
 			d, _ := msg.(*metapb.RangeDescriptor)
 			run.Found(d, err)
 			m.merge(run, done)
 		}
-		m.p.gateway.begin(c)
+		m.process.gateway.begin(c)
 	default:
 		if step.Done.Err == nil {
 			w.count("merges done")
 		} else {
 			w.count("merges failed")
 		}
-		w.tracef("%s: merge ended: %v", m.p.n.id, step.Done.Err)
+		w.tracef("%s: merge ended: %v", m.process.node.id, step.Done.Err)
 		done(step.Done)
 	}
 }
@@ -327,17 +329,17 @@ func (m *rangeController) mergeStep(run *merge.Run, step *merge.Step, done func(
 func (m *rangeController) proposeCommand(
 	ks base.KeyspaceID, key []byte, cmd *kvpb.Command, done func(proto.Message, error),
 ) {
-	cmd.NowMicros = m.p.gateway.micros()
+	cmd.NowMicros = m.process.gateway.micros()
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		panic(err)
 	}
-	m.p.gateway.begin(&call{
-		ks:       ks,
+	m.process.gateway.begin(&call{
+		keyspace: ks,
 		key:      key,
 		write:    true,
 		data:     data,
-		deadline: m.p.gateway.now().Add(base.RequestTimeout),
+		deadline: m.process.gateway.now().Add(base.RequestTimeout),
 		done:     done,
 	})
 }
@@ -345,7 +347,7 @@ func (m *rangeController) proposeCommand(
 // confirm asks all nodes at the same time to confirm the final state of a frozen range. It calls done with the number
 // of confirmations.
 func (m *rangeController) confirm(c *merge.Confirm, done func(int)) {
-	p, w := m.p, m.p.n.w
+	p, w := m.process, m.process.node.world
 	confirmed, ended := 0, false
 	end := func() {
 		if !ended {
@@ -356,14 +358,14 @@ func (m *rangeController) confirm(c *merge.Confirm, done func(int)) {
 	p.later(ranges.MergeConfirmTime, end)
 	for _, id := range c.Nodes {
 		target := w.node(id)
-		w.net.send(p.n.i, target.i, classControl, 32, func() {
+		w.net.send(p.node.index, target.index, classControl, 32, func() {
 			q := target.process
 			if q == nil {
 				return
 			}
 			q.do(func() {
 				q.confirm(c, q.store.Now().Add(ranges.MergeConfirmTime), func() {
-					w.net.send(target.i, p.n.i, classControl, 32, func() {
+					w.net.send(target.index, p.node.index, classControl, 32, func() {
 						p.do(func() {
 							if confirmed++; confirmed == c.Need {
 								end()
@@ -376,37 +378,37 @@ func (m *rangeController) confirm(c *merge.Confirm, done func(int)) {
 	}
 }
 
-// confirm calls yes when this node's replica has reached a generation.
-func (p *process) confirm(c *merge.Confirm, until base.Instant, yes func()) {
+// confirm calls onConfirmed when this node's replica has reached the generation that c asks for.
+func (p *process) confirm(c *merge.Confirm, until base.Instant, onConfirmed func()) {
 	p.store.AwaitGeneration(c.Range, c.Generation, until, func(_ proto.Message, err error) {
 		p.callbacks = append(p.callbacks, func() {
 			switch {
 			case err == nil:
-				p.n.w.count("merges confirmed")
-				yes()
+				p.node.world.count("merges confirmed")
+				onConfirmed()
 				p.reachPoint("after confirm")
 			case p.store.Now() < until:
-				p.later(base.RetryMin, func() { p.confirm(c, until, yes) })
+				p.later(base.RetryMin, func() { p.confirm(c, until, onConfirmed) })
 			}
 		})
 	})
 }
 
-// continueMerge resumes or completes a merge started by another driver, for a range led here.
+// continueMerge resumes or completes a merge that another node has left unfinished, for a range that this node leads.
 func (m *rangeController) continueMerge(st *raftgroup.Status) {
 	id := st.Range
 	var run *merge.Run
 	switch d := st.Descriptor; {
 	case desc.IsFrozen(d):
 		at, ok := m.frozen[id]
-		if now := m.p.gateway.now(); !ok || at.generation != d.Generation {
+		if now := m.process.gateway.now(); !ok || at.generation != d.Generation {
 			m.frozen[id] = frozenAt{d.Generation, now}
 			return
 		} else if now.Sub(at.since) < ranges.MergePatience {
 			return
 		}
 		run = merge.Resume(d)
-		m.p.n.w.count("merges resumed")
+		m.process.node.world.count("merges resumed")
 	case d.Absorbing != 0 && m.published[id] >= d.Generation:
 		run = merge.Finish(d)
 	default:
@@ -426,31 +428,36 @@ type frozenAt struct {
 func (m *rangeController) clearSubsumedEntries(d *metapb.RangeDescriptor) {
 	start, _ := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), d.Start)
 	read := &pb.RangeRequest{Key: start, RangeEnd: route.DescriptorKey(d)}
-	c := &call{ks: base.KeyspaceMeta, key: start, req: read, deadline: m.p.gateway.now().Add(base.RequestTimeout)}
+	c := &call{
+		keyspace: base.KeyspaceMeta,
+		key:      start,
+		req:      read,
+		deadline: m.process.gateway.now().Add(base.RequestTimeout),
+	}
 	c.done = func(msg proto.Message, err error) {
 		if err != nil {
 			return
 		}
 		resp := msg.(*pb.RangeResponse)
-		left := len(resp.Kvs)
-		one := func(_ proto.Message, err error) {
+		remaining := len(resp.Kvs)
+		onDeleted := func(_ proto.Message, err error) {
 			if err == nil {
-				left--
+				remaining--
 			}
-			if left == 0 {
+			if remaining == 0 {
 				m.published[base.RangeID(d.RangeId)] = max(m.published[base.RangeID(d.RangeId)], d.Generation)
 			}
 		}
-		if left == 0 {
-			left = 1
-			one(nil, nil)
+		if remaining == 0 {
+			remaining = 1
+			onDeleted(nil, nil)
 			return
 		}
 		for _, kv := range resp.Kvs {
 			m.proposeCommand(base.KeyspaceMeta, kv.Key, &kvpb.Command{Body: &kvpb.Command_UnpublishDescriptor{
 				UnpublishDescriptor: &kvpb.UnpublishDescriptor{Key: bytes.Clone(kv.Key), Generation: d.Generation},
-			}}, one)
+			}}, onDeleted)
 		}
 	}
-	m.p.gateway.begin(c)
+	m.process.gateway.begin(c)
 }

@@ -20,16 +20,16 @@ import (
 
 // multiRange is the state of a call that belongs to a multi-range read.
 type multiRange struct {
-	read           *multirange.Read     // of the client's call
+	read           *multirange.Read     // set only in the client's own call
 	part           bool                 // this call reads a part of the span
 	barrier        *raftgroup.BarrierID // this call acquires a write barrier
 	throughBarrier *raftgroup.BarrierID // this call bumps the revision of a range through its write barrier
 	lastNode       base.NodeID          // node that the call was last sent to
-	repeated       bool                 // this call was sent again without a response
+	repeated       bool                 // this call was resent after its connection was lost
 }
 
-// startMultiRangeRead handles the error of a call that spans several ranges. It returns false if such a call is not
-// allowed.
+// startMultiRangeRead turns a call that failed because it spans several ranges into a multi-range read. It returns
+// false, and leaves the call to its caller, unless the call is a plain read of a span.
 func (g *gateway) startMultiRangeRead(c *call, several *base.SeveralRanges) bool {
 	req, ok := c.req.(*pb.RangeRequest)
 	if !ok || len(req.RangeEnd) == 0 || c.write || c.multi.barrier != nil {
@@ -40,12 +40,12 @@ func (g *gateway) startMultiRangeRead(c *call, several *base.SeveralRanges) bool
 		return true
 	}
 	g.nextID++
-	c.multi.read = multirange.New(c.ks, req, raftgroup.BarrierID{
+	c.multi.read = multirange.New(c.keyspace, req, raftgroup.BarrierID{
 		Began: g.micros(),
-		Node:  g.p.n.id,
-		Seq:   uint64(g.p.n.incarnation)<<40 + g.nextID,
+		Node:  g.process.node.id,
+		Seq:   uint64(g.process.node.incarnation)<<40 + g.nextID,
 	})
-	g.p.n.w.count("multi-range reads")
+	g.process.node.world.count("multi-range reads")
 	g.advanceRead(c)
 	return true
 }
@@ -56,7 +56,7 @@ func (g *gateway) advanceRead(c *call) {
 		return
 	}
 	r := c.multi.read
-	for _, a := range r.Next(func(key []byte) *metapb.RangeDescriptor { return g.cache.Find(c.ks, key) }) {
+	for _, a := range r.Next(func(key []byte) *metapb.RangeDescriptor { return g.cache.Find(c.keyspace, key) }) {
 		g.execute(c, a)
 	}
 	if resp, err, done := r.Result(); done {
@@ -66,7 +66,7 @@ func (g *gateway) advanceRead(c *call) {
 
 func (g *gateway) finishRead(c *call, resp *pb.RangeResponse, err error) {
 	if err != nil {
-		g.p.n.w.count("multi-range reads failed")
+		g.process.node.world.count("multi-range reads failed")
 		g.end(c, nil, err)
 		return
 	}
@@ -80,12 +80,12 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 	}
 	answer := func(x multirange.Response) {
 		if x.Err != nil && a.Kind != multirange.ReadPart {
-			g.p.n.w.count("write barriers and revision bumps that failed")
+			g.process.node.world.count("write barriers and revision bumps that failed")
 		}
 		c.multi.read.OnResponse(a, x)
 		g.advanceRead(c)
 	}
-	s := &call{ks: c.ks, key: a.Key, deadline: c.deadline}
+	s := &call{keyspace: c.keyspace, key: a.Key, deadline: c.deadline}
 	s.done = func(m proto.Message, err error) {
 		x := multirange.Response{Err: err}
 		switch m := m.(type) {
@@ -105,14 +105,14 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 	switch a.Kind {
 	case multirange.Block:
 		s.multi.barrier = &a.ID
-		g.p.later(g.p.n.requestDelay(), func() {
+		g.process.later(g.process.node.requestDelay(), func() {
 			if !c.ended {
 				g.begin(s)
 			}
 		})
 	case multirange.BumpBlocked:
 		s.multi.throughBarrier = &a.ID
-		g.p.later(g.p.n.requestDelay(), func() { g.bumpThroughBarrier(s, &a) })
+		g.process.later(g.process.node.requestDelay(), func() { g.bumpThroughBarrier(s, &a) })
 	case multirange.BumpRevision:
 		s.write, s.data = true, g.bumpCommand(&a)
 		g.begin(s)
@@ -120,20 +120,20 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 		s.req, s.multi.part = a.Request, true
 		g.begin(s)
 	case multirange.Lock:
-		g.p.n.w.count("multi-range reads that met a transaction")
-		g.startCoroutine(c.ks, c, "transactions", func(co *coroutine) func() {
+		g.process.node.world.count("multi-range reads that met a transaction")
+		g.startCoroutine(c.keyspace, c, "transactions", func(co *coroutine) func() {
 			revision, err := txn.FixRevision(txnExecutor{co}, a.Request.Key, a.Request.RangeEnd)
 			return func() { answer(multirange.Response{Revision: revision, Err: err}) }
 		})
 	case multirange.Pause:
-		g.p.later(a.For, func() { answer(multirange.Response{}) })
+		g.process.later(a.For, func() { answer(multirange.Response{}) })
 	}
 }
 
-// requestDelay draws the delay of a request for one of several ranges: usually microseconds, sometimes long, while the
-// other ranges are blocked. It is short after the faults.
+// requestDelay draws the delay of one request of a multi-range read. The delay is usually microseconds. Until the
+// faults end it is sometimes long, so that the write barriers on the other ranges are held for a long time.
 func (n *node) requestDelay() time.Duration {
-	if n.rand.Int63n(6) == 0 && !n.w.clientsStopped {
+	if n.rand.Int63n(6) == 0 && !n.world.clientsStopped {
 		return exponential(n.rand, 250*time.Millisecond)
 	}
 	return exponential(n.rand, 20*time.Microsecond)
@@ -153,7 +153,7 @@ func (g *gateway) bumpThroughBarrier(s *call, a *multirange.Request) {
 	g.setDeadline(s)
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	done := func(m proto.Message, err error) { g.end(s, m, err) }
-	if a.Grant.Node == g.p.n.id {
+	if a.Grant.Node == g.process.node.id {
 		g.serveLocal(id, s, s.deadline, done)
 		return
 	}
@@ -162,14 +162,14 @@ func (g *gateway) bumpThroughBarrier(s *call, a *multirange.Request) {
 
 // releaseBarrier releases a write barrier. The message may be lost.
 func (g *gateway) releaseBarrier(a *multirange.Request) {
-	p, w := g.p, g.p.n.w
+	p, w := g.process, g.process.node.world
 	id := base.RangeID(a.Grant.Descriptor.RangeId)
 	target := w.node(a.Grant.Node)
-	if target == p.n {
+	if target == p.node {
 		p.store.UnblockWrites(id, a.ID)
 		return
 	}
-	w.net.send(p.n.i, target.i, classControl, 64, func() {
+	w.net.send(p.node.index, target.index, classControl, 64, func() {
 		if q := target.process; q != nil {
 			q.do(func() { q.store.UnblockWrites(id, a.ID) })
 		}

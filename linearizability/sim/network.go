@@ -15,12 +15,12 @@ const (
 	classControl              // requests of nodes and clients: in order, like TCP
 	classBulk                 // snapshots
 	classSupport              // store-level support: like classRaft
-	classes
+	numClasses
 )
 
 // network delivers frames between nodes and clients. The last endpoint represents all clients.
 type network struct {
-	w     *world
+	world *world
 	plan  NetworkPlan
 	rand  *base.Rand
 	links [][]link // [from][to]
@@ -28,22 +28,22 @@ type network struct {
 
 // link is one direction of the connection between two endpoints.
 type link struct {
-	cuts      [classes]int // number of active faults that cut it
-	holds     int          // number of active faults that hold back its frames
-	held      []func()     // frames held back, at most holdLimit
+	cuts      [numClasses]int // number of active faults that cut the link, by class
+	holds     int             // number of active faults that hold back its frames
+	held      []func()        // frames held back, at most holdLimit
 	delay     time.Duration
 	jitter    time.Duration
 	loss      int // per million frames, in addition to the plan
 	duplicate int
 	reorder   int
-	last      [classes]time.Duration // arrival time of the latest frame: the next one arrives later
+	last      [numClasses]time.Duration // arrival time of the latest frame: the next one arrives later
 }
 
 // holdLimit is the maximum number of frames that a link holds back, like the buffers of a connection.
 const holdLimit = 4096
 
 func newNetwork(w *world, plan NetworkPlan, endpoints int) *network {
-	n := &network{w: w, plan: plan, rand: w.stream("network")}
+	n := &network{world: w, plan: plan, rand: w.randomStream("network")}
 	for range endpoints {
 		n.links = append(n.links, make([]link, endpoints))
 	}
@@ -62,9 +62,9 @@ func exponential(r *base.Rand, mean time.Duration) time.Duration {
 	return min(time.Duration(-math.Log(u)*float64(mean)), 10*mean)
 }
 
-// chance returns true with a probability of million in a million.
-func chance(r *base.Rand, million int) bool {
-	return million > 0 && r.Int63n(1_000_000) < int64(million)
+// chance returns true with a probability of perMillion / 1,000,000.
+func chance(r *base.Rand, perMillion int) bool {
+	return perMillion > 0 && r.Int63n(1_000_000) < int64(perMillion)
 }
 
 func lossy(c class) bool { return c == classRaft || c == classSupport }
@@ -74,30 +74,30 @@ func lossy(c class) bool { return c == classRaft || c == classSupport }
 func (n *network) send(from, to int, c class, size int, arrive func()) bool {
 	l := &n.links[from][to]
 	if l.cuts[c] > 0 || lossy(c) && chance(n.rand, n.plan.Loss+l.loss) {
-		n.w.count("frames lost")
+		n.world.count("frames lost")
 		return false
 	}
 	n.deliver(l, c, arrive)
 	if lossy(c) && chance(n.rand, n.plan.Duplicate+l.duplicate) {
-		n.w.count("frames duplicated")
+		n.world.count("frames duplicated")
 		n.deliver(l, c, arrive)
 	}
 	return true
 }
 
 func (n *network) deliver(l *link, c class, arrive func()) {
-	at := n.w.now + n.plan.Delay + l.delay + exponential(n.rand, n.plan.Jitter+l.jitter)
+	at := n.world.now + n.plan.Delay + l.delay + exponential(n.rand, n.plan.Jitter+l.jitter)
 	if lossy(c) && chance(n.rand, n.plan.Reorder+l.reorder) {
-		n.w.count("frames reordered")
+		n.world.count("frames reordered")
 		at += exponential(n.rand, 4*(n.plan.Delay+n.plan.Jitter+l.delay))
 	} else {
 		at = max(at, l.last[c]+1)
 		l.last[c] = at
 	}
-	n.w.queue.put(at, func() {
+	n.world.queue.put(at, func() {
 		switch {
 		case l.cuts[c] > 0: // the link was cut while it was in flight
-			n.w.count("frames lost")
+			n.world.count("frames lost")
 		case l.holds > 0 && len(l.held) < holdLimit:
 			l.held = append(l.held, arrive)
 		default:

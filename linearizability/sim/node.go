@@ -1,46 +1,41 @@
 package sim
 
 import (
-	"bytes"
-	"context"
 	"fmt"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
-	"github.com/cairndb/cairn/transport"
 )
 
 // node is a machine: a disk and a clock, which persist, and a process, which can be paused, killed and restarted. The
 // process steps the product's store.
 type node struct {
-	w     *world
-	i     int // index in world.nodes, and endpoint of the network
+	world *world
+	index int // index in world.nodes, and endpoint of the network
 	id    base.NodeID
 	disk  disk
 	clock clock // monotonic clock, used by the store
 	wall  clock
 	rand  *base.Rand // for the disk and the process
 
-	incarnation base.Incarnation
-	process     *process   // nil if down
-	staleCopy   *staleCopy // a process on a stale store copy; only while process is nil
-	pauses      int        // number of active faults that pause the process
-	frozen      []func()   // events received while paused, in order
-	slow        slowness
-	died        time.Duration // end of the last process
+	incarnation    base.Incarnation
+	process        *process   // nil if down
+	staleCopy      *staleCopy // a process on a stale store copy; only while process is nil
+	pauses         int        // number of active faults that pause the process
+	deferredEvents []func()   // events received while paused, in order
+	slow           slowness
+	diedAt         time.Duration // when the last process ended
 
 	storage
 }
 
 // slowness is the effect of active faults on a node's disk and appliers.
 type slowness struct {
-	syncStalls, applyStalls int           // number of faults that block syncs, applies
+	syncStalls, applyStalls int           // numbers of active faults that block syncs and applies
 	slowWrites              int           // number of faults that make the node report slow writes
 	factors                 []int64       // factors by which faults slow down syncs; the largest applies
 	stalledSince            time.Duration // time of the first active sync stall
@@ -70,7 +65,7 @@ func (s *slowness) resume(now time.Duration) {
 
 // process is one run of a node.
 type process struct {
-	n        *node
+	node     *node
 	eng      *faultyEngine
 	store    *store.Store
 	driver   *store.Stepped
@@ -82,30 +77,30 @@ type process struct {
 	shards      []*shardServer
 	agent       *agentLink // only in runs with agents
 
-	membership *membership // only in runs with schedulers, like the next field
+	membership *membership // membership and placement are used only in runs with schedulers
 	placement  *placement
 
 	loaded                  bool // the first pass has loaded the replicas
-	stepQueued, applyQueued bool // an event for the pass, the apply is queued
+	stepQueued, applyQueued bool // a pass of the loop, or an apply, is already queued
 	// This pass applies everything pending, because it installs a snapshot or destroys a replica.
 	appliesAll     bool
-	timer          uint64
-	supportTimer   uint64
+	timer          uint64        // number of the loop's current timer; earlier timers do nothing
+	supportTimer   uint64        // like timer, for store-level support
 	supportQueued  bool          // a support step is queued
 	syncs          []*store.Sync // pending syncs, in order
 	syncBusy       bool
 	callbacks      []func() // actions of store callbacks, run after the store has returned
 	peers          peers
-	crashPoint     string // crash point; empty if none is armed
-	crashCountdown int64
-	crashLoss      int64
-	stopping       bool // the store has stopped; the process is about to end
-	crashed        bool // crashed at a crash point: further actions have no effect
-	diskFailed     bool // a fault broke the disk: the process must stop
+	crashPoint     string // name of the armed crash point, or empty
+	crashCountdown int64  // the process crashes when it has reached crashPoint this often
+	crashLoss      int64  // maximum percentage of unsynced data that the crash loses
+	stopping       bool   // the store has stopped; the process is about to end
+	crashed        bool   // crashed at a crash point: further actions have no effect
+	diskFailed     bool   // a fault broke the disk: the process must stop
 }
 
-// passDelay is the time from an event to the pass that handles it. That pass also handles later events of this
-// interval.
+// passDelay is the time from an event until the pass of the store's loop that handles it. Events that arrive in the
+// meantime are handled by the same pass.
 const passDelay = 30 * time.Microsecond
 
 // packDelay is the mean delay until a snapshot is packed.
@@ -113,7 +108,7 @@ const packDelay = 20 * time.Millisecond
 
 // start starts a process on the disk.
 func (n *node) start() {
-	w := n.w
+	w := n.world
 	eng, err := n.disk.open()
 	if err != nil {
 		w.violate("crash image is valid", "%s: open the store after a crash: %v", n.id, err)
@@ -123,16 +118,16 @@ func (n *node) start() {
 		n.staleCopy.end()
 	}
 	n.incarnation++
-	if w.sys != nil {
-		delete(w.sys.fenced, n.id) // the new process does not know that the node was fenced
+	if w.system != nil {
+		delete(w.system.fenced, n.id) // the new process does not know that the node was fenced
 	}
-	p := &process{n: n, peers: newPeers(n)}
+	p := &process{node: n, peers: newPeers(n)}
 	if p.identity, err = w.newPeerIdentity(n.id, eng); err != nil {
 		w.violate("crash image is valid", "%s: record the start: %v", n.id, err)
 		return
 	}
 	_, lazy := n.disk.(*pebbleDisk)
-	p.eng = &faultyEngine{Engine: eng, deferSync: lazy, point: p.reachPoint, count: w.count,
+	p.eng = &faultyEngine{Engine: eng, deferSync: lazy, reachPoint: p.reachPoint, count: w.count,
 		onReplicaCreated: func(id base.RangeID, replica uint64) { w.rules.checkSplitReplica(p, id, replica) },
 		onHardState:      func(id base.RangeID, hard []byte) { w.rules.checkSplitHardState(p, id, hard) }}
 	p.store, err = store.New(store.Config{
@@ -153,8 +148,10 @@ func (n *node) start() {
 		p.store.SetFailoverAfter(map[base.KeyspaceID]time.Duration{0: w.plan.FailoverAfter})
 		p.leaseServer = newLeaseServer(p)
 		p.addShards()
-		p.gateway, p.ranges, p.membership, p.placement = newGateway(p),
-			newRangeController(p), newMembership(p), newPlacement(p)
+		p.gateway = newGateway(p)
+		p.ranges = newRangeController(p)
+		p.membership = newMembership(p)
+		p.placement = newPlacement(p)
 		p.store.Observe(store.Observers{
 			Replicas: []store.ReplicaObserver{p},
 			Applies:  []store.ApplyObserver{p.leaseServer.lessor, p},
@@ -173,7 +170,7 @@ func (n *node) start() {
 	p.sendKeepalives()
 	p.support()
 	p.ranges.tick()
-	if w.sys != nil {
+	if w.system != nil {
 		p.membership.tick()
 		p.placement.tick()
 	}
@@ -184,25 +181,28 @@ func (n *node) start() {
 
 // do runs f as an event of the process. It drops f if the process has ended, and delays f while the process is paused.
 func (p *process) do(f func()) {
-	if p.n.process != p {
+	if p.node.process != p {
 		return
 	}
-	if p.n.pauses > 0 {
-		p.n.frozen = append(p.n.frozen, func() { p.do(f) })
+	if p.node.pauses > 0 {
+		p.node.deferredEvents = append(p.node.deferredEvents, func() { p.do(f) })
 		return
 	}
 	f()
 	p.afterEvent()
 }
 
+// wake runs an empty event, so that the process schedules the work that a fault has held up.
+func (p *process) wake() { p.do(func() {}) }
+
 // later calls do after a delay in true time, like a runtime timer.
 func (p *process) later(d time.Duration, f func()) {
-	p.n.w.queue.put(p.n.w.now+d, func() { p.do(f) })
+	p.node.world.queue.put(p.node.world.now+d, func() { p.do(f) })
 }
 
 // afterEvent runs the callbacks of the last event, and schedules the work that it has created.
 func (p *process) afterEvent() {
-	n := p.n
+	n := p.node
 	if n.process != p {
 		return
 	}
@@ -227,18 +227,18 @@ func (p *process) afterEvent() {
 	p.sync()
 	if !p.applyQueued && n.slow.applyStalls == 0 && p.driver.Applies() {
 		p.applyQueued = true
-		p.later(exponential(n.rand, n.w.plan.Disk.Apply)+time.Microsecond, func() {
+		p.later(exponential(n.rand, n.world.plan.Disk.Apply)+time.Microsecond, func() {
 			p.applyQueued = false
 			if n.slow.applyStalls == 0 {
 				p.driver.Apply()
-				n.w.rules.checkReplicas(p)
+				n.world.rules.checkReplicas(p)
 			}
 		})
 	}
 	p.leaseServer.schedule()
 	p.gateway.scheduleRecovery()
 	p.agent.lendIfDue()
-	n.w.rules.checkLeases(p)
+	n.world.rules.checkLeases(p)
 	for _, m := range p.driver.Sends() {
 		// A snapshot has the state at the time of packing.
 		p.later(exponential(n.rand, packDelay), func() { p.sendSnapshot(m) })
@@ -248,21 +248,21 @@ func (p *process) afterEvent() {
 // pass runs a pass of the store's loop.
 func (p *process) pass() {
 	p.stepQueued = false
-	n := p.n
+	n := p.node
 	p.store.SetClusterVersion(n.clusterVersion())
 	wake, err := p.driver.Pass(p.inspectEffects)
 	if err != nil {
 		return // the store has called OnFatal
 	}
-	n.w.note(notePass, uint64(n.id), uint64(wake))
-	n.w.rules.checkLogEnds(p)
+	n.world.note(notePass, uint64(n.id), uint64(wake))
+	n.world.rules.checkLogEnds(p)
 	if p.appliesAll {
 		p.appliesAll = false
-		n.w.rules.checkReplicas(p)
+		n.world.rules.checkReplicas(p)
 	}
 	if !p.loaded {
 		p.loaded = true
-		n.w.rules.checkRestart(p)
+		n.world.rules.checkRestart(p)
 	}
 	p.timer++
 	if wake == base.Never {
@@ -311,7 +311,7 @@ func (p *process) supportAt(timer uint64, at base.Instant) {
 
 // inspectEffects checks and counts the effects of a pass before the store executes them.
 func (p *process) inspectEffects(eff *raftgroup.Effects) {
-	n, w := p.n, p.n.w
+	n, w := p.node, p.node.world
 	if p.crashed {
 		return
 	}
@@ -363,28 +363,28 @@ func describeAppend(a *raftgroup.Append) string {
 
 // sync starts the next sync of the disk.
 func (p *process) sync() {
-	n := p.n
+	n := p.node
 	for len(p.syncs) > 0 && !p.syncBusy && p.syncs[0].Quick() {
-		p.synced()
+		p.completeSync()
 	}
 	if p.syncBusy || len(p.syncs) == 0 || n.slow.syncStalls > 0 {
 		return
 	}
 	p.syncBusy = true
-	d := (n.w.plan.Disk.Sync + exponential(n.rand, n.w.plan.Disk.Jitter)) * n.slow.factor()
-	n.w.queue.put(n.w.now+d, func() { // the disk continues while the process is paused
+	d := (n.world.plan.Disk.Sync + exponential(n.rand, n.world.plan.Disk.Jitter)) * n.slow.factor()
+	n.world.queue.put(n.world.now+d, func() { // the disk continues while the process is paused
 		p.do(func() {
 			p.syncBusy = false
 			if n.slow.syncStalls == 0 {
-				p.synced()
+				p.completeSync()
 			}
 		})
 	})
 }
 
-// synced completes the first sync, and those after it that need no time.
-func (p *process) synced() {
-	n := p.n
+// completeSync completes the oldest pending sync, and the following syncs that need not wait for the disk.
+func (p *process) completeSync() {
+	n := p.node
 	p.reachPoint("before sync")
 	for first := true; len(p.syncs) > 0 && (first || p.syncs[0].Quick()); first = false {
 		y := p.syncs[0]
@@ -397,7 +397,7 @@ func (p *process) synced() {
 			return
 		}
 	}
-	n.w.note(noteSync, uint64(n.id))
+	n.world.note(noteSync, uint64(n.id))
 	p.reachPoint("after sync")
 }
 
@@ -409,7 +409,7 @@ func (p *process) reachPoint(name string) {
 	if p.crashCountdown--; p.crashCountdown > 0 {
 		return
 	}
-	n := p.n
+	n := p.node
 	image := n.disk.image(n.rand, p.crashLoss)
 	if image == nil {
 		p.crashPoint = ""
@@ -417,14 +417,14 @@ func (p *process) reachPoint(name string) {
 	}
 	n.disk = &mapDisk{eng: image}
 	p.crashed = true
-	n.w.count("crashes at crash points")
-	n.w.tracef("%s crashes at point %q", n.id, name)
+	n.world.count("crashes at crash points")
+	n.world.tracef("%s crashes at point %q", n.id, name)
 }
 
 // die ends the process. The disk must be in the state after the crash.
 func (n *node) die(why string) {
-	w, p := n.w, n.process
-	n.process, n.frozen, n.died = nil, nil, w.now
+	w, p := n.world, n.process
+	n.process, n.deferredEvents, n.diedAt = nil, nil, w.now
 	w.note(noteEnd, uint64(n.id))
 	w.tracef("%s ends: %s", n.id, why)
 	if !w.plan.Agents {
@@ -434,7 +434,7 @@ func (n *node) die(why string) {
 	w.rules.checkCrashImage(n)
 	p.leaseServer.lessor.Stop()
 	p.gateway.resetClients()
-	w.resetConnections(n.i, n.incarnation)
+	w.resetConnections(n.index, n.incarnation)
 }
 
 // crash kills the process, and drops up to lose percent of the unsynced data.
@@ -448,7 +448,7 @@ func (n *node) crash(lose int64) {
 		return
 	}
 	if err := n.disk.crash(n.rand, lose); err != nil {
-		n.w.violate("crash image is valid", "%s: crash the disk: %v", n.id, err)
+		n.world.violate("crash image is valid", "%s: crash the disk: %v", n.id, err)
 	}
 	n.die(fmt.Sprintf("killed, up to %d%% of the unsynced data lost", lose))
 }
@@ -458,16 +458,16 @@ func (p *process) fatal(err error) {
 	if p.crashed {
 		return
 	}
-	w := p.n.w
-	w.tracef("%s stops: %v", p.n.id, err)
+	w := p.node.world
+	w.tracef("%s stops: %v", p.node.id, err)
 	if !p.diskFailed {
-		w.violate("no fatal error", "%s stopped without a disk fault: %v", p.n.id, err)
+		w.violate("no fatal error", "%s stopped without a disk fault: %v", p.node.id, err)
 	}
 	w.count("processes stopped by a disk error")
 	p.stopping = true
 	w.queue.put(w.now, func() {
-		if p.n.process == p {
-			p.n.crash(0)
+		if p.node.process == p {
+			p.node.crash(0)
 		}
 	})
 }
@@ -477,12 +477,12 @@ func (p *process) OnReplicaChanged(c raftgroup.StateChange) {
 	if p.crashed {
 		return
 	}
-	w := p.n.w
+	w := p.node.world
 	if c.Woken {
 		w.count("replicas woken")
 	}
-	w.note(noteRole, uint64(p.n.id), uint64(c.Range), uint64(c.Role), c.Term, uint64(c.Leader))
-	w.tracef("%s %s is %s at term %d, leader %d: %s", p.n.id, c.Range, roleName(c), c.Term, c.Leader, c.Reason)
+	w.note(noteRole, uint64(p.node.id), uint64(c.Range), uint64(c.Role), c.Term, uint64(c.Leader))
+	w.tracef("%s %s is %s at term %d, leader %d: %s", p.node.id, c.Range, roleName(c), c.Term, c.Leader, c.Reason)
 	if c.Role != raftgroup.Leader {
 		p.placement.onLeadershipLost(c.Range)
 	}
@@ -519,11 +519,11 @@ func (p *process) expire() {
 // probeReads regularly reads every local range, and checks that the reads are linearizable.
 func (p *process) probeReads() {
 	p.later(probeInterval, func() {
-		if p.n.w.clientsStopped {
+		if p.node.world.clientsStopped {
 			return // ranges must become quiescent
 		}
 		for _, id := range p.store.Ranges() {
-			check := p.n.w.rules.checkFreshRead(p, id)
+			check := p.node.world.rules.checkFreshRead(p, id)
 			p.store.ReadIndex(id, p.store.Now().Add(probeInterval), func(_ proto.Message, err error) {
 				if err == nil {
 					p.callbacks = append(p.callbacks, check)
@@ -535,66 +535,3 @@ func (p *process) probeReads() {
 }
 
 const probeInterval = 500 * time.Millisecond
-
-// processTransport implements transport.Transport for a process.
-type processTransport struct{ p *process }
-
-// Send implements transport.Transport.
-func (t processTransport) Send(to base.NodeID, c transport.Class, frame []byte) error {
-	p := t.p
-	n, w := p.n, p.n.w
-	p.reachPoint("before send")
-	if p.crashed {
-		return nil
-	}
-	target := w.node(to)
-	if target == nil {
-		return transport.ErrUnreachable
-	}
-	sum := xxhash.Sum64(frame)
-	w.note(noteSend, uint64(n.id), uint64(to), sum)
-	frame = bytes.Clone(frame)
-	link, handle := linkClass(c)
-	w.net.send(n.i, target.i, link, len(frame), func() {
-		if q := target.process; q != nil {
-			q.do(func() {
-				w.note(noteArrive, uint64(to), sum)
-				q.heardFrom(n.i)
-				if !q.identity.admit(p.identity) {
-					if n.process == p { // otherwise the frame is from an earlier process
-						w.violate("stale store copies are excluded",
-							"%s rejects a frame of %s, which runs on its newest store", to, n.id)
-					}
-					return
-				}
-				if err := handle(q.store, n.id, bytes.Clone(frame)); err != nil && link == classRaft {
-					w.violate("no fatal error", "%s cannot handle a frame of %s: %v", to, n.id, err)
-				}
-			})
-		} else if target.staleCopy != nil {
-			target.staleCopy.receive(p.identity, handle, frame)
-		}
-	})
-	return nil
-}
-
-// linkClass returns the link class for a transport class, and the handler for its frames.
-func linkClass(c transport.Class) (class, handler) {
-	if c == transport.Support {
-		return classSupport, (*store.Store).HandleSupport
-	}
-	return classRaft, (*store.Store).HandleRaft
-}
-
-// OpenStream implements transport.Transport. sendSnapshot replaces snapshot streams.
-func (t processTransport) OpenStream(context.Context, base.NodeID, transport.StreamKind) (transport.Stream, error) {
-	return nil, transport.ErrUnreachable
-}
-
-// Peers implements transport.Transport.
-func (t processTransport) Peers() []transport.PeerStatus { return nil }
-
-// Close implements transport.Transport.
-func (t processTransport) Close() {}
-
-var _ engine.Engine = (*faultyEngine)(nil)

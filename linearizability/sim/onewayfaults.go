@@ -6,11 +6,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// oneWayKinds are partial failures of links: of one direction, one class of frames, or the links to clients; and
-// half-open connections.
+// oneWayKinds are partial failures of links. They cut only one direction, one class of frames or the links to clients,
+// or they leave connections half-open.
 var oneWayKinds = []kind{
 	{"one-way", "F06", "cut all links of a node in one direction", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		f.For, f.Amount = between(r, 500*time.Millisecond, 10*time.Second), r.Int63n(2)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
@@ -18,51 +18,51 @@ var oneWayKinds = []kind{
 			return nil, false
 		}
 		var edges []edge
-		for _, o := range in.others(n.i) {
+		for _, o := range in.others(n.index) {
 			if f.Amount == 0 {
-				edges = append(edges, edge{n.i, o})
+				edges = append(edges, edge{n.index, o})
 			} else {
-				edges = append(edges, edge{o, n.i})
+				edges = append(edges, edge{o, n.index})
 			}
 		}
 		return in.cutEdges(edges, allClasses...), true
 	}},
 	{"one-way-pair", "F06", "cut one direction of the link between two nodes", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
-		f.For, f.Peers, f.Amount = between(r, 500*time.Millisecond,
-			12*time.Second), []int{int(r.Int63n(int64(p.Nodes)))}, r.Int63n(2)
+		drawTarget(r, p, f)
+		f.For = between(r, 500*time.Millisecond, 12*time.Second)
+		f.Peers, f.Amount = []int{int(r.Int63n(int64(p.Nodes)))}, r.Int63n(2)
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
-		if n == nil || n.i == f.Peers[0] {
+		if n == nil || n.index == f.Peers[0] {
 			return nil, false
 		}
-		return in.cutEdges(bothWays(n.i, f.Peers[0])[f.Amount:][:1], allClasses...), true
+		return in.cutEdges(bothWays(n.index, f.Peers[0])[f.Amount:][:1], allClasses...), true
 	}},
 	{"half-open", "F06", "restart a process while the other nodes keep their connections to the old one",
 		func(r *base.Rand, p *Plan, f *Fault) {
-			someNode(r, p, f)
+			drawTarget(r, p, f)
 			f.For = between(r, 200*time.Millisecond, 5*time.Second)
 		}, halfOpen},
 	{"cut-class", "F06", "drop all frames of one class of a node", func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
-		f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(int64(classes))
+		drawTarget(r, p, f)
+		f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(int64(numClasses))
 	}, func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
 		if n == nil {
 			return nil, false
 		}
-		return in.cutEdges(in.linksTo(n.i), class(f.Amount)), true
+		return in.cutEdges(in.linksTo(n.index), class(f.Amount)), true
 	}},
 	{"cut-clients", "F06", "cut the links between clients and a node, in one or both directions",
 		func(r *base.Rand, p *Plan, f *Fault) {
-			someNode(r, p, f)
+			drawTarget(r, p, f)
 			f.For, f.Amount = between(r, 500*time.Millisecond, 8*time.Second), r.Int63n(3)
 		}, func(in *injector, f *Fault) (func(), bool) {
 			n := in.node(f)
 			if n == nil {
 				return nil, false
 			}
-			e := bothWays(n.i, in.w.net.clients())
+			e := bothWays(n.index, in.world.net.clients())
 			if f.Amount < 2 {
 				e = e[f.Amount : f.Amount+1]
 			}
@@ -86,11 +86,11 @@ func halfOpen(in *injector, f *Fault) (func(), bool) {
 		return nil, false
 	}
 	dead := n.incarnation
-	mend := in.cutEdges(in.linksTo(n.i), allClasses...)
+	mend := in.cutEdges(in.linksTo(n.index), allClasses...)
 	n.crash(0)
 	restart(n)
 	return func() {
 		mend()
-		in.w.resetConnections(n.i, dead)
+		in.world.resetConnections(n.index, dead)
 	}, true
 }

@@ -20,28 +20,28 @@ const (
 )
 
 func newPeers(n *node) peers {
-	p := peers{down: make([]bool, len(n.w.nodes)), lastFrame: make([]time.Duration, len(n.w.nodes))}
+	p := peers{down: make([]bool, len(n.world.nodes)), lastFrame: make([]time.Duration, len(n.world.nodes))}
 	for i := range p.lastFrame {
-		p.lastFrame[i] = n.w.now
+		p.lastFrame[i] = n.world.now
 	}
 	return p
 }
 
 // heardFrom records that a frame from a node has arrived.
 func (p *process) heardFrom(i int) {
-	p.peers.down[i], p.peers.lastFrame[i] = false, p.n.w.now
+	p.peers.down[i], p.peers.lastFrame[i] = false, p.node.world.now
 }
 
 // sendKeepalives sends keepalives, and closes connections after keepaliveTimeout.
 func (p *process) sendKeepalives() {
-	n, w := p.n, p.n.w
+	n, w := p.node, p.node.world
 	for i, o := range w.nodes {
-		if i == n.i {
+		if i == n.index {
 			continue
 		}
-		w.net.send(n.i, i, classControl, 0, func() {
+		w.net.send(n.index, i, classControl, 0, func() {
 			if q := o.process; q != nil {
-				q.do(func() { q.heardFrom(n.i) })
+				q.do(func() { q.heardFrom(n.index) })
 			}
 		})
 		if !p.peers.down[i] && w.now-p.peers.lastFrame[i] > keepaliveTimeout {
@@ -51,16 +51,16 @@ func (p *process) sendKeepalives() {
 	p.later(keepaliveInterval, p.sendKeepalives)
 }
 
-// onPeerDown handles a lost connection. incarnation is the incarnation whose connections were reset, since a reset may
-// arrive after the node has restarted; 0 means any.
+// onPeerDown handles the loss of the connection to node i. A reset may arrive after that node has restarted, so
+// incarnation identifies the process whose connection ended. 0 means any process.
 func (p *process) onPeerDown(i int, incarnation base.Incarnation) {
-	p.n.w.count("connections lost")
-	p.n.w.tracef("%s loses the connection to node %d (incarnation %d), last frame at %s",
-		p.n.id, i+1, incarnation, p.peers.lastFrame[i])
-	if incarnation == 0 || p.n.w.nodes[i].incarnation == incarnation {
+	p.node.world.count("connections lost")
+	p.node.world.tracef("%s loses the connection to node %d (incarnation %d), last frame at %s",
+		p.node.id, i+1, incarnation, p.peers.lastFrame[i])
+	if incarnation == 0 || p.node.world.nodes[i].incarnation == incarnation {
 		p.peers.down[i] = true
 		p.store.Unreachable(base.NodeID(i + 1))
-		p.store.OnRefused(base.NodeID(i + 1)) // also if the node lives, as behind a firewall
+		p.store.OnRefused(base.NodeID(i + 1)) // even if the peer is alive: a firewall may refuse connections too
 	}
 	p.gateway.onPeerDown(base.NodeID(i+1), incarnation)
 }
@@ -68,10 +68,10 @@ func (p *process) onPeerDown(i int, incarnation base.Incarnation) {
 // resetConnections ends the connections of the other nodes to one incarnation of a node. The network may lose a reset.
 func (w *world) resetConnections(i int, incarnation base.Incarnation) {
 	for _, o := range w.nodes {
-		if o.i == i || o.process == nil {
+		if o.index == i || o.process == nil {
 			continue
 		}
 		p := o.process
-		w.net.send(i, o.i, classControl, 0, func() { p.do(func() { p.onPeerDown(i, incarnation) }) })
+		w.net.send(i, o.index, classControl, 0, func() { p.do(func() { p.onPeerDown(i, incarnation) }) })
 	}
 }

@@ -17,9 +17,9 @@ var placeKinds = []kind{
 	{"relocate", "W9", "relocate a range to given nodes", func(r *base.Rand, p *Plan, f *Fault) {
 		f.Range = int(r.Int63n(16))
 	}, func(in *injector, f *Fault) (func(), bool) {
-		before := len(in.w.sys.ops)
-		in.scatter(in.w.ranges[f.Range%len(in.w.ranges)])
-		return nil, len(in.w.sys.ops) > before
+		before := len(in.world.system.ops)
+		in.scatter(in.world.ranges[f.Range%len(in.world.ranges)])
+		return nil, len(in.world.system.ops) > before
 	}},
 	{"drain", "W9", "drain a node", drawMember(2*time.Second, 10*time.Second),
 		memberFault(liveness.Drain, liveness.Uncordon, 2)},
@@ -29,12 +29,12 @@ var placeKinds = []kind{
 	{"recommission", "W9", "cancel the decommissioning of a node", drawMember(time.Second, 6*time.Second),
 		memberFault(liveness.Leave, liveness.Recommission, 4)},
 	{"node-in", "W9", "add a node", drawMember(0, 0), func(in *injector, _ *Fault) (func(), bool) {
-		s := in.w.sys
-		if len(s.records) == in.w.plan.Nodes {
+		s := in.world.system
+		if len(s.records) == in.world.plan.Nodes {
 			return nil, false
 		}
 		s.records = append(s.records, s.newRecord(len(s.records)))
-		s.lastChange = in.w.now
+		s.lastChange = in.world.now
 		return nil, true
 	}},
 	{"strain", "W9", "overload a node: its writes are slow", drawMember(2*time.Second, 10*time.Second),
@@ -50,18 +50,18 @@ var placeKinds = []kind{
 
 func drawMember(least, most time.Duration) func(r *base.Rand, p *Plan, f *Fault) {
 	return func(r *base.Rand, p *Plan, f *Fault) {
-		someNode(r, p, f)
+		drawTarget(r, p, f)
 		if most > 0 {
 			f.For = between(r, least, most)
 		}
 	}
 }
 
-// memberFault applies an event to a node's record, and later its opposite unless that is 0. Like node/operations, it
-// does nothing if fewer than least nodes are active.
-func memberFault(e, back liveness.Event, least int) func(in *injector, f *Fault) (func(), bool) {
+// memberFault returns a fault that applies the event e to a node's record. When the fault ends, it applies undo, unless
+// undo is 0. Like node/operations, it does nothing if fewer than minActive nodes are active.
+func memberFault(e, undo liveness.Event, minActive int) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
-		n, s := in.node(f), in.w.sys
+		n, s := in.node(f), in.world.system
 		if n == nil {
 			return nil, false
 		}
@@ -74,14 +74,14 @@ func memberFault(e, back liveness.Event, least int) func(in *injector, f *Fault)
 		if e == liveness.Leave && !s.canSpare(n.id) {
 			return nil, false
 		}
-		if active < least || s.applyEvent(n.id, e, "requested by an operator") != nil {
+		if active < minActive || s.applyEvent(n.id, e, "requested by an operator") != nil {
 			return nil, false
 		}
-		if back == 0 {
+		if undo == 0 {
 			return nil, true
 		}
 		// The node may have left meanwhile.
-		return func() { _ = s.applyEvent(n.id, back, "requested by an operator") }, true
+		return func() { _ = s.applyEvent(n.id, undo, "requested by an operator") }, true
 	}
 }
 
@@ -92,14 +92,14 @@ func (s *systemTable) canSpare(id base.NodeID) bool {
 		if len(p.Constraints) == 0 {
 			continue
 		}
-		places := 0
+		eligibleNodes := 0
 		for _, r := range s.records {
 			if base.NodeID(r.NodeId) != id && r.State == metapb.NodeState_NODE_STATE_ACTIVE &&
 				!forbidden(&policy, ks, r) {
-				places++
+				eligibleNodes++
 			}
 		}
-		if places < p.Replicas {
+		if eligibleNodes < p.Replicas {
 			return false
 		}
 	}

@@ -17,13 +17,13 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Placement (W9): the product's scheduler (meta/scheduler) runs on each node that leads the index, or believes so. It
-// sends assignments to the leaders of ranges, which execute them according to meta/change, and reservations to the
-// target nodes. This replaces node/placement.
+// This file simulates placement. The product's scheduler (meta/scheduler) runs on each node that believes that it leads
+// the index range. It sends assignments to the leaders of ranges, which execute them according to meta/change, and
+// reservations to the target nodes. The code here stands in for node/placement.
 
 // placement is the scheduler, the assignments and the reservations of a process.
 type placement struct {
-	p            *process
+	process      *process
 	scheduler    *scheduler.Scheduler // nil if this node does not lead the index
 	schedulers   uint64               // number of schedulers started so far
 	assignments  map[base.RangeID]*change.Assignment
@@ -33,7 +33,7 @@ type placement struct {
 
 func newPlacement(p *process) *placement {
 	return &placement{
-		p:            p,
+		process:      p,
 		assignments:  make(map[base.RangeID]*change.Assignment),
 		tracked:      make(map[base.RangeID]*trackedAssignment),
 		reservations: scheduler.NewReservations(),
@@ -44,9 +44,9 @@ func newPlacement(p *process) *placement {
 const placementInterval = 250 * time.Millisecond
 
 func (g *placement) tick() {
-	g.p.membership.stepHealth()
+	g.process.membership.stepHealth()
 	g.schedule()
-	g.p.later(placementInterval, g.tick)
+	g.process.later(placementInterval, g.tick)
 }
 
 // onLeadershipLost drops the assignment of a range that this node no longer leads.
@@ -66,7 +66,7 @@ func (g *placement) assignment(id base.RangeID) *change.Assignment {
 
 // schedule steps the scheduler if this node leads the index. A deposed leader continues until it notices.
 func (g *placement) schedule() {
-	p, w := g.p, g.p.n.w
+	p, w := g.process, g.process.node.world
 	st, ok := p.driver.Status(w.meta.id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		g.scheduler = nil
@@ -75,23 +75,23 @@ func (g *placement) schedule() {
 	if g.scheduler == nil {
 		g.schedulers++
 		g.scheduler = scheduler.New(scheduler.Config{
-			Node:  p.n.id,
-			Life:  uint64(p.n.incarnation)<<16 | g.schedulers,
-			Seed:  p.n.rand.Uint64(),
+			Node:  p.node.id,
+			Life:  uint64(p.node.incarnation)<<16 | g.schedulers,
+			Seed:  p.node.rand.Uint64(),
 			Index: base.KeyspaceMeta,
 		})
 		w.count("schedulers started")
 	}
 	g.updateRanges(st.Descriptor)
-	g.scheduler.SetPolicies(w.sys.policy)
-	g.scheduler.SetOperations(w.sys.ops)
+	g.scheduler.SetPolicies(w.system.policy)
+	g.scheduler.SetOperations(w.system.ops)
 	g.scheduler.SetNodes(p.membership.records, p.membership.health)
 	g.step()
 }
 
 // updateRanges updates the scheduler with the descriptors in the applied index, and with the index's own descriptor.
 func (g *placement) updateRanges(own *metapb.RangeDescriptor) {
-	p, w := g.p, g.p.n.w
+	p, w := g.process, g.process.node.world
 	out := &pb.RangeResponse{}
 	if err := p.store.Read(w.meta.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, out); err != nil {
 		return
@@ -101,7 +101,7 @@ func (g *placement) updateRanges(own *metapb.RangeDescriptor) {
 	for _, kv := range out.Kvs {
 		d := &metapb.RangeDescriptor{}
 		if err := proto.Unmarshal(kv.Value, d); err != nil {
-			continue // a key written by recover
+			continue // not a descriptor
 		}
 		if id := base.RangeID(d.RangeId); id != 0 {
 			listed[id] = true
@@ -117,20 +117,20 @@ func (g *placement) updateRanges(own *metapb.RangeDescriptor) {
 
 // step executes the actions of the scheduler.
 func (g *placement) step() {
-	p, w, d := g.p, g.p.n.w, g.scheduler
-	actions, events := d.Step(p.store.Now())
+	p, w, sched := g.process, g.process.node.world, g.scheduler
+	actions, events := sched.Step(p.store.Now())
 	for _, e := range events {
 		w.count("decisions " + e.Kind.String())
 		if e.Kind == scheduler.Decided {
-			w.placements.decisions[decisionID{uint64(p.n.id), e.Seq}] = w.newCause(d, e.Range, e.Goal)
+			w.placements.decisions[decisionID{uint64(p.node.id), e.Seq}] = w.newCause(sched, e.Range, e.Goal)
 		}
 		w.tracef("%s %s %s at generation %d to %s: %s (%s)",
-			p.n.id, e.Kind, e.Range, e.Generation, scheduler.GoalName(e.Goal), e.What, e.Reason)
+			p.node.id, e.Kind, e.Range, e.Generation, scheduler.GoalName(e.Goal), e.What, e.Reason)
 	}
 	for _, a := range actions {
 		// ignore responses for an earlier scheduler
-		still := func(f func()) {
-			if g.scheduler == d {
+		ifCurrent := func(f func()) {
+			if g.scheduler == sched {
 				f()
 			}
 		}
@@ -139,19 +139,21 @@ func (g *placement) step() {
 			p.rpc(a.Node, scheduler.DecideRetry, func(q *process) (any, error) {
 				return q.placement.reserve(a.Reserve), nil
 			}, func(m any, err error) {
-				still(func() {
-					d.OnReserved(a.Range, a.Node, a.Seq, as[*rangepb.ReserveResponse](m), err, p.store.Now())
+				ifCurrent(func() {
+					sched.OnReserved(a.Range, a.Node, a.Seq, as[*rangepb.ReserveResponse](m), err, p.store.Now())
 				})
 			})
 		case a.Report != nil:
 			p.rpc(a.Node, scheduler.ReportInterval, func(q *process) (any, error) {
 				return q.placement.report(), nil
 			}, func(m any, err error) {
-				still(func() { d.OnReport(a.Node, as[*rangepb.ReportResponse](m), err, p.store.Now()) })
+				ifCurrent(func() { sched.OnReport(a.Node, as[*rangepb.ReportResponse](m), err, p.store.Now()) })
 			})
 		case a.Assign != nil:
 			g.assign(a, a.Node, 2, func(by base.NodeID, m any, err error) {
-				still(func() { d.OnAssigned(a.Range, a.Seq, by, as[*rangepb.AssignResponse](m), err, p.store.Now()) })
+				ifCurrent(func() {
+					sched.OnAssigned(a.Range, a.Seq, by, as[*rangepb.AssignResponse](m), err, p.store.Now())
+				})
 			})
 		}
 	}
@@ -162,16 +164,16 @@ func as[T any](m any) (t T) {
 	return t
 }
 
-// assign sends an assignment to the believed leader of a range, and follows up to more redirects.
-func (g *placement) assign(a scheduler.Action, to base.NodeID, more int, done func(base.NodeID, any, error)) {
+// assign sends an assignment to the probable leader of a range, and follows up to maxRedirects redirects.
+func (g *placement) assign(a scheduler.Action, to base.NodeID, maxRedirects int, done func(base.NodeID, any, error)) {
 	if to == 0 {
-		to = base.NodeID(a.Descriptor.Replicas[g.p.n.rand.Int63n(int64(len(a.Descriptor.Replicas)))].NodeId)
+		to = base.NodeID(a.Descriptor.Replicas[g.process.node.rand.Int63n(int64(len(a.Descriptor.Replicas)))].NodeId)
 	}
-	g.p.rpc(to, scheduler.DecideRetry, func(q *process) (any, error) {
+	g.process.rpc(to, scheduler.DecideRetry, func(q *process) (any, error) {
 		return q.placement.onAssign(a.Range, a.Assign)
 	}, func(m any, err error) {
-		if elsewhere, ok := err.(*base.NotLeader); ok && elsewhere.HintNode != 0 && more > 0 {
-			g.assign(a, elsewhere.HintNode, more-1, done)
+		if notLeader, ok := err.(*base.NotLeader); ok && notLeader.HintNode != 0 && maxRedirects > 0 {
+			g.assign(a, notLeader.HintNode, maxRedirects-1, done)
 			return
 		}
 		done(to, m, err)
@@ -180,7 +182,7 @@ func (g *placement) assign(a scheduler.Action, to base.NodeID, more int, done fu
 
 // onAssign handles an assignment for a range.
 func (g *placement) onAssign(id base.RangeID, m *rangepb.Assignment) (any, error) {
-	p := g.p
+	p := g.process
 	st, ok := p.driver.Status(id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		state, _ := p.store.State(id)
@@ -191,11 +193,11 @@ func (g *placement) onAssign(id base.RangeID, m *rangepb.Assignment) (any, error
 	refused := f.Assign(m, st.Descriptor, now)
 	answer := f.Response(m, st.Descriptor, refused, now)
 	if answer.Withdrawn {
-		p.n.w.count("assignments withdrawn")
+		p.node.world.count("assignments withdrawn")
 	}
 	if refused != "" {
-		p.n.w.count("assignments refused")
-	} else if r := p.n.w.byID[id]; r != nil {
+		p.node.world.count("assignments refused")
+	} else if r := p.node.world.byID[id]; r != nil {
 		g.track(id, m)
 		p.ranges.reconcile(r)
 	}
@@ -204,26 +206,28 @@ func (g *placement) onAssign(id base.RangeID, m *rangepb.Assignment) (any, error
 
 // reserve handles a request to reserve room for a replica on this node.
 func (g *placement) reserve(m *rangepb.ReserveRequest) *rangepb.ReserveResponse {
-	room := scheduler.Capacity{Moves: scheduler.Policies(g.p.n.w.sys.policy).MovesPerNode}
-	if own := g.p.n.w.sys.record(g.p.n.id); own == nil || !g.p.membership.serves() {
+	room := scheduler.Capacity{Moves: scheduler.Policies(g.process.node.world.system.policy).MovesPerNode}
+	if own := g.process.node.world.system.record(g.process.node.id); own == nil || !g.process.membership.serves() {
 		room.RejectReason = "is not serving"
 	} else if own.Cordoned {
 		room.RejectReason = "is cordoned"
 	}
-	a := g.reservations.Reserve(m, room, g.p.store.Now())
+	a := g.reservations.Reserve(m, room, g.process.store.Now())
 	if a.Granted {
-		g.p.n.w.count("reservations granted")
-		g.p.n.w.placements.reserved[rangeNode{base.RangeID(m.RangeId), g.p.n.id}] = g.p.n.w.now
+		g.process.node.world.count("reservations granted")
+		g.process.node.world.placements.reserved[rangeNode{
+			base.RangeID(m.RangeId), g.process.node.id,
+		}] = g.process.node.world.now
 	} else if !m.Release {
-		g.p.n.w.count("reservations refused")
+		g.process.node.world.count("reservations refused")
 	}
 	return a
 }
 
 // report returns the state of the ranges led here.
 func (g *placement) report() *rangepb.ReportResponse {
-	p := g.p
-	out := &rangepb.ReportResponse{Version: 1, Incarnation: uint64(p.n.incarnation), All: true}
+	p := g.process
+	out := &rangepb.ReportResponse{Version: 1, Incarnation: uint64(p.node.incarnation), All: true}
 	for _, id := range p.store.Ranges() {
 		st, ok := p.driver.Status(id)
 		if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
@@ -233,7 +237,7 @@ func (g *placement) report() *rangepb.ReportResponse {
 		for _, n := range change.LaggingNodes(st.Descriptor, p.ranges.observe(&st)) {
 			r.Behind = append(r.Behind, uint64(n))
 		}
-		if a, ok := p.n.w.mergeGoals[id]; ok && p.n.w.now < a.until {
+		if a, ok := p.node.world.mergeGoals[id]; ok && p.node.world.now < a.until {
 			r.Busy = "a merge is moving its replicas"
 		}
 		out.Ranges = append(out.Ranges, r)
@@ -243,7 +247,7 @@ func (g *placement) report() *rangepb.ReportResponse {
 
 // mergeGoal is the placement that a merge requires for a range until a deadline.
 type mergeGoal struct {
-	on    []base.NodeID
+	nodes []base.NodeID
 	until time.Duration
 }
 
@@ -251,48 +255,49 @@ type mergeGoal struct {
 const mergeGoalDuration = 20 * time.Second
 
 // collocate moves the replicas of two ranges to the same nodes.
-func (w *world) collocate(left, right *rangeInfo, on []base.NodeID) {
+func (w *world) collocate(left, right *rangeInfo, nodes []base.NodeID) {
 	if !w.plan.Allocator {
-		left.goal, right.goal = change.VotersOn(on...), change.VotersOn(on...)
+		left.goal, right.goal = change.VotersOn(nodes...), change.VotersOn(nodes...)
 		return
 	}
 	for _, r := range []*rangeInfo{left, right} {
-		w.mergeGoals[r.id] = mergeGoal{on, w.now + mergeGoalDuration}
+		w.mergeGoals[r.id] = mergeGoal{nodes, w.now + mergeGoalDuration}
 	}
-	w.sys.lastChange = w.now
+	w.system.lastChange = w.now
 }
 
 // nextAssignedStep returns the next step of a range led here. A merge takes precedence over assignments of the
 // scheduler.
 func (m *rangeController) nextAssignedStep(st *raftgroup.Status) (change.Step, bool) {
-	now, f := m.p.gateway.now(), m.p.placement.assignment(st.Range)
-	if a, ok := m.p.n.w.mergeGoals[st.Range]; ok && m.p.n.w.now < a.until && !f.Active(st.Descriptor, now) {
+	now, f := m.process.gateway.now(), m.process.placement.assignment(st.Range)
+	if a, ok := m.process.node.world.mergeGoals[st.Range]; ok &&
+		m.process.node.world.now < a.until && !f.Active(st.Descriptor, now) {
 		d := &rangepb.Assignment{
-			Scheduler:          uint64(m.p.n.id),
+			Scheduler:          uint64(m.process.node.id),
 			Seq:                1 << 62,
 			ExpectedGeneration: st.Descriptor.Generation,
-			TimeoutMicros:      uint64((a.until - m.p.n.w.now) / time.Microsecond),
+			TimeoutMicros:      uint64((a.until - m.process.node.world.now) / time.Microsecond),
 			Reason:             "a merge",
 		}
-		for _, n := range a.on {
+		for _, n := range a.nodes {
 			d.Voters = append(d.Voters, uint64(n))
 		}
 		if f.Assign(d, st.Descriptor, now) == "" {
-			m.p.placement.track(st.Range, d)
+			m.process.placement.track(st.Range, d)
 		}
 	}
-	step, rest := f.Next(st.Descriptor, m.observe(st), now)
-	m.p.placement.checkStep(st.Descriptor, step)
-	return step, rest
+	step, done := f.Next(st.Descriptor, m.observe(st), now)
+	m.process.placement.checkStep(st.Descriptor, step)
+	return step, done
 }
 
-// relocate moves a range to the given nodes; in runs with schedulers, by an operation.
-func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
+// relocate moves a range to the given nodes. In runs with schedulers, it does so by creating a relocate operation.
+func (w *world) relocate(r *rangeInfo, nodes ...base.NodeID) {
 	if !w.plan.Allocator {
-		r.goal = change.VotersOn(on...)
+		r.goal = change.VotersOn(nodes...)
 		return
 	}
-	s := w.sys
+	s := w.system
 	op := &metapb.Operation{
 		OpId:    uint64(len(s.ops) + 1),
 		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
@@ -300,9 +305,9 @@ func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
 		RangeId: uint64(r.id),
 	}
 	policy := scheduler.Policies(s.policy)
-	for _, n := range change.VotersOn(on...).Voters {
-		if own := s.record(n); own == nil || own.State != metapb.NodeState_NODE_STATE_ACTIVE ||
-			forbidden(&policy, r.ks, own) {
+	for _, n := range change.VotersOn(nodes...).Voters {
+		if record := s.record(n); record == nil || record.State != metapb.NodeState_NODE_STATE_ACTIVE ||
+			forbidden(&policy, r.keyspace, record) {
 			return // node/operations would refuse the operation
 		}
 		op.Voters = append(op.Voters, uint64(n))
@@ -319,7 +324,7 @@ func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
 
 // stepOperations replaces node/operations: it completes operations, and removes decommissioned nodes without replicas.
 func (s *systemTable) stepOperations() {
-	w := s.w
+	w := s.world
 	for _, op := range s.ops {
 		if op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			continue

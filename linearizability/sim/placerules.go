@@ -16,9 +16,9 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// Placement rules (I7): no scheduler leaves a range without a quorum of live voters. Without faults, ranges get the
-// replicas that the policy requires, and moves end. A replica does not return to a node that it has just left unless
-// something has changed.
+// This file checks the invariants of placement. No scheduler leaves a range without a quorum of live voters. Without
+// faults, ranges get the replicas that the policy requires, and moves end. A replica does not return to a node that it
+// has just left unless something has changed.
 
 // placementHistory records scheduling decisions and their effects.
 type placementHistory struct {
@@ -41,10 +41,10 @@ type decisionID struct{ scheduler, seq uint64 }
 // cause is the scheduler behind a change (nil if unknown), and the state at the time of its decision.
 type cause struct {
 	scheduler   *scheduler.Scheduler
-	at          time.Duration
-	lastChange  time.Duration // lastPlacementChange
+	decidedAt   time.Duration
+	lastChange  time.Duration // value of world.lastPlacementChange at the decision
 	balances    bool          // the goal of the decision is balance
-	lastUrgent  time.Duration // placementHistory.lastUrgent
+	lastUrgent  time.Duration // value of placementHistory.lastUrgent at the decision
 	unreachable []base.NodeID // nodes with unreachable replicas
 }
 
@@ -52,7 +52,7 @@ type cause struct {
 func (w *world) newCause(by *scheduler.Scheduler, id base.RangeID, goal allocator.Goal) cause {
 	c := cause{
 		scheduler:  by,
-		at:         w.now,
+		decidedAt:  w.now,
 		lastChange: w.lastPlacementChange(),
 		balances:   goal >= allocator.GoalBalance,
 		lastUrgent: w.placements.lastUrgent,
@@ -68,16 +68,17 @@ func (w *world) newCause(by *scheduler.Scheduler, id base.RangeID, goal allocato
 	return c
 }
 
-// justifiesReturn reports whether a voter removed because of c may return to n because of back.
-func (c *cause) justifiesReturn(back *cause, n base.NodeID) bool {
-	return c.lastChange != back.lastChange || // a node, an operation or the set of ranges has changed
-		c.lastChange == c.at || // it changed at the same time: the order is unknown
+// justifiesReturn reports whether a voter may return to node n. c is the cause of its removal from n, and returnCause
+// is the cause of its return.
+func (c *cause) justifiesReturn(returnCause *cause, n base.NodeID) bool {
+	return c.lastChange != returnCause.lastChange || // a node, an operation or the set of ranges has changed
+		c.lastChange == c.decidedAt || // a change coincided with the decision, and may have followed it
 		slices.Contains(c.unreachable, n) || // the node was unreachable
-		back.balances && back.lastUrgent > c.at // an urgent decision has moved the replicas of other ranges
+		returnCause.balances && returnCause.lastUrgent > c.decidedAt // an urgent move has upset the balance
 }
 
 type removal struct {
-	at time.Duration
+	removedAt time.Duration
 	cause
 }
 
@@ -91,8 +92,8 @@ func newPlacementHistory() placementHistory {
 	}
 }
 
-// downNoticeTime is the time after which every driver must know that a node is down or isolated. Earlier changes may
-// still count on the node.
+// downNoticeTime is the time after which the leader of every range must know that a node is down or isolated. Until
+// then, a replica change may still assume that the node is alive.
 const downNoticeTime = 2*keepaliveTimeout + controllerInterval
 
 // returnWindow is the time in which a voter must not return to a node unless lastPlacementChange differs between the
@@ -101,7 +102,7 @@ const returnWindow = 30 * time.Second
 
 // lastPlacementChange returns the time of the last change to nodes, operations, merges or the set of ranges.
 func (w *world) lastPlacementChange() time.Duration {
-	at := w.sys.lastChange
+	at := w.system.lastChange
 	for _, b := range w.mergeGoals {
 		if b.until <= w.now { // schedulers may move the range again
 			at = max(at, b.until)
@@ -111,39 +112,39 @@ func (w *world) lastPlacementChange() time.Duration {
 }
 
 // checkReplicaChange checks a committed replica change.
-func (r *rules) checkReplicaChange(old, now *metapb.RangeDescriptor) {
-	w := r.w
-	if desc.SameNodes(old, now) && !desc.Joint(old) && !desc.Joint(now) {
+func (r *rules) checkReplicaChange(old, updated *metapb.RangeDescriptor) {
+	w := r.world
+	if desc.SameNodes(old, updated) && !desc.Joint(old) && !desc.Joint(updated) {
 		return
 	}
 	w.count("replica changes checked for quorum")
-	if w.hasLiveQuorum(old) && !w.hasLiveQuorum(now) {
+	if w.hasLiveQuorum(old) && !w.hasLiveQuorum(updated) {
 		w.violate("replica changes keep a quorum", "%s had a quorum of live voters, %s has not",
-			desc.Format(old), desc.Format(now))
+			desc.Format(old), desc.Format(updated))
 	}
-	if w.sys == nil { // no schedulers
+	if w.system == nil { // no schedulers
 		return
 	}
-	r.checkReserved(old, now)
+	r.checkReserved(old, updated)
 	// A merge moves replicas without a decision, and changes the load of nodes.
-	if id := base.RangeID(now.RangeId); w.movedForMerge(id) {
-		w.sys.lastChange = w.now
+	if id := base.RangeID(updated.RangeId); w.movedForMerge(id) {
+		w.system.lastChange = w.now
 	} else {
-		w.checkReturns(id, old, now)
+		w.checkReturns(id, old, updated)
 	}
 }
 
 // checkReturns checks that no voter returns to a node without a reason.
-func (w *world) checkReturns(id base.RangeID, old, now *metapb.RangeDescriptor) {
+func (w *world) checkReturns(id base.RangeID, old, updated *metapb.RangeDescriptor) {
 	s := &w.placements
-	if now := w.lastPlacementChange(); s.lastChange != now {
-		s.lastChange, s.returns = now, make(map[base.RangeID]int)
+	if lastChange := w.lastPlacementChange(); s.lastChange != lastChange {
+		s.lastChange, s.returns = lastChange, make(map[base.RangeID]int)
 	}
-	why, known := s.changes[desc.Format(now)]
+	why, known := s.changes[desc.Format(updated)]
 	if !known {
 		why.lastChange = w.lastPlacementChange()
 	}
-	before, after := change.Voters(old), change.Voters(now)
+	before, after := change.Voters(old), change.Voters(updated)
 	for _, n := range before {
 		if !slices.Contains(after, n) {
 			s.removals[rangeNode{id, n}] = removal{w.now, why}
@@ -154,7 +155,7 @@ func (w *world) checkReturns(id base.RangeID, old, now *metapb.RangeDescriptor) 
 			continue
 		}
 		d, ok := s.removals[rangeNode{id, n}]
-		if !ok || w.now-d.at >= returnWindow {
+		if !ok || w.now-d.removedAt >= returnWindow {
 			continue
 		}
 		if w.count("voters returned"); d.justifiesReturn(&why, n) {
@@ -163,7 +164,7 @@ func (w *world) checkReturns(id base.RangeID, old, now *metapb.RangeDescriptor) 
 		}
 		if s.returns[id]++; s.returns[id] > 1 || d.scheduler == why.scheduler {
 			w.violate("no ping-pong", "%s: a voter returned to %s after %s, without a change that justifies it",
-				desc.Format(now), n, w.now-d.at)
+				desc.Format(updated), n, w.now-d.removedAt)
 		}
 	}
 }
@@ -194,14 +195,14 @@ func (g *placement) track(id base.RangeID, m *rangepb.Assignment) {
 		}
 		g.tracked[id] = f
 	}
-	f.deadline = g.p.store.Now().Add(time.Duration(m.TimeoutMicros) * time.Microsecond)
+	f.deadline = g.process.store.Now().Add(time.Duration(m.TimeoutMicros) * time.Microsecond)
 }
 
-// checkStep checks that a leader changes replicas only before the assignment's deadline, and only from a generation
-// that it covers.
+// checkStep checks that a leader changes replicas only before the deadline of its assignment. The descriptor must have
+// the generation that the assignment expects, or one that the assignment's own steps produced.
 func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 	id := base.RangeID(d.RangeId)
-	w, f := g.p.n.w, g.tracked[id]
+	w, f := g.process.node.world, g.tracked[id]
 	if step.Propose == nil {
 		return
 	}
@@ -212,9 +213,9 @@ func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 		return
 	}
 	w.count("replica changes checked for an assignment")
-	if now := g.p.store.Now(); f == nil || now >= f.deadline || !f.generations[d.Generation] {
+	if now := g.process.store.Now(); f == nil || now >= f.deadline || !f.generations[d.Generation] {
 		w.violate("assignments expire", "%s: replica change (%s) at %d for an expired assignment: %+v",
-			g.p.n.id, step.Reason, now, f)
+			g.process.node.id, step.Reason, now, f)
 		return
 	}
 	for _, rep := range step.Propose.Replicas {
@@ -236,21 +237,22 @@ func (g *placement) checkStep(d *metapb.RangeDescriptor, step change.Step) {
 const reservationWindow = scheduler.ReserveTimeout + change.AssignTimeout
 
 // checkReserved checks that a node has granted a reservation for each replica added to it. Merges need no reservations.
-// checkStep checks the time of the proposal: its entry may commit at any later time, under another leader.
-func (r *rules) checkReserved(old, now *metapb.RangeDescriptor) {
-	w := r.w
-	id := base.RangeID(now.RangeId)
-	if w.movedForMerge(id) || now.Generation != old.Generation+1 {
+// The age of the reservation is checked at the proposal, by checkStep, because the entry may commit at any later time,
+// under another leader.
+func (r *rules) checkReserved(old, updated *metapb.RangeDescriptor) {
+	w := r.world
+	id := base.RangeID(updated.RangeId)
+	if w.movedForMerge(id) || updated.Generation != old.Generation+1 {
 		return
 	}
-	for _, rep := range now.Replicas {
+	for _, rep := range updated.Replicas {
 		n := base.NodeID(rep.NodeId)
 		if desc.ReplicaOn(old, n) != nil {
 			continue
 		}
 		w.count("added replicas checked for a reservation")
 		if _, ok := w.placements.reserved[rangeNode{id, n}]; !ok {
-			w.violate("replicas are reserved", "%s: replica added to %s without a reservation", desc.Format(now), n)
+			w.violate("replicas are reserved", "%s: replica added to %s without a reservation", desc.Format(updated), n)
 		}
 	}
 }
@@ -266,7 +268,8 @@ func (w *world) hasLiveQuorum(d *metapb.RangeDescriptor) bool {
 	return hasQuorum(d, func(n base.NodeID) bool { return w.hasLiveReplica(d, n) })
 }
 
-// hasQuorum reports whether the voters that count are a quorum in each half of a configuration.
+// hasQuorum reports whether the voters for which counts returns true are a majority. In a joint configuration, they
+// must be a majority of both the old and the new voters.
 func hasQuorum(d *metapb.RangeDescriptor, counts func(base.NodeID) bool) bool {
 	var all, up [2]int
 	for _, rep := range d.Replicas {
@@ -290,48 +293,48 @@ func (w *world) hasLiveReplica(d *metapb.RangeDescriptor, id base.NodeID) bool {
 		return false
 	}
 	if n.process == nil {
-		return n.died > 0 && w.now-n.died < downNoticeTime
+		return n.diedAt > 0 && w.now-n.diedAt < downNoticeTime
 	}
 	return n.process.store.View(base.RangeID(d.RangeId)) != nil
 }
 
-// recoveryLimit returns the time limit for convergence. Moves are limited per node, and a canceled move pauses its
-// range.
+// recoveryLimit returns the time limit for convergence. Runs with schedulers get longer, because a scheduler limits the
+// concurrent moves per node, and waits before it retries a range whose move was canceled.
 func (w *world) recoveryLimit() time.Duration {
-	if w.sys != nil {
+	if w.system != nil {
 		return recoverLimit + 3*scheduler.DecidePatience
 	}
 	return recoverLimit
 }
 
-// policyViolation describes how the replicas of a range violate the placement policy; "" if they do not.
+// policyViolation describes how the replicas of a range violate the placement policy. It returns "" if they comply.
 func (w *world) policyViolation(r *rangeInfo, d *metapb.RangeDescriptor) string {
-	policy := scheduler.Policies(w.sys.policy)
-	able, excluded := 0, 0 // number of active nodes, and of those that a constraint excludes
-	for _, rec := range w.sys.records {
+	policy := scheduler.Policies(w.system.policy)
+	active, excluded := 0, 0 // number of active nodes, and of those that a constraint excludes
+	for _, rec := range w.system.records {
 		if rec.State == metapb.NodeState_NODE_STATE_ACTIVE {
-			able++
-			if forbidden(&policy, r.ks, rec) {
+			active++
+			if forbidden(&policy, r.keyspace, rec) {
 				excluded++
 			}
 		}
 	}
 	want := policy.Default.Replicas
-	if own, ok := policy.Keyspaces[r.ks]; ok {
-		if want = own.Replicas; able < want {
-			want = min(able, max(own.AtLeast, able-1+able%2))
+	if own, ok := policy.Keyspaces[r.keyspace]; ok {
+		if want = own.Replicas; active < want {
+			want = min(active, max(own.AtLeast, active-1+active%2))
 		}
 	}
 	voters := change.Voters(d)
-	if want = min(want, able); len(voters) < want || len(voters) != len(d.Replicas) {
+	if want = min(want, active); len(voters) < want || len(voters) != len(d.Replicas) {
 		return fmt.Sprintf("got %[2]s, want %[1]d voters", want, desc.Format(d))
 	}
 	for _, n := range voters {
-		if rec := w.sys.record(n); rec == nil || liveness.IsFinal(rec.State) ||
+		if rec := w.system.record(n); rec == nil || liveness.IsFinal(rec.State) ||
 			rec.State == metapb.NodeState_NODE_STATE_FAILED || rec.State == metapb.NodeState_NODE_STATE_LEAVING {
 			return fmt.Sprintf("%s must not hold a replica: %s", n, desc.Format(d))
 		}
-		if able-excluded >= want && forbidden(&policy, r.ks, w.sys.record(n)) {
+		if active-excluded >= want && forbidden(&policy, r.keyspace, w.system.record(n)) {
 			return fmt.Sprintf("a constraint forbids the replica on %s: %s", n, desc.Format(d))
 		}
 	}
@@ -350,9 +353,9 @@ func forbidden(p *allocator.Policy, ks base.KeyspaceID, rec *metapb.NodeRecord) 
 	return false
 }
 
-// whyNotConverged describes the first node, operation or decision that is not final; "" if there is none.
+// whyNotConverged describes the first node, operation or decision that is not final. It returns "" if there is none.
 func (s *systemTable) whyNotConverged() string {
-	w := s.w
+	w := s.world
 	for _, rec := range s.records {
 		n := w.node(base.NodeID(rec.NodeId))
 		switch {
@@ -383,15 +386,15 @@ func (s *systemTable) whyNotConverged() string {
 	return ""
 }
 
-// removeEmptyNodes removes decommissioned nodes without replicas after a delay, in which earlier decisions end, as in
-// meta/operation.
+// removeEmptyNodes removes the decommissioned nodes that have no replicas left. Like meta/operation, it first waits
+// until earlier decisions of the scheduler, which could still add a replica, have ended.
 func (s *systemTable) removeEmptyNodes() {
 	for _, rec := range s.records {
 		id, since := base.NodeID(rec.NodeId), time.Duration(rec.SinceUnixMicros)*time.Microsecond
 		if rec.State == metapb.NodeState_NODE_STATE_LEAVING &&
-			s.w.now >= since+operation.OperationSettle && s.replicasOn(id) == 0 {
+			s.world.now >= since+operation.OperationSettle && s.replicasOn(id) == 0 {
 			if err := s.applyEvent(id, liveness.Left, "no replicas left"); err != nil {
-				s.w.violate("members", "%s: %v", id, err)
+				s.world.violate("members", "%s: %v", id, err)
 			}
 		}
 	}

@@ -15,9 +15,9 @@ const PlanVersion = 1
 type Plan struct {
 	Version  int
 	Seed     uint64
-	Nodes    int           // total; the first three hold the initial replicas
-	Ranges   int           // used by clients, each in its own keyspace
-	Clients  int           // per range
+	Nodes    int           // number of nodes; the first three hold the initial replicas
+	Ranges   int           // number of initial ranges for clients, each in its own keyspace
+	Clients  int           // number of clients per range
 	Length   time.Duration // duration of the phase with faults, in simulated time
 	Ops      int           // maximum number of client operations
 	Think    time.Duration // mean pause of a client between operations
@@ -30,8 +30,8 @@ type Plan struct {
 	// FailoverAfter is how long ranges wait for a silent leader, once the cluster version is finalized.
 	FailoverAfter time.Duration `json:",omitempty"`
 
-	// SingleReplica starts the clients' ranges with one replica, as in a new cluster. Faults that move a range give it
-	// three.
+	// SingleReplica starts the clients' ranges with one replica, as in a new cluster. A range grows to three replicas
+	// when a fault moves it.
 	SingleReplica bool `json:"Alone,omitempty"`
 
 	// Allocator enables the product's schedulers, which place replicas. The last Spare nodes are not members at first.
@@ -45,7 +45,7 @@ type Plan struct {
 
 	LogKeep int // entries kept in a log; a small number makes snapshots frequent
 
-	// SegmentBytes is the size of a log segment; a small one makes them expire often. The default is 8192.
+	// SegmentBytes is the size of a log segment; small segments are recycled often. The default is 8192.
 	SegmentBytes int `json:",omitempty"`
 	// FinalizeAt is when the nodes begin to learn, one by one, of the cluster version that FailoverAfter needs.
 	FinalizeAt time.Duration `json:",omitempty"`
@@ -60,8 +60,8 @@ type Plan struct {
 type NetworkPlan struct {
 	Delay  time.Duration // minimum, one way
 	Jitter time.Duration // mean of an additional exponential delay
-	// Per million frames. Only Raft and support frames are lost, duplicated and reordered: the other classes use
-	// streams.
+	// These rates are per million frames. Only Raft and support frames are lost, duplicated and reordered: the other
+	// classes use streams.
 	Loss, Duplicate, Reorder int
 }
 

@@ -5,16 +5,17 @@ import (
 	"time"
 )
 
-// queue holds future events, ordered by true time, then by insertion.
+// queue holds future events, ordered by time, then by insertion. The time is the simulation's true time, not the clock
+// of any node.
 type queue struct {
 	events eventHeap
 	seq    uint64
 }
 
 type event struct {
-	at  time.Duration
-	seq uint64
-	run func()
+	time time.Duration
+	seq  uint64
+	run  func()
 }
 
 // put schedules run.
@@ -23,7 +24,7 @@ func (q *queue) put(at time.Duration, run func()) {
 	heap.Push(&q.events, event{at, q.seq, run})
 }
 
-// take removes and returns the next event; false if there is none.
+// take removes and returns the next event. It returns false if the queue is empty.
 func (q *queue) take() (event, bool) {
 	if len(q.events) == 0 {
 		return event{}, false
@@ -36,7 +37,7 @@ type eventHeap []event
 
 func (h eventHeap) Len() int { return len(h) }
 func (h eventHeap) Less(i, j int) bool {
-	return h[i].at < h[j].at || h[i].at == h[j].at && h[i].seq < h[j].seq
+	return h[i].time < h[j].time || h[i].time == h[j].time && h[i].seq < h[j].seq
 }
 func (h eventHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
 

@@ -17,78 +17,78 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// rangeController replaces node/ranges: for each range led here it publishes the descriptor, and takes the next step
-// towards the goal of the range. The product's meta/change decides the steps.
+// rangeController stands in for node/ranges. For each range that this node leads, it publishes the descriptor to the
+// index range, and takes the next step towards the wanted set of replicas. The product's meta/change decides the steps.
 type rangeController struct {
-	p          *process
-	published  map[base.RangeID]uint64 // generation acknowledged by the index
-	busy       map[base.RangeID]bool   // a step is in progress
-	leaderless map[base.RangeID]base.Instant
-	frozen     map[base.RangeID]frozenAt
+	process         *process
+	published       map[base.RangeID]uint64 // generation acknowledged by the index
+	busy            map[base.RangeID]bool   // a step is in progress
+	leaderlessSince map[base.RangeID]base.Instant
+	frozen          map[base.RangeID]frozenAt
 }
 
 const controllerInterval = 300 * time.Millisecond
 
 func newRangeController(p *process) *rangeController {
 	return &rangeController{
-		p:          p,
-		published:  make(map[base.RangeID]uint64),
-		busy:       make(map[base.RangeID]bool),
-		leaderless: make(map[base.RangeID]base.Instant),
-		frozen:     make(map[base.RangeID]frozenAt),
+		process:         p,
+		published:       make(map[base.RangeID]uint64),
+		busy:            make(map[base.RangeID]bool),
+		leaderlessSince: make(map[base.RangeID]base.Instant),
+		frozen:          make(map[base.RangeID]frozenAt),
 	}
 }
 
 // tick reconciles all ranges.
 func (m *rangeController) tick() {
-	for _, r := range slices.Clone(m.p.n.w.ranges) {
+	for _, r := range slices.Clone(m.process.node.world.ranges) {
 		m.reconcile(r)
 		m.checkOrphan(r)
 	}
-	for _, r := range m.p.n.w.subsumed {
+	for _, r := range m.process.node.world.subsumed {
 		m.reconcile(r) // a leader may not know yet that its range was subsumed
 		m.checkOrphan(r)
 	}
-	m.p.later(controllerInterval, m.tick)
+	m.process.later(controllerInterval, m.tick)
 }
 
 // checkOrphan looks up the index entry of a replica that has had no leader for a long time, and removes the replica if
 // it is obsolete.
 func (m *rangeController) checkOrphan(r *rangeInfo) {
-	now := m.p.gateway.now()
-	st, ok := m.p.store.State(r.id)
-	since, waits := m.leaderless[r.id]
+	now := m.process.gateway.now()
+	st, ok := m.process.store.State(r.id)
+	since, wasLeaderless := m.leaderlessSince[r.id]
 	switch {
 	case !ok || st.Leader != 0:
-		delete(m.leaderless, r.id)
+		delete(m.leaderlessSince, r.id)
 		return
-	case !waits:
-		m.leaderless[r.id] = now
+	case !wasLeaderless:
+		m.leaderlessSince[r.id] = now
 		return
 	case now.Sub(since) < ranges.OrphanAfter:
 		return
 	}
-	delete(m.leaderless, r.id)
-	view := m.p.store.View(r.id)
+	delete(m.leaderlessSince, r.id)
+	view := m.process.store.View(r.id)
 	if view == nil {
 		return
 	}
-	indexed := m.p.n.w.indexEntry(view.Descriptor)
-	if change.IsSubsumed(view.Descriptor, m.p.store.LeftNeighbor(view.Descriptor), indexed) {
-		m.p.n.w.count("subsumed replicas removed")
-		m.p.store.RemoveReplica(r.id)
+	indexed := m.process.node.world.indexEntry(view.Descriptor)
+	if change.IsSubsumed(view.Descriptor, m.process.store.LeftNeighbor(view.Descriptor), indexed) {
+		m.process.node.world.count("subsumed replicas removed")
+		m.process.store.RemoveReplica(r.id)
 	}
-	if below, ok := change.Orphaned(view.Descriptor, st.Replica, m.p.n.id, indexed); ok {
-		m.p.n.w.count("orphaned replicas removed")
-		m.p.store.Removed(r.id, st.Replica, below)
+	if below, ok := change.Orphaned(view.Descriptor, st.Replica, m.process.node.id, indexed); ok {
+		m.process.node.world.count("orphaned replicas removed")
+		m.process.store.Removed(r.id, st.Replica, below)
 	}
 }
 
 func (m *rangeController) reconcile(r *rangeInfo) {
-	if m.p.driver == nil || m.busy[r.id] {
+	if m.process.driver == nil || m.busy[r.id] {
 		return
 	}
-	st, ok := m.p.driver.Status(r.id)
+	st, ok := m.process.driver.Status(r.id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		return
 	}
@@ -105,7 +105,7 @@ func (m *rangeController) publish(d *metapb.RangeDescriptor) {
 		return
 	}
 	data, err := proto.Marshal(&kvpb.Command{
-		NowMicros: m.p.gateway.micros(),
+		NowMicros: m.process.gateway.micros(),
 		Body: &kvpb.Command_PublishDescriptor{
 			PublishDescriptor: &kvpb.PublishDescriptor{Key: route.DescriptorKey(d), Descriptor_: d},
 		},
@@ -114,11 +114,11 @@ func (m *rangeController) publish(d *metapb.RangeDescriptor) {
 		panic(err)
 	}
 	c := &call{
-		ks:       index,
+		keyspace: index,
 		key:      route.DescriptorKey(d),
 		write:    true,
 		data:     data,
-		deadline: m.p.gateway.now().Add(base.RequestTimeout),
+		deadline: m.process.gateway.now().Add(base.RequestTimeout),
 	}
 	c.done = func(_ proto.Message, err error) {
 		if err == nil {
@@ -126,17 +126,17 @@ func (m *rangeController) publish(d *metapb.RangeDescriptor) {
 			m.onPublished(c, d)
 		}
 	}
-	m.p.gateway.begin(c)
+	m.process.gateway.begin(c)
 }
 
 // step takes the next step of a replica change, if any.
 func (m *rangeController) step(r *rangeInfo, st *raftgroup.Status) {
-	if len(r.goal.Voters) == 0 && m.p.n.w.sys == nil {
+	if len(r.goal.Voters) == 0 && m.process.node.world.system == nil {
 		return
 	}
 	var step change.Step
 	var done bool
-	if m.p.n.w.sys != nil {
+	if m.process.node.world.system != nil {
 		step, done = m.nextAssignedStep(st)
 	} else {
 		step, done = change.Next(st.Descriptor, m.observe(st), r.goal)
@@ -144,17 +144,17 @@ func (m *rangeController) step(r *rangeInfo, st *raftgroup.Status) {
 	switch {
 	case done:
 	case step.Transfer != 0 && r.shard != nil:
-		m.p.shardOf(r.id).handOver(step.Transfer)
+		m.process.shardOf(r.id).handOver(step.Transfer)
 	case step.Transfer != 0:
-		m.p.n.w.count("leadership transfers")
-		m.p.store.Transfer(st.Range, step.Transfer)
+		m.process.node.world.count("leadership transfers")
+		m.process.store.Transfer(st.Range, step.Transfer)
 	case step.Propose != nil:
 		m.propose(r, st, step)
 	}
 }
 
 func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step change.Step) {
-	w := m.p.n.w
+	w := m.process.node.world
 	cmd, cc, err := apply.Change(st.Descriptor, step.Propose)
 	if err != nil {
 		w.violate("valid replica changes", "%s: %s: %v", st.Range, step.Reason, err)
@@ -165,12 +165,12 @@ func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step chang
 		panic(err)
 	}
 	m.busy[r.id] = true
-	w.tracef("%s %s: %s", m.p.n.id, r.id, step.Reason)
+	w.tracef("%s %s: %s", m.process.node.id, r.id, step.Reason)
 	propose := func(done func(error)) {
-		deadline := m.p.gateway.now().Add(base.RequestTimeout)
-		m.p.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data, Change: cc},
+		deadline := m.process.gateway.now().Add(base.RequestTimeout)
+		m.process.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data, Change: cc},
 			deadline, func(_ proto.Message, err error) {
-				m.p.callbacks = append(m.p.callbacks, func() { done(err) })
+				m.process.callbacks = append(m.process.callbacks, func() { done(err) })
 			})
 	}
 	propose(func(err error) {
@@ -189,15 +189,15 @@ func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step chang
 
 func (m *rangeController) observe(st *raftgroup.Status) change.Observed {
 	seen := change.Observe(st, m.downNodes())
-	if s := m.p.shardOf(st.Range); s != nil {
+	if s := m.process.shardOf(st.Range); s != nil {
 		seen = s.observe(st, seen)
 	}
 	return seen
 }
 
 func (m *rangeController) downNodes() (down []base.NodeID) {
-	for _, n := range m.p.n.w.nodes {
-		if m.p.peers.down[n.i] {
+	for _, n := range m.process.node.world.nodes {
+		if m.process.peers.down[n.index] {
 			down = append(down, n.id)
 		}
 	}

@@ -24,17 +24,17 @@ import (
 // Time limits without faults, in simulated time. An election takes one to two seconds. A replica that is far behind may
 // need a second snapshot after a timeout.
 const (
-	firstLimit   = 20 * time.Second
-	recoverLimit = 60 * time.Second
-	quiesceLimit = 10 * time.Second
+	firstElectionLimit = 20 * time.Second
+	recoverLimit       = 60 * time.Second
+	quiesceLimit       = 10 * time.Second
 	// The longest session TTL is 5 s; a new leader restarts it, and a revocation may be retried.
 	leaseLimit = 30 * time.Second
 )
 
-// allLed reports whether every range has a leader.
-func (w *world) allLed() bool {
+// allHaveLeaders reports whether every range has a leader.
+func (w *world) allHaveLeaders() bool {
 	for _, r := range w.ranges {
-		if l := w.leader(r); l == nil || r.shard != nil && r.shard.entitled(l) == 0 {
+		if l := w.leader(r); l == nil || r.shard != nil && r.shard.servingEpoch(l) == 0 {
 			return false
 		}
 	}
@@ -94,15 +94,15 @@ func (w *world) recover() {
 			continue
 		}
 		for i, n := range w.nodes {
-			if w.sys != nil && !n.process.membership.serves() {
+			if w.system != nil && !n.process.membership.serves() {
 				continue
 			}
 			c := w.newClient(r, w.plan.Clients+1+i)
-			c.to = i
+			c.nodeIndex = i
 			// No workload uses this key.
 			req := &pb.PutRequest{Key: fmt.Appendf(nil, "\xffprobe%d", i), Value: []byte("x")}
 			op := w.doSync(c, req, true)
-			if w.sys != nil && !n.process.membership.serves() {
+			if w.system != nil && !n.process.membership.serves() {
 				continue // the node has left meanwhile
 			}
 			if op == nil || op.Outcome != linearizability.OK {
@@ -111,10 +111,11 @@ func (w *world) recover() {
 		}
 		c := w.newClient(r, w.plan.Clients)
 		for _, req := range r.workload.Final() {
-			c.to = w.servingNode(c.to)
+			c.nodeIndex = w.servingNode(c.nodeIndex)
 			op := w.doSync(c, req, true)
-			if w.sys != nil && !w.nodes[c.to].process.membership.serves() { // the node has left, and refuses requests
-				c.to = w.servingNode(c.to)
+			// The node has left, and refuses requests.
+			if w.system != nil && !w.nodes[c.nodeIndex].process.membership.serves() {
+				c.nodeIndex = w.servingNode(c.nodeIndex)
 				op = w.doSync(c, req, true)
 			}
 			if op == nil || op.Outcome != linearizability.OK {
@@ -134,7 +135,7 @@ func (w *world) noClientLeases() bool {
 			continue
 		}
 		for _, o := range w.ranges {
-			if l := w.leader(o); o.ks == r.ks && (l == nil || !w.rangeWithoutLeases(l, o)) {
+			if l := w.leader(o); o.keyspace == r.keyspace && (l == nil || !w.rangeWithoutLeases(l, o)) {
 				return false
 			}
 		}
@@ -149,7 +150,7 @@ func (w *world) rangeWithoutLeases(l *node, r *rangeInfo) bool {
 		return false
 	}
 	out := &pb.RangeResponse{}
-	d := w.newest(r)
+	d := w.newestDescriptor(r)
 	req := &pb.RangeRequest{Key: d.Start, RangeEnd: d.End}
 	if len(req.Key) == 0 {
 		req.Key = []byte{0}
@@ -181,11 +182,11 @@ func (w *world) quiescent() bool {
 // converged reports whether every range has a leader and exactly the wanted replicas, all up to date.
 func (w *world) converged() bool { return w.whyNotConverged() == "" }
 
-// whyNotConverged describes the first obstacle to convergence; "" if there is none.
+// whyNotConverged describes the first obstacle to convergence. It returns "" if there is none.
 func (w *world) whyNotConverged() string {
 	for _, n := range w.nodes {
 		for i, o := range w.nodes {
-			if p := n.process; p != nil && o.process != nil && i != n.i &&
+			if p := n.process; p != nil && o.process != nil && i != n.index &&
 				(p.peers.down[i] || w.now-p.peers.lastFrame[i] > 2*keepaliveInterval) {
 				return fmt.Sprintf("%s has no connection to %s", n.id, o.id)
 			}
@@ -196,8 +197,8 @@ func (w *world) whyNotConverged() string {
 			return fmt.Sprintf("%s: %s", r.id, what)
 		}
 	}
-	if w.sys != nil {
-		if what := w.sys.whyNotConverged(); what != "" {
+	if w.system != nil {
+		if what := w.system.whyNotConverged(); what != "" {
 			return what
 		}
 	}
@@ -232,7 +233,7 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 	if v := l.process.store.View(r.id); v != nil && (v.Intent != nil || v.Records != nil) {
 		return fmt.Sprintf("unfinished transactions: intent %v, records %v", v.Intent, v.Records)
 	}
-	if w.sys != nil {
+	if w.system != nil {
 		if what := w.policyViolation(r, st.Descriptor); what != "" {
 			return what
 		}
@@ -273,7 +274,7 @@ func (w *world) published(d *metapb.RangeDescriptor) bool { return desc.Equal(w.
 // returned instead.
 func (w *world) indexEntry(d *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	if base.KeyspaceID(d.KeyspaceId) == base.KeyspaceMeta {
-		return w.newest(w.meta)
+		return w.newestDescriptor(w.meta)
 	}
 	l := w.leader(w.meta)
 	if l == nil {
@@ -317,7 +318,7 @@ func (w *world) check() {
 func (w *world) setLogPositions(r *rangeInfo) {
 	for _, op := range r.history.Ops {
 		sum, sent := w.commands[op]
-		place, applied := w.rules.position(r.ks, sum)
+		place, applied := w.rules.position(r.keyspace, sum)
 		switch {
 		case sent && applied:
 			op.Position = place

@@ -2,7 +2,6 @@ package sim
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -17,32 +16,33 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // rules checks the invariants that must always hold. It sees the state of all nodes.
 type rules struct {
-	w              *world
+	world          *world
 	leaders        map[rangeTerm]base.NodeID
 	entries        map[rangeIndex]entrySum
-	sums           map[rangeIndex]uint64
+	checksums      map[rangeIndex]uint64
 	owners         map[rangeReplica]base.NodeID
-	tombstones     map[nodeRange]base.ReplicaID // lower ids must not reappear
+	tombstones     map[nodeRange]base.ReplicaID // lowest replica id that the node may still create
 	replicaChanges map[base.RangeID]replicaChange
 	crashApplied   map[nodeRange]uint64    // applied index of a replica in the last crash image
 	committed      map[base.RangeID]uint64 // highest index that any node has applied
 	puts           map[rangeData]uint64    // index at which each put was applied
 	positions      map[keyspaceData]int64  // position at which each command was last applied
-	// added to an index, gives the position in the keyspace: it continues after splits and merges
+	// offset converts a log index of a range to a position in the write order of its keyspace: position = offset +
+	// index. Splits and merges adjust the offset, so that positions keep increasing.
 	offset map[base.RangeID]int64
 	tiling *tiling
-	// puts that were applied without effect, because the range did not contain their keys or was frozen
+	// refused holds the hashes of writes that a range rejected, because it did not contain their keys or was frozen.
+	// Such a write is retried, and so may appear in a log twice.
 	refused      map[uint64]bool
 	prepared     map[base.RangeID]bool // ranges with a TxnPrepare in their logs
 	logEnds      []rangeIndex          // new ends of the logs that this pass has overwritten
 	leaseHolders map[base.RangeID]base.NodeID
-	leaderless   map[nodeRange]leaselessLeader
+	leaseless    map[nodeRange]leaselessLeader
 }
 
 // rangeData identifies a command by the hash of its bytes.
@@ -53,8 +53,8 @@ type rangeData struct {
 
 // keyspaceData identifies a command of a keyspace by the hash of its bytes.
 type keyspaceData struct {
-	ks  base.KeyspaceID
-	sum uint64
+	keyspace base.KeyspaceID
+	sum      uint64
 }
 
 // position returns the position of an applied command in the write order of its keyspace.
@@ -66,7 +66,7 @@ func (r *rules) position(ks base.KeyspaceID, sum uint64) (int64, bool) {
 // replicaChange is the last change of a range's replicas.
 type replicaChange struct {
 	generation uint64
-	at         time.Duration
+	changedAt  time.Duration
 }
 
 type rangeTerm struct {
@@ -93,10 +93,10 @@ type entrySum struct{ term, sum uint64 }
 
 func newRules(w *world) *rules {
 	return &rules{
-		w:              w,
+		world:          w,
 		leaders:        make(map[rangeTerm]base.NodeID),
 		entries:        make(map[rangeIndex]entrySum),
-		sums:           make(map[rangeIndex]uint64),
+		checksums:      make(map[rangeIndex]uint64),
 		owners:         make(map[rangeReplica]base.NodeID),
 		tombstones:     make(map[nodeRange]base.ReplicaID),
 		replicaChanges: make(map[base.RangeID]replicaChange),
@@ -108,18 +108,18 @@ func newRules(w *world) *rules {
 		refused:        make(map[uint64]bool),
 		prepared:       make(map[base.RangeID]bool),
 		leaseHolders:   make(map[base.RangeID]base.NodeID),
-		leaderless:     make(map[nodeRange]leaselessLeader),
+		leaseless:      make(map[nodeRange]leaselessLeader),
 	}
 }
 
 // onStateChange checks that a term has at most one leader.
 func (r *rules) onStateChange(p *process, c *raftgroup.StateChange) {
-	r.w.discoverRange(c.Descriptor)
+	r.world.discoverRange(c.Descriptor)
 	if !c.Destroyed && c.Replica != 0 {
-		r.claimReplicaID(p.n.id, c.Range, c.Replica)
+		r.claimReplicaID(p.node.id, c.Range, c.Replica)
 	}
 	if g := c.Descriptor.GetGeneration(); g > r.replicaChanges[c.Range].generation {
-		r.replicaChanges[c.Range] = replicaChange{g, r.w.now}
+		r.replicaChanges[c.Range] = replicaChange{g, r.world.now}
 	}
 	if !c.Destroyed && c.Role == raftgroup.Candidate {
 		r.checkVoter(p, c.Range, "campaigns for")
@@ -129,10 +129,10 @@ func (r *rules) onStateChange(p *process, c *raftgroup.StateChange) {
 	}
 	at := rangeTerm{c.Range, c.Term}
 	if old, ok := r.leaders[at]; !ok {
-		r.leaders[at] = p.n.id
-		r.w.count("elections")
-	} else if old != p.n.id {
-		r.w.violate("one leader per term", "%s and %s both lead %s at term %d", old, p.n.id, c.Range, c.Term)
+		r.leaders[at] = p.node.id
+		r.world.count("elections")
+	} else if old != p.node.id {
+		r.world.violate("one leader per term", "%s and %s both lead %s at term %d", old, p.node.id, c.Range, c.Term)
 	}
 	r.checkVoter(p, c.Range, "leads")
 }
@@ -145,8 +145,8 @@ func (r *rules) checkVoter(p *process, id base.RangeID, what string) {
 	}
 	if rep := desc.Replica(st.Descriptor, st.Replica); rep == nil ||
 		rep.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
-		r.w.violate("only voters campaign", "%s %s %s as replica %d, which is not a voter: %s",
-			p.n.id, what, id, st.Replica, desc.Format(st.Descriptor))
+		r.world.violate("only voters campaign", "%s %s %s as replica %d, which is not a voter: %s",
+			p.node.id, what, id, st.Replica, desc.Format(st.Descriptor))
 	}
 }
 
@@ -170,10 +170,11 @@ func (r *rules) checkEffects(p *process, eff *raftgroup.Effects) {
 // checkLogEnds checks that an overwritten log has no old entries after the new ones.
 func (r *rules) checkLogEnds(p *process) {
 	for _, end := range r.logEnds {
-		r.w.count("log ends checked")
+		r.world.count("log ends checked")
 		if _, err := p.eng.Get(keys.RaftLogEntry(end.id, end.index+1)); !errors.Is(err, engine.ErrNotFound) {
-			r.w.violate("logs match", "%s: the log of %s was overwritten up to index %d, but later entries remain: %v",
-				p.n.id, end.id, end.index, err)
+			r.world.violate("logs match",
+				"%s: the log of %s was overwritten up to index %d, but later entries remain: %v",
+				p.node.id, end.id, end.index, err)
 		}
 	}
 	r.logEnds = r.logEnds[:0]
@@ -184,18 +185,18 @@ func (r *rules) checkLogEnds(p *process) {
 func (r *rules) checkFreshRead(p *process, id base.RangeID) func() {
 	committed := r.committed[id]
 	return func() {
-		r.w.count("linearizable reads checked")
+		r.world.count("linearizable reads checked")
 		if v := p.store.View(id); v != nil && v.AppliedIndex < committed {
-			r.w.violate("reads are linearizable",
+			r.world.violate("reads are linearizable",
 				"%s served a read of %s at index %d, but index %d was committed before the read began",
-				p.n.id, id, v.AppliedIndex, committed)
+				p.node.id, id, v.AppliedIndex, committed)
 		}
 	}
 }
 
 // checkReplicaID checks that a replica id belongs to one node, and is not reused after the replica was destroyed.
 func (r *rules) checkReplicaID(p *process, a *raftgroup.Append) {
-	key := nodeRange{p.n.id, a.Range}
+	key := nodeRange{p.node.id, a.Range}
 	if a.Destroy != 0 {
 		r.tombstones[key] = max(r.tombstones[key], a.Destroy)
 		return
@@ -203,24 +204,24 @@ func (r *rules) checkReplicaID(p *process, a *raftgroup.Append) {
 	if a.ReplicaID == 0 {
 		return
 	}
-	r.claimReplicaID(p.n.id, a.Range, a.ReplicaID)
+	r.claimReplicaID(p.node.id, a.Range, a.ReplicaID)
 	if a.ReplicaID < r.tombstones[key] {
-		r.w.violate("replica ids are not reused",
+		r.world.violate("replica ids are not reused",
 			"%s created replica %d of %s, but the tombstone there forbids ids below %d",
-			p.n.id, a.ReplicaID, a.Range, r.tombstones[key])
+			p.node.id, a.ReplicaID, a.Range, r.tombstones[key])
 	}
 }
 
 // checkSplitReplica checks that a split does not create a replica whose id has a tombstone on the node.
 func (r *rules) checkSplitReplica(p *process, id base.RangeID, replica uint64) {
-	r.w.count("replicas created by splits")
+	r.world.count("replicas created by splits")
 	if _, err := p.eng.Get(keys.RaftReplicaID(id)); err == nil {
-		r.w.count("split replicas that had received messages before")
+		r.world.count("split replicas that had received messages before")
 	}
 	if raw, err := p.eng.Get(keys.RaftTombstone(id)); err == nil && be64(raw) > replica {
-		r.w.violate("replica ids are not reused",
+		r.world.violate("replica ids are not reused",
 			"%s created replica %d of %s by a split, but the tombstone there forbids ids below %d",
-			p.n.id, replica, id, be64(raw))
+			p.node.id, replica, id, be64(raw))
 	}
 }
 
@@ -232,29 +233,29 @@ func (r *rules) checkSplitHardState(p *process, id base.RangeID, raw []byte) {
 		return
 	}
 	if after.GetTerm() < before.GetTerm() {
-		r.w.violate("terms are monotonic", "a split decreased the term of %s on %s from %d to %d",
-			id, p.n.id, before.GetTerm(), after.GetTerm())
+		r.world.violate("terms are monotonic", "a split decreased the term of %s on %s from %d to %d",
+			id, p.node.id, before.GetTerm(), after.GetTerm())
 	}
 }
 
 func (r *rules) claimReplicaID(n base.NodeID, id base.RangeID, replica base.ReplicaID) {
 	k := rangeReplica{id, replica}
 	if owner, ok := r.owners[k]; ok && owner != n {
-		r.w.violate("replica ids are not reused", "replica %d of %s is on %s, but was on %s", replica, id, n, owner)
+		r.world.violate("replica ids are not reused", "replica %d of %s is on %s, but was on %s", replica, id, n, owner)
 	}
 	r.owners[k] = n
 }
 
 // checkMessage checks that a response refers only to durable state.
 func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
-	d, ok := p.n.disk.(*mapDisk)
+	d, ok := p.node.disk.(*mapDisk)
 	if m.Raft == nil || !ok {
 		return
 	}
 	if raw, err := d.eng.Synced(keys.RaftReplicaID(m.Range)); (err != nil || be64(raw) != uint64(m.FromReplica)) &&
 		!r.createdBySplit(d.eng, m) {
-		r.w.violate("durable before sent", "%s sends %s for %s as replica %d, but the id on disk is %x",
-			p.n.id, m.Raft.GetType(), m.Range, m.FromReplica, raw)
+		r.world.violate("durable before sent", "%s sends %s for %s as replica %d, but the id on disk is %x",
+			p.node.id, m.Raft.GetType(), m.Range, m.FromReplica, raw)
 	}
 	if m.Raft.GetReject() || m.Raft.GetType() == raftpb.MsgAppResp && m.Raft.GetIndex() <= apply.InitialIndex {
 		return // the log of a new range begins after this index
@@ -263,23 +264,23 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	if t != raftpb.MsgAppResp && t != raftpb.MsgVoteResp {
 		return
 	}
-	r.w.count("responses checked against the disk")
+	r.world.count("responses checked against the disk")
 	hard := &raftpb.HardState{}
 	if raw, err := d.eng.Synced(keys.RaftHardState(m.Range)); err == nil {
 		if err := proto.Unmarshal(raw, hard); err != nil {
-			r.w.violate("durable before sent", "%s: HardState of %s: %v", p.n.id, m.Range, err)
+			r.world.violate("durable before sent", "%s: HardState of %s: %v", p.node.id, m.Range, err)
 		}
 	}
 	switch {
 	case hard.GetTerm() < m.Raft.GetTerm():
-		r.w.violate("durable before sent", "%s sends %s of term %d for %s, but the term on disk is %d",
-			p.n.id, t, m.Raft.GetTerm(), m.Range, hard.GetTerm())
+		r.world.violate("durable before sent", "%s sends %s of term %d for %s, but the term on disk is %d",
+			p.node.id, t, m.Raft.GetTerm(), m.Range, hard.GetTerm())
 	case t == raftpb.MsgVoteResp && hard.GetTerm() == m.Raft.GetTerm() && hard.GetVote() != m.Raft.GetTo():
-		r.w.violate("durable before sent", "%s votes for %d at term %d of %s, but the vote on disk is %d",
-			p.n.id, m.Raft.GetTo(), hard.GetTerm(), m.Range, hard.GetVote())
+		r.world.violate("durable before sent", "%s votes for %d at term %d of %s, but the vote on disk is %d",
+			p.node.id, m.Raft.GetTo(), hard.GetTerm(), m.Range, hard.GetVote())
 	case t == raftpb.MsgAppResp && !d.holds(m.Range, m.Raft.GetIndex(), 0):
-		r.w.violate("durable before sent", "%s acknowledges entries of %s up to index %d, which is not on disk",
-			p.n.id, m.Range, m.Raft.GetIndex())
+		r.world.violate("durable before sent", "%s acknowledges entries of %s up to index %d, which is not on disk",
+			p.node.id, m.Range, m.Raft.GetIndex())
 	}
 }
 
@@ -291,7 +292,7 @@ func (r *rules) createdBySplit(eng *engine.Mem, m *raftgroup.Message) bool {
 }
 
 // holds reports whether a log entry would survive a crash now. If term is not 0, the entry must have that term.
-// Truncated entries count.
+// An entry that was durably truncated counts as surviving.
 func (d *mapDisk) holds(id base.RangeID, index, term uint64) bool {
 	if raw, err := d.eng.Synced(keys.RaftTruncated(id)); index == 0 ||
 		err == nil && len(raw) >= 8 && be64(raw) >= index {
@@ -318,19 +319,19 @@ func (r *rules) checkApply(p *process, a *raftgroup.Apply) {
 	for _, e := range a.Entries {
 		at := rangeIndex{a.Range, e.GetIndex()}
 		sum := entrySum{e.GetTerm(), xxhash.Sum64(e.GetData())}
-		r.w.note(noteApply, uint64(p.n.id), uint64(a.Range), e.GetIndex(), sum.term, sum.sum)
+		r.world.note(noteApply, uint64(p.node.id), uint64(a.Range), e.GetIndex(), sum.term, sum.sum)
 		if old, ok := r.entries[at]; !ok {
 			r.entries[at] = sum
 			r.committed[a.Range] = max(r.committed[a.Range], at.index)
 			r.checkQuorumDurable(p, a.Range, e)
 			r.checkAppliedOnce(a.Range, e)
 		} else if old != sum {
-			r.w.violate("logs match",
+			r.world.violate("logs match",
 				"%s applies at index %d of %s an entry of term %d that differs from another replica's, of term %d",
-				p.n.id, at.index, a.Range, sum.term, old.term)
+				p.node.id, at.index, a.Range, sum.term, old.term)
 		}
 	}
-	r.w.result.Seen["entries applied"] += len(a.Entries)
+	r.world.result.Seen["entries applied"] += len(a.Entries)
 }
 
 // checkAppliedOnce checks that a retry does not apply a put twice. Puts have unique values; deletions and compactions
@@ -341,22 +342,24 @@ func (r *rules) checkAppliedOnce(id base.RangeID, e *raftpb.Entry) {
 	}
 	commands := raftgroup.DecodeCommands(nil, e.GetData())
 	if len(commands) > 1 {
-		r.w.count("entries with several commands")
+		r.world.count("entries with several commands")
 	}
 	for i, c := range commands {
 		r.recordCommand(id, e, int64(i), c.Data)
 	}
 }
 
-// positionsPerEntry leaves a position for each command of an entry.
+// positionsPerEntry is the number of positions reserved for each log entry, so that each of its commands has a distinct
+// position.
 const positionsPerEntry = 1 << 12
 
 // recordCommand records the n-th command of an entry.
 func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command []byte) {
 	at := rangeData{id, xxhash.Sum64(command)}
-	in := keyspaceData{r.w.byID[id].ks, at.sum}
+	keyspaceKey := keyspaceData{r.world.byID[id].keyspace, at.sum}
 	place := r.offset[id] + int64(e.GetIndex())
-	r.positions[in] = max(place*positionsPerEntry+n, r.positions[in]) // an earlier one was applied without effect
+	// If a command is in the log several times, only the last occurrence had an effect.
+	r.positions[keyspaceKey] = max(place*positionsPerEntry+n, r.positions[keyspaceKey])
 	cmd := &kvpb.Command{}
 	if proto.Unmarshal(command, cmd) != nil {
 		return
@@ -376,7 +379,7 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 		return
 	}
 	if first, ok := r.puts[at]; ok && !r.refused[at.sum] {
-		r.w.violate("proposals applied once", "%s applied a put at index %d, and again at index %d",
+		r.world.violate("proposals applied once", "%s applied a put at index %d, and again at index %d",
 			id, first, e.GetIndex())
 	}
 	r.puts[at] = e.GetIndex()
@@ -386,7 +389,7 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 const stableFor = 2 * time.Second
 
 func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry) {
-	if m := r.replicaChanges[id]; m.generation > 1 && r.w.now-m.at < stableFor || r.w.merged[id] {
+	if m := r.replicaChanges[id]; m.generation > 1 && r.world.now-m.changedAt < stableFor || r.world.merged[id] {
 		return // the log of a subsumed range may be deleted
 	}
 	st, ok := p.driver.Status(id)
@@ -400,7 +403,7 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 			continue
 		}
 		voters++
-		n := r.w.node(base.NodeID(rep.NodeId))
+		n := r.world.node(base.NodeID(rep.NodeId))
 		if n == nil {
 			return
 		}
@@ -412,11 +415,11 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 			have++
 		}
 	}
-	r.w.count("commits checked against the disks")
+	r.world.count("commits checked against the disks")
 	if have <= voters/2 {
-		r.w.violate("committed entries are durable",
+		r.world.violate("committed entries are durable",
 			"%s applies entry %d/%d of %s, but only %d of %d voters have it on disk",
-			p.n.id, e.GetTerm(), e.GetIndex(), id, have, voters)
+			p.node.id, e.GetTerm(), e.GetIndex(), id, have, voters)
 	}
 }
 
@@ -429,7 +432,7 @@ func (r *rules) checkReplicas(p *process) {
 	for _, id := range p.store.Ranges() {
 		v := p.store.View(id)
 		if mix(v.AppliedIndex^uint64(id)<<32)%sumEvery == 0 {
-			r.compare(p.n, p.eng, id)
+			r.compare(p.node, p.eng, id)
 		}
 	}
 }
@@ -438,149 +441,24 @@ func (r *rules) checkReplicas(p *process) {
 func (r *rules) compare(n *node, reader engine.Reader, id base.RangeID) {
 	v, err := apply.ReadView(reader, id)
 	if err != nil {
-		r.w.violate("replicas are identical", "%s: read %s: %v", n.id, id, err)
+		r.world.violate("replicas are identical", "%s: read %s: %v", n.id, id, err)
 		return
 	}
 	sum, err := apply.Checksum(reader, &v)
 	if err != nil {
-		r.w.violate("replicas are identical", "%s: checksum of %s: %v", n.id, id, err)
+		r.world.violate("replicas are identical", "%s: checksum of %s: %v", n.id, id, err)
 		return
 	}
 	at := rangeIndex{id, v.AppliedIndex}
-	r.w.note(noteChecksum, uint64(n.id), uint64(id), v.AppliedIndex, sum)
-	if want, ok := r.sums[at]; !ok {
-		r.sums[at] = sum
+	r.world.note(noteChecksum, uint64(n.id), uint64(id), v.AppliedIndex, sum)
+	if want, ok := r.checksums[at]; !ok {
+		r.checksums[at] = sum
 	} else if want != sum {
-		r.w.violate("replicas are identical", "%s: checksum at index %d of %s differs from another replica's",
+		r.world.violate("replicas are identical", "%s: checksum at index %d of %s differs from another replica's",
 			n.id, v.AppliedIndex, id)
 	} else {
-		r.w.count("checksums compared")
+		r.world.count("checksums compared")
 	}
-}
-
-// checkCrashImage checks the data that remains after a crash.
-func (r *rules) checkCrashImage(n *node) {
-	d, ok := n.disk.(*mapDisk)
-	if !ok {
-		return
-	}
-	r.w.count("crash images checked")
-	for _, info := range r.w.ranges {
-		delete(r.crashApplied, nodeRange{n.id, info.id})
-	}
-	tails, err := store.ReadTails(d.eng)
-	if err != nil {
-		r.w.violate("crash image is valid", "%s: %v", n.id, err)
-		return
-	}
-	defer tails.Close()
-	for _, info := range r.w.ranges {
-		if err := r.checkReplicaImage(n, d.eng, tails, info.id); err != nil {
-			r.w.violate("crash image is valid", "%s: %s: %v", n.id, info.id, err)
-		}
-	}
-}
-
-// checkRestart checks that a process has loaded the state in the crash image, and that everything applied is committed.
-func (r *rules) checkRestart(p *process) {
-	for _, id := range p.store.Ranges() {
-		st, ok := p.driver.Status(id)
-		if !ok || st.Replica == 0 {
-			continue
-		}
-		r.claimReplicaID(p.n.id, id, st.Replica)
-		left := r.crashApplied[nodeRange{p.n.id, id}]
-		if st.Applied < left || st.Commit < st.Applied {
-			r.w.violate("commit index is monotonic",
-				"%s starts %s with applied index %d and commit index %d, but the crash image has applied index %d",
-				p.n.id, id, st.Applied, st.Commit, left)
-		}
-	}
-}
-
-// checkReplicaImage checks that the log begins at or before the applied index, ends at or after it, has no gap, and has
-// terms that never decrease or exceed the term of the HardState; and that the state matches its applied index.
-func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, tails *store.Tails, id base.RangeID) error {
-	if _, err := eng.Get(keys.RaftReplicaID(id)); errors.Is(err, engine.ErrNotFound) {
-		if _, err := eng.Get(keys.RangeDescriptor(id)); !errors.Is(err, engine.ErrNotFound) {
-			return errors.New("range state without a replica id")
-		}
-		return nil
-	}
-	v, err := apply.ReadView(eng, id)
-	if _, missing := eng.Get(keys.RangeDescriptor(id)); errors.Is(missing, engine.ErrNotFound) {
-		return nil // uninitialized: it waits for its first snapshot
-	}
-	if err != nil {
-		return err
-	}
-	r.crashApplied[nodeRange{n.id, id}] = v.AppliedIndex
-	last, err := checkLog(eng, tails, id)
-	if err != nil {
-		return err
-	}
-	if last.commit > last.index {
-		return fmt.Errorf("the log ends at index %d, before the commit index %d", last.index, last.commit)
-	}
-	if last.truncated > v.AppliedIndex || v.AppliedIndex > last.index {
-		return fmt.Errorf("applied index %[3]d is outside of the log (%[1]d, %[2]d]",
-			last.truncated, last.index, v.AppliedIndex)
-	}
-	if _, ok := r.sums[rangeIndex{id, v.AppliedIndex}]; ok {
-		r.compare(n, eng, id)
-	}
-	return nil
-}
-
-type logEnd struct{ truncated, index, commit uint64 }
-
-func checkLog(eng *engine.Mem, tails *store.Tails, id base.RangeID) (logEnd, error) {
-	raw, err := eng.Get(keys.RaftTruncated(id))
-	if err != nil || len(raw) < 16 {
-		return logEnd{}, fmt.Errorf("invalid truncated state %x: %w", raw, err)
-	}
-	end := logEnd{truncated: be64(raw), index: be64(raw)}
-	term := be64(raw[8:])
-	hard := &raftpb.HardState{}
-	switch raw, err = eng.Get(keys.RaftHardState(id)); {
-	case errors.Is(err, engine.ErrNotFound) && end.truncated == apply.InitialIndex:
-		hard.Term, hard.Commit = new(term), new(end.truncated) // a range created by a split has no log at first
-	case err != nil:
-		return end, fmt.Errorf("HardState: %w", err)
-	}
-	if err := proto.Unmarshal(raw, hard); err != nil && len(raw) > 0 {
-		return end, fmt.Errorf("HardState: %w", err)
-	}
-	end.commit = hard.GetCommit()
-	entries, err := storedEntries(eng, tails, id)
-	for _, e := range entries {
-		if e.GetIndex() != end.index+1 || e.GetTerm() < term || e.GetTerm() > hard.GetTerm() {
-			return end, fmt.Errorf("entry %d/%d follows entry %d/%d, with term %d in the HardState",
-				e.GetTerm(), e.GetIndex(), term, end.index, hard.GetTerm())
-		}
-		end.index, term = e.GetIndex(), e.GetTerm()
-	}
-	return end, err
-}
-
-// storedEntries returns a range's entries in the engine, followed by those in the log segments.
-func storedEntries(eng *engine.Mem, tails *store.Tails, id base.RangeID) (entries []*raftpb.Entry, err error) {
-	span := keys.RaftLogSpan(id)
-	it, err := eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-	for ok := it.First(); ok; ok = it.Next() {
-		e := &raftpb.Entry{}
-		raw, err := it.Value()
-		if err = errors.Join(err, proto.Unmarshal(raw, e)); err != nil {
-			return nil, err
-		}
-		entries = append(entries, e)
-	}
-	tail, err := tails.Entries(id)
-	return append(entries, tail...), errors.Join(err, it.Error())
 }
 
 // sortedKeys returns the sorted keys of a map. Runs must not depend on the iteration order of maps.

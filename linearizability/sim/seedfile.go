@@ -10,7 +10,7 @@ import (
 
 // SeedFile is a plan that failed once, kept for replay.
 type SeedFile struct {
-	// Found describes the bug, Fixed the fix.
+	// Found describes the bug that the plan revealed, and Fixed describes how it was fixed.
 	Found, Fixed string
 	// Checker is the check that reported the violation, by its name at that time.
 	Checker string

@@ -34,7 +34,7 @@ func TestSeedFilesPass(t *testing.T) {
 			if f.Fixed == "" || f.Found == "" {
 				t.Error("Found or Fixed is empty")
 			}
-			passes(t, f.Plan)
+			checkPasses(t, f.Plan)
 		})
 	}
 	if skipped > 0 {
@@ -56,7 +56,8 @@ func TestSeedFileRoundTrip(t *testing.T) {
 }
 
 func TestReadSeedFileRejectsInvalidFiles(t *testing.T) {
-	good := `{"Found":"x","Plan":{"Version":1,"Nodes":3,"Ranges":1,"Clients":1,"Length":1,"Think":1,"Workload":["set"]}}`
+	good := `{"Found":"x",` +
+		`"Plan":{"Version":1,"Nodes":3,"Ranges":1,"Clients":1,"Length":1,"Think":1,"Workload":["set"]}}`
 	if _, err := decodeSeedFile([]byte(good)); err != nil {
 		t.Fatal(err)
 	}

@@ -33,18 +33,18 @@ var shardKinds = []kind{
 	{"copy-fails", shardClass, "move a shard, and let new copies fail halfway",
 		drawOutage, func(in *injector, f *Fault) (func(), bool) {
 			in.scatter(in.shardRange(f))
-			in.w.copyFailures++
-			return func() { in.w.copyFailures-- }, true
+			in.world.copyFailures++
+			return func() { in.world.copyFailures-- }, true
 		}},
 	{"replication-cut", shardClass, "cut the replication of a database, but not its node",
 		drawOutage, nodeFault(func(_ *injector, n *node, _ *Fault) func() {
-			n.cuts++
-			return func() { n.cuts-- }
+			n.replicationCuts++
+			return func() { n.replicationCuts-- }
 		})},
 	{"hand-over", shardClass, "hand a shard over to any replica", drawOutage,
 		func(in *injector, f *Fault) (func(), bool) {
 			r := in.shardRange(f)
-			l, replicas := in.w.leader(r), r.shard.descriptor().Replicas
+			l, replicas := in.world.leader(r), r.shard.descriptor().Replicas
 			to := replicas[in.rand.Int63n(int64(len(replicas)))]
 			if l == nil || base.NodeID(to.NodeId) == l.id {
 				return nil, false
@@ -69,15 +69,15 @@ func drawShards(r *base.Rand, p *Plan, only Only) {
 		if f := &p.Faults[i]; r.Int63n(2) == 0 {
 			f.Range = p.Ranges + int(r.Int63n(int64(len(p.Shards))))
 		} else if f.Range == p.Ranges {
-			f.Range += len(p.Shards) // the index
+			f.Range += len(p.Shards) // keep targeting the index range, which now follows the shards
 		}
 	}
-	if !only.allows(shardClass) || len(p.Faults)+len(only.Classes) == 0 { // keep plans without faults
+	if !only.allows(shardClass) || len(p.Faults)+len(only.Classes) == 0 { // a fault-free plan stays fault-free
 		return
 	}
 	var at time.Duration
 	for i := range r.Int63n(20) {
-		// half of them hit the recovery from the previous one
+		// Half of the faults closely follow the previous fault, so that they interrupt the recovery from it.
 		if at += exponential(r, 300*time.Millisecond); i == 0 || r.Int63n(2) == 0 {
 			at = between(r, 0, p.Length)
 		}
@@ -90,21 +90,21 @@ func drawShards(r *base.Rand, p *Plan, only Only) {
 
 // drawOutage draws a fault that is often shorter than a lease.
 func drawOutage(r *base.Rand, p *Plan, f *Fault) {
-	someNode(r, p, f)
+	drawTarget(r, p, f)
 	f.Range = p.Ranges + int(r.Int63n(int64(len(p.Shards))))
 	f.For = between(r, time.Millisecond,
 		[]time.Duration{100 * time.Millisecond, time.Second, 5 * time.Second}[r.Int63n(3)])
 }
 
 func (in *injector) shardRange(f *Fault) *rangeInfo {
-	return in.w.byID[in.w.shards[f.Range%len(in.w.shards)].id]
+	return in.world.byID[in.world.shards[f.Range%len(in.world.shards)].id]
 }
 
 // agentFault hits a machine on which both the node and its agent run.
 func agentFault(begin func(*node) func()) func(*injector, *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
 		n := in.node(f)
-		if !in.w.plan.Agents || n == nil || n.db == nil || n.process == nil {
+		if !in.world.plan.Agents || n == nil || n.database == nil || n.process == nil {
 			return nil, false
 		}
 		return begin(n), true
@@ -112,45 +112,47 @@ func agentFault(begin func(*node) func()) func(*injector, *Fault) (func(), bool)
 }
 
 func pauseAgent(n *node) (resume func()) {
-	db := n.db
+	db := n.database
 	db.pauses++
 	return func() {
 		db.pauses--
-		frozen := db.frozen
-		db.frozen = nil
+		frozen := db.deferredEvents
+		db.deferredEvents = nil
 		for _, f := range frozen {
 			db.do(f)
 		}
 	}
 }
 
-// damageCopies stops a database, and changes the copies of those shards that must survive it.
+// damageCopies returns a fault that stops a database, and replaces its copies by the results of damage. It damages a
+// copy only if the other voters are intact and form a quorum, so that the shard is required to survive.
 func damageCopies(damage func(*injector, *shardInfo, *node) (shardDisk, bool)) func(*injector, *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (end func(), fired bool) {
 		n := in.node(f)
-		for _, s := range in.w.shards {
+		for _, s := range in.world.shards {
 			if n == nil || !n.disks[s.number].exists ||
-				!s.otherVoters(n, func(d *shardDisk) bool { return d.exists && !d.partial }) {
+				!s.otherVotersSatisfy(n, func(d *shardDisk) bool { return d.exists && !d.partial }) {
 				continue
 			}
 			d, ok := damage(in, s, n)
 			if !ok {
 				continue
 			}
-			if end = n.startDatabase; !in.w.plan.Agents {
+			if end = n.startDatabase; !in.world.plan.Agents {
 				n.crash(0)
 				end = func() { restart(n) }
 			}
 			n.killDatabase()
-			in.w.tracef("%s %s shard: the copy falls back to %v", n.id, s.id, d.log.position())
+			in.world.tracef("%s %s shard: the copy falls back to %v", n.id, s.id, d.log.position())
 			n.disks[s.number], s.accepted[n] = d, d.epoch
 		}
 		return end, end != nil
 	}
 }
 
-// rollBack returns an earlier state of a copy. Cairn cannot detect that, so its guarantees hold only if the other
-// voters have what the copy forgets.
+// rollBack returns an earlier state of a copy, as if it were restored from a backup. Cairn cannot detect a rollback, so
+// its guarantees hold only if the other voters have everything that the copy forgets. The second result reports whether
+// they do.
 func rollBack(in *injector, s *shardInfo, n *node) (shardDisk, bool) {
 	own := &n.disks[s.number]
 	if own.synced == 0 {
@@ -158,15 +160,17 @@ func rollBack(in *injector, s *shardInfo, n *node) (shardDisk, bool) {
 	}
 	log := slices.Clip(own.log[:in.rand.Int63n(int64(own.synced))])
 	return shardDisk{exists: true, epoch: log.position().Epoch, log: log, synced: len(log)},
-		s.otherVoters(n, func(d *shardDisk) bool { return d.epoch >= own.epoch && d.log[:d.synced].hasPrefix(own.log) })
+		s.otherVotersSatisfy(n, func(d *shardDisk) bool {
+			return d.epoch >= own.epoch && d.log[:d.synced].hasPrefix(own.log)
+		})
 }
 
-// otherVoters reports whether the voters on other nodes are a quorum, and all of their copies meet a condition.
-func (s *shardInfo) otherVoters(n *node, ok func(*shardDisk) bool) bool {
+// otherVotersSatisfy reports whether the voters on other nodes are a quorum, and all of their copies meet a condition.
+func (s *shardInfo) otherVotersSatisfy(n *node, ok func(*shardDisk) bool) bool {
 	var current, former int
 	for _, r := range s.descriptor().Replicas {
 		inNew, inOld := desc.Votes(r.Role)
-		other := s.w.node(base.NodeID(r.NodeId))
+		other := s.world.node(base.NodeID(r.NodeId))
 		if other == n {
 			continue
 		}

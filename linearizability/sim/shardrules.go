@@ -21,18 +21,18 @@ const (
 
 // shardInfo checks the guarantees of one shard.
 type shardInfo struct {
-	w        *world
-	id       base.RangeID
-	number   uint32
-	elected  uint64   // highest term with a leader, which is also its epoch
-	acked    shardLog // longest log that a response to a client rests on
-	written  map[leadership.Position]bool
-	accepted map[*node]uint64 // highest epoch, since the node's disk was last lost
+	world       *world
+	id          base.RangeID
+	number      uint32
+	electedTerm uint64   // highest term that had a leader; terms equal epochs here
+	acked       shardLog // longest log whose writes were acknowledged or visible to clients
+	written     map[leadership.Position]bool
+	accepted    map[*node]uint64 // highest epoch that each node has accepted since it last lost its disk
 }
 
 func (w *world) addShard(workload string) {
 	s := &shardInfo{
-		w:        w,
+		world:    w,
 		id:       firstShardRange + base.RangeID(len(w.shards)),
 		number:   uint32(len(w.shards)),
 		written:  map[leadership.Position]bool{},
@@ -43,15 +43,15 @@ func (w *world) addShard(workload string) {
 	w.shards = append(w.shards, s)
 }
 
-func (s *shardInfo) descriptor() *metapb.RangeDescriptor { return s.w.rules.tiling.committed[s.id] }
+func (s *shardInfo) descriptor() *metapb.RangeDescriptor { return s.world.rules.tiling.committed[s.id] }
 
 func (l shardLog) hasPrefix(o shardLog) bool { return len(l) >= len(o) && slices.Equal(l[:len(o)], o) }
 
-// entitled returns the epoch at which the copy of a node may serve now, or 0. The right of a dead agent counts, because
-// its database may live.
-func (s *shardInfo) entitled(n *node) uint64 {
-	if s.w.plan.Agents {
-		if epoch := n.rights[1+s.number].Load(); n.rights.Holds(s.number, epoch, uint64(n.clock.read(s.w.now))) {
+// servingEpoch returns the epoch at which the copy on a node may serve now, or 0. A right to serve counts even if the
+// agent has died, because a real database may outlive its agent.
+func (s *shardInfo) servingEpoch(n *node) uint64 {
+	if s.world.plan.Agents {
+		if epoch := n.rights[1+s.number].Load(); n.rights.Holds(s.number, epoch, uint64(n.clock.read(s.world.now))) {
 			return epoch
 		}
 	} else if p := n.process; p != nil && !p.crashed {
@@ -63,27 +63,28 @@ func (s *shardInfo) entitled(n *node) uint64 {
 }
 
 func (s *shardInfo) onElected(term uint64) {
-	s.elected = max(s.elected, term)
-	for _, n := range s.w.nodes {
-		s.checkEntitled(n)
+	s.electedTerm = max(s.electedTerm, term)
+	for _, n := range s.world.nodes {
+		s.checkRightEnded(n)
 	}
 }
 
-// checkEntitled checks that a right ends before the next election, not only before the next leader serves.
-func (s *shardInfo) checkEntitled(n *node) {
-	if epoch := s.entitled(n); epoch != 0 && epoch < s.elected {
-		s.w.violate(ruleOneLeader, "%s: %s may serve at epoch %d after the election of term %d",
-			s.id, n.id, epoch, s.elected)
+// checkRightEnded checks that a node's right to serve has ended by the time that a later leader is elected. This is
+// stricter than requiring it to end before that leader serves.
+func (s *shardInfo) checkRightEnded(n *node) {
+	if epoch := s.servingEpoch(n); epoch != 0 && epoch < s.electedTerm {
+		s.world.violate(ruleOneLeader, "%s: %s may serve at epoch %d after the election of term %d",
+			s.id, n.id, epoch, s.electedTerm)
 	}
 }
 
 func (s *shardInfo) checkServing(c *shardCopy) {
-	if last := s.descriptor().ShardLeader; c.epoch < s.elected || c.epoch == last.GetEpoch() && last.Closed {
-		s.w.violate(ruleOneLeader, "%s: %s serves at epoch %d, which has ended", s.id, c.db.n.id, c.epoch)
+	if last := s.descriptor().ShardLeader; c.epoch < s.electedTerm || c.epoch == last.GetEpoch() && last.Closed {
+		s.world.violate(ruleOneLeader, "%s: %s serves at epoch %d, which has ended", s.id, c.database.node.id, c.epoch)
 	}
 	if !c.log.hasPrefix(s.acked) {
-		s.w.violate(ruleNoLoss, "%s: %s serves at epoch %d without the writes up to %v",
-			s.id, c.db.n.id, c.epoch, s.acked.position())
+		s.world.violate(ruleNoLoss, "%s: %s serves at epoch %d without the writes up to %v",
+			s.id, c.database.node.id, c.epoch, s.acked.position())
 	}
 }
 
@@ -94,20 +95,21 @@ func (s *shardInfo) onAcknowledged(log shardLog) {
 		s.acked = log
 		s.checkQuorums()
 	default:
-		s.w.violate(ruleNoLoss, "%s: clients have seen diverging logs, up to %v and %v",
+		s.world.violate(ruleNoLoss, "%s: clients have seen diverging logs, up to %v and %v",
 			s.id, s.acked.position(), log.position())
 	}
 }
 
 func (s *shardInfo) onAccepted(c *shardCopy, epoch uint64) {
-	s.accepted[c.db.n] = max(s.accepted[c.db.n], epoch)
+	s.accepted[c.database.node] = max(s.accepted[c.database.node], epoch)
 }
 
-// checkHeld checks that an answer to Fence does not outrank a write which the copy lacks.
+// checkHeld checks a copy's answer to Fence. A copy that reports a position at or after the last acknowledged write
+// must have all acknowledged writes.
 func (s *shardInfo) checkHeld(c *shardCopy, h leadership.Held) {
 	if h.Whole && h.Position.Compare(s.acked.position()) >= 0 && !c.log.hasPrefix(s.acked) {
-		s.w.violate(ruleNoLoss, "%s: %s reports %v, but lacks the writes up to %v",
-			s.id, c.db.n.id, h.Position, s.acked.position())
+		s.world.violate(ruleNoLoss, "%s: %s reports %v, but lacks the writes up to %v",
+			s.id, c.database.node.id, h.Position, s.acked.position())
 	}
 }
 
@@ -115,7 +117,7 @@ func (s *shardInfo) checkHeld(c *shardCopy, h leadership.Held) {
 func (s *shardInfo) checkAppend(c *shardCopy) {
 	at := c.log.position()
 	if s.written[at] {
-		s.w.violate(ruleNoLoss, "%s: %s writes a second record at %v", s.id, c.db.n.id, at)
+		s.world.violate(ruleNoLoss, "%s: %s writes a second record at %v", s.id, c.database.node.id, at)
 	}
 	s.written[at] = true
 	s.checkStored(c, at.Epoch)
@@ -123,20 +125,23 @@ func (s *shardInfo) checkAppend(c *shardCopy) {
 
 // checkStored checks a copy that has started, or stored data from the leader of an epoch.
 func (s *shardInfo) checkStored(c *shardCopy, epoch uint64) {
-	if accepted := s.accepted[c.db.n]; min(epoch, c.epoch) < accepted {
-		s.w.violate(ruleFence, "%s: %s has accepted epoch %d, but does not refuse epoch %d",
-			s.id, c.db.n.id, accepted, min(epoch, c.epoch))
+	if accepted := s.accepted[c.database.node]; min(epoch, c.epoch) < accepted {
+		s.world.violate(ruleFence, "%s: %s has accepted epoch %d, but does not refuse epoch %d",
+			s.id, c.database.node.id, accepted, min(epoch, c.epoch))
 	}
 	s.checkQuorums()
 }
 
-// checkQuorums checks that the voters which would deny an acknowledged write cannot choose a leader.
+// checkQuorums checks that no quorum consists of voters that lack an acknowledged write, since that quorum could choose
+// a leader without the write. A voter is harmless if it would report its copy as lost, or as a partial copy of a log
+// that has the write.
 func (s *shardInfo) checkQuorums() {
-	var balance [2]int // per half: voters that deny it, minus the others
+	// For the new and the old configuration, balance is the number of voters that lack a write, minus the others.
+	var balance [2]int
 	for _, r := range s.descriptor().Replicas {
-		n, weight := s.w.node(base.NodeID(r.NodeId)), 1
+		n, weight := s.world.node(base.NodeID(r.NodeId)), 1
 		d := &n.disks[s.number]
-		lost := !d.exists && n.claims[s.number].had == base.ReplicaID(r.ReplicaId)
+		lost := !d.exists && n.claims[s.number].lastAcked == base.ReplicaID(r.ReplicaId)
 		if lost || d.partial && (d.source == nil || d.source.Compare(s.acked.position()) >= 0) ||
 			d.log[:d.synced].hasPrefix(s.acked) {
 			weight = -1
@@ -149,27 +154,27 @@ func (s *shardInfo) checkQuorums() {
 		}
 	}
 	if balance[0] > 0 && balance[1] > 0 {
-		s.w.violate(ruleQuorum, "a quorum of %s lacks the writes up to %v",
+		s.world.violate(ruleQuorum, "a quorum of %s lacks the writes up to %v",
 			desc.Format(s.descriptor()), s.acked.position())
 	}
 }
 
 func (s *shardInfo) checkDropped(c *shardCopy, replica base.ReplicaID) {
-	s.w.count("shard copies deleted")
-	delete(s.accepted, c.db.n)
+	s.world.count("shard copies deleted")
+	delete(s.accepted, c.database.node)
 	if desc.Replica(s.descriptor(), replica) != nil {
-		s.w.violate(ruleDeletion, "%s deletes the copy of replica %d of %s",
-			c.db.n.id, replica, desc.Format(s.descriptor()))
+		s.world.violate(ruleDeletion, "%s deletes the copy of replica %d of %s",
+			c.database.node.id, replica, desc.Format(s.descriptor()))
 	}
 }
 
 // whyNotConverged returns "" if the copy of the range's leader serves, all members have the same data, and no other
 // node has any.
 func (s *shardInfo) whyNotConverged(leader *node) string {
-	if leader.db == nil || !leader.db.copies[s.number].serves() {
+	if leader.database == nil || !leader.database.copies[s.number].serves() {
 		return "the shard has no leader: " + desc.Format(s.descriptor())
 	}
-	for _, n := range s.w.nodes {
+	for _, n := range s.world.nodes {
 		var want shardLog
 		if desc.ReplicaOn(s.descriptor(), n.id) != nil {
 			want = leader.disks[s.number].log
@@ -181,7 +186,7 @@ func (s *shardInfo) whyNotConverged(leader *node) string {
 	return ""
 }
 
-// setLogPositions is world.setLogPositions for a shard.
+// setLogPositions records the log position of each acknowledged write, which speeds up the checkers.
 func (s *shardInfo) setLogPositions() {
 	for i, r := range s.acked {
 		if r.op != nil {

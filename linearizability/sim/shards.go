@@ -20,49 +20,51 @@ import (
 
 // shardServer replaces node/shards for one shard: it carries out the steps of the product's meta/leadership.
 type shardServer struct {
-	p       *process
+	process *process
 	shard   *shardInfo
 	claim   *shardClaim
 	core    leadership.Copy
 	serving lending.Right // zero unless the copy leads
-	removed bool          // the replica was removed, and its data not yet
+	removed bool          // the replica was removed, but its data is not deleted yet
 
-	queued, busy bool
-	steps        int // counts cancellations; results of earlier steps are ignored
+	queued, busy bool // a step is queued, or in progress
+	stepNumber   int  // increases when a step ends or is canceled, so that late results are ignored
 	term         uint64
 	leads        bool
 
-	successor base.ReplicaID
-	until     base.Instant // end of the hand-over
+	successor        base.ReplicaID
+	handOverDeadline base.Instant // when the hand-over to successor is abandoned
 }
 
 // shardClaim is a node's durable record of a copy, like metapb.ShardCopy.
 type shardClaim struct {
-	user base.ReplicaID // last replica that called the storage; 0: there is no data
-	had  base.ReplicaID // last replica whose copy may have acknowledged writes
+	lastCaller base.ReplicaID // last replica that called the storage, or 0 if there is no data
+	lastAcked  base.ReplicaID // last replica whose copy may have acknowledged writes
 }
 
 const (
-	shardGroup      = "db"
-	firstShardRange = 50 // also the first keyspace: each shard has its own, for its workload
+	shardGroup = "db"
+	// firstShardRange is the range id of the first shard. Each shard has its own keyspace, which is numbered like its
+	// range.
+	firstShardRange = 50
 	shardRetry      = 50 * time.Millisecond
-	shardTimeout    = 3 * time.Second // of calls and hand-overs
+	shardTimeout    = 3 * time.Second // limits calls to the database, and hand-overs
 )
 
 // addShards prepares the shards of a process whose store has not started yet.
 func (p *process) addShards() {
-	for i, s := range p.n.w.shards {
-		p.shards = append(p.shards, &shardServer{p: p, shard: s, claim: &p.n.claims[i]})
+	for i, s := range p.node.world.shards {
+		p.shards = append(p.shards, &shardServer{process: p, shard: s, claim: &p.node.claims[i]})
 	}
-	if p.n.w.plan.Agents {
-		p.agent = &agentLink{p: p, lender: p.store.NewLender(shardGroup)}
+	if p.node.world.plan.Agents {
+		p.agent = &agentLink{process: p, lender: p.store.NewLender(shardGroup)}
 	}
 }
 
 func (p *process) startShards() {
-	p.n.startDatabase()
+	p.node.startDatabase()
 	if p.agent != nil {
-		p.later(between(p.n.rand, 0, base.RetryMax), p.agent.attach)
+		p.later(between(p.node.rand, 0, base.RetryMax), p.agent.attach)
 	}
 	for _, s := range p.shards {
 		s.removed = !p.store.Has(s.shard.id)
@@ -70,7 +72,7 @@ func (p *process) startShards() {
 	}
 }
 
-// shardOf returns the server of a range, or nil if the range is no shard.
+// shardOf returns the server of a range, or nil if the range is not a shard.
 func (p *process) shardOf(id base.RangeID) *shardServer {
 	if id < firstShardRange || int(id-firstShardRange) >= len(p.shards) {
 		return nil
@@ -91,7 +93,7 @@ func (s *shardServer) onReplicaChanged(c *raftgroup.StateChange) {
 		s.shard.onElected(c.Term)
 	}
 	if s.removed = s.removed || c.Destroyed; c.Destroyed || s.term != c.Term || s.leads != leads {
-		s.term, s.leads, s.until = c.Term, leads, 0
+		s.term, s.leads, s.handOverDeadline = c.Term, leads, 0
 		s.cancel()
 	}
 	s.wake()
@@ -104,29 +106,29 @@ func (s *shardServer) onStorageEnded() {
 }
 
 func (s *shardServer) cancel() {
-	s.steps++
+	s.stepNumber++
 	s.busy = false
 	s.setServing(lending.Right{})
 }
 
 func (s *shardServer) setServing(r lending.Right) {
-	if s.serving = r; s.p.agent != nil && r.Epoch != 0 {
-		s.p.agent.lender.Grant(s.shard.id, r)
-	} else if s.p.agent != nil {
-		s.p.agent.lender.Revoke(s.shard.id)
+	if s.serving = r; s.process.agent != nil && r.Epoch != 0 {
+		s.process.agent.lender.Grant(s.shard.id, r)
+	} else if s.process.agent != nil {
+		s.process.agent.lender.Revoke(s.shard.id)
 	}
 }
 
 func (s *shardServer) wake() {
 	if !s.queued {
 		s.queued = true
-		s.p.later(passDelay, s.step)
+		s.process.later(passDelay, s.step)
 	}
 }
 
 func (s *shardServer) facts() (f leadership.Facts, ok bool) {
-	st, ok := s.p.store.State(s.shard.id)
-	view := s.p.store.View(s.shard.id)
+	st, ok := s.process.store.State(s.shard.id)
+	view := s.process.store.View(s.shard.id)
 	if !ok || view == nil {
 		return f, false
 	}
@@ -136,11 +138,11 @@ func (s *shardServer) facts() (f leadership.Facts, ok bool) {
 		Term:       st.Term,
 		Leads:      st.Role == raftgroup.Leader && view.AppliedTerm == st.Term,
 	}
-	if s.p.store.Now() < s.until {
+	if s.process.store.Now() < s.handOverDeadline {
 		f.Successor = s.successor
 	}
 	for _, r := range f.Descriptor.Replicas {
-		if f.Leads && !s.p.store.SupportedBy(base.NodeID(r.NodeId)) {
+		if f.Leads && !s.process.store.SupportedBy(base.NodeID(r.NodeId)) {
 			f.Down = append(f.Down, base.ReplicaID(r.ReplicaId))
 		}
 	}
@@ -160,8 +162,8 @@ func (s *shardServer) step() {
 	if !s.core.Serves(f) {
 		s.setServing(lending.Right{})
 	}
-	if s.p.n.w.tracing() && (next.Action != leadership.Rest || next.Reason != "") {
-		s.p.n.w.tracef("%s %s shard: %+v", s.p.n.id, s.shard.id, next)
+	if s.process.node.world.tracing() && (next.Action != leadership.Rest || next.Reason != "") {
+		s.process.node.world.tracef("%s %s shard: %+v", s.process.node.id, s.shard.id, next)
 	}
 	switch next.Action {
 	case leadership.Fence:
@@ -170,7 +172,7 @@ func (s *shardServer) step() {
 		s.propose(f, next.Leader)
 	case leadership.Transfer:
 		s.core.OnTransfer(next.Epoch)
-		s.p.store.Transfer(s.shard.id, next.To)
+		s.process.store.Transfer(s.shard.id, next.To)
 		s.pause(200 * time.Millisecond)
 	case leadership.Follow:
 		s.follow(f, next)
@@ -189,17 +191,18 @@ func (s *shardServer) step() {
 	}
 }
 
-// begin starts a step, and returns the function that ends it. That calls then, unless the step was cancelled.
-func (s *shardServer) begin(then func(error)) (end func(error)) {
+// begin starts a step, and returns the function that ends it. end calls onDone, unless the step has been canceled or
+// has already ended.
+func (s *shardServer) begin(onDone func(error)) (end func(error)) {
 	s.busy = true
-	step := s.steps
+	step := s.stepNumber
 	return func(err error) {
-		if s.steps != step {
+		if s.stepNumber != step {
 			return
 		}
-		s.steps++
+		s.stepNumber++
 		s.busy = false
-		if then(err); err != nil {
+		if onDone(err); err != nil {
 			s.pause(2 * shardRetry)
 		} else {
 			s.wake()
@@ -209,21 +212,22 @@ func (s *shardServer) begin(then func(error)) (end func(error)) {
 
 func (s *shardServer) pause(d time.Duration) {
 	end := s.begin(func(error) {})
-	s.p.later(d, func() { end(nil) })
+	s.process.later(d, func() { end(nil) })
 }
 
-func (s *shardServer) call(timeout time.Duration, at func(*shardCopy, func(error)), done func(error)) {
-	s.p.call(timeout, func(db *database, reply func(error)) { at(db.copies[s.shard.number], reply) }, done)
+func (s *shardServer) call(timeout time.Duration, handle func(*shardCopy, func(error)), done func(error)) {
+	s.process.call(timeout, func(db *database, reply func(error)) { handle(db.copies[s.shard.number], reply) }, done)
 }
 
-// fence asks some replicas what they hold, until the answers suffice or it is time to ask again.
+// fence asks the replicas in next to accept the new epoch and to report their positions. The step ends when enough
+// replicas have answered. It fails, and is retried, if all answers do not suffice or a second has passed.
 func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
-	n, w := s.p.n, s.p.n.w
-	step, left, end := s.steps, len(next.Replicas), s.begin(func(error) {})
-	s.p.later(time.Second, func() { end(errDeadline) })
+	n, w := s.process.node, s.process.node.world
+	step, left, end := s.stepNumber, len(next.Replicas), s.begin(func(error) {})
+	s.process.later(time.Second, func() { end(errDeadline) })
 	for _, id := range next.Replicas {
 		answer := func(h leadership.Held, err error) {
-			if s.steps != step {
+			if s.stepNumber != step {
 				return
 			}
 			w.tracef("%s %s shard: replica %d holds %+v, error %v", n.id, s.shard.id, id, h, err)
@@ -244,9 +248,9 @@ func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
 			continue
 		}
 		reply := func(h leadership.Held, err error) {
-			w.net.send(to.i, n.i, classControl, 64, func() { s.p.do(func() { answer(h, err) }) })
+			w.net.send(to.index, n.index, classControl, 64, func() { s.process.do(func() { answer(h, err) }) })
 		}
-		w.net.send(n.i, to.i, classControl, 64, func() {
+		w.net.send(n.index, to.index, classControl, 64, func() {
 			if q := to.process; q != nil {
 				q.do(func() { q.shardOf(s.shard.id).onFence(id, f.Term, reply) })
 			}
@@ -261,11 +265,11 @@ func (s *shardServer) onFence(id base.ReplicaID, term uint64, answer func(leader
 		answer(held, errRefused)
 		return
 	}
-	s.claim.user = id
-	epoch, had := leadership.Epoch(f.Descriptor, term), s.claim.had == id
+	s.claim.lastCaller = id
+	epoch, hadCopy := leadership.Epoch(f.Descriptor, term), s.claim.lastAcked == id
 	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
 		var err error
-		held, err = c.fence(epoch, had)
+		held, err = c.fence(epoch, hadCopy)
 		s.shard.onAccepted(c, epoch)
 		s.shard.checkHeld(c, held)
 		reply(err)
@@ -280,17 +284,17 @@ func (s *shardServer) propose(f leadership.Facts, l *metapb.ShardLeader) {
 		panic(err)
 	}
 	end := s.begin(func(error) {})
-	s.p.store.Enqueue(raftgroup.Proposal{Range: s.shard.id, Data: data, Term: f.Term},
-		s.p.store.Now().Add(shardTimeout), func(_ proto.Message, err error) {
-			s.p.callbacks = append(s.p.callbacks, func() { end(err) })
+	s.process.store.Enqueue(raftgroup.Proposal{Range: s.shard.id, Data: data, Term: f.Term},
+		s.process.store.Now().Add(shardTimeout), func(_ proto.Message, err error) {
+			s.process.callbacks = append(s.process.callbacks, func() { end(err) })
 		})
 }
 
 func (s *shardServer) follow(f leadership.Facts, next leadership.Step) {
-	goal, had := s.goal(f), s.claim.had == f.Replica
+	goal, hadCopy := s.goal(f), s.claim.lastAcked == f.Replica
 	*s.claim = shardClaim{f.Replica, f.Replica}
 	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
-		goal.Lost = had && !c.exists
+		goal.Lost = hadCopy && !c.exists
 		reply(c.follow(goal))
 		s.shard.onAccepted(c, next.Epoch)
 	}, s.begin(func(err error) {
@@ -306,9 +310,9 @@ func (s *shardServer) lead(f leadership.Facts, next leadership.Step) {
 			s.onStorageEnded()
 			return
 		}
-		s.claim.had = f.Replica
+		s.claim.lastAcked = f.Replica
 		if s.core.OnLeading(next.Epoch, f.Descriptor.Generation); s.core.Serves(f) {
-			s.p.n.w.count("shard leaders")
+			s.process.node.world.count("shard leaders")
 			s.setServing(lending.Right{Shard: s.shard.number, Epoch: next.Epoch, Term: f.Term})
 		}
 	}))
@@ -324,23 +328,23 @@ func (s *shardServer) yield(next leadership.Step) {
 		})
 	}, s.begin(func(err error) {
 		if err != nil {
-			s.p.n.w.count("shard hand-overs taken back")
-			s.until = 0
+			s.process.node.world.count("shard hand-overs taken back")
+			s.handOverDeadline = 0
 			s.core.OnYielded(next.Epoch, nil)
 			return
 		}
-		s.p.n.w.count("shard hand-overs")
+		s.process.node.world.count("shard hand-overs")
 		s.core.OnYielded(next.Epoch, &at)
 	}))
 }
 
 func (s *shardServer) drop() {
-	user := s.claim.user
+	lastCaller := s.claim.lastCaller
 	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
-		if user != 0 {
+		if lastCaller != 0 {
 			c.stop()
 			*c.shardDisk = shardDisk{}
-			s.shard.checkDropped(c, user)
+			s.shard.checkDropped(c, lastCaller)
 		}
 		reply(nil)
 	}, s.begin(func(err error) {
@@ -350,7 +354,8 @@ func (s *shardServer) drop() {
 	}))
 }
 
-// goal translates the descriptor for the database, whose only notification is a failure.
+// goal converts the descriptor to the shard.Copy that the database is given. The simulated database calls Notify only
+// after a failure, so Notify is handled like a restart of the storage.
 func (s *shardServer) goal(f leadership.Facts) shard.Copy {
 	leader := f.Descriptor.ShardLeader
 	goal := shard.Copy{
@@ -358,8 +363,8 @@ func (s *shardServer) goal(f leadership.Facts) shard.Copy {
 		Epoch:      shard.Epoch(leader.Epoch),
 		Leader:     shard.Member{Node: leader.NodeId},
 		Generation: f.Descriptor.Generation,
-		Leads:      func() bool { return s.shard.entitled(s.p.n) == leader.Epoch },
-		Notify:     func() { s.p.later(shardRetry, s.onStorageEnded) },
+		Leads:      func() bool { return s.shard.servingEpoch(s.process.node) == leader.Epoch },
+		Notify:     func() { s.process.later(shardRetry, s.onStorageEnded) },
 	}
 	goal.HasLease = goal.Leads
 	for _, r := range f.Descriptor.Replicas {
@@ -376,7 +381,7 @@ func (s *shardServer) goal(f leadership.Facts) shard.Copy {
 
 // observe adds the database's status to the observations of the range's leader.
 func (s *shardServer) observe(st *raftgroup.Status, seen change.Observed) change.Observed {
-	db := s.p.n.db
+	db := s.process.node.database
 	f := leadership.Facts{Descriptor: st.Descriptor, Replica: st.Replica, Term: st.Term, Leads: true}
 	if !s.core.Confirmed(f) || db == nil || db.pauses > 0 || db.copies[s.shard.number].leader == nil {
 		seen.Blocked = "the shard's leader is not ready"
@@ -385,7 +390,7 @@ func (s *shardServer) observe(st *raftgroup.Status, seen change.Observed) change
 	c := db.copies[s.shard.number]
 	for _, r := range st.Descriptor.Replicas {
 		if id := base.ReplicaID(r.ReplicaId); id != st.Replica &&
-			c.leader.acked[r.ReplicaId] < max(c.leader.first, len(c.log)-shardBatch) {
+			c.leader.acked[r.ReplicaId] < max(c.leader.epochStart, len(c.log)-shardBatch) {
 			seen.Lagging = append(seen.Lagging, id)
 		}
 	}
@@ -393,21 +398,22 @@ func (s *shardServer) observe(st *raftgroup.Status, seen change.Observed) change
 }
 
 func (s *shardServer) handOver(to base.ReplicaID) {
-	if s.p.store.Now() >= s.until {
-		s.successor, s.until = to, s.p.store.Now().Add(shardTimeout)
+	if s.process.store.Now() >= s.handOverDeadline {
+		s.successor, s.handOverDeadline = to, s.process.store.Now().Add(shardTimeout)
 		s.wake()
 	}
 }
 
-// sendToShard sends a request to the copy that served the last one, and after a refusal to the other nodes in turn.
+// sendToShard sends a request to the node that served the previous request. After a refusal it tries the other nodes in
+// turn, until the time giveUp.
 func (c *client) sendToShard(op *linearizability.Op, giveUp time.Duration, answer func(proto.Message, error)) {
-	w, me, to := c.w, c.w.net.clients(), c.w.nodes[c.route%len(c.w.nodes)]
-	c.route++ // unless it answers
+	w, me, to := c.world, c.world.net.clients(), c.world.nodes[c.shardNodeIndex%len(c.world.nodes)]
+	c.shardNodeIndex++ // try the next node next time; a successful reply undoes this
 	reply := func(m proto.Message, err error) {
-		w.net.send(to.i, me, classControl, 64, func() {
+		w.net.send(to.index, me, classControl, 64, func() {
 			if err == nil {
 				w.count("shard requests served")
-				c.route = to.i
+				c.shardNodeIndex = to.index
 			}
 			if err != errNotServed || w.now >= giveUp {
 				answer(m, err)
@@ -416,10 +422,10 @@ func (c *client) sendToShard(op *linearizability.Op, giveUp time.Duration, answe
 			w.queue.put(w.now+base.RetryMin, func() { c.sendToShard(op, giveUp, answer) })
 		})
 	}
-	w.net.send(me, to.i, classControl, 64, func() {
-		if to.db == nil {
+	w.net.send(me, to.index, classControl, 64, func() {
+		if to.database == nil {
 			reply(nil, errNotServed)
 		}
-		to.db.do(func() { to.db.copies[c.r.shard.number].serve(op, reply) })
+		to.database.do(func() { to.database.copies[c.rangeInfo.shard.number].serve(op, reply) })
 	})
 }

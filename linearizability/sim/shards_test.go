@@ -17,7 +17,7 @@ var (
 func TestShardGuarantees(t *testing.T) {
 	fired := map[FaultKind]int{}
 	for seed := *firstShardSeed; seed < *firstShardSeed+*shardSeeds; seed++ {
-		for kind, n := range passes(t, busyShards(seed)).Fired {
+		for kind, n := range checkPasses(t, busyShards(seed)).Fired {
 			fired[kind] += n
 		}
 		if t.Failed() {
@@ -30,7 +30,7 @@ func TestShardGuarantees(t *testing.T) {
 }
 
 func busyShards(seed uint64) *Plan {
-	p, r := plain(seed), base.NewRand(mix(seed))
+	p, r := faultFreePlan(seed), base.NewRand(mix(seed))
 	p.Nodes, p.Ranges, p.Workload, p.Shards, p.Agents = 4+
 		int(seed%2), 0, nil, []string{"register", "append", "bank"}, seed%4 != 0
 	p.Ops, p.Think, p.HibernateAfter = 2000, 40*time.Millisecond, 100*time.Millisecond

@@ -22,26 +22,27 @@ func RunSafely(p *Plan) (r *Result) {
 }
 
 // Shrink reduces a failing plan while the same checker reports a violation: first faults (delta debugging, Zeller and
-// Hildebrandt 2002), then operations, clients, ranges and duration. It makes at most budget runs with run, usually
-// RunSafely, after the first. It calls progress, unless nil, for each smaller plan.
+// Hildebrandt 2002), then operations, clients, ranges and duration. It executes plans with run, which is usually
+// RunSafely: once for p, and at most budget times for smaller plans. It calls progress, unless nil, for each smaller
+// plan.
 func Shrink(p *Plan, budget int, run func(*Plan) *Result, progress func(*Plan)) (*Plan, *Result) {
-	s := &shrinker{run: run, left: budget, progress: progress}
+	s := &shrinker{run: run, runsLeft: budget, progress: progress}
 	first := run(p)
 	if first.Passed() {
 		return p, first
 	}
 	s.best, s.result, s.checker = p, first, first.Violations[0].Checker
-	for before := -1; before != len(s.best.Faults) && s.left > 0; {
+	for before := -1; before != len(s.best.Faults) && s.runsLeft > 0; {
 		before = len(s.best.Faults)
-		s.faults()
+		s.shrinkFaults()
 	}
-	s.sizes()
+	s.shrinkSizes()
 	return s.best, s.result
 }
 
 type shrinker struct {
 	run      func(*Plan) *Result
-	left     int
+	runsLeft int
 	progress func(*Plan)
 	best     *Plan
 	result   *Result
@@ -50,10 +51,10 @@ type shrinker struct {
 
 // try applies change to the best plan, and keeps the result if the same checker still fails.
 func (s *shrinker) try(change func(*Plan)) bool {
-	if s.left <= 0 {
+	if s.runsLeft <= 0 {
 		return false
 	}
-	s.left--
+	s.runsLeft--
 	p := clonePlan(s.best)
 	change(p)
 	r := s.run(p)
@@ -79,9 +80,9 @@ func clonePlan(p *Plan) *Plan {
 	return c
 }
 
-// faults removes smaller and smaller parts of the schedule.
-func (s *shrinker) faults() {
-	for size := (len(s.best.Faults) + 1) / 2; size >= 1 && s.left > 0; size /= 2 {
+// shrinkFaults removes smaller and smaller parts of the schedule.
+func (s *shrinker) shrinkFaults() {
+	for size := (len(s.best.Faults) + 1) / 2; size >= 1 && s.runsLeft > 0; size /= 2 {
 		for at := 0; at < len(s.best.Faults); {
 			if !s.try(func(p *Plan) { p.Faults = slices.Delete(p.Faults, at, min(at+size, len(p.Faults))) }) {
 				at += size
@@ -90,8 +91,8 @@ func (s *shrinker) faults() {
 	}
 }
 
-// sizes reduces the other parts of the plan.
-func (s *shrinker) sizes() {
+// shrinkSizes reduces the other parts of the plan.
+func (s *shrinker) shrinkSizes() {
 	s.try(func(p *Plan) { p.Network = NetworkPlan{Delay: p.Network.Delay} })
 	s.try(func(p *Plan) { p.Disk.Jitter, p.Disk.Apply = 0, 0 })
 	s.try(func(p *Plan) { p.Clock = nil })
@@ -104,10 +105,11 @@ func (s *shrinker) sizes() {
 	}
 	for s.best.Length > 2*time.Second && s.try(func(p *Plan) { p.Length = p.Length * 3 / 4 }) {
 	}
-	for s.best.Nodes > 3 && s.try(func(p *Plan) {
+	removeNode := func(p *Plan) {
 		p.Nodes--
 		p.Spare = max(0, p.Spare-1)
 		p.Clock = p.Clock[:min(len(p.Clock), p.Nodes)]
-	}) {
+	}
+	for s.best.Nodes > 3 && s.try(removeNode) {
 	}
 }

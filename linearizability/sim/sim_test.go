@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/node/ranges"
 )
 
-// plain returns a plan without faults.
-func plain(seed uint64) *Plan {
+// faultFreePlan returns a plan without faults.
+func faultFreePlan(seed uint64) *Plan {
 	return &Plan{
 		Version:  PlanVersion,
 		Seed:     seed,
@@ -30,8 +30,8 @@ func plain(seed uint64) *Plan {
 	}
 }
 
-// passes runs a plan and reports its violations.
-func passes(t *testing.T, p *Plan) *Result {
+// checkPasses runs a plan and reports its violations.
+func checkPasses(t *testing.T, p *Plan) *Result {
 	t.Helper()
 	r := Run(p, nil)
 	for _, v := range r.Violations {
@@ -48,7 +48,7 @@ func TestSeeds(t *testing.T) {
 	}
 	ok := 0
 	for seed := range seeds {
-		ok += passes(t, Draw(seed+1, Only{})).OK
+		ok += checkPasses(t, Draw(seed+1, Only{})).OK
 	}
 	t.Logf("%d operations succeeded", ok)
 	if ok < int(seeds)*100 {
@@ -79,17 +79,17 @@ func TestRunIsDeterministic(t *testing.T) {
 // engines.
 func TestRunIsIndependentOfEngine(t *testing.T) {
 	for seed := range uint64(2) {
-		p := plain(seed + 1)
-		mem := passes(t, p)
+		p := faultFreePlan(seed + 1)
+		mem := checkPasses(t, p)
 		p.Pebble = true
-		if pebble := passes(t, p); pebble.Hash != mem.Hash {
+		if pebble := checkPasses(t, p); pebble.Hash != mem.Hash {
 			t.Errorf("seed %d: got hash %x on the map and %x on Pebble, want equal ones", p.Seed, mem.Hash, pebble.Hash)
 		}
 	}
 }
 
 func TestAllOperationsSucceedWithoutFaults(t *testing.T) {
-	r := passes(t, plain(7))
+	r := checkPasses(t, faultFreePlan(7))
 	if r.Failed+r.Unknown > 0 || r.OK < 400 || r.Seen["elections"] != 3 {
 		t.Errorf(
 			"got %d ok, %d failed, %d unknown, %d elections; want at least 400 ok, none failed or unknown, 3 elections",
@@ -100,7 +100,7 @@ func TestAllOperationsSucceedWithoutFaults(t *testing.T) {
 // A replica is removed while its node is down, and all other replicas that it knows move to new nodes. After the
 // restart it must find out from the index that it was removed.
 func TestOrphanedReplicaIsRemoved(t *testing.T) {
-	p := plain(3)
+	p := faultFreePlan(3)
 	p.Nodes = 7
 	w := newWorld(p, nil)
 	for _, n := range w.nodes {
@@ -109,7 +109,7 @@ func TestOrphanedReplicaIsRemoved(t *testing.T) {
 	defer w.close()
 	r := w.ranges[0]
 	away := w.nodes[0]
-	steps := w.await("the first leaders", firstLimit, w.allLed)
+	steps := w.await("the first leaders", firstElectionLimit, w.allHaveLeaders)
 	for i := range w.nodes[1:] {
 		w.net.cut(0, i+1, classRaft, classControl, classBulk)
 		w.net.cut(i+1, 0, classRaft, classControl, classBulk)
@@ -142,12 +142,12 @@ func TestOrphanedReplicaIsRemoved(t *testing.T) {
 
 // A range that cannot elect a leader is a liveness violation.
 func TestLivenessViolationIsReported(t *testing.T) {
-	w := newWorld(plain(5), nil)
+	w := newWorld(faultFreePlan(5), nil)
 	for _, n := range w.nodes {
 		n.start()
 	}
 	defer w.close()
-	w.until(5*time.Second, func() bool { return false })
+	w.runUntil(5*time.Second, func() bool { return false })
 	w.nodes[0].crash(0)
 	w.nodes[1].crash(0)
 	if w.await("the cluster is whole", 10*time.Second, w.converged) || len(w.result.Violations) != 1 ||

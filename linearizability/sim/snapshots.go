@@ -17,15 +17,15 @@ const (
 // sendSnapshot packs a snapshot and sends it. If the stream breaks, the receiver keeps the received chunks, and the
 // next attempt continues after them.
 func (p *process) sendSnapshot(m raftgroup.Message) {
-	w := p.n.w
+	w := p.node.world
 	pkg, err := p.driver.Pack(m)
 	if err != nil || p.crashed {
 		p.driver.Sent(m, false)
 		return
 	}
 	w.count("snapshots sent")
-	w.note(noteSnapshot, uint64(p.n.id), uint64(m.Range), uint64(m.ToNode), uint64(pkg.Bytes()))
-	w.tracef("%s sends %s a snapshot of %s, %d bytes", p.n.id, m.ToNode, m.Range, pkg.Bytes())
+	w.note(noteSnapshot, uint64(p.node.id), uint64(m.Range), uint64(m.ToNode), uint64(pkg.Bytes()))
+	w.tracef("%s sends %s a snapshot of %s, %d bytes", p.node.id, m.ToNode, m.Range, pkg.Bytes())
 	p.streamSnapshot(m, pkg, snapshotAttempts)
 }
 
@@ -34,7 +34,7 @@ const snapshotAttempts = 3
 
 // streamSnapshot sends a snapshot over one stream. left is the number of remaining attempts, including this one.
 func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage, left int) {
-	n, w := p.n, p.n.w
+	n, w := p.node, p.node.world
 	target := w.node(m.ToNode)
 	failed := func() {
 		if left > 1 {
@@ -43,8 +43,8 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 		}
 		p.driver.Sent(m, false)
 	}
-	if target == nil || target.process == nil || !w.net.open(n.i, target.i, classBulk) ||
-		!w.net.open(target.i, n.i, classBulk) {
+	if target == nil || target.process == nil || !w.net.open(n.index, target.index, classBulk) ||
+		!w.net.open(target.index, n.index, classBulk) {
 		p.later(100*time.Millisecond, failed)
 		return
 	}
@@ -70,7 +70,7 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 	}
 	p.later(took+10*time.Second, func() { end(false) })
 	w.queue.put(w.now+took, func() {
-		w.net.send(n.i, target.i, classBulk, upTo, func() {
+		w.net.send(n.index, target.index, classBulk, upTo, func() {
 			if target.process != q {
 				return
 			}
@@ -78,7 +78,7 @@ func (p *process) streamSnapshot(m raftgroup.Message, pkg *store.SnapshotPackage
 				err := q.driver.Deliver(pkg, upTo, snapshotChunk)
 				w.tracef("%s receives %d of %d snapshot bytes of %s: %v",
 					target.id, min(upTo, pkg.Bytes()), pkg.Bytes(), m.Range, err)
-				w.net.send(target.i, n.i, classBulk, 8, func() { p.do(func() { end(err == nil) }) })
+				w.net.send(target.index, n.index, classBulk, 8, func() { p.do(func() { end(err == nil) }) })
 			})
 		})
 	})

@@ -15,13 +15,13 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Splits of ranges (W12).
+// This file has the faults that split ranges.
 
-// spread is a workload whose requests touch one key each, so its keyspace may be split at any key.
-const spread = "spread"
+// spreadWorkload is a workload whose requests touch one key each, so its keyspace may be split at any key.
+const spreadWorkload = "spread"
 
-// snapshot is the workload with multi-range reads.
-const snapshot = "snapshot"
+// snapshotWorkload is the workload with multi-range reads.
+const snapshotWorkload = "snapshot"
 
 var splitKinds = []kind{
 	{"split", "W12", "split a range", drawSplit, func(in *injector, f *Fault) (func(), bool) {
@@ -41,19 +41,20 @@ var splitKinds = []kind{
 		}, splitBehind},
 }
 
-// splitBehind splits a range while a node is isolated or does not apply, and then moves the parts. So the node learns
-// last of the split, of a later snapshot, or of its removal.
+// splitBehind splits a range while a node is isolated or does not apply, and then moves the parts. The lagging node
+// must then catch up by applying the split late, by installing a later snapshot, or by learning that its replica was
+// removed.
 func splitBehind(in *injector, f *Fault) (func(), bool) {
-	n := in.w.nodes[f.Node%len(in.w.nodes)]
-	was := in.w.nextID
+	n := in.world.nodes[f.Node%len(in.world.nodes)]
+	newRangeID := in.world.nextID
 	if !in.split(f) {
 		return nil, false
 	}
-	in.w.onRangeCreated = func(r *rangeInfo) {
-		if r.id == was && len(in.w.nodes) > 3 {
+	in.world.onRangeCreated = func(r *rangeInfo) {
+		if r.id == newRangeID && len(in.world.nodes) > 3 {
 			in.scatter(r)
-			for _, o := range in.w.ranges {
-				if o.ks == r.ks && f.Amount>>31%2 == 0 {
+			for _, o := range in.world.ranges {
+				if o.keyspace == r.keyspace && f.Amount>>31%2 == 0 {
 					in.scatter(o)
 				}
 			}
@@ -64,14 +65,14 @@ func splitBehind(in *injector, f *Fault) (func(), bool) {
 		return func() {
 			n.slow.applyStalls--
 			if p := n.process; p != nil {
-				p.do(func() {})
+				p.wake()
 			}
 		}, true
 	}
 	var edges []edge
-	for i := range in.w.nodes {
-		if i != n.i {
-			edges = append(edges, bothWays(n.i, i)...)
+	for i := range in.world.nodes {
+		if i != n.index {
+			edges = append(edges, bothWays(n.index, i)...)
 		}
 	}
 	return in.cutEdges(edges, classRaft, classBulk), true
@@ -88,7 +89,7 @@ func drawSplits(r *base.Rand, p *Plan, only Only) {
 	}
 	for i := 1; i < p.Ranges; i++ { // the first keyspace is a single range
 		if r.Int63n(3) > 0 {
-			p.Workload[i] = spread
+			p.Workload[i] = spreadWorkload
 		}
 	}
 	for range 1 + r.Int63n(8) {
@@ -100,15 +101,15 @@ func drawSplits(r *base.Rand, p *Plan, only Only) {
 		k.draw(r, p, &f)
 		p.Faults = append(p.Faults, f)
 	}
-	together := false
+	hasMultiRangeReads := false
 	for i := range p.Workload {
-		if p.Workload[i] == spread && r.Int63n(3) > 0 {
-			p.Workload[i], together = snapshot, true
+		if p.Workload[i] == spreadWorkload && r.Int63n(3) > 0 {
+			p.Workload[i], hasMultiRangeReads = snapshotWorkload, true
 		}
 	}
 	for range 4 { // so that reads soon cover several ranges
 		f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/4)}
-		if drawSplit(r, p, &f); together {
+		if drawSplit(r, p, &f); hasMultiRangeReads {
 			p.Faults = append(p.Faults, f)
 		}
 	}
@@ -116,17 +117,17 @@ func drawSplits(r *base.Rand, p *Plan, only Only) {
 
 // split proposes a split at the leader of a range.
 func (in *injector) split(f *Fault) bool {
-	var may []*rangeInfo
-	for _, r := range in.w.ranges {
-		if r.ks.Splits() && r != in.w.meta {
-			may = append(may, r)
+	var splittable []*rangeInfo
+	for _, r := range in.world.ranges {
+		if r.keyspace.Splits() && r != in.world.meta {
+			splittable = append(splittable, r)
 		}
 	}
-	if len(may) == 0 {
+	if len(splittable) == 0 {
 		return false
 	}
-	r := may[f.Range%len(may)]
-	l := in.w.leader(r)
+	r := splittable[f.Range%len(splittable)]
+	l := in.world.leader(r)
 	if l == nil || l.pauses > 0 {
 		return false
 	}
@@ -143,25 +144,25 @@ func (m *rangeController) split(r *rangeInfo, draw uint64) bool {
 
 // splitAt proposes to split a range led here at a key.
 func (m *rangeController) splitAt(r *rangeInfo, key []byte) bool {
-	w := m.p.n.w
-	st, ok := m.p.driver.Status(r.id)
+	w := m.process.node.world
+	st, ok := m.process.driver.Status(r.id)
 	if !ok || st.Role != raftgroup.Leader || st.Descriptor == nil {
 		return false
 	}
 	cmd, err := apply.Split(st.Descriptor, key, w.nextID)
 	if err != nil {
-		w.tracef("%s: cannot split %s at %q: %v", m.p.n.id, r.id, key, err)
+		w.tracef("%s: cannot split %s at %q: %v", m.process.node.id, r.id, key, err)
 		return false
 	}
 	w.nextID++
-	cmd.NowMicros = m.p.gateway.micros()
+	cmd.NowMicros = m.process.gateway.micros()
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		panic(err)
 	}
-	w.tracef("%s splits %s at %q", m.p.n.id, r.id, key)
-	m.p.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data},
-		m.p.gateway.now().Add(base.RequestTimeout), func(_ proto.Message, err error) {
+	w.tracef("%s splits %s at %q", m.process.node.id, r.id, key)
+	m.process.store.Enqueue(raftgroup.Proposal{Range: r.id, Data: data},
+		m.process.gateway.now().Add(base.RequestTimeout), func(_ proto.Message, err error) {
 			var stale *base.StaleGeneration
 			switch {
 			case err == nil:
@@ -175,7 +176,7 @@ func (m *rangeController) splitAt(r *rangeInfo, key []byte) bool {
 
 // splitKey draws a split key that is allowed by the workload.
 func (m *rangeController) splitKey(r *rangeInfo, draw uint64) []byte {
-	v := m.p.store.View(r.id)
+	v := m.process.store.View(r.id)
 	if v == nil {
 		return nil
 	}
@@ -196,7 +197,7 @@ func (m *rangeController) splitKey(r *rangeInfo, draw uint64) []byte {
 	if len(req.RangeEnd) == 0 {
 		req.RangeEnd = []byte{0}
 	}
-	if err := m.p.store.Read(r.id, req, out); err != nil || len(out.Kvs) == 0 {
+	if err := m.process.store.Read(r.id, req, out); err != nil || len(out.Kvs) == 0 {
 		return nil
 	}
 	return kind.SplitKey(out.Kvs[draw>>8%uint64(len(out.Kvs))].Key)

@@ -36,13 +36,13 @@ var copyKinds = []kind{
 				switch {
 				case over || n.process == nil || n.process.stopping:
 				case !n.recordStart():
-					in.w.queue.put(in.w.now+staleCopyRetry, replace)
+					in.world.queue.put(in.world.now+staleCopyRetry, replace)
 				default:
 					n.crash(0)
 					n.startStaleCopy(old)
 				}
 			}
-			in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, replace)
+			in.world.queue.put(in.world.now+time.Duration(f.Amount)*time.Millisecond, replace)
 			return func() {
 				over = true
 				restart(n)
@@ -51,24 +51,25 @@ var copyKinds = []kind{
 }
 
 func drawCopy(r *base.Rand, p *Plan, f *Fault) {
-	someNode(r, p, f)
+	drawTarget(r, p, f)
 	f.Amount = int64(between(r, 200*time.Millisecond, 3*time.Second) / time.Millisecond)
 	f.For = time.Duration(f.Amount)*time.Millisecond + between(r, 500*time.Millisecond, 5*time.Second)
 }
 
-// drawCopies adds restored copies to a plan. It draws last.
+// drawCopies adds up to three restore-copy faults to a plan.
 func drawCopies(r *base.Rand, p *Plan, only Only) {
-	calm := len(p.Faults) == 0 && len(only.Classes) == 0 // keep plans without faults
+	faultFree := len(p.Faults) == 0 && len(only.Classes) == 0 // a fault-free plan stays fault-free
 	for range 3 {
 		f := Fault{Kind: "restore-copy", At: between(r, 0, p.Length)}
-		if drawCopy(r, p, &f); r.Int63n(4) == 0 && only.allows("F10") && !calm {
+		if drawCopy(r, p, &f); r.Int63n(4) == 0 && only.allows("F10") && !faultFree {
 			p.Faults = append(p.Faults, f)
 		}
 	}
 }
 
-// peerIdentity is what a process presents and checks when it opens a stream: the starts of its own store, and the
-// recorded starts of other nodes' stores.
+// peerIdentity is what a process presents and checks when it opens a stream. lineage lists the times that its own store
+// was started. witness records the starts that it has seen of other nodes' stores. A stale copy is detected because its
+// lineage lacks a start that a peer has seen.
 type peerIdentity struct {
 	node     base.NodeID
 	lineage  *metapb.Lineage
@@ -114,12 +115,12 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 	return true
 }
 
-// recordStart connects the node to all others, and reports whether they have recorded its newest start. A stale copy
-// could form an undetected majority with a node that has not. Nodes without a common range count too: the copy's log
-// may still add a replica there.
+// recordStart connects the node to all others, and reports whether all have recorded the newest start of its store. A
+// peer that has missed this start cannot detect a stale copy, and could form a majority with it. This includes peers
+// that share no range with the node, because the stale copy's log may still add a replica on them.
 func (n *node) recordStart() bool {
 	newest := lineage.Newest(n.process.identity.lineage)
-	for _, o := range n.w.nodes {
+	for _, o := range n.world.nodes {
 		if o == n {
 			continue
 		}
@@ -137,10 +138,11 @@ func (n *node) recordStart() bool {
 	return true
 }
 
-// staleCopy is a process on a stale copy of a node's store. For the rest of the simulation the node is down.
+// staleCopy is a process on a stale copy of a node's store. While it runs, the other parts of the simulator consider
+// the node down.
 type staleCopy struct {
 	*peerIdentity
-	n           *node
+	node        *node
 	store       *store.Store
 	driver      *store.Stepped
 	nextSupport base.Instant // time of the next support step
@@ -154,8 +156,8 @@ const staleCopyRetry = 100 * time.Millisecond
 const staleCopyStep = time.Millisecond
 
 func (n *node) startStaleCopy(eng *engine.Mem) {
-	w := n.w
-	o := &staleCopy{n: n}
+	w := n.world
+	o := &staleCopy{node: n}
 	var err error
 	if o.peerIdentity, err = w.newPeerIdentity(n.id, eng); err == nil {
 		o.store, err = store.New(store.Config{
@@ -185,8 +187,8 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 
 // step executes all pending work. The disk of a stale copy has no delays.
 func (o *staleCopy) step() {
-	w := o.n.w
-	if o.n.staleCopy != o {
+	w := o.node.world
+	if o.node.staleCopy != o {
 		return
 	}
 	if o.outdated {
@@ -216,8 +218,8 @@ func (o *staleCopy) step() {
 }
 
 func (o *staleCopy) end() {
-	o.n.w.tracef("%s stops its stale store copy, rejected: %t", o.n.id, o.outdated)
-	o.n.staleCopy = nil
+	o.node.world.tracef("%s stops its stale store copy, rejected: %t", o.node.id, o.outdated)
+	o.node.staleCopy = nil
 	o.driver.Stop()
 }
 
@@ -236,14 +238,14 @@ type staleCopyTransport struct{ copy *staleCopy }
 
 // Send implements transport.Transport.
 func (t staleCopyTransport) Send(to base.NodeID, c transport.Class, frame []byte) error {
-	w, from := t.copy.n.w, t.copy.n
+	w, from := t.copy.node.world, t.copy.node
 	target := w.node(to)
 	if target == nil {
 		return transport.ErrUnreachable
 	}
 	link, handle := linkClass(c)
 	frame = bytes.Clone(frame)
-	w.net.send(from.i, target.i, link, len(frame), func() {
+	w.net.send(from.index, target.index, link, len(frame), func() {
 		if q := target.process; q != nil {
 			q.do(func() {
 				if q.identity.admit(t.copy.peerIdentity) {

@@ -8,7 +8,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// targetedSeeds is higher where a planted bug must be found (linearizability/mutants).
+// targetedSeeds is the number of seeds for each targeted fault. The patches in linearizability/mutants raise it to find
+// their planted bugs.
 var targetedSeeds = flag.Uint64("seeds", 3, "number of seeds for each targeted fault")
 
 // targeted lists, for each targeted fault, the situation that it must reach.
@@ -27,7 +28,7 @@ var targeted = []struct {
 
 // targetedPlan returns a plan with two faults of one kind and the splits or moves that they need.
 func targetedPlan(kind FaultKind, seed uint64) *Plan {
-	p := plain(seed)
+	p := faultFreePlan(seed)
 	p.Nodes, p.Ranges, p.Clients, p.Workload = 4, 2, 4, []string{"register", "spread"}
 	p.Length, p.Ops, p.Think = 40*time.Second, 3000, 100*time.Millisecond
 	p.Clock = nil
@@ -57,7 +58,7 @@ func TestTargetedFaultsReachTheirSituation(t *testing.T) {
 		t.Run(string(a.kind), func(t *testing.T) {
 			seen := 0
 			for seed := uint64(1); seed <= *targetedSeeds && !t.Failed(); seed++ {
-				seen += passes(t, targetedPlan(a.kind, seed)).Seen[a.seen]
+				seen += checkPasses(t, targetedPlan(a.kind, seed)).Seen[a.seen]
 			}
 			if t.Logf("%d %s", seen, a.seen); seen == 0 && !t.Failed() {
 				t.Errorf("got no %q in %d runs, want at least one", a.seen, *targetedSeeds)

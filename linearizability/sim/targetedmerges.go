@@ -16,9 +16,10 @@ import (
 	"github.com/cairndb/cairn/node/ranges"
 )
 
-// Faults at single steps of a merge: the driver stalls until another takes over; a node with a stalled disk crashes
-// right after its confirmation; the leader of the right range does not learn that the range was subsumed, and clients
-// read from it.
+// This file has faults that strike at one step of a merge:
+//   - The node that drives the merge stalls until another driver takes over.
+//   - A node with a stalled disk crashes right after it has confirmed the final state of the right range.
+//   - The leader of the right range does not learn that the range was subsumed, and clients read from it.
 
 // mergeHook is called before each proposal and confirmation of a merge. It returns how long to delay the step, and
 // whether it has injected its fault.
@@ -59,48 +60,48 @@ func drawMergeFault(r *base.Rand, p *Plan, f *Fault) {
 // mergeFaultDuration limits the duration of a fault at a merge step.
 const mergeFaultDuration = 2 * time.Second
 
-// faultAtMergeStep merges two ranges with different leaders, and injects a fault at a step. make returns the hook that
-// injects the fault, and a function that ends it. The right range must be the last of its keyspace, so that it has a
-// key that no workload uses.
+// faultAtMergeStep merges two ranges with different leaders, and injects a fault at a step. newHook returns the hook
+// that injects the fault, and a function that ends it. The right range must be the last of its keyspace, so that it has
+// a key that no workload uses.
 func faultAtMergeStep(
-	make func(in *injector, f *Fault, left, right *rangeInfo) (a *mergeHook, undo func()),
+	newHook func(in *injector, f *Fault, left, right *rangeInfo) (hook *mergeHook, undo func()),
 ) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {
-		w := in.w
+		w := in.world
 		pairs := slices.DeleteFunc(w.adjacentRanges(), func(p [2]*rangeInfo) bool {
-			return len(w.newest(p[1]).End) > 0
+			return len(w.newestDescriptor(p[1]).End) > 0
 		})
 		if len(pairs) == 0 {
 			return nil, false
 		}
 		left, right := pairs[f.Range%len(pairs)][0], pairs[f.Range%len(pairs)][1]
-		a, undo := make(in, f, left, right)
-		w.mergeHooks = append(w.mergeHooks, a)
-		over, hit := false, false
+		hook, undo := newHook(in, f, left, right)
+		w.mergeHooks = append(w.mergeHooks, hook)
+		ended, injected := false, false
 		end := func() {
-			if !over {
-				over = true
-				w.mergeHooks = slices.DeleteFunc(w.mergeHooks, func(o *mergeHook) bool { return o == a })
+			if !ended {
+				ended = true
+				w.mergeHooks = slices.DeleteFunc(w.mergeHooks, func(o *mergeHook) bool { return o == hook })
 				undo()
 			}
 		}
-		at := a.beforeStep
-		a.beforeStep = func(s *merge.Step) (time.Duration, bool) {
-			wait, now := at(s)
-			if now {
-				hit = true
+		inject := hook.beforeStep
+		hook.beforeStep = func(s *merge.Step) (time.Duration, bool) {
+			wait, injectedNow := inject(s)
+			if injectedNow {
+				injected = true
 				w.queue.put(w.now+wait+mergeFaultDuration, end)
 			}
-			return wait, now
+			return wait, injectedNow
 		}
 		w.retry(func() bool {
-			if over || in.healed || w.merged[left.id] || w.merged[right.id] {
+			if ended || in.healed || w.merged[left.id] || w.merged[right.id] {
 				return true
 			}
-			if !hit && in.ensureDifferentLeaders(left, right) {
+			if !injected && in.ensureDifferentLeaders(left, right) {
 				in.mergeNow(left, right)
 			}
-			return hit
+			return injected
 		}, 300)
 		return end, true
 	}
@@ -109,7 +110,7 @@ func faultAtMergeStep(
 // ensureDifferentLeaders reports whether two ranges have different leaders. If not, it transfers the leadership of the
 // right one.
 func (in *injector) ensureDifferentLeaders(left, right *rangeInfo) bool {
-	l, r := in.w.leader(left), in.w.leader(right)
+	l, r := in.world.leader(left), in.world.leader(right)
 	if l == nil || r == nil || r.pauses > 0 || l.pauses > 0 {
 		return false
 	}
@@ -131,10 +132,10 @@ func (in *injector) ensureDifferentLeaders(left, right *rangeInfo) bool {
 // mergeNow starts a merge at the leader of the left range. If the ranges have replicas on different nodes, it moves
 // them instead.
 func (in *injector) mergeNow(left, right *rangeInfo) {
-	w := in.w
-	l, r := w.newest(left), w.newest(right)
+	w := in.world
+	l, r := w.newestDescriptor(left), w.newestDescriptor(right)
 	if desc.Mergeable(l, r) != nil {
-		if on := change.Voters(l); !desc.SameNodes(l, r) && !desc.IsFrozen(r) && (len(on) == 3 || w.sys != nil) {
+		if on := change.Voters(l); !desc.SameNodes(l, r) && !desc.IsFrozen(r) && (len(on) == 3 || w.system != nil) {
 			w.collocate(left, right, on)
 		}
 		return
@@ -145,13 +146,13 @@ func (in *injector) mergeNow(left, right *rangeInfo) {
 
 // stallMergeDriver delays the last step of a merge until another driver has had time to finish it.
 func stallMergeDriver(in *injector, f *Fault, _, right *rangeInfo) (*mergeHook, func()) {
-	napped := false
+	stalled := false
 	return &mergeHook{right.id, func(s *merge.Step) (time.Duration, bool) {
-		if s.Propose == nil || napped {
+		if s.Propose == nil || stalled {
 			return 0, false
 		}
-		napped = true
-		in.w.count("merges with a stalled driver")
+		stalled = true
+		in.world.count("merges with a stalled driver")
 		return ranges.MergePatience + time.Duration(f.Amount>>12%3000)*time.Millisecond, true
 	}}, func() {}
 }
@@ -159,8 +160,8 @@ func stallMergeDriver(in *injector, f *Fault, _, right *rangeInfo) (*mergeHook, 
 // crashAfterConfirm stalls the disk of a follower as soon as it has applied the freeze, and crashes the node after its
 // confirmation. The confirmed state must survive.
 func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHook, func()) {
-	w := in.w
-	stalled, over := (*node)(nil), false
+	w := in.world
+	stalled, ended := (*node)(nil), false
 	a := &mergeHook{right.id, func(s *merge.Step) (time.Duration, bool) {
 		if s.Confirm == nil || stalled != nil || s.Confirm.Need != len(s.Confirm.Nodes) {
 			return 0, false
@@ -171,7 +172,7 @@ func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHo
 				continue
 			}
 			w.retryEvery(50*time.Microsecond, func() bool {
-				if over || n.process == nil || n.process.crashPoint != "" {
+				if ended || n.process == nil || n.process.crashPoint != "" {
 					return true
 				}
 				v := n.process.store.View(right.id)
@@ -189,15 +190,15 @@ func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHo
 		return 0, false
 	}}
 	return a, func() {
-		if over = true; stalled == nil {
+		if ended = true; stalled == nil {
 			return
 		}
-		stalled.slow.resume(stalled.w.now)
+		stalled.slow.resume(stalled.world.now)
 		if p := stalled.process; p != nil {
 			if p.crashPoint == afterConfirm {
 				p.crashPoint = ""
 			}
-			p.do(func() {})
+			p.wake()
 			return
 		}
 		restart(stalled)
@@ -210,15 +211,15 @@ const afterConfirm = "after confirm"
 // readDuringMerge blocks the applies of the right range's leader during the merge. Then a client writes a key at the
 // left range's leader, and another reads it from the blocked node.
 func readDuringMerge(in *injector, f *Fault, left, right *rangeInfo) (*mergeHook, func()) {
-	w := in.w
-	var deaf *node
+	w := in.world
+	var stalled *node
 	a := &mergeHook{right.id, func(s *merge.Step) (time.Duration, bool) {
 		l, r := w.leader(left), w.leader(right)
-		if s.Propose == nil || deaf != nil || l == nil || r == nil || l == r {
+		if s.Propose == nil || stalled != nil || l == nil || r == nil || l == r {
 			return 0, false
 		}
-		deaf = r
-		deaf.slow.applyStalls++
+		stalled = r
+		stalled.slow.applyStalls++
 		w.onSubsumed = append(w.onSubsumed, func(*rangeInfo, []byte) bool {
 			if w.merged[right.id] {
 				w.writeThenRead(left, l, r, f)
@@ -228,31 +229,31 @@ func readDuringMerge(in *injector, f *Fault, left, right *rangeInfo) (*mergeHook
 		return 0, true
 	}}
 	return a, func() {
-		if deaf == nil {
+		if stalled == nil {
 			return
 		}
-		deaf.slow.applyStalls--
-		if p := deaf.process; p != nil {
-			p.do(func() {})
+		stalled.slow.applyStalls--
+		if p := stalled.process; p != nil {
+			p.wake()
 		}
 	}
 }
 
 // writeThenRead writes an unused key at one node, and reads it at another.
-func (w *world) writeThenRead(r *rangeInfo, at, then *node, f *Fault) {
+func (w *world) writeThenRead(r *rangeInfo, writeNode, readNode *node, f *Fault) {
 	key := []byte("\xffprobed")
 	value := []byte{byte(f.Amount)}
-	w.requestAt(r, at, &pb.PutRequest{Key: key, Value: value}, func(op *linearizability.Op) {
+	w.requestAt(r, writeNode, &pb.PutRequest{Key: key, Value: value}, func(op *linearizability.Op) {
 		if op.Outcome != linearizability.OK {
 			return
 		}
 		written := op.Response.(*pb.PutResponse).Header.Revision
-		w.requestAt(r, then, &pb.RangeRequest{Key: key}, func(op *linearizability.Op) {
+		w.requestAt(r, readNode, &pb.RangeRequest{Key: key}, func(op *linearizability.Op) {
 			w.count("reads at a node unaware of a merge")
 			if resp, ok := op.Response.(*pb.RangeResponse); ok &&
 				(len(resp.Kvs) == 0 || resp.Kvs[0].ModRevision < written) {
 				w.violate("reads are linearizable", "read %q at %s: missed the write at revision %d: %v",
-					key, then.id, written, proto.Message(resp))
+					key, readNode.id, written, proto.Message(resp))
 			}
 		})
 	})

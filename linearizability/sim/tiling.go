@@ -12,12 +12,12 @@ import (
 // tiling checks that the committed descriptors always cover each keyspace without gaps or overlaps, and that no node
 // has overlapping replicas.
 type tiling struct {
-	w         *world
+	world     *world
 	committed map[base.RangeID]*metapb.RangeDescriptor // newest descriptor applied by any node
 }
 
 func newTiling(w *world) *tiling {
-	t := &tiling{w: w, committed: make(map[base.RangeID]*metapb.RangeDescriptor)}
+	t := &tiling{world: w, committed: make(map[base.RangeID]*metapb.RangeDescriptor)}
 	for _, r := range w.ranges {
 		t.committed[r.id] = r.initial
 	}
@@ -26,36 +26,36 @@ func newTiling(w *world) *tiling {
 
 // checkNode checks the descriptors of a node after it has applied entries.
 func (t *tiling) checkNode(p *process) {
-	var here []*metapb.RangeDescriptor
-	news := false
+	var local []*metapb.RangeDescriptor
+	spansChanged := false
 	for _, id := range p.store.Ranges() {
 		v := p.store.View(id)
 		if v == nil {
 			continue
 		}
-		here = append(here, v.Descriptor)
-		if t.w.merged[id] {
+		local = append(local, v.Descriptor)
+		if t.world.merged[id] {
 			continue // the node has not applied the merge yet
 		}
 		if old := t.committed[id]; old == nil || v.Descriptor.Generation > old.Generation {
 			if t.committed[id] = v.Descriptor; old != nil {
-				t.w.rules.checkReplicaChange(old, v.Descriptor)
+				t.world.rules.checkReplicaChange(old, v.Descriptor)
 			}
 			if s := p.shardOf(id); s != nil {
 				s.shard.checkQuorums()
 			}
-			news = news || old == nil || !desc.SameSpan(old, v.Descriptor)
+			spansChanged = spansChanged || old == nil || !desc.SameSpan(old, v.Descriptor)
 		}
 	}
 	t.removeSubsumed(p)
-	inOrder(here)
-	for i := 1; i < len(here); i++ {
-		if desc.Overlap(here[i-1], here[i]) {
-			t.w.violate("ranges cover each keyspace once", "%s has overlapping replicas: %s and %s",
-				p.n.id, desc.Format(here[i-1]), desc.Format(here[i]))
+	sortDescriptors(local)
+	for i := 1; i < len(local); i++ {
+		if desc.Overlap(local[i-1], local[i]) {
+			t.world.violate("ranges cover each keyspace once", "%s has overlapping replicas: %s and %s",
+				p.node.id, desc.Format(local[i-1]), desc.Format(local[i]))
 		}
 	}
-	if news {
+	if spansChanged {
 		t.check()
 	}
 }
@@ -72,41 +72,41 @@ func (t *tiling) removeSubsumed(p *process) {
 			continue
 		}
 		if desc.MergeOutcome(right, v.Descriptor) != desc.Merged {
-			t.w.violate("ranges cover each keyspace once", "%s has subsumed %s, which was not frozen for it",
+			t.world.violate("ranges cover each keyspace once", "%s has subsumed %s, which was not frozen for it",
 				desc.Format(v.Descriptor), desc.Format(right))
 		}
 		delete(t.committed, base.RangeID(right.RangeId))
-		t.w.recordSubsumed(base.RangeID(right.RangeId), v.Descriptor, right.Start)
+		t.world.recordSubsumed(base.RangeID(right.RangeId), v.Descriptor, right.Start)
 	}
 }
 
 // check checks the committed descriptors.
 func (t *tiling) check() {
-	t.w.count("range coverage checks")
+	t.world.count("range coverage checks")
 	var all []*metapb.RangeDescriptor
 	for _, id := range sortedKeys(t.committed) {
 		all = append(all, t.committed[id])
 	}
-	inOrder(all)
+	sortDescriptors(all)
 	for i, d := range all {
 		if i == 0 || all[i-1].KeyspaceId != d.KeyspaceId {
 			if len(d.Start) > 0 || i > 0 && len(all[i-1].End) > 0 {
-				t.w.violate("ranges cover each keyspace once", "gap at the start or end of a keyspace, near %s",
+				t.world.violate("ranges cover each keyspace once", "gap at the start or end of a keyspace, near %s",
 					desc.Format(d))
 			}
 			continue
 		}
 		if last := all[i-1]; !bytes.Equal(last.End, d.Start) || len(d.Start) == 0 {
-			t.w.violate("ranges cover each keyspace once", "gap or overlap between %s and %s",
+			t.world.violate("ranges cover each keyspace once", "gap or overlap between %s and %s",
 				desc.Format(last), desc.Format(d))
 		}
 	}
 	if len(all) > 0 && len(all[len(all)-1].End) > 0 {
-		t.w.violate("ranges cover each keyspace once", "gap after %s", desc.Format(all[len(all)-1]))
+		t.world.violate("ranges cover each keyspace once", "gap after %s", desc.Format(all[len(all)-1]))
 	}
 }
 
-func inOrder(ds []*metapb.RangeDescriptor) {
+func sortDescriptors(ds []*metapb.RangeDescriptor) {
 	slices.SortFunc(ds, func(a, b *metapb.RangeDescriptor) int {
 		if a.KeyspaceId != b.KeyspaceId {
 			return int(int64(a.KeyspaceId) - int64(b.KeyspaceId))

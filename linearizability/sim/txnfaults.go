@@ -22,7 +22,7 @@ var txnKinds = []kind{
 			f.For = between(r, 500*time.Millisecond, 4*time.Second)
 		}, func(in *injector, f *Fault) (func(), bool) {
 			disarm := in.armCrashes(txnStep, f.Amount)
-			for _, n := range in.w.nodes {
+			for _, n := range in.world.nodes {
 				if p := n.process; p != nil && p.crashPoint == txnStep {
 					p.crashCountdown = 1 + in.rand.Int63n(16)
 				}
@@ -56,7 +56,7 @@ func drawTxns(p *Plan, only Only) {
 
 // splitTxn splits the range of a key that a recent transaction puts, directly after that key.
 func (in *injector) splitTxn(f *Fault) (proposed bool) {
-	w := in.w
+	w := in.world
 	at := slices.IndexFunc(w.ranges, func(r *rangeInfo) bool { return r.crossesRanges })
 	if at < 0 {
 		return false
@@ -75,7 +75,7 @@ func (in *injector) splitTxn(f *Fault) (proposed bool) {
 		return false
 	}
 	key := keys[f.Amount%int64(len(keys))]
-	r := w.byID[base.RangeID(w.descriptor(w.ranges[at].ks, key).GetRangeId())]
+	r := w.byID[base.RangeID(w.descriptor(w.ranges[at].keyspace, key).GetRangeId())]
 	if r == nil {
 		return false
 	}

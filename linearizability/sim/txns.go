@@ -26,18 +26,21 @@ type txnExecutor struct{ *coroutine }
 
 // NewID implements txn.Executor.
 func (x txnExecutor) NewID() *kvpb.TxnID {
-	x.g.nextID++
-	return &kvpb.TxnID{Node: uint64(x.g.p.n.id), Seq: x.g.p.store.FirstID() + x.g.nextID}
+	x.gateway.nextID++
+	return &kvpb.TxnID{
+		Node: uint64(x.gateway.process.node.id),
+		Seq:  x.gateway.process.store.FirstID() + x.gateway.nextID,
+	}
 }
 
 // Locate implements txn.Executor.
 func (x txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 	for {
-		if d := x.g.cache.Find(x.ks, key); d != nil {
+		if d := x.gateway.cache.Find(x.keyspace, key); d != nil {
 			return d, nil
 		}
-		x.g.refreshDescriptor(&call{ks: x.ks, key: key})
-		if err := x.Pause(5 * x.g.p.n.w.plan.Network.Delay); err != nil {
+		x.gateway.refreshDescriptor(&call{keyspace: x.keyspace, key: key})
+		if err := x.Pause(5 * x.gateway.process.node.world.plan.Network.Delay); err != nil {
 			return nil, err
 		}
 	}
@@ -45,13 +48,13 @@ func (x txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 
 // ProposeAll implements txn.Executor.
 func (x txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
-	results, open := make([]txn.Result, len(all)), len(all)
+	results, pending := make([]txn.Result, len(all)), len(all)
 	alive := x.await(func(resume func()) {
 		for i, p := range all {
 			x.send(p, func(m proto.Message, err error) {
 				results[i] = txn.Result{Response: m, Err: err}
-				if open--; open == 0 {
-					x.g.p.reachPoint(txnStep)
+				if pending--; pending == 0 {
+					x.gateway.process.reachPoint(txnStep)
 					resume()
 				}
 			})
@@ -68,26 +71,27 @@ func (x txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 // Post implements txn.Executor.
 func (x txnExecutor) Post(p txn.Proposal) { x.send(p, func(proto.Message, error) {}) }
 
-// send sends a command after a delay, which is sometimes longer than the ranges wait for a coordinator.
+// send sends a command after a random delay. The delay sometimes exceeds txn.Patience, so that recovery starts while
+// the coordinator is still running.
 func (x txnExecutor) send(p txn.Proposal, done func(proto.Message, error)) {
-	process := x.g.p
-	if process.n.process != process {
-		return // its coroutines end in any order, so they must not draw random numbers
+	process := x.gateway.process
+	if process.node.process != process {
+		return // a dead process stops its coroutines in map order, so they must not draw random numbers
 	}
-	delay := exponential(process.n.rand, 20*time.Microsecond)
-	if chance(process.n.rand, 10_000) && !process.n.w.clientsStopped {
-		delay = exponential(process.n.rand, txn.Patience)
+	delay := exponential(process.node.rand, 20*time.Microsecond)
+	if chance(process.node.rand, 10_000) && !process.node.world.clientsStopped {
+		delay = exponential(process.node.rand, txn.Patience)
 	}
 	process.later(delay, func() {
 		if process.reachPoint(txnStep); !process.crashed {
-			x.g.propose(x.ks, p.Key, p.Command, done)
+			x.gateway.propose(x.keyspace, p.Key, p.Command, done)
 		}
 	})
 }
 
 // Pause implements txn.Executor.
 func (x txnExecutor) Pause(d time.Duration) error {
-	if !x.await(func(resume func()) { x.g.p.later(d, resume) }) {
+	if !x.await(func(resume func()) { x.gateway.process.later(d, resume) }) {
 		return errDied
 	}
 	return x.BeginCommit()
@@ -95,33 +99,33 @@ func (x txnExecutor) Pause(d time.Duration) error {
 
 // BeginCommit implements txn.Executor.
 func (x txnExecutor) BeginCommit() error {
-	if c := x.caller; c != nil && (c.ended || x.g.now() >= c.deadline) {
+	if c := x.caller; c != nil && (c.ended || x.gateway.now() >= c.deadline) {
 		return errDeadline
 	}
 	return nil
 }
 
-func isSeveral(err error) bool {
+func isSeveralRanges(err error) bool {
 	_, ok := errors.AsType[*base.SeveralRanges](err)
 	return ok
 }
 
 func (g *gateway) countTxn(err error) {
 	if err != nil {
-		g.p.n.w.count("transactions over ranges failed")
+		g.process.node.world.count("transactions over ranges failed")
 		return
 	}
-	g.p.n.w.count("transactions over ranges")
+	g.process.node.world.count("transactions over ranges")
 }
 
 // startReadTxn handles the error of a read-only transaction that needs a coordinator. It returns false for other calls
 // and errors.
 func (g *gateway) startReadTxn(c *call, err error) bool {
 	req, ok := c.req.(*pb.TxnRequest)
-	if !ok || c.write || !isSeveral(err) {
+	if !ok || c.write || !isSeveralRanges(err) {
 		return false
 	}
-	g.startCoroutine(c.ks, c, "transactions", func(co *coroutine) func() {
+	g.startCoroutine(c.keyspace, c, "transactions", func(co *coroutine) func() {
 		resp, err := txn.Run(txnExecutor{co}, req)
 		return func() {
 			g.countTxn(err)
@@ -131,8 +135,8 @@ func (g *gateway) startReadTxn(c *call, err error) bool {
 	return true
 }
 
-// awaitingLocks returns a function that repeats a read that has met a lock, like the router, and passes any other
-// result to done.
+// awaitingLocks wraps the callback of a read. If the read fails because a transaction holds a lock, the wrapper waits
+// for the lock and reads again, as the router does. It passes any other result to done.
 func (g *gateway) awaitingLocks(
 	id base.RangeID, c *call, deadline base.Instant, done func(proto.Message, error),
 ) func(proto.Message, error) {
@@ -142,9 +146,9 @@ func (g *gateway) awaitingLocks(
 			done(m, err)
 			return
 		}
-		g.p.n.w.count("reads that waited for a lock")
-		g.p.store.AwaitUnlocked(locked, deadline, func(_ proto.Message, err error) {
-			g.p.callbacks = append(g.p.callbacks, func() {
+		g.process.node.world.count("reads that waited for a lock")
+		g.process.store.AwaitUnlocked(locked, deadline, func(_ proto.Message, err error) {
+			g.process.callbacks = append(g.process.callbacks, func() {
 				if err != nil {
 					done(nil, err)
 					return
@@ -155,30 +159,31 @@ func (g *gateway) awaitingLocks(
 	}
 }
 
-// scheduleRecovery looks for overdue transactions while the store has unfinished ones, like the router. It never asks
-// their coordinators, so recovery overtakes living ones more often.
+// scheduleRecovery starts a periodic scan for overdue transactions, which continues while the store has unfinished
+// transactions. Unlike the router, the scan never asks whether a coordinator is still running, so recovery races with
+// live coordinators more often.
 func (g *gateway) scheduleRecovery() {
-	if !g.recovering && len(g.p.store.TxnsAppeared()) > 0 {
-		<-g.p.store.TxnsAppeared()
+	if !g.recovering && len(g.process.store.TxnsAppeared()) > 0 {
+		<-g.process.store.TxnsAppeared()
 		g.recovering = true
-		g.p.later(txn.RecoveryInterval, g.recoverTxns)
+		g.process.later(txn.RecoveryInterval, g.recoverTxns)
 	}
 }
 
 func (g *gateway) recoverTxns() {
-	g.recovering = g.p.store.RecoverTxns(func(u txn.Unfinished, done func()) {
+	g.recovering = g.process.store.RecoverTxns(func(u txn.Unfinished, done func()) {
 		if u.Record != nil {
-			g.p.n.w.count("records recovered")
+			g.process.node.world.count("records recovered")
 		} else {
-			g.p.n.w.count("intents recovered")
-			g.p.store.DismissTxns(base.NodeID(u.Intent.Id.Node))
+			g.process.node.world.count("intents recovered")
+			g.process.store.DismissTxns(base.NodeID(u.Intent.Id.Node))
 		}
 		g.startCoroutine(u.Keyspace, nil, "recoveries of transactions", func(co *coroutine) func() {
-			_ = txn.Recover(txnExecutor{co}, u) // after an error it is still overdue
+			_ = txn.Recover(txnExecutor{co}, u) // after an error, the next scan retries the transaction
 			return done
 		})
 	})
 	if g.recovering {
-		g.p.later(txn.RecoveryInterval, g.recoverTxns)
+		g.process.later(txn.RecoveryInterval, g.recoverTxns)
 	}
 }

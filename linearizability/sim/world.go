@@ -20,7 +20,8 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// world is the state of a run, stepped by one goroutine in the order of true time.
+// world is the state of a run. One goroutine executes its events in the order of true time, which is the simulated time
+// from which the clocks of the nodes deviate.
 type world struct {
 	plan           *Plan
 	now            time.Duration
@@ -52,7 +53,7 @@ type world struct {
 	mergeHooks       []*mergeHook
 	indexGenerations map[string]uint64 // newest generation acknowledged by the index, by key
 
-	sys        *systemTable // nil in runs without schedulers
+	system     *systemTable // nil in runs without schedulers
 	mergeGoals map[base.RangeID]mergeGoal
 	placements placementHistory
 	shards     []*shardInfo
@@ -61,7 +62,7 @@ type world struct {
 // rangeInfo describes a range and the workload on it.
 type rangeInfo struct {
 	id           base.RangeID
-	ks           base.KeyspaceID
+	keyspace     base.KeyspaceID
 	initial      *metapb.RangeDescriptor
 	workloadName string      // workload of the keyspace
 	goal         change.Goal // target voters; empty if no change is wanted
@@ -113,7 +114,9 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	w.meta = w.addRange(base.RangeMeta, base.KeyspaceMeta, "")
 	w.rules.tiling = newTiling(w)
 	if p.Allocator {
-		w.sys, w.mergeGoals, w.placements = newSystemTable(w), make(map[base.RangeID]mergeGoal), newPlacementHistory()
+		w.system = newSystemTable(w)
+		w.mergeGoals = make(map[base.RangeID]mergeGoal)
+		w.placements = newPlacementHistory()
 	}
 	for i := range p.Nodes {
 		w.addNode(i)
@@ -127,7 +130,7 @@ const firstSplitRange = 1000
 func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *rangeInfo {
 	r := &rangeInfo{
 		id:           id,
-		ks:           ks,
+		keyspace:     ks,
 		workloadName: workload,
 		initial: &metapb.RangeDescriptor{
 			RangeId:       uint64(id),
@@ -166,17 +169,17 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 	if d == nil || w.byID[id] != nil {
 		return
 	}
-	r := &rangeInfo{id: id, ks: base.KeyspaceID(d.KeyspaceId), initial: d}
+	r := &rangeInfo{id: id, keyspace: base.KeyspaceID(d.KeyspaceId), initial: d}
 	for _, o := range w.ranges {
-		if o.ks == r.ks {
+		if o.keyspace == r.keyspace {
 			r.workloadName = o.workloadName
 			break
 		}
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
 	w.count("ranges created")
-	if w.sys != nil {
-		w.sys.lastChange = w.now
+	if w.system != nil {
+		w.system.lastChange = w.now
 	}
 	if w.onRangeCreated != nil {
 		w.onRangeCreated(r)
@@ -185,10 +188,10 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 
 func (w *world) addNode(i int) {
 	n := &node{
-		w:     w,
-		i:     i,
+		world: w,
+		index: i,
 		id:    base.NodeID(i + 1),
-		rand:  w.stream(fmt.Sprintf("node %d", i)),
+		rand:  w.randomStream(fmt.Sprintf("node %d", i)),
 		clock: newClock(ClockPlan{}),
 	}
 	n.storage = storage{
@@ -203,7 +206,7 @@ func (w *world) addNode(i int) {
 		n.wall.bound = 0
 	}
 	if w.plan.Pebble {
-		n.disk = &pebbleDisk{disk: enginetest.NewDisk(w.stream(fmt.Sprintf("disk %d", i)).Uint64())}
+		n.disk = &pebbleDisk{disk: enginetest.NewDisk(w.randomStream(fmt.Sprintf("disk %d", i)).Uint64())}
 	} else {
 		n.disk = &mapDisk{eng: engine.NewMem()}
 	}
@@ -235,8 +238,8 @@ func (w *world) addNode(i int) {
 	}
 }
 
-// stream returns a source of random numbers for one purpose, independent of all others.
-func (w *world) stream(purpose string) *base.Rand {
+// randomStream returns a source of random numbers for one purpose, independent of all others.
+func (w *world) randomStream(purpose string) *base.Rand {
 	h := w.plan.Seed
 	for _, c := range []byte(purpose) {
 		h = mix(h ^ uint64(c))
@@ -254,7 +257,7 @@ func (w *world) node(id base.NodeID) *node {
 // descriptor returns the newest applied descriptor of the range that contains a key.
 func (w *world) descriptor(ks base.KeyspaceID, key []byte) (found *metapb.RangeDescriptor) {
 	for _, r := range w.ranges {
-		if d := w.newest(r); r.ks == ks && desc.Contains(d, ks, key) &&
+		if d := w.newestDescriptor(r); r.keyspace == ks && desc.Contains(d, ks, key) &&
 			(found == nil || d.Generation > found.Generation) {
 			found = d
 		}
@@ -262,8 +265,8 @@ func (w *world) descriptor(ks base.KeyspaceID, key []byte) (found *metapb.RangeD
 	return found
 }
 
-// newest returns the newest descriptor of a range that a running node has applied.
-func (w *world) newest(r *rangeInfo) *metapb.RangeDescriptor {
+// newestDescriptor returns the newest descriptor of a range that a running node has applied.
+func (w *world) newestDescriptor(r *rangeInfo) *metapb.RangeDescriptor {
 	newest := r.initial
 	for _, n := range w.nodes {
 		if n.process == nil {
@@ -299,19 +302,19 @@ func (w *world) run() {
 		n.start()
 	}
 	defer w.close()
-	if !w.await("elect the first leaders", firstLimit, w.allLed) || !w.setup() {
+	if !w.await("elect the first leaders", firstElectionLimit, w.allHaveLeaders) || !w.setup() {
 		return
 	}
 	for _, r := range w.ranges {
 		w.addClients(r)
 	}
-	if w.sys != nil {
-		w.sys.stepOperations()
+	if w.system != nil {
+		w.system.stepOperations()
 	}
 	end := w.now + w.plan.Length
 	faults := newInjector(w)
 	faults.schedule()
-	w.until(end, func() bool { return w.opsLeft <= 0 && w.clientsIdle() })
+	w.runUntil(end, func() bool { return w.opsLeft <= 0 && w.clientsIdle() })
 	faults.heal()
 	w.recover()
 	w.check()
@@ -337,15 +340,21 @@ func (w *world) addClients(r *rangeInfo) {
 }
 
 func (w *world) newClient(r *rangeInfo, i int) *client {
-	rand := w.stream(fmt.Sprintf("client %d of %s", i, r.id))
-	return &client{w: w, r: r, i: i, rand: rand, to: w.servingNode(int(rand.Int63n(int64(len(w.nodes)))))}
+	rand := w.randomStream(fmt.Sprintf("client %d of %s", i, r.id))
+	return &client{
+		world:     w,
+		rangeInfo: r,
+		number:    i,
+		rand:      rand,
+		nodeIndex: w.servingNode(int(rand.Int63n(int64(len(w.nodes))))),
+	}
 }
 
 // servingNode returns i or, in runs with schedulers, the index of the next node that serves clients.
 func (w *world) servingNode(i int) int {
 	for k := range w.nodes {
 		at := (i + k) % len(w.nodes)
-		if p := w.nodes[at].process; w.sys == nil || p != nil && p.membership.serves() {
+		if p := w.nodes[at].process; w.system == nil || p != nil && p.membership.serves() {
 			return at
 		}
 	}
@@ -361,8 +370,9 @@ func (w *world) clientsIdle() bool {
 	return true
 }
 
-// until runs the world until end or until reached returns true. It calls reached every 50 ms of simulated time.
-func (w *world) until(end time.Duration, reached func() bool) bool {
+// runUntil executes events until the time end, or until reached returns true, and reports whether reached did. It calls
+// reached every 50 ms of simulated time.
+func (w *world) runUntil(end time.Duration, reached func() bool) bool {
 	next := w.now
 	for len(w.result.Violations) < maxViolations {
 		if w.now >= next {
@@ -371,12 +381,12 @@ func (w *world) until(end time.Duration, reached func() bool) bool {
 			}
 			next = w.now + 50*time.Millisecond
 		}
-		if len(w.queue.events) == 0 || w.queue.events[0].at > end {
+		if len(w.queue.events) == 0 || w.queue.events[0].time > end {
 			w.now = max(w.now, end)
 			return reached()
 		}
 		e, _ := w.queue.take()
-		w.now = max(w.now, e.at)
+		w.now = max(w.now, e.time)
 		if w.result.Events++; w.result.Events > maxEvents {
 			w.violate("termination", "more than %d events: the run does not terminate", maxEvents)
 			return false
@@ -386,10 +396,10 @@ func (w *world) until(end time.Duration, reached func() bool) bool {
 	return false
 }
 
-// await is until with a time limit. Exceeding the limit is a violation.
+// await runs the world until reached returns true, and records a violation if that takes longer than limit.
 func (w *world) await(what string, limit time.Duration, reached func() bool) bool {
 	began := w.now
-	if w.until(w.now+limit, reached) {
+	if w.runUntil(w.now+limit, reached) {
 		w.tracef("%s: done after %s", what, w.now-began)
 		return true
 	}
@@ -439,6 +449,6 @@ func (w *world) close() {
 func (w *world) doSync(c *client, req proto.Message, final bool) *linearizability.Op {
 	var op *linearizability.Op
 	c.do(req, final, func(o *linearizability.Op) { op = o })
-	w.until(w.now+2*clientTimeout, func() bool { return op != nil })
+	w.runUntil(w.now+2*clientTimeout, func() bool { return op != nil })
 	return op
 }

@@ -13,8 +13,9 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// appends (W3) stores a list under each key. A client reads the lists of a group, and then appends an element to some
-// of them in a transaction that succeeds only if the lists are unchanged.
+// appends is a workload that stores a list under each key. A client reads the lists of a group (the keys that are equal
+// up to the last slash), and then appends an element to some of them in a transaction that succeeds only if the lists
+// are unchanged.
 type appends struct {
 	noSetup
 	prefix string
@@ -35,8 +36,9 @@ func newSpreadAppend(prefix string, size int) linearizability.Workload {
 	return newAppends(prefix, size, spreadGroups)
 }
 
-// newCrossAppend returns a workload whose groups may be split. They last longer, so that they are. Revisions are still
-// ordered within a group, because every request includes its first list.
+// newCrossAppend returns a workload whose groups may be split across ranges. Each group stays in use for longer, so
+// that a split has time to hit it. Revisions are still ordered within a group, because every request includes the
+// group's first list.
 func newCrossAppend(prefix string, size int) linearizability.Workload {
 	return newAppends(prefix, cmp.Or(size, 150), 2)
 }
@@ -69,21 +71,21 @@ func (w *appends) group(r *base.Rand) string {
 // Next implements linearizability.Workload.
 func (w *appends) Next(client int, r *base.Rand) proto.Message {
 	group := w.group(r)
-	seen := w.lastRead[client]
+	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
-	if seen == nil || w.groups == 1 && w.lastGroup[client] != group {
-		return all(group + "/")
+	if lastRead == nil || w.groups == 1 && w.lastGroup[client] != group {
+		return getPrefix(group + "/")
 	}
-	group = w.lastGroup[client] // the clients may have switched to a new group meanwhile, so this is a late append
+	group = w.lastGroup[client] // append to the group that was read, even if other clients have moved on
 	mods, values := map[string]int64{}, map[string][]byte{}
-	for _, kv := range seen.Kvs {
+	for _, kv := range lastRead.Kvs {
 		mods[string(kv.Key)], values[string(kv.Key)] = kv.ModRevision, kv.Value
 	}
-	t := &pb.TxnRequest{Failure: []*pb.RequestOp{read(all(group + "/"))}}
+	t := &pb.TxnRequest{Failure: []*pb.RequestOp{read(getPrefix(group + "/"))}}
 	element := w.next(client)
 	for i := range listsInGroup {
 		key := fmt.Sprintf("%s/%d", group, i)
-		if i == 0 || r.Int63n(2) == 0 { // unwritten lists are compared too: the whole read must still be valid
+		if i == 0 || r.Int63n(2) == 0 { // some lists are only compared, and not written
 			t.Compare = append(t.Compare, unchanged(key, mods[key]))
 			if i == 0 || r.Int63n(2) == 0 {
 				t.Success = append(t.Success,
@@ -101,13 +103,13 @@ func (w *appends) Ended(op *linearizability.Op) {
 	}
 	switch req := op.Request.(type) {
 	case *pb.RangeRequest:
-		w.lastRead[op.Client], w.lastGroup[op.Client] = op.Response.(*pb.RangeResponse),
-			string(req.Key[:len(req.Key)-1])
+		w.lastRead[op.Client] = op.Response.(*pb.RangeResponse)
+		w.lastGroup[op.Client] = string(req.Key[:len(req.Key)-1])
 	case *pb.TxnRequest:
 		if resp := op.Response.(*pb.TxnResponse); !resp.Succeeded { // the response contains the current lists
 			key := req.Failure[0].GetRequestRange().Key
-			w.lastRead[op.Client], w.lastGroup[op.Client] = resp.Responses[0].GetResponseRange(),
-				string(key[:len(key)-1])
+			w.lastRead[op.Client] = resp.Responses[0].GetResponseRange()
+			w.lastGroup[op.Client] = string(key[:len(key)-1])
 		}
 	}
 }
@@ -116,11 +118,11 @@ func (w *appends) Ended(op *linearizability.Op) {
 func (w *appends) Final() (out []proto.Message) {
 	for g := range w.ops/w.opsPerGeneration + 1 {
 		if w.groups == 1 {
-			out = append(out, all(fmt.Sprintf("%s%d/", w.prefix, g)))
+			out = append(out, getPrefix(fmt.Sprintf("%s%d/", w.prefix, g)))
 			continue
 		}
 		for i := range w.groups {
-			out = append(out, all(fmt.Sprintf("%s%d.%d/", w.prefix, g, i)))
+			out = append(out, getPrefix(fmt.Sprintf("%s%d.%d/", w.prefix, g, i)))
 		}
 	}
 	return out

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// bank (W4) has accounts. Clients transfer money between them in transactions that compare the balances they have read.
+// bank is a workload that has accounts. Clients transfer money between them in transactions that compare the balances
+// they have read.
 type bank struct {
 	prefix   string
 	lastRead map[int]*pb.RangeResponse
@@ -48,28 +49,28 @@ func (w *bank) account(i int) string { return w.prefix + strconv.Itoa(i) }
 
 // Next implements linearizability.Workload.
 func (w *bank) Next(client int, r *base.Rand) proto.Message {
-	seen := w.lastRead[client]
+	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
-	if seen == nil || len(seen.Kvs) != accounts {
-		return all(w.prefix)
+	if lastRead == nil || len(lastRead.Kvs) != accounts {
+		return getPrefix(w.prefix)
 	}
 	from := int(r.Int63n(accounts))
 	to := (from + 1 + int(r.Int63n(accounts-1))) % accounts
-	have, _ := checkers.Balance(seen.Kvs[from].Value)
-	there, _ := checkers.Balance(seen.Kvs[to].Value)
+	fromBalance, _ := checkers.Balance(lastRead.Kvs[from].Value)
+	toBalance, _ := checkers.Balance(lastRead.Kvs[to].Value)
 	amount := int(r.Int63n(20))
-	if amount > have {
-		return all(w.prefix)
+	if amount > fromBalance {
+		return getPrefix(w.prefix)
 	}
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{
-			unchanged(w.account(from), seen.Kvs[from].ModRevision),
-			unchanged(w.account(to), seen.Kvs[to].ModRevision),
+			unchanged(w.account(from), lastRead.Kvs[from].ModRevision),
+			unchanged(w.account(to), lastRead.Kvs[to].ModRevision),
 		},
 		Success: []*pb.RequestOp{
-			put(w.account(from), w.balance(have-amount)), put(w.account(to), w.balance(there+amount)),
+			put(w.account(from), w.balance(fromBalance-amount)), put(w.account(to), w.balance(toBalance+amount)),
 		},
-		Failure: []*pb.RequestOp{read(all(w.prefix))},
+		Failure: []*pb.RequestOp{read(getPrefix(w.prefix))},
 	}
 }
 
@@ -89,7 +90,7 @@ func (w *bank) Ended(op *linearizability.Op) {
 }
 
 // Final implements linearizability.Workload.
-func (w *bank) Final() []proto.Message { return []proto.Message{all(w.prefix)} }
+func (w *bank) Final() []proto.Message { return []proto.Message{getPrefix(w.prefix)} }
 
 // Checkers implements linearizability.Workload.
 func (w *bank) Checkers() []linearizability.Checker {

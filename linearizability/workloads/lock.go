@@ -15,15 +15,15 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// lock (W7): sessions, each with a lease, compete for locks like etcd's concurrency recipes, by the create revisions of
-// keys attached to their leases. An owner writes to a register with its fencing token. Sessions keep their leases
-// alive, pause for too long, disappear without revoking their lease, or end properly.
+// lock is a workload in which sessions, each with a lease, compete for locks like etcd's concurrency recipes, by the
+// create revisions of keys attached to their leases. An owner writes to a register with its fencing token. Sessions
+// keep their leases alive, pause for too long, disappear without revoking their lease, or end properly.
 type lock struct {
 	prefix      string
 	manyRanges  bool
 	splitQueues bool // the keys of a lock may lie in several ranges
 	sessions    map[int]*session
-	leases      []int64 // of all sessions
+	leases      []int64 // lease ids of all sessions, including past ones
 }
 
 // session is the state of one client.
@@ -33,9 +33,9 @@ type session struct {
 	lock      int64  // the lock that it competes for
 	key       string // its key in the lock's queue
 	token     int64  // create revision of its key; 0 if it has none
-	owner     bool   // it knows that it owns the lock
-	acquiring bool   // it tries to enter the queue
-	idleTurns int    // number of idle turns left
+	owner     bool   // the session has seen that it owns the lock
+	acquiring bool   // the session is trying to put its key into the queue
+	idleTurns int    // number of calls to Next that the session still skips
 	writes    int    // number of writes to the register
 }
 
@@ -95,7 +95,7 @@ func (w *lock) Next(client int, r *base.Rand) proto.Message {
 	case x < 12:
 		return &pb.LeaseLeasesRequest{}
 	case x < 15:
-		return all(w.dir(s.lock))
+		return getPrefix(w.dir(s.lock))
 	case x < 50:
 		return &pb.LeaseKeepAliveRequest{ID: s.lease}
 	}
@@ -110,7 +110,7 @@ func (w *lock) compete(client int, s *session, r *base.Rand) proto.Message {
 	case !s.owner: // check whether an older key exists
 		return &pb.RangeRequest{
 			Key:        []byte(w.dir(s.lock)),
-			RangeEnd:   end(w.dir(s.lock)),
+			RangeEnd:   prefixEnd(w.dir(s.lock)),
 			SortTarget: pb.RangeRequest_CREATE,
 			SortOrder:  pb.RangeRequest_ASCEND,
 			Limit:      1,
@@ -142,7 +142,7 @@ func (w *lock) acquire(s *session) *pb.TxnRequest {
 	dir := w.dir(s.lock)
 	first := read(&pb.RangeRequest{
 		Key:        []byte(dir),
-		RangeEnd:   end(dir),
+		RangeEnd:   prefixEnd(dir),
 		SortTarget: pb.RangeRequest_CREATE,
 		SortOrder:  pb.RangeRequest_ASCEND,
 		Limit:      1,
@@ -165,7 +165,8 @@ func (w *lock) acquire(s *session) *pb.TxnRequest {
 	}
 }
 
-// leaseID draws the id of a lease. In a keyspace with many ranges, half of the ids are near the locks in key order.
+// leaseID draws the id of a lease. In a keyspace with many ranges, the id determines the range that stores the lease.
+// Half of the ids then start with the same bytes as a lock's keys, so that the lease is stored near the lock.
 func (w *lock) leaseID(r *base.Rand) int64 {
 	id := r.Uint64()>>1 | 1
 	if w.manyRanges && r.Int63n(2) == 0 {
@@ -241,7 +242,7 @@ func (w *lock) onOldestKey(client int, s *session, first []*mvccpb.KeyValue) {
 func (w *lock) Final() (out []proto.Message) {
 	out = append(out, &pb.LeaseLeasesRequest{})
 	for n := range int64(locks) {
-		out = append(out, all(w.dir(n)), get(w.register(n)))
+		out = append(out, getPrefix(w.dir(n)), get(w.register(n)))
 	}
 	return out
 }

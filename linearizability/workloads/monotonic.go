@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// monotonic (W5) has counters. Clients increment them by compare-and-set, and read them one by one and together.
+// monotonic is a workload that has counters. Clients increment them by compare-and-set, and read them one by one and
+// together.
 type monotonic struct {
 	noSetup
 	prefix string
@@ -40,21 +41,21 @@ func newMonotonic(prefix string, size int) linearizability.Workload {
 // Next implements linearizability.Workload.
 func (w *monotonic) Next(client int, r *base.Rand) proto.Message {
 	group := w.generation()
-	seen := w.lastRead[client]
+	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
-	if seen == nil || r.Int63n(3) == 0 {
+	if lastRead == nil || r.Int63n(3) == 0 {
 		if r.Int63n(3) == 0 {
-			return all(group + "/")
+			return getPrefix(group + "/")
 		}
 		return get(fmt.Sprintf("%s/%d", group, r.Int63n(counters)))
 	}
 	key, count, mod := w.lastKey[client], 0, int64(0)
-	if len(seen.Kvs) > 0 {
-		count, _ = checkers.Balance(seen.Kvs[0].Value)
-		mod = seen.Kvs[0].ModRevision
+	if len(lastRead.Kvs) > 0 {
+		count, _ = checkers.Balance(lastRead.Kvs[0].Value)
+		mod = lastRead.Kvs[0].ModRevision
 	}
-	w.n++
-	value := []byte(strconv.Itoa(count+1) + "#" + strconv.Itoa(w.n))
+	w.count++
+	value := []byte(strconv.Itoa(count+1) + "#" + strconv.Itoa(w.count))
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{unchanged(key, mod)},
 		Success: []*pb.RequestOp{put(key, value)},
@@ -72,7 +73,7 @@ func (w *monotonic) Ended(op *linearizability.Op) {
 // Final implements linearizability.Workload.
 func (w *monotonic) Final() (out []proto.Message) {
 	for g := range w.ops/w.opsPerGeneration + 1 {
-		out = append(out, all(fmt.Sprintf("%s%d/", w.prefix, g)))
+		out = append(out, getPrefix(fmt.Sprintf("%s%d/", w.prefix, g)))
 	}
 	return out
 }

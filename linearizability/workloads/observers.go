@@ -17,13 +17,14 @@ import (
 // Workloads that observe the cluster and write nothing. Clients read the locations of ranges and the records of nodes,
 // and check them by sending requests to single nodes.
 
-// observerIdleTurns is the mean number of idle turns per request. Observers must not slow down writers.
+// observerIdleTurns makes an observer send a request in only one of this many calls to Next, on average, so that
+// observers do not slow down the writers.
 const observerIdleTurns = 4
 
 // clusterView is the newest response about nodes and ranges. Nodes are sorted by id.
 type clusterView struct {
 	nodes  []*metapb.NodeRecord
-	ranges []*clusterpb.IndexedRange // only of keyspaces for clients, without shards
+	ranges []*clusterpb.IndexedRange // the ranges of the clients' keyspaces, excluding shards
 }
 
 func (k *clusterView) update(op *linearizability.Op) {
@@ -76,7 +77,7 @@ func (k *clusterView) askRequest(r *clusterpb.IndexedRange, node uint64, seriali
 	}
 }
 
-// placement (W9) reads from the nodes of each range in the index, and follows their redirects.
+// placement is a workload that reads from the nodes of each range in the index, and follows their redirects.
 type placement struct {
 	noSetup
 	clusterView
@@ -101,9 +102,9 @@ func (w *placement) Next(client int, r *base.Rand) proto.Message {
 	case len(w.ranges) == 0 || r.Int63n(8) == 0:
 		return &clusterpb.ListRangesRequest{}
 	}
-	at := w.ranges[r.Int63n(int64(len(w.ranges)))]
-	replicas := at.Descriptor_.GetReplicas()
-	ask := w.askRequest(at, replicas[r.Int63n(int64(len(replicas)))].NodeId, r.Int63n(3) == 0)
+	target := w.ranges[r.Int63n(int64(len(w.ranges)))]
+	replicas := target.Descriptor_.GetReplicas()
+	ask := w.askRequest(target, replicas[r.Int63n(int64(len(replicas)))].NodeId, r.Int63n(3) == 0)
 	if ask.Address == "" {
 		return &clusterpb.ListNodesRequest{}
 	}
@@ -149,7 +150,7 @@ func (w *placement) Checkers() []linearizability.Checker {
 	return []linearizability.Checker{checkers.Placement()}
 }
 
-// liveness (W10) reads the node records, and sends requests to the nodes, preferably to unhealthy ones.
+// liveness is a workload that reads the node records, and sends requests to the nodes, preferably to unhealthy ones.
 type liveness struct {
 	noSetup
 	clusterView
@@ -165,13 +166,13 @@ func (w *liveness) Next(_ int, r *base.Rand) proto.Message {
 	case len(w.nodes) == 0 || r.Int63n(3) == 0:
 		return &clusterpb.ListNodesRequest{}
 	}
-	of := w.nodes
+	candidates := w.nodes
 	if r.Int63n(2) == 0 {
-		if bad := slices.DeleteFunc(slices.Clone(of), isActive); len(bad) > 0 {
-			of = bad
+		if unhealthy := slices.DeleteFunc(slices.Clone(candidates), isActive); len(unhealthy) > 0 {
+			candidates = unhealthy
 		}
 	}
-	n := of[r.Int63n(int64(len(of)))]
+	n := candidates[r.Int63n(int64(len(candidates)))]
 	return &askpb.AskRequest{
 		Address:      n.Address,
 		NodeId:       n.NodeId,

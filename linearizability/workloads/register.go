@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// register (W1) reads and writes a few independent keys.
+// register is a workload that reads and writes a few independent keys.
 type register struct {
 	noSetup
 	prefix string
@@ -44,10 +44,10 @@ func newRegister(prefix string, size int) linearizability.Workload {
 // Next implements linearizability.Workload.
 func (w *register) Next(client int, r *base.Rand) proto.Message {
 	key := fmt.Sprintf("%s.%d", w.generation(), r.Int63n(int64(w.keys)))
-	seen := w.lastRead[client]
+	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
-	if seen != nil && r.Int63n(2) == 0 {
-		return w.compareAndSet(client, w.lastKey[client], seen, r)
+	if lastRead != nil && r.Int63n(2) == 0 {
+		return w.compareAndSet(client, w.lastKey[client], lastRead, r)
 	}
 	switch x := r.Int63n(10); {
 	case x < 5:
@@ -63,12 +63,12 @@ func (w *register) Next(client int, r *base.Rand) proto.Message {
 
 // compareAndSet returns a transaction that sets a key if it is unchanged since the client read it, and otherwise reads
 // it.
-func (w *register) compareAndSet(client int, key string, seen *pb.RangeResponse, r *base.Rand) proto.Message {
+func (w *register) compareAndSet(client int, key string, lastRead *pb.RangeResponse, r *base.Rand) proto.Message {
 	c := unchanged(key, 0)
-	if len(seen.Kvs) > 0 {
-		c = unchanged(key, seen.Kvs[0].ModRevision)
+	if len(lastRead.Kvs) > 0 {
+		c = unchanged(key, lastRead.Kvs[0].ModRevision)
 		if r.Int63n(2) == 0 {
-			c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{Value: seen.Kvs[0].Value}
+			c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{Value: lastRead.Kvs[0].Value}
 		}
 	}
 	return &pb.TxnRequest{

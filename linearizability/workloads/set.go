@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// set (W2) writes each element once, under its own key.
+// set is a workload that writes each element once, under its own key.
 type set struct {
 	noSetup
 	prefix string
@@ -32,9 +32,9 @@ func (w *set) Next(client int, r *base.Rand) proto.Message {
 	g := w.generation() + "."
 	switch x := r.Int63n(10); {
 	case x < 2:
-		return all(g)
+		return getPrefix(g)
 	case x < 3:
-		req := all(g)
+		req := getPrefix(g)
 		req.Serializable = true
 		return req
 	default:
@@ -49,7 +49,7 @@ func (w *set) Ended(*linearizability.Op) {}
 // Final implements linearizability.Workload.
 func (w *set) Final() (out []proto.Message) {
 	for g := range w.ops/w.opsPerGeneration + 1 {
-		out = append(out, all(fmt.Sprintf("%s%d.", w.prefix, g)))
+		out = append(out, getPrefix(fmt.Sprintf("%s%d.", w.prefix, g)))
 	}
 	return out
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// snapshots (W7) writes single keys, which may be in many ranges, and reads them together: all keys, a span, pages, and
-// again at a revision from an earlier response.
+// snapshots is a workload that writes single keys, which may be in many ranges, and reads them together: all keys, a
+// span, pages, and again at a revision from an earlier response.
 type snapshots struct {
 	noSetup
 	prefix string
@@ -45,13 +45,13 @@ func (w *snapshots) key(i int64) string { return fmt.Sprintf("%s%03d", w.prefix,
 
 // Next implements linearizability.Workload.
 func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
-	seen := w.lastRead[client]
+	lastRead := w.lastRead[client]
 	delete(w.lastRead, client)
 	if w.txns && r.Int63n(3) == 0 {
-		return w.txn(client, seen, r)
+		return w.txn(client, lastRead, r)
 	}
-	if seen != nil && r.Int63n(2) > 0 {
-		if req := w.followUp(client, seen, r); req != nil {
+	if lastRead != nil && r.Int63n(2) > 0 {
+		if req := w.followUp(client, lastRead, r); req != nil {
 			return req
 		}
 	}
@@ -62,19 +62,19 @@ func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	case x < 10:
 		return get(key)
 	case x < 15:
-		return all(w.prefix)
+		return getPrefix(w.prefix)
 	case x < 17:
-		req := all(w.prefix)
+		req := getPrefix(w.prefix)
 		req.Limit = pageKeys
 		return req
 	default:
-		return &pb.RangeRequest{Key: []byte(key), RangeEnd: end(w.key(r.Int63n(int64(w.keys))))}
+		return &pb.RangeRequest{Key: []byte(key), RangeEnd: prefixEnd(w.key(r.Int63n(int64(w.keys))))}
 	}
 }
 
-// txn returns a transaction that reads or writes two keys. It may depend on a key of the client's last read, which it
-// need not write: that shows write skew.
-func (w *snapshots) txn(client int, seen *linearizability.Op, r *base.Rand) *pb.TxnRequest {
+// txn returns a transaction that reads or writes two keys. A writing transaction may be conditional on a key from the
+// client's last read. That key need not be among the keys written, so the workload can detect write skew.
+func (w *snapshots) txn(client int, lastRead *linearizability.Op, r *base.Rand) *pb.TxnRequest {
 	n := int64(w.keys)
 	first := r.Int63n(n)
 	a, b := w.key(first), w.key((first+1+r.Int63n(n-1))%n)
@@ -83,8 +83,8 @@ func (w *snapshots) txn(client int, seen *linearizability.Op, r *base.Rand) *pb.
 		return &pb.TxnRequest{Success: reads}
 	}
 	t := &pb.TxnRequest{Success: []*pb.RequestOp{put(a, w.next(client)), put(b, w.next(client))}}
-	if seen != nil {
-		if kvs := seen.Response.(*pb.RangeResponse).Kvs; len(kvs) > 0 {
+	if lastRead != nil {
+		if kvs := lastRead.Response.(*pb.RangeResponse).Kvs; len(kvs) > 0 {
 			kv := kvs[r.Int63n(int64(len(kvs)))]
 			t.Compare, t.Failure = []*pb.Compare{unchanged(string(kv.Key), kv.ModRevision)}, reads
 		}
@@ -92,13 +92,13 @@ func (w *snapshots) txn(client int, seen *linearizability.Op, r *base.Rand) *pb.
 	return t
 }
 
-// followUp derives a request from a client's last read: the next page, the same read at its revision, or a write if
-// nothing has changed.
-func (w *snapshots) followUp(client int, seen *linearizability.Op, r *base.Rand) proto.Message {
-	req, resp := seen.Request.(*pb.RangeRequest), seen.Response.(*pb.RangeResponse)
-	at := req.Revision
-	if at == 0 {
-		at = resp.Header.Revision
+// followUp derives a request from a client's last read: the next page, the same read at its revision, or a
+// compare-and-set of the key that was read.
+func (w *snapshots) followUp(client int, lastRead *linearizability.Op, r *base.Rand) proto.Message {
+	req, resp := lastRead.Request.(*pb.RangeRequest), lastRead.Response.(*pb.RangeResponse)
+	revision := req.Revision
+	if revision == 0 {
+		revision = resp.Header.Revision
 	}
 	switch {
 	case len(req.RangeEnd) == 0:
@@ -114,11 +114,11 @@ func (w *snapshots) followUp(client int, seen *linearizability.Op, r *base.Rand)
 		}
 	case resp.More:
 		next := proto.CloneOf(req)
-		next.Revision, next.Key = at, append(bytes.Clone(resp.Kvs[len(resp.Kvs)-1].Key), 0)
+		next.Revision, next.Key = revision, append(bytes.Clone(resp.Kvs[len(resp.Kvs)-1].Key), 0)
 		return next
 	case req.Revision == 0 && r.Int63n(2) == 0:
 		again := proto.CloneOf(req)
-		again.Revision, again.Limit = at, 0
+		again.Revision, again.Limit = revision, 0
 		return again
 	}
 	return nil
@@ -133,7 +133,7 @@ func (w *snapshots) Ended(op *linearizability.Op) {
 
 // Final implements linearizability.Workload.
 func (w *snapshots) Final() []proto.Message {
-	out := []proto.Message{all(w.prefix)}
+	out := []proto.Message{getPrefix(w.prefix)}
 	for i := range w.keys {
 		out = append(out, get(w.key(int64(i))))
 	}

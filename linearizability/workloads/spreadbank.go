@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// spreadBank (W4) has several banks in a keyspace with many ranges. Revisions are ordered within a bank, because every
-// request includes all of its accounts.
+// spreadBank is a workload that has several banks in a keyspace with many ranges. Revisions are ordered within a bank,
+// because every request includes all of its accounts.
 type spreadBank struct {
 	prefix  string
 	banks   []*bank
@@ -22,7 +22,7 @@ func newSpreadBank(prefix string, _ int) linearizability.Workload {
 	return newBanks(prefix, spreadGroups)
 }
 
-// newCrossBank has few banks, so that most are split.
+// newCrossBank returns a workload with only two banks, so that splits are likely to separate the accounts of each.
 func newCrossBank(prefix string, _ int) linearizability.Workload { return newBanks(prefix, 2) }
 
 func newBanks(prefix string, banks int) *spreadBank {

@@ -19,7 +19,7 @@ type txns struct {
 	prefix string
 	rotation
 	values
-	newest int64 // highest revision seen
+	newestRevision int64 // highest revision seen
 }
 
 const keysInGroup = 4
@@ -36,10 +36,10 @@ func (w *txns) Next(client int, r *base.Rand) proto.Message {
 	group := w.generation()
 	key := func() string { return fmt.Sprintf("%s/%d", group, r.Int63n(keysInGroup)) }
 	switch x := r.Int63n(40); {
-	case x == 0 && w.newest > 10:
-		return &pb.CompactionRequest{Revision: w.newest - 1 - r.Int63n(9)}
+	case x == 0 && w.newestRevision > 10:
+		return &pb.CompactionRequest{Revision: w.newestRevision - 1 - r.Int63n(9)}
 	case x < 8:
-		return all(group + "/")
+		return getPrefix(group + "/")
 	case x < 10:
 		return &pb.DeleteRangeRequest{Key: []byte(group + "/1"), RangeEnd: []byte(group + "/3")}
 	}
@@ -73,13 +73,15 @@ func (w *txns) compare(key string, r *base.Rand) *pb.Compare {
 	case 0:
 		c.Target, c.TargetUnion = pb.Compare_VERSION, &pb.Compare_Version{Version: r.Int63n(4)}
 	case 1:
-		c.Target, c.TargetUnion = pb.Compare_CREATE, &pb.Compare_CreateRevision{CreateRevision: r.Int63n(w.newest + 1)}
+		c.Target, c.TargetUnion = pb.Compare_CREATE, &pb.Compare_CreateRevision{
+			CreateRevision: r.Int63n(w.newestRevision + 1),
+		}
 	case 2:
 		c.Target, c.TargetUnion = pb.Compare_VALUE, &pb.Compare_Value{
-			Value: fmt.Appendf(nil, "c%d-%d", r.Int63n(5), r.Int63n(int64(w.n+1))),
+			Value: fmt.Appendf(nil, "c%d-%d", r.Int63n(5), r.Int63n(int64(w.count+1))),
 		}
 	default:
-		c.TargetUnion = &pb.Compare_ModRevision{ModRevision: r.Int63n(w.newest + 1)}
+		c.TargetUnion = &pb.Compare_ModRevision{ModRevision: r.Int63n(w.newestRevision + 1)}
 	}
 	return c
 }
@@ -87,14 +89,14 @@ func (w *txns) compare(key string, r *base.Rand) *pb.Compare {
 // Ended implements linearizability.Workload.
 func (w *txns) Ended(op *linearizability.Op) {
 	if resp, ok := op.Response.(interface{ GetHeader() *pb.ResponseHeader }); ok && op.Outcome == linearizability.OK {
-		w.newest = max(w.newest, resp.GetHeader().GetRevision())
+		w.newestRevision = max(w.newestRevision, resp.GetHeader().GetRevision())
 	}
 }
 
 // Final implements linearizability.Workload.
 func (w *txns) Final() (out []proto.Message) {
 	for g := range w.ops/w.opsPerGeneration + 1 {
-		out = append(out, all(fmt.Sprintf("%s%d/", w.prefix, g)))
+		out = append(out, getPrefix(fmt.Sprintf("%s%d/", w.prefix, g)))
 	}
 	return out
 }

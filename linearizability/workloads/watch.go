@@ -14,22 +14,22 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// watchWorkload (W6): every other client writes, sometimes several keys in one revision, and sometimes compacts. The
-// others watch a key, a group, several groups or the whole keyspace, from a past, the current or a future revision, and
-// resume where their previous watch ended.
+// watchWorkload tests watches. Clients with even numbers write, sometimes several keys in one revision, and sometimes
+// compact. Clients with odd numbers watch a key, a group, several groups or the whole keyspace, from a past, the
+// current or a future revision, and resume where their previous watch ended.
 type watchWorkload struct {
 	noSetup
 	prefix string
 	values
-	newest       int64 // highest revision seen
-	compacted    int64 // highest revision of a compaction request
-	compactEvery int64 // one write in compactEvery is a compaction
-	resume       map[int]*followpb.FollowRequest
-	manyRanges   bool // the keyspace has many ranges, whose revisions are independent
-	splitGroups  bool // a group may lie in several of them
+	newestRevision int64 // highest revision seen
+	compacted      int64 // highest revision of a compaction request
+	compactEvery   int64 // one write in compactEvery is a compaction
+	resume         map[int]*followpb.FollowRequest
+	manyRanges     bool // the keyspace has many ranges, whose revisions are independent
+	splitGroups    bool // the keys of a group may lie in several ranges
 }
 
-// Six groups of six keys: few keys have many events each, which tests previous versions.
+// The workload uses few keys, so that each key changes often, and most events have a previous version to check.
 const (
 	watchGroups = 6
 	watchKeys   = 6
@@ -68,8 +68,8 @@ func (w *watchWorkload) write(client int, r *base.Rand) proto.Message {
 	group := w.group(r.Int63n(watchGroups))
 	key := func(i int64) string { return fmt.Sprintf("%s%d", group, i%watchKeys) }
 	switch x := r.Int63n(20); {
-	case r.Int63n(w.compactEvery) == 0 && w.newest > 40:
-		w.compacted = max(w.compacted, w.newest-1-r.Int63n(30))
+	case r.Int63n(w.compactEvery) == 0 && w.newestRevision > 40:
+		w.compacted = max(w.compacted, w.newestRevision-1-r.Int63n(30))
 		return &pb.CompactionRequest{Revision: w.compacted}
 	case x < 9:
 		return &pb.PutRequest{Key: []byte(key(r.Int63n(watchKeys))), Value: w.values.next(client)}
@@ -127,12 +127,12 @@ func (w *watchWorkload) drawWatch(r *base.Rand) *followpb.FollowRequest {
 		req.Key = fmt.Appendf(nil, "%s%d", w.group(r.Int63n(watchGroups)), r.Int63n(watchKeys))
 	case x < 4:
 		group := w.group(r.Int63n(watchGroups))
-		req.Key, req.RangeEnd = []byte(group), end(group)
+		req.Key, req.RangeEnd = []byte(group), prefixEnd(group)
 	case x < 6:
 		first := r.Int63n(watchGroups)
 		req.Key, req.RangeEnd = []byte(w.group(first)+"3"), []byte(w.group(first+1+r.Int63n(watchGroups))+"3")
 	case x < 7:
-		req.Key, req.RangeEnd = []byte(w.prefix), end(w.prefix)
+		req.Key, req.RangeEnd = []byte(w.prefix), prefixEnd(w.prefix)
 	default:
 		req.Key, req.RangeEnd = []byte{0}, []byte{0}
 	}
@@ -145,11 +145,11 @@ func (w *watchWorkload) drawWatch(r *base.Rand) *followpb.FollowRequest {
 	switch x := r.Int63n(12); {
 	case x < 4: // start at the current revision
 	case x < 9:
-		req.StartRevision = max(1, w.newest-r.Int63n(60))
+		req.StartRevision = max(1, w.newestRevision-r.Int63n(60))
 	case x < 10:
-		req.StartRevision = 1 + r.Int63n(w.newest+1)
-	case w.newest > 0:
-		req.StartRevision = w.newest + 1 + r.Int63n(20)
+		req.StartRevision = 1 + r.Int63n(w.newestRevision+1)
+	case w.newestRevision > 0:
+		req.StartRevision = w.newestRevision + 1 + r.Int63n(20)
 	}
 	return req
 }
@@ -161,8 +161,9 @@ func (w *watchWorkload) Ended(op *linearizability.Op) {
 	}
 	resp, ok := op.Response.(*followpb.FollowResponse)
 	if !ok {
-		if _, of := op.Response.(*pb.CompactionResponse); !of { // with many ranges, it may be the revision of any range
-			w.newest = max(w.newest,
+		// Ignore the revision of a compaction: with many ranges, it may come from any range.
+		if _, isCompaction := op.Response.(*pb.CompactionResponse); !isCompaction {
+			w.newestRevision = max(w.newestRevision,
 				op.Response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision())
 		}
 		return
@@ -183,14 +184,14 @@ const finalWatchTimeout = 20 * time.Second
 func (w *watchWorkload) Final() []proto.Message {
 	last := &followpb.FollowRequest{
 		Key:            []byte(w.prefix),
-		RangeEnd:       end(w.prefix),
+		RangeEnd:       prefixEnd(w.prefix),
 		StartRevision:  max(1, w.compacted),
 		PrevKv:         true,
-		UntilRevision:  w.newest,
+		UntilRevision:  w.newestRevision,
 		ForMicros:      finalWatchTimeout.Microseconds(),
 		ProgressMicros: (100 * time.Millisecond).Microseconds(),
 	}
-	return []proto.Message{all(w.prefix), last}
+	return []proto.Message{getPrefix(w.prefix), last}
 }
 
 // Checkers implements linearizability.Workload.

@@ -277,7 +277,7 @@ func TestLeaseCheckersFindFalsifiedResponses(t *testing.T) {
 			req, ok := op.Request.(*pb.LeaseRevokeRequest)
 			if ok = ok && op.Outcome == linearizability.OK; ok {
 				dir := "p/l/0/"
-				again := h.Invoke(9, 4, all(dir))
+				again := h.Invoke(9, 4, getPrefix(dir))
 				h.Return(again, linearizability.OK, &pb.RangeResponse{
 					Kvs: []*mvccpb.KeyValue{
 						{Key: []byte(dir + "x"), ModRevision: 1 << 40, CreateRevision: 1 << 40, Lease: req.ID},

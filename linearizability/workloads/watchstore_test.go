@@ -21,7 +21,7 @@ import (
 // watchStore is a correct implementation of a keyspace with watches and leases.
 type watchStore struct {
 	*store
-	r         *base.Rand
+	rand      *base.Rand
 	now       time.Duration
 	events    []*mvccpb.Event // of all revisions, with previous versions
 	compacted int64
@@ -36,7 +36,7 @@ type storeLease struct {
 func newWatchStore(seed uint64) *watchStore {
 	return &watchStore{
 		store:  &store{rev: 1, keys: map[string]*mvccpb.KeyValue{}, old: map[int64]map[string]*mvccpb.KeyValue{}},
-		r:      base.NewRand(seed),
+		rand:   base.NewRand(seed),
 		leases: map[int64]*storeLease{},
 	}
 }
@@ -148,7 +148,7 @@ func (s *watchStore) advance(f *activeWatch, all bool) bool {
 	}
 	upTo := s.rev
 	if !all && f.next < s.rev {
-		upTo = f.next + s.r.Int63n(s.rev-f.next+1)
+		upTo = f.next + s.rand.Int63n(s.rev-f.next+1)
 	}
 	var out []*mvccpb.Event
 	i, _ := slices.BinarySearchFunc(s.events, f.next, func(e *mvccpb.Event, rev int64) int {
@@ -168,7 +168,7 @@ func (s *watchStore) advance(f *activeWatch, all bool) bool {
 		}
 		out = append(out, e)
 	}
-	if n := len(out); n > 1 && f.req.Fragment && s.r.Int63n(2) == 0 {
+	if n := len(out); n > 1 && f.req.Fragment && s.rand.Int63n(2) == 0 {
 		f.Events(s.now, s.rev, out[:1], true)
 		out = out[1:]
 	}
@@ -176,7 +176,7 @@ func (s *watchStore) advance(f *activeWatch, all bool) bool {
 		f.Events(s.now, s.rev, out, false)
 	}
 	f.next = max(f.next, upTo+1)
-	if f.next > s.rev && (s.r.Int63n(5) == 0 || all) { // as in etcd, only a watch that has caught up is notified
+	if f.next > s.rev && (s.rand.Int63n(5) == 0 || all) { // as in etcd, only a watch that has caught up is notified
 		f.Progress(s.now, f.next-1)
 	}
 	return !f.Reached(f.req)

@@ -1,0 +1,73 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/transport"
+)
+
+// processTransport implements transport.Transport for a process.
+type processTransport struct{ process *process }
+
+// Send implements transport.Transport.
+func (t processTransport) Send(to base.NodeID, c transport.Class, frame []byte) error {
+	p := t.process
+	n, w := p.node, p.node.world
+	p.reachPoint("before send")
+	if p.crashed {
+		return nil
+	}
+	target := w.node(to)
+	if target == nil {
+		return transport.ErrUnreachable
+	}
+	sum := xxhash.Sum64(frame)
+	w.note(noteSend, uint64(n.id), uint64(to), sum)
+	frame = bytes.Clone(frame)
+	link, handle := linkClass(c)
+	w.net.send(n.index, target.index, link, len(frame), func() {
+		if q := target.process; q != nil {
+			q.do(func() {
+				w.note(noteArrive, uint64(to), sum)
+				q.heardFrom(n.index)
+				if !q.identity.admit(p.identity) {
+					if n.process == p { // otherwise the frame is from an earlier process
+						w.violate("stale store copies are excluded",
+							"%s rejects a frame of %s, which runs on its newest store", to, n.id)
+					}
+					return
+				}
+				if err := handle(q.store, n.id, bytes.Clone(frame)); err != nil && link == classRaft {
+					w.violate("no fatal error", "%s cannot handle a frame of %s: %v", to, n.id, err)
+				}
+			})
+		} else if target.staleCopy != nil {
+			target.staleCopy.receive(p.identity, handle, frame)
+		}
+	})
+	return nil
+}
+
+// linkClass returns the link class for a transport class, and the handler for its frames.
+func linkClass(c transport.Class) (class, handler) {
+	if c == transport.Support {
+		return classSupport, (*store.Store).HandleSupport
+	}
+	return classRaft, (*store.Store).HandleRaft
+}
+
+// OpenStream implements transport.Transport. sendSnapshot replaces snapshot streams.
+func (t processTransport) OpenStream(context.Context, base.NodeID, transport.StreamKind) (transport.Stream, error) {
+	return nil, transport.ErrUnreachable
+}
+
+// Peers implements transport.Transport.
+func (t processTransport) Peers() []transport.PeerStatus { return nil }
+
+// Close implements transport.Transport.
+func (t processTransport) Close() {}
