@@ -237,7 +237,7 @@ func (c *Cluster) node(i int, address, dir string, all []string) (*Node, error) 
 		return nil, fmt.Errorf("cluster: %s exists: use an empty directory", n.Dir)
 	}
 	if c.network != nil {
-		// exec replaces this command by the binary
+		// ip replaces itself by the binary, so signals reach the node.
 		n.commandPrefix = []string{"ip", "netns", "exec", c.network.namespace(i)}
 	}
 	if c.machines != nil {

@@ -125,7 +125,7 @@ func (pool *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []
 	return pool.splitKey(firstKey(pool.recorder.recentRequest(spread, rand)))
 }
 
-// splitKey returns the first key of key's group, where a group is a set of keys that a workload uses together. It
+// splitKey returns the split key nearest to key that the key's workload allows (see linearizability.Kind.SplitKey). It
 // returns nil if the workload does not support splits.
 func (pool *clientPool) splitKey(key string) []byte {
 	for _, w := range pool.workloads {

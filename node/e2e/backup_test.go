@@ -17,8 +17,8 @@ import (
 	"go.uber.org/zap"
 )
 
-// saved is `cairn snapshot status -o json`.
-type saved struct {
+// snapshotStatus is the output of `cairn snapshot status -o json`.
+type snapshotStatus struct {
 	Bytes     int64 `json:"bytes"`
 	Keyspaces []struct {
 		Name      string `json:"name"`
@@ -30,7 +30,7 @@ type saved struct {
 	} `json:"keyspaces"`
 }
 
-func inspect(t *testing.T, file string) (s saved) {
+func inspect(t *testing.T, file string) (s snapshotStatus) {
 	t.Helper()
 	out, err := run(30*time.Second, "snapshot", "status", file, "-o", "json")
 	mustDo(t, err)
@@ -38,8 +38,8 @@ func inspect(t *testing.T, file string) (s saved) {
 	return s
 }
 
-// revisions are those at which a file holds its keyspaces.
-func (s *saved) revisions() map[string]int64 {
+// revisions returns the revision at which the snapshot holds each keyspace.
+func (s *snapshotStatus) revisions() map[string]int64 {
 	out := map[string]int64{}
 	for _, k := range s.Keyspaces {
 		out[k.Name] = k.Revision
@@ -47,13 +47,13 @@ func (s *saved) revisions() map[string]int64 {
 	return out
 }
 
-// hashes are those of all keyspaces at these revisions, from one node; a keyspace that is compacted at another one
-// counts as another.
+// hashes asks one node for the hash of each keyspace at the given revision. The result includes the compaction
+// revisions, so that those are compared too.
 func hashes(t *testing.T, cl *clientv3.Client, endpoint string, at map[string]int64) string {
 	t.Helper()
 	var out []string
 	for _, name := range []string{"default", "conf", "shards"} {
-		h, err := cl.HashKV(in(t, name), endpoint, at[name])
+		h, err := cl.HashKV(keyspaceCtx(t, name), endpoint, at[name])
 		if err != nil {
 			t.Fatalf("%s at %d: %v", name, at[name], err)
 		}
@@ -62,7 +62,7 @@ func hashes(t *testing.T, cl *clientv3.Client, endpoint string, at map[string]in
 	return strings.Join(out, ", ")
 }
 
-// writer continues writing, in all keyspaces, until it is stopped.
+// startWriter writes to all keyspaces until stop is called. stop returns the number of successful writes.
 func startWriter(t *testing.T, cl *clientv3.Client) (stop func() int64) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var n atomic.Int64
@@ -85,8 +85,8 @@ func startWriter(t *testing.T, cl *clientv3.Client) (stop func() int64) {
 	}
 }
 
-// startMixed is a cluster of four, so that not every node has a replica of everything, with three keyspaces in which
-// there is history.
+// startMixed starts a cluster with three keyspaces, and gives each keyspace some history. The cluster has four nodes,
+// so that not every node has a replica of every range.
 func startMixed(t *testing.T) (*cluster, *clientv3.Client) {
 	c := startCluster(t, 4)
 	c.cairn("keyspace", "create", "shards", "--sharded")
@@ -96,12 +96,12 @@ func startMixed(t *testing.T) (*cluster, *clientv3.Client) {
 	cl := c.client()
 	large := strings.Repeat("x", 100<<10)
 	for _, ks := range []string{"default", "conf", "shards"} {
-		ctx := in(t, ks)
+		ctx := keyspaceCtx(t, ks)
 		var last int64
 		for i := range 100 {
 			value := fmt.Sprint(i)
 			if i%5 == 0 {
-				value = large // so that it takes some pages
+				value = large // so that the snapshot needs several pages
 			}
 			resp, err := cl.Put(ctx, fmt.Sprintf("%c/%d", 'a'+i%26, i%40), value)
 			mustDo(t, err)
@@ -117,9 +117,8 @@ func startMixed(t *testing.T) (*cluster, *clientv3.Client) {
 	return c, cl
 }
 
-// A snapshot is what the cluster was at one moment of each keyspace, from whichever node it is taken and while clients
-// write: the cluster that is made of it has the same history, version by version, and continues from there, on as many
-// nodes as join.
+// A snapshot holds each keyspace at a single revision, whichever node saves it, and even while clients write. The
+// restored cluster has the same history, continues from that revision, and replicates to nodes that join.
 func TestSnapshotAndRestore(t *testing.T) {
 	c, cl := startMixed(t)
 	stop := startWriter(t, cl)
@@ -150,7 +149,7 @@ func TestSnapshotAndRestore(t *testing.T) {
 		}
 		want := hashes(t, cl, c.procs[0].addr, s.revisions())
 		if i > 0 && i < len(files)-1 {
-			continue // one of a node with all replicas, one of that without, and etcd's
+			continue // restore only the snapshots of the first node, the last node, and etcd's client
 		}
 		n := restore(t, file)
 		fresh := n.client()
@@ -158,7 +157,7 @@ func TestSnapshotAndRestore(t *testing.T) {
 			t.Fatalf("%s:\nwas      %s\nrestored %s", file, want, got)
 		}
 		for ks, rev := range s.revisions() {
-			resp, err := fresh.Put(in(t, ks), "a/next", "x")
+			resp, err := fresh.Put(keyspaceCtx(t, ks), "a/next", "x")
 			if err != nil || resp.Header.Revision <= rev || ks != "shards" && resp.Header.Revision != rev+1 {
 				t.Errorf("%s: %v after revision %d: %v", ks, resp, rev, err)
 			}
@@ -172,7 +171,7 @@ func TestSnapshotAndRestore(t *testing.T) {
 	}
 }
 
-// restore starts the first node of the cluster that a file makes.
+// restore restores a snapshot file, and starts a one-node cluster on the result.
 func restore(t *testing.T, file string) *cluster {
 	t.Helper()
 	addr := freeAddrs(t, 1)[0]
@@ -190,7 +189,7 @@ func restore(t *testing.T, file string) *cluster {
 	return n
 }
 
-// grow adds two nodes, waits until all is on all three, and compares what each has.
+// grow adds two nodes, waits until every range has three voters, and compares the hashes of all nodes with want.
 func grow(t *testing.T, n *cluster, at map[string]int64, want string) {
 	t.Helper()
 	for i, a := range freeAddrs(t, 2) {
@@ -227,7 +226,7 @@ func grow(t *testing.T, n *cluster, at map[string]int64, want string) {
 	}
 }
 
-// What is no whole snapshot is refused, with an exit code that says so, and nothing is made of it.
+// A truncated, corrupt or foreign file is refused with exit code 1, and no store is created from it.
 func TestBadSnapshots(t *testing.T) {
 	c := startCluster(t, 1)
 	_, err := c.client().Put(t.Context(), "k", strings.Repeat("v", 10_000))
@@ -267,7 +266,7 @@ func TestBadSnapshots(t *testing.T) {
 		"--host", freeAddrs(t, 1)[0]); err == nil || !strings.Contains(err.Error(), "cannot reach the node") {
 		t.Errorf("of nobody: %v", err)
 	}
-	if left, _ := filepath.Glob(filepath.Join(dir, "none*")); len(left) != 0 { // the pattern is a good one
+	if left, _ := filepath.Glob(filepath.Join(dir, "none*")); len(left) != 0 { // the pattern is valid
 		t.Errorf("%v is left", left)
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// refused starts a node that must end by itself, with a failure and a message that holds each of the words.
-func refused(t *testing.T, p *proc, words ...string) {
+// wantStartFails starts a node that must exit with an error, and with a message that contains each of the words.
+func wantStartFails(t *testing.T, p *proc, words ...string) {
 	t.Helper()
 	p.start()
 	if code := p.wait(60 * time.Second); code == 0 {
@@ -69,14 +69,14 @@ func TestBadFlags(t *testing.T) {
 
 func TestAddressInUse(t *testing.T) {
 	c := startCluster(t, 1)
-	refused(t, newProc(t, "second", c.procs[0].addr), "--listen", "in use")
+	wantStartFails(t, newProc(t, "second", c.procs[0].addr), "--listen", "in use")
 }
 
 func TestStoreInUse(t *testing.T) {
 	c := startCluster(t, 1)
 	p := newProc(t, "second", freeAddrs(t, 1)[0])
 	p.args[2] = c.procs[0].store
-	refused(t, p, "in use")
+	wantStartFails(t, p, "in use")
 }
 
 func TestStoreOfAnotherCluster(t *testing.T) {
@@ -84,12 +84,12 @@ func TestStoreOfAnotherCluster(t *testing.T) {
 	a.procs[0].kill()
 	p := newProc(t, "stranger", a.procs[0].addr, "--join", b.procs[0].addr)
 	p.args[2] = a.procs[0].store
-	refused(t, p, "cluster")
+	wantStartFails(t, p, "cluster")
 }
 
 func TestJoinOnlyItself(t *testing.T) {
 	addr := freeAddrs(t, 1)[0]
-	refused(t, newProc(t, "alone", addr, "--join", addr), "lead to this node", "cairn init")
+	wantStartFails(t, newProc(t, "alone", addr, "--join", addr), "lead to this node", "cairn init")
 }
 
 func TestTwoNodesOneAdvertisedAddress(t *testing.T) {
@@ -111,7 +111,7 @@ func TestTwoNodesOneAdvertisedAddress(t *testing.T) {
 			second.args[i+1] = free[0]
 		}
 	}
-	refused(t, second, "in use", free[0])
+	wantStartFails(t, second, "in use", free[0])
 }
 
 func TestCorruptStore(t *testing.T) {
@@ -123,18 +123,18 @@ func TestCorruptStore(t *testing.T) {
 		t.Fatalf("no manifest: %v", err)
 	}
 	for _, name := range names {
-		if err := os.WriteFile(name, []byte("this is no manifest, and long enough to be read as one"),
-			0o644); err != nil {
+		garbage := []byte("this is no manifest, and long enough to be read as one")
+		if err := os.WriteFile(name, garbage, 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	refused(t, p, p.store, "--replace-lost")
+	wantStartFails(t, p, p.store, "--replace-lost")
 	if code := p.wait(time.Second); code != 10 {
 		t.Errorf("got exit code %d, want 10", code)
 	}
 }
 
-// TestStoreDeletedWhileRunning: the node acknowledges no further put, and exits with advice.
+// A node whose store is deleted acknowledges no further put, and exits with advice.
 func TestStoreDeletedWhileRunning(t *testing.T) {
 	c := startCluster(t, 1)
 	p, kv := c.procs[0], c.client()
@@ -152,7 +152,7 @@ func TestStoreDeletedWhileRunning(t *testing.T) {
 	}
 }
 
-// An operator starts nodes that wait, and makes the cluster by hand.
+// Nodes without --bootstrap-expect wait until an operator runs cairn init.
 func TestInitByHand(t *testing.T) {
 	addrs := freeAddrs(t, 3)
 	c := &cluster{t: t}

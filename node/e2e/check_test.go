@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// checked is what cairn debug check -o json prints.
-type checked struct {
+// checkReport is the output of `cairn debug check -o json`.
+type checkReport struct {
 	Findings []struct {
 		Part, Keyspace, What string
 		Range, Node          uint64
@@ -33,28 +33,28 @@ type checked struct {
 	} `json:"summary"`
 }
 
-// check runs a check, and returns what it found and how it ended.
-func (c *cluster) check() (*checked, int) {
+// check runs cairn debug check, and returns its report and its exit code.
+func (c *cluster) check() (*checkReport, int) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), 100*time.Second)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, binary, "debug", "check", "-o", "json", "--host", c.alive()[0].addr)
-	var said bytes.Buffer
-	cmd.Stderr = &said
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
 		c.t.Fatal(err)
 	}
-	found := &checked{}
+	found := &checkReport{}
 	if err := json.Unmarshal(out, found); err != nil {
-		c.t.Fatalf("%v: %q, %s", err, out, said.String())
+		c.t.Fatalf("%v: %q, %s", err, out, stderr.String())
 	}
 	return found, cmd.ProcessState.ExitCode()
 }
 
-// A check of a cluster that is right says so, at rest and under load; of one with a node down it names which; and a
-// byte that is another in one store it finds, and names the node, the range and the key.
+// cairn debug check passes on a consistent cluster, both idle and under load. It names a node that is down. It finds a
+// single changed byte in one store, and names the node, the range and the key.
 func TestDebugCheck(t *testing.T) {
 	c, bound := startKeyspaces(t)
 	if found, code := c.check(); code != 0 || len(found.Findings)+len(found.Unseen) > 0 ||
@@ -91,7 +91,7 @@ func TestDebugCheck(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The last process is node n; it is stopped.
+	// Look up the node ID of the last process, and stop the process.
 	s, err := c.status(c.procs[0])
 	if err != nil {
 		t.Fatal(err)
@@ -110,7 +110,7 @@ func TestDebugCheck(t *testing.T) {
 		t.Errorf("a node is down: exit %d, %+v", code, found)
 	}
 
-	spoil(t, victim, string(last.Kvs[0].Key))
+	corruptValue(t, victim, string(last.Kvs[0].Key))
 	victim.start()
 	c.waitUp(node)
 	found, code = c.check()
@@ -125,8 +125,8 @@ func TestDebugCheck(t *testing.T) {
 	}
 }
 
-// spoil changes the last byte of a key's newest version in the store of a process that is stopped.
-func spoil(t *testing.T, p *proc, key string) {
+// corruptValue changes the last byte of a key's newest version in the store of a stopped node.
+func corruptValue(t *testing.T, p *proc, key string) {
 	t.Helper()
 	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: p.store})
 	if err != nil {
@@ -167,7 +167,7 @@ func spoil(t *testing.T, p *proc, key string) {
 	}
 }
 
-// waitUp waits until all others hear of a node again, and it is where its ranges are.
+// waitUp waits until all nodes are reachable, and the replicas of the given node run again.
 func (c *cluster) waitUp(node uint64) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {
@@ -191,8 +191,8 @@ func (c *cluster) waitUp(node uint64) {
 	})
 }
 
-// A keyspace that is dropped while it is used, and while a node is away: its clients are told so, and the node ends its
-// replicas when it is back; the name can be given again, to something empty.
+// A keyspace is dropped while clients use it and a node is down. The clients learn that the keyspace does not exist,
+// and the node removes its replicas when it returns. The name can then be reused for a new, empty keyspace.
 func TestDropInUse(t *testing.T) {
 	c, bound := startKeyspaces(t)
 	cl := c.client(bound[:2]...)
@@ -200,8 +200,8 @@ func TestDropInUse(t *testing.T) {
 	l.waitWrites(c, 50)
 	away := c.procs[2]
 	away.kill()
-	if out := c.cairn("keyspace", "drop", "shards",
-		"--yes-delete-all-of", "shards"); !strings.Contains(out, "3 ranges") {
+	out := c.cairn("keyspace", "drop", "shards", "--yes-delete-all-of", "shards")
+	if !strings.Contains(out, "3 ranges") {
 		t.Errorf("drop printed %q", out)
 	}
 	c.eventually(20*time.Second, func() error {

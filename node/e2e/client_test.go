@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Cairn's own Go client, against three real nodes and a keyspace that is cut in several ranges.
+// This file tests Cairn's Go client against three nodes and a keyspace with several ranges.
 
 func (c *cluster) goClient(endpoints ...string) *client.Client {
 	c.t.Helper()
@@ -29,8 +29,8 @@ func (c *cluster) goClient(endpoints ...string) *client.Client {
 	return cl
 }
 
-// cut makes a sharded keyspace that is cut at the keys.
-func (c *cluster) cut(ctx context.Context, name string, keys ...string) {
+// createWithClient creates a sharded keyspace with the Go client, and splits it at the keys.
+func (c *cluster) createWithClient(ctx context.Context, name string, keys ...string) {
 	c.t.Helper()
 	cl := c.goClient()
 	if _, err := cl.CreateKeyspace(ctx, name, false); err != nil {
@@ -43,9 +43,9 @@ func (c *cluster) cut(ctx context.Context, name string, keys ...string) {
 	}
 }
 
-// mostLed returns the process that leads the most ranges of made keyspaces, once every range is led and has three
-// voters.
-func (c *cluster) mostLed() (found *proc) {
+// busiestLeader waits until every range has a leader and three voters. It returns the process that leads the most
+// ranges of user-created keyspaces.
+func (c *cluster) busiestLeader() (found *proc) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {
 		s, err := c.status(c.alive()[0])
@@ -97,8 +97,8 @@ func mustDo(t *testing.T, err error) {
 	}
 }
 
-// scanned is what a scan hands out: "key=value" each.
-func scanned(t *testing.T, ctx context.Context, kv client.KV, o client.ScanOptions) (out []string) {
+// scanAll returns the results of a scan, each as "key=value".
+func scanAll(t *testing.T, ctx context.Context, kv client.KV, o client.ScanOptions) (out []string) {
 	t.Helper()
 	for p, err := range kv.Scan(ctx, o) {
 		mustDo(t, err)
@@ -111,9 +111,9 @@ func TestGoClient(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	c.cut(ctx, "shards", "k2", "k4", "k6", "k8")
-	// It begins with a node that leads nothing, and is to find the leader by itself.
-	cl := c.goClient(c.othersThan(c.mostLed())[0])
+	c.createWithClient(ctx, "shards", "k2", "k4", "k6", "k8")
+	// The client starts with a node other than the busiest leader, and must discover the leaders.
+	cl := c.goClient(c.othersThan(c.busiestLeader())[0])
 	kv := cl.Keyspace("shards")
 	want := make([]string, 0, 500)
 	for i := range 500 {
@@ -129,13 +129,13 @@ func TestGoClient(t *testing.T) {
 	if s := cl.Stats(); s.Direct < s.Sent*95/100 || s.Ambiguous != 0 {
 		t.Errorf("not straight to the leader: %+v", s)
 	}
-	if got := scanned(t, ctx, kv, client.ScanOptions{}); strings.Join(got, " ") != strings.Join(want, " ") {
+	if got := scanAll(t, ctx, kv, client.ScanOptions{}); strings.Join(got, " ") != strings.Join(want, " ") {
 		t.Errorf("scanned %d keys, want %d: %v", len(got), len(want), got)
 	}
 	t.Run("one revision", func(t *testing.T) { scanAtOneRevision(t, ctx, kv, want) })
 	t.Run("transactions", func(t *testing.T) { transact(t, ctx, kv) })
 	t.Run("refusals", func(t *testing.T) { refusals(t, ctx, cl, kv) })
-	t.Run("stale", func(t *testing.T) { stale(t, ctx, c) })
+	t.Run("stale", func(t *testing.T) { refreshStaleRoutes(t, ctx, c) })
 	t.Run("default", func(t *testing.T) {
 		first, err := cl.Put(ctx, "a", []byte("1"))
 		mustDo(t, err)
@@ -147,7 +147,7 @@ func TestGoClient(t *testing.T) {
 	})
 }
 
-// A scan shows what was when it began, whatever is written while it walks.
+// A scan reads at the revision of its start, whatever is written during the scan.
 func scanAtOneRevision(t *testing.T, ctx context.Context, kv client.KV, want []string) {
 	n := 0
 	for p, err := range kv.Scan(ctx, client.ScanOptions{}) {
@@ -168,13 +168,11 @@ func scanAtOneRevision(t *testing.T, ctx context.Context, kv client.KV, want []s
 	}
 	count, revision, err := kv.Count(ctx, client.All())
 	mustDo(t, err)
-	if count != int64(len(want)) { // one more, one less
+	if count != int64(len(want)) { // one key was added, and one was deleted
 		t.Errorf("%d keys are counted", count)
 	}
-	if again := scanned(t, ctx, kv, client.ScanOptions{
-		Span:     client.Prefix("k5/"),
-		Revision: revision,
-	}); len(again) != 49 {
+	options := client.ScanOptions{Span: client.Prefix("k5/"), Revision: revision}
+	if again := scanAll(t, ctx, kv, options); len(again) != 49 {
 		t.Errorf("%d keys below k5/ at revision %d", len(again), revision)
 	}
 }
@@ -209,10 +207,8 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 	revision, err := kv.Put(ctx, "k0/001", []byte("newer"))
 	mustDo(t, err)
 	mustDo(t, kv.Compact(ctx, revision))
-	if _, err := kv.GetRange(ctx, client.Query{
-		Span:     client.Prefix("k0/"),
-		Revision: got.ModRevision,
-	}); !errors.Is(err, client.ErrCompacted) {
+	compacted := client.Query{Span: client.Prefix("k0/"), Revision: got.ModRevision}
+	if _, err := kv.GetRange(ctx, compacted); !errors.Is(err, client.ErrCompacted) {
 		t.Errorf("a compacted revision: %v", err)
 	}
 	for _, err := range kv.Scan(ctx, client.ScanOptions{Revision: got.ModRevision}) {
@@ -220,10 +216,8 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 			t.Errorf("a scan at a compacted revision: %v", err)
 		}
 	}
-	if _, err := cl.GetRange(ctx, client.Query{
-		Span:     client.Prefix("a"),
-		Revision: 1 << 40,
-	}); !errors.Is(err, client.ErrFutureRevision) {
+	future := client.Query{Span: client.Prefix("a"), Revision: 1 << 40}
+	if _, err := cl.GetRange(ctx, future); !errors.Is(err, client.ErrFutureRevision) {
 		t.Errorf("a future revision: %v", err)
 	}
 	_, err = cl.Keyspace("nowhere").Put(ctx, "a", nil)
@@ -236,10 +230,10 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 	}
 }
 
-// A client that knows how things were before a cut, a merge, or before the keyspace was dropped and made anew finds out
-// silently.
-func stale(t *testing.T, ctx context.Context, c *cluster) {
-	c.cut(ctx, "old")
+// A client refreshes its cached routes after a split, after a merge, and after the keyspace was dropped and created
+// again.
+func refreshStaleRoutes(t *testing.T, ctx context.Context, c *cluster) {
+	c.createWithClient(ctx, "old")
 	c.wantOutput("exit 0", "policy set balance=off") // a leader that moves would make the routes stale again
 	cl := c.goClient()
 	kv := cl.Keyspace("old")
@@ -253,13 +247,13 @@ func stale(t *testing.T, ctx context.Context, c *cluster) {
 	all := func(value string) {
 		t.Helper()
 		put(value)
-		put(value) // the first found out
+		put(value) // the first round has detected the stale routes
 		before := cl.Stats()
 		put(value)
 		if after := cl.Stats(); after.Direct-before.Direct != 10 || after.Sent-before.Sent != 10 {
 			t.Errorf("%s: not healed: %+v, then %+v", value, before, after)
 		}
-		if got := scanned(t, ctx, kv, client.ScanOptions{}); len(got) != 10 || got[7] != "k7="+value {
+		if got := scanAll(t, ctx, kv, client.ScanOptions{}); len(got) != 10 || got[7] != "k7="+value {
 			t.Errorf("%s: scanned %v", value, got)
 		}
 	}
@@ -277,7 +271,8 @@ func stale(t *testing.T, ctx context.Context, c *cluster) {
 	mustDo(t, err)
 	_, err = other.CreateKeyspace(ctx, "old", false)
 	mustDo(t, err)
-	c.eventually(30*time.Second, func() error { // a node leads the name to the old one for up to two seconds
+	// For up to two seconds, a node may still resolve the name to the dropped keyspace.
+	c.eventually(30*time.Second, func() error {
 		opctx, done := context.WithTimeout(ctx, time.Second)
 		defer done()
 		kvs, err := kv.GetRange(opctx, client.Query{})
@@ -294,16 +289,16 @@ func stale(t *testing.T, ctx context.Context, c *cluster) {
 	all("anew")
 }
 
-// clientLoad writes each key once, over all ranges, and keeps how each write ended.
+// clientLoad writes distinct keys to all ranges, and records the outcome of each write.
 type clientLoad struct {
 	kv   client.KV
 	wg   sync.WaitGroup
 	stop context.CancelFunc
 
-	mu      sync.Mutex
-	ended   map[string]error // key → nil, or why not
-	acked   atomic.Int64
-	strange chan error
+	mu         sync.Mutex
+	outcomes   map[string]error // by key; nil for an acknowledged write
+	acked      atomic.Int64
+	violations chan error
 }
 
 func (l *clientLoad) write(ctx context.Context, id int) {
@@ -313,7 +308,7 @@ func (l *clientLoad) write(ctx context.Context, id int) {
 		_, err := l.kv.Put(opctx, key, []byte(key))
 		done()
 		l.mu.Lock()
-		l.ended[key] = err
+		l.outcomes[key] = err
 		l.mu.Unlock()
 		if err == nil {
 			l.acked.Add(1)
@@ -321,8 +316,8 @@ func (l *clientLoad) write(ctx context.Context, id int) {
 	}
 }
 
-// count writes a register of its own, again and again, and reads it: no read may show less than what was acknowledged
-// before.
+// count repeatedly writes a growing number to a key that only this goroutine uses, and reads it back. No read may
+// return less than the last acknowledged number.
 func (l *clientLoad) count(ctx context.Context, id int) {
 	key, acked := fmt.Sprintf("k%d/register", id), 0
 	for n := 1; ctx.Err() == nil; n++ {
@@ -336,12 +331,12 @@ func (l *clientLoad) count(ctx context.Context, id int) {
 		var value int
 		if err == nil && found {
 			if _, err := fmt.Sscan(string(got.Value), &value); err != nil {
-				l.strange <- err
+				l.violations <- err
 				return
 			}
 		}
 		if err == nil && (value < acked || value > n) {
-			l.strange <- fmt.Errorf("%s: read %d, acknowledged was %d, written %d", key, value, acked, n)
+			l.violations <- fmt.Errorf("%s: read %d, acknowledged was %d, written %d", key, value, acked, n)
 			return
 		}
 	}
@@ -358,17 +353,17 @@ func (l *clientLoad) waitAcked(c *cluster, n int64) {
 	})
 }
 
-// verify: what was acknowledged is there; what certainly was not carried out is not; and nothing was written twice.
+// verify checks that acknowledged writes exist, that refused writes do not, and that no write was applied twice.
 func (l *clientLoad) verify(t *testing.T, ctx context.Context) {
 	t.Helper()
-	there := map[string]client.KeyValue{}
+	stored := map[string]client.KeyValue{}
 	for p, err := range l.kv.Scan(ctx, client.ScanOptions{}) {
 		mustDo(t, err)
-		there[p.Key] = p
+		stored[p.Key] = p
 	}
-	var unknown, not int
-	for key, err := range l.ended {
-		p, found := there[key]
+	var unknown, refusedWrites int
+	for key, err := range l.outcomes {
+		p, found := stored[key]
 		var ambiguous *client.Ambiguous
 		switch {
 		case err == nil && (!found || string(p.Value) != key):
@@ -376,7 +371,7 @@ func (l *clientLoad) verify(t *testing.T, ctx context.Context) {
 		case errors.As(err, &ambiguous):
 			unknown++
 		case err != nil:
-			if not++; found {
+			if refusedWrites++; found {
 				t.Errorf("%s is there, and was refused: %v", key, err)
 			}
 		}
@@ -384,23 +379,28 @@ func (l *clientLoad) verify(t *testing.T, ctx context.Context) {
 			t.Errorf("%s was written %d times", key, p.Version)
 		}
 	}
-	t.Logf("%d writes acknowledged, %d not known, %d not carried out", l.acked.Load(), unknown, not)
+	t.Logf("%d writes acknowledged, %d not known, %d not carried out", l.acked.Load(), unknown, refusedWrites)
 	if l.acked.Load() == 0 {
 		t.Error("nothing was acknowledged")
 	}
 }
 
-// Under load ranges are cut, and the node that leads most of them is killed with kill -9, twice. No answer is wrong,
-// what was acknowledged is there, nothing is written twice, and in the end all goes straight to the leaders again.
+// Under load, ranges are split, and the node that leads the most ranges is killed twice. No response may be wrong, no
+// acknowledged write lost, and no write applied twice. In the end, requests go directly to the leaders again.
 func TestGoClientFailover(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)
 	defer cancel()
-	c.cut(ctx, "shards", "k2", "k4", "k6", "k8")
-	c.mostLed()
+	c.createWithClient(ctx, "shards", "k2", "k4", "k6", "k8")
+	c.busiestLeader()
 	cl := c.goClient()
 	lctx, stop := context.WithCancel(ctx)
-	l := &clientLoad{kv: cl.Keyspace("shards"), stop: stop, ended: map[string]error{}, strange: make(chan error, 10)}
+	l := &clientLoad{
+		kv:         cl.Keyspace("shards"),
+		stop:       stop,
+		outcomes:   map[string]error{},
+		violations: make(chan error, 10),
+	}
 	for i := range 4 {
 		l.wg.Go(func() { l.write(lctx, i) })
 		l.wg.Go(func() { l.count(lctx, 2*i) })
@@ -415,14 +415,14 @@ func TestGoClientFailover(t *testing.T) {
 		l.waitAcked(c, 100)
 	}
 	for range 2 {
-		victim := c.mostLed()
+		victim := c.busiestLeader()
 		victim.kill()
 		l.waitAcked(c, 200)
 		victim.start()
-		c.mostLed()
+		c.busiestLeader()
 		l.waitAcked(c, 200)
 	}
-	c.eventually(30*time.Second, func() error { // a connection to a node that was away is tried again every two seconds
+	c.eventually(30*time.Second, func() error { // the client reconnects to a node every two seconds
 		before := cl.Stats()
 		l.waitAcked(c, 200)
 		after := cl.Stats()
@@ -434,7 +434,7 @@ func TestGoClientFailover(t *testing.T) {
 	l.stop()
 	l.wg.Wait()
 	select {
-	case err := <-l.strange:
+	case err := <-l.violations:
 		t.Error(err)
 	default:
 	}

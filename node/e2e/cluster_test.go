@@ -21,7 +21,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/cairndb/cairn/internal/freeport"
-	_ "github.com/cairndb/cairn/node" // so that go test shows no old result after a change of the binary
+	_ "github.com/cairndb/cairn/node" // invalidates cached test results when the node's code changes
 )
 
 // proc is one node: a process that can be killed and started again on its store.
@@ -70,11 +70,11 @@ func newProc(t *testing.T, name, addr string, args ...string) *proc {
 	return p
 }
 
-// saveLog writes the log to a file below out/e2e. Printed, the logs of a cluster would bury the test's own message.
+// saveLog writes the log to a file below out/e2e. Printing the logs of a cluster would bury the test's failure message.
 func (p *proc) saveLog() {
 	path, err := filepath.Abs(filepath.Join("../../out/e2e", p.t.Name(), p.name+"-"+p.addr+".log"))
-	if err = errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755),
-		os.WriteFile(path, []byte(p.log.String()), 0o644)); err != nil {
+	err = errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(p.log.String()), 0o644))
+	if err != nil {
 		p.t.Error(err)
 	}
 	lines := strings.Split(strings.TrimSpace(p.log.String()), "\n")
@@ -102,7 +102,7 @@ func (p *proc) start() {
 // kill ends the process at once and waits for its end.
 func (p *proc) kill() { p.signal(syscall.SIGKILL) }
 
-// term asks it to stop, and returns how it ended.
+// term stops the process with SIGTERM, and returns its exit code.
 func (p *proc) term() int {
 	p.signal(syscall.SIGTERM)
 	return p.cmd.ProcessState.ExitCode()
@@ -119,7 +119,7 @@ func (p *proc) signal(s syscall.Signal) {
 		return
 	default:
 	}
-	_ = p.cmd.Process.Signal(s) // it may have ended in between
+	_ = p.cmd.Process.Signal(s) // the process may have just exited
 	select {
 	case <-p.done:
 	case <-time.After(30 * time.Second):
@@ -191,7 +191,7 @@ func (c *cluster) clientWith(cfg clientv3.Config) *clientv3.Client {
 	return cl
 }
 
-// status is `cairn status --ranges -o json`.
+// status is the output of `cairn status --ranges -o json`.
 type status struct {
 	Nodes  []statusNode `json:"nodes"`
 	Ranges []struct {
@@ -234,8 +234,8 @@ func (c *cluster) status(p *proc) (*status, error) {
 	return s, json.Unmarshal([]byte(out), s)
 }
 
-// waitReplicated waits until every range has a leader and at least that many voters: Cairn's own have five where five
-// nodes are.
+// waitReplicated waits until every range has a leader and at least the given number of voters. Cairn's own ranges may
+// have more: they get five voters in a cluster of five nodes.
 func (c *cluster) waitReplicated(voters int) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {
@@ -298,7 +298,7 @@ func (c *cluster) alive() []*proc {
 	return out
 }
 
-// eventually asks again until f succeeds; there is no event across processes to wait for.
+// eventually polls f until it succeeds. Polling is necessary, because other processes offer no event to wait for.
 func (c *cluster) eventually(limit time.Duration, f func() error) {
 	c.t.Helper()
 	eventually(c.t, limit, f)
@@ -323,7 +323,7 @@ func eventually(t *testing.T, limit time.Duration, f func() error) {
 	}
 }
 
-// run runs the binary and returns what it printed; the error carries what it said on stderr.
+// run runs cairn and returns its standard output. The error includes the standard error.
 func run(limit time.Duration, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()

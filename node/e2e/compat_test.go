@@ -289,7 +289,7 @@ func (c *releasedCluster) checkOutput() {
 		"config ls", "config history orders", "config status orders", "upgrade status",
 		"user ls", "token ls", "cert ls", "ca status", "debug check",
 	} {
-		c.eventually(time.Minute, func() error { // the state can change between the two
+		c.eventually(time.Minute, func() error { // the state can change between the two commands
 			old, now := fields(c.t, c.await(c.cairn, command+" -o json", "")), fields(c.t,
 				c.await(binary, command+" -o json", ""))
 			if gone := missing(old, now); len(gone) > 0 || len(old) == 0 {

@@ -20,19 +20,19 @@ import (
 	"github.com/cairndb/cairn/api/lockpb"
 )
 
-// etcd's lock and election services, and its clients' own locks beside them: all are one contest. Tokens grow from
-// owner to owner.
-func TestContests(t *testing.T) {
+// etcd's Lock and Election services work over gRPC and JSON, and so do the locks of etcd's client library. Fencing
+// tokens grow from owner to owner.
+func TestLocksAndElections(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 120*time.Second)
 	defer cancel()
 	t.Run("locks", func(t *testing.T) { locks(t, ctx, c) })
 	t.Run("elections", func(t *testing.T) { elections(t, ctx, c) })
-	t.Run("concurrency", func(t *testing.T) { concurrently(t, ctx, c) })
+	t.Run("concurrency", func(t *testing.T) { useConcurrencyPackage(t, ctx, c) })
 	t.Run("json", func(t *testing.T) { lockOverJSON(t, ctx, c) })
 }
 
-func granted(t *testing.T, ctx context.Context, cl *clientv3.Client, ttl int64) int64 {
+func grantLease(t *testing.T, ctx context.Context, cl *clientv3.Client, ttl int64) int64 {
 	t.Helper()
 	g, err := cl.Grant(ctx, ttl)
 	if err != nil {
@@ -41,16 +41,16 @@ func granted(t *testing.T, ctx context.Context, cl *clientv3.Client, ttl int64) 
 	return int64(g.ID)
 }
 
-type locked struct {
+type lockResult struct {
 	resp *lockpb.LockResponse
 	err  error
 }
 
-func lockLater(ctx context.Context, l lockpb.LockClient, req *lockpb.LockRequest) chan locked {
-	ch := make(chan locked, 1)
+func lockLater(ctx context.Context, l lockpb.LockClient, req *lockpb.LockRequest) chan lockResult {
+	ch := make(chan lockResult, 1)
 	go func() {
 		resp, err := l.Lock(ctx, req)
-		ch <- locked{resp, err}
+		ch <- lockResult{resp, err}
 	}()
 	return ch
 }
@@ -59,7 +59,7 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 	cl, other := c.client(c.procs[0].addr), c.client(c.procs[1].addr)
 	l, l2 := lockpb.NewLockClient(cl.ActiveConnection()), lockpb.NewLockClient(other.ActiveConnection())
 	name := []byte("locks/one")
-	mine, theirs := granted(t, ctx, cl, 60), granted(t, ctx, other, 60)
+	mine, theirs := grantLease(t, ctx, cl, 60), grantLease(t, ctx, other, 60)
 
 	first, err := l.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: mine})
 	if err != nil || string(first.Key) != fmt.Sprintf("locks/one/%x", mine) ||
@@ -71,15 +71,15 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 		t.Errorf("locked twice with one lease: %v, %v", again, err)
 	}
 	second := lockLater(ctx, l2, &lockpb.LockRequest{Name: name, Lease: theirs})
-	// One whose client gives up is not in the way of those behind it.
+	// A waiter that cancels its request leaves the queue.
 	gaveUp, giveUp := context.WithCancel(ctx)
-	waiting := lockLater(gaveUp, l2, &lockpb.LockRequest{Name: name, Lease: granted(t, ctx, other, 60)})
-	waiters(t, ctx, cl, "locks/one/", 3)
+	waiting := lockLater(gaveUp, l2, &lockpb.LockRequest{Name: name, Lease: grantLease(t, ctx, other, 60)})
+	awaitKeyCount(t, ctx, cl, "locks/one/", 3)
 	giveUp()
 	if got := <-waiting; grpcstatus.Code(got.err) != codes.Canceled {
 		t.Errorf("gave up: %+v", got)
 	}
-	waiters(t, ctx, cl, "locks/one/", 2)
+	awaitKeyCount(t, ctx, cl, "locks/one/", 2)
 	select {
 	case got := <-second:
 		t.Fatalf("two hold the lock: %+v", got)
@@ -92,9 +92,9 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 	if got.err != nil || got.resp.Rev <= first.Rev || got.resp.Header.Revision <= again.Header.Revision {
 		t.Fatalf("the next one: %+v; the token before was %d", got, first.Rev)
 	}
-	// The lock goes with the lease.
-	third := lockLater(ctx, l, &lockpb.LockRequest{Name: name}) // a lease is chosen
-	waiters(t, ctx, cl, "locks/one/", 2)
+	// Revoking the owner's lease releases the lock.
+	third := lockLater(ctx, l, &lockpb.LockRequest{Name: name}) // without a lease, the server grants one
+	awaitKeyCount(t, ctx, cl, "locks/one/", 2)
 	if _, err := other.Revoke(ctx, clientv3.LeaseID(theirs)); err != nil {
 		t.Fatal(err)
 	}
@@ -102,8 +102,7 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 	if after.err != nil || after.resp.Rev <= got.resp.Rev {
 		t.Fatalf("after the lease ended: %+v", after)
 	}
-	// A data node that keeps the largest token it has seen refuses the owner that was, and takes what comes from the
-	// present one.
+	// Tokens must grow, so that a data store that remembers the largest token can reject a former owner.
 	if first.Rev >= got.resp.Rev || got.resp.Rev >= after.resp.Rev {
 		t.Errorf("tokens %d, %d, %d", first.Rev, got.resp.Rev, after.resp.Rev)
 	}
@@ -115,8 +114,8 @@ func locks(t *testing.T, ctx context.Context, c *cluster) {
 	}
 }
 
-// waiters waits until so many have a key under the prefix.
-func waiters(t *testing.T, ctx context.Context, cl *clientv3.Client, prefix string, n int64) {
+// awaitKeyCount waits until there are n keys with the prefix. The owner of a lock and each waiter have one key.
+func awaitKeyCount(t *testing.T, ctx context.Context, cl *clientv3.Client, prefix string, n int64) {
 	t.Helper()
 	eventually(t, 20*time.Second, func() error {
 		got, err := cl.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
@@ -131,8 +130,8 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 	cl := c.client(c.procs[2].addr)
 	e := electionpb.NewElectionClient(cl.ActiveConnection())
 	name := []byte("elections/one")
-	if _, err := e.Leader(ctx,
-		&electionpb.LeaderRequest{Name: name}); grpcstatus.Convert(err).Message() != "election: no leader" {
+	_, err := e.Leader(ctx, &electionpb.LeaderRequest{Name: name})
+	if grpcstatus.Convert(err).Message() != "election: no leader" {
 		t.Errorf("nobody leads: %v", err)
 	}
 	observing, end := context.WithCancel(ctx)
@@ -143,7 +142,7 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 	}
 	a, err := e.Campaign(ctx, &electionpb.CampaignRequest{
 		Name:  name,
-		Lease: granted(t, ctx, cl, 60),
+		Lease: grantLease(t, ctx, cl, 60),
 		Value: []byte("a"),
 	})
 	if err != nil || a.Leader.Rev == 0 || string(a.Leader.Name) != string(name) {
@@ -165,12 +164,12 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 		err  error
 	}
 	next := make(chan won, 1)
-	lease := granted(t, ctx, cl, 60)
+	lease := grantLease(t, ctx, cl, 60)
 	go func() {
 		resp, err := e.Campaign(ctx, &electionpb.CampaignRequest{Name: name, Lease: lease, Value: []byte("b")})
 		next <- won{resp, err}
 	}()
-	waiters(t, ctx, cl, "elections/one/", 2)
+	awaitKeyCount(t, ctx, cl, "elections/one/", 2)
 	if l, err := e.Leader(ctx, &electionpb.LeaderRequest{Name: name}); err != nil ||
 		string(l.Kv.Value) != "a2" || l.Kv.CreateRevision != a.Leader.Rev {
 		t.Errorf("%v, %v", l, err)
@@ -183,21 +182,19 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 		t.Fatalf("%+v", b)
 	}
 	sees("b")
-	if _, err := e.Proclaim(ctx, &electionpb.ProclaimRequest{
-		Leader: a.Leader,
-		Value:  []byte("a3"),
-	}); grpcstatus.Convert(err).Message() != "election: not leader" {
+	_, err = e.Proclaim(ctx, &electionpb.ProclaimRequest{Leader: a.Leader, Value: []byte("a3")})
+	if grpcstatus.Convert(err).Message() != "election: not leader" {
 		t.Errorf("who has resigned proclaims: %v", err)
 	}
-	if _, err := e.Resign(ctx,
-		&electionpb.ResignRequest{}); grpcstatus.Convert(err).Message() != `"leader" field must be provided` {
+	_, err = e.Resign(ctx, &electionpb.ResignRequest{})
+	if grpcstatus.Convert(err).Message() != `"leader" field must be provided` {
 		t.Errorf("nothing to resign: %v", err)
 	}
 }
 
-// concurrently is etcd's own package: sessions, mutexes, elections, and transactions that are tried again.
-func concurrently(t *testing.T, ctx context.Context, c *cluster) {
-	s1, s2 := opened(t, c.client(c.procs[0].addr)), opened(t, c.client(c.procs[1].addr))
+// useConcurrencyPackage uses the sessions, mutexes, elections and transactional memory of etcd's package concurrency.
+func useConcurrencyPackage(t *testing.T, ctx context.Context, c *cluster) {
+	s1, s2 := openSession(t, c.client(c.procs[0].addr)), openSession(t, c.client(c.procs[1].addr))
 	m1, m2 := concurrency.NewMutex(s1, "mutex"), concurrency.NewMutex(s2, "mutex")
 	if err := m1.Lock(ctx); err != nil {
 		t.Fatal(err)
@@ -207,7 +204,7 @@ func concurrently(t *testing.T, ctx context.Context, c *cluster) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- m2.Lock(ctx) }()
-	waiters(t, ctx, s1.Client(), "mutex/", 2)
+	awaitKeyCount(t, ctx, s1.Client(), "mutex/", 2)
 	if err := m1.Unlock(ctx); err != nil {
 		t.Fatal(err)
 	}
@@ -219,7 +216,7 @@ func concurrently(t *testing.T, ctx context.Context, c *cluster) {
 		t.Fatal(err)
 	}
 	go func() { done <- e2.Campaign(ctx, "two") }()
-	waiters(t, ctx, s1.Client(), "race/", 2)
+	awaitKeyCount(t, ctx, s1.Client(), "race/", 2)
 	if err := s1.Close(); err != nil { // its lease is revoked
 		t.Fatal(err)
 	}
@@ -232,7 +229,7 @@ func concurrently(t *testing.T, ctx context.Context, c *cluster) {
 	stm(t, ctx, s2.Client())
 }
 
-// stm moves money between accounts from several goroutines; none is lost.
+// stm moves money between accounts from several goroutines, and checks that the total stays the same.
 func stm(t *testing.T, ctx context.Context, cl *clientv3.Client) {
 	for i := range 4 {
 		if _, err := cl.Put(ctx, fmt.Sprintf("account/%d", i), "100"); err != nil {
@@ -281,17 +278,17 @@ func stm(t *testing.T, ctx context.Context, cl *clientv3.Client) {
 	}
 }
 
-func opened(t *testing.T, cl *clientv3.Client) *concurrency.Session {
+func openSession(t *testing.T, cl *clientv3.Client) *concurrency.Session {
 	t.Helper()
 	s, err := concurrency.NewSession(cl, concurrency.WithTTL(10))
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = s.Close() }) // it may be closed, or its cluster gone
+	t.Cleanup(func() { _ = s.Close() }) // the session may be closed already, or the cluster stopped
 	return s
 }
 
-// lockOverJSON is the same over etcd's paths of the gateway.
+// lockOverJSON uses the Lock and Election services through the JSON gateway.
 func lockOverJSON(t *testing.T, ctx context.Context, c *cluster) {
 	post := func(path, body string) map[string]any {
 		t.Helper()

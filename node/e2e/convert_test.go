@@ -21,12 +21,12 @@ import (
 // merge.
 func TestConvertedKeyspace(t *testing.T) {
 	c := startCluster(t, 3)
-	cl, ctx := c.client(), in(t, "default")
+	cl, ctx := c.client(), keyspaceCtx(t, "default")
 	convert(t, ctx, c, cl)
 
 	var at []string
 	for _, prefix := range []string{"mutex", "try", "election", "stm", "bank"} {
-		for i := 1; i <= 7; i++ { // the first digit of a lease
+		for i := 1; i <= 7; i++ { // the keys of locks continue with a lease ID, so split by its first digit
 			at = append(at, fmt.Sprintf("recipes/%s/%d", prefix, i))
 		}
 	}
@@ -40,23 +40,24 @@ func TestConvertedKeyspace(t *testing.T) {
 	}
 	stop := reshape(t.Context(), admin, at)
 	runRecipes(t, c)
-	transfers(t, in(t, "default"), c)
+	transfers(t, keyspaceCtx(t, "default"), c)
 	if merges := stop(); merges == 0 {
 		t.Error("no range was merged meanwhile")
 	}
-	c.settled(time.Minute, "default", 0)
+	c.awaitRanges(time.Minute, "default", 0)
 	file := filepath.Join(t.TempDir(), "snapshot")
 	if out := c.cairn("snapshot", "save", file); !regexp.MustCompile(`default +sharded`).MatchString(out) {
 		t.Errorf("snapshot save: got %s, want a sharded default", out)
 	}
 }
 
-// convert converts `default`, after it has gone back once. A lease and a watch last throughout.
+// convert starts to convert `default`, reverts the conversion, and then completes it. A lease and a watch must survive
+// all steps.
 func convert(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client) {
 	lease, err := cl.Grant(ctx, 600)
 	mustDo(t, err)
 	var revisions []int64
-	step := func() int64 { // returns the gap between two puts
+	step := func() int64 { // returns the difference between the revisions of two consecutive puts
 		for _, key := range []string{"converted/a", "converted/z"} {
 			resp, err := cl.Put(ctx, key, "", clientv3.WithLease(lease.ID))
 			mustDo(t, err)
@@ -66,23 +67,23 @@ func convert(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client)
 	}
 	step()
 	events := cl.Watch(ctx, "converted/", clientv3.WithPrefix(), clientv3.WithRev(revisions[0]))
-	c.refused("have gaps", "keyspace", "convert", "default", "--sharded")
-	c.refused("has not started", "keyspace", "convert", "default", "--finish", "--yes")
+	c.wantError("have gaps", "keyspace", "convert", "default", "--sharded")
+	c.wantError("has not started", "keyspace", "convert", "default", "--finish", "--yes")
 	for _, s := range []struct{ flag, kind string }{
 		{"--sharded", "converting"},
 		{"--single", "single"},
 		{"--sharded", "converting"},
 		{"--finish", "sharded"},
 	} {
-		c.refused("single range", "range", "split", "--keyspace", "default", "--key", "m")
+		c.wantError("single range", "range", "split", "--keyspace", "default", "--key", "m")
 		c.cairn("keyspace", "convert", "default", s.flag, "--yes")
 		if out, gap := c.cairn("keyspace", "ls"), step(); !regexp.MustCompile(`default +`+s.kind).MatchString(out) ||
 			(gap == 1) != (s.kind == "single") {
 			t.Errorf("after %s: got a gap of %d, and %s", s.flag, gap, out)
 		}
 	}
-	c.refused("cannot be reverted", "keyspace", "convert", "default", "--single")
-	c.cutAt("default", "converted/m")
+	c.wantError("cannot be reverted", "keyspace", "convert", "default", "--single")
+	c.splitAt("default", "converted/m")
 	step()
 	revoked, err := cl.Revoke(ctx, lease.ID)
 	mustDo(t, err)
@@ -101,7 +102,7 @@ func convert(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client)
 	}
 }
 
-// reshape merges ranges and splits them again, until stop returns the number of merges.
+// reshape merges ranges and splits them again until stop is called. stop returns the number of merges.
 func reshape(ctx context.Context, admin clusterpb.ClusterClient, at []string) (stop func() int) {
 	done, merges := make(chan struct{}), 0
 	var wg sync.WaitGroup
@@ -109,11 +110,10 @@ func reshape(ctx context.Context, admin clusterpb.ClusterClient, at []string) (s
 		tick := time.NewTicker(50 * time.Millisecond)
 		defer tick.Stop()
 		for {
-			i := rand.IntN(len(at) - 1) // errors do not matter: a node is killed meanwhile
-			if _, err := admin.MergeRange(ctx, &clusterpb.MergeRangeRequest{
-				Keyspace: "default",
-				Key:      []byte(at[i]),
-			}); err == nil {
+			// Errors are expected, because a node is killed meanwhile.
+			i := rand.IntN(len(at) - 1)
+			merge := &clusterpb.MergeRangeRequest{Keyspace: "default", Key: []byte(at[i])}
+			if _, err := admin.MergeRange(ctx, merge); err == nil {
 				merges++
 			}
 			_, _ = admin.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: "default", Key: []byte(at[i+1])})

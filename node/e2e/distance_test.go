@@ -25,10 +25,10 @@ func TestTransactionOverDistantRangesNeedsOneAttempt(t *testing.T) {
 	for _, p := range c.procs {
 		client := c.client(p.addr)
 		for _, key := range []string{"a", "h", "z"} { // the node looks up the keyspace and its ranges
-			_, err := client.Get(in(t, "far"), key)
+			_, err := client.Get(keyspaceCtx(t, "far"), key)
 			mustDo(t, err)
 		}
-		txn, start := client.Txn(in(t, "far")), time.Now()
+		txn, start := client.Txn(keyspaceCtx(t, "far")), time.Now()
 		_, err := txn.Then(clientv3.OpPut("a", ""), clientv3.OpPut("h", ""), clientv3.OpPut("z", "")).Commit()
 		if took := time.Since(start); err != nil || took > limit {
 			t.Errorf("at %s: got error %v after %s, want success within %s", p.addr, err, took, limit)
@@ -97,8 +97,8 @@ func TestDistantNodeIsReady(t *testing.T) {
 	}
 	<-time.After(time.Minute)
 	for _, p := range c.procs {
-		if code, said, err := page(p, "/readyz"); code != http.StatusOK {
-			t.Errorf("%s: got %d %s (%v), want 200", p.name, code, said, err)
+		if code, response, err := getPage(p, "/readyz"); code != http.StatusOK {
+			t.Errorf("%s: got %d %s (%v), want 200", p.name, code, response, err)
 		}
 	}
 }

@@ -18,15 +18,15 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// The same session as with etcdctl (.ci/session), through etcd's Go client, against each of the three nodes: whichever
-// node is asked, the answers are those of one store that counts revisions as etcd does.
+// etcd's Go client sends the same requests as etcdctl does in .ci/session, to each of three nodes. The nodes must
+// respond like a single store that counts revisions as etcd does.
 func TestEtcdClient(t *testing.T) {
 	c := startCluster(t, 3)
 	for i, p := range c.procs {
 		t.Run(p.name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 			defer cancel()
-			s := &session{T: t, ctx: ctx, cl: c.client(p.addr), prefix: fmt.Sprintf("node%d/", i)}
+			s := &session{T: t, ctx: ctx, client: c.client(p.addr), prefix: fmt.Sprintf("node%d/", i)}
 			s.putGetDelete()
 			s.ranges()
 			s.pastRevisions()
@@ -39,8 +39,8 @@ func TestEtcdClient(t *testing.T) {
 	t.Run("the leader moves", func(t *testing.T) { moveLeader(t, c) })
 }
 
-// moveLeader moves the leadership of default once around, as etcdctl move-leader does: the leader's node is asked, and
-// no other.
+// moveLeader moves the leadership of the default keyspace from node to node, as etcdctl move-leader does. Only the
+// current leader accepts the request.
 func moveLeader(t *testing.T, c *cluster) {
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
@@ -82,7 +82,7 @@ func moveLeader(t *testing.T, c *cluster) {
 type session struct {
 	*testing.T
 	ctx    context.Context
-	cl     *clientv3.Client
+	client *clientv3.Client
 	prefix string
 }
 
@@ -90,7 +90,7 @@ func (s *session) key(k string) string { return s.prefix + k }
 
 func (s *session) put(k, v string, opts ...clientv3.OpOption) *clientv3.PutResponse {
 	s.Helper()
-	r, err := s.cl.Put(s.ctx, s.key(k), v, opts...)
+	r, err := s.client.Put(s.ctx, s.key(k), v, opts...)
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -99,14 +99,14 @@ func (s *session) put(k, v string, opts ...clientv3.OpOption) *clientv3.PutRespo
 
 func (s *session) get(k string, opts ...clientv3.OpOption) *clientv3.GetResponse {
 	s.Helper()
-	r, err := s.cl.Get(s.ctx, s.key(k), opts...)
+	r, err := s.client.Get(s.ctx, s.key(k), opts...)
 	if err != nil {
 		s.Fatal(err)
 	}
 	return r
 }
 
-// keys are the keys of a response without the session's prefix.
+// keys returns the keys of a response, without the session's prefix.
 func (s *session) keys(r *clientv3.GetResponse) string {
 	var out []string
 	for _, kv := range r.Kvs {
@@ -122,7 +122,7 @@ func (s *session) want(what string, got, want any) {
 	}
 }
 
-// row is values with a space between each two.
+// row joins values with spaces.
 func row(values ...any) string { return strings.TrimSpace(fmt.Sprintln(values...)) }
 
 func (s *session) putGetDelete() {
@@ -135,13 +135,13 @@ func (s *session) putGetDelete() {
 		"2 0 1 2")
 	s.put("a", "", clientv3.WithIgnoreValue())
 	s.want("ignore_value keeps it", string(s.get("a").Kvs[0].Value), "2")
-	d, err := s.cl.Delete(s.ctx, s.key("a"), clientv3.WithPrevKV())
+	d, err := s.client.Delete(s.ctx, s.key("a"), clientv3.WithPrevKV())
 	if err != nil {
 		s.Fatal(err)
 	}
 	s.want("deleted", row(d.Deleted, string(d.PrevKvs[0].Value)), "1 2")
 	s.want("gone", s.get("a").Count, 0)
-	again, err := s.cl.Delete(s.ctx, s.key("a"))
+	again, err := s.client.Delete(s.ctx, s.key("a"))
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -174,7 +174,7 @@ func (s *session) ranges() {
 		"r/a r/c r/e")
 	s.want("serializable sees a write of this node's own client",
 		s.get("r/a", clientv3.WithSerializable()).Kvs != nil, true)
-	d, err := s.cl.Delete(s.ctx, s.key("r/"), clientv3.WithPrefix())
+	d, err := s.client.Delete(s.ctx, s.key("r/"), clientv3.WithPrefix())
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -185,17 +185,17 @@ func (s *session) pastRevisions() {
 	first := s.put("p", "old").Header.Revision
 	s.put("p", "new")
 	s.want("past revision", string(s.get("p", clientv3.WithRev(first)).Kvs[0].Value), "old")
-	_, err := s.cl.Get(s.ctx, s.key("p"), clientv3.WithRev(first+1000000))
+	_, err := s.client.Get(s.ctx, s.key("p"), clientv3.WithRev(first+1000000))
 	s.want("future revision", err, rpctypes.ErrFutureRev)
 	now := s.get("p").Header.Revision
-	if _, err := s.cl.Compact(s.ctx, now); err != nil {
+	if _, err := s.client.Compact(s.ctx, now); err != nil {
 		s.Fatal(err)
 	}
-	_, err = s.cl.Get(s.ctx, s.key("p"), clientv3.WithRev(first))
+	_, err = s.client.Get(s.ctx, s.key("p"), clientv3.WithRev(first))
 	s.want("compacted revision", err, rpctypes.ErrCompacted)
-	_, err = s.cl.Compact(s.ctx, first)
+	_, err = s.client.Compact(s.ctx, first)
 	s.want("compacting what is compacted", err, rpctypes.ErrCompacted)
-	_, err = s.cl.Compact(s.ctx, now+1000000)
+	_, err = s.client.Compact(s.ctx, now+1000000)
 	s.want("compacting the future", err, rpctypes.ErrFutureRev)
 	s.want("the newest stays", string(s.get("p").Kvs[0].Value), "new")
 }
@@ -206,7 +206,7 @@ func (s *session) transactions() {
 	s.put("t2", "x")
 	txn := func(cmps []clientv3.Cmp, then, otherwise []clientv3.Op) *clientv3.TxnResponse {
 		s.Helper()
-		r, err := s.cl.Txn(s.ctx).If(cmps...).Then(then...).Else(otherwise...).Commit()
+		r, err := s.client.Txn(s.ctx).If(cmps...).Then(then...).Else(otherwise...).Commit()
 		if err != nil {
 			s.Fatal(err)
 		}
@@ -247,22 +247,22 @@ func (s *session) transactions() {
 	txn(nil, many, nil)
 	s.want("128 puts, one revision", s.get("many/", clientv3.WithPrefix(),
 		clientv3.WithMinModRev(before+1), clientv3.WithMaxModRev(before+1)).Count, 128)
-	_, err := s.cl.Txn(s.ctx).Then(append(many, clientv3.OpPut(s.key("one more"), "v"))...).Commit()
+	_, err := s.client.Txn(s.ctx).Then(append(many, clientv3.OpPut(s.key("one more"), "v"))...).Commit()
 	s.want("129 operations", err, rpctypes.ErrTooManyOps)
-	_, err = s.cl.Txn(s.ctx).Then(clientv3.OpPut(k, "1"), clientv3.OpPut(k, "2")).Commit()
+	_, err = s.client.Txn(s.ctx).Then(clientv3.OpPut(k, "1"), clientv3.OpPut(k, "2")).Commit()
 	s.want("a key twice", err, rpctypes.ErrDuplicateKey)
 }
 
 func (s *session) refusals() {
-	_, err := s.cl.Put(s.ctx, "", "v")
+	_, err := s.client.Put(s.ctx, "", "v")
 	s.want("empty key", err, rpctypes.ErrEmptyKey)
-	_, err = s.cl.Put(s.ctx, s.key("absent"), "", clientv3.WithIgnoreValue())
+	_, err = s.client.Put(s.ctx, s.key("absent"), "", clientv3.WithIgnoreValue())
 	s.want("ignore_value without a value", err, rpctypes.ErrKeyNotFound)
-	_, err = s.cl.Put(s.ctx, s.key("l"), "v", clientv3.WithLease(99))
+	_, err = s.client.Put(s.ctx, s.key("l"), "v", clientv3.WithLease(99))
 	s.want("a lease that is not there", err, rpctypes.ErrLeaseNotFound)
-	_, err = s.cl.Put(s.ctx, s.key("big"), strings.Repeat("x", 1536*1024+1))
+	_, err = s.client.Put(s.ctx, s.key("big"), strings.Repeat("x", 1536*1024+1))
 	s.want("a request too large", err, rpctypes.ErrRequestTooLarge)
-	_, err = s.cl.MemberRemove(s.ctx, 99)
+	_, err = s.client.MemberRemove(s.ctx, 99)
 	s.want("a call that Cairn does not have", grpcstatus.Code(unwrap(err)), codes.Unimplemented)
 }
 
@@ -277,12 +277,12 @@ func unwrap(err error) error {
 }
 
 func (s *session) maintenance(nodes int) {
-	members, err := s.cl.MemberList(s.ctx)
+	members, err := s.client.MemberList(s.ctx)
 	if err != nil {
 		s.Fatal(err)
 	}
 	s.want("members", len(members.Members), nodes)
-	st, err := s.cl.Status(s.ctx, s.cl.Endpoints()[0])
+	st, err := s.client.Status(s.ctx, s.client.Endpoints()[0])
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -295,27 +295,27 @@ func (s *session) maintenance(nodes int) {
 	}
 	s.want("the leader is a member with an address", known, true)
 	s.hashKV()
-	if _, err := s.cl.Defragment(s.ctx, s.cl.Endpoints()[0]); err != nil {
+	if _, err := s.client.Defragment(s.ctx, s.client.Endpoints()[0]); err != nil {
 		s.Error(err)
 	}
-	alarms, err := s.cl.AlarmList(s.ctx)
+	alarms, err := s.client.AlarmList(s.ctx)
 	if err != nil {
 		s.Fatal(err)
 	}
 	s.want("alarms", len(alarms.Alarms), 0)
 }
 
-// hashKV: all members answer with one hash, at any revision that is kept.
+// hashKV checks that all members return the same hash for a revision.
 func (s *session) hashKV() {
 	rev := s.put("h", "1").Header.Revision
 	s.put("h", "2")
-	members, err := s.cl.MemberList(s.ctx)
+	members, err := s.client.MemberList(s.ctx)
 	if err != nil {
 		s.Fatal(err)
 	}
 	hashes := map[string]bool{}
 	for _, m := range members.Members {
-		h, err := s.cl.HashKV(s.ctx, m.ClientURLs[0], rev)
+		h, err := s.client.HashKV(s.ctx, m.ClientURLs[0], rev)
 		if err != nil {
 			s.Fatal(err)
 		}
@@ -323,14 +323,14 @@ func (s *session) hashKV() {
 		hashes[row(h.Hash, h.CompactRevision)] = true
 	}
 	s.want("different hashes", len(hashes), 1)
-	now, err := s.cl.HashKV(s.ctx, s.cl.Endpoints()[0], 0)
+	now, err := s.client.HashKV(s.ctx, s.client.Endpoints()[0], 0)
 	if err != nil {
 		s.Fatal(err)
 	}
 	s.want("the newest has another", hashes[row(now.Hash, now.CompactRevision)], false)
-	_, err = s.cl.HashKV(s.ctx, s.cl.Endpoints()[0], now.Header.Revision+1000000)
+	_, err = s.client.HashKV(s.ctx, s.client.Endpoints()[0], now.Header.Revision+1000000)
 	s.want("a future revision", err, rpctypes.ErrFutureRev)
-	_, err = s.cl.HashKV(s.ctx, s.cl.Endpoints()[0], now.CompactRevision-1)
+	_, err = s.client.HashKV(s.ctx, s.client.Endpoints()[0], now.CompactRevision-1)
 	s.want("a compacted revision", err, rpctypes.ErrCompacted)
 }
 

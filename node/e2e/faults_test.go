@@ -16,7 +16,7 @@ import (
 
 // load writes distinct keys from several clients until stopped, and remembers what was acknowledged.
 type load struct {
-	cl     *clientv3.Client
+	client *clientv3.Client
 	prefix string
 	stop   context.CancelFunc
 	wg     sync.WaitGroup
@@ -30,13 +30,13 @@ type load struct {
 
 func startLoad(c *cluster, prefix string, clients int, endpoints ...string) *load {
 	ctx, cancel := context.WithCancel(context.Background())
-	l := &load{cl: c.client(endpoints...), prefix: prefix, stop: cancel}
+	l := &load{client: c.client(endpoints...), prefix: prefix, stop: cancel}
 	for i := range clients {
 		l.wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				key, value := fmt.Sprintf("%s/%03d/%08d", prefix, i, n), fmt.Sprintf("v%d", n)
 				opctx, done := context.WithTimeout(ctx, 5*time.Second)
-				_, err := l.cl.Put(opctx, key, value)
+				_, err := l.client.Put(opctx, key, value)
 				done()
 				if err != nil {
 					l.fails.Add(1)
@@ -69,7 +69,7 @@ func (l *load) end() {
 	l.wg.Wait()
 }
 
-// verify reads everything back through one node and holds it against what was acknowledged.
+// verify reads all keys through one node, and checks that no acknowledged write is missing.
 func (l *load) verify(c *cluster, endpoint string) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
@@ -94,7 +94,7 @@ func (l *load) verify(c *cluster, endpoint string) {
 	}
 }
 
-// kill -9 of any one node under load: the others continue, and nothing acknowledged is missing.
+// Each node in turn is killed under load. The other nodes keep serving, and no acknowledged write is lost.
 func TestKillOneNodeUnderLoad(t *testing.T) {
 	c := startCluster(t, 3)
 	l := startLoad(c, "one", 8)
@@ -119,7 +119,7 @@ func TestKillOneNodeUnderLoad(t *testing.T) {
 	t.Logf("%d writes acknowledged, %d failed or unknown", l.writes.Load(), l.fails.Load())
 }
 
-// kill -9 of all nodes under load, twice: everything acknowledged is there after the restart.
+// All nodes are killed under load, twice. Every acknowledged write survives the restart.
 func TestKillAllNodes(t *testing.T) {
 	c := startCluster(t, 3)
 	for round := range 2 {
@@ -139,7 +139,7 @@ func TestKillAllNodes(t *testing.T) {
 	}
 }
 
-// A node that was away while the others dropped the log that it lacks comes back through a snapshot.
+// A node catches up through a snapshot if the other nodes have truncated their logs while it was down.
 func TestSnapshotCatchUp(t *testing.T) {
 	c := startCluster(t, 3)
 	leader := c.leader()
@@ -177,7 +177,7 @@ func TestSnapshotCatchUp(t *testing.T) {
 	}
 }
 
-// A node whose store was deleted is refused under its old address, and can join as a new node when told so.
+// A node whose store was deleted is refused at its old address. With --replace-lost, it joins as a new node.
 func TestDeletedStore(t *testing.T) {
 	c := startCluster(t, 3)
 	lost := c.procs[2]
@@ -214,8 +214,7 @@ func TestDeletedStore(t *testing.T) {
 	}
 }
 
-// A node that is told to stop hands its leadership over and ends with success; clients of the others notice nothing
-// worse than a retry.
+// After SIGTERM, a node transfers its leaderships and exits with code 0. Clients of the other nodes see no error.
 func TestGracefulStop(t *testing.T) {
 	c := startCluster(t, 3)
 	leader := c.leader()
@@ -232,7 +231,7 @@ func TestGracefulStop(t *testing.T) {
 	}
 	l.waitWrites(c, 100)
 	l.end()
-	if n := l.fails.Load(); n > int64(4) { // one write of each client is cut off by the end of the load itself
+	if n := l.fails.Load(); n > int64(4) { // stopping the load cancels one write of each client
 		l.errs.Range(func(err, at any) bool { t.Log(at, err); return true })
 		t.Errorf("%d writes failed during a graceful stop of the leader's node", n-4)
 	}

@@ -16,8 +16,8 @@ import (
 // exitPermanent is the exit code of a node that would fail again if it were restarted unchanged.
 const exitPermanent = 10
 
-// A node whose disk is full ends with a message that says so, and with everything that it acknowledged; when there is
-// room again it continues.
+// A node whose disk is full exits with a clear message. Once there is space again, it restarts with all acknowledged
+// writes.
 func TestFullDisk(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("SKIPPED: a small file system can be mounted by root only; run this test as root, as CI does")

@@ -10,8 +10,9 @@ import (
 	"time"
 )
 
-// startVia starts n nodes, each of which is told of the first alone, and waits until a range survives the loss of any.
-func startVia(t *testing.T, n int) *cluster {
+// startViaFirstNode starts n nodes that know only the address of the first node, and waits until all ranges are
+// replicated.
+func startViaFirstNode(t *testing.T, n int) *cluster {
 	t.Helper()
 	c := &cluster{t: t}
 	addrs := freeAddrs(t, n)
@@ -32,7 +33,7 @@ func startVia(t *testing.T, n int) *cluster {
 	return c
 }
 
-// move has a process listen elsewhere from its next start on, and join through the addresses given.
+// move changes the address and the --join flags of a process, from its next start on.
 func (p *proc) move(to string, join ...string) {
 	if i := slices.Index(p.args, "--join"); i >= 0 {
 		p.args = slices.Delete(p.args, i, i+2)
@@ -48,7 +49,7 @@ func (p *proc) move(to string, join ...string) {
 	}
 }
 
-// findEachOther waits until each node that runs reaches all others that do, where they are now.
+// findEachOther waits until each running node lists all running nodes as active, at their current addresses.
 func (c *cluster) findEachOther() {
 	c.t.Helper()
 	for _, p := range c.alive() {
@@ -58,9 +59,8 @@ func (c *cluster) findEachOther() {
 				return err
 			}
 			for _, o := range c.alive() {
-				if !slices.ContainsFunc(s.Nodes, func(n statusNode) bool {
-					return n.Address == o.addr && n.State == "active"
-				}) {
+				isListed := func(n statusNode) bool { return n.Address == o.addr && n.State == "active" }
+				if !slices.ContainsFunc(s.Nodes, isListed) {
 					return fmt.Errorf("%s at %s does not find %s at %s: %+v", p.name, p.addr, o.name, o.addr, s.Nodes)
 				}
 			}
@@ -69,8 +69,8 @@ func (c *cluster) findEachOther() {
 	}
 }
 
-// serves fails unless every node that runs serves a write, and reads what was written through another.
-func (c *cluster) serves(key string) {
+// wantServing checks that every running node serves a write and a read of the key.
+func (c *cluster) wantServing(key string) {
 	c.t.Helper()
 	for _, p := range c.alive() {
 		cl := c.client(p.addr)
@@ -89,32 +89,31 @@ func (c *cluster) serves(key string) {
 	}
 }
 
-// Each node was told of one other alone. That one and two more are started again elsewhere, and are told of nothing,
-// while others are down in turn, which know of nothing either when they come back: all find each other.
+// Three nodes, including the node through which all have joined, restart at new addresses without --join. During each
+// move another node is down, and so misses the new address. All nodes must find each other again.
 func TestNodesThatMoveAreFoundAgain(t *testing.T) {
 	t.Parallel()
-	c := startVia(t, 5)
+	c := startViaFirstNode(t, 5)
 	to := freeAddrs(t, 3)
 	for turn, at := range []struct{ moves, down int }{{0, 1}, {2, 3}, {4, 0}} {
 		moved, away := c.procs[at.moves], c.procs[at.down]
 		away.kill()
 		moved.kill()
-		moved.move(to[turn]) // nobody is told of anything any more
+		moved.move(to[turn]) // without --join
 		moved.start()
 		c.findEachOther()
 		away.start()
 		c.findEachOther()
-		c.serves(fmt.Sprintf("turn%d", turn))
+		c.wantServing(fmt.Sprintf("turn%d", turn))
 	}
 }
 
-// Every node is somewhere else at once, and nobody knows where anybody is, but that each was told a name of one other,
-// and that one of the next: all find each other, and the cluster works, though no range had a leader meanwhile who
-// could have told.
+// All nodes restart at new addresses at once, and each knows only a DNS name of the previous node. They must find each
+// other although no range has a leader that could spread the addresses.
 func TestClusterThatMovedAsAWholeFindsItself(t *testing.T) {
 	t.Parallel()
-	c := startVia(t, 5)
-	c.serves("before")
+	c := startViaFirstNode(t, 5)
+	c.wantServing("before")
 	for _, p := range c.procs {
 		p.kill()
 	}
@@ -130,11 +129,11 @@ func TestClusterThatMovedAsAWholeFindsItself(t *testing.T) {
 			p.move(to[i], "dns:localhost:"+port)
 		}
 	}
-	for _, p := range slices.Backward(c.procs) { // so that each is there before the one that it was told of
+	for _, p := range slices.Backward(c.procs) { // each node starts before the node that its --join names
 		p.start()
 	}
 	c.findEachOther()
-	c.serves("after")
+	c.wantServing("after")
 	// They need no --join from now on.
 	for i, p := range c.procs {
 		p.kill()
@@ -146,5 +145,5 @@ func TestClusterThatMovedAsAWholeFindsItself(t *testing.T) {
 		p.start()
 	}
 	c.findEachOther()
-	c.serves("at the end")
+	c.wantServing("at the end")
 }

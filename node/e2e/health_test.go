@@ -13,7 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// nodesList is `cairn node ls -o json`.
+// nodesList is the output of `cairn node ls -o json`.
 type nodesList struct {
 	ToldBy uint64 `json:"told_by"`
 	Nodes  []struct {
@@ -49,8 +49,8 @@ func nodeLs(p *proc) (*nodesList, error) {
 	return l, nil
 }
 
-// waitState waits until the node at an address is in a state, and what p was told of it says so too, and returns the
-// whole list. A node that is well has said that it holds its four replicas.
+// waitState waits until p lists the node at an address in the given state, with a reason that contains why. An active
+// node must also have reported its four replicas. waitState returns the whole list.
 func (c *cluster) waitState(p *proc, address, state, why string) (l *nodesList) {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() (err error) {
@@ -68,9 +68,9 @@ func (c *cluster) waitState(p *proc, address, state, why string) (l *nodesList) 
 	return l
 }
 
-// TestWhoIsWell: a paused process moves nothing, a killed one is suspect within seconds and well again when it is back,
-// whoever leads `sys`; everybody is told why.
-func TestWhoIsWell(t *testing.T) {
+// A short pause changes no node record. A killed node becomes suspect, even if it led `sys`, and becomes active again
+// after its restart. Every node can report the reason for a state.
+func TestKilledNodeBecomesSuspect(t *testing.T) {
 	c := startCluster(t, 3, "--attribute", "ssd", "--attribute", "big")
 	for _, p := range c.procs {
 		for _, other := range c.procs {
@@ -86,7 +86,7 @@ func TestWhoIsWell(t *testing.T) {
 
 	paused := c.procs[2]
 	pause(paused, time.Second)
-	// What the pause might have led to would be written within the window; three more heartbeats show that it did not.
+	// Wait for three more heartbeats. Any effect of the pause would be recorded by then.
 	tick := time.NewTicker(2 * time.Second)
 	defer tick.Stop()
 	for range 3 {
@@ -100,7 +100,7 @@ func TestWhoIsWell(t *testing.T) {
 		}
 	}
 
-	// The leader of sys is the one that is told first: it dies, and the next one begins with an empty table.
+	// Kill the leader of sys, which receives the heartbeats. Its successor starts without any knowledge of them.
 	var lead *proc
 	for _, n := range after.Nodes {
 		for _, p := range c.procs {
@@ -130,13 +130,13 @@ func TestWhoIsWell(t *testing.T) {
 		}
 	}
 	out, err := run(10*time.Second, "node", "matrix", "--host", witness.addr)
-	// With the legend.
+	// The six lines include the legend.
 	if err != nil || !strings.Contains(out, "SUPPORTER") || len(strings.Split(strings.TrimSpace(out), "\n")) != 6 {
 		t.Errorf("matrix: %q, %v", out, err)
 	}
 }
 
-// pause stops a process for a while, as a machine that is suspended does.
+// pause freezes a process for a while, as if its machine were suspended.
 func pause(p *proc, d time.Duration) {
 	p.t.Helper()
 	if err := p.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
@@ -150,10 +150,10 @@ func pause(p *proc, d time.Duration) {
 	}
 }
 
-// TestGivenUp: a process that is away for longer than the policy lets it is held to be failed. Back, it serves nothing
-// until it has announced itself, and then under the epoch that was raised. Removed, it ends and says why, as often as
-// it is started.
-func TestGivenUp(t *testing.T) {
+// A node that is down for longer than failed_after is marked as failed, and its epoch is raised. After a restart, it
+// serves only once it has announced itself under the new epoch. After it is removed, every start fails with an
+// explanation.
+func TestFailedNodeGetsNewEpoch(t *testing.T) {
 	c := startCluster(t, 3)
 	dead, witness := c.procs[2], c.procs[0]
 	c.waitState(witness, dead.addr, "active", "heartbeats arrive")
@@ -176,7 +176,7 @@ func TestGivenUp(t *testing.T) {
 		_, err := cl.Get(ctx, "k", clientv3.WithSerializable())
 		return err
 	})
-	// It serves: so the cluster has taken note of it, under the new epoch.
+	// The node serves, so the cluster must have recorded its start under the new epoch.
 	list, err := run(10*time.Second, "node", "ls", "-o", "json", "--host", dead.addr)
 	if err != nil {
 		t.Fatal(err)

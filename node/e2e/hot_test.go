@@ -17,9 +17,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// paced writes and reads keys of a keyspace at an even pace, from several clients, each of which has its keys for
-// itself and expects to read what it wrote last.
-type paced struct {
+// pacedLoad reads and writes a keyspace at an even pace, from several clients. Each client has separate keys, and
+// expects to read what it wrote last.
+type pacedLoad struct {
 	stop context.CancelFunc
 	wg   sync.WaitGroup
 
@@ -28,9 +28,9 @@ type paced struct {
 	errs []error
 }
 
-func startPaced(c *cluster, keyspace string, clients, keysEach int, pause time.Duration) *paced {
+func startPaced(c *cluster, keyspace string, clients, keysEach int, pause time.Duration) *pacedLoad {
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(c.t.Context(), "cairn-keyspace", keyspace))
-	p := &paced{stop: cancel}
+	p := &pacedLoad{stop: cancel}
 	cl := c.client()
 	for i := range clients {
 		p.wg.Go(func() {
@@ -45,7 +45,7 @@ func startPaced(c *cluster, keyspace string, clients, keysEach int, pause time.D
 				}
 				k := rand.IntN(keysEach)
 				value := fmt.Sprint(n)
-				err := p.once(ctx, cl, fmt.Sprintf("key/%05d", k*clients+i), last[k], value)
+				err := p.readAndWrite(ctx, cl, fmt.Sprintf("key/%05d", k*clients+i), last[k], value)
 				if ctx.Err() != nil {
 					return
 				}
@@ -63,8 +63,8 @@ func startPaced(c *cluster, keyspace string, clients, keysEach int, pause time.D
 	return p
 }
 
-// once reads a key, which must hold what its client wrote last, and writes it.
-func (p *paced) once(ctx context.Context, cl *clientv3.Client, key, want, value string) error {
+// readAndWrite reads a key, which must hold what its client wrote last, and writes it.
+func (p *pacedLoad) readAndWrite(ctx context.Context, cl *clientv3.Client, key, want, value string) error {
 	ctx, done := context.WithTimeout(ctx, 5*time.Second)
 	defer done()
 	resp, err := cl.Get(ctx, key)
@@ -84,12 +84,12 @@ func (p *paced) once(ctx context.Context, cl *clientv3.Client, key, want, value 
 	return nil
 }
 
-func (p *paced) end() {
+func (p *pacedLoad) end() {
 	p.stop()
 	p.wg.Wait()
 }
 
-func (p *paced) done() (ops int, err error) {
+func (p *pacedLoad) results() (ops int, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.ops, errors.Join(p.errs...)
@@ -111,8 +111,8 @@ func (c *cluster) ranges(keyspace string) (ids []uint64, err error) {
 	return ids, err
 }
 
-// busiest is the highest rate of a user's ranges.
-func (c *cluster) busiest() (rate float64, err error) {
+// highestRate returns the highest request rate among the ranges of user-created keyspaces.
+func (c *cluster) highestRate() (rate float64, err error) {
 	s, err := c.status(c.procs[0])
 	if err != nil {
 		return 0, err
@@ -142,7 +142,7 @@ func (c *cluster) metric(name string) (sum uint64) {
 	return sum
 }
 
-// logged reports whether a node has said something.
+// logged reports whether the log of any node contains a text.
 func (c *cluster) logged(what string) bool {
 	for _, p := range c.procs {
 		if strings.Contains(p.log.String(), what) {
@@ -152,8 +152,8 @@ func (c *cluster) logged(what string) bool {
 	return false
 }
 
-// TestHotRangesSplit: one small range that is evenly in use is cut, and cut again, under load and without an error; one
-// whose load is a single key for each client stays whole, and its node says why; one that does little is left alone.
+// A small range under evenly spread load splits repeatedly, without a failed request. A range with a single hot key
+// does not split, and its node logs the reason. A range with little load does not split either.
 func TestHotRangesSplit(t *testing.T) {
 	c := startCluster(t, 3, "--split-qps", "40")
 	for _, ks := range []string{"even", "one", "calm"} {
@@ -177,19 +177,19 @@ func TestHotRangesSplit(t *testing.T) {
 		}
 		return nil
 	})
-	if r, err := c.busiest(); err != nil || r < 10 {
+	if r, err := c.highestRate(); err != nil || r < 10 {
 		t.Errorf("the busiest range has %.1f requests/s, %v", r, err)
 	}
-	for _, p := range []*paced{even, one, calm} {
-		before, _ := p.done()
-		c.eventually(20*time.Second, func() error { // it continues in the new ranges
-			if ops, _ := p.done(); ops < before+10 {
+	for _, p := range []*pacedLoad{even, one, calm} {
+		before, _ := p.results()
+		c.eventually(20*time.Second, func() error { // the load continues in the new ranges
+			if ops, _ := p.results(); ops < before+10 {
 				return fmt.Errorf("%d operations since", ops-before)
 			}
 			return nil
 		})
 		p.end()
-		if ops, err := p.done(); err != nil {
+		if ops, err := p.results(); err != nil {
 			t.Errorf("of %d operations some failed: %v", ops, err)
 		}
 	}
@@ -204,8 +204,8 @@ func TestHotRangesSplit(t *testing.T) {
 	if n := c.metric("splits_size") + c.metric("splits_manual"); n != 0 {
 		t.Errorf("%d splits for another reason", n)
 	}
-	c.eventually(30*time.Second, func() error { // what is counted of a load that has ended fades
-		r, err := c.busiest()
+	c.eventually(30*time.Second, func() error { // the measured rate decays after the load has ended
+		r, err := c.highestRate()
 		if err == nil && r > 5 {
 			err = fmt.Errorf("the busiest range has %.1f requests/s", r)
 		}

@@ -20,41 +20,40 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// What programs without gRPC see of real nodes: curl, probes and Prometheus, on the port of etcd's clients.
+// This file tests the HTTP endpoints that curl, probes and Prometheus use. They share a port with etcd's gRPC API.
 
 var web = &http.Client{Timeout: 20 * time.Second}
 
-// page is what a node answers to GET.
-func page(p *proc, path string) (code int, said string, err error) {
+// getPage returns the status code and the body of a node's response to a GET request.
+func getPage(p *proc, path string) (code int, response string, err error) {
 	resp, err := web.Get("http://" + p.addr + path)
 	if err != nil {
 		return 0, "", err
 	}
-	return whole(resp)
+	return readResponse(resp)
 }
 
-// waitReady returns when clients may be sent to every node: one that has just started serves nobody until the cluster
-// has noted it.
+// waitReady waits until /readyz succeeds on every node. A node serves only after the cluster has recorded its start.
 func (c *cluster) waitReady() {
 	c.t.Helper()
 	c.eventually(60*time.Second, func() error {
 		for _, q := range c.procs {
-			if code, said, err := page(q, "/readyz"); err != nil || code != 200 {
-				return fmt.Errorf("readyz of %s: %d %s (%v)", q.name, code, said, err)
+			if code, response, err := getPage(q, "/readyz"); err != nil || code != 200 {
+				return fmt.Errorf("readyz of %s: %d %s (%v)", q.name, code, response, err)
 			}
 		}
 		return nil
 	})
 }
 
-func whole(resp *http.Response) (int, string, error) {
+func readResponse(resp *http.Response) (int, string, error) {
 	defer func() { _ = resp.Body.Close() }()
 	b, err := io.ReadAll(resp.Body)
 	return resp.StatusCode, string(b), err
 }
 
-// call posts JSON to the gateway; header is a name and a value.
-func call(addr, path, body string, header ...string) (int, string, error) {
+// postJSON posts JSON to the gateway. header contains pairs of a name and a value.
+func postJSON(addr, path, body string, header ...string) (int, string, error) {
 	req, err := http.NewRequest(http.MethodPost, "http://"+addr+path, strings.NewReader(body))
 	if err != nil {
 		return 0, "", err
@@ -66,34 +65,34 @@ func call(addr, path, body string, header ...string) (int, string, error) {
 	if err != nil {
 		return 0, "", err
 	}
-	return whole(resp)
+	return readResponse(resp)
 }
 
-// whoever matches what differs from cluster to cluster.
-var whoever = regexp.MustCompile(
+// varyingFields matches the JSON fields whose values differ from cluster to cluster.
+var varyingFields = regexp.MustCompile(
 	`"(cluster_id|member_id|raft_term|raftTerm|raftIndex|raftAppliedIndex|leader|ID|dbSize|dbSizeInUse)":"[0-9]+"`)
 
-// wantJSON compares what the gateway answers, without ids, terms and blanks.
+// wantJSON checks a response of the gateway. It ignores white space and the values of varyingFields.
 func wantJSON(t *testing.T, addr, path, body string, wantCode int, want string) {
 	t.Helper()
-	code, said, err := call(addr, path, body)
+	code, response, err := postJSON(addr, path, body)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var compact bytes.Buffer
-	if err := json.Compact(&compact, []byte(said)); err != nil {
-		t.Errorf("%s answers %q: %v", path, said, err)
+	if err := json.Compact(&compact, []byte(response)); err != nil {
+		t.Errorf("%s answers %q: %v", path, response, err)
 		return
 	}
-	if got := whoever.ReplaceAllString(compact.String(), `"$1":"N"`); code != wantCode || got != want {
+	if got := varyingFields.ReplaceAllString(compact.String(), `"$1":"N"`); code != wantCode || got != want {
 		t.Errorf("%s %s:\n%d %s, want\n%d %s", path, body, code, got, wantCode, want)
 	}
 }
 
 func b64(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
 
-// The answers of etcd 3.7.3 to the same requests, but for its version, quota and downgrade: field names, integers as
-// strings, base64, what is left out, HTTP's codes, the texts of errors.
+// The gateway responds as etcd 3.7.3 does to the same requests: with the same field names, integers as strings, base64,
+// omitted fields, HTTP status codes and error texts. Only the version, quota and downgrade fields differ.
 func TestGatewayAnswersAsEtcd(t *testing.T) {
 	c := startCluster(t, 1)
 	c.waitReady()
@@ -134,15 +133,15 @@ func TestGatewayAnswersAsEtcd(t *testing.T) {
 		`{"header":{"cluster_id":"N","member_id":"N","raft_term":"N"},"members":[{"ID":"N","name":"`+
 			membership.DefaultName(host, at)+`","peerURLs":["http://`+at+`"],"clientURLs":["http://`+at+`"]}]}`)
 	wantJSON(t, at, "/v3/no/such", `{}`, 404, `{"code":5,"message":"Not Found"}`)
-	code, said, err := call(at, "/v3/maintenance/status", `{}`)
+	code, response, err := postJSON(at, "/v3/maintenance/status", `{}`)
 	for _, part := range []string{`"version":"3.6.0"`, `"revision":"5"`, `"leader":"1"`, `"raftAppliedIndex":"`} {
-		if err != nil || code != 200 || !strings.Contains(strings.ReplaceAll(said, " ", ""), part) {
-			t.Errorf("status: %d %s (%v), without %s", code, said, err, part)
+		if err != nil || code != 200 || !strings.Contains(strings.ReplaceAll(response, " ", ""), part) {
+			t.Errorf("status: %d %s (%v), without %s", code, response, err, part)
 		}
 	}
 }
 
-// etcd's Go client, curl, probes and a scraper on one port at once, while others open connections and say nothing.
+// One port serves etcd's Go client, JSON requests, probes and a scraper at once, while other connections stay silent.
 func TestHTTPBesideGRPC(t *testing.T) {
 	shards := freeAddrs(t, 1)[0]
 	c := startCluster(t, 1, "--listen-keyspace", "shards="+shards)
@@ -166,20 +165,20 @@ func TestHTTPBesideGRPC(t *testing.T) {
 				if _, err := cl.Put(ctx, over, "v"); err != nil {
 					t.Error(err)
 				}
-				if code, said, err := call(p.addr, "/v3/kv/range", `{"key":"`+b64(over)+`"}`); err != nil ||
-					code != 200 || !strings.Contains(said, b64(over)) {
-					t.Errorf("%s over HTTP: %d %s (%v)", over, code, said, err)
+				if code, response, err := postJSON(p.addr, "/v3/kv/range", `{"key":"`+b64(over)+`"}`); err != nil ||
+					code != 200 || !strings.Contains(response, b64(over)) {
+					t.Errorf("%s over HTTP: %d %s (%v)", over, code, response, err)
 				}
-				if code, said, err := call(p.addr, "/v3/kv/put",
+				if code, response, err := postJSON(p.addr, "/v3/kv/put",
 					`{"key":"`+b64(other)+`","value":"dg=="}`); err != nil || code != 200 {
-					t.Errorf("put over HTTP: %d %s (%v)", code, said, err)
+					t.Errorf("put over HTTP: %d %s (%v)", code, response, err)
 				}
 				if r, err := cl.Get(ctx, other); err != nil || len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "v" {
 					t.Errorf("%s over gRPC: %v (%v)", other, r, err)
 				}
 				for _, path := range []string{"/readyz", "/health", "/metrics"} {
-					if code, said, err := page(p, path); err != nil || code != 200 {
-						t.Errorf("%s: %d %s (%v)", path, code, said, err)
+					if code, response, err := getPage(p, path); err != nil || code != 200 {
+						t.Errorf("%s: %d %s (%v)", path, code, response, err)
 					}
 				}
 			}
@@ -187,8 +186,10 @@ func TestHTTPBesideGRPC(t *testing.T) {
 	}
 	wg.Wait()
 	m := metrics(t, p)
+	const putsHandled = `grpc_server_handled_total{grpc_code="OK",grpc_method="Put",` +
+		`grpc_service="etcdserverpb.KV",grpc_type="unary"}`
 	for series, want := range map[string]float64{
-		`grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}`: 200,
+		putsHandled:                   200,
 		"etcd_server_health_success":  100,
 		"cairn_node_serving":          1,
 		`cairn_nodes{state="active"}`: 1,
@@ -210,37 +211,37 @@ func TestHTTPBesideGRPC(t *testing.T) {
 	}
 }
 
-// A request means the keyspace that its header names, or to which its address is bound.
+// A request goes to the keyspace that its header names, or to the keyspace to which the listening address is bound.
 func keyspaceOverHTTP(t *testing.T, p *proc, bound string) {
 	t.Helper()
 	if _, err := run(10*time.Second, "keyspace", "create", "shards", "--sharded", "--host", p.addr); err != nil {
 		t.Fatal(err)
 	}
-	if code, said, err := call(p.addr, "/v3/kv/put", `{"key":"aw==","value":"dg=="}`,
+	if code, response, err := postJSON(p.addr, "/v3/kv/put", `{"key":"aw==","value":"dg=="}`,
 		"Grpc-Metadata-Cairn-Keyspace", "shards"); err != nil || code != 200 {
-		t.Fatalf("put: %d %s (%v)", code, said, err)
+		t.Fatalf("put: %d %s (%v)", code, response, err)
 	}
 	for addr, has := range map[string]bool{p.addr: false, bound: true} {
-		code, said, err := call(addr, "/v3/kv/range", `{"key":"aw=="}`)
-		if err != nil || code != 200 || strings.Contains(said, `"kvs"`) != has {
-			t.Errorf("%s: %d %s (%v), has it: %v", addr, code, said, err, has)
+		code, response, err := postJSON(addr, "/v3/kv/range", `{"key":"aw=="}`)
+		if err != nil || code != 200 || strings.Contains(response, `"kvs"`) != has {
+			t.Errorf("%s: %d %s (%v), has it: %v", addr, code, response, err, has)
 		}
 	}
-	if code, said, err := call(p.addr, "/v3/kv/range", `{"key":"aw=="}`,
+	if code, response, err := postJSON(p.addr, "/v3/kv/range", `{"key":"aw=="}`,
 		"Grpc-Metadata-Cairn-Keyspace", "none"); err != nil || code == 200 {
-		t.Errorf("a keyspace that is not there: %d %s (%v)", code, said, err)
+		t.Errorf("a keyspace that is not there: %d %s (%v)", code, response, err)
 	}
 }
 
-// metrics is what a scrape says, by series.
+// metrics scrapes a node, and returns the value of each series.
 func metrics(t *testing.T, p *proc) map[string]float64 {
 	t.Helper()
-	code, said, err := page(p, "/metrics")
+	code, response, err := getPage(p, "/metrics")
 	if err != nil || code != 200 {
-		t.Fatalf("metrics: %d %s (%v)", code, said, err)
+		t.Fatalf("metrics: %d %s (%v)", code, response, err)
 	}
 	out := make(map[string]float64)
-	for _, line := range strings.Split(said, "\n") {
+	for _, line := range strings.Split(response, "\n") {
 		if i := strings.LastIndexByte(line, ' '); i > 0 && line[0] != '#' {
 			if out[line[:i]], err = strconv.ParseFloat(line[i+1:], 64); err != nil {
 				t.Errorf("%q: %v", line, err)
@@ -250,16 +251,16 @@ func metrics(t *testing.T, p *proc) map[string]float64 {
 	return out
 }
 
-// Without a majority a node is alive and not ready; it is not to be killed for what others lack. When the others are
-// back it is ready.
+// A node without a majority is live but not ready, because restarting it would not help. It becomes ready when the
+// other nodes return.
 func TestProbesWithoutMajority(t *testing.T) {
 	c := startCluster(t, 3)
 	c.waitReady()
 	p := c.procs[0]
 	for _, q := range c.procs {
 		for _, path := range []string{"/livez", "/readyz", "/health"} {
-			if code, said, err := page(q, path); err != nil || code != 200 {
-				t.Fatalf("%s of %s: %d %s (%v)", path, q.name, code, said, err)
+			if code, response, err := getPage(q, path); err != nil || code != 200 {
+				t.Fatalf("%s of %s: %d %s (%v)", path, q.name, code, response, err)
 			}
 		}
 	}
@@ -275,25 +276,25 @@ func TestProbesWithoutMajority(t *testing.T) {
 				q.name, m[`cairn_nodes{state="active"}`], m[`cairn_heartbeats_total{result="answered"}`])
 		}
 	}
-	// The four ranges began on one node: each got its other replicas by decisions, and has one leader.
+	// The four ranges started on one node, so each needed placement decisions to get its other replicas.
 	if decided < 4 || done == 0 || done > decided || led != 4 || operations != 0 {
 		t.Errorf("%v decisions, %v of them done; %v ranges led; %v operations", decided, done, led, operations)
 	}
 	c.procs[1].kill()
 	c.procs[2].kill()
 	c.eventually(30*time.Second, func() error {
-		code, said, err := page(p, "/readyz")
-		if err != nil || code != 503 || !strings.Contains(said, "[-]linearizable_read failed") {
-			return fmt.Errorf("readyz: %d %s (%v)", code, said, err)
+		code, response, err := getPage(p, "/readyz")
+		if err != nil || code != 503 || !strings.Contains(response, "[-]linearizable_read failed") {
+			return fmt.Errorf("readyz: %d %s (%v)", code, response, err)
 		}
 		return nil
 	})
-	if code, said, err := page(p, "/livez"); err != nil || code != 200 {
-		t.Errorf("livez: %d %s (%v)", code, said, err)
+	if code, response, err := getPage(p, "/livez"); err != nil || code != 200 {
+		t.Errorf("livez: %d %s (%v)", code, response, err)
 	}
-	if code, said, err := page(p, "/health"); err != nil || code != 503 ||
-		!strings.HasPrefix(said, `{"health":"false"`) {
-		t.Errorf("health: %d %s (%v)", code, said, err)
+	if code, response, err := getPage(p, "/health"); err != nil || code != 503 ||
+		!strings.HasPrefix(response, `{"health":"false"`) {
+		t.Errorf("health: %d %s (%v)", code, response, err)
 	}
 	c.eventually(30*time.Second, func() error {
 		if m := metrics(t, p); m["etcd_server_has_leader"] != 0 || m["cairn_leases_lost_total"] == 0 {

@@ -27,7 +27,7 @@ func copyStore(t *testing.T, p *proc) (restore func()) {
 	}
 }
 
-// put writes a key through the endpoints, or any node, again while none serves it.
+// put writes a key through the given endpoints, or through any node, and retries until the write succeeds.
 func (c *cluster) put(key, value string, endpoints ...string) {
 	c.t.Helper()
 	cl := c.client(endpoints...)
@@ -39,7 +39,7 @@ func (c *cluster) put(key, value string, endpoints ...string) {
 	})
 }
 
-// wantKey waits until the cluster answers a linearizable read, and fails if the answer is another.
+// wantKey waits until the cluster serves a linearizable read of a key, and fails if the value differs.
 func (c *cluster) wantKey(key, value string) {
 	c.t.Helper()
 	cl := c.client()
@@ -54,10 +54,10 @@ func (c *cluster) wantKey(key, value string) {
 	})
 }
 
-// wantRefused waits for the end of a node that must not run, and checks that it says why in words.
+// wantRefused waits for the exit of a node that must not run, and checks that its log contains each of the words.
 func (p *proc) wantRefused(words ...string) {
 	p.t.Helper()
-	if code := p.wait(30 * time.Second); code != 10 { // a restart does not help
+	if code := p.wait(30 * time.Second); code != 10 { // exitPermanent: a restart would not help
 		p.t.Errorf("%s: exit code %d, want 10", p.name, code)
 	}
 	for _, w := range words {
@@ -70,8 +70,8 @@ func (p *proc) wantRefused(words ...string) {
 	}
 }
 
-// An acknowledged write is on nodes 1 and 3. Then an old copy of node 3's store takes its place. The copy was started
-// as often as the store that was lost, and would form a majority with node 2, which knows nothing of the write.
+// An acknowledged write is on nodes 1 and 3. Then node 3's store is replaced by an old copy. Once started, the copy has
+// the same start count as the lost store. It would form a majority with node 2, which lacks the write.
 func TestOldCopyOfAStoreIsRefused(t *testing.T) {
 	for name, firstStays := range map[string]bool{"node 1 is up": true, "node 1 comes back later": false} {
 		t.Run(name, func(t *testing.T) {
@@ -80,7 +80,7 @@ func TestOldCopyOfAStoreIsRefused(t *testing.T) {
 			three.term()
 			restore := copyStore(t, three)
 			three.start()
-			// While node 1 is stopped, a write needs nodes 2 and 3: they have met since the start of 3.
+			// While node 1 is paused, a write needs nodes 2 and 3. So node 2 is sure to have seen this start of node 3.
 			if err := one.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
 				t.Fatal(err)
 			}
@@ -123,10 +123,11 @@ func TestNodesComeBackWithEachOthersAddresses(t *testing.T) {
 	}
 	c.findEachOther()
 	c.wantKey("before", "1")
-	c.serves("after")
+	c.wantServing("after")
 }
 
-// A copy of node 3's store is started elsewhere while node 3 runs. Whichever copy it is, it ends, and node 3 continues.
+// A second process starts on a copy of node 3's store while node 3 runs. Whether the copy is old or current, the second
+// process exits, and node 3 continues.
 func TestSecondProcessOnACopyIsRefused(t *testing.T) {
 	c := startCluster(t, 3)
 	three := c.procs[2]
@@ -148,12 +149,12 @@ func TestSecondProcessOnACopyIsRefused(t *testing.T) {
 	if err := three.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
-	running := second("running") // as a snapshot of the disk is taken: it has the present start of node 3
+	running := second("running") // like a disk snapshot, this copy includes the current start of node 3
 	if err := three.cmd.Process.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}
 	c.waitReplicated(3)
 	running.start()
 	running.wantRefused("is already running at " + three.addr)
-	c.serves("after")
+	c.wantServing("after")
 }

@@ -11,9 +11,8 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// The index is a sharded keyspace as any: cut into ranges it continues serving, a keyspace's entries may lie in several
-// of them, and they are put together again. A node that is killed meanwhile, and a client with no cache, find
-// everything.
+// The range index is an ordinary sharded keyspace, which can be split and merged. The entries of one keyspace may then
+// lie in several index ranges. A client without a cache still finds all keys, even while a node is down.
 func TestIndexInRanges(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)
@@ -42,11 +41,11 @@ func TestIndexInRanges(t *testing.T) {
 		mustDo(t, err)
 	}
 	for range 3 {
-		// over the cut of the index, too: k5's entry is another range's there
+		// These merges cross the split of the index at k5, so they change entries in two index ranges.
 		_, err := cl.MergeRange(ctx, "shards", "k45")
 		mustDo(t, err)
 	}
-	victim := c.mostLed()
+	victim := c.busiestLeader()
 	victim.kill()
 	c.eventually(30*time.Second, func() error {
 		cold := c.goClient(c.alive()[0].addr)
@@ -60,15 +59,15 @@ func TestIndexInRanges(t *testing.T) {
 		t.Errorf("making a keyspace while a node is down: %v", err)
 	}
 	victim.start()
-	c.mostLed()
+	c.busiestLeader()
 	for range 2 {
 		c.eventually(30*time.Second, func() error {
 			_, err := cl.MergeRange(ctx, "meta", "\x00")
 			return err
 		})
 	}
-	c.settled(30*time.Second, "meta", 1)
-	c.settled(30*time.Second, "shards", 7)
+	c.awaitRanges(30*time.Second, "meta", 1)
+	c.awaitRanges(30*time.Second, "shards", 7)
 	c.eventually(30*time.Second, func() error {
 		if found, code := c.check(); code != 0 {
 			return fmt.Errorf("the check ends with %d: %+v", code, found)

@@ -42,7 +42,7 @@ func startOnMachines(t *testing.T, n int) (*cluster, machines) {
 	return c, all
 }
 
-// cut drops all packets between p and the other nodes, or ends that. Clients still reach p.
+// cut drops all packets between p and the other nodes, or restores the links. Clients still reach p.
 func (all machines) cut(p *proc, cut bool) {
 	for other, m := range all {
 		if other != p {
@@ -205,8 +205,8 @@ func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 func probes(t *testing.T, p *proc) {
 	t.Helper()
 	for _, path := range []string{"/livez", "/health?serializable=true"} {
-		if code, said, err := probe(p, path); err != nil || code != http.StatusOK {
-			t.Errorf("%s of %s: %d %s (%v)", path, p.name, code, said, err)
+		if code, response, err := probe(p, path); err != nil || code != http.StatusOK {
+			t.Errorf("%s of %s: %d %s (%v)", path, p.name, code, response, err)
 		}
 	}
 	for _, path := range []string{"/health", "/readyz"} {
@@ -217,7 +217,7 @@ func probes(t *testing.T, p *proc) {
 }
 
 // A client's short leases stay alive while the process that leads their range is frozen, its connections open, if the
-// client talks to another node: that one asks the new leader as soon as it knows of one.
+// client talks to another node: that node forwards to the new leader as soon as it learns of the election.
 func TestFrozenLeaderLosesNoLease(t *testing.T) {
 	c := startCluster(t, 3)
 	c.waitReady()

@@ -16,8 +16,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// in is a context whose requests are for a keyspace.
-func in(t *testing.T, keyspace string) context.Context {
+// keyspaceCtx returns a context whose requests go to a keyspace.
+func keyspaceCtx(t *testing.T, keyspace string) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	t.Cleanup(cancel)
 	return withKeyspace(ctx, keyspace)
@@ -27,8 +27,8 @@ func withKeyspace(ctx context.Context, keyspace string) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, "cairn-keyspace", keyspace)
 }
 
-// startKeyspaces is a cluster whose nodes also listen for clients of "shards", a sharded keyspace that is made and cut
-// at g and p.
+// startKeyspaces starts a cluster with the sharded keyspace "shards", which is split at g and p. bound contains an
+// address for each node at which the node serves that keyspace.
 func startKeyspaces(t *testing.T) (c *cluster, bound []string) {
 	addrs := freeAddrs(t, 6)
 	addrs, bound = addrs[:3], addrs[3:]
@@ -48,7 +48,7 @@ func startKeyspaces(t *testing.T) (c *cluster, bound []string) {
 	return c, bound
 }
 
-// cairn runs a verb against the first node that is up, and it must succeed.
+// cairn runs a command against the first running node, and fails the test if the command fails.
 func (c *cluster) cairn(args ...string) string {
 	c.t.Helper()
 	out, err := c.try(args...)
@@ -62,8 +62,8 @@ func (c *cluster) try(args ...string) (string, error) {
 	return run(60*time.Second, append(args, "--host", c.alive()[0].addr)...)
 }
 
-// refused runs a verb that must fail and say why.
-func (c *cluster) refused(says string, args ...string) {
+// wantError runs a command that must fail with an error that contains the given text.
+func (c *cluster) wantError(says string, args ...string) {
 	c.t.Helper()
 	out, err := c.try(args...)
 	if err == nil || !strings.Contains(err.Error(), says) {
@@ -71,8 +71,8 @@ func (c *cluster) refused(says string, args ...string) {
 	}
 }
 
-// starts are the first keys of a keyspace's ranges, as the index has them.
-func (c *cluster) starts(keyspace string) (starts []string) {
+// startKeys returns the start keys of a keyspace's ranges, according to the index.
+func (c *cluster) startKeys(keyspace string) (starts []string) {
 	c.t.Helper()
 	var list []struct {
 		Start string `json:"start"`
@@ -86,11 +86,11 @@ func (c *cluster) starts(keyspace string) (starts []string) {
 	return starts
 }
 
-// An unmodified etcd client works on a sharded keyspace as on one range: chosen by metadata or by the address, through
-// any node.
+// An unmodified etcd client can use a sharded keyspace like a single range, through any node. It selects the keyspace
+// by gRPC metadata or by the address.
 func TestShardedKeyspace(t *testing.T) {
 	c, bound := startKeyspaces(t)
-	cl, ctx := c.client(), in(t, "shards")
+	cl, ctx := c.client(), keyspaceCtx(t, "shards")
 	keys := []string{"a", "f", "g", "m", "p", "z"}
 	for _, k := range keys {
 		if _, err := cl.Put(ctx, k, "value of "+k); err != nil {
@@ -139,25 +139,25 @@ func TestShardedKeyspace(t *testing.T) {
 	c.badKeyspaces(cl)
 }
 
-// badKeyspaces asks for what cannot be done: each is refused, says why, and changes nothing.
+// badKeyspaces sends invalid requests. Each must be refused with a reason, and must change nothing.
 func (c *cluster) badKeyspaces(cl *clientv3.Client) {
 	t := c.t
-	c.refused("use a lower-case letter", "keyspace", "create", "Shards", "--sharded")
-	c.refused("keyspace sys is built in", "keyspace", "create", "sys", "--sharded")
-	c.refused("already", "keyspace", "create", "shards", "--sharded")
-	c.refused("already", "keyspace", "create", "shards", "--single")
-	c.refused("keyspace nope does not exist", "keyspace", "drop", "nope", "--yes-delete-all-of", "nope")
-	c.refused("cannot be created or dropped", "keyspace", "drop", "default", "--yes-delete-all-of", "default")
-	c.refused("confirm with", "keyspace", "drop", "shards", "--yes-delete-all-of", "shard")
-	c.refused("keyspace nope does not exist", "range", "ls", "--keyspace", "nope")
-	c.refused("keyspace nope does not exist", "range", "split", "--keyspace", "nope", "--key", "k")
-	c.refused("always has a single range", "range", "split", "--keyspace", "default", "--key", "k")
-	c.refused("starts at", "range", "split", "--keyspace", "shards", "--key", "g")
-	c.refused("missing split key", "range", "split", "--keyspace", "shards", "--key", "")
-	c.refused("no range r999", "range", "show", "r999")
-	c.refused("invalid range ID", "range", "show", "x")
-	c.refused("keyspace nope does not exist", "debug", "check", "--keyspace", "nope")
-	if _, err := cl.Put(in(t, "sys"), "a", "b"); err == nil ||
+	c.wantError("use a lower-case letter", "keyspace", "create", "Shards", "--sharded")
+	c.wantError("keyspace sys is built in", "keyspace", "create", "sys", "--sharded")
+	c.wantError("already", "keyspace", "create", "shards", "--sharded")
+	c.wantError("already", "keyspace", "create", "shards", "--single")
+	c.wantError("keyspace nope does not exist", "keyspace", "drop", "nope", "--yes-delete-all-of", "nope")
+	c.wantError("cannot be created or dropped", "keyspace", "drop", "default", "--yes-delete-all-of", "default")
+	c.wantError("confirm with", "keyspace", "drop", "shards", "--yes-delete-all-of", "shard")
+	c.wantError("keyspace nope does not exist", "range", "ls", "--keyspace", "nope")
+	c.wantError("keyspace nope does not exist", "range", "split", "--keyspace", "nope", "--key", "k")
+	c.wantError("always has a single range", "range", "split", "--keyspace", "default", "--key", "k")
+	c.wantError("starts at", "range", "split", "--keyspace", "shards", "--key", "g")
+	c.wantError("missing split key", "range", "split", "--keyspace", "shards", "--key", "")
+	c.wantError("no range r999", "range", "show", "r999")
+	c.wantError("invalid range ID", "range", "show", "x")
+	c.wantError("keyspace nope does not exist", "debug", "check", "--keyspace", "nope")
+	if _, err := cl.Put(keyspaceCtx(t, "sys"), "a", "b"); err == nil ||
 		!strings.Contains(err.Error(), "keyspace sys is internal") {
 		t.Errorf("a write to sys: %v", err)
 	}
@@ -165,14 +165,15 @@ func (c *cluster) badKeyspaces(cl *clientv3.Client) {
 		!strings.Contains(out, `"name":"shards"`) {
 		t.Errorf("the records of the keyspaces: %s", out)
 	}
-	if _, err := cl.Get(in(t, "nope"), "a"); grpcstatus.Code(unwrap(err)) != codes.NotFound &&
+	if _, err := cl.Get(keyspaceCtx(t, "nope"), "a"); grpcstatus.Code(unwrap(err)) != codes.NotFound &&
 		(err == nil || !strings.Contains(err.Error(), "keyspace nope does not exist")) {
 		t.Errorf("a request to a keyspace that there is not: %v", err)
 	}
-	if got := strings.Join(c.starts("shards"), ","); got != ",g,p" {
+	if got := strings.Join(c.startKeys("shards"), ","); got != ",g,p" {
 		t.Errorf("the ranges begin at %s", got)
 	}
-	// The same key at once from several nodes: one cuts, and the others say that it is so already.
+	// Split at the same key through several nodes at once. One split succeeds, and the others report the existing
+	// boundary.
 	var wg sync.WaitGroup
 	errs := make([]error, 6)
 	for i := range errs {
@@ -194,7 +195,7 @@ func (c *cluster) badKeyspaces(cl *clientv3.Client) {
 		t.Errorf("%d of six splits at one key were made", won)
 	}
 	c.eventually(10*time.Second, func() error {
-		if got := strings.Join(c.starts("shards"), ","); got != ",g,k,p" {
+		if got := strings.Join(c.startKeys("shards"), ","); got != ",g,k,p" {
 			return fmt.Errorf("the ranges begin at %s", got)
 		}
 		return nil

@@ -16,40 +16,38 @@ import (
 	"github.com/cairndb/cairn/api/lockpb"
 )
 
-// etcd's Lease service, as its client sees it, whichever node is asked: all of it, and what is refused.
+// Every node serves all calls of etcd's Lease service, with etcd's errors.
 func TestLeasesOfAnEtcdClient(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
-	for _, p := range c.procs { // one leads; the others ask it
+	for _, p := range c.procs { // one node is the leader, and the others forward to it
 		leasesAt(t, ctx, c, c.client(p.addr))
 	}
 }
 
 func leasesAt(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client) {
 	t.Helper()
-	// Any id, and one of its own. A TTL that is too short is made longer; one that is too long is refused.
+	// Either the server or the client chooses the ID. A TTL that is too short is raised, and a TTL that is too long is
+	// refused.
 	g, err := cl.Grant(ctx, 1)
 	if err != nil || g.ID <= 0 || g.TTL != 2 {
 		t.Fatalf("grant: %+v, %v", g, err)
 	}
 	own := clientv3.LeaseID(0x7a11)
-	if l, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
-		ID:  int64(own),
-		TTL: 60,
-	}); err != nil || l.ID != int64(own) || l.TTL != 60 {
+	grantOwn := func() (*pb.LeaseGrantResponse, error) {
+		return pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(own), TTL: 60})
+	}
+	if l, err := grantOwn(); err != nil || l.ID != int64(own) || l.TTL != 60 {
 		t.Fatalf("grant of an id: %+v, %v", l, err)
 	}
-	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
-		ID:  int64(own),
-		TTL: 60,
-	}); rpctypes.Error(err) != rpctypes.ErrLeaseExist {
+	if _, err := grantOwn(); rpctypes.Error(err) != rpctypes.ErrLeaseExist {
 		t.Errorf("granted twice: %v", err)
 	}
 	if _, err := cl.Grant(ctx, 9_000_000_001); err != rpctypes.ErrLeaseTTLTooLarge {
 		t.Errorf("a TTL that is too long: %v", err)
 	}
-	// Keys go with their lease; one that was written again without it stays.
+	// Keys are deleted with their lease, except a key that was overwritten without the lease.
 	var last int64
 	for _, k := range []string{"l/a", "l/b", "l/c"} {
 		resp, err := cl.Put(ctx, k, "v", clientv3.WithLease(own))
@@ -81,7 +79,7 @@ func leasesAt(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client
 		string(got.Kvs[0].Key) != "l/b" || got.Kvs[0].Lease != 0 {
 		t.Errorf("what is left: %v, %v", got, err)
 	}
-	// A lease that is gone.
+	// All calls treat a revoked lease as unknown.
 	if _, err := cl.Revoke(ctx, own); err != rpctypes.ErrLeaseNotFound {
 		t.Errorf("revoked twice: %v", err)
 	}
@@ -99,18 +97,18 @@ func leasesAt(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client
 	}
 }
 
-// life measures when the key of a lease goes.
-type life struct {
-	t    *testing.T
-	cl   *clientv3.Client
-	key  string
-	id   clientv3.LeaseID
-	last time.Time // when the lease was granted or kept alive last, before it was asked for
+// leasedKey is a key with a lease. It measures when the key expires.
+type leasedKey struct {
+	t           *testing.T
+	client      *clientv3.Client
+	key         string
+	id          clientv3.LeaseID
+	requestedAt time.Time // just before the lease was requested
 }
 
-func begin(t *testing.T, ctx context.Context, cl *clientv3.Client, key string, ttl int64) *life {
+func putLeasedKey(t *testing.T, ctx context.Context, cl *clientv3.Client, key string, ttl int64) *leasedKey {
 	t.Helper()
-	l := &life{t: t, cl: cl, key: key, last: time.Now()}
+	l := &leasedKey{t: t, client: cl, key: key, requestedAt: time.Now()}
 	g, err := cl.Grant(ctx, ttl)
 	if err != nil {
 		t.Fatal(err)
@@ -122,33 +120,34 @@ func begin(t *testing.T, ctx context.Context, cl *clientv3.Client, key string, t
 	return l
 }
 
-// there reports whether the key is.
-func (l *life) there(ctx context.Context) bool {
+// exists reports whether the key exists.
+func (l *leasedKey) exists(ctx context.Context) bool {
 	l.t.Helper()
-	got, err := l.cl.Get(ctx, l.key)
+	got, err := l.client.Get(ctx, l.key)
 	if err != nil {
 		l.t.Fatal(err)
 	}
 	return len(got.Kvs) > 0
 }
 
-// ends waits until the key is gone, and returns how long after the last keep-alive that was at the earliest and the
-// latest.
-func (l *life) ends(ctx context.Context, limit time.Duration) (least, most time.Duration) {
+// awaitExpiry waits until the key is deleted. It returns a lower and an upper bound of the time from the grant to the
+// deletion.
+func (l *leasedKey) awaitExpiry(ctx context.Context, limit time.Duration) (least, most time.Duration) {
 	l.t.Helper()
 	eventually(l.t, limit, func() error {
 		before := time.Now()
-		if l.there(ctx) {
-			least = before.Sub(l.last)
+		if l.exists(ctx) {
+			least = before.Sub(l.requestedAt)
 			return errors.New(l.key + " is there")
 		}
-		most = time.Since(l.last)
+		most = time.Since(l.requestedAt)
 		return nil
 	})
 	return least, most
 }
 
-// A lease that nobody keeps alive ends on time, and not before, whatever happens to the leader of its home meanwhile.
+// A lease without keep-alives expires on time, and never early, whatever happens to the leader of the range that stores
+// it.
 func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 150*time.Second)
@@ -157,12 +156,12 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	const ttl = 3 * time.Second
 	seconds := int64(ttl / time.Second)
 
-	// On time: unless its home's leadership moves meanwhile, which gives it the whole TTL again, as in a cluster that
-	// was just made.
+	// Try several times: a change of leader gives the lease its whole TTL again, and leaders often move in a new
+	// cluster.
 	var late time.Duration
 	for try := range 5 {
-		l := begin(t, ctx, cl, fmt.Sprintf("undisturbed %d", try), seconds)
-		least, most := l.ends(ctx, 3*ttl)
+		l := putLeasedKey(t, ctx, cl, fmt.Sprintf("undisturbed %d", try), seconds)
+		least, most := l.awaitExpiry(ctx, 3*ttl)
 		if most < ttl {
 			t.Errorf("undisturbed it ended after %s; its TTL is %s", most, ttl)
 		}
@@ -176,22 +175,22 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 		t.Errorf("undisturbed it was at least %s late, again and again", late)
 	}
 
-	// A leader that is paused for longer than the TTL expires nothing when it continues: it has another successor, who
-	// gives the whole TTL, or it gives the time back.
+	// A paused leader must not expire the lease early when it resumes. Either a new leader has restarted the TTL, or
+	// the old leader extends the lease by the pause.
 	for _, away := range []time.Duration{ttl / 2, 2 * ttl} {
-		l := begin(t, ctx, cl, fmt.Sprintf("paused %s", away), seconds)
+		l := putLeasedKey(t, ctx, cl, fmt.Sprintf("paused %s", away), seconds)
 		pause(c.leader(), away)
-		least, most := l.ends(ctx, 5*ttl)
+		least, most := l.awaitExpiry(ctx, 5*ttl)
 		if most < ttl || least > away+2*ttl+5*time.Second {
 			t.Errorf("a leader was paused for %s: ended between %s and %s", away, least, most)
 		}
 		t.Logf("paused %s: ended between %s and %s after the grant", away, least, most)
 	}
 
-	killed := begin(t, ctx, cl, "killed", seconds)
+	killed := putLeasedKey(t, ctx, cl, "killed", seconds)
 	p := c.leader()
 	p.kill()
-	least, most := killed.ends(ctx, 10*ttl)
+	least, most := killed.awaitExpiry(ctx, 10*ttl)
 	if most < ttl || least > 2*ttl+8*time.Second {
 		t.Errorf("its leader killed: ended between %s and %s", least, most)
 	}
@@ -199,8 +198,8 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	p.start()
 	c.waitReplicated(3)
 
-	// All of them: the lease is there when they are back, with its whole TTL.
-	restarted := begin(t, ctx, cl, "restarted", seconds)
+	// After a restart of all nodes, the lease has its whole TTL again.
+	restarted := putLeasedKey(t, ctx, cl, "restarted", seconds)
 	for _, p := range c.procs {
 		p.kill()
 	}
@@ -208,7 +207,7 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 		p.start()
 	}
 	back := time.Now()
-	least, most = restarted.ends(ctx, 60*time.Second)
+	least, most = restarted.awaitExpiry(ctx, 60*time.Second)
 	if most < ttl {
 		t.Errorf("all were started again: ended after %s", most)
 	}
@@ -218,11 +217,11 @@ func TestLeasesEndOnTimeAndNotBefore(t *testing.T) {
 	t.Logf("restarted: ended between %s and %s after the grant, %s after the start", least, most, time.Since(back))
 }
 
-// A keep-alive is answered that a lease has ended only when none of its keys can be read any more, whichever node is
-// asked, and as soon as its time is over: then its end is decided, and not done yet.
-func TestKeepAliveSaysGoneWhenTheKeysAre(t *testing.T) {
+// A keep-alive reports an expired lease only once no node returns the lease's keys. The test sends it right at the end
+// of the TTL, when the expiry is decided but the keys may not be deleted yet.
+func TestKeepAliveFailsAfterKeysExpire(t *testing.T) {
 	c := startCluster(t, 3)
-	c.sharded("shards", "g", "p")
+	c.createSharded("shards", "g", "p")
 	var clients []*clientv3.Client
 	for _, p := range c.procs {
 		clients = append(clients, c.client(p.addr))
@@ -240,7 +239,7 @@ func TestKeepAliveSaysGoneWhenTheKeysAre(t *testing.T) {
 	}
 }
 
-// endsWithItsKeys asks for a lease as soon as its time is over.
+// endsWithItsKeys sends a keep-alive as soon as a lease's TTL is over, and then checks that the keys are gone.
 func endsWithItsKeys(t *testing.T, ctx context.Context, cl, other *clientv3.Client, suffix string) {
 	g, err := cl.Grant(ctx, 2)
 	if err != nil {
@@ -260,7 +259,7 @@ func endsWithItsKeys(t *testing.T, ctx context.Context, cl, other *clientv3.Clie
 	for {
 		ka, err := cl.KeepAliveOnce(ctx, g.ID)
 		switch {
-		case err == nil: // a moment too soon
+		case err == nil: // the keep-alive came a moment too soon, and renewed the lease
 			over.Reset(time.Duration(ka.TTL) * time.Second)
 			<-over.C
 			continue
@@ -276,19 +275,18 @@ func endsWithItsKeys(t *testing.T, ctx context.Context, cl, other *clientv3.Clie
 	}
 }
 
-// In a sharded keyspace a lease holds keys in several ranges, wherever they are cut and put together meanwhile; all go
-// with it, and none of another lease does.
+// In a sharded keyspace, a lease holds keys in several ranges, even while the ranges split and merge. Revoking the
+// lease deletes all of its keys, and no others.
 func TestLeasesOverRanges(t *testing.T) {
 	c := startCluster(t, 3)
-	c.sharded("shards", "g", "p")
+	c.createSharded("shards", "g", "p")
 	ctx, cancel := context.WithTimeout(withKeyspace(context.Background(), "shards"), 150*time.Second)
 	defer cancel()
 	cl, other := c.client(c.procs[0].addr), c.client(c.procs[1].addr)
-	home := clientv3.LeaseID(int64('h')<<56 | 5) // it lives between g and p
-	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
-		ID:  int64(home),
-		TTL: 120,
-	}); err != nil {
+	// The first byte of the ID places the lease's record in the range [g, p).
+	home := clientv3.LeaseID(int64('h')<<56 | 5)
+	grant := &pb.LeaseGrantRequest{ID: int64(home), TTL: 120}
+	if _, err := pb.NewLeaseClient(cl.ActiveConnection()).LeaseGrant(ctx, grant); err != nil {
 		t.Fatal(err)
 	}
 	stays, err := other.Grant(ctx, 120)
@@ -319,15 +317,15 @@ func TestLeasesOverRanges(t *testing.T) {
 	put(home, "a1", "h1", "q1")
 	put(stays.ID, "a9", "h9", "q9")
 	holds(home, "a1", "h1", "q1")
-	c.cutAt("shards", "d") // a guest's range
+	c.splitAt("shards", "d") // splits a range that has keys of the lease, but not its record
 	put(home, "a2", "e2")
-	c.cutAt("shards", "i") // its home, of which it keeps the left part
+	c.splitAt("shards", "i") // splits the range with the record, which stays in the left half
 	put(home, "h2", "j2")
-	c.cutAt("shards", "h") // and now it keeps the right part
+	c.splitAt("shards", "h") // splits that range again, and the record goes to the right half
 	put(home, "g3", "h3")
 	holds(home, "a1", "a2", "e2", "g3", "h1", "h2", "h3", "j2", "q1")
-	for _, key := range []string{"d", "g"} { // r[d, g) takes over r[g, h), and r[a, d) is left
-		if _, err := c.verb("range", "merge", "--keyspace", "shards", "--key", key); err != nil {
+	for _, key := range []string{"d", "g"} { // [d, g) absorbs [g, h), and then [h, i)
+		if _, err := c.rangeCommand("range", "merge", "--keyspace", "shards", "--key", key); err != nil {
 			t.Fatalf("merge at %s: %v", key, err)
 		}
 	}
@@ -358,10 +356,11 @@ func TestLeasesOverRanges(t *testing.T) {
 			t.Errorf("%s: %v", k, err)
 		}
 	}
-	// A short one ends by itself in all of them; in default there is none of these.
-	short := begin(t, ctx, cl, "b/short", 2)
+	// The expiry of a short lease deletes its keys in all ranges. None of these leases is visible in the default
+	// keyspace.
+	short := putLeasedKey(t, ctx, cl, "b/short", 2)
 	put(short.id, "k/short", "z/short")
-	short.ends(ctx, 20*time.Second)
+	short.awaitExpiry(ctx, 20*time.Second)
 	eventually(t, 10*time.Second, func() error { // the ranges are visited one after the other
 		for _, k := range []string{"k/short", "z/short"} {
 			if got, err := cl.Get(ctx, k); err != nil || len(got.Kvs) > 0 {
@@ -376,28 +375,27 @@ func TestLeasesOverRanges(t *testing.T) {
 	lockOverRanges(t, ctx, c, cl, other)
 }
 
-// lockOverRanges is a lock of a sharded keyspace: it passes from one owner to the next in order, also while its keys
-// lie in two ranges.
+// lockOverRanges checks that a lock passes from owner to owner in order, even if its keys lie in two ranges.
 func lockOverRanges(t *testing.T, ctx context.Context, c *cluster, cl, other *clientv3.Client) {
 	t.Helper()
-	l, l2, name := lockpb.NewLockClient(cl.ActiveConnection()),
-		lockpb.NewLockClient(other.ActiveConnection()), []byte("lock")
-	first, err := l.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: granted(t, ctx, cl, 60)})
+	l, l2 := lockpb.NewLockClient(cl.ActiveConnection()), lockpb.NewLockClient(other.ActiveConnection())
+	name := []byte("lock")
+	first, err := l.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: grantLease(t, ctx, cl, 60)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	next := lockLater(ctx, l2, &lockpb.LockRequest{Name: name, Lease: granted(t, ctx, other, 60)})
-	waiters(t, ctx, cl, "lock/", 2)
-	c.cutAt("shards", "lock/5")
+	next := lockLater(ctx, l2, &lockpb.LockRequest{Name: name, Lease: grantLease(t, ctx, other, 60)})
+	awaitKeyCount(t, ctx, cl, "lock/", 2)
+	c.splitAt("shards", "lock/5")
 	if _, err := l.Unlock(ctx, &lockpb.UnlockRequest{Key: first.Key}); err != nil {
 		t.Fatal(err)
 	}
-	second := <-next // it came before
+	second := <-next // this waiter was queued before the split
 	if second.err != nil || second.resp.Rev <= first.Rev {
 		t.Fatalf("%+v after %d", second, first.Rev)
 	}
-	last := lockLater(ctx, l, &lockpb.LockRequest{Name: name, Lease: granted(t, ctx, cl, 60)})
-	waiters(t, ctx, cl, "lock/", 2)
+	last := lockLater(ctx, l, &lockpb.LockRequest{Name: name, Lease: grantLease(t, ctx, cl, 60)})
+	awaitKeyCount(t, ctx, cl, "lock/", 2)
 	if _, err := l.Unlock(ctx, &lockpb.UnlockRequest{Key: second.resp.Key}); err != nil {
 		t.Fatal(err)
 	}
@@ -406,13 +404,13 @@ func lockOverRanges(t *testing.T, ctx context.Context, c *cluster, cl, other *cl
 	}
 }
 
-// A lease that is kept alive lives on over all of that.
+// A lease that is kept alive survives a pause and a restart of the leader.
 func TestKeptAliveLeasesLiveOn(t *testing.T) {
 	c := startCluster(t, 3)
 	ctx, cancel := context.WithTimeout(context.Background(), 120*time.Second)
 	defer cancel()
 	cl := c.client()
-	l := begin(t, ctx, cl, "kept", 5)
+	l := putLeasedKey(t, ctx, cl, "kept", 5)
 	answers, err := cl.KeepAlive(ctx, l.id)
 	if err != nil {
 		t.Fatal(err)
@@ -432,7 +430,7 @@ func TestKeptAliveLeasesLiveOn(t *testing.T) {
 			t.Fatal("no answers any more")
 		}
 	}
-	if !l.there(ctx) {
+	if !l.exists(ctx) {
 		t.Error("the key of a lease that was kept alive is gone")
 	}
 }

@@ -10,13 +10,13 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A lease that holds many keys, among others, ends as one of few does: all go in one revision, a watch is told of each
-// with what was there, every replica comes to the same, and none comes back with a restart.
+// Revoking a lease with many keys, which are interleaved with other keys, deletes them all in one revision. A watch
+// gets each deletion with the previous value, all replicas agree, and no key returns after a restart.
 func TestLeaseOfManyKeysEnds(t *testing.T) {
 	const keys = 2000
 	c := startCluster(t, 3)
 	cl := c.client()
-	ctx := in(t, "default")
+	ctx := keyspaceCtx(t, "default")
 	lease, err := cl.Grant(ctx, 600)
 	mustDo(t, err)
 	var ops []clientv3.Op
@@ -37,19 +37,20 @@ func TestLeaseOfManyKeysEnds(t *testing.T) {
 	events := cl.Watch(watching, "many/", clientv3.WithPrefix(), clientv3.WithRev(last+1), clientv3.WithPrevKV())
 	revoked, err := cl.Revoke(ctx, lease.ID)
 	mustDo(t, err)
-	for told := 0; told < keys; {
+	for received := 0; received < keys; {
 		resp, ok := <-events
 		if !ok || resp.Err() != nil {
-			t.Fatalf("the watch ended after %d: %v", told, resp.Err())
+			t.Fatalf("the watch ended after %d: %v", received, resp.Err())
 		}
 		for _, ev := range resp.Events {
-			if key := fmt.Sprintf("many/%05d", told); ev.Type != clientv3.EventTypeDelete ||
+			if key := fmt.Sprintf("many/%05d", received); ev.Type != clientv3.EventTypeDelete ||
 				string(ev.Kv.Key) != key || ev.Kv.ModRevision != revoked.Header.Revision ||
-				ev.PrevKv == nil || string(ev.PrevKv.Value) != fmt.Sprint(told) || ev.PrevKv.Lease != int64(lease.ID) {
+				ev.PrevKv == nil || string(ev.PrevKv.Value) != fmt.Sprint(received) ||
+				ev.PrevKv.Lease != int64(lease.ID) {
 				t.Fatalf("event %d is %s of %q at %d, after %v; the lease ended at %d",
-					told, ev.Type, ev.Kv.Key, ev.Kv.ModRevision, ev.PrevKv, revoked.Header.Revision)
+					received, ev.Type, ev.Kv.Key, ev.Kv.ModRevision, ev.PrevKv, revoked.Header.Revision)
 			}
-			told++
+			received++
 		}
 	}
 	c.procs[1].kill()

@@ -14,15 +14,15 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A node whose store is above its quota raises an alarm; then no gateway of the cluster takes data any more, and each
-// continues taking what makes room. When there is room the alarm is taken back by hand.
+// A node whose store exceeds its quota raises an alarm. All nodes then refuse puts, but still accept the requests that
+// free space. Once there is space, an operator disarms the alarm.
 func TestQuota(t *testing.T) {
 	const quota = 64 << 20
 	c := startCluster(t, 3, "--quota-backend-bytes", fmt.Sprint(quota))
 	cl := c.client()
-	ctx := in(t, "default")
+	ctx := keyspaceCtx(t, "default")
 	value := make([]byte, 256<<10)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(value) // never fails; what is regular would be compressed to nothing
+	_, _ = rand.NewChaCha8([32]byte{}).Read(value) // never fails; random data cannot be compressed
 	var full error
 	for i := 0; full == nil && i < 600; i++ {
 		_, full = cl.Put(ctx, fmt.Sprint("full/", i%10), string(value))
@@ -53,9 +53,9 @@ func TestQuota(t *testing.T) {
 		t.Fatalf("%v, %v", alarms, err)
 	}
 	c.eventually(10*time.Second, func() error { // alarms come with the next heartbeat
-		if code, said, err := page(c.procs[0], "/health"); err != nil || code != 503 ||
-			!strings.Contains(said, "ALARM NOSPACE") {
-			return fmt.Errorf("/health: %d %q %v", code, said, err)
+		if code, response, err := getPage(c.procs[0], "/health"); err != nil || code != 503 ||
+			!strings.Contains(response, "ALARM NOSPACE") {
+			return fmt.Errorf("/health: %d %q %v", code, response, err)
 		}
 		return nil
 	})
@@ -103,21 +103,21 @@ func makeRoom(t *testing.T, c *cluster, cl *clientv3.Client, ctx context.Context
 	})
 }
 
-// An alarm that a person raises counts on every node and over restarts, until it is taken back; CORRUPT forbids every
-// write.
+// An alarm that an operator raises applies to every node, and survives restarts until it is disarmed. CORRUPT forbids
+// every write.
 func TestAlarmByHand(t *testing.T) {
 	c := startCluster(t, 3)
 	cl := c.client()
-	ctx := in(t, "default")
+	ctx := keyspaceCtx(t, "default")
 	raise := func(action etcdserverpb.AlarmRequest_AlarmAction) {
 		t.Helper()
-		if _, err := etcdserverpb.NewMaintenanceClient(cl.ActiveConnection()).Alarm(ctx, &etcdserverpb.AlarmRequest{
-			Action: action, MemberID: 2, Alarm: etcdserverpb.AlarmType_CORRUPT}); err != nil {
+		req := &etcdserverpb.AlarmRequest{Action: action, MemberID: 2, Alarm: etcdserverpb.AlarmType_CORRUPT}
+		if _, err := etcdserverpb.NewMaintenanceClient(cl.ActiveConnection()).Alarm(ctx, req); err != nil {
 			t.Fatal(err)
 		}
 	}
 	raise(etcdserverpb.AlarmRequest_ACTIVATE)
-	raise(etcdserverpb.AlarmRequest_ACTIVATE) // it may be repeated
+	raise(etcdserverpb.AlarmRequest_ACTIVATE) // raising an alarm is idempotent
 	c.procs[2].kill()
 	c.procs[2].start()
 	for _, p := range c.procs {
@@ -137,9 +137,9 @@ func TestAlarmByHand(t *testing.T) {
 			t.Errorf("%s: a get: %v", p.name, err)
 		}
 	}
-	if code, said, err := page(c.procs[0], "/readyz"); err != nil || code != 503 ||
-		!strings.Contains(said, "data_corruption failed") {
-		t.Errorf("/readyz: %d %q %v", code, said, err)
+	if code, response, err := getPage(c.procs[0], "/readyz"); err != nil || code != 503 ||
+		!strings.Contains(response, "data_corruption failed") {
+		t.Errorf("/readyz: %d %q %v", code, response, err)
 	}
 	raise(etcdserverpb.AlarmRequest_DEACTIVATE)
 	c.eventually(10*time.Second, func() error {
@@ -152,15 +152,15 @@ func TestAlarmByHand(t *testing.T) {
 	})
 }
 
-// With automatic compaction history is kept for about as long as was asked, in single and in sharded keyspaces, and
-// what is current stays.
+// Automatic compaction keeps history for about the configured time, in single and in sharded keyspaces. It keeps the
+// current values.
 func TestAutoCompaction(t *testing.T) {
 	c := startCluster(t, 3, "--auto-compaction-retention", "2s")
 	c.cairn("keyspace", "create", "shards", "--sharded")
 	c.cairn("range", "split", "--keyspace", "shards", "--key", "m")
 	cl := c.client()
 	for _, ks := range []string{"default", "shards"} {
-		ctx := in(t, ks)
+		ctx := keyspaceCtx(t, ks)
 		first, err := cl.Put(ctx, "a", "one")
 		mustDo(t, err)
 		_, err = cl.Put(ctx, "z", "one")
@@ -168,14 +168,13 @@ func TestAutoCompaction(t *testing.T) {
 		began := time.Now()
 		_, err = cl.Put(ctx, "a", "two")
 		mustDo(t, err)
-		if resp, err := cl.Get(ctx, "a",
-			clientv3.WithRev(first.Header.Revision)); err == nil && string(resp.Kvs[0].Value) != "one" ||
+		atFirst := clientv3.WithRev(first.Header.Revision)
+		if resp, err := cl.Get(ctx, "a", atFirst); err == nil && string(resp.Kvs[0].Value) != "one" ||
 			err != nil && time.Since(began) < time.Second {
 			t.Errorf("%s: %v, %v", ks, resp, err)
 		}
 		c.eventually(30*time.Second, func() error {
-			if _, err := cl.Get(ctx, "a", clientv3.WithRev(first.Header.Revision)); !errors.Is(err,
-				rpctypes.ErrCompacted) {
+			if _, err := cl.Get(ctx, "a", atFirst); !errors.Is(err, rpctypes.ErrCompacted) {
 				return fmt.Errorf("%s: history is still there: %v", ks, err)
 			}
 			return nil
@@ -191,12 +190,12 @@ func TestAutoCompaction(t *testing.T) {
 	}
 }
 
-// All members answer with the same hash at every revision that is kept: over a lease's revoke, after a
-// compaction, while its removal continues, and after a restart.
+// All members return the same hash at every retained revision: after a lease is revoked, while a compaction still
+// removes old versions, after a restart, and after a defragmentation.
 func TestHashKVAgrees(t *testing.T) {
 	c := startCluster(t, 3)
 	cl := c.client()
-	ctx := in(t, "default")
+	ctx := keyspaceCtx(t, "default")
 	var revisions []int64
 	for i := range 300 {
 		resp, err := cl.Put(ctx, fmt.Sprint("k", i%17), fmt.Sprint(i))

@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// indexed is a range as `cairn range ls -o json` prints it.
-type indexed struct {
+// indexedRange is a range as `cairn range ls -o json` prints it.
+type indexedRange struct {
 	ID         uint64 `json:"id"`
 	Keyspace   string `json:"keyspace"`
 	Start      string `json:"start"`
@@ -29,8 +29,8 @@ type indexed struct {
 	Absorbing  uint64 `json:"absorbing"`
 }
 
-// verb runs a verb that prints ranges, against a node that is alive.
-func (c *cluster) verb(args ...string) (rs []indexed, err error) {
+// rangeCommand runs a command that prints ranges against a running node, and decodes the output.
+func (c *cluster) rangeCommand(args ...string) (rs []indexedRange, err error) {
 	out, err := run(time.Minute, append(args, "-o", "json", "--host", c.alive()[0].addr)...)
 	if err == nil {
 		err = json.Unmarshal([]byte(out), &rs)
@@ -38,35 +38,36 @@ func (c *cluster) verb(args ...string) (rs []indexed, err error) {
 	return rs, err
 }
 
-// sharded makes a keyspace, and cuts it at keys.
-func (c *cluster) sharded(name string, at ...string) {
+// createSharded creates a sharded keyspace, and splits it at the given keys.
+func (c *cluster) createSharded(name string, at ...string) {
 	c.t.Helper()
 	if _, err := run(30*time.Second, "keyspace", "create", name, "--sharded", "--host", c.procs[0].addr); err != nil {
 		c.t.Fatal(err)
 	}
 	for _, key := range at {
-		c.cutAt(name, key)
+		c.splitAt(name, key)
 	}
 }
 
-// cutAt cuts a range; that there is a range of just this start already is as good.
-func (c *cluster) cutAt(keyspace, key string) {
+// splitAt splits a range at a key, unless a range already starts there.
+func (c *cluster) splitAt(keyspace, key string) {
 	c.t.Helper()
 	c.eventually(30*time.Second, func() error {
-		if rs, err := c.verb("range", "ls", "--keyspace", keyspace); err == nil &&
-			slices.ContainsFunc(rs, func(r indexed) bool { return r.Start == key }) {
+		if rs, err := c.rangeCommand("range", "ls", "--keyspace", keyspace); err == nil &&
+			slices.ContainsFunc(rs, func(r indexedRange) bool { return r.Start == key }) {
 			return nil
 		}
-		_, err := c.verb("range", "split", "--keyspace", keyspace, "--key", key)
+		_, err := c.rangeCommand("range", "split", "--keyspace", keyspace, "--key", key)
 		return err
 	})
 }
 
-// settled waits until a keyspace's ranges tile it, so many, with no merge under way; 0: any number.
-func (c *cluster) settled(limit time.Duration, keyspace string, want int) (rs []indexed) {
+// awaitRanges waits until want ranges cover a keyspace without gaps, and no merge is in progress. If want is 0, it
+// accepts any number of ranges.
+func (c *cluster) awaitRanges(limit time.Duration, keyspace string, want int) (rs []indexedRange) {
 	c.t.Helper()
 	c.eventually(limit, func() (err error) {
-		if rs, err = c.verb("range", "ls", "--keyspace", keyspace); err != nil {
+		if rs, err = c.rangeCommand("range", "ls", "--keyspace", keyspace); err != nil {
 			return err
 		}
 		end := ""
@@ -87,42 +88,42 @@ func (c *cluster) settled(limit time.Duration, keyspace string, want int) (rs []
 	return rs
 }
 
-// TestMergeByHand: what was cut is merged again under load, without a request that fails or misses what was written;
-// what cannot be merged is refused with the reason.
+// Ranges are split and merged under load, and no request fails or misses a write. An impossible merge is refused with
+// the reason.
 func TestMergeByHand(t *testing.T) {
 	c := startCluster(t, 3)
-	c.sharded("shards")
+	c.createSharded("shards")
 	p := startPaced(c, "shards", 8, 40, 10*time.Millisecond)
 	const rounds = 4
 	for range rounds {
-		c.cutAt("shards", "key/00160")
-		two := c.settled(20*time.Second, "shards", 2)
-		dry, err := c.verb("range", "merge", "--keyspace", "shards", "--key", "key/00000", "--dry-run")
+		c.splitAt("shards", "key/00160")
+		two := c.awaitRanges(20*time.Second, "shards", 2)
+		dry, err := c.rangeCommand("range", "merge", "--keyspace", "shards", "--key", "key/00000", "--dry-run")
 		if err != nil || len(dry) != 1 || dry[0].ID != two[0].ID || dry[0].End != "" {
 			t.Fatalf("a dry run says %+v, %v", dry, err)
 		}
-		c.settled(20*time.Second, "shards", 2)
-		before, _ := p.done()
-		whole, err := c.verb("range", "merge", "--keyspace", "shards", "--key", "key/00000")
+		c.awaitRanges(20*time.Second, "shards", 2)
+		before, _ := p.results()
+		whole, err := c.rangeCommand("range", "merge", "--keyspace", "shards", "--key", "key/00000")
 		if err != nil || len(whole) != 1 || whole[0].ID != two[0].ID || whole[0].Start != "" || whole[0].End != "" ||
 			whole[0].Generation <= max(two[0].Generation, two[1].Generation) {
 			t.Fatalf("%+v became %+v, %v", two, whole, err)
 		}
-		c.settled(20*time.Second, "shards", 1)
+		c.awaitRanges(20*time.Second, "shards", 1)
 		c.eventually(20*time.Second, func() error {
-			if ops, _ := p.done(); ops < before+500 {
+			if ops, _ := p.results(); ops < before+500 {
 				return fmt.Errorf("%d operations since", ops-before)
 			}
 			return nil
 		})
 	}
 	p.end()
-	ops, err := p.done()
+	ops, err := p.results()
 	if err != nil {
 		t.Errorf("of %d operations some failed: %v", ops, err)
 	}
 	t.Logf("%d operations, %d splits and merges", ops, rounds)
-	c.cutAt("shards", "m")
+	c.splitAt("shards", "m")
 	for _, refusal := range []struct {
 		keyspace, key, says string
 	}{
@@ -131,18 +132,19 @@ func TestMergeByHand(t *testing.T) {
 		{"nobody", "a", "nobody"},
 	} {
 		for _, dry := range [][]string{nil, {"--dry-run"}} {
-			_, err := c.verb(append([]string{"range", "merge", "--keyspace", refusal.keyspace, "--key", refusal.key},
-				dry...)...)
+			_, err := c.rangeCommand(
+				append([]string{"range", "merge", "--keyspace", refusal.keyspace, "--key", refusal.key},
+					dry...)...)
 			if err == nil || !strings.Contains(err.Error(), refusal.says) {
 				t.Errorf("%s %s %v: %v", refusal.keyspace, refusal.key, dry, err)
 			}
 		}
 	}
-	c.settled(20*time.Second, "shards", 2)
+	c.awaitRanges(20*time.Second, "shards", 2)
 }
 
-// shapes splits and merges a keyspace again and again, by whatever node is alive, until it is stopped.
-type shapes struct {
+// reshaper repeatedly splits and merges a keyspace through random nodes, until it is stopped.
+type reshaper struct {
 	stop   context.CancelFunc
 	wg     sync.WaitGroup
 	mu     sync.Mutex
@@ -150,13 +152,13 @@ type shapes struct {
 	failed int
 }
 
-func startShapes(c *cluster, keyspace, at string) *shapes {
+func startReshaper(c *cluster, keyspace, at string) *reshaper {
 	ctx, cancel := context.WithCancel(c.t.Context())
-	s := &shapes{stop: cancel}
+	s := &reshaper{stop: cancel}
 	s.wg.Go(func() {
 		for ctx.Err() == nil {
 			host := c.procs[rand.IntN(len(c.procs))].addr
-			// It may be cut already.
+			// The range may be split already.
 			_, _ = run(20*time.Second, "range", "split", "--keyspace", keyspace, "--key", at, "--host", host)
 			_, err := run(20*time.Second, "range", "merge", "--keyspace", keyspace, "--key", "a", "--host", host)
 			s.mu.Lock()
@@ -171,20 +173,19 @@ func startShapes(c *cluster, keyspace, at string) *shapes {
 	return s
 }
 
-func (s *shapes) end() {
+func (s *reshaper) end() {
 	s.stop()
 	s.wg.Wait()
 }
 
-// TestMergesSurviveKills: a keyspace is cut and merged all the time, and the node that leads one of the ranges is
-// killed at some moment of that. Soon after, no range is frozen or absorbing, and every write that was acknowledged is
-// there.
+// A keyspace is split and merged continuously, and the leader of one of its ranges is killed at random moments. Soon
+// afterward, no range is stuck in a merge, and every acknowledged write exists.
 func TestMergesSurviveKills(t *testing.T) {
 	c := startCluster(t, 3)
-	c.sharded("shards")
+	c.createSharded("shards")
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "cairn-keyspace", "shards")
 	w := startWrites(ctx, c, "a/", "z/")
-	s := startShapes(c, "shards", "m")
+	s := startReshaper(c, "shards", "m")
 	for range 5 {
 		before := w.count()
 		c.eventually(60*time.Second, func() error {
@@ -193,8 +194,8 @@ func TestMergesSurviveKills(t *testing.T) {
 			}
 			return nil
 		})
-		victim := c.leads()
-		<-time.After(rand.N(300 * time.Millisecond)) // some moment of a merge, which takes about as long
+		victim := c.randomLeader()
+		<-time.After(rand.N(300 * time.Millisecond)) // a merge takes about 300 ms
 		victim.kill()
 		c.eventually(30*time.Second, func() error { // the others continue without it
 			if n := w.count() - before; n < 300 {
@@ -205,9 +206,9 @@ func TestMergesSurviveKills(t *testing.T) {
 		victim.start()
 	}
 	s.end()
-	c.settled(20*time.Second, "shards", 0)
+	c.awaitRanges(20*time.Second, "shards", 0)
 	w.end()
-	c.settled(20*time.Second, "shards", 0)
+	c.awaitRanges(20*time.Second, "shards", 0)
 	for _, p := range c.procs {
 		w.verify(ctx, c.client(p.addr))
 	}
@@ -218,8 +219,8 @@ func TestMergesSurviveKills(t *testing.T) {
 	}
 }
 
-// leads is a process that leads one of the ranges that a user's keyspace has.
-func (c *cluster) leads() (found *proc) {
+// randomLeader returns the leader of a random range of a user-created keyspace.
+func (c *cluster) randomLeader() (found *proc) {
 	c.t.Helper()
 	c.eventually(30*time.Second, func() error {
 		st, err := c.status(c.alive()[0])
@@ -243,8 +244,8 @@ func (c *cluster) leads() (found *proc) {
 	return found
 }
 
-// writes is a client for each prefix that writes new keys, one after the other.
-type writes struct {
+// prefixWriters runs one client per prefix. Each client writes new keys, one after the other.
+type prefixWriters struct {
 	t    *testing.T
 	stop context.CancelFunc
 	wg   sync.WaitGroup
@@ -254,9 +255,9 @@ type writes struct {
 	fails int
 }
 
-func startWrites(ctx context.Context, c *cluster, prefixes ...string) *writes {
+func startWrites(ctx context.Context, c *cluster, prefixes ...string) *prefixWriters {
 	ctx, cancel := context.WithCancel(ctx)
-	w := &writes{t: c.t, stop: cancel}
+	w := &prefixWriters{t: c.t, stop: cancel}
 	cl := c.client()
 	for _, prefix := range prefixes {
 		w.wg.Go(func() {
@@ -278,19 +279,19 @@ func startWrites(ctx context.Context, c *cluster, prefixes ...string) *writes {
 	return w
 }
 
-func (w *writes) count() int {
+func (w *prefixWriters) count() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.acked)
 }
 
-func (w *writes) end() {
+func (w *prefixWriters) end() {
 	w.stop()
 	w.wg.Wait()
 }
 
-// verify reads all that was acknowledged.
-func (w *writes) verify(ctx context.Context, cl *clientv3.Client) {
+// verify checks that every acknowledged write can be read.
+func (w *prefixWriters) verify(ctx context.Context, cl *clientv3.Client) {
 	w.t.Helper()
 	have := map[string]bool{}
 	for from := "\x00"; ; {
@@ -319,18 +320,17 @@ func (w *writes) verify(ctx context.Context, cl *clientv3.Client) {
 	}
 }
 
-// TestSmallNeighboursMerge: ranges that were cut because they grew come back to one by themselves, once what they held
-// is deleted and compacted; those that were cut by hand stay.
+// Ranges that were split by size merge automatically once their data is deleted and compacted. Manual splits remain.
 func TestSmallNeighboursMerge(t *testing.T) {
 	c := startCluster(t, 3, "--split-bytes", "4000000")
-	c.sharded("grown")
-	c.sharded("cut", "m")
+	c.createSharded("grown")
+	c.createSharded("cut", "m")
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "cairn-keyspace", "grown")
 	cl := c.client()
 	value := make([]byte, 64<<10)
-	for i := range 500 { // some tens of megabytes: what is only in memory does not count
+	for i := range 500 { // about 30 MB, because data that is only in memory does not count toward a split
 		for j := range value {
-			value[j] = byte('a' + rand.IntN(26)) // not to be compressed away
+			value[j] = byte('a' + rand.IntN(26)) // random, so that compression saves little
 		}
 		op, done := context.WithTimeout(ctx, 10*time.Second)
 		_, err := cl.Put(op, fmt.Sprintf("key/%05d", i), string(value))
@@ -340,13 +340,13 @@ func TestSmallNeighboursMerge(t *testing.T) {
 		}
 	}
 	c.eventually(60*time.Second, func() error {
-		rs, err := c.verb("range", "ls", "--keyspace", "grown")
+		rs, err := c.rangeCommand("range", "ls", "--keyspace", "grown")
 		if err == nil && len(rs) < 3 {
 			err = fmt.Errorf("%d ranges", len(rs))
 		}
 		return err
 	})
-	rs := c.settled(20*time.Second, "grown", 0)
+	rs := c.awaitRanges(20*time.Second, "grown", 0)
 	t.Logf("%d ranges", len(rs))
 	revision := int64(0)
 	for i := range 500 {
@@ -361,8 +361,8 @@ func TestSmallNeighboursMerge(t *testing.T) {
 	if _, err := cl.Compact(ctx, revision); err != nil {
 		t.Fatal(err)
 	}
-	c.settled(120*time.Second, "grown", 1)
-	c.settled(20*time.Second, "cut", 2)
+	c.awaitRanges(120*time.Second, "grown", 1)
+	c.awaitRanges(20*time.Second, "cut", 2)
 	if _, err := cl.Put(ctx, "key/00250", "again"); err != nil {
 		t.Fatal(err)
 	}
@@ -371,7 +371,8 @@ func TestSmallNeighboursMerge(t *testing.T) {
 	}
 }
 
-// The merge first tries to follow the left range to a dead node. It must notice when that range is repaired.
+// The merge first tries to move the right range to the nodes of the left range, one of which is dead. It must notice
+// when the left range gets a new replica.
 func TestMergeOutlastsRepairOfNeighbor(t *testing.T) {
 	c := startCluster(t, 4)
 	c.awaitOutput(`(?s)(active.*){4}`, "status")

@@ -54,13 +54,13 @@ func (c *cluster) etcdTraffic() *traffic {
 }
 
 // replaceBinary restarts a node with another binary as an operator does by hand: hold, drain, restart, uncordon. The
-// hold is asked of the node at.
+// parameter at is the node that receives the request for the hold.
 func (c *cluster) replaceBinary(p, at *proc, exe string) {
 	c.t.Helper()
 	var hold struct {
 		ID uint64 `json:"hold_op"`
 	}
-	c.eventually(2*time.Minute, func() error { // the node before may not have caught up
+	c.eventually(2*time.Minute, func() error { // the previous node may not have caught up
 		out, err := run(time.Minute, "node", "safe-to-stop", p.name, "--hold", "10m", "-o", "json", "--host", at.addr)
 		return errors.Join(err, json.Unmarshal([]byte(out), &hold))
 	})
@@ -86,7 +86,7 @@ func (c *cluster) useWholeAPI(name string) {
 		cl, key := c.client(p.addr), fmt.Sprintf("%s/%d", name, i)
 		session, err := concurrency.NewSession(cl, concurrency.WithContext(ctx))
 		mustDo(c.t, err)
-		mustDo(c.t, concurrency.NewMutex(session, name+"-lock").Lock(ctx)) // the session before has ended
+		mustDo(c.t, concurrency.NewMutex(session, name+"-lock").Lock(ctx)) // the previous session has ended
 		mustDo(c.t, concurrency.NewElection(session, name+"-election").Campaign(ctx, p.name))
 		txn, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).
 			Then(clientv3.OpPut(key, "v", clientv3.WithLease(session.Lease()))).Commit()
@@ -155,7 +155,7 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	}
 	c.awaitOutput(`cluster version 0\.3 finalized`, "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
-	// and each node has learned the version
+	// After this rollout, each node has also learned the version.
 	c.roll("5 of 5 nodes changed", "config rollout orders --stages 1 --settle 1ms --bake 3s")
 	newcomer := newProc(t, "db6", freeAddrs(t, 1)[0], "--join", c.procs[1].addr)
 	c.procs[0].kill()
@@ -203,7 +203,7 @@ func TestUpgradeByRolloutUnderLoad(t *testing.T) {
 	c.roll("has no binary", "upgrade start "+next.String()+".7")
 	c.roll(`could not start .* and runs .* again; rolled back`, "upgrade start "+broken+quick)
 
-	id := fmt.Sprint(c.begin(c.procs[0], strings.Fields("upgrade start "+good+quick)...))
+	id := fmt.Sprint(c.startOperation(c.procs[0], strings.Fields("upgrade start "+good+quick)...))
 	c.awaitOutput(`progress +1 of 3`, "op show "+id)
 	c.awaitOutput("exit 0", "op cancel "+id)
 	c.awaitOutput(`cancelled; rolled back\n`, "op show "+id)

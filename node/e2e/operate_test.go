@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// opState is `cairn op show -o json`.
+// opState is the output of `cairn op show -o json`.
 type opState struct {
 	ID      uint64   `json:"id"`
 	State   string   `json:"state"`
@@ -31,7 +31,7 @@ type opState struct {
 	Outcome string   `json:"outcome"`
 }
 
-// cairnAt runs a verb against a node, and returns what it printed, on both of its outputs, and its exit code.
+// cairnAt runs a command against a node, and returns its combined output and its exit code.
 func cairnAt(p *proc, args ...string) (string, int) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
@@ -40,7 +40,7 @@ func cairnAt(p *proc, args ...string) (string, int) {
 	return string(out), cmd.ProcessState.ExitCode()
 }
 
-// want runs a verb that is to succeed.
+// want runs a command that must succeed, and returns its output.
 func (c *cluster) want(p *proc, args ...string) string {
 	c.t.Helper()
 	out, code := cairnAt(p, args...)
@@ -50,8 +50,8 @@ func (c *cluster) want(p *proc, args ...string) string {
 	return out
 }
 
-// refused runs a verb that is to be refused with these words.
-func (c *cluster) declined(p *proc, says string, args ...string) {
+// wantRefusal runs a command that must exit with code 1 and print the given text.
+func (c *cluster) wantRefusal(p *proc, says string, args ...string) {
 	c.t.Helper()
 	if out, code := cairnAt(p, args...); code != 1 || !strings.Contains(out, says) {
 		c.t.Errorf("cairn %s: exit %d, want 1 and %q\n%s", strings.Join(args, " "), code, says, out)
@@ -67,8 +67,8 @@ func (c *cluster) op(p *proc, id uint64) (*opState, error) {
 	return op, json.Unmarshal([]byte(out), op)
 }
 
-// begin runs a verb that begins an operation, and returns its id.
-func (c *cluster) begin(p *proc, args ...string) uint64 {
+// startOperation runs a command that starts an operation, and returns the operation's ID.
+func (c *cluster) startOperation(p *proc, args ...string) uint64 {
 	c.t.Helper()
 	op := &opState{}
 	if err := json.Unmarshal([]byte(c.want(p, append(args, "-o", "json")...)), op); err != nil || op.ID == 0 {
@@ -94,8 +94,8 @@ func (c *cluster) join(flags ...string) *proc {
 	return p
 }
 
-// led is how many ranges each node leads, and held how many replicas it holds, by what the cluster says.
-func (c *cluster) led(p *proc) (led, held map[uint64]int) {
+// countByNode returns how many ranges each node leads and how many replicas it holds, according to p.
+func (c *cluster) countByNode(p *proc) (led, held map[uint64]int) {
 	c.t.Helper()
 	led, held = map[uint64]int{}, map[uint64]int{}
 	s, err := c.status(p)
@@ -111,8 +111,8 @@ func (c *cluster) led(p *proc) (led, held map[uint64]int) {
 	return led, held
 }
 
-// load writes and reads one key after the other, each with a second to be answered, until it is stopped; what failed is
-// an error. Its client follows the health checks, as docs/how-to/decommission.md describes.
+// load writes and reads keys with a timeout of one second, until stop is called. stop returns an error if any request
+// has failed. The client follows the health checks, as docs/how-to/decommission.md describes.
 func (c *cluster) load() (stop func() error) {
 	cl := c.clientWith(clientv3.Config{Endpoints: c.endpoints(), DialOptions: []grpc.DialOption{
 		grpc.WithDisableServiceConfig(),
@@ -155,14 +155,13 @@ func (c *cluster) load() (stop func() error) {
 	}
 }
 
-// A node is drained, and then another is emptied and leaves, while a client that waits a second at most notices
-// nothing.
+// One node is drained, and another is decommissioned. A client with a timeout of one second sees no error.
 func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	c := startCluster(t, 4)
 	at := c.procs[0]
 	stop := c.load()
 
-	led, _ := c.led(at)
+	led, _ := c.countByNode(at)
 	var leader uint64
 	for n := range led {
 		if leader == 0 || led[n] > led[leader] {
@@ -174,7 +173,7 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	if !strings.Contains(out, "done") {
 		t.Errorf("drain: %s", out)
 	}
-	if led, _ := c.led(at); led[leader] != 0 {
+	if led, _ := c.countByNode(at); led[leader] != 0 {
 		t.Errorf("%s is drained, and leads %d ranges", name, led[leader])
 	}
 	c.want(at, "node", "uncordon", name)
@@ -190,8 +189,8 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	p := c.procs[slices.IndexFunc(c.procs, func(p *proc) bool { return p.addr == leaving.Address })]
 	awaitReadyz := func(want int) {
 		c.eventually(30*time.Second, func() error {
-			if code, said, err := page(p, "/readyz"); code != want {
-				return fmt.Errorf("readyz of %s: got %d %s (%v), want %d", name, code, said, err, want)
+			if code, response, err := getPage(p, "/readyz"); code != want {
+				return fmt.Errorf("readyz of %s: got %d %s (%v), want %d", name, code, response, err, want)
 			}
 			return nil
 		})
@@ -205,21 +204,21 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 		t.Errorf("decommission: %s", out)
 	}
 	p.wait(30 * time.Second)
-	if _, held := c.led(at); held[gone] != 0 {
+	if _, held := c.countByNode(at); held[gone] != 0 {
 		t.Errorf("%s has left, and holds %d replicas", name, held[gone])
 	}
 	if err := stop(); err != nil {
 		t.Error(err)
 	}
-	c.declined(at, "left, which is final", "node", "drain", name)
-	c.declined(at, "left", "node", "recommission", name)
+	c.wantRefusal(at, "left, which is final", "node", "drain", name)
+	c.wantRefusal(at, "left", "node", "recommission", name)
 	if out := c.want(at, "op", "ls", "--all"); !strings.Contains(out, "drain") ||
 		!strings.Contains(out, "decommission "+name) {
 		t.Errorf("op ls: %s", out)
 	}
 }
 
-// What cannot end well is refused, with the reason and what would be possible; and nothing of it is started.
+// An operation that cannot succeed is refused before it starts, with the reason and a remedy.
 func TestOperationsRefused(t *testing.T) {
 	c := startCluster(t, 4)
 	at := c.procs[1]
@@ -254,7 +253,7 @@ func TestOperationsRefused(t *testing.T) {
 			zone1 = n.Name
 		}
 	}
-	var holders []string // of default
+	var holders []string // the nodes with a replica of the default keyspace
 	for _, r := range s.Ranges {
 		for _, rep := range r.Replicas {
 			if r.Keyspace == "default" {
@@ -262,28 +261,28 @@ func TestOperationsRefused(t *testing.T) {
 			}
 		}
 	}
-	c.declined(at, "node n9", "node", "drain", "n9")
-	c.declined(at, "range r77", "range", "move", "--range", "r77", "--to", "n1")
-	c.declined(at, "range r77", "range", "transfer", "--range", "r77", "--to", "n1")
-	c.declined(at, "range r77", "range", "why", "r77")
-	c.declined(at, "operation 7 does not exist", "op", "cancel", "7")
-	c.declined(at, "would have no leader", append([]string{"node", "drain"}, holders...)...)
-	c.declined(at, " cannot be removed: it is active", "node", "rm", "n2", "--yes-it-is-dead", "n2")
-	c.declined(at, "zone=mars", "policy", "set", "constraints=+zone=mars")
-	c.declined(at, "keyspace x does not exist", "policy", "show", "--keyspace", "x")
-	c.declined(at, "add nodes", append([]string{"node", "decommission"}, holders[:2]...)...)
+	c.wantRefusal(at, "node n9", "node", "drain", "n9")
+	c.wantRefusal(at, "range r77", "range", "move", "--range", "r77", "--to", "n1")
+	c.wantRefusal(at, "range r77", "range", "transfer", "--range", "r77", "--to", "n1")
+	c.wantRefusal(at, "range r77", "range", "why", "r77")
+	c.wantRefusal(at, "operation 7 does not exist", "op", "cancel", "7")
+	c.wantRefusal(at, "would have no leader", append([]string{"node", "drain"}, holders...)...)
+	c.wantRefusal(at, " cannot be removed: it is active", "node", "rm", "n2", "--yes-it-is-dead", "n2")
+	c.wantRefusal(at, "zone=mars", "policy", "set", "constraints=+zone=mars")
+	c.wantRefusal(at, "keyspace x does not exist", "policy", "show", "--keyspace", "x")
+	c.wantRefusal(at, "add nodes", append([]string{"node", "decommission"}, holders[:2]...)...)
 	c.want(at, "policy", "set", "constraints=+zone=z1:1")
-	c.declined(at, "+zone=z1:1", "node", "decommission", zone1) // the only one of its zone
+	c.wantRefusal(at, "+zone=z1:1", "node", "decommission", zone1) // the only node of its zone
 	c.want(at, "policy", "set", "constraints=default")
 	if out, code := cairnAt(at, "node", "safe-to-stop", holders[0], holders[1]); code != 3 ||
 		!strings.Contains(out, "not safe to stop") {
 		t.Errorf("two of three can be stopped: exit %d\n%s", code, out)
 	}
 
-	// Held by one, a node counts as stopped for the next.
-	if out := c.want(at, "node", "safe-to-stop", holders[0], "--hold", "1h"); !strings.Contains(out,
-		"held for 1h0m0s by operation") {
-		t.Errorf("%s", out)
+	// A node with a hold counts as stopped when the next operator asks.
+	held := c.want(at, "node", "safe-to-stop", holders[0], "--hold", "1h")
+	if !strings.Contains(held, "held for 1h0m0s by operation") {
+		t.Errorf("%s", held)
 	}
 	if out, code := cairnAt(at, "node", "safe-to-stop", holders[1]); code != 3 ||
 		!strings.Contains(out, holders[0]+" as stopped because of a hold") {
@@ -293,14 +292,14 @@ func TestOperationsRefused(t *testing.T) {
 	if out := c.want(at, "op", "ls"); !strings.Contains(out, "hold "+holders[0]) {
 		t.Errorf("op ls: %s", out)
 	}
-	// Every node can be asked for all of it: those that have no replica of what it is about pass it on.
+	// Every node accepts these commands. A node without a replica of the range forwards them.
 	hold := strings.Fields(strings.Split(c.want(at, "op", "ls"), "\n")[1])[0]
 	for i, p := range c.procs {
 		if out := c.want(p, "range", "why", "r4"); !strings.Contains(out, "scheduler") ||
 			!strings.Contains(out, "ELIGIBLE") {
 			t.Errorf("range why: %s", out)
 		}
-		to := holders[1+i%2] // not the one that is held: it may not be given leaders
+		to := holders[1+i%2] // skip the node with the hold, which must not get leaderships
 		if out := c.want(p, "range", "transfer", "--range", "r4", "--to", to); !strings.Contains(out, " to "+to+"\n") &&
 			!strings.Contains(out, to+" already leads r4") {
 			t.Errorf("transfer: %s", out)
@@ -316,7 +315,7 @@ func TestOperationsRefused(t *testing.T) {
 	}
 }
 
-// sysLeader is the process that leads sys.
+// sysLeader returns the process that leads sys.
 func (c *cluster) sysLeader(at *proc) (leader *proc) {
 	c.t.Helper()
 	c.eventually(30*time.Second, func() error {
@@ -356,17 +355,17 @@ func (c *cluster) recordOf(p *proc) (node statusNode) {
 	return node
 }
 
-// TestShrinkToOneNode: two of three nodes can leave after the commands that the refusal names, and the last one serves
-// alone.
+// Two of three nodes can leave once the operator has run the commands that the refusal suggests. The last node then
+// serves alone.
 func TestShrinkToOneNode(t *testing.T) {
 	c := startCluster(t, 3)
 	at := c.procs[0]
-	c.want(at, "policy", "set", "replicas=1") // is not enough: Cairn's own keyspaces have policies of their own
+	c.want(at, "policy", "set", "replicas=1") // not enough: Cairn's own keyspaces have separate policies
 	leaving := []string{"node", "decommission", c.recordOf(c.procs[1]).Name, c.recordOf(c.procs[2]).Name}
-	said, code := cairnAt(at, leaving...)
-	_, commands, found := strings.Cut(strings.TrimSpace(said), "lower the number of replicas first: ")
+	output, code := cairnAt(at, leaving...)
+	_, commands, found := strings.Cut(strings.TrimSpace(output), "lower the number of replicas first: ")
 	if code == 0 || !found {
-		t.Fatalf("exit %d, and no remedy: %s", code, said)
+		t.Fatalf("exit %d, and no remedy: %s", code, output)
 	}
 	for command := range strings.SplitSeq(commands, " && ") {
 		c.want(at, strings.Fields(command)[1:]...)
@@ -381,21 +380,21 @@ func TestShrinkToOneNode(t *testing.T) {
 	}
 }
 
-// An operation is refused, cancelled, paused and resumed; and continues when the node that carried it on is killed.
+// An operation can be canceled, paused and resumed. It continues when its driver, the leader of sys, is killed.
 func TestOperationOutlivesItsDriver(t *testing.T) {
 	c := startCluster(t, 4)
 	c.join("--locality", "zone=z5")
 	driver := c.sysLeader(c.procs[0])
 	others := slices.DeleteFunc(slices.Clone(c.procs), func(p *proc) bool { return p == driver })
 	at, gone := others[0], others[1]
-	leaves := c.nodeOf(gone) // its process ends once it has left
+	leaves := c.nodeOf(gone) // ask now, because the process exits once the node has left
 	name := c.recordOf(gone).Name
 
-	id := c.begin(at, "node", "decommission", name)
-	if again := c.begin(others[2], "node", "decommission", name); again != id {
+	id := c.startOperation(at, "node", "decommission", name)
+	if again := c.startOperation(others[2], "node", "decommission", name); again != id {
 		t.Errorf("the same was started twice: operations %d and %d", id, again)
 	}
-	c.declined(at, fmt.Sprintf("operation %d (decommission %s) is active", id, name), "node", "drain", name)
+	c.wantRefusal(at, fmt.Sprintf("operation %d (decommission %s) is active", id, name), "node", "drain", name)
 	c.want(at, "op", "cancel", fmt.Sprint(id))
 	if op, err := c.op(at, id); err != nil || op.State != "cancelled" {
 		t.Errorf("%v, %v", op, err)
@@ -405,7 +404,7 @@ func TestOperationOutlivesItsDriver(t *testing.T) {
 	}
 	c.want(at, "node", "uncordon", name)
 
-	id = c.begin(at, "node", "decommission", name)
+	id = c.startOperation(at, "node", "decommission", name)
 	c.want(at, "op", "pause", fmt.Sprint(id))
 	driver.kill()
 	c.eventually(30*time.Second, func() error { // sys elects another leader
@@ -417,13 +416,13 @@ func TestOperationOutlivesItsDriver(t *testing.T) {
 		op, err := c.op(at, id)
 		t.Fatalf("exit %d: %s\n%v, %v", code, out, op, err)
 	}
-	if _, held := c.led(at); held[leaves] != 0 {
+	if _, held := c.countByNode(at); held[leaves] != 0 {
 		t.Errorf("it has left, and holds %d replicas", held[leaves])
 	}
 }
 
-// A move that is cancelled stops: whoever leads the range is told, and what was started is taken back long before the
-// copy would be there. The voters stay where they were. How soon is for TestWithdraw (node/ranges), and the simulator.
+// Canceling a move removes the new learner long before its snapshot would be complete, and leaves the voters unchanged.
+// The tests of node/ranges and the simulator check how quickly that happens.
 func TestCancelledMoveStops(t *testing.T) {
 	c := startCluster(t, 4)
 	at := c.procs[0]
@@ -440,7 +439,7 @@ func TestCancelledMoveStops(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	of := func(id base.RangeID) (leader uint64, voters, learners []uint64) {
+	replicasOf := func(id base.RangeID) (leader uint64, voters, learners []uint64) {
 		t.Helper()
 		s, err := c.status(at)
 		if err != nil {
@@ -462,14 +461,15 @@ func TestCancelledMoveStops(t *testing.T) {
 		slices.Sort(voters)
 		return leader, voters, learners
 	}
-	// Who decides hears of the operation and of its end, also where it has no replica of sys.
-	_, told, _ := of(base.RangeSys)
-	_, index, _ := of(base.RangeMeta)
-	if i := slices.IndexFunc(index, func(n uint64) bool { return !slices.Contains(told, n) }); i >= 0 {
+	// The leader of the index range schedules moves. It must learn of the operation and of its cancellation even if it
+	// has no replica of sys.
+	_, sysVoters, _ := replicasOf(base.RangeSys)
+	_, index, _ := replicasOf(base.RangeMeta)
+	if i := slices.IndexFunc(index, func(n uint64) bool { return !slices.Contains(sysVoters, n) }); i >= 0 {
 		c.want(at, "range", "transfer", "--range", base.RangeMeta.String(), "--to", fmt.Sprintf("n%d", index[i]))
 		t.Logf("node %d decides, and has no replica of sys", index[i])
 	}
-	replicas := func() (leader uint64, voters, learners []uint64) { return of(base.RangeDefault) }
+	replicas := func() (leader uint64, voters, learners []uint64) { return replicasOf(base.RangeDefault) }
 	leader, before, learners := replicas()
 	if leader == 0 || len(before) != 3 || len(learners) != 0 {
 		t.Fatalf("the range is led by %d, with voters %v and learners %v", leader, before, learners)
@@ -481,7 +481,7 @@ func TestCancelledMoveStops(t *testing.T) {
 			to = append(to, fmt.Sprintf("n%d", n+1))
 		}
 	}
-	id := c.begin(at, "range", "move", "--range", base.RangeDefault.String(), "--to", strings.Join(to, ","))
+	id := c.startOperation(at, "range", "move", "--range", base.RangeDefault.String(), "--to", strings.Join(to, ","))
 	c.eventually(30*time.Second, func() error {
 		if _, voters, learners := replicas(); len(learners) != 1 {
 			return fmt.Errorf("voters %v, learners %v", voters, learners)
@@ -490,7 +490,7 @@ func TestCancelledMoveStops(t *testing.T) {
 	})
 	c.want(at, "op", "cancel", fmt.Sprint(id))
 	cancelled := time.Now()
-	c.eventually(20*time.Second, func() error { // long before the copy would be there
+	c.eventually(20*time.Second, func() error { // well before the copy would be complete
 		if _, _, learners := replicas(); len(learners) > 0 {
 			return fmt.Errorf("learners %v", learners)
 		}
@@ -510,7 +510,7 @@ func TestDrainedNodeLeadsNoNewRange(t *testing.T) {
 	c.cairn("node", "drain", fmt.Sprint("n", drained), "--wait")
 	for i := range 10 {
 		c.cairn("keyspace", "create", fmt.Sprint("new", i), "--sharded")
-		if led, _ := c.led(c.procs[0]); led[drained] > 0 {
+		if led, _ := c.countByNode(c.procs[0]); led[drained] > 0 {
 			t.Fatalf("after %d new keyspaces, the drained node leads %d ranges", i+1, led[drained])
 		}
 	}

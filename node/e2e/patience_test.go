@@ -69,7 +69,7 @@ func startSites(t *testing.T, nodes, shards int, agents bool) *sites {
 		p.start()
 	}
 	c.eventually(5*time.Minute, func() error {
-		<-time.After(time.Second) // each question costs much in a large cluster
+		<-time.After(time.Second) // each poll is expensive in a large cluster
 		return c.output(fmt.Sprintf(`(?s)(active.*){%d}`, nodes), "node ls")
 	})
 	c.wantOutput("exit 0", fmt.Sprintf("shard-group create orders --shards %d --wait", shards))
@@ -143,7 +143,7 @@ func pauseFor(d time.Duration, procs ...*proc) {
 // outage is what the writers of one kind have seen.
 type outage struct {
 	longest time.Duration // between two successes of one writer
-	err     error         // the first one
+	err     error         // the first error
 }
 
 // whileWriting runs a fault beside a writer for each shard, and one for the default keyspace. They reach Cairn at the
@@ -221,7 +221,7 @@ func TestShortSilenceOnlyDelaysWrites(t *testing.T) {
 		faults["the leader's disk stalls"] = func() { m.StallDisk(true); <-time.After(silence); m.StallDisk(false) }
 	}
 	for i, name := range slices.Sorted(maps.Keys(faults)) {
-		<-time.After(10 * time.Second) // or the node would count as slow
+		<-time.After(10 * time.Second) // otherwise the node would count as slow
 		_, before := c.leaders(leader)
 		ranges, shards := c.whileWriting(c.procs[i%3], 10*time.Second, faults[name])
 		if _, after := c.leaders(leader); after != before || ranges.err != nil || shards.err != nil {

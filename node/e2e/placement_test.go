@@ -15,19 +15,19 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// placed is how many replicas and leaders the nodes have, by the ranges' own word.
-type placed struct {
+// placement counts the replicas and leaders of each node, as the ranges themselves report them.
+type placement struct {
 	ranges            int
 	replicas, leaders map[uint64]int
-	joint             int // ranges with a replica that is no voter
+	joint             int // number of ranges with a replica that is not a voter
 }
 
-func (c *cluster) placed() (*placed, error) {
+func (c *cluster) placement() (*placement, error) {
 	s, err := c.status(c.alive()[0])
 	if err != nil {
 		return nil, err
 	}
-	p := &placed{ranges: len(s.Ranges), replicas: map[uint64]int{}, leaders: map[uint64]int{}}
+	p := &placement{ranges: len(s.Ranges), replicas: map[uint64]int{}, leaders: map[uint64]int{}}
 	for _, r := range s.Ranges {
 		if r.Leader.Node == 0 {
 			return nil, fmt.Errorf("range %d has no leader", r.ID)
@@ -45,18 +45,19 @@ func (c *cluster) placed() (*placed, error) {
 	return p, nil
 }
 
-// even reports whether each of some nodes has as much as the others, within a share of the mean or one.
-func even(what string, of map[uint64]int, nodes []uint64, share float64) error {
+// checkBalanced returns an error if the count of one of the nodes differs from their mean by more than max(share*mean,
+// 1).
+func checkBalanced(what string, counts map[uint64]int, nodes []uint64, share float64) error {
 	total := 0
 	for _, n := range nodes {
-		total += of[n]
+		total += counts[n]
 	}
 	mean := float64(total) / float64(len(nodes))
 	slack := max(share*mean, 1)
 	for _, n := range nodes {
-		if off := float64(of[n]) - mean; math.Abs(off) > slack {
+		if off := float64(counts[n]) - mean; math.Abs(off) > slack {
 			return fmt.Errorf("%s on node %d: %d, where the mean of %d nodes is %.1f: %v",
-				what, n, of[n], len(nodes), mean, of)
+				what, n, counts[n], len(nodes), mean, counts)
 		}
 	}
 	return nil
@@ -81,8 +82,8 @@ func upTo(n uint64) (nodes []uint64) {
 	return nodes
 }
 
-// cutInto makes a sharded keyspace that is cut into n ranges.
-func (c *cluster) cutInto(name string, n int) {
+// createWithRanges creates a sharded keyspace with n ranges.
+func (c *cluster) createWithRanges(name string, n int) {
 	c.t.Helper()
 	c.cairn("keyspace", "create", name, "--sharded")
 	var wg sync.WaitGroup
@@ -99,12 +100,12 @@ func (c *cluster) cutInto(name string, n int) {
 	wg.Wait()
 }
 
-// writer writes to all ranges of a keyspace until it is stopped, and counts.
+// writer writes to all ranges of a keyspace until it is stopped, and counts the outcomes.
 type writer struct {
 	stop         context.CancelFunc
 	wg           sync.WaitGroup
 	done, failed atomic.Int64
-	first        atomic.Value // of the errors
+	firstError   atomic.Value // message of the first error
 }
 
 func (c *cluster) write(name string, ranges int) *writer {
@@ -124,7 +125,7 @@ func (c *cluster) write(name string, ranges int) *writer {
 					w.done.Add(1)
 				case ctx.Err() == nil:
 					w.failed.Add(1)
-					w.first.CompareAndSwap(nil, err.Error())
+					w.firstError.CompareAndSwap(nil, err.Error())
 				}
 			}
 		})
@@ -132,19 +133,18 @@ func (c *cluster) write(name string, ranges int) *writer {
 	return w
 }
 
-// Five nodes hold some sixty ranges, evenly, as leaders too. Two more come: replicas and leaders go to them until all
-// seven have as many, while writes continue. One is lost for good: everything that it held is replaced, within the
-// delay that the policy sets, and whatever change its loss broke off is ended. Last, the index says the same as the
-// ranges.
+// Five nodes share about sixty ranges and their leaderships evenly. Two more nodes join, and receive their share while
+// writes continue. Then one node is lost for good: its replicas are replaced, and any replica change that its loss
+// interrupted is finished. Finally, the index must agree with the ranges.
 func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	const n = 60
 	c := startCluster(t, 5)
-	// Whatever else this machine does: moves wait for nothing here.
+	// The high pause_latency keeps moves from pausing when this machine is busy.
 	c.cairn("policy", "set", "failed_after=3s", "failed_after_own=3s", "pause_latency=10000%")
-	c.cutInto("spread", n)
+	c.createWithRanges("spread", n)
 	balanced := func(nodes []uint64) func() error {
 		return func() error {
-			p, err := c.placed()
+			p, err := c.placement()
 			switch {
 			case err != nil:
 				return err
@@ -153,10 +153,10 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 			case p.joint > 0:
 				return fmt.Errorf("%d ranges are being changed", p.joint)
 			}
-			if err := even("replicas", p.replicas, nodes, 0.10); err != nil {
+			if err := checkBalanced("replicas", p.replicas, nodes, 0.10); err != nil {
 				return err
 			}
-			return even("leaders", p.leaders, nodes, 0.25)
+			return checkBalanced("leaders", p.leaders, nodes, 0.25)
 		}
 	}
 	began := time.Now()
@@ -170,7 +170,7 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	t.Logf("seven nodes are even %s after two came", time.Since(began).Round(100*time.Millisecond))
 	if w.done.Load() == 0 || w.failed.Load() > 0 {
 		t.Errorf("while replicas moved %d writes succeeded and %d failed, the first: %v",
-			w.done.Load(), w.failed.Load(), w.first.Load())
+			w.done.Load(), w.failed.Load(), w.firstError.Load())
 	}
 
 	began = time.Now()
@@ -178,7 +178,7 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	lost := c.nodeAt(c.procs[6].addr)
 	left := slices.DeleteFunc(upTo(7), func(id uint64) bool { return id == lost })
 	c.eventually(120*time.Second, func() error {
-		p, err := c.placed()
+		p, err := c.placement()
 		switch {
 		case err != nil:
 			return err
@@ -195,7 +195,7 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	c.indexAgrees("spread", n, 3)
 }
 
-// nodeAt is the id of the node at an address.
+// nodeAt returns the ID of the node at an address.
 func (c *cluster) nodeAt(addr string) uint64 {
 	c.t.Helper()
 	var id uint64
@@ -215,7 +215,7 @@ func (c *cluster) nodeAt(addr string) uint64 {
 	return id
 }
 
-// indexAgrees holds `cairn range ls` against what the ranges themselves say.
+// indexAgrees waits until `cairn range ls` lists the same replicas as the ranges themselves report.
 func (c *cluster) indexAgrees(keyspace string, ranges, voters int) {
 	c.t.Helper()
 	c.eventually(30*time.Second, func() error {
@@ -260,16 +260,16 @@ func (c *cluster) indexAgrees(keyspace string, ranges, voters int) {
 	})
 }
 
-// A change of replicas that was broken off in the middle is ended by whoever leads next, though nobody directs it: the
-// nodes that decide are killed over and over while replicas move.
+// Nodes are killed one after the other while replicas move. The next leader of a range must finish an interrupted
+// replica change, even if no scheduler directs it.
 func TestNoChangeIsLeftBehind(t *testing.T) {
 	const n = 24
 	c := startCluster(t, 4)
-	c.cutInto("broken", n)
+	c.createWithRanges("broken", n)
 	c.add(1)
 	for i := range 4 {
 		c.eventually(60*time.Second, func() error {
-			p, err := c.placed()
+			p, err := c.placement()
 			if err == nil && p.joint == 0 && p.replicas[5] < 6*(i+1) {
 				err = fmt.Errorf("nothing is being changed: %v", p.replicas)
 			}
@@ -280,14 +280,14 @@ func TestNoChangeIsLeftBehind(t *testing.T) {
 		p.start()
 	}
 	c.eventually(120*time.Second, func() error {
-		p, err := c.placed()
+		p, err := c.placement()
 		switch {
 		case err != nil:
 			return err
 		case p.joint > 0 || p.ranges != n+4:
 			return fmt.Errorf("%d of %d ranges are being changed", p.joint, p.ranges)
 		}
-		return even("replicas", p.replicas, upTo(5), 0.10)
+		return checkBalanced("replicas", p.replicas, upTo(5), 0.10)
 	})
 	cl := c.client()
 	for i := range n {
@@ -297,7 +297,7 @@ func TestNoChangeIsLeftBehind(t *testing.T) {
 		}
 		cancel()
 	}
-	if all, err := cl.Get(in(t, "broken"), "", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil ||
+	if all, err := cl.Get(keyspaceCtx(t, "broken"), "", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil ||
 		all.Count != n {
 		t.Errorf("%v, %v", all, err)
 	}

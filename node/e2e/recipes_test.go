@@ -19,8 +19,8 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 )
 
-// What etcd's Go client has on top of its API, unmodified, against three nodes: sessions, mutexes, elections and STM of
-// its package concurrency, and its clients for namespaces, leases on keys, mirrors and order.
+// The libraries on top of etcd's Go client work unmodified against three nodes: the packages concurrency, namespace,
+// leasing, mirror and ordering.
 func TestEtcdRecipes(t *testing.T) {
 	runRecipes(t, startCluster(t, 3))
 }
@@ -33,21 +33,21 @@ func runRecipes(t *testing.T, c *cluster) {
 		t.Run(name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 			defer cancel()
-			of := *c
-			of.t = t
-			f(t, ctx, &of)
+			subCluster := *c
+			subCluster.t = t
+			f(t, ctx, &subCluster)
 		})
 	}
 }
 
-func session3(t *testing.T, cl *clientv3.Client, ttl int) *concurrency.Session {
+func sessionWithTTL(t *testing.T, cl *clientv3.Client, ttl int) *concurrency.Session {
 	t.Helper()
 	s, err := concurrency.NewSession(cl, concurrency.WithTTL(ttl))
 	mustDo(t, err)
 	return s
 }
 
-// One has the lock at a time, in the order of the revisions of their keys, also as the leader goes and comes back.
+// Clients hold the lock one at a time, in the order of the revisions of their keys, even while the leader restarts.
 func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 	const lockers, rounds = 4, 5
 	var (
@@ -57,8 +57,9 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 		tokens []int64
 		half   = make(chan struct{})
 	)
-	// What was under way as the leader went fails, as with etcd; each of these may be done again.
-	insist := func(f func() error) {
+	// As with etcd, requests fail that are in progress when the leader dies. All requests of this test are safe to
+	// retry.
+	retry := func(f func() error) {
 		for err := f(); err != nil; err = f() {
 			if ctx.Err() != nil {
 				t.Errorf("%v: %v", ctx.Err(), err)
@@ -68,18 +69,18 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 	}
 	for i := range lockers {
 		cl := c.client(c.endpoints()[i%3:]...)
-		s := session3(t, cl, 10)
+		s := sessionWithTTL(t, cl, 10)
 		wg.Go(func() {
 			m := concurrency.NewMutex(s, "recipes/mutex")
 			for range rounds {
-				insist(func() error { return m.Lock(ctx) })
+				retry(func() error { return m.Lock(ctx) })
 				mu.Lock()
 				if inside++; inside != 1 {
 					t.Errorf("%d have the lock", inside)
 				}
 				mu.Unlock()
 				var r *clientv3.GetResponse
-				insist(func() (err error) { r, err = cl.Get(ctx, m.Key()); return err })
+				retry(func() (err error) { r, err = cl.Get(ctx, m.Key()); return err })
 				mu.Lock()
 				if r == nil || len(r.Kvs) != 1 {
 					t.Errorf("the owner's key: %v", r)
@@ -88,11 +89,10 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 				}
 				inside--
 				mu.Unlock()
-				insist(func() error { return m.Unlock(ctx) })
+				retry(func() error { return m.Unlock(ctx) })
 			}
-			insist(func() error {
-				// A revocation that was carried out, and whose answer was lost, finds no lease when it is asked for
-				// again.
+			retry(func() error {
+				// If the response to a successful revocation was lost, the retry finds no lease.
 				if err := s.Close(); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 					return err
 				}
@@ -115,10 +115,10 @@ func recipeMutex(t *testing.T, ctx context.Context, c *cluster) {
 	c.waitReplicated(3)
 }
 
-// A lock that is held is not waited for by TryLock; one whose owner is gone is free when its lease ends.
+// TryLock does not wait for a lock that is held. An abandoned lock is released when its lease expires.
 func recipeTryLock(t *testing.T, ctx context.Context, c *cluster) {
 	cl := c.client()
-	owner, other := session3(t, cl, 2), session3(t, cl, 10)
+	owner, other := sessionWithTTL(t, cl, 2), sessionWithTTL(t, cl, 10)
 	a, b := concurrency.NewMutex(owner, "recipes/try"), concurrency.NewMutex(other, "recipes/try")
 	mustDo(t, a.TryLock(ctx))
 	if err := b.TryLock(ctx); !errors.Is(err, concurrency.ErrLocked) {
@@ -137,9 +137,9 @@ func recipeTryLock(t *testing.T, ctx context.Context, c *cluster) {
 	mustDo(t, other.Close())
 }
 
-// Each leader is observed, with what it proclaims, and who resigns is followed by the next.
+// An observer sees each leader and each proclaimed value. When the leader resigns, the next candidate wins.
 func recipeElection(t *testing.T, ctx context.Context, c *cluster) {
-	a, b := session3(t, c.client(), 10), session3(t, c.client(), 10)
+	a, b := sessionWithTTL(t, c.client(), 10), sessionWithTTL(t, c.client(), 10)
 	ea, eb := concurrency.NewElection(a, "recipes/election"), concurrency.NewElection(b, "recipes/election")
 	mustDo(t, ea.Campaign(ctx, "a"))
 	first := ea.Rev()
@@ -174,7 +174,7 @@ func recipeElection(t *testing.T, ctx context.Context, c *cluster) {
 	mustDo(t, errors.Join(a.Close(), b.Close()))
 }
 
-// Transactions in software, at each level of isolation that promises it, lose no increment.
+// Software transactional memory loses no increment, at each isolation level that guarantees this.
 func recipeSTM(t *testing.T, ctx context.Context, c *cluster) {
 	for _, level := range []concurrency.Isolation{
 		concurrency.SerializableSnapshot, concurrency.Serializable, concurrency.RepeatableReads,
@@ -209,11 +209,12 @@ func recipeSTM(t *testing.T, ctx context.Context, c *cluster) {
 	}
 }
 
-// A client of a namespace sees its own keys without the prefix, and its watches and leases do.
+// A client with a namespace sees its keys without the prefix, in watches and leases too.
 func recipeNamespace(t *testing.T, ctx context.Context, c *cluster) {
 	cl, plain := c.client(), c.client()
-	cl.KV, cl.Watcher, cl.Lease = namespace.NewKV(cl.KV, "recipes/ns/"), namespace.NewWatcher(cl.Watcher,
-		"recipes/ns/"), namespace.NewLease(cl.Lease, "recipes/ns/")
+	cl.KV = namespace.NewKV(cl.KV, "recipes/ns/")
+	cl.Watcher = namespace.NewWatcher(cl.Watcher, "recipes/ns/")
+	cl.Lease = namespace.NewLease(cl.Lease, "recipes/ns/")
 	lease, err := cl.Grant(ctx, 60)
 	mustDo(t, err)
 	put, err := cl.Put(ctx, "k", "v", clientv3.WithLease(lease.ID))
@@ -237,7 +238,7 @@ func recipeNamespace(t *testing.T, ctx context.Context, c *cluster) {
 	}
 }
 
-// A leasing client reads from its memory what it holds, and gives it up when another writes it.
+// A leasing client serves reads from its cache, and drops a cached key when another client writes it.
 func recipeLeasing(t *testing.T, ctx context.Context, c *cluster) {
 	a, stopA, err := leasing.NewKV(c.client(), "recipes/leasing/")
 	mustDo(t, err)
@@ -264,7 +265,7 @@ func recipeLeasing(t *testing.T, ctx context.Context, c *cluster) {
 	}
 }
 
-// A mirror has what was there, and then each change.
+// A mirror receives the existing keys, and then each change.
 func recipeMirror(t *testing.T, ctx context.Context, c *cluster) {
 	cl := c.client()
 	want := map[string]string{}
@@ -304,7 +305,7 @@ func recipeMirror(t *testing.T, ctx context.Context, c *cluster) {
 	}
 }
 
-// A client that asks replicas, whichever node it is at, never reads what is older than what it has read.
+// With package ordering, serializable reads never go back in time, whichever node serves them.
 func recipeOrdering(t *testing.T, ctx context.Context, c *cluster) {
 	cl := c.client()
 	kv := ordering.NewKV(cl.KV, ordering.NewOrderViolationSwitchEndpointClosure(cl))
@@ -314,7 +315,7 @@ func recipeOrdering(t *testing.T, ctx context.Context, c *cluster) {
 		mustDo(t, err)
 		r, err := kv.Get(ctx, "recipes/ordered", clientv3.WithSerializable())
 		if errors.Is(err, ordering.ErrNoGreaterRev) {
-			continue // no replica was as far
+			continue // no replica has caught up yet
 		}
 		mustDo(t, err)
 		if len(r.Kvs) == 0 && last < 0 {

@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// voters waits until every range has that many voters and a leader, as the node sees it.
+// waitVoters waits until p reports that every range has a leader and at least want voters.
 func (c *cluster) waitVoters(p *proc, want int) {
 	c.t.Helper()
 	c.eventually(90*time.Second, func() error {
@@ -41,16 +41,16 @@ func (c *cluster) waitVoters(p *proc, want int) {
 	})
 }
 
-// verb runs a verb, and returns what it printed on both outputs and whether it succeeded.
-func verb(t *testing.T, limit time.Duration, args ...string) (string, error) {
+// runLogged is like run, and also logs the command and its result.
+func runLogged(t *testing.T, limit time.Duration, args ...string) (string, error) {
 	t.Helper()
 	out, err := run(limit, args...)
 	t.Logf("$ cairn %s\n%s%v", strings.Join(args, " "), out, err)
 	return out, err
 }
 
-// loseMajority kills all nodes of a cluster, and starts one again that has missed the last write, k00=after. It returns
-// that one's ID.
+// loseMajority starts a cluster, kills all nodes, and restarts a node that has missed the last write, k00=after. It
+// returns the ID of that node.
 func loseMajority(t *testing.T) (c *cluster, id string) {
 	t.Helper()
 	c = startCluster(t, 3)
@@ -61,7 +61,7 @@ func loseMajority(t *testing.T) (c *cluster, id string) {
 	for i := range 100 {
 		mustPut(t, cl, fmt.Sprintf("k%02d", i), "before")
 	}
-	_, err = cl.Put(in(t, "shards"), "m", "before")
+	_, err = cl.Put(keyspaceCtx(t, "shards"), "m", "before")
 	mustDo(t, err)
 	_, err = run(10*time.Second, "range", "split", "--keyspace", "shards", "--key", "k", "--host", n1.addr)
 	mustDo(t, err)
@@ -74,7 +74,7 @@ func loseMajority(t *testing.T) (c *cluster, id string) {
 	return c, survivor(t, n1, n2, n3)
 }
 
-// mustPut writes a key, again and again until that is acknowledged.
+// mustPut writes a key, and retries until the write is acknowledged.
 func mustPut(t *testing.T, cl *clientv3.Client, key, value string) {
 	t.Helper()
 	eventually(t, 30*time.Second, func() error {
@@ -85,8 +85,8 @@ func mustPut(t *testing.T, cl *clientv3.Client, key, value string) {
 	})
 }
 
-// holds returns an error unless the key has the value.
-func holds(t *testing.T, cl *clientv3.Client, key, want string, opts ...clientv3.OpOption) error {
+// checkValue returns an error unless the key has the value.
+func checkValue(t *testing.T, cl *clientv3.Client, key, want string, opts ...clientv3.OpOption) error {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
 	resp, err := cl.Get(ctx, key, opts...)
@@ -105,19 +105,19 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	c, id := loseMajority(t)
 	n1, n3 := c.procs[0], c.procs[2]
 	dir := t.TempDir()
-	_, err := verb(t, 12*time.Second, "snapshot", "save", filepath.Join(dir, "whole.snap"), "--host", n1.addr)
+	_, err := runLogged(t, 12*time.Second, "snapshot", "save", filepath.Join(dir, "whole.snap"), "--host", n1.addr)
 	if err == nil || !strings.Contains(err.Error(), "(sys)") ||
 		!strings.Contains(err.Error(), "no leader; reachable ") {
 		t.Errorf("a snapshot without a quorum does not say what it waits for: %v", err)
 	}
 	local := filepath.Join(dir, "local.snap")
-	out, err := verb(t, 20*time.Second, "snapshot", "save", local, "--local", "--host", n1.addr)
+	out, err := runLogged(t, 20*time.Second, "snapshot", "save", local, "--local", "--host", n1.addr)
 	mustDo(t, err)
 	if !strings.Contains(out, "without a quorum") || !strings.Contains(out, "shards") {
 		t.Errorf("the snapshot of one node does not say so: %s", out)
 	}
 	plan := filepath.Join(dir, "plan.json")
-	_, err = verb(t, 20*time.Second, "recover", "plan", plan,
+	_, err = runLogged(t, 20*time.Second, "recover", "plan", plan,
 		"--lost", strings.Join(others(id), ","), "--host", n1.addr)
 	mustDo(t, err)
 	if _, err := run(10*time.Second, "recover", "apply", plan, "--store", n1.store); err == nil ||
@@ -126,7 +126,7 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	}
 	n1.kill()
 	stopped := filepath.Join(dir, "stopped.snap")
-	_, err = verb(t, 20*time.Second, "snapshot", "save", stopped, "--store", n1.store)
+	_, err = runLogged(t, 20*time.Second, "snapshot", "save", stopped, "--store", n1.store)
 	mustDo(t, err)
 	if a, b := inspect(t, local), inspect(t, stopped); fmt.Sprint(a.Keyspaces) != fmt.Sprint(b.Keyspaces) {
 		t.Errorf("the node saved %v, its store %v", a.Keyspaces, b.Keyspaces)
@@ -136,7 +136,8 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 		{"--dry-run=false", "recovered 6 ranges, 0 already"},
 		{"--dry-run=false", "recovered 0 ranges, 6 already"},
 	} {
-		if out, err := verb(t, 20*time.Second, "recover", "apply", plan, "--store", n1.store, step.flag); err != nil ||
+		if out, err := runLogged(t, 20*time.Second, "recover", "apply", plan,
+			"--store", n1.store, step.flag); err != nil ||
 			!strings.Contains(out, step.want) {
 			t.Fatalf("%q, %v; want %q", out, err, step.want)
 		}
@@ -144,9 +145,9 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	n1.start()
 	cl := c.client(n1.addr)
 	mustPut(t, cl, "k01", "recovered")
-	mustDo(t, holds(t, cl, "k00", "before"))
-	mustDo(t, holds(t, cl, "k99", "before"))
-	if resp, err := cl.Get(in(t, "shards"), "m"); err != nil || len(resp.Kvs) != 1 {
+	mustDo(t, checkValue(t, cl, "k00", "before"))
+	mustDo(t, checkValue(t, cl, "k99", "before"))
+	if resp, err := cl.Get(keyspaceCtx(t, "shards"), "m"); err != nil || len(resp.Kvs) != 1 {
 		t.Errorf("shards: %v, %v", resp, err)
 	}
 	c.eventually(30*time.Second, func() error {
@@ -162,7 +163,7 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 
 	for _, node := range others(id) {
 		c.eventually(60*time.Second, func() error {
-			_, err := verb(t, 20*time.Second, "node", "rm", node, "--yes-it-is-dead", node, "--host", n1.addr)
+			_, err := runLogged(t, 20*time.Second, "node", "rm", node, "--yes-it-is-dead", node, "--host", n1.addr)
 			return err
 		})
 	}
@@ -175,24 +176,24 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	}
 	c.waitVoters(n1, 3)
 	c.mustCheck(n1)
-	mustDo(t, holds(t, c.client(c.procs[4].addr), "k01", "recovered"))
+	mustDo(t, checkValue(t, c.client(c.procs[4].addr), "k01", "recovered"))
 
 	restored := newProc(t, "restored", freeAddrs(t, 1)[0])
-	_, err = verb(t, 20*time.Second, "snapshot", "restore", local, "--store", restored.store)
+	_, err = runLogged(t, 20*time.Second, "snapshot", "restore", local, "--store", restored.store)
 	mustDo(t, err)
 	restored.start()
-	c.eventually(30*time.Second, func() error { return holds(t, c.client(restored.addr), "k00", "before") })
+	c.eventually(30*time.Second, func() error { return checkValue(t, c.client(restored.addr), "k00", "before") })
 }
 
-// TestVerbsWithoutQuorumSayWhatTheyWaitFor: the survivor of three nodes was not started again, and still knows its
-// former leaders.
+// Without a quorum, commands name the range that they wait for. The survivor has not restarted, so it still remembers
+// the former leaders.
 func TestVerbsWithoutQuorumSayWhatTheyWaitFor(t *testing.T) {
 	c := startCluster(t, 3)
 	n1 := c.procs[0]
 	id := survivor(t, n1, c.procs[1:]...)
 	c.procs[1].kill()
 	c.procs[2].kill()
-	c.eventually(30*time.Second, func() error { // a lease may outlast its supporters for a moment
+	c.eventually(30*time.Second, func() error { // a leader's lease may outlast the other nodes for a moment
 		s, err := c.status(n1)
 		if err != nil {
 			return err
@@ -237,17 +238,17 @@ func mustStayOut(t *testing.T, p *proc) {
 	}
 }
 
-// TestLostMajorityReturns starts the nodes that were declared lost, with their stores. By the descriptors there they
-// are a majority. They must end before they serve anything, and the survivor must continue.
+// TestLostMajorityReturns restarts the nodes that were declared lost. According to the descriptors in their stores,
+// they form a majority. They must exit before they serve anything, and the survivor must continue.
 func TestLostMajorityReturns(t *testing.T) {
 	c, id := loseMajority(t)
 	n1, n2, n3 := c.procs[0], c.procs[1], c.procs[2]
 	n1.kill()
 	plan := filepath.Join(t.TempDir(), "plan.json")
-	_, err := verb(t, 20*time.Second, "recover", "plan", plan,
+	_, err := runLogged(t, 20*time.Second, "recover", "plan", plan,
 		"--lost", strings.Join(others(id), ","), "--store", n1.store)
 	mustDo(t, err)
-	_, err = verb(t, 20*time.Second, "recover", "apply", plan, "--store", n1.store)
+	_, err = runLogged(t, 20*time.Second, "recover", "apply", plan, "--store", n1.store)
 	mustDo(t, err)
 	n1.start()
 	cl := c.client(n1.addr)
@@ -267,11 +268,11 @@ func TestLostMajorityReturns(t *testing.T) {
 		t.Errorf("a node that was declared lost served clients")
 	}
 	mustPut(t, cl, "k02", "recovered")
-	mustDo(t, holds(t, cl, "k00", "before"))
+	mustDo(t, checkValue(t, cl, "k00", "before"))
 }
 
-// mustRejectAnnouncements announces starts of the nodes that were declared lost to the survivor. A lost node may do
-// that before it opens a stream.
+// mustRejectAnnouncements sends the survivor a start announcement in the name of each lost node, and expects a
+// rejection. A real node may announce itself before it opens a stream.
 func mustRejectAnnouncements(t *testing.T, survivor *proc, id string) {
 	t.Helper()
 	conn, err := grpc.NewClient(survivor.addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -311,7 +312,7 @@ func (c *cluster) mustCheck(p *proc) {
 	})
 }
 
-// survivor returns the ID of the node that runs, as it says itself, once it knows the others.
+// survivor waits until p knows all nodes, and returns the node ID of p.
 func survivor(t *testing.T, p *proc, lost ...*proc) (id string) {
 	t.Helper()
 	c := &cluster{t: t}
@@ -333,7 +334,7 @@ func survivor(t *testing.T, p *proc, lost ...*proc) (id string) {
 	return id
 }
 
-// others returns the IDs of a cluster's first three nodes but one.
+// others returns the IDs n1, n2 and n3, except id.
 func others(id string) (out []string) {
 	for _, o := range []string{"n1", "n2", "n3"} {
 		if o != id {

@@ -84,7 +84,7 @@ func (l *traffic) watchMachine(ctx context.Context) {
 // fail reports a failed request, unless the machine froze just before.
 func (l *traffic) fail(began time.Time, err error) {
 	took := time.Since(began)
-	<-time.After(freeze) // this goroutine may be the first to thaw
+	<-time.After(freeze) // this goroutine may resume before watchMachine has recorded the freeze
 	if thawed := l.thawed.Load(); thawed != nil && began.Sub(*thawed) < afterFreeze {
 		l.excused.Add(1)
 	} else if l.failed.Add(1) <= 10 {

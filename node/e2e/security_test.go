@@ -113,7 +113,7 @@ func useCertificate(t *testing.T, dir string, addrs []string) {
 		return nil
 	})
 
-	// offers both protocols, like curl
+	// The client offers both HTTP/1.1 and HTTP/2, as curl does.
 	web := &http.Client{
 		Transport: &http.Transport{TLSClientConfig: cfg, ForceAttemptHTTP2: true, DisableKeepAlives: true},
 	}

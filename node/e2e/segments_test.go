@@ -44,9 +44,9 @@ func TestDamagedLogSegment(t *testing.T) {
 		}
 	}
 	write(bytes.Replace(whole, []byte("value 7."), []byte("value 6."), 1))
-	refused(t, p, "segment 1 of the Raft log", "is damaged")
+	wantStartFails(t, p, "segment 1 of the Raft log", "is damaged")
 	write(whole[:10])
-	refused(t, p, "segment 1 of the Raft log", "is damaged")
+	wantStartFails(t, p, "segment 1 of the Raft log", "is damaged")
 
 	const headerLen, frameHeaderLen = 32, 16
 	write(append(whole, whole[headerLen:headerLen+frameHeaderLen+2]...)) // the beginning of a frame
@@ -59,5 +59,5 @@ func TestDamagedLogSegment(t *testing.T) {
 	if err := os.RemoveAll(filepath.Dir(path)); err != nil {
 		t.Fatal(err)
 	}
-	refused(t, p, "segment 1 of the Raft log", "its file is missing")
+	wantStartFails(t, p, "segment 1 of the Raft log", "its file is missing")
 }

@@ -157,7 +157,7 @@ func (c *cluster) shardKV(verb string, args ...string) string {
 // its deletion.
 func TestOperateShards(t *testing.T) {
 	c := startDatabase(t, "orders", "orders", "orders", "orders")
-	var refusals sync.WaitGroup // each waits for more nodes first
+	var refusals sync.WaitGroup // each command waits for more nodes before it is refused
 	for args, want := range map[string]string{
 		"orders --replicas 5":            "5 copies need as many nodes .* has 4.*start the database on more nodes",
 		"orders --constraint +zone=mars": `\+zone=mars: 0 available nodes match.*add nodes`,

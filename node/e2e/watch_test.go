@@ -14,17 +14,17 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// watched follows one watch as etcd's client shows it: what it got, in words.
-type watched struct {
-	t  *testing.T
-	ch clientv3.WatchChan
+// clientWatch wraps a watch of etcd's client with assertions.
+type clientWatch struct {
+	t         *testing.T
+	responses clientv3.WatchChan
 }
 
-// next returns the next response that says anything.
-func (w *watched) next() clientv3.WatchResponse {
+// next returns the next response.
+func (w *clientWatch) next() clientv3.WatchResponse {
 	w.t.Helper()
 	select {
-	case r, ok := <-w.ch:
+	case r, ok := <-w.responses:
 		if !ok {
 			w.t.Fatal("the watch has ended")
 		}
@@ -36,7 +36,7 @@ func (w *watched) next() clientv3.WatchResponse {
 }
 
 // want reads as many events as are listed and compares them.
-func (w *watched) want(what string, events ...string) {
+func (w *clientWatch) want(what string, events ...string) {
 	w.t.Helper()
 	var got []string
 	for len(got) < len(events) {
@@ -45,7 +45,7 @@ func (w *watched) want(what string, events ...string) {
 			w.t.Fatalf("%s: %v", what, err)
 		}
 		for _, e := range r.Events {
-			got = append(got, said(e))
+			got = append(got, formatEvent(e))
 		}
 	}
 	if !slices.Equal(got, events) {
@@ -53,8 +53,8 @@ func (w *watched) want(what string, events ...string) {
 	}
 }
 
-// said is an event in words: with the value before, if that is there.
-func said(e *clientv3.Event) string {
+// formatEvent describes an event, including the previous value if the event has one.
+func formatEvent(e *clientv3.Event) string {
 	s := "put " + string(e.Kv.Key) + "=" + string(e.Kv.Value)
 	if e.Type == mvccpb.Event_DELETE {
 		s = "delete " + string(e.Kv.Key)
@@ -65,19 +65,18 @@ func said(e *clientv3.Event) string {
 	return s
 }
 
-// TestWatch: what etcd's client can ask of a watch, through each node of a cluster of four, of which one has no replica
-// of the keys.
+// All watch options of etcd's client work through each of four nodes, one of which has no replica of the keys.
 func TestWatch(t *testing.T) {
 	c := startCluster(t, 4, "--watch-progress-notify-interval", "200ms")
 	for i, p := range c.procs {
 		t.Run(p.name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 			defer cancel()
-			s := &watchSession{session{T: t, ctx: ctx, cl: c.client(p.addr), prefix: fmt.Sprintf("w%d/", i)}}
+			s := &watchSession{session{T: t, ctx: ctx, client: c.client(p.addr), prefix: fmt.Sprintf("w%d/", i)}}
 			s.nowAndPast()
 			s.filtersAndPrev()
-			s.whole()
-			s.many()
+			s.openEndedSpans()
+			s.manyWatches()
 			s.progress()
 			s.refused()
 			s.compacted()
@@ -87,16 +86,16 @@ func TestWatch(t *testing.T) {
 
 type watchSession struct{ session }
 
-func (s *watchSession) watch(k string, opts ...clientv3.OpOption) *watched {
-	return &watched{s.T, s.cl.Watch(s.ctx, s.key(k), opts...)}
+func (s *watchSession) watch(k string, opts ...clientv3.OpOption) *clientWatch {
+	return &clientWatch{s.T, s.client.Watch(s.ctx, s.key(k), opts...)}
 }
 
 func (s *watchSession) event(format string, args ...any) string {
 	return strings.ReplaceAll(fmt.Sprintf(format, args...), "@", s.prefix)
 }
 
-// created waits for the answer to the creation of a watch, and says at which revision.
-func (w *watched) created() int64 {
+// created waits for the response that confirms the creation of the watch, and returns its revision.
+func (w *clientWatch) created() int64 {
 	w.t.Helper()
 	r := w.next()
 	if !r.Created {
@@ -123,14 +122,14 @@ func (s *watchSession) nowAndPast() {
 	s.put("a1", "before it begins")
 	s.put("a2", "begins")
 	future.want("from the future", s.event("put @a2=begins"))
-	// All of a transaction comes at once, in order.
+	// All events of a transaction arrive in one response, in order.
 	txn := s.watch("t/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	txn.created()
 	var ops []clientv3.Op
 	for i := range 50 {
 		ops = append(ops, clientv3.OpPut(s.key(fmt.Sprintf("t/%02d", i)), "v"))
 	}
-	if _, err := s.cl.Txn(s.ctx).Then(ops...).Commit(); err != nil {
+	if _, err := s.client.Txn(s.ctx).Then(ops...).Commit(); err != nil {
 		s.Fatal(err)
 	}
 	if r := txn.next(); len(r.Events) != 50 || string(r.Events[49].Kv.Key) != s.key("t/49") {
@@ -141,7 +140,7 @@ func (s *watchSession) nowAndPast() {
 func (s *watchSession) filtersAndPrev() {
 	rev := s.put("f", "1").Header.Revision
 	s.put("f", "2")
-	if _, err := s.cl.Delete(s.ctx, s.key("f")); err != nil {
+	if _, err := s.client.Delete(s.ctx, s.key("f")); err != nil {
 		s.Fatal(err)
 	}
 	s.put("f", "3")
@@ -160,8 +159,8 @@ func (s *watchSession) filtersAndPrev() {
 	prev.want("the version before, live", s.event("put @f=4 was 3"))
 }
 
-func (s *watchSession) whole() {
-	all := &watched{s.T, s.cl.Watch(s.ctx, "", clientv3.WithPrefix(), clientv3.WithCreatedNotify())}
+func (s *watchSession) openEndedSpans() {
+	all := &clientWatch{s.T, s.client.Watch(s.ctx, "", clientv3.WithPrefix(), clientv3.WithCreatedNotify())}
 	all.created()
 	from := s.watch("k5", clientv3.WithFromKey(), clientv3.WithCreatedNotify())
 	from.created()
@@ -171,14 +170,14 @@ func (s *watchSession) whole() {
 	from.want("from a key on", s.event("put @k6=y"))
 }
 
-// many has a thousand watches on one stream.
-func (s *watchSession) many() {
+// manyWatches opens a thousand watches on one stream.
+func (s *watchSession) manyWatches() {
 	const n = 1000
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	var all []*watched
+	var all []*clientWatch
 	for i := range n {
-		w := &watched{s.T, s.cl.Watch(ctx, s.key(fmt.Sprintf("m%d", i%10)), clientv3.WithCreatedNotify())}
+		w := &clientWatch{s.T, s.client.Watch(ctx, s.key(fmt.Sprintf("m%d", i%10)), clientv3.WithCreatedNotify())}
 		all = append(all, w)
 	}
 	for _, w := range all {
@@ -192,7 +191,7 @@ func (s *watchSession) many() {
 	}
 	cancel()
 	for _, w := range all {
-		for range w.ch { // it ends
+		for range w.responses { // wait until the channel is closed
 		}
 	}
 }
@@ -211,19 +210,19 @@ func (s *watchSession) progress() {
 			break
 		}
 	}
-	// By hand: it is not below what was written before it was asked for, and all of that has come.
-	ctx := clientv3.WithRequireLeader(s.ctx) // a stream of its own
-	w = &watched{s.T, s.cl.Watch(ctx, s.key("q"), clientv3.WithCreatedNotify())}
+	// A requested progress notification must not overtake the events up to its revision.
+	ctx := clientv3.WithRequireLeader(s.ctx) // different metadata makes the client open a separate stream
+	w = &clientWatch{s.T, s.client.Watch(ctx, s.key("q"), clientv3.WithCreatedNotify())}
 	w.created()
 	rev = s.put("q", "x").Header.Revision
-	// A node may be a moment behind, and says so truly; at last it is not.
+	// The node may lag behind and report an older revision, so ask until it has caught up.
 	for seen, at := false, int64(0); at < rev; {
-		if err := s.cl.RequestProgress(ctx); err != nil {
+		if err := s.client.RequestProgress(ctx); err != nil {
 			s.Fatal(err)
 		}
-		for told := false; !told; {
+		for notified := false; !notified; {
 			r := w.next()
-			if told = r.IsProgressNotify(); told {
+			if notified = r.IsProgressNotify(); notified {
 				at = r.Header.Revision
 			}
 			seen = seen || len(r.Events) > 0
@@ -235,7 +234,7 @@ func (s *watchSession) progress() {
 }
 
 func (s *watchSession) refused() {
-	w := &watched{s.T, s.cl.Watch(s.ctx, s.key("z"), clientv3.WithRange(s.key("a")))}
+	w := &clientWatch{s.T, s.client.Watch(s.ctx, s.key("z"), clientv3.WithRange(s.key("a")))}
 	if r := w.next(); !r.Canceled || r.Err() == nil || !strings.Contains(r.Err().Error(), "watcher range is empty") {
 		s.Errorf("an empty range: %+v", r)
 	}
@@ -251,14 +250,14 @@ func (s *watchSession) compacted() {
 	mark := s.put("c", "2").Header.Revision
 	live := s.watch("c", clientv3.WithRev(rev))
 	live.want("before the compaction", s.event("put @c=1"), s.event("put @c=2"))
-	if _, err := s.cl.Compact(s.ctx, mark); err != nil {
+	if _, err := s.client.Compact(s.ctx, mark); err != nil {
 		s.Fatal(err)
 	}
 	for _, opts := range [][]clientv3.OpOption{{clientv3.WithRev(rev)}, {clientv3.WithPrefix(), clientv3.WithRev(1)}} {
 		eventually(s.T, 10*time.Second, func() error { // the node's replica may be a moment behind the compaction
 			ctx, cancel := context.WithCancel(s.ctx)
 			defer cancel()
-			r := (&watched{s.T, s.cl.Watch(ctx, s.key("c"), opts...)}).next()
+			r := (&clientWatch{s.T, s.client.Watch(ctx, s.key("c"), opts...)}).next()
 			if !r.Canceled || r.CompactRevision != mark || !errors.Is(r.Err(), rpctypes.ErrCompacted) {
 				return fmt.Errorf("below the mark %d: %+v, %v", mark, r, r.Err())
 			}

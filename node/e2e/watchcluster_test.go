@@ -22,9 +22,8 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// TestWatchLosesWhatItWatches: the keyspace is dropped; or there is no leader any more, which those are told that want
-// to be.
-func TestWatchLosesWhatItWatches(t *testing.T) {
+// A watch ends when its keyspace is dropped. A watch that requires a leader also ends when there is no leader.
+func TestWatchEndsOnDropOrLeaderLoss(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3)
 	c.waitReady()
@@ -34,17 +33,17 @@ func TestWatchLosesWhatItWatches(t *testing.T) {
 	t.Run("no leader", func(t *testing.T) { noLeader(t, ctx, c) })
 }
 
-// droppedKeyspace: the watches of a keyspace that is dropped end through every node, and say why; a stream of what is
-// no more is refused.
+// droppedKeyspace checks that dropping a keyspace ends its watches on every node with the reason, and that new streams
+// are refused.
 func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
-	c.sharded("doomed", "m")
-	c.sharded("kept")
+	c.createSharded("doomed", "m")
+	c.createSharded("kept")
 	doomed := withKeyspace(ctx, "doomed")
-	var all []*watched
+	var all []*clientWatch
 	var raw []*rawWatch
 	for _, p := range c.procs {
-		one := &watched{t, c.client(p.addr).Watch(doomed, "a", clientv3.WithCreatedNotify())}
-		whole := &watched{
+		one := &clientWatch{t, c.client(p.addr).Watch(doomed, "a", clientv3.WithCreatedNotify())}
+		whole := &clientWatch{
 			t,
 			c.client(p.addr).Watch(doomed, "", clientv3.WithPrefix(),
 				clientv3.WithPrevKV(), clientv3.WithCreatedNotify()),
@@ -60,12 +59,13 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	for _, w := range all {
 		w.created()
 	}
-	kept := &watched{t, c.client().Watch(withKeyspace(ctx, "kept"), "a", clientv3.WithCreatedNotify())}
+	kept := &clientWatch{t, c.client().Watch(withKeyspace(ctx, "kept"), "a", clientv3.WithCreatedNotify())}
 	kept.created()
 	if _, err := c.client().Put(doomed, "a", "1"); err != nil {
 		t.Fatal(err)
 	}
-	own, kv := make(chan error, 2), c.goClient().Keyspace("doomed") // of Cairn's client: an update, and the end
+	// Cairn's client reports one update, and then the error that ends the watch.
+	own, kv := make(chan error, 2), c.goClient().Keyspace("doomed")
 	go func() {
 		for _, err := range kv.Watch(ctx, client.WatchOptions{Span: client.All(), From: 1}) {
 			own <- err
@@ -85,7 +85,7 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 			t.Errorf("watch %d: %+v, %v", i, r, r.Err())
 		}
 	}
-	var none *client.NoKeyspace // it was about to continue
+	var none *client.NoKeyspace // the error if the client was just resuming the watch
 	if err := <-own; err == nil || !strings.Contains(err.Error(), why) && !errors.As(err, &none) {
 		t.Errorf("Cairn's client: %v", err)
 	}
@@ -96,7 +96,7 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	}
 	for _, p := range c.procs {
 		w := openRaw(t, doomed, dialRaw(t, p.addr))
-		// It may be over.
+		// Send fails if the node has already ended the stream.
 		_ = w.stream.Send(&pb.WatchRequest{
 			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}},
 		})
@@ -113,19 +113,19 @@ func droppedKeyspace(t *testing.T, ctx context.Context, c *cluster) {
 	kept.want("of another keyspace", "put a=2")
 }
 
-// noLeader: on a node that has had no leader for three elections streams that want one end with that, as with etcd;
-// others continue when there is one again, and have missed nothing.
+// noLeader checks that, as with etcd, streams that require a leader end after three election timeouts without a leader.
+// Other streams continue when a leader returns, and miss nothing.
 func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 	p := c.procs[0]
 	cl := c.client(p.addr)
-	wants := clientv3.WithRequireLeader(ctx)
-	led := func(keys ...string) (out []*watched) {
+	requireLeader := clientv3.WithRequireLeader(ctx)
+	watchWithLeader := func(keys ...string) (out []*clientWatch) {
 		t.Helper()
-		// while leaders change hands there is none for a moment, and a new stream is refused
+		// Retry, because a new stream is refused during a leadership transfer.
 		eventually(t, 20*time.Second, func() (err error) {
 			out = nil
 			for _, key := range keys {
-				out = append(out, &watched{t, cl.Watch(wants, key, clientv3.WithCreatedNotify())})
+				out = append(out, &clientWatch{t, cl.Watch(requireLeader, key, clientv3.WithCreatedNotify())})
 			}
 			for _, w := range out {
 				r := w.next()
@@ -135,36 +135,37 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 		})
 		return out
 	}
-	told := led("a", "b", "c") // of one stream
-	patient := &watched{t, cl.Watch(ctx, "a", clientv3.WithCreatedNotify())}
+	leaderWatches := watchWithLeader("a", "b", "c") // these watches share one stream
+	patient := &clientWatch{t, cl.Watch(ctx, "a", clientv3.WithCreatedNotify())}
 	patient.created()
 	if _, err := cl.Put(ctx, "a", "1"); err != nil {
 		t.Fatal(err)
 	}
-	told[0].want("with a leader", "put a=1")
+	leaderWatches[0].want("with a leader", "put a=1")
 	patient.want("with a leader", "put a=1")
 	began := time.Now()
 	c.procs[1].kill()
 	c.procs[2].kill()
-	for i, w := range told {
+	for i, w := range leaderWatches {
 		if r := w.next(); !r.Canceled || !errors.Is(r.Err(), rpctypes.ErrNoLeader) {
 			t.Errorf("watch %d: %+v, %v", i, r, r.Err())
 		}
-		if r, ok := <-w.ch; ok {
+		if r, ok := <-w.responses; ok {
 			t.Errorf("watch %d continues: %+v", i, r)
 		}
 	}
-	// One election at least until the leader is missed, and missed three times, the first of these at once.
+	// The node checks for a leader once per election timeout, and ends the streams after WatchLeaderless failed checks.
+	// The first check may come at once.
 	const election = raftgroup.ElectionTicks * raftgroup.TickInterval
 	if after := time.Since(began); after < (server.WatchLeaderless-1)*election {
 		t.Errorf("told after %s, before three elections can have failed", after)
 	}
-	refused := &watched{t, cl.Watch(wants, "a")}
+	refused := &clientWatch{t, cl.Watch(requireLeader, "a")}
 	if r := refused.next(); !r.Canceled || !errors.Is(r.Err(), rpctypes.ErrNoLeader) {
 		t.Errorf("a watch that wants a leader, where there is none: %+v, %v", r, r.Err())
 	}
 	select {
-	case r, ok := <-patient.ch:
+	case r, ok := <-patient.responses:
 		t.Errorf("who does not ask is told: %+v, %v", r, ok)
 	default:
 	}
@@ -179,7 +180,7 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 		return err
 	})
 	patient.want("with a leader again", "put a=2")
-	again := led("a")[0]
+	again := watchWithLeader("a")[0]
 	if _, err := cl.Put(ctx, "a", "3"); err != nil {
 		t.Fatal(err)
 	}
@@ -187,24 +188,24 @@ func noLeader(t *testing.T, ctx context.Context, c *cluster) {
 	patient.want("with a leader again", "put a=3")
 }
 
-// TestWatchServedElsewhere: of five nodes each serves a watch of one range, and each loses a replica of it while the
-// watch continues: nothing is lost and nothing comes twice.
+// Each of five nodes serves a watch of one range, and loses its replica of that range during the watch. No event is
+// lost or repeated.
 func TestWatchServedElsewhere(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 5)
 	c.waitReady()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
-	c.sharded("wanders")
+	c.createSharded("wanders")
 	ctx = withKeyspace(ctx, "wanders")
-	rs, err := c.verb("range", "ls", "--keyspace", "wanders")
+	rs, err := c.rangeCommand("range", "ls", "--keyspace", "wanders")
 	if err != nil || len(rs) != 1 {
 		t.Fatalf("%v, %v", rs, err)
 	}
-	var follows []*follow
+	var follows []*sequenceWatch
 	for _, p := range c.procs {
-		f := &follow{
-			watched: &watched{
+		f := &sequenceWatch{
+			clientWatch: &clientWatch{
 				t,
 				c.client(p.addr).Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithCreatedNotify()),
 			},
@@ -212,10 +213,10 @@ func TestWatchServedElsewhere(t *testing.T) {
 		f.created()
 		follows = append(follows, f)
 	}
-	n, end := putOn(ctx, c.client())
+	n, end := putSequence(ctx, c.client())
 	lost := map[uint64]bool{}
 	for round := 0; round < 4 && len(lost) < len(c.procs); round++ {
-		c.moveOn(rs[0].ID, lost)
+		c.moveReplicas(rs[0].ID, lost)
 	}
 	if len(lost) != len(c.procs) {
 		t.Errorf("only %v have lost a replica", lost)
@@ -229,8 +230,8 @@ func TestWatchServedElsewhere(t *testing.T) {
 	t.Logf("%d events through each of %d nodes", *n, len(follows))
 }
 
-// putOn puts 0, 1, 2, … until it is ended; n is how many then.
-func putOn(ctx context.Context, cl *clientv3.Client) (n *int, end func()) {
+// putSequence puts the values 0, 1, 2, … until end is called. After that, *n is the number of values.
+func putSequence(ctx context.Context, cl *clientv3.Client) (n *int, end func()) {
 	until, cancel := context.WithCancel(ctx)
 	n = new(int)
 	var wg sync.WaitGroup
@@ -239,7 +240,9 @@ func putOn(ctx context.Context, cl *clientv3.Client) (n *int, end func()) {
 		defer tick.Stop()
 		for ; ; *n++ {
 			key := fmt.Sprintf("f/%d/%06d", *n%10, *n)
-			for done := false; !done; { // what failed may have been done: each value has its key, and is put once
+			// A failed put may have taken effect, so each value has a separate key, which is written only if it is
+			// absent.
+			for done := false; !done; {
 				select {
 				case <-tick.C:
 				case <-until.Done():
@@ -257,9 +260,9 @@ func putOn(ctx context.Context, cl *clientv3.Client) (n *int, end func()) {
 	}
 }
 
-// moveOn moves a range's three replicas to where there is none, and to one node that has lost one before if there is
-// one; it notes who loses his.
-func (c *cluster) moveOn(id uint64, lost map[uint64]bool) {
+// moveReplicas moves a range to the nodes that have no replica of it. For the third replica, it prefers a node that has
+// lost a replica before. It adds the nodes that lose their replica to lost.
+func (c *cluster) moveReplicas(id uint64, lost map[uint64]bool) {
 	c.t.Helper()
 	var have, to []uint64
 	c.eventually(30*time.Second, func() error {
@@ -284,7 +287,7 @@ func (c *cluster) moveOn(id uint64, lost map[uint64]bool) {
 			to = append(to, node+1)
 		}
 	}
-	slices.SortStableFunc(have, func(a, b uint64) int { // those that have lost one first
+	slices.SortStableFunc(have, func(a, b uint64) int { // nodes that have already lost a replica come first
 		switch {
 		case lost[a] == lost[b]:
 			return 0

@@ -9,16 +9,16 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// follow checks that a watch of everything under a prefix shows puts of 0, 1, 2, … each once and in order.
-type follow struct {
-	*watched
+// sequenceWatch checks that a watch returns puts of the values 0, 1, 2, …, each once and in order.
+type sequenceWatch struct {
+	*clientWatch
 	next int
 }
 
-func (f *follow) upTo(n int) {
+func (f *sequenceWatch) upTo(n int) {
 	f.t.Helper()
 	for f.next < n {
-		r := f.watched.next()
+		r := f.clientWatch.next()
 		if err := r.Err(); err != nil {
 			f.t.Fatal(err)
 		}
@@ -31,11 +31,10 @@ func (f *follow) upTo(n int) {
 	}
 }
 
-// TestWatchFaults: watches continue, each event once and in order, while the leader is killed and comes again, over
-// split and merge.
+// A watch returns each event once and in order, across splits, merges and a restart of the leader.
 func TestWatchFaults(t *testing.T) {
 	c := startCluster(t, 3)
-	c.sharded("shards")
+	c.createSharded("shards")
 	for _, keyspace := range []string{"default", "shards"} {
 		t.Run(keyspace, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Second)
@@ -44,13 +43,16 @@ func TestWatchFaults(t *testing.T) {
 				ctx = withKeyspace(ctx, keyspace)
 			}
 			cl := c.client()
-			f := &follow{watched: &watched{t, cl.Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())}}
+			f := &sequenceWatch{
+				clientWatch: &clientWatch{t, cl.Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())},
+			}
 			f.created()
 			n := 0
 			put := func(many int) {
 				t.Helper()
 				for range many {
-					// what failed may have been done: each value has its key, and is put once
+					// A failed put may have taken effect, so each value has a separate key, which is written only if it
+					// is absent.
 					eventually(t, 20*time.Second, func() error {
 						key := fmt.Sprintf("f/%d/%06d", n%10, n)
 						_, err := cl.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
@@ -63,9 +65,9 @@ func TestWatchFaults(t *testing.T) {
 			}
 			put(50)
 			if keyspace != "default" {
-				c.cutAt(keyspace, "f/3")
+				c.splitAt(keyspace, "f/3")
 				put(50)
-				c.cutAt(keyspace, "f/7")
+				c.splitAt(keyspace, "f/7")
 				put(50)
 			}
 			p := c.leader()
@@ -76,14 +78,16 @@ func TestWatchFaults(t *testing.T) {
 			if keyspace != "default" {
 				for range 2 {
 					c.eventually(30*time.Second, func() error {
-						_, err := c.verb("range", "merge", "--keyspace", keyspace, "--key", "f/0")
+						_, err := c.rangeCommand("range", "merge", "--keyspace", keyspace, "--key", "f/0")
 						return err
 					})
 					put(50)
 				}
 			}
-			// And once more from the beginning, by whoever has it.
-			again := &follow{watched: &watched{t, cl.Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithRev(1))}}
+			// A new watch from revision 1 returns the same events.
+			again := &sequenceWatch{
+				clientWatch: &clientWatch{t, cl.Watch(ctx, "f/", clientv3.WithPrefix(), clientv3.WithRev(1))},
+			}
 			again.upTo(n)
 		})
 	}

@@ -19,12 +19,12 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// What clients see of a watch's stream that no library shows: requests that make no sense, pieces, a reader that does
-// not read, and JSON over HTTP. What etcd answers is taken from its server/etcdserver/api/v3rpc/watch.go and
-// server/storage/mvcc/watcher.go, of 3.6 and 3.7.
+// This file tests the parts of the watch protocol that client libraries hide: invalid requests, fragments, slow
+// readers, and JSON over HTTP. The expected responses follow server/etcdserver/api/v3rpc/watch.go and
+// server/storage/mvcc/watcher.go of etcd 3.6 and 3.7.
 
-// rawWatch is a stream of watches without anybody between. What is not asked for by next stays in the network and in
-// the node.
+// rawWatch is a watch stream without a client library. Responses stay in the network and in the node until next reads
+// them.
 type rawWatch struct {
 	t      *testing.T
 	stream pb.Watch_WatchClient
@@ -54,7 +54,7 @@ func openRaw(t *testing.T, ctx context.Context, conn *grpc.ClientConn) *rawWatch
 	return &rawWatch{t, stream}
 }
 
-func (w *rawWatch) ask(r *pb.WatchRequest) {
+func (w *rawWatch) send(r *pb.WatchRequest) {
 	w.t.Helper()
 	if err := w.stream.Send(r); err != nil {
 		w.t.Fatal(err)
@@ -63,19 +63,21 @@ func (w *rawWatch) ask(r *pb.WatchRequest) {
 
 func (w *rawWatch) create(r *pb.WatchCreateRequest) {
 	w.t.Helper()
-	w.ask(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}})
+	w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}})
 }
 
 func (w *rawWatch) cancel(id int64) {
 	w.t.Helper()
-	w.ask(&pb.WatchRequest{
+	w.send(&pb.WatchRequest{
 		RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
 	})
 }
 
 func (w *rawWatch) progress() {
 	w.t.Helper()
-	w.ask(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
+	w.send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+	})
 }
 
 func (w *rawWatch) next() *pb.WatchResponse {
@@ -92,9 +94,9 @@ func (w *rawWatch) wantNext(what, want string) {
 	w.t.Helper()
 	r := w.next()
 	got := fmt.Sprintf("w%d at %d", r.WatchId, r.Header.GetRevision())
-	for _, is := range []struct {
-		it   bool
-		says string
+	for _, flag := range []struct {
+		isSet bool
+		text  string
 	}{
 		{r.Created, " created"},
 		{r.Canceled, " canceled"},
@@ -102,8 +104,8 @@ func (w *rawWatch) wantNext(what, want string) {
 		{r.CompactRevision != 0, fmt.Sprintf(" compacted %d", r.CompactRevision)},
 		{r.CancelReason != "", ": " + r.CancelReason},
 	} {
-		if is.it {
-			got += is.says
+		if flag.isSet {
+			got += flag.text
 		}
 	}
 	for _, e := range r.Events {
@@ -114,29 +116,33 @@ func (w *rawWatch) wantNext(what, want string) {
 	}
 }
 
-// TestWatchStreams: one node, and streams of watches as they are on the wire.
+// TestWatchStreams checks the watch protocol on the wire, against a single node.
 func TestWatchStreams(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
 	c.waitReady()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
-	x := &streams{session: session{T: t, ctx: ctx, cl: c.client()}, conn: dialRaw(t, c.procs[0].addr), p: c.procs[0]}
+	x := &streams{
+		session: session{T: t, ctx: ctx, client: c.client()},
+		conn:    dialRaw(t, c.procs[0].addr),
+		node:    c.procs[0],
+	}
 	for _, part := range []struct {
 		name string
 		run  func(*streams)
 	}{
-		{"nonsense", (*streams).nonsense},
+		{"nonsense", (*streams).invalidRequests},
 		{"past and future", (*streams).pastAndFuture},
-		{"pieces", (*streams).pieces},
+		{"pieces", (*streams).fragments},
 		{"slow reader", (*streams).slowReader},
 		{"pages", (*streams).pages},
 		{"gateway", (*streams).gateway},
 	} {
 		t.Run(part.name, func(t *testing.T) {
-			of := *x
-			of.session.T = t
-			part.run(&of)
+			subtest := *x
+			subtest.session.T = t
+			part.run(&subtest)
 		})
 	}
 }
@@ -144,16 +150,16 @@ func TestWatchStreams(t *testing.T) {
 type streams struct {
 	session
 	conn *grpc.ClientConn
-	p    *proc
+	node *proc
 }
 
 func (s *streams) open() *rawWatch { return openRaw(s.T, s.ctx, s.conn) }
 
-// nonsense: what cannot be is answered as etcd answers it, in the order of the requests, and the stream continues.
-func (s *streams) nonsense() {
+// invalidRequests checks that invalid requests get etcd's responses, in order, and do not end the stream.
+func (s *streams) invalidRequests() {
 	at := s.put("k", "1").Header.Revision
 	w := s.open()
-	w.progress() // of no watches: no answer
+	w.progress() // gets no response, because there is no watch yet
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), WatchId: 7})
 	w.create(&pb.WatchCreateRequest{Key: []byte("other"), WatchId: 7})
 	w.create(&pb.WatchCreateRequest{Key: []byte("z"), RangeEnd: []byte("a")})
@@ -169,8 +175,8 @@ func (s *streams) nonsense() {
 	} {
 		w.wantNext("in turn", fmt.Sprintf(want, at))
 	}
-	w.ask(&pb.WatchRequest{}) // of nothing: no answer
-	w.cancel(99)              // of no watch: no answer
+	w.send(&pb.WatchRequest{}) // an empty request gets no response
+	w.cancel(99)               // nor does the cancellation of an unknown watch
 	w.cancel(7)
 	w.cancel(7)
 	w.progress()
@@ -184,18 +190,19 @@ func (s *streams) nonsense() {
 		w.wantNext("in turn", fmt.Sprintf(want, at))
 	}
 	at = s.put("k", "2").Header.Revision
-	for range 4 { // of each that is left, in any order
+	for range 4 { // one event for each remaining watch, in any order
 		if r := w.next(); len(r.Events) != 1 || r.Header.Revision != at {
 			s.Errorf("%v", r)
 		}
 	}
 }
 
-// pastAndFuture: a watch below the compaction mark is created, and canceled with the mark; one of the future waits.
+// pastAndFuture checks that a watch of a compacted revision is created, and then canceled with the compaction revision.
+// A watch of a future revision waits.
 func (s *streams) pastAndFuture() {
 	first := s.put("k", "1").Header.Revision
 	mark := s.put("k", "2").Header.Revision
-	if _, err := s.cl.Compact(s.ctx, mark); err != nil {
+	if _, err := s.client.Compact(s.ctx, mark); err != nil {
 		s.Fatal(err)
 	}
 	w := s.open()
@@ -215,13 +222,13 @@ func (s *streams) pastAndFuture() {
 	w.wantNext("of the future", fmt.Sprintf("w2 at %d k@%d", mark+3, mark+3))
 }
 
-// pieces: a revision that is larger than a request may be is sent in pieces to those that take them, all but the last
-// of which say that there is more; and etcd's client puts them together.
-func (s *streams) pieces() {
+// fragments checks that a large revision is sent in fragments to the watches that accept them. All responses but the
+// last have Fragment set, and etcd's client reassembles them.
+func (s *streams) fragments() {
 	const keys, size = 20, 60 << 10
-	joined := &watched{
+	joined := &clientWatch{
 		s.T,
-		s.cl.Watch(s.ctx, "big/", clientv3.WithPrefix(), clientv3.WithFragment(),
+		s.client.Watch(s.ctx, "big/", clientv3.WithPrefix(), clientv3.WithFragment(),
 			clientv3.WithPrevKV(), clientv3.WithCreatedNotify()),
 	}
 	joined.created()
@@ -244,7 +251,7 @@ func (s *streams) pieces() {
 		for i := range keys {
 			ops = append(ops, clientv3.OpPut(fmt.Sprintf("big/%02d", i), strings.Repeat(fmt.Sprint(round), size)))
 		}
-		done, err := s.cl.Txn(s.ctx).Then(ops...).Commit()
+		done, err := s.client.Txn(s.ctx).Then(ops...).Commit()
 		if err != nil {
 			s.Fatal(err)
 		}
@@ -295,22 +302,22 @@ func (s *streams) pieces() {
 	}
 }
 
-// pages: etcd's client has one buffer for the fragments of a stream. Two of its watches both get a revision that the
-// node reads in several pages.
+// pages checks that two watches on one stream both get a revision that the node reads in several pages. Their fragments
+// must not interleave, because etcd's client has only one buffer per stream.
 func (s *streams) pages() {
 	const keys, size = 10, 1 << 20
 	for i := range keys {
 		s.put(fmt.Sprintf("pages/%d", i), strings.Repeat("x", size))
 	}
-	deleted, err := s.cl.Delete(s.ctx, "pages/", clientv3.WithPrefix())
+	deleted, err := s.client.Delete(s.ctx, "pages/", clientv3.WithPrefix())
 	if err != nil {
 		s.Fatal(err)
 	}
-	var watches []*watched
+	var watches []*clientWatch
 	for range 2 {
-		ch := s.cl.Watch(s.ctx, "pages/", clientv3.WithPrefix(), clientv3.WithFragment(),
+		ch := s.client.Watch(s.ctx, "pages/", clientv3.WithPrefix(), clientv3.WithFragment(),
 			clientv3.WithPrevKV(), clientv3.WithRev(deleted.Header.Revision))
-		watches = append(watches, &watched{s.T, ch})
+		watches = append(watches, &clientWatch{s.T, ch})
 	}
 	for i, w := range watches {
 		if r := w.next(); len(r.Events) != keys {
@@ -319,11 +326,11 @@ func (s *streams) pages() {
 	}
 }
 
-// slowReader: who does not read costs the node what one queue holds, and nobody else anything; once it reads it gets
-// everything.
+// slowReader checks that a client that does not read costs the node only one full queue, and delays no other client.
+// Once it reads, it gets all events.
 func (s *streams) slowReader() {
 	const n, size = 80, 256 << 10
-	slow, quick := openRaw(s.T, s.ctx, dialRaw(s.T, s.p.addr)), s.open()
+	slow, quick := openRaw(s.T, s.ctx, dialRaw(s.T, s.node.addr)), s.open()
 	for _, w := range []*rawWatch{slow, quick} {
 		w.create(&pb.WatchCreateRequest{Key: []byte("slow/"), RangeEnd: []byte("slow0")})
 		if r := w.next(); !r.Created {
@@ -340,19 +347,19 @@ func (s *streams) slowReader() {
 			got++
 		}
 	}
-	before := metrics(s.T, s.p)
+	before := metrics(s.T, s.node)
 	value := strings.Repeat("x", size)
 	for i := range n {
 		s.put(fmt.Sprintf("slow/%03d", i), value)
-		for got <= i { // before anything more is written
+		for got <= i { // the quick reader gets each event before the next write
 			read(quick)
 		}
 	}
-	m := metrics(s.T, s.p)
+	m := metrics(s.T, s.node)
 	if m["cairn_watch_streams_behind"] != 1 {
 		s.Errorf("%v streams are behind, and one does not read", m["cairn_watch_streams_behind"])
 	}
-	// The events that the node has for it: its queue is full, and beside it one response may wait.
+	// For the slow reader, the node may hold a full queue and the responses in transit.
 	const most = (watchhub.WatchStreamBytes + 2*watchhub.WatchResponseBytes) / size
 	if has := m["cairn_watch_events_total"] - before["cairn_watch_events_total"] - n; has < 1 || has > most {
 		s.Errorf("the node holds %v events of %d bytes for who does not read, at most %d should be", has, size, most)
@@ -361,7 +368,7 @@ func (s *streams) slowReader() {
 		read(slow)
 	}
 	eventually(s.T, 10*time.Second, func() error {
-		if behind := metrics(s.T, s.p)["cairn_watch_streams_behind"]; behind != 0 {
+		if behind := metrics(s.T, s.node)["cairn_watch_streams_behind"]; behind != 0 {
 			return fmt.Errorf("all is read, and %v streams are behind", behind)
 		}
 		return nil
@@ -370,8 +377,8 @@ func (s *streams) slowReader() {
 	read(slow)
 }
 
-// gateway: a watch by plain HTTP is a line of JSON for each response, each wrapped in a result, as etcd's gateway
-// serves it.
+// gateway checks that a watch over HTTP returns one line of JSON per response, wrapped in "result", as etcd's gateway
+// does.
 func (s *streams) gateway() {
 	foo := `"key":"` + b64("foo") + `"`
 	first := s.put("foo", "bar").Header.Revision
@@ -386,7 +393,7 @@ func (s *streams) gateway() {
 	lines(fmt.Sprintf(
 		`{"result":{%s,"events":[{"kv":{"key":"Zm9v","create_revision":"%d","mod_revision":"%d","version":"2","value":"YmF6"},"prev_kv":%s}]}}`,
 		header(second), first, second, was))
-	if _, err := s.cl.Delete(s.ctx, "foo"); err != nil {
+	if _, err := s.client.Delete(s.ctx, "foo"); err != nil {
 		s.Fatal(err)
 	}
 	third := second + 1
@@ -399,7 +406,7 @@ func (s *streams) gateway() {
 	lines(`{"result":{` + header(third) + `,"watch_id":"5","canceled":true}}`)
 	lines(`{"result":{` + header(third) +
 		`,"watch_id":"-1","created":true,"canceled":true,"cancel_reason":"mvcc: watcher range is empty"}}`)
-	if _, err := s.cl.Compact(s.ctx, third); err != nil {
+	if _, err := s.client.Compact(s.ctx, third); err != nil {
 		s.Fatal(err)
 	}
 	lines = s.post(`{"create_request":{` + foo + fmt.Sprintf(`,"start_revision":"%d"}}`, second))
@@ -407,10 +414,10 @@ func (s *streams) gateway() {
 	lines(`{"result":{` + header(third) + fmt.Sprintf(`,"canceled":true,"compact_revision":"%d"}}`, third))
 }
 
-// post begins a watch, and returns what compares the next line.
+// post starts a watch over HTTP, and returns a function that checks the next line.
 func (s *streams) post(body string) (line func(want string)) {
 	req, err := http.NewRequestWithContext(s.ctx, http.MethodPost,
-		"http://"+s.p.addr+"/v3/watch", strings.NewReader(body))
+		"http://"+s.node.addr+"/v3/watch", strings.NewReader(body))
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -433,7 +440,7 @@ func (s *streams) post(body string) (line func(want string)) {
 		if err := json.Compact(&compact, raw); err != nil {
 			s.Fatal(err)
 		}
-		if got := whoever.ReplaceAllString(compact.String(), `"$1":"N"`); got != want {
+		if got := varyingFields.ReplaceAllString(compact.String(), `"$1":"N"`); got != want {
 			s.Errorf("%s:\n%s, want\n%s", body, got, want)
 		}
 	}
