@@ -45,9 +45,11 @@ import (
 )
 
 const (
-	// maxNodes limits the nodes, which share one machine; each has a store and one loop per core.
+	// maxNodes limits the size of a cluster. All nodes share one machine, and each runs a store and one Raft loop per
+	// core.
 	maxNodes = 9
-	// stepTimeout is the timeout of each step: many times the duration on a loaded machine with two cores.
+	// stepTimeout limits each step, such as starting or stopping a node. It is many times what a step takes on a loaded
+	// machine with two cores.
 	stepTimeout = time.Minute
 	// logBytes is the amount of log kept for each node.
 	logBytes = 16 << 10
@@ -103,8 +105,10 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 		t.Fatal(err)
 	}
 	c := &Cluster{t: t}
-	dir := t.TempDir()   // cleanups run in reverse order, and the nodes must stop before it is removed
-	t.Cleanup(c.stopAll) // before they start, so that a failure below releases everything
+	// Cleanups run in reverse order. Create the directory first, so that it is removed after the nodes have stopped.
+	dir := t.TempDir()
+	// Register the cleanup before any node starts, so that it also runs if a start fails.
+	t.Cleanup(c.stopAll)
 	c.configure(&cfg, dir)
 	for _, m := range c.nodes {
 		if err := m.start(); err != nil {
@@ -139,19 +143,19 @@ func (c *Cluster) configure(cfg *Config, dir string) {
 		if err != nil {
 			c.t.Fatalf("cairntest: listen for node %d: %v", i, err)
 		}
-		m := &member{i: i, listener: l, addr: l.Addr().String(), log: &tail{limit: logBytes}}
+		m := &member{index: i, listener: l, addr: l.Addr().String(), log: &tail{limit: logBytes}}
 		c.nodes = append(c.nodes, m)
 		addrs = append(addrs, m.addr)
 	}
 	for _, m := range c.nodes {
 		m.cfg = node.Config{
-			Name:        fmt.Sprint("db", m.i+1),
+			Name:        fmt.Sprint("db", m.index+1),
 			Version:     base.Release,
 			Logger:      slog.New(slog.NewTextHandler(m.log, &slog.HandlerOptions{Level: cfg.Log})),
 			StopTimeout: stepTimeout,
 			Security:    security,
 		}
-		m.cfg.StoreDir = fmt.Sprintf("%s/node%d", dir, m.i)
+		m.cfg.StoreDir = fmt.Sprintf("%s/node%d", dir, m.index)
 		m.cfg.Listen, m.cfg.Advertise = m.addr, m.addr
 		m.cfg.Join, m.cfg.BootstrapExpect = addrs, cfg.Nodes
 	}
@@ -166,7 +170,7 @@ func (c *Cluster) stopAll() {
 	for _, m := range c.nodes {
 		all.Go(func() {
 			if err := m.stop(false); err != nil {
-				c.t.Errorf("cairntest: stop node %d: %v", m.i, err)
+				c.t.Errorf("cairntest: stop node %d: %v", m.index, err)
 			}
 		})
 	}
@@ -175,7 +179,7 @@ func (c *Cluster) stopAll() {
 		return
 	}
 	for _, m := range c.nodes {
-		c.t.Logf("end of the log of node %d (%s):\n%s", m.i, m.addr, m.log)
+		c.t.Logf("end of the log of node %d (%s):\n%s", m.index, m.addr, m.log)
 	}
 }
 
@@ -253,17 +257,18 @@ func (c *Cluster) Leader(keyspace, key string) (leader int) {
 	return leader
 }
 
-// await calls f periodically until it succeeds. No event covers the state of several nodes.
+// await polls f until it succeeds or ctx ends. It has to poll, because no event reports a condition that spans several
+// nodes.
 func await(ctx context.Context, f func(context.Context) error) error {
-	again := time.NewTicker(20 * time.Millisecond)
-	defer again.Stop()
+	ticker := time.NewTicker(20 * time.Millisecond)
+	defer ticker.Stop()
 	for {
 		err := f(ctx)
 		if err == nil {
 			return nil
 		}
 		select {
-		case <-again.C:
+		case <-ticker.C:
 		case <-ctx.Done():
 			return errors.Join(err, ctx.Err())
 		}

@@ -14,15 +14,15 @@ import (
 
 // member is one node of a cluster, with its configuration.
 type member struct {
-	i    int
-	addr string
-	cfg  node.Config
-	log  *tail
+	index int
+	addr  string
+	cfg   node.Config
+	log   *tail
 
-	listener net.Listener // until a node takes it over
+	listener net.Listener // nil once a node has taken ownership of it
 	node     *node.Node   // nil while stopped
 
-	credentials credentials.TransportCredentials // of its latest start
+	credentials credentials.TransportCredentials // from the node's latest start
 }
 
 // start starts the node, without waiting until it is ready.
@@ -54,9 +54,9 @@ func (m *member) ready(ctx context.Context) error {
 	case <-m.node.Ready():
 		return nil
 	case err := <-m.node.Fatal():
-		return fmt.Errorf("cairntest: node %d: %w", m.i, err)
+		return fmt.Errorf("cairntest: node %d: %w", m.index, err)
 	case <-ctx.Done():
-		return fmt.Errorf("cairntest: wait until node %d is ready: %w", m.i, ctx.Err())
+		return fmt.Errorf("cairntest: wait until node %d is ready: %w", m.index, ctx.Err())
 	}
 }
 

@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// credentials returns those of the first node. They stay valid while it is stopped, but not after its removal.
+// credentials returns the credentials of the first node. They stay valid while that node is stopped, but not after it
+// is removed from the cluster.
 func (c *Cluster) credentials() credentials.TransportCredentials { return c.nodes[0].credentials }
 
 // Admin returns a connection to the admin socket of node i (from 0) of a secure cluster. It is closed when the test

@@ -78,7 +78,7 @@ func (c *Cluster) findLeader(ctx context.Context, keyspace, key string) (int, er
 		}
 		for _, m := range c.nodes {
 			if m.addr == addrs[r.LeaderNode] && m.node != nil {
-				return m.i, nil
+				return m.index, nil
 			}
 		}
 		return 0, fmt.Errorf("range r%d: leader n%d (%s) is not a running node",

@@ -18,7 +18,7 @@ import (
 // KeyspaceInfo describes a keyspace or a shard group.
 type KeyspaceInfo struct {
 	Name string
-	ID   uint64 // differs if it is created again under the same name
+	ID   uint64 // changes if the keyspace is dropped and created again under the same name
 }
 
 // ShardGroupOptions configures a new shard group. Only Shards is required. For placement constraints, use cairn
@@ -32,8 +32,8 @@ type ShardGroupOptions struct {
 	DatabaseElects bool
 }
 
-// CreateKeyspace creates a keyspace, and returns when it is usable. A single keyspace always has one range, with
-// revisions as in etcd.
+// CreateKeyspace creates a keyspace, and returns when it is usable. If single is set, the keyspace never splits into
+// several ranges, and its revisions count 1, 2, 3, … as in etcd.
 func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (KeyspaceInfo, error) {
 	return c.create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, Single: single})
 }
@@ -41,9 +41,9 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (
 // CreateShardGroup creates the shards of a database, and returns when they exist. If the group exists, the error has
 // the gRPC code AlreadyExists.
 //
-// Each shard starts with all its copies, so the cluster needs as many nodes with storage for the group, and a majority
-// of them must be running. The call waits for nodes that are just joining, and is otherwise refused. For a database on
-// a single node, set Replicas to 1.
+// Each shard starts with all its copies, so the cluster needs one node with storage for the group per copy, and a
+// majority of these nodes must be running. The call waits for nodes that are just joining, and is otherwise refused.
+// For a database on a single node, set Replicas to 1.
 func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroupOptions) (KeyspaceInfo, error) {
 	req := &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: o.Shards}}
 	if o.Replicas != 0 {
@@ -60,11 +60,11 @@ func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroup
 
 func (c *Client) create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (KeyspaceInfo, error) {
 	var resp *clusterpb.CreateKeyspaceResponse
-	err := c.callAnyNode(ctx,
-		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-			resp, err = s.CreateKeyspace(ctx, req, opts...)
-			return err
-		})
+	invoke := func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+		resp, err = s.CreateKeyspace(ctx, req, opts...)
+		return err
+	}
+	err := c.callAnyNode(ctx, writes, invoke)
 	return KeyspaceInfo{Name: resp.GetKeyspace().GetName(), ID: resp.GetKeyspace().GetKeyspaceId()}, err
 }
 
@@ -77,33 +77,33 @@ func (c *Client) DropKeyspace(ctx context.Context, name string) (ranges uint64, 
 // refuses a group that has recently served clients.
 func (c *Client) DropShardGroup(ctx context.Context, name string, force bool) (shards uint64, err error) {
 	var resp *clusterpb.DropKeyspaceResponse
-	err = c.callAnyNode(ctx,
-		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-			resp, err = s.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: name, Force: force}, opts...)
-			return err
-		})
+	invoke := func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+		resp, err = s.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: name, Force: force}, opts...)
+		return err
+	}
+	err = c.callAnyNode(ctx, writes, invoke)
 	return resp.GetRanges(), err
 }
 
 // SplitRange splits the range that contains key. The right part starts at key.
 func (c *Client) SplitRange(ctx context.Context, keyspace, key string) (left, right Span, err error) {
 	var resp *clusterpb.SplitRangeResponse
-	err = c.callAnyNode(ctx,
-		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-			resp, err = s.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
-			return err
-		})
+	invoke := func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+		resp, err = s.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
+		return err
+	}
+	err = c.callAnyNode(ctx, writes, invoke)
 	return spanOf(resp.GetLeft()), spanOf(resp.GetRight()), err
 }
 
 // MergeRange merges the range that contains key with its right neighbour.
 func (c *Client) MergeRange(ctx context.Context, keyspace, key string) (merged Span, err error) {
 	var resp *clusterpb.MergeRangeResponse
-	err = c.callAnyNode(ctx,
-		writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-			resp, err = s.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
-			return err
-		})
+	invoke := func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
+		resp, err = s.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
+		return err
+	}
+	err = c.callAnyNode(ctx, writes, invoke)
 	return spanOf(resp.GetMerged()), err
 }
 
@@ -117,16 +117,16 @@ func (c *Client) callAnyNode(
 ) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
-	return c.retry(ctx, func(t *tries) error {
-		n, err := c.pickConn(ctx, location{}, t.last)
+	return c.retry(ctx, func(t *retryState) error {
+		n, err := c.pickConn(ctx, location{}, t.lastAddr)
 		if err != nil {
 			return err
 		}
 		defer c.conns.release(n)
-		t.last = n.addr
+		t.lastAddr = n.addr
 		var from peer.Peer
 		err = f(metadata.AppendToOutgoingContext(ctx, base.RouteHeader, location{}.hint()),
-			clusterpb.NewClusterClient(n.cc), grpc.Peer(&from))
+			clusterpb.NewClusterClient(n.grpcConn), grpc.Peer(&from))
 		if err == nil {
 			return nil
 		}

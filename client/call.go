@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// call is a request, which is sent once or more, depending on its effect.
+// call is a request to one range. Its effect decides whether it may be sent again after a failure.
 type call struct {
 	keyspace string
 	key      []byte // the request's first key, which determines the range
@@ -35,7 +35,7 @@ type call struct {
 func (c *Client) do(ctx context.Context, r *call) error {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
-	return c.retry(ctx, func(t *tries) error { return c.attempt(ctx, r, t) })
+	return c.retry(ctx, func(t *retryState) error { return c.attempt(ctx, r, t) })
 }
 
 // withDeadline limits ctx to Config.RequestTimeout if it has no deadline.
@@ -46,18 +46,18 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 	return context.WithTimeout(ctx, c.cfg.RequestTimeout)
 }
 
-// tries is the retry state of a request.
-type tries struct {
-	n    int
-	last string // address of the node tried last
+// retryState is what a request remembers between its attempts.
+type retryState struct {
+	failures int
+	lastAddr string // address of the node tried last
 }
 
 // retry calls try until it succeeds, fails permanently, or ctx ends.
-func (c *Client) retry(ctx context.Context, try func(*tries) error) error {
+func (c *Client) retry(ctx context.Context, try func(*retryState) error) error {
 	var (
 		retry route.Retry
 		next  route.Try
-		t     tries
+		t     retryState
 	)
 	for {
 		err := try(&t)
@@ -71,7 +71,7 @@ func (c *Client) retry(ctx context.Context, try func(*tries) error) error {
 		if ctx.Err() != nil {
 			return timeoutError(ctx, err)
 		}
-		t.n++
+		t.failures++
 		c.stats.retried.Add(1)
 	}
 }
@@ -97,28 +97,27 @@ func timeoutError(ctx context.Context, err error) error {
 }
 
 // attempt sends the request once.
-func (c *Client) attempt(ctx context.Context, r *call, t *tries) error {
+func (c *Client) attempt(ctx context.Context, r *call, t *retryState) error {
 	loc := c.routes.find(r.keyspace, r.key)
-	n, err := c.pickConn(ctx, loc, t.last)
+	n, err := c.pickConn(ctx, loc, t.lastAddr)
 	if err != nil {
 		return err
 	}
 	defer c.conns.release(n)
-	t.last = n.addr
+	t.lastAddr = n.addr
 	if r.effect == reads {
 		// A stalled node delays a read only this long. The limit grows with each attempt, so that slow reads can
 		// complete.
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, firstReadTimeout<<min(t.n, readDoublings))
+		ctx, cancel = context.WithTimeout(ctx, firstReadTimeout<<min(t.failures, readDoublings))
 		defer cancel()
 	}
 	var (
 		trailer metadata.MD
 		from    peer.Peer // set once the request has a stream on a connection, and may take effect
 	)
-	err = r.invoke(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, r.keyspace, base.RouteHeader, loc.hint()),
-		n.cc,
-		grpc.Trailer(&trailer), grpc.Peer(&from))
+	ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, r.keyspace, base.RouteHeader, loc.hint())
+	err = r.invoke(ctx, n.grpcConn, grpc.Trailer(&trailer), grpc.Peer(&from))
 	reported := c.learn(r.keyspace, loc, trailer)
 	if from.Addr != nil {
 		c.stats.sent.Add(1)
@@ -134,7 +133,7 @@ func (c *Client) attempt(ctx context.Context, r *call, t *tries) error {
 	return err
 }
 
-// learn updates the route cache from the trailer of a response.
+// learn updates the route cache from the trailer of a response. It returns the route in the trailer, or nil.
 func (c *Client) learn(keyspace string, assumed location, trailer metadata.MD) *clusterpb.Route {
 	raw := trailer.Get(base.RouteTrailer)
 	if len(raw) == 0 {
@@ -154,7 +153,7 @@ func (c *Client) invalidate(keyspace string, loc location, n *conn, err error) {
 		unavailable *Unavailable
 		ambiguous   *Ambiguous
 		several     *base.SeveralRanges
-		none        *NoKeyspace
+		noKeyspace  *NoKeyspace
 	)
 	switch {
 	case errors.As(err, &unavailable), errors.As(err, &ambiguous):
@@ -164,15 +163,16 @@ func (c *Client) invalidate(keyspace string, loc location, n *conn, err error) {
 		c.routes.markSuspect(loc.Range)
 	case errors.As(err, &several):
 		c.routes.put(several.Descriptors)
-	case errors.As(err, &none):
+	case errors.As(err, &noKeyspace):
 		c.routes.forgetName(keyspace)
 	}
 }
 
 // pickConn returns a usable connection: to the leader if it is known and reachable, else to another replica of the
-// range, else to any node.
-func (c *Client) pickConn(ctx context.Context, loc location, last string) (*conn, error) {
-	if loc.Addr != "" && loc.Addr != last {
+// range, else to any node. It avoids lastAddr, the node of the previous attempt. The caller must release the
+// connection.
+func (c *Client) pickConn(ctx context.Context, loc location, lastAddr string) (*conn, error) {
+	if loc.Addr != "" && loc.Addr != lastAddr {
 		n, err := c.conns.acquire(loc.Addr)
 		if err != nil {
 			return nil, err
@@ -183,14 +183,15 @@ func (c *Client) pickConn(ctx context.Context, loc location, last string) (*conn
 		c.conns.release(n)
 		c.routes.forgetLeader(loc)
 	}
-	addrs := c.candidates(loc, last)
-	for _, patient := range []bool{false, true} {
+	addrs := c.candidates(loc, lastAddr)
+	// The first pass takes only a connection that is ready. The second pass waits for each connection in turn.
+	for _, mayWait := range []bool{false, true} {
 		for _, a := range addrs {
 			n, err := c.conns.acquire(a)
 			if err != nil {
 				return nil, err
 			}
-			if n.up() || patient && c.reach(ctx, n) {
+			if n.up() || mayWait && c.reach(ctx, n) {
 				return n, nil
 			}
 			c.conns.release(n)
@@ -204,25 +205,26 @@ func (c *Client) pickConn(ctx context.Context, loc location, last string) (*conn
 	}
 }
 
-// whyUnreachable returns why the last attempt to connect to a node failed, after a colon, or "". gRPC reveals that only
-// in the error of a call.
+// whyUnreachable returns a suffix for an error message, with the reason why the last attempt to connect to addr failed.
+// It returns "" if the reason is unknown. gRPC reveals the reason only in the error of a call, so whyUnreachable sends
+// a health check.
 func (c *Client) whyUnreachable(ctx context.Context, addr string) string {
 	n, err := c.conns.acquire(addr)
 	if err != nil {
 		return ""
 	}
 	defer c.conns.release(n)
-	if n.cc.GetState() != connectivity.TransientFailure {
+	if n.grpcConn.GetState() != connectivity.TransientFailure {
 		return ""
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.DialTimeout)
 	defer cancel()
-	_, err = healthpb.NewHealthClient(n.cc).Check(ctx, &healthpb.HealthCheckRequest{})
+	_, err = healthpb.NewHealthClient(n.grpcConn).Check(ctx, &healthpb.HealthCheckRequest{})
 	if status.Code(err) != codes.Unavailable {
 		return ""
 	}
 	why := fmt.Sprintf(": %s: %s", addr, status.Convert(err).Message())
-	// The node accepted the connection, and closed it.
+	// A secure node accepts a plain connection and then closes it, so the failure comes after dialing.
 	if c.cfg.Credentials.Info().SecurityProtocol == "insecure" && !strings.Contains(why, "while dialing") {
 		why += ": if the cluster is secure, set Config.Credentials"
 	}
@@ -238,8 +240,8 @@ func (c *Client) reach(ctx context.Context, n *conn) bool {
 
 // candidates returns the addresses to try if the leader is unknown or unreachable: the range's other replicas, starting
 // after the one that failed last; the endpoints in turn; some other nodes; and finally the node that failed last.
-func (c *Client) candidates(loc location, last string) (out []string) {
-	seen := map[string]bool{last: true}
+func (c *Client) candidates(loc location, lastAddr string) (out []string) {
+	seen := map[string]bool{lastAddr: true}
 	add := func(addrs ...string) {
 		for _, a := range addrs {
 			if a != "" && !seen[a] {
@@ -250,17 +252,17 @@ func (c *Client) candidates(loc location, last string) (out []string) {
 	}
 	if loc.Range != nil {
 		addrs := c.routes.replicas(loc.Range)
-		behind := slices.Index(addrs, last) + 1
-		add(addrs[behind:]...)
-		add(addrs[:behind]...)
+		afterLast := slices.Index(addrs, lastAddr) + 1
+		add(addrs[afterLast:]...)
+		add(addrs[:afterLast]...)
 	}
 	e := c.cfg.Endpoints
 	first := int(c.nextEndpoint.Add(1) % uint64(len(e)))
 	add(e[first:]...)
 	add(e[:first]...)
 	add(c.routes.anyNodes(maxFallbacks)...)
-	if last != "" {
-		out = append(out, last)
+	if lastAddr != "" {
+		out = append(out, lastAddr)
 	}
 	return out
 }

@@ -29,7 +29,7 @@ func New(cfg Config) (*Client, error) {
 	}
 	c := &Client{cfg: cfg, routes: newRoutes(cfg.CachedRanges), keepers: make(map[string]*keeper)}
 	c.conns = newConns(&c.cfg)
-	c.watches = &watches{c: c, shared: make(map[streamKey]*watchStream)}
+	c.watches = &watches{client: c, shared: make(map[streamKey]*watchStream)}
 	c.KV = c.Keyspace(cfg.Keyspace)
 	return c, nil
 }
@@ -41,7 +41,7 @@ func (c *Client) Close() error {
 }
 
 // Keyspace returns the KV of a keyspace. It sends no request, so the keyspace need not exist yet.
-func (c *Client) Keyspace(name string) KV { return KV{c: c, keyspace: name} }
+func (c *Client) Keyspace(name string) KV { return KV{client: c, keyspace: name} }
 
 type counters struct{ sent, direct, retried, ambiguous atomic.Uint64 }
 

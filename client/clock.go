@@ -3,7 +3,7 @@ package client
 import "time"
 
 // instant is a point in time, with a monotonic and a wall clock reading.
-type instant struct{ t time.Time }
+type instant struct{ time time.Time }
 
 func now() instant { return instant{time.Now()} }
 
@@ -11,7 +11,7 @@ func now() instant { return instant{time.Now()} }
 // clock may stop while the machine sleeps, and the wall clock may be set back.
 func since(i instant) time.Duration {
 	n := time.Now()
-	return max(n.Sub(i.t), n.Round(0).Sub(i.t.Round(0)))
+	return max(n.Sub(i.time), n.Round(0).Sub(i.time.Round(0)))
 }
 
 // after returns a channel that receives once after d, and a function that stops the timer.

@@ -27,12 +27,12 @@ type conns struct {
 
 // conn is a connection to one node.
 type conn struct {
-	addr string
-	cc   *grpc.ClientConn
+	addr     string
+	grpcConn *grpc.ClientConn
 
-	used uint64      // conns.clock at the last use
-	busy int         // number of pending requests
-	down atomic.Bool // the last attempt to connect failed: try other nodes first
+	lastUse  uint64      // conns.clock at the last use
+	inFlight int         // number of pending requests
+	down     atomic.Bool // the last attempt to connect failed: try other nodes first
 }
 
 func newConns(cfg *Config) *conns { return &conns{cfg: cfg, byAddr: make(map[string]*conn)} }
@@ -53,18 +53,18 @@ func (c *conns) acquire(addr string) (*conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		n = &conn{addr: addr, cc: cc}
+		n = &conn{addr: addr, grpcConn: cc}
 		c.byAddr[addr] = n
 	}
 	c.clock++
-	n.used = c.clock
-	n.busy++
+	n.lastUse = c.clock
+	n.inFlight++
 	return n, nil
 }
 
 func (c *conns) release(n *conn) {
 	c.mu.Lock()
-	n.busy--
+	n.inFlight--
 	c.mu.Unlock()
 }
 
@@ -72,13 +72,13 @@ func (c *conns) release(n *conn) {
 func (c *conns) evict() {
 	var oldest *conn
 	for _, n := range c.byAddr {
-		if n.busy == 0 && (oldest == nil || n.used < oldest.used) {
+		if n.inFlight == 0 && (oldest == nil || n.lastUse < oldest.lastUse) {
 			oldest = n
 		}
 	}
 	if oldest != nil {
 		delete(c.byAddr, oldest.addr)
-		_ = oldest.cc.Close() // no requests are pending on it
+		_ = oldest.grpcConn.Close() // no requests are pending on it
 	}
 }
 
@@ -115,19 +115,19 @@ func (c *conns) close() {
 	defer c.mu.Unlock()
 	c.closed = true
 	for _, n := range c.byAddr {
-		_ = n.cc.Close() // fails only if already closed
+		_ = n.grpcConn.Close() // fails only if already closed
 	}
 	clear(c.byAddr)
 }
 
 // up reports whether the connection is ready. If it is idle, up starts to connect.
 func (n *conn) up() bool {
-	switch n.cc.GetState() {
+	switch n.grpcConn.GetState() {
 	case connectivity.Ready:
 		n.down.Store(false)
 		return true
 	case connectivity.Idle:
-		n.cc.Connect()
+		n.grpcConn.Connect()
 	}
 	return false
 }
@@ -135,9 +135,9 @@ func (n *conn) up() bool {
 // wait waits until the connection is ready. It returns false if the connection attempt fails or ctx ends.
 func (n *conn) wait(ctx context.Context) bool {
 	for !n.up() {
-		s := n.cc.GetState()
+		s := n.grpcConn.GetState()
 		if s == connectivity.TransientFailure || s == connectivity.Shutdown ||
-			s != connectivity.Ready && !n.cc.WaitForStateChange(ctx, s) {
+			s != connectivity.Ready && !n.grpcConn.WaitForStateChange(ctx, s) {
 			n.down.Store(true)
 			return false
 		}

@@ -12,10 +12,10 @@ type Election struct{ contender }
 
 // Election returns the election with the given name.
 func (s *Session) Election(name string) *Election {
-	return &Election{contender{s: s, prefix: name + "/"}}
+	return &Election{contender{session: s, prefix: name + "/"}}
 }
 
-// ErrNotLeader reports that the session is not the leader, or no longer.
+// ErrNotLeader reports that the session is not the leader at present.
 var ErrNotLeader = errors.New("session is not the leader")
 
 // Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is
@@ -26,10 +26,13 @@ func (e *Election) Campaign(ctx context.Context, value []byte) (token int64, err
 
 // Proclaim changes the leader's value. It is safe to repeat.
 func (e *Election) Proclaim(ctx context.Context, value []byte) error {
-	return e.s.kv.c.repeat(ctx, func(ctx context.Context) error {
-		r, err := e.s.kv.Txn(ctx, Txn{If: If(e.Held()), Then: Do(PutLeasedOp(e.key(), value, e.s.lease.ID))})
+	return e.session.kv.client.repeat(ctx, func(ctx context.Context) error {
+		r, err := e.session.kv.Txn(ctx, Txn{
+			If:   If(e.Held()),
+			Then: Do(PutLeasedOp(e.key(), value, e.session.lease.ID)),
+		})
 		if err == nil && !r.Succeeded {
-			err = e.s.wrapErr(ErrNotLeader)
+			err = e.session.wrapErr(ErrNotLeader)
 		}
 		return err
 	})
@@ -70,7 +73,8 @@ func (k KV) Leaders(ctx context.Context, election string) iter.Seq2[KeyValue, er
 					yield(KeyValue{}, err)
 					return
 				}
-				// A new leader may have queued before the last write of its predecessor.
+				// Compare with != rather than >. The key of a new leader may be older than the last write of its
+				// predecessor.
 				if found && kv.ModRevision != shown {
 					shown = kv.ModRevision
 					if !yield(kv, nil) {

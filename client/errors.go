@@ -32,7 +32,7 @@ var (
 	ErrCompacted = rpctypes.ErrCompacted
 	// ErrFutureRevision reports that the requested revision does not exist yet.
 	ErrFutureRevision = rpctypes.ErrFutureRev
-	// ErrLeaseNotFound reports that the lease does not exist, or no longer.
+	// ErrLeaseNotFound reports that the lease has ended, or never existed.
 	ErrLeaseNotFound = rpctypes.ErrLeaseNotFound
 	// ErrClosed reports that the client was closed.
 	ErrClosed = errors.New("client is closed")

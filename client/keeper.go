@@ -19,7 +19,7 @@ import (
 
 // keeper keeps the leases of a keyspace's sessions alive over one stream. It renews each lease after a third of its
 // TTL, and batches renewals that are nearly due. At most one keep-alive per lease is pending, so that responses can be
-// matched. If one is not answered within a third of the TTL, the keeper switches to another node.
+// matched to requests. If a keep-alive is not answered within a third of the TTL, the keeper switches to another node.
 type keeper struct {
 	kv       KV
 	answered atomic.Bool // the current stream has renewed a lease
@@ -27,7 +27,7 @@ type keeper struct {
 	mu       sync.Mutex
 	sessions map[int64]*Session // by lease ID
 	changed  chan struct{}      // wakes the keeper before its next deadline
-	onNew    context.CancelFunc // ends the context of untilNewSession; nil before the first
+	onNew    context.CancelFunc // cancels the latest context of untilNewSession, if any
 }
 
 // keepAlive registers a session with the keeper of its keyspace. The keeper exists while it has sessions.
@@ -61,28 +61,31 @@ func (k *keeper) drop(s *Session, cause error) {
 	wake(k.changed)
 }
 
-// left returns how much longer the session's lease is certain to live.
-func (k *keeper) left(s *Session) time.Duration {
+// remaining returns how much longer the session's lease is certain to live.
+func (k *keeper) remaining(s *Session) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.leftLocked(s)
+	return k.remainingLocked(s)
 }
 
-func (k *keeper) leftLocked(s *Session) time.Duration {
-	return s.lease.TTL - s.lease.TTL/leaseMargin - since(s.kept)
+func (k *keeper) remainingLocked(s *Session) time.Duration {
+	return s.lease.TTL - s.lease.TTL/leaseMargin - since(s.renewedAt)
 }
 
 // run renews leases, on one stream after the other, while there are sessions.
 func (k *keeper) run() {
-	wait, last := base.ReconnectMin, ""
+	wait, lastAddr := base.ReconnectMin, ""
 	for {
-		known := k.untilNewSession() // before expire, so that each session either counts for first or ends known
-		first, some := k.expire()
-		if !some && k.stopIfUnused() {
+		// Call untilNewSession before expire. Then every session either counts towards nextExpiry or cancels
+		// sessionsUnchanged, so that no expiry is missed.
+		sessionsUnchanged := k.untilNewSession()
+		nextExpiry, hasSessions := k.expire()
+		if !hasSessions && k.stopIfUnused() {
 			return
 		}
-		ctx, cancel := context.WithTimeout(known, first) // sessions must expire on time even if no node is reachable
-		addr, err := k.stream(ctx, last)
+		// Sessions must expire on time even if no node is reachable.
+		ctx, cancel := context.WithTimeout(sessionsUnchanged, nextExpiry)
+		addr, err := k.stream(ctx, lastAddr)
 		switch {
 		case errors.Is(err, ErrClosed):
 			k.loseAll(err)
@@ -90,12 +93,12 @@ func (k *keeper) run() {
 			if k.answered.Swap(false) {
 				wait = base.ReconnectMin
 			}
-			last = addr
+			lastAddr = addr
 			pause(ctx, wait)
 			wait = min(2*wait, base.ReconnectMax)
 		}
 		cancel()
-		if known.Err() != nil {
+		if sessionsUnchanged.Err() != nil {
 			wait = base.ReconnectMin // a node has just granted a lease
 		}
 	}
@@ -109,35 +112,35 @@ func (k *keeper) untilNewSession() (ctx context.Context) {
 	return ctx
 }
 
-// expire ends the sessions whose lease may have expired. It returns the time until the next one may; some is false if
-// no session is left.
-func (k *keeper) expire() (first time.Duration, some bool) {
+// expire ends the sessions whose lease may have expired. It returns the time until the next lease may expire, and
+// reports whether any session is left.
+func (k *keeper) expire() (nextExpiry time.Duration, hasSessions bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for id, s := range k.sessions {
-		left := k.leftLocked(s)
+		left := k.remainingLocked(s)
 		if left <= 0 {
 			delete(k.sessions, id)
 			s.cancel(ErrSessionLost)
 			continue
 		}
-		if !some || left < first {
-			first, some = left, true
+		if !hasSessions || left < nextExpiry {
+			nextExpiry, hasSessions = left, true
 		}
 	}
-	return first, some
+	return nextExpiry, hasSessions
 }
 
 // stopIfUnused removes the keeper if it has no sessions.
 func (k *keeper) stopIfUnused() bool {
-	k.kv.c.keepersMu.Lock()
-	defer k.kv.c.keepersMu.Unlock()
+	k.kv.client.keepersMu.Lock()
+	defer k.kv.client.keepersMu.Unlock()
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if len(k.sessions) > 0 {
 		return false
 	}
-	delete(k.kv.c.keepers, k.kv.keyspace)
+	delete(k.kv.client.keepers, k.kv.keyspace)
 	return true
 }
 
@@ -151,29 +154,30 @@ func (k *keeper) loseAll(err error) {
 	clear(k.sessions)
 }
 
-// stream renews leases over one stream, if possible to another node than last. It returns nil if no sessions are left.
-func (k *keeper) stream(ctx context.Context, last string) (addr string, err error) {
-	loc := k.kv.c.routes.find(k.kv.keyspace, nil)
-	n, err := k.kv.c.pickConn(ctx, loc, last)
+// stream renews leases over one stream, preferably not to the node at lastAddr, and returns the address that it used.
+// It runs until the stream fails, or returns a nil error when no sessions are left.
+func (k *keeper) stream(ctx context.Context, lastAddr string) (addr string, err error) {
+	loc := k.kv.client.routes.find(k.kv.keyspace, nil)
+	n, err := k.kv.client.pickConn(ctx, loc, lastAddr)
 	if err != nil {
-		return last, err
+		return lastAddr, err
 	}
-	defer k.kv.c.conns.release(n)
+	defer k.kv.client.conns.release(n)
 	sctx, cancel := context.WithCancel(context.Background())
-	in, err := pb.NewLeaseClient(n.cc).
+	in, err := pb.NewLeaseClient(n.grpcConn).
 		LeaseKeepAlive(metadata.AppendToOutgoingContext(sctx, base.KeyspaceHeader, k.kv.keyspace))
 	if err != nil {
 		cancel()
 		return n.addr, outcome(err, false, reads)
 	}
-	broke := make(chan error, 1)
+	streamErr := make(chan error, 1)
 	var receiving sync.WaitGroup
-	receiving.Go(func() { broke <- k.receive(in) })
+	receiving.Go(func() { streamErr <- k.receive(in) })
 	defer receiving.Wait()
 	defer cancel()
 	k.mu.Lock()
 	for _, s := range k.sessions {
-		s.sent = nil // keep-alives of the previous stream will not be answered here
+		s.pendingSince = nil // keep-alives of the previous stream will not be answered here
 	}
 	k.mu.Unlock()
 	for {
@@ -181,7 +185,7 @@ func (k *keeper) stream(ctx context.Context, last string) (addr string, err erro
 		switch {
 		case stuck:
 			err := &Unavailable{Cause: fmt.Errorf("no response to a lease keep-alive from the node at %s", n.addr)}
-			k.kv.c.invalidate(k.kv.keyspace, loc, n, err)
+			k.kv.client.invalidate(k.kv.keyspace, loc, n, err)
 			return n.addr, err
 		case next == 0:
 			return n.addr, nil
@@ -191,11 +195,11 @@ func (k *keeper) stream(ctx context.Context, last string) (addr string, err erro
 				break // receive returns the cause
 			}
 		}
-		again, stop := after(next)
+		timer, stop := after(next)
 		select {
-		case <-again:
+		case <-timer:
 		case <-k.changed:
-		case err := <-broke:
+		case err := <-streamErr:
 			stop()
 			return n.addr, err
 		}
@@ -206,25 +210,25 @@ func (k *keeper) stream(ctx context.Context, last string) (addr string, err erro
 // due returns the leases to renew now, and the time until the next deadline, or 0 if no sessions are left. stuck is set
 // if a keep-alive was not answered in time.
 func (k *keeper) due() (ids []int64, next time.Duration, stuck bool) {
-	if _, some := k.expire(); !some {
+	if _, hasSessions := k.expire(); !hasSessions {
 		return nil, 0, false
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for id, s := range k.sessions {
 		third := s.lease.TTL / 3
-		wait := third - since(s.kept)
+		wait := third - since(s.renewedAt)
 		switch {
-		case s.sent != nil:
-			if wait = third - since(*s.sent); wait <= 0 {
+		case s.pendingSince != nil:
+			if wait = third - since(*s.pendingSince); wait <= 0 {
 				return nil, 0, true
 			}
 		case wait <= third/4: // batched with those that are due now, to save wakeups and frames
 			t := now()
-			s.sent, wait = &t, third
+			s.pendingSince, wait = &t, third
 			ids = append(ids, id)
 		}
-		wait = max(min(wait, k.leftLocked(s)), time.Millisecond)
+		wait = max(min(wait, k.remainingLocked(s)), time.Millisecond)
 		if next == 0 || wait < next {
 			next = wait
 		}
@@ -245,9 +249,9 @@ func (k *keeper) receive(in pb.Lease_LeaseKeepAliveClient) error {
 		}
 		k.mu.Lock()
 		s := k.sessions[r.ID]
-		if s != nil && s.sent != nil {
+		if s != nil && s.pendingSince != nil {
 			if r.TTL > 0 {
-				s.kept, s.sent = *s.sent, nil
+				s.renewedAt, s.pendingSince = *s.pendingSince, nil
 				k.answered.Store(true)
 			} else {
 				delete(k.sessions, r.ID)

@@ -11,7 +11,7 @@ import (
 
 // KV accesses one keyspace of a cluster.
 type KV struct {
-	c        *Client
+	client   *Client
 	keyspace string
 }
 
@@ -58,10 +58,12 @@ type Query struct {
 
 // Page is the result of GetRange.
 type Page struct {
-	KVs      []KeyValue // in key order
-	More     bool       // Limit cut off further keys
-	Count    int64      // number of all keys in the span
-	Revision int64      // of the keyspace at the time of the read; in a sharded keyspace, of the span's ranges
+	KVs   []KeyValue // in key order
+	More  bool       // Limit cut off further keys
+	Count int64      // number of all keys in the span
+	// Revision is the revision of the keyspace at the time of the read. In a sharded keyspace, it reflects only the
+	// ranges that the span covers.
+	Revision int64
 }
 
 // GetRange returns a consistent snapshot of the keys in a span, which may cover several ranges.
@@ -99,11 +101,11 @@ func (k KV) Count(ctx context.Context, s Span) (n, revision int64, err error) {
 func (k KV) Put(ctx context.Context, key string, value []byte) (revision int64, err error) {
 	var resp *pb.PutResponse
 	req := &pb.PutRequest{Key: []byte(key), Value: value}
-	err = k.c.do(ctx, k.call(req.Key,
-		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewKVClient(cc).Put(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewKVClient(cc).Put(ctx, req, opts...)
+		return err
+	}
+	err = k.client.do(ctx, k.call(req.Key, writes, invoke))
 	return resp.GetHeader().GetRevision(), err
 }
 
@@ -123,29 +125,29 @@ func (k KV) DeleteRange(ctx context.Context, s Span) (deleted int64, err error) 
 // fail. Compact is safe to repeat.
 func (k KV) Compact(ctx context.Context, revision int64) error {
 	req := &pb.CompactionRequest{Revision: revision}
-	return k.c.do(ctx, k.call(nil,
-		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
-			_, err := pb.NewKVClient(cc).Compact(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
+		_, err := pb.NewKVClient(cc).Compact(ctx, req, opts...)
+		return err
+	}
+	return k.client.do(ctx, k.call(nil, writes, invoke))
 }
 
 func (k KV) get(ctx context.Context, req *pb.RangeRequest) (resp *pb.RangeResponse, err error) {
-	err = k.c.do(ctx, k.call(req.Key,
-		reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewKVClient(cc).Range(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewKVClient(cc).Range(ctx, req, opts...)
+		return err
+	}
+	err = k.client.do(ctx, k.call(req.Key, reads, invoke))
 	return resp, err
 }
 
 func (k KV) delete(ctx context.Context, req *pb.DeleteRangeRequest) (int64, error) {
 	var resp *pb.DeleteRangeResponse
-	err := k.c.do(ctx, k.call(req.Key,
-		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewKVClient(cc).DeleteRange(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewKVClient(cc).DeleteRange(ctx, req, opts...)
+		return err
+	}
+	err := k.client.do(ctx, k.call(req.Key, writes, invoke))
 	return resp.GetDeleted(), err
 }
 

@@ -31,26 +31,26 @@ type LeaseState struct {
 func (k KV) Grant(ctx context.Context, ttl time.Duration) (Lease, error) {
 	var resp *pb.LeaseGrantResponse
 	req := &pb.LeaseGrantRequest{TTL: int64((ttl + time.Second - 1) / time.Second)}
-	err := k.c.do(ctx, k.call(nil,
-		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewLeaseClient(cc).LeaseGrant(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewLeaseClient(cc).LeaseGrant(ctx, req, opts...)
+		return err
+	}
+	err := k.client.do(ctx, k.call(nil, writes, invoke))
 	if err != nil {
 		return Lease{}, err
 	}
 	return Lease{ID: resp.ID, TTL: time.Duration(resp.TTL) * time.Second}, nil
 }
 
-// Revoke ends a lease and deletes its keys. It returns ErrLeaseNotFound if the lease does not exist, or no longer. An
+// Revoke ends a lease and deletes its keys. It returns ErrLeaseNotFound if the lease has ended or never existed. An
 // Ambiguous Revoke is safe to repeat.
 func (k KV) Revoke(ctx context.Context, id int64) error {
 	req := &pb.LeaseRevokeRequest{ID: id}
-	return k.c.do(ctx, k.call(leaseAnchor(id),
-		writes, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
-			_, err := pb.NewLeaseClient(cc).LeaseRevoke(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
+		_, err := pb.NewLeaseClient(cc).LeaseRevoke(ctx, req, opts...)
+		return err
+	}
+	return k.client.do(ctx, k.call(leaseAnchor(id), writes, invoke))
 }
 
 // TimeToLive returns the state of a lease, with its keys if requested. It returns ErrLeaseNotFound if the lease does
@@ -58,11 +58,11 @@ func (k KV) Revoke(ctx context.Context, id int64) error {
 func (k KV) TimeToLive(ctx context.Context, id int64, keys bool) (*LeaseState, error) {
 	var resp *pb.LeaseTimeToLiveResponse
 	req := &pb.LeaseTimeToLiveRequest{ID: id, Keys: keys}
-	err := k.c.do(ctx, k.call(leaseAnchor(id),
-		reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewLeaseClient(cc).LeaseTimeToLive(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewLeaseClient(cc).LeaseTimeToLive(ctx, req, opts...)
+		return err
+	}
+	err := k.client.do(ctx, k.call(leaseAnchor(id), reads, invoke))
 	if err != nil {
 		return nil, err
 	}
@@ -82,11 +82,11 @@ func (k KV) TimeToLive(ctx context.Context, id int64, keys bool) (*LeaseState, e
 // Leases returns the IDs of all leases in the keyspace.
 func (k KV) Leases(ctx context.Context) (ids []int64, err error) {
 	var resp *pb.LeaseLeasesResponse
-	err = k.c.do(ctx, k.call(nil,
-		reads, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewLeaseClient(cc).LeaseLeases(ctx, &pb.LeaseLeasesRequest{}, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewLeaseClient(cc).LeaseLeases(ctx, &pb.LeaseLeasesRequest{}, opts...)
+		return err
+	}
+	err = k.client.do(ctx, k.call(nil, reads, invoke))
 	for _, l := range resp.GetLeases() {
 		ids = append(ids, l.ID)
 	}
@@ -110,7 +110,8 @@ func PutLeasedOp(key string, value []byte, lease int64) *pb.RequestOp {
 	}
 }
 
-// leaseAnchor returns the key that determines the anchor range of a lease.
+// leaseAnchor returns the routing key of a lease. The range that contains this key, the lease's anchor range, stores
+// the lease.
 func leaseAnchor(id int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(id)) }
 
 // repeat calls f, which must be idempotent, until its outcome is known or ctx ends. Without a deadline, ctx ends after

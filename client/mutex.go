@@ -16,12 +16,12 @@ import (
 type Mutex struct{ contender }
 
 // Mutex returns the lock with the given name.
-func (s *Session) Mutex(name string) *Mutex { return &Mutex{contender{s: s, prefix: name + "/"}} }
+func (s *Session) Mutex(name string) *Mutex { return &Mutex{contender{session: s, prefix: name + "/"}} }
 
 // Lock waits for the lock. The token is larger than that of any previous owner; Session explains how to use it.
 //
-// If Lock fails, the session leaves the queue. If a request of Lock gets no response, it may queue the session later.
-// The session then notices that, and leaves the queue again.
+// If Lock fails, the session leaves the queue. If a request of Lock gets no response, the request may still take effect
+// later and put the session into the queue. The session then notices that, and leaves the queue again.
 func (m *Mutex) Lock(ctx context.Context) (token int64, err error) {
 	return m.acquire(ctx, nil, true, nil)
 }
@@ -45,14 +45,16 @@ var errHeld = errors.New("lock held by another session")
 // session and attached to its lease. The session whose key has the lowest create revision is the owner, and that
 // revision is its token.
 type contender struct {
-	s      *Session
-	prefix string
-	token  int64 // create revision of the session's key; 0 until it is known
+	session *Session
+	prefix  string
+	token   int64 // create revision of the session's key; 0 until it is known
 
-	sweeper bool // it never enters the queue, and only deletes a key that no other contender claims
+	// sweeper marks a contender that never enters the queue. It only deletes the session's key if no other contender
+	// claims it. See startSweeper.
+	sweeper bool
 }
 
-func (c *contender) key() string { return fmt.Sprintf("%s%x", c.prefix, c.s.lease.ID) }
+func (c *contender) key() string { return fmt.Sprintf("%s%x", c.prefix, c.session.lease.ID) }
 
 // Held returns a comparison that succeeds while the session's key still has the create revision that is its token. A
 // transaction guarded by it writes nothing once the session has lost the lock.
@@ -75,39 +77,40 @@ func (c *contender) Held() *pb.Compare {
 func (c *contender) acquire(
 	ctx context.Context, value []byte, wait bool, update func(context.Context, []byte) error,
 ) (int64, error) {
-	within, done := c.s.withSession(ctx)
+	sessionCtx, done := c.session.withSession(ctx)
 	defer done()
-	qk, held := c.s.claim(c)
-	first, err := c.enter(within, qk, value)
+	qk, wasOwner := c.session.claim(c)
+	first, err := c.enter(sessionCtx, qk, value)
 	if err == nil && !first {
 		if wait {
-			err = c.wait(within)
+			err = c.wait(sessionCtx)
 		} else {
 			err = errHeld
 		}
 	}
 	var stored []byte
 	if err == nil {
-		stored, err = c.confirm(within)
+		stored, err = c.confirm(sessionCtx)
 	}
 	if err == nil && update != nil && !bytes.Equal(stored, value) {
-		err = update(within, value)
+		err = update(sessionCtx, value)
 	}
 	if err == nil {
 		return c.token, nil
 	}
-	if held {
-		return 0, c.s.wrapErr(err)
+	if wasOwner {
+		return 0, c.session.wrapErr(err)
 	}
-	// Without this the session would become the owner later, unnoticed, and block all others.
-	after, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.s.kv.c.cfg.RequestTimeout)
+	// Leave the queue even if ctx has ended. Otherwise the session would later become the owner without knowing it, and
+	// block all other sessions.
+	cleanupCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.session.kv.client.cfg.RequestTimeout)
 	defer cancel()
-	if left := c.leave(after); left != nil && !errors.Is(err, errHeld) {
-		err = errors.Join(err, left)
-	} else if left != nil {
-		err = left
+	if leaveErr := c.leave(cleanupCtx); leaveErr != nil && !errors.Is(err, errHeld) {
+		err = errors.Join(err, leaveErr)
+	} else if leaveErr != nil {
+		err = leaveErr
 	}
-	return 0, c.s.wrapErr(err)
+	return 0, c.session.wrapErr(err)
 }
 
 // enter creates the session's key unless it exists, and reports whether it is the oldest of the queue. It is safe to
@@ -125,14 +128,14 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 		}
 	}
 	var r *TxnResult
-	err = c.s.kv.c.repeat(ctx, func(ctx context.Context) (err error) {
-		r, err = c.s.kv.Txn(ctx, Txn{
+	err = c.session.kv.client.repeat(ctx, func(ctx context.Context) (err error) {
+		r, err = c.session.kv.Txn(ctx, Txn{
 			If:   If(Absent(key)),
-			Then: Do(PutLeasedOp(key, value, c.s.lease.ID), oldest),
+			Then: Do(PutLeasedOp(key, value, c.session.lease.ID), oldest),
 			Else: Do(GetOp(key), oldest),
 		})
-		if _, late := errors.AsType[*Ambiguous](err); late {
-			c.s.startSweeper(c.prefix)
+		if _, ambiguous := errors.AsType[*Ambiguous](err); ambiguous {
+			c.session.startSweeper(c.prefix)
 		}
 		return err
 	})
@@ -162,7 +165,7 @@ func (c *contender) oldest() *pb.RangeRequest {
 // wait returns when no key in the queue is older than the session's. It watches only the next older key, so that one
 // release wakes one session.
 func (c *contender) wait(ctx context.Context) error {
-	kv := c.s.kv
+	kv := c.session.kv
 	for {
 		key, end := Prefix(c.prefix).wire()
 		resp, err := kv.get(ctx, &pb.RangeRequest{
@@ -200,31 +203,31 @@ func (k KV) awaitDelete(ctx context.Context, key string, revision int64) error {
 // confirm checks that the session's key still exists: the lease may have expired while the session waited. It returns
 // the key's value.
 func (c *contender) confirm(ctx context.Context) ([]byte, error) {
-	kv, found, err := c.s.kv.Get(ctx, c.key())
+	kv, found, err := c.session.kv.Get(ctx, c.key())
 	switch {
 	case err != nil:
 		return nil, err
 	case !found || kv.CreateRevision != c.token:
 		return nil, ErrSessionLost
 	}
-	return kv.Value, c.s.Err()
+	return kv.Value, c.session.Err()
 }
 
 // leave gives up the contender's claim, and deletes the session's key if no other contender of the session claims it.
 func (c *contender) leave(ctx context.Context) (err error) {
-	qk, _ := c.s.claim(c)
+	qk, _ := c.session.claim(c)
 	defer func() {
 		if err != nil && !c.sweeper {
-			c.s.startSweeper(c.prefix)
+			c.session.startSweeper(c.prefix)
 		}
 	}()
 	if err := qk.lock(ctx); err != nil {
-		c.s.release(c, true)
+		c.session.release(c, true)
 		return err
 	}
 	defer qk.unlock()
-	defer c.s.release(c, false) // before the next contender checks whether it is the last one
-	if c.s.shared(qk, c) {
+	defer c.session.release(c, false) // before the unlock, so that the next contender does not count this claim
+	if c.session.shared(qk, c) {
 		return nil
 	}
 	return c.remove(ctx, qk)
@@ -232,7 +235,7 @@ func (c *contender) leave(ctx context.Context) (err error) {
 
 // remove deletes the session's key, and records whether that failed. The caller has locked qk.
 func (c *contender) remove(ctx context.Context, qk *queueKey) error {
-	err := c.s.kv.c.repeat(ctx, c.deleteKey)
+	err := c.session.kv.client.repeat(ctx, c.deleteKey)
 	qk.deleting.Store(err != nil)
 	return err
 }
@@ -242,7 +245,7 @@ func (c *contender) remove(ctx context.Context, qk *queueKey) error {
 func (c *contender) deleteKey(ctx context.Context) error {
 	key, created := c.key(), c.Held()
 	for {
-		r, err := c.s.kv.Txn(ctx, Txn{If: If(created), Then: Do(DeleteOp(key)), Else: Do(GetOp(key))})
+		r, err := c.session.kv.Txn(ctx, Txn{If: If(created), Then: Do(DeleteOp(key)), Else: Do(GetOp(key))})
 		if err != nil || r.Succeeded {
 			return err
 		}

@@ -22,11 +22,11 @@ const (
 	writes               // may be resent only if it certainly had no effect
 )
 
-// outcome converts the error of an RPC to one of this package's errors. It depends on the origin of the error. A node
-// attaches a clusterpb.Failure, which says how the request ended there. Without one, the error comes from gRPC. Then a
-// request that never got a stream on a connection (sent is false) had no effect. The outcome of any other write is
-// unknown, even for codes that look harmless (Unavailable, Canceled, or ResourceExhausted for a response that was too
-// large).
+// outcome converts the error of an RPC to one of this package's errors. The result depends on the origin of the error.
+// A node attaches a clusterpb.Failure, which says how the request ended there. Without one, the error comes from gRPC.
+// Then a request that never got a stream on a connection (sent is false) had no effect. The outcome of any other write
+// is unknown, even for codes that look harmless (Unavailable, Canceled, or ResourceExhausted for a response that was
+// too large).
 //
 // The result is *Unavailable or *Throttled if the request may be resent, *Ambiguous if it must not be, or otherwise the
 // reason for its rejection.
@@ -92,7 +92,7 @@ func statusCause(st *status.Status) error {
 	return st.Err()
 }
 
-// retryReason returns the error that route.Retry gets for err.
+// retryReason translates err for route.Retry, which does not know *Unavailable. NotLeader makes it try again.
 func retryReason(err error) error {
 	var unavailable *Unavailable
 	if errors.As(err, &unavailable) {

@@ -31,7 +31,7 @@ func (qk *queueKey) lock(ctx context.Context) error {
 func (qk *queueKey) unlock() { <-qk.busy }
 
 // claim registers a contender, and reports whether it was registered already.
-func (s *Session) claim(c *contender) (qk *queueKey, before bool) {
+func (s *Session) claim(c *contender) (qk *queueKey, claimedBefore bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	qk = s.queued[c.prefix]
@@ -39,12 +39,12 @@ func (s *Session) claim(c *contender) (qk *queueKey, before bool) {
 		qk = &queueKey{claims: make(map[*contender]struct{}), busy: make(chan struct{}, 1)}
 		s.queued[c.prefix] = qk
 	}
-	_, before = qk.claims[c]
+	_, claimedBefore = qk.claims[c]
 	qk.claims[c] = struct{}{}
-	return qk, before
+	return qk, claimedBefore
 }
 
-// shared reports whether another contender than c needs a key.
+// shared reports whether a contender other than c needs the key.
 func (s *Session) shared(qk *queueKey, c *contender) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -61,7 +61,8 @@ func (qk *queueKey) neededBesides(c *contender) bool {
 	return false
 }
 
-// release removes a contender. If it has given up before it could delete the key, that counts as a failed deletion.
+// release removes a contender's claim. gaveUp means that the contender's context ended before it could try to delete
+// the key, which counts as a failed deletion.
 func (s *Session) release(c *contender, gaveUp bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -74,9 +75,11 @@ func (s *Session) release(c *contender, gaveUp bool) {
 	}
 }
 
-// startSweeper starts or restarts the sweeper of a queue, after a request that may leave the session in it unnoticed.
-// No comparison can stop a late request that creates a key, and nothing limits its delay. So the sweeper runs for the
-// rest of the session, at the cost of one watch.
+// startSweeper starts or restarts the sweeper of a queue: a goroutine that deletes the session's key whenever no
+// contender claims it. A sweeper is needed after a request failed that may leave the key in the queue.
+//
+// No comparison can stop a late request from creating the key, and nothing limits the request's delay. So the sweeper
+// runs for the rest of the session, at the cost of one watch.
 func (s *Session) startSweeper(prefix string) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	s.mu.Lock()
@@ -85,14 +88,14 @@ func (s *Session) startSweeper(prefix string) {
 		stop()
 	}
 	s.sweepers[prefix] = cancel
-	go (&contender{s: s, prefix: prefix, sweeper: true}).sweep(ctx)
+	go (&contender{session: s, prefix: prefix, sweeper: true}).sweep(ctx)
 }
 
 // sweep deletes the session's key whenever it exists without a contender, until ctx ends.
 func (c *contender) sweep(ctx context.Context) {
 	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
 		// The first update has no events. It covers a key that was written before the watch began.
-		for _, err := range c.s.kv.Watch(ctx, WatchOptions{Span: Key(c.key()), NoDelete: true}) {
+		for _, err := range c.session.kv.Watch(ctx, WatchOptions{Span: Key(c.key()), NoDelete: true}) {
 			if err != nil || c.leave(ctx) != nil {
 				break
 			}

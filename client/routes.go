@@ -13,18 +13,18 @@ import (
 // routes caches keyspace IDs, range descriptors, leaders and node addresses. Entries may be stale. The cache is
 // bounded, and responses restore what was evicted.
 type routes struct {
-	mu      sync.Mutex
-	limit   int
-	began   instant
-	ranges  *route.Cache
-	leaders map[base.RangeID]base.NodeID
-	names   map[string]base.KeyspaceID
-	nodes   map[base.NodeID]string
+	mu        sync.Mutex
+	limit     int
+	createdAt instant
+	ranges    *route.Cache
+	leaders   map[base.RangeID]base.NodeID
+	names     map[string]base.KeyspaceID
+	nodes     map[base.NodeID]string
 }
 
 func newRoutes(limit int) *routes {
 	return &routes{
-		limit: limit, began: now(), ranges: route.NewCache(limit), leaders: make(map[base.RangeID]base.NodeID),
+		limit: limit, createdAt: now(), ranges: route.NewCache(limit), leaders: make(map[base.RangeID]base.NodeID),
 		names: make(map[string]base.KeyspaceID), nodes: make(map[base.NodeID]string),
 	}
 }
@@ -61,7 +61,7 @@ func (r *routes) find(keyspace string, key []byte) (loc location) {
 	return loc
 }
 
-// replicas returns the addresses of a range's nodes, those of voters first.
+// replicas returns the known addresses of a range's replicas, voters first.
 func (r *routes) replicas(d *metapb.RangeDescriptor) (out []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -137,7 +137,7 @@ func (r *routes) forgetLeader(loc location) {
 func (r *routes) markSuspect(d *metapb.RangeDescriptor) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.ranges.MarkSuspect(d, base.Instant(since(r.began))) {
+	if r.ranges.MarkSuspect(d, base.Instant(since(r.createdAt))) {
 		r.ranges.Drop(d)
 	}
 }

@@ -31,7 +31,7 @@ import (
 // An error ends the iteration. If the revision is compacted during the scan, the error is ErrCompacted.
 func (k KV) Scan(ctx context.Context, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
-		s := &scan{kv: k, o: o, yield: yield}
+		s := &scan{kv: k, options: o, yield: yield}
 		s.next, s.end = o.wire()
 		if err := s.run(ctx); err != nil && !errors.Is(err, errStopped) {
 			yield(KeyValue{}, err)
@@ -51,13 +51,13 @@ var errStopped = errors.New("iteration stopped by the caller")
 
 type scan struct {
 	kv        KV
-	o         ScanOptions
+	options   ScanOptions
 	next, end []byte // remaining span, in wire encoding
 	yield     func(KeyValue, error) bool
 }
 
 func (s *scan) run(ctx context.Context) error {
-	if s.o.Revision == 0 {
+	if s.options.Revision == 0 {
 		if err := s.chooseRevision(ctx); err != nil {
 			return err
 		}
@@ -67,7 +67,7 @@ func (s *scan) run(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if err := s.kv.c.retry(ctx, func(t *tries) error { return s.stream(ctx, stop, t) }); err != nil {
+		if err := s.kv.client.retry(ctx, func(t *retryState) error { return s.stream(ctx, stop, t) }); err != nil {
 			return err
 		}
 		if bytes.Equal(stop, s.end) {
@@ -92,22 +92,22 @@ func (s *scan) chooseRevision(ctx context.Context) error {
 	var several *base.SeveralRanges
 	switch {
 	case err == nil:
-		s.o.Revision = r.Revision
+		s.options.Revision = r.Revision
 	case errors.As(err, &several), status.Code(err) == codes.InvalidArgument:
-		_, s.o.Revision, err = s.kv.Count(ctx, s.o.Span)
+		_, s.options.Revision, err = s.kv.Count(ctx, s.options.Span)
 	}
 	return err
 }
 
-// streamEnd returns the end of the next stream: the end of the first remaining range, according to the cache. A node
-// would continue with the next range, but would have to forward the data that other nodes lead.
+// streamEnd returns the end of the next stream: the end of the first remaining range, according to the cache. One node
+// could stream the whole span, but it would have to relay the data of ranges that other nodes lead.
 func (s *scan) streamEnd(ctx context.Context) ([]byte, error) {
-	d := s.kv.c.routes.find(s.kv.keyspace, s.next).Range
+	d := s.kv.client.routes.find(s.kv.keyspace, s.next).Range
 	if d == nil { // a read updates the cache
 		if _, err := s.kv.get(ctx, &pb.RangeRequest{Key: s.next, CountOnly: true}); err != nil {
 			return nil, err
 		}
-		d = s.kv.c.routes.find(s.kv.keyspace, s.next).Range
+		d = s.kv.client.routes.find(s.kv.keyspace, s.next).Range
 	}
 	if d == nil || len(d.End) == 0 || !isKeyspaceEnd(s.end) && bytes.Compare(s.end, d.End) <= 0 {
 		return s.end, nil
@@ -118,36 +118,36 @@ func (s *scan) streamEnd(ctx context.Context) ([]byte, error) {
 func isKeyspaceEnd(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 
 // stream yields the keys up to stop. s.next is always the key after the last one yielded, where a retry resumes.
-func (s *scan) stream(ctx context.Context, stop []byte, t *tries) error {
+func (s *scan) stream(ctx context.Context, stop []byte, t *retryState) error {
 	if !isKeyspaceEnd(stop) && bytes.Compare(s.next, stop) >= 0 {
 		return nil // the stream broke after the last key
 	}
-	c := s.kv.c
+	c := s.kv.client
 	loc := c.routes.find(s.kv.keyspace, s.next)
-	n, err := c.pickConn(ctx, loc, t.last)
+	n, err := c.pickConn(ctx, loc, t.lastAddr)
 	if err != nil {
 		return err
 	}
 	defer c.conns.release(n)
-	t.last = n.addr
+	t.lastAddr = n.addr
 	ctx, cancel := context.WithCancel(ctx) // closes the stream if the caller stops early
 	defer cancel()
-	req := &pb.RangeRequest{Key: s.next, RangeEnd: stop, Revision: s.o.Revision, KeysOnly: s.o.KeysOnly}
-	in, err := pb.NewKVClient(n.cc).
-		RangeStream(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, s.kv.keyspace,
-			base.RouteHeader, loc.hint()), req)
+	req := &pb.RangeRequest{Key: s.next, RangeEnd: stop, Revision: s.options.Revision, KeysOnly: s.options.KeysOnly}
+	ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, s.kv.keyspace, base.RouteHeader, loc.hint())
+	in, err := pb.NewKVClient(n.grpcConn).RangeStream(ctx, req)
 	if err == nil {
 		c.stats.sent.Add(1)
 		err = s.receive(in)
 	}
-	if err == nil || errors.Is(err, errStopped) {
-		if err == nil {
-			if reported := c.learn(s.kv.keyspace, loc, in.Trailer()); n.addr == loc.Addr &&
-				(reported == nil || reported.Leads) {
-				c.stats.direct.Add(1)
-			}
-		}
+	if errors.Is(err, errStopped) {
 		return err
+	}
+	if err == nil {
+		reported := c.learn(s.kv.keyspace, loc, in.Trailer())
+		if n.addr == loc.Addr && (reported == nil || reported.Leads) {
+			c.stats.direct.Add(1)
+		}
+		return nil
 	}
 	err = outcome(err, true, reads)
 	c.invalidate(s.kv.keyspace, loc, n, err)

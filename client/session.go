@@ -18,9 +18,9 @@ var errSessionClosed = errors.New("session closed")
 // sessions of a keyspace.
 //
 // A session is *lost* if it cannot renew its lease, because no node is reachable or this program was paused. Then Done
-// is closed and Err returns the cause, at least a tenth of the TTL before any node may end the lease. The client counts
-// from the time when it sent the last answered keep-alive, a node from when it received it. A lost session never
-// recovers.
+// is closed and Err returns the cause, at least a tenth of the TTL before any node may end the lease. This holds
+// because the client counts the TTL from when it sent the last answered keep-alive, whereas a node counts from when the
+// keep-alive arrived. A lost session never recovers.
 //
 // A session alone does not protect against a program that is paused between checking the session and acting on it. So
 // pass the *token* of the lock or leadership (Mutex.Lock) along with each action. Where the action takes effect, store
@@ -35,8 +35,8 @@ type Session struct {
 	cancel context.CancelCauseFunc
 
 	// Guarded by keeper.mu.
-	kept instant  // send time of the last answered keep-alive
-	sent *instant // send time of the pending keep-alive; nil if none
+	renewedAt    instant  // send time of the last answered keep-alive
+	pendingSince *instant // send time of the pending keep-alive; nil if none
 
 	mu       sync.Mutex
 	queued   map[string]*queueKey          // by prefix, for the locks and elections in which the session takes part
@@ -54,10 +54,10 @@ func (k KV) NewSession(ctx context.Context, ttl time.Duration) (*Session, error)
 	if err != nil {
 		return nil, err
 	}
-	s := &Session{kv: k, lease: l, kept: began, queued: make(map[string]*queueKey)}
+	s := &Session{kv: k, lease: l, renewedAt: began, queued: make(map[string]*queueKey)}
 	s.sweepers = make(map[string]context.CancelFunc)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
-	k.c.keepAlive(s)
+	k.client.keepAlive(s)
 	return s, nil
 }
 
@@ -70,7 +70,7 @@ func (s *Session) Done() <-chan struct{} { return s.ctx.Done() }
 // Err returns nil while the lease is certain to live. It checks the clock, so it notices a pause of this program before
 // Done is closed.
 func (s *Session) Err() error {
-	if s.ctx.Err() == nil && s.keeper.left(s) <= 0 {
+	if s.ctx.Err() == nil && s.keeper.remaining(s) <= 0 {
 		s.keeper.drop(s, ErrSessionLost)
 	}
 	return context.Cause(s.ctx)
@@ -80,7 +80,7 @@ func (s *Session) Err() error {
 // TTL.
 func (s *Session) Close(ctx context.Context) error {
 	s.Orphan()
-	err := s.kv.c.repeat(ctx, func(ctx context.Context) error { return s.kv.Revoke(ctx, s.lease.ID) })
+	err := s.kv.client.repeat(ctx, func(ctx context.Context) error { return s.kv.Revoke(ctx, s.lease.ID) })
 	if errors.Is(err, ErrLeaseNotFound) {
 		return nil
 	}

@@ -250,7 +250,8 @@ func TestErrDetectsPause(t *testing.T) {
 	s := newSessions(t, c, 1)[0]
 	k := s.keeper
 	k.mu.Lock()
-	s.kept = instant{time.Now().Round(0).Add(-time.Minute)} // only wall clock time, as after the machine was suspended
+	// Only wall clock time, as after the machine was suspended.
+	s.renewedAt = instant{time.Now().Round(0).Add(-time.Minute)}
 	k.mu.Unlock()
 	if err := s.Err(); !errors.Is(err, ErrSessionLost) {
 		t.Errorf("got Err %v, want ErrSessionLost", err)

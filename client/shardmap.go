@@ -22,14 +22,14 @@ var ErrNoShardGroup = errors.New("no such shard group: list the groups with cair
 // After the group is dropped, no route has a leader. If a group with the same name is created, the map switches to it.
 // A ShardMap is safe for concurrent use.
 type ShardMap struct {
-	c     *Client
-	group string
-	cache string
+	client    *Client
+	group     string
+	cachePath string
 
 	mu      sync.RWMutex
 	table   *shardTable
 	waiters map[shard.ID]chan struct{} // closed when the shard's route changes
-	unsaved chan struct{}              // capacity 1; the table differs from the cache file
+	unsaved chan struct{}              // capacity 1; full if the table has changed since it was saved
 
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
@@ -38,7 +38,7 @@ type ShardMap struct {
 // ShardRoute is the location of a shard.
 type ShardRoute struct {
 	ID     shard.ID
-	Epoch  shard.Epoch    // of the latest leader; 0: the shard never had one
+	Epoch  shard.Epoch    // epoch of the latest leader; 0 if the shard never had a leader
 	Leader shard.Member   // clients connect to its Endpoint
 	Copies []shard.Member // includes the leader; shared, so callers must not modify it
 
@@ -60,11 +60,11 @@ func ShardOf(key string, n int) shard.ID {
 // ShardMap returns it without contacting the cluster, and fetches the changes in the background.
 func (c *Client) ShardMap(ctx context.Context, group, cache string) (*ShardMap, error) {
 	m := &ShardMap{
-		c:       c,
-		group:   group,
-		cache:   cache,
-		waiters: make(map[shard.ID]chan struct{}),
-		unsaved: make(chan struct{}, 1),
+		client:    c,
+		group:     group,
+		cachePath: cache,
+		waiters:   make(map[shard.ID]chan struct{}),
+		unsaved:   make(chan struct{}, 1),
 	}
 	if m.table = readShardCache(cache, group); m.table == nil {
 		m.table = &shardTable{}
@@ -116,8 +116,8 @@ func (m *ShardMap) Route(id shard.ID) ShardRoute {
 	return m.table.route(id)
 }
 
-// Heal records the leader that a copy has named in a refusal, if its epoch is newer. Only ID, Epoch and Leader.Endpoint
-// are required.
+// Heal corrects a route after a copy has refused a request and named another leader. It ignores moved unless its epoch
+// is newer than the map's. Only ID, Epoch and Leader.Endpoint are required.
 func (m *ShardMap) Heal(moved ShardRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

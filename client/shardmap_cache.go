@@ -24,7 +24,7 @@ type shardCache struct {
 	Layouts     []layout
 	Epochs      []uint64 // by shard
 	Generations []uint64 // by shard
-	Indexes     []uint32 // by shard: its element of Layouts
+	Indexes     []uint32 // by shard; an index into Layouts
 }
 
 func (m *ShardMap) markUnsaved() {
@@ -44,7 +44,7 @@ func (m *ShardMap) keepSaving(ctx context.Context) {
 			t := *m.table
 			t.entries = slices.Clone(t.entries)
 			m.mu.RUnlock()
-			_ = writeShardCache(m.cache, m.group, &t) // see shardCache
+			_ = writeShardCache(m.cachePath, m.group, &t) // see shardCache
 		default:
 		}
 	}

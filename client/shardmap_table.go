@@ -14,14 +14,14 @@ import (
 // shardTable holds the routes of a group. Shards with the same members share a layout, so that a shard in a small
 // cluster takes 24 bytes.
 type shardTable struct {
-	group     groupID // zero: dropped
-	revision  int64   // of the index; 0: the table must be loaded again
+	group     groupID // zero if the group was dropped
+	revision  int64   // revision of the index that the table reflects; 0 if it must be reloaded
 	entries   []shardEntry
 	endpoints map[uint64]string  // by node; replaced, never modified
-	layouts   map[string]*layout // recently used ones, by their nodes and replicas
+	layouts   map[string]*layout // recently used layouts, keyed by their node and replica IDs
 }
 
-// groupID distinguishes groups of the same name, also those of different clusters.
+// groupID distinguishes groups that have the same name, even in different clusters.
 type groupID struct {
 	Keyspace base.KeyspaceID
 	Created  int64
@@ -33,7 +33,7 @@ type shardEntry struct {
 	layout     *layout // nil: not in the index
 }
 
-// layout is immutable, because callers hold its slice.
+// layout is the leader and the copies of a shard. It is immutable, because shards share it and callers keep Copies.
 type layout struct {
 	Leader shard.Member
 	Copies []shard.Member
@@ -100,8 +100,8 @@ func (t *shardTable) apply(entry []byte) (shard.ID, error) {
 	return r.ID, nil
 }
 
-// setEndpoints updates all copies. A leader keeps the endpoint that it published: it begins a new epoch when it
-// restarts.
+// setEndpoints updates the endpoints of all copies. It leaves each Leader alone: a leader that restarts begins a new
+// epoch, and publishes its endpoint in the index again.
 func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
 	t.endpoints, t.layouts = endpoints, nil
 	updated := map[*layout]*layout{nil: nil}

@@ -13,7 +13,7 @@ import (
 )
 
 // A ShardMap has two watches: on the group's entries in the index, and on the node records, which have the endpoints.
-// Only the goroutine of the first one replaces the table or changes its group and revision, so it reads these without
+// Only the goroutine of the index watch replaces the table or changes its group and revision, so it reads these without
 // the lock.
 
 // keepWatching restarts a watch until ctx ends. That is rare, because KV.Watch survives failures of nodes. Meanwhile
@@ -30,7 +30,7 @@ func (m *ShardMap) watchIndex(ctx context.Context) {
 		return
 	}
 	o := WatchOptions{Span: indexSpan(m.table.group), From: m.table.revision + 1, Progress: true}
-	for u, err := range m.c.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, o) {
+	for u, err := range m.client.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, o) {
 		if errors.Is(err, ErrCompacted) || err == nil && !m.update(u) {
 			m.mu.Lock()
 			m.table.revision = 0
@@ -42,7 +42,7 @@ func (m *ShardMap) watchIndex(ctx context.Context) {
 
 // load reads all routes, unless a watch can bring the table up to date.
 func (m *ShardMap) load(ctx context.Context) error {
-	kv, _, err := m.c.Keyspace(base.KeyspaceSys.String()).Get(ctx, base.KeyspaceRecordPrefix+m.group)
+	kv, _, err := m.client.Keyspace(base.KeyspaceSys.String()).Get(ctx, base.KeyspaceRecordPrefix+m.group)
 	if err != nil {
 		return err
 	}
@@ -60,10 +60,8 @@ func (m *ShardMap) load(ctx context.Context) error {
 	if id == m.table.group && m.table.revision != 0 {
 		return nil
 	}
-	t, index := &shardTable{
-		group:   id,
-		entries: make([]shardEntry, rec.ShardGroup.Shards),
-	}, m.c.Keyspace(base.KeyspaceMeta.String())
+	t := &shardTable{group: id, entries: make([]shardEntry, rec.ShardGroup.Shards)}
+	index := m.client.Keyspace(base.KeyspaceMeta.String())
 	if _, t.revision, err = index.Count(ctx, indexSpan(id)); err != nil {
 		return err
 	}
@@ -120,10 +118,8 @@ func (m *ShardMap) watchEndpoints(ctx context.Context) {
 	if err != nil {
 		return
 	}
-	for u := range m.c.Keyspace(base.KeyspaceSys.String()).Watch(ctx, WatchOptions{
-		Span: Prefix(base.NodeRecordPrefix),
-		From: revision + 1,
-	}) {
+	options := WatchOptions{Span: Prefix(base.NodeRecordPrefix), From: revision + 1}
+	for u := range m.client.Keyspace(base.KeyspaceSys.String()).Watch(ctx, options) {
 		for i := range u.Events {
 			if m.updateEndpoints(u.Events[i].KeyValue) != nil {
 				return
@@ -133,7 +129,7 @@ func (m *ShardMap) watchEndpoints(ctx context.Context) {
 }
 
 func (m *ShardMap) loadEndpoints(ctx context.Context) (revision int64, err error) {
-	page, err := m.c.Keyspace(base.KeyspaceSys.String()).GetRange(ctx, Query{Span: Prefix(base.NodeRecordPrefix)})
+	page, err := m.client.Keyspace(base.KeyspaceSys.String()).GetRange(ctx, Query{Span: Prefix(base.NodeRecordPrefix)})
 	if err != nil {
 		return 0, err
 	}

@@ -57,8 +57,8 @@ func readTLS(dir string) (*tls.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w in %s: %w", errKeyPair, dir, err)
 	}
-	// Unlike Certificates, this also shows a certificate of the wrong CA, so the node can log why it refuses the
-	// client.
+	// With Config.Certificates, crypto/tls would withhold a certificate of the wrong CA. This callback always presents
+	// the certificate, so that the node can log why it refuses the client.
 	cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	return cfg, nil
 }
@@ -70,19 +70,20 @@ func LoadCredentials(dir string) (credentials.TransportCredentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &reloading{TransportCredentials: credentials.NewTLS(cfg), dir: dir}
+	r := &reloadingCredentials{TransportCredentials: credentials.NewTLS(cfg), dir: dir}
 	r.latest.Store(cfg)
 	return r, nil
 }
 
-type reloading struct {
+// reloadingCredentials reads the files in dir again for each handshake.
+type reloadingCredentials struct {
 	credentials.TransportCredentials
 	dir    string
 	latest atomic.Pointer[tls.Config]
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
-func (r *reloading) ClientHandshake(
+func (r *reloadingCredentials) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
 	if cfg, err := readTLS(r.dir); err == nil {
@@ -92,4 +93,4 @@ func (r *reloading) ClientHandshake(
 }
 
 // Clone implements credentials.TransportCredentials.
-func (r *reloading) Clone() credentials.TransportCredentials { return r }
+func (r *reloadingCredentials) Clone() credentials.TransportCredentials { return r }

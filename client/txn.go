@@ -27,15 +27,15 @@ type TxnResult struct {
 func (k KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 	req := &pb.TxnRequest{Compare: t.If, Success: t.Then, Failure: t.Else}
 	e := reads
-	if changes(req) {
+	if mayWrite(req) {
 		e = writes
 	}
 	var resp *pb.TxnResponse
-	err := k.c.do(ctx, k.call(txnKey(req),
-		e, func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
-			resp, err = pb.NewKVClient(cc).Txn(ctx, req, opts...)
-			return err
-		}))
+	invoke := func(ctx context.Context, cc *grpc.ClientConn, opts ...grpc.CallOption) (err error) {
+		resp, err = pb.NewKVClient(cc).Txn(ctx, req, opts...)
+		return err
+	}
+	err := k.client.do(ctx, k.call(txnKey(req), e, invoke))
 	if err != nil {
 		return nil, err
 	}
@@ -106,14 +106,14 @@ func GetOp(key string) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key)}}}
 }
 
-// changes reports whether a transaction may write. Unknown operations count as writes.
-func changes(t *pb.TxnRequest) bool {
+// mayWrite reports whether a transaction may write. Unknown operations count as writes.
+func mayWrite(t *pb.TxnRequest) bool {
 	for _, ops := range [][]*pb.RequestOp{t.GetSuccess(), t.GetFailure()} {
 		for _, op := range ops {
 			switch r := op.GetRequest().(type) {
 			case *pb.RequestOp_RequestRange:
 			case *pb.RequestOp_RequestTxn:
-				if changes(r.RequestTxn) {
+				if mayWrite(r.RequestTxn) {
 					return true
 				}
 			default:
@@ -124,7 +124,7 @@ func changes(t *pb.TxnRequest) bool {
 	return false
 }
 
-// txnKey returns the first key of the transaction, which determines the range here and on the nodes.
+// txnKey returns the first key of the transaction, by which both the client and the nodes route it.
 func txnKey(t *pb.TxnRequest) []byte {
 	if len(t.GetCompare()) > 0 {
 		return t.Compare[0].GetKey()

@@ -38,7 +38,8 @@ type Update struct {
 type Event struct {
 	KeyValue
 	Deleted bool
-	// previous version, if requested by WatchOptions.PrevKV; nil if there was none or it was compacted
+	// Prev is the previous version of the key, if WatchOptions.PrevKV is set. It is nil if the key did not exist, or if
+	// that version was compacted.
 	Prev *KeyValue
 }
 
@@ -71,7 +72,7 @@ func (e *Compacted) Unwrap() error { return ErrCompacted }
 // stream with flow control: its events remain on the node, and other watches are not delayed.
 func (k KV) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Update, error] {
 	return func(yield func(Update, error) bool) {
-		w := &watcher{kv: k, o: o, next: o.From, ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
+		w := &watcher{kv: k, options: o, next: o.From, ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
 		if err := w.run(ctx, yield); err != nil && !errors.Is(err, errStopped) {
 			yield(Update{}, err)
 		}
@@ -80,19 +81,19 @@ func (k KV) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Update, error] 
 
 // run runs the watch on one stream after the other, until it ends permanently.
 func (w *watcher) run(ctx context.Context, yield func(Update, error) bool) error {
-	wait, last := base.ReconnectMin, ""
+	wait, lastAddr := base.ReconnectMin, ""
 	for {
 		w.reset()
-		s, err := w.kv.c.watches.join(ctx, w, last)
+		s, err := w.kv.client.watches.join(ctx, w, lastAddr)
 		if err == nil {
 			err = w.yieldUpdates(ctx, yield)
-			w.kv.c.watches.leave(s, w)
-			last = s.n.addr
+			w.kv.client.watches.leave(s, w)
+			lastAddr = s.conn.addr
 		}
 		switch {
 		case errors.Is(err, errSlow):
-			w.dedicated, last = true, ""
-			continue // resume after its queue
+			w.dedicated, lastAddr = true, ""
+			continue // resume at once, after the last update that was queued
 		case errors.Is(err, errStopped):
 			return err
 		case ctx.Err() != nil:
@@ -140,19 +141,19 @@ func (w *watcher) yieldUpdates(ctx context.Context, yield func(Update, error) bo
 func (w *watcher) request(id int64) *pb.WatchRequest {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	key, end := w.o.wire()
-	if w.o.Start != "" && w.o.End == w.o.Start+"\x00" {
+	key, end := w.options.wire()
+	if w.options.Start != "" && w.options.End == w.options.Start+"\x00" {
 		end = nil
 	}
 	r := &pb.WatchCreateRequest{
-		Key: key, RangeEnd: end, StartRevision: w.next, PrevKv: w.o.PrevKV, WatchId: id, Fragment: true,
-		// even if the caller did not ask for it, so that the watch can resume from a recent revision
+		Key: key, RangeEnd: end, StartRevision: w.next, PrevKv: w.options.PrevKV, WatchId: id, Fragment: true,
+		// Request progress even if the caller did not, so that the watch can resume from a recent revision.
 		ProgressNotify: true,
 	}
-	if w.o.NoPut {
+	if w.options.NoPut {
 		r.Filters = append(r.Filters, pb.WatchCreateRequest_NOPUT)
 	}
-	if w.o.NoDelete {
+	if w.options.NoDelete {
 		r.Filters = append(r.Filters, pb.WatchCreateRequest_NODELETE)
 	}
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}}

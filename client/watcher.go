@@ -17,7 +17,7 @@ var errSlow = errors.New("watch consumer too slow")
 // change of streams.
 type watcher struct {
 	kv        KV
-	o         WatchOptions
+	options   WatchOptions
 	dedicated bool  // use a dedicated stream; accessed only by the caller's goroutine
 	id        int64 // watch ID on the current stream; guarded by watches.mu
 
@@ -115,7 +115,7 @@ func (w *watcher) progress(revision int64) {
 		return
 	}
 	w.next = revision + 1
-	if !w.o.Progress {
+	if !w.options.Progress {
 		return
 	}
 	if n := len(w.queue); n > 0 && len(w.queue[n-1].Events) == 0 {

@@ -20,7 +20,7 @@ import (
 // watches holds the watch streams of a client: a shared one for each node and keyspace, and a dedicated one for each
 // slow watch. The first watch opens a stream, and the last one closes it.
 type watches struct {
-	c *Client
+	client *Client
 
 	mu     sync.Mutex // guards this struct and the watch sets of all streams
 	shared map[streamKey]*watchStream
@@ -30,11 +30,11 @@ type streamKey struct{ keyspace, addr string }
 
 // watchStream is one stream, with one receiving and one sending goroutine.
 type watchStream struct {
-	of        *watches
+	owner     *watches
 	key       streamKey
-	n         *conn
-	in        pb.Watch_WatchClient
-	dedicated bool // has a single watch, and waits for its caller
+	conn      *conn
+	stream    pb.Watch_WatchClient
+	dedicated bool // the stream has a single watch, and stops receiving while that watch's queue is full
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -43,22 +43,22 @@ type watchStream struct {
 	watches map[int64]*watcher // by watch ID
 	pending []int64            // IDs of unanswered create requests, in order
 	lastID  int64
-	out     []*pb.WatchRequest
+	outbox  []*pb.WatchRequest
 	ended   bool
 
 	outReady chan struct{}
 }
 
-// join attaches a watch to a stream, if possible not to the node last.
-func (ws *watches) join(ctx context.Context, w *watcher, last string) (*watchStream, error) {
-	key, _ := w.o.wire()
-	loc := ws.c.routes.find(w.kv.keyspace, key)
+// join attaches a watch to a stream, preferably not to the node at lastAddr.
+func (ws *watches) join(ctx context.Context, w *watcher, lastAddr string) (*watchStream, error) {
+	key, _ := w.options.wire()
+	loc := ws.client.routes.find(w.kv.keyspace, key)
 	if !w.dedicated && loc.Addr == "" {
-		if s := ws.joinAny(w, last); s != nil {
+		if s := ws.joinAny(w, lastAddr); s != nil {
 			return s, nil
 		}
 	}
-	n, err := ws.c.pickConn(ctx, loc, last)
+	n, err := ws.client.pickConn(ctx, loc, lastAddr)
 	if err != nil {
 		return nil, err
 	}
@@ -66,13 +66,13 @@ func (ws *watches) join(ctx context.Context, w *watcher, last string) (*watchStr
 	defer ws.mu.Unlock()
 	k := streamKey{w.kv.keyspace, n.addr}
 	if s := ws.shared[k]; s != nil && !w.dedicated {
-		ws.c.conns.release(n)
+		ws.client.conns.release(n)
 		s.add(w)
 		return s, nil
 	}
 	s, err := ws.open(k, n, w.dedicated)
 	if err != nil {
-		ws.c.conns.release(n)
+		ws.client.conns.release(n)
 		return nil, err
 	}
 	s.add(w)
@@ -80,11 +80,11 @@ func (ws *watches) join(ctx context.Context, w *watcher, last string) (*watchStr
 }
 
 // joinAny attaches a watch to any existing stream, because the leader of its range is unknown.
-func (ws *watches) joinAny(w *watcher, last string) *watchStream {
+func (ws *watches) joinAny(w *watcher, lastAddr string) *watchStream {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	for k, s := range ws.shared {
-		if k.keyspace == w.kv.keyspace && k.addr != last {
+		if k.keyspace == w.kv.keyspace && k.addr != lastAddr {
 			s.add(w)
 			return s
 		}
@@ -97,9 +97,9 @@ func (ws *watches) joinAny(w *watcher, last string) *watchStream {
 func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	s := &watchStream{
-		of:        ws,
+		owner:     ws,
 		key:       k,
-		n:         n,
+		conn:      n,
 		dedicated: dedicated,
 		ctx:       ctx,
 		cancel:    cancel,
@@ -107,8 +107,9 @@ func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, err
 		outReady:  make(chan struct{}, 1),
 	}
 	var err error
-	s.in, err = pb.NewWatchClient(n.cc).Watch(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, k.keyspace,
-		rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader))
+	s.stream, err = pb.NewWatchClient(n.grpcConn).
+		Watch(metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, k.keyspace,
+			rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader))
 	if err != nil {
 		cancel()
 		return nil, outcome(err, false, reads)
@@ -132,7 +133,7 @@ func (s *watchStream) add(w *watcher) {
 }
 
 func (s *watchStream) queue(r *pb.WatchRequest) {
-	s.out = append(s.out, r)
+	s.outbox = append(s.outbox, r)
 	wake(s.outReady)
 }
 
@@ -160,21 +161,21 @@ func (s *watchStream) end() {
 		return
 	}
 	s.ended = true
-	if s.of.shared[s.key] == s {
-		delete(s.of.shared, s.key)
+	if s.owner.shared[s.key] == s {
+		delete(s.owner.shared, s.key)
 	}
 	s.cancel()
-	s.of.c.conns.release(s.n)
+	s.owner.client.conns.release(s.conn)
 }
 
 func (s *watchStream) send() {
 	for {
-		s.of.mu.Lock()
-		out := s.out
-		s.out = nil
-		s.of.mu.Unlock()
+		s.owner.mu.Lock()
+		out := s.outbox
+		s.outbox = nil
+		s.owner.mu.Unlock()
 		for _, r := range out {
-			if s.in.Send(r) != nil {
+			if s.stream.Send(r) != nil {
 				return // receive returns the cause
 			}
 		}
@@ -188,7 +189,7 @@ func (s *watchStream) send() {
 
 func (s *watchStream) receive() {
 	for {
-		r, err := s.in.Recv()
+		r, err := s.stream.Recv()
 		if err != nil {
 			s.onBroken(err)
 			return
@@ -204,8 +205,8 @@ func (s *watchStream) onBroken(err error) {
 	} else {
 		err = outcome(err, true, reads)
 	}
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
+	s.owner.mu.Lock()
+	defer s.owner.mu.Unlock()
 	s.end()
 	for _, w := range s.watches {
 		w.end(err)
@@ -217,25 +218,25 @@ func (s *watchStream) onBroken(err error) {
 func (s *watchStream) deliver(r *pb.WatchResponse) {
 	id := r.WatchId
 	revision := r.Header.GetRevision()
-	s.of.mu.Lock()
+	s.owner.mu.Lock()
 	if id < 0 && !r.Created && !r.Canceled {
 		for _, w := range s.watches {
 			w.progress(revision)
 		}
-		s.of.mu.Unlock()
+		s.owner.mu.Unlock()
 		return
 	}
 	if r.Created && len(s.pending) > 0 {
 		if id < 0 {
 			id = s.pending[0] // rejected; rejections arrive in the order of the requests
 		}
-		s.answered(id)
+		s.removePending(id)
 	}
 	w := s.watches[id]
 	if r.Canceled {
 		delete(s.watches, id)
 	}
-	s.of.mu.Unlock()
+	s.owner.mu.Unlock()
 	switch {
 	case w == nil: // detached in the meantime
 	case r.Canceled:
@@ -248,12 +249,12 @@ func (s *watchStream) deliver(r *pb.WatchResponse) {
 	case s.dedicated:
 		w.waitForRoom(s.ctx)
 	default:
-		s.of.leave(s, w)
+		s.owner.leave(s, w)
 		w.end(errSlow)
 	}
 }
 
-func (s *watchStream) answered(id int64) {
+func (s *watchStream) removePending(id int64) {
 	if i := slices.Index(s.pending, id); i >= 0 {
 		s.pending = slices.Delete(s.pending, i, i+1)
 	}

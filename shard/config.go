@@ -12,8 +12,8 @@ type Config struct {
 	// Settings is a JSON object, with overlays applied and secrets resolved. A setting that is missing returns to its
 	// default.
 	Settings json.RawMessage
-	// Features are switched on for good: every node supports them, so the database may use formats and messages that
-	// its older versions do not know.
+	// Features lists the features that are permanently enabled. Every node supports them, so the database may use
+	// formats and messages that its older versions do not know.
 	Features []string
 }
 
@@ -29,12 +29,12 @@ type Verification struct {
 	// Refusal says why settings that Configure has accepted will never be in force, for example because a server does
 	// not start with them. It fails the rollout without waiting for its deadline.
 	Refusal string
-	// Features are those that this version of the database supports.
+	// Features lists the features that this version of the database supports.
 	Features []string
 	// Problem says why the database is not healthy. It fails a rollout that has changed this node.
 	Problem string
-	// Requests and Errors count the requests of clients, and those that the database failed, since any fixed time.
-	// Optional.
+	// Requests counts the requests of clients, and Errors counts the requests that failed. Both are cumulative, and may
+	// start at any time. Optional.
 	Requests, Errors uint64
 }
 
@@ -45,9 +45,10 @@ var ErrBusy = errors.New("the database cannot be configured now")
 // Configurable is an optional interface of a Storage that takes its settings from Cairn. Cairn makes one call at a
 // time.
 type Configurable interface {
-	// Configure puts all settings in force, or none of them and returns the reason, which fails the rollout. It must
-	// also fail for a feature that it does not know. Cairn calls it after each start, so the database need not store
-	// the settings, unless its agent may start or lead without them (docs/how-to/agents.md). It may take 30 seconds.
+	// Configure applies all settings or none. If it applies none, it returns the reason, which fails the rollout. It
+	// must also fail for a feature that it does not know. Cairn calls it after each start, so the database need not
+	// store the settings, unless its agent may start or lead without them (docs/how-to/agents.md). It may take up to 30
+	// seconds.
 	Configure(ctx context.Context, c Config) error
 	// Verify compares the running database with c, and changes nothing. Cairn calls it every 10 seconds, and every
 	// second during a rollout. A version is in force only when there are no differences.

@@ -26,13 +26,13 @@ type Member struct {
 	Replica  uint64 // identifies the copy; a shard never uses a number twice
 	Node     uint64
 	Endpoint string // where the database listens on that node
-	Voter    bool   // its acknowledgement counts
-	// Joining and Leaving voters count in one half of a change: writes then need a majority of the voters that do not
-	// leave, and one of those that do not join.
+	Voter    bool   // the copy's acknowledgements count towards a majority
+	// Joining and Leaving mark the voters that a membership change adds and removes. As in Raft's joint consensus, a
+	// write then needs a majority of the old voters (not Joining) and a majority of the new voters (not Leaving).
 	Joining, Leaving bool
 }
 
-// Copy tells the local copy of a shard what to do. The database may keep it, and replace it by that of a later call.
+// Copy tells the local copy of a shard what to do. The database may keep it until a later call passes a newer Copy.
 type Copy struct {
 	Group string
 	// GroupID differs if the group is created again under the same name. Nodes that missed the drop still run its old
@@ -40,20 +40,21 @@ type Copy struct {
 	// between copies, and ignore those of another group: else an old copy can acknowledge a write.
 	GroupID uint64
 	ID      ID
-	Replica uint64 // of the local copy
+	Replica uint64 // Member.Replica of the local copy
 	Epoch   Epoch
 	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
 	Leader  Member
-	// All copies, including this one. An Endpoint is empty until this node has learned it; that of Leader is always
-	// known.
+	// Members lists all copies, including the local one. A member's Endpoint is empty until this node has learned it.
+	// Leader.Endpoint is always set.
 	Members []Member
 	// Generation grows with every change of Members.
 	Generation uint64
-	// Lost reports that the node had a copy, which has disappeared, so the new one lacks writes that it has
-	// acknowledged. Only the Follow that creates the new copy has it set: store it durably. Fence must then fail until
-	// the copy has learned a leader's position, and return that position with Whole unset until the copy has reached
-	// it. A Fence that fails for this reason may accept its epoch, but does not have to: Cairn does not count the copy
-	// as fenced.
+	// Lost reports that this node had a copy whose data has disappeared. The new copy therefore lacks writes that the
+	// old copy acknowledged. Lost is set only in the Follow that creates the new copy, so store it durably.
+	//
+	// Fence must then fail until the copy has learned a leader's position. After that, Fence returns that position,
+	// with Whole unset until the copy has reached it. A Fence that fails for this reason may accept its epoch, but does
+	// not have to, because Cairn does not count the copy as fenced.
 	Lost bool
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it
 	// before each write, and before and after each read: Cairn balances the load by the number of checks. It is false
@@ -62,8 +63,8 @@ type Copy struct {
 	// HasLease is like Leads, but does not count as a request. Use it for watchdogs and health checks.
 	HasLease func() bool
 	// FailoverAfter returns how long the other nodes wait for a silent leader. So if Leads becomes false, it may become
-	// true again within about that time: delay clients instead of failing them, and add it to every time-out after
-	// which the storage reports a Failure. An operator can change it at any time.
+	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out
+	// after which the storage reports a Failure. An operator can change it at any time.
 	FailoverAfter func() time.Duration
 	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and
 	// Confirm still wait for a majority. A follower sets aside the records that a new leader lacks, and reports them in
@@ -74,18 +75,18 @@ type Copy struct {
 	Notify func()
 }
 
-// Committed returns the highest offset that enough members have acknowledged. has returns the offset up to which a
+// Committed returns the highest offset that enough members have acknowledged. synced returns the offset up to which a
 // voter, which may be the leader itself, has synced the leader's log.
-func (c *Copy) Committed(has func(Member) uint64) uint64 {
+func (c *Copy) Committed(synced func(Member) uint64) uint64 {
 	var voters quorum.JointConfig
 	voters[0], voters[1] = quorum.MajorityConfig{}, quorum.MajorityConfig{}
-	offsets := acked{}
+	offsets := ackedOffsets{}
 	joint := false
 	for _, m := range c.Members {
 		if !m.Voter {
 			continue
 		}
-		offsets[m.Replica] = has(m)
+		offsets[m.Replica] = synced(m)
 		joint = joint || m.Joining || m.Leaving
 		if !m.Leaving {
 			voters[0][m.Replica] = struct{}{}
@@ -100,33 +101,34 @@ func (c *Copy) Committed(has func(Member) uint64) uint64 {
 	return uint64(voters.CommittedIndex(offsets))
 }
 
-type acked map[uint64]uint64
+type ackedOffsets map[uint64]uint64
 
 // AckedIndex implements quorum.AckedIndexer.
-func (a acked) AckedIndex(replica uint64) (quorum.Index, bool) {
+func (a ackedOffsets) AckedIndex(replica uint64) (quorum.Index, bool) {
 	at, ok := a[replica]
 	return quorum.Index(at), ok
 }
 
-// Held is what a copy holds.
+// Held describes how much of the shard's log a copy holds.
 type Held struct {
 	// Position is the last synced record, and Whole reports that the copy has everything up to it. A new copy that
-	// replays the log from its start is whole all the time, unless it is lost (see Copy.Lost). One that receives a
+	// replays the log from its start is whole all the time, unless it is lost (see Copy.Lost). A copy that receives a
 	// snapshot returns the position that its source had when copying started, without Whole. Cairn compares positions
 	// by epoch, then by offset.
 	Position Position
 	Whole    bool
-	// Missing reports that the node has no copy, but at most an accepted epoch. Cairn knows whether it ever had one.
+	// Missing reports that the node has no copy, although it may have stored an accepted epoch. The storage need not
+	// remember whether the node ever had a copy, because Cairn knows that.
 	Missing bool
 	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its
 	// first leader.
 	CannotCreate bool
-	// Heard is the last position of its leader that the copy knows. It only serves to report losses in a group that
-	// does not wait for a majority.
+	// Heard is the latest position that the copy knows its leader to have reached. Cairn uses it only to report lost
+	// writes in an asynchronous group (see Copy.Async).
 	Heard Position
 	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was
-	// running before its group was created reports one less than its own, so that it keeps that number as the first
-	// leader.
+	// running before its group was created reports one less than its own number, so that it keeps that number as the
+	// first leader.
 	History uint64
 	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Optional,
 	// and only read in the answer to Fence. Among the copies that have every acknowledged write, the quickest leads.
@@ -138,11 +140,11 @@ type Status struct {
 	ID    ID
 	Held  Held
 	Bytes int64
-	// Requests counts the requests that the copy has served without a call of Copy.Leads, since any fixed time.
-	// Optional.
+	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and
+	// may start at any time. Optional.
 	Requests uint64
-	// CopyTime estimates how long it takes to build another copy. Optional. Cairn balances with the shards that are
-	// quick to copy, and waits longer for the others.
+	// CopyTime estimates how long it takes to build another copy. Optional. To balance the cluster, Cairn prefers to
+	// move shards that are quick to copy. It allows more time for the other shards.
 	CopyTime time.Duration
 	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to
 	// members that have caught up.
@@ -215,9 +217,10 @@ type Storage interface {
 	// ended, change nothing.
 	Yield(ctx context.Context, id ID, e Epoch, to Member) (Position, error)
 	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low
-	// epochs. Cairn calls it only when the shard's members do not include the copy any more. It also does so if the
-	// copy has only been fenced: a storage that wants to keep data that is older than the group, and was never adopted,
-	// must recognize that data itself.
+	// epochs. Cairn calls it only when the shard's members do not include the copy any more.
+	//
+	// Cairn also drops a copy that was only fenced, and never led or followed. If the node has data from before the
+	// group was created, and the storage wants to keep that data, it must recognize this case itself.
 	Drop(ctx context.Context, id ID) error
 	// Status returns the state of the given copies, or of all. It leaves out a copy that does not exist, or reports it
 	// as Missing.

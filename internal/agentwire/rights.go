@@ -6,12 +6,17 @@ import (
 	"github.com/cairndb/cairn/api/agentpb"
 )
 
-// Rights is an agent's table of the copies that may serve: the deadline, followed by one epoch per shard. It has one
-// writer. Readers take no lock, and may be in other processes.
+// Rights is an agent's table of the copies that may serve clients. A right is the node's permission for one copy to
+// serve at one epoch, until a deadline that all rights share.
+//
+// Element 0 is the deadline. Element 1+s is the epoch at which shard s may serve, or 0 if it must not serve.
+//
+// The table has one writer. Readers take no lock, and may be in other processes.
 type Rights []atomic.Uint64
 
-// Apply applies a request, whose shards must be within the table. The order ensures that no right is ever paired with
-// the deadline of another set of rights.
+// Apply applies a request, whose shards must be within the table. It clears the changed rights, then stores the
+// deadline, and then stores the new rights. In this order, no reader sees a revoked right with the new deadline, or a
+// new right with the old deadline.
 func (r Rights) Apply(req *agentpb.LendRequest) {
 	for _, c := range req.Changes {
 		r[1+c.Shard].Store(0)

@@ -35,7 +35,7 @@ const (
 	KeyspaceRoot    KeyspaceID = 1 // indexes meta; has a single range that never splits
 	KeyspaceMeta    KeyspaceID = 2 // indexes the ranges of all other keyspaces
 	KeyspaceSys     KeyspaceID = 3 // nodes, counters, operations
-	KeyspaceDefault KeyspaceID = 4 // default keyspace of etcd clients: single, with revisions as in etcd
+	KeyspaceDefault KeyspaceID = 4 // used by etcd clients; has one range, and revisions as in etcd
 )
 
 // FirstFreeID is the lowest ID for keyspaces and ranges created after bootstrap.
@@ -91,9 +91,9 @@ func ParseKeyspaceID(name string) (KeyspaceID, bool) {
 	return ks, ok && err == nil && ks.String() == name // only the canonical name is accepted
 }
 
-// These bits are set in the IDs of single and managed keyspaces created by users. The kind of a keyspace must be known
-// wherever a command is applied, and never changes. If a single keyspace is converted, its descriptors say so
-// (meta/desc/convert.go).
+// These bits give the kind of a keyspace that a user has created (see Single and Managed). The kind is part of the ID
+// because it must be known wherever a command is applied, and never changes. If a single keyspace is converted to a
+// sharded one, it keeps its ID, and only its descriptors say so (meta/desc/convert.go).
 const (
 	singleKeyspace  KeyspaceID = 1 << 62
 	managedKeyspace KeyspaceID = 1 << 61

@@ -14,19 +14,20 @@ const (
 	// SplitBytes is the size on disk above which a range splits: small enough to be sent to another node within
 	// seconds, large enough that a node has thousands of ranges and not millions.
 	SplitBytes = 64 << 20
-	// SplitQPS is the request rate above which a range splits: a quarter of the puts that one range achieved on two
-	// cores (docs/explanation/performance.md). Below that, a second log gains nothing.
+	// SplitQPS is the request rate above which a range splits. It is a quarter of the puts that one range achieved on
+	// two cores (docs/explanation/performance.md). Below that, a second Raft log gains nothing.
 	SplitQPS = 2500
 
-	// ThrottleRetry is the suggested pause after a throttled request: a few passes of a loaded loop.
+	// ThrottleRetry is the suggested pause after a throttled request. A loaded Raft loop makes a few passes in that
+	// time.
 	ThrottleRetry = 10 * time.Millisecond
 	// RetryMin and RetryMax limit the pause before a request that had no effect is retried, unless an event ends it
 	// earlier. They are below the duration of an election, so that a new leader is found soon.
 	RetryMin = 20 * time.Millisecond
 	RetryMax = 500 * time.Millisecond
 
-	// ReconcileInterval is the interval at which a node checks the ranges that it leads without an event. Followers do
-	// not report that they have caught up.
+	// ReconcileInterval is how often a node checks the ranges that it leads, even if no event asks for it. It has to
+	// poll because no event reports that a follower has caught up.
 	ReconcileInterval = 250 * time.Millisecond
 	// NodesInterval is the interval at which a node without a replica of `sys` reads the node records.
 	NodesInterval = 5 * time.Second
@@ -44,14 +45,16 @@ const (
 	PeerKeepAliveTimeout = 3 * time.Second
 
 	// DepartureTimeout is how long a decommissioned node may take to finish its clients' requests, and how long the
-	// other nodes keep its connections for that: a heartbeat to learn that it has left, and RequestTimeout.
+	// other nodes keep its connections open. It allows one heartbeat, by which the node learns that it has left, plus
+	// RequestTimeout.
 	DepartureTimeout = 10 * time.Second
 
 	// ServerWindowBytes is the flow control window: large enough for a snapshot chunk or a large response without a
 	// window update.
 	ServerWindowBytes = 1 << 20
 
-	// MaxFrameBytes limits a frame between nodes. A loop splits the messages of a pass into smaller frames.
+	// MaxFrameBytes limits a frame, which is a batch of messages between two nodes. A Raft loop that has more to send
+	// splits it into several frames.
 	MaxFrameBytes = 8 << 20
 
 	// SnapshotBytesPerSecond limits the total rate at which a node sends snapshots.

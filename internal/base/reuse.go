@@ -1,12 +1,12 @@
 package base
 
-// reuseRoom is the capacity up to which slices are always reused.
-const reuseRoom = 4096
+// alwaysReusedCapacity is the capacity up to which slices are always reused.
+const alwaysReusedCapacity = 4096
 
 // Emptied returns the slice with length 0 for reuse. It returns nil for a large, mostly unused slice, so that the
 // memory of a burst is released.
 func Emptied[T any](s []T) []T {
-	if cap(s) > reuseRoom && len(s) < cap(s)/64 {
+	if cap(s) > alwaysReusedCapacity && len(s) < cap(s)/64 {
 		return nil
 	}
 	clear(s)

@@ -15,15 +15,15 @@ type Settings []string
 // SettingNamer returns the name by which a user knows a setting: a flag, a variable, a key or a field.
 type SettingNamer func(setting string) string
 
-// SettingError is an error that refers to settings. Its format has a placeholder such as {store} for each. Error names
-// them as flags, and DescribeError as the caller chooses.
+// SettingError is an error that refers to settings. Its format has a placeholder such as {store} for each setting.
+// Error replaces the placeholders with the names of flags; DescribeError lets the caller choose the names.
 type SettingError struct {
-	// Settings are those that are invalid, if any. The caller that knows their source can add the file and line.
+	// Settings lists the invalid settings, if any. A caller that knows where they were set can add the file and line.
 	Settings Settings
 
 	format  string
 	args    []any
-	wrapped error // leads to the operands of %w
+	wrapped error // lets errors.Is and errors.As find the operands of %w
 }
 
 var (
@@ -32,7 +32,7 @@ var (
 )
 
 // SettingErrorf is like fmt.Errorf, but the format may have placeholders for settings. Use it also to wrap an error
-// that has some, because fmt.Errorf fixes their names as flags.
+// that has placeholders, because fmt.Errorf would replace them with the names of flags at once.
 func SettingErrorf(format string, args ...any) error { return Settings{}.Errorf(format, args...) }
 
 // Errorf is like SettingErrorf, and reports that s is invalid.

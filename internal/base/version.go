@@ -10,8 +10,8 @@ import (
 // Release is the version of this source tree.
 const Release = "0.3.0-dev"
 
-// Version is the part of a release that decides about compatibility: formats, messages and features change only with
-// it.
+// Version is the major and minor number of a release. It determines compatibility, because a patch release changes no
+// format, message or feature.
 type Version struct{ Major, Minor uint32 }
 
 // VersionOldest is the oldest cluster version in which this release runs. Its formats need no gate.
@@ -20,16 +20,16 @@ var VersionOldest = Version{0, 2}
 // Version gates. Code that writes something that older binaries would misread first checks that the cluster version has
 // reached its gate (docs/rfc/0012-rollouts.md).
 var (
-	// VersionPurges lets nodes stop polling the tombstones of keyspaces. An older leader of `sys` would not tell them
-	// of one.
+	// VersionPurges lets nodes stop polling for the tombstones of dropped keyspaces. An older leader of `sys` would not
+	// notify them of a new tombstone.
 	VersionPurges = Version{0, 3}
 	// VersionLeadDelays lets a shard prefer the copy that can serve first. An older node would pass the leadership back
-	// to the copy that holds most.
+	// to the copy that has the longest log.
 	VersionLeadDelays = Version{0, 3}
 	// VersionPatience lets ranges wait for a silent leader. An older leader would step down while its followers wait.
 	VersionPatience = Version{0, 3}
-	// VersionCopysets limits the strides between the first copies of shards. An older node would derive other
-	// descriptors from the same record.
+	// VersionCopysets places the initial copies of a group's shards on a limited number of node combinations
+	// (copysets). An older node would derive different descriptors from the same keyspace record.
 	VersionCopysets = Version{0, 3}
 )
 
@@ -47,7 +47,7 @@ func ParseRelease(s string) (Version, error) {
 	return Version{uint32(major), uint32(minor)}, nil
 }
 
-// ClusterVersion decodes a stored cluster version. Without one, it returns 0.1, the version that stored none.
+// ClusterVersion decodes a stored cluster version. If none is stored, it returns 0.1, which did not store its version.
 func ClusterVersion(stored string) Version {
 	if v, err := ParseRelease(stored + ".0"); err == nil {
 		return v

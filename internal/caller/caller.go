@@ -1,5 +1,5 @@
-// Package caller identifies the caller at the other end of a connection. The code that accepts connections verifies
-// that and puts it into the context of each request; package node/auth decides what the caller may do.
+// Package caller identifies the caller at the other end of a connection. The code that accepts connections verifies the
+// identity and puts it into the context of each request; package node/auth decides what the caller may do.
 package caller
 
 import (
@@ -75,8 +75,9 @@ func (c Caller) String() string {
 	return "anonymous"
 }
 
-// Network returns what limits count as one machine, for an address of the form host:port. With IPv6 that is its
-// network, in which it can choose any address. All local sockets have the zero value.
+// Network returns the key by which per-machine limits count an address of the form host:port. For IPv4 the key is the
+// IP address. For IPv6 it is the /64 network, because a machine can choose any address in it. All Unix sockets share
+// the zero value.
 func Network(address string) netip.Addr {
 	at, _ := netip.ParseAddrPort(address)
 	addr := at.Addr().Unmap()

@@ -1,5 +1,5 @@
-// Package daemon keeps the surroundings of a server process from stopping it: a terminal that is closed, a request to
-// reload, or a log that is not read. It changes settings of the whole process, so only commands use it.
+// Package daemon keeps a server process running when its terminal is closed, when it is asked to reload, or when its
+// log is not read. It changes settings of the whole process, so only commands use it.
 package daemon
 
 import (
@@ -26,7 +26,7 @@ func Start(h slog.Handler) (log *slog.Logger, stop func()) {
 	queue := logqueue.New(h)
 	log = slog.New(queue)
 	slog.SetDefault(log)
-	// Unlike an ignored signal, a handled one has its default effect again in child processes.
+	// Handle the signals instead of ignoring them, because child processes would inherit an ignored signal.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	hangups := make(chan os.Signal, 1)
 	signal.Notify(hangups, syscall.SIGHUP)

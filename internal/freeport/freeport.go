@@ -16,7 +16,7 @@ import (
 
 var (
 	tried atomic.Int64 // number of ports that this process has tried
-	held  sync.Map     // keeps the garbage collector from closing the locks
+	locks sync.Map     // references the UDP sockets of reserve, so that the garbage collector does not close them
 )
 
 // Reserve returns n addresses at which nothing listens. Until this process ends, no call in any process returns them
@@ -25,10 +25,10 @@ func Reserve(n int) ([]string, error) {
 	var addresses []string
 	var err error
 	for failures := 0; len(addresses) < n; {
-		if failures == ports {
-			return nil, fmt.Errorf("reserve a port from %d to %d: %w", firstPort, firstPort+ports-1, err)
+		if failures == portCount {
+			return nil, fmt.Errorf("reserve a port from %d to %d: %w", firstPort, firstPort+portCount-1, err)
 		}
-		address := fmt.Sprint("127.0.0.1:", firstPort+(os.Getpid()*stride+int(tried.Add(1)))%ports)
+		address := fmt.Sprint("127.0.0.1:", firstPort+(os.Getpid()*stride+int(tried.Add(1)))%portCount)
 		if err = reserve(address); err != nil {
 			failures++
 			continue
@@ -47,7 +47,8 @@ func Address(t interface{ Fatal(...any) }) string {
 	return addresses[0]
 }
 
-// reserve binds the UDP port with the same number: a lock that all processes see, and that ends with its owner.
+// reserve locks a TCP port by binding the UDP port with the same number. All processes see this lock, and the kernel
+// releases it when its owner exits. reserve fails if the TCP port is in use.
 func reserve(address string) error {
 	lock, err := net.ListenPacket("udp", address)
 	if err != nil {
@@ -61,6 +62,6 @@ func reserve(address string) error {
 	if !errors.Is(err, syscall.ECONNREFUSED) {
 		return errors.Join(err, lock.Close())
 	}
-	held.Store(address, lock)
+	locks.Store(address, lock)
 	return nil
 }

@@ -5,12 +5,13 @@ import "time"
 const (
 	// firstPort is above the fixed ports of the examples and the documentation.
 	firstPort = 10000
-	// ports ends the range below the fixed ports of scripts and benchmarks (from 27000), and the ports that kernels
-	// assign (from 32768).
-	ports = 17000
-	// stride separates the first ports of successive processes, so that one rarely gets a port that another has just
-	// left.
+	// portCount is the size of the range. The range ends below the fixed ports of scripts and benchmarks (from 27000),
+	// and the ports that kernels assign (from 32768).
+	portCount = 17000
+	// stride separates the ports at which processes with successive IDs start to search, so that a process rarely gets
+	// a port that another process has just released.
 	stride = 499
-	// probeTimeout matters only for a port whose listener accepts no more connections.
+	// probeTimeout limits the dial that tests whether a port is in use. It expires only if a listener's backlog is
+	// full.
 	probeTimeout = time.Second
 )

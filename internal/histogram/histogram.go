@@ -9,10 +9,10 @@ import (
 )
 
 const (
-	// parts is the number of buckets per doubling: a value is known within a quarter.
-	parts   = 4
-	buckets = 40 * parts // up to some weeks
-	// slots is the length of a window, in looks.
+	// subBuckets is the number of buckets per power of two, so a duration is recorded with an error of at most 25%.
+	subBuckets = 4
+	buckets    = 40 * subBuckets // up to some weeks
+	// slots is the length of a Window, in calls of Look.
 	slots = 10
 )
 
@@ -20,7 +20,7 @@ const (
 type Histogram struct {
 	counts [buckets]atomic.Uint64
 	micros atomic.Uint64 // sum of all durations
-	// exemplars has the latest one for each bound of Totals, and for longer durations.
+	// exemplars has the latest exemplar for each bound of Totals.Below, and one for durations above the last bound.
 	exemplars [lastDoubling - firstDoubling + 2]atomic.Pointer[Exemplar]
 }
 
@@ -46,13 +46,15 @@ func (h *Histogram) SetExemplar(e Exemplar) {
 
 // Totals has the counts of a histogram since its creation.
 type Totals struct {
-	Below map[time.Duration]uint64 // number of shorter durations, by bound: 64 µs and its doublings up to half a minute
+	// Below maps each bound to the number of shorter durations. The bounds double from 64 µs to about half a minute.
+	Below map[time.Duration]uint64
 	Count uint64
 	Sum   time.Duration
 
 	Exemplars []Exemplar // at most one for each bound
 }
 
+// The bounds of Totals.Below are 2^n µs, for n in [firstDoubling, lastDoubling].
 const (
 	firstDoubling = 6 // 64 µs: no disk and no network is faster
 	lastDoubling  = 25
@@ -81,81 +83,83 @@ func (h *Histogram) Totals() Totals {
 	return t
 }
 
-// bucket returns the index of a duration's bucket: its magnitude in microseconds, and the two bits after the first.
+// bucket returns the index of a duration's bucket. The highest set bit of the microseconds selects the power of two,
+// and the next two bits select the sub-bucket.
 func bucket(d time.Duration) int {
 	us := uint64(max(0, d.Microseconds()))
-	if us < parts {
+	if us < subBuckets {
 		return int(us)
 	}
 	n := bits.Len64(us)
-	return min((n-2)*parts+int(us>>(n-3)&(parts-1)), buckets-1)
+	return min((n-2)*subBuckets+int(us>>(n-3)&(subBuckets-1)), buckets-1)
 }
 
-// upper returns the shortest duration above a bucket.
+// upper returns the exclusive upper bound of bucket b.
 func upper(b int) time.Duration {
-	if b < parts {
+	if b < subBuckets {
 		return time.Duration(b+1) * time.Microsecond
 	}
-	n := b/parts + 2
-	return time.Duration(uint64(parts+b%parts+1)<<(n-3)) * time.Microsecond
+	n := b/subBuckets + 2
+	return time.Duration(uint64(subBuckets+b%subBuckets+1)<<(n-3)) * time.Microsecond
 }
 
-// Window has the recent past of a histogram. It belongs to one goroutine.
+// Window is a sliding window over the recent durations of a histogram. It is not safe for concurrent use.
 type Window struct {
-	of   *Histogram
-	seen [buckets]uint64
-	ring [slots][buckets]uint64
-	next int
+	histogram *Histogram
+	seen      [buckets]uint64        // the histogram's counts at the last Look
+	ring      [slots][buckets]uint64 // the counts that each recent Look added
+	next      int                    // index in ring that the next Look overwrites
 }
 
 // NewWindow returns an empty window. It does not include what was counted before.
 func NewWindow(h *Histogram) *Window {
-	w := &Window{of: h}
+	w := &Window{histogram: h}
 	for i := range w.seen {
 		w.seen[i] = h.counts[i].Load()
 	}
 	return w
 }
 
-// Look adds what was recorded since the last look, and drops what is older than ten looks.
+// Look advances the window. It adds the durations recorded since the previous call, and keeps those of the last ten
+// calls.
 func (w *Window) Look() {
 	slot := &w.ring[w.next]
 	w.next = (w.next + 1) % slots
 	for i := range slot {
-		n := w.of.counts[i].Load()
+		n := w.histogram.counts[i].Load()
 		slot[i], w.seen[i] = n-w.seen[i], n
 	}
 }
 
 // P99 returns the 99th percentile of the window, and the number of durations in it; 0 if it is empty. The single
 // slowest duration does not count if there are others, because one hiccup does not show the present state.
-func (w *Window) P99() (at time.Duration, of uint64) { return p99(w.ring[:]...) }
+func (w *Window) P99() (percentile time.Duration, count uint64) { return p99(w.ring[:]...) }
 
-// LatestP99 is like P99 for the durations that the last look added.
-func (w *Window) LatestP99() (at time.Duration, of uint64) {
+// LatestP99 is like P99 for the durations that the last call of Look added.
+func (w *Window) LatestP99() (percentile time.Duration, count uint64) {
 	return p99(w.ring[(w.next+slots-1)%slots])
 }
 
-func p99(looks ...[buckets]uint64) (at time.Duration, of uint64) {
+func p99(looks ...[buckets]uint64) (percentile time.Duration, count uint64) {
 	var sums [buckets]uint64
 	for s := range looks {
 		for i, n := range looks[s] {
 			sums[i] += n
-			of += n
+			count += n
 		}
 	}
-	if of == 0 {
+	if count == 0 {
 		return 0, 0
 	}
-	rank := (of*99 + 99) / 100
-	if of > 1 {
-		rank = min(rank, of-1)
+	rank := (count*99 + 99) / 100
+	if count > 1 {
+		rank = min(rank, count-1)
 	}
 	for i, n := range sums {
 		if n >= rank {
-			return upper(i), of
+			return upper(i), count
 		}
 		rank -= n
 	}
-	return upper(buckets - 1), of
+	return upper(buckets - 1), count
 }

@@ -19,7 +19,7 @@ type Handler struct {
 	*queue
 }
 
-// queue is shared by a Handler and those derived from it.
+// queue is shared by a Handler and the handlers derived from it.
 type queue struct {
 	root slog.Handler // gets the reports of dropped records
 

@@ -4,7 +4,8 @@ import (
 	"time"
 )
 
-// The limit of open files is divided by these numbers. An eighth is left for other nodes and the remaining files.
+// Each use of file descriptors gets the process's limit divided by one of these numbers. That leaves an eighth of the
+// limit for connections to other nodes and for all remaining files.
 const (
 	// ClientsShare is for the connections that clients use.
 	ClientsShare = 2
@@ -13,12 +14,12 @@ const (
 	SpareShare = 8
 	// StoreShare is for the tables that the store keeps open.
 	StoreShare = 4
-	// auxiliaryShare is for each half of a Listener: its used connections, and its spare ones.
+	// auxiliaryShare applies twice to each Listener: to its kept connections, and to its spare connections.
 	auxiliaryShare = 32
 )
 
 const (
-	// auxiliaryMax limits each half of a Listener, whose callers are a few probes and tools.
+	// auxiliaryMax caps auxiliaryShare, because only a few probes and tools connect to a Listener.
 	auxiliaryMax = 1024
 	// warnInterval keeps a flood of connections from flooding the log.
 	warnInterval = time.Minute

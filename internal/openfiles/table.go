@@ -14,31 +14,32 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Table limits the number of connections. A connection is spare until it is used, and for as long as the table keeps
-// too many others. Only spare connections are closed. A Table is safe for concurrent use.
+// Table limits the number of connections. Each connection is either spare or kept. A new connection is spare, and
+// becomes kept when it is used while fewer than keepMax connections are kept. To make room, the table closes only spare
+// connections. A Table is safe for concurrent use.
 type Table struct {
 	keepMax, max int
 	logger       *slog.Logger
 	warning      rate.Sometimes
 
-	mu     sync.Mutex
-	kept   int
-	open   int                   // kept and spare connections. Invariant: kept <= keepMax < max, and open <= max
-	spare  map[string]*list.List // of *Slot, by remote host; the least recently used first
-	events uint64                // orders the uses of all hosts
+	mu    sync.Mutex
+	kept  int
+	open  int                   // kept and spare connections. Invariant: kept <= keepMax < max, and open <= max
+	spare map[string]*list.List // of *Slot, by remote host; the least recently used first
+	clock uint64                // logical clock for Slot.usedAt
 }
 
 // Slot is the place of a connection in a Table. The methods of a nil Slot do nothing.
 type Slot struct {
-	table   *Table
-	conn    net.Conn
-	host    string
-	settled atomic.Bool // the slot is no longer spare
+	table    *Table
+	conn     net.Conn
+	host     string
+	unlinked atomic.Bool // the slot is no longer spare
 
 	// Guarded by table.mu.
-	place  *list.Element // nil unless the slot is spare
-	usedAt uint64
-	kept   bool
+	element *list.Element // nil unless the slot is spare
+	usedAt  uint64
+	kept    bool
 }
 
 // NewTable returns a table that keeps up to keep connections, and has room for at least spare more.
@@ -52,8 +53,8 @@ func NewTable(keep, spare int, logger *slog.Logger) *Table {
 	}
 }
 
-// Add adds a connection that was just accepted. If the table is full, Add closes a spare connection of the host that
-// has the most, the one that was used least recently. Call it before accepting the next connection.
+// Add adds a connection that was just accepted. If the table is full, Add closes the least recently used spare
+// connection of the host that has the most spare connections. Call it before accepting the next connection.
 func (t *Table) Add(c net.Conn) *Slot {
 	s := &Slot{table: t, conn: c}
 	if address, ok := c.RemoteAddr().(*net.TCPAddr); ok {
@@ -71,22 +72,22 @@ func (t *Table) Add(c net.Conn) *Slot {
 
 // Use records a request on the connection. From then on the table keeps the connection, if it has room.
 func (s *Slot) Use() {
-	if s == nil || s.settled.Load() {
+	if s == nil || s.unlinked.Load() {
 		return
 	}
 	t := s.table
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	switch {
-	case s.place == nil:
+	case s.element == nil:
 	case t.kept < t.keepMax:
-		t.settle(s)
+		t.unlinkSpare(s)
 		s.kept = true
 		t.kept++
 	default:
-		t.events++
-		s.usedAt = t.events
-		t.spare[s.host].MoveToBack(s.place)
+		t.clock++
+		s.usedAt = t.clock
+		t.spare[s.host].MoveToBack(s.element)
 	}
 }
 
@@ -111,8 +112,8 @@ func (t *Table) add(s *Slot) (victim *Slot) {
 		t.spare[s.host] = list.New()
 	}
 	t.open++
-	t.events++
-	s.place, s.usedAt = t.spare[s.host].PushBack(s), t.events
+	t.clock++
+	s.element, s.usedAt = t.spare[s.host].PushBack(s), t.clock
 	return victim
 }
 
@@ -129,8 +130,8 @@ func (t *Table) chooseVictim() (victim *Slot) {
 
 func (t *Table) remove(s *Slot) {
 	switch {
-	case s.place != nil:
-		t.settle(s)
+	case s.element != nil:
+		t.unlinkSpare(s)
 		t.open--
 	case s.kept:
 		s.kept = false
@@ -139,12 +140,12 @@ func (t *Table) remove(s *Slot) {
 	}
 }
 
-// settle removes a slot from the spare ones.
-func (t *Table) settle(s *Slot) {
+// unlinkSpare removes a slot from its host's list of spare connections.
+func (t *Table) unlinkSpare(s *Slot) {
 	slots := t.spare[s.host]
-	if slots.Remove(s.place); slots.Len() == 0 {
+	if slots.Remove(s.element); slots.Len() == 0 {
 		delete(t.spare, s.host)
 	}
-	s.place = nil
-	s.settled.Store(true)
+	s.element = nil
+	s.unlinked.Store(true)
 }

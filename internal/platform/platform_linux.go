@@ -10,7 +10,7 @@ import (
 
 const bootClock = unix.CLOCK_BOOTTIME
 
-// DependentChild is like OwnGroup, and also has the child killed when the thread that started it ends.
+// DependentChild is like OwnGroup, and the kernel also kills the child when the thread that started it ends.
 func DependentChild() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }

@@ -72,7 +72,8 @@ func TryLock(f *os.File) error {
 // Unlock releases the lock of TryLock. Closing the file is not enough while a child process or a mapping shares it.
 func Unlock(f *os.File) error { return unix.Flock(int(f.Fd()), unix.LOCK_UN) }
 
-// WriteSecret atomically writes a file that only its owner can read. The content never leaves the file's directory.
+// WriteSecret atomically writes a file that only its owner can read. The temporary file is in the same directory, so
+// the secret is written nowhere else.
 func WriteSecret(path string, content []byte) error {
 	return renameio.WriteFile(path, content, 0o600,
 		renameio.WithTempDir(filepath.Dir(path)), renameio.WithStaticPermissions(0o600))

@@ -14,11 +14,12 @@ import (
 	"github.com/cairndb/cairn/internal/platform"
 )
 
-// leaseFile keeps the rights in shared memory, where other processes of the database can read them.
-// docs/how-to/agents.md has the layout. Its lock excludes a second agent.
+// leaseFile records which copies may serve (see agentwire.Rights). It is mapped into memory, so that other processes of
+// the database can read it; docs/how-to/agents.md describes the layout. A lock on the file keeps a second agent from
+// starting.
 type leaseFile struct {
 	file   *os.File
-	node   *atomic.Uint64 // owner of the storage; 0 until the first Attach
+	node   *atomic.Uint64 // ID of the node that owns the storage; 0 until the first Attach
 	rights agentwire.Rights
 	wait   *atomic.Uint64 // nanoseconds for which a request should wait for a missing right
 }
@@ -35,11 +36,11 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 			err = errors.Join(fmt.Errorf("lease file %s: %w", path, err), file.Close())
 		}
 	}()
-	const words = 3 + maxShards + 1
+	const words = 3 + maxShards + 1 // version, node, deadline; one epoch per shard; wait
 	if err := platform.TryLock(file); err != nil {
 		return nil, fmt.Errorf("another agent is running: %w", err)
 	}
-	// Writing allocates the blocks, so that a full disk cannot fault a later store.
+	// Writing zeros allocates the file's blocks. Otherwise a write to the mapping could raise SIGBUS on a full disk.
 	if _, err := file.WriteAt(make([]byte, 8*(words-2)), 8*2); err != nil {
 		return nil, err
 	}
@@ -50,7 +51,7 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	all := unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), words)
 	all[0].Store(agentwire.Version)
 	f := &leaseFile{file: file, node: &all[1], rights: all[2 : words-1], wait: &all[words-1]}
-	// The database may call Copy.Leads after Serve has returned.
+	// Unmap only when f is unreachable, because the database may call Copy.Leads after Serve has returned.
 	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem)
 	return f, nil
 }

@@ -38,17 +38,18 @@ type server struct {
 	mu       sync.Mutex
 	session  *session // nil before the first Attach
 	stopping bool
-	requests map[*atomic.Uint64]shard.ID // counters that are not zero
-	notified map[uint32]bool
+	requests map[*atomic.Uint64]shard.ID // request counters of the copies that have served since the last Lend
+	notified map[uint32]bool             // shards that called Copy.Notify since Watch last sent them
 }
 
 // session lasts from an Attach until the next one, or until the node ends its Watch.
 type session struct {
-	id, number uint64 // of the session, and of its last Lend
-	group      string
-	ctx        context.Context
-	end        context.CancelFunc
-	notify     chan struct{} // capacity 1
+	id       uint64
+	lastLend uint64 // sequence number of the last Lend
+	group    string
+	ctx      context.Context
+	end      context.CancelFunc
+	notify   chan struct{} // capacity 1
 }
 
 var errSession = status.Error(codes.FailedPrecondition, "the session has ended: attach again")
@@ -95,7 +96,8 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if err := a.startSession(req); err != nil {
 		return nil, err
 	}
-	a.calls.Lock() // a late Drop must not delete a copy of the new session
+	// Wait for the calls of the previous session, so that a late Drop cannot delete a copy of the new session.
+	a.calls.Lock()
 	defer a.calls.Unlock()
 	resp := &agentpb.AttachResponse{Now: now(), Version: agentwire.Version}
 	if _, ok := a.storage.(shard.Throttler); ok && slices.Contains(req.Features, agentwire.FeatureThrottle) {
@@ -110,7 +112,8 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	return resp, nil
 }
 
-// Lend implements agentpb.AgentServer.
+// Lend implements agentpb.AgentServer. The node calls it to grant, extend and revoke the rights of copies to serve (see
+// agentwire.Rights). The response reports the load since the previous call.
 func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.LendResponse, error) {
 	s, err := a.sessionOf(ctx)
 	if err != nil {
@@ -118,13 +121,13 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if s != a.session || req.Number != s.number+1 {
+	if s != a.session || req.Number != s.lastLend+1 {
 		return nil, errSession
 	}
 	if slices.ContainsFunc(req.Changes, func(r *agentpb.Right) bool { return r.Shard >= maxShards }) {
 		return nil, errShard
 	}
-	s.number++
+	s.lastLend++
 	a.file.rights.Apply(req)
 	a.setPatience(req)
 	if req.HandedOver {
@@ -173,7 +176,8 @@ func (a *server) endSession(s *session) {
 	}
 }
 
-// setPatience publishes how long it is worth waiting for a right. req may be nil. a.mu is held.
+// setPatience publishes how long the database should delay a request while its copy lacks the right to serve. A nil req
+// means that it should not wait. The caller holds a.mu.
 func (a *server) setPatience(req *agentpb.LendRequest) {
 	wait := req.GetFailoverAfter()
 	if a.failoverAfter.Store(wait); !req.GetLeading() {
@@ -247,9 +251,8 @@ func (a *server) sessionOf(ctx context.Context) (*session, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	s := a.session
-	if s == nil || s.ctx.Err() != nil ||
-		!slices.Contains(metadata.ValueFromIncomingContext(ctx, agentwire.SessionHeader),
-			strconv.FormatUint(s.id, 10)) {
+	ids := metadata.ValueFromIncomingContext(ctx, agentwire.SessionHeader)
+	if s == nil || s.ctx.Err() != nil || !slices.Contains(ids, strconv.FormatUint(s.id, 10)) {
 		return nil, errSession
 	}
 	return s, nil

@@ -29,7 +29,7 @@ func (a *server) Follow(ctx context.Context, req *agentpb.FollowRequest) (*agent
 	return &agentpb.FollowResponse{}, a.storage.Follow(ctx, a.decode(req.Copy))
 }
 
-// Lead implements agentpb.AgentServer. The copy serves once Lend has granted the right.
+// Lead implements agentpb.AgentServer. The copy serves once Lend has granted it the right to do so.
 func (a *server) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.LeadResponse, error) {
 	c := a.decode(req.Copy)
 	if c.ID >= maxShards {
@@ -89,8 +89,8 @@ func (a *server) PrepareYield(
 	if !ok {
 		return a.UnimplementedAgentServer.PrepareYield(ctx, req)
 	}
-	return &agentpb.PrepareYieldResponse{}, s.PrepareYield(ctx, shard.ID(req.Shard),
-		shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+	err := s.PrepareYield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+	return &agentpb.PrepareYieldResponse{}, err
 }
 
 // SetPaused implements agentpb.AgentServer.
@@ -102,7 +102,8 @@ func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (
 	return &agentpb.SetPausedResponse{}, s.SetPaused(ctx, shard.ID(req.Shard), req.Paused)
 }
 
-// decode decodes a copy, and connects its Leads to the lease file, and its Notify to Watch.
+// decode decodes a copy and supplies its functions. Copy.Leads reads the lease file, and Copy.Notify reaches the node
+// through the Watch stream.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
 	var requests atomic.Uint64

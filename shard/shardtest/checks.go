@@ -34,7 +34,7 @@ func lowerEpochsAreRefused(g *group) {
 			if when != "" {
 				g.restart(n)
 			}
-			old := g.goal(n)
+			old := g.copyFor(n)
 			old.Epoch--
 			where := " succeeded at a lower epoch on node " + n.name + when
 			g.mustNot("Fence"+where, func(ctx context.Context) error {
@@ -42,7 +42,8 @@ func lowerEpochsAreRefused(g *group) {
 				return err
 			})
 			g.mustNot("Follow"+where, func(ctx context.Context) error { return n.Follow(ctx, old) })
-			old.Leader, old.Members = n.Member, []shard.Member{n.Member} // it needs no follower
+			// As the only member, it cannot fail for lack of a majority.
+			old.Leader, old.Members = n.Member, []shard.Member{n.Member}
 			g.mustNot("Lead"+where, func(ctx context.Context) error { return n.Lead(ctx, old) })
 		}
 		if when == "" {
@@ -176,7 +177,7 @@ func confirmChangesQuorum(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")
 	g.change(g.a, g.b, g.c, g.d)
-	late := g.goal(g.a)
+	late := g.copyFor(g.a)
 	g.b.Leaving, g.d.Voter, g.d.Joining = true, true, true
 	g.generation++
 	g.mustNot("Confirm returned before a majority of the new voters had the acknowledged writes", g.confirm)
@@ -200,13 +201,13 @@ func lostCopyDoesNotUnderstate(g *group) {
 	g.stop(g.b)
 	g.b.dir = g.TempDir()
 	g.restart(g.b)
-	lost := g.goal(g.b)
+	lost := g.copyFor(g.b)
 	lost.Lost = true
 	g.must("Follow", g.b, g.b.Follow(g.ctx, lost))
 	g.restart(g.b)
 	g.follow(g.b) // Lost is set only once
-	if held, err := g.b.Fence(g.ctx, id, g.epoch+1); err == nil && !held.Missing &&
-		(held.Whole || before(held.Position, acknowledged)) {
+	held, err := g.b.Fence(g.ctx, id, g.epoch+1)
+	if err == nil && !held.Missing && (held.Whole || before(held.Position, acknowledged)) {
 		g.Fatalf(
 			"Fence of a lost copy that has not reached a leader: got %+v, want an error, because it had acknowledged %+v",
 			held, acknowledged)
@@ -223,7 +224,7 @@ func lostCopyDoesNotUnderstate(g *group) {
 // group.
 func droppedFollowerDoesNotAcknowledge(g *group) {
 	g.elect(g.a, g.b)
-	old := g.goal(g.b)
+	old := g.copyFor(g.b)
 	g.stop(g.b)
 	g.recreate(g.a)
 	g.fence(g.a, g.epoch)
@@ -242,7 +243,7 @@ func droppedLeaderGetsNoAcknowledgement(g *group) {
 	g.elect(g.a, g.b)
 	g.put("a")
 	g.recreate(g.b)
-	_ = g.b.Follow(g.ctx, g.goal(g.b)) // it may notice that its leader belongs to another group
+	_ = g.b.Follow(g.ctx, g.copyFor(g.b)) // it may notice that its leader belongs to another group
 	g.mustNotPut("b", "of a dropped group, with a follower of the new group: compare Copy.GroupID")
 	if s, _ := g.status(g.b); s.Held.Position != (shard.Position{}) {
 		g.Fatalf("a new copy is at %+v, with records of a dropped group: compare Copy.GroupID", s.Held.Position)

@@ -94,14 +94,14 @@ func (g *group) restart(n *node) {
 	g.must("listen", n, err)
 	db, err := g.open(n.dir, l)
 	if err != nil {
-		_ = l.Close() // the first error counts
+		_ = l.Close() // the error of open is the one to report
 	}
 	g.must("open", n, err)
 	n.Database, n.listener = db, l
 }
 
-// goal returns the present state of the shard, as Cairn would pass it to a node.
-func (g *group) goal(n *node) shard.Copy {
+// copyFor returns the present state of the shard, as Cairn would pass it to a node.
+func (g *group) copyFor(n *node) shard.Copy {
 	epoch, leads := g.epoch, n == g.leader
 	c := shard.Copy{
 		Group: "shardtest", GroupID: g.groupID, ID: id, Replica: n.Replica,
@@ -133,7 +133,8 @@ func (g *group) elect(leader *node, followers ...*node) {
 	g.must("Lead", leader, g.lead(g.ctx))
 }
 
-// recreate drops the group, and creates one with the same name, members and epoch. The other nodes miss both.
+// recreate drops the group, and creates one with the same name, members and epoch. Only the nodes in reached drop their
+// copies.
 func (g *group) recreate(reached ...*node) {
 	g.Helper()
 	for _, n := range reached {
@@ -145,7 +146,7 @@ func (g *group) recreate(reached ...*node) {
 func (g *group) lead(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // replication must outlive the call
-	err := g.leader.Lead(ctx, g.goal(g.leader))
+	err := g.leader.Lead(ctx, g.copyFor(g.leader))
 	if err == nil {
 		g.lease.Store(uint64(g.epoch))
 	}
@@ -156,7 +157,7 @@ func (g *group) follow(n *node) {
 	g.Helper()
 	ctx, cancel := context.WithCancel(g.ctx)
 	defer cancel() // replication must outlive the call
-	g.must("Follow", n, n.Follow(ctx, g.goal(n)))
+	g.must("Follow", n, n.Follow(ctx, g.copyFor(n)))
 }
 
 func (g *group) fence(n *node, e shard.Epoch) shard.Held {
@@ -166,7 +167,7 @@ func (g *group) fence(n *node, e shard.Epoch) shard.Held {
 	return held
 }
 
-func (g *group) confirm(ctx context.Context) error { return g.leader.Confirm(ctx, g.goal(g.leader)) }
+func (g *group) confirm(ctx context.Context) error { return g.leader.Confirm(ctx, g.copyFor(g.leader)) }
 
 // change makes the leader confirm the given members, with their present roles.
 func (g *group) change(members ...*node) {
@@ -231,10 +232,9 @@ func (g *group) awaitCaughtUp(n *node) {
 	for {
 		leader, _ := g.status(g.leader)
 		follower, _ := g.status(n)
-		if follower.Held.Whole && follower.Held.Position == leader.Held.Position &&
-			slices.ContainsFunc(leader.Followers, func(f shard.Follower) bool {
-				return f.Replica == n.Replica && f.CaughtUp
-			}) {
+		isCaughtUp := func(f shard.Follower) bool { return f.Replica == n.Replica && f.CaughtUp }
+		hasWholeLog := follower.Held.Whole && follower.Held.Position == leader.Held.Position
+		if hasWholeLog && slices.ContainsFunc(leader.Followers, isCaughtUp) {
 			return
 		}
 		select {
