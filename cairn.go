@@ -32,17 +32,17 @@ type Config struct {
 	Store string
 	// Name is the node's name, unique in the cluster. Default: derived from the host name.
 	Name string
-	// Listen is the address for other nodes and for clients of Cairn. Default: 127.0.0.1:7400. Advertise is the address
-	// at which others reach it, if it differs.
+	// Listen is the address on which the node listens for other nodes and for clients of Cairn. Default:
+	// 127.0.0.1:7400. Advertise is the address at which they reach the node. Default: Listen.
 	Listen, Advertise string
 	// Join lists the addresses of the cluster's first nodes, this one included. They create the cluster once all of
-	// them run. Nodes that come later name any of them.
+	// them run. A node that is added later lists some existing members, but not itself.
 	Join []string
 	// BootstrapExpect is the number of nodes that create the cluster. Default: the length of Join if it contains this
 	// node's advertised address. Otherwise the node only joins.
 	BootstrapExpect int
-	// Token lets the node join or create a secure cluster. The first nodes share one from cairn token create
-	// --bootstrap; later ones get theirs from cairn token create. A new node that other machines can reach is secure,
+	// Token lets the node join or create a secure cluster. The first nodes share a token from cairn token create
+	// --bootstrap; later nodes get theirs from cairn token create. A new node that other machines can reach is secure,
 	// and needs a token unless it is alone. See docs/how-to/security.md.
 	Token string
 	// Insecure accepts connections without TLS: anyone who can reach the node can do everything.
@@ -52,7 +52,8 @@ type Config struct {
 	// CertFile and KeyFile replace the certificate that clients see, and ClientCAFile has further CAs of client
 	// certificates. All are in PEM, and are reloaded when they change.
 	CertFile, KeyFile, ClientCAFile string
-	// Locality is where the node is, outermost tier first: "region=eu,zone=a". Copies of a shard are spread over it.
+	// Locality is where the node is, outermost tier first: "region=eu,zone=a". Copies of a shard are spread over
+	// different localities.
 	Locality string
 	// Attributes are words that placement constraints can match, such as "ssd".
 	Attributes []string
@@ -67,9 +68,9 @@ type Config struct {
 	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	ReplaceLost bool
-	// SupportInterval is how often the node renews the support on which its leases rest, and SupportDuration how long
-	// that lasts. The defaults, 80 and 240 ms, adapt to slow links and busy machines. To avoid failovers, set the
-	// policy failover_after instead.
+	// SupportInterval is how often the node asks other nodes for support, which is their promise not to replace the
+	// node's leaders. SupportDuration is how long such a promise lasts. The defaults, 80 and 240 ms, adapt to slow
+	// links and busy machines. To avoid failovers, set the policy failover_after instead.
 	SupportInterval, SupportDuration time.Duration
 	// QuotaBytes is the size of the node's store at which the cluster stops accepting keys. Default: unlimited.
 	QuotaBytes int64
@@ -87,9 +88,9 @@ type Config struct {
 	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces.
 	// See docs/how-to/monitoring.md.
 	OTLPEndpoint string
-	// Logger receives the node's log, including why Start is waiting. Default: none. The node never waits for it: it
-	// queues the records, and drops the oldest if the logger does not keep up. Stop, and an error on Fatal, wait up to
-	// three seconds for the queue.
+	// Logger receives the node's log, including why Start is waiting. Default: none. The node never waits for the
+	// logger. It queues the records, and drops the oldest if the logger does not keep up. Stop, and an error on Fatal,
+	// wait up to three seconds for the queue.
 	Logger *slog.Logger
 }
 
@@ -107,7 +108,7 @@ type ShardGroup struct {
 }
 
 // Node is a running node.
-type Node struct{ n *node.Node }
+type Node struct{ inner *node.Node }
 
 // Start starts a node, and returns when it is a member of its cluster and serves. If ctx ends earlier, the error says
 // what the node was waiting for. Cairn may call the storage before Start returns, so the database must already accept
@@ -195,28 +196,28 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	case <-ctx.Done():
 		err = base.SettingErrorf("%w: %v", ctx.Err(), n.NotMember())
 	}
-	_ = n.Stop(context.Background()) // the first error counts
+	_ = n.Stop(context.Background()) // err is the one to report
 	return nil, err
 }
 
 // Credentials returns the value of client.Config.Credentials with which this process connects to the cluster as its
 // node, with all rights.
-func (n *Node) Credentials() credentials.TransportCredentials { return n.n.Credentials() }
+func (n *Node) Credentials() credentials.TransportCredentials { return n.inner.Credentials() }
 
-// Fatal returns a channel that receives at most one error. After it the node serves nothing, none of its copies leads,
-// and it should be stopped.
-func (n *Node) Fatal() <-chan error { return n.n.Fatal() }
+// Fatal returns a channel that receives at most one error. After that error the node serves nothing, and none of its
+// copies leads. The caller should then call Stop.
+func (n *Node) Fatal() <-chan error { return n.inner.Fatal() }
 
-// Stop hands the leadership of all shards over, then stops the node. It takes at most until ctx ends, and a few seconds
-// after that. With a context that has already ended, it hands nothing over.
-func (n *Node) Stop(ctx context.Context) error { return n.n.Stop(ctx) }
+// Stop hands the leadership of all shards over, then stops the node. It returns at most a few seconds after ctx ends.
+// With a context that has already ended, it hands nothing over.
+func (n *Node) Stop(ctx context.Context) error { return n.inner.Stop(ctx) }
 
 // WatchConfig yields the settings that this node has for a document, and then each change, until ctx ends or the node
 // stops. It may skip versions, and does not resolve secrets. To refuse settings, or to confirm them to a rollout, use
 // Config.Documents instead.
 func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.Config] {
 	return func(yield func(shard.Config) bool) {
-		_ = n.n.Delivery().Watch(ctx, document, "", func(c *clusterpb.WatchConfigResponse) error {
+		_ = n.inner.Delivery().Watch(ctx, document, "", func(c *clusterpb.WatchConfigResponse) error {
 			if !yield(shard.Config{Version: c.Version, Settings: c.Settings, Features: c.Features}) {
 				return context.Canceled
 			}
@@ -225,7 +226,7 @@ func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.
 	}
 }
 
-// startError names the fields of Config, where the node's error names the flags of cairn start.
+// startError rewords an error of the node, so that it names the fields of Config instead of the flags of cairn start.
 type startError struct{ cause error }
 
 var fieldOfSetting = map[string]string{

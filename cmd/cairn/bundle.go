@@ -46,7 +46,7 @@ type manifestNode struct {
 	Name    string `json:"name"`
 	Version string `json:"version"`
 	Files   int    `json:"files"`
-	Problem string `json:"problem"` // why files are missing; empty: none is
+	Problem string `json:"problem"` // why files are missing; empty if the node sent all of them
 }
 
 func (n manifestNode) dir() string { return fmt.Sprintf("n%d", n.ID) }
@@ -66,31 +66,32 @@ addresses, and the keys at which ranges start or that audit events name.`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	since := c.Flags().Duration("since", 6*time.Hour, "collect only the records of the last `DURATION`")
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			m := &manifest{Created: time.Now().UTC()}
-			if m.File = "cairn-" + m.Created.Format("20060102-150405") + ".zip"; len(args) > 0 {
-				m.File = args[0]
-			}
-			f, err := os.OpenFile(m.File, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-			if err != nil {
-				return &usageError{[]error{fmt.Errorf("%w: name another file", err)}}
-			}
-			b := &bundleWriter{zip: zip.NewWriter(f), created: m.Created}
-			if err := errors.Join(b.collect(ctx, cl, m, m.Created.Add(-since.Abs())),
-				b.zip.Close(), f.Close()); err != nil {
-				_ = os.Remove(m.File) // it is incomplete
-				return err
-			}
-			rows := [][]string{{"NODE", "VERSION", "FILES", "PROBLEM"}}
-			for _, n := range m.Nodes {
-				rows = append(rows, []string{n.Name, n.Version, fmt.Sprint(n.Files), orDash(oneLine(n.Problem))})
-			}
-			if err := out.rows(m, rows); err != nil || out.json {
-				return err
-			}
-			return out.value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		m := &manifest{Created: time.Now().UTC()}
+		m.File = "cairn-" + m.Created.Format("20060102-150405") + ".zip"
+		if len(args) > 0 {
+			m.File = args[0]
+		}
+		f, err := os.OpenFile(m.File, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+		if err != nil {
+			return usageErrorf("%w: name another file", err)
+		}
+		b := &bundleWriter{zip: zip.NewWriter(f), created: m.Created}
+		err = b.collect(ctx, cl, m, m.Created.Add(-since.Abs()))
+		if err := errors.Join(err, b.zip.Close(), f.Close()); err != nil {
+			_ = os.Remove(m.File) // it is incomplete
+			return err
+		}
+		rows := [][]string{{"NODE", "VERSION", "FILES", "PROBLEM"}}
+		for _, n := range m.Nodes {
+			rows = append(rows, []string{n.Name, n.Version, fmt.Sprint(n.Files), orDash(oneLine(n.Problem))})
+		}
+		if err := out.rows(m, rows); err != nil || out.json {
+			return err
+		}
+		return out.value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -101,15 +102,16 @@ type bundleWriter struct {
 	created time.Time
 }
 
-// collect writes the files of all nodes, and lists the nodes in m. A problem with a node is no error.
+// collect writes the files of all nodes, and lists the nodes in m. If a node does not send its files, collect records
+// the problem in m and continues.
 func (b *bundleWriter) collect(ctx context.Context, cl clusterpb.ClusterClient, m *manifest, since time.Time) error {
-	asking, cancel := context.WithTimeout(ctx, bundleNodeTimeout)
+	statusCtx, cancel := context.WithTimeout(ctx, bundleNodeTimeout)
 	defer cancel()
-	st, err := cl.Status(asking, &clusterpb.StatusRequest{})
+	st, err := cl.Status(statusCtx, &clusterpb.StatusRequest{})
 	if err != nil {
 		return err
 	}
-	health, err := cl.ListNodes(asking, &clusterpb.ListNodesRequest{Local: true})
+	health, err := cl.ListNodes(statusCtx, &clusterpb.ListNodesRequest{Local: true})
 	if err != nil {
 		return err
 	}
@@ -138,7 +140,7 @@ func (b *bundleWriter) collect(ctx context.Context, cl clusterpb.ClusterClient, 
 	return errors.Join(nodesErr, err, b.add("nodes.json", nodes), b.add(manifestFile, description))
 }
 
-// addNode writes the files that a node sends before it ends or fails.
+// addNode writes the files of one node. If the stream breaks, it keeps the files received so far.
 func (b *bundleWriter) addNode(
 	ctx context.Context, cl clusterpb.ClusterClient, n *manifestNode, since time.Time,
 ) error {

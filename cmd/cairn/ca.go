@@ -32,7 +32,7 @@ type caView struct {
 
 type authorityView struct {
 	Number       uint32 `json:"number"`
-	TrustedUntil string `json:"trusted_until,omitempty"` // empty for the one that signs
+	TrustedUntil string `json:"trusted_until,omitempty"` // empty for the newest CA, which signs
 	Certificate  string `json:"certificate"`             // PEM
 }
 
@@ -153,7 +153,8 @@ node can also issue certificates and tokens: check cairn cert ls and cairn token
 			return err
 		}
 		return out.value(map[string]int{"nodes": len(resp.Nodes)},
-			"the cluster has a CA, and certificates for %s\nnext: move the clients to TLS (cairn user add), then restart each node without --insecure\n",
+			"the cluster has a CA, and certificates for %s\nnext: "+
+				"move the clients to TLS (cairn user add), then restart each node without --insecure\n",
 			plural(len(resp.Nodes), "node", "nodes"))
 	})
 	return c
@@ -191,7 +192,8 @@ invalid too.`,
 	return c
 }
 
-// previousTrustedUntil returns when the CA before the newest one ends, or else where to look that up.
+// previousTrustedUntil returns the time until which the second newest CA is trusted. If that time is unknown, it
+// returns a phrase that tells the user where to look it up.
 func previousTrustedUntil(ctx context.Context, cl trustpb.TrustClient) string {
 	resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
 	if err != nil || len(resp.Authorities) < 2 {
@@ -205,8 +207,9 @@ func (p printer) nodesBehind(nodes []*trustpb.NodeCertificate) (ids []uint64, no
 	ids = []uint64{}
 	for _, n := range nodes {
 		if n.Error != "" {
-			ids, note = append(ids, n.NodeId), note+
-				fmt.Sprintf("%s applies this when it reaches the cluster again: %s\n", p.nodes.name(n.NodeId), n.Error)
+			ids = append(ids, n.NodeId)
+			note += fmt.Sprintf("%s applies this when it reaches the cluster again: %s\n",
+				p.nodes.name(n.NodeId), n.Error)
 		}
 	}
 	return ids, note

@@ -51,23 +51,23 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 	dir := addOut(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
-	runWithConn(c, e,
-		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-			record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
-			if err != nil {
-				return err
-			}
-			hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
-			if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
-				fmt.Fprintf(e.err,
-					"warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n",
-					args[0])
-			}
-			if *dir == toStdout {
-				return nil
-			}
-			return out.certificates([]*trustpb.CertificateRecord{record})
-		})
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+		if err != nil {
+			return err
+		}
+		hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
+		if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
+			fmt.Fprintf(e.err,
+				"warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n",
+				args[0])
+		}
+		if *dir == toStdout {
+			return nil
+		}
+		return out.certificates([]*trustpb.CertificateRecord{record})
+	}
+	runWithConn(c, e, changeTimeout, action)
 	return c
 }
 
@@ -98,12 +98,12 @@ func issueCertificate(
 	if err != nil {
 		return nil, err
 	}
-	home := "." // of the files
+	filesDir := "."
 	if dir != toStdout {
-		if home, err = filepath.Abs(dir); err != nil {
+		if filesDir, err = filepath.Abs(dir); err != nil {
 			return nil, err
 		}
-		if err := os.MkdirAll(home, 0o700); err != nil {
+		if err := os.MkdirAll(filesDir, 0o700); err != nil {
 			return nil, err
 		}
 	}
@@ -119,13 +119,13 @@ func issueCertificate(
 		client.CAFile:   pki.EncodeCertificates(resp.Authorities...),
 		client.CertFile: pki.EncodeCertificates(resp.Chain...),
 		client.KeyFile:  private,
-		"env":           envFile(home, resp.Addresses),
+		"env":           envFile(filesDir, resp.Addresses),
 	}
 	if dir == toStdout {
 		return resp.Record, writeTar(stdout, files)
 	}
 	for name, data := range files {
-		if err := platform.WriteSecret(filepath.Join(home, name), data); err != nil {
+		if err := platform.WriteSecret(filepath.Join(filesDir, name), data); err != nil {
 			return nil, err
 		}
 	}
@@ -136,12 +136,13 @@ func issueCertificate(
 func writeTar(out io.Writer, files map[string][]byte) error {
 	w := tar.NewWriter(out)
 	for name, data := range files {
-		if err := w.WriteHeader(&tar.Header{
+		header := &tar.Header{
 			Name:    name,
 			Size:    int64(len(data)),
 			Mode:    0o600,
 			ModTime: time.Now().Truncate(time.Second),
-		}); err != nil {
+		}
+		if err := w.WriteHeader(header); err != nil {
 			return err
 		}
 		if _, err := w.Write(data); err != nil {
@@ -197,7 +198,7 @@ user.`,
 		return c.Serial + "\t" + c.User
 	})
 	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error {
-		// Also as OpenSSL prints it.
+		// Also accept OpenSSL's format, which has colons, capitals and leading zeros.
 		serial := strings.TrimLeft(strings.ToLower(strings.ReplaceAll(args[0], ":", "")), "0")
 		resp, err := cl.RevokeCertificates(ctx, &trustpb.RevokeCertificatesRequest{
 			Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: serial},
@@ -234,9 +235,8 @@ func (p printer) certificates(records []*trustpb.CertificateRecord) error {
 	views, rows := []certificateView{}, [][]string{{"USER", "SERIAL", "CA", "EXPIRES"}}
 	for _, r := range records {
 		v := certificateView{r.User, r.Serial, r.Authority, expiry(r.ExpiresUnixMicros)}
-		views, rows = append(views, v), append(rows, []string{
-			v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires,
-		})
+		views = append(views, v)
+		rows = append(rows, []string{v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires})
 	}
 	return p.rows(views, rows)
 }

@@ -49,34 +49,34 @@ stderr.`,
 		"did not respond or a range has no quorum.")
 	ks := c.Flags().String("keyspace", "", "check only the keyspace `NAME`")
 	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
-	quick := c.Flags().Bool("no-checksums", false, "do not compare the data of replicas")
-	runWithClient(c, e,
-		checkTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			stream, err := cl.Check(ctx, &clusterpb.CheckRequest{Keyspace: *ks, NoChecksums: *quick})
-			if err != nil {
+	noChecksums := c.Flags().Bool("no-checksums", false, "do not compare the data of replicas")
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		stream, err := cl.Check(ctx, &clusterpb.CheckRequest{Keyspace: *ks, NoChecksums: *noChecksums})
+		if err != nil {
+			return err
+		}
+		v := &checkView{Findings: []findingView{}, Unseen: []unseenView{}}
+		last := time.Now()
+		for v.Summary == nil {
+			ev, err := stream.Recv()
+			switch {
+			case errors.Is(err, io.EOF):
+				return errors.New("the check ended without a summary: run it again")
+			case err != nil:
 				return err
 			}
-			v := &checkView{Findings: []findingView{}, Unseen: []unseenView{}}
-			last := time.Now()
-			for v.Summary == nil {
-				ev, err := stream.Recv()
-				switch {
-				case errors.Is(err, io.EOF):
-					return errors.New("the check ended without a summary: run it again")
-				case err != nil:
-					return err
-				}
-				if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgress {
-					last = time.Now()
-					fmt.Fprintf(e.err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
-				}
-				v.add(ev)
+			if p := ev.GetProgress(); p != nil && time.Since(last) >= checkProgress {
+				last = time.Now()
+				fmt.Fprintf(e.err, "%s: %d of %d\n", p.Doing, p.Done, p.Of)
 			}
-			if err := out.check(v); err != nil {
-				return err
-			}
-			return v.verdict()
-		})
+			v.add(ev)
+		}
+		if err := out.check(v); err != nil {
+			return err
+		}
+		return v.verdict()
+	}
+	runWithClient(c, e, checkTimeout, action)
 	return c
 }
 
@@ -93,11 +93,12 @@ type findingView struct {
 	Range    uint64 `json:"range"` // 0: no specific range
 	Node     uint64 `json:"node"`  // 0: no specific node
 	What     string `json:"what"`
-	Here     string `json:"here"`
-	There    string `json:"there"`
-	Next     string `json:"next"`
+	Here     string `json:"here"`  // what the check found
+	There    string `json:"there"` // what that conflicts with
+	Next     string `json:"next"`  // the operator's next step
 }
 
+// unseenView describes data that could not be checked.
 type unseenView struct {
 	Keyspace string `json:"keyspace"`
 	Range    uint64 `json:"range"` // 0: everything on the node
@@ -211,7 +212,7 @@ func (p printer) check(v *checkView) error {
 	if v.verdict() == nil {
 		b.WriteString("no inconsistencies found\n")
 	}
-	_, err := io.WriteString(p.w, b.String())
+	_, err := io.WriteString(p.writer, b.String())
 	return err
 }
 

@@ -64,7 +64,8 @@ func TestUsageErrors(t *testing.T) {
 		{"start --nope", []string{"unknown flag: --nope", "cairn start --help"}},
 		{"start --bootstrap-expect x", []string{"invalid argument"}},
 		{"start", []string{"--store DIR"}},
-		{"start --listen x --advertise 0.0.0.0:1 --locality a,b=c,b=d --log-level loud --log-format xml --pprof y --join z",
+		{"start --listen x --advertise 0.0.0.0:1 --locality a,b=c,b=d " +
+			"--log-level loud --log-format xml --pprof y --join z",
 			[]string{
 				"9 errors", "--log-level", "--log-format", `"a" is not KEY=VALUE`, `duplicate tier "b"`, "--store DIR",
 				"set --listen HOST:PORT", "set --advertise", "--pprof", "--join",

@@ -28,7 +28,7 @@ func runWithClient(
 	})
 }
 
-// runWithConn is like runWithClient, for commands that use another gRPC service than Cairn's own.
+// runWithConn is like runWithClient, for commands that use a gRPC service other than clusterpb.Cluster.
 func runWithConn(
 	c *cobra.Command,
 	e env,
@@ -58,7 +58,7 @@ func runWithConn(
 		}
 		explained := host.explain(strings.TrimPrefix(c.CommandPath(), "cairn "), err)
 		if unreachable := (*noResponse)(nil); errors.As(err, &unreachable) {
-			return explained // names cannot be fetched either
+			return explained // without node names, which would need another request to the unreachable node
 		}
 		return errors.New(out.nodes.withNames(explained.Error()))
 	}
@@ -76,18 +76,16 @@ func addOutput(c *cobra.Command) *outputFlag {
 
 func (o *outputFlag) printer(e env) (printer, error) {
 	if o.format != "table" && o.format != "json" {
-		return printer{}, &usageError{
-			[]error{fmt.Errorf("-o: unknown output format %q (valid: table, json)", o.format)},
-		}
+		return printer{}, usageErrorf("-o: unknown output format %q (valid: table, json)", o.format)
 	}
-	return printer{w: e.out, json: o.format == "json"}, nil
+	return printer{writer: e.out, json: o.format == "json"}, nil
 }
 
 // printer prints results as a table or as JSON.
 type printer struct {
-	w     io.Writer
-	json  bool
-	nodes *nodeDirectory // nil: print ids
+	writer io.Writer
+	json   bool
+	nodes  *nodeDirectory // nil: print ids
 }
 
 // rows prints rows as a table, or view as JSON.
@@ -95,7 +93,7 @@ func (p printer) rows(view any, rows [][]string) error {
 	if p.json {
 		return p.encode(view)
 	}
-	tw := tabwriter.NewWriter(p.w, 0, 0, 2, ' ', 0)
+	tw := tabwriter.NewWriter(p.writer, 0, 0, 2, ' ', 0)
 	for _, row := range rows {
 		if _, err := fmt.Fprintln(tw, strings.Join(row, "\t")); err != nil {
 			return err
@@ -109,12 +107,12 @@ func (p printer) value(view any, format string, args ...any) error {
 	if p.json {
 		return p.encode(view)
 	}
-	_, err := fmt.Fprintf(p.w, format, args...)
+	_, err := fmt.Fprintf(p.writer, format, args...)
 	return err
 }
 
 func (p printer) encode(view any) error {
-	enc := json.NewEncoder(p.w)
+	enc := json.NewEncoder(p.writer)
 	enc.SetEscapeHTML(false)
 	enc.SetIndent("", "  ")
 	return enc.Encode(view)

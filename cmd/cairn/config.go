@@ -111,44 +111,44 @@ A schema stays attached to later versions. It is checked against the settings of
 	comment := c.Flags().StringP("comment", "m", "", "record `TEXT` in the history as the reason for the change")
 	dry := dryRunFlag(c)
 	_ = c.MarkFlagRequired("file") // the flag was just defined
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
-			req := &clusterpb.SetConfigRequest{Name: args[0], Author: author(), Comment: *comment, DryRun: *dry}
-			// more often a failed pipe than meant
-			if req.Text, err = readDocument(c, *file); err == nil && strings.TrimSpace(req.Text) == "" {
-				err = fmt.Errorf("%s is empty: to remove all settings, write {}", *file)
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
+		req := &clusterpb.SetConfigRequest{Name: args[0], Author: author(), Comment: *comment, DryRun: *dry}
+		// Refuse an empty document, which is more often the result of a failed pipe than intended.
+		if req.Text, err = readDocument(c, *file); err == nil && strings.TrimSpace(req.Text) == "" {
+			err = fmt.Errorf("%s is empty: to remove all settings, write {}", *file)
+		}
+		if err == nil && c.Flags().Changed("schema") {
+			if req.Schema = new(string); *schema != "" {
+				*req.Schema, err = readDocument(c, *schema)
 			}
-			if err == nil && c.Flags().Changed("schema") {
-				if req.Schema = new(string); *schema != "" {
-					*req.Schema, err = readDocument(c, *schema)
-				}
-			}
-			if err != nil {
-				return &usageError{[]error{err}}
-			}
-			resp, err := cl.SetConfig(ctx, req)
-			if err != nil {
-				return err
-			}
-			for _, w := range resp.Warnings {
-				fmt.Fprintf(e.err, "warning: %s\n", w)
-			}
-			d := resp.Document
-			view := map[string]any{
-				"name":      d.Name,
-				"version":   d.Latest,
-				"unchanged": resp.Unchanged,
-				"dry_run":   *dry,
-				"warnings":  append([]string{}, resp.Warnings...),
-			}
-			switch {
-			case resp.Unchanged:
-				return out.value(view, "%s v%d is the same: nothing was stored\n", d.Name, d.Latest)
-			case *dry:
-				return out.value(view, "would store %s v%d\n", d.Name, d.Latest)
-			}
-			return out.value(view, "stored %s v%d; roll it out with cairn config rollout %[1]s\n", d.Name, d.Latest)
-		})
+		}
+		if err != nil {
+			return &usageError{[]error{err}}
+		}
+		resp, err := cl.SetConfig(ctx, req)
+		if err != nil {
+			return err
+		}
+		for _, w := range resp.Warnings {
+			fmt.Fprintf(e.err, "warning: %s\n", w)
+		}
+		d := resp.Document
+		view := map[string]any{
+			"name":      d.Name,
+			"version":   d.Latest,
+			"unchanged": resp.Unchanged,
+			"dry_run":   *dry,
+			"warnings":  append([]string{}, resp.Warnings...),
+		}
+		switch {
+		case resp.Unchanged:
+			return out.value(view, "%s v%d is the same: nothing was stored\n", d.Name, d.Latest)
+		case *dry:
+			return out.value(view, "would store %s v%d\n", d.Name, d.Latest)
+		}
+		return out.value(view, "stored %s v%d; roll it out with cairn config rollout %[1]s\n", d.Name, d.Latest)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -181,7 +181,8 @@ func author() string {
 
 func newConfigRollout(e env) *cobra.Command {
 	c := documentCommand(e, "rollout", "Bring a version of a document to all nodes",
-		"Bring the latest version of a document to all nodes. If a batch fails, the nodes return to the stable version.\n\n"+
+		"Bring the latest version of a document to all nodes. "+
+			"If a batch fails, the nodes return to the stable version.\n\n"+
 			rolloutHelp,
 		`  cairn config rollout orders --dry-run
   cairn config rollout orders --wait
@@ -190,68 +191,68 @@ func newConfigRollout(e env) *cobra.Command {
 	ttl := c.Flags().Duration("ttl", 0,
 		"return to the present version this `DURATION` after the rollout has completed (default: never)")
 	f := addRollout(c)
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			if *ttl != 0 && *ttl < time.Second {
-				return &usageError{[]error{fmt.Errorf("--ttl %s: want at least 1s", *ttl)}}
-			}
-			resp, err := getConfig(ctx, cl, args[0], uint64(*to))
-			if err != nil {
-				return err
-			}
-			return f.start(ctx, e, cl, &metapb.Rollout{
-				Kind:      metapb.RolloutKind_ROLLOUT_KIND_CONFIG,
-				Document:  args[0],
-				To:        resp.Version.Version,
-				TtlMillis: uint64(ttl.Milliseconds()),
-			}, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if *ttl != 0 && *ttl < time.Second {
+			return usageErrorf("--ttl %s: want at least 1s", *ttl)
+		}
+		resp, err := getConfig(ctx, cl, args[0], uint64(*to))
+		if err != nil {
+			return err
+		}
+		return f.start(ctx, e, cl, &metapb.Rollout{
+			Kind:      metapb.RolloutKind_ROLLOUT_KIND_CONFIG,
+			Document:  args[0],
+			To:        resp.Version.Version,
+			TtlMillis: uint64(ttl.Milliseconds()),
+		}, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
 func newConfigRollback(e env) *cobra.Command {
 	c := documentCommand(e, "rollback", "Return all nodes to an earlier version",
-		"Return all nodes to the version before the last completed rollout. To stop a rollout that is still running, use cairn op cancel.\n\n"+
+		"Return all nodes to the version before the last completed rollout. "+
+			"To stop a rollout that is still running, use cairn op cancel.\n\n"+
 			rolloutHelp,
 		`  cairn config rollback orders --wait
   cairn config rollback orders --to v9 --stages 1 --bake 5s`)
 	to := addVersion(c, e, "to", "return to this `VERSION` (default: the previous stable one)")
 	f := addRollout(c)
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			resp, err := getConfig(ctx, cl, args[0], uint64(*to))
-			if err != nil {
-				return err
-			}
-			if d := resp.Document; *to == 0 && d.Stable == d.Previous {
-				return fmt.Errorf(
-					"%s has no earlier stable version: choose one with --to, or stop a running rollout with cairn op cancel",
-					d.Name)
-			}
-			return f.start(ctx, e, cl, &metapb.Rollout{
-				Kind:     metapb.RolloutKind_ROLLOUT_KIND_CONFIG,
-				Document: args[0],
-				To:       cmp.Or(uint64(*to), resp.Document.Previous),
-			}, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := getConfig(ctx, cl, args[0], uint64(*to))
+		if err != nil {
+			return err
+		}
+		if d := resp.Document; *to == 0 && d.Stable == d.Previous {
+			return fmt.Errorf(
+				"%s has no earlier stable version: "+
+					"choose one with --to, or stop a running rollout with cairn op cancel",
+				d.Name)
+		}
+		return f.start(ctx, e, cl, &metapb.Rollout{
+			Kind:     metapb.RolloutKind_ROLLOUT_KIND_CONFIG,
+			Document: args[0],
+			To:       cmp.Or(uint64(*to), resp.Document.Previous),
+		}, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
 func newConfigRm(e env) *cobra.Command {
 	c := documentCommand(e, "rm", "Delete a document",
-		"Delete a document with all its versions. Files stay as they are, and databases keep their settings until their node restarts.",
+		"Delete a document with all its versions. "+
+			"Files stay as they are, and databases keep their settings until their node restarts.",
 		"  cairn config rm orders")
 	force := c.Flags().Bool("force", false, "delete the document even if nodes have one of its versions")
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			if _, err := cl.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{
-				Name:  args[0],
-				Force: *force,
-			}); err != nil {
-				return err
-			}
-			return out.value(map[string]string{"deleted": args[0]}, "deleted %s\n", args[0])
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if _, err := cl.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{Name: args[0], Force: *force}); err != nil {
+			return err
+		}
+		return out.value(map[string]string{"deleted": args[0]}, "deleted %s\n", args[0])
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 

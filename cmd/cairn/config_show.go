@@ -26,7 +26,7 @@ type documentView struct {
 	Stable   uint64   `json:"stable"` // 0: none
 	Latest   uint64   `json:"latest"`
 	Previous uint64   `json:"previous"`
-	TTL      float64  `json:"ttl_seconds"` // of the stable version; 0: none
+	TTL      float64  `json:"ttl_seconds"` // time after which the stable version is reverted; 0: never
 	Features []string `json:"features"`
 }
 
@@ -53,21 +53,22 @@ func newConfigLs(e env) *cobra.Command {
 		Example: "  cairn config ls",
 		Args:    cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{})
-			if err != nil {
-				return err
-			}
-			views, rows := []documentView{}, [][]string{{"DOCUMENT", "STABLE", "LATEST", "FEATURES"}}
-			for _, d := range resp.Documents {
-				v := toDocumentView(d)
-				views, rows = append(views, v), append(rows, []string{
-					v.Name, v.stable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", ")),
-				})
-			}
-			return out.rows(views, rows)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{})
+		if err != nil {
+			return err
+		}
+		views, rows := []documentView{}, [][]string{{"DOCUMENT", "STABLE", "LATEST", "FEATURES"}}
+		for _, d := range resp.Documents {
+			v := toDocumentView(d)
+			views = append(views, v)
+			rows = append(rows, []string{
+				v.Name, v.stable(), versionName(v.Latest), orDash(strings.Join(v.Features, ", ")),
+			})
+		}
+		return out.rows(views, rows)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -91,33 +92,35 @@ func newConfigHistory(e env) *cobra.Command {
 	c := documentCommand(e, "history", "List the versions of a document",
 		"List the last 100 versions of a document. cairn op ls --all shows how their rollouts ended.",
 		"  cairn config history orders")
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: cmp.Or(args[0], " ")})
-			if err != nil {
-				return err
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: cmp.Or(args[0], " ")})
+		if err != nil {
+			return err
+		}
+		views, rows := []documentVersionView{}, [][]string{{"VERSION", "CREATED", "AUTHOR", "COMMENT"}}
+		for _, version := range resp.Versions {
+			v, name := toDocumentVersionView(resp.Documents[0], version), versionName(version.Version)
+			if v.Stable {
+				name += " (stable)"
 			}
-			views, rows := []documentVersionView{}, [][]string{{"VERSION", "CREATED", "AUTHOR", "COMMENT"}}
-			for _, version := range resp.Versions {
-				v, name := toDocumentVersionView(resp.Documents[0], version), versionName(version.Version)
-				if v.Stable {
-					name += " (stable)"
-				}
-				views, rows = append(views, v), append(rows, []string{
-					name,
-					v.Created,
-					orDash(v.Author),
-					orDash(strings.Join(strings.Fields(v.Comment), " ")),
-				})
-			}
-			return out.rows(views, rows)
-		})
+			views = append(views, v)
+			rows = append(rows, []string{
+				name,
+				v.Created,
+				orDash(v.Author),
+				orDash(strings.Join(strings.Fields(v.Comment), " ")),
+			})
+		}
+		return out.rows(views, rows)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
 func newConfigGet(e env) *cobra.Command {
 	c := documentCommand(e, "get", "Print a version of a document",
-		"Print a version of a document as it was stored, or the settings that it gives to one node. References to secrets are never resolved.",
+		"Print a version of a document as it was stored, or the settings that it gives to one node. "+
+			"References to secrets are never resolved.",
 		`  cairn config get orders > db.yaml
   cairn config get orders --version v9 --node db1 --group orders`)
 	version := addVersion(c, e, "version", "print this `VERSION` (default: the latest)")
@@ -125,28 +128,28 @@ func newConfigGet(e env) *cobra.Command {
 	group := c.Flags().String("group", "", "with --node, apply the overlay of the shard group `NAME` too")
 	completeFlag(c, "node", completer(e, listNodes))
 	completeFlag(c, "group", completer(e, listShardGroups))
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			resp, err := getConfig(ctx, cl, args[0], uint64(*version))
-			if err != nil {
-				return err
-			}
-			if *node == "" {
-				return out.value(toDocumentVersionView(resp.Document, resp.Version), "%s\n",
-					strings.TrimSuffix(resp.Version.Text, "\n"))
-			}
-			id, err := out.nodes.parse(*node)
-			if err != nil {
-				return err
-			}
-			records, _ := out.nodes.records()
-			i := slices.IndexFunc(records, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
-			d, err := config.Parse(resp.Version.Text)
-			if err != nil || i < 0 {
-				return cmp.Or(err, fmt.Errorf("unknown node %s: see cairn node ls", *node))
-			}
-			return out.encode(json.RawMessage(d.Resolve(records[i], *group).JSON()))
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := getConfig(ctx, cl, args[0], uint64(*version))
+		if err != nil {
+			return err
+		}
+		if *node == "" {
+			return out.value(toDocumentVersionView(resp.Document, resp.Version), "%s\n",
+				strings.TrimSuffix(resp.Version.Text, "\n"))
+		}
+		id, err := out.nodes.parse(*node)
+		if err != nil {
+			return err
+		}
+		records, _ := out.nodes.records()
+		i := slices.IndexFunc(records, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
+		d, err := config.Parse(resp.Version.Text)
+		if err != nil || i < 0 {
+			return cmp.Or(err, fmt.Errorf("unknown node %s: see cairn node ls", *node))
+		}
+		return out.encode(json.RawMessage(d.Resolve(records[i], *group).JSON()))
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -156,36 +159,34 @@ func newConfigDiff(e env) *cobra.Command {
 		"  cairn config diff orders\n  cairn config diff orders --from v3 --to v9")
 	from := addVersion(c, e, "from", "the old `VERSION` (default: the stable one)")
 	to := addVersion(c, e, "to", "the new `VERSION` (default: the latest)")
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			newer, err := getConfig(ctx, cl, args[0], uint64(*to))
-			if err != nil {
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		newer, err := getConfig(ctx, cl, args[0], uint64(*to))
+		if err != nil {
+			return err
+		}
+		var older *clusterpb.GetConfigResponse
+		if v := cmp.Or(uint64(*from), newer.Document.Stable); v != 0 {
+			if older, err = getConfig(ctx, cl, args[0], v); err != nil {
 				return err
 			}
-			var older *clusterpb.GetConfigResponse
-			if v := cmp.Or(uint64(*from), newer.Document.Stable); v != 0 {
-				if older, err = getConfig(ctx, cl, args[0], v); err != nil {
-					return err
-				}
-			}
-			a, errA := config.Parse(older.GetVersion().GetText())
-			b, errB := config.Parse(newer.Version.Text)
-			if err := cmp.Or(errA, errB); err != nil {
-				return err
-			}
-			changes := append([]config.Change{}, config.Diff(a, b)...)
-			rows := [][]string{
-				{"SETTING", strings.ToUpper(versionName(older.GetVersion().GetVersion())),
-					strings.ToUpper(versionName(newer.Version.Version))},
-			}
-			for _, c := range changes {
-				rows = append(rows, []string{c.Path, orDash(c.Old), orDash(c.New)})
-			}
-			if len(changes) == 0 {
-				return out.value(changes, "no differences\n")
-			}
-			return out.rows(changes, rows)
-		})
+		}
+		a, errA := config.Parse(older.GetVersion().GetText())
+		b, errB := config.Parse(newer.Version.Text)
+		if err := cmp.Or(errA, errB); err != nil {
+			return err
+		}
+		changes := append([]config.Change{}, config.Diff(a, b)...)
+		oldName, newName := versionName(older.GetVersion().GetVersion()), versionName(newer.Version.Version)
+		rows := [][]string{{"SETTING", strings.ToUpper(oldName), strings.ToUpper(newName)}}
+		for _, c := range changes {
+			rows = append(rows, []string{c.Path, orDash(c.Old), orDash(c.New)})
+		}
+		if len(changes) == 0 {
+			return out.value(changes, "no differences\n")
+		}
+		return out.rows(changes, rows)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -199,9 +200,8 @@ type nodeConfigView struct {
 
 func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigView {
 	var s *metapb.DocumentStatus
-	if i := slices.IndexFunc(n.Report.GetDocuments(), func(s *metapb.DocumentStatus) bool {
-		return s.Name == document
-	}); i >= 0 {
+	isDocument := func(s *metapb.DocumentStatus) bool { return s.Name == document }
+	if i := slices.IndexFunc(n.Report.GetDocuments(), isDocument); i >= 0 {
 		s = n.Report.Documents[i]
 	}
 	v := nodeConfigView{ID: n.Node.NodeId, Name: name, Version: s.GetVersion()}
@@ -236,48 +236,48 @@ only with the next version or restart.
   delivered    the node has written the file; whether a program has read it is unknown
   no receiver  the node only serves the settings to watchers and by HTTP
   differs      the database or file has other settings`,
-		"  cairn config status orders\n  cairn config status orders -o json | jq '.nodes[] | select(.state == \"differs\")'")
+		"  cairn config status orders\n"+
+			"  cairn config status orders -o json | jq '.nodes[] | select(.state == \"differs\")'")
 	describeExit(c, exitDrift, "A node is unreachable, runs with other settings than it was given, or does not "+
 		"have the stable version.")
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			resp, err := getConfig(ctx, cl, args[0], 0)
-			if err != nil {
-				return err
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := getConfig(ctx, cl, args[0], 0)
+		if err != nil {
+			return err
+		}
+		nodes, errNodes := members(ctx, cl)
+		op, errOp := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Document == args[0] })
+		if err := cmp.Or(errNodes, errOp); err != nil {
+			return err
+		}
+		view := struct {
+			documentView
+			Operation uint64           `json:"operation,omitempty"`
+			Nodes     []nodeConfigView `json:"nodes"`
+		}{documentView: toDocumentView(resp.Document), Operation: op.GetOpId()}
+		rows, drifted := [][]string{{"NODE", "VERSION", "STATE", "DETAIL"}}, 0
+		for _, n := range nodes {
+			v := toNodeConfigView(n, args[0], out.nodes.name(n.Node.NodeId))
+			view.Nodes = append(view.Nodes, v)
+			rows = append(rows, []string{v.Name, versionName(v.Version), v.State, orDash(v.Detail)})
+			if v.Version != view.Stable || v.Detail != "" {
+				drifted++
 			}
-			nodes, errNodes := members(ctx, cl)
-			op, errOp := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Document == args[0] })
-			if err := cmp.Or(errNodes, errOp); err != nil {
-				return err
+		}
+		if !out.json {
+			fmt.Fprintf(out.writer, "%s: stable %s, latest v%d\n", view.Name, view.stable(), view.Latest)
+			if op != nil {
+				fmt.Fprintln(out.writer, out.rolloutLine(op))
 			}
-			view := struct {
-				documentView
-				Operation uint64           `json:"operation,omitempty"`
-				Nodes     []nodeConfigView `json:"nodes"`
-			}{documentView: toDocumentView(resp.Document), Operation: op.GetOpId()}
-			rows, others := [][]string{{"NODE", "VERSION", "STATE", "DETAIL"}}, 0
-			for _, n := range nodes {
-				v := toNodeConfigView(n, args[0], out.nodes.name(n.Node.NodeId))
-				view.Nodes, rows = append(view.Nodes, v), append(rows, []string{
-					v.Name, versionName(v.Version), v.State, orDash(v.Detail),
-				})
-				if v.Version != view.Stable || v.Detail != "" {
-					others++
-				}
-			}
-			if !out.json {
-				fmt.Fprintf(out.w, "%s: stable %s, latest v%d\n", view.Name, view.stable(), view.Latest)
-				if op != nil {
-					fmt.Fprintln(out.w, out.rolloutLine(op))
-				}
-			}
-			if err := out.rows(view, rows); err != nil || others == 0 {
-				return err
-			}
-			return &exitError{
-				exitDrift,
-				fmt.Sprintf("%d of %d nodes do not have the stable version in force", others, len(nodes)),
-			}
-		})
+		}
+		if err := out.rows(view, rows); err != nil || drifted == 0 {
+			return err
+		}
+		return &exitError{
+			exitDrift,
+			fmt.Sprintf("%d of %d nodes do not have the stable version in force", drifted, len(nodes)),
+		}
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }

@@ -33,7 +33,8 @@ certificate.`,
 	}
 	host := addHost(c, e)
 	port := c.Flags().Uint16("port", 0,
-		"listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: any free one)")
+		"listen on this `PORT` of the loopback interface, for example to forward it with ssh -L (default: "+
+			"any free one)")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if err := host.checkViewer(c.Context()); err != nil {
 			return err

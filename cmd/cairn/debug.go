@@ -24,20 +24,20 @@ func newDebugMetrics(e env) *cobra.Command {
   cairn debug metrics -o json | jq .syncs`,
 		Args: cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.NodeStatus(ctx, &clusterpb.NodeStatusRequest{})
-			if err != nil {
-				return err
-			}
-			values := map[string]uint64{}
-			var rows [][]string
-			for _, r := range storeCounters(resp.GetStore()) {
-				values[r.name] = r.value
-				rows = append(rows, []string{r.name, fmt.Sprint(r.value)})
-			}
-			return out.rows(values, rows)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.NodeStatus(ctx, &clusterpb.NodeStatusRequest{})
+		if err != nil {
+			return err
+		}
+		values := map[string]uint64{}
+		var rows [][]string
+		for _, r := range storeCounters(resp.GetStore()) {
+			values[r.name] = r.value
+			rows = append(rows, []string{r.name, fmt.Sprint(r.value)})
+		}
+		return out.rows(values, rows)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 

@@ -23,7 +23,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// maxDemoNodes limits the nodes of a demo: they share one machine, and each has a store and one loop per core.
+// maxDemoNodes limits the nodes of a demo: they share one machine, and each has a store and one Raft loop per core.
 const maxDemoNodes = 9
 
 func newDemo(e env) *cobra.Command {
@@ -39,19 +39,19 @@ are deleted when it ends.`,
 		Args: cobra.NoArgs,
 	}
 	nodes := c.Flags().Int("nodes", 3, fmt.Sprintf("run `N` nodes, 1 to %d", maxDemoNodes))
-	bound := c.Flags().String("listen-keyspace",
-		"", "open an additional port on each node for clients of the keyspace `NAME`")
+	keyspace := c.Flags().String("listen-keyspace", "",
+		"open an additional port on each node for clients of the keyspace `NAME`")
 	database := c.Flags().String("database", "",
 		"run the `PROGRAM` of a database with Cairn nodes in its processes, such as bin/shardkv")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if *nodes < 1 || *nodes > maxDemoNodes {
-			return &usageError{[]error{fmt.Errorf("--nodes: invalid number %d (valid: 1 to %d)", *nodes, maxDemoNodes)}}
+			return usageErrorf("--nodes: invalid number %d (valid: 1 to %d)", *nodes, maxDemoNodes)
 		}
 		if err := platform.CheckNode(); err != nil {
 			return err
 		}
-		// keep running when the reader of the output exits
+		// Keep running if the reader of the output exits.
 		signal.Ignore(syscall.SIGPIPE)
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
@@ -62,7 +62,7 @@ are deleted when it ends.`,
 		if *logs {
 			logger = slog.New(slog.NewTextHandler(e.err, nil))
 		}
-		return runDemo(ctx, e.out, logger, *nodes, *bound)
+		return runDemo(ctx, e.out, logger, *nodes, *keyspace)
 	}
 	c.AddCommand(newDemoKill(e))
 	return c
@@ -82,9 +82,9 @@ func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int,
 	for _, l := range listeners {
 		addresses = append(addresses, l.Addr().String())
 	}
-	var bound []string // addresses for clients of the keyspace
+	var keyspaceAddresses []string // addresses for clients of the keyspace
 	if keyspace != "" {
-		if bound, err = freeport.Reserve(count); err != nil {
+		if keyspaceAddresses, err = freeport.Reserve(count); err != nil {
 			return fmt.Errorf("demo: find free ports: %w", err)
 		}
 	}
@@ -105,7 +105,7 @@ func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int,
 			Logger:          logger.With("node", "demo"+strconv.Itoa(i+1)),
 		}
 		if keyspace != "" {
-			cfg.ListenKeyspace = map[string]string{keyspace: bound[i]}
+			cfg.ListenKeyspace = map[string]string{keyspace: keyspaceAddresses[i]}
 		}
 		if err := d.start(ctx, cfg); err != nil {
 			return fmt.Errorf("demo: %w", err)
@@ -120,7 +120,7 @@ func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int,
 			return nil // interrupted during startup
 		}
 	}
-	if err := printUsage(out, addresses, keyspace, bound); err != nil {
+	if err := printUsage(out, addresses, keyspace, keyspaceAddresses); err != nil {
 		return err
 	}
 	select {
@@ -213,7 +213,7 @@ func commandPaths(started string) (cairn, etcdctl string) {
 }
 
 // printUsage prints the addresses of the demo, and commands to try.
-func printUsage(w io.Writer, addresses []string, keyspace string, bound []string) error {
+func printUsage(w io.Writer, addresses []string, keyspace string, keyspaceAddresses []string) error {
 	cairn, etcdctl := commandPaths(os.Args[0])
 	host := " --host " + addresses[0]
 	if addresses[0] == defaultAddress {
@@ -222,9 +222,9 @@ func printUsage(w io.Writer, addresses []string, keyspace string, bound []string
 	var b strings.Builder
 	fmt.Fprintf(&b, "A cluster of %s is running at:\n  %s\n",
 		plural(len(addresses), "node", "nodes"), strings.Join(addresses, "\n  "))
-	if len(bound) > 0 {
+	if len(keyspaceAddresses) > 0 {
 		fmt.Fprintf(&b, "Addresses for clients of the keyspace %s, which you have to create first:\n  %s\n",
-			keyspace, strings.Join(bound, "\n  "))
+			keyspace, strings.Join(keyspaceAddresses, "\n  "))
 	}
 	fmt.Fprintf(&b, `Press Ctrl-C to stop it and delete its stores.
 
@@ -238,13 +238,13 @@ Use it like etcd:
   %[3]s get greeting
   %[3]s member list -w table
 `, cairn, host, etcdctl, strings.Join(addresses, ","), addresses[0])
-	if len(bound) > 0 {
+	if len(keyspaceAddresses) > 0 {
 		fmt.Fprintf(&b, `
 Create and use a keyspace that is split into ranges as it grows:
   %[1]s keyspace create %[2]s --sharded%[3]s
   ETCDCTL_ENDPOINTS=%[5]s %[4]s put greeting hello
   %[1]s range ls --keyspace %[2]s%[3]s
-`, cairn, keyspace, host, etcdctl, strings.Join(bound, ","))
+`, cairn, keyspace, host, etcdctl, strings.Join(keyspaceAddresses, ","))
 	}
 	_, err := io.WriteString(w, b.String())
 	return err

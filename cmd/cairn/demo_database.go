@@ -25,19 +25,19 @@ import (
 )
 
 const (
-	demoGroup   = "demo"
-	demoShards  = 24
-	demoRestart = 10 * time.Second      // pause before a killed process restarts
-	demoPoll    = 20 * time.Millisecond // resolution of the reported failover time
-	demoLogTail = 2000                  // bytes of a failed process's log that are shown
+	demoGroup        = "demo"
+	demoShards       = 24
+	demoRestartDelay = 10 * time.Second      // pause before a killed process restarts
+	demoPollInterval = 20 * time.Millisecond // resolution of the reported failover time
+	demoLogTail      = 2000                  // bytes of a failed process's log that are shown
 )
 
 // demoDatabase is a database of several processes, each with an embedded Cairn node.
 type demoDatabase struct {
 	program, dir string
-	addresses    []string // of the Cairn nodes
+	addresses    []string // addresses of the Cairn nodes
 
-	mu        sync.Mutex // guards their PIDs, and demoFile
+	mu        sync.Mutex // guards the PIDs in processes, and writes to demoFile
 	processes []demoProcess
 }
 
@@ -78,8 +78,8 @@ func newDemoDatabase(program string, count int) (*demoDatabase, error) {
 	d := &demoDatabase{program: program}
 	endpoints, err := freeport.Reserve(count)
 	for _, l := range listeners {
-		// The process listens there.
-		d.addresses, err = append(d.addresses, l.Addr().String()), errors.Join(err, l.Close())
+		d.addresses = append(d.addresses, l.Addr().String())
+		err = errors.Join(err, l.Close()) // frees the port for the database's process
 	}
 	if err != nil {
 		return nil, err
@@ -106,7 +106,7 @@ func (d *demoDatabase) keepRunning(ctx context.Context, p *demoProcess) error {
 			return fmt.Errorf("%s failed: %w\n%s", p.Name, err, log[max(0, len(log)-demoLogTail):])
 		}
 		select {
-		case <-time.After(demoRestart):
+		case <-time.After(demoRestartDelay):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -162,7 +162,7 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 		ShardGroup: &metapb.ShardGroup{Shards: demoShards},
 		Placement:  &metapb.PlacementPolicy{Replicas: copies},
 	}
-	if err := retryDemo(ctx, d.addresses[0], func(cl clusterpb.ClusterClient) error {
+	create := func(cl clusterpb.ClusterClient) error {
 		if _, err := cl.CreateKeyspace(ctx, req); err != nil && status.Code(err) != codes.AlreadyExists {
 			return err
 		}
@@ -176,7 +176,8 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 			}
 		}
 		return err
-	}); err != nil {
+	}
+	if err := retryDemo(ctx, d.addresses[0], create); err != nil {
 		return err
 	}
 	return awaitDemoGroup(ctx, d.addresses[0], func(g groupStatusView) bool { return g.Leaderless == 0 })
@@ -184,9 +185,9 @@ func (d *demoDatabase) createShards(ctx context.Context) error {
 
 func (d *demoDatabase) printUsage(w io.Writer) error {
 	cairn, etcdctl := commandPaths(os.Args[0])
-	host, at := "", ""
+	host, cairnFlag := "", ""
 	if d.addresses[0] != defaultAddress {
-		host, at = " --host "+d.addresses[0], " --cairn "+d.addresses[0]
+		host, cairnFlag = " --host "+d.addresses[0], " --cairn "+d.addresses[0]
 	}
 	_, err := fmt.Fprintf(w, `A database of %[1]d processes with %[2]d shards is running. Each process has a Cairn node:
   %[3]s
@@ -207,6 +208,6 @@ Cairn also serves etcd's API:
   %[11]s put greeting hello
   %[11]s member list -w table
 `, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program,
-		at, demoRestart, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
+		cairnFlag, demoRestartDelay, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
 	return err
 }

@@ -19,12 +19,13 @@ import (
 
 // demoProcess is an entry of demoFile.
 type demoProcess struct {
-	Name, Dir         string
-	Address, Endpoint string // of the Cairn node, and of the database
-	PID               int
+	Name, Dir string
+	Address   string // where the Cairn node listens
+	Endpoint  string // where the database listens
+	PID       int
 }
 
-// demoFile lists the processes of the user's latest demo.
+// demoFile returns the path of the file that lists the processes of the user's latest demo.
 func demoFile() string {
 	return filepath.Join(os.TempDir(), fmt.Sprintf("cairn-demo-%d.json", os.Getuid()))
 }
@@ -34,7 +35,7 @@ func newDemoKill(e env) *cobra.Command {
 		Use:   "kill [NAME]",
 		Short: "Kill a process of the demo's database",
 		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all
-shards have a leader again. The demo restarts the process after ` + demoRestart.String() + ".",
+shards have a leader again. The demo restarts the process after ` + demoRestartDelay.String() + ".",
 		Example: `  cairn demo kill --busiest
   cairn demo kill demo2`,
 		Args: cobra.MaximumNArgs(1),
@@ -45,7 +46,7 @@ shards have a leader again. The demo restarts the process after ` + demoRestart.
 	busiest := c.Flags().Bool("busiest", false, "kill the process that leads the most shards")
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if *busiest == (len(args) == 1) {
-			return &usageError{[]error{errors.New("give either a name or --busiest")}}
+			return usageErrorf("give either a name or --busiest")
 		}
 		ctx, cancel := context.WithTimeout(c.Context(), changeTimeout)
 		defer cancel()
@@ -61,44 +62,46 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 		return errors.New("no demo with a database is running on this machine: start one with make demo")
 	}
 	leads := map[string]uint32{}
-	if err := awaitDemoGroup(ctx, running[0].Address, func(g groupStatusView) bool {
+	countLeaders := func(g groupStatusView) bool {
 		for _, a := range g.Agents {
 			leads[a.Endpoint] = a.Leaders
 		}
 		return true
-	}); err != nil {
+	}
+	if err := awaitDemoGroup(ctx, running[0].Address, countLeaders); err != nil {
 		return err
 	}
-	at := slices.Index(demoNames(running), name)
+	chosen := slices.Index(demoNames(running), name)
 	for i, p := range running {
-		// A tie spares the first node, which commands use by default.
-		if name == "" && (at < 0 || leads[p.Endpoint] >= leads[running[at].Endpoint]) {
-			at = i
+		// On a tie, choose the later process, because commands connect to the first one by default.
+		if name == "" && (chosen < 0 || leads[p.Endpoint] >= leads[running[chosen].Endpoint]) {
+			chosen = i
 		}
 	}
-	if at < 0 {
+	if chosen < 0 {
 		return fmt.Errorf("no process %q is running (running: %s)", name, strings.Join(demoNames(running), ", "))
 	}
-	victim, killed := running[at], time.Now()
+	victim, killed := running[chosen], time.Now()
 	if err := platform.Kill(victim.PID); err != nil {
 		return fmt.Errorf("kill %s (process %d): %w", victim.Name, victim.PID, err)
 	}
 	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n",
 		victim.Name, victim.PID, leads[victim.Endpoint], demoShards)
-	if running = slices.Delete(running, at, at+1); len(running) < 2 {
+	if running = slices.Delete(running, chosen, chosen+1); len(running) < 2 {
 		_, err := fmt.Fprintf(e.out,
-			"no majority is left: the shards are unavailable until the processes restart, within %s\n", demoRestart)
+			"no majority is left: the shards are unavailable until the processes restart, within %s\n",
+			demoRestartDelay)
 		return err
 	}
-	if err := awaitDemoGroup(ctx, running[0].Address, func(g groupStatusView) bool {
-		return g.Leaderless == 0
-	}); err != nil {
+	allHaveLeaders := func(g groupStatusView) bool { return g.Leaderless == 0 }
+	if err := awaitDemoGroup(ctx, running[0].Address, allHaveLeaders); err != nil {
 		return err
 	}
 	cairn, _ := commandPaths(os.Args[0])
 	_, err := fmt.Fprintf(e.out,
-		"all shards have a leader again after %s; %s restarts in %s\nsee what happened: %s events --since 1m --host %s\n",
-		time.Since(killed).Round(10*time.Millisecond), victim.Name, demoRestart, cairn, running[0].Address)
+		"all shards have a leader again after %s; %s restarts in %s\nsee what happened: "+
+			"%s events --since 1m --host %s\n",
+		time.Since(killed).Round(10*time.Millisecond), victim.Name, demoRestartDelay, cairn, running[0].Address)
 	return err
 }
 
@@ -144,7 +147,7 @@ func retryDemo(ctx context.Context, address string, call func(clusterpb.ClusterC
 			return nil
 		}
 		select {
-		case <-time.After(demoPoll):
+		case <-time.After(demoPollInterval):
 		case <-ctx.Done():
 			return err
 		}

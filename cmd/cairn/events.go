@@ -34,8 +34,8 @@ type eventView struct {
 	Epoch    uint64  `json:"epoch,omitempty"`
 	Peer     uint64  `json:"peer,omitempty"` // the other node, such as the previous leader
 	Message  string  `json:"message"`
-	Caller   string  `json:"caller,omitempty"`  // of the kinds called and denied
-	Address  string  `json:"address,omitempty"` // of the caller
+	Caller   string  `json:"caller,omitempty"`  // set for the audit events "called" and "denied"
+	Address  string  `json:"address,omitempty"` // the caller's address
 }
 
 func newEvents(e env) *cobra.Command {
@@ -62,14 +62,14 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 	completeFlag(c, "shard", completer(e, listShards))
 	completeFlag(c, "node", completer(e, listNodes))
 	completeFlag(c, "range", completer(e, listRanges))
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			filter, err := f.filter(out.nodes, time.Now())
-			if err != nil {
-				return err
-			}
-			return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		filter, err := f.filter(out.nodes, time.Now())
+		if err != nil {
+			return err
+		}
+		return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -181,7 +181,7 @@ func (p printer) events(events []*eventpb.Event) error {
 	for _, e := range events {
 		v := p.eventView(e)
 		if p.json {
-			if err := json.NewEncoder(p.w).Encode(v); err != nil {
+			if err := json.NewEncoder(p.writer).Encode(v); err != nil {
 				return err
 			}
 			continue
@@ -193,7 +193,7 @@ func (p printer) events(events []*eventpb.Event) error {
 			subject = fmt.Sprintf("r%d", v.Range)
 		}
 		if v.Peer != 0 && e.Kind == eventpb.Kind_KIND_LEADER_CHANGED {
-			cause, _, _ := strings.Cut(detail, ": ") // the evidence follows
+			cause, _, _ := strings.Cut(detail, ": ") // the message has the form "CAUSE: EVIDENCE"
 			detail = cause + " from " + p.nodes.name(v.Peer) + detail[len(cause):]
 		}
 		if v.Address != "" {

@@ -7,21 +7,24 @@ import (
 )
 
 // The garbage collector runs when the heap has grown by gcPercent, because a node runs next to a database and should be
-// small: with a million keys and under load, Go's default of 100 % took 30 MB more. It does not run below heapFloor,
-// because it would do so dozens of times a second.
+// small: with a million keys and under load, Go's default of 100 % took 30 MB more. The collector does not run while
+// the heap is below heapFloor, because a small heap would be collected dozens of times a second.
 const (
 	gcPercent = 50
 	heapFloor = 64 << 20
 )
 
-// paceGC sets the collector's target now, and again after each collection. memoryLimit is that of GOMEMLIMIT.
+// paceGC sets the collector's target now, and again after each collection. memoryLimit is the value of GOMEMLIMIT.
 func paceGC(memoryLimit int64) {
 	setGCTarget(memoryLimit)
-	runtime.AddCleanup(new(*byte), paceGC, memoryLimit) // a pointer, so that it is not part of a larger allocation
+	// The next collection frees this object and calls paceGC. The object is a pointer, because the runtime may batch
+	// tiny objects without pointers, which would delay the cleanup.
+	runtime.AddCleanup(new(*byte), paceGC, memoryLimit)
 }
 
-// setGCTarget sets the percentage for the present live heap. That of a small heap is over 1,000, and in a burst of
-// requests the next call is late: the percentage would then apply to a much larger heap. A memory limit prevents that.
+// setGCTarget sets GOGC for the present live heap. For a small heap, GOGC is over 1,000. In a burst of requests the
+// next call may come late, and that GOGC would then apply to a much larger heap. So setGCTarget also sets a memory
+// limit whenever it raises GOGC.
 func setGCTarget(memoryLimit int64) {
 	roots := readMetric("/gc/scan/stack:bytes") + readMetric("/gc/scan/globals:bytes")
 	percent := gcPercentFor(readMetric("/gc/heap/live:bytes"), roots)

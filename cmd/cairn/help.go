@@ -37,7 +37,7 @@ func addCommands(parent *cobra.Command, title string, commands ...*cobra.Command
 	parent.AddCommand(commands...)
 }
 
-// addFlags adds the flags that define defines, which the help lists under a title.
+// addFlags adds the flags that the function define registers. The help lists them under title.
 func addFlags(flags *pflag.FlagSet, title string, define func(*pflag.FlagSet)) {
 	var group pflag.FlagSet
 	define(&group)
@@ -68,8 +68,8 @@ func printHelp(c *cobra.Command, _ []string) {
 	fmt.Fprintf(c.OutOrStdout(), "%s\n%s", description, c.UsageString())
 }
 
-// printCommandUsage prints the part of the help that follows the description. Unlike cobra's own, it groups the flags
-// and wraps their descriptions. tools/release converts this text to man pages.
+// printCommandUsage prints the part of the help that follows the description. Unlike cobra's default, it groups the
+// flags and wraps their descriptions. tools/release converts this text to man pages.
 func printCommandUsage(c *cobra.Command) error {
 	var b strings.Builder
 	fmt.Fprintf(&b, "Usage:\n  %s\n", strings.Join(usageLines(c), "\n  "))

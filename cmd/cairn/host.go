@@ -50,13 +50,13 @@ const defaultConnectWait = 2 * time.Second
 
 func addHost(c *cobra.Command, e env) *hostFlag {
 	h := defaultHost(e)
-	h.connectWait, h.notice = defaultConnectWait, &waitNotice{w: e.err}
-	c.Flags().StringVar(&h.address, "host",
-		h.address, "connect to the node at `HOST:PORT`, or give the store directory of a secure node on this machine "+
+	h.connectWait, h.notice = defaultConnectWait, &waitNotice{stderr: e.err}
+	c.Flags().StringVar(&h.address, "host", h.address,
+		"connect to the node at `HOST:PORT`, or give the store directory of a secure node on this machine "+
 			"to connect as admin; $"+hostEnv+" changes the default")
 	c.Flags().StringVar(&h.certs, "certs", h.certs,
-		"connect with TLS, using the certificates that cairn user add wrote to `DIR`; $"+
-			certsEnv+" changes the default")
+		"connect with TLS, using the certificates that cairn user add wrote "+
+			"to `DIR`; $"+certsEnv+" changes the default")
 	completeFlag(c, "host", completer(e, listAddresses))
 	return h
 }
@@ -77,16 +77,19 @@ func hasAdminSocket(store string) bool {
 	return err == nil
 }
 
-// orLocalAdmin returns the end of a remedy that needs an admin, if the caller can be one on this machine.
-func (h *hostFlag) orLocalAdmin() string {
+// localAdminHint returns a suffix for an error message that tells the user how to connect as admin. It returns "" if no
+// secure node runs on this machine, or if the user already connects through a store.
+func (h *hostFlag) localAdminHint() string {
 	if h.isStore() || !hasLocalNode() {
 		return ""
 	}
 	return "; to be admin on this machine, give --host " + usualStore
 }
 
-// at returns the flag for another node, with the same certificates.
-func (h *hostFlag) at(address string) *hostFlag { return &hostFlag{address: address, certs: h.certs} }
+// withAddress returns a hostFlag for another node, with the same certificates.
+func (h *hostFlag) withAddress(address string) *hostFlag {
+	return &hostFlag{address: address, certs: h.certs}
+}
 
 // isStore reports whether --host is the path of a store directory. A single word may be a host without its port, so it
 // is a store only if it has an admin socket.
@@ -103,11 +106,8 @@ func (h *hostFlag) isStore() bool {
 // dial connects to the node. If the node is unreachable, the first call reports it.
 func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 	if err := membership.CheckAddress(h.address); err != nil && !h.isStore() {
-		return nil, &usageError{
-			[]error{
-				fmt.Errorf("--host: %w: give the HOST:PORT of a node, or the path of its store, such as ./store", err),
-			},
-		}
+		return nil, usageErrorf("--host: %w: give the HOST:PORT of a node, or the path of its store, such as ./store",
+			err)
 	}
 	opts := []grpc.DialOption{grpc.WithUnaryInterceptor(markNoResponse)}
 	if h.notice != nil {
@@ -123,7 +123,7 @@ func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 	} else if h.certs != "" {
 		creds, err := client.LoadCredentials(h.certs)
 		if err != nil {
-			return nil, &usageError{[]error{fmt.Errorf("--certs: %w", err)}}
+			return nil, usageErrorf("--certs: %w", err)
 		}
 		opts = append(opts, grpc.WithTransportCredentials(creds))
 	}
@@ -199,7 +199,8 @@ func (h *hostFlag) explain(what string, err error) error {
 	s := status.Convert(err)
 	if errors.Is(err, membership.ErrGRPCNotInitialised) {
 		return fmt.Errorf(
-			"%s: the node at %s does not belong to a cluster yet: run cairn init --host %[2]s, or restart it with --join",
+			"%s: the node at %s does not belong to a cluster yet: "+
+				"run cairn init --host %[2]s, or restart it with --join",
 			what, h.address)
 	}
 	var unreachable *noResponse
@@ -216,7 +217,8 @@ func (h *hostFlag) explain(what string, err error) error {
 		}
 		if h.isStore() {
 			return fmt.Errorf(
-				"%s: cannot connect to %s: check that a secure node runs on this store, and run the command as its user or as root",
+				"%s: cannot connect to %s: "+
+					"check that a secure node runs on this store, and run the command as its user or as root",
 				what, filepath.Join(h.address, node.AdminSocket))
 		}
 		if problem := h.handshakeProblem(); problem != "" {
@@ -230,7 +232,7 @@ func (h *hostFlag) explain(what string, err error) error {
 		return fmt.Errorf("%s: the request to the node at %s timed out: try again, or try another node with --host",
 			what, h.address)
 	case codes.PermissionDenied:
-		return fmt.Errorf("%s: %s%s", what, s.Message(), h.orLocalAdmin())
+		return fmt.Errorf("%s: %s%s", what, s.Message(), h.localAdminHint())
 	case codes.Unimplemented:
 		return fmt.Errorf(
 			"%s: the server at %s does not support this request: check that --host is a Cairn node, and its version",
@@ -240,9 +242,9 @@ func (h *hostFlag) explain(what string, err error) error {
 }
 
 // handshakeProblem returns why the node accepts a connection but completes no handshake, or "". gRPC only reports a
-// closed connection, so it connects once more.
+// closed connection, so handshakeProblem connects once more.
 func (h *hostFlag) handshakeProblem() string {
-	cfg := &tls.Config{InsecureSkipVerify: true} // nothing is sent
+	cfg := &tls.Config{InsecureSkipVerify: true} // safe, because the probe sends no data
 	if h.certs != "" {
 		var err error
 		if cfg, err = client.LoadTLS(h.certs); err != nil {
@@ -261,17 +263,20 @@ func (h *hostFlag) handshakeProblem() string {
 	var op *net.OpError
 	switch {
 	case errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &op): // a time-out of the dial is an OpError
-		return "accepts connections, but does not respond in time: the process may be overloaded or paused: check the machine and the process"
+		return "accepts connections, but does not respond in time: the process may be overloaded or paused: " +
+			"check the machine and the process"
 	case h.certs == "" && err == nil:
-		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, and run as root or the node's user"
+		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, " +
+			"and run as root or the node's user"
 	case h.certs == "":
 	case errors.As(err, &unverified):
 		return fmt.Sprintf(
-			"cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster, or of your own CA if the node has --cert",
+			"cannot be verified with the files in %s: %v: "+
+				"use its advertised address, and the %s of its cluster, or of your own CA if the node has --cert",
 			h.certs, unverified.Err, client.CAFile)
 	case errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create%s",
-			h.certs, op.Err, h.orLocalAdmin())
+			h.certs, op.Err, h.localAdminHint())
 	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
 		return "does not accept TLS: omit --certs, and unset $" + certsEnv
 	}

@@ -40,8 +40,8 @@ with --join join it automatically. Nodes started with --bootstrap-expect create 
 			return host.explain("init", err)
 		}
 		if err := waitServing(ctx, conn); err != nil {
-			return host.explain(fmt.Sprintf("init: created cluster %x, but the node is not ready yet", resp.ClusterId),
-				err)
+			what := fmt.Sprintf("init: created cluster %x, but the node is not ready yet", resp.ClusterId)
+			return host.explain(what, err)
 		}
 		_, err = fmt.Fprintf(e.out, "created cluster %x; its first node is n%d at %s\n",
 			resp.ClusterId, resp.NodeId, host.address)

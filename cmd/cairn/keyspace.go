@@ -48,18 +48,18 @@ A name has up to 63 characters: lowercase letters, digits, hyphens and underscor
 		Args: cobra.ExactArgs(1),
 	}
 	single := c.Flags().Bool("single", false, "keep the keyspace in one range, with consecutive revisions as in etcd")
-	// Not read: exactly one of the two flags is set.
+	// The value of --sharded is not needed, because exactly one of the two flags is set.
 	c.Flags().Bool("sharded", false, "split the keyspace into more ranges as it grows")
 	c.MarkFlagsMutuallyExclusive("single", "sharded")
 	c.MarkFlagsOneRequired("single", "sharded")
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: args[0], Single: *single})
-			if err != nil {
-				return err
-			}
-			return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace}, nil)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: args[0], Single: *single})
+		if err != nil {
+			return err
+		}
+		return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace}, nil)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -71,20 +71,20 @@ func newKeyspaceLs(e env) *cobra.Command {
   cairn keyspace ls -o json | jq '.[].name'`,
 		Args: cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
-			if err != nil {
-				return err
-			}
-			first := &metapb.KeyspaceRecord{
-				KeyspaceId: uint64(base.KeyspaceDefault),
-				Name:       base.KeyspaceDefault.String(),
-				Single:     true,
-				State:      metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
-			}
-			return out.keyspaces(append([]*metapb.KeyspaceRecord{first}, resp.Keyspaces...), resp.Conversions)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
+		if err != nil {
+			return err
+		}
+		first := &metapb.KeyspaceRecord{
+			KeyspaceId: uint64(base.KeyspaceDefault),
+			Name:       base.KeyspaceDefault.String(),
+			Single:     true,
+			State:      metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
+		}
+		return out.keyspaces(append([]*metapb.KeyspaceRecord{first}, resp.Keyspaces...), resp.Conversions)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -100,29 +100,24 @@ command is interrupted, run it again. Nodes that are down delete their replicas 
 	confirmed := c.Flags().String("yes-delete-all-of", "", "repeat the `NAME` to confirm: this cannot be undone")
 	completeArgs(c, e, listKeyspaces)
 	completeFlag(c, "yes-delete-all-of", completer(e, listKeyspaces))
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			if _, err := findShardGroup(ctx, cl, args[0]); err == nil {
-				return fmt.Errorf(
-					"%s is a shard group, whose data is in your database: use cairn shard-group drop %[1]s",
-					args[0])
-			}
-			if *confirmed != args[0] {
-				return &usageError{
-					[]error{
-						fmt.Errorf(
-							"this permanently deletes all data of keyspace %s: confirm with --yes-delete-all-of %[1]s",
-							args[0]),
-					},
-				}
-			}
-			resp, err := cl.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: args[0]})
-			if err != nil {
-				return err
-			}
-			return out.value(map[string]any{"dropped": args[0], "ranges": resp.Ranges}, "dropped keyspace %s with %s\n",
-				args[0], plural(int(resp.Ranges), "range", "ranges"))
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if _, err := findShardGroup(ctx, cl, args[0]); err == nil {
+			return fmt.Errorf("%s is a shard group, whose data is in your database: use cairn shard-group drop %[1]s",
+				args[0])
+		}
+		if *confirmed != args[0] {
+			return usageErrorf(
+				"this permanently deletes all data of keyspace %s: confirm with --yes-delete-all-of %[1]s",
+				args[0])
+		}
+		resp, err := cl.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: args[0]})
+		if err != nil {
+			return err
+		}
+		return out.value(map[string]any{"dropped": args[0], "ranges": resp.Ranges}, "dropped keyspace %s with %s\n",
+			args[0], plural(int(resp.Ranges), "range", "ranges"))
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -130,7 +125,7 @@ command is interrupted, run it again. Nodes that are down delete their replicas 
 type keyspaceView struct {
 	ID    uint64 `json:"id"`
 	Name  string `json:"name"`
-	Kind  string `json:"kind"`  // single, converting, sharded or shards: a shard group
+	Kind  string `json:"kind"`  // single, converting, sharded, or shards (for a shard group)
 	State string `json:"state"` // creating, active or dropping
 }
 

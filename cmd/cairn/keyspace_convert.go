@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -11,16 +10,17 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// convertedKinds names the kind of a keyspace that was created as a single one.
+// convertedKinds names the present kind of a keyspace that was created with --single, by the state of its conversion.
 var convertedKinds = map[metapb.Conversion]string{
 	metapb.Conversion_CONVERSION_UNSPECIFIED: "single",
 	metapb.Conversion_CONVERSION_STARTED:     "converting",
 	metapb.Conversion_CONVERSION_FINISHED:    "sharded",
 }
 
-// conversionEffects says what a step changes for clients.
+// conversionEffects describes what each step of a conversion changes for clients.
 var conversionEffects = map[metapb.Conversion]string{
-	metapb.Conversion_CONVERSION_STARTED: `  - Revisions jump to the microseconds since the cluster was created, and have gaps from then on.
+	metapb.Conversion_CONVERSION_STARTED: "" +
+		`  - Revisions jump to the microseconds since the cluster was created, and have gaps from then on.
     They still only grow.
   - Clients that count revisions, or that compact at "the current revision minus N", no longer get what they expect.
   - --auto-compaction-mode revision no longer compacts the keyspace: use periodic.`,
@@ -48,35 +48,32 @@ Revisions are then consecutive again, starting at their current value.
 	}
 	start := c.Flags().Bool("sharded", false, "start the conversion: revisions get gaps")
 	finish := c.Flags().Bool("finish", false, "finish the conversion: the keyspace may split")
-	// Not read: exactly one of the three flags is set.
+	// The value of --single is not needed, because exactly one of the three flags is set.
 	c.Flags().Bool("single", false, "revert a conversion that is not finished")
 	confirmed := c.Flags().Bool("yes", false, "confirm that your clients can handle the changes described above")
 	c.MarkFlagsMutuallyExclusive("sharded", "finish", "single")
 	c.MarkFlagsOneRequired("sharded", "finish", "single")
 	completeArgs(c, e, listKeyspaces)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			req, next := &clusterpb.ConvertKeyspaceRequest{Name: args[0]}, ""
-			switch {
-			case *start:
-				req.To = metapb.Conversion_CONVERSION_STARTED
-				next = fmt.Sprintf(
-					"If your clients work, run cairn keyspace convert %s --finish. To go back, use --single.\n",
-					req.Name)
-			case *finish:
-				req.To = metapb.Conversion_CONVERSION_FINISHED
-			}
-			if effects := conversionEffects[req.To]; effects != "" && !*confirmed {
-				return &usageError{
-					[]error{errors.New("this changes the keyspace for its clients; confirm with --yes:\n" + effects)},
-				}
-			}
-			if _, err := cl.ConvertKeyspace(ctx, req); err != nil {
-				return err
-			}
-			kind := convertedKinds[req.To]
-			return out.value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s",
-				req.Name, kind, next)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		req, next := &clusterpb.ConvertKeyspaceRequest{Name: args[0]}, ""
+		switch {
+		case *start:
+			req.To = metapb.Conversion_CONVERSION_STARTED
+			next = fmt.Sprintf(
+				"If your clients work, run cairn keyspace convert %s --finish. To go back, use --single.\n",
+				req.Name)
+		case *finish:
+			req.To = metapb.Conversion_CONVERSION_FINISHED
+		}
+		if effects := conversionEffects[req.To]; effects != "" && !*confirmed {
+			return usageErrorf("this changes the keyspace for its clients; confirm with --yes:\n%s", effects)
+		}
+		if _, err := cl.ConvertKeyspace(ctx, req); err != nil {
+			return err
+		}
+		kind := convertedKinds[req.To]
+		return out.value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s", req.Name, kind, next)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }

@@ -53,13 +53,14 @@ func run(ctx context.Context, e env, args []string) int {
 		return exitOK
 	}
 	var usage *usageError
-	if !parsed && !errors.As(err, &usage) && !c.HasSubCommands() { // cobra's errors about arguments do not name them
+	// Cobra's errors about arguments do not say which arguments the command expects, so add the usage line.
+	if !parsed && !errors.As(err, &usage) && !c.HasSubCommands() {
 		err = fmt.Errorf("%w; usage: %s", err, c.UseLine())
 	}
 	if c.CommandPath() == "cairn start" {
 		daemon.PrintError(e.err, "cairn", err)
 	} else {
-		fmt.Fprintf(e.err, "cairn: %v\n", err) // a pager may take its time
+		fmt.Fprintf(e.err, "cairn: %v\n", err) // unlike PrintError, this waits for a slow reader, such as a pager
 	}
 	var coded *exitError
 	if errors.As(err, &coded) {
@@ -73,6 +74,11 @@ func run(ctx context.Context, e env, args []string) int {
 
 // usageError is an invalid command line, with all its problems.
 type usageError struct{ problems []error }
+
+// usageErrorf returns a *usageError with one problem.
+func usageErrorf(format string, args ...any) error {
+	return &usageError{[]error{fmt.Errorf(format, args...)}}
+}
 
 func (e *usageError) Error() string {
 	if len(e.problems) == 1 {
@@ -111,9 +117,10 @@ Clients of etcd v3 work with it unchanged.`,
 		SilenceUsage:  true,
 		// Without a subcommand, cobra prints the help.
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
-			// Cobra itself checks these after this hook, but their errors must count as usage errors.
+			// Cobra would validate the flags only after this hook has set *parsed, and the errors would then not count
+			// as usage errors.
 			if err := errors.Join(c.ValidateRequiredFlags(), c.ValidateFlagGroups()); err != nil {
-				return &usageError{[]error{fmt.Errorf("%w: see %s --help", err, c.CommandPath())}}
+				return usageErrorf("%w: see %s --help", err, c.CommandPath())
 			}
 			*parsed = true
 			return nil
@@ -125,7 +132,7 @@ Clients of etcd v3 work with it unchanged.`,
 	root.SetOut(e.out)
 	root.SetErr(e.err)
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
-		return &usageError{[]error{fmt.Errorf("%w: see %s --help", err, c.CommandPath())}}
+		return usageErrorf("%w: see %s --help", err, c.CommandPath())
 	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
 	root.SetHelpFunc(printHelp)

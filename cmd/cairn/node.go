@@ -46,32 +46,32 @@ FLAGS:
   cairn node ls -o json | jq '.nodes[] | select(.state != "active") | .why'`,
 		Args: cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{})
-			if err != nil {
-				return err
-			}
-			v := toNodesView(resp)
-			if !out.json {
-				out.nodes = directoryOf(recordsOf(resp))
-			}
-			if err := out.rows(v, v.table(out.nodes)); err != nil {
-				return err
-			}
-			if v.Remembered {
-				if _, err := fmt.Fprintln(e.err,
-					"warning: the keyspace sys is unavailable: showing the records cached by the node at --host"); err !=
-					nil {
-					return err
-				}
-			}
-			if v.ToldBy == 0 {
-				_, err = fmt.Fprintln(e.err,
-					"warning: the node at --host has no recent health data from the leader of sys: try another node with --host")
-			}
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{})
+		if err != nil {
 			return err
-		})
+		}
+		v := toNodesView(resp)
+		if !out.json {
+			out.nodes = directoryOf(recordsOf(resp))
+		}
+		if err := out.rows(v, v.table(out.nodes)); err != nil {
+			return err
+		}
+		if v.Cached {
+			const warning = "warning: the keyspace sys is unavailable: showing the records cached by the node at --host"
+			if _, err := fmt.Fprintln(e.err, warning); err != nil {
+				return err
+			}
+		}
+		if v.HealthSource == 0 {
+			_, err = fmt.Fprintln(e.err,
+				"warning: the node at --host has no recent health data from the leader of sys: "+
+					"try another node with --host")
+		}
+		return err
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -86,10 +86,11 @@ func recordsOf(resp *clusterpb.ListNodesResponse) []*metapb.NodeRecord {
 // nodesView is the output of cairn node ls. Scripts rely on its JSON: fields may only be added.
 type nodesView struct {
 	Nodes []nodeInfoView `json:"nodes"`
-	// The leader of sys; 0 if it did not respond, so that heard_micros, why and load are missing.
-	ToldBy uint64 `json:"told_by"`
-	// Remembered is set if sys was unavailable: the records are then those cached by the node at --host.
-	Remembered bool `json:"remembered"`
+	// HealthSource is the leader of sys, which reported the nodes' health. It is 0 if the leader did not respond; then
+	// heard_micros, why and load are missing.
+	HealthSource uint64 `json:"told_by"`
+	// Cached is set if sys was unavailable: the records are then those cached by the node at --host.
+	Cached bool `json:"remembered"`
 }
 
 type nodeInfoView struct {
@@ -134,10 +135,10 @@ type loadView struct {
 }
 
 func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
-	v := &nodesView{Nodes: []nodeInfoView{}, ToldBy: resp.ToldBy, Remembered: resp.Remembered}
+	v := &nodesView{Nodes: []nodeInfoView{}, HealthSource: resp.ToldBy, Cached: resp.Remembered}
 	for _, n := range resp.Nodes {
 		r, h := n.Record, n.Health
-		i := nodeInfoView{
+		info := nodeInfoView{
 			ID:              r.NodeId,
 			Name:            r.Name,
 			Address:         r.Address,
@@ -159,26 +160,27 @@ func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
 			Slow:            h.GetSlow(),
 		}
 		if h != nil {
-			i.HeardMicros = max(-1, h.HeardMicros)
+			info.HeardMicros = max(-1, h.HeardMicros)
 		} else {
-			i.Why = r.Reason
+			info.Why = r.Reason
 		}
-		for _, f := range []struct {
-			is   bool
-			name string
-		}{{r.Cordoned, "cordoned"}, {r.Draining, "draining"}, {i.Slow != "", "slow"}} {
-			if f.is {
-				i.Flags = append(i.Flags, f.name)
-			}
+		if r.Cordoned {
+			info.Flags = append(info.Flags, "cordoned")
+		}
+		if r.Draining {
+			info.Flags = append(info.Flags, "draining")
+		}
+		if info.Slow != "" {
+			info.Flags = append(info.Flags, "slow")
 		}
 		if l := h.GetLoad(); l != nil {
-			i.Load = &loadView{
+			info.Load = &loadView{
 				l.Replicas, l.Leaders, l.Bytes, l.DiskUsed, l.DiskBytes, l.RequestsPerSecond,
 				l.CpuPermille, l.SyncMicros, l.PutMicros,
 				l.PutNormalMicros, l.LateMicros, l.SnapshotsSending, l.SnapshotsReceiving, l.SnapshotBytesPerSecond,
 			}
 		}
-		v.Nodes = append(v.Nodes, i)
+		v.Nodes = append(v.Nodes, info)
 	}
 	return v
 }
@@ -194,7 +196,7 @@ func (v *nodesView) table(names *nodeDirectory) [][]string {
 		if l := n.Load; l != nil && n.State != "left" && n.State != "replaced" {
 			replicas, leaders = strconv.FormatUint(l.Replicas, 10), strconv.FormatUint(l.Leaders, 10)
 			if n.State == "suspect" || n.State == "failed" {
-				leaders = "-" // the load is that of its last heartbeat
+				leaders = "-" // the count is from the node's last heartbeat, and out of date
 			}
 			if l.DiskBytes > 0 {
 				disk = fmt.Sprintf("%d%% of %s", l.DiskUsed*100/l.DiskBytes, bytesString(l.DiskBytes))

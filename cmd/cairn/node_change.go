@@ -23,25 +23,29 @@ func nodeChanges(e env) []*cobra.Command {
 	return []*cobra.Command{
 		newNodeChange(e, "cordon", clusterpb.NodeChange_NODE_CHANGE_CORDON,
 			"Stop placing replicas and leaders on nodes",
-			`Stop placing new replicas and leaders on nodes, until cairn node uncordon. They keep the ones that they have.`),
+			"Stop placing new replicas and leaders on nodes, until cairn node uncordon. "+
+				"They keep the ones that they have."),
 		newNodeChange(e, "uncordon", clusterpb.NodeChange_NODE_CHANGE_UNCORDON, "Undo a cordon or a drain",
-			`Undo a cordon or a drain: the nodes can get replicas and leaders again. A running drain stops for these nodes.`),
+			"Undo a cordon or a drain: the nodes can get replicas and leaders again. "+
+				"A running drain stops for these nodes."),
 		newNodeOperation(e, "drain", metapb.OperationKind_OPERATION_KIND_DRAIN,
 			"Move all leaders off nodes before a short stop",
-			`Move all leaders off nodes, and place nothing new on them, before you stop them for a short time. Clients are not interrupted. The nodes
-keep their replicas, and stay drained until cairn node uncordon.
+			`Move all leaders off nodes, and place nothing new on them, before you stop them for a short time.
+Clients are not interrupted. The nodes keep their replicas, and stay drained until cairn node uncordon.
 
 A drain is rejected if it would leave a range without a possible leader.`),
 		newNodeOperation(e, "decommission", metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
 			"Move all replicas off nodes, and remove the nodes from the cluster",
-			`Move all replicas off nodes, and remove the nodes from the cluster. Clients are not interrupted. cairn policy limits how many replicas move
-at a time. When the nodes have left, stop them and delete their stores. Before that, you can undo it with cairn op cancel or
-cairn node recommission.
+			`Move all replicas off nodes, and remove the nodes from the cluster. Clients are not interrupted.
+cairn policy limits how many replicas move at a time. When the nodes have left, stop them and delete their
+stores. Before that, you can undo it with cairn op cancel or cairn node recommission.
 
-A decommission is rejected if the remaining nodes cannot take the replicas: they are too few, lack space, or do not match a constraint.`),
+A decommission is rejected if the remaining nodes cannot take the replicas: they are too few, lack space, or
+do not match a constraint.`),
 		newNodeChange(e, "recommission", clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION,
 			"Undo a decommission that has not finished",
-			`Undo a decommission that has not finished. Replicas that have moved stay on their new nodes. A node that has left cannot return.`),
+			"Undo a decommission that has not finished. Replicas that have moved stay on their new nodes. "+
+				"A node that has left cannot return."),
 		newNodeRm(e),
 		newSafeToStop(e),
 	}
@@ -55,10 +59,10 @@ func newNodeChange(e env, verb string, change clusterpb.NodeChange, short, long 
 	}
 	completeArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{Change: change, DryRun: *dry}, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{Change: change, DryRun: *dry}, out)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -105,26 +109,21 @@ without the node, because such a range can recover only if its nodes return.`,
 		"remove the node even if it is alive, as when its disk was stolen; its ranges still need a quorum without it")
 	confirmed := c.Flags().String("yes-it-is-dead", "", "repeat the `NODE` to confirm: this cannot be undone")
 	completeFlag(c, "yes-it-is-dead", completer(e, listNodes))
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			id, err := out.nodes.parse(args[0])
-			if err != nil {
-				return err
-			}
-			if again, err := out.nodes.parse(cmp.Or(*confirmed, "0")); !*dry && (err != nil || again != id) {
-				return &usageError{
-					[]error{
-						fmt.Errorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s",
-							out.nodes.name(id)),
-					},
-				}
-			}
-			return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{
-				Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
-				DryRun: *dry,
-				Force:  *force,
-			}, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		id, err := out.nodes.parse(args[0])
+		if err != nil {
+			return err
+		}
+		if confirmedID, err := out.nodes.parse(cmp.Or(*confirmed, "0")); !*dry && (err != nil || confirmedID != id) {
+			return usageErrorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s", out.nodes.name(id))
+		}
+		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{
+			Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
+			DryRun: *dry,
+			Force:  *force,
+		}, out)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -138,14 +137,14 @@ func newNodeOperation(e env, verb string, kind metapb.OperationKind, short, long
 	}
 	completeArgs(c, e, listNodes)
 	w := addWait(c)
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			ids, err := out.nodes.parseAll(args)
-			if err != nil {
-				return err
-			}
-			return w.start(ctx, e, cl, &metapb.Operation{Kind: kind, Nodes: ids}, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		ids, err := out.nodes.parseAll(args)
+		if err != nil {
+			return err
+		}
+		return w.start(ctx, e, cl, &metapb.Operation{Kind: kind, Nodes: ids}, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -168,32 +167,32 @@ it with cairn op cancel.`,
 	describeExit(c, exitOK, "The nodes can be stopped.")
 	describeExit(c, exitUnsafe, "It is not safe to stop the nodes now.")
 	completeArgs(c, e, listNodes)
-	hold := c.Flags().Duration("hold",
-		0, "if the check passes, reserve the nodes for a stop of this `DURATION`, such as 1h")
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			ids, err := out.nodes.parseAll(args)
-			if *hold < 0 {
-				err = joinUsageErrors(err, fmt.Errorf("--hold: negative duration %s", *hold))
-			}
-			if err != nil {
-				return err
-			}
-			resp, err := cl.SafeToStop(ctx, &clusterpb.SafeToStopRequest{
-				NodeIds:    ids,
-				HoldMicros: uint64(hold.Microseconds()),
-			})
-			if err != nil {
-				return err
-			}
-			if err := out.safeToStop(ids, resp, *hold); err != nil {
-				return err
-			}
-			if !resp.Safe {
-				return &exitError{exitUnsafe, fmt.Sprintf("not safe to stop %s now", out.nodes.list(ids))}
-			}
-			return nil
+	hold := c.Flags().Duration("hold", 0,
+		"if the check passes, reserve the nodes for a stop of this `DURATION`, such as 1h")
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		ids, err := out.nodes.parseAll(args)
+		if *hold < 0 {
+			err = joinUsageErrors(err, fmt.Errorf("--hold: negative duration %s", *hold))
+		}
+		if err != nil {
+			return err
+		}
+		resp, err := cl.SafeToStop(ctx, &clusterpb.SafeToStopRequest{
+			NodeIds:    ids,
+			HoldMicros: uint64(hold.Microseconds()),
 		})
+		if err != nil {
+			return err
+		}
+		if err := out.safeToStop(ids, resp, *hold); err != nil {
+			return err
+		}
+		if !resp.Safe {
+			return &exitError{exitUnsafe, fmt.Sprintf("not safe to stop %s now", out.nodes.list(ids))}
+		}
+		return nil
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -276,6 +275,6 @@ func (p printer) safeToStop(ids []uint64, resp *clusterpb.SafeToStopResponse, ho
 		fmt.Fprintf(&b, "held for %s by operation %d: after the restart, run cairn op cancel %[2]d\n",
 			hold, resp.HoldOpId)
 	}
-	_, err := io.WriteString(p.w, b.String())
+	_, err := io.WriteString(p.writer, b.String())
 	return err
 }

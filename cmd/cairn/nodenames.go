@@ -27,17 +27,19 @@ type nodeDirectory struct {
 const directoryTimeout = 2 * time.Second
 
 func fetchDirectory(ctx context.Context, cl clusterpb.ClusterClient) *nodeDirectory {
-	return &nodeDirectory{sync.OnceValues(func() ([]*metapb.NodeRecord, error) {
+	records := sync.OnceValues(func() ([]*metapb.NodeRecord, error) {
 		ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
 		defer cancel()
 		resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
 		return recordsOf(resp), err
-	}), sync.OnceValue(func() []*metapb.KeyspaceRecord {
+	})
+	groups := sync.OnceValue(func() []*metapb.KeyspaceRecord {
 		ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
 		defer cancel()
 		groups, _ := fetchShardGroups(ctx, cl) // without them, shards keep their range ids
 		return groups
-	})}
+	})
+	return &nodeDirectory{records: records, groups: groups}
 }
 
 func directoryOf(records []*metapb.NodeRecord) *nodeDirectory {
@@ -65,7 +67,8 @@ func (n *nodeDirectory) list(ids []uint64) string {
 	return strings.Join(names, ",")
 }
 
-// nodeIDs also matches paths, whose parts are not ids.
+// nodeIDs matches node IDs such as n3. It also matches whole paths, so that withNames can leave a path such as /data/n3
+// unchanged.
 var nodeIDs = regexp.MustCompile(`\bn[1-9][0-9]*\b|\B/\S+`)
 
 // withNames replaces the ids of nodes and shards by names in a text from a node.
@@ -89,7 +92,9 @@ func (n *nodeDirectory) parse(text string) (uint64, error) {
 		return 0, fmt.Errorf("look up node %q: %w", text, err)
 	}
 	var names []string
-	var former uint64 // a former node of that name: the cluster rejects the request with the reason why the node left
+	// If only a node that has left had this name, return its ID. The cluster then rejects the request, and explains why
+	// the node left.
+	var former uint64
 	for _, r := range records {
 		switch {
 		case liveness.IsFinal(r.State) && r.Name == text:
@@ -104,7 +109,7 @@ func (n *nodeDirectory) parse(text string) (uint64, error) {
 	if former != 0 {
 		return former, nil
 	}
-	return 0, &usageError{[]error{fmt.Errorf("unknown node %q (nodes: %s)", text, strings.Join(names, ", "))}}
+	return 0, usageErrorf("unknown node %q (nodes: %s)", text, strings.Join(names, ", "))
 }
 
 // parseAll parses several nodes, and returns all problems at once.

@@ -32,14 +32,14 @@ const (
 // waitNotice prints notices for slow calls of one connection.
 type waitNotice struct {
 	address string
-	w       io.Writer
+	stderr  io.Writer
 
 	mu         sync.Mutex
 	lastNotice string
 	stale      bool // the node has no quorum, and the user was warned
 }
 
-// noNotice marks the context of the status request that a notice sends itself.
+// noNotice is a context key that suppresses notices for a call, such as the status request of a notice itself.
 type noNotice struct{}
 
 func (n *waitNotice) unary(
@@ -56,27 +56,30 @@ func (n *waitNotice) unary(
 	if !server.AnswersStale(method) {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
-	return n.orStale(ctx, func(ctx context.Context) error { return invoke(ctx, method, req, reply, cc, opts...) })
+	return n.callOrReadStale(ctx, func(ctx context.Context) error {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	})
 }
 
-// orStale asks a question, and falls back to what the node itself knows if it gets no answer from a quorum.
-func (n *waitNotice) orStale(ctx context.Context, ask func(context.Context) error) error {
-	stale := metadata.AppendToOutgoingContext(ctx, base.StaleHeader, "true")
+// callOrReadStale makes a read-only call. If the node reaches no quorum, it repeats the call as a stale read, which the
+// node answers from its own replicas, and warns the user. All later calls are stale reads at once.
+func (n *waitNotice) callOrReadStale(ctx context.Context, call func(context.Context) error) error {
+	staleCtx := metadata.AppendToOutgoingContext(ctx, base.StaleHeader, "true")
 	n.mu.Lock()
 	warned := n.stale
 	n.mu.Unlock()
 	if warned {
-		return ask(stale)
+		return call(staleCtx)
 	}
-	err := ask(ctx)
-	_, silent := errors.AsType[*noResponse](err)
-	if silent || status.Code(err) != codes.Unavailable || ask(stale) != nil {
+	err := call(ctx)
+	_, unreachable := errors.AsType[*noResponse](err)
+	if unreachable || status.Code(err) != codes.Unavailable || call(staleCtx) != nil {
 		return err
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.stale = true
-	fmt.Fprintf(n.w, "warning: the node at %s reaches no quorum, so this may be out of date: see cairn status\n",
+	fmt.Fprintf(n.stderr, "warning: the node at %s reaches no quorum, so this may be out of date: see cairn status\n",
 		n.address)
 	return nil
 }
@@ -93,18 +96,18 @@ func (n *waitNotice) stream(
 	if err != nil {
 		return nil, err
 	}
-	return &noticedStream{ClientStream: s, n: n, cc: cc}, nil
+	return &noticedStream{ClientStream: s, notice: n, conn: cc}, nil
 }
 
 // noticedStream prints notices while a message is overdue.
 type noticedStream struct {
 	grpc.ClientStream
-	n  *waitNotice
-	cc *grpc.ClientConn
+	notice *waitNotice
+	conn   *grpc.ClientConn
 }
 
 func (s *noticedStream) RecvMsg(m any) error {
-	defer s.n.watch(s.Context(), s.cc)()
+	defer s.notice.watch(s.Context(), s.conn)()
 	return s.ClientStream.RecvMsg(m)
 }
 
@@ -129,7 +132,7 @@ func (n *waitNotice) watch(ctx context.Context, cc *grpc.ClientConn) (answered f
 
 // explain prints the cause after the node has rejected a call.
 func (n *waitNotice) explain(h *hostFlag) {
-	conn, err := h.at(h.address).dial()
+	conn, err := h.withAddress(h.address).dial()
 	if err != nil {
 		return
 	}
@@ -151,7 +154,7 @@ func (n *waitNotice) notify(ctx context.Context, cc *grpc.ClientConn) {
 	defer n.mu.Unlock()
 	if ctx.Err() == nil && text != "" && text != n.lastNotice {
 		n.lastNotice = text
-		_, _ = io.WriteString(n.w, text) // a notice that cannot be printed changes nothing
+		_, _ = io.WriteString(n.stderr, text) // a notice that cannot be printed changes nothing
 	}
 }
 

@@ -26,10 +26,12 @@ no progress, it reports the reason.`,
 	}
 	c.AddCommand(newOpLs(e), newOpShow(e), newOpWatch(e),
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",
-			`Cancel an operation. Its nodes return to normal: drained nodes can lead ranges again, and leaving nodes stay in the cluster. Replicas that have
-moved stay on their new nodes. A node that has left cannot return. A rollout first returns its nodes to the settings or the binary that they had.`),
+			`Cancel an operation. Its nodes return to normal: drained nodes can lead ranges again, and leaving
+nodes stay in the cluster. Replicas that have moved stay on their new nodes. A node that has left cannot
+return. A rollout first returns its nodes to the settings or the binary that they had.`),
 		newOpChange(e, "pause", clusterpb.OperationChange_OPERATION_CHANGE_PAUSE, "Pause an operation",
-			`Pause an operation until cairn op resume. Meanwhile its nodes keep their replicas and leaders, and get no new ones.`),
+			"Pause an operation until cairn op resume. "+
+				"Meanwhile its nodes keep their replicas and leaders, and get no new ones."),
 		newOpChange(e, "resume", clusterpb.OperationChange_OPERATION_CHANGE_RESUME, "Resume a paused operation",
 			`Resume a paused operation.`))
 	return c
@@ -47,14 +49,14 @@ DETAIL is the result, or the reason why there is no progress.`,
 		Args: cobra.NoArgs,
 	}
 	all := c.Flags().Bool("all", false, "include finished operations")
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: *all})
-			if err != nil {
-				return err
-			}
-			return out.operations(resp.Operations)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: *all})
+		if err != nil {
+			return err
+		}
+		return out.operations(resp.Operations)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -66,18 +68,18 @@ func newOpShow(e env) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listOperations)
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			id, err := parseOnlyArg(args, parseOperation)
-			if err != nil {
-				return err
-			}
-			resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{OpId: id})
-			if err != nil {
-				return err
-			}
-			return out.operation(resp.Operations[0])
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		id, err := parseOnlyArg(args, parseOperation)
+		if err != nil {
+			return err
+		}
+		resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{OpId: id})
+		if err != nil {
+			return err
+		}
+		return out.operation(resp.Operations[0])
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -89,22 +91,18 @@ func newOpChange(e env, verb string, change clusterpb.OperationChange, short, lo
 	}
 	completeArgs(c, e, listOperations)
 	dry := dryRunFlag(c)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			id, err := parseOnlyArg(args, parseOperation)
-			if err != nil {
-				return err
-			}
-			resp, err := cl.ChangeOperation(ctx, &clusterpb.ChangeOperationRequest{
-				OpId:   id,
-				Change: change,
-				DryRun: *dry,
-			})
-			if err != nil {
-				return err
-			}
-			return out.operation(resp.Operation)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		id, err := parseOnlyArg(args, parseOperation)
+		if err != nil {
+			return err
+		}
+		resp, err := cl.ChangeOperation(ctx, &clusterpb.ChangeOperationRequest{OpId: id, Change: change, DryRun: *dry})
+		if err != nil {
+			return err
+		}
+		return out.operation(resp.Operation)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -121,14 +119,14 @@ as a bar on a terminal, otherwise as one line per change.`,
 	describeWaitExits(c)
 	completeArgs(c, e, listOperations)
 	limit := c.Flags().Duration("timeout", 0, "stop watching after this `DURATION` (default: no limit)")
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			id, err := parseOnlyArg(args, parseOperation)
-			if err != nil {
-				return err
-			}
-			return waitFor(ctx, e, cl, id, *limit, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		id, err := parseOnlyArg(args, parseOperation)
+		if err != nil {
+			return err
+		}
+		return waitFor(ctx, e, cl, id, *limit, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -145,19 +143,19 @@ type opView struct {
 	Range      uint64   `json:"range,omitempty"`
 	Voters     []uint64 `json:"voters,omitempty"`
 	Leader     uint64   `json:"leader,omitempty"`
-	Total      uint64   `json:"total"` // replicas, or leaders of a drain
+	Total      uint64   `json:"total"` // number of replicas to move; for a drain, of leaders
 	Left       uint64   `json:"left"`
 	BytesTotal uint64   `json:"bytes_total"`
 	BytesLeft  uint64   `json:"bytes_left"`
 	Estimate   float64  `json:"estimate_seconds"` // 0: unknown
-	Waiting    string   `json:"waiting"`          // why there is no progress; empty if there is
+	Waiting    string   `json:"waiting"`          // why the operation is stalled; empty while it makes progress
 	Outcome    string   `json:"outcome"`          // set when the operation has finished
 	Created    string   `json:"created"`
 	Changed    string   `json:"changed"`
-	Until      string   `json:"until,omitempty"`   // earliest end of a hold
-	Stage      string   `json:"stage,omitempty"`   // of a rollout
-	Verdict    string   `json:"verdict,omitempty"` // on its last batch
-	Failure    string   `json:"failure,omitempty"` // why it is paused, or rolls back
+	Until      string   `json:"until,omitempty"`   // earliest end of the hold of safe-to-stop --hold
+	Stage      string   `json:"stage,omitempty"`   // current stage of a rollout
+	Verdict    string   `json:"verdict,omitempty"` // result of the checks on a rollout's last batch
+	Failure    string   `json:"failure,omitempty"` // why a rollout is paused or rolling back
 }
 
 func toOpView(op *metapb.Operation) opView {

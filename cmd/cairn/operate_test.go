@@ -341,7 +341,8 @@ func TestPolicyWarnings(t *testing.T) {
 func TestNotSafeToStop(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{unsafe: true})
 	stdout, stderr, code := cairn(t, at, "node", "safe-to-stop", "n1", "n2")
-	wantOut := "r104 of shards: would keep 1 of 3 voters\n  hint: stop one node at a time\nnot enough space\n  hint: add a node\nchecked 12 ranges\n"
+	wantOut := "r104 of shards: would keep 1 of 3 voters\n  hint: stop one node at a time\n" +
+		"not enough space\n  hint: add a node\nchecked 12 ranges\n"
 	if wantErr := "cairn: not safe to stop n1,n2 now\n"; code != exitUnsafe || stdout != wantOut || stderr != wantErr {
 		t.Errorf("got exit code %d, stdout %q, stderr %q; want %d, %q, %q",
 			code, stdout, stderr, exitUnsafe, wantOut, wantErr)
@@ -394,7 +395,7 @@ func TestWaitForOperation(t *testing.T) {
 
 func TestProgressBar(t *testing.T) {
 	var b strings.Builder
-	p := &progress{w: &b, bar: true}
+	p := &progress{stderr: &b, bar: true}
 	op := sampleOperation(metapb.OperationKind_OPERATION_KIND_DRAIN, opRunning)
 	p.show(op)
 	p.show(op) // prints nothing, because nothing changed

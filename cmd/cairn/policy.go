@@ -28,7 +28,7 @@ the cluster. Cairn's own keyspaces (root, meta and sys) have their own number of
 	return c
 }
 
-// policyScope is the flags that select the policy of the cluster, a keyspace or a shard.
+// policyScope holds the flags that select the policy of the cluster, a keyspace or a shard.
 type policyScope struct{ keyspace, shard string }
 
 func addPolicyScope(c *cobra.Command, e env, action string) *policyScope {
@@ -62,16 +62,20 @@ func (s *policyScope) get(
 func (s *policyScope) change(
 	ctx context.Context, cl clusterpb.ClusterClient, assignments []string,
 ) (*metapb.PolicyRecord, *clusterpb.SetPolicyRequest, error) {
-	asked, now, err := s.get(ctx, cl)
+	query, current, err := s.get(ctx, cl)
 	if err != nil {
 		return nil, nil, err
 	}
-	req := &clusterpb.SetPolicyRequest{Keyspace: asked.Keyspace, Shard: asked.Shard, Policy: proto.CloneOf(now.Stored)}
+	req := &clusterpb.SetPolicyRequest{
+		Keyspace: query.Keyspace,
+		Shard:    query.Shard,
+		Policy:   proto.CloneOf(current.Stored),
+	}
 	var problems []error
 	for _, a := range assignments {
 		problems = append(problems, policy.Set(req.Policy, a))
 	}
-	return now.Stored, req, joinUsageErrors(problems...)
+	return current.Stored, req, joinUsageErrors(problems...)
 }
 
 func newPolicyShow(e env) *cobra.Command {
@@ -86,14 +90,14 @@ func newPolicyShow(e env) *cobra.Command {
 		Args: cobra.NoArgs,
 	}
 	scope := addPolicyScope(c, e, "show the policy of")
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			_, resp, err := scope.get(ctx, cl)
-			if err != nil {
-				return err
-			}
-			return out.policy(scope.name(), resp.Stored, resp.Effective)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		_, resp, err := scope.get(ctx, cl)
+		if err != nil {
+			return err
+		}
+		return out.policy(scope.name(), resp.Stored, resp.Effective)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -113,9 +117,9 @@ func newPolicySet(e env) *cobra.Command {
 KEY=default resets a key. A shard can have its own constraints and leaders, which replace those of its group.
 
 ` + keys.String() + `
-A constraint is + (required), - (forbidden) or ~ (preferred), followed by a locality tier (region=eu) or an attribute (ssd), and optionally by the
-number of replicas that it applies to (:2; default: all). A policy that the current nodes cannot satisfy is rejected. If they can satisfy it
-only in part, the command prints a warning.`,
+A constraint is + (required), - (forbidden) or ~ (preferred), followed by a locality tier (region=eu) or an
+attribute (ssd), and optionally by the number of replicas that it applies to (:2; default: all). A policy that
+the current nodes cannot satisfy is rejected. If they can satisfy it only in part, the command prints a warning.`,
 		Example: `  cairn policy set failed_after=10m snapshot_rate=32MiB
   cairn policy set --keyspace shards replicas=5 constraints=+region=eu:3,-zone=a,~ssd --dry-run
   cairn policy set --keyspace shards constraints=default
@@ -125,22 +129,22 @@ only in part, the command prints a warning.`,
 	scope := addPolicyScope(c, e, "change the policy of")
 	c.ValidArgsFunction = policyKeys
 	dry := dryRunFlag(c)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			before, req, err := scope.change(ctx, cl, args)
-			if err != nil {
-				return err
-			}
-			req.DryRun = *dry
-			resp, err := cl.SetPolicy(ctx, req)
-			if err != nil {
-				return err
-			}
-			for _, w := range resp.Warnings {
-				fmt.Fprintf(e.err, "warning: %s\n", w)
-			}
-			return out.policyChange(scope.name(), before, resp.Policy, resp.Warnings, *dry)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		before, req, err := scope.change(ctx, cl, args)
+		if err != nil {
+			return err
+		}
+		req.DryRun = *dry
+		resp, err := cl.SetPolicy(ctx, req)
+		if err != nil {
+			return err
+		}
+		for _, w := range resp.Warnings {
+			fmt.Fprintf(e.err, "warning: %s\n", w)
+		}
+		return out.policyChange(scope.name(), before, resp.Policy, resp.Warnings, *dry)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -149,7 +153,7 @@ type policyView struct {
 	Keyspace   string               `json:"keyspace"` // empty: the policy of the cluster
 	Generation uint64               `json:"generation"`
 	Values     map[string]policyKey `json:"values"`
-	Shards     []uint32             `json:"shards,omitempty"` // those with their own policy
+	Shards     []uint32             `json:"shards,omitempty"` // the shards that have their own policy
 }
 
 type policyKey struct {
@@ -166,7 +170,7 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 		}
 		set := k.Get(stored) != k.Get(&metapb.PolicyRecord{})
 		value := k.Get(effective)
-		if value == "default" { // no value
+		if value == "default" { // the key is unset, even in the effective policy
 			value = ""
 		}
 		v.Values[k.Name] = policyKey{value, set}
@@ -215,6 +219,6 @@ func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, war
 	case dry:
 		b.WriteString("dry run: nothing was changed\n")
 	}
-	_, err := io.WriteString(p.w, b.String())
+	_, err := io.WriteString(p.writer, b.String())
 	return err
 }

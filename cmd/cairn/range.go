@@ -38,14 +38,14 @@ STATE shows the progress of a merge:
 	}
 	ks := c.Flags().String("keyspace", "", "list only the ranges of the keyspace `NAME`")
 	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: *ks})
-			if err != nil {
-				return err
-			}
-			return out.ranges(resp.Ranges)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: *ks})
+		if err != nil {
+			return err
+		}
+		return out.ranges(resp.Ranges)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -57,23 +57,23 @@ func newRangeShow(e env) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listRanges)
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			id, err := parseOnlyArg(args, func(text string) (uint64, error) { return resolveRange(ctx, cl, text) })
-			if err != nil {
-				return err
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		id, err := parseOnlyArg(args, func(text string) (uint64, error) { return resolveRange(ctx, cl, text) })
+		if err != nil {
+			return err
+		}
+		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
+		if err != nil {
+			return err
+		}
+		for _, r := range resp.Ranges {
+			if r.Descriptor_.GetRangeId() == id {
+				return out.ranges([]*clusterpb.IndexedRange{r})
 			}
-			resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
-			if err != nil {
-				return err
-			}
-			for _, r := range resp.Ranges {
-				if r.Descriptor_.GetRangeId() == id {
-					return out.ranges([]*clusterpb.IndexedRange{r})
-				}
-			}
-			return fmt.Errorf("no range r%d in the index: list all ranges with cairn range ls", id)
-		})
+		}
+		return fmt.Errorf("no range r%d in the index: list all ranges with cairn range ls", id)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -89,21 +89,17 @@ high load.`,
 		Args: cobra.NoArgs,
 	}
 	ks, key, dry := keyFlags(c, e, "start `KEY` of the right range (required)")
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{
-				Keyspace: *ks,
-				Key:      []byte(*key),
-				DryRun:   *dry,
-			})
-			if err != nil {
-				return err
-			}
-			return out.ranges([]*clusterpb.IndexedRange{
-				{Keyspace: *ks, Descriptor_: resp.Left},
-				{Keyspace: *ks, Descriptor_: resp.Right},
-			})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: *ks, Key: []byte(*key), DryRun: *dry})
+		if err != nil {
+			return err
+		}
+		return out.ranges([]*clusterpb.IndexedRange{
+			{Keyspace: *ks, Descriptor_: resp.Left},
+			{Keyspace: *ks, Descriptor_: resp.Right},
 		})
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -119,18 +115,14 @@ Small, idle neighbours are merged automatically, except if they were split manua
 		Args: cobra.NoArgs,
 	}
 	ks, key, dry := keyFlags(c, e, "any `KEY` in the left range (required)")
-	runWithClient(c, e,
-		mergeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{
-				Keyspace: *ks,
-				Key:      []byte(*key),
-				DryRun:   *dry,
-			})
-			if err != nil {
-				return err
-			}
-			return out.ranges([]*clusterpb.IndexedRange{{Keyspace: *ks, Descriptor_: resp.Merged}})
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: *ks, Key: []byte(*key), DryRun: *dry})
+		if err != nil {
+			return err
+		}
+		return out.ranges([]*clusterpb.IndexedRange{{Keyspace: *ks, Descriptor_: resp.Merged}})
+	}
+	runWithClient(c, e, mergeTimeout, action)
 	return c
 }
 
@@ -150,14 +142,14 @@ func keyFlags(c *cobra.Command, e env, aboutKey string) (ks, key *string, dry *b
 
 // indexedView is the output for a range of the index. Scripts rely on its JSON: fields may only be added.
 type indexedView struct {
-	ID         uint64 `json:"id"` // 0: the range would be created
+	ID         uint64 `json:"id"` // 0 for a range that a dry run would create
 	Keyspace   string `json:"keyspace"`
 	Start      string `json:"start"` // non-printable bytes are escaped as in Go: \x00
 	End        string `json:"end"`   // empty: the end of the keyspace
 	Generation uint64 `json:"generation"`
-	// The range that is about to subsume this one, which serves no requests meanwhile.
+	// FrozenFor is the range into which this range is being merged. This range serves no requests meanwhile.
 	FrozenFor uint64 `json:"frozen_for,omitempty"`
-	// The range that this one has subsumed, while it still has replicas.
+	// Subsuming is a range that was merged into this range, and whose replicas are not all removed yet.
 	Subsuming uint64         `json:"absorbing,omitempty"`
 	Replicas  []replicaPlace `json:"replicas"`
 }

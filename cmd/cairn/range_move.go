@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// subject is what move, transfer and why act on. The commands are written for ranges, and adapt turns them into those
-// for shards.
+// subject selects whether the commands move, transfer and why act on a range or on a shard. The commands are written
+// for ranges, and adapt rewrites their help and arguments for shards.
 type subject bool
 
 const rangeSubject, shardSubject subject = false, true
@@ -30,12 +30,19 @@ func (s subject) adapt(
 	resolve, flag := resolveRange, new(string)
 	switch {
 	case s == shardSubject:
-		words := strings.NewReplacer("--range r104", "orders/112", "r104", "orders/112", "range",
-			"shard", "keyspace", "group", "replicas", "copies", "replica", "copy",
-			"n1", "db1", "n2", "db2", "n4", "db4", "Requests are not interrupted.",
-			"Requests pause while the leader changes, and a database may end its sessions.")
-		c.Use, c.Short, c.Long, c.Example = c.Name()+
-			" SHARD", words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
+		words := strings.NewReplacer(
+			"--range r104", "orders/112",
+			"r104", "orders/112",
+			"range", "shard",
+			"keyspace", "group",
+			"replicas", "copies",
+			"replica", "copy",
+			"n1", "db1", "n2", "db2", "n4", "db4",
+			"Requests are not interrupted.",
+			"Requests pause while the leader changes, and a database may end its sessions.",
+		)
+		c.Use = c.Name() + " SHARD"
+		c.Short, c.Long, c.Example = words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
 		c.Args, resolve = cobra.ExactArgs(1), resolveShard
 		completeArgs(c, e, listShards)
 	case c.Use == c.Name():
@@ -67,25 +74,26 @@ constraints (cairn policy set).`,
   cairn range move --range r104 --to n1,n2,n4 --leader n4 --wait`,
 		Args: cobra.NoArgs,
 	}
-	resolve, to, w := s.adapt(c, e), c.Flags().StringSlice("to", nil,
-		"target `NODES`, such as n1,n2,n4 (required)"), addWait(c)
+	resolve := s.adapt(c, e)
+	to := c.Flags().StringSlice("to", nil, "target `NODES`, such as n1,n2,n4 (required)")
+	w := addWait(c)
 	leader := c.Flags().String("leader", "", "the target `NODE` that becomes the leader (default: any)")
 	requireNodes(c, e, "to")
 	completeFlag(c, "leader", completer(e, listNodes))
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE}
-			var rangeErr, nodesErr, leaderErr error
-			op.RangeId, rangeErr = resolve(ctx, cl, args)
-			op.Voters, nodesErr = out.nodes.parseAll(*to)
-			if *leader != "" {
-				op.Leader, leaderErr = out.nodes.parse(*leader)
-			}
-			if err := joinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
-				return err
-			}
-			return w.start(ctx, e, cl, op, out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE}
+		var rangeErr, nodesErr, leaderErr error
+		op.RangeId, rangeErr = resolve(ctx, cl, args)
+		op.Voters, nodesErr = out.nodes.parseAll(*to)
+		if *leader != "" {
+			op.Leader, leaderErr = out.nodes.parse(*leader)
+		}
+		if err := joinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
+			return err
+		}
+		return w.start(ctx, e, cl, op, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -100,42 +108,44 @@ leader preference (cairn policy).`,
   cairn range transfer --range r104 --to n2 --dry-run`,
 		Args: cobra.NoArgs,
 	}
-	resolve, to, dry := s.adapt(c, e), c.Flags().String("to", "", "`NODE` of the new leader (required)"), dryRunFlag(c)
+	resolve := s.adapt(c, e)
+	to := c.Flags().String("to", "", "`NODE` of the new leader (required)")
+	dry := dryRunFlag(c)
 	requireNodes(c, e, "to")
 	var force bool
 	if s == shardSubject {
 		c.Flags().BoolVar(&force, "force", false,
 			"transfer the leadership even if a copy lags or reports an obstacle to a failover")
 	}
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			r, rangeErr := resolve(ctx, cl, args)
-			n, nodeErr := out.nodes.parse(*to)
-			if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
-				return err
-			}
-			req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
-			var resp *clusterpb.TransferRangeResponse
-			var err error
-			if s == shardSubject && !*dry {
-				resp, err = newShardWait(e, cl, out).transfer(ctx, args[0], req)
-			} else {
-				resp, err = cl.TransferRange(ctx, req)
-			}
-			if err != nil {
-				return err
-			}
-			verb := "transferred"
-			if *dry {
-				verb = "would transfer"
-			}
-			view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
-			if resp.FromNode == resp.ToNode {
-				return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.location(r, "", 0))
-			}
-			return out.value(view, "%s the leadership of %s from %s to %s\n",
-				verb, out.location(r, "", 0), out.nodes.name(resp.FromNode), out.nodes.name(n))
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		r, rangeErr := resolve(ctx, cl, args)
+		n, nodeErr := out.nodes.parse(*to)
+		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+			return err
+		}
+		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
+		var resp *clusterpb.TransferRangeResponse
+		var err error
+		if s == shardSubject && !*dry {
+			resp, err = newShardWait(e, cl, out).transfer(ctx, args[0], req)
+		} else {
+			resp, err = cl.TransferRange(ctx, req)
+		}
+		if err != nil {
+			return err
+		}
+		verb := "transferred"
+		if *dry {
+			verb = "would transfer"
+		}
+		view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
+		if resp.FromNode == resp.ToNode {
+			return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.location(r, "", 0))
+		}
+		return out.value(view, "%s the leadership of %s from %s to %s\n",
+			verb, out.location(r, "", 0), out.nodes.name(resp.FromNode), out.nodes.name(n))
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -157,29 +167,30 @@ first. The rule that leaves no node is the reason why the replica stays.`,
   cairn range why r104 -o json | jq '.candidates[] | select(.allowed)'`,
 		Args: cobra.ExactArgs(1),
 	}
-	resolve, from := s.adapt(c, e), c.Flags().String("from", "",
+	resolve := s.adapt(c, e)
+	from := c.Flags().String("from", "",
 		"list the rules for leaving this `NODE` (default: the one that would be left first)")
 	completeFlag(c, "from", completer(e, listNodes))
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			req := new(clusterpb.ExplainRangeRequest)
-			var rangeErr, nodeErr error
-			if req.RangeId, rangeErr = resolve(ctx, cl, args); *from != "" {
-				req.FromNode, nodeErr = out.nodes.parse(*from)
-			}
-			if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
-				return err
-			}
-			resp, err := cl.ExplainRange(ctx, req)
-			if err != nil {
-				return err
-			}
-			return out.explanation(req.RangeId, resp, outage(ctx, cl, resp.Explanation.GetRange()))
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		req := new(clusterpb.ExplainRangeRequest)
+		var rangeErr, nodeErr error
+		if req.RangeId, rangeErr = resolve(ctx, cl, args); *from != "" {
+			req.FromNode, nodeErr = out.nodes.parse(*from)
+		}
+		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+			return err
+		}
+		resp, err := cl.ExplainRange(ctx, req)
+		if err != nil {
+			return err
+		}
+		return out.explanation(req.RangeId, resp, outage(ctx, cl, resp.Explanation.GetRange()))
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
-// outage returns why a shard serves no clients, or "" if it does, or if d is no shard.
+// outage returns why a shard serves no clients. It returns "" if the shard serves, or if d is not a shard.
 func outage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor) string {
 	if d.GetShard() == nil {
 		return ""
@@ -190,7 +201,7 @@ func outage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDesc
 	if err != nil || toShardView(resp.Shards[0]).Leader != 0 {
 		return ""
 	}
-	return shardLack(resp.Shards[0])
+	return whyNotReady(resp.Shards[0])
 }
 
 // requireNodes marks a flag for nodes as required, and sets its completion.
@@ -204,17 +215,18 @@ type whyView struct {
 	Range      uint64          `json:"range"`
 	Generation uint64          `json:"generation"`
 	Scheduler  uint64          `json:"scheduler"` // the node that runs the scheduler of the range; 0: none
-	Outage     string          `json:"outage"`    // why a shard serves no clients; empty: it does
+	Outage     string          `json:"outage"`    // why a shard serves no clients; empty if it serves
 	Decision   string          `json:"decision"`  // empty: no change
 	Reason     string          `json:"reason"`
 	Goal       string          `json:"goal"`
 	InProgress string          `json:"under_way"` // the current change, and what it waits for
 	Candidates []candidateView `json:"candidates"`
 	Advice     []string        `json:"advice"`
-	Stuck      bool            `json:"stuck"` // it needs a change that waiting will not make possible
-	// The node whose replica the sieve seeks a place for; 0: for an additional one.
-	From  uint64     `json:"from"`
-	Sieve []ruleView `json:"sieve"`
+	Stuck      bool            `json:"stuck"` // the range needs a change that waiting will not make possible
+	// From is the node whose replica would move, or 0 if the range would get an additional replica.
+	From uint64 `json:"from"`
+	// Rules lists the rules that a node must pass to get that replica, and the nodes that each rule excludes.
+	Rules []ruleView `json:"sieve"`
 }
 
 type ruleView struct {
@@ -232,12 +244,13 @@ type candidateView struct {
 	Against  []string `json:"against"`
 }
 
-func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) error {
+func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) whyView {
 	x := resp.Explanation
 	v := whyView{
 		Range:      id,
 		Generation: x.GetRange().GetGeneration(),
 		Scheduler:  resp.Scheduler,
+		Outage:     outage,
 		Decision:   x.GetDecision(),
 		Reason:     x.GetReason(),
 		Goal:       x.GetGoal(),
@@ -246,11 +259,10 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 		Advice:     append([]string{}, x.GetAdvice()...),
 		Stuck:      x.GetStuck(),
 		From:       x.GetFromNode(),
-		Sieve:      []ruleView{},
+		Rules:      []ruleView{},
 	}
-	v.Outage = outage
 	for _, r := range x.GetSieve() {
-		v.Sieve = append(v.Sieve, ruleView{r.Name, r.Text, append([]uint64{}, r.Excluded...)})
+		v.Rules = append(v.Rules, ruleView{r.Name, r.Text, append([]uint64{}, r.Excluded...)})
 	}
 	for _, c := range x.GetCandidates() {
 		v.Candidates = append(v.Candidates, candidateView{
@@ -265,6 +277,12 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 	slices.SortStableFunc(v.Candidates, func(a, b candidateView) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Score, b.Score), cmp.Compare(a.Node, b.Node))
 	})
+	return v
+}
+
+// explanation prints the output of cairn range why and cairn shard why.
+func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) error {
+	v := toWhyView(id, resp, outage)
 	if p.json {
 		return p.encode(v)
 	}
@@ -272,17 +290,18 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 	if v.Goal != "" {
 		decision += " (" + v.Goal + ")"
 	}
+	descriptor := resp.Explanation.GetRange()
 	noun := "range"
-	if x.GetRange().GetShard() != nil {
+	if descriptor.GetShard() != nil {
 		noun = "shard"
 	}
 	scheduler := "none"
 	if v.Scheduler != 0 {
 		scheduler = p.nodes.name(v.Scheduler)
 	}
+	nodes := p.nodes.list(replicaNodes(descriptor))
 	head := [][]string{
-		{noun, fmt.Sprintf("%s, generation %d, on %s",
-			p.location(id, "", 0), v.Generation, p.nodes.list(replicaNodes(x.GetRange())))},
+		{noun, fmt.Sprintf("%s, generation %d, on %s", p.location(id, "", 0), v.Generation, nodes)},
 		{"scheduler", scheduler},
 		{"decision", decision},
 		{"reason", orDash(p.nodes.withNames(v.Reason))},
@@ -306,14 +325,14 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 		})
 	}
 	if len(v.Candidates) > 0 {
-		if _, err := io.WriteString(p.w, "\n"); err != nil {
+		if _, err := io.WriteString(p.writer, "\n"); err != nil {
 			return err
 		}
 		if err := p.rows(nil, rows); err != nil {
 			return err
 		}
 	}
-	if err := p.sieve(&v); err != nil {
+	if err := p.placementRules(&v); err != nil {
 		return err
 	}
 	for i, a := range v.Advice {
@@ -321,16 +340,16 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, ou
 		if i == 0 {
 			blankLine = "\n"
 		}
-		if _, err := fmt.Fprintf(p.w, "%shint: %s\n", blankLine, p.nodes.withNames(a)); err != nil {
+		if _, err := fmt.Fprintf(p.writer, "%shint: %s\n", blankLine, p.nodes.withNames(a)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// sieve prints the rules of an explanation. A scheduler of an older version returns none.
-func (p printer) sieve(v *whyView) error {
-	if len(v.Sieve) == 0 {
+// placementRules prints the rules of an explanation. A scheduler of an older version returns none.
+func (p printer) placementRules(v *whyView) error {
+	if len(v.Rules) == 0 {
 		return nil
 	}
 	head := "A NODE CAN TAKE ANOTHER REPLICA IF IT"
@@ -338,7 +357,7 @@ func (p printer) sieve(v *whyView) error {
 		head = "A NODE CAN REPLACE " + p.nodes.name(v.From) + " IF IT"
 	}
 	rows := [][]string{nil, {head, "EXCLUDED"}}
-	for _, r := range v.Sieve {
+	for _, r := range v.Rules {
 		rows = append(rows, []string{r.Text, orDash(p.nodes.list(r.Excluded))})
 	}
 	return p.rows(nil, rows)

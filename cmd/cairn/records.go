@@ -42,22 +42,21 @@ sys, but cannot write it.`,
   cairn debug records policy -o json | jq '.[].value'`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	c.ValidArgsFunction = cobra.FixedCompletions([]string{
-		"node", "keyspace", "policy", "op", "alarm", "dropped", "counter",
-	}, cobra.ShellCompDirectiveNoFileComp)
-	runWithConn(c, e,
-		statusTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-			req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
-			if len(args) == 1 {
-				req.Key, req.RangeEnd = []byte(args[0]+"/"), []byte(args[0]+"0") // 0 follows / in ASCII
-			}
-			resp, err := pb.NewKVClient(conn).Range(metadata.AppendToOutgoingContext(ctx,
-				base.KeyspaceHeader, base.KeyspaceSys.String()), req)
-			if err != nil {
-				return err
-			}
-			return out.records(resp.Kvs)
-		})
+	kinds := []string{"node", "keyspace", "policy", "op", "alarm", "dropped", "counter"}
+	c.ValidArgsFunction = cobra.FixedCompletions(kinds, cobra.ShellCompDirectiveNoFileComp)
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+		if len(args) == 1 {
+			req.Key, req.RangeEnd = []byte(args[0]+"/"), []byte(args[0]+"0") // 0 follows / in ASCII
+		}
+		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, base.KeyspaceSys.String())
+		resp, err := pb.NewKVClient(conn).Range(ctx, req)
+		if err != nil {
+			return err
+		}
+		return out.records(resp.Kvs)
+	}
+	runWithConn(c, e, statusTimeout, action)
 	return c
 }
 

@@ -108,15 +108,17 @@ and the time of the last write in that replica. Later writes may be lost.`,
 	return c
 }
 
-// surveyor collects the surveys of all survivors.
+// surveyor collects a survey from each surviving node. A survey lists the replicas in the node's store, and the other
+// nodes that it knows.
 type surveyor struct {
 	lost    []uint64
 	surveys []*recoverypb.Survey
 	failed  map[uint64]error // why a node could not be surveyed
-	relayed bool             // the node at --host asks the others
+	relayed bool             // the node at --host forwards the requests to the other nodes
 }
 
-// survey adds the survey of the node at host, or of the one that it reaches at address if that is not empty.
+// survey adds the survey of the node at host. If address is not empty, that node instead relays the survey of the node
+// at address.
 func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
@@ -155,7 +157,7 @@ func (s *surveyor) has(node uint64) bool {
 	return slices.ContainsFunc(s.surveys, func(x *recoverypb.Survey) bool { return x.NodeId == node })
 }
 
-// surveyKnown surveys the other nodes that the surveyed ones know, until there are no new ones.
+// surveyKnown surveys every node that a survey mentions, until it finds no new nodes.
 func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 	for i := 0; i < len(s.surveys); i++ {
 		for _, n := range s.surveys[i].Nodes {
@@ -176,7 +178,7 @@ func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address stri
 	if s.relayed {
 		return s.survey(ctx, host, address)
 	}
-	other := host.at(address)
+	other := host.withAddress(address)
 	err := s.survey(ctx, other, "")
 	if err != nil {
 		if problem := other.handshakeProblem(); problem != "" {
@@ -196,7 +198,8 @@ func (s *surveyor) plan() (*recoverypb.Plan, error) {
 	if errors.As(err, &missing) {
 		problems := []error{
 			fmt.Errorf(
-				"%w: start these nodes, give their stores with --store, or add them to --lost if their stores are permanently lost",
+				"%w: start these nodes, give their stores with --store, "+
+					"or add them to --lost if their stores are permanently lost",
 				err),
 		}
 		for _, n := range missing.Nodes {
@@ -252,7 +255,7 @@ func (p printer) plan(plan *recoverypb.Plan) error {
 			fmt.Sprint(v.Survivors), fmt.Sprint(v.Index), write})
 	}
 	if len(views) == 0 && !p.json {
-		_, err := fmt.Fprintln(p.w, "nothing to recover: every range has a quorum")
+		_, err := fmt.Fprintln(p.writer, "nothing to recover: every range has a quorum")
 		return err
 	}
 	return p.rows(views, rows)
@@ -285,11 +288,13 @@ func writePlan(notices io.Writer, path string, plan *recoverypb.Plan, names *nod
 	fmt.Fprintf(&b, "\nWrites after LAST WRITE may be lost. To apply the plan, do this on each of %s:\n",
 		names.list(planNodes(plan)))
 	fmt.Fprintf(&b, "  1. stop the node\n  2. cairn recover apply %s --store DIR\n  3. start the node\n", path)
-	if slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool {
+	emptiesIndex := func(s *recoverypb.Step) bool {
 		return s.Source == nil && s.Descriptor_.KeyspaceId == uint64(base.KeyspaceMeta)
-	}) {
+	}
+	if slices.ContainsFunc(plan.Steps, emptiesIndex) {
 		b.WriteString(
-			"Then restart all other nodes: the index restarts empty, and nodes add their ranges to it when they start.\n")
+			"Then restart all other nodes: " +
+				"the index restarts empty, and nodes add their ranges to it when they start.\n")
 	}
 	_, err = io.WriteString(notices, b.String())
 	return err
@@ -333,13 +338,14 @@ If the command is interrupted, run it again.`,
 		if *dry {
 			verb = "would recover"
 		}
-		return out.value(map[string]any{
+		view := map[string]any{
 			"node":      uint64(done.Node),
 			"recovered": done.Done,
 			"before":    done.Already,
 			"dry_run":   *dry,
-		},
-			"%s: %s %s, %d already recovered\n", done.Node, verb, plural(done.Done, "range", "ranges"), done.Already)
+		}
+		return out.value(view, "%s: %s %s, %d already recovered\n",
+			done.Node, verb, plural(done.Done, "range", "ranges"), done.Already)
 	}
 	return c
 }

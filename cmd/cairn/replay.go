@@ -36,7 +36,7 @@ type replayView struct {
 	Passes   []passView  `json:"passes"`
 }
 
-// passView is a recorded pass of the planner, and its replay.
+// passView compares the decisions of one recorded run of the placement planner (a pass) with those of its replay.
 type passView struct {
 	Time     string   `json:"time"`
 	Node     uint64   `json:"node"`
@@ -73,8 +73,8 @@ cluster is needed.`,
 	var f eventFlags
 	f.add(c)
 	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "start this `DURATION` before --until")
-	until := c.Flags().String("until",
-		"", "end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
+	until := c.Flags().String("until", "",
+		"end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
 	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string {
 		return nodes.name(e.NodeId)
 	}))
@@ -102,9 +102,7 @@ cluster is needed.`,
 		end := m.Created
 		if *until != "" {
 			if end, err = time.Parse(time.RFC3339, *until); err != nil {
-				return &usageError{
-					[]error{fmt.Errorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)},
-				}
+				return usageErrorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)
 			}
 			r.until = end.UnixMicro()
 		}
@@ -162,7 +160,7 @@ func (m *manifest) directory() *nodeDirectory {
 	return directoryOf(records)
 }
 
-// read reads the records of a node. A damaged file becomes a problem, and does not hide the others.
+// read reads the records of a node. A damaged file is added to the view's Problems, and the other files are still read.
 func (r *replay) read(n manifestNode) {
 	report := func(what string, err error) {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -207,17 +205,18 @@ func (r *replay) replayPass(node uint64, file string) error {
 	if err != nil {
 		return err
 	}
-	again, err := pass.Replay()
+	replayed, err := pass.Replay()
 	if err != nil {
 		return err
 	}
-	v := passView{Time: eventTime(at), Node: node, Recorded: r.describe(pass.Decisions), Replayed: r.describe(again)}
+	v := passView{Time: eventTime(at), Node: node, Recorded: r.describe(pass.Decisions), Replayed: r.describe(replayed)}
 	v.Same = slices.Equal(v.Recorded, v.Replayed)
 	r.view.Passes = append(r.view.Passes, v)
 	return nil
 }
 
-// describe leaves out reasons and scores, whose wording and rounding may differ between versions and processors.
+// describe formats decisions for comparison. It leaves out reasons and scores, whose wording and rounding may differ
+// between versions and processors.
 func (r *replay) describe(decisions []allocator.Decision) []string {
 	lines := []string{}
 	for _, d := range decisions {
@@ -232,7 +231,7 @@ func (r *replay) print() error {
 	slices.SortStableFunc(r.events, func(a, b *eventpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
 	slices.SortStableFunc(r.view.Passes, func(a, b passView) int { return cmp.Compare(a.Time, b.Time) })
 	var text bytes.Buffer
-	table := printer{w: &text, nodes: r.out.nodes}
+	table := printer{writer: &text, nodes: r.out.nodes}
 	_ = table.events(r.events) // writes to memory
 	for _, e := range r.events {
 		r.view.Events = append(r.view.Events, r.out.eventView(e))
@@ -249,8 +248,8 @@ func (r *replay) print() error {
 		if decisions += len(p.Recorded); !p.Same {
 			differing++
 			fmt.Fprintf(&text, "%s  %s\n", p.Time, r.out.nodes.name(p.Node))
-			writeOnly(&text, "only recorded", p.Recorded, p.Replayed)
-			writeOnly(&text, "only replayed", p.Replayed, p.Recorded)
+			writeDifference(&text, "only recorded", p.Recorded, p.Replayed)
+			writeDifference(&text, "only replayed", p.Replayed, p.Recorded)
 		}
 	}
 	passes := plural(len(r.view.Passes), "pass", "passes")
@@ -266,8 +265,8 @@ func (r *replay) print() error {
 	return &exitError{exitDiffers, fmt.Sprintf("the planner decides differently in %d of %s", differing, passes)}
 }
 
-// writeOnly writes the lines that others lacks.
-func writeOnly(w *bytes.Buffer, label string, lines, others []string) {
+// writeDifference writes each element of lines that is not in others.
+func writeDifference(w *bytes.Buffer, label string, lines, others []string) {
 	for _, line := range lines {
 		if !slices.Contains(others, line) {
 			fmt.Fprintf(w, "  %s: %s\n", label, line)

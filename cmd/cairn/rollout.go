@@ -110,22 +110,22 @@ a node restarts.
 	completeFlag(c, "nodes", completer(e, listNodes))
 	completeFlag(c, "zone", completer(e, listLocalities))
 	f := addRollout(c)
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			scope, err := out.nodes.parseAll(*nodes)
-			if *zone != "" {
-				scope, err = out.nodes.inLocality(*zone)
-			}
-			// An empty variable in a script must not mean all.
-			if all, _ := c.Flags().GetBool("all"); err == nil && !all && len(scope) == 0 {
-				err = &usageError{[]error{errors.New("no nodes given: name some, or use --all")}}
-			}
-			if err != nil {
-				return err
-			}
-			return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_RESTART, Scope: scope},
-				out)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		scope, err := out.nodes.parseAll(*nodes)
+		if *zone != "" {
+			scope, err = out.nodes.inLocality(*zone)
+		}
+		// If a script passes an empty variable to --nodes or --zone, that must not restart all nodes.
+		if all, _ := c.Flags().GetBool("all"); err == nil && !all && len(scope) == 0 {
+			err = usageErrorf("no nodes given: name some, or use --all")
+		}
+		if err != nil {
+			return err
+		}
+		restart := &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_RESTART, Scope: scope}
+		return f.start(ctx, e, cl, restart, out)
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -141,7 +141,7 @@ func (n *nodeDirectory) inLocality(tier string) (ids []uint64, err error) {
 		}
 	}
 	if err == nil && len(ids) == 0 {
-		err = &usageError{[]error{fmt.Errorf("--zone: no node is in %q: see the localities with cairn node ls", tier)}}
+		err = usageErrorf("--zone: no node is in %q: see the localities with cairn node ls", tier)
 	}
 	return ids, err
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 )
 
-// groupTimeout limits commands that take time for each shard of a group, of which there may be 100,000.
+// groupTimeout limits commands whose duration grows with the size of a group, which may have 100,000 shards.
 const groupTimeout = 15 * time.Minute
 
 // manyShards is the size above which the creation of a group takes a noticeable time.
@@ -48,7 +48,8 @@ func newShardGroupCreate(e env) *cobra.Command {
 	}
 	shards := c.Flags().Uint32("shards", 0, "create `N` shards, from 1 to 100000 (required without --storage)")
 	storage := c.Flags().String("storage", "",
-		"use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; each shard is one cluster of that database")
+		"use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; "+
+			"each shard is one cluster of that database")
 	completeValues(c, "storage", "postgres", "etcd")
 	replicas := c.Flags().Uint32("replicas", 3, "keep `N` copies of each shard")
 	acks := c.Flags().String("acks", "majority",
@@ -65,60 +66,60 @@ func newShardGroupCreate(e env) *cobra.Command {
 	c.MarkFlagsOneRequired("shards", "storage")
 	c.MarkFlagsMutuallyExclusive("election", "storage")
 	completeValues(c, "acks", "majority", "async")
-	runWithClient(c, e,
-		groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			p := &metapb.PolicyRecord{}
-			problems := []error{policy.Set(p, fmt.Sprintf("replicas=%d", *replicas))}
-			if len(*constraints) > 0 {
-				problems = append(problems, policy.Set(p, "constraints="+strings.Join(*constraints, ",")))
-			}
-			if len(*leaders) > 0 {
-				problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
-			}
-			if *storage != "" {
-				problems = append(problems, storageDefaults(*storage, shards, election))
-			}
-			group := &metapb.ShardGroup{Shards: *shards}
-			if group.Election = metapb.ShardElection(
-				metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)]); group.Election == 0 {
-				problems = append(problems,
-					fmt.Errorf("--election: unknown value %q (valid: cairn, database)", *election))
-			}
-			switch *acks {
-			case "majority":
-				group.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY
-			case "async":
-				group.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
-			default:
-				problems = append(problems, fmt.Errorf("--acks: unknown value %q (valid: majority, async)", *acks))
-			}
-			if err := joinUsageErrors(problems...); err != nil {
-				return err
-			}
-			if *shards > manyShards && !*dry {
-				fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
-				ctx = context.WithValue(ctx, noNotice{}, true) // it would report the new shards as leaderless
-			}
-			resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{
-				Name:       args[0],
-				ShardGroup: group,
-				Placement:  p.Placement,
-				DryRun:     *dry,
-			})
-			if err != nil {
-				return err
-			}
-			if *dry {
-				return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true},
-					"would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
-			}
-			if *wait {
-				if err := newShardWait(e, cl, out).complete(ctx, args[0]); err != nil {
-					return err
-				}
-			}
-			return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		p := &metapb.PolicyRecord{}
+		problems := []error{policy.Set(p, fmt.Sprintf("replicas=%d", *replicas))}
+		if len(*constraints) > 0 {
+			problems = append(problems, policy.Set(p, "constraints="+strings.Join(*constraints, ",")))
+		}
+		if len(*leaders) > 0 {
+			problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
+		}
+		if *storage != "" {
+			problems = append(problems, storageDefaults(*storage, shards, election))
+		}
+		group := &metapb.ShardGroup{Shards: *shards}
+		group.Election = metapb.ShardElection(metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)])
+		if group.Election == 0 {
+			problems = append(problems,
+				fmt.Errorf("--election: unknown value %q (valid: cairn, database)", *election))
+		}
+		switch *acks {
+		case "majority":
+			group.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY
+		case "async":
+			group.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
+		default:
+			problems = append(problems, fmt.Errorf("--acks: unknown value %q (valid: majority, async)", *acks))
+		}
+		if err := joinUsageErrors(problems...); err != nil {
+			return err
+		}
+		if *shards > manyShards && !*dry {
+			fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
+			ctx = context.WithValue(ctx, noNotice{}, true) // a notice would report the new shards as leaderless
+		}
+		resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{
+			Name:       args[0],
+			ShardGroup: group,
+			Placement:  p.Placement,
+			DryRun:     *dry,
 		})
+		if err != nil {
+			return err
+		}
+		if *dry {
+			return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true},
+				"would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
+		}
+		if *wait {
+			if err := newShardWait(e, cl, out).awaitComplete(ctx, args[0]); err != nil {
+				return err
+			}
+		}
+		return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
+	}
+	runWithClient(c, e, groupTimeout, action)
 	return c
 }
 
@@ -142,14 +143,14 @@ func newShardGroupLs(e env) *cobra.Command {
 		Example: `  cairn shard-group ls`,
 		Args:    cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			groups, err := fetchShardGroups(ctx, cl)
-			if err != nil {
-				return err
-			}
-			return out.shardGroups(groups)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		groups, err := fetchShardGroups(ctx, cl)
+		if err != nil {
+			return err
+		}
+		return out.shardGroups(groups)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -167,28 +168,24 @@ copies when they return.`,
 	force := c.Flags().Bool("force", false, "drop the group even if it has recently served clients")
 	completeArgs(c, e, listShardGroups)
 	completeFlag(c, "yes-delete-all-of", completer(e, listShardGroups))
-	runWithClient(c, e,
-		groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			if *confirmed != args[0] {
-				return &usageError{
-					[]error{
-						fmt.Errorf(
-							"this permanently deletes all data of the shards of %s: confirm with --yes-delete-all-of %[1]s",
-							args[0]),
-					},
-				}
-			}
-			if _, err := findShardGroup(ctx, cl, args[0]); err != nil {
-				return err
-			}
-			resp, err := cl.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: args[0], Force: *force})
-			if err != nil {
-				return err
-			}
-			return out.value(map[string]any{"dropped": args[0], "shards": resp.Ranges},
-				"dropped shard group %s with %s\n",
-				args[0], plural(int(resp.Ranges), "shard", "shards"))
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if *confirmed != args[0] {
+			return usageErrorf(
+				"this permanently deletes all data of the shards of %s: confirm with --yes-delete-all-of %[1]s",
+				args[0])
+		}
+		if _, err := findShardGroup(ctx, cl, args[0]); err != nil {
+			return err
+		}
+		resp, err := cl.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: args[0], Force: *force})
+		if err != nil {
+			return err
+		}
+		return out.value(map[string]any{"dropped": args[0], "shards": resp.Ranges},
+			"dropped shard group %s with %s\n",
+			args[0], plural(int(resp.Ranges), "shard", "shards"))
+	}
+	runWithClient(c, e, groupTimeout, action)
 	return c
 }
 

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 
 	"github.com/spf13/cobra"
 
@@ -43,34 +42,33 @@ If the Cairn nodes of most copies are lost too, use cairn recover.`,
 	accepted := c.Flags().Bool("accept-data-loss", false, "confirm that acknowledged writes may be lost")
 	c.PreRunE = func(*cobra.Command, []string) error {
 		if !*accepted {
-			return &usageError{
-				[]error{errors.New("this may lose acknowledged writes: confirm with --accept-data-loss")},
-			}
+			return usageErrorf("this may lose acknowledged writes: confirm with --accept-data-loss")
 		}
 		return nil
 	}
 	return c
 }
 
-// changeShard completes a command that sends req for the shard in its argument.
+// changeShard sets up c to send req for the shard that its argument names, and to print "SHARD is " and result.
 func changeShard(e env, result string, req *clusterpb.ChangeShardRequest, c *cobra.Command) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
 	completeArgs(c, e, listShards)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
-			if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
-				return err
-			}
-			resp, err := cl.ChangeShard(ctx, req)
-			if err != nil {
-				return err
-			}
-			now := resp.Descriptor_.GetShard()
-			return out.value(map[string]any{
-				"shard":       args[0],
-				"paused":      now.GetPaused(),
-				"accept_loss": now.GetAcceptLoss(),
-			}, "%s is %s\n", args[0], result)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
+		if req.Group, req.Shard, err = parseShard(args[0]); err != nil {
+			return err
+		}
+		resp, err := cl.ChangeShard(ctx, req)
+		if err != nil {
+			return err
+		}
+		state := resp.Descriptor_.GetShard()
+		view := map[string]any{
+			"shard":       args[0],
+			"paused":      state.GetPaused(),
+			"accept_loss": state.GetAcceptLoss(),
+		}
+		return out.value(view, "%s is %s\n", args[0], result)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }

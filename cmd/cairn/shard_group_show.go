@@ -23,7 +23,7 @@ type groupStatusView struct {
 type agentView struct {
 	Node     uint64  `json:"node"`
 	Endpoint string  `json:"endpoint"`
-	Problem  string  `json:"problem"` // empty: attached
+	Problem  string  `json:"problem"` // empty if the agent is attached to its node
 	Copies   uint32  `json:"copies"`
 	Leaders  uint32  `json:"leaders"`
 	Bytes    uint64  `json:"bytes"`
@@ -39,46 +39,46 @@ func newShardGroupShow(e env) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listShardGroups)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0]})
-			if err != nil {
-				return err
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: args[0]})
+		if err != nil {
+			return err
+		}
+		v, rec := toGroupStatusView(resp.Group), resp.Group.GetRecord()
+		v.Settings = map[string]string{}
+		rows := [][]string{
+			{"group", v.Name},
+			{"shards", fmt.Sprintf("%d, %d without a leader", v.Shards, v.Leaderless)},
+		}
+		add := func(name, value string) {
+			v.Settings[name], rows = value, append(rows, []string{name, orDash(value)})
+		}
+		add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
+		add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
+		add("acks", enumString("SHARD_ACKS_", rec.GetShardGroup().GetAcks().String()))
+		policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
+		defer cancel()
+		p, err := cl.GetPolicy(policyCtx, &clusterpb.GetPolicyRequest{Keyspace: v.Name})
+		for _, k := range policy.Keys() {
+			switch {
+			case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
+			case err != nil: // without a quorum, still show everything but the policy
+				add(k.Name, "unknown")
+			default:
+				add(k.Name, k.Get(p.Effective))
 			}
-			v, rec := toGroupStatusView(resp.Group), resp.Group.GetRecord()
-			v.Settings = map[string]string{}
-			rows := [][]string{
-				{"group", v.Name},
-				{"shards", fmt.Sprintf("%d, %d without a leader", v.Shards, v.Leaderless)},
-			}
-			add := func(name, value string) {
-				v.Settings[name], rows = value, append(rows, []string{name, orDash(value)})
-			}
-			add("state", enumString("KEYSPACE_STATE_", rec.GetState().String()))
-			add("election", enumString("SHARD_ELECTION_", rec.GetShardGroup().GetElection().String()))
-			add("acks", enumString("SHARD_ACKS_", rec.GetShardGroup().GetAcks().String()))
-			policyCtx, cancel := context.WithTimeout(ctx, directoryTimeout)
-			defer cancel()
-			p, err := cl.GetPolicy(policyCtx, &clusterpb.GetPolicyRequest{Keyspace: v.Name})
-			for _, k := range policy.Keys() {
-				switch {
-				case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
-				case err != nil: // only the policy needs a quorum
-					add(k.Name, "unknown")
-				default:
-					add(k.Name, k.Get(p.Effective))
-				}
-			}
-			rows = append(rows, nil, []string{"NODE", "ENDPOINT", "COPIES", "LEADERS", "SIZE", "QPS", "AGENT"})
-			for _, a := range v.Agents {
-				rows = append(rows, []string{
-					out.nodes.name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders),
-					byteCount(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
-					cmp.Or(a.Problem, "attached"),
-				})
-			}
-			return out.rows(v, rows)
-		})
+		}
+		rows = append(rows, nil, []string{"NODE", "ENDPOINT", "COPIES", "LEADERS", "SIZE", "QPS", "AGENT"})
+		for _, a := range v.Agents {
+			rows = append(rows, []string{
+				out.nodes.name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders),
+				byteCount(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
+				cmp.Or(a.Problem, "attached"),
+			})
+		}
+		return out.rows(v, rows)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 

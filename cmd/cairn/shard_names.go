@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The cluster identifies a shard by its range, and users by group and number. The ranges of a group have consecutive
-// ids, so its record translates both ways.
+// The cluster identifies a shard by the ID of its range (r212), whereas users identify it by its group and number
+// (orders/112). The ranges of a group have consecutive IDs, so the group's record is enough to translate both ways.
 
 func shardName(group string, n uint32) string { return fmt.Sprintf("%s/%d", group, n) }
 
@@ -24,7 +24,7 @@ func parseShard(text string) (group string, n uint32, err error) {
 	group, number, _ := strings.Cut(text, "/")
 	parsed, err := strconv.ParseUint(number, 10, 32)
 	if err != nil || group == "" {
-		return "", 0, &usageError{[]error{fmt.Errorf("invalid shard %q: want GROUP/NUMBER, such as orders/112", text)}}
+		return "", 0, usageErrorf("invalid shard %q: want GROUP/NUMBER, such as orders/112", text)
 	}
 	return group, uint32(parsed), nil
 }
@@ -37,7 +37,8 @@ func rangeName(d *metapb.RangeDescriptor) string {
 	return fmt.Sprintf("r%d", d.GetRangeId())
 }
 
-// rangeIDs matches a range in a text from a node, with the words around it that differ for a shard.
+// rangeIDs matches a range ID in a text from a node. It includes the surrounding words that must change if the range is
+// a shard, as in "range why r212" or "r212 of orders".
 var rangeIDs = regexp.MustCompile(`\b(range (?:why |show )?)?r([1-9][0-9]{2,})\b( of [a-z][a-z0-9_-]*)?`)
 
 // withShardNames replaces the range ids of shards in a text.

@@ -22,12 +22,12 @@ type shardView struct {
 	Range    uint64   `json:"range"`
 	State    string   `json:"state"`
 	Paused   bool     `json:"paused"`
-	Leader   uint64   `json:"leader"` // node; 0: no copy serves
+	Leader   uint64   `json:"leader"` // the leader's node; 0 if no copy serves
 	Endpoint string   `json:"endpoint"`
 	Epoch    uint64   `json:"epoch"`
-	Bytes    uint64   `json:"bytes"` // of the largest copy
+	Bytes    uint64   `json:"bytes"` // size of the largest copy
 	QPS      float64  `json:"rate"`
-	Copies   []uint64 `json:"copies"` // nodes
+	Copies   []uint64 `json:"copies"` // the nodes that have a copy
 
 	// Only in cairn shard show.
 	Members []copyView  `json:"members,omitempty"`
@@ -61,26 +61,26 @@ STATE:
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listShardGroups)
-	runWithClient(c, e,
-		groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			var views []shardView
-			for more := true; more; {
-				reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
-				resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
-					Group: args[0],
-					First: uint32(len(views)),
-					Limit: ^uint32(0),
-				})
-				if cancel(); err != nil {
-					return err
-				}
-				for _, st := range resp.Shards {
-					views = append(views, toShardView(st))
-				}
-				more = len(views) < int(resp.Group.GetRecord().GetShardGroup().GetShards())
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		var views []shardView
+		for more := true; more; {
+			reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
+			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{
+				Group: args[0],
+				First: uint32(len(views)),
+				Limit: ^uint32(0),
+			})
+			if cancel(); err != nil {
+				return err
 			}
-			return out.rows(views, out.shardRows(args[0], views...))
-		})
+			for _, st := range resp.Shards {
+				views = append(views, toShardView(st))
+			}
+			more = len(views) < int(resp.Group.GetRecord().GetShardGroup().GetShards())
+		}
+		return out.rows(views, out.shardRows(args[0], views...))
+	}
+	runWithClient(c, e, groupTimeout, action)
 	return c
 }
 
@@ -101,33 +101,33 @@ func newShardShow(e env) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listShards)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			group, n, err := parseShard(args[0])
-			if err != nil {
-				return err
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		group, n, err := parseShard(args[0])
+		if err != nil {
+			return err
+		}
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1})
+		if err != nil {
+			return err
+		}
+		filter := &eventpb.Filter{
+			Group:           group,
+			Shard:           &n,
+			SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros(),
+		}
+		for k := range eventpb.Kind_name {
+			// Omit placement events. Each move records several, which would displace all other events.
+			if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT {
+				filter.Kinds = append(filter.Kinds, kind)
 			}
-			resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1})
-			if err != nil {
-				return err
-			}
-			filter := &eventpb.Filter{
-				Group:           group,
-				Shard:           &n,
-				SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros(),
-			}
-			for k := range eventpb.Kind_name {
-				// Each move has several, which would displace the others.
-				if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT {
-					filter.Kinds = append(filter.Kinds, kind)
-				}
-			}
-			events, err := cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter, Limit: shownEvents})
-			if err != nil {
-				return err
-			}
-			return out.shard(group, resp.Shards[0], events)
-		})
+		}
+		events, err := cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter, Limit: shownEvents})
+		if err != nil {
+			return err
+		}
+		return out.shard(group, resp.Shards[0], events)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -245,13 +245,13 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 	gap := "\n"
 	for _, c := range v.Members {
 		for _, w := range c.Warnings {
-			fmt.Fprintf(p.w, "%swarning: %s: %s\n", gap, p.nodes.name(c.Node), oneLine(w))
+			fmt.Fprintf(p.writer, "%swarning: %s: %s\n", gap, p.nodes.name(c.Node), oneLine(w))
 			gap = ""
 		}
 	}
 	if len(v.Events) == 0 {
 		return nil
 	}
-	fmt.Fprintln(p.w)
+	fmt.Fprintln(p.writer)
 	return p.events(events.Events)
 }

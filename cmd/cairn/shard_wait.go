@@ -18,7 +18,7 @@ const (
 	// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of
 	// a database server.
 	shardPoll = 50 * time.Millisecond
-	// progressInterval separates the lines that report a wait.
+	// progressInterval is the minimum time between two lines that report why a command waits.
 	progressInterval = 2 * time.Second
 )
 
@@ -26,25 +26,25 @@ const (
 type shardWait struct {
 	client clusterpb.ClusterClient
 	names  *nodeDirectory
-	w      io.Writer
+	stderr io.Writer
 
-	reason     string // the latest one
-	reported   string
-	reportedAt time.Time // or the start of the wait
+	reason     string    // the latest reason for waiting
+	reported   string    // the reason that was printed last
+	reportedAt time.Time // when it was printed; initially the start of the wait
 }
 
 func newShardWait(e env, cl clusterpb.ClusterClient, out printer) *shardWait {
-	return &shardWait{client: cl, names: out.nodes, w: e.err, reportedAt: time.Now()}
+	return &shardWait{client: cl, names: out.nodes, stderr: e.err, reportedAt: time.Now()}
 }
 
-// complete waits until all shards of a group serve and have all their copies.
-func (w *shardWait) complete(ctx context.Context, group string) error {
+// awaitComplete waits until all shards of a group serve and have all their copies.
+func (w *shardWait) awaitComplete(ctx context.Context, group string) error {
 	req := &clusterpb.ListShardsRequest{Group: group, Limit: ^uint32(0)}
 	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
 		total := resp.Group.GetRecord().GetShardGroup().GetShards()
 		for _, st := range resp.Shards {
-			if lack := shardLack(st); lack != "" {
-				return fmt.Sprintf("%s (%d of %d shards are ready)", lack, req.First, total), false
+			if reason := whyNotReady(st); reason != "" {
+				return fmt.Sprintf("%s (%d of %d shards are ready)", reason, req.First, total), false
 			}
 			req.First++
 		}
@@ -61,7 +61,7 @@ func (w *shardWait) transfer(
 	reporter.Go(func() {
 		select {
 		case <-time.After(progressInterval):
-			_ = w.ledBy(reporting, name, req.ToNode) // only for its reports: the call decides
+			_ = w.awaitLeader(reporting, name, req.ToNode) // only prints progress; TransferRange decides the result
 		case <-reporting.Done():
 		}
 	})
@@ -70,12 +70,12 @@ func (w *shardWait) transfer(
 	if reporter.Wait(); err != nil {
 		return nil, err
 	}
-	return resp, w.ledBy(ctx, name, 0)
+	return resp, w.awaitLeader(ctx, name, 0)
 }
 
-// ledBy waits until a shard serves on a node. A database may need some time after Cairn has chosen the leader.
-// If node is 0, any leader will do.
-func (w *shardWait) ledBy(ctx context.Context, name string, node uint64) error {
+// awaitLeader waits until a shard serves on a node. A database may need some time after Cairn has chosen the leader. If
+// node is 0, any leader will do.
+func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) error {
 	group, n, err := parseShard(name)
 	if err != nil {
 		return err
@@ -86,7 +86,7 @@ func (w *shardWait) ledBy(ctx context.Context, name string, node uint64) error {
 		if leader != 0 && (node == 0 || leader == node) {
 			return "", true
 		}
-		return cmp.Or(shardLack(resp.Shards[0]), fmt.Sprintf("n%d has not handed over yet", leader)), false
+		return cmp.Or(whyNotReady(resp.Shards[0]), fmt.Sprintf("n%d has not handed over yet", leader)), false
 	})
 }
 
@@ -108,7 +108,7 @@ func (w *shardWait) poll(
 		name := shardName(req.Group, req.First)
 		if w.reason != w.reported && time.Since(w.reportedAt) > progressInterval {
 			w.reported, w.reportedAt = w.reason, time.Now()
-			fmt.Fprintf(w.w, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
+			fmt.Fprintf(w.stderr, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
 		}
 		select {
 		case <-time.After(shardPoll):
@@ -119,9 +119,9 @@ func (w *shardWait) poll(
 	}
 }
 
-// shardLack returns why a shard does not serve, or why one of its copies has not caught up. It returns "" if the shard
-// is complete. Nodes appear as ids.
-func shardLack(st *clusterpb.ShardStatus) string {
+// whyNotReady returns why a shard does not serve, or why one of its copies has not caught up. It returns "" if the
+// shard serves and all copies have caught up. Nodes appear as ids.
+func whyNotReady(st *clusterpb.ShardStatus) string {
 	v := toShardView(st)
 	var reasons, silent []string
 	switch {

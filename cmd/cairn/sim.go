@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -79,12 +78,8 @@ func (f *simFlags) run(ctx context.Context, e env, stdin io.Reader, args []strin
 		_, err = io.WriteString(e.out, text)
 		return err
 	case len(args) == 0 && !f.fromCluster:
-		return &usageError{
-			[]error{
-				errors.New(
-					"no scenario: give a FILE, or - for standard input; cairn sim --examples lists built-in ones"),
-			},
-		}
+		return usageErrorf(
+			"no scenario: give a FILE, or - for standard input; cairn sim --examples lists built-in ones")
 	}
 	s, err := f.scenario(stdin, args)
 	if err != nil {
@@ -124,16 +119,14 @@ func (f *simFlags) scenario(stdin io.Reader, args []string) (*simulate.Scenario,
 		return nil, fmt.Errorf("sim: %s: %w", name, err)
 	}
 	if len(text) > maxScenarioBytes {
-		return nil, &usageError{
-			[]error{fmt.Errorf("%s is too large for a scenario (limit: %s)", name, simulate.Bytes(maxScenarioBytes))},
-		}
+		return nil, usageErrorf("%s is too large for a scenario (limit: %s)", name, simulate.Bytes(maxScenarioBytes))
 	}
 	if name == "-" {
 		name = "standard input"
 	}
 	s, err := simulate.Parse(name, string(text))
 	if err != nil {
-		return nil, &usageError{[]error{fmt.Errorf("parse %s:\n%w", name, err)}}
+		return nil, usageErrorf("parse %s:\n%w", name, err)
 	}
 	return s, nil
 }
@@ -153,7 +146,7 @@ func (f *simFlags) show(out printer, r *simulate.Result) error {
 	if out.json {
 		err = out.encode(r)
 	} else {
-		err = r.Print(out.w)
+		err = r.Print(out.writer)
 	}
 	if err != nil {
 		return err

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 
@@ -54,7 +53,7 @@ func loadCluster(ctx context.Context, host *hostFlag, s *simulate.Scenario) erro
 		return host.explain("sim", err)
 	}
 	if err := s.Load(l.live); err != nil {
-		return &usageError{[]error{fmt.Errorf("--from-cluster: %w", err)}}
+		return usageErrorf("--from-cluster: %w", err)
 	}
 	return nil
 }

@@ -86,7 +86,8 @@ current each replica was.`,
 	return c
 }
 
-// warnOfShardGroups keeps users from taking a snapshot for a backup of their database.
+// warnOfShardGroups warns that a snapshot omits shard groups, so that users do not mistake it for a backup of their
+// database.
 func (h *hostFlag) warnOfShardGroups(ctx context.Context, w io.Writer) {
 	conn, err := h.dial()
 	if err != nil {
@@ -95,7 +96,7 @@ func (h *hostFlag) warnOfShardGroups(ctx context.Context, w io.Writer) {
 	defer func() { _ = conn.Close() }()
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
-	// The snapshot is valid without the warning.
+	// Ignore errors, because the snapshot is valid without the warning.
 	if names, _ := listShardGroups(ctx, clusterpb.NewClusterClient(conn)); len(names) > 0 {
 		fmt.Fprintf(w, "the snapshot does not contain the shard groups %s: back up your database with its own tools\n",
 			strings.Join(names, ", "))
@@ -211,7 +212,7 @@ func (h *hostFlag) receive(w io.Writer, stream grpc.ClientStream, err error, nex
 		return nil
 	}
 	if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) { // etcd's error does not name the role
-		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s", h.orLocalAdmin())
+		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s", h.localAdminHint())
 	}
 	return h.explain("snapshot save", streamError(stream, err))
 }
@@ -275,11 +276,12 @@ users, roles, passwords or configuration documents: create them again.`,
 		}
 		warnOfRestore(e.err, args[0], restored)
 		keyspaces := len(restored.File.Keyspaces)
-		return out.value(map[string]any{
+		view := map[string]any{
 			"store":      cfg.Dir,
 			"cluster_id": fmt.Sprintf("%x", restored.ClusterID),
 			"keyspaces":  keyspaces,
-		},
+		}
+		return out.value(view,
 			"restored %s into new cluster %x: start its first node with cairn start --store %s --advertise HOST:PORT\n",
 			plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
 	}
@@ -290,7 +292,8 @@ users, roles, passwords or configuration documents: create them again.`,
 func warnOfRestore(w io.Writer, file string, r *maintenance.Restored) {
 	if n := r.File.Beginning.OnlyNode; n != 0 {
 		fmt.Fprintf(w,
-			"warning: %s was read only from n%d, without a quorum: the newest writes may be missing (see cairn snapshot status %[1]s)\n",
+			"warning: %s was read only from n%d, without a quorum: "+
+				"the newest writes may be missing (see cairn snapshot status %[1]s)\n",
 			file, n)
 	}
 	if names := r.File.Incomplete(); len(names) > 0 {
@@ -312,7 +315,7 @@ type snapshotView struct {
 	SHA256    string `json:"sha256"`
 	Taken     string `json:"taken"`
 	ClusterID string `json:"cluster_id"`
-	// set if the snapshot was read from this node only, without a quorum, and may be stale
+	// OnlyNode is set if the snapshot was read from that one node, without a quorum. Such a snapshot may be stale.
 	OnlyNode  uint64         `json:"only_node,omitempty"`
 	Keyspaces []snapshotPart `json:"keyspaces"`
 }
@@ -326,7 +329,7 @@ type snapshotPart struct {
 	Versions  uint64 `json:"versions"`
 	Leases    uint64 `json:"leases"`
 
-	Replicas     []replicaCopyView `json:"replicas,omitempty"`      // with only_node
+	Replicas     []replicaCopyView `json:"replicas,omitempty"`      // set only with snapshotView.OnlyNode
 	MoreReplicas uint64            `json:"more_replicas,omitempty"` // number of replicas that the file does not list
 }
 
@@ -375,7 +378,7 @@ func (p printer) contents(file string, c *maintenance.Contents) error {
 		})
 	}
 	if !p.json {
-		if _, err := fmt.Fprintf(p.w, "%s: %d bytes, taken %s from cluster %s, sha256 %s\n",
+		if _, err := fmt.Fprintf(p.writer, "%s: %d bytes, taken %s from cluster %s, sha256 %s\n",
 			file, v.Bytes, v.Taken, v.ClusterID, v.SHA256); err != nil {
 			return err
 		}
@@ -388,7 +391,7 @@ func (p printer) contents(file string, c *maintenance.Contents) error {
 
 // copies prints the applied index of each replica in a snapshot without a quorum, and the missing spans of keys.
 func (p printer) copies(v *snapshotView) error {
-	if _, err := fmt.Fprintf(p.w, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n",
+	if _, err := fmt.Fprintf(p.writer, "\nRead only from n%d, without a quorum. The newest writes may be missing:\n",
 		v.OnlyNode); err != nil {
 		return err
 	}

@@ -36,7 +36,8 @@ converted. The command holds all data in memory. docs/how-to/replace-etcd.md has
 		if err != nil {
 			return err
 		}
-		if _, err := os.Stat(args[1]); err == nil { // with swapped arguments, it is the only copy of the data
+		// Never overwrite a file. If the user has swapped the arguments, it may be the only copy of the data.
+		if _, err := os.Stat(args[1]); err == nil {
 			return fmt.Errorf("%s already exists: delete it, or give another name", args[1])
 		}
 		format, revision, err := convertSnapshot(args[0], args[1], *keyspace)
@@ -49,7 +50,7 @@ converted. The command holds all data in memory. docs/how-to/replace-etcd.md has
 	return c
 }
 
-// convertSnapshot writes a snapshot in the format that the file at from does not have.
+// convertSnapshot converts a Cairn snapshot to etcd's format, or the reverse, and returns the format that it wrote.
 func convertSnapshot(from, to, keyspace string) (format string, revision base.Revision, err error) {
 	in, err := os.Open(from)
 	if err != nil {

@@ -100,7 +100,7 @@ cluster.`,
 	return c
 }
 
-// run runs the node, or its launcher.
+// run runs the node. With --binaries, the first process instead runs the launcher (see runLauncher).
 func (f *startFlags) run(ctx context.Context, e env) error {
 	cfg, err := f.load(e)
 	if err != nil {
@@ -386,17 +386,18 @@ func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddre
 	}
 	cfg.Logger.Info("node started", "address", cfg.Advertise, "store", cfg.StoreDir, "version", version)
 	ready, waiting := n.Ready(), time.After(startWait)
-	var proven <-chan time.Time
+	var trialPassed <-chan time.Time
 	for {
 		select {
 		case <-ready:
 			cfg.Logger.Info("ready to serve client requests", "address", cfg.Advertise)
-			go showFirstToken(e, &cfg) // a terminal blocks after Ctrl-S
+			go showFirstToken(e, &cfg) // in the background, because a terminal blocks output after Ctrl-S
 			p.systemd.ready("version " + version + " serves at " + cfg.Advertise)
-			ready, waiting, proven = nil, nil, time.After(trialTime) // log it once
+			ready, waiting = nil, nil // neither case may run again
+			trialPassed = time.After(trialTime)
 		case <-waiting:
 			p.systemd.ready("waiting for the cluster; the log has the reason")
-		case <-proven:
+		case <-trialPassed:
 			p.endTrial()
 		case <-p.requested:
 			cfg.Logger.Info("stopping for a restart")

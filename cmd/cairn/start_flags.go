@@ -84,7 +84,8 @@ func (f *startFlags) nodeFlags(fs *pflag.FlagSet) {
 	fs.StringVar(&f.advertise, "advertise", "",
 		"tell other nodes and clients to connect to this node at `HOST:PORT` (default: the address of --listen)")
 	fs.StringVar(&f.locality, "locality", "",
-		"describe the node's location as `KEY=VALUE,...` with the largest failure domain first, such as region=eu,zone=a")
+		"describe the node's location as `KEY=VALUE,...` with the largest failure domain first, "+
+			"such as region=eu,zone=a")
 	fs.StringSliceVar(&f.attributes, "attribute", nil,
 		"give the node the attributes `WORD,...` for placement constraints to match, such as ssd")
 }
@@ -149,7 +150,8 @@ func (f *startFlags) keyspaceFlags(fs *pflag.FlagSet) {
 	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS,
 		"split a range of a sharded keyspace when it exceeds `N` requests per second; 0 turns this off")
 	fs.Int64Var(&f.quota, "quota-backend-bytes", 0,
-		"raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES` (default: no limit)")
+		"raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES` (default: "+
+			"no limit)")
 	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic",
 		"limit the history of keys by age if `MODE` is periodic, or by the number of revisions if it is revision")
 	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0",

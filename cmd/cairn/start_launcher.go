@@ -17,23 +17,23 @@ import (
 // launchedEnv tells a node that a launcher has started it. Its value is the version of the launcher.
 const launchedEnv = "CAIRN_LAUNCHED"
 
-// A new binary is on trial until it has served for trialTime. The launcher returns to the former one after
-// trialAttempts starts that fail, or that do not end the trial within trialTimeout. Three of those fit into the default
-// deadline of a rollout.
+// A new binary is on trial until it has served for trialTime. The launcher returns to the former binary after
+// trialAttempts starts that fail, or that do not end the trial within trialTimeout. All attempts together fit into the
+// default deadline of a rollout.
 const (
 	trialTime     = 30 * time.Second
 	trialTimeout  = 150 * time.Second
 	trialAttempts = 3
 )
 
-// runLauncher runs the node in a child process, with the binary that the last upgrade has chosen. A binary that does
-// not start cannot ask the cluster what to do, so this process takes it back. Apart from that and from restarts, it
-// ends when the node ends, with the same code.
+// runLauncher runs the node in a child process, with the binary that the last upgrade has chosen. A new binary that
+// does not start cannot ask the cluster what to do, so the launcher itself returns to the former binary. It also starts
+// the child again for a rolling restart. In all other cases it exits when the node exits, with the same code.
 func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) error {
-	for failures, returned := 0, false; ; {
+	for failures, retriedTarget := 0, false; ; {
 		l, err := readLaunch(store)
-		if _, missing := os.Stat(filepath.Join(binaries, version)); err == nil && l.Binary == "" && missing == nil {
-			l.Binary = version // so that installing a newer package changes nothing before the upgrade
+		if _, statErr := os.Stat(filepath.Join(binaries, version)); err == nil && l.Binary == "" && statErr == nil {
+			l.Binary = version // pin it, so that installing a newer package does not upgrade the node
 			err = l.write(store)
 		}
 		if err != nil {
@@ -50,18 +50,21 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 				continue
 			}
 			log.Error("returning to the former binary", "version", after.Former)
-			failures, after.Failure = 0, fmt.Sprintf("could not start %s (%v), and runs %s again",
-				l.Binary, err, after.Former)
-			if after.Binary, after.Former = after.Former, ""; after.write(store) != nil {
+			failures = 0
+			after.Failure = fmt.Sprintf("could not start %s (%v), and runs %s again", l.Binary, err, after.Former)
+			after.Binary, after.Former = after.Former, ""
+			if after.write(store) != nil {
 				return fmt.Errorf("cannot write %s", launchFile(store))
 			}
-		case code == exitPermanent && !returned && after.Failure != "" &&
+		case code == exitPermanent && !retriedTarget && after.Failure != "" &&
 			after.Target != "" && after.Target != after.Binary:
-			// The cause may be another one, such as wrong permissions, so this is a trial too.
+			// The former binary may have failed for another reason, such as wrong permissions. So the new binary goes
+			// on trial again.
 			log.Error("the former binary cannot run; trying the new one again, in case the upgrade was finalized",
 				"version", after.Target)
-			if returned, after.Binary, after.Former, after.Failure = true, after.Target,
-				after.Binary, ""; after.write(store) != nil {
+			retriedTarget = true
+			after.Binary, after.Former, after.Failure = after.Target, after.Binary, ""
+			if after.write(store) != nil {
 				return fmt.Errorf("cannot write %s", launchFile(store))
 			}
 		case err != nil:
@@ -97,8 +100,8 @@ func runChild(ctx context.Context, path, store string, started launch) (code int
 	return cmd.ProcessState.ExitCode(), err
 }
 
-// stillOnTrial reports whether a child has not ended the trial with which it started. After a rollback, the trial is
-// that of the next child.
+// stillOnTrial reports whether a child was started on trial, and has not passed the trial yet. It compares the binaries
+// because, after a rollback, the file describes the trial of the next child.
 func stillOnTrial(started, now launch) bool {
 	return started.Former != "" && now.Former != "" && now.Binary == started.Binary
 }

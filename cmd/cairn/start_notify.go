@@ -27,7 +27,7 @@ type notifier struct {
 // their own state as that of the node.
 func takeNotifier(e env, log *slog.Logger) notifier {
 	n := notifier{e.getenv(notifyEnv), log}
-	_ = os.Unsetenv(notifyEnv) // the name is valid
+	_ = os.Unsetenv(notifyEnv) // cannot fail for a valid name
 	return n
 }
 
@@ -39,7 +39,8 @@ func (n notifier) environ() []string {
 	return append(os.Environ(), notifyEnv+"="+n.socket)
 }
 
-// ready ends the start of the service, and sets the line that systemctl status shows. It may be called again.
+// ready tells systemd that the service has started, and sets the line that systemctl status shows. It may be called
+// again.
 func (n notifier) ready(status string) {
 	if n.socket == "" {
 		return
@@ -47,7 +48,7 @@ func (n notifier) ready(status string) {
 	conn, err := net.Dial("unixgram", n.socket)
 	if err == nil {
 		defer conn.Close()
-		_ = conn.SetDeadline(time.Now().Add(notifyTimeout)) // the connection is open
+		_ = conn.SetDeadline(time.Now().Add(notifyTimeout)) // fails only if conn is closed
 		_, err = conn.Write([]byte("READY=1\nSTATUS=" + status))
 	}
 	if err != nil {

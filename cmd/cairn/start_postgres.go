@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/node/shards"
 )
 
-// agentRestartInterval separates the checks for a running agent, and so the starts of one that keeps failing.
+// agentRestartInterval is how often supervise checks that the agent runs. It also limits the rate at which a failing
+// agent is restarted.
 const agentRestartInterval = time.Second
 
 // postgresAgent is the process cairn-postgres, for cairn start --postgres.
@@ -29,7 +30,7 @@ type postgresAgent struct {
 // findPostgresAgent finds the program, and lets it check its configuration file.
 func findPostgresAgent(file string) (a *postgresAgent, err error) {
 	a = &postgresAgent{}
-	self, _ := os.Executable() // otherwise PATH is searched
+	self, _ := os.Executable() // after an error, the search falls back to PATH
 	if a.program, err = exec.LookPath(filepath.Join(filepath.Dir(self), "cairn-postgres")); err != nil {
 		if a.program, err = exec.LookPath("cairn-postgres"); err != nil {
 			return nil, fmt.Errorf("--postgres: cairn-postgres is neither in %s nor in PATH: build it with make build",
@@ -57,7 +58,7 @@ func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
 	for ctx.Err() == nil {
 		notBefore := time.After(agentRestartInterval)
 		if conn, err := net.Dial("unix", a.group.Socket); err == nil {
-			_ = conn.Close() // an agent that stops would wait for the handshake
+			_ = conn.Close() // an open connection without a gRPC handshake would delay the agent's shutdown
 		} else {
 			log.Info("starting the PostgreSQL agent", "log", logFile)
 			if err := a.run(logFile); ctx.Err() == nil {

@@ -27,20 +27,21 @@ import (
 // exitRestart is the exit code with which a node asks its supervisor to start it again: EX_TEMPFAIL of sysexits.h.
 const exitRestart = 75
 
-// restartCommandTimeout limits --restart-command, and versionTimeout the question to a new binary for its version.
+// restartCommandTimeout limits --restart-command. versionTimeout limits running "cairn version" with a new binary.
 const (
 	restartCommandTimeout = 10 * time.Minute
 	versionTimeout        = 10 * time.Second
 )
 
-// launch is what one process of a node tells the next one, in the file launch.json of its store.
+// launch is the state that a node's process leaves for the launcher and for the next process. It is kept in the file
+// launch.json of the store.
 type launch struct {
-	Binary string `json:"binary,omitempty"` // version that the launcher starts; empty: its own
-	// Former is the version to return to while Binary is on trial: until it has served for a while.
+	Binary string `json:"binary,omitempty"` // version that the launcher starts; if empty, the launcher's own
+	// Former is the version to return to if Binary fails. It is set only while Binary is on trial (see trialTime).
 	Former    string `json:"former,omitempty"`
-	Operation uint64 `json:"operation,omitempty"` // that asked for the last restart
-	Target    string `json:"target,omitempty"`    // binary that it asked for
-	Failure   string `json:"failure,omitempty"`   // of that restart
+	Operation uint64 `json:"operation,omitempty"` // the rollout that requested the last restart
+	Target    string `json:"target,omitempty"`    // the version that the rollout requested
+	Failure   string `json:"failure,omitempty"`   // why the last restart failed, if it did
 }
 
 func launchFile(store string) string { return filepath.Join(store, "launch.json") }
@@ -66,26 +67,26 @@ func readLaunch(store string) (l launch, err error) {
 }
 
 func (l launch) write(store string) error {
-	raw, _ := json.Marshal(l) // strings and numbers
+	raw, _ := json.Marshal(l) // cannot fail for strings and numbers
 	return errors.Join(os.MkdirAll(store, 0o755), renameio.WriteFile(launchFile(store), append(raw, '\n'), 0o644))
 }
 
-// process restarts this process for a rollout. It implements delivery.Process.
+// process restarts this process for a rollout. It implements configsync.Process.
 type process struct {
 	store      string
 	binaries   string // directory; empty unless a launcher has started this process
-	launcher   string // version of that launcher, which can also start itself
-	command    string
+	launcher   string // the launcher's version, which is available even if it is not in binaries
+	command    string // --restart-command
 	supervised bool
 	systemd    notifier
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
-	onStopped  func()                     // ends the supervision of agents, which the command may stop
+	onStopped  func()                     // stops restarting agents, so that command can stop them
 	// checkSettings returns an error if the next process, of the given release, would not accept its settings.
 	checkSettings func(release string) error
 }
 
-// Restart implements delivery.Process.
+// Restart implements configsync.Process.
 func (p *process) Restart(t *metapb.RestartTarget) error {
 	if err := p.checkSettings(t.Binary); err != nil {
 		return err
@@ -95,8 +96,9 @@ func (p *process) Restart(t *metapb.RestartTarget) error {
 			return err
 		}
 	}
-	l, _ := readLaunch(p.store) // it is replaced
-	if l.Operation, l.Target, l.Failure = t.OpId, t.Binary, ""; t.Binary != "" {
+	l, _ := readLaunch(p.store) // an unreadable file is overwritten below
+	l.Operation, l.Target, l.Failure = t.OpId, t.Binary, ""
+	if t.Binary != "" {
 		l.Binary, l.Former = t.Binary, version
 	}
 	if err := l.write(p.store); err != nil {
@@ -122,7 +124,7 @@ func checkBinary(dir, want string) error {
 	return nil
 }
 
-// binaryPath returns the path of a version. This process's own version need not be installed there.
+// binaryPath returns the path of the binary of version v. This process's own version need not be installed in dir.
 func binaryPath(dir, v string) string {
 	path := filepath.Join(dir, filepath.Base(v), "cairn")
 	if _, err := os.Stat(path); v == "" || err != nil && v == version {
@@ -142,15 +144,15 @@ func ownBinary() string {
 	return path
 }
 
-// Binaries implements delivery.Process.
+// Binaries implements configsync.Process.
 func (p *process) Binaries() (versions []string) {
 	if p.binaries == "" {
 		return nil
 	}
-	entries, _ := os.ReadDir(p.binaries) // then none is installed
+	entries, _ := os.ReadDir(p.binaries) // an unreadable directory counts as empty
 	for _, e := range entries {
-		_, invalid := base.ParseRelease(e.Name())
-		if _, err := exec.LookPath(filepath.Join(p.binaries, e.Name(), "cairn")); err == nil && invalid == nil {
+		_, parseErr := base.ParseRelease(e.Name())
+		if _, err := exec.LookPath(filepath.Join(p.binaries, e.Name(), "cairn")); err == nil && parseErr == nil {
 			versions = append(versions, e.Name())
 		}
 	}
@@ -159,7 +161,7 @@ func (p *process) Binaries() (versions []string) {
 	return slices.Compact(versions)
 }
 
-// LastFailure implements delivery.Process.
+// LastFailure implements configsync.Process.
 func (p *process) LastFailure() *metapb.RestartFailure {
 	if l, _ := readLaunch(p.store); l.Failure != "" {
 		return &metapb.RestartFailure{OpId: l.Operation, Binary: l.Target, Reason: l.Failure}

@@ -34,12 +34,12 @@ type assignment struct {
 	flag     *pflag.Flag
 	values   []string // as if the flag were repeated for each
 	source   string   // "variable CAIRN_JOIN" or "node.yaml:3: key join"
-	variable string   // its name, or "" for a key
+	variable string   // the variable's name, or "" if the value comes from the file
 }
 
 // settingSources records where the settings came from.
 type settingSources struct {
-	byFlag     map[string]string // the source in effect; a setting that has its default is missing
+	byFlag     map[string]string // the source in effect for each flag; no entry if it has its default
 	applied    []assignment
 	overridden []assignment
 }

@@ -104,7 +104,8 @@ func settingKeys(flags *pflag.FlagSet) (keys []string) {
 
 // decodeValue converts a YAML value to arguments of a flag. A list of one element needs no brackets.
 func (f *settingsFile) decodeValue(flag *pflag.Flag, value *yaml.Node) (arguments []string, err error) {
-	// The group may read a secret: that is how a file of root, or a secret of Kubernetes, is given to a service.
+	// The file's group may read the token, because that is how a service gets access to a file that root owns, or to a
+	// Kubernetes secret.
 	if flag.Name == tokenFlag && f.mode&0o004 != 0 {
 		return nil, fmt.Errorf("all users can read this secret (the file has mode %04o): run chmod o-r %s, or use %s",
 			f.mode, f.path, tokenEnv)

@@ -82,7 +82,8 @@ func TestOnlyUnknownVariablesAreLogged(t *testing.T) {
 func TestInvalidSettingsNameTheirSource(t *testing.T) {
 	const at = "node.yaml:1: key "
 	for text, want := range map[string]string{
-		"log_level: info":                     `node.yaml:1: unknown key "log_level": the nearest valid key is "log-level"`,
+		"log_level: info": `node.yaml:1: unknown key "log_level": the nearest valid key is "log-level"`,
+
 		"settings: other.yaml":                `node.yaml:1: unknown key "settings"`,
 		"- name":                              `node.yaml:1: want lines of the form`,
 		"name: a\n---\nname: b":               "node.yaml:2: a second YAML document",

@@ -46,27 +46,28 @@ them now. It queries all other nodes. The last lines name each problem that it f
 	}
 	describeExit(c, exitOK, "The status was printed, even if it names problems.")
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			d, err := collectStatus(ctx, cl, *ranges)
-			if err != nil {
-				return err
-			}
-			v := toStatusView(d.status)
-			v.Problems = d.diagnose()
-			if out.json {
-				return out.encode(v)
-			}
-			out.nodes = statusNames(d.status)
-			if err := out.status(v, *ranges); err != nil {
-				return err
-			}
-			return out.problems(v.Problems)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		d, err := collectStatus(ctx, cl, *ranges)
+		if err != nil {
+			return err
+		}
+		v := toStatusView(d.status)
+		v.Problems = d.diagnose()
+		if out.json {
+			return out.encode(v)
+		}
+		out.nodes = statusNames(d.status)
+		if err := out.status(v, *ranges); err != nil {
+			return err
+		}
+		return out.problems(v.Problems)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
-// collectStatus requests the status, and what else helps to find problems. Only the status has to succeed.
+// collectStatus requests the status, and further data that helps to diagnose problems. It fails only if the status is
+// unavailable.
 func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool) (d diagnosis, err error) {
 	d.members, err = cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
 	if _, unreachable := errors.AsType[*noResponse](err); unreachable {
@@ -74,14 +75,16 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 	}
 	var wg sync.WaitGroup
 	var withRanges *clusterpb.StatusResponse
-	if !ranges && quorumInDoubt(d.members) { // a separate request, because it may time out in a large cluster
+	// The diagnosis of a lost quorum needs the ranges. Request them separately, because that may time out in a large
+	// cluster.
+	if !ranges && quorumInDoubt(d.members) {
 		wg.Go(func() {
 			withRanges, _ = cl.Status(context.WithValue(ctx, noNotice{}, true), &clusterpb.StatusRequest{Ranges: true})
 		})
 	}
 	start := time.Now()
 	d.status, err = cl.Status(ctx, &clusterpb.StatusRequest{Ranges: ranges, ShardGroups: true})
-	d.took = time.Since(start)
+	d.statusDuration = time.Since(start)
 	wg.Wait()
 	d.ranges = cmp.Or(withRanges, d.status).GetRanges()
 	d.shards = listSmallGroups(ctx, cl, d.status)
@@ -102,10 +105,8 @@ func listSmallGroups(
 	for _, g := range status.GetShardGroups() {
 		if n := g.Record.GetShardGroup().GetShards(); n <= left {
 			left -= n
-			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), &clusterpb.ListShardsRequest{
-				Group: g.Record.GetName(),
-				Limit: n,
-			}); err == nil {
+			req := &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: n}
+			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), req); err == nil {
 				lists = append(lists, list)
 			}
 		}
@@ -173,9 +174,10 @@ type leaderView struct {
 }
 
 type leaseView struct {
-	// 0: the leader has no lease, or did not respond; -1: the lease never expires, because the leader is the only voter
+	// LeftMicros is the time left on the lease. It is 0 if the leader has no lease or did not respond, and -1 if the
+	// lease never expires because the leader is the only voter.
 	LeftMicros int64    `json:"left_micros"`
-	Supporters []uint64 `json:"supporters"` // nodes whose replicas do not vote against the leader
+	Supporters []uint64 `json:"supporters"` // nodes that have promised not to replace the leader
 	Quiescent  bool     `json:"resting"`    // the range is idle, so its leader sends no messages
 }
 
@@ -249,7 +251,7 @@ func (p printer) insecureNodes(v *statusView) (err error) {
 		}
 	}
 	if len(ids) > 0 {
-		_, err = fmt.Fprintf(p.w,
+		_, err = fmt.Fprintf(p.writer,
 			"\nINSECURE: anyone who can reach %s can read and change everything: see cairn ca init --help\n",
 			p.nodes.list(ids))
 	}
@@ -292,7 +294,7 @@ func (p printer) status(v *statusView, ranges bool) error {
 	if err := p.insecureNodes(v); err != nil || !ranges {
 		return err
 	}
-	if _, err := fmt.Fprintln(p.w); err != nil {
+	if _, err := fmt.Fprintln(p.writer); err != nil {
 		return err
 	}
 	rows = [][]string{{"RANGE", "KEYSPACE", "START", "END", "GENERATION", "LEADER", "TERM", "LEASE", "QPS", "REPLICAS"}}

@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	// fullDiskPercent is the use of a disk from which it is a problem. The last heartbeat of a node that ran out of
-	// space may show much less than 100.
+	// fullDiskPercent is the disk usage at which cairn status reports a problem. It is well below 100, because the last
+	// heartbeat of a node that ran out of space may show a much lower usage.
 	fullDiskPercent = 80
 	// shownProblems limits the problems in the table. JSON has all.
 	shownProblems = 10
-	// inspectedShards limits the shards whose copies are asked for warnings. Groups that exceed it are left to cairn
-	// shard show.
+	// inspectedShards limits the number of shards whose copies cairn status asks for warnings. It skips the groups that
+	// exceed the limit; cairn shard show prints their warnings.
 	inspectedShards = 32
 )
 
@@ -32,11 +32,11 @@ type problemView struct {
 
 // diagnosis derives problems from the responses that cairn status collects.
 type diagnosis struct {
-	status  *clusterpb.StatusResponse
-	members *clusterpb.ListNodesResponse    // nil: unknown
-	ranges  []*clusterpb.RangeEntry         // empty: unknown
-	shards  []*clusterpb.ListShardsResponse // of some groups
-	took    time.Duration                   // by the status request
+	status         *clusterpb.StatusResponse
+	members        *clusterpb.ListNodesResponse    // nil: unknown
+	ranges         []*clusterpb.RangeEntry         // empty: unknown
+	shards         []*clusterpb.ListShardsResponse // from listSmallGroups
+	statusDuration time.Duration                   // duration of the status request
 
 	names     *nodeDirectory
 	reachable map[uint64]bool
@@ -49,15 +49,18 @@ func (d diagnosis) diagnose() []problemView {
 	for _, n := range d.status.Nodes {
 		d.reachable[n.Node.NodeId] = n.Reachable
 	}
-	for _, check := range []func(){
-		d.checkQuorum, d.checkAlarms, d.checkNodes, d.checkDatabases, d.checkHealth,
-		d.checkLinks, d.checkClocks, d.checkCopies,
-	} {
-		check()
-	}
+	d.checkQuorum()
+	d.checkAlarms()
+	d.checkNodes()
+	d.checkDatabases()
+	d.checkHealth()
+	d.checkLinks()
+	d.checkClocks()
+	d.checkCopies()
 	return d.problems
 }
 
+// add records a problem. next is the operator's next step, and format describes the cause.
 func (d *diagnosis) add(next, format string, args ...any) {
 	d.problems = append(d.problems, problemView{Cause: fmt.Sprintf(format, args...), Next: next})
 }
@@ -101,9 +104,9 @@ func (d *diagnosis) checkAlarms() {
 			"writes are refused: a client has raised the alarm CORRUPT")
 	}
 	if raised("NOSPACE") {
-		d.add(
-			"etcdctl alarm list names the node. Raise its --quota-backend-bytes, or delete keys and run etcdctl compact REVISION and etcdctl defrag --cluster. "+
-				"Then etcdctl alarm disarm", "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
+		next := "etcdctl alarm list names the node. Raise its --quota-backend-bytes, " +
+			"or delete keys and run etcdctl compact REVISION and etcdctl defrag --cluster. Then etcdctl alarm disarm"
+		d.add(next, "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
 	}
 }
 
@@ -122,7 +125,8 @@ func (d *diagnosis) checkNodes() {
 		}
 	}
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
-		next := "check the machine and the process. If the process has ended, the last line of its log says why, unless it was killed; start it with the same store"
+		next := "check the machine and the process. If the process has ended, the last line of its log says why, " +
+			"unless it was killed; start it with the same store"
 		if strings.HasPrefix(reason, "accepts connections") { // see membership.Unreachable
 			next = "check the machine's load and disk. If ps shows the process in state T, continue it with kill -CONT"
 		}
@@ -152,7 +156,8 @@ func (d *diagnosis) checkDatabases() {
 		}
 		if len(detached) > 0 {
 			d.add(
-				"start the database there. If it runs, check that it listens on the socket in --agent, and whether it refuses the node: cairn events --kind refused,agent-detached",
+				"start the database there. If it runs, check that it listens on the socket in --agent, "+
+					"and whether it refuses the node: cairn events --kind refused,agent-detached",
 				"the database of %s is not attached on %s, although Cairn runs there", v.Name, d.names.list(detached))
 		}
 	}
@@ -191,18 +196,20 @@ func (d *diagnosis) checkHealth() {
 	}
 }
 
-// checkLinks reports the nodes that respond, but lack the support of others that respond.
+// checkLinks reports each reachable node that another reachable node does not support, which suggests a broken link
+// between the two.
 func (d *diagnosis) checkLinks() {
-	deaf := d.reporters(false)
-	for _, id := range slices.Sorted(maps.Keys(deaf)) {
+	notHeardBy := d.reporters(false)
+	for _, id := range slices.Sorted(maps.Keys(notHeardBy)) {
 		if name := d.names.name(id); d.reachable[id] {
 			d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix",
-				"%s is not heard by %s", name, d.names.list(deaf[id]))
+				"%s is not heard by %s", name, d.names.list(notHeardBy[id]))
 		}
 	}
 }
 
-// reporters returns, by node, the nodes that report that they support it, or that they do not.
+// reporters maps each node to the nodes that report supporting it, that is, promising not to replace its leaders. If
+// support is false, it maps each node to the nodes that report not supporting it.
 func (d *diagnosis) reporters(support bool) map[uint64][]uint64 {
 	byNode := map[uint64][]uint64{}
 	for _, n := range d.status.Nodes {
@@ -220,7 +227,7 @@ func (d *diagnosis) checkClocks() {
 	for _, n := range d.status.Nodes {
 		readings[n.Node.NodeId] = n.UnixMicros
 	}
-	wrong := liveness.WrongClocks(readings, d.took)
+	wrong := liveness.WrongClocks(readings, d.statusDuration)
 	for _, id := range slices.Sorted(maps.Keys(wrong)) {
 		direction := "ahead of"
 		if wrong[id] < 0 {
@@ -260,7 +267,7 @@ func (p printer) problems(problems []problemView) error {
 	if more := len(problems) - shownProblems; more > 0 {
 		fmt.Fprintf(&b, "%d more with -o json\n", more)
 	}
-	_, err := fmt.Fprint(p.w, "\n",
+	_, err := fmt.Fprint(p.writer, "\n",
 		cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))
 	return err
 }

@@ -29,19 +29,19 @@ of its range's replicas support its node. Each row is a supporting node, and eac
   cairn node matrix -o json | jq '.[] | select(.promised == false)'`,
 		Args: cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
-			if err != nil {
-				return err
-			}
-			if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
-				return err
-			}
-			_, err = fmt.Fprintln(out.w,
-				"\nA row hears and supports a column. A time is their round trip; no: not heard. More in --help.")
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
+		if err != nil {
 			return err
-		})
+		}
+		if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
+			return err
+		}
+		_, err = fmt.Fprintln(out.writer,
+			"\nA row hears and supports a column. A time is their round trip; no: not heard. More in --help.")
+		return err
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -58,14 +58,14 @@ type supportPair struct {
 // supportPairs returns the pairs of nodes that share a range and of which at least one responded.
 func supportPairs(s *clusterpb.StatusResponse) []supportPair {
 	type key struct{ supporter, requester uint64 }
-	at := map[key]int{}
+	indexOf := map[key]int{}
 	out := []supportPair{}
 	find := func(supporter, requester uint64) *supportPair {
 		k := key{supporter, requester}
-		i, ok := at[k]
+		i, ok := indexOf[k]
 		if !ok {
 			i = len(out)
-			at[k] = i
+			indexOf[k] = i
 			out = append(out, supportPair{Supporter: supporter, Requester: requester})
 		}
 		return &out[i]
@@ -81,7 +81,7 @@ func supportPairs(s *clusterpb.StatusResponse) []supportPair {
 }
 
 // supportMatrix returns the pairs as a table, with supporters in rows and supported nodes in columns. It omits removed
-// nodes, whose names their successors may have.
+// nodes, because a replacement may have the same name.
 func supportMatrix(s *clusterpb.StatusResponse, names *nodeDirectory) [][]string {
 	pairs := map[[2]uint64]supportPair{}
 	for _, p := range supportPairs(s) {

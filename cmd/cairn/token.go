@@ -36,10 +36,10 @@ when it expires, when it is revoked, and when any node is removed.`,
 func runWithTrust(
 	c *cobra.Command, e env, f func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error,
 ) {
-	runWithConn(c, e,
-		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-			return f(ctx, trustpb.NewTrustClient(conn), args, out)
-		})
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		return f(ctx, trustpb.NewTrustClient(conn), args, out)
+	}
+	runWithConn(c, e, changeTimeout, action)
 }
 
 func newTokenCreate(e env) *cobra.Command {
@@ -71,7 +71,7 @@ the nodes of --bootstrap-expect or --join, for one hour from the creation of the
 	onCluster := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if *ttl <= 0 || *uses == 0 {
-			return &usageError{[]error{fmt.Errorf("--ttl %s and --uses %d must be positive", *ttl, *uses)}}
+			return usageErrorf("--ttl %s and --uses %d must be positive", *ttl, *uses)
 		}
 		if !*bootstrap {
 			return onCluster(c, args)
@@ -102,9 +102,8 @@ func newTokenLs(e env) *cobra.Command {
 		views, rows := []tokenView{}, [][]string{{"ID", "USED", "EXPIRES"}}
 		for _, t := range resp.Tokens {
 			v := toTokenView(t)
-			views, rows = append(views, v), append(rows, []string{
-				v.ID, fmt.Sprintf("%d of %d", v.Used, v.Uses), v.Expires,
-			})
+			views = append(views, v)
+			rows = append(rows, []string{v.ID, fmt.Sprintf("%d of %d", v.Used, v.Uses), v.Expires})
 		}
 		return out.rows(views, rows)
 	})
@@ -166,7 +165,8 @@ func showFirstToken(e env, cfg *node.Config) {
 		"file", path, "until", info.ModTime().Add(authn.TokenLifetime))
 	if token, err := os.ReadFile(path); err == nil && isTerminal(e.out) {
 		fmt.Fprintf(e.out,
-			"\nTo add a node, run on its machine:\n\n  %s=%s \\\n    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
+			"\nTo add a node, run on its machine:\n\n  %s=%s \\\n"+
+				"    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
 			tokenEnv, strings.TrimSpace(string(token)), cfg.StoreDir, cfg.Advertise)
 	}
 }

@@ -30,7 +30,7 @@ upgrade finalize switches the new version's features on, which cannot be undone.
 // upgradeView is the output of upgrade status. Scripts rely on its JSON: fields may only be added.
 type upgradeView struct {
 	ClusterVersion string        `json:"cluster_version"`
-	CanFinalize    string        `json:"can_finalize"` // the version; empty: none
+	CanFinalize    string        `json:"can_finalize"` // the version that can be finalized now, if any
 	Operation      uint64        `json:"operation,omitempty"`
 	Nodes          []versionView `json:"nodes"`
 }
@@ -40,7 +40,7 @@ type versionView struct {
 	Name      string   `json:"name"`
 	Version   string   `json:"version"`
 	Reachable bool     `json:"reachable"`
-	Binaries  []string `json:"binaries"` // that it can start
+	Binaries  []string `json:"binaries"` // the versions that are installed on the node
 }
 
 func newUpgradeStatus(e env) *cobra.Command {
@@ -50,52 +50,52 @@ func newUpgradeStatus(e env) *cobra.Command {
 		Example: "  cairn upgrade status",
 		Args:    cobra.NoArgs,
 	}
-	runWithClient(c, e,
-		statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			cluster, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
-			if err != nil {
-				return err
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		cluster, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
+		if err != nil {
+			return err
+		}
+		nodes, err := members(ctx, cl)
+		if err != nil {
+			return err
+		}
+		v := upgradeView{ClusterVersion: cluster.Version}
+		rows := [][]string{{"NODE", "RUNS", "INSTALLED", "REACHABLE"}}
+		for _, n := range nodes {
+			node := versionView{
+				n.Node.NodeId, out.nodes.name(n.Node.NodeId), n.Node.Version, n.Reachable,
+				append([]string{}, n.Report.GetBinaries()...),
 			}
-			nodes, err := members(ctx, cl)
-			if err != nil {
-				return err
-			}
-			v, rows := upgradeView{ClusterVersion: cluster.Version}, [][]string{
-				{"NODE", "RUNS", "INSTALLED", "REACHABLE"},
-			}
-			for _, n := range nodes {
-				node := versionView{
-					n.Node.NodeId, out.nodes.name(n.Node.NodeId), n.Node.Version, n.Reachable,
-					append([]string{}, n.Report.GetBinaries()...),
-				}
-				v.Nodes, rows = append(v.Nodes, node), append(rows, []string{
-					node.Name, node.Version, orDash(strings.Join(node.Binaries, ", ")), yesNo(n.Reachable),
-				})
-			}
-			next := "going back is possible; not ready to finalize: "
-			switch final, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: true}); {
-			case status.Code(err) == codes.Unavailable:
-				next = "without a quorum, it is unknown whether an upgrade can be finalized"
-			case err != nil:
-				next += out.nodes.withNames(status.Convert(err).Message())
-			case final.Version == cluster.Version:
-				next = "all nodes run it" + mixedPatchesHint(v.Nodes)
-			default:
-				v.CanFinalize, next = final.Version,
-					fmt.Sprintf("all nodes run %s; going back is possible until cairn upgrade finalize", final.Version)
-			}
-			op, err := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Binary != "" })
-			if op != nil {
-				v.Operation, next = op.OpId, out.rolloutLine(op)
-			}
-			if err != nil {
-				return err
-			}
-			if err := out.rows(v, rows); err != nil || out.json {
-				return err
-			}
-			return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
-		})
+			v.Nodes = append(v.Nodes, node)
+			rows = append(rows, []string{
+				node.Name, node.Version, orDash(strings.Join(node.Binaries, ", ")), yesNo(n.Reachable),
+			})
+		}
+		next := "going back is possible; not ready to finalize: "
+		switch final, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: true}); {
+		case status.Code(err) == codes.Unavailable:
+			next = "without a quorum, it is unknown whether an upgrade can be finalized"
+		case err != nil:
+			next += out.nodes.withNames(status.Convert(err).Message())
+		case final.Version == cluster.Version:
+			next = "all nodes run it" + mixedPatchesHint(v.Nodes)
+		default:
+			v.CanFinalize = final.Version
+			next = fmt.Sprintf("all nodes run %s; going back is possible until cairn upgrade finalize", final.Version)
+		}
+		op, err := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Binary != "" })
+		if op != nil {
+			v.Operation, next = op.OpId, out.rolloutLine(op)
+		}
+		if err != nil {
+			return err
+		}
+		if err := out.rows(v, rows); err != nil || out.json {
+			return err
+		}
+		return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
+	}
+	runWithClient(c, e, statusTimeout, action)
 	return c
 }
 
@@ -132,24 +132,25 @@ again. To go back before the upgrade is finalized, give the former version.
 		return slices.Compact(versions), err
 	})
 	f := addRollout(c)
-	runWithClient(c, e,
-		waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			binary := strings.TrimPrefix(args[0], "v")
-			err := f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: binary},
-				out)
-			if err != nil || !*f.dryRun {
-				return err
-			}
-			nodes, err := members(ctx, cl) // a real rollout finds this out in its first step
-			for _, n := range nodes {
-				if n.Reachable && n.Node.Version != binary && !slices.Contains(n.Report.GetBinaries(), binary) {
-					return fmt.Errorf(
-						"n%d has no binary %s: install it as DIR/%[2]s/cairn, and run the node with --binaries DIR",
-						n.Node.NodeId, binary)
-				}
-			}
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		binary := strings.TrimPrefix(args[0], "v")
+		upgrade := &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: binary}
+		err := f.start(ctx, e, cl, upgrade, out)
+		if err != nil || !*f.dryRun {
 			return err
-		})
+		}
+		// A real rollout checks in its first step that all nodes have the binary. For a dry run, check it here.
+		nodes, err := members(ctx, cl)
+		for _, n := range nodes {
+			if n.Reachable && n.Node.Version != binary && !slices.Contains(n.Report.GetBinaries(), binary) {
+				return fmt.Errorf(
+					"n%d has no binary %s: install it as DIR/%[2]s/cairn, and run the node with --binaries DIR",
+					n.Node.NodeId, binary)
+			}
+		}
+		return err
+	}
+	runWithClient(c, e, waitTimeout, action)
 	return c
 }
 
@@ -164,20 +165,20 @@ finalize_after does the same automatically.`,
 		Args:    cobra.NoArgs,
 	}
 	dry := dryRunFlag(c)
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-			resp, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: *dry})
-			if err != nil {
-				return err
-			}
-			view := map[string]any{"previous": resp.Previous, "cluster_version": resp.Version, "dry_run": *dry}
-			switch {
-			case resp.Previous == resp.Version:
-				return out.value(view, "cluster version %s is already finalized\n", resp.Version)
-			case *dry:
-				return out.value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
-			}
-			return out.value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
-		})
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: *dry})
+		if err != nil {
+			return err
+		}
+		view := map[string]any{"previous": resp.Previous, "cluster_version": resp.Version, "dry_run": *dry}
+		switch {
+		case resp.Previous == resp.Version:
+			return out.value(view, "cluster version %s is already finalized\n", resp.Version)
+		case *dry:
+			return out.value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
+		}
+		return out.value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }

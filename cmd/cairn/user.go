@@ -78,27 +78,24 @@ from your own CA, use cairn user grant.`,
 	role, keyspace := addRoleFlags(c, e)
 	dir := addOut(c)
 	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
-	runWithConn(c, e,
-		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-			if err := pki.CheckUser(args[0]); err != nil {
-				return &usageError{[]error{err}}
-			}
-			if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, &accesspb.GrantRoleRequest{
-				User:     args[0],
-				Role:     *role,
-				Keyspace: *keyspace,
-			}); err != nil {
-				return err
-			}
-			record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
-			if err != nil || *dir == toStdout {
-				return err
-			}
-			until := expiry(record.ExpiresUnixMicros)
-			return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
-				"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n",
-				args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
-		})
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		if err := pki.CheckUser(args[0]); err != nil {
+			return &usageError{[]error{err}}
+		}
+		grant := &accesspb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}
+		if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, grant); err != nil {
+			return err
+		}
+		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+		if err != nil || *dir == toStdout {
+			return err
+		}
+		until := expiry(record.ExpiresUnixMicros)
+		return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
+			"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n",
+			args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
+	}
+	runWithConn(c, e, changeTimeout, action)
 	return c
 }
 
@@ -190,20 +187,20 @@ none.`, auth.DefaultStreams, auth.DefaultWatches),
 func runWithUsers(
 	c *cobra.Command, e env, change func(ctx context.Context, cl accesspb.UsersClient, user string) error,
 ) {
-	runWithConn(c, e,
-		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-			cl, user := accesspb.NewUsersClient(conn), strings.Join(args, "")
-			if err := change(ctx, cl, user); err != nil {
-				return err
-			}
-			resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
-			if status.Code(err) == codes.PermissionDenied {
-				return out.value([]userView{}, "done: you are no longer an admin\n")
-			} else if err != nil {
-				return err
-			}
-			return out.users(slices.DeleteFunc(resp.Users, func(u *accesspb.UserInfo) bool { return u.Name != user }))
-		})
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		cl, user := accesspb.NewUsersClient(conn), strings.Join(args, "")
+		if err := change(ctx, cl, user); err != nil {
+			return err
+		}
+		resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
+		if status.Code(err) == codes.PermissionDenied {
+			return out.value([]userView{}, "done: you are no longer an admin\n")
+		} else if err != nil {
+			return err
+		}
+		return out.users(slices.DeleteFunc(resp.Users, func(u *accesspb.UserInfo) bool { return u.Name != user }))
+	}
+	runWithConn(c, e, changeTimeout, action)
 }
 
 func newUserRm(e env) *cobra.Command {
@@ -215,29 +212,29 @@ is interrupted, run it again.`,
 		Example: `  cairn user rm app`,
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
-	runWithConn(c, e,
-		changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-			all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
-			revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
-			if err != nil {
-				return err
-			}
-			removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
-			if err != nil {
-				return err
-			}
-			if !removed.Existed && len(revoked.Revoked) == 0 {
-				return fmt.Errorf("there is no user %q: see cairn user ls", args[0])
-			}
-			behind, note := out.nodesBehind(revoked.Nodes)
-			return out.value(map[string]any{
-				"removed":      args[0],
-				"certificates": len(revoked.Revoked),
-				"nodes_behind": behind,
-			},
-				"removed user %s, and revoked %s\n%s",
-				args[0], plural(len(revoked.Revoked), "certificate", "certificates"), note)
-		})
+	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
+		revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
+		if err != nil {
+			return err
+		}
+		removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
+		if err != nil {
+			return err
+		}
+		if !removed.Existed && len(revoked.Revoked) == 0 {
+			return fmt.Errorf("there is no user %q: see cairn user ls", args[0])
+		}
+		behind, note := out.nodesBehind(revoked.Nodes)
+		view := map[string]any{
+			"removed":      args[0],
+			"certificates": len(revoked.Revoked),
+			"nodes_behind": behind,
+		}
+		return out.value(view, "removed user %s, and revoked %s\n%s",
+			args[0], plural(len(revoked.Revoked), "certificate", "certificates"), note)
+	}
+	runWithConn(c, e, changeTimeout, action)
 	return c
 }
 

@@ -90,7 +90,7 @@ func (w waitFlags) start(
 	if !*w.dryRun {
 		fmt.Fprintf(&b, "show its progress with cairn op watch %d\n", resp.Operation.OpId)
 	}
-	_, err = io.WriteString(out.w, b.String())
+	_, err = io.WriteString(out.writer, b.String())
 	return err
 }
 
@@ -99,8 +99,8 @@ func waitFor(
 	ctx context.Context, e env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
 	if limit > 0 {
-		// With a deadline in the context, the node would know it too, and could end the stream just before it expires
-		// here.
+		// Use a timer instead of a deadline. gRPC would send a deadline to the node, which could then end the stream
+		// just before ctx expires here, with a misleading error.
 		limited, cancel := context.WithCancelCause(ctx)
 		defer time.AfterFunc(limit, func() { cancel(fmt.Errorf("--timeout %s exceeded", limit)) }).Stop()
 		defer cancel(nil)
@@ -168,15 +168,15 @@ func watch(
 
 // progress shows the progress of an operation: as a bar on a terminal, otherwise as one line per change.
 type progress struct {
-	w     io.Writer
-	nodes *nodeDirectory
-	bar   bool
-	last  string
-	shown []string // verdicts and failures
+	stderr   io.Writer
+	nodes    *nodeDirectory
+	bar      bool
+	lastLine string
+	shown    []string // a rollout's verdicts and failures that were already printed
 }
 
 func newProgress(w io.Writer, nodes *nodeDirectory) *progress {
-	return &progress{w: w, nodes: nodes, bar: isTerminal(w)}
+	return &progress{stderr: w, nodes: nodes, bar: isTerminal(w)}
 }
 
 func isTerminal(w io.Writer) bool {
@@ -211,19 +211,19 @@ func (p *progress) show(op *metapb.Operation) {
 			return
 		}
 	}
-	if line == p.last {
+	if line == p.lastLine {
 		return
 	}
-	p.last = line
+	p.lastLine = line
 	if !p.bar {
-		fmt.Fprintf(p.w, "operation %d: %s\n", op.OpId, line)
+		fmt.Fprintf(p.stderr, "operation %d: %s\n", op.OpId, line)
 		return
 	}
 	full := 0
 	if v.Total > 0 {
 		full = int(barWidth * (v.Total - v.Left) / v.Total)
 	}
-	fmt.Fprintf(p.w, "\r\x1b[K[%s%s] %s", strings.Repeat("#", full), strings.Repeat(" ", barWidth-full), line)
+	fmt.Fprintf(p.stderr, "\r\x1b[K[%s%s] %s", strings.Repeat("#", full), strings.Repeat(" ", barWidth-full), line)
 }
 
 // rollout returns the line for a rollout, or "" if there is no news. A verdict or a failure is shown once, and stays on
@@ -236,9 +236,9 @@ func (p *progress) rollout(v *opView) string {
 				news = "failed: " + news
 			}
 			if p.bar {
-				fmt.Fprint(p.w, "\r\x1b[K")
+				fmt.Fprint(p.stderr, "\r\x1b[K")
 			}
-			fmt.Fprintf(p.w, "operation %d: %s\n", v.ID, p.nodes.withNames(news))
+			fmt.Fprintf(p.stderr, "operation %d: %s\n", v.ID, p.nodes.withNames(news))
 		}
 	}
 	if v.Waiting == "" {
@@ -249,7 +249,7 @@ func (p *progress) rollout(v *opView) string {
 
 // end moves to the line after the bar.
 func (p *progress) end() {
-	if p.bar && p.last != "" {
-		fmt.Fprintln(p.w)
+	if p.bar && p.lastLine != "" {
+		fmt.Fprintln(p.stderr)
 	}
 }

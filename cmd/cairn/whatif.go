@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 
@@ -19,14 +18,16 @@ const shownForecasts = 20
 
 // whatIfView is the output of cairn what-if. Scripts rely on its JSON: fields may only be added.
 type whatIfView struct {
-	Unavailable uint64              `json:"unavailable"`
-	Blocked     uint64              `json:"blocked"`
-	Moves       uint64              `json:"moves"`
-	Bytes       uint64              `json:"bytes"`
-	Incomplete  bool                `json:"incomplete"`
-	Risk        [2]float64          `json:"risk"` // that two random failures take a quorum, before and after
-	Nodes       []nodeForecastView  `json:"nodes"`
-	Ranges      []rangeForecastView `json:"ranges"`
+	Unavailable uint64 `json:"unavailable"`
+	Blocked     uint64 `json:"blocked"`
+	Moves       uint64 `json:"moves"`
+	Bytes       uint64 `json:"bytes"`
+	Incomplete  bool   `json:"incomplete"`
+	// Risk is the probability that two random node failures leave some range without a quorum, before and after the
+	// change.
+	Risk   [2]float64          `json:"risk"`
+	Nodes  []nodeForecastView  `json:"nodes"`
+	Ranges []rangeForecastView `json:"ranges"`
 }
 
 type nodeForecastView struct {
@@ -66,39 +67,36 @@ takes, use cairn sim --from-cluster.`,
 	for _, flag := range []string{"stop", "drain", "decommission"} {
 		completeFlag(c, flag, completer(e, listNodes))
 	}
-	runWithClient(c, e,
-		changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-			req := new(clusterpb.WhatIfRequest)
-			var problems [3]error
-			req.Stopped, problems[0] = out.nodes.parseAll(*stop)
-			req.Drained, problems[1] = out.nodes.parseAll(*drain)
-			req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
-			if err := joinUsageErrors(problems[:]...); err != nil {
-				return err
-			}
-			if len(args) > 0 {
-				before, change, err := scope.change(ctx, cl, args)
-				if err != nil {
-					return err
-				}
-				if !proto.Equal(cmp.Or(before.Cluster, &metapb.ClusterPolicy{}),
-					cmp.Or(change.Policy.Cluster, &metapb.ClusterPolicy{})) {
-					return &usageError{
-						[]error{
-							errors.New(
-								"only replicas, constraints and leaders can be assumed: for other keys use cairn sim --from-cluster"),
-						},
-					}
-				}
-				req.Keyspace, req.Shard, req.Placement = change.Keyspace, change.Shard, cmp.Or(change.Policy.Placement,
-					&metapb.PlacementPolicy{})
-			}
-			resp, err := cl.WhatIf(ctx, req)
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		req := new(clusterpb.WhatIfRequest)
+		var problems [3]error
+		req.Stopped, problems[0] = out.nodes.parseAll(*stop)
+		req.Drained, problems[1] = out.nodes.parseAll(*drain)
+		req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
+		if err := joinUsageErrors(problems[:]...); err != nil {
+			return err
+		}
+		if len(args) > 0 {
+			before, change, err := scope.change(ctx, cl, args)
 			if err != nil {
 				return err
 			}
-			return out.forecast(resp)
-		})
+			empty := &metapb.ClusterPolicy{}
+			if !proto.Equal(cmp.Or(before.Cluster, empty), cmp.Or(change.Policy.Cluster, empty)) {
+				return usageErrorf(
+					"only replicas, constraints and leaders can be assumed: " +
+						"for other keys use cairn sim --from-cluster")
+			}
+			req.Keyspace, req.Shard = change.Keyspace, change.Shard
+			req.Placement = cmp.Or(change.Policy.Placement, &metapb.PlacementPolicy{})
+		}
+		resp, err := cl.WhatIf(ctx, req)
+		if err != nil {
+			return err
+		}
+		return out.forecast(resp)
+	}
+	runWithClient(c, e, changeTimeout, action)
 	return c
 }
 
@@ -131,7 +129,7 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
 	fmt.Fprintf(&b, "Two random failures would take some quorum in %.0f%% of the cases (now: %.0f%%)\n",
 		100*resp.RiskAfter, 100*resp.RiskBefore)
-	for i, r := range resp.Ranges { // those with a problem come first
+	for i, r := range resp.Ranges { // ranges with a problem come first
 		v.Ranges = append(v.Ranges, rangeForecastView{
 			r.RangeId, r.Keyspace, r.Shard, r.Adds, r.Removes, r.Leader, r.Unavailable, r.Blocked,
 		})
