@@ -93,7 +93,7 @@ func LostWrites(prefix string) linearizability.Checker {
 						what := fmt.Sprintf("a read at revision %d misses the write of %q at revision %d",
 							s.rev, key, w.rev)
 						if present {
-							what += fmt.Sprintf(", but one of revision %d", mod)
+							what += fmt.Sprintf(", and returns the older value of revision %d", mod)
 						}
 						found = append(found, linearizability.Violation{
 							Checker: "lost writes",
