@@ -109,6 +109,39 @@ func TestShrink(t *testing.T) {
 	}
 }
 
+// When Shrink removes a node, the faults that refer to it move to the remaining nodes.
+func TestShrinkRetargetsFaults(t *testing.T) {
+	p := Draw(3, Only{})
+	p.Nodes, p.Spare = 5, 0
+	p.Faults = []Fault{
+		{Kind: "transfer", Node: 4},
+		{Kind: "kill", Node: Leader},
+		{Kind: "move", Peers: []int{4, 1, 3}},
+		{Kind: "cut-pair", Node: 3, Peers: []int{4}},
+	}
+	needsAllFaults := func(smaller *Plan) *Result {
+		r := &Result{Plan: smaller}
+		if len(smaller.Faults) == len(p.Faults) {
+			r.Violations = []linearizability.Violation{{Checker: "wanted"}}
+		}
+		return r
+	}
+	small, _ := Shrink(p, 500, needsAllFaults, nil)
+	if err := small.Validate(); err != nil || small.Nodes != 3 {
+		t.Errorf("got %d nodes and error %v, want a valid plan with 3 nodes", small.Nodes, err)
+	}
+	transfer, kill, move, link := small.Faults[0], small.Faults[1], small.Faults[2], small.Faults[3]
+	if transfer.Node >= small.Nodes || kill.Node != Leader {
+		t.Errorf("got targets %d and %d, want a remaining node and the leader", transfer.Node, kill.Node)
+	}
+	if got := slices.Sorted(slices.Values(move.Peers)); !slices.Equal(got, []int{0, 1, 2}) {
+		t.Errorf("got a move to %v, want one to the 3 remaining nodes", got)
+	}
+	if link.Node == link.Peers[0] {
+		t.Errorf("got a link from node %d to itself", link.Node)
+	}
+}
+
 // Draw returns valid plans, covers all kinds of faults, and returns some plans without faults.
 func TestDraw(t *testing.T) {
 	drawn, faultless, pebble := map[FaultKind]int{}, 0, 0

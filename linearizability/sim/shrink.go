@@ -105,11 +105,36 @@ func (s *shrinker) shrinkSizes() {
 	}
 	for s.best.Length > 2*time.Second && s.try(func(p *Plan) { p.Length = p.Length * 3 / 4 }) {
 	}
-	removeNode := func(p *Plan) {
-		p.Nodes--
-		p.Spare = max(0, p.Spare-1)
-		p.Clock = p.Clock[:min(len(p.Clock), p.Nodes)]
+	for s.best.Nodes > 3 && s.try(removeLastNode) {
 	}
-	for s.best.Nodes > 3 && s.try(removeNode) {
+}
+
+// removeLastNode removes the node with the highest index, and moves the faults that refer to it to other nodes.
+func removeLastNode(p *Plan) {
+	p.Nodes--
+	p.Spare = max(0, p.Spare-1)
+	p.Clock = p.Clock[:min(len(p.Clock), p.Nodes)]
+	removed := p.Nodes
+	for i := range p.Faults {
+		f := &p.Faults[i]
+		if f.Node >= removed {
+			f.Node = unusedNode(f, p.Nodes)
+		}
+		for j, peer := range f.Peers {
+			if peer == removed {
+				f.Peers[j] = unusedNode(f, p.Nodes)
+			}
+		}
 	}
+}
+
+// unusedNode returns a node index below nodes that is not among the peers of f, so that the ends of a link and the
+// targets of a move stay distinct. It returns f.Node only if there is no other choice.
+func unusedNode(f *Fault, nodes int) int {
+	for i := range nodes {
+		if i != f.Node && !slices.Contains(f.Peers, i) {
+			return i
+		}
+	}
+	return max(f.Node, 0) % nodes
 }
