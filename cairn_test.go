@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// A node that names one member must wait for it. If it created a second cluster instead, its database would split.
+// A node that has one other node in Join must wait for that node. If it created a second cluster instead, its database
+// would split.
 func TestLaterNodeCreatesNoCluster(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()

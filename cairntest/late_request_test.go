@@ -22,12 +22,12 @@ import (
 type delayer struct {
 	onCapture atomic.Pointer[func()] // if set, the next write is captured
 	skip      atomic.Int32           // writes that pass before the capture
-	failure   error                  // of the captured write
+	failure   error                  // the error that the captured write returns
 	deliver   func(context.Context) error
 }
 
-// errGiveUp is a failure that the client does not repeat. It stands for a RequestTimeout without a response, for which
-// a test would have to wait.
+// errGiveUp is a failure that the client does not retry. It stands for a RequestTimeout without a response, for which a
+// test would have to wait.
 var errGiveUp = status.Error(codes.FailedPrecondition, "injected")
 
 func startWithDelayer(t *testing.T) (*client.Client, *delayer) {

@@ -94,7 +94,7 @@ func TestTryLockFailsWhileLockIsHeld(t *testing.T) {
 	}
 }
 
-// A Lock that fails gives up only its own claim: the session keeps the lock if another Mutex of it holds the lock or
+// A Lock that fails gives up only its own claim: the session keeps the lock if another of its Mutexes holds the lock or
 // waits for it.
 func TestFailedLockKeepsLockOfSession(t *testing.T) {
 	ctx := testContext(t)
@@ -136,7 +136,8 @@ func TestFailedLockKeepsLockOfSession(t *testing.T) {
 		t.Errorf("Unlock of the last holder: error %v, it still holds the lock: %t, want false", err, holds(shared))
 	}
 
-	// Two calls of a session wait for another's lock. The second gives up; the first still gets the lock.
+	// Two calls of a session wait for a lock that another session holds. The second gives up; the first still gets the
+	// lock.
 	owner := other.Mutex("m")
 	if _, err := owner.Lock(ctx); err != nil {
 		t.Fatal(err)

@@ -24,7 +24,7 @@ type lessor struct {
 	mu     sync.Mutex
 	leases map[int64]int64 // TTL by lease ID
 	lastID int64
-	ttl    int64 // granted, in seconds
+	ttl    int64 // the TTL that it grants, in seconds
 }
 
 // leaseNode is a lease service behind a real gRPC server.
@@ -35,7 +35,7 @@ type leaseNode struct {
 	server  *grpc.Server
 	silent  atomic.Bool  // does not respond to keep-alives
 	streams atomic.Int64 // opened so far
-	broken  atomic.Int64 // this many streams, from the first, fail at once
+	broken  atomic.Int64 // number of initial streams that fail at once
 	kept    atomic.Int64 // keep-alives answered so far
 }
 
@@ -184,7 +184,7 @@ func TestSessionSurvivesUnresponsiveNode(t *testing.T) {
 // TestNewSessionInterruptsReconnectPause: after an outage, the keeper's pause is longer than the TTL of a new session.
 func TestNewSessionInterruptsReconnectPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const failures = 7 // until the pause is base.ReconnectMax
+		const failures = 7 // enough for the pause to grow to base.ReconnectMax
 		l, in := &lessor{leases: map[int64]int64{}, ttl: 600}, bufconn.Listen(1<<16)
 		n := serveLeases(t, l, in)
 		n.broken.Store(failures + 1) // the pause after the next failure must be short too
@@ -196,7 +196,7 @@ func TestNewSessionInterruptsReconnectPause(t *testing.T) {
 			t.Fatal(err)
 		}
 		old := newSessions(t, c, 1)[0]
-		// The clock stops when the test returns, so the keeper must end before.
+		// The simulated clock stops when the test returns, so the keeper must end before that.
 		defer func() { _ = c.Close(); <-old.Done() }()
 		eventually(t, "the longest pause", func() bool { return n.streams.Load() >= failures })
 		synctest.Wait()

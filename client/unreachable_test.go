@@ -15,7 +15,7 @@ func TestUnreachableNodeHasCause(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	go func() { // as a secure node treats a client without TLS
+	go func() { // close each connection, as a secure node does to a client without TLS
 		for conn, err := l.Accept(); err == nil; conn, err = l.Accept() {
 			_ = conn.Close()
 		}

@@ -394,7 +394,8 @@ func TestWatchReturnsEachRevisionOnceDespiteNodeFailures(t *testing.T) {
 	}
 }
 
-// TestCanceledWatchSkipsQueuedUpdates: the queue of a slow caller is never empty, so the watch must not wait for that.
+// TestCanceledWatchSkipsQueuedUpdates: the queue of a slow caller is never empty, so the watch must end without
+// draining it.
 func TestCanceledWatchSkipsQueuedUpdates(t *testing.T) {
 	h := newHistory()
 	c := newClient(t, startWatchNode(t, h).addr)

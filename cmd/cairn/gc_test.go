@@ -21,7 +21,7 @@ func TestHeapTarget(t *testing.T) {
 	}
 }
 
-// In a burst, the live heap grows before the percentage of the small heap is replaced.
+// In a burst of requests, the live heap grows while the high GOGC of the small heap still applies.
 func TestHeapTargetAfterBurst(t *testing.T) {
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(-1))
 	defer debug.SetGCPercent(debug.SetGCPercent(100))

@@ -361,7 +361,7 @@ func TestWaitForOperation(t *testing.T) {
 	for _, c := range []struct {
 		args   string
 		watch  []*metapb.Operation
-		stdout string // a part
+		stdout string // a substring of the expected output
 		stderr string
 		code   int
 	}{
@@ -456,7 +456,7 @@ func TestCompletions(t *testing.T) {
 // expected.
 func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 	parsed := false
-	// completed with data from a node
+	// These flags are completed with data from a node.
 	dynamic := map[string]bool{"NODE": true, "NODES": true, "ID": true, "KEYSPACE": true}
 	noFiles := reflect.ValueOf(cobra.NoFileCompletions).Pointer()
 	var walk func(c *cobra.Command)

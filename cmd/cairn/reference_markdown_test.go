@@ -57,7 +57,7 @@ func (m *markdown) help(text string) {
 	}
 }
 
-// flags writes the table of a command's flags. It only names those that are in common.
+// flags writes the table of a command's flags. Flags that the set common also has are listed by name only.
 func (m *markdown) flags(c *cobra.Command, common *pflag.FlagSet) {
 	var rows markdown
 	var shared []string

@@ -21,7 +21,7 @@ func startSecure(t *testing.T, nodes int) *cairntest.Cluster {
 	return cairntest.StartConfig(t, cairntest.Config{Nodes: nodes, Secure: true})
 }
 
-// awaitOutput repeats a command until its output or its errors have a text.
+// awaitOutput repeats a command until its output or its errors contain the given text.
 func awaitOutput(t *testing.T, text string, args ...string) {
 	t.Helper()
 	for deadline, tick := time.Now().Add(time.Minute), time.Tick(100*time.Millisecond); ; <-tick {

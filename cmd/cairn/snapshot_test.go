@@ -14,7 +14,7 @@ import (
 
 func TestOverlappingSaveIsRefused(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "daily.snap")
-	for _, left := range []string{".part", ".part.lock"} { // by a save that was killed
+	for _, left := range []string{".part", ".part.lock"} { // left behind by a save that was killed
 		if err := os.WriteFile(path+left, []byte("a longer leftover"), 0o600); err != nil {
 			t.Fatal(err)
 		}

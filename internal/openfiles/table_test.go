@@ -46,7 +46,7 @@ func TestTableClosesLeastRecentlyUsedSpareOfBusiestHost(t *testing.T) {
 	idle.Release()
 	exempt.Release()
 	add("c1")
-	add("d1", "b1") // all hosts have one
+	add("d1", "b1") // now each host has one spare connection
 
 	kept.Release()
 	busy.Use()

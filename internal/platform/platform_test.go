@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// The link is the method of macOS, but it can be tested on Linux too.
+// Only macOS shortens paths with a symbolic link, but that code can be tested on Linux too.
 func TestShortPathFitsSocketAddress(t *testing.T) {
 	methods := map[string]func(string, func(string) error) error{"default": WithShortPath, "link": withSymlink}
 	for name, withShortPath := range methods {

@@ -116,7 +116,7 @@ func (t *tree) calls(s *source, pkg string, names []string, instead string) []fi
 	return t.callsIn(s, s.ast, pkg, names, instead)
 }
 
-// callsIn is calls for a part of the file.
+// callsIn is like calls, but searches only a part of the file.
 func (t *tree) callsIn(s *source, part ast.Node, pkg string, names []string, instead string) (found []finding) {
 	imported := s.imported()
 	ast.Inspect(part, func(n ast.Node) bool {

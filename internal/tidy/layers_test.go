@@ -81,7 +81,7 @@ var raftValues = []string{
 // the message.
 var foreign = []struct {
 	imports string   // this import path and everything below it
-	except  []string // exceptions
+	except  []string // import paths below it that are exempt
 	only    []string
 	why     string
 }{

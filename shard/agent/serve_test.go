@@ -56,7 +56,7 @@ type node struct {
 	db      *storage
 	session context.Context
 	number  uint64
-	stop    func() // returns when Serve has
+	stop    func() // stops the agent, and waits until Serve has returned
 }
 
 func serve(t *testing.T, socket string) *node {
