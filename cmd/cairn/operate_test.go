@@ -456,7 +456,7 @@ func TestCompletions(t *testing.T) {
 // expected.
 func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 	parsed := false
-	// These flags are completed with data from a node.
+	// Values with these placeholders are completed with data from a node.
 	dynamic := map[string]bool{"NODE": true, "NODES": true, "ID": true, "KEYSPACE": true}
 	noFiles := reflect.ValueOf(cobra.NoFileCompletions).Pointer()
 	var walk func(c *cobra.Command)
