@@ -89,6 +89,7 @@ cross: ## check that the code compiles for macOS, and the client and the cairn c
 	GOOS=windows GOARCH=amd64 go build -buildvcs=false -o /dev/null ./client ./cmd/cairn
 
 test.default = go test $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
+test.bench = go vet -C bench ./... && go test -C bench ./...
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make test SUITE=race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
 	./linearizability/sim
@@ -184,65 +185,5 @@ soak: ## run the checks that are too long or too random for .ci/run, for about F
 ##@ Measure
 
 .PHONY: bench
-bench: ## compare with etcd 3.6 and 3.7, with few and many keys (35 minutes; see bench/README.md)
-	cd bench && go run ./cmd/bench $(BENCH_FLAGS)
-
-.PHONY: bench-shardmap
-bench-shardmap: ## routing map: 100,000 shards, 1,000 clients, and the death of a node with 1,000 leaders
-	go test ./client -run '^$$' -bench ShardMap -benchmem
-	go test ./node/e2e -v -count 1 -timeout 30m -run TestShardMapFailover -map-shards 100000 -map-watchers 1000 -map-leaders 1000
-
-.PHONY: bench-quick
-bench-quick: ## rough comparison with etcd in less than two minutes
-	cd bench && go run ./cmd/bench -quick
-
-.PHONY: bench-failover
-bench-failover: ## time without writes after a fault of the leader's node, compared with etcd (root; 15 minutes)
-	@if [ "$$(id -u)" != 0 ]; then echo "SKIPPED bench-failover: requires root to create network namespaces and file systems"; exit 0; fi; \
-	cd bench && go run ./cmd/failover
-
-.PHONY: bench-postgres
-bench-postgres: ## time without writes after a fault of PostgreSQL's primary, compared with Patroni (root; 12 minutes; POSTGRES_FLAGS=-quick: 2)
-	@if [ "$$(id -u)" != 0 ]; then echo "SKIPPED bench-postgres: requires root to create network namespaces"; exit 0; fi; \
-	cd bench/postgres && go run . $(POSTGRES_FLAGS)
-
-.PHONY: bench-tls
-bench-tls: build ## cost of TLS and roles for puts and gets, compared with etcd (4 minutes)
-	cd bench/etcd && go build -o ../../bin/etcd go.etcd.io/etcd/server/v3
-	cd bench && go run ./cmd/tls -cairn ../bin/cairn -etcd ../bin/etcd
-
-.PHONY: bench-console
-bench-console: build ## cost of open console pages: idle CPU, and the p99 of writes with 50 of them (90 seconds)
-	cd bench && go run ./cmd/console -cairn ../bin/cairn
-
-.PHONY: bench-idle
-bench-idle: ## cost of idle ranges: CPU, frames, memory, restart, failover (10 minutes)
-	cd bench/idle && go run .
-
-.PHONY: bench-ranges
-bench-ranges: ## cost of many ranges: puts, gets, splits, consistent reads, scans (15 minutes; RANGES_FLAGS=-quick: 2)
-	cd bench/ranges && go run . $(RANGES_FLAGS)
-
-.PHONY: bench-watch
-bench-watch: ## watches and leases compared with etcd: fan-out, latency, memory, keep-alives, expiry, catching up (25 minutes; WATCH_FLAGS=-quick: 5)
-	cd bench && go run ./cmd/watch $(WATCH_FLAGS)
-
-.PHONY: bench-shards
-bench-shards: ## shards of a database compared with a controller on etcd: idle cost, drain, failover, join, decommission (15 minutes)
-	cd bench/shards && go run . $(SHARDS_FLAGS)
-
-.PHONY: bench-moves
-bench-moves: ## effect of moving replicas on concurrent writes (5 minutes; RANGES_FLAGS=-quick: 2)
-	cd bench/ranges && go run . -parts moves $(RANGES_FLAGS)
-
-.PHONY: bench-big
-bench-big: ## lifecycle of ten million keys: fill, automatic splits, scans, deletion, automatic merges (10 minutes)
-	cd bench/ranges && go run . -parts big $(RANGES_FLAGS)
-
-.PHONY: bench-delete
-bench-delete: ## deletion of ten million keys with one request: time, memory, effect on writes and a watch (8 minutes)
-	cd bench/ranges && go run . -parts delete -value-bytes 16 $(RANGES_FLAGS)
-
-.PHONY: bench-allocator
-bench-allocator: ## planner with 1,000 nodes and a million ranges: time, memory, number of moves compared with the minimum (10 minutes; ALLOCATOR_FLAGS=-quick: 1)
-	cd bench/allocator && go run . $(ALLOCATOR_FLAGS)
+bench: ## run the benchmark SUITE with BENCH_FLAGS, such as --quick or --help; without SUITE, list the benchmarks
+	@go run -C bench . $(SUITE) $(BENCH_FLAGS)

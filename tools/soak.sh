@@ -45,7 +45,7 @@ fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed
 rollouts e2e SUITE=rollouts
 servers test-servers
-failover bench-postgres POSTGRES_FLAGS=-quick
+failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
 END
 )

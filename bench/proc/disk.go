@@ -1,97 +1,66 @@
 package proc
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/bench/report"
 )
 
-// Disk is the block device of a directory.
-type Disk struct{ stat string }
-
-// DiskOf returns the disk of a directory. ok is false if it is not on a block device (such as tmpfs) or the device does not count flushes.
-func DiskOf(dir string) (disk Disk, ok bool, err error) {
-	var st syscall.Stat_t
-	if err := syscall.Stat(dir, &st); err != nil {
-		return Disk{}, false, fmt.Errorf("stat %s: %w", dir, err)
+// Flushes returns the number of flushes that the disk of a directory has completed for all processes. It fails if the
+// directory is not on a block device.
+func Flushes(dir string) (float64, error) {
+	var info unix.Stat_t
+	if err := unix.Stat(dir, &info); err != nil {
+		return 0, fmt.Errorf("stat %s: %w", dir, err)
 	}
-	major, minor := st.Dev>>8&0xfff, st.Dev&0xff|st.Dev>>12&0xfff00
-	device, err := filepath.EvalSymlinks(fmt.Sprintf("/sys/dev/block/%d:%d", major, minor))
-	if err != nil {
-		return Disk{}, false, nil
+	device := fmt.Sprintf("/sys/dev/block/%d:%d", unix.Major(info.Dev), unix.Minor(info.Dev))
+	if _, err := os.Stat(device + "/partition"); err == nil {
+		device += "/.." // only the whole device counts flushes
 	}
-	if _, err := os.Stat(filepath.Join(device, "partition")); err == nil {
-		device = filepath.Dir(device) // only the whole device counts flushes
-	}
-	disk = Disk{stat: filepath.Join(device, "stat")}
-	if _, err := disk.Flushes(); err != nil {
-		return Disk{}, false, nil
-	}
-	return disk, true, nil
-}
-
-// Flushes returns the number of flushes that the device has completed, from any source. Concurrent syncs can share a flush.
-func (d Disk) Flushes() (uint64, error) {
-	const column = 15 // Documentation/block/stat.rst: since Linux 5.5
-	data, err := os.ReadFile(d.stat)
+	data, err := os.ReadFile(device + "/stat")
 	if err != nil {
 		return 0, err
 	}
+	const flushColumn = 15 // see Documentation/block/stat.rst in Linux 5.5 or later
 	columns := strings.Fields(string(data))
-	if len(columns) <= column {
-		return 0, fmt.Errorf("%s does not count flushes", d.stat)
+	if len(columns) <= flushColumn {
+		return 0, fmt.Errorf("%s does not count flushes", device)
 	}
-	return strconv.ParseUint(columns[column], 10, 64)
+	return strconv.ParseFloat(columns[flushColumn], 64)
 }
 
-// Probe measures the speed of syncs: it repeatedly overwrites a page and syncs it.
-type Probe struct {
-	file *os.File
-	page []byte
-}
-
-// probePages is the number of pages in the file. They are overwritten in turn, so metadata does not change and each sync does the same work.
-const probePages = 256
-
-// NewProbe creates the file.
-func NewProbe(path string) (*Probe, error) {
-	file, err := os.Create(path)
+// ProbeDisk writes and syncs pages of a file in dir for the given time, and returns the median duration of a write.
+func ProbeDisk(dir string, length time.Duration) (time.Duration, error) {
+	const pages, pageBytes = 256, 4096
+	file, err := os.OpenFile(filepath.Join(dir, "probe"), os.O_CREATE|os.O_WRONLY, 0o644)
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
-	p := &Probe{file: file, page: make([]byte, 4096)}
-	for i := range p.page {
-		p.page[i] = byte(i * 31)
-	}
-	for range probePages {
-		if _, err := file.Write(p.page); err != nil {
-			return nil, err
-		}
-	}
-	return p, file.Sync()
-}
+	defer file.Close()
 
-// Run probes for about d, and returns the median duration of a write with fdatasync.
-func (p *Probe) Run(d time.Duration) (time.Duration, error) {
-	var took []time.Duration
-	for start := time.Now(); len(took) == 0 || time.Since(start) < d; {
-		at := time.Now()
-		if _, err := p.file.WriteAt(p.page, int64(len(took)%probePages*len(p.page))); err != nil {
+	// Allocate all pages first, so that the measured syncs write no metadata.
+	content := bytes.Repeat([]byte{0xa5}, pages*pageBytes)
+	_, err = file.Write(content)
+	if err := errors.Join(err, file.Sync()); err != nil {
+		return 0, err
+	}
+	var durations []time.Duration
+	for end := time.Now().Add(length); len(durations) == 0 || time.Now().Before(end); {
+		start := time.Now()
+		_, err := file.WriteAt(content[:pageBytes], int64(len(durations)%pages*pageBytes))
+		if err := errors.Join(err, unix.Fdatasync(int(file.Fd()))); err != nil {
 			return 0, err
 		}
-		if err := syscall.Fdatasync(int(p.file.Fd())); err != nil {
-			return 0, fmt.Errorf("fdatasync: %w", err)
-		}
-		took = append(took, time.Since(at))
+		durations = append(durations, time.Since(start))
 	}
-	slices.Sort(took)
-	return took[len(took)/2], nil
+	return report.Quantile(durations, 0.5), nil
 }
-
-// Close closes the file, but does not delete it.
-func (p *Probe) Close() error { return p.file.Close() }

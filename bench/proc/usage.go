@@ -1,114 +1,87 @@
-// Package proc reads the kernel's counters of processes (CPU, memory, bytes written) and disks (flushes), and measures the speed of syncs. These
-// values are comparable between different servers.
+// Package proc runs processes, and reads the kernel's counters for processes and for the machine. Unlike the servers'
+// own metrics, those counters have the same meaning for every system.
 package proc
 
 import (
 	"bytes"
+	"cmp"
+	"errors"
 	"fmt"
 	"os"
-	"strconv"
+	"runtime"
 	"strings"
-	"time"
+
+	"github.com/prometheus/procfs"
 )
 
-// clockTick is the unit of CPU times in /proc (USER_HZ). It is 10 ms on every architecture that Go supports on Linux.
-const clockTick = 10 * time.Millisecond
-
-// Usage is the resource usage of one or more processes.
+// Usage is the resource usage of one or more processes. Sizes are in bytes.
 type Usage struct {
-	CPU        time.Duration // user and system time since the start
-	WriteBytes uint64        // bytes written to the disk since the start, in whole pages (write_bytes in /proc/PID/io)
-	RSS        uint64        // resident memory
-	Anon       uint64        // resident memory that is not backed by a file
-	Peak       uint64        // peak of the resident memory
+	CPUSeconds   float64 // user and system time since the start
+	Written      float64 // to the disk since the start, in whole pages
+	Resident     float64
+	Anonymous    float64 // resident memory that is not backed by a file
+	PeakResident float64
 }
 
-// Add returns the sum.
-func (u Usage) Add(v Usage) Usage {
-	return Usage{u.CPU + v.CPU, u.WriteBytes + v.WriteBytes, u.RSS + v.RSS, u.Anon + v.Anon, u.Peak + v.Peak}
+// UsageOf returns the total usage of processes.
+func UsageOf(pids ...int) (Usage, error) {
+	var total Usage
+	for _, pid := range pids {
+		process, err := procfs.NewProc(pid)
+		if err != nil {
+			return Usage{}, err
+		}
+		stat, statErr := process.Stat()
+		disk, diskErr := process.IO()
+		memory, memoryErr := process.NewStatus()
+		if err := errors.Join(statErr, diskErr, memoryErr); err != nil {
+			return Usage{}, err
+		}
+		total.CPUSeconds += stat.CPUTime()
+		total.Written += float64(disk.WriteBytes)
+		total.Resident += float64(memory.VmRSS)
+		total.Anonymous += float64(memory.RssAnon)
+		total.PeakResident += float64(memory.VmHWM)
+	}
+	return total, nil
 }
 
-// Of returns the resource usage of a process.
-func Of(pid int) (Usage, error) {
-	cpu, err := cpuOf(pid)
-	if err != nil {
-		return Usage{}, err
-	}
-	io, err := fields(pid, "io")
-	if err != nil {
-		return Usage{}, err
-	}
-	status, err := fields(pid, "status")
-	if err != nil {
-		return Usage{}, err
-	}
-	const kB = 1024
-	return Usage{
-		CPU: cpu, WriteBytes: io["write_bytes"],
-		RSS: status["VmRSS"] * kB, Anon: status["RssAnon"] * kB, Peak: status["VmHWM"] * kB,
-	}, nil
+// OwnCPUSeconds returns the CPU time of this process.
+func OwnCPUSeconds() (float64, error) {
+	usage, err := UsageOf(os.Getpid())
+	return usage.CPUSeconds, err
 }
 
-// cpuOf returns the sum of utime and stime, which are fields 14 and 15 of /proc/PID/stat. They are counted from the end of the command name, which may
-// contain spaces and parentheses.
-func cpuOf(pid int) (time.Duration, error) {
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+// MachineCPUSeconds returns the CPU time of the whole machine, including the time that its hypervisor has taken.
+func MachineCPUSeconds() (float64, error) {
+	kernel, err := procfs.NewDefaultFS()
 	if err != nil {
 		return 0, err
 	}
-	_, rest, found := bytes.Cut(data[max(bytes.LastIndexByte(data, ')'), 0):], []byte(") "))
-	columns := strings.Fields(string(rest)) // starts with field 3
-	if !found || len(columns) < 13 {
-		return 0, fmt.Errorf("/proc/%d/stat: unexpected content %q", pid, data)
-	}
-	var ticks uint64
-	for _, column := range columns[11:13] {
-		n, err := strconv.ParseUint(column, 10, 64)
-		if err != nil {
-			return 0, fmt.Errorf("/proc/%d/stat: %w", pid, err)
-		}
-		ticks += n
-	}
-	return time.Duration(ticks) * clockTick, nil
+	stat, err := kernel.Stat()
+	cpu := stat.CPUTotal
+	return cpu.User + cpu.Nice + cpu.System + cpu.IRQ + cpu.SoftIRQ + cpu.Steal, err
 }
 
-// Busy returns the CPU time of the whole machine since its start, including time taken by its host: all columns of the first line of /proc/stat except
-// idle, iowait, and guest, which user includes.
-func Busy() (time.Duration, error) {
-	data, err := os.ReadFile("/proc/stat")
+// TCPSegments returns the number of TCP segments that the machine has sent.
+func TCPSegments() (float64, error) {
+	self, err := procfs.Self()
 	if err != nil {
 		return 0, err
 	}
-	line, _, _ := strings.Cut(string(data), "\n")
-	columns := strings.Fields(line)
-	if len(columns) < 9 || columns[0] != "cpu" {
-		return 0, fmt.Errorf("/proc/stat: unexpected content %q", line)
+	counters, err := self.Snmp()
+	if counters.OutSegs == nil {
+		return 0, cmp.Or(err, errors.New("the kernel does not count TCP segments"))
 	}
-	var ticks uint64
-	for _, i := range []int{1, 2, 3, 6, 7, 8} { // user, nice, system, irq, softirq, steal
-		n, err := strconv.ParseUint(columns[i], 10, 64)
-		if err != nil {
-			return 0, fmt.Errorf("/proc/stat: %w", err)
-		}
-		ticks += n
-	}
-	return time.Duration(ticks) * clockTick, nil
+	return *counters.OutSegs, nil
 }
 
-// fields reads the lines "name: number" of a file in /proc/PID. It ignores other lines.
-func fields(pid int, file string) (map[string]uint64, error) {
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", pid, file))
-	if err != nil {
-		return nil, err
-	}
-	found := map[string]uint64{}
-	for line := range strings.Lines(string(data)) {
-		name, rest, _ := strings.Cut(line, ":")
-		if columns := strings.Fields(rest); len(columns) > 0 {
-			if n, err := strconv.ParseUint(columns[0], 10, 64); err == nil {
-				found[name] = n
-			}
-		}
-	}
-	return found, nil
+// DescribeMachine returns the number of cores, the versions of Linux and Go, and the current load.
+func DescribeMachine() (string, error) {
+	release, releaseErr := os.ReadFile("/proc/sys/kernel/osrelease")
+	averages, loadErr := os.ReadFile("/proc/loadavg")
+	lastMinute, _, _ := strings.Cut(string(averages), " ")
+	text := fmt.Sprintf("%d cores, Linux %s, %s, load average %s",
+		runtime.NumCPU(), bytes.TrimSpace(release), runtime.Version(), lastMinute)
+	return text, errors.Join(releaseErr, loadErr)
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// make bench-shardmap sets the full size.
+// bench/README.md has the command for the full size.
 var (
 	mapShards   = flag.Int("map-shards", 100, "TestShardMapFailover: shards of the large group")
 	mapLeaders  = flag.Int("map-leaders", 50, "TestShardMapFailover: leaders on the node that is killed")

@@ -1,3 +1,0 @@
-module github.com/cairndb/cairn/bench/closedloop
-
-go 1.26.0

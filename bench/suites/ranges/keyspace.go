@@ -1,0 +1,95 @@
+// Package ranges measures keyspaces that have many ranges or many keys.
+package ranges
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"math/rand/v2"
+	"sync/atomic"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/bench/cluster"
+	"github.com/cairndb/cairn/bench/load"
+	"github.com/cairndb/cairn/bench/suite"
+)
+
+const (
+	valueBytes  = 128
+	clientCount = 64
+
+	// These flags keep the number of ranges constant.
+	noLoadSplits = "--split-qps=0"
+	noSizeSplits = "--split-bytes=1099511627776"
+)
+
+// rangeCount is a number of ranges as a subject or case of a comparison.
+type rangeCount int
+
+func (n rangeCount) String() string {
+	if n == 1 {
+		return "1 range"
+	}
+	return fmt.Sprint(int(n), " ranges")
+}
+
+func (n rangeCount) keyspace() string { return fmt.Sprint("ranges-", int(n)) }
+
+func startCairn(ctx context.Context, env *suite.Env, flags ...string) (*suite.Cluster, error) {
+	return env.Start(ctx, suite.Cairn, cluster.Config{Flags: flags})
+}
+
+// createKeyspace creates a keyspace, stores a dataset in it, and splits it into ranges with equally many keys.
+func createKeyspace(ctx context.Context, c *suite.Cluster, name string, data load.Dataset, ranges int) error {
+	log.Printf("%s: creating keyspace %s with %d keys", c, name, data.Keys)
+	if _, err := c.Nodes[0].Admin().CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: name}); err != nil {
+		return err
+	}
+	if err := storeScattered(load.WithKeyspace(ctx, name), c, data, &storeProgress{}); err != nil {
+		return err
+	}
+	// Each pass halves all ranges, so that concurrent splits never affect the same range.
+	const concurrentSplits = 4
+	for stride := 1 << 30; stride > 0; stride /= 2 {
+		var keys []int
+		for boundary := stride; boundary < ranges; boundary += 2 * stride {
+			keys = append(keys, boundary*data.Keys/ranges)
+		}
+		err := load.ForEach(ctx, len(keys), concurrentSplits, func(ctx context.Context, i int) error {
+			return splitAt(ctx, c, name, keys[i])
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// storeProgress counts the keys of storeScattered.
+type storeProgress struct{ sent, acknowledged atomic.Int64 }
+
+// storeScattered stores the batches of a dataset in random order, so that all ranges grow at once.
+func storeScattered(ctx context.Context, c *suite.Cluster, data load.Dataset, progress *storeProgress) error {
+	const writers = 24
+	batches := rand.New(rand.NewPCG(1, 1)).Perm(data.Batches())
+	return load.ForEach(ctx, len(batches), writers, func(ctx context.Context, i int) error {
+		keys := int64(min(load.BatchKeys, data.Keys-batches[i]*load.BatchKeys))
+		progress.sent.Add(keys)
+		if err := data.StoreBatch(ctx, c.Clients, batches[i]); err != nil {
+			return err
+		}
+		progress.acknowledged.Add(keys)
+		return nil
+	})
+}
+
+func splitAt(ctx context.Context, c *suite.Cluster, keyspace string, key int) error {
+	request := &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(load.Key(key))}
+	_, err := c.Nodes[0].Admin().SplitRange(ctx, request)
+	return err
+}
+
+func countRanges(ctx context.Context, c *suite.Cluster, keyspace string) (int, error) {
+	resp, err := c.Nodes[0].Admin().ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: keyspace})
+	return len(resp.GetRanges()), err
+}

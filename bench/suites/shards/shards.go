@@ -1,0 +1,181 @@
+// Package shards measures the shards of examples/shardkv while nodes are killed, drained, added and removed. The shards
+// are managed either by Cairn, or by the controller that a database would need on etcd.
+package shards
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/cairndb/cairn/bench/load"
+	"github.com/cairndb/cairn/bench/proc"
+	"github.com/cairndb/cairn/bench/report"
+	"github.com/cairndb/cairn/bench/suite"
+	"github.com/cairndb/cairn/examples/shardkv"
+)
+
+const method = `
+The processes of the sample database hold three copies of each shard. The databases time each pause
+themselves: it lasts from Yield, or from the kill, until a copy has returned from Lead and holds the lease.
+
+  idle          CPU, log syncs, and the TCP segments of the whole machine, with and without shards, for --length
+  drain, kill   the node with the most leaders is drained, or killed
+  join          some shards become large and others hot, and then a node joins (Cairn only)
+  decommission  a node is removed (Cairn only)`
+
+// manager is the system that manages the shards.
+type manager interface {
+	// start starts the nodes, and waits until they are ready. The end of ctx releases the manager's clients.
+	start(context.Context) error
+	createShards(context.Context) (shardkv.Routes, error)
+	// drain starts to move all leaders away from a node, and uncordon lets the node lead again.
+	drain(ctx context.Context, node int) error
+	uncordon(ctx context.Context, node int) error
+	// logSyncs counts the syncs of the manager's logs.
+	logSyncs(context.Context) (float64, error)
+}
+
+type options struct {
+	*suite.Env
+	nodes, shards             int
+	largeShardBytes           int
+	writeInterval, settleTime time.Duration
+	parts, managers           []string
+	table                     *report.Table
+}
+
+// database is a running instance of the sample database.
+type database struct {
+	*options
+	topology
+	subject, dir string
+	manager      manager
+	etcdServers  *suite.Cluster        // nil with Cairn
+	processes    map[int]*proc.Process // of the running nodes
+	routes       shardkv.Routes
+	client       *shardkv.Client
+	timeline     timeline
+}
+
+// Suite returns the suite.
+func Suite() suite.Suite {
+	var o options
+	return suite.Suite{
+		Name:    "shards",
+		Summary: "Pauses of a database's shards, compared with a controller on etcd (15 minutes)",
+		Method:  method,
+		Rounds:  1,
+		Length:  30 * time.Second,
+		Quick:   "--shards=30 --large-bytes=4096 --settle=2s --length=2s",
+		Flags: func(f *pflag.FlagSet) {
+			f.StringSliceVar(&o.parts, "parts", partNames(), "measurements to make")
+			f.StringSliceVar(&o.managers, "managers", []string{"cairn", "etcd"}, "managers to compare")
+			f.IntVar(&o.nodes, "nodes", 5, "number of nodes")
+			f.IntVar(&o.shards, "shards", 1000, "number of shards")
+			f.IntVar(&o.largeShardBytes, "large-bytes", 1<<20, "size of the large shards before the join")
+			f.DurationVar(&o.writeInterval, "every", 500*time.Millisecond, "interval between the writes to a shard")
+			f.DurationVar(&o.settleTime, "settle", 15*time.Second, "time without moves that precedes each part")
+		},
+		Run: o.compare,
+	}
+}
+
+func partNames() []string { return []string{"idle", "drain", "kill", "join", "decommission"} }
+
+func (o *options) compare(ctx context.Context, env *suite.Env) error {
+	partsErr := suite.CheckChoices("parts", o.parts, partNames()...)
+	if err := errors.Join(partsErr, suite.CheckChoices("managers", o.managers, "cairn", "etcd")); err != nil {
+		return err
+	}
+	if o.nodes < copiesPerShard || o.shards <= o.nodes {
+		return fmt.Errorf("the suite needs at least %d nodes, and more shards than nodes", copiesPerShard)
+	}
+	o.Env, o.table = env, env.NewTable(fmt.Sprintf("%d shards on %d nodes", o.shards, o.nodes), "etcd")
+	for round := range env.Rounds {
+		for _, name := range o.managers {
+			db := &database{options: o, subject: name, dir: filepath.Join(env.Dir, fmt.Sprint(name, "-", round+1))}
+			if err := db.run(ctx); err != nil {
+				return fmt.Errorf("%s: %w", name, err)
+			}
+		}
+		slices.Reverse(o.managers)
+	}
+	return nil
+}
+
+func (db *database) run(ctx context.Context) (err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer db.stop()
+	defer cancel()
+	var costWithoutShards []float64
+	parts := map[string]func(context.Context, *report.Block) error{
+		"idle":  func(ctx context.Context, out *report.Block) error { return db.idle(ctx, costWithoutShards, out) },
+		"drain": db.drainBusiest,
+		"kill":  db.killBusiest,
+	}
+	db.manager = &etcdManager{db: db}
+	if db.subject == "cairn" {
+		m := &cairnManager{db: db}
+		db.manager, parts["join"], parts["decommission"] = m, m.join, m.decommission
+	}
+	if db.topology, err = newTopology(db.nodes, db.shards); err != nil {
+		return err
+	}
+	if err := db.manager.start(ctx); err != nil {
+		return err
+	}
+	if slices.Contains(db.parts, "idle") {
+		if costWithoutShards, err = db.idleCost(ctx); err != nil {
+			return err
+		}
+	}
+	if db.routes, err = db.manager.createShards(ctx); err != nil {
+		return err
+	}
+	db.client = shardkv.NewClient(db.routes)
+	defer db.client.Close()
+	if err := await(ctx, "all shards to serve", func() bool { return db.timeline.served() == db.shards }); err != nil {
+		return err
+	}
+	for _, name := range db.parts {
+		if parts[name] == nil {
+			continue
+		}
+		if err := db.settle(ctx); err != nil {
+			return err
+		}
+		out := db.table.NewBlock(name, db.subject)
+		if err := parts[name](ctx, out); err != nil {
+			return fmt.Errorf("%s: %w", name, err)
+		}
+		log.Print(out)
+	}
+	return nil
+}
+
+func (db *database) stop() {
+	for node := range db.processes {
+		db.kill(node)
+	}
+	if db.etcdServers != nil {
+		db.etcdServers.Stop()
+	}
+}
+
+// waitTimeout is several times what it takes to move all copies of a node.
+const waitTimeout = 15 * time.Minute
+
+func await(ctx context.Context, what string, done func() bool) error {
+	return load.Poll(ctx, 100*time.Millisecond, waitTimeout, func(context.Context) error {
+		if !done() {
+			return errors.New("still waiting for " + what)
+		}
+		return nil
+	})
+}
