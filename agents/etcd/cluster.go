@@ -19,8 +19,8 @@ import (
 // view is the state of a cluster that has a quorum.
 type view struct {
 	leader  replica
-	members []*pb.Member                        // linearizable
-	status  map[string]*clientv3.StatusResponse // of the servers that have answered, by peer URL
+	members []*pb.Member                        // the result of a linearizable read
+	status  map[string]*clientv3.StatusResponse // the status of each server that answered, by peer URL
 }
 
 var errGroupDropped = errors.New("the group was dropped: a newer one uses the addresses of its members")
@@ -31,7 +31,7 @@ func survey(ctx context.Context, p placement) (*view, error) {
 	all := make([]*clientv3.StatusResponse, len(p.Replicas))
 	var wg sync.WaitGroup
 	for i, r := range p.Replicas {
-		wg.Go(func() { all[i], _ = statusOf(ctx, r) }) // nil: down
+		wg.Go(func() { all[i], _ = statusOf(ctx, r) }) // the status of a server that is down stays nil
 	}
 	wg.Wait()
 	v := &view{status: map[string]*clientv3.StatusResponse{}}
@@ -52,7 +52,7 @@ func survey(ctx context.Context, p placement) (*view, error) {
 		_, err = call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) {
 			return c.Get(c.Ctx(), "/", clientv3.WithCountOnly())
 		})
-		if err == nil { // the read makes the list linearizable, which etcd 3.4 does not offer
+		if err == nil { // etcd 3.4 has no linearizable member list, but a list that follows this read is current
 			v.members, err = membersOf(ctx, v.leader)
 		}
 		switch group := groupOf(v.members); {
@@ -60,7 +60,7 @@ func survey(ctx context.Context, p placement) (*view, error) {
 			return nil, err
 		case group == p.GroupID || group == 0 || p.GroupID == 0:
 			return v, nil
-		case group > p.GroupID: // Cairn's ids increase
+		case group > p.GroupID: // a newer group has a higher id
 			err = errGroupDropped
 		default:
 			err = fmt.Errorf("the leader at %s belongs to another group, which was dropped", v.leader.ClientURL)
@@ -69,24 +69,25 @@ func survey(ctx context.Context, p placement) (*view, error) {
 	return nil, err
 }
 
-// reconcile makes one change towards p, and reports whether there was one. Promotions come first, so that a swap does
-// not lower the number of live voters.
+// reconcile makes at most one membership change towards p, and reports whether it attempted a change. Promotions come
+// first, so that a swap does not lower the number of live voters.
 func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err error) {
 	if v.leader.ID != p.Self.ID || shard.Epoch(v.status[p.Self.PeerURL].RaftTerm) != p.Epoch {
 		return false, fmt.Errorf("this member does not lead in term %d", p.Epoch)
 	}
-	var learner *pb.Member // etcd allows only one
+	var learner *pb.Member // etcd allows only one learner at a time
 	for _, m := range v.members {
 		if m.IsLearner {
 			learner = m
 		}
-		if r := p.at(m.PeerURLs[0]); m.IsLearner && r != nil && r.Voter && v.follows(m) {
+		if r := p.replicaAt(m.PeerURLs[0]); m.IsLearner && r != nil && r.Voter && v.follows(m) {
 			return true, v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberPromote(c.Ctx(), m.ID) })
 		}
 	}
 	for _, m := range v.members {
-		// Cairn never undoes a swap, and moves a leader that leaves
-		if r := p.at(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID {
+		// A leaving member can be removed at once, because Cairn never undoes a swap. If the leader itself is leaving,
+		// Cairn first transfers the leadership.
+		if r := p.replicaAt(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID {
 			return true, v.remove(ctx, m)
 		}
 	}
@@ -97,7 +98,7 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 			return true, v.change(ctx, func(c *clientv3.Client) (any, error) {
 				return c.MemberAddAsLearner(c.Ctx(), []string{r.PeerURL})
 			})
-		case !v.follows(learner) && p.at(learner.PeerURLs[0]).ID < r.ID:
+		case !v.follows(learner) && p.replicaAt(learner.PeerURLs[0]).ID < r.ID:
 			// A dead learner must not block its replacement.
 			return true, v.remove(ctx, learner)
 		}
@@ -109,9 +110,8 @@ func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err er
 func (v *view) remove(ctx context.Context, m *pb.Member) error {
 	others := slices.DeleteFunc(voters(v.members), func(o *pb.Member) bool { return o == m })
 	n := len(others)
-	if up := len(slices.DeleteFunc(others, func(o *pb.Member) bool {
-		return !v.follows(o)
-	})); !m.IsLearner && 2*up <= n {
+	up := len(slices.DeleteFunc(others, func(o *pb.Member) bool { return !v.follows(o) }))
+	if !m.IsLearner && 2*up <= n {
 		return fmt.Errorf("without %s only %d of %d voters would be up", m.PeerURLs[0], up, n)
 	}
 	return v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberRemove(c.Ctx(), m.ID) })
@@ -137,8 +137,8 @@ func (v *view) follows(m *pb.Member) bool {
 		st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
 }
 
-// followers returns the progress of the other replicas. A voter that joins again has caught up only after its
-// promotion.
+// followers returns the progress of the other replicas. A voter that has lost its data rejoins as an etcd learner, and
+// counts as caught up only after it has been promoted.
 func (v *view) followers(p placement) (out []shard.Follower) {
 	for _, r := range p.Replicas {
 		if m := v.member(r); m != nil && r.ID != p.Self.ID {
@@ -152,7 +152,7 @@ func voters(all []*pb.Member) []*pb.Member {
 	return slices.DeleteFunc(slices.Clone(all), func(m *pb.Member) bool { return m.IsLearner })
 }
 
-// moveLeader transfers the leadership of a term.
+// moveLeader transfers the leadership between two replicas. It fails if the successor is not in the given term.
 func moveLeader(ctx context.Context, from replica, term shard.Epoch, to replica) error {
 	st, err := statusOf(ctx, to)
 	if err != nil {

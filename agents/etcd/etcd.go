@@ -43,7 +43,7 @@ type Storage struct {
 
 var errElection = errors.New("etcd elects its own leaders: create the group with --election database")
 
-// Open starts the servers that the directory has. They do not wait for Cairn.
+// Open starts a server for each shard in cfg.Dir, without waiting for a call from Cairn.
 func Open(cfg Config) (*Storage, error) {
 	if _, err := exec.LookPath(cfg.Command[0]); err != nil {
 		return nil, err
@@ -115,7 +115,7 @@ func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
 	if err := srv.follow(p, c.Notify); err != nil {
 		return err
 	}
-	s.servers[c.ID], srv.unused = srv, !c.Lost
+	s.servers[c.ID], srv.memberUnused = srv, !c.Lost
 	srv.start()
 	return nil
 }
@@ -131,8 +131,8 @@ func (s *Storage) Confirm(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	srv.changing.Lock()
-	defer srv.changing.Unlock()
+	srv.membershipMu.Lock()
+	defer srv.membershipMu.Unlock()
 	if p.Generation < srv.confirmed.Generation {
 		return fmt.Errorf("generation %d is outdated", p.Generation)
 	}
@@ -158,7 +158,7 @@ func (s *Storage) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shar
 	if err != nil {
 		return shard.Position{}, err
 	}
-	return shard.Position{}, moveLeader(ctx, srv.current().Self, e, successor)
+	return shard.Position{}, moveLeader(ctx, srv.currentPlacement().Self, e, successor)
 }
 
 // Drop implements shard.Storage.

@@ -39,7 +39,7 @@ func placementOf(c shard.Copy) (placement, error) {
 		if r.ID == c.Replica {
 			p.Self = r
 		}
-		if p.at(r.PeerURL) == nil { // otherwise a new node has taken over the address of a dead one
+		if p.replicaAt(r.PeerURL) == nil { // otherwise a new node has taken over the address of a dead one
 			p.Replicas = append(p.Replicas, r)
 		}
 	}
@@ -58,8 +58,8 @@ func replicaOf(id shard.ID, m shard.Member) (replica, error) {
 	return replica{ID: m.Replica, ClientURL: url(port), PeerURL: url(port + 1), Voter: m.Voter, Leaving: m.Leaving}, nil
 }
 
-// at returns the replica with a peer URL, or nil.
-func (p placement) at(peerURL string) *replica {
+// replicaAt returns the replica with a peer URL, or nil.
+func (p placement) replicaAt(peerURL string) *replica {
 	if i := slices.IndexFunc(p.Replicas, func(r replica) bool { return r.PeerURL == peerURL }); i >= 0 {
 		return &p.Replicas[i]
 	}

@@ -28,18 +28,18 @@ type server struct {
 	command []string
 	log     *slog.Logger
 	stop    func()
-	// No process can have used the member id at this address: etcd has not run since the address had no member; owned
-	// by start's goroutine.
-	unused bool
+	// memberUnused is true if no process can have used the current member id of this address, because etcd has not run
+	// since the address last had no member. Only the goroutine of start uses it.
+	memberUnused bool
 
-	changing  sync.Mutex // held while the leader changes members
-	confirmed placement  // of the last Confirm; the leader changes members only towards this one
+	membershipMu sync.Mutex // held while the leader changes members
+	confirmed    placement  // from the last call of Confirm; the leader changes members only towards this placement
 
 	mu        sync.Mutex
-	placement placement // of the last Follow
-	voters    int       // as the local member last knew them; 0: unknown
+	placement placement // from the last call of Follow
+	voters    int       // the number of voters that the local member last reported, or 0 if unknown
 	status    shard.Status
-	failure   string // of the last run
+	failure   string // why etcd last exited
 	notify    func()
 }
 
@@ -67,7 +67,7 @@ func (s *server) start() {
 				if time.Since(started) > stableAfter {
 					backoff = 0
 				}
-				s.rest(ctx, backoff)
+				s.backOff(ctx, backoff)
 				backoff = min(2*backoff+retryInterval, maxBackoff)
 			} else if err.Error() != waiting && ctx.Err() == nil {
 				waiting = err.Error()
@@ -77,9 +77,9 @@ func (s *server) start() {
 	})
 }
 
-// rest delays the next start of a server that keeps failing: each start may make the leader change its members, and
-// send a snapshot. Follow clears the failure, so rest reports it again.
-func (s *server) rest(ctx context.Context, d time.Duration) {
+// backOff delays the next start of a server that keeps failing, because each start may make the leader change its
+// members and send a snapshot. Follow clears the reported failure, so backOff keeps setting it again.
+func (s *server) backOff(ctx context.Context, d time.Duration) {
 	for until := time.Now().Add(d); time.Now().Before(until) && ctx.Err() == nil; {
 		pause(ctx, retryInterval)
 		s.update(func(st *shard.Status) { st.Failure = s.failure })
@@ -89,8 +89,8 @@ func (s *server) rest(ctx context.Context, d time.Duration) {
 // prepare returns the flags with which etcd may start: none if it restarts from its data. An error is the reason to
 // wait.
 func (s *server) prepare(ctx context.Context) ([]string, error) {
-	p := s.current()
-	// Cairn changes no members before it knows a leader, so all get the same list
+	p := s.currentPlacement()
+	// Cairn changes no members before it knows a leader, so all members bootstrap with the same list of peers.
 	if _, err := os.Stat(s.path(bootstrapMarker)); err == nil && p.Epoch == 0 {
 		return append(p.initialCluster("new", p.peerURLs()), fmt.Sprint("--initial-cluster-token=", p.GroupID)), nil
 	}
@@ -103,25 +103,24 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 	m := v.member(p.Self)
 	switch neverServed := m.GetIsLearner() && m.Name == ""; {
 	case m == nil:
-		s.unused = true
+		s.memberUnused = true
 		return nil, errors.New("the leader has not added this member")
 	case s.hasData() && !neverServed:
 		return nil, nil
-	case !s.unused || !neverServed: // an earlier process may have voted with this member id
+	case !s.memberUnused || !neverServed: // an earlier process may have voted with this member id
 		if err := v.remove(ctx, m); err != nil {
 			return nil, err
 		}
-		s.unused = true
+		s.memberUnused = true
 		return nil, fmt.Errorf("member %x had no data, and was removed", m.ID)
 	}
 	var peerURLs []string
 	for _, o := range v.members {
 		peerURLs = append(peerURLs, o.PeerURLs[0])
-		// etcd takes its id from any member, so none may still list the previous one
-		if r := p.at(o.PeerURLs[0]); r != nil && v.status[r.PeerURL] != nil {
-			if known, _ := membersOf(ctx, *r); !slices.ContainsFunc(known, func(k *pb.Member) bool {
-				return k.ID == m.ID
-			}) {
+		// A joining etcd asks an arbitrary member for its own id, so no member may still list the previous id.
+		if r := p.replicaAt(o.PeerURLs[0]); r != nil && v.status[r.PeerURL] != nil {
+			known, _ := membersOf(ctx, *r)
+			if !slices.ContainsFunc(known, func(k *pb.Member) bool { return k.ID == m.ID }) {
 				return nil, fmt.Errorf("%s does not know the new member", r.ClientURL)
 			}
 		}
@@ -131,7 +130,7 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 
 // run runs etcd, and reports why it has stopped.
 func (s *server) run(ctx context.Context, flags []string) {
-	s.unused = false
+	s.memberUnused = false
 	s.log.Info("starting etcd", "flags", flags)
 	running, stop := context.WithCancelCause(ctx)
 	var wg sync.WaitGroup
@@ -158,7 +157,8 @@ func (s *server) run(ctx context.Context, flags []string) {
 
 func (s *server) exec(ctx context.Context, flags []string) error {
 	s.mu.Lock()
-	self, name, err := s.placement.Self, s.placement.name(), s.save() // the whole directory may have disappeared
+	// Save the placement again, because the whole directory may have disappeared.
+	self, name, err := s.placement.Self, s.placement.name(), s.save()
 	s.mu.Unlock()
 	if err != nil {
 		return err
@@ -172,15 +172,15 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 		"--name=" + name, "--data-dir=" + s.path("data"), "--pre-vote",
 		"--listen-client-urls=" + self.ClientURL, "--advertise-client-urls=" + self.ClientURL,
 		"--listen-peer-urls=" + self.PeerURL, "--initial-advertise-peer-urls=" + self.PeerURL,
-		// unless flags override it: etcd must not create a cluster if its data has just disappeared
+		// etcd must not create a new cluster if its data has just disappeared. A bootstrap overrides this flag.
 		"--initial-cluster-state=existing",
-		// It refuses a learner while a voter is down; view.remove checks the quorum instead.
+		// The strict check refuses a learner while a voter is down; view.remove checks the quorum instead.
 		"--strict-reconfig-check=false",
 	}, flags)...)
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, stopTimeout
 	cmd.SysProcAttr = platform.DependentChild() // no server outlives its agent
-	runtime.LockOSThread()                      // the signal is sent when the parent thread ends
+	runtime.LockOSThread()                      // Linux signals the child when the thread that started it ends
 	defer runtime.UnlockOSThread()
 	return cmd.Run()
 }
@@ -188,7 +188,7 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 // poll reads the status of etcd. On the leader it also continues the change of members. It returns an error if etcd
 // must stop.
 func (s *server) poll(ctx context.Context) error {
-	p := s.current()
+	p := s.currentPlacement()
 	own, err := statusOf(ctx, p.Self)
 	if err != nil {
 		s.update(func(st *shard.Status) { st.Leader, st.Followers = 0, nil })
@@ -199,7 +199,7 @@ func (s *server) poll(ctx context.Context) error {
 	}
 	var members []*pb.Member
 	if !own.IsLearner {
-		members, _ = membersOf(ctx, p.Self) // without them the leader is unknown
+		members, _ = membersOf(ctx, p.Self) // after an error, no leader is reported
 	}
 	leads := own.Leader == own.Header.MemberId
 	s.update(func(st *shard.Status) {
@@ -209,7 +209,7 @@ func (s *server) poll(ctx context.Context) error {
 		for _, m := range members {
 			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to
 			// the earlier one.
-			if r := p.at(m.PeerURLs[0]); r != nil && m.ID == own.Leader && own.Header.RaftTerm == own.RaftTerm {
+			if r := p.replicaAt(m.PeerURLs[0]); r != nil && m.ID == own.Leader && own.Header.RaftTerm == own.RaftTerm {
 				st.Leader = r.ID
 			}
 		}
@@ -228,8 +228,8 @@ func (s *server) poll(ctx context.Context) error {
 
 // lead reports the progress of the followers, and adds and promotes those that join after Confirm has returned.
 func (s *server) lead(ctx context.Context, p placement) {
-	s.changing.Lock()
-	defer s.changing.Unlock()
+	s.membershipMu.Lock()
+	defer s.membershipMu.Unlock()
 	v, err := survey(ctx, p)
 	if err != nil {
 		return
@@ -279,7 +279,7 @@ func (s *server) follow(p placement, notify func()) error {
 	return s.save()
 }
 
-func (s *server) current() placement {
+func (s *server) currentPlacement() placement {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.placement

@@ -15,9 +15,10 @@ import (
 
 // Adoption
 //
-// A running primary becomes the first leader without a restart, and keeps its timeline. No other copy is whole, so no
-// other can be chosen. The primary keeps its own rule for acknowledgements until a majority streams from it. Only after
-// it has Cairn's rule do the standbys become whole.
+// A running primary becomes the shard's first leader without a restart, and keeps its timeline. No other copy is whole
+// yet (see phase), so Cairn cannot choose another leader. The primary keeps its own synchronous_standby_names until a
+// majority of the copies streams from it. The standbys become whole only after the agent has replaced that setting with
+// Cairn's quorum rule.
 
 var errReleased = errors.New("the server was released: drop its shard group")
 
@@ -27,8 +28,8 @@ type foreignServer struct {
 	SystemID                       uint64
 	Port                           int
 	ConfigFile, HBAFile, Libraries string
-	RecoveryTarget                 string // name of such a parameter, if one is set
-	Addresses, Sockets             string // see state
+	RecoveryTarget                 string // the name of a recovery_target parameter that is set, if any
+	Addresses, Sockets             string // see state.Addresses
 }
 
 // inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage
@@ -44,13 +45,17 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	if err != nil {
 		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.agent.superuser)
 	}
-	// The next start has another command line, and the agent removes what an earlier one has written to
-	// postgresql.auto.conf, as in a backup.
+	// Settings from two sources are transient, so the agent has to remember them. The command line is lost at the next
+	// start. postgresql.auto.conf may have entries of an earlier agent, for example after a backup was restored, and
+	// this agent removes those entries.
 	f, err = queryOne[foreignServer](ctx, conn, `
-		with transient as (select name, setting from pg_settings where source = 'command line' or sourcefile like '%/postgresql.auto.conf')
-		select pg_is_in_recovery(), system_identifier, current_setting('port')::int, current_setting('config_file'), current_setting('hba_file'),
+		with transient as (select name, setting from pg_settings
+		                   where source = 'command line' or sourcefile like '%/postgresql.auto.conf')
+		select pg_is_in_recovery(), system_identifier, current_setting('port')::int,
+		       current_setting('config_file'), current_setting('hba_file'),
 		       current_setting('shared_preload_libraries'),
-		       (select coalesce(min(name), '') from pg_settings where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> ''),
+		       (select coalesce(min(name), '') from pg_settings
+		        where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> ''),
 		       coalesce((select setting from transient where name = 'listen_addresses'), ''),
 		       coalesce((select setting from transient where name = 'unix_socket_directories'), '')
 		from pg_control_system()`)
@@ -81,7 +86,8 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	return conn, f, nil
 }
 
-// foreignPrimary returns what a primary holds that is still to be adopted. ok is false if there is none.
+// foreignPrimary returns the position of a running primary that has yet to be adopted. ok is false if there is no such
+// primary.
 func (in *instance) foreignPrimary(ctx context.Context) (held shard.Held, ok bool, err error) {
 	if phase := in.state.Load().Phase; !in.adopts || phase != absent && phase != empty || isEmpty(in.server.data) {
 		return held, false, nil
@@ -94,7 +100,8 @@ func (in *instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	if f.Standby {
 		return held, false, nil
 	} else if in.state.Load().Phase == empty {
-		// It was told to follow, so its position must not be compared with the shard's.
+		// Cairn has already told this copy to follow another leader. This primary has an unrelated history, so its
+		// position must not be compared with the positions of the other copies.
 		return held, false, refuse("%s is not a standby of the shard's leader: it was left alone", in.server.data)
 	}
 	err = conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&held.Position.Epoch, &held.Position.Offset)
@@ -160,6 +167,7 @@ func (s *standby) adoptStandby(ctx context.Context) error {
 	return errors.Join(progress("connecting"), err)
 }
 
+// record stores in s what the agent must remember about a server that it adopts at epoch e.
 func (f *foreignServer) record(s *state, p phase, e shard.Epoch) {
 	s.Phase, s.SystemID, s.Adopted, s.ConfigFile, s.HBAFile = p, f.SystemID, e, f.ConfigFile, f.HBAFile
 	s.Addresses, s.Sockets = f.Addresses, f.Sockets
@@ -173,13 +181,13 @@ func (s *standby) otherCluster(id uint64) error {
 // Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but
 // nothing fences or fails over any more, and dropping the group deletes no data. All shards must be paused.
 func (a *Agent) Release(ctx context.Context) error {
-	for _, in := range a.all() {
+	for _, in := range a.allInstances() {
 		if st := in.state.Load(); st.Phase != absent && !st.Paused {
 			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", in.id, a.cfg.Group)
 		}
 	}
-	for _, in := range a.all() {
-		if err := in.do(ctx, func() error { return in.release() }); err != nil {
+	for _, in := range a.allInstances() {
+		if err := in.runExclusive(ctx, func() error { return in.release() }); err != nil {
 			return fmt.Errorf("shard %d: %w", in.id, err)
 		}
 	}

@@ -8,6 +8,9 @@
 // In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an
 // LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.
 //
+// A copy is whole if it has every commit that it has acknowledged (see phase). The module is a library that the server
+// loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
+//
 //	agent.go      the calls of Cairn; start here
 //	instance.go   one copy, and its background task
 //	state.go      the phases of a copy, and its durable state
@@ -67,14 +70,14 @@ import (
 type Agent struct {
 	cfg       Config
 	log       *slog.Logger
-	major     int    // version of the programs
-	module    string // empty: none
+	major     int    // PostgreSQL's major version
+	module    string // the path of the fencing module, or "" if there is none
 	superuser string
-	password  string // at the start; see instance.password
+	password  string // as read when the agent started; instance.password returns the current password
 	diskBytes uint64 // size of the file system
 
 	applying        sync.Mutex
-	local, document Settings                 // guarded by applying
+	local, document Settings                 // from the configuration file and from Cairn; guarded by applying
 	settings        atomic.Pointer[Settings] // local.with(document)
 
 	copyRate atomic.Int64 // bytes per second; 0: new clones wait
@@ -89,8 +92,8 @@ type Agent struct {
 var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 
 // Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not
-// have libpq's variables. Open kills the primaries of a previous agent, because their epochs have ended. Its standbys
-// have not restarted, so they stream until a later epoch fences them.
+// have libpq's variables. Open kills the primaries of a previous agent, because their epochs have ended. The standbys
+// of that agent keep running, and stream until a later epoch fences them.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
 	a.copyRate.Store(1 << 30)
@@ -159,11 +162,11 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 
 // Close stops the servers, except those of paused shards that do not lead. Call it after agent.Serve has returned.
 func (a *Agent) Close(ctx context.Context) error {
-	all := a.all()
+	all := a.allInstances()
 	errs := make([]error, len(all))
 	var wg sync.WaitGroup
 	for i, in := range all {
-		wg.Go(func() { errs[i] = in.do(ctx, func() error { return in.close(ctx) }) })
+		wg.Go(func() { errs[i] = in.runExclusive(ctx, func() error { return in.close(ctx) }) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)
@@ -227,13 +230,13 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	if err != nil {
 		return err
 	}
-	return in.do(ctx, func() error { return in.drop(ctx) })
+	return in.runExclusive(ctx, func() error { return in.drop(ctx) })
 }
 
 // Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers
 // of a primary that is being adopted.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
-	for _, in := range a.all() {
+	for _, in := range a.allInstances() {
 		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) &&
 			(!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
 			all = append(all, st)
@@ -251,13 +254,14 @@ func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 	return nil
 }
 
-// call runs f when no other call for the copy runs, unless the copy refuses the epoch.
+// call runs f, serialized with all other calls for the copy. It fails if the copy was released, or has accepted an
+// epoch after e.
 func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(*instance) error) error {
 	in, err := a.instance(id)
 	if err != nil {
 		return err
 	}
-	return in.do(ctx, func() error {
+	return in.runExclusive(ctx, func() error {
 		switch st := in.state.Load(); {
 		case st.Released:
 			return errReleased
@@ -270,7 +274,7 @@ func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(*in
 
 func (a *Agent) callPrimary(ctx context.Context, id shard.ID, e shard.Epoch, f func(*primary) error) error {
 	return a.call(ctx, id, e, func(in *instance) error {
-		if p := in.primary.Load(); p != nil && p.epoch == e && p.open.Load() {
+		if p := in.primary.Load(); p != nil && p.epoch == e && p.established.Load() {
 			return f(p)
 		}
 		return fmt.Errorf("the server does not lead at epoch %d", e)
@@ -291,8 +295,8 @@ func (a *Agent) instance(id shard.ID) (*instance, error) {
 	return a.instances[id], nil
 }
 
-// all returns the copies in the order of their shards.
-func (a *Agent) all() []*instance {
+// allInstances returns the copies in the order of their shards.
+func (a *Agent) allInstances() []*instance {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return slices.SortedFunc(maps.Values(a.instances), func(x, y *instance) int { return cmp.Compare(x.id, y.id) })

@@ -10,13 +10,14 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// backoff spaces out attempts that cost the healthy copies something. The zero value allows an attempt at once.
+// backoff spaces out attempts that burden the healthy copies, such as clones and restarts. The zero value allows an
+// attempt at once.
 type backoff struct {
 	pause time.Duration
 	until time.Time
 }
 
-func (b *backoff) waits() bool { return time.Now().Before(b.until) }
+func (b *backoff) isWaiting() bool { return time.Now().Before(b.until) }
 
 // extend starts the next pause, which is twice as long as the previous one.
 func (b *backoff) extend() {
@@ -24,25 +25,26 @@ func (b *backoff) extend() {
 	b.until = time.Now().Add(b.pause)
 }
 
-// cloneAttempts describes the clones since the copy was last whole. Each one costs the primary a checkpoint and two
-// segments of WAL, and reads its data. Cairn repeats Follow at once, so this outlives the task, and also a drop.
+// cloneAttempts tracks the attempts to clone since the copy was last whole. Each attempt costs the primary a
+// checkpoint, two segments of WAL and a read of its data. Cairn repeats a failed Follow at once, so this state must
+// outlive the standby's task, and even a drop of the copy.
 type cloneAttempts struct {
 	backoff
-	leader     string // endpoint; another leader gets an attempt at once
-	cause      error  // of the pause
+	leader     string // the endpoint that was cloned; a new leader resets the backoff
+	cause      error  // why the next attempt has to wait
 	unreadable string // the primary's file at which the last attempt has failed
 }
 
 var unreadableFile = regexp.MustCompile(`ERROR: could not open (?:file|directory) "(.+?)": Permission denied`)
 
-// prepareClone returns the leader's tablespaces, or why no clone starts now. A cause that can be checked without a
-// clone is checked every minBackoff, so that its repair is noticed soon.
+// prepareClone returns the leader's tablespaces, or an error that explains why no clone can start now. A cause that can
+// be checked without a clone is checked every minBackoff, so that its repair is noticed soon.
 func (s *standby) prepareClone(ctx context.Context) (all []tablespace, err error) {
 	c := &s.clones
 	if c.leader != s.copy.Leader.Endpoint {
 		*c = cloneAttempts{leader: s.copy.Leader.Endpoint}
 	}
-	if c.waits() {
+	if c.isWaiting() {
 		return nil, c.cause
 	}
 	if s.leaderCannotRead(ctx, c.unreadable) {
@@ -59,11 +61,11 @@ func (s *standby) prepareClone(ctx context.Context) (all []tablespace, err error
 	return all, err
 }
 
-// onCloneEnded starts the pause before the next clone, and returns the error with that information. A clone without an
-// error counts too, until the copy is whole.
+// onCloneEnded starts the backoff before the next clone, and adds to err when that clone will start. A successful clone
+// extends the backoff too, which is reset only when the copy becomes whole.
 func (s *standby) onCloneEnded(ctx context.Context, err error) error {
 	c := &s.clones
-	if ctx.Err() != nil { // a new epoch has interrupted it
+	if ctx.Err() != nil { // a new epoch has interrupted the clone
 		return err
 	}
 	c.extend()
@@ -75,7 +77,7 @@ func (s *standby) onCloneEnded(ctx context.Context, err error) error {
 		c.unreadable, c.until = path, time.Now().Add(minBackoff)
 		c.cause = refuse("%w; the next attempt starts when the primary can read that", err)
 	} else {
-		c.cause = s.blame(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, c.pause))
+		c.cause = s.refuseIfLeaderReady(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, c.pause))
 	}
 	return c.cause
 }

@@ -23,7 +23,7 @@ import (
 type Config struct {
 	Group     string `yaml:"group"`     // default: pg
 	Directory string `yaml:"directory"` // for the agent's files, and the servers' data
-	// HOST:PORT of shard 0, as clients and other nodes reach it; shard n uses PORT+n
+	// Listen is the HOST:PORT of shard 0, as clients and other nodes reach it. Shard n uses PORT+n.
 	Listen string `yaml:"listen"`
 	HTTP   string `yaml:"http"`    // address of health checks and metrics; default: HOST:8008
 	BinDir string `yaml:"bin_dir"` // default: the newest version that is installed
@@ -106,9 +106,11 @@ func parseConfig(data []byte, dir string) (c Config, err error) {
 // EnsureDefaults sets the fields that are empty and have a default.
 func (c *Config) EnsureDefaults() {
 	host, _, _ := net.SplitHostPort(c.Listen)
-	c.Group, c.User, c.HTTP = cmp.Or(c.Group, "pg"), cmp.Or(c.User,
-		"postgres"), cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
-	c.Peers, c.UnresponsiveAfter = cmp.Or(c.Peers, "all"), cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
+	c.Group = cmp.Or(c.Group, "pg")
+	c.User = cmp.Or(c.User, "postgres")
+	c.HTTP = cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
+	c.Peers = cmp.Or(c.Peers, "all")
+	c.UnresponsiveAfter = cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
 	if installed := BinDirs(); c.BinDir == "" && len(installed) > 0 {
 		c.BinDir = installed[len(installed)-1]
 	}

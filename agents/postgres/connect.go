@@ -18,8 +18,8 @@ import (
 // Connections
 //
 // The agent reaches its own servers through their Unix sockets, as the superuser with the name of its operating system
-// user. Other nodes use agentRole and a password, which only appears in files. The module exempts both kinds of
-// session.
+// user. Other nodes use agentRole and a password, which only appears in files. The fencing module lets both kinds of
+// session through, even on a primary without a lease.
 
 const (
 	agentRole       = "cairn"
@@ -66,7 +66,8 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName,
 		in.agent.sessionOptions(), extra))
 	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
-		// The socket was deleted, or the superuser may not log in. The way of other agents may still be open.
+		// The socket was deleted, or the superuser may not log in. A login over TCP, as other agents use it, may still
+		// work.
 		if conn, err := in.agent.login(ctx, in.peerConninfo(in.agent.cfg.Listen, in.password())+extra); err == nil {
 			return conn, nil
 		}
@@ -114,7 +115,7 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 	if hasCode(err, invalidPassword) {
 		if stored, err := readPassword(in.agent.cfg.PasswordFile); err == nil && stored != in.password() {
 			if conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, stored)); err == nil {
-				_ = in.usePassword(stored) // the next upkeep writes the receiver's file again
+				_ = in.usePassword(stored) // after an error, the next upkeep writes the password file again
 				return conn, nil
 			}
 		}
@@ -128,8 +129,8 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 	return conn, err
 }
 
-// connectWithLockTimeout opens a local session whose queries fail if a catalog stays locked. A query that ends with its
-// context would cost the session, and the lock may prevent the next login.
+// connectWithLockTimeout opens a local session whose queries fail if a catalog stays locked. Cancelling such a query
+// through its context would close the session, and the lock may prevent the next login.
 func (in *instance) connectWithLockTimeout(ctx context.Context) (*pgx.Conn, error) {
 	return in.connect(ctx, fmt.Sprint("lock_timeout=", lockTimeout.Milliseconds()))
 }
@@ -161,8 +162,9 @@ func (in *instance) toolPassfile() string { return filepath.Join(in.dir, "pgpass
 // passfile is for the server's WAL receiver.
 func (in *instance) passfile() string { return filepath.Join(in.dir, "pgpass") }
 
-// writePassfile lets the WAL receiver log in to one primary, or to none. A server applies a reload when it gets to it,
-// but each new connection reads this file. So after it returns, only existing connections can reach a former primary.
+// writePassfile lets the WAL receiver log in to one primary, or to none. A reload takes effect after an unknown delay,
+// but each new connection reads this file. So after writePassfile returns, only existing connections can reach a former
+// primary.
 func (in *instance) writePassfile(primary string) error {
 	content := ""
 	if primary != "" {

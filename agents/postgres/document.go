@@ -30,13 +30,15 @@ import (
 var (
 	// machineParameter matches the parameters that name programs, files or addresses, or set the permissions of files.
 	machineParameter = regexp.MustCompile(
-		`(command|library|file|filename|file_mode|[_.]dir|directory|_path)$|^(unix_socket_.*|listen_addresses|jit_provider|oauth_validator_libraries)$`)
+		`(command|library|file|filename|file_mode|[_.]dir|directory|_path)$|` +
+			`^(unix_socket_.*|listen_addresses|jit_provider|oauth_validator_libraries)$`)
 	// installedLibraries matches a list of libraries without directories.
 	installedLibraries = regexp.MustCompile(`^[\w, -]*$`)
 	// documentRule matches a rule of pg_hba.conf that asks for a password or a certificate, or rejects, and that
 	// includes no file.
 	documentRule = regexp.MustCompile(
-		`^(local|host\w*)([ \t]+[^\s\x00@#"\\=]+){2,4}[ \t]+(scram-sha-256|md5|cert|reject)([ \t]+(clientcert|clientname|map)=[\w-]+)*$`)
+		`^(local|host\w*)([ \t]+[^\s\x00@#"\\=]+){2,4}[ \t]+(scram-sha-256|md5|cert|reject)` +
+			`([ \t]+(clientcert|clientname|map)=[\w-]+)*$`)
 )
 
 // parseDocument returns the settings of a document. Its errors quote no values, which may be secrets.
@@ -70,10 +72,8 @@ func parseDocument(text []byte) (s Settings, err error) {
 	}
 	for i, rule := range s.HBA {
 		if !documentRule.MatchString(rule) {
-			errs = append(errs,
-				fmt.Errorf(
-					"pg_hba: rule %d is not a plain rule with scram-sha-256, md5, cert or reject: put it in the agent's configuration file",
-					i+1))
+			errs = append(errs, fmt.Errorf("pg_hba: rule %d is not a plain rule with scram-sha-256, md5, "+
+				"cert or reject: put it in the agent's configuration file", i+1))
 		}
 	}
 	return s, cmp.Or(s.validate(), errors.Join(errs...))
@@ -128,7 +128,8 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
 	if maps.Equal(document.Parameters, a.document.Parameters) && slices.Equal(document.HBA, a.document.HBA) {
-		return nil // as after most attachments, for which the copies wait
+		// Cairn sends the document whenever the agent attaches to its node, and the copies wait for this call.
+		return nil
 	}
 	if err = a.apply(ctx, a.local, document); err == nil {
 		a.log.Info("applied the document", "version", c.Version)
@@ -138,8 +139,8 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	return err
 }
 
-// Verify implements shard.Configurable. It fails while a server is between two roles, and reports a problem if that
-// lasts.
+// Verify implements shard.Configurable. It returns an error while a server neither leads nor streams, as during a
+// failover. After unhealthyAfter, it reports that state as a problem.
 func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
 	v := shard.Verification{Differences: map[string]string{}}
 	document, err := parseDocument(c.Settings)
@@ -149,7 +150,7 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	a.applying.Lock()
 	defer a.applying.Unlock()
 	var unknown error
-	for _, in := range a.all() {
+	for _, in := range a.allInstances() {
 		st, o := in.state.Load(), in.observe(func(*observation) {})
 		switch {
 		case st.Phase != whole || st.Released: // a new copy starts with the present settings
@@ -245,9 +246,10 @@ func queryDifferences(ctx context.Context, conn *pgx.Conn, want map[string]strin
 		needsRestart = sqlPrimaryNeedsRestart
 	}
 	return queryAll[difference](ctx, conn, `
-		with running as (select lower(name) name, current_setting(name) shown, `+
-		needsRestart+` restart from pg_settings s),
-		     file as (select distinct on (lower(name)) lower(name) name, setting from pg_file_settings order by lower(name), seqno desc)
+		with running as (select lower(name) name, current_setting(name) shown, `+needsRestart+` restart
+		                 from pg_settings s),
+		     file as (select distinct on (lower(name)) lower(name) name, setting
+		              from pg_file_settings order by lower(name), seqno desc)
 		select name, coalesce(case when restart then shown end, setting, shown, '(not set)'), restart is true
 		from jsonb_each_text($1) wanted(name, value) left join file using (name) full join running using (name)
 		where restart or value is not null and value is distinct from setting`, want)

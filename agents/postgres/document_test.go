@@ -13,8 +13,10 @@ func TestParseDocument(t *testing.T) {
 	const machine, rule = "gives access to the machine", "rule 1 is not a plain rule"
 	for document, want := range map[string]string{
 		``: "",
-		`{"parameters": {"search_path": "a", "log_temp_files": 0, "jit": false, "shared_preload_libraries": "pg_stat_statements, auto_explain"}}`: "",
-		`{"pg_hba": ["host all all 10.0.0.0/8 scram-sha-256", "hostssl a,b +c ::1/128 cert map=x", "local all all reject"]}`:                      "",
+		`{"parameters": {"search_path": "a", "log_temp_files": 0, "jit": false, ` +
+			`"shared_preload_libraries": "pg_stat_statements, auto_explain"}}`: "",
+		`{"pg_hba": ["host all all 10.0.0.0/8 scram-sha-256", ` +
+			`"hostssl a,b +c ::1/128 cert map=x", "local all all reject"]}`: "",
 
 		`{"listen": "s3cret"}`:                                     `unknown field "listen"`,
 		`{"pg_hba": "s3cret"}`:                                     "a list of rules",

@@ -375,7 +375,8 @@ func TestDeletedCopyIsCloned(t *testing.T) {
 func TestLogicalSlotSurvivesFailover(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
 	old := c.primary()
-	const changes = "select string_agg(substring(data from '''(.*)'''), ',') from pg_logical_slot_get_changes('consumer', null, null)"
+	const changes = "select string_agg(substring(data from '''(.*)'''), ',') " +
+		"from pg_logical_slot_get_changes('consumer', null, null)"
 	old.exec("select pg_create_logical_replication_slot('consumer', 'test_decoding')",
 		"insert into t values ('consumed')", changes)
 	confirmed := old.exec("select confirmed_flush_lsn from pg_replication_slots where slot_name = 'consumer'")

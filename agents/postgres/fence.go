@@ -45,8 +45,8 @@ func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
 	return in.update(func(s *state) { s.Epoch = e })
 }
 
-// disconnect returns when a standby receives no WAL, and cannot connect again. The empty role empties the receiver's
-// password file, which takes effect without a reload (see writePassfile).
+// disconnect returns when a standby receives no WAL, and cannot connect again. Configuring the zero role clears the
+// receiver's password file, which takes effect without a reload (see writePassfile).
 func (in *instance) disconnect(ctx context.Context) error {
 	if err := in.configure(role{}); err != nil {
 		return err
@@ -64,20 +64,21 @@ func (in *instance) disconnect(ctx context.Context) error {
 	return nil
 }
 
-// shutDownFenced tries a fast shutdown of a primary that has lost its role, if the module keeps its clients out. They
-// then get a proper error, and the server needs no crash recovery. p may be nil. The caller kills what is left.
+// shutDownFenced tries a fast shutdown of a primary that has lost its role, if the module keeps its clients out. The
+// clients then get a proper error, and the server needs no crash recovery. p may be nil. The caller kills any remaining
+// processes.
 //
 // A commit that waits for standbys never ends by itself, and the next leader may need this copy. So the sessions get
 // only sessionsExitTimeout, and the last checkpoint only fencedStopTimeout.
 func (in *instance) shutDownFenced(ctx context.Context, p *primary) {
-	if p == nil || !p.hasModule.Load() || p.leads() || !in.server.running() || in.state.Load().Paused {
-		return // a paused shard would refuse the rewind that the checkpoint makes necessary
+	if p == nil || !p.hasModule.Load() || p.hasLease() || !in.server.running() || in.state.Load().Paused {
+		return // the shutdown checkpoint would make a rewind necessary, and a paused shard refuses rewinds
 	}
 	if in.configure(role{keepsWAL: true}) != nil {
 		return
 	}
 	limit := fencedStopTimeout
-	if deadline, ok := ctx.Deadline(); ok { // leave most of the call's time for the rest of it
+	if deadline, ok := ctx.Deadline(); ok { // leave most of the time for the caller's remaining steps
 		limit = min(limit, time.Until(deadline)/4)
 	}
 	in.log.Info("shutting down the primary", "reason", "its epoch has ended")

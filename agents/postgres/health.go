@@ -24,15 +24,16 @@ import (
 //   - it does not answer the agent, which waits for no lock, and it makes no progress (silence), or
 //   - its commits wait for a write of the WAL that does not end (checkWAL).
 //
-// An error is an answer. It shows that an administrator has taken something from the agent, such as a connection slot.
+// An error from the server counts as an answer. It shows that the server is alive, and that the agent merely lacks
+// something, such as a connection slot.
 
-// unresponsiveAfter returns how long the server may fail to answer. A primary also gets failover_after.
+// unresponsiveAfter returns how long the server may fail to answer. For a primary, the group's failover_after is added.
 func (in *instance) unresponsiveAfter() time.Duration {
 	return in.agent.cfg.UnresponsiveAfter + in.primary.Load().failoverAfter()
 }
 
-// watchPostmaster keeps instance.hung up to date until ctx ends. The agent's sessions cannot show that the postmaster
-// hangs: they are open already.
+// watchPostmaster keeps instance.hungPID up to date until ctx ends. The agent's sessions cannot show that the
+// postmaster hangs: they are open already.
 func (in *instance) watchPostmaster(ctx context.Context) {
 	for wait(ctx, probeInterval) == nil {
 		answered := make(chan struct{})
@@ -42,16 +43,17 @@ func (in *instance) watchPostmaster(ctx context.Context) {
 			}
 		}()
 		if pid, hung := in.awaitPostmaster(answered); hung {
-			in.hung.Store(int64(pid))
+			in.hungPID.Store(int64(pid))
 			<-answered
 		}
-		in.hung.Store(0)
+		in.hungPID.Store(0)
 	}
 }
 
-// awaitPostmaster waits for the answer to a probe. It counts ticks, so that a pause of the whole machine does not
-// count. A postmaster that works, as in a storm of connections, gets busyFactor times as long, unless it shuts
-// down: then its work is to refuse clients.
+// awaitPostmaster waits for the answer to a probe, and reports whether the postmaster hangs. It counts ticks instead of
+// reading the clock, so that a pause of the whole machine is ignored. A postmaster that is busy, as in a storm of
+// connections, gets busyFactor times as long. That does not apply during a shutdown, when it is only busy refusing
+// clients.
 func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
 	before := readProcess(in.server.readPIDFile().pid)
 	for waited := time.Duration(0); waited < in.unresponsiveAfter(); {
@@ -72,7 +74,7 @@ func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung boo
 
 // isHung reports whether the present postmaster has accepted no connection for too long.
 func (in *instance) isHung() bool {
-	pid := in.hung.Load()
+	pid := in.hungPID.Load()
 	return pid != 0 && pid == int64(in.server.readPIDFile().pid) && in.server.running()
 }
 
@@ -93,7 +95,7 @@ func (in *instance) acceptsConnection(ctx context.Context) bool {
 		conn, err = dialer.DialContext(ctx, "unix", filepath.Join(file.socketDir, fmt.Sprint(".s.PGSQL.", file.port)))
 	}
 	if err != nil {
-		return !errors.Is(err, syscall.EAGAIN) // its backlog is full
+		return !errors.Is(err, syscall.EAGAIN) // EAGAIN means that the listen backlog is full
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
@@ -106,9 +108,9 @@ func (in *instance) acceptsConnection(ctx context.Context) bool {
 // watchConnections fails when the primary's postmaster hangs.
 func (p *primary) watchConnections(ctx context.Context) error {
 	for wait(ctx, tick) == nil {
-		if p.in.isHung() && !p.in.state.Load().Paused {
+		if p.instance.isHung() && !p.instance.state.Load().Paused {
 			return fmt.Errorf("the primary was stopped because it did not answer for %s: it accepts no connections",
-				p.in.unresponsiveAfter())
+				p.instance.unresponsiveAfter())
 		}
 	}
 	return ctx.Err()
@@ -118,7 +120,7 @@ func (p *primary) watchConnections(ctx context.Context) error {
 type silence struct {
 	processes []process
 	walTime   time.Time // of the last write to the WAL
-	excused   bool      // the agent waits for a lock, or cannot know
+	excused   bool      // the timeout proves nothing: the agent waits for a lock, or process titles are off
 }
 
 func (in *instance) observeSilence() *silence {
@@ -159,24 +161,24 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 			return err
 		}
 	}
-	if p.walStall += tick; !waits || p.in.state.Load().Paused {
+	if p.walStall += tick; !waits || p.instance.state.Load().Paused {
 		p.walStall = 0
 	}
-	if limit := busyFactor*p.in.agent.cfg.UnresponsiveAfter + p.failoverAfter(); p.walStall >= limit {
+	if limit := busyFactor*p.instance.agent.cfg.UnresponsiveAfter + p.failoverAfter(); p.walStall >= limit {
 		return fmt.Errorf("%w for %s: check its disk", errWALStalled, limit)
 	}
 	return nil
 }
 
-// endStoppedSenders ends the WAL senders of standbys that have been stopped for too long. Such a sender cannot enforce
-// wal_sender_timeout, and keeps its slot, so its standby could never connect again.
+// endStoppedSenders terminates the standbys' WAL senders that a signal or a debugger has suspended for too long. Such a
+// sender cannot enforce wal_sender_timeout, and keeps its slot, so its standby could never connect again.
 func (p *primary) endStoppedSenders(senders []sender) {
 	stopped := map[int]time.Duration{}
 	for _, s := range senders {
 		if process := readProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.isStopped() {
 			stopped[s.PID] = p.stoppedSenders[s.PID] + tick
-			if stopped[s.PID] > p.in.agent.cfg.UnresponsiveAfter && !p.in.state.Load().Paused {
-				p.in.log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
+			if stopped[s.PID] > p.instance.agent.cfg.UnresponsiveAfter && !p.instance.state.Load().Paused {
+				p.instance.log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
 				process.terminate()
 				delete(stopped, s.PID)
 			}

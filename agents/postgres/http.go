@@ -39,7 +39,7 @@ var states = []string{
 // Reports describes the servers of this node, in the order of their shards.
 func (a *Agent) Reports() []Report {
 	all := []Report{}
-	for _, in := range a.all() {
+	for _, in := range a.allInstances() {
 		if in.state.Load().Phase != absent {
 			all = append(all, in.report())
 		}
@@ -68,7 +68,7 @@ func (in *instance) report() Report {
 		r.State = "unresponsive"
 	case p.serves():
 		r.State = "primary"
-	case p != nil && !p.open.Load():
+	case p != nil && !p.established.Load():
 		r.State = "promoting"
 	case o.streaming:
 		r.State, r.LagBytes = "standby", o.lag
@@ -81,8 +81,8 @@ func (in *instance) report() Report {
 	return r
 }
 
-// Handler returns the read-only HTTP API: health checks with Patroni's paths, /status and /metrics. A check is about
-// shard 0, or that of ?shard=N.
+// Handler returns the read-only HTTP API: health checks with Patroni's paths, /status and /metrics. A health check
+// applies to shard 0, unless the query has ?shard=N.
 func (a *Agent) Handler() http.Handler {
 	mux := http.NewServeMux()
 	primary := func(r Report, _ int64) bool { return r.State == "primary" }

@@ -30,29 +30,29 @@ type instance struct {
 	dir    string // for the agent's files
 	host   string
 	port   int
-	adopts bool // the shard's data is older than its group
+	adopts bool // the data directory existed before the group, and is listed in Config.Adopt
 	server server
 	log    *slog.Logger
 
-	calls *semaphore.Weighted
-	task  *task // guarded by calls
+	calls *semaphore.Weighted // serializes the calls from Cairn
+	task  *task               // guarded by calls
 
 	// Used by the task, and by calls that have stopped it.
 	lastStart    time.Time
 	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused
 	missingSlots []string // logical slots of the primary that this standby lacks
 
-	replays map[int]replayProgress // of a primary's standbys, by the pid of their WAL sender
+	replays map[int]replayProgress // the progress of a primary's standbys, by the pid of their WAL sender
 
 	clones   cloneAttempts
-	restarts backoff // for settings, slots and updates
+	restarts backoff // spaces out the restarts that settings, logical slots and updates require
 
-	rotated      atomic.Pointer[string] // the password in use, if it has changed since the agent started
-	replayPaused atomic.Bool            // by an administrator, as of the last check
+	rotatedPassword atomic.Pointer[string] // the password in use, if it has changed since the agent started
+	replayPaused    atomic.Bool            // an administrator had paused the replay at the last check
 
 	state   atomic.Pointer[state]
 	primary atomic.Pointer[primary] // nil unless its task runs
-	hung    atomic.Int64            // pid of a postmaster that accepts no connections, or 0
+	hungPID atomic.Int64            // pid of a postmaster that accepts no connections, or 0
 
 	files   sync.Mutex        // orders changes of the state and of the server's settings
 	role    *role             // nil until the first call
@@ -79,8 +79,8 @@ type observation struct {
 	lag       int64  // bytes that such a standby has not replayed
 	stuckAt   uint64 // LSN at which its replay has stayed although WAL waits, or 0
 
-	healthyAt time.Time // when it last led or streamed
-	starts    int       // of the server since then; a planned stop or new settings reset it
+	healthyAt time.Time // when the copy last led or streamed
+	starts    int       // the server's starts since healthyAt; a planned stop or new settings reset the count
 }
 
 // topic identifies a warning, so that a later one replaces it.
@@ -106,8 +106,8 @@ const (
 	aboutStopped
 )
 
-// refusal is an error that ends a standby's task, which retries all other errors. Cairn records it, and calls Follow
-// again or places the copy elsewhere.
+// refusal wraps an error that ends a standby's task. The task retries after all other errors. Cairn records the
+// refusal, and then calls Follow again or places the copy elsewhere.
 type refusal struct{ error }
 
 func refuse(format string, args ...any) error { return refusal{fmt.Errorf(format, args...)} }
@@ -140,7 +140,8 @@ func newInstance(a *Agent, id shard.ID) (*instance, error) {
 // name returns the name of the shard, such as pg/0.
 func (in *instance) name() string { return fmt.Sprintf("%s/%d", in.agent.cfg.Group, in.id) }
 
-func (in *instance) do(ctx context.Context, f func() error) error {
+// runExclusive runs f when no other call for the copy is running.
+func (in *instance) runExclusive(ctx context.Context, f func() error) error {
 	if err := in.calls.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -148,7 +149,8 @@ func (in *instance) do(ctx context.Context, f func() error) error {
 	return f()
 }
 
-// startTask runs f in the background. An error of f is the copy's failure.
+// startTask runs f in the background. If f returns before it is cancelled, its error is reported to Cairn as the copy's
+// failure.
 func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	t := &task{epoch: c.Epoch, cancel: cancel, done: make(chan struct{})}
@@ -220,10 +222,9 @@ func (in *instance) checkData(ctx context.Context) error {
 			in.server.data, in.server.systemID(), st.SystemID)
 	case in.promotedByHand():
 		// Its timeline may collide with one that Cairn assigns, so it must not take part in anything.
-		return errors.Join(refuse(
-			"%s was promoted by hand, and was stopped: save what you need, then delete the directory to have it copied again",
-			in.server.data),
-			in.server.stop(ctx))
+		refused := refuse("%s was promoted by hand, and was stopped: "+
+			"save what you need, then delete the directory to have it copied again", in.server.data)
+		return errors.Join(refused, in.server.stop(ctx))
 	}
 	return nil
 }
@@ -385,8 +386,9 @@ func (in *instance) drop(ctx context.Context) error {
 	return nil
 }
 
-// deleteData stops the server, and deletes its directory. It renames it instead if it has another database, was
-// promoted by hand, or is that of a former asynchronous primary: those may have commits that no other copy has.
+// deleteData stops the server, and deletes its data directory. A directory that may have commits that no other copy has
+// is renamed instead. That is the case if it holds another database cluster, if the server was promoted by hand, or if
+// it was an asynchronous primary.
 func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.server.stop(ctx); err != nil {
 		return err
@@ -446,7 +448,7 @@ func (in *instance) status() shard.Status {
 	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
 	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
 		st.Warnings = append(st.Warnings, in.warnings[t])
-		// On a primary, aboutSlots reports the past.
+		// On a primary, aboutSlots reports slots that are already lost, which is no risk for the next failover.
 		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == aboutSlots && !s.Primary && s.Phase == whole
 	}
 	return st

@@ -21,7 +21,8 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
 		return p.confirm(ctx, c)
 	}
-	// It was promoted at this epoch before, and each epoch has only one timeline.
+	// The server has already been promoted at this epoch. A second promotion would need a new timeline, and each epoch
+	// has only one.
 	if in.state.Load().Attached == c.Epoch {
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
@@ -57,7 +58,7 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if _, err := barrier(ctx, conn, c); err != nil {
 		return err
 	}
-	p.open.Store(true)
+	p.established.Store(true)
 	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c),
 		"took", time.Since(start).Round(time.Millisecond))
 	return nil
@@ -93,9 +94,8 @@ func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn,
 
 // markPrimary records that the server is about to lead, and gives it the rule for acknowledgements.
 func (in *instance) markPrimary(c shard.Copy) error {
-	if err := in.update(func(s *state) {
-		s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch
-	}); err != nil {
+	err := in.update(func(s *state) { s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch })
+	if err != nil {
 		return err
 	}
 	return in.configure(role{group: c.GroupID, epoch: c.Epoch, rule: quorumRule(c)})
@@ -163,13 +163,14 @@ func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err
 	return lsn, nil
 }
 
-// confirm changes the members.
+// confirm switches the primary to the members of c. It returns when a majority of these members has all acknowledged
+// commits.
 func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	if c.Generation < p.members.Load().Generation {
 		return fmt.Errorf("generation %d is outdated", c.Generation)
 	}
 	p.members.Store(&c)
-	conn, err := p.in.setRule(ctx, c, p.rule)
+	conn, err := p.instance.setRule(ctx, c, p.rule)
 	if err != nil {
 		return err
 	}
@@ -181,17 +182,17 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	if err != nil || p.rule == quorumRule(c) {
 		return err
 	}
-	// Each WAL sender releases commits by its own copy of the rule. One that has sent the barrier has reloaded.
-	patience, named := time.Now().Add(confirmPatience), strings.FieldsFunc(p.rule, func(r rune) bool {
-		return strings.ContainsRune("(, )", r)
-	})
+	// Each WAL sender releases commits according to its own copy of the rule. A sender that has sent the barrier has
+	// also reloaded the rule. Senders that are still behind at the deadline are terminated.
+	deadline := time.Now().Add(confirmPatience)
+	oldVoters := strings.FieldsFunc(p.rule, func(r rune) bool { return strings.ContainsRune("(, )", r) })
 	err = poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
 		behind := slices.DeleteFunc(senders, func(s sender) bool {
-			return s.Flushed >= lsn || !slices.Contains(named, s.Name)
+			return s.Flushed >= lsn || !slices.Contains(oldVoters, s.Name)
 		})
 		for _, s := range behind {
-			if time.Now().After(patience) {
+			if time.Now().After(deadline) {
 				_ = syscall.Kill(s.PID, syscall.SIGTERM) // it may have exited
 			}
 		}
@@ -204,7 +205,7 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	p.rule = quorumRule(c)
-	p.in.log.Info("members confirmed", "generation", c.Generation, "rule", p.rule)
+	p.instance.log.Info("members confirmed", "generation", c.Generation, "rule", p.rule)
 	return nil
 }
 
@@ -218,7 +219,7 @@ func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) 
 	if err != nil {
 		return nil, err
 	}
-	// commits wait only after the checkpointer has reloaded
+	// Commits start to wait for standbys only after the checkpointer has reloaded. A checkpoint proves that it has.
 	if err = in.checkRule(ctx, conn, c); err == nil && previous == "" && quorumRule(c) != "" {
 		_, err = conn.Exec(ctx, "checkpoint")
 	}

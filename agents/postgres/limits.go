@@ -10,8 +10,8 @@ const (
 	upkeepInterval = time.Second
 	// measureInterval is the interval at which the agent walks a data directory for its size.
 	measureInterval = 10 * time.Second
-	// pollMin is the shortest interval of a wait for a server, which has no notifications. The interval grows to a
-	// tenth of the time waited, and at most to tick.
+	// pollMin is the shortest interval at which the agent polls a server for a change. The interval grows to a tenth of
+	// the time waited, and at most to tick.
 	pollMin = 2 * time.Millisecond
 	// watchdogInterval is how long a primary without the module may serve after its lease has ended, if its agent runs.
 	watchdogInterval = 20 * time.Millisecond
@@ -39,15 +39,15 @@ const (
 	sessionsPerCopy = 2
 	// probeInterval is the pause between two connections that test a postmaster. Each costs it a new process.
 	probeInterval = time.Second
-	// busyFactor multiplies unresponsive_after for a server that is overloaded, or waits for its disk. A failover does
-	// not cure that, unless it lasts.
+	// busyFactor multiplies unresponsive_after for a server that is overloaded, or waits for its disk. A failover is
+	// worthwhile only if such a state persists.
 	busyFactor = 6
 	// promotionPatience is how long a promotion may be idle before the agent ends the sessions that it may wait for.
 	promotionPatience = time.Second
 	// replayRate is the WAL that a standby is assumed to replay per second. It only serves to compare standbys.
 	replayRate = 32 << 20
-	// stuckDelay and cannotLeadDelay are the handicaps in an election of a standby that is stuck, which may need a
-	// restart, and of one that needs an operator.
+	// stuckDelay and cannotLeadDelay are added to a standby's LeadDelay, so that an election prefers other copies.
+	// stuckDelay applies to a standby that may need a restart, and cannotLeadDelay to a standby that needs an operator.
 	stuckDelay      = 30 * time.Second
 	cannotLeadDelay = time.Hour
 	// reloadTimeout ends the wait for a reload that has failed, which the server only logs.
@@ -55,7 +55,7 @@ const (
 	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the
 	// cause.
 	stuckAfter = 2 * time.Second
-	// restartAfter is how long it may fail without a known cause before it is restarted.
+	// restartAfter is how long a standby may fail to stream without a known cause before it is restarted.
 	restartAfter = 15 * time.Second
 	// startInterval separates the starts of a server that fails at once.
 	startInterval = time.Second
@@ -86,13 +86,14 @@ const (
 	// logTailBytes is the end of a log that is searched for the cause of an exit. Each session may have logged a line
 	// since.
 	logTailBytes = 16 << 10
-	// slotDiskShare is the part of the file system that slots may fill with WAL: one in this many bytes.
+	// Replication slots may retain WAL up to (size of the file system) / slotDiskShare.
 	slotDiskShare = 4
-	// A disk is almost full if less than lowDiskBytes, which is the default of max_wal_size, and less than one in
-	// lowDiskShare bytes are free.
+	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskShare). lowDiskBytes is the default of
+	// max_wal_size.
 	lowDiskBytes = 1 << 30
 	lowDiskShare = 10
-	// fullDiskBytes keeps a copy from taking over: four segments of WAL, of which a promotion needs two at once.
+	// fullDiskBytes is the free space below which a copy cannot take over. It holds four segments of WAL, and a
+	// promotion needs two at once.
 	fullDiskBytes = 64 << 20
 	// inspectTimeout limits one round of the checks for a takeover, and the check of a new tablespace. Both log in to
 	// several standbys.

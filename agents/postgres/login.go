@@ -22,8 +22,8 @@ const (
 	undefinedFile        = "58P01"
 )
 
-// login opens a session. If the database postgres was dropped or closed, it uses the oldest other one. It stays in
-// template1 only if there is none, because a session there blocks CREATE DATABASE.
+// login opens a session. If the database "postgres" was dropped or refuses connections, login uses the oldest other
+// database. template1 is the last choice, because a session there blocks CREATE DATABASE.
 func (a *Agent) login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
 	conn, err := a.loginOnce(ctx, conninfo)
 	if !hasCode(err, unknownDatabase, closedDatabase) {
@@ -55,7 +55,7 @@ func (a *Agent) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, erro
 	if err != nil {
 		return nil, err
 	}
-	cfg.ConnectTimeout = 0 // cfg.DialFunc keeps it
+	cfg.ConnectTimeout = 0 // the timeout still applies to dialing, through cfg.DialFunc
 	entry, _ := a.logins.LoadOrStore(conninfo, semaphore.NewWeighted(maxPendingLogins))
 	pending := entry.(*semaphore.Weighted)
 	if err := pending.Acquire(ctx, 1); err != nil {

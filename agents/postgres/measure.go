@@ -69,7 +69,7 @@ func checkDisk(dir string) string {
 	return diskWarning(dir, disk.Bavail*uint64(disk.Bsize), disk.Blocks*uint64(disk.Bsize))
 }
 
-// diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new one is logged.
+// diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new text is logged.
 func diskWarning(dir string, free, size uint64) string {
 	if limit := min(lowDiskBytes, size/lowDiskShare); free < limit {
 		return fmt.Sprintf("the disk of %s is almost full (less than %d MiB free): "+

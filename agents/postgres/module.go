@@ -44,7 +44,7 @@ func (c *Config) modulePath(ctx context.Context) (string, error) {
 	case "none":
 		return "", nil
 	case "":
-		// InstallModule needs it too
+		// An error counts as no module, because InstallModule cannot have worked without pg_config.
 		out, _ := exec.CommandContext(ctx, filepath.Join(c.BinDir, "pg_config"), "--pkglibdir").Output()
 		if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && exists(path) {
 			return path, nil

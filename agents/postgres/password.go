@@ -21,7 +21,7 @@ import (
 // password that works, and changes to that of the file as soon as the role has it. So an operator can change the two in
 // any order, and nothing restarts. The agent never changes the role's password.
 
-// passwordMatch caches whether a password has a verifier, because that takes milliseconds.
+// passwordMatch caches whether a password matches a SCRAM verifier, because the comparison takes milliseconds.
 type passwordMatch struct {
 	password, verifier string
 	matches            bool
@@ -36,7 +36,7 @@ func (m *passwordMatch) check(password, verifier string) bool {
 
 // password returns the password with which the copy logs in to other nodes.
 func (in *instance) password() string {
-	if p := in.rotated.Load(); p != nil {
+	if p := in.rotatedPassword.Load(); p != nil {
 		return *p
 	}
 	return in.agent.password
@@ -45,7 +45,7 @@ func (in *instance) password() string {
 // usePassword changes the password of the copy, and of its WAL receiver.
 func (in *instance) usePassword(password string) error {
 	if password != in.password() {
-		in.rotated.Store(&password)
+		in.rotatedPassword.Store(&password)
 		in.log.Info("using the new password", "file", in.agent.cfg.PasswordFile)
 	}
 	in.files.Lock()

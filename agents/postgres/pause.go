@@ -52,7 +52,8 @@ func (in *instance) queryPause(ctx context.Context, conn *pgx.Conn) (pauseCause,
 	return pausedByHand, nil
 }
 
-// checkReplay returns a pause as an obstacle. It also reports a pause that has ended between two tasks of the copy.
+// checkReplay returns an obstacle to a takeover if an administrator has paused the replay. At its first call, it also
+// warns if a pause has ended since the copy's previous task, for example through a failover.
 func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, error) {
 	cause, err := i.queryPause(ctx, conn)
 	if err != nil {
@@ -72,7 +73,8 @@ func (in *instance) reportResumed() {
 	in.notice(aboutResumed, "the paused replay was resumed, because the shard needed this copy")
 }
 
-// keepPause reports whether an administrator has paused the replay. It ends a pause of the server itself.
+// keepPause reports whether an administrator has paused the replay. If the server has paused the replay instead
+// (pausedByServer), keepPause resumes it.
 func (s *standby) keepPause(ctx context.Context) (bool, error) {
 	cause, err := s.queryPause(ctx, s.local.conn)
 	if cause == pausedByServer && !s.state.Load().Paused {
@@ -81,8 +83,9 @@ func (s *standby) keepPause(ctx context.Context) (bool, error) {
 	return cause == pausedByHand, err
 }
 
-// awaitResume returns errReplayPaused for a paused standby that does not stream from the leader, which is ready. It
-// resumes the replay if the leader stays without a majority. After a hand-over, the former primary gets time to start.
+// awaitResume is called when the leader is ready but the standby does not stream. It returns errReplayPaused while an
+// administrator has paused the replay. If the leader lacks a majority for too long, awaitResume resumes the replay. It
+// waits longer after a hand-over, because the former primary is about to return as a standby.
 func (s *standby) awaitResume(ctx context.Context) error {
 	ctx, cancel := s.unlessLocked(ctx, queryTimeout) // the new leader may be waiting for this standby
 	defer cancel()

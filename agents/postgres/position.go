@@ -26,12 +26,12 @@ import (
 // depend on a session: a standby replays the locks that its primary held on the catalogs, and then no login succeeds
 // until a promotion releases them.
 
-// walEnd is the end of the WAL of a standby that receives none.
+// walEnd is the end of the WAL of a standby that is disconnected from its primary.
 type walEnd struct {
 	shard.Position
 	replayed   uint64 // the server has replayed at least up to this LSN
 	cannotLoad bool   // the server rejects its configuration files
-	noSession  error  // why the files were read; nil if the server has answered
+	noSession  error  // why the agent had to read the WAL files; nil if the server answered
 }
 
 // Output of PostgreSQL's programs.
@@ -41,11 +41,11 @@ var (
 	rejectedFiles = regexp.MustCompile(`(syntax error|unrecognized configuration parameter \S+) in file \S+ line \d+`)
 )
 
-// finalPosition returns the end of the WAL of a whole copy that receives none, and whose server runs.
+// finalPosition returns the end of the WAL of a whole copy whose server runs but no longer receives WAL.
 func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
-	soon, cancel := in.unlessLocked(ctx, sessionPatience)
+	queryCtx, cancel := in.unlessLocked(ctx, sessionPatience)
 	defer cancel()
-	end, err := in.queryEnd(soon)
+	end, err := in.queryEnd(queryCtx)
 	if err == nil || ctx.Err() != nil || errors.Is(err, errNotRunning) {
 		return end, err
 	}
@@ -70,9 +70,10 @@ func (in *instance) unlessLocked(ctx context.Context, timeout time.Duration) (co
 
 // queryEnd asks the server for the end of its WAL.
 //
-// The server reports only what it has replayed, or received since it started on the timeline that it replays. It asks
-// for a stream only after it has replayed all local files. So the answer is final if it covers the received WAL, or if
-// the server has received nothing and waits for more.
+// The server reports only the WAL that it has replayed, and the WAL of its current timeline that it has received since
+// it started. Local files may contain more. However, the server asks for a stream only after it has replayed all local
+// files. So the answer is final if it covers the received WAL, or if the server has received nothing and waits for
+// more.
 func (in *instance) queryEnd(ctx context.Context) (end walEnd, err error) {
 	conn, err := in.awaitSession(ctx)
 	if err != nil {

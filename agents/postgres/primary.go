@@ -19,30 +19,30 @@ import (
 
 // primary is the task of a copy that leads.
 type primary struct {
-	in    *instance
-	epoch shard.Epoch
-	leads func() bool
+	instance *instance
+	epoch    shard.Epoch
+	hasLease func() bool
 
 	// Used by the monitor.
-	quorumAt       time.Time             // when it last saw enough standbys
-	walStall       time.Duration         // for how long processes have waited for the WAL in vain
-	stoppedSenders map[int]time.Duration // for how long, by pid
+	quorumAt       time.Time             // when enough standbys were last streaming
+	walStall       time.Duration         // how long processes have waited for a WAL write without any flush
+	stoppedSenders map[int]time.Duration // how long each WAL sender has been suspended, by pid
 
 	// Guarded by instance.calls.
-	rule      string // that all WAL senders are known to use
-	successor int    // pid of the WAL sender for the hand-over that was prepared last
+	rule         string // the synchronous_standby_names that all WAL senders are known to use
+	successorPID int    // pid of the WAL sender for the hand-over that was prepared last
 
-	open      atomic.Bool // a majority has the first record
-	hasModule atomic.Bool // the server has loaded the module, so it fences itself
-	members   atomic.Pointer[shard.Copy]
+	established atomic.Bool // a majority has the first WAL record of this epoch, so clients may be served
+	hasModule   atomic.Bool // the server has loaded the module, so it fences itself
+	members     atomic.Pointer[shard.Copy]
 
 	leasedAt   atomic.Pointer[time.Time] // when the watchdog last saw the lease; nil: never
-	lacksSlots atomic.Bool               // some members have none
+	lacksSlots atomic.Bool               // the replication slot of some member could not be created
 }
 
-// watchPrimary starts the task. It stops the server if that hangs or stays without a lease.
+// watchPrimary starts the primary's task. The task stops the server if the server hangs or stays without a lease.
 func (in *instance) watchPrimary(c shard.Copy) *primary {
-	p := &primary{in: in, epoch: c.Epoch, leads: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
+	p := &primary{instance: in, epoch: c.Epoch, hasLease: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
 	p.members.Store(&c)
 	in.primary.Store(p)
 	in.observe(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
@@ -76,35 +76,36 @@ func (p *primary) failoverAfter() time.Duration {
 // serves reports whether clients should use the primary. That includes the time in which they wait for its lease,
 // because a load balancer would otherwise end their sessions.
 func (p *primary) serves() bool {
-	if p == nil || !p.open.Load() {
+	if p == nil || !p.established.Load() {
 		return false
 	}
 	leasedAt := p.leasedAt.Load()
-	return p.leads() || leasedAt != nil && time.Since(*leasedAt) < p.failoverAfter()
+	return p.hasLease() || leasedAt != nil && time.Since(*leasedAt) < p.failoverAfter()
 }
 
 var errNoLease = errors.New("the primary was stopped because it had no lease")
 
 // watchdog fails after leaseGrace plus failover_after without a lease. Until then, it freezes a server that lacks the
-// module, and resumes it if the lease returns. It counts its intervals, so that its own pauses do not count.
+// module, and resumes it if the lease returns. It adds up its intervals instead of reading the clock, so that a pause
+// of the agent itself is ignored.
 func (p *primary) watchdog(ctx context.Context) error {
-	if err := poll(ctx, func() (bool, error) { return p.open.Load(), nil }); err != nil {
+	if err := poll(ctx, func() (bool, error) { return p.established.Load(), nil }); err != nil {
 		return err
 	}
 	frozen, waited := false, time.Duration(0)
 	for interval := firstLeaseWait; wait(ctx, interval) == nil; {
 		switch waited += interval; {
-		case p.leads():
+		case p.hasLease():
 			p.leasedAt.Store(new(time.Now()))
 			if waited = 0; frozen {
 				frozen = false
-				p.in.server.signalAll("", syscall.SIGCONT)
+				p.instance.server.signalAll("", syscall.SIGCONT)
 			}
 		case waited > leaseGrace+p.failoverAfter():
 			return errNoLease
 		case !p.hasModule.Load():
 			frozen = true
-			p.in.server.signalAll("", syscall.SIGSTOP)
+			p.instance.server.signalAll("", syscall.SIGSTOP)
 		}
 		if interval = watchdogInterval; p.hasModule.Load() {
 			interval = tick
@@ -115,13 +116,13 @@ func (p *primary) watchdog(ctx context.Context) error {
 
 // monitor returns when the server has exited or hangs.
 func (p *primary) monitor(ctx context.Context) error {
-	local := session{open: p.in.connectWithLockTimeout}
+	local := session{open: p.instance.connectWithLockTimeout}
 	defer local.close()
 	var lastUpkeep time.Time
-	var silent *silence // after the previous attempt, if that timed out
-	postmaster := p.in.server.readPIDFile().pid
+	var silent *silence // set if the previous attempt timed out
+	postmaster := p.instance.server.readPIDFile().pid
 	for answered := time.Now(); ctx.Err() == nil; {
-		limit := p.in.unresponsiveAfter()
+		limit := p.instance.unresponsiveAfter()
 		attempt, cancel := context.WithTimeout(ctx, limit/2)
 		conn, err := local.get(attempt)
 		if err == nil {
@@ -129,7 +130,7 @@ func (p *primary) monitor(ctx context.Context) error {
 		}
 		earlier := silent
 		if silent = nil; err != nil && attempt.Err() != nil {
-			silent = p.in.observeSilence()
+			silent = p.instance.observeSilence()
 		}
 		cancel()
 		if time.Since(lastUpkeep) >= upkeepInterval && ctx.Err() == nil {
@@ -140,13 +141,14 @@ func (p *primary) monitor(ctx context.Context) error {
 		case err == nil:
 			answered = time.Now()
 			idle, cancel := context.WithTimeout(ctx, tick)
-			_, _ = conn.WaitForNotification(idle) // there are none, but the session ends with the postmaster
+			// No notification ever arrives, but this wait ends at once if the postmaster dies.
+			_, _ = conn.WaitForNotification(idle)
 			cancel()
-		case !p.in.server.running():
-			return p.in.server.exitError(crash)
-		case p.in.server.readPIDFile().pid != postmaster:
+		case !p.instance.server.running():
+			return p.instance.server.exitError(crash)
+		case p.instance.server.readPIDFile().pid != postmaster:
 			return errors.New("the server was restarted by hand")
-		case p.in.state.Load().Paused: // an operator may be stopping it
+		case p.instance.state.Load().Paused: // an operator may be stopping it
 			_ = wait(ctx, tick)
 		case errors.Is(err, errWALStalled):
 			return err
@@ -154,7 +156,7 @@ func (p *primary) monitor(ctx context.Context) error {
 			return fmt.Errorf("the primary was stopped because it did not answer for %s, and made no progress", limit)
 		default:
 			if time.Since(answered) > stuckAfter {
-				p.in.warn(aboutProblem, "the primary keeps running, but the agent cannot query it: %v", err)
+				p.instance.warn(aboutProblem, "the primary keeps running, but the agent cannot query it: %v", err)
 			}
 			_ = wait(ctx, pollInterval(answered))
 		}
@@ -173,21 +175,21 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	quorate := c.Async || majorityStreams(*c, senders, name)
 	if quorate {
 		p.quorumAt = time.Now()
-		p.in.warn(aboutProblem, "")
+		p.instance.warn(aboutProblem, "")
 	} else if time.Since(p.quorumAt) > stuckAfter {
-		p.in.warn(aboutProblem, "commits wait, because too few standbys stream")
+		p.instance.warn(aboutProblem, "commits wait, because too few standbys stream")
 	}
-	if !quorate && (!p.open.Load() || time.Since(p.quorumAt) > stuckAfter) && !p.in.state.Load().Paused {
+	if !quorate && (!p.established.Load() || time.Since(p.quorumAt) > stuckAfter) && !p.instance.state.Load().Paused {
 		if err := p.freeSenders(ctx, conn, *c, senders); err != nil {
 			return err
 		}
 	}
 	p.endStoppedSenders(senders)
-	before := p.in.status().Held.Position
-	if err := p.in.reportFollowers(ctx, conn, *c, senders); err != nil {
+	before := p.instance.status().Held.Position
+	if err := p.instance.reportFollowers(ctx, conn, *c, senders); err != nil {
 		return err
 	}
-	return p.checkWAL(ctx, conn, p.in.status().Held.Position != before)
+	return p.checkWAL(ctx, conn, p.instance.status().Held.Position != before)
 }
 
 // freeSenders ends just enough connections of backups and other consumers of WAL that each missing standby finds a free
@@ -203,7 +205,7 @@ func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy,
 	slices.SortFunc(others, func(a, b sender) int { return b.PID - a.PID }) // usually the newest first
 	excess := len(others) + len(c.Members) - 1 - limit
 	for _, s := range others[:min(max(excess, 0), len(others))] {
-		p.in.log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
+		p.instance.log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
 			"pid", s.PID, "application", s.Name)
 		readProcess(s.PID).terminate()
 	}
@@ -223,8 +225,8 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	for _, m := range c.Members {
 		f := shard.Follower{Replica: m.Replica}
 		if s := findSender(senders, voterName(m.Replica, c.Epoch)); s.PID != 0 {
-			f.CaughtUp, f.BytesLeft = s.Streaming &&
-				s.Flushed >= min(before.Held.Position.Offset, at.Offset), max(0, int64(at.Offset-s.Flushed))
+			f.CaughtUp = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset)
+			f.BytesLeft = max(0, int64(at.Offset-s.Flushed))
 			if replay := in.replays[s.PID]; s.Replayed > 0 {
 				stuck := replay.isStuck(s.Replayed, s.Flushed)
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
@@ -233,7 +235,8 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 		} else if findSender(senders, copyName(m.Replica)).PID == 0 {
 			continue
 		} else if err := conn.QueryRow(ctx, `
-			select coalesce(max(coalesce(backup_total - backup_streamed, $2)), 0) from pg_stat_progress_basebackup join pg_stat_activity using (pid)
+			select coalesce(max(coalesce(backup_total - backup_streamed, $2)), 0)
+			from pg_stat_progress_basebackup join pg_stat_activity using (pid)
 			where application_name = $1`, copyName(m.Replica), before.Bytes).Scan(&f.BytesLeft); err != nil {
 			return err
 		}
@@ -243,9 +246,8 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	in.observe(func(o *observation) {
 		o.Held.Position, o.Followers, o.healthyAt, o.starts = at, followers, time.Now(), 0
 	})
-	if !slices.EqualFunc(before.Followers, followers, func(a, b shard.Follower) bool {
-		return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp
-	}) {
+	sameState := func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }
+	if !slices.EqualFunc(before.Followers, followers, sameState) {
 		c.Notify()
 	}
 	return nil
@@ -257,10 +259,11 @@ func (p *primary) upkeep(task context.Context, conn *pgx.Conn, answers bool) {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
 	var err error
-	paused := p.in.state.Load().Paused
+	paused := p.instance.state.Load().Paused
 	if answers {
 		var module bool
-		module, err = p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer SHARD --to NODE")
+		module, err = p.instance.inspectSettings(ctx, conn,
+			"at its next hand-over: cairn shard transfer SHARD --to NODE")
 		if err == nil {
 			p.hasModule.Store(module)
 		}
@@ -268,11 +271,11 @@ func (p *primary) upkeep(task context.Context, conn *pgx.Conn, answers bool) {
 			err = p.repairSlots(ctx, conn)
 		}
 	}
-	if !paused && p.in.server.running() {
-		err = errors.Join(err, p.in.reconfigure())
+	if !paused && p.instance.server.running() {
+		err = errors.Join(err, p.instance.reconfigure())
 	}
 	if err != nil && ctx.Err() == nil {
-		p.in.log.Warn("upkeep of the primary failed", "error", err)
+		p.instance.log.Warn("upkeep of the primary failed", "error", err)
 	}
 }
 
@@ -285,7 +288,8 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 		select exists (select from pg_settings where name = 'cairn.lease_file'),
 		       (select coalesce(sum(xact_commit + xact_rollback), 0)::int8 from pg_stat_database),
 		       (select coalesce(min(name || ' = ' || setting), '') from pg_file_settings
-		        where applied and name in ('synchronous_commit', 'fsync') and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`,
+		        where applied and name in ('synchronous_commit', 'fsync')
+		              and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`,
 	).Scan(&module, &requests, &weakened); err != nil {
 		return false, err
 	}
@@ -295,14 +299,15 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 		in.warn(aboutSettings, "")
 	}
 	in.observe(func(o *observation) { o.Requests = requests })
-	const holes = "without the module, a former primary can serve stale reads, and a cancelled commit can become visible before a standby has it"
+	const risks = "without the module, a former primary can serve stale reads, " +
+		"and a cancelled commit can become visible before a standby has it"
 	switch {
 	case module:
 		in.warn(aboutModule, "")
 	case in.agent.module == "":
-		in.warn(aboutModule, holes+": run cairn-postgres install-module, and restart the agent")
+		in.warn(aboutModule, risks+": run cairn-postgres install-module, and restart the agent")
 	default:
-		in.warn(aboutModule, holes+": it is loaded at the next restart")
+		in.warn(aboutModule, risks+": it is loaded at the next restart")
 	}
 	pending, err := pendingRestart(ctx, conn)
 	if in.server.outdated() {
@@ -320,14 +325,15 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 // the command-line options, only standbyLimits count.
 const sqlPrimaryNeedsRestart = `case when source = 'command line' then name like 'max\_%' else pending_restart end`
 
-// pendingRestart returns the names of those parameters.
+// pendingRestart returns the names of the parameters that would change if the server restarted as a primary.
 func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {
 	err = conn.QueryRow(ctx,
 		"select array_agg(name order by name) from pg_settings where "+sqlPrimaryNeedsRestart).Scan(&names)
 	return names, err
 }
 
-// checkConfigFiles returns an error that makes the server ignore all its configuration files at a reload.
+// checkConfigFiles returns an error if the configuration files have a mistake that makes the server ignore all of them
+// at a reload.
 func checkConfigFiles(ctx context.Context, conn *pgx.Conn) error {
 	var problem *string
 	if err := conn.QueryRow(ctx, `

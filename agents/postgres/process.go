@@ -28,7 +28,7 @@ var (
 	agentWaitsTitle = regexp.MustCompile(`( \[local\]| ` + agentRole + ` .*\(\d+\)) .*waiting$`)
 )
 
-// readProcess returns a process without a state if it has exited.
+// readProcess reads a process from /proc. The state is empty if the process has exited.
 func readProcess(pid int) process {
 	title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
@@ -74,7 +74,7 @@ func (s server) checkProcesses() string {
 		return ""
 	}
 	for _, p := range s.inspect() {
-		if p.state == "T" && !p.isSession() { // a tracer, whose state is t, stops a process only for moments
+		if p.state == "T" && !p.isSession() { // ignore the state "t": a tracer stops a process only briefly
 			return fmt.Sprintf("the process %q is stopped: kill -CONT %d", p.title, p.pid)
 		}
 	}

@@ -14,12 +14,13 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// promote ends the recovery of a whole copy, and returns a session on the new primary. Until then it needs no session.
+// promote ends the recovery of a whole copy, and returns a session on the new primary. It works even if the server
+// accepts no logins before the promotion.
 func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err error) {
 	if err := errors.Join(in.configure(role{}), in.ensureRunning(ctx)); err != nil {
 		return nil, err
 	}
-	in.server.signalAll("", syscall.SIGCONT) // no other copy can lead at this epoch
+	in.server.signalAll("", syscall.SIGCONT) // resume any suspended process: no other copy can lead at this epoch
 	local := session{open: in.connectFirst}
 	defer func() {
 		if err != nil {
@@ -44,7 +45,7 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	if err := in.awaitPromotion(ctx, c, &local); err != nil {
 		return nil, fmt.Errorf("promote the server: %w", err)
 	}
-	return local.conn, makeRoom(ctx, local.conn, sessionsPerCopy*len(c.Members)+1) // one for the inspector
+	return local.conn, makeRoom(ctx, local.conn, sessionsPerCopy*len(c.Members)+1) // the inspector needs one more
 }
 
 // makeRoom ends just enough sessions of clients, idle ones first, to free a number of connection slots. Sessions
@@ -73,20 +74,20 @@ func (in *instance) connectFirst(ctx context.Context) (*pgx.Conn, error) {
 // inspectStandby returns the position of a standby, or an error if it could not lead. restart is the result of
 // shouldRestart, and false if the server grants no session.
 func (in *instance) inspectStandby(ctx context.Context, local *session) (at shard.Position, restart bool, err error) {
-	soon, cancel := in.unlessLocked(ctx, queryTimeout)
+	queryCtx, cancel := in.unlessLocked(ctx, queryTimeout)
 	defer cancel()
-	_ = poll(soon, func() (bool, error) {
-		_, err = local.get(soon)
+	_ = poll(queryCtx, func() (bool, error) {
+		_, err = local.get(queryCtx)
 		return err == nil || errors.Is(err, errNotRunning), nil
 	})
 	if err == nil {
-		err = checkConfigFiles(soon, local.conn)
+		err = checkConfigFiles(queryCtx, local.conn)
 	}
 	if err == nil {
-		restart, err = in.shouldRestart(soon, local.conn)
+		restart, err = in.shouldRestart(queryCtx, local.conn)
 	}
 	if err == nil && !restart {
-		err = in.checkListening(soon, local.conn)
+		err = in.checkListening(queryCtx, local.conn)
 	}
 	if err != nil && (local.conn == nil || local.conn.IsClosed()) && in.server.running() {
 		in.log.Warn("promoting the server without a session", "reason", err)
@@ -111,7 +112,7 @@ func (in *instance) shouldRestart(ctx context.Context, conn *pgx.Conn) (bool, er
 		in.log.Warn("promoting the server without its pending restart", "obstacle", obstacle, "error", err)
 		return false, nil
 	}
-	if in.checkListening(ctx, conn) != nil { // it cannot lead as it is
+	if in.checkListening(ctx, conn) != nil { // the server cannot lead with its current listen_addresses
 		return !conn.IsClosed(), nil
 	}
 	var onlyLimits bool
@@ -169,14 +170,14 @@ func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *ses
 	return os.RemoveAll(in.server.path("promote"))
 }
 
-// drivePromotion requests the promotion, and removes what it waits for, until ctx ends. It fails if the server stays
-// idle, so that another copy, or this one after a restart, gets the chance to lead.
+// drivePromotion requests the promotion, and terminates client sessions that may block it. It runs until ctx ends. It
+// fails if the server stays idle, so that another copy, or this one after a restart, gets the chance to lead.
 //
 // It signals the server directly, because pg_ctl and pg_promote look at the result only ten times a second.
 func (in *instance) drivePromotion(ctx context.Context) error {
 	var before process
 	var idle time.Duration
-	looked := time.Now()
+	lastCheck := time.Now()
 	return poll(ctx, func() (bool, error) {
 		// The promotion deletes this file. Ask until then, because a server that is starting ignores the request.
 		if exists(in.server.path("standby.signal")) {
@@ -185,7 +186,7 @@ func (in *instance) drivePromotion(ctx context.Context) error {
 			}
 			in.server.signal(syscall.SIGUSR1)
 		}
-		if time.Since(looked) < tick {
+		if time.Since(lastCheck) < tick {
 			return false, nil
 		}
 		now := in.server.startup()
@@ -193,7 +194,7 @@ func (in *instance) drivePromotion(ctx context.Context) error {
 		if idle += tick; now.work != before.work || slices.ContainsFunc(in.server.inspect(), works) {
 			idle = 0
 		}
-		before, looked = now, time.Now()
+		before, lastCheck = now, time.Now()
 		if idle == promotionPatience && now.pid != 0 {
 			in.log.Warn("ending the sessions of clients", "reason", "the promotion may wait for one of them")
 			in.server.endClientSessions()

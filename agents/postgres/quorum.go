@@ -13,15 +13,16 @@ func voterName(replica uint64, e shard.Epoch) string {
 	return fmt.Sprintf("%s_e%d", slotName(replica), e)
 }
 
-// copyName is the application_name of a copy that is not whole. No rule contains it.
+// copyName is the application_name of a copy that is not whole. synchronous_standby_names never lists this name, so
+// such a copy cannot acknowledge commits.
 func copyName(replica uint64) string { return slotName(replica) + "_copy" }
 
 // slotName is the primary's slot for a copy. A slot admits one connection, so no copy is counted twice.
 func slotName(replica uint64) string { return fmt.Sprintf("cairn_r%d", replica) }
 
 // quorumRule returns synchronous_standby_names for the leader c. PostgreSQL has only one list. So during a change of
-// members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and one of
-// the new voters.
+// members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and a
+// majority of the new voters.
 func quorumRule(c shard.Copy) string {
 	var names []string
 	for _, m := range c.Members {
@@ -39,6 +40,8 @@ func quorumRule(c shard.Copy) string {
 				}
 			}
 		}
+		// need is the number of standbys that complete a majority of this set of voters. In the worst case, all the
+		// listed standbys outside the set acknowledge first.
 		if need := voters/2 + 1 - (voters - standbys); need > 0 {
 			n = max(n, len(names)-standbys+need)
 		}

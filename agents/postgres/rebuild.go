@@ -128,7 +128,8 @@ func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) erro
 	if err != nil {
 		return err
 	}
-	// By device. A tablespace on the device of the data directory leaves its share there.
+	// Add up the needed bytes by device. The total is first charged to the device of the data directory, and the size
+	// of each tablespace is then moved to the device of its location.
 	needed, places := map[uint64]int64{uint64(outside.Dev): total}, map[uint64]string{}
 	for _, t := range tablespaces {
 		var bytes int64
@@ -183,8 +184,9 @@ func (s *standby) toolConninfo() string {
 		" dbname=" + quoteOption(s.leader.conn.Config().Database) + " tcp_user_timeout=10000 keepalives_idle=5"
 }
 
-// blame turns the error of a tool into a refusal, unless the leader has gone.
-func (s *standby) blame(ctx context.Context, err error) error {
+// refuseIfLeaderReady turns the error of pg_basebackup into a refusal. If the leader has gone, the failure is not this
+// copy's fault, and the error is returned unchanged.
+func (s *standby) refuseIfLeaderReady(ctx context.Context, err error) error {
 	if s.inspectSource(ctx) != nil {
 		return err
 	}
@@ -201,8 +203,12 @@ func (s *standby) fetchConfig(ctx context.Context, to server) error {
 		return err
 	}
 	files, err := queryAll[struct{ Name, Content string }](ctx, conn, `
-		select 'postgresql.conf', coalesce(string_agg(format(E'%s = ''%s''\n', name, replace(replace(setting, '\', '\\'), '''', '''''')), '' order by seqno), '')
-		from pg_file_settings where sourcefile not like '%/postgresql.auto.conf' and name not in ('data_directory', 'hba_file', 'ident_file', 'external_pid_file')
+		select 'postgresql.conf', coalesce(string_agg(
+		       format(E'%s = ''%s''\n', name, replace(replace(setting, '\', '\\'), '''', '''''')),
+		       '' order by seqno), '')
+		from pg_file_settings
+		where sourcefile not like '%/postgresql.auto.conf'
+		      and name not in ('data_directory', 'hba_file', 'ident_file', 'external_pid_file')
 		union all select 'pg_hba.conf', pg_read_file(current_setting('hba_file'))
 		union all select 'pg_ident.conf', coalesce(pg_read_file(current_setting('ident_file'), 0, 1 << 24, true), '')`)
 	for _, f := range files {
@@ -300,7 +306,7 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	switch {
 	case s.state.Load().Rewinds >= maxRewinds:
 		return s.clone(ctx, "rewinds have not helped")
-	case s.leaderLacks(ctx, from): // pg_rewind would succeed, and the server would wait for it indefinitely
+	case s.leaderLacks(ctx, from): // pg_rewind would succeed, but the server would never get the missing WAL
 		return s.clone(ctx, "the leader no longer has the WAL from the fork at "+formatLSN(from))
 	}
 	s.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", s.source.Timeline)
@@ -370,14 +376,13 @@ func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 		return err
 	}
 	// The checkpoint must keep the WAL since the fork.
-	_, err = in.server.run(ctx, "postgres", slices.Concat([]string{
-		"--single", "-D", in.server.data, "--wal_keep_size=1TB",
-	}, in.configOption(), []string{"template1"})...)
+	args := []string{"--single", "-D", in.server.data, "--wal_keep_size=1TB"}
+	_, err = in.server.run(ctx, "postgres", slices.Concat(args, in.configOption(), []string{"template1"})...)
 	return err
 }
 
-// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. The fork may be on an earlier
-// timeline than at.
+// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
+// the fork to the copy's position, and may span several timelines.
 func (s *standby) setAside(from uint64, at shard.Position) error {
 	if !s.copy.Async {
 		return nil

@@ -29,7 +29,8 @@ func TestRollouts(t *testing.T) {
 		c.healthy().awaitValue("show max_connections", "60") // a standby may keep more
 		for _, m := range c.machines {
 			m.awaitValue(
-				`select concat_ws(' ', current_setting('shared_buffers'), current_setting('max_worker_processes'), current_setting('work_mem'),
+				`select concat_ws(' ', current_setting('shared_buffers'), current_setting('max_worker_processes'),
+				current_setting('work_mem'),
 				(select count(*) from pg_hba_file_rules where 'guest' = any(user_name)))`, "24MB 9 7MB 1")
 		}
 		c.awaitOutput("config status pg") // fails if a node differs

@@ -54,7 +54,8 @@ func (s server) running() bool { return s.owns(s.readPIDFile().pid, s.realPath()
 // isStopping reports whether the postmaster shuts down. It then refuses logins, for as long as any session lasts.
 func (s server) isStopping() bool { return s.readPIDFile().status == "stopping" }
 
-// processes also finds the children of a postmaster that was killed, which may continue to commit.
+// processes returns the pids of the server's processes. It also finds the children of a postmaster that was killed,
+// which may continue to commit.
 func (s server) processes() (pids []int) {
 	entries, _ := os.ReadDir("/proc") // always readable on Linux
 	dir := s.realPath()
@@ -66,10 +67,11 @@ func (s server) processes() (pids []int) {
 	return pids
 }
 
-// owns reports whether a process is part of the server. All of them work in the data directory.
+// owns reports whether a process is part of the server. All of PostgreSQL's processes have the data directory as their
+// working directory.
 func (s server) owns(pid int, dir string) bool {
 	link := func(name string) string {
-		// fails for other users' processes, and for zombies
+		// Readlink fails for other users' processes, and for zombies.
 		target, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", pid, name))
 		return strings.TrimSuffix(target, " (deleted)")
 	}
@@ -127,7 +129,8 @@ func (s server) kill(ctx context.Context) error {
 	if err := poll(ctx, func() (bool, error) { return s.signalAll("", syscall.SIGKILL) == 0, nil }); err != nil {
 		return fmt.Errorf("kill the server: %w", err)
 	}
-	// The next server would take a zombie, or another process with the same pid, for its predecessor.
+	// Remove the lock files. Otherwise the next server could mistake a zombie, or another process with the same pid,
+	// for a running postmaster.
 	lock := filepath.Join(p.socketDir, fmt.Sprintf(".s.PGSQL.%d.lock", p.port))
 	if content, _ := os.ReadFile(lock); bytes.HasPrefix(content, fmt.Appendf(nil, "%d\n%s\n", p.pid, s.data)) {
 		_ = os.Remove(lock) // otherwise the next start reports it
@@ -160,12 +163,13 @@ func (s server) start(ctx context.Context, options []string) error {
 	}
 	defer log.Close()
 	cmd := exec.Command(filepath.Join(s.bin, "postgres"), append([]string{"-D", s.data}, options...)...)
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = s.data,
-		environment(), log, log, &syscall.SysProcAttr{Setsid: true}
+	cmd.Dir, cmd.Env = s.data, environment()
+	cmd.Stdout, cmd.Stderr = log, log
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	// A half-started server would escape the next call.
+	// Wait even if ctx ends, because the next call would not find a server that has yet to write its pid file.
 	ctx, exited := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer exited(nil)
 	go func() { exited(cmd.Wait()) }()
@@ -199,7 +203,7 @@ func (s server) exitError(lines *regexp.Regexp) error {
 			reason, panicked = "", false
 		case panicked && strings.Contains(line, "terminated by signal 6:"): // that is how a PANIC ends
 		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"):
-			// those are consequences
+			// The two excluded messages are consequences of an exit, not its cause.
 			reason, panicked = "; its last error: "+line, bytes.HasPrefix(m[0], []byte("PANIC"))
 		}
 	}

@@ -26,13 +26,13 @@ import (
 // role is the part of a server's settings that depends on its place in the shard.
 type role struct {
 	group uint64      // shard.Copy.GroupID; only on a primary
-	epoch shard.Epoch // likewise
+	epoch shard.Epoch // only on a primary
 	rule  string      // synchronous_standby_names of a primary
 
 	keepsWAL bool // a former primary shuts down, and its checkpoint must not remove the WAL that a rewind needs
 
 	primary    string // endpoint that a standby streams from; empty: it is fenced
-	name, slot string // of that connection
+	name, slot string // the application_name and the replication slot with which the standby streams
 }
 
 // noStandby is the rule of a standby. No connection has this name, so nothing is acknowledged before the agent has set
@@ -103,7 +103,7 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 		return err
 	}
 	previous := a.settings.Swap(s)
-	servers := slices.DeleteFunc(a.all(), func(in *instance) bool {
+	servers := slices.DeleteFunc(a.allInstances(), func(in *instance) bool {
 		st := in.state.Load()
 		return !st.hasData() || st.Paused || st.Released
 	})
@@ -116,7 +116,7 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 		}
 	}()
 	for _, in := range servers {
-		if err = in.reconfigure(); err == nil && in.isHealthy() { // the others may be starting or stopping
+		if err = in.reconfigure(); err == nil && in.isHealthy() { // unhealthy servers may be starting or stopping
 			err = in.checkReload(ctx)
 		}
 		if err != nil {
@@ -127,7 +127,7 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 		return err
 	}
 	for _, in := range servers {
-		in.observe(func(o *observation) { o.starts = 0 }) // the new settings may be the cure
+		in.observe(func(o *observation) { o.starts = 0 }) // the new settings may let a failing server start
 	}
 	a.local, a.document = local, document
 	return nil
@@ -176,7 +176,8 @@ func (in *instance) checkReload(ctx context.Context) error {
 		select coalesce((select 'pg_hba: ' || min(error) from pg_hba_file_rules),
 		                (select format('parameters: invalid value for parameter "%s"', min(f.name))
 		                 from pg_file_settings f join pg_settings s on lower(s.name) = f.name
-		                 where error is not null and context <> 'postmaster' and f.name = any($1) having count(*) > 0), '')`,
+		                 where error is not null and context <> 'postmaster' and f.name = any($1)
+		                 having count(*) > 0), '')`,
 		slices.Collect(maps.Keys(in.agent.settings.Load().Parameters))).Scan(&problem); err != nil {
 		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
 	} else if problem != "" {
@@ -193,8 +194,8 @@ func (in *instance) configure(r role) error {
 	return in.reconfigure()
 }
 
-// reconfigure writes the files for the present role, settings and state. It reverts changes of others to managed
-// parameters.
+// reconfigure writes the files for the present role, settings and state. If somebody else has changed a parameter that
+// the agent manages, that change is reverted.
 func (in *instance) reconfigure() error {
 	in.files.Lock()
 	defer in.files.Unlock()
@@ -222,7 +223,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p := map[string]string{ // defaults
 		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
 		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", a.diskBytes/slotDiskShare>>20),
-		// A standby has no slots for the others until it is promoted.
+		// A standby has no slots for the other copies until it is promoted, so this setting retains WAL for them.
 		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskShare/2>>20)),
 		"wal_receiver_timeout": "10s",
 		"wal_sender_timeout":   "10s",
@@ -231,21 +232,22 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
 	if st.Adopted != 0 {
 		p["listen_addresses"], p["unix_socket_directories"] = st.Addresses, st.Sockets
-		maps.DeleteFunc(p, func(_, value string) bool { return value == "" }) // its own files have them
+		// An empty value means that the adopted server's own configuration files set the parameter.
+		maps.DeleteFunc(p, func(_, value string) bool { return value == "" })
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
 	if r.keepsWAL {
 		p["wal_keep_size"], p["max_slot_wal_keep_size"] = "1TB", "-1"
 	}
-	p["port"], p["primary_conninfo"], p["primary_slot_name"], p["synchronous_standby_names"] = fmt.Sprint(in.port),
-		"", r.slot, noStandby
+	p["port"], p["synchronous_standby_names"] = fmt.Sprint(in.port), noStandby
+	p["primary_conninfo"], p["primary_slot_name"] = "", r.slot
 	if r.primary != "" {
 		p["primary_conninfo"] = in.conninfo(r.primary, r.name, in.passfile())
 	}
 	if p[groupParameter], p["cairn.epoch"] = "", ""; r.epoch != 0 {
-		p[groupParameter], p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.group),
-			fmt.Sprint(r.epoch), r.rule
+		p[groupParameter], p["cairn.epoch"] = fmt.Sprint(r.group), fmt.Sprint(r.epoch)
+		p["synchronous_standby_names"] = r.rule
 	}
 	if st.Released {
 		maps.DeleteFunc(p, func(name, value string) bool {
@@ -257,8 +259,8 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	if a.module != "" {
 		p["shared_preload_libraries"] = a.withModule(p["shared_preload_libraries"])
 	}
-	p["cairn.lease_file"], p["cairn.shard"], p["cairn.unverified"] = a.cfg.Socket()+
-		".lease", fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
+	p["cairn.lease_file"] = a.cfg.Socket() + ".lease"
+	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
 	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
@@ -358,7 +360,7 @@ func (a *Agent) hbaRules(s *Settings) string {
 	return strings.Join(slices.Concat([]string{
 		"# BEGIN cairn-postgres: change these rules in its configuration file",
 		fmt.Sprintf("local all,replication %q peer", a.superuser),
-		// fencing relies on the password: see writePassfile
+		// Fencing relies on this rule asking for a password: see writePassfile.
 		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, a.cfg.Peers),
 		fmt.Sprintf("host all,replication %s all reject", agentRole),
 	}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")

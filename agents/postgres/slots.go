@@ -43,22 +43,24 @@ func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 		return err
 	}
 	_, err := conn.Exec(ctx, `
-		select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name where name not in (select slot_name from pg_replication_slots)`,
+		select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name
+		where name not in (select slot_name from pg_replication_slots)`,
 		names)
 	return err
 }
 
-// ensureSlots only warns if the server lacks the resources for a slot, such as disk space. That delays a new copy. An
-// error of Confirm would also prevent the hand-over to a healthy node.
+// ensureSlots creates the slots of the current members. If the server lacks the resources for a slot, such as disk
+// space, it warns instead of failing. A missing slot only delays a new copy, whereas an error from Confirm would also
+// prevent the hand-over to a healthy node.
 func (p *primary) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 	err := ensureSlots(ctx, conn, *p.members.Load())
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
 		p.lacksSlots.Store(true)
-		p.in.warn(aboutSlots, "a new copy waits for its slot: %s", e.Message)
+		p.instance.warn(aboutSlots, "a new copy waits for its slot: %s", e.Message)
 		return nil
 	}
 	if err == nil && p.lacksSlots.Swap(false) {
-		p.in.warn(aboutSlots, "")
+		p.instance.warn(aboutSlots, "")
 	}
 	return err
 }
@@ -67,7 +69,8 @@ func (p *primary) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 func dropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...any) error {
 	return poll(ctx, func() (bool, error) {
 		tag, err := conn.Exec(ctx, `
-			select case when active then pg_terminate_backend(active_pid) else pg_drop_replication_slot(slot_name) is null end
+			select case when active then pg_terminate_backend(active_pid)
+			            else pg_drop_replication_slot(slot_name) is null end
 			from pg_replication_slots where slot_name ~ $1 and `+condition, append([]any{slotPattern}, args...)...)
 		return tag.RowsAffected() == 0, err
 	})
@@ -86,18 +89,19 @@ func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	if len(lost) > 0 {
-		p.in.warn(aboutSlots,
-			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
+		p.instance.warn(aboutSlots,
+			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
+				"a standby is cloned again, other consumers must resynchronize",
 			strings.Join(lost, ", "))
 	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
 	}
-	if !p.in.calls.TryAcquire(1) { // Confirm changes the slots too
+	if !p.instance.calls.TryAcquire(1) { // Confirm changes the slots too
 		return nil
 	}
-	defer p.in.calls.Release(1)
+	defer p.instance.calls.Release(1)
 	if len(missing) > 0 && !p.lacksSlots.Load() {
-		p.in.log.Warn("creating a slot again that was dropped, because a standby needs it", "slots", missing)
+		p.instance.log.Warn("creating a slot again that was dropped, because a standby needs it", "slots", missing)
 	}
 	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 }
@@ -114,13 +118,14 @@ func queryLogicalSlots(ctx context.Context, conn *pgx.Conn) ([]logicalSlot, erro
 	return queryAll[logicalSlot](ctx, conn, `
 		select slot_name, plugin, database, (confirmed_flush_lsn - '0/0')::int8, coalesce(wal_status = 'lost', true),
 		       case when pg_is_in_recovery() then '' else coalesce(substr(pg_walfile_name(restart_lsn + 1), 9), '') end
-		from pg_replication_slots where not temporary and confirmed_flush_lsn is not null and (pg_is_in_recovery() or wal_status <> 'lost')`)
+		from pg_replication_slots where not temporary and confirmed_flush_lsn is not null
+		     and (pg_is_in_recovery() or wal_status <> 'lost')`)
 }
 
 // syncSlots makes the standby's slots follow the primary's. It returns the files of the slots that it lacks, by name: a
 // server loads them only when it starts.
 func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files map[string][]byte, err error) {
-	if err := dropSlots(ctx, local, "true"); err != nil { // left from its time as the primary
+	if err := dropSlots(ctx, local, "true"); err != nil { // physical slots remain if this server was the primary
 		return nil, err
 	}
 	originals, err := queryLogicalSlots(ctx, leader)
@@ -147,16 +152,18 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 			return nil, err
 		}
 	}
-	fits := false // otherwise the server would not start
+	fits := false // whether the settings allow the missing slots; if not, the server would not start with them
 	if err := local.QueryRow(ctx, `
-		select current_setting('wal_level') = 'logical' and count(*) + $1 <= current_setting('max_replication_slots')::int from pg_replication_slots`,
+		select current_setting('wal_level') = 'logical'
+		       and count(*) + $1 <= current_setting('max_replication_slots')::int
+		from pg_replication_slots`,
 		len(originals)).Scan(&fits); err != nil {
 		return nil, err
 	}
 	files, s.missingSlots = map[string][]byte{}, nil
 	for _, o := range originals {
 		s.missingSlots = append(s.missingSlots, o.Name)
-		// Without that WAL, the consumer has to catch up first.
+		// If the standby lacks the oldest WAL that the slot needs, the slot is copied after its consumer has advanced.
 		if !fits || len(s.server.walFiles("????????"+o.Segment)) == 0 {
 			continue
 		}

@@ -20,13 +20,13 @@ type standby struct {
 	started       time.Time
 
 	receiver   int       // process ID of the WAL receiver at the last sample
-	source     source    // as of the last step that did not find the copy streaming
-	stuckSince time.Time // since when the leader is ready, and the attached copy does not stream
-	replayed   uint64    // as of the last sample
-	replayedAt time.Time // when that has last changed, or was unknown
+	source     source    // the leader's server, as of the last step in which the copy did not stream
+	stuckSince time.Time // since when the copy has failed to stream, although it may and the leader is ready
+	replayed   uint64    // the replayed LSN at the last sample
+	replayedAt time.Time // when replayed last changed, or could not be read
 	replay     replayProgress
 	lastUpkeep time.Time
-	restarting bool // it holds the leader's restart lock
+	restarting bool // this standby holds the restart lock; see lockRestart
 
 	checker       fileChecker
 	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
@@ -40,7 +40,7 @@ type source struct {
 	Flushed  uint64
 	History  string
 	Managed  bool   // false while a running primary is being adopted
-	Group    string // shard.Copy.GroupID; empty unless Managed, and under an agent of 0.2.0
+	Group    string // shard.Copy.GroupID; empty if Managed is false, or if the leader's agent is version 0.2.0
 }
 
 // progress is the result of a step that has changed something, or waits for an event that takes milliseconds. It is
@@ -181,7 +181,8 @@ func (s *standby) sample(ctx context.Context) bool {
 	conn, err := s.local.get(ctx)
 	if err == nil {
 		err = conn.QueryRow(ctx, `
-			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0), coalesce(flushed_lsn - '0/0', 0)::int8,
+			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0),
+			       coalesce(flushed_lsn - '0/0', 0)::int8,
 			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8,
 			       coalesce(pid, 0), coalesce(now() - last_msg_receipt_time >
 			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false),
@@ -199,8 +200,8 @@ func (s *standby) sample(ctx context.Context) bool {
 		s.replayed, s.replayedAt = r.Replayed, time.Now()
 	}
 	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.source.Timeline
-	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. It must have
-	// got a message, or have lasted.
+	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. So the receiver
+	// counts as accepted only if it has received a message, or has survived since the previous sample.
 	accepted := r.Heard > 0 || r.Receiver == s.receiver
 	s.receiver = r.Receiver
 	// A copy that has just become whole is about to reconnect under its voterName. Its health check waits for that, or
@@ -214,10 +215,8 @@ func (s *standby) sample(ctx context.Context) bool {
 				o.stuckAt = r.Replayed
 			}
 			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
-			o.Held.Position, o.Held.Heard = shard.Position{
-				Epoch:  r.Timeline,
-				Offset: max(r.Flushed, r.Replayed),
-			}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
+			o.Held.Position = shard.Position{Epoch: r.Timeline, Offset: max(r.Flushed, r.Replayed)}
+			o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Heard}
 		}
 	})
 	return streaming
@@ -234,7 +233,9 @@ func (s *standby) inspectSource(ctx context.Context) error {
 	// "offset 0" keeps the subquery separate, so that its functions, which fail during recovery, run only on a primary.
 	s.source, err = queryOne[source](ctx, conn, `
 		select system_identifier, timeline, flushed,
-		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history', 0, 1 << 24, true), ''), epoch <> '',
+		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
+		                             0, 1 << 24, true), ''),
+		       epoch <> '',
 		       coalesce(current_setting('`+groupParameter+`', true), '')
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
@@ -245,8 +246,8 @@ func (s *standby) inspectSource(ctx context.Context) error {
 	}
 	if s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
 		s.source = source{}
-		return errors.New(
-			"the group of this copy was dropped, and that server belongs to a new one: start this machine's Cairn node, which deletes the copy")
+		return errors.New("the group of this copy was dropped, and that server belongs to a new one: " +
+			"start this machine's Cairn node, which deletes the copy")
 	}
 	return err
 }
@@ -261,7 +262,7 @@ func (s *standby) create(ctx context.Context) error {
 
 // attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect:
 // it would report its own LSNs as flushed. A recovering copy is not checked: it may need the stream before it accepts
-// sessions, and no rule counts its copyName. diagnose finds out if it has diverged.
+// sessions, and it streams under its copyName, which cannot acknowledge commits. diagnose finds out if it has diverged.
 func (s *standby) attach(ctx context.Context) error {
 	if !s.state.Load().Paused {
 		s.server.signalAll("", syscall.SIGCONT) // the new leader may need this standby for its first commit
@@ -272,8 +273,8 @@ func (s *standby) attach(ctx context.Context) error {
 			return err
 		}
 		at := end.Position
-		// WAL beyond the fork that was not replayed may be only part of a record. One restart may save the rewind: then
-		// only complete records count.
+		// WAL beyond the fork that was not replayed may be only part of a record. After a restart, the server reports
+		// only complete records, so one restart may make the rewind unnecessary.
 		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
 			s.lastStart.Before(s.started) {
 			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record"))
@@ -309,6 +310,7 @@ func (s *standby) localPosition(ctx context.Context) (walEnd, error) {
 	return end, errors.Join(progress("restarting"), s.stop(ctx, "only a shutdown records how far it has replayed"))
 }
 
+// diverged reports whether a position lies beyond the point at which the leader's history left its timeline.
 func (s *standby) diverged(at shard.Position) bool {
 	return at.Offset > fork(s.source.History, s.source.Timeline, at.Epoch)
 }
@@ -338,8 +340,8 @@ func (s *standby) diagnose(ctx context.Context) error {
 		return progress("replaying its local WAL")
 	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter ||
 		s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
-		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. That target
-		// is likely if there is a timeline between the standby's own and the newest.
+		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. Such an
+		// outdated target is likely if there is a timeline between the standby's own and the newest.
 		s.stuckSince = time.Time{}
 		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
 	}
@@ -362,7 +364,8 @@ func (s *standby) leaderLacks(ctx context.Context, lsn uint64) (gone bool) {
 	defer cancel()
 	err := s.leader.conn.QueryRow(ctx, `
 		select $1::pg_lsn < pg_current_wal_flush_lsn() and
-		       not exists (select from pg_ls_waldir() where substr(name, 9) = substr(pg_walfile_name($1::pg_lsn + 1), 9))`,
+		       not exists (select from pg_ls_waldir()
+		                   where substr(name, 9) = substr(pg_walfile_name($1::pg_lsn + 1), 9))`,
 		formatLSN(lsn)).Scan(&gone)
 	return err == nil && gone
 }
@@ -372,7 +375,7 @@ func (s *standby) onStreaming(ctx context.Context) error {
 	s.stuckSince = time.Time{}
 	if st := s.state.Load(); st.Phase == recovering {
 		at, err := s.position(ctx)
-		if err == nil && !s.source.Managed { // until then nothing fences the primary, so no other copy may lead
+		if err == nil && !s.source.Managed { // nothing fences an unmanaged primary, so this copy must not become whole
 			err = s.inspectSource(ctx)
 		}
 		if err != nil {
@@ -387,9 +390,8 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		s.log.Info("the copy is complete")
 		s.clones = cloneAttempts{}
 		defer s.copy.Notify()
-		return errors.Join(progress("connecting"), s.update(func(s *state) {
-			s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0
-		}), s.removeOldData())
+		err = s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0 })
+		return errors.Join(progress("connecting"), err, s.removeOldData())
 	}
 	s.warn(aboutProblem, "")
 	if s.state.Load().Unverified {
@@ -410,7 +412,8 @@ func (s *standby) onStreaming(ctx context.Context) error {
 // standbyOptions has raised counts only if its configured value is higher still.
 const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or exists (
 	select from pg_file_settings f
-	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf' and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
+	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf'
+	      and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
 
 // upkeep repairs settings and slots, and restarts the server if they or an update of PostgreSQL need that.
 func (s *standby) upkeep(task context.Context) error {
@@ -466,7 +469,7 @@ func (s *standby) upkeep(task context.Context) error {
 
 // canRestart reports whether a restart is worth the loss of a standby: the server must be able to start again.
 func (s *standby) canRestart(ctx context.Context) bool {
-	if s.restarts.waits() {
+	if s.restarts.isWaiting() {
 		return false
 	}
 	obstacle, err := s.checker.check(ctx, s.instance, s.local.conn, s.copy.Members)
@@ -493,7 +496,8 @@ func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool
 		return false, err
 	}
 	err = leader.QueryRow(ctx, `
-		select bool_and(coalesce(state = 'streaming', false)) from pg_replication_slots left join pg_stat_replication on pid = active_pid
+		select bool_and(coalesce(state = 'streaming', false))
+		from pg_replication_slots left join pg_stat_replication on pid = active_pid
 		where slot_name ~ $1`, slotPattern).Scan(&ok)
 	return ok, err
 }

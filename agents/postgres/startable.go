@@ -26,7 +26,7 @@ import (
 // fileSettings are the parameters with which a server would start now. They may differ from the running ones.
 type fileSettings struct {
 	values map[string]string // by name in lower case
-	errors string            // what the running server says about the files; also for a value that only needs a restart
+	errors string            // the errors in pg_file_settings, which include values that only need a restart
 
 	overriddenDelay bool // the agent's value replaces a recovery_min_apply_delay
 }
@@ -41,11 +41,11 @@ var parameterDefaults = map[string]string{
 // fileChecker finds out whether a running server would start again with its present files, and could then lead. The
 // zero value is ready for use.
 type fileChecker struct {
-	parsed, rejection string // fileSettings.errors, and what PostgreSQL's parser made of them
+	parsed, rejection string // the fileSettings.errors at the last call of parseSettings, and that call's result
 	libDir            string
 }
 
-// check returns the first obstacle, or "". members may be nil.
+// check returns the first reason why the server could not start or lead, or "". members may be nil.
 func (c *fileChecker) check(ctx context.Context, in *instance, conn *pgx.Conn, members []shard.Member) (string, error) {
 	f, err := readFileSettings(ctx, conn)
 	if err != nil {
@@ -137,8 +137,8 @@ func (in *instance) parseSettings(ctx context.Context, conn *pgx.Conn) (string, 
 	return "the server would not start: " + err.Error(), nil
 }
 
-// checkRules returns why the server would reject its pg_hba.conf, or "". A rule that has an error and a type is only
-// one that never matches.
+// checkRules returns why the server would reject its pg_hba.conf, or "". A row of pg_hba_file_rules that has both an
+// error and a type is ignored: such a rule never matches, but the server starts with it.
 func checkRules(ctx context.Context, conn *pgx.Conn) (problem string, err error) {
 	err = conn.QueryRow(ctx, `
 		select coalesce(min(format('%s in %s, line %s', error, current_setting('hba_file'), line_number)), '')
@@ -165,7 +165,8 @@ func (s server) checkInstallation() string {
 	return ""
 }
 
-// checkLibraries looks for the libraries where the server would, unless it has a search path.
+// checkLibraries reports a preloaded library that is not installed, or returns "". It skips libraries that the server
+// would look up in a custom dynamic_library_path.
 func (f fileSettings) checkLibraries(s server, libDir string) string {
 	for _, parameter := range []string{"shared_preload_libraries", "session_preload_libraries"} {
 		for _, name := range f.list(parameter) {
@@ -214,7 +215,8 @@ func (f fileSettings) checkTLS(s server, required bool) string {
 	return ""
 }
 
-// checkKeyPair accepts what only OpenSSL can judge: an encrypted key, and an algorithm that Go lacks.
+// checkKeyPair returns an error if the key does not match the certificate. It lets pass what only OpenSSL can check: an
+// encrypted key, or an algorithm that Go lacks.
 func checkKeyPair(certificate, key []byte) error {
 	if block, _ := pem.Decode(certificate); block != nil {
 		c, err := x509.ParseCertificate(block.Bytes)

@@ -28,7 +28,7 @@ const (
 	lost       phase = "lost"       // its data has disappeared, and it does not know what it acknowledged
 	partial    phase = "partial"    // its files are unusable; it acknowledged nothing beyond state.Floor
 	recovering phase = "recovering" // its server runs, but may still lack commits that the copy has acknowledged
-	whole      phase = "whole"
+	whole      phase = "whole"      // it has every commit that it has acknowledged
 )
 
 // state is what the agent remembers about a copy across restarts. It is stored outside the data directory, which clones
@@ -36,14 +36,17 @@ const (
 type state struct {
 	Phase phase
 	Epoch shard.Epoch // lower epochs are refused
-	// At this epoch, the copy became the primary, or was allowed to stream from it (see standby.attach).
+	// Attached is the epoch at which the copy became the primary, or was allowed to stream from the primary (see
+	// standby.attach).
 	Attached shard.Epoch
-	// what Fence reports while the copy is partial or recovering; after a rewind, it may be on the discarded branch
+	// Floor is an upper bound of what the copy has acknowledged. Fence reports it while the copy is partial or
+	// recovering. After a rewind, it may be on the discarded timeline.
 	Floor    shard.Position
 	SystemID uint64 // of the data directory
-	// A lost copy is whole again if its directory returns, for example with a volume that is mounted late.
+	// WasWhole is set if a lost copy was whole before. Such a copy is whole again if its directory returns, for example
+	// with a volume that is mounted late.
 	WasWhole bool
-	Rewinds  int // since the copy was cloned or whole
+	Rewinds  int // the number of rewinds since the copy was last cloned or whole
 
 	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see ownedDirs
 
@@ -54,7 +57,7 @@ type state struct {
 	Released   bool // handed back to the operator
 
 	// Only for a server that was adopted.
-	Adopted             shard.Epoch // it is not restarted for settings during this epoch
+	Adopted             shard.Epoch // the epoch of the adoption, during which new settings cause no restart
 	ConfigFile, HBAFile string
 	Addresses, Sockets  string // listen_addresses and unix_socket_directories, if a start by the agent would lose them
 }

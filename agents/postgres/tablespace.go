@@ -42,7 +42,7 @@ type tablespace struct {
 // tablespaceLink is an entry of pg_tblspc.
 type tablespaceLink struct{ path, location string }
 
-// tablespaceLinks leaves out the tablespaces that are inside the data directory.
+// tablespaceLinks returns the links in pg_tblspc. It leaves out the tablespaces that are inside the data directory.
 func (s server) tablespaceLinks() (links []tablespaceLink) {
 	entries, _ := os.ReadDir(s.path("pg_tblspc")) // there may be no data
 	for _, e := range entries {
@@ -57,7 +57,7 @@ func (s server) tablespaceLinks() (links []tablespaceLink) {
 // versionDir returns the name of the server's subdirectory in each location. The catalog version is the third field of
 // pg_control in every version.
 func (s server) versionDir() string {
-	major, _ := os.ReadFile(s.path("PG_VERSION")) // without these files, no directory has the name
+	major, _ := os.ReadFile(s.path("PG_VERSION")) // if these files are missing, the result matches no directory
 	control, _ := os.ReadFile(s.path("global", "pg_control"))
 	catalog := binary.NativeEndian.Uint32(append(control, make([]byte, 16)...)[12:])
 	return fmt.Sprintf("PG_%s_%d", strings.TrimSpace(string(major)), catalog)
@@ -87,7 +87,7 @@ func (s server) sharesTablespace(dir string) bool {
 	})
 }
 
-// ownedDirs returns state.Tablespaces. A path can contain every other byte than the separator.
+// ownedDirs splits state.Tablespaces. The separator is NUL, the only byte that a path cannot contain.
 func (s *state) ownedDirs() []string {
 	return strings.FieldsFunc(s.Tablespaces, func(r rune) bool { return r == 0 })
 }
@@ -97,7 +97,8 @@ func (s *state) setOwnedDirs(dirs []string) {
 	s.Tablespaces = strings.Join(slices.Compact(dirs), "\x00")
 }
 
-func (in *instance) own(dir string) error {
+// recordOwnedDir adds a directory to state.Tablespaces.
+func (in *instance) recordOwnedDir(dir string) error {
 	return in.update(func(s *state) { s.setOwnedDirs(append(s.ownedDirs(), dir)) })
 }
 
@@ -137,7 +138,8 @@ func (in *instance) removeSibling(suffix string) error {
 		in.removeOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
 }
 
-// siblingDir returns where the sibling of the data directory with a suffix has its version directory.
+// siblingDir returns the directory in a location that corresponds to the data directory with a suffix. For example,
+// data.cairn-new has its version directory in LOCATION/SHARD.cairn-new.
 func (in *instance) siblingDir(location, suffix string) string {
 	return filepath.Join(location, fmt.Sprint(in.id, suffix))
 }
@@ -183,7 +185,7 @@ func (in *instance) stageTablespaces(all []tablespace) (options []string, _ erro
 	escape := strings.NewReplacer("=", `\=`).Replace
 	for _, t := range all {
 		dir := in.siblingDir(t.local, newSuffix)
-		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), in.own(dir)); err != nil {
+		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), in.recordOwnedDir(dir)); err != nil {
 			return nil, err
 		}
 		options = append(options, "--tablespace-mapping="+escape(t.Location)+"="+escape(dir))
@@ -191,8 +193,9 @@ func (in *instance) stageTablespaces(all []tablespace) (options []string, _ erro
 	return options, nil
 }
 
-// vacateTablespaces frees the version directories of a stopped server. With a suffix, the linked ones are moved, and
-// the data directory stays usable. All others are deleted.
+// vacateTablespaces clears the version directories of a stopped server out of their locations. If suffix is not empty,
+// the directories that pg_tblspc links to are moved to their siblingDir, and the data directory stays usable. All other
+// version directories of the copy are deleted.
 func (in *instance) vacateTablespaces(suffix string) error {
 	version := in.server.versionDir()
 	for _, l := range in.server.tablespaceLinks() {
@@ -201,9 +204,9 @@ func (in *instance) vacateTablespaces(suffix string) error {
 		switch {
 		case !exists(dir) || strings.HasSuffix(l.location, oldSuffix) || in.server.sharesTablespace(dir):
 		case suffix == "":
-			err = in.own(dir)
+			err = in.recordOwnedDir(dir)
 		case suffix == oldSuffix:
-			err = errors.Join(os.MkdirAll(aside, 0o700), in.own(aside), l.move(version, aside))
+			err = errors.Join(os.MkdirAll(aside, 0o700), in.recordOwnedDir(aside), l.move(version, aside))
 		default:
 			err = errors.Join(os.MkdirAll(aside, 0o700), l.move(version, aside))
 		}
@@ -222,7 +225,7 @@ func (in *instance) installTablespaces(next server) error {
 			continue
 		}
 		location := filepath.Dir(l.location)
-		if err := in.own(filepath.Join(location, version)); err != nil {
+		if err := in.recordOwnedDir(filepath.Join(location, version)); err != nil {
 			return err
 		}
 		if err := errors.Join(l.move(version, location), os.Remove(l.location)); err != nil {

@@ -23,7 +23,8 @@ const (
 	tablespaceAccepted  = "ok"
 )
 
-// moduleSocket is no longer than the server's own socket, whose length Config.Validate has checked.
+// moduleSocket returns the path of the socket that the module connects to. The path is no longer than that of the
+// server's own socket, whose length Config.Validate has checked.
 func (in *instance) moduleSocket() string {
 	return filepath.Join(in.agent.cfg.Directory, fmt.Sprint(".module.", in.id))
 }
@@ -67,7 +68,7 @@ func (in *instance) checkLocation(ctx context.Context, location string) error {
 	if p == nil {
 		return errors.New("this server does not lead")
 	}
-	// A standby that sees this file would write to the primary's files.
+	// A standby that sees this marker file shares the directory with the primary, and would overwrite its files.
 	marker, err := os.CreateTemp(location, ".cairn-check")
 	if err != nil {
 		return fmt.Errorf("on the primary: %w", errors.Unwrap(err))

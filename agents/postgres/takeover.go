@@ -18,10 +18,10 @@ import (
 
 // Could this copy take over now?
 //
-// A running server hides many faults: it keeps the settings that it has loaded, and the connections that it has. They
-// appear at the next failover. So the agent keeps looking for them. An obstacle would make a takeover fail, and Cairn
-// refuses a hand-over because of it. A risk lets a takeover succeed but do harm, and only raises an alert. A check that
-// gets no answer changes nothing.
+// A running server hides many faults: it keeps the settings that it has loaded, and the connections that it has. The
+// faults would appear only at the next failover. So the agent keeps looking for them. An obstacle would make a takeover
+// fail, and Cairn refuses a hand-over because of it. A risk lets a takeover succeed but do harm, and only raises an
+// alert. A check that gets no answer changes nothing.
 
 // riskTopics are the warnings that set shard.Status.AtRisk.
 var riskTopics = []topic{
@@ -37,7 +37,7 @@ type inspector struct {
 
 	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
 
-	inspected   bool // it has had an answer about the replay
+	inspected   bool // checkReplay has succeeded at least once
 	probedAt    time.Time
 	unreachable bool // the last probe of the standbys has failed
 }
@@ -206,7 +206,7 @@ func (i *inspector) probeStandbys(ctx context.Context) {
 	i.unreachable = problem != ""
 }
 
-// compareWithPrimary warns of what the primary has, and would be gone after a failover to this standby.
+// compareWithPrimary warns about the primary's settings and physical slots that a failover to this standby would lose.
 func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Conn) error {
 	ours, err := readFileSettings(ctx, local)
 	if err != nil {

@@ -13,10 +13,10 @@ import (
 
 // Timelines
 //
-// A position is a timeline and an LSN. PostgreSQL does not keep timelines unique: two standbys that are promoted apart
-// choose the same number, and neither replication nor pg_rewind notices. So each leader uses the History that Cairn has
-// assigned to it. A promotion takes the first number without a history file, and the agent fills the numbers below with
-// placeholders.
+// A position is a timeline and an LSN. PostgreSQL does not keep timelines unique: two standbys that are promoted
+// independently choose the same number, and neither replication nor pg_rewind notices. So each leader uses the timeline
+// that Cairn has assigned to it in shard.Copy.History. A promotion takes the first number without a history file, and
+// the agent fills the numbers below with placeholders.
 
 // placeholder is the history of a timeline that was never used. No server can follow it, because it forks before the
 // first record.
@@ -64,8 +64,9 @@ func (s server) reserveTimelines(current, next shard.Epoch) error {
 	return nil
 }
 
-// trimHistories deletes the newest history files, as long as the stopped server has no WAL of their timelines. A server
-// refuses to start if it cannot follow the newest one. It gets them again from its primary.
+// trimHistories deletes the newest history files of a stopped server, until it reaches a timeline of which the server
+// has WAL. A server refuses to start if it cannot follow the newest history file. It later fetches the deleted files
+// from its primary again.
 func (s server) trimHistories() error {
 	for _, path := range slices.Backward(s.walFiles("*.history")) {
 		content, err := os.ReadFile(path)

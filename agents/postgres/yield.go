@@ -15,12 +15,12 @@ import (
 
 // prepareYield shortens the shutdown and the promotion, and checks the successor, while the primary still serves.
 func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
-	successor, err := p.in.connectPeer(ctx, to.Endpoint)
+	successor, err := p.instance.connectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return err
 	}
 	defer successor.Close(ctx)
-	conn, err := p.in.connect(ctx)
+	conn, err := p.instance.connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -28,10 +28,10 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	if err := p.checkSuccessor(ctx, conn, successor, to); err != nil {
 		return err
 	}
-	p.in.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
+	p.instance.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
 	archived, cancel := context.WithTimeout(ctx, archivePatience)
 	defer cancel()
-	_ = poll(archived, func() (bool, error) { return !p.in.server.archiving(), nil })
+	_ = poll(archived, func() (bool, error) { return !p.instance.server.archiving(), nil })
 	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
 		return err
 	}
@@ -42,15 +42,16 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	return poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
 		s := findSender(senders, voterName(to.Replica, p.epoch))
-		if p.successor = s.PID; err == nil && !s.Streaming {
+		if p.successorPID = s.PID; err == nil && !s.Streaming {
 			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 		}
 		return s.Replayed >= lsn, err
 	})
 }
 
-// checkSuccessor repeats the checks that need no access to the successor's machine: its agent reports an obstacle only
-// after a second, and not at all through a node before version 0.3. They precede the checkpoint, because Cairn retries.
+// checkSuccessor repeats those checks for a takeover that need no access to the successor's machine. The successor's
+// own agent takes a second to report an obstacle, and a node before version 0.3 does not pass the report on. The checks
+// run before the expensive checkpoint, because Cairn retries a failed hand-over.
 func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn, to shard.Member) error {
 	senders, err := querySenders(ctx, conn)
 	if err != nil {
@@ -65,7 +66,7 @@ func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn,
 	if err == nil {
 		err = checkConfigFiles(ctx, successor)
 	}
-	if problem, _ := checkRules(ctx, successor); err == nil && problem != "" { // the checks before have had answers
+	if problem, _ := checkRules(ctx, successor); err == nil && problem != "" { // a failed query is no obstacle
 		err = errors.New(problem)
 	}
 	if err != nil {
@@ -77,7 +78,7 @@ func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn,
 // yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow
 // without a rewind.
 func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, error) {
-	in := p.in
+	in := p.instance
 	in.stopTask()
 	in.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
@@ -93,7 +94,7 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 	} else {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
 		defer cancel()
-		if err = errors.Join(err, in.killPrimary(ctx)); err != nil { // it may still wait for other standbys
+		if err = errors.Join(err, in.killPrimary(ctx)); err != nil { // the server may still wait for other standbys
 			return at, err
 		}
 	}
@@ -102,10 +103,10 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 }
 
 func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {
-	server := p.in.server
+	server := p.instance.server
 	server.signal(syscall.SIGINT)
 	server.signalAll("", syscall.SIGCONT) // the watchdog may have frozen it
-	successor, err := p.in.connectPeer(ctx, to.Endpoint)
+	successor, err := p.instance.connectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return at, err
 	}
@@ -120,10 +121,10 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 		if done = control["Database cluster state"] == "shut down"; exited && !done {
 			return at, server.exitError(crash)
 		}
-		// All but the successor's: a receiver that does not read holds up the shutdown.
-		server.signalAll("walsender", syscall.SIGTERM, p.successor)
+		// Terminate all WAL senders except the successor's, because a receiver that does not read delays the shutdown.
+		server.signalAll("walsender", syscall.SIGTERM, p.successorPID)
 	}
-	at.Epoch = p.in.status().Held.Position.Epoch
+	at.Epoch = p.instance.status().Held.Position.Epoch
 	err = poll(ctx, func() (bool, error) {
 		err := successor.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&at.Offset)
 		return at.Offset > parseLSN(control["Latest checkpoint location"]), err

@@ -82,7 +82,7 @@ func control(ctx context.Context, cfg postgres.Config, path string, request, res
 func newStatus() *cobra.Command {
 	c := &cobra.Command{Use: "status FILE", Short: "Show the servers of this node"}
 	format := c.Flags().StringP("output", "o", "table", "`FORMAT`: table or json")
-	// The flag exists.
+	// The registration fails only for an unknown flag.
 	_ = c.RegisterFlagCompletionFunc("output",
 		cobra.FixedCompletions([]string{"table", "json"}, cobra.ShellCompDirectiveNoFileComp))
 	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
@@ -97,15 +97,14 @@ func newStatus() *cobra.Command {
 			return json.NewEncoder(os.Stdout).Encode(all)
 		}
 		running := "an earlier version"
-		if _ = control(ctx, cfg, "/version", nil, &running); running != version { // the first agents do not report it
+		if _ = control(ctx, cfg, "/version", nil, &running); running != version { // old agents do not serve /version
 			fmt.Fprintf(os.Stderr,
 				"warning: the agent runs %s, and this program is %s: see cairn-postgres stop --help\n",
 				running, version)
 		}
 		if len(all) == 0 {
-			fmt.Printf(
-				"this node has no copies: if the group does not exist, run cairn shard-group create %s --storage postgres\n",
-				cfg.Group)
+			fmt.Printf("this node has no copies: "+
+				"if the group does not exist, run cairn shard-group create %s --storage postgres\n", cfg.Group)
 			return nil
 		}
 		w, warnings := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0), ""
@@ -129,10 +128,12 @@ func newReload() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "reload FILE",
 		Short: "Apply the parameters and pg_hba of the file to this node's servers",
-		Long: `Apply the parameters and pg_hba of the file to this node's servers. Those from cairn config rollout still take precedence. If PostgreSQL rejects
+		Long: `Apply the parameters and pg_hba of the file to this node's servers. ` +
+			`Those from cairn config rollout still take precedence. If PostgreSQL rejects
 them, nothing changes. Other keys of the file take effect when the agent restarts.
 
-For parameters that need a restart, the standbys restart one at a time. A primary restarts when it hands over: cairn shard transfer.`,
+For parameters that need a restart, the standbys restart one at a time. ` +
+			`A primary restarts when it hands over: cairn shard transfer.`,
 	}, func(ctx context.Context, cfg postgres.Config) error {
 		if err := control(ctx, cfg, "/settings", cfg.Settings, nil); err != nil {
 			return err
@@ -146,7 +147,8 @@ func newRelease() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "release FILE",
 		Short: "Hand this node's servers back, without a restart",
-		Long: `Hand this node's servers back to you, without a restart. Replication continues, but nothing fences or fails over any more. Pause the shards first,
+		Long: `Hand this node's servers back to you, without a restart. ` +
+			`Replication continues, but nothing fences or fails over any more. Pause the shards first,
 release them on every node, and then drop the group: that deletes no data.`,
 		Example: `  cairn shard pause pg/0
   cairn-postgres release /etc/cairn/postgres.yaml    # on every node
@@ -164,20 +166,24 @@ func newStop() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "stop FILE",
 		Short: "Stop the agent and its servers",
-		Long: `Stop the agent and its servers, and return when they have exited. Stop cairn start --postgres first: it hands over the primaries, and would start a new agent.
+		Long: `Stop the agent and its servers, and return when they have exited. ` +
+			`Stop cairn start --postgres first: it hands over the primaries, and would start a new agent.
 
-The agent outlives its node, and so keeps its version. As the node's --restart-command, this lets cairn upgrade start and cairn restart replace it.`,
+The agent outlives its node, and so keeps its version. ` +
+			`As the node's --restart-command, this lets cairn upgrade start and cairn restart replace it.`,
 		Example: `  cairn-postgres stop /etc/cairn/postgres.yaml
-  cairn start --store /var/lib/cairn --postgres /etc/cairn/postgres.yaml --restart-command 'cairn-postgres stop /etc/cairn/postgres.yaml'`,
+  cairn start --store /var/lib/cairn --postgres /etc/cairn/postgres.yaml ` +
+			`--restart-command 'cairn-postgres stop /etc/cairn/postgres.yaml'`,
 	}, func(ctx context.Context, cfg postgres.Config) error {
+		// Other errors are ignored, because the agent may exit before it has answered.
 		if err := control(ctx, cfg, "/stop", nil, nil); errors.Is(err, errNoAgent) {
 			return err
-		} // other errors: the agent may exit before it has answered
+		}
 		f, err := os.Open(pidFile(cfg))
 		if err != nil {
 			return err
 		}
 		defer f.Close()
-		return syscall.Flock(int(f.Fd()), syscall.LOCK_SH)
+		return syscall.Flock(int(f.Fd()), syscall.LOCK_SH) // blocks until the agent exits and so releases its lock
 	})
 }

@@ -26,11 +26,12 @@ func main() {
 	daemon.RouteGRPCLog()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal kills the process
-	code := 2                    // until the command line is parsed
+	code := 2                    // the exit code of an error: 2 until the command line is parsed, then 1
 	root := &cobra.Command{
 		Use:   "cairn-postgres",
 		Short: "Run PostgreSQL under Cairn",
-		Long: `cairn-postgres creates, promotes, fences and repairs the PostgreSQL servers of one node, as Cairn decides. cairn start --postgres FILE runs it.
+		Long: `cairn-postgres creates, promotes, fences and repairs the PostgreSQL servers of one node, as Cairn decides. ` +
+			`cairn start --postgres FILE runs it.
 
 FILE is YAML:
 
@@ -71,10 +72,8 @@ func withConfig(c *cobra.Command, run func(context.Context, postgres.Config) err
 
 // newDescribe returns the command with which cairn start reads the configuration.
 func newDescribe() *cobra.Command {
-	return withConfig(&cobra.Command{
-		Use:    "describe FILE",
-		Hidden: true,
-	}, func(ctx context.Context, cfg postgres.Config) error {
+	c := &cobra.Command{Use: "describe FILE", Hidden: true}
+	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
 		if err := becomeUser(cfg); err != nil {
 			return err
 		}
@@ -93,7 +92,8 @@ func newInstallModule() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "install-module",
 		Short: "Build and install the server module that fences a former primary",
-		Long: `Build the server module for each installed version of PostgreSQL, and install it in that version's library directory. It needs a C compiler and
+		Long: `Build the server module for each installed version of PostgreSQL, ` +
+			`and install it in that version's library directory. It needs a C compiler and
 the server's headers. Agents that start afterwards use it.`,
 		Example: `  apt-get install gcc libkrb5-dev postgresql-server-dev-all
   cairn-postgres install-module

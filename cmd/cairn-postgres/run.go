@@ -30,9 +30,11 @@ func newRun() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "run FILE",
 		Short: "Run the agent",
-		Long: `Run the agent until it receives SIGTERM. It then hands over what it leads, and stops its servers. If it is killed, its standbys continue.
+		Long: `Run the agent until it receives SIGTERM. It then hands over what it leads, and stops its servers. ` +
+			`If it is killed, its standbys continue.
 
-cairn start --postgres FILE runs this command whenever no agent is running. Run it yourself to have a supervisor such as systemd do that.`,
+cairn start --postgres FILE runs this command whenever no agent is running. ` +
+			`Run it yourself to have a supervisor such as systemd do that.`,
 	}, run)
 }
 
