@@ -30,8 +30,8 @@ type audit struct {
 	events atomic.Pointer[func(*eventpb.Event)] // nil before the node has joined a cluster
 
 	mu              sync.Mutex
-	calls, refusals allowance
-	recorded        map[refusal]time.Time
+	calls, refusals allowance             // rate limits for the records of calls and of refusals
+	recorded        map[refusal]time.Time // when each refusal was last recorded
 	origins         map[origin]*refusedOrigin
 }
 
@@ -41,13 +41,13 @@ type origin struct {
 	host   netip.Addr
 }
 
-// refusedOrigin is an origin that has been refused.
+// refusedOrigin limits the rate at which the refusals of one origin are recorded.
 type refusedOrigin struct {
 	records allowance
 	omitted int // refusals since the last one that was recorded
 }
 
-// refusal is what makes refusals the same.
+// refusal identifies a refused request. Refusals with equal fields count as repetitions.
 type refusal struct {
 	origin
 	method, request, reason string
@@ -68,12 +68,12 @@ func newAudit(log *slog.Logger) *audit {
 	return &audit{log: log, recorded: make(map[refusal]time.Time), origins: make(map[origin]*refusedOrigin)}
 }
 
-// called records a call that has ended.
-func (a *audit) called(p *Pass, err error) {
+// recordCall records a call that has ended.
+func (a *audit) recordCall(p *Pass, err error) {
 	switch {
 	case p.needs == Keys:
 		if p.login != nil || p.Caller.Kind == caller.User {
-			// too many for the events, or for a normal log
+			// Calls on keys are too frequent for events, and for the default log level.
 			a.write(p, p.Request, slog.LevelDebug, status.Code(err).String())
 		}
 	case isAudited(p):
@@ -102,12 +102,12 @@ func isAudited(p *Pass) bool {
 	return p.needs&^(Root|Operator|Admin) == 0 && !strings.Contains(method, "List") && !strings.Contains(method, "Get")
 }
 
-// refused records the refusal of a request, unless it repeats a recent one or is part of a flood. The next record of
-// the same origin counts those.
-func (a *audit) refused(p *Pass, req any, err error) {
+// recordRefusal records that a request was refused, unless the refusal repeats a recent one or exceeds the rate limit.
+// The next record for the same origin states how many refusals were omitted.
+func (a *audit) recordRefusal(p *Pass, req any, err error) {
 	reason := refusalReason(err)
 	omitted, ok := a.admit(refusal{
-		origin{p.who(), caller.Network(p.Caller.Address)},
+		origin{p.callerName(), caller.Network(p.Caller.Address)},
 		p.Method.Name,
 		describe(req),
 		reason,
@@ -146,7 +146,7 @@ func refusalReason(err error) string {
 	return status.Convert(err).Message()
 }
 
-// admit reports whether a refusal is recorded, and how many of its origin were omitted before.
+// admit reports whether a refusal should be recorded, and how many refusals of the same origin were omitted before it.
 func (a *audit) admit(r refusal) (omitted int, ok bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -170,8 +170,8 @@ func (a *audit) admit(r refusal) (omitted int, ok bool) {
 	return omitted, true
 }
 
-// spend takes one record from an allowance that holds burst and gains one per interval. It reports whether there was
-// one.
+// spend uses the allowance as a token bucket that holds burst tokens and gains one per interval. It takes a token, and
+// reports whether one was available.
 func (a *allowance) spend(burst int, interval time.Duration) bool {
 	now := time.Now()
 	if a.wait(now, time.Duration(burst)*interval) > 0 {
@@ -183,7 +183,7 @@ func (a *allowance) spend(burst int, interval time.Duration) bool {
 
 func (a *audit) write(p *Pass, req any, level slog.Level, outcome string) {
 	if ctx := context.Background(); a.log.Enabled(ctx, level) {
-		a.log.Log(ctx, level, "audit", "caller", p.who(), "address", p.Caller.Address,
+		a.log.Log(ctx, level, "audit", "caller", p.callerName(), "address", p.Caller.Address,
 			"method", p.Method.Name, "keyspace", p.keyspaceName,
 			"request", describe(req), "outcome", outcome)
 	}
@@ -192,13 +192,13 @@ func (a *audit) write(p *Pass, req any, level slog.Level, outcome string) {
 func (a *audit) record(p *Pass, req any, kind eventpb.Kind, outcome string) {
 	if record := a.events.Load(); record != nil {
 		name := p.Method.Name
-		if service, method := path.Split(name); strings.Contains(service, ".") { // no HTTP route
+		if service, method := path.Split(name); strings.Contains(service, ".") { // a gRPC method, not an HTTP route
 			name = method
 		}
 		what := strings.TrimSpace(name + " " + describe(req))
 		(*record)(&eventpb.Event{
 			Kind:          kind,
-			Caller:        p.who(),
+			Caller:        p.callerName(),
 			CallerAddress: p.Caller.Address,
 			Group:         p.keyspaceName,
 			Message:       what + ": " + outcome,
@@ -206,8 +206,8 @@ func (a *audit) record(p *Pass, req any, kind eventpb.Kind, outcome string) {
 	}
 }
 
-// who names the caller.
-func (p *Pass) who() string {
+// callerName returns the caller's name for the audit log.
+func (p *Pass) callerName() string {
 	if p.login != nil {
 		return "user " + p.login.Name + " (password)"
 	}

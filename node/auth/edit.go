@@ -90,7 +90,7 @@ func (r Realm) GrantRole(user, role string) error {
 		return err
 	}
 	if r.KeyspaceId == uint64(Cluster) {
-		u.Roles = []string{role} // each includes the lower ones
+		u.Roles = []string{role} // a user needs only one cluster role, because each includes the lower roles
 		return nil
 	}
 	if _, err := r.Role(role); err != nil && role != RootName {

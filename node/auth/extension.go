@@ -70,8 +70,8 @@ func (s *Store) shareExtensions(ctx context.Context) error {
 	return err
 }
 
-// readExtensions gives the guard the extensions in `sys`. If a record has only expired ones, it returns a transaction
-// that deletes one such record.
+// readExtensions gives the guard the extensions in `sys`. If all extensions in some node's record have expired, it also
+// returns a transaction that deletes that record.
 func (s *Store) readExtensions(ctx context.Context) (cleanup *sysrecords.Txn, err error) {
 	start, end := sysrecords.TokenExtensionsSpan()
 	kvs, err := sysrecords.List(ctx, s.cfg.Sys, start, end)
@@ -102,7 +102,7 @@ func (s *Store) readExtensions(ctx context.Context) (cleanup *sysrecords.Txn, er
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.others = all; e.own == nil {
-		e.own = own // from before a restart; the next save must keep them
+		e.own = own // this node saved them before it restarted, and its next save must keep them
 	}
 	return cleanup, nil
 }

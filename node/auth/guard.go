@@ -23,18 +23,18 @@ import (
 // Guard admits the calls of one node. It knows no users until a Store gives it the rules. It is safe for concurrent
 // use.
 type Guard struct {
-	now        func() time.Time
-	rules      atomic.Pointer[rules]
-	current    atomic.Bool // the rules were read from `sys` since the start
-	logins     *logins
-	extensions extensions
-	meters     sync.Map // of *meter, by meterKey
-	strangers  strangers
-	known      strangers // the logins of callers with a certificate or a token
-	audit      *audit
+	now         func() time.Time
+	rules       atomic.Pointer[rules]
+	rulesLoaded atomic.Bool // the rules have been read from `sys` since the node started
+	logins      *logins
+	extensions  extensions
+	meters      sync.Map    // of *meter, by meterKey
+	publicCalls callsByHost // the open calls of public methods, except those in knownLogins
+	knownLogins callsByHost // the open logins of callers with a certificate or a token
+	audit       *audit
 
-	mu      sync.Mutex
-	lasting map[*Pass]struct{}
+	mu        sync.Mutex
+	longLived map[*Pass]struct{} // the calls without a time limit, such as streams; see Pass.Last
 }
 
 // Call is a call that asks for admission.
@@ -49,7 +49,7 @@ type Call struct {
 	Keyspaces Keyspaces
 }
 
-// Keyspaces is what a guard asks about the data of a call.
+// Keyspaces lets a guard look up the keyspace and the leases that a call refers to.
 type Keyspaces interface {
 	// KeyspaceOf returns the keyspace of the call with this context, and its name.
 	KeyspaceOf(context.Context, *Method) (base.KeyspaceID, string, error)
@@ -57,23 +57,23 @@ type Keyspaces interface {
 	LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) (keys [][]byte, exists bool, err error)
 }
 
-// Pass is the admission of a call.
+// Pass is the state of an admitted call. It holds the caller's permissions and meters until End is called.
 type Pass struct {
 	Call
 	// Keyspace is Cluster outside etcd's API.
 	Keyspace     base.KeyspaceID
 	keyspaceName string
 
-	guard  *Guard
-	login  *user                    // the owner of the token
-	needs  Permissions              // of the request
-	held   *rules                   // wait for this call when they are replaced; nil: they do not
-	cancel context.CancelCauseFunc  // of a lasting call
-	now    atomic.Pointer[decision] // changes with the rules while the call is lasting
-	first  decision
-	meters [2]*meter // of the user and of the keyspace; nil: none
+	guard          *Guard
+	login          *user                    // the owner of the token
+	needs          Permissions              // the request needs one of these permissions
+	heldRules      *rules                   // a change of these rules waits for this call; nil once released
+	cancel         context.CancelCauseFunc  // ends a long-lived call; set by Last
+	latestDecision atomic.Pointer[decision] // for a long-lived call, it is replaced whenever the rules change
+	firstDecision  decision                 // the decision at admission
+	meters         [2]*meter                // indexed by userMeter and keyspaceMeter; nil if that meter does not apply
 
-	watches atomic.Int64
+	watches atomic.Int64 // the total weight of the call's watches
 }
 
 // decision is the access of a call, and the rules that it follows from.
@@ -82,8 +82,8 @@ type decision struct {
 	rules *rules
 }
 
-// ErrReduced ends a lasting call whose caller has lost a permission. It is Unavailable, so that clients open the stream
-// again. They then get what they are still permitted, and a refusal for the rest.
+// ErrReduced ends a long-lived call whose caller has lost a permission. Its code is Unavailable, so that clients open
+// the stream again. They then get what they are still permitted, and a refusal for the rest.
 var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
 
 var errNotCurrent = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
@@ -108,10 +108,10 @@ func (e *deniedError) GRPCStatus() *status.Status { return status.New(e.code, e.
 // NewGuard returns a guard that writes the audit trail to log. unixMicros is the wall clock, by which tokens expire.
 func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
 	g := &Guard{
-		now:     func() time.Time { return time.UnixMicro(unixMicros()) },
-		logins:  newLogins(),
-		audit:   newAudit(log),
-		lasting: make(map[*Pass]struct{}),
+		now:       func() time.Time { return time.UnixMicro(unixMicros()) },
+		logins:    newLogins(),
+		audit:     newAudit(log),
+		longLived: make(map[*Pass]struct{}),
 	}
 	g.rules.Store(newRules(nil))
 	return g
@@ -123,37 +123,37 @@ func (g *Guard) RecordEvents(record func(*eventpb.Event)) { g.audit.events.Store
 // Screen refuses a call that no rules could admit for its kind of caller. It needs no rules, so it can precede the
 // checks of the node's state. For a method that only nodes may call, it is the whole check.
 func (g *Guard) Screen(c *Call) error {
-	most := ofAdmin
+	bestCase := adminPermissions
 	switch c.Caller.Kind {
 	case caller.Node, caller.Insecure:
 		return nil
 	case caller.User, caller.LocalAdmin:
 	case caller.Joiner:
-		most = Public | Joiner
+		bestCase = Public | Joiner
 	default:
-		if most = Public; c.Method.Etcd && c.Token != "" {
-			most = ofRoot
+		if bestCase = Public; c.Method.Etcd && c.Token != "" {
+			bestCase = rootPermissions
 		}
 	}
-	if most&c.Method.Needs != 0 {
+	if bestCase&c.Method.Needs != 0 {
 		return nil
 	}
 	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
-	p.login, _ = g.useToken(g.rules.Load(), c.Token) // for the record
+	p.login, _ = g.useToken(g.rules.Load(), c.Token) // only to name the user in the audit log
 	return p.refuse(p.denial())
 }
 
 // Admit checks a call, including the keys and leases of its request. If it returns a pass, End must be called.
 func (g *Guard) Admit(ctx context.Context, c Call) (*Pass, error) {
-	p := &Pass{Call: c, guard: g, needs: c.Method.Needs, held: g.hold()}
-	p.first.rules = p.held
-	p.now.Store(&p.first)
+	p := &Pass{Call: c, guard: g, needs: c.Method.Needs, heldRules: g.hold()}
+	p.firstDecision.rules = p.heldRules
+	p.latestDecision.Store(&p.firstDecision)
 	if err := p.admit(ctx); err != nil {
 		p.release()
 		return nil, err
 	}
 	if p.needs != Keys {
-		p.releaseRules() // the call may be the one that changes them
+		p.releaseRules() // this call may itself change the rules, and must not wait for its own end
 	}
 	return p, nil
 }
@@ -177,7 +177,7 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 	var badToken error
 	if p.Method.Etcd {
 		if p.Token != "" {
-			p.login, badToken = p.guard.useToken(p.held, p.Token)
+			p.login, badToken = p.guard.useToken(p.heldRules, p.Token)
 		}
 		if badToken != nil && p.Caller.Kind != caller.Insecure {
 			return p.refuse(badToken)
@@ -186,7 +186,7 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if p.first.access, err = p.held.accessOf(p.Caller, p.login, p.Keyspace); err != nil {
+	if p.firstDecision.access, err = p.heldRules.accessOf(p.Caller, p.login, p.Keyspace); err != nil {
 		if badToken != nil {
 			err = badToken
 		} else if !p.Method.Etcd {
@@ -194,7 +194,7 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 		}
 		return p.refuse(err)
 	}
-	if p.needs = p.Method.neededBy(p.Request, p.first.user); p.needs&p.first.permissions == 0 {
+	if p.needs = p.Method.neededBy(p.Request, p.firstDecision.user); p.needs&p.firstDecision.permissions == 0 {
 		return p.refuse(p.denial())
 	}
 	if err := p.startMeters(); err != nil {
@@ -223,7 +223,7 @@ func (p *Pass) denial() error {
 			reason: fmt.Sprintf("%s does not have the role %s", p.Caller, role),
 			remedy: "an admin grants it with cairn user grant",
 		}
-		if p.Caller.Kind == caller.User && !p.guard.current.Load() {
+		if p.Caller.Kind == caller.User && !p.guard.rulesLoaded.Load() {
 			denied.reason += " on this node, which has not read the cluster's users yet"
 			denied.remedy = "run cairn status on its machine"
 		}
@@ -247,7 +247,7 @@ func (p *Pass) neededRole() string {
 func (p *Pass) advice(err error) string {
 	role := p.neededRole()
 	if !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) || role == "" ||
-		p.needs&ofRoot != 0 || p.Caller.Kind == caller.Insecure {
+		p.needs&rootPermissions != 0 || p.Caller.Kind == caller.Insecure {
 		return ""
 	}
 	return " (needs a certificate with the role " + role + ")"
@@ -255,29 +255,30 @@ func (p *Pass) advice(err error) string {
 
 // refuse records a refusal, and returns it.
 func (p *Pass) refuse(err error) error {
-	p.guard.audit.refused(p, p.Request, err)
+	p.guard.audit.recordRefusal(p, p.Request, err)
 	return err
 }
 
 // Has reports whether the caller has one of the permissions now.
-func (p *Pass) Has(set Permissions) bool { return p.now.Load().permissions&set != 0 }
+func (p *Pass) Has(set Permissions) bool { return p.latestDecision.Load().permissions&set != 0 }
 
-// Last marks a call that has no time limit, such as a stream. Changes of the rules no longer wait for it. Instead they
-// cancel the returned context with ErrReduced if the caller has lost any permission. The expiry of a token does not end
-// the call.
+// Last marks a call as long-lived: it has no time limit, like a stream. Changes of the rules no longer wait for it.
+// Instead they cancel the returned context with ErrReduced if the caller has lost any permission. The expiry of a token
+// does not end the call.
 func (p *Pass) Last(ctx context.Context) context.Context {
 	ctx, p.cancel = context.WithCancelCause(ctx)
 	g := p.guard
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.lasting[p] = struct{}{}
+	g.longLived[p] = struct{}{}
 	p.decideAgain(g.rules.Load())
 	p.releaseRules()
 	return ctx
 }
 
+// decideAgain applies new rules to a long-lived call, and cancels the call if its caller has lost a permission.
 func (p *Pass) decideAgain(r *rules) {
-	old := p.now.Load()
+	old := p.latestDecision.Load()
 	if old.rules == r || p.needs == Public {
 		return
 	}
@@ -285,7 +286,7 @@ func (p *Pass) decideAgain(r *rules) {
 	if err != nil || !a.includes(&old.access) {
 		p.cancel(ErrReduced)
 	}
-	p.now.Store(&decision{a, r})
+	p.latestDecision.Store(&decision{a, r})
 }
 
 // KeyspaceName returns the name by which a call of etcd's API has selected its keyspace.
@@ -294,7 +295,7 @@ func (p *Pass) KeyspaceName() string { return p.keyspaceName }
 // End ends a call with the status that the client gets.
 func (p *Pass) End(err error) {
 	p.release()
-	p.guard.audit.called(p, err)
+	p.guard.audit.recordCall(p, err)
 }
 
 func (p *Pass) release() {
@@ -304,25 +305,25 @@ func (p *Pass) release() {
 		p.cancel(nil)
 		p.guard.mu.Lock()
 		defer p.guard.mu.Unlock()
-		delete(p.guard.lasting, p)
+		delete(p.guard.longLived, p)
 	}
 }
 
 func (p *Pass) releaseRules() {
-	if p.held != nil {
-		p.held.release()
-		p.held = nil
+	if p.heldRules != nil {
+		p.heldRules.release()
+		p.heldRules = nil
 	}
 }
 
-// enforce replaces the rules. It returns when lasting calls follow them and older requests have ended, or after
-// drainTimeout. Its calls must not overlap.
+// enforce replaces the rules. It returns when the long-lived calls follow the new rules and all requests admitted under
+// the old rules have ended, or after drainTimeout. It must not be called concurrently.
 func (g *Guard) enforce(realms []*accesspb.Realm) {
 	r := newRules(realms)
 	old := g.rules.Swap(r)
 	old.release()
 	g.mu.Lock()
-	for p := range g.lasting {
+	for p := range g.longLived {
 		p.decideAgain(r)
 	}
 	g.mu.Unlock()

@@ -138,7 +138,7 @@ func TestRefusalMentionsUnreadUsers(t *testing.T) {
 		if err := try(g, c); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want a refusal with %q", err, want)
 		}
-		g.current.Store(true)
+		g.rulesLoaded.Store(true)
 	}
 }
 
@@ -318,15 +318,15 @@ func TestPublicCallsAreCounted(t *testing.T) {
 		Call
 		want int
 	}{
-		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "nobody"}}, strangerCalls},
-		{Call{Method: health, Token: expired}, strangerCalls},
-		{Call{Method: login}, strangerCalls},
-		{Call{Method: login, Token: expired}, knownLogins},
-		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "boss"}}, knownLogins + 1},
+		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "nobody"}}, maxPublicCalls},
+		{Call{Method: health, Token: expired}, maxPublicCalls},
+		{Call{Method: login}, maxPublicCalls},
+		{Call{Method: login, Token: expired}, maxKnownLogins},
+		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "boss"}}, maxKnownLogins + 1},
 	} {
 		c.Caller.Address = fmt.Sprintf("192.0.2.%d:1", i)
 		got := 0
-		for range knownLogins + 1 {
+		for range maxKnownLogins + 1 {
 			if _, err := g.Receive(&c.Call); err == nil {
 				got++
 			}

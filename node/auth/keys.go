@@ -16,8 +16,8 @@ import (
 // footprint is what a request may touch, in any of its branches.
 type footprint struct {
 	read, write []span
-	leases      []int64 // that it extends or ends, which affects all their keys
-	unknown     bool    // it has a part that this file does not know
+	leases      []int64 // the leases that the request uses, renews or revokes, which affects all their keys
+	unknown     bool    // the request has a part of an unknown type, and is refused
 }
 
 // Check checks the keys and leases of a request, and meters it. Admit does so for a unary call; a stream calls Check
@@ -29,7 +29,7 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 	if p.Request == nil && ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	d := p.now.Load()
+	d := p.latestDecision.Load()
 	if p.Request == nil && p.login != nil {
 		_, _ = p.guard.useToken(d.rules, p.Token) // a request on a stream extends the token, but does not need it
 	}
@@ -43,7 +43,7 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 	}
 	if s, ok := d.firstForbidden(&f); ok {
 		if _, ok := req.(*pb.TxnRequest); ok {
-			req = &pb.RangeRequest{Key: s.start, RangeEnd: s.end} // for the record
+			req = &pb.RangeRequest{Key: s.start, RangeEnd: s.end} // so that the audit log names the forbidden keys
 		}
 		return p.refuseKeys(req)
 	}
@@ -53,7 +53,7 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 	if d.write.containsAll(allKeys) {
 		return nil
 	}
-	_, revokes := req.(*pb.LeaseRevokeRequest) // deletes keys, so it never relies on an earlier check
+	_, revokes := req.(*pb.LeaseRevokeRequest) // a revocation deletes keys, so it never uses a cached check
 	for _, id := range f.leases {
 		lease := userLease{d.user, id}
 		if id == 0 || !revokes && d.rules.leases.has(lease) {
@@ -89,16 +89,18 @@ func (a *access) firstForbidden(f *footprint) (span, bool) {
 
 // refuseKeys records that a request, which may be a message of a stream, is not permitted, and returns the error.
 func (p *Pass) refuseKeys(req any) error {
-	p.guard.audit.refused(p, req, rpctypes.ErrGRPCPermissionDenied)
+	p.guard.audit.recordRefusal(p, req, rpctypes.ErrGRPCPermissionDenied)
 	return rpctypes.ErrGRPCPermissionDenied
 }
 
-// Release checks the response of a unary call, and meters it. The keys of a lease are known only now. It removes the
-// leases with an unreadable key from a list, where etcd refuses the whole list. It also removes those without keys:
-// only its id keeps such a lease from other users.
+// Release checks and meters the response of a unary call before it is sent. Responses about leases need this check,
+// because the request does not name their keys.
+//
+// From a list of leases, Release removes each lease with a key that the caller may not read, whereas etcd refuses the
+// whole list. It also removes the leases without keys, because any user who knows the id of such a lease can revoke it.
 func (p *Pass) Release(ctx context.Context, resp any) error {
 	p.meterResponse(resp)
-	readable := p.now.Load().read
+	readable := p.latestDecision.Load().read
 	switch r := resp.(type) {
 	case *pb.LeaseTimeToLiveResponse:
 		if !readable.containsKeys(r.Keys) {
@@ -197,8 +199,8 @@ func queueOf(name []byte) span {
 
 // checkedLeases remembers for leaseMemory that a user may write all keys of a lease. The zero value is empty.
 type checkedLeases struct {
-	mu sync.Mutex
-	at map[userLease]time.Time
+	mu        sync.Mutex
+	checkedAt map[userLease]time.Time
 }
 
 type userLease struct {
@@ -209,15 +211,15 @@ type userLease struct {
 func (c *checkedLeases) has(l userLease) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	at, ok := c.at[l]
+	at, ok := c.checkedAt[l]
 	return ok && time.Since(at) < leaseMemory
 }
 
 func (c *checkedLeases) add(l userLease) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.at == nil || len(c.at) >= rememberedLeases {
-		c.at = make(map[userLease]time.Time)
+	if c.checkedAt == nil || len(c.checkedAt) >= rememberedLeases {
+		c.checkedAt = make(map[userLease]time.Time)
 	}
-	c.at[l] = time.Now()
+	c.checkedAt[l] = time.Now()
 }

@@ -11,8 +11,8 @@ const (
 	maxUserGrants = 250_000
 	// maxNameBytes limits the names of users and roles, which appear in tokens and events.
 	maxNameBytes = 256
-	// refreshInterval is how soon a node notices a change that it was not reachable for. Each check is one read of
-	// `sys`.
+	// refreshInterval is how soon a node notices a change that was made while the node was unreachable. Each check is
+	// one read of `sys`.
 	refreshInterval = 2 * time.Second
 	// drainTimeout limits how long a change waits for the requests that were admitted before it. Only those that wait
 	// for a quorum or read a great deal take longer.
@@ -21,8 +21,8 @@ const (
 	// separates the attempts.
 	enforceTimeout = drainTimeout + time.Second
 	enforcePause   = 100 * time.Millisecond
-	// rolesWait is how long a call of Cairn's own API waits for the first read of `sys`. The saved roles apply after
-	// it, so that an operator can inspect and recover a cluster without a quorum.
+	// rolesWait is how long a call of Cairn's own API waits for the first read of `sys`. After that time, the roles in
+	// StoreConfig.RolesFile apply, so that an operator can inspect and recover a cluster without a quorum.
 	rolesWait = 500 * time.Millisecond
 )
 
@@ -43,7 +43,7 @@ const (
 	argonKiB    = 19 << 10
 	argonPasses = 2
 	// waitingLogins limits the logins that wait for their hash, and waitingLoginsPerHost those of one address, so that
-	// it cannot fill the queue.
+	// a single address cannot fill the queue.
 	waitingLogins        = 32
 	waitingLoginsPerHost = 8
 	// failurePause is the pause after a wrong password, in multiples of the time of its hash. A flood then takes a
@@ -65,18 +65,18 @@ const (
 	// about 200 bytes.
 	DefaultStreams = 50_000
 	DefaultWatches = 1_000_000
-	// watchKeyBytes is the size of its key and range end for which a watch counts as one more, so that the limit of
-	// watches bounds their memory.
+	// A watch counts as 1 + (len(key)+len(rangeEnd))/watchKeyBytes watches, so that the limit of watches also bounds
+	// their memory.
 	watchKeyBytes = 256
-	// strangerCalls limits the open calls of public methods from one host: probes, and clients that log in together.
-	strangerCalls = 128
-	// knownLogins replaces it for logins with a certificate or a token. When a token expires, all requests of a client
-	// log in again at once.
-	knownLogins = 8192
+	// maxPublicCalls limits the open calls of public methods from one host: probes, and clients that log in together.
+	maxPublicCalls = 128
+	// maxKnownLogins replaces maxPublicCalls for logins with a certificate or a token. When a token expires, all
+	// requests of a client log in again at once.
+	maxKnownLogins = 8192
 	// PublicRequestBytes limits a request of a public method after decompression. It holds at most a name and a
 	// password.
 	PublicRequestBytes = 16 << 10
-	// rateBurst is how much of a rate may be used at once.
+	// rateBurst is the size of a burst: a caller may use at once what its rate permits in this time.
 	rateBurst = time.Second
 	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a
 	// lease may have thousands. rememberedLeases limits such results, about 100 bytes each.
@@ -94,8 +94,8 @@ const (
 	// needs hours to push the other events out of the node's history.
 	auditBurst    = 1_000
 	auditInterval = time.Second
-	// After callerBurst refusals, those of one caller at one host are limited to one per callerInterval. It then cannot
-	// hide those of others.
+	// After callerBurst refusals of one caller at one host, only one more is recorded per callerInterval. So a single
+	// caller cannot crowd the refusals of other callers out of the log.
 	callerBurst    = 100
 	callerInterval = 10 * auditInterval
 	// maxAuditValue and maxAuditItems limit each field of a request in a record: the characters of a string, and the

@@ -19,14 +19,14 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// logins verifies passwords so that a flood of wrong ones neither takes the node's cores nor finds the right one. It
+// logins verifies passwords so that a flood of guesses can neither exhaust the node's CPUs nor find a password. It
 // computes one hash at a time, and remembers correct passwords as MACs: etcd's client logs in before every stream.
 type logins struct {
-	turn   chan struct{} // capacity 1: held while a hash is computed
-	resume time.Time     // of the next hash; belongs to the holder of turn
-	key    []byte        // of the MACs; it never leaves memory
-	seed   maphash.Seed
-	decoy  *accesspb.Password // makes an unknown name take as long as a wrong password
+	turn       chan struct{} // capacity 1: held while a hash is computed
+	nextHashAt time.Time     // the earliest start of the next hash; guarded by turn
+	key        []byte        // of the MACs; it never leaves memory
+	seed       maphash.Seed
+	decoy      *accesspb.Password // makes an unknown name take as long as a wrong password
 
 	mu      sync.Mutex
 	correct map[string]struct{} // by MAC
@@ -34,7 +34,8 @@ type logins struct {
 	hosts   map[netip.Addr]*host
 }
 
-// attempt is a password that waits for its hash. The clients of one application start together, and share one.
+// attempt is a password that waits to be hashed. Concurrent logins with the same name and password share one attempt,
+// because the clients of an application often start together.
 type attempt struct {
 	done chan struct{}
 	err  error
@@ -63,7 +64,7 @@ func newLogins() *logins {
 // Login returns a token for a user of a keyspace. If the caller needs none, it returns the error on which etcd's
 // clients continue without one.
 func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name, password string) (string, error) {
-	r := p.now.Load().rules
+	r := p.latestDecision.Load().rules
 	p.Keyspace, p.keyspaceName = ks, keyspaceName
 	if p.Caller.Kind != caller.Anonymous && !Enabled(r.record(ks), p.Caller) {
 		return "", rpctypes.ErrGRPCAuthNotEnabled
@@ -126,8 +127,9 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 	return a.err
 }
 
-// enqueue returns the attempt for a password, and its host if the attempt is new. Without an attempt, the error is the
-// result.
+// enqueue returns the attempt that will verify a password. The host is non-nil only if the attempt is new, and the
+// caller must then compute the hash. If the attempt is nil, the error is the final result: nil for a password that is
+// remembered as correct.
 //
 // An address without guesses left is refused even the correct password, and every other answer costs it a guess.
 // Otherwise it could tell remembered passwords from wrong ones at the speed of the network.
@@ -169,17 +171,17 @@ func (l *logins) host(addr netip.Addr) *host {
 	return h
 }
 
-// compare hashes a password in its turn.
+// compare waits for its turn, hashes the password, and returns nil if the hash is the stored one.
 func (l *logins) compare(ctx context.Context, password string, stored *accesspb.Password) error {
 	if l.takeTurn(ctx) != nil {
-		return errTooManyLogins // for the callers that share the attempt
+		return errTooManyLogins // not ctx.Err(), because other callers share this result
 	}
 	defer func() { <-l.turn }()
 	start := time.Now()
 	if subtle.ConstantTimeCompare(hash(password, stored.Salt), stored.Argon2Id) == 1 {
 		return nil
 	}
-	l.resume = time.Now().Add(failurePause * time.Since(start))
+	l.nextHashAt = time.Now().Add(failurePause * time.Since(start))
 	return rpctypes.ErrGRPCAuthFailed
 }
 
@@ -190,7 +192,7 @@ func (l *logins) takeTurn(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	err := pause(ctx, time.Until(l.resume))
+	err := pause(ctx, time.Until(l.nextHashAt))
 	if err != nil {
 		<-l.turn
 	}

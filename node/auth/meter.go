@@ -18,7 +18,7 @@ type meter struct {
 	mu               sync.Mutex
 	streams, watches int64
 	requests, bytes  allowance
-	rates            limits // at which the allowances were taken
+	rates            limits // the limits under which requests and bytes were charged
 }
 
 // meterKey selects a meter. An empty name stands for all users.
@@ -30,29 +30,29 @@ type meterKey struct {
 // limits is accesspb.Limits with the defaults filled in. 0: unlimited.
 type limits struct{ requests, bytes, streams, watches uint64 }
 
-// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. The zero
-// value is full.
+// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. Costs are
+// expressed as the time that the bucket needs to refill. The zero value is a full bucket.
 type allowance struct {
-	paid time.Time // when all that was taken is paid for
+	fullAt time.Time // the time at which the bucket is full again
 }
 
-// wait returns how long it takes until less than burst is unpaid. It is 0 if that is the case.
+// wait returns the time until the bucket has tokens again, or 0 if it has some now. burst is the bucket's capacity.
 func (a *allowance) wait(now time.Time, burst time.Duration) time.Duration {
-	if a.paid.Before(now) {
+	if a.fullAt.Before(now) {
 		return 0
 	}
-	return max(0, a.paid.Sub(now)-burst+1)
+	return max(0, a.fullAt.Sub(now)-burst+1)
 }
 
-// take takes cost, or returns it if it is negative.
+// take removes cost from the bucket. A negative cost is a refund.
 func (a *allowance) take(now time.Time, cost time.Duration) {
-	if a.paid.Before(now) {
-		a.paid = now
+	if a.fullAt.Before(now) {
+		a.fullAt = now
 	}
-	a.paid = a.paid.Add(cost)
+	a.fullAt = a.fullAt.Add(cost)
 }
 
-// costOf returns the time in which a rate per second pays for n.
+// costOf returns the time that a bucket needs to gain n tokens, at a rate per second. The rate 0 is unlimited.
 func costOf(n int, rate uint64) time.Duration {
 	if rate == 0 {
 		return 0
@@ -62,19 +62,19 @@ func costOf(n int, rate uint64) time.Duration {
 
 // The indexes of Pass.meters.
 const (
-	ofTheUser = iota
-	ofTheKeyspace
+	userMeter = iota
+	keyspaceMeter
 )
 
 // limits returns the current limits for one of the call's meters.
-func (p *Pass) limits(of int) limits {
-	d := p.now.Load()
+func (p *Pass) limits(index int) limits {
+	d := p.latestDecision.Load()
 	var set *accesspb.Limits
 	var defaults limits
-	if of == ofTheUser || p.unnamed() {
+	if index == userMeter || p.unnamed() {
 		defaults = limits{streams: DefaultStreams, watches: DefaultWatches}
 	}
-	if of == ofTheKeyspace {
+	if index == keyspaceMeter {
 		set = d.rules.record(p.Keyspace).GetLimits()
 	} else if d.user != nil {
 		set = d.user.Limits
@@ -85,15 +85,15 @@ func (p *Pass) limits(of int) limits {
 	}
 }
 
-// unnamed reports whether the caller is a client without TLS or a login. Together, those of a keyspace have the default
-// limits of one user.
+// unnamed reports whether the caller is a client without TLS or a login. All such clients of a keyspace share the
+// default limits of one user.
 func (p *Pass) unnamed() bool {
-	return p.Caller.Kind == caller.Insecure && p.Method.Etcd && p.first.user == nil
+	return p.Caller.Kind == caller.Insecure && p.Method.Etcd && p.firstDecision.user == nil
 }
 
 // startMeters counts the call. Nodes and admins have no limits, so that the cluster keeps running and can be repaired.
 func (p *Pass) startMeters() error {
-	d := &p.first
+	d := &p.firstDecision
 	if p.Caller.Kind == caller.Joiner || p.Caller.Kind != caller.Insecure && d.permissions&Admin != 0 {
 		return nil
 	}
@@ -102,24 +102,24 @@ func (p *Pass) startMeters() error {
 		name = d.user.Name
 	}
 	if name != "" {
-		if err := p.startMeter(ofTheUser, name); err != nil {
+		if err := p.startMeter(userMeter, name); err != nil {
 			return err
 		}
 	}
 	if d.rules.record(p.Keyspace).GetLimits() == nil && !p.unnamed() {
 		return nil
 	}
-	return p.startMeter(ofTheKeyspace, "")
+	return p.startMeter(keyspaceMeter, "")
 }
 
-func (p *Pass) startMeter(of int, name string) error {
-	key, l := meterKey{p.Keyspace, name}, p.limits(of)
+func (p *Pass) startMeter(index int, name string) error {
+	key, l := meterKey{p.Keyspace, name}, p.limits(index)
 	found, ok := p.guard.meters.Load(key)
 	if !ok {
 		found, _ = p.guard.meters.LoadOrStore(key, &meter{})
 	}
 	m := found.(*meter)
-	p.meters[of] = m
+	p.meters[index] = m
 	m.mu.Lock()
 	m.streams++
 	over := l.streams > 0 && uint64(m.streams) > l.streams
@@ -131,7 +131,7 @@ func (p *Pass) startMeter(of int, name string) error {
 }
 
 func (p *Pass) stopMeters() {
-	watches := p.watches.Swap(ended)
+	watches := p.watches.Swap(passEnded)
 	for _, m := range p.meters {
 		if m != nil {
 			m.mu.Lock()
@@ -141,9 +141,9 @@ func (p *Pass) stopMeters() {
 	}
 }
 
-// ended makes Pass.watches negative. The goroutines of a stream may outlive its pass, and must then leave the meters
-// alone.
-const ended = -1 << 62
+// passEnded is stored in Pass.watches when the call ends, and keeps that counter negative. The goroutines of a stream
+// may outlive its pass, and must then leave the meters alone.
+const passEnded = -1 << 62
 
 // forgetMeters drops the idle meters of users that no longer exist.
 func (g *Guard) forgetMeters(r *rules) {
@@ -193,18 +193,19 @@ func (p *Pass) Send(ctx context.Context, msg any) error {
 
 // overRate returns how long the caller has to wait until it is within its rates.
 func (p *Pass) overRate() (wait time.Duration) {
-	for of, m := range p.meters {
+	for index, m := range p.meters {
 		if m == nil {
 			continue
 		}
-		l := p.limits(of)
+		l := p.limits(index)
 		if l.requests == 0 && l.bytes == 0 {
 			continue
 		}
 		now := time.Now()
 		m.mu.Lock()
 		if m.rates != l {
-			m.rates, m.requests, m.bytes = l, allowance{}, allowance{} // a debt at a lower rate must not outlast it
+			// Forget the debts from the previous limits, so that a raised limit takes effect at once.
+			m.rates, m.requests, m.bytes = l, allowance{}, allowance{}
 		}
 		wait = max(wait, m.requests.wait(now, rateBurst), m.bytes.wait(now, rateBurst))
 		m.mu.Unlock()
@@ -214,11 +215,11 @@ func (p *Pass) overRate() (wait time.Duration) {
 
 // charge adds requests and the size of a message to the meters.
 func (p *Pass) charge(requests int, msg any) {
-	for of, m := range p.meters {
+	for index, m := range p.meters {
 		if m == nil {
 			continue
 		}
-		l, size := p.limits(of), 0
+		l, size := p.limits(index), 0
 		if l.requests == 0 && l.bytes == 0 {
 			continue
 		}
@@ -260,12 +261,12 @@ func (p *Pass) countWatches(n int64) (over bool) {
 	if p.watches.Add(n) < 0 {
 		return false
 	}
-	for of, m := range p.meters {
+	for index, m := range p.meters {
 		if m != nil {
-			most := p.limits(of).watches
+			limit := p.limits(index).watches
 			m.mu.Lock()
 			m.watches += n
-			over = over || most > 0 && m.watches > 0 && uint64(m.watches) > most
+			over = over || limit > 0 && m.watches > 0 && uint64(m.watches) > limit
 			m.mu.Unlock()
 		}
 	}

@@ -33,7 +33,7 @@ const (
 // Method is a gRPC method or an HTTP route.
 type Method struct {
 	Name string
-	// Needs holds the permissions of which the caller needs one. Some requests need another (neededBy).
+	// Needs holds the permissions of which the caller needs one. For some requests, neededBy overrides them.
 	Needs Permissions
 	// Etcd marks etcd's API. Its calls belong to a keyspace, accept that keyspace's tokens, and fail with etcd's
 	// errors.
@@ -77,7 +77,7 @@ var etcdMethods = map[string]Permissions{
 	"/etcdserverpb.Maintenance/HashKV":     Root,
 	"/etcdserverpb.Maintenance/Defragment": Operator,
 	"/etcdserverpb.Maintenance/MoveLeader": Operator,
-	"/etcdserverpb.Maintenance/Snapshot":   Admin, // it holds all keyspaces
+	"/etcdserverpb.Maintenance/Snapshot":   Admin, // a snapshot contains all keyspaces
 	"/etcdserverpb.Maintenance/Downgrade":  Admin,
 
 	"/etcdserverpb.Auth/Authenticate":         Public,

@@ -21,15 +21,19 @@ const RootName = "root"
 
 // The permissions of the roles.
 const (
-	ofUser     = Public | User | Keys
-	ofRoot     = ofUser | Root
-	ofViewer   = Public | User | Viewer
-	ofOperator = ofViewer | Operator
-	ofAdmin    = ofOperator | ofRoot | Admin
-	ofNode     = ofAdmin | Node | Joiner
+	userPermissions     = Public | User | Keys
+	rootPermissions     = userPermissions | Root
+	viewerPermissions   = Public | User | Viewer
+	operatorPermissions = viewerPermissions | Operator
+	adminPermissions    = operatorPermissions | rootPermissions | Admin
+	nodePermissions     = adminPermissions | Node | Joiner
 )
 
-var clusterRoles = map[string]Permissions{"viewer": ofViewer, "operator": ofOperator, "admin": ofAdmin}
+var clusterRoles = map[string]Permissions{
+	"viewer":   viewerPermissions,
+	"operator": operatorPermissions,
+	"admin":    adminPermissions,
+}
 
 // IsClusterRole reports whether role is viewer, operator or admin.
 func IsClusterRole(role string) bool { return clusterRoles[role] != 0 }
@@ -38,8 +42,8 @@ func IsClusterRole(role string) bool { return clusterRoles[role] != 0 }
 type rules struct {
 	realms map[base.KeyspaceID]*realm
 
-	// The requests that were admitted by these rules and have not ended. They start at 1, which the guard holds while
-	// the rules are current.
+	// requests counts the running requests that these rules have admitted, plus 1 while the rules are current. drained
+	// is closed when the count reaches 0.
 	requests atomic.Int64
 	drained  chan struct{}
 	once     sync.Once
@@ -70,17 +74,17 @@ func newRules(records []*accesspb.Realm) *rules {
 	r := &rules{realms: make(map[base.KeyspaceID]*realm), drained: make(chan struct{})}
 	r.requests.Store(1)
 	for _, record := range records {
-		in := &realm{Realm: record, users: make(map[string]*user)}
+		prepared := &realm{Realm: record, users: make(map[string]*user)}
 		for _, u := range record.Users {
-			in.users[u.Name] = newUser(record, u)
+			prepared.users[u.Name] = newUser(record, u)
 		}
-		r.realms[base.KeyspaceID(record.KeyspaceId)] = in
+		r.realms[base.KeyspaceID(record.KeyspaceId)] = prepared
 	}
 	return r
 }
 
-func newUser(in *accesspb.Realm, record *accesspb.User) *user {
-	u := &user{User: record, keyspace: base.KeyspaceID(in.KeyspaceId), permissions: ofUser}
+func newUser(realmRecord *accesspb.Realm, record *accesspb.User) *user {
+	u := &user{User: record, keyspace: base.KeyspaceID(realmRecord.KeyspaceId), permissions: userPermissions}
 	switch {
 	case u.keyspace == Cluster:
 		u.permissions = Public
@@ -88,10 +92,10 @@ func newUser(in *accesspb.Realm, record *accesspb.User) *user {
 			u.permissions |= clusterRoles[role]
 		}
 	case hasRole(record, RootName):
-		u.permissions, u.read, u.write = ofRoot, allKeys, allKeys
+		u.permissions, u.read, u.write = rootPermissions, allKeys, allKeys
 	default:
 		for _, role := range u.Roles {
-			for _, g := range findRole(in, role).GetGrants() {
+			for _, g := range findRole(realmRecord, role).GetGrants() {
 				if g.Read {
 					u.read = append(u.read, spanOf(g.Key, g.RangeEnd))
 				}
@@ -114,22 +118,22 @@ func (r *rules) release() {
 
 // record returns the record of a keyspace, or nil.
 func (r *rules) record(ks base.KeyspaceID) *accesspb.Realm {
-	if in := r.realms[ks]; in != nil {
-		return in.Realm
+	if found := r.realms[ks]; found != nil {
+		return found.Realm
 	}
 	return nil
 }
 
 // user returns a user of a keyspace, or nil.
 func (r *rules) user(ks base.KeyspaceID, name string) *user {
-	if in := r.realms[ks]; in != nil {
-		return in.users[name]
+	if found := r.realms[ks]; found != nil {
+		return found.users[name]
 	}
 	return nil
 }
 
 // Enabled reports whether the roles of a realm, which may be nil, apply to a caller. Until `auth enable` or `auth
-// disable`, they apply to all but those on plain connections.
+// disable`, they apply only to callers on secure connections.
 func Enabled(r *accesspb.Realm, c caller.Caller) bool {
 	if r == nil || r.Enabled == nil {
 		return c.Kind != caller.Insecure
@@ -138,15 +142,15 @@ func Enabled(r *accesspb.Realm, c caller.Caller) bool {
 }
 
 // accessOf returns what a caller may do in a keyspace, or in the Cluster. login is the user whose token the call has,
-// or nil. A token replaces the certificate, as in etcd, and so never has a cluster role: the root of a keyspace can
-// give a password to any name.
+// or nil. A token replaces the certificate, as in etcd. It never carries the cluster role of its name, because the root
+// of a keyspace can create a user with any name.
 func (r *rules) accessOf(c caller.Caller, login *user, ks base.KeyspaceID) (access, error) {
 	enabled := Enabled(r.record(ks), c)
 	switch {
 	case c.Kind == caller.Node, c.Kind == caller.Insecure && !enabled:
-		return everything(ofNode, nil), nil
+		return everything(nodePermissions, nil), nil
 	case c.Kind == caller.LocalAdmin:
-		return everything(ofAdmin, nil), nil
+		return everything(adminPermissions, nil), nil
 	case c.Kind == caller.Joiner:
 		return access{permissions: Public | Joiner}, nil
 	case login != nil:
@@ -154,10 +158,10 @@ func (r *rules) accessOf(c caller.Caller, login *user, ks base.KeyspaceID) (acce
 		switch {
 		case u == nil || login.keyspace != ks || !bytes.Equal(u.Password.GetTokenKey(), login.Password.TokenKey):
 			return access{}, rpctypes.ErrGRPCInvalidAuthToken
-		case c.Kind == caller.Insecure && u.permissions == ofRoot:
-			return everything(ofAdmin, u), nil // as in etcd; Cairn's own API is open to this caller anyway
+		case c.Kind == caller.Insecure && u.permissions == rootPermissions:
+			return everything(adminPermissions, u), nil // as in etcd; Cairn's own API is open to this caller anyway
 		case !enabled:
-			return everything(ofRoot, u), nil
+			return everything(rootPermissions, u), nil
 		}
 		return access{u.permissions, u.read, u.write, u}, nil
 	case c.Kind == caller.User:
@@ -177,7 +181,7 @@ func (r *rules) accessByName(name string, ks base.KeyspaceID, enabled bool) acce
 	}
 	switch {
 	case a.permissions&Admin != 0, !enabled:
-		return everything(a.permissions|ofRoot, a.user)
+		return everything(a.permissions|rootPermissions, a.user)
 	case ks < base.KeyspaceDefault && a.permissions&Viewer != 0:
 		a.permissions, a.read = a.permissions|Keys, allKeys // Cairn's own keyspaces
 	}

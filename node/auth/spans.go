@@ -15,8 +15,8 @@ type spans []span
 // allKeys holds every key. The empty key does not exist.
 var allKeys = spans{{start: []byte{0}}}
 
-// spanOf returns the span of etcd's key and range_end. One that is empty becomes the key alone, so that every request
-// needs some permission.
+// spanOf returns the span of etcd's key and range_end. An empty range is treated as the single key, so that every
+// request needs some permission.
 func spanOf(key, rangeEnd []byte) span {
 	if len(key) == 0 {
 		key = allKeys[0].start

@@ -46,11 +46,11 @@ type StoreConfig struct {
 // concurrent use.
 type Store struct {
 	accesspb.UnimplementedEnforcementServer
-	cfg   StoreConfig
-	first singleflight.Group
+	cfg       StoreConfig
+	firstRead singleflight.Group // shares the first read of `sys` among the callers of Await
 
 	mu       sync.Mutex
-	revision int64  // that the guard enforces
+	revision int64  // the revision of the realms that the guard enforces
 	saved    []byte // the content of RolesFile
 
 	ctx    context.Context
@@ -104,14 +104,14 @@ func (s *Store) repeat(interval time.Duration, step func(context.Context) error,
 func (s *Store) Stop() {
 	s.cancel()
 	s.wg.Wait()
-	_, _, _ = s.first.Do("", func() (any, error) { return nil, nil }) // waits for a read of Await
+	_, _, _ = s.firstRead.Do("", func() (any, error) { return nil, nil }) // waits for a read that Await has started
 }
 
-// Await returns when the guard can decide on a call. After a start that takes a read of `sys`: the users may have
-// changed meanwhile.
+// Await returns when the guard can decide on a call. A node that has just started must first read `sys`, because the
+// users may have changed while it was down.
 func (s *Store) Await(ctx context.Context, c *Call) error {
 	kind := c.Caller.Kind
-	if s.cfg.Guard.current.Load() || kind == caller.Node || kind == caller.LocalAdmin ||
+	if s.cfg.Guard.rulesLoaded.Load() || kind == caller.Node || kind == caller.LocalAdmin ||
 		!c.Method.Etcd && kind != caller.User {
 		return nil
 	}
@@ -122,7 +122,7 @@ func (s *Store) Await(ctx context.Context, c *Call) error {
 	}
 	var err error
 	select {
-	case read := <-s.first.DoChan("", func() (any, error) { return nil, s.refresh(s.ctx) }):
+	case read := <-s.firstRead.DoChan("", func() (any, error) { return nil, s.refresh(s.ctx) }):
 		err = read.Err
 	case <-ctx.Done():
 		err = ctx.Err()
@@ -160,12 +160,12 @@ func (s *Store) refresh(ctx context.Context) error {
 		}
 		s.install(revision, realms)
 	}
-	if !s.cfg.Guard.current.Load() {
+	if !s.cfg.Guard.rulesLoaded.Load() {
 		if _, err := s.readExtensions(ctx); err != nil {
 			return err
 		}
 	}
-	s.cfg.Guard.current.Store(true)
+	s.cfg.Guard.rulesLoaded.Store(true)
 	return nil
 }
 
@@ -240,7 +240,7 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 	}
 	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChanged())
 	if err == nil && last.ModRevision > 0 {
-		err = s.spread(ctx, last.ModRevision)
+		err = s.enforceOnAll(ctx, last.ModRevision)
 	}
 	if err != nil {
 		return &base.Ambiguous{Cause: err}
@@ -256,7 +256,8 @@ func checkGrowth(before, after *accesspb.Realm) error {
 	}
 	if n := userGrants(after); n > maxUserGrants && n > userGrants(before) {
 		return status.Errorf(codes.FailedPrecondition,
-			"etcdserver: the users of a keyspace may have at most %d permissions together: grant prefixes instead of single keys",
+			"etcdserver: the users of a keyspace may have at most %d permissions together: "+
+				"grant prefixes instead of single keys",
 			maxUserGrants)
 	}
 	return nil
@@ -313,9 +314,9 @@ func (s *Store) Forget(ctx context.Context) error {
 	return nil
 }
 
-// spread returns when all nodes that are not down enforce a revision. A node that joins later reads it before it
-// serves.
-func (s *Store) spread(ctx context.Context, revision int64) error {
+// enforceOnAll returns when all nodes that are not down enforce a revision. A node that joins later reads the realms
+// before it serves.
+func (s *Store) enforceOnAll(ctx context.Context, revision int64) error {
 	nodes, err := sysrecords.Nodes(ctx, s.cfg.Sys)
 	if err != nil {
 		return err
@@ -335,7 +336,7 @@ func (s *Store) enforceOn(ctx context.Context, n *metapb.NodeRecord, revision in
 			&accesspb.EnforceRequest{Revision: revision})
 		cancel()
 		switch {
-		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING: // it may never start
+		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING: // a joining node may never start
 			return nil
 		case pause(ctx, enforcePause) != nil:
 			return fmt.Errorf("%s does not answer: %w", id, err)

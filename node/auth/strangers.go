@@ -14,8 +14,8 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// strangers counts the open calls of public methods, by host. The zero value is empty.
-type strangers struct {
+// callsByHost counts the open calls of public methods, by host. The zero value is empty.
+type callsByHost struct {
 	mu    sync.Mutex
 	calls map[netip.Addr]int
 }
@@ -28,19 +28,19 @@ func (g *Guard) Receive(c *Call) (done func(), err error) {
 	if known && !public {
 		return nil, nil
 	}
-	current := g.current.Load() // before the rules
+	current := g.rulesLoaded.Load() // load this flag first: if it is set, the rules below are from `sys`
 	r := g.rules.Load()
 	if a, err := r.accessOf(c.Caller, nil, Cluster); known && err == nil && a.permissions&Admin != 0 {
 		return nil, nil
 	}
 	if u, _ := r.ownerOf(c.Token); u != nil {
-		known = true // even if it has expired: a client sends it along when it logs in again
+		known = true // even if the token has expired: a client sends it along when it logs in again
 	}
 	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
-	calls, limit := &g.strangers, strangerCalls
+	calls, limit := &g.publicCalls, maxPublicCalls
 	switch {
 	case public && known && c.Method.Etcd:
-		calls, limit = &g.known, knownLogins
+		calls, limit = &g.knownLogins, maxKnownLogins
 	case public:
 	case known:
 		return nil, nil
@@ -69,7 +69,7 @@ func (m *Method) CheckSize(req any) error {
 	return nil
 }
 
-func (s *strangers) add(host netip.Addr, n int) int {
+func (s *callsByHost) add(host netip.Addr, n int) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.calls == nil {

@@ -14,7 +14,7 @@ import (
 
 // A token is, in base64: the keyspace and the expiry in Unix seconds, eight bytes each; the user's name; and an
 // HMAC-SHA256 of all that. The key belongs to the user's password. So every node accepts the token without remembering
-// it, and a new password ends it. A token outlives that expiry while it is used (extension.go).
+// it, and a new password invalidates the token. A token outlives that expiry while it is used (extension.go).
 const (
 	tokenHeadBytes = 16
 	maxTokenBytes  = tokenHeadBytes + maxNameBytes + sha256.Size
@@ -30,8 +30,8 @@ func newToken(u *user, now time.Time) string {
 	return tokenEncoding.EncodeToString(append(body, mac(u.Password.TokenKey, body)...))
 }
 
-// useToken returns the user of a valid token, and extends the token. All others get the error on which etcd's client
-// logs in again.
+// useToken returns the user of a valid token, and extends the token. For an invalid token, it returns the error on
+// which etcd's client logs in again.
 func (g *Guard) useToken(r *rules, token string) (*user, error) {
 	u, expiry := r.ownerOf(token)
 	if u == nil || !g.extensions.use(tokenID(token), expiry, g.now()) {
@@ -57,7 +57,7 @@ func (r *rules) ownerOf(token string) (u *user, expiry int64) {
 		return nil, 0
 	}
 	raw, err := tokenEncoding.DecodeString(token)
-	// base64 skips newlines
+	// The lengths are compared because the decoder skips newlines, which would give one token many spellings.
 	if err != nil || len(raw) < tokenHeadBytes+sha256.Size || len(token) != tokenEncoding.EncodedLen(len(raw)) {
 		return nil, 0
 	}

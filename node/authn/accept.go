@@ -23,7 +23,7 @@ var (
 
 // AcceptPlain returns an error if the node refuses connections without TLS.
 func (c *Credentials) AcceptPlain(raw net.Conn) error {
-	if c.plain {
+	if c.acceptsPlain {
 		return nil
 	}
 	c.complain(raw, errPlain)
@@ -49,14 +49,14 @@ func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Co
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
 	host, node := c.Origin(raw)
-	share, release, err := c.slots.acquire(ctx, host)
+	acquireGlobal, release, err := c.slots.acquire(ctx, host)
 	if err != nil {
 		return nil, who, err
 	}
 	defer release()
 	conn = tls.Server(raw, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if !node { // so that a flood cannot keep the nodes apart
-			if err := share(); err != nil {
+		if !node { // nodes need no global slot, so that a flood of clients cannot partition the cluster
+			if err := acquireGlobal(); err != nil {
 				return nil, err
 			}
 		}
@@ -66,7 +66,7 @@ func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Co
 		return v.forClients, nil
 	}})
 	var id identity
-	err = within(ctx, raw, func() (err error) {
+	err = runInterruptible(ctx, raw, func() (err error) {
 		if err := conn.Handshake(); err != nil {
 			return err
 		}
@@ -87,8 +87,8 @@ func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Co
 	return conn, id.Caller, nil
 }
 
-// within runs an exchange on a connection, and interrupts it when ctx ends.
-func within(ctx context.Context, raw net.Conn, exchange func() error) error {
+// runInterruptible runs an exchange on a connection, and interrupts it when ctx ends.
+func runInterruptible(ctx context.Context, raw net.Conn, exchange func() error) error {
 	stop := context.AfterFunc(ctx, func() { _ = raw.SetDeadline(time.Unix(1, 0)) }) // fails only if raw is closed
 	err := exchange()
 	if !stop() {
@@ -105,7 +105,8 @@ func (c *Credentials) clientsConfig(v *view, users *x509.CertPool) *tls.Config {
 	}
 	return &tls.Config{
 		Certificates: []tls.Certificate{certificate},
-		// gRPC offers only h2. Browsers and curl offer both, and need the HTTP server
+		// HTTP/1.1 is preferred, because browsers and curl offer both protocols and need the HTTP server. gRPC clients
+		// offer only h2.
 		NextProtos: []string{"http/1.1", "h2"},
 		MinVersion: tls.VersionTLS12,
 		CipherSuites: []uint16{ // of TLS 1.2: those that HTTP/2 permits
@@ -118,7 +119,8 @@ func (c *Credentials) clientsConfig(v *view, users *x509.CertPool) *tls.Config {
 		},
 		ClientAuth: tls.VerifyClientCertIfGiven, ClientCAs: users, Time: c.cfg.Now,
 		SessionTicketsDisabled: true, // connections are long-lived, and each is verified against the current records
-		VerifyConnection: func(state tls.ConnectionState) error { // here, so that the client receives an alert
+		// Revocation is checked during the handshake, so that a refused client receives a TLS alert.
+		VerifyConnection: func(state tls.ConnectionState) error {
 			id, err := userOf(state)
 			if err != nil {
 				return err
@@ -146,12 +148,12 @@ func (c *Credentials) complain(raw net.Conn, err error) {
 		err = op.Err // without the port, which differs every time
 	}
 	reason := err.Error()
-	// Without the current time.
+	// The original text contains the current time, which would make every refusal look new.
 	if invalid := (x509.CertificateInvalidError{}); errors.As(err, &invalid) && invalid.Reason == x509.Expired {
 		reason = fmt.Sprintf("the certificate of %.64q is valid only from %s to %s",
 			invalid.Cert.Subject.CommonName, invalid.Cert.NotBefore, invalid.Cert.NotAfter)
 	}
-	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.complaints.first(host+reason, c.cfg.Now()) {
+	if host, reason := hostOf(raw), fmt.Sprintf("%.300s", reason); c.complaints.shouldLog(host+reason, c.cfg.Now()) {
 		c.cfg.Logger.Warn("refused a connection", "host", host, "reason", reason)
 	}
 }

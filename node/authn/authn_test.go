@@ -450,9 +450,9 @@ func TestStalledHandshakeHoldsNoSharedSlot(t *testing.T) {
 func TestConnectionsLeaveFiles(t *testing.T) {
 	ca := newCA(1)
 	n, peer := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{})
-	n.conns.files, n.known = 80, registry{peer.record(0)}
+	n.conns.maxFiles, n.known = 80, registry{peer.record(0)}
 	open := func(host int, id identity) (accepted int) {
-		for port := range n.conns.files {
+		for port := range n.conns.maxFiles {
 			if n.track(remoteConn{address: fmt.Sprintf("192.0.2.%d:%d", host, port)}, id) == nil {
 				accepted++
 			}
@@ -503,7 +503,7 @@ func TestRecordsInSysDecide(t *testing.T) {
 		string(routertest.Encode(member.record(0)))))
 	a := NewAuthority(n.Credentials, c.Nodes[1].Router, 0)
 	defer a.Stop()
-	must(0, a.found(c.Context()))
+	must(0, a.createFirstCA(c.Context()))
 	for _, want := range []struct {
 		id    uint64
 		owner *testNode

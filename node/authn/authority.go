@@ -26,7 +26,8 @@ type Cluster interface {
 	Where(ks base.KeyspaceID, key []byte) router.Location
 }
 
-// Authority is a member's part in the cluster's CA. It is safe for concurrent use.
+// Authority runs the cluster's certificate authority (CA) on one member: it manages join tokens and certificates, and
+// keeps the node's Credentials up to date. It is safe for concurrent use.
 type Authority struct {
 	trustpb.UnimplementedTrustServer
 	trustpb.UnimplementedSignerServer
@@ -35,12 +36,12 @@ type Authority struct {
 	// founderUses is the number of uses of the token with which the cluster is created.
 	founderUses int
 
-	syncing chan struct{} // semaphore of sync, so that an older read never replaces a newer one
-	swept   time.Time     // last deletion of expired certificates; used only by run
-	wake    chan struct{} // capacity 1
-	ctx     context.Context
-	cancel  context.CancelFunc
-	wg      sync.WaitGroup
+	syncing   chan struct{} // serializes Sync, so that an older read never replaces a newer one
+	lastSweep time.Time     // last deletion of expired certificates; used only by run
+	wake      chan struct{} // capacity 1
+	ctx       context.Context
+	cancel    context.CancelFunc
+	wg        sync.WaitGroup
 }
 
 var errInsecure = &base.Refused{
@@ -84,12 +85,12 @@ func (a *Authority) read(ctx context.Context) (*trustpb.TrustRecord, int64, erro
 	return r, kv.ModRevision, sysrecords.Decode(kv, r)
 }
 
-// errUnchanged is returned to update if there is nothing to write.
+// errUnchanged tells update that its change function has nothing to write.
 var errUnchanged = errors.New("unchanged")
 
 // update changes the cluster's record by compare-and-swap, together with what change adds to the transaction. All
-// records of this package are written that way, so change may rely on any that it reads. After a conflict, change is
-// called again.
+// records of this package are written that way, so change may rely on any record that it reads. After a conflict,
+// change is called again.
 func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord, *sysrecords.Txn) error) error {
 	for range updateTries {
 		r, revision, err := a.read(ctx)
@@ -111,17 +112,18 @@ func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord
 	return &base.Throttled{What: "changes of certificates and tokens", RetryAfter: syncRetry}
 }
 
-// signing returns the authority that signs, or nil in an insecure cluster.
-func signing(r *trustpb.TrustRecord) *trustpb.Authority {
+// signingCA returns the authority that signs, or nil in an insecure cluster.
+func signingCA(r *trustpb.TrustRecord) *trustpb.Authority {
 	if len(r.GetAuthorities()) == 0 {
 		return nil
 	}
 	return r.Authorities[len(r.Authorities)-1]
 }
 
-// addAuthority adds a new CA, whose key only this node holds at first. previous cross-signs it, unless it is nil.
+// addAuthority adds a new CA, whose key only this node holds at first. previous cross-signs the new CA. If previous is
+// nil, all earlier CAs are distrusted.
 func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority) error {
-	next := &trustpb.Authority{Number: signing(r).GetNumber() + 1}
+	next := &trustpb.Authority{Number: signingCA(r).GetNumber() + 1}
 	ca, err := pki.NewAuthority(a.creds.cfg.Identity().ClusterId, next.Number, a.now())
 	if err != nil {
 		return err
@@ -145,7 +147,7 @@ func (a *Authority) InitAuthority(
 ) (*trustpb.InitAuthorityResponse, error) {
 	steps := []func(*trustpb.TrustRecord, *sysrecords.Txn) error{
 		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
-			if signing(r) != nil {
+			if signingCA(r) != nil {
 				return errUnchanged
 			}
 			if err := a.creds.change(func(v *view) error { return ensureKeys(v.state) }); err != nil {
@@ -153,26 +155,26 @@ func (a *Authority) InitAuthority(
 			}
 			return a.addAuthority(r, nil)
 		},
-		// A node may have joined without a token just before its sponsor knew of the CA. It is among those that the
-		// next round calls.
+		// This step only adds a round of Sync. A node may have joined without a token just before the member that
+		// admitted it learned of the CA, and the extra round reaches that node.
 		func(*trustpb.TrustRecord, *sysrecords.Txn) error { return errUnchanged },
 		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error { r.AllNodesReady = true; return nil },
 	}
 	for _, step := range steps {
-		if _, err := a.syncEvery(ctx); err != nil {
+		if _, err := a.syncAllOrFail(ctx); err != nil {
 			return nil, err
 		}
 		if err := a.update(ctx, step); err != nil {
 			return nil, err
 		}
 	}
-	nodes, err := a.syncEvery(ctx)
+	nodes, err := a.syncAllOrFail(ctx)
 	return &trustpb.InitAuthorityResponse{Nodes: nodes}, err
 }
 
 // RotateAuthority implements trustpb.TrustServer. One step is enough: nodes know each other by their keys, and
-// certificates of the new CA come with the cross-signed one, so they are valid for clients and nodes that know only the
-// previous CA.
+// certificates of the new CA come with that CA's cross-signed certificate, so they are valid for clients and nodes that
+// know only the previous CA.
 func (a *Authority) RotateAuthority(
 	ctx context.Context, req *trustpb.RotateAuthorityRequest,
 ) (*trustpb.RotateAuthorityResponse, error) {
@@ -183,7 +185,7 @@ func (a *Authority) RotateAuthority(
 	if !r.AllNodesReady {
 		return nil, errInsecure
 	}
-	if req.Now { // needs no key, so it also repairs a cluster that has lost all holders
+	if req.Now { // needs no existing CA key, so it also works if all nodes with that key are lost
 		err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
 			tokens, err := sysrecords.Tokens(ctx, a.cluster)
 			for _, t := range tokens {
@@ -193,7 +195,7 @@ func (a *Authority) RotateAuthority(
 		})
 	} else {
 		err = a.onHolder(r, func(holder trustpb.SignerClient) error {
-			_, err := holder.Succeed(ctx, &trustpb.SucceedRequest{Authority: signing(r).Number})
+			_, err := holder.Succeed(ctx, &trustpb.SucceedRequest{Authority: signingCA(r).Number})
 			return err
 		})
 	}
@@ -201,13 +203,13 @@ func (a *Authority) RotateAuthority(
 		return nil, err
 	}
 	nodes, err := a.syncAll(ctx)
-	return &trustpb.RotateAuthorityResponse{Authority: signing(r).Number + 1, Nodes: nodes}, err
+	return &trustpb.RotateAuthorityResponse{Authority: signingCA(r).Number + 1, Nodes: nodes}, err
 }
 
 // Succeed implements trustpb.SignerServer.
 func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*trustpb.SucceedResponse, error) {
 	return &trustpb.SucceedResponse{}, a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
-		if signing(r).GetNumber() != req.Authority {
+		if signingCA(r).GetNumber() != req.Authority {
 			return errUnchanged
 		}
 		if len(r.Authorities) >= maxAuthorities {
@@ -219,7 +221,7 @@ func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*
 		if err != nil {
 			return err
 		}
-		keepUntil(signing(r), a.now().Add(NodeLifetime))
+		keepUntil(signingCA(r), a.now().Add(NodeLifetime))
 		return a.addAuthority(r, previous)
 	})
 }
@@ -236,7 +238,7 @@ func (a *Authority) GetAuthority(
 	if err != nil {
 		return nil, err
 	}
-	if signing(r) == nil {
+	if signingCA(r) == nil {
 		return nil, errInsecure
 	}
 	nodes, err := a.syncAll(ctx)

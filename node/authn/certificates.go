@@ -64,7 +64,7 @@ func (a *Authority) IssueCertificate(
 		for _, ca := range r.Authorities {
 			resp.Authorities = append(resp.Authorities, ca.Certificate)
 		}
-		keepUntil(signing(r), leaf.NotAfter) // if a later authority has signed, the transaction fails
+		keepUntil(signingCA(r), leaf.NotAfter) // after a concurrent rotation, the transaction fails and is retried
 		txn.PutMessage(sysrecords.CertificateKey(resp.Record.Serial), resp.Record)
 		return nil
 	})
@@ -72,7 +72,7 @@ func (a *Authority) IssueCertificate(
 		return nil, err
 	}
 	if ca := a.creds.view.Load().files.serverCA(a.now()); ca != nil {
-		// clients see the certificate of --cert, which the cluster's CAs do not verify
+		// Clients see the certificate of --cert, which the cluster's CAs do not verify, so they need its CA too.
 		resp.Authorities = append(resp.Authorities, ca.Raw)
 	}
 	for _, n := range a.creds.cfg.Registry.Nodes() {

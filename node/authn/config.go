@@ -52,11 +52,9 @@ func (o *Options) Validate() error {
 	if (o.CertFile == "") != (o.KeyFile == "") {
 		errs = append(errs, base.Settings{"cert", "key"}.Errorf("{cert} and {key} must be given together"))
 	}
+	isInvalid := func(r rune) bool { return r <= ' ' || r > unicode.MaxASCII || r == ':' || r == '/' }
 	for _, h := range o.Hosts {
-		if net.ParseIP(h) == nil &&
-			(h == "" || strings.ContainsFunc(h, func(r rune) bool {
-				return r <= ' ' || r > unicode.MaxASCII || r == ':' || r == '/'
-			})) {
+		if net.ParseIP(h) == nil && (h == "" || strings.ContainsFunc(h, isInvalid)) {
 			errs = append(errs, base.Settings{"san"}.Errorf(
 				"{san} %q: want a host name or an IP address, without a port", h))
 		}
@@ -83,7 +81,7 @@ type Registry interface {
 type Config struct {
 	Options
 	StoreDir string
-	Host     string // advertised
+	Host     string // the host of the advertised address
 	Exposed  bool   // other machines can reach the node
 	// New is set if the store has not been in a running cluster yet. Only then do the options decide whether it is
 	// secure. A restored store is new, but stays secure once it has keys.
@@ -93,7 +91,8 @@ type Config struct {
 	// OnRemoved is called with this node's record if a member refuses the node because it was removed.
 	OnRemoved func(*metapb.NodeRecord)
 	Now       func() time.Time
-	// Earliest returns a time that has certainly been reached, by which expired records are deleted. Default: Now.
+	// Earliest returns a lower bound of the true time, so that a clock that is ahead deletes no record before its
+	// expiry. Default: Now.
 	Earliest func() time.Time
 	Logger   *slog.Logger
 }

@@ -24,19 +24,19 @@ import (
 // identity is the other end of a connection, with what is needed to check it again.
 type identity struct {
 	caller.Caller
-	chains [][]*x509.Certificate // of a user, each from its certificate to a root
-	shown  []*x509.Certificate   // of a node, as it has sent them
-	since  time.Time             // of the connection
-	left   time.Time             // when the node was first seen to be decommissioned
+	chains      [][]*x509.Certificate // for a user: the verified chains, each from its certificate to a root
+	presented   []*x509.Certificate   // for a node: the certificates that it has sent
+	connectedAt time.Time             // when the connection was established
+	departedAt  time.Time             // when the node was first seen to be decommissioned
 }
 
 // account is a set of connections with a common limit.
 type account struct {
-	name string
-	most int
+	name  string
+	limit int
 }
 
-// accounts returns those against which a connection counts, if the process may open a number of files.
+// accounts returns the accounts against which a connection counts. files is the process's limit of open files.
 func (id identity) accounts(raw net.Conn, files int) []account {
 	own := account{id.String(), min(maxConnections, files/accountShare)}
 	clients := account{"all clients", files / openfiles.ClientsShare}
@@ -52,11 +52,11 @@ func (id identity) accounts(raw net.Conn, files int) []account {
 
 // connections holds the TLS connections, so that each can be closed when its credentials end.
 type connections struct {
-	files int // that the process may open
+	maxFiles int // the process's limit of open files
 
 	mu        sync.Mutex
 	open      map[net.Conn]identity
-	count     map[string]int  // of the open ones, by the name of an account
+	count     map[string]int  // the number of open connections, by account name
 	nodeHosts map[string]bool // hosts at which a node has authenticated since the start
 }
 
@@ -71,26 +71,26 @@ func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
 	return caller.Network(raw.RemoteAddr().String()).String(), false
 }
 
-// track adds a connection. It checks the identity afterwards, so that no change between the handshake and a review is
-// missed.
+// track registers a connection for review, and enforces the limits of connections. It checks the identity again after
+// the registration, so that a revocation since the handshake is not missed.
 func (c *Credentials) track(raw net.Conn, id identity) error {
 	s := &c.conns
 	s.mu.Lock()
 	if s.open == nil {
 		s.open, s.count, s.nodeHosts = make(map[net.Conn]identity), make(map[string]int), make(map[string]bool)
 	}
-	accounts := id.accounts(raw, s.files)
+	accounts := id.accounts(raw, s.maxFiles)
 	for _, a := range accounts {
-		if s.count[a.name] >= a.most {
+		if s.count[a.name] >= a.limit {
 			s.mu.Unlock()
 			return fmt.Errorf("reached the limit of %d connections for %s; the process may open %d files",
-				a.most, a.name, s.files)
+				a.limit, a.name, s.maxFiles)
 		}
 	}
 	for _, a := range accounts {
 		s.count[a.name]++
 	}
-	id.since = c.cfg.Now()
+	id.connectedAt = c.cfg.Now()
 	s.open[raw] = id
 	if id.Kind == caller.Node {
 		s.nodeHosts[hostOf(raw)] = true
@@ -112,7 +112,7 @@ func (c *Credentials) review() {
 			if err == nil || c.departing(raw, id) {
 				continue
 			}
-			if raw.Close() == nil && c.complaints.first(err.Error(), c.cfg.Now()) {
+			if raw.Close() == nil && c.complaints.shouldLog(err.Error(), c.cfg.Now()) {
 				c.cfg.Logger.Info("closed a connection", "host", hostOf(raw), "reason", err)
 			}
 		}
@@ -130,11 +130,11 @@ func (c *Credentials) departing(raw net.Conn, id identity) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	id, open := s.open[raw]
-	if open && id.left.IsZero() {
-		id.left = time.Now()
+	if open && id.departedAt.IsZero() {
+		id.departedAt = time.Now()
 		s.open[raw] = id
 	}
-	return open && time.Since(id.left) < base.DepartureTimeout
+	return open && time.Since(id.departedAt) < base.DepartureTimeout
 }
 
 // closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait,
@@ -144,7 +144,7 @@ func (c *Credentials) closeUnrecorded(ctx context.Context, sys sysrecords.KV) er
 	open := maps.Clone(c.conns.open)
 	c.conns.mu.Unlock()
 	maps.DeleteFunc(open, func(_ net.Conn, id identity) bool {
-		return id.Kind != caller.Node || c.cfg.Now().Sub(id.since) < recordWait ||
+		return id.Kind != caller.Node || c.cfg.Now().Sub(id.connectedAt) < recordWait ||
 			c.cfg.Registry.Record(id.Node).GetPublicKey() != nil
 	})
 	if len(open) == 0 {
@@ -173,7 +173,7 @@ func (s *connections) forget(raw net.Conn) {
 		return
 	}
 	delete(s.open, raw)
-	for _, a := range id.accounts(raw, s.files) {
+	for _, a := range id.accounts(raw, s.maxFiles) {
 		if s.count[a.name]--; s.count[a.name] == 0 {
 			delete(s.count, a.name)
 		}
@@ -198,8 +198,8 @@ func (c *Credentials) check(id identity) error {
 		if liveness.IsFinal(r.GetState()) {
 			return fmt.Errorf("%s was removed from the cluster", id.Node)
 		}
-		if string(r.GetPublicKey()) != id.Key { // only its certificate vouches for it
-			_, err := c.identify(id.shown)
+		if string(r.GetPublicKey()) != id.Key { // the registry lacks this key, so the certificate must still be valid
+			_, err := c.identify(id.presented)
 			return err
 		}
 	case caller.Joiner:

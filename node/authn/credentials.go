@@ -28,13 +28,13 @@ import (
 // Credentials are a node's keys and certificate, and the CAs and tokens that it trusts. They are safe for concurrent
 // use.
 type Credentials struct {
-	cfg   Config
-	token pki.Token // with which this node joins or founds a cluster
-	plain bool      // plain connections are accepted until the node stops
+	cfg          Config
+	token        pki.Token // with which this node joins or founds a cluster
+	acceptsPlain bool      // plain connections are accepted until the node stops
 
 	view      atomic.Pointer[view]
 	changing  sync.Mutex    // held while the view is replaced
-	certified chan struct{} // closed when the node needs no certificate, or has one
+	certified chan struct{} // closed when the node has a certificate, or needs none
 	certify   func()        // closes certified
 	changed   chan struct{} // capacity 1; requests a review
 
@@ -43,12 +43,13 @@ type Credentials struct {
 	complaints complaints
 }
 
-// view is all that a handshake needs. It is immutable.
+// view is an immutable snapshot of everything that a handshake needs.
 type view struct {
 	state  *trustpb.NodeState
 	tokens []*trustpb.TokenRecord
 	files  files
-	// lostRemovals is the number of removed nodes in the registry that tokens do not count. See Authority.lostRemovals.
+	// lostRemovals is the number of removed nodes in the registry whose removal is missing from `sys`. See
+	// Authority.lostRemovals.
 	lostRemovals uint32
 
 	// The rest is derived, and is zero while the node has no keys.
@@ -72,7 +73,7 @@ func Open(cfg Config) (*Credentials, error) {
 		changed:   make(chan struct{}, 1),
 		slots:     newSlots(),
 	}
-	c.conns.files = platform.MaxOpenFiles()
+	c.conns.maxFiles = platform.MaxOpenFiles()
 	c.certify = sync.OnceFunc(func() { close(c.certified) })
 	state, err := c.readState()
 	if err != nil {
@@ -104,7 +105,7 @@ func Open(cfg Config) (*Credentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.plain = cfg.Insecure || !c.Secure(); !c.Secure() {
+	if c.acceptsPlain = cfg.Insecure || !c.Secure(); !c.Secure() {
 		c.certify()
 	}
 	c.checkFiles(own)
@@ -113,7 +114,8 @@ func Open(cfg Config) (*Credentials, error) {
 
 func (c *Credentials) statePath() string { return filepath.Join(c.cfg.StoreDir, "tls", "state") }
 
-// readState reads the node's file. A store of a secure cluster without it must not pass for an insecure one.
+// readState reads the node's file. If the node's record has a key but the file is missing, it fails, so that a secure
+// node never restarts as an insecure one.
 func (c *Credentials) readState() (*trustpb.NodeState, error) {
 	state := &trustpb.NodeState{}
 	raw, err := os.ReadFile(c.statePath())
@@ -155,7 +157,7 @@ func (c *Credentials) RestoreFile() {
 	}
 	if err := c.writeState(state); err == nil {
 		c.cfg.Logger.Warn("restored the node's credentials, which were deleted", "file", c.statePath())
-	} else if c.complaints.first("restore", c.cfg.Now()) {
+	} else if c.complaints.shouldLog("restore", c.cfg.Now()) {
 		c.cfg.Logger.Error("cannot restore the node's credentials, which were deleted: do not restart the node",
 			"file", c.statePath(), "error", err)
 	}
@@ -253,7 +255,7 @@ func (c *Credentials) Secure() bool { return c.view.Load().state.Secure }
 // Security returns the kind of connections that the node accepts.
 func (c *Credentials) Security() clusterpb.Security {
 	switch {
-	case !c.plain:
+	case !c.acceptsPlain:
 		return clusterpb.Security_SECURITY_TLS
 	case c.cfg.Exposed || c.cfg.Insecure || c.Secure():
 		return clusterpb.Security_SECURITY_INSECURE

@@ -12,5 +12,5 @@
 // A node's key never changes, and is in its record. A peer that knows the record compares keys, and ignores the
 // certificate. So nodes find each other after any outage, however many certificates have expired and whatever their
 // clocks show, and a stolen CA cannot forge a known node. The certificate is for clients, and for peers that have not
-// heard of the node yet: these refuse it once it has expired.
+// heard of the node yet: such peers refuse the node once its certificate has expired.
 package authn

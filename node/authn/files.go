@@ -14,7 +14,7 @@ import (
 
 // files holds the operator's own certificates.
 type files struct {
-	contents    [3]string        // of the certificate, the key, and the CAs
+	contents    [3]string        // the contents of CertFile, KeyFile and ClientCAFile
 	certificate *tls.Certificate // nil: none
 	clientCAs   []*x509.Certificate
 }
@@ -95,8 +95,8 @@ func (f *files) serverCA(now time.Time) *x509.Certificate {
 	return chains[0][len(chains[0])-1]
 }
 
-// reloadFiles uses the operator's files if they have changed. While they are invalid, as when only one of a pair is
-// replaced, the previous ones stay.
+// reloadFiles uses the operator's files if they have changed. While they are invalid, for example when the certificate
+// has been replaced but not yet its key, the previous contents stay in use.
 func (c *Credentials) reloadFiles() {
 	if contents, err := readContents(&c.cfg.Options); err == nil && contents == c.view.Load().files.contents {
 		return
@@ -106,7 +106,7 @@ func (c *Credentials) reloadFiles() {
 		err = c.change(func(v *view) error { v.files = f; return nil })
 	}
 	if err != nil {
-		if c.complaints.first(err.Error(), c.cfg.Now()) {
+		if c.complaints.shouldLog(err.Error(), c.cfg.Now()) {
 			c.cfg.Logger.Warn("cannot reload certificates; keeping the previous ones", "error", err)
 		}
 		return

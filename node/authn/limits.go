@@ -4,9 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// NodeLifetime is the default lifetime of a node's certificate. It is renewed after a third, which leaves 20 days
-	// to repair a cluster. A CA stays trusted for at least this long after a rotation, so that clients without
-	// certificates have time to get the new one.
+	// NodeLifetime is the default lifetime of a node's certificate. It is renewed after a third of that time, which
+	// leaves 20 days to repair a cluster. A CA stays trusted for at least this long after a rotation, so that clients
+	// without certificates have time to get the new one.
 	NodeLifetime = 30 * 24 * time.Hour
 	// UserLifetime is the default lifetime of a client certificate, which an operator must renew. maxUserLifetime is
 	// half of the CA's.
@@ -36,8 +36,9 @@ const (
 	// maxConnections limits the connections of one certificate name, or of one host without a certificate: room for a
 	// large fleet that shares a name.
 	maxConnections = 8192
-	// The process's limit of open files is divided by these numbers to limit the same connections, and all without a
-	// certificate. Package openfiles has the other shares.
+	// One certificate name, or one host without a certificate, may also use at most 1/accountShare of the process's
+	// limit of open files. All clients without a certificate together may use 1/anonymousShare. Package openfiles
+	// defines the other shares.
 	accountShare   = 8
 	anonymousShare = 4
 	// complaintInterval is how often the same refusal of the same host is logged, and maxComplaints how many different
@@ -48,11 +49,11 @@ const (
 	// reviewInterval is how often open connections are checked for expired certificates, and the operator's files for
 	// changes.
 	reviewInterval = time.Second
-	// recordWait is how long a connected node may lack a record in `sys`. Only a founder does, until it has announced
-	// itself.
+	// recordWait is how long a connected node may lack a record in `sys`. Only the founder of a cluster legitimately
+	// has no record, until it has announced itself.
 	recordWait = time.Minute
 	// syncInterval is how often a node reads the records, in case it has missed a call of Sync. After a failure it
-	// starts at syncRetry.
+	// retries with a backoff that starts at syncRetry.
 	syncInterval = 5 * time.Second
 	syncRetry    = 50 * time.Millisecond
 	// syncFanout limits the concurrent calls of Sync.

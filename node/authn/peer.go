@@ -48,7 +48,7 @@ func (v *view) peerConfig() *tls.Config {
 // identify returns the node that owns a chain's key. The node may have been removed.
 func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	key := chain[0].RawSubjectPublicKeyInfo
-	id := identity{Caller: caller.Caller{Kind: caller.Node, Key: string(key)}, shown: chain}
+	id := identity{Caller: caller.Caller{Kind: caller.Node, Key: string(key)}, presented: chain}
 	if r := c.owner(key); r != nil {
 		id.Node = base.NodeID(r.NodeId)
 		return id, nil
@@ -78,16 +78,18 @@ func (c *Credentials) owner(key []byte) *metapb.NodeRecord {
 	return nil
 }
 
-// tokens returns the valid tokens: the cluster's, or this node's own until it is a member. ended adds those that a
-// removal has ended. They admit no node, but one that has joined with --replace-lost and missed the response still
-// needs its token to verify the cluster.
-func (c *Credentials) tokens(ended bool) (valid []pki.Token) {
+// tokens returns the cluster's valid join tokens, or this node's own token until it is a member.
+//
+// The removal of any node ends all existing tokens. If includeEnded is set, such tokens are returned too. They admit no
+// new node, but a node that has joined with --replace-lost and missed the response still needs its token to verify the
+// cluster.
+func (c *Credentials) tokens(includeEnded bool) (valid []pki.Token) {
 	if c.self() == 0 {
 		return []pki.Token{c.token}
 	}
 	v := c.view.Load()
 	var removed uint32
-	if !ended {
+	if !includeEnded {
 		removed = removedNodes(c.cfg.Registry.Nodes()) - v.lostRemovals // the registry never forgets a removal
 	}
 	for _, t := range v.tokens {
@@ -138,9 +140,9 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 	if state.NegotiatedProtocol != peerProtocol {
 		return identity{}, errors.New("the peer is not a Cairn node")
 	}
-	id, unknown := c.identify(state.PeerCertificates)
-	if unknown != nil && len(tokens) == 0 {
-		return id, unknown
+	id, identifyErr := c.identify(state.PeerCertificates)
+	if identifyErr != nil && len(tokens) == 0 {
+		return id, identifyErr
 	}
 	if err := c.check(id); err != nil {
 		return id, err
@@ -159,7 +161,7 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 	if err := readMessage(conn, verdict); err != nil {
 		return id, err
 	}
-	if unknown != nil {
+	if identifyErr != nil {
 		for _, t := range tokens {
 			if verdict.Accepted && t.ID == verdict.TokenId && t.Verify(pki.Acceptor, session, verdict.Proof) {
 				return joiner(t.ID, state), nil
@@ -211,8 +213,8 @@ func readMessage(r io.Reader, m proto.Message) error {
 	return proto.Unmarshal(b, m)
 }
 
-// ToMembers returns gRPC credentials for connections to members of the cluster. Until this node is one itself, they
-// accept the holders of its token. Connections are plain while the node is not Secure.
+// ToMembers returns gRPC credentials for connections to members of the cluster. Until this node is a member itself,
+// they accept the holders of its token. Connections are plain while the node is not Secure.
 func (c *Credentials) ToMembers() credentials.TransportCredentials {
 	return dialer{insecure.NewCredentials(), c, false}
 }
@@ -226,8 +228,8 @@ func (c *Credentials) ToJoiners() credentials.TransportCredentials {
 // dialer implements the client side of credentials.TransportCredentials.
 type dialer struct {
 	credentials.TransportCredentials // for plain connections
-	c                                *Credentials
-	joiners                          bool
+	creds                            *Credentials
+	acceptJoiners                    bool
 }
 
 // Info implements credentials.TransportCredentials.
@@ -242,31 +244,31 @@ func (d dialer) Clone() credentials.TransportCredentials { return d }
 func (d dialer) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	v := d.c.view.Load()
+	v := d.creds.view.Load()
 	if !v.state.Secure {
 		return d.TransportCredentials.ClientHandshake(ctx, authority, raw)
 	}
 	var tokens []pki.Token
-	if d.joiners || d.c.self() == 0 {
-		tokens = d.c.tokens(true)
+	if d.acceptJoiners || d.creds.self() == 0 {
+		tokens = d.creds.tokens(true)
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
 	conn := tls.Client(raw, v.peerConfig())
-	err := within(ctx, raw, func() error {
+	err := runInterruptible(ctx, raw, func() error {
 		if err := conn.Handshake(); err != nil {
 			return base.SettingErrorf(
 				"TLS handshake: %w (if the cluster is insecure, start this node with {insecure} and without a token)",
 				err)
 		}
-		id, err := d.c.greet(conn, tokens)
-		if err != nil || id.Kind == caller.Joiner { // connections to those last for one call
+		id, err := d.creds.greet(conn, tokens)
+		if err != nil || id.Kind == caller.Joiner { // a connection to a joiner lasts for only one call
 			return err
 		}
-		return d.c.track(raw, id)
+		return d.creds.track(raw, id)
 	})
 	if err != nil {
-		_ = raw.Close() // the first error counts
+		_ = raw.Close() // the error of the handshake is the one to report
 		return nil, nil, err
 	}
 	return conn, credentials.TLSInfo{

@@ -29,7 +29,7 @@ func TestRestoredStoreKeepsKeyOfItsCA(t *testing.T) {
 		return a
 	}
 	start(Options{}, clusterpb.Security_SECURITY_LOOPBACK)
-	must(0, start(Options{Secure: true}, clusterpb.Security_SECURITY_TLS).found(c.Context()))
+	must(0, start(Options{Secure: true}, clusterpb.Security_SECURITY_TLS).createFirstCA(c.Context()))
 	start(Options{}, clusterpb.Security_SECURITY_TLS)
 	start(Options{Insecure: true}, clusterpb.Security_SECURITY_INSECURE)
 	a := start(Options{Secure: true}, clusterpb.Security_SECURITY_TLS)

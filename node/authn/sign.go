@@ -26,12 +26,12 @@ func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
 	if !ok {
 		return nil, fmt.Errorf("%s does not hold the CA's key", a.creds.self())
 	}
-	return pki.Unseal(signing(r).Certificate, sealed, a.creds.view.Load().sealKey)
+	return pki.Unseal(signingCA(r).Certificate, sealed, a.creds.view.Load().sealKey)
 }
 
-// shareKey seals the CA's key for the nodes with a replica of `sys`. Any holder adds such nodes, so the key
-// follows the range even if all its replicas move at once. Only the leader removes others, because it knows the current
-// replicas, and holds the key.
+// shareKey seals (encrypts) the CA's key for each node with a replica of `sys`. Any node that holds the key does so,
+// and so the key follows the range even if all its replicas move at once. Only the leader of `sys` deletes the sealed
+// keys of other nodes, because only the leader is sure to know the current replicas.
 func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err error) {
 	sys := a.cluster.Where(base.KeyspaceSys, nil)
 	replicas := sys.Range.GetReplicas()
@@ -53,10 +53,10 @@ func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err err
 	return nil
 }
 
-// onHolder makes a repeatable call to the holders of the CA's key until one succeeds or refuses, starting with this
+// onHolder makes an idempotent call to the holders of the CA's key until one succeeds or refuses, starting with this
 // node.
 func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerClient) error) error {
-	if signing(r) == nil {
+	if signingCA(r) == nil {
 		return errInsecure
 	}
 	holders := slices.Collect(maps.Keys(r.SealedKeys))
@@ -76,7 +76,7 @@ func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerCli
 		Instead: "try again; if all of them are lost, run cairn ca rotate --now"}
 }
 
-// sign has a holder of the CA's key sign a certificate.
+// sign asks a node that holds the CA's key to sign a certificate.
 func (a *Authority) sign(
 	ctx context.Context, r *trustpb.TrustRecord, req *trustpb.SignRequest,
 ) (resp *trustpb.SignResponse, err error) {
@@ -113,7 +113,7 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "cannot sign the certificate: %v", err)
 	}
-	resp := &trustpb.SignResponse{Chain: [][]byte{der}, Authority: signing(r).Number}
+	resp := &trustpb.SignResponse{Chain: [][]byte{der}, Authority: signingCA(r).Number}
 	for _, later := range slices.Backward(r.Authorities[1:]) {
 		resp.Chain = append(resp.Chain, later.CrossSigned)
 	}

@@ -41,7 +41,7 @@ func (a *Authority) run() {
 			if err := a.syncAndMaintain(); err == nil {
 				retry = syncRetry
 			} else if pause, retry = retry, min(2*retry, syncInterval); pause == syncInterval &&
-				a.creds.complaints.first("sync", a.now()) {
+				a.creds.complaints.shouldLog("sync", a.now()) {
 				a.creds.cfg.Logger.Warn("cannot update certificates and tokens; trying again", "error", err)
 			}
 		}
@@ -72,12 +72,12 @@ func (a *Authority) Sync(ctx context.Context, _ *trustpb.SyncRequest) (*trustpb.
 		return nil, ctx.Err()
 	}
 	r, _, err := a.read(ctx)
-	if err == nil && signing(r) == nil && a.creds.Secure() {
-		if err = a.found(ctx); err == nil {
+	if err == nil && signingCA(r) == nil && a.creds.Secure() {
+		if err = a.createFirstCA(ctx); err == nil {
 			r, _, err = a.read(ctx)
 		}
 	}
-	if err != nil || signing(r) == nil {
+	if err != nil || signingCA(r) == nil {
 		return &trustpb.SyncResponse{}, err
 	}
 	if err := a.apply(ctx, r); err != nil {
@@ -87,17 +87,17 @@ func (a *Authority) Sync(ctx context.Context, _ *trustpb.SyncRequest) (*trustpb.
 		return nil, err
 	}
 	return &trustpb.SyncResponse{Certificate: &trustpb.NodeCertificate{
-		Authority: signing(r).Number, ExpiresUnixMicros: a.creds.view.Load().certificate.Leaf.NotAfter.UnixMicro(),
+		Authority: signingCA(r).Number, ExpiresUnixMicros: a.creds.view.Load().certificate.Leaf.NotAfter.UnixMicro(),
 	}}, nil
 }
 
-// found creates the CA and the first token of a cluster that is secure from its start.
-func (a *Authority) found(ctx context.Context) error {
+// createFirstCA creates the CA and the first token of a cluster that is secure from its start.
+func (a *Authority) createFirstCA(ctx context.Context) error {
 	return a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
-		if signing(r) != nil {
+		if signingCA(r) != nil {
 			return errUnchanged
 		}
-		if a.creds.view.Load().state.Trust == nil { // otherwise the cluster has lost `sys`, and the token is old
+		if a.creds.view.Load().state.Trust == nil { // otherwise `sys` was lost, and the founder's token is old
 			if err := a.putFounderToken(txn); err != nil {
 				return err
 			}
@@ -107,7 +107,8 @@ func (a *Authority) found(ctx context.Context) error {
 	})
 }
 
-// apply makes the credentials use the record and the current tokens, and closes the connections that these end.
+// apply makes the credentials use the record and the current tokens, and closes the connections that are no longer
+// authenticated.
 func (a *Authority) apply(ctx context.Context, r *trustpb.TrustRecord) error {
 	tokens, err := sysrecords.Tokens(ctx, a.cluster)
 	if err != nil {
@@ -169,7 +170,7 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 		slices.Sorted(slices.Values(append([]string{cfg.Host, "localhost", "127.0.0.1", "::1"}, cfg.Hosts...))))
 	leaf := a.creds.view.Load().certificate.Leaf
 	left := leaf.NotAfter.Sub(a.now())
-	if pki.Covers(leaf, hosts) && pki.IssuedBy(leaf, signing(r).Certificate) &&
+	if pki.Covers(leaf, hosts) && pki.IssuedBy(leaf, signingCA(r).Certificate) &&
 		left > cfg.Lifetime*2/3 && a.now().After(leaf.NotBefore) {
 		return nil
 	}
@@ -190,10 +191,11 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 	return nil
 }
 
-// maintain lets a holder of the CA's key share it, and delete what has ended.
+// maintain shares the CA's key with new replicas of `sys`, and deletes expired CAs, revocations, tokens and
+// certificates. It does nothing unless this node holds the key.
 func (a *Authority) maintain(ctx context.Context) error {
 	now := a.creds.cfg.Earliest()
-	sweep := now.Sub(a.swept).Abs() > sweepInterval
+	sweep := now.Sub(a.lastSweep).Abs() > sweepInterval
 	err := a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
 		if r.SealedKeys[uint64(a.creds.self())] == nil {
 			return errUnchanged
@@ -209,7 +211,7 @@ func (a *Authority) maintain(ctx context.Context) error {
 		for len(r.Authorities) > 1 && r.Authorities[0].NeededUntilUnixMicros < now.UnixMicro() {
 			r.Authorities = r.Authorities[1:]
 		}
-		// A margin for wrong clocks.
+		// A revocation is kept for NodeLifetime after its certificate has expired, as a margin for wrong clocks.
 		maps.DeleteFunc(r.Revoked, func(_ string, expires int64) bool {
 			return expires < now.Add(-NodeLifetime).UnixMicro()
 		})
@@ -224,7 +226,7 @@ func (a *Authority) maintain(ctx context.Context) error {
 		return err
 	})
 	if err == nil && sweep {
-		a.swept = now
+		a.lastSweep = now
 	}
 	return err
 }
@@ -277,8 +279,8 @@ func (a *Authority) syncAll(ctx context.Context) ([]*trustpb.NodeCertificate, er
 	return results, g.Wait()
 }
 
-// syncEvery is like syncAll, but fails if a node does.
-func (a *Authority) syncEvery(ctx context.Context) ([]*trustpb.NodeCertificate, error) {
+// syncAllOrFail is like syncAll, but returns an error if any node fails.
+func (a *Authority) syncAllOrFail(ctx context.Context) ([]*trustpb.NodeCertificate, error) {
 	results, err := a.syncAll(ctx)
 	for _, r := range results {
 		if r.Error != "" {

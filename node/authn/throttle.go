@@ -12,7 +12,7 @@ var errBusy = errors.New("too many TLS handshakes at once")
 // slots limits concurrent handshakes. A connection waits for its turn, because the clients behind one address often
 // connect at the same time.
 type slots struct {
-	all chan struct{}
+	all chan struct{} // a semaphore for the handshakes of all hosts
 
 	mu    *sync.Mutex
 	hosts map[string]*hostSlots
@@ -27,9 +27,10 @@ func newSlots() slots {
 	return slots{all: make(chan struct{}, maxHandshakes), mu: new(sync.Mutex), hosts: make(map[string]*hostSlots)}
 }
 
-// acquire waits for a slot of a host until ctx ends. share does the same for a slot of all hosts; it is called after
-// the ClientHello, so that a stalled socket holds none. release frees both.
-func (s slots) acquire(ctx context.Context, host string) (share func() error, release func(), err error) {
+// acquire waits for one of the host's slots until ctx ends. The returned acquireGlobal waits for one of the slots that
+// all hosts share. It is called only after the ClientHello has arrived, so that a stalled socket holds no global slot.
+// release frees both slots.
+func (s slots) acquire(ctx context.Context, host string) (acquireGlobal func() error, release func(), err error) {
 	s.mu.Lock()
 	h := s.hosts[host]
 	if h == nil {
@@ -72,8 +73,8 @@ type complaints struct {
 	seen  map[string]bool
 }
 
-// first reports whether a complaint should be logged.
-func (c *complaints) first(complaint string, now time.Time) bool {
+// shouldLog reports whether a complaint is new in the current complaintInterval, and within maxComplaints.
+func (c *complaints) shouldLog(complaint string, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now.Sub(c.since).Abs() > complaintInterval {

@@ -19,7 +19,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// TokenFile is the file in the store's directory to which a founder without a token writes the one that it creates.
+// TokenFile is a file in the store's directory. If the founder of a cluster was given no join token, it creates one and
+// writes it to this file.
 const TokenFile = "join-token"
 
 func removedNodes(nodes []*metapb.NodeRecord) (n uint32) {
@@ -31,8 +32,8 @@ func removedNodes(nodes []*metapb.NodeRecord) (n uint32) {
 	return n
 }
 
-// isOpen reports whether a token authenticates its holders. One without uses left still does, so that they can repeat
-// their requests.
+// isOpen reports whether a token authenticates its holders: it has not expired, and no node has been removed since its
+// creation. A token without uses left stays open, so that the nodes that have used it can repeat their requests.
 func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 	return now.UnixMicro() < t.ExpiresUnixMicros && removedNodes <= t.RemovedNodes
 }
@@ -41,7 +42,7 @@ func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 // from a replica that had missed them. Tokens count only those in `sys`. It returns 0 without a read if no removal
 // invalidates a token.
 func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRecord) (uint32, error) {
-	// Before the read, so that a concurrent removal does not count as lost.
+	// Copy the registry before reading `sys`, so that a concurrent removal does not count as lost.
 	known := slices.Clone(a.creds.cfg.Registry.Nodes())
 	removed := removedNodes(known)
 	if !slices.ContainsFunc(tokens, func(t *trustpb.TokenRecord) bool { return t.RemovedNodes < removed }) {
@@ -80,9 +81,8 @@ func (a *Authority) openTokens(ctx context.Context) (open []*trustpb.TokenRecord
 	}
 	removed = removedNodes(nodes)
 	all, err := sysrecords.Tokens(ctx, a.cluster)
-	return slices.DeleteFunc(all, func(t *trustpb.TokenRecord) bool {
-		return !isOpen(t, removed, a.now())
-	}), removed, err
+	open = slices.DeleteFunc(all, func(t *trustpb.TokenRecord) bool { return !isOpen(t, removed, a.now()) })
+	return open, removed, err
 }
 
 // Admit returns *base.Refused unless the caller in ctx may join with the given record. It counts one use of the
@@ -156,7 +156,7 @@ func (a *Authority) CreateToken(
 			}
 		}
 		record.RemovedNodes = removed
-		for _, t := range a.creds.view.Load().tokens { // so that ended ones do not accumulate
+		for _, t := range a.creds.view.Load().tokens { // delete the tokens that a removal has ended
 			if t.RemovedNodes < removed {
 				txn.Delete(sysrecords.TokenKey(t.Id))
 			}
@@ -172,15 +172,15 @@ func (a *Authority) CreateToken(
 	return &trustpb.CreateTokenResponse{Token: token.Text(), Record: record}, err
 }
 
-// lifetime returns a requested lifetime, or the usual one for 0.
-func lifetime(micros int64, usual, most time.Duration) (time.Duration, error) {
-	if micros < 0 || micros > most.Microseconds() {
+// lifetime validates a requested lifetime and returns it. For 0, it returns the default.
+func lifetime(micros int64, defaultTTL, maxTTL time.Duration) (time.Duration, error) {
+	if micros < 0 || micros > maxTTL.Microseconds() {
 		return 0, &base.Refused{
 			For:    base.RefusedMalformed,
-			Reason: fmt.Sprintf("the lifetime must be positive and at most %.0fh", most.Hours()),
+			Reason: fmt.Sprintf("the lifetime must be positive and at most %.0fh", maxTTL.Hours()),
 		}
 	}
-	return cmp.Or(time.Duration(micros)*time.Microsecond, usual), nil
+	return cmp.Or(time.Duration(micros)*time.Microsecond, defaultTTL), nil
 }
 
 // ListTokens implements trustpb.TrustServer.

@@ -17,7 +17,7 @@ import (
 type failure struct {
 	Code    string `json:"code"`
 	Message string `json:"message"`
-	Next    string `json:"next"`
+	Next    string `json:"next"` // what the client should do about the error
 }
 
 const (
@@ -86,6 +86,6 @@ func encodeError(err error) []byte {
 	var body bytes.Buffer
 	encoder := json.NewEncoder(&body)
 	encoder.SetEscapeHTML(false) // commands contain &&
-	_ = encoder.Encode(f)        // plain data
+	_ = encoder.Encode(f)        // encoding strings cannot fail
 	return bytes.TrimSpace(body.Bytes())
 }

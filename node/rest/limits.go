@@ -4,7 +4,7 @@ import "time"
 
 // Limits and intervals, each with its reason.
 const (
-	// callTimeout limits a request that is no stream, because HTTP clients state no deadline. The slowest calls, such
+	// callTimeout limits a request other than a stream, because HTTP clients state no deadline. The slowest calls, such
 	// as dropping a large keyspace, continue when they are repeated.
 	callTimeout = time.Minute
 	// writeTimeout is how long a client may read nothing of a stream before it is dropped: longer than a network's

@@ -78,7 +78,7 @@ func describe() (doc object, routes []Route, err error) {
 	for key, members := range more {
 		maps.Copy(doc[key].(object), members.(object))
 	}
-	delete(doc, "tags") // lists services without routes too
+	delete(doc, "tags") // the generated tags also list services that have no routes
 	for at, operations := range doc["paths"].(object) {
 		for method, op := range operations.(object) {
 			op := op.(object)
@@ -115,15 +115,15 @@ func (r Route) complete(op object) {
 			"schema":      object{"type": "file"},
 		}
 	case r.RPC.IsStreamingServer():
-		// The generator describes another framing.
+		// The generator wraps each message in {"result": …}, but a server-sent event carries the bare message.
 		message := responses["200"].(object)["schema"].(object)["properties"].(object)["result"]
 		op["produces"], responses["200"] = []string{eventStream}, object{
 			"description": "The data of each server-sent event.",
 			"schema":      message,
 		}
 	case r.FullMethod() == clusterpb.Cluster_ListEvents_FullMethodName:
-		op["produces"], op["description"] = []string{"application/json", eventStream}, "With Accept: "+
-			eventStream+", new events follow."
+		op["produces"] = []string{"application/json", eventStream}
+		op["description"] = "With Accept: " + eventStream + ", new events follow."
 	}
 }
 

@@ -124,7 +124,7 @@ func (e *endpoint) serve(w http.ResponseWriter, r *http.Request) error {
 }
 
 func newMessage(d protoreflect.MessageDescriptor) proto.Message {
-	// generated code registers descriptors and types together
+	// The lookup cannot fail, because generated code registers descriptors and types together.
 	t, _ := protoregistry.GlobalTypes.FindMessageByName(d.FullName())
 	return t.New().Interface()
 }

@@ -53,7 +53,7 @@ func (e *endpoint) stream(ctx context.Context, w http.ResponseWriter, req proto.
 			}
 		}
 		if !errors.Is(err, io.EOF) {
-			// breaks the connection, so that the client does not take a part for the whole file
+			// Break the connection, so that the client does not mistake a part for the whole file.
 			panic(http.ErrAbortHandler)
 		}
 		return nil
@@ -68,9 +68,9 @@ func (e *endpoint) stream(ctx context.Context, w http.ResponseWriter, req proto.
 	return nil
 }
 
-// followEvents sends the response of ListEvents, and another one whenever there are new events or other nodes are
-// unreachable. The id of each is the request for what follows it, so a client that reconnects to any node continues
-// there.
+// followEvents streams the responses of ListEvents as server-sent events: the first at once, and another whenever there
+// are new events or the set of unreachable nodes changes. The id of each server-sent event encodes its position, so a
+// client can reconnect to any node with Last-Event-ID and continue from there.
 func (e *endpoint) followEvents(
 	ctx context.Context, w http.ResponseWriter, req *clusterpb.ListEventsRequest, lastID string,
 ) error {
@@ -93,7 +93,7 @@ func (e *endpoint) followEvents(
 	defer tick.Stop()
 	for changed := true; err == nil; {
 		if changed {
-			id, _ := proto.Marshal(&clusterpb.ListEventsRequest{After: resp.Next}) // only numbers
+			id, _ := proto.Marshal(&clusterpb.ListEventsRequest{After: resp.Next}) // cannot fail for numbers
 			if sendEvent(w, base64.RawURLEncoding.EncodeToString(id), resp) != nil {
 				return nil
 			}
@@ -104,7 +104,7 @@ func (e *endpoint) followEvents(
 			return nil
 		}
 		unreachable := resp.Unreachable
-		req.After, req.Limit = resp.Next, 0 // the client's limit is for the past
+		req.After, req.Limit = resp.Next, 0 // the client's limit applies only to the first response
 		err = e.call(ctx, req, resp)
 		changed = len(resp.Events) > 0 || !slices.Equal(resp.Unreachable, unreachable)
 	}

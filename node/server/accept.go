@@ -22,7 +22,7 @@ import (
 
 // This file finds out who is at the other end of a connection, and passes that to the gRPC and HTTP servers.
 
-// Acceptor verifies the callers of new TCP connections. trust.Credentials implements it.
+// Acceptor verifies the callers of new TCP connections. authn.Credentials implements it.
 type Acceptor interface {
 	AcceptPlain(net.Conn) error
 	AcceptTLS(context.Context, net.Conn) (*tls.Conn, caller.Caller, error)
@@ -30,16 +30,16 @@ type Acceptor interface {
 	Security() clusterpb.Security
 }
 
-// accepted is a connection whose caller is known. It implements credentials.AuthInfo.
-type accepted struct {
+// acceptedConn is a connection whose caller is known. It implements credentials.AuthInfo.
+type acceptedConn struct {
 	net.Conn // for reading and writing
 	caller   caller.Caller
-	slot     *openfiles.Slot // nil within the process
-	receiver *receiver       // likewise
+	slot     *openfiles.Slot // counts against the limit of connections; nil for an in-process connection
+	receiver *receiver       // limits the unread responses; nil for an in-process connection
 }
 
 // Close implements net.Conn.
-func (a *accepted) Close() error {
+func (a *acceptedConn) Close() error {
 	defer a.slot.Release()
 	if a.receiver != nil {
 		defer a.receiver.close()
@@ -48,40 +48,41 @@ func (a *accepted) Close() error {
 }
 
 // AuthType implements credentials.AuthInfo.
-func (*accepted) AuthType() string { return "cairn" }
+func (*acceptedConn) AuthType() string { return "cairn" }
 
 // connOf returns the connection of a gRPC request.
-func connOf(ctx context.Context) *accepted {
+func connOf(ctx context.Context) *acceptedConn {
 	if p, ok := peer.FromContext(ctx); ok {
-		if a, ok := p.AuthInfo.(*accepted); ok {
+		if a, ok := p.AuthInfo.(*acceptedConn); ok {
 			return a
 		}
 	}
-	return &accepted{}
+	return &acceptedConn{}
 }
 
-// doorway holds accepted connections until their server takes them. It implements the server side of
-// credentials.TransportCredentials, so that gRPC gets the socket itself and can set its options.
-type doorway struct {
+// connGate authenticates new connections, and remembers each caller until the gRPC or HTTP server takes the connection.
+// It implements the server side of credentials.TransportCredentials, so that gRPC gets the socket itself and can set
+// its options.
+type connGate struct {
 	credentials.TransportCredentials
-	acceptor Acceptor // nil: all connections are plain
-	waiting  *sync.Map
-	slots    *openfiles.Table // of all listeners
+	acceptor Acceptor         // nil: all connections are plain
+	waiting  *sync.Map        // maps the net.Conn that a server will receive to its *acceptedConn
+	slots    *openfiles.Table // limits the connections of all listeners together
 	backlog  *backlog
 }
 
-func newDoorway(a Acceptor, logger *slog.Logger) doorway {
+func newConnGate(a Acceptor, logger *slog.Logger) connGate {
 	files := platform.MaxOpenFiles()
 	slots := openfiles.NewTable(files/openfiles.ClientsShare, files/openfiles.SpareShare, logger)
-	return doorway{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(logger)}
+	return connGate{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(logger)}
 }
 
-// accept verifies the caller of a connection that starts with the given protocol. It returns what to hand to a server,
-// and the protocol for choosing that.
-func (d doorway) accept(
+// accept verifies the caller of a connection that starts with the given protocol. It returns the connection to hand to
+// a server, and the protocol that selects the server.
+func (d connGate) accept(
 	ctx context.Context, raw net.Conn, slot *openfiles.Slot, first protocol,
 ) (handed net.Conn, _ protocol, err error) {
-	a := &accepted{
+	a := &acceptedConn{
 		Conn: raw, caller: caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}, slot: slot,
 	}
 	handed = raw
@@ -116,7 +117,7 @@ func (d doorway) accept(
 }
 
 // origin returns the name under which limits count a new connection, and whether a node is known to be there.
-func (d doorway) origin(raw net.Conn) (host string, node bool) {
+func (d connGate) origin(raw net.Conn) (host string, node bool) {
 	if d.acceptor == nil {
 		return caller.Network(raw.RemoteAddr().String()).String(), false
 	}
@@ -133,26 +134,26 @@ func refuseHTTP(c net.Conn) {
 }
 
 // take returns what is known of a connection that a server has received.
-func (d doorway) take(handed net.Conn) *accepted {
+func (d connGate) take(handed net.Conn) *acceptedConn {
 	if a, ok := d.waiting.LoadAndDelete(handed); ok {
-		return a.(*accepted)
+		return a.(*acceptedConn)
 	}
 	if d.acceptor == nil {
-		return &accepted{
+		return &acceptedConn{
 			Conn: handed, caller: caller.Caller{Kind: caller.Insecure, Address: handed.RemoteAddr().String()},
 		}
 	}
-	return &accepted{Conn: handed} // the gateway's connection within the process
+	return &acceptedConn{Conn: handed} // the gateway's connection within the process
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
-func (d doorway) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (d connGate) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	a := d.take(handed)
 	return a, a, nil
 }
 
 // Clone implements credentials.TransportCredentials.
-func (d doorway) Clone() credentials.TransportCredentials { return d }
+func (d connGate) Clone() credentials.TransportCredentials { return d }
 
 // security returns the kind of connections that the node accepts.
 func (c *services) security() clusterpb.Security {

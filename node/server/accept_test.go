@@ -47,7 +47,7 @@ func TestOneHostCannotTakeAllUndecidedConnections(t *testing.T) {
 }
 
 func TestSilentConnectionsDoNotKeepNodesOut(t *testing.T) {
-	m := newConnMux(listen(t), newDoorway(nodeAt{host: 200}, slog.New(slog.DiscardHandler)), time.Hour)
+	m := newConnMux(listen(t), newConnGate(nodeAt{host: 200}, slog.New(slog.DiscardHandler)), time.Hour)
 	defer m.wait()
 	defer m.grpc.Close()
 	for i := range undecidedConnections {

@@ -64,9 +64,10 @@ func waitsForClients(method string) bool {
 	return method == lockpb.Lock_Lock_FullMethodName || method == electionpb.Election_Campaign_FullMethodName
 }
 
-// awaitService rejects calls that need a member of a cluster if this node is none, and client requests while the node
-// may not serve. Requests to a node that has just started wait for a moment: clients reconnect before the cluster has
-// recorded the start. Requests of Cairn's own client fail at once, because it tries another node.
+// awaitService returns nil if the node can answer a call. Most methods need the node to be a member of a cluster, and
+// client requests also need it not to be fenced. A request to a node that has just started waits briefly, because
+// clients reconnect before the cluster has recorded the start. Requests of Cairn's own client fail at once, because
+// that client tries another node.
 func (s *Server) awaitService(ctx context.Context, method string) error {
 	if openMethod(method) {
 		return nil
@@ -83,7 +84,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if err == nil {
 		return nil
 	}
-	if _, _, own := routeHint(ctx); own || ctx.Err() != nil {
+	if _, _, isCairnClient := routeHint(ctx); isCairnClient || ctx.Err() != nil {
 		return err
 	}
 	members := s.services.node().Members
@@ -92,7 +93,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 		defer cancel()
 		return members.AwaitService(ctx)
 	}
-	if err = await(fenceWait); err != nil && members.IsFounding() { // that is still part of joining
+	if err = await(fenceWait); err != nil && members.IsFounding() { // founding counts as joining
 		err = await(joinWait - fenceWait)
 	}
 	return err
@@ -102,9 +103,9 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 // node that is joining. Other nodes, which retry, and Cairn's own client, which tries the next node, get the error at
 // once.
 func (s *Server) awaitMember(ctx context.Context, method string) error {
-	_, _, own := routeHint(ctx)
+	_, _, isCairnClient := routeHint(ctx)
 	patience := joinWait
-	if own || !fencedMethod(method) && !operatorMethod(method) {
+	if isCairnClient || !fencedMethod(method) && !operatorMethod(method) {
 		patience = 0
 	}
 	why := s.services.Bootstrap.NotMember()
@@ -185,7 +186,7 @@ func (s *Server) answer(
 	room := s.newReservation(ctx, info.FullMethod)
 	defer room.cancel()
 	resp, err := s.handle(withPass(ctx, pass), pass, &room, handler)
-	err = failed(ctx, info.FullMethod, err)
+	err = handlerFailed(ctx, info.FullMethod, err)
 	s.keyspaceCounts.record(pass, time.Since(start), err)
 	pass.End(err)
 	if err != nil {
@@ -209,10 +210,10 @@ func (s *Server) handle(
 	}
 	if waitsForClients(method) {
 		var release func()
-		ctx, release = s.guard(pass.Last(ctx), req)
+		ctx, release = s.cancelWithoutLeader(pass.Last(ctx), req)
 		defer release()
 	}
-	resp, err := room.respond(ctx, req, func() (any, error) { return s.limit(ctx, method, req, handler) })
+	resp, err := room.respond(ctx, req, func() (any, error) { return s.runWithTimeout(ctx, method, req, handler) })
 	s.services.setRouteTrailer(ctx, req)
 	if err == nil {
 		err = pass.Release(ctx, resp)
@@ -220,10 +221,10 @@ func (s *Server) handle(
 	return resp, err
 }
 
-// limit runs a handler, and limits its time. A client request takes at most Config.RequestTimeout plus
-// requestRoundTrips, whatever its deadline: a client that would wait longer is better served by another node. One that
-// may visit many ranges takes until the client's deadline, if there is one.
-func (s *Server) limit(ctx context.Context, method string, req any, handler grpc.UnaryHandler) (any, error) {
+// runWithTimeout runs a handler, and limits its time. A client request takes at most Config.RequestTimeout plus
+// requestRoundTrips, whatever its deadline: a client that would wait longer is better served by another node. A request
+// that may visit many ranges may run until the client's deadline, if there is one.
+func (s *Server) runWithTimeout(ctx context.Context, method string, req any, handler grpc.UnaryHandler) (any, error) {
 	_, hasDeadline := ctx.Deadline()
 	if clientRequest(method) && !waitsForClients(method) && !unbounded(method) && !(hasDeadline && manyRanges(method)) {
 		var cancel context.CancelFunc
@@ -282,7 +283,7 @@ func (s *Server) handleStream(
 ) error {
 	ctx := ss.Context()
 	if info.FullMethod == pb.Watch_Watch_FullMethodName {
-		return ToStatus(handler(srv, ss)) // handles the end of the server itself
+		return ToStatus(handler(srv, ss)) // Watch itself returns when the server stops
 	}
 	if clientRequest(info.FullMethod) {
 		if err := s.checkLeader(ctx, nil); err != nil {
@@ -293,7 +294,7 @@ func (s *Server) handleStream(
 		guarded := context.Background() // a handler returns when its client has gone
 		if clientRequest(info.FullMethod) && requiresLeader(ctx) {
 			var release func()
-			guarded, release = s.guard(ctx, nil)
+			guarded, release = s.cancelWithoutLeader(ctx, nil)
 			defer release()
 		}
 		return ToStatus(s.runStream(guarded, func() error { return handler(srv, ss) }))
@@ -302,5 +303,5 @@ func (s *Server) handleStream(
 		return notAdmitted(ctx, info.FullMethod, base.ErrStopped)
 	}
 	defer s.calls.end()
-	return failed(ctx, info.FullMethod, handler(srv, ss))
+	return handlerFailed(ctx, info.FullMethod, handler(srv, ss))
 }

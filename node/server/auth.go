@@ -36,13 +36,13 @@ func (s *authService) change(ctx context.Context, edit func(auth.Realm) error) (
 	return s.services.fillHeader(ks, nil), s.services.node().Users.Change(ctx, ks, edit)
 }
 
-// Authenticate returns a token for the request's keyspace. A missing keyspace is a wrong password to an anonymous
-// caller.
+// Authenticate returns a token for the request's keyspace. If the keyspace does not exist, an anonymous caller gets the
+// error for a wrong password, and so cannot probe for names.
 func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	pass := passOf(ctx)
 	name := s.services.keyspaceName(ctx)
 	ks, err := s.services.findKeyspace(ctx, name)
-	// The latter: a shard group.
+	// FailedPrecondition means that the name belongs to a shard group.
 	missing := errors.As(err, new(*base.NoKeyspace)) || status.Code(err) == codes.FailedPrecondition
 	if err != nil && (pass.Caller.Kind != caller.Anonymous || !missing) {
 		return nil, err
@@ -105,8 +105,8 @@ func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (
 	return &pb.AuthUserAddResponse{Header: h}, err
 }
 
-// UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives one to
-// a user that has none.
+// UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives a
+// password to a user that has none.
 func (s *authService) UserChangePassword(
 	ctx context.Context, req *pb.AuthUserChangePasswordRequest,
 ) (*pb.AuthUserChangePasswordResponse, error) {

@@ -68,9 +68,10 @@ func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, 
 	return ctx, notAdmitted(ctx, method.Name, err)
 }
 
-// use records a request on the connection, for the limit of connections. Without TLS, a node is known only by the
-// methods that it calls. An anonymous request is no reason to keep a connection.
-func (a *accepted) use(needs auth.Permissions) {
+// use records a request on the connection, which protects the connection from being evicted as unused. Anonymous calls
+// of public methods do not count. Connections of nodes are exempt from the limit of connections; without TLS, a node is
+// recognized only by the methods that it calls.
+func (a *acceptedConn) use(needs auth.Permissions) {
 	switch {
 	case a.caller.Kind == caller.Insecure && needs&^(auth.Node|auth.Joiner) == 0:
 		a.slot.Release()
@@ -225,8 +226,9 @@ func (s *checkedStream) SendMsg(m any) error {
 	return s.ServerStream.SendMsg(s.room.attach(m))
 }
 
-// The HTTP handler calls the gRPC server over a connection within the process. That connection, and no other, has the
-// caller in a header. It is set from the context of the HTTP request, and replaces whatever the client has sent.
+// The HTTP handler calls the gRPC server over a connection within the process. That connection, and no other, names the
+// caller in a header. The header is set from the context of the HTTP request, and replaces whatever the client has
+// sent.
 const (
 	gatewayCallerHeader  = "cairn-caller-bin"
 	gatewayNetwork       = "bufconn"
@@ -235,8 +237,8 @@ const (
 
 // forwardingCaller returns the options that make the HTTP handler's connection send the caller of each call's context.
 func forwardingCaller() []grpc.DialOption {
-	with := func(ctx context.Context) context.Context {
-		raw, _ := json.Marshal(caller.FromContext(ctx)) // plain data
+	withCaller := func(ctx context.Context) context.Context {
+		raw, _ := json.Marshal(caller.FromContext(ctx)) // cannot fail for this struct
 		md, _ := metadata.FromOutgoingContext(ctx)
 		md = metadata.Join(md)
 		md.Set(gatewayCallerHeader, string(raw))
@@ -254,7 +256,7 @@ func forwardingCaller() []grpc.DialOption {
 				next grpc.UnaryInvoker,
 				opts ...grpc.CallOption,
 			) error {
-				return next(with(ctx), method, req, reply, cc, opts...)
+				return next(withCaller(ctx), method, req, reply, cc, opts...)
 			}),
 		grpc.WithStreamInterceptor(
 			func(
@@ -265,7 +267,7 @@ func forwardingCaller() []grpc.DialOption {
 				next grpc.Streamer,
 				opts ...grpc.CallOption,
 			) (grpc.ClientStream, error) {
-				stream, err := next(with(ctx), d, cc, method, opts...)
+				stream, err := next(withCaller(ctx), d, cc, method, opts...)
 				if r := httpConnOf(ctx).receiver; r != nil && err == nil {
 					stream = &gatewayStream{ClientStream: stream, receiver: r}
 				}
@@ -279,7 +281,7 @@ func callerBehind(ctx context.Context) caller.Caller {
 	if !isGateway(ctx) {
 		return connOf(ctx).caller
 	}
-	var c caller.Caller // allocated, so not before
+	var c caller.Caller // declared after the fast path, because it escapes to the heap
 	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 ||
 		json.Unmarshal([]byte(raw[0]), &c) != nil {
 		return caller.Caller{}

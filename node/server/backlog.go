@@ -13,28 +13,30 @@ import (
 )
 
 // This file limits the memory of responses that clients have not read yet. gRPC queues a response of any size for each
-// stream, and net/http holds one for each connection. So a large response needs room in the backlog of its connection
-// and of the node, which it frees when it has been written to the socket. responses.go applies that to calls.
+// stream, and net/http holds one for each connection. So each connection, and the node as a whole, has a budget of
+// bytes for unread responses, which is called its room. A large response takes room from both budgets, and frees it
+// when it has been written to the socket. responses.go applies that to calls.
 //
 // All connections share the room of the node, so a few clients could make the others wait. Therefore a connection has
-// an allowance that needs no such room, clients on slow links return theirs, and stalled clients are disconnected.
+// an allowance that needs no such room, clients on slow links give the node's room back while they read, and stalled
+// clients are disconnected.
 
-// backlog is the room of a node. It is safe for concurrent use.
+// backlog is the node's budget for unread responses. It is safe for concurrent use.
 type backlog struct {
 	room     *semaphore.Weighted
-	reserve  *semaphore.Weighted // further room, for which no response waits
+	reserve  *semaphore.Weighted // extra room that is taken only without waiting; see reserveBacklogBytes
 	retained *semaphore.Weighted // for responses that wait for room, and cannot be computed again
 	logger   *slog.Logger
 	stopping context.Context // ends all waits
 	stop     context.CancelFunc
 
 	mu       sync.Mutex
-	holders  map[*receiver]struct{} // those with unread > 0
+	holders  map[*receiver]struct{} // the connections with unread > 0
 	waiting  int                    // responses that wait for room
 	checking bool                   // a call of makeRoom is scheduled
 }
 
-// receiver is the room of a connection.
+// receiver is one connection's budget for unread responses.
 type receiver struct {
 	backlog *backlog
 	socket  net.Conn
@@ -42,9 +44,9 @@ type receiver struct {
 	http    bool
 
 	// Guarded by backlog.mu.
-	unread   int64     // held of the connection's room
-	charged  int64     // held of the node's room and reserve
-	borrowed int64     // held of the reserve. Invariant: borrowed <= charged <= unread
+	unread   int64     // bytes taken from the connection's room
+	charged  int64     // bytes taken from the node's room and reserve
+	borrowed int64     // bytes taken from the reserve. Invariant: borrowed <= charged <= unread
 	since    time.Time // when the client last had nothing to read
 	progress time.Time // when the client last read a chunk, or had nothing to read
 	closed   bool
@@ -149,7 +151,7 @@ func (r *receiver) releaseLocked(n int64) {
 	r.limitChargeLocked(r.unread)
 }
 
-// limitChargeLocked returns the room of the node that the connection holds beyond limit.
+// limitChargeLocked frees the room of the node that the connection holds beyond limit.
 func (r *receiver) limitChargeLocked(limit int64) {
 	if excess := r.charged - limit; excess > 0 {
 		repaid := min(excess, r.borrowed)
@@ -184,7 +186,7 @@ func (b *backlog) addWaiting(n int) {
 }
 
 // makeRoom runs while responses wait for room of the node. It takes that room back from clients that read slowly, and
-// closes the connections of those that have stopped reading, if they hold much.
+// closes the connections of those that have stopped reading, if together they hold at least half of the node's room.
 func (b *backlog) makeRoom() {
 	var stalled []*receiver
 	var bytes int64

@@ -61,7 +61,7 @@ func (s *clusterService) Bundle(
 func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStream) error {
 	members := s.services.node().Members.Nodes()
 	i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return r.NodeId == req.NodeId })
-	// or another node has taken the address
+	// A request that was relayed already has reached the wrong node, which has taken over the address.
 	if i < 0 || len(metadata.ValueFromIncomingContext(out.Context(), hopsHeader)) > 0 {
 		return status.Errorf(codes.NotFound, "node %s not found: list the nodes with cairn node ls",
 			base.NodeID(req.NodeId))

@@ -114,9 +114,8 @@ func (c *services) nodeStatus(
 func (c *services) ownRecord() *metapb.NodeRecord {
 	id := c.Identity()
 	members := c.node().Members.Nodes()
-	if i := slices.IndexFunc(members, func(n *metapb.NodeRecord) bool {
-		return base.NodeID(n.NodeId) == id.NodeID
-	}); i >= 0 {
+	isSelf := func(n *metapb.NodeRecord) bool { return base.NodeID(n.NodeId) == id.NodeID }
+	if i := slices.IndexFunc(members, isSelf); i >= 0 {
 		return members[i]
 	}
 	return &metapb.NodeRecord{NodeId: uint64(id.NodeID), StoreUuid: id.StoreUUID, Address: id.Address,

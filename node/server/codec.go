@@ -25,7 +25,8 @@ type traffic struct{ received, sent atomic.Uint64 }
 
 func newCodec(clients *traffic) codec { return codec{encoding.GetCodecV2("proto"), clients} }
 
-// betweenNodes reports whether a message is one of the transport, which shares the server.
+// betweenNodes reports whether a message belongs to the transport between nodes, which uses the same gRPC server as
+// clients.
 func betweenNodes(v any) bool {
 	switch v.(type) {
 	case *transportpb.Frame, *transportpb.FramesDone, *transportpb.StreamMessage:
@@ -44,7 +45,7 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 
 // Marshal implements encoding.CodecV2.
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
-	if t, ok := v.(*tracked); ok {
+	if t, ok := v.(*trackedMessage); ok {
 		return c.marshalTracked(t)
 	}
 	if r, ok := v.(*encoded); ok {
@@ -58,8 +59,9 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	return out, err
 }
 
-// marshalTracked avoids gRPC's pool, whose buffers can be many times larger than the message that is counted.
-func (c codec) marshalTracked(t *tracked) (out mem.BufferSlice, err error) {
+// marshalTracked encodes a message that counts against the backlog. It avoids gRPC's pool, whose buffers can be many
+// times larger than the message that is counted.
+func (c codec) marshalTracked(t *trackedMessage) (out mem.BufferSlice, err error) {
 	if e, ok := t.message.(*encoded); ok {
 		out = e.message
 	} else {
@@ -67,13 +69,14 @@ func (c codec) marshalTracked(t *tracked) (out mem.BufferSlice, err error) {
 		raw, err = proto.Marshal(t.message.(proto.Message))
 		out = mem.BufferSlice{mem.SliceBuffer(raw)}
 	}
-	t.message = nil // the chunks refer to t
+	t.message = nil // the chunks keep t alive, and must not retain the message too
 	c.clients.sent.Add(uint64(out.Len()))
 	return t.split(out), err
 }
 
-// encoded is an encoded message. Its buffers are shared and belong to no pool. fixed and head hold a typical message,
-// so that plan.encode can allocate many messages at once.
+// encoded is a watch response in wire format. Its buffers are shared and belong to no pool. fixed is the backing array
+// of message for a typical response, and head is the part before the events. Both are inline, so that
+// responsePlan.encode can allocate many responses at once.
 type encoded struct {
 	message mem.BufferSlice
 	fixed   [2]mem.Buffer
@@ -88,11 +91,11 @@ const (
 	responseHeader, responseWatch, responseCreated, responseCanceled    = 1, 2, 3, 4
 	responseCompacted, responseReason, responseFragment, responseEvents = 5, 6, 7, 11
 	headerCluster, headerMember, headerRevision, headerTerm             = 1, 2, 3, 4
-	// events from this size on are not copied
+	// sharedBytes is the size from which an event is sent without being copied.
 	sharedBytes int = 4 << 10
-	// size of all but events and reason
+	// responseBytes is the space reserved for a response without its events and its reason.
 	responseBytes int    = 80
-	yes           uint64 = 1
+	wireTrue      uint64 = 1
 )
 
 // headerFields holds the header fields that all responses of a stream share.
@@ -111,17 +114,17 @@ func (h headerFields) appendHead(b []byte, o *watchhub.Out, term uint64) []byte 
 	b = appendNumber(b, headerTerm, term)
 	b = appendNumber(b, responseWatch, uint64(o.Watch))
 	if o.Kind == watchhub.Created || o.Kind == watchhub.Canceled && o.Watch == noWatch {
-		b = appendNumber(b, responseCreated, yes)
+		b = appendNumber(b, responseCreated, wireTrue)
 	}
 	if o.Kind == watchhub.Canceled {
-		b = appendNumber(b, responseCanceled, yes)
+		b = appendNumber(b, responseCanceled, wireTrue)
 	}
 	b = appendNumber(b, responseCompacted, uint64(o.Compacted))
 	if o.Reason != "" {
 		b = protowire.AppendString(protowire.AppendTag(b, responseReason, protowire.BytesType), o.Reason)
 	}
 	if o.Fragment {
-		b = appendNumber(b, responseFragment, yes)
+		b = appendNumber(b, responseFragment, wireTrue)
 	}
 	return b
 }
@@ -153,7 +156,7 @@ func wireOf(e *watchhub.Event, prev bool) []byte {
 // buffer, which is cheaper than sending each separately; large ones are sent without a copy.
 type section []mem.Buffer
 
-func newSection(runs []run) section {
+func newSection(runs []eventRun) section {
 	small := 0
 	for _, r := range runs {
 		for _, e := range r.events {
@@ -192,14 +195,14 @@ func newSection(runs []run) section {
 // noWatch is the watch id in progress responses for all watches, and in responses to rejected watches.
 const noWatch = -1
 
-// run holds the events of a watch.Out.
-type run struct {
+// eventRun holds the events of one watchhub.Out.
+type eventRun struct {
 	events []*watchhub.Event
-	prev   bool
+	prev   bool // the watch wants previous values
 }
 
 // sameRuns reports whether a and b consist of identical slices.
-func sameRuns(a, b []run) bool {
+func sameRuns(a, b []eventRun) bool {
 	if len(a) != len(b) {
 		return false
 	}

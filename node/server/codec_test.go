@@ -90,7 +90,7 @@ var testOrigin = headerFields{cluster: 1<<63 + 5, member: 3, term: func() uint64
 func TestResponseEqualsProtobuf(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		o, want := drawOut(t, rapid.Int64Min(0).Draw(t, "watch"))
-		p := newPlan(new(last))
+		p := newPlan(new(lastEvents))
 		p.arrange([]watchhub.Out{o})
 		got, err := newCodec(&traffic{}).Marshal(p.encode(testOrigin, 0))
 		if err != nil {
@@ -110,8 +110,8 @@ func TestResponseEqualsProtobuf(t *testing.T) {
 // relative to its other responses, and the header has the revision of the last event. Fragments are not merged.
 func TestPlanKeepsOrderOfEachWatch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		shared := new(last)
-		plans := []*plan{newPlan(shared), newPlan(shared)}
+		shared := new(lastEvents)
+		plans := []*responsePlan{newPlan(shared), newPlan(shared)}
 		for i := range 4 { // plans are reused, and share their last encoding
 			p := plans[i%2]
 			var outs []watchhub.Out
@@ -136,7 +136,7 @@ func TestPlanKeepsOrderOfEachWatch(t *testing.T) {
 func TestStreamsShareEncodedEvents(t *testing.T) {
 	terms := 0 // how often the term was read
 	from := headerFields{cluster: 1, member: 2, term: func() uint64 { terms++; return testTerm }}
-	shared := new(last)
+	shared := new(lastEvents)
 	outs := func(id int64, revs ...base.Revision) (out []watchhub.Out) {
 		for _, rev := range revs {
 			out = append(out, watchhub.Out{
@@ -184,7 +184,7 @@ var eventsAt = []*watchhub.Event{
 }
 
 // checkPlan compares the responses of a plan with those that each output would get alone.
-func checkPlan(t *rapid.T, p *plan, outs []watchhub.Out, want []*pb.WatchResponse) {
+func checkPlan(t *rapid.T, p *responsePlan, outs []watchhub.Out, want []*pb.WatchResponse) {
 	p.arrange(outs)
 	defer p.release()
 	bytes := 0

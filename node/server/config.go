@@ -71,8 +71,8 @@ func (s *clusterService) FinalizeUpgrade(
 	return &clusterpb.FinalizeUpgradeResponse{Previous: previous.String(), Version: v.String()}, err
 }
 
-// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. With not, the response
-// waits for a different version.
+// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. If the parameter "not" is
+// given, the request waits until the node has a version other than VERSION.
 func (c *HTTPConfig) config(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()

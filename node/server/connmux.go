@@ -20,7 +20,7 @@ import (
 // does HTTP/2 clients without gRPC; etcd does the same.
 type connMux struct {
 	root       net.Listener
-	door       doorway
+	gate       connGate
 	timeout    time.Duration // time limit for the first bytes
 	grpc, http *muxListener
 	done       chan struct{}   // closed: no more connections are handed out
@@ -29,10 +29,11 @@ type connMux struct {
 	once       sync.Once
 	wg         sync.WaitGroup
 
-	mu        sync.Mutex
-	undecided map[net.Conn]string // waiting for the client's first bytes, or in a handshake; with the remote host
-	hosts     map[string]int      // their number for each remote host
-	err       error               // reason for the end
+	mu sync.Mutex
+	// undecided holds the connections whose first bytes or TLS handshake are pending, each with its remote host.
+	undecided map[net.Conn]string
+	hosts     map[string]int // the number of undecided connections of each remote host
+	err       error          // why the listener was closed
 }
 
 // muxListener is the listener of one of the servers.
@@ -41,10 +42,10 @@ type muxListener struct {
 	conns chan net.Conn // unbuffered, so that no connection is left in it
 }
 
-func newConnMux(root net.Listener, door doorway, timeout time.Duration) *connMux {
+func newConnMux(root net.Listener, gate connGate, timeout time.Duration) *connMux {
 	s := &connMux{
 		root:      root,
-		door:      door,
+		gate:      gate,
 		timeout:   timeout,
 		done:      make(chan struct{}),
 		undecided: make(map[net.Conn]string),
@@ -103,7 +104,7 @@ func (s *connMux) accept() {
 		switch {
 		case err == nil:
 			pause = 0
-			slot := s.door.slots.Add(c)
+			slot := s.gate.slots.Add(c)
 			s.wg.Go(func() {
 				if !s.decide(c, slot) {
 					_ = c.Close() // the client retries
@@ -134,7 +135,7 @@ func (s *connMux) decide(c net.Conn, slot *openfiles.Slot) bool {
 	first, err := s.detect(c)
 	handed := c
 	if err == nil {
-		handed, first, err = s.door.accept(s.ctx, c, slot, first)
+		handed, first, err = s.gate.accept(s.ctx, c, slot, first)
 	}
 	s.untrack(c)
 	if err != nil {
@@ -152,10 +153,10 @@ func (s *connMux) decide(c net.Conn, slot *openfiles.Slot) bool {
 	}
 }
 
-// track tracks an undecided connection. It returns false if there are too many, or if the server stops. The host of a
-// node has only its own limit.
+// track registers an undecided connection. It returns false if there are too many, or if the server stops. A host on
+// which a node runs is subject only to the limit per host.
 func (s *connMux) track(c net.Conn) bool {
-	host, node := s.door.origin(c)
+	host, node := s.gate.origin(c)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil || !node && len(s.undecided) >= undecidedConnections || s.hosts[host] >= undecidedPerHost {

@@ -21,7 +21,9 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 	pass := passOf(r.Context())
 	ctx, cancel := context.WithCancel(pass.Last(r.Context()))
 	defer cancel()
-	go func() { // not untilEnding, because a stop waits for the goroutines of streams before it waits for HTTP requests
+	// untilEnding is not used here, because a stop waits for the goroutines of streams before it waits for HTTP
+	// requests.
+	go func() {
 		select {
 		case <-s.ending:
 			cancel()

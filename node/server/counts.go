@@ -24,7 +24,7 @@ type counts struct {
 }
 
 type methodCounts struct {
-	kind    string // label of go-grpc-prometheus
+	kind    string // the value of the label grpc_type, as in go-grpc-prometheus
 	started atomic.Uint64
 	ended   [codes.Unauthenticated + 1]atomic.Uint64
 	took    *histogram.Histogram // nil for streams, whose duration depends on the client
@@ -59,14 +59,14 @@ func (c *counts) registerMethods(s *grpc.Server) {
 		c.methods = make(map[string]*methodCounts)
 		for service, info := range s.GetServiceInfo() {
 			for _, m := range info.Methods {
-				of := &methodCounts{
+				entry := &methodCounts{
 					kind: kindOf(m),
 					slow: slowCalls{method: "/" + service + "/" + m.Name, record: c.record},
 				}
-				if of.kind == unaryKind {
-					of.took = &histogram.Histogram{}
+				if entry.kind == unaryKind {
+					entry.took = &histogram.Histogram{}
 				}
-				c.methods["/"+service+"/"+m.Name] = of
+				c.methods["/"+service+"/"+m.Name] = entry
 			}
 		}
 	})

@@ -15,15 +15,15 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 )
 
-// otherKeyspaces is the label of the keyspaces beyond MetricsKeyspaces. It is no valid name.
+// otherKeyspaces is the label of the keyspaces beyond MetricsKeyspaces. No keyspace can have this name.
 const otherKeyspaces = "(other)"
 
-// keyspaceCounts counts the unary calls for keys and leases by keyspace. The first MetricsKeyspaces that get a call
-// have their own counts until the node restarts, and the rest share one.
+// keyspaceCounts counts the unary calls for keys and leases by keyspace. The first MetricsKeyspaces keyspaces that get
+// a call have their own counts until the node restarts, and the rest are counted together as otherKeyspaces.
 type keyspaceCounts struct {
-	byName sync.Map // of *keyspaceCount
-	named  atomic.Int64
-	mu     sync.Mutex // for additions
+	byName sync.Map     // of *keyspaceCount
+	named  atomic.Int64 // the number of entries in byName
+	mu     sync.Mutex   // for additions
 }
 
 type keyspaceCount struct {
@@ -35,7 +35,7 @@ type keyspaceCount struct {
 type KeyspaceCount struct {
 	Name   string
 	Took   histogram.Totals
-	Failed uint64 // through no fault of the client
+	Failed uint64 // calls that failed through no fault of the client
 }
 
 // record counts an admitted call with the status that its client gets. It leaves out those that wait for other clients.

@@ -11,7 +11,7 @@ import (
 
 // calls counts active calls, so that a stop can drain them.
 type calls struct {
-	n        atomic.Int64
+	active   atomic.Int64
 	draining atomic.Bool
 	closed   atomic.Bool   // no new calls
 	idle     chan struct{} // capacity 1: signals that the last call ended while draining
@@ -21,7 +21,7 @@ func newCalls() *calls { return &calls{idle: make(chan struct{}, 1)} }
 
 // begin reports whether a call may start. If so, end must be called.
 func (c *calls) begin() bool {
-	c.n.Add(1) // before reading closed, because drain reads n after setting it
+	c.active.Add(1) // increment before reading closed, because close does the two in the opposite order
 	if c.closed.Load() {
 		c.end()
 		return false
@@ -30,7 +30,7 @@ func (c *calls) begin() bool {
 }
 
 func (c *calls) end() {
-	if c.n.Add(-1) == 0 && c.draining.Load() {
+	if c.active.Add(-1) == 0 && c.draining.Load() {
 		c.signalIdle()
 	}
 }
@@ -42,13 +42,13 @@ func (c *calls) signalIdle() {
 	}
 }
 
-// drain returns when no call is active or cut is closed. Afterwards no call can start.
-func (c *calls) drain(cut <-chan struct{}) {
+// drain returns when no call is active or abort is closed. Afterwards no call can start.
+func (c *calls) drain(abort <-chan struct{}) {
 	c.draining.Store(true)
-	for c.n.Load() != 0 {
+	for c.active.Load() != 0 {
 		select {
 		case <-c.idle:
-		case <-cut:
+		case <-abort:
 			c.closed.Store(true)
 			return
 		}
@@ -66,7 +66,7 @@ func (c *calls) close() {
 // GracefulStop sends GOAWAY to clients, drains the active calls, and then ends the remaining streams. Streams stay open
 // until then, because calls may wait for messages on streams between nodes. Stop aborts the draining.
 func (s *Server) GracefulStop() {
-	s.door.backlog.stop()
+	s.gate.backlog.stop()
 	done := make(chan struct{})
 	go func() {
 		s.Server.GracefulStop()
@@ -126,14 +126,14 @@ func (s *Server) runStream(ctx context.Context, handle func() error) error {
 
 // untilEnding returns a context for a call that waits for other clients. It is cancelled when the server ends its
 // streams.
-func (s *Server) untilEnding(ctx context.Context) (within context.Context, end func()) {
-	within, cancel := context.WithCancelCause(ctx)
+func (s *Server) untilEnding(ctx context.Context) (callCtx context.Context, end func()) {
+	callCtx, cancel := context.WithCancelCause(ctx)
 	s.streams.Go(func() {
 		select {
 		case <-s.ending:
 			cancel(base.ErrStopped)
-		case <-within.Done():
+		case <-callCtx.Done():
 		}
 	})
-	return within, func() { cancel(nil) }
+	return callCtx, func() { cancel(nil) }
 }

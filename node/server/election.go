@@ -23,7 +23,7 @@ type electionService struct {
 	queueService
 }
 
-// etcd's texts.
+// These errors have the same texts as in etcd.
 var (
 	errLeaderMissing = errors.New(`"leader" field must be provided`)
 	errNotElected    = errors.New("election: not leader")
@@ -66,9 +66,9 @@ func (s *electionService) Campaign(
 		return nil, err
 	}
 	c := s.queue(ctx, req.Name, lease)
-	adopt := func(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
-		if bytes.Equal(was.Value, req.Value) {
-			return c.adopt(ctx, was)
+	adopt := func(ctx context.Context, existing *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
+		if bytes.Equal(existing.Value, req.Value) {
+			return c.adopt(ctx, existing)
 		}
 		return c.proclaim(ctx, req.Value)
 	}
@@ -82,7 +82,7 @@ func (s *electionService) Campaign(
 	}, nil
 }
 
-// proclaim changes the value if the key is still the same.
+// proclaim changes the value if the key still has the same create revision.
 func (c *lockQueue) proclaim(ctx context.Context, value []byte) (*pb.ResponseHeader, error) {
 	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{
 		Compare: []*pb.Compare{c.compareCreated(pb.Compare_EQUAL, c.createRev)},
@@ -172,7 +172,7 @@ func (s *electionService) Observe(
 // waitForCandidate returns when a key is written under the prefix.
 func (c *lockQueue) waitForCandidate(ctx context.Context, from int64) error {
 	spec := watchhub.Spec{
-		Keyspace: c.ks,
+		Keyspace: c.keyspace,
 		Start:    c.prefix,
 		End:      prefixEnd(c.prefix),
 		From:     base.Revision(from),
@@ -185,22 +185,23 @@ func (c *lockQueue) waitForCandidate(ctx context.Context, from int64) error {
 func (c *lockQueue) follow(
 	ctx context.Context, key []byte, from int64, send func(*pb.ResponseHeader, *mvccpb.KeyValue) error,
 ) error {
-	return ignoreCompacted(c.kv.services.await(ctx, keySpec(c.ks, key, from), func(o *watchhub.Out) (bool, error) {
-		for _, e := range o.Events {
-			if e.Delete {
-				return false, nil
+	return ignoreCompacted(c.kv.services.await(ctx,
+		keySpec(c.keyspace, key, from), func(o *watchhub.Out) (bool, error) {
+			for _, e := range o.Events {
+				if e.Delete {
+					return false, nil
+				}
+				ev := &mvccpb.Event{}
+				if err := proto.Unmarshal(e.Wire, ev); err != nil {
+					return false, &base.Corruption{Where: "watch event", Cause: err}
+				}
+				if err := send(c.kv.services.fillHeader(c.keyspace, &pb.ResponseHeader{Revision: int64(o.Revision)}),
+					ev.Kv); err != nil {
+					return false, err
+				}
 			}
-			ev := &mvccpb.Event{}
-			if err := proto.Unmarshal(e.Wire, ev); err != nil {
-				return false, &base.Corruption{Where: "watch event", Cause: err}
-			}
-			if err := send(c.kv.services.fillHeader(c.ks, &pb.ResponseHeader{Revision: int64(o.Revision)}),
-				ev.Kv); err != nil {
-				return false, err
-			}
-		}
-		return true, nil
-	}))
+			return true, nil
+		}))
 }
 
 // ignoreCompacted returns nil if events were compacted: Observe then skips them and reads the current leader.

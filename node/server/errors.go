@@ -26,25 +26,25 @@ import (
 //   - errors of kv/eval (compacted, key not found, …) are etcd's already and pass unchanged.
 func ToStatus(err error) error {
 	if err == nil {
-		return nil // before the variables, which are allocated
+		return nil // return before declaring the variables below, which escape to the heap
 	}
 	var (
-		ambiguous *base.Ambiguous
-		notLeader *base.NotLeader
-		moved     *base.RangeMoved
-		noRange   *route.NoRange
-		several   *base.SeveralRanges
-		stale     *base.StaleGeneration
-		none      *base.NoKeyspace
-		dropped   *base.KeyspaceDropped
-		throttled *base.Throttled
-		fenced    *base.Fenced
-		illegal   *liveness.IllegalTransition
-		corrupt   *base.Corruption
-		refused   *membership.Refused
-		joining   *membership.Joining
-		declined  *base.Refused
-		typed     rpctypes.EtcdError
+		ambiguous  *base.Ambiguous
+		notLeader  *base.NotLeader
+		moved      *base.RangeMoved
+		noRange    *route.NoRange
+		several    *base.SeveralRanges
+		stale      *base.StaleGeneration
+		noKeyspace *base.NoKeyspace
+		dropped    *base.KeyspaceDropped
+		throttled  *base.Throttled
+		fenced     *base.Fenced
+		illegal    *liveness.IllegalTransition
+		corrupt    *base.Corruption
+		refused    *membership.Refused
+		joining    *membership.Joining
+		declined   *base.Refused
+		typed      rpctypes.EtcdError
 	)
 	switch {
 	// Ambiguous comes first: whatever its cause, the request may still take effect.
@@ -53,7 +53,7 @@ func ToStatus(err error) error {
 			return rpctypes.ErrGRPCCanceled
 		}
 		return rpctypes.ErrGRPCTimeout
-	case errors.Is(err, engine.ErrClosed): // before its cause, which concerns the node and not this request
+	case errors.Is(err, engine.ErrClosed): // checked before the cause that it wraps, which is not about this request
 		return rpctypes.ErrGRPCStopped
 	case errors.As(err, &notLeader):
 		if notLeader.HintNode == 0 {
@@ -64,13 +64,13 @@ func ToStatus(err error) error {
 		return status.Error(codes.FailedPrecondition,
 			"etcdserver: "+several.Error()+"; transactions over ranges need cairn upgrade finalize")
 	case errors.As(err, &moved):
-		return rpctypes.ErrGRPCUnhealthy // the index was not updated within the request's time
+		return rpctypes.ErrGRPCUnhealthy // the range index was not updated before the request timed out
 	case errors.As(err, &noRange):
 		return rpctypes.ErrGRPCUnhealthy // no reachable node knew the range
 	case errors.As(err, &stale):
 		return status.Error(codes.Aborted, err.Error())
-	case errors.As(err, &none):
-		return status.Error(codes.NotFound, none.Error())
+	case errors.As(err, &noKeyspace):
+		return status.Error(codes.NotFound, noKeyspace.Error())
 	case errors.As(err, &dropped):
 		return status.Error(codes.NotFound, dropped.Error())
 	case errors.As(err, &throttled):

@@ -22,11 +22,11 @@ import (
 // node. After any other error it repeats no write, whatever the code (isSafeRetryMutableRPC in clientv3).
 var errNotSent = status.Error(codes.Unavailable, "there is no connection available")
 
-// failed returns the status of a call whose handler may have run. Outside the KV service, a handler may take several
-// steps, so a step without effect does not show that the call had none.
-func failed(ctx context.Context, method string, err error) error {
-	return failureStatus(ctx, method, err, err != nil &&
-		!strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/"))
+// handlerFailed returns the status of a call whose handler may have run. Outside the KV service, a handler may take
+// several steps, so a step without effect does not show that the call had none.
+func handlerFailed(ctx context.Context, method string, err error) error {
+	afterSteps := err != nil && !strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/")
+	return failureStatus(ctx, method, err, afterSteps)
 }
 
 // notAdmitted returns the status of a call that failed before its handler ran.
@@ -35,14 +35,14 @@ func notAdmitted(ctx context.Context, method string, err error) error {
 }
 
 // failureStatus returns the status of a failed call. Its details tell Cairn's own client whether the request may have
-// been carried out; etcd's client learns that it was not from errNotSent. afterSteps is set if earlier steps of the
-// call may have taken effect.
+// been carried out; etcd's client instead gets errNotSent for a write that had no effect. afterSteps is set if earlier
+// steps of the call may have taken effect.
 func failureStatus(ctx context.Context, method string, err error, afterSteps bool) error {
 	st := ToStatus(err)
 	if err == nil {
 		return nil
 	}
-	if _, _, asks := routeHint(ctx); !asks {
+	if _, _, isCairnClient := routeHint(ctx); !isCairnClient {
 		if status.Code(st) == codes.Unavailable && isSingleWrite(method) && isEtcdClient(ctx) &&
 			failureOf(err).Kind == clusterpb.FailureKind_FAILURE_KIND_NOT_DONE {
 			return errNotSent
@@ -69,7 +69,8 @@ func isSingleWrite(method string) bool {
 	return false
 }
 
-// isEtcdClient reports whether the client is etcd's and retries. One that requires a leader wants the error instead.
+// isEtcdClient reports whether the client is etcd's and retries. A client that requires a leader does not count,
+// because it wants to see the original error.
 func isEtcdClient(ctx context.Context) bool {
 	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0 && !requiresLeader(ctx)
 }
@@ -77,21 +78,21 @@ func isEtcdClient(ctx context.Context) bool {
 // failureOf classifies how a request failed. Unknown errors count as ambiguous.
 func failureOf(err error) *clusterpb.Failure {
 	var (
-		ambiguous *base.Ambiguous
-		several   *base.SeveralRanges
-		throttled *base.Throttled
-		none      *base.NoKeyspace
+		ambiguous  *base.Ambiguous
+		several    *base.SeveralRanges
+		throttled  *base.Throttled
+		noKeyspace *base.NoKeyspace
 	)
 	f := &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS}
 	switch {
-	case errors.As(err, &ambiguous): // first: it may wrap another
+	case errors.As(err, &ambiguous): // checked first, because it may wrap one of the errors below
 	case errors.As(err, &several):
 		f.Kind, f.Ranges = clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES, several.Descriptors
 	case errors.As(err, &throttled):
-		f.Kind, f.RetryAfterMicros = clusterpb.FailureKind_FAILURE_KIND_THROTTLED,
-			uint64(throttled.RetryAfter.Microseconds())
-	case errors.As(err, &none):
-		f.Kind, f.Keyspace = clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE, none.Name
+		f.Kind = clusterpb.FailureKind_FAILURE_KIND_THROTTLED
+		f.RetryAfterMicros = uint64(throttled.RetryAfter.Microseconds())
+	case errors.As(err, &noKeyspace):
+		f.Kind, f.Keyspace = clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE, noKeyspace.Name
 	case notDone(err):
 		f.Kind = clusterpb.FailureKind_FAILURE_KIND_NOT_DONE
 		var fenced *base.Fenced
@@ -115,8 +116,8 @@ func notDone(err error) bool {
 		errors.Is(err, base.ErrStopped) || errors.Is(err, membership.ErrNotInitialised)
 }
 
-// rejectsRequest reports whether err rejects the request itself, so that a retry is useless. It comes from kv/eval,
-// here or on another node.
+// rejectsRequest reports whether err rejects the request itself, so that a retry is useless. Such an error usually
+// comes from kv/eval, here or on another node.
 func rejectsRequest(err error) bool {
 	var (
 		stale    *base.StaleGeneration

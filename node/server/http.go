@@ -28,7 +28,7 @@ type web struct {
 	inner *bufconn.Listener // in-process listener of the gRPC server
 	conn  *grpc.ClientConn
 	once  *sync.Once         // starts serving inner
-	calls *calls             // requests, and the server of inner
+	calls *calls             // counts the running requests, and the goroutine that serves inner
 	end   context.CancelFunc // cancels all requests, including WebSockets, which http.Server no longer tracks
 
 	requests  atomic.Uint64 // numbers the requests
@@ -111,17 +111,17 @@ func (s *Server) Serve(l net.Listener) error {
 			_ = s.Server.Serve(s.web.inner) // ends with the server
 		}()
 	})
-	sp := newConnMux(l, s.door, firstBytesTimeout)
+	mux := newConnMux(l, s.gate, firstBytesTimeout)
 	ended := make(chan error, 1)
 	go func() {
-		err := s.web.http.Serve(httpListener{sp.http, s.door})
-		_ = sp.grpc.Close() // if one server ends, so does the other
+		err := s.web.http.Serve(httpListener{mux.http, s.gate})
+		_ = mux.grpc.Close() // if one server ends, so does the other
 		ended <- err
 	}()
-	err := s.Server.Serve(sp.grpc)
-	_ = sp.grpc.Close()
+	err := s.Server.Serve(mux.grpc)
+	_ = mux.grpc.Close()
 	errHTTP := <-ended
-	sp.wait()
+	mux.wait()
 	// The server that stops first closes the listener of both.
 	for _, e := range []error{err, errHTTP} {
 		if e != nil && !errors.Is(e, http.ErrServerClosed) && !errors.Is(e, net.ErrClosed) {

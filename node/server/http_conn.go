@@ -14,19 +14,19 @@ var errManyHeaders = fmt.Errorf("a request may have at most %d header fields", h
 // httpListener gives the HTTP server its connections as *httpConn.
 type httpListener struct {
 	net.Listener
-	door doorway
+	gate connGate
 }
 
 // httpConn is a connection of the HTTP server. It limits the number of fields in a header: net/http limits only their
 // size on the wire, and stores them all before a handler could object.
 type httpConn struct {
-	*accepted
+	*acceptedConn
 
 	// The server uses these fields from one goroutine at a time.
-	inHeader bool
-	lines    int  // of the header so far, including the request line
-	line     int  // bytes of the current line
-	last     byte // of the current line
+	inHeader  bool
+	lines     int  // the header's lines so far, including the request line
+	lineBytes int  // bytes of the current line
+	lastByte  byte // the last byte of the current line
 }
 
 type httpConnKey struct{}
@@ -37,28 +37,28 @@ func (l httpListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &httpConn{accepted: l.door.take(c)}, nil
+	return &httpConn{acceptedConn: l.gate.take(c)}, nil
 }
 
 // httpConnContext is http.Server.ConnContext.
 func httpConnContext(ctx context.Context, c net.Conn) context.Context {
-	a := c.(*httpConn).accepted
+	a := c.(*httpConn).acceptedConn
 	return caller.NewContext(context.WithValue(ctx, httpConnKey{}, a), a.caller)
 }
 
 // httpConnOf returns the connection of an HTTP request.
-func httpConnOf(ctx context.Context) *accepted {
-	if a, ok := ctx.Value(httpConnKey{}).(*accepted); ok {
+func httpConnOf(ctx context.Context) *acceptedConn {
+	if a, ok := ctx.Value(httpConnKey{}).(*acceptedConn); ok {
 		return a
 	}
-	return &accepted{}
+	return &acceptedConn{}
 }
 
 // httpConnState is http.Server.ConnState.
 func httpConnState(conn net.Conn, state http.ConnState) {
 	switch c := conn.(*httpConn); state {
 	case http.StateNew, http.StateIdle:
-		c.inHeader, c.lines, c.line = true, 0, 0
+		c.inHeader, c.lines, c.lineBytes = true, 0, 0
 	case http.StateActive:
 		c.inHeader = false
 	}
@@ -73,11 +73,11 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	for i := 0; i < n && c.inHeader; i++ {
 		switch {
 		case p[i] != '\n':
-			c.line, c.last = c.line+1, p[i]
-		case c.line == 0 || c.line == 1 && c.last == '\r':
-			c.inHeader, c.line = c.lines == 0, 0 // an empty line may precede the request
+			c.lineBytes, c.lastByte = c.lineBytes+1, p[i]
+		case c.lineBytes == 0 || c.lineBytes == 1 && c.lastByte == '\r':
+			c.inHeader, c.lineBytes = c.lines == 0, 0 // an empty line may precede the request
 		default:
-			if c.lines, c.line = c.lines+1, 0; c.lines > 1+headerFieldsMax {
+			if c.lines, c.lineBytes = c.lines+1, 0; c.lines > 1+headerFieldsMax {
 				return i, errManyHeaders
 			}
 		}
@@ -96,7 +96,8 @@ func (c *httpConn) Write(p []byte) (written int, err error) {
 	return written, err
 }
 
-// CloseWrite lets the server send an error before it closes a connection with unread data, which resets it.
+// CloseWrite lets the server send an error before it closes a connection with unread data, because such a close resets
+// the connection.
 func (c *httpConn) CloseWrite() error {
 	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return half.CloseWrite()

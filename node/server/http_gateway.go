@@ -47,15 +47,15 @@ func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 	return mux, nil
 }
 
-// metadataKey returns the key under which a header of a request is passed to its call, if it is. As with etcd, the
-// prefix Grpc-Metadata- passes any key.
+// metadataKey returns the key under which a header of a request is passed to its call, and whether the header is passed
+// at all. As with etcd, the prefix Grpc-Metadata- passes any key.
 func metadataKey(header string) (string, bool) {
 	key, prefixed := strings.CutPrefix(strings.ToLower(header), "grpc-metadata-")
 	return key, prefixed || key == base.KeyspaceHeader || key == tracing.ParentHeader
 }
 
-// marshaler reports malformed requests to a body that is a rejecter. On a stream the gateway only logs them, and reads
-// no more.
+// marshaler is the gateway's JSON marshaler, but also reports a malformed request to the body if that implements
+// rejecter. On a stream, the gateway itself would only log the error and stop reading.
 type marshaler struct{ runtime.JSONPb }
 
 // rejecter is a request body that can be told that a request in it is malformed.

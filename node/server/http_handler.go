@@ -171,7 +171,8 @@ func get(f http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// version returns the version of etcd that clients should assume. The cluster has one once the node is a member.
+// version returns the version of etcd that clients should assume. A cluster version is reported only once the node is a
+// member.
 func (c *HTTPConfig) version(w http.ResponseWriter, _ *http.Request) {
 	v := version.Versions{Server: c.Version, Cluster: "not_decided", Storage: "unknown"}
 	if c.Member() {

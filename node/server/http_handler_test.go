@@ -123,7 +123,8 @@ func wantGet(t *testing.T, h http.Handler, path string, code int, body string) {
 func TestHealthResponses(t *testing.T) {
 	noSpace := []*pb.AlarmMember{{Alarm: pb.AlarmType_NOSPACE}}
 	corrupt := []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}
-	const allReady = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\n[+]serving ok\nok\n"
+	const allReady = "[+]data_corruption ok\n[+]serializable_read ok\n" +
+		"[+]linearizable_read ok\n[+]non_learner ok\n[+]serving ok\nok\n"
 	for _, c := range []struct {
 		node grpcNode
 		path string

@@ -29,7 +29,7 @@ import (
 // checker runs the checks.
 type checker struct{ cfg *HTTPConfig }
 
-// check is one check. It has etcd's name if etcd has it.
+// check is a named health check. Checks that also exist in etcd have the same name as there.
 type check struct {
 	name string
 	run  func(context.Context) error
@@ -63,7 +63,7 @@ func (k *checker) live(context.Context) error { return k.cfg.Live() }
 // read makes a linearizable read of the default keyspace, unless the node knows no leader.
 func (k *checker) read(ctx context.Context) error {
 	if k.cfg.Member() {
-		if err := outlastTransfer(ctx, k.cfg.HasLeader); err != nil {
+		if err := awaitLeaderBriefly(ctx, k.cfg.HasLeader); err != nil {
 			return err
 		}
 	}
@@ -112,9 +112,8 @@ func (k *checker) serving(ctx context.Context) error {
 func (k *checker) install(handle func(string, http.HandlerFunc), path string, checks []check) {
 	handle("/"+path, func(w http.ResponseWriter, r *http.Request) {
 		excluded := r.URL.Query()["exclude"] // unknown checks are ignored: another version may have them
-		k.answer(w, r, path, slices.DeleteFunc(slices.Clone(checks), func(c check) bool {
-			return slices.Contains(excluded, c.name)
-		}))
+		isExcluded := func(c check) bool { return slices.Contains(excluded, c.name) }
+		k.answer(w, r, path, slices.DeleteFunc(slices.Clone(checks), isExcluded))
 	})
 	for _, c := range checks {
 		handle("/"+path+"/"+c.name, func(w http.ResponseWriter, r *http.Request) { k.answer(w, r, path, []check{c}) })

@@ -15,7 +15,7 @@ import (
 
 // refuseForeignPages refuses the requests that a browser sends for pages of other origins: the browser would add its
 // user's certificate, and may reach nodes that the page's server cannot. Such a page can still send a GET, but cannot
-// read the response. address is the node's advertised one.
+// read the response. address returns the node's advertised address.
 func refuseForeignPages(address func() string, next http.Handler) http.Handler {
 	protection := http.NewCrossOriginProtection()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -32,10 +32,12 @@ func refuseForeignPages(address func() string, next http.Handler) http.Handler {
 	})
 }
 
-// mayBeRebound reports whether a request may come from a page whose owner has pointed its DNS name at this node, which
-// makes the node the page's own origin. TLS prevents that; without it, only the name gives it away. On a network,
-// programs use names that the node cannot know, so only requests with an origin are refused there: all that browsers
-// send to change something.
+// mayBeRebound reports whether a request may be a DNS rebinding attack: the owner of a page has pointed its DNS name at
+// this node, so that the browser treats the node as the page's own origin. TLS prevents the attack. Without TLS, the
+// only sign is an unknown name in the Host header.
+//
+// On loopback, every unknown name is refused. On a network, programs use names that the node cannot know, so only
+// requests with an Origin header are refused. Browsers send that header with every request that can change something.
 func mayBeRebound(r *http.Request, address func() string) bool {
 	if caller.FromContext(r.Context()).Kind != caller.Insecure {
 		return false

@@ -21,8 +21,8 @@ const bearer = "Bearer"
 // message: {"result": …}, or {"error": …} before the connection is closed. Requests that do not upgrade the connection
 // go to next.
 //
-// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseForeignPages permits every
-// GET, and the upgrade is one.
+// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseForeignPages does not
+// cover this case, because the upgrade is a GET request.
 func overWebSocket(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.EqualFold(r.Header.Get("Upgrade"), "websocket") {
@@ -33,7 +33,7 @@ func overWebSocket(next http.Handler) http.Handler {
 		if err != nil {
 			return // Accept has answered
 		}
-		conn.SetReadLimit(2*eval.MaxRequestBytes + transport.RequestOverheadBytes) // of base64 in JSON
+		conn.SetReadLimit(2*eval.MaxRequestBytes + transport.RequestOverheadBytes) // allows for base64 in JSON
 		ctx, cancel := context.WithCancel(r.Context())
 		requests, in := io.Pipe()
 		received := make(chan struct{})
@@ -56,7 +56,7 @@ func overWebSocket(next http.Handler) http.Handler {
 	})
 }
 
-// streamRequest returns the request that opens the gateway's stream. etcd makes a POST of whatever method was used.
+// streamRequest returns the request that opens the gateway's stream. As in etcd, its method is always POST.
 func streamRequest(ctx context.Context, r *http.Request, body io.ReadCloser) *http.Request {
 	req := r.Clone(ctx)
 	req.Method, req.Body, req.ContentLength = http.MethodPost, body, -1

@@ -17,17 +17,17 @@ import (
 )
 
 // Keep-alives of a stream are batched: a client with ten thousand leases waits for a few responses, not ten thousand. A
-// lease that is ending (RFC 6) is answered once it has ended. Neither such leases nor those of a range without a leader
-// delay the others.
+// lease that is ending, which means that it has expired but may still have keys (docs/rfc/0006-client-leases.md), is
+// answered once it has ended. Neither such leases nor those of a range without a leader delay the others.
 
-// keepStream is a stream of keep-alives.
-type keepStream struct {
-	s      *leaseService
-	stream pb.Lease_LeaseKeepAliveServer
-	leases Leases
-	ks     base.KeyspaceID
-	work   *errgroup.Group // the first error ends the stream
-	sends  sync.Mutex
+// keepAliveStream is a stream of keep-alives.
+type keepAliveStream struct {
+	service  *leaseService
+	stream   pb.Lease_LeaseKeepAliveServer
+	leases   Leases
+	keyspace base.KeyspaceID
+	work     *errgroup.Group // the first error ends the stream
+	sendMu   sync.Mutex
 }
 
 // LeaseKeepAlive renews a lease for each message. Responses for leases of one range keep the order of the messages,
@@ -36,32 +36,33 @@ func (s *leaseService) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) erro
 	leases, ks := s.leases(stream.Context())
 	work, ctx := errgroup.WithContext(stream.Context())
 	work.SetLimit(1 + leaseStreamQueue)
-	k := &keepStream{s: s, stream: stream, leases: leases, ks: ks, work: work}
+	k := &keepAliveStream{service: s, stream: stream, leases: leases, keyspace: ks, work: work}
 	work.Go(func() error { return k.run(ctx) })
 	return work.Wait()
 }
 
-func (k *keepStream) run(ctx context.Context) error {
-	asked, ended := make(chan int64, leaseStreamQueue), make(chan error, 1)
-	go receiveLeases(k.stream, asked, ended) // returns when the stream ends, which it does when LeaseKeepAlive returns
+func (k *keepAliveStream) run(ctx context.Context) error {
+	requests, ended := make(chan int64, leaseStreamQueue), make(chan error, 1)
+	// returns when the stream ends, which it does when LeaseKeepAlive returns
+	go receiveLeases(k.stream, requests, ended)
 	for {
 		select {
-		case id, ok := <-asked:
+		case id, ok := <-requests:
 			if !ok {
 				if err := <-ended; !errors.Is(err, io.EOF) {
 					return err
 				}
 				return nil
 			}
-			k.renew(ctx, batch(id, asked))
+			k.renew(ctx, batch(id, requests))
 		case <-ctx.Done():
 			return status.FromContextError(ctx.Err()).Err()
 		}
 	}
 }
 
-func receiveLeases(stream pb.Lease_LeaseKeepAliveServer, asked chan<- int64, ended chan<- error) {
-	defer close(asked)
+func receiveLeases(stream pb.Lease_LeaseKeepAliveServer, requests chan<- int64, ended chan<- error) {
+	defer close(requests)
 	for {
 		req, err := stream.Recv()
 		if err != nil {
@@ -69,7 +70,7 @@ func receiveLeases(stream pb.Lease_LeaseKeepAliveServer, asked chan<- int64, end
 			return
 		}
 		select {
-		case asked <- req.ID:
+		case requests <- req.ID:
 		case <-stream.Context().Done():
 			ended <- stream.Context().Err()
 			return
@@ -78,11 +79,11 @@ func receiveLeases(stream pb.Lease_LeaseKeepAliveServer, asked chan<- int64, end
 }
 
 // batch returns first and the ids queued behind it.
-func batch(first int64, asked <-chan int64) []int64 {
+func batch(first int64, requests <-chan int64) []int64 {
 	ids := []int64{first}
 	for len(ids) < leaseStreamQueue {
 		select {
-		case id, ok := <-asked:
+		case id, ok := <-requests:
 			if !ok {
 				return ids
 			}
@@ -94,16 +95,17 @@ func batch(first int64, asked <-chan int64) []int64 {
 	return ids
 }
 
-// renew renews leases, and answers for them. It returns when it is done, or after leaseStreamPatience. It then
-// continues in the background, so that a range without a leader does not delay the stream's next messages.
-func (k *keepStream) renew(ctx context.Context, ids []int64) {
+// renew renews leases, and answers for them. It returns when it is done, or after leaseStreamPatience. In the latter
+// case, the renewal continues in the background, so that a range without a leader does not delay the stream's next
+// messages.
+func (k *keepAliveStream) renew(ctx context.Context, ids []int64) {
 	done := make(chan struct{})
 	k.work.Go(func() error {
 		defer close(done)
-		asked, cancel := context.WithTimeoutCause(ctx, k.s.services.RequestTimeout, errServerTimeout)
+		renewCtx, cancel := context.WithTimeoutCause(ctx, k.service.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 		var ending []int64
-		err := k.leases.KeepAlive(asked, k.ks, ids, func(at int, kept lease.Kept) error {
+		err := k.leases.KeepAlive(renewCtx, k.keyspace, ids, func(at int, kept lease.Kept) error {
 			if kept.Ending {
 				ending = append(ending, ids[at])
 				return nil
@@ -111,10 +113,10 @@ func (k *keepStream) renew(ctx context.Context, ids []int64) {
 			return k.send(ids[at], kept)
 		})
 		if err != nil {
-			return timedOut(asked, err)
+			return timedOut(renewCtx, err)
 		}
 		for _, id := range ending {
-			// blocks at the limit of work, and thereby the stream
+			// Go blocks when the group is at its limit, which applies backpressure to the stream.
 			k.work.Go(func() error { return k.answerEnded(ctx, id) })
 		}
 		return nil
@@ -129,18 +131,22 @@ func (k *keepStream) renew(ctx context.Context, ids []int64) {
 }
 
 // answerEnded answers for an ending lease, once its outcome is known.
-func (k *keepStream) answerEnded(ctx context.Context, id int64) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, k.s.services.RequestTimeout, errServerTimeout)
+func (k *keepAliveStream) answerEnded(ctx context.Context, id int64) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, k.service.services.RequestTimeout, errServerTimeout)
 	defer cancel()
-	kept, err := k.leases.AwaitEnd(ctx, k.ks, id)
+	kept, err := k.leases.AwaitEnd(ctx, k.keyspace, id)
 	if err != nil {
 		return timedOut(ctx, err)
 	}
 	return k.send(id, kept)
 }
 
-func (k *keepStream) send(id int64, kept lease.Kept) error {
-	k.sends.Lock()
-	defer k.sends.Unlock()
-	return k.stream.Send(&pb.LeaseKeepAliveResponse{Header: k.s.header(k.ks, kept.Revision), ID: id, TTL: kept.TTL})
+func (k *keepAliveStream) send(id int64, kept lease.Kept) error {
+	k.sendMu.Lock()
+	defer k.sendMu.Unlock()
+	return k.stream.Send(&pb.LeaseKeepAliveResponse{
+		Header: k.service.header(k.keyspace, kept.Revision),
+		ID:     id,
+		TTL:    kept.TTL,
+	})
 }

@@ -16,7 +16,7 @@ import (
 )
 
 // keyspace returns the keyspace for which a call of etcd's API was admitted. Only Range and Watch may name one of
-// Cairn's own.
+// Cairn's system keyspaces.
 func (c *services) keyspace(ctx context.Context) base.KeyspaceID { return passOf(ctx).Keyspace }
 
 // keyspaceName returns the keyspace that a request names: in its metadata, else by its listener, else `default`.
@@ -53,8 +53,8 @@ func (c *services) splits(ks base.KeyspaceID) bool {
 	return ks.Splits() || n != nil && desc.Splits(n.Router.Where(ks, nil).Range)
 }
 
-// hideSecrets ends a span of etcd's API before the records of `sys` that hold secrets. It refuses one that starts
-// there.
+// hideSecrets truncates a span of `sys` so that it ends before the records that hold secrets. It refuses a span that
+// starts among those records.
 func hideSecrets(ks base.KeyspaceID, key []byte, rangeEnd *[]byte) error {
 	switch end := string(*rangeEnd); {
 	case ks != base.KeyspaceSys:
@@ -105,7 +105,7 @@ func (s *clusterService) DropKeyspace(
 	}
 	n, err := s.services.node().Keyspaces.Drop(ctx, req.Name)
 	if err == nil {
-		_ = s.services.node().Users.Forget(ctx) // on failure they stay, without effect, until the next drop
+		_ = s.services.node().Users.Forget(ctx) // after an error, the unused realm stays until the next drop
 	}
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }

@@ -104,8 +104,8 @@ func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnRespons
 	return resp, nil
 }
 
-// txnCommand checks a transaction, and returns its command, or nil if it only reads. One that enters the queue of a
-// lock or election is widened to the whole queue.
+// txnCommand checks a transaction, and returns its command, or nil if it only reads. A transaction that enters the
+// queue of a lock or election is widened to the whole queue.
 func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Command, error) {
 	if err := eval.CheckTxn(req, c.evalLimits()); err != nil || eval.IsReadOnly(req) {
 		return nil, err

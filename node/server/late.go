@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-// lateService is a gRPC service that is implemented later than the server starts.
+// lateService is a gRPC service whose implementation is supplied after the server has started.
 type lateService struct {
 	methods atomic.Pointer[map[string]grpc.MethodDesc]
 	streams atomic.Pointer[map[string]grpc.StreamDesc]
@@ -46,8 +46,8 @@ func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	}
 }
 
-// screened checks the caller before a handler. The transport replaces the interceptor of its unary methods, which are
-// for nodes only.
+// screened wraps a handler with a check of the caller. The server's interceptor cannot do that, because the transport
+// replaces it for its unary methods, which only nodes may call.
 func (s *Server) screened(desc *grpc.ServiceDesc, name string, handler grpc.MethodHandler) grpc.MethodHandler {
 	method := "/" + desc.ServiceName + "/" + name
 	return func(impl any, ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {

@@ -32,12 +32,13 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 	if !requiresLeader(ctx) {
 		return nil
 	}
-	ks := cmp.Or(s.services.keyspace(ctx), base.KeyspaceDefault) // logging in is admitted without one
-	return outlastTransfer(ctx, func() bool { return s.led(ks, leaderKey(req), nil) })
+	ks := cmp.Or(s.services.keyspace(ctx), base.KeyspaceDefault) // a login is admitted without a keyspace
+	return awaitLeaderBriefly(ctx, func() bool { return s.rangeHasLeader(ks, leaderKey(req), nil) })
 }
 
-// outlastTransfer returns etcd's error "no leader" unless hasLeader becomes true within transferGrace.
-func outlastTransfer(ctx context.Context, hasLeader func() bool) error {
+// awaitLeaderBriefly returns etcd's error "no leader" unless hasLeader becomes true within transferGrace, which is long
+// enough for a planned leadership transfer.
+func awaitLeaderBriefly(ctx context.Context, hasLeader func() bool) error {
 	const polls = 35
 	for i := 0; !hasLeader(); i++ {
 		if i == polls || ctx.Err() != nil {
@@ -79,43 +80,41 @@ func leaderKey(req any) []byte {
 	return key
 }
 
-// guard returns a context that is cancelled when a call that requires a leader has lost it. req is nil for a stream.
-// release must be called.
-func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, release func()) {
+// cancelWithoutLeader returns a context that is cancelled when a call that requires a leader has had no leader for too
+// long. req is nil for a stream. release must be called.
+func (s *Server) cancelWithoutLeader(ctx context.Context, req any) (guarded context.Context, release func()) {
 	if !requiresLeader(ctx) {
 		return ctx, func() {}
 	}
 	ks := s.services.keyspace(ctx)
 	key := leaderKey(req)
 	guarded, cancel := context.WithCancelCause(ctx)
-	remove := s.guards.add(s, &guard{
-		end: cancel,
-		led: func(known map[base.KeyspaceID]bool) bool { return s.led(ks, key, known) },
+	remove := s.guards.add(s, &leaderGuard{
+		end:       cancel,
+		hasLeader: func(known map[base.KeyspaceID]bool) bool { return s.rangeHasLeader(ks, key, known) },
 	})
 	return guarded, func() { remove(); cancel(nil) }
 }
 
-// led reports whether the range that holds key has a leader. known holds the answers of one pass, and may be nil.
+// rangeHasLeader reports whether the range that holds key has a leader. known caches the results of firstRangeHasLeader
+// during one round of checks, and may be nil.
 //
 // etcd's client requires a leader for every stream of keep-alives. In a keyspace with several ranges such a call names
 // none of them, and must not fail because another range has no leader. It fails only if this node knows no leader of
-// any range that it looks at: then it is cut off.
-func (s *Server) led(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]bool) bool {
+// any range that it looks at: in that case the node is probably partitioned.
+func (s *Server) rangeHasLeader(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]bool) bool {
 	if !s.services.splits(ks) {
-		return s.firstLed(ks, known)
+		return s.firstRangeHasLeader(ks, known)
 	}
 	if len(key) > 0 {
 		return s.services.hasLeader(ks, key)
 	}
-	return slices.ContainsFunc([]base.KeyspaceID{
-		ks, base.KeyspaceDefault, base.KeyspaceSys, base.KeyspaceRoot,
-	}, func(ks base.KeyspaceID) bool {
-		return s.firstLed(ks, known)
-	})
+	keyspaces := []base.KeyspaceID{ks, base.KeyspaceDefault, base.KeyspaceSys, base.KeyspaceRoot}
+	return slices.ContainsFunc(keyspaces, func(ks base.KeyspaceID) bool { return s.firstRangeHasLeader(ks, known) })
 }
 
-// firstLed reports whether the first range of a keyspace has a leader.
-func (s *Server) firstLed(ks base.KeyspaceID, known map[base.KeyspaceID]bool) bool {
+// firstRangeHasLeader reports whether the first range of a keyspace has a leader.
+func (s *Server) firstRangeHasLeader(ks base.KeyspaceID, known map[base.KeyspaceID]bool) bool {
 	led, ok := known[ks]
 	if !ok {
 		led = s.services.hasLeader(ks, nil)
@@ -126,26 +125,26 @@ func (s *Server) firstLed(ks base.KeyspaceID, known map[base.KeyspaceID]bool) bo
 	return led
 }
 
-// guard watches over a long call that requires a leader.
-type guard struct {
-	led    func(known map[base.KeyspaceID]bool) bool
-	end    func(error)
-	missed int // consecutive checks without a leader; only check uses it
+// leaderGuard ends a long-lived call that requires a leader, after WatchLeaderless checks in a row without one.
+type leaderGuard struct {
+	hasLeader func(known map[base.KeyspaceID]bool) bool
+	end       func(error)
+	missed    int // consecutive checks without a leader; only leaderGuards.run uses it
 }
 
-// guards checks all guards in one goroutine, which runs while there are any.
-type guards struct {
+// leaderGuards checks all guards in one goroutine, which runs while there are any.
+type leaderGuards struct {
 	mu      sync.Mutex
-	all     map[*guard]struct{}
+	all     map[*leaderGuard]struct{}
 	running bool
 }
 
 // add checks g until remove is called.
-func (x *guards) add(s *Server, g *guard) (remove func()) {
+func (x *leaderGuards) add(s *Server, g *leaderGuard) (remove func()) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.all == nil {
-		x.all = make(map[*guard]struct{})
+		x.all = make(map[*leaderGuard]struct{})
 	}
 	x.all[g] = struct{}{}
 	if !x.running {
@@ -159,7 +158,7 @@ func (x *guards) add(s *Server, g *guard) (remove func()) {
 	}
 }
 
-func (x *guards) run(stop <-chan struct{}) {
+func (x *leaderGuards) run(stop <-chan struct{}) {
 	tick := time.NewTicker(raftgroup.ElectionTicks * raftgroup.TickInterval)
 	defer tick.Stop()
 	for {
@@ -174,7 +173,7 @@ func (x *guards) run(stop <-chan struct{}) {
 		}
 		known := make(map[base.KeyspaceID]bool)
 		for _, g := range all {
-			if g.led(known) {
+			if g.hasLeader(known) {
 				g.missed = 0
 			} else if g.missed++; g.missed >= WatchLeaderless {
 				g.end(rpctypes.ErrGRPCNoLeader)
@@ -184,10 +183,10 @@ func (x *guards) run(stop <-chan struct{}) {
 }
 
 // list returns all guards. If there are none, run must return.
-func (x *guards) list() []*guard {
+func (x *leaderGuards) list() []*leaderGuard {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	all := make([]*guard, 0, len(x.all))
+	all := make([]*leaderGuard, 0, len(x.all))
 	for g := range x.all {
 		all = append(all, g)
 	}

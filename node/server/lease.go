@@ -36,7 +36,7 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 	}
 	leases, ks := s.leases(ctx)
 	if err := s.services.node().Maintenance.Admit(ctx, true); err != nil {
-		return nil, err // as in etcd, because the lease is stored
+		return nil, err // as in etcd, a full store refuses new leases, because they take space
 	}
 	resp, err := grantLease(ctx, leases, ks, req.ID, ttl)
 	if err != nil {

@@ -4,8 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// slowCall is the duration from which a client's request becomes an event: longer than a failover. With
-	// slowCallInterval between two events of a method, the event log holds hours of them.
+	// slowCall is the duration from which a client's request is recorded as a slow-request event. It is longer than a
+	// failover. With slowCallInterval between two events of a method, the event log holds hours of them.
 	slowCall         = 500 * time.Millisecond
 	slowCallInterval = 10 * time.Second
 	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
@@ -25,7 +25,7 @@ const (
 	// closed.
 	firstBytesTimeout    = 10 * time.Second
 	undecidedConnections = 1 << 14
-	// undecidedPerHost keeps one host from taking all of those.
+	// undecidedPerHost keeps one host from taking all of undecidedConnections.
 	undecidedPerHost = undecidedConnections / 8
 	// refusalTimeout limits the attempt to tell a client of plain HTTP that it needs TLS: one round trip.
 	refusalTimeout = time.Second
@@ -36,9 +36,9 @@ const (
 	// descriptors, as in net/http.
 	acceptPauseMin = 5 * time.Millisecond
 	acceptPauseMax = time.Second
-	// httpHeaderTimeout and httpHeaderBytes limit the header of an HTTP request; the size also that of a gRPC call.
-	// httpIdleTimeout limits the idle time of a connection: longer than
-	// the interval between scrapes or probes.
+	// httpHeaderTimeout and httpHeaderBytes limit the header of an HTTP request. httpHeaderBytes also limits the
+	// metadata of a gRPC call. httpIdleTimeout limits the idle time of a connection: longer than the interval between
+	// scrapes or probes.
 	httpHeaderTimeout = 10 * time.Second
 	httpHeaderBytes   = 64 << 10
 	httpIdleTimeout   = 3 * time.Minute
@@ -49,8 +49,9 @@ const (
 	// of 100 MB/s with a round trip of 300 ms.
 	connBacklogBytes = 32 << 20
 	nodeBacklogBytes = 128 << 20
-	// reserveBacklogBytes is for responses that find the node's backlog full. Those that wait never get it, so it is
-	// free again when the first stalled clients have been disconnected, however many others still wait.
+	// reserveBacklogBytes is for responses that find the node's backlog full. A response that is already waiting never
+	// takes from the reserve. So the reserve is free again when the first stalled clients have been disconnected,
+	// however many others still wait.
 	reserveBacklogBytes = 2 * responseWeightMax
 	// connAllowanceBytes is how much of its backlog a connection may use although that of the node is full. It is
 	// enough for the usual values and events, and less than the kernel buffers for a socket.
@@ -67,8 +68,9 @@ const (
 	responseChunkBytes = 32 << 10
 	stallTimeout       = 3 * time.Second
 	stallCheckInterval = 250 * time.Millisecond
-	// slowReadTime is how long a client must have kept reading until only the limit of its connection applies to what
-	// it has not read. The buffers of a client that does not read are full much sooner.
+	// slowReadTime is how long a client must keep reading before its unread responses stop counting against the node's
+	// backlog, and count only against its connection. A client that does not read stops making progress much sooner,
+	// when its buffers are full.
 	slowReadTime = time.Second
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
@@ -105,8 +107,8 @@ const (
 	// 250 ms; the rest is a margin for loaded machines. It is below etcdctl's command timeout of 5 s, so that the user
 	// sees what the node is waiting for.
 	joinWait = 4 * time.Second
-	// healthAge is the maximum age of the last heartbeat response for a node to present its content as the view of the
-	// leader of `sys`.
+	// healthAge is the age after which the health report from the leader of `sys` counts as outdated. The report comes
+	// with the response to each heartbeat.
 	healthAge = 5 * time.Second
 	// WatchLeaderless is the number of election timeouts without a leader after which streams that require a leader
 	// end, as in etcd. watchLeaderKeys limits the watches per stream whose ranges are checked.

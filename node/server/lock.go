@@ -37,7 +37,8 @@ func (s *lockService) Lock(ctx context.Context, req *lockpb.LockRequest) (*lockp
 	return &lockpb.LockResponse{Header: lockHeader(header), Key: c.key, Rev: c.createRev}, nil
 }
 
-// Unlock deletes the key. etcd's clients do not name its create revision.
+// Unlock deletes the key. If the request has a create revision, which etcd's clients never send, the key is deleted
+// only if that revision matches.
 func (s *lockService) Unlock(ctx context.Context, req *lockpb.UnlockRequest) (*lockpb.UnlockResponse, error) {
 	c := &lockQueue{kv: &s.kv, key: req.Key, createRev: req.Rev}
 	header, err := c.release(ctx, req.Rev != 0)

@@ -16,26 +16,26 @@ import (
 )
 
 // lockQueue is the protocol by which etcd's clients agree on an owner: each candidate writes a key with its lease under
-// a common prefix, and the oldest key owns. Locks and elections both use it. etcd's own client implements it too, and
-// can take part in the same queue.
+// a common prefix, and the candidate with the oldest key is the owner. Locks and elections both use it. etcd's own
+// client implements it too, and can take part in the same queue.
 //
-// The create revision of the owner's key is its fencing token: later owners have higher ones. That holds in several
-// ranges too, because the transaction that writes the key also reads the prefix, so its revision is above those of all
-// ranges of the queue.
+// The create revision of the owner's key is its fencing token: later owners have higher ones. That also holds if the
+// queue spans several ranges, because the transaction that writes the key also reads the prefix, so its revision is
+// above those of all ranges of the queue.
 //
-// Calls with the same lease share a key, and the deletion of one call may take effect long after a later call has
-// succeeded. So a deletion names the version of the key that its call has seen, and a call that finds the key succeeds
-// only at a later version (adopt).
+// Calls with the same lease share a key. A deletion that one call has sent may take effect long after a later call has
+// acquired the lock. To make that harmless, each deletion is conditional on the version of the key that its call has
+// seen, and a call that finds an existing key raises the version before it succeeds (see adopt).
 type lockQueue struct {
-	kv *kvService
-	ks base.KeyspaceID
+	kv       *kvService
+	keyspace base.KeyspaceID
 
 	prefix []byte
 	lease  int64
 
 	key       []byte
 	createRev int64 // create revision of key, the fencing token
-	created   bool  // by this call
+	created   bool  // this call has created the key
 }
 
 var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
@@ -44,11 +44,11 @@ var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
 func (s *queueService) queue(ctx context.Context, name []byte, lease int64) *lockQueue {
 	prefix := append(name[:len(name):len(name)], '/')
 	return &lockQueue{
-		kv:     &s.kv,
-		ks:     s.services.keyspace(ctx),
-		prefix: prefix,
-		lease:  lease,
-		key:    fmt.Appendf(nil, "%s%x", prefix, lease),
+		kv:       &s.kv,
+		keyspace: s.services.keyspace(ctx),
+		prefix:   prefix,
+		lease:    lease,
+		key:      fmt.Appendf(nil, "%s%x", prefix, lease),
 	}
 }
 
@@ -101,14 +101,16 @@ func (c *lockQueue) oldest() *pb.RangeRequest {
 	}
 }
 
-// acquire queues the lease and waits until its key owns. If the key exists already, acquire passes it to adopt then.
+// acquire adds the lease's key to the queue, and waits until it is the oldest key. If an earlier call had created the
+// key, acquire finally passes it to adopt.
 func (c *lockQueue) acquire(ctx context.Context, value []byte, adopt adoptFunc) (*pb.ResponseHeader, error) {
-	for again := true; ; again = false {
+	for mayRetry := true; ; mayRetry = false {
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
-		// A write that was sent takes effect even if the client goes. Only its response tells which key to delete then.
-		h, was, owns, err := c.enqueue(context.WithoutCancel(ctx), value)
+		// A write that was sent takes effect even if the client disconnects. So wait for the response in any case:
+		// abandon needs the create revision from it.
+		h, existing, owns, err := c.enqueue(context.WithoutCancel(ctx), value)
 		if err != nil {
 			return nil, err
 		}
@@ -119,25 +121,26 @@ func (c *lockQueue) acquire(ctx context.Context, value []byte, adopt adoptFunc) 
 			c.abandon(ctx)
 			return nil, err
 		}
-		if was == nil {
+		if existing == nil {
 			return h, nil
 		}
-		h, err = adopt(ctx, was)
-		if deleted := errors.Is(err, errSessionExpired) || errors.Is(err, errNotElected); !deleted || !owns || !again {
+		h, err = adopt(ctx, existing)
+		if deleted := errors.Is(err, errSessionExpired) ||
+			errors.Is(err, errNotElected); !deleted || !owns || !mayRetry {
 			return h, err
 		}
-		// The late deletion of an earlier call has removed the key just now.
+		// A delayed deletion from an earlier call has just removed the key. Try once more.
 	}
 }
 
 // adoptFunc rewrites a key that another call created, and that is first in the queue.
 type adoptFunc func(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error)
 
-// enqueue writes the key unless the lease has one already. It returns the previous key, if any, and whether this one
-// owns now.
+// enqueue writes the key unless the lease has one already. It returns the existing key, if any, and whether the lease's
+// key is the oldest.
 func (c *lockQueue) enqueue(
 	ctx context.Context, value []byte,
-) (h *pb.ResponseHeader, was *mvccpb.KeyValue, owns bool, err error) {
+) (h *pb.ResponseHeader, existing *mvccpb.KeyValue, owns bool, err error) {
 	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{
 		Compare: []*pb.Compare{c.compareCreated(pb.Compare_EQUAL, 0)},
 		Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}), opRange(c.oldest())},
@@ -148,14 +151,15 @@ func (c *lockQueue) enqueue(
 	}
 	c.createRev, c.created = resp.Header.Revision, resp.Succeeded
 	if !resp.Succeeded {
-		was = resp.Responses[0].GetResponseRange().Kvs[0]
-		c.createRev = was.CreateRevision
+		existing = resp.Responses[0].GetResponseRange().Kvs[0]
+		c.createRev = existing.CreateRevision
 	}
 	owner := resp.Responses[1].GetResponseRange().Kvs
-	return resp.Header, was, len(owner) == 0 || owner[0].CreateRevision == c.createRev, nil
+	return resp.Header, existing, len(owner) == 0 || owner[0].CreateRevision == c.createRev, nil
 }
 
-// wait returns when no older key is left. Each candidate waits for its predecessor only, so a deletion wakes one.
+// wait returns when no older key is left. Each candidate waits for its predecessor only, so a deletion wakes only one
+// candidate.
 func (c *lockQueue) wait(ctx context.Context) error {
 	for {
 		resp, err := c.kv.rangeWithin(ctx, &pb.RangeRequest{
@@ -165,7 +169,7 @@ func (c *lockQueue) wait(ctx context.Context) error {
 		if err != nil || len(resp.Kvs) == 0 {
 			return err
 		}
-		older := keySpec(c.ks, resp.Kvs[0].Key, resp.Header.Revision+1)
+		older := keySpec(c.keyspace, resp.Kvs[0].Key, resp.Header.Revision+1)
 		older.NoPut = true
 		err = c.kv.services.await(ctx, older, func(*watchhub.Out) (bool, error) { return false, nil })
 		if err != nil && !errors.Is(err, rpctypes.ErrGRPCCompacted) { // if compacted, read again
@@ -174,7 +178,7 @@ func (c *lockQueue) wait(ctx context.Context) error {
 	}
 }
 
-// waitOwned waits until the key owns, and returns the header of a read that confirms it.
+// waitOwned waits until the key is the oldest, and returns the header of a read that confirms it.
 func (c *lockQueue) waitOwned(ctx context.Context) (*pb.ResponseHeader, error) {
 	if err := c.wait(ctx); err != nil {
 		return nil, err
@@ -193,7 +197,7 @@ func (c *lockQueue) deleteIf(ctx context.Context, all ...*pb.Compare) (*pb.TxnRe
 	return c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: all, Success: []*pb.RequestOp{opDelete(c.key)}})
 }
 
-// atVersion returns comparisons that succeed if the key is still the same, and has the given version.
+// atVersion returns comparisons that succeed if the key still has the same create revision, and has the given version.
 func (c *lockQueue) atVersion(version int64) []*pb.Compare {
 	return []*pb.Compare{
 		c.compareCreated(pb.Compare_EQUAL, c.createRev),
@@ -206,9 +210,9 @@ func (c *lockQueue) atVersion(version int64) []*pb.Compare {
 
 // adopt rewrites a key that another call created, with the same value, so that no earlier call deletes it any more. The
 // key must be first in the queue: if a waiting call adopted it and then failed too, no call would delete it.
-func (c *lockQueue) adopt(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
-	rewrite := []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: was.Value, Lease: c.lease})}
-	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.atVersion(was.Version), Success: rewrite})
+func (c *lockQueue) adopt(ctx context.Context, existing *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
+	rewrite := []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: existing.Value, Lease: c.lease})}
+	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.atVersion(existing.Version), Success: rewrite})
 	if err != nil || resp.Succeeded {
 		return resp.GetHeader(), err
 	}
@@ -233,8 +237,8 @@ func (c *lockQueue) release(ctx context.Context, sameKey bool) (*pb.ResponseHead
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	// The client still waits, so the other write was concurrent, like a Proclaim. It must not keep the key in the
-	// queue.
+	// The key was rewritten after the read. The client is still waiting for this call, so that write was concurrent,
+	// such as a Proclaim, and not a later acquisition. Delete the key at any version.
 	resp, err = c.deleteIf(ctx, c.compareCreated(pb.Compare_EQUAL, c.createRev))
 	return resp.GetHeader(), err
 }

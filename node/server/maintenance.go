@@ -27,8 +27,9 @@ type maintenanceService struct {
 	streams  *sync.WaitGroup // handlers that may briefly outlive their streams
 }
 
-// Status describes the first range of the request's keyspace, which is the only one of a single keyspace, from this
-// node's replica. A node without a replica still serves clients, and describes the range as its leader sees it.
+// Status describes the first range of the request's keyspace, as this node's replica sees it. A keyspace that is not
+// sharded has no other range. A node without a replica still serves clients, and describes the range as its leader sees
+// it.
 func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	ks := s.services.keyspace(ctx)
 	total, inUse := s.services.node().Store.DiskUsage()
@@ -49,7 +50,7 @@ func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	r := find(replicas, id)
+	r := findReplica(replicas, id)
 	if r != nil {
 		resp.IsLearner = roleOf(r.Descriptor_, r.ReplicaId) == metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	} else {
@@ -82,7 +83,7 @@ func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor)
 		}
 		asking.Go(func() {
 			resp, err := c.askNode(ctx, n, &clusterpb.NodeStatusRequest{Ranges: true, RangeId: r.RangeId})
-			if own := find(resp.GetReplicas(), base.RangeID(r.RangeId)); err == nil && own != nil {
+			if own := findReplica(resp.GetReplicas(), base.RangeID(r.RangeId)); err == nil && own != nil {
 				answers <- own
 			}
 		})
@@ -99,7 +100,8 @@ func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor)
 	return best
 }
 
-// MoveLeader transfers the leadership of a single keyspace's range. As in etcd, only the leader accepts it.
+// MoveLeader transfers the leadership of the only range of a keyspace that is not sharded. As in etcd, only the leader
+// accepts it.
 func (s *maintenanceService) MoveLeader(
 	ctx context.Context, req *pb.MoveLeaderRequest,
 ) (*pb.MoveLeaderResponse, error) {
@@ -118,7 +120,7 @@ func (s *maintenanceService) MoveLeader(
 	}
 	m, id := s.services.node().Operations, base.RangeID(w.Range.RangeId)
 	if _, err := m.MayTransfer(ctx, id, to); err != nil {
-		return nil, err // the target is drained
+		return nil, err // for example, the target node is being drained
 	}
 	var err error
 	if to != own {
@@ -169,7 +171,7 @@ func (s *maintenanceService) Downgrade(context.Context, *pb.DowngradeRequest) (*
 		"an older version of cairn rejects a store that it cannot read")
 }
 
-func find(replicas []*clusterpb.ReplicaStatus, id base.RangeID) *clusterpb.ReplicaStatus {
+func findReplica(replicas []*clusterpb.ReplicaStatus, id base.RangeID) *clusterpb.ReplicaStatus {
 	for _, r := range replicas {
 		if base.RangeID(r.Descriptor_.GetRangeId()) == id {
 			return r

@@ -34,7 +34,7 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 	}
 	resp := &pb.MemberListResponse{Header: s.services.header(ctx, base.KeyspaceDefault)}
 	scheme := "https://"
-	if caller.FromContext(ctx).Kind == caller.Insecure { // etcd's client uses the URLs the way it has connected here
+	if caller.FromContext(ctx).Kind == caller.Insecure { // return URLs with the scheme that the client uses
 		scheme = "http://"
 	}
 	for _, n := range nodes {
@@ -48,9 +48,9 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 	return resp, nil
 }
 
-// useBoundPort moves the client URLs to the port of a keyspace. Clients with auto-sync adopt them, and the main port
-// would give them another keyspace. A node knows only its own ports, so it assumes the same on other hosts, and gives
-// no URL for other nodes of its own host.
+// useBoundPort moves the client URLs to the port of a keyspace. Clients with auto-sync adopt these URLs, and the main
+// port would give them another keyspace. A node knows only its own ports, so it assumes the same port on other hosts,
+// and gives no URL for other nodes of its own host.
 func useBoundPort(resp *pb.MemberListResponse, port int) {
 	var own []string
 	for _, m := range resp.Members {

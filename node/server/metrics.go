@@ -23,14 +23,15 @@ import (
 // Reading has the values of a node's counters at one time. Member is nil before the node is part of a cluster.
 type Reading struct {
 	Version, EtcdVersion string
-	Serving              bool // clients
+	Serving              bool // the node serves clients
 	Calls                []CallCount
 	Keyspaces            []KeyspaceCount
 	Healthy, Unhealthy   uint64 // answers of /health
 	Received, Sent       uint64 // bytes of messages from and to clients
 	LogLinesDropped      uint64
-	ClockOffset          time.Duration // of the machine's clock, while the node does not use it
-	Member               *Member
+	// The error of the machine's clock, if it is so large that the node ignores that clock.
+	ClockOffset time.Duration
+	Member      *Member
 }
 
 // Member has the counters of a node that is part of a cluster.
@@ -39,33 +40,33 @@ type Member struct {
 	Store         *clusterpb.StoreMetrics
 	Load          *metapb.NodeLoad // as last reported to the leader of `sys`; nil before the first report
 	Leader        bool             // this node knows a leader of the range that etcd's clients see
-	LeaderChanges uint64           // of that range
-	Leads         bool             // this node leads it
+	LeaderChanges uint64           // how often the leader of that range has changed
+	Leads         bool             // this node leads that range
 	Syncs, Puts   histogram.Totals
-	Commits       histogram.Totals // of applied entries to the storage engine
+	Commits       histogram.Totals // the latency of writing applied entries to the storage engine
 
 	Committed, Applied, Failed uint64 // entries and proposals, over all ranges
-	Pending                    int    // proposals
-	Quota                      int64  // of the store; 0: none
+	Pending                    int    // proposals in progress
+	Quota                      int64  // the store's quota in bytes, or 0
 	LiveBytes                  int64  // size of the store without deleted and overwritten data
 	VersionCacheBytes          int64
 	EntryCacheBytes            int64
 	EventBytes                 int64
 
-	ClientLeases              int    // client leases that are anchored in ranges led here
-	LeasesExpired, LeasesKept uint64 // here, since the start
+	ClientLeases              int    // the client leases whose expiry this node tracks
+	LeasesExpired, LeasesKept uint64 // expiries and keep-alives on this node since it started
 
 	Nodes     []*metapb.NodeRecord // as this node knows them
 	Slow      int                  // number of slow nodes, as last reported by the leader of `sys`
 	ReportAge time.Duration        // time since that report
 	Reported  bool                 // there was a report
-	Answered  uint64               // heartbeats of this node
-	Missed    uint64
-	Failovers uint64 // in which this node has voted
+	Answered  uint64               // this node's heartbeats that were answered
+	Missed    uint64               // this node's heartbeats that were not answered
+	Failovers uint64               // the failovers in which this node has voted
 	Peers     []Peer
 
-	Decided, Done, GivenUp, Held uint64 // decisions of this node
-	UnderWay, Withheld           int
+	Decided, Done, GivenUp, Held uint64 // this node's placement decisions, by outcome
+	UnderWay, Withheld           int    // placement changes that are in progress, and that are blocked
 
 	OperationsRunning, OperationsPaused int
 	OperationsDone, OperationsFailed    uint64
@@ -73,7 +74,7 @@ type Member struct {
 	Groups      []Group
 	GroupShards map[string]uint32 // number of shards by group; only on the leader of `sys`
 
-	WatchStreams, Watches, WatchesBehind int // streams of clients; watches on them; streams that are behind
+	WatchStreams, Watches, WatchesBehind int // WatchesBehind counts the streams that wait for a slow client
 	WatchEvents, WatchResponses          uint64
 	WatchPulls, WatchCloses, WatchFailed uint64
 }
@@ -84,7 +85,7 @@ type Peer struct {
 	Up                               bool
 	Queued, Sent, SentBytes, Dropped uint64
 	ReceivedBytes                    uint64
-	Trips                            histogram.Totals // from a request to its answer
+	Trips                            histogram.Totals // round-trip times
 }
 
 // Group sums up this node's copies of a shard group.
@@ -129,7 +130,7 @@ func (*collector) Describe(chan<- *prometheus.Desc) {}
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	r := c.read()
-	s := &sink{ch: ch}
+	s := &sink{metrics: ch}
 	s.node(r)
 	s.calls(r.Calls)
 	s.keyspaces(r.Keyspaces)
@@ -144,12 +145,12 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 }
 
 // sink sends metrics to a scrape.
-type sink struct{ ch chan<- prometheus.Metric }
+type sink struct{ metrics chan<- prometheus.Metric }
 
 // send sends a metric. labels are pairs of name and value.
 func (s *sink) send(kind prometheus.ValueType, name, help string, value float64, labels ...string) {
 	names, values := split(labels)
-	s.ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, names, nil), kind, value, values...)
+	s.metrics <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, names, nil), kind, value, values...)
 }
 
 // split separates pairs of name and value.
@@ -170,7 +171,7 @@ func (s *sink) counter(name, help string, value uint64, labels ...string) {
 
 func (s *sink) histogram(name, help string, t histogram.Totals, labels ...string) {
 	names, values := split(labels)
-	if t.Below == nil { // buckets that appear later than +Inf would falsify quantiles
+	if t.Below == nil { // export all buckets from the start: buckets that appear later would distort quantiles
 		t = new(histogram.Histogram).Totals()
 	}
 	below := make(map[float64]uint64, len(t.Below))
@@ -190,10 +191,10 @@ func (s *sink) histogram(name, help string, t histogram.Totals, labels ...string
 	if len(exemplars) > 0 {
 		metric = prometheus.MustNewMetricWithExemplars(metric, exemplars...)
 	}
-	s.ch <- metric
+	s.metrics <- metric
 }
 
-func truth(b bool) float64 {
+func boolValue(b bool) float64 {
 	if b {
 		return 1
 	}

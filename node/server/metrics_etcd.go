@@ -8,8 +8,8 @@ func (s *sink) etcd(m *Member) {
 	s.gauge("etcd_server_id", "Always 1; the label is the member id of this node.",
 		1, "server_id", strconv.FormatUint(uint64(m.Node), 16))
 	s.gauge("etcd_server_has_leader",
-		"1 if this node knows the leader of the default keyspace, or has no replica of it.", truth(m.Leader))
-	s.gauge("etcd_server_is_leader", "1 if this node leads the default keyspace.", truth(m.Leads))
+		"1 if this node knows the leader of the default keyspace, or has no replica of it.", boolValue(m.Leader))
+	s.gauge("etcd_server_is_leader", "1 if this node leads the default keyspace.", boolValue(m.Leads))
 	s.counter("etcd_server_leader_changes_seen_total",
 		"Leader changes of the default keyspace seen by this node, including planned transfers.", m.LeaderChanges)
 	s.counter("etcd_server_proposals_committed_total",
@@ -19,7 +19,7 @@ func (s *sink) etcd(m *Member) {
 	s.counter("etcd_server_proposals_failed_total",
 		"Proposals of this node with an unknown outcome, for instance after a timeout.", m.Failed)
 	s.gauge("etcd_server_proposals_pending", "Pending proposals of this node.", float64(m.Pending))
-	if m.Quota > 0 { // alerts divide by it
+	if m.Quota > 0 { // alerts divide by the quota, so 0 is not exported
 		s.gauge("etcd_server_quota_backend_bytes", "Storage quota, set with --quota-backend-bytes.", float64(m.Quota))
 	}
 	s.histogram("etcd_disk_wal_fsync_duration_seconds",

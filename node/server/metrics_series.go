@@ -11,13 +11,14 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// This file defines the series. Names are only added, never changed or removed; deploy/monitoring has those to watch.
+// This file defines the series. Names are only added, never changed or removed; deploy/monitoring has the alerts and
+// dashboards that use them.
 
 func (s *sink) node(r *Reading) {
 	s.gauge("cairn_build_info", "Always 1; the label is the version of cairn.", 1, "version", r.Version)
-	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", truth(r.Member != nil))
+	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", boolValue(r.Member != nil))
 	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.",
-		truth(r.Serving))
+		boolValue(r.Serving))
 	s.gauge("cairn_clock_error_seconds",
 		"How far this machine's clock is ahead of most other nodes. It is 0 if the error is within 5 seconds.",
 		r.ClockOffset.Seconds())
@@ -35,18 +36,18 @@ func (s *sink) node(r *Reading) {
 
 func (s *sink) calls(calls []CallCount) {
 	for _, c := range calls {
-		of := []string{"grpc_type", c.Kind, "grpc_service", c.Service, "grpc_method", c.Method}
-		s.counter("grpc_server_started_total", "gRPC calls started on this node.", c.Started, of...)
+		labels := []string{"grpc_type", c.Kind, "grpc_service", c.Service, "grpc_method", c.Method}
+		s.counter("grpc_server_started_total", "gRPC calls started on this node.", c.Started, labels...)
 		// etcd's dashboard subtracts the completed streams from the started ones, which gives no result without a
 		// series of each.
 		ended := map[codes.Code]uint64{codes.OK: 0}
 		maps.Copy(ended, c.Ended)
 		for code, n := range ended {
 			s.counter("grpc_server_handled_total", "gRPC calls completed on this node, by status code.",
-				n, append(of[:len(of):len(of)], "grpc_code", code.String())...)
+				n, append(labels[:len(labels):len(labels)], "grpc_code", code.String())...)
 		}
 		if c.Kind == unaryKind {
-			s.histogram("grpc_server_handling_seconds", "Latency of unary gRPC calls.", c.Took, of...)
+			s.histogram("grpc_server_handling_seconds", "Latency of unary gRPC calls.", c.Took, labels...)
 		}
 	}
 }
@@ -67,10 +68,10 @@ func (s *sink) shardGroups(m *Member) {
 		s.gauge("cairn_shard_group_shards", "Shards of the group. Only the leader of sys reports them.",
 			float64(m.GroupShards[name]), "group", name)
 	}
-	for _, g := range m.Groups { // as many as the node was configured with
+	for _, g := range m.Groups { // needs no limit: the node's configuration lists these groups
 		s.gauge("cairn_shard_group_attached",
 			"1 if this node is connected to the database that stores the group's shards.",
-			truth(g.Attached), "group", g.Group)
+			boolValue(g.Attached), "group", g.Group)
 		s.gauge("cairn_shard_group_copies", "Copies of the group's shards on this node.",
 			float64(g.Copies), "group", g.Group)
 		s.gauge("cairn_shard_group_leaders",
@@ -176,8 +177,8 @@ func (s *sink) cluster(m *Member) {
 	cordoned, draining := 0, 0
 	for _, n := range m.Nodes {
 		states[n.State]++
-		cordoned += int(truth(n.Cordoned))
-		draining += int(truth(n.Draining))
+		cordoned += int(boolValue(n.Cordoned))
+		draining += int(boolValue(n.Draining))
 	}
 	delete(states, metapb.NodeState_NODE_STATE_UNSPECIFIED)
 	for state, n := range states {
@@ -197,7 +198,7 @@ func (s *sink) cluster(m *Member) {
 	for _, p := range m.Peers {
 		s.gauge("cairn_peer_up",
 			"1 if a stream to the peer is open. After an interruption, it stays 0 until there is something to send.",
-			truth(p.Up), "peer", p.Node.String())
+			boolValue(p.Up), "peer", p.Node.String())
 		s.gauge("cairn_peer_queued_frames",
 			"Frames (batches of messages) that wait to be sent to the peer.",
 			float64(p.Queued), "peer", p.Node.String())
@@ -215,9 +216,9 @@ func (s *sink) cluster(m *Member) {
 	s.gauge("cairn_placement_under_way", "Placement decisions in progress.", float64(m.UnderWay))
 	s.gauge("cairn_placement_withheld", "Needed placement changes that are blocked. cairn range why shows the reason.",
 		float64(m.Withheld))
-	const going = "Operations that are running or paused. All nodes but the leader of sys report 0."
-	s.gauge("cairn_operations", going, float64(m.OperationsRunning), "state", "running")
-	s.gauge("cairn_operations", going, float64(m.OperationsPaused), "state", "paused")
+	const activeHelp = "Operations that are running or paused. All nodes but the leader of sys report 0."
+	s.gauge("cairn_operations", activeHelp, float64(m.OperationsRunning), "state", "running")
+	s.gauge("cairn_operations", activeHelp, float64(m.OperationsPaused), "state", "paused")
 	const ended = "Operations that ended while this node led sys, by final state: done or failed."
 	s.counter("cairn_operations_ended_total", ended, m.OperationsDone, "state", "done")
 	s.counter("cairn_operations_ended_total", ended, m.OperationsFailed, "state", "failed")

@@ -203,7 +203,8 @@ func TestMetricsFollowConventions(t *testing.T) {
 // TestMetricLabelsAreBounded: no label has a value for each range, since a node may have many thousands.
 func TestMetricLabelsAreBounded(t *testing.T) {
 	labels := regexp.MustCompile(`[{,]([a-z_]+)="`)
-	known := "version server_version grpc_type grpc_service grpc_method grpc_code server_id cause state result peer event le quantile keyspace group"
+	known := "version server_version grpc_type grpc_service grpc_method grpc_code server_id " +
+		"cause state result peer event le quantile keyspace group"
 	for _, m := range labels.FindAllStringSubmatch(scrape(t, testReading), -1) {
 		if !strings.Contains(" "+known+" ", " "+m[1]+" ") {
 			t.Errorf("unknown label %s: if its number of values is bounded, add it to this test", m[1])

@@ -17,27 +17,28 @@ import (
 func (s *clusterService) ListNodes(
 	ctx context.Context, req *clusterpb.ListNodesRequest,
 ) (*clusterpb.ListNodesResponse, error) {
-	records, remembered := s.services.node().Members.Nodes(), true
+	records, fromMemory := s.services.node().Members.Nodes(), true
 	if !req.Local {
 		reading, cancel := context.WithTimeout(ctx, s.services.StatusTimeout)
 		defer cancel()
 		if read, err := sysrecords.Nodes(reading, s.services.node().Router); err == nil {
-			records, remembered = read, false
+			records, fromMemory = read, false
 		} else if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}
 	s.services.node().Members.WantAllHealth(base.HeartbeatTimeout)
-	return s.services.withHealth(records, remembered), nil
+	return s.services.withHealth(records, fromMemory), nil
 }
 
-// withHealth lists nodes with the health that this node has last heard of.
-func (c *services) withHealth(records []*metapb.NodeRecord, remembered bool) *clusterpb.ListNodesResponse {
-	resp := &clusterpb.ListNodesResponse{Remembered: remembered}
-	healths, by, age := c.node().Members.Health()
+// withHealth lists nodes with the health that this node has last heard of. fromMemory is set if the records are this
+// node's cached copies, and were not read from `sys`.
+func (c *services) withHealth(records []*metapb.NodeRecord, fromMemory bool) *clusterpb.ListNodesResponse {
+	resp := &clusterpb.ListNodesResponse{Remembered: fromMemory}
+	healths, reporter, age := c.node().Members.Health()
 	byID := make(map[uint64]*metapb.NodeHealth, len(healths))
-	if by != 0 && age <= healthAge {
-		resp.ToldBy = uint64(by)
+	if reporter != 0 && age <= healthAge {
+		resp.ToldBy = uint64(reporter)
 		for _, h := range healths {
 			byID[h.NodeId] = h
 		}

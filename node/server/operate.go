@@ -172,8 +172,8 @@ func (s *clusterService) hasReplica(ks base.KeyspaceID) bool {
 	return desc.ReplicaOn(s.services.node().Router.Where(ks, nil).Range, s.services.Identity().NodeID) != nil
 }
 
-// hopsHeader counts how often a request was forwarded. It needs two hops: to a node with a replica, and to the leader
-// known there. maxHops allows a spare one.
+// hopsHeader counts how often a request was forwarded. A request may need two hops: to a node with a replica, and to
+// the leader known there. maxHops allows a spare one.
 const (
 	hopsHeader = "cairn-hops"
 	maxHops    = 3

@@ -45,8 +45,8 @@ type Parts struct {
 	Console     *console.Console
 	// RoundTrip returns the usual round trip to other nodes. It may be nil.
 	RoundTrip func() time.Duration
-	// Bundle passes the files of a debug bundle that only the node can make to add. It leaves out records before a time
-	// in Unix microseconds.
+	// Bundle calls add for each file of a debug bundle that only the node itself can produce. It omits records older
+	// than since, which is in Unix microseconds.
 	Bundle func(since int64, add func(name string, data []byte) error) error
 }
 
@@ -61,7 +61,8 @@ type Router interface {
 	Term(base.KeyspaceID) uint64
 }
 
-// Leases operates on client leases, wherever they are stored (RFC 6). lease.Leases implements it.
+// Leases operates on client leases, wherever they are stored (docs/rfc/0006-client-leases.md). lease.Leases implements
+// it.
 type Leases interface {
 	Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64) (*kvpb.LeaseGrantResponse, error)
 	Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revision int64, err error)
@@ -164,8 +165,8 @@ type Bootstrap interface {
 	Identity() Identity
 	Init(context.Context) (*clusterpb.InitResponse, error)
 	Consent(context.Context, *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error)
-	// NotMember returns why the node is not a member yet: membership.ErrNotInitialised if it waits for cairn init, and
-	// then no request waits for it.
+	// NotMember returns why the node is not a member yet. If the node waits for cairn init, the error is
+	// membership.ErrNotInitialised, and requests fail at once instead of waiting for the node to join.
 	NotMember() error
 }
 
@@ -180,14 +181,15 @@ type Identity struct {
 	StartID     uint64 // random, for each start
 }
 
-// services is what all services of a server use.
+// services holds the dependencies that all gRPC services of a server share.
 type services struct {
 	Config
 	parts    atomic.Pointer[Parts]
 	provided chan struct{} // closed when parts is set
 }
 
-// node returns the parts of the node. Admission (admission.go) ensures that it is a member.
+// node returns the parts of the node, or nil until the node is a member. Handlers need not check, because admission.go
+// holds their calls back until then.
 func (c *services) node() *Parts { return c.parts.Load() }
 
 // roundTrips returns the time that n round trips to other nodes usually take; 0 if it is unknown.
@@ -212,6 +214,6 @@ func (c *services) hasLeader(ks base.KeyspaceID, key []byte) bool {
 	if w := n.Router.Where(ks, key); w.Local {
 		return w.Leader != 0
 	}
-	_, by, age := n.Members.Health()
-	return by == 0 || age <= healthAge
+	_, reporter, age := n.Members.Health()
+	return reporter == 0 || age <= healthAge
 }

@@ -7,9 +7,9 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// plan arranges the queued output of a stream into responses. It merges consecutive events of a watch, so that a client
-// that is slightly behind costs one message for many events.
-type plan struct {
+// responsePlan arranges the queued output of a watch stream into responses. It merges consecutive events of a watch, so
+// that a client that is slightly behind costs one message for many events.
+type responsePlan struct {
 	outs      []watchhub.Out
 	spare     []watchhub.Out  // spare buffer for the stream's next queue
 	starts    []int32         // indexes in outs at which a response begins
@@ -18,33 +18,37 @@ type plan struct {
 	bytes     []int           // size of the response that begins at this index
 	lastStart map[int64]int32 // start of the latest response of each watch
 
-	runs       []run   // events of the current response
-	prev       *shared // events of the previous response, often the same
-	serverLast *last   // events sent last on any stream, often the same
-	term       uint64  // current term; 0 if not read since arrange
-	heads      []byte  // buffer for the encoded responses without events
+	runs       []eventRun    // events of the current response
+	prev       *sharedEvents // the events of the previous response, which the next one can often reuse
+	serverLast *lastEvents   // the events that any stream has encoded last, likewise for reuse
+	term       uint64        // current term; 0 if not read since arrange
+	heads      []byte        // buffer for the encoded responses without events
 	messages   []encoded
 }
 
-// shared holds the events of a response, used by all streams that send them. It is immutable.
-type shared struct {
-	runs    []run
+// sharedEvents holds the events of a response, used by all streams that send them. It is immutable.
+type sharedEvents struct {
+	runs    []eventRun
 	section section
-	term    uint64 // at the time of the first response
+	term    uint64 // the Raft term when the events were first sent
 }
 
-// last holds the events most recently sent by any stream of a server. Many clients with the same watch get an event at
-// the same time; the first one encodes it for all.
-type last = atomic.Pointer[shared]
+// lastEvents holds the events most recently sent by any stream of a server. Many clients with the same watch get an
+// event at the same time; the first one encodes it for all.
+type lastEvents = atomic.Pointer[sharedEvents]
 
-func newPlan(l *last) *plan { return &plan{lastStart: make(map[int64]int32), serverLast: l} }
+func newPlan(l *lastEvents) *responsePlan {
+	return &responsePlan{lastStart: make(map[int64]int32), serverLast: l}
+}
 
 // arrange arranges outs into responses.
-func (p *plan) arrange(outs []watchhub.Out) {
+func (p *responsePlan) arrange(outs []watchhub.Out) {
 	p.outs, p.term = outs, 0
 	p.starts = p.starts[:0]
-	p.next, p.tail, p.bytes = roomFor(p.next, len(outs)), roomFor(p.tail, len(outs)), roomFor(p.bytes, len(outs))
-	barrier := int32(0) // other output may refer to earlier events, so no events are merged across it
+	p.next, p.tail, p.bytes = resized(p.next, len(outs)), resized(p.tail, len(outs)), resized(p.bytes, len(outs))
+	// barrier is the index of the last output that has no events, such as a progress notification. Such output may
+	// refer to the events before it, so no events are merged across it.
+	barrier := int32(0)
 	for i := range outs {
 		o, at := &outs[i], int32(i)
 		p.next[i], p.tail[i], p.bytes[i] = 0, at, o.Bytes
@@ -65,7 +69,7 @@ func (p *plan) arrange(outs []watchhub.Out) {
 	clear(p.lastStart)
 }
 
-func roomFor[T any](s []T, n int) []T {
+func resized[T any](s []T, n int) []T {
 	if cap(s) < n {
 		return make([]T, n)
 	}
@@ -73,7 +77,7 @@ func roomFor[T any](s []T, n int) []T {
 }
 
 // encode returns the response that begins at index at.
-func (p *plan) encode(from headerFields, at int32) *encoded {
+func (p *responsePlan) encode(from headerFields, at int32) *encoded {
 	end := &p.outs[p.tail[at]] // its revision applies to the whole response
 	if room := responseBytes + len(end.Reason); cap(p.heads)-len(p.heads) < room {
 		p.heads = make([]byte, 0, max(responseBytes*min(len(p.starts), responsesPerAlloc), room))
@@ -98,10 +102,10 @@ func (p *plan) encode(from headerFields, at int32) *encoded {
 }
 
 // share returns the events of the response that begins at index at, and encodes them if no stream has done so.
-func (p *plan) share(from headerFields, at int32) *shared {
+func (p *responsePlan) share(from headerFields, at int32) *sharedEvents {
 	p.runs = p.runs[:0]
 	for i := at; ; i = p.next[i] {
-		p.runs = append(p.runs, run{p.outs[i].Events, p.outs[i].Prev})
+		p.runs = append(p.runs, eventRun{p.outs[i].Events, p.outs[i].Prev})
 		if p.next[i] == 0 {
 			break
 		}
@@ -110,13 +114,13 @@ func (p *plan) share(from headerFields, at int32) *shared {
 		return p.prev
 	}
 	if p.prev = p.serverLast.Load(); p.prev == nil || !sameRuns(p.runs, p.prev.runs) {
-		p.prev = &shared{runs: slices.Clone(p.runs), section: newSection(p.runs), term: p.termNow(from)}
+		p.prev = &sharedEvents{runs: slices.Clone(p.runs), section: newSection(p.runs), term: p.termNow(from)}
 		p.serverLast.Store(p.prev)
 	}
 	return p.prev
 }
 
-func (p *plan) termNow(from headerFields) uint64 {
+func (p *responsePlan) termNow(from headerFields) uint64 {
 	if p.term == 0 {
 		p.term = from.term()
 	}
@@ -127,7 +131,7 @@ func (p *plan) termNow(from headerFields) uint64 {
 const responsesPerAlloc = 128
 
 // release drops the references to planned output.
-func (p *plan) release() {
+func (p *responsePlan) release() {
 	clear(p.runs[:cap(p.runs)])
 	p.outs, p.prev, p.heads, p.messages = nil, nil, nil, nil
 }

@@ -31,7 +31,7 @@ type messageSource interface {
 // publicStream is the stream of a public method with a single request.
 type publicStream struct {
 	grpc.ServerStream
-	s *Server
+	server *Server
 }
 
 var errLargePublic = status.Errorf(codes.ResourceExhausted,
@@ -68,10 +68,11 @@ func (s *Server) publicHandler(handler grpc.MethodHandler) grpc.MethodHandler {
 
 // RecvMsg implements grpc.ServerStream.
 func (p publicStream) RecvMsg(req any) error {
-	return p.s.receivePublic(p.Context(), req, p.ServerStream.RecvMsg)
+	return p.server.receivePublic(p.Context(), req, p.ServerStream.RecvMsg)
 }
 
-// receivePublic decodes the only request of a call into req. It refuses a large one as soon as its size is declared.
+// receivePublic decodes the only request of a call into req. It refuses a large request as soon as its size is
+// declared.
 func (s *Server) receivePublic(ctx context.Context, req any, unlimited func(any) error) error {
 	source, ok := grpc.ServerTransportStreamFromContext(ctx).(messageSource)
 	if !ok {
@@ -88,7 +89,7 @@ func (s *Server) receivePublic(ctx context.Context, req any, unlimited func(any)
 }
 
 func readPublic(source messageSource) ([]byte, error) {
-	var prefix, next [5]byte // whether a message is compressed, and its size
+	var prefix, next [5]byte // gRPC's message header: a flag for compression, and the size
 	if err := source.ReadMessageHeader(prefix[:]); err != nil {
 		return nil, err
 	}

@@ -14,11 +14,11 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// streamChunkBytes limits a message of the stream. A page fits in one, unless its last pair is large.
+// streamChunkBytes limits a message of the stream. A page fits in one message, unless its last key-value pair is large.
 const streamChunkBytes = store.PageBytes
 
 // RangeStream returns the result of Range in pieces. The first page fixes the revision for all further ones. Each key
-// is read once: the count is the sum of all pages, and only keys behind the limit are counted separately. Sort orders
+// is read once: the count is the sum of all pages, and only keys beyond the limit are counted separately. Sort orders
 // other than ascending keys need the whole result at once.
 func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingServer[pb.RangeStreamResponse]) error {
 	if err := eval.CheckRange(req); err != nil {
@@ -39,7 +39,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return err
 	}
-	r := &rangeStream{s: s, ks: ks, out: out, room: room, page: proto.CloneOf(req), limit: req.Limit}
+	r := &rangeStream{service: s, keyspace: ks, out: out, room: room, page: proto.CloneOf(req), limit: req.Limit}
 	for {
 		if more, err := r.next(); err != nil || !more {
 			return err
@@ -49,10 +49,10 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 
 // rangeStream is the state of a RangeStream call.
 type rangeStream struct {
-	s    *kvService
-	ks   base.KeyspaceID
-	out  grpc.ServerStreamingServer[pb.RangeStreamResponse]
-	room *reservation
+	service  *kvService
+	keyspace base.KeyspaceID
+	out      grpc.ServerStreamingServer[pb.RangeStreamResponse]
+	room     *reservation
 
 	page  *pb.RangeRequest // the next request
 	limit int64            // 0: none
@@ -71,7 +71,7 @@ func (r *rangeStream) next() (bool, error) {
 		return false, err
 	}
 	if r.last == nil {
-		r.last = &pb.RangeResponse{Header: r.s.services.fillHeader(r.ks, resp.Header)}
+		r.last = &pb.RangeResponse{Header: r.service.services.fillHeader(r.keyspace, resp.Header)}
 		if r.page.Revision <= 0 {
 			r.page.Revision = resp.Header.GetRevision()
 		}
@@ -98,9 +98,9 @@ func (r *rangeStream) next() (bool, error) {
 // readPage reads a page with the time-out of a request, and holds room for sending it.
 func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error) {
 	result, err := r.room.read(r.out.Context(), func() (page any, err error) {
-		ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
+		ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.service.services.RequestTimeout, errServerTimeout)
 		defer cancel()
-		page, next, err = r.s.services.node().Router.Page(ctx, r.ks, r.page)
+		page, next, err = r.service.services.node().Router.Page(ctx, r.keyspace, r.page)
 		return page, timedOut(ctx, err)
 	})
 	resp, _ = result.(*pb.RangeResponse)
@@ -109,9 +109,9 @@ func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error
 
 // countRest adds the number of keys from next on.
 func (r *rangeStream) countRest(next []byte) error {
-	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.service.services.RequestTimeout, errServerTimeout)
 	defer cancel()
-	resp, err := r.s.services.node().Router.Range(ctx, r.ks, &pb.RangeRequest{
+	resp, err := r.service.services.node().Router.Range(ctx, r.keyspace, &pb.RangeRequest{
 		Key:          next,
 		RangeEnd:     r.page.RangeEnd,
 		Revision:     r.page.Revision,

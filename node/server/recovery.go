@@ -67,8 +67,6 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 func (s *recoveryService) Snapshot(
 	_ *recoverypb.SnapshotRequest, out grpc.ServerStreamingServer[recoverypb.SnapshotResponse],
 ) error {
-	return streamSnapshot(out.Context(), s.streams, 0,
-		s.services.node().Maintenance.SnapshotLocal, func(chunk []byte, _ int64) error {
-			return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk})
-		})
+	send := func(chunk []byte, _ int64) error { return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk}) }
+	return streamSnapshot(out.Context(), s.streams, 0, s.services.node().Maintenance.SnapshotLocal, send)
 }

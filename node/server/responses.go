@@ -15,8 +15,9 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 )
 
-// This file gets room in the backlog for the responses of etcd's API. The size of a response is known only when it
-// exists, so a read that finds no room drops its result, waits, and runs again.
+// This file reserves room for the responses of etcd's API. Room is a share of the memory budget for unread responses
+// (see backlog.go). The size of a response is known only when it exists, so a read that finds no room drops its result,
+// waits, and runs again.
 
 // reservation is the room that a call holds for its next message. It is not safe for concurrent use.
 type reservation struct {
@@ -24,14 +25,14 @@ type reservation struct {
 	held     int64
 }
 
-// tracked is a message whose room is freed when gRPC has written it. It implements mem.BufferPool, because gRPC reports
-// that only by returning buffers to their pool.
-type tracked struct {
+// trackedMessage is a message whose room is freed when gRPC has written it. It implements mem.BufferPool, because gRPC
+// reports that only by returning buffers to their pool.
+type trackedMessage struct {
 	mem.NopBufferPool
 	message  any
 	receiver *receiver
 	held     int64
-	chunks   atomic.Int64 // not yet written
+	chunks   atomic.Int64 // the number of chunks that gRPC has yet to write
 }
 
 // gatewayStream is a stream of the HTTP handler. The handler asks for a message when it has written the previous one.
@@ -106,8 +107,8 @@ func (r *reservation) read(ctx context.Context, run func() (any, error)) (any, e
 	}
 }
 
-// tryHold adjusts the room to a message, and reports whether it may be sent. A call that has room does not wait again
-// for a message that has grown.
+// tryHold grows or shrinks the reservation to fit a message, without waiting, and reports whether the message may be
+// sent. A call that already holds some room may always send, so that it does not wait twice if its result has grown.
 func (r *reservation) tryHold(size int) bool {
 	if r.receiver == nil {
 		return true
@@ -139,7 +140,7 @@ func (r *reservation) await(ctx context.Context, size int) error {
 // gatewayStream, or at the end of the request.
 func (r *reservation) attach(message any) any {
 	if r.held > 0 && !r.receiver.http {
-		message = &tracked{message: message, receiver: r.receiver, held: r.held}
+		message = &trackedMessage{message: message, receiver: r.receiver, held: r.held}
 	}
 	r.held = 0
 	return message
@@ -159,7 +160,7 @@ func sizeOf(message any) int {
 
 // split returns the encoded message in chunks, so that a client that reads slowly is seen to make progress. The
 // buffers must belong to no pool.
-func (t *tracked) split(encoded mem.BufferSlice) (chunks mem.BufferSlice) {
+func (t *trackedMessage) split(encoded mem.BufferSlice) (chunks mem.BufferSlice) {
 	t.chunks.Store(1)
 	defer t.Put(nil)
 	for _, buffer := range encoded {
@@ -169,7 +170,7 @@ func (t *tracked) split(encoded mem.BufferSlice) (chunks mem.BufferSlice) {
 				chunk = data[:responseChunkBytes]
 			}
 			if data = data[len(chunk):]; !mem.IsBelowBufferPoolingThreshold(cap(chunk)) {
-				t.chunks.Add(1) // a smaller buffer belongs to no pool
+				t.chunks.Add(1) // gRPC calls Put only for buffers above its pooling threshold
 			}
 			chunks = append(chunks, mem.NewBuffer(&chunk, t))
 		}
@@ -178,7 +179,7 @@ func (t *tracked) split(encoded mem.BufferSlice) (chunks mem.BufferSlice) {
 }
 
 // Put implements mem.BufferPool.
-func (t *tracked) Put(chunk *[]byte) {
+func (t *trackedMessage) Put(chunk *[]byte) {
 	if chunk != nil {
 		t.receiver.advance()
 	}

@@ -42,9 +42,9 @@ func (c *services) setRouteTrailer(ctx context.Context, req any) {
 	if c.node() == nil {
 		return
 	}
-	id, gen, asks := routeHint(ctx)
+	id, gen, hasHint := routeHint(ctx)
 	key, keyed := firstKey(req)
-	if !asks || !keyed || ctx.Err() != nil {
+	if !hasHint || !keyed || ctx.Err() != nil {
 		return
 	}
 	ks := c.keyspace(ctx)

@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	// accepts compressed requests, as etcd does; MaxRecvMsgSize limits the decompressed size
+	// Accept compressed requests, as etcd does. MaxRecvMsgSize limits the decompressed size.
 	_ "google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -58,11 +58,11 @@ type Config struct {
 	// never.
 	Leaving func() bool
 
-	MaxRequestBytes int           // of a write
-	MaxTxnOps       int           // of a transaction
+	MaxRequestBytes int           // the maximum size of a write
+	MaxTxnOps       int           // the maximum number of operations in a transaction
 	RequestTimeout  time.Duration // limits every client request
-	StatusTimeout   time.Duration // of a node's response to a status request
-	ConnectionAge   time.Duration // after which a client is asked to reconnect; 0: never
+	StatusTimeout   time.Duration // limits the wait for a node's response to a status request
+	ConnectionAge   time.Duration // the age of a connection at which its client is asked to reconnect; 0: never
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -109,7 +109,7 @@ type Server struct {
 	healthMu    sync.Mutex              // orders the updates of health
 	serving     atomic.Bool             // see SetServing
 	late        map[string]*lateService // by name
-	calls       *calls                  // active ones, which a stop drains
+	calls       *calls                  // the active calls, which a stop drains
 	counts      counts
 	lastRequest atomic.Int64 // when the last unary request of a client began, in Unix nanoseconds
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are
@@ -118,7 +118,7 @@ type Server struct {
 
 	traffic traffic
 	web     web
-	door    doorway        // hands accepted connections to their server
+	gate    connGate       // hands accepted connections to their server
 	streams sync.WaitGroup // handlers of streams that have no natural end
 	ending  chan struct{}  // closed to end those streams
 	once    sync.Once
@@ -126,9 +126,9 @@ type Server struct {
 	keyspaceCounts keyspaceCounts
 
 	watchStreams watchStreams
-	guards       guards    // end long calls that require a leader and have lost it (leader.go)
-	plans        sync.Pool // of *plan, for sending watch streams
-	last         last      // the watch events encoded last, shared by all streams
+	guards       leaderGuards // end the long-lived calls that require a leader and have none (leader.go)
+	plans        sync.Pool    // holds a *responsePlan for each watch stream that is sending
+	lastEvents   lastEvents   // the watch events encoded last, shared by all streams
 }
 
 // NewServer returns a server. It serves nothing before Serve.
@@ -143,16 +143,16 @@ func NewServer(cfg Config) (*Server, error) {
 		health:   health.NewServer(),
 		calls:    newCalls(),
 		ending:   make(chan struct{}),
-		door:     newDoorway(cfg.Acceptor, cfg.Logger),
+		gate:     newConnGate(cfg.Acceptor, cfg.Logger),
 	}
 	s.methods = sync.OnceValues(s.declareMethods)
 	s.counts.record = s.services.recordEvent
-	s.plans.New = func() any { return newPlan(&s.last) }
+	s.plans.New = func() any { return newPlan(&s.lastEvents) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client
 	// gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
 	s.Server = grpc.NewServer(
-		grpc.Creds(s.door),
+		grpc.Creds(s.gate),
 		grpc.MaxHeaderListSize(httpHeaderBytes),
 		grpc.MaxRecvMsgSize(maxRecv),
 		grpc.WaitForHandlers(true), // no handler uses the node after a stop
@@ -180,7 +180,7 @@ func (s *Server) register() {
 	pb.RegisterKVServer(s, &kvService{services: s.services})
 	pb.RegisterClusterServer(s, &memberService{services: s.services})
 	pb.RegisterMaintenanceServer(s, &maintenanceService{services: s.services, streams: &s.streams})
-	pb.RegisterWatchServer(s, &watchService{s: s})
+	pb.RegisterWatchServer(s, &watchService{server: s})
 	pb.RegisterLeaseServer(s, &leaseService{services: s.services})
 	pb.RegisterAuthServer(s, &authService{services: s.services})
 	queues := queueService{services: s.services, kv: kvService{services: s.services}}

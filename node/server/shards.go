@@ -17,8 +17,8 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// ListShards asks all nodes about their copies, because the index still names a leader that has died. It needs no
-// quorum.
+// ListShards asks all nodes about their copies, because the range index may still name a leader that has died. It needs
+// no quorum.
 func (s *clusterService) ListShards(
 	ctx context.Context, req *clusterpb.ListShardsRequest,
 ) (*clusterpb.ListShardsResponse, error) {
@@ -156,8 +156,9 @@ func (c *services) checkUnused(ctx context.Context, name string) error {
 		return nil
 	}
 	return &base.Refused{
-		For:     base.RefusedState,
-		Reason:  fmt.Sprintf("shard group %s is in use, at %.1f requests per second", name, rate),
-		Instead: "stop its clients and wait a minute, or add --force. PostgreSQL always needs --force, because it counts the queries of its agent",
+		For:    base.RefusedState,
+		Reason: fmt.Sprintf("shard group %s is in use, at %.1f requests per second", name, rate),
+		Instead: "stop its clients and wait a minute, or add --force. " +
+			"PostgreSQL always needs --force, because it counts the queries of its agent",
 	}
 }

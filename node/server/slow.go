@@ -11,8 +11,8 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 )
 
-// slowCalls records the slow calls of one method as events, at most one per slowCallInterval. The next event counts the
-// others.
+// slowCalls records the slow calls of one method as events, at most one per slowCallInterval. Each event states how
+// many slow calls were omitted before it.
 type slowCalls struct {
 	method string
 	record func(*eventpb.Event)

@@ -26,15 +26,15 @@ func (s *maintenanceService) Snapshot(
 ) error {
 	total, _ := s.services.node().Store.DiskUsage()
 	started := false
-	return streamSnapshot(out.Context(), s.streams, total,
-		s.services.node().Maintenance.Snapshot, func(chunk []byte, left int64) error {
-			resp := &pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: chunk, Version: EtcdVersion}
-			if !started {
-				resp.Header = s.services.fillHeader(base.KeyspaceDefault, nil)
-				started = true
-			}
-			return out.Send(resp)
-		})
+	send := func(chunk []byte, left int64) error {
+		resp := &pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: chunk, Version: EtcdVersion}
+		if !started {
+			resp.Header = s.services.fillHeader(base.KeyspaceDefault, nil)
+			started = true
+		}
+		return out.Send(resp)
+	}
+	return streamSnapshot(out.Context(), s.streams, total, s.services.node().Maintenance.Snapshot, send)
 }
 
 // streamSnapshot sends the output of save in chunks. total is an estimate of its size. It fails if the client receives

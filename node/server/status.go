@@ -158,7 +158,8 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	return resp
 }
 
-// mergeAhead adds the report of one node to those of the others.
+// mergeAhead adds one node's report of the keyspaces whose revisions are ahead of the clock to all. For each keyspace,
+// it sums the numbers of such ranges, and keeps the range that is furthest ahead.
 func mergeAhead(all, report []*clusterpb.KeyspaceAhead) []*clusterpb.KeyspaceAhead {
 	for _, a := range report {
 		i := slices.IndexFunc(all, func(b *clusterpb.KeyspaceAhead) bool { return b.KeyspaceId == a.KeyspaceId })

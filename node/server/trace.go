@@ -13,9 +13,9 @@ import (
 	"github.com/cairndb/cairn/node/tracing"
 )
 
-// isTraced reports whether a unary call gets a span. Few clients send a trace header, so one call of each method is
-// traced every second without one. That excludes health checks and the methods of nodes: they are called all the time,
-// and would outnumber the rest.
+// isTraced reports whether a unary call gets a span. Few clients send a trace header, so each second, one call of each
+// method is traced even if it has no header. That excludes health checks and the methods of nodes: they are called all
+// the time, and would outnumber the rest.
 func (s *Server) isTraced(ctx context.Context, method string) bool {
 	if s.services.Tracer == nil {
 		return false
@@ -36,7 +36,7 @@ func (s *Server) answerTraced(
 	ctx, span := s.services.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"),
 		firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
 	if parent := span.Parent(); parent != "" {
-		// For the handler's calls to other nodes.
+		// Propagate the trace to the handler's calls to other nodes.
 		ctx = metadata.AppendToOutgoingContext(ctx, tracing.ParentHeader, parent)
 	}
 	resp, err := s.answer(ctx, req, info, handler)

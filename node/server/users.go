@@ -21,7 +21,7 @@ type usersService struct {
 	services *services
 }
 
-// readWriteRole is created with all keys when it is first granted. From then on it is a role like any other.
+// readWriteRole is created with access to all keys when it is first granted. From then on it is a role like any other.
 const readWriteRole = "readwrite"
 
 // realmOf returns the realm to which a role belongs.
@@ -45,12 +45,8 @@ func (s *usersService) GrantRole(
 			return err
 		}
 		if req.Role == readWriteRole && r.AddRole(req.Role) == nil {
-			if err := r.GrantKeys(req.Role, &accesspb.Grant{
-				Key:      []byte{0},
-				RangeEnd: []byte{0},
-				Read:     true,
-				Write:    true,
-			}); err != nil {
+			allKeys := &accesspb.Grant{Key: []byte{0}, RangeEnd: []byte{0}, Read: true, Write: true}
+			if err := r.GrantKeys(req.Role, allKeys); err != nil {
 				return err
 			}
 		}
@@ -61,7 +57,8 @@ func (s *usersService) GrantRole(
 			For: base.RefusedUnknown,
 			Reason: fmt.Sprintf("keyspace %s has no role %q",
 				cmp.Or(req.Keyspace, base.KeyspaceDefault.String()), req.Role),
-			Instead: "use readwrite or root, create it with etcdctl role add, or grant viewer, operator or admin without a keyspace",
+			Instead: "use readwrite or root, create it with etcdctl role add, " +
+				"or grant viewer, operator or admin without a keyspace",
 		}
 	}
 	return &accesspb.GrantRoleResponse{}, err
@@ -79,7 +76,7 @@ func (s *usersService) RevokeRole(
 		if err := r.RevokeRole(req.User, req.Role); err != nil || ks != auth.Cluster {
 			return err
 		}
-		return r.DeleteUser(req.User) // that was its only role
+		return r.DeleteUser(req.User) // a user has only one cluster role, so none is left
 	})
 	if errors.Is(err, rpctypes.ErrGRPCUserNotFound) || errors.Is(err, rpctypes.ErrGRPCRoleNotGranted) {
 		err = &base.Refused{
@@ -91,7 +88,7 @@ func (s *usersService) RevokeRole(
 	return &accesspb.RevokeRoleResponse{}, err
 }
 
-// RemoveUser implements accesspb.UsersServer. The cluster role ends first.
+// RemoveUser implements accesspb.UsersServer. It deletes the user from every realm, starting with the cluster roles.
 func (s *usersService) RemoveUser(
 	ctx context.Context, req *accesspb.RemoveUserRequest,
 ) (*accesspb.RemoveUserResponse, error) {
@@ -105,9 +102,8 @@ func (s *usersService) RemoveUser(
 			continue
 		}
 		resp.Existed = true
-		if err := s.services.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r auth.Realm) error {
-			return r.DeleteUser(req.User)
-		}); err != nil {
+		deleteUser := func(r auth.Realm) error { return r.DeleteUser(req.User) }
+		if err := s.services.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), deleteUser); err != nil {
 			return nil, err
 		}
 	}

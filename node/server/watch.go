@@ -27,26 +27,26 @@ var errWatchID = status.Error(codes.InvalidArgument, "etcdserver: the watch ID -
 // watchService implements etcd's Watch service.
 type watchService struct {
 	pb.UnimplementedWatchServer
-	s *Server
+	server *Server
 }
 
 // Watch serves a stream. An idle stream has two goroutines: this one, which ends the stream, and one that blocks in
 // Recv, which only the end of the stream can interrupt. A third one sends while output is queued.
 func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]) error {
 	ctx := stream.Context()
-	services := s.s.services
+	services := s.server.services
 	ks := services.keyspace(ctx)
 	w := &watchStream{
-		s:         s.s,
-		stream:    stream,
-		pass:      passOf(ctx),
-		ks:        ks,
-		ended:     make(chan struct{}),
-		roomFreed: make(chan struct{}, 1),
-		leader:    requiresLeader(ctx),
+		server:         s.server,
+		stream:         stream,
+		pass:           passOf(ctx),
+		keyspace:       ks,
+		ended:          make(chan struct{}),
+		roomFreed:      make(chan struct{}, 1),
+		requiresLeader: requiresLeader(ctx),
 	}
-	if w.leader && !services.splits(ks) {
-		if err := s.s.awaitLeader(ctx, ks); err != nil {
+	if w.requiresLeader && !services.splits(ks) {
+		if err := s.server.awaitLeader(ctx, ks); err != nil {
 			return err
 		}
 	}
@@ -54,24 +54,24 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 	if w.nodeStream, err = services.node().Watches.Open(w); err != nil {
 		return err
 	}
-	s.s.watchStreams.add(w)
-	defer s.s.watchStreams.remove(w)
-	if w.leader {
-		defer s.s.guards.add(s.s, &guard{led: w.led, end: w.End})()
+	s.server.watchStreams.add(w)
+	defer s.server.watchStreams.remove(w)
+	if w.requiresLeader {
+		defer s.server.guards.add(s.server, &leaderGuard{hasLeader: w.hasLeaders, end: w.End})()
 	}
 	defer w.close()
 	if err := services.node().Members.MayServe(); err != nil {
-		return err // fenced since it was admitted; a later fence ends all registered streams
+		return err // the node was fenced after it admitted the call; from now on, fencing ends the stream
 	}
 	received := make(chan error, 1)
-	s.s.streams.Go(func() { received <- w.receive() })
+	s.server.streams.Go(func() { received <- w.receive() })
 	select {
 	case err = <-received:
 	case <-ctx.Done():
 		err = ctx.Err()
 	case <-w.ended:
 		return w.endError()
-	case <-s.s.ending:
+	case <-s.server.ending:
 		return base.ErrStopped
 	}
 	if errors.Is(err, context.Canceled) {
@@ -82,15 +82,15 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 
 // watchStream is the stream of a client.
 type watchStream struct {
-	s          *Server
+	server     *Server
 	stream     grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]
 	pass       *auth.Pass
-	ks         base.KeyspaceID
+	keyspace   base.KeyspaceID
 	nodeStream watch.Stream
 	ended      chan struct{} // closed when the node ends the stream, after err is set
 	roomFreed  chan struct{} // capacity 1: signals that the queue shrank
 
-	leader bool // the client requires a leader
+	requiresLeader bool // the client requires a leader
 
 	mu      sync.Mutex
 	queue   []watchhub.Out
@@ -113,8 +113,8 @@ func (w *watchStream) receive() error {
 			<-w.stream.Context().Done() // the client sends no more requests, but still receives
 			return w.stream.Context().Err()
 		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
-			// checkedStream has refused a request to create a watch. Count it anyway, because every refusal releases a
-			// weight.
+			// checkedStream has refused a request to create a watch. Count the watch anyway, because Outs subtracts a
+			// watch from the caller's count for every refusal.
 			_ = w.count(0, nil)
 			w.refuse(rpctypes.ErrGRPCPermissionDenied)
 			continue
@@ -159,9 +159,10 @@ func (w *watchStream) waitForRoom() bool {
 	}
 }
 
-// refuse answers a request to create a watch, in its turn and in etcd's form.
+// refuse rejects a request to create a watch, in etcd's format. The refusal passes through the node's stream, so that
+// responses keep the order of their requests.
 func (w *watchStream) refuse(why error) {
-	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.ks, Refusal: ToStatus(why).Error()})
+	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.keyspace, Refusal: ToStatus(why).Error()})
 }
 
 // count counts a request to create a watch at start against the caller's limit. Even after an error, the request must
@@ -171,7 +172,8 @@ func (w *watchStream) count(keyBytes int, start []byte) error {
 	info := watchInfo{weight: weight}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if n := w.watches.keys; w.leader && start != nil && n < watchLeaderKeys && (n == 0 || w.s.services.splits(w.ks)) {
+	if n := w.watches.keys; w.requiresLeader && start != nil && n < watchLeaderKeys &&
+		(n == 0 || w.server.services.splits(w.keyspace)) {
 		info.key = slices.Clone(start[:min(len(start), watchLeaderKeyBytes)])
 	}
 	w.watches.add(info)
@@ -183,7 +185,8 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 	if len(start) == 0 {
 		start = []byte{0} // the smallest key
 	}
-	if err := cmp.Or(w.count(len(r.Key)+len(r.RangeEnd), start), hideSecrets(w.ks, r.Key, &r.RangeEnd)); err != nil {
+	if err := cmp.Or(w.count(len(r.Key)+len(r.RangeEnd), start),
+		hideSecrets(w.keyspace, r.Key, &r.RangeEnd)); err != nil {
 		w.refuse(err)
 		return
 	}
@@ -192,7 +195,7 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 		return
 	}
 	spec := watchhub.Spec{
-		Keyspace: w.ks,
+		Keyspace: w.keyspace,
 		Start:    start,
 		From:     base.Revision(r.StartRevision),
 		PrevKV:   r.PrevKv,
@@ -219,10 +222,10 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 	}
 	if !w.sending {
 		w.sending = true
-		plan := w.s.plans.Get().(*plan)
+		plan := w.server.plans.Get().(*responsePlan)
 		w.queue, plan.spare = plan.spare, nil
-		// cannot race with the group's Wait: the stream's receive goroutine is still in the group
-		w.s.streams.Go(func() { w.send(plan) })
+		// This cannot race with the group's Wait, because the stream's receive goroutine is still in the group.
+		w.server.streams.Go(func() { w.send(plan) })
 	}
 	w.queue = append(w.queue, outs...)
 	for i := range outs {
@@ -266,14 +269,14 @@ func (w *watchStream) wake() {
 }
 
 // send sends the queue until it is empty. The client may block it as long as the stream lasts.
-func (w *watchStream) send(plan *plan) {
-	defer w.s.plans.Put(plan)
+func (w *watchStream) send(plan *responsePlan) {
+	defer w.server.plans.Put(plan)
 	defer plan.release()
-	id := w.s.services.Identity()
+	id := w.server.services.Identity()
 	from := headerFields{
 		cluster: id.ClusterID,
 		member:  uint64(id.NodeID),
-		term:    func() uint64 { return w.s.services.node().Router.Term(w.ks) },
+		term:    func() uint64 { return w.server.services.node().Router.Term(w.keyspace) },
 	}
 	var outs []watchhub.Out
 	for {
@@ -297,7 +300,7 @@ func (w *watchStream) send(plan *plan) {
 
 // next returns the queue, and recycles the slice that was sent. If the queue is empty, it returns nil, and the next
 // output starts a new sender.
-func (w *watchStream) next(plan *plan, sent []watchhub.Out) []watchhub.Out {
+func (w *watchStream) next(plan *responsePlan, sent []watchhub.Out) []watchhub.Out {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	outs := w.queue

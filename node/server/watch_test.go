@@ -310,7 +310,7 @@ func TestWatchStreamNeedsLeadersOnlyForItsWatches(t *testing.T) {
 	respond := func(kind watchhub.OutKind, id int64) { s.Outs([]watchhub.Out{{Kind: kind, Watch: id}}) }
 	check := func(when string, want bool) {
 		t.Helper()
-		if got := w.led(nil); got != want {
+		if got := w.hasLeaders(nil); got != want {
 			t.Errorf("%s: got led %t, want %t", when, got, want)
 		}
 	}

@@ -41,7 +41,7 @@ func (x *watchStreams) endAll(err error) {
 
 // watchInfo is what a stream remembers about a watch until it ends.
 type watchInfo struct {
-	weight int64  // against the caller's limit of watches: 1, or more for long keys (auth.Pass.AddWatch)
+	weight int64  // how much the watch counts against the caller's limit: 1, or more for long keys
 	key    []byte // start key, if the stream requires a leader of its range
 }
 
@@ -61,7 +61,8 @@ func (t *watchTable) add(info watchInfo) {
 	}
 }
 
-// release follows the responses of the stream. It returns the weight of the watch that o ends, or 0.
+// release updates the table for a response of the stream, and must see all responses in order. It returns the weight of
+// the watch that o ends, or 0.
 func (t *watchTable) release(o *watchhub.Out) (weight int64) {
 	var ended watchInfo
 	refused := o.Kind == watchhub.Canceled && o.Watch == noWatch
@@ -99,20 +100,20 @@ func (t *watchTable) startKeys() [][]byte {
 	return keys
 }
 
-// led reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports whether
-// the node knows any leader.
-func (w *watchStream) led(known map[base.KeyspaceID]bool) bool {
-	if !w.s.services.splits(w.ks) {
-		return w.s.firstLed(w.ks, known)
+// hasLeaders reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports
+// whether the node knows any leader.
+func (w *watchStream) hasLeaders(known map[base.KeyspaceID]bool) bool {
+	if !w.server.services.splits(w.keyspace) {
+		return w.server.firstRangeHasLeader(w.keyspace, known)
 	}
 	w.mu.Lock()
 	keys := w.watches.startKeys()
 	w.mu.Unlock()
 	if len(keys) == 0 {
-		return w.s.led(w.ks, nil, known)
+		return w.server.rangeHasLeader(w.keyspace, nil, known)
 	}
 	for _, key := range keys {
-		if !w.s.services.hasLeader(w.ks, key) {
+		if !w.server.services.hasLeader(w.keyspace, key) {
 			return false
 		}
 	}
