@@ -212,7 +212,7 @@ func TestBootstrapIsRepeatedOnlyIfEtcdNeverStarted(t *testing.T) {
 	}
 }
 
-// storage is a Storage for which the test takes Cairn's part.
+// storage is a Storage that the test calls directly, in place of a Cairn node.
 type storage struct {
 	*etcd.Storage
 	dir    string

@@ -81,11 +81,11 @@ func (h harness) etcd(endpoint string, f func(context.Context, *clientv3.Client)
 type cluster struct {
 	harness
 	dir   string
-	nodes []*node // that run
+	nodes []*node // the running nodes
 	added int
 
 	mu    sync.Mutex
-	acked []string // keys
+	acked []string // the keys whose writes were acknowledged
 }
 
 type node struct {

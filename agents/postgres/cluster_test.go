@@ -30,11 +30,11 @@ import (
 
 // These tests run the binaries and real servers, as an operator would. Each machine has its own loopback address.
 
-const patience = 90 * time.Second // only a broken program reaches it
+const patience = 90 * time.Second // limits every wait; a passing test never reaches it
 
 var (
 	binDir   = flag.String("bin-dir", "", "directory of PostgreSQL's programs (default: the newest installed version)")
-	tools    string // has cairn, cairn-postgres and cairn.so
+	tools    string // the directory with cairn, cairn-postgres and cairn.so
 	clusters atomic.Int32
 )
 
@@ -72,7 +72,8 @@ func build() (err error) {
 	return err
 }
 
-// publicTempDir has a path that is short enough for sockets, and open to the user of the servers.
+// publicTempDir creates a directory whose path is short enough for sockets, and that is accessible to the user of the
+// servers.
 func publicTempDir() (string, error) {
 	dir, err := os.MkdirTemp("", "pg")
 	if err != nil {
@@ -91,11 +92,11 @@ type cluster struct {
 
 // machine has a Cairn node, an agent and servers. Change its configuration before it starts.
 type machine struct {
-	c             *cluster
+	cluster       *cluster
 	name, ip, dir string
 	config        map[string]any
 	parameters    map[string]any
-	flags         []string  // of cairn start
+	flags         []string  // additional flags of cairn start
 	cairn         *exec.Cmd // nil while it is down
 	mount         string    // a path at which only this machine sees its directory "volume"
 }
@@ -159,7 +160,7 @@ func startCluster(t *testing.T, configure func(*machine), createFlags ...string)
 func (c *cluster) add() *machine {
 	n := fmt.Sprint(len(c.machines) + 1)
 	m := &machine{
-		c:          c,
+		cluster:    c,
 		name:       "db" + n,
 		ip:         c.subnet + n,
 		dir:        filepath.Join(c.dir, "db"+n),
@@ -330,12 +331,12 @@ func (m *machine) read(name string) string {
 }
 
 func (m *machine) write(name, content string) {
-	m.c.must(os.WriteFile(m.path(name), []byte(content), 0o644))
+	m.cluster.must(os.WriteFile(m.path(name), []byte(content), 0o644))
 }
 
 func (m *machine) writeConfig() {
 	config, err := yaml.Marshal(m.config)
-	m.c.must(err)
+	m.cluster.must(err)
 	m.write("postgres.yaml", string(config))
 }
 
@@ -343,18 +344,18 @@ func (m *machine) writeConfig() {
 func (m *machine) start() {
 	m.writeConfig()
 	log, err := os.OpenFile(m.path("cairn.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
-	m.c.must(err)
+	m.cluster.must(err)
 	defer log.Close()
 	var join []string
-	for _, o := range m.c.machines[:m.c.founders] {
+	for _, o := range m.cluster.machines[:m.cluster.founders] {
 		join = append(join, o.ip+":7400")
 	}
 	m.cairn = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name,
 		"--store", m.path("cairn"), "--listen", m.ip+":7400",
 		"--join", strings.Join(join, ","), "--postgres", m.path("postgres.yaml"),
 		"--support-interval", "200ms", "--support-duration", "1s")
-	if slices.Index(m.c.machines, m) < m.c.founders {
-		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.c.founders))
+	if slices.Index(m.cluster.machines, m) < m.cluster.founders {
+		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.cluster.founders))
 	}
 	m.cairn.Args = append(m.cairn.Args, m.flags...)
 	if m.mount != "" {
@@ -364,12 +365,12 @@ func (m *machine) start() {
 	}
 	// As in an operator's shell.
 	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write")
-	m.c.must(m.cairn.Start())
+	m.cluster.must(m.cairn.Start())
 }
 
 func (m *machine) stopCairn(sig syscall.Signal) {
 	if m.cairn != nil {
-		m.c.must(m.cairn.Process.Signal(sig))
+		m.cluster.must(m.cairn.Process.Signal(sig))
 		_ = m.cairn.Wait()
 		m.cairn = nil
 	}
@@ -407,9 +408,9 @@ func (m *machine) postmaster() int {
 
 func (m *machine) killPostmaster() {
 	if m.postmaster() == 0 {
-		m.c.Fatalf("%s has no postmaster", m.name)
+		m.cluster.Fatalf("%s has no postmaster", m.name)
 	}
-	m.c.must(syscall.Kill(m.postmaster(), syscall.SIGKILL))
+	m.cluster.must(syscall.Kill(m.postmaster(), syscall.SIGKILL))
 }
 
 // agent runs a command of cairn-postgres.
@@ -420,7 +421,7 @@ func (m *machine) agent(command string) (string, error) {
 
 // byHand runs a program as the user of the servers.
 func (m *machine) byHand(program string, args ...string) {
-	m.c.Helper()
+	m.cluster.Helper()
 	if _, err := os.Stat(filepath.Join(*binDir, program)); err == nil {
 		program = filepath.Join(*binDir, program)
 	}
@@ -430,12 +431,12 @@ func (m *machine) byHand(program string, args ...string) {
 	cmd := exec.Command(program, args...)
 	cmd.Dir = "/"
 	_, err := run(cmd)
-	m.c.must(err)
+	m.cluster.must(err)
 }
 
 // ownDir creates a directory that belongs to the user of the servers.
 func (m *machine) ownDir(name string) string {
-	m.c.must(errors.Join(os.MkdirAll(m.path(name), 0o755), os.Chmod(m.path(name), 0o777)))
+	m.cluster.must(errors.Join(os.MkdirAll(m.path(name), 0o755), os.Chmod(m.path(name), 0o777)))
 	return m.path(name)
 }
 
@@ -465,17 +466,17 @@ func superuser() string {
 }
 
 func (m *machine) dial(shard int) (*pgx.Conn, error) {
-	return pgx.Connect(m.c.Context(),
+	return pgx.Connect(m.cluster.Context(),
 		fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable connect_timeout=10",
 			m.ip, 6432+shard, superuser()))
 }
 
 // session returns a session on shard 0 that lasts until the end of the test.
 func (m *machine) session() *pgx.Conn {
-	m.c.Helper()
+	m.cluster.Helper()
 	conn, err := m.dial(0)
-	m.c.must(err)
-	m.c.Cleanup(func() { runtime.KeepAlive(conn) }) // the garbage collector would close it, and release its locks
+	m.cluster.must(err)
+	m.cluster.Cleanup(func() { runtime.KeepAlive(conn) }) // the garbage collector would close it, and release its locks
 	return conn
 }
 
@@ -505,15 +506,15 @@ func query(conn *pgx.Conn, statements ...string) (value string, err error) {
 }
 
 func (m *machine) exec(statements ...string) string {
-	m.c.Helper()
+	m.cluster.Helper()
 	value, err := m.query(statements...)
-	m.c.must(err)
+	m.cluster.must(err)
 	return value
 }
 
 func (m *machine) awaitValue(sql, want string) {
-	m.c.Helper()
-	m.c.await(sql+" on "+m.name, func() error {
+	m.cluster.Helper()
+	m.cluster.await(sql+" on "+m.name, func() error {
 		got, err := m.query(sql)
 		if err == nil && got != want {
 			err = fmt.Errorf("got %q, want %q", got, want)
@@ -524,23 +525,23 @@ func (m *machine) awaitValue(sql, want string) {
 
 // wantLog checks the agent's log.
 func (m *machine) wantLog(text string, times int) {
-	m.c.Helper()
+	m.cluster.Helper()
 	if got := strings.Count(m.read("pg/agent.log"), text); got != times {
-		m.c.Errorf("the log of %s has %q %d times, want %d", m.name, text, got, times)
+		m.cluster.Errorf("the log of %s has %q %d times, want %d", m.name, text, got, times)
 	}
 }
 
-// stallReplication stops the primary's WAL senders, so that it is alone with what it writes afterwards.
+// stallReplication stops the primary's WAL senders, so that its later writes reach no standby.
 func (m *machine) stallReplication() {
-	m.c.Helper()
+	m.cluster.Helper()
 	if n := m.signal("walsender cairn", syscall.SIGSTOP); n != 2 {
-		m.c.Fatalf("stopped %d WAL senders, want 2", n)
+		m.cluster.Fatalf("stopped %d WAL senders, want 2", n)
 	}
 }
 
 // diverge gives the primary a row that no standby has.
 func (m *machine) diverge(more ...string) {
-	m.c.Helper()
+	m.cluster.Helper()
 	m.stallReplication()
 	m.exec(append([]string{"set synchronous_commit = local", "insert into t values ('tail')"}, more...)...)
 }

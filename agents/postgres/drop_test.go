@@ -48,7 +48,7 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	follow := func(a *postgres.Agent, group uint64) {
 		t.Helper()
 		c.await("an acknowledgement", func() error {
-			// like Cairn, repeat it in case the task has failed
+			// Repeat the call as Cairn would, in case the standby's task has failed.
 			if err := a.Follow(ctx, copyOf(group, 3)); err != nil || len(led) == 0 {
 				return errors.Join(err, errors.New("Lead has not returned"))
 			}
@@ -95,18 +95,18 @@ func (m *machine) openAgent() *postgres.Agent {
 	m.config["unresponsive_after"] = patience.String()
 	m.writeConfig()
 	cfg, err := postgres.ReadConfig(m.path("postgres.yaml"))
-	m.c.must(errors.Join(err, os.Mkdir(m.path("pg"), 0o755)))
+	m.cluster.must(errors.Join(err, os.Mkdir(m.path("pg"), 0o755)))
 	log, err := os.Create(m.path("pg/agent.log"))
-	m.c.must(err)
-	a, err := postgres.Open(m.c.Context(), cfg, slog.New(slog.NewTextHandler(log, nil)))
-	m.c.must(err)
-	m.c.Cleanup(func() { m.c.must(errors.Join(a.Close(context.Background()), log.Close())) })
+	m.cluster.must(err)
+	a, err := postgres.Open(m.cluster.Context(), cfg, slog.New(slog.NewTextHandler(log, nil)))
+	m.cluster.must(err)
+	m.cluster.Cleanup(func() { m.cluster.must(errors.Join(a.Close(context.Background()), log.Close())) })
 	return a
 }
 
 // writeWAL commits a record on the server of openAgent, if it is up. It connects like the agent, which needs no lease.
 func (m *machine) writeWAL() {
-	conn, err := pgx.Connect(m.c.Context(),
+	conn, err := pgx.Connect(m.cluster.Context(),
 		"port=6532 dbname=postgres application_name=cairn-postgres synchronous_commit=local host="+m.path("pg"))
 	if err == nil {
 		defer conn.Close(context.Background())

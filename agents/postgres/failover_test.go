@@ -128,7 +128,7 @@ func TestRewindBeforeFirstCheckpointDiscardsTail(t *testing.T) {
 func TestPrimaryThatDiesBeforeItsFirstCheckpointIsRewound(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["checkpoint_timeout"] = "1h" })
 	first := c.primary()
-	first.exec("create table dirty as select generate_series(1, 200000)") // as above
+	first.exec("create table dirty as select generate_series(1, 200000)") // keeps the next checkpoint from finishing
 	second := c.others(first)[0]
 	c.transfer(second)
 	second.diverge()
@@ -214,13 +214,13 @@ func TestDeadlineWinsOverSessions(t *testing.T) {
 
 // hangLogicalConsumer connects a consumer that never confirms anything.
 func (m *machine) hangLogicalConsumer() {
-	conn, err := pgconn.Connect(m.c.Context(),
+	conn, err := pgconn.Connect(m.cluster.Context(),
 		fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres replication=database", m.ip, superuser()))
-	m.c.must(err)
-	m.c.Cleanup(func() { conn.Conn().Close() })
-	_, err = conn.Exec(m.c.Context(), "CREATE_REPLICATION_SLOT hung TEMPORARY LOGICAL test_decoding").ReadAll()
-	m.c.must(err)
-	conn.Exec(m.c.Context(), "START_REPLICATION SLOT hung LOGICAL 0/0")
+	m.cluster.must(err)
+	m.cluster.Cleanup(func() { conn.Conn().Close() })
+	_, err = conn.Exec(m.cluster.Context(), "CREATE_REPLICATION_SLOT hung TEMPORARY LOGICAL test_decoding").ReadAll()
+	m.cluster.must(err)
+	conn.Exec(m.cluster.Context(), "START_REPLICATION SLOT hung LOGICAL 0/0")
 	m.awaitValue("select count(*) from pg_stat_replication where state = 'streaming'", "3")
 }
 
@@ -368,7 +368,7 @@ func TestDeletedCopyIsCloned(t *testing.T) {
 	c.must(os.RemoveAll(standby.path("pg/0/data")))
 	standby.start()
 	c.awaitRows("a")
-	standby.wantLog("the copy is lost", 1) // an empty one would vote as if it had acknowledged nothing
+	standby.wantLog("the copy is lost", 1) // an empty copy would vote as if it had acknowledged nothing
 	c.awaitOutput("events --kind copy-lost", standby.name)
 }
 
@@ -410,7 +410,7 @@ func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
 	}
 }
 
-// A leader that is opened but never promoted leaves a gap in the timelines.
+// A leader that Cairn has chosen but never promoted leaves a gap in the timelines.
 func TestTimelinesWithGaps(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
@@ -452,12 +452,12 @@ func TestRewindWithoutLeadersWALClones(t *testing.T) {
 
 // overflowSlots writes more WAL than the slot of an absent standby may keep.
 func (m *machine) overflowSlots() {
-	m.c.Helper()
+	m.cluster.Helper()
 	for range 6 {
 		m.exec("select pg_logical_emit_message(true, 'test', 'fill')", "select pg_switch_wal()")
 	}
 	m.exec("checkpoint")
-	m.c.awaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
+	m.cluster.awaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
 }
 
 func TestDataThatReturnsIsUsed(t *testing.T) {

@@ -22,22 +22,23 @@ func impatient(m *machine) { m.config["unresponsive_after"] = "2s" }
 
 // dialAs opens a session that lasts until the end of the test.
 func (m *machine) dialAs(user, database string) (*pgx.Conn, error) {
-	return pgx.Connect(m.c.Context(), fmt.Sprintf("postgres://%s@%s:6432/%s?sslmode=disable", user, m.ip, database))
+	return pgx.Connect(m.cluster.Context(),
+		fmt.Sprintf("postgres://%s@%s:6432/%s?sslmode=disable", user, m.ip, database))
 }
 
 // lockCatalog locks a table on the primary, and returns the session that holds the lock when the given standbys have
-// replayed it. The lock of VACUUM FULL is the same.
+// replayed it. VACUUM FULL takes the same lock.
 func (m *machine) lockCatalog(table string, standbys ...*machine) *pgx.Conn {
-	m.c.Helper()
+	m.cluster.Helper()
 	holder := m.session()
 	oid, err := query(holder, "select '"+table+"'::regclass::oid")
-	m.c.must(err)
+	m.cluster.must(err)
 	const flush = "select pg_switch_wal()"
 	// Each session prepares its statements, because it cannot read the catalog later.
 	var observers []*pgx.Conn
 	locked := func(conn *pgx.Conn) error {
 		var found bool
-		err := conn.QueryRow(m.c.Context(), "select exists (select from pg_lock_status() where relation = "+oid+
+		err := conn.QueryRow(m.cluster.Context(), "select exists (select from pg_lock_status() where relation = "+oid+
 			" and mode = 'AccessExclusiveLock' and granted)").Scan(&found)
 		if err == nil && !found {
 			return errors.New("no lock")
@@ -49,23 +50,23 @@ func (m *machine) lockCatalog(table string, standbys ...*machine) *pgx.Conn {
 		_ = locked(observers[len(observers)-1])
 	}
 	_, err = query(holder, "begin", "lock "+table, flush)
-	m.c.must(err)
+	m.cluster.must(err)
 	for _, conn := range observers {
-		m.c.await("the lock on a standby", func() error { return locked(conn) })
+		m.cluster.await("the lock on a standby", func() error { return locked(conn) })
 	}
 	return holder
 }
 
 func (m *machine) awaitLog(text string) {
-	m.c.Helper()
-	m.c.await("the log of "+m.name, func() error { return contains(m.read("pg/agent.log"), text) })
+	m.cluster.Helper()
+	m.cluster.await("the log of "+m.name, func() error { return contains(m.read("pg/agent.log"), text) })
 }
 
 // wantPrimary checks that the given postmaster has led all the time.
 func (m *machine) wantPrimary(postmaster int, during string) {
-	m.c.Helper()
+	m.cluster.Helper()
 	if err := m.check("/primary"); err != nil || m.postmaster() != postmaster {
-		m.c.Fatalf("%s: the primary was replaced (%v):\n%s", during, err, tail(m.read("pg/agent.log"), 5))
+		m.cluster.Fatalf("%s: the primary was replaced (%v):\n%s", during, err, tail(m.read("pg/agent.log"), 5))
 	}
 }
 

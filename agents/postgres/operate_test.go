@@ -333,7 +333,7 @@ func TestInstancesStayBalanced(t *testing.T) {
 }
 
 // checkBalance requires all copies to be healthy, each machine to be within two of its share of copies, and that no
-// hand-over would even the primaries.
+// hand-over would spread the primaries more evenly.
 func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
 	primaries, copies, all, led := map[string]int{}, map[string]int{}, 0, 0
 	leader, standbys := map[shard.ID]string{}, map[shard.ID][]string{}

@@ -18,8 +18,8 @@ func TestTablespaces(t *testing.T) {
 	}
 	var mount string
 	c := startCluster(t, func(m *machine) {
-		mount = filepath.Join(m.c.dir, "mnt")
-		m.c.must(os.MkdirAll(mount, 0o755))
+		mount = filepath.Join(m.cluster.dir, "mnt")
+		m.cluster.must(os.MkdirAll(mount, 0o755))
 		m.mount = mount
 	})
 	p := c.primary()

@@ -55,8 +55,8 @@ func (c *cluster) awaitProblem(texts ...string) {
 
 // awaitAlert waits until the metric of the alert CairnFailoverAtRisk has a value.
 func (m *machine) awaitAlert(value int) {
-	m.c.Helper()
-	m.c.await("the metric of "+m.name, func() error {
+	m.cluster.Helper()
+	m.cluster.await("the metric of "+m.name, func() error {
 		got, err := m.metric("cairn_shard_group_at_risk_copies")
 		if err == nil && got != fmt.Sprint(value) {
 			return fmt.Errorf("got %s, want %d", got, value)

@@ -19,8 +19,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// Any standbys that satisfy the rule are, with the leader, a majority of both halves. With one standby fewer, some are
-// not.
+// Any set of standbys that satisfies the rule must form, with the leader, a majority of both the old and the new
+// voters. If the rule asked for one standby fewer, some set would not.
 func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := shard.Copy{Replica: 0, Epoch: 7}
@@ -28,7 +28,7 @@ func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 		c.Members = append(c.Members, rapid.SampledFrom(kinds[:3]).Draw(t, "leader"))
 		c.Members = append(c.Members, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 6).Draw(t, "others")...)
 		if !slices.Contains(c.Members, kinds[0]) {
-			c.Members = append(c.Members, kinds[0]) // neither half is empty
+			c.Members = append(c.Members, kinds[0]) // so that there are both old and new voters
 		}
 		rule, named, n := "", uint(0), 0
 		for i := range c.Members {
@@ -225,7 +225,7 @@ func TestLateConfirmKeepsTheMembers(t *testing.T) {
 }
 
 func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
-	const size = 0x100 // of a segment
+	const size = 0x100 // the size of a WAL segment
 	s := &standby{
 		instance: &instance{dir: t.TempDir(), server: server{data: t.TempDir()}},
 		copy:     shard.Copy{Async: true, Notify: func() {}},

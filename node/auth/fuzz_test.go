@@ -51,7 +51,9 @@ func FuzzToken(f *testing.F) {
 // TestSpansAgreeWithKeys compares the union of grants with a check of every key.
 func TestSpansAgreeWithKeys(t *testing.T) {
 	const letters = "\x00a\xff"
-	keys := [][]byte{nil} // all with up to three letters: one more than in the spans, so that each gap holds one
+	// All keys of up to three letters. That is one letter more than the spans use, so every gap between spans holds a
+	// key.
+	keys := [][]byte{nil}
 	for i := 0; len(keys[i]) < 3; i++ {
 		for _, l := range []byte(letters) {
 			keys = append(keys, append(slices.Clone(keys[i]), l))

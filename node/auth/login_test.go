@@ -58,8 +58,8 @@ func TestGuessesAreLimited(t *testing.T) {
 	})
 }
 
-// While a hash is computed, the clients of one application share a place in the queue, a host gets only its part, and a
-// remembered password needs none.
+// While a hash is being computed, identical logins share one place in the queue, a single host cannot fill the queue,
+// and a login with a remembered password does not wait.
 func TestLoginQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, login := newLogin(t)

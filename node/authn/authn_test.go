@@ -446,7 +446,8 @@ func TestStalledHandshakeHoldsNoSharedSlot(t *testing.T) {
 	}
 }
 
-// Strangers leave files for users, and both leave files for nodes and the store.
+// Anonymous clients cannot use up the file descriptors that users need, and all clients together cannot use up those
+// that nodes and the store need.
 func TestConnectionsLeaveFiles(t *testing.T) {
 	ca := newCA(1)
 	n, peer := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{})

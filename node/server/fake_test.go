@@ -38,9 +38,9 @@ import (
 )
 
 const (
-	fakeRevision = 42 // of all responses
+	fakeRevision = 42 // the revision of all responses
 	fakeTerm     = 7
-	fakePageKeys = 100 // the most keys of a page
+	fakePageKeys = 100 // the maximum number of keys in a page
 	shards       = base.KeyspaceID(100)
 )
 
@@ -48,15 +48,15 @@ const (
 type fakeNode struct {
 	id        Identity
 	notMember func() error // set if the node joins a cluster later
-	err       error        // of every call
+	err       error        // returned by every call
 
 	// Router
 	// what Range reads of the clients' keyspaces and of `sys`, sorted
 	kvs, sys   []*mvccpb.KeyValue
-	response   proto.Message                                // to every write
+	response   proto.Message                                // the response to every write
 	write      func(context.Context) (proto.Message, error) // replaces response and err
 	hang       bool                                         // requests wait until their context ends
-	location   router.Location                              // of every key
+	location   router.Location                              // the location of every key
 	leaderless atomic.Bool                                  // no range has a leader
 	// reports whether the range of a key has no leader; nil: all have one
 	noLeader func(base.KeyspaceID, []byte) bool
@@ -81,12 +81,12 @@ type fakeNode struct {
 	operations *operations.Manager
 
 	mu           sync.Mutex
-	commands     []*kvpb.Command // written
-	keys         [][]byte        // of the commands
+	commands     []*kvpb.Command // the commands that were written
+	keys         [][]byte        // the routing key of each command
 	reads        []*pb.RangeRequest
 	readTxns     int
 	compactions  []*pb.CompactionRequest
-	keyspaces    []base.KeyspaceID // of the reads
+	keyspaces    []base.KeyspaceID // the keyspace of each read
 	defragmented []base.KeyspaceID
 }
 

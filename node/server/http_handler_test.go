@@ -30,8 +30,8 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// grpcNode is a gRPC server with set responses, and what else an HTTPHandler uses. node/e2e tests the handler with a
-// real node.
+// grpcNode is a gRPC server with fixed responses. It also provides the other dependencies of an HTTPHandler. node/e2e
+// tests the handler with a real node.
 type grpcNode struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedClusterServer

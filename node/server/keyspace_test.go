@@ -57,7 +57,7 @@ func TestKeyspaceOfRequest(t *testing.T) {
 		{false, nil, base.KeyspaceDefault, codes.OK},
 		{false, []string{"shards"}, shards, codes.OK},
 		{false, []string{"nope"}, 0, codes.NotFound},
-		{false, []string{"nope", "shards"}, shards, codes.OK}, // the last one was set last
+		{false, []string{"nope", "shards"}, shards, codes.OK}, // the last value wins
 		{true, nil, shards, codes.OK},
 		{true, []string{"shards"}, shards, codes.OK},
 		{true, []string{"nope"}, 0, codes.NotFound},

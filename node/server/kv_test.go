@@ -23,8 +23,8 @@ var wantHeader = &pb.ResponseHeader{ClusterId: 0xc1, MemberId: 1, Revision: fake
 func rangeOp(key string) *pb.RequestOp { return opRange(&pb.RangeRequest{Key: []byte(key)}) }
 func putOp(key string) *pb.RequestOp   { return opPut(&pb.PutRequest{Key: []byte(key)}) }
 
-// headed is a response of the KV service.
-type headed interface{ GetHeader() *pb.ResponseHeader }
+// responseWithHeader is a response of the KV service.
+type responseWithHeader interface{ GetHeader() *pb.ResponseHeader }
 
 func TestWritesReachRouter(t *testing.T) {
 	evaluated := &pb.ResponseHeader{Revision: fakeRevision}
@@ -34,16 +34,16 @@ func TestWritesReachRouter(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		req      proto.Message
-		key      string // by which it is routed
+		key      string // the key by which the write is routed
 		response proto.Message
-		call     func(context.Context, pb.KVClient) (headed, error)
+		call     func(context.Context, pb.KVClient) (responseWithHeader, error)
 	}{
 		{"put", put, "k", &pb.PutResponse{Header: evaluated},
-			func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Put(ctx, put) }},
+			func(ctx context.Context, kv pb.KVClient) (responseWithHeader, error) { return kv.Put(ctx, put) }},
 		{"delete", del, "k", &pb.DeleteRangeResponse{Header: evaluated},
-			func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.DeleteRange(ctx, del) }},
+			func(ctx context.Context, kv pb.KVClient) (responseWithHeader, error) { return kv.DeleteRange(ctx, del) }},
 		{"txn", txn, "a", &pb.TxnResponse{Header: evaluated},
-			func(ctx context.Context, kv pb.KVClient) (headed, error) { return kv.Txn(ctx, txn) }},
+			func(ctx context.Context, kv pb.KVClient) (responseWithHeader, error) { return kv.Txn(ctx, txn) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := newFakeNode()
@@ -86,12 +86,12 @@ func TestWriteWithUnknownLeaseIsAttached(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		response proto.Message
-		call     func(context.Context, pb.KVClient) (headed, error)
+		call     func(context.Context, pb.KVClient) (responseWithHeader, error)
 	}{
-		{"put", &pb.PutResponse{}, func(ctx context.Context, kv pb.KVClient) (headed, error) {
+		{"put", &pb.PutResponse{}, func(ctx context.Context, kv pb.KVClient) (responseWithHeader, error) {
 			return kv.Put(ctx, put)
 		}},
-		{"txn", &pb.TxnResponse{}, func(ctx context.Context, kv pb.KVClient) (headed, error) {
+		{"txn", &pb.TxnResponse{}, func(ctx context.Context, kv pb.KVClient) (responseWithHeader, error) {
 			return kv.Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{opPut(put)}})
 		}},
 	} {

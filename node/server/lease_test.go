@@ -24,15 +24,15 @@ import (
 type fakeLeases struct {
 	mu         sync.Mutex
 	ttls       map[int64]int64
-	keyspaces  []base.KeyspaceID       // of the granted leases
+	keyspaces  []base.KeyspaceID       // the keyspace of each granted lease
 	taken      int                     // number of grants that fail, because the id exists
 	batches    [][]int64               // ids of each call of KeepAlive
 	hold       chan struct{}           // if set, KeepAlive waits until it is closed
 	ending     map[int64]chan struct{} // expired leases, whose keys exist until the channel is closed
 	leaderless map[int64]bool          // leases whose range does not respond
 	attached   []*kvpb.Command         // passed to WriteAttached
-	response   proto.Message           // of WriteAttached
-	err        error                   // of every call
+	response   proto.Message           // returned by WriteAttached
+	err        error                   // returned by every call
 }
 
 func newFakeLeases() *fakeLeases { return &fakeLeases{ttls: make(map[int64]int64)} }

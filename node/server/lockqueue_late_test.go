@@ -98,8 +98,8 @@ func (n *queueNode) apply(op *pb.RequestOp) *pb.ResponseOp {
 	return &pb.ResponseOp{}
 }
 
-// lockCalls has calls of lease 7 for the queue l, which lease 3 owns at first. A call is stalled until the test ends
-// its watch.
+// lockCalls makes calls with lease 7 on the queue "l", which lease 3 owns at first. A call is stalled until the test
+// ends its watch.
 type lockCalls struct {
 	*queueNode
 	call    func(value string) error
@@ -201,7 +201,7 @@ func TestLateFailureKeepsLockOfRetry(t *testing.T) {
 	}
 }
 
-// The first call deletes the key after the retry has read that it owns.
+// The first call deletes the key after the retry has read that it is the owner.
 func TestRetryFailsIfItsKeyIsDeletedFirst(t *testing.T) {
 	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
 		_, fail := c.waiter("a")
