@@ -28,6 +28,7 @@ var rules = []struct {
 	{"generated", textOnly(ruleGenerated)},
 	{"limits", textOnly(ruleLimits)},
 	{"licence", textOnly(ruleLicence)},
+	{"makefile", textOnly(ruleMakefile)},
 	{"language", textOnly(ruleLanguage)},
 }
 

@@ -123,6 +123,11 @@ func TestRules(t *testing.T) {
 		{"limits", src(limits, "base", "var A = 1"), "only constants"},
 		{"licence", map[string]string{"LICENSE": "MIT"}, "restore it"},
 
+		{"makefile", map[string]string{"Makefile": strings.Repeat("a: ## do a\n", maxMakeTargets)}, ""},
+		{"makefile", map[string]string{"Makefile": strings.Repeat("a: ## do a\n", maxMakeTargets+1)}, "merge variants"},
+		{"makefile", map[string]string{"Makefile": "a:\nb: a ## do b\n"}, "make help omits a"},
+		{"makefile", map[string]string{"Makefile": "a: ## do a\n", "a.md": "`make a b N=1`"}, "no target b"},
+
 		{"language", src("transport/a.go", "transport", "// f say"+"s\n// whether it is.\nfunc f() {}"),
 			"reports whether"},
 		{"language", src("transport/a.go", "transport", "var s = `it goes"+" on`"), "continues"},
