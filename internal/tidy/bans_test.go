@@ -174,8 +174,8 @@ func ruleUnfinished(t *tree) (found []finding) {
 
 // Limits that keep a function on one screen, and a file to one topic.
 const (
-	maxFileLines     = 650
-	maxFunctionLines = 135
+	maxFileLines     = 600
+	maxFunctionLines = 90
 )
 
 // ruleSize: files and functions respect the limits.

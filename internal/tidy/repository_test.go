@@ -23,6 +23,7 @@ var rules = []struct {
 	{"init", textOnly(ruleInit)},
 	{"unfinished", textOnly(ruleUnfinished)},
 	{"size", textOnly(ruleSize)},
+	{"width", textOnly(ruleWidth)},
 	{"docs", ruleDocs},
 	{"dependencies", textOnly(ruleDependencies)},
 	{"generated", textOnly(ruleGenerated)},

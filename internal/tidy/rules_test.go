@@ -88,6 +88,13 @@ func TestRules(t *testing.T) {
 			"split it by topic"},
 		{"size", map[string]string{"meta/a_test.go": "package meta\n" + strings.Repeat("\n", maxFileLines)}, ""},
 		{"size", map[string]string{"meta/a.go": long}, ""},
+		{"width", withLine("\t// ", 113, ""), ""},
+		{"width", withLine("\t// ", 114, ""), "121 columns"},
+		{"width", withLine("// https://", 120, ""), ""},
+		{"width", withLine("var s =\n\"", 120, `"`), ""},
+		{"width", withLine("var s = `\n", 121, "\n`"), ""},
+		{"width", withLine("var s = f(`\n", 120, "`, 1)"), "break the line"},
+		{"width", withLine(`var s = f("`, 120, `")`), "break the line"},
 		{"size", map[string]string{"meta/a.go": strings.Replace(long, "println()", "println()\n", 1)},
 			"move its steps"},
 
@@ -193,4 +200,9 @@ func mod(rows, imports string) map[string]string {
 		dependencies: rows,
 		"node/a.go":  "package node\n\n" + imports + "\n",
 	}
+}
+
+// withLine returns a tree with one Go file, which has n letters between two pieces of text.
+func withLine(before string, n int, after string) map[string]string {
+	return map[string]string{"meta/a.go": "package meta\n" + before + strings.Repeat("ä", n) + after + "\n"}
 }
