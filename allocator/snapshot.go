@@ -42,7 +42,7 @@ type Snapshot struct {
 	eligibleNodes    int                         // number of nodes with node.eligible set
 	moves            int                         // replica moves in flight
 	uncertain        int                         // abandoned decisions that may still take effect
-	balanceMoves     uint32                      // number of moves that balancing has begun
+	balanceMoves     uint32                      // number of moves that balancing has started
 	version          uint64                      // counts changes of what nodes hold
 	quietAt          uint64                      // version + 1 after a pass without decisions (see Quiet)
 	levels           [levels]levelState

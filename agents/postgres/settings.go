@@ -194,7 +194,7 @@ func (in *instance) configure(r role) error {
 	return in.reconfigure()
 }
 
-// reconfigure writes the files for the present role, settings and state. If somebody else has changed a parameter that
+// reconfigure writes the files for the present role, settings and state. If a user has changed a parameter that
 // the agent manages, that change is reverted.
 func (in *instance) reconfigure() error {
 	in.files.Lock()

@@ -58,7 +58,7 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 			}
 		case code == exitPermanent && !retriedTarget && after.Failure != "" &&
 			after.Target != "" && after.Target != after.Binary:
-			// The former binary may have failed for another reason, such as wrong permissions. So the new binary goes
+			// The former binary may have failed for another reason, such as wrong permissions. So the new binary is put
 			// on trial again.
 			log.Error("the former binary cannot run; trying the new one again, in case the upgrade was finalized",
 				"version", after.Target)

@@ -40,51 +40,15 @@ var anyPhrase = func() *regexp.Regexp {
 	return regexp.MustCompile(`\b(?:` + strings.Join(all, "|") + `)\b`)
 }()
 
-// phrasesAllowed is the number of phrases that remain in some directories and files; the longest matching entry
-// applies. Only lower these numbers, and delete entries that reach zero.
-var phrasesAllowed = map[string]int{
-	"node": 30, "raftgroup": 3,
-}
-
 // ruleLanguage: comments, strings and documents name the component that acts, and use the terms of the field.
 func ruleLanguage(t *tree) (found []finding) {
-	for entry, all := range phrasesByEntry(t) {
-		if allowed := phrasesAllowed[entry]; len(all) > allowed {
-			if allowed > 0 {
-				found = append(found, finding{
-					entry,
-					fmt.Sprintf(
-						"%d phrases, more than the %d allowed by phrasesAllowed in internal/tidy: rewrite the new ones",
-						len(all), allowed),
-				})
-			}
-			found = append(found, all...)
+	for p, text := range t.text {
+		if p != "CHANGELOG.md" && !strings.HasSuffix(p, ".pb.go") && !strings.HasSuffix(p, ".pb.gw.go") {
+			found = append(found, phrasesIn(p, text)...)
 		}
 	}
 	sort.Slice(found, func(i, j int) bool { return found[i].where < found[j].where })
 	return found
-}
-
-// phrasesByEntry returns the phrases of all files, by their entry in phrasesAllowed.
-func phrasesByEntry(t *tree) map[string][]finding {
-	byEntry := map[string][]finding{}
-	for p, text := range t.text {
-		if p != "CHANGELOG.md" && !strings.HasSuffix(p, ".pb.go") && !strings.HasSuffix(p, ".pb.gw.go") {
-			entry := phraseEntry(p)
-			byEntry[entry] = append(byEntry[entry], phrasesIn(p, text)...)
-		}
-	}
-	return byEntry
-}
-
-// phraseEntry returns the longest entry of phrasesAllowed that contains a file, or an empty string.
-func phraseEntry(p string) (entry string) {
-	for e := range phrasesAllowed {
-		if under(p, e) && len(e) > len(entry) {
-			entry = e
-		}
-	}
-	return entry
 }
 
 // phrasesIn returns the phrases in a file. In Go files, it searches comments and strings only.

@@ -57,8 +57,7 @@ func TestRepository(t *testing.T) {
 	}
 }
 
-// TestExceptions checks that every exception for a file has a reason and is still needed. It logs which numbers in
-// phrasesAllowed can be lowered.
+// TestExceptions checks that every exception for a file has a reason and is still needed.
 func TestExceptions(t *testing.T) {
 	root := os.DirFS("../..")
 	tree, err := load(root)
@@ -82,12 +81,6 @@ func TestExceptions(t *testing.T) {
 		needsIt := func(s *source) bool { return s.path == file && len(tree.errorTextMatches(s)) > 0 }
 		if !slices.ContainsFunc(tree.source, needsIt) {
 			t.Errorf("errorTextAllowed[%q] is not needed: delete it", file)
-		}
-	}
-	found := phrasesByEntry(tree)
-	for entry, allowed := range phrasesAllowed {
-		if n := len(found[entry]); n < allowed {
-			t.Logf("phrasesAllowed[%q]: lower %d to %d", entry, allowed, n)
 		}
 	}
 }

@@ -318,7 +318,7 @@ func TestPublicCallsAreCounted(t *testing.T) {
 		Call
 		want int
 	}{
-		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "nobody"}}, maxPublicCalls},
+		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "unknown"}}, maxPublicCalls},
 		{Call{Method: health, Token: expired}, maxPublicCalls},
 		{Call{Method: login}, maxPublicCalls},
 		{Call{Method: login, Token: expired}, maxKnownLogins},

@@ -132,7 +132,7 @@ func elections(t *testing.T, ctx context.Context, c *cluster) {
 	name := []byte("elections/one")
 	_, err := e.Leader(ctx, &electionpb.LeaderRequest{Name: name})
 	if grpcstatus.Convert(err).Message() != "election: no leader" {
-		t.Errorf("nobody leads: %v", err)
+		t.Errorf("election without a leader: %v", err)
 	}
 	observing, end := context.WithCancel(ctx)
 	defer end()

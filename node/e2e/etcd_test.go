@@ -63,7 +63,7 @@ func moveLeader(t *testing.T, c *cluster) {
 			t.Errorf("a node that does not lead: %v", err)
 		}
 		if _, err := ids[leader].MoveLeader(ctx, 99); !errors.Is(err, rpctypes.ErrBadLeaderTransferee) {
-			t.Errorf("to nobody: %v", err)
+			t.Errorf("transfer to an unknown member: %v", err)
 		}
 		if _, err := ids[leader].MoveLeader(ctx, id); err != nil {
 			t.Fatal(err)

@@ -337,7 +337,7 @@ func TestLeasesOverRanges(t *testing.T) {
 	if err != nil || len(leases.Leases) != 2 {
 		t.Errorf("%+v, %v", leases, err)
 	}
-	if _, err := other.Put(ctx, "a1", "of nobody"); err != nil {
+	if _, err := other.Put(ctx, "a1", "without a lease"); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := cl.Revoke(ctx, home); err != nil {

@@ -129,7 +129,7 @@ func TestMergeByHand(t *testing.T) {
 	}{
 		{"shards", "z", "has no right neighbour"},
 		{"default", "a", "always has a single range"},
-		{"nobody", "a", "nobody"},
+		{"unknown", "a", "unknown"},
 	} {
 		for _, dry := range [][]string{nil, {"--dry-run"}} {
 			_, err := c.rangeCommand(
@@ -236,7 +236,7 @@ func (c *cluster) randomLeader() (found *proc) {
 			}
 		}
 		if len(all) == 0 {
-			return errors.New("nobody leads it")
+			return errors.New("no node leads it")
 		}
 		found = all[rand.IntN(len(all))]
 		return nil

@@ -331,7 +331,7 @@ func (c *cluster) sysLeader(at *proc) (leader *proc) {
 			}
 		}
 		if leader == nil {
-			return fmt.Errorf("nobody leads sys")
+			return fmt.Errorf("no node leads sys")
 		}
 		return nil
 	})

@@ -276,7 +276,7 @@ func TestKeepAliveLeavesSilentNode(t *testing.T) {
 	}
 }
 
-// A lease that nobody renews expires after its TTL, with its keys in all ranges.
+// A lease that no client renews expires after its TTL, with its keys in all ranges.
 func TestLeaseExpiresInAllRanges(t *testing.T) {
 	c := newCluster(t, 3, 3)
 	id := anchoredIn(1, 9)

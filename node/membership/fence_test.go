@@ -88,7 +88,7 @@ func record(state metapb.NodeState, epoch uint64) *metapb.NodeRecord {
 		NodeId:          3,
 		State:           state,
 		Epoch:           epoch,
-		Reason:          "nobody heard it",
+		Reason:          "no node heard it",
 		SinceUnixMicros: 1_700_000_000_000_000,
 	}
 }
@@ -130,7 +130,7 @@ func TestFenceOpensAfterAnnouncement(t *testing.T) {
 		t.Error("node serves after it was declared failed")
 	}
 	w.expectClosed(
-		"n3 was declared failed at 2023-11-14T22:13:20Z (nobody heard it): it does not serve until it has announced itself again")
+		"n3 was declared failed at 2023-11-14T22:13:20Z (no node heard it): it does not serve until it has announced itself again")
 	w.announced <- announced{record: record(active, 3)}
 	await(t, w.serving)
 	w.expectOpen("after the second announcement", 3)
@@ -198,7 +198,7 @@ func TestRemovedNodeNeverServesAgain(t *testing.T) {
 			if err := await(t, w.final); !errors.As(err, new(*Refused)) {
 				t.Errorf("OnFinal: got error %v, want Refused", err)
 			}
-			w.expectClosed("n3 was removed from the cluster (nobody heard it): start with an empty store directory")
+			w.expectClosed("n3 was removed from the cluster (no node heard it): start with an empty store directory")
 			w.Learn(record(failed, 6))
 			w.Learn(record(left, 7))
 			w.expectClosed("n3 was removed")

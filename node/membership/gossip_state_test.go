@@ -101,7 +101,7 @@ func TestExchangeSizes(t *testing.T) {
 			other = a
 		}
 		if exchange(t, begins, other, false); b.entries[1].Address != a.own.Address || a.sum != b.sum {
-			t.Errorf("exchange begun by n%d: got address %q on n2, want %q",
+			t.Errorf("exchange started by n%d: got address %q on n2, want %q",
 				begins.self, b.entries[1].Address, a.own.Address)
 		}
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/node/router/routertest"
 )
 
-// addUninitialized makes a node create an uninitialized replica, which never gets its first snapshot because nobody can
-// reach its leader.
+// addUninitialized makes a node create an uninitialized replica, which never gets its first snapshot because no node
+// can reach its leader.
 func addUninitialized(t *testing.T, c *routertest.Cluster, n *routertest.Node, id base.RangeID, leader base.NodeID) {
 	t.Helper()
 	frame := routertest.Encode(&rangepb.RaftFrame{Messages: []*rangepb.RaftMessage{{
