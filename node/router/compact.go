@@ -32,17 +32,23 @@ func (r *Router) Compact(
 	var last *pb.CompactionResponse
 	var refusal error
 	for key := []byte(nil); ; {
-		d, err := r.Descriptor(ctx, ks, key)
-		if err != nil {
+		// Refresh the route. A compaction names no key, so the wrong range would not refuse it.
+		if _, err := r.Descriptor(ctx, ks, key); err != nil {
 			return nil, err
 		}
-		resp, err := r.compactRange(ctx, ks, d.Start, req.Revision, raw)
+		resp, err := r.compactRange(ctx, ks, key, req.Revision, raw)
 		switch {
 		case err == nil:
 			last = resp
 		case errors.Is(err, rpctypes.ErrGRPCCompacted):
 			refusal = err
 		default:
+			return nil, err
+		}
+		// Read the range's end only now, because the range may have split before it was compacted. Later splits and
+		// merges keep the compaction.
+		d, err := r.Descriptor(ctx, ks, key)
+		if err != nil {
 			return nil, err
 		}
 		if key = d.End; len(key) == 0 {

@@ -1,0 +1,36 @@
+package router_test
+
+import (
+	"sync/atomic"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/router/routertest"
+)
+
+func TestCompactCoversRangeThatSplitsMeanwhile(t *testing.T) {
+	c := routertest.New(t, 2, nil)
+	c.Shard(1)
+	revision := put(t, c, c.Nodes[1], sharded, "z", "x")
+	var split atomic.Bool
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		for _, req := range m.Requests {
+			if req.Kind == rangepb.RequestKind_REQUEST_KIND_PROPOSE && !split.Swap(true) {
+				c.Split(sharded, "m", routertest.ShardedRange+1)
+			}
+		}
+		return routertest.Deliver
+	})
+	_, err := c.Nodes[2].Compact(c.Context(), sharded, &pb.CompactionRequest{Revision: revision})
+	must(t, err)
+	for _, key := range []string{"a", "z"} {
+		d, err := c.Nodes[1].Descriptor(c.Context(), sharded, []byte(key))
+		must(t, err)
+		if got := c.Nodes[1].Store.View(base.RangeID(d.RangeId)).Counters.Compacted; int64(got) != revision {
+			t.Errorf("the range of %q is compacted at %d, want %d", key, got, revision)
+		}
+	}
+}
