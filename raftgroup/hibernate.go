@@ -34,6 +34,7 @@ type hibernatedReplica struct {
 	leading         bool
 	leaseVisible    bool // readers still have the leader's lease
 	noPriorPromises bool
+	reconfiguring   bool // the range has learners, or a joint configuration
 	fortification   fortification
 	fortifications  []replicaFortification // promises that a leader has received
 	nodes           []base.NodeID          // nodes of the range's other replicas
@@ -114,6 +115,9 @@ func (l *Loop) hibernate(g *group) {
 	for _, rep := range g.log.desc.GetReplicas() {
 		if n := base.NodeID(rep.NodeId); n != l.cfg.Node {
 			r.nodes = append(r.nodes, n)
+		}
+		if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			r.reconfiguring = true
 		}
 	}
 	r.nodes = slices.Clip(r.nodes)
@@ -224,8 +228,8 @@ func (l *Loop) discardReadies(g *group) {
 	}
 }
 
-// hasQuorumSupport reports whether a hibernated leader has the support of a quorum. It counts learners as voters, so it
-// may wake a leader needlessly.
+// hasQuorumSupport reports whether a hibernated leader certainly has the support of a quorum. During a
+// reconfiguration, a majority of the replicas need not be a quorum, so the leader must wake to find out.
 func (l *Loop) hasQuorumSupport(r *hibernatedReplica) bool {
 	supporters := 1
 	for _, f := range r.fortifications {
@@ -233,7 +237,7 @@ func (l *Loop) hasQuorumSupport(r *hibernatedReplica) bool {
 			supporters++
 		}
 	}
-	return 2*supporters > len(r.nodes)+1
+	return !r.reconfiguring && 2*supporters > len(r.nodes)+1
 }
 
 // hasReplicaOn reports whether the range has another replica on one of nodes.

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -43,5 +44,30 @@ func TestReplicaIsReportedAsWokenBeforeItIsDestroyed(t *testing.T) {
 	}
 	if c := eff.Changes; len(c) != 2 || !c[0].Woken || c[0].Descriptor == nil || !c[1].Destroyed {
 		t.Errorf("got changes %+v, want the replica woken and then destroyed", c)
+	}
+}
+
+// The leader and n3 are a majority of the replicas, but not a quorum.
+func TestHibernatedLeaderStepsDownWithoutQuorumOfVoters(t *testing.T) {
+	for _, role := range []metapb.ReplicaRole{
+		metapb.ReplicaRole_REPLICA_ROLE_LEARNER, metapb.ReplicaRole_REPLICA_ROLE_INCOMING,
+	} {
+		t.Run(role.String(), func(t *testing.T) {
+			d := descriptor(leaseRange, 1, 2, 3)
+			d.Replicas[2].Role = role
+			w := newLeaseWorldWith(t, func(c *Config) { c.HibernateAfter = 3 * time.Second }, d)
+			l := w.leader(leaseRange)
+			w.run(10 * time.Second)
+			if l.loop.hibernated[leaseRange] == nil {
+				t.Fatal("the leader does not hibernate")
+			}
+			voter := w.others(l)[0]
+			voter.stopped = true
+			w.withdraw(voter.id, l.id)
+			w.run(2 * time.Second)
+			if w.leader(leaseRange) == l {
+				t.Errorf("n%d still leads without the support of n%d", l.id, voter.id)
+			}
+		})
 	}
 }
