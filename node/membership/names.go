@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net"
 	"regexp"
+	"strconv"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -12,8 +13,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
+// maxNameLength is the length of the longest DNS label.
+const maxNameLength = 63
+
 var (
-	nodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
+	nodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)
 	nodeID   = regexp.MustCompile(`^n?[0-9]+$`)
 )
 
@@ -24,7 +28,7 @@ func CheckName(name string) error {
 	case nodeID.MatchString(name):
 		return fmt.Errorf("invalid node name %q, because it looks like a node id: use a name such as db-%s",
 			name, strings.TrimPrefix(name, "n"))
-	case !nodeName.MatchString(name):
+	case !nodeName.MatchString(name) || len(name) > maxNameLength:
 		return fmt.Errorf(
 			"invalid node name %q: use up to 63 letters, digits, dots, hyphens and underscores, "+
 				"starting with a letter or digit",
@@ -42,9 +46,15 @@ func DefaultName(host, advertise string) string {
 		name = "node"
 	}
 	if err == nil && (port != DefaultPort || CheckName(name) != nil) {
-		name += "-" + port
+		name = withSuffix(name, port)
 	}
 	return name
+}
+
+// withSuffix appends a hyphen and a suffix to a name. It shortens the name if the result would be too long.
+func withSuffix(name, suffix string) string {
+	room := max(0, maxNameLength-len(suffix)-1)
+	return name[:min(len(name), room)] + "-" + suffix
 }
 
 // withFinalName returns a copy of n with its final name. self is the node's id, or 0 if it has none yet. retired, if
@@ -78,7 +88,7 @@ func (n newcomer) withFinalName(t *nodeTable, self uint64, retired *metapb.NodeR
 			return nil, Refusef("the name %s is in use by %s at %s: start this node with another {name}",
 				wanted, base.NodeID(h.NodeId), h.Address)
 		}
-		node.Name = fmt.Sprintf("%s-%d", wanted, i)
+		node.Name = withSuffix(wanted, strconv.Itoa(i))
 	}
 	return &n, nil
 }

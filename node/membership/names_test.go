@@ -15,6 +15,7 @@ func TestDefaultName(t *testing.T) {
 		{"", "10.0.0.3:7401", "node-7401"},
 		{"żółw", "10.0.0.3:7400", "node"},
 		{strings.Repeat("a", 62), "10.0.0.3:7400", "node"},
+		{strings.Repeat("a", 61), "10.0.0.3:7401", strings.Repeat("a", 58) + "-7401"},
 	} {
 		if got := DefaultName(c.host, c.advertise); got != c.want || CheckName(got) != nil {
 			t.Errorf("DefaultName(%q, %q) = %q (%v), want %q", c.host, c.advertise, got, CheckName(got), c.want)
@@ -25,7 +26,7 @@ func TestDefaultName(t *testing.T) {
 // A chosen name is refused if another node has it. A default name gets a number instead.
 func TestNamesAreUnique(t *testing.T) {
 	w := newWorld(t)
-	ms := w.cluster(4)
+	ms := w.cluster(5)
 	announce := func(m *machine, name string, chosen bool) (*metapb.NodeRecord, error) {
 		t.Helper()
 		m.stop()
@@ -51,6 +52,8 @@ func TestNamesAreUnique(t *testing.T) {
 		{"a chosen name that is taken", 2, "alpha", true, "the name alpha is in use by n2 at"},
 		{"another chosen name", 1, "beta", true, "beta"},
 		{"the name that became free", 2, "alpha", true, "alpha"},
+		{"the longest name", 1, strings.Repeat("a", 63), true, strings.Repeat("a", 63)},
+		{"a default name without room for a number", 4, strings.Repeat("a", 63), false, strings.Repeat("a", 61) + "-2"},
 		{"a name that looks like an id", 2, "n1", true, "looks like a node id"},
 	} {
 		r, err := announce(ms[c.node], c.name, c.chosen)
