@@ -213,6 +213,7 @@ func (r *rangeState) forPlanner() allocator.Range {
 		Load:       r.rate,
 		Behind:     r.behind,
 		Unfit:      r.unfit,
+		Converted:  r.Conversion == metapb.Conversion_CONVERSION_FINISHED,
 	}
 	for _, p := range r.Replicas {
 		out.Replicas = append(out.Replicas, allocator.Replica{

@@ -139,3 +139,15 @@ func TestRefusalsNameTheKeyspace(t *testing.T) {
 	err := c.refuseFindings("cannot", []allocator.Finding{{Keyspace: 100, What: "needs +rack=ks100"}})
 	expectRefused(t, err, base.RefusedState, "keyspace orders needs +rack=ks100")
 }
+
+// Like the scheduler, a forecast treats a range as able to split once the conversion of its keyspace has finished.
+func TestForecastKnowsConvertedRanges(t *testing.T) {
+	for number := range metapb.Conversion_name {
+		d := &metapb.RangeDescriptor{RangeId: 100, Conversion: metapb.Conversion(number)}
+		c := &cluster{ranges: []rangeState{{RangeDescriptor: d}}}
+		r, _ := c.assume(&clusterpb.WhatIfRequest{}, allocator.Policy{}, nil).Range(100)
+		if want := d.Conversion == metapb.Conversion_CONVERSION_FINISHED; r.Converted != want {
+			t.Errorf("%s: got Converted %t, want %t", d.Conversion, r.Converted, want)
+		}
+	}
+}
