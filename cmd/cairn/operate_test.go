@@ -481,3 +481,13 @@ func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 	}
 	walk(newRoot(env{out: io.Discard, err: io.Discard, getenv: func(string) string { return "" }}, &parsed))
 }
+
+func TestWhatIfRefusesKeysThatItCannotAssume(t *testing.T) {
+	at := serveOperateNode(t, &operateNode{})
+	for _, assignment := range []string{"failover_after=5s", "failover_after=0", "failed_after=5m"} {
+		_, stderr, code := cairn(t, at, "what-if", "replicas=5", assignment)
+		if code != exitUsage || !strings.Contains(stderr, "be assumed") {
+			t.Errorf("%s: got exit code %d, stderr %q; want a refusal", assignment, code, stderr)
+		}
+	}
+}

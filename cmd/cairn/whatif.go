@@ -3,7 +3,9 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -75,6 +77,9 @@ takes, use cairn sim --from-cluster.`,
 		req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
 		if err := joinUsageErrors(problems[:]...); err != nil {
 			return err
+		}
+		if slices.ContainsFunc(args, func(a string) bool { return strings.HasPrefix(a, "failover_after=") }) {
+			return joinUsageErrors(errors.New("failover_after cannot be assumed: it does not affect placement"))
 		}
 		if len(args) > 0 {
 			before, change, err := scope.change(ctx, cl, args)
