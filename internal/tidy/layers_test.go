@@ -59,7 +59,7 @@ var layers = []struct {
 	{layer: 9, packages: []string{"linearizability/sim", "linearizability/jepsen"}},
 	{layer: 9, packages: []string{"cairntest"}},
 	{layer: 9, packages: []string{"."}},
-	{layer: 10, packages: []string{"examples"}, sees: []string{"api", "client", "examples/shardkv", "shard"}},
+	{layer: 10, packages: []string{"examples"}, sees: []string{".", "api", "client", "examples/shardkv", "shard"}},
 	{layer: 10, packages: []string{"cmd"}},
 }
 
@@ -127,8 +127,12 @@ func ruleLayers(t *tree) (found []finding) {
 				"%s has no layer: add it to internal/tidy/layers_test.go and docs/explanation/architecture.md", s.dir))
 			continue
 		}
+		isExample := under(s.dir, "examples") || strings.HasSuffix(s.path, "/example_test.go")
 		s.imports(func(p string, spec *ast.ImportSpec) {
 			dir, ours := strings.CutPrefix(p, modulePath+"/")
+			if p == modulePath {
+				dir, ours = ".", true
+			}
 			if !ours {
 				return
 			}
@@ -136,6 +140,7 @@ func ruleLayers(t *tree) (found []finding) {
 			switch {
 			case toEntry == entry:
 			case s.test && dir == "internal/freeport": // any test may reserve ports
+			case s.test && dir == "." && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found,
 					t.at(spec.Pos(),
