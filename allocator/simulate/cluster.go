@@ -16,6 +16,7 @@ type node struct {
 	diedAt     time.Duration // valid only while the node is not alive
 	caughtUpAt time.Duration // when its replicas catch up after a recovery
 	slow       string        // why the node is slow, or empty
+	slowSince  time.Duration // valid only while the node is slow
 
 	replicas, leaders  int
 	bytes              int64
@@ -279,6 +280,9 @@ func (c *cluster) reportNode(i int32) {
 	}
 	if n.Disk > 0 {
 		report.DiskUsed = n.bytes
+	}
+	if n.slow != "" {
+		report.SlowFor = c.now - n.slowSince
 	}
 	if n.State == allocator.Suspect || n.State == allocator.Failed {
 		report.Suspected = c.now - n.diedAt - c.scenario.Suspect

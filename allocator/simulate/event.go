@@ -95,7 +95,9 @@ func (c *cluster) changeNodes(verb NodeVerb, nodes []int32) {
 		case VerbRecommission:
 			n.State = allocator.Active
 		case VerbSlow:
-			n.slow = "high disk latency"
+			if n.slow == "" {
+				n.slow, n.slowSince = "high disk latency", c.now
+			}
 		case VerbWell:
 			n.slow = ""
 		}

@@ -84,10 +84,15 @@ func (c *cluster) finished(eventsDone bool) bool {
 }
 
 // idle reports whether no work is in progress, and planners have been idle for a while. It is false while a node is
-// dead but not yet failed, because the planners will act on that.
+// dead but not yet failed, or slow but not yet for long, because the planners will act on that.
 func (c *cluster) idle() bool {
+	slowAfter := c.schedulers[0].snapshot.Policy().SlowAfter
 	for i := range c.nodes {
-		if n := &c.nodes[i]; !n.alive && n.State != allocator.Failed && n.State != allocator.Left {
+		n := &c.nodes[i]
+		if n.slow != "" && c.now-n.slowSince < slowAfter+quietPeriod {
+			return false
+		}
+		if !n.alive && n.State != allocator.Failed && n.State != allocator.Left {
 			return false
 		}
 	}
@@ -131,8 +136,8 @@ func (c *cluster) converge() error {
 // runPlanners runs every planner, and starts the execution of its decisions.
 func (c *cluster) runPlanners() error {
 	for i := range c.nodes {
-		if n := &c.nodes[i]; n.State == allocator.Suspect || n.Disk > 0 && c.due(c.scenario.Sample) {
-			c.reportNode(int32(i)) // updates the suspect time or the disk usage
+		if n := &c.nodes[i]; n.State == allocator.Suspect || n.slow != "" || n.Disk > 0 && c.due(c.scenario.Sample) {
+			c.reportNode(int32(i)) // updates how long it has been suspect or slow, or its disk usage
 		}
 	}
 	for d := range c.schedulers {

@@ -271,3 +271,21 @@ func TestSVGIsWellFormed(t *testing.T) {
 		t.Errorf("got %d shapes, want more: %.300s", shapes, picture)
 	}
 }
+
+func TestSlowNodeLosesItsReplicasAfterTenMinutes(t *testing.T) {
+	r, err := Run(parsed(t, `
+nodes 20
+keyspace k ranges=60
+at 1m slow n1
+at 5m well n1
+at 6m slow n1
+at 15m expect replicas n1 > 0
+expect replicas n1 = 0
+`), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !r.OK() {
+		t.Errorf("got %+v, want all expectations met", r.Expected)
+	}
+}
