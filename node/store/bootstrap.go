@@ -36,6 +36,7 @@ type NewRange struct {
 // BootstrapRanges is like Bootstrap, for ranges that may contain data. self may be empty.
 func BootstrapRanges(eng engine.Engine, id *metapb.StoreIdentity, self []*metapb.NodeRecord, ranges []NewRange) error {
 	b := eng.NewBatch()
+	defer b.Close()
 	if err := setProto(b, keys.StoreIdentity(), id); err != nil {
 		return err
 	}

@@ -95,6 +95,7 @@ func (e *OutdatedError) Error() string { return e.Reason }
 // reason, so the store stays unusable even while that peer is down.
 func MarkOutdated(eng engine.Engine, reason string) error {
 	b := eng.NewBatch()
+	defer b.Close()
 	if err := b.Set(keys.StoreOutdated(), []byte(reason)); err != nil {
 		return err
 	}
@@ -104,6 +105,7 @@ func MarkOutdated(eng engine.Engine, reason string) error {
 // Adopt assigns a new store to a cluster and stores the known records of its nodes.
 func Adopt(eng engine.Engine, id *metapb.StoreIdentity, book *metapb.AddressBook) error {
 	b := eng.NewBatch()
+	defer b.Close()
 	if err := setProto(b, keys.StoreIdentity(), id); err != nil {
 		return err
 	}
@@ -116,6 +118,7 @@ func Adopt(eng engine.Engine, id *metapb.StoreIdentity, book *metapb.AddressBook
 // WriteIdentity durably replaces the identity of the store.
 func WriteIdentity(eng engine.Engine, id *metapb.StoreIdentity) error {
 	b := eng.NewBatch()
+	defer b.Close()
 	if err := setProto(b, keys.StoreIdentity(), id); err != nil {
 		return err
 	}
@@ -152,6 +155,7 @@ func ReadConsent(r engine.Reader) (*clusterpb.ConsentRequest, error) {
 // until WriteConsent has returned.
 func WriteConsent(eng engine.Engine, c *clusterpb.ConsentRequest) error {
 	b := eng.NewBatch()
+	defer b.Close()
 	if err := setProto(b, keys.StoreConsent(), c); err != nil {
 		return err
 	}

@@ -76,6 +76,7 @@ func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 		return err
 	}
 	b := w.eng.NewBatch()
+	defer b.Close()
 	if err := setProto(b, keys.StoreSeen(id), start); err != nil {
 		return err
 	}
@@ -92,6 +93,7 @@ func (w *Witness) Admit(id base.NodeID, l *metapb.Lineage) error {
 // their stores: if one returns, it is rejected when it connects, before it can vote.
 func DeclareLost(eng engine.Engine, nodes []uint64) error {
 	b := eng.NewBatch()
+	defer b.Close()
 	for _, id := range nodes {
 		lost := &metapb.Start{Count: math.MaxUint64, DeclaredLost: true}
 		if err := setProto(b, keys.StoreSeen(base.NodeID(id)), lost); err != nil {
