@@ -27,6 +27,8 @@ import (
 //	run for=                       let time pass
 //	down node=, up node=           stop or start a node
 //	state node= is=, cordon node=  change a node's record
+//	drain node=                    mark a node as draining
+//	obstacle node=                 set the reason why a node's copies cannot take over
 //	against node=                  set the reason why a node refuses reservations
 //	load node=                     set a node's NodeLoad
 //	relocate range= voters= lead=  start a relocation
@@ -94,6 +96,10 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 		})
 	case "cordon":
 		h().set(func(r *metapb.NodeRecord) { r.Cordoned = true })
+	case "drain":
+		h().set(func(r *metapb.NodeRecord) { r.Draining = true })
+	case "obstacle":
+		h().obstacle = c.Input
 	case "against":
 		h().rejectReason = c.Input
 	case "load":

@@ -59,6 +59,7 @@ type host struct {
 	suspected    base.Instant // 0: not suspect
 	promises     *scheduler.Reservations
 	rejectReason string
+	obstacle     string // why its copies cannot take over
 }
 
 type modelRange struct {
@@ -333,6 +334,9 @@ func (w *world) report(id base.NodeID) *rangepb.ReportResponse {
 		for _, n := range change.LaggingNodes(r.desc, w.observe(r)) {
 			out.Behind = append(out.Behind, uint64(n))
 		}
+		for _, n := range change.UnfitNodes(r.desc, w.observe(r)) {
+			out.Unfit = append(out.Unfit, uint64(n))
+		}
 		m.Ranges = append(m.Ranges, out)
 	}
 	return m
@@ -369,7 +373,14 @@ func (w *world) observe(r *modelRange) change.Observed {
 		}
 		st.Progress = append(st.Progress, p)
 	}
-	return change.Observe(st, down)
+	seen := change.Observe(st, down)
+	seen.Obstacles = make(map[base.ReplicaID]string)
+	for _, rep := range r.desc.Replicas {
+		if h := w.nodes[base.NodeID(rep.NodeId)]; h != nil && h.obstacle != "" {
+			seen.Obstacles[base.ReplicaID(rep.ReplicaId)] = h.obstacle
+		}
+	}
+	return seen
 }
 
 // lead simulates a range: with a quorum, it has a leader, which takes a step.
