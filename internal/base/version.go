@@ -26,8 +26,9 @@ var (
 	// VersionLeadDelays lets a shard prefer the copy that can serve first. An older node would pass the leadership back
 	// to the copy that has the longest log.
 	VersionLeadDelays = Version{0, 3}
-	// VersionPatience lets ranges wait for a silent leader. An older leader would step down while its followers wait.
-	VersionPatience = Version{0, 3}
+	// VersionFailoverAfter lets ranges wait for a silent leader. An older leader would step down while its followers
+	// wait.
+	VersionFailoverAfter = Version{0, 3}
 	// VersionCopysets places the initial copies of a group's shards on a limited number of node combinations
 	// (copysets). An older node would derive different descriptors from the same keyspace record.
 	VersionCopysets = Version{0, 3}

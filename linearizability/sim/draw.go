@@ -117,7 +117,7 @@ func (n *node) clusterVersion() base.Version {
 		n.world.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.index) {
 		return base.VersionOldest
 	}
-	return base.VersionPatience
+	return base.VersionFailoverAfter
 }
 
 // drawLocks replaces some workloads by locks.

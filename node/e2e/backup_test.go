@@ -264,7 +264,7 @@ func TestBadSnapshots(t *testing.T) {
 	}
 	if _, err := run(30*time.Second, "snapshot", "save", filepath.Join(dir, "none"),
 		"--host", freeAddrs(t, 1)[0]); err == nil || !strings.Contains(err.Error(), "cannot reach the node") {
-		t.Errorf("unknown member: %v", err)
+		t.Errorf("snapshot from an address without a node: %v", err)
 	}
 	if left, _ := filepath.Glob(filepath.Join(dir, "none*")); len(left) != 0 { // the pattern is valid
 		t.Errorf("%v is left", left)

@@ -119,7 +119,7 @@ func (m *Manager) SetPolicy(
 	}
 	s, err := m.scope(ctx, req.Keyspace, req.Shard)
 	if err == nil && req.Policy.Placement.GetFailoverAfterMillis() > 0 {
-		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionPatience)
+		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionFailoverAfter)
 	}
 	if err != nil {
 		return nil, nil, err

@@ -21,7 +21,7 @@ func (s *Store) SetFailoverAfter(limits map[base.KeyspaceID]time.Duration) {
 }
 
 // FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. It is 0 before SetFailoverAfter,
-// and until the cluster version has reached base.VersionPatience.
+// and until the cluster version has reached base.VersionFailoverAfter.
 func (s *Store) FailoverAfter(ks base.KeyspaceID) time.Duration {
 	limits := s.failoverAfter.Load()
 	if limits == nil || !s.allowsFailoverAfter.Load() {

@@ -139,7 +139,7 @@ type Store struct {
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
 
 	allowsLeadDelays    atomic.Bool   // the cluster version has reached base.VersionLeadDelays
-	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionPatience
+	allowsFailoverAfter atomic.Bool   // the cluster version has reached base.VersionFailoverAfter
 	segmentsEmptied     atomic.Int64  // how often a worker has emptied an expired segment
 	inUse               atomic.Bool   // see SetInUse
 	hibernated          atomic.Int64  // replicas hibernated since memory was last released
@@ -212,7 +212,7 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionLeadDelays) {
 		s.allowsLeadDelays.Store(true)
 	}
-	if !v.Less(base.VersionPatience) {
+	if !v.Less(base.VersionFailoverAfter) {
 		s.allowsFailoverAfter.Store(true)
 	}
 }
