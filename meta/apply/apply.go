@@ -33,15 +33,15 @@ import (
 // the engine until the last batch passed to Apply is committed. If that fails, the Replica must be loaded again. A
 // Replica is not safe for concurrent use. Its descriptors are immutable.
 type Replica struct {
-	id       base.RangeID
-	desc     *metapb.RangeDescriptor
-	counters eval.Counters
-	applied  position
-	grants   int64                // sequence number of the last lease grant
-	bulk     *eval.BulkDeletes    // the unfinished bulk deletions, or nil
-	intent   *kvpb.TxnIntent      // the prepared transaction, or nil
-	records  *kvpb.TxnRecords     // the commit records of transactions anchored here, or nil
-	latest   *eval.LatestVersions // caches the latest version of keys; nil until UseCache or Apply
+	id        base.RangeID
+	desc      *metapb.RangeDescriptor
+	counters  eval.Counters
+	applied   position
+	lastGrant int64                // sequence number of the last lease grant
+	bulk      *eval.BulkDeletes    // the unfinished bulk deletions, or nil
+	intent    *kvpb.TxnIntent      // the prepared transaction, or nil
+	records   *kvpb.TxnRecords     // the commit records of transactions anchored here, or nil
+	latest    *eval.LatestVersions // caches the latest version of keys; nil until UseCache or Apply
 
 	wantEvents, wantPrev bool
 }
@@ -112,16 +112,16 @@ func (r *Replica) UseCache(keys versioncache.Scope) { r.latest = eval.NewLatestV
 // Cache returns the scope that the replica uses. It requires an earlier call of UseCache or Apply.
 func (r *Replica) Cache() versioncache.Scope { return r.latest.Keys() }
 
-// Apply applies entries, which must directly follow the entries applied before, and writes their effects to the indexed
-// batch of data. Several ranges can share data, and with it an engine iterator, whose creation accounts for most of the
-// cost of a single command. Only commands that the node self proposed get responses. After an error the batch must not
-// be committed.
+// Apply applies entries, which must directly follow the entries applied before, and writes their effects to the
+// Applier's indexed batch. Several ranges can share one Applier, and with it an engine iterator, whose creation
+// accounts for most of the cost of a single command. self is the local node; only the commands that it proposed get
+// responses. After an error the batch must not be committed.
 func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.NodeID, out *Result) error {
 	*out = Result{Applied: raftgroup.Applied{Range: r.id}, Outcomes: out.Outcomes[:0]}
 	before := *r
 	localReplica := desc.ReplicaOn(r.desc, self)
 	if r.latest == nil {
-		r.UseCache(versioncache.New(0, 0).NewScope())
+		r.UseCache(versioncache.New(0 /* minimum size */, 0 /* salt */).NewScope())
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
 	data.Remember(r.latest)
@@ -153,8 +153,8 @@ type pass struct {
 	self  base.NodeID
 	out   *Result
 
-	commands []raftgroup.Command // the commands of the current entry
-	written  []eval.Event        // events of the current command, if enabled
+	commands      []raftgroup.Command // the commands of the current entry
+	commandEvents []eval.Event        // events of the current command, if enabled
 }
 
 // resetCaches drops cached keys and leases, after the range's keys have changed.
@@ -199,31 +199,31 @@ func (p *pass) applyEntry(e *raftpb.Entry) error {
 		return p.corrupt(e, errNoProposal)
 	}
 	for _, c := range p.commands {
-		if err := p.proposal(e, c.ID, c.Data, change); err != nil {
+		if err := p.applyProposal(e, c.ID, c.Data, change); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// proposal applies one of the commands of an entry, independently of the others.
-func (p *pass) proposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, change *raftpb.ConfChangeV2) error {
+// applyProposal applies one of the commands of an entry, independently of the others.
+func (p *pass) applyProposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, change *raftpb.ConfChangeV2) error {
 	cmd := &kvpb.Command{}
 	if err := proto.Unmarshal(body, cmd); err != nil {
 		return p.corrupt(e, err)
 	}
 	proposedHere := id.Node == p.self
-	res, err := p.command(cmd, change, proposedHere)
+	res, err := p.applyCommand(cmd, change, proposedHere)
 	if err != nil {
 		return fmt.Errorf("%s: entry %d of term %d: %w", p.id, e.GetIndex(), e.GetTerm(), err)
 	}
-	for i := range p.written {
+	for i := range p.commandEvents {
 		if p.out.EventsOmitted {
 			break
 		}
-		p.out.Events = append(p.out.Events, watchhub.EncodeEvent(&p.written[i]))
+		p.out.Events = append(p.out.Events, watchhub.EncodeEvent(&p.commandEvents[i]))
 	}
-	p.written = base.Emptied(p.written)
+	p.commandEvents = base.Emptied(p.commandEvents)
 	if res.deferred != nil {
 		res.deferred.ProposalNode, res.deferred.ProposalSeq = uint64(id.Node), id.Seq
 		return nil
@@ -246,9 +246,9 @@ type cmdResult struct {
 // not undo what the command has already written.
 func refused(why error) (cmdResult, error) { return cmdResult{refusal: why}, nil }
 
-// command executes a command. proposedHere is set if this node proposed the command, and so needs the response. An
+// applyCommand executes a command. proposedHere is set if this node proposed the command, and so needs the response. An
 // error stops the store.
-func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposedHere bool) (cmdResult, error) {
+func (p *pass) applyCommand(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposedHere bool) (cmdResult, error) {
 	if _, ok := cmd.Body.(*kvpb.Command_ChangeReplicas); ok != (change != nil) && cmd.Body != nil {
 		return refused(errConfChange)
 	}
@@ -289,7 +289,7 @@ func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, proposed
 	case *kvpb.Command_Unfreeze:
 		return p.unfreeze(body.Unfreeze)
 	case *kvpb.Command_Subsumed:
-		return p.subsumed(body.Subsumed)
+		return p.finishMerge(body.Subsumed)
 	case *kvpb.Command_LeaseGrant:
 		return p.leaseGrant(body.LeaseGrant)
 	case *kvpb.Command_LeaseRevoke:

@@ -40,7 +40,7 @@ func (p *pass) continueDelete(cmd *kvpb.Command, c *kvpb.ContinueDelete) (cmdRes
 	if d == nil || d.Revision != c.GetRevision() || !bytes.Equal(d.Start, c.GetStart()) {
 		return refused(errContinued)
 	}
-	env := p.env(cmd, false)
+	env := p.env(cmd, false /* wantResponse */)
 	d, err := p.data.ContinueDelete(&env)
 	if err != nil {
 		return cmdResult{}, err
@@ -55,15 +55,15 @@ func (p *pass) continueDelete(cmd *kvpb.Command, c *kvpb.ContinueDelete) (cmdRes
 	return cmdResult{}, nil
 }
 
-// update copies the state changed by a command from its environment.
-func (p *pass) update(env *eval.Env) {
+// updateFromEnv copies the state that a command has changed from env to the replica.
+func (p *pass) updateFromEnv(env *eval.Env) {
 	p.counters, p.bulk, p.intent = env.Counters, env.Bulk, env.Intent
 	p.out.EventsOmitted = p.out.EventsOmitted || env.EventsOmitted
 }
 
-// bulkBusy refuses further deletions while too many are unfinished, because each adds a comparison to every read of the
-// range.
-func (p *pass) bulkBusy() error {
+// checkBulkDeleteLimit returns an error if too many bulk deletions are unfinished. Each of them adds a comparison to
+// every read of the range.
+func (p *pass) checkBulkDeleteLimit() error {
 	if p.bulk.Len() < maxBulkDeletes {
 		return nil
 	}
@@ -78,8 +78,8 @@ func (p *pass) bulkDeleteError(what string) error {
 	}
 }
 
-// deletes reports whether a command may delete a span of keys.
-func deletes(cmd *kvpb.Command) bool {
+// mayDeleteSpan reports whether a command may delete a span of keys.
+func mayDeleteSpan(cmd *kvpb.Command) bool {
 	switch body := cmd.Body.(type) {
 	case *kvpb.Command_DeleteRange:
 		return true

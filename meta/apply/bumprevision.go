@@ -17,7 +17,7 @@ func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, e
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
 	case ks.Single() && !desc.Splits(p.desc):
-		return refused(fmt.Errorf("%s counts its revisions one by one", ks))
+		return refused(fmt.Errorf("cannot raise the revision of %s: its revisions are consecutive numbers", ks))
 	case !desc.Contains(p.desc, ks, c.GetKey()):
 		return refused(p.movedError())
 	case c.GetRevision() > nowMicros && c.GetRevision() > int64(p.counters.Revision):

@@ -23,7 +23,7 @@ func ExportVersions(r engine.Reader, d *metapb.RangeDescriptor, p Page, pace fun
 	h := hasher{compacted: p.Compacted, limit: p.Revision}
 	var e archive.Encoder
 	var v archive.Version
-	got, err := h.page(r, d, &p, pace, func(key, value []byte) error {
+	got, err := h.scanPage(r, d, &p, pace, func(key, value []byte) error {
 		var ok bool
 		if _, v.Key, v.Revision, ok = keys.DecodeData(v.Key[:0], key); !ok {
 			return &base.Corruption{Where: keys.Pretty(key), Cause: errNoVersion}

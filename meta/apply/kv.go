@@ -21,14 +21,14 @@ var errResponseTooLarge = &base.Ambiguous{Cause: eval.ErrResponseTooLarge}
 // evaluate executes a command on the range's keys. The keys are checked against the range's span now, and not when the
 // command is proposed, because an earlier log entry may have changed the span.
 func (p *pass) evaluate(cmd *kvpb.Command, proposedHere bool) (cmdResult, error) {
-	if refusal := p.bulkBusy(); refusal != nil && deletes(cmd) {
+	if refusal := p.checkBulkDeleteLimit(); refusal != nil && mayDeleteSpan(cmd) {
 		return refused(refusal)
 	}
 	env := p.env(cmd, proposedHere)
 	response, err := p.data.Apply(&env, cmd)
 	switch {
 	case err == nil:
-		p.update(&env)
+		p.updateFromEnv(&env)
 		p.recordIndexWrite(cmd)
 		if env.ResponseTooLarge {
 			return refused(errResponseTooLarge)
@@ -65,7 +65,7 @@ func (p *pass) recordIndexWrite(cmd *kvpb.Command) {
 }
 
 // env returns the environment for a command. It collects events if they are enabled.
-func (p *pass) env(cmd *kvpb.Command, proposedHere bool) eval.Env {
+func (p *pass) env(cmd *kvpb.Command, wantResponse bool) eval.Env {
 	env := eval.Env{
 		Range:        p.id,
 		Keyspace:     base.KeyspaceID(p.desc.KeyspaceId),
@@ -73,7 +73,7 @@ func (p *pass) env(cmd *kvpb.Command, proposedHere bool) eval.Env {
 		End:          p.desc.End,
 		Counters:     p.counters,
 		NowMicros:    cmd.NowMicros,
-		WantResponse: proposedHere,
+		WantResponse: wantResponse,
 		WantPrev:     p.wantPrev,
 		Bulk:         p.bulk,
 		Intent:       p.intent,
@@ -84,7 +84,7 @@ func (p *pass) env(cmd *kvpb.Command, proposedHere bool) eval.Env {
 		env.DeleteBytes = int(cmd.DeleteBytes)
 	}
 	if p.wantEvents {
-		env.Events = &p.written
+		env.Events = &p.commandEvents
 	}
 	return env
 }

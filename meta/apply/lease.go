@@ -34,10 +34,14 @@ type LeaseChange struct {
 	Removed bool
 }
 
+// anyGrant matches every grant number. A lease's grant number (the field GrantedRevision) distinguishes it from earlier
+// leases with the same id.
+const anyGrant = 0
+
 var errNoLeases = errors.New("leases are not supported in Cairn's own keyspaces")
 
 // readAnchoredLease returns a lease that is anchored in this range. refusal is set if another range is its anchor, or
-// if there is no lease with this id and grant number. A grant number of 0 matches any grant.
+// if there is no lease with this id and grant number.
 func (p *pass) readAnchoredLease(id, granted int64) (rec *kvpb.LeaseRecord, refusal, err error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), eval.LeaseAnchor(id)) {
 		return nil, p.movedError(), nil
@@ -46,7 +50,7 @@ func (p *pass) readAnchoredLease(id, granted int64) (rec *kvpb.LeaseRecord, refu
 	if err != nil {
 		return nil, nil, err
 	}
-	if rec == nil || granted != 0 && rec.GrantedRevision != granted {
+	if rec == nil || granted != anyGrant && rec.GrantedRevision != granted {
 		return nil, rpctypes.ErrGRPCLeaseNotFound, nil
 	}
 	return rec, nil, nil
@@ -64,7 +68,7 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 	case c.Ttl > base.LeaseMaxTTL:
 		return refused(rpctypes.ErrGRPCLeaseTTLTooLarge)
 	}
-	_, refusal, err := p.readAnchoredLease(c.Id, 0)
+	_, refusal, err := p.readAnchoredLease(c.Id, anyGrant)
 	switch {
 	case err != nil:
 		return cmdResult{}, err
@@ -75,8 +79,8 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 	case refusal != rpctypes.ErrGRPCLeaseNotFound:
 		return refused(refusal)
 	}
-	p.grants++
-	rec := &kvpb.LeaseRecord{Id: c.Id, Ttl: c.Ttl, GrantedRevision: p.grants}
+	p.lastGrant++
+	rec := &kvpb.LeaseRecord{Id: c.Id, Ttl: c.Ttl, GrantedRevision: p.lastGrant}
 	if err := p.setLease(rec); err != nil {
 		return cmdResult{}, err
 	}
@@ -86,14 +90,14 @@ func (p *pass) leaseGrant(c *kvpb.LeaseGrant) (cmdResult, error) {
 // leaseRevoke revokes a lease. If other ranges may still have keys of the lease, leaseRevoke only marks the lease as
 // ending. The caller detaches the lease from those ranges, and then sends the command again.
 func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, error) {
-	if refusal := p.bulkBusy(); refusal != nil {
+	if refusal := p.checkBulkDeleteLimit(); refusal != nil {
 		return refused(refusal)
 	}
 	rec, refusal, err := p.readAnchoredLease(c.GetId(), c.GetGrantedRevision())
 	if rec == nil {
 		return cmdResult{refusal: refusal}, err
 	}
-	if refusal, err := p.leaseLocked(c.Id, cmd); refusal != nil || err != nil {
+	if refusal, err := p.checkLeaseUnlocked(c.Id, cmd); refusal != nil || err != nil {
 		return cmdResult{refusal: refusal}, err
 	}
 	detached := rec.Ending && c.GrantedRevision == rec.GrantedRevision && sameSpans(rec.Spans, c.Detached)
@@ -104,8 +108,8 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 				return cmdResult{}, err
 			}
 		}
-		env := p.env(cmd, false)
-		held, next, err := eval.ReadLeaseKeys(p.batch, &env, c.Id, nil, 1)
+		env := p.env(cmd, false /* wantResponse */)
+		held, next, err := eval.ReadLeaseKeys(p.batch, &env, c.Id, nil /* from */, 1 /* limit */)
 		return cmdResult{
 			response: &kvpb.LeaseRevokeResponse{
 				Revision:    int64(p.counters.Revision),
@@ -117,17 +121,17 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 	if p.bulk.OfLease(c.Id) { // detached before the anchor range merged into this range
 		return refused(p.bulkDeleteError("lease"))
 	}
-	env := p.env(cmd, false)
+	env := p.env(cmd, false /* wantResponse */)
 	deleted, err := p.data.DeleteLeased(&env, c.Id)
 	if err != nil {
 		return cmdResult{}, err
 	}
-	p.update(&env)
+	p.updateFromEnv(&env)
 	if err := p.batch.Delete(keys.RangeLease(p.id, c.Id)); err != nil {
 		return cmdResult{}, err
 	}
 	p.data.LeaseChanged(c.Id)
-	p.out.Leases = append(p.out.Leases, LeaseChange{rec, true})
+	p.out.Leases = append(p.out.Leases, LeaseChange{Lease: rec, Removed: true})
 	return cmdResult{
 		response: &kvpb.LeaseRevokeResponse{
 			Revision: int64(p.counters.Revision),
@@ -141,7 +145,7 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 // leaseAddSpan records in the anchor range a span that may have keys of the lease. The span stays until the lease is
 // revoked, because a range may use the attachment at any time after the response.
 func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
-	rec, refusal, err := p.readAnchoredLease(c.GetId(), 0)
+	rec, refusal, err := p.readAnchoredLease(c.GetId(), anyGrant)
 	switch {
 	case rec == nil:
 		return cmdResult{refusal: refusal}, err
@@ -150,7 +154,7 @@ func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
 	case c.Span == nil || len(c.Span.End) > 0 && bytes.Compare(c.Span.Start, c.Span.End) >= 0:
 		return refused(fmt.Errorf("invalid span [%q, %q)", c.GetSpan().GetStart(), c.GetSpan().GetEnd()))
 	}
-	spans := addSpan(rec.Spans, c.Span, leaseSpans)
+	spans := addSpan(rec.Spans, c.Span, maxLeaseSpans)
 	if !sameSpans(rec.Spans, spans) {
 		rec.Spans = spans
 		if err := p.setLease(rec); err != nil {
@@ -161,7 +165,7 @@ func (p *pass) leaseAddSpan(c *kvpb.LeaseAddSpan) (cmdResult, error) {
 }
 
 // leaseAttach allows the range to accept keys of a lease anchored in another range, within the attached span. The range
-// may have changed since and now cover more than that span.
+// may cover more than that span, if it has merged since the anchor recorded the span.
 func (p *pass) leaseAttach(c *kvpb.LeaseAttach) (cmdResult, error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.GetKey()) {
 		return refused(p.movedError())
@@ -199,7 +203,7 @@ func (p *pass) attach(c *kvpb.LeaseAttach) (bool, error) {
 	if attachment.GrantedRevision != c.GrantedRevision || span == nil {
 		return false, nil
 	}
-	spans := addSpan(attachment.Spans, span, 0)
+	spans := addSpan(attachment.Spans, span, noSpanLimit)
 	if sameSpans(attachment.Spans, spans) {
 		return true, nil
 	}
@@ -211,7 +215,7 @@ func (p *pass) attach(c *kvpb.LeaseAttach) (bool, error) {
 // if it deletes nothing, so that attach can tell from an observed revision whether the detachment came later. The
 // command has no effect if it arrives after a new lease with the same id was granted.
 func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, error) {
-	if refusal := p.bulkBusy(); refusal != nil {
+	if refusal := p.checkBulkDeleteLimit(); refusal != nil {
 		return refused(refusal)
 	}
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
@@ -222,7 +226,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 		return refused(fmt.Errorf("%s is a single range: leases are not detached from it", ks))
 	}
 	resp := &kvpb.LeaseDetachResponse{Span: &kvpb.LeaseSpan{Start: p.desc.Start, End: p.desc.End}}
-	_, late, err := p.lateDetach(c)
+	_, late, err := p.isStaleDetach(c)
 	if err != nil {
 		return cmdResult{}, err
 	}
@@ -230,7 +234,7 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 		if p.bulk.OfLease(c.Id) { // a merge may have brought other keys of the lease since
 			return refused(p.bulkDeleteError("lease"))
 		}
-		if refusal, err := p.leaseLocked(c.Id, cmd); refusal != nil || err != nil {
+		if refusal, err := p.checkLeaseUnlocked(c.Id, cmd); refusal != nil || err != nil {
 			return cmdResult{refusal: refusal}, err
 		}
 		if resp.Deleted, err = p.detach(c.Id, cmd); err != nil {
@@ -241,9 +245,9 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	return cmdResult{response: resp}, nil
 }
 
-// lateDetach reports whether the range knows a new lease with the id of the one to detach. rec is the lease with that
-// id, if it is anchored here.
-func (p *pass) lateDetach(c *kvpb.LeaseDetach) (rec *kvpb.LeaseRecord, late bool, err error) {
+// isStaleDetach reports whether c is outdated, because a new lease has been granted with the same id. rec is the lease
+// with that id, if it is anchored here.
+func (p *pass) isStaleDetach(c *kvpb.LeaseDetach) (rec *kvpb.LeaseRecord, late bool, err error) {
 	if rec, err = eval.ReadLease(p.batch, p.id, c.Id); err != nil {
 		return nil, false, err
 	}
@@ -253,9 +257,9 @@ func (p *pass) lateDetach(c *kvpb.LeaseDetach) (rec *kvpb.LeaseRecord, late bool
 	return rec, late, err
 }
 
-// leaseLocked returns a refusal if the end of a lease must wait for the range's intent.
-func (p *pass) leaseLocked(id int64, cmd *kvpb.Command) (refusal, err error) {
-	env := p.env(cmd, false)
+// checkLeaseUnlocked returns a refusal if the end of a lease must wait for the range's intent.
+func (p *pass) checkLeaseUnlocked(id int64, cmd *kvpb.Command) (refusal, err error) {
+	env := p.env(cmd, false /* wantResponse */)
 	locked, err := eval.LeaseLocked(p.batch, &env, id)
 	if locked {
 		refusal = p.lockedError()
@@ -264,13 +268,13 @@ func (p *pass) leaseLocked(id int64, cmd *kvpb.Command) (refusal, err error) {
 }
 
 func (p *pass) detach(id int64, cmd *kvpb.Command) (deleted int64, err error) {
-	env := p.env(cmd, false)
+	env := p.env(cmd, false /* wantResponse */)
 	next := env.NextRevision()
 	n, err := p.data.DeleteLeased(&env, id)
 	if err != nil {
 		return 0, err
 	}
-	p.update(&env)
+	p.updateFromEnv(&env)
 	p.counters.Revision = next // equal to the revision of the deletions, if any
 	return int64(n), p.markDetached(id)
 }

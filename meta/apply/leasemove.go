@@ -17,8 +17,9 @@ import (
 // takes about a hundred bytes for each lease and each attached key, all in the batch of the split or merge. 100,000
 // keys take about a tenth of a second of the range's applier (BenchmarkSplitLeased).
 //
-// A lease's record moves with its anchor key. Spans of attachments and index entries move with their keys. If a lease
-// has keys in the part that is no longer its anchor range, it is attached to that part, and its record lists the span.
+// A lease's record goes to the range that contains its anchor key. The spans of its attachments, and its entries in the
+// index of leased keys, go to the range that contains their keys. If a lease has keys in the part that is no longer its
+// anchor range, it is attached to that part, and its record lists the span.
 
 // splitLeases divides the lease state of a range between left, which keeps the range's id, and right. Only iterators
 // opened later see its writes.
@@ -27,7 +28,7 @@ func (p *pass) splitLeases(left, right *metapb.RangeDescriptor) error {
 	if err := p.splitLeaseIndex(left, right); err != nil {
 		return err
 	}
-	err := scan(p.batch, keys.RangeLeaseSpan(from, 0), func(k, v []byte) error {
+	err := scan(p.batch, keys.RangeLeaseSpan(from, 0 /* from the first lease */), func(k, v []byte) error {
 		id, _, _ := keys.LeaseOf(k)
 		if bytes.Compare(eval.LeaseAnchor(id), right.Start) < 0 {
 			return nil
@@ -112,7 +113,7 @@ func (p *pass) splitAnchored(id int64, hasKeys [2]bool, left, right *metapb.Rang
 		return err // anchored in another range, so it is attached already
 	}
 	span := &kvpb.LeaseSpan{Start: nonAnchor.Start, End: nonAnchor.End}
-	rec.Spans = addSpan(rec.Spans, span, leaseSpans)
+	rec.Spans = addSpan(rec.Spans, span, maxLeaseSpans)
 	if err := writeLease(p.batch, p.id, rec); err != nil || rec.Ending {
 		return err
 	}
@@ -122,7 +123,7 @@ func (p *pass) splitAnchored(id int64, hasKeys [2]bool, left, right *metapb.Rang
 
 // mergeLeases takes over the lease state of a frozen range, which is the same on every replica.
 func (p *pass) mergeLeases(right base.RangeID) error {
-	err := scan(p.batch, keys.RangeLeaseSpan(right, 0), func(k, v []byte) error {
+	err := scan(p.batch, keys.RangeLeaseSpan(right, 0 /* from the first lease */), func(k, v []byte) error {
 		id, _, _ := keys.LeaseOf(k)
 		if err := p.batch.Delete(keys.RangeLeaseAttachment(p.id, id)); err != nil {
 			return err
@@ -161,7 +162,7 @@ func (p *pass) mergeLeases(right base.RangeID) error {
 		return err
 	}
 	grants, err := readNumber(p.batch, keys.RangeLeaseGrants(right))
-	p.grants = max(p.grants, int64(grants))
+	p.lastGrant = max(p.lastGrant, int64(grants))
 	return err
 }
 
@@ -182,7 +183,7 @@ func (p *pass) mergeAttachment(k, v []byte) error {
 		return err
 	}
 	for _, s := range mine.GetSpans() {
-		theirs.Spans = addSpan(theirs.Spans, s, 0)
+		theirs.Spans = addSpan(theirs.Spans, s, noSpanLimit)
 	}
 	return p.setAttachment(p.id, id, theirs)
 }

@@ -12,8 +12,11 @@ import (
 // Span lists of a lease or attachment are sorted and have neither empty nor adjacent spans. An empty End means the end
 // of the keyspace.
 
+// noSpanLimit lets addSpan return any number of spans.
+const noSpanLimit = 0
+
 // addSpan returns the union of spans and add, without modifying either. If the result has more than limit spans, it
-// joins two neighbors, including the gap between them. A limit of 0 means no limit.
+// joins two neighbors, including the gap between them.
 func addSpan(spans []*kvpb.LeaseSpan, add *kvpb.LeaseSpan, limit int) []*kvpb.LeaseSpan {
 	add = &kvpb.LeaseSpan{Start: add.Start, End: add.End}
 	out := make([]*kvpb.LeaseSpan, 0, len(spans)+1)

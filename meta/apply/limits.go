@@ -7,9 +7,9 @@ const (
 	DeleteBytes = 4 << 20
 	// maxBulkDeletes limits the number of unfinished bulk deletions in a range.
 	maxBulkDeletes = 16
-	// leaseSpans limits the number of spans in a lease's record. Above the limit, two neighboring spans are joined,
+	// maxLeaseSpans limits the number of spans in a lease's record. Above the limit, two neighboring spans are joined,
 	// which costs an extra detachment in each range between them.
-	leaseSpans = 64
+	maxLeaseSpans = 64
 	// leaseDetachGroups is the number of groups into which leaseGroup hashes lease ids. An attachment must be retried
 	// if it races with a detachment in the same group. With this many groups, retries are rare even at thousands of
 	// detachments per second.

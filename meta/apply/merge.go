@@ -91,24 +91,24 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 
 // abortMerge invalidates all earlier plans to merge with a right neighbor.
 func (p *pass) abortMerge(c *kvpb.AbortMerge) (cmdResult, error) {
-	next, err := p.advance(c.GetExpectedGeneration(), desc.AbortMerge)
+	next, err := p.advanceDescriptor(c.GetExpectedGeneration(), desc.AbortMerge)
 	if err != nil {
 		return refused(err)
 	}
 	return cmdResult{response: &kvpb.AbortMergeResponse{Descriptor_: next}}, nil
 }
 
-// subsumed completes a merge on the left range.
-func (p *pass) subsumed(c *kvpb.Subsumed) (cmdResult, error) {
-	next, err := p.advance(c.GetExpectedGeneration(), desc.Subsumed)
+// finishMerge completes a merge on the left range.
+func (p *pass) finishMerge(c *kvpb.Subsumed) (cmdResult, error) {
+	next, err := p.advanceDescriptor(c.GetExpectedGeneration(), desc.Subsumed)
 	if err != nil {
 		return refused(err)
 	}
 	return cmdResult{response: &kvpb.SubsumedResponse{Descriptor_: next}}, nil
 }
 
-// advance replaces the descriptor with the result of step, if the generation is current.
-func (p *pass) advance(
+// advanceDescriptor replaces the descriptor with the result of step, if the generation is current.
+func (p *pass) advanceDescriptor(
 	expected uint64, step func(*metapb.RangeDescriptor) (*metapb.RangeDescriptor, error),
 ) (*metapb.RangeDescriptor, error) {
 	if expected != p.desc.Generation {

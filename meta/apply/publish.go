@@ -30,7 +30,7 @@ func (p *pass) publish(c *kvpb.PublishDescriptor, cmd *kvpb.Command) (cmdResult,
 	if !desc.Contains(p.desc, keyspace, c.Key) {
 		return refused(p.movedError())
 	}
-	env := p.env(cmd, false)
+	env := p.env(cmd, false /* wantResponse */)
 	rec, ok, err := p.data.Newest(&env, c.Key)
 	if err != nil {
 		return cmdResult{}, err
@@ -44,7 +44,7 @@ func (p *pass) publish(c *kvpb.PublishDescriptor, cmd *kvpb.Command) (cmdResult,
 			return cmdResult{response: &kvpb.PublishDescriptorResponse{Current: current}}, nil
 		}
 	}
-	if newer, err := p.superseding(&env, d); err != nil || newer != nil {
+	if newer, err := p.supersedingEntry(&env, d); err != nil || newer != nil {
 		return cmdResult{response: &kvpb.PublishDescriptorResponse{Current: newer}}, err
 	}
 	raw, err := desc.Encode(d)
@@ -76,10 +76,10 @@ func (p *pass) publishAll(c *kvpb.PublishDescriptors, cmd *kvpb.Command) (cmdRes
 	return cmdResult{response: resp}, nil
 }
 
-// superseding returns the next index entry if its range overlaps d and is newer. Then d is an outdated descriptor of a
-// range that has been subsumed. It returns nil if there is no such entry, or if the next entry is in another range of
-// the index.
-func (p *pass) superseding(env *eval.Env, d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
+// supersedingEntry returns the next index entry if its range overlaps d and is newer. Then d is an outdated descriptor
+// of a range that has been subsumed. It returns nil if there is no such entry, or if the next entry is in another range
+// of the index.
+func (p *pass) supersedingEntry(env *eval.Env, d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	if len(d.End) == 0 {
 		return nil, nil
 	}
@@ -115,7 +115,7 @@ func (p *pass) unpublish(c *kvpb.UnpublishDescriptor, cmd *kvpb.Command) (cmdRes
 	if !desc.Contains(p.desc, keyspace, c.GetKey()) {
 		return refused(p.movedError())
 	}
-	env := p.env(cmd, false)
+	env := p.env(cmd, false /* wantResponse */)
 	rec, ok, err := p.data.Newest(&env, c.Key)
 	if err != nil || !ok {
 		return cmdResult{response: &kvpb.UnpublishDescriptorResponse{}}, err

@@ -10,15 +10,16 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// discarded is the temporary id of the part that Recover splits off and deletes. No range has this id.
-const discarded base.RangeID = 0
+// discardedRangeID is the temporary id of the part that Recover splits off and deletes. No range has this id.
+const discardedRangeID base.RangeID = 0
 
 // Recover replaces the descriptor of a range that has permanently lost its quorum with next, the result of
 // desc.Recover. b is an indexed batch over the store. If next ends earlier, Recover deletes the keys after its end and
 // their lease state, because another range has newer versions. It discards the range's intent, whose outcome may be
 // among the lost entries.
 //
-// This change is not in the log, so no other replica may continue from it: the descriptor lists none.
+// This change bypasses the Raft log, so other replicas could never apply it. That is safe because next lists no other
+// replicas.
 func Recover(b engine.Batch, next *metapb.RangeDescriptor) error {
 	r, err := Load(b, base.RangeID(next.RangeId))
 	if err != nil {
@@ -27,7 +28,7 @@ func Recover(b engine.Batch, next *metapb.RangeDescriptor) error {
 	before := *r
 	if !bytes.Equal(next.End, r.desc.End) {
 		right := desc.Clone(r.desc)
-		right.RangeId, right.Start = uint64(discarded), next.End
+		right.RangeId, right.Start = uint64(discardedRangeID), next.End
 		p := pass{Replica: r, batch: b, data: eval.NewApplier(b), out: &Result{}}
 		if err := p.splitLeases(next, right); err != nil {
 			return err

@@ -23,7 +23,7 @@ func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 		return refused(fmt.Errorf("%s: epoch %d is over: the present one is %d",
 			p.id, next.GetEpoch(), current.GetEpoch()))
 	case next.Epoch == current.GetEpoch() && (current.Closed || next.ReplicaId != current.ReplicaId):
-		return refused(fmt.Errorf("%s: epoch %d has had its leader", p.id, next.Epoch))
+		return refused(fmt.Errorf("%s: epoch %d is closed, or has a different leader", p.id, next.Epoch))
 	}
 	p.desc = desc.WithShardLeader(p.desc, next)
 	return cmdResult{response: &kvpb.SetShardLeaderResponse{Descriptor_: p.desc}}, nil

@@ -24,12 +24,12 @@ func Spans(d *metapb.RangeDescriptor) []engine.Span {
 }
 
 // Checksum returns a hash of the replicated state of a range. It is equal on all replicas with the same applied index,
-// whatever their background compaction has removed: versions that are no longer readable do not count. The reader must
-// show a fixed state, with v as its ReadView.
+// whatever their background compaction has removed: versions that are no longer readable do not count. r must be a
+// snapshot, and v the result of ReadView on r.
 func Checksum(r engine.Reader, v *View) (uint64, error) {
 	h := hasher{digest: xxhash.New(), compacted: v.Counters.Compacted, limit: math.MaxInt64}
 	for _, span := range Spans(v.Descriptor) {
-		if err := h.span(r, span); err != nil {
+		if err := h.hashSpan(r, span); err != nil {
 			return 0, err
 		}
 	}
@@ -38,14 +38,14 @@ func Checksum(r engine.Reader, v *View) (uint64, error) {
 
 // hasher iterates over the versions that all replicas of a range must have, and hashes them.
 type hasher struct {
-	digest    *xxhash.Digest
-	compacted base.Revision
-	limit     base.Revision // higher versions are skipped
-	prefix    []byte        // the encoded current key, whose versions are visited latest first
-	covered   bool          // a version of this key at or below compacted was seen, which hides the older ones
+	digest      *xxhash.Digest
+	compacted   base.Revision
+	limit       base.Revision // higher versions are skipped
+	prefix      []byte        // the encoded current key, whose versions are visited latest first
+	olderHidden bool          // a version of this key at or below compacted was seen, which hides the older ones
 }
 
-func (h *hasher) span(r engine.Reader, span engine.Span) (err error) {
+func (h *hasher) hashSpan(r engine.Reader, span engine.Span) (err error) {
 	it, err := r.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
 		return err
@@ -56,7 +56,7 @@ func (h *hasher) span(r engine.Reader, span engine.Span) (err error) {
 		}
 	}()
 	for ok := it.First(); ok; ok = it.Next() {
-		if _, _, err := h.visit(it, h.pair); err != nil {
+		if _, _, err := h.visit(it, h.hashPair); err != nil {
 			return err
 		}
 	}
@@ -64,23 +64,23 @@ func (h *hasher) span(r engine.Reader, span engine.Span) (err error) {
 }
 
 // included reports whether every replica has this pair, whatever the progress of its background compaction
-// (eval.CompactStep). Of a key's versions up to the compacted revision this holds only for the latest, unless it is a
-// tombstone below that revision. Pairs other than versions are always included.
+// (eval.CompactStep). Among a key's versions at or below the compacted revision, every replica keeps only the latest,
+// and not even that if it is a tombstone below the compacted revision. Pairs other than versions are always included.
 func (h *hasher) included(key, value []byte) (bool, error) {
 	rev, ok := keys.DataRevision(key)
 	if !ok {
 		return true, nil
 	}
 	if prefix := key[:keys.Split(key)]; !bytes.Equal(prefix, h.prefix) {
-		h.prefix, h.covered = append(h.prefix[:0], prefix...), false
+		h.prefix, h.olderHidden = append(h.prefix[:0], prefix...), false
 	}
 	if rev > h.compacted {
 		return rev <= h.limit, nil
 	}
-	if h.covered {
+	if h.olderHidden {
 		return false, nil
 	}
-	h.covered = true
+	h.olderHidden = true
 	rec, err := eval.DecodeRecord(rev, value)
 	if err != nil {
 		return false, corruptState(key, err)
@@ -88,14 +88,14 @@ func (h *hasher) included(key, value []byte) (bool, error) {
 	return !rec.Tombstone || rev == h.compacted, nil
 }
 
-func (h *hasher) pair(key, value []byte) error {
-	h.field(key)
-	h.field(value)
+func (h *hasher) hashPair(key, value []byte) error {
+	h.hashField(key)
+	h.hashField(value)
 	return nil
 }
 
-// field hashes the length before the bytes, so that different sequences of fields never hash the same input.
-func (h *hasher) field(b []byte) {
+// hashField hashes the length before the bytes, so that different sequences of fields never hash the same input.
+func (h *hasher) hashField(b []byte) {
 	var n [8]byte
 	binary.BigEndian.PutUint64(n[:], uint64(len(b)))
 	_, _ = h.digest.Write(n[:]) // a Digest does not fail

@@ -14,8 +14,8 @@ import (
 // one of the two.
 //
 // The right-hand range starts like a bootstrapped one, with the replicas and counters of the left, so that its
-// revisions continue those of its keys. The store writes the Raft state into the same batch, because it depends on what
-// the store already knows about its replica (Result.Splits).
+// revisions continue those of its keys. The Raft state is left to the store, which adds it to the same batch, because
+// that state depends on what the store already knows about its replica (Result.Splits).
 func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.staleError())
@@ -37,7 +37,7 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if err := p.splitLeases(left, right); err != nil {
 		return cmdResult{}, err
 	}
-	r := Replica{id: base.RangeID(right.RangeId), desc: right, counters: p.counters, grants: p.grants}
+	r := Replica{id: base.RangeID(right.RangeId), desc: right, counters: p.counters, lastGrant: p.lastGrant}
 	r.applied = position{InitialIndex, InitialTerm}
 	p.records, r.records = recordsIn(left, p.records), recordsIn(right, p.records)
 	if err := r.writeChanged(p.batch, &Replica{}); err != nil {

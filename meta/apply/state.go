@@ -27,7 +27,7 @@ const (
 // Bootstrap writes the replicated state of a new range. The caller adds the unreplicated part (raft log, replica id) to
 // the same batch.
 func Bootstrap(w engine.Writer, d *metapb.RangeDescriptor) error {
-	return BootstrapAt(w, d, eval.FirstCounters(), 0)
+	return BootstrapAt(w, d, eval.FirstCounters(), 0 /* grants */)
 }
 
 // BootstrapAt is Bootstrap for a range with existing data and leases, which the caller writes. c and grants must cover
@@ -36,7 +36,7 @@ func BootstrapAt(w engine.Writer, d *metapb.RangeDescriptor, c eval.Counters, gr
 	if err := desc.Validate(d); err != nil {
 		return fmt.Errorf("initial descriptor of the range: %w", err)
 	}
-	r := Replica{id: base.RangeID(d.RangeId), desc: d, counters: c, grants: grants}
+	r := Replica{id: base.RangeID(d.RangeId), desc: d, counters: c, lastGrant: grants}
 	r.applied = position{InitialIndex, InitialTerm}
 	return r.writeChanged(w, &Replica{})
 }
@@ -70,13 +70,13 @@ func Load(r engine.Reader, id base.RangeID) (*Replica, error) {
 	rep := &Replica{id: id, desc: d}
 	raw, err := r.Get(keys.RangeApplied(id))
 	if err != nil {
-		return nil, missing(keys.RangeApplied(id), err)
+		return nil, corruptIfMissing(keys.RangeApplied(id), err)
 	}
 	if rep.applied, err = decodePosition(raw); err != nil {
 		return nil, corruptState(keys.RangeApplied(id), err)
 	}
 	if raw, err = r.Get(keys.RangeCounters(id)); err != nil {
-		return nil, missing(keys.RangeCounters(id), err)
+		return nil, corruptIfMissing(keys.RangeCounters(id), err)
 	}
 	if err := rep.counters.Unmarshal(raw); err != nil {
 		return nil, corruptState(keys.RangeCounters(id), err)
@@ -85,7 +85,7 @@ func Load(r engine.Reader, id base.RangeID) (*Replica, error) {
 	if err != nil {
 		return nil, err
 	}
-	rep.grants = int64(grants)
+	rep.lastGrant = int64(grants)
 	if rep.bulk, err = loadBulk(r, d); err != nil {
 		return nil, err
 	}
@@ -129,8 +129,8 @@ func (r *Replica) writeChanged(w engine.Writer, before *Replica) error {
 			return err
 		}
 	}
-	if r.grants != before.grants {
-		if err := w.Set(keys.RangeLeaseGrants(r.id), numberBytes(uint64(r.grants))); err != nil {
+	if r.lastGrant != before.lastGrant {
+		if err := w.Set(keys.RangeLeaseGrants(r.id), numberBytes(uint64(r.lastGrant))); err != nil {
 			return err
 		}
 	}
@@ -183,8 +183,8 @@ func decodePosition(b []byte) (position, error) {
 	return p, nil
 }
 
-// missing converts a missing part of the state to a corruption error, because all parts are written together.
-func missing(key []byte, err error) error {
+// corruptIfMissing converts a missing part of the state to a corruption error, because all parts are written together.
+func corruptIfMissing(key []byte, err error) error {
 	if errors.Is(err, engine.ErrNotFound) {
 		return corruptState(key, err)
 	}

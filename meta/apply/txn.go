@@ -45,9 +45,9 @@ func (p *pass) covers(start, end []byte) bool {
 	return desc.Contains(d, base.KeyspaceID(d.KeyspaceId), start) && (len(d.End) == 0 || !desc.EndAfter(end, d.End))
 }
 
-// prepare stores an intent. If the range cannot do so now, it declines with a response, not with an error after which
-// the router would try again: the coordinator must first release its other ranges, for which a merge or another
-// transaction may be waiting.
+// prepare stores an intent. If the range cannot do so now, it declines with an empty response. An error would make the
+// router retry, while the coordinator must first release its other ranges: a merge or another transaction may be
+// waiting for them.
 //
 // If another transaction holds the range's intent, the new transaction waits (Locked) only in the two cases that cannot
 // deadlock:
@@ -64,7 +64,7 @@ func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere bool)
 		return refused(fmt.Errorf("%s has no transactions over several ranges", ks))
 	case !p.covers(c.Start, c.End):
 		return refused(p.movedError())
-	case desc.IsFrozen(p.desc), p.bulkBusy() != nil, c.Detach != nil && p.bulk.OfLease(c.Detach.Id):
+	case desc.IsFrozen(p.desc), p.checkBulkDeleteLimit() != nil, c.Detach != nil && p.bulk.OfLease(c.Detach.Id):
 		return cmdResult{response: &kvpb.TxnPrepareResponse{}}, nil
 	case holder == nil:
 		return p.storeIntent(c, cmd, proposedHere)
@@ -73,7 +73,7 @@ func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere bool)
 	case c.InOrder:
 		return refused(&Locked{Range: p.id, By: holder.Id, Queued: c.Id})
 	case bytes.Equal(holder.Anchor, c.Anchor):
-		// The holder has left its anchor range to this transaction, so it is decided and waits for nothing.
+		// The new transaction has locked their common anchor range, so the holder is already decided.
 		return refused(p.lockedError())
 	}
 	return cmdResult{response: &kvpb.TxnPrepareResponse{Busy: true}}, nil
@@ -83,7 +83,7 @@ func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere b
 	var lease *kvpb.LeaseRecord
 	if c.Detach != nil {
 		var late bool
-		if lease, late, err = p.lateDetach(c.Detach); err != nil {
+		if lease, late, err = p.isStaleDetach(c.Detach); err != nil {
 			return cmdResult{}, err
 		}
 		if late {
@@ -92,7 +92,7 @@ func (p *pass) storeIntent(c *kvpb.TxnPrepare, cmd *kvpb.Command, proposedHere b
 	}
 	env := p.env(cmd, proposedHere)
 	resp, err := p.data.Prepare(&env, c)
-	if p.update(&env); resp == nil {
+	if p.updateFromEnv(&env); resp == nil {
 		return cmdResult{}, err
 	}
 	resp.Lease = lease
@@ -112,7 +112,7 @@ func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, proposedHere bool)
 	}
 	switch {
 	case !resp.Resolved:
-		if i := p.record(c.Id); i >= 0 {
+		if i := p.recordIndex(c.Id); i >= 0 {
 			resp.Recorded = p.records.Records[i].Outcome
 		}
 	case c.Outcome == nil:
@@ -134,7 +134,7 @@ func (p *pass) commit(c *kvpb.TxnResolve, cmd *kvpb.Command, proposedHere bool) 
 	if err != nil {
 		return nil, err
 	}
-	p.update(&env)
+	p.updateFromEnv(&env)
 	if len(c.Others) > 0 {
 		p.records = newRecords(append(slices.Clip(p.records.GetRecords()), c))
 	}
@@ -152,14 +152,14 @@ func (p *pass) forget(c *kvpb.TxnForget) (cmdResult, error) {
 	if !desc.Contains(p.desc, base.KeyspaceID(p.desc.KeyspaceId), c.Key) {
 		return refused(p.movedError())
 	}
-	if i := p.record(c.Id); i >= 0 {
+	if i := p.recordIndex(c.Id); i >= 0 {
 		p.records = newRecords(slices.Concat(p.records.Records[:i], p.records.Records[i+1:]))
 	}
 	return cmdResult{response: &kvpb.TxnForgetResponse{}}, nil
 }
 
-// record returns the position of a transaction's record, or -1.
-func (p *pass) record(id *kvpb.TxnID) int {
+// recordIndex returns the position of a transaction's record, or -1.
+func (p *pass) recordIndex(id *kvpb.TxnID) int {
 	return slices.IndexFunc(p.records.GetRecords(), func(r *kvpb.TxnResolve) bool { return proto.Equal(r.Id, id) })
 }
 

@@ -56,7 +56,7 @@ func HashVersions(
 			return out, fmt.Errorf("%w: %w", ErrState, err)
 		}
 	}
-	out, err = h.page(r, d, &p, pace, h.pair)
+	out, err = h.scanPage(r, d, &p, pace, h.hashPair)
 	if err != nil {
 		return out, err
 	}
@@ -65,8 +65,8 @@ func HashVersions(
 	return out, err
 }
 
-// page calls do for each included version of a page, and returns how far it got.
-func (h *hasher) page(
+// scanPage calls do for each included version of a page, and returns how far it got.
+func (h *hasher) scanPage(
 	r engine.Reader, d *metapb.RangeDescriptor, p *Page, pace func(bytes int) error, do func(key, value []byte) error,
 ) (out Hashed, err error) {
 	ks := base.KeyspaceID(d.KeyspaceId)
@@ -96,10 +96,10 @@ func (h *hasher) page(
 			break
 		}
 		if bytesRead >= bytesPaced {
-			if err := pace(pacePart); err != nil {
+			if err := pace(bytesPerPace); err != nil {
 				return out, err
 			}
-			bytesPaced = bytesRead + pacePart
+			bytesPaced = bytesRead + bytesPerPace
 		}
 		n, included, err := h.visit(it, do)
 		if err != nil {
@@ -129,8 +129,8 @@ var ErrState = errors.New("invalid state of a page")
 
 var errNoVersion = errors.New("not a version of a key")
 
-// pacePart is the number of bytes read between two calls of pace: a few blocks of a table.
-const pacePart = 64 << 10
+// bytesPerPace is the number of bytes read between two calls of pace: a few blocks of a table.
+const bytesPerPace = 64 << 10
 
 // seek moves to the first version after a position, and restores the state of the hasher at that position.
 func (h *hasher) seek(it eval.VersionIterator, ks base.KeyspaceID, after *Position) bool {
@@ -138,7 +138,7 @@ func (h *hasher) seek(it eval.VersionIterator, ks base.KeyspaceID, after *Positi
 		return it.First()
 	}
 	at := keys.Data(nil, ks, after.Key, after.Revision)
-	h.prefix, h.covered = append(h.prefix, at[:keys.Split(at)]...), after.Revision <= h.compacted
+	h.prefix, h.olderHidden = append(h.prefix, at[:keys.Split(at)]...), after.Revision <= h.compacted
 	ok := it.SeekGE(at)
 	if ok && bytes.Equal(it.Key(), at) {
 		return it.Next()

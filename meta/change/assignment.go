@@ -39,16 +39,17 @@ type Assignment struct {
 	withdrawn      withdrawal
 }
 
-// withdrawal rejects assignments of a scheduler up to seq, for as long as they may still arrive.
+// withdrawal records that a scheduler has withdrawn its assignments up to seq. It is kept for as long as delayed copies
+// of them may arrive.
 type withdrawal struct {
 	scheduler, seq uint64
 	expiry         base.Instant
 }
 
-// Assign accepts, renews or withdraws an assignment. d is the descriptor as applied here. It returns the reason for
-// refusing it, or "".
+// Assign accepts, renews or withdraws an assignment. d is the descriptor as applied here. Assign returns the reason why
+// it refuses the assignment, or "".
 func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, now base.Instant) (refused string) {
-	a.expire(d, now)
+	a.expireIfInvalid(d, now)
 	if m.Withdraw {
 		a.withdraw(m, now)
 		return ""
@@ -98,7 +99,7 @@ func (a *Assignment) withdraw(m *rangepb.Assignment, now base.Instant) {
 // Next returns the next step towards the assigned goal, or done if no step remains. Without an assignment, it only
 // leaves a joint configuration. The caller need not report the outcome of the step: the descriptor will show it.
 func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instant) (step Step, done bool) {
-	a.expire(d, now)
+	a.expireIfInvalid(d, now)
 	if !a.active {
 		return LeaveJoint(d, o)
 	}
@@ -122,7 +123,7 @@ func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instan
 
 // Active reports whether an assignment is in effect.
 func (a *Assignment) Active(d *metapb.RangeDescriptor, now base.Instant) bool {
-	a.expire(d, now)
+	a.expireIfInvalid(d, now)
 	return a.active
 }
 
@@ -149,14 +150,15 @@ func (a *Assignment) Response(
 	return resp
 }
 
-// isStable reports whether the range stays as it is without an assignment: no step of it is in flight, and there is no
-// joint configuration to leave. A step that may have been lost counts until its assignment would have expired.
+// isStable reports whether the range stays as it is without an assignment: no proposed step is in flight, and there is
+// no joint configuration to leave. A step that may have been lost counts as in flight until its assignment would have
+// expired.
 func (a *Assignment) isStable(d *metapb.RangeDescriptor, now base.Instant) bool {
 	return !desc.Joint(d) && (now >= a.expiry || a.proposed.GetGeneration() <= d.Generation)
 }
 
-// expire ends an assignment that is no longer valid.
-func (a *Assignment) expire(d *metapb.RangeDescriptor, now base.Instant) {
+// expireIfInvalid ends an assignment that is no longer valid.
+func (a *Assignment) expireIfInvalid(d *metapb.RangeDescriptor, now base.Instant) {
 	if !a.active {
 		return
 	}

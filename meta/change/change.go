@@ -46,7 +46,8 @@ type Observed struct {
 	// Lagging lists the replicas of a shard whose copy in the database has not caught up. They must not become voters
 	// or leaders yet.
 	Lagging []base.ReplicaID
-	// Obstacles has the reasons why replicas of a shard must not take over now. They may vote.
+	// Obstacles has the reasons why replicas of a shard must not become its leader now. These replicas may still become
+	// voters.
 	Obstacles map[base.ReplicaID]string
 	// Blocked is the reason why the range's replicas and leader cannot change now, or empty if they can.
 	Blocked string
@@ -171,7 +172,7 @@ func (s *state) promote() (Step, bool) {
 		if r.Role != learner || !s.caughtUp(r) {
 			continue
 		}
-		if out := s.nextVoterToRemove(); out != nil && (!s.alive(out) || s.voters() >= len(s.goal.Voters)) {
+		if out := s.nextVoterToRemove(); out != nil && (!s.alive(out) || s.voterCount() >= len(s.goal.Voters)) {
 			return propose("replace the voter on %s with the one on %s",
 				node(out), node(r))(desc.BeginSwap(s.desc, id(r), id(out))), true
 		}
@@ -271,7 +272,8 @@ func (s *state) nextVoterToRemove() *metapb.Replica {
 	return best
 }
 
-// moveLeader transfers leadership to the remaining voter with the longest log.
+// moveLeader transfers leadership to another voter. It prefers the goal's leader, then the goal's voters, and then the
+// voter with the longest log.
 func (s *state) moveLeader(reason string) Step {
 	var best, unfit *metapb.Replica
 	rank := func(r *metapb.Replica) uint64 { // no log is longer than 1<<62, so wanted voters come first
@@ -302,7 +304,7 @@ func (s *state) moveLeader(reason string) Step {
 	return Step{Transfer: id(best), Reason: fmt.Sprintf("%s: transfer leadership to %s", reason, node(best))}
 }
 
-func (s *state) voters() (n int) {
+func (s *state) voterCount() (n int) {
 	for _, r := range s.desc.Replicas {
 		if r.Role == voter {
 			n++

@@ -10,8 +10,8 @@ import (
 // a newer descriptor without the replica. All replicas of the range on that node with an id less than minLiveID are
 // then removed too. The index may be outdated, so a negative answer proves nothing.
 //
-// A removed replica normally learns of its removal from the nodes of the other replicas. It needs the index only if it
-// was down at the time, and all replicas that it knew have moved since.
+// A removed replica normally learns of its removal from the nodes of the other replicas. The index is needed only if
+// the replica was down when it was removed, and all of its former peers have moved since.
 func Orphaned(
 	own *metapb.RangeDescriptor, replica base.ReplicaID, node base.NodeID, indexed *metapb.RangeDescriptor,
 ) (minLiveID base.ReplicaID, ok bool) {

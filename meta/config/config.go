@@ -35,7 +35,7 @@ type Settings map[string]any
 type Document struct {
 	base     Settings
 	overlays map[string]Settings // by KEY=VALUE
-	// Features lists the database's features that a completed rollout of this version switches on, sorted.
+	// Features lists the database's features that are enabled once this version has been rolled out. It is sorted.
 	Features []string
 }
 
@@ -78,7 +78,7 @@ func Parse(text string) (*Document, error) {
 		}
 		d.overlays[selector] = settings
 	}
-	if d.Features, err = features(base["features"]); err != nil {
+	if d.Features, err = parseFeatures(base["features"]); err != nil {
 		return nil, fmt.Errorf("features: %w", err)
 	}
 	for _, reference := range secretReference.FindAllSubmatch(encode(v), -1) {
@@ -91,7 +91,7 @@ func Parse(text string) (*Document, error) {
 	return d, nil
 }
 
-func features(v any) (names []string, err error) {
+func parseFeatures(v any) (names []string, err error) {
 	list, ok := v.([]any)
 	if !ok && v != nil {
 		return nil, errors.New("want a list of names")

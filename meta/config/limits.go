@@ -14,6 +14,6 @@ const (
 	VersionsKept = 100
 	// MaxDocuments limits the documents of a cluster. Every heartbeat mentions each of them.
 	MaxDocuments = 64
-	// maxCauses limits the violations of a schema in one message.
+	// maxCauses limits the number of schema violations that one error message lists.
 	maxCauses = 5
 )

@@ -33,7 +33,7 @@ func (d *Document) Validate(schema string, nodes []*metapb.NodeRecord) error {
 			var invalid *jsonschema.ValidationError
 			if errors.As(s.Validate(map[string]any(settings)), &invalid) {
 				return fmt.Errorf("the settings%s violate the schema: %s",
-					owner(n, group), strings.Join(causes(invalid), "; "))
+					describeOwner(n, group), strings.Join(causes(invalid), "; "))
 			}
 		}
 	}
@@ -54,7 +54,7 @@ func compile(schema string) (*jsonschema.Schema, error) {
 	return c.Compile(url)
 }
 
-func owner(n *metapb.NodeRecord, group string) string {
+func describeOwner(n *metapb.NodeRecord, group string) string {
 	switch {
 	case n == nil:
 		return ""

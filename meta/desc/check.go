@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Check returns the Raft configuration change that corresponds to the step between two descriptors, without a context.
-// It returns an error unless `to` is exactly one legal step after `from`.
+// Check returns the Raft configuration change that corresponds to the step between two descriptors. Its Context field
+// is empty. It returns an error unless `to` is exactly one legal step after `from`.
 //
 // Check infers the step from the changed replicas, applies it to `from`, and compares the result with `to`. So any
 // other difference (span, IDs, generation, order) is an error too.
@@ -44,7 +44,7 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 	switch [4]int{len(d.added), len(d.removed), len(d.promoted), len(d.demoted)} {
 	case [4]int{1, 0, 0, 0}:
 		next, err := AddLearner(from, base.NodeID(d.added[0].NodeId))
-		return next, simple(raftpb.ConfChangeAddLearnerNode, d.added[0].ReplicaId), err
+		return next, simpleConfChange(raftpb.ConfChangeAddLearnerNode, d.added[0].ReplicaId), err
 	case [4]int{0, 1, 0, 0}:
 		id := d.removed[0].ReplicaId
 		step := RemoveVoter
@@ -52,11 +52,11 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 			step = RemoveLearner
 		}
 		next, err := step(from, base.ReplicaID(id))
-		return next, simple(raftpb.ConfChangeRemoveNode, id), err
+		return next, simpleConfChange(raftpb.ConfChangeRemoveNode, id), err
 	case [4]int{0, 0, 1, 0}:
 		id := d.promoted[0].ReplicaId
 		next, err := Promote(from, base.ReplicaID(id))
-		return next, simple(raftpb.ConfChangeAddNode, id), err
+		return next, simpleConfChange(raftpb.ConfChangeAddNode, id), err
 	case [4]int{0, 0, 1, 1}:
 		in, out := d.promoted[0].ReplicaId, d.demoted[0].ReplicaId
 		next, err := BeginSwap(from, base.ReplicaID(in), base.ReplicaID(out))
@@ -64,11 +64,11 @@ func inferStep(from, to *metapb.RangeDescriptor) (*metapb.RangeDescriptor, *raft
 			// Raft must not leave the joint configuration automatically, because leadership may have to move first.
 			Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(),
 			Changes: []*raftpb.ConfChangeSingle{
-				single(raftpb.ConfChangeAddNode, in), single(raftpb.ConfChangeRemoveNode, out),
+				singleChange(raftpb.ConfChangeAddNode, in), singleChange(raftpb.ConfChangeRemoveNode, out),
 			},
 		}, err
 	}
-	return nil, nil, errors.New("the replicas differ by none or by more than one step")
+	return nil, nil, errors.New("the replicas do not differ by exactly one step")
 }
 
 func compare(from, to *metapb.RangeDescriptor) diff {
@@ -92,10 +92,10 @@ func compare(from, to *metapb.RangeDescriptor) diff {
 	return d
 }
 
-func simple(t raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeV2 {
-	return &raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{single(t, id)}}
+func simpleConfChange(t raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeV2 {
+	return &raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{singleChange(t, id)}}
 }
 
-func single(t raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeSingle {
+func singleChange(t raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeSingle {
 	return &raftpb.ConfChangeSingle{Type: t.Enum(), NodeId: &id}
 }

@@ -80,7 +80,7 @@ func validateReplicas(d *metapb.RangeDescriptor) (errs []error) {
 			report("replica %d is not below the next replica id %d", r.ReplicaId, d.NextReplicaId)
 		}
 		if r.NodeId == 0 || nodes[r.NodeId] {
-			report("replica %d is on node %d, which is none or has another", r.ReplicaId, r.NodeId)
+			report("replica %d is on node %d, which is invalid or already has a replica", r.ReplicaId, r.NodeId)
 		}
 		last, nodes[r.NodeId] = r.ReplicaId, true
 	}
@@ -183,7 +183,7 @@ func Format(d *metapb.RangeDescriptor) string {
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s %s [%s, %s) gen %d:", base.RangeID(d.RangeId), base.KeyspaceID(d.KeyspaceId),
-		bound(d.Start, "-∞"), bound(d.End, "+∞"), d.Generation)
+		formatBound(d.Start, "-∞"), formatBound(d.End, "+∞"), d.Generation)
 	for _, r := range d.Replicas {
 		fmt.Fprintf(&b, " %d@%s", r.GetReplicaId(), base.NodeID(r.GetNodeId()))
 		if role := r.GetRole(); role != voter {
@@ -193,7 +193,7 @@ func Format(d *metapb.RangeDescriptor) string {
 	fmt.Fprintf(&b, " next %d", d.NextReplicaId)
 	if f := d.Frozen; f != nil {
 		fmt.Fprintf(&b, " frozen for %s gen %d at %s",
-			base.RangeID(f.IntoRangeId), f.IntoGeneration, bound(f.IntoStart, "-∞"))
+			base.RangeID(f.IntoRangeId), f.IntoGeneration, formatBound(f.IntoStart, "-∞"))
 	}
 	if l := d.ShardLeader; l != nil {
 		fmt.Fprintf(&b, " led by %d at epoch %d", l.ReplicaId, l.Epoch)
@@ -215,7 +215,7 @@ func RoleName(role metapb.ReplicaRole) string {
 	return strings.ToLower(strings.TrimPrefix(role.String(), "REPLICA_ROLE_"))
 }
 
-func bound(key []byte, empty string) string {
+func formatBound(key []byte, empty string) string {
 	if len(key) == 0 {
 		return empty
 	}

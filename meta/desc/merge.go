@@ -9,10 +9,10 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// A merge is a series of steps that two neighbours take in turn, each in its own log. The right range freezes for one
-// generation of the left range. Then the left range either subsumes it, or increases its own generation by any other
-// step (AbortMerge if nothing else), which rules the merge out. Only then may the right range unfreeze. So a single log
-// decides the outcome.
+// A merge is a series of steps that two neighbours take in turn, each in its own log. The right range freezes, and
+// records the generation at which the left range may subsume it. Then the left range either subsumes it, or increases
+// its own generation by any other step (AbortMerge does only that), which rules the merge out. Only then may the right
+// range unfreeze. So a single log decides the outcome.
 //
 // After it subsumed its neighbour, the left range allows no step but Subsumed. Otherwise it could split again at the
 // same key, and would look like a range that gave the merge up. Replicas of the right range that have not learned of
@@ -20,7 +20,7 @@ import (
 
 var (
 	errFrozen    = errors.New("the range is frozen, because it is being merged into its left neighbor")
-	errAbsorbing = errors.New("the range has just subsumed its right neighbor, whose replicas are still being removed")
+	errSubsuming = errors.New("the range has just subsumed its right neighbor, whose replicas are still being removed")
 )
 
 // IsFrozen reports whether the range rejects writes, because its left neighbour may subsume it at any time.
@@ -59,7 +59,7 @@ func Merge(left, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error)
 		return nil, fmt.Errorf("%s is not frozen for generation %d of %s",
 			base.RangeID(right.GetRangeId()), left.GetGeneration(), base.RangeID(left.GetRangeId()))
 	case !Adjacent(left, right) || !SameNodes(left, right) || checkIdle(left) != nil:
-		// Otherwise right would not be frozen for this generation.
+		// This should be unreachable, because Freeze checked the same conditions at this generation.
 		return nil, errors.New("the ranges are not adjacent with replicas on the same nodes")
 	}
 	next := successor(left)
@@ -161,7 +161,7 @@ func checkIdle(d *metapb.RangeDescriptor) error {
 	case IsFrozen(d):
 		return errFrozen
 	case d.GetAbsorbing() != 0:
-		return errAbsorbing
+		return errSubsuming
 	}
 	return nil
 }

@@ -25,7 +25,7 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 		return nil, fmt.Errorf("%s: no node to recover on", base.RangeID(d.GetRangeId()))
 	case bytes.Compare(end, d.GetStart()) <= 0 && len(end) > 0, len(d.GetEnd()) > 0 && EndAfter(end, d.GetEnd()):
 		return nil, fmt.Errorf("%s: end %q is outside [%s, %s)",
-			base.RangeID(d.GetRangeId()), end, bound(d.GetStart(), "-∞"), bound(d.GetEnd(), "+∞"))
+			base.RangeID(d.GetRangeId()), end, formatBound(d.GetStart(), "-∞"), formatBound(d.GetEnd(), "+∞"))
 	}
 	next := Clone(d)
 	next.End = bytes.Clone(end)

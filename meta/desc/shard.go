@@ -16,7 +16,7 @@ func ShardNumber(d *metapb.RangeDescriptor) uint32 {
 	return base.ShardNumber(d.GetStart())
 }
 
-// WithShardLeader returns the descriptor with another leader of its shard.
+// WithShardLeader returns the descriptor with l as the leader of its shard.
 func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.RangeDescriptor {
 	next := successor(d)
 	next.ShardLeader = l
@@ -29,7 +29,7 @@ func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.R
 // ShardPaused is the reason why a paused shard does not change.
 const ShardPaused = "the shard is paused (end this with cairn shard resume)"
 
-// WithShardSettings returns the descriptor with other settings of its shard.
+// WithShardSettings returns the descriptor with s as the settings of its shard.
 func WithShardSettings(d *metapb.RangeDescriptor, s *metapb.ShardSettings) *metapb.RangeDescriptor {
 	next := successor(d)
 	next.Shard = s

@@ -46,7 +46,7 @@ func Promote(d *metapb.RangeDescriptor, id base.ReplicaID) (*metapb.RangeDescrip
 	return next, nil
 }
 
-// BeginSwap enters the joint configuration that replaces the voter out by the learner in. Until LeaveJoint, every
+// BeginSwap enters the joint configuration that replaces the voter `out` by the learner `in`. Until LeaveJoint, every
 // decision needs a majority of the old voters and a majority of the new ones.
 func BeginSwap(d *metapb.RangeDescriptor, in, out base.ReplicaID) (*metapb.RangeDescriptor, error) {
 	if err := requireRole(d, in, learner); err != nil {
@@ -114,7 +114,7 @@ func Split(d *metapb.RangeDescriptor, key []byte, id base.RangeID) (left, right 
 		return nil, nil, fmt.Errorf("invalid ID %s for the right-hand range of %s", id, base.RangeID(d.GetRangeId()))
 	case bytes.Compare(key, d.GetStart()) <= 0 || !EndAfter(d.GetEnd(), key):
 		return nil, nil, fmt.Errorf("key %q is outside [%s, %s)",
-			key, bound(d.GetStart(), "-∞"), bound(d.GetEnd(), "+∞"))
+			key, formatBound(d.GetStart(), "-∞"), formatBound(d.GetEnd(), "+∞"))
 	}
 	left, right = successor(d), successor(d)
 	left.End = bytes.Clone(key)

@@ -29,9 +29,10 @@ func DatabaseElects(d *metapb.RangeDescriptor) bool {
 // leaders, this call completes a Follow step.
 func (c *Copy) OnMember(generation uint64) { c.memberGeneration = max(c.memberGeneration, generation) }
 
-// mirror returns the next step if the database elects its leaders. The elected replica proposes itself even if it does
-// not lead the range, because the storage of the range's leader may be down.
-func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
+// nextIfDatabaseElects returns the next step if the database elects its leaders. The elected replica proposes to record
+// itself as the shard's leader even if it does not lead the range, because the storage of the range's leader may be
+// down.
+func (c *Copy) nextIfDatabaseElects(f Facts, last *metapb.ShardLeader) Step {
 	elected, leader := desc.Replica(f.Descriptor, f.Elected.Replica), base.ReplicaID(last.GetReplicaId())
 	leaderIsRemote := f.Leads && leader != f.Replica && desc.Replica(f.Descriptor, leader) != nil
 	switch {
@@ -45,7 +46,7 @@ func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
 		return Step{Action: Follow, Epoch: last.GetEpoch(), Leader: last}
 	case leaderIsRemote:
 		return c.transfer(f, leader, "the database has elected that copy")
-	case !c.elected(f):
+	case !c.isElected(f):
 		return Step{}
 	case c.confirmedGeneration < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: c.epoch}
@@ -55,8 +56,8 @@ func (c *Copy) mirror(f Facts, last *metapb.ShardLeader) Step {
 	return Step{}
 }
 
-// elected reports whether the local replica leads the range, and the database has elected its copy.
-func (c *Copy) elected(f Facts) bool {
+// isElected reports whether the local replica leads the range, and the database has elected its copy.
+func (c *Copy) isElected(f Facts) bool {
 	return f.Leads && c.epoch == Epoch(f.Descriptor, f.Term) &&
 		f.Elected == Elected{f.Replica, f.Descriptor.GetShardLeader().GetEpoch()}
 }

@@ -15,7 +15,8 @@
 //  4. Lead: the database writes a first record, and serves clients once a majority has it.
 //
 // For a planned hand-over the leader stops, waits until its successor holds everything, and closes its epoch. The
-// successor finds exactly that position in its own copy, and need not ask the others.
+// descriptor then records the position at which the epoch ended. A successor whose copy is at exactly that position
+// need not ask the other copies.
 //
 // A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
 // so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps, and so does the
@@ -52,10 +53,10 @@ func (p Position) Compare(q Position) int {
 
 // Held describes the data that a copy holds. The copy reports it after it has promised to refuse all lower epochs.
 type Held struct {
-	// Position is the end of the copy's log. A copy that is still being made reports what its source held when copying
-	// started.
+	// Position is the end of the copy's log. During its initial data transfer, a copy reports the position that its
+	// source had when the transfer started.
 	Position Position
-	Whole    bool // false: the copy is still being made, and cannot lead
+	Whole    bool // the initial data transfer has finished, so the copy can lead
 	// History is the highest number that the copy has seen in the database's own count of leaders, such as PostgreSQL's
 	// timeline. See shard.Held.History.
 	History uint64
@@ -71,7 +72,7 @@ func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
 	case last == nil && h.Position.Epoch == h.History+1:
-		// A primary that ran before its group was created reports one less than its own number as History.
+		// The shard adopts an existing primary, which reports its timeline as the epoch, and one less as History.
 	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
 		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d",
 			h.Position.Epoch, last.GetEpoch())
@@ -123,10 +124,10 @@ type Step struct {
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
-	// epoch is the epoch in which the replica leads the range, or 0 if it does not lead. The fields from held to chosen
-	// are reset when it changes.
+	// epoch is the epoch in which the replica leads the range, or 0 if it does not lead. The fields from answers to
+	// chosen are reset when it changes.
 	epoch               uint64
-	held                map[base.ReplicaID]Held // the answers to Fence
+	answers             map[base.ReplicaID]Held // the answers to Fence
 	acceptLoss          bool                    // the shard's AcceptLoss setting when those answers were given
 	ownFenceFailed      bool                    // the local copy could not answer Fence
 	leading             bool                    // the copy has completed Lead
@@ -136,7 +137,7 @@ type Copy struct {
 	chosen              bool                    // the copy was chosen to lead at epoch
 	followedEpoch       uint64                  // epoch that the copy follows
 	memberGeneration    uint64                  // generation that the copy knows, if the database elects its leaders
-	// latest epoch at which the copy was told to lead before its storage restarted
+	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted.
 	endedEpoch uint64
 }
 
@@ -152,17 +153,17 @@ func (c *Copy) Next(f Facts) Step {
 			followedEpoch:    c.followedEpoch,
 			memberGeneration: c.memberGeneration,
 			endedEpoch:       c.endedEpoch,
-			held:             map[base.ReplicaID]Held{},
+			answers:          map[base.ReplicaID]Held{},
 		}
 	}
 	if accept := f.Descriptor.GetShard().GetAcceptLoss(); accept != c.acceptLoss {
 		c.acceptLoss = accept
-		clear(c.held) // lost copies answer differently now
+		clear(c.answers) // ask again: the setting changes what a copy that lost its data answers
 	}
 	last := f.Descriptor.GetShardLeader()
 	switch {
 	case DatabaseElects(f.Descriptor):
-		return c.mirror(f, last)
+		return c.nextIfDatabaseElects(f, last)
 	case !f.Leads:
 		return c.follow(f, last)
 	case last.GetEpoch() < epoch && pinnedLeader(f.Descriptor) != 0 && pinnedLeader(f.Descriptor) != f.Replica:
@@ -187,8 +188,8 @@ func (c *Copy) Next(f Facts) Step {
 	return Step{}
 }
 
-// follow makes the copy follow the shard's leader, but only a leader of the current term. A leader of an earlier term
-// may have been fenced by this copy, which would have forgotten that promise if it has lost its disk since.
+// follow makes the copy follow the shard's leader, but only a leader of the current term. The copy may have promised to
+// refuse the leaders of earlier terms, and may have lost that promise together with its disk.
 func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
 	if last == nil || last.Closed || last.Epoch <= c.followedEpoch || last.Epoch < Epoch(f.Descriptor, f.Term) ||
 		last.ReplicaId == uint64(f.Replica) {
@@ -199,23 +200,23 @@ func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
 
 // takeOver begins a new epoch, if the local copy has every acknowledged write.
 func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
-	own, answered := c.held[f.Replica]
+	own, answered := c.answers[f.Replica]
 	if last.GetClosed() { // a planned hand-over
 		if !answered && !c.ownFenceFailed {
 			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
 		}
 		if own.Whole && own.Position == PositionOf(last.Position) {
-			return c.open(f, own)
+			return c.openEpoch(f, own)
 		}
 	}
 	mostAdvanced, wait := c.choose(f)
-	best := c.prefer(f, mostAdvanced)
-	if reason := c.awaitAdoption(f); reason != "" {
+	best := c.preferQuickest(f, mostAdvanced)
+	if reason := c.adoptionBlocker(f); reason != "" {
 		best, wait = 0, reason
 	}
 	switch {
 	case best == f.Replica:
-		return c.open(f, own)
+		return c.openEpoch(f, own)
 	case best != 0 && pinnedLeader(f.Descriptor) != 0:
 		wait = desc.ShardPaused
 	case best != 0 && best != mostAdvanced:
@@ -225,7 +226,7 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	}
 	var missing []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
-		if _, ok := c.held[base.ReplicaID(r.ReplicaId)]; !ok && votes(r) {
+		if _, ok := c.answers[base.ReplicaID(r.ReplicaId)]; !ok && isVoter(r) {
 			missing = append(missing, base.ReplicaID(r.ReplicaId))
 		}
 	}
@@ -245,8 +246,8 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	var highest Position
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
 		id := base.ReplicaID(r.ReplicaId)
-		h := c.held[id]
-		if order := h.Position.Compare(highest); c.counts(f, id) && h.Whole &&
+		h := c.answers[id]
+		if order := h.Position.Compare(highest); c.voterHasAnswered(f, id) && h.Whole &&
 			(best == 0 || order > 0 || order == 0 && id == f.Replica) {
 			best, highest = id, h.Position
 		}
@@ -259,7 +260,7 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 				continue
 			}
 			voters++
-			if h, ok := c.held[base.ReplicaID(r.ReplicaId)]; ok {
+			if h, ok := c.answers[base.ReplicaID(r.ReplicaId)]; ok {
 				answers++
 				if h.Position.Compare(highest) <= 0 {
 					covered++
@@ -273,15 +274,15 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 			best = 0
 		}
 	}
-	return best, "the copies that hold most are not complete"
+	return best, "the most advanced copies are not complete"
 }
 
-// awaitAdoption returns the reason why a shard cannot get its first leader yet, or "". It matters when the shard adopts
-// an existing database. That data was never replicated to a majority, so all copies must answer, and only one copy may
-// have data.
-func (c *Copy) awaitAdoption(f Facts) string {
+// adoptionBlocker returns the reason why a shard cannot get its first leader yet, or "". It matters when the shard
+// adopts an existing database. That data was never replicated to a majority, so all copies must answer, and only one
+// copy may have data.
+func (c *Copy) adoptionBlocker(f Facts) string {
 	withData := 0
-	for _, h := range c.held {
+	for _, h := range c.answers {
 		if h.Position != (Position{}) {
 			withData++
 		}
@@ -293,30 +294,31 @@ func (c *Copy) awaitAdoption(f Facts) string {
 		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, " +
 			"and create it again with only one database"
 	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
-		return votes(r) && !c.counts(f, base.ReplicaID(r.ReplicaId))
+		return isVoter(r) && !c.voterHasAnswered(f, base.ReplicaID(r.ReplicaId))
 	}):
 		return "all copies must answer before a database is adopted"
 	}
 	return ""
 }
 
-// counts reports whether the answer of a replica counts: only voters acknowledge writes.
-func (c *Copy) counts(f Facts, id base.ReplicaID) bool {
-	_, ok := c.held[id]
+// voterHasAnswered reports whether a replica is a voter and has answered Fence. The answers of learners do not count,
+// because only voters acknowledge writes.
+func (c *Copy) voterHasAnswered(f Facts, id base.ReplicaID) bool {
+	_, ok := c.answers[id]
 	r := desc.Replica(f.Descriptor, id)
-	return ok && r != nil && votes(r)
+	return ok && r != nil && isVoter(r)
 }
 
-func votes(r *metapb.Replica) bool {
+func isVoter(r *metapb.Replica) bool {
 	inNew, inOld := desc.Votes(r.Role)
 	return inNew || inOld
 }
 
-// open proposes the local copy as the leader.
-func (c *Copy) open(f Facts, own Held) Step {
+// openEpoch proposes the local copy as the leader.
+func (c *Copy) openEpoch(f Facts, own Held) Step {
 	l := &metapb.ShardLeader{Position: own.Position.Proto(), History: f.Descriptor.GetShardLeader().GetHistory()}
 	heard := own.Position
-	for _, h := range c.held {
+	for _, h := range c.answers {
 		l.History = max(l.History, h.History)
 		if h.Heard.Compare(heard) > 0 {
 			heard = h.Heard
@@ -377,7 +379,7 @@ func (c *Copy) OnTransfer(epoch uint64) {
 // OnHeld records the answer of a replica to Fence.
 func (c *Copy) OnHeld(epoch uint64, id base.ReplicaID, h Held) {
 	if epoch == c.epoch {
-		c.held[id] = h
+		c.answers[id] = h
 	}
 }
 
@@ -434,10 +436,10 @@ func (c *Copy) Serves(f Facts) bool {
 		c.epoch == Epoch(f.Descriptor, f.Term) && !l.Closed
 }
 
-// Confirmed reports whether the members of the present generation acknowledge writes, so that the next change of
-// members is safe.
+// Confirmed reports whether the members that the current descriptor lists acknowledge writes, so that the next change
+// of members is safe.
 func (c *Copy) Confirmed(f Facts) bool {
-	return (c.Serves(f) || c.elected(f)) && c.confirmedGeneration >= f.Descriptor.Generation
+	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= f.Descriptor.Generation
 }
 
 // PossibleLoss describes the acknowledged writes that the new leader l may lack, or returns "" if it has all of them.

@@ -184,7 +184,7 @@ func (w *model) step() {
 func (w *model) elect(to base.NodeID) {
 	var voters []base.NodeID
 	for _, r := range w.committed.Replicas {
-		if votes(r) {
+		if isVoter(r) {
 			voters = append(voters, base.NodeID(r.NodeId))
 		}
 	}
@@ -262,7 +262,7 @@ func (w *model) lose(n *modelNode) {
 		return
 	}
 	for _, o := range w.committed.Replicas {
-		if votes(o) && o != r {
+		if isVoter(o) && o != r {
 			if c := w.nodes[o.NodeId].copies[base.ReplicaID(o.ReplicaId)]; c == nil || !c.exists || c.lost {
 				return
 			}
@@ -459,7 +459,7 @@ func (w *model) until(n *modelNode, life int, c *modelCopy, done func(func()), c
 // served checks a copy that starts to serve.
 func (w *model) served(n *modelNode, c *modelCopy) {
 	what := "take-over"
-	if len(n.core.held) == 1 {
+	if len(n.core.answers) == 1 {
 		what = "hand-over"
 	}
 	w.seen["served after "+what]++
@@ -641,7 +641,7 @@ func (w *model) checkChange(leader *modelCopy, from, to *metapb.RangeDescriptor)
 			from.Generation, leader.members.GetGeneration())
 	}
 	for _, r := range to.Replicas {
-		if id := base.ReplicaID(r.ReplicaId); votes(r) && !votes(desc.Replica(from, id)) &&
+		if id := base.ReplicaID(r.ReplicaId); isVoter(r) && !isVoter(desc.Replica(from, id)) &&
 			leader.synced[id] < len(leader.log)-1 {
 			w.fail("replica %d becomes a voter with %d of %d records", id, leader.synced[id], len(leader.log))
 		}

@@ -18,7 +18,7 @@ import (
 func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]string {
 	d := f.Descriptor
 	first := slices.IndexFunc(d.Replicas, func(r *metapb.Replica) bool {
-		return votes(r) && reported[base.ReplicaID(r.ReplicaId)] != ""
+		return isVoter(r) && reported[base.ReplicaID(r.ReplicaId)] != ""
 	})
 	out := maps.Clone(reported)
 	delete(out, f.Replica)

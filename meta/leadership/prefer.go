@@ -13,30 +13,32 @@ import (
 // a transfer and a second round of fencing, and the estimates are rough.
 const delayMargin = 250 * time.Millisecond
 
-// prefer returns the replica that can serve soonest among those that may lead. mostAdvanced is the result of choose.
+// preferQuickest returns the replica that can serve soonest among those that may lead. mostAdvanced is the result of
+// choose.
 //
-// prefer repeats choose as if the slower copies were incomplete. They cannot be chosen then, but their positions still
-// count, so the result is equally safe. Replicas that have the same answers reach the same result, and so do not pass
-// the leadership back and forth.
-func (c *Copy) prefer(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
+// preferQuickest repeats choose as if the slower copies were incomplete. They cannot be chosen then, but their
+// positions still count, so the result is equally safe. Replicas that have the same answers reach the same result, and
+// so do not pass the leadership back and forth.
+func (c *Copy) preferQuickest(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
 	if mostAdvanced == 0 || !f.WeighsDelays || pinnedLeader(f.Descriptor) != 0 {
 		return mostAdvanced
 	}
 	var delays []time.Duration
-	for id, h := range c.held {
-		if c.counts(f, id) && h.Whole {
+	for id, h := range c.answers {
+		if c.voterHasAnswered(f, id) && h.Whole {
 			delays = append(delays, h.LeadDelay)
 		}
 	}
 	slices.Sort(delays)
 	for _, delay := range delays {
-		quick := Copy{held: maps.Clone(c.held)}
-		for id, h := range c.held {
+		quick := Copy{answers: maps.Clone(c.answers)}
+		for id, h := range c.answers {
 			h.Whole = h.Whole && h.LeadDelay-delay <= delayMargin
-			quick.held[id] = h
+			quick.answers[id] = h
 		}
 		best, _ := quick.choose(f)
-		if best != 0 && (majorityHasAllWrites(f.Descriptor) || c.held[best].Position == c.held[mostAdvanced].Position) {
+		if best != 0 &&
+			(majorityHasAllWrites(f.Descriptor) || c.answers[best].Position == c.answers[mostAdvanced].Position) {
 			return best
 		}
 	}
@@ -44,15 +46,15 @@ func (c *Copy) prefer(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
 }
 
 // majorityHasAllWrites reports whether each majority of the copies is known to include every acknowledged write.
-// Otherwise a copy that holds more may save writes, which is worth any delay.
+// If not, choosing any copy but the most advanced one may lose writes, which is worse than any delay.
 func majorityHasAllWrites(d *metapb.RangeDescriptor) bool {
 	recovered := d.GetShardLeader().GetEpoch()>>termBits < d.GetRecovery()
 	return !recovered && !d.GetShard().GetAcceptLoss() && d.GetShard().GetAcks() != metapb.ShardAcks_SHARD_ACKS_ASYNC
 }
 
-// ChoiceIsSlow reports whether the answers so far select a copy that needs long to lead. A further answer may show
-// that a quicker copy is safe too.
+// ChoiceIsSlow reports whether the answers so far select a copy that needs a long time before it can serve. A further
+// answer may show that a quicker copy is safe too.
 func (c *Copy) ChoiceIsSlow(f Facts) bool {
 	mostAdvanced, _ := c.choose(f)
-	return f.WeighsDelays && mostAdvanced != 0 && c.held[c.prefer(f, mostAdvanced)].LeadDelay > delayMargin
+	return f.WeighsDelays && mostAdvanced != 0 && c.answers[c.preferQuickest(f, mostAdvanced)].LeadDelay > delayMargin
 }

@@ -39,7 +39,7 @@ type Lender struct {
 	cohorts map[string]*cohort
 	dirty   map[base.RangeID]bool // loans that may differ from what the agent was told
 
-	number       uint64       // sequence number of the last request
+	lastSeq      uint64       // sequence number of the last request
 	lastDeadline base.Instant // deadline of the last request
 	maxDeadline  base.Instant // latest deadline that the agent may hold
 
@@ -85,7 +85,7 @@ func (l *Lender) Grant(id base.RangeID, r Right) {
 func (l *Lender) Revoke(id base.RangeID) {
 	if o := l.loans[id]; o != nil {
 		o.Right = Right{Shard: o.Shard}
-		l.OnLease(id, 0, nil)
+		l.OnLease(id, 0 /* term */, nil /* lease */)
 	}
 }
 
@@ -132,11 +132,11 @@ func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.Lend
 			period = minLoan // the lease either recovers or ends
 		}
 	}
-	l.number++
-	req = &agentpb.LendRequest{Number: l.number, Until: uint64(deadline), Changes: l.changes()}
+	l.lastSeq++
+	req = &agentpb.LendRequest{Number: l.lastSeq, Until: uint64(deadline), Changes: l.changes()}
 	req.Leading = len(l.loans) > 0
 	l.lastDeadline, l.maxDeadline = deadline, max(l.maxDeadline, deadline)
-	return req, now.Add(min(period, deadline.Sub(now)) / renewals)
+	return req, now.Add(min(period, deadline.Sub(now)) / renewalsPerLoan)
 }
 
 // OnAnswered records that the agent has applied the last request.

@@ -60,12 +60,12 @@ const (
 
 // lease is the state of a lease, about 100 bytes.
 type lease struct {
-	id, granted, ttl int64
-	deadline         time.Duration // the value of Lessor.elapsed at which the lease expires
-	sortKey          int64         // orders the lease in its queue; in Lessor.alive, sortKey <= deadline
-	index            int           // position in its queue
-	state            state
-	ending           bool // a revoke has started
+	id, grantNumber, ttl int64
+	deadline             time.Duration // the value of Lessor.elapsed at which the lease expires
+	sortKey              int64         // orders the lease in its queue; in Lessor.alive, sortKey <= deadline
+	index                int           // position in its queue
+	state                state
+	ending               bool // a revoke has started
 }
 
 // Revoke identifies a lease to revoke, by its ID and its grant number (kvpb.LeaseRecord.GrantedRevision, which is a
@@ -83,27 +83,27 @@ func (l *Lessor) Len() int { return len(l.leases) }
 func (l *Lessor) Load(leases []*kvpb.LeaseRecord, now base.Instant) {
 	for _, rec := range leases {
 		if e := l.update(rec, now); e != nil && e.ending {
-			l.delay(e, now) // finish the revoke now: the node that started it may have failed
+			l.revokeLater(e, now) // finish the revoke now: the node that started it may have failed
 		}
 	}
 }
 
-// Put adds or updates a lease. It ignores old and known records.
+// Put adds or updates a lease. It ignores records that are outdated or unchanged.
 func (l *Lessor) Put(rec *kvpb.LeaseRecord, now base.Instant) { l.update(rec, now) }
 
 // update adds or updates a lease. It returns the lease if it was added, and nil otherwise.
 func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 	e := l.leases[rec.Id]
-	if e != nil && e.granted > rec.GrantedRevision {
+	if e != nil && e.grantNumber > rec.GrantedRevision {
 		return nil
 	}
-	if e != nil && e.granted < rec.GrantedRevision {
+	if e != nil && e.grantNumber < rec.GrantedRevision {
 		l.remove(e)
 		e = nil
 	}
 	isNew := e == nil
 	if isNew {
-		e = &lease{id: rec.Id, granted: rec.GrantedRevision, ttl: rec.Ttl, state: alive}
+		e = &lease{id: rec.Id, grantNumber: rec.GrantedRevision, ttl: rec.Ttl, state: alive}
 		l.leases[e.id] = e
 		l.extend(e, now)
 		e.sortKey = int64(e.deadline)
@@ -112,7 +112,7 @@ func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 	if rec.Ending && !e.ending {
 		e.ending = true
 		if e.state == alive {
-			l.delay(e, now.Add(LeaseEndingPatience))
+			l.revokeLater(e, now.Add(LeaseEndingPatience))
 		}
 	}
 	if isNew {
@@ -123,7 +123,7 @@ func (l *Lessor) update(rec *kvpb.LeaseRecord, now base.Instant) *lease {
 
 // Remove removes a revoked lease.
 func (l *Lessor) Remove(id, granted int64) {
-	if e := l.leases[id]; e != nil && e.granted <= granted {
+	if e := l.leases[id]; e != nil && e.grantNumber <= granted {
 		l.remove(e)
 	}
 }
@@ -171,14 +171,14 @@ func (l *Lessor) Remaining(id int64, now base.Instant) (time.Duration, bool) {
 
 // Failed reports that a revoke failed, or has an unknown outcome. It will be repeated.
 func (l *Lessor) Failed(r Revoke, now base.Instant) {
-	if e := l.leases[r.ID]; e != nil && e.granted == r.Granted && e.state == revoking {
-		l.delay(e, now.Add(LeaseRevokeRetry))
+	if e := l.leases[r.ID]; e != nil && e.grantNumber == r.Granted && e.state == revoking {
+		l.revokeLater(e, now.Add(LeaseRevokeRetry))
 	}
 }
 
-// Step returns the leases to revoke now, and the time of the next call. Call it earlier after Remove and Failed,
-// because other leases may wait for a free slot. validUntil is the end of the leader lease, or 0 while the range
-// refuses keep-alives.
+// Step returns the leases to revoke now, and the time of the next call. Also call it right after Remove and Failed,
+// because other leases may be waiting for the number of pending revokes to fall. validUntil is the end of the leader
+// lease, or 0 while the range refuses keep-alives.
 func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base.Instant) {
 	l.advance(now, now < validUntil)
 	if len(l.leases) == 0 {
@@ -200,18 +200,18 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 			if checked++; checked > maxChecksPerStep {
 				return revokes, now
 			}
-			l.check(l.alive[0])
+			l.expireOrRequeue(l.alive[0])
 			continue
 		}
 		e.state, e.sortKey = revoking, int64(now.Add(LeaseRevokePatience))
 		l.timers.push(e)
 		l.revoking++
-		revokes = append(revokes, Revoke{e.id, e.granted})
+		revokes = append(revokes, Revoke{e.id, e.grantNumber})
 	}
-	return revokes, l.wake(now, wake)
+	return revokes, l.nextWake(now, wake)
 }
 
-func (l *Lessor) wake(now, wake base.Instant) base.Instant {
+func (l *Lessor) nextWake(now, wake base.Instant) base.Instant {
 	if len(l.alive) > 0 && l.revoking < LeaseRevokesAtOnce {
 		wake = min(wake, now.Add(max(LessorSoonest, time.Duration(l.alive[0].sortKey)-l.elapsed)))
 	}
@@ -229,7 +229,8 @@ func (l *Lessor) advance(now base.Instant, valid bool) {
 	l.lastStep, l.leaderLeaseHeld = max(l.lastStep, now), valid
 }
 
-// elapsedAt returns the counted time at an instant. It may turn out to be less if the leader lease does not hold.
+// elapsedAt returns the counted time at an instant. The result is provisional: the next Step discards the time since
+// the last Step if the leader lease has lapsed.
 func (l *Lessor) elapsedAt(now base.Instant) time.Duration {
 	gap := max(0, now.Sub(l.lastStep))
 	if gap > LessorLate {
@@ -246,8 +247,8 @@ func (l *Lessor) extend(e *lease, now base.Instant) {
 	e.deadline = elapsed + ttl
 }
 
-// check handles a lease whose time to be checked has come: it has expired, or was renewed in the meantime.
-func (l *Lessor) check(e *lease) {
+// expireOrRequeue handles a lease whose time to be checked has come: it has expired, or was renewed in the meantime.
+func (l *Lessor) expireOrRequeue(e *lease) {
 	if e.deadline > l.elapsed {
 		e.sortKey = int64(e.deadline)
 		l.alive.fix(e)
@@ -263,8 +264,8 @@ func (l *Lessor) expire(e *lease) {
 	l.due = append(l.due, e)
 }
 
-// delay queues a lease for its revoke at a later time.
-func (l *Lessor) delay(e *lease, until base.Instant) {
+// revokeLater queues a lease for its revoke at a later time.
+func (l *Lessor) revokeLater(e *lease, until base.Instant) {
 	l.dequeue(e)
 	e.state, e.sortKey = waiting, int64(until)
 	l.timers.push(e)

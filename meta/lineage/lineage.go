@@ -1,6 +1,6 @@
 // Package lineage detects copies of a store.
 //
-// A node counts its starts, but a copy of its store reaches the same count. So every start also draws a random ID,
+// A node counts its starts, but a copy of its store reaches the same count. So every start also generates a random ID,
 // which is on disk before the process sends its first message. A store keeps the IDs of its latest starts: its lineage.
 // Other nodes record the latest start of the node that they have seen. If that start is missing from the lineage of a
 // store, it happened on another copy, and this store lacks votes and writes that the node has made since.
@@ -15,14 +15,15 @@ import (
 )
 
 // Extend returns the lineage of a store after a new start with the given id. count is the number of the store's earlier
-// starts. It may exceed the lineage's count, because older versions of Cairn drew no IDs; such starts get the ID 0.
+// starts. It may exceed the lineage's count, because older versions of Cairn generated no IDs; such starts get the ID
+// 0.
 func Extend(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
 	ids := l.GetIds()
 	if missing := count - min(count, l.GetCount()); len(ids) > 0 && missing > 0 {
-		ids = append(ids[:len(ids):len(ids)], make([]uint64, min(missing, lineageStarts))...)
+		ids = append(ids[:len(ids):len(ids)], make([]uint64, min(missing, maxStarts))...)
 	}
 	ids = append(ids[:len(ids):len(ids)], id)
-	return &metapb.Lineage{Count: count + 1, Ids: ids[max(0, len(ids)-lineageStarts):]}
+	return &metapb.Lineage{Count: count + 1, Ids: ids[max(0, len(ids)-maxStarts):]}
 }
 
 // Newest returns the newest start of a lineage.

@@ -61,7 +61,7 @@ func TestStoreCopiesAreDistinguished(t *testing.T) {
 		}
 		origin := extend(nil, rapid.IntRange(1, 300).Draw(t, "starts before the copy"))
 		one := extend(origin, rapid.IntRange(1, 300).Draw(t, "starts of one"))
-		other := extend(origin, rapid.IntRange(1, lineageStarts).Draw(t, "starts of the other"))
+		other := extend(origin, rapid.IntRange(1, maxStarts).Draw(t, "starts of the other"))
 		if err := Check(other, Newest(origin)); err != nil {
 			t.Fatalf("Check rejects the last start before the copy: %v", err)
 		}

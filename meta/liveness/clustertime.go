@@ -26,7 +26,7 @@ func (o ClockOffset) near(other ClockOffset) bool {
 type ClockRound struct {
 	Own    ClockOffset
 	Others []ClockOffset // the clocks of the nodes that have answered
-	Agreed []ClockOffset // ClusterTime.Agreed of those nodes, if they know a majority
+	Agreed []ClockOffset // ClusterTime.Agreed of those nodes, where they have one
 	Silent int           // the number of nodes that have not answered
 }
 
@@ -46,7 +46,7 @@ const (
 	timeAgreed                    // offset is that of the last majority
 )
 
-// Observe returns the knowledge after a round, which may be incomplete.
+// Observe returns t updated with a round of comparisons. Not all nodes need have answered yet.
 func (t ClusterTime) Observe(r ClockRound) ClusterTime {
 	if len(r.Others) == 0 {
 		if r.Silent == 0 {
@@ -88,8 +88,8 @@ func (t ClusterTime) Now(unixMicros int64, now base.Instant) int64 {
 }
 
 // Earliest is like Now, but errs towards the past while no majority is known: it returns the earliest of the disputed
-// clocks, or 0 before any node has answered. Use it for decisions that cannot be undone, which a time that is too early
-// only delays.
+// clocks, or 0 before any node has answered. Use it for decisions that cannot be undone, because a time that is too
+// early merely delays them.
 func (t ClusterTime) Earliest(unixMicros int64, now base.Instant) int64 {
 	switch {
 	case t.state == timeUnknown:

@@ -14,7 +14,7 @@ import (
 // Health returns what is known about every node besides its record, ordered by id, as of the last step.
 func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	out := make([]*metapb.NodeHealth, 0, len(t.nodes))
-	members, healthy := t.count(now)
+	members, healthy := t.countMembers(now)
 	failovers := t.failovers(now)
 	for _, id := range slices.Sorted(maps.Keys(t.nodes)) {
 		n := t.nodes[id]
@@ -40,10 +40,11 @@ func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	return out
 }
 
-// HasProblem reports whether all nodes need to know a node's health, and not only schedulers and operators.
+// HasProblem reports whether a node is suspect or slow. All nodes need to know that; the health of other nodes matters
+// only to schedulers and operators.
 func HasProblem(h *metapb.NodeHealth) bool { return h.SuspectedMicros > 0 || h.Slow != "" }
 
-// explain explains the node's state.
+// explain tells an operator why the node is in its state.
 func (t *Table) explain(now base.Instant, n *node, members, healthy int) string {
 	switch n.record.State {
 	case metapb.NodeState_NODE_STATE_JOINING:
@@ -98,9 +99,9 @@ func (n *node) evidence(now base.Instant) string {
 			nonSupporters = append(nonSupporters, base.NodeID(id).String())
 		}
 	}
-	const named = 5
-	if len(nonSupporters) > named {
-		nonSupporters = append(nonSupporters[:named], "…")
+	const maxNamed = 5
+	if len(nonSupporters) > maxNamed {
+		nonSupporters = append(nonSupporters[:maxNamed], "…")
 	}
 	return fmt.Sprintf("supported by %d of %d nodes that share ranges with it, not by %s; %s",
 		len(supporters), len(reporters), strings.Join(nonSupporters, ", "), heartbeats)

@@ -13,22 +13,22 @@ const (
 	// reboot.
 	failedAfter = 5 * time.Minute
 	// A node is slow if its syncs, writes or timers take at least slowFactor times the median of the other nodes, and
-	// also at least slowSync, slowPut or slowLate respectively, below which no client notices. This must last for
+	// also at least slowSync, slowPut or slowTimerDelay respectively, below which no client notices. This must last for
 	// slowAfter, because a single bad moment affects the measurements for ten seconds. The node recovers when the value
-	// has been below half of that threshold for slowClear.
-	slowFactor = 8
-	slowSync   = 50 * time.Millisecond
-	slowPut    = 200 * time.Millisecond
-	slowLate   = 100 * time.Millisecond
-	slowAfter  = 15 * time.Second
-	slowClear  = 30 * time.Second
+	// has been below half of that threshold for slowClearAfter.
+	slowFactor     = 8
+	slowSync       = 50 * time.Millisecond
+	slowPut        = 200 * time.Millisecond
+	slowTimerDelay = 100 * time.Millisecond
+	slowAfter      = 15 * time.Second
+	slowClearAfter = 30 * time.Second
 
 	// FailoverMemory is how long a failover counts against a node.
 	FailoverMemory = 10 * time.Minute
 	// SameFailover is the time within which two reports about a node count as the same failover.
 	SameFailover = 5 * time.Second
-	// frequentFailovers is the number of remembered failovers that is reported as a problem. One failover is an
-	// accident, and its repair may cause a second.
+	// frequentFailovers is the number of remembered failovers that is reported as a problem. One failover can happen by
+	// chance, and its repair may cause a second.
 	frequentFailovers = 3
 	// steadyAfter is how long no leadership is moved back to a node after a failover. It is longer than a restart. It
 	// doubles with each further failover, at most steadyDoublings times, to about half of FailoverMemory.

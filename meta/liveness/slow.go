@@ -19,12 +19,12 @@ import (
 var measures = [...]struct {
 	value      func(*metapb.NodeLoad) int64
 	floor      time.Duration
-	roundTrips time.Duration // this many round trips to the farthest peer are added to floor
+	roundTrips time.Duration // a count: floor grows by this many round trips to the farthest peer
 	format     string
 }{
 	{(*metapb.NodeLoad).GetSyncMicros, slowSync, 0, "disk syncs take %s"},
 	{(*metapb.NodeLoad).GetPutMicros, slowPut, 4, "writes that it leads take %s"},
-	{(*metapb.NodeLoad).GetLateMicros, slowLate, 0, "timers fire %s late"},
+	{(*metapb.NodeLoad).GetLateMicros, slowTimerDelay, 0, "timers fire %s late"},
 }
 
 // slowness is the state of a node for each measure.
@@ -46,9 +46,9 @@ func (s *slowness) reason(now base.Instant) string {
 		if w.slowSince == 0 {
 			continue
 		}
-		text := fmt.Sprintf(measures[i].format, micros(w.value))
+		text := fmt.Sprintf(measures[i].format, formatMicros(w.value))
 		if w.median > 0 && w.value >= 2*w.median { // it may be recovering
-			text += fmt.Sprintf(", %d times the median of %s", w.value/w.median, micros(w.median))
+			text += fmt.Sprintf(", %d times the median of %s", w.value/w.median, formatMicros(w.median))
 		}
 		parts = append(parts, fmt.Sprintf("%s, for %s", text, formatDuration(now.Sub(w.slowSince))))
 	}
@@ -73,14 +73,14 @@ func (t *Table) updateSlow(now base.Instant) {
 				n.slow[i] = measurement{overSince: base.Never, underSince: base.Never}
 			case t.hasRecentHeartbeat(now, n) && n.heartbeat.Load != nil && len(values) > 1:
 				value := m.value(n.heartbeat.Load)
-				n.slow[i].observe(now, value, medianOfOthers(values, value), m.floor+m.roundTrips*n.farthest())
+				n.slow[i].observe(now, value, medianOfOthers(values, value), m.floor+m.roundTrips*n.maxRoundTrip())
 			}
 		}
 	}
 }
 
-// farthest returns the round trip to the node's farthest peer.
-func (n *node) farthest() (d time.Duration) {
+// maxRoundTrip returns the round trip to the node's farthest peer.
+func (n *node) maxRoundTrip() (d time.Duration) {
 	for _, peer := range n.heartbeat.Heard {
 		d = max(d, time.Duration(peer.DistanceMicros)*time.Microsecond)
 	}
@@ -106,7 +106,7 @@ func (w *measurement) observe(now base.Instant, value, median int64, floor time.
 	switch {
 	case w.slowSince == 0 && value >= bound && now.Sub(w.overSince) >= slowAfter:
 		w.slowSince = w.overSince
-	case w.slowSince != 0 && value < bound/2 && now.Sub(w.underSince) >= slowClear:
+	case w.slowSince != 0 && value < bound/2 && now.Sub(w.underSince) >= slowClearAfter:
 		w.slowSince = 0
 	}
 }
@@ -123,8 +123,8 @@ func heldSince(since, now base.Instant, holds bool) base.Instant {
 	return since
 }
 
-// micros formats microseconds for display.
-func micros(n int64) string {
+// formatMicros formats microseconds for display.
+func formatMicros(n int64) string {
 	d := time.Duration(n) * time.Microsecond
 	if d >= 10*time.Millisecond {
 		return d.Round(time.Millisecond).String()

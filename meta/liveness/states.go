@@ -55,9 +55,9 @@ var verbs = [numEvents]string{
 
 func (e Event) String() string { return verbs[e] }
 
-// after returns the state after the event, and whether the event is possible. Repeating an event is possible, for
-// callers that do not know whether it succeeded.
-func (e Event) after(s metapb.NodeState) (to metapb.NodeState, ok bool) {
+// nextState returns the state after the event, and whether the event is possible. Events are idempotent, so that a
+// caller can retry after an unknown outcome.
+func (e Event) nextState(s metapb.NodeState) (to metapb.NodeState, ok bool) {
 	const (
 		joining  = metapb.NodeState_NODE_STATE_JOINING
 		active   = metapb.NodeState_NODE_STATE_ACTIVE
@@ -147,7 +147,7 @@ func StateName(s metapb.NodeState) string {
 // PossibleEvents returns the events that an operator can cause in this state.
 func PossibleEvents(s metapb.NodeState) (out []Event) {
 	for e := Cordon; e < numEvents; e++ {
-		to, ok := e.after(s)
+		to, ok := e.nextState(s)
 		if moves := e >= Leave; ok && (!moves || to != s) {
 			out = append(out, e)
 		}
@@ -158,7 +158,7 @@ func PossibleEvents(s metapb.NodeState) (out []Event) {
 // Apply returns the record after the event, or r itself if nothing changes. An impossible event returns
 // *IllegalTransition. r is never modified.
 func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*metapb.NodeRecord, error) {
-	to, ok := e.after(r.State)
+	to, ok := e.nextState(r.State)
 	if !ok {
 		return nil, &IllegalTransition{Node: base.NodeID(r.NodeId), State: r.State, Event: e}
 	}

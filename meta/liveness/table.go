@@ -61,8 +61,8 @@ type Transition struct {
 // one reporter, the cause may be a broken link, so the node's own heartbeats must be missing too. For a node without
 // reporters, only its heartbeats count.
 //
-// Suspect nodes cannot report. And no node is declared failed unless most members are healthy: the leader of `sys` may
-// be on the smaller side of a partition and must not give up the larger side.
+// The reports of suspect nodes are ignored. No node is declared failed unless most members are healthy: the leader of
+// `sys` may be on the smaller side of a partition and must not give up the larger side.
 type Table struct {
 	cfg      Config
 	nodes    map[uint64]*node
@@ -84,13 +84,14 @@ type node struct {
 	slow           slowness
 }
 
-// reports are the nodes that could support a node, and those that do.
+// reports is the evidence about one node. Its reporters share a range with it, and its supporters are the reporters
+// that support it.
 type reports struct {
 	reporters, supporters []uint64
 	silent                bool // its own heartbeats are missing
 }
 
-// justifySuspicion reports whether the reports justify suspicion.
+// justifySuspicion reports whether the node seems to have failed, by the rules in the comment of Table.
 func (v *reports) justifySuspicion() bool {
 	nonSupporters := len(v.reporters) - len(v.supporters)
 	switch len(v.reporters) {
@@ -121,11 +122,11 @@ func (t *Table) SetRecords(now base.Instant, records []*metapb.NodeRecord) {
 		case n == nil:
 			n = &node{}
 			t.nodes[r.NodeId] = n
-			n.restart(now)
+			n.resetEvidence(now)
 		case r.Generation < n.record.Generation:
 			continue
 		case r.Incarnation > n.record.Incarnation || !isMember(n.record) && isMember(r):
-			n.restart(now) // it announced itself: earlier evidence no longer counts
+			n.resetEvidence(now) // it announced itself: earlier evidence no longer counts
 		}
 		n.record = r
 		n.syncSuspicion(now)
@@ -133,12 +134,12 @@ func (t *Table) SetRecords(now base.Instant, records []*metapb.NodeRecord) {
 	maps.DeleteFunc(t.nodes, func(id uint64, _ *node) bool { return !listed[id] })
 }
 
-func (n *node) restart(now base.Instant) {
+func (n *node) resetEvidence(now base.Instant) {
 	n.watchedSince, n.unhealthySince, n.healthySince, n.suspectSince = now, base.Never, now, base.Never
 }
 
-// syncSuspicion updates suspectSince to match the record. It leaves a leaving node alone, because the record of such a
-// node cannot show suspicion, which only the table tracks.
+// syncSuspicion updates suspectSince to match the record. It skips a node in the state LEAVING, whose record cannot
+// also show SUSPECT. Only the table tracks the suspicion of such a node.
 func (n *node) syncSuspicion(now base.Instant) {
 	switch n.record.State {
 	case metapb.NodeState_NODE_STATE_SUSPECT:
@@ -193,7 +194,7 @@ func (t *Table) Step(now base.Instant, unixMicros int64, p Policy) (out []Transi
 		t.nodes[id].update(now, reports[id])
 	}
 	t.updateSlow(now)
-	members, healthy := t.count(now)
+	members, healthy := t.countMembers(now)
 	for _, id := range ids {
 		n := t.nodes[id]
 		e, reason, ok := t.transition(now, n, 2*healthy > members)
@@ -211,7 +212,7 @@ func (t *Table) Step(now base.Instant, unixMicros int64, p Policy) (out []Transi
 func (t *Table) restartWindows(now base.Instant) {
 	for _, n := range t.nodes {
 		suspected := n.suspectSince
-		n.restart(now)
+		n.resetEvidence(now)
 		n.suspectSince = suspected
 	}
 }
@@ -268,8 +269,8 @@ func (n *node) update(now base.Instant, v *reports) {
 	n.unhealthySince = min(n.unhealthySince, since)
 }
 
-// count returns the number of members, and of healthy ones.
-func (t *Table) count(now base.Instant) (members, healthy int) {
+// countMembers returns the number of members, and of healthy ones.
+func (t *Table) countMembers(now base.Instant) (members, healthy int) {
 	for _, n := range t.nodes {
 		if !isMember(n.record) {
 			continue
@@ -283,7 +284,7 @@ func (t *Table) count(now base.Instant) (members, healthy int) {
 }
 
 // transition returns the event that is due for the node, if any.
-func (t *Table) transition(now base.Instant, n *node, majority bool) (e Event, reason string, ok bool) {
+func (t *Table) transition(now base.Instant, n *node, majorityHealthy bool) (e Event, reason string, ok bool) {
 	if !isMember(n.record) {
 		return 0, "", false
 	}
@@ -299,7 +300,7 @@ func (t *Table) transition(now base.Instant, n *node, majority bool) (e Event, r
 		n.suspectSince = base.Never
 	case n.suspectSince != base.Never && recovered:
 		return Cleared, n.evidence(now), true
-	case n.suspectSince != base.Never && unhealthy && !leaving && majority &&
+	case n.suspectSince != base.Never && unhealthy && !leaving && majorityHealthy &&
 		now.Sub(n.suspectSince) >= t.policy.FailedAfter:
 		return Failed, fmt.Sprintf("suspect for %s: %s", formatDuration(now.Sub(n.suspectSince)), n.evidence(now)), true
 	}

@@ -19,14 +19,14 @@ const (
 	// half as many. The share of the load on each side of the key is then known to within 0.07 (one standard deviation
 	// of 50 samples).
 	LoadTouches = 100
-	// loadCandidates is the number of candidate split keys. The best of 32 random ones is within 3 % of the middle.
-	loadCandidates = 32
+	// maxCandidates is the number of candidate split keys. The best of 32 random ones is within 3 % of the middle.
+	maxCandidates = 32
 	// LoadKeyBytes is the length to which a sampled key is truncated. A prefix suffices, because a split key need not
 	// exist. All candidates of a range then take at most 16 KiB.
 	LoadKeyBytes = 512
 	// LoadShare is the maximum share of the load that the busier part may keep. A split that moves less than a quarter
 	// is not worthwhile.
 	LoadShare = 0.75
-	// loadAcrossWeight is the weight of a read that covers both parts, which would need two ranges after the split.
-	loadAcrossWeight = 2
+	// acrossWeight is the weight of a read that covers both parts, which would need two ranges after the split.
+	acrossWeight = 2
 )

@@ -48,7 +48,7 @@ func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observati
 		return v
 	}
 	if m.sample == nil {
-		m.begin(now)
+		m.startWindow(now)
 	}
 	if now.Sub(m.sampleStart) < LoadWindow || m.sample.Seen() < LoadTouches {
 		return v
@@ -56,11 +56,11 @@ func (m *Meter) Observe(now base.Instant, n uint64, threshold float64) Observati
 	m.windows++
 	v.Windows = m.windows
 	v.Best, v.Helps = m.sample.Best()
-	m.begin(now) // each window starts afresh
+	m.startWindow(now) // each window starts afresh
 	return v
 }
 
-func (m *Meter) begin(now base.Instant) { m.sample, m.sampleStart = NewSample(m.rnd), now }
+func (m *Meter) startWindow(now base.Instant) { m.sample, m.sampleStart = NewSample(m.rnd), now }
 
 // Rate returns the requests per second at the last Observe.
 func (m *Meter) Rate() float64 { return m.rate.PerSecond() }

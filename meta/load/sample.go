@@ -8,11 +8,12 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Sample holds candidate split keys, and what each split would have done to the requests that followed.
+// Sample holds candidate split keys. For each key, it counts the later requests that fell to its left, to its right and
+// across it.
 type Sample struct {
 	rnd        *base.Rand
 	seen       uint64
-	candidates []candidate // at most loadCandidates
+	candidates []candidate // at most maxCandidates
 }
 
 // candidate is a possible split key.
@@ -35,15 +36,15 @@ func (s *Sample) Touch(sp Span) {
 	}
 	s.seen++
 	at := len(s.candidates)
-	if at == loadCandidates {
-		if at = int(s.rnd.Int63n(int64(s.seen))); at >= loadCandidates {
+	if at == maxCandidates {
+		if at = int(s.rnd.Int63n(int64(s.seen))); at >= maxCandidates {
 			return
 		}
 	} else {
 		s.candidates = append(s.candidates, candidate{})
 	}
 	key := sp.Start
-	if sp.bounded() && s.rnd.Int63n(2) == 0 {
+	if sp.hasEndKey() && s.rnd.Int63n(2) == 0 {
 		key = sp.End // the end of a span is as good as its start
 	}
 	s.candidates[at] = candidate{key: slices.Clone(key[:min(len(key), LoadKeyBytes)])}
@@ -68,7 +69,7 @@ type SplitKey struct {
 }
 
 // cost returns the share of the busier half. Requests across the key cost both halves.
-func (c SplitKey) cost() float64 { return max(c.Left, c.Right) + loadAcrossWeight*c.Across }
+func (c SplitKey) cost() float64 { return max(c.Left, c.Right) + acrossWeight*c.Across }
 
 // Best returns the cheapest split, and whether it is worthwhile: the busier half must keep at most LoadShare, and no
 // sampled request may need two-phase commit after the split. Best ignores candidates that have seen too few requests.

@@ -21,10 +21,10 @@ type Span struct {
 	Whole bool
 }
 
-func (s Span) endless() bool { return len(s.End) == 1 && s.End[0] == 0 }
+func (s Span) isOpenEnded() bool { return len(s.End) == 1 && s.End[0] == 0 }
 
-// bounded reports whether End is a key.
-func (s Span) bounded() bool { return len(s.End) > 0 && !s.endless() }
+// hasEndKey reports whether End is a key.
+func (s Span) hasEndKey() bool { return len(s.End) > 0 && !s.isOpenEnded() }
 
 type side int
 
@@ -39,7 +39,7 @@ func (s Span) side(key []byte) side {
 	switch {
 	case bytes.Compare(s.Start, key) >= 0:
 		return right
-	case s.endless() || len(s.End) > 0 && bytes.Compare(s.End, key) > 0:
+	case s.isOpenEnded() || len(s.End) > 0 && bytes.Compare(s.End, key) > 0:
 		return across
 	}
 	return left
@@ -60,7 +60,7 @@ func (s Span) union(o Span) Span {
 	if bytes.Compare(o.Start, h.Start) < 0 {
 		h.Start = o.Start
 	}
-	if end := o.endKey(); !s.endless() && (o.endless() || bytes.Compare(end, h.End) > 0) {
+	if end := o.endKey(); !s.isOpenEnded() && (o.isOpenEnded() || bytes.Compare(end, h.End) > 0) {
 		h.End = end
 	}
 	return h

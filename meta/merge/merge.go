@@ -8,8 +8,8 @@
 // Resume ends the merge of a range that stays frozen after its driver died. Finish lets the left range change again,
 // once most replicas of the right range are gone.
 //
-// A Run holds no state that could be lost. Several may run for one range, on several nodes, because each step names the
-// generation that it expects.
+// Losing a Run does no harm, because the descriptors record its progress. Several Runs may exist for one range, on
+// several nodes, because each step names the generation that it expects.
 package merge
 
 import (
@@ -64,23 +64,23 @@ type Done struct {
 // ErrAborted means that the merge was abandoned. Both ranges continue as before.
 var ErrAborted = errors.New("merge abandoned")
 
-// maxSteps limits the lookups and proposals of a Run. Each step may lose a few races.
+// maxSteps limits the lookups and proposals of a Run. It allows for a few retries after conflicts with other Runs.
 const maxSteps = 16
 
 // Run is a merge in progress.
 type Run struct {
-	left, right *metapb.RangeDescriptor // right is nil after Finish
+	left, right *metapb.RangeDescriptor // right is nil in a Run that Finish created
 	frozen      *kvpb.FrozenRange
 	next        Step
 	abortReason error // why the merge is abandoned
-	budget      int   // remaining lookups and answers
+	budget      int   // how many more lookups and proposals are allowed
 }
 
 // Begin merges right into left.
 func Begin(left, right *metapb.RangeDescriptor) *Run {
 	r := &Run{left: left, right: right, budget: maxSteps}
 	if err := desc.Mergeable(left, right); err != nil {
-		return r.done(nil, err)
+		return r.end(nil, err)
 	}
 	r.propose(right, &kvpb.Command{
 		Body: &kvpb.Command_Freeze{Freeze: &kvpb.Freeze{ExpectedGeneration: right.Generation, Left: left}},
@@ -93,7 +93,7 @@ func Begin(left, right *metapb.RangeDescriptor) *Run {
 func Resume(right *metapb.RangeDescriptor) *Run {
 	r := &Run{right: right, budget: maxSteps}
 	if !desc.IsFrozen(right) {
-		return r.done(nil, fmt.Errorf("%s is not frozen", base.RangeID(right.RangeId)))
+		return r.end(nil, fmt.Errorf("%s is not frozen", base.RangeID(right.RangeId)))
 	}
 	r.lookUpLeft()
 	return r
@@ -103,7 +103,7 @@ func Resume(right *metapb.RangeDescriptor) *Run {
 func Finish(left *metapb.RangeDescriptor) *Run {
 	r := &Run{left: left, budget: maxSteps}
 	if left.Absorbing == 0 {
-		return r.done(left, nil)
+		return r.end(left, nil)
 	}
 	nodes := nodesOf(left)
 	r.confirm(left, nodes, len(nodes)/2+1)
@@ -118,7 +118,7 @@ func (r *Run) Answered(m proto.Message, err error) {
 	var ambiguous *base.Ambiguous
 	if errors.As(err, &ambiguous) || r.budget <= 0 {
 		// The proposal may have been applied. If the right range stays frozen, its leader calls Resume after a while.
-		r.done(nil, err)
+		r.end(nil, err)
 		return
 	}
 	r.budget--
@@ -130,33 +130,33 @@ func (r *Run) Answered(m proto.Message, err error) {
 		}
 	case *kvpb.MergeResponse:
 		if err == nil {
-			r.done(m.Descriptor_, nil)
+			r.end(m.Descriptor_, nil)
 			return
 		}
 	case *kvpb.SubsumedResponse:
 		if err == nil {
-			r.done(m.Descriptor_, nil)
+			r.end(m.Descriptor_, nil)
 			return
 		}
 	case *kvpb.UnfreezeResponse:
 		if err == nil {
-			r.done(nil, r.abortError())
+			r.end(nil, r.abortError())
 			return
 		}
 	}
 	var stale *base.StaleGeneration
 	if _, unfreeze := r.next.Propose.Command.Body.(*kvpb.Command_Unfreeze); unfreeze && errors.As(err, &stale) {
-		r.done(nil, r.abortError()) // another Run has unfrozen it
+		r.end(nil, r.abortError()) // another Run has unfrozen it
 		return
 	}
-	r.refused(err)
+	r.onRefused(err)
 }
 
-// refused continues after a proposal that changed nothing, or whose effect must be looked up.
-func (r *Run) refused(err error) {
+// onRefused continues after a proposal that changed nothing, or whose effect must be looked up.
+func (r *Run) onRefused(err error) {
 	switch {
 	case r.frozen == nil && !desc.IsFrozen(r.right):
-		r.done(nil, err) // nothing has started
+		r.end(nil, err) // nothing has started
 	default:
 		if r.abortReason == nil {
 			r.abortReason = err
@@ -176,7 +176,7 @@ func (r *Run) Confirmed(n int) {
 	need := r.next.Confirm.Need
 	switch {
 	case r.right == nil && n < need:
-		r.done(nil, fmt.Errorf("%d of %d nodes have not applied the merge yet", need-n, need))
+		r.end(nil, fmt.Errorf("%d of %d nodes have not applied the merge yet", need-n, need))
 	case r.right == nil:
 		r.propose(r.left, &kvpb.Command{
 			Body: &kvpb.Command_Subsumed{Subsumed: &kvpb.Subsumed{ExpectedGeneration: r.left.Generation}},
@@ -194,12 +194,12 @@ func (r *Run) Confirmed(n int) {
 // Found reports the range that now holds the left range's first key.
 func (r *Run) Found(current *metapb.RangeDescriptor, err error) {
 	if r.budget--; err != nil || r.budget <= 0 {
-		r.done(nil, errors.Join(errNotResolved, err))
+		r.end(nil, errors.Join(errNotResolved, err))
 		return
 	}
 	switch desc.MergeOutcome(r.right, current) {
 	case desc.Merged:
-		r.done(current, nil)
+		r.end(current, nil)
 	case desc.Undecided:
 		r.proposeAbort(current)
 	case desc.Aborted:
@@ -209,7 +209,7 @@ func (r *Run) Found(current *metapb.RangeDescriptor, err error) {
 			},
 		})
 	default:
-		r.done(nil, errNotResolved)
+		r.end(nil, errNotResolved)
 	}
 }
 
@@ -244,7 +244,7 @@ func (r *Run) lookUpLeft() {
 	}
 }
 
-func (r *Run) done(merged *metapb.RangeDescriptor, err error) *Run {
+func (r *Run) end(merged *metapb.RangeDescriptor, err error) *Run {
 	r.next = Step{Done: &Done{Merged: merged, Err: err}}
 	return r
 }

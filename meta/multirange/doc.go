@@ -29,8 +29,8 @@
 //     committed, after t. No client gets a response to a write, or reads it, before it is committed.
 //
 // So each write takes effect when a leader first knows that it is committed, the read takes effect at t, and it returns
-// exactly the writes of all ranges that took effect before t. Reads and writes of a single range are linearizable by
-// the same moments. Together that is one order consistent with real time: strict serializability. A write that was
+// exactly the writes of all ranges that took effect before t. Reads and writes of a single range have the same
+// linearization points. Together that is one order consistent with real time: strict serializability. A write that was
 // answered before the read began is visible, and a write that began after the read's response is not.
 //
 // Why a second read at R returns the same. Entries after k have revisions above R, in this range and in those split off
@@ -42,8 +42,8 @@
 //   - A deposed leader may grant a barrier, but its raise is never committed.
 //   - If the leader fails between grant and raise, its successor does not know the barrier, and rejects the raise.
 //   - A raise through an expired barrier is rejected, even if no write happened.
-//   - A second request of the same attempt may replace an expired barrier, and the raise would pass. So the read starts
-//     again if two grants of a range differ, or if a request for a barrier was not answered.
+//   - A second request of the same attempt may replace an expired barrier, and the raise would succeed. So the read
+//     starts again if two grants of a range differ, or if a request for a barrier was not answered.
 //   - If the response to a raise is lost, the raise may have been applied. The read starts again.
 //   - A range that splits before the grant returns its smaller span, and the reader blocks the rest. After the grant,
 //     splits wait.

@@ -152,7 +152,7 @@ func (r *Read) Next(find Find) []Request {
 		r.id.Try++
 		requests = r.block(find)
 	case blocking:
-		if requests = r.checkGrants(find); r.phase == ended { // too many ranges
+		if requests = r.blockGapsOrRaise(find); r.phase == ended { // too many ranges
 			return slices.DeleteFunc(requests, func(a Request) bool { return a.Kind != Release })
 		}
 		if r.attemptErr != nil {
@@ -205,12 +205,12 @@ func (r *Read) OnResponse(req Request, result Response) {
 		if result.Err == nil {
 			r.addGrant(result.Grant)
 		}
-		r.fail(result.Err)
+		r.failAttempt(result.Err)
 	case Lock:
 		r.revision = result.Revision
-		r.fail(result.Err)
+		r.failAttempt(result.Err)
 	case BumpBlocked:
-		r.fail(result.Err)
+		r.failAttempt(result.Err)
 	case BumpRevision:
 		if r.mustRaise, r.raised = false, true; result.Err != nil {
 			r.end(nil, result.Err)
@@ -220,7 +220,7 @@ func (r *Read) OnResponse(req Request, result Response) {
 	}
 }
 
-func (r *Read) fail(err error) {
+func (r *Read) failAttempt(err error) {
 	if r.attemptErr == nil {
 		r.attemptErr = err
 	}
@@ -232,12 +232,12 @@ func (r *Read) fail(err error) {
 // therefore fails if a range may have granted a second barrier at a different state than the recorded grant.
 func (r *Read) addGrant(g *Grant) {
 	if g.Repeated {
-		r.fail(errBarrierReplaced())
+		r.failAttempt(errBarrierReplaced())
 	}
 	for _, o := range r.grants {
 		if o.Node == g.Node && o.Descriptor.RangeId == g.Descriptor.RangeId {
 			if o.Revision != g.Revision || o.Locked != g.Locked || !proto.Equal(o.Descriptor, g.Descriptor) {
-				r.fail(errBarrierReplaced())
+				r.failAttempt(errBarrierReplaced())
 			}
 			return
 		}
@@ -261,8 +261,8 @@ func (r *Read) block(find Find) []Request {
 func (r *Read) blockSpan(key, end []byte, find Find) (requests []Request) {
 	for {
 		requests = append(requests, Request{Kind: Block, ID: r.id, Key: key})
-		if r.barrierCount++; r.barrierCount > multiRangeRanges {
-			r.fail(&base.Throttled{
+		if r.barrierCount++; r.barrierCount > maxRanges {
+			r.failAttempt(&base.Throttled{
 				What:       "read of too many ranges at once (read them in parts)",
 				RetryAfter: base.RetryMax,
 			})
@@ -286,9 +286,9 @@ func reaches(have, want []byte) bool {
 // IsToEnd reports whether a request's range end is the end of the keyspace.
 func IsToEnd(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 
-// checkGrants requests the missing barriers if the grants do not cover the span. Otherwise it continues with the
+// blockGapsOrRaise requests the missing barriers if the grants do not cover the span. Otherwise it continues with the
 // raises.
-func (r *Read) checkGrants(find Find) []Request {
+func (r *Read) blockGapsOrRaise(find Find) []Request {
 	if r.attemptErr != nil {
 		return nil
 	}
@@ -353,10 +353,10 @@ func (r *Read) retry() []Request {
 	}
 	var ambiguous *base.Ambiguous
 	switch r.tries++; {
-	case r.tries < multiRangeTries && r.phase == raising && r.failedRaises%raisesPerLock == 0:
+	case r.tries < maxAttempts && r.phase == raising && r.failedRaises%failedRaisesBeforeLock == 0:
 		r.attemptErr = nil
 		return append(requests, Request{Kind: Lock, Request: r.req})
-	case r.tries < multiRangeTries:
+	case r.tries < maxAttempts:
 	case errors.As(r.attemptErr, &ambiguous): // only a raise is ambiguous, and a client cannot see its effect
 		r.end(nil, &base.Throttled{
 			What:       "read of several ranges during leader changes",

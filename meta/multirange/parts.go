@@ -72,7 +72,7 @@ func (r *Read) onPart(req *Request, result *Response) {
 		return
 	case errors.Is(result.Err, rpctypes.ErrGRPCCompacted) && r.req.Revision == 0:
 		r.phase = raising // retry with a new revision: the chosen one was compacted in the meantime
-		r.fail(result.Err)
+		r.failAttempt(result.Err)
 		return
 	case result.Err != nil:
 		r.end(nil, result.Err)

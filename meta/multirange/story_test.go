@@ -232,7 +232,7 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 		}
 		if _, err, done := r.Result(); done {
 			var throttled *base.Throttled
-			if !errors.As(err, &throttled) || locks == 0 || barriers != 2*(multiRangeTries-locks) || freed != barriers {
+			if !errors.As(err, &throttled) || locks == 0 || barriers != 2*(maxAttempts-locks) || freed != barriers {
 				t.Fatalf("got error %v after %d locks and %d barriers, %d of them released",
 					err, locks, barriers, freed)
 			}
@@ -244,7 +244,7 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 // TestReadOverTooManyRangesIsRejected: a read over too many ranges is rejected, and releases its barriers.
 func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 	var known []*metapb.RangeDescriptor
-	for i := range multiRangeRanges + 2 {
+	for i := range maxRanges + 2 {
 		known = append(known, &metapb.RangeDescriptor{
 			RangeId: uint64(i),
 			Start:   fmt.Appendf(nil, "%06d", i),

@@ -4,15 +4,15 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// estimateBytes is the minimum amount of data for which the remaining time is estimated from bytes instead of from
-	// the number of replicas. The size of a nearly empty store does not fall when replicas leave.
-	estimateBytes = 1 << 20
+	// minBytesForEstimate is the minimum amount of data for which the remaining time is estimated from bytes instead of
+	// from the number of replicas. The size of a nearly empty store does not fall when replicas leave.
+	minBytesForEstimate = 1 << 20
 	// OperationStalled is the time without progress after which an operation shows why it waits. It is longer than one
 	// step in the move of a small range.
 	OperationStalled = 3 * time.Second
-	// operationEstimateEvery is the minimum interval between updates of an operation's record that change only its
-	// estimate. Each update is a write to `sys`.
-	operationEstimateEvery = 5 * time.Second
+	// estimateInterval is the minimum interval between updates of an operation's record that change only its estimate.
+	// Each update is a write to `sys`.
+	estimateInterval = 5 * time.Second
 	// OperationSettle is how long a scheduler's earlier decisions may still move replicas or leaders to a node after it
 	// was cordoned, drained or marked as leaving. Assignments expire after a few seconds without renewal, and the index
 	// lags slightly.
@@ -20,7 +20,7 @@ const (
 	// MaxExamples is the number of remaining ranges that an operation lists as examples. It asks the schedulers why
 	// these ranges have not moved.
 	MaxExamples = 3
-	// operationNodes limits the nodes of an operation. One transaction updates their records together with the
-	// operation, so this is below MaxTxnOps.
-	operationNodes = 100
+	// maxNodes limits the nodes of an operation. One transaction updates their records together with the operation, so
+	// this is below MaxTxnOps.
+	maxNodes = 100
 )

@@ -22,7 +22,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	case !Active(op):
 		return Change{}, Ended(op)
 	}
-	c, err := unmark(op, nodes, nowMicros, false)
+	c, err := unmark(op, nodes, nowMicros, false /* pausing */)
 	if err != nil {
 		return Change{}, err
 	}
@@ -50,17 +50,17 @@ func Pause(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (C
 	case op.State == paused:
 		return Change{}, nil
 	}
-	c, err := unmark(op, nodes, nowMicros, true)
+	c, err := unmark(op, nodes, nowMicros, true /* pausing */)
 	if err != nil {
 		return Change{}, err
 	}
 	c.Op = Changed(op, nowMicros, func(op *metapb.Operation) {
-		op.State, op.Waiting, op.EstimateMicros = paused, pausedWhy(op), 0
+		op.State, op.Waiting, op.EstimateMicros = paused, pausedReason(op), 0
 	})
 	return c, nil
 }
 
-func pausedWhy(op *metapb.Operation) string {
+func pausedReason(op *metapb.Operation) string {
 	return fmt.Sprintf("paused; continue with: cairn op resume %d", op.OpId)
 }
 
@@ -128,8 +128,8 @@ func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, p
 	return c, nil
 }
 
-// Released returns the operation after an operator removed its mark from a node. It continues with the other nodes, or
-// is cancelled if there are none.
+// Released returns the operation after an operator removed the operation's mark from a node. The operation continues
+// with the other nodes, or is cancelled if there are none.
 func Released(op *metapb.Operation, node uint64, nowMicros int64) *metapb.Operation {
 	return Changed(op, nowMicros, func(op *metapb.Operation) {
 		op.Nodes = slices.DeleteFunc(op.Nodes, func(id uint64) bool { return id == node })

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// ClusterState holds the facts by which the progress of an operation is judged.
+// ClusterState is the state of the cluster from which Next measures the progress of an operation.
 type ClusterState struct {
 	NowMicros int64        // Unix time, for records
 	Now       base.Instant // monotonic time of the caller
@@ -21,7 +21,7 @@ type ClusterState struct {
 	Unknown string
 	// Replicas has the counts from the stored descriptors, for a decommission.
 	Replicas *ReplicaCounts
-	// Leads has the reports of the operation's nodes, for a drain.
+	// Leads has, for a drain, each node's report of the ranges that it leads.
 	Leads map[uint64]Leads
 	// Bytes has the size of the data to move: by node ID for a decommission, and by range ID for a relocation.
 	Bytes map[uint64]uint64
@@ -56,7 +56,7 @@ func Next(op *metapb.Operation, cluster *ClusterState, pace *Pace) (Change, erro
 	case op.State == paused:
 		return Change{}, nil
 	case cluster.Unknown != "":
-		return report(op, cluster, pace, measure{unknown: cluster.Unknown}), nil
+		return recordProgress(op, cluster, pace, remainingWork{unknownReason: cluster.Unknown}), nil
 	}
 	switch op.Kind {
 	case drain:
@@ -69,13 +69,13 @@ func Next(op *metapb.Operation, cluster *ClusterState, pace *Pace) (Change, erro
 	return end(op, cluster, failed, "unknown kind of operation"), nil
 }
 
-// measure is the progress of an operation.
-type measure struct {
-	left     uint64 // the number of replicas or leaders that still have to move
-	bytes    uint64
-	examples []uint64 // a few of the ranges that still have to move
-	unit     string   // "replicas" or "leaders"
-	unknown  string   // why the progress is unknown or not final
+// remainingWork is what an operation still has to move.
+type remainingWork struct {
+	remaining     uint64 // the number of replicas or leaders that still have to move
+	bytes         uint64
+	examples      []uint64 // a few of the ranges that still have to move
+	unit          string   // "replicas" or "leaders"
+	unknownReason string   // why the progress is unknown or not final
 	// settling is set if nothing is left to move, but an earlier decision of a scheduler could still add a replica.
 	settling bool
 }
@@ -83,7 +83,7 @@ type measure struct {
 // nextDrain ends when the nodes report that they lead nothing. A failed node leads nothing, because a majority no
 // longer supports it.
 func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
-	m := measure{unit: "leaders"}
+	m := remainingWork{unit: "leaders"}
 	for _, id := range op.Nodes {
 		r := byID(cluster.Nodes).find(id)
 		if r == nil || hasLeft(r) || r.State == metapb.NodeState_NODE_STATE_FAILED {
@@ -91,15 +91,15 @@ func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
 		}
 		l := cluster.Leads[id]
 		if l.Silent != "" {
-			m.unknown = fmt.Sprintf("%s does not report its leaders: %s", base.NodeID(id), l.Silent)
+			m.unknownReason = fmt.Sprintf("%s does not report its leaders: %s", base.NodeID(id), l.Silent)
 		}
-		m.left += l.Ranges
+		m.remaining += l.Ranges
 		m.examples = append(m.examples, l.Examples...)
 	}
-	if m.left == 0 && m.unknown == "" {
+	if m.remaining == 0 && m.unknownReason == "" {
 		return end(op, cluster, done, "no leaders left on "+FormatNodes(op.Nodes)+"; drained until cairn node uncordon")
 	}
-	return report(op, cluster, pace, m)
+	return recordProgress(op, cluster, pace, m)
 }
 
 // nextDecommission lets a node leave once no stored descriptor lists a replica on it. The scan of the descriptors must
@@ -107,17 +107,19 @@ func nextDrain(op *metapb.Operation, cluster *ClusterState, pace *Pace) Change {
 // replicas on the node until then.
 func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (Change, error) {
 	if cluster.Replicas == nil {
-		return report(op, cluster, pace, measure{unknown: "the stored descriptors have not been read yet"}), nil
+		return recordProgress(op, cluster, pace, remainingWork{
+			unknownReason: "the stored descriptors have not been read yet",
+		}), nil
 	}
 	var out Change
-	m := measure{unit: "replicas"}
+	m := remainingWork{unit: "replicas"}
 	for _, id := range op.Nodes {
 		r := byID(cluster.Nodes).find(id)
 		if r == nil || hasLeft(r) {
 			continue
 		}
 		h, marked := cluster.Replicas.Of(id), pace.Marked(r, cluster.Now)
-		m.left += h.Replicas
+		m.remaining += h.Replicas
 		m.bytes += cluster.Bytes[id]
 		m.examples = append(m.examples, h.Examples...)
 		switch {
@@ -133,15 +135,15 @@ func nextDecommission(op *metapb.Operation, cluster *ClusterState, pace *Pace) (
 			out.Nodes = append(out.Nodes, left)
 		}
 	}
-	if m.left == 0 && !m.settling {
+	if m.remaining == 0 && !m.settling {
 		out.Op = end(op, cluster, done,
 			FormatNodes(op.Nodes)+" left for good and holds nothing: stop the process and delete its store").Op
 		return out, nil
 	}
-	if m.settling = m.left == 0; m.settling {
-		m.unknown = "a last check follows in a few seconds, for decisions made before the node was marked"
+	if m.settling = m.remaining == 0; m.settling {
+		m.unknownReason = "a last check follows in a few seconds, for decisions made before the node was marked"
 	}
-	out.Op = report(op, cluster, pace, m).Op
+	out.Op = recordProgress(op, cluster, pace, m).Op
 	return out, nil
 }
 
@@ -156,33 +158,33 @@ func nextRelocate(op *metapb.Operation, cluster *ClusterState, pace *Pace) Chang
 			return end(op, cluster, failed, fmt.Sprintf("%s is no longer a member", base.NodeID(id)))
 		}
 	}
-	m := measure{unit: "replicas", examples: []uint64{op.RangeId}}
+	m := remainingWork{unit: "replicas", examples: []uint64{op.RangeId}}
 	var voters []uint64
 	for _, r := range cluster.Range.Replicas {
 		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
 			voters = append(voters, r.NodeId)
 		}
 		if !slices.Contains(op.Voters, r.NodeId) {
-			m.left++ // to be removed
+			m.remaining++ // to be removed
 		}
 	}
 	for _, id := range op.Voters {
 		if !slices.Contains(voters, id) {
-			m.left++ // to be added or promoted
+			m.remaining++ // to be added or promoted
 			m.bytes += cluster.Bytes[op.RangeId]
 		}
 	}
 	if op.Leader != 0 && cluster.Leader != op.Leader {
-		m.left++
-		if m.left == 1 {
+		m.remaining++
+		if m.remaining == 1 {
 			m.unit = "leaders"
 		}
 	}
-	if m.left == 0 {
+	if m.remaining == 0 {
 		return end(op, cluster, done, fmt.Sprintf("%s is on %s at generation %d",
 			base.RangeID(op.RangeId), FormatNodes(op.Voters), cluster.Range.Generation))
 	}
-	return report(op, cluster, pace, m)
+	return recordProgress(op, cluster, pace, m)
 }
 
 // end returns the operation's final record.
@@ -195,29 +197,30 @@ func end(op *metapb.Operation, cluster *ClusterState, state metapb.OperationStat
 	})}
 }
 
-// report returns the operation's progress, unless nothing has changed or it was written a moment ago.
-func report(op *metapb.Operation, cluster *ClusterState, pace *Pace, m measure) Change {
+// recordProgress returns a Change that stores the operation's progress. The Change is empty if nothing has changed, or
+// if only the estimate has changed and the record was written a moment ago.
+func recordProgress(op *metapb.Operation, cluster *ClusterState, pace *Pace, m remainingWork) Change {
 	bytesLeft := m.bytes - min(m.bytes, cluster.Copied)
-	known := m.unknown == "" || m.settling
+	known := m.unknownReason == "" || m.settling
 	if known {
-		pace.Observe(cluster.Now, m.left, bytesLeft)
+		pace.Observe(cluster.Now, m.remaining, bytesLeft)
 	}
 	waiting := ""
 	switch {
-	case m.unknown != "":
-		waiting = "waiting because " + m.unknown
+	case m.unknownReason != "":
+		waiting = "waiting because " + m.unknownReason
 	case pace.Stalled(cluster.Now):
 		waiting = "waiting because " + explainStall(op, cluster, m)
 	}
 	next := Changed(op, cluster.NowMicros, func(op *metapb.Operation) {
 		op.Waiting = waiting
 		if known {
-			op.Left, op.BytesLeft = m.left, bytesLeft
-			op.Total, op.BytesTotal = max(op.Total, m.left), max(op.BytesTotal, m.bytes)
+			op.Left, op.BytesLeft = m.remaining, bytesLeft
+			op.Total, op.BytesTotal = max(op.Total, m.remaining), max(op.BytesTotal, m.bytes)
 			op.EstimateMicros = pace.Estimate(cluster.Now)
 		}
 	})
-	if proto.Equal(progress(next), progress(op)) ||
+	if proto.Equal(withoutWriteMetadata(next), withoutWriteMetadata(op)) ||
 		op.Total > 0 && next.Left == op.Left && next.Waiting == op.Waiting && !estimateIsStale(op, cluster) {
 		return Change{}
 	}
@@ -226,20 +229,20 @@ func report(op *metapb.Operation, cluster *ClusterState, pace *Pace, m measure) 
 
 // estimateIsStale reports whether the record may be written again just to update its estimate.
 func estimateIsStale(op *metapb.Operation, cluster *ClusterState) bool {
-	return cluster.NowMicros-op.ChangedUnixMicros >= operationEstimateEvery.Microseconds()
+	return cluster.NowMicros-op.ChangedUnixMicros >= estimateInterval.Microseconds()
 }
 
-// progress returns the record without the fields that change with each write.
-func progress(op *metapb.Operation) *metapb.Operation {
+// withoutWriteMetadata returns the record without the fields that change with each write.
+func withoutWriteMetadata(op *metapb.Operation) *metapb.Operation {
 	p := proto.CloneOf(op)
 	p.Generation, p.ChangedUnixMicros = 0, 0
 	return p
 }
 
 // explainStall explains the lack of progress. It uses the schedulers' reason if they gave one.
-func explainStall(op *metapb.Operation, cluster *ClusterState, m measure) string {
-	rest := fmt.Sprintf("%d %s are left", m.left, m.unit)
-	if m.left == 1 {
+func explainStall(op *metapb.Operation, cluster *ClusterState, m remainingWork) string {
+	rest := fmt.Sprintf("%d %s are left", m.remaining, m.unit)
+	if m.remaining == 1 {
 		rest = fmt.Sprintf("1 %s is left", strings.TrimSuffix(m.unit, "s"))
 	}
 	if len(m.examples) > 0 {
@@ -249,7 +252,7 @@ func explainStall(op *metapb.Operation, cluster *ClusterState, m measure) string
 	case cluster.Why != "":
 		return rest + ": " + cluster.Why
 	case op.Kind == decommission &&
-		formatAcceptingNodes(&Known{Nodes: others(op, cluster.Nodes)}) == formatAcceptingNodes(&Known{}):
+		formatAcceptingNodes(&Known{Nodes: nodesOutside(op, cluster.Nodes)}) == formatAcceptingNodes(&Known{}):
 		// The other nodes yield the same text as an empty list of nodes, so none of them accepts replicas.
 		return rest + ", and no other node accepts replicas: uncordon or add one"
 	case len(m.examples) > 0:
@@ -259,7 +262,7 @@ func explainStall(op *metapb.Operation, cluster *ClusterState, m measure) string
 	return rest + ", without a decision yet"
 }
 
-func others(op *metapb.Operation, nodes []*metapb.NodeRecord) []*metapb.NodeRecord {
+func nodesOutside(op *metapb.Operation, nodes []*metapb.NodeRecord) []*metapb.NodeRecord {
 	return slices.DeleteFunc(slices.Clone(nodes), func(r *metapb.NodeRecord) bool {
 		return slices.Contains(op.Nodes, r.NodeId)
 	})

@@ -99,21 +99,21 @@ func FormatNodes(nodes []uint64) string {
 func NodesOnHold(ops []*metapb.Operation) []uint64 {
 	var out []uint64
 	for _, op := range ops {
-		if reserves(op) && Active(op) {
+		if reservesNodes(op) && Active(op) {
 			out = append(out, op.Nodes...)
 		}
 	}
 	return sorted(out)
 }
 
-func reserves(op *metapb.Operation) bool { return op.Kind == hold || op.Kind == rollout }
+func reservesNodes(op *metapb.Operation) bool { return op.Kind == hold || op.Kind == rollout }
 
 // Stopping reports whether the operation's nodes may stop at any time. Such nodes receive no new replicas or leaders,
 // and their replicas are not replaced while they are down. They keep their leaders, because a node transfers its
 // leaders itself when it stops. The result is false while a rollout observes its changed nodes (baking): they must lead
 // again, so that the health checks see traffic.
 func Stopping(op *metapb.Operation) bool {
-	return reserves(op) && Active(op) && op.Rollout.GetPhase() != metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
+	return reservesNodes(op) && Active(op) && op.Rollout.GetPhase() != metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 }
 
 // sorted returns the ids in ascending order, without duplicates.

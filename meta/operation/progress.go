@@ -110,7 +110,7 @@ func (p *Pace) Estimate(now base.Instant) int64 {
 	case p.since == 0 || took <= 0 || p.Stalled(now):
 		return 0
 	case p.initialBytes > p.bytesLeft && p.bytesLeft > 0 &&
-		(p.initialBytes >= estimateBytes || p.initialCount == p.countLeft):
+		(p.initialBytes >= minBytesForEstimate || p.initialCount == p.countLeft):
 		return int64(took * float64(p.bytesLeft) / float64(p.initialBytes-p.bytesLeft))
 	case p.initialCount > p.countLeft:
 		return int64(took * float64(p.countLeft) / float64(p.initialCount-p.countLeft))

@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Known holds the facts for starting an operation.
+// Known is the state of the cluster against which Start validates a request.
 type Known struct {
 	NowMicros  int64 // Unix time
 	Operations []*metapb.Operation
@@ -70,15 +70,15 @@ func Start(request *metapb.Operation, id uint64, k *Known) (Change, error) {
 }
 
 // checkWellFormed returns an error if the operation lacks something, or names unknown nodes or ranges.
-func checkWellFormed(op *metapb.Operation, voters int, k *Known) error {
+func checkWellFormed(op *metapb.Operation, requestedVoters int, k *Known) error {
 	switch op.Kind {
 	case drain, decommission, hold:
 		if len(op.Nodes) == 0 {
 			return malformed("no nodes given", "name one or more: "+byID(k.Nodes).formatMembers())
 		}
-		if len(op.Nodes) > operationNodes {
+		if len(op.Nodes) > maxNodes {
 			return malformed(fmt.Sprintf("too many nodes: %d", len(op.Nodes)),
-				fmt.Sprintf("name at most %d", operationNodes))
+				fmt.Sprintf("name at most %d", maxNodes))
 		}
 		if op.Kind == hold && op.UntilUnixMicros <= k.NowMicros {
 			return malformed("the end of the hold is in the past", "say how long the nodes will be down")
@@ -97,7 +97,7 @@ func checkWellFormed(op *metapb.Operation, voters int, k *Known) error {
 		}
 	case len(op.Voters) == 0:
 		return malformed("no nodes given", "name all nodes that should hold the range: "+byID(k.Nodes).formatMembers())
-	case len(op.Voters) != voters:
+	case len(op.Voters) != requestedVoters:
 		return malformed("a node is named twice", "name each node once")
 	case len(op.Voters) > base.MaxVoters:
 		return malformed(fmt.Sprintf("too many voters: %d", len(op.Voters)),
@@ -195,14 +195,14 @@ func conflict(op, other *metapb.Operation) string {
 	case op.Kind == relocate:
 		if both := overlap(op.Voters, other.Nodes); len(both) > 0 &&
 			(other.Kind != drain || slices.Contains(both, op.Leader)) {
-			return fmt.Sprintf("%s, but %s should hold the range", prefix, FormatNodes(both))
+			return fmt.Sprintf("%s, so the range cannot move to %s", prefix, FormatNodes(both))
 		}
 	case other.Kind == relocate:
 		if both := overlap(op.Nodes, other.Voters); len(both) > 0 &&
 			(op.Kind == decommission || op.Kind == drain && slices.Contains(both, other.Leader)) {
 			return fmt.Sprintf("%s and moves the range to %s", prefix, FormatNodes(both))
 		}
-	case reserves(op) || reserves(other):
+	case reservesNodes(op) || reservesNodes(other):
 		if both := overlap(op.Nodes, other.Nodes); len(both) > 0 &&
 			(op.Kind == decommission || other.Kind == decommission) {
 			return fmt.Sprintf("%s: nothing can move off %s while it is stopped", prefix, FormatNodes(both))

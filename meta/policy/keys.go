@@ -16,16 +16,16 @@ import (
 
 // Key is a policy setting.
 type Key struct {
-	Name    string
-	About   string // one line, for tables
-	Details string // sentences that follow About in the reference
-	Takes   string // description of valid values
-	Own     bool   // keyspaces may override it
-	Get     func(*metapb.PolicyRecord) string
-	set     func(*metapb.PolicyRecord, string) error
-	low     string // minimum value as text; empty: none
-	high    string // maximum value as text
-	num     func(*metapb.PolicyRecord) uint64
+	Name         string
+	About        string // one line, for tables
+	Details      string // sentences that follow About in the reference
+	Takes        string // description of valid values
+	Own          bool   // keyspaces may override it
+	Get          func(*metapb.PolicyRecord) string
+	set          func(*metapb.PolicyRecord, string) error
+	low          string // minimum value as text; empty: none
+	high         string // maximum value as text
+	numericValue func(*metapb.PolicyRecord) uint64
 }
 
 // unset is the text for the default value. Assigning it resets a key.
@@ -64,7 +64,7 @@ func Set(p *metapb.PolicyRecord, assignment string) error {
 // Set parses a value and stores it in a record.
 func (k Key) Set(p *metapb.PolicyRecord, value string) error {
 	if p.KeyspaceId != 0 && !k.Own {
-		return fmt.Errorf("%s is the cluster's: set it without --keyspace", k.Name)
+		return fmt.Errorf("%s applies to the whole cluster: set it without --keyspace", k.Name)
 	}
 	if err := k.set(p, value); err != nil {
 		return fmt.Errorf("%s=%s: %w: give %s, or %s", k.Name, value, err, k.Takes, unset)
@@ -77,7 +77,7 @@ func (k Key) Set(p *metapb.PolicyRecord, value string) error {
 
 // violation returns why the key's value is invalid, or an empty string.
 func (k Key) violation(p *metapb.PolicyRecord) string {
-	if k.num == nil || k.num(p) == 0 {
+	if k.numericValue == nil || k.numericValue(p) == 0 {
 		return ""
 	}
 	probe := &metapb.PolicyRecord{}
@@ -85,9 +85,9 @@ func (k Key) violation(p *metapb.PolicyRecord) string {
 		if k.set(probe, text) != nil {
 			return 0 // unreachable: the limits are constants below, and tested
 		}
-		return k.num(probe)
+		return k.numericValue(probe)
 	}
-	if n := k.num(p); n < bound(k.low) || n > bound(k.high) {
+	if n := k.numericValue(p); n < bound(k.low) || n > bound(k.high) {
 		return fmt.Sprintf("it must be from %s to %s", k.low, k.high)
 	}
 	return ""
@@ -95,17 +95,17 @@ func (k Key) violation(p *metapb.PolicyRecord) string {
 
 func placementKeys() []Key {
 	return []Key{
-		number("replicas", "the number of voting replicas of each range", 1, base.MaxVoters, true,
+		numberKey("replicas", "the number of voting replicas of each range", 1, base.MaxVoters, perKeyspace,
 			func(p *metapb.PolicyRecord) *uint32 { return &placementOf(p).Replicas },
 		).withDetails("Three replicas survive the loss of one node, and five the loss of two. Cairn's own keyspaces " +
 			"(root, meta and sys) have five replicas by default, or three in a cluster of fewer than " +
 			"five nodes."),
-		constraints("constraints", "which nodes must, must not, or should hold replicas",
+		constraintsKey("constraints", "which nodes must, must not, or should hold replicas",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints },
 		).withDetails("Each constraint starts with + (required), - (forbidden) or ~ (preferred), and names a " +
 			"locality tier or an attribute. It applies to all replicas unless it ends with a count. For " +
 			"example, +region=eu:2 requires two replicas in the region eu."),
-		constraints("leaders", "which nodes should hold the leaders, in order of preference",
+		constraintsKey("leaders", "which nodes should hold the leaders, in order of preference",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders },
 		).withDetails("The first entry that matches the node of a voting replica applies. By default, Cairn prefers " +
 			"nodes that are near a majority of the replicas."),
@@ -115,19 +115,19 @@ func placementKeys() []Key {
 func failureKeys() []Key {
 	return []Key{
 		failoverAfterKey(),
-		duration("failed_after", "how long a node stays suspect before its replicas are replaced",
+		durationKey("failed_after", "how long a node stays suspect before its replicas are replaced",
 			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis },
 		).withDetails("Choose a time longer than a reboot takes, so that a reboot copies no data. This key does not " +
 			"delay the failover of leaders."),
-		duration("failed_after_own", "the value of failed_after for Cairn's own keyspaces",
+		durationKey("failed_after_own", "the value of failed_after for Cairn's own keyspaces",
 			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis },
 		).withDetails("These keyspaces (root, meta and sys) are small and the cluster depends on them, so their " +
 			"replicas are replaced sooner."),
-		share("failed_share", "the share of failed nodes above which Cairn stops replacing replicas", 10, 1000,
+		percentKey("failed_share", "the share of failed nodes above which Cairn stops replacing replicas", 10, 1000,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille },
 		).withDetails("A failure of many nodes is often temporary, and copying all their data could overload the " +
 			"others. Above half of this share, Cairn replaces replicas slowly."),
-		text("failed_tier", "the locality tier within which failed_share also applies",
+		tierKey("failed_tier", "the locality tier within which failed_share also applies",
 			func(p *metapb.PolicyRecord) *string { return &clusterOf(p).FailedTier },
 		).withDetails("With the value zone, Cairn also counts the failed nodes of each zone separately. With the " +
 			"value none, it counts them only in the whole cluster."),
@@ -136,26 +136,28 @@ func failureKeys() []Key {
 
 func movementKeys() []Key {
 	return []Key{
-		number("moves_per_node", "how many replicas may move to or from one node at a time", 1, 64, false,
+		numberKey("moves_per_node", "how many replicas may move to or from one node at a time", 1, 64, clusterWide,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).MovesPerNode },
 		).withDetails("A higher value speeds up repairs and decommissioning, but puts more load on the node."),
-		number("moves", "how many replicas one scheduler may move at a time", 1, 4096, false,
+		numberKey("moves", "how many replicas one scheduler may move at a time", 1, 4096, clusterWide,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).Moves },
 		).withDetails("This limit applies in addition to moves_per_node."),
-		size("snapshot_rate", "how many bytes per second a node may send to create replicas elsewhere",
+		sizeKey("snapshot_rate", "how many bytes per second a node may send to create replicas elsewhere",
 			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).SnapshotBytesPerSecond },
 		).withDetails("While the transfers slow down its writes, a node lowers the rate, down to 8MiB."),
-		share("pause_latency", "the write latency, relative to normal, above which a node's moves pause", 1000, 100_000,
+		percentKey("pause_latency", "the write latency, relative to normal, above which a node's moves pause",
+			1000, 100_000,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille },
 		).withDetails("With 200%, moves wait while writes on the node take more than twice as long as usual."),
-		share("imbalance", "how far a node may deviate from the mean before Cairn rebalances", 5, 1000,
+		percentKey("imbalance", "how far a node may deviate from the mean before Cairn rebalances", 5, 1000,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille },
 		).withDetails("A lower value spreads the replicas more evenly, but moves them more often."),
-		number("scatter_width", "with how many other nodes a node should share ranges at most", 8, 10_000, false,
+		numberKey("scatter_width", "with how many other nodes a node should share ranges at most",
+			8, 10_000, clusterWide,
 			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ScatterWidth },
 		).withDetails("A lower value means less traffic between nodes, and a lower risk that two failures cost a " +
 			"range its quorum. Run cairn what-if to see the current risk."),
-		onOff("balance", "whether Cairn moves replicas to balance the nodes",
+		onOffKey("balance", "whether Cairn moves replicas to balance the nodes",
 			func(p *metapb.PolicyRecord) *bool { return &clusterOf(p).NoBalance },
 		).withDetails("Cairn replaces the replicas of failed nodes even if this is off."),
 	}
@@ -163,7 +165,7 @@ func movementKeys() []Key {
 
 func upgradeKeys() []Key {
 	return []Key{
-		duration("finalize_after", "how long all nodes must run a new version before Cairn finalizes the upgrade",
+		durationKey("finalize_after", "how long all nodes must run a new version before Cairn finalizes the upgrade",
 			func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis },
 		).withDetails("By default, an upgrade can be undone until you run cairn upgrade finalize."),
 	}
@@ -189,8 +191,8 @@ func clusterOf(p *metapb.PolicyRecord) *metapb.ClusterPolicy {
 	return p.Cluster
 }
 
-// view returns a read-only version of p in which Placement and Cluster are not nil. It does not modify p.
-func view(p *metapb.PolicyRecord) *metapb.PolicyRecord {
+// nonNilView returns a read-only version of p in which Placement and Cluster are not nil. It does not modify p.
+func nonNilView(p *metapb.PolicyRecord) *metapb.PolicyRecord {
 	if p.GetPlacement() != nil && p.GetCluster() != nil {
 		return p
 	}
@@ -205,9 +207,9 @@ func view(p *metapb.PolicyRecord) *metapb.PolicyRecord {
 func numeric[T uint32 | uint64](
 	k Key, field func(*metapb.PolicyRecord) *T, format func(uint64) string, parse func(string) (uint64, error),
 ) Key {
-	k.num = func(p *metapb.PolicyRecord) uint64 { return uint64(*field(view(p))) }
+	k.numericValue = func(p *metapb.PolicyRecord) uint64 { return uint64(*field(nonNilView(p))) }
 	k.Get = func(p *metapb.PolicyRecord) string {
-		if n := *field(view(p)); n != 0 {
+		if n := *field(nonNilView(p)); n != 0 {
 			return format(uint64(n))
 		}
 		return unset
@@ -232,8 +234,21 @@ func numeric[T uint32 | uint64](
 	return k
 }
 
-func number(name, about string, low, high int, own bool, field func(*metapb.PolicyRecord) *uint32) Key {
-	k := Key{Name: name, About: about, Takes: "a number", Own: own, low: strconv.Itoa(low), high: strconv.Itoa(high)}
+// Values for the overridable argument of numberKey.
+const (
+	perKeyspace = true
+	clusterWide = false
+)
+
+func numberKey(name, about string, low, high int, overridable bool, field func(*metapb.PolicyRecord) *uint32) Key {
+	k := Key{
+		Name:  name,
+		About: about,
+		Takes: "a number",
+		Own:   overridable,
+		low:   strconv.Itoa(low),
+		high:  strconv.Itoa(high),
+	}
 	return numeric(k, field, func(n uint64) string {
 		return strconv.FormatUint(n, 10)
 	}, func(s string) (uint64, error) {
@@ -245,7 +260,7 @@ func number(name, about string, low, high int, own bool, field func(*metapb.Poli
 	})
 }
 
-func duration(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
+func durationKey(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a time such as 30s or 5m", low: "1s", high: "168h"}
 	return numeric(k, field, func(n uint64) string {
 		return shortDuration(time.Duration(n) * time.Millisecond)
@@ -258,7 +273,8 @@ func duration(name, about string, field func(*metapb.PolicyRecord) *uint64) Key 
 	})
 }
 
-// failoverAfterKey is the only key for which 0 is a value, and not the default.
+// failoverAfterKey returns the key failover_after. Unlike for the other keys, a stored 0 means zero instead of the
+// default.
 func failoverAfterKey() Key {
 	return Key{
 		Name: "failover_after",
@@ -266,13 +282,13 @@ func failoverAfterKey() Key {
 			defaultFailoverAfter, serverFailoverAfter),
 		Details: "A leader that returns within this time continues without a failover. Cairn does not wait for a " +
 			"process that is known to have ended. This key needs cluster version 0.3.",
-		Takes: "a time such as 0, 500ms or 10s",
-		Own:   true,
-		low:   "0",
-		high:  shortDuration(maxFailoverAfter),
-		num:   func(p *metapb.PolicyRecord) uint64 { return p.GetPlacement().GetFailoverAfterMillis() },
+		Takes:        "a time such as 0, 500ms or 10s",
+		Own:          true,
+		low:          "0",
+		high:         shortDuration(maxFailoverAfter),
+		numericValue: func(p *metapb.PolicyRecord) uint64 { return p.GetPlacement().GetFailoverAfterMillis() },
 		Get: func(p *metapb.PolicyRecord) string {
-			if n := view(p).Placement.FailoverAfterMillis; n != nil {
+			if n := nonNilView(p).Placement.FailoverAfterMillis; n != nil {
 				return shortDuration(time.Duration(*n) * time.Millisecond)
 			}
 			return unset
@@ -307,14 +323,15 @@ func shortDuration(d time.Duration) string {
 	return s
 }
 
-func share(name, about string, low, high uint64, field func(*metapb.PolicyRecord) *uint32) Key {
+// percentKey returns a key that is shown in percent. Its stored value, low and high are in thousandths.
+func percentKey(name, about string, low, high uint64, field func(*metapb.PolicyRecord) *uint32) Key {
 	format := func(n uint64) string { return strconv.FormatFloat(float64(n)/10, 'f', -1, 64) + "%" }
 	k := Key{Name: name, About: about, Takes: "a share such as 30%", low: format(low), high: format(high)}
 	return numeric(k, field, format, func(s string) (uint64, error) {
 		number, percent := strings.CutSuffix(s, "%")
 		f, err := strconv.ParseFloat(number, 64)
 		if err != nil || !percent || f < 0 || f > math.MaxUint32/10 || math.Abs(f*10-math.Round(f*10)) > 1e-6 {
-			return 0, fmt.Errorf("it is not a share in percent, with at most one place behind the point")
+			return 0, fmt.Errorf("it is not a percentage with at most one decimal place")
 		}
 		return uint64(math.Round(f * 10)), nil
 	})
@@ -326,7 +343,7 @@ var units = []struct {
 	bytes uint64
 }{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}}
 
-func size(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
+func sizeKey(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	k := Key{Name: name, About: about, Takes: "a size such as 64MiB", low: "1MiB", high: "64GiB"}
 	format := func(n uint64) string {
 		for _, u := range units {
@@ -352,10 +369,10 @@ func size(name, about string, field func(*metapb.PolicyRecord) *uint64) Key {
 	})
 }
 
-func text(name, about string, field func(*metapb.PolicyRecord) *string) Key {
+func tierKey(name, about string, field func(*metapb.PolicyRecord) *string) Key {
 	return Key{Name: name, About: about, Takes: "the key of a locality tier such as zone",
 		Get: func(p *metapb.PolicyRecord) string {
-			if v := *field(view(p)); v != "" {
+			if v := *field(nonNilView(p)); v != "" {
 				return v
 			}
 			return unset
@@ -372,10 +389,10 @@ func text(name, about string, field func(*metapb.PolicyRecord) *string) Key {
 		}}
 }
 
-func onOff(name, about string, off func(*metapb.PolicyRecord) *bool) Key {
+func onOffKey(name, about string, off func(*metapb.PolicyRecord) *bool) Key {
 	return Key{Name: name, About: about, Takes: "on or off",
 		Get: func(p *metapb.PolicyRecord) string {
-			if *off(view(p)) {
+			if *off(nonNilView(p)) {
 				return "off"
 			}
 			return "on"
@@ -393,10 +410,10 @@ func onOff(name, about string, off func(*metapb.PolicyRecord) *bool) Key {
 		}}
 }
 
-func constraints(name, about string, field func(*metapb.PolicyRecord) *[]*metapb.Constraint) Key {
+func constraintsKey(name, about string, field func(*metapb.PolicyRecord) *[]*metapb.Constraint) Key {
 	return Key{Name: name, About: about, Takes: "constraints such as +region=eu:2,-zone=a,~ssd", Own: true,
 		Get: func(p *metapb.PolicyRecord) string {
-			if cs := *field(view(p)); len(cs) > 0 {
+			if cs := *field(nonNilView(p)); len(cs) > 0 {
 				return allocator.FormatConstraints(constraintsFromProto(cs))
 			}
 			return unset

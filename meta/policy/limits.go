@@ -9,8 +9,8 @@ const (
 	// serverFailoverAfter is the default for a database whose server is restarted by a failover. It is longer, because
 	// the restart ends all sessions.
 	serverFailoverAfter = 5 * time.Second
-	// maxFailoverAfter is the upper limit. With a longer wait an operator would react sooner than Cairn, but could not
-	// correct the setting while Cairn's own ranges wait for a leader.
+	// maxFailoverAfter is the upper limit of failover_after. A longer wait could lock an operator out: the setting
+	// cannot be lowered while Cairn's own ranges wait for a leader.
 	maxFailoverAfter = 5 * time.Minute
 	// maxShardPolicies limits the shards of a group that have their own policy. They share one record, which every node
 	// reads periodically.

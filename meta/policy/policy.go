@@ -20,13 +20,16 @@ import (
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
+// wholeCluster is the keyspace ID of the cluster's record.
+const wholeCluster base.KeyspaceID = 0
+
 // Cluster returns the cluster's record with all defaults filled in. stored may be nil.
 func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
-	p := withParts(stored, 0)
+	p := cloneNonNil(stored, wholeCluster)
 	full := scheduler.Policies([]*metapb.PolicyRecord{p})
 	c := p.Cluster
 	p.Placement.Replicas = uint32(full.Default.Replicas)
-	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, false)))
+	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, false /* runsServers */)))
 	c.ScatterWidth = uint32(full.ScatterWidth)
 	c.FailedAfterMillis = millis(full.Default.FailedAfter)
 	c.FailedAfterOwnMillis = millis(full.Keyspaces[base.KeyspaceMeta].FailedAfter)
@@ -40,14 +43,15 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 
 // Keyspace returns a keyspace's record with inherited and default settings filled in. Both records may be nil.
 func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.PolicyRecord {
-	p := withParts(stored, ks)
-	full := scheduler.Policies([]*metapb.PolicyRecord{p, withParts(cluster, 0)}).Keyspaces[ks]
+	p := cloneNonNil(stored, ks)
+	full := scheduler.Policies([]*metapb.PolicyRecord{p, cloneNonNil(cluster, wholeCluster)}).Keyspaces[ks]
 	p.Placement.Replicas = uint32(full.Replicas)
 	p.Placement.Constraints = constraintsToProto(full.Constraints)
 	p.Placement.Leaders = constraintsToProto(full.Leaders)
 	// Leave the value unset if a shard group uses the default. That default depends on the group's kind of storage,
 	// which only its nodes know.
-	if limit := FailoverAfter(stored, cluster, false); !ks.Managed() || limit == FailoverAfter(stored, cluster, true) {
+	limit := FailoverAfter(stored, cluster, false /* runsServers */)
+	if !ks.Managed() || limit == FailoverAfter(stored, cluster, true /* runsServers */) {
 		p.Placement.FailoverAfterMillis = new(millis(limit))
 	}
 	return p
@@ -56,7 +60,8 @@ func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.
 // FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. Both records may be nil.
 // runsServers reports that the keyspace is a shard group whose storage is a shard.Supervisor.
 func FailoverAfter(stored, cluster *metapb.PolicyRecord, runsServers bool) time.Duration {
-	switch set := cmp.Or(view(stored).Placement.FailoverAfterMillis, view(cluster).Placement.FailoverAfterMillis); {
+	switch set := cmp.Or(nonNilView(stored).Placement.FailoverAfterMillis,
+		nonNilView(cluster).Placement.FailoverAfterMillis); {
 	case set != nil:
 		return time.Duration(min(*set, millis(maxFailoverAfter))) * time.Millisecond
 	case runsServers:
@@ -65,16 +70,16 @@ func FailoverAfter(stored, cluster *metapb.PolicyRecord, runsServers bool) time.
 	return defaultFailoverAfter
 }
 
-// withParts returns a copy of a record in which Placement is not nil, and neither is Cluster if ks is 0. stored may be
-// nil.
-func withParts(stored *metapb.PolicyRecord, ks base.KeyspaceID) *metapb.PolicyRecord {
+// cloneNonNil returns a copy of a record in which Placement is not nil, and neither is Cluster if ks is wholeCluster.
+// stored may be nil.
+func cloneNonNil(stored *metapb.PolicyRecord, ks base.KeyspaceID) *metapb.PolicyRecord {
 	p := &metapb.PolicyRecord{}
 	if stored != nil {
 		p = proto.CloneOf(stored)
 	}
 	p.KeyspaceId = uint64(ks)
 	placementOf(p)
-	if ks == 0 {
+	if ks == wholeCluster {
 		clusterOf(p)
 	}
 	return p
@@ -122,7 +127,7 @@ func Check(p *metapb.PolicyRecord) error {
 		return &base.Refused{For: base.RefusedMalformed, Reason: reason, Instead: instead}
 	}
 	if p.KeyspaceId != 0 && p.Cluster != nil && !proto.Equal(p.Cluster, &metapb.ClusterPolicy{}) {
-		return refuse("only placement is a keyspace's own: the rest is the cluster's", "leave out --keyspace for it")
+		return refuse("a keyspace can override only placement settings", "set the others without --keyspace")
 	}
 	for _, k := range Keys() {
 		if why := k.violation(p); why != "" {
@@ -143,7 +148,7 @@ func Check(p *metapb.PolicyRecord) error {
 		if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED && c.Replicas > 0 {
 			requiredByKey[c.Key] += c.Replicas
 			if n := pl.Replicas; n > 0 && c.Key != "" && requiredByKey[c.Key] > n {
-				return refuse(fmt.Sprintf("more than replicas=%d are asked for by the constraints on %s", n, c.Key),
+				return refuse(fmt.Sprintf("the constraints on %s require more than replicas=%d", c.Key, n),
 					"ask for fewer, or set replicas higher")
 			}
 		}
@@ -152,7 +157,7 @@ func Check(p *metapb.PolicyRecord) error {
 				min(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED &&
 				max(o.Kind, c.Kind) == metapb.ConstraintKind_CONSTRAINT_KIND_FORBIDDEN {
 				return refuse(allocator.FormatConstraints(constraintsFromProto([]*metapb.Constraint{o, c}))+
-					": what is required is forbidden too", "leave one of the two out")
+					": the same nodes are both required and forbidden", "leave one of the two out")
 			}
 		}
 	}

@@ -178,14 +178,14 @@ func TestDisplayedValuesCanBeSet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := &metapb.PolicyRecord{}
 		for _, k := range Keys() {
-			if k.num == nil || rapid.Bool().Draw(t, k.Name) {
+			if k.numericValue == nil || rapid.Bool().Draw(t, k.Name) {
 				continue
 			}
 			var lo, hi metapb.PolicyRecord
 			if k.set(&lo, k.low) != nil || k.set(&hi, k.high) != nil {
 				t.Fatalf("%s: invalid limits", k.Name)
 			}
-			n := rapid.Uint64Range(k.num(&lo), k.num(&hi)).Draw(t, "n")
+			n := rapid.Uint64Range(k.numericValue(&lo), k.numericValue(&hi)).Draw(t, "n")
 			switch k.Name {
 			case "snapshot_rate":
 				p2 := clusterOf(p)

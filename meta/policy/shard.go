@@ -14,7 +14,7 @@ import (
 // Shard returns the settings of one shard as a record, with the generation of its group's record. Settings that the
 // shard does not override are taken from inherited, which may be nil.
 func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.PlacementPolicy) *metapb.PolicyRecord {
-	p := withParts(&metapb.PolicyRecord{
+	p := cloneNonNil(&metapb.PolicyRecord{
 		Generation: group.Generation,
 		ShardGroup: group.ShardGroup,
 		Placement:  inherited,
@@ -61,7 +61,7 @@ func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.Polic
 			For: base.RefusedState,
 			Reason: fmt.Sprintf("%d shards of %s have a policy already, which is the limit",
 				maxShardPolicies, group.ShardGroup),
-			Instead: "reset that of another shard, or put such shards into a separate group",
+			Instead: "reset the policy of another shard, or put such shards into a separate group",
 		}
 	}
 	return p, nil

@@ -66,7 +66,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 		keyspaces[c.newest.KeyspaceId] = append(keyspaces[c.newest.KeyspaceId], c)
 	}
 	for _, first := range p.firstRanges() {
-		if keyspaces[first.KeyspaceId] == nil { // the survivors have missed both its replicas and its index entry
+		if keyspaces[first.KeyspaceId] == nil { // no survivor has a replica or an index entry of the keyspace
 			keyspaces[first.KeyspaceId] = []*candidate{{newest: first}}
 		}
 	}
@@ -76,7 +76,7 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 			return nil, fmt.Errorf("keyspace %s: %w", base.KeyspaceID(ks), err)
 		}
 		for _, s := range steps {
-			s.Keyspace = p.name(ks)
+			s.Keyspace = p.keyspaceName(ks)
 		}
 		plan.Steps = append(plan.Steps, steps...)
 	}
@@ -229,8 +229,8 @@ func (p *planner) firstRanges() (all []*metapb.RangeDescriptor) {
 	return all
 }
 
-// name returns the name of a keyspace, as far as a survivor knows it.
-func (p *planner) name(ks uint64) string {
+// keyspaceName returns the name of a keyspace, as far as a survivor knows it.
+func (p *planner) keyspaceName(ks uint64) string {
 	for _, s := range p.surveys {
 		for _, k := range s.Keyspaces {
 			if k.KeyspaceId == ks {
@@ -284,7 +284,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 			continue
 		}
 		old := c.best.Descriptor_
-		end, ok := taken.free(old.Start, old.End)
+		end, ok := taken.uncoveredPrefix(old.Start, old.End)
 		if !ok {
 			continue // merged into a newer range, which holds its first key
 		}
@@ -313,7 +313,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*recoveryp
 // fillGaps adds an empty range for every gap, under the ID of the lost range that the index lists there.
 func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.Step) ([]*recoverypb.Step, error) {
 	for {
-		start, end, ok := taken.gap()
+		start, end, ok := taken.firstGap()
 		if !ok {
 			return steps, nil
 		}
@@ -330,7 +330,7 @@ func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.S
 		if len(end) > 0 && desc.EndAfter(old.End, end) {
 			old.End = end
 		}
-		node, err := p.host(old)
+		node, err := p.chooseHost(old)
 		if err != nil {
 			return nil, err
 		}
@@ -343,8 +343,9 @@ func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*recoverypb.S
 	}
 }
 
-// host chooses the node for a new empty range: the first node on which no replica overlaps d after the planned steps.
-func (p *planner) host(d *metapb.RangeDescriptor) (base.NodeID, error) {
+// chooseHost chooses the node for a new empty range: the first node on which no replica overlaps d after the planned
+// steps.
+func (p *planner) chooseHost(d *metapb.RangeDescriptor) (base.NodeID, error) {
 	for _, s := range p.surveys {
 		overlaps := slices.ContainsFunc(s.Replicas, func(r *recoverypb.Replica) bool {
 			held := r.Descriptor_

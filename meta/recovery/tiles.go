@@ -44,9 +44,9 @@ func (t *tiles) add(d *metapb.RangeDescriptor) {
 // reaches reports whether a span up to end touches or includes key.
 func reaches(end, key []byte) bool { return desc.EndAfter(end, key) || bytes.Equal(end, key) }
 
-// free returns the end of the longest prefix of [start, end) that no tile covers. It returns false if start itself is
-// covered.
-func (t tiles) free(start, end []byte) (until []byte, ok bool) {
+// uncoveredPrefix returns the end of the longest prefix of [start, end) that no tile covers. It returns false if start
+// itself is covered.
+func (t tiles) uncoveredPrefix(start, end []byte) (until []byte, ok bool) {
 	i := t.search(start)
 	if i > 0 && desc.EndAfter(t[i-1].end, start) {
 		return nil, false
@@ -57,8 +57,8 @@ func (t tiles) free(start, end []byte) (until []byte, ok bool) {
 	return end, true
 }
 
-// gap returns the first span that no range holds; false if there is none.
-func (t tiles) gap() (start, end []byte, ok bool) {
+// firstGap returns the first span that no range holds; false if there is none.
+func (t tiles) firstGap() (start, end []byte, ok bool) {
 	switch {
 	case len(t) == 0:
 		return nil, nil, true

@@ -1,7 +1,7 @@
 // Package retention implements etcd's automatic compaction, with the same modes and intervals, separately for each
 // range. It does no I/O: it takes the state of a node's ranges, and returns the compactions that are due. As in etcd,
 // the times of past revisions are kept only in memory, so a node that has just started or received its replica keeps
-// the history for another whole period.
+// the history for another whole retention period.
 package retention
 
 import (
@@ -98,12 +98,12 @@ type Keeper struct {
 
 // rangeState is the state of a range between steps.
 type rangeState struct {
-	since     base.Instant  // time of the last compaction, or of the first step
-	compacted bool          // a decision of this Keeper has been carried out
-	samples   []sample      // past revisions, oldest first, reaching back one period
-	due       base.Revision // the revision of the pending compaction; 0 if none
-	dueAt     base.Instant
-	visited   bool // seen in this step
+	since           base.Instant  // time of the last compaction, or of the first step
+	hasCompacted    bool          // a decision of this Keeper has been carried out
+	samples         []sample      // past revisions, oldest first, reaching back one period
+	pendingRevision base.Revision // the revision of the pending compaction; 0 if none
+	pendingSince    base.Instant
+	visited         bool // seen in this step
 }
 
 // sample is the revision of a range at a time.
@@ -143,12 +143,12 @@ func (k *Keeper) Step(now base.Instant, micros int64, ranges []Range) (due []Dec
 		rev := base.Revision(0)
 		switch {
 		case r.Timed && k.policy.Mode == Periodic && Ahead(r.Revision, micros):
-			rev = k.bySamples(now, r)
+			rev = k.targetBySamples(now, r)
 		case r.Timed && k.policy.Mode == Periodic:
-			rev = k.byTime(now, micros, r)
+			rev = k.targetByTime(now, micros, r)
 		case r.Timed, r.Converted && k.policy.Mode == Revision: // a number of revisions has no useful meaning here
 		case k.policy.Mode == Periodic:
-			rev = k.bySamples(now, r)
+			rev = k.targetBySamples(now, r)
 		default:
 			rev = r.Revision - base.Revision(k.policy.Revisions)
 		}
@@ -173,37 +173,37 @@ func (k *Keeper) observe(now base.Instant, r *Range) *rangeState {
 		k.ranges[r.ID] = s
 	}
 	s.visited = true
-	if s.due > 0 && r.Compacted >= s.due {
-		s.since, s.compacted, s.due = s.dueAt, true, 0
+	if s.pendingRevision > 0 && r.Compacted >= s.pendingRevision {
+		s.since, s.hasCompacted, s.pendingRevision = s.pendingSince, true, 0
 	}
 	return s
 }
 
-// byTime returns the revision at which to compact a range whose revisions are timestamps, or 0 if nothing is due. The
-// compacted revision shows when the range was last compacted, even to a new leader. The exception is an idle range,
-// whose compacted revision is that of its last write and may be much older. So byTime also checks the time of the last
-// compaction that it remembers.
-func (k *Keeper) byTime(now base.Instant, micros int64, r *Range) base.Revision {
+// targetByTime returns the revision at which to compact a range whose revisions are timestamps, or 0 if nothing is due.
+// The compacted revision shows when the range was last compacted, even to a new leader. The exception is an idle range,
+// whose compacted revision is that of its last write and may be much older. So targetByTime also checks the time of the
+// last compaction that it remembers.
+func (k *Keeper) targetByTime(now base.Instant, micros int64, r *Range) base.Revision {
 	s := k.observe(now, r)
 	s.samples = nil
 	horizon := base.Revision(micros - (k.policy.Period + time.Microsecond - 1).Microseconds())
 	if horizon-r.Compacted < base.Revision(k.compactionInterval().Microseconds()) ||
-		s.compacted && now.Sub(s.since) < k.compactionInterval() {
+		s.hasCompacted && now.Sub(s.since) < k.compactionInterval() {
 		return 0
 	}
 	rev := min(horizon, r.Revision) // an idle range is compacted up to its last write
 	if rev > r.Compacted {
-		s.due, s.dueAt = rev, now
+		s.pendingRevision, s.pendingSince = rev, now
 	}
 	return rev
 }
 
-// bySamples returns the revision at which to compact a range whose revisions count writes, or 0 if nothing is due. That
-// is the revision that the range had one period ago.
-func (k *Keeper) bySamples(now base.Instant, r *Range) base.Revision {
+// targetBySamples returns the revision at which to compact a range whose revisions count writes, or 0 if nothing is
+// due. That is the revision that the range had one period ago.
+func (k *Keeper) targetBySamples(now base.Instant, r *Range) base.Revision {
 	s := k.observe(now, r)
 	wait := k.policy.Period
-	if s.compacted {
+	if s.hasCompacted {
 		wait = k.compactionInterval()
 	}
 	s.samples = append(s.samples, sample{now, r.Revision})
@@ -216,6 +216,6 @@ func (k *Keeper) bySamples(now base.Instant, r *Range) base.Revision {
 	if now.Sub(s.since) < wait || now.Sub(first.takenAt) < k.policy.Period || first.rev <= r.Compacted {
 		return 0
 	}
-	s.due, s.dueAt = first.rev, now
+	s.pendingRevision, s.pendingSince = first.rev, now
 	return first.rev
 }

@@ -20,7 +20,7 @@ func (s *State) domains() map[uint64]string {
 		deeper = false
 		for _, n := range members {
 			if out[n.NodeId] = base.NodeID(n.NodeId).String(); depth < len(n.Locality) {
-				out[n.NodeId] = locality(n.Locality[:depth+1])
+				out[n.NodeId] = formatLocality(n.Locality[:depth+1])
 				values[out[n.NodeId]], deeper = true, true
 			}
 		}
@@ -31,7 +31,7 @@ func (s *State) domains() map[uint64]string {
 	return out
 }
 
-func locality(tiers []*metapb.LocalityTier) string {
+func formatLocality(tiers []*metapb.LocalityTier) string {
 	s := ""
 	for _, t := range tiers {
 		s += "," + t.Key + "=" + t.Value

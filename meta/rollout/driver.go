@@ -17,9 +17,9 @@ type Driver struct {
 	heartbeats     map[uint64]heartbeat
 	listeningSince base.Instant // since when heartbeats have arrived without a gap
 	lastHeartbeat  base.Instant // when the last heartbeat of any node arrived
-	rollouts       map[uint64]*memory
+	rollouts       map[uint64]*volatileState
 	timers         map[string]timer // times to live, by document
-	upgraded       timer            // since when Finalize would succeed
+	finalizable    timer            // since when Finalize would succeed
 }
 
 type heartbeat struct {
@@ -27,7 +27,7 @@ type heartbeat struct {
 	receivedAt base.Instant
 }
 
-// timer is the time since which a record has had a value.
+// timer measures how long a value has stayed the same.
 type timer struct {
 	value string
 	since base.Instant
@@ -40,13 +40,13 @@ func (t timer) update(value string, now base.Instant) timer {
 	return t
 }
 
-// memory is what the driver knows about one generation of a rollout's record.
-type memory struct {
+// volatileState is the driver's in-memory state for one rollout. It is reset whenever the rollout's record changes.
+type volatileState struct {
 	generation    uint64
 	revision      int64        // the revision at which the record was read; older reports are ignored
 	since         base.Instant // when the record was read, or the driver last stalled
 	lastProgress  base.Instant // the policy's deadline counts from this time
-	inForce       int          // the highest number of the batch's nodes that had reached their target
+	maxAtTarget   int          // the highest number of the batch's nodes that had reached their target
 	lastPermitted uint64       // the last node that got a permit
 	lateNodes     []uint64     // nodes that have missed the deadline of a rollback; sorted
 	notBefore     base.Instant // no batch is reserved before this time
@@ -81,14 +81,14 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 			}
 		}
 	}
-	rollouts := map[uint64]*memory{}
+	rollouts := map[uint64]*volatileState{}
 	for _, op := range s.Rollouts() {
 		m := d.rollouts[op.OpId]
 		if m == nil {
-			m = &memory{}
+			m = &volatileState{}
 		}
 		if m.generation != op.Generation {
-			*m = memory{
+			*m = volatileState{
 				generation:   op.Generation,
 				revision:     s.Revision,
 				since:        now,
@@ -107,9 +107,9 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 	}
 	d.rollouts, d.timers = rollouts, timers
 	if v, err := Finalize(s); err == nil && v != s.Version {
-		d.upgraded = d.upgraded.update(v.String(), now)
+		d.finalizable = d.finalizable.update(v.String(), now)
 	} else {
-		d.upgraded = timer{}
+		d.finalizable = timer{}
 	}
 }
 
@@ -125,8 +125,9 @@ func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *meta
 			m.window.add(h)
 		}
 	}
-	// During a rollout, answer a restarted node only once the records show its new start. This driver may be deposed.
-	// The node has no earlier targets to compare with, and would accept a version that was rolled back.
+	// During a rollout, answer a restarted node only once the records show its new incarnation, which proves that they
+	// are recent. A deposed driver could otherwise send a version that was rolled back, and the node, which has no
+	// earlier targets to compare with, would accept it.
 	if d.state == nil || len(d.rollouts) > 0 && d.state.member(h.NodeId).GetIncarnation() < h.Incarnation {
 		return nil
 	}
@@ -149,9 +150,9 @@ func (d *Driver) isDown(now base.Instant, id uint64) bool {
 	return d.state.member(id) == nil || now.Sub(max(d.heartbeats[id].receivedAt, d.listeningSince)) > downAfter
 }
 
-// report returns a node's last report if it is from its present start, and reflects the present generation of the
-// rollout; otherwise nil.
-func (d *Driver) report(m *memory, id uint64) *metapb.NodeReport {
+// currentReport returns a node's last report if it is from its present start, and reflects the present generation of
+// the rollout; otherwise nil.
+func (d *Driver) currentReport(m *volatileState, id uint64) *metapb.NodeReport {
 	h := d.heartbeats[id]
 	if n := d.state.member(id); n == nil || h.GetIncarnation() != n.Incarnation ||
 		h.GetReport().GetRevision() < m.revision {
@@ -178,8 +179,8 @@ func (d *Driver) targets(now base.Instant, id uint64) *metapb.Targets {
 			Waiting:    m.waiting,
 		})
 		inBatch := has(op.Nodes, id) && r.Phase != reserved
-		// A node gets the new version if it has passed, or is in the current batch. It is both only during a rollback,
-		// and then keeps the stable version.
+		// A node gets the new version if it has passed, or is in the current batch. If both are true, the node is being
+		// rolled back, and gets the stable version.
 		if r.Kind == config && has(r.Passed, id) != inBatch {
 			doc := t.Documents[slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool {
 				return t.Name == r.Document
@@ -206,8 +207,8 @@ func (d *Driver) rolloutOf(document string) *metapb.Operation {
 	return nil
 }
 
-// NeedsSurvey reports whether Step would use its survey now, apart from Began. A survey asks all nodes about all
-// ranges.
+// NeedsSurvey reports whether the next Step needs a full Survey, which is expensive because it asks all nodes about all
+// ranges. Otherwise Step calls only the Survey's Began.
 func (d *Driver) NeedsSurvey(now base.Instant) bool {
 	return slices.ContainsFunc(d.state.Rollouts(), func(op *metapb.Operation) bool {
 		r := op.Rollout
@@ -248,6 +249,6 @@ func (d *Driver) Timers(now base.Instant) (out Timers) {
 			})
 		}
 	}
-	out.Finalize = due(d.upgraded, d.state.FinalizeAfter)
+	out.Finalize = due(d.finalizable, d.state.FinalizeAfter)
 	return out
 }

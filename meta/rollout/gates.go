@@ -26,9 +26,9 @@ type window struct {
 
 // traffic describes the requests that a node served. Its zero value means none.
 type traffic struct {
-	requests float64
-	latency  time.Duration
-	errors   float64 // share of the requests
+	requests  float64
+	latency   time.Duration
+	errorRate float64 // share of the requests
 }
 
 // score counts the windows in which a node of the batch did well or badly.
@@ -72,8 +72,8 @@ func summarize(all []traffic) (t traffic) {
 	sorted := slices.Clone(all)
 	slices.SortFunc(sorted, func(a, b traffic) int { return cmp.Compare(a.latency, b.latency) })
 	t.latency = sorted[len(sorted)/2].latency
-	slices.SortFunc(sorted, func(a, b traffic) int { return cmp.Compare(a.errors, b.errors) })
-	t.errors = sorted[len(sorted)/2].errors
+	slices.SortFunc(sorted, func(a, b traffic) int { return cmp.Compare(a.errorRate, b.errorRate) })
+	t.errorRate = sorted[len(sorted)/2].errorRate
 	return t
 }
 
@@ -83,16 +83,16 @@ func (t traffic) relativeTo(control traffic) (latency, errors float64) {
 		return 0, 0
 	}
 	return float64(max(t.latency, latencyFloor)) / float64(max(control.latency, latencyFloor)),
-		max(t.errors, errorFloor) / max(control.errors, errorFloor)
+		max(t.errorRate, errorFloor) / max(control.errorRate, errorFloor)
 }
 
 // chooseControl picks the busiest unreserved nodes as the control group, and also returns their median traffic. For
 // each node, it records the ratios of its latency and error rate to that median.
 func (s *step) chooseControl() (control []*metapb.BatchNode, median traffic) {
 	busy := map[uint64]traffic{}
-	ids := without(slices.Sorted(maps.Keys(s.memory.window.samples)), operation.NodesOnHold(s.state.Operations))
+	ids := without(slices.Sorted(maps.Keys(s.volatile.window.samples)), operation.NodesOnHold(s.state.Operations))
 	for _, id := range ids {
-		busy[id] = s.memory.window.trafficOf(id)
+		busy[id] = s.volatile.window.trafficOf(id)
 	}
 	slices.SortStableFunc(ids, func(a, b uint64) int { return cmp.Compare(busy[b].requests, busy[a].requests) })
 	var all []traffic
@@ -106,28 +106,29 @@ func (s *step) chooseControl() (control []*metapb.BatchNode, median traffic) {
 	return control, median
 }
 
-// control returns the current median traffic of the control group. It first divides each node's values by the ratios
-// that chooseControl recorded. Otherwise the median would jump whenever a fast or a slow node fails or is reserved.
-func (s *step) control() traffic {
+// controlTraffic returns the current median traffic of the control group. It first divides each node's values by the
+// ratios that chooseControl recorded. Otherwise the median would jump whenever a fast or a slow node fails or is
+// reserved.
+func (s *step) controlTraffic() traffic {
 	var all []traffic
 	away := operation.NodesOnHold(s.state.Operations)
 	for _, c := range s.rollout.Control {
-		if t := s.memory.window.trafficOf(c.NodeId); t.latency > 0 && !has(away, c.NodeId) {
+		if t := s.volatile.window.trafficOf(c.NodeId); t.latency > 0 && !has(away, c.NodeId) {
 			all = append(all, traffic{
 				t.requests,
 				time.Duration(float64(max(t.latency, latencyFloor)) / c.Latency),
-				max(t.errors, errorFloor) / c.Errors,
+				max(t.errorRate, errorFloor) / c.Errors,
 			})
 		}
 	}
 	return summarize(all)
 }
 
-// judge lets the batch pass when it has stayed healthy for the bake time, or fails the rollout.
-func (s *step) judge() *Change {
+// judgeBatch lets the batch pass when it has stayed healthy for the bake time, or fails the rollout.
+func (s *step) judgeBatch() *Change {
 	unknown := ""
 	for _, b := range s.rollout.Batch {
-		why, known := s.unhealthy(b)
+		why, known := s.healthProblem(b)
 		if why != "" && known {
 			return s.fail("%s %s", base.NodeID(b.NodeId), why)
 		} else if why != "" {
@@ -135,18 +136,18 @@ func (s *step) judge() *Change {
 		}
 	}
 	if unknown != "" {
-		s.memory.window = newWindow(s.now)
+		s.volatile.window = newWindow(s.now)
 		return s.wait("%s", unknown)
 	}
 	// Keep the window open until every node has sent a heartbeat. Otherwise a node would seem to serve no requests.
-	unheard := func(id uint64) bool { return s.heartbeats[id].receivedAt <= s.memory.window.since }
-	if s.now.Sub(s.memory.window.since) >= millis(s.rollout.Policy.BakeMillis)/goodWindows &&
+	unheard := func(id uint64) bool { return s.heartbeats[id].receivedAt <= s.volatile.window.since }
+	if s.now.Sub(s.volatile.window.since) >= millis(s.rollout.Policy.BakeMillis)/goodWindows &&
 		!slices.ContainsFunc(s.record.Nodes, unheard) {
 		s.closeWindow()
 	}
 	worst, worstNode := &score{good: goodWindows + 1}, uint64(0)
 	for _, id := range s.record.Nodes {
-		if sc := cmp.Or(s.memory.scores[id], &score{lastVerdict: "no verdict yet"}); sc.bad >= badWindows {
+		if sc := cmp.Or(s.volatile.scores[id], &score{lastVerdict: "no verdict yet"}); sc.bad >= badWindows {
 			return s.fail("%s %s", base.NodeID(id), sc.lastVerdict)
 		} else if sc.good < worst.good {
 			worst, worstNode = sc, id
@@ -157,17 +158,17 @@ func (s *step) judge() *Change {
 			base.NodeID(worstNode), worst.good, goodWindows, worst.lastVerdict)
 	}
 	verdict := fmt.Sprintf("%s passed: %s",
-		operation.FormatNodes(s.record.Nodes), s.memory.scores[cmp.Or(worstNode, s.record.Nodes[0])].lastVerdict)
+		operation.FormatNodes(s.record.Nodes), s.volatile.scores[cmp.Or(worstNode, s.record.Nodes[0])].lastVerdict)
 	return s.change(verdict, func(op *metapb.Operation) {
 		op.Rollout.Passed, op.Rollout.Verdict = union(op.Rollout.Passed, op.Nodes), verdict
-		release(op)
+		releaseBatch(op)
 	})
 }
 
-// unhealthy returns why a node cannot pass now, or "". If known is true, the node has failed. Otherwise its health is
-// still undetermined, and the bake time is suspended.
-func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
-	report := s.report(s.memory, b.NodeId)
+// healthProblem returns why a node cannot pass now, or "". If known is true, the node has failed. Otherwise its health
+// is still undetermined, and the bake time is suspended.
+func (s *step) healthProblem(b *metapb.BatchNode) (why string, known bool) {
+	report := s.currentReport(s.volatile, b.NodeId)
 	switch {
 	case !s.isUp(b.NodeId):
 		return "went down", true
@@ -188,13 +189,13 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 			return fmt.Sprintf("failed the check %s: %s", check, report.Checks[i].Failure), true
 		}
 	}
-	if why, refused := s.lacksDocument(b.NodeId); why != "" {
-		return why, refused || len(s.status(b.NodeId).GetDifferences()) > 0
+	if why, refused := s.whyDocumentNotInForce(b.NodeId); why != "" {
+		return why, refused || len(s.documentStatus(b.NodeId).GetDifferences()) > 0
 	}
 	// A restarted node has no clients until it leads again. The scheduler may never move a leader back to it, so the
 	// wait is limited.
 	if s.rollout.Kind != config && b.Leaders > 0 && s.survey.Leaders(b.NodeId) == 0 &&
-		s.now.Sub(s.memory.since) < millis(s.rollout.Policy.BakeMillis) {
+		s.now.Sub(s.volatile.since) < millis(s.rollout.Policy.BakeMillis) {
 		return "does not lead again yet", false
 	}
 	return "", false
@@ -202,25 +203,25 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 
 // closeWindow scores the window for each node of the batch, and starts the next one.
 func (s *step) closeWindow() {
-	if s.memory.scores == nil {
-		s.memory.scores = map[uint64]*score{}
+	if s.volatile.scores == nil {
+		s.volatile.scores = map[uint64]*score{}
 	}
-	control := s.control()
+	control := s.controlTraffic()
 	for _, b := range s.rollout.Batch {
-		sc := cmp.Or(s.memory.scores[b.NodeId], &score{})
+		sc := cmp.Or(s.volatile.scores[b.NodeId], &score{})
 		var bad bool
-		if sc.lastVerdict, bad = s.compare(b, s.memory.window.trafficOf(b.NodeId), control); bad {
+		if sc.lastVerdict, bad = s.judgeWindow(b, s.volatile.window.trafficOf(b.NodeId), control); bad {
 			sc.bad++
 		} else {
 			sc.good++
 		}
-		s.memory.scores[b.NodeId] = sc
+		s.volatile.scores[b.NodeId] = sc
 	}
-	s.memory.window = newWindow(s.now)
+	s.volatile.window = newWindow(s.now)
 }
 
-// compare judges one window of a node.
-func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict string, bad bool) {
+// judgeWindow judges one window of a node.
+func (s *step) judgeWindow(b *metapb.BatchNode, own, control traffic) (verdict string, bad bool) {
 	limit := s.rollout.Policy.MaxSlowdown
 	latency, errors := own.relativeTo(control)
 	switch {
@@ -232,7 +233,7 @@ func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict strin
 	case b.Latency == 0 || latency == 0:
 		return "healthy, too few requests to compare", false
 	case errors/b.Errors > limit:
-		return fmt.Sprintf("fails %.1f %% of its requests, more than before", 100*own.errors), true
+		return fmt.Sprintf("fails %.1f %% of its requests, more than before", 100*own.errorRate), true
 	}
 	round := func(d time.Duration) time.Duration { return d.Round(100 * time.Microsecond) }
 	verdict = fmt.Sprintf("%.1f × its former latency (%s, other nodes %s)",

@@ -10,7 +10,7 @@ const (
 	minBake     = 3 * time.Second
 	// defaultDeadline leaves time for a reboot, and for a database to recover.
 	defaultDeadline = 10 * time.Minute
-	// maxDuration limits all times of a policy, so that they cannot overflow.
+	// maxDuration limits all durations in a policy, so that they cannot overflow.
 	maxDuration = 366 * 24 * time.Hour
 	// defaultSlowdown is the factor by which a node's latency or error rate may rise. It is well above the variation of
 	// a healthy node.
@@ -35,7 +35,7 @@ const (
 	// maxBatch limits the nodes that change together.
 	maxBatch = 100
 	// maxPolicyItems limits the number of stages and of checks in a policy, and maxCheckBytes the length of a check.
-	// The limits keep heartbeats small, which carry the checks.
+	// Heartbeats carry the checks, and must stay small.
 	maxPolicyItems = 16
 	maxCheckBytes  = 512
 	// downAfter is the time without a heartbeat after which the driver counts a node as down: longer than a failover of
@@ -46,8 +46,9 @@ const (
 	staleAfter = 3 * time.Second
 	// permitTTL is how long after a safety check the driver may still tell a node to restart.
 	permitTTL = 2 * time.Second
-	// maxAnswerAge is how long after sending a heartbeat a node still obeys a restart in the response.
+	// maxAnswerAge is how long after sending a heartbeat a node still obeys a restart order in the response.
 	maxAnswerAge = 2 * time.Second
-	// retryUnsafe is the pause after a batch was released as unsafe, in which repairs and other rollouts can proceed.
-	retryUnsafe = 10 * time.Second
+	// unsafeRetryDelay is the pause after a batch was released as unsafe, in which repairs and other rollouts can
+	// proceed.
+	unsafeRetryDelay = 10 * time.Second
 )

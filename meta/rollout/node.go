@@ -10,9 +10,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Node is a node's side of rollouts. It tracks the targets, the document versions and restarts that the driver asks
-// for, and decides which of them still need action. It lasts until the process restarts, and is not safe for concurrent
-// use.
+// Node is a node's side of rollouts. It tracks its targets (the document versions and restarts that the driver asks
+// for), and decides which of them still need action. It lasts until the process restarts, and is not safe for
+// concurrent use.
 type Node struct {
 	incarnation base.Incarnation
 	targets     *metapb.Targets
@@ -32,8 +32,9 @@ func NewNode(incarnation base.Incarnation) *Node {
 	return &Node{incarnation: incarnation, applied: map[string]*metapb.DocumentTarget{}, failed: map[string]failure{}}
 }
 
-// Accept records the targets from the response to a heartbeat that was sent age ago. It ignores targets that are older
-// than the current targets. It returns a restart at most once; the caller must then hand over its leaders and stop.
+// Accept records the targets from the response to a heartbeat. age is the time since the heartbeat was sent. It ignores
+// targets that are older than the current targets. It returns a restart at most once; the caller must then hand over
+// its leaders and stop.
 func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarget {
 	if t == nil || t.Revision < n.targets.GetRevision() {
 		return nil
@@ -60,8 +61,8 @@ func (n *Node) Targets() *metapb.Targets { return n.targets }
 // Restarting reports whether Accept has returned a restart.
 func (n *Node) Restarting() bool { return n.restarting }
 
-// OnRestartFailed records that the node continues after all. The caller must report the failure, or the restart is
-// ordered again.
+// OnRestartFailed records that the node could not restart, and keeps running. The caller must report the failure, or
+// the restart is ordered again.
 func (n *Node) OnRestartFailed() { n.restarting = false }
 
 // Behind reports whether the node still has to apply any of its document targets.
@@ -85,7 +86,7 @@ func (n *Node) OnApplied(t *metapb.DocumentTarget) {
 }
 
 // OnFailed records that a receiver has refused a target, or could not take it now. After a refusal during a rollout,
-// the caller returns all receivers to the version before.
+// the caller returns all receivers to the previous version.
 func (n *Node) OnFailed(t *metapb.DocumentTarget, reason string, refused bool) {
 	n.failed[t.Name] = failure{t, reason, refused}
 }

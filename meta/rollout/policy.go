@@ -46,7 +46,7 @@ func checkPolicy(r *metapb.Rollout) error {
 		return fmt.Errorf("want at most %d stages and %[1]d checks", maxPolicyItems)
 	}
 	for _, stage := range p.Stages {
-		if stageSize(stage, 1, 1) <= 0 {
+		if stageSize(stage, 1 /* total */, 1 /* firstDomain */) <= 0 {
 			return fmt.Errorf("invalid stage %q: want a number of nodes, a percentage such as 25%%, or %s",
 				stage, zoneStage)
 		}
@@ -55,13 +55,13 @@ func checkPolicy(r *metapb.Rollout) error {
 		if hasUserInfo(check) {
 			return fmt.Errorf(
 				"the URL of a check must not have a user or password, because viewers and debug bundles show it: " +
-					"use a program in the directory checks of each node's store")
+					"use a program in the checks/ directory of each node's store")
 		}
 		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) ||
 			!IsURL(check) && document.CheckName(check) != nil {
 			return fmt.Errorf(
 				"invalid check %q: want an HTTP URL, "+
-					"or the name of a program in the directory checks of each node's store",
+					"or the name of a program in the checks/ directory of each node's store",
 				check)
 		}
 	}

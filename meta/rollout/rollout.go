@@ -125,13 +125,20 @@ func (s *State) member(id uint64) *metapb.NodeRecord {
 	return s.Nodes[i]
 }
 
-// scope returns the members that take part in a rollout, sorted. Callers pass an empty rollout of kind config to get
-// all members.
+// scope returns the members that take part in a rollout, sorted.
 func (s *State) scope(r *metapb.Rollout) (ids []uint64) {
 	for _, n := range s.Members() {
 		if r.Kind == config && !has(r.Exempt, n.NodeId) || has(r.Scope, n.NodeId) {
 			ids = append(ids, n.NodeId)
 		}
+	}
+	return ids
+}
+
+// memberIDs returns the ids of all members, sorted.
+func (s *State) memberIDs() (ids []uint64) {
+	for _, n := range s.Members() {
+		ids = append(ids, n.NodeId)
 	}
 	return ids
 }
@@ -146,6 +153,9 @@ func has(sorted []uint64, id uint64) bool {
 func union[T cmp.Ordered](a, b []T) []T {
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
 }
+
+// sortedSet returns the ids in ascending order, without duplicates.
+func sortedSet(ids []uint64) []uint64 { return union(ids, nil) }
 
 // filter returns the ids for which keep is true.
 func filter(ids []uint64, keep func(id uint64) bool) []uint64 {

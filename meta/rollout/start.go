@@ -20,12 +20,12 @@ func Start(request *metapb.Rollout, id uint64, s *State, nowMicros int64) (*meta
 	case config:
 		r.Document, r.TtlMillis = request.Document, request.TtlMillis
 		r.From, r.To = s.Document(request.Document).GetStable(), request.To
-		r.Features, r.Exempt = request.Features, union(request.Exempt, nil)
+		r.Features, r.Exempt = request.Features, sortedSet(request.Exempt)
 	case restart, upgrade:
 		if r.Kind == upgrade {
 			r.Binary = request.Binary
 		}
-		r.Scope, err = s.requested(request.Scope)
+		r.Scope, err = s.resolveScope(request.Scope)
 	default:
 		err = malformed(fmt.Errorf("unknown kind of rollout: %d", r.Kind))
 	}
@@ -34,7 +34,9 @@ func Start(request *metapb.Rollout, id uint64, s *State, nowMicros int64) (*meta
 	}
 	for _, other := range s.Rollouts() {
 		switch o := other.Rollout; {
-		case o.Document != r.Document: // no conflict; restarts and upgrades all have "", so they do conflict
+		case o.Document != r.Document:
+			// Different documents do not conflict. Restarts and upgrades have no document, so they conflict with each
+			// other.
 		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis &&
 			o.Binary == r.Binary && !o.Reverting && proto.Equal(o.Policy, r.Policy):
 			return other, nil
@@ -63,9 +65,9 @@ func Start(request *metapb.Rollout, id uint64, s *State, nowMicros int64) (*meta
 	}, nil
 }
 
-// requested returns the given nodes, which must be members. If ids is empty, it returns all members.
-func (s *State) requested(ids []uint64) ([]uint64, error) {
-	all := s.scope(&metapb.Rollout{Kind: config})
+// resolveScope returns the given nodes, which must be members. If ids is empty, it returns all members.
+func (s *State) resolveScope(ids []uint64) ([]uint64, error) {
+	all := s.memberIDs()
 	if len(ids) == 0 {
 		return all, nil
 	}
@@ -76,11 +78,11 @@ func (s *State) requested(ids []uint64) ([]uint64, error) {
 			Instead: "choose among " + operation.FormatNodes(all),
 		}
 	}
-	return union(ids, nil), nil
+	return sortedSet(ids), nil
 }
 
-// checkGoal refuses a rollout that cannot or need not happen. It leaves the nodes that already run the binary out of an
-// upgrade.
+// checkGoal refuses a rollout that cannot or need not happen. For an upgrade, it also removes from r.Scope the nodes
+// that already run the binary.
 func (s *State) checkGoal(r *metapb.Rollout) error {
 	if n := len(s.Members()); r.Kind != config && n < 3 && !r.Policy.Force {
 		return refuse(fmt.Sprintf(
@@ -90,14 +92,14 @@ func (s *State) checkGoal(r *metapb.Rollout) error {
 	switch r.Kind {
 	case config:
 		if r.To == r.From && s.Document(r.Document).GetTtlMillis() > 0 { // only the time to live changes
-			r.Exempt = s.scope(&metapb.Rollout{Kind: config})
+			r.Exempt = s.memberIDs()
 		} else if r.To == r.From {
 			return refuse(fmt.Sprintf("%s v%d is already the stable version", r.Document, r.To),
 				"see which nodes have it with cairn config status "+r.Document)
 		}
 	case upgrade:
 		if err := s.Version.Admit(r.Binary); err != nil {
-			return refuse(err.Error(), "")
+			return refuse(err.Error(), "" /* instead */)
 		}
 		r.Scope = filter(r.Scope, func(id uint64) bool { return s.member(id).Version != r.Binary })
 		if len(r.Scope) == 0 {
@@ -128,7 +130,7 @@ func Pause(op *metapb.Operation, nowMicros int64) *metapb.Operation {
 	}
 	return operation.Changed(op, nowMicros, func(op *metapb.Operation) {
 		if op.State = paused; op.Rollout.Phase == reserved && !op.Rollout.Reverting {
-			release(op)
+			releaseBatch(op)
 		}
 	})
 }
@@ -158,20 +160,20 @@ func revert(op *metapb.Operation) {
 	op.State, r.Reverting, r.Stage = running, true, "rollback"
 	switch {
 	case r.Phase == noBatch || r.Phase == reserved:
-		release(op)
-	case r.Kind == upgrade && r.Phase == baking: // settle again: replicas may be moving to the batch
+		releaseBatch(op)
+	case r.Kind == upgrade && r.Phase == baking: // reserve again: replicas may be moving to the batch
 		r.Phase, r.Passed = reserved, union(r.Passed, op.Nodes)
 	default:
 		r.Phase, r.Passed = applying, union(r.Passed, op.Nodes)
 	}
 }
 
-func release(op *metapb.Operation) {
+func releaseBatch(op *metapb.Operation) {
 	op.Nodes, op.Rollout.Batch, op.Rollout.Control, op.Rollout.Phase = nil, nil, nil, noBatch
 }
 
-// complete returns a document after a successful rollout.
-func complete(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
+// documentAfterRollout returns a document after a successful rollout.
+func documentAfterRollout(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
 	d = proto.CloneOf(d)
 	if d.TtlMillis == 0 { // never fall back to a version that had a time to live
 		d.Previous = d.Stable

@@ -15,19 +15,19 @@ import (
 // their reasons. The survey must have started after SetState.
 func (d *Driver) Step(now base.Instant, nowMicros int64, survey Survey) *Change {
 	if d.detectStall(now); survey.Began() < d.listeningSince {
-		return nil // this process has stalled since, and may no longer lead `sys`
+		return nil // this process has stalled since the survey began, and may no longer lead `sys`
 	}
 	for _, op := range d.state.Rollouts() {
 		s := &step{
 			Driver:    d,
 			record:    op,
 			rollout:   op.Rollout,
-			memory:    d.rollouts[op.OpId],
+			volatile:  d.rollouts[op.OpId],
 			survey:    survey,
 			now:       now,
 			nowMicros: nowMicros,
 		}
-		s.memory.permit, s.memory.waiting = permit{}, ""
+		s.volatile.permit, s.volatile.waiting = permit{}, ""
 		if c := s.next(); c != nil {
 			return c
 		}
@@ -40,7 +40,7 @@ type step struct {
 	*Driver
 	record    *metapb.Operation
 	rollout   *metapb.Rollout
-	memory    *memory
+	volatile  *volatileState
 	survey    Survey
 	now       base.Instant
 	nowMicros int64
@@ -58,9 +58,9 @@ func (s *step) next() *Change {
 	case s.rollout.Phase == reserved:
 		return s.startApplying()
 	case s.rollout.Phase == applying:
-		return s.await()
+		return s.awaitApplied()
 	}
-	return s.judge()
+	return s.judgeBatch()
 }
 
 // reserve reserves the next batch, or ends the rollout.
@@ -73,21 +73,21 @@ func (s *step) reserve() *Change {
 	}
 	candidates := filter(left, s.isUp)
 	for _, id := range candidates {
-		if s.report(s.memory, id) == nil {
+		if s.currentReport(s.volatile, id) == nil {
 			return s.wait("%s %s", base.NodeID(id), unreported)
 		}
 		if why := s.whyCannotApply(id); why != "" && !s.rollout.Reverting {
 			return s.fail("%s %s", base.NodeID(id), why)
 		}
 	}
-	if why := s.unsupported(); why != "" {
+	if why := s.whyFeaturesUnsupported(); why != "" {
 		return s.wait("%s", why)
 	}
 	if len(candidates) == 0 && len(s.rollout.Passed) == 0 && len(left) > 0 && !s.rollout.Reverting {
 		// An untried version must not become the stable one.
 		return s.wait("all of its nodes are down: %s", operation.FormatNodes(left))
 	}
-	members := s.state.scope(&metapb.Rollout{Kind: config})
+	members := s.state.memberIDs()
 	if len(candidates) == 0 && len(left) > 0 && 2*len(filter(members, s.isUp)) < len(members) {
 		// The silent nodes are probably running. Ending now would give all of them the new settings at once.
 		return s.wait("most nodes send no heartbeats")
@@ -103,14 +103,14 @@ func (s *step) reserve() *Change {
 		metapb.OperationKind_OPERATION_KIND_HOLD, metapb.OperationKind_OPERATION_KIND_DRAIN); why != "" {
 		return s.wait("%s", why)
 	}
-	if s.unsafe(batch) != "" {
+	if s.whyUnsafe(batch) != "" {
 		batch = batch[:1]
 	}
-	if why := s.unsafe(batch); why != "" || s.now < s.memory.notBefore {
-		return s.wait("%s is not safe to stop: %s", base.NodeID(batch[0]), cmp.Or(why, "it was not a moment ago"))
+	if why := s.whyUnsafe(batch); why != "" || s.now < s.volatile.notBefore {
+		return s.wait("%s is not safe to stop: %s", base.NodeID(batch[0]), cmp.Or(why, "a recent check failed"))
 	}
 	return s.change("reserved "+operation.FormatNodes(batch), func(op *metapb.Operation) {
-		op.Nodes, op.Rollout.Phase, op.Rollout.Stage = union(batch, nil), reserved, stage
+		op.Nodes, op.Rollout.Phase, op.Rollout.Stage = sortedSet(batch), reserved, stage
 	})
 }
 
@@ -121,9 +121,10 @@ func (s *step) toRevert() []uint64 {
 	})
 }
 
-// whyCannotApply returns why a node could never reach its target, or "". Finding out first saves a rollback.
+// whyCannotApply returns why a node could never reach its target, or "". Checking this before any node changes avoids a
+// rollback.
 func (s *step) whyCannotApply(id uint64) string {
-	switch report := s.report(s.memory, id); {
+	switch report := s.currentReport(s.volatile, id); {
 	case s.rollout.Kind != config && !report.CanRestart:
 		return "cannot restart: the program that embeds it does not set Config.Restart"
 	case s.rollout.Kind == upgrade && !slices.Contains(report.Binaries, s.rollout.Binary):
@@ -133,15 +134,15 @@ func (s *step) whyCannotApply(id uint64) string {
 	return ""
 }
 
-// unsupported returns why the new features of a document cannot be switched on, or "". Nodes that are down must support
-// the features too, because they may return with their data.
-func (s *step) unsupported() string {
+// whyFeaturesUnsupported returns why the new features of a document cannot be switched on, or "". Nodes that are down
+// must support the features too, because they may return with their data.
+func (s *step) whyFeaturesUnsupported() string {
 	for _, feature := range s.rollout.Features {
 		if s.rollout.Reverting || slices.Contains(s.state.Document(s.rollout.Document).GetFeatures(), feature) {
 			continue
 		}
 		for _, n := range s.state.Members() {
-			switch doc := s.status(n.NodeId); {
+			switch doc := s.documentStatus(n.NodeId); {
 			case doc == nil || !s.isUp(n.NodeId):
 				return fmt.Sprintf("%s has not reported whether it supports the feature %s",
 					base.NodeID(n.NodeId), feature)
@@ -154,11 +155,11 @@ func (s *step) unsupported() string {
 	return ""
 }
 
-// canaryRating rates how suitable a node is as a canary; higher is better. A node without the database, its shards or
+// canaryRating rates how suitable a node is as a canary; higher is better. A node that has no database, no shards or no
 // clients would pass even with a bad change. Among the nodes with shards, those that lead none come first, because
 // changing a primary may end its sessions.
 func (s *step) canaryRating(id uint64) (rating int) {
-	if doc := s.status(id); doc.GetSubscribed() || doc.GetHasFile() {
+	if doc := s.documentStatus(id); doc.GetSubscribed() || doc.GetHasFile() {
 		rating += 8
 	}
 	if has(s.holders, id) {
@@ -178,16 +179,16 @@ func (s *step) canaryRating(id uint64) (rating int) {
 // within that time they withdraw such moves, or their assignments expire (operation.OperationSettle).
 func (s *step) startApplying() *Change {
 	if up := filter(s.record.Nodes, s.isUp); len(up) < len(s.record.Nodes) && !s.rollout.Reverting {
-		return s.change("released "+operation.FormatNodes(s.record.Nodes)+": a node went down", release)
+		return s.change("released "+operation.FormatNodes(s.record.Nodes)+": a node went down", releaseBatch)
 	}
 	if s.settling() {
 		return nil
 	}
 	// Batch is already set only in the rollback of an upgrade that was baking (see revert). Such a batch stays reserved
 	// even if it is unsafe, and restartBlocked checks its nodes one by one.
-	if why := s.unsafe(s.record.Nodes); why != "" && len(s.rollout.Batch) == 0 {
-		s.memory.notBefore = s.now.Add(retryUnsafe)
-		return s.change(fmt.Sprintf("released %s: %s", operation.FormatNodes(s.record.Nodes), why), release)
+	if why := s.whyUnsafe(s.record.Nodes); why != "" && len(s.rollout.Batch) == 0 {
+		s.volatile.notBefore = s.now.Add(unsafeRetryDelay)
+		return s.change(fmt.Sprintf("released %s: %s", operation.FormatNodes(s.record.Nodes), why), releaseBatch)
 	}
 	// Wait for silent nodes. If a node has already crashed, the change would be blamed for it.
 	if i := slices.IndexFunc(s.record.Nodes, s.silent); i >= 0 && !s.rollout.Reverting {
@@ -200,9 +201,9 @@ func (s *step) startApplying() *Change {
 			NodeId:      id,
 			Incarnation: s.state.member(id).GetIncarnation(),
 			Leaders:     s.survey.Leaders(id),
-			Problem:     s.report(s.memory, id).GetProblem(),
+			Problem:     s.currentReport(s.volatile, id).GetProblem(),
 		}
-		if own := s.memory.window.trafficOf(id); own.requests >= minRequests {
+		if own := s.volatile.window.trafficOf(id); own.requests >= minRequests {
 			b.Latency, b.Errors = own.relativeTo(median)
 		}
 		batch = append(batch, b)
@@ -214,41 +215,41 @@ func (s *step) startApplying() *Change {
 
 // settling reports whether the survey is too early to reflect all moves that were decided before the reservation.
 func (s *step) settling() bool {
-	early := s.survey.Began().Sub(s.memory.since) < millis(s.rollout.Policy.SettleMillis)
+	early := s.survey.Began().Sub(s.volatile.since) < millis(s.rollout.Policy.SettleMillis)
 	if early {
 		s.wait("%s reserved; the schedulers stop moving replicas there", operation.FormatNodes(s.record.Nodes))
 	}
 	return early
 }
 
-// await waits until the batch has its target in force. Its nodes restart one after the other.
-func (s *step) await() *Change {
+// awaitApplied waits until the batch has its target in force. Its nodes restart one after the other.
+func (s *step) awaitApplied() *Change {
 	var late []uint64
 	inForce, firstLate := 0, ""
 	for _, b := range s.rollout.Batch {
-		if inForce > s.memory.inForce { // each node has the whole deadline
-			s.memory.inForce, s.memory.lastProgress = inForce, s.now
+		if inForce > s.volatile.maxAtTarget { // restart the deadline after each node
+			s.volatile.maxAtTarget, s.volatile.lastProgress = inForce, s.now
 		}
-		why, refused := s.lacksTarget(b)
-		switch overdue := s.now.Sub(s.memory.lastProgress) > millis(s.rollout.Policy.DeadlineMillis); {
+		why, refused := s.whyNotAtTarget(b)
+		switch overdue := s.now.Sub(s.volatile.lastProgress) > millis(s.rollout.Policy.DeadlineMillis); {
 		case why == "":
 			inForce++
-		case refused && s.rollout.Reverting || has(s.memory.lateNodes, b.NodeId):
+		case refused && s.rollout.Reverting || has(s.volatile.lateNodes, b.NodeId):
 			late = append(late, b.NodeId)
 		case overdue && s.rollout.Reverting:
-			late, s.memory.lateNodes = append(late, b.NodeId), union(s.memory.lateNodes, []uint64{b.NodeId})
+			late, s.volatile.lateNodes = append(late, b.NodeId), union(s.volatile.lateNodes, []uint64{b.NodeId})
 			if s.rollout.Kind == upgrade { // the next node has not been asked yet
-				s.memory.lastProgress = s.now
+				s.volatile.lastProgress = s.now
 			}
 		case refused:
 			return s.fail("%s %s", base.NodeID(b.NodeId), why)
 		case s.restartBlocked(b):
-			s.memory.lastProgress = s.now
+			s.volatile.lastProgress = s.now
 			return nil
 		case overdue:
 			return s.fail("%s %s, after %s", base.NodeID(b.NodeId), why, millis(s.rollout.Policy.DeadlineMillis))
 		case s.rollout.Reverting && !s.isUp(b.NodeId):
-			return s.wait("%s %s; it is given up after %s",
+			return s.wait("%s %s; the rollback skips it after %s",
 				base.NodeID(b.NodeId), why, millis(s.rollout.Policy.DeadlineMillis))
 		default:
 			return s.wait("%s %s", base.NodeID(b.NodeId), why)
@@ -269,7 +270,7 @@ func (s *step) await() *Change {
 }
 
 // finishBatchRollback releases a batch at the end of its rollback. late lists the nodes that did not complete the
-// rollback, and why is the reason of the first.
+// rollback, and why explains the failure of the first of them.
 func (s *step) finishBatchRollback(late []uint64, why string) *Change {
 	what := "rolled back " + operation.FormatNodes(s.record.Nodes)
 	if len(late) > 0 {
@@ -281,13 +282,13 @@ func (s *step) finishBatchRollback(late []uint64, why string) *Change {
 		if r.Passed = without(r.Passed, op.Nodes); r.Kind != restart && len(late) > 0 {
 			r.Unreverted, r.Verdict = union(r.Unreverted, late), why
 		}
-		release(op)
+		releaseBatch(op)
 	})
 }
 
-// lacksTarget returns why a node does not have its target in force, or "". refused is set if waiting will not help.
-func (s *step) lacksTarget(b *metapb.BatchNode) (why string, refused bool) {
-	report := s.report(s.memory, b.NodeId)
+// whyNotAtTarget returns why a node does not have its target in force, or "". refused is set if waiting will not help.
+func (s *step) whyNotAtTarget(b *metapb.BatchNode) (why string, refused bool) {
+	report := s.currentReport(s.volatile, b.NodeId)
 	switch failure := report.GetRestartFailure(); {
 	case s.state.member(b.NodeId) == nil:
 		return "has left the cluster", true
@@ -300,12 +301,12 @@ func (s *step) lacksTarget(b *metapb.BatchNode) (why string, refused bool) {
 		return unreported, false
 	case report == nil || report.Restarting:
 		return "is restarting", false
-	case failure.GetOpId() == s.record.OpId && failure.GetBinary() == s.binary(b.NodeId):
+	case failure.GetOpId() == s.record.OpId && failure.GetBinary() == s.wantedBinary(b.NodeId):
 		return failure.Reason, true
-	case s.restartOf(b) != nil:
+	case s.pendingRestart(b) != nil:
 		return "is about to restart", false
 	}
-	if why, refused := s.lacksDocument(b.NodeId); why != "" {
+	if why, refused := s.whyDocumentNotInForce(b.NodeId); why != "" {
 		return why, refused
 	}
 	if behind := s.survey.Behind(b.NodeId); behind != "" {
@@ -314,14 +315,14 @@ func (s *step) lacksTarget(b *metapb.BatchNode) (why string, refused bool) {
 	return "", false
 }
 
-// lacksDocument is the part of lacksTarget that concerns a document. A version is in force only if the settings that
-// the node reads back from its database match the document.
-func (s *step) lacksDocument(id uint64) (why string, refused bool) {
+// whyDocumentNotInForce is the part of whyNotAtTarget that concerns a document. A version is in force only if the
+// settings that the node reads back from its database match the document.
+func (s *step) whyDocumentNotInForce(id uint64) (why string, refused bool) {
 	version := s.rollout.To
 	if s.rollout.Reverting {
 		version = s.rollout.From
 	}
-	switch doc := s.status(id); {
+	switch doc := s.documentStatus(id); {
 	case s.rollout.Kind != config:
 	case doc.GetRefusal() != "":
 		return fmt.Sprintf("refused v%d: %s", version, doc.Refusal), true
@@ -333,22 +334,22 @@ func (s *step) lacksDocument(id uint64) (why string, refused bool) {
 	return "", false
 }
 
-// restartOf returns the restart that a node still needs, or nil. The result names the incarnation that has to stop, so
-// that a repeated message causes no second restart.
-func (s *step) restartOf(b *metapb.BatchNode) *metapb.RestartTarget {
+// pendingRestart returns the restart that a node still needs, or nil. The result names the incarnation that has to
+// stop, so that a repeated message causes no second restart.
+func (s *step) pendingRestart(b *metapb.BatchNode) *metapb.RestartTarget {
 	n := s.state.member(b.NodeId)
-	if report := s.report(s.memory, b.NodeId); report == nil || report.Restarting || !s.isUp(b.NodeId) {
+	if report := s.currentReport(s.volatile, b.NodeId); report == nil || report.Restarting || !s.isUp(b.NodeId) {
 		return nil
 	}
 	if s.rollout.Kind == restart && !s.rollout.Reverting && n.Incarnation == b.Incarnation ||
-		s.rollout.Kind == upgrade && n.Version != s.binary(b.NodeId) {
-		return &metapb.RestartTarget{OpId: s.record.OpId, Incarnation: n.Incarnation, Binary: s.binary(b.NodeId)}
+		s.rollout.Kind == upgrade && n.Version != s.wantedBinary(b.NodeId) {
+		return &metapb.RestartTarget{OpId: s.record.OpId, Incarnation: n.Incarnation, Binary: s.wantedBinary(b.NodeId)}
 	}
 	return nil
 }
 
-// binary returns the version that a node should run, or "" if any will do.
-func (s *step) binary(id uint64) string {
+// wantedBinary returns the version that a node should run, or "" if any will do.
+func (s *step) wantedBinary(id uint64) string {
 	if s.rollout.Reverting {
 		return s.rollout.Former[id]
 	}
@@ -358,7 +359,7 @@ func (s *step) binary(id uint64) string {
 // restartBlocked reports whether a node needs a restart that is not safe now, for example because another node has
 // failed since the batch was reserved. If the restart is safe, it issues the permit as a side effect.
 func (s *step) restartBlocked(b *metapb.BatchNode) bool {
-	target := s.restartOf(b)
+	target := s.pendingRestart(b)
 	if target == nil {
 		return false
 	}
@@ -368,16 +369,16 @@ func (s *step) restartBlocked(b *metapb.BatchNode) bool {
 	}
 	stopping := s.record.Nodes
 	if s.rollout.Reverting { // while the batch was baking, it may have received two voters of one range
-		stopping = union(s.memory.lateNodes, []uint64{b.NodeId})
+		stopping = union(s.volatile.lateNodes, []uint64{b.NodeId})
 	}
-	if why := s.unsafe(stopping); why != "" {
+	if why := s.whyUnsafe(stopping); why != "" {
 		s.wait("%s is not safe to stop: %s", base.NodeID(b.NodeId), why)
 		return true
 	}
-	if s.memory.lastPermitted != b.NodeId { // restart the deadline: the node may have been down for most of it
-		s.memory.lastPermitted, s.memory.lastProgress = b.NodeId, s.now
+	if s.volatile.lastPermitted != b.NodeId { // restart the deadline: the node may have been down for most of it
+		s.volatile.lastPermitted, s.volatile.lastProgress = b.NodeId, s.now
 	}
-	s.memory.permit = permit{b.NodeId, target, s.now.Add(permitTTL)}
+	s.volatile.permit = permit{b.NodeId, target, s.now.Add(permitTTL)}
 	return false
 }
 
@@ -410,7 +411,7 @@ func (s *step) end(down []uint64) *Change {
 	}
 	c := s.change(outcome, func(op *metapb.Operation) { op.State, op.Outcome = state, outcome })
 	if state == done && s.rollout.Kind == config {
-		c.Document = complete(s.state.Document(s.rollout.Document), s.rollout)
+		c.Document = documentAfterRollout(s.state.Document(s.rollout.Document), s.rollout)
 	}
 	return c
 }
@@ -434,14 +435,14 @@ func (s *step) change(what string, f func(*metapb.Operation)) *Change {
 	return &Change{Op: op, What: what}
 }
 
-// unreported is a reason for waiting that applies to every node for a moment after each step. So wait shows it only if
-// it persists.
+// unreported is a reason for waiting that applies to every node for a moment after each step. So step.wait shows it
+// only if it persists.
 const unreported = "has not reported yet"
 
 func (s *step) wait(format string, args ...any) *Change {
 	if why := fmt.Sprintf(format, args...); !strings.HasSuffix(why, unreported) ||
-		s.now.Sub(s.memory.since) > staleAfter {
-		s.memory.waiting = why
+		s.now.Sub(s.volatile.since) > staleAfter {
+		s.volatile.waiting = why
 	}
 	return nil
 }
@@ -450,20 +451,20 @@ func (s *step) isUp(id uint64) bool { return !s.isDown(s.now, id) }
 
 // silent reports whether a node has no recent report.
 func (s *step) silent(id uint64) bool {
-	return s.report(s.memory, id) == nil || s.now.Sub(s.heartbeats[id].receivedAt) > staleAfter
+	return s.currentReport(s.volatile, id) == nil || s.now.Sub(s.heartbeats[id].receivedAt) > staleAfter
 }
 
-// unsafe returns why a batch must not stop together with all other nodes that may stop, or "".
-func (s *step) unsafe(batch []uint64) string {
+// whyUnsafe returns why a batch must not stop together with all other nodes that may stop, or "".
+func (s *step) whyUnsafe(batch []uint64) string {
 	if s.rollout.Policy.Force {
 		return ""
 	}
 	return s.survey.Unsafe(union(batch, s.state.nodesThatMayStop(s.record)), s.rollout.Kind != config)
 }
 
-// status returns what a node reports about the rollout's document, or nil.
-func (s *step) status(id uint64) *metapb.DocumentStatus {
-	for _, doc := range s.report(s.memory, id).GetDocuments() {
+// documentStatus returns what a node reports about the rollout's document, or nil.
+func (s *step) documentStatus(id uint64) *metapb.DocumentStatus {
+	for _, doc := range s.currentReport(s.volatile, id).GetDocuments() {
 		if doc.Name == s.rollout.Document {
 			return doc
 		}

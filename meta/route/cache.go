@@ -33,11 +33,11 @@ func NewCache(limit int) *Cache {
 		byID:    make(map[base.RangeID]*list.Element),
 		byUse:   list.New(),
 		suspect: make(map[base.RangeID]base.Instant),
-		byStart: btree.NewBTreeGOptions(ordered, btree.Options{NoLocks: true}),
+		byStart: btree.NewBTreeGOptions(lessByStart, btree.Options{NoLocks: true}),
 	}
 }
 
-func ordered(a, b *metapb.RangeDescriptor) bool {
+func lessByStart(a, b *metapb.RangeDescriptor) bool {
 	return cmp.Or(cmp.Compare(a.KeyspaceId, b.KeyspaceId), bytes.Compare(a.Start, b.Start)) < 0
 }
 
@@ -76,7 +76,7 @@ func (c *Cache) Put(d *metapb.RangeDescriptor) bool {
 	if desc.Validate(d) != nil {
 		return false
 	}
-	displaced := c.overlapped(d)
+	displaced := c.overlapping(d)
 	if same := c.ByID(base.RangeID(d.RangeId)); same != nil && !desc.Overlap(same, d) {
 		displaced = append(displaced, same)
 	}
@@ -94,7 +94,7 @@ func (c *Cache) Put(d *metapb.RangeDescriptor) bool {
 	c.byStart.Set(d)
 	c.byID[base.RangeID(d.RangeId)] = c.byUse.PushFront(d)
 	if invariants.Enabled {
-		c.check()
+		c.checkInvariants()
 	}
 	return true
 }
@@ -107,8 +107,9 @@ func (c *Cache) Drop(d *metapb.RangeDescriptor) {
 }
 
 // Moved updates the cache after a range rejected a request. used is the cached descriptor by which the request was
-// routed. Moved drops it, and adds the descriptors from the response. It skips a descriptor of the same range that is
-// not newer, which comes from a node that no longer has a replica; the next lookup then reads the index.
+// routed. Moved drops it, and adds the descriptors from the response. It skips a descriptor of the same range unless it
+// is newer than used: the responder has lost its replica and knows nothing better, so the next lookup must read the
+// index.
 func (c *Cache) Moved(used *metapb.RangeDescriptor, known []*metapb.RangeDescriptor) {
 	c.Drop(used)
 	for _, d := range known {
@@ -137,11 +138,11 @@ func (c *Cache) WithNeighbors(refusal []*metapb.RangeDescriptor) []*metapb.Range
 
 // MarkSuspect marks the cached descriptor d as suspect, because a node that it lists knows no leader of the range
 // (Try.Suspect). It reports true if d has been suspect for longer than an election takes. Then d may be stale, and the
-// caller should look for a newer one (NewRefresh). The cache keeps d, which is still right if the election takes that
-// long. MarkSuspect returns true at most once per RefreshAfter for all callers, so requests that wait for the same
-// leader do not overload the index.
+// caller should look for a newer one (NewRefresh). The cache keeps d meanwhile, because the election may just be slow.
+// MarkSuspect returns true at most once per RefreshAfter for all callers, so requests that wait for the same leader do
+// not overload the index.
 func (c *Cache) MarkSuspect(d *metapb.RangeDescriptor, now base.Instant) bool {
-	return c.markSuspect(d, now, false)
+	return c.markSuspect(d, now, false /* atOnce */)
 }
 
 // markSuspect implements MarkSuspect. With atOnce, the first call returns true as well.
@@ -166,8 +167,8 @@ func (c *Cache) ClearSuspect(d *metapb.RangeDescriptor) {
 // All returns the cached descriptors in order.
 func (c *Cache) All() []*metapb.RangeDescriptor { return c.byStart.Items() }
 
-// overlapped returns the cached descriptors that overlap d.
-func (c *Cache) overlapped(d *metapb.RangeDescriptor) (out []*metapb.RangeDescriptor) {
+// overlapping returns the cached descriptors that overlap d.
+func (c *Cache) overlapping(d *metapb.RangeDescriptor) (out []*metapb.RangeDescriptor) {
 	first := pivot(base.KeyspaceID(d.KeyspaceId), d.Start)
 	c.byStart.Descend(first, func(o *metapb.RangeDescriptor) bool { // the last one that starts at or before d
 		if desc.Overlap(o, d) {
@@ -197,8 +198,8 @@ func (c *Cache) remove(d *metapb.RangeDescriptor) {
 	delete(c.suspect, id)
 }
 
-// check panics unless the descriptors are ordered and disjoint.
-func (c *Cache) check() {
+// checkInvariants panics unless the descriptors are ordered and disjoint.
+func (c *Cache) checkInvariants() {
 	all := c.All()
 	invariants.Check(len(all) == len(c.byID) && len(all) == c.byUse.Len(),
 		"the cache holds %d descriptors of %d ranges", len(all), len(c.byID))

@@ -40,7 +40,7 @@ type Question struct {
 	// Found is the range that contains the key, as far as the cache knows.
 	Found  *metapb.RangeDescriptor
 	Failed *NoRange
-	// Root asks for the descriptor of the root range, which a node knows since it joined.
+	// Root asks for the descriptor of the root range, which a node learns when it joins.
 	Root bool
 	// Index asks for the first index entry in [Start, End), by a linearizable read if possible. If there is none, and
 	// the index continues in another range, the next question reads that one.

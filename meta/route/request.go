@@ -67,8 +67,8 @@ func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
 	if try.Suspect && used != nil {
 		q.suspect = true
 		// The first nodes of a cluster cache the descriptor of sys while it has only one or two replicas, and keep it
-		// for as long as those answer. So few replicas cannot elect a new leader, so refresh at once instead of waiting
-		// for an election.
+		// for as long as those answer. One or two replicas cannot elect a new leader after a failure, so waiting for an
+		// election is pointless: refresh at once.
 		early := q.Keyspace == base.KeyspaceSys && len(used.Replicas) < 3
 		if c.markSuspect(used, now, early) {
 			next.Refresh = used

@@ -55,8 +55,9 @@ type Retry struct {
 }
 
 // Target returns the node to try now: the one suggested by the last response, the leader known to the local replica, or
-// the range's nodes in turn. The local replica may be wrong for a long time, so it alternates with the others. If the
-// target is the local node and has no replica, the attempt fails with base.RangeMoved, as on any node without one.
+// the range's nodes in turn. The local replica's view of the leader may be stale, so Target tries that leader only once
+// per cycle through the nodes. If the target is the local node and has no replica, the attempt fails with
+// base.RangeMoved, as on any node without a replica.
 func (r Retry) Target(d *metapb.RangeDescriptor, local LocalReplica) base.NodeID {
 	switch {
 	case r.hint != 0:
@@ -100,23 +101,23 @@ func (r Retry) After(err error) (Retry, Try) {
 	case errors.As(err, &notLeader):
 		next := Try{}
 		if notLeader.HintNode == 0 {
-			r, next = r.nextTurn().wait(0)
+			r, next = r.nextTurn().backOff(0 /* minWait */)
 		} else {
-			r, next = r.follow(notLeader.HintNode)
+			r, next = r.retryNow(notLeader.HintNode)
 		}
 		next.Suspect = next.Wait > 0
 		return r, next
 	case errors.As(err, &moved):
 		if len(moved.Descriptors) == 0 {
-			return r.nextTurn().wait(0)
+			return r.nextTurn().backOff(0 /* minWait */)
 		}
-		return r.nextTurn().follow(0)
+		return r.nextTurn().retryNow(noHint)
 	case errors.As(err, &throttled):
 		r = r.nextTurn()
 		r.busy = true
-		return r.wait(throttled.RetryAfter)
+		return r.backOff(throttled.RetryAfter)
 	case errors.As(err, &noRange):
-		return r.wait(0)
+		return r.backOff(0 /* minWait */)
 	}
 	return r, Try{GiveUp: true}
 }
@@ -128,18 +129,22 @@ func (r Retry) nextTurn() Retry {
 	return r
 }
 
-// follow retries at once on the suggested node, unless too many suggestions in a row led nowhere.
-func (r Retry) follow(node base.NodeID) (Retry, Try) {
+// noHint means that the last response suggested no node.
+const noHint base.NodeID = 0
+
+// retryNow retries without a pause, on the hinted node if there is one. After too many such retries in a row, it backs
+// off instead.
+func (r Retry) retryNow(hint base.NodeID) (Retry, Try) {
 	if r.immediateRetries >= RetryHints {
-		return r.nextTurn().wait(0)
+		return r.nextTurn().backOff(0 /* minWait */)
 	}
 	r.immediateRetries++
-	r.hint = node
+	r.hint = hint
 	return r, Try{}
 }
 
-// wait doubles the previous pause, and waits for at least the given time.
-func (r Retry) wait(minWait time.Duration) (Retry, Try) {
+// backOff doubles the previous pause, and waits for at least the given time.
+func (r Retry) backOff(minWait time.Duration) (Retry, Try) {
 	r.immediateRetries = 0
 	r.pause = max(base.RetryMin, min(2*r.pause, base.RetryMax))
 	return r, Try{Wait: max(r.pause, minWait)}

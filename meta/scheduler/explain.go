@@ -25,7 +25,7 @@ func GoalName(g allocator.Goal) string {
 }
 
 // Explain returns what would be decided for a range now, why, and what is in flight for it. It returns nil for an
-// unknown range. See allocator.Explain for from.
+// unknown range. from selects the replica whose move is explained, as in allocator.Explain.
 func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanation {
 	r := s.ranges[id]
 	if r == nil {
@@ -62,7 +62,7 @@ func Explain(snap *allocator.Snapshot, d *metapb.RangeDescriptor, from base.Node
 		out.Candidates = append(out.Candidates, candidate(d, &c))
 	}
 	for _, r := range x.Sieve.Rules {
-		rule := &metapb.SieveRule{Name: r.Name, Text: r.Text, Excluded: numbers(r.Excluded)}
+		rule := &metapb.SieveRule{Name: r.Name, Text: r.Text, Excluded: nodeIDsToProto(r.Excluded)}
 		if k, group := r.Constraint, d.Shard.GetGroup(); k != nil && k.Value == agentAttribute(group) {
 			rule.Text = "has a storage agent for " + group
 		} else if k != nil {
@@ -98,7 +98,7 @@ func candidate(m *metapb.RangeDescriptor, c *allocator.Score) *metapb.Candidate 
 }
 
 // Ready reports whether the Scheduler knows enough to decide.
-func (s *Scheduler) Ready() bool { return s.haveNodes && s.decided }
+func (s *Scheduler) Ready() bool { return s.haveNodes && s.hasPlanned }
 
 // describeEntry describes an entry in one line.
 func (s *Scheduler) describeEntry(e *entry) string {

@@ -24,20 +24,20 @@ import (
 type rangeInfo struct {
 	desc *metapb.RangeDescriptor
 	// The last report of its leader. leader is 0 if unknown.
-	leader   base.NodeID
-	bytes    int64
-	load     float64
-	behind   []base.NodeID
-	unfit    []base.NodeID
-	busy     string
-	copyTime time.Duration
+	leader     base.NodeID
+	bytes      int64
+	load       float64
+	behind     []base.NodeID
+	cannotLead []base.NodeID
+	busy       string
+	copyTime   time.Duration
 
 	reportedLoad     float64      // requests per second in the last report
 	reporter         base.NodeID  // the node that reported it
 	provisionalUntil base.Instant // until then the report may be too low, because the leader is new
 }
 
-// pendingLoad schedules the moment at which the load reported by a range's new leader can be trusted.
+// pendingLoad records when the load reported by a range's new leader can be trusted.
 type pendingLoad struct {
 	id    base.RangeID
 	dueAt base.Instant
@@ -52,7 +52,7 @@ type node struct {
 	slowSince       base.Instant // since when it has been slow; Never if it is not
 	overloadedSince base.Instant // since when its load has been too high; 0 if it is not
 	nextReport      base.Instant // when to ask it for a report again
-	version         uint64       // the version of its last report; 0 requests a full report
+	reportVersion   uint64       // the version of its last report; 0 requests a full report
 	incarnation     uint64
 	missedReports   int // unanswered requests in a row
 	leads           map[base.RangeID]struct{}
@@ -70,8 +70,8 @@ type refusals struct {
 	reasons map[base.NodeID]string
 }
 
-// silentReports is the number of unanswered requests after which a node's last report no longer counts.
-const silentReports = 3
+// maxMissedReports is the number of unanswered requests after which a node's last report no longer counts.
+const maxMissedReports = 3
 
 // Update adds or updates a descriptor, from the index or from the range itself. It ignores older generations.
 func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
@@ -86,13 +86,13 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 		// Ask for full reports: the leader may have reported the range before the index listed it.
 		for _, rep := range m.Replicas {
 			if n := s.nodes[base.NodeID(rep.NodeId)]; n != nil {
-				n.version = 0
+				n.reportVersion = 0
 			}
 		}
 	}
 	r.desc = proto.CloneOf(m)
 	if desc.ReplicaOn(m, r.leader) == nil {
-		s.setLeader(id, r, 0)
+		s.setLeader(id, r, unknownLeader)
 	}
 	s.updatePlanner(id)
 	s.due = true
@@ -109,7 +109,7 @@ func (s *Scheduler) Forget(id base.RangeID) {
 		s.due = true
 	}
 	if r := s.ranges[id]; r != nil {
-		s.setLeader(id, r, 0)
+		s.setLeader(id, r, unknownLeader)
 	}
 	delete(s.ranges, id)
 	delete(s.pauses, id)
@@ -128,21 +128,24 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	}
 	out := allocator.Range{
 		ID: id, Keyspace: base.KeyspaceID(r.desc.KeyspaceId), Generation: base.Generation(r.desc.Generation),
-		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.busy(id, r), CopyTime: r.copyTime,
-		Unfit:   r.unfit,
+		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.whyBusy(id, r), CopyTime: r.copyTime,
+		Unfit:   r.cannotLead,
 		Refused: s.refusals[id].reasons, Converted: r.desc.Conversion == metapb.Conversion_CONVERSION_FINISHED,
 	}
 	for _, rep := range r.desc.Replicas {
-		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(rep.NodeId), Role: role(rep.Role)})
+		out.Replicas = append(out.Replicas, allocator.Replica{
+			Node: base.NodeID(rep.NodeId),
+			Role: plannerRole(rep.Role),
+		})
 	}
 	if op := s.relocations[id]; op != nil {
-		out.Wanted, out.WantedLeader = ids(op.Voters), base.NodeID(op.Leader)
+		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
 	}
 	s.snap.Put(out)
 }
 
-// busy returns the reason why a range must not change now, or "".
-func (s *Scheduler) busy(id base.RangeID, r *rangeInfo) string {
+// whyBusy returns the reason why a range must not change now, or "".
+func (s *Scheduler) whyBusy(id base.RangeID, r *rangeInfo) string {
 	switch p, paused := s.pauses[id]; {
 	case desc.IsFrozen(r.desc) || r.desc.Absorbing != 0:
 		return "a merge is in progress"
@@ -154,7 +157,7 @@ func (s *Scheduler) busy(id base.RangeID, r *rangeInfo) string {
 	return r.busy
 }
 
-func role(r metapb.ReplicaRole) allocator.Role {
+func plannerRole(r metapb.ReplicaRole) allocator.Role {
 	switch r {
 	case metapb.ReplicaRole_REPLICA_ROLE_LEARNER:
 		return allocator.Learner
@@ -166,7 +169,7 @@ func role(r metapb.ReplicaRole) allocator.Role {
 	return allocator.Voter
 }
 
-func ids(in []uint64) (out []base.NodeID) {
+func sortedNodeIDs(in []uint64) (out []base.NodeID) {
 	for _, n := range in {
 		out = append(out, base.NodeID(n))
 	}
@@ -174,7 +177,7 @@ func ids(in []uint64) (out []base.NodeID) {
 	return out
 }
 
-func numbers(in []base.NodeID) (out []uint64) {
+func nodeIDsToProto(in []base.NodeID) (out []uint64) {
 	for _, n := range in {
 		out = append(out, uint64(n))
 	}
@@ -223,7 +226,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	v := allocator.Node{
 		ID:         id,
 		Attributes: Attributes(n.record),
-		State:      state(n.record.State),
+		State:      plannerState(n.record.State),
 		Cordoned:   n.record.Cordoned,
 		Draining:   n.record.Draining,
 		Suspected:  time.Duration(max(n.health.GetSuspectedMicros(), 0)) * time.Microsecond,
@@ -243,12 +246,12 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	case n.overloadedSince == 0:
 		n.overloadedSince = s.now
 	default:
-		v.PersistentlyOverloaded = s.now.Sub(n.overloadedSince) >= overloadPatience
+		v.PersistentlyOverloaded = s.now.Sub(n.overloadedSince) >= maxOverloadWait
 	}
 	if op := s.stopping[id]; op != 0 {
 		v.Cordoned = true // for urgent repairs, which accept an overloaded node
 		v.Overloaded = fmt.Sprintf("operation %d may stop it", op)
-		// The stop was announced: replace nothing meanwhile.
+		// The stop is planned, so the node's replicas must not be replaced while it is down.
 		if v.State == allocator.Failed || v.State == allocator.Suspect {
 			v.State, v.Suspected = allocator.Suspect, 0
 		}
@@ -259,7 +262,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	for _, t := range n.record.Locality {
 		v.Locality = append(v.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
 	}
-	if n.view.ID == id && equal(n.view, v) {
+	if n.view.ID == id && sameForPlanner(n.view, v) {
 		return
 	}
 	if b := n.view; b.ID != id || b.State != v.State || b.Cordoned != v.Cordoned || b.Draining != v.Draining {
@@ -272,9 +275,9 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	}
 }
 
-// equal reports whether the planner would treat two nodes alike. Disk usage changes constantly, so a difference of up
-// to 1 % of the disk is ignored.
-func equal(a, b allocator.Node) bool {
+// sameForPlanner reports whether the planner would treat two nodes alike. Disk usage changes constantly, so a
+// difference of up to 1 % of the disk is ignored.
+func sameForPlanner(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) &&
 		a.State == b.State && a.Cordoned == b.Cordoned &&
@@ -309,7 +312,7 @@ func distances(known map[base.NodeID]time.Duration, h *metapb.NodeHealth) (out m
 	return out
 }
 
-func state(s metapb.NodeState) allocator.NodeState {
+func plannerState(s metapb.NodeState) allocator.NodeState {
 	switch s {
 	case metapb.NodeState_NODE_STATE_ACTIVE:
 		return allocator.Active
@@ -371,8 +374,8 @@ func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err erro
 	case n == nil:
 		return
 	case err != nil || m == nil:
-		if n.missedReports++; n.missedReports == silentReports {
-			n.version = 0
+		if n.missedReports++; n.missedReports == maxMissedReports {
+			n.reportVersion = 0
 			s.clearLeadersOn(id)
 		}
 		return
@@ -380,13 +383,13 @@ func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err erro
 	n.missedReports = 0
 	if m.All {
 		s.clearLeadersOn(id)
-	} else if m.Incarnation != n.incarnation || n.version == 0 || m.Version < n.version {
+	} else if m.Incarnation != n.incarnation || n.reportVersion == 0 || m.Version < n.reportVersion {
 		return // the answer to an older request
 	}
-	n.version, n.incarnation = m.Version, m.Incarnation
+	n.reportVersion, n.incarnation = m.Version, m.Incarnation
 	for _, ended := range m.Ended {
 		if r := s.ranges[base.RangeID(ended)]; r != nil && r.leader == id {
-			s.setLeader(r.id(), r, 0)
+			s.setLeader(r.id(), r, unknownLeader)
 			s.updatePlanner(r.id())
 		}
 	}
@@ -409,8 +412,8 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *rangepb.RangeReport) {
 	if r.desc.Shard != nil && m.RequestsPerSecond != r.reportedLoad {
 		s.holdShardLoad(id, m.RequestsPerSecond-r.reportedLoad)
 	}
-	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, ids(m.Behind), m.Busy
-	r.copyTime, r.unfit = time.Duration(m.CopyMicros)*time.Microsecond, ids(m.Unfit)
+	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
+	r.copyTime, r.cannotLead = time.Duration(m.CopyMicros)*time.Microsecond, sortedNodeIDs(m.Unfit)
 	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {
 		r.desc = proto.CloneOf(m.Descriptor_)
@@ -443,7 +446,7 @@ func (r *rangeInfo) updateLoad(now base.Instant) {
 	}
 }
 
-// applyPendingLoads takes over the reports of leaders that are no longer new.
+// applyPendingLoads adopts the loads that new leaders have reported, once loadWarmup has passed.
 func (s *Scheduler) applyPendingLoads() {
 	n := 0
 	for ; n < len(s.pendingLoads) && s.pendingLoads[n].dueAt <= s.now; n++ {
@@ -457,7 +460,9 @@ func (s *Scheduler) applyPendingLoads() {
 
 func (r *rangeInfo) id() base.RangeID { return base.RangeID(r.desc.RangeId) }
 
-// setLeader records which node leads a range; 0 means unknown.
+const unknownLeader base.NodeID = 0
+
+// setLeader records which node leads a range.
 func (s *Scheduler) setLeader(id base.RangeID, r *rangeInfo, leader base.NodeID) {
 	if n := s.nodes[r.leader]; n != nil {
 		delete(n.leads, id)
@@ -473,7 +478,7 @@ func (s *Scheduler) setLeader(id base.RangeID, r *rangeInfo, leader base.NodeID)
 // clearLeadersOn records that the leaders of the node's ranges are unknown.
 func (s *Scheduler) clearLeadersOn(n base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(s.nodes[n].leads)) {
-		s.setLeader(id, s.ranges[id], 0)
+		s.setLeader(id, s.ranges[id], unknownLeader)
 		s.updatePlanner(id)
 	}
 }

@@ -28,7 +28,7 @@ type entry struct {
 	progressAt     base.Instant             // time of the last progress
 	seenGeneration uint64                   // the range's generation at the last advance
 	reservations   map[base.NodeID]*request // by node that receives a replica
-	assignment     request                  // assignedTo the range's leader
+	assignment     request                  // sent to the range's leader
 	assignedTo     base.NodeID              // receiver of the last assignment
 	accepted       bool                     // the leader has accepted the assignment
 	acceptedAt     base.Instant             // when the leader first accepted it
@@ -56,8 +56,8 @@ func (a *request) markSent(now base.Instant, renew time.Duration) {
 	a.lastSent, a.nextSend = now, now.Add(renew)
 }
 
-// open starts a decision. It returns nil if the range has changed meanwhile.
-func (s *Scheduler) open(dec allocator.Decision) *entry {
+// addEntry starts a decision. It returns nil if the range has changed meanwhile.
+func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 	r := s.ranges[dec.Range]
 	if r == nil || s.ledger[dec.Range] != nil || base.Generation(r.desc.Generation) != dec.Generation {
 		return nil
@@ -85,17 +85,17 @@ func (s *Scheduler) open(dec allocator.Decision) *entry {
 	}
 	s.ledger[dec.Range] = e
 	s.snap.Begin(dec)
-	s.event(e, Decided, Describe(&dec))
+	s.emitEvent(e, Decided, Describe(&dec))
 	return e
 }
 
 // end removes an entry and releases its reservations.
 func (s *Scheduler) end(e *entry, kind EventKind, what string) {
-	s.close(e)
-	s.event(e, kind, what)
+	s.removeEntry(e)
+	s.emitEvent(e, kind, what)
 }
 
-func (s *Scheduler) close(e *entry) {
+func (s *Scheduler) removeEntry(e *entry) {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 		if e.reservations[n].lastSent != 0 {
 			s.send(Action{
@@ -116,7 +116,7 @@ func (s *Scheduler) close(e *entry) {
 	s.planSoon()
 }
 
-func (s *Scheduler) event(e *entry, kind EventKind, what string) {
+func (s *Scheduler) emitEvent(e *entry, kind EventKind, what string) {
 	ev := Event{
 		Kind:       kind,
 		Range:      e.id,
@@ -143,7 +143,7 @@ func Describe(dec *allocator.Decision) string {
 	var parts []string
 	add := func(what string, nodes []base.NodeID) {
 		if len(nodes) > 0 {
-			parts = append(parts, what+" "+list(nodes))
+			parts = append(parts, what+" "+formatNodes(nodes))
 		}
 	}
 	add("add a replica on", dec.Adds)
@@ -157,7 +157,7 @@ func Describe(dec *allocator.Decision) string {
 	return strings.Join(parts, ", ")
 }
 
-func list(nodes []base.NodeID) string {
+func formatNodes(nodes []base.NodeID) string {
 	names := make([]string, len(nodes))
 	for i, n := range nodes {
 		names[i] = n.String()
@@ -198,12 +198,12 @@ func (s *Scheduler) advance(e *entry) {
 		s.end(e, Abandoned, fmt.Sprintf("another scheduler changed the range: the replica on %s is gone", n))
 		return
 	}
-	if why := s.obsolete(e, r); why != "" {
-		s.abandon(e, why, 0)
+	if why := s.whyObsolete(e, r); why != "" {
+		s.abandon(e, why, 0 /* backoff */)
 		return
 	}
-	if why := s.infeasible(e, r); why != "" {
-		s.abandon(e, why, decidePause) // the obstacle will last for a while
+	if why := s.whyInfeasible(e, r); why != "" {
+		s.abandon(e, why, failureBackoff) // the obstacle will last for a while
 		return
 	}
 	s.reserve(e, r)
@@ -217,7 +217,7 @@ func (s *Scheduler) advance(e *entry) {
 			Scheduler:          uint64(s.cfg.Node),
 			Seq:                e.seq,
 			ExpectedGeneration: uint64(e.decision.Generation),
-			Voters:             numbers(e.decision.Voters),
+			Voters:             nodeIDsToProto(e.decision.Voters),
 			Leader:             uint64(e.decision.Leader),
 			Reason:             e.decision.Reason,
 			TimeoutMicros:      uint64(change.AssignTimeout / time.Microsecond),
@@ -239,14 +239,14 @@ func lostVoter(e *entry, r *rangeInfo) base.NodeID {
 	return 0
 }
 
-// infeasible returns the reason why the decision can no longer be carried out, or "".
-func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
+// whyInfeasible returns the reason why the decision can no longer be carried out, or "".
+func (s *Scheduler) whyInfeasible(e *entry, r *rangeInfo) string {
 	for _, n := range e.decision.Adds {
 		rep := desc.ReplicaOn(r.desc, n)
 		if rep != nil && rep.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
 			continue
 		}
-		if why := s.unfit(n, rep == nil); why != "" {
+		if why := s.whyCannotReceive(n, rep == nil); why != "" {
 			return fmt.Sprintf("%s %s", n, why)
 		}
 	}
@@ -255,7 +255,7 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 		return fmt.Sprintf("%s must not lead any more", e.decision.Leader)
 	}
 	switch patience := DecidePatience + 2*r.copyTime; {
-	case e.assignment.lastSent == 0 && s.now.Sub(e.since) >= reservePatience:
+	case e.assignment.lastSent == 0 && s.now.Sub(e.since) >= maxReserveWait:
 		return s.missingReservation(e, r)
 	case s.now.Sub(e.progressAt) >= patience:
 		return fmt.Sprintf("no progress for %s: %s", patience, s.waitReason(e))
@@ -263,9 +263,9 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 	return ""
 }
 
-// unfit returns the reason why a node can no longer take its replica, or "". notStarted is set if the node has no
-// learner yet.
-func (s *Scheduler) unfit(id base.NodeID, notStarted bool) string {
+// whyCannotReceive returns the reason why a node can no longer take its replica, or "". notStarted is set if the node
+// has no learner yet.
+func (s *Scheduler) whyCannotReceive(id base.NodeID, notStarted bool) string {
 	n := s.nodes[id]
 	switch {
 	case n == nil:
@@ -280,9 +280,9 @@ func (s *Scheduler) unfit(id base.NodeID, notStarted bool) string {
 	return ""
 }
 
-// obsolete returns the reason why the decision is no longer needed, or "". A node that recovers does not make the
+// whyObsolete returns the reason why the decision is no longer needed, or "". A node that recovers does not make the
 // decision obsolete once the removal of a replica has started.
-func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
+func (s *Scheduler) whyObsolete(e *entry, r *rangeInfo) string {
 	if op := s.relocations[e.id]; e.decision.Goal == allocator.GoalRequested &&
 		(op == nil || op.OpId != e.operationID) {
 		return "the operation ended"
@@ -290,10 +290,11 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 	if r.desc.Shard.GetPaused() {
 		return desc.ShardPaused
 	}
-	// Abandon only a pure leadership transfer for this reason. A decision that also moves copies would lose the data
-	// copied so far, and its new copy may yet become able to lead.
+	// If the intended leader cannot take over, abandon the decision only if it is a pure leadership transfer.
+	// Abandoning a decision that also moves copies would waste the data copied so far, and its new copy may yet become
+	// able to lead.
 	onlyHandsOver := len(e.decision.Adds)+len(e.decision.Removes) == 0
-	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && slices.Contains(r.unfit, e.decision.Leader) {
+	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && slices.Contains(r.cannotLead, e.decision.Leader) {
 		return fmt.Sprintf("%s cannot take over now", e.decision.Leader)
 	}
 	for _, id := range e.decision.Voters {
@@ -310,9 +311,9 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 		}
 	}
 	if e.decision.Goal == allocator.GoalDrain {
-		return fmt.Sprintf("%s is no longer leaving or slow", list(e.decision.Removes))
+		return fmt.Sprintf("%s is no longer leaving or slow", formatNodes(e.decision.Removes))
 	}
-	return fmt.Sprintf("%s is back", list(e.decision.Removes))
+	return fmt.Sprintf("%s is back", formatNodes(e.decision.Removes))
 }
 
 // mayKeepReplicas reports whether the goal has no more reason to take replicas off the node.
@@ -423,7 +424,7 @@ func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
 	s.refusals[e.id] = refusals{s.now.Add(refusalTTL), reasons}
 	s.updatePlanner(e.id)
 	if e.abandoned == nil {
-		s.abandon(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0)
+		s.abandon(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0 /* backoff */)
 	}
 }
 
@@ -446,19 +447,19 @@ func (s *Scheduler) OnAssigned(
 	}
 	switch {
 	case err != nil:
-		e.waitingFor, e.assignment.nextSend = fmt.Sprintf("the range's leader does not answer: %v",
-			err), now.Add(DecideRetry)
+		e.waitingFor = fmt.Sprintf("the range's leader does not answer: %v", err)
+		e.assignment.nextSend = now.Add(DecideRetry)
 	case m.GetRefused() == "":
 		if !e.accepted {
 			e.accepted, e.acceptedAt = true, now
 			s.pollNewLeader(e)
-			s.event(e, Assigned, fmt.Sprintf("accepted by %s", responder))
+			s.emitEvent(e, Assigned, fmt.Sprintf("accepted by %s", responder))
 		}
 		if m.BytesSent > e.bytesSent {
 			e.progressAt = now
 		}
-		e.lastStep, e.waitingFor, e.leaderDone, e.bytesSent, e.bytesTotal = m.Doing,
-			m.Waiting, m.Done, m.BytesSent, m.BytesTotal
+		e.lastStep, e.waitingFor, e.leaderDone = m.Doing, m.Waiting, m.Done
+		e.bytesSent, e.bytesTotal = m.BytesSent, m.BytesTotal
 	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == responder):
 		e.leaderDone = true // refused, but a former leader has already done the work
 	case m.GetDescriptor_().GetGeneration() > uint64(e.decision.Generation):

@@ -30,16 +30,16 @@ const (
 	// DecideGrace is how long a new scheduler only collects reports. It covers two rounds of reports, so that the
 	// scheduler knows the leaders before it moves a range.
 	DecideGrace = 5 * time.Second
-	// The planner's input is copied for the flight recorder at most once per keptPassPause × number of ranges. So every
-	// pass is recorded with up to 1,000 ranges, and the cost per second does not grow with more. With more than
-	// keptPassRanges ranges nothing is recorded, because a copy would exceed the recorder's limit for one record.
-	keptPassPause  = 250 * time.Microsecond
-	keptPassRanges = 150_000
+	// The planner's input is copied for the flight recorder at most once per recordPausePerRange × number of ranges. So
+	// every pass is recorded with up to 1,000 ranges, and the cost per second does not grow with more. With more than
+	// maxRecordedRanges ranges nothing is recorded, because a copy would exceed the recorder's limit for one record.
+	recordPausePerRange = 250 * time.Microsecond
+	maxRecordedRanges   = 150_000
 	// ReportInterval is the interval at which the scheduler requests reports about the ranges that a node leads.
 	// Reports contain only changes.
 	ReportInterval = 2 * time.Second
-	// reportSoon is the initial interval for a node that is about to take over a leadership, which takes a few round
-	// trips. The interval grows until the transfer is complete.
+	// reportSoon replaces ReportInterval for a node that is about to become a range's leader, because a leadership
+	// transfer takes only a few round trips. The interval grows until the transfer is complete.
 	reportSoon = 100 * time.Millisecond
 	// ReserveTimeout is how long a reservation remains valid without renewal. Until it ends, the reservation counts
 	// against the node's limit of moves.
@@ -49,17 +49,17 @@ const (
 	// DecideRetry is the pause before the scheduler repeats a request after a rejected reservation, or after no
 	// response from a range's leader.
 	DecideRetry = time.Second
-	// reservePatience is how long a decision waits for its reservations before it is abandoned. The planner is not told
+	// maxReserveWait is how long a decision waits for its reservations before it is abandoned. The planner is not told
 	// which node refused, and may choose it again.
-	reservePatience = 15 * time.Second
+	maxReserveWait = 15 * time.Second
 	// DecidePatience is how long a decision may continue without progress. A snapshot of SplitBytes takes a second at
 	// SnapshotBytesPerSecond, and may wait for its turn for about this long.
 	DecidePatience = 2 * time.Minute
-	// decidePause is how long a range is left alone after a failed decision, because the reason may persist for a
+	// failureBackoff is how long a range is left alone after a failed decision, because the reason may persist for a
 	// while.
-	decidePause = 10 * time.Second
-	// refusalTTL is how long a node gets no copy of a shard that its storage has refused: time for an operator to
-	// read the reason.
+	failureBackoff = 10 * time.Second
+	// refusalTTL is how long a node is not chosen again for a shard after its storage has refused a copy. It gives an
+	// operator time to read the reason.
 	refusalTTL = 2 * time.Minute
 	// A node is overloaded (allocator.Node.Overloaded) while its write latency exceeds both overloadedPutFloor and
 	// overloadedPutPermille/1000 times its normal latency. It is also overloaded while a disk sync takes longer than
@@ -79,16 +79,16 @@ const (
 	// throttleMinRate is the lowest rate in bytes per second. At this rate, a range still moves well within
 	// DecidePatience.
 	throttleMinRate = 8 << 20
-	// overloadPatience is how long a decommission waits for overloaded nodes: longer than the effect of earlier moves
-	// on their latency.
-	overloadPatience = time.Minute
+	// maxOverloadWait is how long a decommission waits for overloaded nodes: longer than the effect of earlier moves on
+	// their latency.
+	maxOverloadWait = time.Minute
 	// A replica smaller than ReserveSmallBytes counts as only 1/ReserveSmallShare of a move against a node's limit,
 	// because it is sent within milliseconds.
 	ReserveSmallBytes = 1 << 20
 	ReserveSmallShare = 4
-	// heldAfter is how long a necessary change may be delayed before the scheduler logs the reason. Most changes that
-	// only wait for their turn start sooner.
-	heldAfter = 30 * time.Second
+	// reportBlockedAfter is how long a necessary change may be delayed before the scheduler logs the reason. Most
+	// changes that only wait for their turn start sooner.
+	reportBlockedAfter = 30 * time.Second
 	// maxRefusedUrgent limits the refused urgent requests that a node remembers: many times the number of reservations
 	// that it grants.
 	maxRefusedUrgent = 1024

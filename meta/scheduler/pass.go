@@ -7,7 +7,7 @@ import (
 )
 
 // TakePass returns and clears the record of the planner's latest pass that made a decision. It returns nil if there is
-// no such record. With thousands of ranges, only some passes are recorded: see keptPassPause.
+// no such record. With thousands of ranges, only some passes are recorded: see recordPausePerRange.
 func (s *Scheduler) TakePass() *allocator.Pass {
 	p := s.pass
 	s.pass = nil
@@ -18,8 +18,9 @@ func (s *Scheduler) TakePass() *allocator.Pass {
 // must be copied beforehand, even though the copy may not be needed.
 func (s *Scheduler) decide() ([]allocator.Decision, []allocator.BlockedGoal) {
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
-	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() && s.now >= s.nextKept && ranges <= keptPassRanges {
-		p.Input, s.nextKept = s.snap.State(), s.now.Add(time.Duration(ranges)*keptPassPause)
+	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() &&
+		s.now >= s.nextRecordAt && ranges <= maxRecordedRanges {
+		p.Input, s.nextRecordAt = s.snap.State(), s.now.Add(time.Duration(ranges)*recordPausePerRange)
 	}
 	decisions, withheld := allocator.Decide(s.snap, p.Seed, p.Limit)
 	if p.Input != nil && len(decisions) > 0 {

@@ -83,7 +83,8 @@ func withAgent(p allocator.Placement, group string) allocator.Placement {
 // attribute that an operator sets, because those contain no colon.
 func agentAttribute(group string) string { return "agent:" + group }
 
-// Attributes returns what constraints match on a node: its attributes, and one for each of its storage agents.
+// Attributes returns the attributes against which constraints are matched: the node's own, and one for each of its
+// storage agents.
 func Attributes(r *metapb.NodeRecord) []string {
 	out := slices.Clip(r.GetAttributes())
 	for _, a := range r.GetAgents() {

@@ -65,7 +65,7 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 		return &rangepb.ReserveResponse{}
 	}
 	delete(r.promises, key)
-	why := r.checkRoom(key.id, int64(m.Bytes), m.Urgent, renewed, room)
+	why := r.whyNoRoom(key.id, int64(m.Bytes), m.Urgent, renewed, room)
 	switch {
 	case why == "":
 		delete(r.refusedUrgent, key)
@@ -77,14 +77,14 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 	return refuse(why)
 }
 
-// checkRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in
+// whyNoRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in
 // favour of others.
-func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed bool, room Capacity) string {
-	incomingBytes, load, ranges := bytes, share(bytes), map[base.RangeID]bool{}
+func (r *Reservations) whyNoRoom(id base.RangeID, bytes int64, urgent, renewed bool, room Capacity) string {
+	incomingBytes, load, ranges := bytes, moveCost(bytes), map[base.RangeID]bool{}
 	for k, h := range r.promises {
 		if k.id != id && !ranges[k.id] {
 			incomingBytes += h.bytes
-			load += share(h.bytes)
+			load += moveCost(h.bytes)
 			ranges[k.id] = true
 		}
 	}
@@ -105,9 +105,9 @@ func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed b
 	return ""
 }
 
-// share returns how much a replica counts against the limit of moves, where a full move is ReserveSmallShare. Almost
+// moveCost returns how much a replica counts against the limit of moves, where a full move is ReserveSmallShare. Almost
 // empty replicas count less, because they arrive within milliseconds, and a new cluster should receive them together.
-func share(bytes int64) int {
+func moveCost(bytes int64) int {
 	if bytes < ReserveSmallBytes {
 		return 1
 	}

@@ -135,21 +135,21 @@ type Scheduler struct {
 	relocations    map[base.RangeID]*metapb.Operation // running relocations
 	stopping       map[base.NodeID]uint64             // nodes that an operator is about to stop, with the operation
 
-	now       base.Instant // the time of the last call
-	seq       uint64
-	haveNodes bool         // SetNodes was called
-	started   bool         // Step was called
-	decided   bool         // a first pass was made
-	due       bool         // Step has something to do
-	nextPass  base.Instant // time of the next pass
-	lastPass  base.Instant // time of the last pass
-	idleSince base.Instant // when the last decision ended; 0 while there is work
-	withheld  []allocator.BlockedGoal
-	blocked   map[allocator.Goal]blockedGoal
-	queue     []Action // returned by the next Step
-	events    []Event
-	pass      *allocator.Pass // returned by TakePass
-	nextKept  base.Instant    // no pass is recorded before this time
+	now              base.Instant // the time of the last call
+	seq              uint64
+	haveNodes        bool         // SetNodes was called
+	started          bool         // Step was called
+	hasPlanned       bool         // a first pass was made
+	due              bool         // Step has something to do
+	nextPass         base.Instant // time of the next pass
+	lastPass         base.Instant // time of the last pass
+	idleSince        base.Instant // when the last decision ended; 0 while there is work
+	lastBlockedGoals []allocator.BlockedGoal
+	blocked          map[allocator.Goal]blockedGoal
+	queue            []Action // returned by the next Step
+	events           []Event
+	pass             *allocator.Pass // returned by TakePass
+	nextRecordAt     base.Instant    // no pass is recorded before this time
 }
 
 // New returns an empty Scheduler. It decides nothing before SetNodes was called and DecideGrace has passed since the
@@ -173,5 +173,6 @@ func New(cfg Config) *Scheduler {
 	return s
 }
 
-// seqBits is the number of bits for decisions of one Scheduler: sixteen million, enough for months.
+// seqBits is the number of low bits of a sequence number that count a Scheduler's decisions. Sixteen million decisions
+// last for months.
 const seqBits = 24

@@ -50,7 +50,7 @@ func (s *Scheduler) applyShardLoads() {
 	for _, id := range ids {
 		r := s.ranges[id]
 		if r.updateLoad(s.now); r.load != r.reportedLoad {
-			s.holdShardLoad(id, 0)
+			s.holdShardLoad(id, 0 /* delta */)
 		}
 		s.updatePlanner(id)
 	}

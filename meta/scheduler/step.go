@@ -19,7 +19,7 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	s.requestReports()
 	s.applyPendingLoads()
 	s.applyShardLoads()
-	if !s.decided && s.cfg.First && s.allReported() {
+	if !s.hasPlanned && s.cfg.First && s.allReported() {
 		s.nextPass = now
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.pauses)) {
@@ -49,7 +49,7 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 // allReported reports whether every node has reported the ranges that it leads.
 func (s *Scheduler) allReported() bool {
 	for _, n := range s.nodes {
-		if n.version == 0 && !isGone(n.record.State) {
+		if n.reportVersion == 0 && !isGone(n.record.State) {
 			return false
 		}
 	}
@@ -58,16 +58,16 @@ func (s *Scheduler) allReported() bool {
 
 // planSoon moves the next pass forward, because there may be more to decide.
 func (s *Scheduler) planSoon() {
-	if s.decided {
+	if s.hasPlanned {
 		s.nextPass = min(s.nextPass, max(s.now, s.lastPass.Add(decideSoon)))
 	}
 }
 
 // plan runs the planner and starts its decisions.
 func (s *Scheduler) plan() {
-	s.decided = true
+	s.hasPlanned = true
 	decisions, withheld := s.decide()
-	s.withheld = withheld
+	s.lastBlockedGoals = withheld
 	unseen := s.snap.Unprocessed() > 0
 	if unseen {
 		s.planSoon() // one pass looks only at part of the changes
@@ -81,7 +81,7 @@ func (s *Scheduler) plan() {
 	s.reportBlocked()
 	s.abandonOnMassFailure()
 	for _, dec := range decisions {
-		if e := s.open(dec); e != nil {
+		if e := s.addEntry(dec); e != nil {
 			s.advance(e)
 		}
 	}
@@ -90,7 +90,7 @@ func (s *Scheduler) plan() {
 // abandonOnMassFailure abandons decisions that have not changed their range yet, if so many nodes have failed that the
 // planner would no longer make these decisions.
 func (s *Scheduler) abandonOnMassFailure() {
-	for _, w := range s.withheld {
+	for _, w := range s.lastBlockedGoals {
 		if !w.Guard {
 			continue
 		}
@@ -98,7 +98,7 @@ func (s *Scheduler) abandonOnMassFailure() {
 			e := s.ledger[id]
 			if e.abandoned == nil && e.decision.Goal == w.Goal &&
 				s.ranges[id].desc.Generation == uint64(e.decision.Generation) {
-				s.abandon(e, w.Reason, decidePause)
+				s.abandon(e, w.Reason, failureBackoff)
 			}
 		}
 	}
@@ -111,11 +111,11 @@ type blockedGoal struct {
 	reported bool // a Held event was emitted
 }
 
-// reportBlocked emits a Held event when a goal has been blocked for heldAfter, or at once if the cause is a mass
-// failure. It emits a Freed event when such a goal is no longer blocked.
+// reportBlocked emits a Held event when a goal has been blocked for reportBlockedAfter, or at once if the cause is a
+// mass failure. It emits a Freed event when such a goal is no longer blocked.
 func (s *Scheduler) reportBlocked() {
 	blocked := make(map[allocator.Goal]blockedGoal)
-	for _, w := range s.withheld {
+	for _, w := range s.lastBlockedGoals {
 		h, ok := blocked[w.Goal] // a goal may have several reasons
 		if !ok {
 			h, ok = s.blocked[w.Goal]
@@ -123,7 +123,7 @@ func (s *Scheduler) reportBlocked() {
 		if !ok {
 			h.since = s.now
 		}
-		if h.why = w.Reason; !h.reported && (w.Guard || s.now.Sub(h.since) >= heldAfter) {
+		if h.why = w.Reason; !h.reported && (w.Guard || s.now.Sub(h.since) >= reportBlockedAfter) {
 			h.reported = true
 			s.events = append(s.events, Event{Kind: Held, Goal: w.Goal, Range: w.Range, What: w.Reason})
 		}
@@ -148,7 +148,7 @@ func (s *Scheduler) requestReports() {
 		s.send(Action{
 			Node: id,
 			Report: &rangepb.ReportRequest{
-				After:       n.version,
+				After:       n.reportVersion,
 				Incarnation: n.incarnation,
 				KeyspaceId:  uint64(s.cfg.Index),
 			},
@@ -246,4 +246,4 @@ func (s *Scheduler) Pending() (out []Entry) {
 }
 
 // Withheld returns the blocked goals of the last pass.
-func (s *Scheduler) Withheld() []allocator.BlockedGoal { return s.withheld }
+func (s *Scheduler) Withheld() []allocator.BlockedGoal { return s.lastBlockedGoals }

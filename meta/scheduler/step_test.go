@@ -7,7 +7,7 @@ import (
 )
 
 func TestGoalWithTwoReasonsIsReportedOnce(t *testing.T) {
-	s := &Scheduler{withheld: []allocator.BlockedGoal{
+	s := &Scheduler{lastBlockedGoals: []allocator.BlockedGoal{
 		{Goal: allocator.GoalReplace, Reason: "many nodes fail", Guard: true},
 		{Goal: allocator.GoalReplace, Reason: "a zone fails"},
 	}}

@@ -41,7 +41,7 @@ func medianCapacityOf(records []*metapb.NodeRecord) medianCapacity {
 	return medianCapacity{median(disks), median(cpus)}
 }
 
-// median returns the lower median, so that equal nodes weigh one.
+// median returns the lower median. Unlike an average, it is the capacity of an actual node, which then has weight 1.
 func median(values []uint64) uint64 {
 	if len(values) == 0 {
 		return 0

@@ -32,9 +32,9 @@ const withdrawTimeout = change.AssignTimeout + change.SchedulerRequestTimeout
 // never assigned, and otherwise after its withdrawal.
 func (s *Scheduler) abandon(e *entry, why string, backoff time.Duration) {
 	e.abandoned = &abandonment{reason: why, pauseUntil: s.now.Add(backoff), nextSend: s.now}
-	s.event(e, Abandoned, why)
+	s.emitEvent(e, Abandoned, why)
 	if e.assignment.lastSent == 0 {
-		s.close(e)
+		s.removeEntry(e)
 		s.pauseRange(e)
 		return
 	}
@@ -57,7 +57,7 @@ func (s *Scheduler) withdraw(e *entry, r *rangeInfo) {
 		Scheduler:          uint64(s.cfg.Node),
 		Seq:                e.seq,
 		ExpectedGeneration: uint64(e.decision.Generation),
-		Voters:             numbers(e.decision.Voters),
+		Voters:             nodeIDsToProto(e.decision.Voters),
 		Leader:             uint64(e.decision.Leader),
 		Reason:             e.abandoned.reason,
 		OpId:               e.operationID,

@@ -87,17 +87,17 @@ var (
 type coordinator struct {
 	Executor
 	work
-	maxRanges int
-	inOrder   bool // an attempt has met another transaction: lock one range after the other
-	patience  time.Duration
+	maxRanges     int
+	inOrder       bool // an attempt has met another transaction: lock one range after the other
+	intentTimeout time.Duration
 
 	parts []*kvpb.TxnPrepare // of this attempt, in key order
-	held  []*kvpb.TxnPrepare // parts that may have an intent, which run aborts after the attempt
+	held  []*kvpb.TxnPrepare // parts that may have an intent; they are aborted after the attempt
 }
 
 // run attempts a transaction until it has an outcome, and returns its revision.
 func run(x Executor, w work, maxRanges int) (revision int64, err error) {
-	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, patience: Patience}
+	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, intentTimeout: Patience}
 	for try := range maxAttempts {
 		pause := time.Duration(0)
 		if try > 1 {
@@ -108,7 +108,7 @@ func run(x Executor, w work, maxRanges int) (revision int64, err error) {
 		}
 		revision, err = c.attempt()
 		for _, p := range c.held {
-			x.Post(resolve(p.Id, p.Start, nil))
+			x.Post(abort(p.Id, p.Start))
 		}
 		if c.held = nil; err != errRetry {
 			break
@@ -116,6 +116,9 @@ func run(x Executor, w work, maxRanges int) (revision int64, err error) {
 	}
 	return revision, err
 }
+
+// checkCanceled returns an error if the client has gone.
+func (c *coordinator) checkCanceled() error { return c.Pause(0) }
 
 // attempt runs the protocol once. The intents that it leaves in c.held must be aborted.
 func (c *coordinator) attempt() (revision int64, err error) {
@@ -172,7 +175,7 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 			prepared, c.inOrder = append(prepared, resp), c.inOrder || resp.GetBusy()
 		}
 		if rest = rest[n:]; failure == nil && c.inOrder {
-			failure = c.Pause(0) // the client may have gone while the prepare was queued
+			failure = c.checkCanceled() // the client may have gone while the prepare was queued
 		}
 	}
 	return prepared, failure
@@ -199,10 +202,10 @@ func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 	case r.Err != nil:
 		return r.Err
 	case !first.Resolved:
-		return c.retryWithMorePatience()
+		return c.retryWithLongerTimeout()
 	}
 	c.held = nil
-	others, err := complete(c, record)
+	others, err := resolveOthers(c, record)
 	if err == nil {
 		err = c.finish(outcome.Revision, c.parts, append([]*kvpb.TxnResolveResponse{first}, others...))
 	}
@@ -236,20 +239,20 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 	}
 	c.held = nil
 	if slices.ContainsFunc(resolved, func(r *kvpb.TxnResolveResponse) bool { return !r.Resolved }) {
-		return c.retryWithMorePatience()
+		return c.retryWithLongerTimeout()
 	}
 	return c.finish(outcome.Revision, c.parts, resolved)
 }
 
-// retryWithMorePatience ends an attempt that a range has aborted for taking too long.
-func (c *coordinator) retryWithMorePatience() error {
-	c.patience = min(2*c.patience, maxPatience)
+// retryWithLongerTimeout ends an attempt that a range has aborted for taking too long.
+func (c *coordinator) retryWithLongerTimeout() error {
+	c.intentTimeout = min(2*c.intentTimeout, maxIntentTimeout)
 	return errRetry
 }
 
-// addFailure combines the failure of an attempt so far with the error of another command that writes no keys. A nil err
-// means that a range has declined to prepare. A declined prepare, a split and an unknown outcome all become errRetry.
-// The first error of any other kind takes precedence, and ends the transaction.
+// addFailure merges err into failure, the attempt's error so far. err must come from a command that writes no keys. A
+// nil err means that a range has declined to prepare. A declined prepare, a split and an unknown outcome all become
+// errRetry. The first error of any other kind takes precedence, and ends the transaction.
 func addFailure(failure, err error) error {
 	_, split := errors.AsType[*base.SeveralRanges](err)
 	switch {
@@ -265,6 +268,9 @@ func isAmbiguous(err error) bool {
 	_, ok := errors.AsType[*base.Ambiguous](err)
 	return ok
 }
+
+// abort returns the command that aborts the intent of the part that starts at key.
+func abort(id *kvpb.TxnID, key []byte) Proposal { return resolve(id, key, nil) }
 
 // resolve returns the command that resolves the intent of the part that starts at key. A nil outcome aborts it.
 func resolve(id *kvpb.TxnID, key []byte, outcome *kvpb.TxnOutcome) Proposal {

@@ -16,10 +16,10 @@ const (
 	// maxAttempts limits the attempts of a transaction. With the pauses between them, they outlast RequestTimeout.
 	maxAttempts = 20
 	// Patience is the age of an intent at which its range suspects that the coordinator has failed: many times the
-	// duration of a transaction, and short enough to free the keys within a second. It doubles, up to maxPatience, for
-	// a transaction that was aborted for taking longer.
-	Patience    = 500 * time.Millisecond
-	maxPatience = 4 * time.Second
+	// duration of a transaction, and short enough to free the keys within a second. It doubles, up to maxIntentTimeout,
+	// for a transaction that was aborted for taking longer.
+	Patience         = 500 * time.Millisecond
+	maxIntentTimeout = 4 * time.Second
 	// AnswerTimeout is the time that a suspected coordinator has to confirm that it is active. Patience +
 	// RecoveryInterval + AnswerTimeout is less than a second.
 	AnswerTimeout = 200 * time.Millisecond

@@ -30,12 +30,12 @@ type span struct{ start, end []byte }
 
 // plan divides the transaction into one part for each of its ranges.
 func (c *coordinator) plan() error {
-	ranges, err := cover(c, c.spans(), c.maxRanges)
+	ranges, err := coveringRanges(c, c.spans(), c.maxRanges)
 	if err != nil {
 		return err
 	}
 	if len(ranges) > MaxRanges {
-		c.patience = maxPatience // avoid retries: each attempt blocks all writers for seconds
+		c.intentTimeout = maxIntentTimeout // avoid retries: each attempt blocks all writers for seconds
 	}
 	c.parts = nil
 	id, size := c.NewID(), 0
@@ -45,7 +45,7 @@ func (c *coordinator) plan() error {
 			Anchor:         ranges[0].start,
 			Start:          r.start,
 			End:            r.end,
-			PatienceMicros: c.patience.Microseconds(),
+			PatienceMicros: c.intentTimeout.Microseconds(),
 		}
 		if err := c.fill(p); err != nil {
 			return err
@@ -58,9 +58,9 @@ func (c *coordinator) plan() error {
 	return nil
 }
 
-// cover returns the spans of the ranges that overlap any of the given spans, in order. The returned spans are disjoint,
-// even if descriptors change during the call.
-func cover(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
+// coveringRanges returns the spans of the ranges that overlap any of the given spans, in order. The returned spans are
+// disjoint, even if descriptors change during the call.
+func coveringRanges(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
 	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	var covered []byte // end of the last range
 	for _, s := range spans {

@@ -105,7 +105,7 @@ func clip(c *kvpb.TxnPrepare, key, rangeEnd []byte) (_, _ []byte) {
 	return maxKey(key, c.Start), rangeEnd
 }
 
-// clipOp returns an operation for those of its keys that belong to a part, or an empty one if none does.
+// clipOp restricts op to the keys in the range of c. It returns an empty operation if op has no keys there.
 func clipOp(c *kvpb.TxnPrepare, op *pb.RequestOp) *pb.RequestOp {
 	key, end := keysOf(op)
 	if key, end = clip(c, key, end); key == nil {

@@ -22,10 +22,10 @@ type Unfinished struct {
 // resolves the transaction in all ranges.
 func Recover(x Executor, u Unfinished) error {
 	if u.Record != nil {
-		_, err := complete(x, u.Record)
+		_, err := resolveOthers(x, u.Record)
 		return err
 	}
-	r := x.ProposeAll([]Proposal{resolve(u.Intent.Id, u.Intent.Anchor, nil)})[0]
+	r := x.ProposeAll([]Proposal{abort(u.Intent.Id, u.Intent.Anchor)})[0]
 	if r.Err != nil || bytes.Equal(u.Intent.Start, u.Intent.Anchor) {
 		return r.Err
 	}
@@ -33,8 +33,9 @@ func Recover(x Executor, u Unfinished) error {
 	return x.ProposeAll([]Proposal{resolve(u.Intent.Id, u.Intent.Start, outcome)})[0].Err
 }
 
-// complete resolves a committed transaction outside of its anchor range. It deletes the record once no range needs it.
-func complete(x Executor, record *kvpb.TxnResolve) (resolved []*kvpb.TxnResolveResponse, err error) {
+// resolveOthers resolves a committed transaction outside of its anchor range. It deletes the record once no range needs
+// it.
+func resolveOthers(x Executor, record *kvpb.TxnResolve) (resolved []*kvpb.TxnResolveResponse, err error) {
 	if len(record.Others) == 0 {
 		return nil, nil
 	}

@@ -32,7 +32,7 @@ func (p *program) finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*k
 	unwritten := 0 // operations before the first write, if there is one
 	for i, op := range slices.Backward(p.chosen) {
 		header := &pb.ResponseHeader{Revision: revision}
-		if headers = append(headers, header); join(p.answers[i], op, pieces[i], header) {
+		if headers = append(headers, header); mergeAnswers(p.answers[i], op, pieces[i], header) {
 			unwritten = i
 		}
 	}
@@ -43,16 +43,18 @@ func (p *program) finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*k
 	return nil
 }
 
-// needsResponse reports whether the answer to an operation depends on the range of a part.
+// needsResponse reports whether the coordinator needs the response of c's range to answer op.
 func needsResponse(c *kvpb.TxnPrepare, op *pb.RequestOp) bool {
 	key, end := keysOf(op)
 	key, _ = clip(c, key, end)
 	return key != nil && (op.GetRequestPut() == nil || op.GetRequestPut().PrevKv)
 }
 
-// join sets the answer to an operation from the answers of all ranges, in key order. It reports whether the operation
-// wrote anything.
-func join(answer *pb.ResponseOp, op *pb.RequestOp, pieces []*pb.ResponseOp, header *pb.ResponseHeader) (wrote bool) {
+// mergeAnswers sets the answer to an operation from the answers of all ranges, in key order. It reports whether the
+// operation wrote anything.
+func mergeAnswers(
+	answer *pb.ResponseOp, op *pb.RequestOp, pieces []*pb.ResponseOp, header *pb.ResponseHeader,
+) (wrote bool) {
 	switch req := op.Request.(type) {
 	case *pb.RequestOp_RequestRange:
 		all := &pb.RangeResponse{Header: header}

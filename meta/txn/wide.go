@@ -23,7 +23,7 @@ func (c *coordinator) prepareWide() (prepared []*kvpb.TxnPrepareResponse, err er
 		if prepared, n = append(prepared, locked...), wideBatch; len(locked) < len(batch) {
 			n = 1
 		}
-		if err := c.Pause(0); err != nil { // the client may have gone
+		if err := c.checkCanceled(); err != nil { // the client may have gone
 			return nil, err
 		}
 	}
@@ -52,7 +52,7 @@ func (c *coordinator) prepareBatch(batch []*kvpb.TxnPrepare) (locked []*kvpb.Txn
 		case len(locked) == i:
 			locked = append(locked, resp)
 		default:
-			releases = append(releases, resolve(p.Id, p.Start, nil))
+			releases = append(releases, abort(p.Id, p.Start))
 		}
 	}
 	if failure != nil || len(releases) == 0 {

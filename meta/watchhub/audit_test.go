@@ -44,8 +44,8 @@ func audit(t fataler, h *Hub) {
 		for i, p := range s.waiting {
 			check(p, false, s, i)
 		}
-		if prevs[s] != s.prevParts {
-			t.Fatalf("got %[2]d parts that want previous versions, want %[1]d", prevs[s], s.prevParts)
+		if prevs[s] != s.partsWantingPrev {
+			t.Fatalf("got %[2]d parts that want previous versions, want %[1]d", prevs[s], s.partsWantingPrev)
 		}
 		for i, c := range s.waiters {
 			if c.blockedBy != s || int(c.waiterIndex) != i || c.dropped {
@@ -136,7 +136,8 @@ func dump(h *Hub) string {
 		if c := p.cursor; !seen[c] {
 			seen[c] = true
 			fmt.Fprintf(&s, "[%q, %q) prev %v live %v fresh %v at %d goal %d held %d waits %v:",
-				c.start, c.end, c.prev, c.live, c.startsNow, c.pos(), c.goal, c.heldEvents, c.blockedBy != nil)
+				c.start, c.end, c.prev, c.live, c.startsNow, c.pos(), c.progressTarget,
+				c.heldEvents, c.blockedBy != nil)
 			for p := &c.part; p != nil; p = p.sibling {
 				id := base.RangeID(0)
 				if p.source != nil {
@@ -154,7 +155,8 @@ func dump(h *Hub) string {
 	}
 	for _, r := range h.layout {
 		fmt.Fprintf(&s, "r%d [%q, %q) next %d local %v reached %d pending %d ask %d closing %v blocked %v\n",
-			r.id, r.start, r.end, r.next, r.local, r.reportedNext, len(r.pending), r.requestID, r.closing, r.blocked)
+			r.id, r.start, r.end, r.next, r.local, r.reportedNext, len(r.pending),
+			r.requestID, r.closing, r.inBlockingSources)
 		for _, p := range r.parts {
 			show(p)
 		}

@@ -21,9 +21,10 @@ import (
 // interval between requests grows with their number. The interval also grows while a source does not advance, for
 // example because its replica is cut off.
 
-// wait registers a cursor with the source that blocks it, if the cursor holds events back or has not passed its goal.
-func (h *Hub) wait(c *cursor) {
-	if c.dropped || c.startsNow || c.heldEvents == 0 && (c.goal == 0 || c.pos() > c.goal) {
+// updateBlocker registers a cursor with the source that blocks it, if the cursor holds events back or has not passed
+// its progressTarget.
+func (h *Hub) updateBlocker(c *cursor) {
+	if c.dropped || c.startsNow || c.heldEvents == 0 && (c.progressTarget == 0 || c.pos() > c.progressTarget) {
 		h.stopWaiting(c)
 		return
 	}
@@ -46,9 +47,9 @@ func (h *Hub) wait(c *cursor) {
 	if s.waiters = append(s.waiters, c); len(s.waiters) == 1 {
 		h.restartCloseDelay(s)
 	}
-	if !s.blocked {
-		s.blocked = true
-		h.blocked = append(h.blocked, s)
+	if !s.inBlockingSources {
+		s.inBlockingSources = true
+		h.blockingSources = append(h.blockingSources, s)
 	}
 }
 
@@ -75,9 +76,9 @@ func (h *Hub) restartCloseDelay(s *source) {
 
 // closeDue returns when a source that blocks cursors may be closed.
 func (s *source) closeDue() base.Instant {
-	next := s.closeNext
+	next := s.nextCloseIfAdvanced
 	if s.next == s.closedAt {
-		next = s.closeAgain
+		next = s.nextCloseIfStuck
 	}
 	return max(s.idleSince.Add(watchCloseDelay), next)
 }
@@ -85,7 +86,7 @@ func (s *source) closeDue() base.Instant {
 // awaitedRevision returns the highest revision that the source has to pass for its waiters.
 func (s *source) awaitedRevision() (r base.Revision) {
 	for _, c := range s.waiters {
-		r = max(r, c.goal)
+		r = max(r, c.progressTarget)
 		for p := &c.part; p != nil; p = p.sibling {
 			if n := len(p.held); n > 0 {
 				r = max(r, p.held[n-1].Revision)
@@ -108,10 +109,10 @@ func (h *Hub) closeIdleSources() {
 	h.closeAt = base.Never
 	var requests []Request
 	var closing [][]*source
-	stillBlocked := h.blocked[:0]
-	for _, s := range h.blocked {
+	stillBlocked := h.blockingSources[:0]
+	for _, s := range h.blockingSources {
 		if s.gone || len(s.waiters) == 0 {
-			s.blocked = false
+			s.inBlockingSources = false
 			continue
 		}
 		stillBlocked = append(stillBlocked, s)
@@ -135,8 +136,8 @@ func (h *Hub) closeIdleSources() {
 			s.closedAt, s.futileCloses = s.next, 0
 		}
 	}
-	clear(h.blocked[len(stillBlocked):])
-	h.blocked = stillBlocked
+	clear(h.blockingSources[len(stillBlocked):])
+	h.blockingSources = stillBlocked
 	for i, a := range requests {
 		h.sendRequest(a, pendingRequest{purpose: forClosing, closing: closing[i]})
 	}
@@ -146,14 +147,14 @@ func (h *Hub) closeIdleSources() {
 // revisions separately, in the same way as they receive events.
 func (h *Hub) onClosed(sources []*source) {
 	interval := watchCloseInterval + time.Duration(len(sources))*watchClosePerRange
-	h.timers.later(0, func() {
+	h.timers.later(0 /* in the next step */, func() {
 		for _, s := range sources {
-			s.closing, s.closeNext = false, h.now.Add(interval)
-			s.closeAgain = h.now.Add(min(interval<<s.futileCloses, watchCloseMax))
+			s.closing, s.nextCloseIfAdvanced = false, h.now.Add(interval)
+			s.nextCloseIfStuck = h.now.Add(min(interval<<s.futileCloses, watchCloseMax))
 			if interval<<s.futileCloses < watchCloseMax {
 				s.futileCloses++
 			}
-			if s.blocked {
+			if s.inBlockingSources {
 				h.closeAt = min(h.closeAt, s.closeDue())
 			}
 		}

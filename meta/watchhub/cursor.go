@@ -17,20 +17,20 @@ type cursor struct {
 	watches []*watch
 	part    part // the first part in key order; part.sibling links the others
 
-	goal           base.Revision // a revision that the cursor must pass for a progress request
-	blockedBy      *source       // the source that blocks the cursor, or nil
-	heldEvents     int           // the number of events that the parts hold back
-	heldBytes      int           // the size of those events
-	sharedAt       base.Revision // the cursor's revision in Hub.catchingUp, or 0 if it is not listed
-	requestID      uint64        // the pending request for the current revision, or 0
-	waiterIndex    int32         // the cursor's index in blockedBy.waiters
-	detached       int32         // number of parts that are not attached
-	failures       uint8
-	startsNow      bool // the cursor starts at the current revision, which is not known yet
-	live           bool // this is the live cursor of its span
-	dropped        bool
-	settling       bool // settle is running
-	waitsForStream bool // the cursor is listed in stream.large
+	progressTarget  base.Revision // a revision that the cursor must pass for a progress request
+	blockedBy       *source       // the source that blocks the cursor, or nil
+	heldEvents      int           // the number of events that the parts hold back
+	heldBytes       int           // the size of those events
+	catchUpRevision base.Revision // the cursor's revision in Hub.catchingUp, or 0 if it is not listed
+	requestID       uint64        // the pending request for the current revision, or 0
+	waiterIndex     int32         // the cursor's index in blockedBy.waiters
+	detached        int32         // number of parts that are not attached
+	failures        uint8
+	startsNow       bool // the cursor starts at the current revision, which is not known yet
+	live            bool // this is the live cursor of its span
+	dropped         bool
+	settling        bool // settle is running
+	waitsForStream  bool // the cursor is listed in stream.large
 }
 
 // span is a watched span of keys.
@@ -45,7 +45,7 @@ type part struct {
 	cursor     *cursor
 	source     *source // nil while the range is unknown; the part is then in Hub.lost
 	start, end string
-	notIn      base.RangeID  // a range that, according to a pull, does not hold the part
+	wrongRange base.RangeID  // a range that, according to a pull, does not hold the part
 	next       base.Revision // the part has all events below this revision; see pos
 	rest       *Rest         // how much of revision next was sent, if it is large: see large.go
 	held       []*Event      // events at or above the cursor's position, not yet delivered
@@ -159,8 +159,8 @@ func (n *part) hold(e *Event) {
 	n.cursor.heldBytes += e.size()
 }
 
-// take removes and returns the events that can be delivered: all below the cursor's position, in order.
-func (c *cursor) take() []*Event {
+// takeDeliverable removes and returns the events that can be delivered: all below the cursor's position, in order.
+func (c *cursor) takeDeliverable() []*Event {
 	if c.heldEvents == 0 {
 		return nil
 	}
@@ -194,24 +194,24 @@ func (h *Hub) settle(c *cursor) {
 	}
 	c.settling = true
 	for again := true; again && !c.dropped; {
-		if events := c.take(); len(events) > 0 {
+		if events := c.takeDeliverable(); len(events) > 0 {
 			h.deliver(c, events)
 		}
-		again = !c.dropped && c.detached > 0 && h.feed(c)
+		again = !c.dropped && c.detached > 0 && h.attachOrPull(c)
 	}
 	c.settling = false
 	if c.dropped || h.joinLive(c) {
 		return
 	}
-	if c.sharedAt != 0 && c.sharedAt != c.pos() {
-		h.unshare(c)
+	if c.catchUpRevision != 0 && c.catchUpRevision != c.pos() {
+		h.removeFromCatchingUp(c)
 	}
-	h.wait(c)
+	h.updateBlocker(c)
 }
 
-// feed attaches the detached parts of a cursor, or queues pulls for them. It reports whether it attached any part.
-// While the cursor holds back too many events, it skips the parts that are ahead.
-func (h *Hub) feed(c *cursor) bool {
+// attachOrPull attaches the detached parts of a cursor, or queues pulls for them. It reports whether it attached any
+// part. While the cursor holds back too many events, it skips the parts that are ahead.
+func (h *Hub) attachOrPull(c *cursor) bool {
 	if c.startsNow {
 		return false
 	}
@@ -235,9 +235,9 @@ func (h *Hub) feed(c *cursor) bool {
 			continue
 		}
 		if p.requestID == 0 && !p.queued && !p.paused && !h.blockedByReader(c) &&
-			(pulls < watchMergePulls || p.next == pos) {
+			(pulls < maxPullsPerCursor || p.next == pos) {
 			pulls++
-			h.queue(p)
+			h.queuePull(p)
 		}
 	}
 	return more
@@ -249,7 +249,7 @@ func (h *Hub) joinLive(c *cursor) bool {
 	if c.live || c.startsNow || c.part.source == nil || c.part.rest != nil {
 		return false
 	}
-	l := h.liveOf(c.part.source, c.span)
+	l := h.liveCursor(c.part.source, c.span)
 	switch {
 	case l == nil:
 		return false
@@ -264,15 +264,15 @@ func (h *Hub) joinLive(c *cursor) bool {
 		w.next = max(w.next, pos)
 		l.add(w)
 	}
-	l.goal = max(l.goal, c.goal)
+	l.progressTarget = max(l.progressTarget, c.progressTarget)
 	c.watches = nil
 	h.drop(c)
-	h.wait(l)
+	h.updateBlocker(l)
 	return true
 }
 
-// liveOf returns the live cursor of a span at the source of its first part, or nil.
-func (h *Hub) liveOf(s *source, watched span) *cursor {
+// liveCursor returns the live cursor of a span at the source of its first part, or nil.
+func (h *Hub) liveCursor(s *source, watched span) *cursor {
 	end := watched.end
 	if endsBefore(s.end, end) {
 		end = s.end
@@ -288,10 +288,10 @@ func (h *Hub) liveOf(s *source, watched span) *cursor {
 // drop removes a cursor without watches.
 func (h *Hub) drop(c *cursor) {
 	c.dropped = true
-	h.unshare(c)
+	h.removeFromCatchingUp(c)
 	h.stopWaiting(c)
 	h.cancelRequest(&c.requestID)
 	for p := &c.part; p != nil; p = p.sibling {
-		h.leave(p)
+		h.removePart(p)
 	}
 }

@@ -37,8 +37,8 @@
 //   - A pull below the compaction mark ends each watch that lacks events there. A watch that starts at or above the
 //     mark continues.
 //   - A parked watch remembers the first revision that was not sent. It resumes at the live cursor, unless that cursor
-//     is ahead. Otherwise it catches up at another cursor, together with the watches of its stream that have the same
-//     span and revision.
+//     is ahead. In that case it catches up at another cursor, together with the watches of its stream that have the
+//     same span and revision.
 //   - Progress reports the smallest position of a stream's watches, minus one, in order with the events.
 //
 // Events of one revision are in write order if they come from one range. If a transaction's keys were split into two

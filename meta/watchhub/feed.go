@@ -56,7 +56,9 @@ func (h *Hub) feedOrKeep(s *source, a *Applied) {
 }
 
 // lacksPrev reports whether a part needs previous versions that the replica did not look up.
-func (s *source) lacksPrev(a *Applied) bool { return !a.Prev && s.prevParts > 0 && len(a.Events) > 0 }
+func (s *source) lacksPrev(a *Applied) bool {
+	return !a.Prev && s.partsWantingPrev > 0 && len(a.Events) > 0
+}
 
 // hasGap reports whether events are missing between the source's position and the replica's next report, and a part
 // needs them.
@@ -125,7 +127,7 @@ func (h *Hub) feedSource(s *source, events []*Event, next base.Revision, prev bo
 		p.touched = false
 		if c := p.cursor; p.attached && c.part.sibling != nil && c.heldBytes > h.cfg.MergeBytes && p.pos() > c.pos() {
 			h.detach(p) // the part is too far ahead, and resumes when the other parts have caught up
-			h.enlist(p, s)
+			h.addWaiting(p, s)
 		}
 		h.settle(p.cursor)
 	}

@@ -78,7 +78,7 @@ type Hub struct {
 
 	requests      map[uint64]pendingRequest
 	lastRequestID uint64
-	pulls         int       // the pulls in flight that count towards watchPulls
+	pulls         int       // the pulls in flight that count towards maxPulls
 	queued        []puller  // waiting for a pull
 	polls         []*source // sources that may have to pull
 	resolving     []*part   // lost parts whose range was asked for
@@ -86,12 +86,12 @@ type Hub struct {
 	unsent  int       // bytes queued in all streams
 	starved []*stream // streams that are full because of WatchQueuedBytes
 
-	ready          []*stream // streams with room and parked watches
-	eventsExamined int       // cached events examined in this step; see watchStepEvents
-	group          []*watch  // scratch space for resumeParked
-	parked         []parking // scratch space for resumeParked
+	ready          []*stream     // streams with room and parked watches
+	eventsExamined int           // cached events examined in this step; see maxEventsPerStep
+	group          []*watch      // scratch space for resumeParked
+	parked         []parkedWatch // scratch space for resumeParked
 
-	blocked          []*source    // sources that block cursors, or did so recently
+	blockingSources  []*source    // sources that block cursors, or did so recently
 	delayRestarts    []*source    // sources whose delay before closing restarts at the next step
 	closeAt          base.Instant // when the next blocking source may be closed (closing.go)
 	awaitingProgress []*stream    // streams with an unanswered progress request
@@ -128,10 +128,10 @@ func (h *Hub) CloseStream(id StreamID) {
 	st.closed = true
 	delete(h.streams, id)
 	for _, w := range st.watches {
-		h.abandon(w)
+		h.markEnded(w)
 	}
 	st.watches, st.byID, st.parked, st.creating = nil, nil, nil, nil
-	h.free(st.unsent)
+	h.freeQueueBytes(st.unsent)
 }
 
 // Create starts a watch with the given ID; if it is 0, the hub chooses one. The responses come as Outs, Created first.
@@ -268,21 +268,21 @@ func (h *Hub) onKeyspaceDropped(why *base.KeyspaceDropped) {
 }
 
 func (h *Hub) remove(w *watch) {
-	h.release(w)
+	h.releaseStream(w)
 	w.stream.remove(w)
-	h.abandon(w)
+	h.markEnded(w)
 }
 
-// abandon removes an ended watch from its cursor.
-func (h *Hub) abandon(w *watch) {
+// markEnded removes an ended watch from its cursor.
+func (h *Hub) markEnded(w *watch) {
 	w.flags |= ended
 	if w.cursor != nil {
-		h.withdraw(w)
+		h.removeFromCursor(w)
 	}
 }
 
-// withdraw removes a watch from its cursor, and drops the cursor if no watch remains.
-func (h *Hub) withdraw(w *watch) {
+// removeFromCursor removes a watch from its cursor, and drops the cursor if no watch remains.
+func (h *Hub) removeFromCursor(w *watch) {
 	c := w.cursor
 	c.remove(w)
 	if len(c.watches) == 0 && !c.settling {

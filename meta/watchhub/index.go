@@ -25,8 +25,8 @@ func before[K string | []byte](key K, end string) bool { return end == "" || str
 // endsBefore reports whether a is a lower end than b.
 func endsBefore(a, b string) bool { return a != "" && (b == "" || a < b) }
 
-// add inserts a part. If other parts have the same bounds, the oldest stays at the head of their chain, because liveOf
-// takes the first match as the live cursor.
+// add inserts a part. If other parts have the same bounds, the oldest stays at the head of their chain, because
+// liveCursor takes the first match as the live cursor.
 func (x *index) add(p *part) {
 	p.nextSameBounds, p.left, p.right, p.highest = nil, nil, nil, nil
 	if oneKey(p.start, p.end) {
@@ -140,8 +140,8 @@ func (n *part) match(key []byte, f func(*part)) {
 	n.right.match(key, f)
 }
 
-// fix recomputes n.highest, the part with the highest end in the subtree of n.
-func (n *part) fix() *part {
+// updateHighest recomputes n.highest, the part with the highest end in the subtree of n.
+func (n *part) updateHighest() *part {
 	n.highest = n
 	for _, m := range [2]*part{n.left, n.right} {
 		if m != nil && endsBefore(n.highest.end, m.highest.end) {
@@ -154,16 +154,16 @@ func (n *part) fix() *part {
 func (n *part) insert(p *part) *part {
 	switch {
 	case n == nil:
-		return p.fix()
+		return p.updateHighest()
 	case p.priority > n.priority:
 		p.left, p.right = n.split(p.start, p.end)
-		return p.fix()
+		return p.updateHighest()
 	case cmpBounds(p.start, p.end, n.start, n.end) < 0:
 		n.left = n.left.insert(p)
 	default:
 		n.right = n.right.insert(p)
 	}
-	return n.fix()
+	return n.updateHighest()
 }
 
 // split splits a tree at bounds that it does not contain.
@@ -173,10 +173,10 @@ func (n *part) split(start, end string) (lower, higher *part) {
 	}
 	if cmpBounds(start, end, n.start, n.end) < 0 {
 		lower, n.left = n.left.split(start, end)
-		return lower, n.fix()
+		return lower, n.updateHighest()
 	}
 	n.right, higher = n.right.split(start, end)
-	return n.fix(), higher
+	return n.updateHighest(), higher
 }
 
 func (n *part) delete(p *part) *part {
@@ -188,7 +188,7 @@ func (n *part) delete(p *part) *part {
 	default:
 		n.right = n.right.delete(p)
 	}
-	return n.fix()
+	return n.updateHighest()
 }
 
 // join merges two trees. All bounds in lower come before those in higher.
@@ -200,8 +200,8 @@ func join(lower, higher *part) *part {
 		return lower
 	case lower.priority > higher.priority:
 		lower.right = join(lower.right, higher)
-		return lower.fix()
+		return lower.updateHighest()
 	}
 	higher.left = join(lower, higher.left)
-	return higher.fix()
+	return higher.updateHighest()
 }

@@ -38,13 +38,13 @@ func (c *cursor) wantsFragments() bool {
 	return c.part.sibling == nil
 }
 
-// scatter detaches the parts of a source, so that each pulls a large revision separately.
-func (h *Hub) scatter(s *source, large base.Revision) {
+// detachAllParts detaches the parts of a source, so that each pulls a large revision separately.
+func (h *Hub) detachAllParts(s *source, large base.Revision) {
 	var cursors []*cursor
 	for len(s.parts) > 0 {
 		p := s.parts[len(s.parts)-1]
 		h.detach(p)
-		h.enlist(p, s)
+		h.addWaiting(p, s)
 		cursors = append(cursors, p.cursor)
 	}
 	h.skip(s, large+1)
@@ -53,13 +53,13 @@ func (h *Hub) scatter(s *source, large base.Revision) {
 	}
 }
 
-// partOfRevision processes a page that ends within its only revision.
-func (h *Hub) partOfRevision(p *part, page *Page) {
+// onPartialRevision processes a page that ends within its only revision.
+func (h *Hub) onPartialRevision(p *part, page *Page) {
 	c, rev := p.cursor, page.Next
-	h.unshare(c)
+	h.removeFromCatchingUp(c)
 	p.lastPullEmpty = false
 	if one := c.watches[0]; len(c.watches) > 1 || one.next > rev || !c.wantsFragments() {
-		h.separate(c, p.source, rev)
+		h.splitOffWatches(c, p.source, rev)
 		if !c.dropped {
 			p.next, p.rest = rev+1, nil // the remaining watches start later
 			h.settle(c)
@@ -68,7 +68,7 @@ func (h *Hub) partOfRevision(p *part, page *Page) {
 	}
 	p.next = rev
 	w := c.watches[0]
-	if !w.acquire() {
+	if !w.acquireStream() {
 		p.rest = &Rest{} // pull this page again when the watch owns the stream
 		h.settle(c)
 		return
@@ -85,9 +85,9 @@ func (h *Hub) partOfRevision(p *part, page *Page) {
 	h.settle(c)
 }
 
-// separate removes the watches that need a large revision from a cursor. Each gets its own cursor, or ends if it cannot
-// get the revision in parts.
-func (h *Hub) separate(c *cursor, s *source, large base.Revision) {
+// splitOffWatches removes the watches that need a large revision from a cursor. Each gets its own cursor, or ends if it
+// cannot get the revision in parts.
+func (h *Hub) splitOffWatches(c *cursor, s *source, large base.Revision) {
 	singleRange := c.part.sibling == nil // several ranges would have to be merged within the revision
 	for i := 0; i < len(c.watches); {
 		switch w := c.watches[i]; {
@@ -99,7 +99,7 @@ func (h *Hub) separate(c *cursor, s *source, large base.Revision) {
 			c.remove(w)
 			own := newCursor(c.span, large)
 			own.add(w)
-			h.enlist(&own.part, s)
+			h.addWaiting(&own.part, s)
 			h.settle(own)
 		}
 	}
@@ -113,17 +113,17 @@ func (h *Hub) refuseLarge(w *watch, large base.Revision) {
 	h.endWatch(w, Out{Kind: Canceled, Watch: w.id, Revision: large, Compacted: large + 1, Reason: reasonLarge})
 }
 
-// acquire makes a watch the owner of its stream. It returns false if another watch owns it.
-func (w *watch) acquire() bool {
+// acquireStream makes a watch the owner of its stream. It returns false if another watch owns it.
+func (w *watch) acquireStream() bool {
 	if w.stream.owner == nil {
 		w.stream.owner = w
 	}
 	return w.stream.owner == w
 }
 
-// release ends a watch's ownership of its stream, and sends the deferred responses. The other watches continue in the
-// next step. It does nothing if w is not the owner.
-func (h *Hub) release(w *watch) {
+// releaseStream ends a watch's ownership of its stream, and sends the deferred responses. The other watches continue in
+// the next step. It does nothing if w is not the owner.
+func (h *Hub) releaseStream(w *watch) {
 	st := w.stream
 	if st.owner != w {
 		return
@@ -147,7 +147,7 @@ func (h *Hub) limitDeferred(st *stream) {
 // blockedByReader reports whether the rest of a large revision has to wait, because the client's stream is full or
 // another watch owns it. If the rest can be sent, the cursor's watch becomes the owner.
 func (h *Hub) blockedByReader(c *cursor) bool {
-	if c.part.rest == nil || !c.watches[0].stream.full && c.watches[0].acquire() {
+	if c.part.rest == nil || !c.watches[0].stream.full && c.watches[0].acquireStream() {
 		return false
 	}
 	if st := c.watches[0].stream; !c.waitsForStream {

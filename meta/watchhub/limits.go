@@ -23,27 +23,28 @@ const (
 	// a quarter. A client that keeps up with small events stays below watchReducedBytes.
 	WatchQueuedBytes  = 256 << 20
 	watchReducedBytes = 64 << 10
-	// watchTailBytes limits the recent events cached for one watched range, and watchTailsBytes those of all ranges:
+	// watchTailBytes limits the recent events cached for one watched range, and totalTailBytes those of all ranges:
 	// some seconds of a loaded range. Resumed or briefly slow watches are served without reading the engine.
-	watchTailBytes  = 4 << 20
-	watchTailsBytes = 128 << 20
+	watchTailBytes = 4 << 20
+	totalTailBytes = 128 << 20
 	// WatchEventBytes is the memory overhead of an event.
 	WatchEventBytes = 160
-	// watchPulls limits the pages of changes that a node requests in parallel for lagging watches. Pulls that wait for
+	// maxPulls limits the pages of changes that a node requests in parallel for lagging watches. Pulls that wait for
 	// new events do not count; there is one for each range followed remotely.
-	watchPulls = 16
-	// watchResolves limits the parallel lookups of ranges for waiting watches: enough that an unavailable range does
+	maxPulls = 16
+	// maxRangeLookups limits the parallel lookups of ranges for waiting watches: enough that an unavailable range does
 	// not delay the others.
-	watchResolves = 8
+	maxRangeLookups = 8
 	// watchMergeBytes limits the events that a watch over several ranges buffers until all ranges have caught up.
-	// watchMergePulls limits the pages that it requests in parallel; they may exceed the buffer.
-	watchMergeBytes = 4 << 20
-	watchMergePulls = 4
+	// maxPullsPerCursor limits the pages that such a watch requests in parallel. These pages may take it above
+	// watchMergeBytes.
+	watchMergeBytes   = 4 << 20
+	maxPullsPerCursor = 4
 	// watchRetry is the pause before a failed request is retried. It doubles up to watchRetryMax, minus a random part
 	// of up to a half.
 	watchRetry    = 50 * time.Millisecond
 	watchRetryMax = 5 * time.Second
-	// watchLinger is how long a node continues to follow one of its own ranges after the last watch ended, because
+	// watchLinger is how long a node keeps receiving the events of a range after its last watch has ended, because
 	// clients often return.
 	watchLinger = 30 * time.Second
 	// The hub closes an idle range with a log entry that advances the range's revision, so that events of other ranges
@@ -57,11 +58,11 @@ const (
 	// The interval doubles up to watchCloseMax while this node sees no progress, so that a partitioned node does not
 	// fill the log.
 	watchCloseMax = 5 * time.Second
-	// One step resumes at most watchStepWatches watches whose streams were full, and examines at most watchStepEvents
+	// One step resumes at most maxWatchesPerStep watches whose streams were full, and examines at most maxEventsPerStep
 	// cached events for them. That takes some milliseconds.
-	watchStepEvents  = 100_000
-	watchStepWatches = 10_000
-	// Up to watchStepGroup watches of one stream with the same position resume together, before the next stream has its
+	maxEventsPerStep  = 100_000
+	maxWatchesPerStep = 10_000
+	// Up to maxResumeGroup watches of one stream with the same position resume together, before the next stream has its
 	// turn. More would rarely fit into the stream's queue.
-	watchStepGroup = 64
+	maxResumeGroup = 64
 )

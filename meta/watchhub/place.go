@@ -19,12 +19,12 @@ func (h *Hub) resolveLost() {
 	h.retryLost = false
 	for i := 0; i < len(h.lost); {
 		p := h.lost[i]
-		if s := h.findSource(p.cursor.keyspace, p.start); s != nil && s.id != p.notIn {
+		if s := h.findSource(p.cursor.keyspace, p.start); s != nil && s.id != p.wrongRange {
 			h.assign(p, s, s.end, s.next)
 			continue // the last part took its slot
 		}
 		i++
-		if p.requestID == 0 && !p.paused && len(h.resolving) < watchResolves && !h.isResolving(p) {
+		if p.requestID == 0 && !p.paused && len(h.resolving) < maxRangeLookups && !h.isResolving(p) {
 			h.resolving = append(h.resolving, p)
 			p.requestID = h.sendRequest(Request{Kind: Pull, Keyspace: p.cursor.keyspace, Start: []byte(p.start)},
 				pendingRequest{purpose: forLookup, part: p})
@@ -55,7 +55,7 @@ func (h *Hub) assign(p *part, s *source, end string, next base.Revision) {
 		h.markLost(c.splitPart(p, end))
 	}
 	h.cancelRequest(&p.requestID)
-	h.enlist(p, s)
+	h.addWaiting(p, s)
 	p.paused, p.failures = false, 0
 	switch {
 	case !c.startsNow:
@@ -72,7 +72,7 @@ func (h *Hub) assign(p *part, s *source, end string, next base.Revision) {
 		}
 	}
 	if p.next < s.compacted && s.covers(p.start, p.end) {
-		h.compact(p, s.compacted)
+		h.cancelCompacted(p, s.compacted)
 	}
 	h.settle(c)
 }
@@ -137,7 +137,7 @@ func (h *Hub) assignCursor(watched span, watches ...*watch) {
 	next := watches[0].next
 	s := h.findSource(watched.keyspace, watched.start)
 	if s != nil {
-		if l := h.liveOf(s, watched); l != nil && l.pos() <= next {
+		if l := h.liveCursor(s, watched); l != nil && l.pos() <= next {
 			l.add(watches...)
 			return
 		}
@@ -158,10 +158,10 @@ func (h *Hub) assignCursor(watched span, watches ...*watch) {
 	} else {
 		c.part.next = min(next, s.next)
 	}
-	h.enlist(&c.part, s)
+	h.addWaiting(&c.part, s)
 	h.settle(c)
 	if !c.dropped && c.detached > 0 && c.pos() == next {
-		c.sharedAt = next
+		c.catchUpRevision = next
 		h.catchingUp[key] = c
 	}
 }
@@ -172,9 +172,9 @@ type catchUpKey struct {
 	next base.Revision
 }
 
-func (h *Hub) unshare(c *cursor) {
-	if c.sharedAt != 0 {
-		delete(h.catchingUp, catchUpKey{c.span, c.sharedAt})
-		c.sharedAt = 0
+func (h *Hub) removeFromCatchingUp(c *cursor) {
+	if c.catchUpRevision != 0 {
+		delete(h.catchingUp, catchUpKey{c.span, c.catchUpRevision})
+		c.catchUpRevision = 0
 	}
 }

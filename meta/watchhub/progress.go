@@ -46,9 +46,9 @@ func (h *Hub) raiseProgressTarget(st *stream) {
 // advanceTo makes a watch's cursor pass a revision even if nothing is written, by raising the revisions of its idle
 // ranges (closing.go).
 func (h *Hub) advanceTo(w *watch, to base.Revision) {
-	if c := w.cursor; c != nil && w.flags&created != 0 && c.goal < to {
-		c.goal = to
-		h.wait(c)
+	if c := w.cursor; c != nil && w.flags&created != 0 && c.progressTarget < to {
+		c.progressTarget = to
+		h.updateBlocker(c)
 	}
 }
 

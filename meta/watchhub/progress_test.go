@@ -18,7 +18,7 @@ func TestProgressRequestsShareOneScan(t *testing.T) {
 		w.apply(r.id, len(r.states)-1)
 		w.both(func(h *Hub) { h.Progress(c.id) })
 	}
-	if goal := w.hub.streams[c.id].watch(1).cursor.goal; goal != 0 {
+	if goal := w.hub.streams[c.id].watch(1).cursor.progressTarget; goal != 0 {
 		t.Errorf("the watch was examined before the step: got goal %d, want 0", goal)
 	}
 	w.step(0)

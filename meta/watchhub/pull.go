@@ -68,8 +68,8 @@ func (h *Hub) cancelRequest(id *uint64) {
 	*id = 0
 }
 
-// queue enqueues a part for a pull of one page. The queue is FIFO.
-func (h *Hub) queue(p *part) {
+// queuePull enqueues a part for a pull of one page. The queue is FIFO.
+func (h *Hub) queuePull(p *part) {
 	p.queued = true
 	h.queued = append(h.queued, puller{part: p})
 }
@@ -80,14 +80,14 @@ type puller struct {
 	source *source
 }
 
-// issuePulls polls the sources that may need it, and starts queued pulls, at most watchPulls at once.
+// issuePulls polls the sources that may need it, and starts queued pulls, at most maxPulls at once.
 func (h *Hub) issuePulls() {
 	for _, s := range h.polls {
-		s.polled = false
+		s.pollScheduled = false
 		h.poll(s)
 	}
 	h.polls = base.Emptied(h.polls)
-	for len(h.queued) > 0 && h.pulls < watchPulls {
+	for len(h.queued) > 0 && h.pulls < maxPulls {
 		next := h.queued[0]
 		h.queued = base.Without(h.queued, 1)
 		if p := next.part; p != nil && p.queued {
@@ -119,8 +119,8 @@ func (h *Hub) issuePulls() {
 
 // pollLater schedules a poll of the source for the end of the step.
 func (h *Hub) pollLater(s *source) {
-	if !s.polled {
-		s.polled = true
+	if !s.pollScheduled {
+		s.pollScheduled = true
 		h.polls = append(h.polls, s)
 	}
 }
@@ -131,18 +131,18 @@ func (h *Hub) poll(s *source) {
 	switch {
 	case s.gone || s.requestID != 0 || s.paused || s.queued:
 	case !s.local:
-		h.pull(s, true)
+		h.pull(s, true /* wait */)
 	case s.hasGap() && !s.lastPullEmpty:
 		s.queued = true
 		h.queued = append(h.queued, puller{source: s})
 	case s.hasGap():
-		h.pull(s, true)
+		h.pull(s, true /* wait */)
 	}
 }
 
 // pull requests the next events of a source. If the range no longer covers the source's span, it answers at once.
 func (h *Hub) pull(s *source, wait bool) {
-	s.requestHasPrev = s.prevParts > 0
+	s.requestHasPrev = s.partsWantingPrev > 0
 	s.requestID = h.sendRequest(Request{
 		Kind:     Pull,
 		Keyspace: s.keyspace,
@@ -182,7 +182,7 @@ func (h *Hub) OnResponse(id uint64, a Response) {
 			h.onRangeFound(p, a.Page)
 		default:
 			p.failures = 0
-			h.partPage(p, q, a.Page)
+			h.onPartPage(p, q, a.Page)
 		}
 	case forSource:
 		q.source.requestID = 0
@@ -191,7 +191,7 @@ func (h *Hub) OnResponse(id uint64, a Response) {
 			return
 		}
 		q.source.failures = 0
-		h.sourcePage(q.source, q, a.Page)
+		h.onSourcePage(q.source, q, a.Page)
 	case forStartRevision:
 		q.cursor.requestID = 0
 		if a.Err != nil {
@@ -216,8 +216,8 @@ func (h *Hub) retryLater(fails *uint8, paused *bool, do func()) {
 	}
 }
 
-// partPage processes a page that a part has pulled.
-func (h *Hub) partPage(p *part, q pendingRequest, page *Page) {
+// onPartPage processes a page that a part has pulled.
+func (h *Hub) onPartPage(p *part, q pendingRequest, page *Page) {
 	c := p.cursor
 	if end := string(page.End); endsBefore(end, p.end) {
 		if p.rest != nil { // the range was split in the middle of a large revision
@@ -227,12 +227,12 @@ func (h *Hub) partPage(p *part, q pendingRequest, page *Page) {
 		h.markLost(c.splitPart(p, end))
 	}
 	if page.Compacted > q.from {
-		h.compact(p, page.Compacted)
+		h.cancelCompacted(p, page.Compacted)
 		h.settle(c)
 		return
 	}
 	if page.Rest != (Rest{}) {
-		h.partOfRevision(p, page)
+		h.onPartialRevision(p, page)
 		return
 	}
 	for _, e := range page.Events {
@@ -248,13 +248,13 @@ func (h *Hub) partPage(p *part, q pendingRequest, page *Page) {
 	waited := p.lastPullEmpty
 	p.lastPullEmpty = page.Next <= p.next
 	if p.next = max(p.next, page.Next); ended {
-		if h.deliver(c, c.take()); c.dropped {
+		if h.deliver(c, c.takeDeliverable()); c.dropped {
 			return
 		}
 	}
 	switch s := p.source; {
 	case s.id != page.Range:
-		p.notIn = s.id
+		p.wrongRange = s.id
 		h.markLost(p)
 	case waited && p.lastPullEmpty && !s.local && !s.covers(p.start, p.end):
 		h.markLost(p) // the bounds of the range are asked for again
@@ -262,8 +262,8 @@ func (h *Hub) partPage(p *part, q pendingRequest, page *Page) {
 	h.settle(c)
 }
 
-// sourcePage processes a page that a source has pulled.
-func (h *Hub) sourcePage(s *source, q pendingRequest, page *Page) {
+// onSourcePage processes a page that a source has pulled.
+func (h *Hub) onSourcePage(s *source, q pendingRequest, page *Page) {
 	if page.Range != s.id {
 		h.retire(s)
 		return
@@ -274,7 +274,7 @@ func (h *Hub) sourcePage(s *source, q pendingRequest, page *Page) {
 	if page.Compacted > q.from {
 		for _, p := range append([]*part(nil), s.parts...) {
 			if !p.cursor.dropped {
-				h.compact(p, page.Compacted)
+				h.cancelCompacted(p, page.Compacted)
 			}
 		}
 		h.skip(s, page.Compacted)
@@ -282,7 +282,7 @@ func (h *Hub) sourcePage(s *source, q pendingRequest, page *Page) {
 		return
 	}
 	if page.Rest != (Rest{}) {
-		h.scatter(s, page.Next)
+		h.detachAllParts(s, page.Next)
 		h.feedPending(s)
 		return
 	}
@@ -291,8 +291,9 @@ func (h *Hub) sourcePage(s *source, q pendingRequest, page *Page) {
 	h.feedPending(s)
 }
 
-// compact ends the watches that lack events of a part below the compaction mark. The others continue from the mark.
-func (h *Hub) compact(p *part, mark base.Revision) {
+// cancelCompacted ends the watches that lack events of a part below the compaction mark. The others continue from the
+// mark.
+func (h *Hub) cancelCompacted(p *part, mark base.Revision) {
 	c := p.cursor
 	pos := p.pos()
 	for i := 0; i < len(c.watches); {

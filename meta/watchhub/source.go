@@ -12,16 +12,16 @@ import (
 // sees every event of its span from the revision next on. Its span changes only between two batches of events. Parts
 // outside the new span keep their positions, and move to another source.
 type source struct {
-	id         base.RangeID
-	keyspace   base.KeyspaceID
-	start, end string
-	next       base.Revision
-	compacted  base.Revision
-	tail       tail
-	index      index
-	parts      []*part // the attached parts, which receive the events
-	waiting    []*part // not attached yet, but known to lie in this range
-	prevParts  int     // number of parts in both lists that want previous versions
+	id               base.RangeID
+	keyspace         base.KeyspaceID
+	start, end       string
+	next             base.Revision
+	compacted        base.Revision
+	tail             tail
+	index            index
+	parts            []*part // the attached parts, which receive the events
+	waiting          []*part // not attached yet, but known to lie in this range
+	partsWantingPrev int     // number of parts in both lists that want previous versions
 
 	local          bool          // a replica on this node feeds it
 	reportedNext   base.Revision // the local replica's next revision, as of the last gap
@@ -36,18 +36,18 @@ type source struct {
 	gone           bool
 	lingering      bool // a timer will check whether the source is still needed
 	inGrown        bool // in Hub.grown
-	polled         bool // in Hub.polls
+	pollScheduled  bool // in Hub.polls
 	lastPullEmpty  bool // if set, the next pull for a gap long-polls
 	// The remaining fields track the cursors that wait for this source to advance: see closing.go.
-	waiters       []*cursor
-	blocked       bool          // in Hub.blocked
-	restartsDelay bool          // in Hub.delayRestarts
-	idleSince     base.Instant  // since when the source has blocked cursors without advancing
-	closing       bool          // a Close request is unanswered
-	closedAt      base.Revision // next at the last Close
-	futileCloses  uint8         // number of consecutive Closes without a change of next
-	closeNext     base.Instant  // earliest time of the next Close if the source has advanced
-	closeAgain    base.Instant  // earliest time of the next Close if it has not
+	waiters             []*cursor
+	inBlockingSources   bool          // in Hub.blockingSources
+	restartsDelay       bool          // in Hub.delayRestarts
+	idleSince           base.Instant  // since when the source has blocked cursors without advancing
+	closing             bool          // a Close request is unanswered
+	closedAt            base.Revision // next at the last Close
+	futileCloses        uint8         // number of consecutive Closes without a change of next
+	nextCloseIfAdvanced base.Instant  // earliest time of the next Close if the source has advanced
+	nextCloseIfStuck    base.Instant  // earliest time of the next Close if it has not
 }
 
 func (s *source) covers(start, end string) bool {
@@ -118,16 +118,16 @@ func (h *Hub) ensureSource(ks base.KeyspaceID, id base.RangeID, start, end strin
 }
 
 func (h *Hub) tailBytes() int {
-	return min(h.cfg.TailBytes, watchTailsBytes/max(1, len(h.layout)))
+	return min(h.cfg.TailBytes, totalTailBytes/max(1, len(h.layout)))
 }
 
 // updateSubscription updates the subscription of a source, and schedules a poll of it.
 func (h *Hub) updateSubscription(s *source) {
-	if w := (Subscription{Range: s.id, Events: !s.gone, Prev: !s.gone && s.prevParts > 0}); w != s.subscription {
+	if w := (Subscription{Range: s.id, Events: !s.gone, Prev: !s.gone && s.partsWantingPrev > 0}); w != s.subscription {
 		s.subscription = w
 		h.effects.Subscriptions = append(h.effects.Subscriptions, w)
 	}
-	if s.requestID != 0 && s.prevParts > 0 && !s.requestHasPrev {
+	if s.requestID != 0 && s.partsWantingPrev > 0 && !s.requestHasPrev {
 		h.cancelRequest(&s.requestID)
 	}
 	h.pollLater(s)
@@ -183,7 +183,7 @@ func (h *Hub) narrow(s *source, start, end string) {
 		if p.start >= s.start && before(p.start, s.end) {
 			outside = p.cursor.splitPart(p, s.end)
 			if p.cursor.prev {
-				s.prevParts++
+				s.partsWantingPrev++
 			}
 			h.addAttached(p, s)
 		}
@@ -201,7 +201,7 @@ func (h *Hub) retire(s *source) {
 		p := s.parts[len(s.parts)-1]
 		h.detach(p)
 		h.markLost(p)
-		h.wait(p.cursor)
+		h.updateBlocker(p.cursor)
 	}
 	for len(s.waiting) > 0 {
 		h.markLost(s.waiting[len(s.waiting)-1])
@@ -221,7 +221,7 @@ func (h *Hub) removeSource(s *source) {
 // previous versions.
 func (h *Hub) onPartLeft(s *source) {
 	unused := len(s.parts)+len(s.waiting) == 0
-	if s.gone || s.lingering || !unused && (s.prevParts > 0 || !s.subscription.Prev) {
+	if s.gone || s.lingering || !unused && (s.partsWantingPrev > 0 || !s.subscription.Prev) {
 		return
 	}
 	s.lingering = true
@@ -238,13 +238,13 @@ func (h *Hub) onPartLeft(s *source) {
 	})
 }
 
-// enlist adds a part to those that wait to be attached to a source.
-func (h *Hub) enlist(p *part, s *source) {
-	h.unlist(p)
-	p.source, p.listIndex, p.notIn = s, int32(len(s.waiting)), 0
+// addWaiting adds a part to those that wait to be attached to a source.
+func (h *Hub) addWaiting(p *part, s *source) {
+	h.removeWaiting(p)
+	p.source, p.listIndex, p.wrongRange = s, int32(len(s.waiting)), 0
 	s.waiting = append(s.waiting, p)
 	if p.cursor.prev {
-		s.prevParts++
+		s.partsWantingPrev++
 		h.updateSubscription(s)
 	}
 }
@@ -261,8 +261,8 @@ func swapRemove(list *[]*part, p *part) {
 	*list, p.listIndex = l[:len(l)-1], -1
 }
 
-// unlist removes a part that is not attached from the list where it waits.
-func (h *Hub) unlist(p *part) {
+// removeWaiting removes a part that is not attached from the list where it waits.
+func (h *Hub) removeWaiting(p *part) {
 	s := p.source
 	if s == nil {
 		swapRemove(&h.lost, p)
@@ -271,7 +271,7 @@ func (h *Hub) unlist(p *part) {
 	swapRemove(&s.waiting, p)
 	p.source = nil
 	if p.cursor.prev {
-		s.prevParts--
+		s.partsWantingPrev--
 	}
 	h.onPartLeft(s)
 }
@@ -279,7 +279,7 @@ func (h *Hub) unlist(p *part) {
 // markLost queues a part until its range is known.
 func (h *Hub) markLost(p *part) {
 	h.cancelRequest(&p.requestID)
-	h.unlist(p)
+	h.removeWaiting(p)
 	p.queued, p.lastPullEmpty, p.listIndex = false, false, int32(len(h.lost))
 	h.lost = append(h.lost, p)
 	h.retryLost = true
@@ -329,7 +329,7 @@ func (h *Hub) detach(p *part) {
 	s.index.remove(p)
 	swapRemove(&s.parts, p)
 	if p.cursor.prev {
-		s.prevParts--
+		s.partsWantingPrev--
 	}
 	p.attached, p.source = false, nil
 	p.cursor.detached++
@@ -337,14 +337,14 @@ func (h *Hub) detach(p *part) {
 	h.onPartLeft(s)
 }
 
-// leave removes a part from all lists, because its cursor is gone.
-func (h *Hub) leave(p *part) {
+// removePart removes a part from all lists, because its cursor is gone.
+func (h *Hub) removePart(p *part) {
 	h.cancelRequest(&p.requestID)
 	p.queued = false
 	if p.attached {
 		h.detach(p)
 	} else {
-		h.unlist(p)
+		h.removeWaiting(p)
 	}
 }
 
@@ -362,7 +362,7 @@ func (h *Hub) mergeParts(c *cursor) {
 		slices.SortStableFunc(p.held, func(a, b *Event) int { return cmp.Compare(a.Revision, b.Revision) })
 		c.detached-- // the part that was merged away
 		if c.prev {
-			s.prevParts++
+			s.partsWantingPrev++
 		}
 		h.addAttached(p, s)
 	}

@@ -19,9 +19,9 @@ type stream struct {
 	nextID   int64
 	unsent   int
 	full     bool
-	parked   []parking // FIFO; some may have ended since
-	large    []*cursor // cursors that send a large revision and wait for room, or for the owner
-	ready    bool      // in Hub.ready
+	parked   []parkedWatch // FIFO; some may have ended since
+	large    []*cursor     // cursors that send a large revision and wait for room, or for the owner
+	ready    bool          // in Hub.ready
 	closed   bool
 	starved  bool // in Hub.starved
 
@@ -111,7 +111,7 @@ func (h *Hub) Sent(id StreamID, bytes int) {
 	}
 	st.unsent -= bytes
 	h.reopen(st)
-	h.free(bytes)
+	h.freeQueueBytes(bytes)
 }
 
 // Starved reports whether streams are paused because the queues of all streams are too long. The owner of the hub
@@ -127,16 +127,16 @@ func (h *Hub) reopen(st *stream) {
 	}
 }
 
-// starve marks a stream as full, if the hub has no room for a further response of the given size.
-func (h *Hub) starve(st *stream, bytes int) {
+// pauseIfHubFull marks a stream as full, if the hub has no room for a further response of the given size.
+func (h *Hub) pauseIfHubFull(st *stream, bytes int) {
 	if h.unsent >= WatchQueuedBytes && st.unsent+bytes > watchReducedBytes && !st.full && st.owner == nil {
 		st.full, st.starved = true, true
 		h.starved = append(h.starved, st)
 	}
 }
 
-// free releases queue space of the hub.
-func (h *Hub) free(bytes int) {
+// freeQueueBytes releases queue space of the hub.
+func (h *Hub) freeQueueBytes(bytes int) {
 	if h.unsent -= bytes; h.unsent > WatchQueuedBytes/4*3 {
 		return
 	}
@@ -158,7 +158,7 @@ func (h *Hub) resume(st *stream) {
 // unpark resumes parked watches of streams that have room, some of each stream in turn. The next step resumes the rest.
 func (h *Hub) unpark() {
 	h.eventsExamined = 0
-	for n := 0; len(h.ready) > 0 && n < watchStepWatches && h.eventsExamined < watchStepEvents; {
+	for n := 0; len(h.ready) > 0 && n < maxWatchesPerStep && h.eventsExamined < maxEventsPerStep; {
 		st := h.ready[0]
 		h.ready = base.Without(h.ready, 1)
 		st.ready = false
@@ -181,7 +181,7 @@ func (h *Hub) unpark() {
 func (h *Hub) resumeParked(st *stream) (n int) {
 	list, group := st.parked, h.group[:0]
 	var watched span
-	for ; n < len(list) && n < watchStepGroup; n++ {
+	for ; n < len(list) && n < maxResumeGroup; n++ {
 		p := &list[n]
 		if p.watch.flags&ended != 0 {
 			continue
@@ -206,14 +206,14 @@ func (h *Hub) resumeParked(st *stream) (n int) {
 
 // park takes a watch from its cursor. It resumes at next once its stream has room.
 func (h *Hub) park(w *watch, next base.Revision) {
-	w.stream.parked = append(w.stream.parked, parking{w, w.cursor.span})
+	w.stream.parked = append(w.stream.parked, parkedWatch{w, w.cursor.span})
 	w.cursor.remove(w)
 	w.next = max(w.next, next)
 	w.flags |= parked
 }
 
-// parking is a parked watch and its span. Other watches get their span from their cursor.
-type parking struct {
+// parkedWatch is a parked watch and its span. Other watches get their span from their cursor.
+type parkedWatch struct {
 	watch *watch
 	span  span
 }
@@ -258,7 +258,7 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 // because sending more events at once later is cheaper.
 func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revision) bool {
 	for i, b := range batches {
-		h.starve(w.stream, b.bytes)
+		h.pauseIfHubFull(w.stream, b.bytes)
 		if st := w.stream; st.owner != w && (st.full || len(st.parked) > 0 || st.owner != nil) {
 			h.park(w, b.first)
 			return false
@@ -270,13 +270,13 @@ func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revisi
 		}
 		w.flags = w.flags&^fragmentPending | sentSinceTick
 		h.sendFragments(w, o)
-		h.release(w)
+		h.releaseStream(w)
 	}
 	if w.flags&fragmentPending != 0 && next > w.next { // end a fragmented revision with an empty response
 		w.flags &^= fragmentPending
 		h.sendFragments(w, Out{Kind: Events, Watch: w.id, Revision: next - 1, Prev: prev})
 	}
-	h.release(w)
+	h.releaseStream(w)
 	w.next = max(w.next, next)
 	return true
 }

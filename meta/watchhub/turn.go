@@ -40,7 +40,7 @@ func (h *Hub) answerCreate(w *watch, revision base.Revision) bool {
 	if next := st.creation(w); len(next.outs) == 0 {
 		next.outs = []Out{out}
 		if w.cursor != nil {
-			h.withdraw(w)
+			h.removeFromCursor(w)
 		}
 	}
 	return false
@@ -77,7 +77,7 @@ func (h *Hub) completeCreates(st *stream, revision base.Revision) {
 				continue
 			}
 			w.flags |= parked
-			st.parked = append(st.parked, parking{w, next.span})
+			st.parked = append(st.parked, parkedWatch{w, next.span})
 			h.resume(st)
 		}
 	}

@@ -12,7 +12,7 @@ type StreamID uint64
 // Spec is a client's request for a watch.
 type Spec struct {
 	Keyspace base.KeyspaceID
-	// Start, End are [Start, End) of keys; an empty End is the end of the keyspace. One key is [key, key+"\x00").
+	// The watch covers the keys in [Start, End). An empty End is the end of the keyspace. One key is [key, key+"\x00").
 	Start, End []byte
 	From       base.Revision // 0: from the next write on
 	PrevKV     bool          // with the previous version, unless that is compacted
@@ -91,11 +91,12 @@ type Request struct {
 	Rest  Rest          // where in the revision From the wanted changes start
 }
 
-// IdleSpan names a range to close. The revision of the range that holds Key is raised to the present, and at least to
-// Above, whatever the clock of the node that raises it shows: another range of the keyspace has already reached Above.
+// IdleSpan names a range to close. The revision of the range that holds Key is raised to the current time, or to Above
+// if that is higher. Above is valid even if it is ahead of the clock, because another range of the keyspace has already
+// reached it.
 type IdleSpan struct {
 	Key   []byte
-	Above base.Revision // the events that wait for the range are at or below this; later writes to the range are above
+	Above base.Revision // the highest revision of the events that wait for the range
 }
 
 // Page answers a Pull. It has all changes of [Start, End), the part of the requested span that one range holds, from

@@ -19,7 +19,7 @@ import (
 // A write barrier holds back the writes of a range, for a read of several ranges. It belongs to the node of the reader;
 // no other node can remove it.
 
-// errRefused ends the attempts to set a barrier that a range refuses for now. The read then removes its other barriers,
+// errRefused stops the retries when a range temporarily refuses a barrier. The read then removes its other barriers,
 // instead of keeping them while it waits.
 var errRefused = errors.New("barrier refused")
 
@@ -114,7 +114,7 @@ func decodeBarrier(from base.NodeID, id *rangepb.BarrierID) raftgroup.BarrierID 
 func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *rangepb.Request, done store.Done) {
 	req := &rangepb.BlockWritesRequest{}
 	if err := proto.Unmarshal(q.Body, req); err != nil {
-		done(nil, unreadable(err))
+		done(nil, decodeError(err))
 		return
 	}
 	s.router.store.BlockWrites(id, decodeBarrier(s.from, req.Id), base.KeyspaceID(req.KeyspaceId), req.Key, until, done)
@@ -124,7 +124,7 @@ func (s *servedStream) blockWrites(id base.RangeID, until base.Instant, q *range
 func (s *servedStream) unblockWrites(id base.RangeID, until base.Instant, q *rangepb.Request, done store.Done) {
 	req, cmd := &rangepb.UnblockWritesRequest{}, &kvpb.Command{}
 	if err := proto.Unmarshal(q.Body, req); err != nil {
-		done(nil, unreadable(err))
+		done(nil, decodeError(err))
 		return
 	}
 	barrier := decodeBarrier(s.from, req.Id)

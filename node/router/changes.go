@@ -111,13 +111,13 @@ func (r *Router) pollUntil(req *rangepb.ChangesRequest) base.Instant {
 	return r.store.Now().Add(min(time.Duration(req.WaitMicros)*time.Microsecond, watchhub.WatchPollTime))
 }
 
-// changes serves another node. It uses no goroutine while it waits for changes.
-func (s *servedStream) changes(
+// serveChanges serves another node. It uses no goroutine while it waits for changes.
+func (s *servedStream) serveChanges(
 	id base.RangeID, until base.Instant, timeout time.Duration, raw []byte, done func(proto.Message, error),
 ) {
 	req := &rangepb.ChangesRequest{}
 	if err := proto.Unmarshal(raw, req); err != nil {
-		done(nil, unreadable(err))
+		done(nil, decodeError(err))
 		return
 	}
 	wait := req.WaitMicros > 0
@@ -172,7 +172,7 @@ func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, idle []watchhub.
 	}
 	raises := map[uint64]*multirange.Request{} // by range, because one range may hold several of the keys
 	for _, q := range idle {
-		d, err := r.descriptor(ctx, ks, q.Key)
+		d, err := r.findDescriptor(ctx, ks, q.Key)
 		if err != nil {
 			ended(err)
 			continue
@@ -212,7 +212,7 @@ func (r *Router) Now(ctx context.Context, ks base.KeyspaceID, start, end []byte)
 		req.RangeEnd = []byte{0}
 	}
 	for {
-		pageReq, err := pageRequest(req, 1)
+		pageReq, err := pageRequest(req, 1 /* maxBytes */)
 		if err != nil {
 			return 0, err
 		}

@@ -94,16 +94,16 @@ func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byt
 	bump := multirange.Request{Kind: multirange.BumpRevision, Key: key, Revision: revision}
 	// The revision of a transaction may be ahead of the clock.
 	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.RevisionLead))
-	if multirange.IsFutureRevision(err) && r.reached(ctx, ks, revision) {
+	if multirange.IsFutureRevision(err) && r.anyRangeReached(ctx, ks, revision) {
 		_, err = r.Write(ctx, ks, key, bump.Command(revision))
 	}
 	return err
 }
 
-// reached reports whether any range of a keyspace is known to have reached a revision. For a revision that is ahead of
-// the clock, this is the only way to tell whether it is real or made up by a client. reached reads each range once, and
-// writes nothing.
-func (r *Router) reached(ctx context.Context, ks base.KeyspaceID, revision int64) bool {
+// anyRangeReached reports whether any range of a keyspace is known to have reached a revision. For a revision that is
+// ahead of the clock, this is the only way to tell whether it is real or made up by a client. It reads each range once,
+// and writes nothing.
+func (r *Router) anyRangeReached(ctx context.Context, ks base.KeyspaceID, revision int64) bool {
 	for key := []byte{0}; len(key) > 0; {
 		d, err := r.Descriptor(ctx, ks, key)
 		if err != nil {

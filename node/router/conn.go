@@ -33,7 +33,7 @@ func (r *Router) OnLeader(
 // Conn returns a connection for repeatable unary calls to a node. A call that the node does not answer fails with a
 // *base.NotLeader, and so does every call as soon as the node is known to be silent.
 func (r *Router) Conn(node base.NodeID) grpc.ClientConnInterface {
-	return nodeConn{r.peers.Conn(node), r, node, 0}
+	return nodeConn{r.peers.Conn(node), r, node, noRange}
 }
 
 // nodeConn is a connection that cancels a call when its node falls silent or stops leading the range, so that the
@@ -72,7 +72,7 @@ func (c nodeConn) Invoke(ctx context.Context, method string, args, reply any, op
 	case errors.As(err, &notLeader) && notLeader.Range == 0:
 		return &base.NotLeader{Range: c.rangeID, HintNode: notLeader.HintNode, HintReplica: notLeader.HintReplica}
 	case err == nil:
-		c.router.answered(c.node)
+		c.router.recordAnswer(c.node)
 	}
 	return err
 }
@@ -83,8 +83,8 @@ func (c nodeConn) watch(ctx context.Context) error {
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
 	for {
-		changed := c.router.changes()
-		if err := c.router.superseded(c.node, c.rangeID, c.rangeID != 0, pingTimeout); err != nil {
+		changed := c.router.routeChanged()
+		if err := c.router.checkReroute(c.node, c.rangeID, c.rangeID != 0, pingTimeout); err != nil {
 			return err
 		}
 		select {
@@ -97,10 +97,10 @@ func (c nodeConn) watch(ctx context.Context) error {
 	}
 }
 
-// superseded returns a *base.NotLeader if a pending repeatable request should be sent to another node. That is the case
-// if the node has been silent for longer than limit, or if needsLeader is set and the local replica knows another
+// checkReroute returns a *base.NotLeader if a pending repeatable request should be sent to another node. That is the
+// case if the node has been silent for longer than limit, or if needsLeader is set and the local replica knows another
 // leader.
-func (r *Router) superseded(to base.NodeID, id base.RangeID, needsLeader bool, limit time.Duration) error {
+func (r *Router) checkReroute(to base.NodeID, id base.RangeID, needsLeader bool, limit time.Duration) error {
 	if !r.responsiveWithin(to, limit) {
 		return &base.NotLeader{Range: id}
 	}

@@ -10,13 +10,13 @@ import (
 // Limits, sizes and intervals, each with its reason.
 const (
 	// maxCommandBytes keeps a log entry within a frame, with room for other messages. An entry that the leader cannot
-	// send blocks all later writes of its range. The size of writes is checked earlier, but reads of a sharded keyspace
-	// also propose commands with their keys.
+	// send blocks all later writes of its range. The earlier check of a write's size is not enough, because a read of a
+	// sharded keyspace may also propose a command that contains its keys.
 	maxCommandBytes = base.MaxFrameBytes - 1<<20
-	// indexPage limits the descriptors in one read of the index: about 100 KB.
-	indexPage = 1000
-	// subsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
-	subsumedRanges = 10_000
+	// indexPageSize limits the descriptors in one read of the index: about 100 KB.
+	indexPageSize = 1000
+	// maxSubsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
+	maxSubsumedRanges = 10_000
 	// noLeaderTimeout is how long a node tries to reach a leader of a range before it rejects requests to that range.
 	// It is long enough to discover that the range and both levels of the index have moved, which takes RefreshAfter
 	// each.
@@ -24,12 +24,13 @@ const (
 	// isolatedTimeout applies instead if most of the range's voters do not respond to this node. It is not zero,
 	// because a process that resumes after a pause has not heard from any peer yet.
 	isolatedTimeout = 500 * time.Millisecond
-	// refusalDelay delays such a rejection. etcd's client retries a request 100 times, with a pause of 25 ms after
-	// every second node. With this delay, it survives an outage of the whole cluster of about RequestTimeout.
+	// refusalDelay delays the rejection of a request for lack of a leader. etcd's client retries a request 100 times,
+	// with a pause of 25 ms after every second node. With this delay, the client survives an outage of the whole
+	// cluster of about RequestTimeout.
 	refusalDelay = 50 * time.Millisecond
 	// pingInterval is the interval of pings to a node with pending responses. If no ping is answered for pingTimeout,
-	// repeatable requests are sent to another node. It is longer than the pauses of a loaded process, and shorter than
-	// the shortest lease.
+	// repeatable requests are sent to another node. pingTimeout is longer than the pauses of a loaded process, and
+	// shorter than the shortest lease.
 	pingInterval = 250 * time.Millisecond
 	pingTimeout  = 750 * time.Millisecond
 	// largeAnswerTimeout replaces pingTimeout for requests with large responses. On a slow link, the answers to pings

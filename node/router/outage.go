@@ -45,8 +45,8 @@ func (o *outages) record(id base.RangeID, now base.Instant, continuous bool) bas
 	return p.since
 }
 
-// ended records that a leader of a range was reached.
-func (o *outages) ended(id base.RangeID) {
+// recordEnd records that a leader of a range was reached.
+func (o *outages) recordEnd(id base.RangeID) {
 	if o.count.Load() == 0 {
 		return
 	}
@@ -63,8 +63,8 @@ func missingLeader(err error) (base.RangeID, bool) {
 	if errors.As(err, &notLeader) {
 		return notLeader.Range, true
 	}
-	var noRange *route.NoRange
-	if errors.As(err, &noRange) && noRange.Keyspace == base.KeyspaceRoot {
+	var notFound *route.NoRange
+	if errors.As(err, &notFound) && notFound.Keyspace == base.KeyspaceRoot {
 		return base.RangeRoot, true // no node returned its descriptor
 	}
 	return 0, false
@@ -78,7 +78,7 @@ func (r *Router) leaderOverdue(err error) bool {
 		return false
 	}
 	now := r.store.Now()
-	failoverAfter := r.store.FailoverAfter(base.KeyspaceID(r.routes.known(id).GetKeyspaceId()))
+	failoverAfter := r.store.FailoverAfter(base.KeyspaceID(r.routes.byID(id).GetKeyspaceId()))
 	if r.isolated(id) {
 		local := r.localReplica(id)
 		gaveUp := local.Has && local.Leader == 0
@@ -87,27 +87,28 @@ func (r *Router) leaderOverdue(err error) bool {
 		}
 		return now.Sub(r.outages.record(id, now, gaveUp)) >= isolatedTimeout+failoverAfter
 	}
-	return now.Sub(r.outages.record(id, now, false)) >= max(noLeaderTimeout, isolatedTimeout+failoverAfter)
+	since := r.outages.record(id, now, false /* continuous */)
+	return now.Sub(since) >= max(noLeaderTimeout, isolatedTimeout+failoverAfter)
 }
 
 // isolated reports whether this node is cut off: most voters of the range do not answer it, and neither do most voters
 // of the root range. If only the range's voters are silent, or the root range is unknown, the range may just have
 // moved, which a lookup in the index will show.
 func (r *Router) isolated(id base.RangeID) bool {
-	if !r.silent(r.routes.known(id)) {
+	if !r.majoritySilent(r.routes.byID(id)) {
 		return false
 	}
-	root := r.routes.known(base.RangeRoot)
+	root := r.routes.byID(base.RangeRoot)
 	for _, replica := range root.GetReplicas() {
 		if n := base.NodeID(replica.NodeId); n != r.cfg.Node {
 			r.ping(n) // this node may have no other traffic that would show the silence
 		}
 	}
-	return r.silent(root)
+	return r.majoritySilent(root)
 }
 
-// silent reports whether most voters of a range are known not to answer this node.
-func (r *Router) silent(d *metapb.RangeDescriptor) bool {
+// majoritySilent reports whether most voters of a range are known not to answer this node.
+func (r *Router) majoritySilent(d *metapb.RangeDescriptor) bool {
 	voters, reached := 0, 0
 	for _, replica := range d.GetReplicas() {
 		if replica.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {

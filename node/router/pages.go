@@ -35,7 +35,7 @@ func (r *Router) Page(
 		switch {
 		case errors.As(err, &several):
 			continue // the range was split; its new descriptor is in the cache
-		case errors.Is(err, errNotFixed):
+		case errors.Is(err, errNeedsRevision):
 			if fixed, err = r.FixRevision(ctx, ks, req); err != nil {
 				return nil, nil, err
 			}
@@ -52,8 +52,8 @@ func (r *Router) Page(
 	}
 }
 
-// errNotFixed means that the span covers several ranges and the request has no revision.
-var errNotFixed = errors.New("no revision")
+// errNeedsRevision means that the span covers several ranges and the request has no revision.
+var errNeedsRevision = errors.New("no revision")
 
 // onePage is the state of reading one page.
 type onePage struct {
@@ -61,8 +61,8 @@ type onePage struct {
 	keyspace base.KeyspaceID
 	req      *pb.RangeRequest
 
-	out   *pb.RangeResponse
-	after []byte // end of the range's part of the span, if the span continues after it
+	out            *pb.RangeResponse
+	nextRangeStart []byte // end of the range's part of the span, if the span continues after it
 }
 
 func (p *onePage) read(ctx context.Context) error {
@@ -111,12 +111,12 @@ func (p *onePage) readLocal(id base.RangeID) (bool, error) {
 // requestFor returns the request for that part of the span which lies in the range.
 func (p *onePage) requestFor(desc *metapb.RangeDescriptor) (*rangepb.PageRequest, error) {
 	part := proto.CloneOf(p.req)
-	p.out, p.after = &pb.RangeResponse{}, nil
+	p.out, p.nextRangeStart = &pb.RangeResponse{}, nil
 	if endsWithin(desc, part.RangeEnd) {
 		if part.Revision <= 0 {
-			return nil, errNotFixed
+			return nil, errNeedsRevision
 		}
-		part.RangeEnd, p.after = desc.End, desc.End
+		part.RangeEnd, p.nextRangeStart = desc.End, desc.End
 	}
 	return pageRequest(part, store.PageBytes)
 }
@@ -136,5 +136,5 @@ func (p *onePage) next() []byte {
 	if n := len(p.out.Kvs); p.out.More && n > 0 {
 		return append(bytes.Clone(p.out.Kvs[n-1].Key), 0)
 	}
-	return p.after
+	return p.nextRangeStart
 }

@@ -50,12 +50,12 @@ func (r *Router) ping(node base.NodeID) {
 	}
 	r.pings.mu.Unlock()
 	if due {
-		r.stream(node).post(0, rangepb.RequestKind_REQUEST_KIND_PING, nil)
+		r.stream(node).post(noRange, rangepb.RequestKind_REQUEST_KIND_PING, nil)
 	}
 }
 
-// answered records a response of a peer.
-func (r *Router) answered(node base.NodeID) {
+// recordAnswer records a response of a peer.
+func (r *Router) recordAnswer(node base.NodeID) {
 	r.pings.mu.Lock()
 	defer r.pings.mu.Unlock()
 	delete(r.pings.unanswered, node)

@@ -39,6 +39,9 @@ type requestStream struct {
 	wake    chan struct{} // capacity 1; signals queued requests
 }
 
+// noRange is the range of a request that is addressed to a node, and not to one of its replicas.
+const noRange base.RangeID = 0
+
 // call is a request that waits for its response.
 type call struct {
 	id      uint64
@@ -143,7 +146,7 @@ func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) 
 		s.mu.Unlock()
 	}
 	if a.resp.GetTerm() > 0 && !s.router.store.Has(id) {
-		s.router.routes.term(id, a.resp.Term)
+		s.router.routes.recordTerm(id, a.resp.Term)
 	}
 	if a.err == nil && a.resp.Error != nil {
 		a.err = transport.DecodeError(a.resp.Error)
@@ -172,10 +175,10 @@ func (s *requestStream) await(ctx context.Context, c *call) answer {
 	for {
 		var changed <-chan struct{}
 		if repeatable(c.kind) {
-			changed = s.router.changes()
+			changed = s.router.routeChanged()
 		}
 		needsLeader := c.kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES
-		err := s.router.superseded(s.node, c.rangeID, needsLeader, silenceLimit(c.kind))
+		err := s.router.checkReroute(s.node, c.rangeID, needsLeader, silenceLimit(c.kind))
 		if err != nil && s.withdraw(c) {
 			return answer{err: err}
 		}
@@ -237,7 +240,7 @@ func (s *requestStream) send(c *call, req *rangepb.Request) error {
 		return &base.Throttled{What: "requests to " + s.node.String(), RetryAfter: base.ThrottleRetry}
 	}
 	if !s.running {
-		if !s.router.start(s.run) {
+		if !s.router.spawn(s.run) {
 			return base.ErrStopped
 		}
 		s.running = true
@@ -349,21 +352,22 @@ func (s *requestStream) receive(stream transport.Stream, accepted func()) stream
 		if err := proto.Unmarshal(raw, f); err != nil {
 			return streamEnd{cause: fmt.Errorf("cannot decode responses: %w", err)}
 		}
-		s.router.answered(s.node)
+		s.router.recordAnswer(s.node)
 		for _, resp := range f.Responses {
-			if c := s.answered(resp.Id); c != nil {
+			if c := s.takePending(resp.Id); c != nil {
 				c.done <- answer{resp: resp}
 			}
 		}
 		if f.Closing {
-			return streamEnd{errors.New("the node is stopping"), true, f.LastId}
+			return streamEnd{cause: errors.New("the node is stopping"), stopped: true, lastID: f.LastId}
 		}
 		accepted()
 	}
 }
 
-// answered removes a request that was sent, and returns it. It returns nil if none with this ID waits for a response.
-func (s *requestStream) answered(id uint64) *call {
+// takePending removes a request that was sent, and returns it. It returns nil if none with this ID waits for a
+// response.
+func (s *requestStream) takePending(id uint64) *call {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.pending[id]

@@ -42,8 +42,8 @@ func (r *Router) next(ctx context.Context, q *request) (target, error) {
 				return target{}, err
 			}
 		}
-		q.changed = r.changes()
-		d, err := r.descriptor(ctx, q.Keyspace, q.Key)
+		q.changed = r.routeChanged()
+		d, err := r.findDescriptor(ctx, q.Keyspace, q.Key)
 		if q.err = err; err != nil {
 			continue
 		}
@@ -81,7 +81,7 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 	}
 	if next.Wait >= base.RetryMax && !q.checkedDropped && isUnrouted(err) {
 		q.checkedDropped = true
-		if r.dropped(ctx, q.Keyspace) {
+		if r.isDropped(ctx, q.Keyspace) {
 			return &base.KeyspaceDropped{Keyspace: q.Keyspace}
 		}
 	}
@@ -108,12 +108,12 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 	return nil
 }
 
-// succeeded records that a leader, or a replica that reaches one, has served a request.
-func (r *Router) succeeded(q *request, to target) {
+// recordSuccess records that a leader, or a replica that reaches one, has served a request.
+func (r *Router) recordSuccess(q *request, to target) {
 	r.routes.mu.Lock()
 	q.Succeeded(r.routes.cache)
 	r.routes.mu.Unlock()
-	r.outages.ended(to.id)
+	r.outages.recordEnd(to.id)
 }
 
 // withRetries calls try with the current target for a key, until try succeeds or fails in a way that allows no retry.
@@ -124,7 +124,7 @@ func (r *Router) withRetries(ctx context.Context, ks base.KeyspaceID, key []byte
 			return err
 		}
 		if q.err = try(to); q.err == nil {
-			r.succeeded(q, to)
+			r.recordSuccess(q, to)
 			return nil
 		}
 	}
@@ -152,9 +152,9 @@ func isUnrouted(err error) bool {
 	return errors.As(err, &moved) || errors.As(err, &none)
 }
 
-// dropped reports whether a keyspace was dropped. It returns false if that cannot be determined within base.RetryMax,
+// isDropped reports whether a keyspace was dropped. It returns false if that cannot be determined within base.RetryMax,
 // because `sys` may have no leader.
-func (r *Router) dropped(ctx context.Context, ks base.KeyspaceID) bool {
+func (r *Router) isDropped(ctx context.Context, ks base.KeyspaceID) bool {
 	ctx, cancel := context.WithTimeout(ctx, base.RetryMax)
 	defer cancel()
 	gone, err := sysrecords.KeyspaceDropped(ctx, r, ks)
@@ -179,8 +179,8 @@ func (r *Router) preferLocal(to target) target {
 	return to
 }
 
-// Absent returns the error for requests to a range that has no replica here. It contains the descriptor that this node
-// knows, or that of the range that has subsumed it.
+// Absent returns the error for requests to a range that has no replica here. The error carries the range's cached
+// descriptor or, after a merge, the descriptor of the range that subsumed it.
 func (r *Router) Absent(id base.RangeID) error {
 	return &base.RangeMoved{Range: id, Descriptors: r.routes.replacement(id), Absent: true}
 }

@@ -108,7 +108,7 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 }
 
 // Start starts the background recovery of transactions. The Router serves requests even before Start.
-func (r *Router) Start() { r.start(r.recoverTxns) }
+func (r *Router) Start() { r.spawn(r.recoverTxns) }
 
 // Stop cancels pending requests and waits for all goroutines.
 func (r *Router) Stop() {
@@ -119,8 +119,8 @@ func (r *Router) Stop() {
 	r.wg.Wait()
 }
 
-// start runs f in a goroutine that Stop waits for. It returns false if the router is stopped.
-func (r *Router) start(f func()) bool {
+// spawn runs f in a goroutine that Stop waits for. It returns false if the router is stopped.
+func (r *Router) spawn(f func()) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.stopped {
@@ -133,9 +133,9 @@ func (r *Router) start(f func()) bool {
 // OnReplicaChanged handles a new leader or descriptor of a local replica, and wakes the requests that wait for one.
 func (r *Router) OnReplicaChanged(c raftgroup.StateChange) {
 	if c.LeaderNode != 0 || c.Destroyed {
-		r.outages.ended(c.Range)
+		r.outages.recordEnd(c.Range)
 	} else {
-		r.outages.record(c.Range, r.store.Now(), true)
+		r.outages.record(c.Range, r.store.Now(), true /* continuous */)
 	}
 	switch {
 	case c.Destroyed && desc.IsFrozen(c.Descriptor):
@@ -165,8 +165,8 @@ func (r *Router) wake() {
 // OnSupportGained implements store.SupportObserver. Requests that wait for a silent leader try again at once.
 func (r *Router) OnSupportGained() { r.wake() }
 
-// changes returns a channel that is closed at the next change of a leader or a descriptor here.
-func (r *Router) changes() <-chan struct{} {
+// routeChanged returns a channel that is closed at the next change of a leader or a descriptor here.
+func (r *Router) routeChanged() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.changed
@@ -187,7 +187,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	defer span.End(nil)
 	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
-		// This precedes the check of err, which may be a range's refusal of a command that needs several ranges.
+		// Do not return err yet: it may only mean that the command needs several ranges.
 		if r.spansRanges(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
 			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) {
 				return txn.Write(x, cmd)
@@ -203,14 +203,14 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 			err = r.stream(to.node).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_PROPOSE, data, resp)
 		}
 		if err == nil {
-			r.succeeded(q, to)
+			r.recordSuccess(q, to)
 			return resp, nil
 		}
 		q.err = err // r.next decides from the error whether to retry; it never retries an ambiguous write
 	}
 }
 
-// encode completes a command, and returns it as it enters the log.
+// encode sets a command's time and deletion limit, and marshals it for the Raft log.
 func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
 	if cmd.Body == nil {
 		return nil, refusedCommand(errors.New("it is empty")) // in the log, it would stop every replica
@@ -294,8 +294,8 @@ func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) 
 }
 
 // readHere serves a linearizable read from the local replica: at once if it holds a valid lease, and otherwise when it
-// has applied all that was committed. It waits for locks on its keys. If that takes too long, the read can be repeated
-// elsewhere.
+// has applied all that was committed. If a transaction has locked the keys, it waits until they are unlocked. If that
+// takes too long, the read can be repeated elsewhere.
 func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.Message) error {
 	err := r.readCaughtUp(ctx, id, req, out)
 	for {

@@ -47,8 +47,8 @@ func (r *routes) find(ks base.KeyspaceID, key []byte) *metapb.RangeDescriptor {
 	return r.cache.Find(ks, key)
 }
 
-// known returns the cached descriptor of a range, or nil.
-func (r *routes) known(id base.RangeID) *metapb.RangeDescriptor {
+// byID returns the cached descriptor of a range, or nil.
+func (r *routes) byID(id base.RangeID) *metapb.RangeDescriptor {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.cache.ByID(id)
@@ -73,7 +73,7 @@ func (r *routes) replacement(id base.RangeID) []*metapb.RangeDescriptor {
 func (r *routes) recordSubsumed(d *metapb.RangeDescriptor) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.subsumed) >= subsumedRanges {
+	if len(r.subsumed) >= maxSubsumedRanges {
 		clear(r.subsumed) // a lookup in the index finds the same information
 	}
 	r.subsumed[base.RangeID(d.RangeId)] = subsumedRange{base.KeyspaceID(d.KeyspaceId), d.Start}
@@ -106,7 +106,7 @@ func (r *Router) Forget(d *metapb.RangeDescriptor) {
 
 // Root returns the root range's descriptor, from the cache if possible.
 func (r *Router) Root(ctx context.Context) (*metapb.RangeDescriptor, error) {
-	return r.descriptor(ctx, base.KeyspaceRoot, nil)
+	return r.findDescriptor(ctx, base.KeyspaceRoot, nil)
 }
 
 // Location is what this node knows of the place of a key, without asking others.
@@ -130,8 +130,8 @@ func (r *Router) Where(ks base.KeyspaceID, key []byte) Location {
 	return w
 }
 
-// term records a reported Raft term of a range, and returns the highest one known.
-func (r *routes) term(id base.RangeID, heard uint64) uint64 {
+// recordTerm records a reported Raft term of a range, unless a higher term is known.
+func (r *routes) recordTerm(id base.RangeID, heard uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if heard > r.terms[id] {
@@ -140,6 +140,12 @@ func (r *routes) term(id base.RangeID, heard uint64) uint64 {
 		}
 		r.terms[id] = heard
 	}
+}
+
+// highestTerm returns the highest reported Raft term of a range, or 0.
+func (r *routes) highestTerm(id base.RangeID) uint64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	return r.terms[id]
 }
 
@@ -153,11 +159,11 @@ func (r *Router) Term(ks base.KeyspaceID) uint64 {
 	if st, ok := r.store.State(base.RangeID(desc.RangeId)); ok {
 		return st.Term
 	}
-	return r.routes.term(base.RangeID(desc.RangeId), 0)
+	return r.routes.highestTerm(base.RangeID(desc.RangeId))
 }
 
-// descriptor returns the range that holds a key, from the cache or with at most three reads of the index.
-func (r *Router) descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
+// findDescriptor returns the range that holds a key, from the cache or with at most three reads of the index.
+func (r *Router) findDescriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
 	if desc := r.routes.find(ks, key); desc != nil {
 		return desc, nil
 	}
@@ -167,7 +173,7 @@ func (r *Router) descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 // refreshRoute refreshes a route in the background, because no node that it names leads the range. A newer descriptor
 // wakes the waiting requests.
 func (r *Router) refreshRoute(d *metapb.RangeDescriptor, key []byte) {
-	r.start(func() {
+	r.spawn(func() {
 		ctx, cancel := context.WithTimeout(r.ctx, route.RefreshAfter)
 		defer cancel()
 		if _, err := r.runLookup(ctx, route.NewRefresh(r.routes.cache, d, key)); err == nil {
@@ -219,8 +225,8 @@ func (r *Router) runLookup(ctx context.Context, lookup *route.Lookup) (*metapb.R
 	}
 }
 
-// askRoot asks the other nodes for the descriptor of the root range. A node without a replica of it refuses with the
-// descriptor that it knows.
+// askRoot asks the other nodes for the descriptor of the root range. A node without a replica of root refuses the
+// request, but its error includes the descriptor that it has cached.
 func (r *Router) askRoot(ctx context.Context) ([]*metapb.RangeDescriptor, error) {
 	for _, n := range r.nodes.Nodes() {
 		if base.NodeID(n.NodeId) == r.cfg.Node || liveness.IsFinal(n.State) {
@@ -256,7 +262,7 @@ func (r *Router) readIndex(ctx context.Context, q *route.IndexRead) ([]*metapb.R
 		err := r.readAt(ctx, target{q.Range, base.RangeID(q.Range.RangeId), node}, req, resp)
 		var moved *base.RangeMoved
 		if err == nil {
-			r.outages.ended(base.RangeID(q.Range.RangeId))
+			r.outages.recordEnd(base.RangeID(q.Range.RangeId))
 		}
 		if errors.As(err, &moved) || err == nil && len(resp.Kvs) == 0 {
 			return nil, err

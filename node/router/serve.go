@@ -33,7 +33,7 @@ type servedStream struct {
 	writes    int    // number of writes that were accepted and not answered yet
 	lastID    uint64 // ID of the last accepted request
 	closing   bool   // no further request is accepted
-	ended     error  // why the other end sends no more
+	recvErr   error  // why the other end sends no more
 
 	wake chan struct{} // capacity 1
 }
@@ -55,7 +55,7 @@ func (r *Router) ServeRequests(ctx context.Context, from base.NodeID, stream tra
 		r.mu.Unlock()
 		r.wake()
 	}()
-	if !r.start(func() { s.receive(stream) }) {
+	if !r.spawn(func() { s.receive(stream) }) {
 		return base.ErrStopped
 	}
 	for {
@@ -89,7 +89,7 @@ func (s *servedStream) take() (responses []*rangepb.Response, closing *rangepb.R
 	if s.closing && s.writes == 0 {
 		closing = &rangepb.ResponseFrame{Closing: true, LastId: s.lastID}
 	}
-	return responses, closing, s.ended
+	return responses, closing, s.recvErr
 }
 
 // receive accepts requests until the other end sends no more, or the stream is closing.
@@ -102,7 +102,7 @@ func (s *servedStream) receive(stream transport.Stream) {
 		}
 		if err != nil {
 			s.mu.Lock()
-			s.ended = fmt.Errorf("requests of %s: %w", s.from, err)
+			s.recvErr = fmt.Errorf("requests of %s: %w", s.from, err)
 			s.mu.Unlock()
 			s.signal()
 			return
@@ -205,7 +205,7 @@ func (s *servedStream) serve(q *rangepb.Request) {
 	case rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES:
 		s.unblockWrites(id, until, q, done)
 	case rangepb.RequestKind_REQUEST_KIND_CHANGES:
-		s.changes(id, until, timeout, q.Body, done)
+		s.serveChanges(id, until, timeout, q.Body, done)
 	default:
 		done(nil, status.Error(codes.Unimplemented, "unknown kind of request"))
 	}
@@ -248,7 +248,7 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 func (s *servedStream) async(
 	timeout time.Duration, done func(proto.Message, error), f func(context.Context) (proto.Message, error),
 ) {
-	started := s.router.start(func() {
+	started := s.router.spawn(func() {
 		ctx, cancel := context.WithTimeout(s.ctx, timeout)
 		defer cancel()
 		done(f(ctx))
@@ -258,11 +258,11 @@ func (s *servedStream) async(
 	}
 }
 
-// read serves a linearizable read, which may wait for the read index and evaluate for long.
+// read serves a linearizable read, in a goroutine, because it may wait for the read index and take long to evaluate.
 func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *rangepb.Request, req, out proto.Message) {
 	done := func(m proto.Message, err error) { s.respond(q, m, err) }
 	if err := proto.Unmarshal(q.Body, req); err != nil {
-		done(nil, unreadable(err))
+		done(nil, decodeError(err))
 		return
 	}
 	s.async(timeout, done, func(ctx context.Context) (proto.Message, error) {
@@ -270,6 +270,6 @@ func (s *servedStream) read(id base.RangeID, timeout time.Duration, q *rangepb.R
 	})
 }
 
-func unreadable(err error) error {
+func decodeError(err error) error {
 	return status.Error(codes.InvalidArgument, "cannot decode the request: "+err.Error())
 }

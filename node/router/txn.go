@@ -49,10 +49,10 @@ func coordinate[T any](
 ) (none T, err error) {
 	ctx, span := tracing.Start(ctx, "router.transaction")
 	defer func() { span.End(err) }()
-	x := &txnExecutor{router: r, keyspace: ks, client: ctx}
+	x := &txnExecutor{router: r, keyspace: ks, clientCtx: ctx}
 	var result T
 	ended := make(chan error, 1)
-	started := r.start(func() {
+	started := r.spawn(func() {
 		var err error
 		result, err = run(x)
 		r.attempts.Delete(x.seq)
@@ -76,10 +76,10 @@ func coordinate[T any](
 
 // txnExecutor implements txn.Executor.
 type txnExecutor struct {
-	router   *Router
-	keyspace base.KeyspaceID
-	client   context.Context
-	seq      uint64 // sequence number of the current attempt
+	router    *Router
+	keyspace  base.KeyspaceID
+	clientCtx context.Context
+	seq       uint64 // sequence number of the current attempt
 
 	mu         sync.Mutex
 	committing bool
@@ -97,7 +97,7 @@ func (x *txnExecutor) NewID() *kvpb.TxnID {
 
 // Locate implements txn.Executor.
 func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
-	to, err := x.router.next(x.client, newRequest(x.keyspace, key))
+	to, err := x.router.next(x.clientCtx, newRequest(x.keyspace, key))
 	return to.desc, err
 }
 
@@ -105,8 +105,8 @@ func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 	var queue target
 	if p := all[0]; p.Command.GetTxnPrepare().GetInOrder() {
-		// After an error, txnActive does not count this round as queued.
-		queue, _ = x.router.next(x.client, newRequest(x.keyspace, p.Key))
+		// Find the node at which the prepare may queue. If that fails, txnActive does not count it as queued.
+		queue, _ = x.router.next(x.clientCtx, newRequest(x.keyspace, p.Key))
 	}
 	x.mu.Lock()
 	x.roundBegan, x.queuesAt = x.router.store.Now(), queue.node
@@ -132,22 +132,22 @@ func (x *txnExecutor) send(all []txn.Proposal) []txn.Result {
 
 // Post implements txn.Executor. Recovery makes up for a command that fails.
 func (x *txnExecutor) Post(p txn.Proposal) {
-	x.router.start(func() { x.send([]txn.Proposal{p}) })
+	x.router.spawn(func() { x.send([]txn.Proposal{p}) })
 }
 
 // Pause implements txn.Executor.
 func (x *txnExecutor) Pause(d time.Duration) error {
-	if x.router.pause(x.client, d, nil); x.router.ctx.Err() != nil {
+	if x.router.pause(x.clientCtx, d, nil /* changed */); x.router.ctx.Err() != nil {
 		return base.ErrStopped
 	}
-	return x.client.Err()
+	return x.clientCtx.Err()
 }
 
 // BeginCommit implements txn.Executor.
 func (x *txnExecutor) BeginCommit() error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	err := x.client.Err()
+	err := x.clientCtx.Err()
 	x.committing = x.committing || err == nil
 	return err
 }
@@ -163,17 +163,18 @@ func (r *Router) txnActive(id *kvpb.TxnID) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	// Allow one round trip to the leader, and one for the leader's replication.
-	progresses := r.store.Now().Sub(x.roundBegan) < txn.Patience+2*r.hop()
-	return progresses || x.queuesAt != 0 && x.client.Err() == nil && r.responsive(x.queuesAt)
+	progresses := r.store.Now().Sub(x.roundBegan) < txn.Patience+2*r.roundTripAllowance()
+	return progresses || x.queuesAt != 0 && x.clientCtx.Err() == nil && r.responsive(x.queuesAt)
 }
 
-// hop returns the time to allow for one round trip. It is twice the average, because some nodes are farther away.
-func (r *Router) hop() time.Duration { return 2 * r.store.RoundTrip() }
+// roundTripAllowance returns the time to allow for one round trip. It is twice the average, because some nodes are
+// farther away.
+func (r *Router) roundTripAllowance() time.Duration { return 2 * r.store.RoundTrip() }
 
 func (r *Router) serveTxnActive(body []byte) (proto.Message, error) {
 	id := &kvpb.TxnID{}
 	if err := proto.Unmarshal(body, id); err != nil {
-		return nil, unreadable(err)
+		return nil, decodeError(err)
 	}
 	return wrapperspb.Bool(r.txnActive(id)), nil
 }
@@ -187,10 +188,10 @@ func (r *Router) askTxnActive(id *kvpb.TxnID) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	ctx, cancel := context.WithTimeout(r.ctx, txn.AnswerTimeout+r.hop())
+	ctx, cancel := context.WithTimeout(r.ctx, txn.AnswerTimeout+r.roundTripAllowance())
 	defer cancel()
 	active := &wrapperspb.BoolValue{}
-	err = r.stream(base.NodeID(id.Node)).call(ctx, 0, rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE, body, active)
+	err = r.stream(base.NodeID(id.Node)).call(ctx, noRange, rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE, body, active)
 	return active.Value, err
 }
 
@@ -204,7 +205,7 @@ func (r *Router) recoverTxn(u txn.Unfinished) {
 			return
 		}
 	}
-	if err := txn.Recover(&txnExecutor{router: r, keyspace: u.Keyspace, client: r.ctx}, u); err != nil {
+	if err := txn.Recover(&txnExecutor{router: r, keyspace: u.Keyspace, clientCtx: r.ctx}, u); err != nil {
 		r.cfg.Logger.Debug("cannot recover a transaction; trying again", "keyspace", u.Keyspace, "error", err)
 	}
 }
@@ -213,19 +214,19 @@ func (r *Router) recoverTxn(u txn.Unfinished) {
 // store has no unfinished ones.
 func (r *Router) recoverTxns() {
 	start := func(u txn.Unfinished, done func()) {
-		r.start(func() {
+		r.spawn(func() {
 			defer done()
 			r.recoverTxn(u)
 		})
 	}
 	for r.ctx.Err() == nil {
 		if r.store.RecoverTxns(start) {
-			r.pause(r.ctx, txn.RecoveryInterval, nil)
+			r.pause(r.ctx, txn.RecoveryInterval, nil /* changed */)
 			continue
 		}
 		select {
 		case <-r.store.TxnsAppeared():
-			r.pause(r.ctx, txn.RecoveryInterval, nil)
+			r.pause(r.ctx, txn.RecoveryInterval, nil /* changed */)
 		case <-r.ctx.Done():
 		}
 	}

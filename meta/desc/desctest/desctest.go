@@ -104,7 +104,7 @@ func Steps(d *metapb.RangeDescriptor, n int) []*metapb.RangeDescriptor {
 	return out
 }
 
-// Reachable draws a descriptor that is reachable from First by Steps on nodes 1 to n.
+// Reachable generates a random descriptor that is reachable from First by Steps on nodes 1 to n.
 func Reachable(t *rapid.T, n int) *metapb.RangeDescriptor {
 	d := First(base.RangeDefault, base.KeyspaceDefault)
 	for range rapid.IntRange(0, 30).Draw(t, "steps") {

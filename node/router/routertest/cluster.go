@@ -60,9 +60,9 @@ type Node struct {
 	stop func()
 }
 
-// New starts a cluster that ends with the test. add, if not nil, is called for each node before its store starts, and
-// may add components. If add stops them in a t.Cleanup function, they stop before the store does.
-func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
+// New starts a cluster that ends with the test. setup, if not nil, is called for each node before its store starts, and
+// may add components. If setup stops them in a t.Cleanup function, they stop before the store does.
+func New(t testing.TB, nodes int, setup func(*Node)) *Cluster {
 	t.Helper()
 	c := &Cluster{Nodes: make(map[base.NodeID]*Node), t: t, network: newNetwork()}
 	c.network.nodes = c.Nodes
@@ -84,8 +84,8 @@ func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
 	for id := base.NodeID(1); id <= base.NodeID(nodes); id++ {
 		n := c.Nodes[id]
 		t.Cleanup(n.stop)
-		if add != nil {
-			add(n)
+		if setup != nil {
+			setup(n)
 		}
 		n.Observers.Replicas = append([]store.ReplicaObserver{n.Router}, n.Observers.Replicas...)
 		n.Observers.Hibernated = n.Router
@@ -229,7 +229,7 @@ func (c *Cluster) Publish(ds ...*metapb.RangeDescriptor) {
 	}
 }
 
-// Split splits a range at key, and publishes both halves. The right half is a new range with the ID right.
+// Split splits a range at key, and publishes both halves. The argument right is the ID of the new right half.
 func (c *Cluster) Split(ks base.KeyspaceID, key string, right base.RangeID) (left *metapb.RangeDescriptor) {
 	c.t.Helper()
 	n := c.Nodes[1]

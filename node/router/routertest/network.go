@@ -86,9 +86,9 @@ func (n *network) run(stop <-chan struct{}) {
 	}
 }
 
-// pass counts a message and returns its fate. If the message is lost, the next call of Intercept calls end, which must
-// break the message's stream or call.
-func (n *network) pass(m Message, end func()) Fate {
+// decideFate counts a message and returns its fate. If the message is lost, the next call of Intercept calls end, which
+// must break the message's stream or call.
+func (n *network) decideFate(m Message, breakStream func()) Fate {
 	n.mu.Lock()
 	for _, q := range m.Requests {
 		n.requests[q.Kind]++
@@ -106,9 +106,9 @@ func (n *network) pass(m Message, end func()) Fate {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if n.round == round {
-			n.pendingBreaks = append(n.pendingBreaks, end)
+			n.pendingBreaks = append(n.pendingBreaks, breakStream)
 		} else { // the test has already reacted to this message
-			end()
+			breakStream()
 		}
 	}
 	return fate
@@ -197,7 +197,7 @@ func (s *stream) Send(raw []byte) error {
 	if proto.Unmarshal(raw, f) != nil {
 		return s.Stream.Send(raw)
 	}
-	switch fate := s.network.pass(Message{From: s.from, To: s.to, Requests: f.Requests}, s.cancel); {
+	switch fate := s.network.decideFate(Message{From: s.from, To: s.to, Requests: f.Requests}, s.cancel); {
 	case s.has(&s.requestLost):
 		return nil
 	case fate == Lose:
@@ -229,7 +229,7 @@ func (s *stream) Recv() ([]byte, error) {
 		if s.has(&s.responseLost) || s.has(&s.broken) {
 			continue
 		}
-		switch s.network.pass(Message{From: s.to, To: s.from, Responses: f}, s.cancel) {
+		switch s.network.decideFate(Message{From: s.to, To: s.from, Responses: f}, s.cancel) {
 		case Lose:
 			s.set(&s.responseLost)
 		case Break:
@@ -279,7 +279,7 @@ func (c conn) Invoke(ctx context.Context, method string, args, reply any, opts .
 	m := Message{From: from, To: c.to, Method: path.Base(method), Call: args.(proto.Message)}
 	broken := make(chan struct{})
 	end := func() { close(broken) }
-	fate := n.pass(m, end)
+	fate := n.decideFate(m, end)
 	if fate == Deliver || fate == DeliverThenBreak {
 		err := n.nodes[c.to].Services.Invoke(ctx, method, args, reply, opts...)
 		switch {
@@ -290,7 +290,7 @@ func (c conn) Invoke(ctx context.Context, method string, args, reply any, opts .
 		case fate == DeliverThenBreak:
 			return unreachable
 		}
-		fate = n.pass(Message{From: c.to, To: from, Method: m.Method, Response: reply.(proto.Message)}, end)
+		fate = n.decideFate(Message{From: c.to, To: from, Method: m.Method, Response: reply.(proto.Message)}, end)
 	}
 	switch fate {
 	case Lose:
@@ -312,7 +312,8 @@ func (c conn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallO
 }
 
 // Intercept calls f with each message from now on, and does with the message what f returns. f may block, which delays
-// the message. A nil f delivers everything. Streams and calls that have lost a message break.
+// the message. A nil f delivers everything. Intercept also breaks the streams and calls that lost a message under the
+// previous f.
 func (c *Cluster) Intercept(f func(Message) Fate) {
 	n := c.network
 	n.mu.Lock()
